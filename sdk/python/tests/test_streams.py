@@ -90,3 +90,68 @@ def test_what_needs_the_whole_list_is_refused(lib: Any) -> None:
     for body in (sliced, zipped):
         with pytest.raises(dg.PipelineError, match="cannot stream"):
             dg.pipeline(body).define({})
+
+
+FUNCTIONS = """
+import os
+import dagmar as dg
+
+def numbers():
+    yield 7
+
+def unflushed():
+    with open(dg.scratch("part"), "w") as file:
+        file.write("text")
+        yield dg.File(file.name)
+
+def position(x):
+    print("position:", os.environ.get("DAGMAR_ITEM"))
+
+def defaulted(xs=None):
+    print("received:", xs)
+
+def asking():
+    dg.get_parameter("xs")
+"""
+
+
+def run_stream(
+    project: Project, producer: str, consumer: str, *args: str, item: str = "x", expect: int = 0
+) -> None:
+    project.write("m.py", FUNCTIONS)
+    pipeline = f"""
+        steps:
+          p: {{command_type: python, command: m.{producer}, returns: [xs]}}
+          each:
+            type: map
+            needs: [p]
+            stream: true
+            iterate_on: xs
+            iterate_as: {item}
+            branch:
+              steps:
+                s: {{command_type: python, command: m.{consumer}}}
+        """
+    project.run(pipeline, *args, expect=expect)
+
+
+def test_an_item_is_not_told_a_position(project: Project) -> None:
+    run_stream(project, "numbers", "position")
+    assert "position: None" in project.logs("each[0].s")
+
+
+@pytest.mark.parametrize("consumer", ["defaulted", "asking"])
+@pytest.mark.parametrize("args", [[], ["-p", "xs=[1]"]])
+def test_nothing_stands_in_for_the_list(project: Project, consumer: str, args: list[str]) -> None:
+    run_stream(project, "numbers", consumer, *args, expect=1)
+    assert "uses `xs`, which exists only after" in project.logs("each[0].s")
+
+
+def test_an_item_can_have_the_name_of_its_list(project: Project) -> None:
+    run_stream(project, "numbers", "defaulted", item="xs")
+    assert "received: 7" in project.logs("each[0].s")
+
+
+def test_a_file_that_is_yielded_too_early_fails_its_generator(project: Project) -> None:
+    run_stream(project, "unflushed", "position", expect=1)
+    assert "has grown after" in project.logs("p")

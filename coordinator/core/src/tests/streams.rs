@@ -87,7 +87,7 @@ impl StreamRun {
     }
 }
 
-fn yield_request(item: u64) -> StepRequest {
+pub fn yield_request(item: u64) -> StepRequest {
     StepRequest::Yield(Value::infer(&item.to_string()))
 }
 
@@ -100,7 +100,7 @@ fn stream(name: &str, owner: &str) -> Step {
     with_stream(step, true)
 }
 
-fn with_stream(mut step: Step, is_stream: bool) -> Step {
+pub fn with_stream(mut step: Step, is_stream: bool) -> Step {
     if let StepKind::Map { items, .. } = &mut step.kind {
         items.stream = is_stream;
     }

@@ -3,8 +3,6 @@
 //! After a success, it drops the frames that are not in the final list. Otherwise it cancels all of
 //! them. It is then *closed*, and ends with its last frame like any map.
 
-use std::collections::BTreeSet;
-
 use dagmar_common::artifact;
 use dagmar_common::error::sanitize;
 use dagmar_common::graph::{NestedStep, NodeKind};
@@ -221,12 +219,7 @@ impl RunRow {
     /// One artifact stands for all, since the same steps can read them.
     fn outputs_of_owners(&self, row: u32) -> Vec<String> {
         let owners: Vec<u32> = self.stream_owners(row).collect();
-        let mut expected = BTreeSet::new();
-        for map in owners.iter().copied().chain([row]) {
-            let allowance = self.composite_at(map).and_then(|map| map.allowance());
-            expected.extend(allowance.map(|allowance| allowance.failures_as.as_str()));
-            expected.extend(self.graph.graph.streamed_list(self.kind(map)));
-        }
+        let mut expected = self.lists_of_owners(row);
         if let Some(map) = self.composite_at(row) {
             // An item hides an output of the same name.
             expected.extend(map.frame_names());

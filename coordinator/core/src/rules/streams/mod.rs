@@ -17,6 +17,8 @@ mod feed;
 mod items;
 mod start;
 
+use std::collections::BTreeSet;
+
 pub(crate) use feed::StreamError;
 
 use crate::rules::RunTurn;
@@ -34,6 +36,20 @@ impl RunRow {
     /// The owner of the stream at `row`, the owner of that one, and so on.
     fn stream_owners(&self, row: u32) -> impl Iterator<Item = u32> {
         std::iter::successors(self.stream_owner(row), |owner| self.stream_owner(*owner))
+    }
+
+    /// The names of the lists of items and of failures that the chain of owners before `row` writes.
+    /// Empty unless that node is a stream.
+    pub fn lists_of_owners(&self, row: u32) -> BTreeSet<&str> {
+        let mut lists = BTreeSet::new();
+        let mut consumer = row;
+        for owner in self.stream_owners(row) {
+            let allowance = self.composite_at(owner).and_then(|map| map.allowance());
+            lists.extend(allowance.map(|allowance| allowance.failures_as.as_str()));
+            lists.extend(self.graph.graph.streamed_list(self.kind(consumer)));
+            consumer = owner;
+        }
+        lists
     }
 
     /// The rows of the streams that the step at `row` feeds directly.
@@ -61,7 +77,7 @@ impl RunRow {
     }
 
     /// Whether the node belongs to an item of a stream, at any depth.
-    fn is_inside_stream(&self, row: u32) -> bool {
+    pub fn is_inside_stream(&self, row: u32) -> bool {
         let mut frame = self.frames.get(self.nodes.get(row).frame);
         while !frame.is_root() {
             let group = self.groups.get(frame.group);
