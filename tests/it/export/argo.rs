@@ -99,7 +99,12 @@ steps:
     needs: [scale]
     command: test "$scaled" = '[70, 20, 30]'
 "#;
-    assert_eq!(assert_same_as_local(pipeline, &[]), Phase::Succeeded);
+    // The run logs differ, because only the items of a real stream have keys.
+    let project = argo_project(pipeline);
+    export(&project);
+    assert_eq!(run_locally(&project, &[]).code, Some(0));
+    let mut controller = FakeArgoController::submit(&project, "workflow.yaml", "there", &[]);
+    assert_eq!(controller.run(), Phase::Succeeded, "{:#?}", controller.pods);
 }
 
 #[test]
