@@ -49,34 +49,36 @@ pub(super) fn check(task: &Task, fields: &Fields<'_>, report: &mut Report<'_>) {
     }
 }
 
-/// Warns if the task runs in a container or under an executor plugin, where no process is reused.
-/// The configuration can select either, so it must have been applied to `task` already.
-pub(super) fn warn_if_ineffective(task: &Task, fields: &Fields<'_>, report: &mut Report<'_>) {
-    // `concurrency` implies `reuse`. Name the key that the user wrote.
-    let key = if fields.get("concurrency").is_some() {
-        "concurrency"
-    } else {
-        "reuse"
-    };
-    let Some(field) = fields.get(key) else {
-        return;
-    };
+/// No process is reused in a container or under an executor plugin. The configuration can select
+/// either, so it must have been applied to `task` already.
+pub(super) fn check_location(task: &Task, fields: &Fields<'_>, report: &mut Report<'_>) {
     if task.resident_function().is_none() {
         return;
     }
-
-    // An export prints one notice about `reuse` for the whole pipeline instead.
+    // An export prints one notice for the whole pipeline instead.
     if report.configuration.export_target().is_some() {
         return;
     }
-    let message = match (&task.environment.executor, &task.environment.container) {
-        (Some(_), _) => format!("`{key}` has no effect under an executor plugin"),
-        (None, Some(_)) => format!("`{key}` has no effect in a container"),
+    let location = match (&task.environment.executor, &task.environment.container) {
+        (Some(_), _) => "under an executor plugin",
+        (None, Some(_)) => "in a container",
         (None, None) => return,
     };
 
-    let help = "each attempt starts a new process; use `batch` on the map to do more work in each";
-    report
-        .warning(DiagnosticCode::IneffectiveReuse, field.key.span, message)
-        .help(help);
+    if let Some(field) = fields.get("concurrency") {
+        // A warning would not do: each item would take the resources that were meant for hundreds.
+        let message = format!("`concurrency` cannot be used {location}");
+        let help = "each item would start a process; run the step directly on a worker, or replace \
+                    `concurrency` with `batch` on the map and `asyncio.gather` in the function";
+        report
+            .error(DiagnosticCode::SynonymousKeys, field.key.span, message)
+            .help(help);
+    } else if let Some(field) = fields.get("reuse") {
+        let message = format!("`reuse` has no effect {location}");
+        let help =
+            "each attempt starts a new process; use `batch` on the map to do more work in each";
+        report
+            .warning(DiagnosticCode::IneffectiveReuse, field.key.span, message)
+            .help(help);
+    }
 }

@@ -70,7 +70,7 @@ pub(crate) fn read<'t>(
     let configuration = report.configuration.clone();
     configuration.apply(name.value, &mut step.kind, &fields, report);
     if let StepKind::Task(task) = &step.kind {
-        reuse::warn_if_ineffective(task, &fields, report);
+        reuse::check_location(task, &fields, report);
     }
     step.references = arguments::references(&step.kind, &fields, name.span);
     step

@@ -221,6 +221,18 @@ fn concurrency_implies_reuse_and_refuses_what_needs_a_process_of_its_own() {
 }
 
 #[test]
+fn concurrency_in_a_container_is_refused() {
+    check(
+        "container: tools\nsteps:\n  a: {concurrency: 8, command_type: python, command: a.b}\n",
+        &[
+            "3:7 E0124 `concurrency` cannot be used in a container (each item would start a \
+             process; run the step directly on a worker, or replace `concurrency` with `batch` on \
+             the map and `asyncio.gather` in the function)",
+        ],
+    );
+}
+
+#[test]
 fn reuse_in_a_container_is_a_warning() {
     check(
         "container: tools\nsteps:\n  a: {reuse: true, command_type: python, command: a.b}\n",
