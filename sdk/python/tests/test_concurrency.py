@@ -105,6 +105,36 @@ def test_items_that_wait_for_a_pool_start_no_process(anywhere: Runs) -> None:
     assert len(set(results["y"])) == 1
 
 
+def test_awaited_calls_share_a_process_only_if_they_load_the_same(anywhere: Runs) -> None:
+    anywhere.project.write(
+        "flow.py",
+        """
+        import asyncio
+        import os
+        import dagmar as dg
+
+        @dg.task(concurrency=4, gpus=2)
+        class Ask:
+            def __init__(self, model: str):
+                self.name = model + os.environ["SIZE"]
+
+            async def __call__(self) -> str:
+                return self.name
+
+        @dg.dynamic
+        async def compare() -> None:
+            names = ["a1", "a2", "b1", "a1"]
+            calls = [Ask(model).options(env={"SIZE": size})() for model, size in names]
+            assert await asyncio.gather(*calls) == names
+
+        @dg.pipeline
+        def flow():
+            compare()
+        """,
+    )
+    anywhere.project.dagmar("run", "flow.py", *anywhere.flags)
+
+
 def test_items_take_and_return_files(anywhere: Runs) -> None:
     anywhere.project.write(
         "flow.py",

@@ -368,6 +368,8 @@ impl Residents {
 
     /// The group of a trial. The key hashes everything that a process takes from its first trial
     /// and cannot change for later ones. The first call for a step also records the step's `env`.
+    ///
+    /// The coordinator charges processes by the same rules, in `query/process_setup.rs`.
     fn key_of(
         &mut self,
         start: &StartTrial,
@@ -376,7 +378,6 @@ impl Residents {
     ) -> GroupKey {
         let task = &*start.task;
         let mut hasher = DefaultHasher::new();
-        let environment = &task.environment;
         task.hash_resident_process(&mut hasher);
         (start.code_snapshot, start.in_place_snapshot, uses_workspace).hash(&mut hasher);
         // A step with `warm: false` must not get a process that was forked for another step.
@@ -387,21 +388,28 @@ impl Residents {
             (name, value.raw_json()).hash(&mut hasher);
         }
 
-        // Placeholders are already replaced, so the items of a map may differ in `env`. Use that of
-        // the first item for all of them, or each would need a process of its own.
-        if !environment.env.is_empty() {
-            let step = (start.name.run, wildcard_path(&start.name.path));
-            let first = self.step_variables.entry(step).or_insert_with(|| {
-                let mut hasher = DefaultHasher::new();
-                environment.env.hash(&mut hasher);
-                hasher.finish()
-            });
-            first.hash(&mut hasher);
+        if !task.environment.env.is_empty() {
+            self.hash_of_env(start).hash(&mut hasher);
         }
         GroupKey {
             run: start.name.run,
             process_hash: hasher.finish(),
         }
+    }
+
+    fn hash_of_env(&mut self, start: &StartTrial) -> u64 {
+        let mut hasher = DefaultHasher::new();
+        start.task.environment.env.hash(&mut hasher);
+        let own = hasher.finish();
+        // Awaited calls have paths like the items of a map, but each can set its own `env`.
+        if start.name.call_identity.is_some() {
+            return own;
+        }
+
+        // Placeholders are already replaced, so the items of a map may differ in `env`. Use that of
+        // the first item for all of them, or each would need a process of its own.
+        let step = (start.name.run, wildcard_path(&start.name.path));
+        *self.step_variables.entry(step).or_insert(own)
     }
 }
 
