@@ -9,12 +9,12 @@ use std::sync::Arc;
 use dagmar_common::graph::GPUS;
 use dagmar_common::ids::{Fence, WorkerNo};
 use dagmar_common::step_path::{format_step_path, format_step_reference};
+use dagmar_common::time::LogTime;
 
 use super::quota::QuotaResource;
 use super::{ClassNo, SchedulingClass};
 use crate::state::State;
 use crate::state::run::RunRow;
-use crate::state::worker::Readiness;
 
 const HOLDERS_NAMED_MAX: usize = 5;
 
@@ -22,7 +22,7 @@ const HOLDERS_NAMED_MAX: usize = 5;
 pub(super) struct Blockage {
     /// Completes the sentence "the call needs ...".
     needed: String,
-    holders: Vec<Fence>,
+    pub holders: Vec<Fence>,
 }
 
 impl State {
@@ -33,23 +33,58 @@ impl State {
             .or_else(|| self.worker_blockage(class, holders))
     }
 
-    /// Whether the class could not start even if nothing else ran.
-    pub(super) fn cannot_start_at_all(&self, class: ClassNo) -> bool {
+    /// Whether the class could not start even if only the `holders` were left. Unlike a `blockage`,
+    /// that need not be their fault, and may pass when a worker joins or an operator acts.
+    pub(super) fn cannot_start_beside(&self, class: ClassNo, holders: &BTreeSet<Fence>) -> bool {
         let pools = &self.scheduler.pools;
         let pool = self.scheduler.pool_of(class);
         pool.is_some_and(|(namespace, pool)| pools.limit(&namespace, &pool) == 0)
             || self.quotas_of(class).any(|quota| quota.is_too_small())
-            || self
-                .possible_workers(class)
-                .nth(self.workers_needed(class) - 1)
-                .is_none()
+            || self.lacks_workers_beside(class, holders)
+            || self.blockage(class, holders).is_some()
     }
 
-    /// The workers that are large enough for the class. One that is draining or disconnected may
-    /// take trials again, so no call fails because of it until it is lost.
+    /// Whether the class has workers, but cannot start there before some waiting step has ended.
+    pub(super) fn is_behind_waiting_steps(&self, class: ClassNo) -> bool {
+        let waiting = &self.scheduler.waiting_leases;
+        !waiting.is_empty()
+            && self.has_usable_worker(class)
+            && self.lacks_workers_beside(class, waiting)
+    }
+
+    /// Whether the `holders` leave room on too few of the workers that take trials at the moment.
+    fn lacks_workers_beside(&self, class: ClassNo, holders: &BTreeSet<Fence>) -> bool {
+        self.usable_workers(class, &self.scheduler.classes[class].namespace)
+            .filter(|worker| self.blockage_on(*worker, class, holders).is_none())
+            .nth(self.workers_needed(class) - 1)
+            .is_none()
+    }
+
+    /// The workers that are large enough for the class. One that is drained or has just disconnected
+    /// may take trials again, so no call fails because of it.
     fn possible_workers(&self, class: ClassNo) -> impl Iterator<Item = WorkerNo> {
+        self.fitting_workers(class).filter(|worker| {
+            self.workers.get(*worker).is_ready(self.leader_epoch)
+                || self.expected_until(*worker).is_some()
+        })
+    }
+
+    /// The future time until which calls count on the return of a disconnected worker. They cannot
+    /// wait for it to be declared lost, because that never happens to a worker without leases.
+    fn expected_until(&self, worker: WorkerNo) -> Option<LogTime> {
+        let worker = self.workers.get(worker);
+        let until = worker.suspended_since(self.leader_epoch)? + worker.lost_after;
+        (self.log_time() < until).then_some(until)
+    }
+
+    /// The next time at which the class may become blocked, because a worker has not returned.
+    pub(super) fn may_be_blocked_at(&self, class: ClassNo) -> Option<LogTime> {
+        if !self.lacks_workers_beside(class, &self.scheduler.waiting_leases) {
+            return None;
+        }
         self.fitting_workers(class)
-            .filter(|worker| self.workers.get(*worker).readiness != Readiness::Lost)
+            .filter_map(|worker| self.expected_until(worker))
+            .min()
     }
 
     fn pool_blockage(&self, class: ClassNo, holders: &BTreeSet<Fence>) -> Option<Blockage> {

@@ -12,6 +12,7 @@
 //! Changing the constants below needs a new rule level.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 
 use dagmar_common::graph::NodeKind;
 use dagmar_common::ids::Fence;
@@ -40,14 +41,22 @@ pub(crate) struct DeadlockCheck {
     pub visited: u64,
 }
 
-/// A waiting step, and the steps in progress among its calls or consumers, at any depth.
+/// The steps of one class in the run with this slot.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct QueueId {
+    slot: u32,
+    class: ClassNo,
+}
+
+/// A waiting step, and the steps in progress among its calls or consumers, at any depth and also in
+/// their child runs.
 #[derive(Default)]
 struct Waiter {
     /// The slot of its run.
     slot: u32,
     is_producer: bool,
     /// The rows of the steps that wait for a lease.
-    ready: BTreeMap<ClassNo, Vec<u32>>,
+    ready: BTreeMap<QueueId, Vec<u32>>,
     /// The steps that wait for other steps in turn.
     waiting: Vec<Fence>,
     /// Whether any step runs, or waits for something else, such as a time or an approval.
@@ -65,18 +74,24 @@ impl State {
         if scheduler.waiting_leases.is_empty() {
             *check = DeadlockCheck::default();
         } else if check.due_at.is_some_and(|at| at <= entry.now) {
-            check.due_at = None;
             self.end_deadlocks(entry, out);
             self.catch_up();
         } else {
             let delay = Span(CHECK_DELAY.0 + DELAY_PER_STEP.0 * check.visited);
-            check.due_at.get_or_insert(entry.now + delay);
+            let soon = entry.now + delay;
+            check.due_at = Some(check.due_at.map_or(soon, |planned| planned.min(soon)));
         }
     }
 
     fn end_deadlocks(&mut self, entry: EntryContext, out: &mut ApplyOutput) {
         let mut waiters = self.list_waiters();
-        self.scheduler.deadlock_check.visited = waiters.values().map(|waiter| waiter.visited).sum();
+        self.scheduler.deadlock_check = DeadlockCheck {
+            due_at: ready_classes(waiters.values())
+                .into_iter()
+                .filter_map(|class| self.may_be_blocked_at(class))
+                .min(),
+            visited: waiters.values().map(|waiter| waiter.visited).sum(),
+        };
 
         // A step that blocks its own work by itself need not wait until its other work has ended.
         let mut relieved = BTreeSet::new();
@@ -98,11 +113,17 @@ impl State {
         }
         waiters.retain(|fence, waiter| stuck.contains(fence) && !waiter.is_producer);
 
-        // The youngest function has the least work to lose. Its end may free all the others.
+        // Only the end of a function that holds what is needed can free the others. The youngest of
+        // those has the least work to lose.
         let stuck = self.stuck_among(&waiters);
+        let culprits: BTreeSet<Fence> = ready_classes(stuck.iter().map(|fence| &waiters[fence]))
+            .into_iter()
+            .filter_map(|class| self.blockage(class, &stuck))
+            .flat_map(|blockage| blockage.holders)
+            .collect();
         let mut helped: BTreeSet<Namespace> = BTreeSet::new();
         let mut youngest_first: Vec<Fence> = stuck.iter().rev().copied().collect();
-        youngest_first.sort_by_key(|fence| !self.holds_more_than_cpus(*fence));
+        youngest_first.sort_by_key(|fence| !culprits.contains(fence));
         for fence in youngest_first {
             let waiter = &waiters[&fence];
             let namespace = self.runs.get(waiter.slot).namespace.clone();
@@ -129,15 +150,15 @@ impl State {
         out: &mut ApplyOutput,
     ) -> bool {
         let mut is_blocked = false;
-        for (class, rows) in &waiter.ready {
-            let Some(blockage) = self.blockage(*class, holders) else {
+        for (queue, rows) in &waiter.ready {
+            let Some(blockage) = self.blockage(queue.class, holders) else {
                 continue;
             };
             is_blocked = true;
             if waiter.is_producer {
                 self.let_producer_continue(fence, entry, out);
             } else {
-                self.fail_blocked(waiter.slot, rows, &blockage, entry, out);
+                self.fail_blocked(queue.slot, rows, &blockage, entry, out);
             }
         }
         is_blocked
@@ -184,32 +205,37 @@ impl State {
 
     /// The `holders` whose work cannot progress as long as all of them wait.
     fn blocked_by(&self, holders: &BTreeSet<Fence>, waiters: &Waiters) -> BTreeSet<Fence> {
-        let mut holders_by_queue: BTreeMap<(u32, ClassNo), u32> = BTreeMap::new();
+        let mut holders_by_queue: BTreeMap<QueueId, u32> = BTreeMap::new();
         for lease in holders.iter().filter_map(|fence| self.leases.get(*fence)) {
-            *holders_by_queue
-                .entry((lease.slot, lease.class))
-                .or_default() += 1;
+            let LeaseRow { slot, class, .. } = *lease;
+            *holders_by_queue.entry(QueueId { slot, class }).or_default() += 1;
         }
         // The run starts no such steps, because too many wait, and all of those are holders.
-        let stays_held = |slot: u32, class: ClassNo| {
-            let queue = &self.runs.get(slot).queues[self.scheduler.classes[class].queue_in(slot)];
-            queue.is_held && holders_by_queue.get(&(slot, class)) == Some(&queue.waiting_leases)
+        let stays_held = |id: &QueueId| {
+            let index = self.scheduler.classes[id.class].queue_in(id.slot);
+            let queue = &self.runs.get(id.slot).queues[index];
+            queue.is_held && holders_by_queue.get(id) == Some(&queue.waiting_leases)
         };
 
-        let mut blocked_classes: BTreeMap<ClassNo, bool> = BTreeMap::new();
+        // A producer continues whenever its consumers cannot start. A call fails only if that is the
+        // fault of the holders.
+        let mut blocked_consumers = ready_classes(holders.iter().map(|fence| &waiters[fence]));
+        blocked_consumers.retain(|class| self.cannot_start_beside(*class, holders));
+        let mut blocked_calls = blocked_consumers.clone();
+        blocked_calls.retain(|class| self.blockage(*class, holders).is_some());
+
         let mut blocked = holders.clone();
         blocked.retain(|fence| {
             let waiter = &waiters[fence];
-            let cannot_start = |class: ClassNo| {
-                let is_blocked = blocked_classes
-                    .entry(class)
-                    .or_insert_with(|| self.blockage(class, holders).is_some());
-                *is_blocked
-                    || stays_held(waiter.slot, class)
-                    || (waiter.is_producer && self.cannot_start_at_all(class))
+            let classes = if waiter.is_producer {
+                &blocked_consumers
+            } else {
+                &blocked_calls
             };
+            let cannot_start =
+                |queue: &QueueId| classes.contains(&queue.class) || stays_held(queue);
             waiter.waiting.iter().all(|other| holders.contains(other))
-                && waiter.ready.keys().copied().all(cannot_start)
+                && waiter.ready.keys().all(cannot_start)
         });
         blocked
     }
@@ -223,7 +249,7 @@ impl State {
                 .get(*fence)
                 .is_some_and(|lease| is_in_pool(lease.class))
                 && !waiter.has_active_step
-                && waiter.ready.keys().any(|class| is_in_pool(*class))
+                && waiter.ready.keys().any(|queue| is_in_pool(queue.class))
         });
         waiters.len() as u32
     }
@@ -254,24 +280,56 @@ impl State {
             has_active_step: !run.agenda.is_empty(),
             ..Waiter::default()
         };
-        let mut groups = run.groups_fed_by(lease.node);
-        while let Some(group) = groups.pop() {
-            for row in run.open_rows(group) {
-                self.visit_step(run, row, &mut waiter, &mut groups);
-            }
-        }
+        self.visit_groups(lease.slot, run.groups_fed_by(lease.node), &mut waiter);
         Some(waiter)
     }
 
+    fn visit_groups(&self, slot: u32, mut groups: Vec<u32>, waiter: &mut Waiter) {
+        while let Some(group) = groups.pop() {
+            for row in self.runs.get(slot).open_rows(group) {
+                self.visit_step(slot, row, waiter, &mut groups);
+            }
+        }
+    }
+
+    /// The recursion is shallow, because the nesting of child runs is limited.
+    fn visit_run(&self, slot: u32, waiter: &mut Waiter) {
+        let root_frame = 0;
+        let mut groups = Vec::new();
+        for row in self.runs.get(slot).rows_in(root_frame) {
+            self.visit_step(slot, row, waiter, &mut groups);
+        }
+        self.visit_groups(slot, groups, waiter);
+    }
+
+    /// The slot of the child run of a step, if that run waits for nothing but its own steps.
+    fn settled_child(&self, run: &RunRow, row: u32) -> Option<u32> {
+        let (number, id) = run.waits.get(&row)?.child.as_ref()?;
+        let slot = self.runs.slot(*number)?;
+        let child = self.runs.get(slot);
+        let is_settled = child.is_live() && child.may_start() && child.agenda.is_empty();
+        (child.id == *id && is_settled).then_some(slot)
+    }
+
     /// Adds a step to the work of a waiter, or to the `groups` if it is a running composite.
-    fn visit_step(&self, run: &RunRow, row: u32, waiter: &mut Waiter, groups: &mut Vec<u32>) {
+    fn visit_step(&self, slot: u32, row: u32, waiter: &mut Waiter, groups: &mut Vec<u32>) {
         waiter.visited += 1;
+        let run = self.runs.get(slot);
+        if let Some(child) = self.settled_child(run, row) {
+            self.visit_run(child, waiter);
+            return;
+        }
+
         let node = run.nodes.get(row);
         let fence = Fence(node.fence);
         match (node.status, run.kind(row)) {
             (NodeStatus::Ready, NodeKind::Task(task)) => {
                 let class = run.queues[run.queue_index(row, task)].class;
-                waiter.ready.entry(class).or_default().push(row);
+                waiter
+                    .ready
+                    .entry(QueueId { slot, class })
+                    .or_default()
+                    .push(row);
             }
             (NodeStatus::Leased, NodeKind::Composite(_)) => groups.extend(node.group()),
             (NodeStatus::Leased, _) if self.scheduler.waiting_leases.contains(&fence) => {
@@ -280,6 +338,11 @@ impl State {
             _ => waiter.has_active_step |= node.is_in_progress() || run.waits.contains_key(&row),
         }
     }
+}
+
+fn ready_classes<'a>(waiters: impl Iterator<Item = &'a Waiter>) -> BTreeSet<ClassNo> {
+    let queues = waiters.flat_map(|waiter| waiter.ready.keys());
+    queues.map(|queue| queue.class).collect()
 }
 
 impl Waiter {
@@ -315,9 +378,11 @@ impl RunRow {
         self.open_frames
             .iter_from(&(group, 0))
             .take_while(move |((owner, _), _)| *owner == group)
-            .flat_map(|(_, frame)| {
-                let first = self.frames.get(*frame).first_row;
-                first..first + self.section(*frame).len()
-            })
+            .flat_map(|(_, frame)| self.rows_in(*frame))
+    }
+
+    fn rows_in(&self, frame: u32) -> Range<u32> {
+        let first = self.frames.get(frame).first_row;
+        first..first + self.section(frame).len()
     }
 }

@@ -75,9 +75,10 @@ impl State {
             return false;
         };
         // A machine that is too small for all ranks of a local run lets them share what it has,
-        // once nothing else runs on it.
+        // once nothing else runs on it. A step that waits for others uses no CPUs, but may hold GPUs.
         capacity as usize >= self.ranks_per_worker(class)
-            || self.workers.get(worker).used_cpu_millis == 0
+            || (self.workers.get(worker).used_cpu_millis == 0
+                && self.fits_beside_waiting(class, worker))
     }
 
     /// The worker of each rank. Those on which the step has failed are taken last, but a gang never

@@ -220,11 +220,15 @@ impl State {
                     !free.covers(class.allocation) && whole.covers(class.smallest_allocation());
                 (would_help && self.is_overdue(since)).then_some(since)
             },
-            |class| whole.covers(self.scheduler.classes[class].attempt_allocation()),
+            |class| {
+                whole.covers(self.scheduler.classes[class].attempt_allocation())
+                    && !self.is_behind_waiting_steps(class)
+            },
         )
     }
 
-    /// The holder keeps the quota until it gets a lease, also while it waits for a worker.
+    /// The holder keeps the quota until it gets a lease, also while it waits for a worker. But if
+    /// waiting steps occupy its workers, their calls must get the quota first.
     fn keeps_quota_reservation(&self, class_no: ClassNo) -> bool {
         let class = &self.scheduler.classes[class_no];
         !class.waiting.is_empty()
@@ -234,5 +238,6 @@ impl State {
                 .attainable_quota(&class.namespace)
                 .covers(class.attempt_allocation())
             && self.has_usable_worker(class_no)
+            && !self.is_behind_waiting_steps(class_no)
     }
 }

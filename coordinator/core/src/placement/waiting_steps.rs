@@ -155,13 +155,18 @@ impl State {
         worker: WorkerNo,
         is_selected: impl Fn(Fence) -> bool,
     ) -> Option<&str> {
+        let ranks = self.ranks_per_worker(class) as u64;
         let class = &self.scheduler.classes[class];
         let worker = self.workers.get(worker);
         if worker.waiting.is_empty() {
             return None;
         }
 
-        for (name, needed) in class.placement.whole_amounts() {
+        for (name, mut needed) in class.placement.whole_amounts() {
+            // The ranks of a local run can share the machine's memory, but each needs its GPUs.
+            if name == GPUS && ranks > 1 {
+                needed = class.placement.gpus_of_all_ranks();
+            }
             let mut left = amount_of(&worker.resources, name);
             for fence in &worker.waiting {
                 if is_selected(*fence)
@@ -178,7 +183,7 @@ impl State {
                     .filtered(|fence| worker.waiting.contains(&fence) && is_selected(fence));
                 let unused = left.saturating_sub(shares.device_count());
                 match class.placement.gpu_share() {
-                    Some(share) => shares.slots(&class.namespace, share, unused) > 0,
+                    Some(share) => shares.slots(&class.namespace, share, unused) >= ranks,
                     None => unused >= needed,
                 }
             } else {

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use dagmar_common::graph::Graph;
-use dagmar_common::ids::{Fence, RunNo, WorkerId, WorkerNo};
+use dagmar_common::ids::{Fence, RunNo, Session, WorkerId, WorkerNo};
 use dagmar_common::lease::{CallOutcome, StepProgress, StepRequest, TrialStatus};
 use dagmar_common::limits::RESERVE_AFTER;
 use dagmar_common::time::Span;
@@ -15,9 +15,10 @@ use super::exclusive::advance;
 use super::harness::{Harness, WORKER, hello};
 use super::pools::set_rate;
 use super::random::{Rng, seeds};
+use super::waits::{child_step, submit_child};
 use crate::command::{Command, WorkerHello};
 use crate::namespaces::NamespaceSetting::{CpuMillis, Gpus};
-use crate::query::WaitReason;
+use crate::query::{DecisionKind, WaitReason};
 
 /// The first lease, which is that of the first run's function.
 const FIRST: Fence = Fence(1);
@@ -172,10 +173,75 @@ fn a_call_does_not_fail_while_another_worker_may_take_it_later() {
 }
 
 #[test]
+fn a_call_does_not_wait_forever_for_a_worker_that_left_while_idle() {
+    let mut harness = cluster(1, 1);
+    let worker = WorkerId(99);
+    add_worker(&mut harness, worker, 1, 1);
+    let session = Session(1);
+    harness.apply(vec![Command::WorkerSuspended { worker, session }]);
+    harness.submit(&function_graph(with_gpu("f")), &[]);
+    await_calls(&mut harness, FIRST, "gpu", &[1]);
+    reach_deadline(&mut harness);
+    assert_eq!(failures(&harness, FIRST), "");
+    reach_deadline(&mut harness);
+    assert!(failures(&harness, FIRST).contains("GPUs"));
+}
+
+#[test]
+fn a_function_that_blocks_nobody_survives_the_deadlock_of_others() {
+    let mut harness = cluster(3, 2);
+    for function in [with_gpu("f"), with_gpu("f"), task("f").mutex("db")] {
+        harness.submit(&function_graph(function), &[]);
+    }
+    let fences = [1, 2, 3].map(Fence);
+    for fence in fences {
+        await_calls(&mut harness, fence, "gpu", &[1]);
+    }
+    reach_deadline(&mut harness);
+    let have_failed = fences.map(|fence| !failures(&harness, fence).is_empty());
+    assert_eq!(have_failed, [false, true, false]);
+}
+
+#[test]
+fn a_deadlock_through_a_child_run_is_found() {
+    let mut harness = cluster(1, 1);
+    define(&mut harness, "child", graph(&[child_step()]));
+    let run = harness.submit(&function_graph(with_gpu("f")), &[("target", "prod")]);
+    await_calls(&mut harness, FIRST, "child", &[1]);
+    // The row of the call follows the three rows of the pipeline.
+    let DecisionKind::Child(request) = harness.state.decision_request(run, 3).unwrap().kind else {
+        panic!("the call starts no child run");
+    };
+    let child = submit_child(&mut harness, &graph(&[with_gpu("x")]), &request.parent).unwrap();
+    reach_deadline(&mut harness);
+    assert_eq!(harness.run_result(child), "run ✗");
+    assert_eq!(progress(&harness, FIRST).deliveries.len(), 1);
+}
+
+#[test]
+fn a_local_call_with_nodes_needs_the_gpus_of_all_its_ranks() {
+    let mut harness = cluster(2, 2);
+    harness.apply(vec![Command::Hello(WorkerHello {
+        enforces_pools: true,
+        resources: vec![("gpus".to_owned(), 2)],
+        ..hello(WORKER, 1, 2)
+    })]);
+    define(&mut harness, "ranks", graph(&[with_gpu("t").nodes(2)]));
+    harness.submit(&function_graph(with_gpu("f")), &[]);
+    await_calls(&mut harness, FIRST, "ranks", &[1]);
+    assert_eq!(harness.running_paths(), ["f"]);
+    reach_deadline(&mut harness);
+    assert!(failures(&harness, FIRST).contains("GPUs"));
+}
+
+#[test]
 fn nothing_is_reserved_for_a_step_that_needs_the_gpu_of_a_waiting_function() {
     let mut limited = cluster(8, 8);
     limited.configure("default", &[CpuMillis(Some(1_000)), Gpus(Some(1))]);
-    for mut harness in [cluster(1, 1), limited] {
+    // Here `other` lacks the quota at first, and then only the worker's GPU.
+    let mut few_cpus = cluster(8, 1);
+    few_cpus.configure("default", &[CpuMillis(Some(1_000))]);
+    for mut harness in [cluster(1, 1), limited, few_cpus] {
         harness.submit(&function_graph(with_gpu("f")), &[]);
         harness.submit(&graph(&[with_gpu("other")]), &[]);
         advance(&mut harness, RESERVE_AFTER);
@@ -184,24 +250,40 @@ fn nothing_is_reserved_for_a_step_that_needs_the_gpu_of_a_waiting_function() {
     }
 }
 
+/// A run whose producer has started, and holds the only GPU.
+fn stream_into(consumer: Step) -> Harness {
+    let mut stream = map("each", "p", &[consumer]).needs(&["p"]);
+    if let StepKind::Map { items, .. } = &mut stream.kind {
+        items.stream = true;
+    }
+    let mut harness = cluster(1, 1);
+    harness.submit(&graph(&[with_gpu("p").returns("p"), stream]), &[]);
+    harness
+}
+
+fn continues_after_waiting(mut harness: Harness) -> bool {
+    let item = StepRequest::Yield(Value::infer("1"));
+    send(&mut harness, FIRST, vec![item, StepRequest::Wait]);
+    reach_deadline(&mut harness);
+    progress(&harness, FIRST).yield_limit == u64::MAX
+}
+
 #[test]
 fn a_producer_continues_only_if_its_consumers_cannot_start() {
     let no_worker = task("s").requires("zone", "none");
     for (consumer, continues) in [(task("s"), false), (with_gpu("s"), true), (no_worker, true)] {
-        let mut stream = map("each", "p", &[consumer]).needs(&["p"]);
-        if let StepKind::Map { items, .. } = &mut stream.kind {
-            items.stream = true;
-        }
-        let mut harness = cluster(1, 1);
-        harness.submit(&graph(&[with_gpu("p").returns("p"), stream]), &[]);
-        send(
-            &mut harness,
-            FIRST,
-            vec![StepRequest::Yield(Value::infer("1")), StepRequest::Wait],
-        );
-        reach_deadline(&mut harness);
-        assert_eq!(progress(&harness, FIRST).yield_limit == u64::MAX, continues);
+        assert_eq!(continues_after_waiting(stream_into(consumer)), continues);
     }
+}
+
+#[test]
+fn a_producer_finishes_while_all_workers_are_drained() {
+    let mut harness = stream_into(task("s"));
+    harness.apply(vec![Command::Drain {
+        worker: WORKER,
+        enabled: true,
+    }]);
+    assert!(continues_after_waiting(harness));
 }
 
 #[test]
