@@ -101,6 +101,23 @@ fn with_requests(check: impl FnOnce(&[Request<'_>])) {
         Request::RemoveEnvironment { id: 3 },
         Request::List,
         Request::Shutdown { grace_us: 5 },
+        Request::Pace {
+            fence: 7,
+            pool: 8,
+            spacing_us: 9,
+        },
+        Request::SetWaiting {
+            fence: 7,
+            wait: Some(Wait {
+                pauses_time_limit: true,
+            }),
+        },
+        Request::SetWaiting {
+            fence: 7,
+            wait: None,
+        },
+        Request::Concurrent { fence: 7 },
+        Request::GiveTurn { fence: 7 },
     ]);
 }
 
@@ -200,6 +217,7 @@ fn events() -> Vec<Event<'static>> {
                 cause: ExitCause::Stopped,
             },
         ]),
+        Event::AwaitsTurn { fence: 9 },
     ]
 }
 
