@@ -164,7 +164,10 @@ impl<'a> Findings<'a> {
     ) -> Result<Self, Error> {
         let mut findings = Findings {
             steps: StepTable::new(state, target.path.is_some()),
-            failures: Failures::default(),
+            failures: match target.path {
+                Some(_) => Failures::including_caught(),
+                None => Failures::default(),
+            },
             metrics: Metrics::default(),
             selected: SelectedStep::default(),
             environments: BTreeMap::new(),

@@ -14,6 +14,7 @@ use dagmar_common::step_path::format_step_path;
 
 use super::Screen;
 use super::map_items::Items;
+use super::step_output::EXCEPTION_FOR_CALLER;
 use super::text::{self, escaped, truncate, truncate_middle, wrapped};
 
 /// Failed steps that are listed.
@@ -21,6 +22,8 @@ const STEPS_MAX: usize = 5;
 const NAME_WIDTH_MIN: usize = 30;
 /// Lines for the listed steps and their output.
 const STEP_LINES: usize = 10;
+/// Starts the reason of a section whose function has made other calls than in an earlier attempt.
+const WARNING: &str = "warning: ";
 
 /// The rows on the screen of one line of output.
 type WrappedLine = Vec<String>;
@@ -32,6 +35,12 @@ pub struct Failures {
     shown: Vec<NamedStep>,
     /// All failed steps, including those that are shown.
     count: u64,
+    /// The failed steps in calls whose functions have succeeded. They are not part of `count`.
+    caught_count: u64,
+    /// Whether those steps are instead listed like any other.
+    includes_caught: bool,
+    /// The first warning, with the name of its step.
+    first_warning: Option<String>,
     /// The first map that has succeeded although items failed.
     first_tolerant_map: Option<NamedStep>,
     items: Items,
@@ -62,9 +71,23 @@ impl NamedStep {
 }
 
 impl Failures {
+    /// For a user who has asked about one step, and so wants to see even a caught failure.
+    pub fn including_caught() -> Self {
+        Failures {
+            includes_caught: true,
+            ..Failures::default()
+        }
+    }
+
     pub fn push(&mut self, entry: &RunLogEntry) {
         self.items.push(entry);
         if let RunLogEntry::Node(node) = entry
+            && node.reason.starts_with(WARNING)
+        {
+            let name = self.items.name(&node.path);
+            self.first_warning
+                .get_or_insert_with(|| format!("{name}  {}", escaped(&node.reason)));
+        } else if let RunLogEntry::Node(node) = entry
             && has_tolerated_failures(node)
             && self.first_tolerant_map.is_none()
         {
@@ -86,6 +109,10 @@ impl Failures {
     fn add(&mut self, failure: FailedStep) {
         // The run would have ended in the same way without a dropped call or item.
         if failure.frames.iter().any(|outer| outer.frame.is_dropped()) {
+            return;
+        }
+        if is_caught(&failure) && !self.includes_caught {
+            self.caught_count += failure.count;
             return;
         }
         self.count += failure.count;
@@ -134,23 +161,34 @@ impl Failures {
         }
     }
 
-    /// Renders the report; empty if nothing failed. `run` is the reference to use in hints.
+    /// Renders the report; empty if there is nothing to say. `run` is the reference for hints.
     pub fn lines(mut self, run: &str, screen: &Screen) -> Vec<String> {
         if let Some(failure) = self.finder.finish() {
             self.add(failure);
         }
 
+        let mut lines = Vec::new();
+        if self.caught_count > 0 {
+            let failures = display::format_count(self.caught_count, "failure");
+            lines.push(format!(
+                "  calls  {failures} handled by the calling function"
+            ));
+        }
+        if let Some(warning) = &self.first_warning {
+            lines.extend(wrapped(warning, "  ", screen.width));
+        }
+
         // Tolerated failures go last, since they are not why the run has failed.
         self.shown.sort_by_key(|failure| failure.is_tolerated);
         let Some(first) = self.shown.first() else {
-            return Vec::new();
+            return lines;
         };
         let outputs: Vec<Vec<WrappedLine>> = self
             .shown
             .iter()
             .map(|step| last_lines(&step.node, screen))
             .collect();
-        let mut lines = vec![String::new()];
+        lines.push(String::new());
         for ((failure, output), share) in self.shown.iter().zip(&outputs).zip(shares(&outputs)) {
             lines.push(headline(failure, screen.width));
             lines.extend(tail(output, share));
@@ -179,6 +217,14 @@ impl Failures {
         }
         lines
     }
+}
+
+/// Whether the step is in a call whose function has succeeded nevertheless.
+fn is_caught(failure: &FailedStep) -> bool {
+    failure
+        .frames
+        .iter()
+        .any(|outer| outer.frame.is_call() && outer.composite_status == NodeStatus::Succeeded)
 }
 
 /// Whether `node` is a composite that has succeeded although items failed. Its reason then says so:
@@ -258,10 +304,6 @@ fn attempt_details(last: &AttemptRecord) -> String {
     }
     details.join(", ")
 }
-
-/// Starts the line in which a failed call repeats its exception for the function that awaits it.
-/// See `sdk/python/src/dagmar/runtime/exceptions.py`.
-const EXCEPTION_FOR_CALLER: &str = "dagmar: raised ";
 
 fn last_lines(node: &NodeRecord, screen: &Screen) -> Vec<WrappedLine> {
     let Some(last) = node.attempts.last() else {

@@ -15,6 +15,7 @@ const REASONS_MAX: usize = 10;
 
 const DROPPED: &str =
     "dropped from the result: only an earlier attempt of the function or producer asked for it";
+const CAUGHT: &str = "the calling function has handled this failure";
 
 /// Explains the end of the run, or that of the step at `path`, and every failed step inside.
 pub fn why(
@@ -36,6 +37,8 @@ pub fn why(
 
     // The last frame and those around it, outermost first.
     let mut frames: Vec<FrameRecord> = Vec::new();
+    // The composites around the last step that have succeeded.
+    let mut successful_composites: Vec<String> = Vec::new();
     let mut omitted_failures = 0_u64;
     let mut omitted_marks = 0_u64;
     for entry in entries {
@@ -52,6 +55,17 @@ pub fn why(
 
             // In the run log, a frame precedes the steps in it.
             frames.retain(|outer| is_inside(&node.path, &outer.path));
+            successful_composites.retain(|outer| is_inside(&node.path, outer));
+            if node.frame_count > 0 && node.status == NodeStatus::Succeeded {
+                successful_composites.push(node.path.to_string());
+            }
+            let is_caught = |frame: &FrameRecord| {
+                frame.is_call()
+                    && successful_composites
+                        .iter()
+                        .any(|it| it == frame.composite())
+            };
+
             let is_dropped = frames.iter().any(FrameRecord::is_dropped);
             let has_failed = node.status == NodeStatus::Failed;
             let is_selected = match path {
@@ -67,6 +81,8 @@ pub fn why(
                 let mut explanation = explain_node(&node, item);
                 if is_dropped {
                     explanation.details.push(DROPPED.to_owned());
+                } else if has_failed && frames.iter().any(is_caught) {
+                    explanation.details.push(CAUGHT.to_owned());
                 }
                 reasons.push(explanation);
             } else if has_failed {

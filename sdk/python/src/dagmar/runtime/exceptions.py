@@ -11,6 +11,7 @@ import ast
 import os
 import re
 import sys
+import traceback
 from contextlib import suppress
 from typing import Any
 
@@ -23,6 +24,8 @@ _IN_A_CALL = re.compile(r"_steps(_\d+)?\[\d+\]\.")
 #: The engine keeps 4 KiB, which must also hold the end of the traceback.
 _MESSAGE_BYTES_MAX = 800
 _FIELDS_BYTES_MAX = 1000
+#: The engine also keeps only 20 lines.
+_MESSAGE_LINES_MAX = 10
 #: Built-in exceptions keep these outside of their `__dict__`.
 _BUILT_IN_FIELDS = ("args", "errno", "strerror", "filename", "name")
 #: Raising one of these would silently end a loop of the function.
@@ -43,7 +46,21 @@ def describe(error: BaseException) -> str:
     ]
     names = dict.fromkeys(f"{it.__module__}:{it.__qualname__}" for it in classes)
     description = {"classes": list(names), "message": _message(error), "fields": _fields(error)}
-    return f"{_PREFIX}{description!r}\n"
+    return f"{_PREFIX}{description!r}\n{_summary(error)}"
+
+
+def _summary(error: Exception) -> str:
+    """A last line for people, unless the end of the log will have an ordinary traceback.
+
+    Without a traceback, progress and alerts quote the last line that starts with `dagmar:`.
+    """
+    text = "".join(traceback.format_exception_only(type(error), error))
+    is_short = len(text.encode(errors="replace")) <= _MESSAGE_BYTES_MAX
+    is_group = hasattr(type(error), "exceptions")
+    if is_short and text.count("\n") <= _MESSAGE_LINES_MAX and not is_group:
+        return ""
+    # `repr` gives a single line, in which a secret of several lines is still masked.
+    return f"dagmar: {type(error).__name__}: {_message(error)!r}\n"
 
 
 def _message(error: Exception) -> str:
