@@ -54,6 +54,32 @@ async def billing(amount: int) -> int:
 def bill(amount: int = 5):
     return billing(amount)
 
+@dg.dynamic
+async def epochs() -> int:
+    model = await double.options(key="first")(3)
+    while os.path.exists("OUTSIDE.waiting"):
+        time.sleep(0.01)
+    return await check(model)
+
+@dg.pipeline
+def keyed():
+    return epochs()
+
+@dg.task
+def complain() -> int:
+    raise ValueError("wordy " * 1000)
+
+@dg.dynamic
+async def careful() -> int:
+    try:
+        return await complain()
+    except ValueError:
+        return 0
+
+@dg.pipeline
+def caught():
+    return careful()
+
 @dg.task
 def numbers() -> Iterator[int]:
     if is_broken():
@@ -151,7 +177,7 @@ fn a_retry_repeats_only_the_calls_whose_results_may_change() {
 }
 
 #[test]
-fn an_explicit_key_outlives_a_change_of_code_but_not_of_inputs() {
+fn the_key_of_a_payment_outlives_a_change_of_code_but_not_of_inputs() {
     with_broken_program(|scenario| {
         scenario.dagmar("run flow.py:bill --run-id r", 1);
         assert_eq!(scenario.take_notes(), "double5 check10");
@@ -163,6 +189,55 @@ fn an_explicit_key_outlives_a_change_of_code_but_not_of_inputs() {
         scenario.edit("check(paid)", "check(paid + 1)");
         scenario.dagmar("retry r", 0);
         assert_eq!(scenario.take_notes(), "check11");
+    });
+}
+
+#[test]
+fn an_explicit_key_does_not_hide_an_edited_argument() {
+    with_broken_program(|scenario| {
+        let waiting = format!("{}.waiting", scenario.outside);
+        std::fs::write(&waiting, "").unwrap();
+        let run = scenario.target.start("r", &["flow.py:keyed"]);
+        wait_until("the first call has succeeded", || {
+            let summary = scenario.target.service.summary(&run).ok()?;
+            (summary.counts.succeeded == 1).then_some(())
+        });
+        scenario.dagmar("cancel r", 0);
+        scenario.target.dagmar(&["wait", "r"]);
+        std::fs::remove_file(waiting).unwrap();
+        assert_eq!(scenario.take_notes(), "double3");
+
+        scenario.edit(")(3)", ")(4)");
+        scenario.dagmar("retry r", 1);
+        assert_eq!(scenario.take_notes(), "double4 check8");
+
+        scenario.edit(")(4)", ")(5)");
+        scenario.dagmar("retry r", 1);
+        assert_eq!(scenario.take_notes(), "double5 check10");
+
+        scenario.repair();
+        scenario.edit("check(model)", "check(model + 1)");
+        let retried = scenario.target.dagmar(&["retry", "r", "--keep-successful"]);
+        assert_eq!(scenario.take_notes(), "check11");
+        assert!(
+            retried.err.contains("epochs_steps  warning:"),
+            "{retried:?}"
+        );
+    });
+}
+
+#[test]
+fn a_caught_failure_is_counted_without_its_traceback() {
+    with_broken_program(|scenario| {
+        let command = ["run", "flow.py:caught", "--run-id", "r", "--logs"];
+        let output = scenario.target.dagmar(&command);
+        let text = format!("{}{}", output.out, output.err);
+        assert!(text.contains("1 failure handled"), "{text}");
+        assert!(!text.contains("dagmar: raised"), "{text}");
+
+        assert!(!scenario.dagmar("show r", 0).contains("wordy"));
+        assert!(scenario.dagmar("why r", 0).contains("has handled"));
+        scenario.assert_shows("r/careful_steps[0].complain", "ValueError");
     });
 }
 

@@ -88,6 +88,14 @@ impl PlanReason {
         }
     }
 
+    pub(super) fn concerns_code(&self) -> bool {
+        match self {
+            Self::SourceChanged(_) | Self::SourceUnknown(_) => true,
+            Self::FileChanged { .. } => !self.concerns_inputs(),
+            _ => false,
+        }
+    }
+
     pub fn join(reasons: &[PlanReason]) -> String {
         reasons
             .iter()

@@ -22,6 +22,7 @@ use dagmar_common::ignored_paths::IgnoredPaths;
 use dagmar_common::limits::IGNORED_PATHS_MAX;
 use dagmar_common::map_items::ItemsRequest;
 use dagmar_common::record::compare::{Difference, wildcard_path};
+use dagmar_common::record::json::StepIndex;
 use dagmar_common::record::{NodeRecord, NodeStatus, RunRecord, Submission, SuccessMark};
 use dagmar_common::value::Value;
 use dagmar_coordinator_core::retry::{
@@ -204,9 +205,21 @@ struct SourceKey<'a> {
 impl<'a> StepReview<'a> {
     fn add_steps(&mut self, tasks: &TaskIndex<'a>) -> Result<(), Error> {
         let run = self.run;
+        let index = StepIndex::of(&run.graph);
+        let makes_calls = |path: &str| {
+            index
+                .locate(path)
+                .is_some_and(|(section, node)| run.graph.calls_section(section, node).is_some())
+        };
         run.for_each_step(|step| {
             let has_result = matches!(step.status, NodeStatus::Succeeded | NodeStatus::Failed);
-            if has_result && let Some(task) = tasks.get(&step.path) {
+            // A cancelled function has no result, but it has chosen the arguments of calls that do.
+            let is_cancelled_function = step.status == NodeStatus::Cancelled
+                && !step.attempts.is_empty()
+                && makes_calls(&step.path);
+            if (has_result || is_cancelled_function)
+                && let Some(task) = tasks.get(&step.path)
+            {
                 self.add_step(step, task)?;
             }
             Ok(())

@@ -183,11 +183,13 @@ impl<'a> RerunSearch<'a> {
         function_runs: bool,
     ) {
         // An explicit key hides the arguments. The function can have computed them from its own
-        // inputs, and from the result of any earlier call.
-        let mut has_new_inputs = self.changes.is_some_and(|changes| {
-            let reasons = changes.own_reasons(&section.function_path);
-            reasons.iter().any(PlanReason::concerns_inputs)
-        });
+        // inputs, from constants in its code, and from the result of any earlier call.
+        let reasons = self
+            .changes
+            .map(|changes| changes.own_reasons(&section.function_path))
+            .unwrap_or_default();
+        let has_new_code = reasons.iter().any(PlanReason::concerns_code);
+        let mut has_new_inputs = reasons.iter().any(PlanReason::concerns_inputs);
 
         // In the order of their ends, calls follow all calls whose results they can have got.
         let mut calls = Vec::from_iter(section.calls);
@@ -201,7 +203,10 @@ impl<'a> RerunSearch<'a> {
                 .producers
                 .iter()
                 .any(|key| known_keys.contains(key) && !kept_keys.contains(key));
-            let is_outdated = has_new_producer || (call.has_explicit_key && has_new_inputs);
+            // The key of a payment names its effect, which a repair of the function must not repeat.
+            let may_hide_new_arguments = call.has_explicit_key
+                && (has_new_inputs || (has_new_code && self.is_idempotent(section, call)));
+            let is_outdated = has_new_producer || may_hide_new_arguments;
             if is_outdated && (function_runs || is_dropped) {
                 self.restart_call(&path);
             }
@@ -212,6 +217,23 @@ impl<'a> RerunSearch<'a> {
                 kept_keys.insert(call.key);
             }
         }
+    }
+
+    fn is_idempotent(&self, section: &SectionWithCalls<'_>, call: &RecordedCall) -> bool {
+        let mut bodies = Vec::from_iter(section.composite.definition(call.definition));
+        while let Some(number) = bodies.pop() {
+            let body = self.graph.section(number);
+            for node in body.nodes() {
+                let kind = body.kind(node);
+                if self.graph.runs_once(kind) {
+                    return false;
+                }
+                if let NodeKind::Composite(composite) = kind {
+                    bodies.extend(self.graph.composite(composite).sections());
+                }
+            }
+        }
+        true
     }
 
     fn restart_call(&mut self, path: &str) {
