@@ -80,7 +80,7 @@ pub fn file_request(path: &str) -> OutputValue {
 }
 
 /// The [path](Artifact::path) of the artifact in an output; None for other kinds of outputs.
-pub(crate) fn path_in_key(key: &str) -> Option<&str> {
+pub fn path_in_key(key: &str) -> Option<&str> {
     let name = OutputKind::File.name_in(key)?;
     Some(
         name.split_once(TREE_SEPARATOR)

@@ -44,6 +44,8 @@ pub(crate) struct SchedulingClass {
     pub concurrency: Option<Concurrency>,
     /// Set if its trials can wait for other steps: the number of composites around them.
     pub waiting_depth: Option<u32>,
+    /// The number of streams that the items of its trials have passed through before.
+    pub stream_stage: u32,
     /// Mean run time of its trials, in microseconds times [`MEAN_SCALE`]; None until one has ended.
     pub mean_duration: Option<u64>,
     /// Log time since which no trial of the class could be placed.
@@ -133,6 +135,7 @@ impl SchedulingClass {
             pool: None,
             concurrency: None,
             waiting_depth: None,
+            stream_stage: 0,
             mean_duration: None,
             waiting: BTreeSet::new(),
             blocked_since: now,

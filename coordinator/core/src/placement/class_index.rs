@@ -42,6 +42,8 @@ pub(super) struct ServingOrder {
     run: RunNo,
     /// Steps of this class already wait for other steps of the run, so those go before any more.
     has_waiting_leases: bool,
+    /// Items finish a chain of streams before further ones enter it.
+    stream_stage: Reverse<u32>,
     ready_sequence: Option<u64>,
 }
 
@@ -209,6 +211,7 @@ impl State {
             leases: head.leases,
             run: head.run,
             has_waiting_leases: queue.waiting_leases > 0,
+            stream_stage: Reverse(class.stream_stage),
             ready_sequence: first_row.map(|row| run.nodes.get(row).ready_sequence()),
         })
     }

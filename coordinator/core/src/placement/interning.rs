@@ -9,6 +9,7 @@ use dagmar_common::pool::PoolId;
 use dagmar_common::time::LogTime;
 
 use super::shared_processes::Concurrency;
+use super::stream_stages::stream_stages;
 use super::waiting_steps::waiting_depths;
 use super::{ClassNo, Scheduler, SchedulingClass, remove_from_group};
 use crate::exceeded::{LimitExceeded, NamespaceLimit};
@@ -32,10 +33,11 @@ struct Requirements {
     is_isolated: bool,
     concurrency: Option<Concurrency>,
     waiting_depth: Option<u32>,
+    stream_stage: u32,
 }
 
 impl Requirements {
-    fn of_task(task: &Task, waiting_depth: Option<u32>) -> Self {
+    fn of_task(task: &Task, waiting_depth: Option<u32>, stream_stage: u32) -> Self {
         Requirements {
             resources: task.resources,
             guarantees: task.guarantees,
@@ -44,6 +46,7 @@ impl Requirements {
             is_isolated: false,
             concurrency: Concurrency::of(task),
             waiting_depth,
+            stream_stage,
         }
     }
 
@@ -56,6 +59,7 @@ impl Requirements {
             is_isolated: class.is_isolated,
             concurrency: class.concurrency.clone(),
             waiting_depth: class.waiting_depth,
+            stream_stage: class.stream_stage,
         }
     }
 
@@ -66,6 +70,7 @@ impl Requirements {
             is_isolated: self.is_isolated,
             concurrency: self.concurrency,
             waiting_depth: self.waiting_depth,
+            stream_stage: self.stream_stage,
             ..SchedulingClass::new(namespace.clone(), self.resources, self.guarantees, now)
         }
     }
@@ -136,6 +141,7 @@ impl Scheduler {
             pool: original.pool.clone(),
             concurrency: original.concurrency.clone(),
             waiting_depth: original.waiting_depth,
+            stream_stage: original.stream_stage,
             placement: original.placement.clone(),
             ..SchedulingClass::new(namespace, original.resources, original.guarantees, now)
         }
@@ -184,8 +190,10 @@ impl State {
         // Many tasks have equal requirements. Give each distinct set a position in `classes`.
         let mut distinct = BTreeMap::new();
         let mut task_positions = Vec::with_capacity(graph.tasks.len());
-        for (task, waiting_depth) in graph.tasks.iter().zip(waiting_depths(graph, depth)) {
-            let requirements = Requirements::of_task(task, waiting_depth);
+        let depths = waiting_depths(graph, depth);
+        let stages = stream_stages(graph);
+        for (index, task) in graph.tasks.iter().enumerate() {
+            let requirements = Requirements::of_task(task, depths[index], stages[index]);
             let next = distinct.len();
             task_positions.push(*distinct.entry(requirements).or_insert(next));
         }

@@ -32,6 +32,7 @@ mod reservations;
 mod resident_affinity;
 mod room;
 pub(crate) mod shared_processes;
+mod stream_stages;
 mod summary_tree;
 mod waiting_steps;
 mod worker_index;

@@ -842,6 +842,7 @@ impl Pack for SchedulingClass {
             self.turns_lost.pack(writer);
             self.concurrency.pack(writer);
             self.waiting_depth.pack(writer);
+            self.stream_stage.pack(writer);
         }
         self.is_isolated.pack(writer);
         self.pool.pack(writer);
@@ -864,6 +865,7 @@ impl Pack for SchedulingClass {
             class.turns_lost = Pack::unpack(reader)?;
             class.concurrency = Pack::unpack(reader)?;
             class.waiting_depth = Pack::unpack(reader)?;
+            class.stream_stage = Pack::unpack(reader)?;
         }
         class.is_isolated = Pack::unpack(reader)?;
         class.pool = Pack::unpack(reader)?;

@@ -122,6 +122,16 @@ fn an_item_passes_through_a_chain_while_its_producer_runs() {
 }
 
 #[test]
+fn a_later_stage_goes_before_the_backlog_of_an_earlier_one() {
+    let mut run = StreamRun::start(&[producer(), stream("a", "p"), stream("b", "a")]);
+    run.harness
+        .change_ruleset(|ruleset| ruleset.prefetch_leases = 0);
+    run.yield_items(&Vec::from_iter(0..20));
+    run.echo("a.0.s");
+    assert!(run.harness.running_paths().contains(&"b.0.s"));
+}
+
+#[test]
 fn a_retried_producer_keeps_the_items_that_it_yields_again_and_drops_the_others() {
     let each = stream("a", "p").with_fail_fast();
     let mut run = StreamRun::start(&[producer(), each, task("z").needs(&["a"])]);
