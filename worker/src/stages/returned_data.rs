@@ -6,7 +6,7 @@
 //! Python SDK names a path or a pickle inside a value.
 
 use std::cell::RefCell;
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::path::{Path, PathBuf};
 
 use dagmar_common::data::{DataRef, FileContent, display_path};
@@ -119,6 +119,8 @@ pub struct Returner<'a> {
     pub allowed: &'a [PathBuf],
     /// The listings of input directories that were loaded so far.
     pub listings: RefCell<HashMap<Digest, Option<Tree>>>,
+    /// The canonical paths of the files and directories that were stored so far.
+    pub stored_paths: RefCell<HashSet<PathBuf>>,
 }
 
 impl Returner<'_> {
@@ -180,6 +182,13 @@ impl Returner<'_> {
                 .attempts
                 .returned_paths
                 .claim(self.fence, origin)?;
+        }
+        // The SDK returns a copy. Its original stays in the workspace, but is not lost with it.
+        if let Some(original) = json["origin"]["path"].as_str() {
+            let original = self.step.directory.join(original);
+            if let Ok(location) = run_as::impersonate(|| original.canonicalize()) {
+                self.stored_paths.borrow_mut().insert(location);
+            }
         }
         match marker {
             Marker::Path { location, kind } => {
@@ -284,6 +293,7 @@ impl Returner<'_> {
             _ => Path::new(parameter),
         };
         let name = mask_path(self.step.masks, name);
+        self.stored_paths.borrow_mut().insert(location.clone());
 
         let step = PutSource {
             disposable: self.disposable_dir(&location),

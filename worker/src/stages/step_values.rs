@@ -68,6 +68,7 @@ impl Workspaces {
             inputs: &inputs,
             allowed: &allowed,
             listings: RefCell::default(),
+            stored_paths: RefCell::default(),
         };
         let mut writer = OutputWriter::new(self.store()?);
         let stored = returner.store_markers(&mut writer, name, value)?;

@@ -4,6 +4,7 @@
 //! that a user who forgot `catalog.put` can see why a file is missing.
 
 use std::cmp::Reverse;
+use std::collections::HashSet;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::thread;
@@ -22,10 +23,26 @@ const LISTED_MAX: usize = 3;
 /// Each thread of the search stops after this many entries.
 const VISITED_MAX: usize = 100_000;
 
+/// What a step has stored.
+#[derive(Clone, Copy)]
+pub struct Stored<'a> {
+    /// The patterns of its artifacts.
+    pub patterns: &'a [PathPattern],
+    /// The canonical paths of the files and directories in its results.
+    pub returned: &'a HashSet<PathBuf>,
+}
+
 /// A note for the run log, largest file first: `model.bin (12.0 MB), plot.png (3.1 kB) and 2 more`.
-/// None if there are no such files. `stored` has the patterns of the files that were stored.
-pub fn summary(directory: &Path, stored: &[PathPattern]) -> Option<OutputValue> {
-    let mut unstored = search(directory, stored, thread::Builder::new());
+/// None if there are no such files.
+pub fn summary(directory: &Path, stored: Stored<'_>) -> Option<OutputValue> {
+    let directory = directory.canonicalize().ok()?;
+    if directory
+        .ancestors()
+        .any(|path| stored.returned.contains(path))
+    {
+        return None;
+    }
+    let mut unstored = search(&directory, stored, thread::Builder::new());
     if unstored.is_empty() {
         return None;
     }
@@ -47,7 +64,7 @@ pub fn summary(directory: &Path, stored: &[PathPattern]) -> Option<OutputValue> 
 }
 
 /// Sizes and paths of unstored files. Uses two threads, because the next step is waiting.
-fn search(directory: &Path, stored: &[PathPattern], helper: thread::Builder) -> Vec<UnstoredFile> {
+fn search(directory: &Path, stored: Stored<'_>, helper: thread::Builder) -> Vec<UnstoredFile> {
     let mut first = Search {
         stored,
         unstored: Vec::new(),
@@ -85,7 +102,7 @@ struct UnstoredFile {
 }
 
 struct Search<'a> {
-    stored: &'a [PathPattern],
+    stored: Stored<'a>,
     unstored: Vec<UnstoredFile>,
     /// Directories still to visit: the path on disk, and the path relative to the top directory.
     pending_dirs: Vec<(PathBuf, String)>,
@@ -115,6 +132,9 @@ impl Search<'_> {
             if is_unmodified_input(&metadata) || name.starts_with('.') || name == PYCACHE_DIR {
                 continue;
             }
+            if self.stored.returned.contains(&entry.path()) {
+                continue;
+            }
 
             let child_path = if path.is_empty() {
                 name.into_owned()
@@ -124,6 +144,7 @@ impl Search<'_> {
 
             let mut matching_patterns = self
                 .stored
+                .patterns
                 .iter()
                 .filter(|pattern| pattern.matches(&child_path));
             if metadata.is_dir() {
@@ -153,7 +174,11 @@ mod tests {
             fs::write(child.join("file"), "data").unwrap();
         }
 
+        let stored = Stored {
+            patterns: &[],
+            returned: &HashSet::new(),
+        };
         let too_large = thread::Builder::new().stack_size(1 << 60);
-        assert_eq!(search(directory.path(), &[], too_large).len(), 2);
+        assert_eq!(search(directory.path(), stored, too_large).len(), 2);
     }
 }

@@ -5,7 +5,7 @@
 //! share. `prepare` runs before the process starts, and `publish` stores its files after it has
 //! ended. Sibling modules add further methods.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::ffi::OsString;
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
@@ -497,9 +497,11 @@ impl Workspaces {
 
         let mut writer = OutputWriter::new(self.store()?);
         let artifacts = writer.put(catalog, &step)?;
-        if let Some(attempt) = &attempt {
-            self.store_returned(&mut writer, attempt, ended, step, &sources, &mut outcome)?;
-        }
+        let returned = if let Some(attempt) = &attempt {
+            self.store_returned(&mut writer, attempt, ended, step, &sources, &mut outcome)?
+        } else {
+            HashSet::new()
+        };
         large_values::offload(&mut writer, &mut outcome.outputs)?;
         outcome.outputs.extend(artifacts);
 
@@ -511,7 +513,7 @@ impl Workspaces {
             ));
         }
         if private.is_some() {
-            note_unstored_files(&mut outcome, ended, catalog);
+            note_unstored_files(&mut outcome, ended, catalog, &returned);
         }
 
         outcome.outputs.sort_by(|a, b| a.key.cmp(&b.key));
@@ -552,7 +554,8 @@ impl Workspaces {
         Ok(())
     }
 
-    /// Stores the data that the outputs name, and leaves references in its place.
+    /// Stores the data that the outputs name, and leaves references in its place. Returns the
+    /// canonical paths of that data.
     fn store_returned(
         &self,
         writer: &mut OutputWriter<'_>,
@@ -561,7 +564,7 @@ impl Workspaces {
         step: PutSource<'_>,
         sources: &ExtraSources,
         outcome: &mut Outcome,
-    ) -> Result<(), Error> {
+    ) -> Result<HashSet<PathBuf>, Error> {
         let task = &*ended.task;
         let kinds = &*attempt.start.kinds;
         returned_data::restore_references(task, kinds, &sources.inputs, &mut outcome.outputs);
@@ -571,7 +574,7 @@ impl Workspaces {
                 .iter()
                 .any(|output| returned_data::names_data(output, kinds));
         if !has_data {
-            return Ok(());
+            return Ok(HashSet::new());
         }
 
         let allowed = self.returnable_dirs(attempt, ended, sources);
@@ -586,8 +589,10 @@ impl Workspaces {
             inputs: &sources.inputs,
             allowed: &allowed,
             listings: Default::default(),
+            stored_paths: Default::default(),
         };
-        returner.store(writer, &mut outcome.outputs)
+        returner.store(writer, &mut outcome.outputs)?;
+        Ok(returner.stored_paths.into_inner())
     }
 
     /// The canonical paths below which a step's outputs may name files.
@@ -782,13 +787,22 @@ fn can_be_recorded(outcome: &Outcome, task: &Task) -> bool {
 }
 
 /// Lists the files that are lost with the workspace, if the outcome has room for that.
-fn note_unstored_files(outcome: &mut Outcome, ended: &EndedTrial, catalog: &Catalog) {
-    let stored: Vec<_> = catalog
+fn note_unstored_files(
+    outcome: &mut Outcome,
+    ended: &EndedTrial,
+    catalog: &Catalog,
+    returned: &HashSet<PathBuf>,
+) {
+    let patterns: Vec<_> = catalog
         .put
         .iter()
         .filter_map(|text| PathPattern::new(text).ok())
         .collect();
-    let summary = run_as::impersonate(|| unstored_files::summary(&ended.directory, &stored));
+    let stored = unstored_files::Stored {
+        patterns: &patterns,
+        returned,
+    };
+    let summary = run_as::impersonate(|| unstored_files::summary(&ended.directory, stored));
     let Some(mut note) = summary else {
         return;
     };
