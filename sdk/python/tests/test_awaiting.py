@@ -18,6 +18,7 @@ import pytest
 import dagmar as dg
 from dagmar.authoring.sections import Expansion
 from dagmar.awaiting import dispatcher
+from dagmar.awaiting.call_keys import CallKeys
 from dagmar.runtime import exceptions, step_channel
 from dagmar.runtime.step_channel import Delivery
 from dagmar.runtime.step_values import DeliveredValue
@@ -87,6 +88,9 @@ class Channel:
 
     def cancel(self, key: str) -> None:
         self._engine.cancelled.append(self._engine.arguments[key])
+
+    def has_recorded_ends(self) -> bool:
+        return True
 
     def close(self) -> None:
         self._stays_open.put(False)
@@ -221,6 +225,48 @@ def test_a_key_stands_for_the_arguments(engine: Engine) -> None:
 
     with pytest.raises(dg.PipelineError, match="needs a `key`"):
         engine.attempt(without_key)
+
+
+@pytest.mark.parametrize("status", ["succeeded", "unknown"])
+def test_a_repetition_replaces_a_withdrawn_failure(status: str) -> None:
+    def keys_after(*deliveries: Delivery) -> list[str]:
+        keys = CallKeys()
+        for delivery in deliveries:
+            keys.add_recorded(delivery)
+        return [keys.take("a" * 64, has_explicit_key=True) for _ in range(3)]
+
+    first, second, third = keys_after()
+    repetition = Delivery(1, second, status, {})
+    assert keys_after(repetition) == [second, first, third]
+    # After a loss, the first call has kept its failure.
+    assert keys_after(Delivery(0, first, "failed", {}), repetition) == [first, second, third]
+
+
+def test_a_reference_is_found_only_among_futures(engine: Engine) -> None:
+    async def body() -> None:
+        call, values = echo(1), {1, 2}
+        with pytest.raises(dg.PipelineError, match="`await`"):
+            _ = call in values
+        done, pending = await asyncio.wait({call})
+        assert call in done
+        assert call not in pending
+        with pytest.raises(dg.PipelineError, match="`await`"):
+            _ = call in {1, 2}
+
+    engine.attempt(body)
+    asyncio.run(dg.dynamic(body)())
+
+
+def test_the_fingerprint_of_a_set_subclass_has_its_attributes_but_no_order(
+    project: Project,
+) -> None:
+    project.write("tags.py", "class Tags(set): pass")
+    program = (
+        "from tags import Tags; from dagmar.awaiting.fingerprints import *; tags = Tags('abcdef')\n"
+        "for tags.owner in (1, 2): print(of_object(tags, id))"
+    )
+    [output] = {project.python("-c", program, env={"PYTHONHASHSEED": n}).stdout for n in "123"}
+    assert len(set(output.split())) == 2
 
 
 def test_a_missing_await_is_refused(engine: Engine) -> None:

@@ -82,3 +82,29 @@ def test_a_map_in_a_task_says_what_to_write(programs: Any, project: Project) -> 
 def test_a_pipeline_cannot_wait(programs: Any) -> None:
     with pytest.raises(dg.PipelineError, match=r"cannot wait for `add`.*@dg\.dynamic"):
         pipeline_of(lambda: programs.add(1).result()).define({})
+
+
+def test_a_second_attempt_does_not_pay_again(programs: Any, project: Project, cluster: str) -> None:
+    function = programs.fails_after_paying.options(retry={"max_attempts": 2, "backoff": "1ms"})
+    pipeline_of(lambda: function(str(project / "ledger"))).run(on=cluster)
+    assert project.read("ledger").split() == ["declined", "paid"]
+
+
+def test_a_retry_of_the_run_does_not_pay_again(programs: Any, project: Project) -> None:
+    with pytest.raises(dg.RunFailed):
+        pipeline_of(lambda: programs.fails_after_paying("ledger")).run(run_id="r")
+    project.dagmar("retry", "r")
+    assert project.read("ledger").split() == ["declined", "paid"]
+
+
+def test_a_returned_directory_counts_as_stored(
+    programs: Any, project: Project, cluster: str
+) -> None:
+    pipeline_of(programs.awaits_a_directory).run(on=cluster, run_id="directory")
+    shown = project.dagmar("show", "directory", "--on", cluster).stdout
+    assert "forgotten" in shown
+    assert "model/" not in shown
+
+
+def test_a_nested_error_names_one_line(programs: Any) -> None:
+    assert pipeline_of(programs.nested_error).run().result.count("awaiting.py:") == 1

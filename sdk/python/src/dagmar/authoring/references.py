@@ -6,9 +6,10 @@ import itertools
 import sys
 from collections.abc import Callable, Generator, Iterator
 from dataclasses import dataclass
+from types import FrameType
 from typing import TYPE_CHECKING, Any, NoReturn, Union
 
-from dagmar.authoring import hints, unpacking
+from dagmar.authoring import hints, membership, unpacking
 from dagmar.authoring.context import BUILDER
 from dagmar.awaiting import loops
 from dagmar.errors import PipelineError
@@ -131,9 +132,14 @@ class FutureLike:
 
         return asyncio.CancelledError()
 
-    def _sequence_number(self) -> int:
+    def _sequence_number(self, caller: FrameType) -> int:
         """A hash that no other has, so that the sets of asyncio never have to use `==`."""
-        if not hasattr(self, "_hash"):
+        was_hashed = hasattr(self, "_hash")
+        if membership.is_meant_for_value(caller, was_hashed=was_hashed):
+            raise PipelineError(
+                "`in` cannot look up a reference; get its value with `await` or `.result()`"
+            )
+        if not was_hashed:
             self._hash = next(_HASHES)
         return self._hash
 
@@ -189,7 +195,7 @@ class Reference(Link, FutureLike):
         # asyncio keeps futures in sets. Anywhere else, a lookup is meant for the value.
         if not (_is_in_dynamic_function() and loops.running()):
             raise _value_needed(self, "look up", _IN_A_TASK)
-        return self._sequence_number()
+        return self._sequence_number(sys._getframe(1))
 
     def __setattr__(self, name: str, value: Any) -> None:
         if name not in self.__slots__ and name not in FutureLike.__slots__:

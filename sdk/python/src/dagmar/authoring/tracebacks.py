@@ -9,7 +9,7 @@ from typing import TypeVar
 from dagmar.authoring import locations
 from dagmar.authoring.graph import Builder
 from dagmar.authoring.references import Reference, ValueNeededError
-from dagmar.errors import PipelineError
+from dagmar.errors import CallFailed, PipelineError
 
 T = TypeVar("T")
 
@@ -22,6 +22,9 @@ def build(builder: Builder, work: Callable[[], T], definition: str) -> T:
     except Exception as error:
         # Once a function has waited, a `ValueError` is more likely that of a call than a misuse.
         if builder.has_waited and not isinstance(error, PipelineError):
+            raise
+        # The error of a nested function already names its line, and must stay a `CallFailed`.
+        if isinstance(error, CallFailed):
             raise
         located = _locate(error, definition)
         if located is None:

@@ -6,7 +6,7 @@ kept here until they have ended. The caller provides the locking.
 
 from __future__ import annotations
 
-from collections import Counter, deque
+from collections import deque
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from enum import Enum, auto
@@ -14,8 +14,8 @@ from typing import Any
 
 from dagmar.authoring.graph import Step
 from dagmar.authoring.references import Variable
-from dagmar.awaiting import fingerprints
 from dagmar.awaiting.arguments import Constant
+from dagmar.awaiting.call_keys import CallKeys
 from dagmar.awaiting.definitions import Argument, Definition, HasRun
 from dagmar.awaiting.deliveries import DeliveryQueue
 from dagmar.errors import StepError
@@ -55,13 +55,13 @@ class Call:
 
 
 class CallTable:
-    def __init__(self, channel: StepChannel, deliveries: DeliveryQueue) -> None:
+    def __init__(self, channel: StepChannel, deliveries: DeliveryQueue, keys: CallKeys) -> None:
         self._channel = channel
         self._deliveries = deliveries
         self._by_key: dict[str, Call] = {}
         self._by_step: dict[Step, Call] = {}
         self._unsent: dict[Call, Definition] = {}
-        self._occurrences: Counter[str] = Counter()
+        self._keys = keys
         self._defined: set[str] = set()
         #: The steps of successful calls that a condition has skipped.
         self._skipped: set[Step] = set()
@@ -69,8 +69,7 @@ class CallTable:
     def add(self, steps: list[Step], definition: Definition) -> Call:
         """Gives a call its key. It is not sent before `start`."""
         identity = definition.identity(self._identify)
-        self._occurrences[identity] += 1
-        key = fingerprints.of_json([identity, self._occurrences[identity]])
+        key = self._keys.take(identity, has_explicit_key=definition.has_explicit_key)
 
         call = Call(key, steps, definition.variables, self.calls_of(definition.needs))
         self._by_key[key] = call

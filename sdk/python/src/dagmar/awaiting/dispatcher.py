@@ -21,6 +21,7 @@ from math import inf
 from typing import TYPE_CHECKING
 
 from dagmar.awaiting import loops
+from dagmar.awaiting.call_keys import CallKeys
 from dagmar.awaiting.call_table import Call, CallTable
 from dagmar.awaiting.deliveries import DeliveryQueue
 from dagmar.errors import Cancelled, StepError
@@ -55,6 +56,10 @@ class Dispatcher:
         #: Protects all of the state, including the table.
         self._lock = threading.Condition()
         self._deliveries = DeliveryQueue()
+        self._keys = CallKeys()
+        self._has_recorded_ends = threading.Event()
+        if not step_channel.has_earlier_calls():
+            self._has_recorded_ends.set()
         #: Why no call can end any more. It fails the step even if the function catches it.
         self.error: BaseException | None = None
         self._is_closed = False
@@ -76,12 +81,15 @@ class Dispatcher:
 
         with self._lock:
             self._channel = step_channel.StepChannel(self._on_progress)
-            self.table = CallTable(self._channel, self._deliveries)
+            self.table = CallTable(self._channel, self._deliveries, self._keys)
         threading.Thread(target=self._serve, name="dagmar-calls", daemon=True).start()
 
     @contextmanager
     def changing(self) -> Iterator[CallTable]:
         """Locks the table, and afterwards sends the requests that the change has caused."""
+        # The key of a call can depend on how the calls of earlier attempts have ended.
+        while not self._has_recorded_ends.wait(_STOP_CHECK_SECONDS):
+            self.check()
         with self._lock:
             self.check()
             if threading.current_thread() is self._function_thread:
@@ -169,6 +177,10 @@ class Dispatcher:
         with self._lock:
             for delivery in deliveries:
                 self._deliveries.add(delivery)
+                if not self._has_recorded_ends.is_set():
+                    self._keys.add_recorded(delivery)
+            if self._channel.has_recorded_ends():
+                self._has_recorded_ends.set()
             if self._channel.error is not None:
                 self.fail(self._channel.error)
             elif deliveries and self._dispatch() < inf:

@@ -59,7 +59,7 @@ class _Hasher:
     def _replace(self, value: Any) -> bytes | None:
         if type(value) is str:
             return b"str " + value.encode(errors="surrogatepass")
-        if self._sorts_sets and type(value) in (set, frozenset):
+        if self._sorts_sets and _is_unordered_set(type(value)):
             return f"{type(value).__name__} {self._hash_set(value)}".encode()
         if type(value) is CodeType:
             # Older versions of Python lack some of the fields.
@@ -75,6 +75,9 @@ class _Hasher:
             self._set_hashes[id(items)] = None
             try:
                 parts = [repr(it) if type(it) in (str, int) else self.hash(it) for it in items]
+                if type(items) not in (set, frozenset):
+                    cls, _, attributes = items.__reduce__()
+                    parts.append(f"subclass {self.hash([cls, attributes])}")
             finally:
                 del self._set_hashes[id(items)]
             self._set_hashes[id(items)] = of_json(sorted(parts))
@@ -83,6 +86,15 @@ class _Hasher:
         if digest is None:
             raise _CyclicSet
         return digest
+
+
+def _is_unordered_set(cls: type) -> bool:
+    """A subclass that iterates or pickles in its own way may have an order that a task can see."""
+    if not issubclass(cls, (set, frozenset)):
+        return False
+    base = set if issubclass(cls, set) else frozenset
+    methods = ("__iter__", "__reduce__", "__reduce_ex__")
+    return all(getattr(cls, name) is getattr(base, name) for name in methods)
 
 
 def _describes_module(entries: dict[Any, Any]) -> bool:

@@ -11,6 +11,7 @@ import copy
 import inspect
 import operator
 import os
+import sys
 from collections.abc import Callable, Coroutine, Generator, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
@@ -181,7 +182,7 @@ class Finished(FutureLike):
         return self._apply(lambda value: not value if isinstance(value, bool) else ~value)
 
     def __hash__(self) -> int:
-        return self._sequence_number()
+        return self._sequence_number(sys._getframe(1))
 
     def __repr__(self) -> str:
         return repr(self._failure.error if self._failure else self._get())

@@ -137,6 +137,11 @@ class StepChannel:
             if self._unsent:
                 self._wake()
 
+    def has_recorded_ends(self) -> bool:
+        """Whether all deliveries from before this attempt have arrived."""
+        end = self.first_delivery_end
+        return end is not None and self._next_delivery >= end
+
     def may_yield(self) -> bool:
         """Whether the consumers and the coordinator are ready for another item."""
         return self._yielded < self._yield_limit and len(self._unaccepted) < _UNACCEPTED_ITEMS_MAX
