@@ -45,7 +45,6 @@ pub(super) enum Job {
     /// Applies a new limit of the caches.
     ResizeCaches,
 }
-
 pub(super) enum JobResult {
     Prepared(
         StartTrial,

@@ -452,6 +452,9 @@ fn reserved_variables_are_never_inherited() {
             "DAGMAR_ENVIRONMENT_REPORT",
             "DAGMAR_EDITABLE_ROOT",
             "DAGMAR_SCHEDULED_TIME",
+            "DAGMAR_UNFINISHED_LISTS",
+            "DAGMAR_CONCURRENCY",
+            "DAGMAR_IGNORE_RESULT",
         ];
 
         // These are added with the attempt's scratch directory.
@@ -461,6 +464,7 @@ fn reserved_variables_are_never_inherited() {
             "DAGMAR_DATA_SOCKET",
             "DAGMAR_DATA_TOKEN",
             "DAGMAR_IN_COPY",
+            "DAGMAR_ADDED_WORK",
         ];
         let count = usize::from(!others.contains(&name) && !of_attempt.contains(&name));
         assert_eq!(matching.len(), count, "{name}: {matching:?}");
