@@ -189,7 +189,7 @@ def test_asking_whether_a_call_is_done_does_not_abandon_it(engine: Engine) -> No
         with pytest.raises(dg.CallFailed):
             engine.attempt(function)
     with pytest.raises(ZeroDivisionError):
-        dg.dynamic(lambda: dg.task(lambda: 1 / 0)().done())()
+        dg.dynamic(lambda: dg.task(lambda: 1 / 0)().done())()  # type: ignore[attr-defined]
 
 
 def test_a_function_that_fails_leaves_its_calls_to_the_next_attempt(engine: Engine) -> None:

@@ -223,7 +223,7 @@ def test_sdk_covers_the_schema(project: Project, definition: str, class_name: st
     expressed_differently = {"type", "command", "command_type", "executor_config", "sections"}
     expressed_differently |= {"max_time", "use", "from", "with", "dag_definition"}
     # These belong to the decorators; the classes always convert values, as their ancestors do.
-    expressed_differently |= {"reuse", "convert_values", "result"}
+    expressed_differently |= {"reuse", "convert_values", "result", "calls", "fill"}
     if class_name is None:
         supported = {*option_names(NotebookOptions), *option_names(ShellOptions)}
     else:
