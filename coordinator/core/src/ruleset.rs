@@ -169,6 +169,7 @@ constants! {
     49 backfill_targets: u32 = limits::NAMESPACE_BACKFILL_PARTITIONS_MAX, baseline 500_000;
     /// The partitions with a record that a namespace may have for each GB of its state limit.
     50 partition_rows_per_gb: u32 = 2_000_000, baseline 2_000_000;
+    51 batch_bytes: u32 = limits::MAP_BATCH_BYTES_MAX as u32, baseline 1 << 20;
 }
 
 impl Ruleset {

@@ -6,12 +6,12 @@
 use std::ops::ControlFlow::{self, Break, Continue};
 
 use dagmar_common::ids::{Digest, Sha256};
-use dagmar_common::limits::MAP_BATCH_BYTES_MAX;
 use dagmar_common::value::Value;
 use dagmar_common::{json_list, large_value};
 
 use crate::query::scope;
 use crate::rules::RunTurn;
+use crate::ruleset::Ruleset;
 use crate::state::added_frames::FrameInput;
 use crate::state::footprint;
 use crate::state::node::EndReason;
@@ -90,9 +90,10 @@ impl RunTurn<'_> {
 
     /// Batches are filled in the order of the list, so that they equal those of an ordinary map.
     fn extend_batch(&mut self, row: u32, group: u32, size: u32) -> ControlFlow<()> {
+        let ruleset = self.ruleset;
         let received = &mut self.inbox(row).received;
         let position = received.next_position;
-        if received.is_batch_too_long() {
+        if received.is_batch_too_long(ruleset) {
             return Break(());
         }
         if received.batch.len() >= size as usize {
@@ -137,7 +138,7 @@ impl RunTurn<'_> {
     }
 
     fn drain_next_element(&mut self, row: u32, group: u32) {
-        if !self.run.has_received_final_list(row) {
+        if !self.run.has_received_final_list(row, self.ruleset) {
             return self.read_final_list(row, group);
         }
         if self.take_next_element(row, group).is_break() {
@@ -212,7 +213,7 @@ impl RunRow {
 
     /// Whether the attempt that wrote the list of the stream at `row` has also yielded all of it. A
     /// cache hit has not, and another step may have overwritten the list.
-    fn has_received_final_list(&self, row: u32) -> bool {
+    fn has_received_final_list(&self, row: u32, ruleset: &Ruleset) -> bool {
         let (Some(owner), Some(inbox)) = (self.stream_owner(row), self.streams.get(&row)) else {
             return false;
         };
@@ -220,15 +221,15 @@ impl RunRow {
         let list = name.and_then(|name| self.nodes.get(row).view.get(name));
         inbox.received.is_complete
             && inbox.received.fence == Some(self.nodes.get(owner).fence)
-            && !inbox.received.is_batch_too_long()
+            && !inbox.received.is_batch_too_long(ruleset)
             && list.is_some_and(|(rank, _)| self.has_written(owner, rank))
     }
 }
 
 impl Received {
     /// If so, the stream waits for the final list, which fails with the usual error.
-    fn is_batch_too_long(&self) -> bool {
-        self.batch_bytes > MAP_BATCH_BYTES_MAX as u64
+    fn is_batch_too_long(&self, ruleset: &Ruleset) -> bool {
+        self.batch_bytes > u64::from(ruleset.batch_bytes)
     }
 }
 
