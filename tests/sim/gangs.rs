@@ -54,14 +54,16 @@ impl World {
 
     fn perform_effects(&mut self) {
         let state = &self.fixture.state;
-        state.check().unwrap();
+        state.check().expect("the state is consistent");
         let mut granted: BTreeMap<RunNo, Vec<Process>> = BTreeMap::new();
         for effect in &self.fixture.applied.effects {
             match *effect {
                 Effect::Start { worker, fence } => {
-                    let start = state.start_message(worker, fence).unwrap();
+                    let start = state
+                        .start_message(worker, fence)
+                        .expect("the lease is live");
                     granted.entry(start.name.run).or_default().push(Process {
-                        worker: state.worker(worker).unwrap().id,
+                        worker: state.worker(worker).expect("it has a lease").id,
                         has_arrived: false,
                         has_started: start.rank.is_none(),
                         is_cancelled: false,
@@ -69,12 +71,18 @@ impl World {
                     });
                 }
                 Effect::Cancel { fence, .. } => {
-                    self.processes.get_mut(&fence).unwrap().is_cancelled = true
+                    self.processes
+                        .get_mut(&fence)
+                        .expect("the rank has a process")
+                        .is_cancelled = true
                 }
                 Effect::PassBarrier { notice, .. } => {
                     let run = self.processes[&notice.fence].start.name.run;
                     assert!(self.processes_of(run).all(|peer| peer.has_arrived));
-                    self.processes.get_mut(&notice.fence).unwrap().has_started = true;
+                    self.processes
+                        .get_mut(&notice.fence)
+                        .expect("the rank has a process")
+                        .has_started = true;
                 }
                 _ => {}
             }
@@ -153,7 +161,10 @@ impl World {
     }
 
     fn advance(&mut self, fence: Fence) {
-        let process = self.processes.get_mut(&fence).unwrap();
+        let process = self
+            .processes
+            .get_mut(&fence)
+            .expect("the rank has a process");
         let worker = process.worker;
         let command = if !process.has_started && !process.is_cancelled {
             process.has_arrived = true;
@@ -180,8 +191,18 @@ impl World {
     }
 
     fn end_process(&mut self, fence: Fence) -> &mut Attempt {
-        let run = self.processes.remove(&fence).unwrap().start.name.run;
-        self.attempts.get_mut(&run).unwrap().last_mut().unwrap()
+        let run = self
+            .processes
+            .remove(&fence)
+            .expect("the rank has a process")
+            .start
+            .name
+            .run;
+        self.attempts
+            .get_mut(&run)
+            .expect("the run has an attempt")
+            .last_mut()
+            .expect("the run has an attempt")
     }
 
     fn replace_worker(&mut self, worker: WorkerId) {
@@ -200,7 +221,11 @@ impl World {
     }
 
     fn status(&self, run: u64) -> RunStatus {
-        self.fixture.state.run(RunNo(run)).unwrap().status()
+        self.fixture
+            .state
+            .run(RunNo(run))
+            .expect("no run is archived")
+            .status()
     }
 }
 

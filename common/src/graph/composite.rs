@@ -21,7 +21,6 @@ pub struct Composite {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[expect(clippy::large_enum_variant, reason = "a graph has few composites")]
 pub enum CompositeMode {
     /// One frame of `body` for each item.
     Map {

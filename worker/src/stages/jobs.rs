@@ -45,6 +45,8 @@ pub(super) enum Job {
     /// Applies a new limit of the caches.
     ResizeCaches,
 }
+
+#[expect(clippy::large_enum_variant, reason = "most results are the large ones")]
 pub(super) enum JobResult {
     Prepared(
         StartTrial,

@@ -146,6 +146,7 @@ pub struct EndedTrial {
 }
 
 /// A trial that has passed a stage.
+#[expect(clippy::large_enum_variant, reason = "most results are the large ones")]
 pub enum StagedTrial {
     /// The trial can start: in its workspace, or in place.
     Prepared(StartTrial, Result<Option<Workspace>, Error>),

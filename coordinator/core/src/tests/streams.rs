@@ -343,7 +343,7 @@ impl RandomRun {
         let name = &path[..1];
         match name {
             "p" => self.step_producer(fence, rng),
-            "o" => harness.succeed("o", &[("o", &(self.seed % 7 > 0).to_string())]),
+            "o" => harness.succeed("o", &[("o", &(!self.seed.is_multiple_of(7)).to_string())]),
             "h" | "z" => harness.succeed(name, &[]),
             _ => {
                 // A reducer has no item, but the list of the results.

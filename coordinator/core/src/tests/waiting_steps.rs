@@ -359,7 +359,8 @@ fn play_functions(harness: &mut Harness, rng: &mut Rng, runs: usize) -> String {
 
         let fence = able[rng.below(able.len() as u64) as usize];
         let path = harness.running[&fence].name.path.clone();
-        if awaited.contains_key(&fence) {
+        let has_waited = awaited.contains_key(&fence);
+        if has_waited {
             all_failures.push_str(&failures(harness, fence));
             return_from(harness, fence);
         } else if path.ends_with('f') {

@@ -93,6 +93,7 @@ impl Scenario {
 }
 
 #[test]
+#[expect(clippy::disallowed_macros, reason = "a failure must show its seed")]
 fn no_finished_step_runs_again_and_every_run_ends() {
     for seed in 0..seeds() * 2 {
         println!("seed {seed}");
