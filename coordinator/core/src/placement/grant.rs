@@ -102,10 +102,12 @@ impl State {
             is_cut_short: false,
         };
         self.take_turns(&waiting, &mut round, out);
-        let grants_left = self.ruleset.grants.saturating_sub(round.grants);
-        round.is_cut_short |= !self.fill_processes(grants_left, entry, out);
 
+        // A trial that joins a process can end a reservation. No class has been offered that room.
         let mut offered = std::mem::take(&mut self.scheduler.candidates);
+        let grants_left = self.ruleset.grants.saturating_sub(round.grants);
+        round.is_cut_short |= !self.fill_processes(&offered, grants_left, entry, out);
+
         self.prevent_starvation(&waiting, &offered);
         // A new candidate is a worker whose reservation has ended after the classes had their turn.
         let has_new_candidates = !self.scheduler.candidates.is_empty();

@@ -152,11 +152,12 @@ impl State {
     /// false if it had to stop after `grants_left`.
     pub(super) fn fill_processes(
         &mut self,
+        offered: &BTreeSet<WorkerNo>,
         mut grants_left: u32,
         entry: EntryContext,
         out: &mut ApplyOutput,
     ) -> bool {
-        let mut joiners = self.list_joiners();
+        let mut joiners = self.list_joiners(offered);
         let mut stuck = Vec::new();
         while let Some(joiner) = joiners.pop_first() {
             let Joiner { class, slot, .. } = joiner;
@@ -220,9 +221,9 @@ impl State {
         }
     }
 
-    fn list_joiners(&self) -> BTreeSet<Joiner> {
+    fn list_joiners(&self, offered: &BTreeSet<WorkerNo>) -> BTreeSet<Joiner> {
         let mut joiners = BTreeSet::new();
-        for worker in &self.scheduler.candidates {
+        for worker in offered {
             let Some(row) = self.workers.find(*worker) else {
                 continue;
             };
