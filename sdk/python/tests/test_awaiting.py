@@ -12,13 +12,16 @@ from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
 import dagmar as dg
 from dagmar.authoring.sections import Expansion
-from dagmar.awaiting import dispatcher
-from dagmar.awaiting.call_keys import CallKeys
+from dagmar.awaiting import definition_cache, dispatcher
+from dagmar.awaiting.arguments import Constant
+from dagmar.awaiting.builder import FunctionBuilder
+from dagmar.awaiting.definitions import Definition
 from dagmar.runtime import exceptions, step_channel
 from dagmar.runtime.step_channel import Delivery
 from dagmar.runtime.step_values import DeliveredValue
@@ -27,9 +30,14 @@ from harness import Project
 
 def _echo(value: Any) -> Any:
     """The engine below returns the value, fails for "fail", and never ends for "hang"."""
+    return value
+
+
+def _both(first: Any, second: Any) -> Any: ...
 
 
 echo: Any = dg.task(_echo)
+both: Any = dg.task(_both)
 
 
 class Engine:
@@ -88,9 +96,6 @@ class Channel:
 
     def cancel(self, key: str) -> None:
         self._engine.cancelled.append(self._engine.arguments[key])
-
-    def has_recorded_ends(self) -> bool:
-        return True
 
     def close(self) -> None:
         self._stays_open.put(False)
@@ -227,31 +232,95 @@ def test_a_key_stands_for_the_arguments(engine: Engine) -> None:
         engine.attempt(without_key)
 
 
-@pytest.mark.parametrize("status", ["succeeded", "unknown"])
-def test_a_repetition_replaces_a_withdrawn_failure(status: str) -> None:
-    def keys_after(*deliveries: Delivery) -> list[str]:
-        keys = CallKeys()
-        for delivery in deliveries:
-            keys.add_recorded(delivery)
-        return [keys.take("a" * 64, has_explicit_key=True) for _ in range(3)]
+def test_calls_with_equal_keys_keep_their_own_results(engine: Engine) -> None:
+    def body(first: str) -> Any:
+        calls = [echo.options(key="same")(it) for it in (first, "second")]
+        return [it.exception() or it.result() for it in calls]
 
-    first, second, third = keys_after()
-    repetition = Delivery(1, second, status, {})
-    assert keys_after(repetition) == [second, first, third]
-    # After a loss, the first call has kept its failure.
-    assert keys_after(Delivery(0, first, "failed", {}), repetition) == [first, second, third]
+    engine.attempt(lambda: body("fail") and None)
+    [failure] = [it for it in engine.deliveries if it.status == "failed"]
+    engine.deliveries[failure.number] = failure._replace(key="withdrawn")
+    del engine.arguments[failure.key]
+    assert engine.attempt(lambda: body("first")) == ["first", "second"]
 
 
-def test_a_reference_is_found_only_among_futures(engine: Engine) -> None:
+def test_a_payment_is_found_again_whatever_its_producers_and_options(engine: Engine) -> None:
+    def body(quotes: list[str], **options: Any) -> Any:
+        for quote in quotes:
+            with suppress(dg.CallFailed):
+                return echo.options(idempotent=False, key=1, **options)(echo(quote)).result()
+        return None
+
+    assert engine.attempt(lambda: body(["fail", "paid"])) == "paid"
+    assert engine.attempt(lambda: body(["fail", "paid"])) == "paid"
+    assert engine.attempt(lambda: body(["paid again"], env={"A": "1"})) == "paid"
+
+
+def test_a_file_counts_by_what_a_task_can_see() -> None:
+    def identity(**fields: Any) -> Any:
+        return Constant([{"dagmar_data": "file", "name": "a", "sha256": "1", **fields}]).identity()
+
+    assert identity() == identity(pack=["2", 100, 10])
+    assert identity() not in (identity(name="b"), identity(sha256="2"), identity(executable=True))
+
+
+def test_a_loop_builds_its_definition_once(engine: Engine, monkeypatch: pytest.MonkeyPatch) -> None:
+    build = Mock(wraps=Definition)
+    monkeypatch.setattr(definition_cache, "Definition", build)
+    assert engine.attempt(lambda: [echo(echo(it)).result() for it in range(9)]) == list(range(9))
+    # One takes a constant, and the other a reference.
+    assert build.call_count == 2
+
+
+def test_a_cached_definition_equals_one_that_is_built_afresh(engine: Engine) -> None:
+    def public_parts(definition: Definition) -> dict[str, Any]:
+        parts = {name: it for name, it in vars(definition).items() if not name.startswith("_")}
+        return {**parts, "identity": definition.identity(describe)}
+
+    def describe(argument: Any) -> Any:
+        return argument.encoded if isinstance(argument, Constant) else argument.step.name
+
+    choose = random.Random(0).choice
+    builder = FunctionBuilder({"output": "out", "defaults": {}, "search_path": []}, None)
+    cache = definition_cache.DefinitionCache(builder, dict)
+    with builder.activate():
+        with dg.when(False):
+            skipped = echo(0)
+        a, b = echo(1), echo(2)
+        values = [1, "$a", None, a, b, [a, b], [b, a], [a, a], a + 1, skipped]
+        options: list[Any] = [{}, {"after": a}, {"after": skipped}, {"name": "other"}, {"key": 1}]
+        options += [{"env": {"A": it}} for it in "12"]
+        for _ in range(200):
+            task = both.options(**choose(options))
+            task(choose(values), choose(values))
+            task.map(choose([[1], [2, 3], a, b]), second=choose(values))
+            for steps in builder.take_calls([]):
+                cached = cache.definition_of(steps)
+                assert public_parts(cached) == public_parts(Definition(builder, steps))
+
+
+@pytest.mark.parametrize(
+    "look_up",
+    [
+        {1: "one"}.get,
+        lambda it: it in set(range(2)),
+        lambda it: (it, 2) in {(1, 2)},
+        lambda it: {it},
+    ],
+)
+def test_only_asyncio_can_hash_a_reference(engine: Engine, look_up: Any) -> None:
     async def body() -> None:
-        call, values = echo(1), {1, 2}
+        call = echo(1)
         with pytest.raises(dg.PipelineError, match="`await`"):
-            _ = call in values
-        done, pending = await asyncio.wait({call})
-        assert call in done
-        assert call not in pending
+            look_up(call)
+        [finished], _ = await asyncio.wait([call])
+        assert finished is call
         with pytest.raises(dg.PipelineError, match="`await`"):
-            _ = call in {1, 2}
+            look_up(call)
+
+        inputs = {asyncio.create_task(echo(it)): it for it in range(3)}
+        done, _ = await asyncio.wait(inputs)
+        assert {inputs[task]: task.result() for task in done} == {0: 0, 1: 1, 2: 2}
 
     engine.attempt(body)
     asyncio.run(dg.dynamic(body)())

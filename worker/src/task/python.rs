@@ -43,7 +43,6 @@ const PACKAGE: &[(&str, &str)] = &package![
     "authoring/locations.py",
     "authoring/mappable.py",
     "authoring/maps.py",
-    "authoring/membership.py",
     "authoring/options.py",
     "authoring/parameters.py",
     "authoring/pipelines.py",
@@ -69,6 +68,7 @@ const PACKAGE: &[(&str, &str)] = &package![
     "awaiting/builder.py",
     "awaiting/call_keys.py",
     "awaiting/call_table.py",
+    "awaiting/definition_cache.py",
     "awaiting/definitions.py",
     "awaiting/deliveries.py",
     "awaiting/dispatcher.py",
@@ -78,6 +78,7 @@ const PACKAGE: &[(&str, &str)] = &package![
     "awaiting/inline.py",
     "awaiting/loops.py",
     "awaiting/plain.py",
+    "awaiting/signals.py",
     "client/__init__.py",
     "client/binary.py",
     "client/deployments.py",
@@ -164,6 +165,7 @@ const PACKAGE: &[(&str, &str)] = &package![
     "runtime/usage.py",
     "runtime/values.py",
     "runtime/views.py",
+    "runtime/yields.py",
     "sdk.py",
 ];
 
@@ -406,7 +408,8 @@ impl PythonSdk {
         }
         for declared in &task.returns {
             let kind = match (declared.kind, declared.declared_type) {
-                (_, ParameterKind::File | ParameterKind::Dir) => "path",
+                (_, ParameterKind::File) => "file",
+                (_, ParameterKind::Dir) => "dir",
                 (ReturnKind::Value, ParameterKind::List) => "list",
                 (ReturnKind::Value, scalar) if scalar != ParameterKind::Any => "json",
                 (kind, _) => kind.as_str(),

@@ -33,7 +33,12 @@ class Current(Generic[T]):
         return bool(self._shared)
 
     def get(self) -> T | None:
-        return self._variable.get(self._shared_value() if self._shared else None)
+        if not self._shared:
+            return self._variable.get(None)
+        try:
+            return self._variable.get()
+        except LookupError:
+            return self._shared_value()
 
     @contextmanager
     def using(self, value: T | None) -> Iterator[None]:

@@ -9,6 +9,7 @@ from _thread import allocate_lock
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import dataclass, field
+from functools import lru_cache
 from typing import Any
 
 from dagmar.authoring import hints, locations, project, reference_checks
@@ -259,7 +260,7 @@ class Builder:
         return step
 
     def add_bare_step(self, name: str, keys: Mapping[str, Any]) -> Step:
-        base_name = re.sub(r"[.%\x00-\x1f]", "_", name)[:_NAME_CHARS_MAX]
+        base_name = _step_name(name)
         name = self.scope.names.new(base_name)
         # The compiler expects the location to be the first entry of a mapping.
         step = Step(name, self.scope, {locations.LOCATION_KEY: locations.calling_line(), **keys})
@@ -510,10 +511,16 @@ def constant_options(options: Mapping[str, Any]) -> dict[str, Any]:
     return dict(plain(options))
 
 
+@lru_cache(maxsize=256)
+def _step_name(text: str) -> str:
+    return re.sub(r"[.%\x00-\x1f]", "_", text)[:_NAME_CHARS_MAX]
+
+
 def objects_directory() -> str:
     return os.path.join(project.state_directory(), "objects")
 
 
+@lru_cache(maxsize=256)
 def identifier(text: str) -> str:
     """A name that can follow `$`, is not hidden, and is not reserved, as `PATH` is."""
     name = re.sub(r"[\W_]+", "_", text, flags=re.ASCII).strip("_")[:_NAME_CHARS_MAX]

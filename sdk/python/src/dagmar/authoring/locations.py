@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import sys
 from collections.abc import Sequence
-from functools import cache
+from functools import cache, lru_cache
 from types import ModuleType
 from typing import Any
 
@@ -43,7 +43,13 @@ def calling_line() -> str:
         is_sdk_code(frame.f_code.co_filename) or frame.f_globals.get("__name__") == "contextlib"
     ):
         frame = frame.f_back
-    return line(frame.f_code.co_filename, frame.f_lineno)
+    return _line_seen_from(os.getcwd(), frame.f_code.co_filename, frame.f_lineno)
+
+
+@lru_cache(maxsize=256)
+def _line_seen_from(working_directory: str, file: str, number: int) -> str:
+    """A loop adds many steps from one line."""
+    return line(file, number)
 
 
 def definition_line(function: Any) -> str:

@@ -210,6 +210,9 @@ def merge(defaults: Mapping[str, Any], options: Mapping[str, Any]) -> dict[str, 
     own = {name: value for name, value in options.items() if value is not None}
     if resources := {name: own.pop(name) for name in _RESOURCES if name in own}:
         own["resources"] = {**own.get("resources", {}), **resources}
+    if not defaults:
+        return own
+
     merged = {**defaults, **own}
     for name in _MERGED:
         if isinstance(defaults.get(name), Mapping) and isinstance(own.get(name), Mapping):
@@ -239,6 +242,8 @@ def _merge_cache(default: Mapping[str, Any], own: Any) -> Any:
 
 def plain(value: Any) -> Any:
     """Converts mappings, tuples, paths and durations to JSON types."""
+    if type(value) in (str, int, bool):
+        return value
     if isinstance(value, Mapping):
         return {str(key): plain(item) for key, item in value.items()}
     if isinstance(value, (list, tuple)):

@@ -9,9 +9,8 @@ from dataclasses import dataclass
 from types import FrameType
 from typing import TYPE_CHECKING, Any, NoReturn, Union
 
-from dagmar.authoring import hints, membership, unpacking
+from dagmar.authoring import hints, unpacking
 from dagmar.authoring.context import BUILDER
-from dagmar.awaiting import loops
 from dagmar.errors import PipelineError
 from dagmar.files import Dir, File
 from dagmar.runtime.values import Encoder, Link
@@ -31,7 +30,7 @@ FUTURE_METHODS = (
     *("result", "exception", "done", "cancel", "cancelled"),
     *("add_done_callback", "remove_done_callback", "get_loop"),
 )
-#: These start far above the hashes of the small numbers that could be in the same set.
+#: These start far above the hashes of the tasks that could be in the same set.
 _HASHES = itertools.count(1 << 60)
 
 _IN_A_TASK = "pass it to a function with `@dg.task`, which receives the value"
@@ -133,13 +132,17 @@ class FutureLike:
         return asyncio.CancelledError()
 
     def _sequence_number(self, caller: FrameType) -> int:
-        """A hash that no other has, so that the sets of asyncio never have to use `==`."""
-        was_hashed = hasattr(self, "_hash")
-        if membership.is_meant_for_value(caller, was_hashed=was_hashed):
+        """A hash that no other has, so that the sets of asyncio never have to use `==`.
+
+        Only asyncio gets it. Any other code may mean the value, as in `prices.get(choose())`, and
+        nothing tells a lookup from an insertion, or what else the collection holds.
+        """
+        if caller.f_globals.get("__package__") != "asyncio":
             raise PipelineError(
-                "`in` cannot look up a reference; get its value with `await` or `.result()`"
+                "a reference cannot be a key of a dictionary or an element of a set; get its value"
+                " with `await` or `.result()`, or keep `asyncio.create_task(reference)` there"
             )
-        if not was_hashed:
+        if not hasattr(self, "_hash"):
             self._hash = next(_HASHES)
         return self._hash
 
@@ -192,8 +195,7 @@ class Reference(Link, FutureLike):
         return self._future
 
     def __hash__(self) -> int:
-        # asyncio keeps futures in sets. Anywhere else, a lookup is meant for the value.
-        if not (_is_in_dynamic_function() and loops.running()):
+        if not _is_in_dynamic_function():
             raise _value_needed(self, "look up", _IN_A_TASK)
         return self._sequence_number(sys._getframe(1))
 

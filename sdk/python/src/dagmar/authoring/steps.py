@@ -177,14 +177,21 @@ def constructor_arguments(builder: Builder, task: TaskFunction[..., Any]) -> dic
 def _by_name(bound: inspect.BoundArguments, positions: int = 0) -> dict[str, Any]:
     """The arguments as `calls` expects them. At least `positions` of them stay positional."""
     parameters = list(bound.signature.parameters.values())
-    for index, parameter in enumerate(parameters[: len(bound.args)]):
+    args = bound.args
+    for index, parameter in enumerate(parameters[: len(args)]):
         if parameter.kind is parameter.VAR_POSITIONAL:
-            positions = len(bound.args)
+            positions = len(args)
         elif parameter.kind is parameter.POSITIONAL_ONLY or parameter.name.startswith("_"):
             positions = max(positions, index + 1)
     names = [parameter.name for parameter in parameters]
-    named = {**dict(zip(names[positions:], bound.args[positions:])), **bound.kwargs}
+    named = {**dict(zip(names[positions:], args[positions:])), **bound.kwargs}
     for name in named:
         if name.startswith("_"):
             raise PipelineError(f"a task cannot take the keyword `{name}`; remove its leading `_`")
-    return {calls.POSITIONAL: list(bound.args[:positions]), **named} if positions else named
+
+    # The engine sorts parameters by name.
+    if parameters and parameters[-1].kind is parameters[-1].VAR_KEYWORD:
+        keywords = list(bound.arguments.get(parameters[-1].name, ()))
+        if keywords != sorted(keywords):
+            named[calls.KEYWORD_ORDER] = keywords
+    return {calls.POSITIONAL: list(args[:positions]), **named} if positions else named

@@ -4,6 +4,7 @@ The body adds steps to a `builder`, as that of a pipeline does. If it never wait
 generated section. Otherwise `function` hands them to the engine as calls (decision 0160):
 
 - `definitions` separates the steps of a call from its arguments, and computes its identity.
+  `definition_cache` does that only once for the calls of a loop.
 - `call_table` sends each call when the calls in its arguments have ended.
 - `dispatcher` tells the function about the ends of calls, in the order that `deliveries` decides.
 - `futures` lets asyncio and threads wait for a reference.

@@ -12,10 +12,13 @@ from typing import Any
 
 from dagmar.authoring.graph import Builder, Inputs, Step, escaped
 from dagmar.awaiting import fingerprints
-from dagmar.runtime import staging, step_channel, step_values
+from dagmar.runtime import data, step_channel, step_values
+from dagmar.runtime.values import REFERENCE_KEY
 
 #: The argument that tells a dynamic function about the pipeline around it.
 CONTEXT_ARGUMENT = "dagmar_section"
+#: Its entry that says that a call around the function may not be recognized in a later attempt.
+IN_UNKEYED_CALL = "in_unkeyed_call"
 #: The entry of a step that holds the user's `key`. The engine never sees it.
 KEY_ENTRY = "key"
 
@@ -26,8 +29,9 @@ class Constant:
 
     encoded: Any
 
-    def identity(self) -> str:
-        return fingerprints.of_json(_identity(self.encoded))
+    def identity(self) -> Any:
+        """The JSON that stands for it in the identity of a call."""
+        return {"constant": _identity(self.encoded)}
 
     def with_stored_files(self) -> Any:
         return _with_stored_files(self.encoded)
@@ -70,15 +74,20 @@ class _Object(dict[str, Any]):
 class CapturedInputs(Inputs):
     """Also notes the identity of each value, because the function may change it after the call."""
 
-    def __init__(self, builder: Builder, step: Step) -> None:
+    def __init__(self, builder: Builder, step: Step, *, is_in_unkeyed_call: bool) -> None:
         super().__init__(builder, step)
+        self._is_in_unkeyed_call = is_in_unkeyed_call
         self._files: dict[str, _File] = {}
 
     def entry_for_constant(self, name: str, encoded: Any) -> Any:
+        if name != CONTEXT_ARGUMENT:
+            return Constant(encoded)
         # The context names a variable, which must be renamed together with the steps.
-        return encoded if name == CONTEXT_ARGUMENT else Constant(encoded)
+        return {**encoded, IN_UNKEYED_CALL: True} if self._is_in_unkeyed_call else encoded
 
     def encode_path(self, location: str, kind: str) -> Any:
+        from dagmar.runtime import staging
+
         if location not in self._files:
             file = self._files[location] = _File(super().encode_path(location, kind))
             # Any other file has just been copied, or is read-only.
@@ -104,9 +113,12 @@ def as_plain_json(encoded: Any) -> Any:
 
 def _identity(encoded: Any) -> Any:
     if isinstance(encoded, _File):
-        return encoded.stored()
+        return _identity(encoded.stored())
     if isinstance(encoded, _Object):
         return {"dagmar_fingerprint": encoded.fingerprint}
+    if isinstance(encoded, dict) and REFERENCE_KEY in encoded:
+        # Only what a task can see counts, and not where the data is stored.
+        return {REFERENCE_KEY: data.key_of(encoded)}
     return _map_parts(_identity, encoded)
 
 

@@ -15,7 +15,7 @@ from typing import Any, Union
 from dagmar.authoring import locations
 from dagmar.authoring.graph import Builder, Names, Step, identifier
 from dagmar.awaiting import fingerprints
-from dagmar.awaiting.arguments import CONTEXT_ARGUMENT, KEY_ENTRY, Constant
+from dagmar.awaiting.arguments import CONTEXT_ARGUMENT, IN_UNKEYED_CALL, KEY_ENTRY, Constant
 from dagmar.errors import PipelineError
 
 #: The entries of a step that do not decide what it computes. A retry that changes one of them still
@@ -27,6 +27,8 @@ _NOT_IN_IDENTITY = (
 )
 #: The entries that the user's `key` stands for.
 _ARGUMENT_ENTRIES = ("with", "iterate_on", "matrix", "fill", "when", "returns")
+#: All that counts if the key may name an effect. A payment with another `env` is the same payment.
+_EFFECT_ENTRIES = ("command", "branch", "branches")
 
 
 @dataclass(frozen=True)
@@ -54,6 +56,9 @@ class Definition:
         #: The new names of the variables, by their names in the builder.
         self.variables: dict[str, str] = {}
         self.has_explicit_key = False
+        #: Where a step with `idempotent=False` was added, if there is one.
+        self._effect_line: str | None = None
+        self._has_function = False
 
         self._prefix = builder.prefix
         self._variable_pattern = re.compile(rf"{builder.prefix}\w+")
@@ -71,28 +76,50 @@ class Definition:
         self._parameter_names = Names(name for step in steps for name in _item_names(step.keys))
 
         self._steps = {self._step_names[step.name]: self._top_level_step(step) for step in steps}
+        self._identifying_names: dict[str, None] = {}
+        identifying_steps = _map_steps({"steps": self._steps}, self._identifying_entries)
+        self._identity_of_steps = fingerprints.of_json(identifying_steps)
+        is_keyed = self.has_explicit_key and not self._identifying_names
+        if self._effect_line is not None and not is_keyed:
+            raise outer_key_required(self._effect_line)
+        #: Whether the call may have an effect that must not happen twice under its key.
+        self.names_effect = is_keyed and self._may_have_effect()
+
         section = _map_steps({"steps": self._steps}, _without_key)
+        if self._has_function and not is_keyed:
+            section = _map_steps(section, _in_unkeyed_call)
         self.document = {**locations.with_search_path({}, builder.search_path), **section}
         # A task has one definition wherever it is called. Errors name the line of its first call.
         self.name = fingerprints.of_json({**self.document, **_map_steps(section, _without_line)})
 
+    def for_call(
+        self, arguments: dict[str, Argument], variables: dict[str, str], needs: list[Step]
+    ) -> Definition:
+        """The same definition, for a call whose steps differ only in these."""
+        other = object.__new__(Definition)
+        vars(other).update(vars(self), arguments=arguments, variables=variables, needs=needs)
+        return other
+
     def identity(self, identify: Callable[[Argument], Any]) -> str:
         """A hash that equal calls share. `identify` returns the JSON for an argument."""
-        used: dict[str, None] = {}
-
-        def identifying_entries(step: dict[str, Any]) -> dict[str, Any]:
-            entries = _without_scheduling(step)
-            if KEY_ENTRY in step:
-                entries = {key: it for key, it in entries.items() if key not in _ARGUMENT_ENTRIES}
-                entries[KEY_ENTRY] = step[KEY_ENTRY].value
-            used.update(dict.fromkeys(_parameters_in(entries)))
-            return entries
-
-        section = _map_steps({"steps": self._steps}, identifying_entries)
-        arguments = [identify(self.arguments[name]) for name in used]
+        arguments = [identify(self.arguments[name]) for name in self._identifying_names]
         # `after` passes no value, but the task may read what the earlier call has left behind.
         needs = [] if self.has_explicit_key else [identify(HasRun(it)) for it in self.needs]
-        return fingerprints.of_json([section, arguments, needs])
+        return fingerprints.of_json([self._identity_of_steps, arguments, needs])
+
+    def _identifying_entries(self, step: dict[str, Any]) -> dict[str, Any]:
+        entries = _without_scheduling(step)
+        if KEY_ENTRY in step:
+            entries = {key: it for key, it in entries.items() if key not in _ARGUMENT_ENTRIES}
+            if self._may_have_effect():
+                entries = {key: it for key, it in entries.items() if key in _EFFECT_ENTRIES}
+            entries[KEY_ENTRY] = step[KEY_ENTRY].value
+        self._identifying_names.update(dict.fromkeys(_parameters_in(entries)))
+        return entries
+
+    def _may_have_effect(self) -> bool:
+        """What a dynamic function will call is not known yet."""
+        return self._effect_line is not None or self._has_function
 
     def _is_external(self, step: Step) -> bool:
         return step.name not in self._step_names
@@ -133,6 +160,11 @@ class Definition:
 
     def _checked(self, step: dict[str, Any]) -> dict[str, Any]:
         line = step.get(locations.LOCATION_KEY, "")
+        if CONTEXT_ARGUMENT in step.get("with", ()):
+            self._has_function = True
+        if step.get("idempotent") is False:
+            self._effect_line = line
+
         if KEY_ENTRY in step:
             self.has_explicit_key = True
         elif step.get("idempotent") is False:
@@ -182,6 +214,14 @@ class Definition:
         return name
 
 
+def outer_key_required(line: str) -> PipelineError:
+    return PipelineError(
+        f"the task at {line} has `idempotent=False`, but is part of a call without a `key`, and"
+        " could run twice if a function starts again; give a key to each pipeline and dynamic"
+        " function around it that is awaited: `checkout.options(key=order_id)(...)`"
+    )
+
+
 class _Text(str):
     """Text in a definition, with the parameters that it mentions."""
 
@@ -223,6 +263,12 @@ def _without_scheduling(step: dict[str, Any]) -> dict[str, Any]:
         defaults = _without_scheduling(context["defaults"])
         entries["with"] = {**entries["with"], CONTEXT_ARGUMENT: defaults}
     return entries
+
+
+def _in_unkeyed_call(step: dict[str, Any]) -> dict[str, Any]:
+    if context := step.get("with", {}).get(CONTEXT_ARGUMENT):
+        step["with"] = {**step["with"], CONTEXT_ARGUMENT: {**context, IN_UNKEYED_CALL: True}}
+    return step
 
 
 def _without_key(step: dict[str, Any]) -> dict[str, Any]:

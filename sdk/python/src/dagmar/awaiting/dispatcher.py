@@ -14,14 +14,13 @@ import signal
 import threading
 import time
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import dataclass
 from functools import partial
 from math import inf
 from typing import TYPE_CHECKING
 
 from dagmar.awaiting import loops
-from dagmar.awaiting.call_keys import CallKeys
 from dagmar.awaiting.call_table import Call, CallTable
 from dagmar.awaiting.deliveries import DeliveryQueue
 from dagmar.errors import Cancelled, StepError
@@ -56,10 +55,6 @@ class Dispatcher:
         #: Protects all of the state, including the table.
         self._lock = threading.Condition()
         self._deliveries = DeliveryQueue()
-        self._keys = CallKeys()
-        self._has_recorded_ends = threading.Event()
-        if not step_channel.has_earlier_calls():
-            self._has_recorded_ends.set()
         #: Why no call can end any more. It fails the step even if the function catches it.
         self.error: BaseException | None = None
         self._is_closed = False
@@ -73,6 +68,9 @@ class Dispatcher:
         self._thread_waiters: set[_Waiter] = set()
         self._blocked_threads: set[threading.Thread] = set()
 
+        #: When the thread of this module next looks at the times below. It is never postponed, so
+        #: that a quick series of calls does not wake the thread for each of them.
+        self._alarm_at = inf
         self._next_delivery_at = 0.0
         self._resume_at = inf
         self._hold_until = inf
@@ -81,15 +79,12 @@ class Dispatcher:
 
         with self._lock:
             self._channel = step_channel.StepChannel(self._on_progress)
-            self.table = CallTable(self._channel, self._deliveries, self._keys)
+            self.table = CallTable(self._channel, self._deliveries)
         threading.Thread(target=self._serve, name="dagmar-calls", daemon=True).start()
 
     @contextmanager
     def changing(self) -> Iterator[CallTable]:
         """Locks the table, and afterwards sends the requests that the change has caused."""
-        # The key of a call can depend on how the calls of earlier attempts have ended.
-        while not self._has_recorded_ends.wait(_STOP_CHECK_SECONDS):
-            self.check()
         with self._lock:
             self.check()
             if threading.current_thread() is self._function_thread:
@@ -102,12 +97,12 @@ class Dispatcher:
                 raise
             self._channel.flush()
             self._next_delivery_at = 0.0
-            self._lock.notify()
+            if self._deliveries.has_next():
+                self._set_alarm(0.0)
 
-    @contextmanager
-    def fetching(self) -> Iterator[None]:
+    def fetching(self) -> AbstractContextManager[object]:
         """Surrounds the loading of a result."""
-        yield
+        return nullcontext()
 
     def poll(self) -> None:
         """Is called when a thread asks whether a call has ended, without waiting for it."""
@@ -177,14 +172,10 @@ class Dispatcher:
         with self._lock:
             for delivery in deliveries:
                 self._deliveries.add(delivery)
-                if not self._has_recorded_ends.is_set():
-                    self._keys.add_recorded(delivery)
-            if self._channel.has_recorded_ends():
-                self._has_recorded_ends.set()
             if self._channel.error is not None:
                 self.fail(self._channel.error)
-            elif deliveries and self._dispatch() < inf:
-                self._lock.notify()
+            elif deliveries:
+                self._set_alarm(self._dispatch())
 
     def _on_call_ended(self, waiter: _Waiter) -> None:
         waiter.unfinished_calls -= 1
@@ -197,20 +188,27 @@ class Dispatcher:
         # While anything still waits, its calls may need the function's CPUs.
         if self._resumes and not self._waiters:
             self._resume_at = time.monotonic() + _REACTION_SECONDS
-            self._lock.notify()
+            self._set_alarm(self._resume_at)
         waiter.wake()
+
+    def _set_alarm(self, at: float) -> None:
+        if at < self._alarm_at:
+            self._alarm_at = at
+            self._lock.notify()
 
     def _serve(self) -> None:
         # A signal that this thread received would not interrupt the function.
         signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM, signal.SIGINT])
         with self._lock:
             while not self._is_closed:
+                if (seconds := self._alarm_at - time.monotonic()) > 0:
+                    self._lock.wait(None if seconds == inf else seconds)
+                    continue
                 if time.monotonic() >= self._resume_at:
                     self._resume_at = inf
                     self._channel.set_waiting(False)
                     self._channel.flush()
-                wake_at = min(self._dispatch(), self._resume_at)
-                self._lock.wait(None if wake_at == inf else wake_at - time.monotonic())
+                self._alarm_at = min(self._dispatch(), self._resume_at)
 
     def _dispatch(self) -> float:
         """Delivers what is due, or asks the loop to. Returns when it must be called again."""
@@ -231,8 +229,7 @@ class Dispatcher:
             self._asked_loop = None
             if self.error is None and self._deliveries.has_next():
                 self._deliver_next()
-            if self._dispatch() < inf:
-                self._lock.notify()
+            self._set_alarm(self._dispatch())
 
     def _deliver_next(self) -> None:
         # The deliveries with lower numbers were recorded before this attempt.

@@ -16,7 +16,7 @@ from dagmar.authoring.references import Completion, Reference, Variable, compute
 from dagmar.awaiting import loops
 from dagmar.awaiting.builder import FunctionBuilder
 from dagmar.awaiting.call_table import Call
-from dagmar.awaiting.definitions import Definition
+from dagmar.awaiting.definition_cache import DefinitionCache
 from dagmar.awaiting.dispatcher import Dispatcher
 from dagmar.errors import Cancelled, PipelineError
 from dagmar.runtime import cancellation, step_channel
@@ -48,6 +48,7 @@ class RunningFunction(FunctionBuilder):
         self._thread = threading.current_thread()
         self._cleanup = ExitStack()
         self._dispatcher: Dispatcher | None = None
+        self._definitions = DefinitionCache(self, self.adapted)
         self._opening = threading.Lock()
         #: The event loops on which tasks were called, and whether each is about to send its steps.
         self._loops: dict[AbstractEventLoop, bool] = {}
@@ -78,11 +79,15 @@ class RunningFunction(FunctionBuilder):
     def dispatcher(self) -> Dispatcher:
         if os.getpid() != self._process:
             raise PipelineError("a child process cannot wait for a task; use threads or asyncio")
+        return self._dispatcher or self._ensure_dispatcher()
+
+    def _ensure_dispatcher(self) -> Dispatcher:
         with self._opening:
             if self._dispatcher is None:
-                self._dispatcher = self._open_dispatcher()
-                self._cleanup.callback(self._dispatcher.close)
+                dispatcher = self._open_dispatcher()
+                self._cleanup.callback(dispatcher.close)
                 self.has_waited = True
+                self._dispatcher = dispatcher
             return self._dispatcher
 
     def future_of(self, reference: Reference) -> Any:
@@ -148,8 +153,7 @@ class RunningFunction(FunctionBuilder):
         self._check_top_level()
         calls = []
         for steps in self.take_calls(needed):
-            definition = Definition(self, steps)
-            definition.document = self.adapted(definition.document)
+            definition = self._definitions.definition_of(steps)
             calls.append(self.dispatcher.table.add(steps, definition))
         return calls
 

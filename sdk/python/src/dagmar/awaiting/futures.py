@@ -6,16 +6,14 @@ work on references. A value is fetched only when `result` asks for it.
 
 from __future__ import annotations
 
-import asyncio
-import concurrent.futures
 import weakref
 from collections.abc import Callable, Generator
 from contextvars import copy_context
 from functools import partial
-from typing import Any, Protocol
+from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
 
-from dagmar.authoring.graph import Inputs, Step
-from dagmar.authoring.references import Reference, pipeline_result
+from dagmar.authoring.graph import Inputs, Scope, Step
+from dagmar.authoring.references import Reference, Variable, node_of, pipeline_result
 from dagmar.awaiting import loops
 from dagmar.awaiting.arguments import as_plain_json
 from dagmar.awaiting.call_table import Call, CallTable, State
@@ -23,9 +21,16 @@ from dagmar.awaiting.dispatcher import Dispatcher
 from dagmar.errors import CallFailed, PipelineError
 from dagmar.runtime import exceptions, values
 
+if TYPE_CHECKING:
+    from asyncio import AbstractEventLoop
+
+    from dagmar.awaiting.signals import Signal
+
 
 class Function(Protocol):
     """The running function that a reference belongs to."""
+
+    root: Scope
 
     @property
     def dispatcher(self) -> Dispatcher: ...
@@ -37,22 +42,23 @@ class Function(Protocol):
     def cancel(self, steps: list[Step]) -> bool: ...
 
 
+class _Outcome(NamedTuple):
+    value: Any = None
+    error: Exception | None = None
+
+
 class CallFuture:
     def __init__(self, function: Function, reference: Reference) -> None:
         self._function = function
         # Without a cycle, a large value is freed as soon as its reference is.
         self._reference = weakref.ref(reference)
-        # The reference is evaluated like the argument of a step, so it may combine several calls.
-        self._inputs = function.encoder()
-        self._encoded = as_plain_json(self._inputs.encode(reference, "result"))
-        self._steps = list(self._inputs.step.needs.values())
-        #: Whether each part of the value is None on its own if its step is skipped.
-        self._has_separate_parts = pipeline_result(reference) is not None
+        self._value = _awaited_value(function, reference)
+        self._steps = self._value.steps
 
         self._sent_calls: list[Call] | None = None
-        self._outcome: concurrent.futures.Future[Any] | None = None
+        self._outcome: _Outcome | None = None
         self._is_polled = False
-        self._signals: dict[asyncio.AbstractEventLoop, _Signal] = {}
+        self._signals: dict[AbstractEventLoop, Signal] = {}
         self._callbacks: dict[Callable[..., Any], Callable[..., Any]] = {}
 
     def __await__(self) -> Generator[Any, None, Any]:
@@ -66,13 +72,13 @@ class CallFuture:
                 "`result` takes no timeout; write `task.options(timeout=...)`, or use"
                 " `asyncio.wait_for` in an `async def`"
             )
-        # Raising it here keeps the frames of `concurrent.futures` out of the user's traceback.
-        if (error := self.exception()) is not None:
-            raise error
-        return self._wait().result()
+        outcome = self._wait()
+        if outcome.error is not None:
+            raise outcome.error
+        return outcome.value
 
     def exception(self) -> BaseException | None:
-        return self._wait().exception()
+        return self._wait().error
 
     def done(self) -> bool:
         dispatcher = self._function.dispatcher
@@ -97,7 +103,9 @@ class CallFuture:
             return True
         return any(call.state is State.CANCELLED for call in self._calls())
 
-    def get_loop(self) -> asyncio.AbstractEventLoop:
+    def get_loop(self) -> AbstractEventLoop:
+        import asyncio
+
         return asyncio.get_running_loop()
 
     def add_done_callback(self, callback: Callable[..., Any], *, context: Any = None) -> None:
@@ -128,45 +136,44 @@ class CallFuture:
     def _has_ended(self) -> bool:
         return all(call.has_ended for call in self._calls())
 
-    def _signal(self) -> _Signal:
-        loop = asyncio.get_running_loop()
+    def _signal(self) -> Signal:
+        from dagmar.awaiting.signals import Signal
+
+        loop = self.get_loop()
         if loop not in self._signals:
-            signal = _Signal(loop, partial(self._function.cancel, self._steps))
+            signal = Signal(loop, partial(self._function.cancel, self._steps))
             self._function.dispatcher.watch(self._calls(), signal.wake, loop)
             self._signals[loop] = signal
         return self._signals[loop]
 
-    def _wait(self) -> concurrent.futures.Future[Any]:
-        if self._outcome is not None:
-            return self._outcome
+    def _wait(self) -> _Outcome:
+        if self._outcome is None:
+            try:
+                self._outcome = self._load() if self._block() else None
+            except Exception as error:
+                # asyncio calls `exception` from callbacks, where raising would make `gather` hang.
+                self._outcome = _Outcome(error=error)
+        if self._outcome is None:
+            import asyncio
+            import concurrent.futures
 
-        outcome: concurrent.futures.Future[Any] = concurrent.futures.Future()
-        try:
-            if not self.cancelled():
-                self._block()
-            if not self.cancelled():
-                raise_failure(self._calls())
-                outcome.set_result(self._load())
-        except Exception as error:
-            # asyncio calls `exception` from callbacks, where raising would leave `gather` hanging.
-            outcome.set_exception(error)
-        if not outcome.done():
             raise asyncio.CancelledError if loops.running() else concurrent.futures.CancelledError
-        self._outcome = outcome
-        return outcome
+        return self._outcome
 
-    def _block(self) -> None:
+    def _block(self) -> bool:
+        """Returns false if the call is cancelled."""
+        if self.cancelled():
+            return False
         self._mark_awaited()
         if not self._has_ended():
             self._function.dispatcher.block(self._calls())
+        return not self.cancelled()
 
-    def _load(self) -> Any:
+    def _load(self) -> _Outcome:
+        raise_failure(self._calls())
         dispatcher = self._function.dispatcher
-        source = _Results(dispatcher.table, self._inputs)
-        if source.is_skipped() and not self._has_separate_parts:
-            return None
         with dispatcher.fetching():
-            return values.decode(self._encoded, source)
+            return _Outcome(self._value.load(dispatcher.table))
 
 
 def raise_failure(calls: list[Call]) -> None:
@@ -182,24 +189,42 @@ def raise_failure(calls: list[Call]) -> None:
             raise exceptions.restore(failure, delivery.last_lines or "")
 
 
-class _Signal(asyncio.Future):  # type: ignore[type-arg]
-    """Suspends coroutines until calls have ended. Cancelling one of them cancels the calls."""
+def _awaited_value(function: Function, reference: Reference) -> _Output | _Expression:
+    node = node_of(reference)
+    if isinstance(node, Variable) and node.step is not None and node.scope is function.root:
+        return _Output(node.step, node.name)
+    return _Expression(function.encoder(), reference)
 
-    def __init__(self, loop: asyncio.AbstractEventLoop, cancel_calls: Callable[[], bool]) -> None:
-        super().__init__(loop=loop)
-        self._cancel_calls = cancel_calls
 
-    def cancel(self, msg: Any = None) -> bool:
-        is_cancelled = super().cancel(msg)
-        if is_cancelled:
-            self._cancel_calls()
-        return is_cancelled
+class _Output:
+    """One whole output of a call, which is what most references stand for."""
 
-    def wake(self) -> None:
-        if self.get_loop() is not loops.running():
-            loops.call_soon(self.get_loop(), self.wake)
-        elif not self.done():
-            self.set_result(None)
+    def __init__(self, step: Step, variable: str) -> None:
+        # This keeps the output from being renamed or split.
+        step.has_dependents = True
+        self.steps = [step]
+        self._variable = variable
+
+    def load(self, table: CallTable) -> Any:
+        output = table.output(self.steps[0], self._variable)
+        return None if output is None else output.load()
+
+
+class _Expression:
+    """Is evaluated like the argument of a step, so it may combine several calls."""
+
+    def __init__(self, inputs: Inputs, reference: Reference) -> None:
+        self._inputs = inputs
+        self._encoded = as_plain_json(inputs.encode(reference, "result"))
+        self.steps = list(inputs.step.needs.values())
+        #: Whether each part of the value is None on its own if its step is skipped.
+        self._has_separate_parts = pipeline_result(reference) is not None
+
+    def load(self, table: CallTable) -> Any:
+        source = _Results(table, self._inputs)
+        if source.is_skipped() and not self._has_separate_parts:
+            return None
+        return values.decode(self._encoded, source)
 
 
 class _Results:

@@ -8,8 +8,8 @@ from __future__ import annotations
 import select
 import socket
 import threading
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from collections.abc import Callable
+from contextlib import AbstractContextManager, suppress
 from contextvars import Context
 from typing import TYPE_CHECKING, Protocol
 
@@ -40,11 +40,9 @@ class InlineDispatcher(Dispatcher):
         self._source = SOURCES[-1]
         super().__init__(function_thread)
 
-    @contextmanager
-    def fetching(self) -> Iterator[None]:
+    def fetching(self) -> AbstractContextManager[object]:
         # Another thread may be executing a step, which replaces the environment of the process.
-        with self._lock:
-            yield
+        return self._lock
 
     def watch(
         self, calls: list[Call], wake: Callable[[], None], loop: AbstractEventLoop | None

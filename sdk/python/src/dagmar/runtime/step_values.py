@@ -9,7 +9,6 @@ from __future__ import annotations
 import json
 import os
 import re
-import shutil
 import sys
 from typing import Any, BinaryIO
 
@@ -49,13 +48,20 @@ def shorten(text: str, name: str) -> str:
 
 def remove_copies(text: str) -> None:
     """Removes the pickles and the copies of files that the encoder has made for a value."""
-    directory = attempt.private_directory("objects")
     for path in map(json.loads, set(_MARKER.findall(text))):
+        directory = attempt.private_directory("objects")
         parent = os.path.dirname(path)
         if parent == directory:
             os.remove(path)
         elif os.path.dirname(parent) == directory:
-            shutil.rmtree(parent, ignore_errors=True)
+            _remove_tree(parent)
+
+
+def _remove_tree(path: str) -> None:
+    # It loads the libraries for compression, and most steps send no files.
+    import shutil
+
+    shutil.rmtree(path, ignore_errors=True)
 
 
 def warn_about_secret(what: str) -> None:
@@ -98,6 +104,8 @@ class DeliveredValue:
 
     def load(self) -> Any:
         """The decoded value. Its files are copies in the step's scratch directory."""
+        if '"dagmar_' not in self._text:
+            return self.encoded
         download = _Download()
         if _STORED_DATA in self._text or _STORED_TEXT.search(self._text):
             self._fetch("result_data", download)
@@ -132,7 +140,7 @@ class _Download:
         """Drops what an interrupted request has received."""
         self._contents.clear()
         while self._directories:
-            shutil.rmtree(self._directories.pop(), ignore_errors=True)
+            _remove_tree(self._directories.pop())
 
     def resolve(self, text: str) -> Any:
         return json.loads(_STORED_TEXT.sub(lambda match: self._texts[match[1]], text))
@@ -163,6 +171,8 @@ def _create_entry(path: str, reply: dict[str, Any], file: BinaryIO | None) -> No
     elif file is None:
         os.makedirs(path, exist_ok=True)
     else:
+        import shutil
+
         file.seek(0)
         with open(path, "xb") as copy:
             shutil.copyfileobj(file, copy)
