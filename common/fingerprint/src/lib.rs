@@ -11,6 +11,7 @@
 
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
+mod control_flow;
 mod outline;
 mod references;
 mod selection;
@@ -23,6 +24,7 @@ use std::path::Path;
 use std::sync::{Arc, LazyLock, Mutex, MutexGuard, PoisonError};
 
 use bincode::{Decode, Encode};
+pub use control_flow::ControlFlow;
 use dagmar_common::ids::Digest;
 use outline::Outline;
 use ruff_python_ast::Stmt;

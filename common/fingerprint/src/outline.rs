@@ -19,6 +19,23 @@ const PIPELINE_DECORATOR: &str = "dagmar.pipeline";
 /// The methods of a pipeline at which a step stops importing the module.
 const LAUNCH_METHODS: [&str; 2] = ["run", "submit"];
 
+/// The options of a task that do not decide what it computes, and so are not in the key of a call.
+const SCHEDULING_OPTIONS: [&str; 13] = [
+    "concurrency",
+    "cpus",
+    "description",
+    "gpus",
+    "memory",
+    "mutex",
+    "pool",
+    "priority",
+    "resources",
+    "retry",
+    "reuse",
+    "timeout",
+    "warm",
+];
+
 /// Decorators that neither call nor register what they decorate.
 const INERT_DECORATORS: [&str; 8] = [
     "builtins.classmethod",
@@ -64,6 +81,32 @@ pub struct Part {
     pub role: Role,
     pub digest: Digest,
     pub references: References,
+    pub form: Form,
+    /// The arguments of a task's decorator, without those that only schedule it.
+    pub options: Vec<Part>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Form {
+    Import,
+    /// A `def`, a `class`, or an assignment to names.
+    Definition,
+    /// Code that is there for its effect, such as a loop or `RATES.append(0.1)`.
+    Effect,
+}
+
+impl Form {
+    fn of(statement: &Stmt) -> Form {
+        match statement {
+            Stmt::Import(_) | Stmt::ImportFrom(_) => Form::Import,
+            Stmt::FunctionDef(_) | Stmt::ClassDef(_) => Form::Definition,
+            Stmt::Assign(assignment) if assignment.targets.iter().all(Expr::is_name_expr) => {
+                Form::Definition
+            }
+            Stmt::AnnAssign(assignment) if assignment.target.is_name_expr() => Form::Definition,
+            _ => Form::Effect,
+        }
+    }
 }
 
 pub enum Role {
@@ -81,6 +124,18 @@ pub enum Role {
     Launch(String),
     /// `if __name__ == "__main__":`
     MainBlock,
+}
+
+impl Part {
+    fn of_expression(expression: &Expr) -> Part {
+        Part {
+            role: Role::Common,
+            digest: digest(&ComparableExpr::from(expression)),
+            references: References::of_expression(expression),
+            form: Form::Effect,
+            options: Vec::new(),
+        }
+    }
 }
 
 impl Outline {
@@ -143,22 +198,23 @@ impl Reader {
         }
 
         let digest = digest(&ComparableStmt::from(statement));
+        let options = match role {
+            Role::Task { .. } => options_of(statement),
+            _ => Vec::new(),
+        };
         self.outline.parts.push(Part {
             role,
             digest,
             references,
+            form: Form::of(statement),
+            options,
         });
     }
 
     fn add_common_expression(&mut self, expression: &Expr) {
-        let references = References::of_expression(expression);
-        self.forget_rebound(&references);
-        let digest = digest(&ComparableExpr::from(expression));
-        self.outline.parts.push(Part {
-            role: Role::Common,
-            digest,
-            references,
-        });
+        let part = Part::of_expression(expression);
+        self.forget_rebound(&part.references);
+        self.outline.parts.push(part);
     }
 
     /// Updates [`Outline::definitions`] for each name that the statement binds.
@@ -398,6 +454,23 @@ fn header(statement: &Stmt) -> Option<(&str, &[Decorator])> {
         Stmt::ClassDef(class) => Some((class.name.as_str(), &class.decorator_list)),
         _ => None,
     }
+}
+
+fn options_of(task: &Stmt) -> Vec<Part> {
+    let (_, decorators) = header(task).unwrap_or_default();
+    let calls = decorators
+        .iter()
+        .filter_map(|decorator| decorator.expression.as_call_expr());
+    let mut options = Vec::new();
+    for keyword in calls.flat_map(|call| call.arguments.keywords.iter()) {
+        let name = keyword.arg.as_ref().map_or("**", |name| name.as_str());
+        if !SCHEDULING_OPTIONS.contains(&name) {
+            let mut option = Part::of_expression(&keyword.value);
+            option.digest = digest(&(name, option.digest));
+            options.push(option);
+        }
+    }
+    options
 }
 
 /// The decorator without its arguments.

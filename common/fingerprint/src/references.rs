@@ -69,6 +69,8 @@ pub struct Import {
     pub name: String,
     /// Whether the name comes from a module of the same name, as in `from config import config`.
     pub is_from_namesake: bool,
+    /// The whole name: `a.b.c` in `from a.b import c`, and `.a.b` in `from ..a import b`.
+    pub origin: String,
 }
 
 /// What code can see besides the definitions that it names. Each level includes those before it.
@@ -256,6 +258,10 @@ impl<'a> Collector<'a> {
             alias: bound.to_owned(),
             name,
             is_from_namesake,
+            origin: match from {
+                Some(module) => format!("{module}.{full_name}"),
+                None => full_name.to_owned(),
+            },
         });
     }
 

@@ -31,6 +31,33 @@ impl Graph {
         None
     }
 
+    /// Whether every step in a section may run twice, including those generated so far.
+    pub fn is_idempotent(&self, body: SectionNo) -> bool {
+        let mut pending = vec![body];
+        while let Some(number) = pending.pop() {
+            let section = self.section(number);
+            for node in section.nodes() {
+                let kind = section.kind(node);
+                if self.runs_once(kind) {
+                    return false;
+                }
+                if let NodeKind::Composite(composite) = kind {
+                    pending.extend(self.composite(composite).sections());
+                }
+            }
+        }
+        true
+    }
+
+    /// Whether the step `owner` is a function that has waited for calls.
+    pub fn has_made_calls(&self, section: SectionNo, owner: NodeNo) -> bool {
+        let Some(node) = self.calls_section(section, owner) else {
+            return false;
+        };
+        let kind = self.section(section).kind(node);
+        matches!(kind, NodeKind::Composite(calls) if self.composite(calls).has_definitions())
+    }
+
     /// The inverse of [`Self::calls_section`]. It searches the whole section.
     pub fn function_of(&self, section: SectionNo, node: NodeNo) -> Option<NodeNo> {
         self.section(section)

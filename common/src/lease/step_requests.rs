@@ -96,7 +96,7 @@ impl StepRequest {
                 bytes += value.raw_json().len();
             }
             StepRequest::Call(call) => {
-                bytes += size_of_val(&*call.producers);
+                bytes += size_of_val(&*call.producers) + size_of_val(&call.repeats);
                 for argument in &call.arguments {
                     bytes += ARGUMENT_BYTES + argument.name.len() + argument.value.raw_json().len();
                 }
@@ -127,6 +127,11 @@ pub struct Call {
     pub producers: Vec<CallKey>,
     /// Whether the user's `key=` stands for the arguments, which can then differ under one key.
     pub has_explicit_key: bool,
+    /// The equal call that the function has seen fail, or has cancelled, and now tries again. Set
+    /// only if the two must not both have their effect.
+    pub repeats: Option<CallKey>,
+    /// Whether its key can hide that an argument is a fallback for the result of a failed call.
+    pub is_provisional: bool,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
@@ -219,6 +224,9 @@ pub enum CallOutcome {
     /// A step with `idempotent: false` was lost, and may have had its effect.
     Unknown(CallFailure),
     Cancelled,
+    /// The call has yet to run, and had this place among the ends in the run that is being
+    /// reproduced. These come before all other deliveries, and tell the function how to order them.
+    Expected,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]

@@ -32,6 +32,10 @@ pub struct CallRecord {
     /// The calls whose results are among the arguments.
     pub producers: Vec<CallKey>,
     pub has_explicit_key: bool,
+    /// Whether a later call has tried the same effect again.
+    pub is_repeated: bool,
+    /// Whether a retry of the function must pass the same arguments to get its result.
+    pub is_provisional: bool,
     /// Its place in the order in which the function's calls have ended.
     pub delivery: Option<u64>,
 }

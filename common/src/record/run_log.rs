@@ -117,7 +117,13 @@ impl FrameRecord {
     /// This added frame as a run imports it if it must not start before a step adds it again. It
     /// then only reserves its number for its key.
     #[must_use]
-    pub fn reserved(self) -> FrameRecord {
+    pub fn reserved(mut self) -> FrameRecord {
+        if let Some(added) = &mut self.added
+            && let super::FrameContent::Call(call) = &mut added.content
+        {
+            // What was repeated is the failure that it loses here.
+            call.is_repeated = false;
+        }
         FrameRecord {
             status: NodeStatus::Waiting,
             ..self
@@ -157,6 +163,11 @@ impl FrameCounts {
         self.remaining -= frames;
         self.counted.add(status, frames.into());
         frames
+    }
+
+    /// Passes over a dropped frame, which `frame_count` includes although it is no part of the result.
+    pub fn omit_dropped(&mut self) {
+        self.remaining = self.remaining.saturating_sub(1);
     }
 
     pub fn counts(&self) -> NodeCounts {

@@ -77,6 +77,8 @@ fn call_to_wire(call: &CallRecord) -> v1::CallRecord {
         arguments: named_to_wire(&call.arguments),
         producers: producers.collect(),
         has_explicit_key: call.has_explicit_key,
+        is_repeated: call.is_repeated,
+        is_provisional: call.is_provisional,
         end_order: call.delivery,
     }
 }
@@ -88,6 +90,8 @@ fn call_from_wire(message: v1::CallRecord) -> Result<CallRecord, MalformedMessag
         arguments: named_from_wire(message.arguments)?,
         producers: producers.collect::<Result<_, _>>()?,
         has_explicit_key: message.has_explicit_key,
+        is_repeated: message.is_repeated,
+        is_provisional: message.is_provisional,
         delivery: message.end_order,
     })
 }

@@ -104,6 +104,8 @@ fn call_to_wire(call: &Call) -> v1::AddedCall {
         arguments: values_to_wire(&call.arguments),
         producers: digest_bytes(call.producers.iter().map(|producer| producer.0)),
         has_explicit_key: call.has_explicit_key,
+        repeats: call.repeats.map(|CallKey(key)| key.0.to_vec()),
+        is_provisional: call.is_provisional,
     }
 }
 
@@ -111,6 +113,7 @@ fn call_from_wire(message: v1::AddedCall) -> Result<Call, MalformedMessage> {
     if !message.arguments.is_sorted_by(|a, b| a.name < b.name) {
         return Err(MalformedMessage("arguments (order)"));
     }
+    let repeats = message.repeats.as_deref().map(digest).transpose()?;
     Ok(Call {
         key: CallKey(digest(&message.key)?),
         definition: digest(&message.definition)?,
@@ -120,6 +123,8 @@ fn call_from_wire(message: v1::AddedCall) -> Result<Call, MalformedMessage> {
             .map(CallKey)
             .collect(),
         has_explicit_key: message.has_explicit_key,
+        repeats: repeats.map(CallKey),
+        is_provisional: message.is_provisional,
     })
 }
 
@@ -186,6 +191,7 @@ fn delivery_to_wire(delivery: CallDelivery) -> v1::CallDelivery {
         CallOutcome::Failed(failure) => Outcome::Failed(failure_to_wire(&failure)),
         CallOutcome::Unknown(failure) => Outcome::Unknown(failure_to_wire(&failure)),
         CallOutcome::Cancelled => Outcome::Cancelled(v1::CallCancelled {}),
+        CallOutcome::Expected => Outcome::Expected(v1::CallExpected {}),
     };
     v1::CallDelivery {
         key: key.0.to_vec(),
@@ -200,6 +206,7 @@ fn delivery_from_wire(message: v1::CallDelivery) -> Result<CallDelivery, Malform
         Outcome::Failed(failure) => CallOutcome::Failed(failure_from_wire(failure)),
         Outcome::Unknown(failure) => CallOutcome::Unknown(failure_from_wire(failure)),
         Outcome::Cancelled(v1::CallCancelled {}) => CallOutcome::Cancelled,
+        Outcome::Expected(v1::CallExpected {}) => CallOutcome::Expected,
     };
     Ok(CallDelivery {
         number: message.number,

@@ -97,6 +97,15 @@ def test_a_retry_of_the_run_does_not_pay_again(programs: Any, project: Project) 
     assert project.read("ledger").split() == ["declined", "paid"]
 
 
+@pytest.mark.parametrize("name", ["charges", "delegates", "quotes_and_charges"])
+def test_each_call_around_a_payment_needs_a_key(programs: Any, project: Project, name: str) -> None:
+    function = programs.fails_after_paying_within
+    with pytest.raises(dg.RunFailed, match="part of a call without a `key`"):
+        pipeline_of(lambda: function.options(retry={"max_attempts": 1})(name, None)).run()
+    pipeline_of(lambda: function(name, "order")).run()
+    assert project.read("ledger").split() == ["declined", "paid"]
+
+
 def test_a_returned_directory_counts_as_stored(
     programs: Any, project: Project, cluster: str
 ) -> None:

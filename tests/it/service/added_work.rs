@@ -1,5 +1,7 @@
 //! Calls and streamed items after their run has ended: retries, reuse and comparisons.
 
+use dagmar_common::ids::RunId;
+
 use super::{Target, on_each_backend};
 use crate::support::project::{TestProject, wait_until};
 
@@ -65,6 +67,39 @@ async def epochs() -> int:
 def keyed():
     return epochs()
 
+@dg.dynamic
+async def with_fallback() -> int:
+    try:
+        rate = await check(1)
+    except dg.CallFailed:
+        rate = 0
+    model = await double(double.options(key="model")(rate))
+    other = await double.options(key="other")(50)
+    assert not is_broken()
+    return model + other
+
+@dg.pipeline
+def fallback():
+    return with_fallback()
+
+@dg.task(env={"FACTOR": "3"}, timeout="1h")
+def scale(x: int) -> int:
+    note(f"scale{x}")
+    return x * int(os.environ["FACTOR"])
+
+def first_guess():
+    from guesses import best as guess
+    return guess()
+
+@dg.dynamic
+async def guided() -> int:
+    note("guided")
+    return await scale(first_guess())
+
+@dg.pipeline
+def helped():
+    return check(guided())
+
 @dg.task
 def complain() -> int:
     raise ValueError("wordy " * 1000)
@@ -79,6 +114,35 @@ async def careful() -> int:
 @dg.pipeline
 def caught():
     return careful()
+
+@dg.task
+def race(x: int) -> int:
+    loser = 1 if is_broken() else 2
+    while x == loser and os.path.exists("OUTSIDE.waiting"):
+        time.sleep(0.01)
+    return x
+
+@dg.dynamic
+async def ranking() -> list[int]:
+    import asyncio
+    entrant = race.options(cpus=0.1)
+    return [await call for call in asyncio.as_completed([entrant(1), entrant(2)])]
+
+@dg.pipeline
+def raced():
+    return ranking()
+
+@dg.dynamic(retry=2)
+async def fickle() -> int:
+    result = await double(1 if is_broken() else 2)
+    if is_broken():
+        os.remove("OUTSIDE.broken")
+        raise ValueError("broken")
+    return result
+
+@dg.pipeline
+def diverging():
+    return fickle()
 
 @dg.task
 def numbers() -> Iterator[int]:
@@ -227,6 +291,46 @@ fn an_explicit_key_does_not_hide_an_edited_argument() {
 }
 
 #[test]
+fn an_explicit_key_does_not_hide_a_fallback() {
+    with_broken_program(|scenario| {
+        scenario.dagmar("run flow.py:fallback --run-id r", 1);
+        assert_eq!(scenario.take_notes(), "check1 double0 double0 double50");
+
+        scenario.repair();
+        scenario.dagmar("retry r", 0);
+        assert_eq!(scenario.take_notes(), "check1 double2 double4");
+        scenario.assert_shows("r", "result 108");
+    });
+}
+
+#[test]
+fn a_function_runs_again_if_its_helpers_or_the_options_of_its_tasks_change() {
+    with_broken_program(|scenario| {
+        let write_guesses = |best: u32, unused: u32| {
+            let source = format!("BEST = {best}\nUNUSED = {unused}\ndef best(): return BEST\n");
+            scenario.target.project.write("guesses.py", &source);
+        };
+        write_guesses(1, 0);
+        scenario.dagmar("run flow.py:helped --run-id r", 1);
+        assert_eq!(scenario.take_notes(), "guided scale1 check3");
+
+        write_guesses(20, 0);
+        scenario.dagmar("retry r", 1);
+        assert_eq!(scenario.take_notes(), "guided scale20 check60");
+
+        scenario.edit(r#""FACTOR": "3""#, r#""FACTOR": "10""#);
+        scenario.dagmar("retry r", 1);
+        assert_eq!(scenario.take_notes(), "guided scale20 check200");
+
+        write_guesses(20, 10);
+        scenario.edit(r#"timeout="1h""#, r#"timeout="2h""#);
+        scenario.edit("return x + 1", "return x + 10");
+        scenario.dagmar("retry r", 1);
+        assert_eq!(scenario.take_notes(), "check200");
+    });
+}
+
+#[test]
 fn a_caught_failure_is_counted_without_its_traceback() {
     with_broken_program(|scenario| {
         let command = ["run", "flow.py:caught", "--run-id", "r", "--logs"];
@@ -272,5 +376,56 @@ fn a_retried_producer_keeps_the_items_that_it_yields_again() {
         scenario.dagmar("run flow.py:stream --run-id s", 0);
         let diff = target.dagmar(&["diff", "r", "s"]);
         assert!(!diff.out.is_empty() && !diff.out.contains('→'), "{diff:?}");
+    });
+}
+
+#[test]
+fn a_new_call_is_reported_at_once_and_the_dropped_one_is_not_counted() {
+    with_broken_program(|scenario| {
+        let command = ["run", "flow.py:diverging", "--run-id", "r"];
+        let events = scenario.target.dagmar(&command).err;
+        let (before_end, _) = events.split_once("fickle:2 SUCCEEDED").expect(&events);
+        assert!(
+            before_end.contains("call 1 is its first new one"),
+            "{events}"
+        );
+        scenario.assert_shows("r", "fickle_steps (1 call)");
+    });
+}
+
+#[test]
+fn a_diff_has_no_generated_names() {
+    with_broken_program(|scenario| {
+        scenario.repair();
+        scenario.dagmar("run flow.py:calls --run-id a", 0);
+        scenario.dagmar("run flow.py:calls --run-id b -p start=2", 0);
+        let diff = scenario.target.dagmar(&["diff", "a", "b"]).out;
+        assert!(diff.contains("2 → 4") && !diff.contains(" _"), "{diff}");
+    });
+}
+
+#[test]
+fn a_reproduction_sees_the_ends_of_calls_in_their_original_order() {
+    with_broken_program(|scenario| {
+        let waiting = format!("{}.waiting", scenario.outside);
+        let race = |command: &str, run: &str| {
+            std::fs::write(&waiting, "").unwrap();
+            let service = &scenario.target.service;
+            std::thread::scope(|scope| {
+                scope.spawn(|| {
+                    wait_until("one call has succeeded", || {
+                        let summary = service.summary(&RunId::new(run)).ok()?;
+                        (summary.counts.succeeded == 1).then_some(())
+                    });
+                    std::fs::remove_file(&waiting).unwrap();
+                });
+                scenario.dagmar(&format!("{command} --run-id {run}"), 0);
+            });
+            scenario.assert_shows(run, "result [2, 1]");
+        };
+
+        race("run flow.py:raced", "a");
+        scenario.repair();
+        race("reproduce a", "b");
     });
 }

@@ -240,6 +240,8 @@ pub fn call(x: u64, history: &[u64]) -> StepRequest {
         ],
         producers: Vec::new(),
         has_explicit_key: true,
+        repeats: None,
+        is_provisional: false,
     })
 }
 

@@ -5,7 +5,6 @@
 
 use dagmar_common::ids::{Fence, RunNo, WorkerId};
 use dagmar_common::lease::{CallOutcome, StepRequest, StepRequests};
-use dagmar_common::member::Role;
 use dagmar_common::record::retry::RetrySelection;
 use thiserror::Error;
 
@@ -168,7 +167,7 @@ impl State {
         if submitter.role.is_empty() || context.is_triggered() {
             return Ok(());
         }
-        if run.is_submitter_removed {
+        if run.has_lost_submitter {
             return Err(RequestError::NotPermitted(submitter.name.clone()));
         }
         // The row of somebody who has signed in expires, and the holder of a certificate from an
@@ -178,8 +177,8 @@ impl State {
         };
 
         let has_role = match member.kind {
-            MemberKind::User => member.grants.role_in(&run.namespace) >= Some(Role::Submitter),
-            // Their roles can come from a certificate or a login, which the run does not keep.
+            MemberKind::User => member.may_submit(&run.namespace),
+            // A certificate or a session can have more roles than the row, so a demotion marks runs.
             MemberKind::External(_) | MemberKind::Sso(_) | MemberKind::Fleet(_) => true,
         };
         if member.is_revoked || !has_role {
@@ -201,7 +200,10 @@ impl State {
             let run = self.runs.get(slot);
             let call = run.calls(group).row(frame);
             // This is requested again when the new definition has been compiled.
-            if call.next_definition.is_some() {
+            if run
+                .compiled_definition(group, call.next_definition())
+                .is_none()
+            {
                 continue;
             }
             // Later in the same entry, the call may have been cancelled or restarted.

@@ -33,7 +33,7 @@ impl GroupRow {
         if let Some(calls) = &self.calls {
             let call = calls.rows.get(&number)?;
             let mut arguments = Vec::new();
-            call.arguments.for_each(&mut |name, _, value| {
+            call.inputs.arguments.for_each(&mut |name, _, value| {
                 arguments.push(NamedValue {
                     name: name.clone(),
                     value: value.clone(),
@@ -44,10 +44,12 @@ impl GroupRow {
                 key: call.key.0,
                 is_dropped: call.is_abandoned,
                 content: FrameContent::Call(CallRecord {
-                    definition: call.definition,
+                    definition: call.inputs.definition,
                     arguments,
-                    producers: call.producers.clone(),
+                    producers: call.inputs.producers.clone(),
                     has_explicit_key: call.has_explicit_key,
+                    is_repeated: call.is_repeated,
+                    is_provisional: call.is_provisional,
                     delivery: delivery.or(call.reserved_delivery),
                 }),
             });

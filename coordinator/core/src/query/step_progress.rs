@@ -3,7 +3,7 @@
 
 use dagmar_common::encoding::encode_into;
 use dagmar_common::ids::{Digest, Fence, WorkerNo};
-use dagmar_common::lease::{AddedWork, CallDelivery, StepProgress};
+use dagmar_common::lease::{AddedWork, CallDelivery, CallOutcome, StepProgress};
 
 use crate::state::calls::{Caller, Calls};
 use crate::state::run::RunRow;
@@ -56,6 +56,19 @@ fn add_deliveries(progress: &mut StepProgress, calls: &Calls, reader: Caller, ma
     progress.delivery_end = calls.next_delivery;
     let first = progress.next_delivery;
     let mut bytes = 0;
+    for (&number, &frame) in calls.original_order.iter_from(&first) {
+        if bytes >= max_bytes {
+            progress.next_delivery = number;
+            return;
+        }
+        bytes += DELIVERY_BYTES;
+        progress.deliveries.push(CallDelivery {
+            number,
+            key: calls.row(frame).key,
+            outcome: CallOutcome::Expected,
+        });
+    }
+
     for (&number, &frame) in calls.deliveries.iter_from(&first) {
         let call = calls.row(frame);
         // After a retry of the run, a call can have its place before it has its outcome back. No
@@ -66,7 +79,9 @@ fn add_deliveries(progress: &mut StepProgress, calls: &Calls, reader: Caller, ma
         }
 
         bytes += DELIVERY_BYTES;
-        if let Some(outcome) = call.outcome_for(reader) {
+        if let Some(outcome) = call.outcome_for(reader)
+            && !call.needs_confirmation(reader)
+        {
             bytes += footprint::of_call_outcome(outcome);
             progress.deliveries.push(CallDelivery {
                 number,

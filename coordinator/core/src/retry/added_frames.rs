@@ -79,7 +79,10 @@ impl RetryPlan {
                 .extend(added.values().into_iter().cloned());
         }
         self.claim_key(frame);
-        let is_kept = matches!(frame.status, NodeStatus::Succeeded | NodeStatus::Failed)
+        let call = frame.added.as_ref().and_then(|added| added.call());
+        let has_lasting_end = matches!(frame.status, NodeStatus::Succeeded | NodeStatus::Failed)
+            || (self.source.is_none() && call.is_some_and(|call| call.is_repeated));
+        let is_kept = has_lasting_end
             && !self.rerun.contains(frame.composite())
             && !self.rerun.is_in_rerun_path(&frame.path);
         let frame = if is_kept {

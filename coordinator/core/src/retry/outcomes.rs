@@ -89,6 +89,7 @@ pub(super) struct RecordedCall {
     pub definition: Digest,
     pub producers: Vec<CallKey>,
     pub has_explicit_key: bool,
+    pub is_repeated: bool,
     /// Its place in the order in which the function's calls have ended.
     pub delivery: Option<u64>,
     pub status: NodeStatus,
@@ -189,6 +190,7 @@ impl StepOutcomes {
                 definition: call.definition,
                 producers: call.producers.clone(),
                 has_explicit_key: call.has_explicit_key,
+                is_repeated: call.is_repeated,
                 delivery: call.delivery,
                 status: frame.status,
             });

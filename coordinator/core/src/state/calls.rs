@@ -35,6 +35,9 @@ pub(crate) struct Calls {
     /// The frames by the numbers of their deliveries. A call that runs again leaves a gap.
     pub deliveries: CowMap<u64, u32>,
     pub next_delivery: u64,
+    /// In a reproduction, the frames in the order of their ends in the original run. They take the
+    /// first numbers of deliveries.
+    pub original_order: CowMap<u64, u32>,
     /// The digest of each definition's document, by the name that the function has given it. The
     /// graph is shared with other steps, so it must not go by a name that a process chooses.
     pub definitions: CowMap<Digest, Digest>,
@@ -60,15 +63,14 @@ pub(crate) struct UncompiledDefinition {
 #[derive(Clone, Debug)]
 pub(crate) struct CallRow {
     pub key: CallKey,
-    /// The digest of the definition's document.
-    pub definition: Digest,
-    /// Replaces `definition` once it is compiled. A call that runs again can have another one under
-    /// the same key, for example with more memory.
-    pub next_definition: Option<Digest>,
-    pub arguments: ValueView,
-    /// The calls whose results are among the arguments.
-    pub producers: Vec<CallKey>,
+    pub inputs: CallInputs,
+    /// Replaces `inputs` when the call starts again. Until then it may still end with the old ones.
+    pub next_inputs: Option<Box<CallInputs>>,
     pub has_explicit_key: bool,
+    /// Whether a later call has tried the same effect again. This one then never runs again.
+    pub is_repeated: bool,
+    /// Whether its key can hide that an argument is a fallback for the result of a failed call.
+    pub is_provisional: bool,
     /// The latest attempt that has made the call.
     pub caller: Caller,
     /// False once the call is cancelled, until the function makes it again.
@@ -79,6 +81,17 @@ pub(crate) struct CallRow {
     /// be delivered under this number, which keeps the original order.
     pub reserved_delivery: Option<u64>,
     pub end: Option<CallEnd>,
+}
+
+/// What can differ under one key: a retry may ask for more memory, and a key may be the user's own,
+/// or name a producer that has run again.
+#[derive(Clone, Debug)]
+pub(crate) struct CallInputs {
+    /// The digest of the definition's document.
+    pub definition: Digest,
+    pub arguments: ValueView,
+    /// The calls whose results are among the arguments.
+    pub producers: Vec<CallKey>,
 }
 
 /// One trial of the function's step. The default stands for those before a retry of the run.
@@ -125,7 +138,28 @@ impl Calls {
     }
 }
 
+/// The warning about [`Calls::first_diverging_call`].
+pub(crate) fn describe_divergence(call: u32) -> String {
+    format!("the function started again and took another path; call {call} is its first new one")
+}
+
 impl CallRow {
+    /// The definition with which the call starts next.
+    pub fn next_definition(&self) -> Digest {
+        self.next_inputs
+            .as_deref()
+            .unwrap_or(&self.inputs)
+            .definition
+    }
+
+    /// Whether `reader` must make the call before it may know its end, because the failures that
+    /// led to its arguments can have been withdrawn since.
+    pub fn needs_confirmation(&self, reader: Caller) -> bool {
+        let has_retried =
+            self.caller.fence.is_none() || reader.failed_attempts != self.caller.failed_attempts;
+        self.is_provisional && has_retried
+    }
+
     pub fn has_succeeded(&self) -> bool {
         self.end
             .as_ref()
@@ -138,11 +172,13 @@ impl CallRow {
         let outcome = &self.end.as_ref()?.outcome;
         let is_valid = match outcome {
             CallOutcome::Succeeded(_) | CallOutcome::Unknown(_) => true,
+            CallOutcome::Failed(_) if self.is_repeated => true,
             // A lost function must see the same failure again, in order to take the same path. One
             // that has failed is retried in the hope of another outcome.
             CallOutcome::Failed(_) => self.caller.failed_attempts == reader.failed_attempts,
             // The reason to cancel, such as a timeout, may not arise in another attempt.
             CallOutcome::Cancelled => self.caller == reader,
+            CallOutcome::Expected => false,
         };
         is_valid.then_some(outcome)
     }

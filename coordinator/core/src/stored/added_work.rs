@@ -7,7 +7,7 @@ use super::basic_types::{encoded, fields};
 use super::pack::{Pack, Reader, RestoreError, Writer};
 use crate::state::added_frames::{AddedFrame, AddedFrames, FrameInput};
 use crate::state::calls::{
-    AcceptedRequests, CallEnd, CallRow, Caller, Calls, UncompiledDefinition,
+    AcceptedRequests, CallEnd, CallInputs, CallRow, Caller, Calls, UncompiledDefinition,
 };
 
 encoded!(CallKey);
@@ -31,6 +31,7 @@ fields!(Calls {
     next_frame,
     deliveries,
     next_delivery,
+    original_order,
     definitions,
     uncompiled,
     compiling,
@@ -41,16 +42,21 @@ fields!(Calls {
 fields!(UncompiledDefinition { document, calls });
 fields!(CallRow {
     key,
-    definition,
-    next_definition,
-    arguments,
-    producers,
+    inputs,
+    next_inputs,
     has_explicit_key,
+    is_repeated,
+    is_provisional,
     caller,
     is_wanted,
     is_abandoned,
     reserved_delivery,
     end
+});
+fields!(CallInputs {
+    definition,
+    arguments,
+    producers
 });
 fields!(Caller {
     fence,
@@ -97,6 +103,7 @@ impl Pack for CallOutcome {
             CallOutcome::Failed(failure) => pack_variant(1, failure, writer),
             CallOutcome::Unknown(failure) => pack_variant(2, failure, writer),
             CallOutcome::Cancelled => writer.varint(3),
+            CallOutcome::Expected => writer.varint(4),
         }
     }
 
@@ -106,6 +113,7 @@ impl Pack for CallOutcome {
             1 => Pack::unpack(reader).map(CallOutcome::Failed),
             2 => Pack::unpack(reader).map(CallOutcome::Unknown),
             3 => Ok(CallOutcome::Cancelled),
+            4 => Ok(CallOutcome::Expected),
             _ => Err(RestoreError::Malformed("an unknown outcome of a call")),
         }
     }

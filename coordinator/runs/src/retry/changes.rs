@@ -16,8 +16,8 @@ use dagmar_common::cache_status::CacheStatus;
 use dagmar_common::context::ProjectEdit;
 use dagmar_common::data::{self, display_path};
 use dagmar_common::error::Error;
-use dagmar_common::graph::{Graph, MapItems, Task};
-use dagmar_common::ids::Digest;
+use dagmar_common::graph::{Graph, MapItems, NodeKind, Task};
+use dagmar_common::ids::{Digest, SectionNo};
 use dagmar_common::ignored_paths::IgnoredPaths;
 use dagmar_common::limits::IGNORED_PATHS_MAX;
 use dagmar_common::map_items::ItemsRequest;
@@ -134,6 +134,7 @@ pub(crate) fn find(
         traces: TraceCheck::new(backend, &files, written, tree.and_then(|tree| tree.salt())),
         snapshot: snapshot.as_deref(),
         snapshots,
+        waiting_functions: waiting_functions(&run.graph),
         changed_sources: HashMap::new(),
         source_files: HashMap::new(),
         edited_code: BTreeSet::new(),
@@ -177,6 +178,8 @@ struct StepReview<'a> {
     /// The code snapshot of the submission.
     snapshot: Option<&'a Tree>,
     snapshots: Snapshots<'a>,
+    /// The names of the functions that have waited for calls.
+    waiting_functions: BTreeSet<&'a str>,
 
     // The items of a map share their task, so these three answers are cached.
     changed_sources: HashMap<SourceKey<'a>, bool>,
@@ -418,7 +421,11 @@ impl<'a> StepReview<'a> {
         let (Some(old), Some(new)) = (self.snapshots.get(root)?, self.snapshot) else {
             return Ok(None);
         };
-        let compare = || step_source::has_changed(task, [&old, new], self.blobs);
+        let compare = || {
+            let flow_in = |snapshot: &Tree| step_source::control_flow(task, snapshot, self.blobs);
+            step_source::has_changed(task, [&old, new], self.blobs)
+                || (self.waiting_functions.contains(name) && flow_in(&old) != flow_in(new))
+        };
         let has_changed = *self
             .changed_sources
             .entry(SourceKey { task, root })
@@ -452,7 +459,14 @@ impl<'a> StepReview<'a> {
         let files = self
             .source_files
             .entry(SourceKey { task, root })
-            .or_insert_with(|| step_source::files(task, &snapshot));
+            .or_insert_with(|| {
+                let mut files = step_source::files(task, &snapshot);
+                if self.waiting_functions.contains(name) {
+                    let flow = step_source::control_flow(task, &snapshot, self.blobs);
+                    files.extend(flow.files.into_keys());
+                }
+                files
+            });
         let is_edited = files
             .iter()
             .any(|file| edits.iter().any(|edit| edit.covers(file)));
@@ -540,6 +554,20 @@ impl<'a> StepReview<'a> {
         let reason = |part| PlanReason::NotCacheable(format!("{part} changed"));
         changed.iter().map(reason).collect()
     }
+}
+
+fn waiting_functions(graph: &Graph) -> BTreeSet<&str> {
+    let mut names = BTreeSet::new();
+    for (number, section) in (0..).map(SectionNo).zip(&graph.sections) {
+        for node in section.nodes() {
+            if let NodeKind::Task(task) = section.kind(node)
+                && graph.has_made_calls(number, node)
+            {
+                names.extend(step_source::name(graph.task(task)));
+            }
+        }
+    }
+    names
 }
 
 /// Whether a doubt about a trace makes its step run again.

@@ -3,12 +3,13 @@
 //!
 //! A retry uses this for steps without a trace. For the function `train.fit`, only the definition
 //! of `fit` in `train.py` is compared, so editing another function does not rerun the step.
+//! A function that has waited for calls is the exception: see [`ControlFlow`].
 
 use std::path::{Path, PathBuf};
 
 use dagmar_common::data::FileContent;
 use dagmar_common::graph::{Function, PythonFunction, Task, TaskCommand};
-use dagmar_fingerprint::{SOURCE_BYTES_MAX, definition};
+use dagmar_fingerprint::{ControlFlow, ImportedModule, SOURCE_BYTES_MAX, definition};
 use dagmar_storage::BlobSource;
 use dagmar_storage::tree::{ContentReader, Tree};
 
@@ -38,13 +39,7 @@ pub(super) fn has_changed(task: &Task, snapshots: [&Tree; 2], blobs: &dyn BlobSo
     };
 
     let (module, top_level) = function.module_and_name().unwrap_or_default();
-    let definition_in = |file: &FileContent| {
-        if file.size > SOURCE_BYTES_MAX {
-            return None;
-        }
-        let bytes = ContentReader::new(blobs).read(file).ok()?;
-        definition(&bytes, top_level)
-    };
+    let definition_in = |file: &FileContent| definition(&read_source(file, blobs)?, top_level);
     let [old_snapshot, _] = snapshots;
     for path in module_files(old_snapshot, &directory, module) {
         let [Some(old), Some(new)] = snapshots.map(|snapshot| snapshot.resolve_file(&path)) else {
@@ -58,6 +53,38 @@ pub(super) fn has_changed(task: &Task, snapshots: [&Tree; 2], blobs: &dyn BlobSo
         }
     }
     false
+}
+
+/// The code that decides which calls the dynamic function of a task makes.
+pub(super) fn control_flow(task: &Task, snapshot: &Tree, blobs: &dyn BlobSource) -> ControlFlow {
+    let Function::Process(TaskCommand::Python(function)) = &task.function else {
+        return ControlFlow::default();
+    };
+    let (module, name) = function.module_and_name().unwrap_or_default();
+    let own_files = module_files(snapshot, &working_directory(task), module);
+
+    let mut project = Vec::new();
+    for entry in snapshot.entries() {
+        let path = &*entry.path;
+        if path.extension().is_some_and(|extension| extension == "py")
+            && let Some(file) = snapshot.resolve_file(path)
+        {
+            project.push(ImportedModule {
+                path,
+                hash: file.hash,
+            });
+        }
+    }
+    ControlFlow::of(name, &own_files, &project, &|module| {
+        read_source(snapshot.resolve_file(module.path)?, blobs)
+    })
+}
+
+fn read_source(file: &FileContent, blobs: &dyn BlobSource) -> Option<Vec<u8>> {
+    if file.size > SOURCE_BYTES_MAX {
+        return None;
+    }
+    ContentReader::new(blobs).read(file).ok()
 }
 
 /// The files of a snapshot that may have the source of a task, with the targets of links.

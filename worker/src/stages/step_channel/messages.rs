@@ -65,6 +65,8 @@ struct CallLine {
     arguments: BTreeMap<String, String>,
     producers: Vec<String>,
     has_explicit_key: bool,
+    repeats: Option<String>,
+    is_provisional: bool,
 }
 
 /// Reads and checks requests, and masks the secrets in their values.
@@ -153,12 +155,15 @@ impl<'a, R: Read> RequestReader<'a, R> {
             .producers
             .iter()
             .map(|key| parse_digest(key).map(CallKey));
+        let repeats = call.repeats.as_deref().map(parse_digest).transpose()?;
         Ok(Call {
             key: CallKey(parse_digest(&call.key)?),
             definition: parse_digest(&call.definition)?,
             arguments,
             producers: producers.collect::<Result<_, _>>()?,
             has_explicit_key: call.has_explicit_key,
+            repeats: repeats.map(CallKey),
+            is_provisional: call.is_provisional,
         })
     }
 
@@ -200,6 +205,7 @@ fn delivery_message(delivery: &CallDelivery, sign: &Sign) -> Json {
         CallOutcome::Failed(failure) => failure_message("failed", failure),
         CallOutcome::Unknown(failure) => failure_message("unknown", failure),
         CallOutcome::Cancelled => json!({ "status": "cancelled" }),
+        CallOutcome::Expected => json!({ "status": "expected" }),
     };
     message["number"] = json!(delivery.number);
     message["key"] = json!(delivery.key.0.to_string());

@@ -94,9 +94,18 @@ impl<'a> RerunSearch<'a> {
             return true;
         }
 
+        let mut calls = Vec::new();
+        for call in section.calls {
+            if self.keeps_failure(section, call) {
+                self.protect_call(&section.path_of(call));
+            } else {
+                calls.push(call);
+            }
+        }
+
         let mut has_cause = self.is_section_a_cause(section);
         let mut repeated = BTreeSet::new();
-        for call in section.calls {
+        for call in &calls {
             let path = section.path_of(call);
             let runs_again = if call.status == NodeStatus::Succeeded {
                 self.search_call(section, call, causes)
@@ -113,7 +122,7 @@ impl<'a> RerunSearch<'a> {
 
         let function_runs = has_cause || rerun_nodes.contains(&section.function);
         if function_runs {
-            for call in section.calls {
+            for call in calls {
                 if call.status != NodeStatus::Succeeded && self.search_call(section, call, causes) {
                     repeated.insert(call.number);
                 }
@@ -220,20 +229,36 @@ impl<'a> RerunSearch<'a> {
     }
 
     fn is_idempotent(&self, section: &SectionWithCalls<'_>, call: &RecordedCall) -> bool {
-        let mut bodies = Vec::from_iter(section.composite.definition(call.definition));
-        while let Some(number) = bodies.pop() {
-            let body = self.graph.section(number);
-            for node in body.nodes() {
-                let kind = body.kind(node);
-                if self.graph.runs_once(kind) {
-                    return false;
-                }
-                if let NodeKind::Composite(composite) = kind {
-                    bodies.extend(self.graph.composite(composite).sections());
-                }
-            }
+        let body = section.composite.definition(call.definition);
+        body.is_none_or(|body| self.graph.is_idempotent(body))
+    }
+
+    /// Whether a call stays unsuccessful, because the function has tried its effect again.
+    fn keeps_failure(&self, section: &SectionWithCalls<'_>, call: &RecordedCall) -> bool {
+        // A new run has no steps that must not run again.
+        if !call.is_repeated
+            || call.status == NodeStatus::Succeeded
+            || self.outcomes.non_idempotent.is_empty()
+        {
+            return false;
         }
-        true
+        let frame = section.path_of(call);
+        !self.is_idempotent(section, call)
+            && !self.selected.iter().any(|path| is_inside(path, &frame))
+    }
+
+    /// Keeps the steps of a call from running again because their source has changed.
+    fn protect_call(&mut self, frame: &str) {
+        let Some(changes) = self.changes else { return };
+        let prefix = format!("{frame}.");
+        let following = (Bound::Included(prefix.as_str()), Bound::Unbounded);
+        let paths = changes
+            .instances
+            .range::<str, _>(following)
+            .map(|(path, _)| path.clone());
+        self.rerun
+            .protected
+            .extend(paths.take_while(|path| path.starts_with(&prefix)));
     }
 
     fn restart_call(&mut self, path: &str) {

@@ -18,10 +18,10 @@ use crate::state::run::RunRow;
 impl RunRow {
     /// The section that a call runs, once its definition has been compiled.
     pub(super) fn call_body(&self, group: u32, frame: u32) -> Option<SectionNo> {
-        self.compiled_definition(group, self.calls(group).row(frame).definition)
+        self.compiled_definition(group, self.calls(group).row(frame).inputs.definition)
     }
 
-    pub(super) fn compiled_definition(&self, group: u32, source: Digest) -> Option<SectionNo> {
+    pub(crate) fn compiled_definition(&self, group: u32, source: Digest) -> Option<SectionNo> {
         self.composite(self.groups.get(group)).definition(source)
     }
 }

@@ -6,6 +6,7 @@
 //! Decision 0158 gives the reasons for these rules.
 
 mod definitions;
+mod known_calls;
 mod section;
 
 use std::sync::Arc;
@@ -17,9 +18,10 @@ use dagmar_common::parameter;
 use dagmar_common::scope::{Rank, ValueView};
 use thiserror::Error;
 
+use crate::effect::{Effect, RunEvent};
 use crate::rules::RunTurn;
 use crate::state::added_frames::{FrameInput, FrameProgress};
-use crate::state::calls::{CallEnd, CallRerun, CallRow};
+use crate::state::calls::{CallEnd, CallInputs, CallRerun, CallRow, describe_divergence};
 use crate::state::footprint;
 use crate::state::frame::FrameFlags;
 
@@ -55,22 +57,33 @@ impl RunTurn<'_> {
             calls.latest_caller = caller;
             calls.unrepeated = calls.rows.len() as u32;
         }
+        if let Some(key) = &call.repeats {
+            let repeated = *calls.frame_by_key.get(key).ok_or(CallError::UnknownCall)?;
+            calls.row_mut(repeated).is_repeated = true;
+        }
         if let Some(frame) = calls.frame_by_key.get(&call.key).copied() {
-            return self.join_call(group, frame, definition, &call);
+            if calls.row(frame).caller != caller {
+                calls.unrepeated -= 1;
+            }
+            if !self.is_call_outdated(group, frame, &call) {
+                return self.join_call(group, frame, definition, &call);
+            }
+            self.retire_call(group, frame);
         }
 
+        let calls = self.run.calls_mut(group);
         let frame = calls.next_frame;
         // A function that has caught up with its predecessor is expected to make new calls.
-        if calls.unrepeated > 0 {
-            calls.first_diverging_call.get_or_insert(frame);
+        if calls.unrepeated > 0 && calls.first_diverging_call.is_none() {
+            self.report_divergence(group, frame);
         }
         let row = CallRow {
             key: call.key,
-            definition,
-            next_definition: None,
-            arguments: self.charged_arguments(&call.arguments),
-            producers: call.producers,
+            inputs: self.charged_inputs(definition, &call),
+            next_inputs: None,
             has_explicit_key: call.has_explicit_key,
+            is_repeated: false,
+            is_provisional: call.is_provisional,
             caller,
             is_wanted: true,
             is_abandoned: false,
@@ -79,6 +92,16 @@ impl RunTurn<'_> {
         };
         self.insert_call(group, frame, row);
         self.start_call(group, frame)
+    }
+
+    fn report_divergence(&mut self, group: u32, frame: u32) {
+        self.run.calls_mut(group).first_diverging_call = Some(frame);
+        self.out.effects.push(Effect::Event(RunEvent::Warning {
+            run: self.run.number,
+            path: self.run.calls(group).path.clone(),
+            message: describe_divergence(frame).into(),
+            at: self.entry.wall,
+        }));
     }
 
     /// Checks what a call names, and returns the digest of its definition's document.
@@ -102,6 +125,14 @@ impl RunTurn<'_> {
         definition.copied().ok_or(CallError::UnknownDefinition)
     }
 
+    fn charged_inputs(&mut self, definition: Digest, call: &Call) -> CallInputs {
+        CallInputs {
+            definition,
+            arguments: self.charged_arguments(&call.arguments),
+            producers: call.producers.clone(),
+        }
+    }
+
     fn charged_arguments(&mut self, arguments: &[NamedValue]) -> ValueView {
         self.charge(footprint::of_named_values(arguments));
         let mut view = ValueView::default();
@@ -112,57 +143,17 @@ impl RunTurn<'_> {
     }
 
     fn insert_call(&mut self, group: u32, frame: u32, row: CallRow) {
-        self.charge(footprint::of_call(&row.producers));
+        self.charge(footprint::of_call(&row.inputs.producers));
         let calls = self.run.calls_mut(group);
         calls.next_frame = calls.next_frame.max(frame + 1);
         calls.frame_by_key.insert(row.key, frame);
         calls.rows.insert(frame, row);
     }
 
-    /// Handles a known call. It keeps running or keeps its outcome, or else runs again.
-    fn join_call(
-        &mut self,
-        group: u32,
-        frame: u32,
-        definition: Digest,
-        call: &Call,
-    ) -> Result<(), CallError> {
-        let calls = self.run.calls_mut(group);
-        let caller = calls.latest_caller;
-        if calls.row(frame).caller != caller {
-            calls.unrepeated -= 1;
-        }
-
-        let row = calls.row_mut(frame);
-        let runs_again = match row.outcome_for(caller) {
-            Some(outcome) => *outcome == CallOutcome::Cancelled,
-            None => row.end.is_some() || !row.is_wanted,
-        };
-        row.caller = caller;
-        row.is_abandoned = false;
-        if !runs_again {
-            return Ok(());
-        }
-
-        row.is_wanted = true;
-        if let Some(withdrawn) = row.end.take() {
-            calls.deliveries.remove(&withdrawn.delivery);
-        }
-        // The key can stay while the values change: it may be the user's own, or name a producer
-        // that has run again.
-        let arguments = self.charged_arguments(&call.arguments);
-        self.charge(footprint::of_call(&call.producers));
-        let row = self.run.calls_mut(group).row_mut(frame);
-        row.next_definition = Some(definition);
-        row.arguments = arguments;
-        row.producers.clone_from(&call.producers);
-        self.start_call(group, frame)
-    }
-
     /// Makes a call run, unless it has to wait for its definition to be compiled.
     fn start_call(&mut self, group: u32, frame: u32) -> Result<(), CallError> {
         let row = self.run.calls(group).row(frame);
-        let definition = row.next_definition.unwrap_or(row.definition);
+        let definition = row.next_definition();
         let Some(body) = self.run.compiled_definition(group, definition) else {
             let calls = self.run.calls_mut(group);
             let uncompiled = calls
@@ -172,9 +163,6 @@ impl RunTurn<'_> {
             uncompiled.calls.push(frame);
             return Ok(());
         };
-        let row = self.run.calls_mut(group).row_mut(frame);
-        row.definition = definition;
-        row.next_definition = None;
         if !row.has_explicit_key {
             self.require_idempotent(body)?;
         }
@@ -200,11 +188,18 @@ impl RunTurn<'_> {
 
     /// Queues the frame of a call. If the call is not wanted, the frame only puts it on record.
     pub fn queue_call(&mut self, group: u32, frame: u32) {
+        let row = self.run.calls_mut(group).row_mut(frame);
+        if let Some(inputs) = row.next_inputs.take()
+            && row.is_wanted
+        {
+            row.inputs = *inputs;
+        }
+
         let Some(body) = self.run.call_body(group, frame) else {
             return;
         };
         let row = self.run.calls(group).row(frame);
-        let input = FrameInput::Arguments(row.arguments.clone());
+        let input = FrameInput::Arguments(row.inputs.arguments.clone());
         if row.is_wanted {
             self.queue_frame(group, frame, body, input);
         } else {
@@ -258,12 +253,21 @@ impl RunTurn<'_> {
 
     /// Adds the end of a call to the list that every attempt of the function reads.
     pub fn deliver_call(&mut self, group: u32, frame: u32, outcome: CallOutcome) {
+        let calls = self.run.calls(group);
+        let outcome = match outcome {
+            CallOutcome::Cancelled if calls.row(frame).is_repeated => {
+                known_calls::cancelled_and_repeated(calls, frame)
+            }
+            outcome => outcome,
+        };
+
         self.charge(footprint::of_call_outcome(&outcome));
         let calls = self.run.calls_mut(group);
         let reserved = calls.row_mut(frame).reserved_delivery.take();
         let delivery = reserved.unwrap_or(calls.next_delivery);
         calls.next_delivery = calls.next_delivery.max(delivery + 1);
         calls.deliveries.insert(delivery, frame);
+        calls.row_mut(frame).next_inputs = None;
         calls.row_mut(frame).end = Some(CallEnd { delivery, outcome });
 
         let owner = calls.owner;

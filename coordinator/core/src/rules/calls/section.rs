@@ -18,7 +18,7 @@ use crate::rules::RunTurn;
 use crate::rules::join::JoinResult;
 use crate::rules::node_end::{output_source_of, rank_of};
 use crate::state::added_frames::{FrameInput, FrameProgress};
-use crate::state::calls::{CallRow, Caller, Calls};
+use crate::state::calls::{CallInputs, CallRow, Caller, Calls};
 use crate::state::composite::{GroupRow, Phase};
 use crate::state::footprint;
 use crate::state::node::{EndReason, NodeFlags};
@@ -87,6 +87,10 @@ impl RunTurn<'_> {
             }
         }
 
+        if self.run.context.fields.reproduction.is_some() {
+            self.restore_original_order(group, &records);
+        }
+
         // A kept call is opened, and its steps take their imported results. That can finish in any
         // order, so the places among the deliveries are assigned beforehand.
         kept.sort_unstable();
@@ -99,6 +103,20 @@ impl RunTurn<'_> {
             row.reserved_delivery = Some(delivery);
             row.is_wanted = true;
             self.queue_call(group, frame);
+        }
+    }
+
+    /// What a function does can depend on which call ends first, so a reproduction tells it.
+    fn restore_original_order(&mut self, group: u32, records: &[FrameRecord]) {
+        let mut records = Vec::from_iter(records.iter().filter(|record| !record.is_dropped()));
+        records.sort_by_key(|record| original_delivery(record));
+
+        let calls = self.run.calls_mut(group);
+        for frame in records.into_iter().filter_map(FrameRecord::number) {
+            if calls.rows.contains_key(&frame) {
+                calls.original_order.insert(calls.next_delivery, frame);
+                calls.next_delivery += 1;
+            }
         }
     }
 
@@ -118,11 +136,16 @@ impl RunTurn<'_> {
 
         let row = CallRow {
             key,
-            definition: call.definition,
-            next_definition: None,
-            arguments: self.charged_arguments(&call.arguments),
-            producers: call.producers.clone(),
+            inputs: CallInputs {
+                definition: call.definition,
+                arguments: self.charged_arguments(&call.arguments),
+                producers: call.producers.clone(),
+            },
+            next_inputs: None,
             has_explicit_key: call.has_explicit_key,
+            is_repeated: call.is_repeated,
+            // A reproduction keeps no result that could be stale, and compares calls in place.
+            is_provisional: call.is_provisional && self.run.context.fields.reproduction.is_none(),
             caller: Caller::default(),
             is_wanted: false,
             is_abandoned: added.is_dropped,
@@ -138,8 +161,8 @@ impl RunTurn<'_> {
     pub fn inherit_artifacts(&mut self, group: u32, frame: u32) {
         let row = self.run.groups.get(group);
         let calls = self.run.calls(group);
-        let mut values = calls.row(frame).arguments.clone();
-        for key in &calls.row(frame).producers {
+        let mut values = calls.row(frame).inputs.arguments.clone();
+        for key in &calls.row(frame).inputs.producers {
             let Some(&producer) = calls.frame_by_key.get(key) else {
                 continue;
             };

@@ -66,7 +66,7 @@ impl RunRow {
             let will_end = match self.frame_progress(group, *frame) {
                 FrameProgress::Queued | FrameProgress::Open(_) => true,
                 FrameProgress::NotOpened | FrameProgress::Ended => {
-                    let definition = call.next_definition.unwrap_or(call.definition);
+                    let definition = call.next_definition();
                     calls.compiling.is_some() && calls.uncompiled.contains_key(&definition)
                 }
             };

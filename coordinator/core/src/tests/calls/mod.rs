@@ -1,6 +1,7 @@
 //! The calls of a dynamic function. Each test plays the process of the function `f`, whose calls
 //! run in the section `s`.
 
+mod known_calls;
 mod random;
 mod rights;
 
@@ -82,6 +83,8 @@ fn call_of(definition: &str, number: u8) -> Call {
         }],
         producers: Vec::new(),
         has_explicit_key: true,
+        repeats: None,
+        is_provisional: false,
     }
 }
 
@@ -140,6 +143,7 @@ fn deliveries(harness: &Harness) -> String {
             CallOutcome::Failed(_) => "failed",
             CallOutcome::Unknown(_) => "unknown",
             CallOutcome::Cancelled => "cancelled",
+            CallOutcome::Expected => "expected",
         };
         parts.push(format!("{} {outcome}", delivery.key.0.0[0]));
     }

@@ -4,15 +4,17 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use dagmar_common::ids::Fence;
-use dagmar_common::lease::{CallKey, CallOutcome, ExitReason, StepRequest, TrialStatus};
+use dagmar_common::lease::{Call, CallKey, CallOutcome, ExitReason, StepRequest, TrialStatus};
 
-use super::{RUN, calls_of, command, key, progress, start};
+use super::{RUN, call_of, command, define, key, progress, start};
 use crate::command::Command;
 use crate::tests::builder::task;
 use crate::tests::harness::{Harness, WORKER, outcome};
 use crate::tests::random::{Rng, seeds};
 
 const DEFINITIONS: [&str; 4] = ["one", "two", "once", "nested"];
+/// The calls from this number on are provisional, so a retry delivers them anew or replaces them.
+const FIRST_PROVISIONAL: u8 = 6;
 
 struct Scenario {
     harness: Harness,
@@ -44,6 +46,7 @@ impl Scenario {
         let succeeded = progress
             .deliveries
             .iter()
+            .filter(|delivery| delivery.key < key(FIRST_PROVISIONAL))
             .filter(|delivery| matches!(delivery.outcome, CallOutcome::Succeeded(_)));
         let told: Vec<CallKey> = succeeded.map(|delivery| delivery.key).collect();
         let earlier = self.successes.entry(path).or_default();
@@ -56,11 +59,17 @@ impl Scenario {
             *earlier = told;
         }
 
-        let number = self.rng.below(6) as u8;
-        let mut requests = calls_of(
-            DEFINITIONS[usize::from(number) % DEFINITIONS.len()],
-            &[number],
-        );
+        let number = self.rng.below(10) as u8;
+        let definition = DEFINITIONS[usize::from(number) % DEFINITIONS.len()];
+        let mut call = Call {
+            key: key(number),
+            is_provisional: number >= FIRST_PROVISIONAL,
+            ..call_of(definition, self.rng.below(2) as u8)
+        };
+        if self.rng.below(4) == 0 {
+            call.repeats = progress.deliveries.last().map(|delivery| delivery.key);
+        }
+        let mut requests = vec![define(definition), StepRequest::Call(call)];
         if self.rng.below(3) == 0 {
             requests.push(StepRequest::Cancel(key(number)));
         }

@@ -9,9 +9,17 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from typing import Any
 
+from dagmar.authoring import locations
 from dagmar.authoring.graph import Builder, Inputs, Names, Scope, Step, constant_options, identifier
 from dagmar.authoring.references import Variable
-from dagmar.awaiting.arguments import KEY_ENTRY, CapturedInputs, ExplicitKey, inlined
+from dagmar.awaiting.arguments import (
+    IN_UNKEYED_CALL,
+    KEY_ENTRY,
+    CapturedInputs,
+    ExplicitKey,
+    inlined,
+)
+from dagmar.awaiting.definitions import outer_key_required
 from dagmar.errors import PipelineError
 from dagmar.runtime import data
 
@@ -46,6 +54,7 @@ class FunctionBuilder(Builder):
         )
         self.root = self.scope = root
         self.defaults = context["defaults"]
+        self._is_in_unkeyed_call = IN_UNKEYED_CALL in context
         #: The top-level steps that belong to no call yet, each with the thread that added it.
         self._unsent: dict[Step, threading.Thread] = {}
 
@@ -71,10 +80,13 @@ class FunctionBuilder(Builder):
         return self.scope is self.root and not self.root.conditions and not self.root.after
 
     def add_bare_step(self, name: str, keys: Mapping[str, Any]) -> Step:
-        step = super().add_bare_step(name, keys)
+        # The key of a pipeline also stands for the values in its branches and loops.
+        step = super().add_bare_step(name, {**self.key_entry({}), **keys})
         if step.scope is self.root:
             step.group.add(step)
             self._unsent[step] = threading.current_thread()
+        if self._is_in_unkeyed_call and keys.get("idempotent") is False:
+            raise outer_key_required(step.keys.get(locations.LOCATION_KEY, name))
         return step
 
     @contextmanager
@@ -108,7 +120,7 @@ class FunctionBuilder(Builder):
             _join([member, *between])
 
     def inputs(self, step: Step) -> Inputs:
-        return CapturedInputs(self, step)
+        return CapturedInputs(self, step, is_in_unkeyed_call=self._is_in_unkeyed_call)
 
     def key_entry(self, options: Mapping[str, Any]) -> dict[str, Any]:
         key = options.get("key", self.defaults.get("key"))

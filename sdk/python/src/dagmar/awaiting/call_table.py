@@ -15,7 +15,7 @@ from typing import Any
 from dagmar.authoring.graph import Step
 from dagmar.authoring.references import Variable
 from dagmar.awaiting.arguments import Constant
-from dagmar.awaiting.call_keys import CallKeys
+from dagmar.awaiting.call_keys import CallKeys, Occurrence
 from dagmar.awaiting.definitions import Argument, Definition, HasRun
 from dagmar.awaiting.deliveries import DeliveryQueue
 from dagmar.errors import StepError
@@ -35,11 +35,14 @@ class State(Enum):
 
 @dataclass(eq=False)
 class Call:
-    key: str
+    occurrence: Occurrence
     steps: list[Step]
     #: The names that its variables have in its definition.
     variables: dict[str, str]
     producers: list[Call]
+    names_effect: bool
+    #: Whether its key can hide that an argument is a fallback for the result of a failed call.
+    is_provisional: bool
     state: State = State.WAITING_FOR_PRODUCERS
     #: How it has ended. A call that never started has the failure of its producer.
     delivery: Delivery | None = None
@@ -50,18 +53,23 @@ class Call:
     on_end: list[Callable[[], None]] = field(default_factory=list)
 
     @property
+    def key(self) -> str:
+        return self.occurrence.key
+
+    @property
     def has_ended(self) -> bool:
         return self.state not in (State.WAITING_FOR_PRODUCERS, State.SENT)
 
 
 class CallTable:
-    def __init__(self, channel: StepChannel, deliveries: DeliveryQueue, keys: CallKeys) -> None:
+    def __init__(self, channel: StepChannel, deliveries: DeliveryQueue) -> None:
         self._channel = channel
         self._deliveries = deliveries
         self._by_key: dict[str, Call] = {}
         self._by_step: dict[Step, Call] = {}
         self._unsent: dict[Call, Definition] = {}
-        self._keys = keys
+        self._keys = CallKeys()
+        self._has_unsuccessful_calls = False
         self._defined: set[str] = set()
         #: The steps of successful calls that a condition has skipped.
         self._skipped: set[Step] = set()
@@ -69,10 +77,17 @@ class CallTable:
     def add(self, steps: list[Step], definition: Definition) -> Call:
         """Gives a call its key. It is not sent before `start`."""
         identity = definition.identity(self._identify)
-        key = self._keys.take(identity, has_explicit_key=definition.has_explicit_key)
-
-        call = Call(key, steps, definition.variables, self.calls_of(definition.needs))
-        self._by_key[key] = call
+        producers = self.calls_of(definition.needs)
+        may_hide_fallback = definition.has_explicit_key and self._has_unsuccessful_calls
+        call = Call(
+            self._keys.take(identity),
+            steps,
+            definition.variables,
+            producers,
+            names_effect=definition.names_effect,
+            is_provisional=may_hide_fallback or any(it.is_provisional for it in producers),
+        )
+        self._by_key[call.key] = call
         self._by_step.update(dict.fromkeys(steps, call))
         self._unsent[call] = definition
         for producer in call.producers:
@@ -120,7 +135,7 @@ class CallTable:
                 pending += call.producers
 
     def never_awaited(self) -> list[Call]:
-        return [call for call in self._by_key.values() if not call.is_awaited]
+        return [call for call in self.calls_of(self._by_step) if not call.is_awaited]
 
     def has_run(self, step: Step) -> bool:
         return step not in self._skipped
@@ -157,10 +172,16 @@ class CallTable:
         arguments = {name: self._encoded(it) for name, it in definition.arguments.items()}
         producers = [producer.key for producer in call.producers]
         self._channel.call(
-            call.key, definition.name, arguments, producers, definition.has_explicit_key
+            call.key,
+            definition.name,
+            arguments,
+            producers,
+            definition.has_explicit_key,
+            call.occurrence.repeats,
+            call.is_provisional,
         )
         call.state = State.SENT
-        self._deliveries.expect(call.key)
+        self._deliveries.expect_sent(call.key)
 
         # The store has the arguments now. Their copies would fill the disk in a long loop.
         constants = [it.encoded for it in definition.arguments.values() if isinstance(it, Constant)]
@@ -171,8 +192,7 @@ class CallTable:
         ended = deque([first])
         while ended:
             call = ended.popleft()
-            self._unsent.pop(call, None)
-            self._deliveries.expect(call.key)
+            self._settle_key(call)
             for step in call.steps:
                 # The arguments can be large, and a function can make many calls.
                 step.keys.pop("with", None)
@@ -183,6 +203,18 @@ class CallTable:
                 dependent.unfinished_producers -= 1
                 if self._advance(dependent):
                     ended.append(dependent)
+
+    def _settle_key(self, call: Call) -> None:
+        """Notes what the end of a call means for the keys of later ones."""
+        was_sent = self._unsent.pop(call, None) is None
+        if call.state is not State.SUCCEEDED:
+            self._has_unsuccessful_calls = True
+            if call.names_effect and not was_sent:
+                self._keys.give_back(call.occurrence)
+                return
+            if call.names_effect:
+                self._keys.expect_repetition(call.occurrence)
+        self._deliveries.expect(call.key)
 
     def _meets_conditions(self, step: Step) -> bool:
         return all(map(self._holds, [*step.needs.values(), *step.guards]))

@@ -3,6 +3,7 @@
 The `with` of a task in a `@pipeline` also has names that start with `_` (decision 0066):
 
 - `_args`: the positional arguments, if they cannot all be passed by name.
+- `_keywords`: the order of the names in `**kwargs`, unless they are sorted.
 - `_init_NAME`: the argument `NAME` of a class task's constructor.
 - `_function`: the function or class itself, if it cannot be imported.
 - Any other: a value that an expression in another argument refers to.
@@ -13,27 +14,27 @@ from __future__ import annotations
 import json
 import os
 import sys
-from collections.abc import AsyncIterator, Callable
+from collections.abc import Callable
 from functools import cache
-from types import FunctionType, MethodType
+from types import AsyncGeneratorType, FunctionType, GeneratorType, MethodType
 from typing import TYPE_CHECKING, Any
 
-from dagmar.authoring import locations
 from dagmar.errors import StepError
 from dagmar.runtime import attempt, cancellation, coercion, data, event_loop, outputs, results
-from dagmar.runtime.parameters import INPUTS, refuse_unfinished_list
+from dagmar.runtime.parameters import INPUTS
 from dagmar.runtime.values import EXPRESSION_KEY
 
 if TYPE_CHECKING:
-    from dagmar.runtime.streaming import ItemStream
+    from dagmar.runtime.yields import Collector
 
 POSITIONAL = "_args"
+KEYWORD_ORDER = "_keywords"
 CONSTRUCTOR_PREFIX = "_init_"
 FUNCTION = "_function"
 #: In a notebook step: the variable for each output that has another name.
 OUTPUT_VARIABLES = "_outputs"
 
-#: Result types that are known to be neither awaitables nor generators.
+#: Result types that are known not to be awaitable.
 _PLAIN_TYPES = (type(None), bool, int, float, str, list, dict, tuple)
 #: The code flag of a function with `**kwargs`.
 _CO_VARKEYWORDS = 0x08
@@ -50,22 +51,25 @@ def run(function: Any, target: str, returns: results.Returns) -> list[str]:
     """Calls a function, or an instance of a class. Returns the records of its outputs."""
     function, target = _load_with_name(function, target)
     args, kwargs = _bind(function, target)
-    if _can_stream(returns):
-        from dagmar.runtime.streaming import ItemStream
-
-        with ItemStream(function, target, *returns[0]) as stream:
-            value = _call(function, args, kwargs, stream)
-            if value is stream:
-                return [stream.finish()]
-    else:
-        value = _call(function, args, kwargs)
-    return _records(function, value, returns, target)
+    try:
+        value = function(*args, **kwargs)
+        if isinstance(value, GeneratorType):
+            with _collector(function, target, returns) as collector:
+                return collector.collect(value)
+        if isinstance(value, AsyncGeneratorType):
+            with _collector(function, target, returns) as collector:
+                return list(event_loop.run(_cancellable(collector.collect_async(value))))
+        if _is_awaitable(value):
+            value = event_loop.run(_cancellable(value))
+    except FileNotFoundError as error:
+        _explain_missing_file(error, [*args, *kwargs.values()])
+        raise
+    return results.of_function(function, value, returns, target)
 
 
 async def run_async(function: Any, target: str, returns: results.Returns) -> list[str]:
     """Like `run`, on an event loop that other steps are using too."""
     import asyncio
-    import inspect
 
     function, target = _load_with_name(function, target)
     if INPUTS.may_refer_to_data():
@@ -76,13 +80,17 @@ async def run_async(function: Any, target: str, returns: results.Returns) -> lis
 
     try:
         value = function(*args, **kwargs)
-        if not inspect.isawaitable(value) and not inspect.isasyncgen(value):
+        if isinstance(value, AsyncGeneratorType):
+            from dagmar.runtime.yields import collector_for
+
+            return await collector_for(function, target, returns).collect_async(value)
+        if not _is_awaitable(value):
             raise StepError(not_asynchronous(target))
-        value = await _await(value)
+        value = await value
     except FileNotFoundError as error:
         _explain_missing_file(error, [*args, *kwargs.values()])
         raise
-    return _records(function, value, returns, target)
+    return results.of_function(function, value, returns, target)
 
 
 def not_asynchronous(name: str) -> str:
@@ -98,13 +106,6 @@ def _load_with_name(command: Any, target: str) -> tuple[Any, str]:
     if command is by_value:
         target = getattr(function, "__qualname__", type(function).__name__)
     return function, target
-
-
-def _records(function: Any, value: Any, returns: results.Returns, target: str) -> list[str]:
-    if isinstance(value, _Yielded):
-        has_events = returns and attempt.conversion != attempt.NONE
-        value = value.return_value([name for name, _ in returns]) if has_events else list(value)
-    return results.of_function(function, value, returns, target)
 
 
 def load(command: Any) -> Any:
@@ -197,7 +198,6 @@ def _bind(function: Any, target: str, prefix: str = "") -> tuple[list[Any], dict
     for name, is_positional, default in declared[min(len(args), positions) :]:
         hint = hints.get(name, Any)
         parameter = _constructor_parameter(function, name, default) if prefix else name
-        refuse_unfinished_list(parameter)
         if hint is namespace:
             kwargs[name] = namespace()
             remainder = vars(kwargs[name])
@@ -223,6 +223,9 @@ def _bind(function: Any, target: str, prefix: str = "") -> tuple[list[Any], dict
             is_internal = is_exact and (name.startswith("_") or not parameter.startswith(start))
             if name not in bound and not is_internal:
                 remainder[name] = data.load(parameter, is_argument=True)
+        if is_exact and INPUTS.has(prefix + KEYWORD_ORDER):
+            for name in data.load(prefix + KEYWORD_ORDER, is_argument=True):
+                remainder[name] = remainder.pop(name)
     return args, kwargs
 
 
@@ -309,44 +312,22 @@ def _missing_parameters(names: list[str], target: str) -> StepError:
 # Calling it
 
 
-def _can_stream(returns: results.Returns) -> bool:
-    """Whether a map with `stream` reads the result, and its items are encoded one by one."""
-    if len(returns) != 1 or attempt.added_work() not in ("items", "files", "dirs"):
+def _collector(function: Any, target: str, returns: results.Returns) -> Collector:
+    from dagmar.runtime import yields
+
+    if yields.encodes_each_item(returns) and attempt.added_work() in ("items", "files", "dirs"):
+        from dagmar.runtime.streaming import ItemStream
+
+        return ItemStream(function, target, returns)
+    return yields.collector_for(function, target, returns)
+
+
+def _is_awaitable(value: Any) -> bool:
+    if type(value) in _PLAIN_TYPES:
         return False
-    ((_, kind),) = returns
-    if kind == "value":
-        return attempt.conversion == attempt.ALL
-    return kind in ("list", "json", "path")
+    import inspect
 
-
-def _call(
-    function: Callable[..., Any],
-    args: list[Any],
-    kwargs: dict[str, Any],
-    stream: ItemStream | None = None,
-) -> Any:
-    """Calls a function, and runs the coroutine or generator that it returns to completion.
-
-    A generator's items go to `stream` if there is one, which is then returned in place of a list.
-    """
-    try:
-        value = function(*args, **kwargs)
-        if type(value) in _PLAIN_TYPES:
-            return value
-
-        import inspect
-
-        if stream is not None and inspect.isgenerator(value):
-            stream.send_all(value)
-            return stream
-        if stream is not None and inspect.isasyncgen(value):
-            value = _stream_async(value, stream)
-        if inspect.isawaitable(value) or inspect.isasyncgen(value):
-            return event_loop.run(_cancellable(value))
-        return list(value) if inspect.isgenerator(value) else value
-    except FileNotFoundError as error:
-        _explain_missing_file(error, [*args, *kwargs.values()])
-        raise
+    return inspect.isawaitable(value)
 
 
 def _explain_missing_file(error: FileNotFoundError, arguments: list[Any]) -> None:
@@ -365,68 +346,8 @@ def _explain_missing_file(error: FileNotFoundError, arguments: list[Any]) -> Non
 
 
 async def _cancellable(value: Any) -> Any:
-    return await cancellation.cancellable(_await(value))
-
-
-async def _await(value: Any) -> Any:
-    if not hasattr(value, "__anext__"):
+    async def wait() -> Any:
+        # A coroutine that is made from a generator has no `__await__`.
         return await value
-    items = _Yielded()
-    async for item in value:
-        if _is_event(item):
-            _emit(item)
-        items.append(item)
-    return items
 
-
-async def _stream_async(generator: AsyncIterator[Any], stream: ItemStream) -> Any:
-    """Returns `stream`, or the events that have the step's return value instead."""
-    reads_events = attempt.conversion != attempt.NONE
-    events = _Yielded()
-    async for item in generator:
-        if _is_event(item):
-            _emit(item)
-            if reads_events and stream.name in item:
-                events.append(item)
-        await stream.send_async(item)
-
-    needs_event = reads_events and bool(os.environ.get(locations.END_TYPE_VARIABLE))
-    return events if events or needs_event else stream
-
-
-class _Yielded(list[Any]):
-    """The items that an asynchronous generator yielded."""
-
-    def return_value(self, names: list[str]) -> Any:
-        """The values of the last event that has all of `names`, or else the list of items.
-
-        An event of the stream's end type takes precedence over later ones.
-        """
-        events = [item for item in self if _is_event(item) and all(name in item for name in names)]
-        end_type = os.environ.get(locations.END_TYPE_VARIABLE)
-        end_events = [event for event in events if event["type"] == (end_type or "done")]
-        if end_type and not end_events:
-            listed = ", ".join(names)
-            raise StepError(f"no event of type `{end_type}` has the return values: {listed}")
-        candidates = end_events or events
-        if not candidates:
-            return list(self)
-        found = tuple(candidates[-1][name] for name in names)
-        return found[0] if len(names) == 1 and attempt.conversion != attempt.ALL else found
-
-
-def _is_event(value: object) -> bool:
-    return isinstance(value, dict) and "type" in value
-
-
-def _emit(event: dict[str, Any]) -> None:
-    """Writes an event to stdout, where `Pipeline.stream` picks it up."""
-    fields = outputs.to_json("event", {name: _event_field(item) for name, item in event.items()})
-    print(outputs.RECORD_SEPARATOR + json.dumps(fields), flush=True)
-
-
-def _event_field(value: object) -> Any:
-    try:
-        return outputs.to_json("event", value)
-    except ValueError:
-        return f"object of type {type(value).__name__}"
+    return await cancellation.cancellable(wait())

@@ -100,6 +100,8 @@ class StepChannel:
         arguments: dict[str, Any],
         producers: list[str],
         has_explicit_key: bool,
+        repeats: str | None,
+        is_provisional: bool,
     ) -> None:
         texts = {name: step_values.for_request(value, name) for name, value in arguments.items()}
         call = {
@@ -108,6 +110,8 @@ class StepChannel:
             "arguments": texts,
             "producers": producers,
             "has_explicit_key": has_explicit_key,
+            "repeats": repeats,
+            "is_provisional": is_provisional,
         }
         self._queue({"call": call})
 
@@ -136,11 +140,6 @@ class StepChannel:
             self._write()
             if self._unsent:
                 self._wake()
-
-    def has_recorded_ends(self) -> bool:
-        """Whether all deliveries from before this attempt have arrived."""
-        end = self.first_delivery_end
-        return end is not None and self._next_delivery >= end
 
     def may_yield(self) -> bool:
         """Whether the consumers and the coordinator are ready for another item."""
