@@ -16,7 +16,7 @@ use crate::time::Span;
 
 /// The pool in which a task takes a slot. A mutex is a pool of one that needs no definition, and
 /// is unrelated to a pool of the same name.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
 pub struct PoolId {
     pub name: String,
     pub is_mutex: bool,

@@ -245,8 +245,12 @@ impl EmbeddedCluster {
         let coordinator = Coordinator::start(config, (handle, inputs), transport)
             .map_err(|error| cannot_start("start a thread", &error))?;
         if mode != OpenMode::Amend {
-            crate::pool_observer::start(coordinator.handle().clone(), mutexes.clone())
-                .map_err(|error| cannot_start("start a thread", &error))?;
+            crate::pool_observer::start(
+                coordinator.handle().clone(),
+                mutexes.clone(),
+                gpus.clone(),
+            )
+            .map_err(|error| cannot_start("start a thread", &error))?;
         }
         Ok(EmbeddedCluster {
             coordinator,

@@ -47,6 +47,7 @@ pub mod shell;
 pub mod signals;
 mod stamp;
 mod state_directory;
+mod wait_observer;
 pub mod web_ui;
 mod working_tree;
 

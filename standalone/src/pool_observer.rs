@@ -4,12 +4,12 @@
 //! function keeps its slot while it awaits its calls. The scheduler must then not give the CPUs of
 //! those calls to steps that only wait for a slot, and it must fail a call that can never get one.
 //!
-//! Several runs can also block each other. So each publishes its *stalled* slots, whose holders
-//! wait for a call that needs another slot. The other runs do not count on these becoming free.
+//! Several runs can also block each other, which the same thread finds with `wait_observer`.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::io;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::thread;
 use std::time::Duration;
 
@@ -18,8 +18,10 @@ use dagmar_common::ids::RunId;
 use dagmar_common::pool::PoolId;
 use dagmar_coordinator::raft::handle::{DriverHandle, DriverStopped};
 use dagmar_coordinator_core::command::{Command, ObservedPool};
-use dagmar_coordinator_core::query::PoolToObserve;
-use dagmar_worker::pool_locks::{self, StalledSlots};
+use dagmar_worker::executor::gpus::GpuRegistry;
+use dagmar_worker::pool_locks;
+
+use crate::wait_observer::WaitObserver;
 
 /// The pools are polled, because nothing reports that another process has taken a file lock.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -27,16 +29,19 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 struct PoolObserver {
     coordinator: DriverHandle,
     locks: PathBuf,
-    /// What this run has published, by the name of the pool.
-    published: BTreeMap<String, StalledSlots>,
+    waits: WaitObserver,
 }
 
 /// Starts a thread that ends soon after the coordinator has stopped.
-pub(crate) fn start(coordinator: DriverHandle, locks: PathBuf) -> io::Result<()> {
+pub(crate) fn start(
+    coordinator: DriverHandle,
+    locks: PathBuf,
+    gpus: Arc<GpuRegistry>,
+) -> io::Result<()> {
     let mut observer = PoolObserver {
         coordinator,
+        waits: WaitObserver::new(locks.clone(), gpus)?,
         locks,
-        published: BTreeMap::new(),
     };
     thread::Builder::new()
         .name("pool-observer".to_owned())
@@ -79,29 +84,12 @@ pub(crate) fn report_before_launch(
 impl PoolObserver {
     fn report_changes(&mut self) -> Result<(), DriverStopped> {
         for pool in self.coordinator.read(|state| state.pools_to_observe())? {
-            self.publish_stalled(&pool);
             let observed = observe(&self.locks, pool.known.name.clone(), &pool.run);
             if observed != pool.known {
                 self.coordinator.propose(Command::ObservePool(observed))?;
             }
         }
-        Ok(())
-    }
-
-    fn publish_stalled(&mut self, pool: &PoolToObserve) {
-        let name = &pool.known.name;
-        let published = self.published.get(name).map_or(0, |slots| slots.count);
-        if published == pool.stalled_slots {
-            return;
-        }
-        self.published.remove(name);
-        // After an error, the next poll tries again.
-        if pool.stalled_slots > 0
-            && let Ok(slots) =
-                StalledSlots::publish(&self.locks, name, &pool.run, pool.stalled_slots)
-        {
-            self.published.insert(name.clone(), slots);
-        }
+        self.waits.report_changes(&self.coordinator)
     }
 }
 
@@ -115,7 +103,7 @@ fn observe(locks: &Path, name: String, run: &RunId) -> ObservedPool {
     };
     ObservedPool {
         name,
-        size: Some(others.pool_size.saturating_sub(others.stalled)),
-        used_elsewhere: others.held.saturating_sub(others.stalled),
+        size: Some(others.pool_size),
+        used_elsewhere: others.held,
     }
 }

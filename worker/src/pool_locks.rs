@@ -4,7 +4,7 @@
 //! that was ever in use.
 
 use std::fs;
-use std::io::{self, Read as _, Write as _};
+use std::io::{self, Read as _};
 use std::path::{Path, PathBuf};
 
 use dagmar_common::ids::RunId;
@@ -18,49 +18,11 @@ use rustix::io::Errno;
 
 /// The longest name of a holder that is read.
 const HOLDER_BYTES_MAX: u64 = 4 << 10;
-/// Starts the name of the file in which a run publishes its [`StalledSlots`].
-const STALLED_PREFIX: &str = "stalled-";
-
-/// A run's notice to other runs that it will not free some slots of a pool before it gets another
-/// one. The notice counts only while its file is locked, so it ends with the process.
-pub struct StalledSlots {
-    pub count: u32,
-    path: PathBuf,
-    _lock: fs::File,
-}
 
 /// The slots of a pool that belong to other runs.
 pub struct UseByOtherRuns {
     pub pool_size: u32,
     pub held: u32,
-    /// How many of the held slots are [`StalledSlots`].
-    pub stalled: u32,
-}
-
-impl StalledSlots {
-    pub fn publish(locks: &Path, pool: &str, run: &RunId, count: u32) -> io::Result<Self> {
-        let path = pools_directory(locks)
-            .join(pool)
-            .join(format!("{STALLED_PREFIX}{run}"));
-        // The file is always a new one, so that no link in its place is followed.
-        let _ = fs::remove_file(&path);
-        let flags = regular_file::FLAGS | OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL;
-        let mut file = fs::File::from(rustix::fs::open(&path, flags, Mode::RUSR | Mode::WUSR)?);
-        write!(file, "{count}")?;
-        rustix::fs::flock(&file, FlockOperation::NonBlockingLockExclusive)?;
-        Ok(StalledSlots {
-            count,
-            path,
-            _lock: file,
-        })
-    }
-}
-
-impl Drop for StalledSlots {
-    fn drop(&mut self) {
-        // A file that stays behind is not locked, and so it is ignored.
-        let _ = fs::remove_file(&self.path);
-    }
 }
 
 /// The directory of all pools. No mutex has this name.
@@ -90,6 +52,15 @@ pub fn create(locks: &Path, pool: &PoolId) -> io::Result<PathBuf> {
     Ok(path)
 }
 
+/// None if the pool is not defined.
+pub fn size(locks: &Path, pool: &PoolId) -> Option<u32> {
+    if pool.is_mutex {
+        Some(1)
+    } else {
+        pool_size(&path(locks, pool))
+    }
+}
+
 pub fn occupancy(locks: &Path, pool: &PoolId) -> PoolOccupancy {
     let path = path(locks, pool);
     let (size, mut holders): (_, Vec<String>) = if pool.is_mutex {
@@ -117,24 +88,9 @@ pub fn use_by_other_runs(locks: &Path, pool: &str, own: &RunId) -> Option<UseByO
     let mut holders = slot_holders(&directory);
     holders.retain(|holder| !holder.starts_with(&own_prefix));
 
-    let mut stalled: u32 = 0;
-    for entry in fs::read_dir(&directory).ok()?.flatten() {
-        // Of the runs that block each other, only the one with the greatest id learns of all the
-        // others and gives way. The rest can then continue.
-        if let Some(run) = entry
-            .file_name()
-            .to_string_lossy()
-            .strip_prefix(STALLED_PREFIX)
-            && run < own.as_str()
-            && let Some(count) = holder(&entry.path())
-        {
-            stalled = stalled.saturating_add(count.parse().unwrap_or(0));
-        }
-    }
     Some(UseByOtherRuns {
         pool_size,
         held: holders.len() as u32,
-        stalled,
     })
 }
 

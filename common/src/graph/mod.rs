@@ -28,6 +28,7 @@ mod parameter;
 mod pass_env;
 mod path;
 mod placement;
+mod process_setup;
 mod project_defaults;
 mod rank;
 mod recorded_definitions;

@@ -5,8 +5,6 @@
 //! invalidates a result. A *resident process* is a Python process that is kept for several trials
 //! (`reuse`).
 
-use std::hash::{Hash, Hasher};
-
 use bincode::{Decode, Encode};
 use serde_json::{Value as Json, json};
 
@@ -240,88 +238,6 @@ impl Task {
         }
         fields.set(Observation, "varies", json!(varies));
         fields.0
-    }
-
-    /// Hashes the fields that a resident process takes from its first trial and cannot change.
-    /// Trials share a process only if these fields are equal.
-    ///
-    /// These fields cannot be derived from the effects in [`Self::fields`]. For example,
-    /// `memory` does not affect a result, but a process keeps its limit for life. `returns`
-    /// does affect the result, but is sent with each call.
-    ///
-    /// No pattern has `..`, so that a new field does not compile until it is considered here.
-    pub fn hash_resident_process(&self, hasher: &mut impl Hasher) {
-        let Task {
-            function,
-            resources,
-            placement,
-            environment,
-            secrets,
-            // The worker hashes the values of the arguments that a process loads once.
-            arguments: _,
-            // These count only through `is_traced`.
-            cache: _,
-            trace: _,
-            // An exclusive task has no resident process.
-            guarantees: _,
-            mutex: _,
-            // These apply to each trial separately.
-            max_attempts: _,
-            retry_on: _,
-            backoff: _,
-            time_limit: _,
-            pool: _,
-            returns: _,
-            catalog: _,
-            varies: _,
-            keep: _,
-            replay: _,
-            poll: _,
-            attached_streams: _,
-        } = self;
-        let Placement {
-            amounts,
-            // These only decide where and when a trial is leased.
-            requires: _,
-            priority: _,
-            // A task with ranks has no resident process.
-            nodes: _,
-        } = placement;
-        let TaskEnvironment {
-            python,
-            working_dir,
-            pass_env,
-            base_dir,
-            // Placeholders differ between items, so the worker hashes a step's first `env`.
-            env: _,
-            // A task with either has no resident process.
-            container: _,
-            executor: _,
-            // These need a container.
-            mounts: _,
-            registry_credentials: _,
-        } = environment;
-
-        if let Function::Process(TaskCommand::Python(function)) = function {
-            let PythonFunction {
-                path,
-                interpreter,
-                import_as,
-                conversion,
-                concurrency,
-                // This comes with each call.
-                python_values: _,
-                // A reducer has no resident process.
-                is_reducer: _,
-                // These choose between a fresh, a forked and a resident process.
-                cold_start: _,
-                warm_modules: _,
-                is_resident: _,
-            } = function;
-            (path, interpreter, import_as, conversion, concurrency).hash(hasher);
-        }
-        (python, working_dir, base_dir, pass_env, secrets).hash(hasher);
-        (resources, amounts, self.is_traced()).hash(hasher);
     }
 }
 

@@ -29,6 +29,7 @@ use crate::audit::AuditRecord;
 use crate::deployment::{BackfillChange, PipelineChange, ReleaseChange};
 use crate::members::{Authorization, MemberChange};
 use crate::namespaces::NamespaceChange;
+use crate::placement::wait_graph::WaitVerdict;
 use crate::ruleset::Ruleset;
 
 /// One entry of the log: all commands that arrived while the previous entry was being written.
@@ -233,15 +234,17 @@ pub enum Command {
         worker: WorkerId,
         notice: BarrierNotice,
     },
+    /// Tells the scheduler of a local run what the waiting steps of other runs keep from it.
+    ObserveOtherRuns(WaitVerdict),
 }
 
 /// A pool of a directory, as its lock files show it.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct ObservedPool {
     pub name: String,
-    /// The slots that this run can ever get; None if the pool is unlimited.
+    /// None if the pool is unlimited.
     pub size: Option<u32>,
-    /// How many of those other runs hold at the moment.
+    /// How many slots other runs hold at the moment.
     pub used_elsewhere: u32,
 }
 
@@ -458,6 +461,7 @@ impl Command {
                 Command::Authorized { by, command } => {
                     by.grants.namespaces.len() * FIXED_BYTES + command.estimated_size()
                 }
+                Command::ObserveOtherRuns(verdict) => verdict.encoded_size(),
                 Command::Member(change) => change.encoded_size(),
                 Command::Delivery { change, .. } => change.encoded_size(),
                 Command::Backfill { change, .. } => change.encoded_size(),

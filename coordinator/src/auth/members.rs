@@ -188,7 +188,7 @@ impl Members {
         let account = subject.clone();
         let is_needed = self
             .driver
-            .read(move |state| state.members().has_session_beyond(account, &grants))?;
+            .read(move |state| state.members().has_role_beyond(account, &grants))?;
         if !is_needed {
             return Ok(());
         }

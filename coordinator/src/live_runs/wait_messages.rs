@@ -462,6 +462,9 @@ fn reason_message(reason: WaitReason, now: LogTime) -> String {
             let awaited = if is_producer { "consumers" } else { "calls" };
             format!("waiting for its {awaited}, and using no CPUs meanwhile")
         }
+        WaitReason::OtherRuns { needed, holders } => {
+            format!("waiting for {needed}, held by {}", holders.join(", "))
+        }
         WaitReason::TooManyWaiting { count } => format!(
             "queued behind {} waiting for calls or consumers; with lower `cpus`, more can wait at \
              once",

@@ -23,4 +23,5 @@ pub mod resident_release;
 pub mod unreachable_steps;
 pub mod upstream_failures;
 pub mod values;
+mod waiting_functions;
 pub mod waits;

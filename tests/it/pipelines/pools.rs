@@ -169,6 +169,27 @@ fn a_rate_limits_all_runs_of_a_cluster() {
     check_rate_across_runs(&|arguments| cluster.dagmar(arguments));
 }
 
+#[test]
+fn cache_hits_do_not_count_towards_the_rate_of_a_cluster() {
+    let cluster = Cluster::with("steps: {ask: {command: 'true', pool: api, cache: true}}");
+    let dagmar = |arguments: &[&str]| cluster.dagmar(arguments);
+    succeeded(dagmar(&["pool", "set", "api", "4"]));
+    succeeded(dagmar(&["run"]));
+
+    succeeded(dagmar(&["pool", "set", "api", "4", "--rate", "1/h"]));
+    succeeded(dagmar(&["run"]));
+    cluster.project.write("uncached.yaml", ONE_REQUEST);
+    succeeded(dagmar(&["run", "uncached.yaml"]));
+    succeeded(dagmar(&[
+        "run",
+        "uncached.yaml",
+        "--run-id",
+        "late",
+        "--detach",
+    ]));
+    wait_for_reason(&dagmar, "late/ask", "1/h");
+}
+
 /// Three functions in the pool `db`, each of which awaits one call with these options.
 fn run_pooled_functions(call_options: &str) -> CommandOutput {
     let program = format!(

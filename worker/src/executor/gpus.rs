@@ -9,6 +9,7 @@
 //! thousandths (`millis`), so half a GPU is 500.
 
 mod registry;
+pub mod wait_reports;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -211,6 +212,9 @@ impl GpuAllocator {
         if let Some(process_set) = process_set {
             own.process_sets.insert(process_set, grant.clone());
         }
+        if let Some(registry) = &self.offered.registry {
+            registry.set_allocated(start.fence, grant.names.clone());
+        }
         own.trials.insert(start.fence, grant);
         Ok(())
     }
@@ -381,6 +385,9 @@ impl GpuAllocator {
     }
 
     pub fn release(&self, fence: Fence) {
+        if let Some(registry) = &self.offered.registry {
+            registry.set_allocated(fence, Vec::new());
+        }
         self.claims.with_own(|own| {
             own.trials.remove(&fence);
             self.stop_waiting(own, fence);

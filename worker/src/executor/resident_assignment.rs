@@ -20,7 +20,6 @@ use dagmar_common::limits::IDLE_RESIDENT_GROUPS_MAX;
 use dagmar_common::record::compare::wildcard_path;
 
 use crate::stages::{ResidentFiles, Stages};
-use crate::task::resident_functions::process_arguments;
 
 /// The resident processes of a worker. Its sets outlive a supervisor; their processes do not.
 #[derive(Default)]
@@ -122,7 +121,7 @@ impl Residents {
         function: &PythonFunction,
     ) -> Option<Assignment> {
         let has_directories = stages.uses_workspace(&start);
-        let key = self.key_of(&start, function, has_directories);
+        let key = self.key_of(&start, has_directories);
         let task = &start.task;
         let sets_max = self.cpu_millis.checked_div(task.resources.cpu_millis);
         let group = self.groups.entry(key).or_insert_with(|| Group {
@@ -368,25 +367,13 @@ impl Residents {
 
     /// The group of a trial. The key hashes everything that a process takes from its first trial
     /// and cannot change for later ones. The first call for a step also records the step's `env`.
-    ///
-    /// The coordinator charges processes by the same rules, in `query/process_setup.rs`.
-    fn key_of(
-        &mut self,
-        start: &StartTrial,
-        function: &PythonFunction,
-        uses_workspace: bool,
-    ) -> GroupKey {
+    fn key_of(&mut self, start: &StartTrial, uses_workspace: bool) -> GroupKey {
         let task = &*start.task;
         let mut hasher = DefaultHasher::new();
-        task.hash_resident_process(&mut hasher);
-        (start.code_snapshot, start.in_place_snapshot, uses_workspace).hash(&mut hasher);
-        // A step with `warm: false` must not get a process that was forked for another step.
-        function.cold_start.hash(&mut hasher);
-        // A process cannot move to another device.
-        start.shared_gpu.hash(&mut hasher);
-        for (name, value) in process_arguments(task, &start.scope) {
-            (name, value.raw_json()).hash(&mut hasher);
-        }
+        let setup = task.process_setup(start.code_snapshot, |name| start.scope.get(name));
+        setup.hash(&mut hasher);
+        // A process cannot move to another directory or device.
+        (start.in_place_snapshot, uses_workspace, start.shared_gpu).hash(&mut hasher);
 
         if !task.environment.env.is_empty() {
             self.hash_of_env(start).hash(&mut hasher);

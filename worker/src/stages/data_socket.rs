@@ -45,7 +45,6 @@ use crate::error_text::single_line;
 use crate::limits::{ATTEMPT_CHANNELS_MAX, ATTEMPT_DATA_REQUESTS_MAX, DATA_REQUESTS_MAX};
 use crate::run_as;
 use crate::step_socket::{self, Refusal, Slots, StepSocket};
-use crate::task::resident_functions::process_arguments;
 
 /// How long the arguments of a function wait for the store before their trial is returned.
 const ARGUMENT_WAIT_MAX: Duration = Duration::from_secs(10);
@@ -380,8 +379,12 @@ impl Session<'_> {
         // The arguments of a resident process must outlive this attempt. The process asks for them
         // before those of the call, so all inputs that the attempt holds so far belong to the
         // process.
+        let start = &attempt.start;
         if let Some(resident) = attempt.resident()
-            && process_arguments(&attempt.start.task, &attempt.start.scope).contains_key(name)
+            && start
+                .task
+                .arguments_loaded_once(|name| start.scope.get(name))
+                .contains_key(name)
         {
             resident.hold(attempt.inputs());
         }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use dagmar_common::ids::WorkerNo;
 
 use crate::effect::{ApplyOutput, Refusal, Reply};
-use crate::members::{MemberChange, MemberKind, MemberRefusal};
+use crate::members::{MemberChange, MemberKind, MemberRefusal, MemberTable};
 use crate::rules::EntryContext;
 use crate::state::State;
 
@@ -18,12 +18,14 @@ impl State {
         out: &mut ApplyOutput,
     ) -> Reply {
         let affected_workers = self.workers_affected_by(&change);
-        let removed_name = match &change {
-            MemberChange::Remove { member, .. } => {
-                self.members.find(member).map(|member| member.name.clone())
-            }
-            _ => None,
-        };
+        // A sign-in is no demotion: the jobs of a repository are one member, with different roles.
+        let may_take_rights = matches!(
+            change,
+            MemberChange::Remove { .. }
+                | MemberChange::Demote { .. }
+                | MemberChange::SetRole { .. }
+        );
+        let earlier = may_take_rights.then(|| self.members.clone());
         let applied = self.resolve_references(change).and_then(|change| {
             Arc::make_mut(&mut self.members).apply(change, entry.now, entry.wall)
         });
@@ -34,25 +36,36 @@ impl State {
         for worker in affected_workers {
             self.remove_if_revoked(entry, worker, units, out);
         }
-        if let Some(name) = removed_name {
-            self.mark_runs_of_removed_member(&name);
+        if let Some(earlier) = earlier {
+            self.mark_runs_that_lost_submitter(&earlier);
         }
         Reply::Done
     }
 
-    /// Keeps a revocation in force for the member's runs, whose steps may add no more work. A missing
-    /// row could not say so: rows also expire, and some holders of certificates have none.
-    fn mark_runs_of_removed_member(&mut self, name: &str) {
+    /// Marks the runs whose submitters were removed or demoted since the `earlier` table, so that
+    /// their steps add no more work. The table alone could not say so later: rows also expire, and
+    /// a session or a certificate can have roles that its row lacks.
+    pub(super) fn mark_runs_that_lost_submitter(&mut self, earlier: &MemberTable) {
         let mut slots = Vec::new();
         for (slot, run) in self.runs.unarchived() {
-            if let Some(submitter) = &run.context.fields.submitter
-                && submitter.name.eq_ignore_ascii_case(name)
-            {
+            let submitter = run.context.fields.submitter.as_ref();
+            let Some(old) = submitter.and_then(|submitter| earlier.named(&submitter.name)) else {
+                continue;
+            };
+            let is_lost = match (self.members.member(old.id), &old.kind) {
+                // Unless it was revoked, the row has just expired.
+                (None, MemberKind::Sso(_)) => old.is_revoked,
+                (None, _) => true,
+                // The row of a user has all roles, so each request is checked against it.
+                (Some(_), MemberKind::User) => false,
+                (Some(new), _) => old.may_submit(&run.namespace) && !new.may_submit(&run.namespace),
+            };
+            if is_lost {
                 slots.push(slot);
             }
         }
         for slot in slots {
-            self.runs.get_mut(slot).is_submitter_removed = true;
+            self.runs.get_mut(slot).has_lost_submitter = true;
         }
     }
 

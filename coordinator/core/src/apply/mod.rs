@@ -198,6 +198,7 @@ impl State {
                     .update_rate(&namespace, &name, rate, entry.now);
                 Reply::Done
             }
+            Command::ObserveOtherRuns(verdict) => self.on_other_runs_observed(entry, verdict, out),
             Command::ObservePool(observed) => self.on_pool_observed(observed, out),
             Command::WorkerReady {
                 worker,

@@ -3,6 +3,7 @@
 //! A fence is the number of a lease. A worker keeps each outcome and sends it again after every
 //! reconnect until it is answered, so duplicates and outcomes of superseded leases are normal.
 
+use dagmar_common::cache_status::CacheStatus;
 use dagmar_common::graph::{MEMORY, amount_of};
 use dagmar_common::ids::{Fence, WorkerId, WorkerNo};
 use dagmar_common::lease::{ExitReason, Outcome, TrialStatus};
@@ -67,7 +68,7 @@ impl State {
             return self.on_rank_outcome(entry, worker, &lease, outcome, out);
         }
 
-        // Nobody has asked for this stop, so the worker is leaving. The step has neither ended nor
+        // The step was not cancelled, so the worker is leaving. The step has neither ended nor
         // crashed, and runs again unless it is not idempotent.
         if outcome.status == TrialStatus::Cancelled
             && !self
@@ -119,6 +120,10 @@ impl State {
             _ => None,
         };
 
+        let cached_by = outcome.outputs.iter().find_map(CacheStatus::source_run);
+        if cached_by.is_some() {
+            self.scheduler.return_turn(lease.class, entry.now);
+        }
         self.inherit_from_cache(entry, lease.slot, &outcome);
         self.record_outputs(worker, &outcome.outputs);
         self.runs

@@ -40,14 +40,19 @@ impl State {
     /// Takes away the access that a later table of members no longer gives. Only for a state that
     /// is not replicated yet.
     pub fn restrict_members(&mut self, later: &MemberTable) {
+        let earlier = self.members.clone();
         Arc::make_mut(&mut self.members).restrict_to(later);
+        self.mark_runs_that_lost_submitter(&earlier);
     }
 
     /// Drops the members and runs that a later state of the same cluster no longer has. The history
     /// cannot tell, because it forgets a removed run in the end. Only for a state that is not
     /// replicated yet and whose leases `Restored` has just ended.
     pub fn drop_removed(&mut self, later: &State) {
+        let earlier = self.members.clone();
         Arc::make_mut(&mut self.members).drop_removed(&later.members);
+        self.mark_runs_that_lost_submitter(&earlier);
+
         let removed = self
             .runs
             .unarchived()

@@ -526,7 +526,7 @@ pub(super) fn new_run(
         open_steps: 0,
         accepted_requests: Default::default(),
         refused_steps: Default::default(),
-        is_submitter_removed: false,
+        has_lost_submitter: false,
         throttled_maps: Default::default(),
         last_resumed_map: 0,
         is_abandoned: false,

@@ -464,11 +464,18 @@ impl MemberTable {
         Ok(())
     }
 
-    /// Whether an account has a session with a role that `grants` lacks.
-    pub fn has_session_beyond(&self, subject: SsoSubject, grants: &Grants) -> bool {
+    /// Whether an account has a role that `grants` lacks. Its latest session counts even after it has
+    /// ended, because the runs that it has submitted go on.
+    pub fn has_role_beyond(&self, subject: SsoSubject, grants: &Grants) -> bool {
         let Some(member) = self.member_of_account(subject) else {
             return false;
         };
+        if self
+            .member(member)
+            .is_some_and(|row| !grants.includes(&row.grants))
+        {
+            return true;
+        }
         self.tokens_of(member).any(|token| match &token.kind {
             TokenKind::Session(held) => !token.is_revoked && !grants.includes(held),
             TokenKind::Api | TokenKind::Join { .. } => false,

@@ -161,6 +161,12 @@ impl MemberTable {
     }
 }
 
+impl MemberRow {
+    pub(crate) fn may_submit(&self, namespace: &Namespace) -> bool {
+        self.grants.role_in(namespace) >= Some(Role::Submitter)
+    }
+}
+
 impl Administrator {
     pub fn administers_cluster(&self) -> bool {
         self.grants.cluster == Some(Role::Admin)

@@ -16,7 +16,7 @@ use super::{ClassNo, SchedulingClass};
 use crate::state::State;
 use crate::state::run::RunRow;
 
-const HOLDERS_NAMED_MAX: usize = 5;
+pub(super) const HOLDERS_NAMED_MAX: usize = 5;
 
 /// Something that a trial needs, and the waiting steps that hold it.
 pub(super) struct Blockage {
@@ -53,7 +53,7 @@ impl State {
     }
 
     /// Whether the `holders` leave room on too few of the workers that take trials at the moment.
-    fn lacks_workers_beside(&self, class: ClassNo, holders: &BTreeSet<Fence>) -> bool {
+    pub(super) fn lacks_workers_beside(&self, class: ClassNo, holders: &BTreeSet<Fence>) -> bool {
         self.usable_workers(class, &self.scheduler.classes[class].namespace)
             .filter(|worker| self.blockage_on(*worker, class, holders).is_none())
             .nth(self.workers_needed(class) - 1)
@@ -193,13 +193,7 @@ impl State {
         if unnamed > 0 {
             names.push(format!("{unnamed} not listed"));
         }
-        format!(
-            "deadlock: it needs {}, held by functions that wait for their calls ({}); request \
-             that only in the tasks that they call",
-            blockage.needed,
-            names.join(", ")
-        )
-        .into()
+        deadlock_reason(&blockage.needed, &names)
     }
 
     /// None for a step of another namespace, whose names the reader must not learn.
@@ -212,4 +206,13 @@ impl State {
         }
         (run.namespace == reader.namespace).then(|| format_step_reference(&run.id, &path))
     }
+}
+
+pub(super) fn deadlock_reason(needed: &str, holders: &[String]) -> Arc<str> {
+    format!(
+        "deadlock: it needs {needed}, held by functions that wait for their calls ({}); request \
+         that only in the tasks that they call",
+        holders.join(", ")
+    )
+    .into()
 }

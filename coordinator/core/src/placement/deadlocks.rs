@@ -13,17 +13,16 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
+use std::sync::Arc;
 
 use dagmar_common::graph::NodeKind;
 use dagmar_common::ids::Fence;
 use dagmar_common::namespace::Namespace;
-use dagmar_common::pool::PoolId;
 use dagmar_common::record::NodeStatus;
 use dagmar_common::time::{LogTime, Span};
 
 use super::ClassNo;
-use super::blockages::Blockage;
-use crate::effect::ApplyOutput;
+use crate::effect::{ApplyOutput, Effect};
 use crate::rules::EntryContext;
 use crate::state::State;
 use crate::state::lease::LeaseRow;
@@ -43,28 +42,28 @@ pub(crate) struct DeadlockCheck {
 
 /// The steps of one class in the run with this slot.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-struct QueueId {
-    slot: u32,
-    class: ClassNo,
+pub(super) struct QueueId {
+    pub slot: u32,
+    pub class: ClassNo,
 }
 
 /// A waiting step, and the steps in progress among its calls or consumers, at any depth and also in
 /// their child runs.
 #[derive(Default)]
-struct Waiter {
+pub(super) struct Waiter {
     /// The slot of its run.
     slot: u32,
-    is_producer: bool,
+    pub is_producer: bool,
     /// The rows of the steps that wait for a lease.
-    ready: BTreeMap<QueueId, Vec<u32>>,
+    pub ready: BTreeMap<QueueId, Vec<u32>>,
     /// The steps that wait for other steps in turn.
-    waiting: Vec<Fence>,
+    pub waiting: Vec<Fence>,
     /// Whether any step runs, or waits for something else, such as a time or an approval.
     has_active_step: bool,
     visited: u64,
 }
 
-type Waiters = BTreeMap<Fence, Waiter>;
+pub(super) type Waiters = BTreeMap<Fence, Waiter>;
 
 impl State {
     /// Runs the check if it is due, and otherwise plans one if this entry may have caused a deadlock.
@@ -104,6 +103,11 @@ impl State {
         }
         waiters.retain(|fence, _| !relieved.contains(fence));
 
+        for fence in self.stranded_by_drain(&waiters) {
+            self.evict(fence, out);
+            waiters.remove(&fence);
+        }
+
         // Letting producers continue harms nobody, so calls fail only if that is not enough.
         let stuck = self.stuck_among(&waiters);
         for fence in &stuck {
@@ -133,6 +137,41 @@ impl State {
         }
     }
 
+    /// The functions on drained workers whose calls no other worker can take. The drain would wait
+    /// for such a function, and the function for the end of the drain.
+    fn stranded_by_drain(&self, waiters: &Waiters) -> Vec<Fence> {
+        let idle = idle_among(waiters);
+        let mut stranded = Vec::from_iter(idle.iter().copied());
+        stranded.retain(|fence| !waiters[fence].is_producer && self.may_evict(*fence));
+
+        let mut unplaceable = ready_classes(stranded.iter().map(|fence| &waiters[fence]));
+        unplaceable.retain(|class| {
+            self.lacks_workers_beside(*class, &idle) && self.may_be_blocked_at(*class).is_none()
+        });
+        stranded.retain(|fence| {
+            let mut queues = waiters[fence].ready.keys();
+            queues.any(|queue| unplaceable.contains(&queue.class))
+        });
+        stranded
+    }
+
+    /// A drain must fail no step, and one with `idempotent: false` could not start again.
+    fn may_evict(&self, fence: Fence) -> bool {
+        self.leases.get(fence).is_some_and(|lease| {
+            let guarantees = self.scheduler.classes[lease.class].guarantees;
+            self.workers.get(lease.worker).is_leaving() && !guarantees.at_most_once
+        })
+    }
+
+    /// Stops the process but not its step, which becomes ready again and spends no attempt.
+    fn evict(&mut self, fence: Fence, out: &mut ApplyOutput) {
+        if let Some(lease) = self.leases.get_mut(fence) {
+            lease.is_evicted = true;
+            let worker = lease.worker;
+            out.effects.push(Effect::Cancel { worker, fence });
+        }
+    }
+
     fn holds_more_than_cpus(&self, fence: Fence) -> bool {
         self.leases.get(fence).is_some_and(|lease| {
             let class = &self.scheduler.classes[lease.class];
@@ -158,13 +197,19 @@ impl State {
             if waiter.is_producer {
                 self.let_producer_continue(fence, entry, out);
             } else {
-                self.fail_blocked(queue.slot, rows, &blockage, entry, out);
+                let reason = self.describe_blockage(&blockage, self.runs.get(queue.slot));
+                self.fail_blocked(queue.slot, rows, &reason, entry, out);
             }
         }
         is_blocked
     }
 
-    fn let_producer_continue(&mut self, fence: Fence, entry: EntryContext, out: &mut ApplyOutput) {
+    pub(super) fn let_producer_continue(
+        &mut self,
+        fence: Fence,
+        entry: EntryContext,
+        out: &mut ApplyOutput,
+    ) {
         let Some(lease) = self.leases.get_mut(fence) else {
             return;
         };
@@ -173,15 +218,14 @@ impl State {
         self.turn(slot, entry, out).report_progress(node);
     }
 
-    fn fail_blocked(
+    pub(super) fn fail_blocked(
         &mut self,
         slot: u32,
         rows: &[u32],
-        blockage: &Blockage,
+        reason: &Arc<str>,
         entry: EntryContext,
         out: &mut ApplyOutput,
     ) {
-        let reason = self.describe_blockage(blockage, self.runs.get(slot));
         let mut turn = self.turn(slot, entry, out);
         // The next check finds the rest.
         for row in rows.iter().take(turn.ruleset.entry_units as usize) {
@@ -192,8 +236,7 @@ impl State {
 
     /// The largest set of waiters in which each waits only for what the set itself blocks.
     fn stuck_among(&self, waiters: &Waiters) -> BTreeSet<Fence> {
-        let idle = waiters.iter().filter(|(_, waiter)| waiter.is_idle());
-        let mut stuck: BTreeSet<Fence> = idle.map(|(fence, _)| *fence).collect();
+        let mut stuck = idle_among(waiters);
         loop {
             let remaining = self.blocked_by(&stuck, waiters);
             if remaining.len() == stuck.len() {
@@ -240,21 +283,7 @@ impl State {
         blocked
     }
 
-    /// The slots of a local pool whose holders can only continue once a call gets another slot.
-    pub(super) fn stalled_slots(&self, pool: &PoolId) -> u32 {
-        let is_in_pool = |class: ClassNo| self.scheduler.classes[class].pool.as_ref() == Some(pool);
-        let mut waiters = self.list_waiters();
-        waiters.retain(|fence, waiter| {
-            self.leases
-                .get(*fence)
-                .is_some_and(|lease| is_in_pool(lease.class))
-                && !waiter.has_active_step
-                && waiter.ready.keys().any(|queue| is_in_pool(queue.class))
-        });
-        waiters.len() as u32
-    }
-
-    fn list_waiters(&self) -> Waiters {
+    pub(super) fn list_waiters(&self) -> Waiters {
         let fences = self.scheduler.waiting_leases.iter();
         fences
             .filter_map(|fence| Some((*fence, self.waiter(*fence)?)))
@@ -262,11 +291,12 @@ impl State {
     }
 
     /// None if the step may be about to stop waiting, or if a pause is what holds it up.
-    fn waiter(&self, fence: Fence) -> Option<Waiter> {
+    pub(super) fn waiter(&self, fence: Fence) -> Option<Waiter> {
         let lease = self.leases.live(fence)?;
         let run = self.runs.get(lease.slot);
         let is_settled = run.may_start()
             && !lease.has_blocked_consumers
+            && !lease.is_evicted
             && !run.nodes.get(lease.node).flags.has(NodeFlags::CANCELLING)
             && self.workers.get(lease.worker).is_ready(self.leader_epoch);
         if !is_settled {
@@ -338,6 +368,11 @@ impl State {
             _ => waiter.has_active_step |= node.is_in_progress() || run.waits.contains_key(&row),
         }
     }
+}
+
+pub(super) fn idle_among(waiters: &Waiters) -> BTreeSet<Fence> {
+    let idle = waiters.iter().filter(|(_, waiter)| waiter.is_idle());
+    idle.map(|(fence, _)| *fence).collect()
 }
 
 fn ready_classes<'a>(waiters: impl Iterator<Item = &'a Waiter>) -> BTreeSet<ClassNo> {

@@ -408,7 +408,9 @@ impl State {
 
     /// Whether processes must end before a trial of the class may run.
     pub(crate) fn awaits_other_processes(&self, class: ClassNo) -> bool {
-        !self.scheduler.has_slot(class) || self.held_after_restore(class).is_some()
+        !self.scheduler.has_slot(class)
+            || self.held_after_restore(class).is_some()
+            || self.kept_by_other_runs(class).is_some()
     }
 
     /// The time until which the class waits for the exclusive processes of the old cluster.
@@ -534,6 +536,7 @@ impl State {
                 is_recalled: false,
                 is_waiting: false,
                 has_blocked_consumers: false,
+                is_evicted: false,
                 process,
                 setup,
                 granted_at: entry.index.0,

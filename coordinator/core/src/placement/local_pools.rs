@@ -22,8 +22,6 @@ pub struct PoolToObserve {
     pub run: RunId,
     /// What the scheduler knows so far.
     pub known: ObservedPool,
-    /// The slots whose holders can only continue once one of their calls gets another slot.
-    pub stalled_slots: u32,
 }
 
 impl State {
@@ -55,7 +53,6 @@ impl State {
 
         let describe = |pool: PoolId| PoolToObserve {
             run: run.id.clone(),
-            stalled_slots: self.stalled_slots(&pool),
             known: ObservedPool {
                 size: scheduler.pools.size(namespace, &pool),
                 used_elsewhere: scheduler.pools.used_elsewhere(&pool),

@@ -6,6 +6,7 @@
 //! A trial needs two turns (decision 0162). The first is for its lease, so that it occupies no worker
 //! while it waits. Leases can still pile up, for example while several workers import a large module.
 //! So a prepared trial waits at the start barrier for a second turn, which is usually free at once.
+//! A cache hit never comes to that barrier, and gives its first turn back.
 
 use dagmar_common::ids::Fence;
 use dagmar_common::lease::{Barrier, BarrierNotice};
@@ -133,6 +134,17 @@ impl Scheduler {
         }
     }
 
+    /// Gives back the turn of a lease that has ended without starting a process.
+    pub fn return_turn(&mut self, class: ClassNo, now: LogTime) {
+        if let Some((namespace, pool)) = self.pool_of(class)
+            && let Some(limit) = self.pools.rates[&namespace].get_mut(&pool)
+            && let Some(last) = limit.last_lease
+        {
+            limit.last_lease = last.0.checked_sub(limit.rate.interval().0).map(LogTime);
+            self.plan_next_lease(namespace, pool, now);
+        }
+    }
+
     /// The interval of the rate, if a trial of the class has to ask for its turn to start.
     pub fn start_spacing(&self, class: ClassNo) -> Option<Span> {
         let class = &self.classes[class];
@@ -181,6 +193,7 @@ impl State {
                     fence,
                     barrier: Barrier::Start,
                     address: None,
+                    checkpoint: None,
                 };
                 let worker = lease.worker;
                 out.effects.push(Effect::PassBarrier { worker, notice });

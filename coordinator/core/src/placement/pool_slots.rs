@@ -11,6 +11,7 @@ use dagmar_common::pool::PoolId;
 use dagmar_common::time::LogTime;
 
 use super::pool_rates::{PoolDeadlines, RateLimit};
+use super::wait_graph::StepNeed;
 use super::{ClassNo, Scheduler, SchedulingClass};
 use crate::state::per_namespace::PerNamespace;
 
@@ -24,6 +25,8 @@ pub(crate) struct Pools {
     pub are_external: bool,
     /// The slots of such pools that other runs hold, as far as `local_pools` has been told.
     pub used_by_other_runs: BTreeMap<PoolId, u32>,
+    /// What the waiting steps of other local runs leave too little of, with their names.
+    pub kept_by_other_runs: BTreeMap<StepNeed, Vec<String>>,
     pub rates: PerNamespace<BTreeMap<PoolId, RateLimit>>,
     /// For each pool whose rate allows no lease at the moment, the time at which it does.
     pub next_leases: PoolDeadlines,

@@ -53,6 +53,8 @@ pub use worker::{LeaseView, LeasedStep, WorkerView};
 pub use worker_lists::{WorkerCounts, WorkerQuery};
 
 pub use crate::placement::local_pools::PoolToObserve;
+pub use crate::placement::other_runs::LocalWaits;
 pub use crate::placement::quota::{Allocation, QuotaResource, QuotaUsage};
+pub use crate::placement::wait_graph::{StepNeed, WaitReport, WaitVerdict, WaitingStep};
 pub use crate::state::census::{ConditionChange, WorkerCondition, WorkerPosition, WorkerSums};
 pub use crate::state::run_lists::SortKey;

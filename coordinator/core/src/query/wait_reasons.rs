@@ -159,6 +159,11 @@ pub enum WaitReason {
         /// None if the step is leased, and waits for locks that other coordinators share.
         occupancy: Option<PoolOccupancy>,
     },
+    /// Steps of other local runs hold what the step needs, while they wait for other steps.
+    OtherRuns {
+        needed: String,
+        holders: Vec<String>,
+    },
     /// The step's pool has a free slot, but its rate allows no start before this time.
     PoolRate {
         pool: PoolId,
@@ -695,6 +700,12 @@ fn add_ready_reasons(state: &State, run: &RunRow, row: u32, reasons: &mut Vec<Wa
 
 /// Why a ready step of this class is not leased, however idle the workers are.
 fn withheld_reason(state: &State, run: &RunRow, row: u32, class: ClassNo) -> Option<WaitReason> {
+    if let Some((need, holders)) = state.kept_by_other_runs(class) {
+        return Some(WaitReason::OtherRuns {
+            needed: need.to_string(),
+            holders: holders.clone(),
+        });
+    }
     if let Some(pool) = &state.scheduler.classes[class].pool
         && !state.scheduler.has_slot(class)
     {

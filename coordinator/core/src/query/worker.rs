@@ -230,6 +230,7 @@ impl State {
         lease.is_some_and(|lease| {
             let guarantees = self.scheduler.classes[lease.class].guarantees;
             guarantees.is_none()
+                && !lease.is_evicted
                 && self.gang_of(lease).is_none()
                 && self.runs.get(lease.slot).stop.is_none()
         })
@@ -247,6 +248,7 @@ impl State {
             run: run.number,
             task: run.locate(lease.node),
             is_cancelled: is_cancelled
+                || lease.is_evicted
                 || run
                     .gangs
                     .get(&lease.node)

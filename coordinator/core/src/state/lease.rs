@@ -44,6 +44,8 @@ pub(crate) struct LeaseRow {
     pub is_waiting: bool,
     /// It produces a stream whose consumers could not start, so it no longer waits for them.
     pub has_blocked_consumers: bool,
+    /// Its worker is drained, and was told to stop it, because its calls can run nowhere else.
+    pub is_evicted: bool,
     /// For a task with `concurrency`: its process, named by the fence of the first lease in it.
     pub process: Option<Fence>,
     /// Which trials that process can run. Set whenever `process` is.

@@ -87,8 +87,8 @@ pub(crate) struct RunRow {
     pub accepted_requests: BTreeMap<u32, AcceptedRequests>,
     /// The steps whose trials are being stopped because a request was refused. They then fail.
     pub refused_steps: BTreeSet<u32>,
-    /// Whether the submitter was revoked and then removed. The name may be somebody else's by now.
-    pub is_submitter_removed: bool,
+    /// Whether the submitter was demoted or removed. The name may be somebody else's by now.
+    pub has_lost_submitter: bool,
     /// Set by a second cancel, which also ends finalizers.
     pub is_force_cancelled: bool,
     /// The user who has paused the run.

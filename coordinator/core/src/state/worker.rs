@@ -135,6 +135,11 @@ impl WorkerRow {
             && amount_of(&self.resources, PLACEMENT_WILDCARD) > 0
     }
 
+    /// Whether an operator has drained the worker, or it drains by itself and offers no CPUs.
+    pub fn is_leaving(&self) -> bool {
+        self.is_draining || self.cpu_millis == 0
+    }
+
     /// The log time at which an external scheduler terminates the worker, if any.
     pub fn terminates_at(&self) -> Option<LogTime> {
         // The time is stored as the amount of a pseudo-resource.

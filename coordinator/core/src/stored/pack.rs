@@ -71,6 +71,7 @@ pub(crate) struct Writer<'a> {
     /// The ids of the view nodes and texts that are already written, by their addresses.
     views: BTreeMap<usize, u32>,
     texts: BTreeMap<usize, u32>,
+    texts_by_content: BTreeMap<Digest, u32>,
 }
 
 impl<'a> Writer<'a> {
@@ -84,6 +85,7 @@ impl<'a> Writer<'a> {
             result: Ok(()),
             views: BTreeMap::new(),
             texts: BTreeMap::new(),
+            texts_by_content: BTreeMap::new(),
         }
     }
 
@@ -113,8 +115,11 @@ impl<'a> Writer<'a> {
 
     /// Writes the length plus one and the bytes, or 0 and the id of a text written before.
     ///
-    /// A long text is recognized by its address. So it must be a whole allocation that outlives the
-    /// writer, and never a temporary whose address another text could reuse.
+    /// Equal texts get one id, because replicas differ in which of them share an allocation. For
+    /// example, an argument is part of its graph, but becomes a copy when it is restored.
+    ///
+    /// A long text is hashed once for each address. So it must be a whole allocation that outlives
+    /// the writer, and never a temporary whose address another text could reuse.
     pub fn text(&mut self, text: &str) {
         if text.len() < SHARED_TEXT_BYTES_MIN {
             self.varint(text.len() as u64 + 1);
@@ -122,8 +127,11 @@ impl<'a> Writer<'a> {
             return;
         }
 
-        let new_id = self.texts.len() as u32;
-        let id = *self.texts.entry(text.as_ptr() as usize).or_insert(new_id);
+        let new_id = self.texts_by_content.len() as u32;
+        let id = *self.texts.entry(text.as_ptr() as usize).or_insert_with(|| {
+            let content = Digest::of(text.as_bytes());
+            *self.texts_by_content.entry(content).or_insert(new_id)
+        });
         if id == new_id {
             self.varint(text.len() as u64 + 1);
             self.append(text.as_bytes());

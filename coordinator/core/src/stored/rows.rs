@@ -40,6 +40,7 @@ use crate::placement::pool_rates::RateLimit;
 use crate::placement::pool_slots::{PoolUsage, Pools};
 use crate::placement::quota::Allocation;
 use crate::placement::shared_processes::{Concurrency, SetupId};
+use crate::placement::wait_graph::StepNeed;
 use crate::placement::{Scheduler, SchedulingClass};
 use crate::state::archived::{ArchivedRunSummary, RecentArchives};
 use crate::state::composite::{
@@ -331,7 +332,7 @@ fields!(RunRow {
     open_steps,
     accepted_requests,
     refused_steps,
-    is_submitter_removed,
+    has_lost_submitter,
     streams,
     throttled_maps,
     last_resumed_map,
@@ -429,6 +430,7 @@ fields!(LeaseRow {
     is_recalled,
     is_waiting,
     has_blocked_consumers,
+    is_evicted,
     process,
     setup,
     granted_at,
@@ -490,7 +492,7 @@ fields!(Pools {
     sizes,
     usage,
     are_external;
-    2: used_by_other_runs, rates, next_leases, next_starts;
+    2: used_by_other_runs, kept_by_other_runs, rates, next_leases, next_starts;
     derived: releases
 });
 fields!(PoolUsage {
@@ -500,6 +502,7 @@ fields!(PoolUsage {
     2: at_barrier
 });
 encoded!(Rate);
+encoded!(StepNeed);
 fields!(RateLimit {
     rate,
     last_lease,

@@ -122,12 +122,21 @@ fn batch_with_all_commands() -> CommandBatch {
         size: Some(4),
         used_elsewhere: 1,
     }));
+    let gpus = crate::query::StepNeed::Gpus {
+        millis: 500,
+        count: 2,
+    };
+    commands.push(Command::ObserveOtherRuns(crate::query::WaitVerdict {
+        kept: [(gpus, vec!["r/f".to_owned()])].into(),
+        victim: Some(Fence(9)),
+    }));
     commands.push(Command::AtBarrier {
         worker: WorkerId(7),
         notice: BarrierNotice {
             fence: Fence(9),
             barrier: Barrier::Start,
             address: "10.0.0.1:4000".parse().ok(),
+            checkpoint: None,
         },
     });
     commands.extend(release_commands());

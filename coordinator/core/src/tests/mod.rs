@@ -48,6 +48,7 @@ mod shared_processes;
 pub mod streams;
 mod upgrade;
 mod values;
+mod wait_graph;
 mod waiting_steps;
 mod waits;
 mod wide_runs;

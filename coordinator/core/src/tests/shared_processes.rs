@@ -72,7 +72,12 @@ fn trials_that_load_different_things_are_charged_a_process_each() {
             20,
             &[1, 2, 3].repeat(4),
         );
-        process_sizes(&harness)
+        let sizes = process_sizes(&harness);
+        while !harness.running.is_empty() {
+            finish_oldest(&mut harness);
+        }
+        assert_eq!(harness.ended.len(), 1);
+        sizes
     };
 
     assert_eq!(sizes(&[("_init_model", "7"), ("prompt", "$x")]), [12]);

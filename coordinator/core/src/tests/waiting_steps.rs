@@ -286,6 +286,50 @@ fn a_producer_finishes_while_all_workers_are_drained() {
     assert!(continues_after_waiting(harness));
 }
 
+const DRAIN: Command = Command::Drain {
+    worker: WORKER,
+    enabled: true,
+};
+
+#[test]
+fn a_function_leaves_a_drained_worker_if_its_calls_can_run_nowhere() {
+    let mut harness = cluster(1, 0);
+    harness.submit(&function_graph(task("f")), &[]);
+    await_calls(&mut harness, FIRST, "plain", &[1]);
+    harness.apply(vec![DRAIN]);
+    await_calls(&mut harness, FIRST, "plain", &[2]);
+    reach_deadline(&mut harness);
+    assert_eq!(harness.cancels, [], "the first call may be all it needs");
+
+    harness.succeed("s.0.t", &[]);
+    reach_deadline(&mut harness);
+    assert_eq!(harness.cancels, [FIRST]);
+    let lease = harness.state.lease(FIRST).unwrap();
+    assert!(lease.is_cancelled, "a worker that reconnects is told again");
+
+    harness.finish(FIRST, TrialStatus::Cancelled, &[]);
+    add_worker(&mut harness, WorkerId(99), 2, 0);
+    assert_eq!(harness.running[&harness.fence("f")].name.attempt, 1);
+}
+
+#[test]
+fn a_drain_stops_no_function_that_can_finish_or_could_not_start_again() {
+    let mut with_busy_worker = cluster(1, 0);
+    with_busy_worker.submit(&function_graph(task("f")), &[]);
+    add_worker(&mut with_busy_worker, WorkerId(99), 1, 0);
+    with_busy_worker.submit(&graph(&[task("other")]), &[]);
+
+    let mut not_idempotent = cluster(1, 0);
+    not_idempotent.submit(&function_graph(task("f").non_idempotent()), &[]);
+
+    for mut harness in [with_busy_worker, not_idempotent] {
+        harness.apply(vec![DRAIN]);
+        await_calls(&mut harness, FIRST, "plain", &[1]);
+        reach_deadline(&mut harness);
+        assert_eq!(harness.cancels, []);
+    }
+}
+
 #[test]
 fn a_run_starts_only_a_few_of_many_waiting_functions() {
     let mut harness = cluster(1, 0);

@@ -16,11 +16,14 @@ use std::time::SystemTime;
 
 use crossbeam_channel::Sender;
 use dagmar_common::error::sanitize;
+use dagmar_common::ids::Fence;
 use dagmar_storage::regular_file;
 use dagmar_supervisor::sync::lock;
 use rustix::fs::{AtFlags, FlockOperation, Mode, OFlags};
 use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
+
+use crate::resources::gpu_identity;
 
 /// Not below `TMPDIR`, which differs between users.
 pub const DIRECTORY: &str = "/tmp/dagmar-gpus";
@@ -40,6 +43,8 @@ pub struct GpuRegistry {
     parent: Option<String>,
     /// The holders for which each step waits, by its dot path.
     blockers: Mutex<BTreeMap<String, Vec<String>>>,
+    /// The names of the GPUs of this run's trials.
+    allocated: Mutex<BTreeMap<Fence, Vec<String>>>,
     notices: Sender<String>,
 }
 
@@ -79,8 +84,30 @@ impl GpuRegistry {
             own_prefix: format!("{ENTRY_PREFIX}{}-", random_name()?),
             parent: std::env::var(ENTRY_VARIABLE).ok(),
             blockers: Mutex::default(),
+            allocated: Mutex::default(),
             notices,
         })
+    }
+
+    /// A name for a GPU that is equal in exactly the runs that compete for it.
+    pub fn shared_name(&self, gpu: &str) -> String {
+        let parent = self.parent.as_deref().unwrap_or_default();
+        format!("{parent}/{}", gpu_identity(gpu))
+    }
+
+    pub fn allocated_to(&self, fence: Fence) -> Vec<String> {
+        lock(&self.allocated)
+            .get(&fence)
+            .cloned()
+            .unwrap_or_default()
+    }
+
+    pub(super) fn set_allocated(&self, fence: Fence, gpus: Vec<String>) {
+        if gpus.is_empty() {
+            lock(&self.allocated).remove(&fence);
+        } else {
+            lock(&self.allocated).insert(fence, gpus);
+        }
     }
 
     /// The steps of other runs for whose GPUs the step with this dot path waits.
@@ -125,7 +152,7 @@ impl LockedRegistry<'_> {
     /// The entries of the runs that compete with this one. Removes those that no longer count.
     pub fn other_entries(&self) -> io::Result<Vec<Entry>> {
         let mut entries = Vec::new();
-        for found in fs::read_dir(self.path())? {
+        for found in fs::read_dir(path_of(&self.directory))? {
             let found = found?;
             let name = found.file_name().to_string_lossy().into_owned();
             if !name.starts_with(ENTRY_PREFIX) {
@@ -162,18 +189,13 @@ impl LockedRegistry<'_> {
 
     pub fn add(&self, entry: Entry) -> io::Result<Registration> {
         let name = format!("{}{}", self.registry.own_prefix, random_name()?);
-        let mut file = File::create_new(self.path().join(&name))?;
+        let mut file = File::create_new(path_of(&self.directory).join(&name))?;
         rustix::fs::flock(&file, FlockOperation::NonBlockingLockExclusive)?;
         file.set_permissions(Permissions::from_mode(0o644))?;
 
         let parent = self.registry.parent.clone();
         file.write_all(&serde_json::to_vec(&EntryFile { parent, entry })?)?;
         Ok(Registration { name, file })
-    }
-
-    /// Leads to the open directory even if its owner has replaced it with a link.
-    fn path(&self) -> PathBuf {
-        format!("/proc/self/fd/{}", self.directory.as_raw_fd()).into()
     }
 }
 
@@ -185,7 +207,7 @@ impl Registration {
     }
 }
 
-fn open_directory() -> io::Result<File> {
+pub(super) fn open_directory() -> io::Result<File> {
     if !Path::new(DIRECTORY).exists() {
         // Other users must never see the directory before it has its permissions.
         let fresh = tempfile::tempdir_in("/tmp")?;
@@ -211,7 +233,12 @@ fn try_lock(file: &File) -> io::Result<bool> {
     }
 }
 
-fn random_name() -> io::Result<String> {
+pub(super) fn random_name() -> io::Result<String> {
     let number = getrandom::u64().map_err(|error| io::Error::other(error.to_string()))?;
     Ok(format!("{number:016x}"))
+}
+
+/// Leads to the open directory even if its owner has replaced it with a link.
+pub(super) fn path_of(directory: &File) -> PathBuf {
+    format!("/proc/self/fd/{}", directory.as_raw_fd()).into()
 }

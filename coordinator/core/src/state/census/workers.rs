@@ -170,7 +170,7 @@ impl WorkerCondition {
         }
 
         // A worker retires by advertising no CPUs.
-        let is_leaving = row.is_draining || row.cpu_millis == 0;
+        let is_leaving = row.is_leaving();
         if row.readiness == Readiness::Lost {
             WorkerCondition::Lost
         } else if is_leaving && row.leases == 0 {

@@ -2,13 +2,14 @@
 
 use dagmar_common::context::{RunContext, RunDeployment, Submitter};
 use dagmar_common::graph::{Graph, Wait};
-use dagmar_common::member::Role;
+use dagmar_common::member::{Grants, MemberId, Role, TokenId};
 use dagmar_common::namespace::NamespaceSet;
+use dagmar_common::time::WallTime;
 
 use super::{RUN, call, function_graph, harness_with_definitions, reason};
 use crate::command::{Command, SubmitRun};
 use crate::effect::Reply;
-use crate::members::MemberChange;
+use crate::members::{MemberChange, NewToken, SsoSubject};
 use crate::query::DecisionKind;
 use crate::tests::authorization::{invitation, member_command, revocation, root};
 use crate::tests::builder::{graph, task, wait};
@@ -100,4 +101,78 @@ fn a_child_run_has_the_rights_of_its_parent() {
     harness.apply(vec![revocation("bert")]);
     call(&mut harness, "one", &[2]);
     assert_eq!(harness.cancels, [harness.fence("f")]);
+}
+
+fn account() -> SsoSubject {
+    SsoSubject {
+        issuer: "provider".into(),
+        subject: "7".into(),
+    }
+}
+
+fn sign_in(id: TokenId, role: Role) -> MemberChange {
+    MemberChange::SignIn {
+        new_id: MemberId(7),
+        name: "cleo".into(),
+        subject: account(),
+        grants: Grants::new(role, &NamespaceSet::All),
+        token: NewToken {
+            id,
+            expires_at: WallTime(1 << 60),
+        },
+    }
+}
+
+fn run_of_cleo(admission: MemberChange) -> Harness {
+    let mut harness = harness_with_definitions();
+    harness.apply(vec![member_command(admission)]);
+    submit_as(&mut harness, "cleo", &function_graph(task("f")), None);
+    harness
+}
+
+fn adds_work_after(mut harness: Harness, change: MemberChange) -> bool {
+    assert_eq!(harness.apply(vec![member_command(change)]), [Reply::Done]);
+    call(&mut harness, "one", &[1]);
+    harness.running_paths().contains(&"s.0.t")
+}
+
+#[test]
+fn a_demotion_by_the_provider_counts_even_after_the_session_has_ended() {
+    for (role, adds_work) in [(Role::Submitter, true), (Role::Viewer, false)] {
+        let token = TokenId(1);
+        let mut harness = run_of_cleo(sign_in(token, Role::Admin));
+        harness.apply(vec![member_command(MemberChange::SignOut { token })]);
+
+        let grants = Grants::new(role, &NamespaceSet::All);
+        assert!(harness.state.members().has_role_beyond(account(), &grants));
+        let demotion = MemberChange::Demote {
+            subject: account(),
+            grants,
+        };
+        assert_eq!(adds_work_after(harness, demotion), adds_work);
+    }
+}
+
+#[test]
+fn a_job_with_a_lower_role_does_not_stop_the_run_of_another() {
+    let harness = run_of_cleo(sign_in(TokenId(1), Role::Submitter));
+    assert!(adds_work_after(harness, sign_in(TokenId(2), Role::Viewer)));
+}
+
+#[test]
+fn the_run_of_a_demoted_holder_of_an_external_certificate_adds_no_work() {
+    for (role, adds_work) in [(Role::Operator, true), (Role::Viewer, false)] {
+        let harness = run_of_cleo(MemberChange::RegisterExternal {
+            new_id: MemberId(7),
+            name: "cleo".into(),
+            role: Role::Submitter,
+        });
+        let change = MemberChange::SetRole {
+            by: root(),
+            member: "cleo".into(),
+            role: Some(role),
+            scope: Role::Submitter.default_scope(),
+        };
+        assert_eq!(adds_work_after(harness, change), adds_work);
+    }
 }

@@ -342,6 +342,8 @@ fn namespaces(cluster: &mut Cluster) {
         used_elsewhere: 1,
     });
     cluster.measure_command("observing a pool", observed);
+    let verdict = Command::ObserveOtherRuns(crate::query::WaitVerdict::default());
+    cluster.measure_command("observing other runs", verdict);
 }
 
 fn members(cluster: &mut Cluster) {

@@ -187,6 +187,7 @@ fn namespace(cluster: &mut Cluster) {
         view.input_work();
         view.pools();
         cluster.state.pools_to_observe();
+        cluster.state.local_waits();
         view.pool_occupancy(&pool);
         view.undefined_pools(graph);
     }

@@ -1,0 +1,177 @@
+//! What a resident process takes from its first trial, and cannot change for later ones.
+//!
+//! A worker runs trials in one process only if their setups are equal. The scheduler tells trials
+//! with `concurrency` apart in the same way. Otherwise it would charge one GPU for `Ask(model="a")`
+//! and `Ask(model="b")`, which need one each.
+
+use std::cell::LazyCell;
+use std::collections::BTreeMap;
+
+use super::{
+    Function, Placement, PythonFunction, StepArgument, Task, TaskCommand, TaskEnvironment,
+    encode_task,
+};
+use crate::encoding::encode_into;
+use crate::ids::Digest;
+use crate::python_objects::EXPRESSION_KEY;
+use crate::value::Value;
+
+/// Names in `with`, as in `sdk/python/src/dagmar/runtime/calls.py`.
+const CONSTRUCTOR_PREFIX: &str = "_init_";
+const FUNCTION: &str = "_function";
+
+impl Task {
+    /// Bytes that are equal for two trials of a run if one process can serve both, on every replica.
+    ///
+    /// The caller must also compare `env`. The items of a step share a process even if placeholders
+    /// give them different values, and a bound task no longer shows its placeholders.
+    pub fn process_setup<'a>(
+        &self,
+        code: Option<Digest>,
+        value_of: impl Fn(&str) -> Option<&'a Value>,
+    ) -> Vec<u8> {
+        let mut bytes = Vec::new();
+        let settings = encode_task(&self.process_settings());
+        encode_into(
+            &(settings, code, self.arguments_loaded_once(value_of)),
+            &mut bytes,
+        );
+        bytes
+    }
+
+    /// The JSON of the constructor's arguments, of a function that is passed by value, and of the
+    /// values from which these are computed.
+    pub fn arguments_loaded_once<'a>(
+        &self,
+        value_of: impl Fn(&str) -> Option<&'a Value>,
+    ) -> BTreeMap<&str, &'a str> {
+        let names = self.arguments.iter().flatten().map(StepArgument::name);
+        let mut pending = Vec::from_iter(names.clone());
+        pending.retain(|name| name.starts_with(CONSTRUCTOR_PREFIX) || *name == FUNCTION);
+
+        // The names as JSON spells them, which may be with escapes.
+        let by_spelling = LazyCell::new(|| {
+            let spell = |name: &str| Value::text(name).raw_json().trim_matches('"').to_owned();
+            BTreeMap::from_iter(names.map(|name| (spell(name), name)))
+        });
+
+        let mut found = BTreeMap::new();
+        while let Some(name) = pending.pop() {
+            let Some(json) = value_of(name).map(Value::raw_json) else {
+                continue;
+            };
+            // Any string in an expression may be the name of another argument.
+            if found.insert(name, json).is_none() && json.contains(EXPRESSION_KEY) {
+                pending.extend(
+                    json.split('"')
+                        .filter_map(|text| by_spelling.get(text).copied()),
+                );
+            }
+        }
+        found
+    }
+
+    /// The task with only the fields that a resident process keeps for life.
+    ///
+    /// These fields cannot be derived from the effects in [`Self::fields`]. For example,
+    /// `memory` does not affect a result, but a process keeps its limit for life. `returns`
+    /// does affect the result, but is sent with each call.
+    ///
+    /// No pattern has `..`, so that a new field does not compile until it is considered here.
+    fn process_settings(&self) -> Task {
+        let Task {
+            function,
+            resources,
+            placement,
+            environment,
+            secrets,
+            // Only the values of `arguments_loaded_once` count.
+            arguments: _,
+            // These count only through `is_traced`.
+            cache: _,
+            trace: _,
+            // An exclusive task has no resident process.
+            guarantees: _,
+            mutex: _,
+            // These apply to each trial separately.
+            max_attempts: _,
+            retry_on: _,
+            backoff: _,
+            time_limit: _,
+            pool: _,
+            returns: _,
+            catalog: _,
+            varies: _,
+            keep: _,
+            replay: _,
+            poll: _,
+            attached_streams: _,
+        } = self;
+        let Placement {
+            amounts,
+            // These only decide where and when a trial is leased.
+            requires: _,
+            priority: _,
+            // A task with ranks has no resident process.
+            nodes: _,
+        } = placement;
+        let TaskEnvironment {
+            python,
+            working_dir,
+            pass_env,
+            base_dir,
+            // Placeholders differ between items; see `process_setup`.
+            env: _,
+            // A task with either has no resident process.
+            container: _,
+            executor: _,
+            // These need a container.
+            mounts: _,
+            registry_credentials: _,
+        } = environment;
+
+        Task {
+            function: match function {
+                Function::Process(TaskCommand::Python(function)) => {
+                    Function::Process(TaskCommand::Python(function.process_settings()))
+                }
+                other => other.clone(),
+            },
+            resources: *resources,
+            placement: Placement {
+                amounts: amounts.clone(),
+                ..Placement::default()
+            },
+            environment: TaskEnvironment {
+                python: python.clone(),
+                working_dir: working_dir.clone(),
+                pass_env: pass_env.clone(),
+                base_dir: base_dir.clone(),
+                ..TaskEnvironment::default()
+            },
+            secrets: secrets.clone(),
+            trace: self.is_traced(),
+            ..Task::default()
+        }
+    }
+}
+
+impl PythonFunction {
+    fn process_settings(&self) -> PythonFunction {
+        PythonFunction {
+            path: self.path.clone(),
+            interpreter: self.interpreter.clone(),
+            import_as: self.import_as.clone(),
+            conversion: self.conversion,
+            concurrency: self.concurrency,
+            is_resident: self.is_resident,
+            is_reducer: self.is_reducer,
+            // A step with `warm: false` must not get a process that was forked for another step.
+            cold_start: self.cold_start,
+            // These only make the start faster.
+            warm_modules: Vec::new(),
+            // This comes with each call.
+            python_values: Vec::new(),
+        }
+    }
+}

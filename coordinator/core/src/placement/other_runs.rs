@@ -1,0 +1,192 @@
+//! The scheduler's part in the deadlocks between local runs, which `wait_graph` finds.
+//!
+//! A local trial normally gets its lease, and then waits on the worker for the locks and GPUs of
+//! other runs. Meanwhile it keeps CPUs, and perhaps a GPU. If the holder is a waiting step, its
+//! calls may depend on just those. So such a trial is recalled, and stays ready instead.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use dagmar_common::graph::{GPUS, WHOLE_GPU, amount_of};
+use dagmar_common::ids::{Fence, WorkerNo};
+use dagmar_common::step_path::format_step_reference;
+
+use super::blockages::deadlock_reason;
+use super::deadlocks::{QueueId, Waiter, idle_among};
+use super::wait_graph::{StepNeed, WaitVerdict, WaitingStep};
+use super::{ClassNo, SchedulingClass};
+use crate::effect::{ApplyOutput, Reply};
+use crate::rules::EntryContext;
+use crate::state::State;
+use crate::state::lease::LeaseRow;
+
+/// What the state knows of a local run's competition with other runs.
+#[derive(Default)]
+pub struct LocalWaits {
+    /// The pools, mutexes and GPUs that any of its steps need.
+    pub needs: BTreeSet<StepNeed>,
+    /// Empty unless a waiting step holds one of those.
+    pub steps: Vec<WaitingStep>,
+    /// [`WaitVerdict::kept`] of the latest verdict.
+    pub kept: BTreeMap<StepNeed, Vec<String>>,
+    /// Whether that verdict has to be repeated, because the worker could not return a lease yet.
+    pub has_leases_to_recall: bool,
+}
+
+impl SchedulingClass {
+    fn shared_needs(&self) -> Vec<StepNeed> {
+        let mut needs = Vec::from_iter(self.pool.clone().map(StepNeed::Pool));
+        let gpus = self.placement.whole_amount(GPUS);
+        if gpus > 0 {
+            needs.push(StepNeed::Gpus {
+                millis: self.placement.gpu_share().unwrap_or(WHOLE_GPU),
+                count: gpus.saturating_mul(self.placement.rank_count().into()),
+            });
+        }
+        needs
+    }
+}
+
+impl State {
+    pub fn local_waits(&self) -> LocalWaits {
+        if !self.is_local() {
+            return LocalWaits::default();
+        }
+        let classes = self.scheduler.classes.iter();
+        LocalWaits {
+            needs: classes.flat_map(SchedulingClass::shared_needs).collect(),
+            steps: self.steps_to_report(),
+            kept: self.scheduler.pools.kept_by_other_runs.clone(),
+            has_leases_to_recall: !self.leases_behind_other_runs().is_empty(),
+        }
+    }
+
+    fn steps_to_report(&self) -> Vec<WaitingStep> {
+        let fences = self.scheduler.waiting_leases.iter();
+        let leases = fences.filter_map(|fence| Some((*fence, self.leases.live(*fence)?)));
+        let mut classes = leases
+            .clone()
+            .map(|(_, lease)| &self.scheduler.classes[lease.class]);
+        if classes.all(|class| class.shared_needs().is_empty()) {
+            return Vec::new();
+        }
+
+        let waiters = self.list_waiters();
+        let idle = idle_among(&waiters);
+        let mut steps = Vec::new();
+        for (fence, lease) in leases {
+            let mut step = self.describe_holder(fence, lease);
+            if idle.contains(&fence)
+                && waiters[&fence]
+                    .waiting
+                    .iter()
+                    .all(|inner| idle.contains(inner))
+            {
+                self.describe_work(&waiters[&fence], lease.worker, &mut step);
+            }
+            steps.push(step);
+        }
+        steps
+    }
+
+    fn describe_holder(&self, fence: Fence, lease: &LeaseRow) -> WaitingStep {
+        let LeaseRow { slot, class, .. } = *lease;
+        let run = self.runs.get(slot);
+        WaitingStep {
+            name: format_step_reference(&run.id, &run.path(lease.node)),
+            fence,
+            is_producer: run.produces_items(lease.node),
+            holds: self.needs_in(QueueId { slot, class }, lease.worker),
+            ..WaitingStep::default()
+        }
+    }
+
+    fn describe_work(&self, waiter: &Waiter, worker: WorkerNo, step: &mut WaitingStep) {
+        for (queue, rows) in &waiter.ready {
+            step.work.push(self.needs_in(*queue, worker));
+            let nodes = &self.runs.get(queue.slot).nodes;
+            for row in rows {
+                step.work_version = step.work_version.max(nodes.get(*row).ready_sequence());
+            }
+        }
+    }
+
+    /// All that a step of the queue needs to start, and keeps while it waits.
+    fn needs_in(&self, id: QueueId, worker: WorkerNo) -> Vec<StepNeed> {
+        let class = &self.scheduler.classes[id.class];
+        let mut needs = class.shared_needs();
+        for (name, amount) in class.placement.whole_amounts() {
+            if name != GPUS {
+                needs.push(StepNeed::WithinRun {
+                    name: name.to_owned(),
+                    amount,
+                    total: amount_of(&self.workers.get(worker).resources, name),
+                });
+            }
+        }
+
+        let index = class.queue_in(id.slot);
+        let queue = &self.runs.get(id.slot).queues[index];
+        if queue.is_held {
+            needs.push(StepNeed::WithinRun {
+                name: format!("a place among the waiting steps of queue {index}"),
+                amount: 1,
+                total: queue.waiting_leases.into(),
+            });
+        }
+        needs
+    }
+
+    /// A need of the class that waiting steps of other runs keep from it, with the holders' names.
+    pub(crate) fn kept_by_other_runs(&self, class: ClassNo) -> Option<(&StepNeed, &Vec<String>)> {
+        let mut kept = self.scheduler.pools.kept_by_other_runs.iter();
+        kept.find(|(need, _)| self.scheduler.classes[class].shared_needs().contains(need))
+    }
+
+    fn leases_behind_other_runs(&self) -> Vec<Fence> {
+        if self.scheduler.pools.kept_by_other_runs.is_empty() {
+            return Vec::new();
+        }
+        let is_behind =
+            |lease: &LeaseRow| !lease.is_waiting && self.kept_by_other_runs(lease.class).is_some();
+        let workers = self.workers.all_numbers().into_iter();
+        workers
+            .flat_map(|worker| self.leases_of(worker))
+            .filter(|fence| self.leases.live(*fence).is_some_and(is_behind))
+            .collect()
+    }
+
+    pub(crate) fn on_other_runs_observed(
+        &mut self,
+        entry: EntryContext,
+        verdict: WaitVerdict,
+        out: &mut ApplyOutput,
+    ) -> Reply {
+        if self.scheduler.pools.kept_by_other_runs != verdict.kept {
+            self.scheduler.pools.kept_by_other_runs = verdict.kept;
+            let waiting: Vec<ClassNo> = self.scheduler.waiting_classes().collect();
+            self.scheduler.changed_classes.extend(waiting);
+        }
+        for fence in self.leases_behind_other_runs() {
+            self.recall_lease(fence, out);
+        }
+        if let Some(fence) = verdict.victim {
+            self.give_way(fence, entry, out);
+        }
+        Reply::Done
+    }
+
+    fn give_way(&mut self, fence: Fence, entry: EntryContext, out: &mut ApplyOutput) {
+        let Some(waiter) = self.waiter(fence) else {
+            return;
+        };
+        if waiter.is_producer {
+            return self.let_producer_continue(fence, entry, out);
+        }
+        for (queue, rows) in &waiter.ready {
+            if let Some((need, holders)) = self.kept_by_other_runs(queue.class) {
+                let reason = deadlock_reason(&need.to_string(), holders);
+                self.fail_blocked(queue.slot, rows, &reason, entry, out);
+            }
+        }
+    }
+}

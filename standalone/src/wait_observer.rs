@@ -1,0 +1,130 @@
+//! Exchanges reports of waiting steps with the other local runs of this host, and tells the
+//! scheduler what follows from them. `wait_graph` in the coordinator's core decides that.
+
+use std::collections::BTreeSet;
+use std::os::unix::fs::MetadataExt;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::{fs, io};
+
+use dagmar_common::encoding::{decode, encode_into};
+use dagmar_common::error::sanitize;
+use dagmar_coordinator::raft::handle::{DriverHandle, DriverStopped};
+use dagmar_coordinator_core::command::Command;
+use dagmar_coordinator_core::query::{StepNeed, WaitReport, WaitingStep};
+use dagmar_daemon::clock;
+use dagmar_worker::executor::gpus::GpuRegistry;
+use dagmar_worker::executor::gpus::wait_reports::WaitReportFiles;
+use dagmar_worker::{pool_locks, resources};
+
+pub(crate) struct WaitObserver {
+    locks: PathBuf,
+    gpus: Arc<GpuRegistry>,
+    files: WaitReportFiles,
+    report: WaitReport,
+}
+
+impl WaitObserver {
+    pub fn new(locks: PathBuf, gpus: Arc<GpuRegistry>) -> io::Result<Self> {
+        Ok(WaitObserver {
+            locks,
+            gpus,
+            files: WaitReportFiles::new()?,
+            report: WaitReport::default(),
+        })
+    }
+
+    pub fn report_changes(&mut self, coordinator: &DriverHandle) -> Result<(), DriverStopped> {
+        self.report.until = clock::boot().0;
+        let waits = coordinator.read(|state| state.local_waits())?;
+        if waits.needs.is_empty() {
+            return Ok(());
+        }
+        self.update_resources(&waits.needs);
+        self.update_steps(waits.steps);
+
+        // The next poll tries again. Until then, steps wait for their locks as usual.
+        let others = self.exchange().unwrap_or_else(|error| {
+            tracing::debug!(%error, "cannot exchange reports of waiting steps");
+            Vec::new()
+        });
+        let verdict = self.report.verdict(&waits.needs, &others);
+        if verdict.kept != waits.kept || verdict.victim.is_some() || waits.has_leases_to_recall {
+            coordinator.propose(Command::ObserveOtherRuns(verdict))?;
+        }
+        Ok(())
+    }
+
+    fn update_resources(&mut self, needs: &BTreeSet<StepNeed>) {
+        // The directory exists once a step has asked for a lock.
+        if let Ok(locks) = fs::metadata(&self.locks) {
+            self.report.directory = format!("{}:{}", locks.dev(), locks.ino());
+        }
+        self.report.pool_sizes.clear();
+        for need in needs {
+            match need {
+                StepNeed::Pool(pool) => {
+                    if let Some(size) = pool_locks::size(&self.locks, pool) {
+                        self.report.pool_sizes.insert(pool.clone(), size);
+                    }
+                }
+                StepNeed::Gpus { .. } if self.report.gpus.is_empty() => {
+                    self.report.gpus = self.shared_names(&resources::detect_gpus());
+                }
+                StepNeed::Gpus { .. } | StepNeed::WithinRun { .. } => {}
+            }
+        }
+    }
+
+    fn shared_names(&self, gpus: &[String]) -> Vec<String> {
+        gpus.iter().map(|gpu| self.gpus.shared_name(gpu)).collect()
+    }
+
+    fn update_steps(&mut self, mut steps: Vec<WaitingStep>) {
+        let now = clock::boot().0;
+        for step in &mut steps {
+            step.gpus = self.shared_names(&self.gpus.allocated_to(step.fence));
+            let unchanged = self.report.steps.iter().find(|old| {
+                old.fence == step.fence
+                    && old.work_version == step.work_version
+                    && old.work == step.work
+            });
+            step.since = unchanged.map_or(now, |old| old.since);
+        }
+        self.report.steps = steps;
+    }
+
+    /// Publishes this run's report, and returns those of the others.
+    fn exchange(&mut self) -> io::Result<Vec<WaitReport>> {
+        if self.report.steps.is_empty() {
+            self.files.withdraw()?;
+        } else {
+            let mut content = Vec::new();
+            encode_into(&self.report, &mut content);
+            self.files.publish(&content)?;
+        }
+
+        let mut others = Vec::new();
+        for file in self.files.of_other_runs()? {
+            let Ok(mut report) = decode::<WaitReport>(&file.content) else {
+                continue;
+            };
+            // Anybody can write a report, but must not block this directory by claiming its locks.
+            if report.directory == self.report.directory && !self.may_take_locks(file.owner) {
+                report.directory = format!("of user {}", file.owner);
+            }
+            for step in &mut report.steps {
+                step.name = sanitize(&step.name);
+            }
+            others.push(report);
+        }
+        Ok(others)
+    }
+
+    fn may_take_locks(&self, user: u32) -> bool {
+        let is_root = user == 0;
+        is_root
+            || user == rustix::process::geteuid().as_raw()
+            || fs::metadata(&self.locks).is_ok_and(|locks| locks.uid() == user)
+    }
+}
