@@ -172,6 +172,7 @@ impl World {
                 fence,
                 barrier: Barrier::Start,
                 address: None,
+                checkpoint: None,
             };
             Command::AtBarrier { worker, notice }
         } else {

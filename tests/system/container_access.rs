@@ -1,6 +1,7 @@
 //! Registry credentials and extra mounts, which an operator grants to some namespaces.
 
 use std::fs::File;
+use std::net::TcpListener;
 use std::os::unix::fs::symlink;
 use std::process::{Child, Command, Stdio};
 
@@ -155,4 +156,18 @@ fn a_namespace_gets_only_its_own_mounts() {
     });
     teams.submit("ml/home", forged);
     assert!(!teams.finish("ml/home").contains("forged"));
+}
+
+#[test]
+fn ranks_get_the_network_of_the_host_only_with_a_grant() {
+    let engine = Engine::start();
+    let teams = start_teams(&engine, &["--allow-host-network", "ml"]);
+    let listener = TcpListener::bind("127.0.0.1:0").expect("a port is free");
+    let port = listener.local_addr().expect("it is bound").port();
+
+    let command = format!("case $(cat /proc/net/tcp) in *:{port:04X}*) echo rank $RANK; esac");
+    let step = json!({"container": "tools:1", "nodes": 1, "command": command});
+    teams.submit("ml/granted", step.clone());
+    assert!(teams.finish("ml/granted").ends_with("rank 0\n"));
+    assert_refused(&teams, "etl/refused", step, "--allow-host-network");
 }

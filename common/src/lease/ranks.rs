@@ -8,7 +8,7 @@ use std::net::SocketAddr;
 use bincode::{Decode, Encode};
 
 use super::StartTrial;
-use crate::ids::Fence;
+use crate::ids::{Digest, Fence};
 
 /// The place of a trial among the ranks of its attempt.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -21,7 +21,7 @@ pub struct TrialRank {
     pub address: Option<SocketAddr>,
 }
 
-/// A point at which a worker waits for the other ranks.
+/// A point in the course of a rank that its worker reports.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
 pub enum Barrier {
     /// No process starts until every rank has its inputs and the checkpoint. A trial without ranks
@@ -29,6 +29,9 @@ pub enum Barrier {
     Start,
     /// Rank 0 has succeeded, but keeps its checkpoint until all other ranks have succeeded too.
     End,
+    /// The worker has stopped the rank because it is leaving its host. This needs no answer: the
+    /// return of the lease follows, and does not count as a crash.
+    Eviction,
 }
 
 /// From a worker, this says that a rank waits at a barrier. From the leader, it lets the rank pass.
@@ -38,6 +41,8 @@ pub struct BarrierNotice {
     pub barrier: Barrier,
     /// Where rank 0 listens. Its worker chooses the address, and the leader repeats it to all ranks.
     pub address: Option<SocketAddr>,
+    /// From a worker at [`Barrier::Start`]: the checkpoint that the rank has restored.
+    pub checkpoint: Option<Digest>,
 }
 
 impl StartTrial {

@@ -4,14 +4,21 @@ use dagmar_common::ids::Fence;
 use dagmar_common::lease::{Barrier, BarrierNotice, TrialRank};
 
 use super::MalformedMessage;
+use super::scalars::digest;
 use crate::v1;
 
 impl From<BarrierNotice> for v1::BarrierNotice {
     fn from(notice: BarrierNotice) -> Self {
+        let barrier = match notice.barrier {
+            Barrier::Start => v1::Barrier::Start,
+            Barrier::End => v1::Barrier::End,
+            Barrier::Eviction => v1::Barrier::Eviction,
+        };
         v1::BarrierNotice {
             fence: notice.fence.0,
-            is_end: notice.barrier == Barrier::End,
+            barrier: barrier.into(),
             address: notice.address.map(|address| address.to_string()),
+            checkpoint: notice.checkpoint.map(|root| root.0.to_vec()),
         }
     }
 }
@@ -20,15 +27,18 @@ impl TryFrom<v1::BarrierNotice> for BarrierNotice {
     type Error = MalformedMessage;
 
     fn try_from(message: v1::BarrierNotice) -> Result<Self, Self::Error> {
+        let barrier = match message.barrier() {
+            v1::Barrier::Start => Barrier::Start,
+            v1::Barrier::End => Barrier::End,
+            v1::Barrier::Eviction => Barrier::Eviction,
+            v1::Barrier::Unspecified => return Err(MalformedMessage("barrier")),
+        };
         let address = message.address.map(|text| text.parse()).transpose();
         Ok(BarrierNotice {
             fence: Fence(message.fence),
-            barrier: if message.is_end {
-                Barrier::End
-            } else {
-                Barrier::Start
-            },
+            barrier,
             address: address.map_err(|_| MalformedMessage("address"))?,
+            checkpoint: message.checkpoint.as_deref().map(digest).transpose()?,
         })
     }
 }

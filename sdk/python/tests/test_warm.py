@@ -102,6 +102,21 @@ def test_only_listed_packages_are_preloaded(project: Project, warm: object) -> N
     assert project.logs("shared") == f"True {warm is not True} False\n"
 
 
+def test_a_listed_package_sees_its_rank_at_import(project: Project) -> None:
+    project.write("site-packages/library.py", "import os\nRANK = os.environ.get('RANK', '0')")
+    project.write(
+        "probe.py",
+        """
+        import os, library
+        from steps import is_forked
+        def train(): assert library.RANK == os.environ["RANK"]
+        """,
+    )
+    steps = {"train": call("probe.train", nodes=2)}
+    variables = {"PYTHONPATH": "site-packages"}
+    project.run(warm_pipeline(steps, "probe", warm=["library"], env=variables))
+
+
 def test_default_fork_has_the_modules_and_hooks_of_a_new_interpreter(project: Project) -> None:
     project.write(
         "probe.py",

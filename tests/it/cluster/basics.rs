@@ -71,6 +71,16 @@ fn output_lost_with_a_worker_is_reported_as_missing() {
             .contains("the worker disconnected before uploading them"),
         "{output:?}"
     );
+
+    // The worker returns without the output, as after a power cut.
+    for segment in cluster.project.list("w/logs") {
+        cluster.project.write(&format!("w/logs/{segment}"), "");
+    }
+    cluster.start_worker();
+    wait_until("the error no longer asks to wait for the worker", || {
+        let output = cluster.dagmar(&["logs", "r/one"]);
+        output.err.find("has lost power")
+    });
 }
 
 #[test]

@@ -1,11 +1,12 @@
 //! Steps with `nodes`, with real processes that meet at the address that they are given.
 
+use dagmar_common::limits::CRASH_LIMIT;
 use rustix::process::Signal;
 
 use crate::support::assertions::assert_success;
 use crate::support::cluster::Cluster;
 use crate::support::project::{CommandOutput, TestProject, wait_until};
-use crate::support::workers::ready_worker;
+use crate::support::workers::{ready_worker, without_workers};
 
 const MEETING: &str = r#"
 import os, socket
@@ -157,4 +158,42 @@ fn keys_that_need_a_single_process_are_refused() {
         let expected = format!("`nodes` cannot be combined with `{key}`");
         assert!(output.err.contains(&expected), "{}", output.err);
     }
+}
+
+#[test]
+fn evictions_do_not_count_as_crashes() {
+    let command = "echo >> $dir/started; until [ -e $dir/go ]; do sleep 0.01; done";
+    let cluster = without_workers(&format!(
+        "steps: {{train: {{nodes: 2, command: '{command}'}}}}"
+    ));
+    let project = &cluster.project;
+    let _staying = ready_worker(&cluster, "staying");
+    let dir = dir_parameter(project);
+    assert_success(cluster.dagmar(&["run", "--detach", "--run-id", "r", "-p", &dir]));
+
+    for round in 1..=usize::from(CRASH_LIMIT) {
+        let leaving = ready_worker(&cluster, &format!("spot-{round}"));
+        wait_until("both ranks run", || {
+            (project.read("started").lines().count() == 2 * round).then_some(())
+        });
+        leaving.signal(Signal::INT);
+        leaving.wait();
+    }
+    project.write("go", "");
+    let _last = ready_worker(&cluster, "last");
+    assert_success(cluster.dagmar(&["wait", "r"]));
+}
+
+#[test]
+fn only_rank_0_has_to_write_the_artifacts() {
+    let cluster = Cluster::with(
+        "
+steps:
+  train: {nodes: 2, command: '[ $RANK = 1 ] || echo weights > model', catalog: {put: [model]}}
+  test: {needs: [train], command: grep weights model, catalog: {get: [model]}}
+",
+    );
+    let _second = ready_worker(&cluster, "second");
+    assert_success(cluster.dagmar(&["run"]));
+    assert_success(cluster.project.dagmar(&["run"]));
 }

@@ -331,3 +331,34 @@ fn of_two_nested_runs_that_wait_for_each_other_one_fails() {
     let logs = ["a/s", "b/s"].map(|step| project.dagmar(&["logs", step]));
     assert!(format!("{logs:?}").contains("deadlock: "), "{logs:?}");
 }
+
+#[test]
+fn no_rank_holds_paths_while_rank_0_waits_for_others() {
+    let project = TestProject::new();
+    let one = start(&project, "one", &train(MODEL));
+    wait_for_start(&project, "one");
+    let fetch = "  fetch: {command: touch data, catalog: {put: [data]}}\n";
+    let ranks = train("needs: [fetch], nodes: 2, catalog: {get: [data], put: [model]}");
+    let two = start(&project, "two", &(ranks + fetch));
+    wait_for_reason(&project, "two", "one/s holds `model`");
+
+    let three = start(&project, "three", &step("true", "catalog: {put: [data]}"));
+    finish(&project, "three", three);
+    finish(&project, "one", one);
+    finish(&project, "two", two);
+}
+
+#[test]
+fn a_mutex_is_held_until_the_last_rank_has_ended() {
+    let project = TestProject::new();
+    let ranks = step(
+        &format!("[ $RANK = 1 ] || exit 0; {WAIT}"),
+        "nodes: 2, mutex: m",
+    );
+    let one = start(&project, "one", &ranks);
+    wait_for_start(&project, "one");
+    let two = start(&project, "two", &step(WAIT, "mutex: m"));
+    wait_for_reason(&project, "two", "one/s");
+    finish(&project, "one", one);
+    finish(&project, "two", two);
+}

@@ -525,12 +525,12 @@ impl Agent {
             return;
         };
         // The peers of an evicted rank fail, so a cancellation follows. It must not hide the eviction.
-        let is_evicted = matches!(stopping, Some(StopCause::Evicted { .. }));
-        if lease.is_rank && is_evicted && reason == StopCause::Cancelled {
+        if lease.is_evicted_rank && reason == StopCause::Cancelled {
             return;
         }
         if stopping.is_none_or(|current| current < reason) {
             *stopping = Some(reason);
+            lease.is_evicted_rank |= lease.is_rank && matches!(reason, StopCause::Evicted { .. });
             out.push(AgentOutput::Stop { fence, reason });
         }
     }

@@ -112,6 +112,8 @@ pub(crate) struct Lease {
     pub process: Option<Fence>,
     /// The trial is one of the processes of a step with `nodes`.
     pub is_rank: bool,
+    /// The rank was stopped because this worker is leaving.
+    pub is_evicted_rank: bool,
     /// The barrier at which it waits for the other ranks.
     pub barrier: Option<Box<BarrierNotice>>,
     pub phase: LeasePhase,
@@ -130,6 +132,7 @@ impl Lease {
             resident: None,
             process: None,
             is_rank: false,
+            is_evicted_rank: false,
             barrier: None,
             phase,
         }

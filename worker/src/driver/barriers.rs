@@ -15,6 +15,7 @@ use dagmar_common::lease::{Barrier, BarrierNotice, Outcome, StartTrial};
 use dagmar_worker_core::AgentInput;
 
 use crate::executor::process::TrialRunner;
+use crate::stages::Stages;
 use crate::task::ranks::{HostAddress, ReservedPort};
 
 #[derive(Default)]
@@ -23,6 +24,8 @@ pub(super) struct Barriers {
     starting: BTreeMap<Fence, StartingRank>,
     /// The outcomes that wait at the end barrier.
     ending: BTreeMap<Fence, Outcome>,
+    /// For each rank of a local run, from the start barrier to its end: the fence of its rank 0.
+    local_attempts: BTreeMap<Fence, Fence>,
 }
 
 struct StartingRank {
@@ -42,6 +45,7 @@ impl Barriers {
         &mut self,
         start: &StartTrial,
         host: &HostAddress,
+        stages: &Stages,
     ) -> io::Result<Option<BarrierNotice>> {
         let Some(rank) = start.rank else {
             return Ok(None);
@@ -56,6 +60,7 @@ impl Barriers {
             fence: start.fence,
             barrier: Barrier::Start,
             address: port.as_ref().map(|port| port.address),
+            checkpoint: stages.restored_checkpoint(start.fence),
         };
         let starting = StartingRank {
             port,
@@ -64,6 +69,9 @@ impl Barriers {
             lacks_gpus: false,
         };
         self.starting.insert(start.fence, starting);
+        if rank.is_local {
+            self.local_attempts.insert(start.fence, start.first_fence());
+        }
         Ok(Some(notice))
     }
 
@@ -119,6 +127,7 @@ impl Barriers {
             fence,
             barrier: Barrier::End,
             address: None,
+            checkpoint: None,
         }
     }
 
@@ -131,7 +140,7 @@ impl Barriers {
     }
 
     /// Follows the starts and the ends of processes.
-    pub fn observe(&mut self, input: &AgentInput) {
+    pub fn observe(&mut self, input: &AgentInput, runner: &TrialRunner) {
         if let AgentInput::ProcessStarted { fence, .. } = input {
             for starting in self.starting.values_mut() {
                 starting.follows.take_if(|first| *first == *fence);
@@ -139,6 +148,11 @@ impl Barriers {
         }
         if let Some(fence) = input.ended_trial() {
             self.starting.remove(&fence);
+            if let Some(first) = self.local_attempts.remove(&fence)
+                && !self.local_attempts.values().any(|other| *other == first)
+            {
+                runner.release_kept_lock(first);
+            }
         }
     }
 }

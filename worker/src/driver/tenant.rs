@@ -447,7 +447,7 @@ impl Tenant {
                 locks.observe(input);
             }
             self.stages.observe(input)?;
-            self.barriers.observe(input);
+            self.barriers.observe(input, &self.runner);
         }
 
         for fence in inputs.iter().filter_map(AgentInput::ended_trial) {
@@ -704,6 +704,7 @@ impl Tenant {
                 self.barriers.open_start(notice);
                 self.runner.give_turn(notice.fence);
             }
+            Barrier::Eviction => {}
             Barrier::End => {
                 if let Some(outcome) = self.barriers.take_outcome(notice.fence) {
                     self.publish(outcome)?;
@@ -717,7 +718,10 @@ impl Tenant {
     fn announce_ranks(&mut self) {
         self.batch.starts.retain(|start| {
             let fence = start.fence;
-            match self.barriers.arrive(start, &self.config.host_address) {
+            match self
+                .barriers
+                .arrive(start, &self.config.host_address, &self.stages)
+            {
                 Ok(notice) => {
                     self.inputs.extend(notice.map(AgentInput::AtBarrier));
                     true
@@ -880,6 +884,7 @@ fn to_agent_input(report: TrialReport) -> Option<AgentInput> {
             fence,
             barrier: Barrier::Start,
             address: None,
+            checkpoint: None,
         })),
         TrialReport::Started(started) => Some(AgentInput::ProcessStarted {
             fence: started.fence,

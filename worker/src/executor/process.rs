@@ -437,7 +437,7 @@ impl TrialRunner {
         let may_store_files = may_store_files(start, plan.workspace);
         push_pace(start, spawns);
         let pool_lock = reservation.pool_lock.as_ref();
-        push_lock_and_secrets(fence, pool_lock, &secrets.values, spawns);
+        push_lock_and_secrets(start, pool_lock, &secrets.values, spawns);
         resident_trials::push_requests(start, reservation.process_set, spawns);
         self.push_spawn(&plan, &environment, spawns);
 
@@ -843,6 +843,11 @@ impl TrialRunner {
         }]);
     }
 
+    /// Frees the pool or the mutex that rank 0 of a local attempt has taken, if any.
+    pub fn release_kept_lock(&self, first: Fence) {
+        self.send_all([Request::ReleaseLock { fence: first.0 }]);
+    }
+
     /// Recalls trials that have not started.
     pub fn recall(&self, fences: &[Fence]) {
         self.send_all(
@@ -957,16 +962,21 @@ fn push_pace(start: &StartTrial, spawns: &mut RequestBatch) {
 
 /// Adds the requests for a trial's lock and secrets, which must precede its spawn request.
 fn push_lock_and_secrets(
-    fence: Fence,
+    start: &StartTrial,
     lock: Option<&PackedStrings>,
     secrets: &PackedStrings,
     spawns: &mut RequestBatch,
 ) {
+    let fence = start.fence;
     if let Some(lock) = lock {
         spawns.push(&Request::Lock {
             fence: fence.0,
             lock: lock.view(),
         });
+        // Rank 0 takes the lock for all ranks, and may end before the others.
+        if start.local_rank().is_some() {
+            spawns.push(&Request::KeepLock { fence: fence.0 });
+        }
     }
     if !secrets.view().is_empty() {
         spawns.push(&Request::Secrets {

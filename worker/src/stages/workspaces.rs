@@ -439,6 +439,10 @@ impl Workspaces {
         self.publish_environment(&mut outcome, is_awaited);
         let mut catalog = ended.task.catalog.clone();
         catalog.put.extend(take_file_requests(&mut outcome));
+        let attempt = self.attempts.get(outcome.fence);
+        if attempt.is_some_and(|attempt| !attempt.start.gives_result()) {
+            catalog.put.clear();
+        }
 
         // Besides the upload, checking and storing the outputs may have to fetch listings.
         let stored = self.repeat_during_outage(is_awaited, || {

@@ -40,9 +40,7 @@ use super::pass_env::PassEnvRules;
 use super::python::{STARTUP_DIR, TRACKING_DIR};
 use super::thread_counts::ThreadCounts;
 use super::value_reader::ValueReader;
-use super::variables::{
-    ARGUMENTS, METRICS, ON_CLUSTER, PYTHON_UNBUFFERED, UNFINISHED_LISTS, is_reserved,
-};
+use super::variables::{ARGUMENTS, METRICS, ON_CLUSTER, PYTHON_UNBUFFERED, is_reserved};
 use super::{exported_variables, outputs, parameters};
 use crate::error_text::error_text;
 use crate::remove_dir::remove_all;
@@ -1100,13 +1098,10 @@ fn trial_variables(start: &StartTrial, output: &Path) -> Variables {
         let attempt = AttemptId {
             step: tracker_variables::step_hash(&name.path),
             number: name.attempt,
-            fence: start.fence,
+            // The run log knows an attempt with ranks by the fence of rank 0.
+            fence: start.first_fence(),
         };
         entries.set(tracker_variables::ATTEMPT, attempt.to_string().as_bytes());
-    }
-    if !name.unfinished_lists.is_empty() {
-        let lists = name.unfinished_lists.join("\n");
-        entries.set(UNFINISHED_LISTS, lists.as_bytes());
     }
     // Streamed items and awaited calls are numbered as they arrive, and not by a place in a list.
     let are_positions = !name.is_in_stream && name.call_identity.is_none();

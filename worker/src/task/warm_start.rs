@@ -231,6 +231,11 @@ fn may_fork(start: &StartTrial) -> bool {
         return false;
     }
 
+    // Libraries such as Lightning read `RANK` when they are imported, so all forks would be rank 0.
+    if start.rank.is_some() {
+        return false;
+    }
+
     // Preloaded modules would see the placeholders instead of their values.
     let declared = &start.task.environment.env;
     declared.iter().all(|(_, value)| Template(value).is_plain())

@@ -22,6 +22,7 @@ use crate::limits::{
     BUSY_FLUSH_US, LAZY_FLUSH_US, ORPHAN_SWEEP_INTERVAL_US, PIPE_READ_BYTES_MAX,
     POLL_TIMEOUT_MAX_US,
 };
+use crate::locks::KeptLock;
 use crate::masks::MaskCache;
 use crate::outgoing::Outgoing;
 use crate::output::PipeState;
@@ -97,6 +98,8 @@ pub struct Supervisor {
     pub(crate) started_fences: StartedFences,
     /// Settings that have arrived ahead of their `Spawn` request, by fence.
     pub(crate) spawn_settings: BTreeMap<u64, SpawnSettings>,
+    /// The locks that outlive their tasks, by fence.
+    pub(crate) kept_locks: BTreeMap<u64, KeptLock>,
     pub(crate) mask_cache: MaskCache,
     /// Released process sets that still have processes or tasks.
     pub(crate) released_process_sets: BTreeSet<u64>,
@@ -191,6 +194,7 @@ impl Supervisor {
             environments: Environments::default(),
             started_fences: StartedFences::default(),
             spawn_settings: BTreeMap::new(),
+            kept_locks: BTreeMap::new(),
             mask_cache: MaskCache::default(),
             released_process_sets: BTreeSet::new(),
             shared_sets: SharedSets::default(),

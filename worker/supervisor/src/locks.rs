@@ -8,6 +8,7 @@ use std::ffi::{CString, OsStr};
 use std::os::fd::OwnedFd;
 use std::os::unix::ffi::OsStrExt as _;
 use std::path::{Path, PathBuf};
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use rustix::fs::{FlockOperation, Mode, OFlags};
@@ -37,12 +38,16 @@ pub fn slot_file(pool: &Path, slot: u32) -> PathBuf {
     pool.join(slot.to_string())
 }
 
+/// Holds a lock from when its task takes it until this is dropped.
+pub(crate) type KeptLock = Arc<OnceLock<OwnedFd>>;
+
 /// A lock that a task needs.
 pub(crate) struct Lock {
     /// The file of a mutex, or the directory of a pool.
     path: PathBuf,
     /// The content of the file while the lock is held, which names the holder.
     holder: CString,
+    keeper: Weak<OnceLock<OwnedFd>>,
 }
 
 impl Lock {
@@ -53,7 +58,14 @@ impl Lock {
         Some(Lock {
             path,
             holder: strings.next()?.to_owned(),
+            keeper: Weak::new(),
         })
+    }
+
+    pub fn keep(&mut self) -> KeptLock {
+        let kept = KeptLock::default();
+        self.keeper = Arc::downgrade(&kept);
+        kept
     }
 
     pub fn path(&self) -> &Path {
@@ -67,7 +79,7 @@ impl Lock {
         } else {
             try_lock(open(&self.path)?)?
         };
-        Ok(file.map(|file| self.write_holder(file)))
+        file.map(|file| self.hold(file)).transpose()
     }
 
     /// Waits for the lock. The wait for a pool ends with None once `is_wanted` is false, while the
@@ -76,7 +88,7 @@ impl Lock {
         if !self.path.is_dir() {
             let file = open(&self.path)?;
             rustix::io::retry_on_intr(|| rustix::fs::flock(&file, FlockOperation::LockExclusive))?;
-            return Ok(Some(self.write_holder(file)));
+            return self.hold(file).map(Some);
         }
         while is_wanted() {
             if let Some(file) = self.try_acquire()? {
@@ -87,11 +99,15 @@ impl Lock {
         Ok(None)
     }
 
-    fn write_holder(&self, file: OwnedFd) -> OwnedFd {
+    fn hold(&self, file: OwnedFd) -> Result<OwnedFd, Errno> {
+        if let Some(keeper) = self.keeper.upgrade() {
+            let copy = rustix::io::fcntl_dupfd_cloexec(&file, 0)?;
+            keeper.get_or_init(|| copy);
+        }
         // The holder's name is only informational; the lock is held even if this write fails.
         let _ = rustix::fs::ftruncate(&file, 0);
         let _ = rustix::io::pwrite(&file, self.holder.as_bytes(), 0);
-        file
+        Ok(file)
     }
 }
 

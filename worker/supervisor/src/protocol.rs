@@ -141,6 +141,13 @@ pub enum Request<'a> {
     GiveTurn {
         fence: u64,
     },
+    /// Follows `Lock`. The lock stays held after the end of the task, until `ReleaseLock`.
+    KeepLock {
+        fence: u64,
+    },
+    ReleaseLock {
+        fence: u64,
+    },
 }
 
 impl<'a> Request<'a> {

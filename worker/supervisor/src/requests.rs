@@ -106,6 +106,14 @@ impl Supervisor {
                     self.settings_for(fence).lock = Some(lock);
                 }
             }
+            Request::KeepLock { fence } => {
+                if let Some(kept) = self.settings_for(fence).lock.as_mut().map(Lock::keep) {
+                    self.kept_locks.insert(fence, kept);
+                }
+            }
+            Request::ReleaseLock { fence } => {
+                self.kept_locks.remove(&fence);
+            }
             Request::Pace {
                 fence,
                 pool,

@@ -39,6 +39,7 @@ impl State {
         let index = gang.index_of(notice.fence);
         let rank = &mut gang.ranks[index];
         rank.barrier = rank.barrier.max(Some(notice.barrier));
+        rank.checkpoint = rank.checkpoint.or(notice.checkpoint);
         if index == 0 {
             gang.address = gang.address.or(notice.address);
         }
@@ -90,11 +91,12 @@ impl State {
             outcome.status = TrialStatus::Cancelled;
         }
 
-        // If nobody has asked for this stop, the worker is leaving.
-        let is_evicted =
-            outcome.status == TrialStatus::Cancelled && !gang.is_stopping && !is_step_cancelled;
-        let end = if is_evicted {
+        let is_stopped = outcome.status == TrialStatus::Cancelled && !is_step_cancelled;
+        let end = if is_stopped && !gang.is_stopping {
+            // Nobody has asked for this stop, so the worker is leaving.
             RankEnd::Interrupted(Interruption::default())
+        } else if is_stopped && !gang.has_started {
+            RankEnd::Withdrawn
         } else {
             RankEnd::Reported {
                 outcome: Box::new(outcome),
@@ -113,9 +115,13 @@ impl State {
         expiry: LeaseExpiry<'_>,
         out: &mut ApplyOutput,
     ) {
-        let is_stopping = self.gang_of(lease).is_some_and(|gang| gang.is_stopping);
+        let Some(gang) = self.gang_of(lease) else {
+            return;
+        };
+        let is_stopping = gang.is_stopping;
+        let is_evicted = gang.ranks[gang.index_of(fence)].barrier == Some(Barrier::Eviction);
         let mut interruption = Interruption {
-            is_crash: expiry.is_crash(),
+            is_crash: expiry.is_crash() && !is_evicted,
             ..Interruption::default()
         };
         match expiry {
@@ -224,6 +230,11 @@ fn open_barriers(gang: &mut Gang, out: &mut ApplyOutput) {
         return;
     }
     if !gang.has_started && gang.unfinished().all(|rank| rank.barrier.is_some()) {
+        // A late save of the previous attempt has arrived between the restores of two ranks. They
+        // would continue from different epochs, so all of them are prepared again.
+        if !gang.agrees_on_checkpoint() {
+            return gang.stop(out);
+        }
         gang.has_started = true;
         for rank in gang.unfinished() {
             out.effects.push(pass(gang, rank, Barrier::Start));
@@ -244,6 +255,7 @@ fn pass(gang: &Gang, rank: &Rank, barrier: Barrier) -> Effect {
             fence: rank.fence,
             barrier,
             address: gang.address,
+            checkpoint: None,
         },
     }
 }

@@ -117,6 +117,7 @@ impl State {
                 fence: Fence(self.leases.last_fence),
                 worker,
                 barrier: None,
+                checkpoint: None,
                 end: None,
             });
         }

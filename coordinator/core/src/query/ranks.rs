@@ -63,8 +63,9 @@ impl State {
         }
 
         // Rank 0 alone gives the result, and takes the lock of the pool in a local run.
+        // `catalog.put` stays, so that all ranks lock the same paths. Otherwise two local runs could
+        // each hold, through one rank, what a rank of the other one waits for.
         task.returns.clear();
-        task.catalog.put.clear();
         task.trace = false;
         task.pool = None;
         task.mutex = None;

@@ -8,7 +8,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use bincode::{Decode, Encode};
-use dagmar_common::ids::{Fence, WorkerNo};
+use dagmar_common::ids::{Digest, Fence, WorkerNo};
 use dagmar_common::lease::{Barrier, ExitReason, LogRange, Outcome, TrialStatus};
 use dagmar_common::record::AttemptStatus;
 use dagmar_common::time::Span;
@@ -23,7 +23,7 @@ pub(crate) struct Gang {
     pub address: Option<SocketAddr>,
     /// Whether the start barrier is open. Before that, no process can have run.
     pub has_started: bool,
-    /// Whether the ranks were told to stop, because one has not succeeded or the step is cancelled.
+    /// Whether the ranks were told to stop, because the attempt cannot succeed or is cancelled.
     pub is_stopping: bool,
 }
 
@@ -33,6 +33,8 @@ pub(crate) struct Rank {
     pub worker: WorkerNo,
     /// The latest barrier that it has reached.
     pub barrier: Option<Barrier>,
+    /// The checkpoint with which it has reached the start barrier.
+    pub checkpoint: Option<Digest>,
     pub end: Option<RankEnd>,
 }
 
@@ -80,6 +82,12 @@ impl Gang {
     /// The ranks whose leases are live. The first of them holds the step's slot in its pool.
     pub fn unfinished(&self) -> impl Iterator<Item = &Rank> {
         self.ranks.iter().filter(|rank| rank.end.is_none())
+    }
+
+    pub fn agrees_on_checkpoint(&self) -> bool {
+        let mut checkpoints = self.unfinished().map(|rank| rank.checkpoint);
+        let first = checkpoints.next().flatten();
+        checkpoints.all(|checkpoint| checkpoint == first)
     }
 
     pub fn summaries(&self) -> Vec<RankSummary> {

@@ -1,6 +1,6 @@
 //! Steps with `nodes`: their placement, their barriers, and how their ranks end.
 
-use dagmar_common::ids::{Fence, RunNo, WorkerId};
+use dagmar_common::ids::{Digest, Fence, RunNo, WorkerId};
 use dagmar_common::lease::{Barrier, BarrierNotice, ExitReason, TrialStatus};
 use dagmar_common::limits::RESERVE_AFTER;
 use dagmar_common::record::{AttemptRecord, AttemptStatus, RunLogEntry};
@@ -42,11 +42,21 @@ impl Harness {
 
     /// Returns the ranks that may pass as a result.
     fn reach(&mut self, fence: Fence, barrier: Barrier) -> Vec<Fence> {
+        self.reach_with(fence, barrier, None)
+    }
+
+    fn reach_with(
+        &mut self,
+        fence: Fence,
+        barrier: Barrier,
+        checkpoint: Option<&str>,
+    ) -> Vec<Fence> {
         let worker = self.worker_of_rank(fence);
         let notice = BarrierNotice {
             fence,
             barrier,
             address: None,
+            checkpoint: checkpoint.map(|text| Digest::of(text.as_bytes())),
         };
         self.apply(vec![Command::AtBarrier { worker, notice }]);
         let passes = self
@@ -271,4 +281,34 @@ fn the_ranks_of_a_local_run_share_a_small_machine() {
     assert_eq!(harness.running_paths(), ["train", "train"]);
     let [first, _] = harness.start_ranks();
     assert_eq!(harness.running[&first].task.resources.cpu_millis, 500);
+}
+
+#[test]
+fn ranks_with_different_checkpoints_are_prepared_again() {
+    for older in [None, Some("epoch 1")] {
+        let mut harness = cluster(2);
+        let run = harness.submit(&graph(&[train()]), &[]);
+        let ranks = harness.ranks();
+        harness.reach_with(ranks[0], Barrier::Start, older);
+        assert_eq!(
+            harness.reach_with(ranks[1], Barrier::Start, Some("epoch 2")),
+            []
+        );
+        assert_eq!(harness.cancels, ranks);
+        for fence in ranks {
+            harness.finish(fence, TrialStatus::Cancelled, &[]);
+        }
+
+        let ranks = harness.ranks();
+        harness.reach_with(ranks[0], Barrier::Start, Some("epoch 2"));
+        assert_eq!(
+            harness.reach_with(ranks[1], Barrier::Start, Some("epoch 2")),
+            ranks
+        );
+        for fence in ranks {
+            harness.finish(fence, TrialStatus::Succeeded, &[]);
+        }
+        assert_eq!(harness.run_result(run), "run ✓");
+        assert_eq!(harness.attempts_of_first_step(run).len(), 1);
+    }
 }

@@ -239,6 +239,7 @@ fn leases_that_have_piled_up_on_workers_start_one_by_one() {
             fence: Fence(fence),
             barrier: Barrier::Start,
             address: None,
+            checkpoint: None,
         },
     });
     harness.apply(prepared.collect());

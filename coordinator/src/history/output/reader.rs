@@ -262,7 +262,8 @@ impl RunOutputReader {
                     if over_budget.contains(&cursor.location.worker) {
                         return Err(over_budget_error());
                     }
-                    return Err(missing_error(cursor));
+                    let is_connected = self.tail().is_connected(cursor.location.worker);
+                    return Err(missing_error(cursor, is_connected));
                 }
                 _ => {}
             }
@@ -490,11 +491,19 @@ fn visit_records(chunks: &[OutputChunk], visit: &mut Visitor<'_>) -> Result<bool
     Ok(true)
 }
 
-fn missing_error(cursor: &Cursor) -> Error {
+fn missing_error(cursor: &Cursor, is_worker_connected: bool) -> Error {
     // The range also has the chunks of other attempts, so it gives only an upper limit.
     let bytes = cursor.unread.end.offset - cursor.unread.start.offset;
     let message = format!("up to {bytes} bytes of output are unavailable");
-    Error::new(Code::Unreachable, message)
+    let error = Error::new(Code::Unreachable, message);
+    if is_worker_connected {
+        return error
+            .with_detail("the worker is connected, but has not sent them")
+            .with_help(
+                "try again, unless its host has lost power since the step ran; then they are lost",
+            );
+    }
+    error
         .with_detail("the worker disconnected before uploading them")
         .with_help("try again when the worker has reconnected")
 }

@@ -4,7 +4,7 @@ use std::mem;
 
 use dagmar_common::ids::Fence;
 use dagmar_common::lease::{
-    BarrierNotice, FromWorker, Outcome, ReturnedLease, StartedTrial, TrialStatus,
+    Barrier, BarrierNotice, FromWorker, Outcome, ReturnedLease, StartedTrial, TrialStatus,
 };
 use dagmar_common::limits::{OUTCOME_BATCH_DELAY, OUTCOME_BATCH_MAX, OUTCOMES_MESSAGE_BYTES_MAX};
 use dagmar_common::time::Span;
@@ -52,6 +52,14 @@ impl Agent {
                 usage: None,
             }),
             LeasePhase::Gone { started } => {
+                if *started && lease.is_evicted_rank {
+                    self.outbox.barriers.push(BarrierNotice {
+                        fence,
+                        barrier: Barrier::Eviction,
+                        address: None,
+                        checkpoint: None,
+                    });
+                }
                 self.outbox
                     .returned
                     .push(ReturnedLease::new(fence, *started));
@@ -107,11 +115,12 @@ impl Agent {
         if !outbox.outcomes.is_empty() {
             send_outcomes(stream, outbox.outcomes, out);
         }
-        if !outbox.returned.is_empty() {
-            stream.send(FromWorker::Returned(outbox.returned), out);
-        }
+        // The notice of an eviction has to precede the return of its lease.
         for notice in outbox.barriers {
             stream.send(FromWorker::AtBarrier(notice), out);
+        }
+        if !outbox.returned.is_empty() {
+            stream.send(FromWorker::Returned(outbox.returned), out);
         }
         stream.send_heartbeat_if_due(self.now.boot, out);
         self.outbox.outcomes = delayed;

@@ -9,6 +9,7 @@ fn notice(barrier: Barrier) -> BarrierNotice {
         fence: Fence(1),
         barrier,
         address: None,
+        checkpoint: None,
     }
 }
 

@@ -33,6 +33,8 @@ pub struct CheckpointDir {
     /// Set if the attempt has ended without using the directory.
     is_unused: AtomicBool,
     origin: OnceLock<Fence>,
+    /// The stored tree from which this attempt continues.
+    restored_root: OnceLock<Digest>,
     /// An unpacked checkpoint, which is moved to `path` when the attempt starts.
     restored: Mutex<Option<Restored>>,
     /// What the stored checkpoint holds. Locked during a save, and None once the attempt has
@@ -53,6 +55,7 @@ impl CheckpointDir {
             may_be_stored: AtomicBool::new(false),
             is_unused: AtomicBool::new(false),
             origin: OnceLock::new(),
+            restored_root: OnceLock::new(),
             restored: Mutex::default(),
             saved: Mutex::new(start.gives_result().then(SavedFiles::default)),
         }
@@ -101,7 +104,12 @@ impl CheckpointDir {
         }
     }
 
-    pub(super) fn set_restored(&self, mut restored: Restored) {
+    pub(super) fn restored_root(&self) -> Option<Digest> {
+        self.restored_root.get().copied()
+    }
+
+    pub(super) fn set_restored(&self, root: Digest, mut restored: Restored) {
+        self.restored_root.get_or_init(|| root);
         self.origin.get_or_init(|| restored.origin);
         if let Some(saved) = &mut *lock(&self.saved) {
             *saved = std::mem::take(&mut restored.files);

@@ -64,6 +64,12 @@ impl Stages {
         checkpoints.announce.get_or_init(|| Box::new(announce));
     }
 
+    /// The checkpoint with which a prepared trial will start.
+    pub fn restored_checkpoint(&self, fence: Fence) -> Option<Digest> {
+        let attempt = self.workspaces.attempts.get(fence)?;
+        attempt.checkpoint.restored_root()
+    }
+
     /// Saves what a trial of an interrupted process has left in its checkpoint directory.
     pub fn salvage_checkpoint(&self, start: &StartTrial) {
         let attempt = self.workspaces.attempts.register(start);
@@ -94,7 +100,7 @@ impl Workspaces {
                 // engine. If it were greater than our fences, attempts would not continue each
                 // other's metrics.
                 restored.origin = restored.origin.min(start.fence);
-                attempt.checkpoint.set_restored(restored);
+                attempt.checkpoint.set_restored(root, restored);
                 self.checkpoints.announce(start.fence);
                 return Ok(());
             }

@@ -118,6 +118,8 @@ fn with_requests(check: impl FnOnce(&[Request<'_>])) {
         },
         Request::Concurrent { fence: 7 },
         Request::GiveTurn { fence: 7 },
+        Request::KeepLock { fence: 7 },
+        Request::ReleaseLock { fence: 7 },
     ]);
 }
 

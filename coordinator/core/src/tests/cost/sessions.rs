@@ -116,6 +116,7 @@ fn ranks(cluster: &mut Cluster) {
                 fence: cluster.first_lease(worker),
                 barrier: Barrier::Start,
                 address: None,
+                checkpoint: None,
             };
             cluster.send(worker, FromWorker::AtBarrier(notice));
         }
