@@ -22,6 +22,7 @@ use dagmar_common::ids::RunId;
 use dagmar_common::record::eta::Eta;
 use dagmar_common::record::watch::{LogFragment, LogQuery, RunChange, WatchDetail};
 use dagmar_common::record::{RunState, RunStatus};
+use dagmar_common::step_path::format_step_path;
 use dagmar_daemon::clock;
 use dagmar_proto::v1::RunPlan;
 use dagmar_standalone::signals;
@@ -37,6 +38,7 @@ use crate::render::failure_report::Failures;
 use crate::render::live_writer::{self, LiveWriter, RedrawMode};
 use crate::render::progress::ProgressView;
 use crate::render::step_output::{OutputPrinter, OutputStyle};
+use crate::render::text::escaped;
 use crate::render::{self, Screen, events, progress};
 use crate::session::{Session, print_line, print_lines};
 use crate::terminal;
@@ -389,6 +391,14 @@ impl<'a, 'session> Follower<'a, 'session> {
             && let RunChange::Step(step) = change
         {
             self.display.failed_items.push(step);
+        }
+
+        if !self.prints_events
+            && let RunChange::Warning { path, message, .. } = change
+        {
+            self.make_room();
+            let text = format!("{}: {message}", format_step_path(path));
+            self.display.session.notices().warn(escaped(&text));
         }
 
         let has_ended = matches!(change, RunChange::Ended { .. });

@@ -69,7 +69,7 @@ fn execute(command_line: CommandLine) -> ExitCode {
         .is_some_and(Command::prints_run_log);
     panics::install_panic_hook(as_json);
     let color = arguments.color;
-    let response = Response::new(arguments.response_file.clone());
+    let response = Response::new(arguments.response_file.clone(), arguments.response_outline);
     let result = BaseSession::new(color, arguments.namespace.clone())
         .map(|session| session.with_response(response.clone()))
         .map_err(Failure::from)

@@ -89,11 +89,12 @@ impl DerefMut for Session {
 #[derive(Clone, Debug, Default)]
 pub struct Response {
     file: Option<PathBuf>,
+    is_outline: bool,
 }
 
 impl Response {
-    pub fn new(file: Option<PathBuf>) -> Self {
-        Response { file }
+    pub fn new(file: Option<PathBuf>, is_outline: bool) -> Self {
+        Response { file, is_outline }
     }
 
     pub fn print(&self, text: &str) -> std::io::Result<()> {
@@ -358,6 +359,7 @@ impl Session {
             run_id: target.run.to_string(),
             path: format_step_path(target.path.as_deref().unwrap_or_default()),
             attempt: target.attempt.unwrap_or_default(),
+            outline: self.response.is_outline,
         })?;
         let mut out = self.response.open()?;
         for chunk in chunks {

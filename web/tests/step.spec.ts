@@ -138,3 +138,46 @@ steps:
   project.write("end");
   await expect(state).toHaveText("done");
 });
+
+test("calls show their tasks and results, and a dropped one does not count", async ({
+  page,
+  project,
+}) => {
+  project.write(
+    "flow.py",
+    `
+import os
+import dagmar as dg
+
+@dg.task
+def double(x: int) -> int:
+    return 2 * x
+
+@dg.dynamic(retry=2)
+async def tune(start: int) -> int:
+    if not os.path.exists("failed"):
+        await double(99)
+        os.mkdir("failed")
+        raise ValueError
+    return await double(start)
+
+@dg.pipeline
+def flow(start: int = 21):
+    return tune(start)
+`,
+  );
+  await project.dagmar("run", "flow.py", "--run-id", "one");
+  await project.dagmar("run", "flow.py", "--run-id", "two", "-p", "start=5");
+  const server = await project.ui();
+  await page.goto(server.url("/run/one/tune_steps"));
+  await expect(page.getByText("call 1 is its first new one")).toBeVisible();
+  await expect(page.getByText("1 of 1 done")).toBeVisible();
+  await expect(page.getByRole("row", { name: "tune_steps[0].double" })).toContainText("dropped");
+  await expectAccessible(page);
+
+  await page.goto(server.url("/compare/one/two"));
+  await page.getByRole("link", { name: "Open tune_steps[1].double in one" }).click();
+  await openTab(page, "Inputs and outputs");
+  await expect(card(page, "Outputs")).toContainText(/result\s*42/);
+  await expect(card(page, "Inputs")).not.toContainText("null");
+});

@@ -96,6 +96,9 @@ pub struct Arguments {
     /// Write the JSON result of a run to this file, and leave stdout to the logs of its steps
     #[arg(long, global = true, value_name = "FILE", hide = true)]
     pub response_file: Option<PathBuf>,
+    /// Leave the items, calls, branches and iterations that have not failed out of a JSON run log
+    #[arg(long, global = true, hide = true)]
+    pub response_outline: bool,
 
     #[command(subcommand)]
     pub command: Option<Command>,

@@ -16,6 +16,11 @@ pub fn line(run: &RunId, change: &RunChange) -> Option<String> {
     Some(match change {
         RunChange::Started { at } => format!("{} {run} STARTED", at.rfc3339()),
         RunChange::Step(step) => step_line(run, step)?,
+        RunChange::Warning { at, path, message } => {
+            let path = field(&escaped(&format_step_path(path)));
+            let message = message_field(message);
+            format!("{} {run} {path} WARNING{message}", at.rfc3339())
+        }
         RunChange::Missed { count } => {
             format!("{run} MISSED {count} changes; the run log has them: dagmar show {run}")
         }

@@ -223,6 +223,9 @@ impl StepTable {
                 let label = self.items.name(&node.path);
                 self.add(node, &label, item_wildcard_name(&node.path), 1);
             }
+            RunLogEntry::Frame(frame) if frame.is_dropped() => {
+                self.uncount_frame(frame.composite())
+            }
             RunLogEntry::Frame(_) => {}
             // One entry stands for a range of items with the same outcome: `each[0..99].fit`.
             RunLogEntry::Repeated(repeated) => {
@@ -239,6 +242,16 @@ impl StepTable {
                     let wildcard_name = item_wildcard_name(&item_path);
                     self.add(node, &label, wildcard_name, repeated.count.into());
                 }
+            }
+        }
+    }
+
+    fn uncount_frame(&mut self, composite: &str) {
+        for row in self.rows.values_mut() {
+            if let RowKind::Composite { path, frame_count } = &mut row.kind
+                && **path == *composite
+            {
+                *frame_count = frame_count.saturating_sub(1);
             }
         }
     }

@@ -183,7 +183,7 @@ impl StepStates {
                 self.dropped_frame = Some(frame.path.to_string());
                 self.shape_state_mut(frame.composite())
                     .frames
-                    .add(NodeStatus::Skipped, 1);
+                    .omit_dropped();
             }
             RunLogEntry::Node(node) => {
                 let state = self.add_node(&node.path, node, 1, run);

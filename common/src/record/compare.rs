@@ -18,6 +18,7 @@ use crate::error::Error;
 use crate::graph::{FieldEffect, Graph};
 use crate::ids::Digest;
 use crate::output::OutputKind;
+use crate::parameter::is_hidden;
 use crate::python_objects;
 use crate::step_path::format_step_path;
 use crate::value::Value;
@@ -359,6 +360,16 @@ pub fn describe_value(value: &Value) -> String {
         Value::text(&format!("{view} (object {hash:.12})"))
     });
     described.raw_json().to_owned()
+}
+
+/// The name of an attribute for users. A hidden output is what a call in a dynamic function has
+/// returned, under a name that the SDK has made up.
+pub fn display_name(attribute: String) -> String {
+    if attribute.strip_prefix("output ").is_some_and(is_hidden) {
+        "result".to_owned()
+    } else {
+        attribute
+    }
 }
 
 fn parameter_and_file_attributes(values: &[(Arc<str>, Value)]) -> Attributes {

@@ -127,6 +127,8 @@ struct TimelineBuilder<'a> {
     rows: Vec<KeptRow>,
     /// Whether the latest row in the log is in `rows`. If not, the steps inside it are ignored.
     is_latest_row_kept: bool,
+    /// The latest dropped frame inside a row. Its steps do not count towards that row.
+    dropped_frame: Option<Arc<str>>,
 }
 
 /// A row that may be on the requested page, or any iteration of a loop. An iteration is needed even
@@ -181,6 +183,7 @@ impl<'a> TimelineBuilder<'a> {
             total: 0,
             rows: Vec::new(),
             is_latest_row_kept: false,
+            dropped_frame: None,
         }
     }
 
@@ -201,12 +204,28 @@ impl<'a> TimelineBuilder<'a> {
 
         if self.is_row(entry.path()) {
             self.add_row(entry);
-        } else if self.is_latest_row_kept
-            && let RunLogEntry::Node(node) = &entry
-            && let Some(KeptRow { row, .. }) = self.rows.last_mut()
-            && strip_ancestor(&node.path, &row.path).is_some()
-        {
-            row.add_nested_step(node, self.generation_start);
+        } else if self.is_latest_row_kept {
+            self.add_to_latest_row(&entry);
+        }
+    }
+
+    fn add_to_latest_row(&mut self, entry: &RunLogEntry) {
+        let Some(KeptRow { row, .. }) = self.rows.last_mut() else {
+            return;
+        };
+        let is_inside = |outer: &str| strip_ancestor(entry.path(), outer).is_some();
+        if !is_inside(&row.path) || self.dropped_frame.as_deref().is_some_and(is_inside) {
+            return;
+        }
+        match entry {
+            RunLogEntry::Node(node) => row.add_nested_step(node, self.generation_start),
+            RunLogEntry::Frame(frame) if frame.is_dropped() => {
+                if frame.composite() == &*row.path {
+                    row.frame_count = row.frame_count.saturating_sub(1);
+                }
+                self.dropped_frame = Some(frame.path.clone());
+            }
+            RunLogEntry::Frame(_) | RunLogEntry::Repeated(_) => {}
         }
     }
 
@@ -242,6 +261,7 @@ impl<'a> TimelineBuilder<'a> {
                 }
             }
             RunLogEntry::Frame(frame) => TimelineRow {
+                reason: if frame.is_dropped() { "dropped" } else { "" }.into(),
                 path: frame.path,
                 label: frame.label,
                 status: frame.status,

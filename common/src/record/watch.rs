@@ -30,6 +30,12 @@ pub enum RunChange {
         at: WallTime,
     },
     Step(StepChange),
+    /// A warning about the running step at a dot path. The step's `reason` keeps it.
+    Warning {
+        at: WallTime,
+        path: Arc<str>,
+        message: Arc<str>,
+    },
     /// The client read too slowly and missed this many changes; [`RunProgress`] has the current state.
     Missed {
         count: u64,

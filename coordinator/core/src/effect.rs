@@ -245,6 +245,13 @@ pub enum RunEvent {
         /// Wall time of the entry that changed the node.
         at: WallTime,
     },
+    /// Something that the user should know about the step at a dot path, before it ends.
+    Warning {
+        run: RunNo,
+        path: Arc<str>,
+        message: Arc<str>,
+        at: WallTime,
+    },
     RunEnded {
         run: RunNo,
         status: RunStatus,

@@ -229,7 +229,11 @@ fn top_level_progress(archive: &Archive) -> Result<Vec<StepProgress>, Error> {
             RunLogEntry::Frame(frame) => {
                 let is_direct_child = frame.path.matches('.').count() == 1;
                 if is_direct_child && let Some(step) = steps.last_mut() {
-                    count_frames(step, frame.status, 1);
+                    if frame.is_dropped() {
+                        step.frame_count = step.frame_count.saturating_sub(1);
+                    } else {
+                        count_frames(step, frame.status, 1);
+                    }
                 }
             }
             RunLogEntry::Repeated(folded) => {
@@ -266,7 +270,9 @@ fn step_progress(node: &NodeRecord) -> StepProgress {
 fn count_frames(step: &mut StepProgress, status: NodeStatus, count: u32) {
     // A map's reducer has a frame after those of the items, which `frame_count` does not include.
     // The cap keeps that frame from being counted as one more item.
-    let uncounted = step.frame_count - step.succeeded_frame_count - step.failed_frame_count;
+    let uncounted = step
+        .frame_count
+        .saturating_sub(step.succeeded_frame_count + step.failed_frame_count);
     let count = count.min(uncounted);
     match status {
         NodeStatus::Succeeded => step.succeeded_frame_count += count,

@@ -128,9 +128,14 @@ impl ItemCollector<'_> {
         if frame.composite() == self.path {
             self.finish_item();
             if let Some(counts) = &mut self.frames {
-                // The frame of a map's reducer is not counted, and gets no row.
-                let counted = counts.add(frame.status, 1);
-                if counted > 0 {
+                let has_row = if frame.is_dropped() {
+                    counts.omit_dropped();
+                    true
+                } else {
+                    // The frame of a map's reducer is not counted, and gets no row.
+                    counts.add(frame.status, 1) > 0
+                };
+                if has_row {
                     self.item = Some(Item::new(frame.clone()));
                 }
             }
@@ -249,6 +254,7 @@ impl Item {
         };
         v1::Item {
             path: format_step_path(&self.frame.path),
+            is_call: self.frame.is_call(),
             label: self.frame.label.to_string(),
             status: node_status_to_wire(self.frame.status),
             duration,
@@ -299,6 +305,7 @@ impl<'a> Column<'a> {
     fn key(self, item: &Item, index: u64) -> SortKey {
         match self {
             Column::Status => SortKey::Number(match item.frame.status {
+                _ if item.frame.is_dropped() => 3.0,
                 NodeStatus::Failed => 0.0,
                 NodeStatus::Ready | NodeStatus::Leased => 1.0,
                 _ => 2.0,
@@ -390,6 +397,10 @@ impl<'a> Table<'a> {
                     self.arguments.insert(name.clone(), Some(json.clone()));
                 }
             }
+            // The other calls may be of other tasks, so even a value that never varies is of interest.
+            if item.frame.is_call() {
+                self.arguments.insert(name.clone(), None);
+            }
         }
 
         for name in item.metrics.keys() {
@@ -404,7 +415,10 @@ impl<'a> Table<'a> {
 
         self.item_count += 1;
         let statuses = &self.request.statuses;
-        if statuses.is_empty() || statuses.contains(&node_status_to_wire(item.frame.status)) {
+        // Like the counts, a filter leaves out the dropped items.
+        let has_status =
+            !item.frame.is_dropped() && statuses.contains(&node_status_to_wire(item.frame.status));
+        if statuses.is_empty() || has_status {
             self.matching_count += 1;
             self.rows
                 .push((self.column.key(&item, self.item_count), item));

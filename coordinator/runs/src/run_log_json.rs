@@ -4,13 +4,15 @@
 //! waits whenever the client is slow.
 
 use std::io::{self, Write};
+use std::sync::Arc;
 
 use crossbeam_channel::{Sender, bounded};
-use dagmar_api::{JsonChunks, MetricPages, RunAccess, RunLog, StepFilter};
+use dagmar_api::{JsonChunks, MetricPages, RunAccess, RunLog, RunLogEntries, StepFilter};
 use dagmar_common::error::{Code, Error};
+use dagmar_common::graph::is_inside;
 use dagmar_common::ids::check_run_id;
-use dagmar_common::record::RunLogEntry;
 use dagmar_common::record::json::{RunLogHeader, RunLogWriter};
+use dagmar_common::record::{NodeStatus, RunLogEntry};
 use dagmar_common::step_metrics;
 use dagmar_common::step_path::parse_step_path;
 use dagmar_daemon::panics::isolated;
@@ -36,6 +38,7 @@ pub(crate) fn stream(
         run_id,
         path,
         attempt,
+        outline,
     } = request;
     let run = check_run_id(&run_id)?;
     let metrics_request = v1::GetMetricsRequest {
@@ -49,7 +52,10 @@ pub(crate) fn stream(
         (!path.is_empty()).then_some(path),
         (attempt > 0).then_some(attempt),
     );
-    let run_log = runs.run_log(&run)?;
+    let mut run_log = runs.run_log(&run)?;
+    if outline {
+        run_log.entries = only_failed_frames(run_log.entries);
+    }
     let runs = runs.clone();
     let (sender, receiver) = bounded(CHUNKS_MAX);
     spawn_thread("run-log-json", move || {
@@ -58,7 +64,7 @@ pub(crate) fn stream(
             sender,
         };
         let read_metrics = || runs.metrics(&metrics_request);
-        let result = isolated(|| write(&mut out, run_log, filter, &runs.0, &read_metrics));
+        let result = isolated(|| write(&mut out, run_log, filter, outline, &runs.0, &read_metrics));
         // The last chunk is withheld after an error, so that the document is never well-formed.
         let last = match result {
             Ok(()) => Ok(out.take_text()),
@@ -69,10 +75,32 @@ pub(crate) fn stream(
     Ok(Box::new(receiver.into_iter()))
 }
 
+/// Keeps the top-level steps, and the frames that lead to failures.
+fn only_failed_frames(entries: RunLogEntries) -> RunLogEntries {
+    let mut omitted_frame: Option<Arc<str>> = None;
+    Box::new(entries.filter(move |entry| {
+        let Ok(entry) = entry else { return true };
+        if let Some(omitted) = &omitted_frame
+            && is_inside(entry.path(), omitted)
+        {
+            return false;
+        }
+        match entry {
+            RunLogEntry::Frame(frame) if frame.status != NodeStatus::Failed => {
+                omitted_frame = Some(frame.path.clone());
+                false
+            }
+            RunLogEntry::Repeated(repeated) => repeated.status == NodeStatus::Failed,
+            RunLogEntry::Frame(_) | RunLogEntry::Node(_) => true,
+        }
+    }))
+}
+
 fn write(
     out: &mut Chunker,
     run_log: RunLog,
     mut filter: StepFilter,
+    is_outline: bool,
     store: &dyn BlobSource,
     read_metrics: &dyn Fn() -> Result<MetricPages, Error>,
 ) -> Result<(), Error> {
@@ -114,8 +142,8 @@ fn write(
     }
     filter.check_found(&record.run_id)?;
 
-    // A step that has yet to run may show that a file is a real input.
-    if record.ended_at.is_some() {
+    // A step that has yet to run, or was left out, may show that a file is a real input.
+    if record.ended_at.is_some() && !is_outline {
         let advice = traced.advice(record, &graph, store);
         writer.cache_advice = advice.iter().map(CacheAdvice::to_json).collect();
     }

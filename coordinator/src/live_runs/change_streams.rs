@@ -264,6 +264,18 @@ impl Watcher {
                         changed.push(change);
                     }
                 }
+                WatchItem::Event(RunEvent::Warning {
+                    run,
+                    path,
+                    message,
+                    at,
+                }) if run == self.number => {
+                    let earlier = std::mem::take(&mut changed);
+                    let warning = RunChange::Warning { at, path, message };
+                    if !self.send_changes(earlier) || !self.send(warning) {
+                        return None;
+                    }
+                }
                 WatchItem::Event(RunEvent::RunEnded { run, .. }) if run == self.number => {
                     may_have_ended = true;
                 }

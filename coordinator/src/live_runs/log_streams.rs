@@ -246,7 +246,7 @@ impl LogFollower {
                     nodes.insert((section, node, indices));
                 }
                 WatchItem::Event(RunEvent::RunEnded { .. }) => has_run_ended = true,
-                WatchItem::Event(RunEvent::RunStarted { .. }) => {}
+                WatchItem::Event(RunEvent::RunStarted { .. } | RunEvent::Warning { .. }) => {}
                 WatchItem::Reset { .. } => has_missed = true,
             }
         }

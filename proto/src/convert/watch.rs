@@ -18,6 +18,11 @@ impl From<&RunChange> for v1::WatchRunResponse {
                 time: Some(timestamp(*at)),
             }),
             RunChange::Step(step) => Wire::Step(step.into()),
+            RunChange::Warning { at, path, message } => Wire::Warning(v1::StepWarning {
+                time: Some(timestamp(*at)),
+                path: format_step_path(path),
+                message: message.to_string(),
+            }),
             RunChange::Missed { count } => Wire::Missed(v1::ChangesMissed { count: *count }),
             RunChange::Ended { at, status, reason } => Wire::Ended(v1::RunEnded {
                 time: Some(timestamp(*at)),
@@ -42,6 +47,11 @@ impl TryFrom<v1::WatchRunResponse> for RunChange {
                 at: wall_time(&required(started.time, "time")?),
             },
             Wire::Step(step) => RunChange::Step(step.try_into()?),
+            Wire::Warning(warning) => RunChange::Warning {
+                at: wall_time(&required(warning.time, "time")?),
+                path: step_path::from_wire(warning.path, "path")?,
+                message: warning.message.into(),
+            },
             Wire::Missed(missed) => RunChange::Missed {
                 count: missed.count,
             },

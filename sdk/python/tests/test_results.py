@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import json
 import re
 import sys
+import tracemalloc
 from pathlib import Path
 from typing import Any
 
@@ -269,3 +271,21 @@ def test_a_pipeline_is_exported(project: Project, sweep: Any) -> None:
     assert "command: sweep:fit" in sweep.train.to_yaml()
     sweep.train.compile("train.graph")
     assert (project / "train.graph").is_file()
+
+
+def test_the_result_is_read_without_the_records_of_items(project: Project) -> None:
+    def flow() -> Any:
+        return dg.task(lambda x: -x, name="negate", reuse=True).map(range(500))
+
+    pipeline = dg.pipeline(flow)
+    # The first run imports the client.
+    log_bytes = len(json.dumps(pipeline.run().log))
+    tracemalloc.start()
+    try:
+        run = pipeline.run()
+        assert run.result == dg.Run(run.id).result == [-x for x in range(500)]
+        _, peak_bytes = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+    assert peak_bytes < log_bytes
+    assert run["negate"][499].result == -499

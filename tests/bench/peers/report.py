@@ -43,6 +43,12 @@ PAGE_LINES = [
     Line("edit: last step", "`edit`, last step"),
     Line("runs", "`runs`, median ms", "p50_ms"),
     Line("runs", "`runs` per second (higher is better)", "runs_per_s"),
+    Line("awaits", "`awaits`"),
+    Line("stream", "`stream`"),
+    Line("stream", "`stream`, first result in ms", "first_ms"),
+    Line("slow-calls", "`slow-calls`"),
+    Line("slow-calls", "`slow-calls`, MB in steps", "steps_mb"),
+    Line("long-stream", "`long-stream`, MB in the largest process", "largest_process_mb"),
 ]
 
 README_LINES = [
@@ -57,11 +63,16 @@ README_LINES = [
 
 def update_documents(results: Results) -> None:
     page = REPOSITORY / "docs/concepts/benchmarks.md"
-    replace_block(page, "benchmark table", markdown_table(results, PAGE_LINES, list(ENGINES)))
-    replace_block(page, "benchmark setup", setup_list(results))
+    # The results may be older than a workload.
+    measured = {row.workload for row in results.rows}
+    page_lines = [line for line in PAGE_LINES if line.workload in measured]
+    page_table = markdown_table(results, page_lines, list(ENGINES))
     engines = [name for name in ENGINES if name != "floor"]
-    table = markdown_table(results, README_LINES, engines)
-    replace_block(REPOSITORY / "README.md", "benchmark table", table)
+    readme_table = markdown_table(results, README_LINES, engines)
+
+    replace_block(page, "benchmark table", page_table)
+    replace_block(page, "benchmark setup", setup_list(results))
+    replace_block(REPOSITORY / "README.md", "benchmark table", readme_table)
 
 
 def replace_block(path: Path, name: str, content: str) -> None:
@@ -95,7 +106,7 @@ def cell(results: Results, line: Line, engine: str) -> str:
     if row.status != Status.OK:
         return row.status
     if line.metric:
-        return format_number(row.metrics[line.metric])
+        return format_number(row.metrics[line.metric]) if line.metric in row.metrics else "n/a"
     return format_time(results, row)
 
 

@@ -42,6 +42,7 @@ fn the_run_log_is_streamed_as_json() {
                 run_id: run.into(),
                 path: path.into(),
                 attempt,
+                outline: false,
             };
             let text: String = target
                 .service

@@ -113,6 +113,7 @@ fn only_the_run_log_has_dot_paths() {
             run_id: "r".into(),
             path: DOTTED.into(),
             attempt: 0,
+            outline: false,
         };
         let chunks = target.service.run_log_json(request);
         let text = chunks.and_then(|chunks| chunks.collect::<Result<String, _>>());

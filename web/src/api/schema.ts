@@ -477,6 +477,10 @@ export interface components {
             hasExplicitKey?: boolean;
             /** @description Its place in the order in which the calls of the function have ended. */
             endOrder?: number;
+            /** @description Whether a later call has tried the same effect again, so that this one keeps its failure. */
+            isRepeated?: boolean;
+            /** @description Whether a retry of the function must pass the same arguments to get its result. */
+            isProvisional?: boolean;
         };
         CancelRunRequest: {
             /** @description An idempotency key: 16 random bytes, unchanged if the request is repeated. */
@@ -1280,6 +1284,8 @@ export interface components {
             path?: string;
             /** @description Keeps only this attempt of the step at `path`; 0 keeps all. */
             attempt?: number;
+            /** @description Leaves out the items, calls, branches and iterations that have not failed. */
+            outline?: boolean;
         };
         GetRunLogResponse: {
             /** @description The next chunk of the document. Concatenate the chunks before parsing. */
@@ -1508,6 +1514,8 @@ export interface components {
             isCached?: boolean;
             /** @description Whether it is no part of the result, because only an earlier attempt of a step has added it. */
             isDropped?: boolean;
+            /** @description It is a call of a dynamic function, so other items can have other steps. */
+            isCall?: boolean;
         };
         /** @description An item of a stream. */
         ItemRecord: {
@@ -3392,6 +3400,8 @@ export interface components {
             causes?: components["schemas"]["Cause"][];
             /** @description The number of causes omitted from `causes`. */
             omittedCauseCount?: number;
+            /** @description The path of the step in the left run, where a call or a streamed item can have another number. */
+            leftPath?: string;
         };
         /** @description The software with which a step ran. */
         StepEnvironment: {
@@ -3456,6 +3466,15 @@ export interface components {
         StepSetting: {
             name?: string;
             value?: string;
+        };
+        /** @description A warning about a running step. It is not replayed, but the `reason` of the step keeps it. */
+        StepWarning: {
+            /** Format: date-time */
+            time?: string;
+            /** @description The path of the step. */
+            path?: string;
+            /** @description Human-readable. */
+            message?: string;
         };
         /** @description A run log store or a catalog. */
         StoreConfig: {
@@ -3636,6 +3655,7 @@ export interface components {
             step?: components["schemas"]["StepChange"];
             missed?: components["schemas"]["ChangesMissed"];
             ended?: components["schemas"]["RunEnded"];
+            warning?: components["schemas"]["StepWarning"];
         };
         /** @enum {string} */
         WorkerStatus: "WORKER_STATUS_UNSPECIFIED" | "WORKER_STATUS_READY" | "WORKER_STATUS_DISCONNECTED" | "WORKER_STATUS_LOST" | "WORKER_STATUS_UNHEALTHY";
@@ -4066,6 +4086,7 @@ export type StepFailure = components['schemas']['StepFailure'];
 export type StepKind = components['schemas']['StepKind'];
 export type StepProgress = components['schemas']['StepProgress'];
 export type StepSetting = components['schemas']['StepSetting'];
+export type StepWarning = components['schemas']['StepWarning'];
 export type StoreConfig = components['schemas']['StoreConfig'];
 export type SubmitRunRequest = components['schemas']['SubmitRunRequest'];
 export type SubmitRunResponse = components['schemas']['SubmitRunResponse'];

@@ -10,6 +10,9 @@ const isFile = ({ kind }: NamedValue) => kind === "OUTPUT_KIND_FILE";
 const isParameter = ({ kind = "OUTPUT_KIND_PARAMETER" }: NamedValue) =>
   kind === "OUTPUT_KIND_PARAMETER";
 
+/** The argument that a dynamic function gets besides its own. */
+const SECTION_ARGUMENT = "dagmar_section";
+
 /**
  * Leaves out the outputs that only annotate the run log, the values that a pipeline keeps for
  * itself, and the metrics that a function has also returned as parameters.
@@ -18,10 +21,18 @@ export function visibleValues(values: NamedValue[] = []): NamedValue[] {
   const parameters = new Set(values.filter(isParameter).map(({ name }) => name));
   const isOnlyMetric = ({ kind, name }: NamedValue) =>
     kind === "OUTPUT_KIND_METRIC" && !parameters.has(name);
-  const isHidden = ({ name = "" }: NamedValue) => name.startsWith("_");
+  const isHidden = ({ name = "" }: NamedValue) => name.startsWith("_") || name === SECTION_ARGUMENT;
   return values.filter(
     (value) => isFile(value) || ((isParameter(value) || isOnlyMetric(value)) && !isHidden(value)),
   );
+}
+
+/** Like `visibleValues`, but with the result of a call, which has only a hidden name. */
+export function visibleOutputs(outputs: NamedValue[] = []): NamedValue[] {
+  const visible = visibleValues(outputs);
+  if (visible.some(isParameter)) return visible;
+  const results = outputs.filter(isParameter).map((output) => ({ ...output, name: "result" }));
+  return [...results, ...visible];
 }
 
 /** The name, the hash and the size of an output that is a file or a directory; undefined for any other. */

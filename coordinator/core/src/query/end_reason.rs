@@ -11,6 +11,7 @@ use dagmar_common::limits::LARGE_VALUE_BYTES;
 use dagmar_common::record::{ApprovalDecision, NodeStatus};
 
 use super::records::FrameLocation;
+use crate::state::calls::describe_divergence;
 use crate::state::composite::GroupRow;
 use crate::state::node::{EndReason, NodeSummary};
 use crate::state::run::RunRow;
@@ -38,9 +39,7 @@ impl RunRow {
     fn divergence_warning(&self, summary: &NodeSummary) -> Option<String> {
         let calls = self.groups.get(summary.group()?).calls.as_ref()?;
         let call = calls.first_diverging_call?;
-        Some(format!(
-            "warning: the function started again and took another path; call {call} is its first new one"
-        ))
+        Some(format!("warning: {}", describe_divergence(call)))
     }
 
     fn describe_status(

@@ -201,7 +201,7 @@ pub(crate) fn of_call_outcome(outcome: &CallOutcome) -> u64 {
         CallOutcome::Failed(failure) | CallOutcome::Unknown(failure) => {
             ENTRY + (failure.step.len() + failure.reason.len() + failure.last_lines.len()) as u64
         }
-        CallOutcome::Cancelled => 0,
+        CallOutcome::Cancelled | CallOutcome::Expected => 0,
     }
 }
 

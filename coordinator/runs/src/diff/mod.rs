@@ -16,7 +16,9 @@ use dagmar_api::{RunAccess, RunService};
 use dagmar_common::error::Error;
 use dagmar_common::ids::check_run_id;
 use dagmar_common::record::NodeStatus;
-use dagmar_common::record::compare::{Difference, Outputs, StepPair, compare_outputs};
+use dagmar_common::record::compare::{
+    Difference, Outputs, StepPair, compare_outputs, display_name,
+};
 use dagmar_common::step_path::format_step_path;
 use dagmar_proto::v1;
 use dagmar_storage::tree::StoreLister;
@@ -56,6 +58,7 @@ pub(crate) fn diff(
         let differences = step.differences.into_iter().take(ITEMS_MAX);
         steps.push(v1::StepDifference {
             path: format_step_path(path),
+            left_path: format_step_path(left.recorded_path(path)),
             differences: differences.map(to_message).collect(),
             causes: causes.listed,
             omitted_cause_count: causes.omitted,
@@ -133,16 +136,11 @@ fn pair_steps<'s>([left, right]: [&'s RecordedRun<'_>; 2]) -> Result<Vec<StepPai
 }
 
 /// Converts a difference for a response, with its values truncated.
-pub fn to_message(
-    Difference {
-        name: subject,
-        values,
-    }: Difference,
-) -> v1::Difference {
+pub fn to_message(Difference { name, values }: Difference) -> v1::Difference {
     let truncated = |text: String| text.chars().take(VALUE_CHARS_MAX).collect();
     let [left, right] = values.map(|text| text.map(truncated));
     v1::Difference {
-        subject,
+        subject: display_name(name),
         left,
         right,
     }

@@ -23,7 +23,7 @@ use dagmar_common::host_variables::GIT_CEILING;
 use dagmar_common::ids::{RunId, check_run_id};
 use dagmar_common::ignored_paths::IgnoredPaths;
 use dagmar_common::output::OutputKind;
-use dagmar_common::record::compare::{OutputComparison, Outputs, wildcard_path};
+use dagmar_common::record::compare::{OutputComparison, Outputs, display_name, wildcard_path};
 use dagmar_common::record::{NodeRecord, NodeStatus, RunStatus};
 use dagmar_common::step_path::format_step_path;
 use dagmar_proto::v1::{self, ReproducedOutputResult};
@@ -805,7 +805,7 @@ impl<'a> Comparison<'a> {
         report.set_verdict(verdict(differences, kinds));
         for (path, outputs) in self.outputs {
             for (name, output) in outputs {
-                add_output(&mut report, &path, name, output);
+                add_output(&mut report, &path, display_name(name), output);
             }
         }
 

@@ -59,6 +59,7 @@ fn steps_without_a_process_end_at_the_wall_time_of_the_log() {
             RunChange::Started { at } => ("started".to_owned(), at.0),
             RunChange::Step(step) => (step.path.to_string(), step.at.0),
             RunChange::Ended { at, .. } => ("ended".to_owned(), at.0),
+            RunChange::Warning { at, .. } => ("warning".to_owned(), at.0),
             RunChange::Missed { .. } => panic!("nothing is missed"),
         })
         .collect();

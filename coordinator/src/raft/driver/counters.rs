@@ -48,7 +48,7 @@ impl EndCounters {
     #[inline]
     pub fn count(&self, event: &RunEvent) {
         let counter = match event {
-            RunEvent::RunStarted { .. } => return,
+            RunEvent::RunStarted { .. } | RunEvent::Warning { .. } => return,
             RunEvent::Node { status, .. } => match status {
                 NodeStatus::Waiting | NodeStatus::Ready | NodeStatus::Leased => return,
                 NodeStatus::Succeeded => &self.succeeded.steps,

@@ -71,7 +71,9 @@ impl Watchers {
 
     pub fn publish(&mut self, event: &RunEvent) {
         let (run, is_end) = match event {
-            RunEvent::Node { run, .. } | RunEvent::RunStarted { run, .. } => (run, false),
+            RunEvent::Node { run, .. }
+            | RunEvent::RunStarted { run, .. }
+            | RunEvent::Warning { run, .. } => (run, false),
             RunEvent::RunEnded { run, .. } => (run, true),
         };
         if let Some(watchers) = self.by_run.get_mut(run) {
@@ -87,7 +89,8 @@ impl Watchers {
             }
         }
 
-        if !matches!(event, RunEvent::Node { .. }) && broadcast(&mut self.lifecycle, event) {
+        let is_lifecycle = is_end || matches!(event, RunEvent::RunStarted { .. });
+        if is_lifecycle && broadcast(&mut self.lifecycle, event) {
             self.lagging.insert(WatchFilter::Lifecycle);
         }
         if broadcast(&mut self.all_events, event) {

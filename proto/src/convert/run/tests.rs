@@ -146,6 +146,11 @@ fn changes_round_trip() {
         RunChange::Started { at: WallTime(3) },
         RunChange::Step(step),
         RunChange::Missed { count: 9 },
+        RunChange::Warning {
+            at: WallTime(4),
+            path: "each.1.tune".into(),
+            message: "new call".into(),
+        },
         RunChange::Ended {
             at: WallTime(9),
             status: RunStatus::Failed,

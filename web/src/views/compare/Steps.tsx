@@ -8,7 +8,7 @@ import { urls } from "@/lib/router";
 import { STATES, type State } from "@/lib/states";
 import { GroupRow, PairTable, ValueCells } from "./PairTable";
 import { type Runs, SIDES, type Side } from "./sides";
-import { hasStep, isState, statesOf } from "./step-states";
+import { hasStep, isState, pathIn, statesOf } from "./step-states";
 import { StepCauses } from "./Verdict";
 
 const PAGE_SIZE = 12;
@@ -65,10 +65,11 @@ export function Steps({ runs, diff }: { runs: Runs; diff: DiffRunsResponse }) {
 function StepLink({ runs, step, side }: { runs: Runs; step: StepDifference; side: Side }) {
   if (!hasStep(step, side)) return <span class="muted">Not in this run</span>;
   const { runId } = runs[side];
+  const path = pathIn(step, side);
   const state = statesOf(step)?.[side];
   return (
     <span class="row">
-      <a href={urls.step(runId, step.path)} aria-label={`Open ${step.path} in ${runId}`}>
+      <a href={urls.step(runId, path)} aria-label={`Open ${path} in ${runId}`}>
         Open
       </a>
       {state && state in STATES ? <StatusBadge state={state as State} /> : state}

@@ -7,7 +7,7 @@ import { urls } from "@/lib/router";
 import styles from "./Compare.module.css";
 import { groupOf, isCertain, isRemark, splitSubject, verbOf } from "./causes";
 import { type Runs, SIDES, type Side } from "./sides";
-import { hasStep, statesOf } from "./step-states";
+import { hasStep, pathIn, statesOf } from "./step-states";
 import { formatValues } from "./values";
 
 const MAX_NAMED_CAUSES = 5;
@@ -96,7 +96,14 @@ export function StepCauses({ step: { causes = [] } }: { step: StepDifference }) 
 const FirstStep = ({ runs, step }: { runs: Runs; step: StepDifference }) => (
   <>
     Results first differ in{" "}
-    <a class={styles.firstStep} href={urls.step(runs[hasStep(step, 1) ? 1 : 0].runId, step.path)}>
+    <a
+      class={styles.firstStep}
+      href={
+        hasStep(step, 1)
+          ? urls.step(runs[1].runId, step.path)
+          : urls.step(runs[0].runId, step.leftPath)
+      }
+    >
       {step.path}
     </a>
   </>
@@ -131,10 +138,11 @@ function FirstCause({ cause }: { cause: Cause }) {
 function Failure({ runs, steps, side }: { runs: Runs; steps?: StepDifference[]; side: Side }) {
   const failed = steps?.find((step) => statesOf(step)?.[side] === "failed");
   if (!failed) return null;
+  const path = pathIn(failed, side);
   const { runId } = runs[side];
   return (
     <p>
-      The step <a href={urls.step(runId, failed.path)}>{failed.path}</a> failed only in {runId}.
+      The step <a href={urls.step(runId, path)}>{path}</a> failed only in {runId}.
     </p>
   );
 }

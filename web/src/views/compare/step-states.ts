@@ -14,3 +14,6 @@ export function hasStep(step: StepDifference, side: Side): boolean {
   const states = statesOf(step);
   return !states || states[side] !== undefined;
 }
+
+/** A call or a streamed item can have another number in each run. */
+export const pathIn = (step: StepDifference, side: Side) => [step.leftPath, step.path][side];

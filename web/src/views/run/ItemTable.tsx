@@ -83,6 +83,7 @@ function ItemRow({ item, composite, columns, label }: ItemRowProps) {
           <span class={styles.item}>
             <a class="name" href={urls.step(runId, item.step || item.path)}>
               {key.startsWith("[") ? lastSegment(composite) + key : key}
+              {item.isCall && item.step?.slice(item.path?.length)}
             </a>
             {label && (
               <span class={classes("muted truncate", styles.text)}>{formatItemLabel(label)}</span>

@@ -169,6 +169,7 @@ function Notes({ row, isCached }: { row: TimelineRow; isCached: boolean }) {
       {kind === "STEP_KIND_MAP" && frameCount > 0 && (
         <span class={styles.note}>{plural(frameCount, "item")}</span>
       )}
+      {kind === "STEP_KIND_FRAME" && row.reason && <span class={styles.note}>{row.reason}</span>}
       {counts?.failed && kind !== "STEP_KIND_FRAME" && (
         <span class={styles.note} data-tone="danger">
           {formatCount(counts.failed)} failed

@@ -9,7 +9,7 @@ import { Value } from "@/components/Values";
 import { classes } from "@/lib/classes";
 import { formatCount, plural } from "@/lib/format";
 import { urls } from "@/lib/router";
-import { describeFile, visibleValues } from "@/lib/values";
+import { describeFile, visibleOutputs, visibleValues } from "@/lib/values";
 import { describeSize, lineageUrl, parseReference } from "@/views/lineage/items";
 import styles from "./Step.module.css";
 import { attemptsOf, lastAttemptNote, type Step } from "./step";
@@ -79,6 +79,7 @@ function Input({ input, json }: { input: LineageItem; json?: string }) {
   const { runId } = useLiveRun();
   const { kind, name = "./", artifact, value, producers = [] } = input;
   const producer = producers[0] ? parseReference(producers[0]) : undefined;
+  const known = json ?? value;
   const isStored = kind === "LINEAGE_ITEM_KIND_ARTIFACT" && producer;
   return (
     <li>
@@ -86,9 +87,7 @@ function Input({ input, json }: { input: LineageItem; json?: string }) {
         {isStored ? <a href={artifactUrl(producer.runId, producer.path, name)}>{name}</a> : name}
       </code>
       {kind === "LINEAGE_ITEM_KIND_VALUE" ? (
-        <span>
-          <Value json={json ?? value ?? "null"} />
-        </span>
+        <span>{known !== undefined && <Value json={known} />}</span>
       ) : (
         <span class="muted">{artifact ? describeSize(artifact) : value}</span>
       )}
@@ -107,7 +106,7 @@ function Input({ input, json }: { input: LineageItem; json?: string }) {
 
 function Outputs({ step: { row = {} } }: { step: Step }) {
   const { runId } = useLiveRun();
-  const outputs = visibleValues(row.outputs);
+  const outputs = visibleOutputs(row.outputs);
   const ofKind = (kind: NamedValue["kind"]) => outputs.filter((output) => output.kind === kind);
   return (
     <Card title="Outputs" flush>

@@ -1,10 +1,19 @@
 // How a step came by its result, one line each.
 
-import { type LucideIcon, UserCheck, UserX, Workflow, Zap, ZapOff } from "lucide-preact";
+import {
+  type LucideIcon,
+  TriangleAlert,
+  UserCheck,
+  UserX,
+  Workflow,
+  Zap,
+  ZapOff,
+} from "lucide-preact";
 import type { ComponentChildren } from "preact";
 import type { ApprovalDecision, CacheLookup } from "@/api/schema";
 import { Message } from "@/components/Feedback";
 import { Time } from "@/components/Time";
+import { capitalize } from "@/lib/format";
 import { urls, withQuery } from "@/lib/router";
 import type { Tone } from "@/lib/states";
 import styles from "./Step.module.css";
@@ -13,14 +22,22 @@ import { type Step, successMarkOf } from "./step";
 const MAX_REASONS = 3;
 
 export function Remarks({ step }: { step: Step }) {
-  const { approval, cache, childRunId } = step;
+  const { approval, cache, childRunId, kind, row = {} } = step;
   const mark = successMarkOf(step);
+  // In the other states, the explanation of the step has its reason.
+  const isRunningOrDone =
+    row.status === "NODE_STATUS_LEASED" || row.status === "NODE_STATUS_SUCCEEDED";
   return (
     <>
       {approval && <Decision {...approval} />}
       {mark && (
         <Remark icon={UserCheck} tone="warning">
           <strong>Marked as succeeded by {mark.by}</strong>: {mark.reason}
+        </Remark>
+      )}
+      {kind === "STEP_KIND_MAP" && isRunningOrDone && row.reason && (
+        <Remark icon={TriangleAlert} tone="warning">
+          <Message text={capitalize(row.reason)} />
         </Remark>
       )}
       {childRunId && (

@@ -14,6 +14,8 @@ import { Commit } from "@/components/Commit";
 import { Meta } from "@/components/Page";
 import { STEP_KINDS } from "@/components/step-kinds";
 import { Elapsed, Time } from "@/components/Time";
+import { plural } from "@/lib/format";
+import { withQuery } from "@/lib/router";
 import { formatCounts, formatExit, isLive } from "@/lib/states";
 import { AttemptDuration } from "./Attempts";
 import { attemptsOf, type Step } from "./step";
@@ -64,7 +66,11 @@ export function StepMeta({ step, attempt }: { step: Step; attempt?: AttemptRecor
       )}
       {attempt?.worker && (
         <Meta icon={Server} label="Worker">
-          {attempt.worker}
+          {attempt.ranks?.length ? (
+            <a href={withQuery({ tab: "details" })}>{plural(attempt.ranks.length, "rank")}</a>
+          ) : (
+            attempt.worker
+          )}
         </Meta>
       )}
       {/* An earlier attempt may have run another commit. */}

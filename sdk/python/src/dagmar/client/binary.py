@@ -21,6 +21,10 @@ from dagmar.runtime.proxy import SOCKET_VARIABLE
 #: Users of runnable set this variable to retry a run instead of starting a new one.
 RETRY_VARIABLE = "RUNNABLE_RETRY_RUN_ID"
 
+#: Asks for the outline of a run log, which has only those items, calls and branches that have
+#: failed. The whole log of a large map would take gigabytes as Python objects.
+OUTLINE_FLAG = "--response-outline"
+
 #: The exit code for invalid input.
 _EXIT_USAGE = 2
 
@@ -81,7 +85,7 @@ class Response:
     """How a command that starts or follows a run has ended."""
 
     code: int
-    #: The description of a run or of an exported workflow.
+    #: The outline of a run log, or the description of an exported workflow.
     body: dict[str, Any]
     #: What the steps of an inline run have raised, by step path.
     exceptions: Mapping[str, BaseException] = field(default_factory=dict)
@@ -128,7 +132,7 @@ class Target:
             shares_pipe = logs and progress is sys.stdout
             sys.stdout.flush()
             process = subprocess.Popen(
-                self.command([*args, "--output", "json", *flags]),
+                self.command([*args, "--output", "json", OUTLINE_FLAG, *flags]),
                 stdin=input_file,
                 stdout=_destination(sys.stdout, sys.__stdout__) if logs else response,
                 stderr=subprocess.STDOUT if shares_pipe else _destination(progress, sys.__stderr__),

@@ -78,7 +78,7 @@ def execute(
         listener.listen()
         stdout = stack.enter_context(binary.temporary_file())
         engine = subprocess.Popen(
-            target.command([*args, "--output", "json", "--quiet"]),
+            target.command([*args, "--output", "json", binary.OUTLINE_FLAG, "--quiet"]),
             stdin=stack.enter_context(binary.temporary_file(stdin)),
             stdout=stdout,
             stderr=subprocess.PIPE,

@@ -67,7 +67,7 @@ def retry(pipeline: _Pipeline, run: Run, args: Sequence[str], logs: bool) -> Res
         return run._target.follow(args, logs=logs)
     document = pipeline.define({}).document
     declarations = document.get("parameters", {})
-    for name, value in stored.visible(run.log["parameters_at_start"]).items():
+    for name, value in stored.visible(run._outline().log["parameters_at_start"]).items():
         is_data = isinstance(value, dict) and value.get(REFERENCE_KEY) in ("file", "dir")
         # The engine's type depends on the argument, which may have been None or a pickle.
         if name in declarations and not is_data:

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, overload
 
 from dagmar.client import launch, steps, tables
-from dagmar.client.binary import Response, Target
+from dagmar.client.binary import OUTLINE_FLAG, Response, Target
 from dagmar.client.run_log import parse_time
 from dagmar.client.steps import RunStep, Snapshot
 from dagmar.client.stored import LazyValues, Store, decode_name, visible
@@ -101,7 +101,7 @@ class Run:
         """
         if "result" not in self._final:
             # `wait` prints nothing for a run that is known to have ended.
-            self._snapshot()
+            self._outline()
             self.wait()
             self._final["result"] = self._store.load(self._stored_result())
         return self._final["result"]
@@ -112,7 +112,7 @@ class Run:
 
         Dates, times and enums are text, as `-p` takes them.
         """
-        log = self.log
+        log = self._outline().log
         if _is_from_function(log):
             return LazyValues(self._store, visible(log["parameters_at_start"]))
         return dict(self._store.expand(visible(log["parameters"])))
@@ -145,10 +145,10 @@ class Run:
 
         Unless the run is of a `@pipeline`, the final value of a parameter takes precedence.
         """
-        snapshot = self._snapshot()
-        if not _is_from_function(snapshot.log) and name in snapshot.log["parameters"]:
-            return self._store.load(snapshot.log["parameters"][name])
-        return RunStep(self, steps.find(snapshot.root, name).path)
+        log = self._outline().log
+        if not _is_from_function(log) and name in log["parameters"]:
+            return self._store.load(log["parameters"][name])
+        return RunStep(self, steps.find(self._snapshot().root, name).path)
 
     #: Without this, Python would iterate by calling `__getitem__` with numbers.
     __iter__ = None
@@ -171,7 +171,7 @@ class Run:
 
         After `timeout` seconds it raises `Error`, and the run continues.
         """
-        if "snapshot" in self._final and not logs:
+        if "outline" in self._final and not logs:
             if self.status != "succeeded":
                 raise RunFailed(self)
             return self
@@ -235,10 +235,10 @@ class Run:
 
     def why(self) -> str:
         """Summarizes the status of the run, with the steps that failed."""
-        snapshot = self._snapshot()
-        state = snapshot.log["state"]
+        outline = self._outline()
+        state = outline.log["state"]
         phrase = _END_PHRASES.get(state, f"is {state.replace('_', ' ')}")
-        failures = steps.describe_failures(snapshot.root) if state != "succeeded" else ""
+        failures = steps.describe_failures(outline.root) if state != "succeeded" else ""
         return printable(f"{self.id} {phrase}{failures}")
 
     def __repr__(self) -> str:
@@ -255,10 +255,10 @@ class Run:
 
     def _finish(self, response: Response) -> Run:
         """Takes the response of a command that has waited for the run. Raises if it has failed."""
-        snapshot = self._remember(response.body)
+        outline = self._remember(response.body)
         if response.code == 0:
             return self
-        for step in snapshot.root.failures()[:1]:
+        for step in outline.root.failures()[:1]:
             if error := response.exceptions.get(step.path):
                 note = f"raised by the step `{step.path}` of the run {self.id}"
                 # `add_note` needs Python 3.11.
@@ -271,18 +271,29 @@ class Run:
 
     def _snapshot(self) -> Snapshot:
         snapshot: Snapshot | None = self._final.get("snapshot")
-        return snapshot or self._remember(self._target.query_json("show", self.id))
+        if snapshot is None:
+            snapshot = self._remember(self._target.query_json("show", self.id))
+            if snapshot.log["state"] in _END_PHRASES:
+                self._final["snapshot"] = snapshot
+        return snapshot
+
+    def _outline(self) -> Snapshot:
+        """Like `_snapshot`, but it may lack the items, calls and branches that have not failed."""
+        outline: Snapshot | None = self._final.get("outline")
+        return outline or self._remember(self._target.query_json("show", self.id, OUTLINE_FLAG))
 
     def _remember(self, log: dict[str, Any]) -> Snapshot:
         # The ID may have been a prefix, or `@latest`.
         self.id, snapshot = log["run_id"], Snapshot(log, self._store)
         if log["state"] in _END_PHRASES:
-            self._final.update(snapshot=snapshot, summary=log)
+            # Somebody may have retried the run since its whole log was read.
+            self._final.pop("snapshot", None)
+            self._final.update(outline=snapshot, summary=log)
         return snapshot
 
     def _summary(self) -> Mapping[str, Any]:
         """The fields that the run log shares with a row of `dagmar ls`."""
-        return self._final.get("summary") or self.log
+        return self._final.get("summary") or self._outline().log
 
     def _metrics(self) -> list[dict[str, Any]]:
         has_ended, rows = bool(self._final), self._final.get("metrics")
@@ -293,7 +304,7 @@ class Run:
         return list(rows)
 
     def _stored_result(self, log: Mapping[str, Any] | None = None) -> Any:
-        log = log or self.log
+        log = log or self._outline().log
         if log["state"] != "succeeded":
             return None
         return self._store.resolve(log.get("result"), log["parameters"])
@@ -338,7 +349,7 @@ class RunList(Sequence[Run]):
 
         tables.pandas()
         with ThreadPoolExecutor(_CONCURRENT_QUERIES) as pool:
-            loaded = list(pool.map(lambda run: (run, run.log, run.metrics), self._runs))
+            loaded = list(pool.map(lambda run: (run, run._outline().log, run.metrics), self._runs))
         store = Store(self._target)
         results = tables.result_cells(store, [run._stored_result(log) for run, log, _ in loaded])
         rows = [

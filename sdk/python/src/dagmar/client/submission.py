@@ -105,7 +105,8 @@ def stream(program: Program, options: RunOptions, with_source: bool) -> AsyncIte
     from dagmar.client import events
 
     target = _target(program, options)
-    command = target.command([*_run_args(program, options), "--output", "json", "--logs"])
+    flags = ["--output", "json", binary.OUTLINE_FLAG, "--logs"]
+    command = target.command([*_run_args(program, options), *flags])
     stdin = _parameters_line(program) + _with_imports(program.document)
 
     def finish(response: Response) -> None:

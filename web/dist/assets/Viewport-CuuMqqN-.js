@@ -1,1 +1,0 @@
-import{I as e,Nr as t,Vr as n,Xt as r,fn as i,mn as a}from"./index-B8nuDwc1.js";function o({artifact:r,isTruncated:o,grows:c,children:l}){return t(n,{children:[t(i,{label:`Preview of ${r.path}`,class:a(e.viewport,c&&e.grows),children:l}),o&&t(s,{})]})}var s=()=>t(r,{children:`Only the start of this file is shown. Download it to see the rest.`});export{o as n,s as t};

@@ -1,2 +1,0 @@
-const __vite__mapDeps=(i,m=__vite__mapDeps,d=(m.f||(m.f=["./Chart-D2Lj_sz5.js","./index-B8nuDwc1.js","./index-8BmfT9qH.css","./Chart-CnsZ1jie.css"])))=>i.map(i=>d[i]);
-import{$t as e,Nr as t,Qt as n}from"./index-B8nuDwc1.js";var r={grid:`grid--K8s`,plot:`plot-hvP2`,value:`value-vUXg`,legend:`legend-1r9r`},i=e(async()=>(await n(async()=>{let{Chart:e}=await import(`./Chart-D2Lj_sz5.js`);return{Chart:e}},__vite__mapDeps([0,1,2,3]),import.meta.url)).Chart),a=({children:e})=>t(`div`,{class:r.grid,children:e});export{a as n,r,i as t};
