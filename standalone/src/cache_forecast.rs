@@ -182,7 +182,6 @@ fn placeholder_start(submission: &Submission, task: &Task) -> StartTrial {
         maps: Arc::default(),
         call_identity: None,
         is_in_stream: false,
-        unfinished_lists: Vec::new(),
         granted: LogIndex(0),
     };
     StartTrial {

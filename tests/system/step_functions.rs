@@ -5,8 +5,8 @@ use std::path::Path;
 use serde_json::Value as Json;
 
 use crate::support::export::{
-    COMPOSITES, HANDLED_FAILURE, UNHANDLED_FAILURE, UNUSUAL_NAMES, VALUES_AND_FILES,
-    compare_run_logs, imported_run_log, large_values, run_locally,
+    COMPOSITES, HANDLED_FAILURE, STREAM_WITH_FILL, UNHANDLED_FAILURE, UNUSUAL_NAMES,
+    VALUES_AND_FILES, compare_run_logs, imported_run_log, large_values, run_locally,
 };
 use crate::support::project::TestProject;
 use crate::support::python::python;
@@ -96,6 +96,12 @@ fn steps_pass_values_and_files() {
 #[test]
 fn composites_run_as_they_do_locally() {
     assert_same_run_log(COMPOSITES, &[]);
+}
+
+#[test]
+fn a_stream_runs_as_a_list() {
+    let execution = execute(&TestProject::with(STREAM_WITH_FILL), &[]);
+    assert_eq!(execution["status"], "SUCCEEDED", "{execution:#}");
 }
 
 #[test]

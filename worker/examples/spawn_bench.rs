@@ -272,7 +272,6 @@ fn trial(number: usize, task: &Arc<Task>) -> StartTrial {
             maps: Arc::default(),
             call_identity: None,
             is_in_stream: false,
-            unfinished_lists: Vec::new(),
             granted: LogIndex(1),
         },
         task: task.clone(),

@@ -32,7 +32,6 @@ pub fn start(fence: u64, script: &str) -> StartTrial {
             maps: Arc::default(),
             call_identity: None,
             is_in_stream: false,
-            unfinished_lists: Vec::new(),
             granted: LogIndex(1),
         },
         task: Arc::new(Task {

@@ -478,8 +478,6 @@ pub struct TrialName {
     pub call_identity: Option<Digest>,
     /// Whether the step is inside a map with `stream`, whose `indices` need not be positions.
     pub is_in_stream: bool,
-    /// The lists that the step would receive without `stream`, and that may still be growing.
-    pub unfinished_lists: Vec<String>,
     /// The log entry that granted the lease.
     pub granted: LogIndex,
 }

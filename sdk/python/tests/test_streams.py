@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from typing import Any
 
 import pytest
@@ -109,49 +110,194 @@ def position(x):
 
 def defaulted(xs=None):
     print("received:", xs)
-
-def asking():
-    dg.get_parameter("xs")
 """
 
 
-def run_stream(
-    project: Project, producer: str, consumer: str, *args: str, item: str = "x", expect: int = 0
-) -> None:
+def run_map(
+    project: Project,
+    producer: str,
+    steps: str,
+    *,
+    item: str = "x",
+    stream: bool = True,
+    expect: int = 0,
+) -> str:
     project.write("m.py", FUNCTIONS)
     pipeline = f"""
+        parameters: {{xs: [older]}}
         steps:
           p: {{command_type: python, command: m.{producer}, returns: [xs]}}
           each:
             type: map
             needs: [p]
-            stream: true
+            stream: {json.dumps(stream)}
             iterate_on: xs
             iterate_as: {item}
             branch:
-              steps:
-                s: {{command_type: python, command: m.{consumer}}}
+              steps: {{{steps}}}
         """
-    project.run(pipeline, *args, expect=expect)
+    return project.run(pipeline, expect=expect).stderr
+
+
+POSITION = "s: {command_type: python, command: m.position, with: {x: $x}}"
+DEFAULTED = "s: {command_type: python, command: m.defaulted}"
 
 
 def test_an_item_is_not_told_a_position(project: Project) -> None:
-    run_stream(project, "numbers", "position")
+    run_map(project, "numbers", POSITION)
     assert "position: None" in project.logs("each[0].s")
 
 
-@pytest.mark.parametrize("consumer", ["defaulted", "asking"])
-@pytest.mark.parametrize("args", [[], ["-p", "xs=[1]"]])
-def test_nothing_stands_in_for_the_list(project: Project, consumer: str, args: list[str]) -> None:
-    run_stream(project, "numbers", consumer, *args, expect=1)
-    assert "uses `xs`, which exists only after" in project.logs("each[0].s")
+@pytest.mark.parametrize("step", [DEFAULTED, "s: {command: cat $DAGMAR_LISTS}"])
+def test_nothing_stands_in_for_the_list(project: Project, step: str) -> None:
+    assert "`s` would receive `xs`" in run_map(project, "numbers", step, expect=2)
+
+
+@pytest.mark.parametrize(
+    ("keys", "is_refused"),
+    [
+        ({}, True),
+        ({"with": {"all": "$xs"}}, True),
+        ({"with": {}, "when": "params.xs == [7]"}, True),
+        ({"with": {"x": "$x"}}, False),
+    ],
+)
+def test_a_generated_step_cannot_read_the_list(
+    project: Project, keys: dict[str, Any], is_refused: bool
+) -> None:
+    project.write("plan.json", json.dumps({"steps": {"s": {"command": "true", **keys}}}))
+    steps = (
+        "write: {command: plan=$(cat plan.json), with: {}, returns: [plan]},"
+        " run: {type: section, from: plan, needs: [write]}"
+    )
+    errors = run_map(project, "numbers", steps, expect=int(is_refused))
+    assert ("could read `xs`" in errors) == is_refused
 
 
 def test_an_item_can_have_the_name_of_its_list(project: Project) -> None:
-    run_stream(project, "numbers", "defaulted", item="xs")
+    run_map(project, "numbers", DEFAULTED, item="xs")
     assert "received: 7" in project.logs("each[0].s")
 
 
-def test_a_file_that_is_yielded_too_early_fails_its_generator(project: Project) -> None:
-    run_stream(project, "unflushed", "position", expect=1)
+@pytest.mark.parametrize("stream", [False, True])
+def test_a_file_that_is_yielded_too_early_fails_its_generator(
+    project: Project, stream: bool
+) -> None:
+    run_map(project, "unflushed", POSITION, stream=stream, expect=1)
     assert "has grown after" in project.logs("p")
+
+
+REUSING = """
+import dataclasses, pathlib
+import dagmar as dg
+
+@dataclasses.dataclass
+class Batch:
+    rows: list
+
+def objects():
+    rows = []
+    for number in range(2):
+        rows.append(number)
+        yield from (rows, Batch(rows))
+    rows.clear()
+
+async def objects_async():
+    for item in objects():
+        yield item
+
+def files():
+    inner, outer, shared = dg.scratch("d/inner"), dg.scratch("outer"), pathlib.Path("shared")
+    outer.write_text("outer")
+    inner.with_name("in").symlink_to("inner")
+    inner.with_name("out").symlink_to("../outer")
+    for letter in "ab":
+        inner.write_text(letter)
+        shared.write_text(letter)
+        yield from (dg.File(inner), dg.File(shared), dg.Dir(inner.parent))
+    inner.unlink()
+
+@dg.task
+def show(item):
+    if isinstance(item, dg.Dir):
+        return [(item / "in").is_symlink(), *(path.read_text() for path in item.iterdir())]
+    return [item.name, item.read_text()] if isinstance(item, dg.File) else repr(item)
+
+@dg.task
+def show_all(items):
+    return [show(item) for item in items]
+
+def check(generator, expected):
+    task = dg.task(generator)
+
+    @dg.pipeline
+    def flow():
+        streamed = show.map(task(), stream=True)
+        listed = show.map(task.options(after=streamed)())
+        return [streamed, listed, show_all(task.options(after=listed)())]
+
+    found = flow.run().result
+    assert found == [expected] * 3, found
+    return flow
+
+if __name__ == "__main__":
+    check(files, [show(item) for item in files()])
+    in_a_loop = [show(item) for item in objects()]
+    for generator in (objects, objects_async):
+        assert check(generator, in_a_loop)() == [in_a_loop] * 3
+"""
+
+
+def test_every_step_sees_the_items_as_a_loop_over_the_generator_does(project: Project) -> None:
+    project.write("program.py", REUSING)
+    project.python("program.py")
+
+
+def test_the_map_class_fills_a_stream(project: Project) -> None:
+    program = """
+        import dagmar as dg
+
+        fit = dg.ShellTask(name="fit", command="test $x != 1; y=$x", returns=["y"])
+        note = dg.ShellTask(name="note", command="cat $DAGMAR_PARAMETERS", parameters={"z": "$z"})
+        steps = [
+            dg.ShellTask(name="list", command="xs=[1,2]", returns=["xs"]),
+            dg.Map("first", fit, "xs", "x", allow_failures="all"),
+            dg.Map("second", note, "y", "z", stream=True, fill=None),
+        ]
+        dg.Pipeline(steps=steps).execute(run_id="r")
+        """
+    project.write("program.py", program)
+    project.python("program.py")
+    items = [json.loads(project.logs(f"second[{index}].note")) for index in range(2)]
+    assert items == [{"z": None}, {"z": 2}]
+
+
+def test_a_stream_continues_after_send(project: Project, cluster: str) -> None:
+    program = f"""
+        import os
+        import dagmar as dg
+
+        @dg.task
+        def numbers():
+            yield from range(3)
+
+        @dg.task
+        def double(number):
+            assert number != 1 or os.path.exists("{project.root}/fixed")
+            with open("{project.root}/calls", "a") as calls:
+                print(number, file=calls)
+            return 2 * number
+
+        @dg.task
+        def check(results):
+            assert results == [0, 2, 4]
+
+        @dg.pipeline
+        def flow():
+            check(double.map(numbers(), stream=True))
+        """
+    project.write("program.py", program)
+    project.dagmar("run", "program.py", "--run-id", "sent-stream", expect=1)
+    project.write("fixed")
+    project.dagmar("send", "sent-stream", cluster)
+    assert sorted(project.read("calls").split()) == ["0", "1", "2"]

@@ -7,8 +7,8 @@ mod steps;
 
 use crate::support::argo_controller::{FakeArgoController, Phase};
 use crate::support::export::{
-    COMPOSITES, HANDLED_FAILURE, UNHANDLED_FAILURE, UNUSUAL_NAMES, VALUES_AND_FILES, argo_project,
-    compare_run_logs, export, run_locally,
+    COMPOSITES, HANDLED_FAILURE, STREAM_WITH_FILL, UNHANDLED_FAILURE, UNUSUAL_NAMES,
+    VALUES_AND_FILES, argo_project, compare_run_logs, export, run_locally,
 };
 use crate::support::project::TestProject;
 
@@ -78,29 +78,8 @@ steps:
 
 #[test]
 fn a_stream_runs_as_a_list() {
-    let pipeline = r#"
-parameters: {rates: [1, 2, 3]}
-steps:
-  sweep:
-    type: map
-    iterate_on: rates
-    iterate_as: rate
-    allow_failures: all
-    branch: {steps: {fit: {command: 'test $rate != 1; score=$rate', returns: [score]}}}
-  scale:
-    type: map
-    needs: [sweep]
-    stream: true
-    fill: 7
-    iterate_on: score
-    iterate_as: one
-    branch: {steps: {times: {with: {one: $one}, command: 'scaled=$((one * 10))', returns: [scaled]}}}
-  check:
-    needs: [scale]
-    command: test "$scaled" = '[70, 20, 30]'
-"#;
     // The run logs differ, because only the items of a real stream have keys.
-    let project = argo_project(pipeline);
+    let project = argo_project(STREAM_WITH_FILL);
     export(&project);
     assert_eq!(run_locally(&project, &[]).code, Some(0));
     let mut controller = FakeArgoController::submit(&project, "workflow.yaml", "there", &[]);

@@ -190,6 +190,29 @@ steps:
   it's: {type: parallel, branches: {"{{a}}'": {steps: {'load {} \': {command: 'true'}}}}}
 "#;
 
+/// Its last step checks the result.
+pub const STREAM_WITH_FILL: &str = r#"
+parameters: {rates: [1, 2, 3]}
+steps:
+  sweep:
+    type: map
+    iterate_on: rates
+    iterate_as: rate
+    allow_failures: all
+    branch: {steps: {fit: {command: 'test $rate != 1; score=$rate', returns: [score]}}}
+  scale:
+    type: map
+    needs: [sweep]
+    stream: true
+    fill: 7
+    iterate_on: score
+    iterate_as: one
+    branch: {steps: {times: {with: {one: $one}, command: 'scaled=$((one * 10))', returns: [scaled]}}}
+  check:
+    needs: [scale]
+    command: test "$scaled" = '[70, 20, 30]'
+"#;
+
 /// A map whose default is larger than a variable can be, with large items and large results.
 pub fn large_values() -> String {
     let pipeline = "

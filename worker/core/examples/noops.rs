@@ -121,7 +121,6 @@ fn start(fence: Fence, task: &Arc<Task>) -> StartTrial {
         maps: Arc::default(),
         call_identity: None,
         is_in_stream: false,
-        unfinished_lists: Vec::new(),
         granted: LogIndex(1),
     };
     StartTrial {

@@ -251,7 +251,6 @@ fn start_of(fence: u64, path: &str, function: Function, cpu_millis: u32) -> Star
         maps: Arc::default(),
         call_identity: None,
         is_in_stream: false,
-        unfinished_lists: Vec::new(),
         granted: LogIndex(1),
     };
     StartTrial {

@@ -39,8 +39,6 @@ pub const DATA_SOCKET: &str = "DAGMAR_DATA_SOCKET";
 pub const DATA_TOKEN: &str = "DAGMAR_DATA_TOKEN";
 /// Tells the Python SDK what the attempt may add to its run.
 pub const ADDED_WORK: &str = "DAGMAR_ADDED_WORK";
-/// Tells the Python SDK which lists a step in a stream must not ask for, one name on each line.
-pub const UNFINISHED_LISTS: &str = "DAGMAR_UNFINISHED_LISTS";
 
 /// The file in which the Python SDK describes a container, or the host of an executor plugin.
 pub const ENVIRONMENT_REPORT: &str = "DAGMAR_ENVIRONMENT_REPORT";
@@ -53,7 +51,7 @@ pub const EDITABLE_ROOT: &str = "DAGMAR_EDITABLE_ROOT";
 pub const IN_COPY: &str = "DAGMAR_IN_COPY";
 
 /// Variables that we set for every task, and that are never inherited.
-pub const RESERVED: [&str; 39] = [
+pub const RESERVED: [&str; 38] = [
     ON_CLUSTER,
     TRACED,
     SCRATCH,
@@ -62,7 +60,6 @@ pub const RESERVED: [&str; 39] = [
     DATA_SOCKET,
     DATA_TOKEN,
     ADDED_WORK,
-    UNFINISHED_LISTS,
     ENVIRONMENT_REPORT,
     EDITABLE_ROOT,
     IN_COPY,

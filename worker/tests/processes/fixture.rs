@@ -267,7 +267,6 @@ fn start(fence: u64, command: TaskCommand) -> StartTrial {
             maps: Arc::default(),
             call_identity: None,
             is_in_stream: false,
-            unfinished_lists: Vec::new(),
             granted: LogIndex(1),
         },
         task: Arc::new(Task {

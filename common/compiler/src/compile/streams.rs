@@ -11,7 +11,6 @@ use dagmar_common::graph::{
 };
 use dagmar_common::ids::{NodeNo, SectionNo};
 use dagmar_common::output::OutputKind;
-use dagmar_common::parameter;
 use thiserror::Error;
 
 use crate::condition::{self, References};
@@ -67,7 +66,9 @@ impl Refusal {
             Refusal::ReadsIndex(_) => "make the index a part of each item",
             Refusal::ConditionOnStates => "move the condition to the step that writes the list",
             Refusal::NamesOutput { .. } => "make what it needs a part of each item",
-            Refusal::ReceivesOutput { .. } => "list the inputs of that step under `with`",
+            Refusal::ReceivesOutput { .. } => {
+                "list the inputs of that step under `with`, as in `with: {item: $item}`"
+            }
             Refusal::ReadsArtifacts { .. } => "return each file as a part of its item",
         };
         format!("{remedy}, or remove `stream`")
@@ -202,10 +203,7 @@ impl StreamChecker<'_> {
             if let Some(step) = self.body.iter().find(|step| self.uses(step, name)) {
                 return Err(names_output(step.name));
             }
-            // Every stream lacks these lists, so only a step that names them is refused.
-            if !lists.contains(name)
-                && let Some(step) = self.graph.reader_of(&self.body, name)
-            {
+            if let Some(step) = self.graph.reader_of(&self.body, name) {
                 return Err(Refusal::ReceivesOutput {
                     step: sanitize(step),
                     name: sanitize(name),
@@ -237,20 +235,7 @@ impl StreamChecker<'_> {
     }
 
     fn uses(&self, step: &NestedStep<'_>, name: &str) -> bool {
-        self.graph.refers_to(step.kind, name)
-            || self.condition_uses(step.section, step.node, name)
-            || self.command_uses(step.kind, name)
-    }
-
-    fn command_uses(&self, kind: NodeKind, name: &str) -> bool {
-        let NodeKind::Task(task) = kind else {
-            return false;
-        };
-        let task = self.graph.task(task);
-        let mut prefixes = parameter::PREFIXES.into_iter().chain([""]);
-        // With `with`, the variables of a command are its arguments, and not the scope.
-        task.arguments.is_none()
-            && prefixes.any(|prefix| command_expands(&task.function, &format!("{prefix}{name}")))
+        self.graph.refers_to(step.kind, name) || self.condition_uses(step.section, step.node, name)
     }
 
     fn condition_uses(&self, section: SectionNo, node: NodeNo, name: &str) -> bool {

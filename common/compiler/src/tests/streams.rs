@@ -8,10 +8,11 @@ use super::{graph, messages};
 /// the step in `a`, of `b` and of the step in `b`.
 fn chain(first_step: &str, second: &str, second_step: &str) -> String {
     format!(
-        "steps:
+        "parameters: {{zs: 0}}
+steps:
   p: {{command_type: python, command: m.p, returns: [xs]}}
   a: {{type: map, needs: [p], stream: true, iterate_on: xs, iterate_as: x, allow_failures: all,
-       failures_as: bad, branch: {{steps: {{s: {{command: s, {first_step}}}}}}}}}
+       failures_as: bad, branch: {{steps: {{s: {{command: s, with: {{x: $x}}, {first_step}}}}}}}}}
   b: {{type: map, needs: [a], stream: true, iterate_on: ys, iterate_as: y, {second},
        branch: {{steps: {{t: {{{second_step}}}}}}}}}
 "
@@ -20,7 +21,11 @@ fn chain(first_step: &str, second: &str, second_step: &str) -> String {
 
 #[test]
 fn a_fill_reads_the_failures_of_the_map_before_it() {
-    let graph = graph(&chain("returns: [ys]", "fill: null", "command: echo $y"));
+    let graph = graph(&chain(
+        "returns: [ys]",
+        "fill: null",
+        "command: echo $y, with: {y: $y}",
+    ));
     assert_eq!(graph.streams(SectionNo(0)).len(), 2);
     assert_eq!(graph.composites[1].referenced_names(), ["ys", "bad"]);
 }
@@ -39,11 +44,15 @@ fn what_would_change_the_result_is_refused() {
             "returns: [zs]",
             "no step directly before it can stream `ys`",
         ),
-        ("returns: [ys, zs]", "`t` would receive `zs`"),
+        ("returns: [ys, zs]", "`t` uses `zs`"),
         ("returns: [ys], catalog: {put: [f]}", "the artifacts of `a`"),
     ] {
         refuses(
-            chain(keys, "batch: 2", "command: t, catalog: {get: [f]}"),
+            chain(
+                keys,
+                "batch: 2",
+                "command: t, with: {z: $zs}, catalog: {get: [f]}",
+            ),
             expected,
         );
     }
@@ -51,7 +60,10 @@ fn what_would_change_the_result_is_refused() {
         ("index_as: i", "`stream` and `index_as` cannot be combined"),
         ("when: size(params.ys) > 1", "`when` uses `ys`"),
     ] {
-        refuses(chain("returns: [ys]", keys, "command: t"), expected);
+        refuses(
+            chain("returns: [ys]", keys, "command: t, with: {}"),
+            expected,
+        );
     }
     for (keys, expected) in [
         (
@@ -60,8 +72,14 @@ fn what_would_change_the_result_is_refused() {
         ),
         ("command: echo $DAGMAR_ITEM", "`t` uses `$DAGMAR_ITEM`"),
         (
-            "command: echo $xs",
+            "command: t, with: {all: $xs}",
             "`t` uses `xs`, which exists only after `p`",
+        ),
+        ("command: ./script.sh", "`t` would receive `bad`"),
+        ("command_type: python, command: m.f", "`t` would receive"),
+        (
+            "command_type: notebook, command: n.ipynb",
+            "`t` would receive",
         ),
         ("command: t, with: {all: $bad}", "`t` uses `bad`"),
     ] {

@@ -3,11 +3,46 @@
 //! A fast producer makes a thousand items of the first stage ready at once. In the order of their
 //! arrival, all of them would run before the first item reached the second stage. So each stage has
 //! scheduling classes of its own. No stage starves, because later ones get their work from it.
+//!
+//! That order does not reach the leases that already queue on a worker. So an earlier stage prefetches
+//! only as many leases as the later ones have finished items: none at first, and then ever more.
 
 use std::collections::BTreeMap;
 
 use dagmar_common::graph::{Graph, NodeKind};
 use dagmar_common::ids::SectionNo;
+
+use crate::state::run::RunRow;
+
+impl RunRow {
+    /// The longest queue on a worker that the trial at `row` may be a part of. None unless it is
+    /// inside a map that feeds a stream.
+    pub(super) fn stream_prefetch_limit(&self, row: u32) -> Option<u32> {
+        let mut frame = self.frames.get(self.nodes.get(row).frame);
+        while !frame.is_root() {
+            let map = self.groups.get(frame.group).node;
+            if self.produces_items(map) {
+                return self.fewest_finished_items(map);
+            }
+            frame = self.frames.get(self.nodes.get(map).frame);
+        }
+        None
+    }
+
+    /// The least progress among a map and the streams after it. A stream that has not started may
+    /// be waiting for another step, and does not count.
+    fn fewest_finished_items(&self, map: u32) -> Option<u32> {
+        let mut fewest = self.groups.get(self.started_group(map)?).ended;
+        for consumer in self.stream_consumers(map) {
+            if let Some(finished) = self.fewest_finished_items(consumer) {
+                let batch = self.batch_size(consumer).unwrap_or(1);
+                // A batch cannot start before this map has filled it.
+                fewest = fewest.min(finished.saturating_add(1).saturating_mul(batch) - 1);
+            }
+        }
+        Some(fewest)
+    }
+}
 
 /// For each task of a graph, the number of streams that its item has passed through before.
 pub(super) fn stream_stages(graph: &Graph) -> Vec<u32> {

@@ -181,23 +181,31 @@ impl State {
         pass: SearchPass,
         avoided: &mut Vec<AvoidedWorker>,
     ) -> Option<GrantTarget> {
-        let capacity = self.capacity_at(class, worker, pass)?;
+        let mut capacity = self.capacity_at(class, worker, pass)?;
         let namespace = &self.scheduler.classes[class].namespace;
         if pass == SearchPass::Prefetch && !self.may_prefetch(namespace, worker) {
             return None;
         }
-        match self.next_trial(class, worker) {
-            Ok(first) => Some(GrantTarget {
-                first,
-                worker,
-                capacity,
-                pass,
-            }),
+        let first = match self.next_trial(class, worker) {
+            Ok(first) => first,
             Err(worker) => {
                 avoided.push(worker);
-                None
+                return None;
             }
+        };
+
+        if pass == SearchPass::Prefetch
+            && let Some(limit) = self.runs.get(first.slot).stream_prefetch_limit(first.row)
+        {
+            let row = self.workers.get(worker);
+            capacity = capacity.min(limit.saturating_sub(row.leases - row.charged));
         }
+        (capacity > 0).then_some(GrantTarget {
+            first,
+            worker,
+            capacity,
+            pass,
+        })
     }
 
     /// Whether a worker that the index takes to have free room for the class is accepted.

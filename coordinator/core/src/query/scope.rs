@@ -179,18 +179,16 @@ pub(crate) fn map_names(run: &RunRow, frame: u32) -> Arc<[MapNames]> {
     names.into()
 }
 
-/// The lists that the task at `row` would receive, if the maps around it did not have `stream`.
-pub(crate) fn unfinished_lists(run: &RunRow, mut row: u32) -> Vec<String> {
-    // A step with `with` receives only what it names, and the compiler has checked those names.
-    let has_arguments = run
-        .task_of(row)
-        .is_some_and(|task| run.graph.graph.task(task).arguments.is_some());
-    if has_arguments || !run.is_inside_stream(row) {
-        return Vec::new();
+/// The lists that a generated step would find, if the maps around its section did not have `stream`.
+/// Empty for a step that was compiled together with those maps.
+pub(crate) fn lists_missed_by_generated_step(run: &RunRow, mut row: u32) -> Vec<&str> {
+    let mut lists = Vec::new();
+    if !run.is_inside_stream(row) {
+        return lists;
     }
 
-    let mut lists = Vec::new();
     let mut inner_rows = Vec::new();
+    let mut is_generated = false;
     loop {
         let frame = run.frames.get(run.nodes.get(row).frame);
         if frame.is_root() {
@@ -199,13 +197,14 @@ pub(crate) fn unfinished_lists(run: &RunRow, mut row: u32) -> Vec<String> {
         let group = run.groups.get(frame.group);
         inner_rows.push(row);
         row = group.node;
-        if group.is_reducer(frame.item) {
+        is_generated |= run.composite(group).is_dynamic();
+        if !is_generated || group.is_reducer(frame.item) {
             continue;
         }
         for name in run.lists_of_owners(row) {
             // A value from inside the stream hides a list of the same name.
             if !inner_rows.iter().any(|inner| is_local(run, *inner, name)) {
-                lists.push(name.to_owned());
+                lists.push(name);
             }
         }
     }

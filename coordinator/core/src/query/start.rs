@@ -190,7 +190,6 @@ fn trial_name(run: &RunRow, lease: &LeaseRow, path: Arc<str>, maps: Arc<[MapName
         maps,
         call_identity: run.call_identity(row),
         is_in_stream: run.is_inside_stream(row),
-        unfinished_lists: scope::unfinished_lists(run, row),
         granted: LogIndex(lease.granted_at),
     }
 }

@@ -209,6 +209,7 @@ impl RunTurn<'_> {
             && self.run.condition(row).is_none()
             && self.reusable_record(row).is_none()
             && self.run.refusal_inside_stream(row).is_none()
+            && self.run.describe_missed_list(row).is_none()
     }
 
     /// Starts a node whose join decided that it runs.
@@ -228,6 +229,10 @@ impl RunTurn<'_> {
                 None => NodeStatus::Skipped,
             };
             return self.end_node(row, status, self.stop_reason());
+        }
+        if let Some(refusal) = self.run.describe_missed_list(row) {
+            self.record_reason(row, refusal.into());
+            return self.end_node(row, NodeStatus::Failed, EndReason::BindError);
         }
         self.check_condition(row);
     }

@@ -132,6 +132,37 @@ fn a_later_stage_goes_before_the_backlog_of_an_earlier_one() {
 }
 
 #[test]
+fn the_first_item_of_a_chain_does_not_queue_behind_prefetched_ones() {
+    let chain = [
+        producer(),
+        stream("a", "p"),
+        stream("b", "a"),
+        stream("c", "b"),
+    ];
+    let mut run = StreamRun::start(&chain);
+    run.yield_items(&Vec::from_iter(0..200));
+
+    // A worker runs its leases in the order of their fences.
+    let mut order = Vec::new();
+    let mut most_leases = 0;
+    while order.len() < 200 {
+        let paths = run.harness.running_paths();
+        most_leases = most_leases.max(paths.len());
+        let items = paths.into_iter().filter(|path| *path != "p");
+        let next = items
+            .min_by_key(|path| run.harness.fence(path))
+            .unwrap()
+            .to_owned();
+        run.echo(&next);
+        order.push(next);
+    }
+
+    // The producer leaves 7 CPUs, which each stage fills once.
+    assert!(order[..3 * 7].contains(&"c.0.s".to_owned()), "{order:?}");
+    assert!(most_leases > 3 * 7, "prefetching resumes: {most_leases}");
+}
+
+#[test]
 fn a_retried_producer_keeps_the_items_that_it_yields_again_and_drops_the_others() {
     let each = stream("a", "p").with_fail_fast();
     let mut run = StreamRun::start(&[producer(), each, task("z").needs(&["a"])]);

@@ -131,7 +131,6 @@ impl StartDecoder {
                 granted: LogIndex(trial.grant_index),
                 call_identity: optional_digest(&trial.call_identity)?,
                 is_in_stream: trial.is_in_stream,
-                unfinished_lists: trial.unfinished_lists,
             },
             task,
             scope: self.decode_scope(required(trial.scope, "scope")?)?,

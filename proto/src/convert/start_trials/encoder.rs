@@ -350,7 +350,6 @@ fn trial_to_wire(start: &StartTrial, task_slot: u32, scope: v1::Scope) -> v1::St
         added_work: added_work_to_wire(start.added_work),
         call_identity: optional_digest_bytes(start.name.call_identity),
         is_in_stream: name.is_in_stream,
-        unfinished_lists: name.unfinished_lists.clone(),
         rank: start.rank.map(Into::into),
         process: start.process.map(|fence| fence.0),
         start_spacing_micros: start.start_spacing.map(|spacing| spacing.0),

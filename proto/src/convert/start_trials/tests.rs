@@ -35,7 +35,6 @@ fn trial(script: &str) -> StartTrial {
             maps: Arc::default(),
             call_identity: None,
             is_in_stream: false,
-            unfinished_lists: Vec::new(),
             granted: LogIndex(1),
         },
         task: Arc::new(Task {

@@ -452,7 +452,6 @@ fn reserved_variables_are_never_inherited() {
             "DAGMAR_ENVIRONMENT_REPORT",
             "DAGMAR_EDITABLE_ROOT",
             "DAGMAR_SCHEDULED_TIME",
-            "DAGMAR_UNFINISHED_LISTS",
             "DAGMAR_CONCURRENCY",
             "DAGMAR_IGNORE_RESULT",
         ];

@@ -207,7 +207,7 @@ impl RunTurn<'_> {
 }
 
 impl RunRow {
-    pub(super) fn batch_size(&self, row: u32) -> Option<u32> {
+    pub fn batch_size(&self, row: u32) -> Option<u32> {
         self.composite_at(row)?.items()?.batch
     }
 

@@ -4,11 +4,13 @@
 //! the only step that it still waits for. Otherwise it starts like any other step. In both cases its
 //! items see no output of the owner, so that their inputs do not depend on timing.
 
-use dagmar_common::graph::EdgeKind;
+use dagmar_common::error::sanitize;
+use dagmar_common::graph::{EdgeKind, NestedStep};
 use dagmar_common::ids::CompositeNo;
 use dagmar_common::lease::OutputSource;
 use dagmar_common::scope::{Rank, ValueView};
 
+use crate::query::scope;
 use crate::rules::RunTurn;
 use crate::rules::node_end::rank_of;
 use crate::state::footprint;
@@ -120,6 +122,27 @@ impl RunRow {
         [OutputSource::File, OutputSource::Variable]
             .map(|source| rank_of(self.rank(section, node), source))
             .contains(&value_rank)
+    }
+
+    /// Says so if a generated step, or its condition, could read the list of a stream around it.
+    pub(in crate::rules) fn describe_missed_list(&self, row: u32) -> Option<String> {
+        let graph = &self.graph.graph;
+        let could_read = |list: &&str| {
+            let (section, node) = self.locate(row);
+            let step = NestedStep {
+                section,
+                node,
+                name: graph.section(section).name(node),
+                kind: self.kind(row),
+            };
+            graph.reader_of(&[step], list).is_some()
+        };
+        let lists = scope::lists_missed_by_generated_step(self, row);
+        let list = sanitize(lists.into_iter().find(could_read)?);
+        Some(format!(
+            "this step could read `{list}`, which exists only after the step that feeds its stream \
+             has ended; list only its other inputs under `with`, or remove `stream`"
+        ))
     }
 
     /// Why the step at `row` must not run in a stream. The compiler checks the same, but cannot know

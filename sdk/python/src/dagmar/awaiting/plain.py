@@ -22,6 +22,7 @@ from typing import Any
 from dagmar.authoring.context import PLAIN_CALLER
 from dagmar.authoring.references import FUTURE_METHODS, FutureLike
 from dagmar.awaiting import loops
+from dagmar.runtime import objects
 
 
 class PipelineCaller:
@@ -71,7 +72,7 @@ def _function_body() -> Iterator[None]:
 
 def _completed(result: Any) -> Any:
     if inspect.isgenerator(result):
-        return list(result)
+        return [_as_yielded(item) for item in result]
     if inspect.isasyncgen(result):
         result = _collect(result)
     if not inspect.iscoroutine(result):
@@ -84,7 +85,15 @@ def _completed(result: Any) -> Any:
 
 
 async def _collect(items: Any) -> list[Any]:
-    return [item async for item in items]
+    return [_as_yielded(item) async for item in items]
+
+
+def _as_yielded(item: Any) -> Any:
+    try:
+        return objects.copy(item)
+    except ValueError:
+        # Only a run has to store its values.
+        return item
 
 
 def value_of(value: Any) -> Any:

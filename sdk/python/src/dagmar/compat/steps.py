@@ -402,7 +402,8 @@ class Map(Step):
     """Runs a branch once for each item of a list, file of a directory or combination of a matrix.
 
     Pass either `iterate_on` or `matrix`. Each value of `matrix` is a list, or a parameter such as
-    `"$rates"`.
+    `"$rates"`. With `stream`, `fill` is the item for each failed item of the map before this one;
+    it can be None.
     """
 
     kind = "map"
@@ -419,6 +420,7 @@ class Map(Step):
         glob: str | None = None,
         batch: int | None = None,
         stream: bool | None = None,
+        fill: object = ...,
         allow_failures: int | Literal["all"] | None = None,
         failures_as: str | None = None,
         reducer: str | Function | None = None,
@@ -448,6 +450,8 @@ class Map(Step):
             "max_parallel": max_parallel,
         }
         self.keys.update({key: value for key, value in own.items() if value is not None})
+        if fill is not ...:
+            self.keys["fill"] = fill
         self.branch = branch
 
 

@@ -4,9 +4,12 @@ from __future__ import annotations
 
 import os
 import time
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 from dagmar.runtime.item_local import ItemLocal
+
+if TYPE_CHECKING:
+    from dagmar.runtime.staging import Snapshots
 
 #: The policies for converting values (`ValueConversion` in `common/src/graph/task.rs`).
 ALL: Final = "all"
@@ -28,6 +31,8 @@ class Attempt:
         self.began_ns = 0
         #: The files and directories that the worker has provided.
         self.inputs: set[str] = set()
+        #: Set for a generator whose files are stored only when it has ended.
+        self.snapshots: Snapshots | None = None
 
 
 current = ItemLocal(Attempt).get
@@ -43,6 +48,7 @@ def begin(words: list[str], *, function: bool) -> list[tuple[str, str]]:
     attempt.python_values = [name for name in names if "=" not in name]
     attempt.began_ns = time.time_ns()
     attempt.inputs = set()
+    attempt.snapshots = None
     return [name.rpartition("=")[::2] for name in names[len(attempt.python_values) :]]
 
 

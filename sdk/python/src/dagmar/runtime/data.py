@@ -14,7 +14,7 @@ from typing import Any, BinaryIO
 
 from dagmar.runtime import attempt, objects, tracing, values
 from dagmar.runtime.attempt import private_directory as private_directory
-from dagmar.runtime.parameters import INPUTS, is_unfinished_list
+from dagmar.runtime.parameters import INPUTS
 from dagmar.runtime.values import REFERENCE_KEY, references
 
 #: For how many seconds a step waits for its worker to restart.
@@ -134,8 +134,7 @@ def _provided(value: Any) -> list[tuple[str, Any]]:
 
 def names() -> list[str]:
     """The parameters for code that takes all. An item gets only its own part of a map's data."""
-    current = [name for name in INPUTS.all() if not is_unfinished_list(name)]
-    return [name for name in current if not (INPUTS.is_map_list(name) and is_encoded(name))]
+    return [name for name in INPUTS.all() if not (INPUTS.is_map_list(name) and is_encoded(name))]
 
 
 def has_objects(name: str) -> bool:

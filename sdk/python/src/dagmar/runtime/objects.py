@@ -12,8 +12,9 @@ import struct
 import sys
 from _thread import _local
 from collections.abc import Callable
-from io import RawIOBase
-from types import FunctionType
+from functools import cache
+from io import BytesIO, RawIOBase
+from types import FunctionType, ModuleType
 from typing import Any, BinaryIO
 
 from dagmar.authoring import locations
@@ -136,6 +137,55 @@ def parse(view: memoryview, links: list[Any] | None = None) -> Any:
     parts = _PART.iter_unpack(view[end - count * _PART.size : end])
     stream, *buffers = (view[offset : offset + length] for offset, length in parts)
     return _with_links(links or [], _Unpickler(_Reader(stream), buffers=buffers).load)
+
+
+# Copying
+
+
+def copy(value: Any, replace: Callable[[Any], Any] | None = None) -> Any:
+    """A deep copy with what a pickle would preserve. Raises `ValueError` if there can be none.
+
+    `replace` returns what to put in place of a part of the value, or None to copy that part.
+    """
+    if value is None or type(value) in (bool, int, float, str, bytes):
+        return value
+    from dagmar.runtime import by_value
+
+    kept: list[Any] = []
+
+    def keep(part: Any) -> int | None:
+        is_shared = type(part) in (str, bytes, ModuleType) or is_definition(part)
+        replacement = part if is_shared else replace and replace(part)
+        if replacement is None:
+            return None
+        kept.append(replacement)
+        return len(kept) - 1
+
+    def copy_with(pickler: Any) -> Any:
+        file = BytesIO()
+        writer = _with_hook(pickler, "persistent_id")(file, protocol=5)
+        writer.hook = keep
+        writer.dump(value)
+        file.seek(0)
+        reader = _with_hook(pickle.Unpickler, "persistent_load")(file)
+        reader.hook = kept.__getitem__
+        return reader.load()
+
+    try:
+        try:
+            return copy_with(Pickler)
+        except (TypeError, pickle.PicklingError):
+            return copy_with(by_value.pickler() or Pickler)
+    except (OSError, ValueError):
+        raise
+    except Exception as error:
+        raise ValueError(f"its type {type(value).__name__} cannot be pickled: {error}") from None
+
+
+@cache
+def _with_hook(cls: type, method: str) -> Any:
+    """A subclass whose `method` calls the `hook` of its instance."""
+    return type(cls.__name__, (cls,), {method: lambda self, argument: self.hook(argument)})
 
 
 # Links

@@ -10,7 +10,6 @@ from io import FileIO
 from os import putenv
 from typing import Any, NoReturn
 
-from dagmar.errors import StepError
 from dagmar.runtime import tracing
 from dagmar.runtime.item_local import ItemLocal, current_item
 from dagmar.runtime.tracing import IS_TRACED
@@ -122,21 +121,6 @@ class Inputs:
 
 
 INPUTS = Inputs()
-
-
-def is_unfinished_list(name: str) -> bool:
-    """Whether the step is in a map with `stream`, and would receive this list without that."""
-    names = environment().get(b"DAGMAR_UNFINISHED_LISTS")
-    return names is not None and name in names.decode().split("\n")
-
-
-def refuse_unfinished_list(name: str) -> None:
-    """A default, or an older value of this name, must not take the place of such a list."""
-    if is_unfinished_list(name):
-        raise StepError(
-            f"this step uses `{name}`, which exists only after the step that feeds its stream has"
-            " ended; make what it needs a part of each item, or remove `stream`"
-        )
 
 
 def variables(prefixes: tuple[bytes, ...], baseline: dict[bytes, bytes]) -> dict[str, str]:

@@ -12,8 +12,9 @@ from dagmar.errors import StepError
 from dagmar.runtime import attempt, coercion, data, metrics, outputs, values
 from dagmar.runtime.parameters import ENVIRONMENT
 
-#: The name and the kind of each output. The kinds are those of a pipeline file, `list` and `path`.
+#: The name and the kind of each output. Kinds are as in a pipeline file, `list` or `PATH_KINDS`.
 Returns = list[tuple[str, str]]
+PATH_KINDS = ("file", "dir")
 
 _SCALAR_TYPES = (type(None), bool, int, float, str)
 #: How many elements of a collection, and how many levels, `plain_paths` looks at.
@@ -21,9 +22,13 @@ _SEARCHED_ELEMENTS = 100
 _SEARCHED_DEPTH = 2
 
 
+def is_ignored() -> bool:
+    """In a step with `nodes`, only rank 0 gives the result."""
+    return "DAGMAR_IGNORE_RESULT" in os.environ
+
+
 def of_function(function: Any, value: Any, returns: Returns, target: str) -> list[str]:
-    # In a step with `nodes`, only rank 0 gives the result.
-    if "DAGMAR_IGNORE_RESULT" in os.environ:
+    if is_ignored():
         return []
     if not returns:
         return [] if value is None else _undeclared(value, target)
@@ -58,7 +63,7 @@ def record(name: str, kind: str, value: Any, target: str) -> str:
     except ValueError as error:
         raise StepError(f"`{target}` returned a value that cannot be stored: {error}") from None
     if attempt.conversion != attempt.ALL and kind in ("value", "list"):
-        _warn_about_private_paths(name, value, line)
+        warn_about_private_paths(name, value, line)
     return line
 
 
@@ -66,7 +71,7 @@ def encode(name: str, kind: str, value: Any) -> Any:
     """The stored form of a value. A metric is also tracked. Raises `ValueError`."""
     if kind == "object":
         return data.encoder().encode_object(value, name)
-    if kind == "path":
+    if kind in PATH_KINDS:
         return outputs.to_json(name, _absolute_paths(name, value))
     if kind == "metric":
         value = outputs.to_json(name, value, is_metric=True)
@@ -125,7 +130,8 @@ def as_parameters(fields: dict[str, Any], target: str) -> list[str]:
         raise StepError(f"`{target}` returned an invalid parameter: {error}") from None
 
 
-def _warn_about_private_paths(name: str, value: Any, line: str) -> None:
+def warn_about_private_paths(name: str, value: Any, line: str) -> bool:
+    """Returns whether it has warned. `line` has the encoded value."""
     if type(value) is str:
         own = tuple(filter(None, (attempt.scratch_directory(), attempt.checkpoint_directory())))
         paths = [value] if value.startswith(own) and "\0" not in value else []
@@ -136,6 +142,7 @@ def _warn_about_private_paths(name: str, value: Any, line: str) -> None:
             f"`{name}` has the path {path}, which later steps will not find; return"
             " `dg.File(path)` or `dg.Dir(path)` to pass on its content"
         )
+    return path is not None
 
 
 def _is_private(path: str) -> bool:

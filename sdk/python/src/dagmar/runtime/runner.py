@@ -38,7 +38,7 @@ _CALLERS = (
     calls.__file__,
     cancellation.__file__,
     command_line.__file__,
-    os.path.join(PACKAGE_DIR, "runtime", "streaming.py"),
+    os.path.join(PACKAGE_DIR, "runtime", "yields.py"),
 )
 
 #: The stack of user modules that are being imported.

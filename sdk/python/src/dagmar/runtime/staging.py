@@ -5,10 +5,15 @@ from __future__ import annotations
 import os
 import shutil
 import time
-from typing import Any
+from collections.abc import Iterator
+from contextlib import suppress
+from typing import Any, NamedTuple
 
 from dagmar.runtime import attempt
 from dagmar.runtime.values import PATH_KEY
+
+#: Two changes of a file that are closer together can leave it with the same time.
+_CLOCK_TICK_NS = 20_000_000
 
 
 def stage(path: str, kind: str) -> dict[str, Any]:
@@ -17,7 +22,7 @@ def stage(path: str, kind: str) -> dict[str, Any]:
         raise ValueError(f"a step cannot store the URL {path}; return it as text, or download it")
     if not os.path.exists(path):
         raise ValueError(
-            f"{path} does not exist. It must exist when the function returns: write it to"
+            f"{path} does not exist. It must exist when it is returned or yielded: write it to"
             " `dg.scratch(NAME)`, or return a `Path` if only its name is meant"
         )
     if not (os.path.isfile(path) or os.path.isdir(path)):
@@ -26,9 +31,59 @@ def stage(path: str, kind: str) -> dict[str, Any]:
         path.encode()
     except UnicodeEncodeError:
         raise ValueError(f"the path {path!r} is not valid UTF-8; rename it") from None
-    if is_input(path) or is_in_scratch(path):
+    if is_input(path):
         return {PATH_KEY: path, "kind": kind}
+    if snapshots := attempt.current().snapshots:
+        return snapshots.take(path, kind)
+    return {PATH_KEY: path, "kind": kind} if is_in_scratch(path) else _copy(path, kind)
 
+
+class Snapshots:
+    """The copies of what a generator has yielded, since it can go on to change even its scratch."""
+
+    def __init__(self) -> None:
+        self._by_copy: dict[str, dict[str, Any]] = {}
+        #: Many items may have the same large file, which is copied again only after a change.
+        self._by_version: dict[frozenset[_FileVersion], dict[str, Any]] = {}
+
+    def take(self, path: str, kind: str) -> dict[str, Any]:
+        if path in self._by_copy:
+            return self._by_copy[path]
+        settled_before = time.time_ns() - _CLOCK_TICK_NS
+        version = frozenset(_versions_in(path))
+        if version in self._by_version:
+            return self._by_version[version]
+
+        marker = _copy(path, kind)
+        self._by_copy[marker[PATH_KEY]] = marker
+        if all(file.changed_ns < settled_before for file in version):
+            self._by_version[version] = marker
+        return marker
+
+
+class _FileVersion(NamedTuple):
+    path: str
+    inode: int
+    size: int
+    changed_ns: int
+
+
+def _versions_in(path: str) -> Iterator[_FileVersion]:
+    for entry in (path, *_entries(path, follows_links=not is_in_scratch(path))):
+        # A link may have no target.
+        with suppress(FileNotFoundError):
+            status = os.stat(entry)
+            yield _FileVersion(entry, status.st_ino, status.st_size, status.st_ctime_ns)
+
+
+def _entries(directory: str, *, follows_links: bool) -> Iterator[str]:
+    for parent, directories, names in os.walk(directory, followlinks=follows_links):
+        directories[:] = [name for name in directories if name != ".dagmar"]
+        for name in directories + names:
+            yield os.path.join(parent, name)
+
+
+def _copy(path: str, kind: str) -> dict[str, Any]:
     # A hard link would not do: it changes when the file is written again.
     directory = os.path.join(attempt.private_directory("objects"), os.urandom(12).hex())
     copy, changes = os.path.join(directory, os.path.basename(path) or kind), [0]
@@ -41,13 +96,26 @@ def stage(path: str, kind: str) -> dict[str, Any]:
     try:
         if kind == "dir":
             ignore = shutil.ignore_patterns(".dagmar")
-            shutil.copytree(path, copy, ignore=ignore, copy_function=copy_file)
+            # The worker keeps the links of a directory that it takes from the scratch itself.
+            keeps_links = is_in_scratch(path)
+            shutil.copytree(path, copy, keeps_links, ignore=ignore, copy_function=copy_file)
+            if keeps_links:
+                _repair_outward_links(path, copy)
         else:
             copy_file(path, copy)
     except OSError as error:
         raise ValueError(f"cannot copy {path}: {error}") from None
     times = {"began": attempt.current().began_ns, "changed": max(changes), "copied": time.time_ns()}
     return {PATH_KEY: copy, "kind": kind, "origin": {"path": path, **times}}
+
+
+def _repair_outward_links(original: str, copy: str) -> None:
+    """A relative link that leaves a directory has lost its target in a copy."""
+    for link in filter(os.path.islink, _entries(copy, follows_links=False)):
+        if not is_inside(os.path.realpath(link), os.path.realpath(copy)):
+            target = os.path.realpath(os.path.join(original, os.path.relpath(link, copy)))
+            os.remove(link)
+            os.symlink(target, link)
 
 
 def is_in_scratch(path: str) -> bool:

@@ -32,8 +32,6 @@ def get_parameter(key: str | None = None, cast_as: Any = None) -> Any:
         values = {name: data.load(name) for name in data.names() if name not in assigned}
         values.update({name: data.decode(name, value) for name, value in assigned.items()})
         return values if cast_as is None else coercion.coerce(values, cast_as)
-    if key not in assigned:
-        parameters.refuse_unfinished_list(key)
     if key in assigned:
         value, literal = data.decode(key, assigned[key]), None
         is_object = has_objects(assigned[key])
