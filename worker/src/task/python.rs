@@ -68,6 +68,7 @@ const PACKAGE: &[(&str, &str)] = &package![
     "awaiting/builder.py",
     "awaiting/call_keys.py",
     "awaiting/call_table.py",
+    "awaiting/changed_globals.py",
     "awaiting/definition_cache.py",
     "awaiting/definitions.py",
     "awaiting/deliveries.py",

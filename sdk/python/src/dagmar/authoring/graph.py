@@ -230,6 +230,9 @@ class Builder:
     def inputs(self, step: Step) -> Inputs:
         return Inputs(self, step)
 
+    def check_imported_task(self, task: Any) -> None:
+        """Is called once for each task that its steps will import in another process."""
+
     def key_entry(self, options: Mapping[str, Any]) -> dict[str, Any]:
         """The entry of a step for the option `key`. In a pipeline, its name identifies a step."""
         return {}

@@ -79,6 +79,7 @@ def _command(builder: Builder, task: TaskFunction[..., Any]) -> str | None:
                 builder.search_path = [root, *builder.search_path]
             if builder.functions is None:
                 settings.check(task.name, task.function, builder.checked_modules)
+                builder.check_imported_task(task)
             return command
     # Only a pickle can replace the references in a closure with their values.
     if builder.functions is None or _captures_references(task.function):

@@ -16,6 +16,7 @@ from dagmar.authoring.references import Completion, Reference, Variable, compute
 from dagmar.awaiting import loops
 from dagmar.awaiting.builder import FunctionBuilder
 from dagmar.awaiting.call_table import Call
+from dagmar.awaiting.changed_globals import GlobalUses
 from dagmar.awaiting.definition_cache import DefinitionCache
 from dagmar.awaiting.dispatcher import Dispatcher
 from dagmar.errors import Cancelled, PipelineError
@@ -53,9 +54,12 @@ class RunningFunction(FunctionBuilder):
         #: The event loops on which tasks were called, and whether each is about to send its steps.
         self._loops: dict[AbstractEventLoop, bool] = {}
         self._has_body_ended = False
+        self._global_uses: GlobalUses | None = None
 
     def run(self, body: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         """Returns the result; None if a step of the generated section will overwrite it."""
+        self._global_uses = GlobalUses(body, follows_tasks=False)
+
         # In an inline run, the threads that already exist belong to the rest of the program.
         sharing = BUILDER.sharing_with_threads(self, includes_existing=self.functions is None)
         with self._cleanup, sharing:
@@ -89,6 +93,10 @@ class RunningFunction(FunctionBuilder):
                 self.has_waited = True
                 self._dispatcher = dispatcher
             return self._dispatcher
+
+    def check_imported_task(self, task: Any) -> None:
+        if self._global_uses is not None:
+            self._global_uses.check_call(task)
 
     def future_of(self, reference: Reference) -> Any:
         from dagmar.awaiting.futures import CallFuture

@@ -1,0 +1,185 @@
+"""Refuses a task that reads a global which its dynamic function changes.
+
+The task imports its module in another process, so it would silently compute with the old value.
+This reads the source, because comparing the values at each call would take as long as copying them.
+"""
+
+from __future__ import annotations
+
+import ast
+import inspect
+import sys
+from collections.abc import Iterator
+from types import CodeType, FunctionType, ModuleType
+from typing import Any, NamedTuple
+
+from dagmar.authoring import locations, syntax
+from dagmar.authoring.tasks import TaskFunction, class_of_task
+from dagmar.errors import PipelineError
+
+_CONTAINERS = (dict, list, set)
+_CHANGING_METHODS = (
+    *("add", "append", "clear", "discard", "extend", "insert", "pop", "popitem", "remove"),
+    *("reverse", "setdefault", "sort", "update"),
+)
+
+
+class _Place(NamedTuple):
+    """A part of an object, or of the namespace of a module."""
+
+    owner_id: int
+    #: The attributes and constant keys that lead to it.
+    path: tuple[Any, ...]
+
+    def overlaps(self, other: _Place) -> bool:
+        pairs = zip(self.path, other.path)
+        return self.owner_id == other.owner_id and all(left == right for left, right in pairs)
+
+
+class _Change(NamedTuple):
+    name: str
+    line: str
+
+
+class GlobalUses:
+    """What a function or class does with globals, also through the project's code that it names."""
+
+    def __init__(self, definition: Any, *, follows_tasks: bool) -> None:
+        self._follows_tasks = follows_tasks
+        self._reads: set[_Place] = set()
+        self._changes: dict[_Place, _Change] = {}
+        self._pending = [definition]
+
+        seen = set()
+        while self._pending:
+            value = self._pending.pop()
+            if id(value) not in seen:
+                seen.add(id(value))
+                self._add_definition(value)
+
+    def check_call(self, task: TaskFunction[..., Any]) -> None:
+        if not self._changes:
+            return
+        # Within an ordinary task, other tasks are plain functions.
+        uses = GlobalUses(task.function, follows_tasks=True)
+        for place, change in self._changes.items():
+            # A task that sets the value itself, as in a lazy cache, does not depend on its caller.
+            is_own = any(map(place.overlaps, uses._changes))
+            if not is_own and any(map(place.overlaps, uses._reads)):
+                raise PipelineError(
+                    f"`{task.name}` reads the global `{change.name}`, which {change.line} changes."
+                    " A task runs in another process, so it would not see that. Pass the value as"
+                    " an argument of the task"
+                )
+
+    def _add_definition(self, value: Any) -> None:
+        # `isinstance` would evaluate a lazy proxy.
+        kind = type(value)
+        if issubclass(kind, type):
+            if _is_in_project(value) and (self._follows_tasks or not class_of_task(value)):
+                self._pending += [*vars(value).values(), *value.__bases__]
+        elif kind in (staticmethod, classmethod):
+            self._pending.append(value.__func__)
+        elif self._follows_tasks or not issubclass(kind, TaskFunction):
+            self._pending.append(inspect.getattr_static(value, "__wrapped__", None))
+            if kind is FunctionType and locations.is_user_code(value.__code__.co_filename):
+                self._add_function(value)
+
+    def _add_function(self, function: FunctionType) -> None:
+        code = function.__code__
+        definition = syntax.definition_of(code, code.co_filename)
+        if definition is None:
+            return
+        local_names = set(_local_names(code))
+        nodes = list(ast.walk(definition))
+        parents = {child: node for node in nodes for child in ast.iter_child_nodes(node)}
+        for node in nodes:
+            if isinstance(node, ast.Name) and node.id not in local_names:
+                self._add_use(function, _access_from(node, parents))
+
+    def _add_use(self, function: FunctionType, access: _Access) -> None:
+        namespace = function.__globals__
+        path = access.path
+        while len(path) > 1 and _is_project_module(namespace.get(path[0])):
+            namespace = vars(namespace[path[0]])
+            path = path[1:]
+        name = path[0]
+        value = namespace.get(name)
+        self._pending.append(value)
+
+        variable = _Place(id(namespace), (name,))
+        # A method can use all of its object.
+        part = _Place(id(value), path[1:-1] if access.is_called else path[1:])
+        is_changing_call = (
+            access.is_called
+            and issubclass(type(value), _CONTAINERS)
+            and path[-1] in _CHANGING_METHODS
+        )
+        if not access.is_assigned and not is_changing_call:
+            self._reads.update([variable, part])
+            return
+
+        change = _Change(name, locations.line(function.__code__.co_filename, access.line))
+        if len(path) == 1 and not access.has_computed_key:
+            self._changes.setdefault(variable, change)
+        elif _is_data(value):
+            self._changes.setdefault(part, change)
+
+
+class _Access(NamedTuple):
+    """An expression such as `config.RATES["first"]`."""
+
+    #: Ends before the first computed key.
+    path: tuple[Any, ...]
+    has_computed_key: bool
+    is_assigned: bool
+    is_called: bool
+    line: int
+
+
+def _access_from(name: ast.Name, parents: dict[ast.AST, ast.AST]) -> _Access:
+    node: ast.Name | ast.Attribute | ast.Subscript = name
+    path: list[Any] = [name.id]
+    parent = parents[node]
+    while isinstance(parent, (ast.Attribute, ast.Subscript)) and parent.value is node:
+        if isinstance(parent, ast.Attribute):
+            path.append(parent.attr)
+        else:
+            path.append(parent.slice.value if isinstance(parent.slice, ast.Constant) else ...)
+        node = parent
+        parent = parents[node]
+
+    has_computed_key = ... in path
+    return _Access(
+        tuple(path[: path.index(...)] if has_computed_key else path),
+        has_computed_key,
+        is_assigned=not isinstance(node.ctx, ast.Load),
+        is_called=isinstance(parent, ast.Call) and parent.func is node and not has_computed_key,
+        line=name.lineno,
+    )
+
+
+def _local_names(code: CodeType) -> Iterator[str]:
+    yield from (*code.co_varnames, *code.co_cellvars, *code.co_freevars)
+    if not code.co_flags & inspect.CO_OPTIMIZED:
+        # This is the body of a class.
+        yield from code.co_names
+    for constant in code.co_consts:
+        if isinstance(constant, CodeType):
+            yield from _local_names(constant)
+
+
+def _is_data(value: object) -> bool:
+    """False for the objects of libraries, such as a logger, which each process sets up itself."""
+    cls = value if isinstance(value, type) else type(value)
+    is_namespace = cls.__module__ in ("argparse", "types")
+    return issubclass(cls, _CONTAINERS) or is_namespace or _is_in_project(cls)
+
+
+def _is_in_project(cls: type) -> bool:
+    return _is_project_module(sys.modules.get(cls.__module__))
+
+
+def _is_project_module(value: object) -> bool:
+    file = vars(value).get("__file__") if type(value) is ModuleType else None
+    return file is not None and locations.is_user_code(file)
