@@ -40,10 +40,11 @@ web *args:
 fmt:
     cargo fmt --all
 
-# Run the linters; needs typos, buf and cargo-deny
+# Run the linters; needs typos, actionlint, buf and cargo-deny
 lint:
     cargo fmt --all --check
     typos
+    actionlint
     buf lint proto
     buf breaking proto --against proto/released.binpb
     cargo deny check --allow duplicate bans licenses sources

@@ -73,10 +73,10 @@ install_rust_components() {
 }
 
 install_linters() {
-  if has buf && has typos && has cargo-deny; then return; fi
-  has micromamba || fail 'install buf, typos and cargo-deny, or micromamba to fetch them'
+  if has actionlint && has buf && has typos && has cargo-deny; then return; fi
+  has micromamba || fail 'install actionlint, buf, typos and cargo-deny, or micromamba to fetch them'
   micromamba create --yes --quiet --prefix "$scratch/linters" --channel conda-forge \
-    buf=1.66.0 typos=1.47.0 cargo-deny=0.19.0
+    actionlint=1.7.12 buf=1.66.0 typos=1.47.0 cargo-deny=0.19.0
   PATH=$PATH:$scratch/linters/bin
 }
 

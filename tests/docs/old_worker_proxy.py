@@ -5,7 +5,7 @@ import ctypes
 import re
 
 # The fields 9 and 13 of the message `Hello`.
-VERSIONS = re.compile(rb"\x4a\x05\d\.\d\.\d\x68.")
+VERSIONS = re.compile(rb"\x4a.(\d+\.\d+\.\d+(?:-[a-z]+\.\d+)?)\x68.", re.DOTALL)
 
 
 async def main():
@@ -21,9 +21,15 @@ async def connect(from_worker, to_worker):
     await asyncio.gather(copy(from_worker, to_coordinator), copy(from_coordinator, to_worker))
 
 
+def old_versions(match):
+    # The message must keep its length, so the varint of the protocol is padded.
+    padding = b"\x80" * (len(match[1]) - len("0.0.9"))
+    return b"\x4a\x050.0.9\x68" + padding + b"\x00"
+
+
 async def copy(reader, writer):
     while chunk := await reader.read(1 << 16):
-        writer.write(VERSIONS.sub(b"\x4a\x050.0.9\x68\x00", chunk))
+        writer.write(VERSIONS.sub(old_versions, chunk))
     writer.close()
 
 

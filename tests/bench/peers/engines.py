@@ -30,8 +30,9 @@ COMMON_CASES = cases("hello", "fan", "chain", "model", "frame", "files", "files-
 
 DAGMAR_CASES = [
     *COMMON_CASES,
-    *cases("edit", "fan/fresh", "chain/fresh"),
-    *cases("awaits", "stream", "slow-calls", "long-stream"),
+    *cases("edit", "awaits", "stream", "slow-calls"),
+    *cases("hello/reuse", "fan/reuse", "chain/reuse", "files-map/reuse"),
+    *cases("awaits/reuse", "stream/reuse", "long-stream/reuse"),
 ]
 
 ENGINES = {

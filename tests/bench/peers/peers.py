@@ -13,15 +13,17 @@ from pathlib import Path
 
 import machine
 import report
+import servers
 from engines import ENGINES, NUMPY
 from install import PEERS_HOME, REPOSITORY, install_dagmar, install_packages
-from results import Results, Row, Status
+from results import Results, Row, Status, medians
 from runner import Runner, Settings
-from workloads import WORKLOADS, Case
+from workloads import REUSE, WORKLOADS, Case
 
 SCRIPT = Path(__file__).resolve()
 PUBLISHED_RESULTS = SCRIPT.with_name("results.json")
 DEFAULT_TIMEOUT_S = 60
+DEFAULT_ROUNDS = 3
 
 
 def run(options: argparse.Namespace) -> int:
@@ -38,6 +40,8 @@ def run(options: argparse.Namespace) -> int:
         machine=description,
         versions=versions,
         duration_s=round(time.monotonic() - start),
+        rounds=options.rounds,
+        workers=servers.describe_dagmar_workers(),
         rows=rows,
     )
     if options.output:
@@ -65,8 +69,22 @@ def install(engines: list[str], dagmar: Path) -> dict[str, str]:
 def measure(engines: list[str], options: argparse.Namespace) -> list[Row]:
     machine.isolate()
     signal.signal(signal.SIGTERM, signal.default_int_handler)
+    cpu_clock = machine.cpu_clock()
+
+    # Whole rounds, so that a slow minute of the machine affects only one measurement of a case.
+    rows = []
+    for number in range(1, options.rounds + 1):
+        print(f"round {number} of {options.rounds}", file=sys.stderr)
+        rows += measure_round(engines, options, cpu_clock)
+    return medians(rows)
+
+
+def measure_round(
+    engines: list[str], options: argparse.Namespace, cpu_clock: machine.CpuClock
+) -> list[Row]:
     directory = Path(tempfile.mkdtemp(prefix="", dir=PEERS_HOME))
-    settings = Settings(directory, options.scale, options.timeout, machine.cpu_clock())
+    directory.chmod(0o755)  # Dagmar's workers run steps as another user.
+    settings = Settings(directory, options.scale, options.timeout, cpu_clock)
     rows = []
     try:
         for name in engines:
@@ -85,7 +103,7 @@ def measure(engines: list[str], options: argparse.Namespace) -> list[Row]:
 
 
 def is_selected(case: Case, options: argparse.Namespace) -> bool:
-    if case.variant and not options.variants:
+    if case.variant not in ("", REUSE) and not options.variants:
         return False
     return not options.workloads or case.workload in options.workloads
 
@@ -102,6 +120,8 @@ def portable_command(options: argparse.Namespace) -> str:
     words += [f"--only {name}" for name in options.only]
     if options.variants:
         words.append("--variants")
+    if options.rounds != DEFAULT_ROUNDS:
+        words.append(f"--rounds {options.rounds}")
     if options.scale != 1:
         words.append(f"--scale {options.scale:g}")
     if options.timeout != DEFAULT_TIMEOUT_S:
@@ -145,6 +165,7 @@ def parse_arguments() -> argparse.Namespace:
     )
     add("--commit", help="the commit that the binary was built from (default: the current one)")
     add("--variants", action="store_true", help="also measure alternative implementations")
+    add("--rounds", type=int, default=DEFAULT_ROUNDS, help="measurements for each median")
     add("--scale", type=float, default=1, help="multiply all sizes; 0.02 is a smoke test")
     add("--timeout", type=float, default=DEFAULT_TIMEOUT_S, help="seconds for one measurement")
     add("--output", type=Path, metavar="FILE", help="write the results as JSON")

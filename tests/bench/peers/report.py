@@ -1,19 +1,24 @@
 """Renders results for the terminal, the documentation and the README."""
 
+import itertools
 import re
 import textwrap
+from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
 from engines import ENGINES
 from install import REPOSITORY
 from results import Results, Row, Status
-from workloads import WORKLOADS
+from workloads import REUSE, WORKLOADS
 
 LEGEND = (
-    "Seconds unless noted; lower is better. `~` is extrapolated from a smaller size,"
-    " and `n/a` is not implemented for that engine."
+    "Seconds unless noted; lower is better. Dagmar's numbers are for its defaults, and those in"
+    " parentheses for `reuse=True`.\n`~` is extrapolated from a smaller size, and `n/a` is not"
+    " implemented for that engine."
 )
+DAGMAR = [name for name, engine in ENGINES.items() if engine.program == "dagmar"]
+PEERS = [name for name in ENGINES if name not in (*DAGMAR, "floor")]
 
 
 class ReportError(Exception):
@@ -58,7 +63,18 @@ README_LINES = [
     Line("model", "200 items that need a model"),
     Line("files-map", "Map over 400 files"),
     Line("files-many", "20,000 files to the next step"),
+    Line("frame", "A 400 MB array to four steps"),
 ]
+
+
+@dataclass(frozen=True)
+class Comparison:
+    """The time of Dagmar with its defaults, divided by that of a peer."""
+
+    line: Line
+    dagmar: str
+    peer: str
+    ratio: float
 
 
 def update_documents(results: Results) -> None:
@@ -67,12 +83,48 @@ def update_documents(results: Results) -> None:
     measured = {row.workload for row in results.rows}
     page_lines = [line for line in PAGE_LINES if line.workload in measured]
     page_table = markdown_table(results, page_lines, list(ENGINES))
-    engines = [name for name in ENGINES if name != "floor"]
-    readme_table = markdown_table(results, README_LINES, engines)
 
     replace_block(page, "benchmark table", page_table)
     replace_block(page, "benchmark setup", setup_list(results))
-    replace_block(REPOSITORY / "README.md", "benchmark table", readme_table)
+    replace_block(REPOSITORY / "README.md", "benchmark table", readme_table(results))
+
+
+def readme_table(results: Results) -> str:
+    """A selection of the workloads, which always includes Dagmar's worst."""
+    worst = max(comparisons(results), key=lambda comparison: comparison.ratio)
+    lines = {line.workload: line for line in README_LINES}
+    worst_line = lines.setdefault(worst.line.workload, worst.line)
+    table = markdown_table(results, list(lines.values()), [*DAGMAR, *PEERS])
+    return (
+        f'{table}\nThe worst result of all measured workloads is "{worst_line.label}":'
+        f" {format_number(worst.ratio)} times as long as on {ENGINES[worst.peer].title}"
+        f" ({ENGINES[worst.dagmar].title})."
+    )
+
+
+def comparisons(results: Results) -> Iterator[Comparison]:
+    timed_lines = [line for line in PAGE_LINES if line.metric in (None, "p50_ms")]
+    for line, dagmar, peer in itertools.product(timed_lines, DAGMAR, PEERS):
+        ours = results.find(dagmar, line.workload)
+        theirs = results.find(peer, line.workload)
+        if ours is None or theirs is None or theirs.status != Status.OK:
+            continue
+        if ours.status != Status.OK:
+            raise ReportError(f"{line.workload} {ours.status} on {dagmar}; fix it and run again")
+
+        if line.metric:
+            ratio = ours.metrics[line.metric] / theirs.metrics[line.metric]
+        else:
+            ratio = results.full_size_s(ours) / results.full_size_s(theirs)
+        yield Comparison(line, dagmar, peer, ratio)
+
+
+def provenance(results: Results) -> str:
+    method = "a single run" if results.rounds == 1 else f"the median of {results.rounds} runs"
+    return (
+        f"Each number is {method} on {results.machine['cpus']} CPUs,"
+        f" with Dagmar {results.versions['dagmar']} at commit `{results.commit}` ({results.date})."
+    )
 
 
 def replace_block(path: Path, name: str, content: str) -> None:
@@ -93,16 +145,25 @@ def markdown_table(results: Results, lines: list[Line], engines: list[str]) -> s
     if len(engines) > len(lines):
         rows = [list(column) for column in zip(*rows, strict=True)]
     rows.insert(1, ["---", *("--:" for _ in rows[0][1:])])
-    return "\n".join([*(f"| {' | '.join(row)} |" for row in rows), "", LEGEND])
+    return "\n".join([*(f"| {' | '.join(row)} |" for row in rows), "", LEGEND, provenance(results)])
 
 
 def cell(results: Results, line: Line, engine: str) -> str:
-    row = results.find(engine, line.workload)
-    if row is None:
-        workload = line.workload.partition(":")[0]
-        if any(case.name == workload for case in ENGINES[engine].cases):
-            raise ReportError(f"the results lack {workload} on {engine}; use those of a full run")
-        return "n/a"
+    default = results.find(engine, line.workload)
+    reused = results.find(engine, line.workload, REUSE)
+    if reused:
+        first = format_row(results, line, default) if default else "not measured"
+        return f"{first} ({format_row(results, line, reused)})"
+    if default:
+        return format_row(results, line, default)
+
+    workload = line.workload.partition(":")[0]
+    if any(case.workload == workload for case in ENGINES[engine].cases):
+        raise ReportError(f"the results lack {workload} on {engine}; use those of a full run")
+    return "n/a"
+
+
+def format_row(results: Results, line: Line, row: Row) -> str:
     if row.status != Status.OK:
         return row.status
     if line.metric:
@@ -127,6 +188,8 @@ def setup_list(results: Results) -> str:
         f"**Date:** {results.date}, at commit `{results.commit}`.",
         f"**Machine:** {machine['cpus']} CPUs ({cpu}), {machine['memory_gib']} GiB of memory,"
         f" {machine['file_system']}, Linux {machine['linux']}, Python {machine['python']}.",
+        f"**Load average at the start:** {machine['load_before']}.",
+        f"**Dagmar's workers:** {results.workers}.",
         f"**Versions:** {versions}.",
         f"**Command:** `{results.command}`, which took {results.duration_s} s.",
     ]

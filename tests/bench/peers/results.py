@@ -1,9 +1,10 @@
 """The result of a benchmark run, and its JSON file."""
 
 import json
-from dataclasses import asdict, dataclass, field
+from dataclasses import asdict, dataclass, field, replace
 from enum import StrEnum
 from pathlib import Path
+from statistics import median
 from typing import Any, Self
 
 
@@ -34,6 +35,30 @@ class Row:
     metrics: dict[str, float] = field(default_factory=dict)
 
 
+def medians(rows: list[Row]) -> list[Row]:
+    """Combines the repeated measurements of each case."""
+    cases: dict[tuple[str, str, str], list[Row]] = {}
+    for row in rows:
+        cases.setdefault((row.engine, row.workload, row.variant), []).append(row)
+    return [median_row(samples) for samples in cases.values()]
+
+
+def median_row(samples: list[Row]) -> Row:
+    """One failure fails the case, so that a median cannot hide it."""
+    for row in samples:
+        if row.status != Status.OK:
+            return row
+
+    names = dict.fromkeys(name for row in samples for name in row.metrics)
+    return replace(
+        samples[0],
+        startup_s=median(row.startup_s for row in samples),
+        wall_s=median(row.wall_s for row in samples),
+        cpu_s=median(row.cpu_s for row in samples),
+        metrics={name: median(row.metrics.get(name, 0) for row in samples) for name in names},
+    )
+
+
 @dataclass(frozen=True)
 class Results:
     date: str
@@ -42,6 +67,10 @@ class Results:
     machine: dict[str, Any]
     versions: dict[str, str]
     duration_s: int
+    # Each row is the median of this many measurements.
+    rounds: int
+    # Describes the workers of Dagmar's cluster.
+    workers: str
     rows: list[Row]
 
     @classmethod
@@ -53,9 +82,8 @@ class Results:
     def save(self, path: Path) -> None:
         path.write_text(json.dumps(asdict(self), indent=2) + "\n")
 
-    def find(self, engine: str, workload: str) -> Row | None:
-        """Returns the row of the natural implementation."""
-        key = (engine, workload, "")
+    def find(self, engine: str, workload: str, variant: str = "") -> Row | None:
+        key = (engine, workload, variant)
         return next((r for r in self.rows if (r.engine, r.workload, r.variant) == key), None)
 
     def full_size_s(self, row: Row) -> float:

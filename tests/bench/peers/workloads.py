@@ -6,6 +6,8 @@ from dataclasses import dataclass
 # The last step of `edit` returns a constant, which the runner changes in the source.
 ORIGINAL_CONSTANT = 1000
 EDITED_CONSTANT = 11_000
+# The variant with Dagmar's `reuse=True`, which is published beside the default.
+REUSE = "reuse"
 
 
 @dataclass(frozen=True)

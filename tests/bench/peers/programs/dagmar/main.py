@@ -2,6 +2,7 @@
 
 import os
 import sys
+from functools import partial
 
 import dagmar as dg
 
@@ -13,7 +14,7 @@ CLUSTER = os.environ.get("DAGMAR_ADDR")
 # Provides modules that are installed on the workers instead of being sent with the project.
 INSTALLED = {"PYTHONPATH": os.path.expanduser("~/installed")}
 
-add = dg.task(work.add, reuse=True)
+add = dg.task(work.add)
 total = dg.task(work.total)
 make_array = dg.task(work.make_array)
 sum_array = dg.task(work.sum_array)
@@ -22,15 +23,16 @@ read_files = dg.task(work.read_files)
 stamp = dg.task(work.stamp, cache=True)
 numbers = dg.task(work.numbers)
 timed_numbers = dg.task(work.timed_numbers)
-add_timed = dg.task(work.add_timed, reuse=True)
+add_timed = dg.task(work.add_timed)
 add_slowly = dg.task(work.add_slowly, concurrency=work.CALLS_IN_FLIGHT)
 
 
 @dg.dynamic
-async def count_to(n):
+async def count_to(n, reuse):
+    task = add.options(reuse=reuse)
     x = 0
     while x < n:
-        x = await add(x)
+        x = await task(x)
     return x
 
 
@@ -49,7 +51,7 @@ def write_directory(n) -> dg.Dir:
     return dg.Dir("data")
 
 
-@dg.task(reuse=True)
+@dg.task
 def read_path(path: dg.File):
     content = path.read_bytes()
     assert len(content) == work.FILE_BYTES
@@ -72,24 +74,26 @@ def repeat(task, n, value):
     return value
 
 
-@case("hello", "chain")
-def chain(n):
-    return run(lambda: repeat(add, n, 0))
+def with_and_without_reuse(*names):
+    """Registers the cases, and their variants `reuse`."""
+
+    def register(function):
+        for name in names:
+            case(name)(partial(function, reuse=False))
+            case(f"{name}/reuse")(partial(function, reuse=True))
+        return function
+
+    return register
 
 
-@case("chain/fresh")
-def chain_fresh(n):
-    return run(lambda: repeat(add.options(reuse=False), n, 0))
+@with_and_without_reuse("hello", "chain")
+def chain(n, reuse):
+    return run(lambda: repeat(add.options(reuse=reuse), n, 0))
 
 
-@case("fan")
-def fan(n):
-    return run(lambda: total(add.map(range(n))))
-
-
-@case("fan/fresh")
-def fan_fresh(n):
-    return run(lambda: total(add.options(reuse=False).map(range(n))))
+@with_and_without_reuse("fan")
+def fan(n, reuse):
+    return run(lambda: total(add.options(reuse=reuse).map(range(n))))
 
 
 @case("model")
@@ -119,9 +123,9 @@ def files_shared(n):
     return run(lambda: read_files(write_files(n)))
 
 
-@case("files-map")
-def files_map(n):
-    return run(lambda: total(read_path.map(write_directory(n).glob("*"))))
+@with_and_without_reuse("files-map")
+def files_map(n, reuse):
+    return run(lambda: total(read_path.options(reuse=reuse).map(write_directory(n).glob("*"))))
 
 
 @case("edit")
@@ -129,15 +133,15 @@ def edit(n):
     return harness.edit_result(*run(lambda: last(repeat(stamp, n - 1, []))))
 
 
-@case("awaits")
-def awaits(n):
-    return run(lambda: count_to(n))
+@with_and_without_reuse("awaits")
+def awaits(n, reuse):
+    return run(lambda: count_to(n, reuse))
 
 
-@case("stream")
-def stream(n):
+@with_and_without_reuse("stream")
+def stream(n, reuse):
     def stage(items):
-        return add_timed.map(items, stream=True)
+        return add_timed.options(reuse=reuse).map(items, stream=True)
 
     return harness.stream_result(run(lambda: repeat(stage, 3, timed_numbers(n))))
 
@@ -148,9 +152,10 @@ def slow_calls(n):
     return harness.slow_calls_result(calls)
 
 
-@case("long-stream")
+@case("long-stream/reuse")
 def long_stream(n):
-    return harness.measure_memory(lambda: run(lambda: total(add.map(numbers(n), stream=True))))
+    task = add.options(reuse=True)
+    return harness.measure_memory(lambda: run(lambda: total(task.map(numbers(n), stream=True))))
 
 
 @case("runs")
