@@ -59,6 +59,26 @@ def lookup():
     return count_runs()
 "#;
 
+const DYNAMIC: &str = r#"
+import dagmar as dg
+
+@dg.task
+def invert(n):
+    return 1 / n
+
+@dg.dynamic
+def waits(n):
+    return invert(n).result() + 1
+
+@dg.dynamic
+def builds(n):
+    return invert(n) + 2
+
+@dg.pipeline
+def search(n: int = 2):
+    return waits(2), builds(n), builds.options(name="each").map([4])
+"#;
+
 fn dagmar(project: &TestProject, line: &str) -> CommandOutput {
     project.dagmar(&line.split(' ').collect::<Vec<_>>())
 }
@@ -245,6 +265,36 @@ steps:
         assert_exit(deployer.dagmar(command), code, &[]);
         assert_eq!(deployer.take_log(), ["[2, 4]"]);
     }
+}
+
+#[test]
+fn a_reference_to_a_dynamic_function_gets_what_it_returns() {
+    let project = TestProject::new();
+    project.write("flow.py", DYNAMIC);
+    project.write(
+        "use.yaml",
+        "parameters: {x: {ref: best@prod}}\nsteps: {show: {command: 'echo \"got $x.\"'}}",
+    );
+    assert_success(dagmar(&project, "run flow.py --run-id good"));
+
+    for (step, expected) in [
+        ("waits", "got 1.5."),
+        ("builds", "got 2.5."),
+        ("each", "got [2.25]."),
+        ("each[0].each", "got 2.25."),
+    ] {
+        assert_success(dagmar(
+            &project,
+            &format!("catalog alias best@prod good/{step}"),
+        ));
+        let used = dagmar(&project, "run use.yaml --logs");
+        assert!(used.out.contains(expected), "{used:?}");
+    }
+
+    // The body succeeds, but the step that computes its result does not.
+    assert_exit(dagmar(&project, "run flow.py --run-id bad -p n=0"), 1, &[]);
+    let refused = dagmar(&project, "catalog alias best@prod bad/builds");
+    assert_fails(&refused, "has not succeeded");
 }
 
 #[test]

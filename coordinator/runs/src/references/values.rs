@@ -4,21 +4,22 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use dagmar_api::RunLog;
+use dagmar_api::{RunLog, no_such_step};
 use dagmar_common::artifact::Artifact;
 use dagmar_common::data::DataRef;
 use dagmar_common::error::{Code, Error, sanitize};
-use dagmar_common::graph::{Task, decode_result};
+use dagmar_common::graph::{Graph, Task, decode_result};
 use dagmar_common::markers::has_markers;
 use dagmar_common::output::OutputKind;
+use dagmar_common::parameter::is_hidden;
 use dagmar_common::record::artifacts::artifacts_in;
-use dagmar_common::record::{NodeStatus, RunLogEntry};
+use dagmar_common::record::{NodeRecord, NodeStatus, RunLogEntry};
 use dagmar_common::step_path::format_step_reference;
 use dagmar_common::value::Value;
 
 use super::expressions;
 use crate::archive::Archive;
-use crate::steps::find_step;
+use crate::steps::{find_step, for_each_step};
 
 /// How many outputs an error message lists.
 const LISTED_OUTPUTS_MAX: usize = 10;
@@ -90,7 +91,10 @@ fn of_run(run_log: RunLog, name: &str) -> Result<Value, Error> {
 fn of_step(run_log: RunLog, path: &str, output: Option<&str>) -> Result<Value, Error> {
     let owner = format_step_reference(&run_log.record.run_id, path);
     let graph = run_log.decode_graph()?;
-    let step = find_step(run_log, path)?;
+    let step = match DynamicFunction::at(&graph, path) {
+        Some(function) => function.read(run_log)?,
+        None => find_step(run_log, path)?,
+    };
     if step.status != NodeStatus::Succeeded {
         let message = format!("{owner} has not succeeded");
         return Err(Error::new(Code::Usage, message).with_help(format!("dagmar show {owner}")));
@@ -105,6 +109,10 @@ fn of_step(run_log: RunLog, path: &str, output: Option<&str>) -> Result<Value, E
     }
 
     let mut outputs = returned_values(&step.outputs);
+    // A composite also collects the hidden values that generated steps pass to each other.
+    if graph.task_at(path).is_none() && outputs.keys().any(|name| !is_hidden(name)) {
+        outputs.retain(|name, _| !is_hidden(name));
+    }
     if outputs.is_empty() {
         outputs = stored_artifacts(&step.outputs);
     }
@@ -115,6 +123,62 @@ fn of_step(run_log: RunLog, path: &str, output: Option<&str>) -> Result<Value, E
         Error::new(Code::Usage, format!("{owner} has no outputs"))
             .with_help("let the step return a value, or store a file with `catalog.put`")
     })
+}
+
+/// The two steps that run a `@dynamic` function: its body, and the section with what it calls.
+struct DynamicFunction<'a> {
+    body_path: &'a str,
+    section_path: String,
+    /// The output that holds what the function returns.
+    result: &'a str,
+}
+
+impl<'a> DynamicFunction<'a> {
+    fn at(graph: &'a Graph, path: &'a str) -> Option<Self> {
+        let body = graph.resolve_path(path)?.pop()?;
+        let calls = graph.calls_section(body.section, body.node)?;
+        let siblings = graph.section(body.section);
+        let prefix = path.strip_suffix(siblings.name(body.node))?;
+        Some(DynamicFunction {
+            body_path: path,
+            section_path: format!("{prefix}{}", siblings.name(calls)),
+            result: graph.task_at(path)?.returns.last()?.name.as_str(),
+        })
+    }
+
+    /// Reads both steps as one task, which has returned the function's result and nothing else.
+    fn read(&self, run_log: RunLog) -> Result<NodeRecord, Error> {
+        let mut body = None;
+        let mut section = None;
+        for_each_step(run_log.entries, |step| {
+            if *step.path == *self.body_path {
+                body = Some(step);
+            } else if *step.path == *self.section_path {
+                section = Some(step);
+            }
+            Ok(())
+        })?;
+        let (Some(mut body), Some(section)) = (body, section) else {
+            return Err(no_such_step(&run_log.record.run_id, self.body_path));
+        };
+
+        if body.status == NodeStatus::Succeeded {
+            body.status = section.status;
+        }
+        body.outputs.retain(|(key, _)| {
+            let returned = OutputKind::Parameter.name_in(key);
+            returned.is_none_or(|name| name == self.result)
+        });
+        // A function that never waits returns a placeholder, which its section overwrites.
+        for (key, value) in &mut body.outputs {
+            if OutputKind::Parameter.name_in(key).is_some()
+                && let Some(computed) = find(&section.outputs, key)
+            {
+                *value = computed.clone();
+            }
+        }
+        Ok(body)
+    }
 }
 
 /// The Python SDK stores a tuple that a task returns as the outputs `NAME__0`, `NAME__1` and so on.
