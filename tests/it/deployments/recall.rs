@@ -104,6 +104,27 @@ fn a_bad_child_makes_its_parent_and_only_later_children_stale() {
 }
 
 #[test]
+fn a_recalled_child_partition_is_repaired_through_its_parent() {
+    let deployer = Deployer::new();
+    let call = "steps: {call: {type: run, pipeline: child, returns: [n]}}";
+    deployer.deploy("child", &format!("{DAILY}{STEPS}"), &[]);
+    deployer.deploy("parent", &format!("{DAILY}{call}"), &[]);
+    let states =
+        || ["child", "parent"].map(|name| partition(&deployer, name, DAY)["state"].clone());
+    assert_success(deployer.dagmar(&format!("backfill parent {DAY} --wait")));
+
+    let child = run_of(&deployer, "child");
+    deployer.json(&format!("catalog invalidate {child} -m wrong"));
+    assert_eq!(states(), ["failed", "stale"]);
+
+    assert_success(deployer.dagmar(&format!("retry {child}")));
+    assert_eq!(states(), ["succeeded", "stale"]);
+
+    assert_success(deployer.dagmar("backfill --stale --wait"));
+    assert_eq!(states(), ["succeeded"; 2]);
+}
+
+#[test]
 fn retention_keeps_the_watermark_for_the_next_partition() {
     let deployer = Deployer::new();
     let watermark = "name: load\nparameters: {since: {ref: load, offset: -2, default: 0}}";
