@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use dagmar_common::graph::{GPU_SHARE, GPUS, WHOLE_GPU, amount_of};
 use dagmar_common::ids::{Fence, RequestId, RunId, RunNo, WorkerId};
-use dagmar_common::lease::{ExitReason, Outcome, StartTrial, ToWorker, TrialStatus};
+use dagmar_common::lease::{AddedWork, ExitReason, Outcome, StartTrial, ToWorker, TrialStatus};
 use dagmar_common::limits::CRASH_LIMIT;
 use dagmar_common::record::NodeStatus;
 use dagmar_coordinator_core::command::{Command, CommandBatch};
@@ -46,6 +46,10 @@ pub struct LeaseChecker {
     retries: BTreeSet<RequestId>,
     /// Workers whose outcomes no longer count.
     removed: BTreeSet<WorkerId>,
+    /// Workers that were drained at some time.
+    drained: BTreeSet<WorkerId>,
+    /// The trials of functions that may start again.
+    evictable: BTreeSet<Fence>,
     pub outcomes: u64,
 }
 
@@ -66,6 +70,11 @@ impl LeaseChecker {
             "fence {} twice",
             start.fence
         );
+
+        let is_function = matches!(start.added_work, Some(AddedWork::Calls { .. }));
+        if is_function && !start.task.guarantees.at_most_once {
+            self.evictable.insert(start.fence);
+        }
     }
 
     /// Records a grant. From now on, every outcome under an older fence is stale.
@@ -242,10 +251,21 @@ impl LeaseChecker {
                     self.stopped.extend(ids.cloned());
                     continue;
                 }
+                Command::Drain {
+                    worker,
+                    enabled: true,
+                } => {
+                    self.drained.insert(*worker);
+                    continue;
+                }
                 _ => continue,
             };
             for outcome in outcomes {
                 match verdicts.get(&outcome.fence) {
+                    Some(true) if self.may_be_eviction(*worker, outcome) => {
+                        self.latest_fences
+                            .retain(|_, latest| *latest != outcome.fence);
+                    }
                     Some(true) => self.on_recorded(outcome),
                     Some(false) if self.removed.contains(worker) => {}
                     Some(false) => self.check_rejection(outcome.fence),
@@ -253,6 +273,13 @@ impl LeaseChecker {
                 }
             }
         }
+    }
+
+    /// A drain can stop a waiting function. That ends its lease, and not its attempt.
+    fn may_be_eviction(&self, worker: WorkerId, outcome: &Outcome) -> bool {
+        outcome.status == TrialStatus::Cancelled
+            && self.drained.contains(&worker)
+            && self.evictable.contains(&outcome.fence)
     }
 
     fn on_recorded(&mut self, outcome: &Outcome) {
