@@ -37,7 +37,7 @@ impl WaitObserver {
     pub fn report_changes(&mut self, coordinator: &DriverHandle) -> Result<(), DriverStopped> {
         self.report.until = clock::boot().0;
         let waits = coordinator.read(|state| state.local_waits())?;
-        if waits.needs.is_empty() {
+        if waits.needs.is_empty() && self.report.steps.is_empty() {
             return Ok(());
         }
         self.update_resources(&waits.needs);
@@ -104,8 +104,18 @@ impl WaitObserver {
             self.files.publish(&content)?;
         }
 
+        // Any user can write a report that takes hours to evaluate. That must not stop a run which
+        // shares nothing with that user.
+        let mut others = self.read_reports(|user| self.may_take_locks(user))?;
+        if self.report.depends_on_gpus(&others) {
+            others.extend(self.read_reports(|user| !self.may_take_locks(user))?);
+        }
+        Ok(others)
+    }
+
+    fn read_reports(&self, accepts_owner: impl Fn(u32) -> bool) -> io::Result<Vec<WaitReport>> {
         let mut others = Vec::new();
-        for file in self.files.of_other_runs()? {
+        for file in self.files.of_other_runs(accepts_owner)? {
             let Ok(mut report) = decode::<WaitReport>(&file.content) else {
                 continue;
             };

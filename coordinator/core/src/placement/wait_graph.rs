@@ -85,15 +85,33 @@ type Blockers = BTreeMap<StepIndex, Steps>;
 /// The index of the run that asks.
 const OWN: usize = 0;
 
+/// A run renews its report several times a second. One that is suspended or dead does not, and its
+/// steps may have ended since. Without its report, other steps wait for the real locks.
+const REPORT_LIFETIME_MICROS: u64 = 10_000_000;
+
 struct WaitGraph<'a> {
     reports: Vec<&'a WaitReport>,
 }
 
 impl WaitReport {
+    /// Whether runs in other directories can matter to this one. They share only GPUs with it, but
+    /// a cycle can pass through a neighbour that holds one.
+    pub fn depends_on_gpus(&self, others: &[WaitReport]) -> bool {
+        let mut steps_of_neighbours = others
+            .iter()
+            .filter(|other| other.directory == self.directory)
+            .flat_map(|other| &other.steps);
+        !self.gpus.is_empty() || steps_of_neighbours.any(|step| !step.gpus.is_empty())
+    }
+
     /// The verdict for the run of this report, whose steps have these `needs`.
     pub fn verdict(&self, needs: &BTreeSet<StepNeed>, others: &[WaitReport]) -> WaitVerdict {
+        // A report from the future is from before the last boot.
+        let current = others
+            .iter()
+            .filter(|other| other.until.abs_diff(self.until) <= REPORT_LIFETIME_MICROS);
         let graph = WaitGraph {
-            reports: std::iter::once(self).chain(others).collect(),
+            reports: std::iter::once(self).chain(current).collect(),
         };
         let all = graph.all_steps();
 

@@ -107,3 +107,29 @@ fn directories_share_gpus_but_no_pools() {
         assert_eq!(victims(&reports).len(), victim_count);
     }
 }
+
+#[test]
+fn a_report_that_is_not_renewed_keeps_nothing() {
+    const MINUTE: u64 = 60_000_000;
+    let needs = BTreeSet::from([StepNeed::Pool(pool(1))]);
+    let mut reports = runs(&[(0, 1), (1, 0)]);
+    reports[0].until = MINUTE;
+    for (until, kept_count) in [(0, 0), (MINUTE - 1, 1), (MINUTE + 1, 1), (2 * MINUTE, 0)] {
+        reports[1].until = until;
+        let verdict = reports[0].verdict(&needs, &reports[1..]);
+        assert_eq!(verdict.kept.len(), kept_count, "{until}");
+    }
+}
+
+#[test]
+fn only_gpus_connect_a_run_to_other_directories() {
+    let mut others = runs(&[(0, 1), (1, 0)]);
+    let mut own = others.remove(0);
+    assert!(!own.depends_on_gpus(&others));
+    others[0].steps[0].gpus = vec!["gpu".to_owned()];
+    assert!(own.depends_on_gpus(&others));
+    others[0].directory = "other".to_owned();
+    assert!(!own.depends_on_gpus(&others));
+    own.gpus = vec!["gpu".to_owned()];
+    assert!(own.depends_on_gpus(&others));
+}
