@@ -12,7 +12,7 @@ import signal
 import subprocess
 from collections.abc import Sequence
 from contextlib import ExitStack, closing, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
@@ -23,10 +23,6 @@ from bed.proxy import Proxy
 from bed.s3 import BUCKET, S3Server, client_variables
 
 COORDINATOR_DISK = 200 * MB
-
-#: The processes that a worker starts for itself inherit this variable, which identifies them.
-#: The prefix keeps it out of cache keys.
-_WORKER_VARIABLE = "DAGMAR_TEST_BED_WORKER"
 
 
 @dataclass
@@ -40,6 +36,7 @@ class Options:
     worker_flags: Sequence[str] = ()
     #: The size of each worker's disk. By default, workers use the disk of the machine.
     worker_disk: int | None = None
+    worker_variables: dict[str, str] = field(default_factory=dict)
 
 
 class Coordinator(Daemon):
@@ -89,18 +86,25 @@ class Worker(Daemon):
             *bed.options.worker_flags,
             *flags,
         ]
-        variables = {_WORKER_VARIABLE: str(data)}
-        super().__init__(command, bed.root / f"{name}.log", variables)
+        super().__init__(command, bed.root / f"{name}.log", bed.options.worker_variables)
+        # Supervisors inherit no variables, but the working directory, which so identifies them.
+        self.cwd = bed.root / f"{name}.cwd"
+        self.cwd.mkdir()
 
     def destroy(self) -> None:
-        """Kills the worker and its supervisor, which by design survives `kill`."""
+        """Kills the worker with its supervisors and steps, which by design survive `kill`."""
         self.kill()
-        marker = f"{_WORKER_VARIABLE}={self.data}".encode()
-        for process in Path("/proc").glob("[0-9]*"):
-            # A process may exit at any time during this search.
-            with suppress(OSError):
-                if marker in (process / "environ").read_bytes().split(b"\0"):
-                    os.kill(int(process.name), signal.SIGKILL)
+        # Supervisors go first, or they would record the deaths of steps as failures.
+        _kill_processes_in(self.cwd)
+        _kill_processes_in(self.data)
+
+
+def _kill_processes_in(directory: Path) -> None:
+    for process in Path("/proc").glob("[0-9]*"):
+        # A process may exit at any time during this search.
+        with suppress(OSError):
+            if (process / "cwd").readlink().is_relative_to(directory):
+                os.kill(int(process.name), signal.SIGKILL)
 
 
 class Bed:
@@ -114,7 +118,7 @@ class Bed:
         self.workers: list[Worker] = []
         self._numbers = itertools.count(1)
         self._cleanup = ExitStack()
-        self._variables = {"HOME": str(self.directory("home"))}
+        self.admin_variables = {"HOME": str(self.directory("home"))}
 
         self.s3 = S3Server(options.s3, root)
         self._cleanup.callback(self.s3.daemon.kill)
@@ -216,13 +220,15 @@ class Bed:
 
     def dagmar(self, *arguments: object, cwd: Path | None = None) -> str:
         """Runs a command that must succeed, and returns its output."""
-        return run(self.program, *arguments, variables=self._variables, cwd=cwd or self.root)
+        return run(self.program, *arguments, variables=self.admin_variables, cwd=cwd or self.root)
 
     def attempt(
         self, *arguments: object, cwd: Path | None = None
     ) -> subprocess.CompletedProcess[str]:
         """Runs a command that may fail."""
-        return attempt(self.program, *arguments, variables=self._variables, cwd=cwd or self.root)
+        return attempt(
+            self.program, *arguments, variables=self.admin_variables, cwd=cwd or self.root
+        )
 
     def json(self, *arguments: object) -> Any:
         return json.loads(self.dagmar(*arguments, "-o", "json"))
@@ -230,7 +236,7 @@ class Bed:
     def background(self, *arguments: object) -> Daemon:
         """Starts a command, and does not wait for it."""
         log = self.root / f"{self.unique('command')}.out"
-        command = Daemon([self.program, *arguments], log, self._variables)
+        command = Daemon([self.program, *arguments], log, self.admin_variables)
         self._cleanup.callback(command.kill)
         command.start()
         return command
@@ -286,4 +292,4 @@ class Bed:
         token.touch(mode=0o600)
         token.write_text(self.dagmar("token", "create", "admin", "--name=ada", "--quiet", *access))
         self.dagmar("context", "add", "bed", self.addresses(), f"--token-file={token}")
-        self._variables["DAGMAR_ADDR"] = "bed"
+        self.admin_variables["DAGMAR_ADDR"] = "bed"

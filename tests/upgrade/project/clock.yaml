@@ -1,0 +1,5 @@
+on:
+  schedule: "* * * * *"
+steps:
+  tick:
+    command: echo "$DAGMAR_SCHEDULED_TIME"

@@ -1,0 +1,3 @@
+steps:
+  review:
+    type: approval

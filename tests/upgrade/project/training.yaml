@@ -1,0 +1,4 @@
+steps:
+  train:
+    command: echo 1 | tee epoch.txt
+    keep: [epoch.txt]
