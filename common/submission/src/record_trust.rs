@@ -23,7 +23,8 @@ pub enum Origin<'a> {
 /// as in "RUN belongs to anna".
 #[derive(Debug, PartialEq, Eq)]
 pub enum Foreign {
-    /// It was imported, or came with a copy of the directory.
+    /// It was imported, or came with a copy of the directory. Dagmar 0.1.0 did not mark its own runs,
+    /// so they look the same.
     Imported,
     OtherUser(String),
     /// Others may have written parts of the record: the run has no known owner, comes from a
@@ -115,7 +116,9 @@ impl<'a> OwnRecord<'a> {
 impl fmt::Display for Foreign {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Foreign::Imported => f.write_str("was not submitted in this directory"),
+            Foreign::Imported => {
+                f.write_str("was not submitted in this directory (or is from Dagmar 0.1.0)")
+            }
             Foreign::OtherUser(name) => write!(f, "belongs to {name}"),
             Foreign::Shared => f.write_str("was not submitted by you alone"),
             Foreign::OutsideProject => f.write_str("has its pipeline outside this project"),
