@@ -28,10 +28,12 @@ jobs:
         with:
           persist-credentials: false
       - id: names
+        env:
+          REGISTRY_HOST: ${{ vars.REGISTRY_HOST || 'localhost' }}
         run: |
           version=$(deploy/packages/version)
           echo "version=$version" >>"$GITHUB_OUTPUT"
-          echo "registry=ghcr.io/${GITHUB_REPOSITORY_OWNER,,}" >>"$GITHUB_OUTPUT"
+          echo "registry=$REGISTRY_HOST/${GITHUB_REPOSITORY_OWNER,,}" >>"$GITHUB_OUTPUT"
       - name: Check the tag against the version and the changelog
         if: github.ref_type == 'tag'
         run: deploy/packages/notes "$GITHUB_REF_NAME" "$GITHUB_SERVER_URL/$GITHUB_REPOSITORY" >notes.md
@@ -110,7 +112,7 @@ jobs:
           path: release
 
   registry:
-    if: github.ref_type == 'tag' && vars.PUBLISH == 'true'
+    if: github.ref_type == 'tag' && vars.REGISTRY_HOST != ''
     needs: [plan, collect]
     runs-on: ubuntu-24.04
     timeout-minutes: 20
@@ -128,8 +130,8 @@ jobs:
         env:
           TOKEN: ${{ github.token }}
         run: |
-          docker login ghcr.io --username "$GITHUB_ACTOR" --password-stdin <<<"$TOKEN"
-          helm registry login ghcr.io --username "$GITHUB_ACTOR" --password-stdin <<<"$TOKEN"
+          docker login "${REGISTRY%%/*}" --username "$GITHUB_ACTOR" --password-stdin <<<"$TOKEN"
+          helm registry login "${REGISTRY%%/*}" --username "$GITHUB_ACTOR" --password-stdin <<<"$TOKEN"
       # There is no tag `latest`: a restart must not upgrade a daemon.
       - name: Push the images
         run: |
