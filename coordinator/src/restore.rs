@@ -19,6 +19,7 @@ use dagmar_common::record::RunStatus;
 use dagmar_common::time::WallTime;
 use dagmar_coordinator_core::command::{Command, CommandBatch, LogPosition, WorkerHello};
 use dagmar_coordinator_core::effect::ApplyOutput;
+use dagmar_coordinator_core::stored::DroppedWork;
 use dagmar_coordinator_core::{LostRun, State};
 use dagmar_daemon::clock;
 use dagmar_replica::durable::BOOTSTRAP;
@@ -49,6 +50,7 @@ pub struct RestoreSummary {
     /// Paused runs, each with the steps that may have run and must not run twice.
     pub paused: Vec<(Namespace, RunId, Vec<String>)>,
     pub lost_runs: Vec<LostRun>,
+    pub dropped: DroppedWork,
     /// Describes the objects of the store that could not be read.
     pub damage: Vec<String>,
     /// The last entry of the old log that is known.
@@ -97,6 +99,7 @@ impl RestoredCluster {
             .later_state
             .as_ref()
             .filter(|later| later.is_same_cluster(&state));
+        let dropped = dropped_work(&state, successor);
         // Workers get new ids in the new cluster. Remember which were draining, to drain them again.
         let drained = draining_workers(&state);
         // This ends all leases, since the old cluster may still be running somewhere.
@@ -137,6 +140,7 @@ impl RestoredCluster {
             live_runs: live.count(),
             paused,
             lost_runs,
+            dropped,
             damage: evidence.damage,
             last_index,
         };
@@ -174,6 +178,26 @@ impl RestoredCluster {
         rename_durably(log_dir, old_log_dir)?;
         rename_durably(&staged, log_dir)
     }
+}
+
+/// What a cluster of 0.1.0 has left unfinished. It may have accepted runs after the backup.
+fn dropped_work(state: &State, successor: Option<&State>) -> DroppedWork {
+    let mut dropped = state.dropped_work().clone();
+    let known: BTreeSet<_> = state
+        .dropped_work()
+        .runs
+        .iter()
+        .map(|run| (&run.namespace, &run.id))
+        .collect();
+    for run in successor
+        .iter()
+        .flat_map(|later| &later.dropped_work().runs)
+    {
+        if !known.contains(&(&run.namespace, &run.id)) {
+            dropped.runs.push(run.clone());
+        }
+    }
+    dropped
 }
 
 fn end_finished_runs(state: &mut State, evidence: &Evidence) {

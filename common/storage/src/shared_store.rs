@@ -8,6 +8,7 @@
 
 mod blobs;
 mod chunk_lists;
+mod copy;
 pub mod epochs;
 pub(crate) mod presign;
 

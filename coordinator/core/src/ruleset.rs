@@ -214,7 +214,7 @@ impl Ruleset {
     /// The rule set recorded in a log; None if this build does not support it.
     pub(crate) fn from_overrides(level: u32, overrides: &[(u8, u64)]) -> Option<Self> {
         if level == RETIRED_LEVEL {
-            // Only a backup without runs gets here, and the first leader sets its own rules.
+            // The runs of such a backup are dropped, and the first leader sets its own rules.
             return Some(Ruleset::baseline());
         }
 

@@ -112,6 +112,7 @@ pub struct CoordinatorArguments {
     ///
     /// Use the same list on every host. Omit it to run a single coordinator.
     #[arg(long, value_name = "ADDRESSES", value_delimiter = ',', value_parser = Address::parse)]
+    #[arg(global = true)]
     pub members: Vec<Address>,
     /// Elect a new leader after this time without contact with the current leader
     ///
@@ -181,19 +182,7 @@ pub enum CoordinatorAction {
         own: Option<Address>,
     },
     /// Restore the latest backup of a cluster into an empty --data, as a new cluster
-    Restore {
-        /// Store of the old cluster, such as s3://BUCKET/PREFIX, or a backup file
-        #[arg(value_name = "FROM")]
-        from: String,
-        /// Only verify the backup and the files that it needs, and write nothing
-        ///
-        /// The files of a backup file are looked up in --store, or else in --data.
-        #[arg(long, conflicts_with = "take_over")]
-        check: bool,
-        /// Take the store from the old cluster, which stops permanently if it still runs
-        #[arg(long)]
-        take_over: bool,
-    },
+    Restore(RestoreArguments),
     /// Create a new cluster from this coordinator's data after the permanent loss of a majority
     Recover {
         /// Perform the recovery; without this flag, only report what may be lost
@@ -203,6 +192,29 @@ pub enum CoordinatorAction {
         #[arg(long)]
         take_over: bool,
     },
+}
+
+#[derive(Clone, Debug, clap::Args)]
+pub struct RestoreArguments {
+    /// Store of the old cluster, such as s3://BUCKET/PREFIX, or a backup file
+    #[arg(value_name = "FROM")]
+    pub from: String,
+    /// Only verify the backup and the files that it needs, and write nothing
+    ///
+    /// The files of a backup file are looked up in --store, or else in --data.
+    #[arg(long, conflicts_with = "take_over")]
+    pub check: bool,
+    /// Take the store from the old cluster, which stops permanently if it still runs
+    #[arg(long)]
+    pub take_over: bool,
+    /// Data directory of a stopped coordinator of 0.1.0, which is copied to --data
+    ///
+    /// FROM must be a backup file. A store is copied to --store, once all --members have stopped.
+    #[arg(long, value_name = "DIR", conflicts_with_all = ["check", "take_over"])]
+    pub upgrade_from: Option<PathBuf>,
+    /// Drop the open runs in a backup of 0.1.0, instead of refusing it
+    #[arg(long)]
+    pub abandon_runs: bool,
 }
 
 impl CoordinatorArguments {

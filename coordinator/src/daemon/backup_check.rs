@@ -10,14 +10,15 @@ use tokio::runtime::Handle;
 
 use super::recovery::{self, is_url};
 use super::restore_report::{contents, print_line};
-use super::{CoordinatorArguments, leaked_runtime};
+use super::{CoordinatorArguments, RestoreArguments, leaked_runtime};
 use crate::raft::backup;
 use crate::restore::{self, BlobLocation, Depth, Evidence, Inventory, RestoredCluster};
 
 /// A running cluster may replace a segment of its history while the check reads it.
 const ATTEMPTS_MAX: u32 = 5;
 
-pub fn check(source: &str, arguments: &CoordinatorArguments) -> Result<(), Error> {
+pub fn check(options: &RestoreArguments, arguments: &CoordinatorArguments) -> Result<(), Error> {
+    let source = options.from.as_str();
     let runtime = leaked_runtime()?.handle();
     let url = if is_url(source) {
         Some(source)
@@ -39,6 +40,7 @@ pub fn check(source: &str, arguments: &CoordinatorArguments) -> Result<(), Error
             restored => break restored?,
         }
     };
+    recovery::refuse_open_runs(&restored.summary.dropped, options)?;
     print_line(&format!(
         "a restore would create a cluster {}",
         contents(&restored.summary)

@@ -56,8 +56,8 @@ impl DataOwner {
             .unwrap_or(&data_dir);
         let is_new = match &arguments.action {
             Some(CoordinatorAction::Init) => is_unused(&data_dir, None),
-            Some(CoordinatorAction::Restore { from, .. }) => {
-                is_unused(&data_dir, Path::new(from).file_name())
+            Some(CoordinatorAction::Restore(options)) => {
+                is_unused(&data_dir, Path::new(&options.from).file_name())
             }
             _ => false,
         };

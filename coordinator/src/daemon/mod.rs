@@ -12,6 +12,7 @@ mod file_ownership;
 mod host_memory;
 mod recovery;
 mod restore_report;
+mod upgrade;
 
 use std::net::SocketAddr;
 use std::path::Path;
@@ -20,7 +21,7 @@ use std::time::Duration;
 use std::{fs, io};
 
 use addresses::{external_address, listen, listen_error, ui_url};
-pub use arguments::{CoordinatorAction, CoordinatorArguments};
+pub use arguments::{CoordinatorAction, CoordinatorArguments, RestoreArguments};
 use cluster_member::ClusterMember;
 use dagmar_client::connection::{Address, install_crypto_provider};
 use dagmar_common::error::{Code, Error};
@@ -99,20 +100,24 @@ pub fn run(arguments: &CoordinatorArguments) -> Result<(), Error> {
     dagmar_daemon::raise_open_file_limit();
     install_crypto_provider();
     // A check comes before everything that creates a directory or a file.
-    if let Some(CoordinatorAction::Restore {
-        from, check: true, ..
-    }) = &arguments.action
+    if let Some(CoordinatorAction::Restore(options)) = &arguments.action
+        && options.check
     {
-        return backup_check::check(from, arguments);
+        return backup_check::check(options, arguments);
     }
     let arguments = &cluster_member::resolve_member_list(arguments)?;
     // Refuse the data of a pre-release build, which the log's watermark file reveals.
     let watermark = LocalLogStore::watermark(&arguments.data.join("log"));
     prerelease::check_directory(&arguments.data, [watermark])?;
     let owner = file_ownership::DataOwner::find(arguments);
-    cluster_member::check_arguments(arguments)?;
-    let data_dir = prepare_data_dir(&arguments.data)?;
-    let result = dispatch(arguments, &data_dir);
+    let result = if let Some(CoordinatorAction::Restore(options)) = &arguments.action
+        && let Some(old_dir) = &options.upgrade_from
+    {
+        upgrade::upgrade(old_dir, options, arguments)
+    } else {
+        cluster_member::check_arguments(arguments)?;
+        dispatch(arguments, &prepare_data_dir(&arguments.data)?)
+    };
     // Change the owner even after a failure, since a failed command leaves files too.
     let chowned = owner.map_or(Ok(()), |owner| owner.chown_files());
     result.and(chowned)
@@ -120,7 +125,7 @@ pub fn run(arguments: &CoordinatorArguments) -> Result<(), Error> {
 
 fn dispatch(arguments: &CoordinatorArguments, data: &Path) -> Result<(), Error> {
     // Check first, because `open` would create a new CA.
-    if matches!(arguments.action, Some(CoordinatorAction::Restore { .. })) {
+    if matches!(arguments.action, Some(CoordinatorAction::Restore(_))) {
         recovery::require_authority(data)?;
     }
     let authority = Arc::new(CertificateAuthority::open(data)?);
@@ -131,9 +136,7 @@ fn dispatch(arguments: &CoordinatorArguments, data: &Path) -> Result<(), Error> 
             tracing::info!(cluster, %data, "certificate authority is ready");
             Ok(())
         }
-        Some(CoordinatorAction::Restore {
-            from, take_over, ..
-        }) => recovery::restore(from, *take_over, data),
+        Some(CoordinatorAction::Restore(options)) => recovery::restore(options, data),
         Some(CoordinatorAction::Recover { force, take_over }) => {
             recovery::recover(*force, *take_over, data)
         }
@@ -164,6 +167,7 @@ fn run_daemon(
 
     // A takeover takes a while. With the port open, clients would wait instead of trying another.
     if recovery::is_pending(data_dir)? {
+        recovery::require_intended_store(arguments.store.as_deref(), data_dir)?;
         let named = runtime.block_on(open_store(arguments, authority.cluster(), data_dir))?;
         let store = named.map(|named| named.store);
         recovery::finish_pending(store.as_ref(), data_dir, runtime.handle())?;

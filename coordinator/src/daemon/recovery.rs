@@ -11,15 +11,17 @@ use std::time::Duration;
 
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::ClusterId;
+use dagmar_common::record::display::format_count;
 use dagmar_common::time::WallTime;
 use dagmar_coordinator_core::State;
+use dagmar_coordinator_core::stored::DroppedWork;
 use dagmar_daemon::{clock, host_name};
 use dagmar_storage::epochs::EpochClaim;
 use dagmar_storage::{SharedStore, files};
 use tokio::runtime::{Handle, Runtime};
 
 use super::restore_report::{print_summary, warnings};
-use super::{STORE_FILE, leaked_runtime};
+use super::{RestoreArguments, STORE_FILE, leaked_runtime};
 use crate::auth::authority::CertificateAuthority;
 use crate::raft::backup::{self, StoredBackup};
 use crate::raft::store::LocalLogStore;
@@ -29,7 +31,9 @@ use crate::restore::{self, BlobLocation, Depth, Evidence, Inventory, RestoredClu
 /// which that start repeats the restore, this time with the store.
 const PENDING_FILE: &str = "restored.backup";
 /// Exists beside [`PENDING_FILE`] if the operator has allowed the first start to take over.
+/// It is empty, or has the URL of the only store that is meant.
 const TAKEOVER_FILE: &str = "restored.take-over";
+pub const LOST_AFTER_BACKUP: &str = "only changes made after the backup was taken are lost";
 const LOCK_ATTEMPTS_MAX: u32 = 100;
 const LOCK_RETRY_DELAY: Duration = Duration::from_millis(20);
 
@@ -56,7 +60,7 @@ pub fn exclude_restores(data_dir: &Path) -> Result<File, Error> {
     Ok(directory)
 }
 
-fn exclude_daemons(data_dir: &Path) -> Result<File, Error> {
+pub fn exclude_daemons(data_dir: &Path) -> Result<File, Error> {
     let directory =
         File::open(data_dir).map_err(|error| Error::storage("lock", data_dir, &error))?;
     // A daemon that was killed a moment ago may not be gone yet.
@@ -83,7 +87,7 @@ pub fn is_url(source: &str) -> bool {
 }
 
 /// Creates a new cluster from a backup in a file or a store.
-pub fn restore(source: &str, may_take_over: bool, data_dir: &Path) -> Result<(), Error> {
+pub fn restore(options: &RestoreArguments, data_dir: &Path) -> Result<(), Error> {
     if !LocalLogStore::is_uninitialized(&data_dir.join("log")) {
         return Err(
             Error::new(Code::Usage, "this coordinator already has a log")
@@ -94,23 +98,25 @@ pub fn restore(source: &str, may_take_over: bool, data_dir: &Path) -> Result<(),
 
     let _lock = exclude_daemons(data_dir)?;
     let runtime = leaked_runtime()?.handle();
-    if is_url(source) {
-        restore_from_store(source, may_take_over, data_dir, runtime)
+    if is_url(&options.from) {
+        restore_from_store(options, data_dir, runtime)
     } else {
-        restore_from_file(Path::new(source), may_take_over, data_dir, runtime)
+        restore_from_file(options, data_dir, runtime)
     }
 }
 
 fn restore_from_store(
-    url: &str,
-    may_take_over: bool,
+    options: &RestoreArguments,
     data_dir: &Path,
     runtime: &Handle,
 ) -> Result<(), Error> {
+    let url = &options.from;
     let store = SharedStore::open(url)?;
     // A takeover cannot be undone, so first make sure that there is something to restore.
-    newest_backup(&runtime.block_on(store.read_only())?, runtime)?;
-    if !may_take_over {
+    let newest = newest_backup(&runtime.block_on(store.read_only())?, runtime)?;
+    refuse_open_runs(newest.state.dropped_work(), options)?;
+    drop(newest);
+    if !options.take_over {
         return Err(takeover_error(url)
             .with_help("--check    verifies the backup, and writes nothing")
             .with_help("--take-over    if the old cluster is lost, or may be stopped"));
@@ -132,25 +138,52 @@ fn restore_from_store(
 }
 
 fn restore_from_file(
-    file: &Path,
-    may_take_over: bool,
+    options: &RestoreArguments,
     data_dir: &Path,
     runtime: &Handle,
 ) -> Result<(), Error> {
+    let file = Path::new(&options.from);
     let location = BlobLocation::DataDir(data_dir);
     let state = backup::load_file(file)?;
     let evidence = evidence_in(location, &state, runtime)?;
     let mut restored = RestoredCluster::new(state, restore::new_cluster_id()?, evidence)?;
+    refuse_open_runs(&restored.summary.dropped, options)?;
 
     // The log comes last, so that it can never start without being reconciled.
-    let bytes = std::fs::read(file).map_err(|error| Error::storage("read", file, &error))?;
-    set_takeover(data_dir, may_take_over)?;
-    files::replace_durably(&data_dir.join(PENDING_FILE), &bytes)?;
+    set_takeover(data_dir, options.take_over)?;
+    set_pending(data_dir, file)?;
     restored.create_log(&data_dir.join("log"))?;
 
-    let problems = missing_local_files(&mut restored, may_take_over, data_dir, runtime);
-    let lost = "only changes made after the backup was taken are lost";
-    print_summary(&restored.summary, lost, &problems)
+    let problems = missing_local_files(&mut restored, options.take_over, data_dir, runtime);
+    print_summary(&restored.summary, LOST_AFTER_BACKUP, &problems)
+}
+
+pub fn refuse_open_runs(dropped: &DroppedWork, options: &RestoreArguments) -> Result<(), Error> {
+    if dropped.runs.is_empty() || options.abandon_runs {
+        return Ok(());
+    }
+    let count = format_count(dropped.runs.len() as u64, "open run");
+    let mut error = Error::new(Code::Older, format!("the cluster of 0.1.0 had {count}"));
+    for run in &dropped.runs {
+        let note = if run.has_ended {
+            " (ended, but not archived yet)"
+        } else {
+            ""
+        };
+        error = error.with_detail(format!("{} in namespace {}{note}", run.id, run.namespace));
+    }
+    Err(error
+        .with_detail("this version cannot continue such runs; nothing was changed")
+        .with_help("with 0.1.0, let them end or cancel them, and take another backup")
+        .with_help("--abandon-runs    drops them, without a record and without cleanup steps"))
+}
+
+/// The URL of the shared store that a coordinator has used last.
+pub fn last_store(data_dir: &Path) -> Result<Option<String>, Error> {
+    let record = files::read_if_exists(&data_dir.join(STORE_FILE))?.unwrap_or_default();
+    let record = String::from_utf8_lossy(&record);
+    let url = record.lines().next().filter(|url| is_url(url));
+    Ok(url.map(str::to_owned))
 }
 
 pub fn newest_backup(store: &SharedStore, runtime: &Handle) -> Result<StoredBackup, Error> {
@@ -200,7 +233,7 @@ fn takeover_error(url: &str) -> Error {
 }
 
 /// Describes the files that the new cluster lacks. The rest of it works, so this is never an error.
-fn missing_files(
+pub fn missing_files(
     restored: &mut RestoredCluster,
     location: BlobLocation<'_>,
     runtime: &Handle,
@@ -230,6 +263,29 @@ fn set_takeover(data_dir: &Path, is_allowed: bool) -> Result<(), Error> {
     }
     files::remove_if_exists(&path)?;
     files::sync(data_dir)
+}
+
+pub fn allow_takeover_of(data_dir: &Path, store: &SharedStore) -> Result<(), Error> {
+    files::replace_durably(&data_dir.join(TAKEOVER_FILE), store.url().as_bytes())
+}
+
+/// Keeps an upgraded coordinator that is started with its old flags from taking over the old store.
+pub fn require_intended_store(url: Option<&str>, data_dir: &Path) -> Result<(), Error> {
+    let intended = files::read_if_exists(&data_dir.join(TAKEOVER_FILE))?.unwrap_or_default();
+    let intended = String::from_utf8_lossy(&intended);
+    if intended.is_empty() || url == Some(&*intended) {
+        return Ok(());
+    }
+    Err(Error::new(
+        Code::Usage,
+        "the upgraded cluster must use its copy of the store",
+    )
+    .with_help(format!("--store {intended}    on every coordinator")))
+}
+
+pub fn set_pending(data_dir: &Path, backup: &Path) -> Result<(), Error> {
+    let bytes = std::fs::read(backup).map_err(|error| Error::storage("read", backup, &error))?;
+    files::replace_durably(&data_dir.join(PENDING_FILE), &bytes)
 }
 
 fn clear_pending(data_dir: &Path) -> Result<(), Error> {
@@ -344,9 +400,8 @@ pub fn recover(force: bool, may_take_over: bool, data_dir: &Path) -> Result<(), 
         mut state,
         last_time,
     } = Survivor::read(&log_dir)?;
-    let used_store = std::fs::read_to_string(data_dir.join(STORE_FILE)).unwrap_or_default();
-    if !may_take_over && let Some(url) = used_store.lines().next().filter(|url| is_url(url)) {
-        return Err(takeover_error(url).with_help("--take-over    if the others are lost"));
+    if !may_take_over && let Some(url) = last_store(data_dir)? {
+        return Err(takeover_error(&url).with_help("--take-over    if the others are lost"));
     }
 
     // The log comes last, so that it can never start without being reconciled.

@@ -2,9 +2,11 @@
 
 use std::io::Write;
 
-use dagmar_common::error::{Code, Error};
+use dagmar_common::error::{Code, Error, shell_quote};
 use dagmar_common::namespace::Namespace;
 use dagmar_common::record::display::format_count;
+use dagmar_common::step_path::format_step_path;
+use dagmar_coordinator_core::deployment::{BackfillFilter, DroppedBackfill};
 
 use crate::restore::RestoreSummary;
 
@@ -52,7 +54,38 @@ pub fn warnings(summary: &RestoreSummary) -> Vec<String> {
             ));
         }
     }
+    for run in &summary.dropped.runs {
+        lines.push(format!(
+            "{} in namespace {} is abandoned",
+            run.id, run.namespace
+        ));
+    }
+    for backfill in &summary.dropped.backfills {
+        lines.push(format!(
+            "an unfinished backfill is dropped. To start it again, run: {}",
+            backfill_command(backfill)
+        ));
+    }
     lines
+}
+
+fn backfill_command(backfill: &DroppedBackfill) -> String {
+    let range = shell_quote(&backfill.range.join(".."));
+    let mut command = format!(
+        "dagmar backfill {} {range} --max {}",
+        backfill.pipeline, backfill.max_runs
+    );
+    match backfill.filter {
+        BackfillFilter::Missing => command += " --missing",
+        BackfillFilter::Failed => command += " --failed",
+        BackfillFilter::Stale => command += " --stale",
+        BackfillFilter::All => {}
+    }
+    for step in &backfill.steps {
+        command += " --step ";
+        command += &shell_quote(&format_step_path(step));
+    }
+    command + &namespace_flag(&backfill.namespace)
 }
 
 pub fn print_line(line: &str) -> Result<(), Error> {

@@ -16,7 +16,7 @@ use dagmar_common::namespace::Namespace;
 use dagmar_common::time::{BootTime, Span, WallTime};
 use dagmar_coordinator_core::State;
 use dagmar_coordinator_core::deployment::Templates;
-use dagmar_coordinator_core::stored::{FrozenState, RestoreError};
+use dagmar_coordinator_core::stored::FrozenState;
 use dagmar_daemon::clock;
 use dagmar_replica::SnapshotMeta;
 use dagmar_replica::durable::BOOTSTRAP;
@@ -26,7 +26,7 @@ use tokio::runtime::Handle;
 
 use crate::raft::driver::snapshot_writer;
 use crate::raft::handle::DriverHandle;
-use crate::raft::replay::{self, RestoreFailure};
+use crate::raft::replay;
 use crate::raft::store::LocalSnapshots;
 
 /// The backup interval, which bounds the work lost if all disks fail.
@@ -330,18 +330,11 @@ fn load(file: &Path, description: &str) -> Result<State, Error> {
     if prerelease::is_prerelease_file(file) {
         return Err(prerelease::error(&format!("the backup {description}")));
     }
-    replay::restore_file(file).map_err(|failure| load_error(&failure).at(description))
-}
-
-fn load_error(failure: &RestoreFailure) -> Error {
-    match failure {
-        RestoreFailure::State(RestoreError::RetiredRuns) => {
-            Error::new(Code::Older, "this backup of Dagmar 0.1.0 has live runs")
-                .with_detail("this version cannot continue them; nothing was changed")
-                .with_help("with 0.1.0, let them end or cancel them, and take another backup")
-        }
-        _ => Error::new(Code::Damaged, "cannot read the backup").with_detail(failure.to_string()),
-    }
+    replay::restore_file(file).map_err(|failure| {
+        Error::new(Code::Damaged, "cannot read the backup")
+            .at(description)
+            .with_detail(failure.to_string())
+    })
 }
 
 /// The name and the time of the newest backup in a store.

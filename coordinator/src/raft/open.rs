@@ -49,9 +49,9 @@ impl OpenError {
         let OpenError::Store(StoreError::Retired { path }) = self else {
             return None;
         };
-        let log = shell_quote(&path.display().to_string());
-        let kept = shell_quote(&format!("{}-0.1.0", path.display()));
-        let data = shell_quote(&path.parent().unwrap_or(path).display().to_string());
+        let directory = path.parent().unwrap_or(path).display();
+        let data = shell_quote(&directory.to_string());
+        let kept = shell_quote(&format!("{directory}-0.1.0"));
 
         let error = Error::new(
             Code::Older,
@@ -61,9 +61,9 @@ impl OpenError {
         .with_detail("this version cannot replay that log; nothing was changed")
         .with_detail("see \"Upgrade from 0.1.0\" in docs/operations/upgrades.md")
         .with_help("dagmar cluster backup FILE    with 0.1.0, once all runs have ended")
-        .with_help(format!("mv {log} {kept}    on every coordinator"))
+        .with_help(format!("mv {data} {kept}    on every coordinator"))
         .with_help(format!(
-            "dagmar coordinator restore FILE --take-over --data {data}    on one of them"
+            "dagmar coordinator restore FILE --upgrade-from {kept} --data {data}    on one of them"
         ));
         Some(error)
     }

@@ -25,7 +25,7 @@ use crate::transfer::{
 };
 use crate::{bucket, store_errors as errors};
 
-const BLOBS_DIR: &str = "blobs";
+pub(super) const BLOBS_DIR: &str = "blobs";
 
 impl SharedStore {
     /// Uploads the missing blobs. When this returns, all of them can be fetched.

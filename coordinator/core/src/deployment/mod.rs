@@ -62,6 +62,7 @@ pub use release::{
     Membership, Release, ReleaseOrigin, Releases, Rollout, RolloutState, Transition,
 };
 pub use restore::HandledEvent;
+pub use retired::DroppedBackfill;
 pub(crate) use retired::decode_retired_rows;
 pub use size_limits::{ExcessiveSize, check_initial_size};
 pub(crate) use table::DeploymentRows;

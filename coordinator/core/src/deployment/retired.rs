@@ -14,10 +14,12 @@ use dagmar_common::graph::{
     AlertRule, Dependency, ObjectTrigger, Partitioning, PipelineSettings, ScheduleTrigger, Triggers,
 };
 use dagmar_common::ids::{Digest, RunId, RunNo};
+use dagmar_common::namespace::Namespace;
 use dagmar_common::partition::{PartitionNo, Period};
 use dagmar_common::record::RunStatus;
 use dagmar_common::time::{Span, WallTime};
 
+use super::BackfillFilter;
 use super::backfill::Backfills;
 use super::build::{Build, Input, InputPartitions, Moment, Stamp};
 use super::due_runs::{DueEvent, DueRun};
@@ -59,14 +61,13 @@ struct OldPipeline {
     _unassigned: Vec<OldUnassignedSuccess>,
     objects: Option<ObjectWatch>,
     due: Vec<OldDueRun>,
-    _backfills: BTreeMap<u64, OldBackfill>,
+    backfills: BTreeMap<u64, OldBackfill>,
     last_run: Option<OldRun>,
     results: LatestResults,
     keyed_runs: VecDeque<(Digest, RunId)>,
     failures: OpenFailures,
-    // Both are empty, because a backup with live runs is refused before this is read.
-    _active: BTreeSet<RunNo>,
-    _queued: BTreeSet<RunNo>,
+    _active: BTreeMap<RunNo, OldAdmittedRun>,
+    _queued: BTreeMap<RunNo, OldAdmittedRun>,
 }
 
 #[derive(Decode)]
@@ -135,6 +136,15 @@ struct OldRun {
 }
 
 #[derive(Decode)]
+struct OldAdmittedRun {
+    _id: RunId,
+    _partition: Option<PartitionNo>,
+    _backfill: Option<u64>,
+    _is_mocked: bool,
+    _sees_whole_partition: bool,
+}
+
+#[derive(Decode)]
 struct OldDueRun {
     ticket: u64,
     _trigger: TriggerKind,
@@ -156,22 +166,54 @@ struct OldBackfill {
     _id: u64,
     _version: u32,
     _range: [PartitionNo; 2],
-    _labels: [String; 2],
-    _filter: u32,
-    _steps: Vec<String>,
-    _max_runs: u32,
+    labels: [String; 2],
+    filter: OldFilter,
+    steps: Vec<String>,
+    max_runs: u32,
     _author: String,
     _created: WallTime,
-    _state: u32,
+    state: OldBackfillState,
     _next: PartitionNo,
     _counts: [u32; 4],
+}
+
+#[derive(Decode)]
+enum OldFilter {
+    All,
+    Missing,
+    Failed,
+}
+
+#[derive(Decode)]
+enum OldBackfillState {
+    Running,
+    Paused,
+    Cancelled,
+    Finished,
+}
+
+/// An unfinished backfill of 0.1.0. It cannot continue, because it has only counted its outcomes.
+#[derive(Clone, Debug)]
+pub struct DroppedBackfill {
+    pub namespace: Namespace,
+    pub pipeline: Arc<str>,
+    /// The labels of its first and last partition.
+    pub range: [String; 2],
+    pub filter: BackfillFilter,
+    /// Dot paths.
+    pub steps: Vec<String>,
+    pub max_runs: u32,
 }
 
 /// The first partition of each pipeline that has partitions.
 type FirstPartitions = BTreeMap<Arc<str>, PartitionNo>;
 
 /// None if the bytes are malformed.
-pub(crate) fn decode_retired_rows(bytes: &[u8]) -> Option<DeploymentRows> {
+pub(crate) fn decode_retired_rows(
+    bytes: &[u8],
+    namespace: &Namespace,
+    dropped: &mut Vec<DroppedBackfill>,
+) -> Option<DeploymentRows> {
     let old: OldRows = encoding::decode(bytes).ok()?;
     let mut first_partitions = FirstPartitions::new();
     for (name, pipeline) in &old.pipelines {
@@ -187,6 +229,9 @@ pub(crate) fn decode_retired_rows(bytes: &[u8]) -> Option<DeploymentRows> {
         ..DeploymentRows::default()
     };
     for (name, pipeline) in old.pipelines {
+        for backfill in pipeline.backfills.values() {
+            dropped.extend(backfill.unless_ended(namespace, &name));
+        }
         let pipeline = pipeline.convert(&first_partitions);
         rows.pipelines.insert(name, Arc::new(pipeline));
     }
@@ -325,11 +370,42 @@ impl OldSettings {
     }
 }
 
+impl OldBackfill {
+    fn unless_ended(&self, namespace: &Namespace, pipeline: &Arc<str>) -> Option<DroppedBackfill> {
+        if matches!(
+            self.state,
+            OldBackfillState::Cancelled | OldBackfillState::Finished
+        ) {
+            return None;
+        }
+        Some(DroppedBackfill {
+            namespace: namespace.clone(),
+            pipeline: pipeline.clone(),
+            range: self.labels.clone(),
+            filter: match self.filter {
+                OldFilter::All => BackfillFilter::All,
+                OldFilter::Missing => BackfillFilter::Missing,
+                OldFilter::Failed => BackfillFilter::Failed,
+            },
+            steps: self.steps.clone(),
+            max_runs: self.max_runs,
+        })
+    }
+}
+
 impl OldRun {
+    /// An open run is abandoned, and may have written a part of its data.
+    fn final_status(&self) -> RunStatus {
+        match self.status {
+            RunStatus::Running => RunStatus::Cancelled,
+            ended => ended,
+        }
+    }
+
     fn convert(&self) -> PipelineRun {
         PipelineRun {
             id: self.id.clone(),
-            status: self.status,
+            status: self.final_status(),
             version: self.version,
             submitted: self.submitted,
         }
@@ -337,6 +413,7 @@ impl OldRun {
 
     /// The backup has neither the generation of the run, nor the time of its end.
     fn into_build(self, inputs: Box<[Input]>) -> Build {
+        let status = self.final_status();
         let moment = Moment {
             stamp: STAMP,
             time: self.submitted,
@@ -346,7 +423,7 @@ impl OldRun {
             uid: None,
             generation: 0,
             version: self.version,
-            status: self.status,
+            status,
             started: moment,
             ended: Some(moment),
             invalidated: None,

@@ -71,6 +71,7 @@ use crate::namespaces::NamespaceTable;
 use crate::placement::Scheduler;
 use crate::placement::locality::FileHolders;
 use crate::ruleset::Ruleset;
+use crate::stored::DroppedWork;
 
 /// The state machine. Once the state has a log, only [`State::apply`] changes it.
 #[derive(Debug)]
@@ -115,6 +116,8 @@ pub struct State {
     pub(crate) touched: Vec<u32>,
     /// Derived: counts for monitoring and the API. Copies of the state leave it empty.
     pub(crate) census: Census,
+    /// Not stored, and never read by `apply`.
+    pub(crate) dropped_work: DroppedWork,
 }
 
 /// The runs in the state by slot, and the summaries of those that left it last.
@@ -183,6 +186,7 @@ impl State {
             run_queue: VecDeque::new(),
             touched: Vec::new(),
             census: Census::default(),
+            dropped_work: DroppedWork::default(),
         }
     }
 

@@ -43,8 +43,6 @@ pub enum RestoreError {
     /// The checksums hold but the content is invalid: another program wrote it.
     Malformed(&'static str),
     Graph(String),
-    /// A backup of Dagmar 0.1.0 has runs, which would continue under other rules.
-    RetiredRuns,
 }
 
 /// A type with a stored form in snapshots.
@@ -415,9 +413,6 @@ impl std::fmt::Display for RestoreError {
             RestoreError::Truncated => f.write_str("the snapshot is truncated"),
             RestoreError::Malformed(description) => {
                 write!(f, "the snapshot contains {description}")
-            }
-            RestoreError::RetiredRuns => {
-                f.write_str("the snapshot contains live runs of Dagmar 0.1.0")
             }
             RestoreError::Graph(reason) => write!(f, "invalid graph in the snapshot: {reason}"),
         }

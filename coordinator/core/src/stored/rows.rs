@@ -25,8 +25,7 @@ use super::pack::{Pack, Reader, RestoreError, Writer};
 use crate::alerts::Alerts;
 use crate::audit::AuditBacklog;
 use crate::command::StagedPart;
-use crate::cow_map::CowMap;
-use crate::deployment::{DeploymentRows, Deployments, PipelineRefusal, decode_retired_rows};
+use crate::deployment::{DeploymentRows, Deployments, PipelineRefusal};
 use crate::effect::{Refusal, Reply};
 use crate::exceeded::LimitExceeded;
 use crate::members::{MemberRefusal, MemberTable};
@@ -484,7 +483,7 @@ fields!(GangReservation {
     turn_ends_at
 });
 fields!(Claim { class, worker });
-fields!(Reservation { class, up_to });
+fields!(Reservation { class; 2: up_to });
 // Dagmar 0.1.0 stored a flag in this place, with the meanings of 0 and 1.
 numbered!(WaitStatus { Blocked = 0, Unsearched = 1, Parked = 2, Withheld = 3 });
 numbered!(RunQuotaStatus { Uncounted = 0, Queued = 1, Counted = 2 });
@@ -552,18 +551,12 @@ impl Pack for Workers {
         for row in self.values() {
             row.pack(writer);
         }
-        if u32::from(writer.version()) != RETIRED_LEVEL {
-            self.tombstones().pack(writer);
-        }
+        self.tombstones().pack(writer);
     }
 
     fn unpack(reader: &mut Reader<'_>) -> Result<Self, RestoreError> {
         let rows = Pack::unpack(reader)?;
-        let tombstones = if u32::from(reader.version()) == RETIRED_LEVEL {
-            CowMap::default()
-        } else {
-            Pack::unpack(reader)?
-        };
+        let tombstones = Pack::unpack(reader)?;
         Workers::restore(rows, tombstones)
             .ok_or(RestoreError::Malformed("a gap in the numbers of workers"))
     }
@@ -575,13 +568,7 @@ impl Pack for Deployments {
     }
 
     fn unpack(reader: &mut Reader<'_>) -> Result<Self, RestoreError> {
-        let rows = if u32::from(reader.version()) == RETIRED_LEVEL {
-            decode_retired_rows(&reader.bytes()?)
-                .ok_or(RestoreError::Malformed("invalid pipelines of 0.1.0"))?
-        } else {
-            Pack::unpack(reader)?
-        };
-        Ok(Deployments::from_rows(rows))
+        Pack::unpack(reader).map(Deployments::from_rows)
     }
 }
 

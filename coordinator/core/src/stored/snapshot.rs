@@ -10,6 +10,7 @@ use dagmar_common::ids::{Digest, RunId};
 use dagmar_common::namespace::Namespace;
 use dagmar_common::rule_level::RETIRED_LEVEL;
 
+use super::DroppedWork;
 use super::pack::{Pack, Reader, RestoreError, Writer};
 use crate::deployment::Templates;
 use crate::state::archived::RecentArchives;
@@ -66,6 +67,7 @@ impl State {
             run_queue: self.run_queue.clone(),
             touched: Vec::new(),
             census: Census::default(),
+            dropped_work: DroppedWork::default(),
         }))
     }
 
@@ -242,11 +244,9 @@ impl Pack for State {
         self.file_holders.pack(writer);
         self.deployments.pack(writer);
         self.lost_processes.pack(writer);
-        if u32::from(writer.version()) != RETIRED_LEVEL {
-            self.deliveries.pack(writer);
-            self.results.pack(writer);
-            self.is_in_maintenance.pack(writer);
-        }
+        self.deliveries.pack(writer);
+        self.results.pack(writer);
+        self.is_in_maintenance.pack(writer);
     }
 
     fn unpack(reader: &mut Reader<'_>) -> Result<Self, RestoreError> {
@@ -258,6 +258,11 @@ impl Pack for State {
         state.last_run = Pack::unpack(reader)?;
         state.ready_sequence = Pack::unpack(reader)?;
         state.namespaces = Pack::unpack(reader)?;
+        if u32::from(reader.version()) == RETIRED_LEVEL {
+            state.unpack_retired(reader)?;
+            return Ok(state);
+        }
+
         unpack_graphs(reader)?;
         state.runs.slots = Pack::unpack(reader)?;
         state.runs.free = Pack::unpack(reader)?;
@@ -276,12 +281,9 @@ impl Pack for State {
         state.file_holders = Pack::unpack(reader)?;
         state.deployments = Pack::unpack(reader)?;
         state.lost_processes = Pack::unpack(reader)?;
-        // A backup of 0.1.0 has no ledgers, no aliases and no maintenance mode.
-        if u32::from(reader.version()) != RETIRED_LEVEL {
-            state.deliveries = Pack::unpack(reader)?;
-            state.results = Pack::unpack(reader)?;
-            state.is_in_maintenance = Pack::unpack(reader)?;
-        }
+        state.deliveries = Pack::unpack(reader)?;
+        state.results = Pack::unpack(reader)?;
+        state.is_in_maintenance = Pack::unpack(reader)?;
         Ok(state)
     }
 }
@@ -312,13 +314,7 @@ fn pack_graphs(state: &State, writer: &mut Writer<'_>) {
 }
 
 fn unpack_graphs(reader: &mut Reader<'_>) -> Result<(), RestoreError> {
-    let count = reader.varint()?;
-    // Every run has a graph, so this detects old runs before trying to decode their rows.
-    if count > 0 && u32::from(reader.version()) == RETIRED_LEVEL {
-        return Err(RestoreError::RetiredRuns);
-    }
-
-    for _ in 0..count {
+    for _ in 0..reader.varint()? {
         let digest = Digest::unpack(reader)?;
         let generated_bytes = reader.varint()?;
         // The graph was checked against the rule level when its run was submitted.

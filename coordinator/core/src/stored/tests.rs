@@ -870,15 +870,15 @@ fn a_snapshot_matches_the_golden_file() {
 }
 
 #[test]
-fn entries_and_runs_of_the_retired_level_are_refused() {
+fn entries_of_the_retired_level_are_refused_and_its_runs_are_dropped() {
     let entry = dagmar_golden::released("batch-v1.bin");
     assert_eq!(decode_batch(&entry), Err(EnvelopeError::Retired.into()));
 
     let snapshot = dagmar_golden::released("snapshot-v1.bin");
-    assert_eq!(
-        State::restore([snapshot]).err(),
-        Some(RestoreError::RetiredRuns)
-    );
+    let state = State::restore([snapshot]).unwrap();
+    assert_eq!(state.check(), Ok(()));
+    assert_eq!(state.runs().count(), 0);
+    assert_eq!(state.dropped_work().runs.len(), 1);
 }
 
 #[test]

@@ -52,7 +52,8 @@
       ansible.builtin.slurp:
         src: "/var/lib/dagmar/{{ item }}"
       loop: [authority.key, authority.pem]
-      delegate_to: "{{ dagmar_authority_host }}"
+      # Ansible evaluates this even when it skips the task, as it does for a single coordinator.
+      delegate_to: "{{ dagmar_authority_host | default(inventory_hostname) }}"
       register: dagmar_files
       no_log: true
 
