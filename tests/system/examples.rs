@@ -23,6 +23,11 @@ fn the_inference_works_as_its_readme_says() {
 }
 
 #[test]
+fn the_retraining_works_as_its_readme_says() {
+    run_example("retraining");
+}
+
+#[test]
 fn the_sweep_has_the_same_result_everywhere() {
     compare_results(
         "sweep",

@@ -87,6 +87,7 @@ class Daemon:
         self.command = [str(word) for word in command]
         self.log = log
         self.log.touch()
+        self.cwd = log.parent
         self.variables = BASE_VARIABLES | (variables or {})
         self.process: subprocess.Popen[bytes] | None = None
 
@@ -96,7 +97,7 @@ class Daemon:
             self.process = subprocess.Popen(
                 self.command,
                 env=self.variables,
-                cwd=self.log.parent,
+                cwd=self.cwd,
                 stdin=subprocess.DEVNULL,
                 stdout=log,
                 stderr=log,
