@@ -289,3 +289,15 @@ def test_the_result_is_read_without_the_records_of_items(project: Project) -> No
         tracemalloc.stop()
     assert peak_bytes < log_bytes
     assert run["negate"][499].result == -499
+
+
+def test_the_result_of_a_loop_is_its_state(project: Project) -> None:
+    def flow() -> Any:
+        double = dg.task(lambda x: 2 * x, name="double")
+        is_large = dg.task(lambda x: x > 10, name="is_large")
+        return dg.loop(double, 3, until=is_large, max_iterations=5)
+
+    run = dg.pipeline(flow).run()
+
+    assert run["loop"].result == run.result == flow() == 12
+    assert [iteration.result for iteration in run["loop"]] == [6, 12]

@@ -46,9 +46,11 @@ class Node:
         self.type: str = record.get("step_type", "")
         self.status: str = status(record["status"])
         self.attempts: list[dict[str, Any]] = record.get("attempts", [])
-        self.returns: list[str] = [declared["name"] for declared in definition.get("returns", ())]
+        self.returns = _returned_names(definition)
         #: The step that runs the section which this one has generated.
         self.section: Node | None = None
+        #: For a loop or one of its iterations, the task that has returned its final state.
+        self.state_source: Node | None = None
 
     @cached_property
     def children(self) -> list[Node]:
@@ -60,6 +62,8 @@ class Node:
             sections = {node.definition.get("from"): node for node in nodes}
             for node in nodes:
                 node.section = next((sections[it] for it in node.returns if it in sections), None)
+                if node.type == "loop":
+                    node._follow_state(nodes)
             return nodes
         branches = self.record["branches"].items()
         keyed = [(name.rpartition(".")[2], branch) for name, branch in branches]
@@ -141,6 +145,22 @@ class Node:
             inputs[name] = at_start.get(source[1:]) if is_parameter else source
         return inputs
 
+    def _follow_state(self, siblings: list[Node]) -> None:
+        """The state of a loop is the one value that a step beside it sets and its body replaces."""
+        body = self.definition.get("branch", {}).get("steps", {}).values()
+        replaced = [_returned_names(step) for step in body]
+        sources = [step for step in siblings if len(step.returns) == 1 and step.returns in replaced]
+        if len(sources) != 1:
+            return
+
+        source = sources[0]
+        for iteration in self.children:
+            for step in sorted(iteration.children, key=Node._end_index):
+                if step.returns == source.returns and step.status == "succeeded":
+                    source = step
+            iteration.state_source = source
+        self.state_source = source
+
     def _branch(self, key: str, record: Mapping[str, Any]) -> Node:
         sections = self.definition.get("branches", {})
         # A section that a step has generated is listed by its hash, and the newest comes last.
@@ -164,6 +184,10 @@ class Node:
         if self.type:
             return self.record.get("ended_index") or 0
         return max((child._end_index() for child in self.children), default=0)
+
+
+def _returned_names(definition: Mapping[str, Any]) -> list[str]:
+    return [declared["name"] for declared in definition.get("returns", ())]
 
 
 def _position(key: str, branch: Mapping[str, Any]) -> int:

@@ -60,8 +60,9 @@ class RunStep:
     def result(self) -> Any:
         """What the step has returned; None if it was skipped. Waits for it if necessary.
 
-        For a map this is the list of the results of its successful items. For any other step that
-        contains steps, it is the result of the one that has ended last.
+        For a map this is the list of the results of its successful items, and for `dg.loop` its
+        state. For any other step that contains steps, it is the result of the one that has ended
+        last.
         """
         if self.status in ("waiting", "running"):
             self.run._wait_silently()
@@ -201,7 +202,7 @@ def stored_result(node: Node) -> Any:
     if node.type == "map":
         return [stored_result(item) for item in node.parts if item.status == "succeeded"]
     if node.type != "task":
-        last = node.last_step()
+        last = node.state_source or node.last_step()
         return last and stored_result(last)
     outputs = node.record["outputs"]
     if node.section is not None:
