@@ -878,7 +878,7 @@ fn entries_of_the_retired_level_are_refused_and_its_runs_are_dropped() {
     let state = State::restore([snapshot]).unwrap();
     assert_eq!(state.check(), Ok(()));
     assert_eq!(state.runs().count(), 0);
-    assert_eq!(state.dropped_work().runs.len(), 1);
+    assert_eq!(state.dropped_work().runs.len(), 5);
 }
 
 #[test]
