@@ -202,9 +202,7 @@ def test_workers(bed, machine, scaled, report):
         # A step that was running is repeated, but none may have read a damaged artifact.
         consumed = {mark for mark in run.ledger.marks() if mark.startswith("consume")}
         assert consumed == {f"consume {item} {run.sha256(item)}" for item in range(items)}
-        # An outcome can be recorded just before the cut destroys its output (guarantee C21).
-        logs = bed.attempt("logs", run.id)
-        assert logs.returncode == 0 or "has lost power" in logs.stderr, logs.stderr
+        bed.dagmar("logs", run.id)
 
     # The output of new steps still reaches the coordinator.
     MarkedRun(bed).submit().verify()
