@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use dagmar_common::graph::{GPU_SHARE, GPUS, WHOLE_GPU, amount_of};
 use dagmar_common::ids::{Fence, RequestId, RunId, RunNo, WorkerId};
-use dagmar_common::lease::{AddedWork, ExitReason, Outcome, StartTrial, ToWorker, TrialStatus};
+use dagmar_common::lease::{ExitReason, Outcome, StartTrial, ToWorker, TrialStatus};
 use dagmar_common::limits::CRASH_LIMIT;
 use dagmar_common::record::NodeStatus;
 use dagmar_coordinator_core::command::{Command, CommandBatch};
@@ -14,6 +14,7 @@ use dagmar_coordinator_core::leader::CloseReason;
 use dagmar_coordinator_core::query::WorkerView;
 use dagmar_worker_core::DisconnectReason;
 
+use crate::evictions::Evictions;
 use crate::executor::Attempt;
 
 /// Far more grants than the failures of one simulation can cause for one attempt.
@@ -46,10 +47,7 @@ pub struct LeaseChecker {
     retries: BTreeSet<RequestId>,
     /// Workers whose outcomes no longer count.
     removed: BTreeSet<WorkerId>,
-    /// Workers that were drained at some time.
-    drained: BTreeSet<WorkerId>,
-    /// The trials of functions that may start again.
-    evictable: BTreeSet<Fence>,
+    evictions: Evictions,
     pub outcomes: u64,
 }
 
@@ -70,11 +68,6 @@ impl LeaseChecker {
             "fence {} twice",
             start.fence
         );
-
-        let is_function = matches!(start.added_work, Some(AddedWork::Calls { .. }));
-        if is_function && !start.task.guarantees.at_most_once {
-            self.evictable.insert(start.fence);
-        }
     }
 
     /// Records a grant. From now on, every outcome under an older fence is stale.
@@ -93,6 +86,7 @@ impl LeaseChecker {
             self.latest_fences.insert(attempt, start.fence)
         };
         self.run_ids.insert(name.run, name.run_id.clone());
+        self.evictions.on_grant(start);
     }
 
     /// Asserts that a worker has the capacity for all of its leases. `leases` are their start
@@ -181,11 +175,12 @@ impl LeaseChecker {
     /// Clients name failed steps, but another client's retry may fix one before the request arrives.
     /// If its item has failed all the same, the named step and its dependents run again.
     pub fn on_replies(&mut self, batch: &CommandBatch, replies: &[Reply]) {
-        for pair in batch.commands.iter().zip(replies) {
-            if let (Command::RemoveWorker { worker }, Reply::Done) = pair {
+        for (command, reply) in batch.commands.iter().zip(replies) {
+            self.evictions.on_command(command, reply);
+            if let (Command::RemoveWorker { worker }, Reply::Done) = (command, reply) {
                 self.removed.insert(*worker);
             }
-            let (Command::RetryStep(retry), Reply::Done) = pair else {
+            let (Command::RetryStep(retry), Reply::Done) = (command, reply) else {
                 continue;
             };
 
@@ -225,6 +220,7 @@ impl LeaseChecker {
                     verdicts.insert(*fence, false);
                     self.acknowledged.insert(*fence);
                 }
+                Effect::Cancel { fence, .. } => self.evictions.on_cancel(*fence),
                 Effect::Kill { fence, .. } => {
                     self.killed.insert(*fence);
                 }
@@ -251,18 +247,11 @@ impl LeaseChecker {
                     self.stopped.extend(ids.cloned());
                     continue;
                 }
-                Command::Drain {
-                    worker,
-                    enabled: true,
-                } => {
-                    self.drained.insert(*worker);
-                    continue;
-                }
                 _ => continue,
             };
             for outcome in outcomes {
                 match verdicts.get(&outcome.fence) {
-                    Some(true) if self.may_be_eviction(*worker, outcome) => {
+                    Some(true) if self.confirms_eviction(outcome) => {
                         self.latest_fences
                             .retain(|_, latest| *latest != outcome.fence);
                     }
@@ -275,11 +264,8 @@ impl LeaseChecker {
         }
     }
 
-    /// A drain can stop a waiting function. That ends its lease, and not its attempt.
-    fn may_be_eviction(&self, worker: WorkerId, outcome: &Outcome) -> bool {
-        outcome.status == TrialStatus::Cancelled
-            && self.drained.contains(&worker)
-            && self.evictable.contains(&outcome.fence)
+    fn confirms_eviction(&self, outcome: &Outcome) -> bool {
+        outcome.status == TrialStatus::Cancelled && self.evictions.contains(outcome.fence)
     }
 
     fn on_recorded(&mut self, outcome: &Outcome) {

@@ -3,6 +3,7 @@
 mod added_work;
 mod cluster;
 mod disk;
+mod evictions;
 mod executor;
 mod gangs;
 mod leader_checker;
