@@ -132,6 +132,8 @@ pub struct Call {
     pub repeats: Option<CallKey>,
     /// Whether its key can hide that an argument is a fallback for the result of a failed call.
     pub is_provisional: bool,
+    /// Whether the function had cancelled any call before it made this one.
+    pub follows_cancellation: bool,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]

@@ -1,4 +1,11 @@
 //! Conversion of the messages with which a running step adds work to its run (decision 0158).
+//!
+//! A step sends [`StepRequests`] to call tasks or to yield the items of a stream. Its worker then
+//! sends a [`ProgressQuery`]. The [`ProgressAnswer`] says how many requests were accepted, and
+//! carries *deliveries*, which are the outcomes of the calls.
+//!
+//! Each type has a pair of functions here: `*_to_wire` builds the protobuf message, and
+//! `*_from_wire` validates a received one.
 
 use dagmar_common::ids::Fence;
 use dagmar_common::lease::{
@@ -106,6 +113,7 @@ fn call_to_wire(call: &Call) -> v1::AddedCall {
         has_explicit_key: call.has_explicit_key,
         repeats: call.repeats.map(|CallKey(key)| key.0.to_vec()),
         is_provisional: call.is_provisional,
+        follows_cancellation: call.follows_cancellation,
     }
 }
 
@@ -125,6 +133,7 @@ fn call_from_wire(message: v1::AddedCall) -> Result<Call, MalformedMessage> {
         has_explicit_key: message.has_explicit_key,
         repeats: repeats.map(CallKey),
         is_provisional: message.is_provisional,
+        follows_cancellation: message.follows_cancellation,
     })
 }
 

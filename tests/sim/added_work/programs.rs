@@ -242,6 +242,7 @@ pub fn call(x: u64, history: &[u64]) -> StepRequest {
         has_explicit_key: true,
         repeats: None,
         is_provisional: false,
+        follows_cancellation: false,
     })
 }
 

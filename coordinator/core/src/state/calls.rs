@@ -71,6 +71,8 @@ pub(crate) struct CallRow {
     pub is_repeated: bool,
     /// Whether its key can hide that an argument is a fallback for the result of a failed call.
     pub is_provisional: bool,
+    /// Whether the function had cancelled any call before it made this one.
+    pub follows_cancellation: bool,
     /// The latest attempt that has made the call.
     pub caller: Caller,
     /// False once the call is cancelled, until the function makes it again.
@@ -157,7 +159,9 @@ impl CallRow {
     pub fn needs_confirmation(&self, reader: Caller) -> bool {
         let has_retried =
             self.caller.fence.is_none() || reader.failed_attempts != self.caller.failed_attempts;
-        self.is_provisional && has_retried
+        // A failure outlasts the loss of the function, but a cancellation does not.
+        let is_cancellation_withdrawn = self.follows_cancellation && self.caller != reader;
+        self.is_provisional && (has_retried || is_cancellation_withdrawn)
     }
 
     pub fn has_succeeded(&self) -> bool {

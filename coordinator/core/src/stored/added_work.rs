@@ -47,6 +47,7 @@ fields!(CallRow {
     has_explicit_key,
     is_repeated,
     is_provisional,
+    follows_cancellation,
     caller,
     is_wanted,
     is_abandoned,

@@ -1,6 +1,10 @@
-//! The JSON in which a step's process writes its requests, and reads the leader's answers.
+//! The JSON messages of the step channel, on which a running step calls tasks or yields items.
 //!
-//! Values travel as strings that contain their JSON, so that their texts stay exactly as they are.
+//! [`RequestReader`] parses the lines that the step writes, which are untrusted.
+//! [`progress_message`] encodes the leader's answer for the step.
+//!
+//! Values are sent as strings that contain their JSON, so that their texts stay exactly as they
+//! are.
 
 use std::collections::BTreeMap;
 use std::io::{BufRead, BufReader, Read};
@@ -67,6 +71,7 @@ struct CallLine {
     has_explicit_key: bool,
     repeats: Option<String>,
     is_provisional: bool,
+    follows_cancellation: bool,
 }
 
 /// Reads and checks requests, and masks the secrets in their values.
@@ -164,6 +169,7 @@ impl<'a, R: Read> RequestReader<'a, R> {
             has_explicit_key: call.has_explicit_key,
             repeats: repeats.map(CallKey),
             is_provisional: call.is_provisional,
+            follows_cancellation: call.follows_cancellation,
         })
     }
 

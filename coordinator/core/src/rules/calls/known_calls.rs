@@ -12,7 +12,7 @@ use crate::state::calls::Calls;
 use crate::state::footprint;
 
 impl RunTurn<'_> {
-    /// Whether a provisional call has other inputs in a retry, so that its result would be stale.
+    /// Whether a provisional call has other inputs now, so that its result would be stale.
     pub(super) fn is_call_outdated(&self, group: u32, frame: u32, call: &Call) -> bool {
         let calls = self.run.calls(group);
         let row = calls.row(frame);
@@ -81,6 +81,7 @@ impl RunTurn<'_> {
         }
 
         row.is_provisional = call.is_provisional;
+        row.follows_cancellation = call.follows_cancellation;
         let is_repeated = row.is_repeated;
         let end = row.end.take();
         if let Some(end) = &end {

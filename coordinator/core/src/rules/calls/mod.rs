@@ -84,6 +84,7 @@ impl RunTurn<'_> {
             has_explicit_key: call.has_explicit_key,
             is_repeated: false,
             is_provisional: call.is_provisional,
+            follows_cancellation: call.follows_cancellation,
             caller,
             is_wanted: true,
             is_abandoned: false,

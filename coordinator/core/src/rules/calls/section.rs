@@ -146,6 +146,8 @@ impl RunTurn<'_> {
             is_repeated: call.is_repeated,
             // A reproduction keeps no result that could be stale, and compares calls in place.
             is_provisional: call.is_provisional && self.run.context.fields.reproduction.is_none(),
+            // The function tells this when it makes the call again.
+            follows_cancellation: false,
             caller: Caller::default(),
             is_wanted: false,
             is_abandoned: added.is_dropped,

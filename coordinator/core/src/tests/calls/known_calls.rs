@@ -138,6 +138,32 @@ fn a_provisional_call_is_replaced_if_its_inputs_differ_and_it_is_idempotent() {
 }
 
 #[test]
+fn the_fallback_for_a_cancelled_call_does_not_outlast_a_loss() {
+    let make_all = |harness: &mut Harness, argument: u8, follows_cancellation: bool| {
+        for mut call in [
+            provisional("one", 1, argument),
+            provisional("one", 2, 7),
+            provisional("once", 3, argument),
+        ] {
+            call.is_provisional = follows_cancellation;
+            call.follows_cancellation = follows_cancellation;
+            make(harness, call);
+        }
+    };
+    let mut harness = start(task("f"));
+    make_all(&mut harness, 0, true);
+    for path in ["s.0.t", "s.1.t", "s.2.pay"] {
+        harness.succeed(path, &[]);
+    }
+
+    harness.lose_trial("f");
+    assert_eq!(deliveries(&harness), "");
+    make_all(&mut harness, 9, false);
+    assert_eq!(deliveries(&harness), "2 succeeded, 3 succeeded");
+    assert_eq!(harness.input("s.3.t", "x").as_deref(), Some("9"));
+}
+
+#[test]
 fn a_replaced_call_that_still_runs_is_stopped_and_never_delivered() {
     let mut harness = start(task("f").attempts(2));
     make(&mut harness, provisional("one", 1, 0));

@@ -85,6 +85,7 @@ fn call_of(definition: &str, number: u8) -> Call {
         has_explicit_key: true,
         repeats: None,
         is_provisional: false,
+        follows_cancellation: false,
     }
 }
 

@@ -64,6 +64,7 @@ impl Scenario {
         let mut call = Call {
             key: key(number),
             is_provisional: number >= FIRST_PROVISIONAL,
+            follows_cancellation: self.rng.below(2) == 0,
             ..call_of(definition, self.rng.below(2) as u8)
         };
         if self.rng.below(4) == 0 {

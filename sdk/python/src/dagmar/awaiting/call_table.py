@@ -43,6 +43,7 @@ class Call:
     names_effect: bool
     #: Whether its key can hide that an argument is a fallback for the result of a failed call.
     is_provisional: bool
+    follows_cancellation: bool
     state: State = State.WAITING_FOR_PRODUCERS
     #: How it has ended. A call that never started has the failure of its producer.
     delivery: Delivery | None = None
@@ -70,6 +71,8 @@ class CallTable:
         self._unsent: dict[Call, Definition] = {}
         self._keys = CallKeys()
         self._has_unsuccessful_calls = False
+        #: The engine cannot know this, because a call can be cancelled before it is sent.
+        self._has_cancelled_calls = False
         self._defined: set[str] = set()
         #: The steps of successful calls that a condition has skipped.
         self._skipped: set[Step] = set()
@@ -86,6 +89,7 @@ class CallTable:
             producers,
             names_effect=definition.names_effect,
             is_provisional=may_hide_fallback or any(it.is_provisional for it in producers),
+            follows_cancellation=self._has_cancelled_calls,
         )
         self._by_key[call.key] = call
         self._by_step.update(dict.fromkeys(steps, call))
@@ -106,6 +110,7 @@ class CallTable:
         if call.state is State.SENT:
             self._channel.cancel(call.key)
         call.state = State.CANCELLED
+        self._has_cancelled_calls = True
         self._announce_end(call)
 
     def end(self, delivery: Delivery) -> None:
@@ -179,6 +184,7 @@ class CallTable:
             definition.has_explicit_key,
             call.occurrence.repeats,
             call.is_provisional,
+            call.follows_cancellation,
         )
         call.state = State.SENT
         self._deliveries.expect_sent(call.key)

@@ -102,6 +102,7 @@ class StepChannel:
         has_explicit_key: bool,
         repeats: str | None,
         is_provisional: bool,
+        follows_cancellation: bool,
     ) -> None:
         texts = {name: step_values.for_request(value, name) for name, value in arguments.items()}
         call = {
@@ -112,6 +113,7 @@ class StepChannel:
             "has_explicit_key": has_explicit_key,
             "repeats": repeats,
             "is_provisional": is_provisional,
+            "follows_cancellation": follows_cancellation,
         }
         self._queue({"call": call})
 
