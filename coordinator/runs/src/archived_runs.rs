@@ -218,8 +218,17 @@ fn has_step(archive: &Archive, path: &str) -> Result<bool, Error> {
 /// nested entry such as `each.3.fit` counts towards the last row.
 fn top_level_progress(archive: &Archive) -> Result<Vec<StepProgress>, Error> {
     let mut steps: Vec<StepProgress> = Vec::new();
+    let mut dropped_frame: Option<Arc<str>> = None;
     for entry in archive.entries() {
-        match entry? {
+        let entry = entry?;
+        if dropped_frame
+            .as_deref()
+            .is_some_and(|frame| is_inside(entry.path(), frame))
+        {
+            continue;
+        }
+
+        match entry {
             RunLogEntry::Node(node) if !node.path.contains('.') => steps.push(step_progress(&node)),
             RunLogEntry::Node(node) => {
                 if let Some(step) = steps.last_mut() {
@@ -227,6 +236,9 @@ fn top_level_progress(archive: &Archive) -> Result<Vec<StepProgress>, Error> {
                 }
             }
             RunLogEntry::Frame(frame) => {
+                if frame.is_dropped() {
+                    dropped_frame = Some(frame.path.clone());
+                }
                 let is_direct_child = frame.path.matches('.').count() == 1;
                 if is_direct_child && let Some(step) = steps.last_mut() {
                     if frame.is_dropped() {

@@ -96,10 +96,15 @@ impl RunTurn<'_> {
         self.advance_group(group);
     }
 
-    /// Undoes the end of a frame that runs again.
-    fn forget_frame_end(&mut self, group: u32, number: u32) {
+    /// Takes the steps of a frame out of the totals of the run. Does nothing unless it has ended.
+    pub(super) fn uncount_ended_frame(&mut self, group: u32, number: u32) {
         let ended_steps = self.run.counts_in(group, number);
         self.update_counts(group, |counts| *counts -= ended_steps);
+    }
+
+    /// Undoes the end of a frame that runs again.
+    fn forget_frame_end(&mut self, group: u32, number: u32) {
+        self.uncount_ended_frame(group, number);
 
         let has_failed = self.run.has_failed(group, number);
         let row = self.run.groups.get_mut(group);

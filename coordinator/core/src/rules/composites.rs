@@ -294,7 +294,9 @@ impl RunTurn<'_> {
         let row = self.run.groups.get_mut(group);
         row.open -= 1;
         row.ended += 1;
-        if !row.is_dropped(item) {
+        if row.is_dropped(item) {
+            self.uncount_ended_frame(group, item);
+        } else {
             row.failed += u32::from(is_failed);
             row.cancelled += u32::from(flags.has(FrameFlags::CANCELLED) && !stopped_itself);
         }

@@ -178,6 +178,10 @@ fn a_retried_producer_keeps_the_items_that_it_yields_again_and_drops_the_others(
     assert_eq!(run.harness.running_paths(), ["a.4.s"]);
     run.echo("a.4.s");
     assert_eq!(run.harness.inputs["z"]["a"], "[2, 2, 1]");
+
+    // These are `p`, `a`, its three items and `z`.
+    let counts = run.harness.state.run(RUN).unwrap().counts();
+    assert_eq!((counts.total(), counts.failed, counts.cancelled), (6, 0, 0));
 }
 
 #[test]

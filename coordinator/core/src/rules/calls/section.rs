@@ -215,6 +215,7 @@ impl RunTurn<'_> {
         group_row.phase = Phase::Ended;
         let row = group_row.node;
         self.run.throttled_maps.remove(&group);
+        self.uncount_abandoned_calls(group);
 
         match self.run.nodes.get(row).join_result() {
             JoinResult::Run if self.run.has_document(row) => {
@@ -231,6 +232,17 @@ impl RunTurn<'_> {
             JoinResult::Skip { reason, cause } => {
                 self.end_node_with_cause(row, NodeStatus::Skipped, reason, cause);
             }
+        }
+    }
+
+    fn uncount_abandoned_calls(&mut self, group: u32) {
+        let calls = self.run.calls(group).rows.iter();
+        let abandoned: Vec<u32> = calls
+            .filter(|(_, call)| call.is_abandoned)
+            .map(|(frame, _)| *frame)
+            .collect();
+        for frame in abandoned {
+            self.uncount_ended_frame(group, frame);
         }
     }
 

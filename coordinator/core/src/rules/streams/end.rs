@@ -123,6 +123,7 @@ impl RunTurn<'_> {
             return;
         }
         self.stream_items(group).dropped.insert(frame, ());
+        self.uncount_ended_frame(group, frame);
 
         // Neither the cancellation nor an earlier failure of this frame counts for the map.
         let cancelled = self.run.groups.get(group).cancelled;

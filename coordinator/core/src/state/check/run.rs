@@ -258,6 +258,9 @@ impl RunRow {
             let group = self.groups.get(number);
             let mut sum = NodeCounts::default();
             for range in group.ranges.iter().filter(|range| range.count > 0) {
+                if !self.is_frame_counted(number, range.first) {
+                    continue;
+                }
                 let section = self.graph.graph.section(self.body(group, range.first));
                 for no in section.nodes() {
                     if section.kind(no).is_terminal() {
@@ -288,6 +291,16 @@ impl RunRow {
         }
         self.add_open_nested_counts(&mut sums);
         sums
+    }
+
+    /// Whether an ended frame is in the totals. An abandoned call is until its section ends, because
+    /// the function could make it again.
+    fn is_frame_counted(&self, group: u32, frame: u32) -> bool {
+        let group = self.groups.get(group);
+        match &group.calls {
+            Some(calls) => group.phase != Phase::Ended || !calls.row(frame).is_abandoned,
+            None => !group.is_dropped(frame),
+        }
     }
 
     /// Adds the sum of each composite whose node is in an open frame to the composite around it,

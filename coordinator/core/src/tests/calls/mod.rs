@@ -278,6 +278,9 @@ fn a_function_that_takes_another_path_is_warned_and_its_old_calls_are_cancelled(
     confirm_cancel(&mut harness, "s.0.a");
     assert_eq!(harness.running_paths(), ["after"]);
     assert!(reason(&harness, "s").contains("call 1 is its first new one"));
+
+    // These are `f`, `s`, the new call and `after`.
+    assert_eq!(harness.state.run(RUN).unwrap().counts().total(), 4);
 }
 
 #[test]
