@@ -22,13 +22,14 @@ pub enum StepKind {
     /// Starts a run of a deployed pipeline.
     Run,
     Stub,
-    /// A map, or the calls of a dynamic function.
     Map,
     Loop,
     /// Any other composite.
     Group,
     /// Not a step, but an item, branch or iteration.
     Frame,
+    /// The calls of a dynamic function that waits for them.
+    Calls,
 }
 
 impl Graph {
@@ -43,7 +44,8 @@ impl Graph {
                 | Function::Noop => StepKind::Command,
             },
             NodeKind::Composite(composite) => match self.composite(composite) {
-                composite if composite.is_map() || composite.has_definitions() => StepKind::Map,
+                composite if composite.is_map() => StepKind::Map,
+                composite if composite.has_definitions() => StepKind::Calls,
                 composite if composite.is_loop() => StepKind::Loop,
                 _ => StepKind::Group,
             },

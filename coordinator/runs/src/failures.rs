@@ -75,7 +75,9 @@ fn describe(failure: ListedFailure, graph: &Graph, index: &StepIndex<'_>) -> v1:
             .is_some_and(|(section, node)| graph.step_kind(section, node) == kind)
     };
 
-    let is_item = |frame: &&FrameRecord| has_kind(frame.composite(), StepKind::Map);
+    let is_item = |frame: &&FrameRecord| {
+        has_kind(frame.composite(), StepKind::Map) || has_kind(frame.composite(), StepKind::Calls)
+    };
     let item = frames.iter().map(|outer| &outer.frame).rfind(is_item);
     let reason = failure_reason(&node);
     let child_run_id = match child_run::named_in(&node.reason) {

@@ -243,7 +243,7 @@ wire_enum! {
 
 wire_enum! {
     StepKind <=> StepKind, step_kind_to_wire, step_kind_from_wire, "kind":
-    Command, Python, Notebook, Approval, Wait, Run, Stub, Map, Loop, Group, Frame
+    Command, Python, Notebook, Approval, Wait, Run, Stub, Map, Loop, Group, Frame, Calls
 }
 
 pub fn edge_kind_to_wire(kind: EdgeKind) -> i32 {
