@@ -119,12 +119,17 @@ impl WaitObserver {
             let Ok(mut report) = decode::<WaitReport>(&file.content) else {
                 continue;
             };
+            let is_trusted = self.may_take_locks(file.owner);
             // Anybody can write a report, but must not block this directory by claiming its locks.
-            if report.directory == self.report.directory && !self.may_take_locks(file.owner) {
+            if report.directory == self.report.directory && !is_trusted {
                 report.directory = format!("of user {}", file.owner);
             }
             for step in &mut report.steps {
                 step.name = sanitize(&step.name);
+                // A report can name any step, but it cannot hide who has written it.
+                if !is_trusted {
+                    step.name = format!("{} (of user {})", step.name, file.owner);
+                }
             }
             others.push(report);
         }
