@@ -48,6 +48,7 @@ class Engine:
         self.arguments: dict[str, Any] = {}
         self.running: dict[str, str] = {}
         self.cancelled: list[Any] = []
+        self.follows_cancellation: dict[str, bool] = {}
         self.deliveries: list[Delivery] = []
         self._random = random.Random(0)
 
@@ -87,7 +88,8 @@ class Channel:
     def define(self, definition: str, document: Any) -> None:
         self._engine.definitions[definition] = json.loads(json.dumps(document))
 
-    def call(self, key: str, definition: str, arguments: dict[str, Any], *_: Any) -> None:
+    def call(self, key: str, definition: str, arguments: dict[str, Any], *rest: Any) -> None:
+        self._engine.follows_cancellation[key] = rest[-1]
         if key not in self._engine.arguments:
             [step] = self._engine.definitions[definition]["steps"].values()
             self._engine.arguments[key] = arguments["value"]
@@ -121,6 +123,17 @@ def test_a_function_that_never_waits_generates_a_section(engine: Engine) -> None
     assert step["with"] == {"value": "$$1"}
     assert "key" not in step
     assert not engine.arguments
+
+
+def test_the_engine_learns_that_an_unsent_call_was_cancelled(engine: Engine) -> None:
+    def body() -> None:
+        echo.options(key=1)("before").result()
+        echo("unsent").cancel()
+        echo.options(key=2)("fallback").result()
+
+    engine.attempt(body)
+    assert not engine.cancelled
+    assert list(engine.follows_cancellation.values()) == [False, True]
 
 
 def test_calls_of_a_task_share_a_definition_and_equal_ones_stay_apart(engine: Engine) -> None:

@@ -64,6 +64,11 @@ def test_a_function_that_starts_again_repeats_no_call(programs: Any, project: Pr
     assert project.read("notes").split() == ["same", "same", "files", "keyed", "last"]
 
 
+def test_changing_an_awaited_value_leaves_the_result_of_its_call(programs: Any) -> None:
+    flow = pipeline_of(programs.changes_an_awaited_value)
+    assert flow.run().result == flow() == [[1, 2], [1, 2], [1]]
+
+
 def test_more_memory_does_not_repeat_a_nested_function(programs: Any, project: Project) -> None:
     pipeline_of(programs.asks_for_more_memory).run()
     assert project.read("notes") == "paid\n"

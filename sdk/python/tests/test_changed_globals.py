@@ -14,6 +14,7 @@ from harness import Project
 
 PROGRAM = """
 import logging
+import os
 import dagmar as dg
 import rate_settings
 from rate_settings import CONFIG
@@ -87,8 +88,32 @@ def test_a_change_that_the_task_would_miss_is_refused(load: Load, change: str, r
         ("RATE = 2; rate_settings.RATE = 2", "RATE"),
         ("CONFIG['best'] = 2; Options.best = 2", "CONFIG['rate'] * Options.rate"),
         ("load('a'); LOG.propagate = False", "LOG.debug('loading') or load('a')"),
+        ("alias = CONFIG; alias['best'] = 2; alias['rate'] = 1", "CONFIG['rate']"),
     ],
 )
-def test_other_changes_are_allowed(load: Load, change: str, read: str) -> None:
+def test_other_changes_are_allowed(load: Load, project: Project, change: str, read: str) -> None:
     flow = load(change, read)
-    assert flow.run().result == flow() == 1
+    assert flow.run(run_id="r").result == flow() == 1
+    assert "warning" not in project.logs("tune")
+
+
+@pytest.mark.parametrize(
+    ("change", "read", "warning"),
+    [
+        ("fit().result(); alias = CONFIG; alias['rate'] = 2", "CONFIG['rate']", "`CONFIG`"),
+        ("setattr(Options, 'rate', 2)", "Options().rate", "`Options`"),
+        ("globals()['RATE'] = 2", "RATE", "`RATE`"),
+        ("os.environ['FIT_RATE'] = '2'", "os.getenv('FIT_RATE')", "changed FIT_RATE in"),
+    ],
+)
+def test_a_change_that_only_the_values_show_warns_once(
+    load: Load, project: Project, change: str, read: str, warning: str
+) -> None:
+    load(f"{change}; fit().result()", read).run(run_id="r")
+    assert project.logs("tune").count(warning) == 1
+
+
+def test_a_variable_that_the_task_is_given_does_not_warn(load: Load, project: Project) -> None:
+    change = "os.environ['FIT_RATE'] = '2'; return fit.options(env={'FIT_RATE': '2'})().result()"
+    assert load(change, "os.getenv('FIT_RATE')").run(run_id="r").result == "2"
+    assert "warning" not in project.logs("tune")

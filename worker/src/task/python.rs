@@ -79,6 +79,7 @@ const PACKAGE: &[(&str, &str)] = &package![
     "awaiting/inline.py",
     "awaiting/loops.py",
     "awaiting/plain.py",
+    "awaiting/process_state.py",
     "awaiting/signals.py",
     "client/__init__.py",
     "client/binary.py",

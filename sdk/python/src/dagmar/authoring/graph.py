@@ -231,7 +231,7 @@ class Builder:
         return Inputs(self, step)
 
     def check_imported_task(self, task: Any) -> None:
-        """Is called once for each task that its steps will import in another process."""
+        """Is called for each call of a task that its step will import."""
 
     def key_entry(self, options: Mapping[str, Any]) -> dict[str, Any]:
         """The entry of a step for the option `key`. In a pipeline, its name identifies a step."""

@@ -79,7 +79,6 @@ def _command(builder: Builder, task: TaskFunction[..., Any]) -> str | None:
                 builder.search_path = [root, *builder.search_path]
             if builder.functions is None:
                 settings.check(task.name, task.function, builder.checked_modules)
-                builder.check_imported_task(task)
             return command
     # Only a pickle can replace the references in a closure with their values.
     if builder.functions is None or _captures_references(task.function):
@@ -138,6 +137,8 @@ def add_task_step(
     inputs = {**_by_name(bound, positions), **constructor_arguments(builder, task), **(extra or {})}
     if callee.command is None:
         inputs[calls.FUNCTION] = by_value.wrap(function)
+    else:
+        builder.check_imported_task(task)
     if builder.functions is not None:
         builder.functions[callee.command or _BY_VALUE] = (
             function if callee.command else calls.by_value

@@ -1,7 +1,8 @@
 """Refuses a task that reads a global which its dynamic function changes.
 
 The task imports its module in another process, so it would silently compute with the old value.
-This reads the source, because comparing the values at each call would take as long as copying them.
+This reads the source, which shows who makes a change. `process_state` warns about the changes that
+the source does not show, such as those through an alias.
 """
 
 from __future__ import annotations
@@ -24,14 +25,14 @@ _CHANGING_METHODS = (
 )
 
 
-class _Place(NamedTuple):
+class Place(NamedTuple):
     """A part of an object, or of the namespace of a module."""
 
     owner_id: int
     #: The attributes and constant keys that lead to it.
     path: tuple[Any, ...]
 
-    def overlaps(self, other: _Place) -> bool:
+    def overlaps(self, other: Place) -> bool:
         pairs = zip(self.path, other.path)
         return self.owner_id == other.owner_id and all(left == right for left, right in pairs)
 
@@ -41,13 +42,23 @@ class _Change(NamedTuple):
     line: str
 
 
+class GlobalRead(NamedTuple):
+    namespace: dict[str, Any]
+    name: str
+    #: Leads from the value of the global to the part that is read.
+    path: tuple[Any, ...]
+
+
 class GlobalUses:
     """What a function or class does with globals, also through the project's code that it names."""
 
     def __init__(self, definition: Any, *, follows_tasks: bool) -> None:
         self._follows_tasks = follows_tasks
-        self._reads: set[_Place] = set()
-        self._changes: dict[_Place, _Change] = {}
+        #: By the place of the variable, followed by the path within its value.
+        self.reads: dict[Place, GlobalRead] = {}
+        #: The variables, and the parts of their values, which other modules may know by any name.
+        self._read_places: set[Place] = set()
+        self._changes: dict[Place, _Change] = {}
         self._pending = [definition]
 
         seen = set()
@@ -57,17 +68,24 @@ class GlobalUses:
                 seen.add(id(value))
                 self._add_definition(value)
 
-    def check_call(self, task: TaskFunction[..., Any]) -> None:
-        if not self._changes:
-            return
-        # Within an ordinary task, other tasks are plain functions.
-        uses = GlobalUses(task.function, follows_tasks=True)
+    def _sets(self, place: Place) -> bool:
+        """A task that sets a value itself, as in a lazy cache, does not depend on its caller."""
+        return any(map(place.overlaps, self._changes))
+
+    def inputs(self) -> dict[Place, GlobalRead]:
+        """The reads of those values that this code does not set itself."""
+        inputs = {}
+        for place, read in self.reads.items():
+            part = Place(id(read.namespace.get(read.name)), read.path)
+            if not self._sets(place) and not self._sets(part):
+                inputs[place] = read
+        return inputs
+
+    def check_call(self, task: str, uses: GlobalUses) -> None:
         for place, change in self._changes.items():
-            # A task that sets the value itself, as in a lazy cache, does not depend on its caller.
-            is_own = any(map(place.overlaps, uses._changes))
-            if not is_own and any(map(place.overlaps, uses._reads)):
+            if not uses._sets(place) and any(map(place.overlaps, uses._read_places)):
                 raise PipelineError(
-                    f"`{task.name}` reads the global `{change.name}`, which {change.line} changes."
+                    f"`{task}` reads the global `{change.name}`, which {change.line} changes."
                     " A task runs in another process, so it would not see that. Pass the value as"
                     " an argument of the task"
                 )
@@ -107,22 +125,25 @@ class GlobalUses:
         value = namespace.get(name)
         self._pending.append(value)
 
-        variable = _Place(id(namespace), (name,))
+        variable = Place(id(namespace), (name,))
         # A method can use all of its object.
-        part = _Place(id(value), path[1:-1] if access.is_called else path[1:])
+        part = Place(id(value), path[1:-1] if access.is_called else path[1:])
         is_changing_call = (
             access.is_called
             and issubclass(type(value), _CONTAINERS)
             and path[-1] in _CHANGING_METHODS
         )
         if not access.is_assigned and not is_changing_call:
-            self._reads.update([variable, part])
+            self._read_places.update([variable, part])
+            self.reads[Place(id(namespace), (name, *part.path))] = GlobalRead(
+                namespace, name, part.path
+            )
             return
 
         change = _Change(name, locations.line(function.__code__.co_filename, access.line))
         if len(path) == 1 and not access.has_computed_key:
             self._changes.setdefault(variable, change)
-        elif _is_data(value):
+        elif is_data(value):
             self._changes.setdefault(part, change)
 
 
@@ -169,9 +190,9 @@ def _local_names(code: CodeType) -> Iterator[str]:
             yield from _local_names(constant)
 
 
-def _is_data(value: object) -> bool:
+def is_data(value: object) -> bool:
     """False for the objects of libraries, such as a logger, which each process sets up itself."""
-    cls = value if isinstance(value, type) else type(value)
+    cls: Any = value if issubclass(type(value), type) else type(value)
     is_namespace = cls.__module__ in ("argparse", "types")
     return issubclass(cls, _CONTAINERS) or is_namespace or _is_in_project(cls)
 

@@ -16,9 +16,9 @@ from dagmar.authoring.references import Completion, Reference, Variable, compute
 from dagmar.awaiting import loops
 from dagmar.awaiting.builder import FunctionBuilder
 from dagmar.awaiting.call_table import Call
-from dagmar.awaiting.changed_globals import GlobalUses
 from dagmar.awaiting.definition_cache import DefinitionCache
 from dagmar.awaiting.dispatcher import Dispatcher
+from dagmar.awaiting.process_state import ProcessState
 from dagmar.errors import Cancelled, PipelineError
 from dagmar.runtime import cancellation, step_channel
 from dagmar.runtime.values import Encoder, Link
@@ -54,11 +54,13 @@ class RunningFunction(FunctionBuilder):
         #: The event loops on which tasks were called, and whether each is about to send its steps.
         self._loops: dict[AbstractEventLoop, bool] = {}
         self._has_body_ended = False
-        self._global_uses: GlobalUses | None = None
+        #: None in an inline run, whose tasks share this process.
+        self._initial_state: ProcessState | None = None
 
     def run(self, body: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         """Returns the result; None if a step of the generated section will overwrite it."""
-        self._global_uses = GlobalUses(body, follows_tasks=False)
+        if self.functions is None:
+            self._initial_state = ProcessState(body)
 
         # In an inline run, the threads that already exist belong to the rest of the program.
         sharing = BUILDER.sharing_with_threads(self, includes_existing=self.functions is None)
@@ -95,8 +97,8 @@ class RunningFunction(FunctionBuilder):
             return self._dispatcher
 
     def check_imported_task(self, task: Any) -> None:
-        if self._global_uses is not None:
-            self._global_uses.check_call(task)
+        if self._initial_state is not None:
+            self._initial_state.check_globals(task)
 
     def future_of(self, reference: Reference) -> Any:
         from dagmar.awaiting.futures import CallFuture
@@ -105,6 +107,8 @@ class RunningFunction(FunctionBuilder):
         return CallFuture(self, reference)
 
     def add_bare_step(self, name: str, keys: Mapping[str, Any]) -> Step:
+        if self._initial_state is not None and "command" in keys:
+            self._initial_state.check_environment(name, keys)
         if loop := loops.running():
             self._send_when_suspended(loop)
         return super().add_bare_step(name, keys)

@@ -72,7 +72,7 @@ def _function_body() -> Iterator[None]:
 
 def _completed(result: Any) -> Any:
     if inspect.isgenerator(result):
-        return [_as_yielded(item) for item in result]
+        return [_as_stored(item) for item in result]
     if inspect.isasyncgen(result):
         result = _collect(result)
     if not inspect.iscoroutine(result):
@@ -85,10 +85,10 @@ def _completed(result: Any) -> Any:
 
 
 async def _collect(items: Any) -> list[Any]:
-    return [_as_yielded(item) async for item in items]
+    return [_as_stored(item) async for item in items]
 
 
-def _as_yielded(item: Any) -> Any:
+def _as_stored(item: Any) -> Any:
     try:
         return objects.copy(item)
     except ValueError:
@@ -159,6 +159,12 @@ class Finished(FutureLike):
             raise error
         return self._value
 
+    def _awaited(self) -> Any:
+        """As in a run, a change to the awaited value does not change the result of the call."""
+        if not hasattr(self, "_copy"):
+            self._copy = _as_stored(self._get())
+        return self._copy
+
     def _error(self) -> Exception | None:
         if self._failure is None:
             return None
@@ -172,7 +178,7 @@ class Finished(FutureLike):
         # The other coroutines get a turn, as they do while a step runs.
         self._error()
         yield
-        return self._get()
+        return self._awaited()
 
     def __getattr__(self, name: str) -> Finished:
         if name.startswith("_"):
@@ -215,7 +221,7 @@ class _MethodOrField(Finished):
 
         error = self._error()
         if self._name == "result":
-            return self._owner._get()
+            return self._owner._awaited()
         if self._name == "exception":
             return error
         if self._name == "get_loop":

@@ -109,7 +109,7 @@ def _undeclared(value: Any, target: str) -> list[str]:
     if attempt.conversion == attempt.NONE or not (is_model or (has_names and value)):
         return []
     if attempt.conversion == attempt.TEXT:
-        _warn(
+        warn(
             f"the result of `{target}` is dropped, because the step has no `returns`; add"
             " `returns: [NAME]`, or `convert_values: true` to make each field a parameter"
         )
@@ -138,7 +138,7 @@ def warn_about_private_paths(name: str, value: Any, line: str) -> bool:
     else:
         paths = list(plain_paths(value)) if values.OBJECT_KEY in line else []
     if path := next(filter(_is_private, paths), None):
-        _warn(
+        warn(
             f"`{name}` has the path {path}, which later steps will not find; return"
             " `dg.File(path)` or `dg.Dir(path)` to pass on its content"
         )
@@ -173,6 +173,6 @@ def plain_paths(value: Any, depth: int = _SEARCHED_DEPTH) -> Iterator[str]:
                 yield from plain_paths(item, depth - 1)
 
 
-def _warn(message: str) -> None:
+def warn(message: str) -> None:
     sys.stdout.flush()
     print(f"dagmar: warning: {message}", file=sys.stderr)
