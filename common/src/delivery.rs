@@ -3,6 +3,10 @@
 //! A cluster keeps one ledger for each namespace in its replicated state, and a project keeps one in
 //! a file. A delivery is entered before its run is archived, and removed after its sink has
 //! succeeded. So a crash can repeat a delivery, but cannot lose it (decision 0117).
+//!
+//! A *delivery* is the copying of one run to one external *destination*, such as a database or
+//! MLflow. Each retry of a run is a new *generation*, which must be delivered again. A *ticket* is
+//! a version number, with which the ledger ignores changes that were based on an outdated entry.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -34,6 +38,7 @@ impl DeliveryKind {
             return None;
         }
 
+        // Copy only the destination's settings into an empty context, and hash its encoding.
         let mut address = RunContext::default();
         match self {
             Self::RunLogStore => {
@@ -132,7 +137,7 @@ pub struct OwedDelivery {
 }
 
 impl OwedDelivery {
-    /// Whether it gets further attempts without anybody asking.
+    /// Whether the delivery will be attempted automatically, because it has not been given up.
     pub fn is_pending(&self) -> bool {
         self.failure
             .as_ref()
@@ -175,8 +180,10 @@ impl UnlistedPeriod {
 /// Variants are stored by their position, so new ones go at the end.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub enum DeliveryChange {
+    /// Adds a delivery for each destination of a run that has ended.
     Owe(OwedRun),
-    /// Ignored unless the delivery still has this ticket.
+    /// Removes a delivery that has succeeded, or records its failure. Ignored unless the delivery
+    /// still has this ticket.
     Attempted {
         key: DeliveryKey,
         ticket: u64,
@@ -346,8 +353,9 @@ impl DeliveryLedger {
         }
     }
 
-    /// The oldest row of the destination with the most, preferably one that was given up. So a dead
-    /// destination cannot displace the deliveries of another.
+    /// The row to evict from a full ledger. It belongs to the destination with the most rows, so
+    /// that a dead destination cannot displace the deliveries of another. Rows that were given up
+    /// go first, and then the oldest.
     fn least_important(&self) -> Option<DeliveryKey> {
         let mut counts = BTreeMap::<DestinationId, usize>::new();
         for key in self.rows.keys() {

@@ -1,4 +1,8 @@
-//! Shared types: ids, time, values, limits, graphs, lease messages, run records.
+//! The types that the coordinator, the workers and the clients of Dagmar share.
+//!
+//! Three modules follow the life of a run: [`graph`] is the compiled pipeline, [`lease`] has the
+//! messages with which a coordinator hands its tasks to workers, and [`record`] describes what
+//! happened. [`ids`], [`time`], [`value`], [`error`] and [`limits`] are used throughout.
 
 pub mod alert;
 pub mod artifact;

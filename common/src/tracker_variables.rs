@@ -1,7 +1,8 @@
-//! The variables through which a step finds the MLflow run of its generation (decision 0119).
+//! The environment variables through which a step finds the MLflow run that it logs to (decision
+//! 0119).
 //!
-//! The engine records them in the context of the run, and leases take them to the workers. They are
-//! no part of the graph, so a tracker does not change the definition of a step.
+//! The engine records them in the context of the run, and sends them to workers with each lease.
+//! They are not part of the graph, so adding a tracker does not change the definition of a step.
 
 use std::fmt;
 
@@ -43,7 +44,8 @@ pub fn is_injected(env: &[(String, String)], name: &str) -> bool {
     }
 }
 
-/// Identifies an attempt in what it logs. The attempts of a step sort in the order of their starts.
+/// Identifies the attempt that logged something to MLflow. The attempts of a step sort in the order
+/// in which they started.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct AttemptId {
     /// See [`step_hash`].
@@ -52,7 +54,7 @@ pub struct AttemptId {
     pub fence: Fence,
 }
 
-/// A short form of a dot path.
+/// The first 64 bits of the SHA-256 of a step's path, such as `each.3.fit`.
 pub fn step_hash(path: &str) -> u64 {
     let digest = Digest::of(path.as_bytes());
     u64::from_be_bytes(std::array::from_fn(|index| digest.0[index]))

@@ -41,9 +41,7 @@ use dagmar_common::graph::{CacheDefaults, Graph, LocalCapacity};
 use dagmar_common::ids::Digest;
 use dagmar_common::limits::PIPELINE_FILE_BYTES_MAX;
 use diagnostic::Report;
-pub use diagnostic::{
-    DIAGNOSTICS_MAX, Diagnostic, DiagnosticCode, Diagnostics, Severity, SourceLocation,
-};
+pub use diagnostic::{DIAGNOSTICS_MAX, Diagnostic, DiagnosticCode, Diagnostics, Severity};
 pub use dynamic_section::{SectionDefaults, SectionError, compile_section};
 pub use file::read_file;
 pub use locate::PipelineElement;
@@ -56,6 +54,7 @@ pub use project::SourceProject;
 pub use reference::explain;
 pub use schema::schema;
 use source::Source;
+pub use source::SourceLocation;
 pub use yaml::write as write_yaml;
 
 /// The result of compiling a file.

@@ -3,8 +3,8 @@
 //! A graph has no source positions. To point at a line after compilation, the file is parsed again
 //! and searched for a path such as `each.*.fit`.
 
-use crate::diagnostic::{Report, SourceLocation};
-use crate::source::{Source, SourceSpan};
+use crate::diagnostic::Report;
+use crate::source::{Source, SourceLocation, SourceSpan};
 use crate::yaml::{self, View, Yaml};
 
 /// A part of a pipeline.

@@ -3,8 +3,6 @@
 use std::cell::{Cell, OnceCell};
 use std::ops::Range;
 
-use crate::diagnostic::SourceLocation;
-
 /// A range of bytes in one source. Pipeline files are much smaller than 4 GiB.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct SourceSpan {
@@ -20,6 +18,14 @@ impl SourceSpan {
             end: clamp(range.end),
         }
     }
+}
+
+/// A location in a file. Line and column are 1-based; columns count characters.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct SourceLocation {
+    pub file: String,
+    pub line: usize,
+    pub column: usize,
 }
 
 /// A value with its position in the source.

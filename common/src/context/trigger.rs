@@ -1,4 +1,8 @@
-//! Describes what started a run and whether it counts, for people and in JSON.
+//! Describes what started a run, as text and as JSON.
+//!
+//! A run of a deployed pipeline is started by a user or by a *trigger*, such as a schedule. The run
+//! *counts* if its success is a success of the pipeline, which completes a partition and triggers
+//! dependent pipelines. A mocked run, for example, does not count.
 
 use serde_json::{Value as Json, json};
 
@@ -35,7 +39,7 @@ impl RunContext {
             .is_some_and(RunDeployment::is_triggered)
     }
 
-    /// What was fixed when this run of a deployed pipeline left the queue.
+    /// The facts that the coordinator recorded when this run of a deployed pipeline left the queue.
     pub fn build(&self) -> Option<&RunBuild> {
         self.deployment.as_ref()?.build.as_ref()
     }

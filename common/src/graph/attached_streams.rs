@@ -4,7 +4,7 @@
 //! streams are can change its result, so they are part of its task (decision 0139). The record grants
 //! no access to any stream: without that caller, as in a retry, the task runs like any other.
 
-use super::codec::wire;
+use super::wire;
 
 /// The standard streams with which a command was called.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]

@@ -1,8 +1,12 @@
-//! The two nodes of a dynamic function that can wait for tasks: its step, and the section with
-//! `calls: true` in which those tasks run.
+//! Finds the two nodes that make up a dynamic function in a graph.
 //!
-//! Such a section starts while the step still runs, so nothing but that step may decide whether it
-//! runs. The compiler refuses any other shape. In a graph from elsewhere, it makes no calls.
+//! A *dynamic function* is a Python step that calls tasks while it runs, and can wait for their
+//! results. It compiles to a task, the *owner*, followed by a composite with `calls: true`, the
+//! *calls section*, in which the called tasks run.
+//!
+//! The calls section starts while its owner is still running, so nothing but the owner may decide
+//! whether it runs. The compiler refuses any other shape. If a client submits such a graph anyway,
+//! the function cannot make calls.
 
 use super::{EdgeKind, Graph, NodeKind};
 use crate::ids::{NodeNo, SectionNo};
@@ -19,13 +23,14 @@ impl Graph {
             if let NodeKind::Composite(composite) = section.kind(node)
                 && let Some(parameter) = self.composite(composite).calls_parameter()
                 && returns.iter().any(|output| output.name == parameter)
-                && matches!(edge, EdgeKind::Next | EdgeKind::Needs)
-                && section.incoming(node) == 1
-                && self.condition(number, node).is_none()
-                && !self.is_finalizer(number, owner)
-                && self.composite(composite).frame_names().is_empty()
             {
-                return Some(node);
+                let depends_only_on_owner = matches!(edge, EdgeKind::Next | EdgeKind::Needs)
+                    && section.incoming(node) == 1
+                    && self.condition(number, node).is_none();
+                let has_arguments = !self.composite(composite).frame_names().is_empty();
+                if depends_only_on_owner && !has_arguments && !self.is_finalizer(number, owner) {
+                    return Some(node);
+                }
             }
         }
         None

@@ -59,8 +59,8 @@ pub enum CompositeMode {
         value_defaults: ValueDefaults,
         pass_env: Option<PassedVariables>,
         project_defaults: ProjectDefaults,
-        /// Whether the step that returns `parameter` can instead add one frame for each task that
-        /// it calls, while it runs. Those frames are numbered in the order of the calls.
+        /// Whether the step that returns `parameter` may call tasks while it runs, instead of
+        /// returning a section. Each call adds one frame, numbered in the order of the calls.
         has_calls: bool,
         /// The sections compiled so far, oldest first. There can be several, such as one for each
         /// item of an enclosing map. The frame of a generated one has its index here as its number.
@@ -97,12 +97,12 @@ pub struct DynamicSection {
     pub role: SectionRole,
 }
 
-/// Which frames run a [`DynamicSection`].
+/// Why a [`DynamicSection`] was added to the graph.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SectionRole {
-    /// The only frame of its composite, after a step has returned the section.
+    /// A step has returned the section, which runs as the only frame of its composite.
     Generated,
-    /// Any number of calls, each with its own arguments.
+    /// A dynamic function calls the section any number of times, each in a frame of its own.
     Definition,
 }
 
@@ -312,7 +312,8 @@ impl Composite {
         self.calls_parameter().is_some()
     }
 
-    /// The output in which that function returns its steps, or null if it has made calls instead.
+    /// The name of the output in which the dynamic function returns its steps. Its value is null if
+    /// the function has made calls instead. None unless the composite has `calls`.
     pub fn calls_parameter(&self) -> Option<&str> {
         match &self.mode {
             CompositeMode::Dynamic {

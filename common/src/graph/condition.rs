@@ -4,8 +4,8 @@
 //! it run even after a failure. Few nodes have a condition, so they are kept in a sorted table of
 //! the graph instead of a column of each section.
 
-use super::codec::{malformed, wire};
-use super::{DecodeError, EdgeKind, Graph, NodeKind, VerifyError};
+use super::decode_error::malformed;
+use super::{DecodeError, EdgeKind, Graph, NodeKind, VerifyError, wire};
 use crate::ids::{NodeNo, SectionNo};
 use crate::limits::CONDITION_BYTES_MAX;
 

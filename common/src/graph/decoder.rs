@@ -7,12 +7,16 @@
 
 use prost::Message;
 
-use super::codec::{self, DecodeError, composite_from_wire, malformed, wire};
+use super::codec::composite::composite_from_wire;
+use super::codec::parameter::parameter_from_wire;
+use super::codec::result_from_wire;
+use super::codec::task::task_from_wire;
 use super::condition::condition_from_wire;
+use super::decode_error::{DecodeError, malformed};
 use super::field_numbers::{column, graph_field};
 use super::footprint_meter::Meter;
 use super::required_level::RequiredLevel;
-use super::{EdgeKind, Graph, NodeKind, Section, StepDescription, Task};
+use super::{EdgeKind, Graph, NodeKind, Section, StepDescription, Task, wire};
 use crate::artifact;
 use crate::ids::{CompositeNo, Digest, NodeNo, SectionNo, Sha256, TaskNo, WaitNo};
 use crate::limits::SECTION_NODES_MAX;
@@ -147,7 +151,7 @@ impl StreamingDecoder {
         };
         used += number_bytes;
         match field {
-            graph_field::VERSION if number != u64::from(codec::VERSION) => {
+            graph_field::VERSION if number != u64::from(wire::VERSION) => {
                 let found = u32::try_from(number).unwrap_or(u32::MAX);
                 return Err(DecodeError::Newer { found });
             }
@@ -177,11 +181,11 @@ impl StreamingDecoder {
             graph_field::NAME => self.graph.name = decode_text(body)?,
             graph_field::DESCRIPTION => self.graph.description = decode_text(body)?,
             graph_field::PARAMETERS => {
-                let parameter = codec::parameter_from_wire(decode_canonical(body)?)?;
+                let parameter = parameter_from_wire(decode_canonical(body)?)?;
                 self.graph.parameters.push(parameter);
             }
             graph_field::TASKS => {
-                let task = codec::task_from_wire(decode_canonical(body)?)?;
+                let task = task_from_wire(decode_canonical(body)?)?;
                 self.required_level = self.required_level.max(RequiredLevel::of_task(&task));
                 self.has_too_many_patterns |= !can_compile_patterns(&task);
                 self.has_keep |= !task.keep.is_empty();
@@ -207,9 +211,7 @@ impl StreamingDecoder {
                 let description = StepDescription::from_wire(decode_canonical(body)?);
                 self.graph.step_descriptions.push(description);
             }
-            graph_field::RESULT => {
-                self.graph.result = Some(codec::result_from_wire(decode_text(body)?)?)
-            }
+            graph_field::RESULT => self.graph.result = Some(result_from_wire(decode_text(body)?)?),
             graph_field::SETTINGS => {
                 self.graph.settings = super::PipelineSettings::from_wire(decode_canonical(body)?)?
             }

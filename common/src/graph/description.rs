@@ -3,8 +3,7 @@
 //! They have a table of their own, apart from tasks and composites, so that they never affect
 //! cache keys or the decision to run a step again.
 
-use super::codec::wire;
-use super::{Graph, VerifyError};
+use super::{Graph, VerifyError, wire};
 use crate::ids::{NodeNo, SectionNo};
 use crate::limits::STEP_DESCRIPTION_BYTES_MAX;
 

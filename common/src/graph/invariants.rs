@@ -11,7 +11,7 @@ use thiserror::Error;
 use super::name_rules::{check_step_name, is_env_name, is_image, is_pool_name};
 use super::{
     Catalog, Composite, CompositeMode, Function, Notebook, PythonEnvironment, PythonFunction,
-    Secrets, Section, Shell, StepArgument, Task, TaskCommand, TaskEnvironment, secrets,
+    SecretSource, Secrets, Section, Shell, StepArgument, Task, TaskCommand, TaskEnvironment,
 };
 use crate::artifact::PathPattern;
 use crate::ids::{CompositeNo, NodeNo, SectionNo, TaskNo};
@@ -193,7 +193,7 @@ fn verify_mode(mode: &CompositeMode) -> Result<(), &'static str> {
             if let Some(cache) = &cache_defaults.cache {
                 cache.verify()?;
             }
-            secrets::verify(&Secrets {
+            verify_secrets(&Secrets {
                 source: source.clone(),
                 ..Secrets::default()
             })?;
@@ -290,7 +290,7 @@ pub(super) fn verify_task(task: &Task) -> Result<(), &'static str> {
 
     verify_environment(environment)?;
     verify_pass_env(task)?;
-    secrets::verify(secrets)?;
+    verify_secrets(secrets)?;
     if !returns
         .iter()
         .all(|returned| parameter::is_name(&returned.name))
@@ -614,4 +614,34 @@ fn verify_python_environment(python: &PythonEnvironment) -> Result<(), &'static 
         return Err("the Python environment has a malformed version or contains a NUL character");
     }
     Ok(())
+}
+
+fn verify_secrets(secrets: &Secrets) -> Result<(), &'static str> {
+    let mut sources = std::iter::once(&secrets.source)
+        .chain(secrets.other_sources.iter().map(|(source, _)| source));
+    let is_valid = sources.all(is_valid_secret_source)
+        && secrets
+            .all()
+            .all(|(_, name)| is_env_name(name) && !name.contains('\0'));
+    if is_valid {
+        Ok(())
+    } else {
+        Err("invalid secret name or provider")
+    }
+}
+
+fn is_valid_secret_source(source: &SecretSource) -> bool {
+    let texts = match source {
+        SecretSource::Environment { prefix, suffix } => vec![prefix, suffix],
+        SecretSource::Plugin(_) => Vec::new(),
+        SecretSource::Dotenv { file: text }
+        | SecretSource::Files { folder: text }
+        | SecretSource::Command { text } => vec![text],
+        SecretSource::Aws {
+            region,
+            prefix,
+            location,
+        } => vec![region, prefix, location],
+    };
+    texts.iter().all(|text| !text.contains('\0'))
 }

@@ -15,6 +15,7 @@ mod calls;
 mod codec;
 mod composite;
 mod condition;
+mod decode_error;
 mod decoder;
 mod description;
 mod duplicate_names;
@@ -35,7 +36,6 @@ mod recorded_definitions;
 mod replay;
 mod required_level;
 mod secret_masking;
-mod secrets;
 mod section;
 mod settings;
 mod step_kind;
@@ -44,6 +44,7 @@ mod task;
 mod task_fields;
 mod verifier;
 mod wait;
+mod wire;
 
 pub use crate::partition::Partitioning;
 pub use arguments::{BindError, BoundTask, StepArgument};
@@ -53,11 +54,12 @@ pub use backoff::Backoff;
 pub use builder::SectionBuilder;
 pub use cache::{CacheDefaults, CachePolicy};
 pub use codec::{
-    DecodeError, decode, decode_kinds, decode_parameters, decode_result, decode_settings,
-    decode_task, encode, encode_kinds, encode_task,
+    decode, decode_kinds, decode_parameters, decode_result, decode_settings, decode_task, encode,
+    encode_kinds, encode_task,
 };
 pub use composite::{Branch, Composite, CompositeMode, DynamicSection, REDUCER_FRAME, SectionRole};
 pub use condition::{Condition, FinalizerKind};
+pub use decode_error::DecodeError;
 pub use description::StepDescription;
 pub use invariants::{NodeViolation, VerifyError};
 pub use map::{Dimension, DimensionValues, FailureAllowance, ItemFill, ItemSource, MapItems};

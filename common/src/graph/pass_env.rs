@@ -9,8 +9,8 @@ use std::ffi::OsString;
 use bincode::{Decode, Encode};
 use prost::Message;
 
-use super::codec::{DecodeError, malformed, wire};
-use super::{CompositeMode, Graph, SecretSource, is_env_name};
+use super::decode_error::{DecodeError, malformed};
+use super::{CompositeMode, Graph, SecretSource, is_env_name, wire};
 use crate::limits::{PASSED_BYTES_MAX, PASSED_VARIABLES_MAX};
 use crate::{step_metrics, trace_ids};
 

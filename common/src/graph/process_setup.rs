@@ -1,8 +1,12 @@
-//! What a resident process takes from its first trial, and cannot change for later ones.
+//! Decides which trials can share a resident process.
 //!
-//! A worker runs trials in one process only if their setups are equal. The scheduler tells trials
-//! with `concurrency` apart in the same way. Otherwise it would charge one GPU for `Ask(model="a")`
-//! and `Ask(model="b")`, which need one each.
+//! A *trial* is one execution of a task, and a *resident process* is a Python process that serves
+//! many trials (`reuse` or `concurrency`). Its *setup* is everything that it takes from its first
+//! trial and cannot change later, such as its interpreter and the arguments of a constructor.
+//!
+//! A worker runs trials in one process only if their setups are equal. The scheduler groups trials
+//! with `concurrency` in the same way. Otherwise it would charge one GPU for `Ask(model="a")` and
+//! `Ask(model="b")`, which need one each.
 
 use std::cell::LazyCell;
 use std::collections::BTreeMap;
@@ -16,15 +20,19 @@ use crate::ids::Digest;
 use crate::python_objects::EXPRESSION_KEY;
 use crate::value::Value;
 
-/// Names in `with`, as in `sdk/python/src/dagmar/runtime/calls.py`.
+/// Marks the entries of `with` that are arguments of a constructor. This name and the next must
+/// match `sdk/python/src/dagmar/runtime/calls.py`.
 const CONSTRUCTOR_PREFIX: &str = "_init_";
-const FUNCTION: &str = "_function";
+/// The entry of `with` that holds a function which is passed by value.
+const FUNCTION_ARGUMENT: &str = "_function";
 
 impl Task {
-    /// Bytes that are equal for two trials of a run if one process can serve both, on every replica.
+    /// Encodes the setup, so that two trials of a run have equal bytes if one process can serve
+    /// both. Every replica computes the same bytes. `value_of` looks up an argument of the trial.
     ///
-    /// The caller must also compare `env`. The items of a step share a process even if placeholders
-    /// give them different values, and a bound task no longer shows its placeholders.
+    /// `env` is left out, and the caller must compare it. The items of a step share a process even
+    /// if placeholders in `env` give them different values, and the placeholders may already have
+    /// been replaced in this task.
     pub fn process_setup<'a>(
         &self,
         code: Option<Digest>,
@@ -47,7 +55,7 @@ impl Task {
     ) -> BTreeMap<&str, &'a str> {
         let names = self.arguments.iter().flatten().map(StepArgument::name);
         let mut pending = Vec::from_iter(names.clone());
-        pending.retain(|name| name.starts_with(CONSTRUCTOR_PREFIX) || *name == FUNCTION);
+        pending.retain(|name| name.starts_with(CONSTRUCTOR_PREFIX) || *name == FUNCTION_ARGUMENT);
 
         // The names as JSON spells them, which may be with escapes.
         let by_spelling = LazyCell::new(|| {
@@ -60,12 +68,12 @@ impl Task {
             let Some(json) = value_of(name).map(Value::raw_json) else {
                 continue;
             };
-            // Any string in an expression may be the name of another argument.
-            if found.insert(name, json).is_none() && json.contains(EXPRESSION_KEY) {
-                pending.extend(
-                    json.split('"')
-                        .filter_map(|text| by_spelling.get(text).copied()),
-                );
+            let is_new = found.insert(name, json).is_none();
+            if is_new && json.contains(EXPRESSION_KEY) {
+                // Any string in an expression may be the name of another argument.
+                for text in json.split('"') {
+                    pending.extend(by_spelling.get(text).copied());
+                }
             }
         }
         found
@@ -107,6 +115,26 @@ impl Task {
             poll: _,
             attached_streams: _,
         } = self;
+
+        Task {
+            function: match function {
+                Function::Process(TaskCommand::Python(function)) => {
+                    Function::Process(TaskCommand::Python(function.process_settings()))
+                }
+                other => other.clone(),
+            },
+            resources: *resources,
+            placement: placement.process_settings(),
+            environment: environment.process_settings(),
+            secrets: secrets.clone(),
+            trace: self.is_traced(),
+            ..Task::default()
+        }
+    }
+}
+
+impl Placement {
+    fn process_settings(&self) -> Placement {
         let Placement {
             amounts,
             // These only decide where and when a trial is leased.
@@ -114,7 +142,16 @@ impl Task {
             priority: _,
             // A task with ranks has no resident process.
             nodes: _,
-        } = placement;
+        } = self;
+        Placement {
+            amounts: amounts.clone(),
+            ..Placement::default()
+        }
+    }
+}
+
+impl TaskEnvironment {
+    fn process_settings(&self) -> TaskEnvironment {
         let TaskEnvironment {
             python,
             working_dir,
@@ -128,30 +165,13 @@ impl Task {
             // These need a container.
             mounts: _,
             registry_credentials: _,
-        } = environment;
-
-        Task {
-            function: match function {
-                Function::Process(TaskCommand::Python(function)) => {
-                    Function::Process(TaskCommand::Python(function.process_settings()))
-                }
-                other => other.clone(),
-            },
-            resources: *resources,
-            placement: Placement {
-                amounts: amounts.clone(),
-                ..Placement::default()
-            },
-            environment: TaskEnvironment {
-                python: python.clone(),
-                working_dir: working_dir.clone(),
-                pass_env: pass_env.clone(),
-                base_dir: base_dir.clone(),
-                ..TaskEnvironment::default()
-            },
-            secrets: secrets.clone(),
-            trace: self.is_traced(),
-            ..Task::default()
+        } = self;
+        TaskEnvironment {
+            python: python.clone(),
+            working_dir: working_dir.clone(),
+            pass_env: pass_env.clone(),
+            base_dir: base_dir.clone(),
+            ..TaskEnvironment::default()
         }
     }
 }

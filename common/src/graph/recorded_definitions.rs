@@ -1,7 +1,9 @@
-//! Copies the definitions of calls from the graph of an earlier run into a newly compiled one.
+//! Copies the sections that an earlier run has compiled for its calls into a newly compiled graph.
 //!
-//! A *definition* is a section that a dynamic function has added in order to call a task. A call can
-//! keep its result in a retry only if the new graph has its definition from the start.
+//! A *dynamic function* is a Python step that calls tasks while it runs. For each such task, the
+//! run appends a section to its graph, the *definition* of the call. A retry that compiles the
+//! pipeline again gets a graph without them, but it can keep the result of a call only if the
+//! definition is there from the start (decision 0161).
 
 use std::collections::BTreeMap;
 
@@ -9,7 +11,7 @@ use super::{Composite, CompositeMode, Graph, NodeKind, SectionRole, propagate_be
 use crate::ids::{CompositeNo, NodeNo, SectionNo, TaskNo, WaitNo};
 
 impl Composite {
-    /// Whether this is the section of a dynamic function that has waited for a call.
+    /// Whether this composite holds the calls of a dynamic function that has made at least one.
     pub fn has_definitions(&self) -> bool {
         let CompositeMode::Dynamic { sections, .. } = &self.mode else {
             return false;
@@ -19,7 +21,7 @@ impl Composite {
             .any(|section| section.role == SectionRole::Definition)
     }
 
-    /// What the generated sections of this composite inherit when they are compiled.
+    /// The mode, reduced to the settings that affect how its sections are compiled.
     fn inherited_settings(&self) -> CompositeMode {
         let mut mode = self.mode.clone();
         if let CompositeMode::Dynamic {
@@ -37,8 +39,8 @@ impl Composite {
 }
 
 impl Graph {
-    /// Gives each function the sections that it has in `recorded`, if it has waited there and they
-    /// would be compiled in the same way now. Returns whether anything was added.
+    /// Copies the definitions of each dynamic function from `recorded`, unless they would now be
+    /// compiled with different settings. Returns whether anything was added.
     pub fn adopt_definitions(&mut self, recorded: &Graph) -> bool {
         if !recorded.composites.iter().any(Composite::has_definitions) {
             return false;
@@ -46,22 +48,7 @@ impl Graph {
         let section_count = self.sections.len();
         for number in (0..section_count as u32).map(SectionNo) {
             for node in (0..self.section(number).len()).map(NodeNo) {
-                let Some(CompositeMode::Dynamic { sections, .. }) =
-                    self.counterpart(recorded, number, node)
-                else {
-                    continue;
-                };
-                for section in sections {
-                    let mut copy = Graph::default();
-                    copy.copy_section(recorded, section.body);
-                    // After an error, the retry finds that a section is missing, and repeats the calls.
-                    let _ = self.add_dynamic_section(
-                        (number, node),
-                        section.source_digest,
-                        section.role,
-                        copy.finish(),
-                    );
-                }
+                self.adopt_definitions_at(recorded, number, node);
             }
         }
 
@@ -72,7 +59,26 @@ impl Graph {
         has_grown
     }
 
-    /// The composite of `recorded` whose sections the one at `node` can take.
+    fn adopt_definitions_at(&mut self, recorded: &Graph, parent: SectionNo, node: NodeNo) {
+        let Some(CompositeMode::Dynamic { sections, .. }) =
+            self.counterpart(recorded, parent, node)
+        else {
+            return;
+        };
+        for section in sections {
+            let mut copy = Graph::default();
+            copy.copy_section(recorded, section.body);
+            // An error is harmless: the retry then finds the section missing, and repeats the calls.
+            let _ = self.add_dynamic_section(
+                (parent, node),
+                section.source_digest,
+                section.role,
+                copy.finish(),
+            );
+        }
+    }
+
+    /// The composite of `recorded` at the same path as `node`, if its definitions can be copied.
     fn counterpart<'r>(
         &self,
         recorded: &'r Graph,
@@ -87,6 +93,7 @@ impl Graph {
             return None;
         }
 
+        // All items of a map share their sections, so the path through item 0 finds them.
         let path = self.path(section, node, &[]).replace(".*.", ".0.");
         let step = recorded.resolve_path(&path)?.pop()?;
         let NodeKind::Composite(other) = recorded.section(step.section).kind(step.node) else {
@@ -137,6 +144,7 @@ impl Graph {
         number
     }
 
+    /// Copies the task, wait or composite to which a node refers, and returns the new reference.
     fn copy_node(&mut self, source: &Graph, kind: NodeKind) -> NodeKind {
         match kind {
             NodeKind::Task(task) => {
@@ -157,9 +165,12 @@ impl Graph {
         }
     }
 
-    /// The dot path of the dynamic function that has made the innermost call around a step.
+    /// For a step that runs inside a call, the dot path of the dynamic function that made the call.
+    /// If calls are nested, the innermost one counts.
     pub fn caller_of(&self, path: &str) -> Option<String> {
         let components = self.resolve_path(path)?;
+        // Names of steps alternate with keys of frames, as in `tune_steps.3.fit`, so each component
+        // has two parts.
         let parts: Vec<&str> = path.split('.').collect();
         for (depth, outer) in components.iter().enumerate().rev().skip(1) {
             // A section that was generated as a whole has a name instead of a number.

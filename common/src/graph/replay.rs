@@ -5,7 +5,8 @@
 //! results.
 
 use super::Task;
-use super::codec::{DecodeError, malformed, wire};
+use super::decode_error::{DecodeError, malformed};
+use super::wire;
 use crate::context::Reproduction;
 use crate::ids::Digest;
 

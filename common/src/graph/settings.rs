@@ -8,7 +8,8 @@ use std::fmt;
 
 use bincode::{Decode, Encode};
 
-use super::codec::{DecodeError, malformed, wire};
+use super::decode_error::{DecodeError, malformed};
+use super::wire;
 use crate::error::{Code, Error, sanitize};
 use crate::limits::{PARTITION_KEYS_MAX, PIPELINE_NAME_BYTES_MAX, TIME_LIMIT_MAX};
 use crate::partition::{

@@ -1,8 +1,9 @@
-//! Maps with `stream: true`, and the steps from which they get their items (decision 0159).
+//! Finds the streams of a graph, and the steps from which they get their items (decision 0159).
 //!
-//! The *owner* of a stream is the step that writes its list: a task, or another map. The two are
-//! joined by an ordinary edge, so a program that ignores `stream` runs the map over the finished
-//! list, and gets the same result.
+//! A *stream* is a map with `stream: true`, which starts on each item as soon as that item is
+//! known. Its *owner* is the step that writes the list: a task, or another map. The two are joined
+//! by an ordinary edge, so a program that ignores `stream` runs the map over the finished list, and
+//! gets the same result.
 //!
 //! Items can run before their owner has ended, so they never see its outputs. [`Graph::reader_of`]
 //! finds the steps for which that would make a difference.
@@ -59,6 +60,7 @@ impl Graph {
         streams
     }
 
+    /// Pairs each stream with the direct predecessor that writes its list.
     fn streams_with_owners(&self, number: SectionNo) -> Vec<Stream> {
         let section = self.section(number);
         let list_of = |node| self.streamed_list(section.kind(node));
@@ -68,14 +70,18 @@ impl Graph {
 
         let mut owners = BTreeMap::new();
         for source in section.nodes() {
+            // Computed only if a stream follows, because it visits all steps inside `source`.
             let mut lists = None;
             for (edge, map) in section.edges(source).iter() {
-                let (EdgeKind::Next | EdgeKind::Needs, Some(list)) = (edge, list_of(map)) else {
+                if !matches!(edge, EdgeKind::Next | EdgeKind::Needs) {
+                    continue;
+                }
+                let Some(list) = list_of(map) else {
                     continue;
                 };
                 let lists = lists.get_or_insert_with(|| self.growing_lists(section.kind(source)));
                 if lists.contains(list) {
-                    // Of two steps that write one name, the map reads the one with the higher rank.
+                    // If two steps write the list, the later one in topological order wins.
                     let owner = owners.entry(map).or_insert(source);
                     if section.rank(source) > section.rank(*owner) {
                         *owner = source;

@@ -7,9 +7,10 @@ use std::collections::BTreeSet;
 
 use prost::Message;
 
-use super::codec::{DecodeError, argument_to_wire, arguments_from_wire, malformed, wire};
+use super::codec::step_options::{argument_to_wire, arguments_from_wire};
+use super::decode_error::{DecodeError, malformed};
 use super::invariants::verify_arguments;
-use super::{Function, Graph, StepArgument, TaskCommand, is_pipeline_name};
+use super::{Function, Graph, StepArgument, TaskCommand, is_pipeline_name, wire};
 use crate::artifact::PathPattern;
 use crate::error::sanitize;
 use crate::limits::{CONDITION_BYTES_MAX, SHOWN_FILES_MAX};

@@ -9,10 +9,9 @@ use std::sync::Arc;
 
 use bincode::{Decode, Encode};
 
-use super::AddedWork;
 use super::Outcome;
 use super::ranks::{BarrierNotice, TrialRank};
-use super::step_requests::{ProgressAnswer, ProgressQuery, StepRequests};
+use super::step_requests::{AddedWork, ProgressAnswer, ProgressQuery, StepRequests};
 use crate::graph::{ParameterKinds, Task};
 use crate::ids::{Digest, Fence, Incarnation, LogIndex, NodeNo, RunId, RunNo, Session, WorkerId};
 use crate::limits::WORKER_REASON_BYTES_MAX;
@@ -378,8 +377,9 @@ impl TenantId {
     }
 }
 
-/// What the cache needs to tell a step's own files in the working tree from those of an equal step.
-/// It is not sent to the workers of a cluster, which have no working tree.
+/// Where a step is defined and how it is being run. The cache uses this to tell the files that the
+/// step left in the working tree from those of an identical step elsewhere. It is not sent to the
+/// workers of a cluster, which have no working tree.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct StepSurroundings {
     /// The path of the pipeline's file, from the root of the project.

@@ -1,7 +1,7 @@
 //! The messages for a step with `nodes`, which runs one process on each of several workers.
 //!
 //! Each of these processes is a *rank*, numbered from 0, and has a lease of its own. The workers
-//! keep in step at two barriers, which the coordinator opens (lease rule L29).
+//! synchronize at two barriers, which the coordinator opens (lease rule L29).
 
 use std::net::SocketAddr;
 
@@ -21,7 +21,7 @@ pub struct TrialRank {
     pub address: Option<SocketAddr>,
 }
 
-/// A point in the course of a rank that its worker reports.
+/// A point in the life of a rank that its worker reports to the leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
 pub enum Barrier {
     /// No process starts until every rank has its inputs and the checkpoint. A trial without ranks

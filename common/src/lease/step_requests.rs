@@ -1,11 +1,16 @@
 //! The messages with which a running step adds work to its run, and learns how that work ended.
 //!
-//! A dynamic function adds *calls*, and a generator adds the *items* of a stream. Both belong to
-//! the step, so they outlive the attempt that added them (decision 0158).
+//! A *dynamic function* is a Python step that adds *calls* of tasks, and can wait for their
+//! results. A generator adds *items* to a stream, a map that starts before its list is complete.
+//! Calls and items belong to the step, so they outlive the attempt that added them (decision 0158).
 //!
-//! An attempt numbers its requests from 0, and resends them until they are accepted. In the other
-//! direction, the ends of a step's calls form one numbered list of *deliveries*, which every
-//! attempt reads from the start.
+//! The worker sends [`StepRequests`] to the leader. They are numbered from 0 in each attempt, and
+//! are resent until they are accepted. The worker also long-polls with a [`ProgressQuery`]. The
+//! answer acknowledges requests, and carries *deliveries*: the outcomes of the step's calls, as one
+//! numbered list that every attempt reads from the start.
+//!
+//! In all messages, `fence` is the fencing token of the attempt's lease, and identifies the
+//! attempt.
 
 use std::sync::Arc;
 
@@ -30,8 +35,8 @@ pub enum AddedWork {
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct StepRequests {
     pub fence: Fence,
-    /// The number of the first request. `apply` skips those that it has already accepted, and
-    /// ignores all of them if an earlier one is missing.
+    /// The number of the first request. The state machine skips requests that it has already
+    /// accepted, and ignores the whole message if an earlier request is missing.
     pub first: u64,
     pub requests: Vec<StepRequest>,
 }
@@ -47,7 +52,8 @@ impl StepRequests {
         self.requests.iter().map(StepRequest::bytes).sum()
     }
 
-    /// Whether the process waits after these requests. None if they do not say.
+    /// Whether the process is waiting after these requests. None if they include neither `Wait` nor
+    /// `Resume`, so that its state is unchanged.
     pub fn leaves_waiting(&self) -> Option<bool> {
         self.requests
             .iter()
@@ -60,10 +66,11 @@ impl StepRequests {
     }
 }
 
-/// All data that a request refers to is in the store before the worker sends it.
+/// One request of a running step. The worker stores all data that it refers to before sending it.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub enum StepRequest {
-    /// Gives a name to the document of a section. It precedes the attempt's first call of it.
+    /// Registers a *definition*: the pipeline document with the steps that a call runs. An attempt
+    /// sends this before its first call of that definition.
     Define {
         definition: Digest,
         document: Value,
@@ -125,12 +132,15 @@ pub struct Call {
     pub arguments: Vec<NamedValue>,
     /// The calls whose results are among the arguments. They have already ended.
     pub producers: Vec<CallKey>,
-    /// Whether the user's `key=` stands for the arguments, which can then differ under one key.
+    /// Whether the user identified the call with `key=`, instead of by its arguments. Two calls
+    /// with the same key can then have different arguments.
     pub has_explicit_key: bool,
-    /// The equal call that the function has seen fail, or has cancelled, and now tries again. Set
-    /// only if the two must not both have their effect.
+    /// An earlier, equal call that failed or was cancelled, and that this call tries again. It is
+    /// set only if the two must not both take effect.
     pub repeats: Option<CallKey>,
-    /// Whether its key can hide that an argument is a fallback for the result of a failed call.
+    /// Whether an argument may be a fallback for the result of a failed call, without the key
+    /// showing it. A retry of the function then gets the recorded result only if it passes the same
+    /// arguments.
     pub is_provisional: bool,
     /// Whether the function had cancelled any call before it made this one.
     pub follows_cancellation: bool,
@@ -159,8 +169,8 @@ pub struct StepProgress {
     pub delivery_end: u64,
 }
 
-/// Asks for the [`StepProgress`] of an attempt. The leader answers once, as soon as it has news, so
-/// a process that stops reading makes nothing pile up.
+/// A long poll for the [`StepProgress`] of an attempt. The leader answers each query once, as soon
+/// as something has changed, so no messages pile up for a process that has stopped reading.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ProgressQuery {
     pub fence: Fence,
@@ -170,7 +180,8 @@ pub struct ProgressQuery {
     pub known: Option<KnownProgress>,
 }
 
-/// The fields of the last [`StepProgress`] whose change is news.
+/// The values in the last [`StepProgress`] that the attempt received. The leader answers when they
+/// change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct KnownProgress {
     pub accepted: u64,
@@ -202,13 +213,13 @@ impl ProgressQuery {
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ProgressAnswer {
-    /// A process that has reconnected may have asked for earlier deliveries since. It would miss
-    /// them if it took the answer to another query.
+    /// The query that this answers. A process that has reconnected may have asked for earlier
+    /// deliveries since, and would miss them if it accepted the answer to an older query.
     pub query: ProgressQuery,
     pub progress: StepProgress,
 }
 
-/// The end of a call.
+/// Tells a dynamic function how one of its calls has ended.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CallDelivery {
     /// Its position among the ends of the step's calls. A retry leaves gaps, where it has withdrawn
@@ -226,8 +237,9 @@ pub enum CallOutcome {
     /// A step with `idempotent: false` was lost, and may have had its effect.
     Unknown(CallFailure),
     Cancelled,
-    /// The call has yet to run, and had this place among the ends in the run that is being
-    /// reproduced. These come before all other deliveries, and tell the function how to order them.
+    /// A placeholder that is used only when a run is reproduced. These come before all other
+    /// deliveries, and list the calls in the order in which they ended in the original run, so that
+    /// the function can see their outcomes in the same order.
     Expected,
 }
 

@@ -2,6 +2,9 @@
 //!
 //! The label of a period is the value of its parameter, such as `2026-12-01`. The conversions need
 //! the host's time zone database, so the replicated state machine must not use them.
+//!
+//! Periods are numbered from 1970. A period is *beyond the calendar* if its time cannot be
+//! represented.
 
 use std::ops::RangeInclusive;
 
@@ -305,6 +308,7 @@ impl<'a> Calendar<'a> {
         }
     }
 
+    /// None if periods are shorter than a day, or if the date is out of range.
     fn first_day(&self, number: PartitionNo) -> Option<Date> {
         let number = i64::from(number.0);
         let span = jiff::Span::new();

@@ -1,6 +1,9 @@
 //! The `partition` setting of a pipeline: its periods, and optionally its keys.
 //!
 //! Nothing here needs a time zone database, so the replicated state machine may use all of it.
+//!
+//! A *period* is a stretch of time, such as a day, and a *key* is a further subdivision, such as a
+//! customer. The pipeline has one partition for each period and key.
 
 use bincode::{Decode, Encode};
 
@@ -15,6 +18,7 @@ pub struct Partitioning {
     /// The parameter that holds the label of the period, such as `day`.
     pub name: String,
     pub period: Period,
+    /// The earliest period, from the key `from`.
     pub first: PartitionNo,
     /// An IANA name.
     pub time_zone: String,

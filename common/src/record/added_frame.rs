@@ -1,7 +1,11 @@
-//! The record of a frame that a running step has added: a call, or an item of a stream.
+//! The run log's record of a frame that a running step has added.
 //!
-//! The number of such a frame says only when it was first added. Its key says what it is, so retries
-//! and comparisons of runs go by the key (decision 0161).
+//! A *frame* is one instance of a group of steps, such as an item of a map. Most frames are known
+//! when their composite starts, but a running step can add two kinds: a *call* of a task by a
+//! dynamic function, and an *item* that a generator yields to a map with `stream: true`.
+//!
+//! The number of such a frame depends on timing. Retries and comparisons of runs therefore match
+//! these frames by their keys (decision 0161).
 
 use bincode::{Decode, Encode};
 
@@ -13,7 +17,8 @@ use crate::value::Value;
 pub struct AddedFrame {
     /// Identifies the frame within its composite.
     pub key: Digest,
-    /// The step has succeeded without this frame: only an earlier attempt has added it.
+    /// True if only an earlier attempt added this frame, and the step then succeeded without it. A
+    /// dropped frame is not part of the result.
     pub is_dropped: bool,
     pub content: FrameContent,
 }
@@ -31,19 +36,21 @@ pub struct CallRecord {
     pub arguments: Vec<NamedValue>,
     /// The calls whose results are among the arguments.
     pub producers: Vec<CallKey>,
+    /// Whether the user identified the call with `key=`, instead of by its arguments.
     pub has_explicit_key: bool,
-    /// Whether a later call has tried the same effect again.
+    /// Whether the function made this call again after it failed or was cancelled; see
+    /// [`Call::repeats`](crate::lease::Call::repeats).
     pub is_repeated: bool,
     /// Whether a retry of the function must pass the same arguments to get its result.
     pub is_provisional: bool,
-    /// Its place in the order in which the function's calls have ended.
+    /// The position of this call in the order in which the function's calls ended.
     pub delivery: Option<u64>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct ItemRecord {
     pub value: Value,
-    /// Its place in the list of the producer's latest attempt.
+    /// The index of the item in the list that the producing step's latest attempt has yielded.
     pub position: Option<u32>,
 }
 

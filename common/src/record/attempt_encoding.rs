@@ -1,8 +1,9 @@
-//! The stored form of an attempt.
+//! Encodes and decodes an [`AttemptRecord`] for archives.
 //!
-//! It is written by hand, because archives of Dagmar 0.1.0 have no field for ranks. An attempt
-//! without ranks has the same bytes as it had there. Otherwise a flag beside the number of the
-//! attempt says that the ranks follow. Integers have a variable length, so the flag needs no byte.
+//! The code cannot be derived, because archives of Dagmar 0.1.0 lack the field `ranks`, which lists
+//! the processes of a step that runs on several machines. An attempt without ranks keeps its old
+//! bytes. Otherwise we set a flag in the attempt's number, and append the ranks. This works because
+//! bincode's variable-length integers encode a `u32` and an equal `u64` alike.
 
 use bincode::de::Decoder;
 use bincode::enc::Encoder;
@@ -11,6 +12,7 @@ use bincode::{Decode, Encode, impl_borrow_decode};
 
 use super::AttemptRecord;
 
+/// The lowest bit that an attempt's number cannot use.
 const HAS_RANKS: u64 = 1 << u32::BITS;
 
 impl Encode for AttemptRecord {

@@ -10,7 +10,7 @@ use serde_json::Value as Json;
 use super::compare::describe_value;
 use super::display;
 use crate::graph::{
-    Composite, CompositeMode, EdgeKind, FieldEffect, Graph, ItemSource, MEMORY, NodeKind,
+    Composite, CompositeMode, EdgeKind, FieldEffect, Graph, ItemSource, MEMORY, MapItems, NodeKind,
     PYTHON_PATH_VARIABLE, Section, StepArgument, Task, TaskField,
 };
 use crate::ids::{NodeNo, SectionNo};
@@ -332,31 +332,7 @@ fn describe_mode(mode: &CompositeMode, add: &mut impl FnMut(&str, String)) {
             reducer: _,
             allowance,
         } => {
-            match &items.source {
-                ItemSource::Parameter(name) => add("iterate_on", name.clone()),
-                ItemSource::Matrix(dimensions) => {
-                    let keys = dimensions
-                        .iter()
-                        .map(|dimension| format!("{}: {}", dimension.key, dimension.values));
-                    add("matrix", keys.collect::<Vec<_>>().join(", "));
-                }
-            }
-
-            if let Some(name) = &items.iterate_as {
-                add("iterate_as", name.clone());
-            }
-            if let Some(glob) = &items.glob {
-                add("glob", glob.clone());
-            }
-            if let Some(size) = items.batch {
-                add("batch", size.to_string());
-            }
-            if items.stream {
-                add("stream", "true".to_owned());
-            }
-            if let Some(fill) = &items.fill {
-                add("fill", fill.to_string());
-            }
+            describe_map_items(items, add);
             if let Some(allowance) = allowance {
                 add("allow_failures", allowance.to_string());
                 add("failures_as", allowance.failures_as.clone());
@@ -402,6 +378,34 @@ fn describe_mode(mode: &CompositeMode, add: &mut impl FnMut(&str, String)) {
         }
     };
     add(KIND_KEY, kind.to_owned());
+}
+
+fn describe_map_items(items: &MapItems, add: &mut impl FnMut(&str, String)) {
+    match &items.source {
+        ItemSource::Parameter(name) => add("iterate_on", name.clone()),
+        ItemSource::Matrix(dimensions) => {
+            let keys = dimensions
+                .iter()
+                .map(|dimension| format!("{}: {}", dimension.key, dimension.values));
+            add("matrix", keys.collect::<Vec<_>>().join(", "));
+        }
+    }
+
+    if let Some(name) = &items.iterate_as {
+        add("iterate_as", name.clone());
+    }
+    if let Some(glob) = &items.glob {
+        add("glob", glob.clone());
+    }
+    if let Some(size) = items.batch {
+        add("batch", size.to_string());
+    }
+    if items.stream {
+        add("stream", "true".to_owned());
+    }
+    if let Some(fill) = &items.fill {
+        add("fill", fill.to_string());
+    }
 }
 
 #[cfg(test)]

@@ -1,4 +1,5 @@
-//! The record of the processes of a step with `nodes`, which are called ranks.
+//! The records of a step with `nodes`, which runs one process on each of several workers. These
+//! processes are called *ranks*, and are numbered from 0.
 //!
 //! Such a step has ordinary attempts, whose worker, log and metrics are those of rank 0. Each
 //! attempt also lists how all of its ranks have ended. Their logs are named like the items of a
@@ -20,7 +21,8 @@ pub struct RankRecord {
     pub log: Option<LogRange>,
 }
 
-/// One process of an attempt, in the form that the readers of logs take.
+/// One process of an attempt, presented as an attempt of its own, so that code that reads logs
+/// needs no special case for ranks.
 #[derive(Clone, Debug)]
 pub struct AttemptProcess {
     /// The dot path of the step, or of the rank.
@@ -63,17 +65,19 @@ impl AttemptRecord {
 
         let mut processes = Vec::new();
         for (index, rank) in self.ranks.iter().enumerate() {
+            // When the attempt ends, the log of rank 0 moves to the attempt itself.
+            let log = if index == 0 && self.status != AttemptStatus::Running {
+                self.log
+            } else {
+                rank.log
+            };
             processes.push(AttemptProcess {
                 path: rank_path(step, index),
                 attempt: AttemptRecord {
                     worker: rank.worker.clone(),
                     status: rank.status,
                     reason: rank.reason,
-                    log: if index == 0 && self.status != AttemptStatus::Running {
-                        self.log
-                    } else {
-                        rank.log
-                    },
+                    log,
                     ..attempt.clone()
                 },
             });

@@ -85,15 +85,6 @@ impl ListRunsQuery {
         (self.statuses.is_empty() || self.statuses.contains(&status))
             && (self.states.is_empty() || self.states.iter().any(|state| state.status() == status))
     }
-
-    pub fn admits_ended_runs(&self) -> bool {
-        let ended = [
-            RunStatus::Succeeded,
-            RunStatus::Failed,
-            RunStatus::Cancelled,
-        ];
-        ended.into_iter().any(|status| self.admits(status))
-    }
 }
 
 #[cfg(test)]

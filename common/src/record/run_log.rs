@@ -114,14 +114,14 @@ impl FrameRecord {
         self.added.as_ref().is_some_and(|added| added.is_dropped)
     }
 
-    /// This added frame as a run imports it if it must not start before a step adds it again. It
-    /// then only reserves its number for its key.
+    /// Resets an added frame for import into another run, where it must not start until a step adds
+    /// it again. Until then it only keeps its number assigned to its key.
     #[must_use]
     pub fn reserved(mut self) -> FrameRecord {
         if let Some(added) = &mut self.added
             && let super::FrameContent::Call(call) = &mut added.content
         {
-            // What was repeated is the failure that it loses here.
+            // The flag refers to the failure of the call, which the reset discards.
             call.is_repeated = false;
         }
         FrameRecord {

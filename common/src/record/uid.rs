@@ -8,7 +8,8 @@ use crate::ids::Digest;
 use crate::time::WallTime;
 
 impl Submission {
-    /// The seed to record for this generation. A repeated request must get the same one.
+    /// The seed for [`RunRecord::uid`]. A new run (generation 0) derives it from the id of the
+    /// request, so that a repeated request gets the same one. A retry keeps the seed of its run.
     pub fn uid_seed(&self, generation: u32) -> Option<Digest> {
         if generation > 0 {
             return self.context.uid_seed;
@@ -27,10 +28,11 @@ impl RunRecord {
         }
     }
 
-    /// 32 hexadecimal digits that all generations of this run have, and no other run.
+    /// Returns 32 hexadecimal digits that identify this run, and stay the same when it is retried.
     ///
-    /// The coordinator sets the namespace and the time. Only the transfer of a run brings its own
-    /// time, and to pass for another run it also needs the seed, which no destination gets.
+    /// A client cannot forge the uid of another run, because the coordinator sets the namespace and
+    /// the time. A run that is transferred to a cluster does bring its own time, but the forger
+    /// would also need the seed, which is never sent to a run's destinations.
     pub fn uid(&self) -> String {
         let namespace = &self.context.namespace;
         let run = &self.run_id;

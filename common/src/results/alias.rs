@@ -9,11 +9,12 @@ use crate::time::WallTime;
 
 const NAME_BYTES_MAX: usize = 128;
 
-/// One generation of a run, so that a retry does not change what the alias stands for.
+/// The result to which an alias points. It names one generation of the run, so that a retry does
+/// not change it.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct AliasTarget {
     pub build: BuildId,
-    /// Tells the run from others that have had its id.
+    /// Distinguishes the run from others with the same id, which can be reused after a removal.
     pub uid: String,
     /// The dot path of a step, or None for the result of the whole run.
     pub step: Option<String>,

@@ -3,6 +3,11 @@
 //! An archive never changes, so these facts are kept beside the archives, in a [`ResultRegistry`].
 //! A cluster has one for each namespace in its replicated state, and a project has one in a file.
 //! Both change it only through [`ResultRegistry::apply`] (decision 0148).
+//!
+//! An *alias* is a movable name for a result, such as `churn@prod`. A *build* is one generation of
+//! a run: its first execution, or a retry. When a user *invalidates* a build, a *search* of the
+//! history finds the builds that used its results, and marks them *stale*. Both kinds are
+//! *recalled*.
 
 mod alias;
 mod recall;
@@ -45,7 +50,8 @@ pub struct ResultRegistry {
     stale: BTreeMap<BuildId, StaleBuild>,
 }
 
-/// Repeating a change has no further effect. Variants are stored by their position.
+/// An idempotent change to the registry. Variants are stored by their position, so new ones go at
+/// the end.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub enum RegistryChange {
     SetAlias {
@@ -64,7 +70,7 @@ pub enum RegistryChange {
     Forget(Vec<RunId>),
 }
 
-/// Variants are stored by their position.
+/// Why a change was not applied. Variants are stored by their position, so new ones go at the end.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub enum RegistryRefusal {
     TooManyAliases,

@@ -24,12 +24,13 @@ impl BuildId {
         BuildId { run, generation }
     }
 
+    /// The range of keys that covers every generation of a run.
     pub(super) fn all_of(run: &RunId) -> RangeInclusive<BuildId> {
         BuildId::new(run, 0)..=BuildId::new(run, u32::MAX)
     }
 }
 
-/// A build, and the data that it was for.
+/// A build with its pipeline and partition.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct BuildSummary {
     pub id: BuildId,
@@ -51,9 +52,10 @@ impl BuildSummary {
     }
 }
 
+/// A user's statement that the results of a run are wrong.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct Invalidation {
-    /// The generation that was the run's latest.
+    /// The run's latest generation at the time. The earlier ones are invalidated with it.
     pub build: BuildSummary,
     /// When the run's first generation was submitted. Nothing that ended before can have used it.
     pub first_submitted_at: WallTime,

@@ -1,4 +1,8 @@
-//! Checks the sections with `calls: true`, which run the tasks that a dynamic function waits for.
+//! Checks that each step with `calls: true` is correctly attached to its dynamic function.
+//!
+//! A *dynamic function* is a Python step that calls tasks while it runs. The step with `calls:
+//! true` holds those tasks. It starts before the function has ended, so it must depend on nothing
+//! else. [`Graph::calls_section`] has the exact rule.
 
 use std::collections::BTreeSet;
 
@@ -21,17 +25,10 @@ pub(super) fn check(graph: &Graph, steps: &[CallsStep], report: &mut Report<'_>)
         return;
     }
 
-    let mut with_function = BTreeSet::new();
-    for (number, section) in (0..).map(SectionNo).zip(&graph.sections) {
-        for owner in section.nodes() {
-            if let Some(node) = graph.calls_section(number, owner) {
-                with_function.insert((number, node));
-            }
-        }
-    }
+    let valid = valid_calls_sections(graph);
 
     for step in steps {
-        if with_function.contains(&(step.section, step.node)) {
+        if valid.contains(&(step.section, step.node)) {
             continue;
         }
         let name = sanitize(graph.section(step.section).name(step.node));
@@ -42,4 +39,17 @@ pub(super) fn check(graph: &Graph, steps: &[CallsStep], report: &mut Report<'_>)
             .error(DiagnosticCode::Calls, step.span, message)
             .help("calls start while that task runs; move other `needs`, `when` and `with` to it");
     }
+}
+
+/// The nodes that are the calls section of some task.
+fn valid_calls_sections(graph: &Graph) -> BTreeSet<(SectionNo, NodeNo)> {
+    let mut valid = BTreeSet::new();
+    for (number, section) in (0..).map(SectionNo).zip(&graph.sections) {
+        for owner in section.nodes() {
+            if let Some(node) = graph.calls_section(number, owner) {
+                valid.insert((number, node));
+            }
+        }
+    }
+    valid
 }

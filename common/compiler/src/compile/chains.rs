@@ -8,7 +8,7 @@
 use dagmar_common::graph::EdgeKind;
 use dagmar_common::ids::NodeNo;
 
-use super::links::{self, Link, Links};
+use super::links::{self, Link, Links, edge_keyword, is_chain_link};
 use super::symbols::SymbolTable;
 use super::{cycle, finalizers, node_at, output_conflicts};
 use crate::diagnostic::{DiagnosticCode, Report, sanitize};
@@ -311,18 +311,4 @@ fn find_and_report_unreachable(
         }
     }
     unreachable
-}
-
-/// True for the links that make chains: `next` and `on_failure`.
-pub(super) fn is_chain_link(link: &Link) -> bool {
-    matches!(link.kind, EdgeKind::Next | EdgeKind::OnFailure)
-}
-
-pub(super) fn edge_keyword(kind: EdgeKind) -> &'static str {
-    match kind {
-        EdgeKind::Next => "next",
-        EdgeKind::OnFailure => "on_failure",
-        EdgeKind::Needs => "needs",
-        EdgeKind::State => "when",
-    }
 }

@@ -5,8 +5,7 @@
 
 use dagmar_common::graph::EdgeKind;
 
-use super::chains::{edge_keyword, is_chain_link};
-use super::links::{Link, Links};
+use super::links::{Link, Links, edge_keyword, is_chain_link};
 use crate::diagnostic::{DiagnosticCode, Report, sanitize};
 use crate::spec::StepSpec;
 

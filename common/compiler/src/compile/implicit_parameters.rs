@@ -3,59 +3,20 @@
 //! For example, a partition named `day` gives the pipeline `day`, `day_start` and `day_end` without
 //! an entry under `parameters`.
 
-use dagmar_common::graph::{Graph, OBJECT_PARAMETER, Parameter, ParameterKind};
-use dagmar_common::partition::KeyDimension;
+use dagmar_common::graph::{Graph, OBJECT_PARAMETER, Parameter, ParameterKind, Triggers};
+use dagmar_common::partition::{KeyDimension, Partitioning};
 use dagmar_common::value::Value;
 
 /// Adds the implicit parameters that the pipeline does not declare itself.
 pub(super) fn declare(graph: &mut Graph) {
-    let implicit = |name: String, kind, description: String| Parameter {
-        name,
-        kind,
-        description,
-        is_implicit: true,
-        ..Parameter::default()
+    let settings = &graph.settings;
+    let mut parameters = if let Some(partitioning) = &settings.partition {
+        partition_parameters(partitioning)
+    } else if settings.triggers.objects.is_some() {
+        vec![object_parameter(&settings.triggers)]
+    } else {
+        Vec::new()
     };
-
-    let triggers = &graph.settings.triggers;
-    let mut parameters = Vec::new();
-    if let Some(partitioning) = &graph.settings.partition {
-        let [label, start, end] = partitioning.parameter_names();
-        let period = partitioning.period.noun();
-        let time = ParameterKind::DateTime;
-        let label_kind = if partitioning.period.is_shorter_than_day() {
-            time
-        } else {
-            ParameterKind::Date
-        };
-
-        parameters.extend([
-            implicit(
-                label,
-                label_kind,
-                format!("The {period} that the run is for."),
-            ),
-            implicit(start, time, format!("The start of the {period}.")),
-            implicit(end, time, format!("The start of the next {period}.")),
-        ]);
-        if let Some(name) = partitioning.key_parameter() {
-            let description = format!("The {name} that the run is for.");
-            parameters.push(implicit(name.to_owned(), ParameterKind::Text, description));
-        }
-    } else if triggers.objects.is_some() {
-        let description = "The URL of the object that started the run.".to_owned();
-        // A run that another trigger starts has no object.
-        let has_other_triggers = triggers.schedule.is_some() || !triggers.success.is_empty();
-        parameters.push(Parameter {
-            default: has_other_triggers.then(|| Value::text("")),
-            ..implicit(
-                OBJECT_PARAMETER.to_owned(),
-                ParameterKind::Text,
-                description,
-            )
-        });
-    }
-
     parameters.retain(|new| {
         graph
             .parameters
@@ -68,6 +29,53 @@ pub(super) fn declare(graph: &mut Graph) {
         && let Some(dimension) = &partitioning.dimension
     {
         restrict_to_keys(&mut graph.parameters, dimension);
+    }
+}
+
+fn partition_parameters(partitioning: &Partitioning) -> Vec<Parameter> {
+    let [label, start, end] = partitioning.parameter_names();
+    let period = partitioning.period.noun();
+    let time = ParameterKind::DateTime;
+    let label_kind = if partitioning.period.is_shorter_than_day() {
+        time
+    } else {
+        ParameterKind::Date
+    };
+
+    let mut parameters = vec![
+        implicit(
+            label,
+            label_kind,
+            format!("The {period} that the run is for."),
+        ),
+        implicit(start, time, format!("The start of the {period}.")),
+        implicit(end, time, format!("The start of the next {period}.")),
+    ];
+    if let Some(name) = partitioning.key_parameter() {
+        let description = format!("The {name} that the run is for.");
+        parameters.push(implicit(name.to_owned(), ParameterKind::Text, description));
+    }
+    parameters
+}
+
+fn object_parameter(triggers: &Triggers) -> Parameter {
+    let name = OBJECT_PARAMETER.to_owned();
+    let description = "The URL of the object that started the run.".to_owned();
+    // A run that another trigger starts has no object.
+    let has_other_triggers = triggers.schedule.is_some() || !triggers.success.is_empty();
+    Parameter {
+        default: has_other_triggers.then(|| Value::text("")),
+        ..implicit(name, ParameterKind::Text, description)
+    }
+}
+
+fn implicit(name: String, kind: ParameterKind, description: String) -> Parameter {
+    Parameter {
+        name,
+        kind,
+        description,
+        is_implicit: true,
+        ..Parameter::default()
     }
 }
 

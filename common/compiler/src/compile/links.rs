@@ -214,3 +214,18 @@ fn report_needed_terminal(step: &str, need: Spanned<&str>, report: &mut Report<'
         .error(DiagnosticCode::Needs, need.span, message)
         .help(help);
 }
+
+/// True for the links that make chains: `next` and `on_failure`.
+pub(super) fn is_chain_link(link: &Link) -> bool {
+    matches!(link.kind, EdgeKind::Next | EdgeKind::OnFailure)
+}
+
+/// The key of a pipeline file that creates a link of this kind.
+pub(super) fn edge_keyword(kind: EdgeKind) -> &'static str {
+    match kind {
+        EdgeKind::Next => "next",
+        EdgeKind::OnFailure => "on_failure",
+        EdgeKind::Needs => "needs",
+        EdgeKind::State => "when",
+    }
+}

@@ -97,6 +97,7 @@ pub(crate) fn compile(spec: PipelineSpec<'_>, report: &mut Report<'_>) -> Graph 
     graph
 }
 
+/// The graph under construction, and the steps to check when it is complete.
 struct Lowering {
     graph: Graph,
     tasks: TaskInterner,
@@ -130,6 +131,8 @@ impl Lowering {
         for (step, is_head) in spec.steps.into_iter().zip(plan.heads) {
             let kind = self.lower_kind(step.kind, report);
             let node = section.node(step.name.value, kind, is_head);
+
+            // Remember the steps that can only be checked once the graph is complete.
             if self.graph.streamed_list(kind).is_some() {
                 self.streams.push(StreamStep {
                     section: number,
@@ -137,7 +140,8 @@ impl Lowering {
                     span: step.name.span,
                 });
             }
-            if matches!(kind, NodeKind::Composite(composite) if self.graph.composite(composite).has_calls())
+            if let NodeKind::Composite(composite) = kind
+                && self.graph.composite(composite).has_calls()
             {
                 self.calls.push(CallsStep {
                     section: number,

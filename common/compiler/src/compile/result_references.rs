@@ -1,7 +1,9 @@
 //! Turns the references among the defaults of parameters into dependencies of the pipeline.
 //!
-//! A partition that takes the result of another must wait for it, and become stale with it. So
-//! `orders: {ref: orders}` has the effect of `on: {success: orders}`, without being repeated there.
+//! A *reference* is a parameter, such as `orders: {ref: orders}`, whose value is the result of
+//! another run. A partition that takes the result of another partition must wait for it, and become
+//! stale with it. So the reference has the effect of `on: {success: orders}`, and users need not
+//! write both.
 
 use dagmar_common::graph::{Dependency, Graph};
 use dagmar_common::limits::REFERENCES_MAX;
@@ -11,7 +13,8 @@ use dagmar_common::value::Value;
 use crate::diagnostic::{DiagnosticCode, Report};
 use crate::source::Spanned;
 
-/// `names` has the locations of the parameters that this file declares.
+/// Sets `graph.settings.referenced`, and reports invalid references. `names` has the locations of
+/// the parameters that this file declares.
 pub(super) fn declare(graph: &mut Graph, names: &[Spanned<&str>], report: &mut Report<'_>) {
     // The parameters of an included file become those of its parent, which has the partitions.
     if report.files.as_ref().is_some_and(|files| files.is_nested()) {

@@ -1,8 +1,12 @@
-//! Checks the maps with `stream: true`, and connects their `fill` to the map before them.
+//! Checks that each map with `stream: true` gives the same result as it would without that key.
 //!
-//! The items of such a map run before its *owner*, the step that writes its list, has ended. They
-//! can be dropped afterwards, and they see no output of the owner. Whatever would make that change
-//! the result is refused here, as far as it is declared. A run checks the rest (decision 0159).
+//! The items of such a map run before its *owner*, the step that writes its list, has ended. So
+//! they see no output of the owner, and an item is *dropped* if the final list turns out not to
+//! have it. We refuse every declared use that depends on this. A run checks the rest (decision
+//! 0159).
+//!
+//! This pass also completes `fill`, the value that stands in for the failed items of an owner that
+//! is itself a map.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -25,6 +29,7 @@ pub(super) struct StreamStep {
     pub span: SourceSpan,
 }
 
+/// Why a map cannot be a stream. Each message follows "`NAME` cannot be a stream:".
 #[derive(Debug, Error)]
 enum Refusal {
     #[error("no step directly before it can stream `{0}`")]
@@ -97,6 +102,7 @@ pub(super) fn check(graph: &mut Graph, steps: &[StreamStep], report: &mut Report
     }
 }
 
+/// `owners` maps each stream in the step's section to its owner.
 fn check_stream(
     graph: &mut Graph,
     step: &StreamStep,
@@ -139,6 +145,7 @@ fn connect_fill(graph: &mut Graph, map: NodeKind, owner: NodeKind) -> Result<(),
     Ok(())
 }
 
+/// The output in which a map with `allow_failures` lists its failed items.
 fn failure_list(graph: &Graph, kind: NodeKind) -> Option<&str> {
     Some(&composite_of(graph, kind)?.allowance()?.failures_as)
 }
@@ -153,10 +160,12 @@ fn composite_of(graph: &Graph, kind: NodeKind) -> Option<&Composite> {
 struct StreamChecker<'g> {
     graph: &'g Graph,
     map: &'g StreamStep,
+    /// All steps inside the map, at any depth.
     body: Vec<NestedStep<'g>>,
 }
 
 impl StreamChecker<'_> {
+    /// Checks the rules that do not depend on the owner.
     fn check_own_keys(&self) -> Result<(), Refusal> {
         if let Some(condition) = self.graph.condition(self.map.section, self.map.node)
             && (condition.finalizer.is_some() || !condition.referenced_steps.is_empty())
@@ -176,7 +185,8 @@ impl StreamChecker<'_> {
         Ok(())
     }
 
-    /// `consumer` is the stream that `owner` feeds on the way to the map that is being checked.
+    /// Checks that the map uses no value that `owner` returns. `consumer` is the stream that
+    /// `owner` feeds directly: the map itself, or an earlier stream in its chain.
     fn check_values_of(&self, owner: NodeNo, consumer: NodeNo) -> Result<(), Refusal> {
         let section = self.graph.section(self.map.section);
         let mut lists = BTreeSet::new();
@@ -214,6 +224,7 @@ impl StreamChecker<'_> {
         Ok(())
     }
 
+    /// If `owner` stores artifacts, checks that no step in the map could fetch any.
     fn check_artifacts_of(&self, owner: NodeNo) -> Result<(), Refusal> {
         let section = self.graph.section(self.map.section);
         let has_put = |kind| match kind {

@@ -4,7 +4,7 @@
 //! without an equivalent are commented out, with a note on what to use instead.
 
 use super::edits::{Edit, add_before, apply, comment_out, remove};
-use super::yaml_rules::{maps_in, syntax_errors, text_of, visit_maps, with_root};
+use super::yaml_queries::{maps_in, syntax_errors, text_of, visit_maps, with_root};
 use super::{Conversion, ConversionNote};
 use crate::diagnostic::Report;
 use crate::source::Source;

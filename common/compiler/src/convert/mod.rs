@@ -6,12 +6,14 @@ mod edits;
 mod python;
 #[cfg(test)]
 mod tests;
+mod yaml_queries;
 mod yaml_rules;
 
 use std::path::Path;
 
 use python::convert_python;
-use yaml_rules::{convert_configuration, convert_pipeline, has_key, syntax_errors};
+use yaml_queries::{has_key, syntax_errors};
+use yaml_rules::{convert_configuration, convert_pipeline};
 
 use crate::spec::key_tables;
 

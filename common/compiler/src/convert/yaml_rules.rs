@@ -8,12 +8,13 @@ use std::sync::Arc;
 use dagmar_common::graph::PythonFunction;
 
 use super::edits::{Edit, add_after, apply, remove, unnest};
+use super::yaml_queries::{has_key, maps_in, notes, syntax_errors, text_of, visit_maps, with_root};
 use super::{Conversion, ConversionNote, argo};
 use crate::compile_file;
 use crate::configuration::{Configuration, dummy_variables, read_configuration};
-use crate::diagnostic::{Diagnostics, Report, Severity};
+use crate::diagnostic::Severity;
 use crate::source::{Source, SourceSpan};
-use crate::yaml::{self, Map, View, Yaml};
+use crate::yaml::Map;
 
 /// A conversion rule: a summary for the user, and a function that computes the edits.
 struct Rule {
@@ -75,23 +76,6 @@ const IGNORED_OPTIONS: [(&str, &str); 3] = [
     ("object_serialisation", "objects are always pickled"),
     ("pickler", "objects are always pickled"),
 ];
-
-/// Whether the document has one of these top-level keys.
-pub fn has_key(text: &str, names: &[&str]) -> bool {
-    with_root(text, |root| {
-        root.as_map()
-            .is_some_and(|root| names.iter().any(|name| root.get(name).is_some()))
-    })
-}
-
-/// The errors in a text that is not valid YAML.
-pub fn syntax_errors(path: &str, text: &str) -> Option<Vec<ConversionNote>> {
-    let source = Source::new(path, text);
-    let mut report = Report::new(&source);
-    yaml::load(text, &mut report);
-    let diagnostics = report.finish();
-    diagnostics.has_errors().then(|| notes(&diagnostics))
-}
 
 /// Converts a pipeline. A file with errors is left unchanged, and the errors are reported.
 pub fn convert_pipeline(path: &str, text: &str) -> Conversion {
@@ -205,62 +189,6 @@ impl Conversion {
     }
 }
 
-/// Errors and warnings with their help texts.
-fn notes(diagnostics: &Diagnostics) -> Vec<ConversionNote> {
-    diagnostics.iter().map(note).collect()
-}
-
-fn note(diagnostic: &crate::Diagnostic) -> ConversionNote {
-    let help = diagnostic
-        .help
-        .iter()
-        .map(|help| format!("; {help}"))
-        .collect::<String>();
-    let lines = diagnostic
-        .location
-        .iter()
-        .map(|location| location.line)
-        .collect();
-    ConversionNote {
-        lines,
-        text: format!("{}{help}", diagnostic.message),
-    }
-}
-
-/// Parses a document and calls `visit` with its root. Returns the default if it is not valid YAML.
-pub fn with_root<T: Default>(text: &str, visit: impl FnOnce(Yaml<'_>) -> T) -> T {
-    let source = Source::new("", text);
-    let tree = yaml::load(text, &mut Report::new(&source));
-    tree.as_ref()
-        .map(|tree| visit(tree.root()))
-        .unwrap_or_default()
-}
-
-pub fn visit_maps<'t>(node: Yaml<'t>, visit: &mut impl FnMut(Map<'t>)) {
-    match node.view() {
-        View::Map(map) => {
-            visit(map);
-            for (_, value) in map.iter() {
-                visit_maps(value, visit);
-            }
-        }
-        View::List(list) => {
-            for item in list.iter() {
-                visit_maps(item, visit);
-            }
-        }
-        View::Scalar(_) | View::Invalid => {}
-    }
-}
-
-/// The text of a scalar; empty for any other value.
-pub fn text_of<'t>(value: Yaml<'t>) -> &'t str {
-    match value.view() {
-        View::Scalar(scalar) => scalar.text,
-        _ => "",
-    }
-}
-
 /// The mapping under `dag:`, or the root itself.
 fn pipeline_of(root: Map<'_>) -> Map<'_> {
     root.get("dag")
@@ -283,11 +211,6 @@ fn groups<'t>(root: Map<'t>) -> Vec<Map<'t>> {
         stack.extend(inside(group, "sections").map_or_else(Vec::new, maps_in));
     }
     groups
-}
-
-/// Those values of a mapping that are mappings themselves.
-pub fn maps_in<'t>(map: Map<'t>) -> Vec<Map<'t>> {
-    map.iter().filter_map(|(_, value)| value.as_map()).collect()
 }
 
 fn steps(root: Map<'_>) -> Vec<Map<'_>> {

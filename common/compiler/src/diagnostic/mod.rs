@@ -20,7 +20,7 @@ use source_map::Origins;
 
 use crate::configuration::Configuration;
 use crate::nested_pipelines::FileStack;
-use crate::source::{Source, SourceSpan};
+use crate::source::{Source, SourceLocation, SourceSpan};
 use crate::spec::magnus_requests::{ImplicitRequests, ScanInputs};
 
 /// The maximum number of diagnostics for one text; further ones are only counted.
@@ -48,14 +48,6 @@ pub struct Diagnostic {
     /// A suggested fix.
     pub help: Option<String>,
     excerpts: Vec<Excerpt>,
-}
-
-/// A location in a file. Line and column are 1-based; columns count characters.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct SourceLocation {
-    pub file: String,
-    pub line: usize,
-    pub column: usize,
 }
 
 /// Some lines of the text with marks.

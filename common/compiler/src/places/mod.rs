@@ -31,7 +31,7 @@ pub enum Place<'a> {
     /// Not chosen yet. Only what no place could honour is refused.
     Any,
     Local {
-        /// None if it is not to be checked.
+        /// None skips the checks for GPUs, mounts and credentials.
         machine: Option<&'a LocalMachine>,
     },
     /// Only the coordinator knows which services its operator allows, so it checks those itself.
@@ -93,7 +93,7 @@ pub fn review(workload: Workload<'_>, place: Place<'_>) -> PlaceFindings {
     let Graph {
         parameters,
         settings,
-        // `steps` visits these through their nodes.
+        // `check_steps` visits these through their nodes.
         sections: _,
         tasks: _,
         composites: _,
@@ -114,15 +114,16 @@ pub fn review(workload: Workload<'_>, place: Place<'_>) -> PlaceFindings {
         findings: PlaceFindings::default(),
     };
 
-    review.services();
+    review.check_services();
     if let Some(engine) = place.engine() {
-        review.exported_settings(settings, engine);
-        review.exported_parameters(parameters, engine);
+        review.check_exported_settings(settings, engine);
+        review.check_exported_parameters(parameters, engine);
     }
-    review.steps();
+    review.check_steps();
     review.findings
 }
 
+/// The state of one [`review`]. The submodules add the checks for steps and for services.
 struct Review<'a> {
     workload: Workload<'a>,
     place: Place<'a>,
@@ -137,6 +138,7 @@ impl Review<'_> {
         });
     }
 
+    /// Records a notice that a key has no effect. The run may still start.
     fn ignore(&mut self, key: &str, engine: &ExportTarget, consequence: &str) {
         let notice = format!("`{key}` has no effect on {}: {consequence}", engine.name());
         self.findings.ignored.insert(notice);
@@ -145,7 +147,7 @@ impl Review<'_> {
     /// Checks the keys that start and watch runs, such as `on.schedule` and `notify`. An exported
     /// workflow replaces a deployed pipeline, so users expect these keys to work there. The other
     /// places are reviewed for a single run, and skip this check.
-    fn exported_settings(&mut self, settings: &PipelineSettings, engine: &ExportTarget) {
+    fn check_exported_settings(&mut self, settings: &PipelineSettings, engine: &ExportTarget) {
         let PipelineSettings {
             partition,
             triggers:
@@ -200,7 +202,8 @@ impl Review<'_> {
         }
     }
 
-    fn exported_parameters(&mut self, declared: &[Parameter], engine: &ExportTarget) {
+    /// Checks the parameters as the export will declare them, with the given values as defaults.
+    fn check_exported_parameters(&mut self, declared: &[Parameter], engine: &ExportTarget) {
         let mut parameters = declared.to_vec();
         for (name, value) in self.workload.parameters {
             let default = Some(value.clone());
@@ -215,13 +218,13 @@ impl Review<'_> {
         }
 
         for parameter in parameters {
-            if let Some(limitation) = self.exported_parameter(&parameter, engine) {
+            if let Some(limitation) = self.check_exported_parameter(&parameter, engine) {
                 self.refuse(PipelineElement::Parameter(parameter.name), limitation);
             }
         }
     }
 
-    fn exported_parameter(
+    fn check_exported_parameter(
         &self,
         parameter: &Parameter,
         engine: &ExportTarget,

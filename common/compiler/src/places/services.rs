@@ -1,4 +1,8 @@
-//! The keys of a configuration in each place.
+//! Checks whether the services that a configuration file selects work in a given place.
+//!
+//! A *service* is a top-level entry of that file, such as the executor or the catalog. The *place*
+//! is this machine, a cluster, or another workflow engine to which the pipeline is exported. A
+//! check returns the [`Limitation`] that rules the service out, or None if it has no objection.
 
 use std::mem::discriminant;
 use std::path::{Component, Path};
@@ -11,53 +15,47 @@ use crate::configuration::{Executor, Store, Tracker};
 use crate::{Configuration, ExportTarget, PipelineElement};
 
 impl Review<'_> {
-    pub(super) fn services(&mut self) {
+    pub(super) fn check_services(&mut self) {
         let Configuration {
             executor,
             run_log_store,
             catalog,
             secrets,
             tracker,
-            // A notification is no result, and one that cannot be sent is reported.
+            // Notifications do not affect results, and a failure to send one is reported.
             notifier: _,
             // It is compiled into the patterns of the tasks.
             data_folder: _,
         } = self.workload.configuration;
 
-        let found = [
-            (
-                "executor",
-                executor
-                    .as_ref()
-                    .and_then(|executor| self.executor(executor)),
-            ),
-            (
-                "run_log_store",
-                run_log_store.as_ref().and_then(|store| self.store(store)),
-            ),
-            (
-                "catalog",
-                catalog.as_ref().and_then(|store| self.store(store)),
-            ),
-            (
-                "secrets",
-                secrets
-                    .as_ref()
-                    .and_then(|source| self.secret_source(source)),
-            ),
-            (
-                "experiment_tracker",
-                tracker.as_ref().and_then(|tracker| self.tracker(tracker)),
-            ),
-        ];
-        for (key, limitation) in found {
-            if let Some(limitation) = limitation {
-                self.refuse(PipelineElement::Service(key), limitation);
-            }
+        if let Some(executor) = executor
+            && let Some(limitation) = self.check_executor(executor)
+        {
+            self.refuse(PipelineElement::Service("executor"), limitation);
+        }
+        if let Some(store) = run_log_store
+            && let Some(limitation) = self.check_store(store)
+        {
+            self.refuse(PipelineElement::Service("run_log_store"), limitation);
+        }
+        if let Some(store) = catalog
+            && let Some(limitation) = self.check_store(store)
+        {
+            self.refuse(PipelineElement::Service("catalog"), limitation);
+        }
+        if let Some(source) = secrets
+            && let Some(limitation) = self.check_secret_source(source)
+        {
+            self.refuse(PipelineElement::Service("secrets"), limitation);
+        }
+        if let Some(tracker) = tracker
+            && let Some(limitation) = self.check_tracker(tracker)
+        {
+            self.refuse(PipelineElement::Service("experiment_tracker"), limitation);
         }
     }
 
-    fn executor(&self, executor: &Executor) -> Option<Limitation> {
+    fn check_executor(&self, executor: &Executor) -> Option<Limitation> {
         if self.workload.is_precompiled && !self.was_compiled_for(executor) {
             return Some(limitations::PRECOMPILED);
         }
@@ -93,7 +91,9 @@ impl Review<'_> {
         }
     }
 
-    fn secret_source(&self, source: &SecretSource) -> Option<Limitation> {
+    /// A precompiled graph already names the sources of its secrets, so the configuration must not
+    /// select a different one.
+    fn check_secret_source(&self, source: &SecretSource) -> Option<Limitation> {
         let mut all = self.workload.graph.tasks.iter().map(|task| &task.secrets);
         let is_same = |other: &SecretSource| match source {
             // Their paths are rewritten for the directory of the run.
@@ -107,10 +107,10 @@ impl Review<'_> {
         is_dropped.then_some(limitations::PRECOMPILED)
     }
 
-    fn store(&self, store: &Store) -> Option<Limitation> {
+    fn check_store(&self, store: &Store) -> Option<Limitation> {
         let config = store.to_config();
         let location = match &store.target {
-            Some(ServiceAddress::Name(_)) => return self.named_service(),
+            Some(ServiceAddress::Name(_)) => return self.check_named_service(),
             Some(ServiceAddress::Url(url)) => url.as_str(),
             // These are resolved where the run ends, and a failure is reported there.
             Some(ServiceAddress::UrlVariable(_) | ServiceAddress::Plugin(_)) => return None,
@@ -119,17 +119,18 @@ impl Review<'_> {
         let Place::Export { engine, .. } = self.place else {
             return None;
         };
-        vanishes(location, engine).then_some(limitations::VANISHING_PATH)
+        is_inside_container(location, engine).then_some(limitations::VANISHING_PATH)
     }
 
-    fn tracker(&self, tracker: &Tracker) -> Option<Limitation> {
+    fn check_tracker(&self, tracker: &Tracker) -> Option<Limitation> {
         match tracker {
-            Tracker::Named(_) => self.named_service(),
+            Tracker::Named(_) => self.check_named_service(),
             Tracker::Server { url: _, autolog: _ } => None,
         }
     }
 
-    fn named_service(&self) -> Option<Limitation> {
+    /// A service that is selected by name needs a cluster, whose operator defines the names.
+    fn check_named_service(&self) -> Option<Limitation> {
         match self.place {
             Place::Any | Place::Cluster => None,
             Place::Local { .. } | Place::Export { .. } => Some(limitations::NAMED_SERVICE),
@@ -138,7 +139,7 @@ impl Review<'_> {
 }
 
 /// Whether a directory or a URL leads into the file system of one container.
-fn vanishes(location: &str, engine: &ExportTarget) -> bool {
+fn is_inside_container(location: &str, engine: &ExportTarget) -> bool {
     let in_url = ["file://", "sqlite://", "sqlite:"]
         .into_iter()
         .find_map(|scheme| location.strip_prefix(scheme));

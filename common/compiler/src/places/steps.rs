@@ -1,4 +1,10 @@
-//! The keys of a step in each place.
+//! Checks whether each step of a pipeline can run in a given place.
+//!
+//! The *place* is this machine, a cluster, or an *engine* to which the pipeline is exported: Argo
+//! Workflows or Step Functions. A check returns the [`Limitation`] that rules the step out, or None
+//! if it has no objection.
+//!
+//! A *finalizer* is a step, such as a cleanup, that can run even after a failure.
 
 use std::path::Path;
 
@@ -12,6 +18,7 @@ use super::{Limitation, Place, Review, limitations};
 use crate::configuration::Executor;
 use crate::{ArgoSettings, ExportTarget, PipelineElement};
 
+/// A position in a graph, from which the enclosing steps can be reached.
 #[derive(Clone, Copy)]
 struct Step<'a> {
     graph: &'a Graph,
@@ -94,13 +101,13 @@ impl<'a> Step<'a> {
 }
 
 impl Review<'_> {
-    pub(super) fn steps(&mut self) {
+    pub(super) fn check_steps(&mut self) {
         let graph = self.workload.graph;
         for step in Step::all(graph) {
             let limitation = match step.kind() {
-                NodeKind::Task(task) => self.task(step, graph.task(task)),
-                NodeKind::Composite(composite) => self.composite(graph.composite(composite)),
-                NodeKind::Wait(wait) => self.wait(step, graph.wait(wait)),
+                NodeKind::Task(task) => self.check_task(step, graph.task(task)),
+                NodeKind::Composite(composite) => self.check_composite(graph.composite(composite)),
+                NodeKind::Wait(wait) => self.check_wait(step, graph.wait(wait)),
                 NodeKind::Stub | NodeKind::Success | NodeKind::Fail => None,
             };
             if let Some(limitation) = limitation {
@@ -109,11 +116,11 @@ impl Review<'_> {
         }
 
         if let Some(ExportTarget::Argo(argo)) = self.place.engine() {
-            self.finalizer_pod(argo);
+            self.check_finalizer_pod(argo);
         }
     }
 
-    fn task(&mut self, step: Step<'_>, task: &Task) -> Option<Limitation> {
+    fn check_task(&mut self, step: Step<'_>, task: &Task) -> Option<Limitation> {
         let Task {
             environment,
             placement,
@@ -122,7 +129,8 @@ impl Review<'_> {
             mutex,
             pool,
             poll,
-            cache,
+            // `note_ignored_keys` covers this.
+            cache: _,
             // Dagmar's own worker runs the task in every place, and applies these.
             function: _,
             arguments: _,
@@ -144,13 +152,14 @@ impl Review<'_> {
             keep: _,
         } = task;
         if let Some(limitation) = self
-            .environment(environment)
-            .or(self.container_names(step, environment))
-            .or(self.nodes(placement, environment))
-            .or(self.placement(step, placement))
+            .check_environment(environment)
+            .or(self.check_container_names(step, environment))
+            .or(self.check_nodes(placement, environment))
+            .or(self.check_placement(step, placement))
         {
             return Some(limitation);
         }
+        // The remaining checks apply only to exports.
         let Place::Export {
             engine,
             is_uploaded,
@@ -159,7 +168,28 @@ impl Review<'_> {
             return None;
         };
 
-        if cache.is_some() {
+        self.note_ignored_keys(task, engine);
+
+        let ExecutionGuarantees {
+            exclusive,
+            at_most_once,
+        } = *guarantees;
+        match engine {
+            _ if poll.is_some() => Some(limitations::POLL),
+            // A mutex implies `exclusive`, but has a rule of its own below.
+            _ if exclusive && !at_most_once && mutex.is_none() => Some(limitations::EXCLUSIVE),
+            ExportTarget::Argo(_) if pool.as_ref().is_some_and(|name| !name.is_ascii()) => {
+                Some(limitations::POOL_NAME)
+            }
+            ExportTarget::StepFunctions(_) if mutex.is_some() => Some(limitations::MUTEX),
+            ExportTarget::StepFunctions(_) if pool.is_some() => Some(limitations::POOL),
+            _ => check_exported_secrets(secrets, engine, is_uploaded),
+        }
+    }
+
+    /// Adds a notice for each key that only saves time, and that an exported workflow does without.
+    fn note_ignored_keys(&mut self, task: &Task, engine: &ExportTarget) {
+        if task.cache.is_some() {
             self.ignore("cache", engine, "its steps are traced, and always run");
         }
         if let Function::Process(TaskCommand::Python(function)) = &task.function
@@ -172,25 +202,9 @@ impl Review<'_> {
             };
             self.ignore(key, engine, "each item runs in a container of its own");
         }
-
-        let ExecutionGuarantees {
-            exclusive,
-            at_most_once,
-        } = *guarantees;
-        match engine {
-            _ if poll.is_some() => Some(limitations::POLL),
-            // A mutex implies `exclusive`, and is judged by itself.
-            _ if exclusive && !at_most_once && mutex.is_none() => Some(limitations::EXCLUSIVE),
-            ExportTarget::Argo(_) if pool.as_ref().is_some_and(|name| !name.is_ascii()) => {
-                Some(limitations::POOL_NAME)
-            }
-            ExportTarget::StepFunctions(_) if mutex.is_some() => Some(limitations::MUTEX),
-            ExportTarget::StepFunctions(_) if pool.is_some() => Some(limitations::POOL),
-            _ => exported_secrets(secrets, engine, is_uploaded),
-        }
     }
 
-    fn environment(&self, environment: &TaskEnvironment) -> Option<Limitation> {
+    fn check_environment(&self, environment: &TaskEnvironment) -> Option<Limitation> {
         let TaskEnvironment {
             container,
             python,
@@ -230,7 +244,11 @@ impl Review<'_> {
     }
 
     /// Only local names are known in advance: on a cluster, each worker defines its own.
-    fn container_names(&self, step: Step<'_>, environment: &TaskEnvironment) -> Option<Limitation> {
+    fn check_container_names(
+        &self,
+        step: Step<'_>,
+        environment: &TaskEnvironment,
+    ) -> Option<Limitation> {
         let Place::Local { machine } = self.place else {
             return None;
         };
@@ -254,7 +272,11 @@ impl Review<'_> {
     }
 
     /// Only Dagmar's own workers start the ranks of a step together, and know their addresses.
-    fn nodes(&self, placement: &Placement, environment: &TaskEnvironment) -> Option<Limitation> {
+    fn check_nodes(
+        &self,
+        placement: &Placement,
+        environment: &TaskEnvironment,
+    ) -> Option<Limitation> {
         placement.nodes?;
         if self.place.engine().is_some() {
             return Some(limitations::NODES);
@@ -266,7 +288,7 @@ impl Review<'_> {
     }
 
     /// Of all resources, only GPUs change what a step can do.
-    fn placement(&self, step: Step<'_>, placement: &Placement) -> Option<Limitation> {
+    fn check_placement(&self, step: Step<'_>, placement: &Placement) -> Option<Limitation> {
         let needed = placement.gpus_of_all_ranks();
         if needed == 0 {
             return None;
@@ -289,7 +311,7 @@ impl Review<'_> {
         }
     }
 
-    fn composite(&self, composite: &Composite) -> Option<Limitation> {
+    fn check_composite(&self, composite: &Composite) -> Option<Limitation> {
         // Stopping early only saves time.
         let Composite { mode, fail_fast: _ } = composite;
         let configuration = self.workload.configuration;
@@ -310,7 +332,7 @@ impl Review<'_> {
         }
     }
 
-    fn wait(&self, step: Step<'_>, wait: &Wait) -> Option<Limitation> {
+    fn check_wait(&self, step: Step<'_>, wait: &Wait) -> Option<Limitation> {
         let is_mocked = matches!(
             self.workload.configuration.executor,
             Some(Executor::Mocked(_))
@@ -334,7 +356,7 @@ impl Review<'_> {
     }
 
     /// All finalizers run in Argo's last pod, so they must agree on its settings.
-    fn finalizer_pod(&mut self, argo: &ArgoSettings) {
+    fn check_finalizer_pod(&mut self, argo: &ArgoSettings) {
         let graph = self.workload.graph;
         let mut first = None;
         for step in Step::all(graph).filter(|step| step.is_in_finalizer()) {
@@ -354,7 +376,8 @@ impl Review<'_> {
     }
 }
 
-fn exported_secrets(
+/// Checks that the containers of an exported workflow can reach the source of a task's secrets.
+fn check_exported_secrets(
     secrets: &Secrets,
     engine: &ExportTarget,
     is_uploaded: &dyn Fn(&Path) -> bool,

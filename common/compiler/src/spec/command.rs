@@ -1,4 +1,8 @@
 //! The command of a task: a script for a shell, a program with arguments, or a Python function.
+//!
+//! `command_type` says how to read `command`. The default is a shell command, except in files of
+//! the workflow engines Magnus and runnable, which Dagmar also accepts. There, a command that looks
+//! like `module.function` is Python.
 
 use dagmar_common::graph::{Function, PythonFunction, Shell, TaskCommand, ValueConversion};
 use dagmar_common::limits::{COMMAND_ARGUMENT_BYTES_MAX, COMMAND_BYTES_MAX, SCRIPT_BYTES_MAX};
@@ -281,6 +285,7 @@ fn read_argument<'t>(word: Yaml<'t>, report: &mut Report<'_>) -> Option<&'t str>
     }
 }
 
+/// The error message if a text has a NUL character or more than `max` bytes.
 fn text_problem(subject: &str, text: &str, max: usize) -> Option<String> {
     if text.contains('\0') {
         return Some(format!("{subject} contains a NUL character"));

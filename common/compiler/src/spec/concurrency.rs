@@ -1,5 +1,8 @@
 //! The key `concurrency`, with which one process runs many attempts of an async function at once,
 //! and the keys that it excludes.
+//!
+//! Those attempts, usually the items of a map, share the process and its working directory. So they
+//! cannot have any option that needs one attempt to be isolated from the others.
 
 use dagmar_common::graph::{Function, Task, TaskCommand};
 use dagmar_common::limits::CONCURRENCY_MAX;
@@ -36,6 +39,7 @@ pub(super) fn apply(fields: &Fields<'_>, task: &mut Task, report: &mut Report<'_
     function.is_resident = true;
 }
 
+/// A key of the step that cannot be combined with `concurrency`.
 struct Conflict {
     key: &'static str,
     help: &'static str,

@@ -212,7 +212,7 @@ pub(super) fn read_mounts(field: Field<'_>, report: &mut Report<'_>) -> Vec<Stri
         return names;
     };
     for value in list.iter() {
-        names.extend(read_host_name(Field { value, ..field }, report));
+        names.extend(read_host_defined_name(Field { value, ..field }, report));
     }
     names.sort();
     names.dedup();
@@ -227,11 +227,12 @@ fn read_credentials(field: Field<'_>, report: &mut Report<'_>) -> Option<String>
     if is_turned_off(field) {
         return None;
     }
-    read_host_name(field, report)
+    read_host_defined_name(field, report)
 }
 
-/// Reads the name of something that the host of a container defines.
-fn read_host_name(field: Field<'_>, report: &mut Report<'_>) -> Option<String> {
+/// Reads the name of a mount or of registry credentials. The machine that runs the container
+/// defines what the name stands for.
+fn read_host_defined_name(field: Field<'_>, report: &mut Report<'_>) -> Option<String> {
     let name = field.text(report)?;
     if !is_pool_name(name.value) {
         let key = field.key.value;

@@ -1,4 +1,6 @@
 //! The key `nodes`, which runs a step on several workers at once, and the keys that it excludes.
+//!
+//! Each worker runs one process of the step, which is called a *rank*.
 
 use dagmar_common::graph::{Function, Task, TaskCommand};
 use dagmar_common::limits::NODES_MAX;
@@ -20,11 +22,13 @@ pub(super) fn apply(fields: &Fields<'_>, task: &mut Task, report: &mut Report<'_
             .error(DiagnosticCode::SynonymousKeys, field.key.span, message)
             .help(format!("{reason}; remove one of the two"));
     }
-    // A default of the whole pipeline is no error. It applies only to the other steps.
+    // If the step only inherits `cache` or `trace` from the pipeline, we turn it off without an
+    // error.
     task.cache = None;
     task.trace = false;
 }
 
+/// A key of the step that cannot be combined with `nodes`.
 struct Conflict {
     key: &'static str,
     reason: &'static str,

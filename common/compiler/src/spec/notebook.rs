@@ -1,4 +1,7 @@
-//! A notebook as the command of a task, with the keys that Magnus has for it.
+//! Reads a task with `command_type: notebook`, whose command is the path of a Jupyter notebook.
+//!
+//! The keys `notebook_output_path` and `output_cell_tag` come from the workflow engine Magnus,
+//! whose pipelines Dagmar also runs.
 
 use dagmar_common::artifact::PathPattern;
 use dagmar_common::graph::{Function, Notebook, TaskCommand};

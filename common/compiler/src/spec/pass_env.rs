@@ -1,4 +1,8 @@
-//! `pass_env`: the names of the variables that steps get from their submitter.
+//! Reads and checks `pass_env`, the list of environment variables that steps get from the user who
+//! submits the pipeline.
+//!
+//! Only the names are known here. The values are added to the graph at submission, in clear text,
+//! so a variable that holds a secret must not be passed.
 
 use dagmar_common::graph::{Graph, PassedVariables};
 

@@ -1,4 +1,6 @@
 //! The key `result`: what a pipeline returns.
+//!
+//! It is a literal value, or `$name` for the value that a parameter has at the end of the run.
 
 use dagmar_common::graph::StepArgument;
 use dagmar_common::limits::RESULT_BYTES_MAX;

@@ -1,4 +1,7 @@
 //! The key `returns`: names and kinds of the values that a task returns.
+//!
+//! Later steps receive these values as parameters. The `kind` of an entry says how its value is
+//! stored, for example as JSON or as a pickled object, and its `type` says how text is parsed.
 
 use std::collections::HashMap;
 
@@ -140,6 +143,7 @@ fn read_kind(field: Field<'_>, report: &mut Report<'_>) -> Option<ReturnKind> {
     None
 }
 
+/// Returns whether a name is valid and not yet listed, and reports an error if not.
 fn check_name<'t>(
     name: Spanned<&'t str>,
     first_seen: &mut HashMap<&'t str, SourceSpan>,

@@ -1,4 +1,8 @@
 //! Secrets: the names that a step declares, and the source that provides them.
+//!
+//! The key `secrets` has two meanings. On a step, it lists names, as in `[API_TOKEN]`. At the top
+//! of a pipeline or configuration file, it selects the source, as in `{type: dotenv}`. The compiler
+//! never sees the values.
 
 use std::collections::BTreeSet;
 

@@ -256,14 +256,8 @@ pub(super) fn read_task<'t>(
 ) -> StepKind<'t> {
     let mut policy = retry_and_limits::read(fields, report);
     wait::read_poll_policy(fields, &mut policy, report);
-    let is_resident = fields.get("reuse").and_then(|field| field.boolean(report)) == Some(true);
-    let mut settings = Defaults {
-        is_resident,
-        ..defaults.with_overrides(fields, report)
-    };
-    if let Some(field) = fields.get("mounts") {
-        settings.environment.mounts = read_mounts(field, report);
-    }
+    let settings = read_task_settings(fields, defaults, report);
+
     let returns = fields
         .get("returns")
         .map(|field| returns::read(field, report))
@@ -322,6 +316,8 @@ pub(super) fn read_task<'t>(
         replay: None,
         poll: policy.poll,
     };
+
+    // These keys exclude others, so they are checked against the assembled task.
     if settings.is_resident {
         reuse::check(&task, fields, report);
     }
@@ -333,6 +329,23 @@ pub(super) fn read_task<'t>(
     }
     nodes::apply(fields, &mut task, report);
     StepKind::Task(Box::new(task))
+}
+
+/// The defaults of the file, overridden by the task's own keys.
+fn read_task_settings<'t>(
+    fields: &Fields<'t>,
+    defaults: &Defaults<'t>,
+    report: &mut Report<'_>,
+) -> Defaults<'t> {
+    let is_resident = fields.get("reuse").and_then(|field| field.boolean(report)) == Some(true);
+    let mut settings = Defaults {
+        is_resident,
+        ..defaults.with_overrides(fields, report)
+    };
+    if let Some(field) = fields.get("mounts") {
+        settings.environment.mounts = read_mounts(field, report);
+    }
+    settings
 }
 
 /// Adds the files that a task gets or puts without declaring them.

@@ -1,4 +1,7 @@
-//! The key `references` of a run log: which results of other runs the parameters have.
+//! Writes the key `references` of a JSON run log.
+//!
+//! A *reference* is a parameter, such as `ref:churn@prod`, that takes its value from the results of
+//! other runs. Those runs are its *targets*. The key is omitted if the run has no references.
 
 use std::io::{self, Write};
 

@@ -586,12 +586,6 @@ fn write_mode<W: Write>(
             ..
         } => {
             write_items(json, items)?;
-            if items.stream {
-                json.field("stream", true)?;
-            }
-            if let Some(fill) = &items.fill {
-                json.text_field("fill", &fill.to_string())?;
-            }
             if let Some(allowance) = allowance {
                 write_allowance(json, allowance)?;
             }
@@ -723,6 +717,12 @@ fn write_items<W: Write>(json: &mut JsonWriter<W>, items: &MapItems) -> io::Resu
     write_optional(json, "glob", items.glob.as_deref())?;
     if let Some(size) = items.batch {
         json.field("batch", size)?;
+    }
+    if items.stream {
+        json.field("stream", true)?;
+    }
+    if let Some(fill) = &items.fill {
+        json.text_field("fill", &fill.to_string())?;
     }
     Ok(())
 }

@@ -1,10 +1,11 @@
-//! The wire form and the validation of a task's secrets.
+//! Converts the secrets of a task to and from their protobuf message.
 //!
 //! A graph holds only the names of secrets and their *source*, the provider in which a worker looks
 //! them up. It never holds their values.
 
-use super::codec::{DecodeError, malformed, plugin_from_wire, wire};
-use super::{SecretSource, Secrets, is_env_name};
+use super::step_options::plugin_from_wire;
+use crate::graph::decode_error::{DecodeError, malformed};
+use crate::graph::{SecretSource, Secrets, wire};
 
 /// None for a task without secrets.
 pub(super) fn to_wire(secrets: &Secrets) -> Option<wire::Secrets> {
@@ -109,35 +110,4 @@ pub(super) fn from_wire(message: wire::Secrets) -> Result<Secrets, DecodeError> 
         source,
         other_sources,
     })
-}
-
-/// Checks names and sources.
-pub(super) fn verify(secrets: &Secrets) -> Result<(), &'static str> {
-    let mut sources = std::iter::once(&secrets.source)
-        .chain(secrets.other_sources.iter().map(|(source, _)| source));
-    let is_valid = sources.all(is_valid_source)
-        && secrets
-            .all()
-            .all(|(_, name)| is_env_name(name) && !name.contains('\0'));
-    if is_valid {
-        Ok(())
-    } else {
-        Err("invalid secret name or provider")
-    }
-}
-
-fn is_valid_source(source: &SecretSource) -> bool {
-    let texts = match source {
-        SecretSource::Environment { prefix, suffix } => vec![prefix, suffix],
-        SecretSource::Plugin(_) => Vec::new(),
-        SecretSource::Dotenv { file: text }
-        | SecretSource::Files { folder: text }
-        | SecretSource::Command { text } => vec![text],
-        SecretSource::Aws {
-            region,
-            prefix,
-            location,
-        } => vec![region, prefix, location],
-    };
-    texts.iter().all(|text| !text.contains('\0'))
 }

@@ -1,0 +1,90 @@
+//! Converts the declared parameters of a pipeline, and their types, to and from protobuf.
+//!
+//! The `wire` types are generated from `graph.proto`.
+
+use crate::graph::decode_error::{DecodeError, malformed};
+use crate::graph::{Parameter, ParameterKind, wire};
+use crate::value::Value;
+
+pub(super) fn parameter_to_wire(parameter: &Parameter) -> wire::Parameter {
+    wire::Parameter {
+        name: parameter.name.clone(),
+        kind: type_to_wire(parameter.kind).into(),
+        default: parameter
+            .default
+            .as_ref()
+            .map(|value| value.raw_json().to_owned()),
+        description: parameter.description.clone(),
+        choices: parameter
+            .choices
+            .iter()
+            .map(|value| value.raw_json().to_owned())
+            .collect(),
+        is_implicit: parameter.is_implicit,
+        is_bound: parameter.is_bound,
+    }
+}
+
+pub(in crate::graph) fn parameter_from_wire(
+    message: wire::Parameter,
+) -> Result<Parameter, DecodeError> {
+    let kind = type_from_wire(message.kind)?;
+    // Embedded JSON must be canonical too, or `[1,2]` and `[1, 2]` would make different graphs.
+    for text in message.default.iter().chain(&message.choices) {
+        let value = Value::parse(text).map_err(|error| {
+            DecodeError::Malformed(format!("a default or a choice is not valid JSON: {error}"))
+        })?;
+        if value.raw_json() != text {
+            return Err(DecodeError::NotCanonical);
+        }
+    }
+
+    Ok(Parameter {
+        name: message.name,
+        kind,
+        default: message.default.map(Value::from_raw_json),
+        description: message.description,
+        choices: message
+            .choices
+            .into_iter()
+            .map(Value::from_raw_json)
+            .collect(),
+        is_implicit: message.is_implicit,
+        is_bound: message.is_bound,
+    })
+}
+
+pub(super) fn type_to_wire(kind: ParameterKind) -> wire::ParameterKind {
+    match kind {
+        ParameterKind::Any => wire::ParameterKind::Any,
+        ParameterKind::Boolean => wire::ParameterKind::Boolean,
+        ParameterKind::Integer => wire::ParameterKind::Integer,
+        ParameterKind::Number => wire::ParameterKind::Number,
+        ParameterKind::Text => wire::ParameterKind::String,
+        ParameterKind::List => wire::ParameterKind::List,
+        ParameterKind::Object => wire::ParameterKind::Object,
+        ParameterKind::File => wire::ParameterKind::File,
+        ParameterKind::Dir => wire::ParameterKind::Dir,
+        ParameterKind::Date => wire::ParameterKind::Date,
+        ParameterKind::DateTime => wire::ParameterKind::Datetime,
+    }
+}
+
+pub(super) fn type_from_wire(kind: i32) -> Result<ParameterKind, DecodeError> {
+    match wire::ParameterKind::try_from(kind) {
+        Ok(wire::ParameterKind::Any) => Ok(ParameterKind::Any),
+        Ok(wire::ParameterKind::Boolean) => Ok(ParameterKind::Boolean),
+        Ok(wire::ParameterKind::Integer) => Ok(ParameterKind::Integer),
+        Ok(wire::ParameterKind::Number) => Ok(ParameterKind::Number),
+        Ok(wire::ParameterKind::String) => Ok(ParameterKind::Text),
+        Ok(wire::ParameterKind::List) => Ok(ParameterKind::List),
+        Ok(wire::ParameterKind::Object) => Ok(ParameterKind::Object),
+        Ok(wire::ParameterKind::File) => Ok(ParameterKind::File),
+        Ok(wire::ParameterKind::Dir) => Ok(ParameterKind::Dir),
+        Ok(wire::ParameterKind::Date) => Ok(ParameterKind::Date),
+        Ok(wire::ParameterKind::Datetime) => Ok(ParameterKind::DateTime),
+        Ok(wire::ParameterKind::Unspecified) | Err(_) => {
+            Err(malformed("a parameter has an unknown kind"))
+        }
+    }
+}
