@@ -1,5 +1,5 @@
-//! References to runs and steps (`etl-42`, `etl`, `@latest`, `etl-42/square[3].work:2`), and to the
-//! members of a cluster.
+//! Parses the arguments that name a run or a step, such as `etl-42`, `@latest` or
+//! `etl-42/square[3].work:2`, and finds a worker or a coordinator by its name or id.
 
 use dagmar_common::error::{Code, Error, sanitize};
 use dagmar_common::step_path::{format_step_path, parse_step_path};

@@ -1,4 +1,4 @@
-//! What commands get: the project, the terminal, and the services if they operate on runs.
+//! The context in which a command executes: the project, the terminal and the run service.
 //!
 //! Every command gets a [`BaseSession`]. [`BaseSession::select`] extends it to a [`Session`], whose
 //! services hide whether the runs are on a cluster or in the project's directory. Results go to

@@ -12,8 +12,8 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, bail};
 
-use super::cpu::CpuTime;
 use super::report::Timed;
+use super::resource_usage::CpuTime;
 
 /// Maximum processes that a bare loop starts per measurement; more do not change the rate.
 const SPAWNS_MAX: u32 = 5_000;

@@ -6,8 +6,8 @@
 
 mod baseline;
 mod cluster;
-mod cpu;
 mod report;
+mod resource_usage;
 mod shapes;
 
 use std::path::Path;
@@ -28,10 +28,10 @@ use dagmar_daemon::clock;
 use dagmar_standalone::Project;
 use dagmar_standalone::embedded::{EmbeddedCluster, EmbeddedConfig, OpenMode};
 
-use self::cpu::{CpuTime, resident};
 use self::report::{
     BaselineReport, BenchReport, ConcurrentHops, LocalReport, Rate, Timed, quantile_ms,
 };
+use self::resource_usage::{CpuTime, resident};
 use self::shapes::Workload;
 use crate::options::OutputFormat;
 use crate::session::{Session, print_line};
@@ -270,7 +270,7 @@ fn measure_embedded(
     let submission = submission(RequestId(1), "bench", work);
     let second_submission = concurrent_stubs.map(submission_of_stubs);
 
-    cpu::trim_memory_and_reset_peak();
+    resource_usage::trim_memory_and_reset_peak();
     // The encoded graph is already in memory, but should count as part of the run's cost.
     let memory_before = resident().saturating_sub(submission.graph.len() as u64);
     let cpu = CpuTime::now();
@@ -292,7 +292,7 @@ fn measure_embedded(
 
     check_succeeded(&handle, number, nodes)?;
     // Take the peak before reading the run log, which needs memory of its own.
-    let memory_peak = cpu::resident_peak();
+    let memory_peak = resource_usage::resident_peak();
     let runs = embedded.runs();
     let hops = if is_chain {
         hops_of(runs.run_log(&run)?)?

@@ -1,4 +1,7 @@
-//! The graphs that `dagmar bench` runs: wide, chain, layers, map.
+//! Builds the synthetic graphs that `dagmar bench` runs.
+//!
+//! In `wide` all steps are independent, and in `chain` each follows the previous one. In `layers`
+//! each step needs a few steps of the previous layer, and `map` is one step with many items.
 
 use std::sync::Arc;
 

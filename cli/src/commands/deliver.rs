@@ -1,4 +1,7 @@
 //! `dagmar deliver`: sends ended runs to their run log stores, catalogs and trackers again.
+//!
+//! A *delivery* is the transfer of one run to one such destination, normally made when the run
+//! ends. A failed one is *owed* until it succeeds or the user dismisses it.
 
 use std::time::{Duration, Instant};
 
@@ -79,19 +82,19 @@ fn await_attempts(
     session: &Session,
     run: Option<&RunId>,
 ) -> Result<v1::ListDeliveriesResponse, Error> {
-    let mut fewest_untried = usize::MAX;
+    let mut fewest_untried = None;
     let mut progressed_at = Instant::now();
     loop {
         let owed = list_deliveries(&*session.service, run)?;
         let deliveries = owed.deliveries.iter();
         let untried = deliveries.filter(|owed| owed.error.is_empty()).count();
-        // A directory has made its attempts within the call.
+        // Without a cluster, `deliver` has made all attempts before it returned.
         if untried == 0 || session.service.shares_working_tree() {
             return Ok(owed);
         }
 
-        if untried < fewest_untried {
-            fewest_untried = untried;
+        if fewest_untried.is_none_or(|fewest| untried < fewest) {
+            fewest_untried = Some(untried);
             progressed_at = Instant::now();
         } else if progressed_at.elapsed() > STALL_TIMEOUT {
             let attempts = format_count(untried as u64, "attempt");

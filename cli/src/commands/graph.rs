@@ -86,42 +86,52 @@ pub fn execute(session: &Session, arguments: &GraphArguments) -> CommandResult {
     if let Some(reference) = target
         && (arguments.timeline || !is_pipeline(reference))
     {
-        let service = &*session.service;
-        let RunTarget { run, path, .. } = session.resolve(reference)?;
-        if format == GraphFormat::Html {
-            write_report(service, &run, &mut out)?;
-        } else if arguments.timeline {
-            let svg = draw_timeline(service, &service.summary(&run)?, &path.unwrap_or_default())?;
-            out.write_all(svg.as_bytes())?;
-        } else {
-            let run_log = service.run_log(&run)?;
-            write_graph(
-                &mut out,
-                &run_log.decode_graph()?,
-                run_log.entries,
-                format,
-                run.as_str(),
-            )?;
-        }
+        write_run(session, arguments, reference, format, &mut out)?;
     } else {
-        let file = target.map(Path::new);
-        let mut source = source::collect(session, "graph", file, &arguments.parameters)?;
-        source.is_graph_only = true;
-        let compiled = source.compile().map_err(Failure::Rejected)?;
-        let graph = decode(&compiled.graph).map_err(|error| {
-            Error::new(Code::Internal, format!("the graph is corrupt: {error}"))
-        })?;
-        let no_entries: RunLogEntries = Box::new(std::iter::empty());
-        write_graph(
-            &mut out,
-            &graph,
-            no_entries,
-            format,
-            target.unwrap_or("pipeline"),
-        )?;
+        write_pipeline(session, arguments, format, &mut out)?;
     }
     out.flush()?;
     Ok(Exit::Success)
+}
+
+fn write_run(
+    session: &Session,
+    arguments: &GraphArguments,
+    reference: &str,
+    format: GraphFormat,
+    out: &mut impl Write,
+) -> Result<(), Failure> {
+    let service = &*session.service;
+    let RunTarget { run, path, .. } = session.resolve(reference)?;
+    if format == GraphFormat::Html {
+        write_report(service, &run, out)
+    } else if arguments.timeline {
+        let svg = draw_timeline(service, &service.summary(&run)?, &path.unwrap_or_default())?;
+        Ok(out.write_all(svg.as_bytes())?)
+    } else {
+        let run_log = service.run_log(&run)?;
+        let graph = run_log.decode_graph()?;
+        write_graph(out, &graph, run_log.entries, format, run.as_str())
+    }
+}
+
+fn write_pipeline(
+    session: &Session,
+    arguments: &GraphArguments,
+    format: GraphFormat,
+    out: &mut impl Write,
+) -> Result<(), Failure> {
+    let target = arguments.target.as_deref();
+    let file = target.map(Path::new);
+    let mut source = source::collect(session, "graph", file, &arguments.parameters)?;
+    source.is_graph_only = true;
+    let compiled = source.compile().map_err(Failure::Rejected)?;
+    let graph = decode(&compiled.graph)
+        .map_err(|error| Error::new(Code::Internal, format!("the graph is corrupt: {error}")))?;
+
+    let no_entries: RunLogEntries = Box::new(std::iter::empty());
+    let title = target.unwrap_or("pipeline");
+    write_graph(out, &graph, no_entries, format, title)
 }
 
 pub(super) fn is_pipeline(target: &str) -> bool {

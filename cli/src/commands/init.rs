@@ -44,6 +44,7 @@ pub fn execute(session: &Session, arguments: &InitArguments) -> CommandResult {
         .with_help("dagmar init other.yaml"),
         _ => Error::storage("write", &path, &error),
     })?;
+
     session.state()?.prepare()?;
     let schema = session.state()?.state_dir().join(SCHEMA);
     files::replace(

@@ -1,4 +1,7 @@
 //! `dagmar login`: single sign-on for people and CI jobs.
+//!
+//! A person confirms a code in the browser, and a CI job presents an OIDC ID token. The credential
+//! is saved in a *context*: a name for the cluster, which later commands take with `--on`.
 
 use std::path::PathBuf;
 
@@ -45,6 +48,7 @@ pub fn execute(
         context.as_deref(),
         ca_file.as_deref(),
     )?;
+
     let login = runtime()?.block_on(target.sign_in(id_token_file.as_deref(), |device| {
         session.hint(&format!(
             "open {}",
@@ -55,6 +59,7 @@ pub fn execute(
             sanitize(&device.user_code)
         ));
     }))?;
+
     let member = escape_invisible(&format!("{} ({})", login.name, roles(&login)));
     print_line(format!("signed in to {} as {member}", target.addresses))?;
     target.select_namespace(session.namespace_flag())?;
@@ -65,7 +70,7 @@ pub fn execute(
     Ok(Exit::Success)
 }
 
-/// Such as `viewer, submitter in ml`.
+/// Lists the roles that the sign-in has granted, such as `viewer, submitter in ml`.
 fn roles(login: &v1::LoginSession) -> String {
     let mut roles = Vec::new();
     if !login.cluster_role.is_empty() {

@@ -1,4 +1,8 @@
 //! `dagmar pipeline`: inspects and manages deployed pipelines.
+//!
+//! Each `dagmar deploy` that changes a pipeline adds a *version* of it. Deploying a directory makes
+//! a *release*: versions of several pipelines that become current, and can be rolled back,
+//! together.
 
 use clap::{ArgGroup, Args, Subcommand};
 use dagmar_api::PipelineService;

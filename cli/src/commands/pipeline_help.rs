@@ -1,4 +1,8 @@
 //! `dagmar run FILE --help`: the help of one pipeline.
+//!
+//! clap would answer `--help` with the general help of `run`. If the command line also names a
+//! pipeline file, this module compiles that file instead, and prints its description and
+//! parameters.
 
 use std::path::Path;
 
@@ -62,17 +66,19 @@ fn print(session: &BaseSession, file: &Path, parameters: ParameterArguments) -> 
     source.parameters_file = None;
     source.environment = Vec::new();
     source.is_graph_only = true;
+
     let signature = session.python.load(&mut source)?;
     let compiled = source.compile().map_err(Failure::Rejected)?;
     let graph = graph::decode(&compiled.graph)
         .map_err(|error| Error::new(Code::Internal, error.to_string()))?;
+
     let file = shell_quote(&file.to_string_lossy());
     print_lines(pipeline_help::lines(&file, &graph, &signature, &options()))?;
     Ok(Exit::Success)
 }
 
 /// Each option with the first sentence of its help.
-fn options() -> Vec<(String, String)> {
+fn options() -> Vec<pipeline_help::HelpRow> {
     let mut dagmar = Arguments::command();
     dagmar.build();
     let run = dagmar.find_subcommand("run");
@@ -87,7 +93,10 @@ fn options() -> Vec<(String, String)> {
         let help = option.get_help()?.to_string();
         // Also cut off a note such as ` [default: all CPUs]`.
         let sentence = help.split(". ").next()?.split(" [").next()?;
-        Some((format!("{short}{option}"), sentence.to_owned()))
+        Some(pipeline_help::HelpRow {
+            name: format!("{short}{option}"),
+            description: sentence.to_owned(),
+        })
     });
     options.collect()
 }

@@ -21,7 +21,7 @@ use downstream::DownstreamRebuild;
 
 use crate::completion::runs;
 use crate::exit::Exit;
-use crate::failure::CommandResult;
+use crate::failure::{CommandResult, Failure};
 use crate::follow::{self, FollowOptions, LastAttempts};
 use crate::options::{OutputFormat, ParameterArguments, VerbosityArguments};
 use crate::session::{Session, print_line};
@@ -106,15 +106,7 @@ pub fn execute(session: &Session, arguments: &RetryArguments) -> CommandResult {
         None
     };
 
-    let locate = |file| source::locate(session, &format!("retry {run}"), Some(file));
-    let mut options = RetryOptions {
-        selection: selection(arguments, &run, &graph)?,
-        keep_successful: arguments.keep_successful,
-        use_original: arguments.original,
-        use_latest: arguments.latest,
-        file: arguments.file.as_deref().map(locate).transpose()?,
-        overrides: source::overrides(&arguments.parameters),
-    };
+    let mut options = retry_options(session, arguments, &run, &graph)?;
     let mark = mark_succeeded(arguments)?;
     if mark.is_some() {
         // The `-p` arguments are outputs of the marked steps, not parameters of the run.
@@ -169,6 +161,23 @@ pub fn execute(session: &Session, arguments: &RetryArguments) -> CommandResult {
         warn_if_not_counted(session, &run)?;
     }
     Ok(exit)
+}
+
+fn retry_options(
+    session: &Session,
+    arguments: &RetryArguments,
+    run: &RunId,
+    graph: &Graph,
+) -> Result<RetryOptions, Failure> {
+    let locate = |file| source::locate(session, &format!("retry {run}"), Some(file));
+    Ok(RetryOptions {
+        selection: selection(arguments, run, graph)?,
+        keep_successful: arguments.keep_successful,
+        use_original: arguments.original,
+        use_latest: arguments.latest,
+        file: arguments.file.as_deref().map(locate).transpose()?,
+        overrides: source::overrides(&arguments.parameters),
+    })
 }
 
 /// A retry can succeed and yet repair nothing, for example after a deploy has changed a parameter.

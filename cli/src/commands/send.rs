@@ -1,4 +1,7 @@
 //! `dagmar send`: continues a run of this directory on a cluster.
+//!
+//! The run must have stopped. Its successful steps keep their results, and the cluster executes the
+//! rest. [`Transfer`] does the work; this module reports it and then follows the run.
 
 use std::path::Path;
 

@@ -15,7 +15,9 @@ use dagmar_common::graph::{decode, has_pass_env};
 use dagmar_common::host_environment::HostEnvironment;
 use dagmar_common::ids::Digest;
 use dagmar_common::record::json::StepIndex;
-use dagmar_common::record::{CodeIdentity, NodeRecord, RunLogEntry, RunState, RunSummary, display};
+use dagmar_common::record::{
+    CodeIdentity, NodeRecord, RunLogEntry, RunRecord, RunState, RunSummary, display,
+};
 use dagmar_common::step_path::{format_step_path, format_step_reference};
 use dagmar_daemon::clock;
 use dagmar_proto::v1;
@@ -264,28 +266,8 @@ fn tables(session: &Session, target: &RunTarget) -> Result<Vec<String>, Error> {
         _ => v1::GetStepResponse::default(),
     };
 
-    let origin = Origin {
-        parameters: &record.initial_parameters,
-        code: selected
-            .code
-            .map_or(&context.code_identities[..], std::slice::from_ref),
-        submitter: context.submitter.as_ref(),
-        trigger: &context.describe_trigger(),
-        references: &context.describe_references(),
-    };
-    let mut lines = runs::header(&summary, &origin, screen);
-    if let Some(reason) = context.reason_not_counted() {
-        lines.push(format!(
-            "  build       does not count: {}",
-            sanitize(reason)
-        ));
-    }
-    let edits = selected
-        .edits
-        .unwrap_or_else(|| context.project_edits.iter().collect());
-    if let Some(names) = list_paths(ProjectEdit::names(edits)) {
-        lines.push(format!("  changed     {names} (during the run)"));
-    }
+    let mut lines = header_lines(&record, &summary, selected.code, screen);
+    lines.extend(edits_line(context, selected.edits));
     lines.extend(command_lines(&details.command));
     lines.extend(selected.usage_lines);
     if target.path.is_none()
@@ -327,6 +309,39 @@ fn tables(session: &Session, target: &RunTarget) -> Result<Vec<String>, Error> {
     }
     lines.extend(closing_lines(session, target, &summary, failures));
     Ok(lines.iter().map(|line| session.suggesting(line)).collect())
+}
+
+/// Describes the run and its origin. `step_code` replaces the run's code if a step is selected.
+fn header_lines(
+    record: &RunRecord,
+    summary: &RunSummary,
+    step_code: Option<&CodeIdentity>,
+    screen: &Screen,
+) -> Vec<String> {
+    let context = &record.context;
+    let origin = Origin {
+        parameters: &record.initial_parameters,
+        code: step_code.map_or(&context.code_identities[..], std::slice::from_ref),
+        submitter: context.submitter.as_ref(),
+        trigger: &context.describe_trigger(),
+        references: &context.describe_references(),
+    };
+    let mut lines = runs::header(summary, &origin, screen);
+    if let Some(reason) = context.reason_not_counted() {
+        let reason = sanitize(reason);
+        lines.push(format!("  build       does not count: {reason}"));
+    }
+    lines
+}
+
+/// Names the files that were edited during the run, or only the edits that concern a selected step.
+fn edits_line<'a>(
+    context: &'a RunContext,
+    step_edits: Option<Vec<&'a ProjectEdit>>,
+) -> Option<String> {
+    let edits = step_edits.unwrap_or_else(|| context.project_edits.iter().collect());
+    let names = list_paths(ProjectEdit::names(edits))?;
+    Some(format!("  changed     {names} (during the run)"))
 }
 
 /// A line for the environment of each of these steps, after an empty one.

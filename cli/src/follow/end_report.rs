@@ -1,4 +1,7 @@
-//! What is printed when a run ends: its result, its failures, and the commands to run next.
+//! Prints the report at the end of a run: its result, its failures, and the commands to run next.
+//!
+//! The result goes to stdout, and advice goes to stderr. The advice comes from several collectors
+//! in `render`, which share a single pass over the run log.
 
 use dagmar_api::CompletedRun;
 use dagmar_common::error::{Error, shell_quote};

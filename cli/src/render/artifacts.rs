@@ -1,4 +1,7 @@
-//! The table of the artifacts that steps received and stored, and of the files that they discarded.
+//! The table of files in `dagmar show`: the artifacts that each step received and stored, and the
+//! files that it wrote without storing them.
+//!
+//! The caller passes each step of the run log to `push`, and then prints `lines`.
 
 use std::sync::Arc;
 
@@ -55,7 +58,7 @@ impl Files {
         if self.rows.is_empty() {
             return Vec::new();
         }
-        let mut table = Table::new(&["STEP", "OUTPUTS", "INPUTS", "NOT STORED"], &[]);
+        let mut table = Table::new(&["STEP", "OUTPUTS", "INPUTS", "NOT STORED"]);
         for row in self.rows {
             table.row(row);
         }

@@ -1,4 +1,7 @@
-//! The table of audit records.
+//! Formats the audit log for `dagmar cluster audit`, as a table and as JSON.
+//!
+//! A record says who has called which API method, and with what outcome. One record can stand for
+//! several calls, and then has their count.
 
 use std::collections::BTreeMap;
 
@@ -15,10 +18,7 @@ use super::table::{Cell, Table};
 use super::text::escaped;
 
 pub fn table(records: &[v1::AuditRecord], screen: &Screen) -> Vec<String> {
-    let mut table = Table::new(
-        &["TIME", "CALLER", "FROM", "METHOD", "OUTCOME", "DETAILS"],
-        &[],
-    );
+    let mut table = Table::new(&["TIME", "CALLER", "FROM", "METHOD", "OUTCOME", "DETAILS"]);
     for record in records {
         let time = time(record).rfc3339_seconds();
         let details = details(record);
@@ -35,10 +35,7 @@ pub fn table(records: &[v1::AuditRecord], screen: &Screen) -> Vec<String> {
     }
 
     // The details are what people search for, so they are never cut off.
-    table.lines(&Screen {
-        width: usize::MAX,
-        ..*screen
-    })
+    table.full_lines(screen)
 }
 
 pub fn json(record: &v1::AuditRecord) -> Json {

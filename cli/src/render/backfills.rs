@@ -1,4 +1,7 @@
-//! Backfills: their plans and their progress.
+//! Formats the plans and the progress of backfills, as text and as JSON.
+//!
+//! A *backfill* runs deployed pipelines for a range of *partitions*, such as the days of last
+//! month. Its *plan* lists the partitions that it will build.
 
 use dagmar_common::record::display::format_count;
 use dagmar_proto::convert::wall_time;
@@ -17,7 +20,7 @@ pub fn full_plan(plan: &v1::CreateBackfillResponse, screen: &Screen) -> Vec<Stri
 
 /// One line for each pipeline of a plan, upstream first.
 pub fn short_plan(plan: &v1::CreateBackfillResponse, screen: &Screen) -> Vec<String> {
-    let mut table = Table::new(&["PIPELINE", "RANGE", "TO BUILD"], &[]);
+    let mut table = Table::new(&["PIPELINE", "RANGE", "TO BUILD"]);
     for group in plan.partitions.chunk_by(|a, b| a.pipeline == b.pipeline) {
         let first = &group[0];
         let last = &group[group.len() - 1];
@@ -73,7 +76,7 @@ pub fn table(backfills: &[v1::Backfill], screen: &Screen) -> Vec<String> {
         "BY",
         "OPTIONS",
     ];
-    let mut table = Table::new(&headers, &[]);
+    let mut table = Table::new(&headers);
     for backfill in backfills {
         let texts = [
             backfill.id.to_string(),
@@ -84,7 +87,7 @@ pub fn table(backfills: &[v1::Backfill], screen: &Screen) -> Vec<String> {
             escaped(&backfill.author),
             options(backfill),
         ];
-        table.row(texts.iter().map(|text| Cell::plain(text)).collect());
+        table.plain_row(&texts);
     }
     table.full_lines(screen)
 }

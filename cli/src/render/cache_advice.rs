@@ -1,4 +1,8 @@
-//! The line that would make a step's cache hit, and what the user gives up by adding it.
+//! Formats the advice for steps that keep missing the cache.
+//!
+//! Each piece of advice is a line to paste into the pipeline, such as `cache: {ignore:
+//! [mlflow.db]}`, followed by the checks that the user gives up by adding it.
+//! `dagmar_runs::cache_advice` works out the line.
 
 use dagmar_runs::cache_advice::CacheAdvice;
 

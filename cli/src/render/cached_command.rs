@@ -1,4 +1,5 @@
-//! What `dagmar run --cache -- COMMAND` says after the output of its command: whether it ran, and why.
+//! Formats the lines that `dagmar run --cache -- COMMAND` prints after the command's own output:
+//! whether the cache had a result, and if not, why.
 
 use dagmar_common::cache_status::CacheStatus;
 use dagmar_common::ids::RunId;

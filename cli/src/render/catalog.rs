@@ -1,4 +1,7 @@
-//! Listings of artifacts. Columns have fixed widths, since a listing is streamed.
+//! Formats the files of a run for `dagmar catalog ls`, and the files that an approver should
+//! review.
+//!
+//! A listing is printed while it is streamed, so its columns have fixed widths.
 
 use dagmar_api::artifacts::path_from_wire;
 use dagmar_common::data::display_path;

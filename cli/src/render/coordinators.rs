@@ -1,4 +1,5 @@
-//! The table of coordinators, with their roles and reachability.
+//! Formats the table of coordinators for `dagmar cluster`: the Raft role of each, whether it can be
+//! reached, and whether it can use its store.
 
 use dagmar_proto::v1::Coordinator;
 
@@ -8,7 +9,8 @@ use super::table::{Cell, Table};
 use super::text::escaped;
 
 pub fn table(members: &[Coordinator], screen: &Screen) -> Vec<String> {
-    let mut table = Table::new(&["COORDINATOR", "STATE", "ROLE", "ID"], &["ID"]);
+    let mut table =
+        Table::new(&["COORDINATOR", "STATE", "ROLE", "ID"]).with_optional_columns(&["ID"]);
     for member in members {
         let address = match &*member.address {
             "" => "unknown",
@@ -30,17 +32,14 @@ pub fn table(members: &[Coordinator], screen: &Screen) -> Vec<String> {
         ]);
     }
 
-    let faulty = members
-        .iter()
-        .filter(|member| !member.store_error.is_empty());
-    let faults = faulty.map(|member| {
-        format!(
-            "{}: {}",
-            escaped(&member.address),
-            escaped(&member.store_error)
-        )
-    });
-    table.lines(screen).into_iter().chain(faults).collect()
+    let mut lines = table.lines(screen);
+    for member in members {
+        if !member.store_error.is_empty() {
+            let address = escaped(&member.address);
+            lines.push(format!("{address}: {}", escaped(&member.store_error)));
+        }
+    }
+    lines
 }
 
 pub fn role(member: &Coordinator) -> &'static str {

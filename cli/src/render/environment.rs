@@ -1,4 +1,4 @@
-//! The environment of a step.
+//! Formats the line of `dagmar show` with the operating system and the Python that a step ran with.
 
 use dagmar_proto::v1;
 

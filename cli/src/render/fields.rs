@@ -1,9 +1,9 @@
-//! Fields of API messages as text and JSON.
+//! Helpers that the renderers share to turn fields of protobuf messages into text and JSON.
 
 use dagmar_common::time::WallTime;
 use serde_json::Value as Json;
 
-/// `queued` for `PARTITION_STATE_QUEUED`.
+/// Returns the last word of an enum value in lower case: `queued` for `PARTITION_STATE_QUEUED`.
 pub(super) fn enum_word(name: &str) -> String {
     name.rsplit('_').next().unwrap_or_default().to_lowercase()
 }

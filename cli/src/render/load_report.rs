@@ -49,7 +49,7 @@ fn total(name: &str, value: impl Display) -> String {
 }
 
 fn latency_table(report: &LoadReport) -> Table {
-    let mut table = Table::new(&["LATENCY", "COUNT", "MEDIAN", "P99", "MAX"], &[]);
+    let mut table = Table::new(&["LATENCY", "COUNT", "MEDIAN", "P99", "MAX"]);
     if let Some(fleet) = &report.simulated {
         table.row(latency_row("urgent step starts", &fleet.urgent_starts));
         table.row(latency_row("worker reconnects", &fleet.reconnects));

@@ -1,4 +1,7 @@
-//! The tables of members and tokens.
+//! Formats the results of `dagmar member` and `dagmar token`, as tables and as JSON.
+//!
+//! A *member* is an identity that may call the cluster: a person, an API client or a fleet of
+//! workers. Each of its *grants* gives it a role in one namespace or in all.
 
 use dagmar_common::member::Role;
 use dagmar_common::namespace::NamespaceSet;
@@ -11,10 +14,8 @@ use super::table::{Cell, Table};
 use super::text::escaped;
 
 pub fn table(members: &[v1::MemberSummary], screen: &Screen) -> Vec<String> {
-    let mut table = Table::new(
-        &["MEMBER", "ID", "KIND", "CREATED BY", "ROLES"],
-        &["CREATED BY"],
-    );
+    let mut table = Table::new(&["MEMBER", "ID", "KIND", "CREATED BY", "ROLES"])
+        .with_optional_columns(&["CREATED BY"]);
     for member in members {
         let access = match allowed_labels(member) {
             _ if member.revoked => "revoked".to_owned(),
@@ -82,7 +83,7 @@ pub fn json(member: &v1::MemberSummary) -> Json {
 
 pub fn token_table(members: &[v1::MemberSummary], screen: &Screen) -> Vec<String> {
     let headers = ["TOKEN", "MEMBER", "KIND", "USES", "CREATED BY", "EXPIRES"];
-    let mut table = Table::new(&headers, &["CREATED BY"]);
+    let mut table = Table::new(&headers).with_optional_columns(&["CREATED BY"]);
     for (member, token) in tokens(members) {
         let uses = match token.max_uses {
             // Only join tokens count their uses.

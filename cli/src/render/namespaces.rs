@@ -1,28 +1,27 @@
-//! The table of namespaces.
+//! Formats `dagmar namespace ls` as a table and as JSON: what each namespace of a cluster uses now,
+//! next to its quotas.
 
 use dagmar_common::record::display::{format_bytes, format_count};
 use dagmar_proto::v1;
 use serde_json::{Value as Json, json};
 
 use super::screen::Screen;
-use super::table::{Cell, Table};
+use super::table::Table;
 use super::text::escaped;
 
 pub fn table(namespaces: &[v1::NamespaceSummary], screen: &Screen) -> Vec<String> {
-    let mut table = Table::new(
-        &[
-            "NAMESPACE",
-            "ROLE",
-            "WEIGHT",
-            "CPUS",
-            "GPUS",
-            "MEMORY",
-            "RUNS",
-            "WAITING",
-            "DESCRIPTION",
-        ],
-        &["DESCRIPTION"],
-    );
+    let mut table = Table::new(&[
+        "NAMESPACE",
+        "ROLE",
+        "WEIGHT",
+        "CPUS",
+        "GPUS",
+        "MEMORY",
+        "RUNS",
+        "WAITING",
+        "DESCRIPTION",
+    ])
+    .with_optional_columns(&["DESCRIPTION"]);
     for namespace in namespaces {
         let usage = namespace.usage.unwrap_or_default();
         let quota = namespace.quota.unwrap_or_default();
@@ -30,29 +29,29 @@ pub fn table(namespaces: &[v1::NamespaceSummary], screen: &Screen) -> Vec<String
             escaped(&namespace.name),
             escaped(&namespace.role),
             namespace.weight.to_string(),
-            used_of(usage.cpu_millis, quota.cpu_millis, |millis| {
+            usage_text(usage.cpu_millis, quota.cpu_millis, |millis| {
                 cpus(millis).to_string()
             }),
-            used_of(usage.gpus, quota.gpus, |count| count.to_string()),
-            used_of(usage.memory_bytes, quota.memory_bytes, format_bytes),
-            used_of(usage.runs, quota.runs, |count| count.to_string()),
+            usage_text(usage.gpus, quota.gpus, |count| count.to_string()),
+            usage_text(usage.memory_bytes, quota.memory_bytes, format_bytes),
+            usage_text(usage.runs, quota.runs, |count| count.to_string()),
             waiting(usage),
             escaped(&namespace.description),
         ];
-        table.row(cells.iter().map(|text| Cell::plain(text)).collect());
+        table.plain_row(&cells);
     }
     table.lines(screen)
 }
 
-/// `3/8`, or `3` without a limit.
-fn used_of(used: u64, limit: Option<u64>, format: fn(u64) -> String) -> String {
-    limit.map_or_else(
-        || format(used),
-        |limit| format!("{}/{}", format(used), format(limit)),
-    )
+/// Formats usage and limit as `3/8`, or as `3` without a limit.
+fn usage_text(used: u64, limit: Option<u64>, format: fn(u64) -> String) -> String {
+    match limit {
+        Some(limit) => format!("{}/{}", format(used), format(limit)),
+        None => format(used),
+    }
 }
 
-/// `2 runs, 40 steps`
+/// Describes the queued work, such as `2 runs, 40 steps`.
 fn waiting(usage: v1::NamespaceUsage) -> String {
     let counts = [(usage.queued_runs, "run"), (usage.waiting_steps, "step")];
     let present = counts.into_iter().filter(|(count, _)| *count > 0);

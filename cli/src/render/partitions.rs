@@ -17,7 +17,7 @@ use super::text::escaped;
 /// The partitions of one pipeline.
 pub fn table(partitions: &[v1::PartitionStatus], screen: &Screen) -> Vec<String> {
     let headers = ["PARTITION", "STATE", "RUN", "VERSION", "REASON"];
-    let mut table = Table::new(&headers, &[]);
+    let mut table = Table::new(&headers);
     for partition in partitions {
         let run = partition.run.as_ref();
         let version = run.map(|run| run.version.to_string());
@@ -34,7 +34,7 @@ pub fn table(partitions: &[v1::PartitionStatus], screen: &Screen) -> Vec<String>
 
 /// Partitions that may belong to different pipelines.
 pub fn table_with_pipelines(partitions: &[v1::PartitionStatus], screen: &Screen) -> Vec<String> {
-    let mut table = Table::new(&["PIPELINE", "PARTITION", "STATE", "REASON"], &[]);
+    let mut table = Table::new(&["PIPELINE", "PARTITION", "STATE", "REASON"]);
     for partition in partitions {
         table.row(vec![
             Cell::plain(&escaped(&partition.pipeline)),

@@ -1,4 +1,5 @@
-//! The help of one pipeline: its description, its parameters and how to run it.
+//! Formats the text of `dagmar run FILE --help`: the pipeline's description, its parameters and an
+//! example of how to run it.
 
 use dagmar_common::error::shell_quote;
 use dagmar_common::graph::{Graph, Parameter, ParameterKind};
@@ -11,12 +12,18 @@ use super::text::{escaped, padded, truncate, width};
 
 const DEFAULT_WIDTH_MAX: usize = 60;
 
-/// `file` is quoted for the shell. Each of the `options` is a flag with its description.
+/// One line in the list of parameters or of options.
+pub struct HelpRow {
+    pub name: String,
+    pub description: String,
+}
+
+/// `file` must already be quoted for the shell.
 pub fn lines(
     file: &str,
     graph: &Graph,
     signature: &PythonSignature,
-    options: &[(String, String)],
+    options: &[HelpRow],
 ) -> Vec<String> {
     let mut lines: Vec<String> = graph.description.trim().lines().map(escaped).collect();
     if !lines.is_empty() {
@@ -63,8 +70,8 @@ fn example_arguments(parameters: &[&Parameter]) -> String {
     escaped(&arguments.collect::<String>())
 }
 
-/// `epochs: int` and `Passes over the data [default: 10]`
-fn row(parameter: &Parameter, graph: &Graph, signature: &PythonSignature) -> (String, String) {
+/// Describes a parameter, as in `epochs: int  Passes over the data [default: 10]`.
+fn row(parameter: &Parameter, graph: &Graph, signature: &PythonSignature) -> HelpRow {
     let python = signature.get(&parameter.name).cloned().unwrap_or_default();
     let kind = python
         .annotation
@@ -94,10 +101,10 @@ fn row(parameter: &Parameter, graph: &Graph, signature: &PythonSignature) -> (St
         words.push(format!("[choices: {}]", choices.join(", ")));
     }
     words.push(default_note);
-    (
-        escaped(&format!("{}: {kind}", parameter.name)),
-        escaped(&words.join(" ")),
-    )
+    HelpRow {
+        name: escaped(&format!("{}: {kind}", parameter.name)),
+        description: escaped(&words.join(" ")),
+    }
 }
 
 fn declared_default(parameter: &Parameter) -> Option<String> {
@@ -120,13 +127,12 @@ fn example_value(kind: ParameterKind) -> &'static str {
     }
 }
 
-fn add_section(lines: &mut Vec<String>, heading: &str, rows: &[(String, String)]) {
-    let Some(columns) = rows.iter().map(|(name, _)| width(name)).max() else {
+fn add_section(lines: &mut Vec<String>, heading: &str, rows: &[HelpRow]) {
+    let Some(columns) = rows.iter().map(|row| width(&row.name)).max() else {
         return;
     };
     lines.extend([String::new(), heading.to_owned()]);
-    lines.extend(
-        rows.iter()
-            .map(|(name, text)| format!("  {}  {text}", padded(name, columns))),
-    );
+    for HelpRow { name, description } in rows {
+        lines.push(format!("  {}  {description}", padded(name, columns)));
+    }
 }

@@ -33,7 +33,7 @@ pub fn table(pipelines: &[v1::PipelineSummary], screen: &Screen) -> Vec<String> 
         "NEXT",
         "TRIGGERS",
     ];
-    let mut table = Table::new(&headers, &["RUN", "ACTIVE"]);
+    let mut table = Table::new(&headers).with_optional_columns(&["RUN", "ACTIVE"]);
     for pipeline in pipelines {
         let last = pipeline.last_run.as_ref();
         let next = if pipeline.paused_by.is_empty() {
@@ -178,7 +178,7 @@ fn version_table(
     versions: &[v1::PipelineVersion],
     screen: &Screen,
 ) -> Vec<String> {
-    let mut table = Table::new(&["VERSION", "DEPLOYED", "BY", "COMMIT"], &[]);
+    let mut table = Table::new(&["VERSION", "DEPLOYED", "BY", "COMMIT"]);
     let mut hidden = 0;
     for (index, version) in versions.iter().enumerate() {
         let is_current = version.number == version_number(pipeline);

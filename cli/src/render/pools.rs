@@ -1,14 +1,17 @@
-//! The table of pools.
+//! Formats `dagmar pool ls` as a table and as JSON.
+//!
+//! A *pool* limits how many steps run at once, across all runs. Its *holders* are the steps that
+//! occupy its slots now.
 
 use dagmar_proto::v1;
 use serde_json::{Value as Json, json};
 
 use super::screen::Screen;
-use super::table::{Cell, Table};
+use super::table::Table;
 use super::text::escaped;
 
 pub fn table(pools: &[v1::Pool], screen: &Screen) -> Vec<String> {
-    let mut table = Table::new(&["POOL", "SIZE", "USED", "WAITING", "RATE", "HOLDERS"], &[]);
+    let mut table = Table::new(&["POOL", "SIZE", "USED", "WAITING", "RATE", "HOLDERS"]);
     for pool in pools {
         let cells = [
             escaped(&pool.name),
@@ -20,7 +23,7 @@ pub fn table(pools: &[v1::Pool], screen: &Screen) -> Vec<String> {
             escaped(pool.rate.as_deref().unwrap_or("-")),
             escaped(&pool.holders.join(", ")),
         ];
-        table.row(cells.iter().map(|text| Cell::plain(text)).collect());
+        table.plain_row(&cells);
     }
     table.lines(screen)
 }

@@ -1,4 +1,7 @@
-//! The table of queued steps, with the reasons why no worker runs them.
+//! Formats the queue of `dagmar top`, as a table and as JSON.
+//!
+//! Queued steps with the same requirements form a *group*. Its row counts the workers by the reason
+//! why they do not run these steps.
 
 use dagmar_common::record::display::{format_count, format_requirements};
 use dagmar_proto::v1;
@@ -10,7 +13,8 @@ use super::table::{Cell, Table};
 use super::text::escaped;
 
 pub fn table(groups: &[v1::QueuedSteps], screen: &Screen) -> Vec<String> {
-    let mut table = Table::new(&["STEPS", "REQUIREMENTS", "WORKERS"], &["WORKERS"]);
+    let mut table =
+        Table::new(&["STEPS", "REQUIREMENTS", "WORKERS"]).with_optional_columns(&["WORKERS"]);
     for group in groups {
         let mut requirements = format_requirements(group.cpu_millis, &group.into());
         if !group.namespace.is_empty() {
@@ -25,7 +29,7 @@ pub fn table(groups: &[v1::QueuedSteps], screen: &Screen) -> Vec<String> {
     table.lines(screen)
 }
 
-/// `2 busy, 1 too small`
+/// Explains why no worker takes the steps, such as `2 busy, 1 too small`.
 fn workers(group: &v1::QueuedSteps) -> String {
     let reasons = nonzero_counts([
         (group.busy_worker_count, "busy"),

@@ -1,4 +1,9 @@
-//! Releases, which deploy all pipelines of a directory together, and their rollbacks.
+//! Formats releases and their rollbacks as text and as JSON.
+//!
+//! A *release* is the result of one `dagmar deploy DIR`: a numbered set of pipeline versions that
+//! became current together.
+
+use std::collections::BTreeSet;
 
 use dagmar_proto::convert::wall_time;
 use dagmar_proto::v1;
@@ -42,13 +47,12 @@ fn report(headline: String, pipelines: &[v1::ReleasedPipeline]) -> Vec<String> {
         }
     }
 
-    let mut kept: Vec<&str> = pipelines
+    let kept: BTreeSet<&str> = pipelines
         .iter()
         .flat_map(|pipeline| &pipeline.kept_parameters)
         .map(String::as_str)
         .collect();
-    kept.sort_unstable();
-    kept.dedup();
+
     for name in kept {
         lines.push(format!(
             "  kept the value of {name} (to drop it: --unset {name})"
@@ -86,7 +90,7 @@ fn outcome(pipeline: &v1::ReleasedPipeline) -> String {
 
 pub fn table(releases: &[v1::Release], screen: &Screen) -> Vec<String> {
     let headers = ["RELEASE", "DEPLOYED", "BY", "COMMIT", "PIPELINES", "FROM"];
-    let mut table = Table::new(&headers, &[]);
+    let mut table = Table::new(&headers);
     for release in releases {
         let note = if release.is_rolled_back {
             " (rolled back)"

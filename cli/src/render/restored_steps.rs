@@ -1,4 +1,7 @@
-//! Steps that continued from a checkpoint, reported when a run ends.
+//! Tells the user at the end of a run which steps continued from a checkpoint, and how to run them
+//! from scratch.
+//!
+//! The caller passes each entry of the run log to `push`, and then prints `lines`.
 
 use dagmar_common::error::shell_quote;
 use dagmar_common::ids::RunId;

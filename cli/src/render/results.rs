@@ -1,4 +1,8 @@
-//! Aliases, and the runs that are invalidated or were built from an invalidated one.
+//! Formats aliases and invalidations for `dagmar catalog` and `dagmar show`.
+//!
+//! An *alias* is a name for a result of a run, such as `churn@prod`. A run is *invalidated* if a
+//! user has marked its results as bad, and *stale* if it was built from such a run. The API
+//! describes both cases with a `Recall`.
 
 use dagmar_common::ids::RunId;
 use dagmar_common::record::display::format_count;
@@ -12,7 +16,7 @@ use super::screen::Screen;
 use super::table::{Cell, Table};
 use super::text::escaped;
 
-/// `train-7/fit:model`
+/// Formats the result that an alias points to, such as `train-7/fit:model`.
 fn target(alias: &v1::Alias) -> String {
     let mut text = non_empty(&alias.run_id).unwrap_or("-").to_owned();
     for (separator, part) in [('/', &alias.step), (':', &alias.output)] {
@@ -64,7 +68,7 @@ pub fn alias_change(alias: &v1::Alias, previous: Option<&v1::Alias>) -> String {
 }
 
 pub fn alias_table(aliases: &[v1::Alias], screen: &Screen) -> Vec<String> {
-    let mut table = Table::new(&["ALIAS", "TARGET", "STATUS", "SET", "BY", "NOTE"], &[]);
+    let mut table = Table::new(&["ALIAS", "TARGET", "STATUS", "SET", "BY", "NOTE"]);
     for alias in aliases {
         let time = alias.set_time.as_ref().map(wall_time);
         let cells = [
@@ -75,7 +79,7 @@ pub fn alias_table(aliases: &[v1::Alias], screen: &Screen) -> Vec<String> {
             escaped(&alias.user),
             escaped(&alias.comment),
         ];
-        table.row(cells.iter().map(|text| Cell::plain(text)).collect());
+        table.plain_row(&cells);
     }
     table.lines(screen)
 }
@@ -97,7 +101,7 @@ pub fn alias_json(alias: &v1::Alias) -> Json {
 }
 
 fn stale_table(runs: &[v1::StaleRun], total: u64, screen: &Screen) -> Vec<String> {
-    let mut table = Table::new(&["STALE RUN", "PIPELINE", "PARTITION"], &[]);
+    let mut table = Table::new(&["STALE RUN", "PIPELINE", "PARTITION"]);
     for run in runs {
         let name = match run.generation {
             0 => run.run_id.clone(),

@@ -77,7 +77,7 @@ pub fn table(runs: &[RunSummary], now: WallTime, screen: &Screen) -> Vec<String>
         "REASON",
         "PIPELINE",
     ];
-    let mut table = Table::new(&headers, &optional);
+    let mut table = Table::new(&headers).with_optional_columns(&optional);
     for summary in runs {
         table.row(run_cells(summary, now));
     }
@@ -330,7 +330,8 @@ impl StepTable {
             .map(|(key, row)| (key.position, row))
             .collect();
         let headers = ["STEP", "STATE", "ATTEMPT", "DURATION", "REASON"];
-        let mut table = Table::new(&headers, &["DURATION", "ATTEMPT", "REASON"]);
+        let mut table =
+            Table::new(&headers).with_optional_columns(&["DURATION", "ATTEMPT", "REASON"]);
         for row in in_order.into_values() {
             // Reserve half of the width for the state; `-o json` has the full name.
             let label = truncate_middle(&row.label_with_count(names), screen.width / 2);
@@ -456,7 +457,7 @@ pub fn attempts(node: &NodeRecord, screen: &Screen) -> Vec<String> {
     let headers = [
         "ATTEMPT", "RESULT", "DURATION", "WORKER", "CPU", "MEMORY", "REASON",
     ];
-    let mut table = Table::new(&headers, &["CPU", "WORKER", "MEMORY"]);
+    let mut table = Table::new(&headers).with_optional_columns(&["CPU", "WORKER", "MEMORY"]);
     for attempt in &node.attempts {
         let duration = display::format_attempt_duration(attempt.status, attempt.duration);
         table.row(vec![
@@ -482,7 +483,7 @@ pub fn ranks(node: &NodeRecord, screen: &Screen) -> Vec<String> {
     let Some(attempt) = node.attempts.last().filter(|last| !last.ranks.is_empty()) else {
         return Vec::new();
     };
-    let mut table = Table::new(&["RANK", "RESULT", "WORKER", "REASON"], &[]);
+    let mut table = Table::new(&["RANK", "RESULT", "WORKER", "REASON"]);
     for (index, rank) in attempt.ranks.iter().enumerate() {
         table.row(vec![
             Cell::plain(&index.to_string()),

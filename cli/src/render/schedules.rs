@@ -1,4 +1,4 @@
-//! The table of schedules, with their next time and their last result.
+//! Formats the table of `dagmar schedule ls`, and the times at which scheduled runs are due.
 
 use dagmar_common::schedule::Schedule;
 use dagmar_common::time::WallTime;
@@ -15,7 +15,7 @@ pub const LOCAL_TIME_ZONE: &str = "";
 
 pub fn table(schedules: &[ScheduleSummary], now: WallTime, screen: &Screen) -> Vec<String> {
     let headers = ["SCHEDULE", "LAST", "RUN", "NEXT", "CRON", "PIPELINE"];
-    let mut table = Table::new(&headers, &["CRON", "RUN"]);
+    let mut table = Table::new(&headers).with_optional_columns(&["CRON", "RUN"]);
     for ScheduleSummary {
         name,
         pipeline,

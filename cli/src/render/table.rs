@@ -63,18 +63,28 @@ pub struct Table {
 }
 
 impl Table {
-    /// `optional` names the columns that a narrow screen drops, the least important first.
-    pub fn new(headers: &[&'static str], optional: &[&'static str]) -> Self {
+    pub fn new(headers: &[&'static str]) -> Self {
         Table {
             headers: headers.to_vec(),
-            optional: optional.to_vec(),
+            optional: Vec::new(),
             rows: Vec::new(),
         }
+    }
+
+    /// Names the columns that a narrow screen drops, the least important first.
+    pub fn with_optional_columns(mut self, headers: &[&'static str]) -> Self {
+        self.optional = headers.to_vec();
+        self
     }
 
     /// Adds a row, which must have one cell for each header.
     pub fn row(&mut self, cells: Vec<Cell>) {
         self.rows.push(cells);
+    }
+
+    /// Adds a row in which no cell has a status symbol.
+    pub fn plain_row(&mut self, texts: &[String]) {
+        self.row(texts.iter().map(|text| Cell::plain(text)).collect());
     }
 
     /// The first two columns are never truncated. The last column takes the remaining width; if that is

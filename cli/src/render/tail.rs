@@ -1,4 +1,4 @@
-//! The tail of each attempt's output, for reports with a size limit.
+//! Keeps only the end of each attempt's output, so that the HTML report of a run stays small.
 
 use std::collections::VecDeque;
 

@@ -1,4 +1,5 @@
-//! The table of workers, with their resources and their usage.
+//! Formats the workers of a cluster with their resources and usage, as a table and as JSON, for
+//! `dagmar worker ls` and `dagmar top`.
 
 use std::fmt::Write as _;
 
@@ -25,7 +26,7 @@ pub fn table(workers: &[v1::WorkerSummary], screen: &Screen) -> Vec<String> {
         "ID",
         "LABELS",
     ];
-    let mut table = Table::new(&headers, &["ID", "LIMITS", "LABELS"]);
+    let mut table = Table::new(&headers).with_optional_columns(&["ID", "LIMITS", "LABELS"]);
     for worker in workers {
         let cpus = |millis: u64| format!("{}", millis as f64 / 1_000.0);
         let used = cpus(worker.cpu_millis_used);

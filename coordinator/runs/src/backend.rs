@@ -1,4 +1,4 @@
-//! What differs between the runs of a cluster and those of a directory.
+//! The interface that hides whether runs are on a cluster or in a project directory.
 //!
 //! The coordinator implements `RunBackend` for a cluster, and the `standalone` crate for a project
 //! directory. A run is *live* until it has been archived, and *interrupted* if the process that

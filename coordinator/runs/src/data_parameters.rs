@@ -1,6 +1,8 @@
 //! Admits a submission only if its `file` and `dir` parameters refer to stored data.
 //!
-//! Only a client reads paths and lists buckets. A service would do so with its own rights.
+//! The client uploads such data, and replaces each path by a reference to the content. A
+//! coordinator must never read a path or list a bucket for a submitter, because it would do so with
+//! its own permissions.
 
 use std::collections::HashSet;
 

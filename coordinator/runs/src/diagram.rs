@@ -1,4 +1,7 @@
-//! The layout of a run's graph with the states of its steps, for the web UI.
+//! Lays out the graph of a run for the web UI, and adds the current state of each step.
+//!
+//! The layout depends only on the graph and on which composite steps the user has *folded* into a
+//! single box, so it is cached. The states are read from the run log for each request.
 
 use std::collections::{BTreeSet, HashSet, VecDeque};
 use std::sync::{Arc, Mutex, PoisonError};

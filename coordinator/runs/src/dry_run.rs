@@ -39,7 +39,6 @@ pub struct StepForecast {
 
 const UNKNOWN_LOCALLY: &str = "its inputs are not known before the run";
 const UNKNOWN_ON_CLUSTER: &str = "only a worker can look up the cache";
-pub const UNKNOWN_SECRET: &str = "it depends on a secret, which a dry run does not look up";
 const LISTED_WORKERS_MAX: usize = 100;
 
 impl StepForecast {

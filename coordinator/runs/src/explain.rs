@@ -1,4 +1,8 @@
-//! `why` for ended runs: the outcome of a run and of its steps, from the run log.
+//! Answers `dagmar why` for a run that has ended, from its run log.
+//!
+//! The run log is read once, as a stream. Besides steps it has *frames*: the items, branches and
+//! calls of composite steps. They tell to which item a failed step belongs, and whether its failure
+//! has affected the run.
 
 use dagmar_api::RunLogEntries;
 use dagmar_common::cache_status::CacheStatus;
@@ -25,20 +29,10 @@ pub fn why(
 ) -> Result<Vec<Explanation>, Error> {
     let mut reasons = Vec::new();
     if path.is_none() {
-        let mut message = format!(
-            "the run has ended: {}",
-            display::run_status_label(record.status)
-        );
-        if !record.reason.is_empty() && !message.ends_with(&record.reason) {
-            message += &format!(", {}", record.reason);
-        }
-        reasons.push(Explanation::new("", message));
+        reasons.push(explain_run(record));
     }
 
-    // The last frame and those around it, outermost first.
-    let mut frames: Vec<FrameRecord> = Vec::new();
-    // The composites around the last step that have succeeded.
-    let mut successful_composites: Vec<String> = Vec::new();
+    let mut ancestors = Ancestors::default();
     let mut omitted_failures = 0_u64;
     let mut omitted_marks = 0_u64;
     for entry in entries {
@@ -46,27 +40,14 @@ pub fn why(
             let node = match entry {
                 RunLogEntry::Node(node) => node,
                 RunLogEntry::Frame(frame) => {
-                    frames.retain(|outer| is_inside(&frame.path, &outer.path));
-                    frames.push(frame);
+                    ancestors.enter_frame(frame);
                     return Ok(());
                 }
                 RunLogEntry::Repeated(_) => return Ok(()),
             };
 
-            // In the run log, a frame precedes the steps in it.
-            frames.retain(|outer| is_inside(&node.path, &outer.path));
-            successful_composites.retain(|outer| is_inside(&node.path, outer));
-            if node.frame_count > 0 && node.status == NodeStatus::Succeeded {
-                successful_composites.push(node.path.to_string());
-            }
-            let is_caught = |frame: &FrameRecord| {
-                frame.is_call()
-                    && successful_composites
-                        .iter()
-                        .any(|it| it == frame.composite())
-            };
-
-            let is_dropped = frames.iter().any(FrameRecord::is_dropped);
+            ancestors.enter_step(&node);
+            let is_dropped = ancestors.is_dropped();
             let has_failed = node.status == NodeStatus::Failed;
             let is_selected = match path {
                 Some(path) => *path == *node.path || (has_failed && is_inside(&node.path, path)),
@@ -77,11 +58,10 @@ pub fn why(
             }
 
             if reasons.len() < REASONS_MAX {
-                let item = frames.iter().rfind(|frame| !frame.label.is_empty());
-                let mut explanation = explain_node(&node, item);
+                let mut explanation = explain_node(&node, ancestors.item());
                 if is_dropped {
                     explanation.details.push(DROPPED.to_owned());
-                } else if has_failed && frames.iter().any(is_caught) {
+                } else if has_failed && ancestors.is_failure_caught() {
                     explanation.details.push(CAUGHT.to_owned());
                 }
                 reasons.push(explanation);
@@ -105,6 +85,62 @@ pub fn why(
         reasons.push(Explanation::new("", message));
     }
     Ok(reasons)
+}
+
+fn explain_run(record: &RunRecord) -> Explanation {
+    let status = display::run_status_label(record.status);
+    let mut message = format!("the run has ended: {status}");
+    if !record.reason.is_empty() && !message.ends_with(&record.reason) {
+        message += &format!(", {}", record.reason);
+    }
+    Explanation::new("", message)
+}
+
+/// The frames and composites around the current step. The run log has them before that step.
+#[derive(Default)]
+struct Ancestors {
+    /// The outermost frame comes first.
+    frames: Vec<FrameRecord>,
+    successful_composites: Vec<String>,
+}
+
+impl Ancestors {
+    fn enter_frame(&mut self, frame: FrameRecord) {
+        self.frames
+            .retain(|outer| is_inside(&frame.path, &outer.path));
+        self.frames.push(frame);
+    }
+
+    fn enter_step(&mut self, step: &NodeRecord) {
+        self.frames
+            .retain(|outer| is_inside(&step.path, &outer.path));
+        self.successful_composites
+            .retain(|outer| is_inside(&step.path, outer));
+        if step.frame_count > 0 && step.status == NodeStatus::Succeeded {
+            self.successful_composites.push(step.path.to_string());
+        }
+    }
+
+    /// The innermost frame that has a label.
+    fn item(&self) -> Option<&FrameRecord> {
+        self.frames.iter().rfind(|frame| !frame.label.is_empty())
+    }
+
+    fn is_dropped(&self) -> bool {
+        self.frames.iter().any(FrameRecord::is_dropped)
+    }
+
+    /// Whether the step is in a call of a dynamic function that has succeeded nevertheless.
+    fn is_failure_caught(&self) -> bool {
+        let has_succeeded = |composite: &str| {
+            self.successful_composites
+                .iter()
+                .any(|path| path == composite)
+        };
+        self.frames
+            .iter()
+            .any(|frame| frame.is_call() && has_succeeded(frame.composite()))
+    }
 }
 
 fn is_marked_successful(node: &NodeRecord) -> bool {

@@ -1,8 +1,9 @@
-//! Deletes unreferenced blobs without breaking the large files that stay.
+//! Deletes unreferenced blobs for `dagmar rm` and garbage collection, without breaking the large
+//! files that stay.
 //!
 //! A shared store keeps a large file as a list of *chunks*. Runs reference only the file, so every
-//! chunk looks unreferenced, and several files can share one. Therefore the lists are deleted first.
-//! A chunk goes only if no list that has it is left, whether a run or a pin has kept that list.
+//! chunk looks unreferenced, and several files can share one. Therefore the lists are deleted
+//! first, and then only the chunks that no remaining list contains.
 
 use std::collections::{HashMap, HashSet};
 use std::time::Duration;
@@ -14,12 +15,12 @@ use dagmar_storage::transfer::CHUNKS_MAX;
 
 use crate::Retention;
 
-/// Blobs that are deleted at a time, while those who need the same content wait.
+/// How many blobs are deleted at a time. Requests that need one of them wait for the batch.
 const BATCH_BLOBS: usize = 128;
 /// Added to the present time to list all blobs, even if the clock of the store is ahead.
 const CLOCK_MARGIN: Duration = Duration::from_secs(3_600);
 
-/// Deletes those of some blobs that are unused, and returns them.
+/// Deletes each of the given blobs unless it is in use, and returns the deleted ones.
 type DeleteUnused<'a> = &'a dyn Fn(&[Digest]) -> Result<Vec<Digest>, Error>;
 
 /// Unreferenced blobs, and the progress of their deletion.
@@ -30,7 +31,7 @@ pub(crate) struct Garbage {
     chunks_by_file: HashMap<Digest, Vec<Digest>>,
     /// All values of `chunks_by_file`.
     chunks: HashSet<Digest>,
-    /// This is also valid after an error.
+    /// The blobs that have been deleted so far, even if [`Self::delete`] has failed since.
     pub deleted: HashSet<Digest>,
 }
 

@@ -1,4 +1,7 @@
-//! Lists of runs, with their initial parameters.
+//! Builds one page of the list of runs, for `dagmar ls` and the web UI.
+//!
+//! `paging` merges the live runs with the index of ended ones. This module adds what neither has:
+//! the values of the runs' initial parameters, and whether a user has invalidated their results.
 
 use std::collections::HashMap;
 use std::sync::Arc;

@@ -27,7 +27,7 @@ pub trait LiveList {
         limit: usize,
     ) -> Result<Vec<RunSummary>, Error>;
 
-    /// Those of these runs that are live.
+    /// Looks up runs by id, skipping any that is not live.
     fn find(&self, runs: Vec<RunId>) -> Result<Vec<RunSummary>, Error>;
 
     fn count_in(&self, state: RunState) -> Result<usize, Error>;
@@ -35,7 +35,8 @@ pub trait LiveList {
     /// The names of the pipelines that have live runs.
     fn pipelines(&self) -> Result<BTreeSet<Arc<str>>, Error>;
 
-    /// Runs among which are the `limit` late runs with the latest deadlines.
+    /// Returns the `limit` late runs with the latest deadlines. The result may contain other runs
+    /// too, so the caller must check each deadline.
     fn possibly_late(&self, now: WallTime, limit: usize) -> Result<PossiblyLate, Error>;
 
     /// The newest `limit` runs with a ready step that no worker could take.

@@ -1,4 +1,6 @@
-//! Pagination of runs: the live ones and those in the index, newest first.
+//! Merges the live runs and the index of ended runs into pages, newest first.
+//!
+//! Runs keep ending while they are listed, so a page is built in two phases: see [`PendingPage`].
 
 use std::cmp::Reverse;
 use std::collections::HashMap;

@@ -74,6 +74,7 @@ impl fmt::Display for LogGap {
     }
 }
 
+/// Summaries of the logs of two runs. Arrays of two hold the left and the right run.
 pub(crate) struct PrintedOutputs<'a> {
     runs: [&'a RecordedRun<'a>; 2],
     logs: [Logs; 2],
@@ -172,7 +173,7 @@ impl Logs {
             let has_result = matches!(step.status, NodeStatus::Succeeded | NodeStatus::Failed);
             if has_result && run.graph.task_at(&step.path).is_some() {
                 let path = run.recorded_path(&step.path).into();
-                logs.expect(
+                logs.register_step(
                     &run.record,
                     &NodeRecord {
                         path,
@@ -181,7 +182,7 @@ impl Logs {
                 );
             }
         }
-        logs.read_expected(access, &run.record)?;
+        logs.read_registered(access, &run.record)?;
 
         let mut record = run.record.clone();
         for _ in 0..EARLIER_RUNS_MAX {
@@ -194,7 +195,7 @@ impl Logs {
     }
 
     /// Notes where the log of a step is to be found.
-    fn expect(&mut self, record: &RunRecord, step: &NodeRecord) {
+    fn register_step(&mut self, record: &RunRecord, step: &NodeRecord) {
         let state = match step.attempts.last() {
             Some(attempt) if attempt.log.is_some() => Some(LogState::Unread(attempt.number)),
             Some(attempt) if was_left_behind(record, attempt) => {
@@ -238,15 +239,15 @@ impl Logs {
             let last = step.attempts.last();
             let is_newer = last.is_some_and(|attempt| attempt.started_at > record.submitted_at);
             if is_wanted && !is_newer && step.status == NodeStatus::Succeeded {
-                self.expect(&earlier.record, &step);
+                self.register_step(&earlier.record, &step);
             }
             Ok(())
         })?;
-        self.read_expected(access, &earlier.record)?;
+        self.read_registered(access, &earlier.record)?;
         Ok(Some(earlier.record))
     }
 
-    fn read_expected(&mut self, access: &dyn RunAccess, record: &RunRecord) -> Result<(), Error> {
+    fn read_registered(&mut self, access: &dyn RunAccess, record: &RunRecord) -> Result<(), Error> {
         let mut gap = LogGap::Missing;
         for fragment in access.logs(&record.run_id, LogQuery::default())? {
             match fragment {

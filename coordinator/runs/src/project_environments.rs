@@ -35,7 +35,7 @@ impl ProjectEnvironments {
         let steps = recording.tasks()?;
         let found = paths_found_by_traces(blobs, steps)?;
         let mut all = BTreeMap::new();
-        for path in undescribed_paths(recording, &found)? {
+        for path in inferred_paths(recording, &found)? {
             all.insert(path, None);
         }
         let initial = initial_paths(blobs, recording)?;
@@ -156,9 +156,9 @@ fn records_environments(task: &Task) -> bool {
         && settings.pass_env.is_none()
 }
 
-/// The environments that traces and `python` keys point to. Dagmar 0.1.0 has recorded no more than
-/// that: its lists of packages do not say where a package came from.
-fn undescribed_paths(
+/// Infers the paths of environments from traces and `python` keys. A run of Dagmar 0.1.0 has no
+/// usable descriptions, because its lists of packages do not say where a package came from.
+fn inferred_paths(
     recording: &RecordedRun<'_>,
     found: &BTreeSet<PathBuf>,
 ) -> Result<BTreeSet<String>, Error> {

@@ -1,4 +1,8 @@
-//! What the records say about the inputs of a step. `diff` and lineage both read them this way.
+//! Looks up the inputs of a step in the record of its run: its code snapshot, its git commit and
+//! its parameters. Diff, lineage and reproduce share these helpers, so that they agree on what a
+//! step got.
+//!
+//! An imported run may lack its blobs. [`if_available`] lets callers treat those as not recorded.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};

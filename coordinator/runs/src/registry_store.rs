@@ -1,5 +1,8 @@
-//! What aliases, invalidations and the lineage of removed runs need from a backend. The `results`
-//! module has the operations.
+//! The storage that a backend provides for the operations in the `results` module.
+//!
+//! The *registry* holds the aliases of results, and marks the runs that a user has invalidated or
+//! that were built from such a run. The *lineage files* record what removed runs were built from. A
+//! project directory and a cluster each implement these traits.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -13,7 +16,7 @@ use dagmar_storage::CachedResult;
 pub trait RegistryStore {
     fn registry(&self) -> Result<Arc<ResultRegistry>, Error>;
 
-    /// Returns when the change is durable.
+    /// Applies a change, and returns once it is durable.
     fn change_registry(&self, change: RegistryChange) -> Result<(), Error>;
 
     /// Runs `work` while no other such work runs. Removals and changes of aliases use this, so that

@@ -87,25 +87,13 @@ fn select_and_remove(
         return Ok(response);
     }
 
-    let history = backend.history()?;
-    let unlogged = UnloggedRoots::load(backend)?;
-    let mut footprint = RunFootprint::default();
-    for run in &runs {
-        match add_footprint(backend, &*history, &unlogged, run, &mut footprint) {
-            // Only warn, or a damaged run could never be removed.
-            Err(error) if matches!(error.code, Code::Damaged | Code::Newer | Code::Storage) => {
-                response
-                    .warnings
-                    .push(format!("data of {run} may remain: {error}"));
-            }
-            result => result?,
-        }
-    }
-
+    let mut footprint = collect_footprint(backend, &runs, &mut response.warnings)?;
     removed_builds::keep_lineage(backend, &runs)?;
     let withdrawn = deliveries::withdraw(backend.ledger_store(), &runs)?;
     response.warnings.extend(withdrawn);
     backend.begin_removal(&runs, &mut footprint)?;
+
+    // Delete the blobs first, and then the archives.
     let mut garbage = Garbage::default();
     let remaining = match delete_blobs(backend, &runs, footprint.blobs.clone(), &mut garbage) {
         Ok(()) => {
@@ -142,6 +130,26 @@ fn select_and_remove(
         "removed runs on request"
     );
     Ok(response)
+}
+
+fn collect_footprint(
+    backend: &impl RunBackend,
+    runs: &BTreeSet<RunId>,
+    warnings: &mut Vec<String>,
+) -> Result<RunFootprint, Error> {
+    let history = backend.history()?;
+    let unlogged = UnloggedRoots::load(backend)?;
+    let mut footprint = RunFootprint::default();
+    for run in runs {
+        match add_footprint(backend, &*history, &unlogged, run, &mut footprint) {
+            // Only warn, or a damaged run could never be removed.
+            Err(error) if matches!(error.code, Code::Damaged | Code::Newer | Code::Storage) => {
+                warnings.push(format!("data of {run} may remain: {error}"));
+            }
+            result => result?,
+        }
+    }
+    Ok(footprint)
 }
 
 /// Takes the runs with a pending delivery out of a selection, and returns a warning if there are any.

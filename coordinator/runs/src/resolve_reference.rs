@@ -1,4 +1,7 @@
-//! Resolves references to runs: names, prefixes of names, `@latest` and `@failed`.
+//! Finds the run that a user means by an argument such as `train-7`, `tra`, `@latest` or `@failed`.
+//!
+//! An exact id wins over a prefix. If no run or several runs match, the error suggests what to type
+//! instead. References in parameters, which name results, are in the `references` module.
 
 use std::collections::HashSet;
 

@@ -1,4 +1,4 @@
-//! What removal and garbage collection need from a backend.
+//! The interface through which runs and blobs are deleted from a cluster or a project directory.
 //!
 //! The `remove` and `gc` modules decide what to delete, and a `Retention` does it. A removal calls
 //! `prepare_deletion`, `begin_removal`, `begin_sweep` and `finish_removal`, in that order.

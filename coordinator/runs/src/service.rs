@@ -1,4 +1,8 @@
-//! The implementation of [`RunService`]. Each method calls the module of its operation.
+//! Implements [`RunService`], the interface through which the command line and the API use runs.
+//!
+//! [`Runs`] wraps a backend, which is a cluster or a project directory. Most methods only call the
+//! module of their operation. Those of [`RunAccess`] go through the backend's `with_run`, which
+//! finds the run whether it is live or archived.
 
 use std::path::Path;
 use std::sync::Arc;

@@ -1,4 +1,7 @@
-//! The trace of one step, on the side of a service's client.
+//! Downloads the trace of a step through a [`RunService`], for the command line.
+//!
+//! A *trace* is a blob that records the files which the step has read and written. Inputs that many
+//! steps have in common, such as Python's own files, are in a separate blob of *shared inputs*.
 
 use std::io::Read as _;
 

@@ -1,4 +1,4 @@
-//! What operations need from a backend whose steps run on this machine.
+//! Access to the user's project directory, for a backend whose steps run on this machine.
 //!
 //! Only the `standalone` backend implements this. Retries, reproductions and dry runs use it to
 //! look at the user's files, variables and images. On a cluster, only workers can see those.

@@ -166,7 +166,7 @@ fn drop_nested_files(found: &mut Vec<FoundPipeline>, deployed: &BTreeSet<String>
     });
 }
 
-/// Leaves each pipeline those values of `-p` that it would accept if it were deployed by itself.
+/// Gives each pipeline only the `-p` values that it would accept if it were deployed by itself.
 fn distribute_arguments(found: Vec<FoundPipeline>) -> Result<Vec<PipelineSource>, Failure> {
     let mut errors = Diagnostics::default();
     let mut declared_anywhere = BTreeSet::new();
@@ -187,7 +187,10 @@ fn distribute_arguments(found: Vec<FoundPipeline>) -> Result<Vec<PipelineSource>
             .iter()
             .any(|declared| !declared.is_implicit && !parameter::is_hidden(&declared.name));
         let accepts_all = !declares_any && !source.rejects_undeclared;
-        let declared: BTreeSet<String> = parameters.into_iter().map(|one| one.name).collect();
+        let declared: BTreeSet<String> = parameters
+            .into_iter()
+            .map(|declared| declared.name)
+            .collect();
         for argument in std::mem::take(&mut source.arguments) {
             match argument.split_once('=') {
                 Some((name, _)) if !accepts_all && !declared.contains(name) => {

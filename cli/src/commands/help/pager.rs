@@ -1,4 +1,4 @@
-//! Long text on a terminal.
+//! Shows a long text of `dagmar help` in the user's `$PAGER`, or prints it if that is not possible.
 
 use std::io::{ErrorKind, Write};
 use std::process::{Command, Stdio};

@@ -1,4 +1,5 @@
-//! The page about the public gRPC API, from its protobuf descriptors.
+//! Generates the reference page of the public gRPC API from the protobuf descriptors, which have
+//! the comments of the `.proto` files.
 
 use std::collections::BTreeMap;
 

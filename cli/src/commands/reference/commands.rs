@@ -1,4 +1,6 @@
-//! The pages about commands and daemons, from their clap definitions.
+//! Generates `cli.md` and `daemons.md` in `docs/reference` from the clap definitions.
+//!
+//! A command is named by its *path*, such as `["worker", "scale"]` for `dagmar worker scale`.
 
 use clap::{Arg, Command, CommandFactory};
 use dagmar_daemon::config;
@@ -121,6 +123,7 @@ fn command_section(page: &mut Page, dagmar: &Command, path: &[&str], level: usiz
             .into_iter()
             .chain(aliases),
     ));
+
     let usage = command.clone().render_usage().to_string();
     let lines: Vec<_> = usage
         .trim_start_matches("Usage:")
@@ -128,6 +131,7 @@ fn command_section(page: &mut Page, dagmar: &Command, path: &[&str], level: usiz
         .map(str::trim)
         .collect();
     page.usage(&lines.join("\n"));
+
     let parent = find(dagmar, &path[..path.len() - 1]);
     let inherited = parent
         .get_arguments()

@@ -1,4 +1,4 @@
-//! The page about error codes and exit codes.
+//! Generates `docs/reference/errors.md` from the declarations of error codes and exit codes.
 
 use dagmar_common::error::{Code, Error};
 use dagmar_compiler::DiagnosticCode;
@@ -29,35 +29,28 @@ pub fn page() -> Page {
     });
     page.table(["Code", "Reason", "Exit code", "Meaning", "Fix"], rows);
 
-    for (is_warning, heading, introduction) in [
-        (
-            false,
-            "Pipeline errors",
-            "`dagmar lint` reports all of them at once. No run starts.",
-        ),
-        (
-            true,
-            "Pipeline warnings",
-            "`dagmar lint` and `dagmar run` print them. The run still starts.",
-        ),
-    ] {
-        page.heading(2, heading);
-        page.paragraph(introduction);
-        let codes = DiagnosticCode::ALL
-            .iter()
-            .filter(|code| code.is_warning() == is_warning);
-        let rows = codes.map(|code| {
-            [
-                code.to_string(),
-                escape(code.explanation()),
-                escape(code.fix()),
-            ]
-        });
-        page.table(["Code", "Meaning", "Fix"], rows);
-    }
+    page.heading(2, "Pipeline errors");
+    page.paragraph("`dagmar lint` reports all of them at once. No run starts.");
+    diagnostics_table(&mut page, |code| !code.is_warning());
+
+    page.heading(2, "Pipeline warnings");
+    page.paragraph("`dagmar lint` and `dagmar run` print them. The run still starts.");
+    diagnostics_table(&mut page, |code| code.is_warning());
 
     page.heading(2, "Exit codes");
     let rows = Exit::ALL.map(|exit| [(exit as u8).to_string(), escape(exit.meaning())]);
     page.table(["Exit code", "Meaning"], rows);
     page
+}
+
+fn diagnostics_table(page: &mut Page, is_listed: fn(&DiagnosticCode) -> bool) {
+    let codes = DiagnosticCode::ALL.iter().filter(|code| is_listed(code));
+    let rows = codes.map(|code| {
+        [
+            code.to_string(),
+            escape(code.explanation()),
+            escape(code.fix()),
+        ]
+    });
+    page.table(["Code", "Meaning", "Fix"], rows);
 }

@@ -1,4 +1,7 @@
-//! The pages about the keys of pipeline and configuration files.
+//! Generates the reference pages for pipeline files and configuration files.
+//!
+//! The compiler has a table of [`Keys`] for each kind of YAML mapping, such as a task or a map
+//! step. Each table becomes a section with one row for each key.
 
 use dagmar_compiler::reference::{
     CONFIGURATION_TABLES, FOREIGN_KEYS, Key, Keys, Presence, pipeline_tables,

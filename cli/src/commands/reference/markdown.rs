@@ -1,4 +1,5 @@
-//! Markdown that renders the same on GitHub and with Python-Markdown.
+//! A small Markdown writer for the generated reference pages. Its output renders the same on GitHub
+//! and with Python-Markdown.
 
 pub struct Page(String);
 

@@ -1,4 +1,5 @@
-//! The keys of a task as options of the Python package.
+//! Generates the Python `TypedDict`s for the options of a task from the compiler's table of keys,
+//! so that the SDK and pipeline files cannot drift apart.
 
 use dagmar_compiler::reference::{Key, TASK, ValueType};
 
@@ -34,6 +35,7 @@ if TYPE_CHECKING:
     from dagmar.authoring.options import Duration
 "#;
 
+/// Returns the source of the generated Python module.
 pub fn module() -> String {
     let options = TASK.own.iter().filter(|key| !OMITTED.contains(&key.name));
     let (python, common): (Vec<&Key>, Vec<&Key>) =

@@ -17,6 +17,7 @@ use crate::session::{Session, print_json, print_line, print_lines};
 
 const NO_DEPENDANTS: &str = "no partition depends on this run";
 
+/// A backfill that has been planned by a dry run, but not yet created.
 pub struct DownstreamRebuild<'a> {
     session: &'a Session,
     service: &'a dyn PipelineService,
@@ -48,7 +49,7 @@ impl<'a> DownstreamRebuild<'a> {
             dry_run: true,
             ..request.clone()
         })?;
-        // This is no refusal, because a retry can count although the run before it did not.
+        // Only warn, because the retry may count as a build even if the original run did not.
         if let Some(reason) = context.reason_not_counted() {
             session.notices().warn(format!(
                 "{} did not count as a build ({reason}); unless its retry does, it repairs nothing",

@@ -37,7 +37,7 @@ use crate::session::Session;
 use crate::{render, single_command, source, terminal};
 
 const HEADING: &str = "Caching a command";
-const IDLE_INPUT: &str = "dagmar cannot cache a command whose stdin is left open; \
+const OPEN_STDIN_WARNING: &str = "dagmar cannot cache a command whose stdin is left open; \
                           add `< /dev/null` if it needs no input";
 
 #[derive(Clone, Debug, Default, Args)]
@@ -131,7 +131,7 @@ pub fn execute(session: &Session, arguments: &RunArguments) -> CommandResult {
 
     // The user has not asked for this pipe, and would otherwise never learn why nothing is cached.
     if was_input_idle && attached::is_input_idle() && !explains && !verbosity.quiet {
-        session.notices().warn(IDLE_INPUT);
+        session.notices().warn(OPEN_STDIN_WARNING);
     }
     Ok(exit)
 }
@@ -300,6 +300,7 @@ fn replay(session: &Session, step: &NodeRecord) -> Result<EndedCommand, Error> {
     })
 }
 
+/// Makes this process end with the status that the command alone would have had.
 fn exit_like(ended: EndedCommand) -> CommandResult {
     match ended.output_error {
         Some(error) if error.kind() != ErrorKind::BrokenPipe => {

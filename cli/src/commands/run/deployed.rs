@@ -1,4 +1,7 @@
 //! `dagmar run NAME`: starts a run of a deployed pipeline, which needs no checkout.
+//!
+//! The cluster already has the graph and the code from `dagmar deploy`, so nothing is compiled
+//! here. The request carries little more than the name and the parameters.
 
 use std::collections::HashMap;
 use std::path::Path;
@@ -78,14 +81,8 @@ pub fn execute(
 ) -> CommandResult {
     let pipelines = session.pipelines("running a deployed pipeline")?;
     check_options(name, arguments)?;
-    let overrides = source::overrides(&arguments.parameters);
-    // Only the coordinator knows the declared types, so the values are sent as text.
-    let values = PipelineSource {
-        parameters_file: overrides.parameters_file,
-        arguments: overrides.parameters,
-        ..PipelineSource::default()
-    };
-    parameters.extend(values.given_texts().map_err(Failure::Rejected)?);
+    parameters.extend(given_parameters(arguments)?);
+
     let response = pipelines.start_pipeline(v1::StartPipelineRequest {
         name: name.to_owned(),
         parameters,
@@ -95,6 +92,7 @@ pub fn execute(
         run_id: arguments.run_id.clone().unwrap_or_default(),
         tag: arguments.tag.clone(),
     })?;
+    let notice = start_notice(name, &response);
     let v1::StartPipelineResponse {
         run_id,
         version,
@@ -106,22 +104,9 @@ pub fn execute(
         warnings,
         ..StartedRun::detached(check_run_id(&run_id)?)
     };
-    let period = if partition.is_empty() {
-        String::new()
-    } else {
-        format!(" for {partition}")
-    };
-
-    let repeated = if is_duplicate {
-        ", already started with this idempotency key"
-    } else {
-        ""
-    };
-
-    session.notices().info(format!(
-        "{run_id}  version {version} of {name}{period}{repeated}"
-    ));
+    session.notices().info(notice);
     follow::report_start(session, &started);
+
     if !arguments.detach {
         let options = FollowOptions::from_flags(arguments.verbosity, arguments.output);
         let options = FollowOptions {
@@ -142,6 +127,29 @@ pub fn execute(
         "is_duplicate": is_duplicate,
     }))?;
     Ok(Exit::Success)
+}
+
+/// Only the coordinator knows the declared types, so the values are sent as text.
+fn given_parameters(arguments: &RunArguments) -> Result<ParameterTexts, Failure> {
+    let overrides = source::overrides(&arguments.parameters);
+    let source = PipelineSource {
+        parameters_file: overrides.parameters_file,
+        arguments: overrides.parameters,
+        ..PipelineSource::default()
+    };
+    let texts = source.given_texts().map_err(Failure::Rejected)?;
+    Ok(texts.into_iter().collect())
+}
+
+fn start_notice(name: &str, started: &v1::StartPipelineResponse) -> String {
+    let mut notice = format!("{}  version {} of {name}", started.run_id, started.version);
+    if !started.partition.is_empty() {
+        notice += &format!(" for {}", started.partition);
+    }
+    if started.is_duplicate {
+        notice += ", already started with this idempotency key";
+    }
+    notice
 }
 
 /// Refuses the options that would change the deployed version, or need its files.

@@ -1,6 +1,8 @@
 //! Loads the parts of a run's traces that advice about the cache needs.
 //!
-//! Most runs need no advice, and their cache statuses say so. No trace is loaded for them.
+//! A *trace* records the files that a step has read and written. After a cache miss it can have
+//! *clues* to the cause, such as a file that the step changed in place. The cache statuses in the
+//! run log say whether there are clues, so for most runs no trace is loaded.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
@@ -17,7 +19,7 @@ use dagmar_storage::trace::{Clues, Doubt, FileState, Input, Observation, Trace, 
 
 use crate::recorded_run::period_of;
 
-/// The items of a map behave alike, so this many with clues, and as many without, stand for all.
+/// The items of a map behave alike, so only this many with clues, and as many without, are read.
 const ITEMS_MAX: usize = 32;
 /// A run that needs more traces, or more memory for its clues or their paths, gets no advice.
 const TRACES_MAX: usize = 512;
@@ -39,7 +41,7 @@ struct TracedStep {
     status: Option<CacheStatus>,
 }
 
-/// What one step or item has done, or would have done without its cache hit.
+/// The behaviour of one step or map item. After a cache hit, it is that of the cached execution.
 #[derive(Clone, Default)]
 pub(super) struct Execution {
     /// A name such as `each[*].fit`.

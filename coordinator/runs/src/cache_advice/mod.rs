@@ -1,4 +1,5 @@
-//! The line that would make a step's cache hit, such as `cache: {ignore: [mlflow.db]}` (decision 0138).
+//! Suggests a line such as `cache: {ignore: [mlflow.db]}` for a step that keeps missing the cache
+//! (decision 0138).
 //!
 //! Workers leave *clues* in traces: files that a step changed in place, names that vary, variables
 //! that changed. This module loads them for a whole run, [`side_files`] decides which paths can be
@@ -91,10 +92,11 @@ impl TracedSteps {
     }
 }
 
+/// Returns the advice for all steps. Steps that need the same line share one entry.
 fn advise(executions: &[Execution], findings: &Findings, syntax: Syntax) -> Vec<CacheAdvice> {
-    let is_untroubled =
+    let was_stored_at_first_try =
         |execution: &Execution| execution.clues.is_first_execution && execution.is_stored;
-    if executions.iter().all(is_untroubled) {
+    if executions.iter().all(was_stored_at_first_try) {
         return Vec::new();
     }
 
@@ -103,7 +105,7 @@ fn advise(executions: &[Execution], findings: &Findings, syntax: Syntax) -> Vec<
     // New steps wait together, because those that share a file need their lines at the same time.
     let must_wait = steps
         .iter()
-        .any(|items| is_new(items) && may_need_more(items, findings));
+        .any(|items| is_new(items) && needs_second_execution(items, findings));
     for items in steps {
         if must_wait && is_new(items) {
             continue;
@@ -136,7 +138,8 @@ fn advise_step(items: &[Execution], findings: &Findings) -> Option<CacheAdvice> 
     let inputs = changed.iter().filter(|variable| variable.may_be_input);
     let inputs = BTreeSet::from_iter(inputs.map(|variable| &variable.name));
 
-    // One change of a variable is worth no advice, but it must not make a second paste necessary.
+    // A variable that has changed only once does not justify advice. If the step gets a line
+    // anyway, include the variable, so that the user need not edit the pipeline twice.
     let needs_line = ignores_network || !files.is_empty();
     let variables: BTreeSet<String> = changed
         .iter()
@@ -177,7 +180,7 @@ fn is_new(items: &[Execution]) -> bool {
 }
 
 /// Whether a new step has obstacles that only its second execution can explain.
-fn may_need_more(items: &[Execution], findings: &Findings) -> bool {
+fn needs_second_execution(items: &[Execution], findings: &Findings) -> bool {
     let step = &items[0].step;
     let files = findings.side_files_of(step);
     let patterns = Vec::from_iter(files.iter().map(|file| file.pattern.clone()));

@@ -1,5 +1,8 @@
 //! Decides which paths of a run can be suggested for `cache: {ignore: [...]}`.
 //!
+//! Such a *side file*, for example a log or the database of an experiment tracker, causes cache
+//! misses without being a real input or output. The evidence comes from the steps' traces.
+//!
 //! A path is judged by how steps use it, never by the tool to which it belongs. It qualifies if it
 //! is a file that several writers keep adding to, a directory that they keep filling with new names,
 //! or a repository whose changes have had no effect. What a step only reads never qualifies, so an
@@ -36,6 +39,7 @@ pub(super) struct SideFile {
     steps: BTreeSet<String>,
 }
 
+/// The working state from which [`Findings`] are computed.
 struct Review<'a> {
     executions: &'a [Execution],
     outputs: &'a [PathPattern],
@@ -115,6 +119,7 @@ impl<'a> Review<'a> {
             .filter(|execution| execution.has_missed)
     }
 
+    /// Accepts or rejects each file that causes misses because steps change it in place.
     fn judge_changed_files(&mut self) {
         let mut by_path = BTreeMap::<&TracedPath, Vec<Writer<'a>>>::new();
         for execution in self.executions {
@@ -134,9 +139,9 @@ impl<'a> Review<'a> {
                 .iter()
                 .map(|writer| writer.execution.step.clone())
                 .collect();
-            let is_output =
-                self.is_put(path) || writers.iter().any(|writer| writer.file.is_declared_output);
-            if is_output || self.is_produced_anew(path) || !is_record_of_runs(&writers) {
+            let is_output = self.is_declared_output(path)
+                || writers.iter().any(|writer| writer.file.is_declared_output);
+            if is_output || self.is_produced_anew(path) || !is_append_only(&writers) {
                 self.rejected.insert(path.to_string(), steps);
             } else {
                 self.files.insert(path, steps);
@@ -155,7 +160,7 @@ impl<'a> Review<'a> {
         })
     }
 
-    fn is_put(&self, path: &TracedPath) -> bool {
+    fn is_declared_output(&self, path: &TracedPath) -> bool {
         path.is_in_project()
             && self
                 .outputs
@@ -171,6 +176,7 @@ impl<'a> Review<'a> {
         })
     }
 
+    /// Adds patterns for the directory entries that get a new name in every execution.
     fn add_varying_entries(&mut self) {
         let entries = self.misses().flat_map(|execution| &execution.clues.entries);
         let entries = Vec::from_iter(entries);
@@ -243,12 +249,14 @@ impl<'a> Review<'a> {
     /// The pattern of the highest directory above an entry that a step has created.
     fn own_directory_above(&self, entry: &VaryingEntry) -> Option<String> {
         let above = entry.path.as_path().ancestors().skip(1);
-        let highest = above.filter(|directory| self.is_own(directory)).last()?;
+        let highest = above
+            .filter(|directory| self.is_created_by_step(directory))
+            .last()?;
         Some(format!("{}/**", pattern_of_name(highest)))
     }
 
     /// Whether a step that writes varying names has created this path.
-    fn is_own(&self, path: &Path) -> bool {
+    fn is_created_by_step(&self, path: &Path) -> bool {
         let clues = self.executions.iter().map(|execution| &execution.clues);
         clues
             .filter(|clues| !clues.entries.is_empty())
@@ -273,12 +281,14 @@ impl<'a> Review<'a> {
                 .difference(&execution.deleted)
                 .filter(is_other_match);
             let mut written = execution.written.iter().filter(is_other_match);
-            read.all(|path| self.is_own(path.as_path()) && !self.is_put(path))
-                && written.all(|path| varies(path) && !self.is_put(path))
+            read.all(|path| {
+                self.is_created_by_step(path.as_path()) && !self.is_declared_output(path)
+            }) && written.all(|path| varies(path) && !self.is_declared_output(path))
         };
         !matcher.is_empty() && self.executions.iter().all(is_unaffected)
     }
 
+    /// Turns the accepted files into patterns, with one wildcard for many similar files.
     fn add_changed_files(&mut self) {
         let mut similar = BTreeMap::<Option<String>, Vec<&TracedPath>>::new();
         for path in self.files.keys() {
@@ -360,7 +370,7 @@ impl<'a> Review<'a> {
 
 /// Whether steps only add to a file, and nobody else does. Otherwise the user may have edited it, or
 /// its first writer may create it for the others in every run.
-fn is_record_of_runs(writers: &[Writer<'_>]) -> bool {
+fn is_append_only(writers: &[Writer<'_>]) -> bool {
     let mut misses = writers.iter().filter(|writer| writer.execution.has_missed);
     misses.any(|first| match first.file.origin {
         FileOrigin::SameStep | FileOrigin::OtherWriter => only_accumulates(writers),

@@ -1,4 +1,5 @@
-//! Writes the options of `cache` as the user would write them.
+//! Formats a step's cache options as a line that the user can paste: in YAML, in Python or as
+//! command-line flags, depending on how the pipeline was written.
 
 use dagmar_common::context::RunContext;
 use dagmar_common::error::shell_quote;

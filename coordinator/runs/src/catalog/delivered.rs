@@ -1,4 +1,8 @@
-//! The files that sinks get, at the paths at which `dagmar catalog` shows them.
+//! Selects the files of a run that are delivered to *sinks*: external destinations such as a bucket
+//! or an experiment tracker.
+//!
+//! The files have the paths at which `dagmar catalog` shows them. Files whose content Dagmar has
+//! not stored are left out.
 
 use std::path::Path;
 

@@ -1,5 +1,8 @@
-//! The files that the `show` of an approval step matches. They are the artifacts of that step for
-//! as long as it waits, so every method that takes a selector reads the version that the step sees.
+//! Finds the files that an approval step asks its approver to review.
+//!
+//! The step's `show` key lists path patterns, which are matched against the data that the step can
+//! see. While the step waits, the matches count as its artifacts. So `dagmar catalog get RUN/STEP`
+//! downloads exactly the version that is to be approved.
 
 use std::collections::HashSet;
 use std::path::Path;

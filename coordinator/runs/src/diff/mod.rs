@@ -1,6 +1,8 @@
-//! Comparison of two runs: the steps whose results differ, and why each of them does.
+//! `dagmar diff`: finds the steps whose results differ between two runs, and explains why.
 //!
-//! Everything comes from the records and the catalog. Today's files play no part.
+//! The steps of the two runs are paired by their paths. `results` then finds the pairs that differ,
+//! and `causes` the inputs that explain each difference. Everything comes from the records and the
+//! catalog; today's files play no part. Arrays of two hold the left and the right run, the *sides*.
 
 mod causes;
 mod project_files;

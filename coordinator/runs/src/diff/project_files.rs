@@ -1,4 +1,8 @@
-//! The project files that differ between two submissions, such as versions of a pipeline.
+//! Compares the project files of two submissions, such as two versions of a deployed pipeline in
+//! `dagmar pipeline diff`.
+//!
+//! The files come from the submissions' code snapshots. Each changed file is reported with the
+//! `Cause` message that `dagmar diff` uses, with a unified diff unless it holds credentials.
 
 use std::path::Path;
 
@@ -18,7 +22,7 @@ use crate::recorded_run::state_of;
 
 const FILES_MAX: usize = 100;
 
-/// Sorted by path. Empty unless the snapshots of both are stored.
+/// Returns the first changed files, sorted by path, or none unless both snapshots are stored.
 pub fn project_files(
     blobs: &dyn BlobSource,
     [left, right]: [&Submission; 2],

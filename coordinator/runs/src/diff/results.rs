@@ -1,6 +1,9 @@
 //! The first phase of `dagmar diff`: finds the steps whose results differ between two runs. A
 //! result is what the step's record says, its standard output, and the files that it wrote
 //! according to its trace. The `causes` module then explains each difference.
+//!
+//! A `StepPair` holds the path of a step and its records in the left and the right run, the
+//! *sides*.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 

@@ -1,4 +1,6 @@
-//! The stored texts of small files, and unified diffs of them.
+//! Reads small text files from the catalog and makes unified diffs of them, so that `dagmar diff`
+//! can show how a file has changed. Binary, large and unavailable files have no text, which is not
+//! an error.
 
 use std::path::Path;
 use std::time::Duration;
@@ -20,7 +22,7 @@ const CONTEXT_LINES: usize = 2;
 /// After this time, a diff is still correct, but no longer minimal.
 const DIFF_TIMEOUT: Duration = Duration::from_millis(200);
 
-/// The entry of a stored tree, of which only the part around `path` is read.
+/// Looks up a file in a stored tree, reading only the part of the listing around `path`.
 pub(super) fn content_at(
     blobs: &dyn BlobSource,
     root: Digest,

@@ -1,7 +1,10 @@
-//! Compares the files that two executions of a step have left, according to their traces.
+//! Compares the files that a step has written in two runs, for `dagmar diff`.
 //!
-//! A trace knows only the paths that its step has touched. So besides equal and different files,
-//! there are those that cannot be compared, and which must never pass as equal.
+//! The comparison uses the step's *traces*, which record the files that it has read and written. A
+//! trace knows nothing about other paths. So besides equal and different files, there are those
+//! that cannot be compared, and which must never be reported as equal.
+//!
+//! Arrays of two hold the values of the left and the right run.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -25,7 +28,7 @@ impl ChangedFile<'_> {
     }
 }
 
-/// Sorted by path.
+/// Returns the files that differ or cannot be compared, sorted by path.
 pub(super) fn changed_files(traces: [&Trace; 2]) -> Vec<ChangedFile<'_>> {
     let unsettled: BTreeSet<_> = traces.into_iter().flat_map(unsettled_files).collect();
     let writes = traces.into_iter().flat_map(|trace| &trace.writes);

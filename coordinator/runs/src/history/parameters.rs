@@ -1,4 +1,7 @@
-//! The initial parameters of runs, as lists display them and filter by them.
+//! Lets a listing filter runs by their initial parameters, and shortens the values for display.
+//!
+//! The index of runs stores [`ParameterHashes`] for each run. A query such as `lr=0.1` becomes a
+//! [`ParameterFilter`], which is matched against these hashes without opening any archive.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

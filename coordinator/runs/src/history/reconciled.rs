@@ -1,7 +1,8 @@
-//! Remembers with which version of a project's `runs/` directory its index agrees.
+//! Lets a listing skip the comparison of a project's run index with its `runs/` directory.
 //!
-//! Comparing the two visits every run. A listing can skip that while neither has changed. Adding,
-//! removing or renaming a run changes the directory's ctime, which no user can set back.
+//! That comparison, the *reconciliation*, visits every run. Afterwards the index stores the version
+//! of the directory, and no further one is needed until either of the two changes. Adding, removing
+//! or renaming a run changes the directory's ctime, which no user can set back.
 
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;

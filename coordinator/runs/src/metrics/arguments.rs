@@ -1,4 +1,4 @@
-//! What an attempt was given, for the row of its metrics: its `with`, and the items around it.
+//! Collects the arguments of an attempt: its `with` values, and the items of the maps around it.
 //!
 //! These values label the rows of metrics and item tables, such as `lr = 0.1` for one item of a
 //! sweep. They are only for display: a large value becomes its size, and an expression that needs

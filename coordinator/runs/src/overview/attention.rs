@@ -1,5 +1,8 @@
-//! What needs attention: approvals, runs that have failed or cannot continue, late runs, and
-//! pipelines that are blocked or whose data is not current.
+//! Builds the web UI's list of what needs a user's attention: approvals, runs that have failed or
+//! cannot continue, late runs, and pipelines that are blocked or whose data is not current.
+//!
+//! Only the first items of each kind are described, and the others are counted. The UI polls the
+//! list, so what has to be read from run logs is cached in [`RunFacts`].
 
 use std::cmp::Reverse;
 use std::collections::{BTreeSet, HashMap, HashSet};

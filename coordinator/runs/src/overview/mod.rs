@@ -54,6 +54,7 @@ impl<B: RunBackend> Overview<B> {
         }
     }
 
+    /// Returns one page of all known pipelines, sorted by name, each with its latest runs.
     pub fn pipelines(
         &self,
         request: &v1::ListPipelineOverviewsRequest,
@@ -94,30 +95,13 @@ impl<B: RunBackend> Overview<B> {
             None
         };
 
-        // The index is fetched again, so that it has the runs that were archived in the meantime.
-        let index = self.index()?;
-        for (name, runs) in &mut page {
-            let live_runs = std::mem::take(runs);
-            let archived = index.latest_of(name, RUNS_PER_PIPELINE)?;
-            // Live runs come last, so that a running retry replaces its archived generation.
-            for run in archived.into_iter().chain(live_runs) {
-                insert_run(runs, run);
-            }
-        }
-
+        self.add_archived_runs(&mut page)?;
         let registry = self.backend.registry()?;
         for run in page.values_mut().flatten() {
             marks::show_in_summary(&registry, run);
         }
 
-        let summaries = match &self.deployed {
-            Some(deployed) => deployed.summaries(page.keys().cloned().collect())?,
-            None => Vec::new(),
-        };
-        let mut summaries: BTreeMap<String, v1::PipelineSummary> = summaries
-            .into_iter()
-            .map(|summary| (summary.name.clone(), summary))
-            .collect();
+        let mut summaries = self.deployed_summaries(page.keys().cloned().collect())?;
         let pipelines = page.into_iter().map(|(name, runs)| v1::PipelineOverview {
             deployment: summaries.remove(&name),
             runs: runs.iter().map(Into::into).collect(),
@@ -128,6 +112,34 @@ impl<B: RunBackend> Overview<B> {
             next_page_token: next_page_token.unwrap_or_default(),
             total_size,
         })
+    }
+
+    /// Merges the newest archived runs of each pipeline into its list of live runs.
+    fn add_archived_runs(&self, page: &mut BTreeMap<String, Vec<RunSummary>>) -> Result<(), Error> {
+        // The index is fetched again, so that it has the runs that were archived in the meantime.
+        let index = self.index()?;
+        for (name, runs) in page {
+            let live_runs = std::mem::take(runs);
+            let archived = index.latest_of(name, RUNS_PER_PIPELINE)?;
+            // Live runs come last, so that a running retry replaces its archived generation.
+            for run in archived.into_iter().chain(live_runs) {
+                insert_run(runs, run);
+            }
+        }
+        Ok(())
+    }
+
+    fn deployed_summaries(
+        &self,
+        names: Vec<String>,
+    ) -> Result<BTreeMap<String, v1::PipelineSummary>, Error> {
+        let mut by_name = BTreeMap::new();
+        if let Some(deployed) = &self.deployed {
+            for summary in deployed.summaries(names)? {
+                by_name.insert(summary.name.clone(), summary);
+            }
+        }
+        Ok(by_name)
     }
 
     fn deployed_names(&self) -> Result<Vec<Arc<str>>, Error> {

@@ -1,8 +1,10 @@
 //! Gives the calls and streamed items of two runs the same paths, so that they can be compared.
 //!
-//! The number in such a path says when a frame was first added, which depends on timing and on
-//! retries. Calls are therefore paired by their keys, and items by their positions in the list. One
-//! run keeps its numbers, and the other takes them over.
+//! A *frame* is one execution of the body of a composite step. Here it is a call that a `@dynamic`
+//! function has made, or an item of a streamed map. Its number, such as the 3 in `each.3.fit`, says
+//! when it was first added, which depends on timing and on retries. Calls are therefore paired by
+//! their keys, and items by their positions in the list. One run keeps its numbers, and the frames
+//! of the other are renumbered to match.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
@@ -18,6 +20,7 @@ pub(super) struct FrameIdentities {
     dropped: HashSet<Arc<str>>,
 }
 
+/// Identifies a frame independently of the order in which frames were added.
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
 enum Identity {
     Key(Digest),

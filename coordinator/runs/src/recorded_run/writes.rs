@@ -39,8 +39,9 @@ pub struct FileWrite {
     pub has_succeeded: bool,
     pub state: FileState,
     pub origin: WriteOrigin,
-    /// The step found an output absent, or updated a file, as in "save the model if its score is
-    /// better". What another run has written there since may be newer data instead of a variant.
+    /// Whether the write may depend on what earlier runs had left, as in "save the model if its
+    /// score is better": the step found an output absent, or updated a file. If another run has
+    /// written the path since, its content may be newer data that must not be replaced.
     pub depends_on_earlier_files: bool,
     /// When the last attempt of the step ran.
     pub(crate) period: RangeInclusive<WallTime>,

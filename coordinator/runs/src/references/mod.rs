@@ -1,5 +1,9 @@
 //! Replaces the references among a run's parameters by the results of other runs (decision 0147).
 //!
+//! A *reference* is a parameter value that names a result, such as `train@latest`. Its *targets*
+//! are the runs that it resolves to. A *watermark* is a reference to the latest success of the
+//! run's own pipeline, with which an incremental pipeline continues where it left off.
+//!
 //! `targets` finds the runs that a reference means, and `values` reads their results. A value names
 //! its files and objects by their hashes, so no data is copied. A backend sees only one namespace or
 //! one directory, and therefore so does a reference.
@@ -86,8 +90,9 @@ pub(crate) fn prepare_reproduction(
     Ok(())
 }
 
-/// A reference that means other runs than it did in an earlier run or generation. Even if its value
-/// is the same, such as the name of a table, the data behind that value may not be.
+/// Returns the label of the first reference whose targets differ from those in an earlier run or
+/// generation. Even if its value is the same, such as the name of a table, the data behind that
+/// value may not be.
 pub(crate) fn first_moved(earlier: &RunContext, current: &RunContext) -> Option<String> {
     let moved = current.references.iter().find(|reference| {
         let before = earlier.reference_in(&reference.parameter);
@@ -200,7 +205,7 @@ pub fn resolve(backend: &impl RunBackend, submission: &mut Submission) -> Result
         let reference = ResultReference::from_value(&Value::infer(&recorded.definition))?;
         let value = reader
             .read_parameter(submission, &graph, name, &reference)
-            .map_err(|error| in_reference(error, name, &reference))?;
+            .map_err(|error| with_reference_context(error, name, &reference))?;
         set_parameter(submission, name, &value);
         recorded.targets = std::mem::take(&mut reader.targets);
     }
@@ -237,7 +242,7 @@ fn set_parameter(submission: &mut Submission, name: &str, value: &Value) {
     }
 }
 
-fn in_reference(mut error: Error, name: &str, reference: &ResultReference) -> Error {
+fn with_reference_context(mut error: Error, name: &str, reference: &ResultReference) -> Error {
     // A `dg.ref` in the body of a pipeline has a generated name, which would tell the user nothing.
     let purpose = if parameter::is_hidden(name) {
         String::new()

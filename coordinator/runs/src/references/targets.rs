@@ -1,8 +1,10 @@
-//! Finds the runs that a reference means: its *targets*.
+//! Finds the *targets* of a reference: the runs whose results a parameter such as `train@latest`
+//! receives.
 //!
-//! For a deployed pipeline, the cluster's state says which run has built what, and other runs with
-//! the same name are ignored. Any other pipeline, and so every pipeline in a directory, is looked up
-//! in the history of runs.
+//! A *build* is a run that counts as the result of a deployed pipeline, or of one of its
+//! partitions. For a deployed pipeline, the cluster's state lists the builds, and other runs with
+//! the same name are ignored. Any other pipeline, and so every pipeline in a directory, is looked
+//! up in the history of runs.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -221,6 +223,7 @@ impl<B: RunBackend> TargetFinder<'_, B> {
         Ok(None)
     }
 
+    /// Selects the builds of the upstream partitions that this run's partition depends on.
     fn select_partitions(
         &self,
         dependency: &Dependency,
@@ -422,13 +425,14 @@ fn find_run(
     }
 }
 
-/// Importing somebody else's run must not change what a reference means. Its result could be a
-/// pickle, which runs code when it is loaded.
+/// Excludes imported runs, so that an import cannot change what a reference means. The result of
+/// somebody else's run could be a pickle, which runs code when it is loaded.
 fn is_candidate(backend: &impl RunBackend, run: &RunSummary) -> bool {
     let tree = backend.working_tree();
     tree.is_none_or(|tree| tree.is_own(&run.run_id))
 }
 
+/// Whether the run has produced a real result of its pipeline, which a reference may use.
 fn stands_for_pipeline(record: &RunRecord) -> bool {
     let context = &record.context;
     let is_rehearsal =

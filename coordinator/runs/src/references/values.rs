@@ -1,4 +1,7 @@
 //! Reads the value that a reference selects in one run: its result, or outputs of one of its steps.
+//!
+//! A reference is a parameter that takes its value from another run. Once `targets` has found that
+//! run, this module applies the `/STEP` and `:OUTPUT` parts of the reference to its run log.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -42,8 +45,8 @@ pub(super) fn select(
 ) -> Result<Value, Error> {
     let run = &run_log.record.run_id;
     match (step, output) {
-        (Some(step), _) => of_step(run_log, step, output),
-        (None, Some(name)) => of_run(run_log, name),
+        (Some(step), _) => output_of_step(run_log, step, output),
+        (None, Some(name)) => output_of_run(run_log, name),
         (None, None) => result_of(&run_log)?.ok_or_else(|| {
             Error::new(Code::Usage, format!("{run} has no result")).with_help(
                 "add `result: $NAME` to its pipeline, or name a step with `/STEP` or an output \
@@ -64,7 +67,7 @@ pub(super) fn result_of(run_log: &RunLog) -> Result<Option<Value>, Error> {
 }
 
 /// A final parameter of the run, or else the artifact that its steps have stored at this path.
-fn of_run(run_log: RunLog, name: &str) -> Result<Value, Error> {
+fn output_of_run(run_log: RunLog, name: &str) -> Result<Value, Error> {
     let run = &run_log.record.run_id;
     let missing = match named_output(&run_log.record.final_parameters, name, run.as_str()) {
         Ok(value) => return Ok(value),
@@ -88,7 +91,7 @@ fn of_run(run_log: RunLog, name: &str) -> Result<Value, Error> {
 }
 
 /// Without `output`, this is what the step has returned, or else the artifacts that it has stored.
-fn of_step(run_log: RunLog, path: &str, output: Option<&str>) -> Result<Value, Error> {
+fn output_of_step(run_log: RunLog, path: &str, output: Option<&str>) -> Result<Value, Error> {
     let owner = format_step_reference(&run_log.record.run_id, path);
     let graph = run_log.decode_graph()?;
     let step = match DynamicFunction::at(&graph, path) {
@@ -217,7 +220,10 @@ fn returned_values(outputs: &[(Arc<str>, Value)]) -> BTreeMap<String, Value> {
 /// directory, its value is a list with a directory for each of them.
 fn stored_artifacts(outputs: &[(Arc<str>, Value)]) -> BTreeMap<String, Value> {
     let mut by_path = BTreeMap::<String, Vec<String>>::new();
-    for artifact in artifacts_in(outputs).iter().filter(|one| one.is_stored()) {
+    for artifact in artifacts_in(outputs)
+        .iter()
+        .filter(|artifact| artifact.is_stored())
+    {
         let path = match artifact.path() {
             "" => UNNAMED_DIRECTORY,
             path => path,

@@ -1,8 +1,9 @@
-//! The files of this machine that recorded code gets in addition to its record (decision 0140).
+//! Selects the files of this machine that a reproduction gets in addition to the recorded ones
+//! (decision 0140).
 //!
-//! Credentials and git repositories are never stored. A run that the user has submitted in this
-//! directory gets copies of today's. Any other record may be hostile, so it gets only the files that
-//! the user names with `--input`.
+//! Credentials and git repositories are never stored with a run. If the user has submitted the run
+//! in this directory, the reproduction gets copies of their current versions. Any other run may be
+//! hostile, so it gets only the files that the user names with `--input`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -21,7 +22,7 @@ use crate::recorded_run::{RecordedRun, RecordedTask, without_dots};
 const GIT_DIR: &str = ".git";
 
 pub(super) struct LocalFiles {
-    /// Canonical.
+    /// The canonical path of the user's project directory.
     pub working_tree: PathBuf,
     /// Whether the user has submitted the recorded run in this directory.
     pub is_own_run: bool,

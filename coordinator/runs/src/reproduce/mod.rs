@@ -106,15 +106,15 @@ pub(crate) fn reproduce(
         }
     }
 
-    // Steps that must not run again, such as approvals, get their recorded results.
-    let is_cluster = backend.working_tree().is_none();
-    replayed_results::replay_waits(&mut graph, &reproduction, is_cluster);
-    let snapshot = recording.snapshots().get(submission.context.snapshot())?;
-    let packages = PackageCheck::new(backend, &recording, snapshot.as_deref());
-    let mut recorded =
-        replayed_results::collect(&archive, &recording, &graph, &reproduction, packages)?;
-    recorded.forget_added_parameters(&submission.parameters);
-    reproduction.recorded_results = Some(store_results(backend, &recorded)?);
+    let results = prepare_replay(
+        backend,
+        &archive,
+        &recording,
+        &submission,
+        &reproduction,
+        &mut graph,
+    )?;
+    reproduction.recorded_results = Some(results);
 
     mark_as_reproduction(&mut submission.context, reproduction);
     submission.context.submitter = submitter;
@@ -174,6 +174,27 @@ fn settings(
         ReproducedCode::Changed { .. } => reproduction.with_changes = true,
     }
     Ok(reproduction)
+}
+
+/// Makes the steps that must not run again, such as approvals, return their recorded results.
+/// Returns the blob in which these results are stored.
+fn prepare_replay(
+    backend: &impl RunBackend,
+    archive: &Archive,
+    recording: &RecordedRun<'_>,
+    submission: &Submission,
+    reproduction: &Reproduction,
+    graph: &mut graph::Graph,
+) -> Result<Digest, Error> {
+    let is_cluster = backend.working_tree().is_none();
+    replayed_results::replay_waits(graph, reproduction, is_cluster);
+
+    let snapshot = recording.snapshots().get(submission.context.snapshot())?;
+    let packages = PackageCheck::new(backend, recording, snapshot.as_deref());
+    let mut recorded =
+        replayed_results::collect(archive, recording, graph, reproduction, packages)?;
+    recorded.forget_added_parameters(&submission.parameters);
+    store_results(backend, &recorded)
 }
 
 fn store_results(backend: &impl RunBackend, recorded: &RecordedResults) -> Result<Digest, Error> {

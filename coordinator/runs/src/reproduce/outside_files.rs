@@ -1,4 +1,5 @@
-//! The files that traced steps used outside the project, which no snapshot has.
+//! Prepares the files outside the project that the steps of a reproduction or a retry will use. No
+//! snapshot has them, so they are known only from the traces of the original run.
 //!
 //! A trace does not say whether a step named a file by an absolute or a relative path. So an
 //! outside file has two places: its recorded path, and the same position beside the working tree.
@@ -29,7 +30,7 @@ const SOFTWARE_EXTENSIONS: [&str; 3] = ["py", "pyc", "so"];
 
 pub(super) struct OutsideFiles<'a> {
     recording: &'a RecordedRun<'a>,
-    /// Canonical.
+    /// The canonical path of the user's project directory.
     working_tree: PathBuf,
     /// The files that steps read and that no earlier traced step had written.
     inputs: BTreeMap<TracedPath, FileState>,

@@ -150,11 +150,11 @@ impl<'a> Comparison<'a> {
     fn add_caveats_of_run(&mut self) {
         if !self.settings.ignored.is_empty() {
             let names = self.settings.ignored.join(", ");
-            self.add(WHOLE_RUN, Excluded.with(format!("ignored {names}")));
+            self.add_caveat(WHOLE_RUN, Excluded.with(format!("ignored {names}")));
         }
         let new = self.new;
         if let Some(directory) = &new.record.context.fresh_directory {
-            self.add_list(WHOLE_RUN, &directory.missing_packages, |names| {
+            self.add_list_caveat(WHOLE_RUN, &directory.missing_packages, |names| {
                 MissingInput.with(format!(
                     "ran without {names}; install it there in this project, and reproduce again"
                 ))
@@ -224,7 +224,7 @@ impl<'a> Comparison<'a> {
                 }
             }
             for caveat in audit.check(step, original, &ignored)? {
-                self.add(path, caveat);
+                self.add_caveat(path, caveat);
             }
             if step.node.status == NodeStatus::Failed {
                 self.check_failure(task, step, original);
@@ -252,7 +252,7 @@ impl<'a> Comparison<'a> {
         let steps = old.steps()?;
         let mut pending = steps.called_by(&old.graph, function).to_vec();
         if !pending.is_empty() {
-            self.add(
+            self.add_caveat(
                 function,
                 NotRun.with("kept its result, so its calls did not run"),
             );
@@ -268,8 +268,8 @@ impl<'a> Comparison<'a> {
         Ok(())
     }
 
-    /// Any two executions of a step are equal once all of their results are ignored. So that
-    /// verifies nothing, and is never suggested.
+    /// Guards against an `--ignore` that excludes all results of a step, which would make any two
+    /// executions equal. Such a value gets a caveat, and is never suggested.
     fn check_something_is_compared(&mut self, task: &Task, step: &RecordedTask, position: usize) {
         let path = &step.node.path;
         let (_, outputs) = &self.outputs[position];
@@ -307,7 +307,7 @@ impl<'a> Comparison<'a> {
         });
         if !are_all_declared && !self.settings.ignored.is_empty() {
             let message = "--ignore leaves no result to compare; if the step has none, declare that with `varies`";
-            self.add(path, NotCompared.with(message));
+            self.add_caveat(path, NotCompared.with(message));
         }
     }
 
@@ -318,7 +318,7 @@ impl<'a> Comparison<'a> {
         if is_any_left_out && !self.settings.ignored.is_empty() {
             let message =
                 "your files differ from the original's inputs, and --ignore may hide the effect";
-            self.add(WHOLE_RUN, NotCompared.with(message));
+            self.add_caveat(WHOLE_RUN, NotCompared.with(message));
         }
     }
 
@@ -333,7 +333,7 @@ impl<'a> Comparison<'a> {
         let mut patterns: Vec<String> = declared.cloned().collect();
         if !patterns.is_empty() {
             let names = list_up_to(NAMES_MAX, &patterns);
-            self.add(&step.node.path, Excluded.with(format!("ignored {names}")));
+            self.add_caveat(&step.node.path, Excluded.with(format!("ignored {names}")));
         }
         // A trace has the patterns with `~` and links resolved for its machine.
         for trace in original
@@ -370,14 +370,14 @@ impl<'a> Comparison<'a> {
             Printed::Different(lines) => Some(OutputComparison::Different(lines)),
             Printed::Unknown(gap) => {
                 let message = format!("cannot compare stdout: {gap}");
-                self.add(path, NotCompared.with(message));
+                self.add_caveat(path, NotCompared.with(message));
                 None
             }
         })
     }
 
     fn check_network(&mut self, sides: [&RecordedTask; 2], has_outputs: bool) {
-        self.add_list(&sides[1].node.path, connections_of(sides), |addresses| {
+        self.add_list_caveat(&sides[1].node.path, connections_of(sides), |addresses| {
             if has_outputs {
                 OtherInput.with(format!("used the network: {addresses}"))
             } else {
@@ -397,7 +397,7 @@ impl<'a> Comparison<'a> {
         if ran_in_place && (has_no_results || self.lacks_input(&wildcard_path(path))) {
             let message =
                 "the original may have written files that it did not record: add `trace: true`";
-            self.add(path, NotCompared.with(message));
+            self.add_caveat(path, NotCompared.with(message));
         }
     }
 
@@ -408,7 +408,7 @@ impl<'a> Comparison<'a> {
         // A step whose secrets cannot be found does not start, and so has no trace.
         if step.complete_trace().is_none() {
             let secrets = task.secrets.all().map(|(_, name)| name);
-            self.add_list(path, secrets, |names| {
+            self.add_list_caveat(path, secrets, |names| {
                 MissingInput.with(format!("may lack the secrets {names}"))
             });
         }
@@ -416,7 +416,7 @@ impl<'a> Comparison<'a> {
         if original.node.status == NodeStatus::Failed {
             if self.lacks_input(&wildcard_path(path)) {
                 let message = "failed like the original, but perhaps because of a missing input";
-                self.add(path, NotCompared.with(message));
+                self.add_caveat(path, NotCompared.with(message));
             }
             return;
         }
@@ -425,7 +425,7 @@ impl<'a> Comparison<'a> {
         let ran_in_place = self.old.record.context.code_snapshot.is_none();
         if !is_own_run && ran_in_place && original.complete_trace().is_none() {
             let message = "may lack a file that the original did not record, as it was not traced";
-            self.add(path, MissingInput.with(message));
+            self.add_caveat(path, MissingInput.with(message));
         }
     }
 
@@ -472,7 +472,7 @@ impl<'a> Comparison<'a> {
                 Excluded
             };
             let message = "cannot be traced, so only its declared outputs were compared";
-            self.add(path, kind.with(message));
+            self.add_caveat(path, kind.with(message));
             return Outputs::new();
         };
 
@@ -481,7 +481,7 @@ impl<'a> Comparison<'a> {
             .into_keys()
             .filter(|file| audit.in_original_project(file.as_path()).is_some())
             .filter(|file| !is_derived(file.as_path()));
-        self.add_list(path, stray, |files| {
+        self.add_list_caveat(path, stray, |files| {
             OtherInput.with(format!("changed the original's project: {files}"))
         });
         let trace = with_project_paths(trace, |file| audit.in_original_project(file));
@@ -507,7 +507,7 @@ impl<'a> Comparison<'a> {
             self.steps_with_renamed_result.insert(path.clone());
         }
 
-        self.add_list(path, compared.unknown, |files| {
+        self.add_list_caveat(path, compared.unknown, |files| {
             NotCompared.with(match writes.old {
                 Some(_) => format!("cannot compare {files}"),
                 None => {
@@ -515,7 +515,7 @@ impl<'a> Comparison<'a> {
                 }
             })
         });
-        self.add_list(path, compared.added, |files| {
+        self.add_list_caveat(path, compared.added, |files| {
             Excluded.with(format!("also wrote {files}"))
         });
         compared.outputs
@@ -543,7 +543,7 @@ impl<'a> Comparison<'a> {
                         [&before, &after].map(|side| side.get(name).map_or("none", String::as_str));
                     format!("{} {old} → {new}", name.text)
                 });
-            self.add_list(path, changed, |changes| {
+            self.add_list_caveat(path, changed, |changes| {
                 OtherInput.with(format!("ran in another environment: {changes}"))
             });
         }
@@ -565,7 +565,7 @@ impl<'a> Comparison<'a> {
         let names = list_up_to(NAMES_MAX, missing);
         if !names.is_empty() {
             let message = format!("the original had variables that are not set here: {names}");
-            self.add(WHOLE_RUN, OtherInput.with(message));
+            self.add_caveat(WHOLE_RUN, OtherInput.with(message));
         }
 
         // The original's key lacks the variables that its cache ignored.
@@ -582,7 +582,7 @@ impl<'a> Comparison<'a> {
             .filter(|part| !is_missing(part))
             .filter(|part| !matches!(part, KeyPart::Variable(name) if is_set_by_dagmar(name)))
             .filter(|part| has_all_variables || before.key.parts.contains_key(part));
-        self.add_list(path, parts, |names| {
+        self.add_list_caveat(path, parts, |names| {
             OtherInput.with(format!("had other values of {names}"))
         });
     }
@@ -625,7 +625,7 @@ impl<'a> Comparison<'a> {
         });
 
         if !status.is_recorded {
-            self.add(path, NotRun.with("was not run, and has no recorded result"));
+            self.add_caveat(path, NotRun.with("was not run, and has no recorded result"));
             // The step neither ran nor had a result to replay, so a differing state is not an
             // effect of the changed code.
             if with_changes
@@ -650,7 +650,7 @@ impl<'a> Comparison<'a> {
                 }
             }
             if status.changes.is_empty() {
-                self.add_list(path, changed_files, |files| {
+                self.add_list_caveat(path, changed_files, |files| {
                     NotRun.with(format!(
                         "kept its result; it was not traced, and may read changed files: {files}"
                     ))
@@ -659,28 +659,33 @@ impl<'a> Comparison<'a> {
         }
 
         if !with_changes {
-            // Without a trace, a step in a shared directory may have written any file. A poll
-            // only waits for something.
-            let is_in_place = self.old.record.context.code_snapshot.is_none();
-            let may_have_files =
-                is_in_place && step.complete_trace().is_none() && task.poll.is_none();
-            let has_results = has_values(step) || has_files(step) || may_have_files;
-            let kind = if has_results { NotRun } else { Excluded };
-            let message =
-                "kept its result because of `idempotent: false`; --run-non-idempotent runs it";
-            self.add(path, kind.with(message));
+            self.flag_non_idempotent(step, task);
         }
-        self.add_list(path, status.changes, |changes| {
+        self.add_list_caveat(path, status.changes, |changes| {
             NotRun.with(format!(
                 "kept its result, but its inputs would differ: {changes}"
             ))
         });
-        self.add_list(path, status.unrestored, |files| {
+        self.add_list_caveat(path, status.unrestored, |files| {
             MissingInput.with(format!(
                 "kept its result, but {files} could not be restored"
             ))
         });
         Ok(())
+    }
+
+    /// Reports a step that did not run because of `idempotent: false`.
+    fn flag_non_idempotent(&mut self, step: &RecordedTask, task: &Task) {
+        // Without a trace, a step in a shared directory may have written any file. A poll only
+        // waits for something.
+        let is_in_place = self.old.record.context.code_snapshot.is_none();
+        let may_have_files = is_in_place && step.complete_trace().is_none() && task.poll.is_none();
+        let has_results = has_values(step) || has_files(step) || may_have_files;
+
+        let kind = if has_results { NotRun } else { Excluded };
+        let message =
+            "kept its result because of `idempotent: false`; --run-non-idempotent runs it";
+        self.add_caveat(&step.node.path, kind.with(message));
     }
 
     /// Names the parameters whose new defaults have no effect, because they have recorded values.
@@ -698,7 +703,7 @@ impl<'a> Comparison<'a> {
                     .any(|given| *given.0 == *name && old.record.initial_parameters.contains(given))
         });
         let names = ignored.map(|parameter| &parameter.name);
-        self.add_list(WHOLE_RUN, names, |names| {
+        self.add_list_caveat(WHOLE_RUN, names, |names| {
             Excluded.with(format!(
                 "the recorded values replace the new defaults of {names}; -p sets them"
             ))
@@ -755,7 +760,7 @@ impl<'a> Comparison<'a> {
         Ok(changed.map(display_path).collect())
     }
 
-    fn add(&mut self, path: &str, caveat: Caveat) {
+    fn add_caveat(&mut self, path: &str, caveat: Caveat) {
         self.caveats
             .entry((wildcard_path(path), caveat))
             .or_default()
@@ -763,7 +768,7 @@ impl<'a> Comparison<'a> {
     }
 
     /// Adds a caveat that lists `items`, unless there are none.
-    fn add_list<T: ToString>(
+    fn add_list_caveat<T: ToString>(
         &mut self,
         path: &str,
         items: impl IntoIterator<Item = T>,
@@ -771,12 +776,12 @@ impl<'a> Comparison<'a> {
     ) {
         let names = list(items);
         if !names.is_empty() {
-            self.add(path, caveat(names));
+            self.add_caveat(path, caveat(names));
         }
     }
 
-    /// A step that lacked an input says nothing about the original by differing, nor do the steps
-    /// after it.
+    /// Classifies the differences for the verdict. Those of a step that lacked an input, and of the
+    /// steps after it, do not show that the original is irreproducible.
     fn differences(&self) -> Result<Differences, Error> {
         let changed = self.changed_tasks();
         if changed.is_empty() {

@@ -1,4 +1,7 @@
 //! `dagmar catalog alias`: gives a result a name such as `churn@prod`, which references can use.
+//!
+//! An alias has a history: setting or deleting it adds a version to the backend's registry. The run
+//! that it currently points to is protected from removal (see `protection`).
 
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::check_run_id;
@@ -14,6 +17,7 @@ use super::{marks, recall};
 use crate::retry::not_ended_error;
 use crate::{RunBackend, references};
 
+/// Points an alias at a result of an ended run, or deletes the alias.
 pub(crate) fn set(
     backend: &impl RunBackend,
     request: v1::SetAliasRequest,

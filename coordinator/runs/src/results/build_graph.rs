@@ -1,8 +1,9 @@
-//! Which builds have used which, among live, archived and removed runs. A *build* is one generation
-//! of a run.
+//! The graph of dependencies between live, archived and removed runs. `recall` uses it to find what
+//! an invalidation makes stale, and `run_links` to show lineage.
 //!
-//! Records only point backwards, and there is no index of their users. So the graph is loaded for
-//! each search, from the runs that are recent enough to matter.
+//! Each node is a *build*, which is one generation of a run. Its edges lead to its *sources*, the
+//! builds whose results it has used. Records only name their sources, and there is no reverse
+//! index. So the graph is loaded for each search, from the runs that are recent enough to matter.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 
@@ -30,7 +31,23 @@ pub(super) struct Node {
     pub is_removed: bool,
 }
 
-/// Says that the build at a position has a source.
+impl Node {
+    fn existing(provenance: Provenance) -> Self {
+        Node {
+            provenance,
+            is_removed: false,
+        }
+    }
+
+    fn removed(provenance: Provenance) -> Self {
+        Node {
+            provenance,
+            is_removed: true,
+        }
+    }
+}
+
+/// An edge of the graph: the build at position `user` in `builds` has used `source`.
 pub(super) struct Use<'a> {
     pub user: usize,
     pub source: &'a Source,
@@ -45,11 +62,12 @@ impl BuildGraph {
         since: WallTime,
         limit: u32,
     ) -> Result<bool, Error> {
-        // Follow the way that runs take, so that one that moves on is found twice instead of missed.
+        // Read live, then archived, then removed runs. A run passes through these states in the
+        // same order, so one that changes its state meanwhile is found twice instead of missed.
         for live in backend.live_outlines()? {
             let run = &live.run_id;
             let read = backend.with_run(run, |access| Provenance::read(access.run_log(run)?));
-            self.add_all(run.as_str(), read.map(|build| vec![build]), false)?;
+            self.add_all(run.as_str(), read.map(|build| vec![build]), Node::existing)?;
         }
 
         let history = backend.history()?;
@@ -107,11 +125,8 @@ impl BuildGraph {
     }
 
     pub fn load_archived(&mut self, history: &dyn RunHistory, run: &RunId) -> Result<(), Error> {
-        self.add_all(
-            run.as_str(),
-            removed_builds::read_builds(history, run),
-            false,
-        )
+        let builds = removed_builds::read_builds(history, run);
+        self.add_all(run.as_str(), builds, Node::existing)
     }
 
     /// Adds removed runs, newest first. Returns false if it has stopped after `limit` of them.
@@ -128,29 +143,24 @@ impl BuildGraph {
                 return Ok(false);
             }
             if self.loaded_files.insert(name.clone()) {
-                self.add_all(
-                    "some removed runs",
-                    removed_builds::read(files, &name),
-                    true,
-                )?;
+                let builds = removed_builds::read(files, &name);
+                self.add_all("some removed runs", builds, Node::removed)?;
             }
         }
         Ok(true)
     }
 
+    /// Adds the builds that were read. If they are unreadable, records the error under `name`.
     fn add_all(
         &mut self,
         name: &str,
         read: Result<Vec<Provenance>, Error>,
-        is_removed: bool,
+        to_node: fn(Provenance) -> Node,
     ) -> Result<(), Error> {
         match read {
             Ok(builds) => {
                 for provenance in builds {
-                    self.add(Node {
-                        provenance,
-                        is_removed,
-                    });
+                    self.add(to_node(provenance));
                 }
             }
             // The run has just been removed, so its lineage is in a file by now.
@@ -242,14 +252,14 @@ impl BuildGraph {
         let uses_by_source = self.uses_by_source();
         let mut pending = Vec::from_iter(
             self.uses()
-                .filter(|used| self.names(used.source, invalidation)),
+                .filter(|used| self.is_invalidated_source(used.source, invalidation)),
         );
         // For each stale build, the time at which it first got something bad.
         let mut stale_since = HashMap::<usize, WallTime>::new();
         while let Some(Use { user, source }) = pending.pop() {
             let since = source.used_at;
             let is_known = stale_since.get(&user).is_some_and(|known| *known <= since);
-            if is_known || self.is_covered(user, invalidation) {
+            if is_known || self.is_invalidated_build(user, invalidation) {
                 continue;
             }
             stale_since.insert(user, since);
@@ -273,7 +283,7 @@ impl BuildGraph {
     }
 
     /// Whether a source is one of the invalidated generations.
-    fn names(&self, source: &Source, invalidation: &Invalidation) -> bool {
+    fn is_invalidated_source(&self, source: &Source, invalidation: &Invalidation) -> bool {
         if source.run != invalidation.build.id.run {
             return false;
         }
@@ -281,14 +291,14 @@ impl BuildGraph {
             return source.reuses(invalidation);
         }
         match self.resolve(source) {
-            Some(position) => self.is_covered(position, invalidation),
+            Some(position) => self.is_invalidated_build(position, invalidation),
             // The source was removed, and left no entry. If it was used before the invalidated run
             // was submitted, it was another run with the same id.
             None => source.used_at >= invalidation.first_submitted_at,
         }
     }
 
-    fn is_covered(&self, position: usize, invalidation: &Invalidation) -> bool {
+    fn is_invalidated_build(&self, position: usize, invalidation: &Invalidation) -> bool {
         let provenance = &self.builds[position].provenance;
         let invalidated = &invalidation.build.id;
         provenance.build.id.run == invalidated.run

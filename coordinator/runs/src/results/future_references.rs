@@ -10,7 +10,7 @@ use dagmar_common::ids::RunId;
 use dagmar_common::partition::{Mapping, PartitionId, PartitionNo};
 use dagmar_coordinator_core::deployment::{Build, DeployedPipeline};
 
-/// Those of the candidates that are needed, each with the name of a pipeline that needs it.
+/// Returns the candidates for removal that must be kept, each with a pipeline that needs it.
 pub(super) fn needed_runs(
     pipelines: &BTreeMap<Arc<str>, Arc<DeployedPipeline>>,
     candidates: &BTreeSet<RunId>,
@@ -29,6 +29,8 @@ pub(super) fn needed_runs(
     Ok(needed)
 }
 
+/// Returns the candidates that have built a partition of `upstream` which an unbuilt partition of
+/// `dependant` will read.
 fn needed_by(
     dependant: &DeployedPipeline,
     upstream: &DeployedPipeline,

@@ -1,7 +1,9 @@
-//! How the API shows that a run is invalidated or stale.
+//! Shows in API responses that a run is invalidated or stale.
 //!
-//! Archives never change, so the marks are applied whenever a run is read. An invalidated run
-//! appears as failed. A stale run keeps its status, and gets a reason that names the cause.
+//! A run is *invalidated* if a user has declared its results bad, and *stale* if it was built from
+//! such a run. Archives never change, so these *marks* live in the registry, and are applied
+//! whenever a run is read. An invalidated run appears as failed. A stale run keeps its status, and
+//! gets a reason that names the cause.
 
 use crossbeam_channel::{Receiver, bounded};
 use dagmar_common::error::{Code, Error};
@@ -48,7 +50,9 @@ fn show(registry: &ResultRegistry, build: &BuildId, status: &mut RunStatus, reas
         && let Some(cause) = registry.cause_of(build)
     {
         *reason = format!("stale: built from {}, which was invalidated", cause.run);
-    }
+    } else if *status == RunStatus::Succeeded {
+// Clients tell a stale run by its reason, and a run can have succeeded during a pause.
+reason.clear(); }
 }
 
 /// The summary of a run as it is shown, if a mark changes it.
@@ -76,7 +80,8 @@ pub(crate) fn show_in_explanations(
     Ok(())
 }
 
-/// What a watcher of a marked run gets in place of the end that its archive records.
+/// Returns the stream for a watcher of a marked run: a single event with the marked status, instead
+/// of the one in the archive. Returns None if no mark changes the run.
 pub(crate) fn end_of_marked(
     backend: &impl RunBackend,
     run: &RunId,

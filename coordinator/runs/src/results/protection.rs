@@ -1,8 +1,8 @@
-//! The runs that are not removed, because references need their results.
+//! Protects runs from removal while other runs may need their results.
 //!
-//! Retention and `dagmar rm` of old runs spare all of them. `dagmar rm RUN` refuses a run that has
-//! an alias or a live user, but does remove the latest success of a pipeline, since a user must be
-//! able to erase any run.
+//! Retention and the removal of old runs skip every protected run. `dagmar rm RUN` refuses a run to
+//! which an alias or a live run refers. It does remove the latest success of a pipeline, since a
+//! user must be able to erase any run.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -13,6 +13,7 @@ use dagmar_common::ids::RunId;
 use super::future_references;
 use crate::{RunBackend, references};
 
+/// The reason why a run must be kept.
 pub enum Protection {
     Alias(String),
     /// This live run refers to one of its results.
@@ -40,8 +41,8 @@ pub fn spare(
     backend: &impl RunBackend,
     selected: &mut BTreeSet<RunId>,
 ) -> Result<BTreeMap<RunId, Protection>, Error> {
-    // The latest successes come first. A run that stops being one meanwhile may have got a live user
-    // just before, which the second step then finds.
+    // The latest successes come first. A run that stops being one meanwhile may just have been
+    // referred to by a new live run, which `runs_in_use` then finds.
     let latest = latest_successes(backend, selected)?;
     let mut protected = runs_in_use(backend)?;
     for run in latest {
@@ -57,7 +58,7 @@ pub fn spare(
     Ok(protected)
 }
 
-/// Like [`spare`], but only for the runs that have an alias or a live user.
+/// Like [`spare`], but only for the runs to which an alias or a live run refers.
 pub(crate) fn spare_used(
     backend: &impl RunBackend,
     selected: &mut BTreeSet<RunId>,
@@ -67,7 +68,7 @@ pub(crate) fn spare_used(
     Ok(used)
 }
 
-/// Fails if one of the runs has an alias or a live user.
+/// Fails if an alias or a live run refers to one of the runs.
 pub(crate) fn check_unused(backend: &impl RunBackend, runs: &BTreeSet<RunId>) -> Result<(), Error> {
     for (run, protection) in runs_in_use(backend)? {
         if !runs.contains(&run) {
@@ -84,7 +85,8 @@ pub(crate) fn check_unused(backend: &impl RunBackend, runs: &BTreeSet<RunId>) ->
     Ok(())
 }
 
-/// A warning for each of these runs from whose result the next run of its pipeline would continue.
+/// Warns about each run that holds a watermark: the result from which the next run of the same
+/// pipeline would continue.
 pub(crate) fn watermark_warnings(backend: &impl RunBackend, runs: &BTreeSet<RunId>) -> Vec<String> {
     let mut warnings = Vec::new();
     // Errors are ignored, since it must be possible to remove a run that cannot be read.

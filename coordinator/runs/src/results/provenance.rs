@@ -1,4 +1,7 @@
-//! What one build, which is a generation of a run, was built from. It is read from the run log, and
+//! Reads from a run log which other runs a build has used.
+//!
+//! A *build* is one generation of a run, and the runs that it has used are its *sources*.
+//! `build_graph` joins this provenance into a graph. `removed_builds` stores it on disk, where it
 //! is all that remains of a run after its removal.
 
 use std::collections::BTreeSet;
@@ -18,7 +21,7 @@ use crate::steps::for_each_step;
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub(super) struct Provenance {
     pub build: BuildSummary,
-    /// Tells the run from others that have had its id.
+    /// Distinguishes the run from others that have had the same id.
     pub uid: String,
     pub submitted_at: WallTime,
     pub ended_at: Option<WallTime>,
@@ -37,7 +40,7 @@ pub(super) struct Source {
     pub used_at: WallTime,
 }
 
-/// Variants are stored by their position.
+/// How a source was used. Do not reorder the variants: they are stored by their position.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub(super) enum SourceKind {
     Reference {

@@ -170,7 +170,8 @@ fn search(
             }
         }
 
-        // Only a round without news proves that no run has started from a build that had no mark yet.
+        // A run may have started from a stale build just before that was marked. So the search
+        // is complete only when a round finds nothing new.
         let registry = backend.registry()?;
         found.retain(|build| registry.cause_of(&build.id).is_none());
         if found.is_empty() {
@@ -192,7 +193,7 @@ fn search(
     ))
 }
 
-/// A removed run matters only as the maker of a partition, and only unless another run has its id.
+/// A removed run needs a mark only if it has built a partition, and no other run has its id now.
 fn needs_mark(backend: &impl RunBackend, node: &Node) -> Result<bool, Error> {
     let build = &node.provenance.build;
     if !node.is_removed {

@@ -1,6 +1,10 @@
-//! The part of a file's lineage that connects whole runs: references, upstream partitions, and
-//! parents and children. The search by content cannot see these, because the data may have passed
-//! through a database, or through a run that has been removed.
+//! Adds the links between whole runs to the lineage of a file: references, upstream partitions, and
+//! parents and children.
+//!
+//! `catalog::lineage` follows files by their content. It cannot see these links, because the data
+//! may have passed through a database, or through a run that has been removed. This module finds
+//! them by walking the [`BuildGraph`], in which each run points to its *sources*, the runs that it
+//! has used.
 
 use std::collections::{BTreeSet, HashSet, VecDeque};
 

@@ -1,7 +1,9 @@
-//! The checkpoints that a retry discards (decision 0111).
+//! Finds the checkpoints that a retry must discard, because their steps start from scratch
+//! (decision 0111).
 //!
-//! The context of the next generation lists them, so they are discarded if and only if the retry is
-//! accepted. Deleting them afterwards only frees their space.
+//! Each step of a run has a *slot* in the checkpoint store, whose newest *marker* names its current
+//! checkpoint. The context of the retry lists the outdated ones, so they are discarded if and only
+//! if the retry is accepted. Deleting them afterwards only frees their space.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

@@ -51,19 +51,7 @@ pub fn retry(
     let has_callers_pipeline = matches!(request.source, RetrySource::Current(_));
     let mut next = NextGeneration::plan(backend, &archive, request)?;
     let summary = next.describe(Listing::Notable);
-    // This reads the modification times of files, so it must come before any file is restored.
-    reproduce::record_writes(backend, &archive, &mut next.submission.context)?;
-    let mut warnings = Vec::new();
-    if next.submission.context.fresh_directory.is_some() {
-        warnings = reproduce::restore_for_retry(
-            backend,
-            &next.recorded,
-            &next.plan.steps,
-            &mut next.submission,
-        )?;
-    } else if let Some(tree) = backend.working_tree() {
-        tree.restore(&next.recorded, &mut next.submission, &next.plan.steps)?;
-    }
+    let mut warnings = next.restore_files(backend, &archive)?;
     // The recorded run may hold all of its traces, and the next generation needs the memory.
     drop(next.recorded);
 
@@ -141,6 +129,7 @@ pub fn dry_run(backend: &impl RunBackend, request: RetryRequest) -> Result<v1::R
     Ok(NextGeneration::plan(backend, &archive, request)?.describe(Listing::All))
 }
 
+/// A retry that has been planned and checked, but not yet started.
 struct NextGeneration<'a> {
     /// The generation before it.
     recorded: RecordedRun<'a>,
@@ -192,13 +181,12 @@ impl<'a> NextGeneration<'a> {
             scope,
             SecretLookups::Forbidden,
         )?;
-        let replacing = replacing_build(backend, record, &graph)?;
-        let has_new_inputs =
-            update_inputs_digest(backend, &mut submission.context, &graph, replacing.as_ref())?;
-        if has_new_inputs || is_early_without_digest(record) {
-            changes.rerun_all(PlanReason::BuildInputsChanged);
-        } else if let Some(other) = replacing {
-            changes.rerun_all(PlanReason::PartitionRebuilt(other.run.to_string()));
+
+        // Some changes lie outside the pipeline, and invalidate all of its steps.
+        if let Some(reason) =
+            refresh_partition_inputs(backend, record, &mut submission.context, &graph)?
+        {
+            changes.rerun_all(reason);
         }
         if let Some(reference) = references::first_moved(&record.context, &submission.context) {
             changes.rerun_all(PlanReason::ReferenceMoved(reference));
@@ -208,9 +196,11 @@ impl<'a> NextGeneration<'a> {
         if let Some(cause) = &recall {
             changes.rerun_all(PlanReason::Invalidated(cause.run.to_string()));
         }
+
         let marks = plan::marked_steps(&graph, mark, &submission)?;
         let planner = RetryPlanner::with_changes(&graph, selection, changes).marking(marks);
         let steps = plan::build(archive, planner)?;
+
         // Refuse a plan that repeats a non-idempotent step, does nothing, or cannot restore its
         // results.
         if !keep_successful && let Some(outdated) = steps.outdated_step() {
@@ -243,6 +233,26 @@ impl<'a> NextGeneration<'a> {
         })
     }
 
+    /// Puts back the files of the kept steps, if the steps share a directory. Returns warnings.
+    fn restore_files(
+        &mut self,
+        backend: &impl RunBackend,
+        archive: &Archive,
+    ) -> Result<Vec<String>, Error> {
+        let submission = &mut self.submission;
+        let steps = &self.plan.steps;
+        // This reads the modification times of files, so it must come before any file is restored.
+        reproduce::record_writes(backend, archive, &mut submission.context)?;
+
+        if submission.context.fresh_directory.is_some() {
+            return reproduce::restore_for_retry(backend, &self.recorded, steps, submission);
+        }
+        if let Some(tree) = backend.working_tree() {
+            tree.restore(&self.recorded, submission, steps)?;
+        }
+        Ok(Vec::new())
+    }
+
     fn describe(&self, listing: Listing) -> v1::RunPlan {
         let mut described = plan::describe(&self.plan, listing);
         described.generation = self.generation;
@@ -255,6 +265,22 @@ impl<'a> NextGeneration<'a> {
         }
         described
     }
+}
+
+/// Records the current inputs of the run's partition in `context`. Returns a reason to rerun all
+/// steps if those inputs have changed, or if another run has rebuilt the partition.
+fn refresh_partition_inputs(
+    backend: &impl RunBackend,
+    record: &RunRecord,
+    context: &mut RunContext,
+    graph: &Graph,
+) -> Result<Option<PlanReason>, Error> {
+    let replacing = replacing_build(backend, record, graph)?;
+    let has_new_inputs = update_inputs_digest(backend, context, graph, replacing.as_ref())?;
+    if has_new_inputs || is_early_without_digest(record) {
+        return Ok(Some(PlanReason::BuildInputsChanged));
+    }
+    Ok(replacing.map(|other| PlanReason::PartitionRebuilt(other.run.to_string())))
 }
 
 /// Notes the inputs for which a retry of a partition is planned, and returns whether they differ

@@ -29,7 +29,6 @@ use dagmar_storage::references::{BlobUse, BlobUses, FindMissing, References};
 
 use super::changes::Findings;
 use crate::archive::Archive;
-use crate::dry_run::UNKNOWN_SECRET;
 use crate::recorded_run::RecordedRun;
 use crate::{RunBackend, blobs, diff};
 
@@ -39,6 +38,8 @@ const LISTED_FILES_MAX: usize = 10;
 /// How many blobs a retry checks while its client waits. If a further blob is missing, the step
 /// that needs it reports that.
 const CHECKED_BLOBS_MAX: usize = 1_000;
+
+pub const UNKNOWN_SECRET: &str = "it depends on a secret, which a dry run does not look up";
 
 /// Which results of an ended run a retry or a new run keeps.
 pub(crate) struct ReusePlan {

@@ -31,7 +31,7 @@ const WORDS_MAX: usize = 2_000;
 /// How many files are opened. Binary files and credentials count, although they are not shown.
 const OPENED_FILES_MAX: usize = 20;
 
-/// `trace` must be complete.
+/// Returns the source files of a step. If a `trace` is given, it must be complete.
 pub(super) fn of_task(
     TaskStep {
         blobs,
@@ -79,30 +79,38 @@ pub(super) fn of_task(
         })?;
         (!credentials.contains(path) && !is_private_state(path)).then_some((path, content))
     });
+
     let mut sources = Vec::new();
     for (path, content) in files.take(OPENED_FILES_MAX) {
-        let Some(text) = read_text(*blobs, path, content)? else {
-            continue;
-        };
-        if is_credential_text(&text) || is_password_text(path, &text) {
-            continue;
-        }
-
-        let line = function_name
-            .and_then(|name| definition_line(text.as_bytes(), name))
-            .unwrap_or(0) as u32;
-        let is_truncated = content.size > SOURCE_BYTES_MAX;
-        sources.push(v1::SourceFile {
-            path: display_path(path),
-            text,
-            line,
-            is_truncated,
-        });
+        sources.extend(source_file(*blobs, path, content, function_name)?);
         if sources.len() == SOURCES_MAX {
             break;
         }
     }
     Ok(sources)
+}
+
+/// Reads a file for display. Returns None if it is binary, is not stored or holds a credential.
+fn source_file(
+    blobs: &dyn BlobSource,
+    path: &Path,
+    content: &FileContent,
+    function_name: Option<&str>,
+) -> Result<Option<v1::SourceFile>, Error> {
+    let Some(text) = read_text(blobs, path, content)? else {
+        return Ok(None);
+    };
+    if is_credential_text(&text) || is_password_text(path, &text) {
+        return Ok(None);
+    }
+
+    let line = function_name.and_then(|name| definition_line(text.as_bytes(), name));
+    Ok(Some(v1::SourceFile {
+        path: display_path(path),
+        text,
+        line: line.unwrap_or_default() as u32,
+        is_truncated: content.size > SOURCE_BYTES_MAX,
+    }))
 }
 
 /// The distinct words of a command, as paths in the project.

@@ -1,5 +1,8 @@
-//! Connects a parameter that is a reference with the values that another run has returned. Files
-//! need no such help, because the search follows them by their content.
+//! Lets the lineage search follow a value from one run into another.
+//!
+//! A parameter can be a *reference* to the results of other runs, its *targets*. This module tells
+//! which of a target's returned values the parameter has received. Files need no such link, because
+//! the search follows them by their content.
 
 use dagmar_common::context::ReferenceTarget;
 use dagmar_common::record::RunRecord;
@@ -13,7 +16,7 @@ pub(super) struct ReferencedResult {
 }
 
 impl ReferencedResult {
-    /// Empty unless the parameter is a reference.
+    /// Returns one entry for each target, or none if the parameter is not a reference.
     pub fn of_parameter(record: &RunRecord, parameter: &str) -> Vec<ReferencedResult> {
         let Some(reference) = record.context.reference_in(parameter) else {
             return Vec::new();

@@ -1,4 +1,7 @@
-//! The changes of the pipeline that can explain why a step differs between two runs.
+//! Reports the edits of a pipeline that can explain why a step differs between two runs.
+//!
+//! This is one part of the [`Search`] for causes behind `dagmar diff`. The two pipelines are
+//! compared once, and these methods select the changes that apply to the step being explained.
 
 use dagmar_common::record::compare::{DefinitionChange, Difference};
 use dagmar_proto::v1::CauseKind;
@@ -8,7 +11,7 @@ use super::list::Blame;
 use crate::diff::text;
 
 impl Search<'_> {
-    /// The changes of a step, of the composites around it and of the pipeline.
+    /// Adds the selected changes of the step, of the composites around it and of the pipeline.
     pub(super) fn add_definition_changes(
         &mut self,
         blame: Blame<'_>,
@@ -27,6 +30,7 @@ impl Search<'_> {
         }
     }
 
+    /// Adds one change as a cause, with a unified diff if a value has several lines.
     pub(super) fn add_definition_change(&mut self, blame: Blame<'_>, change: &DefinitionChange) {
         let difference = Difference {
             name: change.subject(),

@@ -2,6 +2,9 @@
 //!
 //! An input that an earlier step has produced is still a cause, but it names that step. The reader
 //! can then tell a consequence from a change that entered the run at this step.
+//!
+//! This is one part of the [`Search`] for causes behind `dagmar diff`. It identifies a step by its
+//! index in `pairs`, which holds the step's path and its records in the two runs.
 
 use dagmar_common::graph::is_inside;
 use dagmar_common::record::NodeStatus;

@@ -1,6 +1,9 @@
 //! Reports the files that a step found in different states in two runs.
 //!
 //! A text file gets a unified diff if both versions are stored. A credential file is only named.
+//!
+//! This is one part of the [`Search`] for causes behind `dagmar diff`. Arrays of two hold the
+//! values of the left and the right run, the *sides*.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -13,7 +16,7 @@ use dagmar_storage::trace::{FileState, Trace, TracedPath};
 use dagmar_storage::tree::Entry;
 
 use super::list::{Blame, subject};
-use super::traced::Traced;
+use super::trace_pair::TracePair;
 use super::{Search, TEXT_DIFFS_MAX, Texts};
 use crate::diff::reads::{FileChange, describe_state};
 use crate::diff::text;
@@ -27,33 +30,17 @@ impl Search<'_> {
     pub(super) fn add_traced_files(
         &mut self,
         blame: Blame<'_>,
-        step: &Traced<'_>,
+        step: &TracePair<'_>,
         mut changes: Vec<FileChange>,
     ) -> Result<(), Error> {
-        // Credential files have salted hashes. With different salts, even equal files would differ.
-        if step.traces[0].key.salt != step.traces[1].key.salt {
-            changes.retain(|change| {
-                !change
-                    .states
-                    .iter()
-                    .all(|state| matches!(state, Some(FileState::Credential(_))))
-            });
-        }
+        drop_incomparable_credentials(&mut changes, step.traces);
 
         // What the step wrote in the other run is more likely a consequence than a cause.
         changes.sort_by_key(|change| {
             let is_directory = change.states.contains(&Some(FileState::Directory));
             (self.results.written.contains(&change.path), is_directory)
         });
-        let writers = changes
-            .iter()
-            .filter_map(|change| self.results.writer_before(step.index, &change.path));
-        for writer in BTreeSet::from_iter(writers) {
-            // A step whose results differ has an explanation of its own.
-            if !self.results.differs(writer) {
-                self.examine_step(writer)?;
-            }
-        }
+        self.examine_writers(step.index, &changes)?;
 
         let updated = BTreeSet::from_iter(step.traces.into_iter().flat_map(Trace::updated_paths));
         let snapshots = self.snapshots_of(step.steps.map(Some));
@@ -106,6 +93,21 @@ impl Search<'_> {
         // written it.
         if has_unknown_origin {
             self.examine_untraced_predecessors(step.index)?;
+        }
+        Ok(())
+    }
+
+    /// Adds the causes of the earlier steps that wrote these files for the step at index `reader`.
+    fn examine_writers(&mut self, reader: usize, changes: &[FileChange]) -> Result<(), Error> {
+        let writers: BTreeSet<usize> = changes
+            .iter()
+            .filter_map(|change| self.results.writer_before(reader, &change.path))
+            .collect();
+        for writer in writers {
+            // A step whose results differ has an explanation of its own.
+            if !self.results.differs(writer) {
+                self.examine_step(writer)?;
+            }
         }
         Ok(())
     }
@@ -198,6 +200,15 @@ impl Search<'_> {
             cause.text_diff = text::unified_diff(left, right);
         }
         Ok(())
+    }
+}
+
+/// Credential files have salted hashes. With different salts, even equal files would differ.
+fn drop_incomparable_credentials(changes: &mut Vec<FileChange>, [left, right]: [&Trace; 2]) {
+    if left.key.salt != right.key.salt {
+        let is_credential =
+            |state: &Option<FileState>| matches!(state, Some(FileState::Credential(_)));
+        changes.retain(|change| !change.states.iter().all(is_credential));
     }
 }
 

@@ -14,6 +14,7 @@ mod list;
 mod parameters;
 mod snapshots;
 mod software;
+mod trace_pair;
 mod traced;
 mod unobserved;
 mod untraced;
@@ -35,7 +36,7 @@ pub(super) use self::list::subject;
 use self::list::{Blame, CauseList, OverallCauses};
 use self::snapshots::SnapshotChange;
 pub(super) use self::snapshots::changed_entries;
-use self::traced::Traced;
+use self::trace_pair::TracePair;
 use crate::diff::results::{DifferingStep, Results, has_distinct_traces};
 use crate::recorded_inputs::CredentialPaths;
 use crate::recorded_run::RecordedRun;
@@ -119,10 +120,14 @@ pub(super) fn explain(
 /// A text for each side; None where that side has none.
 type Texts = [Option<String>; 2];
 
+/// The state of the search for causes. Each submodule adds the methods for one kind of input.
 struct Search<'a> {
     blobs: &'a dyn BlobSource,
     sides: [&'a RecordedRun<'a>; 2],
+    /// The path of each step, and its records in the two runs. Steps are identified by their index
+    /// in this list.
     pairs: &'a [StepPair<'a>],
+    /// The differences between the results of the runs, which the search has to explain.
     results: &'a Results,
     definitions: &'a [DefinitionChange],
     credentials: CredentialPaths,
@@ -182,7 +187,7 @@ impl<'a> Search<'a> {
         };
 
         match [self.load_trace(0, steps[0])?, self.load_trace(1, steps[1])?] {
-            [Some(left), Some(right)] => self.examine_traced_step(&Traced {
+            [Some(left), Some(right)] => self.examine_traced_step(&TracePair {
                 index,
                 steps,
                 traces: [&left.trace, &right.trace],

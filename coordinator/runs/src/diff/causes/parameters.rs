@@ -1,4 +1,8 @@
 //! Compares the parameters and the artifacts that a step was given in two runs.
+//!
+//! This is one part of the [`Search`] for causes behind `dagmar diff`. The values come from the run
+//! logs. If the step was traced, the *key* of its trace also has a hash of each value that it
+//! depends on. Arrays of two hold the values of the left and the right run, the *sides*.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,7 +18,7 @@ use dagmar_storage::tree::{Entry, Tree};
 
 use super::list::Blame;
 use super::snapshots::changed_entries;
-use super::traced::Traced;
+use super::trace_pair::TracePair;
 use super::{Search, Texts};
 use crate::recorded_inputs::{given_values, if_available, initial_value};
 
@@ -47,7 +51,7 @@ impl Search<'_> {
     pub(super) fn compare_keyed_parameters(
         &mut self,
         blame: Blame<'_>,
-        step: &Traced<'_>,
+        step: &TracePair<'_>,
         differing_parts: &BTreeSet<&KeyPart>,
     ) -> Result<(), Error> {
         let differs = |name: &str| differing_parts.contains(&KeyPart::Value(name.to_owned()));

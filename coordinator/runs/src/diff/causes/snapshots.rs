@@ -1,6 +1,9 @@
 //! Compares the project files of two runs by their snapshots, which were taken when they started.
 //!
 //! This finds the edits of a project where no trace says which files a step has read.
+//!
+//! This is one part of the [`Search`] for causes behind `dagmar diff`. Arrays of two hold the
+//! values of the left and the right run, the *sides*.
 
 use std::path::{Path, PathBuf};
 use std::rc::Rc;

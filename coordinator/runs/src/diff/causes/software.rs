@@ -1,6 +1,9 @@
 //! Compares the software with which a step ran: packages, Python, the system and the image.
 //!
 //! An upgrade changes hundreds of files, so it is reported as one change of a version.
+//!
+//! This is one part of the [`Search`] for causes behind `dagmar diff`. Arrays of two hold the
+//! values of the left and the right run.
 
 use std::collections::BTreeMap;
 
@@ -12,14 +15,14 @@ use dagmar_proto::v1::{CauseKind, Relevance};
 
 use super::files::file_kind;
 use super::list::Blame;
-use super::traced::Traced;
+use super::trace_pair::TracePair;
 use super::{Search, Texts};
 use crate::diff::reads::{self, FileChange, Reads};
 use crate::environments;
 use crate::path_owner::PathOwner;
 use crate::recorded_inputs::if_available;
 
-/// None unless both runs have recorded the environment of a step.
+/// The software of a step in the two runs. None unless both have recorded it.
 pub(super) type Environments = Option<[HostEnvironment; 2]>;
 
 #[derive(Default)]
@@ -37,11 +40,11 @@ impl Search<'_> {
         }
     }
 
-    /// One line for each package, however many of its files differ.
+    /// Adds one cause for each changed package, however many of its files differ.
     pub(super) fn compare_traced_packages(
         &mut self,
         blame: Blame<'_>,
-        step: &Traced<'_>,
+        step: &TracePair<'_>,
         environments: &Environments,
     ) {
         let versions = package_versions(environments, Some(step.reads));
@@ -78,7 +81,7 @@ impl Search<'_> {
     pub(super) fn compare_traced_software(
         &mut self,
         blame: Blame<'_>,
-        step: &Traced<'_>,
+        step: &TracePair<'_>,
         environments: &Environments,
         mut changes: Vec<FileChange>,
     ) -> Result<(), Error> {

@@ -1,7 +1,9 @@
-//! The causes for a step of which both runs have a complete trace.
+//! Explains why a step differs between two runs if both have a complete trace of it.
 //!
 //! A trace lists the files that the step has read. Its *key* has hashes of what the step was given:
-//! its definition, values, variables and secrets.
+//! its definition, values, variables and secrets. Comparing them tells `dagmar diff` which
+//! differences the step has actually seen. Arrays of two hold the values of the left and the right
+//! run.
 
 use std::collections::BTreeSet;
 
@@ -16,7 +18,8 @@ use dagmar_storage::trace::{KeyPart, Trace};
 use super::Search;
 use super::list::Blame;
 use super::software::package_versions;
-use crate::diff::reads::{self, FileChange, Reads};
+use super::trace_pair::TracePair;
+use crate::diff::reads::Reads;
 use crate::diff::results::is_in_rebuilt_environment;
 use crate::path_owner::PathOwner;
 use crate::project_environments::is_set_by_activation;
@@ -26,44 +29,6 @@ use crate::recorded_inputs::if_available;
 pub(super) struct LoadedTrace {
     pub trace: Trace,
     pub reads: Reads,
-}
-
-/// A step of which both runs have a complete trace.
-pub(super) struct Traced<'a> {
-    pub index: usize,
-    pub steps: [&'a NodeRecord; 2],
-    pub traces: [&'a Trace; 2],
-    pub reads: [&'a Reads; 2],
-}
-
-impl Traced<'_> {
-    /// The files that differ, apart from modules whose code has the same fingerprint.
-    fn changed_files(&self) -> Vec<FileChange> {
-        let mut changes = reads::changed_files(self.reads);
-        changes.retain(|change| {
-            let [left, right] = self
-                .traces
-                .map(|trace| trace.code.fingerprint(&change.path));
-            left.is_none() || left != right
-        });
-
-        // If only one run ignores a path, the other run has its name in listings.
-        let ignored = self.traces.map(|trace| trace.ignored.matcher());
-        changes.retain(|change| {
-            let is_read_by_both = self.reads.iter().all(|reads| reads.contains(&change.path));
-            is_read_by_both
-                || !ignored
-                    .iter()
-                    .any(|paths| paths.matches(change.path.as_path()))
-        });
-        changes
-    }
-
-    /// Whether both keys have a part, with different values. The key of an old trace lacks some.
-    pub(super) fn has_changed(&self, part: &KeyPart) -> bool {
-        let values = self.traces.map(|trace| trace.key.parts.get(part));
-        matches!(values, [Some(left), Some(right)] if left != right)
-    }
 }
 
 /// What has been found out about a traced step before the rest of its key is compared.
@@ -98,7 +63,7 @@ impl Search<'_> {
 
     /// Adds the causes for a step from its traces, the most specific first. Variables come late,
     /// because a step is given all of them but uses few.
-    pub(super) fn examine_traced_step(&mut self, step: &Traced<'_>) -> Result<(), Error> {
+    pub(super) fn examine_traced_step(&mut self, step: &TracePair<'_>) -> Result<(), Error> {
         let blame = Blame {
             step: &step.steps[0].path,
             relevance: Relevance::Input,
@@ -165,7 +130,7 @@ impl Search<'_> {
     fn add_other_key_parts(
         &mut self,
         blame: Blame<'_>,
-        step: &Traced<'_>,
+        step: &TracePair<'_>,
         differing_parts: &BTreeSet<&KeyPart>,
         known: KnownCauses,
     ) {

@@ -1,4 +1,8 @@
-//! What can change the result of a step although its records agree, such as the network.
+//! Notes the inputs that can change a step's result but cannot be compared: the network, ignored
+//! files, checkpoints, and files that changed while the step ran.
+//!
+//! The [`Search`] for causes behind `dagmar diff` adds these as candidates, after it has compared
+//! the inputs that the traces of the two runs record.
 
 use std::collections::BTreeSet;
 
@@ -10,13 +14,13 @@ use dagmar_storage::trace::{Doubt, KeyPart};
 
 use super::Search;
 use super::list::Blame;
-use super::traced::Traced;
+use super::trace_pair::TracePair;
 
 /// How many addresses or paths one cause names.
 const NAMES_MAX: usize = 5;
 
 impl Search<'_> {
-    pub(super) fn note_unobserved_inputs(&mut self, blame: Blame<'_>, step: &Traced<'_>) {
+    pub(super) fn note_unobserved_inputs(&mut self, blame: Blame<'_>, step: &TracePair<'_>) {
         let candidate = blame.with_relevance(Relevance::Candidate);
         self.note_checkpoints(candidate, step.steps);
 
@@ -49,7 +53,7 @@ impl Search<'_> {
     }
 
     /// Notes the inputs whose content a trace does not know for certain.
-    fn note_doubts(&mut self, blame: Blame<'_>, step: &Traced<'_>) {
+    fn note_doubts(&mut self, blame: Blame<'_>, step: &TracePair<'_>) {
         for doubt in step.traces.iter().flat_map(|trace| &trace.doubts) {
             let path = match doubt {
                 // Both traces have the content from before the change, which has been compared.
@@ -69,7 +73,7 @@ impl Search<'_> {
     }
 
     /// Explains a step for which nothing else was found.
-    pub(super) fn note_lack_of_causes(&mut self, mut blame: Blame<'_>, step: &Traced<'_>) {
+    pub(super) fn note_lack_of_causes(&mut self, mut blame: Blame<'_>, step: &TracePair<'_>) {
         // The directory of a reproduction always differs, and rarely matters.
         let has_moved = step.has_changed(&KeyPart::Directory);
         if has_moved {

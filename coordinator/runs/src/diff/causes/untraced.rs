@@ -1,6 +1,9 @@
-//! The causes for a step of which a run has no trace, because it was not traced or did not run.
+//! Explains why a step differs between two runs if one of them has no trace of it, because the step
+//! was not traced or did not run.
 //!
-//! Nothing shows what such a step has read, so most differences can only be candidates.
+//! Nothing shows which files such a step has read, so `dagmar diff` can report most differences
+//! only as *candidates*: possible causes. A step is identified by its index in the `pairs` of the
+//! [`Search`], which hold its path and its records in the two runs.
 
 use std::collections::HashSet;
 

@@ -8,9 +8,10 @@ use std::collections::{BTreeMap, VecDeque};
 use std::path::{Path, PathBuf};
 
 use dagmar_common::data::display_path;
-use dagmar_storage::trace::TracedPath;
+use dagmar_storage::trace::{FileState, TracedPath};
 
-use super::writes::WrittenFiles;
+/// The files that a step has written in one run, with their final states.
+pub(super) type WrittenFiles<'t> = BTreeMap<&'t TracedPath, &'t FileState>;
 
 /// Marks a value of `--ignore` that leaves out the names in a directory, but not the contents.
 const PREFIX: &str = "names:";
@@ -43,7 +44,8 @@ pub(super) fn are_names_ignored(ignored: &[String], path: &Path) -> bool {
         })
 }
 
-/// `sides` are the files of the original and of the reproduction.
+/// Pairs the project files that only one run wrote. `sides` holds the files of the original, and
+/// then those of the reproduction.
 pub(super) fn renamed_files<'t>(sides: [&WrittenFiles<'t>; 2]) -> Vec<RenamedFile<'t>> {
     let mut by_directory = BTreeMap::<&Path, [Vec<&TracedPath>; 2]>::new();
     for (side, other) in [(0, 1), (1, 0)] {
@@ -56,11 +58,11 @@ pub(super) fn renamed_files<'t>(sides: [&WrittenFiles<'t>; 2]) -> Vec<RenamedFil
     }
     by_directory
         .into_iter()
-        .flat_map(|(directory, files)| pair(directory, files, sides))
+        .flat_map(|(directory, files)| pair_in_directory(directory, files, sides))
         .collect()
 }
 
-fn pair<'t>(
+fn pair_in_directory<'t>(
     directory: &'t Path,
     [old_files, new_files]: [Vec<&'t TracedPath>; 2],
     [before, after]: [&WrittenFiles<'t>; 2],

@@ -12,12 +12,14 @@ use dagmar_common::record::compare::{OutputComparison, Outputs};
 use dagmar_common::record::display;
 use dagmar_storage::trace::{Doubt, FileState, Observation, Trace, TracedPath};
 
-use super::generated_names::{are_names_ignored, common_path, names_pattern, renamed_files};
+use super::generated_names::{
+    WrittenFiles, are_names_ignored, common_path, names_pattern, renamed_files,
+};
 use super::inputs::observations;
 use crate::reproduce::is_empty_outside_file;
 
-pub(super) type WrittenFiles<'t> = BTreeMap<&'t TracedPath, &'t FileState>;
-
+/// The traces of a step in the original (`old`) and in the reproduction (`new`), and the rules for
+/// comparing their files.
 pub(super) struct StepWrites<'a> {
     /// None if the original was not traced.
     pub old: Option<&'a Trace>,
@@ -26,6 +28,7 @@ pub(super) struct StepWrites<'a> {
     pub ignored: &'a [String],
     /// Whether a path is not to be compared here.
     pub is_skipped: &'a dyn Fn(&Path) -> bool,
+    /// Whether a file is expected to differ between runs.
     pub varies: &'a dyn Fn(&Path) -> bool,
     /// Whether the reproduction had a file at a path before the step.
     pub existed: &'a dyn Fn(&Path) -> bool,
@@ -177,8 +180,8 @@ pub(super) fn with_project_paths(
     changed
 }
 
-/// What the user would have to ignore for the `unequal` files not to count. A directory with an
-/// equal file is never named as a whole, because that file may be the model.
+/// Suggests the `--ignore` values that would exclude the `unequal` files. A directory with an equal
+/// file is never named as a whole, because that file may be the result that matters.
 fn suggest(unequal: &[&TracedPath], sides: [&WrittenFiles<'_>; 2]) -> Suggestion {
     let [before, after] = sides;
     let pairs = renamed_files(sides);

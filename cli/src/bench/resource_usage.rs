@@ -1,4 +1,5 @@
-//! CPU time of this process and of its exited children, and the memory of this process.
+//! Measures for `dagmar bench` the CPU time of this process and of its exited children, and the
+//! memory of this process.
 
 use std::time::Duration;
 
