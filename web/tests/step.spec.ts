@@ -171,6 +171,8 @@ def flow(start: int = 21):
   const server = await project.ui();
   await page.goto(server.url("/run/one/tune_steps"));
   await expect(page.getByText("call 1 is its first new one")).toBeVisible();
+  await expect(page.getByText("awaited calls")).toBeVisible();
+  await expect(page.getByRole("table", { name: "Calls of tune_steps" })).toBeVisible();
   await expect(page.getByText("1 of 1 done")).toBeVisible();
   await expect(page.getByRole("row", { name: "tune_steps[0].double" })).toContainText("dropped");
   await expectAccessible(page);

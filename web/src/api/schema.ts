@@ -3436,7 +3436,7 @@ export interface components {
          * @description What a step does.
          * @enum {string}
          */
-        StepKind: "STEP_KIND_UNSPECIFIED" | "STEP_KIND_COMMAND" | "STEP_KIND_PYTHON" | "STEP_KIND_NOTEBOOK" | "STEP_KIND_APPROVAL" | "STEP_KIND_WAIT" | "STEP_KIND_RUN" | "STEP_KIND_STUB" | "STEP_KIND_MAP" | "STEP_KIND_LOOP" | "STEP_KIND_GROUP" | "STEP_KIND_FRAME";
+        StepKind: "STEP_KIND_UNSPECIFIED" | "STEP_KIND_COMMAND" | "STEP_KIND_PYTHON" | "STEP_KIND_NOTEBOOK" | "STEP_KIND_APPROVAL" | "STEP_KIND_WAIT" | "STEP_KIND_RUN" | "STEP_KIND_STUB" | "STEP_KIND_MAP" | "STEP_KIND_LOOP" | "STEP_KIND_GROUP" | "STEP_KIND_FRAME" | "STEP_KIND_CALLS";
         /** @description A top-level step of a run, or a nested map. */
         StepProgress: {
             name?: string;

@@ -27,4 +27,11 @@ export const STEP_KINDS: Record<StepKind, { label: string; icon: LucideIcon }> =
   STEP_KIND_LOOP: { label: "loop", icon: Repeat },
   STEP_KIND_GROUP: { label: "group", icon: Box },
   STEP_KIND_FRAME: { label: "branch", icon: GitBranch },
+  STEP_KIND_CALLS: { label: "awaited calls", icon: Layers },
 };
+
+/** Whether a composite has any number of frames, which can run at the same time. */
+export const fansOut = (kind?: StepKind) => kind === "STEP_KIND_MAP" || kind === "STEP_KIND_CALLS";
+
+/** What the frames of a composite are called. */
+export const frameNoun = (kind?: StepKind) => (kind === "STEP_KIND_CALLS" ? "call" : "item");

@@ -17,12 +17,14 @@ import { type Sort, type ValueColumn, valueColumns } from "./item-columns";
 
 interface Props {
   path: string;
+  /** What one row is: "Item" or "Call". */
+  heading: string;
   page: ListItemsResponse;
   sort: Sort;
   onSort: (column: string) => void;
 }
 
-export function ItemTable({ path, page, sort, onSort }: Props) {
+export function ItemTable({ path, heading, page, sort, onSort }: Props) {
   const columns = valueColumns(page);
   const direction = sort.descending ? "descending" : "ascending";
   const header = (id: string, name: string, isNumeric = false) => (
@@ -36,11 +38,11 @@ export function ItemTable({ path, page, sort, onSort }: Props) {
     </SortHeader>
   );
   return (
-    <Table label={`Items of ${path}`}>
+    <Table label={`${heading}s of ${path}`}>
       <thead>
         <tr>
           {header("state", "State")}
-          {header("index", "Item")}
+          {header("index", heading)}
           {columns.map(({ id, name, isNumeric }) => header(id, name, isNumeric))}
           {header("duration", "Duration", true)}
         </tr>

@@ -1,11 +1,12 @@
 import { Layers } from "lucide-preact";
 import { useLiveRun } from "@/api/live-run";
 import { useCall } from "@/api/queries";
-import type { NodeCounts, NodeStatus } from "@/api/schema";
+import type { NodeCounts, NodeStatus, StepKind } from "@/api/schema";
 import { EmptyState, Loaded } from "@/components/Feedback";
 import { Segmented } from "@/components/Form";
 import { Card } from "@/components/Page";
 import { CountsBar } from "@/components/Status";
+import { frameNoun } from "@/components/step-kinds";
 import { Pager } from "@/components/Table";
 import { capitalize, formatCount } from "@/lib/format";
 import { updateQuery, urls, useRoute } from "@/lib/router";
@@ -23,8 +24,15 @@ const FILTERS = new Map<string, NodeStatus[]>([
   ["skipped", ["NODE_STATUS_SKIPPED"]],
 ]);
 
+interface Props {
+  path: string;
+  kind?: StepKind;
+  pageSize?: number;
+}
+
 /** The progress and the items of a composite of the run on display. */
-export function Items({ path, pageSize = 10 }: { path: string; pageSize?: number }) {
+export function Items({ path, kind, pageSize = 10 }: Props) {
+  const noun = frameNoun(kind);
   const { runId } = useLiveRun();
   const { segments, query } = useRoute();
   // A view can have several of these cards.
@@ -58,7 +66,7 @@ export function Items({ path, pageSize = 10 }: { path: string; pageSize?: number
       actions={
         (statuses || listCounts(counts).length > 1) && (
           <Segmented
-            label={`State of the items of ${path}`}
+            label={`State of the ${noun}s of ${path}`}
             options={filterOptions(counts, total, filter)}
             value={filter}
             onChange={(value) => changeSelection(keys.filter, value)}
@@ -72,13 +80,16 @@ export function Items({ path, pageSize = 10 }: { path: string; pageSize?: number
             {page.items?.length ? (
               <ItemTable
                 path={path}
+                heading={capitalize(noun)}
                 page={page}
                 sort={sort}
                 onSort={(column) => changeSelection(keys.sort, nextSort(sort, column))}
               />
             ) : (
-              <EmptyState icon={Layers} title={statuses ? `No ${filter} items` : "No items"}>
-                {counts?.waiting || !total ? "Items are listed once they have started." : undefined}
+              <EmptyState icon={Layers} title={statuses ? `No ${filter} ${noun}s` : `No ${noun}s`}>
+                {counts?.waiting || !total
+                  ? `${capitalize(noun)}s are listed once they have started.`
+                  : undefined}
               </EmptyState>
             )}
             <Pager

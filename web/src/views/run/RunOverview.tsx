@@ -16,8 +16,8 @@ export function RunOverview() {
             <RunGraph diagram={diagram} />
             {listTopLevelMaps(diagram.nodes ?? [])
               .slice(0, MAX_MAPS)
-              .map(({ id = "" }) => (
-                <Items key={id} path={id} />
+              .map(({ id = "", kind }) => (
+                <Items key={id} path={id} kind={kind} />
               ))}
           </>
         ) : (

@@ -5,6 +5,7 @@ import type { TimelineRow } from "@/api/schema";
 import { Button } from "@/components/Button";
 import { Loaded } from "@/components/Feedback";
 import { StatusIcon } from "@/components/Status";
+import { fansOut, frameNoun } from "@/components/step-kinds";
 import type { Anchor } from "@/components/Tooltip";
 import { formatCount, formatDuration, formatItemLabel, parseTime, plural } from "@/lib/format";
 import { lastSegment } from "@/lib/paths";
@@ -166,8 +167,8 @@ function Notes({ row, isCached }: { row: TimelineRow; isCached: boolean }) {
   const { kind, frameCount = 0, cachedCount = 0, attempts = [], counts } = row;
   return (
     <>
-      {kind === "STEP_KIND_MAP" && frameCount > 0 && (
-        <span class={styles.note}>{plural(frameCount, "item")}</span>
+      {fansOut(kind) && frameCount > 0 && (
+        <span class={styles.note}>{plural(frameCount, frameNoun(kind))}</span>
       )}
       {kind === "STEP_KIND_FRAME" && row.reason && <span class={styles.note}>{row.reason}</span>}
       {counts?.failed && kind !== "STEP_KIND_FRAME" && (

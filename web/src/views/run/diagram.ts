@@ -1,6 +1,7 @@
 // What the graph of a run derives from its layout.
 
 import type { DiagramEdge, DiagramNode } from "@/api/schema";
+import { fansOut } from "@/components/step-kinds";
 import { ancestorsOf } from "@/lib/paths";
 import type { Point, Rect } from "@/lib/viewport";
 
@@ -28,7 +29,7 @@ export function findStart(nodes: DiagramNode[]): DiagramNode | undefined {
 /** The maps outside other composites that have items, those with failures first. */
 export function listTopLevelMaps(nodes: DiagramNode[]): DiagramNode[] {
   const isListed = ({ id = "", kind, counts = {} }: DiagramNode) =>
-    kind === "STEP_KIND_MAP" && ancestorsOf(id).length === 0 && Object.values(counts).some(Boolean);
+    fansOut(kind) && ancestorsOf(id).length === 0 && Object.values(counts).some(Boolean);
   const rank = ({ counts }: DiagramNode) => (counts?.failed ? 0 : 1);
   return nodes.filter(isListed).sort((a, b) => rank(a) - rank(b));
 }

@@ -4,6 +4,7 @@
 import { useLiveRun } from "@/api/live-run";
 import { useCall } from "@/api/queries";
 import type { GetTimelineResponse, StepKind, TimelineRow } from "@/api/schema";
+import { fansOut } from "@/components/step-kinds";
 import { parseTime } from "@/lib/format";
 import { useRoute } from "@/lib/router";
 
@@ -27,7 +28,7 @@ export function useRows(path: string, kind?: StepKind) {
   const requested = Number.parseInt(useRoute().query[rowsParameter(path)] ?? "", 10);
   const limit = requested > 0 ? requested : PAGE_SIZE;
   const offset = Math.max(0, limit - MAX_ROWS);
-  const failedFirst = isCriticalOnly || kind === "STEP_KIND_MAP";
+  const failedFirst = isCriticalOnly || fansOut(kind);
   const query = useCall(
     "DiagramService/GetTimeline",
     { runId, path, offset, pageSize: limit - offset, failedFirst },

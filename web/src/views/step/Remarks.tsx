@@ -12,6 +12,7 @@ import {
 import type { ComponentChildren } from "preact";
 import type { ApprovalDecision, CacheLookup } from "@/api/schema";
 import { Message } from "@/components/Feedback";
+import { fansOut } from "@/components/step-kinds";
 import { Time } from "@/components/Time";
 import { capitalize } from "@/lib/format";
 import { urls, withQuery } from "@/lib/router";
@@ -35,7 +36,7 @@ export function Remarks({ step }: { step: Step }) {
           <strong>Marked as succeeded by {mark.by}</strong>: {mark.reason}
         </Remark>
       )}
-      {kind === "STEP_KIND_MAP" && isRunningOrDone && row.reason && (
+      {fansOut(kind) && isRunningOrDone && row.reason && (
         <Remark icon={TriangleAlert} tone="warning">
           <Message text={capitalize(row.reason)} />
         </Remark>

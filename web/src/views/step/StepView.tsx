@@ -150,7 +150,8 @@ function Panel({ tab, path, step, attempt }: PanelProps) {
   const isLast = attempt === attemptsOf(step).at(-1);
   switch (tab) {
     case "items":
-      return <Items path={path} pageSize={ITEMS_PER_PAGE} />;
+    case "calls":
+      return <Items path={path} kind={step.kind} pageSize={ITEMS_PER_PAGE} />;
     case "timeline":
       return <Timeline path={path} />;
     case "logs": {

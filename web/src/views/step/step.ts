@@ -7,6 +7,7 @@ export type Step = GetStepResponse;
 
 export const TAB_LABELS = {
   items: "Items",
+  calls: "Calls",
   timeline: "Timeline",
   logs: "Logs",
   details: "Details",
@@ -28,6 +29,7 @@ const TABS: Partial<Record<StepKind, TabIds>> = {
   STEP_KIND_PYTHON: TASK,
   STEP_KIND_NOTEBOOK: TASK,
   STEP_KIND_MAP: ["items", ...GROUP],
+  STEP_KIND_CALLS: ["calls", ...GROUP],
   STEP_KIND_LOOP: ["items", ...GROUP],
   STEP_KIND_GROUP: GROUP,
   STEP_KIND_FRAME: FRAME,
