@@ -102,6 +102,7 @@ def test_other_changes_are_allowed(load: Load, project: Project, change: str, re
     [
         ("fit().result(); alias = CONFIG; alias['rate'] = 2", "CONFIG['rate']", "`CONFIG`"),
         ("setattr(Options, 'rate', 2)", "Options().rate", "`Options`"),
+        ("vars(rate_settings)['RATE'] = 2", "rate_settings.RATE", "`RATE`"),
         ("globals()['RATE'] = 2", "RATE", "`RATE`"),
         ("os.environ['FIT_RATE'] = '2'", "os.getenv('FIT_RATE')", "changed FIT_RATE in"),
     ],

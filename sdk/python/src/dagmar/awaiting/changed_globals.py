@@ -42,66 +42,56 @@ class _Change(NamedTuple):
     line: str
 
 
-class GlobalRead(NamedTuple):
+class Global(NamedTuple):
     namespace: dict[str, Any]
     name: str
-    #: Leads from the value of the global to the part that is read.
-    path: tuple[Any, ...]
+
+
+def named_globals(definition: Any) -> dict[Place, Global]:
+    """The globals that a function or class may use. Unlike `GlobalUses`, this parses nothing."""
+    found = {}
+    pending = [definition]
+    for function in _project_functions(pending, follows_tasks=True):
+        names = set(_names(function.__code__))
+        namespaces = [function.__globals__]
+        for namespace in namespaces:
+            for name in names & namespace.keys():
+                value = namespace[name]
+                if not _is_project_module(value):
+                    found[Place(id(namespace), (name,))] = Global(namespace, name)
+                    pending.append(value)
+                elif all(vars(value) is not known for known in namespaces):
+                    namespaces.append(vars(value))
+    return found
 
 
 class GlobalUses:
     """What a function or class does with globals, also through the project's code that it names."""
 
     def __init__(self, definition: Any, *, follows_tasks: bool) -> None:
-        self._follows_tasks = follows_tasks
-        #: By the place of the variable, followed by the path within its value.
-        self.reads: dict[Place, GlobalRead] = {}
-        #: The variables, and the parts of their values, which other modules may know by any name.
-        self._read_places: set[Place] = set()
+        self._reads: set[Place] = set()
         self._changes: dict[Place, _Change] = {}
         self._pending = [definition]
+        for function in _project_functions(self._pending, follows_tasks=follows_tasks):
+            self._add_function(function)
 
-        seen = set()
-        while self._pending:
-            value = self._pending.pop()
-            if id(value) not in seen:
-                seen.add(id(value))
-                self._add_definition(value)
+    def depends_on(self, place: Place) -> bool:
+        # A task that sets the value itself, as in a lazy cache, does not depend on its caller.
+        is_own = any(map(place.overlaps, self._changes))
+        return not is_own and any(map(place.overlaps, self._reads))
 
-    def _sets(self, place: Place) -> bool:
-        """A task that sets a value itself, as in a lazy cache, does not depend on its caller."""
-        return any(map(place.overlaps, self._changes))
-
-    def inputs(self) -> dict[Place, GlobalRead]:
-        """The reads of those values that this code does not set itself."""
-        inputs = {}
-        for place, read in self.reads.items():
-            part = Place(id(read.namespace.get(read.name)), read.path)
-            if not self._sets(place) and not self._sets(part):
-                inputs[place] = read
-        return inputs
-
-    def check_call(self, task: str, uses: GlobalUses) -> None:
+    def check_call(self, task: TaskFunction[..., Any]) -> None:
+        if not self._changes:
+            return
+        # Within an ordinary task, other tasks are plain functions.
+        uses = GlobalUses(task.function, follows_tasks=True)
         for place, change in self._changes.items():
-            if not uses._sets(place) and any(map(place.overlaps, uses._read_places)):
+            if uses.depends_on(place):
                 raise PipelineError(
-                    f"`{task}` reads the global `{change.name}`, which {change.line} changes."
+                    f"`{task.name}` reads the global `{change.name}`, which {change.line} changes."
                     " A task runs in another process, so it would not see that. Pass the value as"
                     " an argument of the task"
                 )
-
-    def _add_definition(self, value: Any) -> None:
-        # `isinstance` would evaluate a lazy proxy.
-        kind = type(value)
-        if issubclass(kind, type):
-            if _is_in_project(value) and (self._follows_tasks or not class_of_task(value)):
-                self._pending += [*vars(value).values(), *value.__bases__]
-        elif kind in (staticmethod, classmethod):
-            self._pending.append(value.__func__)
-        elif self._follows_tasks or not issubclass(kind, TaskFunction):
-            self._pending.append(inspect.getattr_static(value, "__wrapped__", None))
-            if kind is FunctionType and locations.is_user_code(value.__code__.co_filename):
-                self._add_function(value)
 
     def _add_function(self, function: FunctionType) -> None:
         code = function.__code__
@@ -134,10 +124,7 @@ class GlobalUses:
             and path[-1] in _CHANGING_METHODS
         )
         if not access.is_assigned and not is_changing_call:
-            self._read_places.update([variable, part])
-            self.reads[Place(id(namespace), (name, *part.path))] = GlobalRead(
-                namespace, name, part.path
-            )
+            self._reads.update([variable, part])
             return
 
         change = _Change(name, locations.line(function.__code__.co_filename, access.line))
@@ -145,6 +132,28 @@ class GlobalUses:
             self._changes.setdefault(variable, change)
         elif is_data(value):
             self._changes.setdefault(part, change)
+
+
+def _project_functions(pending: list[Any], *, follows_tasks: bool) -> Iterator[FunctionType]:
+    """The project's functions in some values, to which the caller can add while it iterates."""
+    seen = set()
+    while pending:
+        value = pending.pop()
+        if id(value) in seen:
+            continue
+        seen.add(id(value))
+
+        # `isinstance` would evaluate a lazy proxy.
+        kind = type(value)
+        if issubclass(kind, type):
+            if _is_in_project(value) and (follows_tasks or not class_of_task(value)):
+                pending += [*vars(value).values(), *value.__bases__]
+        elif kind in (staticmethod, classmethod):
+            pending.append(value.__func__)
+        elif follows_tasks or not issubclass(kind, TaskFunction):
+            pending.append(inspect.getattr_static(value, "__wrapped__", None))
+            if kind is FunctionType and locations.is_user_code(value.__code__.co_filename):
+                yield value
 
 
 class _Access(NamedTuple):
@@ -178,6 +187,13 @@ def _access_from(name: ast.Name, parents: dict[ast.AST, ast.AST]) -> _Access:
         is_called=isinstance(parent, ast.Call) and parent.func is node and not has_computed_key,
         line=name.lineno,
     )
+
+
+def _names(code: CodeType) -> Iterator[str]:
+    yield from code.co_names
+    for constant in code.co_consts:
+        if isinstance(constant, CodeType):
+            yield from _names(constant)
 
 
 def _local_names(code: CodeType) -> Iterator[str]:
