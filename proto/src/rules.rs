@@ -1,4 +1,7 @@
-//! Who may call each method: the option `rule` of the `.proto` files, as a table.
+//! The table that says who may call each gRPC method.
+//!
+//! Each method has the option `rule` in its `.proto` file. The build script turns these options
+//! into [`METHODS`], in which the coordinator looks up each request to authorize it.
 
 use dagmar_common::member::Role;
 

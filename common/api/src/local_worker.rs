@@ -1,4 +1,7 @@
-//! What a client can ask a service whose steps run on the client's machine.
+//! The extra queries that are possible for local runs.
+//!
+//! Without a cluster, steps run on a worker that is embedded in the `dagmar` process. Code that
+//! builds a submission gets it from `RunService::local_worker`, which returns None for a cluster.
 
 use std::path::Path;
 use std::sync::Arc;

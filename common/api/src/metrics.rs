@@ -1,4 +1,4 @@
-//! The response to a request for metrics.
+//! Reassembles the metrics of a run, which the server sends as a stream of pages.
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,7 @@
-//! Messages for the user that are not the result of a call.
+//! Progress messages and warnings that a service emits while it handles a call.
+//!
+//! Library code sends them to [`Notices`], and the program that called it decides how to show them.
+//! The CLI, for example, prints them on stderr.
 
 use std::collections::BTreeSet;
 use std::fmt::Display;
@@ -67,16 +70,6 @@ impl Notices {
             on_progress: self.on_progress,
             ..filtered
         }
-    }
-
-    /// The same receiver, for warnings only.
-    pub fn warnings_only(&self) -> Notices {
-        let inner = self.clone();
-        Notices::new(move |level, message| {
-            if level == NoticeLevel::Warning {
-                inner.warn(message);
-            }
-        })
     }
 
     pub fn info(&self, message: impl Display) {

@@ -1,4 +1,6 @@
-//! The record of a run, with its entries streamed.
+//! The *run log*: everything that was recorded about a run and its steps.
+//!
+//! A run can have millions of steps, so their entries are streamed instead of loaded at once.
 
 use bytes::Bytes;
 use dagmar_common::error::{Code, Error};

@@ -1,4 +1,7 @@
 //! Requests that start a run, and their response.
+//!
+//! The same types serve a local run, whose state is in the project's directory, and a run on a
+//! cluster. Only a local run can execute in the caller's process, as a [`ForegroundRun`].
 
 use std::path::PathBuf;
 

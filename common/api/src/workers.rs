@@ -1,4 +1,4 @@
-//! The API for the workers that runs share.
+//! The API for listing the workers, and the steps that are queued because no worker has taken them.
 
 use dagmar_common::error::Error;
 use dagmar_proto::v1;

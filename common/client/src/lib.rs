@@ -1,4 +1,7 @@
 //! The gRPC client: [`Client`] implements `RunService` for a cluster.
+//!
+//! The CLI and the Rust SDK find a cluster and its credentials in [`contexts`], and reach it
+//! through [`connection`]. Workers share the connection code, and move files with [`RemoteBlobs`].
 
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 

@@ -43,7 +43,7 @@ const QUEUED_MESSAGES_MAX: usize = 4;
 
 type StatusConverter = dyn Fn(&Status) -> Error + Send + Sync;
 
-/// What a host has learned about its way to the cluster's store. It outlives connections.
+/// The state of this host's route to the cluster's store. It is kept across connections.
 #[derive(Default)]
 pub struct StoreLink {
     health: LinkHealth,
@@ -61,7 +61,7 @@ pub struct RemoteBlobs<'a> {
     link: Arc<StoreLink>,
     options: v1::GetTransferOptionsResponse,
     to_error: Box<StatusConverter>,
-    /// On whose behalf uploaded blobs are protected from deletion.
+    /// The lease or upload on whose behalf blobs are pinned, that is, protected from deletion.
     owner: Option<v1::PinOwner>,
     on_progress: OnProgress<'a>,
 }
@@ -155,6 +155,7 @@ impl<'a> RemoteBlobs<'a> {
         if self.has_shared_store() {
             return transfer::upload(self, from, blobs).await;
         }
+
         let mut missing = self
             .pin_and_find_missing(blobs)
             .await?
@@ -177,8 +178,8 @@ impl<'a> RemoteBlobs<'a> {
         Ok(())
     }
 
-    /// Protects blobs from deletion, and returns those that an upload may not skip. That includes
-    /// every file that is stored in chunks, because somebody else may have forged its list.
+    /// Protects blobs from deletion, and returns those that must be uploaded. A file that is stored
+    /// in chunks is always returned, because somebody else may have forged its list of chunks.
     pub(crate) async fn pin_and_find_missing(
         &self,
         blobs: &[Digest],
@@ -226,6 +227,7 @@ impl<'a> RemoteBlobs<'a> {
             }
             Ok(())
         };
+
         let call = async {
             self.convert(
                 self.service()

@@ -33,7 +33,9 @@ pub fn host_memory(root: &Path) -> u64 {
             for (mount, file) in CGROUP_LIMITS {
                 let limit = read(&Path::new(mount).join(cgroup).join(file));
                 // A missing file and the value `max` both mean no limit.
-                memory = memory.min(limit.trim().parse().unwrap_or(u64::MAX));
+                if let Ok(limit) = limit.trim().parse() {
+                    memory = memory.min(limit);
+                }
             }
         }
     }

@@ -1,4 +1,7 @@
 //! Renders a diagram as SVG.
+//!
+//! The [`Diagram`] already has the position of every shape and line. This module writes the markup,
+//! with a CSS class and a tooltip for the state of each step if the diagram shows a run.
 
 use std::fmt::Write;
 

@@ -1,9 +1,12 @@
-//! The code that decides which calls a dynamic function makes.
+//! Fingerprints the code that decides which tasks a dynamic function calls.
 //!
-//! A retry builds a pipeline again to see what has changed, but it cannot do so with a function that
-//! waits. So this follows the names in that function through the project: to helpers, constants,
-//! pipelines, and the options of tasks. The body of a task is left out, because its own steps are
-//! compared. A name stands for its definitions in all modules that were reached.
+//! A retry normally builds the pipeline again to see what has changed. That is impossible for a
+//! *dynamic function*, a Python function that calls tasks and waits for their results while the run
+//! is in progress. Instead, this module follows the names in that function through the project, and
+//! hashes the helpers, constants, pipelines and task options that it finds. The bodies of the
+//! called tasks are left out, because their own steps are compared separately.
+//!
+//! The search is conservative: a name matches its definitions in all modules that were reached.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -18,12 +21,13 @@ use crate::{ImportedModule, outline_of};
 
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct ControlFlow {
-    /// The hashes of the parts that count, in the order of each file.
+    /// For each file, the hashes of the statements that the function depends on, in source order.
     pub files: BTreeMap<PathBuf, Vec<Digest>>,
 }
 
 impl ControlFlow {
-    /// `project` has all Python files, and `own_files` those that may define `function`.
+    /// Fingerprints `function`. `project` lists all Python files, `own_files` are those that may
+    /// define the function, and `read` returns the source of a module.
     pub fn of(
         function: &str,
         own_files: &[PathBuf],
@@ -40,6 +44,7 @@ impl ControlFlow {
             search.add_module(&file.with_extension(""));
         }
 
+        // Each round can discover more names and modules. Repeat until one discovers nothing.
         let mut outlines: BTreeMap<&Path, Option<Arc<Outline>>> = BTreeMap::new();
         for _ in 0..ROUNDS_MAX {
             let known = search.size();
@@ -62,6 +67,7 @@ impl ControlFlow {
             }
         }
 
+        // The search has not converged, so assume that the function depends on every file.
         let files = project
             .iter()
             .map(|module| (module.path.to_owned(), vec![module.hash]));
@@ -71,14 +77,17 @@ impl ControlFlow {
     }
 }
 
-/// Sources are untrusted. After a longer chain of references, all files count by their bytes.
+/// Limits the work for untrusted sources, which may have very long chains of references.
 const ROUNDS_MAX: usize = 64;
 
+/// The names and modules that the function is known to use so far. They only ever grow.
 struct Search<'a> {
     function: &'a str,
     names: BTreeSet<String>,
-    /// How the paths of the imported files end. `sys.path` is unknown, so every such file counts.
+    /// The path suffixes of the imported files. `sys.path` is unknown, so every file with such a
+    /// suffix is treated as imported.
     module_paths: BTreeSet<PathBuf>,
+    /// Whether the code uses reflection, and so may use any name.
     has_reflection: bool,
 }
 
@@ -164,7 +173,7 @@ impl Search<'_> {
         ));
     }
 
-    /// Python also imports the packages around a module.
+    /// Marks a module as imported, together with its parent packages, which Python imports too.
     fn add_module(&mut self, stem: &Path) {
         for module in stem.ancestors().filter(|path| path.file_name().is_some()) {
             self.module_paths.insert(module.with_extension("py"));

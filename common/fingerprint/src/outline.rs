@@ -77,6 +77,7 @@ pub struct Outline {
     pub definitions: HashMap<String, Option<Digest>>,
 }
 
+/// A top-level statement, or an expression inside one that is hashed separately.
 pub struct Part {
     pub role: Role,
     pub digest: Digest,
@@ -86,6 +87,7 @@ pub struct Part {
     pub options: Vec<Part>,
 }
 
+/// The syntactic kind of a [`Part`].
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Form {
     Import,
@@ -109,6 +111,7 @@ impl Form {
     }
 }
 
+/// When a [`Part`] runs, which decides whether a fingerprint can leave it out.
 pub enum Role {
     /// Code that every importer may run.
     Common,

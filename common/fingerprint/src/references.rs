@@ -7,7 +7,10 @@
 use std::collections::BTreeSet;
 
 use ruff_python_ast::visitor::{self, Visitor};
-use ruff_python_ast::{Alias, Comprehension, ExceptHandler, Expr, Parameters, Pattern, Stmt};
+use ruff_python_ast::{
+    Alias, Comprehension, ExceptHandler, Expr, Parameters, Pattern, Stmt, StmtClassDef,
+    StmtFunctionDef,
+};
 
 /// Builtins and modules that reach definitions without naming them.
 const REFLECTIVE_GLOBALS: [&str; 7] = [
@@ -177,6 +180,38 @@ impl<'a> Collector<'a> {
         });
     }
 
+    fn visit_function(&mut self, function: &'a StmtFunctionDef) {
+        // Decorators, defaults and annotations belong to the enclosing scope.
+        self.bind(function.name.as_str());
+        for decorator in function.decorator_list.iter() {
+            self.visit_decorator(decorator);
+        }
+        if let Some(type_params) = &function.type_params {
+            self.visit_type_params(type_params);
+        }
+        self.visit_parameters(&function.parameters);
+        if let Some(annotation) = &function.returns {
+            self.visit_expr(annotation);
+        }
+
+        let body = |this: &mut Self| this.visit_body(&function.body);
+        self.in_function(Some(&function.parameters), body);
+    }
+
+    fn visit_class(&mut self, class: &'a StmtClassDef) {
+        self.bind(class.name.as_str());
+        for decorator in class.decorator_list.iter() {
+            self.visit_decorator(decorator);
+        }
+        if let Some(type_params) = &class.type_params {
+            self.visit_type_params(type_params);
+        }
+        if let Some(arguments) = &class.arguments {
+            self.visit_arguments(arguments);
+        }
+        self.in_scope(ScopeKind::Class, |this| this.visit_body(&class.body));
+    }
+
     /// Only a dict comprehension has a `key`.
     fn comprehension(
         &mut self,
@@ -291,36 +326,8 @@ impl<'a> Collector<'a> {
 impl<'a> Visitor<'a> for Collector<'a> {
     fn visit_stmt(&mut self, statement: &'a Stmt) {
         match statement {
-            Stmt::FunctionDef(function) => {
-                // Decorators, defaults and annotations belong to the enclosing scope.
-                self.bind(function.name.as_str());
-                for decorator in function.decorator_list.iter() {
-                    self.visit_decorator(decorator);
-                }
-                if let Some(type_params) = &function.type_params {
-                    self.visit_type_params(type_params);
-                }
-
-                self.visit_parameters(&function.parameters);
-                if let Some(annotation) = &function.returns {
-                    self.visit_expr(annotation);
-                }
-                let body = |this: &mut Self| this.visit_body(&function.body);
-                self.in_function(Some(&function.parameters), body);
-            }
-            Stmt::ClassDef(class) => {
-                self.bind(class.name.as_str());
-                for decorator in class.decorator_list.iter() {
-                    self.visit_decorator(decorator);
-                }
-                if let Some(type_params) = &class.type_params {
-                    self.visit_type_params(type_params);
-                }
-                if let Some(arguments) = &class.arguments {
-                    self.visit_arguments(arguments);
-                }
-                self.in_scope(ScopeKind::Class, |this| this.visit_body(&class.body));
-            }
+            Stmt::FunctionDef(function) => self.visit_function(function),
+            Stmt::ClassDef(class) => self.visit_class(class),
             Stmt::Import(import) => {
                 for alias in import.names.iter() {
                     self.add_import(None, alias);

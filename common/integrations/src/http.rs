@@ -1,4 +1,7 @@
 //! A blocking JSON client on top of the object store's HTTP client.
+//!
+//! Webhooks and AWS Secrets Manager use it. It takes the requests of `object_store`, so that they
+//! can be signed with that crate's AWS support.
 
 use std::fmt;
 use std::time::Duration;

@@ -125,7 +125,7 @@ pub fn start_tracking(
     tracking
 }
 
-/// The key of a new run, which has no uid yet. The time keeps a submitter from choosing it.
+/// Generates the key of a new run. It includes the time, so that a submitter cannot choose it.
 fn new_key(request: RequestId) -> String {
     let identity = format!("{} {}", request.0, clock::wall().0);
     format!("{:.32}", Digest::of(identity.as_bytes()))
@@ -135,7 +135,7 @@ fn is_key(text: &str) -> bool {
     text.len() == 32 && text.bytes().all(|byte| byte.is_ascii_hexdigit())
 }
 
-/// The key of a recorded run. One from Dagmar 0.1 has none of its own.
+/// Returns the key of a recorded run. A run of Dagmar 0.1 has none, so its uid is used.
 fn recorded_key(record: &RunRecord) -> String {
     match &record.context.tracker {
         Some(config) if is_key(&config.run_key) => config.run_key.clone(),
@@ -151,7 +151,8 @@ pub fn inherit(next: &mut RunContext, record: &RunRecord) {
     };
     let last = record.context.tracker.clone().unwrap_or_default();
 
-    // The key for a URL may have come from a client, with a transferred run.
+    // If the run switches to a tracker that the operator has configured, drop the key. It may have
+    // been chosen by a client, which must not steer the operator's credentials.
     config.run_key = if is_named && config.target != last.target {
         String::new()
     } else {
@@ -259,6 +260,7 @@ impl Tracker {
         kept.copy()
     }
 
+    /// Returns the environment variables that point MLflow's client in a step to the run `id`.
     fn step_variables(
         &self,
         generation: &Generation<'_>,
@@ -286,6 +288,7 @@ impl Tracker {
         all
     }
 
+    /// Performs the delivery: brings the generation's MLflow run up to date, and ends it.
     fn complete(&self, run: &EndedRun<'_>) -> Result<(), MlflowError> {
         let record = run.record;
         let config = record.context.tracker.clone().unwrap_or_default();
@@ -300,7 +303,8 @@ impl Tracker {
         let client = self.client(DELIVERY_TIMEOUT)?;
         let family = RunFamily::find(&client, &generation)?;
 
-        // This fails while a log is still on its way, before anything is decided without it.
+        // Read the metrics first. If a step's log has not arrived yet, this fails before any
+        // decision is based on incomplete data.
         let metrics = RecordedMetrics::of(run, family.runs())?;
         let claims = Claims::read(family.runs(), Attempts::of(run)?);
         let target = match family.deliverable(&claims) {
@@ -364,7 +368,8 @@ impl RunSink for Tracker {
     }
 }
 
-/// Fails if trying again can help. Any other result is returned for later.
+/// Returns a transient error as the outer error, so that `?` ends this attempt at once. A permanent
+/// error is returned as the inner one, for the caller to report later.
 fn unless_transient(
     result: Result<(), MlflowError>,
 ) -> Result<Result<(), MlflowError>, MlflowError> {

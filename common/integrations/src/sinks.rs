@@ -1,7 +1,9 @@
-//! Run sinks: the services that get a run when it has ended.
+//! Defines *run sinks*, the services that receive a run when it has ended, and the view of the run
+//! that they get.
 //!
-//! [`crate::destinations`] selects the sinks of a run. Stores, catalogs and trackers are called
-//! for as long as the ledger of deliveries lists the run. Notifications and traces are events.
+//! [`crate::destinations`] selects the sinks of a run. Sending the run to one is a *delivery*.
+//! Deliveries to stores, catalogs and trackers are recorded, and repeated until they succeed or
+//! fail for good. Each retry of a run starts a new *generation*, which is delivered again.
 
 pub(crate) mod file_copies;
 mod linked_files;
@@ -128,8 +130,9 @@ impl EndedRun<'_> {
         Ok(())
     }
 
-    /// Runs `read`, which takes a log that it cannot read for a lost one. Fails if the store was the
-    /// cause, so that the delivery is repeated instead of ending with a gap in a series.
+    /// Calls `read` with a function that reads logs, and fails if that function met an outage.
+    /// `read` treats an unreadable log as lost, so the delivery would otherwise succeed with a gap
+    /// in a series of metrics.
     pub(crate) fn with_available_logs<T>(
         &self,
         read: impl FnOnce(&ReadAttemptLog<'_>) -> T,
@@ -256,21 +259,11 @@ impl EndedRun<'_> {
         let mut writer = RunLogWriter::begin(BufWriter::new(file), header, &lister)
             .map_err(to_error)?
             .with_environments(&read_environment);
+
         for entry in (self.entries)() {
             let mut entry = entry?;
             if let RunLogEntry::Node(node) = &mut entry {
-                let mut outputs = node.outputs.clone();
-                let mut read = Ok(());
-                step_metrics::expand_outputs(&mut outputs, |visit| {
-                    if let Some(latest) = MetricSource::all_of(node).pop() {
-                        read = self.for_each_metric(&latest, |value| {
-                            visit(value);
-                            Ok(())
-                        });
-                    }
-                });
-                read?;
-                node.outputs = outputs;
+                self.expand_metrics(node)?;
             }
             writer.entry(entry).map_err(to_error)?;
         }
@@ -281,10 +274,27 @@ impl EndedRun<'_> {
             .map_err(to_error)?;
         blobs.outage.take().map_or(Ok(()), Err)
     }
+
+    /// Adds the metric values of a step's latest attempt to its outputs.
+    fn expand_metrics(&self, node: &mut NodeRecord) -> Result<(), Error> {
+        let mut outputs = node.outputs.clone();
+        let mut read = Ok(());
+        step_metrics::expand_outputs(&mut outputs, |visit| {
+            if let Some(latest) = MetricSource::all_of(node).pop() {
+                read = self.for_each_metric(&latest, |value| {
+                    visit(value);
+                    Ok(())
+                });
+            }
+        });
+        read?;
+        node.outputs = outputs;
+        Ok(())
+    }
 }
 
-/// A run log leaves out what cannot be read. That is right for a lost blob, but if the store was only
-/// unreachable, the delivery must be repeated.
+/// A blob source that records transient errors. A run log omits what cannot be read. That is right
+/// for a lost blob, but if the store was only unreachable, the delivery must be repeated.
 struct WatchedBlobs<'a> {
     source: &'a dyn BlobSource,
     outage: RefCell<Option<Error>>,

@@ -1,4 +1,4 @@
-//! Delivery to webhooks.
+//! Posts JSON to a URL, for notifications and OpenTelemetry traces. Each call makes one attempt.
 
 use serde_json::Value as Json;
 

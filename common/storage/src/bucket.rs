@@ -1,5 +1,8 @@
-//! Buckets of Amazon S3, Google Cloud Storage and Azure Blob Storage, and inputs in them, which are
-//! pinned by their listing and not copied (decision 0058).
+//! Accesses buckets of Amazon S3, Google Cloud Storage and Azure Blob Storage.
+//!
+//! A run can take an object or a prefix as an input. Such an input is not copied, but *pinned*: the
+//! submission records the version of each object, and workers later download exactly those versions
+//! (decision 0058).
 
 mod download;
 mod pin;

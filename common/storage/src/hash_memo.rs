@@ -304,7 +304,7 @@ impl ChunkListMemo {
     /// Remembers nothing.
     pub const NONE: ChunkListMemo = ChunkListMemo { directory: None };
 
-    /// In the directory of the memos of hashes, the lists expire together with those.
+    /// `directory` should be that of the hash memos, so that the lists expire together with them.
     pub fn new(directory: Option<PathBuf>) -> ChunkListMemo {
         ChunkListMemo { directory }
     }
@@ -404,7 +404,8 @@ impl Block {
         encoding::decode(body).ok()
     }
 
-    /// In one write, so that the blocks of two processes do not interleave.
+    /// Appends the block with a single write, so that the blocks of two processes do not
+    /// interleave.
     fn write(&self, mut file: &File) -> io::Result<()> {
         let mut body = Vec::new();
         encoding::encode_into(self, &mut body);

@@ -1,4 +1,8 @@
-//! Reads what maps iterate over: large values and the listings of directories.
+//! Reads the stored data from which the items of a map step are computed.
+//!
+//! A map can iterate over a list that is too large to keep inline, or over the files of a
+//! directory. `dagmar_common` computes the items but cannot read blobs, so it gets both through the
+//! [`ItemCatalog`] that is implemented here.
 
 use std::path::Path;
 

@@ -20,7 +20,7 @@ pub const INCLUDES_MAX: usize = 1_000;
 
 const INCLUDE_OPTIONS: [&str; 4] = ["-r", "-c", "--requirement", "--constraint"];
 
-/// The file that the `python` of a task names, as seen from the root of the project.
+/// Returns the lockfile or requirements file in a task's `python` setting, relative to the project.
 pub fn named_by(task: &Task) -> Option<PathBuf> {
     let python = task.environment.python.as_ref()?;
     let names = [&python.lockfile, &python.requirements];
@@ -28,12 +28,12 @@ pub fn named_by(task: &Task) -> Option<PathBuf> {
     Some(project_path::from_root(&task.environment.base_dir, name).into())
 }
 
-/// Whether only the PEP 723 header of a file counts.
+/// Whether a file is a Python script, which declares its packages in a PEP 723 header.
 pub fn is_script(file: &Path) -> bool {
     file.extension().is_some_and(|extension| extension == "py")
 }
 
-/// Where `uv lock --script` writes.
+/// Returns the path of the lockfile that `uv lock --script` writes for a script.
 pub fn script_lock(script: &Path) -> PathBuf {
     script.with_added_extension("lock")
 }

@@ -1,4 +1,4 @@
-//! Names for destinations that forbid some of those that Linux allows.
+//! Adapts file names to destinations that allow fewer names than Linux, such as buckets and SQL.
 //!
 //! A name is kept if possible. Otherwise it is *marked*: forbidden bytes are written as `%NN`, and
 //! a hash of the original is added, as in `a%09b~dagmar-894891f8b78a9945.csv`. A name that looks
@@ -29,7 +29,7 @@ impl NameRules {
 
     /// For one component of a path.
     pub const FILE: NameRules = NameRules {
-        // Buckets list their keys in XML, which lacks the last two.
+        // Buckets list their keys in XML, which cannot represent U+FFFE and U+FFFF.
         is_forbidden: |character| {
             character.is_ascii_control() || matches!(character, '/' | '\u{fffe}' | '\u{ffff}')
         },
@@ -80,7 +80,7 @@ fn looks_marked(name: &str) -> bool {
         .any(|rest| rest.bytes().take_while(u8::is_ascii_hexdigit).count() == HASH_DIGITS)
 }
 
-/// The extension has its dot, or is empty.
+/// Splits a name into its stem and its extension. The extension includes the dot, or is empty.
 fn split_extension(name: &str) -> (&str, &str) {
     match name.rsplit_once('.') {
         Some((stem, extension))

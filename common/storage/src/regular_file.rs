@@ -1,4 +1,7 @@
-//! Regular files at paths where a step may have left a named pipe, a device or a huge file.
+//! Opens and reads files at untrusted paths.
+//!
+//! Where Dagmar expects a regular file, a step may have left a named pipe, a device or a huge file.
+//! `std::fs::read` would then block, or exhaust the memory. These functions fail instead.
 
 use std::fs::File;
 use std::io::{self, Read};

@@ -140,36 +140,9 @@ impl CodeSnapshot {
                 .map(|(path, metadata)| (&**path, metadata.len())),
         )
         .map_err(|error| suggest_own_project(error, exclusions.project))?;
-        let mut listed = Vec::with_capacity(files.len());
-        for (path, metadata) in files {
-            // The notice must not name a directory whose tracked files are uploaded.
-            for directory in path.ancestors() {
-                excluded.remove(directory);
-            }
+        let listed = read_links(root, files, &mut excluded)?;
 
-            if !metadata.is_symlink() {
-                listed.push(ListedFile {
-                    path,
-                    link_target: None,
-                });
-                continue;
-            }
-
-            let link = root.join(&path);
-            let target =
-                fs::read_link(&link).map_err(|error| Error::storage("read", &link, &error))?;
-            // On a worker, a link that leaves the project would lead to that machine's files.
-            if stays_inside(&path, &target) {
-                listed.push(ListedFile {
-                    path,
-                    link_target: Some(target),
-                });
-            } else {
-                excluded.insert(path);
-            }
-        }
-
-        // A file that the pipeline names as its source of secrets is not missed silently.
+        // A dotenv file gets its own warning, unless the pipeline names it as a source of secrets.
         let dotenv_files: BTreeSet<PathBuf> = excluded
             .union(&credentials)
             .filter(|path| is_dotenv(root, path) && !exclusions.is_private(&root.join(path)))
@@ -241,6 +214,43 @@ impl CodeSnapshot {
             )
         })
     }
+}
+
+/// Reads the targets of the links among `files`. Links that leave the project are moved to
+/// `excluded`, and directories with listed files are removed from it.
+fn read_links(
+    root: &Path,
+    files: Vec<(PathBuf, fs::Metadata)>,
+    excluded: &mut BTreeSet<PathBuf>,
+) -> Result<Vec<ListedFile>, Error> {
+    let mut listed = Vec::with_capacity(files.len());
+    for (path, metadata) in files {
+        // The notice must not name a directory whose tracked files are uploaded.
+        for directory in path.ancestors() {
+            excluded.remove(directory);
+        }
+
+        if !metadata.is_symlink() {
+            listed.push(ListedFile {
+                path,
+                link_target: None,
+            });
+            continue;
+        }
+
+        let link = root.join(&path);
+        let target = fs::read_link(&link).map_err(|error| Error::storage("read", &link, &error))?;
+        // On a worker, a link that leaves the project would lead to that machine's files.
+        if stays_inside(&path, &target) {
+            listed.push(ListedFile {
+                path,
+                link_target: Some(target),
+            });
+        } else {
+            excluded.insert(path);
+        }
+    }
+    Ok(listed)
 }
 
 /// `.env`, `.env.local` or `prod.env`, but neither a template nor a virtual environment.

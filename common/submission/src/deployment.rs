@@ -1,4 +1,7 @@
-//! The submission of a deployment: a template from which the coordinator starts runs.
+//! Builds the submission for `dagmar deploy`.
+//!
+//! A [`Submission`] holds everything that is needed to start a run. For a deployed pipeline it
+//! serves as a *template*, from which the coordinator starts runs later.
 
 use dagmar_common::error::Error;
 use dagmar_common::record::Submission;
@@ -31,7 +34,8 @@ pub fn default_name(source: &PipelineSource, pipeline: &CompiledPipeline) -> Str
 }
 
 impl SubmissionBuilder<'_> {
-    /// For the pipelines of a release, which would otherwise each report the same about their project.
+    /// Shows each notice only once. Pipelines that are deployed together would otherwise repeat the
+    /// same notices about their project.
     #[must_use]
     pub fn without_repeated_notices(mut self) -> Self {
         self.notices = self.notices.without_repeats();

@@ -1,4 +1,7 @@
-//! The submission of an export: a template from which another engine, such as Argo, starts runs.
+//! Builds the submission for an exported pipeline.
+//!
+//! A [`Submission`] holds everything that is needed to start a run. For an export it serves as a
+//! template, from which another engine, such as Argo Workflows, starts runs later.
 
 use dagmar_common::error::Error;
 use dagmar_common::record::Submission;
@@ -8,7 +11,8 @@ use dagmar_daemon::clock;
 use crate::{SubmissionBuilder, code_snapshot, pass_env};
 
 impl SubmissionBuilder<'_> {
-    /// Stores the code in the service. No run starts, so no MLflow run is created.
+    /// Stores the project's code, and returns the template. No run starts, so no MLflow run is
+    /// created.
     pub fn build_export(mut self, pipeline: CompiledPipeline) -> Result<Submission, Error> {
         self.options.is_isolated = true;
         code_snapshot::check_modules(self.project, &pipeline.graph)?;
@@ -16,7 +20,7 @@ impl SubmissionBuilder<'_> {
 
         let mut submission = self.with_code(pipeline)?;
         submission.context.export_time = Some(clock::wall());
-        // As with a cluster, these names stay on this machine.
+        // The names of the shell's variables must not leave this machine, as with a cluster.
         submission.context.shell_variables.clear();
         Ok(submission)
     }

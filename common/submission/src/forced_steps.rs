@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 
 use dagmar_common::context::ForcedSteps;
 use dagmar_common::error::{Code, Error, sanitize};
-use dagmar_common::graph::{self, CompositeMode, NodeKind};
+use dagmar_common::graph::{self, CompositeMode, Graph, NodeKind};
 use dagmar_compiler::CompiledPipeline;
 
 use crate::SubmissionBuilder;
@@ -18,14 +18,7 @@ impl SubmissionBuilder<'_> {
     pub fn force(&self, pipeline: &mut CompiledPipeline, forced: ForcedSteps) -> Result<(), Error> {
         let graph = graph::decode(&pipeline.graph)
             .map_err(|error| Error::new(Code::BadGraph, error.to_string()))?;
-        let mut tasks = BTreeSet::new();
-        for section in &graph.sections {
-            for node in section.nodes() {
-                if matches!(section.kind(node), NodeKind::Task(_)) {
-                    tasks.insert(section.name(node));
-                }
-            }
-        }
+        let tasks = task_names(&graph);
         let generates_steps = graph
             .composites
             .iter()
@@ -48,4 +41,16 @@ impl SubmissionBuilder<'_> {
         pipeline.context.forced_steps = Some(forced);
         Ok(())
     }
+}
+
+fn task_names(graph: &Graph) -> BTreeSet<&str> {
+    let mut names = BTreeSet::new();
+    for section in &graph.sections {
+        for node in section.nodes() {
+            if matches!(section.kind(node), NodeKind::Task(_)) {
+                names.insert(section.name(node));
+            }
+        }
+    }
+    names
 }

@@ -1,4 +1,7 @@
 //! Compares the pipeline files of a working tree with those that a run was compiled from.
+//!
+//! A run records the hash of its pipeline file, and of each nested pipeline file. A retry uses them
+//! to tell the user what has changed, and to recognize the project of a run.
 
 use std::fmt;
 use std::io::ErrorKind;
@@ -16,16 +19,12 @@ pub struct ChangedFile {
 
 impl fmt::Display for ChangedFile {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(
-            f,
-            "{} {}",
-            self.name,
-            if self.is_missing {
-                "no longer exists"
-            } else {
-                "has changed"
-            }
-        )
+        let change = if self.is_missing {
+            "no longer exists"
+        } else {
+            "has changed"
+        };
+        write!(f, "{} {change}", self.name)
     }
 }
 

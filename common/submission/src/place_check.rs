@@ -1,6 +1,8 @@
-//! Refuses a compiled pipeline that its place cannot honour, before anything is uploaded.
+//! Checks, before anything is uploaded, that a pipeline's settings are supported in the *place*
+//! where it will run: this machine, a cluster, or an engine such as Argo.
 //!
-//! `dagmar_compiler::places` decides. This module gives it what only a client knows.
+//! The rules are in `dagmar_compiler::places`. This module supplies the facts that only a client
+//! knows, such as the GPUs of this machine and the files that would be uploaded.
 
 use std::cell::LazyCell;
 use std::collections::BTreeSet;
@@ -25,7 +27,8 @@ pub struct PlaceCheck<'a> {
 }
 
 impl PlaceCheck<'_> {
-    /// For the engine that the configuration selects, or else for a machine with this capacity.
+    /// Checks for the engine that the configuration exports to, or else for a local run with this
+    /// capacity.
     pub fn without_cluster(&self, capacity: &LocalCapacity) -> Result<(), Diagnostics> {
         match self.pipeline.configuration.export_target() {
             Some(engine) => self.for_export(engine),
@@ -56,6 +59,7 @@ impl PlaceCheck<'_> {
         })
     }
 
+    /// Fails for settings that `place` refuses, and emits a notice for those that it ignores.
     pub fn for_place(&self, place: Place<'_>) -> Result<(), Diagnostics> {
         // A graph that cannot be decoded is refused at submission.
         let graph = graph::decode(&self.pipeline.graph).unwrap_or_default();
@@ -81,7 +85,7 @@ impl PlaceCheck<'_> {
 }
 
 impl SubmissionBuilder<'_> {
-    /// Refuses a pipeline that the place of this builder's service cannot honour.
+    /// Checks a pipeline for the local machine or the cluster to which this builder submits.
     pub fn check_place(
         &self,
         source: &PipelineSource,

@@ -14,6 +14,7 @@ use dagmar_common::record::RunRecord;
 
 use crate::{ProjectDir, STATE_DIR};
 
+/// Whether the caller alone has written the record of a run.
 pub enum Origin<'a> {
     Own(OwnRecord<'a>),
     Foreign(Foreign),

@@ -18,7 +18,7 @@ use crate::python::PythonLoader;
 use crate::source::{self, Overrides, PipelineFile};
 use crate::{Exclusions, ProjectDir};
 
-/// In the syntax of `.gitignore`, so a user's `!tests/` takes one back.
+/// Patterns in the syntax of `.gitignore`, so a user can override one with `--exclude '!tests/'`.
 const DEFAULT_EXCLUSIONS: [&str; 3] = [".*", "tests/", "test_*.py"];
 
 /// A directory whose pipelines are deployed together.
@@ -29,7 +29,7 @@ pub struct ReleaseDirectory<'a> {
     excluded: Gitignore,
 }
 
-/// What a search has found. Its paths start at the user's directory.
+/// The result of a search. Paths are relative to the user's working directory.
 #[derive(Default)]
 pub struct ReleaseFiles {
     pub pipelines: Vec<PipelineFile>,
@@ -75,8 +75,11 @@ impl<'a> ReleaseDirectory<'a> {
         &self.path
     }
 
-    /// `deployed` has the project's files from which pipelines are deployed now. They are read as
-    /// pipelines whatever they contain, so that a typo is an error, and withdraws no pipeline.
+    /// Finds the YAML and Python pipelines in the directory.
+    ///
+    /// `deployed` lists the files whose pipelines are currently deployed. They are treated as
+    /// pipelines whatever they contain, so that a typo causes an error instead of silently
+    /// withdrawing a pipeline.
     pub fn search(
         &self,
         python: &PythonLoader,
@@ -84,7 +87,7 @@ impl<'a> ReleaseDirectory<'a> {
     ) -> Result<ReleaseFiles, Error> {
         let mut found = ReleaseFiles::default();
         let mut programs = BTreeSet::new();
-        let mut other_programs = Vec::new();
+        let mut candidate_programs = Vec::new();
         for name in self.files()? {
             let path = self.project.path_to(&name);
             let is_deployed = deployed.contains(&name);
@@ -93,7 +96,7 @@ impl<'a> ReleaseDirectory<'a> {
                     programs.insert(path);
                 }
                 // A project whose pipelines are all YAML needs no Python on this machine.
-                Some("py") if self.read(&name)?.contains("dagmar") => other_programs.push(path),
+                Some("py") if self.read(&name)?.contains("dagmar") => candidate_programs.push(path),
                 _ if is_deployed => found.pipelines.push(PipelineFile::at(path)),
                 Some("yaml" | "yml") => {
                     if dagmar_compiler::is_pipeline(&self.read(&name)?) {
@@ -106,7 +109,7 @@ impl<'a> ReleaseDirectory<'a> {
             }
         }
 
-        programs.extend(python.programs_with_pipelines(&other_programs)?);
+        programs.extend(python.programs_with_pipelines(&candidate_programs)?);
         for path in programs {
             let program = PipelineFile::in_program(&path, "");
             let source = source::pipeline(self.project, program, Overrides::default());
@@ -130,7 +133,8 @@ impl<'a> ReleaseDirectory<'a> {
             let Ok(inside) = path.strip_prefix(&self.path) else {
                 continue;
             };
-            let verdict = self.excluded.matched_path_or_any_parents(inside, false);
+            let is_dir = false;
+            let verdict = self.excluded.matched_path_or_any_parents(inside, is_dir);
             if !verdict.is_ignore() {
                 files.push(path.to_string_lossy().into_owned());
             }

@@ -1,4 +1,8 @@
-//! Conversion of the records of frames, including calls and the items of streams.
+//! Converts frame records to and from protobuf messages.
+//!
+//! A *frame* is one execution of a section of a pipeline, such as one item of a map. An *added*
+//! frame was created at the request of a running step: for a task that it called, or for an item
+//! that it yielded to a stream.
 
 use dagmar_common::lease::{CallKey, NamedValue};
 use dagmar_common::record::{AddedFrame, CallRecord, FrameContent, FrameRecord, ItemRecord};

@@ -1,4 +1,7 @@
 //! Conversion of run list queries, their results, and estimated end times.
+//!
+//! `wire_struct!` generates both directions from a list of fields. A field marked `with MODULE` is
+//! converted by the functions of that module; see [`super::fields`].
 
 use dagmar_common::record::eta::Eta;
 use dagmar_common::record::run_filter::{ListRunsQuery, RunPage};

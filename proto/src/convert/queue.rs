@@ -1,4 +1,5 @@
-//! Conversion of the groups of queued steps.
+//! Converts an entry of the queue listing to a [`Placement`]: the resources and labels that a
+//! worker needs to run its steps. The listing groups the waiting steps by these requirements.
 
 use dagmar_common::graph::Placement;
 

@@ -1,4 +1,7 @@
-//! Conversion of the lease messages for steps with `nodes`.
+//! Converts the messages for multi-node steps (`nodes: N`) to and from protobuf.
+//!
+//! Such a step runs as several processes, its *ranks*. The ranks wait for each other at *barriers*,
+//! for example before they start. The *fence* in a message identifies the lease of a rank.
 
 use dagmar_common::ids::Fence;
 use dagmar_common::lease::{Barrier, BarrierNotice, TrialRank};

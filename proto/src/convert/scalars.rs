@@ -1,4 +1,7 @@
 //! Conversion of times, enums, values and ids, which all messages share.
+//!
+//! `wire_field! { Ours => Wire, |ours| …, |wire| … }` defines both directions for one type, so that
+//! `wire_struct!` can convert fields of that type; see [`super::fields`].
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;

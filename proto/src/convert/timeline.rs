@@ -1,4 +1,7 @@
-//! Conversion of timelines.
+//! Converts timeline queries and their results to and from protobuf.
+//!
+//! A *timeline* has a row for each step of a run, with the times at which it became ready, started
+//! and ended. It is read in pages.
 
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::RunId;
@@ -13,6 +16,7 @@ use crate::v1;
 const PAGE_SIZE_DEFAULT: u32 = 200;
 const PAGE_SIZE_MAX: u32 = 1_000;
 
+/// Validates a request on the server. A `page_size` of 0 is unset, and selects the default.
 pub fn timeline_query(request: v1::GetTimelineRequest) -> Result<TimelineQuery, Error> {
     let limit = if request.page_size == 0 {
         PAGE_SIZE_DEFAULT

@@ -1,4 +1,7 @@
 //! Conversion of progress, changes and log output for clients that follow a run.
+//!
+//! `wire_struct!` generates both directions from a list of fields; [`super::fields`] explains its
+//! syntax.
 
 use dagmar_common::record::watch::{
     AttemptEnd, LogEnd, LogFragment, LogStream, RunChange, RunProgress, StepChange, StepProgress,

@@ -1,4 +1,7 @@
 //! A gRPC codec for messages whose type is known only at run time.
+//!
+//! The JSON gateway uses it to call any method of the API by its descriptor, without the generated
+//! clients.
 
 use prost::Message as _;
 use prost_reflect::{DynamicMessage, MessageDescriptor};

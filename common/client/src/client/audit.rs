@@ -1,4 +1,4 @@
-//! Calls to `AuditService`.
+//! Reads a cluster's audit log, the record of who has made which request.
 
 use dagmar_common::error::Error;
 use dagmar_proto::v1;

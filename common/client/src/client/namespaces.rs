@@ -1,4 +1,5 @@
-//! Calls about the namespaces of a cluster.
+//! Lists and manages the namespaces of a cluster, for `dagmar namespace`. A namespace separates the
+//! runs and files of one team from those of others.
 
 use dagmar_common::error::Error;
 use dagmar_common::namespace::Namespace;

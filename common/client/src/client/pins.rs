@@ -1,7 +1,8 @@
-//! Keeps what a client uploads from being deleted before it has submitted (decision 0127).
+//! Protects a client's uploads from garbage collection until it has submitted the run that refers
+//! to them (decision 0127).
 //!
-//! The client pins blobs under a random ID. The leader keeps these pins while a `HoldPins` call is
-//! open, so they also end if the client is killed.
+//! Such a protection is called a *pin*. The client pins its blobs under a random upload ID. The
+//! leader keeps the pins while a `HoldPins` call is open, so they also end if the client is killed.
 
 use std::hash::{BuildHasher, RandomState};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -55,6 +56,7 @@ impl Client {
     }
 }
 
+/// Keeps a `HoldPins` call open until this task is aborted, and reopens it whenever it ends.
 async fn hold(connection: Arc<Mutex<Connection>>, namespace: Namespace, upload_id: u64) {
     loop {
         let current = connection

@@ -1,4 +1,8 @@
-//! The deployed pipelines of a cluster.
+//! Implements [`PipelineService`] over gRPC: deploying pipelines to a cluster, and managing them.
+//!
+//! Most calls are repeated while the coordinator is unreachable, so those that create something
+//! carry a request ID. A call that refers to uploaded files holds their *pins*, which protect the
+//! files from garbage collection, until it has been answered.
 
 use std::time::Duration;
 
@@ -193,7 +197,8 @@ impl PipelineService for Client {
     }
 }
 
-/// With an id, a new leader recognizes a request that the old one has already applied.
+/// Generates a request ID if there is none. With it, a new leader recognizes a repeated request
+/// that the old leader has already applied.
 fn fill_request_id(id: &mut Vec<u8>) -> Result<(), Error> {
     if id.is_empty() {
         *id = request_id_bytes(new_request_id()?);

@@ -1,4 +1,4 @@
-//! Calls about the pools of a cluster.
+//! Implements [`PoolService`] over gRPC. A *pool* is a named limit on how many steps run at once.
 
 use dagmar_api::PoolService;
 use dagmar_common::error::Error;

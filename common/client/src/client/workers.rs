@@ -1,4 +1,4 @@
-//! Calls about the workers and the status of a cluster.
+//! Lists and administers the workers of a cluster, and fetches the cluster's status.
 
 use dagmar_api::WorkerRegistry;
 use dagmar_common::error::Error;
@@ -29,6 +29,7 @@ impl Client {
         self.wait_for(service.get_status(v1::GetStatusRequest {}))
     }
 
+    /// Stops giving new steps to a worker or, with `undrain`, resumes that.
     pub fn drain_worker(&self, worker_id: &[u8], undrain: bool) -> Result<(), Error> {
         let mut service = WorkerAdminServiceClient::new(self.connection());
         let request = v1::DrainWorkerRequest {

@@ -1,4 +1,7 @@
 //! The addresses of a cluster's coordinators, for failover.
+//!
+//! A client starts with the addresses that the user has given, and adds those that it learns from
+//! the cluster. The one that last responded moves to the front, so that it is tried first.
 
 use std::fmt;
 use std::net::IpAddr;

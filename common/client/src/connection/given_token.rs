@@ -1,5 +1,8 @@
-//! The token that a caller has given. It is used or refused, and never replaced by credentials that
-//! happen to be on the machine.
+//! Reads the token that a user has given with `--token-file` or an environment variable.
+//!
+//! It may be an [`ApiToken`], a [`JoinToken`] or a [`LocalToken`], and the caller asks for the kind
+//! that it needs. A token of the wrong kind is an error. The client never falls back to credentials
+//! that are saved on the machine, which could belong to another identity.
 
 use std::env;
 use std::path::{Path, PathBuf};

@@ -51,7 +51,7 @@ struct ConnectionTable {
 /// A connection to one address. It opens with the first call, and again after it has broken.
 #[derive(Clone)]
 pub struct CoordinatorConnection {
-    /// Tells this connection from the one that replaces it.
+    /// A serial number that distinguishes this connection from later ones to the same address.
     pub number: u64,
     pub address: Address,
     pub connection: Connection,
@@ -68,7 +68,7 @@ pub struct LeaderRoute {
 struct LeaderAnswer {
     from: CoordinatorConnection,
     leader: Option<Address>,
-    /// It has listed the coordinators, and reaches no leader among them.
+    /// Whether the coordinator has listed the cluster's members, and none is a reachable leader.
     is_leaderless: bool,
 }
 
@@ -142,6 +142,8 @@ impl WorkerConnections {
         let answer = self.ask_until_leader_is_named().await?;
         let leader = answer.leader.clone();
         let mut route = answer.into_route();
+
+        // A follower has named the leader. Use the leader directly if it confirms that in time.
         if !route.is_direct
             && let Some(leader) = leader
             && let Ok(Ok(confirmation)) = timeout(LEADER_ANSWER_TIMEOUT, self.ask(&leader)).await
@@ -169,6 +171,7 @@ impl WorkerConnections {
                 let this = self.clone();
                 questions.spawn(async move { (rank, this.ask(&address).await) });
             }
+
             let finished = tokio::select! {
                 finished = questions.join_next() => finished,
                 () = sleep(CONNECT_STAGGER), if unasked.len() > 0 => continue,
@@ -178,6 +181,7 @@ impl WorkerConnections {
             let Some(Ok((rank, result))) = finished else {
                 break;
             };
+
             match result {
                 Ok(answer) if answer.leader.is_some() => return Ok(answer),
                 // This coordinator may be cut off from the others, or removed from the cluster.
@@ -209,6 +213,7 @@ impl WorkerConnections {
         2 * state.members.intersection(addresses).count() > state.members.len()
     }
 
+    /// Asks the coordinator at `address` who the leader is, and records the members that it lists.
     async fn ask(&self, address: &Address) -> Result<LeaderAnswer, Error> {
         let from = self.connection_to(address)?;
         let mut service = ClusterServiceClient::new(from.connection.clone());

@@ -1,4 +1,5 @@
-//! The ID token that a CI system gives to its job.
+//! Finds the OpenID Connect ID token of the current CI job. `dagmar login` exchanges it for an API
+//! token of the cluster, so that the job needs no stored secret.
 
 use std::path::Path;
 use std::time::Duration;

@@ -29,6 +29,7 @@ impl RemoteBlobs<'_> {
     }
 }
 
+/// A transport that sends pins to the coordinator, and all other requests to the store.
 struct PinningStore<'a> {
     store: &'a SharedStore,
     coordinator: &'a RemoteBlobs<'a>,

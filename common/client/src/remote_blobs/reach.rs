@@ -18,6 +18,7 @@ const DETOUR_TIME: Duration = Duration::from_secs(60);
 /// requests through.
 const FRUITLESS_PROBES_MAX: u32 = 3;
 
+/// Tracks whether this host reaches the store directly, for either uploads or downloads.
 #[derive(Default)]
 pub(super) struct Reach(Mutex<State>);
 

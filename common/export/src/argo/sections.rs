@@ -1,4 +1,8 @@
-//! The templates that order the steps of a section.
+//! Writes the Argo DAG templates that put the steps of a pipeline in order.
+//!
+//! A *section* is a graph of steps: the whole pipeline, or the body of a *composite* step such as a
+//! map or a loop. Each section and each composite becomes one template. A *frame* is one execution
+//! of a body, for example for one item. Nested templates get their step path as the input `path`.
 
 use dagmar_common::graph::{Composite, CompositeMode, EdgeKind, NodeKind, Section};
 use dagmar_common::ids::{CompositeNo, NodeNo, SectionNo};
@@ -14,6 +18,13 @@ enum RequiredResult {
     Failed,
     /// Any result. `dagmar execute-step` then skips the step if the rules require it.
     Ended,
+}
+
+/// The input parameter of a DAG template.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum DagInput {
+    None,
+    Path,
 }
 
 impl Writer<'_> {
@@ -60,7 +71,12 @@ impl Writer<'_> {
             }
             tasks.push(task);
         }
-        self.dag(name, tasks, !is_root)
+        let input = if is_root {
+            DagInput::None
+        } else {
+            DagInput::Path
+        };
+        self.dag(name, tasks, input)
     }
 
     /// Adds a template that waits without a pod, and returns its name.
@@ -77,9 +93,9 @@ impl Writer<'_> {
     }
 
     /// Adds a template with tasks, and returns its name.
-    fn dag(&mut self, name: &str, tasks: Vec<Json>, has_path: bool) -> String {
+    fn dag(&mut self, name: &str, tasks: Vec<Json>, input: DagInput) -> String {
         let mut template = json!({ "name": name });
-        if has_path {
+        if input == DagInput::Path {
             template["inputs"] = json!({ "parameters": [{ "name": "path" }] });
         }
         if tasks.is_empty() {
@@ -111,7 +127,7 @@ impl Writer<'_> {
             }
         };
 
-        let name = self.dag(&name, tasks, true);
+        let name = self.dag(&name, tasks, DagInput::Path);
         if let Some(template) = self.templates.last_mut() {
             annotate(template, description);
             if let Some(limit) = composite.max_parallel() {
@@ -122,7 +138,7 @@ impl Writer<'_> {
     }
 
     fn conditional_tasks(&mut self, composite: &Composite, bodies: &[String]) -> Vec<Json> {
-        let mut tasks = vec![self.open()];
+        let mut tasks = vec![self.find_frames_task()];
         for (index, mut branch) in branch_tasks(composite, bodies).into_iter().enumerate() {
             branch["depends"] = "open.Succeeded".into();
             branch["when"] = format!("'{FRAMES_OUTPUT}' == '[{index}]'").into();
@@ -141,7 +157,7 @@ impl Writer<'_> {
         let mut each = frame_task("each", &bodies[0], "[{{item}}]");
         each["depends"] = "open.Succeeded".into();
         each["withParam"] = FRAMES_OUTPUT.into();
-        let mut tasks = vec![self.open(), each];
+        let mut tasks = vec![self.find_frames_task(), each];
 
         if composite.is_loop() {
             // The next iteration is another call of the same template.
@@ -172,7 +188,7 @@ impl Writer<'_> {
     }
 
     /// The task that determines which frames of a composite run.
-    fn open(&mut self) -> Json {
+    fn find_frames_task(&mut self) -> Json {
         if !self
             .templates
             .iter()
@@ -198,7 +214,8 @@ impl Writer<'_> {
         let section = self.graph.section(number);
         let condition = self.graph.condition(number, node);
         let overrides_edges = condition
-            .is_some_and(|item| !item.referenced_steps.is_empty() || item.finalizer.is_some());
+            .is_some_and(|when| !when.referenced_steps.is_empty() || when.finalizer.is_some());
+
         let mut sources = Vec::new();
         self.collect_predecessors(number, node, None, &mut sources);
         if condition.is_some_and(|condition| condition.ends_section) {

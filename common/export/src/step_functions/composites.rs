@@ -1,4 +1,8 @@
-//! The states of composites: they determine which frames run, and run a section's machine in each.
+//! Translates composite steps, such as maps, loops and conditionals, to AWS Step Functions.
+//!
+//! A composite step has one or more *sections* of inner steps. A *frame* is one execution of a
+//! section: an item of a map, a branch, or an iteration of a loop. The generated states first find
+//! out which frames to run, and then run the section's state machine once for each.
 
 use dagmar_common::graph::{Composite, CompositeMode};
 use dagmar_common::ids::CompositeNo;
@@ -9,7 +13,7 @@ use super::{PathContext, Writer, chain, nest};
 use crate::frame_suffix;
 
 impl Writer<'_> {
-    /// The machine of a composite.
+    /// Returns the state machine of the composite step named `step`.
     pub fn composite(&mut self, number: CompositeNo, step: &str, context: &PathContext) -> Json {
         let composite = self.graph.composite(number).clone();
         let bodies: Vec<_> = composite
@@ -22,40 +26,9 @@ impl Writer<'_> {
             // Dynamic sections were rejected earlier.
             CompositeMode::Nested { .. }
             | CompositeMode::Parallel { .. }
-            | CompositeMode::Dynamic { .. } => {
-                let mut frames = Vec::new();
-                let sections = composite.sections().into_iter().zip(bodies);
-                for (frame, (section, body)) in (0..).zip(sections) {
-                    let key = composite.frame_key(frame, section);
-                    frames.push(self.frame(step, &quote(&frame_suffix(&key)), body));
-                }
-                let all = json!({ "Type": "Parallel", "Branches": frames, "ResultPath": null });
-                chain(vec![
-                    entry,
-                    (self.unique_name(&format!("{step}: all")), all),
-                ])
-            }
+            | CompositeMode::Dynamic { .. } => self.all_frames(&composite, step, entry, bodies),
             CompositeMode::Map { max_parallel, .. } => {
-                let selected = json!({
-                    "path.$": "States.Format('{}[{}]', $.path, $$.Map.Item.Value)",
-                });
-                let mut bodies = bodies.into_iter();
-                let each = json!({
-                    "Type": "Map",
-                    "ItemsPath": "$.open.frames",
-                    "ItemSelector": selected,
-                    "MaxConcurrency": max_parallel.unwrap_or(0),
-                    "ItemProcessor": bodies.next(),
-                    "ResultPath": null,
-                });
-                let mut states = vec![entry];
-                states.extend(self.open(step));
-                states.push((self.unique_name(&format!("{step}: each")), each));
-                if let Some(reducer) = bodies.next() {
-                    let all = nest(self.frame(step, &quote(&frame_suffix("all")), reducer));
-                    states.push((self.unique_name(&format!("{step}: all")), all));
-                }
-                chain(states)
+                self.map_frames(*max_parallel, step, entry, bodies)
             }
             CompositeMode::Conditional { .. } | CompositeMode::Loop { .. } => {
                 self.choice(&composite, step, entry, bodies)
@@ -63,7 +36,59 @@ impl Writer<'_> {
         }
     }
 
-    /// The machine of a composite that runs one frame at a time.
+    /// Returns a machine that runs each section once, all at the same time.
+    fn all_frames(
+        &mut self,
+        composite: &Composite,
+        step: &str,
+        entry: (String, Json),
+        bodies: Vec<Json>,
+    ) -> Json {
+        let mut frames = Vec::new();
+        let sections = composite.sections().into_iter().zip(bodies);
+        for (frame, (section, body)) in (0..).zip(sections) {
+            let key = composite.frame_key(frame, section);
+            frames.push(self.frame(step, &quote(&frame_suffix(&key)), body));
+        }
+        let all = json!({ "Type": "Parallel", "Branches": frames, "ResultPath": null });
+        chain(vec![
+            entry,
+            (self.unique_name(&format!("{step}: all")), all),
+        ])
+    }
+
+    /// Returns a machine that runs the first body for each item, and then the reducer, if any.
+    fn map_frames(
+        &mut self,
+        max_parallel: Option<u32>,
+        step: &str,
+        entry: (String, Json),
+        bodies: Vec<Json>,
+    ) -> Json {
+        let selected = json!({
+            "path.$": "States.Format('{}[{}]', $.path, $$.Map.Item.Value)",
+        });
+        let mut bodies = bodies.into_iter();
+        let each = json!({
+            "Type": "Map",
+            "ItemsPath": "$.open.frames",
+            "ItemSelector": selected,
+            "MaxConcurrency": max_parallel.unwrap_or(0),
+            "ItemProcessor": bodies.next(),
+            "ResultPath": null,
+        });
+
+        let mut states = vec![entry];
+        states.extend(self.find_frames(step));
+        states.push((self.unique_name(&format!("{step}: each")), each));
+        if let Some(reducer) = bodies.next() {
+            let all = nest(self.frame(step, &quote(&frame_suffix("all")), reducer));
+            states.push((self.unique_name(&format!("{step}: all")), all));
+        }
+        chain(states)
+    }
+
+    /// Returns the machine of a conditional or a loop, which run one frame at a time.
     fn choice(
         &mut self,
         composite: &Composite,
@@ -72,35 +97,34 @@ impl Writer<'_> {
         bodies: Vec<Json>,
     ) -> Json {
         let mut states = vec![entry];
-        states.extend(self.open(step));
-        let open = states[1].0.clone();
+        states.extend(self.find_frames(step));
+        let find_frames = states[1].0.clone();
         let choose = self.unique_name(&format!("{step}: choose"));
         let none = self.unique_name(&format!("{step}: none"));
         states.push((choose.clone(), json!({ "Type": "Choice", "Default": none })));
         let mut machine = chain(states);
+
         let frame = "$.open.frames[0]";
         let mut choices =
             vec![json!({ "Variable": "$.open.count", "NumericEquals": 0, "Next": none })];
         for (index, body) in bodies.into_iter().enumerate() {
             let name = self.unique_name(&format!("{step}: frame"));
-            let (test, suffix, then) = match composite.branches().get(index) {
-                None => (
-                    "NumericGreaterThanEquals",
-                    format!("States.Format('[{{}}]', {frame})"),
-                    json!({ "Next": open }),
-                ),
-                Some(branch) => (
-                    "NumericEquals",
-                    quote(&frame_suffix(&branch.name)),
-                    json!({ "End": true }),
-                ),
+            let state = if let Some(branch) = composite.branches().get(index) {
+                choices.push(json!({ "Variable": frame, "NumericEquals": index, "Next": name }));
+                let suffix = quote(&frame_suffix(&branch.name));
+                let mut state = nest(self.frame(step, &suffix, body));
+                state["End"] = json!(true);
+                state
+            } else {
+                // A loop has no branches. After each iteration, it asks for the next frame.
+                choices.push(
+                    json!({ "Variable": frame, "NumericGreaterThanEquals": index, "Next": name }),
+                );
+                let suffix = format!("States.Format('[{{}}]', {frame})");
+                let mut state = nest(self.frame(step, &suffix, body));
+                state["Next"] = json!(find_frames);
+                state
             };
-
-            choices.push(json!({ "Variable": frame, test: index, "Next": name }));
-            let mut state = nest(self.frame(step, &suffix, body));
-            for (field, value) in then.as_object().into_iter().flatten() {
-                state[field] = value.clone();
-            }
             machine["States"][&name] = state;
         }
 
@@ -112,7 +136,8 @@ impl Writer<'_> {
         machine
     }
 
-    /// The machine of a frame: its path, then its steps. `suffix` is an expression.
+    /// Returns the machine of one frame: it appends the expression `suffix` to the step path, and
+    /// then runs `body`.
     fn frame(&mut self, step: &str, suffix: &str, body: Json) -> Json {
         let into = self.enter(
             step,
@@ -144,7 +169,7 @@ impl Writer<'_> {
 
     /// The states that determine which frames run: a container writes them to the shared store, to
     /// a new object each time.
-    fn open(&mut self, step: &str) -> [(String, Json); 3] {
+    fn find_frames(&mut self, step: &str) -> [(String, Json); 3] {
         let inputs = json!({ "path.$": "$.path", "answer.$": "States.UUID()" });
         let prepare = json!({ "Type": "Pass", "Parameters": inputs });
         let mut query = self.container(ContainerJob::FindFrames { path: "$.path" });
@@ -163,6 +188,7 @@ impl Writer<'_> {
             },
             "ResultPath": "$.open",
         });
+
         let mut named =
             |suffix: &str, state| (self.unique_name(&format!("{step}: {suffix}")), state);
         [

@@ -1,4 +1,5 @@
-//! Copies of the files of MLflow runs and models.
+//! Copies the files of one MLflow run or model to another. A retry gets a new MLflow run, which
+//! needs the files of the steps that do not run again.
 //!
 //! Files go through the tracking server only. Their location comes from outside, so it is never
 //! opened with the rights of this process.
@@ -9,12 +10,15 @@ use dagmar_common::error::sanitize;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use reqwest::Method;
 
-use super::client::{Client, FileCopy, MlflowError, MlflowRun, integer, list, text, with_query};
+use super::client::{
+    Client, CopyTimeLimit, FileCopy, MlflowError, MlflowRun, integer, list, text, with_query,
+};
 
 const PROXY_API: &str = "api/2.0/mlflow-artifacts/artifacts";
-/// Limits the paths of one run or model.
+/// Limits the total size of the paths that are listed for one run or model.
 const LISTING_BYTES_MAX: usize = 32 << 20;
 
+/// Where the files of a run or a model are stored.
 pub(super) enum ArtifactRoot {
     /// A path in the store that the server proxies, as it does by default.
     Proxied(String),
@@ -41,7 +45,7 @@ impl ArtifactRoot {
         &self,
         client: &Client,
         target: &ArtifactRoot,
-        may_overrun: bool,
+        time_limit: CopyTimeLimit,
         is_wanted: impl Fn(&str, u64) -> bool,
     ) -> Result<(), MlflowError> {
         let existing = target.sizes(client)?;
@@ -59,7 +63,7 @@ impl ArtifactRoot {
                 },
                 size,
             };
-            if let Err(cause) = client.copy_file(file, may_overrun) {
+            if let Err(cause) = client.copy_file(file, time_limit) {
                 let error = MlflowError::Artifact {
                     path: sanitize(&path),
                     cause: Box::new(cause),
@@ -124,7 +128,7 @@ impl ArtifactRoot {
 
         let mut address = PROXY_API.to_owned();
         for part in root.split('/').chain(path.split('/')) {
-            // It would lead the request, with its credentials, to another endpoint.
+            // A `..` would lead the request, with its credentials, to another endpoint.
             if part == ".." {
                 return Err(MlflowError::Malformed("artifact path"));
             }

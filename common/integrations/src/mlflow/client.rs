@@ -1,4 +1,8 @@
 //! A blocking client for the REST API of an MLflow tracking server.
+//!
+//! A [`Client`] serves one operation, such as sending the results of a run, and has a deadline for
+//! all of its requests. A metric is a series of [`Point`]s, which MLflow calls its *history*.
+//! Histories can be very long, so only a few clients at a time may hold a long one in memory.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -29,16 +33,16 @@ const RESPONSE_BYTES_MAX: usize = 32 << 20;
 const MESSAGE_LENGTH_MAX: usize = 500;
 /// The most points that are read of one metric.
 const HISTORY_POINTS_MAX: usize = 5_000_000;
-/// A client that holds more points needs one of [`LONG_HISTORY_TURNS`] to read on.
+/// A client that holds more points needs one of [`LONG_HISTORY_PERMITS`] to read further.
 const SHORT_HISTORY_POINTS_MAX: usize = 25_000;
 const POINTS_PER_PAGE: &str = "25000";
 /// A request may have 1 MB, which these stay below with the longest keys and values.
 pub(super) const POINTS_PER_BATCH: usize = 800;
 const TEXTS_PER_BATCH: usize = 20;
 
-/// Limits how many clients of this process have a long history in memory. Short ones need no turn,
-/// so a slow server does not delay ordinary runs.
-static LONG_HISTORY_TURNS: Semaphore = Semaphore::const_new(2);
+/// Limits how many clients of this process have a long history in memory. Short ones need no
+/// permit, so a slow server does not delay ordinary runs.
+static LONG_HISTORY_PERMITS: Semaphore = Semaphore::const_new(2);
 
 /// Parameters or tags.
 pub(super) type Texts = BTreeMap<String, String>;
@@ -53,11 +57,11 @@ pub(super) struct Client {
     held: RefCell<HeldPoints>,
 }
 
-/// What a client has read of the metric that it works on, from all MLflow runs.
+/// Counts the points of the current metric that a client has read, from all MLflow runs.
 #[derive(Default)]
 struct HeldPoints {
     count: usize,
-    turn: Option<SemaphorePermit<'static>>,
+    permit: Option<SemaphorePermit<'static>>,
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -119,6 +123,15 @@ pub(super) struct FileCopy {
     pub to: String,
     pub method: Method,
     pub size: u64,
+}
+
+/// How long the copy of one file may take.
+#[derive(Clone, Copy)]
+pub(super) enum CopyTimeLimit {
+    ClientDeadline,
+    /// The time that its size needs, even beyond the client's deadline, because a later attempt
+    /// cannot continue in the middle of a file.
+    BySize,
 }
 
 impl MlflowError {
@@ -221,7 +234,7 @@ impl Client {
 
         let mut token = String::new();
         while points.len() <= HISTORY_POINTS_MAX {
-            self.wait_for_history_turn()?;
+            self.wait_for_history_permit()?;
             let query = [
                 ("run_id", run.id.as_str()),
                 ("metric_key", key),
@@ -239,22 +252,23 @@ impl Client {
         Err(MlflowError::TooLarge("the history of a metric"))
     }
 
-    /// A timeout loses nothing, because the next attempt to deliver continues the work.
-    fn wait_for_history_turn(&self) -> Result<(), MlflowError> {
+    /// Waits for a permit if this client holds a long history. A timeout loses nothing, because the
+    /// next attempt continues the work.
+    fn wait_for_history_permit(&self) -> Result<(), MlflowError> {
         let mut held = self.held.borrow_mut();
-        if held.count <= SHORT_HISTORY_POINTS_MAX || held.turn.is_some() {
+        if held.count <= SHORT_HISTORY_POINTS_MAX || held.permit.is_some() {
             return Ok(());
         }
         let time_left = self.time_left()?;
-        let wait = async { tokio::time::timeout(time_left, LONG_HISTORY_TURNS.acquire()).await };
-        let Ok(Ok(turn)) = self.runtime.block_on(wait) else {
+        let wait = async { tokio::time::timeout(time_left, LONG_HISTORY_PERMITS.acquire()).await };
+        let Ok(Ok(permit)) = self.runtime.block_on(wait) else {
             return Err(MlflowError::Timeout);
         };
-        held.turn = Some(turn);
+        held.permit = Some(permit);
         Ok(())
     }
 
-    /// Lets another client have its turn. Call it when done with the points of a metric.
+    /// Releases the permit for a long history. Call it when done with the points of a metric.
     pub fn release_history(&self) {
         self.held.take();
     }
@@ -308,14 +322,14 @@ impl Client {
         self.fetch(request)
     }
 
-    /// Streams a file. With `may_overrun`, it gets the time that its size needs even beyond the
-    /// deadline, since a later attempt cannot continue in the middle of it.
-    pub fn copy_file(&self, file: FileCopy, may_overrun: bool) -> Result<(), MlflowError> {
-        let timeout = if may_overrun {
-            let transfer = Duration::from_secs(file.size / COPY_BYTES_PER_SECOND_MIN);
-            REQUEST_TIMEOUT + transfer.min(COPY_TIMEOUT_MAX)
-        } else {
-            self.time_left()?
+    /// Streams a file from one path of the server to another.
+    pub fn copy_file(&self, file: FileCopy, time_limit: CopyTimeLimit) -> Result<(), MlflowError> {
+        let timeout = match time_limit {
+            CopyTimeLimit::BySize => {
+                let transfer = Duration::from_secs(file.size / COPY_BYTES_PER_SECOND_MIN);
+                REQUEST_TIMEOUT + transfer.min(COPY_TIMEOUT_MAX)
+            }
+            CopyTimeLimit::ClientDeadline => self.time_left()?,
         };
         let download = self.request(Method::GET, &file.from)?.timeout(timeout);
         let upload = self
@@ -458,7 +472,7 @@ pub(super) fn identifier(json: &Json) -> Result<String, MlflowError> {
     }
 }
 
-/// The server leaves out empty lists.
+/// Returns the elements of an array. A missing one is empty, since the server omits empty lists.
 pub(super) fn list(json: &Json) -> &[Json] {
     json.as_array().map(Vec::as_slice).unwrap_or_default()
 }

@@ -15,7 +15,9 @@ use serde_json::json;
 
 use super::artifacts::ArtifactRoot;
 use super::claims::{self, CLAIM_PREFIX, Claims, Fingerprint, SAVED_TAG_PREFIX, Verdict};
-use super::client::{Client, MlflowError, MlflowRun, POINTS_PER_BATCH, Point, Texts, text};
+use super::client::{
+    Client, CopyTimeLimit, MlflowError, MlflowRun, POINTS_PER_BATCH, Point, Texts, text,
+};
 
 const PARENT_TAG: &str = "mlflow.parentRunId";
 const OWN_TAGS: [&str; 3] = ["dagmar.", CLAIM_PREFIX, SAVED_TAG_PREFIX];
@@ -28,9 +30,20 @@ pub(super) enum Phase {
     /// Before the steps run. Unclaimed entries that MLflow cannot change, such as parameters, are
     /// not copied yet, because a step that runs again may need to log another value.
     Start,
+    /// After the run has ended.
     End,
 }
 
+impl Phase {
+    pub fn copy_time_limit(self) -> CopyTimeLimit {
+        match self {
+            Phase::Start => CopyTimeLimit::ClientDeadline,
+            Phase::End => CopyTimeLimit::BySize,
+        }
+    }
+}
+
+/// One copy from the sources to the target.
 pub(super) struct KeptData<'a> {
     pub client: &'a Client,
     pub claims: &'a Claims,
@@ -46,7 +59,7 @@ struct JudgedPoint {
     point: Point,
     verdict: Verdict,
     is_in_target: bool,
-    /// The index of the oldest run that has it, counted from the target.
+    /// The oldest run that has the point: 0 is the target, 1 the newest source, and so on.
     age: usize,
 }
 
@@ -191,6 +204,7 @@ impl KeptData<'_> {
         Ok(points)
     }
 
+    /// Selects the points of a metric that the target should have, but lacks.
     fn missing_points(&self, key: &str, points: &[JudgedPoint]) -> Vec<Point> {
         let mut first_steps = BTreeMap::<AttemptId, i64>::new();
         let mut newest_ages = BTreeMap::<i64, usize>::new();
@@ -263,8 +277,8 @@ impl KeptData<'_> {
                 let entry = Fingerprint::of(&["file", path, &size.to_string()]);
                 self.claims.judge(entry) != Verdict::Discarded
             };
-            let may_overrun = self.phase == Phase::End;
-            ArtifactRoot::of_run(source).copy_to(self.client, &target, may_overrun, is_wanted)?;
+            let time_limit = self.phase.copy_time_limit();
+            ArtifactRoot::of_run(source).copy_to(self.client, &target, time_limit, is_wanted)?;
         }
         Ok(())
     }

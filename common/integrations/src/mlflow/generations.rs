@@ -25,9 +25,10 @@ pub(super) struct Generation<'a> {
     pub number: u32,
     pub name: &'a str,
     pub tag: &'a str,
-    /// The MLflow run that the context names.
+    /// The ID of an MLflow run that the submission names. It is adopted if it has no key yet.
     pub given_id: Option<&'a str>,
-    /// The MLflow run that was opened last. It counts only if it has the key, so it needs no trust.
+    /// The ID of the MLflow run that was opened last. It may come from an untrusted source, because
+    /// it is used only if that run has the right key.
     pub last_id: Option<&'a str>,
 }
 
@@ -59,7 +60,7 @@ impl<'a> RunFamily<'a> {
         {
             runs.extend(adopt(client, id, generation.key)?);
         }
-        runs.sort_by_key(|run| (number_of(run), run.start_time, run.id.clone()));
+        runs.sort_by_key(|run| (generation_of(run), run.start_time, run.id.clone()));
         Ok(RunFamily {
             generation,
             experiment,
@@ -75,11 +76,13 @@ impl<'a> RunFamily<'a> {
     /// created one at the same moment.
     pub fn current(&self) -> impl Iterator<Item = &MlflowRun> {
         let number = self.generation.number;
-        self.runs.iter().filter(move |run| number_of(run) == number)
+        self.runs
+            .iter()
+            .filter(move |run| generation_of(run) == number)
     }
 
-    /// The run that a delivery completes. One to which a discarded attempt has logged cannot be
-    /// made right, so it needs a replacement.
+    /// Returns the run that a delivery should complete. MLflow cannot remove what a discarded
+    /// attempt has logged, so such a run does not qualify, and the caller must create a new one.
     pub fn deliverable(&self, claims: &Claims) -> Option<&MlflowRun> {
         let delivered = self.current().find(|run| is_ended_by_delivery(run));
         delivered.or_else(|| self.current().find(|run| !claims.has_discarded(run)))
@@ -88,7 +91,7 @@ impl<'a> RunFamily<'a> {
     /// The runs that `target` supersedes, newest first.
     pub fn sources_of(&self, target: &MlflowRun) -> Vec<&MlflowRun> {
         let is_source =
-            |run: &&MlflowRun| run.id != target.id && number_of(run) <= self.generation.number;
+            |run: &&MlflowRun| run.id != target.id && generation_of(run) <= self.generation.number;
         self.runs.iter().rev().filter(is_source).collect()
     }
 
@@ -96,7 +99,7 @@ impl<'a> RunFamily<'a> {
     pub fn create(&self, client: &Client, mut start_time: i64) -> Result<MlflowRun, MlflowError> {
         let generation = self.generation;
         let mut tags = identifying_tags(generation.key, generation.number);
-        let is_earlier = |run: &&MlflowRun| number_of(run) <= generation.number;
+        let is_earlier = |run: &&MlflowRun| generation_of(run) <= generation.number;
         if let Some(previous) = self.runs.iter().rfind(is_earlier) {
             tags.insert(PREVIOUS_TAG.to_owned(), previous.id.clone());
             // MLflow sorts runs by start time, so the new run must start after the previous one.
@@ -131,7 +134,7 @@ impl<'a> RunFamily<'a> {
         }
 
         // If this delivery was delayed, a retry may already have created the next MLflow run.
-        let is_later = |run: &&MlflowRun| number_of(run) > self.generation.number;
+        let is_later = |run: &&MlflowRun| generation_of(run) > self.generation.number;
         if let Some(next) = self.runs.iter().find(is_later) {
             client.set_tag(&target.id, SUPERSEDED_TAG, &next.id)?;
             client.set_tag(&next.id, PREVIOUS_TAG, &target.id)?;
@@ -147,7 +150,7 @@ fn identifying_tags(key: &str, generation: u32) -> Texts {
     ])
 }
 
-fn number_of(run: &MlflowRun) -> u32 {
+fn generation_of(run: &MlflowRun) -> u32 {
     let tag = run.tags.get(GENERATION_TAG);
     tag.and_then(|number| number.parse().ok()).unwrap_or(0)
 }

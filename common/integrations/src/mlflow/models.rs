@@ -1,4 +1,5 @@
-//! Copies of the models that kept steps have logged.
+//! Copies logged models into the MLflow run of a retry, the *target*, for the steps that do not run
+//! again. The *sources* are the MLflow runs from before the retry.
 //!
 //! Since MLflow 3, a model is stored apart from its run, and `runs:/RUN/NAME` finds only one that
 //! was created for that run. A link to the earlier model is therefore not enough.
@@ -9,9 +10,9 @@ use serde_json::{Value as Json, json};
 use super::artifacts::ArtifactRoot;
 use super::claims::Fingerprint;
 use super::client::{MlflowError, identifier, list, text, texts, texts_to_json};
-use super::copy::{KeptData, Phase};
+use super::copy::KeptData;
 
-/// On a copy: the ID of the model that a step has logged.
+/// The tag on a copy that holds the ID of the original model.
 const ORIGINAL_TAG: &str = "dagmar.copy_of";
 
 impl KeptData<'_> {
@@ -43,7 +44,7 @@ impl KeptData<'_> {
         };
         let model = &found["model"];
         let info = &model["info"];
-        // Its own original is in an older source.
+        // This model is itself a copy. Its original is found in an older source.
         if texts(&info["tags"]).contains_key(ORIGINAL_TAG) {
             return Ok(None);
         }
@@ -63,8 +64,8 @@ impl KeptData<'_> {
         let id = identifier(&copy["info"]["model_id"])?;
         let destination = ArtifactRoot::proxied(&text(&copy["info"]["artifact_uri"]))
             .ok_or(MlflowError::Malformed("location for a model"))?;
-        let may_overrun = self.phase == Phase::End;
-        files.copy_to(self.client, &destination, may_overrun, |_, _| true)?;
+        let time_limit = self.phase.copy_time_limit();
+        files.copy_to(self.client, &destination, time_limit, |_, _| true)?;
         if copy["info"]["status"] != info["status"] {
             let request = json!({ "model_id": id, "status": info["status"] });
             let endpoint = format!("logged-models/{id}");

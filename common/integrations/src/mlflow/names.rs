@@ -1,4 +1,7 @@
-//! Names in MLflow. One that MLflow accepts is kept, and any other gets a hash of itself.
+//! Turns Dagmar's names into valid MLflow names of experiments, metrics and parameters.
+//!
+//! A name that MLflow accepts is kept. Any other is shortened, loses its forbidden characters, and
+//! gets a hash of the original as a suffix, so that different names stay different.
 
 use std::sync::LazyLock;
 
@@ -8,14 +11,14 @@ use regex::Regex;
 const KEY_LENGTH_MAX: usize = 250;
 /// The width of the column in MLflow's database.
 const EXPERIMENT_LENGTH_MAX: usize = 256;
-/// What is kept of a name that gets a hash.
+/// How many characters of a name are kept before the hash.
 const STEM_LENGTH_MAX: usize = 200;
 
 /// The server's `\w` is Python's, which unlike `char::is_alphanumeric` has no marks or symbols.
 static FORBIDDEN: LazyLock<Regex> =
     LazyLock::new(|| Regex::new(r"[^\p{L}\p{N}_\-. /:]").expect("the pattern is valid"));
 
-/// The experiment of the runs with a tag.
+/// Returns the name of the experiment for the Dagmar runs with this tag.
 pub(super) fn experiment(tag: &str) -> String {
     if tag.is_empty() {
         "Default".to_owned()
@@ -26,7 +29,7 @@ pub(super) fn experiment(tag: &str) -> String {
     }
 }
 
-/// The key of a metric or a parameter, among those that are free.
+/// Returns a valid key for a metric or a parameter that `is_free` accepts.
 pub(super) fn key(name: &str, is_free: impl Fn(&str) -> bool) -> String {
     if is_valid_key(name) && is_free(name) {
         return name.to_owned();
@@ -47,7 +50,7 @@ pub(super) fn is_valid_key(name: &str) -> bool {
     name.chars().count() <= KEY_LENGTH_MAX && !FORBIDDEN.is_match(name) && is_normal_path(name)
 }
 
-/// The tag with the name for which a changed key stands.
+/// Returns the MLflow tag that records the original name of a changed key.
 pub(super) fn name_tag(changed_key: &str) -> String {
     format!("dagmar.name.{changed_key}")
 }

@@ -3,6 +3,10 @@
 //!
 //! MLflow has one series for each key. The key is therefore `STEP/NAME` for an item or an iteration,
 //! and for a name that several steps record.
+//!
+//! A *delivery* sends the metrics after a run has ended, and may be repeated. It *claims* each
+//! entry in a tag before it logs it, so that its entries can later be told from those that steps
+//! logged themselves (see [`claims`]).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem;
@@ -28,7 +32,7 @@ const NAMES_PER_TAG: usize = 4_900 / (METRIC_NAME_BYTES_MAX + 1);
 
 pub(super) struct RecordedMetrics<'a> {
     run: &'a EndedRun<'a>,
-    /// By step, and by the name in that step.
+    /// The MLflow key of each metric, by the path of its step and then by its name.
     keys: BTreeMap<Arc<str>, BTreeMap<String, MetricKey>>,
 }
 
@@ -44,7 +48,7 @@ struct MetricKey {
 #[derive(Default)]
 struct Series {
     points: Vec<Point>,
-    /// By position.
+    /// The values that are not numbers, by their position in the series.
     texts: BTreeMap<i64, String>,
     /// How many values the step has recorded. Without its log, only the last one is here.
     count: u64,
@@ -52,6 +56,8 @@ struct Series {
 }
 
 impl<'a> RecordedMetrics<'a> {
+    /// Collects the names of a run's metrics, and assigns their keys. `family` has the MLflow runs
+    /// of all its retries, whose tags list the names for steps whose log is not available.
     pub fn of(run: &'a EndedRun<'a>, family: &[MlflowRun]) -> Result<Self, Error> {
         let mut keys = BTreeMap::new();
         run.for_each_node(|node| {
@@ -78,6 +84,7 @@ impl<'a> RecordedMetrics<'a> {
         Ok(metrics)
     }
 
+    /// Prefixes each name with its step where it would otherwise be ambiguous.
     fn qualify_names(&mut self) {
         let is_item = |path: &str| wildcard_path(path) != path;
         let mut steps_by_name = BTreeMap::<String, u32>::new();
@@ -100,7 +107,7 @@ impl<'a> RecordedMetrics<'a> {
 
     fn assign_keys(&mut self) {
         let mut all = Vec::from_iter(self.keys.values_mut().flatten());
-        // Names that need no change choose first.
+        // Assign the names that need no change first, so that no changed name takes their key.
         all.sort_by_cached_key(|(name, key)| {
             (!names::is_valid_key(&key.wanted), **name != key.wanted)
         });
@@ -168,8 +175,8 @@ fn has_log(node: &NodeRecord) -> bool {
     node.attempts.last().is_some_and(|last| last.log.is_some())
 }
 
-/// Starts the tags that list the metrics of a step, if its record lacks some. Only its log has them
-/// all, and that stays behind when the run is sent to a cluster.
+/// Returns the prefix of the tags that list a step's metric names, or None if the step's record has
+/// all of them. Otherwise only its log does, which stays behind when the run is sent to a cluster.
 fn names_prefix(node: &NodeRecord) -> Option<String> {
     if !MetricSummary::from_outputs(&node.outputs).is_partial {
         return None;
@@ -312,8 +319,8 @@ impl Writer<'_> {
         Ok(())
     }
 
-    /// The whole series of a step whose log is not here, as after `send`, from an earlier delivery.
-    /// `known` has at most the last value, without its step.
+    /// Recovers a series from an earlier delivery, for a step whose log is not available, as after
+    /// `dagmar send`. `known` comes from the step's record, and has at most the last value.
     fn delivered_series(&self, key: &str, known: &Series) -> Result<Option<Series>, MlflowError> {
         for earlier in &self.earlier {
             let points = earlier.points(self.client, key, known.count)?;
@@ -390,7 +397,7 @@ impl Writer<'_> {
     fn list_names(&mut self, prefix: &str, keys: &BTreeMap<String, MetricKey>) {
         let all = Vec::from_iter(keys.keys().map(String::as_str));
         for (index, chunk) in all.chunks(NAMES_PER_TAG).enumerate() {
-            // The first word tells it from a claim.
+            // The first word distinguishes this tag from a claim, which has the same prefix.
             let value = format!("names\t{}", chunk.join("\t"));
             self.batch.tags.insert(format!("{prefix}{index}"), value);
         }

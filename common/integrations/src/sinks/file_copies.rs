@@ -1,4 +1,5 @@
-//! Copies an ended run to a directory or a bucket, in the layout of Magnus and runnable.
+//! Copies an ended run to a directory or a bucket. The layout is that of Magnus and runnable, two
+//! workflow tools whose pipelines Dagmar can run.
 //!
 //! The run log goes to `LOCATION/RUN.json`, and the artifacts and the output of the steps to
 //! `LOCATION/RUN/`. This module decides what a copy contains. [`dagmar_storage::mirror`] writes it.
@@ -32,7 +33,7 @@ const NAMESPACES_DIR: &str = "_namespaces";
 /// How many paths an error lists.
 const LISTED_PATHS_MAX: usize = 5;
 
-/// For the name of a step log without its suffix.
+/// The rules for the name of a step log, which leave room for its suffix.
 const STEP_NAME_RULES: NameRules = NameRules {
     is_forbidden: NameRules::FILE.is_forbidden,
     bytes_max: NameRules::FILE.bytes_max - STEP_LOG_SUFFIX.len(),
@@ -182,7 +183,7 @@ struct CatalogSource<'a, 'run> {
 }
 
 struct StagedLog {
-    /// It has no name, so closing it frees its space.
+    /// An unnamed temporary file, so closing it frees its space.
     file: File,
     hash: Digest,
     size: u64,
@@ -227,7 +228,7 @@ impl BlobSource for CatalogSource<'_, '_> {
 }
 
 struct StepLog {
-    /// The dot path.
+    /// The path of the step, with dots between its parts.
     step: String,
     content: Result<MirrorEntry<'static>, Error>,
 }
@@ -259,6 +260,7 @@ fn add_step_logs(
         }
         Ok(())
     })?;
+
     // The steps `a_b` and `a/b` both map to `a_b.execution.log`. Name the steps without a slash
     // first, so that `a_b` gets that name regardless of which step ended first.
     logs.sort_by_cached_key(|log| (log.step.contains('/'), log.step.clone()));
@@ -284,7 +286,8 @@ fn add_step_logs(
     Ok(first_error)
 }
 
-/// `STEP.execution.log`, or a marked form if that is forbidden, or taken by an artifact or a log.
+/// Returns `STEP.execution.log`. If the destination forbids that name, or an artifact or another
+/// log has it, the name is made unique with [`NameRules::mark`].
 fn step_log_name(mirror: &Mirror<'_>, location: &CopyLocation, step: &str) -> PathBuf {
     let name_of = |stem: &str| PathBuf::from(format!("{stem}{STEP_LOG_SUFFIX}"));
     let is_taken = |name: &PathBuf| {
@@ -330,7 +333,7 @@ fn write_output(
     file.flush().map_err(write_error)
 }
 
-/// An entry with what `write` puts into a new file at `path`.
+/// Creates a file at `path`, fills it with `write`, and returns an entry for it.
 fn local_entry(
     path: PathBuf,
     write: impl FnOnce(&File, &Path) -> Result<(), Error>,

@@ -1,4 +1,7 @@
-//! The files of a tree for destinations without links: a link becomes a copy of its target.
+//! Lists the artifacts of a run for a destination that has no symbolic links, such as a bucket.
+//!
+//! A link becomes a copy of its target. With the file `v2/model.pt` and the link `latest -> v2`,
+//! the list has both `v2/model.pt` and `latest/model.pt`.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -53,7 +56,8 @@ pub fn list(tree: &Tree) -> Result<BTreeMap<PathBuf, &FileContent>, Error> {
 }
 
 impl<'a> Alias<'a> {
-    /// The alias that a link in this one makes at `path`.
+    /// Follows a link that appears at `path` inside this alias. Returns None if it cannot be
+    /// resolved, forms a cycle, or is nested too deeply.
     fn follow(&self, tree: &Tree, link: &'a Path, path: PathBuf) -> Option<Alias<'a>> {
         let target = tree.follow_links(link)?;
         let mut links = self.links.clone();

@@ -1,4 +1,8 @@
-//! Notifications: their messages, and one attempt to deliver them to a webhook or a plugin.
+//! Formats notifications, and sends them to a webhook or a plugin.
+//!
+//! An [`Alert`] is an event that a user wants to hear about, such as the end of a run or a missed
+//! schedule. [`alert_message`] turns it into JSON, which is reformatted if the webhook is Slack's.
+//! A [`Notifier`] makes one attempt to send it; retrying is up to the caller.
 
 use dagmar_common::alert::{
     Alert, AlertPartition, AlertSubject, PartitionAlert, PartitionProblem, StepFailures,
@@ -120,20 +124,7 @@ fn in_namespace(mut message: Json, namespace: &Namespace) -> Json {
 
 /// The JSON of an alert. `rule` is the event of the rule under `notify` that asked for it.
 pub fn alert_message(alert: &Alert, rule: Option<AlertEvent>, ui_url: Option<&str>) -> Json {
-    let (kind, name) = alert
-        .run()
-        .map_or(("pipeline", &*alert.pipeline), |run| ("run", run.as_str()));
-    let namespace = &alert.namespace;
-    let query = if namespace.is_default() {
-        String::new()
-    } else {
-        format!("?namespace={namespace}")
-    };
-
-    let route = format!(
-        "{query}#/{kind}/{}",
-        utf8_percent_encode(name, ROUTE_SEGMENT)
-    );
+    let route = web_ui_route(alert);
     let mut message = json!({
         "id": alert.id,
         "text": alert_text(alert, rule),
@@ -146,13 +137,31 @@ pub fn alert_message(alert: &Alert, rule: Option<AlertEvent>, ui_url: Option<&st
         "error": null,
         "url": ui_url.map(|base| format!("{}/{route}", base.trim_end_matches('/'))),
     });
-    let event = match &alert.subject {
+    let event = add_subject(&mut message, alert);
+    message["event"] = json!(rule.map_or(event, AlertEvent::as_str));
+    in_namespace(message, &alert.namespace)
+}
+
+/// Returns the relative URL of the alert's run in the web UI, or else that of its pipeline.
+fn web_ui_route(alert: &Alert) -> String {
+    let (kind, name) = match alert.run() {
+        Some(run) => ("run", run.as_str()),
+        None => ("pipeline", &*alert.pipeline),
+    };
+    let query = if alert.namespace.is_default() {
+        String::new()
+    } else {
+        format!("?namespace={}", alert.namespace)
+    };
+    let name = utf8_percent_encode(name, ROUTE_SEGMENT);
+    format!("{query}#/{kind}/{name}")
+}
+
+/// Adds the fields that depend on the kind of the alert, and returns the name of its event.
+fn add_subject(message: &mut Json, alert: &Alert) -> &'static str {
+    match &alert.subject {
         AlertSubject::Ended { summary, failures } => {
-            let failed: Vec<String> = failures
-                .steps
-                .iter()
-                .map(|path| format_step_path(path))
-                .collect();
+            let failed = failed_paths(failures);
             message["run"] = summary_json(summary);
             message["step"] = json!(failed.first());
             message["error"] = json!(
@@ -188,12 +197,10 @@ pub fn alert_message(alert: &Alert, rule: Option<AlertEvent>, ui_url: Option<&st
             message["count"] = json!(partitions.count);
             message["scheduled_time"] = json!(partitions.due.rfc3339_seconds());
             message["reason"] = json!(partitions.reason);
-            message["commands"] = json!(suggested_commands(partitions, namespace));
+            message["commands"] = json!(suggested_commands(partitions, &alert.namespace));
             partitions.problem.event().as_str()
         }
-    };
-    message["event"] = json!(rule.map_or(event, AlertEvent::as_str));
-    in_namespace(message, namespace)
+    }
 }
 
 /// An alert in one line.
@@ -201,23 +208,7 @@ pub fn alert_text(alert: &Alert, rule: Option<AlertEvent>) -> String {
     let pipeline = &alert.pipeline;
     match &alert.subject {
         AlertSubject::Ended { summary, failures } => {
-            let mut text = format!("{} {}", summary.run_id, run_status_label(summary.status));
-            if let Some(ended) = summary.ended_at {
-                text += &format!(
-                    " after {}",
-                    format_span_short(ended.since(summary.submitted_at))
-                );
-            }
-
-            if !failures.steps.is_empty() {
-                let steps: Vec<_> = failures
-                    .steps
-                    .iter()
-                    .map(|path| format_step_path(path))
-                    .collect();
-                text += &format!(": {}", steps.join(", "));
-            }
-
+            let text = ended_text(summary, failures);
             match rule {
                 Some(AlertEvent::Recovery) => format!("{pipeline} has recovered: {text}"),
                 _ => text,
@@ -263,6 +254,23 @@ pub fn alert_text(alert: &Alert, rule: Option<AlertEvent>) -> String {
         ),
         AlertSubject::Partitions(partitions) => partitions_text(alert, partitions),
     }
+}
+
+fn ended_text(summary: &RunSummary, failures: &StepFailures) -> String {
+    let mut text = format!("{} {}", summary.run_id, run_status_label(summary.status));
+    if let Some(ended) = summary.ended_at {
+        let duration = format_span_short(ended.since(summary.submitted_at));
+        text += &format!(" after {duration}");
+    }
+    if !failures.steps.is_empty() {
+        text += &format!(": {}", failed_paths(failures).join(", "));
+    }
+    text
+}
+
+fn failed_paths(failures: &StepFailures) -> Vec<String> {
+    let steps = failures.steps.iter();
+    steps.map(|path| format_step_path(path)).collect()
 }
 
 fn partitions_text(alert: &Alert, partitions: &PartitionAlert) -> String {

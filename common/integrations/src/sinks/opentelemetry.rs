@@ -22,6 +22,7 @@ const ATTEMPTS_MAX: usize = 20_000;
 /// Spans in one request: collectors refuse large ones.
 const SPANS_PER_REQUEST: usize = 2_000;
 
+const SPAN_KIND_INTERNAL: u8 = 1;
 const STATUS_OK: u8 = 1;
 const STATUS_ERROR: u8 = 2;
 
@@ -105,6 +106,7 @@ fn spans(archived: &EndedRun<'_>) -> Result<Vec<Json>, Error> {
         trace.add(node);
         Ok(())
     })?;
+
     let Trace {
         mut spans,
         parent_spans,
@@ -116,29 +118,8 @@ fn spans(archived: &EndedRun<'_>) -> Result<Vec<Json>, Error> {
         spans.push(span(&id, Some(&parent), &format_step_path(path), *times));
     }
 
-    let name = if archived.pipeline.is_empty() {
-        "run"
-    } else {
-        archived.pipeline
-    };
+    spans.push(root_span(archived, ended));
 
-    let mut root = span(
-        &span_id(run, "", 0),
-        None,
-        name,
-        SpanTimes {
-            start: record.submitted_at,
-            end: ended,
-        },
-    );
-    root["attributes"] = json!([
-        string_attribute("dagmar.run", run.as_str()),
-        string_attribute("dagmar.tag", &record.tag),
-        string_attribute("dagmar.status", display::run_status_label(record.status)),
-    ]);
-    let has_succeeded = record.status == RunStatus::Succeeded;
-    root["status"] = json!({ "code": if has_succeeded { STATUS_OK } else { STATUS_ERROR } });
-    spans.push(root);
     let id = trace_id(
         run,
         record.context.export_time.unwrap_or(record.submitted_at),
@@ -147,6 +128,30 @@ fn spans(archived: &EndedRun<'_>) -> Result<Vec<Json>, Error> {
         span["traceId"] = id.as_str().into();
     }
     Ok(spans)
+}
+
+fn root_span(archived: &EndedRun<'_>, ended: WallTime) -> Json {
+    let record = archived.record;
+    let run = &record.run_id;
+    let name = if archived.pipeline.is_empty() {
+        "run"
+    } else {
+        archived.pipeline
+    };
+    let times = SpanTimes {
+        start: record.submitted_at,
+        end: ended,
+    };
+
+    let mut root = span(&span_id(run, "", 0), None, name, times);
+    root["attributes"] = json!([
+        string_attribute("dagmar.run", run.as_str()),
+        string_attribute("dagmar.tag", &record.tag),
+        string_attribute("dagmar.status", display::run_status_label(record.status)),
+    ]);
+    let has_succeeded = record.status == RunStatus::Succeeded;
+    root["status"] = json!({ "code": if has_succeeded { STATUS_OK } else { STATUS_ERROR } });
+    root
 }
 
 #[derive(Clone, Copy)]
@@ -253,7 +258,7 @@ fn span(id: &str, parent: Option<&str>, name: &str, times: SpanTimes) -> Json {
         "spanId": id,
         "parentSpanId": parent.unwrap_or_default(),
         "name": name,
-        "kind": 1,
+        "kind": SPAN_KIND_INTERNAL,
         "startTimeUnixNano": nanoseconds(times.start),
         "endTimeUnixNano": nanoseconds(times.end),
     })

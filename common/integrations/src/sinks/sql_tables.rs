@@ -1,6 +1,9 @@
 //! Writes ended runs to SQL tables, for ad hoc queries and dashboards.
 //!
 //! Projects and clusters may share a database, so a row belongs to its `run` and its `run_uid`.
+//!
+//! Each retry of a run starts a new *generation*. One transaction replaces all rows of the run,
+//! unless the database already has a later generation.
 
 use std::collections::BTreeSet;
 
@@ -20,7 +23,7 @@ use super::{EndedRun, RunSink, path_as_text};
 use crate::sql::ColumnType::{Integer, Real, Text, Time};
 use crate::sql::{self, Database, Row, RowSink, SqlError, SqlTransaction, Table};
 
-/// [`attempt_key`] for a row of `metrics`.
+/// The SQL expression that computes [`attempt_key`] for a row of `metrics`.
 const ATTEMPT_KEY: &str = "COALESCE(CAST(attempt AS TEXT) || ' ' || step, '')";
 const KEYS_PER_STATEMENT: usize = 5_000;
 
@@ -182,7 +185,8 @@ impl StoredMetrics {
         })
         .map_err(SqlError::Rows)?;
 
-        // If the database has not seen these attempts, its rows are from others with their numbers.
+        // If the database does not know the latest of these attempts, its rows come from other
+        // attempts with the same numbers, and must be replaced.
         let select = format!(
             "SELECT run FROM attempts WHERE run = $1 AND run_uid = $2 AND started = CAST($3 AS {})",
             transaction.type_name(Time)
@@ -278,13 +282,39 @@ fn emit_rows(
         "parameters" => emit_parameter_rows(run.record, emit),
         "metrics" => emit_metric_rows(run, metrics, emit).map_err(SqlError::Rows),
         "files" => emit_file_rows(run, emit).map_err(SqlError::Rows),
-        _ => emit_node_rows(run, table, emit).map_err(SqlError::Rows),
+        "steps" => emit_step_rows(run, emit).map_err(SqlError::Rows),
+        "attempts" => emit_attempt_rows(run, emit).map_err(SqlError::Rows),
+        _ => unreachable!("{table} is not in TABLES"),
     }
 }
 
-fn emit_node_rows(run: &EndedRun<'_>, table: &str, emit: RowSink<'_>) -> Result<(), Error> {
+fn emit_step_rows(run: &EndedRun<'_>, emit: RowSink<'_>) -> Result<(), Error> {
     run.for_each_node(|node| {
-        for row in node_rows(run.record.run_id.as_str(), node, table) {
+        let row = vec![
+            text(run.record.run_id.as_str()),
+            text(&format_step_path(&node.path)),
+            text(display::node_status(node.status)),
+            text(&node.reason),
+            Some(node.attempts.len().to_string()),
+        ];
+        emit(row).map_err(write_error)
+    })
+}
+
+fn emit_attempt_rows(run: &EndedRun<'_>, emit: RowSink<'_>) -> Result<(), Error> {
+    run.for_each_node(|node| {
+        let step = format_step_path(&node.path);
+        for attempt in &node.attempts {
+            let row = vec![
+                text(run.record.run_id.as_str()),
+                text(&step),
+                Some(attempt.number.to_string()),
+                text(display::attempt_status(attempt.status)),
+                attempt.reason.map(display::exit_reason),
+                text(&attempt.worker),
+                (attempt.started_at.0 > 0).then(|| attempt.started_at.rfc3339()),
+                Some(seconds(attempt.duration.0 as i64)),
+            ];
             emit(row).map_err(write_error)?;
         }
         Ok(())
@@ -429,34 +459,6 @@ fn emit_file_rows(run: &EndedRun<'_>, emit: RowSink<'_>) -> Result<(), Error> {
             listed => listed,
         }
     })
-}
-
-/// The rows that a step has in one table.
-fn node_rows(run: &str, node: &NodeRecord, table: &str) -> Vec<Row> {
-    let step = format_step_path(&node.path);
-    let head = || vec![text(run), text(&step)];
-    let row = |values: Vec<Option<String>>| head().into_iter().chain(values).collect::<Row>();
-    match table {
-        "steps" => vec![row(vec![
-            text(display::node_status(node.status)),
-            text(&node.reason),
-            Some(node.attempts.len().to_string()),
-        ])],
-        "attempts" => {
-            let attempts = node.attempts.iter().map(|attempt| {
-                row(vec![
-                    Some(attempt.number.to_string()),
-                    text(display::attempt_status(attempt.status)),
-                    attempt.reason.map(display::exit_reason),
-                    text(&attempt.worker),
-                    (attempt.started_at.0 > 0).then(|| attempt.started_at.rfc3339()),
-                    Some(seconds(attempt.duration.0 as i64)),
-                ])
-            });
-            attempts.collect()
-        }
-        _ => Vec::new(),
-    }
 }
 
 /// Empty strings are NULL.

@@ -1,4 +1,8 @@
-//! Plugins that store the run log or the artifacts of an ended run.
+//! Hands the run log or the artifacts of an ended run to a plugin.
+//!
+//! A *plugin* is an external program that reads one JSON request (see [`crate::plugin`]). The
+//! request names local files, which the plugin must copy before it responds. Artifacts are sent in
+//! batches, with one call for each.
 
 use std::path;
 

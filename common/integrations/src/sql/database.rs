@@ -1,4 +1,7 @@
 //! The address of a database, and its comparison with an allow-list.
+//!
+//! A run can name a database to which its results are written. On a cluster that URL is untrusted,
+//! so it must match one that the operator has allowed with `--allow-url`.
 
 use std::path::PathBuf;
 

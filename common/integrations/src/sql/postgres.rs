@@ -1,4 +1,7 @@
-//! The Postgres backend.
+//! Implements [`SqlTransaction`] for Postgres, to write ended runs to a database server.
+//!
+//! The driver is asynchronous and its callers are not, so each transaction has its own runtime and
+//! connection.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -31,6 +34,7 @@ const STATEMENT_TIMEOUT: Duration = Duration::from_secs(20);
 /// The time limit of the whole write.
 const TOTAL_TIMEOUT: Duration = Duration::from_secs(600);
 
+/// Runs `body` in a transaction that holds an advisory lock, and commits if it succeeds.
 pub fn transact(config: &Config, body: TransactionBody<'_>) -> Result<(), SqlError> {
     let runtime = Builder::new_current_thread()
         .enable_all()

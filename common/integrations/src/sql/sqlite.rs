@@ -1,4 +1,4 @@
-//! The SQLite backend.
+//! Implements [`SqlTransaction`] for SQLite, to write ended runs to a database file.
 
 use std::path::Path;
 use std::time::Duration;
@@ -10,6 +10,7 @@ use super::{ColumnType, RowSource, SqlError, SqlTransaction, Table, TransactionB
 /// How long to wait for other writers.
 const BUSY_TIMEOUT: Duration = Duration::from_secs(60);
 
+/// Runs `body` in a transaction that holds the write lock, and commits if it succeeds.
 pub fn transact(path: &Path, body: TransactionBody<'_>) -> Result<(), SqlError> {
     open_and_transact(path, body).map_err(|error| match error {
         SqlError::Rows(_) => error,

@@ -10,7 +10,7 @@ use std::ops::Deref;
 use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{MutexGuard, PoisonError};
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use dagmar_common::error::Error;
 use dagmar_common::ids::Digest;
@@ -27,6 +27,14 @@ pub(super) struct CacheLimit {
     bytes_max: AtomicU64,
     /// Bytes added since the last scan.
     added_bytes: AtomicU64,
+}
+
+/// A blob that may be evicted. The order of the fields sorts the least recently used first.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct Candidate {
+    used_at: SystemTime,
+    size: u64,
+    blob: Digest,
 }
 
 /// How many bytes to evict.
@@ -172,22 +180,32 @@ impl BlobStore {
             }
             // Another thread may have evicted it.
             if let Ok(metadata) = fs::metadata(self.path(blob))
-                && let Ok(used) = metadata.modified()
+                && let Ok(used_at) = metadata.modified()
             {
                 total += metadata.len();
-                blobs.push((used, metadata.len(), blob));
+                blobs.push(Candidate {
+                    used_at,
+                    size: metadata.len(),
+                    blob,
+                });
             }
         }
 
         blobs.sort();
+
         let mut excess = match goal {
             Goal::FitInto(bytes_max) => total.saturating_sub(bytes_max),
             Goal::FreeAllOrNothing(bytes) if total < bytes => 0,
             Goal::Free(bytes) | Goal::FreeAllOrNothing(bytes) => bytes,
         };
-        for (used, size, blob) in blobs {
+        for Candidate {
+            used_at,
+            size,
+            blob,
+        } in blobs
+        {
             // The oldest blobs come first: once one is too young to evict, so are the rest.
-            if excess == 0 || used.elapsed().is_ok_and(|age| age < min_age) {
+            if excess == 0 || used_at.elapsed().is_ok_and(|age| age < min_age) {
                 break;
             }
             if self.evict_blob(blob)? {

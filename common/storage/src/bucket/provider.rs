@@ -1,4 +1,5 @@
-//! What differs between providers: URL schemes, clients, and the variables that configure them.
+//! Creates `object_store` clients for `s3://`, `gs://` and `az://` URLs, and provides the help
+//! texts that name each cloud provider's environment variables.
 
 use std::fmt;
 use std::sync::Arc;

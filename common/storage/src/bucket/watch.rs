@@ -59,24 +59,18 @@ impl WatchedPrefix {
             return ObjectUrl::parse(text).map(WatchedPrefix::Bucket);
         }
 
-        let is_plain = |path: &&Path| {
-            path.is_absolute() && path.components().all(|part| part != Component::ParentDir)
-        };
-        let path = text
-            .strip_prefix(FILE_SCHEME)
-            .map(Path::new)
-            .filter(is_plain);
-        path.map(|path| WatchedPrefix::Directory(path.components().collect()))
-            .ok_or_else(|| {
-                Error::new(
-                    Code::Usage,
-                    format!("invalid prefix {}", text.escape_debug()),
-                )
-                .with_help(
-                    "use s3://BUCKET/PREFIX, gs://BUCKET/PREFIX, az://CONTAINER/PREFIX, or \
-                 file:///DIRECTORY without `..`",
-                )
-            })
+        if let Some(path) = text.strip_prefix(FILE_SCHEME).map(Path::new)
+            && path.is_absolute()
+            && path.components().all(|part| part != Component::ParentDir)
+        {
+            return Ok(WatchedPrefix::Directory(path.components().collect()));
+        }
+
+        let message = format!("invalid prefix {}", text.escape_debug());
+        Err(Error::new(Code::Usage, message).with_help(
+            "use s3://BUCKET/PREFIX, gs://BUCKET/PREFIX, az://CONTAINER/PREFIX, or \
+             file:///DIRECTORY without `..`",
+        ))
     }
 
     /// How long an object must be unchanged to be complete. Unlike an object in a bucket, a file is

@@ -1,4 +1,5 @@
-//! Stored checkpoints: which one is current for a step, and how the others are freed (decision 0111).
+//! Stores checkpoints, the files from which the next attempt of a step continues. This module
+//! decides which one is current, and frees the others (decision 0111).
 //!
 //! A checkpoint is a tree whose blobs belong to one step: each file ends with the step's
 //! [`CheckpointSlot::tag`], and each path starts with it. No artifact shares such a blob, so it can
@@ -197,7 +198,8 @@ impl CheckpointSlot {
         Ok(unused)
     }
 
-    /// Checks blobs with their sizes side by side. One that cannot be checked is left out.
+    /// Returns the blobs that this slot [owns](Self::owns), given their sizes. The checks run in
+    /// parallel, and a blob that cannot be checked is left out.
     fn owned_among(&self, store: &dyn CheckpointStore, blobs: &[(Digest, u64)]) -> Vec<Digest> {
         thread::scope(|scope| {
             let mut checks = Vec::new();

@@ -242,6 +242,13 @@ fn walk_segment(
     }
 }
 
+fn open_segment(directory: &Path, number: u32) -> Result<File, LogSegmentError> {
+    File::open(segment_path(directory, number)).map_err(|error| match error.kind() {
+        io::ErrorKind::NotFound => LogSegmentError::Missing(number),
+        _ => LogSegmentError::Read(error),
+    })
+}
+
 /// Visits the chunks in `range`, which must start at a chunk. If the file ends before the range
 /// does, or either ends within a chunk, the error is `Torn`.
 fn walk(
@@ -250,13 +257,7 @@ fn walk(
     range: Range<u64>,
     visit: &mut dyn FnMut(Range<u64>, Fence, chunk::ChunkRecords<'_>),
 ) -> Result<(), LogSegmentError> {
-    let file = match File::open(segment_path(directory, number)) {
-        Ok(file) => file,
-        Err(error) if error.kind() == io::ErrorKind::NotFound => {
-            return Err(LogSegmentError::Missing(number));
-        }
-        Err(error) => return Err(LogSegmentError::Read(error)),
-    };
+    let file = open_segment(directory, number)?;
 
     // The buffer is no larger than the range, because a reader may visit thousands of attempts that
     // each wrote little.

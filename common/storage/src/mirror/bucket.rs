@@ -1,4 +1,7 @@
-//! Mirrors in a bucket. There are no locks, so writes are conditional on what was seen before.
+//! Stores mirrors in a bucket. A *mirror* is a plain copy of a run's files, and its *manifest*
+//! lists the contents that the run has written (see the parent module).
+//!
+//! A bucket has no locks, so each write is conditional on the version that was seen before.
 //!
 //! Each object has the hash of its content as metadata, which is lost when somebody overwrites it.
 //! So one HEAD request tells whether an object is still the one that a manifest lists.
@@ -83,7 +86,8 @@ impl BucketLocation {
         joined
     }
 
-    /// The path that a file gets in the folder of a run: its own, if a key can have that.
+    /// Returns the path that a file gets in the folder of a run. It equals `path`, unless that is
+    /// too long for an object key or has characters that a key cannot have.
     pub fn portable_path(&self, run_id: &str, uid: &str, path: &Path) -> PathBuf {
         let names = path.iter().map(|name| match name.to_str() {
             Some(text) if self.is_misread(text) => NameRules::FILE.mark(name.as_bytes()),
@@ -114,7 +118,7 @@ impl fmt::Display for BucketLocation {
     }
 }
 
-/// Its methods block; call them outside an async runtime.
+/// A [`MirrorStore`] in a bucket. Its methods block; call them outside an async runtime.
 pub struct MirrorBucket {
     location: BucketLocation,
     store: Arc<dyn ObjectStore>,
@@ -231,6 +235,7 @@ impl MirrorBucket {
             };
             self.store.put_opts(&key, payload.clone(), options)
         };
+
         let response = match put(expected.map_or(PutMode::Create, PutMode::Update)).await {
             // The user has set `AWS_CONDITIONAL_PUT=disabled` for a server without conditions.
             Err(StoreError::NotImplemented { .. }) => put(PutMode::Overwrite).await,
@@ -261,11 +266,24 @@ impl MirrorBucket {
             return Ok(());
         }
 
+        self.upload_in_parts(file, path, attributes, expected).await
+    }
+
+    /// Like [`Self::put`], as a multipart upload. After a failure, the upload is aborted.
+    async fn upload_in_parts(
+        &self,
+        file: &RefCell<ContentStream>,
+        path: &Path,
+        attributes: Attributes,
+        expected: Option<UpdateVersion>,
+    ) -> Result<(), Error> {
+        let size = file.borrow().size();
         let _turn = self.large_upload.lock().await;
         let write_error = |error| self.error("writing", &error);
         let key = self.key(path)?;
         let upload = self.store.put_multipart_opts(&key, attributes.into()).await;
         let mut upload = upload.map_err(write_error)?;
+
         let part_bytes = PART_BYTES.max(size.div_ceil(PARTS_MAX));
         let sent = async {
             self.send_parts(file, path, part_bytes, &mut *upload)
@@ -279,6 +297,7 @@ impl MirrorBucket {
         let Err(error) = sent.await else {
             return Ok(());
         };
+
         if abort(&mut *upload).await {
             return Err(error);
         }

@@ -1,4 +1,6 @@
-//! Mirrors in a directory. A lock keeps out other deliveries of the same run id.
+//! Stores mirrors in a directory. A *mirror* is a plain copy of a run's files, and its *manifest*
+//! lists the contents that the run has written (see the parent module). A file lock keeps out other
+//! writers for the same run ID.
 //!
 //! Files are prepared next to the manifests and then renamed, so a crash leaves nothing partial in
 //! a mirror. Links below the directory are not followed: a step may have made them.
@@ -50,6 +52,8 @@ impl MirrorDirectory {
         })
     }
 
+    /// Describes the entry at `path`. The default, which matches no content, stands for a special
+    /// file or for a parent that is not a real directory.
     fn find(&self, path: &Path) -> io::Result<FoundEntry> {
         let mut location = self.root.clone();
         for name in path.parent().into_iter().flatten() {
@@ -223,6 +227,7 @@ fn lock(path: &Path) -> Result<File, Error> {
     }
 }
 
+/// Creates the file, link or directory of `write` at the temporary path `staged`.
 fn stage(write: &MirrorWrite<'_>, staged: &Path) -> Result<(), Error> {
     let to_error = |error| Error::storage("write", staged, &error);
     if let MirrorEntry::Link(target) = write.entry {

@@ -1,4 +1,8 @@
-//! The manifest of a mirror. It is JSON, so that readers of a mirror can check that it is complete.
+//! Reads and writes the manifest of a *mirror*, a plain copy of a run's files.
+//!
+//! The manifest names the run that owns the mirror, and lists the hash of each file that the run
+//! has written. An update uses it to tell its own files from those of others. It is stored as JSON,
+//! so that other tools can check that a mirror is complete.
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;

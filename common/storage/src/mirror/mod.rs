@@ -42,7 +42,7 @@ const MANIFESTS_DIR: &str = ".dagmar-copies";
 const FILES_PER_WRITE: usize = 64;
 /// A batch ends early once its temporary files have this size.
 const STAGED_BYTES_PER_WRITE: u64 = 64 << 20;
-/// How often an update starts if it meets other writers.
+/// How many times an update is attempted if it conflicts with other writers.
 const ATTEMPTS_MAX: u32 = 3;
 
 /// What belongs at a path of a mirror.
@@ -309,7 +309,7 @@ struct Plan<'a> {
 }
 
 impl<'a> Update<'a> {
-    /// Returns the paths that are blocked.
+    /// Carries out the update. Returns the paths at which somebody else's file is in the way.
     fn run(mut self) -> Result<Vec<PathBuf>, Error> {
         let has_missed_generation = self.mirror.generation - self.manifest.generation > 1;
         self.manifest.generation = self.mirror.generation;
@@ -437,7 +437,7 @@ impl<'a> Update<'a> {
             }
             // A write that met another writer may still have stored a part of the batch.
             if self.store.has_manifest_changed(&self.place.manifest)? {
-                self.take_back(&batch)?;
+                self.remove_stray_files(&batch)?;
                 return Err(other_writer_error(&self.place.name));
             }
             written?;
@@ -448,7 +448,7 @@ impl<'a> Update<'a> {
     /// Removes the files of `batch` that the current manifest does not list. A former leader may
     /// still be writing an old generation after the new leader has removed that generation's files.
     /// No later update would remove them, because they would look like somebody else's files.
-    fn take_back(&mut self, batch: &[MirrorWrite<'_>]) -> Result<(), Error> {
+    fn remove_stray_files(&mut self, batch: &[MirrorWrite<'_>]) -> Result<(), Error> {
         let Some(current) = Manifest::read(self.store, &self.place.manifest)? else {
             return Ok(());
         };

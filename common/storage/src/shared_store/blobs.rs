@@ -1,7 +1,11 @@
-//! The blobs of a shared store: single requests for [`crate::transfer`], and queries about many.
+//! Reads, writes and lists the blobs of a shared store. A *blob* is content named by its hash.
 //!
-//! An ordinary blob is the object `blobs/XX/HASH`, where `XX` is the start of its hash. A large
-//! file has a list of chunks instead. If a hash has both, the ordinary blob counts.
+//! An *ordinary* blob is the object `blobs/XX/HASH`, where `XX` is the start of its hash. A large
+//! file is stored as a list of chunks instead, each of which is an ordinary blob. If a hash has
+//! both forms, the ordinary blob is used.
+//!
+//! [`crate::transfer`] does the chunking and the retries, and makes its requests through the
+//! [`BlobTransport`] that is implemented here.
 
 use std::collections::HashMap;
 use std::ops::Range;
@@ -51,10 +55,10 @@ impl SharedStore {
     /// The blobs that are not stored as one object.
     pub async fn missing_whole(&self, blobs: &[Digest]) -> Result<Vec<Digest>, Error> {
         let check = |blob| async move { Ok(self.size_of(blob).await?.is_none().then_some(blob)) };
-        select(blobs, check).await
+        filter_map_concurrent(blobs, check).await
     }
 
-    /// The size of each of these blobs that can be fetched. For a large file, that of the whole.
+    /// Returns the size of each blob that can be fetched, and omits the others.
     pub async fn sizes(&self, blobs: &[Digest]) -> Result<Vec<(Digest, u64)>, Error> {
         let turn = &tokio::sync::Mutex::new(());
         let measure = |blob| async move {
@@ -64,7 +68,7 @@ impl SharedStore {
             let size = self.size_of_chunked(blob, turn).await?;
             Ok(size.map(|size| (blob, size)))
         };
-        select(blobs, measure).await
+        filter_map_concurrent(blobs, measure).await
     }
 
     /// Downloads a part of a blob, which cannot be verified.
@@ -76,6 +80,8 @@ impl SharedStore {
         if let Some(part) = retry(|| self.range_if_exists(blob, range.clone())).await? {
             return Ok(part.into());
         }
+
+        // There is no ordinary blob, so read from the chunks that overlap the range.
         let list = self.chunk_list(blob).await?;
         let list = list.ok_or_else(|| self.not_found(blob))?;
         if range.end > list.size() {
@@ -140,7 +146,8 @@ impl SharedStore {
         Ok(listed)
     }
 
-    /// The extensions of a request that [`retry`] repeats, so that the client need not.
+    /// Returns the HTTP extensions for a request that [`retry`] repeats. Unless the store is
+    /// configured as patient, they turn off the retries of `object_store` itself.
     pub(super) fn transfer_extensions(&self) -> http::Extensions {
         let mut extensions = http::Extensions::new();
         if !self.is_patient {
@@ -255,7 +262,7 @@ impl BlobTransport for SharedStore {
             let is_absent = self.size_of(sized.blob).await? != Some(sized.size);
             Ok(is_absent.then_some(sized.blob))
         };
-        select(blobs, check).await
+        filter_map_concurrent(blobs, check).await
     }
 
     async fn put(&self, blob: Digest, bytes: Bytes) -> Result<(), Error> {
@@ -339,7 +346,10 @@ pub(super) fn confirms(response: &PutResult, hash: Digest, bytes: &[u8]) -> bool
 }
 
 /// Checks several items at a time, and collects the results that are not None.
-async fn select<I: Copy, T, F>(items: &[I], check: impl Fn(I) -> F) -> Result<Vec<T>, Error>
+async fn filter_map_concurrent<I: Copy, T, F>(
+    items: &[I],
+    check: impl Fn(I) -> F,
+) -> Result<Vec<T>, Error>
 where
     F: Future<Output = Result<Option<T>, Error>>,
 {

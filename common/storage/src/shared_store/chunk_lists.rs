@@ -1,4 +1,5 @@
-//! The lists of chunks of a shared store, at `chunk-lists/XX/HASH`.
+//! Stores and loads chunk lists. A large file is kept as separate chunks, and the object
+//! `chunk-lists/XX/HASH` lists them under the hash of the whole file.
 //!
 //! Anybody who may upload can claim any list for any hash. The first list is accepted unread, since
 //! readers verify the whole file anyway. It is replaced only by a list that has been verified. So a
@@ -29,7 +30,7 @@ const REPEATED_CHUNKS_MAX: usize = 4_096;
 
 /// This process loads one long list at a time, since each can have 32 MiB. Callers that read many
 /// lists must drop each one before they wait for anything else.
-static LONG_LIST_TURN: Mutex<()> = Mutex::const_new(());
+static LONG_LIST_LOCK: Mutex<()> = Mutex::const_new(());
 
 impl SharedStore {
     /// The list of a large file. Fails with [`Code::Damaged`] if it is malformed.
@@ -120,13 +121,15 @@ impl SharedStore {
             return Err(Error::new(Code::Damaged, message));
         }
         let _turn = if object.meta.size > SHORT_LIST_BYTES_MAX {
-            Some(LONG_LIST_TURN.lock().await)
+            Some(LONG_LIST_LOCK.lock().await)
         } else {
             None
         };
         ChunkList::from_bytes(file, &self.body_of(object).await?)
     }
 
+    /// Stores a list. If the store has a different one for the file, the new list is verified
+    /// first.
     pub(super) async fn store_chunk_list(&self, list: &ChunkList) -> Result<(), Error> {
         // Reading first also protects a true list on a server that ignores conditions.
         match self.request_chunk_list(list.file()).await {

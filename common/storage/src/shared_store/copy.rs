@@ -1,4 +1,7 @@
 //! Copies a whole store to another location, for an upgrade that keeps the original (decision 0165).
+//!
+//! An interrupted copy can be repeated: it skips the blobs that have already arrived. A *blob* is
+//! an object that is named by the hash of its content.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -15,14 +18,17 @@ use crate::transfer::for_each_concurrent;
 
 const CONCURRENT_OBJECTS: usize = 16;
 const PART_BYTES: u64 = 8 << 20;
-/// The limit of S3.
+/// S3 allows at most this many parts in one multipart upload.
 const PARTS_MAX: u64 = 10_000;
+/// The name of a temporary object. If it is written to one store and appears in another, the two
+/// stores overlap.
 const OVERLAP_PROBE: &str = "dagmar-copy-probe";
 
 /// The objects, by their keys below the root of the store.
 type Listing = BTreeMap<Key, ObjectMeta>;
 
-/// Only the name of a blob tells its content. Any other object may have been rewritten since.
+/// Whether an earlier, interrupted copy has already transferred this object. Only blobs are
+/// skipped, because their content never changes. Any other object may have been rewritten since.
 fn is_copied(key: &Key, object: &ObjectMeta, copied: &Listing) -> bool {
     let name: &str = key.as_ref();
     let parts: Vec<&str> = name.split('/').collect();
@@ -73,7 +79,8 @@ impl SharedStore {
         Ok(())
     }
 
-    /// Different URLs can lead to one location, so only a probe tells whether two stores overlap.
+    /// Lists this store, and fails if `other` lies inside it. Comparing the URLs would not be
+    /// enough, because different URLs can lead to one location.
     async fn list_unless_it_contains(&self, other: &SharedStore) -> Result<Listing, Error> {
         other.put_marker(OVERLAP_PROBE).await?;
         let objects = self.list_all().await;

@@ -88,7 +88,8 @@ pub struct Trace {
     pub charge: Charge,
 }
 
-/// The items of a map store their common inputs once, such as a library's files.
+/// The inputs that the items of a map have in common, such as a library's files. They are stored
+/// once, and not in each trace.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct SharedInputs {
     /// Sorted by path.

@@ -1,4 +1,7 @@
-//! Paths and names in traces. They need not be UTF-8.
+//! The paths and directory entries in a *trace*, the record of the files that a step read and
+//! wrote.
+//!
+//! They are stored as bytes, because Unix paths need not be UTF-8.
 
 use std::cmp::Ordering;
 use std::ffi::OsStr;
@@ -29,7 +32,8 @@ pub struct TracedPath(Vec<u8>);
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Decode)]
 pub struct EntryName(Vec<u8>);
 
-/// A listing tells a step the type of each entry, so `find -type f` never looks at the files.
+/// The type of a directory entry. It is part of a listing, because a command such as `find -type f`
+/// depends on it without ever looking at the files.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum EntryType {
     File,

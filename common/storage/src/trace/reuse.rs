@@ -1,4 +1,5 @@
-//! Whether a result fits the paths that its step has changed (decision 0135).
+//! Decides whether a cached result can be reused, given the current state of the paths that its
+//! step wrote (decision 0135). The step's [`Trace`] records what it read and wrote.
 //!
 //! A step often looks at a path before it writes there: it tests whether a model exists, lists a
 //! directory to choose the next version, or reads a table to add rows. What it learned is a
@@ -50,9 +51,9 @@ pub struct ReuseSite<'a> {
 /// The paths that are as a result left them, and no longer as its step found them.
 #[derive(Debug, Default)]
 pub struct OwnFiles<'a> {
-    /// If there are any, the step is up to date.
+    /// The files that the step has updated. If there are any, the step is up to date.
     pub updated: Vec<&'a TracedPath>,
-    /// One of them is a file or a link that the step has tested, but not updated.
+    /// Whether the paths include a file or a link that the step looked up, but did not update.
     has_tested_file: bool,
     directories: BTreeSet<&'a TracedPath>,
 }
@@ -91,8 +92,10 @@ impl Trace {
 }
 
 impl<'a> OwnFiles<'a> {
-    /// Checks the preconditions of a trace. The caller compares its inputs, and in place leaves out
-    /// those that the step [has updated](Trace::has_updated).
+    /// Checks the preconditions of a trace.
+    ///
+    /// The caller compares the trace's inputs. For a run in the working tree, it must leave out the
+    /// files that the step [has updated](Trace::has_updated), because they are checked here.
     pub fn check(trace: &'a Trace, site: ReuseSite<'_>) -> Result<OwnFiles<'a>, Conflict> {
         let mut own = OwnFiles::default();
         for Precondition { path, found } in &trace.preconditions {

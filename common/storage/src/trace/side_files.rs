@@ -1,5 +1,8 @@
-//! What a trace says about *side files*: logs, tracking databases and the like, which are neither
+//! Describes the *side files* of a step: logs, tracking databases and the like, which are neither
 //! inputs nor outputs (decision 0138).
+//!
+//! The cache reuses a result if the files in the step's *trace*, the record of what it read and
+//! wrote, are unchanged. A side file that changes in every run would prevent that.
 //!
 //! [`IgnoredFiles`] are those that the user has named in `cache: {ignore: [...]}`. [`Clues`] point
 //! to others that the user may want to name.
@@ -11,7 +14,7 @@ use dagmar_common::limits::IGNORED_PATHS_MAX;
 
 use super::{EntryName, FileState, FileView, TracedPath};
 
-/// What was left out of a trace.
+/// The ignore patterns of a step, and examples of the files that they kept out of its trace.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct IgnoredFiles {
     /// The patterns as the pipeline has them.
@@ -53,7 +56,7 @@ pub struct ChangedFile {
     pub was_read: bool,
     /// How much the file holds after the step, in rows or bytes. None if that cannot be told.
     pub amount: Option<u64>,
-    /// It holds more than after the last execution, although the step's inputs are the same.
+    /// Whether the file has grown since the last execution, although the inputs are the same.
     pub accumulates: bool,
     pub is_declared_output: bool,
 }
@@ -87,9 +90,9 @@ pub struct VaryingEntry {
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct ChangedVariable {
     pub name: String,
-    /// It had also changed before the last execution.
+    /// Whether the value had also changed before the last execution.
     pub keeps_changing: bool,
-    /// The result has changed too, or the step's code contains the name.
+    /// Whether the result has changed too, or the step's code contains the variable's name.
     pub may_be_input: bool,
 }
 

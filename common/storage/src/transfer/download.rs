@@ -1,6 +1,8 @@
-//! Downloads: everything is checked against its hash. For a large file, that is the hash of the
-//! whole, because its list of chunks may be forged. So the chunks that go to a file need no check of
-//! their own, unless the whole turns out to be wrong.
+//! Downloads blobs from a store, and checks each against its hash.
+//!
+//! A large file is checked against the hash of the whole, because its list of chunks may be forged.
+//! Its chunks therefore need no check of their own when they are written to a file, unless the
+//! whole turns out to be wrong.
 //!
 //! An *ordinary* blob is stored as one object: a small file, or one chunk of a large file. A
 //! *piece* is what one request fetches of a large file: a chunk, or a byte range if the file has no
@@ -158,7 +160,8 @@ pub async fn get_verified(from: &impl BlobTransport, blob: Digest) -> Result<Sto
     Err(give_up(from, blob, &wrong_hashes).await)
 }
 
-/// The error for an object of which every download had a wrong hash.
+/// Returns the error for an object of which every download had a wrong hash. If the object itself
+/// is corrupt, it is deleted, so that an upload can replace it.
 pub(super) async fn give_up(
     from: &impl BlobTransport,
     blob: Digest,
@@ -202,7 +205,16 @@ async fn find(from: &impl BlobTransport, blob: Digest) -> Result<Found, Error> {
     })
 }
 
-enum Piece {
+/// One pass over the pieces of a large file.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Pass {
+    /// Downloads all pieces, without hashing each one.
+    First,
+    /// Follows a wrong hash of the whole. Verifies each chunk, and keeps those that are intact.
+    Repair,
+}
+
+enum PieceOutcome {
     /// The piece with this index is in the file.
     Written(usize),
     Corrupt(Error),
@@ -235,14 +247,18 @@ impl LargeFile {
         let mut wrong_hashes = BTreeSet::new();
         for _ in 0..ATTEMPTS_MAX {
             let (on_written, written) = mpsc::unbounded_channel();
-            let is_repair = !wrong_hashes.is_empty();
-            let writing = self.write_pieces(from, &file, path, is_repair, on_written);
+            let pass = if wrong_hashes.is_empty() {
+                Pass::First
+            } else {
+                Pass::Repair
+            };
+            let writing = self.write_pieces(from, &file, path, pass, on_written);
             let ((), hash) = try_join(writing, self.hash_pieces(&file, path, written)).await?;
             if hash == self.blob {
                 return Ok(());
             }
             // Each chunk has matched its own hash, so another attempt would end the same way.
-            if is_repair && self.list.is_some() {
+            if pass == Pass::Repair && self.list.is_some() {
                 return Err(self.mismatch());
             }
             wrong_hashes.insert(hash);
@@ -250,35 +266,35 @@ impl LargeFile {
         Err(give_up(from, self.blob, &wrong_hashes).await)
     }
 
-    /// Writes the pieces in the order of their arrival, and reports the index of each. A repair
-    /// verifies each chunk, and keeps those that are intact in the file.
+    /// Writes the pieces in the order of their arrival, and reports the index of each.
     async fn write_pieces(
         &self,
         from: &impl BlobTransport,
         file: &Arc<File>,
         path: &Path,
-        is_repair: bool,
+        pass: Pass,
         on_written: mpsc::UnboundedSender<usize>,
     ) -> Result<(), Error> {
         let indexes = Vec::from_iter(0..chunk_count(self.size));
         let write = |index| async move {
             let _request = REQUESTS.acquire().await;
-            if is_repair && self.has_intact_chunk(file, index).await? {
-                return Ok(Piece::Written(index));
+            if pass == Pass::Repair && self.has_intact_chunk(file, index).await? {
+                return Ok(PieceOutcome::Written(index));
             }
-            let piece = if is_repair {
-                self.piece(from, index).await
-            } else {
-                self.unverified_piece(from, index).await
+            let piece = match pass {
+                Pass::First => self.unverified_piece(from, index).await,
+                Pass::Repair => self.piece(from, index).await,
             };
             let bytes = match piece {
                 Ok(bytes) => bytes,
-                Err(error) if error.code == Code::Damaged => return Ok(Piece::Corrupt(error)),
+                Err(error) if error.code == Code::Damaged => {
+                    return Ok(PieceOutcome::Corrupt(error));
+                }
                 Err(error) => return Err(error),
             };
             let offset = chunk_range(self.size, index).start;
             write_at(file.clone(), path, bytes, offset).await?;
-            Ok(Piece::Written(index))
+            Ok(PieceOutcome::Written(index))
         };
 
         // Continue after a corrupt chunk, so that the other corrupt ones are deleted too. The
@@ -287,18 +303,19 @@ impl LargeFile {
         let mut unverified = Vec::new();
         let result = for_each_concurrent(CONCURRENT_REQUESTS, &indexes, write, |piece| {
             match piece {
-                Piece::Written(index) => {
+                PieceOutcome::Written(index) => {
                     // If the receiver has failed, it reports its own error.
                     let _ = on_written.send(index);
-                    if !is_repair && self.list.is_some() {
+                    if pass == Pass::First && self.list.is_some() {
                         unverified.push(index);
                     }
                 }
-                Piece::Corrupt(error) => corruption = Some(error),
+                PieceOutcome::Corrupt(error) => corruption = Some(error),
             }
             Ok(())
         })
         .await;
+
         let Some(error) = corruption else {
             return result;
         };
@@ -336,7 +353,8 @@ impl LargeFile {
         Ok(hash.digest())
     }
 
-    /// This takes nothing from [`REQUESTS`], or a caller that stops reading would block all others.
+    /// Streams the pieces in order. This takes no permit from [`REQUESTS`], because a caller that
+    /// stops reading would then block all other downloads.
     fn stream<T: BlobTransport>(self, from: &T) -> BoxStream<'_, Result<Bytes, Error>> {
         let count = chunk_count(self.size);
         let file = self.clone();

@@ -1,4 +1,4 @@
-//! Decides how many bytes may be on their way to a store.
+//! Limits how many bytes of uploads are in flight on the *link* from this host to a store.
 //!
 //! Whatever is in flight when a store fails has to be sent again. So a slow link, which gains
 //! nothing from many requests, gets few. And after a failure, nothing large is sent until the store
@@ -65,7 +65,7 @@ impl LinkHealth {
     }
 }
 
-/// The room of one request on a link, until it is dropped.
+/// A request's share of the link's capacity. Dropping it releases the share.
 pub(super) struct InFlight<'a> {
     link: &'a LinkHealth,
     bytes: u64,
@@ -73,7 +73,7 @@ pub(super) struct InFlight<'a> {
 
 impl InFlight<'_> {
     pub(super) fn record_duration(&self, duration: Duration) {
-        // A short request is quick even on a slow link, so only its slowness says something.
+        // A small request is quick even on a slow link, so it is recorded only if it was slow.
         if self.bytes >= CHUNK_BYTES || duration > SLOW_REQUEST {
             let state = &self.link.state;
             state.send_modify(|state| state.last_duration = Some(duration));

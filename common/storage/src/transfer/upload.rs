@@ -1,4 +1,4 @@
-//! Uploads: only what the store lacks is sent, and a large file's list follows its chunks.
+//! Uploads the blobs that a store lacks. A large file is sent as chunks, followed by their list.
 //!
 //! Bytes are read just before they are sent, and checked against their hash. So a waiting upload
 //! holds no memory, and a file that changes cannot be stored under a wrong name. A blob of a
@@ -151,12 +151,15 @@ async fn send(
         return retry(|| to.put_list(&list)).await;
     }
 
-    let must_hash_file = !source.is_known_intact();
-    let mut list = send_chunks(to, source, sized, must_hash_file).await?;
-    if !must_hash_file && !source.is_known_intact() {
+    let check = if source.is_known_intact() {
+        FileCheck::Skip
+    } else {
+        FileCheck::Hash
+    };
+    let mut list = send_chunks(to, source, sized, check).await?;
+    if check == FileCheck::Skip && !source.is_known_intact() {
         // The file was touched during the upload, so the chunks may belong to other content.
-        let must_hash_file = true;
-        list = send_chunks(to, source, sized, must_hash_file).await?;
+        list = send_chunks(to, source, sized, FileCheck::Hash).await?;
     }
     memo.save(&list);
     retry(|| to.put_list(&list)).await
@@ -180,6 +183,13 @@ async fn send_listed_chunks(
     Ok(())
 }
 
+/// Whether a large file is checked against its hash while its chunks are sent.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum FileCheck {
+    Hash,
+    Skip,
+}
+
 /// Chunks of a file, each with an offset at which it occurs.
 type ChunkOffsets = BTreeMap<SizedBlob, u64>;
 
@@ -188,17 +198,18 @@ async fn send_chunks(
     to: &impl BlobTransport,
     source: &Source<'_>,
     sized: SizedBlob,
-    must_hash_file: bool,
+    check: FileCheck,
 ) -> Result<ChunkList, Error> {
     let SizedBlob { blob, size } = sized;
     if chunk_count(size) > CHUNKS_MAX {
         let message = format!("a file of {size} bytes is larger than the limit of 4 TiB");
         return Err(Error::new(Code::BadProject, message).with_help("split the file"));
     }
+
     let mut chunker = Chunker {
         source,
         size,
-        hash: must_hash_file.then(FileHash::default),
+        hash: (check == FileCheck::Hash).then(FileHash::default),
         chunks: Vec::new(),
     };
     let mut batch = chunker.next_batch().await?;
@@ -248,6 +259,7 @@ async fn send_ordinary(
             to.put(Digest::of(b""), Bytes::new()).await?;
             to.health().set_failing(false);
         }
+
         let bytes = source.read(offset..offset + sized.size).await?;
         if !source.is_known_intact() && hash_of(bytes.clone()).await? != sized.blob {
             return Err(source.mismatch(sized.blob));
@@ -276,7 +288,7 @@ struct Chunker<'a> {
 }
 
 impl Chunker<'_> {
-    /// The result is empty at the end of the file.
+    /// Hashes the next chunks. The result is empty at the end of the file.
     async fn next_batch(&mut self) -> Result<ChunkOffsets, Error> {
         let mut batch = ChunkOffsets::new();
         for index in (self.chunks.len()..chunk_count(self.size)).take(BATCH_CHUNKS) {
@@ -295,11 +307,13 @@ impl Chunker<'_> {
     }
 }
 
+/// Where the bytes of an upload are read from.
 enum Source<'a> {
     Memory(Bytes),
     /// A user's file, with its path for messages.
     Open(Arc<File>, &'a Path),
-    /// It is opened for each read, so that waiting uploads hold no file descriptors.
+    /// A blob of a local store. It is opened for each read, so that waiting uploads hold no file
+    /// descriptors.
     LocalBlob {
         path: &'a Path,
         store: &'a BlobStore,

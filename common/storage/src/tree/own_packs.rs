@@ -12,7 +12,7 @@ use std::sync::{LazyLock, Mutex, MutexGuard, PoisonError};
 use dagmar_common::data::{FileContent, FileLocation};
 use dagmar_common::ids::Digest;
 
-/// At this many files, which take about 5 MB, all are forgotten.
+/// The table is cleared when it would exceed this many files, which take about 5 MB.
 const FILES_MAX: usize = 100_000;
 
 static OWN_PACKS: LazyLock<Mutex<OwnPacks>> = LazyLock::new(Mutex::default);
@@ -20,7 +20,7 @@ static OWN_PACKS: LazyLock<Mutex<OwnPacks>> = LazyLock::new(Mutex::default);
 #[derive(Default)]
 struct OwnPacks {
     by_hash: HashMap<Digest, Box<[PackedFile]>>,
-    files: usize,
+    file_count: usize,
 }
 
 pub(super) struct PackedFile {
@@ -34,14 +34,15 @@ fn own_packs() -> MutexGuard<'static, OwnPacks> {
     OWN_PACKS.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// `files` are in the order of their offsets, and were hashed from the same bytes as the pack.
+/// Records the contents of a pack that this process has built. `files` must be sorted by offset,
+/// and must have been hashed from the same bytes as the pack.
 pub(super) fn remember(pack: Digest, mut files: Vec<PackedFile>) {
     files.truncate(FILES_MAX);
     let mut packs = own_packs();
-    if packs.files + files.len() > FILES_MAX {
+    if packs.file_count + files.len() > FILES_MAX {
         *packs = OwnPacks::default();
     }
-    packs.files += files.len();
+    packs.file_count += files.len();
     packs.by_hash.insert(pack, files.into());
 }
 

@@ -107,7 +107,7 @@ impl LocalInput {
     ) -> Result<(), Error> {
         let mut files: Vec<_> = inputs.filter(|input| input.listing.is_none()).collect();
         for file in &mut files {
-            let (_, _, stamp) = open(&file.path).map_err(read_error(&file.path))?;
+            let StampedFile { stamp, .. } = open(&file.path).map_err(read_error(&file.path))?;
             file.stored_hash = file.memo.load().hash(stamp);
         }
         let remembered: Vec<Digest> = files.iter().filter_map(|file| file.stored_hash).collect();
@@ -138,7 +138,11 @@ impl LocalInput {
     }
 
     fn store_file(&self, sink: &mut dyn BlobSink, meter: &Meter<'_>) -> Result<FileContent, Error> {
-        let (file, metadata, stamp) = open(&self.path).map_err(read_error(&self.path))?;
+        let StampedFile {
+            file,
+            metadata,
+            stamp,
+        } = open(&self.path).map_err(read_error(&self.path))?;
         let size = metadata.len();
         meter.add_work(size);
         let (hash, size) = match self.memo.load().hash(stamp) {
@@ -194,7 +198,7 @@ impl LocalInput {
             }
 
             let location = self.path.join(&path);
-            let (file, _, stamp) = open(&location).map_err(read_error(&location))?;
+            let StampedFile { file, stamp, .. } = open(&location).map_err(read_error(&location))?;
             let hash = writer.add_file(path.into(), file)?;
 
             // Remember a large file at once, so that an interrupted upload need not hash it again.
@@ -346,13 +350,23 @@ impl BlobSink for MeteredSink<'_> {
     }
 }
 
-/// Opens a file, with the stamp under which its content may be remembered.
-fn open(path: &Path) -> io::Result<(File, Metadata, FileStamp)> {
+struct StampedFile {
+    file: File,
+    metadata: Metadata,
+    /// The stamp under which the memo may remember the content.
+    stamp: FileStamp,
+}
+
+fn open(path: &Path) -> io::Result<StampedFile> {
     let now = SystemTime::now();
     let file = regular_file::open(path)?;
     let metadata = file.metadata()?;
     let stamp = FileStamp::of(&metadata).if_settled(now);
-    Ok((file, metadata, stamp))
+    Ok(StampedFile {
+        file,
+        metadata,
+        stamp,
+    })
 }
 
 fn is_executable(metadata: &Metadata) -> bool {

@@ -1,4 +1,5 @@
-//! Removes bytecode that would make Python run other code than the snapshot has.
+//! Removes stale `.pyc` files before a local run, so that Python executes the sources that the
+//! run's snapshot records.
 //!
 //! Python trusts bytecode that names the size of its source and the second of its mtime. It misses
 //! an edit within that second, as when a script changes a constant between two short runs.
@@ -13,7 +14,8 @@ use dagmar_storage::regular_file;
 
 use crate::project_files::source_of_bytecode;
 
-/// `files` are relative to `root`, and sorted.
+/// Removes the stale bytecode of the project's `files`, which must be relative to `root` and
+/// sorted.
 pub(super) fn remove(root: &Path, files: &[(PathBuf, Metadata)]) {
     let directories: BTreeSet<&Path> = files
         .iter()

@@ -1,4 +1,9 @@
-//! The worker's end of a stream: rebuilds trials from their entries and from earlier definitions.
+//! Decodes the messages with which the leader tells a worker to start trials (attempts of steps).
+//!
+//! The trials of a map share their task and most of their *scope*, the parameter values that they
+//! see. The encoder therefore defines each task and scope once, in a numbered *slot*, and later
+//! trials refer to that number. It also splits long tasks and values into *parts*, which arrive
+//! before the entry that they belong to.
 
 use std::mem::take;
 use std::sync::Arc;
@@ -22,16 +27,23 @@ use crate::v1::start_entry::Entry;
 /// A stream may define this many slots of each kind.
 const SLOTS_MAX: usize = 1_024;
 
-/// What one stream has defined, by slot, and what has arrived of an unfinished batch.
+/// The receiving end of one stream. It keeps the slots, and the unfinished batch of trials.
 #[derive(Default)]
 pub struct StartDecoder {
-    tasks: Vec<(Arc<Task>, Arc<ParameterKinds>)>,
+    tasks: Vec<DefinedTask>,
     scopes: Vec<Arc<Scope>>,
     /// The parts of the next task or value.
     parts: Vec<u8>,
     /// The values of the next scope or trial.
     values: ValueView,
     batch: Vec<StartTrial>,
+}
+
+#[derive(Clone)]
+struct DefinedTask {
+    task: Arc<Task>,
+    /// The declared parameter types of the task's graph.
+    kinds: Arc<ParameterKinds>,
 }
 
 impl StartDecoder {
@@ -78,11 +90,11 @@ impl StartDecoder {
         let task = decode_task(&definition.task).map_err(|_| MalformedMessage("task"))?;
         let kinds = decode_kinds(&definition.declared_types)
             .map_err(|_| MalformedMessage("declared types"))?;
-        define_slot(
-            &mut self.tasks,
-            definition.slot,
-            (Arc::new(task), Arc::new(kinds)),
-        )
+        let defined = DefinedTask {
+            task: Arc::new(task),
+            kinds: Arc::new(kinds),
+        };
+        define_slot(&mut self.tasks, definition.slot, defined)
     }
 
     fn add_value(&mut self, mut value: v1::NamedValue, rank: Rank) -> Result<(), MalformedMessage> {
@@ -98,20 +110,13 @@ impl StartDecoder {
     }
 
     fn decode_trial(&mut self, trial: v1::StartTrial) -> Result<StartTrial, MalformedMessage> {
-        let (task, kinds) = self
+        let DefinedTask { task, kinds } = self
             .tasks
             .get(trial.task as usize)
             .ok_or(MalformedMessage("task slot"))?
             .clone();
-        if trial.items.len() != trial.lists.len() {
-            return Err(MalformedMessage("map names"));
-        }
+        let maps = decode_map_names(&trial.lists, &trial.items)?;
 
-        let names = trial.lists.into_iter().zip(trial.items);
-        let maps = names.map(|(lists, items)| MapNames {
-            lists: split_names(&lists),
-            items: split_names(&items),
-        });
         Ok(StartTrial {
             fence: Fence(trial.fence),
             name: TrialName {
@@ -127,7 +132,7 @@ impl StartDecoder {
                 node: NodeNo(trial.node),
                 attempt: trial.attempt,
                 indices: trial.indices.into(),
-                maps: maps.collect(),
+                maps,
                 granted: LogIndex(trial.grant_index),
                 call_identity: optional_digest(&trial.call_identity)?,
                 is_in_stream: trial.is_in_stream,
@@ -153,12 +158,7 @@ impl StartDecoder {
             start_spacing: trial.start_spacing_micros.map(Span),
             outdated_checkpoint: optional_digest(&trial.outdated_checkpoint)?,
             build_inputs: optional_digest(&trial.build_inputs)?,
-            reuse: match v1::Reuse::try_from(trial.reuse) {
-                Ok(v1::Reuse::Unspecified) => Reuse::Cache,
-                Ok(v1::Reuse::OwnResult) => Reuse::OwnResult,
-                // For an unknown mode, running the step is safer than reusing a result.
-                Ok(v1::Reuse::Nothing) | Err(_) => Reuse::Nothing,
-            },
+            reuse: decode_reuse(trial.reuse),
             preceding_steps: trial.preceding_steps.map(|preceding| {
                 let state = preceding.state.into();
                 let failures = preceding.failures_json.into();
@@ -187,6 +187,30 @@ impl StartDecoder {
         let overlay = take(&mut self.values);
         Ok(Scope { overlay, base })
     }
+}
+
+fn decode_reuse(mode: i32) -> Reuse {
+    match v1::Reuse::try_from(mode) {
+        Ok(v1::Reuse::Unspecified) => Reuse::Cache,
+        Ok(v1::Reuse::OwnResult) => Reuse::OwnResult,
+        // For an unknown mode, running the step is safer than reusing a result.
+        Ok(v1::Reuse::Nothing) | Err(_) => Reuse::Nothing,
+    }
+}
+
+/// Pairs up `lists` and `items`, which have one element for each map around the trial.
+fn decode_map_names(
+    lists: &[String],
+    items: &[String],
+) -> Result<Arc<[MapNames]>, MalformedMessage> {
+    if items.len() != lists.len() {
+        return Err(MalformedMessage("map names"));
+    }
+    let maps = lists.iter().zip(items).map(|(lists, items)| MapNames {
+        lists: split_names(lists),
+        items: split_names(items),
+    });
+    Ok(maps.collect())
 }
 
 fn split_names(names: &str) -> Vec<Arc<str>> {

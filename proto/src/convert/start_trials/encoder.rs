@@ -1,7 +1,11 @@
-//! The leader's end of a stream: turns a batch of trials into a series of small messages.
+//! Encodes a batch of trials (attempts of steps) as a series of small messages for one worker.
 //!
-//! What remains to be sent waits in a queue. The queue only points to the values of the state, and
-//! its front is broken down into entries when the next message is needed.
+//! The trials of a map share their task and most of their *scope*, the parameter values that they
+//! see. A scope consists of its own values, the *overlay*, on top of a shared *base* scope. Each
+//! task and base is sent once and gets a numbered *slot*, to which later trials refer.
+//!
+//! Encoding is lazy, so that the leader does not hold a copy of large values for every worker. The
+//! queue only points to the values, and its front is broken down when a message is needed.
 
 use std::collections::{HashSet, VecDeque};
 use std::sync::Arc;
@@ -41,7 +45,7 @@ pub struct Replacement {
     pub reference: Value,
 }
 
-/// Which shared values one stream has defined, and what it has yet to send.
+/// The sending end of one stream. It keeps the slots, and the rest of the current batch.
 #[derive(Default)]
 pub struct StartEncoder {
     tasks: Slots<Task>,
@@ -55,6 +59,7 @@ pub struct StartEncoder {
     is_for_file: bool,
 }
 
+/// An element of the queue: a finished entry, or data that has yet to be split into entries.
 enum Pending {
     Entry(Box<Entry>),
     /// The values of a scope that is too large for one entry.
@@ -281,7 +286,8 @@ impl StartEncoder {
         Some(slot)
     }
 
-    /// The values of a large scope are queued one by one, and the result then has none.
+    /// Encodes a scope. If its values do not fit into one entry, they are queued separately, and
+    /// the returned message has none.
     fn encode_scope(&mut self, view: &ValueView, base: Option<u32>, owner: Owner) -> v1::Scope {
         let mut scope = v1::Scope {
             base,
@@ -300,7 +306,7 @@ impl StartEncoder {
     }
 }
 
-/// What the names and values of a view leave of `room` bytes. None if they do not fit.
+/// Subtracts the size of a view's names and values from `room`. Returns None if they do not fit.
 fn room_after(view: &ValueView, room: usize) -> Option<usize> {
     let Some((name, _, value, left, right)) = view.parts() else {
         return Some(room);

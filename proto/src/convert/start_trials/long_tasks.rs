@@ -15,6 +15,7 @@ struct EncodedTask {
     bytes: Weak<Vec<u8>>,
 }
 
+/// Returns the encoded form of `task` if another stream is still sending it.
 pub(super) fn find(task: &Arc<Task>) -> Option<Arc<Vec<u8>>> {
     let mut tasks = BEING_SENT.lock().unwrap_or_else(PoisonError::into_inner);
     tasks.retain(|encoded| encoded.bytes.strong_count() > 0);
@@ -24,6 +25,7 @@ pub(super) fn find(task: &Arc<Task>) -> Option<Arc<Vec<u8>>> {
     found.bytes.upgrade()
 }
 
+/// Offers the encoded form of `task` to other streams, for as long as any of them holds it.
 pub(super) fn share(task: &Arc<Task>, bytes: Vec<u8>) -> Arc<Vec<u8>> {
     let bytes = Arc::new(bytes);
     let mut tasks = BEING_SENT.lock().unwrap_or_else(PoisonError::into_inner);

@@ -1,4 +1,7 @@
 //! Remembers which shared values a stream has defined, and under which numbers.
+//!
+//! The encoder sends a task or a scope to a worker once, with a *slot* number, and afterwards sends
+//! only that number. This is the encoder's table of slots, a small LRU cache.
 
 use std::sync::{Arc, Weak};
 
@@ -38,6 +41,7 @@ impl<T> Slots<T> {
         Some(number)
     }
 
+    /// Assigns a slot to a new value. If all are in use, the least recently used one is taken.
     pub fn allocate(&mut self, value: &Arc<T>) -> u32 {
         let number = match self.free.pop() {
             Some(number) => number,

@@ -71,7 +71,9 @@ impl Renewal {
     }
 }
 
+/// One coordinator's proof that its cluster still owns the store.
 pub struct StoreLease {
+    /// The underlying store, whose requests do not check the lease.
     unfenced: SharedStore,
     terms: LeaseTerms,
     own_claim: Box<dyn Fn() -> Option<EpochClaim> + Send + Sync>,
@@ -209,7 +211,7 @@ impl StoreLease {
                 .is_some()
         };
         if is_superseded {
-            return Err(self.lose_to(next, &store.read_claim(next).await?));
+            return Err(self.record_loss_to(next, &store.read_claim(next).await?));
         }
         // Unless the store is known to enforce conditional writes, another cluster may have
         // overwritten the claim of our own epoch.
@@ -225,6 +227,7 @@ impl StoreLease {
         Ok(())
     }
 
+    /// Returns the epoch that this cluster owns. A store that has never had an owner is claimed.
     async fn find_own_epoch(&self) -> Result<u64, Error> {
         let store = &self.unfenced;
         let own = (self.own_claim)().ok_or_else(|| {
@@ -243,7 +246,7 @@ impl StoreLease {
 
         let Some(epoch) = store.latest_epochs().await?.claimed else {
             let message = format!("{} belongs to a cluster of an earlier version", store.url());
-            return Err(self.lose(Error::new(Code::Usage, message)));
+            return Err(self.record_loss(Error::new(Code::Usage, message)));
         };
         self.verify_claim(epoch).await?;
         Ok(epoch)
@@ -254,19 +257,20 @@ impl StoreLease {
         if (self.own_claim)().is_some_and(|own| own.cluster == claim.cluster) {
             return Ok(());
         }
-        Err(self.lose_to(epoch, &claim))
+        Err(self.record_loss_to(epoch, &claim))
     }
 
-    fn lose_to(&self, epoch: u64, claim: &EpochClaim) -> Error {
+    fn record_loss_to(&self, epoch: u64, claim: &EpochClaim) -> Error {
         let url = self.unfenced.url();
         let message = match epoch {
             0 => format!("{url} belongs to another cluster"),
             _ => format!("another cluster has taken over {url}"),
         };
-        self.lose(Error::new(Code::Usage, message).with_detail(claim.describe(epoch)))
+        self.record_loss(Error::new(Code::Usage, message).with_detail(claim.describe(epoch)))
     }
 
-    fn lose(&self, reason: Error) -> Error {
+    /// Records that the store belongs to another cluster. The first reason is kept and returned.
+    fn record_loss(&self, reason: Error) -> Error {
         let error = reason
             .with_detail("only one cluster may write to a store, so this coordinator stops")
             .with_help("to join the other cluster, start this coordinator with an empty --data")

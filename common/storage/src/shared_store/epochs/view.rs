@@ -1,4 +1,7 @@
-//! Which objects the owner of one epoch sees, and under which keys they are stored.
+//! Decides which objects the owner of an epoch sees, and under which keys they are stored.
+//!
+//! An *epoch* is the time during which one cluster owns the store. A restored cluster starts a new
+//! one, and must not see what the previous owner writes afterwards.
 //!
 //! In the *fenced* directories, epoch 2 stores the object `history/a` as `history/a.e2`. Epoch 0
 //! adds no suffix, so the stores of 0.1.0 need no migration. An epoch sees its own objects, and
@@ -60,7 +63,8 @@ impl EpochView {
         Key::parse(format!("{}/{}", self.root, object.name)).ok()
     }
 
-    /// None for an object of a fenced directory that this epoch has neither written nor inherited.
+    /// Splits the stored key of a fenced object into its name and its epoch. Returns None if this
+    /// epoch has neither written nor inherited the object.
     pub fn identify(&self, stored: &Key) -> Option<FencedObject> {
         let stored = relative_name(&self.root, stored);
         let (name, epoch) = stored

@@ -1,7 +1,8 @@
-//! Tests whether a server holds a presigned upload to the content for which it was signed.
+//! Tests whether an S3 server restricts a presigned upload to the content for which it was signed.
 //!
 //! The probe tries what a dishonest holder of a URL would try, on a key that nothing else reads.
-//! Uploads are signed only if the server refuses all of that, and accepts the honest request.
+//! The parent module signs uploads only if the server refuses all of that, and accepts the honest
+//! request.
 
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
@@ -102,6 +103,7 @@ struct Probe<'a> {
 }
 
 impl Probe<'_> {
+    /// Finds a way of signing uploads with which the server passes all tests.
     async fn choose_signature(&self) -> Result<UnsignedHeaders, Flaw> {
         let Err(flaw) = self.test(UnsignedHeaders::Obeyed).await else {
             return Ok(UnsignedHeaders::Obeyed);
@@ -124,12 +126,15 @@ impl Probe<'_> {
         Ok(UnsignedHeaders::Refused)
     }
 
+    /// Tries each attack on an upload that is signed in the given way, and returns the first flaw.
     async fn test(&self, unsigned_headers: UnsignedHeaders) -> Result<(), Flaw> {
         let size = CONTENT.len() as u64;
         let honest = self.sign(size, unsigned_headers).await?;
         if !self.accepts(&honest, CONTENT).await? {
             return Err(Flaw::RefusesUpload);
         }
+
+        // Send other content, also while naming another checksum algorithm.
         if self.accepts(&honest, FORGED).await? {
             return Err(Flaw::IgnoresChecksum);
         }
@@ -140,6 +145,7 @@ impl Probe<'_> {
             }
         }
 
+        // Change the headers that the signature covers.
         let forged_checksum = checksum(Digest::of(FORGED));
         let other_checksum = honest
             .clone()
@@ -152,6 +158,7 @@ impl Probe<'_> {
             return Err(Flaw::IgnoresSignature);
         }
 
+        // Turn the upload into a copy of another object.
         let copy = honest
             .clone()
             .with_header("x-amz-copy-source", &self.copy_source());
@@ -175,7 +182,7 @@ impl Probe<'_> {
         Ok(())
     }
 
-    /// Sends an upload as hosts get it, while the object exists.
+    /// Checks that an upload, signed as it would be for a real host, cannot replace an object.
     async fn test_overwrite(&self, unsigned_headers: UnsignedHeaders) -> Result<(), Flaw> {
         let content = SizedBlob {
             blob: Digest::of(CONTENT),

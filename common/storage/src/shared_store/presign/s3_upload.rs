@@ -81,6 +81,7 @@ impl UploadSigner {
         }))
     }
 
+    /// Signs a PUT to `key` that the server accepts only with exactly this content.
     pub async fn sign(
         &self,
         key: &Key,
@@ -136,6 +137,7 @@ fn sign_again(mut url: Url, headers: &BTreeMap<String, String>, secret_key: &str
     let names = Vec::from_iter(headers.keys().map(String::as_str)).join(";");
     let query = canonical_query(&url, &names);
 
+    // Build the "canonical request" that Signature Version 4 defines.
     let lines = headers
         .iter()
         .map(|(name, value)| format!("{name}:{value}"));
