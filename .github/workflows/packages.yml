@@ -62,6 +62,10 @@ jobs:
         with:
           persist-credentials: false
       - run: rustup update --no-self-update stable
+      - name: Make the links of the README work on PyPI
+        run: |
+          git show HEAD:README.md |
+            deploy/packages/absolute-links "$GITHUB_SHA" "$GITHUB_SERVER_URL/$GITHUB_REPOSITORY" >README.md
       - run: deploy/packages/build
       - run: tests/deploy/without-rust target/packages
       - name: Build the images

@@ -5,7 +5,7 @@ import sys
 import dagmar as dg
 
 first, last = sys.argv[1:]
-# Unlike `dg.runs`, this leaves out the models that are stale or have been rebuilt since.
+# Only the latest model of each day is a candidate, and only if it is not stale.
 partitions = dg.partition_status("train", first, last)
 runs = [dg.Run(partition.run_id) for partition in partitions if partition.state == "succeeded"]
 

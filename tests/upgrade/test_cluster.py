@@ -39,7 +39,7 @@ def test_an_upgrade_loses_nothing(company: Company, installation: Installation):
     upgrade = Upgrade(company.bed, installation)
     upgrade.stop_the_old_cluster()
     upgrade.set_the_old_data_aside()
-    upgrade.restore_the_backup()
+    assert "the ended backfill of orders" in upgrade.restore_the_backup()
     company.deliver_object(LATE_DAY)
     upgrade.start_the_new_cluster()
 

@@ -1,4 +1,5 @@
-//! What `restore`, `restore --check` and `recover` tell the operator.
+//! Prints the result of `dagmar coordinator restore`, `restore --check` and `recover`: what the new
+//! cluster contains, and which runs and backfills need the operator's attention.
 
 use std::io::Write;
 
@@ -32,12 +33,13 @@ pub fn contents(summary: &RestoreSummary) -> String {
 /// One line for each run or object that the operator has to look at.
 pub fn warnings(summary: &RestoreSummary) -> Vec<String> {
     let mut lines = summary.damage.clone();
-    for (namespace, run, steps) in &summary.paused {
+    for paused in &summary.paused {
+        let run = &paused.run;
         lines.push(format!(
             "{run} is paused: {} has `idempotent: false` and may have run since. If it has not, \
              run: dagmar resume {run}{}",
-            steps.join(", "),
-            namespace_flag(namespace)
+            paused.steps.join(", "),
+            namespace_flag(&paused.namespace)
         ));
     }
     for lost in &summary.lost_runs {
@@ -60,13 +62,21 @@ pub fn warnings(summary: &RestoreSummary) -> Vec<String> {
             run.id, run.namespace
         ));
     }
-    for backfill in &summary.dropped.backfills {
-        lines.push(format!(
-            "an unfinished backfill is dropped. To start it again, run: {}",
-            backfill_command(backfill)
-        ));
-    }
+    lines.extend(summary.dropped.backfills.iter().map(backfill_warning));
     lines
+}
+
+fn backfill_warning(backfill: &DroppedBackfill) -> String {
+    if !backfill.has_ended {
+        let command = backfill_command(backfill);
+        return format!("an unfinished backfill is dropped. To start it again, run: {command}");
+    }
+    format!(
+        "the ended backfill of {} {} in namespace {} is no longer listed; its runs are kept",
+        backfill.pipeline,
+        backfill.range.join(".."),
+        backfill.namespace
+    )
 }
 
 fn backfill_command(backfill: &DroppedBackfill) -> String {

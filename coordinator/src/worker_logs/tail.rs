@@ -79,13 +79,15 @@ impl OutputChunk {
     }
 }
 
-/// What a reader can expect of output that has not arrived.
+/// Whether output that has not arrived yet is worth waiting for.
 #[derive(Debug, PartialEq, Eq)]
-pub enum Prospect {
+pub enum UploadStatus {
     /// The worker is connected, and has more of that segment to send.
-    OnItsWay,
+    Pending,
     /// The tail has no room for it, because storing fails.
     Blocked,
+    /// The worker has restarted, and has sent all that is left of that segment.
+    Lost,
     Unknown,
 }
 
@@ -123,6 +125,7 @@ struct WorkerTail {
     /// A worker can have two streams: a direct one, and one through another coordinator.
     streams: usize,
     unsent_segments: Vec<u32>,
+    first_own_segment: u32,
     is_exiting: bool,
 }
 
@@ -200,21 +203,24 @@ impl OutputTail {
         self.lock().has_end_of(location)
     }
 
-    pub fn prospect_of(&self, location: &LogRange) -> Prospect {
+    pub fn upload_status(&self, location: &LogRange) -> UploadStatus {
         let state = self.lock();
         let Some(tail) = state.workers.get(&location.worker) else {
-            return Prospect::Unknown;
+            return UploadStatus::Unknown;
         };
         // The list is cut at its limit, so a full one may lack this segment.
         let has_more = tail.unsent_segments.contains(&location.segment)
             || tail.unsent_segments.len() == LOG_UPLOAD_SEGMENTS_MAX;
+        if !has_more && location.segment < tail.first_own_segment {
+            return UploadStatus::Lost;
+        }
         if tail.streams == 0 || !has_more {
-            return Prospect::Unknown;
+            return UploadStatus::Unknown;
         }
         if state.store_error.is_some() && !state.has_room_for(location.worker) {
-            Prospect::Blocked
+            UploadStatus::Blocked
         } else {
-            Prospect::OnItsWay
+            UploadStatus::Pending
         }
     }
 
@@ -334,6 +340,7 @@ impl WorkerConnection<'_> {
         let mut has_moved = false;
         let segments = state.change(self.worker, |tail| {
             tail.unsent_segments.clone_from(&request.unsent_segments);
+            tail.first_own_segment = request.first_own_segment;
             tail.is_exiting = request.is_exiting;
             has_moved |= tail.drop_stored(&request.stored_segments);
             if has_room && !chunks.is_empty() {
@@ -389,6 +396,8 @@ impl TailState {
         Some(tail)
     }
 
+    /// Whether a leaving worker has output here and may still cause an early write. If so, the
+    /// write is counted against its limit.
     fn take_early_write(&mut self, now: Instant) -> bool {
         if self.early_writes_reset_at.is_none_or(|at| now >= at) {
             self.early_writes.clear();
@@ -431,23 +440,24 @@ impl WorkerTail {
     /// Drops the chunks that the worker reports as stored. Returns whether the report covers any
     /// output that this coordinator still considered unstored.
     fn drop_stored(&mut self, reported: &[v1::StoredSegment]) -> bool {
-        let mut news = BTreeMap::new();
+        let mut stored_lengths = BTreeMap::new();
         for stored in reported {
             let Some(range) = self.unstored.get(&stored.segment) else {
                 continue;
             };
             if stored.stored_length > range.start {
-                news.insert(stored.segment, stored.stored_length);
+                stored_lengths.insert(stored.segment, stored.stored_length);
             }
             if stored.stored_length >= range.end {
                 self.unstored.remove(&stored.segment);
             }
         }
-        if news.is_empty() {
+        if stored_lengths.is_empty() {
             return false;
         }
         self.drop_chunks(|chunk| {
-            news.get(&chunk.start.segment)
+            stored_lengths
+                .get(&chunk.start.segment)
                 .is_some_and(|stored_length| chunk.start.offset < *stored_length)
         });
         true

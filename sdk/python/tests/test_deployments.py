@@ -192,6 +192,26 @@ def test_a_deployed_pipeline_is_started_and_backfilled(daily: Any, cluster: str)
     assert dg.Run("nightly-2026-01-05", on=cluster).result == "05 January has 24 hours in PROD"
 
 
+def test_a_run_tells_whether_it_is_stale(project: Project, cluster: str) -> None:
+    day = "2026-01-02"
+    text = "partition: {day: {every: day, from: 2026-01-01}}\nsteps: {a: {type: stub}}\n"
+    (project.root / "raw.yaml").write_text(text)
+    (project.root / "report.yaml").write_text(text + "on: {success: [raw]}")
+    dg.deploy_directory(".", on=cluster)
+
+    def staleness() -> list[bool]:
+        return [run.is_stale for run in dg.runs("report", status="succeeded", on=cluster)]
+
+    dg.backfill("raw", day, downstream=True, on=cluster).wait()
+    assert staleness() == [False]
+    repair = dg.start("raw", {"day": day}, on=cluster).wait()
+    assert staleness() == [True]
+    dg.backfill("report", day, on=cluster).wait()
+    assert staleness() == [False, True]
+    repair.invalidate("wrong")
+    assert staleness() == [True, True]
+
+
 def test_a_directory_is_deployed_as_a_release(project: Project, cluster: str) -> None:
     for name in ("first", "second"):
         (project.root / f"{name}.yaml").write_text("steps: {a: {type: stub}}")

@@ -77,10 +77,11 @@ fn output_lost_with_a_worker_is_reported_as_missing() {
         cluster.project.write(&format!("w/logs/{segment}"), "");
     }
     cluster.start_worker();
-    wait_until("the error no longer asks to wait for the worker", || {
+    let output = wait_until("the loss is no longer an error", || {
         let output = cluster.dagmar(&["logs", "r/one"]);
-        output.err.find("has lost power")
+        (output.code == Some(0)).then_some(output)
     });
+    assert!(output.out.contains("this output was lost"), "{output:?}");
 }
 
 #[test]

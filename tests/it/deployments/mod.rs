@@ -2,6 +2,7 @@
 
 mod backfills;
 mod builds;
+mod child_partitions;
 mod data_team;
 mod rebuilds;
 mod recall;

@@ -168,6 +168,8 @@ struct Upload {
     received: BTreeMap<u32, u64>,
     /// The segments of which the coordinator lacks something.
     unsent: Vec<u32>,
+    /// Until then, `unsent` is empty whatever the coordinator lacks.
+    has_listed_unsent: bool,
     /// Whether the coordinator has no room for output.
     is_full: bool,
     last_request_at: Instant,
@@ -204,6 +206,7 @@ impl Upload {
             logs: join.logs.clone(),
             received: BTreeMap::new(),
             unsent: Vec::new(),
+            has_listed_unsent: false,
             is_full: false,
             last_request_at: Instant::now(),
             has_removals: false,
@@ -230,7 +233,7 @@ impl Upload {
             if removals.due_at().is_some_and(|at| at <= Instant::now()) {
                 removals.sync().await;
             }
-            let fault = faults.borrow_and_update().clone();
+            let fault = faults.borrow_and_update().clone().unwrap_or_default();
             if reported_fault.as_ref() != Some(&fault) {
                 self.report_fault(fault.clone()).await?;
                 reported_fault = Some(fault);
@@ -297,6 +300,11 @@ impl Upload {
         // The newest segments go first, so that a backlog does not delay the logs of new steps.
         self.unsent.reverse();
         self.unsent.truncate(LOG_UPLOAD_SEGMENTS_MAX);
+        if !self.has_listed_unsent {
+            self.has_listed_unsent = true;
+            // Even an empty list is news: readers may wait for output that a power cut destroyed.
+            self.exchange(v1::StoreLogsRequest::default()).await?;
+        }
 
         let mut is_behind = false;
         for segment in self.unsent.clone() {
@@ -350,6 +358,9 @@ impl Upload {
             });
         }
         request.unsent_segments.clone_from(&self.unsent);
+        if self.has_listed_unsent {
+            request.first_own_segment = self.logs.first_own_segment;
+        }
         request.is_exiting = self.logs.is_exiting();
 
         self.last_request_at = Instant::now();

@@ -1,4 +1,5 @@
-//! The moment at which a run of a deployed pipeline leaves the queue.
+//! Records the inputs of a run of a deployed pipeline when it leaves the queue, and its outcome
+//! when it ends.
 //!
 //! Every such run passes through [`State::start_build`], whoever has started or retried it. There it
 //! is decided whether the run counts as a *build* of its pipeline, and which upstream builds and
@@ -106,12 +107,8 @@ impl State {
             return true;
         }
 
-        match judge(
-            &self.deployments[&run.namespace],
-            run,
-            deployment,
-            entry.wall,
-        ) {
+        let deployments = &self.deployments[&run.namespace];
+        match decide_start(deployments, run, deployment, entry.wall) {
             Verdict::Replan => {
                 self.requeue(slot);
                 return false;
@@ -146,6 +143,11 @@ impl State {
         let namespace = &self.runs.get(slot).namespace;
         start.build.start_stamp = self.deployments[namespace].next_stamp().0;
         start.build.start_time = Some(now);
+        if let Some(partition) = &start.partition
+            && start.build.counts
+        {
+            self.start_child_build(slot, partition, &mut start.build);
+        }
 
         self.update_deployment(slot, |deployment| {
             deployment.build = Some(start.build);
@@ -214,7 +216,7 @@ impl State {
         true
     }
 
-    fn update_deployment(&mut self, slot: u32, update: impl FnOnce(&mut RunDeployment)) {
+    pub(super) fn update_deployment(&mut self, slot: u32, update: impl FnOnce(&mut RunDeployment)) {
         self.update_context(slot, |context| {
             if let Some(deployment) = &mut context.deployment {
                 update(deployment);
@@ -244,7 +246,8 @@ impl State {
     }
 }
 
-fn judge(
+/// Checks that the planned inputs of an admitted run still hold, and collects what it must record.
+fn decide_start(
     deployments: &Deployments,
     run: &RunRow,
     deployment: &RunDeployment,
@@ -258,7 +261,7 @@ fn judge(
         return Verdict::Start(start);
     };
 
-    match check_counts(pipeline, run, deployment, now) {
+    match check_counts_as_build(pipeline, run, deployment, now) {
         Ok(()) => start.build.counts = true,
         Err(reason) => start.build.reason = reason.to_string(),
     }
@@ -318,7 +321,7 @@ fn period_end(run: &RunRow) -> WallTime {
         .unwrap_or_default()
 }
 
-fn check_counts(
+fn check_counts_as_build(
     pipeline: &DeployedPipeline,
     run: &RunRow,
     deployment: &RunDeployment,

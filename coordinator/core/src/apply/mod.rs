@@ -13,6 +13,7 @@ mod alerts;
 mod backfills;
 mod budget;
 mod builds;
+mod child_builds;
 mod children;
 mod decisions;
 mod deliveries;

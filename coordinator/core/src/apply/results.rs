@@ -1,4 +1,7 @@
-//! Aliases and invalidations in the state machine.
+//! Applies changes to the registry of results, and propagates invalidations to live runs.
+//!
+//! A user *invalidates* a run whose results are bad, and the runs built from it become *stale*.
+//! Either is a *mark* in the registry, which calls a marked run *recalled*.
 //!
 //! After a run is invalidated, the leader searches the history for the runs that were built from it,
 //! and marks them as stale. This file marks the runs that use a marked run later, at the moment at
@@ -86,10 +89,9 @@ impl State {
     }
 
     fn copy_marks_to_pipeline(&mut self, namespace: &Namespace, build: &BuildSummary) {
-        for Build {
-            run, generation, ..
-        } in self.recorded_builds(namespace, build)
-        {
+        for recorded in self.recorded_builds(namespace, build) {
+            let run = recorded.run;
+            let generation = recorded.generation;
             let registry = &self.results[namespace];
             let Some(cause) = registry.cause_of(&BuildId::new(&run, generation)) else {
                 continue;
@@ -117,7 +119,7 @@ impl State {
     }
 
     /// Drops the marks that a removed run with the same id has left. Call it for a new run.
-    pub(super) fn forget_namesake(&mut self, slot: u32) {
+    pub(super) fn forget_marks_of_reused_id(&mut self, slot: u32) {
         let run = self.runs.get(slot);
         let has_marks = self.results[&run.namespace]
             .recalled_builds(&run.id)
@@ -185,7 +187,7 @@ impl State {
         builds
     }
 
-    fn parent_slot(&self, run: &RunRow) -> Option<u32> {
+    pub(super) fn parent_slot(&self, run: &RunRow) -> Option<u32> {
         let parent = parent_of(&run.context.fields, run.generation)?;
         self.runs.slot(RunNo(parent.run_number))
     }

@@ -42,6 +42,18 @@ pub struct Build {
     pub invalidated: Option<Stamp>,
     pub inputs: Box<[Input]>,
     pub flaw: Option<Box<InputFlaw>>,
+    /// Identifies its data for the parents of the partition. It is the stamp of its start, unless it
+    /// is a child that only repeats the build before it.
+    pub revision: Stamp,
+    pub children: Box<[ChildBuild]>,
+}
+
+/// A partition that a build has had built by a child run, directly or not.
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub struct ChildBuild {
+    pub pipeline: Arc<str>,
+    pub partition: PartitionId,
+    pub revision: Stamp,
 }
 
 /// What a build reads from one pipeline, which may be its own.
@@ -104,10 +116,20 @@ impl Build {
             Some(known) if known.started.stamp == self.started.stamp => {
                 known.status = self.status;
                 known.ended = self.ended;
+                known.children = self.children;
                 known.invalidated = known.invalidated.or(self.invalidated);
                 known.flaw = known.flaw.take().or(self.flaw);
             }
             _ => *latest = Some(self),
+        }
+    }
+}
+
+impl ChildBuild {
+    pub fn to_input(&self) -> Input {
+        Input {
+            pipeline: self.pipeline.clone(),
+            partitions: Some(InputPartitions::single(self.partition.clone())),
         }
     }
 }

@@ -2,20 +2,25 @@
 //!
 //! The context is archived with the run. A restore can therefore recreate the records of the builds
 //! that have ended after its backup was taken.
+//!
+//! A *build* is a run that counts as the data of its deployed pipeline. The functions at the end
+//! define which parameters must equal the deployed ones for a run to count.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use dagmar_common::context::{BuildInput, BuildPlan};
+use dagmar_common::context::{BuildInput, BuildPlan, ChildPartition};
 use dagmar_common::encoding;
 use dagmar_common::graph::{Graph, OBJECT_PARAMETER, PipelineSettings};
 use dagmar_common::ids::Digest;
 use dagmar_common::parameter;
-use dagmar_common::partition::{PartitionKey, PartitionNo};
+use dagmar_common::partition::{PartitionId, PartitionKey, PartitionNo};
 use dagmar_common::record::RunRecord;
 use dagmar_common::value::Value;
 
-use super::build::{Build, Input, InputFlaw, InputPartitions, InputPlan, Moment, Stamp};
+use super::build::{
+    Build, ChildBuild, Input, InputFlaw, InputPartitions, InputPlan, Moment, Stamp,
+};
 
 impl Build {
     /// None unless this generation of the run has left the queue, and counts.
@@ -45,6 +50,7 @@ impl Build {
             pipeline: input.pipeline,
         });
 
+        let children = deployment.child_partitions.iter();
         Some(Build {
             run: record.run_id.clone(),
             uid: Some(record.uid().into()),
@@ -56,6 +62,8 @@ impl Build {
             invalidated: None,
             inputs: build.inputs.iter().map(Input::from_message).collect(),
             flaw: flaw.map(Box::new),
+            revision: build.revision_stamp.map_or(started.stamp, Stamp),
+            children: children.map(ChildBuild::from_message).collect(),
         })
     }
 }
@@ -85,6 +93,30 @@ impl Input {
             message.keys = partitions.keys.iter().map(ToString::to_string).collect();
         }
         message
+    }
+}
+
+impl ChildBuild {
+    pub fn from_message(message: &ChildPartition) -> ChildBuild {
+        ChildBuild {
+            pipeline: message.pipeline.as_str().into(),
+            partition: PartitionId {
+                number: PartitionNo(message.period),
+                key: PartitionKey::new(&message.key),
+            },
+            revision: Stamp(message.revision_stamp),
+        }
+    }
+
+    pub fn to_message(&self, step: String) -> ChildPartition {
+        let key = self.partition.key.as_ref();
+        ChildPartition {
+            step,
+            pipeline: self.pipeline.to_string(),
+            period: self.partition.number.0,
+            key: key.map(ToString::to_string).unwrap_or_default(),
+            revision_stamp: self.revision.0,
+        }
     }
 }
 

@@ -3,18 +3,18 @@
 //! Staleness is derived by comparing a build with the records of its inputs. Without those records
 //! the build would look current again. So this is the one case in which staleness is written down.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use dagmar_common::partition::PartitionId;
 
-use super::build::{Build, Input, InputFlaw};
+use super::build::{Build, ChildBuild, Input, InputFlaw};
 use super::partition_rows::PartitionRow;
 use super::table::Deployments;
 
 /// A partition with its latest build.
 #[derive(Clone)]
-struct Built<'a> {
+struct BuiltPartition<'a> {
     pipeline: &'a str,
     partition: PartitionId,
     row: &'a PartitionRow,
@@ -73,49 +73,94 @@ impl Deployments {
 
 impl<'a> StalenessSearch<'a> {
     fn is_stale_through(&mut self, build: &'a Build, upstream: &str) -> bool {
+        let mut children = build.children.iter();
+        if children.any(|child| *child.pipeline == *upstream && self.is_child_outdated(child)) {
+            return true;
+        }
         self.sources(build)
             .iter()
             .filter(|source| source.pipeline == upstream)
             .any(|source| source.is_newer_than(build) || self.search(source))
     }
 
+    fn is_child_outdated(&mut self, child: &'a ChildBuild) -> bool {
+        let mut sources = Vec::new();
+        self.has_child_changed(child, &mut sources)
+            || sources.iter().any(|source| self.search(source))
+    }
+
     /// Whether a partition is stale. This keeps its own stack, because a pipeline that depends on
-    /// its previous partition forms a chain of any length. The search ends, because it only moves
-    /// on to builds that had ended when the one before them on the stack started.
-    fn search(&mut self, start: &Built<'a>) -> bool {
+    /// its previous partition forms a chain of any length.
+    fn search(&mut self, start: &BuiltPartition<'a>) -> bool {
         let mut stack = vec![start.clone()];
+        let mut visited = BTreeSet::new();
         while let Some(built) = stack.pop() {
             if self.known(&built).is_some() {
                 continue;
             }
-            let mut sources = self.sources(built.build);
-            let is_outdated = |source: &Built<'a>| {
-                source.is_newer_than(built.build) || self.known(source) == Some(true)
-            };
-            let is_stale = built.build.flaw.is_some()
-                || built.row.objects_changed > Some(built.build.started.stamp)
-                || sources.iter().any(is_outdated);
 
-            sources.retain(|source| self.known(source).is_none());
-            if is_stale || sources.is_empty() {
-                self.is_stale
-                    .insert((built.pipeline, built.partition), is_stale);
-            } else {
+            let mut sources = Vec::new();
+            let mut children = built.build.children.iter();
+            let is_stale = self.has_input_changed(&built, &mut sources)
+                || children.any(|child| self.has_child_changed(child, &mut sources))
+                || sources
+                    .iter()
+                    .any(|source| self.known(source) == Some(true));
+
+            let is_first_visit = visited.insert((built.pipeline, built.partition.clone()));
+            if is_first_visit && !is_stale {
                 // Come back to this partition once the answers for its sources are known.
+                sources.retain(|source| self.known(source).is_none());
                 stack.push(built);
                 stack.extend(sources);
+            } else {
+                self.is_stale
+                    .insert((built.pipeline, built.partition), is_stale);
             }
         }
         self.known(start) == Some(true)
     }
 
-    fn known(&self, built: &Built<'a>) -> Option<bool> {
+    /// Looks only at direct inputs, and adds them to `sources`.
+    fn has_input_changed(
+        &self,
+        built: &BuiltPartition<'a>,
+        sources: &mut Vec<BuiltPartition<'a>>,
+    ) -> bool {
+        let own = self.sources(built.build);
+        let has_newer_source = own.iter().any(|source| source.is_newer_than(built.build));
+        sources.extend(own);
+        has_newer_source || built.has_flaw_or_new_object()
+    }
+
+    /// Looks at the child's partition and at its direct inputs, which it adds to `sources`.
+    fn has_child_changed(
+        &self,
+        child: &'a ChildBuild,
+        sources: &mut Vec<BuiltPartition<'a>>,
+    ) -> bool {
+        self.partition_of(child).is_some_and(|built| {
+            built.build.revision != child.revision || self.has_input_changed(&built, sources)
+        })
+    }
+
+    fn partition_of(&self, child: &'a ChildBuild) -> Option<BuiltPartition<'a>> {
+        let row = self.deployments.get(&child.pipeline)?.row_of_child(child)?;
+        Some(BuiltPartition {
+            pipeline: &child.pipeline,
+            partition: child.partition.clone(),
+            row,
+            build: row.build.as_ref()?,
+        })
+    }
+
+    fn known(&self, built: &BuiltPartition<'a>) -> Option<bool> {
         let key = (built.pipeline, built.partition.clone());
         self.is_stale.get(&key).copied()
     }
 
     /// The partitions that `build` has read, with the builds that they have now.
-    fn sources(&self, build: &'a Build) -> Vec<Built<'a>> {
+    fn sources(&self, build: &'a Build) -> Vec<BuiltPartition<'a>> {
         let mut sources = Vec::new();
         for Input {
             pipeline,
@@ -128,7 +173,7 @@ impl<'a> StalenessSearch<'a> {
             {
                 let rows = upstream.partitions.of_input(partitions);
                 sources.extend(rows.filter_map(|(partition, row)| {
-                    Some(Built {
+                    Some(BuiltPartition {
                         pipeline,
                         partition,
                         row,
@@ -141,7 +186,11 @@ impl<'a> StalenessSearch<'a> {
     }
 }
 
-impl Built<'_> {
+impl BuiltPartition<'_> {
+    fn has_flaw_or_new_object(&self) -> bool {
+        self.build.flaw.is_some() || self.row.objects_changed > Some(self.build.started.stamp)
+    }
+
     fn is_newer_than(&self, dependant: &Build) -> bool {
         self.build.last_change() > dependant.started.stamp
     }

@@ -1,4 +1,5 @@
-//! What `apply` finds out about the inputs of a build, without a calendar.
+//! Validates and resolves the inputs of a *build*: a run that produces the data of a deployed
+//! pipeline. Its inputs are ranges of partitions of upstream pipelines.
 //!
 //! The leader names the inputs in an [`InputPlan`]. It has read the state a moment earlier, and may
 //! have been replaced since. So `apply` checks that the plan still holds, and only then looks up
@@ -59,7 +60,7 @@ impl Deployments {
                 .any(|input| self.has_changed_since(input, plan.seen))
     }
 
-    fn has_changed_since(&self, input: &Input, stamp: Stamp) -> bool {
+    pub(super) fn has_changed_since(&self, input: &Input, stamp: Stamp) -> bool {
         self.builds_of(input)
             .any(|build| build.last_change() > stamp)
     }

@@ -11,6 +11,7 @@ mod backfill;
 mod build;
 mod build_record;
 mod change;
+mod child_builds;
 mod due_runs;
 mod expectations;
 mod forgotten_inputs;
@@ -36,7 +37,7 @@ pub use backfill::{
     BackfillState, BackfillTarget, Backfills, ClosedTarget, PipelineProgress, PipelineTargets,
     TargetOutcome,
 };
-pub use build::{Build, Input, InputFlaw, InputPartitions, InputPlan, Moment, Stamp};
+pub use build::{Build, ChildBuild, Input, InputFlaw, InputPartitions, InputPlan, Moment, Stamp};
 pub use build_record::{is_compared_parameter, open_parameters, parameters_digest};
 pub use change::{
     Activation, BackfillChange, MissedTimes, NewVersion, PipelineChange, PipelineRefusal,

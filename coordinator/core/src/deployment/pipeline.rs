@@ -414,6 +414,10 @@ impl DeployedPipeline {
                     self.built_from.insert(input.pipeline.clone());
                 }
             }
+            for child in &build.children {
+                self.built_from.insert(child.pipeline.clone());
+            }
+
             self.observations.forget_ready(partition);
             let row = self.row_mut(partition);
             if has_succeeded && row.first_success.is_none() {

@@ -192,7 +192,7 @@ enum OldBackfillState {
     Finished,
 }
 
-/// An unfinished backfill of 0.1.0. It cannot continue, because it has only counted its outcomes.
+/// A backfill of 0.1.0. It cannot be converted, because it has only counted its outcomes.
 #[derive(Clone, Debug)]
 pub struct DroppedBackfill {
     pub namespace: Namespace,
@@ -203,6 +203,7 @@ pub struct DroppedBackfill {
     /// Dot paths.
     pub steps: Vec<String>,
     pub max_runs: u32,
+    pub has_ended: bool,
 }
 
 /// The first partition of each pipeline that has partitions.
@@ -230,7 +231,7 @@ pub(crate) fn decode_retired_rows(
     };
     for (name, pipeline) in old.pipelines {
         for backfill in pipeline.backfills.values() {
-            dropped.extend(backfill.unless_ended(namespace, &name));
+            dropped.push(backfill.describe(namespace, &name));
         }
         let pipeline = pipeline.convert(&first_partitions);
         rows.pipelines.insert(name, Arc::new(pipeline));
@@ -371,14 +372,8 @@ impl OldSettings {
 }
 
 impl OldBackfill {
-    fn unless_ended(&self, namespace: &Namespace, pipeline: &Arc<str>) -> Option<DroppedBackfill> {
-        if matches!(
-            self.state,
-            OldBackfillState::Cancelled | OldBackfillState::Finished
-        ) {
-            return None;
-        }
-        Some(DroppedBackfill {
+    fn describe(&self, namespace: &Namespace, pipeline: &Arc<str>) -> DroppedBackfill {
+        DroppedBackfill {
             namespace: namespace.clone(),
             pipeline: pipeline.clone(),
             range: self.labels.clone(),
@@ -389,7 +384,11 @@ impl OldBackfill {
             },
             steps: self.steps.clone(),
             max_runs: self.max_runs,
-        })
+            has_ended: matches!(
+                self.state,
+                OldBackfillState::Cancelled | OldBackfillState::Finished
+            ),
+        }
     }
 }
 
@@ -429,6 +428,8 @@ impl OldRun {
             invalidated: None,
             inputs,
             flaw: None,
+            revision: STAMP,
+            children: Box::default(),
         }
     }
 }

@@ -316,6 +316,7 @@ impl Comparison<'_> {
             .unwrap_or_default();
         let current = steps_by_name(changed, number);
         let reordered = self.reordered_writers(prefix, &earlier_steps, &current);
+
         // Find each step's own reasons to run again.
         let mut reasons = BTreeMap::new();
         let mut reevaluated = BTreeSet::new();
@@ -522,7 +523,12 @@ impl Comparison<'_> {
                 self.compare_composites(path, Some(earlier), composite)
             }
             (NodeKind::Wait(earlier), NodeKind::Wait(wait)) => {
-                self.compare_waits(path, self.earlier.wait(earlier), self.changed.wait(wait))
+                let mut reasons =
+                    self.compare_waits(path, self.earlier.wait(earlier), self.changed.wait(wait));
+                if let Some(inputs) = self.external.changed_inputs.get(path) {
+                    reasons.extend_from_slice(inputs);
+                }
+                reasons
             }
             (NodeKind::Task(_), NodeKind::Stub) if self.external.has_stand_ins => {
                 self.changes.tasks.push(path.to_owned());

@@ -1,4 +1,4 @@
-//! Why a plan runs, keeps or skips a step.
+//! The reasons for which a retry runs, keeps or skips a step, and their texts for users.
 
 use std::fmt;
 use std::sync::Arc;
@@ -37,6 +37,8 @@ pub enum PlanReason {
     BuildInputsChanged,
     /// This other run has built the same partition since.
     PartitionRebuilt(String),
+    /// This run has rebuilt a partition that a child of the step had built.
+    ChildRebuilt(String),
     /// This reference, such as `churn@prod`, now means other runs.
     ReferenceMoved(String),
     /// This run was invalidated. It is the earlier run, or one that the earlier run was built from.
@@ -129,6 +131,7 @@ impl fmt::Display for PlanReason {
             }
             Self::NotSynced => f.write_str("files not synced before a reboot"),
             Self::PartitionRebuilt(run) => write!(f, "{run} has run for this partition since"),
+            Self::ChildRebuilt(run) => write!(f, "{run} has rebuilt the partition of its child"),
             Self::BuildInputsChanged => f.write_str("inputs of the partition changed"),
             Self::Invalidated(run) => write!(f, "{run} was invalidated"),
             Self::ReferenceMoved(reference) => write!(f, "{reference} has another result"),

@@ -20,8 +20,8 @@ use super::reconciler::Reconciler;
 use super::rules::{Rules, Upstream, usable_build};
 use super::selection::partitions_in;
 use crate::deployment::{
-    BackfillFilter, BackfillPlan, BackfillRequest, BackfillScope, BackfillTarget, InputPartitions,
-    PipelineTargets,
+    BackfillFilter, BackfillPlan, BackfillRequest, BackfillScope, BackfillTarget, ChildBuild,
+    InputPartitions, PipelineTargets,
 };
 
 /// A plan, and what the user should know about it.
@@ -100,7 +100,10 @@ impl Reconciler {
         let mut ready: BTreeSet<&Arc<str>> = self.summaries.keys().collect();
         ready.retain(|name| !upstream_counts.contains_key(name));
         let mut ordered = Vec::new();
-        while let Some(name) = ready.pop_first() {
+        let mut remaining: BTreeSet<&Arc<str>> = self.summaries.keys().collect();
+        while let Some(name) = self.next_in_order(&ready, &remaining) {
+            ready.remove(name);
+            remaining.remove(name);
             let Ok(Some(rules)) = self.rules(name) else {
                 continue;
             };
@@ -114,6 +117,22 @@ impl Reconciler {
             }
         }
         ordered
+    }
+
+    /// Puts children before their parents, unless their dependencies demand the opposite.
+    fn next_in_order<'a>(
+        &self,
+        ready: &BTreeSet<&'a Arc<str>>,
+        remaining: &BTreeSet<&Arc<str>>,
+    ) -> Option<&'a Arc<str>> {
+        for &name in ready {
+            let pipeline = self.facts.get(name).into_iter();
+            let mut sources = pipeline.flat_map(|pipeline| &pipeline.built_from);
+            if sources.all(|source| source == name || !remaining.contains(source)) {
+                return Some(name);
+            }
+        }
+        ready.first().copied()
     }
 }
 
@@ -130,11 +149,10 @@ impl Planner<'_> {
             if !wants_stale || request.periods.is_some() || !request.keys.is_empty() {
                 return Err(incomplete_request_error());
             }
-            for rules in pipelines
-                .iter()
-                .filter(|rules| !rules.pipeline.rollout.is_withdrawn())
-            {
-                self.add_matching(rules, reconciler.stale(rules.name), request.filter)?;
+            for rules in pipelines {
+                if !rules.pipeline.rollout.is_withdrawn() {
+                    self.add_matching(rules, reconciler.stale(rules.name), request.filter)?;
+                }
             }
             return Ok(());
         };
@@ -224,7 +242,7 @@ impl Planner<'_> {
         if rules.pipeline.rollout.is_withdrawn() {
             return Ok(());
         }
-        let mut candidates = BTreeSet::new();
+        let mut candidates = self.parents_in(rules);
         for upstream in &rules.upstreams {
             for id in self.partitions_of(&upstream.name) {
                 self.collect_dependants(rules, upstream, &id, &mut candidates)?;
@@ -239,16 +257,31 @@ impl Planner<'_> {
             {
                 continue;
             }
-            for own in rules
-                .upstreams
-                .iter()
-                .filter(|upstream| upstream.name == *rules.name)
-            {
-                self.collect_dependants(rules, own, &id, &mut candidates)?;
+            for upstream in &rules.upstreams {
+                if upstream.name == *rules.name {
+                    self.collect_dependants(rules, upstream, &id, &mut candidates)?;
+                }
             }
             self.add(rules.name, id)?;
         }
         Ok(())
+    }
+
+    /// The partitions of one pipeline whose child runs have built something in the plan.
+    fn parents_in(&self, rules: &Rules<'_>) -> BTreeSet<PartitionId> {
+        let mut parents = BTreeSet::new();
+        let mut sources = rules.pipeline.built_from.iter();
+        if !sources.any(|source| self.planned.contains_key(source)) {
+            return parents;
+        }
+
+        for (id, row) in rules.pipeline.partitions.iter() {
+            let mut children = row.build.iter().flat_map(|build| &build.children);
+            if children.any(|child| self.get(&child.pipeline, &child.partition).is_some()) {
+                parents.insert(id);
+            }
+        }
+        parents
     }
 
     /// Collects the partitions of a pipeline that need the partition `input` of `upstream`.
@@ -266,13 +299,10 @@ impl Planner<'_> {
         let periods = upstream
             .mapping
             .dependant_periods(&rules.calendar, calendar, input.number);
-        for key in rules
-            .calendar
-            .partitioning()
-            .keys_that_need(input.key.as_ref())
-        {
+        let partitioning = rules.calendar.partitioning();
+        for key in partitioning.keys_that_need(input.key.as_ref()) {
             for number in PartitionNo::each(periods.clone()) {
-                self.follow_dependency()?;
+                self.count_dependency()?;
                 let id = PartitionId {
                     number,
                     key: key.clone(),
@@ -302,10 +332,12 @@ impl Planner<'_> {
     fn add_stale_inputs_of(&mut self, rules: &Rules<'_>) -> Result<(), Error> {
         let mut remaining = self.partitions_of(rules.name);
         while let Some(id) = remaining.pop() {
-            for input in rules.inputs(&id)? {
+            let mut inputs = rules.inputs(&id)?;
+            inputs.extend(rules.children(&id).iter().map(ChildBuild::to_input));
+            for input in inputs {
                 let name = &input.pipeline;
                 for needed in input.partitions.iter().flat_map(InputPartitions::ids) {
-                    self.follow_dependency()?;
+                    self.count_dependency()?;
                     if !self.reconciler.is_stale(name, &needed) || self.get(name, &needed).is_some()
                     {
                         continue;
@@ -341,7 +373,7 @@ impl Planner<'_> {
         let mut forecast = Forecast::Current;
         for input in rules.inputs(id)? {
             for needed in input.partitions.iter().flat_map(InputPartitions::ids) {
-                self.follow_dependency()?;
+                self.count_dependency()?;
                 match self.forecast_from(rules, &input.pipeline, needed) {
                     Forecast::Current => {}
                     stale @ Forecast::Stale(_) => forecast = stale,
@@ -458,7 +490,7 @@ impl Planner<'_> {
             .or_insert(planned))
     }
 
-    fn follow_dependency(&self) -> Result<(), Error> {
+    fn count_dependency(&self) -> Result<(), Error> {
         self.followed.set(self.followed.get() + 1);
         if self.followed.get() > BACKFILL_DEPENDENCIES_MAX {
             return Err(too_large_error(&format!(

@@ -1,4 +1,4 @@
-//! What the leader does next for the running backfills.
+//! Decides which runs the leader starts next for the running backfills.
 //!
 //! A backfill has a list of partitions to build, its *targets*. A target waits until nothing more is
 //! about to happen to its inputs, which gives the dependency order. Then it gets a run, or is closed
@@ -14,8 +14,8 @@ use super::partition_status::{Obstacle, PartitionState, StaleReason, UpstreamSta
 use super::reconciler::Reconciler;
 use super::rules::Rules;
 use crate::deployment::{
-    Backfill, BackfillChange, BackfillFilter, BackfillStart, BackfillTarget, Build, ClosedTarget,
-    Input, InputPartitions, Launch, PipelineProgress, StepRetry, TargetOutcome,
+    Backfill, BackfillChange, BackfillFilter, BackfillStart, BackfillTarget, Build, ChildBuild,
+    ClosedTarget, Input, InputPartitions, Launch, PipelineProgress, StepRetry, TargetOutcome,
 };
 
 /// How many open targets of a pipeline a round looks at, besides those that have runs. A target
@@ -49,7 +49,8 @@ struct Round<'a> {
 }
 
 impl Reconciler {
-    /// Backfills get the room that the `automatic` launches leave in each pipeline.
+    /// Advances all running backfills. They get the run slots that the `automatic` launches leave
+    /// free in each pipeline.
     pub(super) fn backfill_work(&self, automatic: Vec<Launch>) -> BackfillWork {
         let mut round = Round {
             reconciler: self,
@@ -167,13 +168,12 @@ impl Round<'_> {
                     Decision::Close(outcome) => {
                         closed.push(self.close(backfill, &rules, id, outcome))
                     }
-                    Decision::Block(reason) => closed.push(ClosedTarget {
-                        reason: Some(format!(
-                            "{} {reason}",
-                            rules.name_input(rules.name, Some(id))
-                        )),
-                        ..self.close(backfill, &rules, id, TargetOutcome::Blocked)
-                    }),
+                    Decision::Block(reason) => {
+                        let name = rules.name_input(rules.name, Some(id));
+                        let mut blocked = self.close(backfill, &rules, id, TargetOutcome::Blocked);
+                        blocked.reason = Some(format!("{name} {reason}"));
+                        closed.push(blocked);
+                    }
                 }
             }
         }
@@ -201,6 +201,10 @@ impl Round<'_> {
             return Decision::Wait;
         };
         if inputs.iter().any(|input| self.will_change(input)) {
+            return Decision::Wait;
+        }
+        let mut children = rules.children(id).iter();
+        if children.any(|child| self.awaits_child(backfill, rules.name, child)) {
             return Decision::Wait;
         }
 
@@ -236,6 +240,18 @@ impl Round<'_> {
             .flat_map(|(_, progress)| progress.among(partitions))
             .any(|(_, outcome)| outcome.is_none());
         is_open || self.reconciler.is_being_built(&input.pipeline, partitions)
+    }
+
+    /// Whether the partition of a child gets a new build before the pipeline `parent` does. A
+    /// pipeline that comes later in the backfill does not count, since it may wait for the parent.
+    fn awaits_child(&self, backfill: &Backfill, parent: &str, child: &ChildBuild) -> bool {
+        let is_earlier_target = backfill
+            .pipelines
+            .iter()
+            .take_while(|progress| *progress.name != *parent)
+            .any(|progress| progress.name == child.pipeline && progress.is_open(&child.partition));
+        let partition = InputPartitions::single(child.partition.clone());
+        is_earlier_target || self.reconciler.is_being_built(&child.pipeline, &partition)
     }
 
     /// A partition of the input that this backfill could not rebuild, and that is still stale. Its

@@ -1,4 +1,7 @@
 //! The answer to "is this partition current, and if not, why not?"
+//!
+//! A *partition* is the data of a deployed pipeline for one period and key, and a *build* is a run
+//! that produces it. `rules` computes these types, and `reasons` puts them into words.
 
 use std::sync::Arc;
 
@@ -86,6 +89,11 @@ pub enum StaleReason {
     },
     ObjectChanged,
     Flaw(InputFlaw),
+    /// A partition that a child run has built has another revision now.
+    ChildChanged {
+        pipeline: Arc<str>,
+        partition: PartitionId,
+    },
 }
 
 impl PartitionStatus {

@@ -107,6 +107,10 @@ impl Rules<'_> {
             StaleReason::InputChanged {
                 pipeline,
                 partition,
+            }
+            | StaleReason::ChildChanged {
+                pipeline,
+                partition,
             } => {
                 let input = self.name_input(pipeline, Some(partition));
                 let upstream = self.facts.get(pipeline);

@@ -3,6 +3,11 @@
 //! The result depends only on the current settings, the records and the time, and never on the order
 //! in which a leader has learnt of them. So nothing is lost if a condition comes to hold during a
 //! pause, an outage or a deploy.
+//!
+//! A *partition* is the data of a pipeline for one period and key, and a *build* is a run that
+//! produces it. Its *conditions* are its due time, its upstream partitions and its objects.
+//! Partitions that were due before they were deployed are *history*. Start reading at
+//! [`Rules::status`].
 
 use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -22,7 +27,7 @@ use super::partition_status::{
 };
 use super::staleness::Staleness;
 use crate::deployment::{
-    Build, DeployedPipeline, Input, ON_TIME, PartitionRow, Stamp, has_conditions,
+    Build, ChildBuild, DeployedPipeline, Input, ON_TIME, PartitionRow, Stamp, has_conditions,
 };
 
 const DEFAULT_CATCH_UP: Span = Span::from_secs(7 * 24 * 3_600);
@@ -168,6 +173,14 @@ impl<'a> Rules<'a> {
         self.check_inputs(id).obstacles
     }
 
+    /// What the latest build of a partition has had built by child runs.
+    pub(super) fn children(&self, id: &PartitionId) -> &'a [ChildBuild] {
+        match self.pipeline.partitions.build(id) {
+            Some(build) => &build.children,
+            None => &[],
+        }
+    }
+
     pub(super) fn end(&self, number: PartitionNo) -> WallTime {
         self.calendar.end_time(number).unwrap_or(END_OF_TIME)
     }
@@ -215,6 +228,8 @@ impl<'a> Rules<'a> {
             StaleReason::ObjectChanged => Some(TriggerKind::Object),
             StaleReason::InputChanged { .. } => Some(TriggerKind::Success),
             StaleReason::InputStale { .. } => None,
+            // A rebuild would run the child again, over the repair. That is for a user to decide.
+            StaleReason::ChildChanged { .. } => None,
             // A newer success of a pipeline without partitions usually changes nothing. It does if
             // the build had no good one to read.
             StaleReason::Flaw(_) => {

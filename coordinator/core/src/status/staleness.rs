@@ -3,7 +3,7 @@
 //! Only the inputs that were recorded with each build matter here. Neither the current settings nor
 //! the time do. The rule is recursive, and a chain of builds can be thousands long, so the results
 //! are kept in a set and spread with a work list. That ends, because staleness passes only from a
-//! build to one that started later.
+//! build to one that started later, and from the inputs of a child to the runs above it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -12,7 +12,7 @@ use dagmar_common::partition::{PartitionId, PartitionNo};
 
 use super::facts::{Difference, Facts};
 use super::partition_status::StaleReason;
-use crate::deployment::{Build, PartitionRow};
+use crate::deployment::{Build, ChildBuild, Input, PartitionRow};
 
 /// Some periods of some pipelines.
 pub(super) type Periods = BTreeMap<Arc<str>, BTreeSet<PartitionNo>>;
@@ -21,6 +21,9 @@ pub(super) type Periods = BTreeMap<Arc<str>, BTreeSet<PartitionNo>>;
 pub(super) struct Staleness {
     /// For each pipeline, the partitions whose latest build has succeeded and is stale.
     stale: BTreeMap<Arc<str>, BTreeSet<PartitionId>>,
+    /// Those whose latest build has outdated inputs, whatever its outcome. A parent inherits only
+    /// this, because it has recorded the children of its children itself.
+    with_outdated_inputs: BTreeMap<Arc<str>, BTreeSet<PartitionId>>,
     /// By the pipeline that was read, and then by the pipeline whose builds have read it.
     reads: BTreeMap<Arc<str>, BTreeMap<Arc<str>, Reads>>,
 }
@@ -78,6 +81,38 @@ impl Staleness {
     /// Why the latest build in a row is out of date, whatever its outcome. A change of a direct
     /// input is named in preference to other reasons, because it is what allows a rebuild.
     pub fn reason(&self, facts: &Facts, row: &PartitionRow) -> Option<StaleReason> {
+        self.input_reason(facts, row)
+            .or_else(|| self.children_reason(facts, row))
+    }
+
+    fn children_reason(&self, facts: &Facts, row: &PartitionRow) -> Option<StaleReason> {
+        let mut children = row.build.as_ref()?.children.iter();
+        children.find_map(|child| self.child_reason(facts, child))
+    }
+
+    fn child_reason(&self, facts: &Facts, child: &ChildBuild) -> Option<StaleReason> {
+        let deployed = facts.get(&child.pipeline)?;
+        let pipeline = child.pipeline.clone();
+        let partition = child.partition.clone();
+        if deployed.build_replacing_child(child).is_some() {
+            return Some(StaleReason::ChildChanged {
+                pipeline,
+                partition,
+            });
+        }
+
+        let is_outdated = deployed.row_of_child(child).is_some()
+            && self
+                .with_outdated_inputs
+                .get(&pipeline)?
+                .contains(&partition);
+        is_outdated.then_some(StaleReason::InputStale {
+            pipeline,
+            partition,
+        })
+    }
+
+    fn input_reason(&self, facts: &Facts, row: &PartitionRow) -> Option<StaleReason> {
         let build = row.build.as_ref()?;
         let started = build.started.stamp;
         if row.objects_changed > Some(started) {
@@ -162,6 +197,7 @@ impl Staleness {
         }
         for name in replaced {
             self.stale.remove(name);
+            self.with_outdated_inputs.remove(name);
             for (reader, reads) in self.reads.remove(name).unwrap_or_default() {
                 let numbers = reads.ranges.iter().map(|read| read.reader);
                 pending.entry(reader).or_default().extend(numbers);
@@ -171,15 +207,24 @@ impl Staleness {
 
     fn index_inputs(&mut self, facts: &Facts, name: &Arc<str>, number: PartitionNo) {
         let builds = rows_of(facts, name, number).filter_map(|(_, row)| row.build.as_ref());
-        for input in builds.flat_map(|build| &build.inputs) {
-            if let Some(partitions) = &input.partitions {
-                let readers = self.reads.entry(input.pipeline.clone()).or_default();
-                readers.entry(name.clone()).or_default().insert(Read {
-                    first: partitions.first,
-                    last: partitions.last,
-                    reader: number,
-                });
+        for build in builds {
+            for input in &build.inputs {
+                self.index_input(name, number, input);
             }
+            for child in &build.children {
+                self.index_input(name, number, &child.to_input());
+            }
+        }
+    }
+
+    fn index_input(&mut self, name: &Arc<str>, number: PartitionNo, input: &Input) {
+        if let Some(partitions) = &input.partitions {
+            let readers = self.reads.entry(input.pipeline.clone()).or_default();
+            readers.entry(name.clone()).or_default().insert(Read {
+                first: partitions.first,
+                last: partitions.last,
+                reader: number,
+            });
         }
     }
 
@@ -196,13 +241,32 @@ impl Staleness {
         let mut has_changed = false;
         for (id, row) in rows_of(facts, name, number) {
             let has_succeeded = row.build.as_ref().is_some_and(Build::has_succeeded);
-            if has_succeeded && self.reason(facts, row).is_some() {
-                has_changed |= self.stale.entry(name.clone()).or_default().insert(id);
-            } else if let Some(stale) = self.stale.get_mut(name) {
-                has_changed |= stale.remove(&id);
-            }
+            let has_outdated_inputs = self.input_reason(facts, row).is_some();
+            let is_outdated = has_outdated_inputs || self.children_reason(facts, row).is_some();
+
+            has_changed |= set_membership(&mut self.stale, name, &id, has_succeeded && is_outdated);
+            has_changed |= set_membership(
+                &mut self.with_outdated_inputs,
+                name,
+                &id,
+                has_outdated_inputs,
+            );
         }
         has_changed
+    }
+}
+
+/// Returns whether that has changed the set of the pipeline `name`.
+fn set_membership(
+    sets: &mut BTreeMap<Arc<str>, BTreeSet<PartitionId>>,
+    name: &Arc<str>,
+    id: &PartitionId,
+    is_member: bool,
+) -> bool {
+    if is_member {
+        sets.entry(name.clone()).or_default().insert(id.clone())
+    } else {
+        sets.get_mut(name).is_some_and(|set| set.remove(id))
     }
 }
 

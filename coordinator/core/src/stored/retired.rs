@@ -1,8 +1,9 @@
 //! Reads a backup of Dagmar 0.1.0 (decisions 0094 and 0165).
 //!
-//! Its runs cannot continue under today's rules. They are only named, and everything that refers to
-//! them is left out: leases, timers, deadlines, and the load of workers and pools. A row has no
-//! stored length, so skipping it takes its layout. Those are frozen here, and must never change.
+//! The runs in such a backup cannot continue under the current rules. We keep only their names, and
+//! drop everything that refers to them: leases, timers, deadlines, and the load of workers and
+//! pools. Rows are stored without a length, so skipping one requires knowing its layout. The
+//! `skip_*` functions record the layouts of 0.1.0, and must never change.
 
 use std::sync::Arc;
 
@@ -30,7 +31,7 @@ use crate::state::timer::Timers;
 use crate::state::worker::WorkerRow;
 use crate::state::worker_table::Workers;
 
-/// What a backup of 0.1.0 had in progress, and the state that was read from it lacks.
+/// The work that was in progress in a backup of 0.1.0, and was dropped when it was read.
 #[derive(Clone, Debug, Default)]
 pub struct DroppedWork {
     pub runs: Vec<DroppedRun>,
@@ -64,7 +65,7 @@ impl State {
         &self.dropped_work
     }
 
-    /// Reads all that follows the namespaces.
+    /// Reads the rest of a 0.1.0 snapshot. `reader` must be positioned after the namespaces.
     pub(super) fn unpack_retired(&mut self, reader: &mut Reader<'_>) -> Result<(), RestoreError> {
         skip_each(reader, skip_graph)?;
         for _ in 0..reader.varint()? {

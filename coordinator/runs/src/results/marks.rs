@@ -51,8 +51,9 @@ fn show(registry: &ResultRegistry, build: &BuildId, status: &mut RunStatus, reas
     {
         *reason = format!("stale: built from {}, which was invalidated", cause.run);
     } else if *status == RunStatus::Succeeded {
-// Clients tell a stale run by its reason, and a run can have succeeded during a pause.
-reason.clear(); }
+        // Clients tell a stale run by its reason, and a run can have succeeded during a pause.
+        reason.clear();
+    }
 }
 
 /// The summary of a run as it is shown, if a mark changes it.

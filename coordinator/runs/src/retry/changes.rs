@@ -25,6 +25,7 @@ use dagmar_common::record::compare::{Difference, wildcard_path};
 use dagmar_common::record::json::StepIndex;
 use dagmar_common::record::{NodeRecord, NodeStatus, RunRecord, Submission, SuccessMark};
 use dagmar_common::value::Value;
+use dagmar_coordinator_core::deployment::ChildBuild;
 use dagmar_coordinator_core::retry::{
     ExternalChanges, FileChange, GraphChanges, ListEdit, OutputNames, PlanReason, UsedValues,
 };
@@ -156,11 +157,43 @@ pub(crate) fn find(
             .changed_inputs
             .retain(|step, _| tasks.get(step).is_some());
     }
+    add_rebuilt_children(backend, record, &mut review.changed_inputs)?;
     review.list_changed_files(record, written)?;
     review.findings.drop_ignored_files(graph);
 
     let changes = review.compare_graphs(backend, graph)?;
     Ok((changes, review.findings))
+}
+
+/// Adds the steps of `type: run` whose children's partitions have other data now.
+fn add_rebuilt_children(
+    backend: &impl RunBackend,
+    record: &RunRecord,
+    changed_inputs: &mut BTreeMap<Arc<str>, Vec<PlanReason>>,
+) -> Result<(), Error> {
+    let Some(deployment) = &record.context.deployment else {
+        return Ok(());
+    };
+
+    let mut pipelines = BTreeMap::new();
+    for name in BTreeSet::from_iter(
+        deployment
+            .child_partitions
+            .iter()
+            .map(|child| &child.pipeline),
+    ) {
+        pipelines.insert(name, backend.deployed_pipeline(name)?);
+    }
+
+    for child in &deployment.child_partitions {
+        if let Some(pipeline) = &pipelines[&child.pipeline]
+            && let Some(other) = pipeline.build_replacing_child(&ChildBuild::from_message(child))
+        {
+            let reason = PlanReason::ChildRebuilt(other.run.to_string());
+            changed_inputs.insert(child.step.as_str().into(), vec![reason]);
+        }
+    }
+    Ok(())
 }
 
 /// Judges the steps of the earlier run one by one.

@@ -24,7 +24,7 @@ use super::block;
 use super::stored::{StoredBlock, StoredOutput, positions};
 use crate::history::store::{CONCURRENCY, concurrently};
 use crate::history::{ClusterHistory, removed_error};
-use crate::worker_logs::tail::{ChunkPosition, OutputChunk, OutputTail, Prospect};
+use crate::worker_logs::tail::{ChunkPosition, OutputChunk, OutputTail, UploadStatus};
 
 /// A page ends when it exceeds this size.
 const PAGE_BYTES: usize = 2 << 20;
@@ -36,6 +36,13 @@ const ARRIVAL_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long it waits for output that a worker has announced.
 const BACKLOG_TIMEOUT: Duration = Duration::from_secs(600);
 const ARRIVAL_POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+const LOSS_NOTICE: LogText<&[u8]> = LogText {
+    stream: LogStream::Stderr,
+    at: None,
+    omitted_bytes: 0,
+    bytes: b"dagmar: the rest of this output was lost when its worker crashed or lost power\n",
+};
 
 /// The chunks of an entry, sorted by fence and then by offset.
 type EntryChunks = Arc<[OutputChunk]>;
@@ -53,13 +60,14 @@ pub struct RunOutputReader {
     given_up: Mutex<HashSet<(ShortWorkerId, u32)>>,
 }
 
-/// What the history had of the run at some [`OutputTail::store_version`].
+/// The run's entries in the history, cached until [`OutputTail::store_version`] changes.
 struct Listing {
     /// None if the index may have been behind.
     store_version: Option<u64>,
     stored: Arc<StoredOutput>,
 }
 
+/// The position of a reader in the output of one attempt.
 struct Cursor {
     location: LogRange,
     unread: Range<ChunkPosition>,
@@ -221,13 +229,17 @@ impl RunOutputReader {
         }
     }
 
-    /// Reads the whole range that an outcome has reported, or fails.
+    /// Reads the whole range that an outcome has reported. Fails if a part is unavailable, unless
+    /// its worker has lost that part, so that trying again cannot help.
     fn read_to_end(&self, location: &LogRange, visit: &mut Visitor<'_>) -> Result<(), Error> {
         let mut cursor = Cursor::new(location);
         let start = cursor.unread.start;
         while !cursor.unread.is_empty() {
             let is_first_page = cursor.unread.start == start;
-            let page = self.await_page(&mut cursor)?;
+            let Some(page) = self.await_page(&mut cursor)? else {
+                visit(LOSS_NOTICE);
+                break;
+            };
             if is_first_page && page[0].start != start {
                 return Err(self.damage_error(&"lacks its beginning"));
             }
@@ -239,21 +251,24 @@ impl RunOutputReader {
     }
 
     /// Like [`next_page`](Self::next_page), but waits for the worker, so the page is never empty.
-    fn await_page(&self, cursor: &mut Cursor) -> Result<Vec<OutputChunk>, Error> {
+    /// None if the worker has lost the rest.
+    fn await_page(&self, cursor: &mut Cursor) -> Result<Option<Vec<OutputChunk>>, Error> {
         let segment = (cursor.location.worker, cursor.location.segment);
         let has_given_up = lock(&self.given_up).contains(&segment);
         let started_at = Instant::now();
         let mut deadline = started_at + ARRIVAL_TIMEOUT;
         loop {
-            // Take the time first, so that a slow read is followed by one more look.
+            // Take these two first, so that a slow read is followed by one more look.
             let now = Instant::now();
+            let upload = self.tail().upload_status(&cursor.location);
             let page = self.next_page(cursor)?;
             if !page.is_empty() {
-                return Ok(page);
+                return Ok(Some(page));
             }
-            match self.tail().prospect_of(&cursor.location) {
-                Prospect::Blocked => return Err(blocked_error()),
-                Prospect::OnItsWay if !has_given_up && now < started_at + BACKLOG_TIMEOUT => {
+
+            match upload {
+                UploadStatus::Blocked => return Err(blocked_error()),
+                UploadStatus::Pending if !has_given_up && now < started_at + BACKLOG_TIMEOUT => {
                     deadline = now + ARRIVAL_TIMEOUT;
                 }
                 _ if has_given_up || now >= deadline => {
@@ -261,6 +276,9 @@ impl RunOutputReader {
                     let over_budget = self.stored_without_waiting()?.workers_over_budget();
                     if over_budget.contains(&cursor.location.worker) {
                         return Err(over_budget_error());
+                    }
+                    if upload == UploadStatus::Lost {
+                        return Ok(None);
                     }
                     let is_connected = self.tail().is_connected(cursor.location.worker);
                     return Err(missing_error(cursor, is_connected));
@@ -499,9 +517,7 @@ fn missing_error(cursor: &Cursor, is_worker_connected: bool) -> Error {
     if is_worker_connected {
         return error
             .with_detail("the worker is connected, but has not sent them")
-            .with_help(
-                "try again, unless its host has lost power since the step ran; then they are lost",
-            );
+            .with_help("try again; if that does not help, check the log of that worker");
     }
     error
         .with_detail("the worker disconnected before uploading them")

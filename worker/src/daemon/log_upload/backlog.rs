@@ -33,6 +33,8 @@ const DELETED_SEGMENTS_MAX: usize = 1_024;
 pub struct LogBacklog {
     segments: Arc<LogStore>,
     directory: PathBuf,
+    /// Those before it were started by earlier daemons.
+    pub(super) first_own_segment: u32,
     stored_lengths: Mutex<BTreeMap<u32, u64>>,
     /// Segments that cannot be read to their end. They are reported once, and never deleted.
     corrupt: Mutex<BTreeSet<u32>>,
@@ -56,6 +58,7 @@ impl LogBacklog {
     pub fn new(segments: Arc<LogStore>) -> LogBacklog {
         LogBacklog {
             directory: segments.directory(),
+            first_own_segment: segments.current(),
             segments,
             stored_lengths: Mutex::default(),
             corrupt: Mutex::default(),

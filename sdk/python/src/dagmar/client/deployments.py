@@ -291,6 +291,23 @@ def partition_status(
     return _statuses(target.query_json("pipeline", "show", _name(pipeline), *flags))
 
 
+def is_outdated_build(target: Target, log: Mapping[str, Any]) -> bool:
+    """Whether the run of `log` has built a partition that is now stale, or has another build."""
+    deployment = log.get("deployment")
+    partition = log.get("partition")
+    # 0.1.0 has counted every run.
+    if not deployment or not partition or not deployment.get("counts", True):
+        return False
+
+    name = deployment["pipeline"]
+    if all(pipeline["name"] != name for pipeline in target.query_json("pipeline", "ls")):
+        return False
+
+    flags = _flags({"partitions": partition["key"], "key": partition.get("dimension_key", "")})
+    statuses = _statuses(target.query_json("pipeline", "show", name, *flags))
+    return any(status.state == "stale" or status.run_id != log["run_id"] for status in statuses)
+
+
 def _range(first: date | str | None, last: date | str | None) -> str:
     if first is None:
         if last is not None:

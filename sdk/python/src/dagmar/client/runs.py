@@ -76,6 +76,21 @@ class Run:
         return str(self._summary()["state"])
 
     @property
+    def is_stale(self) -> bool:
+        """Whether the run has succeeded, but its results are out of date.
+
+        That is so if it was built from an invalidated run, or if its partition is stale or has
+        been built again. Each use asks anew.
+        """
+        from dagmar.client.deployments import is_outdated_build
+
+        log = self._target.query_json("show", self.id, OUTLINE_FLAG)
+        if log["state"] != "succeeded":
+            return False
+        is_recalled = bool(log["reason"])
+        return is_recalled or is_outdated_build(self._target, log)
+
+    @property
     def tag(self) -> str:
         """The label that the run was started with."""
         return str(self._summary()["tag"])
@@ -404,8 +419,9 @@ def runs(
     """Returns the runs of this directory or of a cluster, newest first.
 
     `pipeline` is a pipeline or its name. `status` is one or several of `queued`, `running`,
-    `succeeded`, `failed`, `cancelled` and `interrupted`. A step on a cluster cannot list that
-    cluster's runs; it gets their results through `ref`.
+    `succeeded`, `failed`, `cancelled` and `interrupted`. Stale runs have succeeded too: see
+    `Run.is_stale`. A step on a cluster cannot list that cluster's runs; it gets
+    their results through `ref`.
     """
     has_target = on or local or os.environ.get("DAGMAR_ADDR")
     if os.environ.get("DAGMAR_ON_CLUSTER") and not has_target:

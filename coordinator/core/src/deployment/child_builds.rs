@@ -1,0 +1,51 @@
+//! Whether a partition still has the data that a child run has built for its parent.
+//!
+//! Each build of a parent builds its children again. If that always changed their partitions, two
+//! parents with a common child would make each other stale for ever. So parents compare *revisions*,
+//! and a child that only repeats the build before it keeps the revision.
+
+use dagmar_common::partition::PartitionId;
+
+use super::build::{Build, ChildBuild, Input, Stamp};
+use super::partition_rows::PartitionRow;
+use super::pipeline::DeployedPipeline;
+use super::table::Deployments;
+
+impl DeployedPipeline {
+    /// None after a reset, since the number of the child's partition then has another meaning.
+    pub(crate) fn row_of_child(&self, child: &ChildBuild) -> Option<&PartitionRow> {
+        if self.reset > child.revision {
+            return None;
+        }
+        self.partitions.get(&child.partition)
+    }
+
+    /// The latest build of a child's partition, if that has another revision.
+    pub fn build_replacing_child(&self, child: &ChildBuild) -> Option<&Build> {
+        let latest = self.row_of_child(child)?.build.as_ref()?;
+        (latest.revision != child.revision).then_some(latest)
+    }
+}
+
+impl Deployments {
+    /// The revision of a partition, if it was built well from this version and these very inputs.
+    pub(crate) fn repeatable_revision(
+        &self,
+        name: &str,
+        partition: &PartitionId,
+        version: u32,
+        inputs: &[Input],
+    ) -> Option<Stamp> {
+        let row = self.get(name)?.partitions.get(partition)?;
+        let latest = row.build.as_ref()?;
+        let started = latest.started.stamp;
+
+        let is_good = latest.has_succeeded() && latest.flaw.is_none();
+        let is_alike = latest.version == version && *latest.inputs == *inputs;
+        let has_new_data = row.objects_changed > Some(started)
+            || inputs
+                .iter()
+                .any(|input| self.has_changed_since(input, started));
+        (is_good && is_alike && !has_new_data).then_some(latest.revision)
+    }
+}
