@@ -109,7 +109,8 @@ impl ClusterBackend {
             .pin_submission(submission, launch.import.as_ref())
     }
 
-    /// The part of a start during which its files are pinned.
+    /// Checks a run and writes it to the log, while its files are protected from garbage
+    /// collection. `was_archived` says whether the history had the run when its retry began.
     fn admit_and_launch(&self, launch: &mut RunLaunch, was_archived: bool) -> Result<RunId, Error> {
         self.check_generation_is_new(launch)?;
         let _pins = self.admit(launch)?;

@@ -11,6 +11,7 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use crossbeam_channel::Receiver;
+use dagmar_common::ids::ClusterId;
 use dagmar_common::time::Span;
 use dagmar_coordinator_core::command::WorkerHello;
 use dagmar_daemon::clock;
@@ -77,6 +78,13 @@ pub struct PeerConfig {
     pub log_dir: PathBuf,
 }
 
+impl PeerConfig {
+    fn connect(self, cluster: ClusterId, driver: DriverHandle) -> Peers {
+        self.roster.set_cluster(cluster);
+        Peers::new(self.roster, self.network, driver, self.log_dir, cluster)
+    }
+}
+
 /// Set when the driver has ended, to the failure if there was one.
 type DriverExit = OnceLock<Option<String>>;
 
@@ -94,7 +102,8 @@ impl Coordinator {
     /// [`DriverHandle::new`], because `transport` already needs the handle to wake the driver.
     pub fn start<L: WorkerTransport + Send + 'static>(
         config: CoordinatorConfig,
-        (handle, inputs): (DriverHandle, Receiver<DriverInput>),
+        handle: DriverHandle,
+        inputs: Receiver<DriverInput>,
         transport: L,
     ) -> io::Result<Coordinator> {
         let stop_joining = match &config.initial_log {
@@ -171,6 +180,13 @@ impl Drop for Coordinator {
     }
 }
 
+fn snapshot_policy(log_bytes_max: Option<u64>) -> SnapshotPolicy {
+    match log_bytes_max {
+        Some(bytes_max) => SnapshotPolicy::default().limited_to(bytes_max),
+        None => SnapshotPolicy::default(),
+    }
+}
+
 /// The body of the driver's thread: opens the log, builds the driver, and runs it until it stops.
 fn drive<L: WorkerTransport>(
     config: CoordinatorConfig,
@@ -198,10 +214,6 @@ fn drive<L: WorkerTransport>(
     // A local run's log starts with its submission; a daemon does not wait for one.
     let is_local_run = config.local_worker.is_some();
     let waits_for_first_command = starts_with_command && is_local_run;
-    let mut snapshot_policy = SnapshotPolicy::default();
-    if let Some(bytes_max) = config.log_bytes_max {
-        snapshot_policy = snapshot_policy.limited_to(bytes_max);
-    }
     let member_config = MemberConfig {
         replica: ReplicaConfig {
             id: owner.replica,
@@ -211,7 +223,7 @@ fn drive<L: WorkerTransport>(
         election_timeout: config.election_timeout.unwrap_or(ELECTION_TIMEOUT),
         lost_after: config.lost_after,
         local_worker: config.local_worker,
-        snapshots: snapshot_policy,
+        snapshots: snapshot_policy(config.log_bytes_max),
     };
     let mut member = Member::new(member_config, recovered, state, now)
         .map_err(|error| DriverError::Disk(error.to_string()))?;
@@ -221,16 +233,9 @@ fn drive<L: WorkerTransport>(
 
     let disk = DiskThread::start(log, handle.clone()).map_err(DriverError::Thread)?;
     let alerts = Box::new(AlertDispatcher::new(handle.clone(), config.run_sinks));
-    let peers = config.peers.map(|peers| {
-        peers.roster.set_cluster(owner.cluster);
-        Peers::new(
-            peers.roster,
-            peers.network,
-            handle.clone(),
-            peers.log_dir,
-            owner.cluster,
-        )
-    });
+    let peers = config
+        .peers
+        .map(|peers| peers.connect(owner.cluster, handle.clone()));
     let quarantine = handle.quarantine().clone();
     let access = handle.access().clone();
     let snapshots = SnapshotWriter::new(Box::new(snapshots), handle);

@@ -47,14 +47,21 @@ pub struct RestoredCluster {
 
 pub struct RestoreSummary {
     pub live_runs: usize,
-    /// Paused runs, each with the steps that may have run and must not run twice.
-    pub paused: Vec<(Namespace, RunId, Vec<String>)>,
+    pub paused: Vec<PausedRun>,
     pub lost_runs: Vec<LostRun>,
     pub dropped: DroppedWork,
     /// Describes the objects of the store that could not be read.
     pub damage: Vec<String>,
     /// The last entry of the old log that is known.
     pub last_index: LogIndex,
+}
+
+/// A run that the restore has paused, so that the operator can decide whether it may continue.
+pub struct PausedRun {
+    pub namespace: Namespace,
+    pub run: RunId,
+    /// The steps that may have run since the backup, and must not run twice.
+    pub steps: Vec<String>,
 }
 
 /// What the log of a surviving coordinator holds.
@@ -126,10 +133,15 @@ impl RestoredCluster {
 
         // Pause the runs whose non-idempotent steps may have run since the backup. Workers cannot
         // tell whether they did: a worker forgets a trial once its outcome has been recorded.
-        let paused = state.pending_non_idempotent_steps();
+        let mut paused = Vec::new();
         let mut commands = drain_commands(&state, drained);
-        for (namespace, run, _steps) in &paused {
-            commands.push(pause_command(namespace, run)?);
+        for (namespace, run, steps) in state.pending_non_idempotent_steps() {
+            commands.push(pause_command(&namespace, &run)?);
+            paused.push(PausedRun {
+                namespace,
+                run,
+                steps,
+            });
         }
         let position = apply(&mut state, commands);
 
@@ -180,19 +192,21 @@ impl RestoredCluster {
     }
 }
 
-/// What a cluster of 0.1.0 has left unfinished. It may have accepted runs after the backup.
+/// The unfinished work in a backup of 0.1.0, which this version cannot continue. `successor` is a
+/// later state of the same cluster, which may have accepted further runs.
 fn dropped_work(state: &State, successor: Option<&State>) -> DroppedWork {
     let mut dropped = state.dropped_work().clone();
+    let Some(successor) = successor else {
+        return dropped;
+    };
+
     let known: BTreeSet<_> = state
         .dropped_work()
         .runs
         .iter()
         .map(|run| (&run.namespace, &run.id))
         .collect();
-    for run in successor
-        .iter()
-        .flat_map(|later| &later.dropped_work().runs)
-    {
+    for run in &successor.dropped_work().runs {
         if !known.contains(&(&run.namespace, &run.id)) {
             dropped.runs.push(run.clone());
         }

@@ -9,11 +9,9 @@ use dagmar_coordinator_core::query::RunView;
 pub(crate) fn record_and_graph(view: &RunView<'_>) -> (RunRecord, Bytes) {
     let graph = Bytes::from(encode(view.graph()));
     // Hash the graph here: the state's hash is outdated if a step has extended the graph.
-    (
-        RunRecord {
-            graph: Digest::of(&graph),
-            ..view.record()
-        },
-        graph,
-    )
+    let record = RunRecord {
+        graph: Digest::of(&graph),
+        ..view.record()
+    };
+    (record, graph)
 }

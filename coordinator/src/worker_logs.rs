@@ -1,5 +1,8 @@
-//! What workers send to a coordinator outside of their leases: step output that is not in the store
-//! yet, and the faults of their hosts. In return, they learn which runs were removed.
+//! The coordinator's state for the log streams of workers. It has three main parts.
+//!
+//! The *tail* holds the step output that is not in the store yet. A *fault* is a worker's report
+//! that its host cannot run steps. A *tombstone* tells workers what to delete after runs were
+//! removed.
 
 pub(crate) mod latest_metrics;
 pub(crate) mod tail;

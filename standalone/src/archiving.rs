@@ -55,12 +55,12 @@ pub fn archive(
         pipeline: &pipeline,
         logs: Some(&logs_dir),
     };
-    ended_runs::note_end(project, live.dir(), &run_log.record)?;
+    ended_runs::save_sync_status(project, live.dir(), &run_log.record)?;
     let manifest = archive::write(&history, run_log, extras)?;
     tracing::debug!(run = %live.run(), "archived the run");
     copy_own_stamp(project, live)?;
 
-    result_registry::note_end(project, live.run())?;
+    result_registry::mark_if_stale(project, live.run())?;
     history.add_to_index(&manifest)?;
     ended_runs::start_last_sync(project, &manifest.record);
 
@@ -137,7 +137,7 @@ pub fn clean_up(project: &Project) -> Result<(), Error> {
             // Failures stay in the ledger, and must not block other runs.
             LocalSinks::new(project).after_archiving(&run);
         }
-        result_registry::note_end(project, &run)?;
+        result_registry::mark_if_stale(project, &run)?;
         history.add_to_index(&archive.manifest)?;
         live.remove()?;
     }

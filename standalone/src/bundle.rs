@@ -301,13 +301,8 @@ fn append_inputs(
 
     let listed = add_snapshots(&mut inputs, store, roots, uses)?;
 
-    // A stored input may be left out only if nothing else, such as a result, has the same content.
     let stored: HashSet<Digest> = uses.contents().collect();
-    let other_uses = BlobUses::collect(store, |references| {
-        references.skip_input_files();
-        follow_generations(references, generations)
-    })?;
-    let only_inputs = &stored - &other_uses.contents().collect::<HashSet<Digest>>();
+    let only_inputs = used_only_as_inputs(&stored, store, generations)?;
 
     let is_secret = |path: &Path| exclusions.iter().any(|rules| rules.is_private(path));
     let mut remaining_bytes = options.input_bytes_max;
@@ -331,6 +326,21 @@ fn append_inputs(
         unlisted: included,
         omissions,
     })
+}
+
+/// Selects the contents that may be left out of a bundle: those that nothing but an input file has.
+/// A result with the same content would otherwise be lost too.
+fn used_only_as_inputs(
+    stored: &HashSet<Digest>,
+    store: &BlobStore,
+    generations: &[&Archive],
+) -> Result<HashSet<Digest>, Error> {
+    let other_uses = BlobUses::collect(store, |references| {
+        references.skip_input_files();
+        follow_generations(references, generations)
+    })?;
+    let needed: HashSet<Digest> = other_uses.contents().collect();
+    Ok(stored - &needed)
 }
 
 /// Adds code snapshots to `inputs`, and removes their credential files from `uses`. Returns the
@@ -778,13 +788,8 @@ fn file_names(directory: &Path) -> Result<Vec<String>, Error> {
     let to_error = |error| Error::storage("read", directory, &error);
     let mut names = Vec::new();
     for entry in fs::read_dir(directory).map_err(to_error)? {
-        names.push(
-            entry
-                .map_err(to_error)?
-                .file_name()
-                .to_string_lossy()
-                .into_owned(),
-        );
+        let name = entry.map_err(to_error)?.file_name();
+        names.push(name.to_string_lossy().into_owned());
     }
     names.sort();
     Ok(names)

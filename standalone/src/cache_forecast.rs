@@ -131,7 +131,8 @@ fn decide(backend: &StandaloneBackend, state: &State, run: RunNo, node: u32) -> 
     }
 }
 
-/// The [circumstances](KeyPart::is_circumstance) in a key that would now differ for a task.
+/// Compares the cache key of an earlier attempt with the key that the task would have now. Returns
+/// the parts that differ and are [circumstances](KeyPart::is_circumstance), such as a secret.
 pub(crate) fn changed_circumstances(
     backend: &StandaloneBackend,
     submission: &Submission,

@@ -226,23 +226,9 @@ impl EmbeddedCluster {
 
         // This coordinator does not archive the run. `archiving` does, with the output of its
         // steps.
-        let config = CoordinatorConfig {
-            initial_log: InitialLog::Open(Box::new(log)),
-            peers: None,
-            local_worker: Some(worker),
-            election_timeout: None,
-            lost_after: None,
-            state_limit: dagmar_common::limits::LOCAL_STATE_BYTES_MAX,
-            log_bytes_max: None,
-            tasks: Box::new(TaskThreads::new(
-                handle.within(&Namespace::DEFAULT),
-                blobs,
-                None,
-            )),
-            run_sinks: RunSinks::new(Destinations::unrestricted(), Default::default())
-                .with_alerts(alert_mode),
-        };
-        let coordinator = Coordinator::start(config, (handle, inputs), transport)
+        let tasks = TaskThreads::new(handle.within(&Namespace::DEFAULT), blobs, None);
+        let config = coordinator_config(log, worker, tasks, alert_mode);
+        let coordinator = Coordinator::start(config, handle, inputs, transport)
             .map_err(|error| cannot_start("start a thread", &error))?;
         if mode != OpenMode::Amend {
             crate::pool_observer::start(
@@ -336,6 +322,26 @@ impl EmbeddedCluster {
             gpus,
             fault,
         }))
+    }
+}
+
+fn coordinator_config(
+    log: OpenLog,
+    worker: WorkerHello,
+    tasks: TaskThreads,
+    alert_mode: AlertMode,
+) -> CoordinatorConfig {
+    CoordinatorConfig {
+        initial_log: InitialLog::Open(Box::new(log)),
+        peers: None,
+        local_worker: Some(worker),
+        election_timeout: None,
+        lost_after: None,
+        state_limit: dagmar_common::limits::LOCAL_STATE_BYTES_MAX,
+        log_bytes_max: None,
+        tasks: Box::new(tasks),
+        run_sinks: RunSinks::new(Destinations::unrestricted(), Default::default())
+            .with_alerts(alert_mode),
     }
 }
 

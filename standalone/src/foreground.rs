@@ -28,7 +28,7 @@ use crate::backend::{StandaloneBackend, not_found, taken_over_error};
 use crate::control_socket::OwnerSocket;
 use crate::embedded::{EmbeddedCluster, OpenMode};
 use crate::live_directory::LiveRun;
-use crate::power_loss::{self, BackgroundSync, Recovery};
+use crate::power_loss::{self, BackgroundSync, Recovery, RecoveryPurpose};
 use crate::recorded_code::{CodeWatch, RecordedCode};
 use crate::run_sinks::LocalSinks;
 use crate::stamp::Stamp;
@@ -72,15 +72,7 @@ pub(crate) fn launch(
     }
 
     live.record_terminal(terminal)?;
-    if let Some(contents) = &submission.context.fresh_directory
-        && let Err(error) =
-            crate::fresh_directory::create(backend, &live, contents, &submission.context.base_dir)
-    {
-        return Err(abandon_launch(live, error));
-    }
-    if let Some(contents) = &mut submission.context.fresh_directory
-        && let Err(error) = crate::python_environments::rebuild(&live, contents, &backend.notices)
-    {
+    if let Err(error) = prepare_fresh_directory(backend, &live, &mut submission.context) {
         return Err(abandon_launch(live, error));
     }
 
@@ -99,6 +91,19 @@ pub(crate) fn launch(
         .warnings
         .extend(tracking.warning.map(|error| error.to_string()));
     Ok(started)
+}
+
+/// For a run with recorded code, creates the copy of the project in which its steps will run.
+fn prepare_fresh_directory(
+    backend: &StandaloneBackend,
+    live: &LiveRun,
+    context: &mut RunContext,
+) -> Result<(), Error> {
+    let Some(contents) = &mut context.fresh_directory else {
+        return Ok(());
+    };
+    crate::fresh_directory::create(backend, live, contents, &context.base_dir)?;
+    crate::python_environments::rebuild(live, contents, &backend.notices)
 }
 
 /// Removes the live directory of a run that could not be submitted, and says so in the error.
@@ -166,8 +171,8 @@ pub fn start(
 ) -> Result<StartedRun, Error> {
     let recovery = match &command {
         FirstCommand::Launch(_) => None,
-        FirstCommand::Resume => Recovery::prepare(backend, &live, true)?,
-        FirstCommand::Cancel { .. } => Recovery::prepare(backend, &live, false)?,
+        FirstCommand::Resume => Recovery::prepare(backend, &live, RecoveryPurpose::Resume)?,
+        FirstCommand::Cancel { .. } => Recovery::prepare(backend, &live, RecoveryPurpose::Cancel)?,
     };
     let interrupts = signals::listen();
     let code = RecordedCode::at_start(backend, &live, &command, recovery.is_some())?;
@@ -242,7 +247,8 @@ impl OpenRun {
         if let Some(recovery) = recovery {
             recovery.discard_and_pause(&runs, live.run())?;
         }
-        // Both of these vouch for the results in the log, so the invalid ones must be gone by now.
+        // Both calls declare that the results in the log can be trusted, so they must come after
+        // the unsynced results have been discarded.
         power_loss::note_boot(live.dir())?;
         let sync = BackgroundSync::start(live, &engine, is_in_place)?;
 
@@ -439,7 +445,8 @@ impl ForegroundRun for LocalRun {
                 Ok(completion)
             });
         let undelivered = engine.flush_alerts();
-        drop((registration, engine));
+        drop(registration);
+        drop(engine);
 
         // Without an archive the live directory is the only copy, so it stays.
         let mut completion = archived.map_err(|error| not_archived(&live, error))?;

@@ -59,7 +59,8 @@ pub(crate) enum UnknownFile {
 }
 
 impl KeptFiles {
-    /// Fails if a file cannot be restored, or not without losing its current content.
+    /// Compares the working tree with what the kept steps wrote, and changes nothing. Fails if a
+    /// file cannot be restored, or only by losing its current content.
     pub fn plan(
         project: &Project,
         hashes: &FileHashes,
@@ -83,8 +84,7 @@ impl KeptFiles {
         let mut kept = KeptFiles::default();
         let mut traced_writes = Vec::new();
         let mut traced_contents = Vec::new();
-        let mut overwriting =
-            Overwriting::new(project, recorded, all_writes, plan, unknown, &store);
+        let mut policy = OverwritePolicy::new(project, recorded, all_writes, plan, unknown, &store);
         for (path, write) in kept_writes {
             if !is_step_output(path, write) {
                 continue;
@@ -92,7 +92,7 @@ impl KeptFiles {
             let current = live.state(path).unwrap_or(FileState::Unreadable);
             // A credential file cannot be compared without the salt of its hash, and is left alone.
             let has_changed = write.state.matches(&current, None) == Some(false);
-            if !has_changed || !overwriting.should_restore(path, write, &current)? {
+            if !has_changed || !policy.should_restore(path, write, &current)? {
                 continue;
             }
 
@@ -116,7 +116,7 @@ impl KeptFiles {
             }
         }
 
-        kept.unsaved = overwriting.unsaved;
+        kept.unsaved = policy.unsaved;
         // `should_restore` has made sure that each file is in the catalog before it is replaced.
         let is_in_catalog = |_: &TracedPath, _: Digest| true;
         let restoration = Restoration::plan(
@@ -200,7 +200,7 @@ fn is_step_output(path: &TracedPath, write: &FileWrite) -> bool {
 }
 
 /// Decides what happens to a path that is not as a kept step left it.
-struct Overwriting<'a> {
+struct OverwritePolicy<'a> {
     project: &'a Project,
     recorded: &'a RecordedRun<'a>,
     plan: &'a RetryPlan,
@@ -228,7 +228,7 @@ enum Writer {
     Discarded,
 }
 
-impl<'a> Overwriting<'a> {
+impl<'a> OverwritePolicy<'a> {
     fn new(
         project: &'a Project,
         recorded: &'a RecordedRun<'a>,
@@ -237,7 +237,7 @@ impl<'a> Overwriting<'a> {
         unknown: UnknownFile,
         store: &'a BlobStore,
     ) -> Self {
-        Overwriting {
+        OverwritePolicy {
             project,
             recorded,
             plan,

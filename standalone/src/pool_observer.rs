@@ -1,10 +1,12 @@
-//! Tells the scheduler of a local run about the pools in which its waiting steps hold slots.
+//! Tells the scheduler of a local run how many pool slots other runs are using.
 //!
-//! The pools of a directory are lock files, of which a scheduler normally knows nothing. But a
-//! function keeps its slot while it awaits its calls. The scheduler must then not give the CPUs of
-//! those calls to steps that only wait for a slot, and it must fail a call that can never get one.
+//! A *pool* limits how many steps run at once. Local runs share its slots through lock files, which
+//! the scheduler normally ignores. But a Python step keeps its slot while it waits for functions
+//! that it has called. The scheduler then needs to know about the pool: it must not give the CPUs
+//! that those calls need to steps that cannot get a slot, and it must fail a call that can never
+//! get one.
 //!
-//! Several runs can also block each other, which the same thread finds with `wait_observer`.
+//! The same thread drives `wait_observer`, which finds deadlocks between runs.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -89,7 +91,7 @@ impl PoolObserver {
                 self.coordinator.propose(Command::ObservePool(observed))?;
             }
         }
-        self.waits.report_changes(&self.coordinator)
+        self.waits.poll(&self.coordinator)
     }
 }
 

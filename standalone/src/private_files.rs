@@ -1,4 +1,6 @@
 //! Files and directories that only their owner can access, regardless of the umask.
+//!
+//! This also decides whose `.dagmar` directory this process may use, including under `sudo`.
 
 use std::fs::{self, DirBuilder, File, OpenOptions, Permissions};
 use std::io::{self, ErrorKind};

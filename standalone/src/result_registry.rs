@@ -1,5 +1,8 @@
-//! The aliases and invalidations of a project, in `.dagmar/registry`, and the lineage of its removed
-//! runs, in `.dagmar/lineage`.
+//! Reads and writes `.dagmar/registry` and `.dagmar/lineage`.
+//!
+//! The *registry* holds a project's aliases (names for the results of runs) and invalidations
+//! (marks on bad results). The *lineage* files record what removed runs were built from, so that an
+//! invalidation can still be followed through them.
 //!
 //! The registry is one file that is replaced atomically, so only writers need the lock on its
 //! directory.
@@ -48,7 +51,7 @@ pub(crate) fn change(
 }
 
 /// Marks a run that has just been archived as stale, if it has used an invalidated or stale run.
-pub(crate) fn note_end(project: &Project, run: &RunId) -> Result<(), Error> {
+pub(crate) fn mark_if_stale(project: &Project, run: &RunId) -> Result<(), Error> {
     let registry = read(project)?;
     if !registry.has_recalls() {
         return Ok(());
@@ -98,13 +101,8 @@ impl LineageFiles for Project {
         };
         let mut names = Vec::new();
         for entry in entries {
-            names.push(
-                entry
-                    .map_err(to_error)?
-                    .file_name()
-                    .to_string_lossy()
-                    .into_owned(),
-            );
+            let name = entry.map_err(to_error)?.file_name();
+            names.push(name.to_string_lossy().into_owned());
         }
         Ok(names)
     }

@@ -129,13 +129,13 @@ impl<'a> LocalSinks<'a> {
             if let Some(error) = errors.pop() {
                 return Err(error);
             }
-            if run.is_some()
-                || !deliveries::relist(
-                    self.project,
-                    &self.project.ledger()?,
-                    &self.project.history(),
-                )?
-            {
+            if run.is_some() {
+                return Ok(());
+            }
+
+            // The ledger lists a limited number of deliveries, and may now have room for more.
+            let ledger = self.project.ledger()?;
+            if !deliveries::relist(self.project, &ledger, &self.project.history())? {
                 return Ok(());
             }
         }
@@ -163,6 +163,7 @@ impl<'a> LocalSinks<'a> {
         self.send(&archive, destination)
     }
 
+    /// Delivers the earlier runs that a destination has missed, for up to [`CATCH_UP_TIME`].
     fn catch_up(&self, destination: DestinationId) -> Result<(), Error> {
         let deadline = Instant::now() + CATCH_UP_TIME;
         for owed in pending_for(self.project, destination)? {

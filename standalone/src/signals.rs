@@ -46,23 +46,22 @@ async fn forward_signals(sender: Sender<()>, ready: Sender<()>) {
     drop(ready);
     let mut last_term: Option<Instant> = None;
     loop {
-        let (received, is_term) = tokio::select! {
-            received = interrupt.recv() => (received, false),
-            received = terminate.recv() => (received, true),
+        let received = tokio::select! {
+            received = interrupt.recv() => received.and(Some(Signal::INT)),
+            received = terminate.recv() => received.and(Some(Signal::TERM)),
         };
-        if received.is_none() {
+        let Some(received) = received else {
             return;
-        }
-        let is_duplicate =
-            is_term && last_term.is_some_and(|last| last.elapsed() < DEBOUNCE_INTERVAL);
-        if is_duplicate {
-            continue;
+        };
+
+        if received == Signal::TERM {
+            if last_term.is_some_and(|last| last.elapsed() < DEBOUNCE_INTERVAL) {
+                continue;
+            }
+            last_term = Some(Instant::now());
         }
         if sender.send(()).is_err() {
             return;
-        }
-        if is_term {
-            last_term = Some(Instant::now());
         }
     }
 }

@@ -1,5 +1,12 @@
-//! Exchanges reports of waiting steps with the other local runs of this host, and tells the
-//! scheduler what follows from them. `wait_graph` in the coordinator's core decides that.
+//! Detects deadlocks between the local runs of this host (decision 0162).
+//!
+//! A *waiting step* keeps its pool slots and GPUs while it waits for other steps, for example for a
+//! function that it has called. Steps of two runs can therefore block each other, and local runs
+//! have no common scheduler that would notice. So each run publishes a *report* of its waiting
+//! steps as a file, and reads the reports of the others.
+//!
+//! This file does the I/O, on the thread of `pool_observer`. [`WaitReport::verdict`] analyzes the
+//! reports.
 
 use std::collections::BTreeSet;
 use std::os::unix::fs::MetadataExt;
@@ -18,9 +25,11 @@ use dagmar_worker::executor::gpus::wait_reports::WaitReportFiles;
 use dagmar_worker::{pool_locks, resources};
 
 pub(crate) struct WaitObserver {
+    /// The directory with the lock files of the project's pools and mutexes.
     locks: PathBuf,
     gpus: Arc<GpuRegistry>,
     files: WaitReportFiles,
+    /// This run's own report, as of the last poll.
     report: WaitReport,
 }
 
@@ -34,7 +43,9 @@ impl WaitObserver {
         })
     }
 
-    pub fn report_changes(&mut self, coordinator: &DriverHandle) -> Result<(), DriverStopped> {
+    /// Refreshes and publishes this run's report, and tells its scheduler if the reports of all
+    /// runs call for a change.
+    pub fn poll(&mut self, coordinator: &DriverHandle) -> Result<(), DriverStopped> {
         self.report.until = clock::boot().0;
         let waits = coordinator.read(|state| state.local_waits())?;
         if waits.needs.is_empty() && self.report.steps.is_empty() {
@@ -49,12 +60,15 @@ impl WaitObserver {
             Vec::new()
         });
         let verdict = self.report.verdict(&waits.needs, &others);
-        if verdict.kept != waits.kept || verdict.victim.is_some() || waits.has_leases_to_recall {
+        let have_blockers_changed = verdict.kept != waits.kept;
+        let must_break_deadlock = verdict.victim.is_some();
+        if have_blockers_changed || must_break_deadlock || waits.has_leases_to_recall {
             coordinator.propose(Command::ObserveOtherRuns(verdict))?;
         }
         Ok(())
     }
 
+    /// Records in the report how much exists of the pools and GPUs that this run's steps need.
     fn update_resources(&mut self, needs: &BTreeSet<StepNeed>) {
         // The directory exists once a step has asked for a lock.
         if let Ok(locks) = fs::metadata(&self.locks) {
@@ -80,6 +94,8 @@ impl WaitObserver {
         gpus.iter().map(|gpu| self.gpus.shared_name(gpu)).collect()
     }
 
+    /// Replaces the steps in the report. A step that still waits for the same work keeps the time
+    /// at which its wait began.
     fn update_steps(&mut self, mut steps: Vec<WaitingStep>) {
         let now = clock::boot().0;
         for step in &mut steps {
@@ -136,6 +152,7 @@ impl WaitObserver {
         Ok(others)
     }
 
+    /// Whether the user with this ID is trusted to hold locks in this project.
     fn may_take_locks(&self, user: u32) -> bool {
         let is_root = user == 0;
         is_root

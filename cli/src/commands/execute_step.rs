@@ -18,7 +18,7 @@ use dagmar_common::step_path::{format_step_path, parse_step_path};
 use dagmar_common::time::WallTime;
 use dagmar_export::INPUTS_VARIABLE;
 use dagmar_standalone::exported::{
-    ExportStore, ExportedRun, GivenInputs, Invocation, Patience, parse_inputs,
+    Backoff, ExportStore, ExportedRun, GivenInputs, Invocation, parse_inputs,
 };
 
 use crate::exit::Exit;
@@ -90,7 +90,7 @@ pub fn execute(session: &Session, arguments: &ExecuteStepArguments) -> CommandRe
     };
     let notices = session.notices();
     let opened =
-        Patience::new(timeout, &notices).retry(|| open(session, arguments, step.as_deref()));
+        Backoff::new(timeout, &notices).retry(|| open(session, arguments, step.as_deref()));
     let run = match opened {
         Ok(run) => run,
         // Another container would get the same inputs.

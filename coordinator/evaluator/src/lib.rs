@@ -39,12 +39,13 @@ const QUICK_LIMITS: Limits = Limits {
 const QUICK_REQUESTS_WAITING_MAX: usize = 128;
 const LARGE_REQUESTS_WAITING_MAX: usize = 8;
 
-// These are static because they bound the memory of the whole daemon.
+// `Turns` is a semaphore that serves waiting namespaces in rotation. These are static because they
+// bound the memory of the whole daemon.
 static QUICK_LANE: Turns = Turns::new(QUICK_PROCESSES_MAX);
 static IDLE_PROCESSES: Mutex<Vec<Process>> = Mutex::new(Vec::new());
 static LARGE_LANE: Turns = Turns::new(1);
-/// A few bytes of input can produce a large result, so only one evaluator at a time may hold results
-/// of the large lane. This turn is always taken before that of `LARGE_LANE`, to avoid a deadlock.
+/// A few bytes of input can produce a large result, so only one evaluator at a time may hold
+/// results of the large lane. Always acquire this before `LARGE_LANE`, to avoid a deadlock.
 static LARGE_RESULT: Turns = Turns::new(1);
 
 /// Runs the jobs of one request or one decision. Keep it until their results are dropped: once it
@@ -54,6 +55,7 @@ static LARGE_RESULT: Turns = Turns::new(1);
 /// tried again. Any other error is the job's own, or names the limit that it has exceeded.
 pub struct Evaluator {
     namespace: Namespace,
+    /// How jobs wait and where they may run. Each constructor describes its mode.
     mode: Mode,
     large_result_turn: RefCell<Option<Turn<'static>>>,
 }

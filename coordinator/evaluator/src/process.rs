@@ -1,4 +1,5 @@
-//! A child process, as the daemon sees it.
+//! The daemon's handle to an evaluator process: a child that runs untrusted jobs under resource
+//! limits.
 //!
 //! The daemon sends a job, serves the child's requests for blobs, and reads the result. A child
 //! that runs out of memory or CPU time cannot report that, so its exit signal tells which limit it
@@ -114,9 +115,8 @@ impl Process {
         self.send(job, limits)
             .map_err(|error| self.kill_and_diagnose(&error))?;
         loop {
-            match protocol::read(&mut self.socket)
-                .map_err(|error| self.kill_and_diagnose(&error))?
-            {
+            let message = protocol::read(&mut self.socket);
+            match message.map_err(|error| self.kill_and_diagnose(&error))? {
                 Message::Ready => {}
                 Message::Open(blob) => {
                     let sent = protocol::send_file(self.socket.get_ref(), &blobs.open_blob(blob)?);

@@ -54,11 +54,7 @@ impl AuditArchiver {
         let mut was_healthy = true;
         loop {
             std::thread::sleep(INTERVAL);
-            if self
-                .roster
-                .as_ref()
-                .is_some_and(|roster| roster.leader() != LeaderLocation::Local)
-            {
+            if !self.is_leader() {
                 continue;
             }
 
@@ -80,6 +76,13 @@ impl AuditArchiver {
         }
     }
 
+    fn is_leader(&self) -> bool {
+        self.roster
+            .as_ref()
+            .is_none_or(|roster| roster.leader() == LeaderLocation::Local)
+    }
+
+    /// Moves all records from the replicated state to the store.
     fn store_backlog(&self, open: &mut Option<OpenSegment>) -> Result<(), Error> {
         let (mut position, backlog) = self.driver.monotonic().read(|state| {
             (

@@ -33,13 +33,15 @@ const RESPONSE_DELAY_MAX: Duration = Duration::from_secs(2);
 const PEER_TIMEOUT: Duration = Duration::from_secs(5);
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
-/// A record and its completion signal. Nothing is ever sent: the sender is dropped once the record
-/// is committed, which wakes the call that waits on the receiver.
-type Queued = (AuditRecord, oneshot::Sender<()>);
+struct QueuedRecord {
+    record: AuditRecord,
+    /// Nothing is ever sent. Dropping this once the record is committed wakes the waiting call.
+    pending: oneshot::Sender<()>,
+}
 
 #[derive(Clone)]
 pub struct Outbox {
-    queue: mpsc::Sender<Queued>,
+    queue: mpsc::Sender<QueuedRecord>,
     limiter: Arc<Mutex<RefusalLimiter>>,
 }
 
@@ -86,7 +88,10 @@ impl Outbox {
 
         log_if_denied(&refusal);
         let (pending, committed) = oneshot::channel();
-        slot.send((refusal, pending));
+        slot.send(QueuedRecord {
+            record: refusal,
+            pending,
+        });
         let _ = timeout(RESPONSE_DELAY_MAX, committed).await;
     }
 
@@ -105,7 +110,7 @@ impl Outbox {
     async fn enqueue(&self, record: AuditRecord) -> oneshot::Receiver<()> {
         let (pending, committed) = oneshot::channel();
         // This cannot fail, because `deliver_all` runs as long as the runtime.
-        let _ = self.queue.send((record, pending)).await;
+        let _ = self.queue.send(QueuedRecord { record, pending }).await;
         committed
     }
 
@@ -129,18 +134,24 @@ fn log_if_denied(record: &AuditRecord) {
 }
 
 async fn deliver_all(
-    mut queued: mpsc::Receiver<Queued>,
+    mut queued: mpsc::Receiver<QueuedRecord>,
     driver: DriverHandle,
     peers: Option<PeerAccess>,
 ) {
     let mut batch = Vec::new();
     while queued.recv_many(&mut batch, BATCH_RECORDS_MAX).await > 0 {
-        // Dropping `_pending` after the delivery wakes the calls that wait for these records.
-        let (records, _pending): (Vec<_>, Vec<_>) = batch.drain(..).unzip();
+        let mut records = Vec::new();
+        let mut waiting_calls = Vec::new();
+        for QueuedRecord { record, pending } in batch.drain(..) {
+            records.push(record);
+            waiting_calls.push(pending);
+        }
+
         while let Err(error) = deliver(&records, &driver, peers.as_ref()).await {
             tracing::debug!("cannot commit audit records; will retry: {error}");
             sleep(RETRY_INTERVAL).await;
         }
+        drop(waiting_calls);
     }
 }
 

@@ -28,17 +28,24 @@ pub enum Credential {
 impl Credential {
     /// Parses the text form. Malformed text gives `Credential::None`.
     pub fn parse(text: &str) -> Credential {
-        let time = |text: &str| text.parse().ok().map(WallTime);
-        let parsed = match text.split(' ').collect::<Vec<_>>()[..] {
+        Credential::try_parse(text).unwrap_or(Credential::None)
+    }
+
+    fn try_parse(text: &str) -> Option<Credential> {
+        let words: Vec<&str> = text.split(' ').collect();
+        match words[..] {
             ["local"] => Some(Credential::LocalToken),
             ["local-url"] => Some(Credential::LocalUrl),
-            ["certificate", holder, until] => (MemberName::parse(holder).zip(time(until)))
-                .map(|(holder, expires_at)| Credential::Certificate { holder, expires_at }),
-            ["token", id, until] => (TokenId::parse(id).zip(time(until)))
-                .map(|(id, expires_at)| Credential::ApiToken { id, expires_at }),
+            ["certificate", holder, until] => Some(Credential::Certificate {
+                holder: MemberName::parse(holder)?,
+                expires_at: WallTime(until.parse().ok()?),
+            }),
+            ["token", id, until] => Some(Credential::ApiToken {
+                id: TokenId::parse(id)?,
+                expires_at: WallTime(until.parse().ok()?),
+            }),
             _ => None,
-        };
-        parsed.unwrap_or(Credential::None)
+        }
     }
 
     /// Whether its validity depends on the replicated state. A coordinator's certificate must not,

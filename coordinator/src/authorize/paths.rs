@@ -1,4 +1,7 @@
-//! The rule of each path. A path without a rule is refused to everybody.
+//! Maps the path of a request to its [`MethodRule`], which says who may call it.
+//!
+//! The rules of our own gRPC methods are declared in the `.proto` files, and this file adds those
+//! of the other endpoints. A path without a rule is refused to everybody.
 
 use dagmar_common::member::Role;
 use dagmar_proto::rules::{MethodRule, Scope};

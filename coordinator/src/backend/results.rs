@@ -1,5 +1,8 @@
-//! Aliases and invalidations on a cluster. They are in the replicated state, and the leader keeps a
-//! copy in the store for a restore.
+//! Implements [`RegistryStore`] for a cluster.
+//!
+//! The *registry* holds what users have said about ended runs: *aliases*, which name a result, and
+//! *invalidations*, which mark one as bad. It is part of the replicated state. The leader also
+//! copies it to the store, so that restoring an older backup does not lose later changes.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -16,16 +19,19 @@ use dagmar_storage::CachedResult;
 
 use super::ClusterBackend;
 
-/// What the clones of a backend share.
+/// The state of this module, which all clones of a [`ClusterBackend`] share.
 #[derive(Default)]
 pub(super) struct RegistryAccess {
+    /// Keeps a run from being removed while an alias is moved to it.
     removal_lock: Mutex<()>,
     /// The latest revision that this coordinator has copied to the store.
     saved_revision: AtomicU64,
 }
 
 impl ClusterBackend {
-    /// On the leader, completes what a failed call or an earlier leader has left undone.
+    /// Copies the registry to the store, and finishes the searches for runs that depend on an
+    /// invalidated one. A failed call or an earlier leader may have left either undone. Does
+    /// nothing on a follower.
     pub(crate) fn maintain_registry(&self) -> Result<(), Error> {
         if !self.history.is_leader() {
             return Ok(());

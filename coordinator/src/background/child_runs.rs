@@ -3,12 +3,11 @@
 //! Submitting a child twice is harmless, whether after an error or after a change of leader: the
 //! state machine accepts only one submission for each request.
 
-use std::collections::VecDeque;
 use std::io;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, unbounded};
+use crossbeam_channel::{Receiver, Sender, unbounded};
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::{RunId, RunNo};
 use dagmar_common::lease::truncate_reason;
@@ -18,6 +17,7 @@ pub use dagmar_coordinator_core::query::ChildRequest;
 use dagmar_coordinator_core::query::{DecisionKind, DecisionRequest};
 use dagmar_daemon::panics::isolate;
 
+use super::retry_queue::RetryQueue;
 use crate::raft::handle::{DriverHandle, DriverStopped};
 
 const RETRY_DELAY: Duration = Duration::from_secs(1);
@@ -92,25 +92,13 @@ impl ChildLauncher {
     }
 
     fn serve(&self, steps: &Receiver<Step>) -> Result<(), DriverStopped> {
-        // All retries have the same delay, so the front of the queue is due first.
-        let mut retries: VecDeque<(Instant, Step)> = VecDeque::new();
-        loop {
-            let next = match retries.front() {
-                Some((due, _)) => steps.recv_deadline(*due),
-                None => steps.recv().map_err(RecvTimeoutError::from),
-            };
-            let step = match next {
-                Ok(step) => Some(step),
-                Err(RecvTimeoutError::Timeout) => retries.pop_front().map(|(_, step)| step),
-                Err(RecvTimeoutError::Disconnected) => return Ok(()),
-            };
-
-            if let Some(step) = step
-                && self.try_start(step)? == StartOutcome::TryAgain
-            {
-                retries.push_back((Instant::now() + RETRY_DELAY, step));
+        let mut queue = RetryQueue::new(steps, RETRY_DELAY);
+        while let Some(step) = queue.recv() {
+            if self.try_start(step)? == StartOutcome::TryAgain {
+                queue.retry_later(step);
             }
         }
+        Ok(())
     }
 
     /// Starts the child or fails the step.

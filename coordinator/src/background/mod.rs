@@ -1,9 +1,12 @@
-//! Threads that work beside the state machine: conditions, child runs, watched buckets, sinks.
+//! Background threads for the work that the state machine cannot do itself, because it must be
+//! deterministic and has no I/O: evaluating conditions, starting child runs, reading the results of
+//! other runs, polling buckets, and sending runs and alerts to outside systems.
 
 pub mod child_runs;
 pub mod condition_evaluator;
 pub mod leader_tasks;
 pub mod object_poller;
+mod retry_queue;
 pub(crate) mod run_results;
 pub mod run_sinks;
 

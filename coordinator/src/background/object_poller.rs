@@ -1,4 +1,6 @@
-//! Polls the prefixes that deployed pipelines watch, and reports new objects to the state.
+//! The leader's poller for `on.objects` triggers. It lists the bucket prefixes and directories that
+//! deployed pipelines watch, and reports new objects to the state machine, which decides what to
+//! run.
 //!
 //! Each bucket has its own queue and threads, so a slow one delays only the pipelines that watch it.
 
@@ -231,6 +233,8 @@ impl Poller {
         })?;
 
         let objects = pipeline.unreported(objects);
+        // Remember a new file only once the state has accepted it, so that the next poll offers the
+        // others again.
         let arrivals = objects.iter().filter(|object| object.was_absent);
         let mut postponed: BTreeSet<ObjectId> = arrivals.map(|object| object.id).collect();
         let reported = self.report(name, &pattern, objects, now, &mut postponed);

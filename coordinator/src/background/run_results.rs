@@ -1,14 +1,14 @@
-//! Hands the results of ended runs to the live runs that wait for them: the values of references,
-//! and the result of a child run.
+//! The leader's thread that passes the results of ended runs to live runs. A live run needs one if
+//! a parameter is a *reference* to the result of another run, or if a step of `type: run` returns
+//! the result of its *child* run.
 //!
 //! The state machine cannot read the history, so it asks the leader. Answering twice is harmless,
 //! and a new leader is asked again.
 
-use std::collections::VecDeque;
 use std::io;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, unbounded};
+use crossbeam_channel::{Receiver, Sender, unbounded};
 use dagmar_common::context::RunContext;
 use dagmar_common::encoding;
 use dagmar_common::error::{Code, Error};
@@ -23,6 +23,7 @@ use dagmar_coordinator_core::query::{DecisionKind, DecisionRequest};
 use dagmar_daemon::panics::isolated;
 use dagmar_runs::{RunBackend, references};
 
+use super::retry_queue::RetryQueue;
 use crate::blobs::ClusterBlobs;
 use crate::live_runs::{StageOutcome, stage};
 use crate::raft::handle::{NamespaceHandle, leader_changed_error};
@@ -55,25 +56,13 @@ impl<B: RunBackend> ResultSupplier<B> {
     }
 
     fn serve(&self, requests: &Receiver<ResultRequest>) {
-        // All retries have the same delay, so the front of the queue is due first.
-        let mut retries: VecDeque<(Instant, ResultRequest)> = VecDeque::new();
-        loop {
-            let next = match retries.front() {
-                Some((due, _)) => requests.recv_deadline(*due),
-                None => requests.recv().map_err(RecvTimeoutError::from),
-            };
-            let request = match next {
-                Ok(request) => Some(request),
-                Err(RecvTimeoutError::Timeout) => retries.pop_front().map(|(_, request)| request),
-                Err(RecvTimeoutError::Disconnected) => return,
-            };
-
-            if let Some(request) = request
-                && let Err(error) = self.answer(request)
-                && retries.iter().all(|(_, other)| *other != request)
+        let mut queue = RetryQueue::new(requests, RETRY_DELAY);
+        while let Some(request) = queue.recv() {
+            if let Err(error) = self.answer(request)
+                && !queue.will_retry(&request)
             {
                 tracing::debug!(%error, "cannot pass on the result of a run, will retry");
-                retries.push_back((Instant::now() + RETRY_DELAY, request));
+                queue.retry_later(request);
             }
         }
     }
@@ -81,18 +70,18 @@ impl<B: RunBackend> ResultSupplier<B> {
     /// Supplies the values, or fails whatever waits for them. An error means "try again".
     fn answer(&self, request: ResultRequest) -> Result<(), Error> {
         match request {
-            ResultRequest::References { run } => self.answer_run(run),
-            ResultRequest::ChildResult { run, node } => self.answer_step(run, node),
+            ResultRequest::References { run } => self.answer_references(run),
+            ResultRequest::ChildResult { run, node } => self.answer_child_result(run, node),
         }
     }
 
-    fn answer_run(&self, run: RunNo) -> Result<(), Error> {
+    fn answer_references(&self, run: RunNo) -> Result<(), Error> {
         let cluster = self.driver.cluster();
         let Some(id) = cluster.read(move |state| state.run_awaiting_references(run))? else {
             return Ok(());
         };
         match isolated(|| self.supply_references(run, &id)) {
-            Err(error) if is_final(&error) => self.propose(Command::SupplyReferences {
+            Err(error) if is_permanent(&error) => self.propose(Command::SupplyReferences {
                 run,
                 outcome: Err(reason_for(&error)),
             }),
@@ -107,7 +96,7 @@ impl<B: RunBackend> ResultSupplier<B> {
             ..Submission::from_record(run_log.record, run_log.graph, RequestId::default())
         };
         let resolved = references::resolve(&self.backend, &mut submission);
-        resolved.map_err(|error| final_if_child_waits(error, &submission.context))?;
+        resolved.map_err(|error| make_permanent_for_child(error, &submission.context))?;
 
         let mut values = submission.parameters;
         values.retain(|(name, _)| submission.context.reference_in(name).is_some());
@@ -123,7 +112,7 @@ impl<B: RunBackend> ResultSupplier<B> {
         self.propose(Command::SupplyReferences { run, outcome })
     }
 
-    fn answer_step(&self, run: RunNo, node: u32) -> Result<(), Error> {
+    fn answer_child_result(&self, run: RunNo, node: u32) -> Result<(), Error> {
         let cluster = self.driver.cluster();
         let request = cluster.read(move |state| state.decision_request(run, node))?;
         let Some(DecisionRequest {
@@ -156,7 +145,7 @@ impl<B: RunBackend> ResultSupplier<B> {
             decide(NodeDecision::ChildResult(payload))
         });
         match supplied {
-            Err(error) if is_final(&error) => {
+            Err(error) if is_permanent(&error) => {
                 let reason = format!("cannot take the result of {child}: {}", reason_for(&error));
                 decide(NodeDecision::Error(reason.into()))
             }
@@ -164,6 +153,8 @@ impl<B: RunBackend> ResultSupplier<B> {
         }
     }
 
+    /// Turns bytes into the payload of a command. Large ones are first written to the log in
+    /// chunks.
     fn stage(&self, bytes: &[u8]) -> Result<Payload, Error> {
         match stage(&self.driver, StagedPart::Parameters, bytes)? {
             StageOutcome::Ready(payload) => Ok(payload),
@@ -180,14 +171,16 @@ impl<B: RunBackend> ResultSupplier<B> {
     }
 }
 
-/// An outage is waited for, and so is a target that is being rebuilt. A full namespace is not, since
-/// it may be full of runs that wait here.
-fn is_final(error: &Error) -> bool {
+/// Whether an error fails the waiting run or step. Transient errors, such as an outage of the
+/// store, are retried instead. The exception is a full namespace: it may be full of runs that wait
+/// for this thread, so it might never get room.
+fn is_permanent(error: &Error) -> bool {
     !error.code.is_transient() || error.code == Code::NamespaceFull
 }
 
-/// A child must not wait for a target that is running, which may be the parent that waits for it.
-fn final_if_child_waits(mut error: Error, context: &RunContext) -> Error {
+/// Makes "the referenced run is still running" a permanent error for a child run. The referenced
+/// run may be its parent, and the two would then wait for each other forever.
+fn make_permanent_for_child(mut error: Error, context: &RunContext) -> Error {
     let deployment = context.deployment.as_ref();
     let is_child = deployment.is_some_and(|deployment| deployment.parent.is_some());
     if is_child && error.code == Code::StillRunning {

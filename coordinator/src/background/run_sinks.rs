@@ -107,22 +107,19 @@ impl RunSinks {
     fn enqueue(
         &self,
         run: Option<&RunId>,
-        Destination {
-            sink,
-            identity,
-            shared_host,
-        }: Destination,
+        destination: Destination,
         attempt: impl Fn(&dyn RunSink) -> Result<(), Error> + Send + 'static,
     ) {
-        if !run.is_some_and(|run| self.quarantine.contains(self.destinations.namespace(), run)) {
-            let delivery = Delivery::new(run.cloned(), Box::new(move || attempt(&*sink)));
-            self.queues.push(
-                QueueKey {
-                    dedicated: identity,
-                    shared: shared_host,
-                },
-                delivery,
-            );
+        if run.is_some_and(|run| self.quarantine.contains(self.destinations.namespace(), run)) {
+            return;
         }
+
+        let key = QueueKey {
+            dedicated: destination.identity,
+            shared: destination.shared_host,
+        };
+        let sink = destination.sink;
+        let delivery = Delivery::new(run.cloned(), Box::new(move || attempt(&*sink)));
+        self.queues.push(key, delivery);
     }
 }

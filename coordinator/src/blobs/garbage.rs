@@ -1,5 +1,5 @@
-//! Lists and deletes the objects in which blobs are stored. Call all of this outside the async
-//! runtime.
+//! The storage operations of garbage collection: listing blobs, reading lists of chunks, and
+//! deleting. The methods of [`ClusterBlobs`] block, so call them outside the async runtime.
 //!
 //! A shared store has a large file as a list of chunks. The list has the name of the file, and each
 //! chunk is an ordinary blob.
@@ -42,7 +42,8 @@ impl ClusterBlobs {
         Ok(files.into_iter().map(|(file, _)| file).collect())
     }
 
-    /// Reads lists side by side, and keeps none in memory. Files without a list are left out.
+    /// Passes the list of chunks of each file to `visit`, in any order. Files that are not chunked
+    /// are skipped.
     pub(crate) fn visit_chunk_lists(
         &self,
         files: &[Digest],

@@ -13,7 +13,7 @@ use dagmar_storage::checkpoint::{CheckpointStore as _, run_hash};
 
 use super::ClusterBlobs;
 
-/// Holds a marker `RUN/BLOB` for each large submission, with a hash for the run.
+/// Holds a marker `RUN/BLOB` for each large submission. `RUN` is the hash of the run's ID.
 const MARKERS_DIR: &str = "kept/submissions";
 
 struct Marker {

@@ -1,11 +1,12 @@
-//! Copies of long values, which workers fetch like any other blob.
+//! Stores long values as blobs, so that workers can fetch them from the store (decision 0156).
 //!
 //! The parameters of a run, and the results that a map has collected, are in the replicated state
-//! however long they are. All items of a map see them, so the leader would have to send them to
-//! every worker. Instead it stores each once, and sends a reference (decision 0156).
+//! however long they are. Every item of a map needs them, so the leader would have to send them to
+//! every worker. Instead, `grpc::lease_responses` stores each value once, and sends a reference.
 //!
-//! No run references such a copy. A pin protects it until its run ends, and a new leader deletes
-//! nothing until the leases that it has inherited have ended.
+//! No run references such a blob, so only a *pin* (an entry in the leader's memory) protects it
+//! from garbage collection until its run ends. A new leader lacks the pins, but deletes nothing
+//! until the leases of its predecessors have ended.
 
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::{Digest, Fence};

@@ -111,7 +111,7 @@ impl TestCoordinator {
             ),
             run_sinks,
         };
-        let coordinator = Coordinator::start(config, (handle, inputs), NoWorkers).unwrap();
+        let coordinator = Coordinator::start(config, handle, inputs, NoWorkers).unwrap();
         let disk = DiskBudget::new(data_dir, None);
         let blobs =
             ClusterBlobs::open(&data_dir.join("blobs"), None, &disk, RUNTIME.handle()).unwrap();

@@ -1,4 +1,7 @@
 //! Startup and shutdown of a coordinator that has peers.
+//!
+//! The peers are the other coordinators in `--members`. The [`Roster`] holds what this process
+//! knows about them, such as who leads, and the [`PeerNetwork`] holds the connections to them.
 
 use std::net::{SocketAddr, UdpSocket};
 use std::path::{Path, PathBuf};

@@ -150,17 +150,15 @@ fn non_root_owner(path: &Path) -> Option<OwnerIds> {
 }
 
 fn service_user() -> Option<OwnerIds> {
-    fs::read_to_string("/etc/passwd")
-        .ok()?
-        .lines()
-        .find_map(|line| {
-            let fields: Vec<&str> = line.split(':').collect();
-            let [SERVICE_USER, _, user, group, ..] = fields[..] else {
-                return None;
-            };
-            Some(OwnerIds {
-                user: Uid::from_raw(user.parse().ok()?),
-                group: Gid::from_raw(group.parse().ok()?),
-            })
+    let users = fs::read_to_string("/etc/passwd").ok()?;
+    users.lines().find_map(|line| {
+        let fields: Vec<&str> = line.split(':').collect();
+        let [SERVICE_USER, _, user, group, ..] = fields[..] else {
+            return None;
+        };
+        Some(OwnerIds {
+            user: Uid::from_raw(user.parse().ok()?),
+            group: Gid::from_raw(group.parse().ok()?),
         })
+    })
 }

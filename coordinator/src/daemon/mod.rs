@@ -137,9 +137,10 @@ fn dispatch(arguments: &CoordinatorArguments, data: &Path) -> Result<(), Error> 
             Ok(())
         }
         Some(CoordinatorAction::Restore(options)) => recovery::restore(options, data),
-        Some(CoordinatorAction::Recover { force, take_over }) => {
-            recovery::recover(*force, *take_over, data)
+        Some(CoordinatorAction::Recover { force: false, .. }) => {
+            Err(recovery::unconfirmed_recovery_error())
         }
+        Some(CoordinatorAction::Recover { take_over, .. }) => recovery::recover(*take_over, data),
         Some(CoordinatorAction::Join { .. }) | None => run_daemon(arguments, data, authority),
     }
 }
@@ -165,13 +166,12 @@ fn run_daemon(
     let identity_providers = arguments.identity_providers()?;
     let runtime = leaked_runtime()?;
 
-    // A takeover takes a while. With the port open, clients would wait instead of trying another.
+    // This can take a while, so do it before opening the port. Otherwise clients would wait here
+    // instead of trying another coordinator.
     if recovery::is_pending(data_dir)? {
-        recovery::require_intended_store(arguments.store.as_deref(), data_dir)?;
-        let named = runtime.block_on(open_store(arguments, authority.cluster(), data_dir))?;
-        let store = named.map(|named| named.store);
-        recovery::finish_pending(store.as_ref(), data_dir, runtime.handle())?;
+        finish_restore(arguments, data_dir, &authority, runtime)?;
     }
+
     let (address, listeners) = listen(arguments.listen)?;
 
     // Early, since workers that start at the same time look for the token.
@@ -187,7 +187,7 @@ fn run_daemon(
     let run_sinks = daemon.run_sinks();
     let (task_sender, tasks) = crossbeam_channel::unbounded();
     let config = daemon.coordinator_config(initial_log, Box::new(task_sender), run_sinks.clone());
-    let coordinator = Coordinator::start(config, (driver.clone(), inputs), transport)
+    let coordinator = Coordinator::start(config, driver.clone(), inputs, transport)
         .map_err(|error| spawn_error(&error))?;
 
     // Start the services and their background threads.
@@ -226,6 +226,19 @@ fn run_daemon(
     }
     shut_down(coordinator)?;
     served
+}
+
+/// On the first start after a restore, takes over the shared store from the old cluster.
+fn finish_restore(
+    arguments: &CoordinatorArguments,
+    data_dir: &Path,
+    authority: &CertificateAuthority,
+    runtime: &Runtime,
+) -> Result<(), Error> {
+    recovery::require_intended_store(arguments.store.as_deref(), data_dir)?;
+    let named = runtime.block_on(open_store(arguments, authority.cluster(), data_dir))?;
+    let store = named.map(|named| named.store);
+    recovery::finish_pending(store.as_ref(), data_dir, runtime.handle())
 }
 
 /// What a daemon opens before its driver starts, and builds its other parts from.

@@ -60,6 +60,7 @@ pub fn exclude_restores(data_dir: &Path) -> Result<File, Error> {
     Ok(directory)
 }
 
+/// Locks the data directory against daemons until the result is dropped. Fails if one is running.
 pub fn exclude_daemons(data_dir: &Path) -> Result<File, Error> {
     let directory =
         File::open(data_dir).map_err(|error| Error::storage("lock", data_dir, &error))?;
@@ -158,6 +159,8 @@ fn restore_from_file(
     print_summary(&restored.summary, LOST_AFTER_BACKUP, &problems)
 }
 
+/// Fails if the backup has runs of 0.1.0 that would be dropped, unless `--abandon-runs` allows
+/// that.
 pub fn refuse_open_runs(dropped: &DroppedWork, options: &RestoreArguments) -> Result<(), Error> {
     if dropped.runs.is_empty() || options.abandon_runs {
         return Ok(());
@@ -190,7 +193,7 @@ pub fn newest_backup(store: &SharedStore, runtime: &Handle) -> Result<StoredBack
     backup::load_newest(store, runtime)?.ok_or_else(|| no_backup_error(store.url()))
 }
 
-/// What a store, or the data directory of a coordinator without one, knows beyond `state`.
+/// Collects what has happened since `state`, according to a store or a data directory.
 pub fn evidence_in(
     location: BlobLocation<'_>,
     state: &State,
@@ -283,6 +286,7 @@ pub fn require_intended_store(url: Option<&str>, data_dir: &Path) -> Result<(), 
     .with_help(format!("--store {intended}    on every coordinator")))
 }
 
+/// Keeps a copy of the backup, from which the first start completes the restore.
 pub fn set_pending(data_dir: &Path, backup: &Path) -> Result<(), Error> {
     let bytes = std::fs::read(backup).map_err(|error| Error::storage("read", backup, &error))?;
     files::replace_durably(&data_dir.join(PENDING_FILE), &bytes)
@@ -383,17 +387,8 @@ fn no_backup_error(store: &str) -> Error {
 }
 
 /// Creates a new cluster from the log of a surviving coordinator.
-pub fn recover(force: bool, may_take_over: bool, data_dir: &Path) -> Result<(), Error> {
+pub fn recover(may_take_over: bool, data_dir: &Path) -> Result<(), Error> {
     let log_dir = data_dir.join("log");
-    if !force {
-        return Err(Error::new(
-            Code::Usage,
-            "recovery permanently abandons the other coordinators",
-        )
-        .with_detail("changes that were not yet replicated to this coordinator will be lost")
-        .with_help("dagmar coordinator recover --force --take-over    if the others are lost")
-        .with_help("restart the others if you can: two of three are enough, and nothing is lost"));
-    }
 
     let _lock = exclude_daemons(data_dir)?;
     let Survivor {
@@ -430,6 +425,17 @@ pub fn recover(force: bool, may_take_over: bool, data_dir: &Path) -> Result<(), 
         old_log.display()
     );
     print_summary(&restored.summary, &lost, &problems)
+}
+
+/// Explains what `recover` would lose, to an operator who has not passed `--force`.
+pub fn unconfirmed_recovery_error() -> Error {
+    Error::new(
+        Code::Usage,
+        "recovery permanently abandons the other coordinators",
+    )
+    .with_detail("changes that were not yet replicated to this coordinator will be lost")
+    .with_help("dagmar coordinator recover --force --take-over    if the others are lost")
+    .with_help("restart the others if you can: two of three are enough, and nothing is lost")
 }
 
 fn format_after(time: WallTime) -> String {

@@ -21,7 +21,8 @@ use crate::auth::authority::CertificateAuthority;
 use crate::raft::backup;
 use crate::restore::{self, BlobLocation, RestoredCluster};
 
-/// `output` has second copies of step logs, which this version would neither read nor erase.
+/// The entries of the old data directory that are left behind. `output` holds duplicates of step
+/// logs, which this version would neither read nor erase.
 const NOT_COPIED: [&str; 5] = ["log", "output", "lost+found", ADDRESS_FILE, STORE_FILE];
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -30,6 +31,8 @@ struct Stores {
     new: SharedStore,
 }
 
+/// Copies `old_dir` to `--data` and the old store to `--store`, and creates a new Raft log from the
+/// backup file.
 pub fn upgrade(
     old_dir: &Path,
     options: &RestoreArguments,
@@ -73,8 +76,15 @@ pub fn upgrade(
 
     let location = new_store.map_or(BlobLocation::DataDir(&data_dir), BlobLocation::Store);
     let mut notes = recovery::missing_files(&mut restored, location, runtime);
+    notes.extend(next_steps(old_dir, stores.as_ref()));
+    print_summary(&restored.summary, recovery::LOST_AFTER_BACKUP, &notes)
+}
+
+/// Tells the operator what is left to do after the upgrade.
+fn next_steps(old_dir: &Path, stores: Option<&Stores>) -> Vec<String> {
+    let mut notes = Vec::new();
     let mut originals = old_dir.display().to_string();
-    if let Some(stores) = &stores {
+    if let Some(stores) = stores {
         originals = format!("{originals} and {}", stores.old.url());
         notes.push(format!(
             "every coordinator now needs --store {}",
@@ -84,7 +94,7 @@ pub fn upgrade(
     notes.push(format!(
         "the old cluster is unchanged; once the new one works, delete {originals}"
     ));
-    print_summary(&restored.summary, recovery::LOST_AFTER_BACKUP, &notes)
+    notes
 }
 
 fn check_directories(old_dir: &Path, new_dir: &Path) -> Result<(), Error> {
@@ -109,7 +119,7 @@ fn check_directories(old_dir: &Path, new_dir: &Path) -> Result<(), Error> {
     Ok(())
 }
 
-/// `path` need not exist.
+/// Whether `path`, which need not exist yet, is within `directory` once links are resolved.
 fn is_inside(path: &Path, directory: &Path) -> io::Result<bool> {
     let directory = directory.canonicalize()?;
     let path = std::path::absolute(path)?;
@@ -142,8 +152,8 @@ fn open_stores(old_dir: &Path, arguments: &CoordinatorArguments) -> Result<Optio
     }
 }
 
-/// Coordinators of 0.1.0 know no epochs, so nothing else would keep both clusters from running the
-/// same schedules.
+/// Fails if an old coordinator still accepts connections. Version 0.1.0 cannot notice that it has
+/// been replaced, so both clusters would otherwise run the same schedules.
 fn require_stopped(members: &[Address]) -> Result<(), Error> {
     for member in members {
         // The name of a stopped container does not resolve.

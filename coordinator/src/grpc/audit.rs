@@ -115,19 +115,19 @@ fn may_read(caller: &Caller, record: &AuditRecord) -> bool {
     role == Some(Role::Admin)
 }
 
+/// Applies the filters of a request. A filter that is not set accepts every record.
 fn matches(request: &v1::ListAuditRecordsRequest, record: &AuditRecord) -> bool {
     let accepts = |wanted: &str, actual: &str| wanted.is_empty() || wanted == actual;
+    let namespace = record.namespace.as_ref().map_or("", Namespace::as_str);
+    let accepts_outcome = match request.outcome() {
+        v1::AuditOutcome::Unspecified => true,
+        wanted => wanted == outcome_to_wire(record.outcome),
+    };
+
     accepts(&request.caller, &record.caller)
         && accepts(&request.method, &record.method)
-        && accepts(
-            &request.namespace,
-            record.namespace.as_ref().map_or("", Namespace::as_str),
-        )
-        && [
-            v1::AuditOutcome::Unspecified,
-            outcome_to_wire(record.outcome),
-        ]
-        .contains(&request.outcome())
+        && accepts(&request.namespace, namespace)
+        && accepts_outcome
 }
 
 fn record_to_wire(record: AuditRecord) -> v1::AuditRecord {

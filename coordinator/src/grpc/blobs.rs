@@ -22,7 +22,7 @@ use dagmar_storage::{CacheEntry, SignedRequest};
 use tonic::{Request, Response, Status, Streaming};
 
 use self::downloads::{BlobMessages, read_object, wait_for_memory};
-use self::uploads::Incoming;
+use self::uploads::UploadStream;
 use super::handlers::{blocking, malformed_status};
 use super::streams::{ResponseStream, stream_blocking};
 use crate::auth::caller::Caller;
@@ -125,7 +125,7 @@ impl BlobService for BlobGrpc {
         &self,
         request: Request<Streaming<v1::BlobChunk>>,
     ) -> Result<Response<v1::PutBlobsResponse>, Status> {
-        let incoming = Incoming(request.into_inner());
+        let incoming = UploadStream(request.into_inner());
         let stored = match self.blobs.named_store() {
             Some(shared) => incoming.forward_to(&shared.store).await,
             None => incoming.save_to(self.blobs.local_store()).await,
@@ -235,7 +235,9 @@ impl BlobService for BlobGrpc {
         request: Request<Streaming<v1::BlobChunk>>,
     ) -> Result<Response<v1::PutChunkListResponse>, Status> {
         let store = &self.require_store()?.store;
-        let stored = Incoming(request.into_inner()).forward_list_to(store).await;
+        let stored = UploadStream(request.into_inner())
+            .forward_list_to(store)
+            .await;
         stored.map_err(status_with_host)?;
         Ok(Response::new(v1::PutChunkListResponse {}))
     }

@@ -1,4 +1,7 @@
 //! `dagmar.v1.ClusterService`: cluster status, membership, maintenance and backups.
+//!
+//! Here, a *member* is one coordinator of the Raft group, and the *roster* is this coordinator's
+//! view of all of them.
 
 use std::fs::{self, File};
 use std::io::Read as _;
@@ -173,21 +176,20 @@ impl ClusterService for ClusterGrpc {
         // An error may name the runs and the workers of any namespace. A caller who cannot see all
         // namespaces gets only the check's general description of the problem.
         let sees_details = Caller::of(request.extensions()).sees_every_namespace();
-        let mut checks: Vec<_> = self
-            .monitor
-            .report()
-            .0
-            .into_iter()
-            .map(|result| v1::HealthCheck {
+        let mut checks = Vec::new();
+        for result in self.monitor.report().0 {
+            let error = match result.error {
+                Some(error) if !sees_details => Some(Error::new(error.code, result.check.problem)),
+                error => error,
+            };
+            checks.push(v1::HealthCheck {
                 name: result.check.name.to_owned(),
                 coordinator: coordinator.clone().unwrap_or_default(),
                 is_required: result.check.is_required,
-                error: result.error.as_ref().map(|error| {
-                    let summary = Error::new(error.code, result.check.problem);
-                    v1::Error::from(if sees_details { error } else { &summary })
-                }),
-            })
-            .collect();
+                error: error.as_ref().map(v1::Error::from),
+            });
+        }
+
         if !request.get_ref().local_only && sees_details {
             checks.extend(self.health_of_peers().await);
         }

@@ -1,4 +1,6 @@
-//! The sending side of a worker's lease stream, which keeps large data out of the leader's memory.
+//! The sending side of a *lease stream*: the gRPC stream on which the leader tells a worker which
+//! attempts to start. A [`Responder`] encodes the messages for one worker, without keeping a copy
+//! of large data for each.
 //!
 //! A long value that the items of a map share is copied to the store once, and all streams send a
 //! reference to that copy. If the store is slow or unavailable, they send the value itself. Like
@@ -36,7 +38,8 @@ static UPLOADS: Semaphore = Semaphore::const_new(2);
 /// Returns the blobs of a namespace, unless it has not been opened.
 pub type FindBlobs = Arc<dyn Fn(&Namespace) -> Option<ClusterBlobs> + Send + Sync>;
 
-/// Gets the reference to a copy once that is stored. It is closed if there will be none.
+/// Holds None until the value is stored, and then the reference to it. The channel closes without a
+/// reference if the value cannot be stored.
 type PendingReference = watch::Receiver<Option<Value>>;
 
 /// The values that this leader is copying to the store, or has copied recently.

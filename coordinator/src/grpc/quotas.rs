@@ -1,4 +1,6 @@
-//! Limits on what one member may hold open at a coordinator, over all of its connections.
+//! Limits how many calls, streams and connections one *member* (a person, an API client or a
+//! worker) may have open at a coordinator, so that it cannot crowd out the others. The auth
+//! middleware acquires a [`Permit`] for each of them.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, PoisonError};

@@ -1,4 +1,7 @@
-//! Response streams that hold no blocking thread while they wait for their client.
+//! Adapters from synchronous sources to gRPC response streams.
+//!
+//! A client may read slowly or not at all, so neither adapter occupies a thread of tokio's blocking
+//! pool while it waits. [`stream_blocking`] is for stored data, and [`relay`] for live events.
 
 use std::pin::Pin;
 use std::time::Duration;

@@ -1,5 +1,8 @@
-//! The ended runs that wait for their archives. They are handed out in batches, and they slow
-//! submissions down when there are too many.
+//! The queue of ended runs that wait to be archived.
+//!
+//! The threads of `archiver` take runs in batches, so that many share one object in the store, and
+//! report back how far each has come. Unfinished runs are queued again, with a backoff. If the
+//! queue grows too long, new submissions wait.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
@@ -188,14 +191,12 @@ impl Queue {
             && let Some((_, run)) = self.due.pop_first()
         {
             let is_written = self.runs.get(&run).is_some_and(|run| run.is_written);
-            batch.insert(
-                run,
-                if is_written {
-                    Progress::Written
-                } else {
-                    Progress::Unwritten
-                },
-            );
+            let progress = if is_written {
+                Progress::Written
+            } else {
+                Progress::Unwritten
+            };
+            batch.insert(run, progress);
         }
         batch
     }

@@ -56,7 +56,8 @@ pub(crate) struct RunGeneration {
 
 pub(crate) type OutputByRun = BTreeMap<RunGeneration, Vec<OutputChunk>>;
 
-/// The attempts that have output, or may have some.
+/// Finds, in the entries of a run log, where each attempt's output is on its worker. Attempts that
+/// are known to have printed nothing are left out.
 pub(super) fn locations(
     entries: impl Iterator<Item = Result<RunLogEntry, Error>>,
 ) -> Result<Locations, Error> {
@@ -135,7 +136,7 @@ pub(super) fn add_to_archive(
         return Ok(false);
     }
     for group in groups {
-        for window in windows(group, &stored) {
+        for window in split_into_windows(group, &stored) {
             add_window(writer, owner, window)?;
         }
     }
@@ -162,7 +163,7 @@ struct Window {
     previous_end: u64,
 }
 
-fn windows(mut chunks: Vec<OutputChunk>, stored: &StoredOutput) -> Vec<Window> {
+fn split_into_windows(mut chunks: Vec<OutputChunk>, stored: &StoredOutput) -> Vec<Window> {
     let source = |chunk: &OutputChunk| (chunk.worker, chunk.start.segment);
     chunks.sort_by_key(|chunk| (chunk.worker, chunk.start));
     let mut windows = Vec::new();
@@ -255,7 +256,7 @@ impl ClusterHistory {
                 .into_iter()
                 .partition(|chunk| over_budget.contains(&chunk.worker));
             self.logs().tail.release(&dropped);
-            for window in windows(kept, &stored) {
+            for window in split_into_windows(kept, &stored) {
                 if writer.bytes() >= SEGMENT_BYTES {
                     self.commit_output(writer, &std::mem::take(&mut added))?;
                     writer = self.writer()?;

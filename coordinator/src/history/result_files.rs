@@ -1,8 +1,9 @@
-//! Two kinds of small files beside the history of a namespace.
+//! Stores the lineage files and a copy of the result registry, next to a namespace's history.
 //!
-//! `lineage/` says what removed runs were built from. `registry/` has a copy of the aliases and
-//! invalidations in the replicated state. A restore takes that copy if it is newer than the backup,
-//! so that it neither moves an alias back nor makes bad results good again.
+//! `lineage/` records what removed runs were built from. `registry/` has a copy of the aliases
+//! (names for results) and invalidations (marks on bad results) in the replicated state. A restore
+//! prefers that copy if it is newer than the backup, so that it neither moves an alias back nor
+//! forgets an invalidation.
 
 use dagmar_common::error::Error;
 use dagmar_common::ids::Digest;
@@ -15,7 +16,8 @@ const LINEAGE_DIR: &str = "lineage";
 const REGISTRY_DIR: &str = "registry";
 
 impl SegmentStore {
-    /// Names start with the revision, so the late write of a former leader cannot hide a newer copy.
+    /// Writes a copy of the registry, and deletes the older ones. File names start with the
+    /// revision, so the late write of a former leader cannot hide a newer copy.
     pub fn save_registry(&self, registry: &ResultRegistry) -> Result<(), Error> {
         let bytes = registry.to_bytes();
         let name = format!("{:020}-{}", registry.revision(), Digest::of(&bytes));

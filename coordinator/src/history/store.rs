@@ -1,8 +1,10 @@
-//! History segments in an object store.
+//! Reads and writes history *segments*: immutable objects in the store, each with the archives or
+//! the output of many runs.
 //!
-//! The name of a segment is `history/POSITION-RANDOM`. `POSITION` is the history's position when the
-//! segment was written. So if a backup of the state has position 7, all runs that were archived or
-//! removed since are in segments with a position of 7 or more, and a restore reads only those.
+//! The name of a segment is `history/POSITION-RANDOM`. The *position* is a counter in the
+//! replicated state, which grows with each change to the history. So if a backup of the state has
+//! position 7, all runs that were archived or removed since are in segments with a position of 7 or
+//! more, and a restore reads only those.
 
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -31,6 +33,13 @@ const READ_AHEAD_BYTES: u64 = 8 << 20;
 pub struct SegmentStore {
     pub(super) store: SharedStore,
     pub(super) runtime: Handle,
+}
+
+/// The part of a segment that a sequential reader has in memory.
+#[derive(Default)]
+struct ReadWindow {
+    covered: Range<u64>,
+    bytes: Vec<u8>,
 }
 
 impl SegmentStore {
@@ -118,9 +127,10 @@ impl SegmentStore {
         &self,
         segment: &StoredSegment,
     ) -> impl Fn(Range<u64>) -> Result<Vec<u8>, Error> {
-        let window = Mutex::new((0..0, Vec::new()));
+        let window = Mutex::new(ReadWindow::default());
         move |range: Range<u64>| {
-            let (covered, bytes) = &mut *window.lock().unwrap_or_else(PoisonError::into_inner);
+            let ReadWindow { covered, bytes } =
+                &mut *window.lock().unwrap_or_else(PoisonError::into_inner);
             if range.start < covered.start || range.end > covered.end {
                 let ahead = segment.bytes.min(range.start + READ_AHEAD_BYTES);
                 let wanted = range.start..range.end.max(ahead);

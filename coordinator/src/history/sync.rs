@@ -1,4 +1,5 @@
-//! The thread that keeps a coordinator's index equal to the store, and compacts while it leads.
+//! The thread that keeps a coordinator's index of finished runs up to date with the store, where
+//! they are kept in objects called *segments*. On the leader, it also runs compaction.
 //!
 //! Each pass is a *round*: list the segments in the store, index the new ones, and drop those that
 //! are gone. Stores charge for each listing, so a round runs only after the replicated state has
@@ -198,17 +199,17 @@ fn rebuilding_error(percent: u64) -> Error {
 
 /// Serves until the history is dropped.
 pub(super) fn serve(history: &Weak<Shared>, woken: &Receiver<()>) {
-    // What the last round has started from, if it has left nothing to do.
-    let mut settled = None;
+    // The view at the start of the last round. None if that round has failed or left work to do.
+    let mut synced_view = None;
     while let Some(history) = history.upgrade().map(ClusterHistory) {
         let mut wait = POLL_INTERVAL;
         let view = ClusterView::of(&history);
-        if settled.is_none() || settled != view || needs_round(&history) {
-            settled = None;
+        if synced_view.is_none() || synced_view != view || needs_round(&history) {
+            synced_view = None;
             if history.0.rounds.run(|| isolated(|| sync(&history))) {
                 match isolated(|| compact_if_leader(&history)) {
                     Ok(true) => wait = Duration::ZERO,
-                    Ok(false) => settled = view,
+                    Ok(false) => synced_view = view,
                     Err(error) => {
                         tracing::warn!("cannot compact the finished runs, will retry: {error}");
                     }
@@ -219,7 +220,7 @@ pub(super) fn serve(history: &Weak<Shared>, woken: &Receiver<()>) {
         // Do not keep the history alive during the wait. Dropping it disconnects `woken`.
         drop(history);
         match woken.recv_timeout(wait) {
-            Ok(()) => settled = None,
+            Ok(()) => synced_view = None,
             Err(RecvTimeoutError::Timeout) => {}
             Err(RecvTimeoutError::Disconnected) => return,
         }

@@ -144,7 +144,12 @@ struct Watcher {
 }
 
 /// A node, with its item index in each enclosing map.
-type NodeKey = (SectionNo, NodeNo, Arc<[u32]>);
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct NodeKey {
+    section: SectionNo,
+    node: NodeNo,
+    indices: Arc<[u32]>,
+}
 
 /// A changed node, to be looked up.
 struct NodeChange {
@@ -160,7 +165,11 @@ struct NodeChange {
 
 impl NodeChange {
     fn key(&self) -> NodeKey {
-        (self.section, self.node, self.indices.clone())
+        NodeKey {
+            section: self.section,
+            node: self.node,
+            indices: self.indices.clone(),
+        }
     }
 
     /// Whether the node is queued for another attempt, which means that the previous one has failed.
@@ -177,20 +186,16 @@ impl Watcher {
         detail: WatchDetail,
         changes: Sender<RunChange>,
     ) -> Self {
-        let _hold = live.handle.hold(number);
-        let backing_off = BTreeSet::new();
-        let retry_attempts = BTreeMap::new();
-        let replayed_until = LogIndex(0);
         Watcher {
+            _hold: live.handle.hold(number),
             live,
             run,
             number,
             detail,
             changes,
-            backing_off,
-            retry_attempts,
-            replayed_until,
-            _hold,
+            backing_off: BTreeSet::new(),
+            retry_attempts: BTreeMap::new(),
+            replayed_until: LogIndex(0),
         }
     }
 
@@ -404,6 +409,7 @@ fn end_of(run: &RunSummary) -> Option<RunChange> {
     })
 }
 
+/// Looks up the step of an event, and builds the change that the client gets.
 fn step_change(view: &RunView<'_>, changed: &NodeChange) -> Option<StepChange> {
     let NodeChange {
         section,
@@ -437,6 +443,7 @@ fn step_change(view: &RunView<'_>, changed: &NodeChange) -> Option<StepChange> {
         _ => *at,
     };
 
+    // Find the log entry that has caused the change. A client that reconnects resumes from it.
     let index = match status {
         NodeStatus::Leased => record.attempts.last().map(|last| last.grant_index),
         _ if is_retry => record

@@ -141,23 +141,19 @@ impl LiveRuns {
         self.stage_and_propose(submission, Some(ImportedSteps { generation, steps }), None)
     }
 
-    /// Staged parts are consumed by the first submission that names them. Another client's
-    /// submission of the same graph may take them at any moment; then everything is staged again.
+    /// Writes a new run or generation to the log, and returns its name.
+    ///
+    /// Large parts are *staged* first: they go through the log in chunks, and the command names
+    /// them by hash. Another client's submission of the same graph may consume them at any moment,
+    /// and then everything is staged again.
     fn stage_and_propose(
         &self,
         submission: &Submission,
         import: Option<ImportedSteps<'_>>,
         history: Option<&ClusterHistory>,
     ) -> Result<RunId, Error> {
-        let mut context = submission.context.clone();
-        // Overwrite what the client has sent, so that it cannot submit to another namespace.
-        context.namespace = self.namespace.to_field();
-        context.uid_seed = submission.uid_seed(import.map_or(0, |import| import.generation));
-
-        // Only a submission of this process itself has no submitter yet.
-        context.submitter.get_or_insert_with(user::submitter);
-        context.validate()?;
-        let context = Vec::from(context.to_bytes());
+        let generation = import.map_or(0, |import| import.generation);
+        let context = self.encode_context(submission, generation)?;
         let encoded_parameters = stored::encode_parameters(&submission.parameters);
         for _ in 0..PROPOSAL_ATTEMPTS_MAX {
             let graph = self.stage_payload(StagedPart::Graph, &submission.graph)?;
@@ -208,6 +204,18 @@ impl LiveRuns {
             }
         }
         Err(refusal_error(Refusal::NotStaged))
+    }
+
+    /// Fills in the fields of a run's context that the coordinator decides, and encodes it.
+    fn encode_context(&self, submission: &Submission, generation: u32) -> Result<Vec<u8>, Error> {
+        let mut context = submission.context.clone();
+        // Overwrite what the client has sent, so that it cannot submit to another namespace.
+        context.namespace = self.namespace.to_field();
+        context.uid_seed = submission.uid_seed(generation);
+        // Only a submission of this process itself has no submitter yet.
+        context.submitter.get_or_insert_with(user::submitter);
+        context.validate()?;
+        Ok(Vec::from(context.to_bytes()))
     }
 
     pub fn submit(&self, submission: Submission) -> Result<RunId, Error> {

@@ -1,7 +1,10 @@
-//! Lists of the runs in the replicated state.
+//! Lists and searches the *live* runs of a namespace: those that are still in the replicated state.
+//! `dagmar-runs` combines them with the archived runs, through [`LiveList`].
 //!
 //! These reads run on the thread that also drives Raft. Each therefore summarises a bounded number
 //! of runs, and a longer list is read in several parts.
+//!
+//! Only the leader knows which attempts are running. [`LeaderView::complete`] adds that to a run.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::ops::ControlFlow;
@@ -79,7 +82,7 @@ impl LiveRuns {
         }
     }
 
-    /// The initial parameters of those of these runs that are in the state.
+    /// Returns the initial parameters of the given runs. Runs that are not live are skipped.
     pub(crate) fn initial_scopes(
         &self,
         runs: &[RunId],
@@ -90,7 +93,7 @@ impl LiveRuns {
         Ok(scopes.into_iter().collect())
     }
 
-    /// Reads those of these runs that are in the state.
+    /// Applies `read` to each of the given runs. Runs that are not live are skipped.
     fn read_each<T: Send + 'static>(
         &self,
         runs: &[RunId],

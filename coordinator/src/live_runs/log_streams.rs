@@ -1,4 +1,6 @@
-//! The output of a live run: either what exists now, or followed until the run or a step ends.
+//! Streams the output of a live run's steps, for `dagmar logs`: either what exists now, or
+//! everything until the run or a step ends. Each client has a [`LogFollower`] on a thread of its
+//! own.
 //!
 //! The state is copied once, to find the existing attempts. After that, only the steps named by the
 //! run's events are looked up.

@@ -25,11 +25,12 @@ use crate::raft::handle::ROWS_PER_READ;
 pub(crate) enum Audience {
     /// Somebody with a role in the cluster itself, who sees everything.
     Cluster,
-    /// A member of the namespaces that this accepts, who sees nothing that concerns only others.
+    /// A member of only some namespaces, which the predicate selects. Whatever concerns only other
+    /// namespaces is hidden.
     Namespaces(Box<dyn Fn(&Namespace) -> bool + Send>),
 }
 
-/// A page while it is being read.
+/// The page that is being built. `query.after` advances with each part.
 struct Listing {
     audience: Audience,
     query: WorkerQuery,
@@ -94,7 +95,7 @@ impl Listing {
         for position in positions.into_iter().take(wanted) {
             if let Some(worker) = state.worker(position.number) {
                 self.response.workers.push(match &visible {
-                    Some(names) => summary_within(names, state, &worker, self.now),
+                    Some(names) => redacted_summary(names, state, &worker, self.now),
                     None => summary(&worker, self.now),
                 });
             }
@@ -112,6 +113,7 @@ impl Listing {
     }
 }
 
+/// Parses `NUMBER:NAME`, the last worker of the previous page. The first page has an empty token.
 fn parse_page_token(token: &str) -> Result<Option<WorkerPosition>, Error> {
     if token.is_empty() {
         return Ok(None);
@@ -141,8 +143,8 @@ fn totals(counts: &WorkerCounts) -> v1::WorkerTotals {
     }
 }
 
-/// What these namespaces may know of a worker that serves at least one of them.
-fn summary_within(
+/// Like [`summary`], but without the details that concern namespaces outside `visible`.
+fn redacted_summary(
     visible: &[&Namespace],
     state: &State,
     worker: &WorkerView<'_>,
@@ -174,14 +176,16 @@ fn summary_within(
     summary
 }
 
-fn summary(worker: &WorkerView<'_>, now: LogTime) -> v1::WorkerSummary {
-    let status = match (worker.ready_session, worker.is_lost) {
-        (Some(_), _) if worker.unhealthy_reason.is_some() => v1::WorkerStatus::Unhealthy,
-        (Some(_), _) => v1::WorkerStatus::Ready,
-        (None, true) => v1::WorkerStatus::Lost,
-        (None, false) => v1::WorkerStatus::Disconnected,
-    };
+fn status_of(worker: &WorkerView<'_>) -> v1::WorkerStatus {
+    match worker.ready_session {
+        Some(_) if worker.unhealthy_reason.is_some() => v1::WorkerStatus::Unhealthy,
+        Some(_) => v1::WorkerStatus::Ready,
+        None if worker.is_lost => v1::WorkerStatus::Lost,
+        None => v1::WorkerStatus::Disconnected,
+    }
+}
 
+fn summary(worker: &WorkerView<'_>, now: LogTime) -> v1::WorkerSummary {
     let amount = |(name, amount): (&String, &u64)| v1::ResourceAmount {
         name: name.clone(),
         amount: *amount,
@@ -194,7 +198,7 @@ fn summary(worker: &WorkerView<'_>, now: LogTime) -> v1::WorkerSummary {
     v1::WorkerSummary {
         worker_id: worker_id_bytes(worker.id),
         name: worker.name.to_string(),
-        status: status.into(),
+        status: status_of(worker).into(),
         time_since_contact: worker
             .suspended_since
             .map(|since| duration(Span(now.0.saturating_sub(since.0)))),

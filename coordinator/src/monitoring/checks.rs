@@ -114,7 +114,7 @@ impl Observation {
             return Error::new(Code::Busy, "the coordinator does not respond in time")
                 .with_help("check its disk and its CPU load");
         };
-        let (reachable, voters) = count_voters(members);
+        let VoterCounts { reachable, voters } = count_voters(members);
         Error::new(Code::Unreachable, LEADER.problem)
             .with_detail(format!(
                 "it reaches {reachable} of {}",
@@ -133,13 +133,17 @@ fn unstored_logs_error(cause: &Error) -> Error {
     .with_help("repair the store, or free space on the leader's disk")
 }
 
-/// The number of voters that are reachable, and of all voters.
-pub fn count_voters(members: &[MemberStatus]) -> (u64, u64) {
+pub struct VoterCounts {
+    pub reachable: u64,
+    pub voters: u64,
+}
+
+pub fn count_voters(members: &[MemberStatus]) -> VoterCounts {
     let voters = || members.iter().filter(|member| member.is_voter);
-    (
-        voters().filter(|voter| voter.is_reachable).count() as u64,
-        voters().count() as u64,
-    )
+    VoterCounts {
+        reachable: voters().filter(|voter| voter.is_reachable).count() as u64,
+        voters: voters().count() as u64,
+    }
 }
 
 impl PeerFacts {

@@ -23,13 +23,23 @@ use crate::raft::handle::NamespaceHandle;
 const RECHECK_INTERVAL: Duration = Duration::from_secs(10);
 const LISTED_PIPELINES_MAX: usize = 10;
 
+/// The result of checking one version of a pipeline.
 struct Finding {
+    /// The blob that defines the version, and refers to its code.
     template: Digest,
-    /// None if the store did not answer.
-    is_complete: Option<bool>,
+    status: CodeStatus,
     checked_at: Instant,
 }
 
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum CodeStatus {
+    Complete,
+    Incomplete,
+    /// The check has failed, for example because the store did not answer.
+    Unknown,
+}
+
+/// The findings for all namespaces. The monitor updates them, and reports them as a health check.
 #[derive(Default)]
 pub struct DeployedCode {
     namespaces: BTreeMap<Namespace, NamespaceCode>,
@@ -45,6 +55,7 @@ struct NamespaceCode {
 
 /// What has happened to the pipelines of a namespace since the last check.
 struct Changes {
+    /// The number of the latest change.
     stamp: Stamp,
     /// The current template of each pipeline that has changed.
     templates: Vec<(Arc<str>, Digest)>,
@@ -68,7 +79,7 @@ impl DeployedCode {
         let mut incomplete = Vec::new();
         for (namespace, code) in &self.namespaces {
             for (pipeline, finding) in &code.findings {
-                if finding.is_complete == Some(false) {
+                if finding.status == CodeStatus::Incomplete {
                     incomplete.push(format!("{pipeline} in namespace {namespace}"));
                 }
             }
@@ -139,19 +150,21 @@ impl Changes {
 
 impl Finding {
     fn of(blobs: &ClusterBlobs, template: Digest) -> Finding {
-        let is_complete = match isolated(|| has_all_blobs(blobs, template)) {
-            Err(error) if error.code == Code::Damaged => Some(false),
-            result => result.ok(),
+        let status = match isolated(|| has_all_blobs(blobs, template)) {
+            Ok(true) => CodeStatus::Complete,
+            Ok(false) => CodeStatus::Incomplete,
+            Err(error) if error.code == Code::Damaged => CodeStatus::Incomplete,
+            Err(_) => CodeStatus::Unknown,
         };
         Finding {
             template,
-            is_complete,
+            status,
             checked_at: Instant::now(),
         }
     }
 
     fn is_current(&self) -> bool {
-        self.is_complete == Some(true) || self.checked_at.elapsed() < RECHECK_INTERVAL
+        self.status == CodeStatus::Complete || self.checked_at.elapsed() < RECHECK_INTERVAL
     }
 }
 

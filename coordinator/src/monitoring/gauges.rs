@@ -1,4 +1,4 @@
-//! The gauges of a coordinator.
+//! Computes the Prometheus gauges of a coordinator, at each scrape of `/metrics`.
 //!
 //! Only the leader reports ages, because the times in the state come from its clock. It is also the
 //! only one to report series for single pipelines and workers, which a monitoring system would
@@ -25,6 +25,7 @@ use dagmar_daemon::clock;
 use dagmar_monitoring::{DaemonKind, Gauges, seconds, timestamp};
 use dagmar_runs::overview::DeployedPipelines as _;
 
+use super::checks::VoterCounts;
 use super::workers::WorkerStatus;
 use super::{Monitor, READ_TIMEOUT, checks};
 use crate::free_space::DiskSpace;
@@ -139,20 +140,8 @@ impl Monitor {
         );
         super::connections::write_gauges(out, &subjects.connections);
         write_quorum(out, subjects.roster.as_deref());
-        out.set(
-            "dagmar_backup_age_seconds",
-            "How far back the changes go that no backup holds",
-            subjects
-                .backups
-                .as_ref()
-                .and_then(|backups| backups.age())
-                .map(seconds),
-        );
-        out.set(
-            "dagmar_unstored_logs_bytes",
-            "Step logs in this coordinator's memory that wait for the store",
-            subjects.namespaces.output_tail().bytes() as f64,
-        );
+        self.collect_storage(out);
+
         let Some(summary) = self.summarize() else {
             return;
         };
@@ -177,25 +166,47 @@ impl Monitor {
         );
         if is_leader {
             write_unavailable_workers(out, &summary.unavailable_workers);
-            let services = subjects.namespaces.opened();
-            let pipelines = self.pipeline_results(&summary.namespaces);
-            write_pipelines(out, &pipelines, |namespace, name| {
-                services
-                    .get(namespace)
-                    .is_some_and(|services| services.pipelines.start_error(name).is_some())
-            });
-            let mut partitioned = Vec::new();
-            for (namespace, services) in &services {
-                for (name, counts) in services.pipelines.last_unfinished_counts() {
-                    partitioned.push(PartitionedPipeline {
-                        namespace: namespace.clone(),
-                        name,
-                        counts,
-                    });
-                }
-            }
-            write_partitions(out, &partitioned);
+            self.collect_pipelines(out, &summary);
         }
+    }
+
+    fn collect_storage(&self, out: &mut Gauges) {
+        let subjects = &self.subjects;
+        out.set(
+            "dagmar_backup_age_seconds",
+            "How far back the changes go that no backup holds",
+            subjects
+                .backups
+                .as_ref()
+                .and_then(|backups| backups.age())
+                .map(seconds),
+        );
+        out.set(
+            "dagmar_unstored_logs_bytes",
+            "Step logs in this coordinator's memory that wait for the store",
+            subjects.namespaces.output_tail().bytes() as f64,
+        );
+    }
+
+    fn collect_pipelines(&self, out: &mut Gauges, summary: &StateSummary) {
+        let services = self.subjects.namespaces.opened();
+        let pipelines = self.pipeline_results(&summary.namespaces);
+        write_pipelines(out, &pipelines, |namespace, name| {
+            services
+                .get(namespace)
+                .is_some_and(|services| services.pipelines.start_error(name).is_some())
+        });
+        let mut partitioned = Vec::new();
+        for (namespace, services) in &services {
+            for (name, counts) in services.pipelines.last_unfinished_counts() {
+                partitioned.push(PartitionedPipeline {
+                    namespace: namespace.clone(),
+                    name,
+                    counts,
+                });
+            }
+        }
+        write_partitions(out, &partitioned);
     }
 
     fn pipeline_results(&self, namespaces: &[NamespaceStatus]) -> Vec<PipelineResults> {
@@ -235,8 +246,14 @@ impl Monitor {
 
 fn write_quorum(out: &mut Gauges, roster: Option<&Roster>) {
     let members = roster.map(Roster::members).unwrap_or_default();
-    // A coordinator without peers is the only voter, and reaches itself.
-    let (reachable, voters) = roster.map_or((1, 1), |_| checks::count_voters(&members));
+    let VoterCounts { reachable, voters } = match roster {
+        Some(_) => checks::count_voters(&members),
+        // A coordinator without peers is the only voter, and reaches itself.
+        None => VoterCounts {
+            reachable: 1,
+            voters: 1,
+        },
+    };
     out.set(
         "dagmar_raft_voters",
         "Number of coordinators that vote",

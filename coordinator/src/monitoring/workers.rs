@@ -1,4 +1,5 @@
-//! What monitoring reads about the workers, and the log of their comings and goings.
+//! Reads the conditions of workers (connected, unhealthy, lost and so on) from the replicated
+//! state. The health checks and gauges report samples of them, and the leader logs their changes.
 
 use std::sync::Arc;
 
@@ -69,7 +70,8 @@ pub struct WorkerChanges {
 }
 
 impl WorkerChanges {
-    /// When thousands of workers change at once, the later ones are left for the following reads.
+    /// Reads the changes after `seen`. If thousands of workers change at once, the later ones are
+    /// left for the following reads.
     pub fn read(state: &State, seen: Option<ConditionChange>, is_leader: bool) -> Self {
         let mut unseen = state.condition_changes(seen);
         let mut changes = WorkerChanges {

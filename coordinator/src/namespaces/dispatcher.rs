@@ -1,5 +1,8 @@
-//! The thread that opens new namespaces, and passes each of the leader's tasks to its namespace.
-//! The driver cannot do that, because opening a namespace waits for the disk.
+//! The thread that opens new namespaces, and passes each [`LeaderTask`] (such as "archive this
+//! run") to the threads of its namespace.
+//!
+//! The tasks come from the *driver*, the thread that runs Raft. It cannot dispatch them itself,
+//! because opening a namespace waits for the disk.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io;

@@ -53,7 +53,7 @@ impl Sweeper {
 #[derive(Default)]
 struct SweepSchedule {
     sweeps: u32,
-    was_collection_put_off: bool,
+    must_retry_collection: bool,
     last_sweep: Option<Instant>,
     last_registry_error: Option<Instant>,
 }
@@ -65,7 +65,7 @@ impl SweepSchedule {
     }
 
     fn is_collection_due(&self) -> bool {
-        self.was_collection_put_off || self.sweeps.is_multiple_of(SWEEPS_PER_COLLECTION)
+        self.must_retry_collection || self.sweeps.is_multiple_of(SWEEPS_PER_COLLECTION)
     }
 
     fn advance(&mut self) {
@@ -108,19 +108,7 @@ fn serve(
                 && schedule.is_due()
                 && backend.has_current_history()
             {
-                if let Some(retention) = retention {
-                    let horizon = retention_horizon(now, retention);
-                    report("runs", isolated(|| backend.expire_runs(horizon)));
-                }
-                if schedule.is_collection_due() {
-                    let expired = isolated(|| backend.expire_blobs(now));
-                    schedule.was_collection_put_off = expired
-                        .as_ref()
-                        .is_err_and(|error| error.code.is_transient());
-                    report("files", expired);
-                    sweep_output(&services.history, now);
-                }
-                schedule.advance();
+                sweep(backend, &services.history, schedule, retention, now);
             }
         }
 
@@ -128,6 +116,29 @@ fn serve(
             return;
         }
     }
+}
+
+/// Removes the expired runs of one namespace, and collects its garbage if that is due.
+fn sweep(
+    backend: &ClusterBackend,
+    history: &ClusterHistory,
+    schedule: &mut SweepSchedule,
+    retention: Option<Span>,
+    now: WallTime,
+) {
+    if let Some(retention) = retention {
+        let horizon = retention_horizon(now, retention);
+        report("runs", isolated(|| backend.expire_runs(horizon)));
+    }
+    if schedule.is_collection_due() {
+        let expired = isolated(|| backend.expire_blobs(now));
+        schedule.must_retry_collection = expired
+            .as_ref()
+            .is_err_and(|error| error.code.is_transient());
+        report("files", expired);
+        sweep_output(history, now);
+    }
+    schedule.advance();
 }
 
 fn maintain_registry(backend: &ClusterBackend, schedule: &mut SweepSchedule) {

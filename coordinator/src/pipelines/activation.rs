@@ -1,5 +1,8 @@
-//! What deploying and rolling back share: both propose an [`Activation`], which makes a version
-//! current and installs its triggers. It carries what `apply` cannot compute, such as calendar times.
+//! Builds the [`Activation`] for a deploy or a rollback: the change that makes one version of a
+//! pipeline current and installs its triggers.
+//!
+//! The state machine cannot evaluate a calendar or list a bucket. So the next scheduled time and
+//! the objects that already exist are determined here, and travel in the activation.
 
 use dagmar_common::error::Error;
 use dagmar_common::graph::{Graph, PipelineSettings};
@@ -26,7 +29,8 @@ impl Pipelines {
         template::load(&self.blobs, digest, name, RequestId::default())
     }
 
-    /// Builds the activation of a graph. `pipeline` is None for a first deploy.
+    /// Builds the activation of a graph. `pipeline` is None for a first deploy. `reset` is the flag
+    /// `--reset`, which allows a change that discards the records of the partitions.
     pub(super) fn prepare_activation(
         &self,
         pipeline: Option<&DeployedPipeline>,
@@ -35,29 +39,27 @@ impl Pipelines {
         version: NewVersion,
         reset: bool,
     ) -> Result<Activation, Error> {
-        // The result depends on the date, which must not keep anyone from changing only the code.
+        // The number of partitions grows with time. Check it only if the settings have changed, so
+        // that new code can always be deployed.
         if pipeline.is_none_or(|pipeline| pipeline.settings != graph.settings) {
             check_initial_size(&graph.settings, clock::wall())?;
         }
 
         let schedule = graph.settings.cluster_schedule()?;
-        let url = |settings: &PipelineSettings| {
-            settings
-                .triggers
-                .objects
-                .as_ref()
-                .map(|objects| objects.url.clone())
-        };
+
         // An `objects` trigger starts from a listing of its URL. If the URL is unchanged, the state
         // keeps its listing, so that a rollback works even while the bucket is unavailable.
-        let has_same_url =
-            pipeline.is_some_and(|pipeline| url(&pipeline.settings) == url(&graph.settings));
+        let has_same_url = pipeline.is_some_and(|pipeline| {
+            watched_url(&pipeline.settings) == watched_url(&graph.settings)
+        });
+        let objects = if has_same_url {
+            None
+        } else {
+            self.objects.baseline(&graph.settings)?
+        };
+
         Ok(Activation {
-            objects: if has_same_url {
-                None
-            } else {
-                self.objects.baseline(&graph.settings)?
-            },
+            objects,
             request,
             replaces: pipeline.map(|pipeline| pipeline.current),
             version,
@@ -73,4 +75,9 @@ impl Pipelines {
             next_time: schedule.and_then(|schedule| schedule.next_time(clock::wall())),
         })
     }
+}
+
+fn watched_url(settings: &PipelineSettings) -> Option<&str> {
+    let trigger = settings.triggers.objects.as_ref()?;
+    Some(&trigger.url)
 }

@@ -32,8 +32,11 @@ use crate::submit_yaml;
 /// The fields that the requests for one pipeline and for a release have in common.
 pub(super) struct DeployOptions {
     pub author: Submitter,
+    /// The parameters whose values are not carried over from the current version.
     pub unset: Vec<String>,
+    /// Allows replacing a pipeline of the same name from another project.
     pub replace: bool,
+    /// Allows a change of period or time zone, which discards the records of the partitions.
     pub reset: bool,
     pub dry_run: bool,
 }
@@ -118,7 +121,9 @@ impl Pipelines {
         let mut warnings = Vec::new();
         let mut old = None;
         if let Some(pipeline) = &pipeline {
-            check_same_project(&name, pipeline, &new, options.replace)?;
+            if !options.replace {
+                check_same_project(&name, pipeline, &new)?;
+            }
             match self.load_current(&name, pipeline) {
                 Err(error) if error.code == Code::FilesMissing => {
                     warnings.push(format!("{error}, so its parameters are not kept"));
@@ -129,10 +134,7 @@ impl Pipelines {
 
         let unknown_unset = unknown_parameters(&options.unset, old.as_ref(), &graph);
         let kept = keep_parameters(old.as_ref(), &mut new, &graph, &options.unset)?;
-        check_startable(&graph, &new)?;
-        check_renaming(&name, &graph, &new)?;
-        self.destinations.check(&new.context)?;
-        self.destinations.check_rules(&graph.settings)?;
+        self.check_template(&name, &graph, &new)?;
 
         let changes = match &old {
             Some(old) => version_diff::between(&self.blobs, old, &new)?,
@@ -148,11 +150,7 @@ impl Pipelines {
             open_parameters: open_parameters(&graph, &new.parameters),
             ..describe_version(&new)
         };
-        if graph.settings.partition.is_some() {
-            for parameter in &version.open_parameters {
-                warnings.push(open_parameter_warning(&name, parameter));
-            }
-        }
+        warnings.extend(open_parameter_warnings(&name, &graph, &version));
         if is_changed && let Some(pipeline) = &pipeline {
             warnings.extend(changed_project_warning(&name, pipeline, &version));
         }
@@ -163,10 +161,7 @@ impl Pipelines {
             NewVersion::Deployed(version.clone()),
             options.reset,
         )?;
-        let pools = self
-            .driver
-            .read(move |state| state.undefined_pools(&graph))?;
-        warnings.extend(pools.iter().map(|pool| undefined_pool_message(pool)));
+        warnings.extend(self.undefined_pool_warnings(graph)?);
 
         Ok(Candidate {
             name,
@@ -183,6 +178,30 @@ impl Pipelines {
             unknown_unset,
             warnings,
         })
+    }
+
+    /// Checks that runs could start from the template, and may use its destinations.
+    fn check_template(
+        &self,
+        name: &str,
+        graph: &Graph,
+        template: &Submission,
+    ) -> Result<(), Error> {
+        check_startable(graph, template)?;
+        check_renaming(name, graph, template)?;
+        self.destinations.check(&template.context)?;
+        self.destinations.check_rules(&graph.settings)?;
+        Ok(())
+    }
+
+    fn undefined_pool_warnings(&self, graph: Graph) -> Result<Vec<String>, Error> {
+        let pools = self
+            .driver
+            .read(move |state| state.undefined_pools(&graph))?;
+        Ok(pools
+            .iter()
+            .map(|pool| undefined_pool_message(pool))
+            .collect())
     }
 
     /// Stores the template. The caller must have paused deletions, and keep the returned pins,
@@ -242,12 +261,19 @@ fn draft(candidate: &Candidate) -> DeployedPipeline {
     draft
 }
 
-/// Without a deployed value, nothing tells a test run from the real one.
-fn open_parameter_warning(name: &str, parameter: &str) -> String {
-    format!(
-        "{parameter} has no value, so a run of {name} with any value completes its partition; \
-         deploy with -p {parameter}=VALUE if only one should"
-    )
+/// Warns about each parameter that a pipeline with partitions is deployed without. A test run is
+/// normally recognized by a value that differs from the deployed one, which is then impossible.
+fn open_parameter_warnings(name: &str, graph: &Graph, version: &PipelineVersion) -> Vec<String> {
+    if graph.settings.partition.is_none() {
+        return Vec::new();
+    }
+    let warning = |parameter: &String| {
+        format!(
+            "{parameter} has no value, so a run of {name} with any value completes its partition; \
+             deploy with -p {parameter}=VALUE if only one should"
+        )
+    };
+    version.open_parameters.iter().map(warning).collect()
 }
 
 /// Warns if a version comes from another project than the one that it replaces.
@@ -310,7 +336,7 @@ fn check_renaming(name: &str, graph: &Graph, template: &Submission) -> Result<()
         .with_help(format!("or set `name: {name}` in the pipeline")))
 }
 
-/// Refuses to overwrite another project's pipeline of the same name, unless `replaces` allows it.
+/// Refuses to overwrite another project's pipeline of the same name.
 ///
 /// Projects are compared only if both have a remote repository. Otherwise a project is named by its
 /// directory, which differs from one checkout to the next.
@@ -318,11 +344,10 @@ fn check_same_project(
     name: &str,
     pipeline: &DeployedPipeline,
     new: &Submission,
-    replaces: bool,
 ) -> Result<(), Error> {
     let old = pipeline.current_version();
     let new = describe_version(new);
-    if replaces || !old.has_remote || !new.has_remote || old.project == new.project {
+    if !old.has_remote || !new.has_remote || old.project == new.project {
         return Ok(());
     }
     Err(Error::new(

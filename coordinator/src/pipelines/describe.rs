@@ -1,4 +1,4 @@
-//! Deployed pipelines as messages.
+//! Converts deployed pipelines to API messages.
 //!
 //! These are the read-only methods of `PipelineService`, for the CLI and the web UI. The status of
 //! single partitions is in `partitions.rs`.
@@ -162,12 +162,11 @@ impl Pipelines {
         let settings = &pipeline.settings;
         let triggers = &settings.triggers;
         let partition = settings.partition.as_ref();
-        let dimension = partition.and_then(|partitioning| partitioning.dimension.as_ref());
         let schedule = settings.cluster_schedule().ok().flatten();
         let time_zone = schedule
             .and_then(|schedule| schedule.time_zone)
             .or(partition.map(|partitioning| partitioning.time_zone.clone()));
-        v1::PipelineSummary {
+        let mut summary = v1::PipelineSummary {
             name: name.to_owned(),
             description: pipeline.description.clone(),
             version: Some(version_to_wire(pipeline.current_version())),
@@ -185,30 +184,6 @@ impl Pipelines {
                 .as_ref()
                 .map(|objects| objects.url.clone())
                 .unwrap_or_default(),
-            partition_name: partition
-                .map(|partitioning| partitioning.name.clone())
-                .unwrap_or_default(),
-            partition_period: partition
-                .map(|partitioning| partitioning.period.to_string())
-                .unwrap_or_default(),
-            first_partition: settings
-                .calendar()
-                .ok()
-                .flatten()
-                .map(|calendar| calendar.label(calendar.partitioning().first))
-                .unwrap_or_default(),
-            partition_time_zone: partition
-                .map(|partitioning| partitioning.time_zone.clone())
-                .unwrap_or_default(),
-            partition_counts: None,
-            dimension_name: dimension
-                .map(|dimension| dimension.name.clone())
-                .unwrap_or_default(),
-            dimension_keys: dimension
-                .iter()
-                .flat_map(|dimension| &dimension.keys)
-                .map(ToString::to_string)
-                .collect(),
             refresh: settings.refresh.map(duration),
             max_runs: settings.max_runs,
             deadline: settings.deadline.map(duration),
@@ -216,18 +191,22 @@ impl Pipelines {
             queued_runs: (pipeline.queued_runs().len() + pipeline.due.len()) as u32,
             result_state: partitions::result_state(pipeline.last_build.as_ref()).into(),
             last_run: pipeline.last_run.as_ref().map(run_to_wire),
-            errors: [
-                self.launch_errors.message(name),
-                self.objects.error_of(name),
-                self.destinations
-                    .check_rules(settings)
-                    .err()
-                    .map(|error| format!("alerts are not delivered: {error}")),
-            ]
-            .into_iter()
-            .flatten()
-            .collect(),
+            errors: self.current_errors(name, settings),
+            ..Default::default()
+        };
+        add_partitioning(settings, &mut summary);
+        summary
+    }
+
+    /// The reasons why the pipeline's runs cannot start, or its alerts cannot be sent.
+    fn current_errors(&self, name: &str, settings: &PipelineSettings) -> Vec<String> {
+        let mut errors = Vec::new();
+        errors.extend(self.launch_errors.message(name));
+        errors.extend(self.objects.error_of(name));
+        if let Err(error) = self.destinations.check_rules(settings) {
+            errors.push(format!("alerts are not delivered: {error}"));
         }
+        errors
     }
 }
 
@@ -276,6 +255,23 @@ impl DeployedPipelines for Pipelines {
     fn start_error(&self, name: &str) -> Option<String> {
         let launch_error = self.launch_errors.message(name);
         launch_error.or_else(|| self.objects.error_of(name))
+    }
+}
+
+fn add_partitioning(settings: &PipelineSettings, summary: &mut v1::PipelineSummary) {
+    let Some(partitioning) = &settings.partition else {
+        return;
+    };
+    summary.partition_name = partitioning.name.clone();
+    summary.partition_period = partitioning.period.to_string();
+    summary.partition_time_zone = partitioning.time_zone.clone();
+
+    if let Ok(Some(calendar)) = settings.calendar() {
+        summary.first_partition = calendar.label(calendar.partitioning().first);
+    }
+    if let Some(dimension) = &partitioning.dimension {
+        summary.dimension_name = dimension.name.clone();
+        summary.dimension_keys = dimension.keys.iter().map(ToString::to_string).collect();
     }
 }
 

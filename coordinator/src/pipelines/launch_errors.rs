@@ -1,4 +1,5 @@
-//! Why this leader cannot start the due runs of each pipeline.
+//! Remembers, for each deployed pipeline, why the launcher has last failed to start a run of it.
+//! The API and the metrics show these errors. They are only in the leader's memory.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};

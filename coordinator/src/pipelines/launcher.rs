@@ -228,7 +228,7 @@ impl LauncherThread {
         let remaining: BTreeMap<&str, &[Launch]> = group_by_pipeline(&remaining)
             .map(|launches| (&*launches[0].name, launches))
             .collect();
-        let is_listed = |launch: &Launch| {
+        let is_still_due = |launch: &Launch| {
             let others = remaining.get(&*launch.name).copied().unwrap_or_default();
             match launch.partition() {
                 Some(id) => others.iter().any(|other| other.partition() == Some(id)),
@@ -240,7 +240,7 @@ impl LauncherThread {
         for outcome in outcomes {
             match outcome {
                 LaunchOutcome::Failed { launch, .. }
-                    if !is_listed(launch) || self.is_outdated(launch)? =>
+                    if !is_still_due(launch) || self.is_outdated(launch)? =>
                 {
                     has_progressed = true
                 }

@@ -1,6 +1,8 @@
-//! The status of partitions as messages, for the CLI and the web UI.
+//! Converts the status of partitions to API messages, for the CLI and the web UI.
 //!
-//! Nothing is decided here. Each status comes from the same rules by which the leader starts runs.
+//! A *partition* is one period of a deployed pipeline, such as a day, optionally combined with a
+//! *key*, such as a customer. Its *build* is the latest run that has counted for it. Each status
+//! comes from [`Rules`], by which the leader also starts runs; nothing is decided here.
 
 use std::ops::RangeInclusive;
 
@@ -27,6 +29,8 @@ pub(super) struct PartitionPage {
     pub newer: String,
 }
 
+/// Lists the requested range of partitions. Without a range, lists the recent periods, preceded by
+/// some older ones, preferably those that are not done.
 pub(super) fn page(
     reconciler: &Reconciler,
     request: &v1::GetPipelineRequest,
@@ -53,15 +57,16 @@ pub(super) fn page(
     };
     listed.extend(partitions_in(periods.clone(), &keys)?);
 
+    // The adjacent pages have as many periods as this one.
     let (first, last) = periods.into_inner();
     let length = (last.0 - first.0 + 1).max(0);
-    let existing = |from: PartitionNo, to: PartitionNo| {
+    let clamped_range = |from: PartitionNo, to: PartitionNo| {
         format_range(&rules, &(from.max(oldest)..=to.min(newest)))
     };
     Ok(PartitionPage {
         partitions: listed.iter().map(|id| describe(name, &rules, id)).collect(),
-        older: existing(first.plus(-length), first.previous()),
-        newer: existing(last.next(), last.plus(length)),
+        older: clamped_range(first.plus(-length), first.previous()),
+        newer: clamped_range(last.next(), last.plus(length)),
     })
 }
 
@@ -111,7 +116,7 @@ pub(super) fn describe(name: &str, rules: &Rules<'_>, id: &PartitionId) -> v1::P
     }
 }
 
-/// The state of what a pipeline without partitions has built last.
+/// The state of a pipeline without partitions, judged by its last build.
 pub(super) fn result_state(last_build: Option<&Build>) -> v1::PartitionState {
     match last_build {
         None => v1::PartitionState::Unspecified,

@@ -1,4 +1,6 @@
-//! Releases: the pipelines of a directory, checked together and made current in one command.
+//! `dagmar deploy DIR`. A *release* deploys all pipelines of a directory: they are checked
+//! together, and become current in one command. It also *withdraws* (takes out of service) the
+//! pipelines that an earlier release deployed from that directory, and that are no longer in it.
 //!
 //! Each pipeline is compiled and stored before the next, so that only one graph is in memory at a
 //! time. If the release is then refused, nothing refers to the stored versions, and garbage
@@ -27,17 +29,19 @@ use super::{Pipelines, optional_request_id};
 use crate::blobs::PinGuard;
 use crate::refusals::pipeline_error;
 
-/// Each text that the state keeps about the origin of a release.
+/// The longest directory, project name or commit that a release can record.
 const ORIGIN_BYTES_MAX: usize = 4 << 10;
 
 /// Replaces the blob of a large submission by its content.
 type ResolveSubmission<'a> =
     &'a dyn Fn(v1::SubmitRunRequest) -> Result<v1::SubmitRunRequest, Error>;
 
-/// The parts of the command and of the response, for a release or its rollback.
+/// Collects, for each pipeline of a release or of its rollback, the update to propose and the
+/// report for the client.
 #[derive(Default)]
 pub(super) struct ReleasePlan {
     updates: BTreeMap<Arc<str>, PipelineUpdate>,
+    /// The size of `updates` in the command, which is limited.
     encoded_bytes: usize,
     /// Sorted by name.
     pub reports: Vec<v1::ReleasedPipeline>,
@@ -52,6 +56,7 @@ struct NewRelease {
     files: BTreeMap<String, String>,
     /// The parameters to unset that none of the pipelines so far has.
     unknown_unset: BTreeSet<String>,
+    /// These protect the files of the stored versions from garbage collection.
     pins: Vec<PinGuard>,
 }
 
@@ -84,7 +89,7 @@ impl Pipelines {
             let mut submission = pipeline.submission.unwrap_or_default();
             submission.request_id = request_id_bytes(id);
             self.add_to_release(&mut release, &pipeline.name, resolve(submission)?, &options)
-                .map_err(|error| about_pipeline(error, &pipeline.name))?;
+                .map_err(|error| with_pipeline_name(error, &pipeline.name))?;
         }
         check_unset(&release.unknown_unset)?;
         self.withdraw_absent(&mut release)?;
@@ -160,7 +165,8 @@ impl Pipelines {
         Ok(())
     }
 
-    /// Withdraws the pipelines that earlier releases took from the directory, and that it has lost.
+    /// Withdraws the pipelines that earlier releases deployed from this directory, and that this
+    /// release lacks.
     fn withdraw_absent(&self, release: &mut NewRelease) -> Result<(), Error> {
         let origin = release.origin.clone();
         let deployed: BTreeMap<Arc<str>, Arc<DeployedPipeline>> =
@@ -205,8 +211,8 @@ impl Pipelines {
         next_number: u32,
         action: ReleaseAction,
     ) -> Result<ReleaseChange, Error> {
-        let stranded = self.stranded_warnings(plan)?;
-        plan.warnings.extend(stranded);
+        let warnings = self.withdrawn_upstream_warnings(plan)?;
+        plan.warnings.extend(warnings);
 
         let change = ReleaseChange {
             request,
@@ -222,7 +228,7 @@ impl Pipelines {
     }
 
     /// Warns about the pipelines outside a release that wait for one which it withdraws.
-    fn stranded_warnings(&self, plan: &ReleasePlan) -> Result<Vec<String>, Error> {
+    fn withdrawn_upstream_warnings(&self, plan: &ReleasePlan) -> Result<Vec<String>, Error> {
         let mut warnings = Vec::new();
         for report in plan.reports.iter().filter(|report| report.is_withdrawn) {
             for other in self.downstream(&report.name)? {
@@ -336,7 +342,7 @@ fn comes_from(version: &PipelineVersion, origin: &ReleaseOrigin) -> bool {
 }
 
 /// Says which of the pipelines of a release an error is about.
-pub(super) fn about_pipeline(error: Error, name: &str) -> Error {
+pub(super) fn with_pipeline_name(error: Error, name: &str) -> Error {
     if name.is_empty() {
         return error;
     }

@@ -1,4 +1,8 @@
-//! Rolling back: one pipeline, or all that a release has changed, returns to what was active before.
+//! `dagmar pipeline rollback`: makes an earlier version of a deployed pipeline current again.
+//!
+//! It can also undo a *release*, which has deployed several pipelines together. A release records a
+//! [`Transition`] (the state before and after) for each pipeline that it has changed, and its
+//! rollback reverses all of them in one command.
 
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::RequestId;
@@ -8,7 +12,7 @@ use dagmar_coordinator_core::deployment::{
 };
 use dagmar_proto::v1;
 
-use super::release::{ReleasePlan, about_pipeline, report};
+use super::release::{ReleasePlan, report, with_pipeline_name};
 use super::{Pipelines, optional_request_id, template, version_diff};
 use crate::refusals::pipeline_error;
 
@@ -22,6 +26,7 @@ struct Rollback {
 #[derive(Clone, Copy)]
 struct RollbackOptions {
     request: RequestId,
+    /// Allows a change of period or time zone, which discards the records of the partitions.
     reset: bool,
 }
 
@@ -85,6 +90,7 @@ impl Pipelines {
         })
     }
 
+    /// Adds to `plan` the update that returns one pipeline to its state before the release.
     fn undo_transition(
         &self,
         plan: &mut ReleasePlan,
@@ -108,11 +114,12 @@ impl Pipelines {
             }
             let rollback = self
                 .prepare_rollback(name, &pipeline, target.version, options)
-                .map_err(|error| about_pipeline(error, name))?;
+                .map_err(|error| with_pipeline_name(error, name))?;
             update.activation = Some(rollback.activation);
             changes = rollback.changes;
         }
-        plan.add(name, Some(&pipeline), update)?.changes = changes;
+        let report = plan.add(name, Some(&pipeline), update)?;
+        report.changes = changes;
         Ok(())
     }
 
@@ -176,6 +183,8 @@ fn latest_release(releases: &Releases) -> Result<&Release, Error> {
     Ok(latest)
 }
 
+/// Finds a release, and checks that it is still in effect and that no later one has changed its
+/// pipelines.
 fn numbered_release(releases: &Releases, number: u32) -> Result<&Release, Error> {
     let Some(release) = releases.get(number) else {
         return Err(

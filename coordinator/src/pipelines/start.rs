@@ -123,6 +123,7 @@ impl Pipelines {
                 ..sources
             },
         )?;
+        // A run counts as a build of the pipeline only if its arguments change no deployed value.
         let is_override = |argument: &String| {
             is_compared_parameter(&graph.settings, argument)
                 && overrides_value(&graph, parameters, &merged, argument)
@@ -132,20 +133,8 @@ impl Pipelines {
         }
         *parameters = merged;
 
-        // Insert the defaults first: of two values with one name, `bind` keeps the later.
-        if let Some((partitioning, default)) =
-            graph.settings.partition.as_ref().zip(default_partition)
-        {
-            parameters.insert(
-                0,
-                (partitioning.name.as_str().into(), Value::text(&default.key)),
-            );
-            if let Some((name, key)) = partitioning
-                .key_parameter()
-                .zip(default.dimension_key.as_ref())
-            {
-                parameters.insert(0, (name.into(), Value::text(key)));
-            }
+        if let Some(partition) = default_partition {
+            insert_default_partition(parameters, &graph.settings, partition);
         }
 
         context
@@ -155,8 +144,8 @@ impl Pipelines {
         context.deployment = Some(deployment);
         logical_time::bind(&graph, parameters, context, clock::wall())?;
         check_all_set(&graph, parameters)?;
-        if let Some((calendar, partition)) =
-            graph.settings.calendar()?.zip(context.partition.as_ref())
+        if let Some(calendar) = graph.settings.calendar()?
+            && let Some(partition) = &context.partition
         {
             let key = calendar.short_name(&partition.id());
             *run = RunId::new(&format!("{name}-{key}"));
@@ -252,6 +241,26 @@ impl ChildStarter for Pipelines {
     }
 }
 
+/// Adds the parameters that select `partition`. They go first, so that explicit values override them:
+/// of two values with one name, [`logical_time::bind`] keeps the later.
+fn insert_default_partition(
+    parameters: &mut Vec<(Arc<str>, Value)>,
+    settings: &PipelineSettings,
+    partition: &Partition,
+) {
+    let Some(partitioning) = &settings.partition else {
+        return;
+    };
+    let period = Value::text(&partition.key);
+    parameters.insert(0, (partitioning.name.as_str().into(), period));
+
+    if let Some(name) = partitioning.key_parameter()
+        && let Some(key) = &partition.dimension_key
+    {
+        parameters.insert(0, (name.into(), Value::text(key)));
+    }
+}
+
 /// Refuses to pass the parent's partition to a child with periods of another length. The month of a
 /// parent would otherwise succeed after its child had built only the first day.
 fn check_child_period(
@@ -310,7 +319,8 @@ fn overrides_value(
     }
 }
 
-/// Tells the caller at once what the state machine will decide when the run leaves the queue.
+/// Warns if the run will not count as a build of its pipeline. The state machine decides that only
+/// when the run leaves the queue, which is too late to tell the caller.
 fn not_counted_warning(context: &RunContext) -> Option<String> {
     let deployment = context.deployment.as_ref()?;
     let reason = match &context.partition {

@@ -1,7 +1,9 @@
-//! The status of the partitions of one namespace, shared by the launcher, the API and the metrics.
+//! Shares the status of a namespace's partitions between the launcher, the API and the metrics.
 //!
-//! Whoever asks first brings the [`Reconciler`] up to date, on their own thread. So what users see
-//! is what the launcher acts on, and the thread of the state machine evaluates no calendars.
+//! A *partition* is one period of a deployed pipeline, such as a day. Its status (waiting, done,
+//! stale and so on) is not stored: the [`Reconciler`] derives it from the replicated state and
+//! caches it. Each reader first updates the reconciler, on its own thread. So users see the same
+//! status from which the launcher starts runs, and the Raft thread evaluates no calendars.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -81,7 +83,8 @@ impl Pipelines {
             .monotonic()
             .read(move |state| state.changes_since(seen))?;
 
-        // Going back in time evaluates all partitions again, which a small correction is not worth.
+        // If the time goes back, the reconciler evaluates all partitions again. Avoid that for a
+        // small correction of the clock.
         let mut now = self.status.now();
         if reconciler.now().since(now) <= ON_TIME {
             now = now.max(reconciler.now());
@@ -115,9 +118,10 @@ fn unfinished_counts(reconciler: &Reconciler) -> CountsByPipeline {
 
 /// This host's time, unless it is far from the time that a majority of coordinators has reached.
 fn trusted_time(local: WallTime, agreed: Option<WallTime>) -> WallTime {
-    agreed
-        .filter(|agreed| agreed.0.abs_diff(local.0) > ON_TIME.0)
-        .unwrap_or(local)
+    match agreed {
+        Some(agreed) if agreed.0.abs_diff(local.0) > ON_TIME.0 => agreed,
+        _ => local,
+    }
 }
 
 #[cfg(test)]

@@ -1,7 +1,8 @@
-//! Templates: the stored submissions from which the runs of a version start.
+//! Stores and loads *templates*. Each version of a deployed pipeline has one: a submission (graph,
+//! parameters and context) that is copied to start each of its runs.
 //!
-//! The replicated state holds only their digests. The graph is a blob of its own, so versions share
-//! it and garbage collection need not read it.
+//! Templates are blobs, and the replicated state holds only their digests. The graph is a separate
+//! blob, so that versions can share it and garbage collection need not read it.
 
 use std::path::Path;
 use std::sync::Arc;

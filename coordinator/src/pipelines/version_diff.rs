@@ -1,4 +1,8 @@
-//! What differs between two versions of a pipeline, in lines for the user.
+//! Describes the differences between two versions of a deployed pipeline, in lines such as `added
+//! step load`. `dagmar deploy` and rollbacks print them.
+//!
+//! Each aspect of a version (settings, steps, parameters, files) is reduced to a map by name, and
+//! the old map is compared with the new one.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -26,53 +30,78 @@ pub fn between(
     old: &Submission,
     new: &Submission,
 ) -> Result<Vec<String>, Error> {
-    let graphs = [old.decode_graph()?, new.decode_graph()?];
-    let mut lines = value_changes("", graphs.each_ref().map(|graph| settings(&graph.settings)));
-    lines.extend(name_changes("key", graphs.each_ref().map(partition_keys)));
-    lines.extend(name_changes("step", graphs.each_ref().map(steps)));
+    let old_graph = old.decode_graph()?;
+    let new_graph = new.decode_graph()?;
+
+    let old_settings = settings(&old_graph.settings);
+    let new_settings = settings(&new_graph.settings);
+    let mut lines = value_changes("", &old_settings, &new_settings);
+    lines.extend(name_changes(
+        "key",
+        &partition_keys(&old_graph),
+        &partition_keys(&new_graph),
+    ));
+    lines.extend(name_changes("step", &steps(&old_graph), &steps(&new_graph)));
     // An empty result makes `deploy` skip the version, so report even changes with no description.
     if lines.is_empty() && old.graph != new.graph {
         lines.push("changed the definition of the pipeline".to_owned());
     }
 
-    lines.extend(value_changes("parameter ", [old, new].map(parameters)));
+    lines.extend(value_changes(
+        "parameter ",
+        &parameters(old),
+        &parameters(new),
+    ));
     if services(&old.context) != services(&new.context) || old.tag != new.tag {
         lines.push("changed the configuration".to_owned());
     }
     let new_files = files(blobs, &new.context)?;
     match files(blobs, &old.context) {
         Err(error) if error.code == Code::NotFound => lines.push("replaced lost files".to_owned()),
-        old_files => lines.extend(name_changes("file", [old_files?, new_files])),
+        old_files => lines.extend(name_changes("file", &old_files?, &new_files)),
     }
     Ok(lines)
 }
 
-/// The entries that differ, each with its old and its new value.
-fn differences<T: PartialEq>(
-    [old, new]: &[BTreeMap<String, T>; 2],
-) -> impl Iterator<Item = (&String, Option<&T>, Option<&T>)> {
-    let names: BTreeSet<&String> = old.keys().chain(new.keys()).collect();
+/// The names that only one of the maps has, or whose values differ.
+fn changed_names<'a, T: PartialEq>(
+    old: &'a BTreeMap<String, T>,
+    new: &'a BTreeMap<String, T>,
+) -> BTreeSet<&'a str> {
+    let names = old.keys().chain(new.keys()).map(String::as_str);
     names
-        .into_iter()
-        .map(|name| (name, old.get(name), new.get(name)))
-        .filter(|(_, a, b)| a != b)
-}
-
-/// Lines such as `max_runs: 1 -> 2`. `values` has the old entries, then the new ones.
-fn value_changes(prefix: &str, values: [BTreeMap<String, String>; 2]) -> Vec<String> {
-    let show = |value: Option<&String>| value.map_or("(none)".to_owned(), |text| sanitize(text));
-    differences(&values)
-        .map(|(name, old, new)| format!("{prefix}{name}: {} -> {}", show(old), show(new)))
+        .filter(|name| old.get(*name) != new.get(*name))
         .collect()
 }
 
-/// Lines such as `added step load`. `values` has the old entries, then the new ones.
-fn name_changes<T: PartialEq>(kind: &str, values: [BTreeMap<String, T>; 2]) -> Vec<String> {
-    let mut all = differences(&values).map(|(name, old, new)| match (old, new) {
+/// Lines such as `max_runs: 1 -> 2`.
+fn value_changes(
+    prefix: &str,
+    old: &BTreeMap<String, String>,
+    new: &BTreeMap<String, String>,
+) -> Vec<String> {
+    let show = |value: Option<&String>| value.map_or("(none)".to_owned(), |text| sanitize(text));
+    let mut lines = Vec::new();
+    for name in changed_names(old, new) {
+        let before = show(old.get(name));
+        let after = show(new.get(name));
+        lines.push(format!("{prefix}{name}: {before} -> {after}"));
+    }
+    lines
+}
+
+/// Lines such as `added step load`.
+fn name_changes<T: PartialEq>(
+    kind: &str,
+    old: &BTreeMap<String, T>,
+    new: &BTreeMap<String, T>,
+) -> Vec<String> {
+    let describe = |name: &str| match (old.get(name), new.get(name)) {
         (None, _) => format!("added {kind} {name}"),
         (_, None) => format!("removed {kind} {name}"),
         _ => format!("changed {kind} {name}"),
-    });
+    };
+    let mut all = changed_names(old, new).into_iter().map(describe);
     let mut lines: Vec<String> = all.by_ref().take(LISTED_MAX).collect();
     let more = all.count();
     if more > 0 {
@@ -108,56 +137,55 @@ fn settings(settings: &PipelineSettings) -> BTreeMap<String, String> {
         refresh,
         referenced,
     } = settings;
-    let schedule = triggers.schedule.as_ref();
-    let objects = triggers.objects.as_ref();
-    let calendar = settings.calendar().ok().flatten();
+
+    let mut entries = BTreeMap::new();
+    let mut set = |name: &str, value: String| {
+        if !value.is_empty() {
+            entries.insert(name.to_owned(), value);
+        }
+    };
+
+    if let Some(partition) = partition {
+        let description = format!("{}, every {}", partition.name, partition.period);
+        set("partition", description);
+        set("partition.time_zone", partition.time_zone.clone());
+    }
+    if let Ok(Some(calendar)) = settings.calendar() {
+        let first = calendar.label(calendar.partitioning().first);
+        set("partition.from", first);
+    }
+
+    if let Some(schedule) = &triggers.schedule {
+        set("on.schedule", schedule.cron.clone());
+        if let Some(time_zone) = &schedule.time_zone {
+            set("on.schedule.time_zone", time_zone.clone());
+        }
+    }
+    if let Some(catch_up) = triggers.catch_up {
+        set("on.catch_up", format_span_short(catch_up));
+    }
+    if let Some(objects) = &triggers.objects {
+        set("on.objects", objects.url.clone());
+        set("on.objects.every", format_span_short(objects.poll_interval));
+    }
+    set("on.success", dependency_list(&triggers.success));
+    set("references", dependency_list(referenced));
+
+    if let Some(refresh) = refresh {
+        set("refresh", format_span_short(*refresh));
+    }
+    if let Some(limit) = max_runs {
+        set("max_runs", limit.to_string());
+    }
+    if let Some(deadline) = deadline {
+        set("deadline", format_span_short(*deadline));
+    }
     let rules = notify.iter().map(|rule| {
         let events: Vec<&str> = rule.events.iter().map(|event| event.as_str()).collect();
         format!("{} to {}", events.join(", "), rule.notifier)
     });
-    let entries = [
-        (
-            "partition",
-            partition.as_ref().map(|partitioning| {
-                format!("{}, every {}", partitioning.name, partitioning.period)
-            }),
-        ),
-        (
-            "partition.from",
-            calendar.map(|calendar| calendar.label(calendar.partitioning().first)),
-        ),
-        (
-            "partition.time_zone",
-            partition
-                .as_ref()
-                .map(|partitioning| partitioning.time_zone.clone()),
-        ),
-        (
-            "on.schedule",
-            schedule.map(|schedule| schedule.cron.clone()),
-        ),
-        (
-            "on.schedule.time_zone",
-            schedule.and_then(|schedule| schedule.time_zone.clone()),
-        ),
-        ("on.catch_up", triggers.catch_up.map(format_span_short)),
-        ("on.success", Some(dependency_list(&triggers.success))),
-        ("references", Some(dependency_list(referenced))),
-        ("refresh", refresh.map(format_span_short)),
-        ("on.objects", objects.map(|objects| objects.url.clone())),
-        (
-            "on.objects.every",
-            objects.map(|objects| format_span_short(objects.poll_interval)),
-        ),
-        ("max_runs", max_runs.map(|limit| limit.to_string())),
-        ("deadline", deadline.map(format_span_short)),
-        ("notify", Some(rules.collect::<Vec<_>>().join("; "))),
-    ];
+    set("notify", rules.collect::<Vec<_>>().join("; "));
     entries
-        .into_iter()
-        .filter_map(|(name, value)| Some((name.to_owned(), value?)))
-        .filter(|(_, value)| !value.is_empty())
-        .collect()
 }
 
 #[derive(PartialEq)]

@@ -1,5 +1,7 @@
-//! The part of the replicated state that every call needs, shared so that no call waits for the
-//! driver.
+//! A shared copy of the members and namespaces in the replicated state.
+//!
+//! Every API call is authorized against them. The *driver*, the thread that owns the state,
+//! publishes this copy so that authorization never has to wait for that thread.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, PoisonError, RwLock};

@@ -2,6 +2,9 @@
 //!
 //! The leader writes one every few seconds if the state has changed. They are for the loss of all
 //! coordinators' disks, after which `dagmar coordinator restore` starts from the newest.
+//!
+//! A cluster holds a *lease* on its store, and each restore that takes the store over begins a new
+//! *epoch*. A backup refers to *templates*, the blobs that define deployed pipelines, only by hash.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -162,10 +165,14 @@ impl Backups {
     pub fn write_last(self: Arc<Self>) {
         let runtime = self.runtime.clone();
         let upload = runtime.spawn_blocking(move || self.upload_if_newer());
-        match runtime.block_on(async { tokio::time::timeout(LAST_BACKUP_TIMEOUT, upload).await }) {
-            Ok(Ok(Ok(()))) => tracing::info!("all changes on this coordinator are backed up"),
-            Ok(Ok(Err(error))) => tracing::warn!("cannot write a last backup: {error}"),
-            _ => tracing::warn!("cannot write a last backup in time"),
+        let upload = async { tokio::time::timeout(LAST_BACKUP_TIMEOUT, upload).await };
+        let Ok(Ok(uploaded)) = runtime.block_on(upload) else {
+            tracing::warn!("cannot write a last backup in time");
+            return;
+        };
+        match uploaded {
+            Ok(()) => tracing::info!("all changes on this coordinator are backed up"),
+            Err(error) => tracing::warn!("cannot write a last backup: {error}"),
         }
     }
 

@@ -1,9 +1,12 @@
-//! Keeps the backups that admins have downloaded complete for 30 days (decision 0131).
+//! Keeps garbage collection from deleting what a downloaded backup file needs, for 30 days
+//! (decision 0131).
 //!
-//! Such a file names the *templates* of deployed pipelines: the blobs that lead to their code. So
-//! each download leaves the object `backup-files/TIME-HASH` with a list of them, and garbage
-//! collection spares what they refer to. The files of its runs need no list: a run is either still
-//! in the cluster or its history, or it has been removed and is never restored.
+//! A backup holds only the hashes of *templates*: the blobs that define the versions of deployed
+//! pipelines and refer to their code. So each download writes a list of those hashes to the object
+//! `backup-files/TIME-HASH`, and garbage collection treats them as references.
+//!
+//! The files of runs need no such list. A run in the backup is either still in the cluster or its
+//! history, or it has been removed and is never restored.
 
 use std::collections::BTreeSet;
 use std::time::Duration;

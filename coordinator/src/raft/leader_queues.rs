@@ -1,4 +1,7 @@
-//! The work that the state machine leaves to the leader, and the queues that take it from the driver.
+//! The interfaces through which the Raft thread (the *driver*) hands work to background threads.
+//!
+//! The state machine has no I/O, so it asks the leader to archive runs, evaluate conditions, send
+//! alerts and so on. Higher layers implement these traits, so that `raft` does not depend on them.
 
 use std::io;
 
@@ -10,8 +13,11 @@ use dagmar_coordinator_core::query::DecisionRequest;
 /// The state keeps a task open until its result is in the log, and gives it to each new leader.
 #[derive(Clone)]
 pub enum LeaderTask {
+    /// Move an ended run to the history.
     Archive(RunNo),
+    /// Load the results of other runs to which the parameters of this run refer.
     ResolveReferences(RunNo),
+    /// Compute something that one step waits for, such as the value of its condition.
     Decide(Box<DecisionRequest>),
 }
 

@@ -1,4 +1,5 @@
-//! The current operation of this thread on a log, for the panic hook.
+//! Records, for each thread, whether it is opening a Raft log or applying an entry. The panic hook
+//! reads this to name the entry, or to report a damaged log instead of a bug.
 
 use std::cell::RefCell;
 use std::path::{Path, PathBuf};

@@ -1,4 +1,5 @@
-//! Replaying a log into a state.
+//! The two inputs from which the replicated state is rebuilt: [`restore`] loads a snapshot, and
+//! [`decode_batches`] yields the commands of the log entries after it, for the caller to apply.
 
 use std::io;
 use std::panic::resume_unwind;

@@ -34,6 +34,8 @@ const CLOCK_MARGIN: Span = Span::from_secs(24 * 3_600);
 #[derive(Default)]
 pub struct Evidence {
     pub(super) finished_runs: Vec<FinishedRun>,
+    /// The newest backup in the store, if it is newer than the restored state or from another
+    /// cluster.
     pub(super) later_state: Option<State>,
     /// The members of the backup, after the revocations in the audit log.
     pub(super) audited_members: MemberTable,
@@ -54,7 +56,7 @@ pub(super) struct FinishedRun {
 }
 
 impl Evidence {
-    /// For the newest backup of `store` itself.
+    /// Collects what happened after `backup`, which must be the newest one in `store`.
     pub fn after_newest(
         backup: &StoredBackup,
         store: &SharedStore,
@@ -68,7 +70,8 @@ impl Evidence {
         Ok(evidence)
     }
 
-    /// For a state from elsewhere: a backup file, or the log of a survivor.
+    /// Collects what happened after a state that comes from a backup file, or from the log of a
+    /// surviving coordinator. The store may have a later backup.
     pub fn after(state: &State, store: &SharedStore, runtime: &Handle) -> Result<Evidence, Error> {
         let mut evidence = Evidence::default();
         let mut known_until = WallTime(0);
@@ -175,7 +178,8 @@ impl Evidence {
         Ok(())
     }
 
-    /// One corrupt object must not prevent the restore of a cluster.
+    /// Records corruption in `damage` and returns None, because one corrupt object must not prevent
+    /// the restore of a cluster. Other errors are passed on.
     fn unless_damaged<T>(&mut self, result: Result<T, Error>) -> Result<Option<T>, Error> {
         match result {
             Ok(value) => Ok(Some(value)),
@@ -190,6 +194,8 @@ impl Evidence {
 }
 
 impl FinishedRun {
+    /// Converts an entry of the history that archives or removes a run. Returns None for other
+    /// entries, and for an archive that the restored state already knows of.
     fn unless_known(state: NamespaceView<'_>, entry: &HistoryEntry) -> Option<FinishedRun> {
         // A merged segment also has runs that were archived before the backup.
         let known_since = state.find_summary(&entry.run).map(|known| known.submitted);
@@ -212,7 +218,8 @@ impl FinishedRun {
     }
 }
 
-/// A segment can hold thousands of small archives, so those come from `read`, which reads ahead.
+/// Opens the archive of one run. A segment can hold thousands of small archives, so those are
+/// loaded with `read`, which reads ahead.
 fn open_archive(
     history: &SegmentStore,
     segment: &StoredSegment,

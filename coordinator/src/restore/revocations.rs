@@ -85,6 +85,7 @@ fn registration_of(record: &AuditRecord) -> Option<MemberChange> {
     })
 }
 
+/// Reconstructs the change that an audited call has made. None if it cannot have reduced access.
 fn change_of(record: &AuditRecord, latest: &State) -> Option<MemberChange> {
     let detail = |field: &str| record.details.get(field);
     // The old cluster has already checked the rights of the caller.

@@ -1,5 +1,9 @@
-//! `dagmar.v1.WebService`. Like downloads, it is a client of the methods next to it, and is never
-//! forwarded: a URL must be signed by a server that the browser can reach.
+//! `dagmar.v1.WebService`: tells the web UI who its user is and which methods work, and creates
+//! signed URLs for artifacts.
+//!
+//! The service gets its data by calling the other gRPC services in this process. Its own calls are
+//! never forwarded to the leader, because a URL must be signed by a server that the browser can
+//! reach.
 
 use axum::Router;
 use dagmar_api::artifacts::stored_content;

@@ -1,5 +1,8 @@
 //! A cache of the latest metrics of running attempts. Clients poll for these, and each call would
 //! otherwise load all metrics of an attempt from the store again.
+//!
+//! An attempt, identified by its *fence* (lease number), logs its metrics as lines. The cache keeps
+//! the lines with the last value of each metric, and the position from which to continue reading.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Mutex, PoisonError};

@@ -1,4 +1,8 @@
-//! Aliases and invalidations for the runs of a directory. `result_registry` has their files.
+//! Implements [`RegistryStore`] for the runs of a project directory.
+//!
+//! The *registry* holds what users have said about ended runs: *aliases*, which name a result, and
+//! *invalidations*, which mark one as bad. The operations on it are in `dagmar-runs`, and
+//! `result_registry` reads and writes its file.
 
 use std::sync::Arc;
 

@@ -15,18 +15,19 @@ use dagmar_runs::history::segment_index::StoredSegment;
 use dagmar_runs::{RunHistory, archive};
 use serde::{Deserialize, Serialize};
 
-use super::{ExportedRun, Patience};
+use super::{Backoff, ExportedRun};
 use crate::archiving;
 use crate::run_sinks::{self, LocalSinks};
 
-/// What the last process has achieved.
+/// The result of [`ExportedRun::end`].
 pub struct ExportedEnd {
     pub completion: CompletedRun,
     /// Why the run has not reached the shared store or a destination.
     pub failures: Vec<Error>,
 }
 
-/// The history segment that holds the archive.
+/// The content of the object `ended/RUN`: the name and size of the history segment (a file in the
+/// shared store) that holds the run's archive.
 #[derive(Serialize, Deserialize)]
 struct EndMark {
     segment: String,
@@ -46,7 +47,7 @@ impl ExportedRun {
         let mut completion = self.run_finalizers()?;
         // Report a failed upload in `failures`. After an `Err`, Argo or Step Functions would start
         // this process again, and the finalizers would run twice.
-        if let Err(error) = self.publish_archive(&completion, Patience::new(timeout, notices)) {
+        if let Err(error) = self.publish_archive(&completion, Backoff::new(timeout, notices)) {
             return Ok(ExportedEnd {
                 completion,
                 failures: vec![error],
@@ -81,7 +82,7 @@ impl ExportedRun {
     fn publish_archive(
         &self,
         completion: &CompletedRun,
-        mut patience: Patience<'_>,
+        mut backoff: Backoff<'_>,
     ) -> Result<(), Error> {
         let history = self.project.history();
         let archive = history.open(&self.submission.run, completion.summary.generation)?;
@@ -90,12 +91,12 @@ impl ExportedRun {
         let segment = writer.finish()?;
 
         let segments = self.store.segments();
-        let stored = patience.retry(|| segments.upload(&segment, HistoryPosition::default()))?;
+        let stored = backoff.retry(|| segments.upload(&segment, HistoryPosition::default()))?;
         let mark = EndMark {
             segment: stored.name,
             bytes: stored.bytes,
         };
-        patience.retry(|| self.store.put_json(&self.end_mark_name(), &mark))
+        backoff.retry(|| self.store.put_json(&self.end_mark_name(), &mark))
     }
 
     /// Copies the published archive into this container, with all its deliveries owed.
@@ -142,18 +143,19 @@ impl ExportedRun {
         LocalSinks::with_blobs(&self.project, Box::new(locate_blob))
     }
 
-    /// Returns the failures of the last try.
+    /// Delivers the run, and retries transient failures until `timeout`. Returns the failures of
+    /// the last attempt.
     fn deliver(&self, timeout: Duration, notices: &Notices) -> Vec<Error> {
         const HELP: &str = "the run is stored; `argo retry` or a redrive repeats only its delivery";
         let sinks = self.sinks();
-        let mut patience = Patience::new(timeout, notices);
+        let mut backoff = Backoff::new(timeout, notices);
         loop {
             let failures = sinks.deliver_owed(&self.submission.run);
             for remark in sinks.take_remarks() {
                 notices.warn(remark);
             }
             let transient = failures.iter().find(|error| error.code.is_transient());
-            if !transient.is_some_and(|error| patience.wait_after(error)) {
+            if !transient.is_some_and(|error| backoff.wait_after(error)) {
                 return failures
                     .into_iter()
                     .map(|error| error.with_help(HELP))

@@ -1,6 +1,7 @@
-//! The values with which a user has started a workflow or an execution.
+//! Parses the inputs of an exported run: the parameter values with which a user has started an Argo
+//! workflow or an execution of Step Functions.
 //!
-//! The engine hands over all of them as one document, so that a misspelled name is noticed.
+//! Those engines pass all inputs as one JSON document, so that a misspelled name is noticed.
 
 use std::collections::BTreeMap;
 

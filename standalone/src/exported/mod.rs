@@ -5,9 +5,9 @@
 //! decide what its step sees and whether it runs. It then stores the record of its own step. The
 //! last process imports all records, writes the archive, and delivers it.
 
+mod backoff;
 mod end;
 mod inputs;
-mod patience;
 mod plan;
 mod process;
 mod records;
@@ -17,9 +17,9 @@ mod store;
 mod submission;
 mod user;
 
+pub use backoff::Backoff;
 pub use end::ExportedEnd;
 pub use inputs::{GivenInputs, parse_inputs};
-pub use patience::Patience;
 pub use plan::ExportPlan;
 pub use run::{ExportedRun, Invocation};
 pub use store::ExportStore;

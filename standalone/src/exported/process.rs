@@ -21,8 +21,18 @@ use crate::live_directory::LiveRun;
 /// limit they could keep this process's own step from being scheduled.
 const JOBS: u32 = 1_000_000;
 
-/// In the live directory. As in all directories named `scratch`, steps may create links in it.
+/// The home directory of a user who has none, relative to the live directory. It is named `scratch`
+/// because the checks of the state directory allow links only under a few such names.
 const SPARE_HOME: &str = "home/scratch";
+
+/// Why a process replays the run.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum ReplayPurpose {
+    /// To execute or expand one step.
+    Step,
+    /// To end the run and write its archive, which needs the output of all steps.
+    Archive,
+}
 
 pub struct ExportedProcess {
     pub live: LiveRun,
@@ -39,7 +49,7 @@ impl ExportedProcess {
         run: &ExportedRun,
         submission: &Submission,
         records: &mut StepRecords,
-        is_for_archive: bool,
+        purpose: ReplayPurpose,
         owns: impl Fn(&TrialName) -> bool + Send + Sync + 'static,
     ) -> Result<ExportedProcess, Error> {
         let ExportedRun {
@@ -56,7 +66,7 @@ impl ExportedProcess {
             Error::new(Code::RunIdTaken, message)
         })?;
         live.record_jobs(Some(JOBS))?;
-        if is_for_archive {
+        if purpose == ReplayPurpose::Archive {
             records.download_logs(store, &live.logs())?;
         }
 
@@ -74,10 +84,11 @@ impl ExportedProcess {
             .runs()
             .follow(WatchDetail::AllChanges)
             .and_then(|changes| {
+                let generation = 0;
                 engine
                     .runs()
-                    .import(submission, 0, &records.to_import())
-                    .map(|_| changes)
+                    .import(submission, generation, &records.to_import())?;
+                Ok(changes)
             });
         match started {
             Ok(changes) => Ok(ExportedProcess {

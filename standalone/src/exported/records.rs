@@ -1,4 +1,6 @@
-//! Records of ended steps in the shared store. Each process adds one and modifies none.
+//! The results of the steps of an exported run. Argo Workflows or Step Functions starts a process
+//! for each step, and those processes communicate only through these *records* in the shared store.
+//! Each process adds a record, and none is ever modified.
 //!
 //! A record is an archive segment, and the step's output is a log segment. Both are blobs. An empty
 //! file in `steps/RUN`, named after both hashes, links them to the run. A stopped process leaves
@@ -34,7 +36,25 @@ pub struct StepRecords {
     steps: BTreeMap<Arc<str>, StepRecord>,
 }
 
+/// Replaces the second hash in the name of a marker if the step has no output.
 const NO_LOG: &str = "none";
+
+/// The parsed name of a file in `steps/RUN`.
+struct RecordMarker {
+    /// The blob that holds the record.
+    digest: Digest,
+    log: Option<Digest>,
+}
+
+impl RecordMarker {
+    fn parse(name: &str) -> Option<Self> {
+        let (record, log) = name.split_once('-')?;
+        Some(RecordMarker {
+            digest: Digest::from_hex(record)?,
+            log: Digest::from_hex(log),
+        })
+    }
+}
 
 fn steps_prefix(run: &RunId) -> String {
     format!("steps/{run}")
@@ -101,14 +121,11 @@ impl StepRecords {
         let names = store.list(&steps_prefix(run))?;
         let markers: Vec<_> = names
             .iter()
-            .filter_map(|name| {
-                let (record, log) = name.split_once('-')?;
-                Some((Digest::from_hex(record)?, Digest::from_hex(log)))
-            })
+            .filter_map(|name| RecordMarker::parse(name))
             .collect();
-        store.download(markers.iter().map(|(record, _)| *record).collect())?;
+        store.download(markers.iter().map(|marker| marker.digest).collect())?;
         let mut records = StepRecords::default();
-        for (digest, log) in markers {
+        for RecordMarker { digest, log } in markers {
             let bytes = store.cache.content(digest)?;
             let name = SegmentInfo {
                 digest,

@@ -23,7 +23,7 @@ use dagmar_daemon::clock;
 use dagmar_runs::steps::for_each_step;
 use dagmar_storage::log_segments::segment_path;
 
-use super::process::ExportedProcess;
+use super::process::{ExportedProcess, ReplayPurpose};
 use super::records::{StepRecord, StepRecords, empty_record, has_started, mark_step_started};
 use super::{ExportStore, GivenInputs, start};
 use crate::embedded::SecretVariables;
@@ -99,17 +99,7 @@ impl ExportedRun {
             .zip(graph.time_limit)
             .map(|(start, limit)| start.plus(limit));
 
-        // The other engine has done the waiting.
-        for section in &mut graph.sections {
-            section.map_kinds(|kind| {
-                if let NodeKind::Wait(_) = kind {
-                    NodeKind::Stub
-                } else {
-                    kind
-                }
-            });
-        }
-
+        strip_waits(&mut graph);
         if step.is_some() {
             strip_limits(&mut graph);
         }
@@ -214,8 +204,13 @@ impl ExportedRun {
                 (is_stopped && self.is_past_deadline()).then(|| self.timed_out_submission());
             let submission = timed_out.as_ref().unwrap_or(&self.submission);
 
-            let process =
-                ExportedProcess::start(self, submission, &mut records, true, is_finalizer)?;
+            let process = ExportedProcess::start(
+                self,
+                submission,
+                &mut records,
+                ReplayPurpose::Archive,
+                is_finalizer,
+            )?;
             if is_stopped && timed_out.is_none() {
                 let limit = self.graph.time_limit.map_or("", |_| "the run timed out, ");
                 process.engine.runs().cancel(
@@ -254,8 +249,13 @@ impl ExportedRun {
             let own_step = own_step.map(str::to_owned);
             let is_own = move |trial: &TrialName| own_step.as_deref() == Some(&*trial.path);
 
-            let process =
-                ExportedProcess::start(self, &self.submission, &mut records, false, is_own)?;
+            let process = ExportedProcess::start(
+                self,
+                &self.submission,
+                &mut records,
+                ReplayPurpose::Step,
+                is_own,
+            )?;
             let result = wait(&process);
             process.shut_down()?;
             match result? {
@@ -477,6 +477,19 @@ fn wait_for_end(process: &ExportedProcess, is_stopped: bool) -> Result<Replay<()
             },
             recv(others) -> step => return Ok(step.map_or(Replay::Done(()), Replay::MissingRecord)),
         }
+    }
+}
+
+/// Replaces the steps that wait by stubs, because the other engine has done the waiting.
+fn strip_waits(graph: &mut Graph) {
+    for section in &mut graph.sections {
+        section.map_kinds(|kind| {
+            if let NodeKind::Wait(_) = kind {
+                NodeKind::Stub
+            } else {
+                kind
+            }
+        });
     }
 }
 

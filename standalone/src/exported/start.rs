@@ -51,15 +51,16 @@ pub fn submission_of(
         if let (Some(first), Some(own)) = (&started.execution, invocation.execution)
             && first != own
         {
-            return Err(taken(
-                store,
-                run,
-                "another workflow or execution had the same name",
-            ));
+            let reason = "another workflow or execution had the same name";
+            return Err(run_id_taken_error(store, run, reason));
         }
         // `argo retry -p` would mix the results of two sets of values.
         if started.inputs_hash != inputs_hash {
-            return Err(taken(store, run, "it was started with other inputs"));
+            return Err(run_id_taken_error(
+                store,
+                run,
+                "it was started with other inputs",
+            ));
         }
         return started.submission.load(store, run);
     }
@@ -113,7 +114,7 @@ fn bind_inputs(
     })
 }
 
-fn taken(store: &ExportStore, run: &RunId, reason: &str) -> Error {
+fn run_id_taken_error(store: &ExportStore, run: &RunId, reason: &str) -> Error {
     let message = format!("run {run} already exists in {}", store.shared.url());
     Error::new(Code::RunIdTaken, message)
         .with_detail(reason)

@@ -35,8 +35,8 @@ fn copy_repository(source: &Path, root: &Path, path: &Path) -> Result<PathBuf, E
     // A forged record could bring files that redirect git to another repository.
     remove(&git_dir)?;
 
-    // In a submodule or a linked worktree, `.git` is a file that names the real directory. That of
-    // a worktree has only its own state, and names a directory with the rest.
+    // In a submodule or a linked worktree, `.git` is a file that points to the real directory. A
+    // worktree's directory has only its own state, and its `commondir` points to the rest.
     let own = read_pointer(source, "gitdir: ").unwrap_or_else(|| source.to_owned());
     if let Some(common) = read_pointer(&own.join("commondir"), "") {
         copy_tree(&common, root, path, is_git_object)?;
@@ -54,13 +54,14 @@ fn copy_repository(source: &Path, root: &Path, path: &Path) -> Result<PathBuf, E
     Ok(git_dir)
 }
 
-/// The path in a file by which git refers to a directory.
+/// Reads the path that follows `prefix` in a file, and resolves it from that file's directory.
 fn read_pointer(file: &Path, prefix: &str) -> Option<PathBuf> {
     let text = fs::read_to_string(file).ok()?;
     Some(file.parent()?.join(text.strip_prefix(prefix)?.trim_end()))
 }
 
-/// Objects are most of a repository's size, and git never changes them.
+/// Selects the files of a repository that are hard-linked instead of copied. Objects are most of
+/// its size, and git never changes them.
 fn is_git_object(path: &Path, metadata: &Metadata) -> bool {
     let is_object = path.starts_with("objects") && metadata.permissions().readonly();
     is_object || path.starts_with("lfs/objects")
@@ -74,17 +75,12 @@ fn copy_tree(
     is_immutable: fn(&Path, &Metadata) -> bool,
 ) -> Result<(), Error> {
     // A directory that contains the destination would be copied without end.
+    let is_safe_to_enter = |dir: &Path| dir.canonicalize().is_ok_and(|dir| !root.starts_with(dir));
     let entries = WalkDir::new(source)
         .follow_links(true)
         .into_iter()
-        .filter_entry(|entry| {
-            !entry.file_type().is_dir()
-                || entry
-                    .path()
-                    .canonicalize()
-                    .is_ok_and(|dir| !root.starts_with(dir))
-        });
-    // This skips dangling links, circles and unreadable directories, which no step could read.
+        .filter_entry(|entry| !entry.file_type().is_dir() || is_safe_to_enter(entry.path()));
+    // This skips dangling links, cycles and unreadable directories, which no step could read.
     for entry in entries.flatten() {
         let from = entry.path();
         let (Ok(relative), Ok(metadata)) = (from.strip_prefix(source), entry.metadata()) else {

@@ -49,7 +49,7 @@ impl Paths {
 
 /// Writes the sync record and the status file of an ended run. Call it before the archive is
 /// written: an archive without a status file is trusted, even after a power failure.
-pub(crate) fn note_end(
+pub(crate) fn save_sync_status(
     project: &Project,
     live_dir: &Path,
     record: &RunRecord,
@@ -65,7 +65,8 @@ pub(crate) fn note_end(
     files::replace_durably(&paths.status, format!("{}\n", boot_id()).as_bytes())
 }
 
-/// Does not wait for the sync. Call it after the archive is written, which the sync would delay.
+/// Starts the child process that syncs the run's files, without waiting for it. Call this after the
+/// archive is written, because the sync would delay that write.
 pub(crate) fn start_last_sync(project: &Project, record: &RunRecord) {
     // Without this sync, a retry after a reboot only repeats more steps than it has to.
     if let Ok(Some(paths)) = Paths::of(project, record)

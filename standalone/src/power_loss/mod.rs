@@ -49,6 +49,13 @@ pub(crate) fn note_boot(live_dir: &Path) -> Result<(), Error> {
     unsynced::write(&path, &[]).map_err(|error| Error::storage("write", &path, &error))
 }
 
+/// Why an interrupted run is opened again.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum RecoveryPurpose {
+    Resume,
+    Cancel,
+}
+
 /// The results that an interrupted run has to discard before it continues.
 pub(crate) struct Recovery {
     synced: LogIndex,
@@ -56,12 +63,13 @@ pub(crate) struct Recovery {
 }
 
 impl Recovery {
-    /// Call it before the engine of an interrupted run opens. Returns None if all results are valid.
-    /// Fails if the run `continues`, and would overwrite an edit or may lack an input.
+    /// Finds the results whose files may be lost, or returns None if all are valid. Call it before
+    /// the engine of an interrupted run opens. Fails if resuming would overwrite an edit, or if a
+    /// repeated step may lack an input.
     pub fn prepare(
         backend: &StandaloneBackend,
         live: &LiveRun,
-        continues: bool,
+        purpose: RecoveryPurpose,
     ) -> Result<Option<Recovery>, Error> {
         if !has_rebooted(live.dir()) {
             // The last process may have died between the end of a step with `idempotent: false`
@@ -91,7 +99,7 @@ impl Recovery {
             return Ok(None);
         };
 
-        if continues && run_log.record.context.fresh_directory.is_none() {
+        if purpose == RecoveryPurpose::Resume && run_log.record.context.fresh_directory.is_none() {
             let archive = Archive::draft(backend.history()?, run_log)?;
             let recorded = RecordedRun::open(backend, &archive)?;
             last_sync.check_files_exist(backend.project.root(), &recorded, &results.steps)?;

@@ -1,4 +1,5 @@
-//! What the last sync of a run has covered, and which files the project had at that time.
+//! The *sync record* of a local run: how far the run had come when its files were last flushed to
+//! disk, and which files the project had then. After a reboot, the later steps run again.
 //!
 //! A step that runs again needs the files that it found the first time, but a later step may have
 //! moved or deleted them. A command such as `cat input | sort` succeeds even without its input, so
@@ -16,6 +17,7 @@ use dagmar_common::encoding;
 use dagmar_common::error::{Code, Error, shell_quote};
 use dagmar_common::ids::{Digest, LogIndex};
 use dagmar_common::record::NodeStatus;
+use dagmar_common::time::WallTime;
 use dagmar_daemon::clock;
 use dagmar_runs::recorded_run::RecordedRun;
 use dagmar_storage::files;
@@ -80,6 +82,24 @@ fn creation_millis(path: &Path) -> Option<u64> {
     u64::try_from(created.duration_since(UNIX_EPOCH).ok()?.as_millis()).ok()
 }
 
+/// When the last of the steps that do not run again has ended.
+fn last_end_of_kept_steps(
+    recorded: &RecordedRun<'_>,
+    repeated: &BTreeSet<Arc<str>>,
+) -> Result<WallTime, Error> {
+    let mut last_end = recorded.record.submitted_at;
+    recorded.for_each_step(|step| {
+        if matches!(step.status, NodeStatus::Succeeded | NodeStatus::Failed)
+            && !repeated.contains(&step.path)
+            && let Some(attempt) = step.attempts.last()
+        {
+            last_end = last_end.max(attempt.started_at.plus(attempt.duration));
+        }
+        Ok(())
+    })?;
+    Ok(last_end)
+}
+
 impl SyncRecord {
     /// A missing file means that nothing was synced.
     pub fn read(path: PathBuf) -> Result<SyncRecord, Error> {
@@ -128,16 +148,7 @@ impl SyncRecord {
             return Ok(());
         }
 
-        let mut last_kept_end = recorded.record.submitted_at;
-        recorded.for_each_step(|step| {
-            if matches!(step.status, NodeStatus::Succeeded | NodeStatus::Failed)
-                && !repeated.contains(&step.path)
-                && let Some(attempt) = step.attempts.last()
-            {
-                last_kept_end = last_kept_end.max(attempt.started_at.plus(attempt.duration));
-            }
-            Ok(())
-        })?;
+        let last_kept_end = last_end_of_kept_steps(recorded, repeated)?;
 
         // Newer files, such as the temporary files of a running step, come from steps that run again.
         let newest = clock::system(last_kept_end) + END_TIME_SLACK;

@@ -1,4 +1,5 @@
-//! Copies a virtual environment from the working tree to a fresh directory.
+//! Copies a Python virtual environment from the working tree to a *fresh directory*: the temporary
+//! copy of the project in which a run with recorded code executes.
 //!
 //! Scripts in `bin` name their environment by its absolute path, and editable packages name the
 //! project. The copy gets the new paths, so that nothing in it leads back to the working tree.
@@ -20,18 +21,21 @@ const SHEBANG_BYTES_MAX: usize = 127;
 
 /// The old and the new place of a directory.
 #[derive(Clone, Copy)]
-pub(super) struct Move<'a> {
+pub(super) struct Relocation<'a> {
     pub from: &'a Path,
     pub to: &'a Path,
 }
 
-impl Move<'_> {
+impl Relocation<'_> {
     fn apply(&self, path: &Path) -> Option<PathBuf> {
         Some(self.to.join(path.strip_prefix(self.from).ok()?))
     }
 }
 
-pub(super) fn copy_environment(environment: Move<'_>, project: Move<'_>) -> io::Result<()> {
+pub(super) fn copy_environment(
+    environment: Relocation<'_>,
+    project: Relocation<'_>,
+) -> io::Result<()> {
     // Python would reject the bytecode, because the copied sources have new modification times.
     let entries = WalkDir::new(environment.from).into_iter();
     for entry in entries.filter_entry(|entry| entry.file_name() != BYTECODE_DIR) {
@@ -68,15 +72,13 @@ pub(super) fn is_self_contained(environment: &Path) -> bool {
 fn copy_file(
     source: &Path,
     target: &Path,
-    environment: Move<'_>,
-    project: Move<'_>,
+    environment: Relocation<'_>,
+    project: Relocation<'_>,
 ) -> io::Result<()> {
-    let text = generated_text(source).unwrap_or_default();
-    let replaced = replace_paths(&text, &[environment, project]);
-    if replaced == text {
+    let Some(replaced) = relocated_text(source, &[environment, project]) else {
         fs::copy(source, target)?;
         return Ok(());
-    }
+    };
     fs::write(target, with_short_shebang(replaced))?;
     fs::set_permissions(target, fs::metadata(source)?.permissions())?;
 
@@ -87,6 +89,13 @@ fn copy_file(
     fs::create_dir_all(original.parent().unwrap_or(environment.to))?;
     fs::copy(source, original)?;
     Ok(())
+}
+
+/// The content of a file with the new paths. None if the file can be copied unchanged.
+fn relocated_text(file: &Path, relocations: &[Relocation<'_>]) -> Option<String> {
+    let text = generated_text(file)?;
+    let replaced = replace_paths(&text, relocations);
+    (replaced != text).then_some(replaced)
 }
 
 /// Reads a text file, if it is in one of the places where installers write absolute paths.
@@ -105,8 +114,8 @@ fn generated_text(file: &Path) -> Option<String> {
 
 /// Replaces the old directories by the new ones. A new path contains the old one, so text that has
 /// been replaced is not searched again.
-fn replace_paths(text: &str, moves: &[Move<'_>]) -> String {
-    let Some((first, others)) = moves.split_first() else {
+fn replace_paths(text: &str, relocations: &[Relocation<'_>]) -> String {
+    let Some((first, others)) = relocations.split_first() else {
         return text.to_owned();
     };
     let is_in_name = |character: char| character.is_alphanumeric() || "-_.".contains(character);
@@ -148,15 +157,15 @@ mod tests {
 
     #[test]
     fn only_whole_paths_are_replaced_and_each_once() {
-        let moves =
-            [("/app/.venv", "/app/new/.venv"), ("/app", "/app/new")].map(|(from, to)| Move {
+        let relocations =
+            [("/app/.venv", "/app/new/.venv"), ("/app", "/app/new")].map(|(from, to)| Relocation {
                 from: Path::new(from),
                 to: Path::new(to),
             });
         assert_eq!(
             replace_paths(
                 "'/app' /app/.venv/bin /srv/app /apple file:///app/src",
-                &moves
+                &relocations
             ),
             "'/app/new' /app/new/.venv/bin /srv/app /apple file:///app/new/src"
         );

@@ -88,7 +88,8 @@ impl<'a> Installer<'a> {
         failures
     }
 
-    /// An installer installs nothing if one package fails, so each half is then tried by itself.
+    /// Installs packages, each given by its arguments. pip and uv install nothing if one package
+    /// fails, so the list is bisected after a failure.
     fn install(&self, packages: &[Vec<String>], failures: &mut Vec<String>) {
         if packages.is_empty() || failures.len() >= FAILURES_MAX {
             return;

@@ -122,8 +122,8 @@ impl Build<'_> {
     fn run(&self, recorded: Option<ProjectEnvironment>) -> io::Result<Vec<String>> {
         let existing = self.find_existing();
         let is_recorded = recorded.is_some();
-        let today = existing.as_ref().map(|found| found.description.clone());
-        let Some(wanted) = recorded.or(today) else {
+        let current = existing.as_ref().map(|found| found.description.clone());
+        let Some(wanted) = recorded.or(current) else {
             return Ok(self.give_up("the origins of its packages are unknown"));
         };
         self.clear_target()?;
@@ -208,11 +208,11 @@ impl Build<'_> {
     }
 
     fn copy(&self, existing: &Existing) -> io::Result<()> {
-        let environment = copy::Move {
+        let environment = copy::Relocation {
             from: &existing.directory,
             to: &self.target,
         };
-        let project = copy::Move {
+        let project = copy::Relocation {
             from: self.working_tree,
             to: self.project,
         };
@@ -254,7 +254,8 @@ impl Build<'_> {
         Ok(())
     }
 
-    /// Tells the user why there will be no environment, and returns it as the one missing thing.
+    /// Warns that the environment cannot be rebuilt. Returns the list of what is missing, which
+    /// then names the whole environment instead of single packages.
     fn give_up(&self, reason: &str) -> Vec<String> {
         let name = &self.name;
         self.notices.warn(format!(

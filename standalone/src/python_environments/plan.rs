@@ -1,4 +1,5 @@
-//! Decides how to turn a Python environment into the one that a run has recorded.
+//! Computes which packages to install and remove, so that an existing Python environment (`found`)
+//! matches the one that a run has recorded (`wanted`). `installer` carries out the changes.
 
 use dagmar_common::graph::PythonPin;
 use dagmar_common::project_environment::{PackageOrigin, ProjectEnvironment};

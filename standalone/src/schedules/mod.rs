@@ -1,6 +1,8 @@
-//! Schedules on this machine: systemd or cron triggers them, and a file for each describes the run.
+//! `dagmar schedule`: runs a pipeline periodically on this machine, without a coordinator.
 //!
-//! They belong to the user, so every directory lists all of them.
+//! Each schedule is a JSON file ([`LocalSchedule`]) in the user's configuration directory, so every
+//! project lists all of them. systemd or cron calls `dagmar schedule start NAME`, which reads that
+//! file and executes `dagmar run`.
 
 mod crontab;
 mod systemd;
@@ -351,14 +353,8 @@ impl LocalSchedule {
             pipeline,
             ..ListRunsQuery::default()
         };
-        project
-            .history()
-            .indexed()
-            .ok()?
-            .index
-            .all(query)
-            .next()?
-            .ok()
+        let history = project.history().indexed().ok()?;
+        history.index.all(query).next()?.ok()
     }
 }
 

@@ -1,4 +1,7 @@
 //! Schedules as systemd user timers, each with the service that it starts.
+//!
+//! `dagmar schedule install` writes two units. At each due time, the timer starts the service,
+//! which runs `dagmar schedule start NAME`.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -24,7 +27,8 @@ pub(super) fn install(
 ) -> Result<(), Error> {
     let directory = unit_directory()?;
     fs::create_dir_all(&directory).map_err(|error| Error::storage("create", &directory, &error))?;
-    let [timer, service] = units(name);
+    let timer = timer_unit(name);
+    let service = service_unit(name);
     files::replace(
         &directory.join(service),
         service_text(name, local, program).as_bytes(),
@@ -41,22 +45,22 @@ pub(super) fn install(
 
 pub(super) fn remove(name: &str) -> Result<(), Error> {
     let directory = unit_directory()?;
-    let [timer, service] = units(name);
+    let timer = timer_unit(name);
     if !directory.join(&timer).exists() {
         return Ok(());
     }
     systemctl(&["disable", "--now", &timer])?;
-    for unit in [timer, service] {
+    for unit in [timer, service_unit(name)] {
         let path = directory.join(unit);
         files::remove_if_exists(&path)?;
     }
     systemctl(&["daemon-reload"])
 }
 
-/// For when systemd is unreachable: it may still be running the timer, which cannot be stopped.
+/// Fails if the schedule has a timer. Call it before falling back to cron: a systemd that is
+/// unreachable from this session may still be running that timer.
 pub(super) fn check_no_timer(name: &str) -> Result<(), Error> {
-    let [timer, _] = units(name);
-    let path = unit_directory()?.join(timer);
+    let path = unit_directory()?.join(timer_unit(name));
     if !path.exists() {
         return Ok(());
     }
@@ -69,9 +73,12 @@ pub(super) fn check_no_timer(name: &str) -> Result<(), Error> {
         .with_help(format!("rm {path}    if systemd no longer runs for you")))
 }
 
-/// The timer and the service.
-fn units(name: &str) -> [String; 2] {
-    ["timer", "service"].map(|kind| format!("dagmar-{name}.{kind}"))
+fn timer_unit(name: &str) -> String {
+    format!("dagmar-{name}.timer")
+}
+
+fn service_unit(name: &str) -> String {
+    format!("dagmar-{name}.service")
 }
 
 fn unit_directory() -> Result<PathBuf, Error> {

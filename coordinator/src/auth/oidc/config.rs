@@ -1,4 +1,7 @@
-//! The file of `--sso`: which identity providers are trusted, and which roles their claims grant.
+//! Parses and validates the TOML file of `--sso`, which configures single sign-on.
+//!
+//! Each *provider* is an OpenID Connect issuer, either for people or for CI jobs. Its *bindings*
+//! grant roles to the holders of ID tokens with certain claims, such as a group.
 
 use std::collections::BTreeMap;
 use std::fmt::Display;
@@ -107,13 +110,11 @@ pub fn parse(path: &Path, text: &str) -> Result<Vec<ProviderConfig>, Error> {
     })?;
 
     // Two providers would share a redirect URI, so one could get the other's authorization codes.
-    if file
+    let for_users = file
         .providers
         .values()
-        .filter(|table| table.client_id.is_some())
-        .count()
-        > 1
-    {
+        .filter(|table| table.client_id.is_some());
+    if for_users.count() > 1 {
         return Err(invalid(path, "only one provider can have a `client_id`"));
     }
 
@@ -138,11 +139,9 @@ impl ProviderTable {
 
         // A binding without conditions would admit everybody: a public provider, such as GitHub
         // Actions, gives anybody a token for any audience.
-        if self
-            .bindings
-            .iter()
-            .any(|binding| binding.group.is_none() && binding.claims.is_empty())
-        {
+        let is_unconditional =
+            |binding: &Binding| binding.group.is_none() && binding.claims.is_empty();
+        if self.bindings.iter().any(is_unconditional) {
             return Err(error("every binding needs a `group` or `claims`"));
         }
 

@@ -125,26 +125,9 @@ impl AlertDispatcher {
             .entry(namespace.clone())
             .or_insert_with(|| self.sinks.for_namespace(namespace))
             .clone();
-        let (key, sink) = match self.destination(&sinks.destinations, &pending) {
-            Some(Destination {
-                sink,
-                identity,
-                shared_host,
-            }) => (
-                QueueKey {
-                    dedicated: identity,
-                    shared: shared_host,
-                },
-                Some(sink),
-            ),
-            None => (
-                QueueKey {
-                    dedicated: DISCARD_QUEUE.to_owned(),
-                    shared: None,
-                },
-                None,
-            ),
-        };
+        let destination = self.destination(&sinks.destinations, &pending);
+        let key = queue_for(destination.as_ref());
+        let sink = destination.map(|destination| destination.sink);
 
         let driver = self.driver.clone();
         let mode = self.sinks.alerts.clone();
@@ -234,6 +217,19 @@ impl AlertQueue for AlertDispatcher {
 
     fn on_leadership_lost(&self) {
         self.leading_term.store(0, Ordering::Relaxed);
+    }
+}
+
+fn queue_for(destination: Option<&Destination>) -> QueueKey {
+    match destination {
+        Some(destination) => QueueKey {
+            dedicated: destination.identity.clone(),
+            shared: destination.shared_host.clone(),
+        },
+        None => QueueKey {
+            dedicated: DISCARD_QUEUE.to_owned(),
+            shared: None,
+        },
     }
 }
 

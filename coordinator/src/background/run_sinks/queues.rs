@@ -1,4 +1,8 @@
-//! A bounded queue and a thread per destination, so that an unresponsive one delays only itself.
+//! The queues through which the coordinator calls outside systems, such as webhooks and MLflow.
+//!
+//! A [`Delivery`] is a closure that makes one attempt, and is retried with a backoff if it fails.
+//! Each destination has a bounded queue and a thread, so that an unresponsive one delays only
+//! itself.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};

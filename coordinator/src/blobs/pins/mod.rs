@@ -47,7 +47,7 @@ pub(crate) struct Pins {
     store: Option<SharedStore>,
     table: Mutex<PinTable>,
     /// The last term in which this coordinator has read the announcements.
-    informed_in: Mutex<Option<Term>>,
+    announcements_term: Mutex<Option<Term>>,
     last_release: Mutex<Instant>,
 }
 
@@ -77,7 +77,7 @@ impl ClusterBlobs {
             driver,
             store: self.durable_shared_store().cloned(),
             table: Mutex::default(),
-            informed_in: Mutex::default(),
+            announcements_term: Mutex::default(),
             last_release: Mutex::new(Instant::now()),
         }));
         self
@@ -186,7 +186,7 @@ impl Pins {
         let Some(store) = &self.store else {
             return Ok(());
         };
-        if *lock(&self.informed_in) >= Some(term) {
+        if *lock(&self.announcements_term) >= Some(term) {
             return Ok(());
         }
 
@@ -197,15 +197,15 @@ impl Pins {
         });
         store.with_health_checks(read).await?;
 
-        let mut informed_in = lock(&self.informed_in);
+        let mut announcements_term = lock(&self.announcements_term);
         // Another caller was faster, so this one may have read announcements of the current term.
-        if *informed_in >= Some(term) {
+        if *announcements_term >= Some(term) {
             return Ok(());
         }
         for (name, bytes) in announced {
             self.let_settle(store, name, &decode_hashes(&bytes));
         }
-        *informed_in = Some(term);
+        *announcements_term = Some(term);
         Ok(())
     }
 

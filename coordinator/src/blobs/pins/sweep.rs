@@ -1,5 +1,9 @@
 //! Deletes the blobs that garbage collection, `dagmar rm` or the commit of a checkpoint has found
 //! unreferenced, unless they are pinned. Call all of this outside the async runtime.
+//!
+//! A *sweep* is one such deletion, and a *pin* marks a blob that somebody is about to use. Only the
+//! leader sweeps. It *announces* each batch in the store before deleting it, so that a new leader
+//! knows which deletions may still take effect. The parent module explains the protocol.
 
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::{Digest, RunId, Term};
@@ -18,13 +22,16 @@ use crate::raft::handle::leader_changed_error;
 
 /// The pieces of a checkpoint that are announced and deleted at a time.
 const BATCH_PIECES: usize = 128;
-const PAUSED: &str = "files cannot be deleted while a retry or a deployment is being prepared";
+const PAUSED_MESSAGE: &str =
+    "files cannot be deleted while a retry or a deployment is being prepared";
 
 pub(crate) struct ClusterSweep<'a> {
     blobs: &'a ClusterBlobs,
     pins: &'a Pins,
+    /// Identifies this sweep in the [`PinTable`].
     id: u64,
-    /// In any later term, this coordinator may have missed pins.
+    /// The Raft term in which the sweep began. It must not delete from the store in a later term,
+    /// because another leader may have granted pins in between.
     term: Term,
     /// A run with a lease from an earlier leader, which may have pinned any blob there.
     inherited_run: Option<RunId>,
@@ -64,7 +71,7 @@ impl ClusterBlobs {
             Ok(ClusterSweep {
                 blobs: self,
                 pins,
-                id: pins.wait_for(PAUSED, PinTable::begin_sweep).await?,
+                id: pins.wait_for(PAUSED_MESSAGE, PinTable::begin_sweep).await?,
                 term: tenure.term,
                 inherited_run,
             })
@@ -110,7 +117,7 @@ impl ClusterSweep<'_> {
     fn delete_unpinned(&self, blobs: &[Digest]) -> Result<Vec<Digest>, Error> {
         let begin = |table: &mut PinTable| table.begin_batch(self.id, blobs);
         let runtime = &self.blobs.runtime;
-        let batch = runtime.block_on(self.pins.wait_for(PAUSED, begin))?;
+        let batch = runtime.block_on(self.pins.wait_for(PAUSED_MESSAGE, begin))?;
 
         let deleted = self.delete(&batch);
         self.pins.table().end_batch(self.id);

@@ -157,6 +157,7 @@ pub(super) async fn read_object(
     )))
 }
 
+/// Waits until `bytes` of the coordinator's `--request-memory` are reserved for the current call.
 pub(super) async fn wait_for_memory(bytes: u64) -> Result<(), Error> {
     let Some(allowance) = Allowance::current() else {
         return Ok(());

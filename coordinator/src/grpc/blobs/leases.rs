@@ -1,4 +1,8 @@
-//! Cache entries and checkpoints are written only under a lease.
+//! Checks that a caller of the blob service holds the lease that it names.
+//!
+//! A *lease* is a worker's right to run one attempt, and its number is the *fence*. Writing a cache
+//! entry or a checkpoint requires one, so that a worker cannot write for a step that it does not
+//! run.
 
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::Fence;

@@ -1,4 +1,8 @@
 //! The calls with which workers and clients keep blobs from being deleted (decision 0127).
+//!
+//! Before a caller uploads a blob or relies on an existing one, it *pins* the blob, and garbage
+//! collection then spares it. A worker's pins last until the run of its lease ends. A client's pins
+//! belong to an upload, which it keeps alive with an open `HoldPins` stream.
 
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::{Digest, Fence};

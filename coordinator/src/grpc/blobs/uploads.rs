@@ -33,9 +33,9 @@ struct Part {
     is_last: bool,
 }
 
-pub(super) struct Incoming(pub Streaming<v1::BlobChunk>);
+pub(super) struct UploadStream(pub Streaming<v1::BlobChunk>);
 
-impl Incoming {
+impl UploadStream {
     /// Writes all blobs to a directory, and returns when they are durable. This blocks a thread
     /// only while it writes, never while it waits for the client.
     pub async fn save_to(mut self, store: &BlobStore) -> Result<(), Error> {
@@ -63,7 +63,9 @@ impl Incoming {
     /// Passes all blobs on to the shared store.
     pub async fn forward_to(mut self, store: &SharedStore) -> Result<(), Error> {
         while let Some(mut start) = self.next().await? {
-            let _buffer = self.collect(&mut start, WHOLE_BYTES_MAX as usize).await?;
+            let _buffer = self
+                .reserve_and_extend(&mut start, WHOLE_BYTES_MAX as usize)
+                .await?;
             if start.is_last {
                 transfer::upload_bytes(store, start.blob, start.data.into()).await?;
             } else {
@@ -106,7 +108,9 @@ impl Incoming {
         let Some(mut encoded) = self.next().await? else {
             return Err(Error::new(Code::Usage, "the request has no list of chunks"));
         };
-        let _buffer = self.collect(&mut encoded, LIST_BYTES_MAX).await?;
+        let _buffer = self
+            .reserve_and_extend(&mut encoded, LIST_BYTES_MAX)
+            .await?;
         let list = ChunkList::from_bytes(encoded.blob, &encoded.data)?;
         // If the store has another list for this file, the chunks are read to find the true one.
         wait_for_memory(ClusterBlobs::STREAM_BYTES_MAX + encoded.data.len() as u64).await?;
@@ -114,7 +118,7 @@ impl Incoming {
     }
 
     /// Like [`Self::extend`], but first reserves the memory for that, and returns the reservation.
-    async fn collect(
+    async fn reserve_and_extend(
         &mut self,
         start: &mut Part,
         bytes: usize,

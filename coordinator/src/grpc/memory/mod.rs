@@ -1,4 +1,8 @@
-//! `--request-memory`: gives each call its [`Allowance`], and counts its messages against that.
+//! Enforces `--request-memory`, so that large or numerous API calls cannot exhaust the coordinator.
+//!
+//! Each call gets an [`Allowance`]: its reservations in budgets that all calls share. This file
+//! creates the budgets, and decides to whose account a call is charged. The middleware in
+//! `requests` and `responses` counts the messages.
 
 mod requests;
 mod responses;

@@ -1,4 +1,8 @@
-//! Counts a response against its call until the client has read it.
+//! Keeps the memory of a response reserved until it has been sent.
+//!
+//! A slow client leaves the response in the coordinator's buffers after its handler has returned.
+//! So the body and each of its frames hold on to the call's [`Allowance`], its share of
+//! `--request-memory`.
 
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};

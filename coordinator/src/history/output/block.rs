@@ -1,4 +1,7 @@
-//! The stored form of output: compressed blocks, each of which is one entry of the history.
+//! Encodes step output for the history of runs, as compressed *blocks*.
+//!
+//! A worker appends output to numbered files (*log segments*), in *chunks* that each belong to one
+//! attempt. The attempt is identified by its *fence* (lease number).
 //!
 //! A block has chunks of one run from one log segment of one worker. Its body is an envelope around
 //! a zlib stream of `offset u64 | chunk` pairs. The offset is the chunk's place in the worker's
@@ -23,11 +26,15 @@ const COMPRESSED_BYTES_MIN: usize = 1 << 10;
 const CONTENT_BYTES_MAX: u64 = 32 << 20;
 
 pub struct EncodedBlock {
+    /// Says which output the block covers, so that readers can select blocks without loading them.
     pub extent: BlockExtent,
     pub body: Vec<u8>,
 }
 
-/// `chunks` must not be empty, and must be sorted by fence and then by offset.
+/// Builds a block. `chunks` must not be empty, and must be sorted by fence and then by offset.
+///
+/// `previous_end` is the offset at which the run's preceding block in this log segment ends, or 0
+/// if there is none. Readers use it to detect a lost block.
 pub fn encode(
     chunks: &[OutputChunk],
     previous_end: u64,
@@ -101,7 +108,7 @@ pub fn decode_whole_attempts(body: &[u8]) -> io::Result<Vec<OutputChunk>> {
     while !unread.is_empty() {
         let (fence, _, rest) = chunk::open_first(unread).map_err(io::Error::other)?;
         chunks.push(OutputChunk {
-            worker: <_>::default(),
+            worker: Default::default(),
             fence,
             start: ChunkPosition::default(),
             bytes: unread[..unread.len() - rest.len()].into(),

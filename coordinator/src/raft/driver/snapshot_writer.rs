@@ -1,4 +1,8 @@
-//! The threads that serialize and write a snapshot while the driver continues.
+//! Writes a Raft snapshot in the background, so that the *driver* (the thread that runs Raft and
+//! the state machine) can continue.
+//!
+//! The driver hands over a frozen view of the state. One thread serializes (*packs*) it into
+//! chunks, and another writes those to disk and sends [`DriverInput::SnapshotSaved`] back.
 
 use std::io;
 

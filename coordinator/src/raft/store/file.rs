@@ -1,4 +1,5 @@
-//! The file backend for redb. Closing it leaves the file as of the last commit.
+//! The file backend for redb, the embedded database that holds the Raft log. Closing it leaves the
+//! file as of the last commit.
 
 use std::fs::File;
 use std::io;

@@ -9,16 +9,16 @@ use dagmar_common::error::{Code, Error};
 const FIRST_PAUSE: Duration = Duration::from_millis(250);
 const PAUSE_MAX: Duration = Duration::from_secs(15);
 
-/// The time that is left for trying something again.
-pub struct Patience<'a> {
+/// The state of one series of retries. The user gets a warning before each pause.
+pub struct Backoff<'a> {
     deadline: Instant,
     pause: Duration,
     notices: &'a Notices,
 }
 
-impl<'a> Patience<'a> {
+impl<'a> Backoff<'a> {
     pub fn new(timeout: Duration, notices: &'a Notices) -> Self {
-        Patience {
+        Backoff {
             deadline: Instant::now() + timeout,
             pause: FIRST_PAUSE,
             notices,
