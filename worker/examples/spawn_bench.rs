@@ -178,12 +178,12 @@ fn bare(sizes: &Sizes, argv: &[&str]) -> Result<()> {
                 })
             })
             .collect();
-        threads
-            .into_iter()
-            .try_for_each(|thread| match thread.join() {
-                Ok(result) => result,
-                Err(_) => Err(anyhow::anyhow!("a thread panicked")),
-            })
+        for thread in threads {
+            thread
+                .join()
+                .map_err(|_| anyhow::anyhow!("a thread panicked"))??;
+        }
+        Ok(())
     })
 }
 

@@ -1,8 +1,9 @@
-//! What the kernel forbids the steps of a namespace, besides what their user cannot do anyway.
+//! Sandboxes the steps of a namespace with Landlock, `no_new_privs` and a private /proc.
 //!
 //! File permissions keep the files of namespaces apart. Confinement closes the ways around them:
 //! setuid programs, directories that all users can write, abstract sockets, and the command lines
-//! in /proc. Children inherit it, so it costs a step nothing: its supervisor is confined already.
+//! in /proc. It is applied to the supervisor process that starts the steps. They inherit it, so it
+//! adds nothing to their start.
 
 use std::ffi::{CStr, CString};
 use std::os::unix::process::CommandExt;

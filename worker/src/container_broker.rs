@@ -97,6 +97,7 @@ impl Broker {
 }
 
 impl Gatekeeper {
+    /// Authenticates a step by its token, and starts a process that runs its container.
     fn admit(&self, connection: &UnixStream, token: &[u8]) -> Result<(), Refusal> {
         let attempt = self
             .attempts
@@ -115,6 +116,7 @@ impl Gatekeeper {
             !holders.contains(&fence) && lingering.count() < LINGERING_CONTAINERS_MAX
         })?;
         let limits = ContainerLimits::new(task, self.limits.for_task(task));
+
         // The names are resolved again, because a client could claim any mounts.
         let selected = match self.access.select(task) {
             Ok(selected) => selected,
@@ -134,6 +136,7 @@ impl Gatekeeper {
             step_socket::send_first_reply(connection, &json!({"error": message}));
             return Ok(());
         }
+
         let login = selected
             .login
             .map(|login| login.to_variable())

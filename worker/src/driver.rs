@@ -6,7 +6,7 @@
 //! (decision 0099).
 //!
 //! The *agent* is the sans-I/O state machine of the lease protocol. A *tenant* runs the trials of
-//! one namespace, and sends its reports in batches called *letters*. A *fence* is the unique number
+//! one namespace, and sends its reports in batches. A *fence* is the unique number
 //! of a trial's lease.
 
 mod barriers;
@@ -40,9 +40,9 @@ use dagmar_worker_core::{
 };
 use mailbox::{Exit, Report, Request, TenantError};
 use recovery::Recovery;
-use resident_resources::{Holdings, Room, RoomRequest};
+use resident_resources::{Holdings, LedgerRequest, ResourceLedger};
 pub use tenant::TenantParts;
-use tenant::{Host, Letter};
+use tenant::{Host, ReportBatch};
 use tenant_handle::{CHECK_INTERVAL, Phase, TenantHandle};
 use tokio::sync::oneshot;
 use tracing::{error, warn};
@@ -110,13 +110,13 @@ pub struct WorkerDriver {
     agent: Agent,
     host: Host,
     tenants: BTreeMap<TenantId, TenantHandle>,
-    letters: Receiver<Letter>,
+    report_batches: Receiver<ReportBatch>,
     /// None for a local run.
     source: Option<Arc<dyn TenantSource>>,
     /// The tenant of each trial that the agent has dispatched, until the leader has answered it.
     owners: HashMap<Fence, TenantId>,
     /// Delays trials whose resources are held by idle resident processes of other tenants.
-    room: Room,
+    ledger: ResourceLedger,
     /// The latest deadline for exclusive trials, kept for tenants that start later.
     exclusive_deadline: Option<BootTime>,
     inputs: Vec<AgentInput>,
@@ -218,22 +218,22 @@ impl WorkerDriver {
         root: &Path,
         wake: Arc<dyn Fn() + Send + Sync>,
     ) -> io::Result<WorkerDriver> {
-        let (sender, letters) = unbounded();
+        let (sender, report_batches) = unbounded();
         let host = Host {
             cpu_millis: identity.cpu_millis,
             resources: identity.resources.clone(),
             logs: Arc::new(LogStore::open(&root.join("logs"))?),
             gpus: GpuClaims::default(),
             preemption: None,
-            letters: sender,
+            report_batches: sender,
             wake,
         };
         Ok(WorkerDriver {
-            room: Room::new(identity.resources.clone()),
+            ledger: ResourceLedger::new(identity.resources.clone()),
             agent: Agent::new(identity),
             host,
             tenants: BTreeMap::new(),
-            letters,
+            report_batches,
             source: None,
             owners: HashMap::new(),
             exclusive_deadline: None,
@@ -274,12 +274,12 @@ impl WorkerDriver {
     }
 
     fn await_adoption(&mut self, deadline: Option<Instant>) {
-        self.read_letters_while(deadline, |tenant| tenant.phase == Phase::Adopting);
+        self.handle_reports_while(deadline, |tenant| tenant.phase == Phase::Adopting);
     }
 
-    /// Wakes the tenants and handles their letters until no tenant is pending, or until the
+    /// Wakes the tenants and handles their reports until no tenant is pending, or until the
     /// deadline. Stalled tenants are not waited for.
-    fn read_letters_while(
+    fn handle_reports_while(
         &mut self,
         deadline: Option<Instant>,
         is_pending: impl Fn(&TenantHandle) -> bool,
@@ -290,12 +290,12 @@ impl WorkerDriver {
             .values()
             .any(|tenant| is_pending(tenant) && !tenant.is_stalled())
         {
-            let letter = match deadline {
-                Some(deadline) => self.letters.recv_deadline(deadline).ok(),
-                None => self.letters.recv().ok(),
+            let batch = match deadline {
+                Some(deadline) => self.report_batches.recv_deadline(deadline).ok(),
+                None => self.report_batches.recv().ok(),
             };
-            let Some(letter) = letter else { return };
-            self.read_letter(letter);
+            let Some(batch) = batch else { return };
+            self.handle_reports(batch);
         }
     }
 
@@ -360,7 +360,7 @@ impl WorkerDriver {
     /// connected.
     pub fn await_eviction(&mut self) {
         let deadline = Instant::now() + TENANT_STALLED_AFTER.as_std();
-        self.read_letters_while(Some(deadline), |tenant| tenant.is_evicting);
+        self.handle_reports_while(Some(deadline), |tenant| tenant.is_evicting);
     }
 
     /// Whether no trial waits or runs, and every outcome is in the log.
@@ -418,7 +418,7 @@ impl WorkerDriver {
         for tenant in self.tenants.values_mut().filter(|tenant| is_alive(tenant)) {
             tenant.send(Request::Exit(exit));
         }
-        self.read_letters_while(Some(Instant::now() + EXIT_TIMEOUT.as_std()), is_alive);
+        self.handle_reports_while(Some(Instant::now() + EXIT_TIMEOUT.as_std()), is_alive);
 
         // The processes of a stuck tenant may stay only if another daemon will adopt them.
         let is_daemon = self.source.is_some();
@@ -475,10 +475,10 @@ impl WorkerDriver {
     /// Processes all events since the last tick. An error means that this host cannot start
     /// processes any more.
     pub fn tick(&mut self, now: Now, out: &mut Vec<DriverOutput>) -> io::Result<()> {
-        // Read only the letters that have arrived by now, so that a tenant cannot prolong the tick.
-        for _ in 0..self.letters.len() {
-            if let Ok(letter) = self.letters.try_recv() {
-                self.read_letter(letter);
+        // Read only the batches that have arrived by now, so that a tenant cannot prolong the tick.
+        for _ in 0..self.report_batches.len() {
+            if let Ok(batch) = self.report_batches.try_recv() {
+                self.handle_reports(batch);
             }
         }
 
@@ -520,9 +520,9 @@ impl WorkerDriver {
         }
     }
 
-    fn read_letter(&mut self, letter: Letter) {
-        let id = letter.tenant;
-        for report in letter.reports {
+    fn handle_reports(&mut self, batch: ReportBatch) {
+        let id = batch.tenant;
+        for report in batch.reports {
             let Some(tenant) = self.tenants.get_mut(&id) else {
                 return;
             };
@@ -530,10 +530,10 @@ impl WorkerDriver {
                 Report::Started(recovery) => self.on_started(&id, recovery),
                 Report::Agent(input) => self.forward(&id, input),
                 Report::Output(output) => self.outputs.push(output),
-                Report::AwaitsRoom(fence) => self.room.wait(id.clone(), fence),
+                Report::AwaitsRoom(fence) => self.ledger.wait(id.clone(), fence),
                 Report::Holdings(holdings) => {
                     tenant.note_progress();
-                    self.room.set_holdings(id.clone(), holdings);
+                    self.ledger.set_holdings(id.clone(), holdings);
                 }
                 Report::Fault(fault) => {
                     tenant.fault = fault;
@@ -560,7 +560,7 @@ impl WorkerDriver {
                 return;
             }
             tenant.note_progress();
-            self.room.release(fence);
+            self.ledger.release(fence);
         }
         self.inputs.push(input);
     }
@@ -611,7 +611,7 @@ impl WorkerDriver {
 
         for (fence, task) in &recovery.tasks {
             if tenant.open.contains(fence) {
-                self.room.lease(*fence, task, None);
+                self.ledger.lease(*fence, task, None);
             }
         }
         self.crashed.extend(recovery.crashed);
@@ -640,7 +640,7 @@ impl WorkerDriver {
         };
         for fence in tenant.open {
             self.owners.remove(&fence);
-            self.room.release(fence);
+            self.ledger.release(fence);
             self.refuse(fence, &error);
         }
     }
@@ -684,7 +684,7 @@ impl WorkerDriver {
                 continue;
             };
             let was_stalled = tenant.is_stalled();
-            let is_lost = tenant.check(self.room.is_blocked_by(&id));
+            let is_lost = tenant.check(self.ledger.is_blocked_by(&id));
             if tenant.is_stalled() && !was_stalled {
                 self.on_stalled(&id);
             }
@@ -759,7 +759,7 @@ impl WorkerDriver {
         // Free the resources of the killed processes on behalf of a stalled tenant. A tenant that
         // responds does this itself, and may hold them again for new trials.
         if self.tenants.get(id).is_some_and(TenantHandle::is_stalled) {
-            self.room.set_holdings(id.clone(), Holdings::default());
+            self.ledger.set_holdings(id.clone(), Holdings::default());
             self.host.gpus.of_tenant(id).clear();
         }
     }
@@ -862,7 +862,7 @@ impl WorkerDriver {
             return self.inputs.push(AgentInput::ProcessNotStarted { fence });
         };
 
-        let holds_resources = self.room.lease(fence, &start.task, start.process);
+        let holds_resources = self.ledger.lease(fence, &start.task, start.process);
         tenant.open.insert(fence);
         tenant.send(Request::Run {
             start,
@@ -872,9 +872,9 @@ impl WorkerDriver {
     }
 
     fn make_room(&mut self) {
-        for request in self.room.advance() {
+        for request in self.ledger.advance() {
             match request {
-                RoomRequest::ShrinkIdle {
+                LedgerRequest::ShrinkIdle {
                     tenant,
                     resource,
                     amount_max,
@@ -887,7 +887,7 @@ impl WorkerDriver {
                         },
                     );
                 }
-                RoomRequest::Proceed { tenant, fence } => {
+                LedgerRequest::Proceed { tenant, fence } => {
                     self.send(&tenant, Request::Proceed(fence));
                 }
             }

@@ -1,4 +1,11 @@
-//! The worker: executors, task environments, records and logs around the agent.
+//! The worker, which runs the steps that a coordinator assigns to it, in a daemon or a local run.
+//!
+//! These terms are used throughout the crate:
+//!
+//! - A *trial* is one attempt of a step. Its *fence* is the unique number of its lease.
+//! - The *agent* (`dagmar_worker_core`) is the state machine that talks to the coordinator.
+//! - A *tenant* is the part of the worker that runs the trials of one namespace.
+//! - A *supervisor* (`dagmar_supervisor`) is the process that owns the processes of a tenant.
 //!
 //! The modules, lowest first. Each uses only those that are listed before it.
 //!

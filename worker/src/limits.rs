@@ -1,4 +1,8 @@
-//! The budgets of a tenant (decision 0099). Each constant documents what happens when it is reached.
+//! Resource limits that keep one namespace from exhausting a worker (decision 0099).
+//!
+//! A *tenant* is the part of a worker that runs the steps of one namespace, and a *trial* is one
+//! attempt of a step. A trial is *published* when its outputs are stored. A *returned* trial goes
+//! back to the coordinator, which schedules it again.
 
 use dagmar_common::limits::LOST_AFTER;
 use dagmar_common::time::Span;
@@ -26,7 +30,7 @@ pub const FETCHING_THREADS_MAX: usize = 32;
 /// Ended trials that give up their CPUs while their results are uploaded. Further ones keep them,
 /// so that no more results pile up.
 pub const BACKGROUND_UPLOADS_MAX: usize = 32;
-/// The results of one such trial. A trial with more keeps its CPUs, too.
+/// The size of the results that one trial uploads in the background. With more, it keeps its CPUs.
 pub const BACKGROUND_UPLOAD_BYTES_MAX: u64 = 2 << 20;
 
 /// Connections to one socket that have not sent their request. The oldest is told to try again.
@@ -35,12 +39,13 @@ pub const IDLE_CONNECTIONS_MAX: usize = 32;
 pub const SOCKET_REQUEST_BYTES_MAX: usize = 64 << 10;
 /// Requests for data that a tenant serves at once, each on a thread. Others are told to try again.
 pub const DATA_REQUESTS_MAX: usize = 64;
-/// The same for one attempt.
+/// Requests for data that are served at once for one attempt.
 pub const ATTEMPT_DATA_REQUESTS_MAX: usize = 8;
 /// The connections on which one attempt adds work to its run: the current one, and one that is
 /// closing. Others are told to try again.
 pub const ATTEMPT_CHANNELS_MAX: usize = 2;
-/// The requests on them that are not in the log yet. Beyond this, the worker stops reading.
+/// The size of a step's requests that the leader has not accepted yet. Beyond this, the worker
+/// stops reading from the step.
 pub const UNACCEPTED_REQUESTS_BYTES_MAX: usize = 128 << 10;
 /// The patterns that a traced attempt fetches on demand, together. A further request is refused.
 pub const REQUESTED_PATTERNS_BYTES_MAX: usize = 4 << 20;

@@ -1,4 +1,8 @@
-//! The pools and mutexes of a directory, which its runs share as files that supervisors lock.
+//! The lock files with which the local runs of one project share pools and mutexes.
+//!
+//! A pool limits how many steps run at once. Local runs have no common coordinator, so the
+//! supervisor of a step locks a file, and writes `RUN/STEP` into it. This module creates those
+//! paths below the directory `locks`, and reads who holds them.
 //!
 //! A mutex is one file. A pool is a directory with its size, its rate, and one file for each slot
 //! that was ever in use.

@@ -1,5 +1,8 @@
-//! A socket on which the steps of a tenant reach their worker, at a bounded cost however many
-//! connections they open.
+//! A Unix socket server through which running steps reach their worker.
+//!
+//! The data socket and the container broker are built on it. Steps are untrusted, so the cost is
+//! bounded however many connections they open: one thread reads all requests, and handlers use
+//! [`Slots`] to limit how many they serve at once.
 //!
 //! A client first sends one line. Each reply is a 32-bit big-endian length and a JSON object. A
 //! reply with `busy` ends the connection, and asks the client to make another after a pause.

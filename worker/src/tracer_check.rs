@@ -1,4 +1,7 @@
-//! A test of whether this machine lets steps be traced.
+//! Checks that this machine lets steps be traced.
+//!
+//! The cache depends on the tracer, which needs ptrace and seccomp. A sandbox can block either, so
+//! the check traces a real command, and verifies that its read of a file was observed.
 
 use std::fs;
 use std::process::Stdio;
@@ -26,6 +29,7 @@ pub fn check() -> Result<(), Error> {
     fs::create_dir(&project)
         .and_then(|()| fs::write(project.join(INPUT), "x"))
         .map_err(|error| failed("write to", error))?;
+
     let output = crate::run_as::command(current_exe())
         .arg(dagmar_tracer::ARGUMENT)
         .arg(&report)
@@ -34,6 +38,7 @@ pub fn check() -> Result<(), Error> {
         .stdin(Stdio::null())
         .output()
         .map_err(|error| unavailable([error.to_string()]))?;
+
     let layout = Layout {
         project,
         ..Layout::default()

@@ -179,22 +179,26 @@ impl VirtualEnvironment {
             is_built: false,
         };
 
-        // A reproduction uses the ordinary environment if that still has the pinned versions.
-        // Otherwise it gets a separate one, whose identity includes the pin.
-        if let Some(pin) = pin
-            && !environment.satisfies(pin)
-        {
-            let pinned_packages = pin.requirements().join("\n");
-            let pinned_identity = format!("{identity}\0{}\0{pinned_packages}", pin.version);
-            environment.dir = cache_dir.join(directory_name(&pinned_identity));
-            environment.pin = Some(Pin {
-                version: pin.version.clone(),
-                packages: pin.packages.clone(),
-            });
+        if let Some(pin) = pin {
+            environment.apply_pin(pin, &identity, cache_dir);
         }
-
         environment.is_built = environment.is_complete();
         Ok(environment)
+    }
+
+    /// Selects the versions of a run that is being reproduced. The ordinary environment is used if
+    /// it still has them. Otherwise there is a separate one, whose identity includes the pin.
+    fn apply_pin(&mut self, pin: &PythonPin, identity: &str, cache_dir: &Path) {
+        if self.satisfies(pin) {
+            return;
+        }
+        let pinned_packages = pin.requirements().join("\n");
+        let pinned_identity = format!("{identity}\0{}\0{pinned_packages}", pin.version);
+        self.dir = cache_dir.join(directory_name(&pinned_identity));
+        self.pin = Some(Pin {
+            version: pin.version.clone(),
+            packages: pin.packages.clone(),
+        });
     }
 
     fn satisfies(&self, pin: &PythonPin) -> bool {

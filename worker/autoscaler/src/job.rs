@@ -1,4 +1,8 @@
-//! Jobs, and the worker that each of them runs.
+//! Describes the jobs that the autoscaler submits to a scheduler such as Slurm or Kubernetes.
+//!
+//! Each job runs one worker. `policy` chooses the size of a [`Job`], and the [`WorkerTemplate`]
+//! turns it into the worker's command line or a job script. A *scaling group* is the set of workers
+//! that one autoscaler manages.
 
 use std::collections::BTreeMap;
 

@@ -89,16 +89,12 @@ fn main() {
 }
 
 fn task() -> Arc<Task> {
-    let resources = Resources::default();
-    let function = Function::Noop;
-    let backoff = None;
-    let time_limit = None;
     Arc::new(Task {
-        function,
+        function: Function::Noop,
         max_attempts: 1,
-        backoff,
-        time_limit,
-        resources,
+        backoff: None,
+        time_limit: None,
+        resources: Resources::default(),
         guarantees: Default::default(),
         mutex: None,
         ..Task::default()

@@ -1,4 +1,8 @@
-//! The inputs and outputs through which a driver runs the agent.
+//! The inputs and outputs of the agent, which is the worker's state machine for leases.
+//!
+//! The agent does no I/O. Its *driver* reports events from the network and from processes as
+//! [`AgentInput`]s, and carries out the resulting [`AgentOutput`]s. A *trial* is one attempt of a
+//! step, and its [`Fence`] is the unique number of the lease under which this worker runs it.
 
 use dagmar_common::ids::{Fence, Session, StreamNo};
 use dagmar_common::lease::{
@@ -31,7 +35,8 @@ pub enum AgentInput {
     AtBarrier(BarrierNotice),
     /// The next requests of a process that adds work to its run. Their data is in the store.
     Requests(StepRequests),
-    /// Such a process is ready for news. Answered once, by [`AgentOutput::Progress`].
+    /// A process that adds work to its run asks for the leader's next answer. Answered once, by
+    /// [`AgentOutput::Progress`].
     QueryProgress(ProgressQuery),
     /// The process has exited and its results are being stored, so another trial may start.
     /// `ProcessEnded` follows.

@@ -1,5 +1,9 @@
-//! The side of an attached command in the `dagmar` process that the user has started. It waits for
-//! the stand-in, which connects only after a cache miss, and then runs the command as its own child.
+//! Runs the command of `dagmar run --cache -- COMMAND` as a child of the user's `dagmar` process.
+//!
+//! Such a command is *attached*: it keeps the user's terminal. After a cache miss, the engine
+//! starts a placeholder process, the *stand-in*, as the step. The stand-in connects to the
+//! [`CommandCaller`] and hands over the command line. The caller runs it under the file tracer, and
+//! sends back the exit status.
 
 use std::io;
 use std::os::linux::net::SocketAddrExt;

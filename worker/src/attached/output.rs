@@ -1,5 +1,7 @@
-//! Writes the output of an attached command to our own stdout and stderr, byte for byte: from its
-//! pipes while it runs, and from the stored log after a cache hit.
+//! Copies the output of `dagmar run --cache -- COMMAND` to our stdout and stderr, byte for byte.
+//!
+//! While the command runs, [`Relays`] copies from its pipes to both the user and the step's log.
+//! After a cache hit, [`replay`] prints the stored log instead.
 
 use std::io::{self, PipeReader, PipeWriter};
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
@@ -22,7 +24,7 @@ const STALLED_READER_TIMEOUT: Duration = Duration::from_secs(2);
 /// one does not hold up the other.
 #[derive(Default)]
 pub struct Relays {
-    /// What [`relay`] returns in each thread.
+    /// Receives from each thread whether the log has taken all of its stream.
     results: Vec<Receiver<io::Result<bool>>>,
 }
 

@@ -1,7 +1,8 @@
-//! Passes the signals that the `dagmar` process receives on to its attached command.
+//! Forwards the signals that `dagmar run --cache -- COMMAND` receives to the command.
 //!
-//! They go through the command's tracer, which drops those that the command has received already as
-//! a member of our process group.
+//! They go through the command's parent, the tracer, which drops those that the command has
+//! received already as a member of our process group. The state is in atomic statics, because a
+//! signal handler can neither take arguments nor locks.
 
 use std::os::unix::process::ExitStatusExt;
 use std::process::ExitStatus;

@@ -1,8 +1,12 @@
-//! The process that the supervisor starts in place of an attached command, and its messages.
+//! The placeholder process that the supervisor starts for `dagmar run --cache -- COMMAND`.
+//!
+//! The real command needs the user's terminal, so it is run by the *caller*: the `dagmar` process
+//! that the user has started.
 //!
 //! In `BINARY __stand-in MODE REPORT COMMAND…`, `MODE` is normally the socket of the caller. The
-//! stand-in sends it the pipes of the log and a [`Launch`], and waits for the command's exit status.
-//! In `retry` and `reproduce` there is no caller, and the stand-in becomes the tracer itself.
+//! stand-in sends it the pipes of the log and a [`Launch`], and waits for the command's exit
+//! status. In `retry` and `reproduce` there is no caller, and the stand-in becomes the tracer
+//! itself.
 
 use std::ffi::{OsStr, OsString};
 use std::io::{self, BufRead, BufReader, IoSlice, IoSliceMut, Read, Write};

@@ -54,15 +54,19 @@ pub fn is_installed() -> bool {
 /// Hashing gigabytes for every step would be too slow. None for other images.
 pub fn file_id(image: &str, project: &Path) -> Option<String> {
     const MAGIC: &[u8] = b"SIF_MAGIC\0";
+    const MAGIC_OFFSET: usize = 32;
+    const UUID_OFFSET: usize = 48;
+
     let path = project.join(image);
     if !is_file(image) || !path.is_file() {
         return None;
     }
     let mut header = [0; 80];
     File::open(path).ok()?.read_exact_at(&mut header, 0).ok()?;
-    let uuid = u128::from_be_bytes(*header[48..].first_chunk()?);
+
+    let uuid = u128::from_be_bytes(*header[UUID_OFFSET..].first_chunk()?);
     let modified = u64::from_le_bytes(*header.last_chunk()?);
-    header[32..]
+    header[MAGIC_OFFSET..]
         .starts_with(MAGIC)
         .then(|| format!("{FILE_ID_PREFIX}{uuid:032x}-{modified}"))
 }

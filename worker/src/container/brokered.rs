@@ -1,7 +1,10 @@
-//! A container that the broker runs: the request of its client, and the process that serves it.
+//! Runs a container on behalf of a step whose user has no access to the container engine.
 //!
-//! A client first sends the token of its attempt, as the line of a `StepSocket`. An attempt with
-//! a container gets one process at a time, which outlives the daemon like the step. The client then
+//! The step's process, the *client*, calls [`request`]. The *broker* in the worker daemon
+//! authenticates it, and starts a privileged process that calls [`serve`].
+//!
+//! A client first sends the token of its attempt, as the line of a `StepSocket`. An attempt with a
+//! container gets one process at a time, which outlives the daemon like the step. The client then
 //! sends its stdout and stderr, a [`Request`], and later a byte for each SIGTERM. The process
 //! removes the container when it has exited or the client has hung up, and then sends a [`Reply`].
 
@@ -56,6 +59,7 @@ struct Request {
     hidden_dirs: Vec<PathBuf>,
 }
 
+/// The broker's last message. Errors are sent as text, which the client only prints.
 #[derive(Serialize, Deserialize)]
 pub enum Reply {
     NoEngine(String),

@@ -1,4 +1,9 @@
-//! The client of an engine: runs one container, from pulling its image to collecting its exit code.
+//! Runs one step's container on Docker or Podman, from pulling its image to its exit code.
+//!
+//! This code runs in the *client*, the process that the supervisor starts in place of the step's
+//! command. It forwards the container's output and SIGTERM, so that the supervisor can treat it
+//! like any other step. The broker, which runs containers for users without access to the engine,
+//! shares [`create_body`] and [`execute`].
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::time::Duration;
@@ -198,6 +203,7 @@ pub async fn execute(
         tty: Some(terminal.is_some()),
         ..body
     };
+
     gpus::create_container(engine, name, body, &spec.gpus).await?;
     let attached = engine
         .start(name, attach_stdin)
@@ -208,6 +214,7 @@ pub async fn execute(
         tokio::spawn(forward_stdin(attached.input));
     }
 
+    // Until the container exits, track its usage and pass on interrupts and terminal sizes.
     let mut size = None;
     let mut exited = Box::pin(engine.follow(name, attached.output));
     let mut samples = Box::pin(engine.usage(name));
@@ -242,6 +249,7 @@ pub async fn execute(
             () = tokio::time::sleep(POLL_INTERVAL), if terminal.is_some() => {}
         }
     };
+
     let was_oom_killed = code != 0 && engine.was_oom_killed(name).await;
     if was_oom_killed {
         let limit_mib = spec.limits.memory >> 20;

@@ -1,4 +1,7 @@
-//! The container engine, Docker or Podman, over its API.
+//! A thin wrapper around the Docker API, which Podman also serves.
+//!
+//! It has the calls that are needed to pull an image and to run the container of one step. `client`
+//! decides in which order they are made.
 
 use std::io::Write;
 use std::pin::Pin;

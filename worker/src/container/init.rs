@@ -118,6 +118,16 @@ pub async fn main(mut arguments: impl Iterator<Item = OsString>) -> io::Result<u
         }
     };
 
+    supervise(leader, &mut sigterm, &mut sigchld).await
+}
+
+/// Reaps children and forwards SIGTERM until the command has ended, and returns its exit code.
+/// `leader` is the command's main process, which leads its process group.
+async fn supervise(
+    leader: Pid,
+    sigterm: &mut tokio::signal::unix::Signal,
+    sigchld: &mut tokio::signal::unix::Signal,
+) -> io::Result<u8> {
     let mut is_stopping = false;
     let mut code = u8::MAX;
     loop {
@@ -131,7 +141,7 @@ pub async fn main(mut arguments: impl Iterator<Item = OsString>) -> io::Result<u
                 if !is_stopping {
                     // As on the host, the `tee` in `>(tee log)` gets a moment to finish.
                     let linger = Duration::from_micros(LINGER_US);
-                    let _ = tokio::time::timeout(linger, wait_for_orphans(&mut sigchld)).await;
+                    let _ = tokio::time::timeout(linger, wait_for_orphans(sigchld)).await;
                     return Ok(code);
                 }
                 terminate_descendants_outside(leader);

@@ -1,4 +1,7 @@
-//! The files of the host that a container sees, whichever engine runs it.
+//! Lists the files of the host that are mounted into a step's container, whichever engine runs it.
+//!
+//! This runs in the container client, a process that has the step's environment variables. Most
+//! paths are taken from those.
 
 use std::ffi::OsStr;
 use std::fs::{self, OpenOptions};
@@ -79,6 +82,7 @@ pub fn mounts(spec: &ContainerSpec) -> io::Result<Vec<Mount>> {
     for path in &spec.hidden {
         mounts.push(Mount::hiding(path.clone(), path.is_dir()));
     }
+
     for path in INPUT_FILES.iter().filter_map(env::var_os) {
         mounts.push(Mount::read_only(Path::new(&path)));
     }
@@ -101,22 +105,34 @@ pub fn mounts(spec: &ContainerSpec) -> io::Result<Vec<Mount>> {
         mounts.push(Mount::read_only(directory));
     }
     if let Some(output) = env::var_os(OUTPUT).map(PathBuf::from) {
-        // The engine mounts only what exists.
-        let metrics = outputs::metrics_path(&output);
-        for file in [&output, &metrics] {
-            OpenOptions::new().append(true).create(true).open(file)?;
-        }
-        mounts.push(Mount::writable(&metrics));
-        let exports = exported_variables::exports_path(&output);
-        if exports.exists() {
-            mounts.push(Mount::writable(&exports));
-        }
-        mounts.push(Mount::writable(&output));
-        if spec.is_traced {
-            let report = outputs::report_path(&output);
-            OpenOptions::new().append(true).create(true).open(&report)?;
-            mounts.push(Mount::writable(&report));
-        }
+        mounts.extend(output_mounts(spec, &output)?);
     }
     Ok(mounts)
+}
+
+/// Returns the mounts for `$DAGMAR_OUTPUT` and the other files in which a step reports to its
+/// worker. They are created here, because an engine mounts only what exists.
+fn output_mounts(spec: &ContainerSpec, output: &Path) -> io::Result<Vec<Mount>> {
+    let metrics = outputs::metrics_path(output);
+    create_if_missing(output)?;
+    create_if_missing(&metrics)?;
+
+    let mut mounts = vec![Mount::writable(&metrics)];
+    let exports = exported_variables::exports_path(output);
+    if exports.exists() {
+        mounts.push(Mount::writable(&exports));
+    }
+    mounts.push(Mount::writable(output));
+
+    if spec.is_traced {
+        let report = outputs::report_path(output);
+        create_if_missing(&report)?;
+        mounts.push(Mount::writable(&report));
+    }
+    Ok(mounts)
+}
+
+fn create_if_missing(file: &Path) -> io::Result<()> {
+    OpenOptions::new().append(true).create(true).open(file)?;
+    Ok(())
 }

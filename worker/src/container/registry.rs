@@ -1,4 +1,7 @@
-//! Image registries: the repository that a name stands for, and the credentials for it.
+//! Parses the names of container images, and finds the credentials for their registries.
+//!
+//! The worker reads a [`RegistryLogin`] from a file of `docker login`, and passes it to the process
+//! that pulls the image.
 
 use std::collections::BTreeMap;
 use std::path::Path;

@@ -1,4 +1,7 @@
-//! The specification of a trial's container, which the executor passes to the client.
+//! Describes the container in which a step runs.
+//!
+//! The worker builds a [`ContainerSpec`], and passes it as a JSON argument to the *client*: this
+//! binary, executed again as the step's process, which then talks to the container engine.
 
 use std::collections::BTreeSet;
 use std::fs;

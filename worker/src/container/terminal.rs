@@ -1,4 +1,7 @@
-//! The terminal of an interactive container shell.
+//! Connects the user's terminal to an interactive shell in a step's container.
+//!
+//! `client` forwards the input with [`forward_stdin`], and polls [`size`] to resize the container's
+//! terminal.
 
 use std::io::{self, Read};
 use std::pin::Pin;

@@ -1,4 +1,7 @@
-//! What the lease stream and the log streams of a worker share.
+//! The configuration and state that all of a worker's connections to its cluster share.
+//!
+//! `network` creates one [`ClusterLink`]. It is used by the lease stream, on which the leader
+//! assigns steps to the worker, and by the log streams, which upload the output of those steps.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -31,8 +34,8 @@ pub struct JoinConfig {
     pub first_started_at: Option<BootTime>,
     /// The output of steps that is kept on this host until the cluster has stored it.
     pub logs: Arc<LogBacklog>,
-    /// Why this host cannot start steps or store their files; empty if it can.
-    pub fault: watch::Receiver<String>,
+    /// Why this host cannot start steps or store their files; None if it can.
+    pub fault: watch::Receiver<Option<String>>,
 }
 
 pub struct ClusterLink {

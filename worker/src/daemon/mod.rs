@@ -123,6 +123,7 @@ pub fn run(arguments: WorkerArguments) -> Result<(), Error> {
     let monitor = Monitor::start(arguments.metrics_listen, &data_dir)?;
     set_up_process()?;
 
+    // Find out who this worker is. On a first start, this waits until it has joined the cluster.
     let users = TaskUsers::new(&arguments, &data_dir)?;
     let namespaces = users.served_namespaces(&arguments.namespaces, arguments.mix_namespaces)?;
     let credentials =
@@ -131,6 +132,7 @@ pub fn run(arguments: WorkerArguments) -> Result<(), Error> {
     let certified = credentials::certified_worker_id(&credentials)?;
     let (worker, incarnation) = identity::next_incarnation(&data_dir, &lock, certified)?;
 
+    // Start the tenants, which adopt the steps that an earlier daemon has left running.
     let offer = Offer::detect(&arguments, namespaces);
     let (events, inputs) = unbounded();
     let tenants = Tenants {
@@ -152,7 +154,8 @@ pub fn run(arguments: WorkerArguments) -> Result<(), Error> {
     let mut driver = tenants.start_driver(identity.clone(), unconfined, watched_preemption)?;
     let health = HealthCheck::start(&data_dir, arguments.min_free_space, &mut driver);
 
-    let (fault_sender, fault) = watch::channel(String::new());
+    // Connect only now, so that the first hello lists the adopted steps and the host's health.
+    let (fault_sender, fault) = watch::channel(None);
     let logs = Arc::new(LogBacklog::new(driver.logs().clone()));
     let join_config = JoinConfig {
         endpoints,
@@ -256,7 +259,7 @@ struct Daemon {
     /// Why this host cannot start steps.
     host_fault: Option<String>,
     /// Reports to the coordinator why this host cannot start steps, or cannot store their files.
-    fault_sender: watch::Sender<String>,
+    fault_sender: watch::Sender<Option<String>>,
     retirement: Retirement,
     eviction: Eviction,
     drain_timeout: Option<Span>,
@@ -269,7 +272,7 @@ impl Daemon {
         arguments: &WorkerArguments,
         driver: WorkerDriver,
         logs: Arc<LogBacklog>,
-        fault_sender: watch::Sender<String>,
+        fault_sender: watch::Sender<Option<String>>,
         health: HealthCheck,
         monitor: Monitor,
     ) -> Daemon {
@@ -523,8 +526,7 @@ impl Daemon {
         let fault = self
             .host_fault
             .clone()
-            .or_else(|| self.driver.transfer_stall_reason())
-            .unwrap_or_default();
+            .or_else(|| self.driver.transfer_stall_reason());
         self.fault_sender.send_if_modified(|reported| {
             let is_new = *reported != fault;
             *reported = fault;

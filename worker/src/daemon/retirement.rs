@@ -1,4 +1,8 @@
-//! Retirement of an ephemeral worker, after an idle timeout or at the end of its lifetime.
+//! Decides when a worker with `--exit-when-idle` or `--max-lifetime` exits.
+//!
+//! The worker first *retires*: it stops accepting steps and tells the leader. It exits once its
+//! remaining steps have ended. The daemon's loop polls [`Retirement::next_action`]; there is no I/O
+//! here.
 
 use dagmar_common::time::{BootTime, Span};
 

@@ -5,6 +5,10 @@
 //!
 //! A successful rank 0 waits at the end barrier before its files are stored. That would discard the
 //! checkpoint, which the next attempt needs if another rank fails.
+//!
+//! When a rank reaches a barrier, the caller sends the returned [`BarrierNotice`] to the leader,
+//! which decides when the barrier opens. Each rank is a separate trial, identified by its
+//! [`Fence`].
 
 use std::collections::BTreeMap;
 use std::io;
@@ -35,7 +39,7 @@ struct StartingRank {
     address: Option<SocketAddr>,
     /// In a local run, the fence of rank 0 until its process has started. That rank waits for the
     /// pool, the CPUs and the GPUs on behalf of all.
-    follows: Option<Fence>,
+    awaited_rank_zero: Option<Fence>,
     lacks_gpus: bool,
 }
 
@@ -65,7 +69,7 @@ impl Barriers {
         let starting = StartingRank {
             port,
             address: None,
-            follows: (rank.is_local && !is_first).then(|| start.first_fence()),
+            awaited_rank_zero: (rank.is_local && !is_first).then(|| start.first_fence()),
             lacks_gpus: false,
         };
         self.starting.insert(start.fence, starting);
@@ -105,7 +109,9 @@ impl Barriers {
 
     pub fn must_wait(&self, start: &StartTrial) -> bool {
         self.starting.get(&start.fence).is_some_and(|starting| {
-            starting.address.is_none() || starting.follows.is_some() || starting.lacks_gpus
+            starting.address.is_none()
+                || starting.awaited_rank_zero.is_some()
+                || starting.lacks_gpus
         })
     }
 
@@ -139,11 +145,12 @@ impl Barriers {
         std::mem::take(&mut self.ending).into_values().collect()
     }
 
-    /// Follows the starts and the ends of processes.
+    /// Updates the waiting ranks when a process starts or ends. When the last rank of a local
+    /// attempt ends, this releases the lock that rank 0 has taken for all of them.
     pub fn observe(&mut self, input: &AgentInput, runner: &TrialRunner) {
         if let AgentInput::ProcessStarted { fence, .. } = input {
             for starting in self.starting.values_mut() {
-                starting.follows.take_if(|first| *first == *fence);
+                starting.awaited_rank_zero.take_if(|first| *first == *fence);
             }
         }
         if let Some(fence) = input.ended_trial() {

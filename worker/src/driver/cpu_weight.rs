@@ -1,5 +1,7 @@
-//! Keeps the CPU weight of a tenant equal to what its running trials have requested, so that the
-//! kernel divides a busy host as the scheduler has (decision 0090).
+//! Keeps the cgroup CPU weight of a namespace equal to the CPUs that its running steps requested.
+//!
+//! The kernel then divides a busy host in the same way as the scheduler (decision 0090). The thread
+//! of the namespace adds and removes trials as they start and end, and calls [`CpuWeight::apply`].
 
 use std::collections::HashMap;
 
@@ -14,7 +16,7 @@ pub(super) struct CpuWeight {
     cgroups: Cgroups,
     /// The CPU request of each running trial, in thousandths of a CPU.
     running: HashMap<Fence, u32>,
-    applied_millis: u64,
+    applied_millis: Option<u64>,
 }
 
 impl CpuWeight {
@@ -22,7 +24,7 @@ impl CpuWeight {
         cgroups.has_cpu_weight().then(|| CpuWeight {
             cgroups: cgroups.clone(),
             running: HashMap::new(),
-            applied_millis: 0,
+            applied_millis: None,
         })
     }
 
@@ -38,10 +40,10 @@ impl CpuWeight {
     pub fn apply(&mut self) {
         let requested: u64 = self.running.values().copied().map(u64::from).sum();
         let cpu_millis = requested.max(CPU_MILLIS_MIN);
-        if cpu_millis == self.applied_millis {
+        if self.applied_millis == Some(cpu_millis) {
             return;
         }
-        self.applied_millis = cpu_millis;
+        self.applied_millis = Some(cpu_millis);
         if let Err(error) = self.cgroups.set_cpu_weight(cpu_millis) {
             tracing::warn!("cannot set the CPU weight of a namespace: {error}");
         }

@@ -23,7 +23,7 @@ pub(super) struct Holdings {
 }
 
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum RoomRequest {
+pub(super) enum LedgerRequest {
     ShrinkIdle {
         tenant: TenantId,
         resource: String,
@@ -35,8 +35,10 @@ pub(super) enum RoomRequest {
     },
 }
 
+/// Tracks who holds the worker's resources, and which trials wait for them. The driver calls
+/// [`Self::advance`] in each tick, and sends the resulting requests to the tenants.
 #[derive(Default)]
-pub(super) struct Room {
+pub(super) struct ResourceLedger {
     totals: Vec<(String, u64)>,
     /// The dispatched trials that hold resources besides CPUs.
     leased: HashMap<Fence, LeasedTrial>,
@@ -60,11 +62,11 @@ struct Waiter {
     awaited_process_sets: Option<Vec<u64>>,
 }
 
-impl Room {
-    pub fn new(totals: Vec<(String, u64)>) -> Room {
-        Room {
+impl ResourceLedger {
+    pub fn new(totals: Vec<(String, u64)>) -> ResourceLedger {
+        ResourceLedger {
             totals,
-            ..Room::default()
+            ..ResourceLedger::default()
         }
     }
 
@@ -113,7 +115,7 @@ impl Room {
     }
 
     /// The requests that follow from the changes since the last call.
-    pub fn advance(&mut self) -> Vec<RoomRequest> {
+    pub fn advance(&mut self) -> Vec<LedgerRequest> {
         let mut requests = Vec::new();
         for (fence, mut waiter) in std::mem::take(&mut self.waiting) {
             if waiter.awaited_process_sets.is_none() && self.make_room(fence, &mut requests) {
@@ -123,7 +125,7 @@ impl Room {
             if self.must_wait(&waiter) {
                 self.waiting.insert(fence, waiter);
             } else {
-                requests.push(RoomRequest::Proceed {
+                requests.push(LedgerRequest::Proceed {
                     tenant: waiter.tenant,
                     fence,
                 });
@@ -142,13 +144,14 @@ impl Room {
 
     /// Returns whether there is enough of each resource of this trial for all dispatched trials and
     /// idle processes together. For resources that are short, it adds to `requests`.
-    fn make_room(&mut self, fence: Fence, requests: &mut Vec<RoomRequest>) -> bool {
+    fn make_room(&mut self, fence: Fence, requests: &mut Vec<LedgerRequest>) -> bool {
         let Some(task) = self.leased.get(&fence).map(|trial| trial.task.clone()) else {
             return true;
         };
         let mut has_room = true;
         for (resource, _) in &task.placement.amounts {
-            // No total says whether a share fits; see `TrialRunner::yield_idle_gpus`.
+            // The total does not tell whether a share fits on one GPU.
+            // `TrialRunner::yield_idle_gpus` handles that case.
             if resource != GPU_SHARE {
                 has_room &= self.shrink_idle(resource, requests);
             }
@@ -158,7 +161,7 @@ impl Room {
 
     /// Returns whether the idle processes leave enough of a resource. If not, asks the tenant whose
     /// idle processes hold the most to release the excess.
-    fn shrink_idle(&mut self, resource: &str, requests: &mut Vec<RoomRequest>) -> bool {
+    fn shrink_idle(&mut self, resource: &str, requests: &mut Vec<LedgerRequest>) -> bool {
         let mut by_process = HashMap::new();
         for LeasedTrial { task, process } in self.leased.values() {
             by_process.insert(*process, amount_of(&task.placement.amounts, resource));
@@ -186,7 +189,7 @@ impl Room {
                 .is_none_or(|earlier| amount_max < *earlier)
             {
                 asked.insert(resource.to_owned(), amount_max);
-                requests.push(RoomRequest::ShrinkIdle {
+                requests.push(LedgerRequest::ShrinkIdle {
                     tenant: tenant.clone(),
                     resource: resource.to_owned(),
                     amount_max,
@@ -223,7 +226,7 @@ mod tests {
         }
     }
 
-    fn wait_for_gpus(room: &mut Room, fence: Fence, count: u64) {
+    fn wait_for_gpus(room: &mut ResourceLedger, fence: Fence, count: u64) {
         let mut task = Task::default();
         task.placement.amounts = vec![(GPUS.to_owned(), count)];
         room.lease(fence, &Arc::new(task), None);
@@ -232,10 +235,10 @@ mod tests {
 
     #[test]
     fn a_trial_proceeds_when_the_idle_processes_in_its_way_have_exited() {
-        let mut room = Room::new(vec![(GPUS.to_owned(), 4)]);
+        let mut room = ResourceLedger::new(vec![(GPUS.to_owned(), 4)]);
         room.set_holdings(tenant("etl"), holdings(3, &[]));
         let proceed = |fence| {
-            [RoomRequest::Proceed {
+            [LedgerRequest::Proceed {
                 tenant: tenant("ml"),
                 fence,
             }]
@@ -246,7 +249,7 @@ mod tests {
 
         wait_for_gpus(&mut room, Fence(2), 2);
         let resource = GPUS.to_owned();
-        let shrink = RoomRequest::ShrinkIdle {
+        let shrink = LedgerRequest::ShrinkIdle {
             tenant: tenant("etl"),
             resource,
             amount_max: 1,

@@ -5,6 +5,9 @@
 //!
 //! A trial is admitted, prepared by `Stages` (workspace and inputs), run by the `TrialRunner`, and
 //! *published* by `Stages` (its files are stored). Then its outcome goes to the driver.
+//!
+//! The thread works in *turns*: each iteration of its loop collects the results of background work,
+//! handles the requests in its [`Mailbox`], and sends a batch of reports to the driver.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
@@ -56,13 +59,13 @@ pub(super) struct Host {
     pub logs: Arc<LogStore>,
     pub gpus: GpuClaims,
     pub preemption: Option<Arc<Preemption>>,
-    pub letters: Sender<Letter>,
-    /// Makes the driver read its letters.
+    pub report_batches: Sender<ReportBatch>,
+    /// Wakes the driver, so that it reads the reports.
     pub wake: Arc<dyn Fn() + Send + Sync>,
 }
 
 /// Reports that the driver reads together.
-pub(super) struct Letter {
+pub(super) struct ReportBatch {
     pub tenant: TenantId,
     pub reports: Vec<Report>,
 }
@@ -104,7 +107,7 @@ struct Tenant {
     reported: Reported,
 }
 
-/// What the driver was told last.
+/// The state that was last sent to the driver, so that only changes are reported.
 #[derive(Default)]
 struct Reported {
     holdings: Option<Holdings>,
@@ -159,7 +162,11 @@ pub(super) fn spawn(
 impl Host {
     pub fn report(&self, tenant: TenantId, reports: Vec<Report>) {
         // Sending fails only after the driver was dropped; the reports are then of no use.
-        if self.letters.send(Letter { tenant, reports }).is_ok() {
+        if self
+            .report_batches
+            .send(ReportBatch { tenant, reports })
+            .is_ok()
+        {
             (self.wake)();
         }
     }
@@ -256,13 +263,13 @@ impl Tenant {
         })
     }
 
-    /// Takes turns until the driver asks for the end.
+    /// Runs the event loop until the driver sends [`Request::Exit`].
     fn serve(mut self) -> io::Result<()> {
         self.report_changes();
-        let mut next_chores = Instant::now();
+        let mut next_maintenance = Instant::now();
         let exit = loop {
-            if Instant::now() >= next_chores {
-                next_chores = self.host.logs.flush_if_due(Instant::now());
+            if Instant::now() >= next_maintenance {
+                next_maintenance = self.host.logs.flush_if_due(Instant::now());
                 self.runner.sample_oom_kills();
                 self.runner.refresh_gpu_registrations();
                 self.expire_homes(HOME_IDLE_TIME);
@@ -271,7 +278,7 @@ impl Tenant {
                 break exit;
             }
             if self.inputs.is_empty() {
-                self.mailbox.wait(self.next_turn(next_chores));
+                self.mailbox.wait(self.next_turn(next_maintenance));
             }
         };
 
@@ -286,12 +293,13 @@ impl Tenant {
         Ok(())
     }
 
-    /// Nothing wakes this thread when another tenant or run frees a GPU, or starts to wait for one.
-    fn next_turn(&self, next_chores: Instant) -> Instant {
+    /// Returns when to wake up at the latest. GPUs have to be polled, because nothing wakes this
+    /// thread when another tenant or run frees one, or starts to wait for one.
+    fn next_turn(&self, next_maintenance: Instant) -> Instant {
         if self.batch.starts.is_empty() && !self.runner.has_idle_gpus() {
-            return next_chores;
+            return next_maintenance;
         }
-        next_chores.min(Instant::now() + GPU_POLL_INTERVAL)
+        next_maintenance.min(Instant::now() + GPU_POLL_INTERVAL)
     }
 
     fn turn(&mut self) -> io::Result<Option<Exit>> {
@@ -299,7 +307,7 @@ impl Tenant {
         self.drain_trial_reports()?;
         self.drain_staged();
         self.drain_syncs();
-        self.settle_inputs()?;
+        self.forward_agent_inputs()?;
         self.report_changes();
 
         // Read all requests before starting anything. If this thread was stuck for long, the driver
@@ -371,7 +379,7 @@ impl Tenant {
         Ok(None)
     }
 
-    /// Sends the driver the outbox and any changed state. They go in one letter, so that the driver
+    /// Sends the driver the outbox and any changed state. They go in one batch, so that the driver
     /// learns of a trial's end together with the resources that its process still holds.
     fn report_changes(&mut self) {
         let holdings = Holdings {
@@ -431,7 +439,7 @@ impl Tenant {
     }
 
     /// Releases what the ended trials have used, and passes the inputs on to the agent.
-    fn settle_inputs(&mut self) -> io::Result<()> {
+    fn forward_agent_inputs(&mut self) -> io::Result<()> {
         let mut inputs = std::mem::take(&mut self.inputs);
         for input in &mut inputs {
             // A step that died because the host is being taken away has not failed. Return its
@@ -820,6 +828,8 @@ impl Tenant {
         }
     }
 
+    /// Sends the starts and stops of this turn to the supervisor. Trials that must wait stay
+    /// queued.
     fn dispatch_batch(&mut self) {
         self.announce_ranks();
         self.barriers

@@ -1,7 +1,7 @@
-//! The outputs that wait in memory until their trials are published.
+//! Limits the memory taken by the outputs of ended steps that have not been stored yet.
 //!
-//! Steps can end faster than their outputs are stored. The listener then reads no further exits,
-//! whose outputs stay in their files.
+//! Steps can end faster than their outputs are stored. While the backlog is full, the listener
+//! thread reads no further exits from the supervisor, so their outputs stay in their files.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Condvar, Mutex};

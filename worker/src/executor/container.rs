@@ -1,4 +1,7 @@
-//! The container executor. Its launcher is the client of [`crate::container`].
+//! The executor for tasks with a container image.
+//!
+//! It only builds a command prefix, the *launcher*. That starts this program again as the client in
+//! [`crate::container`], which asks the container engine to run the task's command.
 
 use dagmar_common::code_identity::PINNED_IMAGE_VARIABLE;
 

@@ -1,4 +1,8 @@
-//! Recovers task exits that an earlier daemon did not read, from the file its supervisor left.
+//! Recovers the outcomes of steps that exited just before their worker died.
+//!
+//! Steps are children of a separate process, the supervisor. When the worker of a local run dies,
+//! its supervisor writes the events that may not have been read to [`UNREAD_FILE`]. The next worker
+//! replays that file before it starts anything, so that finished steps do not run again.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;

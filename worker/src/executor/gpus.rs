@@ -310,8 +310,7 @@ impl GpuAllocator {
         if let Some(locked) = locked
             && waiter.registration.is_none()
         {
-            // An entry with a share of 0 tells other runs that this trial waits for a device.
-            let entry = entry_for(start, self.identities.clone(), 0);
+            let entry = entry_for(start, self.identities.clone(), Entry::WAITING);
             waiter.registration = Some(locked.add(entry)?);
         }
         Ok(())
@@ -323,12 +322,12 @@ impl GpuAllocator {
         };
         let holders = other_runs
             .iter()
-            .filter(|entry| entry.millis > 0 && self.concerns_offer(entry))
+            .filter(|entry| !entry.is_waiting() && self.names_offered_device(entry))
             .map(|entry| entry.step.clone());
         registry.set_blockers(&start.name.path, holders.collect());
     }
 
-    fn concerns_offer(&self, entry: &Entry) -> bool {
+    fn names_offered_device(&self, entry: &Entry) -> bool {
         entry
             .devices
             .iter()
@@ -365,7 +364,7 @@ impl GpuAllocator {
         {
             return entries
                 .iter()
-                .any(|entry| entry.millis == 0 && self.concerns_offer(entry));
+                .any(|entry| entry.is_waiting() && self.names_offered_device(entry));
         }
         false
     }

@@ -53,8 +53,8 @@ struct OutputFiles {
 struct Verdict {
     status: TrialStatus,
     outputs: Vec<OutputValue>,
-    /// The worker's own error message; empty if it has none.
-    message: String,
+    /// The worker's own error message, which is appended to the step's last lines.
+    message: Option<String>,
 }
 
 impl Listener {
@@ -164,7 +164,7 @@ impl Listener {
             } => {
                 self.on_spawn_failed(Fence(fence), stage, errno);
             }
-            Event::Dequeued { fence } => self.return_trial(Fence(fence), false),
+            Event::Dequeued { fence } => self.return_unstarted(Fence(fence)),
             Event::Rejected { fence, started } => {
                 warn!("the supervisor rejected lease {fence}; returning the step to the queue");
                 self.return_trial(Fence(fence), started);
@@ -190,7 +190,7 @@ impl Listener {
             unconfirmed.remove(&Fence(task.fence));
         }
         for fence in unconfirmed {
-            self.return_trial(fence, false);
+            self.return_unstarted(fence);
         }
     }
 
@@ -236,7 +236,10 @@ impl Listener {
             outputs::remove_report(&running.output);
         }
         let Some(exit_status) = exit_status else {
-            self.shared.logs.finish(fence, exited.omitted, false);
+            let with_last_lines = false;
+            self.shared
+                .logs
+                .finish(fence, exited.omitted, with_last_lines);
             running.remove_outputs();
             self.reports.push(TrialReport::Returned {
                 fence,
@@ -329,8 +332,8 @@ impl Listener {
             self.append_stderr(Fence(exited.fence), format!("{message}\n").as_bytes());
         }
         let message = match running.task.time_limit {
-            Some(limit) if exited.cause == ExitCause::LoadTimeLimit => load_timeout(limit),
-            _ => String::new(),
+            Some(limit) if exited.cause == ExitCause::LoadTimeLimit => Some(load_timeout(limit)),
+            _ => None,
         };
         Verdict {
             status,
@@ -370,7 +373,7 @@ impl Listener {
             duration,
             outputs: verdict.outputs,
             log: finished.location,
-            last_lines: last_lines_with(&finished, &verdict.message).into(),
+            last_lines: last_lines_with(&finished, verdict.message.as_deref()).into(),
             usage,
         }
     }
@@ -470,6 +473,11 @@ impl Listener {
             let outcome = spawn_failure_outcome(fence, &text, errno);
             self.reports.push(TrialReport::Finished(outcome));
         }
+    }
+
+    fn return_unstarted(&mut self, fence: Fence) {
+        let started = false;
+        self.return_trial(fence, started);
     }
 
     fn return_trial(&mut self, fence: Fence, started: bool) {
@@ -625,7 +633,7 @@ fn collect_outputs(running: &RunningTrial, append_to_log: &dyn Fn(&[u8])) -> Ver
             Verdict {
                 status: TrialStatus::Succeeded,
                 outputs,
-                message: String::new(),
+                message: None,
             }
         }
         Err(error) => {
@@ -636,17 +644,17 @@ fn collect_outputs(running: &RunningTrial, append_to_log: &dyn Fn(&[u8])) -> Ver
             Verdict {
                 status: TrialStatus::Failed(ExitReason::InvalidOutput),
                 outputs: Vec::new(),
-                message,
+                message: Some(message),
             }
         }
     }
 }
 
 /// Appends the worker's own error message to the last lines of the task.
-fn last_lines_with(finished: &FinishedLog, message: &str) -> String {
-    if message.is_empty() {
+fn last_lines_with(finished: &FinishedLog, message: Option<&str>) -> String {
+    let Some(message) = message else {
         return finished.last_lines.clone();
-    }
+    };
     let mut tail = Tail::default();
     tail.push(LogStream::Stdout, finished.last_lines.as_bytes());
     tail.push(LogStream::Stderr, message.as_bytes());

@@ -1,5 +1,8 @@
-//! The plugin executor. Its launcher asks the plugin for a command line, and then becomes that
-//! command. The plugin thus runs as part of the step: with its user, environment and time limit.
+//! Runs a step through an executor plugin, an external program that wraps the step's command.
+//!
+//! The step's process starts as a *launcher*: this binary, executed again. It asks the plugin for a
+//! command line, and then executes that. The plugin thus runs as part of the step: with its user,
+//! environment and time limit.
 
 use std::collections::BTreeSet;
 use std::convert::Infallible;

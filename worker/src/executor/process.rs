@@ -10,7 +10,7 @@ mod config;
 mod refusal;
 mod resident_trials;
 
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::io;
@@ -64,7 +64,7 @@ use crate::task::resident_functions::cpu_share;
 use crate::task::secret_cache::SecretCaches;
 use crate::task::secrets::TaskSecrets;
 use crate::task::variables::{CONCURRENCY, EDITABLE_ROOT, TRACE_REPORT, TRACED};
-use crate::task::warm_start::{ColdSteps, ForkContext, StepKey};
+use crate::task::warm_start::{ForkContext, StepKey};
 use crate::task::{exported_variables, outputs, ranks, secrets};
 use crate::trial_records::{self, Leftovers, OpenTrial, RecordedTrial, TrialRecords, with_path};
 use crate::{pool_locks, run_as};
@@ -172,22 +172,13 @@ impl TrialRunner {
         let mark = SupervisorMark::random()?;
         let mut hello = RequestBatch::default();
         let python = config.install_python()?;
-        let trials = Trials {
-            running: HashMap::new(),
-            environments: config.environments(&python, &mut hello),
-            records: TrialRecords::create(&records_path, &mark, leftovers.open.clone())
-                .map_err(with_path(&records_path))?,
-            gpus: GpuAllocator::new(config.gpus.clone(), config.gpu_claims.clone()),
-            journal: Journal::create(&journal_path, BTreeMap::new())
-                .map_err(with_path(&journal_path))?,
-            unconfirmed: BTreeSet::new(),
-            workspaces: HashMap::new(),
-            cold_steps: ColdSteps::default(),
-            released_process_sets: HashMap::new(),
-            ended: HashMap::new(),
-            pending_requests: RequestBatch::default(),
-            is_disconnected: false,
-        };
+        let environments = config.environments(&python, &mut hello);
+        let records = TrialRecords::create(&records_path, &mark, leftovers.open.clone())
+            .map_err(with_path(&records_path))?;
+        let gpus = GpuAllocator::new(config.gpus.clone(), config.gpu_claims.clone());
+        let journal =
+            Journal::create(&journal_path, BTreeMap::new()).map_err(with_path(&journal_path))?;
+        let trials = Trials::new(environments, records, journal, gpus);
 
         // The processes that held GPUs are gone.
         config.gpu_claims.clear();

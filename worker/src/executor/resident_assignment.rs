@@ -1,4 +1,7 @@
-//! Which resident process serves a trial, and when such processes exit (decision 0069).
+//! Assigns trials to resident processes, and decides when those exit (decision 0069).
+//!
+//! A *resident* process stays alive between the trials of a Python function with `reuse`, so that
+//! expensive setup, such as loading a model, happens once.
 //!
 //! Trials that can share a process form a *group*. A group has *process sets*, for which the
 //! supervisor starts processes as it needs them. Usually one set takes all trials of its group. But
@@ -211,7 +214,8 @@ impl Residents {
             .filter(|(fence, _)| !self.assigned.contains_key(fence))
             .collect();
         for (name, _) in &task.placement.amounts {
-            // No total says whether a share fits; see `TrialRunner::yield_idle_gpus`.
+            // The total does not tell whether a share fits on one GPU.
+            // `TrialRunner::yield_idle_gpus` handles that case.
             if name == GPU_SHARE {
                 continue;
             }

@@ -1,4 +1,8 @@
-//! The limits to which a worker of a cluster holds its steps, and the messages for exceeding them.
+//! The limits on the memory, processes and disk space of the steps on a cluster's worker.
+//!
+//! The daemon sets up one [`StepLimits`] for each namespace. The supervisor process enforces memory
+//! and process limits with cgroups if the host allows that, and otherwise with its *watchdog*,
+//! which polls /proc. This file also has the messages for a step that exceeds them.
 
 use std::io;
 use std::os::unix::ffi::OsStrExt;

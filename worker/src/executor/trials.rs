@@ -243,6 +243,29 @@ fn follow_metrics(shared: &Weak<Shared>, logs: &LogStore) {
 }
 
 impl Trials {
+    /// Creates a table without any trials.
+    pub(super) fn new(
+        environments: Environments,
+        records: TrialRecords,
+        journal: Journal,
+        gpus: GpuAllocator,
+    ) -> Trials {
+        Trials {
+            running: HashMap::new(),
+            environments,
+            records,
+            journal,
+            gpus,
+            unconfirmed: BTreeSet::new(),
+            workspaces: HashMap::new(),
+            ended: HashMap::new(),
+            cold_steps: ColdSteps::default(),
+            released_process_sets: HashMap::new(),
+            pending_requests: RequestBatch::default(),
+            is_disconnected: false,
+        }
+    }
+
     /// The metrics of the trials that have started; None once the supervisor is gone.
     fn metric_files(&self) -> Option<Vec<Arc<MetricFile>>> {
         if self.is_disconnected {

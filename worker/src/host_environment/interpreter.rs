@@ -142,7 +142,7 @@ impl Interpreter {
             return None;
         }
 
-        let probe = self.load_or_ask(&program, &directory, location)?;
+        let probe = self.load_or_probe(&program, &directory, location)?;
 
         // Skip the project itself: it is recorded as code, and its directory changes with every
         // output.
@@ -203,7 +203,7 @@ impl Interpreter {
         None
     }
 
-    fn load_or_ask(
+    fn load_or_probe(
         &self,
         program: &Path,
         directory: &Path,
@@ -213,7 +213,7 @@ impl Interpreter {
         if let Some(probe) = Probe::load(&file) {
             return Some(probe);
         }
-        let probe = self.ask(program, directory, location)?;
+        let probe = self.probe(program, directory, location)?;
         if let Err(error) = run_as::impersonate(|| probe.save(&file)) {
             debug!("cannot write {}: {error}", file.display());
         }
@@ -253,7 +253,7 @@ impl Interpreter {
     }
 
     /// Runs the interpreter as the task user: it executes whatever steps have installed.
-    fn ask(&self, program: &Path, directory: &Path, location: StepLocation<'_>) -> Option<Probe> {
+    fn probe(&self, program: &Path, directory: &Path, location: StepLocation<'_>) -> Option<Probe> {
         let mut command = run_as::helper_command("/bin/sh");
         if run_as::current().is_none() {
             command.env_clear().envs(location.inherited.iter().cloned());

@@ -1,4 +1,7 @@
-//! What all tasks of one load test share.
+//! The state that the simulated workers, the viewers and the submitter of a load test share.
+//!
+//! They run as async tasks of `dagmar cluster load-test`. Each records what it sees in the
+//! [`Observations`], and can end the whole test with [`TestContext::fail`].
 
 use std::sync::{Mutex, MutexGuard};
 

@@ -42,8 +42,8 @@ pub struct Fleet {
     /// A sender for each serving worker, oldest first, that tells it to retire.
     serving: Mutex<VecDeque<oneshot::Sender<()>>>,
     tasks: Mutex<JoinSet<()>>,
-    /// The fault that the workers report about their hosts, which is always empty.
-    fault: watch::Sender<String>,
+    /// The fault that the workers report about their hosts, which is always None.
+    fault: watch::Sender<Option<String>>,
 }
 
 struct JoinedWorker {

@@ -1,4 +1,7 @@
-//! Catalog `get`: selects artifacts of earlier steps and copies them into the task's directory.
+//! Catalog `get`: selects the artifacts of earlier steps that match a task's patterns.
+//!
+//! The result only lists the files. `Workspaces::prepare` fetches them and unpacks them into the
+//! task's directory before its process starts.
 
 use dagmar_common::artifact::{Artifact, PathPattern};
 use dagmar_common::error::{Code, Error};

@@ -22,6 +22,7 @@ use dagmar_storage::tree::{
 };
 use dagmar_storage::{BlobStore, BlobWriter, PinnedBlobs, code_snapshot, files, hash};
 use dagmar_supervisor::masks::Masks;
+use dagmar_supervisor::protocol::Stream;
 
 use super::EndedTrial;
 use super::cache::TracedFile;
@@ -491,7 +492,7 @@ fn mask_file(masks: &Masks, file: &File, path: &Path) -> io::Result<()> {
 /// write never reaches bytes that are still unread.
 fn mask_in_place(mut masks: Masks, file: &File) -> io::Result<()> {
     // `Masks` keeps a state for each stream of a log. A file needs only one of them.
-    const STREAM: usize = 0;
+    const STREAM: Stream = Stream::Stdout;
 
     let mut unread = file.take(NOTEBOOK_BYTES_MAX);
     let mut chunk = vec![0; 64 << 10];

@@ -54,13 +54,13 @@ const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 pub struct DataSocket {
     path: PathBuf,
-    key: Key,
+    key: SigningKey,
     _socket: StepSocket,
 }
 
 /// The secret from which tokens are derived. It is stored, so that they survive a restart.
 #[derive(Clone, Copy)]
-struct Key([u8; 32]);
+struct SigningKey([u8; 32]);
 
 #[derive(Deserialize)]
 struct Request {
@@ -107,7 +107,7 @@ impl DataSocket {
         let path = root.join("worker/socket");
         let parent = path.parent().unwrap_or(root);
         fs::create_dir_all(parent)?;
-        let key = Key::load_or_create(&root.join("key"))?;
+        let key = SigningKey::load_or_create(&root.join("key"))?;
         let socket = StepSocket::bind(&path)?;
 
         // The socket has the group of the task user, if there is one.
@@ -142,18 +142,18 @@ impl DataSocket {
     }
 }
 
-impl Key {
-    fn load_or_create(path: &Path) -> io::Result<Key> {
+impl SigningKey {
+    fn load_or_create(path: &Path) -> io::Result<SigningKey> {
         let stored = regular_file::open(path).and_then(|file| regular_file::read(file, 32));
         if let Some(key) = stored.ok().and_then(|bytes| bytes.try_into().ok()) {
-            return Ok(Key(key));
+            return Ok(SigningKey(key));
         }
         let mut key = [0; 32];
         let file = AtomicFile::create_private(path)?;
         getrandom::fill(&mut key).map_err(|error| io::Error::other(error.to_string()))?;
         file.as_file().write_all(&key)?;
         file.commit(Durability::None)?;
-        Ok(Key(key))
+        Ok(SigningKey(key))
     }
 
     fn token(self, fence: Fence) -> String {
@@ -181,7 +181,7 @@ impl Key {
 /// Starts the thread that serves a request, if the budgets of its attempt and its tenant allow it.
 fn admit(
     workspaces: &Weak<Workspaces>,
-    key: Key,
+    key: SigningKey,
     budgets: &Budgets,
     stream: &UnixStream,
     line: &[u8],
@@ -238,7 +238,7 @@ fn admit(
 /// Starts the thread that serves the channel of an attempt.
 fn admit_channel(
     workspaces: &Workspaces,
-    key: Key,
+    key: SigningKey,
     slots: &Slots,
     attempt: Arc<Attempt>,
     position: ChannelPosition,
@@ -337,7 +337,7 @@ struct Session<'a> {
     workspaces: &'a Workspaces,
     attempt: Arc<Attempt>,
     stream: &'a UnixStream,
-    key: Key,
+    key: SigningKey,
     /// See [`Request::value_bytes`].
     value_bytes: usize,
 }
@@ -468,10 +468,11 @@ impl Session<'_> {
 
         // On a cluster, `serve` deals with outages. A local run can only meet that of a bucket.
         let is_local = self.workspaces.remote.is_none();
-        let may_pass = |error: &Error| error.code == Code::Busy || (is_local && is_outage(error));
+        let is_retryable =
+            |error: &Error| error.code == Code::Busy || (is_local && is_outage(error));
         loop {
             match fetch() {
-                Err(error) if may_pass(&error) && Instant::now() < deadline => {
+                Err(error) if is_retryable(&error) && Instant::now() < deadline => {
                     if self.workspaces.attempts.get(fence).is_none() {
                         return Err(Failure::Data(Error::new(
                             Code::NotFound,
@@ -519,7 +520,7 @@ mod tests {
     #[test]
     fn a_token_names_one_attempt_and_survives_a_restart() {
         let directory = tempfile::TempDir::new().unwrap();
-        let load = |name| Key::load_or_create(&directory.path().join(name)).unwrap();
+        let load = |name| SigningKey::load_or_create(&directory.path().join(name)).unwrap();
         let token = load("a").token(Fence(7));
         assert_eq!(load("a").authenticate(&token), Some(Fence(7)));
         assert_eq!(load("a").authenticate(&token.replacen('7', "8", 1)), None);

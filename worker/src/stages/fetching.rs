@@ -1,4 +1,7 @@
-//! Bringing inputs to this host: shared downloads, room on its disks, and the operator's settings.
+//! Downloads the inputs of steps to this host, and makes room for them on its disks.
+//!
+//! An input is first fetched as *blobs* into the worker's content-addressed cache, and then
+//! unpacked into files. Steps that need the same blob at the same time share one download.
 
 use std::collections::{HashMap, HashSet};
 use std::path::Path;

@@ -1,4 +1,4 @@
-//! A queue of staging jobs, with the threads that run them.
+//! The thread pool for staging jobs, which prepare the files of a step or store its outputs.
 //!
 //! Most jobs wait for the store or a disk, so each gets a thread at once, up to a limit. Threads
 //! start on demand and end when they are idle: a run without files starts none.

@@ -58,7 +58,7 @@ pub(super) enum JobResult {
     /// A message that a running step has sent on its `StepChannel`.
     FromProcess(AgentInput),
     /// The trial has begun to upload its results, which are small. `Published` follows.
-    UploadsLittle(Fence),
+    SmallUploadStarted(Fence),
     Published(Outcome, EndedTrial),
     /// A cached or replayed result, with the workspace that the trial did not need after all.
     CacheHit(Outcome, Option<PreparedWorkspace>),
@@ -203,7 +203,7 @@ fn publish(
     let fence = outcome.fence;
     let on_upload = |bytes| {
         if bytes <= BACKGROUND_UPLOAD_BYTES_MAX {
-            runner.report(JobResult::UploadsLittle(fence));
+            runner.report(JobResult::SmallUploadStarted(fence));
         }
     };
 

@@ -1,4 +1,8 @@
-//! The paths in a step's directory that match a pattern. They are searched as the task user.
+//! Finds the paths in a step's directory that match a pattern, such as one of `catalog.put`.
+//!
+//! The step controls this directory. So the search runs with the rights of the step's user, and
+//! follows a symbolic link only if it stays inside the directory or leads to one of the step's
+//! inputs.
 
 use std::fs;
 use std::io::ErrorKind;

@@ -1,7 +1,12 @@
-//! The stages around a trial: *preparing* fetches its inputs, *publishing* stores its artifacts.
+//! Moves files before and after a *trial*, which is one attempt of a step.
 //!
-//! All disk and network I/O happens on this module's threads, so that the tenant's loop keeps
-//! serving its other trials.
+//! *Preparing* fetches the trial's inputs and looks it up in the cache. Unless the trial runs *in
+//! place*, in the project directory, it gets a [`Workspace`] with a copy of the project.
+//! *Publishing* stores its outputs after its process has ended.
+//!
+//! The thread of a namespace (its *tenant*) calls [`Stages::prepare`] and [`Stages::publish`], and
+//! collects the results with [`Stages::poll`]. The work happens on this module's threads, so that
+//! the tenant keeps serving its other trials.
 
 mod attempts;
 mod bytecode;
@@ -552,7 +557,7 @@ impl Stages {
                 JobResult::CacheHit(outcome, unused) => self.finish_cache_hit(outcome, unused),
                 JobResult::FromProcess(input) => Some(StagedTrial::Running(input)),
                 JobResult::Postponed(fence) => self.finish_postponed(fence),
-                JobResult::UploadsLittle(fence) => self
+                JobResult::SmallUploadStarted(fence) => self
                     .may_upload_in_background(fence)
                     .then_some(StagedTrial::Uploading(fence)),
                 JobResult::Published(outcome, ended) => {

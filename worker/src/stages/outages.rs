@@ -68,7 +68,8 @@ impl StoreWaits {
         self.report_and_pause(trial, reason);
     }
 
-    /// The same for a running step that cannot store an argument of a call, or an item.
+    /// Reports that a running step cannot store an argument of a call or an item, and blocks until
+    /// it makes sense to try again.
     pub fn pause_after_failed_upload(&self, trial: &TrialName, error: &Error) {
         let reason = error_text("could not store the values of a step, which waits", error);
         self.report_and_pause(trial, reason);
@@ -154,7 +155,7 @@ impl Workspaces {
 
     fn repeat_while<T>(
         &self,
-        may_pass: fn(&Error) -> bool,
+        is_retryable: fn(&Error) -> bool,
         is_awaited: &AtomicBool,
         mut work: impl FnMut() -> Result<T, Error>,
     ) -> Result<T, Error> {
@@ -165,7 +166,7 @@ impl Workspaces {
                 result => return result,
             };
 
-            if may_pass(&error) {
+            if is_retryable(&error) {
                 let reason = self.store_waits.report_upload(&error);
                 if report.is_none() {
                     warn!("{reason}; retrying until the store is back");

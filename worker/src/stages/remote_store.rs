@@ -1,4 +1,7 @@
-//! The interface through which the stages reach the blobs, checkpoints and cache of a cluster.
+//! The interface through which a worker reaches the blobs, checkpoints and cache of its cluster.
+//!
+//! The daemon implements it in `cluster_store`; a local run has no remote store. Calls block. A
+//! [`Fence`] identifies the lease under which the worker runs an attempt, and thereby its run.
 
 use dagmar_common::error::Error;
 use dagmar_common::ids::{Digest, Fence};

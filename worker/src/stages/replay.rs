@@ -108,26 +108,19 @@ impl Workspaces {
         let recording = self.recording(results)?;
         let run = &recording.results.run;
         let path = &start.name.path;
-        let not_run =
-            |text: &str| spawn_failure_outcome(start.fence, text, Errno::PERM.raw_os_error());
-        let succeeded = |mut outputs: Vec<OutputValue>, status: ReplayStatus| {
-            outputs.push(status.to_output(format_step_reference(run, path)));
-            outputs.sort_by(|a, b| a.key.cmp(&b.key));
-            outputs.dedup_by(|a, b| a.key == b.key);
-            Outcome {
-                status: TrialStatus::Succeeded,
-                outputs,
-                ..not_run("")
-            }
-        };
+        let original_step = format_step_reference(run, path);
 
         let Some(step) = recording.results.steps.get(path) else {
             return Ok(match mode {
                 ReplayMode::IfUnaffected => None,
-                ReplayMode::Optional => Some(succeeded(Vec::new(), ReplayStatus::default())),
-                ReplayMode::Required => Some(not_run(&format!(
-                    "not run, and {run} has no result for this step"
-                ))),
+                ReplayMode::Optional => {
+                    let status = ReplayStatus::default().to_output(original_step);
+                    Some(replayed_success(start, Vec::new(), status))
+                }
+                ReplayMode::Required => {
+                    let reason = format!("not run, and {run} has no result for this step");
+                    Some(not_run(start, &reason))
+                }
             });
         };
 
@@ -135,15 +128,11 @@ impl Workspaces {
             if mode == ReplayMode::IfUnaffected {
                 return Ok(None);
             }
-            let outcome = not_run(&format!("not run; this step failed in {run}"));
-            let status = TrialStatus::Failed(reason);
-            let outputs = step.outputs.clone();
-            let failed = Outcome {
-                status,
-                outputs,
-                ..outcome
-            };
-            return Ok(Some(failed));
+            return Ok(Some(Outcome {
+                status: TrialStatus::Failed(reason),
+                outputs: step.outputs.clone(),
+                ..not_run(start, &format!("not run; this step failed in {run}"))
+            }));
         }
 
         let trace = step
@@ -170,7 +159,8 @@ impl Workspaces {
             changes,
             unrestored,
         };
-        Ok(Some(succeeded(step.outputs.clone(), status)))
+        let status = status.to_output(original_step);
+        Ok(Some(replayed_success(start, step.outputs.clone(), status)))
     }
 
     /// Describes why the step might have another result if it ran.
@@ -339,6 +329,26 @@ impl Workspaces {
             Unpacker::new(self, Existing::ReplaceFiles).unpack(&Tree::new(stored)?, &directory)?;
         }
         Ok(unrestored)
+    }
+}
+
+fn not_run(start: &StartTrial, reason: &str) -> Outcome {
+    spawn_failure_outcome(start.fence, reason, Errno::PERM.raw_os_error())
+}
+
+/// Builds the outcome of a replayed step from its recorded `outputs` and its [`ReplayStatus`].
+fn replayed_success(
+    start: &StartTrial,
+    mut outputs: Vec<OutputValue>,
+    status: OutputValue,
+) -> Outcome {
+    outputs.push(status);
+    outputs.sort_by(|a, b| a.key.cmp(&b.key));
+    outputs.dedup_by(|a, b| a.key == b.key);
+    Outcome {
+        status: TrialStatus::Succeeded,
+        outputs,
+        ..not_run(start, "")
     }
 }
 

@@ -1,9 +1,12 @@
-//! The files that stay in place while a resident process lives (decision 0069).
+//! Manages the working directory and the inputs of a resident process (decision 0069).
 //!
-//! Where each trial has a copy of the project, the process has one *directory* for all of its
-//! trials, which take turns in it. A trial that needs preparation gets a workspace as usual. The
-//! first such workspace becomes the directory. From later ones, only the files of `catalog` are
-//! moved there. Trials with `concurrency` have no such files, and use the directory together.
+//! A *resident* process stays alive to run many trials of one Python function, so it cannot get a
+//! fresh copy of the project (a *workspace*) for each. Unless the run uses the project directory
+//! itself, the process has one *directory* for all of its trials, which take turns in it.
+//!
+//! A trial that needs preparation gets a workspace as usual. The first such workspace becomes the
+//! directory. From later ones, only the artifacts that the step names under `catalog` are moved
+//! there. Trials with `concurrency` have no such files, and use the directory together.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};

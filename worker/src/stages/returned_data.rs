@@ -103,8 +103,8 @@ pub(super) fn declared_kind(task: &Task, kinds: &ParameterKinds, name: &str) -> 
         .unwrap_or_else(|| kinds.kind(name))
 }
 
-/// The step whose outputs name data.
-pub struct Returner<'a> {
+/// Stores the data that the values of one step name, after checking that the step may return it.
+pub struct ReturnedDataWriter<'a> {
     pub workspaces: &'a Workspaces,
     pub fence: Fence,
     pub task: &'a Task,
@@ -123,7 +123,7 @@ pub struct Returner<'a> {
     pub stored_paths: RefCell<HashSet<PathBuf>>,
 }
 
-impl Returner<'_> {
+impl ReturnedDataWriter<'_> {
     /// Stores the data that `outputs` name, and replaces its paths and markers with references.
     pub fn store(
         &self,

@@ -194,7 +194,7 @@ impl SharedInputs {
             trash.extend(self.discard(&input, &mut lock(&input.state)));
         }
         drop(index);
-        delete(trash, freed > BACKGROUND_REMOVAL_BYTES);
+        delete(trash, Deletion::for_size(freed));
     }
 
     fn index(&self) -> MutexGuard<'_, Index> {
@@ -234,8 +234,7 @@ impl SharedInputs {
                 );
             }
         }
-        let in_background = true;
-        delete(trash, in_background);
+        delete(trash, Deletion::InBackground);
         index
     }
 
@@ -429,10 +428,7 @@ impl Workspaces {
             let now = self.inputs.now()?;
             if !self.has_content(reference, path, since)? {
                 let trash = self.inputs.discard(input, state);
-                delete(
-                    Vec::from_iter(trash),
-                    input.bytes > BACKGROUND_REMOVAL_BYTES,
-                );
+                delete(Vec::from_iter(trash), Deletion::for_size(input.bytes));
                 return Ok(false);
             }
             state.verified_at = Some(now);
@@ -786,8 +782,24 @@ impl CheckRecord {
     }
 }
 
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Deletion {
+    Blocking,
+    InBackground,
+}
+
+impl Deletion {
+    fn for_size(bytes: u64) -> Deletion {
+        if bytes > BACKGROUND_REMOVAL_BYTES {
+            Deletion::InBackground
+        } else {
+            Deletion::Blocking
+        }
+    }
+}
+
 /// Deletes discarded inputs. Whatever remains is deleted by the next daemon.
-fn delete(paths: Vec<PathBuf>, in_background: bool) {
+fn delete(paths: Vec<PathBuf>, deletion: Deletion) {
     if paths.is_empty() {
         return;
     }
@@ -801,7 +813,7 @@ fn delete(paths: Vec<PathBuf>, in_background: bool) {
         }
     };
 
-    if in_background {
+    if deletion == Deletion::InBackground {
         drop(
             std::thread::Builder::new()
                 .name("inputs".to_owned())

@@ -1,7 +1,8 @@
-//! Spare inputs: the large shared inputs of the last local run, which the next one takes over.
+//! Keeps the large unpacked inputs of the last local run, so that the next run can reuse them.
 //!
 //! Each local run has a worker of its own, which would otherwise unpack a data set again after a
-//! change to one file. Spares only save work, so errors in handling them are ignored.
+//! change to one file. Instead, `shared_inputs` takes such a *spare*, and writes only the files
+//! that differ. Spares only save work, so errors in handling them are ignored.
 
 use std::fs;
 use std::path::{Path, PathBuf};

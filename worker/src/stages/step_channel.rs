@@ -1,11 +1,15 @@
-//! The connection on which a running step adds work to its run (decision 0158).
+//! The connection on which a running step calls other tasks or yields items (decision 0158).
 //!
-//! The process writes one request on each line, and reads frames with the leader's answers. It keeps
-//! its requests until the leader has accepted them, and says where it stands whenever it connects.
-//! So a daemon that adopts the process needs no record of what its predecessor has seen.
+//! The step's process writes one numbered request on each line. The channel forwards them to the
+//! leader of the cluster, and writes back the leader's answers, which contain numbered
+//! *deliveries*: the results of calls.
+//!
+//! The process keeps its requests until the leader has accepted them, and sends its position in
+//! both sequences whenever it connects. So a restarted daemon needs no record of what its
+//! predecessor has seen.
 //!
 //! One thread serves each direction. Both are bounded: requests are not read while too many are
-//! unaccepted, and the leader is asked for news only when the last answer has been written.
+//! unaccepted, and the leader is queried only when the last answer has been written.
 //!
 //! `sdk/python/src/dagmar/runtime/step_channel.py` is the other side.
 
@@ -44,7 +48,7 @@ const RECONNECT_DELAY: Duration = Duration::from_millis(100);
 /// Passes a message to the state machine that talks to the leader. It does not block.
 pub type AgentLink = Arc<dyn Fn(AgentInput) + Send + Sync>;
 
-/// Where a process stands when it connects.
+/// The point from which a process continues when it connects.
 #[derive(Clone, Copy, Deserialize)]
 pub struct ChannelPosition {
     /// The number of the first request that it will write.
@@ -85,6 +89,7 @@ struct ChannelState {
 }
 
 struct ForwardedRequests {
+    /// The number after that of the last request in the batch.
     end: u64,
     bytes: usize,
 }
@@ -178,6 +183,7 @@ impl StepChannel {
         }
     }
 
+    /// Makes this the current connection, and disconnects the previous one.
     fn attach(&self, connection: &Arc<Connection>) -> Result<(), ChannelError> {
         let mut state = lock(&self.state);
         if state.is_closed {

@@ -1,7 +1,9 @@
-//! Stores the arguments of calls and the items of streams, while the step that made them runs.
+//! Stores the values that a running step passes to a call, or yields as items.
 //!
-//! The step has to do this before it sends a value to the leader, because the log holds only
-//! references. An upload pins its blobs until the run ends (decision 0127).
+//! The step asks for this on the data socket before it sends a value to the leader, because the
+//! replicated log holds only references to files and large values. Until then, each file or object
+//! in the value is represented by a [`Marker`]. An upload protects its blobs from garbage
+//! collection until the run ends (decision 0127).
 
 use std::cell::RefCell;
 use std::path::{Path, PathBuf};
@@ -18,7 +20,7 @@ use dagmar_storage::BlobSource;
 use super::attempts::Attempt;
 use super::catalog_put::{OutputWriter, PutSource};
 use super::large_values::too_large;
-use super::returned_data::Returner;
+use super::returned_data::ReturnedDataWriter;
 use super::shared_inputs::InputGuard;
 use super::step_channel::StepChannel;
 use super::workspaces::Workspaces;
@@ -49,7 +51,7 @@ impl Workspaces {
             }
         }
 
-        let returner = Returner {
+        let data_writer = ReturnedDataWriter {
             workspaces: self,
             fence: attempt.start.fence,
             task: &attempt.start.task,
@@ -71,7 +73,7 @@ impl Workspaces {
             stored_paths: RefCell::default(),
         };
         let mut writer = OutputWriter::new(self.store()?);
-        let stored = returner.store_markers(&mut writer, name, value)?;
+        let stored = data_writer.store_markers(&mut writer, name, value)?;
         self.commit_and_send(attempt, writer)?;
         Ok(stored)
     }
@@ -106,7 +108,8 @@ impl Workspaces {
         Ok(large_value::reference(digest, text.len()))
     }
 
-    /// Does not wait for an outage to end. The step asks again, which holds no thread here.
+    /// Commits the blobs, and uploads them on a cluster. This fails during an outage of the store.
+    /// The step then asks again, so that no thread has to wait here.
     fn commit_and_send(&self, attempt: &Attempt, writer: OutputWriter<'_>) -> Result<(), Error> {
         let blobs = writer.commit()?;
         if let Some(remote) = &self.remote

@@ -41,7 +41,7 @@ use super::fetching::{Fetches, StorageSettings};
 use super::matches::Matches;
 use super::outages::{StoreWaits, is_outage};
 use super::project_copy::ProjectCopy;
-use super::returned_data::Returner;
+use super::returned_data::ReturnedDataWriter;
 use super::shared_inputs::{InputGuard, SharedInputs};
 use super::spare_copies::SpareCopies;
 use super::{
@@ -239,7 +239,7 @@ impl Workspaces {
         self.directory.join(fence.to_string())
     }
 
-    /// All workspaces that are there.
+    /// The paths of all entries in the workspaces directory, including spare copies.
     pub fn list(&self) -> Vec<PathBuf> {
         let entries = fs::read_dir(&self.directory)
             .into_iter()
@@ -321,7 +321,8 @@ impl Workspaces {
                 .with_detail("each step runs in a copy of the project and cannot leave it"));
         }
 
-        // Hundreds of such trials run at once, and none needs a copy of its own. `path` stays unused.
+        // Hundreds of trials may share this directory, and none needs a copy of the project. `path`
+        // stays unused.
         if let Some(directory) = self.shared_directory(start) {
             self.get_inputs(start, &directory)?;
             let secrets = self.secret_caches.for_trial(start);
@@ -582,7 +583,7 @@ impl Workspaces {
         }
 
         let allowed = self.returnable_dirs(attempt, ended, sources);
-        let returner = Returner {
+        let returner = ReturnedDataWriter {
             workspaces: self,
             fence: outcome.fence,
             task,

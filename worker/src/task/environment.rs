@@ -97,7 +97,7 @@ pub struct Environments {
     latest: Option<ScopeKey>,
     read_large_value: large_value::LargeValueReader,
     input_paths: Option<InputPaths>,
-    /// Whether tracing is configured, in which case steps are given their parent span.
+    /// Whether OpenTelemetry is configured, in which case steps are given their parent span.
     is_traced: bool,
     is_on_cluster: bool,
     thread_counts: ThreadCounts,
@@ -396,10 +396,18 @@ impl Environments {
         [startup.as_os_str().as_bytes(), rest].join(&b':')
     }
 
-    /// With our plugin for MLflow's client.
-    fn tracked_python_path(&self, entries: &Variables) -> Vec<u8> {
-        let rest = entries.get(PYTHON_PATH).unwrap_or(&self.python_path);
-        with_library(rest, &self.library.join(TRACKING_DIR))
+    /// Makes our plugin for MLflow's client importable, even if `pass_env` replaces `PYTHONPATH`.
+    fn add_mlflow_plugin(&self, entries: &mut Variables, passed: &mut Variables) {
+        let plugin = self.library.join(TRACKING_DIR);
+        entries.set(tracker_variables::PLUGIN_DIR, plugin.as_os_str().as_bytes());
+
+        let search_path = entries.get(PYTHON_PATH).unwrap_or(&self.python_path);
+        let search_path = with_library(search_path, &plugin);
+        entries.set(PYTHON_PATH, &search_path);
+        if let Some(passed_path) = passed.get(PYTHON_PATH) {
+            let passed_path = with_library(passed_path, &plugin);
+            passed.set(PYTHON_PATH, &passed_path);
+        }
     }
 
     /// Records the end of a trial that was prepared with `key`.
@@ -470,30 +478,21 @@ impl Environments {
             entries.set(PYTHON_PATH, &self.traced_python_path(&entries));
         }
         if !start.name.tracker_variables.is_empty() {
-            let plugin = self.library.join(TRACKING_DIR);
-            entries.set(tracker_variables::PLUGIN_DIR, plugin.as_os_str().as_bytes());
-            entries.set(PYTHON_PATH, &self.tracked_python_path(&entries));
-            if passed.get(PYTHON_PATH).is_some() {
-                passed.set(PYTHON_PATH, &self.tracked_python_path(&passed));
-            }
+            self.add_mlflow_plugin(&mut entries, &mut passed);
         }
 
+        // Dagmar's own variables come last, and so replace a parameter with the same name.
         let (file, file_stamp) =
             self.write_parameters(start, ParameterFile::Parameters, &values)?;
-        // Ours come last, and so replace a parameter with the same name.
         entries.set("DAGMAR_PARAMETERS", file.as_os_str().as_bytes());
         if let Some(map_environment) = map.and_then(|key| self.by_key.get(&key)) {
             entries.set("DAGMAR_LISTS", map_environment.file.as_os_str().as_bytes());
         }
-
         if let Some(preceding) = &start.preceding_steps {
-            let failures = failures_path(&file);
-            create_shared(&failures)?.write_all(preceding.failures.as_bytes())?;
-            entries.set("DAGMAR_STATE", preceding.state.as_bytes());
-            entries.set("DAGMAR_FAILURES", failures.as_os_str().as_bytes());
+            add_preceding_results(preceding, &file, &mut entries)?;
         }
-
         add_run_variables(start, self.is_on_cluster, &mut entries);
+
         let id = self.define(parent.id, &entries, batch);
         if let Some(map_environment) = map.and_then(|key| self.by_key.get_mut(&key)) {
             map_environment.references += 1;
@@ -1040,6 +1039,19 @@ impl ParameterFile {
 /// The file of `$DAGMAR_FAILURES`, beside that of `$DAGMAR_PARAMETERS`.
 fn failures_path(file: &Path) -> PathBuf {
     file.with_extension("failures.json")
+}
+
+/// Tells a handler or a finalizer how the steps before it have ended.
+fn add_preceding_results(
+    preceding: &PrecedingResults,
+    parameters_file: &Path,
+    entries: &mut Variables,
+) -> io::Result<()> {
+    let failures = failures_path(parameters_file);
+    create_shared(&failures)?.write_all(preceding.failures.as_bytes())?;
+    entries.set("DAGMAR_STATE", preceding.state.as_bytes());
+    entries.set("DAGMAR_FAILURES", failures.as_os_str().as_bytes());
+    Ok(())
 }
 
 /// Adds the names of the run, and the items of the maps around the step.

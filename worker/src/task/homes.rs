@@ -1,4 +1,7 @@
 //! A `HOME` and a `TMPDIR` for each run, so that no run finds the files or settings of another.
+//!
+//! A worker that keeps namespaces apart has one [`RunHomes`] for each of them. Each step acquires
+//! the home of its run, and homes that no step has used for a while are removed.
 
 use std::collections::HashMap;
 use std::fs::{self, DirBuilder};

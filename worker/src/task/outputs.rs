@@ -1,7 +1,10 @@
-//! The outputs of a task: lines of `$DAGMAR_OUTPUT`, then exported variables.
+//! Reads the values that a task has produced, after its process has exited.
 //!
-//! Python steps write lines that keep their types: `MARK way name=JSON`. The way is `return`,
-//! `set` or `variable`; a variable's JSON is its text.
+//! A task writes lines `name=value` to the file `$DAGMAR_OUTPUT`, and a shell script can also
+//! export variables. The task controls these files, so their type and size are checked.
+//!
+//! Python steps write *typed lines*, which start with [`MARK`] and continue with `SOURCE
+//! name=JSON`. `SOURCE` is `return`, `set` or `variable`; the JSON of a variable is its text.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -451,13 +454,13 @@ fn parse_record(line: &str) -> Result<Option<OutputValue>, MalformedRecord> {
 
 /// Parses a typed line after its mark.
 fn parse_typed<'a>(line: &'a str, kinds: &ParameterKinds) -> Option<(&'a str, Precedence, Value)> {
-    let (way, rest) = line.split_once(' ')?;
+    let (source, rest) = line.split_once(' ')?;
     let (name, json) = rest.split_once('=')?;
     if !parameter::is_name(name) {
         return None;
     }
     let value = Value::parse(json).ok()?;
-    match way {
+    match source {
         "return" => Some((name, Precedence::Returned, value)),
         "set" => Some((name, Precedence::Set, value)),
         "variable" => Some((

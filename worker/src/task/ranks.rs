@@ -1,5 +1,8 @@
-//! What the processes of a step with `nodes`, its *ranks*, need to find each other: an address of
-//! rank 0, and the variables that PyTorch reads.
+//! Lets the processes of a distributed step (one with `nodes`) find each other.
+//!
+//! Each process is a *rank*. The worker of rank 0 reserves a port with
+//! [`HostAddress::reserve_port`]. Every rank then gets that address in the environment variables
+//! that PyTorch reads.
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener, ToSocketAddrs, UdpSocket};
@@ -104,16 +107,14 @@ impl HostAddress {
             HostAddress::Fixed(address) => return *address,
             HostAddress::Towards(coordinators) => coordinators,
         };
+        let peers = coordinators.iter().flat_map(|host| {
+            let resolved = (host.as_str(), ANY_REMOTE_HOST.port()).to_socket_addrs();
+            resolved.unwrap_or_default()
+        });
+
         // A worker on the host of its coordinator may have joined over loopback, which is of no use
         // to other hosts. It takes the address of its default route instead, if it has one.
-        coordinators
-            .iter()
-            .filter_map(|host| {
-                (host.as_str(), ANY_REMOTE_HOST.port())
-                    .to_socket_addrs()
-                    .ok()
-            })
-            .flatten()
+        peers
             .chain([ANY_REMOTE_HOST])
             .filter_map(|peer| source_address(peer).ok())
             .find(|address| !address.is_loopback())

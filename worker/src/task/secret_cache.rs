@@ -1,5 +1,8 @@
-//! A cache of secrets from commands and services. They are fetched before a trial starts and stay
-//! in memory for later trials.
+//! An in-memory cache of secrets that come from commands and services.
+//!
+//! Fetching runs an external program, which is too slow to repeat for each short trial.
+//! `Workspaces::prepare` fetches what is missing or expired before a trial starts, and
+//! [`SecretCache::find`] later reads the result without waiting for any program.
 
 use std::collections::{BTreeMap, HashMap};
 use std::ffi::OsString;

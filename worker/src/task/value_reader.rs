@@ -108,13 +108,13 @@ impl<'a> ValueReader<'a> {
         visit: &mut dyn FnMut(&str) -> bool,
     ) -> Result<bool, Error> {
         for part in large_value::parts(value) {
-            let goes_on = match part {
+            let should_continue = match part {
                 Part::Inline(text) => visit(text),
                 Part::Stored(digest) => {
                     self.with_text(digest, |text| visit(convert(text).raw_json()))?
                 }
             };
-            if !goes_on {
+            if !should_continue {
                 return Ok(false);
             }
         }

@@ -123,32 +123,7 @@ impl Leftovers {
                 ));
             }
 
-            match record {
-                Record::Opened { boot, mark } => {
-                    leftovers.has_records = true;
-                    leftovers.mark = (boot == boot_id_now).then_some(SupervisorMark(mark));
-                }
-                Record::Requested { fence, trial } => {
-                    leftovers.open.insert(
-                        fence,
-                        OpenTrial {
-                            trial,
-                            ..OpenTrial::default()
-                        },
-                    );
-                }
-                Record::Started(process) => {
-                    leftovers.open.entry(process.fence).or_default().process = Some(process);
-                }
-                Record::Finished(outcome) => {
-                    let trial = leftovers.open.entry(outcome.fence).or_default();
-                    trial.process = None;
-                    trial.outcome = Some(outcome);
-                }
-                Record::Acknowledged { fence } => {
-                    leftovers.open.remove(&fence);
-                }
-            }
+            leftovers.apply(record, boot_id_now);
         }
 
         if !leftovers.is_from_this_boot() {
@@ -164,6 +139,35 @@ impl Leftovers {
             intact_length,
             damage,
         })
+    }
+
+    fn apply(&mut self, record: Record, boot_id_now: &str) {
+        match record {
+            Record::Opened { boot, mark } => {
+                self.has_records = true;
+                self.mark = (boot == boot_id_now).then_some(SupervisorMark(mark));
+            }
+            Record::Requested { fence, trial } => {
+                self.open.insert(
+                    fence,
+                    OpenTrial {
+                        trial,
+                        ..OpenTrial::default()
+                    },
+                );
+            }
+            Record::Started(process) => {
+                self.open.entry(process.fence).or_default().process = Some(process);
+            }
+            Record::Finished(outcome) => {
+                let trial = self.open.entry(outcome.fence).or_default();
+                trial.process = None;
+                trial.outcome = Some(outcome);
+            }
+            Record::Acknowledged { fence } => {
+                self.open.remove(&fence);
+            }
+        }
     }
 
     /// The mark of the earlier supervisor, if its processes may still run.

@@ -82,7 +82,7 @@ fn write_text(text: &str, out: &mut Vec<u8>) {
     out.extend_from_slice(text.as_bytes());
 }
 
-/// Returns None if the bytes are no outcome.
+/// Returns None if the bytes are malformed.
 pub(super) fn decode(bytes: &[u8]) -> Option<Outcome> {
     let mut fields = Fields(bytes);
     let fence = Fence(u64::from_le_bytes(fields.take()?));

@@ -1,5 +1,8 @@
-//! The watermark: how many bytes of the records are durable. Damage to them is corruption, and may
-//! hide the start of a trial that must not run twice. Later bytes can be lost in a power failure.
+//! The watermark: a file beside the trial records that says how many of their bytes were fsynced.
+//!
+//! `Leftovers::read` uses it to judge a damaged records file. Damage within those bytes is
+//! corruption, and may hide the start of a trial that must not run twice. Damage beyond them is
+//! expected after a power failure.
 
 use std::ffi::OsString;
 use std::fs::{self, File};

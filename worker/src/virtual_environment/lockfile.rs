@@ -1,4 +1,7 @@
-//! The lockfiles in TOML: `uv.lock` and `pylock.toml`.
+//! Reads the Python lockfiles `uv.lock` and `pylock.toml`.
+//!
+//! uv installs from them. The worker only needs their text and the packages that come from local
+//! paths, because both decide when a virtual environment has to be rebuilt.
 
 use std::io;
 use std::path::{Component, Path, PathBuf};
@@ -16,6 +19,12 @@ pub enum LockFormat {
     Uv,
     /// PEP 751.
     Pylock,
+}
+
+struct PackageLocation<'a> {
+    path: &'a str,
+    /// Whether the package is imported from `path` instead of being copied into the environment.
+    is_editable: bool,
 }
 
 impl LockFormat {
@@ -59,44 +68,47 @@ impl LockFormat {
             .and_then(Value::as_array)
             .into_iter()
             .flatten();
-        let local = packages.filter_map(|package| {
-            let (path, is_editable) = self.location(package)?;
-            let path = without_dots(&directory.join(path));
+
+        let mut local = Vec::new();
+        for location in packages.filter_map(|package| self.location(package)) {
+            let path = without_dots(&directory.join(location.path));
+            // Skip a missing package. If it is needed, the installer reports the error.
+            if !path.exists() {
+                continue;
+            }
             let link = match path.strip_prefix(project) {
-                _ if !is_editable => None,
+                _ if !location.is_editable => None,
                 Ok(relative) => Some(PackageLink::Relative(relative.to_owned())),
                 Err(_) => Some(PackageLink::Absolute),
             };
-            // Skip a missing package. If it is needed, the installer reports the error.
-            path.exists().then_some(LocalPackage { path, link })
-        });
-        local.collect()
+            local.push(LocalPackage { path, link });
+        }
+        local
     }
 
-    /// The path of a package, and whether it is editable: imported from there instead of copied.
-    fn location(self, package: &Value) -> Option<(&str, bool)> {
+    /// Returns None for a package that does not come from a local path.
+    fn location(self, package: &Value) -> Option<PackageLocation<'_>> {
         match self {
             LockFormat::Uv => {
                 let source = package.get("source")?;
-                let kinds = [
-                    ("editable", true),
-                    ("virtual", true),
-                    ("directory", false),
-                    ("path", false),
-                ];
-                kinds
+                ["editable", "virtual", "directory", "path"]
                     .into_iter()
-                    .find_map(|(key, is_editable)| Some((source.get(key)?.as_str()?, is_editable)))
+                    .find_map(|key| {
+                        Some(PackageLocation {
+                            path: source.get(key)?.as_str()?,
+                            is_editable: matches!(key, "editable" | "virtual"),
+                        })
+                    })
             }
             LockFormat::Pylock => {
                 let source = package
                     .get("directory")
                     .or_else(|| package.get("archive"))?;
                 let is_editable = source.get("editable").and_then(Value::as_bool);
-                Some((
-                    source.get("path")?.as_str()?,
-                    is_editable.unwrap_or_default(),
-                ))
+                Some(PackageLocation {
+                    path: source.get("path")?.as_str()?,
+                    is_editable: is_editable.unwrap_or_default(),
+                })
             }
         }
     }

@@ -1,4 +1,7 @@
-//! The environments of processes. Many tasks share one, under an id.
+//! Stores the environment variables with which the supervisor starts processes.
+//!
+//! The daemon defines an environment once, under an id, and each spawn request carries only its
+//! changes to it.
 //!
 //! The kernel accepts a name twice, and then a shell takes the last value and libc the first. So a
 //! process can only be started with an [`Environment`], which cannot hold a name twice.

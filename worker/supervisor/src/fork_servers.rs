@@ -509,7 +509,7 @@ pub fn socket_pair() -> Result<(OwnedFd, OwnedFd), Errno> {
     )
 }
 
-/// A process that does not answer, such as one that was stopped by a signal, must not stop us.
+/// Keeps an unresponsive peer, such as one stopped by a signal, from blocking the supervisor.
 fn set_timeouts(socket: &OwnedFd) -> Result<(), Errno> {
     let limit = Some(Duration::from_micros(FORK_SERVER_TIMEOUT_US));
     set_socket_timeout(socket, Timeout::Recv, limit)?;

@@ -2,6 +2,8 @@
 //!
 //! It has its own output and time limit. It cannot be signalled, so to stop it, `shared_processes`
 //! asks the process to cancel it, and kills the process if that does not help.
+//!
+//! Times are in microseconds since boot.
 
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
@@ -16,12 +18,12 @@ pub struct Item {
     pub time_limit: TimeLimit,
     /// `Natural` until the item is asked to stop.
     pub cause: ExitCause,
-    /// When its process is killed, once it was asked to stop.
+    /// When to kill the process if the item is still running. This is set by [`Item::stop`].
     pub kill_at: Option<u64>,
     /// Whether another item has run out of time while it blocked their event loop. If this one
     /// times out too, that is not its own fault.
     pub was_blocked: bool,
-    /// Its slot in a local pool.
+    /// Holds the item's slot in a pool of a local run, until the item is dropped.
     _lock: Option<Arc<OwnedFd>>,
 }
 
@@ -43,7 +45,7 @@ impl Item {
         }
     }
 
-    /// When its timer must expire.
+    /// Returns the next deadline: the time limit, or the end of the grace period after a stop.
     pub fn due(&self) -> Option<u64> {
         if self.cause == ExitCause::Natural {
             self.time_limit.expires_at()
@@ -52,7 +54,8 @@ impl Item {
         }
     }
 
-    /// Notes a request to stop. The earliest deadline counts, and the first cause except for a kill.
+    /// Records a request to stop. After several requests, the earliest deadline applies. The first
+    /// cause is kept, unless a later request is a kill.
     pub fn stop(&mut self, cause: ExitCause, kill_at: u64) {
         if self.cause == ExitCause::Natural || cause == ExitCause::Killed {
             self.cause = cause;

@@ -62,6 +62,7 @@ impl Lock {
         })
     }
 
+    /// Returns a handle that keeps the lock held after its task has ended.
     pub fn keep(&mut self) -> KeptLock {
         let kept = KeptLock::default();
         self.keeper = Arc::downgrade(&kept);

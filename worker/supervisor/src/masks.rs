@@ -16,6 +16,7 @@ use automaton::{Automaton, State};
 
 use crate::limits::MASKED_FORMS_BYTES_MAX;
 use crate::packed::PackedView;
+use crate::protocol::Stream;
 
 /// The replacement for a secret.
 pub const MASK: &[u8] = b"***";
@@ -105,18 +106,18 @@ impl Masks {
         }))
     }
 
-    /// Returns the next output of a stream without secrets. What may be the beginning of one is
-    /// held back until more is known. `stream` is 0 for stdout and 1 for stderr.
-    pub fn mask_chunk(&mut self, stream: usize, bytes: &[u8]) -> Vec<u8> {
+    /// Returns the next output of a stream without secrets. Bytes that may be the beginning of one
+    /// are held back until more is known.
+    pub fn mask_chunk(&mut self, stream: Stream, bytes: &[u8]) -> Vec<u8> {
         let mut masked = Vec::with_capacity(bytes.len());
-        self.streams[stream].push(&self.automaton, bytes, &mut masked);
+        self.streams[stream as usize].push(&self.automaton, bytes, &mut masked);
         masked
     }
 
     /// Returns the bytes of a stream that were held back, at its end.
-    pub fn finish(&mut self, stream: usize) -> Vec<u8> {
+    pub fn finish(&mut self, stream: Stream) -> Vec<u8> {
         let mut masked = Vec::new();
-        std::mem::take(&mut self.streams[stream]).finish(&mut masked);
+        std::mem::take(&mut self.streams[stream as usize]).finish(&mut masked);
         masked
     }
 
@@ -270,10 +271,10 @@ mod tests {
             for second in first..text.len() {
                 let mut masks = masks(secrets);
                 let bytes = text.as_bytes();
-                let mut actual = masks.mask_chunk(1, &bytes[..first]);
-                actual.extend(masks.mask_chunk(1, &bytes[first..second]));
-                actual.extend(masks.mask_chunk(1, &bytes[second..]));
-                actual.extend(masks.finish(1));
+                let mut actual = masks.mask_chunk(Stream::Stderr, &bytes[..first]);
+                actual.extend(masks.mask_chunk(Stream::Stderr, &bytes[first..second]));
+                actual.extend(masks.mask_chunk(Stream::Stderr, &bytes[second..]));
+                actual.extend(masks.finish(Stream::Stderr));
                 assert_eq!(
                     String::from_utf8_lossy(&actual),
                     expected,
@@ -318,7 +319,10 @@ mod tests {
 
     #[test]
     fn a_complete_secret_is_not_held_back() {
-        assert_eq!(masks(&["hunter22"]).mask_chunk(0, b"a hunter22"), b"a ***");
+        assert_eq!(
+            masks(&["hunter22"]).mask_chunk(Stream::Stdout, b"a hunter22"),
+            b"a ***"
+        );
     }
 
     /// A search that starts anew at each byte, or for each form, would not end.

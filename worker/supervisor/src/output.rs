@@ -1,4 +1,7 @@
-//! The output of one task: all of it while it is short, else its head and its tail.
+//! Reads the stdout and stderr of one task, and turns them into events for the worker daemon.
+//!
+//! [`TaskOutput`] masks secrets and limits the size of the log: of a long output, it keeps the
+//! start and the end, and only counts the bytes in between.
 
 use std::collections::VecDeque;
 use std::os::fd::OwnedFd;
@@ -136,7 +139,7 @@ impl TaskOutput {
         match &mut self.masks {
             None => self.push_masked(stream, bytes, send),
             Some(masks) => {
-                let masked = masks.mask_chunk(stream as usize, bytes);
+                let masked = masks.mask_chunk(stream, bytes);
                 if !masked.is_empty() {
                     self.push_masked(stream, &masked, send);
                 }
@@ -193,7 +196,7 @@ impl TaskOutput {
     pub fn finish(&mut self, mut send: impl FnMut(&Event<'_>)) {
         if let Some(mut masks) = self.masks.take() {
             for stream in [Stream::Stdout, Stream::Stderr] {
-                let pending = masks.finish(stream as usize);
+                let pending = masks.finish(stream);
                 if !pending.is_empty() {
                     self.push_masked(stream, &pending, &mut send);
                 }

@@ -1,8 +1,11 @@
-//! Spaces out the starts of the tasks whose pool has a rate.
+//! Enforces the rate limit of a pool, by spacing out the starts of its tasks.
 //!
-//! This happens here, just before the start, because tasks can pile up at any earlier point. The
-//! tasks of a pool stand in a line, and the first one waits for its *turn*. No turn is booked in
-//! advance, so a task that is cancelled meanwhile uses none.
+//! A pool is a named limit that steps share, for example to protect an external API. The rate is
+//! enforced just before the start, because tasks can pile up at any earlier point.
+//!
+//! The thread that starts a task blocks in [`Pacer::await_turn`]. The threads of a pool form a
+//! queue, and the first one sleeps until the next start is allowed: its *turn*. Turns are not
+//! reserved in advance, so a task that is cancelled meanwhile uses none.
 
 use std::collections::{HashMap, VecDeque};
 use std::path::{Path, PathBuf};
@@ -41,7 +44,8 @@ enum PoolKey {
 #[derive(Default)]
 pub(crate) struct Pacer {
     /// The threads that wait for a turn in each pool, in the order of their arrival.
-    lines: Mutex<HashMap<PoolKey, VecDeque<Thread>>>,
+    queues: Mutex<HashMap<PoolKey, VecDeque<Thread>>>,
+    /// The time of the last start in each pool of a cluster, by pool number.
     last_starts_us: Mutex<HashMap<u64, u64>>,
 }
 
@@ -81,23 +85,23 @@ impl Pacer {
             Pace::Spacing { pool, .. } => PoolKey::Number(*pool),
             Pace::Directory(directory) => PoolKey::Directory(directory.clone()),
         };
-        lock(&self.lines)
+        lock(&self.queues)
             .entry(key.clone())
             .or_default()
             .push_back(thread::current());
-        let result = self.wait_in_line(&key, pace, is_wanted);
-        self.leave_line(&key);
+        let result = self.wait_in_queue(&key, pace, is_wanted);
+        self.leave_queue(&key);
         result
     }
 
-    fn wait_in_line(
+    fn wait_in_queue(
         &self,
         key: &PoolKey,
         pace: &Pace,
         is_wanted: impl Fn() -> bool,
     ) -> Result<(), Errno> {
         while is_wanted() {
-            let first = lock(&self.lines)
+            let first = lock(&self.queues)
                 .get(key)
                 .and_then(VecDeque::front)
                 .map(Thread::id);
@@ -115,17 +119,17 @@ impl Pacer {
         Ok(())
     }
 
-    fn leave_line(&self, key: &PoolKey) {
-        let mut lines = lock(&self.lines);
-        let Some(line) = lines.get_mut(key) else {
+    fn leave_queue(&self, key: &PoolKey) {
+        let mut queues = lock(&self.queues);
+        let Some(queue) = queues.get_mut(key) else {
             return;
         };
         let own_id = thread::current().id();
-        line.retain(|waiter| waiter.id() != own_id);
-        if let Some(first) = line.front() {
+        queue.retain(|waiter| waiter.id() != own_id);
+        if let Some(first) = queue.front() {
             first.unpark();
         } else {
-            lines.remove(key);
+            queues.remove(key);
         }
     }
 

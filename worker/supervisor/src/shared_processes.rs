@@ -1,13 +1,16 @@
-//! Shared processes: resident processes that run many tasks at once, for `concurrency` (decision
-//! 0163). Such a task is an *item*.
+//! Runs many tasks at once in one process, for steps with `concurrency` (decision 0163).
 //!
-//! The daemon gives each shared process a process set of its own. The first item of the set waits
-//! for CPUs and starts the process, like any task. The others are *held* until it has loaded. Only
-//! then do they take their slots and turns in a pool, so that a slow import causes no burst.
+//! A *resident* process is a Python process that stays alive between tasks. It is *shared* if it
+//! runs several tasks concurrently, and each of those is an *item*. This file starts items and
+//! collects their output, and `stopping` ends them.
 //!
-//! In the task table, the process has an idle entry, and each item has an entry without a process.
-//! The process occupies its CPUs while it has an item. This file starts items and collects their
-//! output, and `stopping` ends them.
+//! The daemon gives the items that belong in one process the same *process set* id. The first item
+//! of the set waits for CPUs and starts the process, like any task. The others are *held* until it
+//! has loaded. Only then do they queue for their pool, so that a slow import causes no burst.
+//!
+//! A *slot* is an index into the task table, and a *fence* is the id by which the daemon knows a
+//! task. In the table, the process has an idle entry, and each item has an entry without a process.
+//! The process occupies its CPUs while it has an item.
 
 mod messages;
 mod stopping;
@@ -54,7 +57,8 @@ struct SharedProcess {
     inbox: Inbox,
     /// None if it could not be created, in which case the process was killed.
     probe: Option<LoopProbe>,
-    /// Masks its pipes. The masks of an item would miss a secret of which it gets only a part.
+    /// Masks secrets in the output of the process. The masks of an item would miss a secret that is
+    /// split between the logs of two items.
     masks: Option<Masks>,
 }
 
@@ -267,6 +271,7 @@ impl Supervisor {
             .push_lazily(&Event::Started(started), now + LAZY_FLUSH_US);
     }
 
+    /// Handles the messages that have arrived on the socket of a shared process.
     pub(crate) fn receive_from_shared(&mut self, process_slot: u32, now: u64) {
         let messages = self.read_messages(process_slot).unwrap_or_default();
         if messages
@@ -338,9 +343,9 @@ impl Supervisor {
         if let Some(shared) = self.shared_process(process_slot)
             && let Some(masks) = &mut shared.masks
         {
-            bytes = masks.mask_chunk(stream as usize, &bytes);
+            bytes = masks.mask_chunk(stream, &bytes);
             if state == PipeState::Closed {
-                bytes.extend(masks.finish(stream as usize));
+                bytes.extend(masks.finish(stream));
             }
         }
         if !bytes.is_empty()
@@ -373,7 +378,7 @@ impl Supervisor {
         }
     }
 
-    /// `slot` is that of the process itself, or of any of its items.
+    /// Finds a shared process by its own slot, or by the slot of any of its items.
     fn shared_process(&mut self, slot: u32) -> Option<&mut SharedProcess> {
         self.shared_sets
             .set_of(self.tasks.get(slot)?)?

@@ -1,4 +1,7 @@
 //! Shutdown of the supervisor: kills every process that it started, and all their descendants.
+//!
+//! When its loop ends, `Supervisor::run` calls [`cancel_queued`], [`dismiss_residents`] and
+//! [`kill_everything`], in that order.
 
 use std::time::Duration;
 

@@ -167,6 +167,7 @@ impl SpawnContext {
             self.warn_about_cold_start(job, &stderr_writer);
         }
 
+        // Try to fork from a warm interpreter, and fall back to executing the program.
         let wall_us = clock::wall_us();
         let boot_us = clock::boot_us();
         let fork = server.and_then(|server| {

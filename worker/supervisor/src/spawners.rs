@@ -1,5 +1,11 @@
-//! The spawn threads: each takes the next job whose CPUs are free, starts it, and waits briefly for
-//! its exit, so that a short task is followed by the next one at once.
+//! The threads that start the processes of tasks, so that the event loop need not wait for that.
+//!
+//! The event loop pushes a [`Job`] for each task. A thread takes the next job whose CPUs are free,
+//! starts it, and waits briefly for its exit, so that a short task is followed by the next one at
+//! once. The loop collects the results with [`Spawners::take_finished`].
+//!
+//! A job that needs the lock of a pool, or has to keep to its rate, first waits on a thread of its
+//! own. A job's *slot* is the index of its task in the loop's table.
 
 use std::collections::VecDeque;
 use std::io;

@@ -1,4 +1,9 @@
-//! When a running task is out of time.
+//! Computes when a running task exceeds its timeout.
+//!
+//! A *resident* process runs many tasks in turn. It first *loads*: it imports and constructs its
+//! function. That phase has a separate limit, and does not count against the task.
+//!
+//! All times are microseconds since boot.
 
 use crate::limits::RESIDENT_LOAD_LIMIT_MIN_US;
 use crate::protocol::ExitCause;
@@ -8,6 +13,7 @@ use crate::protocol::ExitCause;
 #[derive(Clone, Copy, Debug)]
 pub struct TimeLimit {
     limit_us: Option<u64>,
+    /// When the current phase began, moved forward by the length of each pause.
     since: u64,
     paused_at: Option<u64>,
     is_loading: bool,

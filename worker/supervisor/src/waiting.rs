@@ -1,12 +1,14 @@
-//! Tasks that wait for other tasks: a function for its calls, or a generator for its consumers.
+//! Releases the CPUs of a task while it waits for other tasks.
 //!
-//! Such a task gives up its CPUs, because the others may need them. It takes them back at once when
-//! it continues, even if that exceeds the capacity for a while.
+//! A function can wait for the tasks that it has called, and a generator for its consumers. Those
+//! may need its CPUs. The task takes them back at once when it continues, even if that exceeds the
+//! capacity for a while. CPUs are counted in thousandths (`millis`).
 
 use crate::event_loop::Supervisor;
 use crate::protocol::Wait;
 
 impl Supervisor {
+    /// Handles the daemon's notice that a task waits or, if `wait` is None, continues.
     pub(crate) fn set_waiting(&mut self, fence: u64, wait: Option<Wait>, now: u64) {
         if let Some(slot) = self.tasks.slot_of(fence)
             && let Some(task) = self.tasks.get_mut(slot)

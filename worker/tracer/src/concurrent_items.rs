@@ -1,7 +1,8 @@
-//! Completes the reports of items that run at the same time in one process (decision 0163).
+//! Attributes file changes to map items that run concurrently in one process (decision 0163).
 //!
-//! When an item ends, the recorder reports the changes to files so far, and forgets them. With
-//! `concurrency`, any running item may have made those changes. They are therefore kept here, and
+//! The tracer writes one report of file accesses for each item of a `map` step. When an item ends,
+//! the recorder reports the changes so far, and forgets them. With the `concurrency` option,
+//! however, any running item may have made those changes. They are therefore kept here, and
 //! repeated in the report of each item that was running at the time.
 
 use std::collections::{BTreeMap, HashMap};

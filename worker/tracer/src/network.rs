@@ -1,4 +1,5 @@
-//! Which connections leave a step. Its processes may talk to each other freely.
+//! Detects whether a traced step uses the network, which normally prevents caching its result.
+//! Connections between the step's own processes do not count.
 //!
 //! A client often starts before its server, as that of a Jupyter kernel does, and tries until the
 //! server is there. So a connection that was refused does not count if the step listens on that port

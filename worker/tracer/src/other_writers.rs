@@ -21,7 +21,7 @@ pub struct OtherWriters {
     /// The watch descriptor of each file, or None if it could not be watched.
     watches: HashMap<PathBuf, Option<i32>>,
     /// By watch descriptor: the step's opens for writing, minus the closes by any writer.
-    balances: HashMap<i32, i64>,
+    open_counts: HashMap<i32, i64>,
     has_lost_events: bool,
 }
 
@@ -50,7 +50,7 @@ impl OtherWriters {
         // This keeps a step that writes many files from overflowing the kernel's queue.
         self.read_events();
         if let Some(Some(watch)) = self.watches.get(path) {
-            *self.balances.entry(*watch).or_default() += 1;
+            *self.open_counts.entry(*watch).or_default() += 1;
         }
     }
 
@@ -59,12 +59,12 @@ impl OtherWriters {
         self.read_events();
         let mut unshared = HashSet::new();
         for (path, watch) in self.watches.drain() {
-            let balance = watch.and_then(|watch| self.balances.get(&watch));
-            if !self.has_lost_events && balance.is_some_and(|balance| *balance >= 0) {
+            let open_count = watch.and_then(|watch| self.open_counts.get(&watch));
+            if !self.has_lost_events && open_count.is_some_and(|open_count| *open_count >= 0) {
                 unshared.insert(path);
             }
         }
-        self.balances.clear();
+        self.open_counts.clear();
         self.has_lost_events = false;
         unshared
     }
@@ -78,7 +78,7 @@ impl OtherWriters {
         // each close has two different events, and none is merged.
         inotify::add_watch(inotify, path.parent()?, WatchFlags::CLOSE_WRITE).ok()?;
         let watch = inotify::add_watch(inotify, path, WatchFlags::CLOSE_WRITE).ok()?;
-        self.balances.entry(watch).or_default();
+        self.open_counts.entry(watch).or_default();
         Some(watch)
     }
 
@@ -89,9 +89,9 @@ impl OtherWriters {
         while let Ok(event) = reader.next() {
             self.has_lost_events |= event.events().contains(ReadFlags::QUEUE_OVERFLOW);
             if event.events().contains(ReadFlags::CLOSE_WRITE)
-                && let Some(balance) = self.balances.get_mut(&event.wd())
+                && let Some(open_count) = self.open_counts.get_mut(&event.wd())
             {
-                *balance -= 1;
+                *open_count -= 1;
             }
         }
     }

@@ -22,7 +22,8 @@ pub struct ChangedPath<'a> {
 }
 
 impl ChangedPath<'_> {
-    /// None if the step would have done the same whatever was at the path.
+    /// Returns the state that the path must have for the step's result to be reusable. Returns None
+    /// if the step would have done the same whatever was at the path.
     pub fn prior(&self) -> Option<Prior> {
         if self.access.before == Found::Absent {
             return self
@@ -35,10 +36,11 @@ impl ChangedPath<'_> {
         self.has_found_present().then_some(Prior::Present)
     }
 
+    /// For a path that did not exist: whether the step could have noticed that.
     fn has_found_absent(&self) -> bool {
         match self.left {
-            // This is a lock, a temporary file or a failed removal. Of a temporary tree, the root
-            // says it all.
+            // This is a lock, a temporary file or a failed removal. In a temporary tree, only the
+            // root needs a precondition.
             FileState::Absent => !self.parent().is_some_and(is_temporary),
             // `mkdir` would have failed otherwise.
             FileState::Directory => true,
@@ -48,6 +50,7 @@ impl ChangedPath<'_> {
         }
     }
 
+    /// For a path that existed: whether the step could have noticed that without looking it up.
     fn has_found_present(&self) -> bool {
         // The removal would have failed otherwise.
         let is_deleted = *self.left == FileState::Absent;
@@ -64,7 +67,8 @@ impl ChangedPath<'_> {
         self.access.is_read_back && below.any(|(_, access)| access.is_mutated())
     }
 
-    /// None if the step has not listed the directory of the path.
+    /// Whether the step saw the path when it listed its directory. None if there was no full
+    /// listing.
     fn was_in_listing(&self) -> Option<bool> {
         let (filter, names) = self.parent()?.listing.as_ref()?;
         let name = self.path.as_path().file_name()?;

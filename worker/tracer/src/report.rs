@@ -1,5 +1,8 @@
-//! What a tracer hands to its worker. Files are identified by their metadata: the worker hashes
-//! them, because it remembers the hashes of all steps.
+//! The report that the tracer process writes for its worker: each path that a step used, and how.
+//!
+//! `recorder` fills it in, and `observe` reads it after the step has ended. Files are identified by
+//! their *stamp* (inode, size and times). Hashing is mostly left to the worker, which caches hashes
+//! across steps.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -62,6 +65,7 @@ pub struct Access {
     pub module: Option<Digest>,
 }
 
+/// How much a step has learned about a path, in increasing order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
 pub enum Seen {
     Nothing,
@@ -69,6 +73,7 @@ pub enum Seen {
     Content,
 }
 
+/// The state of a path at one moment. A symbolic link is not followed.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub enum Found {
     Absent,

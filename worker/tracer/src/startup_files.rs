@@ -1,8 +1,9 @@
-//! Finds the files that the items of a resident process write, and that its startup may reset.
+//! Detects map items that cannot be cached because the startup of their process resets a file.
 //!
-//! Suppose that a constructor empties `results.csv`, and each item appends a row. If the first item
-//! were a cache hit, the process would start for the second one, and erase the restored row. So an
-//! item that changes such a file is not cached.
+//! A *resident* process runs its imports and its constructor once, and then many items of a map.
+//! Suppose that the constructor empties `results.csv`, and each item appends a row. If the first
+//! item were a cache hit, the process would start for the second one, and erase the restored row.
+//! So an item that changes such a file is not cached.
 
 use std::collections::{HashMap, HashSet};
 use std::ffi::OsString;
@@ -16,7 +17,7 @@ pub struct StartupFiles {
     reset: HashSet<PathBuf>,
     /// The paths that it has removed, with everything below them.
     removed: HashSet<PathBuf>,
-    /// Those of either kind that the current item has changed.
+    /// The reset or removed paths that the current item has changed.
     changed: HashSet<PathBuf>,
 }
 

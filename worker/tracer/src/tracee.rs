@@ -48,8 +48,9 @@ impl Tracee {
         unsafe { self.request(SEIZE, 0, options as usize) }
     }
 
-    /// Continues after a stop. `signal` is delivered unless it is 0.
-    pub fn resume(self, signal: c_int) {
+    /// Continues after a stop, and delivers `signal` to the thread if there is one.
+    pub fn resume(self, signal: Option<c_int>) {
+        let signal = signal.unwrap_or(0);
         // SAFETY: the request takes no pointer. It fails only if the thread has been killed.
         let _ = unsafe { self.request(libc::PTRACE_CONT as c_long, 0, signal as usize) };
     }

@@ -1,4 +1,8 @@
-//! The tracer's process: starts the command, and handles the stops of its threads.
+//! The ptrace loop: starts a step's command, and handles the stops of all its threads.
+//!
+//! A seccomp filter stops a thread at each system call that uses a path or a network address. The
+//! loop passes the stop to the [`Recorder`], and resumes the thread. When the command has ended,
+//! the recorder writes the report from which the worker learns the step's inputs and outputs.
 
 use std::ffi::{OsStr, OsString};
 use std::fs;
@@ -226,7 +230,7 @@ fn on_stop(
     match (status >> 16, libc::WSTOPSIG(status)) {
         (libc::PTRACE_EVENT_SECCOMP, _) => {
             if interaction.is_some_and(|interaction| interaction.handle_call(thread, recorder)) {
-                return thread.resume(0);
+                return thread.resume(None);
             }
             recorder.on_call(thread);
             if recorder.awaits_return(thread) {
@@ -239,11 +243,11 @@ fn on_stop(
         (PTRACE_EVENT_STOP, signal) if signal != libc::SIGTRAP => return thread.keep_stopped(),
         (0, signal) => {
             thread.hide_interruption();
-            return thread.resume(signal);
+            return thread.resume(Some(signal));
         }
         _ => {}
     }
-    thread.resume(0);
+    thread.resume(None);
 }
 
 /// Ends this process with the exit code or the signal of the command.

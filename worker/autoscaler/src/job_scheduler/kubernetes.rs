@@ -1,4 +1,7 @@
-//! Kubernetes: Jobs with one pod each, through `kubectl`.
+//! Starts workers on Kubernetes for the autoscaler, by calling `kubectl`.
+//!
+//! Each worker is a Job with one pod that is never restarted. `arguments` are the user's extra
+//! arguments for `kubectl`.
 
 use dagmar_common::error::Error;
 use serde_json::{Value as Json, json};

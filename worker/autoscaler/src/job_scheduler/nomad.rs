@@ -1,4 +1,7 @@
-//! Nomad: batch jobs that run as host processes on its clients.
+//! Starts workers on Nomad for the autoscaler, by calling the `nomad` command.
+//!
+//! Each worker is a batch job that runs as a host process (`raw_exec`) on a Nomad client.
+//! `arguments` are the user's extra arguments for `nomad job run`.
 
 use dagmar_common::error::Error;
 use dagmar_common::time::Span;

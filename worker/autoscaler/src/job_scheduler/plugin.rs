@@ -1,4 +1,7 @@
-//! Any other job scheduler, through the `exec:NAME` plugin protocol.
+//! Starts workers for the autoscaler on a job scheduler that has no built-in support.
+//!
+//! For `exec:NAME`, each operation runs the program `dagmar-NAME` with a JSON request on its
+//! standard input. `arguments` come from the user, and are passed on unchanged.
 
 use dagmar_common::error::Error;
 use dagmar_common::plugin::Plugin;

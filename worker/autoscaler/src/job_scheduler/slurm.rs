@@ -1,4 +1,6 @@
-//! Slurm: `sbatch`, `squeue` and `scancel`.
+//! Starts workers on Slurm for the autoscaler, by calling `sbatch`, `squeue` and `scancel`.
+//!
+//! Each worker is a batch job on one node. `arguments` are the user's extra arguments for `sbatch`.
 
 use dagmar_common::error::Error;
 
@@ -44,32 +46,37 @@ pub fn submit_command(
         .filter(|name| !name.eq_ignore_ascii_case("ALL"));
     let mut exported = vec!["HOME", "LANG", "PATH", "USER"];
     exported.extend(secrets.map(String::as_str));
+
+    let mut options = vec![
+        format!("--job-name={}", job.name),
+        "--nodes=1".to_owned(),
+        "--ntasks=1".to_owned(),
+        format!("--cpus-per-task={}", job.cpus),
+        // A restart under the same name would be mistaken for the original worker.
+        "--no-requeue".to_owned(),
+        // Do not leak other secrets from this shell to the job.
+        format!("--export={}", exported.join(",")),
+    ];
+    if job.memory_mib > 0 {
+        options.push(format!("--mem={}M", job.memory_mib));
+    }
+    if job.gpus > 0 {
+        options.push(format!("--gres=gpu:{}", job.gpus));
+    }
+    if let Some(limit) = job.time_limit {
+        let minutes = limit.0.div_ceil(60_000_000);
+        options.push(format!("--time={minutes}"));
+    }
+
+    // `ENDS_IN_ARGUMENT` supplies `--ends-in`, so the script must not get it from the job too.
+    let without_limit = Job {
+        time_limit: None,
+        ..job.clone()
+    };
     SchedulerCommand::new("sbatch")
-        .args([
-            format!("--job-name={}", job.name),
-            "--nodes=1".to_owned(),
-            "--ntasks=1".to_owned(),
-            format!("--cpus-per-task={}", job.cpus),
-            // A restart under the same name would be mistaken for the original worker.
-            "--no-requeue".to_owned(),
-            // Do not leak other secrets from this shell to the job.
-            format!("--export={}", exported.join(",")),
-        ])
-        .args((job.memory_mib > 0).then(|| format!("--mem={}M", job.memory_mib)))
-        .args((job.gpus > 0).then(|| format!("--gres=gpu:{}", job.gpus)))
-        .args(
-            job.time_limit
-                .map(|limit| format!("--time={}", limit.0.div_ceil(60_000_000))),
-        )
+        .args(options)
         .args(arguments)
-        .stdin(worker.script(
-            &Job {
-                // `ENDS_IN_ARGUMENT` supplies `--ends-in` instead.
-                time_limit: None,
-                ..job.clone()
-            },
-            ENDS_IN_ARGUMENT,
-        ))
+        .stdin(worker.script(&without_limit, ENDS_IN_ARGUMENT))
 }
 
 pub fn cancel(job: &str) -> Result<(), Error> {

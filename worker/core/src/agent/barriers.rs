@@ -1,7 +1,9 @@
-//! The agent's part in a step with `nodes` (lease rule L29).
+//! Relays barrier messages for steps that run on several `nodes` (lease rule L29).
 //!
 //! Each process of such a step is a *rank*. The executor holds a rank at a barrier until the other
-//! ranks are ready. The agent tells the leader about it, on every stream until the answer arrives.
+//! ranks are ready. The agent, which is the worker's lease state machine, reports that to the
+//! leader of the cluster. It repeats the report after each reconnect, until the leader opens the
+//! barrier.
 
 use dagmar_common::ids::Fence;
 use dagmar_common::lease::{BarrierNotice, Outcome, TrialStatus};
@@ -38,7 +40,8 @@ impl Agent {
         }
     }
 
-    /// No leader opens a barrier for a stale worker, which would therefore never be able to rejoin.
+    /// Kills the ranks that wait at a barrier, if a newer incarnation has replaced this worker. No
+    /// leader opens a barrier for such a worker, which would therefore never be able to rejoin.
     pub(super) fn abandon_barriers_if_stale(&mut self, out: &mut Vec<AgentOutput>) {
         if !self.is_stale {
             return;
@@ -60,8 +63,8 @@ impl Agent {
     }
 }
 
-/// What becomes of a rank whose process has ended while it was being stopped. None if that is the
-/// same as for any other trial.
+/// Returns the next phase of a rank whose process has ended while it was being stopped, or None if
+/// the rules for ordinary trials apply.
 ///
 /// The end of one rank makes its peers fail at once, and their reports may reach the leader first.
 /// The leader then cancels this rank, which must not hide why it has really ended.

@@ -1,4 +1,7 @@
-//! The hello of a worker: its identity, its capacity and its health.
+//! Builds the [`Hello`], the first message that a worker sends on each stream to the leader.
+//!
+//! It states the worker's identity, capacity and health, and the leases that it holds. Health is
+//! part of this message, so the worker reports a change of it by reconnecting.
 
 use dagmar_common::ids::{Incarnation, WorkerId};
 use dagmar_common::lease::Hello;
@@ -10,7 +13,8 @@ use dagmar_common::usage::Enforcement;
 use super::Agent;
 use crate::io::{AgentOutput, DisconnectReason};
 
-/// The name and the capacity of a worker, fixed for one incarnation.
+/// The name and the capacity of a worker. They are fixed for one *incarnation*, which lasts from a
+/// start of the daemon to its exit.
 #[derive(Clone, Debug, Default)]
 pub struct WorkerIdentity {
     pub worker: WorkerId,

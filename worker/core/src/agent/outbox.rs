@@ -1,4 +1,8 @@
-//! The outbox: batches the messages of one turn, and delays outcomes briefly to save messages.
+//! Batches the agent's reports to the leader: starts, outcomes and returned leases.
+//!
+//! A *turn* is one call of [`Agent::turn`]. Reports collect in the [`Outbox`] during the turn, and
+//! are sent at its end. While the worker is busy, outcomes are delayed briefly to save messages. A
+//! lease is *returned* if its trial has ended without an outcome.
 
 use std::mem;
 

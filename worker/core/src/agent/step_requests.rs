@@ -1,8 +1,9 @@
-//! The agent's part when a running step adds work to its run (lease rule L27).
+//! Forwards the requests of a running step, such as calls and yielded items (lease rule L27).
 //!
-//! The step's process numbers its requests. The agent keeps them until the leader has accepted them,
-//! and repeats them on each new stream, together with the step's open query for news. They are
-//! dropped when the process ends, because a process succeeds only after all have been accepted.
+//! The step's process numbers its requests. The agent, which is the worker's lease state machine,
+//! keeps them until the leader has accepted them. After a reconnect it sends them again, together
+//! with the step's pending progress query. They are dropped when the process ends, because a
+//! process succeeds only after all have been accepted.
 
 use std::collections::VecDeque;
 

@@ -54,8 +54,17 @@ pub(super) struct Entry {
     pub step: String,
     /// See [`crate::resources::gpu_identity`].
     pub devices: Vec<String>,
-    /// The thousandths that the step holds of each device; 0 if it waits for any of them.
+    /// The thousandths that the step holds of each device, or [`Entry::WAITING`].
     pub millis: u64,
+}
+
+impl Entry {
+    /// The value of `millis` for a step that holds nothing yet.
+    pub const WAITING: u64 = 0;
+
+    pub fn is_waiting(&self) -> bool {
+        self.millis == Entry::WAITING
+    }
 }
 
 #[derive(Serialize, Deserialize)]

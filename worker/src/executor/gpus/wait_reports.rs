@@ -1,10 +1,11 @@
-//! The files in which the local runs of a host tell each other about their waiting steps.
+//! Lets the local runs of a host share which of their steps are waiting, to detect deadlocks.
 //!
-//! They are in the directory of the GPU registry, because a deadlock through GPUs can span projects
-//! and users. Like its entries, a report counts while its process has it locked.
+//! Each run publishes one report file. The files are in the directory of the GPU registry, because
+//! a deadlock through GPUs can span projects and users. A report is valid only while its process
+//! holds a lock on it, so the report of a crashed run is ignored.
 //!
-//! A file starts with its own name. Otherwise another user could link or rename it, and a run would
-//! count the same steps twice, or take its own for those of another run.
+//! The first line of a report is its own file name. Otherwise another user could link or rename it,
+//! and a run would count the same steps twice, or mistake its own for those of another run.
 
 use std::fs::{self, File, Permissions};
 use std::io::{self, Write};
@@ -89,6 +90,7 @@ fn new_name() -> io::Result<String> {
     Ok(format!("{PREFIX}{}", random_name()?))
 }
 
+/// Reads the report of a live run. An abandoned report is deleted instead.
 fn read_if_locked(path: &Path, accepts_owner: impl Fn(u32) -> bool) -> Option<WaitReportFile> {
     let flags = regular_file::FLAGS | OFlags::NOFOLLOW;
     let opened = rustix::fs::open(path, flags, Mode::empty()).ok()?;

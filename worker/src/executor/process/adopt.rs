@@ -35,7 +35,6 @@ use crate::stages::{Stages, Workspace, returns_data};
 use crate::supervisor::{AdoptableSupervisor, SupervisorClient};
 use crate::task::environment::{Environments, ScopeKey};
 use crate::task::location::task_directory;
-use crate::task::warm_start::ColdSteps;
 use crate::task::{exported_variables, secrets};
 use crate::trial_records::{self, Leftovers, OpenTrial, RecordedProcess, TrialRecords};
 
@@ -167,19 +166,12 @@ fn adopt(
     let mut unconfirmed = fences;
     unconfirmed.retain(|fence| !listed.contains_key(fence));
     let records_path = config.root.join(trial_records::FILE);
+    let records = TrialRecords::resume(&records_path, adoptable.mark(), leftovers.open.clone())?;
+    let journal = Journal::create(&journal_path, starts)?;
     let trials = Trials {
         running,
-        environments,
-        records: TrialRecords::resume(&records_path, adoptable.mark(), leftovers.open.clone())?,
-        gpus,
-        journal: Journal::create(&journal_path, starts)?,
         unconfirmed,
-        workspaces: HashMap::new(),
-        cold_steps: ColdSteps::default(),
-        released_process_sets: HashMap::new(),
-        ended: HashMap::new(),
-        pending_requests: RequestBatch::default(),
-        is_disconnected: false,
+        ..Trials::new(environments, records, journal, gpus)
     };
     let shared = Shared::new(trials, logs, config.limits.clone());
     let supervisor = adoptable.adopt(Listener::new(shared.clone()).forward_to(report))?;

@@ -1,4 +1,7 @@
-//! The settings of the process executor.
+//! The settings with which a `TrialRunner` starts the processes of steps.
+//!
+//! [`ExecutorConfig::in_place`] has the defaults, which suit a local run. A worker daemon overrides
+//! them for each namespace, for example with resource limits and a clean environment.
 
 use std::ffi::OsString;
 use std::io;

@@ -1,4 +1,7 @@
-//! Trials that the supervisor is not asked to start.
+//! The errors that keep a trial (one attempt of a step) from being sent to the supervisor.
+//!
+//! `TrialRunner` turns each into a report. The variant decides whether the attempt fails, or is
+//! *returned* to the coordinator to be scheduled again.
 
 use std::{fmt, io};
 

@@ -1,8 +1,12 @@
 //! Collects the observations from which a run suggests `cache: {ignore: [...]}` (decision 0138).
 //!
-//! One execution cannot tell a log from a real input. So the worker compares it with the step's
-//! last one, and finds out who left the files that it changed. The result goes into the trace.
-//! `dagmar_runs::cache_advice` draws the conclusions, because those depend on the other steps too.
+//! A *side file*, such as a log or a tracking database, changes in every run and causes cache
+//! misses, although it does not affect the result. One execution cannot tell it from a real input.
+//! So the worker compares the step's *trace*, the record of the files that it read and wrote, with
+//! the previous one (`last` in this file), and finds out who wrote the files that it changed.
+//!
+//! The findings are stored in the trace as [`Clues`]. `dagmar_runs::cache_advice` draws the
+//! conclusions, because those depend on the other steps too.
 
 use std::cell::OnceCell;
 use std::collections::{BTreeSet, HashMap};
@@ -44,7 +48,7 @@ const SEARCHED_BYTES_MAX: u64 = 256 << 10;
 /// An execution that has succeeded.
 struct Execution<'a> {
     trial: &'a Trial<'a>,
-    /// It still has all of its inputs, including those that other traces will share.
+    /// The new trace, before the inputs that it shares with other traces are split off.
     trace: &'a Trace,
     side_files: &'a SideFiles,
     outcome: &'a Outcome,
@@ -54,7 +58,7 @@ struct Execution<'a> {
 }
 
 impl Trial<'_> {
-    /// Whatever cannot be read only leads to fewer clues.
+    /// Collects the clues for a successful execution. A read error only leads to fewer clues.
     pub fn clues(&self, trace: &Trace, side_files: &SideFiles, outcome: &Outcome) -> Clues {
         let execution = Execution {
             trial: self,
@@ -138,6 +142,14 @@ impl Execution<'_> {
             clues.repositories = self.changed_repositories(last);
         }
 
+        clues
+            .variables
+            .extend(self.changed_variables(last, has_same_result));
+    }
+
+    /// Returns the environment variables whose values differ from the last execution.
+    fn changed_variables(&self, last: &Trace, has_same_result: bool) -> Vec<ChangedVariable> {
+        let mut variables = Vec::new();
         let names = last
             .key
             .differences(&self.trace.key)
@@ -145,13 +157,14 @@ impl Execution<'_> {
         let code = OnceCell::new();
         for name in names.take(Clues::ITEMS_MAX) {
             let is_in_code = || contains_word(code.get_or_init(|| self.code()), name);
-            clues.variables.push(ChangedVariable {
+            variables.push(ChangedVariable {
                 name: name.to_owned(),
                 keeps_changing: last.clues.variables.iter().any(|old| old.name == name),
                 // Basic settings, such as `PATH` and thread counts, can affect any program.
                 may_be_input: !has_same_result || is_kept_locally(name) || is_in_code(),
             });
         }
+        variables
     }
 
     fn changed_file(&self, update: &FileUpdate, last: Option<&Trace>) -> ChangedFile {
@@ -167,6 +180,7 @@ impl Execution<'_> {
         }
     }
 
+    /// Determines who wrote the version of a file that the step found when it started.
     fn origin_of(&self, update: &FileUpdate, last: Option<&Trace>) -> FileOrigin {
         let before = match update.before {
             Some(before) => before,
@@ -343,6 +357,7 @@ impl Execution<'_> {
         Some(hasher.finish())
     }
 
+    /// Returns the `.git` directories in which the step has read other content than last time.
     fn changed_repositories(&self, last: &Trace) -> Vec<TracedPath> {
         let mut changed = BTreeSet::new();
         for input in &self.trace.inputs {
@@ -368,6 +383,7 @@ impl Execution<'_> {
             .collect()
     }
 
+    /// Detects a file or directory that gets a new name in each run, such as `run-17.log`. Returns
     /// None unless the last execution wrote a similar entry that this one has not written.
     fn varying_entry(&self, path: &TracedPath, last: &Trace) -> Option<VaryingEntry> {
         if last.written_state(path).is_some() || repository_of(path).is_some() {
@@ -383,11 +399,11 @@ impl Execution<'_> {
             .filter(|write| (write.state == FileState::Directory) == is_directory)
             .filter(|write| self.trace.written_state(&write.path).is_none())
             .filter_map(|write| write.path.as_path().file_name()?.to_str());
-        let wildcard = earlier_names
+        let name_pattern = earlier_names
             .map(|earlier| common_pattern(name, earlier))
             .max_by_key(String::len)?;
 
-        let mut pattern = Path::new(&pattern_of_name(parent)).join(wildcard);
+        let mut pattern = Path::new(&pattern_of_name(parent)).join(name_pattern);
         if is_directory {
             pattern.push("**");
         }

@@ -23,6 +23,7 @@ pub fn measure(file: &File) -> Option<u64> {
     let mut head = Vec::new();
     file.take(HEAD_BYTES).read_to_end(&mut head).ok()?;
     match head.strip_prefix(SQLITE_MAGIC) {
+        // The page size follows the magic string. The value 1 stands for 65,536.
         Some([0, 1, ..]) => count_rows(file, size, 1 << 16),
         Some([high, low, ..]) => count_rows(file, size, u16::from_be_bytes([*high, *low]).into()),
         _ => (!head.contains(&0)).then_some(size),

@@ -1,7 +1,7 @@
-//! The lookups of a dry run. They change and execute nothing, and see what earlier hits would restore.
+//! Predicts the cache hits of a dry run, without changing or executing anything.
 //!
-//! For example, if a hit of step A would restore `model.bin`, then step B is checked against that
-//! version, whatever is on disk now.
+//! Each lookup sees the files that earlier hits would restore. For example, if a hit of step A
+//! would restore `model.bin`, then step B is checked against that version, whatever is on disk now.
 
 use std::borrow::Cow;
 use std::path::Path;
@@ -13,7 +13,7 @@ use dagmar_storage::{ResultCache, code_snapshot};
 
 use super::ExecutorLink;
 use super::key::{Trial, secrets_in_key};
-use super::lookup::{Lookup, outputs_of};
+use super::lookup::{Lookup, Miss, outputs_of};
 use super::miss_reason::MissReason;
 use super::view::{PredictedFiles, StepView};
 use crate::stages::select_artifacts;
@@ -30,6 +30,18 @@ pub enum CachePrediction {
     Unknown(String),
     /// Its key has a secret, and looking that up may execute a command.
     NeedsSecret,
+}
+
+impl CachePrediction {
+    fn from_miss(miss: &Miss) -> CachePrediction {
+        // A real run first stores a snapshot of the project. If that includes the file, the hit may
+        // overwrite it after all.
+        if miss.would_lose_file {
+            let reason = "a hit needs a copy of a file that it would overwrite";
+            return CachePrediction::Unknown(reason.to_owned());
+        }
+        CachePrediction::Miss(miss.reasons.iter().map(ToString::to_string).collect())
+    }
 }
 
 /// Predicts the steps of one local run, in the order in which they would start.
@@ -151,16 +163,7 @@ impl CacheForecaster {
         let fixed_key = trial.fixed_key()?;
         let hit = match trial.look_up(&fixed_key, &StepView::of(&trial, Some(&files)))? {
             Lookup::Hit(hit) => hit,
-            // A real run first stores a snapshot of the project. If that includes the file, the hit
-            // may overwrite it after all.
-            Lookup::Miss(miss) if miss.would_lose_file => {
-                let reason = "a hit needs a copy of a file that it would overwrite";
-                return Ok(CachePrediction::Unknown(reason.to_owned()));
-            }
-            Lookup::Miss(miss) => {
-                let reasons = miss.reasons.iter().map(ToString::to_string);
-                return Ok(CachePrediction::Miss(reasons.collect()));
-            }
+            Lookup::Miss(miss) => return Ok(CachePrediction::from_miss(&miss)),
         };
 
         let store = workspaces.store()?;

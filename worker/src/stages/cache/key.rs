@@ -1,11 +1,12 @@
-//! The key of a trial.
+//! Computes the cache key of a trial (one attempt of a step), for both `lookup` and `record`.
 //!
-//! Its *fixed* parts are known before the step runs: the definition, variables, secrets, the
-//! directory and the number of CPUs. A [`Selector`] names the others, such as the parameters that a
-//! function has asked for.
+//! A key maps named parts to their hashes, so that a miss can say which part has changed. Its
+//! *fixed* parts are known before the step runs: the definition, variables, secrets, the directory
+//! and the number of CPUs. A [`Selector`] names the others, such as the parameters that a function
+//! has asked for. The files that a step reads are not in its key, but in its trace.
 //!
 //! The name of the project is not a part: no step can see it, and it changes with the git remote or
-//! the host. Guarantee C23 lists what a step can see, and a key leaves out nevertheless.
+//! the host. Guarantee C23 lists what a key leaves out although a step can see it.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
@@ -63,7 +64,7 @@ pub struct FixedKey {
     pub selectors_entry: Digest,
 }
 
-/// A traced trial, with what its worker remembers about it.
+/// The context of all cache operations for one trial. The sibling modules add methods to it.
 pub struct Trial<'a> {
     pub workspaces: &'a Workspaces,
     pub start: &'a StartTrial,

@@ -1,5 +1,8 @@
-//! The output of a cached attempt. Its blob holds log chunks without a fence and without times, so
-//! that equal output is stored once. It has all of the attempt's metrics.
+//! Saves the log of a cached step as a blob, and replays it on a cache hit.
+//!
+//! The blob has the usual format of log chunks, but without the attempt's id (its fence) and
+//! without timestamps, so that equal output is stored once. The middle of a long output is dropped,
+//! whereas metrics are kept completely.
 
 use std::collections::VecDeque;
 

@@ -1,4 +1,4 @@
-//! The search for an earlier result, and what a hit repeats.
+//! Looks a step up in the cache, and restores its files, outputs and log on a hit.
 //!
 //! A *selector* lists what an earlier attempt turned out to use, such as the parameters `lr` and
 //! `seed`. A *trace* records the files that the attempt read and wrote. *Shared inputs* are the
@@ -93,6 +93,31 @@ enum CacheDecision {
 /// Why a result is not valid.
 type Reasons = Vec<MissReason>;
 
+/// The results with a matching key that a lookup has rejected, as far as they explain its miss.
+#[derive(Default)]
+struct RejectedResults {
+    /// The result with the fewest reasons against it.
+    closest: Option<(CachedResult, Reasons)>,
+    /// The newest result that only a conflict with its own files rules out.
+    conflicting: Option<(CachedResult, Conflict)>,
+}
+
+impl RejectedResults {
+    fn add(&mut self, result: &CachedResult, reasons: Reasons) {
+        if let [MissReason::Conflict(conflict)] = &reasons[..] {
+            self.conflicting
+                .get_or_insert_with(|| (result.clone(), conflict.clone()));
+        }
+        let is_closer = self
+            .closest
+            .as_ref()
+            .is_none_or(|(_, fewest)| reasons.len() < fewest.len());
+        if is_closer {
+            self.closest = Some((result.clone(), reasons));
+        }
+    }
+}
+
 impl Workspaces {
     /// On a cache hit, restores the step's files and returns its outcome. `project` is the
     /// directory in which it would run.
@@ -167,7 +192,7 @@ impl Trial<'_> {
             Lookup::Miss(miss) => miss,
             Lookup::Hit(hit) => {
                 let since = Some(hit.result.clone());
-                let reason = match self.repeat(*hit) {
+                let reason = match self.restore_hit(*hit) {
                     Ok(outcome) => return Ok(CacheDecision::Reuse(outcome)),
                     Err(error) if self.workspaces.must_await_store(&error) => return Err(error),
                     Err(error) => MissReason::failed(NOT_RESTORED, &error),
@@ -258,10 +283,7 @@ impl Trial<'_> {
             remote.prefetch_cache_entries(&[self.history_entry(path), any_item]);
         }
 
-        // Of the results with a matching key, the one with the fewest reasons against it.
-        let mut closest: Option<(CachedResult, Reasons)> = None;
-        // The newest result that only its own files rule out.
-        let mut unfit: Option<(CachedResult, Conflict)> = None;
+        let mut rejected = RejectedResults::default();
         let would_lose_file = Cell::new(false);
         for selector in self.selectors(fixed)?.iter() {
             let selected = self.select(selector, &[])?;
@@ -289,42 +311,41 @@ impl Trial<'_> {
                             plan,
                         })));
                     }
-                    Err(reasons) => {
-                        if let [MissReason::Conflict(conflict)] = &reasons[..] {
-                            unfit.get_or_insert_with(|| (result.clone(), conflict.clone()));
-                        }
-                        let is_closer = closest
-                            .as_ref()
-                            .is_none_or(|(_, fewest)| reasons.len() < fewest.len());
-                        if is_closer {
-                            closest = Some((result.clone(), reasons));
-                        }
-                    }
+                    Err(reasons) => rejected.add(result, reasons),
                 }
             }
         }
 
+        let mut miss = self.explain_miss(fixed, view, rejected)?;
+        miss.would_lose_file = would_lose_file.get();
+        Ok(Lookup::Miss(Box::new(miss)))
+    }
+
+    fn explain_miss(
+        &self,
+        fixed: &FixedKey,
+        view: &StepView<'_>,
+        rejected: RejectedResults,
+    ) -> Result<Miss, Error> {
         // Prefer to explain the miss by what has changed since the step's last result. That is the
         // one that the user has in mind, even if an older one has the same key.
         let explained = self
-            .compare_with_latest(fixed, view, closest.is_some())?
-            .or(closest);
+            .compare_with_latest(fixed, view, rejected.closest.is_some())?
+            .or(rejected.closest);
         let (since, reasons) = explained.unzip();
         let mut reasons = reasons.unwrap_or_default();
         // A user who has undone an edit expects the result from before it.
-        if let Some((result, conflict)) = unfit
+        if let Some((result, conflict)) = rejected.conflicting
             && since.as_ref() != Some(&result)
         {
             reasons.push(MissReason::OlderResult(result.reference(), conflict));
         }
         reasons.truncate(REASONS_MAX);
-        let would_lose_file = would_lose_file.get();
-        Ok(Lookup::Miss(Box::new(Miss {
+        Ok(Miss {
             since,
             reasons,
-            would_lose_file,
             ..Miss::default()
-        })))
+        })
     }
 
     pub fn selectors(&self, fixed: &FixedKey) -> Result<Arc<[Selector]>, Error> {
@@ -666,7 +687,7 @@ impl Trial<'_> {
     }
 
     /// Restores the files and the log of a result.
-    fn repeat(&self, hit: Hit) -> Result<Outcome, Error> {
+    fn restore_hit(&self, hit: Hit) -> Result<Outcome, Error> {
         let workspaces = self.workspaces;
         // First make sure that all blobs still exist, before any file of the project is changed.
         match &workspaces.remote {
@@ -869,24 +890,17 @@ impl CatalogContents<'_> {
             } = self.trial;
             let history = workspaces.read_entry(self.trial.history_entry(&start.name.path));
             let latest = history.unwrap_or_default().results;
-            let trees = self
-                .results
-                .iter()
-                .chain(latest.first())
-                .filter_map(|result| {
-                    Trace::load(*workspaces, result.trace)
-                        .ok()?
-                        .load_written_files(*workspaces)
-                        .ok()
-                });
-            let entries = trees.flat_map(Tree::into_entries);
-            entries
-                .filter_map(|entry| {
-                    entry
-                        .content()
-                        .map(|content| (content.hash, content.clone()))
-                })
-                .collect()
+
+            let mut contents = HashMap::new();
+            for result in self.results.iter().chain(latest.first()) {
+                let written = Trace::load(*workspaces, result.trace)
+                    .and_then(|trace| trace.load_written_files(*workspaces));
+                let Ok(tree) = written else { continue };
+                for (_, content) in tree.files() {
+                    contents.insert(content.hash, content.clone());
+                }
+            }
+            contents
         })
     }
 }

@@ -1,8 +1,9 @@
-//! The cache, and the traces on which it rests (decisions 0059 and 0060).
+//! The step cache, which skips a step whose inputs have not changed (decisions 0059 and 0060).
 //!
-//! Before a step with `cache: true` starts, [`lookup`] searches for a trace that has its [`key`]
-//! and whose inputs are unchanged, and repeats that result. After any traced step, [`record`]
-//! stores its trace, and enters it in the cache unless something is in doubt.
+//! A *trace* is the record of one attempt: its cache key, the files that the tracer saw it read and
+//! write, and its result. Before a step with `cache: true` starts, [`lookup`] searches for a trace
+//! that has its [`key`] and whose inputs are unchanged, and restores that result. After any traced
+//! step, [`record`] stores its trace, and adds it to the cache unless it may be incomplete.
 
 mod clues;
 mod contents;

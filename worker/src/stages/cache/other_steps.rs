@@ -1,7 +1,12 @@
-//! Tells a step's own files from equal ones that another step has left for it (decision 0135).
+//! Prevents a cache hit when a step's files may have been written by another step (decision 0135).
 //!
-//! A step need not run again on its own result. But the second iteration of "train five more
-//! epochs" has the same key as the first, finds the checkpoint of the first, and must continue.
+//! A step that finds the files of its own cached result is normally up to date. But the second
+//! iteration of "train five more epochs" has the same cache key as the first, finds the checkpoint
+//! of the first, and must still run. The cache lookup uses this module to tell the two apart.
+//!
+//! The *preconditions* of a trace are the paths that the step examined before it changed them. A
+//! step runs *in place* if it uses the project directory and not a copy. A *kept* step is one whose
+//! result a retry has taken over without running it.
 
 use dagmar_common::record::compare::wildcard_path;
 use dagmar_storage::CachedResult;
@@ -61,13 +66,15 @@ impl Trial<'_> {
             && !surroundings.has_kept_steps
     }
 
-    /// Each pipeline has its own history. A result that has dropped out of it only causes a miss.
+    /// Whether the result is in this pipeline's history of its step. If it has dropped out of the
+    /// history, the only consequence is a cache miss.
     fn is_from_this_pipeline(&self, result: &CachedResult) -> bool {
         let history = self.workspaces.read_entry(self.history_entry(&result.step));
         history.is_ok_and(|history| history.results.iter().any(|own| own.trace == result.trace))
     }
 
-    /// The time of a file reveals even a writer that has no trace, or that ran before a retry.
+    /// Whether a file has changed since the run began. Its timestamp reveals even a writer that has
+    /// no trace, or that ran before a retry.
     fn is_written_in_run(&self, path: &TracedPath) -> bool {
         let location = self.project.join(path.as_path());
         run_as::impersonate(|| location.symlink_metadata()).is_ok_and(|found| {

@@ -286,9 +286,9 @@ impl Recorder<'_> {
         let started_at = process_started_at.min(outcome.started_at);
 
         // Complete the key with what the step has turned out to use.
-        let fixed = self.outlast_outage(|| trial.fixed_key())?;
+        let fixed = self.retry_during_outage(|| trial.fixed_key())?;
         let selector = trial.selector(self.attempt, &observed);
-        let selected = self.outlast_outage(|| trial.select(&selector, &outcome.outputs))?;
+        let selected = self.retry_during_outage(|| trial.select(&selector, &outcome.outputs))?;
         let results_entry = fixed.results_entry(&selected);
         let key = trial.with_output_types(fixed.with(selected), &outcome.outputs);
 
@@ -297,8 +297,8 @@ impl Recorder<'_> {
         let side_files = std::mem::take(&mut observed.side_files);
         let mut trace = self.trace_of(key, observed, &secret_files, &last_shared);
         self.add_side_files(&mut trace, &side_files, outcome);
-        let refusal =
-            self.outlast_outage(|| self.cache_refusal(miss, &fixed, &trace, &outcome.outputs))?;
+        let refusal = self
+            .retry_during_outage(|| self.cache_refusal(miss, &fixed, &trace, &outcome.outputs))?;
         let refusal = self.attached_refusal(outcome).or(refusal);
         let is_cacheable = has_succeeded && trial.start.task.cache.is_some() && refusal.is_none();
 
@@ -318,6 +318,7 @@ impl Recorder<'_> {
         let blob = put_bytes(&mut writer, trace.to_bytes())?;
         let blobs = writer.commit()?;
 
+        // Only a successful attempt gets cache entries, which all point to the trace.
         let mut entries = Vec::new();
         let mut latest_update = None;
         if has_succeeded {
@@ -344,7 +345,7 @@ impl Recorder<'_> {
         Ok(not_stored.or(not_added))
     }
 
-    fn outlast_outage<T>(&self, work: impl FnMut() -> Result<T, Error>) -> Result<T, Error> {
+    fn retry_during_outage<T>(&self, work: impl FnMut() -> Result<T, Error>) -> Result<T, Error> {
         self.trial
             .workspaces
             .repeat_during_outage(self.is_awaited, work)
@@ -411,8 +412,8 @@ impl Recorder<'_> {
             trace.clues = clues;
         }
         let policy = self.trial.start.task.cache.as_ref();
-        let minds_network = policy.is_some_and(|policy| !policy.allows_network());
-        let needs_network_option = minds_network && !trace.connections.is_empty();
+        let forbids_network = policy.is_some_and(|policy| !policy.allows_network());
+        let needs_network_option = forbids_network && !trace.connections.is_empty();
         self.has_clues
             .set(needs_network_option || trace.clues.may_lead_to_advice());
     }
@@ -553,7 +554,7 @@ impl Recorder<'_> {
         selector: Selector,
     ) -> Result<Option<CacheEntry>, Error> {
         if self
-            .outlast_outage(|| self.trial.selectors(fixed))?
+            .retry_during_outage(|| self.trial.selectors(fixed))?
             .contains(&selector)
         {
             return Ok(None);
@@ -602,7 +603,7 @@ impl Recorder<'_> {
             uploaded?;
             match added {
                 Some(Ok(())) => Ok(()),
-                _ => self.outlast_outage(add),
+                _ => self.retry_during_outage(add),
             }
         } else {
             ResultCache::next_to(&workspaces.blobs).add(entries)

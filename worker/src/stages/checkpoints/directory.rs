@@ -1,9 +1,11 @@
-//! The checkpoint directory of one attempt, which is beside the scratch directories.
+//! Manages the directory `$DAGMAR_CHECKPOINT` of one attempt, in which a step saves its progress.
 //!
 //! All attempts of a step get the same path, because training libraries write it into their files.
+//! An attempt *opens* the directory before its process starts, and *closes* it to free the path.
 //!
-//! A *note* beside the directory tells the next daemon that the store may have a checkpoint of the
-//! step. The note holds the [origin](CheckpointDir::origin), or is empty if there is none.
+//! A small file beside the directory, the *note*, tells a restarted daemon that the store may have
+//! a checkpoint of the step. It holds the [origin](CheckpointDir::origin), or is empty if there is
+//! none.
 
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};

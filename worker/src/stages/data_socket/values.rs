@@ -1,10 +1,14 @@
-//! The requests on the data socket that carry a value. With them, a running step stores an argument
-//! or an item, or fetches the data in the result of a call.
+//! Handles the requests on the data socket that carry a JSON value.
+//!
+//! The data socket connects a running step (the client) to its worker. A step that calls other
+//! tasks or yields items uses these requests to store an argument or an item, and to fetch the
+//! result of a call. *Data* means the files and objects to which a value refers. A *text* is the
+//! JSON of a large value, stored as a blob.
 //!
 //! The value can be longer than a request, so the client sends it after a reply with `ready`.
 //!
-//! Results are sent as open files, which the step copies. Paths would not do: nothing can be mounted
-//! into a running container, and the next daemon would not know that the step uses them.
+//! Results are sent as open files, which the step copies. Paths would not do: nothing can be
+//! mounted into a running container, and the next daemon would not know that the step uses them.
 
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -39,6 +43,7 @@ const CLIENT_TIMEOUT: Duration = Duration::from_secs(60);
 
 struct ReceivedValue {
     value: Value,
+    /// The permit from [`LONG_VALUE`], held while a long value is in memory.
     turn: Option<Turn<'static>>,
 }
 
@@ -121,6 +126,8 @@ impl Session<'_> {
         Ok(ReceivedValue { value, turn })
     }
 
+    /// Receives a value, and verifies that the worker has signed it as a result for this step.
+    /// Otherwise a step could fetch any blob whose hash it knows.
     fn receive_result(&self, signature: &str) -> Result<ReceivedValue, Failure> {
         let received = self.receive_value("result")?;
         let expected = self

@@ -1,4 +1,6 @@
-//! Messages that are encoded, and wait to be sent together.
+//! Buffers of encoded messages, so that many can be sent with one write.
+//!
+//! Requests go from the worker daemon to its supervisor process, and events go the other way.
 
 use super::encoding::encode_into;
 use super::frames::{append_frame, bodies};

@@ -1,5 +1,6 @@
-//! Messages as bytes: bincode, derived on their types. Arbitrary bytes yield a message or an error,
-//! never a panic.
+//! Encodes the messages between the daemon and its supervisor with bincode.
+//!
+//! Decoding arbitrary bytes yields a message or an error, never a panic.
 
 use bincode::config::{self, Configuration, Fixint, Limit, LittleEndian};
 use bincode::{BorrowDecode, Encode};

@@ -1,4 +1,6 @@
-//! Frames: bodies in a byte stream, each after its length.
+//! Splits the byte stream between a worker daemon and its supervisor into messages.
+//!
+//! A *frame* is a little-endian `u32` length, followed by a *body* of that many bytes.
 
 use std::os::fd::AsFd;
 

@@ -1,9 +1,12 @@
-//! What a shared process and the supervisor tell each other.
+//! The protocol between the supervisor and a shared process, which runs many tasks at once.
+//!
+//! Each of those tasks is an *item*, and is identified by a number, its *fence*.
 //!
 //! The supervisor first sends one byte, with the file of a [`LoopProbe`] attached. Then it sends
-//! items as to any resident process, and in the same form the two strings `cancel` and a fence.
+//! items as to any resident process. To cancel one, it sends the two strings `cancel` and the fence
+//! in the same framing.
 //!
-//! A message of the process is `kind u8 | fence u64 | length u16 | payload`, in the byte order of
+//! A message from the process is `kind u8 | fence u64 | length u16 | payload`, in the byte order of
 //! the host. `sdk/python/src/dagmar/runtime/concurrency/connection.py` is the other side.
 
 use std::io::IoSlice;

@@ -1,4 +1,8 @@
-//! How the items of a shared process end, and which of them is blamed.
+//! Ends the items of a shared process, and decides which of them caused a crash or a timeout.
+//!
+//! An *item* is one of the tasks that run concurrently in a Python process. It cannot be signalled
+//! alone, so the process is asked to cancel it, and is killed if the item keeps running. Items and
+//! processes are both addressed by their *slot* in the supervisor's task table.
 //!
 //! An item must not fail for what another one did. Two causes of an exit express that:
 //!
@@ -97,6 +101,8 @@ impl Supervisor {
         self.item_slot(process_slot, fence)
     }
 
+    /// Records that `culprit` has blocked the event loop, so that the other items run again if they
+    /// time out.
     fn blame_for_blocking(&mut self, process_slot: u32, culprit: u32) {
         for slot in self.item_slots(process_slot) {
             if let Some(item) = self.item(slot) {
@@ -153,10 +159,10 @@ impl Supervisor {
                 match process_cause {
                     ExitCause::Killed if is_loaded => {
                         let reason = "its process was killed, because another item did not stop";
-                        self.excuse_item(slot, ExitCause::Stopped, reason, now);
+                        self.mark_for_rerun(slot, ExitCause::Stopped, reason, now);
                     }
                     ExitCause::Natural if !has_one_suspect => {
-                        self.excuse_item(
+                        self.mark_for_rerun(
                             slot,
                             ExitCause::Killed,
                             &describe_crash(reaped.exit),
@@ -177,8 +183,9 @@ impl Supervisor {
         }
     }
 
-    /// Gives an item a cause that costs it no attempt, and explains that in its log.
-    fn excuse_item(&mut self, slot: u32, cause: ExitCause, reason: &str, now: u64) {
+    /// Sets an exit cause with which the item runs again without using up an attempt, and writes
+    /// the reason to its log.
+    fn mark_for_rerun(&mut self, slot: u32, cause: ExitCause, reason: &str, now: u64) {
         if let Some(item) = self.item(slot) {
             item.cause = cause;
         }
@@ -191,7 +198,7 @@ impl Supervisor {
         let Some(item) = self.item(slot) else { return };
         let fence = item.started.fence;
         if item.cause == ExitCause::TimeLimit && item.was_blocked {
-            self.excuse_item(
+            self.mark_for_rerun(
                 slot,
                 ExitCause::Stopped,
                 "another item blocked the event loop",
