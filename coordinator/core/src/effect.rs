@@ -165,7 +165,8 @@ pub enum Effect {
     Stale {
         worker: WorkerNo,
     },
-    /// A rank of a step with `nodes` need not wait for the other ranks any longer.
+    /// A trial may continue: it need no longer wait for the other ranks of a step with `nodes`, or
+    /// for the rate limit of its pool.
     PassBarrier {
         worker: WorkerNo,
         notice: BarrierNotice,

@@ -4,6 +4,16 @@
 //! has no clock and does no I/O, so every replica computes the same result. To follow a run, read
 //! `apply` (commands), `rules` (which step is ready), `placement` (which worker gets it) and
 //! `leader` (the messages to workers), in that order.
+//!
+//! # Terms
+//!
+//! - An *entry* is one batch of commands in the Raft log.
+//! - A *section* is a graph of steps, and a *frame* is one instance of it, such as a map item.
+//! - A *composite* is a step that runs frames. Once it has started, its *group* tracks them.
+//! - A *trial* is one execution of a task. A *lease* lets one worker run it, and is identified by
+//!   its *fence*, a number that increases with each grant.
+//! - A *class* is the set of tasks in one namespace that have the same requirements.
+//! - A `slot` is the index of a run in the run table, and a `row` that of a node within its run.
 
 pub mod alerts;
 mod apply;

@@ -1,4 +1,7 @@
-//! The namespaces of a cluster.
+//! The table of a cluster's namespaces, and the changes to it.
+//!
+//! A namespace holds the runs and pipelines of one team. Its settings are a weight for fair
+//! scheduling, and quotas on resources and live runs.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -73,7 +76,7 @@ impl NamespaceTable {
         self.settings.keys()
     }
 
-    /// How many times a namespace has been created or removed.
+    /// Counts how often a namespace has been created or removed. A removed one counts for both.
     pub fn name_changes(&self) -> usize {
         self.settings.len() + 2 * self.removed.len()
     }

@@ -86,7 +86,8 @@ macro_rules! constants {
 
             /// The constants that differ from their baseline, by id.
             pub(crate) fn overrides(&self) -> Vec<(u8, u64)> {
-                let (baseline, mut overrides) = (Ruleset::baseline(), Vec::new());
+                let baseline = Ruleset::baseline();
+                let mut overrides = Vec::new();
                 $( if self.$name != baseline.$name {
                     overrides.push(($id, self.$name.to_u64()));
                 } )*

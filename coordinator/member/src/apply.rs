@@ -28,7 +28,7 @@ pub struct UndispatchedEntry {
     is_own: bool,
 }
 
-impl<T, L> Member<T, L> {
+impl<Ticket, Reader> Member<Ticket, Reader> {
     /// Applies the next committed entry; false if there is none.
     pub(crate) fn apply_next(&mut self) -> bool {
         let Some(CommittedEntry { index, term, body }) = self.committed.pop_front() else {

@@ -1,4 +1,5 @@
-//! Log time, computed by a leader.
+//! Computes *log time*, the monotonic clock with which a leader stamps its entries. The state
+//! machine measures its timeouts in it, so all replicas see them expire at the same entry.
 
 use dagmar_common::time::{BootTime, LogTime, Span};
 
@@ -33,12 +34,8 @@ impl LogClock {
     /// The time left until `deadline`; zero once it has passed.
     pub fn until(&self, deadline: LogTime, boot_time: BootTime) -> Span {
         let elapsed = boot_time.0.saturating_sub(self.since.0);
-        Span(
-            deadline
-                .0
-                .saturating_sub(self.base.0)
-                .saturating_sub(elapsed),
-        )
+        let total = deadline.0.saturating_sub(self.base.0);
+        Span(total.saturating_sub(elapsed))
     }
 }
 

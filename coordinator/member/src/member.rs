@@ -51,7 +51,7 @@ pub struct MemberConfig {
     pub snapshots: SnapshotPolicy,
 }
 
-/// Ruleset levels.
+/// The supported versions of the state machine's rules. They differ during a rolling upgrade.
 #[derive(Clone, Copy, Debug)]
 pub struct RuleLevels {
     /// The highest level that this build supports.
@@ -69,8 +69,9 @@ impl Default for RuleLevels {
     }
 }
 
-/// `T` identifies the client that waits for a reply, `L` the one that waits to read the state.
-pub struct Member<T, L> {
+/// One coordinator of the Raft group. A `Ticket` identifies a client that waits for a reply, and a
+/// `Reader` one that waits to read the state.
+pub struct Member<Ticket, Reader> {
     pub(crate) replica: Replica,
     pub(crate) state: State,
     /// The results of the last applied entry.
@@ -82,10 +83,10 @@ pub struct Member<T, L> {
     pub(crate) role_state: RoleState,
     /// Present only while this replica leads.
     pub(crate) leadership: Option<Leadership>,
-    pub(crate) queue: ProposalQueue<T>,
+    pub(crate) queue: ProposalQueue<Ticket>,
     /// For each proposed entry, the ticket of each of its commands.
-    pub(crate) waiters: Waiters<Vec<Option<T>>>,
-    pub(crate) pending_reads: PendingReads<L>,
+    pub(crate) waiters: Waiters<Vec<Option<Ticket>>>,
+    pub(crate) pending_reads: PendingReads<Reader>,
     pub(crate) disk_watchdog: DiskWatchdog,
     pub(crate) latency: LatencyTracker,
     pub(crate) compaction: LogCompaction,
@@ -111,7 +112,7 @@ pub struct Member<T, L> {
     pub(crate) committed: VecDeque<CommittedEntry>,
     pub(crate) undispatched: Option<UndispatchedEntry>,
     pub(crate) completed_reads: Vec<CompletedRead>,
-    pub(crate) outputs: VecDeque<MemberOutput<T, L>>,
+    pub(crate) outputs: VecDeque<MemberOutput<Ticket, Reader>>,
     pub(crate) turn: Turn,
     pub(crate) now: Now,
     pub(crate) tick_interval: Span,
@@ -119,7 +120,7 @@ pub struct Member<T, L> {
     pub(crate) has_halted: bool,
 }
 
-impl<T, L> Member<T, L> {
+impl<Ticket, Reader> Member<Ticket, Reader> {
     /// `state` is the state at the log's base snapshot. Nothing happens before the first call of
     /// `next_output`, and without [`campaign`](Self::campaign) the member waits for an election
     /// timeout before it campaigns.
@@ -182,7 +183,7 @@ impl<T, L> Member<T, L> {
 
     /// Proposes a command. [`MemberOutput::Reply`] answers once it is applied, or once this member
     /// knows that it cannot answer; a follower answers at once.
-    pub fn propose(&mut self, command: Command, ticket: Option<T>) {
+    pub fn propose(&mut self, command: Command, ticket: Option<Ticket>) {
         if let Some(leadership) = &mut self.leadership {
             leadership.track_proposal(&command);
         }
@@ -190,7 +191,7 @@ impl<T, L> Member<T, L> {
     }
 
     /// Asks for a linearizable read of the state, answered by [`MemberOutput::ReadReady`].
-    pub fn read(&mut self, ticket: L) {
+    pub fn read(&mut self, ticket: Reader) {
         self.pending_reads
             .request(&mut self.replica, ReadOrigin::Client(ticket));
     }
@@ -304,7 +305,7 @@ impl<T, L> Member<T, L> {
     }
 
     /// Returns the tickets of all unanswered commands, for the end of the process.
-    pub fn abandon(&mut self) -> Vec<T> {
+    pub fn abandon(&mut self) -> Vec<Ticket> {
         let waiting = self
             .waiters
             .abandon()
@@ -423,7 +424,7 @@ impl<T, L> Member<T, L> {
 
     /// Replies `Dropped`: the command may or may not take effect. The client learns which by
     /// repeating its request.
-    pub(crate) fn reply_dropped(&mut self, tickets: impl IntoIterator<Item = Option<T>>) {
+    pub(crate) fn reply_dropped(&mut self, tickets: impl IntoIterator<Item = Option<Ticket>>) {
         let dropped = tickets.into_iter().flatten();
         let replies = dropped.map(|ticket| MemberOutput::Reply {
             ticket,

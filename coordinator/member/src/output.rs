@@ -1,4 +1,5 @@
-//! The actions that a member asks of its shell, to be performed in the order they are returned.
+//! The actions that a [`Member`](crate::Member) asks for, since it does no I/O itself. Its *shell*,
+//! the daemon or the simulator, must perform them in the order in which they are returned.
 
 use bytes::Bytes;
 use dagmar_common::ids::{LogIndex, RunNo, Session, StreamNo};
@@ -10,9 +11,10 @@ use dagmar_coordinator_core::query::DecisionRequest;
 use dagmar_replica::{OutgoingMessage, PersistRequest, ReceiveError, RoleState, SnapshotMeta};
 use thiserror::Error;
 
-/// `T` identifies the client that waits for a reply, `L` the one that waits to read the state.
+/// One action for the shell. A `Ticket` identifies a client that waits for a reply, and a `Reader`
+/// one that waits to read the state.
 #[derive(Debug)]
-pub enum MemberOutput<T, L> {
+pub enum MemberOutput<Ticket, Reader> {
     /// This replica's role has changed. The shell closes all worker streams of a former leader, and
     /// opens none while another replica leads.
     RoleChanged(RoleState),
@@ -26,11 +28,11 @@ pub enum MemberOutput<T, L> {
     /// requested, the state and [`effects`](crate::Member::effects) are as the entry left them.
     Applied(AppliedEntry),
     Reply {
-        ticket: T,
+        ticket: Ticket,
         reply: Reply,
     },
     /// Lets a client read the state, which is unchanged until the next output is asked for.
-    ReadReady(L),
+    ReadReady(Reader),
     /// The worker in this process has this session, on this stream.
     LocalWorkerReady {
         stream: StreamNo,

@@ -1,4 +1,8 @@
-//! Linearizable reads that wait for their index; dropped reads are retried.
+//! Remembers who has asked for each linearizable read.
+//!
+//! The [`Replica`] releases a read once a quorum has confirmed the leader's commit index, and this
+//! member has applied it. It drops a read if, for example, the leader changes. Such reads are
+//! retried here, so their clients only see a delay.
 
 use std::collections::BTreeMap;
 
@@ -7,20 +11,20 @@ use dagmar_replica::{CompletedRead, ReadId, ReadResult, Replica};
 
 /// The origin of a read.
 #[derive(Debug)]
-pub enum ReadOrigin<L> {
+pub enum ReadOrigin<Reader> {
     /// The leader's sessions, which need a quorum to confirm that this replica still leads.
     QuorumRound(u64),
-    Client(L),
+    Client(Reader),
 }
 
 #[derive(Debug)]
-pub struct PendingReads<L> {
-    waiting: BTreeMap<ReadId, ReadOrigin<L>>,
+pub struct PendingReads<Reader> {
+    waiting: BTreeMap<ReadId, ReadOrigin<Reader>>,
     /// Reads that were dropped because there was no leader; each retry gets a new context.
-    dropped: Vec<ReadOrigin<L>>,
+    dropped: Vec<ReadOrigin<Reader>>,
 }
 
-impl<L> PendingReads<L> {
+impl<Reader> PendingReads<Reader> {
     pub fn new() -> Self {
         PendingReads {
             waiting: BTreeMap::new(),
@@ -28,7 +32,7 @@ impl<L> PendingReads<L> {
         }
     }
 
-    pub fn request(&mut self, replica: &mut Replica, origin: ReadOrigin<L>) {
+    pub fn request(&mut self, replica: &mut Replica, origin: ReadOrigin<Reader>) {
         self.waiting.insert(replica.read(), origin);
     }
 
@@ -41,7 +45,7 @@ impl<L> PendingReads<L> {
 
     /// Returns the reader and the index up to which everything is applied; a dropped read is kept
     /// for a retry.
-    pub fn complete(&mut self, read: CompletedRead) -> Option<(ReadOrigin<L>, LogIndex)> {
+    pub fn complete(&mut self, read: CompletedRead) -> Option<(ReadOrigin<Reader>, LogIndex)> {
         let origin = self.waiting.remove(&read.id)?;
         match read.result {
             ReadResult::Released { index } => Some((origin, index)),

@@ -30,10 +30,10 @@ pub struct Turn {
     workers_polled: bool,
 }
 
-impl<T, L> Member<T, L> {
+impl<Ticket, Reader> Member<Ticket, Reader> {
     /// Returns the next action for the shell; None when the member waits for an input or for its
     /// [time](Self::next_wakeup). Perform each action before asking for the next.
-    pub fn next_output(&mut self, now: Now) -> Option<MemberOutput<T, L>> {
+    pub fn next_output(&mut self, now: Now) -> Option<MemberOutput<Ticket, Reader>> {
         self.now = now;
         loop {
             if let Some(output) = self.outputs.pop_front() {

@@ -1,4 +1,7 @@
 //! The durable state of a replica: entries, hard state and snapshot metadata.
+//!
+//! This crate does no I/O. The caller stores each [`PersistRequest`], and passes what it has stored
+//! back as a [`RecoveredLog`] after a restart.
 
 use bytes::Bytes;
 use dagmar_common::ids::{LogIndex, ReplicaId, Term};

@@ -1,4 +1,7 @@
-//! The members of a cluster, voters and learners, and its one-step changes.
+//! The members of a Raft cluster, and changes to them.
+//!
+//! *Voters* count towards a quorum, whereas *learners* only receive the log. Each change concerns a
+//! single member, so joint consensus is never needed.
 
 use dagmar_common::ids::ReplicaId;
 use raft::eraftpb::{ConfChange, ConfChangeType, ConfState};

@@ -72,7 +72,7 @@ impl Replica {
         (!work.is_empty()).then_some(work)
     }
 
-    /// Handles one `Ready` of raft. The order matters:
+    /// Handles one `Ready` of raft. The numbered steps must stay in this order.
     fn handle_ready(&mut self, work: &mut ReplicaWork) {
         let mut ready = self.node.ready();
         let mut write = ReadyWrite {

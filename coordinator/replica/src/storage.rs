@@ -1,4 +1,8 @@
-//! The log as raft reads it: the tail of entries in memory, and the position before it.
+//! Implements the [`Storage`] trait of raft-rs on an in-memory copy of the end of the log.
+//!
+//! Raft never reads the disk. [`LogTail`] holds all entries since the last snapshot, and some
+//! earlier ones for lagging followers. A follower that needs older entries gets the snapshot
+//! instead.
 
 use std::cmp;
 use std::collections::VecDeque;

@@ -1,4 +1,7 @@
-//! Clients that wait for proposals, found by term and index, never by order or content.
+//! Matches applied log entries with the clients that have proposed them.
+//!
+//! A new leader can overwrite a proposal with another entry at the same index. So a proposal counts
+//! as applied only if both its index and its term match.
 
 use std::collections::BTreeMap;
 

@@ -2,6 +2,9 @@
 //!
 //! Everything is checked before anything changes, and no run starts within a command. So no run
 //! ever starts while only a part of a release is current.
+//!
+//! A *release* deploys all pipelines of a directory at once. A pipeline that it no longer contains
+//! is *withdrawn*, which pauses it, and a later release or rollback can *reinstate* it.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -151,7 +151,7 @@ impl State {
         if !self.start_build(slot, entry) {
             return;
         }
-        self.forget_namesake(slot);
+        self.forget_marks_of_reused_id(slot);
         self.inherit_recall(slot);
         let run = self.runs.get_mut(slot);
         run.awaits_admission = false;

@@ -1,7 +1,8 @@
 //! The commands that create and control backfills, and the check of the runs that they start.
 //!
-//! The leader plans a backfill and chooses the order of its builds. `apply` makes sure that each of
-//! its partitions gets one outcome, and that it never has more runs than the user has allowed.
+//! A *backfill* builds a list of partitions of deployed pipelines, its *targets*. The leader plans
+//! it, and chooses the order of the builds. `apply` makes sure that each target gets exactly one
+//! outcome, and that the backfill never has more runs than the user has allowed.
 
 use dagmar_common::ids::{Digest, RunNo};
 use dagmar_common::namespace::Namespace;
@@ -99,6 +100,7 @@ impl State {
         Ok(Reply::Done)
     }
 
+    /// Records the outcomes of targets for which the leader has decided to start no run.
     fn close_targets(
         &mut self,
         namespace: &Namespace,

@@ -6,7 +6,7 @@
 
 use std::sync::Arc;
 
-use dagmar_common::ids::{Fence, LogIndex, RunId, SectionNo};
+use dagmar_common::ids::{Fence, LogIndex, RunId};
 use dagmar_common::namespace::Namespace;
 
 use super::submit::{new_run, submission_footprint};
@@ -14,7 +14,6 @@ use crate::effect::{ApplyOutput, Effect, Refusal, Reply};
 use crate::retry::{KeptResults, UnsyncedResults};
 use crate::rules::EntryContext;
 use crate::rules::lease_expiry::{LeaseExpiry, LeaseLoss};
-use crate::state::node::NONE;
 use crate::state::run::RunRow;
 use crate::state::timer::TimerEvent;
 use crate::state::{RunLocation, State, footprint};
@@ -55,8 +54,7 @@ impl State {
         usage[&Namespace::DEFAULT].add(row);
         self.add_to_classes(slot);
 
-        self.turn(slot, entry, out)
-            .open_frame(SectionNo(0), NONE, 0, 0..0, Arc::default());
+        self.turn(slot, entry, out).open_root_frame();
         if had_ended {
             self.admit_within_quota(slot, entry);
         }

@@ -1,4 +1,5 @@
-//! Forgets old requests and abandoned uploads at the start of each entry.
+//! Drops expired deduplication records of requests, and abandoned uploads. `apply` does this at the
+//! start of each log entry.
 //!
 //! An entry must not visit every namespace. So it looks only at those whose requests or uploads
 //! have changed since the last entry, and at those in which something is due to expire.
@@ -20,6 +21,7 @@ impl State {
         self.lost_processes.expire(self.time);
     }
 
+    /// Drops what has expired in one namespace, and schedules the next visit.
     fn forget_expired_in(&mut self, namespace: Namespace) {
         let rules = &self.ruleset;
         let next_request = self

@@ -1,10 +1,15 @@
-//! The course of an attempt of a step with `nodes`: its barriers, and the ends of its ranks.
+//! Synchronises the processes of a step with `nodes`, and combines their results.
+//!
+//! One attempt of such a step is a *gang* of processes, its *ranks*, each with its own lease. All
+//! ranks wait at the *start barrier* until every one is prepared. Rank 0 also waits at the *end
+//! barrier* until the others have succeeded.
 //!
 //! When one rank does not succeed, the others are cancelled. Once all have ended, their ends are
 //! combined into one outcome or one expiry, to which the rules for any other attempt apply.
 //!
-//! An interruption outweighs every failure. The peers of a rank whose machine has died usually fail
-//! long before that loss is known, and that must not cost the step an attempt.
+//! An interruption, such as a lost worker, takes precedence over any failure. The peers of a rank
+//! whose machine has died usually fail long before that loss is known, and that must not cost the
+//! step an attempt.
 
 use dagmar_common::ids::{Fence, WorkerId, WorkerNo};
 use dagmar_common::lease::{Barrier, BarrierNotice, ExitReason, Outcome, TrialStatus};
@@ -46,7 +51,7 @@ impl State {
         // The worker asks again, because its stream has broken before the answer arrived.
         if notice.barrier == Barrier::Start && gang.has_started && !gang.is_stopping {
             out.effects
-                .push(pass(gang, &gang.ranks[index], Barrier::Start));
+                .push(pass_barrier(gang, &gang.ranks[index], Barrier::Start));
         }
         open_barriers(gang, out);
         Reply::Done
@@ -138,6 +143,7 @@ impl State {
         self.end_rank(entry, fence, lease, RankEnd::Interrupted(interruption), out);
     }
 
+    /// Records the end of one rank and frees its resources. The last rank also ends the attempt.
     fn end_rank(
         &mut self,
         entry: EntryContext,
@@ -237,18 +243,18 @@ fn open_barriers(gang: &mut Gang, out: &mut ApplyOutput) {
         }
         gang.has_started = true;
         for rank in gang.unfinished() {
-            out.effects.push(pass(gang, rank, Barrier::Start));
+            out.effects.push(pass_barrier(gang, rank, Barrier::Start));
         }
     }
 
     let first = gang.first();
     let is_first_waiting = first.barrier == Some(Barrier::End) && first.end.is_none();
     if is_first_waiting && gang.ranks[1..].iter().all(Rank::has_succeeded) {
-        out.effects.push(pass(gang, first, Barrier::End));
+        out.effects.push(pass_barrier(gang, first, Barrier::End));
     }
 }
 
-fn pass(gang: &Gang, rank: &Rank, barrier: Barrier) -> Effect {
+fn pass_barrier(gang: &Gang, rank: &Rank, barrier: Barrier) -> Effect {
     Effect::PassBarrier {
         worker: rank.worker,
         notice: BarrierNotice {
@@ -277,6 +283,7 @@ fn deciding_rank(gang: &Gang) -> &Rank {
     interrupted.or(failed).or(cancelled).unwrap_or(gang.first())
 }
 
+/// Merges the interruptions of all ranks into one reason why the attempt has no outcome.
 fn combined_expiry(gang: &Gang, at_most_once: bool) -> LeaseExpiry<'_> {
     let interruptions = || gang.ranks.iter().filter_map(Rank::interruption);
     let started = gang.has_started;

@@ -1,4 +1,7 @@
-//! Changes to members and tokens.
+//! Applies changes to members and tokens, and their consequences for the rest of the state.
+//!
+//! [`MemberTable`] validates and stores a change. This module then removes the workers whose
+//! certificates were revoked, and marks the runs whose submitters have lost their rights.
 
 use std::sync::Arc;
 

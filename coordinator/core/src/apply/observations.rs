@@ -1,7 +1,8 @@
 //! Records what the leader has noticed about partitions, and raises the alerts for it.
 //!
-//! Only a calendar can tell that a partition is late, so `apply` takes the leader's word for that.
-//! It raises the alert and notes that it has done so in one step. No later leader raises it again.
+//! A *partition* is the data of a deployed pipeline for one period. Deciding that it is late needs
+//! a calendar, which `apply` must not use, so the leader decides and proposes an [`Observation`].
+//! `apply` raises the alert and records that in one step, so no later leader raises it again.
 
 use dagmar_common::alert::{AlertSubject, PartitionProblem};
 use dagmar_common::namespace::Namespace;
@@ -63,6 +64,7 @@ impl State {
     }
 }
 
+/// Returns whether a deploy, a build or an earlier alert has made the observation obsolete.
 fn is_outdated(observation: &Observation, pipeline: &DeployedPipeline) -> bool {
     if pipeline.activated > observation.seen {
         return true;

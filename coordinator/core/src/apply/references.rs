@@ -57,7 +57,7 @@ impl State {
         if self.has_invalid_target(slot, &resolved) {
             return Reply::RetryLater;
         }
-        self.fix_references(entry, slot, resolved, out);
+        self.store_references(entry, slot, resolved, out);
         self.enqueue_run(slot);
         Reply::Done
     }
@@ -82,7 +82,8 @@ impl State {
         })
     }
 
-    fn fix_references(
+    /// Records the resolved targets in the run's context, and adds their values to its parameters.
+    fn store_references(
         &mut self,
         entry: EntryContext,
         slot: u32,

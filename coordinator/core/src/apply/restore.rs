@@ -1,5 +1,10 @@
 //! Adjusts a restored state, before its log starts, for what the old cluster may have done since
 //! the backup.
+//!
+//! The evidence comes from the history of archived runs, and from a `later` backup if there is one.
+//! The goal is that no finished work runs again, no revoked access returns, and no counter repeats
+//! a number. These methods change the state outside of `apply`, which is safe only before it is
+//! replicated.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -121,7 +126,8 @@ impl State {
         lost_runs
     }
 
-    /// Returns the pipeline of the lost run if it had to be paused.
+    /// Keeps the trigger of a lost run from starting it again. Returns the name of its pipeline if
+    /// that had to be paused.
     fn prevent_repetition(&mut self, lost: &RunRow, event: &HandledEvent) -> Option<String> {
         let name = event.deployment.pipeline.clone();
         self.within(&lost.namespace).deployments().get(&name)?;
@@ -261,9 +267,9 @@ impl State {
             let section = run.section(0);
             let steps: Vec<String> = section
                 .nodes()
-                .filter(|no| !run.nodes.get(root.row(*no)).status.has_ended())
-                .filter(|no| may_be_non_idempotent(&run.graph.graph, section.kind(*no)))
-                .map(|no| section.name(no).to_owned())
+                .filter(|node_no| !run.nodes.get(root.row(*node_no)).status.has_ended())
+                .filter(|node_no| may_be_non_idempotent(&run.graph.graph, section.kind(*node_no)))
+                .map(|node_no| section.name(node_no).to_owned())
                 .collect();
             if !steps.is_empty() {
                 pending.push((run.namespace.clone(), run.id.clone(), steps));
@@ -277,7 +283,7 @@ fn has_non_idempotent_step(run: &RunRow) -> bool {
     let section = run.section(0);
     section
         .nodes()
-        .any(|no| may_be_non_idempotent(&run.graph.graph, section.kind(no)))
+        .any(|node_no| may_be_non_idempotent(&run.graph.graph, section.kind(node_no)))
 }
 
 fn may_be_non_idempotent(graph: &Graph, kind: NodeKind) -> bool {
@@ -288,7 +294,7 @@ fn may_be_non_idempotent(graph: &Graph, kind: NodeKind) -> bool {
         NodeKind::Composite(number) => graph.composite(number).sections().into_iter().any(|body| {
             let body = graph.section(body);
             body.nodes()
-                .any(|no| may_be_non_idempotent(graph, body.kind(no)))
+                .any(|node_no| may_be_non_idempotent(graph, body.kind(node_no)))
         }),
         NodeKind::Wait(_) | NodeKind::Stub | NodeKind::Success | NodeKind::Fail => false,
     }

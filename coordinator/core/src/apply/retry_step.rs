@@ -1,4 +1,7 @@
-//! Retrying a step or item of a live run, planned like the retry of an ended run.
+//! Retries a step or a map item while its run is still live.
+//!
+//! The [`RetryPlanner`] reads the records of that part of the run, as it would for an ended run.
+//! The results to keep are then *imported* into the run, and the part starts again.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

@@ -1,6 +1,8 @@
-//! The quota on runs: a namespace's further runs are queued, and start in the order of submission.
+//! Limits the number of live runs in a namespace. Further runs are queued, and are *admitted*, that
+//! is, allowed to start, in the order of their submission.
 //!
-//! A run gets here once its deployed pipeline has admitted it.
+//! A run of a deployed pipeline must first pass that pipeline's `max_runs` (see `admission`). A
+//! `slot` is the index of a run in the run table.
 
 use dagmar_common::ids::RunNo;
 use dagmar_common::namespace::Namespace;
@@ -37,17 +39,12 @@ impl State {
             let Some(runs) = self.runs.quotas.get(namespace) else {
                 continue;
             };
-            let limit = self
-                .namespaces
-                .quota(namespace)
-                .live_runs
-                .unwrap_or(u64::MAX);
-            let room = limit.saturating_sub(runs.counted.len() as u64);
-            admitted.extend(
-                runs.queued
-                    .iter()
-                    .take(usize::try_from(room).unwrap_or(usize::MAX)),
-            );
+            let queued = runs.queued.len() as u64;
+            let count = match self.namespaces.quota(namespace).live_runs {
+                Some(limit) => queued.min(limit.saturating_sub(runs.counted.len() as u64)),
+                None => queued,
+            };
+            admitted.extend(runs.queued.iter().take(count as usize));
         }
         self.admit_counted(admitted, entry);
     }

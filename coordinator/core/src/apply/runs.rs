@@ -1,4 +1,8 @@
 //! Commands that control a run: cancel, pause, resume and archive.
+//!
+//! A client may repeat a request, so cancel and pause are deduplicated by request id and a digest
+//! of their content. A `slot` is the index of a run in the run table, and its *agenda* is its
+//! pending work.
 
 use std::sync::Arc;
 
@@ -30,12 +34,8 @@ impl State {
             let row = state.runs.get(slot);
             let is_stopping = row.stop.is_some();
             if !is_stopping {
-                state.stop(
-                    slot,
-                    StopReason::Cancelled {
-                        reason: truncate_reason(reason).into(),
-                    },
-                );
+                let reason = truncate_reason(reason).into();
+                state.stop(slot, StopReason::Cancelled { reason });
             } else if !row.graph.finalizers.is_empty() && !row.is_force_cancelled {
                 // Finalizers survive the first cancel and end with the second.
                 state.runs.get_mut(slot).is_force_cancelled = true;
@@ -45,6 +45,7 @@ impl State {
         })
     }
 
+    /// Pauses a run in the name of the user `by`, or resumes it if `by` is `None`.
     pub(super) fn on_pause(
         &mut self,
         entry: EntryContext,
@@ -57,21 +58,16 @@ impl State {
         let mut content = b"pause\0".to_vec();
         content.push(u8::from(by.is_some()));
         content.extend_from_slice(run.as_str().as_bytes());
-        self.deduplicated(
-            entry,
-            namespace,
-            request,
-            Digest::of(&content),
-            |state| match state.live_slot(namespace, run) {
-                Err(refusal) => Reply::Refused(refusal),
-                Ok(slot) => {
-                    state.runs.get_mut(slot).paused_by = by.map(Arc::from);
-                    state.request_children(slot, out);
-                    state.touch(slot);
-                    Reply::Done
-                }
-            },
-        )
+        self.deduplicated(entry, namespace, request, Digest::of(&content), |state| {
+            let slot = match state.live_slot(namespace, run) {
+                Ok(slot) => slot,
+                Err(refusal) => return Reply::Refused(refusal),
+            };
+            state.runs.get_mut(slot).paused_by = by.map(Arc::from);
+            state.request_children(slot, out);
+            state.touch(slot);
+            Reply::Done
+        })
     }
 
     pub(super) fn live_slot(&self, namespace: &Namespace, run: &RunId) -> Result<u32, Refusal> {
@@ -111,7 +107,7 @@ impl State {
     }
 
     /// Makes the scheduler re-examine the run's queues.
-    fn touch(&mut self, slot: u32) {
+    pub(crate) fn touch(&mut self, slot: u32) {
         let run = self.runs.get_mut(slot);
         if !run.is_touched {
             run.is_touched = true;

@@ -45,11 +45,14 @@ enum RequestError {
 #[derive(Clone, Copy)]
 struct Requester {
     fence: Fence,
+    /// The index of its run in the run table.
     slot: u32,
+    /// The index of its node within that run.
     row: u32,
 }
 
 impl State {
+    /// Applies the requests that are new. They are numbered consecutively, starting at `first`.
     pub(super) fn on_step_requests(
         &mut self,
         entry: EntryContext,
@@ -229,10 +232,10 @@ impl State {
     /// None if the call cannot run again without repeating a step that has `idempotent: false`.
     fn plan_rerun(&self, CallRerun { slot, group, frame }: CallRerun) -> Option<RetryPlan> {
         let run = self.runs.get(slot);
-        let row = run.groups.get(group);
-        let indices = row.indices.iter().copied().chain([frame]).collect();
+        let group_row = run.groups.get(group);
+        let indices = group_row.indices.iter().copied().chain([frame]).collect();
         let mut planner = RetryPlanner::new(&run.graph.graph, RetrySelection::Failed)
-            .within(run.body(row, frame), indices);
+            .within(run.body(group_row, frame), indices);
 
         let entries = run.records_of(self, RestartTarget::Item { group, item: frame });
         for entry in &entries {

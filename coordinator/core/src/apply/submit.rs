@@ -12,6 +12,7 @@ use dagmar_common::record::{NodeCounts, RunStatus};
 use dagmar_common::scope::{Scope, ValueView};
 use dagmar_common::value::Value;
 
+use super::children::ParentStep;
 use crate::command::{ImportRun, Payload, StagedPart, SubmitRun};
 use crate::effect::{ApplyOutput, Effect, Refusal, Reply, RunEvent};
 use crate::placement::ClassNo;
@@ -26,6 +27,13 @@ use crate::state::run_quota::RunQuotaStatus;
 use crate::state::staging::{ChunkError, GraphError, StagedChunk};
 use crate::state::{RunLocation, State, footprint};
 use crate::stored;
+
+/// The result of the checks that a submission has passed.
+struct AcceptedRun {
+    id: RunId,
+    /// The step that waits for the run, if it is a child run.
+    parent: Option<ParentStep>,
+}
 
 /// What an import adds to a submission.
 struct Imported {
@@ -154,28 +162,8 @@ impl State {
         out: &mut ApplyOutput,
     ) -> Result<(RunId, RunNo), Refusal> {
         let generation = imported.as_ref().map_or(0, |imported| imported.generation);
-        // A retry continues the run that holds the key, so it is no duplicate.
-        if generation == 0 {
-            self.check_idempotency_key(namespace, &context.fields)?;
-        }
-        // The id must be unique among all archived runs. The proposer has searched the history up
-        // to `position`, and the state remembers the runs archived after `forgotten`. If there is a
-        // gap between the two, a run in that gap could have the id.
-        if submit.history.position < self.runs.archived[namespace].forgotten {
-            return Err(Refusal::StaleHistory);
-        }
-
-        self.check_ticket(namespace, &submit, &context.fields)?;
-        self.check_plan(namespace, &context.fields, entry.wall)?;
-        let parent = self.find_parent(namespace, &context.fields, generation)?;
-        // Maintenance waits for the live runs to end, which a parent cannot do without its child.
-        if self.is_in_maintenance && parent.is_none() {
-            return Err(Refusal::Maintenance);
-        }
-        let id = self.free_run_id(namespace, &submit, generation)?;
-        self.check_queue(namespace, &context.fields, parent.is_some())?;
-        self.check_downstream(namespace, &context.fields)?;
-        self.check_partition_row(namespace, &context.fields)?;
+        let AcceptedRun { id, parent } =
+            self.check_submission(entry, namespace, &submit, &context, generation)?;
 
         self.require_staged(namespace, &submit.graph, StagedPart::Graph)?;
         self.require_staged(namespace, &submit.parameters, StagedPart::Parameters)?;
@@ -226,6 +214,40 @@ impl State {
         Ok((id, number))
     }
 
+    /// Runs the checks that need none of the payloads, and chooses the id of the run.
+    fn check_submission(
+        &mut self,
+        entry: EntryContext,
+        namespace: &Namespace,
+        submit: &SubmitRun,
+        context: &StoredContext,
+        generation: u32,
+    ) -> Result<AcceptedRun, Refusal> {
+        // A retry continues the run that holds the key, so it is no duplicate.
+        if generation == 0 {
+            self.check_idempotency_key(namespace, &context.fields)?;
+        }
+        // The id must be unique among all archived runs. The proposer has searched the history up
+        // to `position`, and the state remembers the runs archived after `forgotten`. If there is a
+        // gap between the two, a run in that gap could have the id.
+        if submit.history.position < self.runs.archived[namespace].forgotten {
+            return Err(Refusal::StaleHistory);
+        }
+
+        self.check_ticket(namespace, submit, &context.fields)?;
+        self.check_plan(namespace, &context.fields, entry.wall)?;
+        let parent = self.find_parent(namespace, &context.fields, generation)?;
+        // Maintenance waits for the live runs to end, which a parent cannot do without its child.
+        if self.is_in_maintenance && parent.is_none() {
+            return Err(Refusal::Maintenance);
+        }
+        let id = self.free_run_id(namespace, submit, generation)?;
+        self.check_queue(namespace, &context.fields, parent.is_some())?;
+        self.check_downstream(namespace, &context.fields)?;
+        self.check_partition_row(namespace, &context.fields)?;
+        Ok(AcceptedRun { id, parent })
+    }
+
     /// Adds a new run to the state, opens its root frame, and admits or queues it.
     fn add_run(&mut self, entry: EntryContext, run: RunRow, out: &mut ApplyOutput) {
         // The attempts of a retry must get higher fences than those of earlier generations.
@@ -238,9 +260,7 @@ impl State {
         self.add_to_classes(slot);
         out.effects.push(Effect::Event(started));
 
-        let mut turn = self.turn(slot, entry, out);
-        // The root frame is in no composite, so it has no group, no item and no item indices.
-        turn.open_frame(SectionNo(0), NONE, 0, 0..0, Arc::default());
+        self.turn(slot, entry, out).open_root_frame();
         self.admit_or_queue(slot, entry);
     }
 

@@ -265,6 +265,7 @@ impl State {
         let Some(lease) = self.leases.get(fence) else {
             return false;
         };
+
         let class = &self.scheduler.classes[lease.class];
         let rejoins_process = self.process_of(lease).is_some();
         let has_share = if rejoins_process {
@@ -278,8 +279,9 @@ impl State {
             && !self.awaits_other_processes(lease.class)
             && row.namespaces.contains(&class.namespace)
             && self.is_compatible(row, class);
+
         // Free CPUs go to the prefetched leases first, because they are earlier in the list.
-        let has_prefetched = row.first_prefetched != 0;
+        let has_prefetched = row.has_prefetched();
         let has_cpus = !has_prefetched && (rejoins_process || class.free_slots(row) > 0);
         // A queued lease can wait only for CPUs, not for other resources.
         let may_queue =

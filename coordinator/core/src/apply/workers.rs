@@ -22,6 +22,7 @@ use crate::rules::lease_expiry::{LeaseExpiry, LeaseLoss};
 use crate::ruleset::Ruleset;
 use crate::state::State;
 use crate::state::gpu_shares::GpuShares;
+use crate::state::lease::NO_FENCE;
 use crate::state::worker::{LeaderEpoch, Readiness, WorkerRow};
 
 /// What a new incarnation of a worker knows of the trials of the previous one.
@@ -66,16 +67,20 @@ impl State {
             since: entry.now,
         };
         self.resume_waits(entry, out);
-        let ended = self.runs.unarchived().filter(|(_, run)| !run.is_live());
-        out.effects
-            .extend(ended.map(|(_, run)| Effect::Archive { run: run.number }));
-        let decisions = self.runs.unarchived().flat_map(|(_, run)| {
-            run.deciding.iter().map(|node| Effect::Decide {
-                run: run.number,
-                node: *node,
-            })
-        });
-        out.effects.extend(decisions);
+
+        for (_, run) in self.runs.unarchived() {
+            if !run.is_live() {
+                out.effects.push(Effect::Archive { run: run.number });
+            }
+        }
+        for (_, run) in self.runs.unarchived() {
+            for &node in &run.deciding {
+                out.effects.push(Effect::Decide {
+                    run: run.number,
+                    node,
+                });
+            }
+        }
         self.request_references(out);
         Reply::Done
     }
@@ -214,9 +219,9 @@ impl State {
             leases: 0,
             charged: 0,
             recalled: 0,
-            first_lease: 0,
-            last_lease: 0,
-            first_prefetched: 0,
+            first_lease: NO_FENCE,
+            last_lease: NO_FENCE,
+            first_prefetched: NO_FENCE,
             reserved_for: BTreeMap::new(),
             is_draining: false,
             unhealthy_reason: None,

@@ -1,4 +1,8 @@
-//! The leader's side of `on.objects`: which paths of a listing match, and for which partition.
+//! Matches the paths in a bucket against the URL of an `on.objects` trigger.
+//!
+//! The URL can have placeholders for the period and the key of a partition. The leader lists
+//! [`ObjectPattern::directory`], passes each new path to [`ObjectPattern::select`], and proposes
+//! the commands that [`ObjectPattern::changes`] makes from the matches.
 
 use dagmar_common::error::Error;
 use dagmar_common::graph::PipelineSettings;

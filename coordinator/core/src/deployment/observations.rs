@@ -1,4 +1,5 @@
-//! What a leader has noticed about the partitions of a pipeline, and the next leader must know.
+//! Stores the leader's findings about the partitions of a pipeline, so that they survive a change
+//! of leader.
 //!
 //! Two things cannot be derived from the records of builds: which alerts were raised, and when the
 //! conditions of a partition first held. Both concern partitions without a run, of which there are
@@ -14,11 +15,12 @@ use dagmar_common::time::WallTime;
 
 use super::build::Stamp;
 
-/// For any further partitions, `catch_up` counts from the latest successes of their inputs. That can
-/// only give them more time.
+/// The most ready times that a pipeline stores. For further partitions, `catch_up` counts from the
+/// latest successes of their inputs, which can only give them more time.
 const READY_TIMES_MAX: usize = 10_000;
 
-/// The maps are shared, because a pipeline is copied for most changes, and few of those touch them.
+/// The findings about one pipeline. The maps are shared, because most changes copy the pipeline
+/// without touching them.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct Observations {
     /// When all conditions first held, for the partitions that could not start at that time.
@@ -46,7 +48,8 @@ pub enum Finding {
     Premature(PartitionNo),
 }
 
-/// The first and the last period of each range. No two ranges touch.
+/// A set of periods, stored as a map from the first to the last period of each range. No two ranges
+/// touch.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 struct PeriodSet(BTreeMap<PartitionNo, PartitionNo>);
 

@@ -1,4 +1,4 @@
-//! What the state remembers in order to roll a deployment back.
+//! The history of versions and releases, which is needed to roll a deployment back.
 //!
 //! A *release* is the deployment of all pipelines in a directory at once. A pipeline that a release
 //! no longer contains is *withdrawn*: it is paused instead of removed, so that a rollback finds its

@@ -58,6 +58,7 @@ impl Deployments {
         }
     }
 
+    /// Returns false if another deploy or rollback has happened since `change` was prepared.
     fn is_as_seen_by(&self, change: &ReleaseChange) -> bool {
         let releases = self.releases();
         if let ReleaseAction::RollBack(number) = change.action

@@ -1,4 +1,4 @@
-//! Effects about workers, turned into messages on live streams.
+//! Turns the effects of an applied log entry into messages on the workers' streams.
 //!
 //! Sending is best effort. If a worker has no stream, the message is dropped, and the handshake
 //! after its next hello brings it up to date.
@@ -14,71 +14,42 @@ impl Leader {
     pub(super) fn perform_effects(&mut self, effects: &[Effect], state: &impl StateView) {
         // Consecutive effects usually concern the same worker, so cache the last lookup.
         let mut last: Option<(WorkerNo, WorkerId)> = None;
-        let mut worker_id = |number: WorkerNo| match last {
-            Some((cached, id)) if cached == number => Some(id),
-            _ => {
-                let id = state.worker_id(number)?;
-                last = Some((number, id));
-                Some(id)
-            }
-        };
-
         for effect in effects {
-            match *effect {
-                Effect::Start { worker, fence } => {
-                    if let Some(id) = worker_id(worker) {
-                        self.send_start(id, worker, fence, state);
-                    }
-                }
-                Effect::Recall { worker, fence } => {
-                    if let Some(id) = worker_id(worker) {
-                        self.send_to_current(id, ToWorker::Recall, fence);
-                    }
-                }
-                Effect::Cancel { worker, fence } => {
-                    if let Some(id) = worker_id(worker) {
-                        self.send_to_current(id, ToWorker::Cancel, fence);
-                    }
-                }
-                Effect::Kill { worker, fence } => {
-                    if let Some(id) = worker_id(worker) {
-                        self.send_to_current(id, ToWorker::Kill, fence);
-                    }
-                }
-                Effect::Recorded { worker, fence } => {
-                    if let Some(id) = worker_id(worker) {
-                        self.send_to_all(id, ToWorker::Recorded, fence);
-                    }
-                }
-                Effect::Refused { worker, fence } => {
-                    if let Some(id) = worker_id(worker) {
-                        self.send_to_all(id, ToWorker::Rejected, fence);
-                    }
-                }
-                Effect::Progress { worker, fence } => {
-                    if let Some(id) = worker_id(worker)
-                        && let Some(stream) = self.current_stream(id)
-                    {
-                        self.answer_progress_query(stream, fence, state);
-                    }
-                }
-                Effect::PassBarrier { worker, notice } => {
-                    if let Some(id) = worker_id(worker) {
-                        self.send_pass(id, notice);
-                    }
-                }
-                Effect::Stale { worker } => {
-                    if let Some(id) = worker_id(worker) {
-                        self.notify_stale(id, state);
-                        self.check_at_once(id);
-                    }
-                }
-                Effect::Event(_)
-                | Effect::AwaitsApproval { .. }
-                | Effect::Archive { .. }
-                | Effect::ResolveReferences { .. }
-                | Effect::Decide { .. } => {}
+            let Some(number) = recipient(effect) else {
+                continue;
+            };
+            if last.is_none_or(|(cached, _)| cached != number) {
+                last = state.worker_id(number).map(|id| (number, id));
             }
+            if let Some((_, id)) = last {
+                self.send_effect(id, effect, state);
+            }
+        }
+    }
+
+    fn send_effect(&mut self, id: WorkerId, effect: &Effect, state: &impl StateView) {
+        match *effect {
+            Effect::Start { worker, fence } => self.send_start(id, worker, fence, state),
+            Effect::Recall { fence, .. } => self.send_to_current(id, ToWorker::Recall, fence),
+            Effect::Cancel { fence, .. } => self.send_to_current(id, ToWorker::Cancel, fence),
+            Effect::Kill { fence, .. } => self.send_to_current(id, ToWorker::Kill, fence),
+            Effect::Recorded { fence, .. } => self.send_to_all(id, ToWorker::Recorded, fence),
+            Effect::Refused { fence, .. } => self.send_to_all(id, ToWorker::Rejected, fence),
+            Effect::PassBarrier { notice, .. } => self.send_pass(id, notice),
+            Effect::Progress { fence, .. } => {
+                if let Some(stream) = self.current_stream(id) {
+                    self.answer_progress_query(stream, fence, state);
+                }
+            }
+            Effect::Stale { .. } => {
+                self.notify_stale(id, state);
+                self.check_at_once(id);
+            }
+            Effect::Event(_)
+            | Effect::AwaitsApproval { .. }
+            | Effect::Archive { .. }
+            | Effect::ResolveReferences { .. }
+            | Effect::Decide { .. } => {}
         }
     }
 
@@ -179,5 +150,25 @@ impl Leader {
                 self.to_flush.insert(*stream);
             }
         }
+    }
+}
+
+/// Returns the worker that has to be told about an effect, if any.
+fn recipient(effect: &Effect) -> Option<WorkerNo> {
+    match *effect {
+        Effect::Start { worker, .. }
+        | Effect::Recall { worker, .. }
+        | Effect::Cancel { worker, .. }
+        | Effect::Kill { worker, .. }
+        | Effect::Recorded { worker, .. }
+        | Effect::Refused { worker, .. }
+        | Effect::PassBarrier { worker, .. }
+        | Effect::Progress { worker, .. }
+        | Effect::Stale { worker } => Some(worker),
+        Effect::Event(_)
+        | Effect::AwaitsApproval { .. }
+        | Effect::Archive { .. }
+        | Effect::ResolveReferences { .. }
+        | Effect::Decide { .. } => None,
     }
 }

@@ -1,4 +1,8 @@
 //! The leader's volatile state for one worker: pending commands, streams and started trials.
+//!
+//! None of this is replicated. A worker is *ready* while it may get leases. The leader counts the
+//! commands that it has proposed about a worker, so that it does not act on state that is about to
+//! change.
 
 use std::collections::BTreeSet;
 

@@ -1,4 +1,7 @@
 //! The leader's read access to the state, which it changes only through commands.
+//!
+//! A worker opens each connection with a *hello*, which describes it. A *lease* lets it run one
+//! trial, and is identified by its *fence*.
 
 use dagmar_common::graph::LIFETIME;
 use dagmar_common::ids::{Fence, Incarnation, Session, WorkerId, WorkerNo};

@@ -1,8 +1,10 @@
-//! The leader's part when a running step adds work to its run (lease rule L27).
+//! Handles the messages with which a running step adds calls or stream items to its run, and asks
+//! for their progress (lease rule L27).
 //!
-//! The step's requests go to the log unchanged, and `apply` decides whether they count. In the other
-//! direction, the worker leaves one query for each such step, which is answered when the state has
-//! news for it. A worker repeats both on a new stream, so nothing here outlives a session.
+//! The leader proposes the step's requests to the Raft log unchanged, and `apply` validates them.
+//! Progress is long-polled: the worker keeps one query open for each such step, and the leader
+//! answers it once something has changed. A worker repeats both after it reconnects, so nothing
+//! here outlives a session.
 
 use dagmar_common::ids::{Fence, StreamNo};
 use dagmar_common::lease::{ProgressAnswer, ProgressQuery, StepRequests, ToWorker};

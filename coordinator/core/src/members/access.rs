@@ -1,4 +1,7 @@
-//! What a credential permits. The coordinator asks when a call arrives, and `apply` asks again.
+//! Resolves a verified token or certificate to the roles that it grants.
+//!
+//! The coordinator does this when a call arrives. `apply` repeats it with [`MemberTable::confirm`],
+//! because the credential can be revoked before the call's command is committed.
 
 use bincode::{Decode, Encode};
 use dagmar_common::member::{Grants, MemberId, MemberName, Role, TokenId, WorkerBounds};

@@ -233,15 +233,12 @@ impl MemberTable {
             } => {
                 let creator = subject.issuer.clone();
                 let row = MemberRow::new(new_id, name, MemberKind::Sso(subject), wall);
-                self.sign_in(
-                    MemberRow {
-                        grants,
-                        creator,
-                        ..row
-                    },
-                    token,
-                    at,
-                )?;
+                let account = MemberRow {
+                    grants,
+                    creator,
+                    ..row
+                };
+                self.sign_in(account, token, at)?;
             }
             MemberChange::SignOut { token } => self.sign_out(token),
             MemberChange::RegisterExternal { new_id, name, role } => {
@@ -482,7 +479,8 @@ impl MemberTable {
         })
     }
 
-    /// No session gains a role here, because the new one may depend on a second factor.
+    /// Reduces the roles of an account and of its sessions to at most `grants`. No session gains a
+    /// role, because the new one may depend on a second factor.
     fn demote(&mut self, subject: SsoSubject, grants: &Grants) {
         let Some(member) = self.member_of_account(subject) else {
             return;

@@ -1,4 +1,4 @@
-//! Takes from a restored table the access that the old cluster has taken away since the backup.
+//! Applies to a restored member table the revocations and demotions that happened after its backup.
 //!
 //! Nothing is ever granted here, because an operator may restore a backup to undo a grant.
 

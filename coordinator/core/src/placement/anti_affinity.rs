@@ -1,22 +1,19 @@
 //! Worker selection for retries, which prefer workers on which the step has not failed.
+//!
+//! A retried trial *avoids* the workers of its failures while a better worker exists. Until a
+//! deadline it does so even if the better one is busy. A `class` is a set of tasks with equal
+//! requirements.
 
 use dagmar_common::ids::WorkerNo;
 use dagmar_common::time::LogTime;
 
-use super::ClassNo;
+use super::class::{ClassNo, ReadyTrial};
 use crate::state::State;
 use crate::state::run::RunRow;
 
 /// The number of waiting trials examined per worker; if all of them avoid it, it stays idle.
 /// Changing this needs a new rule level.
 const LOOKAHEAD: usize = 256;
-
-/// A ready node, and the slot of its run.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct ReadyTrial {
-    pub slot: u32,
-    pub row: u32,
-}
 
 /// A worker with free capacity that the waiting trials of a class avoid.
 #[derive(Clone, Copy, Debug)]
@@ -45,6 +42,7 @@ impl State {
                     row,
                 })
             });
+
         let mut until = LogTime(u64::MAX);
         for trial in trials.take(LOOKAHEAD) {
             match self.avoided_until(self.runs.get(trial.slot), trial.row, class, worker) {

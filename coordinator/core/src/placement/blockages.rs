@@ -1,7 +1,11 @@
-//! Whether some waiting steps alone keep a trial from starting, and how to say so to the user.
+//! Determines whether a set of waiting steps keeps a trial from starting, and explains it to the
+//! user.
 //!
 //! A step that waits for other steps keeps all of its resources except CPUs. The functions here
 //! pretend that every other lease has ended. `deadlocks` decides what follows from the answer.
+//!
+//! A `class` stands for all trials with the same requirements, and `holders` are the fences of the
+//! waiting steps' leases.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -26,7 +30,7 @@ pub(super) struct Blockage {
 }
 
 impl State {
-    /// What the `holders`, which are waiting leases, keep from the trials of a class.
+    /// Finds a pool, quota or worker resource that the class lacks because the `holders` have it.
     pub(super) fn blockage(&self, class: ClassNo, holders: &BTreeSet<Fence>) -> Option<Blockage> {
         self.pool_blockage(class, holders)
             .or_else(|| self.quota_blockage(class, holders))
@@ -126,6 +130,7 @@ impl State {
         None
     }
 
+    /// Finds a resource that the `holders` occupy on so many workers that too few are left.
     fn worker_blockage(&self, class: ClassNo, holders: &BTreeSet<Fence>) -> Option<Blockage> {
         let mut found: Option<Blockage> = None;
         let mut missing = self.workers_needed(class);
@@ -196,7 +201,8 @@ impl State {
         deadlock_reason(&blockage.needed, &names)
     }
 
-    /// None for a step of another namespace, whose names the reader must not learn.
+    /// Names a holder in a message for the run `reader`. Returns `None` for a step of another
+    /// namespace, whose name must not be disclosed.
     fn holder_name(&self, fence: Fence, reader: &RunRow) -> Option<String> {
         let lease = self.leases.get(fence)?;
         let run = self.runs.get(lease.slot);

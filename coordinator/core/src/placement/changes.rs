@@ -2,6 +2,9 @@
 //!
 //! Commands only note what they have touched. The scheduler visits those things before a round and
 //! after each grant, so its work depends on what has changed, and not on the size of the cluster.
+//!
+//! A *class* is a set of tasks with equal requirements. Each class lists the runs that have ready
+//! trials for it, sorted by their *serving key*, so that the run with the fewest leases goes first.
 
 use std::collections::btree_map::Entry;
 
@@ -39,7 +42,8 @@ impl RunRow {
 }
 
 impl State {
-    /// Takes in all that the commands and the agendas of this entry have changed.
+    /// Updates the scheduler's indexes with everything that the current log entry has changed so
+    /// far.
     pub(super) fn catch_up(&mut self) {
         for index in 0..self.touched.len() {
             self.requeue_run(self.touched[index]);
@@ -64,6 +68,8 @@ impl State {
         self.review_changed_workers();
     }
 
+    /// Recomputes whether a class may compete for workers, and updates its reservations and
+    /// indexes.
     fn review_class(&mut self, class_no: ClassNo) {
         let is_withheld = self.is_withheld(class_no);
         let class = &mut self.scheduler.classes[class_no];

@@ -110,15 +110,12 @@ impl State {
             .last()
             .filter(|own| own.up_to >= priority && accept(own.worker));
         let workers = &self.scheduler.workers;
+        let idlest = workers.by_load.ranked(rank, accept);
+        let candidates = workers.candidates.ranked(rank, accept);
         own.map(|own| own.worker)
             .into_iter()
-            .chain(workers.by_load.ranked(rank, accept).take(WORKERS_TRIED_MAX))
-            .chain(
-                workers
-                    .candidates
-                    .ranked(rank, accept)
-                    .take(WORKERS_TRIED_MAX),
-            )
+            .chain(idlest.take(WORKERS_TRIED_MAX))
+            .chain(candidates.take(WORKERS_TRIED_MAX))
             .map(|worker| Claim {
                 class: class_no,
                 worker,
@@ -227,6 +224,7 @@ impl State {
         if own_cpu_millis + self.claimed_by(claim).cpu_millis > u64::from(worker.cpu_millis) {
             return false;
         }
+
         class.placement.whole_amounts().all(|(name, _)| {
             let mut held = own
                 .iter()

@@ -6,10 +6,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::ops::{Index, IndexMut};
+use std::sync::Arc;
 
 use dagmar_common::graph::{
     ExecutionGuarantees, GPUS, MEMORY, PLACEMENT_WILDCARD, Placement, Resources, SecretLocation,
-    amount_of, label_of,
+    Task, amount_of, label_of,
 };
 use dagmar_common::ids::{RunNo, WorkerNo};
 use dagmar_common::namespace::Namespace;
@@ -17,7 +18,6 @@ use dagmar_common::pool::PoolId;
 use dagmar_common::time::{LogTime, Span};
 
 use super::quota::Allocation;
-use super::shared_processes::Concurrency;
 use crate::ruleset::Ruleset;
 use crate::state::worker::WorkerRow;
 
@@ -63,6 +63,22 @@ pub(crate) struct SchedulingClass {
     pub queues: BTreeMap<u32, ListedQueue>,
     /// The workers that keep room for its trials; the weakest reservation comes first.
     pub reserved: BTreeSet<ReservedWorker>,
+}
+
+/// Which trials can share a process, and how many of them.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Concurrency {
+    pub function: Arc<str>,
+    pub limit: u32,
+}
+
+impl Concurrency {
+    pub fn of(task: &Task) -> Option<Concurrency> {
+        Some(Concurrency {
+            function: task.resident_function()?.into(),
+            limit: task.concurrency()?,
+        })
+    }
 }
 
 /// What the scheduler knows about a class with ready trials, and so where it has to look next.
@@ -117,6 +133,15 @@ pub(crate) struct WaitingRun {
     pub leases: u32,
     pub run: RunNo,
     pub slot: u32,
+}
+
+/// Identifies a step that is ready to run, and waits for a lease.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct ReadyTrial {
+    /// The index of its run in the run table.
+    pub slot: u32,
+    /// The index of its node within that run.
+    pub row: u32,
 }
 
 impl SchedulingClass {

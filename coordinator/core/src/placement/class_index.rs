@@ -47,8 +47,9 @@ pub(super) struct ServingOrder {
     ready_sequence: Option<u64>,
 }
 
-/// One waiting class. For several classes, a flag is set if it is set for any of them, and every
-/// other field has the lowest value, unless it says otherwise.
+/// Describes one waiting class, or all classes in a subtree of the index. For a subtree, a flag is
+/// set if it is set for any class, and other fields have the lowest value unless they say
+/// otherwise.
 #[derive(Clone, Debug, PartialEq)]
 pub(super) struct ClassSummary {
     lowest_number: ClassNo,

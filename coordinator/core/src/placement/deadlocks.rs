@@ -8,8 +8,9 @@
 //! So we start with all waiting steps, and strike out each one that can still progress. Those that
 //! remain block each other.
 //!
-//! This looks at all waiting steps, so it runs a moment after a change, and not in every entry.
-//! Changing the constants below needs a new rule level.
+//! The check visits all waiting steps, so the scheduler runs it shortly after a change, and not for
+//! every log entry. Steps are identified by the fences of their leases. Changing the constants
+//! below needs a new rule level, because all replicas must agree on them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -40,7 +41,7 @@ pub(crate) struct DeadlockCheck {
     pub visited: u64,
 }
 
-/// The steps of one class in the run with this slot.
+/// Identifies a ready queue by the index of its run in the run table, and its scheduling class.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct QueueId {
     pub slot: u32,
@@ -82,6 +83,7 @@ impl State {
         }
     }
 
+    /// Resolves the current deadlocks, and schedules the next check if time alone can cause one.
     fn end_deadlocks(&mut self, entry: EntryContext, out: &mut ApplyOutput) {
         let mut waiters = self.list_waiters();
         self.scheduler.deadlock_check = DeadlockCheck {
@@ -117,14 +119,26 @@ impl State {
         }
         waiters.retain(|fence, waiter| stuck.contains(fence) && !waiter.is_producer);
 
-        // Only the end of a function that holds what is needed can free the others. The youngest of
-        // those has the least work to lose.
-        let stuck = self.stuck_among(&waiters);
+        self.fail_deadlocked_calls(&waiters, entry, out);
+    }
+
+    /// Fails the blocked calls of at most one deadlocked function in each namespace.
+    ///
+    /// Functions that hold a needed resource are preferred, because only their end frees the others.
+    /// Among them, the youngest has the least work to lose.
+    fn fail_deadlocked_calls(
+        &mut self,
+        waiters: &Waiters,
+        entry: EntryContext,
+        out: &mut ApplyOutput,
+    ) {
+        let stuck = self.stuck_among(waiters);
         let culprits: BTreeSet<Fence> = ready_classes(stuck.iter().map(|fence| &waiters[fence]))
             .into_iter()
             .filter_map(|class| self.blockage(class, &stuck))
             .flat_map(|blockage| blockage.holders)
             .collect();
+
         let mut helped: BTreeSet<Namespace> = BTreeSet::new();
         let mut youngest_first: Vec<Fence> = stuck.iter().rev().copied().collect();
         youngest_first.sort_by_key(|fence| !culprits.contains(fence));
@@ -179,7 +193,8 @@ impl State {
         })
     }
 
-    /// Helps a step whose work the `holders` block. Returns false if they block none of it.
+    /// If the `holders` block work of this waiter, lets a producer continue, or fails the blocked
+    /// calls of a function. Returns whether any work was blocked.
     fn unblock(
         &mut self,
         fence: Fence,
@@ -234,7 +249,7 @@ impl State {
         self.enqueue_run(slot);
     }
 
-    /// The largest set of waiters in which each waits only for what the set itself blocks.
+    /// Finds the deadlocked waiters, by removing those that can progress until none can.
     fn stuck_among(&self, waiters: &Waiters) -> BTreeSet<Fence> {
         let mut stuck = idle_among(waiters);
         loop {
@@ -253,7 +268,8 @@ impl State {
             let LeaseRow { slot, class, .. } = *lease;
             *holders_by_queue.entry(QueueId { slot, class }).or_default() += 1;
         }
-        // The run starts no such steps, because too many wait, and all of those are holders.
+        // A queue is held while too many of its steps wait. If all of those are among the holders,
+        // it will never be released.
         let stays_held = |id: &QueueId| {
             let index = self.scheduler.classes[id.class].queue_in(id.slot);
             let queue = &self.runs.get(id.slot).queues[index];
@@ -290,7 +306,8 @@ impl State {
             .collect()
     }
 
-    /// None if the step may be about to stop waiting, or if a pause is what holds it up.
+    /// Collects the work for which the step with this lease waits. Returns `None` if the step
+    /// cannot be deadlocked, because it may be about to stop waiting, or because its run is paused.
     pub(super) fn waiter(&self, fence: Fence) -> Option<Waiter> {
         let lease = self.leases.live(fence)?;
         let run = self.runs.get(lease.slot);
@@ -322,7 +339,8 @@ impl State {
         }
     }
 
-    /// The recursion is shallow, because the nesting of child runs is limited.
+    /// Adds all steps of a child run to the work of a waiter. The recursion is shallow, because the
+    /// nesting of child runs is limited.
     fn visit_run(&self, slot: u32, waiter: &mut Waiter) {
         let root_frame = 0;
         let mut groups = Vec::new();
@@ -371,8 +389,11 @@ impl State {
 }
 
 pub(super) fn idle_among(waiters: &Waiters) -> BTreeSet<Fence> {
-    let idle = waiters.iter().filter(|(_, waiter)| waiter.is_idle());
-    idle.map(|(fence, _)| *fence).collect()
+    waiters
+        .iter()
+        .filter(|(_, waiter)| waiter.is_idle())
+        .map(|(fence, _)| *fence)
+        .collect()
 }
 
 fn ready_classes<'a>(waiters: impl Iterator<Item = &'a Waiter>) -> BTreeSet<ClassNo> {

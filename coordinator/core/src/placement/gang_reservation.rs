@@ -1,8 +1,10 @@
-//! Keeps small steps from starving a step with `nodes`, which needs room on several workers at once.
+//! Keeps small steps from starving a *gang*: a step with `nodes`, which needs room on several
+//! workers at once. The gang *reserves* workers, on which other steps must then leave room for it.
 //!
-//! Only one such step in the cluster reserves workers at a time, because two could each keep what
-//! the other lacks. At first the reservation binds only the lower priorities of its namespace. When
-//! its class has got no lease for a minute, it binds all steps that have not waited even longer.
+//! Only one gang in the cluster reserves workers at a time, because two could each hold what the
+//! other lacks. At first, only steps of a lower priority in the same namespace respect the
+//! reservation. After a minute without a lease, the gang's scheduling class is *overdue*, and all
+//! steps that have not waited even longer respect it.
 //!
 //! One of the workers may be busy for days while the others stay idle. So the step then has a *turn*,
 //! after which it yields for a minute. Each turn is twice as long as the last, so that one of them is
@@ -30,8 +32,8 @@ pub(crate) struct GangReservation {
 }
 
 impl State {
-    /// Starts the minute anew after which a class may reserve workers against all others. This also
-    /// happens when one of its attempts ends, or a queue of long gangs would keep its workers forever.
+    /// Resets the timer after which the class is overdue. This also happens when one of its
+    /// attempts ends, because a queue of long gangs would otherwise keep its workers forever.
     pub(crate) fn restart_gang_wait(&mut self, class: ClassNo) {
         self.scheduler.classes[class].blocked_since = self.time;
         self.scheduler.changed_classes.insert(class);
@@ -134,6 +136,7 @@ impl State {
         workers
     }
 
+    /// Chooses the workers to reserve for the class, preferring those that it has reserved already.
     fn reserve_for_gang(&self, class_no: ClassNo) -> GangReservation {
         let class = &self.scheduler.classes[class_no];
         let needed = self.workers_needed(class_no);

@@ -1,13 +1,15 @@
 //! Placing a step with `nodes`. Its processes, the *ranks*, form a *gang*, and are leased all at
 //! once or not at all. So two gangs never hold some workers each while they wait for more.
 //!
-//! A gang takes its turn like any other trial. On a cluster, each rank gets a different worker. A
-//! local run has only one worker, which takes all ranks.
+//! The scheduler serves a gang in the same order as any other trial: `gang_target` checks that it
+//! fits, `choose_gang_workers` picks the workers, and `grant_gang` creates the leases. On a
+//! cluster, each rank gets a different worker. A local run has only one worker, which takes all
+//! ranks.
 
 use dagmar_common::ids::{Fence, WorkerNo};
 
-use super::anti_affinity::ReadyTrial;
-use super::grant::Seat;
+use super::class::ReadyTrial;
+use super::grant::GrantKind;
 use super::quota::Allocation;
 use super::worker_index::WorkerLoad;
 use super::worker_selection::{GrantTarget, SearchPass};
@@ -110,7 +112,7 @@ impl State {
         for &worker in workers {
             self.use_reservation(class, worker);
             match ranks.first() {
-                None => self.grant(trial, class, worker, Seat::Free, entry, out),
+                None => self.grant(trial, class, worker, GrantKind::Free, entry, out),
                 Some(first) => self.grant_further_rank(first.fence, worker, out),
             }
             ranks.push(Rank {

@@ -13,8 +13,9 @@ use dagmar_common::record::NodeStatus;
 use dagmar_common::time::LogTime;
 
 use super::ClassNo;
-use super::anti_affinity::{AvoidedWorker, ReadyTrial};
+use super::anti_affinity::AvoidedWorker;
 use super::claims::Claim;
+use super::class::ReadyTrial;
 use super::class::WaitStatus;
 use super::fair_share::{ClusterCapacity, Standing};
 use super::quota::Allocation;
@@ -24,7 +25,7 @@ use super::worker_selection::{GrantTarget, SearchPass};
 use crate::effect::{ApplyOutput, Effect};
 use crate::rules::EntryContext;
 use crate::state::State;
-use crate::state::lease::LeaseRow;
+use crate::state::lease::{LeaseRow, NO_FENCE};
 
 /// A namespace that may still place trials in this entry.
 struct Contender<'a> {
@@ -57,7 +58,7 @@ struct Round {
 
 /// How a new lease gets the resources of its worker.
 #[derive(Clone, Copy)]
-pub(super) enum Seat {
+pub(super) enum GrantKind {
     /// It occupies resources that are free.
     Free,
     /// It queues on the worker until CPUs are free.
@@ -80,6 +81,7 @@ impl State {
         self.open_due_turns(out);
         self.catch_up();
         self.watch_for_deadlocks(entry, out);
+
         self.scheduler.is_unfinished = false;
         self.scheduler.update_accounts(entry.now);
         let waiting: Vec<Namespace> = self
@@ -443,9 +445,9 @@ impl State {
             pass,
         } = target;
         let entry = round.entry;
-        let seat = match pass {
-            SearchPass::FreeCpus => Seat::Free,
-            SearchPass::Prefetch => Seat::Prefetched,
+        let kind = match pass {
+            SearchPass::FreeCpus => GrantKind::Free,
+            SearchPass::Prefetch => GrantKind::Prefetched,
         };
         let allowed = self
             .quota_slots(class_no, Allocation::default())
@@ -464,14 +466,15 @@ impl State {
         } else {
             1
         };
-        self.grant(first, class_no, worker, seat, entry, out);
+
+        self.grant(first, class_no, worker, kind, entry, out);
         let mut granted = 1;
         let mut weight = self.grant_weight(first);
         while granted < count
             && round.grants + weight < self.ruleset.grants
             && let Ok(trial) = self.next_trial(class_no, worker)
         {
-            self.grant(trial, class_no, worker, seat, entry, out);
+            self.grant(trial, class_no, worker, kind, entry, out);
             granted += 1;
             weight += self.grant_weight(trial);
         }
@@ -493,60 +496,60 @@ impl State {
         ReadyTrial { slot, row }: ReadyTrial,
         class: ClassNo,
         worker: WorkerNo,
-        seat: Seat,
+        kind: GrantKind,
         entry: EntryContext,
         out: &mut ApplyOutput,
     ) {
         let run = self.runs.get_mut(slot);
         run.dequeue(self.scheduler.classes[class].queue_in(slot), row);
         run.leases += 1;
+
         self.leases.last_fence += 1;
         let fence = Fence(self.leases.last_fence);
         let node = run.nodes.get_mut(row);
         let old_fence = Fence(std::mem::replace(&mut node.fence, fence.0));
         node.status = NodeStatus::Leased;
-        let was_leased_before = old_fence.0 != 0;
+        let was_leased_before = old_fence.0 != NO_FENCE;
         if was_leased_before {
             // From now on, an outcome under the older fence is refused.
             self.leases.remove(old_fence);
         }
 
-        let (process, setup) = match seat {
-            Seat::InProcess(open) => (Some(open.id), Some(open.setup)),
+        let (process, setup) = match kind {
+            GrantKind::InProcess(open) => (Some(open.id), Some(open.setup)),
             _ if self.scheduler.classes[class].shares_processes() => {
                 (Some(fence), self.setup_of(ReadyTrial { slot, row }))
             }
             _ => (None, None),
         };
-        let is_charged = match seat {
-            Seat::Free => true,
-            Seat::Prefetched => false,
+        let is_charged = match kind {
+            GrantKind::Free => true,
+            GrantKind::Prefetched => false,
             // The charged leases must stay at the front of the worker's list.
-            Seat::InProcess(_) => !self.workers.get(worker).has_prefetched(),
+            GrantKind::InProcess(_) => !self.workers.get(worker).has_prefetched(),
         };
-        self.leases.insert(
-            fence,
-            LeaseRow {
-                slot,
-                node: row,
-                class,
-                worker,
-                is_live: true,
-                is_charged,
-                is_recalled: false,
-                is_waiting: false,
-                has_blocked_consumers: false,
-                is_evicted: false,
-                process,
-                setup,
-                granted_at: entry.index.0,
-                // `occupy` sets the neighbours below.
-                previous: 0,
-                next: 0,
-            },
-        );
+        let lease = LeaseRow {
+            slot,
+            node: row,
+            class,
+            worker,
+            is_live: true,
+            is_charged,
+            is_recalled: false,
+            is_waiting: false,
+            has_blocked_consumers: false,
+            is_evicted: false,
+            process,
+            setup,
+            granted_at: entry.index.0,
+            // `occupy` sets the neighbours below.
+            previous: NO_FENCE,
+            next: NO_FENCE,
+        };
+        self.leases.insert(fence, lease);
+
         self.occupy(fence, is_charged);
-        self.scheduler.take_turn(class, entry.now);
+        self.scheduler.take_rate_turn(class, entry.now);
         out.effects.push(Effect::Start { worker, fence });
         let mut turn = self.turn(slot, entry, out);
         turn.report_status(row, NodeStatus::Ready, NodeStatus::Leased);

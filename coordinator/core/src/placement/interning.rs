@@ -1,5 +1,8 @@
-//! The scheduling classes of a new run or section. A namespace has a limited number of them, and at
-//! that limit new ones take the places of those that no run uses.
+//! Assigns each task of a new run or generated section to a *scheduling class*, the set of all
+//! tasks in a namespace that have the same requirements.
+//!
+//! A namespace has a limited number of classes. At that limit, new classes replace those that no
+//! run uses.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -8,7 +11,7 @@ use dagmar_common::namespace::Namespace;
 use dagmar_common::pool::PoolId;
 use dagmar_common::time::LogTime;
 
-use super::shared_processes::Concurrency;
+use super::class::Concurrency;
 use super::stream_stages::stream_stages;
 use super::waiting_steps::waiting_depths;
 use super::{ClassNo, Scheduler, SchedulingClass, remove_from_group};

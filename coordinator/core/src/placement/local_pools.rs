@@ -62,6 +62,8 @@ impl State {
         pools.into_iter().map(describe).collect()
     }
 
+    /// Records the size of a pool and its use by other runs. If the pool is then oversubscribed,
+    /// asks the worker to return the leases that have not started.
     pub(crate) fn on_pool_observed(
         &mut self,
         observed: ObservedPool,

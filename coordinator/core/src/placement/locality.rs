@@ -14,7 +14,7 @@ use dagmar_common::scope::Scope;
 use dagmar_common::value::Value;
 
 use super::ClassNo;
-use super::anti_affinity::ReadyTrial;
+use super::class::ReadyTrial;
 use crate::query::scope;
 use crate::state::State;
 use crate::state::run::RunRow;
@@ -46,15 +46,14 @@ impl State {
         if !self.has_several_workers() {
             return;
         }
-        let files: Vec<LargeFile> = outputs
-            .iter()
-            .filter_map(
-                |OutputValue { key, value, .. }| match Artifact::from_output(key, value) {
-                    Some(artifact) => large_artifact(&artifact),
-                    None => large_data(value),
-                },
-            )
-            .collect();
+        let mut files = Vec::new();
+        for OutputValue { key, value, .. } in outputs {
+            let file = match Artifact::from_output(key, value) {
+                Some(artifact) => large_artifact(&artifact),
+                None => large_data(value),
+            };
+            files.extend(file);
+        }
         self.record_holder(worker, &files, self.last_applied);
     }
 
@@ -178,13 +177,13 @@ fn large_inputs(run: &RunRow, row: u32) -> Vec<LargeFile> {
     // that the step is given: those in its `with`, or else its whole scope.
     let mut remaining = FILES_READ_MAX;
     let arguments = bound.and_then(|bound| bound.arguments);
-    let given = arguments.map_or_else(
-        || scope::of_node(run, row),
-        |overlay| Scope {
+    let given = match arguments {
+        Some(overlay) => Scope {
             overlay,
             base: None,
         },
-    );
+        None => scope::of_node(run, row),
+    };
     given.for_each_while(&mut |value| {
         files.extend(large_data(value));
         remaining -= 1;

@@ -1,4 +1,4 @@
-//! Books what a lease occupies on its worker, in its pool and in the account of its namespace.
+//! Accounts for the resources of a lease on its worker, in its pool and in its namespace's quota.
 //!
 //! Most leases occupy all that their task requests. There are two exceptions: a step that waits for
 //! other steps has released its CPUs (see `waiting_steps`), and the leases that run in one process
@@ -7,12 +7,13 @@
 use dagmar_common::ids::Fence;
 
 use super::quota::Allocation;
+use super::waiting_steps::WaitChange;
 use crate::state::State;
 use crate::state::lease::LeaseRow;
 
 impl State {
-    /// Books a lease that has been granted or reacquired. Unless it `is_charged`, it queues on its
-    /// worker for CPUs.
+    /// Takes the resources for a lease that has been granted or reacquired. With `is_charged`, it
+    /// gets its CPUs now. Otherwise it queues for them on its worker.
     pub(crate) fn occupy(&mut self, fence: Fence, is_charged: bool) {
         let Some(lease) = self.leases.get(fence).cloned() else {
             return;
@@ -27,7 +28,7 @@ impl State {
 
         self.index_process_of(&lease);
         if lease.is_waiting {
-            self.count_waiting(fence, &lease, true);
+            self.count_waiting(fence, &lease, WaitChange::Began);
         }
     }
 
@@ -43,11 +44,12 @@ impl State {
 
         self.index_process_of(lease);
         if lease.is_waiting {
-            self.count_waiting(fence, lease, false);
+            self.count_waiting(fence, lease, WaitChange::Ended);
         }
     }
 
-    /// What a lease that is not in its worker's list needs in addition to those that are.
+    /// Returns the resources that this lease needs on top of the worker's other leases. The lease
+    /// itself must not be linked into the worker's list, or its own process would count as running.
     fn allocation_beside_others(&self, lease: &LeaseRow) -> Allocation {
         if self.process_of(lease).is_some() {
             return Allocation::default();

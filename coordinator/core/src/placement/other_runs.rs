@@ -1,8 +1,13 @@
-//! The scheduler's part in the deadlocks between local runs, which `wait_graph` finds.
+//! Connects the scheduler of a local run to the detection of deadlocks between runs (`wait_graph`).
+//!
+//! A *waiting step* is one whose process waits for other steps, while it keeps its pool slot and
+//! GPUs. [`State::local_waits`] describes this run's waiting steps, and `on_other_runs_observed`
+//! applies the *verdict* that was computed from the reports of all runs on the host.
 //!
 //! A local trial normally gets its lease, and then waits on the worker for the locks and GPUs of
-//! other runs. Meanwhile it keeps CPUs, and perhaps a GPU. If the holder is a waiting step, its
-//! calls may depend on just those. So such a trial is recalled, and stays ready instead.
+//! other runs. Meanwhile it occupies CPUs, and perhaps a GPU. If the holder of the lock is a
+//! waiting step, its calls may need exactly those resources. We therefore take such a lease back,
+//! and keep the trial in its ready queue.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -19,7 +24,7 @@ use crate::rules::EntryContext;
 use crate::state::State;
 use crate::state::lease::LeaseRow;
 
-/// What the state knows of a local run's competition with other runs.
+/// The resources for which a local run competes with other runs, and its steps that hold them.
 #[derive(Default)]
 pub struct LocalWaits {
     /// The pools, mutexes and GPUs that any of its steps need.
@@ -33,6 +38,7 @@ pub struct LocalWaits {
 }
 
 impl SchedulingClass {
+    /// Returns the requirements of this class that other local runs compete for.
     fn shared_needs(&self) -> Vec<StepNeed> {
         let mut needs = Vec::from_iter(self.pool.clone().map(StepNeed::Pool));
         let gpus = self.placement.whole_amount(GPUS);
@@ -56,17 +62,22 @@ impl State {
             needs: classes.flat_map(SchedulingClass::shared_needs).collect(),
             steps: self.steps_to_report(),
             kept: self.scheduler.pools.kept_by_other_runs.clone(),
-            has_leases_to_recall: !self.leases_behind_other_runs().is_empty(),
+            has_leases_to_recall: !self.leases_blocked_by_other_runs().is_empty(),
         }
     }
 
+    /// Describes all waiting steps, or none if they hold nothing that other runs could need.
     fn steps_to_report(&self) -> Vec<WaitingStep> {
-        let fences = self.scheduler.waiting_leases.iter();
-        let leases = fences.filter_map(|fence| Some((*fence, self.leases.live(*fence)?)));
-        let mut classes = leases
-            .clone()
-            .map(|(_, lease)| &self.scheduler.classes[lease.class]);
-        if classes.all(|class| class.shared_needs().is_empty()) {
+        let leases = self
+            .scheduler
+            .waiting_leases
+            .iter()
+            .filter_map(|fence| Some((*fence, self.leases.live(*fence)?)));
+        let holds_shared_resource = leases.clone().any(|(_, lease)| {
+            let class = &self.scheduler.classes[lease.class];
+            !class.shared_needs().is_empty()
+        });
+        if !holds_shared_resource {
             return Vec::new();
         }
 
@@ -75,13 +86,11 @@ impl State {
         let mut steps = Vec::new();
         for (fence, lease) in leases {
             let mut step = self.describe_holder(fence, lease);
-            if idle.contains(&fence)
-                && waiters[&fence]
-                    .waiting
-                    .iter()
-                    .all(|inner| idle.contains(inner))
-            {
-                self.describe_work(&waiters[&fence], lease.worker, &mut step);
+            if idle.contains(&fence) {
+                let waiter = &waiters[&fence];
+                if waiter.waiting.iter().all(|inner| idle.contains(inner)) {
+                    self.describe_work(waiter, lease.worker, &mut step);
+                }
             }
             steps.push(step);
         }
@@ -100,6 +109,7 @@ impl State {
         }
     }
 
+    /// Adds to `step` the requirements of its calls or consumers that are ready to start.
     fn describe_work(&self, waiter: &Waiter, worker: WorkerNo, step: &mut WaitingStep) {
         for (queue, rows) in &waiter.ready {
             step.work.push(self.needs_in(*queue, worker));
@@ -110,7 +120,7 @@ impl State {
         }
     }
 
-    /// All that a step of the queue needs to start, and keeps while it waits.
+    /// Returns the resources that a step of this queue needs to start, and holds while it waits.
     fn needs_in(&self, id: QueueId, worker: WorkerNo) -> Vec<StepNeed> {
         let class = &self.scheduler.classes[id.class];
         let mut needs = class.shared_needs();
@@ -136,22 +146,23 @@ impl State {
         needs
     }
 
-    /// A need of the class that waiting steps of other runs keep from it, with the holders' names.
+    /// Finds a resource that the class cannot get because waiting steps of other runs hold it.
+    /// Returns it with the names of some holders.
     pub(crate) fn kept_by_other_runs(&self, class: ClassNo) -> Option<(&StepNeed, &Vec<String>)> {
         let mut kept = self.scheduler.pools.kept_by_other_runs.iter();
         kept.find(|(need, _)| self.scheduler.classes[class].shared_needs().contains(need))
     }
 
-    fn leases_behind_other_runs(&self) -> Vec<Fence> {
+    fn leases_blocked_by_other_runs(&self) -> Vec<Fence> {
         if self.scheduler.pools.kept_by_other_runs.is_empty() {
             return Vec::new();
         }
-        let is_behind =
+        let is_blocked =
             |lease: &LeaseRow| !lease.is_waiting && self.kept_by_other_runs(lease.class).is_some();
         let workers = self.workers.all_numbers().into_iter();
         workers
             .flat_map(|worker| self.leases_of(worker))
-            .filter(|fence| self.leases.live(*fence).is_some_and(is_behind))
+            .filter(|fence| self.leases.live(*fence).is_some_and(is_blocked))
             .collect()
     }
 
@@ -166,16 +177,18 @@ impl State {
             let waiting: Vec<ClassNo> = self.scheduler.waiting_classes().collect();
             self.scheduler.changed_classes.extend(waiting);
         }
-        for fence in self.leases_behind_other_runs() {
+        for fence in self.leases_blocked_by_other_runs() {
             self.recall_lease(fence, out);
         }
         if let Some(fence) = verdict.victim {
-            self.give_way(fence, entry, out);
+            self.break_deadlock_at(fence, entry, out);
         }
         Reply::Done
     }
 
-    fn give_way(&mut self, fence: Fence, entry: EntryContext, out: &mut ApplyOutput) {
+    /// Resolves a deadlock at the waiting step with this lease. The producer of a stream stops
+    /// waiting for its consumers. For a function, the calls that other runs block fail.
+    fn break_deadlock_at(&mut self, fence: Fence, entry: EntryContext, out: &mut ApplyOutput) {
         let Some(waiter) = self.waiter(fence) else {
             return;
         };

@@ -1,5 +1,7 @@
-//! Parking: a class that no worker could run, even when idle, is left out of scheduling until a
-//! suitable worker joins or changes. So such classes cost the other steps nothing.
+//! Sets aside, or *parks*, the ready steps that no worker could run even when idle.
+//!
+//! Steps with equal requirements form a *class*. A parked class is left out of scheduling until a
+//! suitable worker joins or changes, so it does not slow down the other steps.
 //!
 //! When the last suitable worker of a class leaves, the class is not parked at once, but when a
 //! search next comes across it.
@@ -11,8 +13,8 @@ use super::class::WaitStatus;
 use crate::state::State;
 
 impl State {
-    /// Parks a class that has no usable worker. Returns the pairs of class and worker that it took
-    /// to find that out, which is at least one.
+    /// Parks a class that has no usable worker. Returns the cost of finding that out, as a number
+    /// of examined pairs of class and worker, which is at least one.
     pub(super) fn park(&mut self, class: ClassNo) -> usize {
         self.set_wait_status(class, WaitStatus::Parked);
         let need = self.need_of(class);

@@ -1,4 +1,5 @@
-//! The rate of a pool: how many of its trials may start in a period, on all workers together.
+//! Enforces the rate limit of a pool: how many of its trials may start in a period, on all workers
+//! together.
 //!
 //! The starts are spread evenly. Each takes a *turn*, and the next turn is one interval later. Turns
 //! that nobody takes are not saved up, so no burst follows an idle time or an outage.
@@ -61,7 +62,8 @@ impl Pools {
         self.next_starts.get(&(namespace.clone(), pool.clone()))
     }
 
-    /// Takes the oldest lease from the start barrier if it is its turn, and otherwise plans that.
+    /// Removes and returns the oldest lease at the start barrier if its turn is due. Otherwise,
+    /// sets a deadline for that turn.
     fn next_to_start(
         &mut self,
         namespace: &Namespace,
@@ -125,7 +127,7 @@ impl Scheduler {
     }
 
     /// Takes the turn for a new lease.
-    pub(super) fn take_turn(&mut self, class: ClassNo, now: LogTime) {
+    pub(super) fn take_rate_turn(&mut self, class: ClassNo, now: LogTime) {
         if let Some((namespace, pool)) = self.pool_of(class)
             && let Some(limit) = self.pools.rates[&namespace].get_mut(&pool)
         {
@@ -166,6 +168,7 @@ impl Scheduler {
         }
     }
 
+    /// Blocks the pool until its next turn for a lease, or unblocks it if that turn is due.
     fn plan_next_lease(&mut self, namespace: Namespace, pool: PoolId, now: LogTime) {
         self.note_pool_change(&namespace, &pool);
         let limit = self.pools.rates[&namespace].get(&pool);

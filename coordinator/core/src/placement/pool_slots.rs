@@ -25,7 +25,8 @@ pub(crate) struct Pools {
     pub are_external: bool,
     /// The slots of such pools that other runs hold, as far as `local_pools` has been told.
     pub used_by_other_runs: BTreeMap<PoolId, u32>,
-    /// What the waiting steps of other local runs leave too little of, with their names.
+    /// The needs that cannot be met because of waiting steps in other local runs, with the names of
+    /// some of those steps.
     pub kept_by_other_runs: BTreeMap<StepNeed, Vec<String>>,
     pub rates: PerNamespace<BTreeMap<PoolId, RateLimit>>,
     /// For each pool whose rate allows no lease at the moment, the time at which it does.

@@ -2,6 +2,7 @@
 //!
 //! A step that needs 8 CPUs would never start while steps of 1 CPU take each CPU that becomes free.
 //! So it reserves a worker, on which the others may then use only what it does not need.
+//! Reservations belong to a *class*, the set of steps with the same requirements.
 //!
 //! - When a step of lower priority is about to overtake it, each waiting step reserves a worker.
 //! - A class is *overdue* when it has got no lease for a minute. Its steps then do the same when a
@@ -322,15 +323,11 @@ impl State {
         let trials = class
             .ready
             .min(self.quota_slots(class_no, Allocation::default()));
-        match &class.pool {
-            Some(pool) => trials.min(
-                self.scheduler
-                    .pools
-                    .free_slots(&class.namespace, pool)
-                    .into(),
-            ),
-            None => trials,
-        }
+        let Some(pool) = &class.pool else {
+            return trials;
+        };
+        let free_slots = self.scheduler.pools.free_slots(&class.namespace, pool);
+        trials.min(free_slots.into())
     }
 
     /// Updates the reservations for a lease that the class is about to get on the worker.
@@ -416,13 +413,8 @@ impl State {
 
     /// Ends the namespace's reservation of the worker, if it has one.
     fn unreserve(&mut self, namespace: &Namespace, worker: WorkerNo) {
-        let Some(reservation) = self
-            .workers
-            .get(worker)
-            .reserved_for
-            .get(namespace)
-            .copied()
-        else {
+        let reservations = &self.workers.get(worker).reserved_for;
+        let Some(&reservation) = reservations.get(namespace) else {
             return;
         };
         self.workers.get_mut(worker).reserved_for.remove(namespace);

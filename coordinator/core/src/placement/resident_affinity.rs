@@ -7,7 +7,7 @@
 use dagmar_common::ids::WorkerNo;
 
 use super::ClassNo;
-use super::anti_affinity::ReadyTrial;
+use super::class::ReadyTrial;
 use crate::state::State;
 use crate::state::run::RunRow;
 
@@ -33,18 +33,11 @@ impl State {
     /// its function last.
     pub(super) fn best_by_resident(&self, trial: ReadyTrial, class: ClassNo) -> Option<WorkerNo> {
         let run = self.runs.get(trial.slot);
-        let function = run
-            .graph
-            .graph
-            .task(run.task_of(trial.row)?)
-            .resident_function()?;
-        run.resident_workers
-            .get(function)?
-            .iter()
-            .copied()
-            .find(|worker| {
-                self.can_start_now(class, *worker)
-                    && self.avoided_until(run, trial.row, class, *worker).is_none()
-            })
+        let task = run.graph.graph.task(run.task_of(trial.row)?);
+        let workers = run.resident_workers.get(task.resident_function()?)?;
+        workers.iter().copied().find(|worker| {
+            self.can_start_now(class, *worker)
+                && self.avoided_until(run, trial.row, class, *worker).is_none()
+        })
     }
 }

@@ -1,4 +1,5 @@
-//! What a worker offers or a trial needs, in a form of fixed size that the indexes can summarise.
+//! [`Room`] is a fixed-size summary of the resources that a worker offers, or that a trial needs.
+//! The scheduler's indexes use it to rule out many workers or trials with one comparison.
 //!
 //! The form loses detail: names become bits of a Bloom filter, and all custom resources share one
 //! number. It errs in one direction only. If a trial fits on a worker, the worker's room covers the
@@ -139,7 +140,7 @@ impl Room {
         Room { until: 0, ..self }
     }
 
-    /// What is left at most, if room for one trial of the class is kept free.
+    /// Returns an upper bound for the room that remains after setting aside one trial of the class.
     pub fn beside(mut self, class: &SchedulingClass) -> Room {
         if class.is_isolated {
             return Room::default();

@@ -10,13 +10,11 @@
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
-use std::sync::Arc;
 
-use dagmar_common::graph::Task;
 use dagmar_common::ids::{Digest, Fence, WorkerNo};
 
-use super::anti_affinity::ReadyTrial;
-use super::grant::Seat;
+use super::class::ReadyTrial;
+use super::grant::GrantKind;
 use super::{ClassNo, SchedulingClass};
 use crate::effect::ApplyOutput;
 use crate::rules::EntryContext;
@@ -24,19 +22,13 @@ use crate::state::State;
 use crate::state::lease::LeaseRow;
 use crate::state::worker::{SharedProcess, WorkerRow};
 
-/// How many small trials an entry examines in `join_from_behind`, and the bytes of a setup that count
-/// as one more. Changing either needs a new rule level.
+/// The most trials that `join_out_of_order` examines for one log entry. Changing this or the next
+/// constant needs a new rule level.
 const LOOKAHEAD: u32 = 256;
+/// Hashing this many bytes of a setup counts as examining one more trial.
 const SETUP_BYTES_PER_TRIAL: usize = 4_096;
 
-/// Which trials can share a process, and how many of them.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Concurrency {
-    pub function: Arc<str>,
-    pub limit: u32,
-}
-
-/// Identifies a setup. It can be short, because the worker keeps different setups apart anyway.
+/// A short hash of a setup. Collisions are harmless, because the worker compares setups itself.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct SetupId {
     pub hash: u64,
@@ -61,15 +53,6 @@ struct Joiner {
     ready_sequence: u64,
     class: ClassNo,
     slot: u32,
-}
-
-impl Concurrency {
-    pub fn of(task: &Task) -> Option<Concurrency> {
-        Some(Concurrency {
-            function: task.resident_function()?.into(),
-            limit: task.concurrency()?,
-        })
-    }
 }
 
 impl SetupId {
@@ -176,16 +159,17 @@ impl State {
 
         let mut budget = grants_left.min(LOOKAHEAD);
         for joiner in stuck {
-            self.join_from_behind(joiner, &mut budget, entry, out);
+            self.join_out_of_order(joiner, &mut budget, entry, out);
         }
         self.scheduler.classes_to_fill.clear();
         true
     }
 
-    /// Lets trials pass the first of their queue, which waits for a process with another setup.
-    /// Otherwise, calls that alternate between two models would run one at a time on one GPU.
-    /// The first does not starve: its class stays blocked, and so reserves a worker in time.
-    fn join_from_behind(
+    /// Lets trials overtake the head of their queue, which waits for a process with another setup.
+    ///
+    /// Otherwise, calls that alternate between two models would run one at a time on one GPU. The
+    /// head does not starve: its class stays blocked, and so eventually reserves a worker.
+    fn join_out_of_order(
         &mut self,
         Joiner { class, slot, .. }: Joiner,
         budget: &mut u32,
@@ -221,6 +205,8 @@ impl State {
         }
     }
 
+    /// Lists the runs with ready trials that have a process on an `offered` worker, or an open
+    /// process in a class that has changed.
     fn list_joiners(&self, offered: &BTreeSet<WorkerNo>) -> BTreeSet<Joiner> {
         let mut joiners = BTreeSet::new();
         for worker in offered {
@@ -272,7 +258,7 @@ impl State {
         Some(SetupId::of(&setup))
     }
 
-    /// An open process of the class, of the first run from this slot on that has one.
+    /// Finds the first open process of the class whose run has this slot or a higher one.
     fn next_open_process(&self, class: ClassNo, slot: u32) -> Option<OpenProcess> {
         let lowest = OpenProcess::lowest(class, slot, SetupId::default());
         let next = self.scheduler.open_processes.range(lowest..).next()?;
@@ -343,8 +329,8 @@ impl State {
         entry: EntryContext,
         out: &mut ApplyOutput,
     ) {
-        let seat = Seat::InProcess(open);
-        self.grant(trial, open.class, open.worker, seat, entry, out);
+        let kind = GrantKind::InProcess(open);
+        self.grant(trial, open.class, open.worker, kind, entry, out);
         self.requeue_run(trial.slot);
         self.review_changes();
     }
@@ -358,6 +344,7 @@ impl State {
             return false;
         }
 
+        // Let the process run empty if another step waits for its resources or for its quota.
         let is_rival = |other: ClassNo| other != open.class || !is_first_run;
         let is_reserved = worker
             .reserved_for

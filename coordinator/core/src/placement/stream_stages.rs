@@ -1,11 +1,14 @@
-//! Later stages of a chain of streams go before earlier ones.
+//! Schedules the later stages of a chain of streams before the earlier ones.
+//!
+//! A *stream* is a map whose items start while its list is still being produced. One stream can
+//! feed another, and its *stage* is the number of streams before it in that chain.
 //!
 //! A fast producer makes a thousand items of the first stage ready at once. In the order of their
 //! arrival, all of them would run before the first item reached the second stage. So each stage has
 //! scheduling classes of its own. No stage starves, because later ones get their work from it.
 //!
-//! That order does not reach the leases that already queue on a worker. So an earlier stage prefetches
-//! only as many leases as the later ones have finished items: none at first, and then ever more.
+//! This order does not affect *prefetched* leases, which are already queued on a worker. An earlier
+//! stage may therefore prefetch only as many leases as the later stages have finished items.
 
 use std::collections::BTreeMap;
 
@@ -15,8 +18,8 @@ use dagmar_common::ids::SectionNo;
 use crate::state::run::RunRow;
 
 impl RunRow {
-    /// The longest queue on a worker that the trial at `row` may be a part of. None unless it is
-    /// inside a map that feeds a stream.
+    /// Returns the length of the longest prefetch queue that the trial at `row` may be part of.
+    /// There is no limit (`None`) unless the trial is inside a map that feeds a stream.
     pub(super) fn stream_prefetch_limit(&self, row: u32) -> Option<u32> {
         let mut frame = self.frames.get(self.nodes.get(row).frame);
         while !frame.is_root() {

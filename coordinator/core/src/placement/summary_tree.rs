@@ -200,16 +200,16 @@ impl<Id: Copy + Ord, S: Summary> Node<Id, S> {
         parts.sort_unstable_by(|first, second| first.best_case.cmp(&second.best_case));
 
         for part in parts {
-            let Some(promise) = part.best_case else {
+            let Some(best_case) = part.best_case else {
                 continue;
             };
-            if best.as_ref().is_some_and(|best| *best <= promise) {
+            if best.as_ref().is_some_and(|best| *best <= best_case) {
                 return;
             }
             if let Some(child) = part.subtree {
                 child.improve(best, rank, accept);
             } else if accept(self.id) {
-                *best = Some(promise);
+                *best = Some(best_case);
             }
         }
     }
@@ -231,24 +231,24 @@ impl<Id: Copy + Ord, S: Summary> Node<Id, S> {
     }
 
     /// By how much the right subtree is higher than the left one.
-    fn tilt(&self) -> i16 {
+    fn balance_factor(&self) -> i16 {
         let height = |link: &Link<Id, S>| link.as_ref().map_or(0, |node| i16::from(node.height));
         height(&self.right) - height(&self.left)
     }
 
     /// Restores the balance and the summary after a change below this node.
-    fn repair(&mut self) {
-        let tilt = self.tilt();
-        if tilt > 1 {
+    fn rebalance(&mut self) {
+        let balance_factor = self.balance_factor();
+        if balance_factor > 1 {
             if let Some(right) = &mut self.right
-                && right.tilt() < 0
+                && right.balance_factor() < 0
             {
                 right.rotate_right();
             }
             self.rotate_left();
-        } else if tilt < -1 {
+        } else if balance_factor < -1 {
             if let Some(left) = &mut self.left
-                && left.tilt() > 0
+                && left.balance_factor() > 0
             {
                 left.rotate_left();
             }
@@ -299,7 +299,7 @@ fn insert<Id: Copy + Ord, S: Summary>(link: &mut Link<Id, S>, id: Id, entry: S) 
         Ordering::Greater => insert(&mut node.right, id, entry),
         Ordering::Equal => node.entry = entry,
     }
-    node.repair();
+    node.rebalance();
 }
 
 fn remove<Id: Copy + Ord, S: Summary>(link: &mut Link<Id, S>, id: Id, entry: &S) {
@@ -316,14 +316,14 @@ fn remove<Id: Copy + Ord, S: Summary>(link: &mut Link<Id, S>, id: Id, entry: &S)
             node.entry = successor.entry;
         }
     }
-    node.repair();
+    node.rebalance();
 }
 
 /// Removes the leftmost node of a subtree, and returns it.
 fn take_first<Id: Copy + Ord, S: Summary>(link: &mut Link<Id, S>) -> Link<Id, S> {
     let node = link.as_mut()?;
     if let Some(first) = take_first(&mut node.left) {
-        node.repair();
+        node.rebalance();
         return Some(first);
     }
     let rest = node.right.take();

@@ -1,8 +1,11 @@
 //! Finds the deadlocks between the local runs of a host (decision 0162).
 //!
-//! Local runs share pools, mutexes and GPUs, but no scheduler. So each publishes a report of its
-//! waiting steps, and evaluates all reports. They all choose the same step to give way, and only
-//! the run of that step acts.
+//! Local runs share pools, mutexes and GPUs, but each has its own scheduler. A *waiting step* holds
+//! such resources while it waits for its *work*: the calls of a dynamic function, or the consumers
+//! of a stream. Two runs deadlock if the work of each needs what the other one holds.
+//!
+//! Each run publishes a [`WaitReport`], and passes those of the others to [`WaitReport::verdict`].
+//! All runs choose the same step as the *victim* of a deadlock, and only the victim's run acts.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -19,12 +22,13 @@ use super::blockages::HOLDERS_NAMED_MAX;
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
 pub enum StepNeed {
     Pool(PoolId),
-    /// `count` parts, each with these thousandths of one device.
+    /// `count` shares of a GPU, each of `millis` thousandths of one device.
     Gpus {
         millis: u64,
         count: u64,
     },
-    /// Each run counts this for itself, such as memory. It can still be a link in a deadlock.
+    /// A resource that each run accounts for separately, such as memory. It can still be part of a
+    /// cycle that spans several runs.
     WithinRun {
         name: String,
         amount: u64,
@@ -37,6 +41,7 @@ pub struct WaitingStep {
     /// `RUN/STEP`.
     pub name: String,
     pub fence: Fence,
+    /// Whether it waits for the consumers of a stream, rather than for calls.
     pub is_producer: bool,
     pub holds: Vec<StepNeed>,
     /// The devices on which it holds its GPUs.
@@ -49,7 +54,7 @@ pub struct WaitingStep {
     pub since: u64,
 }
 
-/// What one run tells the others. Times are microseconds since the host has booted.
+/// The waiting steps of one run, as published to the others. Times are microseconds since boot.
 #[derive(Clone, Debug, Default, Encode, Decode)]
 pub struct WaitReport {
     /// Equal for the runs that share pools and mutexes.
@@ -79,11 +84,11 @@ struct StepIndex {
 }
 
 type Steps = BTreeSet<StepIndex>;
-/// For each step, those that hold what its work needs.
+/// The edges of the wait-for graph: for each step, the steps that hold what its work needs.
 type Blockers = BTreeMap<StepIndex, Steps>;
 
-/// The index of the run that asks.
-const OWN: usize = 0;
+/// The index in `WaitGraph::reports` of the run for which the verdict is computed.
+const OWN_RUN: usize = 0;
 
 /// A run renews its report several times a second. One that is suspended or dead does not, and its
 /// steps may have ended since. Without its report, other steps wait for the real locks.
@@ -117,8 +122,8 @@ impl WaitReport {
 
         let mut kept = BTreeMap::new();
         for need in needs {
-            let holders = graph.blockers(OWN, need, &all);
-            if holders.iter().any(|holder| holder.run != OWN) {
+            let holders = graph.blockers(OWN_RUN, need, &all);
+            if holders.iter().any(|holder| holder.run != OWN_RUN) {
                 let names = holders.iter().map(|holder| &graph.step(*holder).name);
                 let sorted = BTreeSet::from_iter(names).into_iter().cloned();
                 kept.insert(need.clone(), sorted.take(HOLDERS_NAMED_MAX).collect());
@@ -128,7 +133,7 @@ impl WaitReport {
         let stuck = graph.stuck_among(all);
         let victim = stuck
             .keys()
-            .find(|index| index.run == OWN && graph.is_victim(**index, &stuck));
+            .find(|index| index.run == OWN_RUN && graph.is_victim(**index, &stuck));
         WaitVerdict {
             kept,
             victim: victim.map(|index| graph.step(*index).fence),
@@ -181,6 +186,7 @@ impl WaitGraph<'_> {
         step.holds.iter().find_map(amount_in).unwrap_or(0)
     }
 
+    /// Returns whether the `holders` leave enough of a resource to meet this need of `run`.
     fn fits_beside(&self, run: usize, need: &StepNeed, holders: &Steps) -> bool {
         let report = self.reports[run];
         let subtract = |left: u64, holder: &StepIndex| {
@@ -207,7 +213,7 @@ impl WaitGraph<'_> {
         }
     }
 
-    /// The largest set of steps in which each waits only for what the set itself holds.
+    /// Finds the deadlocked steps, by removing those that can progress until none can.
     fn stuck_among(&self, mut candidates: Steps) -> Blockers {
         loop {
             let stuck = self.blocked_by(&candidates);
@@ -239,8 +245,9 @@ impl WaitGraph<'_> {
     /// Whether the step is the one that gives way among steps that all wait for each other.
     fn is_victim(&self, index: StepIndex, stuck: &Blockers) -> bool {
         let group = reachable_from(index, stuck);
-        // A producer continues, which harms nobody. Of the calls that another run blocks, those of
-        // the function that has closed the cycle fail. A run ends its inner deadlocks by itself.
+        // Prefer a producer, which can simply stop waiting. Otherwise choose the function that
+        // began to wait last, among those that another run blocks. Deadlocks within one run are
+        // left to that run's scheduler.
         let candidates = group.iter().filter(|member| {
             self.step(**member).is_producer
                 || stuck[*member].iter().any(|holder| holder.run != member.run)
@@ -257,11 +264,14 @@ impl WaitGraph<'_> {
             .map(|member| self.reports[member.run].until)
             .min();
 
-        chosen == Some(&index)
-            && since <= until
-            && group
-                .iter()
-                .all(|member| reachable_from(*member, stuck).contains(&index))
+        if chosen != Some(&index) || since > until {
+            return false;
+        }
+
+        // A step that only waits for a cycle, without being part of it, is no victim.
+        group
+            .iter()
+            .all(|member| reachable_from(*member, stuck).contains(&index))
     }
 }
 

@@ -12,7 +12,7 @@ use dagmar_common::graph::{GPUS, Graph, NodeKind, amount_of};
 use dagmar_common::ids::{Fence, SectionNo, WorkerNo};
 
 use super::ClassNo;
-use super::anti_affinity::ReadyTrial;
+use super::class::ReadyTrial;
 use super::quota::Allocation;
 use super::worker_index::WorkerLoad;
 use crate::state::State;
@@ -21,6 +21,13 @@ use crate::state::lease::LeaseRow;
 /// How many steps at the top of a pipeline may wait for each one that the cluster could run at
 /// once. The number halves with each level of nesting, so that a recursion stays small.
 const WAITING_PER_RUNNING: u64 = 16;
+
+/// Whether a live lease enters or leaves the set of waiting leases.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum WaitChange {
+    Began,
+    Ended,
+}
 
 /// For each task of a graph that can wait for other steps, the number of composites around it.
 /// `root_depth` is that number for the steps at the top of this graph.
@@ -81,14 +88,15 @@ impl State {
         if is_waiting {
             account.used = account.used.minus(cpus);
             self.scheduler.candidates.insert(lease.worker);
+            self.count_waiting(fence, &lease, WaitChange::Began);
         } else {
             account.used = account.used.plus(cpus);
+            self.count_waiting(fence, &lease, WaitChange::Ended);
         }
-        self.count_waiting(fence, &lease, is_waiting);
     }
 
     /// Adds a lease to the waiting ones of the scheduler, its namespace and its run, or removes it.
-    pub(super) fn count_waiting(&mut self, fence: Fence, lease: &LeaseRow, is_added: bool) {
+    pub(super) fn count_waiting(&mut self, fence: Fence, lease: &LeaseRow, change: WaitChange) {
         let limit = self.waiting_limit(lease.class);
         let class = &self.scheduler.classes[lease.class];
         let kept = class.allocation().without_cpus();
@@ -97,7 +105,7 @@ impl State {
         let run = self.runs.get_mut(lease.slot);
         let account = self.scheduler.account_mut(&run.namespace);
         let queue = &mut run.queues[index];
-        if is_added {
+        if change == WaitChange::Began {
             queue.waiting_leases += 1;
             account.kept_by_waiting = account.kept_by_waiting.plus(kept);
             self.scheduler.waiting_leases.insert(fence);
@@ -109,15 +117,7 @@ impl State {
 
         queue.is_held = limit.is_some_and(|limit| u64::from(queue.waiting_leases) >= limit);
         run.queues.note_change(index);
-        self.requeue_run_later(lease.slot);
-    }
-
-    fn requeue_run_later(&mut self, slot: u32) {
-        let run = self.runs.get_mut(slot);
-        if !run.is_touched {
-            run.is_touched = true;
-            self.touched.push(slot);
-        }
+        self.touch(lease.slot);
     }
 
     /// The number of waiting steps of a class at which their run starts no more of them.
@@ -148,7 +148,8 @@ impl State {
         self.resource_kept_by(class, worker, |_| true).is_none()
     }
 
-    /// A resource of which the selected waiting leases of a worker leave too little for the class.
+    /// Finds a resource that the class would lack on this worker, even if only the selected waiting
+    /// leases were left on it.
     pub(super) fn resource_kept_by(
         &self,
         class: ClassNo,

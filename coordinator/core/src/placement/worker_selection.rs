@@ -10,7 +10,8 @@
 use dagmar_common::ids::WorkerNo;
 use dagmar_common::namespace::Namespace;
 
-use super::anti_affinity::{AvoidedWorker, ReadyTrial};
+use super::anti_affinity::AvoidedWorker;
+use super::class::ReadyTrial;
 use super::class::{WaitStatus, prefetch_limit};
 use super::class_index::ClassSummary;
 use super::worker_index::WorkerLoad;
@@ -91,13 +92,13 @@ impl State {
             }
             room.covers(&classes.need)
         };
-        candidates.any(
-            |load| self.may_start_on(load, namespace, classes),
-            fits_beside_others,
-        ) || candidates.any(
-            |load| self.may_queue_on(load, namespace, classes),
-            |worker| self.may_prefetch(namespace, worker),
-        )
+        let may_start = |load: &WorkerLoad| self.may_start_on(load, namespace, classes);
+        if candidates.any(may_start, fits_beside_others) {
+            return true;
+        }
+
+        let may_queue = |load: &WorkerLoad| self.may_queue_on(load, namespace, classes);
+        candidates.any(may_queue, |worker| self.may_prefetch(namespace, worker))
     }
 
     /// False if none of the summarised workers has free room for any of the summarised classes.
@@ -208,7 +209,8 @@ impl State {
         })
     }
 
-    /// Whether a worker that the index takes to have free room for the class is accepted.
+    /// Returns whether `accept` holds for any worker that, according to the index, has room for the
+    /// class.
     pub(super) fn any_free_worker(
         &self,
         class: ClassNo,

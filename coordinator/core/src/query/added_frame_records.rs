@@ -1,6 +1,9 @@
 //! The parts of the run log that describe calls and the items of streams.
 //!
-//! Each of them is a *frame* of a composite step, and the *group* of that step has their keys.
+//! A call of a dynamic function and an item of a stream are both *added frames*: instances of a
+//! section that a running step adds to a composite step. The [`GroupRow`] of that composite holds
+//! their keys and inputs. `records` uses this module to write them out, so that a retry can match
+//! them.
 
 use std::sync::Arc;
 
@@ -91,8 +94,10 @@ pub(super) fn label_of(added: &AddedFrame) -> Arc<str> {
 }
 
 impl RunRow {
-    /// The successful items that a stream has from before a retry, if it has ended without a list
-    /// and before they were yielded again. They stay on record, so that the next retry keeps them.
+    /// Returns the items that succeeded before a retry, and that this stream did not reach again
+    /// because it ended without a final list. They stay in the run log, so that the next retry can
+    /// reuse them.
+    ///
     /// Each element is the record of one frame, followed by those of its steps.
     pub(super) fn unreached_items(
         &self,
@@ -100,7 +105,10 @@ impl RunRow {
         stream: &NodeRecord,
         group: Option<&GroupRow>,
     ) -> Vec<Vec<RunLogEntry>> {
-        let (NodeKind::Composite(composite), Some(imported)) = (kind, &self.imported) else {
+        let NodeKind::Composite(composite) = kind else {
+            return Vec::new();
+        };
+        let Some(imported) = &self.imported else {
             return Vec::new();
         };
         let composite = self.graph.graph.composite(composite);
@@ -127,11 +135,11 @@ impl RunRow {
             let path = frame.path.clone();
             let mut entries = vec![RunLogEntry::Frame(frame)];
             for node in body.nodes() {
-                let step = imported.get(&format!("{path}.{}", body.name(node)));
-                entries.extend(
-                    step.filter(|step| step.status.has_ended())
-                        .map(RunLogEntry::Node),
-                );
+                if let Some(step) = imported.get(&format!("{path}.{}", body.name(node)))
+                    && step.status.has_ended()
+                {
+                    entries.push(RunLogEntry::Node(step));
+                }
             }
             items.push(entries);
         }

@@ -1,4 +1,7 @@
-//! Steps that wait for an approval.
+//! Lists the steps that wait for a person's approval, checks who may give it, and builds their
+//! prompts.
+//!
+//! A `row` or `node` is the index of a step's node in its run.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

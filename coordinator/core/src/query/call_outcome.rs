@@ -1,7 +1,10 @@
-//! How a call of a dynamic function has ended, read from the record of its frame.
+//! Derives the outcome that a dynamic function receives for one of its calls.
 //!
 //! A call can contain many steps, such as a map or a whole pipeline. If it has not succeeded, the
 //! function is told about one of them.
+//!
+//! Each call runs in a numbered *frame*. A [`GroupRow`] tracks the frames of one composite step,
+//! and keeps the records of ended frames as [`ItemRange`]s.
 
 use std::sync::Arc;
 
@@ -29,8 +32,8 @@ struct EndedStep {
 impl RunRow {
     /// The outcome of the call whose frame has just ended with these flags.
     pub(crate) fn call_outcome(&self, group: u32, frame: u32, flags: FrameFlags) -> CallOutcome {
-        let row = self.groups.get(group);
-        let Some(range) = row.range_starting_at(frame) else {
+        let group_row = self.groups.get(group);
+        let Some(range) = group_row.range_starting_at(frame) else {
             unreachable!("call {frame} has ended without a record")
         };
         if !flags.has(FrameFlags::FAILED) && !flags.has(FrameFlags::CANCELLED) {
@@ -44,7 +47,7 @@ impl RunRow {
             return CallOutcome::Succeeded(values);
         }
 
-        if let Some(step) = self.find_unknown_step(row, range) {
+        if let Some(step) = self.find_unknown_step(group_row, range) {
             CallOutcome::Unknown(CallFailure {
                 reason: MAY_HAVE_RUN.into(),
                 ..self.failure_of_step(&step)
@@ -58,9 +61,9 @@ impl RunRow {
 
     /// The step to blame for an ended call that has not succeeded.
     pub(crate) fn call_failure(&self, group: u32, frame: u32) -> CallFailure {
-        let row = self.groups.get(group);
-        let range = row.range_starting_at(frame);
-        match range.and_then(|range| self.find_failed_step(row, range)) {
+        let group_row = self.groups.get(group);
+        let range = group_row.range_starting_at(frame);
+        match range.and_then(|range| self.find_failed_step(group_row, range)) {
             Some(step) => self.failure_of_step(&step),
             // A section can also fail by reaching its `fail` node.
             None => CallFailure {

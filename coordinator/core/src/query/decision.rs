@@ -149,9 +149,9 @@ fn condition_decision(run: &RunRow, node: u32) -> Option<DecisionKind> {
     let condition = run.condition(node)?;
     let frame = run.frames.get(run.nodes.get(node).frame);
     let section = run.graph.graph.section(condition.section);
-    let state = |no: &NodeNo| {
-        let state = run.nodes.get(frame.row(*no)).step_state();
-        (section.name(*no).to_owned(), state)
+    let state = |node_no: &NodeNo| {
+        let state = run.nodes.get(frame.row(*node_no)).step_state();
+        (section.name(*node_no).to_owned(), state)
     };
 
     let when = condition.when.clone()?;
@@ -194,26 +194,26 @@ fn has_upstream_failure(run: &RunRow, node: u32, section: &Section) -> bool {
         }
     }
 
-    let status = |no: NodeNo| run.nodes.get(frame.row(no)).status;
+    let status = |node_no: NodeNo| run.nodes.get(frame.row(node_no)).status;
     let led_to_fail = failure_causes(section, status);
-    let is_cause = |no: NodeNo| {
+    let is_cause = |node_no: NodeNo| {
         // A failure handler absorbs the failure, unless its chain has ended in a `fail` node.
-        let is_unhandled = !section.has_on_failure(no) || led_to_fail.contains(&no);
+        let is_unhandled = !section.has_on_failure(node_no) || led_to_fail.contains(&node_no);
         // A step that ends its section, such as a finalizer, follows all other steps without having
         // edges from them. So any failure in the section is upstream of it.
         let ends_section = || {
-            let condition = run.graph.graph.condition(frame.section, no);
+            let condition = run.graph.graph.condition(frame.section, node_no);
             condition.is_some_and(|condition| condition.ends_section)
         };
-        status(no) == NodeStatus::Cancelled
-            || (status(no) == NodeStatus::Failed && is_unhandled)
-            || (ends_section() && section_has_failed(run, frame.row(no)))
+        status(node_no) == NodeStatus::Cancelled
+            || (status(node_no) == NodeStatus::Failed && is_unhandled)
+            || (ends_section() && section_has_failed(run, frame.row(node_no)))
     };
 
     let mut visited = BTreeSet::new();
     let mut stack = vec![frame.node(node)];
-    while let Some(no) = stack.pop() {
-        for from in &predecessors[no.0 as usize] {
+    while let Some(node_no) = stack.pop() {
+        for from in &predecessors[node_no.0 as usize] {
             if is_cause(*from) {
                 return true;
             }

@@ -118,6 +118,7 @@ impl State {
                 time_limit: if by_time_limit { time_limit } else { None },
                 namespace: &class.namespace,
             };
+
             let demand = demands.entry(key).or_insert_with_key(|key| WorkerDemand {
                 namespace: class.namespace.clone(),
                 cpu_millis: class.cpu_millis(),
@@ -224,6 +225,7 @@ impl State {
                 if self.scheduler.next_turn_in_pool(trials.class).is_some() {
                     continue;
                 }
+
                 let per_process = u64::from(class.trials_per_process());
                 let planned = planned_by_namespace.entry(&class.namespace).or_default();
                 let wanted = most
@@ -240,11 +242,8 @@ impl State {
                     steps = steps.min(*free);
                     *free -= steps;
                 }
-                *planned = planned.plus(
-                    class
-                        .attempt_allocation()
-                        .times(steps.div_ceil(per_process)),
-                );
+                let allocation = class.attempt_allocation();
+                *planned = planned.plus(allocation.times(steps.div_ceil(per_process)));
                 trials.leasable += steps;
             }
         }

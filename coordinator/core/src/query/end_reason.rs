@@ -23,11 +23,17 @@ impl RunRow {
         &self,
         location: FrameLocation,
         section: SectionNo,
-        no: NodeNo,
+        node: NodeNo,
         summary: &NodeSummary,
         indices: &[u32],
     ) -> String {
-        let reason = self.describe_status(location, section, no, summary, indices);
+        let reason = if summary.status.has_ended() {
+            self.describe_end_reason(location, section, node, summary, indices)
+        } else if let FrameLocation::Open { first } = location {
+            self.describe_wait(first + node.0).unwrap_or_default()
+        } else {
+            String::new()
+        };
         match self.divergence_warning(summary) {
             Some(warning) if reason.is_empty() => warning,
             Some(warning) => format!("{reason}; {warning}"),
@@ -42,11 +48,11 @@ impl RunRow {
         Some(format!("warning: {}", describe_divergence(call)))
     }
 
-    fn describe_status(
+    fn describe_end_reason(
         &self,
         location: FrameLocation,
         section: SectionNo,
-        no: NodeNo,
+        node: NodeNo,
         summary: &NodeSummary,
         indices: &[u32],
     ) -> String {
@@ -57,17 +63,9 @@ impl RunRow {
         };
         let group = || summary.group().map(|group| self.groups.get(group));
         let error = || {
-            let path = self.graph.graph.path(section, no, indices);
+            let path = self.graph.graph.path(section, node, indices);
             self.decision_errors.get(&*path).map_or("", |error| error)
         };
-        if !summary.status.has_ended() {
-            return match location {
-                FrameLocation::Open { first } => {
-                    self.describe_wait(first + no.0).unwrap_or_default()
-                }
-                _ => String::new(),
-            };
-        }
 
         match summary.end_reason {
             EndReason::Normal => String::new(),
@@ -84,9 +82,9 @@ impl RunRow {
             }
             EndReason::NotReached => "not reached".into(),
             EndReason::CrashLimit => "crash limit".into(),
-            EndReason::NoParameter => self.describe_missing_parameter(steps.kind(no)),
+            EndReason::NoParameter => self.describe_missing_parameter(steps.kind(node)),
             EndReason::ArgumentsTooLarge => BindError::TooLarge.to_string(),
-            EndReason::NotAList => match self.parameter_of(steps.kind(no)) {
+            EndReason::NotAList => match self.parameter_of(steps.kind(node)) {
                 Some(name) => format!("parameter `{name}` is not a list"),
                 None => String::new(),
             },
@@ -95,20 +93,14 @@ impl RunRow {
             EndReason::ItemsFailed => group()
                 .map(|group| self.describe_nested_failure(group))
                 .unwrap_or_default(),
-            EndReason::NoBranch => match group() {
-                Some(group) if large_value::as_reference(&group.items).is_some() => {
-                    let name = self.parameter_of(steps.kind(no)).unwrap_or_default();
-                    let max_kib = LARGE_VALUE_BYTES >> 10;
-                    format!("`{name}` is too long for a branch name (maximum {max_kib} KiB)")
-                }
-                Some(group) => format!("no branch for {}", sanitize(group.items.raw_json())),
-                None => String::new(),
-            },
+            EndReason::NoBranch => group()
+                .map(|group| self.describe_missing_branch(group, steps.kind(node)))
+                .unwrap_or_default(),
             EndReason::FailFast => self.describe_halt(section, indices).into(),
             EndReason::Disabled => "disabled: `enabled` is false".into(),
             EndReason::Bypassed | EndReason::ConditionFalse => "condition is false".into(),
             EndReason::ApprovalDecided => self
-                .approval_decision(section, no, indices)
+                .approval_decision(section, node, indices)
                 .map(ToString::to_string)
                 .unwrap_or_default(),
             EndReason::ConditionError => format!("cannot evaluate condition: {}", error()),
@@ -154,11 +146,11 @@ impl RunRow {
     pub(super) fn approval_decision(
         &self,
         section: SectionNo,
-        no: NodeNo,
+        node: NodeNo,
         indices: &[u32],
     ) -> Option<&ApprovalDecision> {
         self.approvals
-            .get(&*self.graph.graph.path(section, no, indices))
+            .get(&*self.graph.graph.path(section, node, indices))
     }
 
     /// The parameter that a composite reads before it opens a frame.
@@ -171,6 +163,15 @@ impl RunRow {
             CompositeMode::Conditional { parameter, .. } => Some(parameter),
             _ => None,
         }
+    }
+
+    fn describe_missing_branch(&self, group: &GroupRow, kind: NodeKind) -> String {
+        if large_value::as_reference(&group.items).is_none() {
+            return format!("no branch for {}", sanitize(group.items.raw_json()));
+        }
+        let name = self.parameter_of(kind).unwrap_or_default();
+        let max_kib = LARGE_VALUE_BYTES >> 10;
+        format!("`{name}` is too long for a branch name (maximum {max_kib} KiB)")
     }
 
     fn describe_missing_parameter(&self, kind: NodeKind) -> String {

@@ -44,6 +44,7 @@ impl InputTracker {
             Some(_) => BTreeMap::new(),
             None => self.inherited_parameters(enclosing, view),
         };
+
         let find = |name: &str| view.get(name).map(|(_, value)| value.clone());
         let arguments = task
             .arguments
@@ -52,6 +53,7 @@ impl InputTracker {
             .map(|argument| argument.name());
         let named = arguments.chain(task.substituted_names());
         inputs.extend(named.filter_map(|name| Some((name.into(), find(name)?))));
+
         let input_patterns: Vec<PathPattern> = task
             .recorded_input_patterns(&find)
             .iter()

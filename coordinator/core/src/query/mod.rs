@@ -1,4 +1,8 @@
-//! Queries over the state; none of them changes it.
+//! Read-only queries over the state, for the API, the leader's messages to workers, and metrics.
+//!
+//! Start with [`NamespaceView`], which finds runs and pipelines by name, and [`RunView`], which
+//! reads one run. [`LeaderView`] adds the facts that are not replicated, such as which trials have
+//! started.
 
 mod added_frame_records;
 mod approval;

@@ -1,4 +1,4 @@
-//! What each namespace uses, and what it waits for.
+//! Reports the settings, the resource usage and the queue lengths of each namespace.
 
 use std::collections::BTreeMap;
 

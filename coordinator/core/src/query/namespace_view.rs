@@ -1,4 +1,7 @@
-//! The state as one namespace sees it.
+//! Read access to the state, restricted to one namespace.
+//!
+//! Request handlers get a [`NamespaceView`] from [`State::within`]. Its lookups cannot return the
+//! runs or pipelines of another namespace.
 
 use std::sync::Arc;
 

@@ -1,4 +1,8 @@
-//! Finds the runs to which the output of attempts belongs. Workers label output only with a fence.
+//! Finds the run to which the log output of an attempt belongs.
+//!
+//! Workers label output only with a *fence*, the number of the attempt's lease. Finding the run of
+//! an ended attempt takes a scan, so [`OutputOwnerSearch`] examines a bounded number of rows per
+//! call.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;

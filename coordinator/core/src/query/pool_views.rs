@@ -1,4 +1,5 @@
-//! The pools of a namespace, and the steps that hold or wait for their slots.
+//! Reports the pools of a namespace to users. A pool limits how many steps run at once: each
+//! running step holds one of its *slots*.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -29,6 +30,7 @@ impl NamespaceView<'_> {
             .chain(used)
             .map(|name| (name, 0))
             .collect();
+
         let scheduler = &self.state.scheduler;
         for ((namespace, pool), classes) in &scheduler.waiting.by_pool {
             if namespace == self.namespace && !pool.is_mutex {
@@ -47,17 +49,18 @@ impl NamespaceView<'_> {
 
     pub fn pool_occupancy(self, pool: &PoolId) -> PoolOccupancy {
         let pools = &self.state.scheduler.pools;
-        let fences = pools.usage[self.namespace]
-            .get(pool)
-            .into_iter()
-            .flat_map(|usage| &usage.leases);
-        let holders = fences
-            .filter_map(|fence| self.state.leases.live(*fence))
-            .map(|lease| {
+        let mut holders = Vec::new();
+        if let Some(usage) = pools.usage[self.namespace].get(pool) {
+            let leases = usage
+                .leases
+                .iter()
+                .filter_map(|fence| self.state.leases.live(*fence));
+            for lease in leases.take(HOLDERS_LISTED_MAX) {
                 let run = self.state.runs.get(lease.slot);
-                format_step_reference(&run.id, &run.path(lease.node))
-            });
-        let holders = holders.take(HOLDERS_LISTED_MAX).collect();
+                holders.push(format_step_reference(&run.id, &run.path(lease.node)));
+            }
+        }
+
         PoolOccupancy {
             size: pools.size(self.namespace, pool),
             rate: pools.rate(self.namespace, pool),

@@ -59,9 +59,9 @@ impl RunRow {
             first: frame.first_row,
         };
         let steps = self.graph.graph.section(section);
-        let is_handled_here = |no: NodeNo| {
+        let is_handled_here = |node_no: NodeNo| {
             steps
-                .edges(no)
+                .edges(node_no)
                 .iter()
                 .any(|edge| edge == (EdgeKind::OnFailure, frame.node(row)))
         };
@@ -71,11 +71,11 @@ impl RunRow {
             entries: Vec::new(),
             item: None,
         };
-        for no in steps
+        for node_no in steps
             .nodes()
-            .filter(|no| is_finalizer || is_handled_here(*no))
+            .filter(|node_no| is_finalizer || is_handled_here(*node_no))
         {
-            failures.visit_node(location, section, no, &frame.indices);
+            failures.visit_node(location, section, node_no, &frame.indices);
         }
 
         // A later step in a handler's chain does not directly follow a failure.
@@ -117,16 +117,16 @@ impl FailureCollector<'_> {
         &mut self,
         location: FrameLocation,
         section: SectionNo,
-        no: NodeNo,
+        node_no: NodeNo,
         indices: &[u32],
     ) {
         let run = self.run;
-        let summary = self.run.node_summary(location, no);
+        let summary = self.run.node_summary(location, node_no);
         if summary.status != NodeStatus::Failed || self.entries.len() == FAILURES_REPORTED_MAX {
             return;
         }
 
-        let kind = run.graph.graph.section(section).kind(no);
+        let kind = run.graph.graph.section(section).kind(node_no);
         let count_before = self.entries.len();
         if matches!(kind, NodeKind::Composite(_))
             && let Some(group) = summary.group()
@@ -136,32 +136,36 @@ impl FailureCollector<'_> {
 
         // A composite itself is reported only if nothing in it failed.
         if self.entries.len() == count_before {
-            self.add_failure(location, section, no, &summary, indices);
+            self.add_failure(location, section, node_no, &summary, indices);
         }
     }
 
     fn visit_group(&mut self, group: u32) {
-        let row = self.run.groups.get(group);
+        let group_row = self.run.groups.get(group);
         // In item order, not in order of completion.
-        for index in row.range_by_item.iter().filter(|index| **index != NONE) {
-            let range = row.ranges.get(*index);
+        for index in group_row
+            .range_by_item
+            .iter()
+            .filter(|index| **index != NONE)
+        {
+            let range = group_row.ranges.get(*index);
             if self.entries.len() == FAILURES_REPORTED_MAX {
                 return;
             }
-            let section = self.run.body(row, range.first);
+            let section = self.run.body(group_row, range.first);
             let location = FrameLocation::Ended {
                 block: range.block,
                 ended: None,
             };
             // The items of a range ended identically, so if any has failed, the first ones suffice.
             for frame in range.first..range.first + range.count.min(FAILURES_REPORTED_MAX as u32) {
-                let indices: Vec<u32> = row.indices.iter().copied().chain([frame]).collect();
+                let indices: Vec<u32> = group_row.indices.iter().copied().chain([frame]).collect();
                 let outer_item = self.item.clone();
-                if self.run.composite(row).is_map() {
-                    self.item = row.displayed_item(frame);
+                if self.run.composite(group_row).is_map() {
+                    self.item = group_row.displayed_item(frame);
                 }
-                for no in self.run.graph.graph.section(section).nodes() {
-                    self.visit_node(location, section, no, &indices);
+                for node_no in self.run.graph.graph.section(section).nodes() {
+                    self.visit_node(location, section, node_no, &indices);
                 }
                 self.item = outer_item;
             }
@@ -172,15 +176,15 @@ impl FailureCollector<'_> {
         &mut self,
         location: FrameLocation,
         section: SectionNo,
-        no: NodeNo,
+        node_no: NodeNo,
         summary: &NodeSummary,
         indices: &[u32],
     ) {
-        let path = self.run.graph.graph.path(section, no, indices);
-        let attempt = self.last_attempt(section, no, summary, indices);
+        let path = self.run.graph.graph.path(section, node_no, indices);
+        let attempt = self.last_attempt(section, node_no, summary, indices);
         let description = self
             .run
-            .describe_end(location, section, no, summary, indices);
+            .describe_end(location, section, node_no, summary, indices);
         let reason = match attempt.reason {
             Some(reason) if description.is_empty() => display::exit_reason(reason),
             _ => description,
@@ -198,13 +202,13 @@ impl FailureCollector<'_> {
     fn last_attempt(
         &self,
         section: SectionNo,
-        no: NodeNo,
+        node_no: NodeNo,
         summary: &NodeSummary,
         indices: &[u32],
     ) -> FailedAttempt {
         let imported = self
             .run
-            .imported(section, no, indices)
+            .imported(section, node_no, indices)
             .and_then(|mut record| record.attempts.pop());
         match (self.run.last_trial(summary), imported) {
             (Some(trial), imported) => FailedAttempt {
@@ -236,9 +240,9 @@ impl RunRow {
             .node_summary(self.locate_frame(parent, outer_indices)?, node)
             .group()?;
 
-        let row = self.groups.get(group);
-        if self.composite(row).is_map() {
-            row.displayed_item(*frame).map(|item| item.unquoted())
+        let group_row = self.groups.get(group);
+        if self.composite(group_row).is_map() {
+            group_row.displayed_item(*frame).map(|item| item.unquoted())
         } else {
             self.enclosing_item(parent, outer_indices)
         }

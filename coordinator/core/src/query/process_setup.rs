@@ -1,4 +1,8 @@
-//! Which trials with `concurrency` can share a process. `Task::process_setup` has the rules.
+//! Decides which trials of a task with `concurrency` can share a process.
+//!
+//! The *setup* of a trial is everything that is fixed when its process starts, such as the code,
+//! the environment and the arguments of a constructor. `Task::process_setup` defines most of it.
+//! The scheduler compares setups in `placement::shared_processes`.
 
 use dagmar_common::encoding::encode_into;
 use dagmar_common::graph::BoundTask;
@@ -7,8 +11,8 @@ use dagmar_common::record::compare::wildcard_path;
 use crate::state::run::RunRow;
 
 impl RunRow {
-    /// Bytes that are equal for two trials of a class only if one process can run both. None unless
-    /// the node is a task that can be bound, which every ready node is.
+    /// Encodes the setup of the node at `row`. Returns `None` unless the node is a task whose
+    /// arguments can be resolved, which holds for every ready node.
     pub(crate) fn process_setup(&self, row: u32) -> Option<Vec<u8>> {
         let unbound = &self.graph.tasks[self.task_of(row)?.0 as usize];
         let BoundTask { task, arguments } = self.bind(row, unbound).ok()?;

@@ -1,4 +1,8 @@
-//! What workers and users are told about the processes of a step with `nodes`, its *ranks*.
+//! Describes the processes of a step with `nodes` to workers and to users.
+//!
+//! One attempt of such a step is a *gang*, and each of its processes is a *rank*. This module
+//! builds the start message of a rank, its record in the run log, and the list of ranks that a gang
+//! waits for.
 
 use std::sync::Arc;
 

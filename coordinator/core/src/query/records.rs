@@ -28,7 +28,7 @@ use crate::rules::node_end::{output_source_of, rank_of};
 use crate::rules::retry_step::RestartTarget;
 use crate::state::State;
 use crate::state::composite::{GroupRow, ItemRange};
-use crate::state::node::{EndReason, NONE, NodeSummary};
+use crate::state::node::{EndReason, NodeSummary};
 use crate::state::run::RunRow;
 use crate::state::trial::TrialRow;
 
@@ -196,16 +196,16 @@ impl Iterator for NodeRecords<'_> {
                         continue;
                     }
 
-                    let no = NodeNo(cursor.next);
+                    let node_no = NodeNo(cursor.next);
                     cursor.next += 1;
-                    let kind = section.kind(no);
+                    let kind = section.kind(node_no);
                     if kind.is_terminal() {
                         continue;
                     }
 
-                    let mut record = self.run.node_record(self.state, cursor, no);
+                    let mut record = self.run.node_record(self.state, cursor, node_no);
                     if matches!(kind, NodeKind::Composite(_)) {
-                        let group = self.run.node_summary(cursor.location, no).group();
+                        let group = self.run.node_summary(cursor.location, node_no).group();
                         let enclosing = cursor.enclosing.clone();
                         self.enter_composite(kind, &mut record, group, &enclosing);
                     }
@@ -274,22 +274,8 @@ impl CompositeCursor {
         while group.retried.contains(&self.next) {
             self.advance(run);
         }
-        if let Some(added) = &group.added {
-            // These numbers have gaps, and a frame can be cancelled before it is opened.
-            let numbers = added
-                .frames
-                .iter_from(&self.next)
-                .map(|(number, _)| *number);
-            let reducer = group.is_reducing.then(|| group.count - 1);
-            let is_opened = |number: &u32| {
-                run.frame_of_item(self.group, *number).is_some()
-                    || group.range_starting_at(*number).is_some()
-            };
-            let next = numbers
-                .chain(reducer)
-                .filter(|number| *number >= self.next)
-                .find(is_opened)?;
-            self.next = next;
+        if group.added.is_some() {
+            self.next = self.next_added_frame(run)?;
         }
         let item = self.next;
         if item >= group.next {
@@ -317,6 +303,24 @@ impl CompositeCursor {
             ));
         }
         Some(self.frame_record(run, location, status))
+    }
+
+    /// Finds the next call or streamed item that was opened. Their numbers have gaps, and a frame can
+    /// be cancelled before it is opened.
+    fn next_added_frame(&self, run: &RunRow) -> Option<u32> {
+        let group = run.groups.get(self.group);
+        let reducer = group.is_reducing.then(|| group.count - 1);
+        let is_opened = |number: &u32| {
+            run.frame_of_item(self.group, *number).is_some()
+                || group.range_starting_at(*number).is_some()
+        };
+        let frames = &group.added.as_ref()?.frames;
+        frames
+            .iter_from(&self.next)
+            .map(|(number, _)| *number)
+            .chain(reducer)
+            .filter(|number| *number >= self.next)
+            .find(is_opened)
     }
 
     fn frame_record(
@@ -372,11 +376,11 @@ impl CompositeCursor {
         cursor.enclosing = self.enclosing.clone();
         let steps = section
             .nodes()
-            .filter(|no| !section.kind(*no).is_terminal());
-        let nodes = steps.map(|no| {
-            let record = run.node_record(state, &mut cursor, no);
+            .filter(|node_no| !section.kind(*node_no).is_terminal());
+        let nodes = steps.map(|node_no| {
+            let record = run.node_record(state, &mut cursor, node_no);
             NodeRecord {
-                path: section.name(no).into(),
+                path: section.name(node_no).into(),
                 ..record
             }
         });
@@ -464,20 +468,20 @@ impl RunRow {
         let section = self.graph.graph.section(section);
         section
             .nodes()
-            .any(|no| matches!(section.kind(no), NodeKind::Composite(_)))
+            .any(|node_no| matches!(section.kind(node_no), NodeKind::Composite(_)))
     }
 
     /// The status of an ended frame, derived from its nodes.
     fn frame_status(&self, location: FrameLocation, section_no: SectionNo) -> NodeStatus {
         let section = self.graph.graph.section(section_no);
         let mut status = NodeStatus::Succeeded;
-        for no in section.nodes() {
-            let node = self.node_summary(location, no);
-            match section.kind(no) {
+        for node_no in section.nodes() {
+            let node = self.node_summary(location, node_no);
+            match section.kind(node_no) {
                 NodeKind::Fail if node.status == NodeStatus::Succeeded => {
                     return NodeStatus::Failed;
                 }
-                _ if node.status == NodeStatus::Failed && !section.has_on_failure(no) => {
+                _ if node.status == NodeStatus::Failed && !section.has_on_failure(node_no) => {
                     return NodeStatus::Failed;
                 }
                 _ if node.status == NodeStatus::Cancelled
@@ -494,11 +498,13 @@ impl RunRow {
 
 impl RunRow {
     /// The summary of a node, from its row or from the block of its ended frame.
-    pub(super) fn node_summary(&self, location: FrameLocation, no: NodeNo) -> NodeSummary {
+    pub(super) fn node_summary(&self, location: FrameLocation, node_no: NodeNo) -> NodeSummary {
         match location {
-            FrameLocation::Open { first } => NodeSummary::from_row(self.nodes.get(first + no.0)),
+            FrameLocation::Open { first } => {
+                NodeSummary::from_row(self.nodes.get(first + node_no.0))
+            }
             FrameLocation::Ended { block, ended } => {
-                let node = self.ended_nodes.get(block + no.0).clone();
+                let node = self.ended_nodes.get(block + node_no.0).clone();
                 NodeSummary {
                     ended_at: ended.unwrap_or(node.ended_at),
                     ..node
@@ -511,10 +517,10 @@ impl RunRow {
     pub(super) fn group_of(
         &self,
         section: SectionNo,
-        no: NodeNo,
+        node_no: NodeNo,
         summary: &NodeSummary,
     ) -> Option<&GroupRow> {
-        let kind = self.graph.graph.section(section).kind(no);
+        let kind = self.graph.graph.section(section).kind(node_no);
         match kind {
             NodeKind::Composite(_) => Some(self.groups.get(summary.group()?)),
             _ => None,
@@ -525,23 +531,27 @@ impl RunRow {
         summary.last_trial().map(|trial| self.trials.get(trial))
     }
 
-    fn node_record(&self, state: &State, cursor: &mut FrameCursor, no: NodeNo) -> NodeRecord {
+    fn node_record(&self, state: &State, cursor: &mut FrameCursor, node_no: NodeNo) -> NodeRecord {
         let section = cursor.section;
-        let summary = self.node_summary(cursor.location, no);
-        let path: Arc<str> = self.graph.graph.path(section, no, &cursor.indices).into();
-        let imported = self.imported(section, no, &cursor.indices);
+        let summary = self.node_summary(cursor.location, node_no);
+        let path: Arc<str> = self
+            .graph
+            .graph
+            .path(section, node_no, &cursor.indices)
+            .into();
+        let imported = self.imported(section, node_no, &cursor.indices);
         let reused = match summary.end_reason {
             EndReason::Reused => imported.as_ref(),
             _ => None,
         };
 
-        let mut outputs = self.own_outputs(section, no, &summary);
+        let mut outputs = self.own_outputs(section, node_no, &summary);
         if summary.end_reason == EndReason::WaitEnded && summary.status == NodeStatus::Succeeded {
-            outputs.extend(self.child_result(section, no, &path));
+            outputs.extend(self.child_result(section, node_no, &path));
         }
         if let Some(reused) = reused {
             for (name, value) in &reused.outputs {
-                let rank = rank_of(self.rank(section, no), reused.source_of(name));
+                let rank = rank_of(self.rank(section, node_no), reused.source_of(name));
                 outputs.push(RankedOutput {
                     name: name.clone(),
                     rank,
@@ -553,12 +563,12 @@ impl RunRow {
         let reason = match reused {
             Some(reused) => reused.reason.clone(),
             None => self
-                .describe_end(cursor.location, section, no, &summary, &cursor.indices)
+                .describe_end(cursor.location, section, node_no, &summary, &cursor.indices)
                 .into(),
         };
         let approval = match summary.end_reason {
             EndReason::ApprovalDecided => self
-                .approval_decision(section, no, &cursor.indices)
+                .approval_decision(section, node_no, &cursor.indices)
                 .cloned()
                 .map(Box::new),
             _ => reused.and_then(|reused| reused.approval.clone()),
@@ -571,7 +581,7 @@ impl RunRow {
         // Attempt numbers continue across the retries of a run.
         let earlier_attempts = imported.as_ref().map_or(0, NodeRecord::last_attempt);
         let mut attempts = imported.map_or_else(Vec::new, |imported| imported.attempts);
-        for mut attempt in self.own_attempts(state, cursor, no, &summary) {
+        for mut attempt in self.own_attempts(state, cursor, node_no, &summary) {
             attempt.number += earlier_attempts;
             attempts.push(attempt);
         }
@@ -580,7 +590,7 @@ impl RunRow {
         cursor.input_tracker.mark_emitted(emitted);
 
         let has_ended = summary.status.has_ended();
-        let group = self.group_of(section, no, &summary);
+        let group = self.group_of(section, node_no, &summary);
         NodeRecord {
             path,
             status: summary.status,
@@ -599,14 +609,19 @@ impl RunRow {
     }
 
     /// The output of a step that returns the result of its child run.
-    fn child_result(&self, section: SectionNo, no: NodeNo, path: &str) -> Option<RankedOutput> {
+    fn child_result(
+        &self,
+        section: SectionNo,
+        node_no: NodeNo,
+        path: &str,
+    ) -> Option<RankedOutput> {
         let graph = &self.graph.graph;
-        let NodeKind::Wait(wait) = graph.section(section).kind(no) else {
+        let NodeKind::Wait(wait) = graph.section(section).kind(node_no) else {
             return None;
         };
         Some(RankedOutput {
             name: graph.wait(wait).output()?.into(),
-            rank: rank_of(self.rank(section, no), OutputSource::File),
+            rank: rank_of(self.rank(section, node_no), OutputSource::File),
             value: self.child_results.get(path)?.clone(),
         })
     }
@@ -615,11 +630,11 @@ impl RunRow {
     fn own_outputs(
         &self,
         section: SectionNo,
-        no: NodeNo,
+        node_no: NodeNo,
         summary: &NodeSummary,
     ) -> Vec<RankedOutput> {
         let mut outputs: Vec<RankedOutput> = Vec::new();
-        if let Some(group) = self.group_of(section, no, summary) {
+        if let Some(group) = self.group_of(section, node_no, summary) {
             group.outputs.for_each(&mut |name, rank, value| {
                 outputs.push(RankedOutput {
                     name: name.clone(),
@@ -635,7 +650,7 @@ impl RunRow {
             for output in &details.outputs {
                 // The parameters of a failed step are discarded.
                 if is_success || OutputKind::of(&output.key).survives_failure() {
-                    let rank = rank_of(self.rank(section, no), output.source);
+                    let rank = rank_of(self.rank(section, node_no), output.source);
                     outputs.push(RankedOutput {
                         name: output.key.clone(),
                         rank,
@@ -652,10 +667,10 @@ impl RunRow {
         &self,
         state: &State,
         cursor: &mut FrameCursor,
-        no: NodeNo,
+        node_no: NodeNo,
         summary: &NodeSummary,
     ) -> Vec<AttemptRecord> {
-        let NodeKind::Task(task) = self.graph.graph.section(cursor.section).kind(no) else {
+        let NodeKind::Task(task) = self.graph.graph.section(cursor.section).kind(node_no) else {
             return Vec::new();
         };
         let task = self.graph.graph.task(task);
@@ -673,7 +688,7 @@ impl RunRow {
             attempts.push(attempt_record(state, cursor, task, trial));
         }
         if summary.status == NodeStatus::Leased {
-            attempts.extend(self.running_attempt(state, cursor, task, no));
+            attempts.extend(self.running_attempt(state, cursor, task, node_no));
         }
         attempts
     }
@@ -684,16 +699,16 @@ impl RunRow {
         state: &State,
         cursor: &mut FrameCursor,
         task: &Task,
-        no: NodeNo,
+        node_no: NodeNo,
     ) -> Option<AttemptRecord> {
         let FrameLocation::Open { first } = cursor.location else {
             return None;
         };
-        let node = self.nodes.get(first + no.0);
+        let node = self.nodes.get(first + node_no.0);
         // The lease is live, unless it is that of a rank 0 that has ended before the other ranks.
         let lease = state.leases.get(Fence(node.fence))?;
-        let gang = self.gangs.get(&(first + no.0));
-        let view = self.attempt_view(first + no.0);
+        let gang = self.gangs.get(&(first + node_no.0));
+        let view = self.attempt_view(first + node_no.0);
         let parameters = cursor.input_tracker.inputs(&cursor.enclosing, &view, task);
         Some(AttemptRecord {
             number: u32::from(node.failed_attempts) + 1,
@@ -745,6 +760,7 @@ fn attempt_record(
     let parameters = cursor
         .input_tracker
         .inputs(&cursor.enclosing, &trial.view, task);
+    let details = trial.details.as_deref();
     AttemptRecord {
         number: u32::from(trial.number),
         status: trial.status,
@@ -752,22 +768,13 @@ fn attempt_record(
         started_at: trial.started_at,
         duration: trial.duration,
         worker: worker_name(state, trial.worker),
-        log: trial
-            .details
-            .as_ref()
-            .and_then(|details| Some(log_on(state, trial.worker, details.log?))),
-        last_lines: trial
-            .details
-            .as_ref()
-            .map_or_else(Arc::default, |details| details.last_lines.clone()),
+        log: details.and_then(|details| Some(log_on(state, trial.worker, details.log?))),
+        last_lines: details.map_or_else(Arc::default, |details| details.last_lines.clone()),
         usage: trial.usage.as_deref().copied(),
         parameters,
         grant_index: LogIndex(trial.granted_at),
         record_index: LogIndex(trial.recorded_at),
-        ranks: trial
-            .details
-            .as_ref()
-            .map_or_else(Vec::new, |details| state.rank_records(&details.ranks)),
+        ranks: details.map_or_else(Vec::new, |details| state.rank_records(&details.ranks)),
     }
 }
 
@@ -822,30 +829,30 @@ impl RunRow {
 
     /// Whether an ended item makes its map fail.
     pub(crate) fn has_failed(&self, group: u32, item: u32) -> bool {
-        let row = self.groups.get(group);
-        row.range_starting_at(item).is_some_and(|range| {
+        let group_row = self.groups.get(group);
+        group_row.range_starting_at(item).is_some_and(|range| {
             let location = FrameLocation::Ended {
                 block: range.block,
                 ended: None,
             };
-            self.frame_status(location, self.body(row, item)) == NodeStatus::Failed
+            self.frame_status(location, self.body(group_row, item)) == NodeStatus::Failed
         })
     }
 
     fn composite_cursor(&self, group: u32) -> CompositeCursor {
-        let row = self.groups.get(group);
-        let enclosing = self.enclosing_views(self.nodes.get(row.node).frame);
+        let group_row = self.groups.get(group);
+        let enclosing = self.enclosing_views(self.nodes.get(group_row.node).frame);
         CompositeCursor::new(
             self,
             group,
-            enclosing.iter().chain([&row.view]).cloned().collect(),
+            enclosing.iter().chain([&group_row.view]).cloned().collect(),
         )
     }
 
     /// Views of the composites that enclose a frame, outermost first.
     fn enclosing_views(&self, mut frame: u32) -> Arc<[ValueView]> {
         let mut views = Vec::new();
-        while self.frames.get(frame).group != NONE {
+        while !self.frames.get(frame).is_root() {
             let row = self.frames.get(frame);
             let group = self.groups.get(row.group);
             let inputs = group.initial_values(row.item, self.composite(group).is_loop());

@@ -100,10 +100,10 @@ impl RunRow {
                 continue;
             }
 
-            for no in index.nodes(function, frame.section) {
+            for node_no in index.nodes(function, frame.section) {
                 examined += 1;
                 if examined > RESIDENT_SEARCH_ROWS_MAX
-                    || self.has_call_ahead(frame.row(no), function, index)
+                    || self.has_call_ahead(frame.row(node_no), function, index)
                 {
                     return true;
                 }

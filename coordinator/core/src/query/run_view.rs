@@ -321,23 +321,23 @@ impl RunRow {
         let section = self.graph.graph.root();
         let steps = section
             .nodes()
-            .filter(|no| !section.kind(*no).is_terminal());
-        steps.map(move |no| self.step_progress(no, running))
+            .filter(|node_no| !section.kind(*node_no).is_terminal());
+        steps.map(move |node_no| self.step_progress(node_no, running))
     }
 
-    fn step_progress(&self, no: NodeNo, running: Option<&RunningTrials>) -> StepProgress {
+    fn step_progress(&self, node_no: NodeNo, running: Option<&RunningTrials>) -> StepProgress {
         let root = SectionNo(0);
         let first = self.frames.get(0).first_row;
-        let node = self.nodes.get(first + no.0);
+        let node = self.nodes.get(first + node_no.0);
         let fence = Fence(node.fence);
         let summary = NodeSummary::from_row(node);
-        let group = self.group_of(root, no, &summary);
+        let group = self.group_of(root, node_no, &summary);
         let trial = self.last_trial(&summary);
         // A running composite is `Leased` too, and a leased task may still be queued on its worker.
         let is_leased = summary.status == NodeStatus::Leased && group.is_none();
         let is_running = is_leased && running.is_none_or(|running| running.contains(fence));
 
-        let imported = self.imported(root, no, &[]);
+        let imported = self.imported(root, node_no, &[]);
         let earlier_attempts = imported.as_ref().map_or(0, NodeRecord::last_attempt);
         let reused = match summary.end_reason {
             EndReason::Reused => imported,
@@ -355,12 +355,12 @@ impl RunRow {
         let reason = match reused {
             Some(reused) => reused.reason,
             None => self
-                .describe_end(FrameLocation::Open { first }, root, no, &summary, &[])
+                .describe_end(FrameLocation::Open { first }, root, node_no, &summary, &[])
                 .into(),
         };
 
         StepProgress {
-            name: self.graph.graph.root().name(no).into(),
+            name: self.graph.graph.root().name(node_no).into(),
             status: if is_leased && !is_running {
                 NodeStatus::Ready
             } else {

@@ -1,4 +1,7 @@
-//! Trials that are running, which only a leader knows: workers report starts to it, not to the log.
+//! Tracks which trials are actually running, as opposed to leased but not started yet.
+//!
+//! Only the leader knows this, because workers report starts to it without a write to the Raft log.
+//! Queries combine the state with a [`LeaderView`]. A trial is identified by its lease's *fence*.
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,7 @@
-//! The message that starts a leased trial, made from the state when it is sent.
+//! Builds the message that tells a worker to start a *trial*, one execution of a task.
+//!
+//! The message is not stored. The leader derives it from the state whenever it sends it. A `row` is
+//! the index of a node in its run, and a *frame* is an instance of a section, such as one map item.
 
 use std::sync::Arc;
 
@@ -60,17 +63,16 @@ impl State {
         };
 
         let preceding_steps = run.preceding_steps(row).map(Arc::new);
-        let step = run.section(node.frame).name(frame.node(row));
-        // A stored result would contain steps that repeat the calls of the earlier attempts.
-        let has_calls = run.calls_group(row).is_some();
-        let reuse = if has_calls || (task.cache.is_some() && context.forces(step)) {
+        let is_handler = preceding_steps.is_some();
+        let reuse = if must_execute(run, row, &task) {
             Reuse::Nothing
         } else {
-            let allowed = allowed_reuse(run, row, &path, preceding_steps.is_some());
+            let allowed = allowed_reuse(run, row, &path, is_handler);
             self.limit_reuse_in_rebuild(run, &task, allowed)
         };
         let outdated_checkpoint = context.outdated_checkpoints.get(&*path).copied();
         let build_inputs = untraced_inputs(context, &task);
+        let gpu_shares = &self.workers.get(lease.worker).gpu_shares;
 
         let mut start = StartTrial {
             fence,
@@ -88,11 +90,7 @@ impl State {
             outdated_checkpoint,
             added_work: run.added_work(row),
             build_inputs,
-            shared_gpu: self
-                .workers
-                .get(lease.worker)
-                .gpu_shares
-                .device_of(lease.process.unwrap_or(fence)),
+            shared_gpu: gpu_shares.device_of(lease.process.unwrap_or(fence)),
             process: lease.process,
             start_spacing: self.scheduler.start_spacing(lease.class),
             project,
@@ -192,6 +190,15 @@ fn trial_name(run: &RunRow, lease: &LeaseRow, path: Arc<str>, maps: Arc<[MapName
         is_in_stream: run.is_inside_stream(row),
         granted: LogIndex(lease.granted_at),
     }
+}
+
+/// Returns whether the step must run, whichever stored results exist.
+fn must_execute(run: &RunRow, row: u32, task: &Task) -> bool {
+    let frame = run.nodes.get(row).frame;
+    let step = run.section(frame).name(run.frames.get(frame).node(row));
+    // A stored result would contain steps that repeat the calls of the earlier attempts.
+    let has_calls = run.calls_group(row).is_some();
+    has_calls || (task.cache.is_some() && run.context.fields.forces(step))
 }
 
 /// Which stored result a trial may take instead of running. `is_handler` is set for failure

@@ -1,5 +1,9 @@
-//! What the leader tells a step that adds work to its run. All of it is read from the state, so a
-//! new leader can continue where the last one stopped.
+//! Builds the progress report for a running step that makes calls or yields the items of a stream.
+//!
+//! The report says how many of the step's requests were accepted, how much more it may yield, and
+//! which calls have ended. Each ended call is a numbered *delivery*, so a step can ask for those
+//! that it has not seen. All of this is read from the state, so a new leader can continue where the
+//! last one stopped.
 
 use dagmar_common::encoding::encode_into;
 use dagmar_common::ids::{Digest, Fence, WorkerNo};
@@ -26,7 +30,7 @@ impl State {
         let run = self.runs.get(lease.slot);
         let row = lease.node;
         let yield_limit = if lease.has_blocked_consumers || !run.produces_items(row) {
-            u64::MAX
+            None
         } else {
             run.yield_limit(row)
         };
@@ -34,7 +38,8 @@ impl State {
         let mut progress = StepProgress {
             fence,
             accepted: run.accepted_request_count(row),
-            yield_limit,
+            // The protocol has no separate value for "unlimited".
+            yield_limit: yield_limit.unwrap_or(u64::MAX),
             deliveries: Vec::new(),
             next_delivery: from_delivery,
             delivery_end: 0,
@@ -56,6 +61,8 @@ fn add_deliveries(progress: &mut StepProgress, calls: &Calls, reader: Caller, ma
     progress.delivery_end = calls.next_delivery;
     let first = progress.next_delivery;
     let mut bytes = 0;
+
+    // A reproduction first announces the order in which the calls ended in the original run.
     for (&number, &frame) in calls.original_order.iter_from(&first) {
         if bytes >= max_bytes {
             progress.next_delivery = number;
@@ -112,10 +119,10 @@ impl RunRow {
             (!frame.is_root()).then(|| self.groups.get(frame.group))
         };
         let ancestors = || std::iter::successors(Some(row), |row| Some(group_around(*row)?.node));
-        if !ancestors()
+        let is_inside_call = ancestors()
             .filter_map(group_around)
-            .any(|group| group.calls.is_some())
-        {
+            .any(|group| group.calls.is_some());
+        if !is_inside_call {
             return None;
         }
 

@@ -1,4 +1,7 @@
-//! The tasks that a run may still start.
+//! Lists the tasks that a live run may still start.
+//!
+//! Only *open frames*, the instances of sections that are in progress, have rows with a status. So
+//! this reads those rows first, and then adds every task of the sections that may still be opened.
 
 use std::collections::BTreeSet;
 

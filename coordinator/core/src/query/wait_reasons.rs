@@ -435,7 +435,7 @@ fn rows_in_progress(run: &RunRow) -> impl Iterator<Item = u32> {
         .filter(|frame| !frame.is_free() && frame.remaining_nodes > 0)
         .flat_map(move |frame| {
             let section = run.graph.graph.section(frame.section);
-            section.nodes().map(move |no| frame.row(no))
+            section.nodes().map(move |node_no| frame.row(node_no))
         });
     rows.filter(move |row| {
         let node = run.nodes.get(*row);
@@ -609,7 +609,7 @@ fn add_upstream_reasons(
 ) {
     let frame = run.frames.get(run.nodes.get(row).frame);
     let section = run.graph.graph.section(frame.section);
-    let no = frame.node(row);
+    let node_no = frame.node(row);
     let count_before = reasons.len();
 
     // A finalizer waits for its whole section, without an edge from each step.
@@ -617,8 +617,8 @@ fn add_upstream_reasons(
         .condition(row)
         .is_some_and(|condition| condition.ends_section);
     let is_upstream = |from: &NodeNo| {
-        let is_step = !section.kind(*from).is_terminal() && *from != no;
-        section.edges(*from).targets.contains(&no)
+        let is_step = !section.kind(*from).is_terminal() && *from != node_no;
+        section.edges(*from).targets.contains(&node_no)
             || (waits_for_all && is_step && run.finalizer(frame.row(*from)).is_none())
     };
 
@@ -958,47 +958,51 @@ pub(crate) fn find_step(run: &RunRow, path: &str) -> Option<StepLocation> {
     let mut rows = FrameRows::Open(run.frames.get(0).first_row);
     let mut section = SectionNo(0);
     loop {
-        let no = run.graph.graph.section(section).find(segments.next()?)?;
+        let node_no = run.graph.graph.section(section).find(segments.next()?)?;
         let (group, status) = match rows {
             FrameRows::Open(first) => {
-                let node = run.nodes.get(first + no.0);
+                let node = run.nodes.get(first + node_no.0);
                 (node.group(), node.status)
             }
             FrameRows::Ended(block) => {
-                let node = run.ended_nodes.get(block + no.0);
+                let node = run.ended_nodes.get(block + node_no.0);
                 (node.group(), node.status)
             }
         };
 
         let Some(key) = segments.next() else {
             return Some(match rows {
-                FrameRows::Open(first) => StepLocation::Row(first + no.0),
+                FrameRows::Open(first) => StepLocation::Row(first + node_no.0),
                 FrameRows::Ended(_) => StepLocation::Ended { status },
             });
         };
 
-        let NodeKind::Composite(composite) = run.graph.graph.section(section).kind(no) else {
+        let NodeKind::Composite(composite) = run.graph.graph.section(section).kind(node_no) else {
             return None;
         };
         let composite = run.graph.graph.composite(composite);
         // A composite that has not started has no group, and so no frames.
         let group = group?;
 
-        let row = run.groups.get(group);
+        let group_row = run.groups.get(group);
         // A frame runs only one of the sections that were generated for its composite.
         let mut frames = composite.frames_with_key(key).into_iter();
-        let (item, body) = frames.find(|(item, body)| match row.added_frame(*item) {
+        let (item, body) = frames.find(|(item, body)| match group_row.added_frame(*item) {
             Some(added) => *body == added.body,
-            None => !composite.is_dynamic() || *body == row.body,
+            None => !composite.is_dynamic() || *body == group_row.body,
         })?;
         let is_reducer = composite.reducer() == Some(body);
-        if is_reducer && !row.is_reducing {
+        if is_reducer && !group_row.is_reducing {
             return Some(StepLocation::Unopened { group });
         }
 
         // A reducer runs in an additional frame after the last item.
-        let item = if is_reducer { row.count - 1 } else { item };
-        if item >= row.count {
+        let item = if is_reducer {
+            group_row.count - 1
+        } else {
+            item
+        };
+        if item >= group_row.count {
             return None;
         }
         section = body;

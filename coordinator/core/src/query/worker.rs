@@ -1,4 +1,8 @@
 //! Read access to workers and leases.
+//!
+//! A *lease* lets one worker run one trial, and is identified by its *fence*, a number that
+//! increases with each grant. A worker that is out of contact is *suspended*, and keeps its leases
+//! until it is *lost*.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

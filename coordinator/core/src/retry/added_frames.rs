@@ -1,8 +1,12 @@
-//! Imports the records of calls and streamed items into the next generation (decision 0161).
+//! Carries the records of calls and streamed items over into the retry of a run (decision 0161).
 //!
-//! Steps are imported by path, and a path has the number of its call or item. So every such frame
-//! is imported, if only to reserve its number for its key. It also keeps its end if none of its
-//! steps runs again.
+//! Both are *added frames*: instances of a section that a running step has added, each with a
+//! number and a key. [`RetryPlan`] passes the entries of the run log through this module. A
+//! *generation* is the original run or one of its retries.
+//!
+//! Steps are imported by path, and a path contains the number of its call or item. So every added
+//! frame is imported, at least to reserve its number for its key. It also keeps its status if none
+//! of its steps runs again.
 
 use dagmar_common::graph::is_inside;
 use dagmar_common::record::{FrameRecord, NodeStatus, RunLogEntry};
@@ -11,6 +15,7 @@ use super::{RetryPlan, encode_frame};
 use crate::state::imported::added_frame_key;
 
 impl RetryPlan {
+    /// Imports added frames, and clears the status of those that contain a step that runs again.
     /// Must be called with the entries of the newest generation, in order.
     pub(super) fn track_added_frames(&mut self, entry: &RunLogEntry) {
         self.leave_added_frames_before(entry);
@@ -68,6 +73,7 @@ impl RetryPlan {
         }
     }
 
+    /// Removes the frames that do not contain `entry` from the stack of enclosing frames.
     fn leave_added_frames_before(&mut self, entry: &RunLogEntry) {
         self.added_frames
             .retain(|outer| is_inside(entry.path(), &outer.path));
@@ -79,10 +85,11 @@ impl RetryPlan {
                 .extend(added.values().into_iter().cloned());
         }
         self.claim_key(frame);
+
         let call = frame.added.as_ref().and_then(|added| added.call());
-        let has_lasting_end = matches!(frame.status, NodeStatus::Succeeded | NodeStatus::Failed)
+        let has_final_status = matches!(frame.status, NodeStatus::Succeeded | NodeStatus::Failed)
             || (self.source.is_none() && call.is_some_and(|call| call.is_repeated));
-        let is_kept = has_lasting_end
+        let is_kept = has_final_status
             && !self.rerun.contains(frame.composite())
             && !self.rerun.is_in_rerun_path(&frame.path);
         let frame = if is_kept {

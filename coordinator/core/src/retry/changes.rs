@@ -364,6 +364,19 @@ impl Comparison<'_> {
         if differs {
             propagate_downstream(changed, number, sources, &mut owner_edges, &mut reasons);
         }
+        self.record_section(prefix, number, reasons, &owner_edges);
+        differs
+    }
+
+    /// Stores the result of comparing one section under the paths of its steps.
+    fn record_section(
+        &mut self,
+        prefix: &str,
+        number: SectionNo,
+        reasons: BTreeMap<NodeNo, Vec<PlanReason>>,
+        owner_edges: &OwnerEdges,
+    ) {
+        let section = self.changed.section(number);
         for node in owner_edges.followed() {
             self.changes
                 .continued
@@ -379,7 +392,6 @@ impl Comparison<'_> {
                 .or_default()
                 .extend(step_reasons);
         }
-        differs
     }
 
     /// Makes each function run again whose calls have changed, and returns the edges that a change

@@ -1,4 +1,8 @@
-//! Takes the results away from a retry whose inputs have changed after it was planned.
+//! Discards the results that a retry was going to reuse, because its inputs have changed while it
+//! was queued.
+//!
+//! [`ImportedSteps`] holds the encoded records that a retry takes over from the earlier run.
+//! `apply` strips the results from them, unless that would repeat a step with `idempotent: false`.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

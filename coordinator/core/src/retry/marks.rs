@@ -1,4 +1,8 @@
-//! Steps that a user marks as succeeded: the next generation imports them with given outputs.
+//! Lets a user mark failed steps as succeeded when retrying a run.
+//!
+//! The user supplies the outputs that those steps should have produced. [`MarkedSteps::new`] checks
+//! them against the graph, and the retry then imports each marked step as a success with those
+//! outputs.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;

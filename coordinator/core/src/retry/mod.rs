@@ -13,6 +13,7 @@ mod outcomes;
 mod owner_edges;
 mod plan;
 mod reason;
+mod rerun_set;
 mod summary;
 mod unsynced;
 
@@ -21,11 +22,10 @@ use std::sync::Arc;
 
 pub use changes::{ExternalChanges, GraphChanges, ListEdit, OutputNames, UsedValues};
 use dagmar_common::artifact;
-use dagmar_common::graph::{EdgeKind, Graph};
+use dagmar_common::graph::Graph;
 use dagmar_common::ids::{Digest, RunId, SectionNo};
 use dagmar_common::output::OutputKind;
 use dagmar_common::record::archive_format::{ArchiveDecodeError, decode_entry, encode_entry};
-use dagmar_common::record::compare::wildcard_path;
 use dagmar_common::record::retry::{RetrySelection, TransferredSteps};
 use dagmar_common::record::{
     FrameRecord, NodeRecord, NodeStatus, RepeatedFrames, RunLogEntry, unfold,
@@ -33,8 +33,9 @@ use dagmar_common::record::{
 use dagmar_common::value::Value;
 use dagmar_common::{data, large_value};
 pub use marks::{MarkError, MarkedSteps};
-use outcomes::{NonIdempotentSteps, StepOutcome, StepOutcomes};
+use outcomes::{NonIdempotentSteps, StepOutcomes};
 pub use reason::{FileChange, PlanReason};
+use rerun_set::RerunSet;
 use summary::PlanSummary;
 pub use summary::{TaskAction, TaskPlan};
 pub(crate) use unsynced::KeptResults;
@@ -80,31 +81,6 @@ struct StartFrame {
     section: SectionNo,
     /// The number of the frame in each enclosing composite.
     indices: Vec<u32>,
-}
-
-/// The steps that run again.
-#[derive(Debug, Default)]
-struct RerunSet {
-    /// Whether a cancelled composite continues, with frames that may never have been opened.
-    continues_composites: bool,
-    /// Steps, composites and items, by dot path. Everything nested in them runs again.
-    paths: BTreeSet<Arc<str>>,
-    /// Steps and items that must not continue the work of their earlier attempts, because they run
-    /// again as a whole or follow something that runs again. This extends to their nested steps.
-    from_scratch: BTreeSet<Arc<str>>,
-    /// The items in which something runs again, by the path of their composite.
-    items: BTreeSet<(Arc<str>, u32)>,
-    /// By the path of a loop: its first iteration in which something runs again. All later ones run
-    /// again as a whole, because each starts with the values of the one before.
-    loops: BTreeMap<Arc<str>, u32>,
-    /// A composite runs again as a whole, perhaps with another list.
-    reopens_composites: bool,
-    /// The dynamic functions that run again because one of their calls does.
-    functions: BTreeSet<Arc<str>>,
-    /// Steps that rerun because the graph has changed.
-    changes: Option<GraphChanges>,
-    /// Non-idempotent steps that keep their results, although they or steps before them changed.
-    protected: BTreeSet<Arc<str>>,
 }
 
 /// A retry plan. It makes the second pass over the run log, and collects what to import.
@@ -381,25 +357,6 @@ fn step_of(path: &str) -> &str {
     changes::enclosing(path).last().unwrap_or(path)
 }
 
-/// Whether a step runs because of how other steps ended: a failure handler or a finalizer.
-fn is_handler(graph: &Graph, path: &str) -> bool {
-    let Some(step) = graph.resolve_path(path).and_then(|mut steps| steps.pop()) else {
-        return false;
-    };
-    let section = graph.section(step.section);
-    let leads_here = |node| {
-        section
-            .edges(node)
-            .iter()
-            .any(|edge| edge == (EdgeKind::OnFailure, step.node))
-    };
-
-    graph
-        .condition(step.section, step.node)
-        .is_some_and(|condition| condition.finalizer.is_some())
-        || section.nodes().any(leads_here)
-}
-
 /// The items on the way to a step, each with the path of its composite.
 fn enclosing_items(path: &str) -> impl Iterator<Item = (Arc<str>, u32)> {
     let dots = path.match_indices('.').map(|(at, _)| at);
@@ -407,136 +364,6 @@ fn enclosing_items(path: &str) -> impl Iterator<Item = (Arc<str>, u32)> {
         let item = path[at + 1..].split('.').next()?;
         Some((path[..at].into(), item.parse().ok()?))
     })
-}
-
-impl RerunSet {
-    fn check_mark(&self, step: &str, outcomes: &StepOutcomes) -> Result<(), MarkError> {
-        let path = step.to_owned();
-        let has_failed = !matches!(
-            outcomes.get(step),
-            StepOutcome::Succeeded | StepOutcome::Skipped
-        );
-        if !has_failed && !outcomes.was_marked(step) {
-            return Err(MarkError::NotFailed { path });
-        }
-
-        // In a frame that restarts, the path might stand for another item.
-        if self.is_in_rerun_path(marks::parent(step)) || self.is_in_changed_frame(step) {
-            return Err(MarkError::InRestartedFrame { path });
-        }
-        Ok(())
-    }
-
-    /// Keeps the result of a non-idempotent step. This is impossible if the frame around it starts
-    /// from scratch, because the step may then stand for another item.
-    fn protect(&mut self, path: &Arc<str>) -> Result<(), RetryError> {
-        let changes = self.changes.as_ref();
-        let is_removed = changes.is_some_and(|changes| {
-            !changes.has_step(path)
-                && !changes
-                    .regenerated_non_idempotent
-                    .contains(&wildcard_path(path))
-        });
-        if is_removed {
-            return Ok(());
-        }
-        if self.is_in_rerun_path(path) {
-            return Err(RetryError::NotIdempotent { path: path.clone() });
-        }
-
-        let is_affected = changes.is_some_and(|changes| changes.is_affected(path));
-        if !is_affected {
-            return Ok(());
-        }
-        if self.is_in_changed_frame(path) {
-            return Err(RetryError::NotIdempotent { path: path.clone() });
-        }
-        self.protected.insert(path.clone());
-        Ok(())
-    }
-
-    /// The first protected step that has succeeded, and so keeps a result that is no longer valid.
-    ///
-    /// A failure handler or finalizer counts only if it has changed itself. Its result reports how
-    /// the steps before it ended at the time, which stays true when they run again.
-    fn first_outdated(&self, graph: &Graph, outcomes: &StepOutcomes) -> Option<OutdatedStep> {
-        let changes = self.changes.as_ref()?;
-        let mut successful = self
-            .protected
-            .iter()
-            .filter(|path| outcomes.get(path) == StepOutcome::Succeeded);
-        successful.find_map(|path| {
-            let mut reasons = changes.own_reasons(path);
-            if reasons.is_empty() {
-                if is_handler(graph, path) {
-                    return None;
-                }
-                reasons = changes.reasons_for(&wildcard_path(path));
-            }
-
-            if reasons.is_empty() {
-                reasons.push(PlanReason::DependsOnRerun);
-            }
-            let root_cause = changes.root_cause(path, &reasons);
-            Some(OutdatedStep {
-                path: path.clone(),
-                reasons,
-                root_cause,
-            })
-        })
-    }
-
-    /// Whether something runs again in items that ended identically.
-    fn intersects(&self, repeated: &RepeatedFrames) -> bool {
-        let key = |item| (repeated.composite.clone(), item);
-        let mut items = self
-            .items
-            .range(key(repeated.first_index)..key(repeated.first_index + repeated.count));
-        items.next().is_some()
-            || self.loops.contains_key(&repeated.composite)
-            || self.contains(&repeated.composite)
-            || self
-                .changes
-                .as_ref()
-                .is_some_and(|changes| changes.is_partly_changed(&repeated.composite))
-    }
-
-    /// Whether the step, or something around it, runs again.
-    fn contains(&self, path: &str) -> bool {
-        self.is_in_rerun_path(path)
-            || self
-                .changes
-                .as_ref()
-                .is_some_and(|changes| changes.is_affected(path) && !self.protected.contains(path))
-    }
-
-    fn is_in_changed_frame(&self, path: &str) -> bool {
-        self.changes
-            .as_ref()
-            .is_some_and(|changes| changes.is_in_changed_frame(path))
-    }
-
-    /// Whether `paths` or `loops` rerun the step. Unlike `contains`, this ignores `changes`.
-    fn is_in_rerun_path(&self, path: &str) -> bool {
-        self.is_restarted_by(&self.paths, path)
-    }
-
-    /// Whether a step is in one of the `parts`, or in an iteration after one that runs again.
-    fn is_restarted_by(&self, parts: &BTreeSet<Arc<str>>, path: &str) -> bool {
-        let dots = path.match_indices('.').map(|(at, _)| at);
-        dots.chain([path.len()]).any(|end| {
-            let path = &path[..end];
-            parts.contains(path) || self.is_later_iteration(path)
-        })
-    }
-
-    fn is_later_iteration(&self, path: &str) -> bool {
-        let Some((composite, key)) = path.rsplit_once('.') else {
-            return false;
-        };
-        let first = self.loops.get(composite);
-        first.is_some_and(|first| key.parse().is_ok_and(|iteration: u32| iteration > *first))
-    }
 }
 
 impl RetryPlan {
@@ -638,11 +465,8 @@ impl RetryPlan {
     /// steps are evaluated again, as are stubs and composites, which have no attempts.
     fn import(&mut self, mut node: NodeRecord) -> Result<(), ArchiveDecodeError> {
         let runs_again = self.rerun.contains(&node.path);
-        if self
-            .rerun
-            .changes
-            .as_ref()
-            .is_some_and(|changes| !changes.has_step(&node.path))
+        if let Some(changes) = &self.rerun.changes
+            && !changes.has_step(&node.path)
         {
             return Ok(());
         }

@@ -14,6 +14,7 @@ use dagmar_common::ids::NodeNo;
 pub(super) struct OwnerEdges {
     /// The owner of each composite.
     owners: BTreeMap<NodeNo, NodeNo>,
+    /// The composites that the search for steps to rerun has reached from their owners.
     followed: BTreeSet<NodeNo>,
 }
 

@@ -16,7 +16,8 @@ use dagmar_common::record::retry::RetrySelection;
 use super::marks::MarkedSteps;
 use super::outcomes::{StepOutcome, StepOutcomes};
 use super::owner_edges::OwnerEdges;
-use super::{GraphChanges, RerunSet, StartFrame};
+use super::rerun_set::RerunSet;
+use super::{GraphChanges, StartFrame};
 use crate::rules::failure_causes;
 
 /// Which steps are retried besides those selected by name. Cancelled steps always are.
@@ -178,6 +179,7 @@ impl RerunSearch<'_> {
                 sources.push(finalizer);
             }
         }
+
         while let Some(node) = sources.pop() {
             for &target in section.edges(node).targets {
                 if owner_edges.contains(node, target) && !downstream.contains(&node) {
@@ -235,6 +237,7 @@ impl RerunSearch<'_> {
         let mut is_source = is_changed || (is_cause && has_unopened_frames);
         let mut reruns_items = is_changed;
         self.rerun.continues_composites |= is_cancelled;
+
         let outcomes = self.outcomes;
         let frames = outcomes.frames(path).flat_map(|key| {
             composite

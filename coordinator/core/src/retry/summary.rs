@@ -1,4 +1,8 @@
-//! A plan summarized for users: for each task, whether it runs, and why.
+//! Summarises the plan of a retry for users: for each task, whether it runs again, and why.
+//!
+//! A task inside a map or a loop has one *instance* for each item or iteration. [`PlanSummary`]
+//! counts the instances while the earlier run's log is read, and then reduces them to one
+//! [`TaskPlan`].
 
 use std::collections::BTreeMap;
 
@@ -6,7 +10,8 @@ use dagmar_common::record::compare::wildcard_path;
 use dagmar_common::record::{NodeRecord, NodeStatus};
 
 use super::changes::{GraphChanges, enclosing};
-use super::{PlanReason, RerunSet};
+use super::reason::PlanReason;
+use super::rerun_set::RerunSet;
 
 /// How many changed inputs are named for all items of a task together.
 const ITEM_REASONS_MAX: usize = 5;

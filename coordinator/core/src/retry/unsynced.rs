@@ -29,7 +29,7 @@ pub struct UnsyncedResults {
     since: LogIndex,
 }
 
-/// What a run starts over with.
+/// The results that a run still has when it restarts after the power failure.
 pub(crate) struct KeptResults {
     pub steps: ImportedSteps,
     /// The paths of the approvals and other waits among them that have failed.
@@ -53,18 +53,16 @@ impl UnsyncedResults {
     pub fn find(state: &State, run: RunNo, synced: LogIndex) -> Option<UnsyncedResults> {
         let run = state.runs.get(state.runs.slot(run)?);
         let mut steps = BTreeSet::new();
-        let mut since = LogIndex(u64::MAX);
+        let mut since: Option<LogIndex> = None;
         for step in steps_of(state, run) {
             if let Some(index) = step.repeatable_result_index(run)
                 && index > synced
             {
-                since = since.min(index);
+                since = Some(since.map_or(index, |earliest| earliest.min(index)));
                 steps.insert(step.record.path);
             }
         }
-        if steps.is_empty() {
-            return None;
-        }
+        let since = since?;
 
         let mut later_fences = Vec::new();
         for step in steps_of(state, run) {
@@ -99,8 +97,8 @@ impl UnsyncedResults {
 
             if !is_kept {
                 // An imported result stays valid for a step that was not reached yet.
-                let has_news = record.attempts.len() > step.imported_attempts;
-                if !has_news && !self.steps.contains(&record.path) {
+                let has_new_attempts = record.attempts.len() > step.imported_attempts;
+                if !has_new_attempts && !self.steps.contains(&record.path) {
                     continue;
                 }
                 record = without_result(record);
@@ -193,7 +191,8 @@ fn import_added_frames(
     }
 }
 
-/// Leaves out the items that share a record. They have no attempts except imported ones.
+/// Lists the tasks and waits of a run. Map items that share one record are left out, because they
+/// have no attempts except imported ones.
 fn steps_of<'a>(state: &'a State, run: &'a RunRow) -> impl Iterator<Item = Step> + 'a {
     let records = state.node_records(run.number).into_iter();
     records

@@ -41,15 +41,12 @@ impl RunTurn<'_> {
         body: SectionNo,
         input: FrameInput,
     ) {
-        self.enqueue_frame(
-            group,
-            number,
-            AddedFrame {
-                body,
-                input,
-                is_cancelled: false,
-            },
-        );
+        let frame = AddedFrame {
+            body,
+            input,
+            is_cancelled: false,
+        };
+        self.enqueue_frame(group, number, frame);
     }
 
     /// Adds a frame in which no step starts. Opening it puts it on record, together with the results
@@ -61,15 +58,12 @@ impl RunTurn<'_> {
         body: SectionNo,
         input: FrameInput,
     ) {
-        self.enqueue_frame(
-            group,
-            number,
-            AddedFrame {
-                body,
-                input,
-                is_cancelled: true,
-            },
-        );
+        let frame = AddedFrame {
+            body,
+            input,
+            is_cancelled: true,
+        };
+        self.enqueue_frame(group, number, frame);
     }
 
     fn enqueue_frame(&mut self, group: u32, number: u32, frame: AddedFrame) {
@@ -81,12 +75,12 @@ impl RunTurn<'_> {
         }
 
         let steps = self.run.graph.step_counts[frame.body.0 as usize];
-        let row = self.run.groups.get_mut(group);
+        let group_row = self.run.groups.get_mut(group);
         // The index of ended frames also has an entry for each number that is skipped.
-        let new_numbers = (number + 1).saturating_sub(row.count);
-        row.count += new_numbers;
-        row.next = row.count;
-        let added = row.added_mut();
+        let new_numbers = (number + 1).saturating_sub(group_row.count);
+        group_row.count += new_numbers;
+        group_row.next = group_row.count;
+        let added = group_row.added_mut();
         added.frames.insert(number, frame);
         added.queued.insert(number, ());
         added.queued_steps += steps;
@@ -107,19 +101,19 @@ impl RunTurn<'_> {
         self.uncount_ended_frame(group, number);
 
         let has_failed = self.run.has_failed(group, number);
-        let row = self.run.groups.get_mut(group);
-        row.ended -= 1;
+        let group_row = self.run.groups.get_mut(group);
+        group_row.ended -= 1;
         if has_failed {
-            row.failed -= 1;
-            row.failing_items.remove(&number);
+            group_row.failed -= 1;
+            group_row.failing_items.remove(&number);
         } else {
-            row.cancelled = row.cancelled.saturating_sub(1);
+            group_row.cancelled = group_row.cancelled.saturating_sub(1);
         }
 
-        if row.range_starting_at(number).is_some() {
+        if group_row.range_starting_at(number).is_some() {
             // The range is emptied rather than removed, because the index refers to later ones.
-            let index = std::mem::replace(row.range_by_item.get_mut(number), NONE);
-            let range = row.ranges.get_mut(index);
+            let index = std::mem::replace(group_row.range_by_item.get_mut(number), NONE);
+            let range = group_row.ranges.get_mut(index);
             range.count = 0;
             range.result = ValueView::default();
         }
@@ -163,9 +157,9 @@ impl RunTurn<'_> {
     }
 
     fn count_unopened_as_cancelled(&mut self, group: u32, frames: u32, steps: u64) {
-        let row = self.run.groups.get_mut(group);
-        row.ended += frames;
-        row.cancelled += frames;
+        let group_row = self.run.groups.get_mut(group);
+        group_row.ended += frames;
+        group_row.cancelled += frames;
         self.update_counts(group, |counts| counts.waiting -= steps);
         self.advance_group(group);
     }
@@ -178,19 +172,25 @@ impl RunTurn<'_> {
 
     /// Schedules what follows a change to the frames of any group: opening more, or its end.
     pub(super) fn advance_group(&mut self, group: u32) {
-        let row = self.run.groups.get_mut(group);
-        if row.added.is_some() && row.first_queued().is_none() && row.retried.is_empty() {
+        let group_row = self.run.groups.get_mut(group);
+        if group_row.added.is_some()
+            && group_row.first_queued().is_none()
+            && group_row.retried.is_empty()
+        {
             // The group may stay without frames for long, and has none that waits for room.
             self.run.throttled_maps.remove(&group);
         }
-        if row.is_opening || row.phase != Phase::Running {
+        if group_row.is_opening || group_row.phase != Phase::Running {
             return;
         }
 
-        if row.next < row.count || !row.retried.is_empty() || row.first_queued().is_some() {
-            row.is_opening = true;
+        if group_row.next < group_row.count
+            || !group_row.retried.is_empty()
+            || group_row.first_queued().is_some()
+        {
+            group_row.is_opening = true;
             self.run.agenda.push(AgendaItem::OpenFrames { group });
-        } else if row.all_ended() {
+        } else if group_row.all_ended() {
             self.run.agenda.push(AgendaItem::GroupEnded { group });
         }
     }

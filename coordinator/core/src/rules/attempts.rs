@@ -1,4 +1,7 @@
 //! Automatic retries of a failed task: the number of attempts, and the backoff between them.
+//!
+//! `row` is the index of the task's node in its run. A retry *avoids* the worker on which the task
+//! has failed (see `placement::anti_affinity`).
 
 use dagmar_common::ids::WorkerNo;
 use dagmar_common::lease::ExitReason;
@@ -68,12 +71,10 @@ impl RunTurn<'_> {
     /// The total number of attempts that the task may use.
     pub(super) fn max_attempts(&self, row: u32) -> u32 {
         let allowed = self.task(row).map_or(1, |task| task.max_attempts);
-        allowed
-            + self
-                .run
-                .memory_increases
-                .get(&row)
-                .map_or(0, |memory_increase| memory_increase.extra_attempts)
+        match self.run.memory_increases.get(&row) {
+            Some(increase) => allowed + increase.extra_attempts,
+            None => allowed,
+        }
     }
 
     /// Spends one attempt of the node, and returns the number of that attempt, counting from 1.

@@ -58,6 +58,7 @@ impl RunTurn<'_> {
         {
             return self.end_node(row, NodeStatus::Succeeded, EndReason::Normal);
         }
+
         let frames = match initial_frames(self.run, row, definition) {
             Ok(Some(frames)) => frames,
             Ok(None) => return self.request_content(row),
@@ -123,6 +124,7 @@ impl RunTurn<'_> {
             calls: None,
             stream: None,
         };
+
         // Steps count as waiting before their frames open, so that progress shows the real total.
         let steps = self.run.unopened_steps(&group_row);
         group_row.counts.waiting = steps;
@@ -151,9 +153,9 @@ impl RunTurn<'_> {
             return self.open_nested_frame(group, &next);
         }
 
-        let row = self.run.groups.get_mut(group);
-        row.is_opening = false;
-        if row.all_ended() && row.phase == Phase::Running {
+        let group_row = self.run.groups.get_mut(group);
+        group_row.is_opening = false;
+        if group_row.all_ended() && group_row.phase == Phase::Running {
             self.run.agenda.push(AgendaItem::GroupEnded { group });
         }
     }
@@ -165,24 +167,25 @@ impl RunTurn<'_> {
         if self.run.groups.get(group).calls.is_some() {
             self.inherit_artifacts(group, item);
         }
-        let row = self.run.groups.get_mut(group);
-        if item == row.next {
-            row.next += 1;
+        let group_row = self.run.groups.get_mut(group);
+        if item == group_row.next {
+            group_row.next += 1;
         } else {
-            row.retried.retain(|other| *other != item);
+            group_row.retried.retain(|other| *other != item);
         }
 
-        row.open += 1;
-        row.cursor = next.cursor;
-        let is_halted = row.is_halted || row.is_frame_cancelled(item);
-        let node = row.node;
-        let indices: Arc<[u32]> = row
+        group_row.open += 1;
+        group_row.cursor = next.cursor;
+        let is_halted = group_row.is_halted || group_row.is_frame_cancelled(item);
+        let node = group_row.node;
+        let indices: Arc<[u32]> = group_row
             .indices
             .iter()
             .copied()
             .chain(std::iter::once(item))
             .collect();
         let body = self.run.body(self.run.groups.get(group), item);
+
         // The agenda is a stack, so the new frame starts before the next one opens. If it ends at
         // once, the next one reuses its rows.
         self.run.agenda.push(AgendaItem::OpenFrames { group });
@@ -229,28 +232,32 @@ impl RunTurn<'_> {
         if row.next >= row.count || row.is_truncated() {
             return None;
         }
-        let (start, end, cursor) = if row.is_reducing {
-            (0, 0, 0)
-        } else if is_map {
-            let span = json_list::next(list, row.cursor)?;
-            (span.start, span.end, span.next_cursor)
-        } else {
-            (0, list.len() as u32, 0)
-        };
-        Some(NextFrame {
+        let mut next = NextFrame {
             item: row.next,
-            start,
-            end,
-            cursor,
-        })
+            start: 0,
+            end: 0,
+            cursor: 0,
+        };
+        if row.is_reducing {
+            return Some(next);
+        }
+        if is_map {
+            let span = json_list::next(list, row.cursor)?;
+            next.start = span.start;
+            next.end = span.end;
+            next.cursor = span.next_cursor;
+        } else {
+            next.end = list.len() as u32;
+        }
+        Some(next)
     }
 
     /// Makes the shared copy of a new frame's item, if it is long. Any item is charged to the run,
     /// because it outlives the frame: as the label of its record, and in the inputs of attempts.
     fn bind_item(&mut self, frame: u32) {
-        let row = self.run.frames.get(frame);
-        let group = self.run.groups.get(row.group);
-        let item = group.item_text(row);
+        let frame_row = self.run.frames.get(frame);
+        let group = self.run.groups.get(frame_row.group);
+        let item = group.item_text(frame_row);
         let mut bytes = item.len();
         if item.len() > SHORT_ITEM_BYTES_MAX
             && let Some(items) = self.run.composite(group).items()
@@ -282,23 +289,23 @@ impl RunTurn<'_> {
         // Both calls read the frame's values, which are dropped below.
         let has_next_iteration = self.has_next_iteration(frame);
         self.record_frame(frame);
-        let row = self.run.frames.get(frame);
-        let group = row.group;
-        let flags = row.flags;
-        let item = row.item;
+        let frame_row = self.run.frames.get(frame);
+        let group = frame_row.group;
+        let flags = frame_row.flags;
+        let item = frame_row.item;
         self.free_frame(frame);
 
         // A frame that stopped itself after a failure has failed; it was not cancelled.
         let is_failed = flags.has(FrameFlags::FAILED);
         let stopped_itself = is_failed && flags.has(FrameFlags::HALTED) && self.run.stop.is_none();
-        let row = self.run.groups.get_mut(group);
-        row.open -= 1;
-        row.ended += 1;
-        if row.is_dropped(item) {
+        let group_row = self.run.groups.get_mut(group);
+        group_row.open -= 1;
+        group_row.ended += 1;
+        if group_row.is_dropped(item) {
             self.uncount_ended_frame(group, item);
         } else {
-            row.failed += u32::from(is_failed);
-            row.cancelled += u32::from(flags.has(FrameFlags::CANCELLED) && !stopped_itself);
+            group_row.failed += u32::from(is_failed);
+            group_row.cancelled += u32::from(flags.has(FrameFlags::CANCELLED) && !stopped_itself);
         }
         self.feed_result(group, item);
         self.release_frame(group, item);
@@ -314,16 +321,18 @@ impl RunTurn<'_> {
 
     /// Drops the values of an ended frame, and offers its rows to the next frame of its section.
     fn free_frame(&mut self, frame: u32) {
-        let row = self.run.frames.get_mut(frame);
-        self.run.open_frames.remove(&(row.group, row.item));
-        let section = row.section;
-        row.flags.set(FrameFlags::FREE);
-        row.result = ValueView::default();
-        row.indices = Arc::default();
-        row.item_values = Vec::new();
-        let first = row.first_row;
+        let frame_row = self.run.frames.get_mut(frame);
+        self.run
+            .open_frames
+            .remove(&(frame_row.group, frame_row.item));
+        let section = frame_row.section;
+        frame_row.flags.set(FrameFlags::FREE);
+        frame_row.result = ValueView::default();
+        frame_row.indices = Arc::default();
+        frame_row.item_values = Vec::new();
+        let first = frame_row.first_row;
         let length = self.run.graph.graph.section(section).len();
-        if row.flags.has(FrameFlags::DISTINCT) {
+        if frame_row.flags.has(FrameFlags::DISTINCT) {
             for node in first..first + length {
                 self.run.nodes.get_mut(node).view = ValueView::default();
             }
@@ -339,8 +348,9 @@ impl RunTurn<'_> {
     /// Adds an unopened frame to the composite: the next iteration of a loop, or a map's reducer.
     pub(super) fn add_frame(&mut self, group: u32) {
         self.run.groups.get_mut(group).count += 1;
-        let row = self.run.groups.get(group);
-        let steps = self.run.graph.step_counts[self.run.body(row, row.count - 1).0 as usize];
+        let group_row = self.run.groups.get(group);
+        let steps =
+            self.run.graph.step_counts[self.run.body(group_row, group_row.count - 1).0 as usize];
         self.update_counts(group, |counts| counts.waiting += steps);
     }
 
@@ -358,12 +368,12 @@ impl RunTurn<'_> {
         };
         let block = shared_block.unwrap_or_else(|| self.push_block(frame));
 
-        let row = self.run.frames.get(frame);
-        let item = row.item;
+        let frame_row = self.run.frames.get(frame);
+        let item = frame_row.item;
         let ended_at = self.entry.index.0;
-        let costs = *self.run.graph.frame_costs(row.section);
+        let costs = *self.run.graph.frame_costs(frame_row.section);
         let has_succeeded =
-            !row.flags.has(FrameFlags::FAILED) && !row.flags.has(FrameFlags::CANCELLED);
+            !frame_row.flags.has(FrameFlags::FAILED) && !frame_row.flags.has(FrameFlags::CANCELLED);
         // The plan of a retry has an entry for each step of a frame that did not succeed.
         let plan_bytes = if has_succeeded {
             0
@@ -371,7 +381,7 @@ impl RunTurn<'_> {
             footprint::ENTRY * u64::from(self.run.section(frame).len())
         };
 
-        let group = self.run.groups.get_mut(row.group);
+        let group = self.run.groups.get_mut(frame_row.group);
         group.has_results |= !result.is_empty();
         if shared_block.is_some()
             && let Some(last) = group.ranges.last_mut()
@@ -403,23 +413,23 @@ impl RunTurn<'_> {
     /// Only the items of a map share records, and not in a retried run, where each of their steps
     /// may have an imported record of its own.
     fn may_share_record(&self, frame: u32) -> bool {
-        let row = self.run.frames.get(frame);
-        let group = self.run.groups.get(row.group);
-        let is_item = self.run.composite(group).is_map() && !group.is_reducer(row.item);
+        let frame_row = self.run.frames.get(frame);
+        let group = self.run.groups.get(frame_row.group);
+        let is_item = self.run.composite(group).is_map() && !group.is_reducer(frame_row.item);
         is_item
             && group.added.is_none()
-            && !row.flags.has(FrameFlags::DISTINCT)
+            && !frame_row.flags.has(FrameFlags::DISTINCT)
             && self.run.imported.is_none()
     }
 
     /// The block of the last range in the frame's group, if its nodes ended like those of `frame`.
     fn equivalent_last_block(&self, frame: u32) -> Option<u32> {
-        let row = self.run.frames.get(frame);
-        let last = self.run.groups.get(row.group).ranges.last()?;
+        let frame_row = self.run.frames.get(frame);
+        let last = self.run.groups.get(frame_row.group).ranges.last()?;
         let is_equivalent = !last.is_distinct
-            && self.run.section(frame).nodes().all(|no| {
-                let summary = NodeSummary::from_row(self.run.nodes.get(row.row(no)));
-                summary.is_equivalent(self.run.ended_nodes.get(last.block + no.0))
+            && self.run.section(frame).nodes().all(|node_no| {
+                let summary = NodeSummary::from_row(self.run.nodes.get(frame_row.row(node_no)));
+                summary.is_equivalent(self.run.ended_nodes.get(last.block + node_no.0))
             });
         is_equivalent.then_some(last.block)
     }
@@ -427,8 +437,8 @@ impl RunTurn<'_> {
     /// Appends a summary of each node of `frame` to `ended_nodes`, and returns the first new row.
     fn push_block(&mut self, frame: u32) -> u32 {
         let block = self.run.ended_nodes.len() as u32;
-        for no in self.run.section(frame).nodes() {
-            let node = self.run.nodes.get(self.run.frames.get(frame).row(no));
+        for node_no in self.run.section(frame).nodes() {
+            let node = self.run.nodes.get(self.run.frames.get(frame).row(node_no));
             self.run.ended_nodes.push(NodeSummary::from_row(node));
         }
         block
@@ -448,8 +458,8 @@ impl RunTurn<'_> {
     /// Cancels the frames of a composite that are not open yet.
     pub(super) fn cancel_unopened(&mut self, group: u32) {
         self.truncate_group(group);
-        let row = self.run.groups.get(group);
-        if row.all_ended() && row.phase == Phase::Running && !row.is_opening {
+        let group_row = self.run.groups.get(group);
+        if group_row.all_ended() && group_row.phase == Phase::Running && !group_row.is_opening {
             self.run.agenda.push(AgendaItem::GroupEnded { group });
         }
     }
@@ -459,17 +469,17 @@ impl RunTurn<'_> {
     pub(super) fn truncate_group(&mut self, group: u32) {
         self.cancel_queued_frames(group);
         let steps = self.run.unopened_steps(self.run.groups.get(group));
-        let row = self.run.groups.get_mut(group);
-        let dropped = row.count - row.next;
-        if dropped == 0 || row.is_truncated() {
+        let group_row = self.run.groups.get_mut(group);
+        let dropped = group_row.count - group_row.next;
+        if dropped == 0 || group_row.is_truncated() {
             return;
         }
 
-        row.cancelled += dropped;
-        row.ended += dropped;
+        group_row.cancelled += dropped;
+        group_row.ended += dropped;
         // This marks the group as truncated. `next` stays, so it is the first frame that was dropped.
-        row.cursor = NONE;
-        let is_halted = row.is_halted;
+        group_row.cursor = NONE;
+        let is_halted = group_row.is_halted;
         self.update_counts(group, |counts| {
             counts.waiting -= steps;
             if is_halted {
@@ -524,10 +534,10 @@ impl RunTurn<'_> {
     }
 
     pub(super) fn end_group(&mut self, group: u32, status: NodeStatus, reason: EndReason) {
-        let row = self.run.groups.get_mut(group);
-        row.phase = Phase::Ended;
-        row.merge = MergeState::default();
-        let node = row.node;
+        let group_row = self.run.groups.get_mut(group);
+        group_row.phase = Phase::Ended;
+        group_row.merge = MergeState::default();
+        let node = group_row.node;
         self.run.throttled_maps.remove(&group);
         // A composite that has started early can still end because of the step before it.
         let cause = match reason {
@@ -740,14 +750,21 @@ impl RunTurn<'_> {
     /// generation the loop may have completed iterations before that failure. To keep their results,
     /// the loop goes on until an iteration has none. That iteration ends the loop as cancelled.
     fn continues_when_halted(&self, frame: u32) -> bool {
-        let row = self.run.frames.get(frame);
+        let frame_row = self.run.frames.get(frame);
         let Some(imported) = &self.run.imported else {
             return false;
         };
-        let next_iteration = || format!("{}.{}.", self.run.composite_path(row.group), row.item + 1);
-        self.run.groups.get(row.group).is_halted
+        let next_iteration = || {
+            format!(
+                "{}.{}.",
+                self.run.composite_path(frame_row.group),
+                frame_row.item + 1
+            )
+        };
+        self.run.groups.get(frame_row.group).is_halted
             && self.run.may_reuse_results()
-            && (!row.flags.has(FrameFlags::CANCELLED) || imported.has_result_in(&next_iteration()))
+            && (!frame_row.flags.has(FrameFlags::CANCELLED)
+                || imported.has_result_in(&next_iteration()))
     }
 
     /// The results of an ended frame: its own values and, in a loop, those of earlier iterations

@@ -84,6 +84,7 @@ impl RunTurn<'_> {
         if self.decide_stream(row, &decision) {
             return;
         }
+
         match decision {
             NodeDecision::WaitUntil(time) => self.wait_until(row, time),
             NodeDecision::Error(error) if self.run.waits.contains_key(&row) => {

@@ -8,6 +8,7 @@
 //! A *frame* is one instance of a section, such as a map item, and a *group* tracks the frames of
 //! one composite node, such as a map. The *agenda* is the run's stack of pending work.
 
+use dagmar_common::ids::Fence;
 use dagmar_common::record::NodeStatus;
 
 use crate::effect::Effect;
@@ -33,13 +34,8 @@ impl RunTurn<'_> {
         let composite_fails_fast = group != NONE
             && self.run.groups.get(group).calls.is_none()
             && self.run.composite(self.run.groups.get(group)).fail_fast;
-        let section_fails_fast = self
-            .run
-            .graph
-            .graph
-            .fail_fast
-            .binary_search(&section)
-            .is_ok();
+        let graph = &self.run.graph.graph;
+        let section_fails_fast = graph.fail_fast.binary_search(&section).is_ok();
         if composite_fails_fast && !is_tolerated {
             self.halt_group(group);
         } else if remaining > 0 && section_fails_fast {
@@ -50,9 +46,9 @@ impl RunTurn<'_> {
     /// Counts a failing item against `allow_failures`; true if its map can still succeed.
     fn charge_allowance(&mut self, frame: u32) -> bool {
         let graph = self.run.graph.clone();
-        let row = self.run.frames.get(frame);
-        let group = row.group;
-        let item = row.item;
+        let frame_row = self.run.frames.get(frame);
+        let group = frame_row.group;
+        let item = frame_row.item;
         if group == NONE || self.run.groups.get(group).is_reducer(item) {
             return false;
         }
@@ -99,8 +95,8 @@ impl RunTurn<'_> {
             return;
         }
 
-        let row = self.run.groups.get_mut(group);
-        if std::mem::replace(&mut row.is_halted, true) {
+        let group_row = self.run.groups.get_mut(group);
+        if std::mem::replace(&mut group_row.is_halted, true) {
             return;
         }
 
@@ -200,7 +196,7 @@ impl RunTurn<'_> {
             return;
         }
         node.flags.set(NodeFlags::CANCELLING);
-        let fence = dagmar_common::ids::Fence(node.fence);
+        let fence = Fence(node.fence);
         if let Some(gang) = self.run.gangs.get_mut(&row) {
             gang.stop(self.out);
         } else if let Some(lease) = self.leases.live(fence) {

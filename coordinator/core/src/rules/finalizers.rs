@@ -98,16 +98,16 @@ impl RunTurn<'_> {
     /// them from the end of the section, so this sets `EDGE_TAKEN` as such an edge would.
     fn release_finalizers(&mut self, frame: u32, finalizers: &[NodeNo]) {
         let has_failed = self.has_failed_before_finalizers(frame);
-        let row = self.run.frames.get_mut(frame);
+        let frame_row = self.run.frames.get_mut(frame);
         if has_failed {
-            row.flags.set(FrameFlags::FAILED_BEFORE_FINALIZERS);
+            frame_row.flags.set(FrameFlags::FAILED_BEFORE_FINALIZERS);
         }
 
-        let first = row.first_row;
-        let mut result = row.result.clone();
+        let first = frame_row.first_row;
+        let mut result = frame_row.result.clone();
         // Like failure handlers, finalizers see the files of failed steps.
-        for no in self.run.section(frame).nodes() {
-            let node = self.run.nodes.get(first + no.0);
+        for node_no in self.run.section(frame).nodes() {
+            let node = self.run.nodes.get(first + node_no.0);
             if node.status == NodeStatus::Failed {
                 result = result.join(&node.view);
             }
@@ -131,13 +131,15 @@ impl RunTurn<'_> {
     /// Whether the regular steps make the frame fail. The `FAILED` mark is not enough, because
     /// an ended finalizer may have set it.
     fn has_failed_before_finalizers(&mut self, frame: u32) -> bool {
-        let row = self.run.frames.get(frame);
-        let section = self.run.graph.graph.section(row.section);
+        let frame_row = self.run.frames.get(frame);
+        let section = self.run.graph.graph.section(frame_row.section);
         self.units += section.len() / self.ruleset.edges_per_unit;
-        for no in section.nodes() {
-            let is_regular =
-                !section.kind(no).is_terminal() && self.run.finalizer(row.row(no)).is_none();
-            if is_regular && fails_section(section, no, self.run.nodes.get(row.row(no))) {
+        for node_no in section.nodes() {
+            let is_regular = !section.kind(node_no).is_terminal()
+                && self.run.finalizer(frame_row.row(node_no)).is_none();
+            if is_regular
+                && fails_section(section, node_no, self.run.nodes.get(frame_row.row(node_no)))
+            {
                 return true;
             }
         }
@@ -195,11 +197,11 @@ impl RunTurn<'_> {
 
     /// Whether anything in the frame was started before it was stopped.
     fn has_started(&self, frame: u32) -> bool {
-        let row = self.run.frames.get(frame);
-        let section = self.run.graph.graph.section(row.section);
+        let frame_row = self.run.frames.get(frame);
+        let section = self.run.graph.graph.section(frame_row.section);
         let started = |node: NodeNo| {
             let kind = section.kind(node);
-            let node = self.run.nodes.get(row.row(node));
+            let node = self.run.nodes.get(frame_row.row(node));
             let has_run = matches!(node.status, NodeStatus::Succeeded | NodeStatus::Failed);
             let has_frames = matches!(kind, NodeKind::Composite(_)) && node.group().is_some();
             !kind.is_terminal() && (has_run || has_frames || node.was_ever_leased())
@@ -249,16 +251,16 @@ impl RunTurn<'_> {
 }
 
 /// Whether a node has ended with an unhandled failure, or has taken an edge to `fail`.
-fn fails_section(section: &Section, no: NodeNo, node: &NodeRow) -> bool {
+fn fails_section(section: &Section, node_no: NodeNo, node: &NodeRow) -> bool {
     let taken = match node.status {
-        NodeStatus::Failed if !section.has_on_failure(no) => return true,
+        NodeStatus::Failed if !section.has_on_failure(node_no) => return true,
         NodeStatus::Failed => EdgeKind::OnFailure,
         NodeStatus::Succeeded => EdgeKind::Next,
         _ if node.end_reason.is_bypassed() => EdgeKind::Next,
         _ => return false,
     };
     section
-        .edges(no)
+        .edges(node_no)
         .iter()
         .any(|(kind, to)| kind == taken && section.kind(to) == NodeKind::Fail)
 }

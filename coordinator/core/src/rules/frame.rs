@@ -18,6 +18,11 @@ use crate::state::node::{NONE, NodeRow};
 use crate::state::run::{AgendaItem, StopReason};
 
 impl RunTurn<'_> {
+    /// Opens the frame of the pipeline itself. It is in no composite, so it has no group and no item.
+    pub fn open_root_frame(&mut self) {
+        self.open_frame(SectionNo(0), NONE, 0, 0..0, Arc::default());
+    }
+
     /// Opens a frame with all nodes waiting; `StartFrame` on the agenda starts them.
     pub fn open_frame(
         &mut self,
@@ -88,15 +93,15 @@ impl RunTurn<'_> {
     /// [scan](crate::rules), so it may pause.
     pub(super) fn start_frame(&mut self, frame: u32, from: u32, unit_limit: u32) {
         let length = self.run.section(frame).len();
-        for no in (from..length).map(NodeNo) {
-            let next = no.0 + 1;
+        for node_no in (from..length).map(NodeNo) {
+            let next = node_no.0 + 1;
             let rest = (next < length).then_some(AgendaItem::StartFrame { frame, from: next });
             self.count_visit(next - from);
 
             let section = self.run.section(frame);
-            let row = self.run.frames.get(frame).row(no);
-            if section.incoming(no) == 0 && self.may_proceed(row) {
-                let join = if section.is_head(no) {
+            let row = self.run.frames.get(frame).row(node_no);
+            if section.incoming(node_no) == 0 && self.may_proceed(row) {
+                let join = if section.is_head(node_no) {
                     JoinResult::Run
                 } else {
                     JoinResult::NotReached

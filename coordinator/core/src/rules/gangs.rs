@@ -1,4 +1,7 @@
-//! Stopping the processes of a step with `nodes`, its *ranks*, and recording how they have ended.
+//! Stops the processes of a step with `nodes`, and records how they have ended.
+//!
+//! One attempt of such a step is a *gang*, and each of its processes is a *rank*. `apply::gangs`
+//! decides when the attempt is over.
 
 use std::sync::Arc;
 
@@ -33,6 +36,8 @@ impl RunTurn<'_> {
             return;
         }
 
+        // The attempt shows the worker and the log of rank 0. The added details count towards the
+        // run's memory budget.
         let previous_footprint = footprint::of_trial(trial);
         let mut ranks = gang.summaries();
         trial.worker = gang.first().worker;

@@ -40,9 +40,9 @@ impl RunTurn<'_> {
         }
 
         let graph = self.run.graph.clone();
-        let row = self.run.groups.get(group);
-        let node = row.node;
-        let composite = graph.graph.composite(row.composite);
+        let group_row = self.run.groups.get(group);
+        let node = group_row.node;
+        let composite = graph.graph.composite(group_row.composite);
         let mut values = self.take_merged_values(group, makes_lists);
 
         let failures_as = composite
@@ -54,8 +54,8 @@ impl RunTurn<'_> {
         }
 
         let feeds_reducer = makes_lists && composite.reducer().is_some();
-        let (section, no) = self.run.locate(node);
-        let rank = self.run.rank(section, no);
+        let (section, node_no) = self.run.locate(node);
+        let rank = self.run.rank(section, node_no);
         let mut outputs = ValueView::default();
         for (name, merged) in values {
             let (source, value) = merged.finish(makes_lists, feeds_reducer);
@@ -134,7 +134,7 @@ impl RunTurn<'_> {
 
     /// Opens one more frame, in which the reducer gets the lists. Its results replace them.
     fn reduce(&mut self, group: u32, lists: &ValueView, inputs: ValueView) {
-        let row = self.run.groups.get_mut(group);
+        let group_row = self.run.groups.get_mut(group);
         // The second merge starts from these values, so those that the reducer does not write stay.
         lists.for_each(&mut |name, rank, value| {
             let is_list = output_source_of(rank) == OutputSource::File;
@@ -143,12 +143,12 @@ impl RunTurn<'_> {
                 last: value.clone(),
                 is_list,
             };
-            row.merge.names.insert(name.clone(), merged);
+            group_row.merge.names.insert(name.clone(), merged);
         });
-        row.inputs = inputs;
-        row.is_reducing = true;
-        row.phase = Phase::Running;
-        row.is_opening = true;
+        group_row.inputs = inputs;
+        group_row.is_reducing = true;
+        group_row.phase = Phase::Running;
+        group_row.is_opening = true;
         self.add_frame(group);
         self.run.agenda.push(AgendaItem::OpenFrames { group });
     }

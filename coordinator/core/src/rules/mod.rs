@@ -163,8 +163,15 @@ impl RunTurn<'_> {
         let node = self.run.nodes.get(row);
         let frame = self.run.frames.get(node.frame);
         let section = frame.section;
-        let no = frame.node(row);
-        if self.run.graph.graph.section(section).kind(no).is_terminal() {
+        let node_no = frame.node(row);
+        if self
+            .run
+            .graph
+            .graph
+            .section(section)
+            .kind(node_no)
+            .is_terminal()
+        {
             return;
         }
 
@@ -179,7 +186,7 @@ impl RunTurn<'_> {
         let event = RunEvent::Node {
             run: self.run.number,
             section,
-            node: no,
+            node: node_no,
             indices: frame.indices.clone(),
             status: to,
             attempt,

@@ -48,6 +48,7 @@ impl RunTurn<'_> {
         node.set_ended_at(self.entry.index);
         node.flags.clear(NodeFlags::BACKOFF);
         node.flags.clear(NodeFlags::CANCELLING);
+
         // Frames that end alike share one record, which cannot hold trials, a composite's group of
         // nested frames, or the text of a reason.
         let needs_own_record =
@@ -56,7 +57,7 @@ impl RunTurn<'_> {
         let frame = self.run.frames.get_mut(frame_no);
         frame.remaining_nodes -= 1;
         let remaining = frame.remaining_nodes;
-        let no = frame.node(row);
+        let node_no = frame.node(row);
         let section_no = frame.section;
         if needs_own_record {
             frame.flags.set(FrameFlags::DISTINCT);
@@ -65,11 +66,18 @@ impl RunTurn<'_> {
             frame.flags.set(FrameFlags::CANCELLED);
         }
 
-        let has_handler = self.run.graph.graph.section(section_no).has_on_failure(no);
+        let has_handler = self
+            .run
+            .graph
+            .graph
+            .section(section_no)
+            .has_on_failure(node_no);
         if status == NodeStatus::Failed && !has_handler {
             self.mark_failing(frame_no);
         }
         self.count_ended_step(row);
+
+        // Drop the state that only a node in progress needs.
         self.clear_finalizer_timer(row);
         self.release_wait(row);
         self.remove_inbox(row);
@@ -77,12 +85,13 @@ impl RunTurn<'_> {
         self.run.avoidances.remove(&row);
         self.run.accepted_requests.remove(&row);
         self.run.refused_steps.remove(&row);
+
         let section = self.run.graph.graph.section(section_no);
         if remaining == 0 {
             self.run
                 .agenda
                 .push(AgendaItem::FrameEnded { frame: frame_no });
-        } else if !section.edges(no).targets.is_empty() {
+        } else if !section.edges(node_no).targets.is_empty() {
             self.run
                 .agenda
                 .push(AgendaItem::EndEdges { node: row, edge: 0 });
@@ -289,18 +298,16 @@ impl RunTurn<'_> {
 
     /// Builds a view of the node's outputs without those that no other step sees, such as metrics.
     pub(super) fn output_view(&self, row: u32, outputs: &[OutputValue]) -> ValueView {
-        let (section, no) = self.run.locate(row);
-        let rank = self.run.rank(section, no);
-        let parameters = outputs
-            .iter()
-            .filter(|output| !OutputKind::of(&output.key).is_log_only());
-        parameters.fold(ValueView::default(), |view, output| {
-            view.with(
-                &output.key,
-                rank_of(rank, output.source),
-                output.value.clone(),
-            )
-        })
+        let (section, node_no) = self.run.locate(row);
+        let rank = self.run.rank(section, node_no);
+        let mut view = ValueView::default();
+        for output in outputs {
+            if !OutputKind::of(&output.key).is_log_only() {
+                let value_rank = rank_of(rank, output.source);
+                view = view.with(&output.key, value_rank, output.value.clone());
+            }
+        }
+        view
     }
 
     /// Adds the outputs of a succeeded node to its own view and to the result of its frame.

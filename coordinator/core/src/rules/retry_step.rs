@@ -233,15 +233,15 @@ impl RunRow {
 
     /// Checks that the ended item can be restarted, and returns the counts of its steps.
     fn check_item(&self, group: u32, item: u32) -> Result<NodeCounts, RestartError> {
-        let row = self.groups.get(group);
-        let has_own_record = row
+        let group_row = self.groups.get(group);
+        let has_own_record = group_row
             .range_starting_at(item)
             .is_some_and(|range| range.is_distinct && range.count == 1);
-        if self.composite(row).is_loop() {
+        if self.composite(group_row).is_loop() {
             Err(RestartError::LaterIteration)
-        } else if row.is_reducing || row.phase != Phase::Running {
+        } else if group_row.is_reducing || group_row.phase != Phase::Running {
             Err(RestartError::Combining)
-        } else if !has_own_record || row.is_dropped(item) {
+        } else if !has_own_record || group_row.is_dropped(item) {
             Err(RestartError::ItemNotRun)
         } else {
             Ok(self.counts_in(group, item))
@@ -266,8 +266,8 @@ impl RunRow {
         let section = self.graph.graph.section(frame.section);
         let mut downstream = BTreeSet::from([row]);
         let mut stack = vec![frame.node(row)];
-        while let Some(no) = stack.pop() {
-            for &target in section.edges(no).targets {
+        while let Some(node_no) = stack.pop() {
+            for &target in section.edges(node_no).targets {
                 if downstream.insert(frame.row(target)) {
                     stack.push(target);
                 }
@@ -285,13 +285,13 @@ impl RunRow {
         };
 
         let section = self.graph.graph.section(self.body(group, item));
-        for no in section.nodes() {
-            if section.kind(no).is_terminal() {
+        for node_no in section.nodes() {
+            if section.kind(node_no).is_terminal() {
                 continue;
             }
-            let node = self.ended_nodes.get(range.block + no.0);
+            let node = self.ended_nodes.get(range.block + node_no.0);
             counts.add(node.status, 1);
-            if matches!(section.kind(no), NodeKind::Composite(_))
+            if matches!(section.kind(node_no), NodeKind::Composite(_))
                 && let Some(inner) = node.group()
             {
                 counts += self.groups.get(inner).counts;
@@ -325,13 +325,14 @@ impl RunTurn<'_> {
         let section = self.run.section(frame);
         let first = self.run.frames.get(frame).first_row;
         // The frame stays failed if another step, which is not being retried, also fails it.
-        let has_failed = section
-            .nodes()
-            .any(|no| match self.run.nodes.get(first + no.0).status {
-                NodeStatus::Failed => !section.has_on_failure(no),
-                NodeStatus::Succeeded => section.kind(no) == NodeKind::Fail,
-                _ => false,
-            });
+        let has_failed =
+            section.nodes().any(
+                |node_no| match self.run.nodes.get(first + node_no.0).status {
+                    NodeStatus::Failed => !section.has_on_failure(node_no),
+                    NodeStatus::Succeeded => section.kind(node_no) == NodeKind::Fail,
+                    _ => false,
+                },
+            );
         if !has_failed {
             let frame = self.run.frames.get_mut(frame);
             frame.flags.clear(FrameFlags::FAILED);
@@ -372,17 +373,17 @@ impl RunTurn<'_> {
         let has_failed = self.run.has_failed(group, item);
         let steps =
             self.run.graph.step_counts[self.run.body(self.run.groups.get(group), item).0 as usize];
-        let row = self.run.groups.get_mut(group);
-        let index = std::mem::replace(row.range_by_item.get_mut(item), NONE);
-        let range = row.ranges.get_mut(index);
+        let group_row = self.run.groups.get_mut(group);
+        let index = std::mem::replace(group_row.range_by_item.get_mut(item), NONE);
+        let range = group_row.ranges.get_mut(index);
         // Empty the range rather than remove it, because `range_by_item` refers to later rows.
         range.count = 0;
         range.result = ValueView::default();
-        row.ended -= 1;
-        row.failed -= u32::from(has_failed);
-        row.failing_items.remove(&item);
-        row.retried.push(item);
-        if !std::mem::replace(&mut row.is_opening, true) {
+        group_row.ended -= 1;
+        group_row.failed -= u32::from(has_failed);
+        group_row.failing_items.remove(&item);
+        group_row.retried.push(item);
+        if !std::mem::replace(&mut group_row.is_opening, true) {
             self.run.agenda.push(AgendaItem::OpenFrames { group });
         }
 

@@ -52,9 +52,9 @@ impl RunTurn<'_> {
         let body = self.run.groups.get(group).body;
         let block = self.push_reused_block(body);
 
-        let row = self.run.groups.get_mut(group);
-        let first = row.next;
-        let index = row.ranges.push(ItemRange {
+        let group_row = self.run.groups.get_mut(group);
+        let first = group_row.next;
+        let index = group_row.ranges.push(ItemRange {
             first,
             count,
             block,
@@ -62,12 +62,12 @@ impl RunTurn<'_> {
             ended_at: self.entry.index.0,
             result: ValueView::default(),
         });
-        row.index_range(first, index);
-        row.next += count;
-        row.ended += count;
+        group_row.index_range(first, index);
+        group_row.next += count;
+        group_row.ended += count;
         // The text of each item labels its record in the run log.
-        let label_bytes = u64::from(cursor - row.cursor);
-        row.cursor = cursor;
+        let label_bytes = u64::from(cursor - group_row.cursor);
+        group_row.cursor = cursor;
 
         let record = self.run.graph.frame_costs(body).record;
         self.charge(footprint::RANGE + record + label_bytes);
@@ -82,27 +82,28 @@ impl RunTurn<'_> {
     }
 
     fn reusable_items(&self, group: u32) -> Option<ReusableItems> {
-        let row = self.run.groups.get(group);
+        let group_row = self.run.groups.get(group);
         let imported = self.run.imported.as_ref()?;
-        let remaining = row.count.saturating_sub(row.next);
+        let remaining = group_row.count.saturating_sub(group_row.next);
         if remaining == 0
-            || row.is_truncated()
-            || row.is_reducing
-            || !self.run.composite(row).is_map()
+            || group_row.is_truncated()
+            || group_row.is_reducing
+            || !self.run.composite(group_row).is_map()
         {
             return None;
         }
 
-        let repeated = imported.range_containing(&self.run.composite_path(group), row.next)?;
+        let repeated =
+            imported.range_containing(&self.run.composite_path(group), group_row.next)?;
         // All steps in an imported range have succeeded. An item can still have failed by reaching
         // `fail`, which only opening it reveals.
-        if may_fail_without_failed_step(self.run.graph.graph.section(row.body)) {
+        if may_fail_without_failed_step(self.run.graph.graph.section(group_row.body)) {
             return None;
         }
 
-        let count = (repeated.first_index + repeated.count - row.next).min(remaining);
-        let list = row.items.raw_json();
-        let mut cursor = row.cursor;
+        let count = (repeated.first_index + repeated.count - group_row.next).min(remaining);
+        let list = group_row.items.raw_json();
+        let mut cursor = group_row.cursor;
         for _ in 0..count {
             cursor = json_list::next(list, cursor)?.next_cursor;
         }
@@ -114,8 +115,8 @@ impl RunTurn<'_> {
         let block = self.run.ended_nodes.len() as u32;
         let graph = self.run.graph.clone();
         let section = graph.graph.section(body);
-        for no in section.nodes() {
-            let (status, end_reason) = if section.kind(no).is_terminal() {
+        for node_no in section.nodes() {
+            let (status, end_reason) = if section.kind(node_no).is_terminal() {
                 (NodeStatus::Skipped, EndReason::NotReached)
             } else {
                 (NodeStatus::Succeeded, EndReason::Reused)

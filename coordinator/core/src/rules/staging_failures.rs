@@ -46,12 +46,8 @@ impl RunTurn<'_> {
         let growth = WAIT_GROWTH_FACTOR.saturating_pow(failures - 1);
         let max_wait = Span(self.ruleset.other_worker_timeout.0.saturating_mul(growth));
         self.avoid(lease.node, lease.worker, max_wait);
-        AfterExpiry::Backoff(Span(
-            self.ruleset
-                .spawn_retry_delay
-                .0
-                .saturating_mul(u64::from(failures)),
-        ))
+        let delay = self.ruleset.spawn_retry_delay;
+        AfterExpiry::Backoff(Span(delay.0.saturating_mul(u64::from(failures))))
     }
 
     /// Makes the next trial prefer other workers. If those are busy, it waits up to `max_wait` for

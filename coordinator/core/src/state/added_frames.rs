@@ -94,8 +94,8 @@ impl GroupRow {
 
 impl RunRow {
     pub fn frame_progress(&self, group: u32, number: u32) -> FrameProgress {
-        let row = self.groups.get(group);
-        let is_queued = row
+        let group_row = self.groups.get(group);
+        let is_queued = group_row
             .added
             .as_ref()
             .is_some_and(|added| added.queued.contains_key(&number));
@@ -103,7 +103,7 @@ impl RunRow {
             FrameProgress::Queued
         } else if let Some(frame) = self.open_frames.get(&(group, number)) {
             FrameProgress::Open(*frame)
-        } else if row.range_starting_at(number).is_some() {
+        } else if group_row.range_starting_at(number).is_some() {
             FrameProgress::Ended
         } else {
             FrameProgress::NotOpened

@@ -1,4 +1,5 @@
-//! What the runs of each namespace hold, and how that compares with its limits.
+//! Sums up the memory that the runs of each namespace use, and defines the thresholds at which a
+//! namespace is too full. `rules::budget` enforces them for running work.
 //!
 //! A *footprint* is an estimate of memory in bytes, on which all replicas agree. *Open steps* are
 //! the steps of the map items in progress.

@@ -22,6 +22,7 @@ pub(crate) struct AcceptedRequests {
     pub count: u64,
 }
 
+/// All calls that one function has made, in any of its attempts.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Calls {
     /// The row of the function's step; valid until the section has ended.
@@ -85,8 +86,8 @@ pub(crate) struct CallRow {
     pub end: Option<CallEnd>,
 }
 
-/// What can differ under one key: a retry may ask for more memory, and a key may be the user's own,
-/// or name a producer that has run again.
+/// The parts of a call that can change while its key stays the same. For example, a retry may ask
+/// for more memory, and a key that the user has chosen says nothing about the arguments.
 #[derive(Clone, Debug)]
 pub(crate) struct CallInputs {
     /// The digest of the definition's document.
@@ -154,8 +155,8 @@ impl CallRow {
             .definition
     }
 
-    /// Whether `reader` must make the call before it may know its end, because the failures that
-    /// led to its arguments can have been withdrawn since.
+    /// Returns whether the outcome is withheld from `reader` until it makes this call itself. The
+    /// arguments may be fallbacks for failed calls, and those calls can succeed after a retry.
     pub fn needs_confirmation(&self, reader: Caller) -> bool {
         let has_retried =
             self.caller.fence.is_none() || reader.failed_attempts != self.caller.failed_attempts;

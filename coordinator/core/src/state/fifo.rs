@@ -1,4 +1,6 @@
 //! A queue in copy-on-write pages: rows are pushed at one end and popped at the other.
+//!
+//! Copies of the queue share their pages, so a snapshot can be taken without copying every row.
 
 use std::collections::VecDeque;
 

@@ -60,7 +60,7 @@ pub(crate) struct Interruption {
     pub staging_failure: Option<Arc<str>>,
 }
 
-/// What the run log keeps of a rank.
+/// The result of one rank, as it is kept for the run log after the attempt has ended.
 #[derive(Clone, Copy, Debug, PartialEq, Encode, Decode)]
 pub(crate) struct RankSummary {
     pub worker: WorkerNo,

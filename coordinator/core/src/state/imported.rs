@@ -1,5 +1,7 @@
-//! Reused results and earlier attempts of steps. They come from an archived run, or from a part of
-//! this run that is being retried.
+//! The results and earlier attempts that a retry takes over, or *imports*. They come from an
+//! archived run, or from the part of a live run that is being retried.
+//!
+//! Records are found by *dot path*: `each.3.fit` is the step `fit` in item 3 of the map `each`.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;

@@ -129,13 +129,9 @@ impl Leases {
     pub fn get_mut(&mut self, fence: Fence) -> Option<&mut LeaseRow> {
         self.changed.push(fence);
         let (page, block, row) = address_of(fence);
-        self.pages
-            .get_mut(&page)?
-            .blocks
-            .make_mut(PAGE_BLOCKS as usize)[block]
-            .as_mut()?
-            .rows[row]
-            .as_mut()
+        let page = self.pages.get_mut(&page)?;
+        let block = page.blocks.make_mut(PAGE_BLOCKS as usize)[block].as_mut()?;
+        block.rows[row].as_mut()
     }
 
     /// Lets a lease expire, or makes an expired one live again.

@@ -1,4 +1,8 @@
 //! Processes of exclusive steps that may still run although their leases have ended.
+//!
+//! An exclusive step must never have two processes at once. When its worker is lost, the old
+//! process stops by itself within a known time, and the step must not start again before that
+//! deadline.
 
 use dagmar_common::ids::RunId;
 use dagmar_common::namespace::Namespace;

@@ -245,22 +245,20 @@ impl State {
             .workers
             .loss_times
             .earliest_from(after_now, WorkerNo(0));
-        let lease_deadlines = next_loss
-            .into_iter()
-            .chain(self.scheduler.pools.next_release())
-            .chain(self.lost_processes.unknown_until);
-        let timers = self
-            .timers
-            .earliest()
-            .into_iter()
-            .chain(self.alerts.next_deadline(self.time));
-        lease_deadlines
-            .chain(timers)
-            .chain(self.scheduler.recheck_at)
-            .chain(self.scheduler.pools.next_leases.earliest())
-            .chain(self.scheduler.pools.next_starts.earliest())
-            .chain(self.scheduler.deadlock_check.due_at)
-            .min()
+
+        let scheduler = &self.scheduler;
+        let deadlines = [
+            next_loss,
+            self.lost_processes.unknown_until,
+            self.timers.earliest(),
+            self.alerts.next_deadline(self.time),
+            scheduler.recheck_at,
+            scheduler.pools.next_release(),
+            scheduler.pools.next_leases.earliest(),
+            scheduler.pools.next_starts.earliest(),
+            scheduler.deadlock_check.due_at,
+        ];
+        deadlines.into_iter().flatten().min()
     }
 
     /// Whether work is left that needs no further command: `Continue` gives it a turn.

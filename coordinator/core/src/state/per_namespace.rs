@@ -1,4 +1,4 @@
-//! A part of the state of which each namespace has its own.
+//! Maps from a namespace to its own part of the state, such as its deployed pipelines.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::{Deref, Index, IndexMut};

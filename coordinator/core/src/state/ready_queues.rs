@@ -14,6 +14,7 @@ use crate::placement::ClassNo;
 #[derive(Clone, Debug)]
 pub(crate) struct ReadyQueue {
     pub class: ClassNo,
+    /// The first and the last node of a linked list. Use `first_row` and `last_row` to read them.
     pub head: u32,
     pub tail: u32,
     pub len: u32,

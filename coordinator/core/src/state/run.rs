@@ -313,13 +313,13 @@ impl RunRow {
 
     /// The dot path of a group's composite.
     pub fn composite_path(&self, group: u32) -> String {
-        let row = self.groups.get(group);
-        if let Some(calls) = &row.calls {
+        let group_row = self.groups.get(group);
+        if let Some(calls) = &group_row.calls {
             return calls.path.to_string();
         }
         let graph = &self.graph.graph;
-        match graph.section(row.body).parent() {
-            Some((section, node)) => graph.path(section, node, &row.indices),
+        match graph.section(group_row.body).parent() {
+            Some((section, node)) => graph.path(section, node, &group_row.indices),
             None => String::new(),
         }
     }

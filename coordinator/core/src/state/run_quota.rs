@@ -1,4 +1,7 @@
 //! The runs that count towards the quota of each namespace, and those that wait for it.
+//!
+//! This is only an index of `RunRow::quota_status`. `apply::run_quota` decides when a queued run
+//! starts.
 
 use std::collections::{BTreeMap, BTreeSet};
 

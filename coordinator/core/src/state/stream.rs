@@ -50,7 +50,7 @@ pub(crate) struct Received {
     pub batch_bytes: u64,
 }
 
-/// What the owner has at one position.
+/// The content of one position in the owner's list.
 #[derive(Clone, Debug)]
 pub(crate) enum Element {
     Value(Value),
@@ -101,7 +101,7 @@ pub(crate) struct StreamItems {
     pub is_order_outdated: bool,
     /// The frames that the final list does not have. How they end does not matter.
     pub dropped: CowMap<u32, ()>,
-    /// How the map ends whatever its items do, because it has no final list.
+    /// Set if the map gets no final list. It overrides the status that would follow from the items.
     pub forced_end: Option<ForcedEnd>,
 }
 

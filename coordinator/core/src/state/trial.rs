@@ -1,4 +1,7 @@
-//! The row of an ended trial: the run log's data on one attempt.
+//! The record of an ended *trial*, one execution of a task. The run log shows it as an attempt.
+//!
+//! A run keeps the trials of all its nodes in one table. Those of one node form a linked list, from
+//! the latest to the first.
 
 use std::sync::Arc;
 

@@ -29,7 +29,8 @@ pub(crate) struct Workers {
     pub loss_times: Deadlines<WorkerNo, LogTime>,
     /// The workers that this entry may have changed. It is empty between entries.
     changed: BTreeSet<WorkerNo>,
-    /// The same for the scheduler, which catches up several times within an entry.
+    /// The changed workers that the scheduler has yet to review. It empties this set several times
+    /// within an entry.
     pub changed_for_scheduler: BTreeSet<WorkerNo>,
 }
 

@@ -2,6 +2,9 @@
 //!
 //! The copy shares its memory with the state. Bringing it up to date costs that thread one pointer
 //! for each pipeline that has changed.
+//!
+//! The reconciler derives the status of partitions from this copy, the [`Facts`]. Each change in a
+//! namespace has a sequence number, its [`Stamp`], so an update fetches only the newer changes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

@@ -1,7 +1,8 @@
 //! Chooses the builds that the leader submits now.
 //!
-//! The rules say which partitions should be built. This adds what holds back a whole pipeline:
-//! maintenance, a pause, and `max_runs`.
+//! A *build* is a run that produces one partition of a deployed pipeline, and a [`Launch`]
+//! describes one to submit. [`Rules`] says which partitions should be built. This module adds the
+//! limits that hold back a whole pipeline: maintenance, a pause, and `max_runs`.
 
 use std::collections::BTreeSet;
 
@@ -90,8 +91,10 @@ impl Rules<'_> {
         })
     }
 
-    /// A backfill rebuilds a partition once, after all its inputs. `refresh` would do so after each
-    /// of them. A first build is never left to a backfill, because its deadline may be near.
+    /// Returns whether an automatic rebuild is skipped, because a backfill will do it.
+    ///
+    /// A backfill rebuilds a partition once, after all its inputs, whereas `refresh` would do so
+    /// after each of them. A first build is never skipped, because its deadline may be near.
     fn is_left_to_backfill(&self, id: &PartitionId) -> bool {
         self.pipeline.partitions.build(id).is_some()
             && self.facts.backfills.will_build(self.name, id)

@@ -3,6 +3,10 @@
 //! The reconciler is only a cache. A new one, as on a new leader, arrives at the same results from
 //! the state alone. It evaluates a period again when its records or those of its inputs have
 //! changed, or when a time has come that its status depends on.
+//!
+//! A *partition* is the data of a pipeline for one *period*, such as a day, and one key. The leader
+//! calls [`Reconciler::update`], and then reads the runs to start from `launches`, and the alerts
+//! to raise from `commands`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -51,7 +55,7 @@ impl Reconciler {
         let differences = self.facts.update(changes);
         let changed = self.staleness.update(&self.facts, &differences);
         for difference in differences {
-            self.follow(difference, &mut outdated);
+            self.mark_outdated(difference, &mut outdated);
         }
         for (name, numbers) in &changed {
             outdated.entry(name.clone()).or_default().extend(numbers);
@@ -73,7 +77,7 @@ impl Reconciler {
     }
 
     /// Notes what has to be evaluated because of changes other than those to partitions' records.
-    fn follow(&mut self, difference: Difference, outdated: &mut Periods) {
+    fn mark_outdated(&mut self, difference: Difference, outdated: &mut Periods) {
         let name = &difference.name;
         if difference.is_redefined {
             for affected in self.facts.dependants(name).chain([name]) {

@@ -1,4 +1,5 @@
-//! What the reconciler remembers about one pipeline: counts, timers, and the periods that need work.
+//! The reconciler's cache for one pipeline: counts of its partitions by state, timers, and the
+//! periods that need work. A *partition* is the data for one period, such as a day, and one key.
 //!
 //! The unit is a period with all its keys. No status is kept, so the memory does not grow with the
 //! number of keys, and whoever needs a status gets it from the rules.

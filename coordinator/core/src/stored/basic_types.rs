@@ -1,4 +1,5 @@
-//! Stored forms of basic types in snapshots: numbers, flags, options, lists, maps and columns.
+//! Implements [`Pack`], the serialisation of snapshots, for numbers, strings and collections, and
+//! provides the macros that implement it for the rows of the state.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;

@@ -1,4 +1,5 @@
-//! The stored form of a rule set, in entries and in snapshots.
+//! Serialises a [`Ruleset`], the version and the constants with which a log is applied. Log entries
+//! use bincode, and snapshots use [`Pack`].
 
 use bincode::de::Decoder;
 use bincode::enc::Encoder;

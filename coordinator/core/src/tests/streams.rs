@@ -71,7 +71,9 @@ impl StreamRun {
 
     fn yield_limit(&self) -> u64 {
         let runs = &self.harness.state.runs;
-        runs.get(runs.slot(RUN).unwrap()).yield_limit(0)
+        runs.get(runs.slot(RUN).unwrap())
+            .yield_limit(0)
+            .unwrap_or(u64::MAX)
     }
 
     fn status(&self, path: &str) -> NodeStatus {

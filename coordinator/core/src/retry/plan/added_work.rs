@@ -1,8 +1,10 @@
 //! Which calls of a dynamic function run again in a retry (decision 0161).
 //!
-//! Calls have no edges, so they depend on each other in other ways. A function runs again if one of
-//! its calls does, because it has seen the result. A call runs again if it was given the result of
-//! one that does, because its key names that producer instead of the value.
+//! Calls have no edges in the graph, so this part of [`RerunSearch`] follows two other kinds of
+//! dependency. A function runs again if one of its calls does, because it has seen the result. A
+//! call runs again if it was given the result of a call that does, its *producer*. That is
+//! necessary because the key that identifies a call is derived from the producer, and not from the
+//! value.
 
 use std::collections::BTreeSet;
 use std::ops::Bound;
@@ -34,7 +36,8 @@ impl SectionWithCalls<'_> {
 }
 
 impl<'a> RerunSearch<'a> {
-    /// None for any other step, including the section of a function that has never waited.
+    /// Looks up the recorded calls of `node`. Returns `None` unless it is a section that has run
+    /// calls.
     pub(super) fn section_with_calls(
         &self,
         section: SectionNo,
@@ -103,6 +106,8 @@ impl<'a> RerunSearch<'a> {
             }
         }
 
+        // Find the calls that run again whether or not the function does. Each is a cause to run
+        // the function too, unless the function has dropped it.
         let mut has_cause = self.is_section_a_cause(section);
         let mut repeated = BTreeSet::new();
         for call in &calls {
@@ -120,6 +125,7 @@ impl<'a> RerunSearch<'a> {
             }
         }
 
+        // A function that runs again also retries its unsuccessful calls.
         let function_runs = has_cause || rerun_nodes.contains(&section.function);
         if function_runs {
             for call in calls {
@@ -147,6 +153,7 @@ impl<'a> RerunSearch<'a> {
                 .is_some_and(|changes| changes.is_partly_changed(&section.path))
     }
 
+    /// Returns whether the user has selected, or has changed, a step inside the call at this path.
     fn has_selection_or_change(&self, frame: &str) -> bool {
         let prefix = format!("{frame}.");
         let following = (Bound::Included(prefix.as_str()), Bound::Unbounded);
@@ -200,7 +207,8 @@ impl<'a> RerunSearch<'a> {
         let has_new_code = reasons.iter().any(PlanReason::concerns_code);
         let mut has_new_inputs = reasons.iter().any(PlanReason::concerns_inputs);
 
-        // In the order of their ends, calls follow all calls whose results they can have got.
+        // Sort by completion, so that each call comes after all calls whose results it may have
+        // used.
         let mut calls = Vec::from_iter(section.calls);
         calls.sort_by_key(|call| (call.delivery.is_none(), call.delivery));
         let mut kept_keys = BTreeSet::new();
@@ -212,7 +220,8 @@ impl<'a> RerunSearch<'a> {
                 .producers
                 .iter()
                 .any(|key| known_keys.contains(key) && !kept_keys.contains(key));
-            // The key of a payment names its effect, which a repair of the function must not repeat.
+            // A call with `idempotent: false`, such as a payment, must not be repeated merely
+            // because the function's code was fixed.
             let may_hide_new_arguments = call.has_explicit_key
                 && (has_new_inputs || (has_new_code && self.is_idempotent(section, call)));
             let is_outdated = has_new_producer || may_hide_new_arguments;

@@ -3,6 +3,9 @@
 //! A function sends each definition as a document. The leader compiles it as it does a generated
 //! section, under the same checks and limits, and its answer adds the section to the run's graph.
 //! A node can await only one such answer, so the definitions of a function take turns.
+//!
+//! `group` identifies the calls of one dynamic function, `frame` is the number of one call, and
+//! `source` is the digest of a definition's document.
 
 use dagmar_common::graph::NodeKind;
 use dagmar_common::ids::{Digest, SectionNo};
@@ -36,13 +39,8 @@ impl RunTurn<'_> {
     ) -> Result<(), CallError> {
         let group = self.ensure_calls_group(owner)?;
         let source = Digest::of(document.raw_json().as_bytes());
-        if self
-            .run
-            .calls_mut(group)
-            .definitions
-            .insert(name, source)
-            .is_none()
-        {
+        let definitions = &mut self.run.calls_mut(group).definitions;
+        if definitions.insert(name, source).is_none() {
             self.charge(footprint::ENTRY);
         }
 

@@ -1,5 +1,11 @@
-//! What happens when a function makes a call whose key is known: it joins that call, runs it again,
-//! or replaces it.
+//! Handles a call that a dynamic function has made before, usually in an earlier attempt.
+//!
+//! Calls are identified by their *key*. When `on_call` sees a known key, the function *joins* the
+//! existing call: it gets the recorded outcome, waits for it, or makes the call run again. The
+//! exception is a *provisional* call, whose arguments can change under the same key. If they have,
+//! the old call is retired and a new one takes its key.
+//!
+//! `group` identifies the calls of one function, and `frame` is the number of one call among them.
 
 use dagmar_common::data;
 use dagmar_common::encoding::encode_into;
@@ -37,7 +43,8 @@ impl RunTurn<'_> {
             return false;
         }
 
-        // The key of a payment names its effect, whatever the arguments.
+        // A call with `idempotent: false`, such as a payment, must run at most once for each key,
+        // even if its arguments have changed.
         let body = self.run.call_body(group, frame);
         body.is_none_or(|body| self.run.graph.graph.is_idempotent(body))
     }
@@ -58,7 +65,8 @@ impl RunTurn<'_> {
         self.cancel_call(group, frame);
     }
 
-    /// The call keeps running or keeps its outcome, or else runs again.
+    /// Attaches the function's latest attempt to an existing call. The call keeps running or keeps
+    /// its outcome if that is valid for this attempt, and otherwise runs again.
     pub(super) fn join_call(
         &mut self,
         group: u32,
@@ -89,7 +97,8 @@ impl RunTurn<'_> {
         }
 
         if !lacks_outcome {
-            // The function may have read past its old place.
+            // Deliver the withheld outcome under a new number, because the function may already
+            // have read past the old one.
             if let Some(end) = end {
                 self.deliver_call(group, frame, end.outcome);
             }
@@ -103,6 +112,7 @@ impl RunTurn<'_> {
             return Ok(());
         }
 
+        // Run the call again, with the inputs of this attempt.
         let inputs = self.charged_inputs(definition, call);
         self.charge(footprint::of_call(&call.producers));
         let row = self.run.calls_mut(group).row_mut(frame);
@@ -112,7 +122,8 @@ impl RunTurn<'_> {
     }
 }
 
-/// A cancellation means nothing to a later attempt, which needs an answer all the same.
+/// Returns the outcome of a cancelled call that another call has repeated. A later attempt would
+/// normally run a cancelled call again. This one must not, so its outcome is reported as unknown.
 pub(super) fn cancelled_and_repeated(calls: &Calls, frame: u32) -> CallOutcome {
     CallOutcome::Unknown(CallFailure {
         step: format!("{}.{frame}", calls.path).into(),

@@ -51,6 +51,7 @@ impl RunTurn<'_> {
         let group = self.ensure_calls_group(owner)?;
         let definition = self.check_call(group, &call)?;
 
+        // A new attempt of the function is expected to repeat all known calls first.
         let caller = self.run.caller(owner);
         let calls = self.run.calls_mut(group);
         if calls.latest_caller != caller {
@@ -61,6 +62,7 @@ impl RunTurn<'_> {
             let repeated = *calls.frame_by_key.get(key).ok_or(CallError::UnknownCall)?;
             calls.row_mut(repeated).is_repeated = true;
         }
+
         if let Some(frame) = calls.frame_by_key.get(&call.key).copied() {
             if calls.row(frame).caller != caller {
                 calls.unrepeated -= 1;
@@ -115,17 +117,15 @@ impl RunTurn<'_> {
         }
 
         let calls = self.run.calls(group);
-        if !call
-            .producers
-            .iter()
-            .all(|key| calls.frame_by_key.contains_key(key))
-        {
+        let is_known = |key| calls.frame_by_key.contains_key(key);
+        if !call.producers.iter().all(is_known) {
             return Err(CallError::UnknownCall);
         }
         let definition = calls.definitions.get(&call.definition);
         definition.copied().ok_or(CallError::UnknownDefinition)
     }
 
+    /// Copies the inputs of a call, and counts its arguments towards the run's memory budget.
     fn charged_inputs(&mut self, definition: Digest, call: &Call) -> CallInputs {
         CallInputs {
             definition,

@@ -3,6 +3,9 @@
 //! The section has one incoming edge, from the function's step, its *owner*. If the function makes
 //! no call, the section waits for that edge, and runs the document that the function returns.
 //! Otherwise it starts with the first request, and the end of the edge closes it.
+//!
+//! `owner` and `row` are indexes of nodes in the run. `group` identifies the calls of one function,
+//! and `frame` is the number of one call. A *delivery* tells the function how a call has ended.
 
 use std::collections::BTreeMap;
 
@@ -161,7 +164,7 @@ impl RunTurn<'_> {
     /// Lets a call that is about to open see the artifacts of the calls whose results it takes, as
     /// it would through edges if the function had not waited.
     pub fn inherit_artifacts(&mut self, group: u32, frame: u32) {
-        let row = self.run.groups.get(group);
+        let group_row = self.run.groups.get(group);
         let calls = self.run.calls(group);
         let mut values = calls.row(frame).inputs.arguments.clone();
         for key in &calls.row(frame).inputs.producers {
@@ -169,8 +172,8 @@ impl RunTurn<'_> {
                 continue;
             };
             let is_loop = false;
-            values = values.join(&row.initial_values(producer, is_loop).artifacts());
-            values = values.join(&artifacts_of(row, [producer], producer));
+            values = values.join(&group_row.initial_values(producer, is_loop).artifacts());
+            values = values.join(&artifacts_of(group_row, [producer], producer));
         }
 
         self.charge(footprint::of_new_view(&values));
@@ -249,14 +252,14 @@ impl RunTurn<'_> {
     /// Later steps get the values of calls only through the function's result, but they see their
     /// artifacts like those of any section.
     fn publish_artifacts_of_calls(&mut self, group: u32) {
-        let row = self.run.groups.get(group);
-        let node = row.node;
-        let (section, no) = self.run.locate(node);
+        let group_row = self.run.groups.get(group);
+        let node = group_row.node;
+        let (section, node_no) = self.run.locate(node);
         let calls = self.run.calls(group).rows.iter();
         let frames = calls
             .filter(|(_, call)| call.has_succeeded() && !call.is_abandoned)
             .map(|(frame, _)| *frame);
-        let artifacts = artifacts_of(row, frames, self.run.rank(section, no));
+        let artifacts = artifacts_of(group_row, frames, self.run.rank(section, node_no));
         self.run.groups.get_mut(group).outputs = artifacts.clone();
         self.publish_outputs(node, artifacts);
     }

@@ -1,5 +1,8 @@
 //! Slows a generator down when the streams that it feeds fall behind.
 //!
+//! A *stream* is a map that starts its items while a generator is still yielding them, and it can
+//! feed further streams. Steps are identified by `row`, their index among the nodes of the run.
+//!
 //! The *backlog* of a stream is the items that wait because too many others are in progress. The
 //! generator may yield as much as the longest backlog has room for, in any stream of its chains. A
 //! stream that cannot work off its backlog before the generator ends sets no limit, since both would
@@ -18,17 +21,18 @@ const BACKLOG_MAX: u64 = 256;
 const FRAMES_PER_REPORT: usize = 32;
 
 impl RunRow {
-    /// How many elements the latest attempt of the task at `row` may have yielded before it waits.
-    pub fn yield_limit(&self, row: u32) -> u64 {
+    /// Returns how many elements the latest attempt of the task at `row` may yield in total before
+    /// it has to wait, or `None` if there is no limit.
+    pub fn yield_limit(&self, row: u32) -> Option<u64> {
         let fence = Some(self.nodes.get(row).fence);
         let consumers = self.stream_consumers(row);
         // Each consumer has received all elements, so any of them has their number.
         match consumers.first().and_then(|first| self.streams.get(first)) {
-            Some(inbox) if inbox.received.fence == fence => match self.room_after(row) {
-                Some(room) => u64::from(inbox.received.count) + room,
-                None => u64::MAX,
-            },
-            _ => BACKLOG_MAX,
+            Some(inbox) if inbox.received.fence == fence => {
+                let room = self.room_after(row)?;
+                Some(u64::from(inbox.received.count) + room)
+            }
+            _ => Some(BACKLOG_MAX),
         }
     }
 
@@ -38,6 +42,8 @@ impl RunRow {
         consumers.filter_map(|row| self.room_from(row)).min()
     }
 
+    /// Returns how many more elements the stream at `row` and all streams after it can queue, or
+    /// `None` if this stream sets no limit.
     fn room_from(&self, row: u32) -> Option<u64> {
         let inbox = self.streams.get(&row)?;
         let Some(group) = self.started_group(row) else {
@@ -65,7 +71,8 @@ impl RunRow {
 }
 
 impl RunTurn<'_> {
-    /// Called when any composite has opened a frame.
+    /// Tells the generator, now and then, that a backlog has shrunk. This is called whenever a
+    /// composite opens a frame, and does nothing unless that composite is a stream.
     pub(in crate::rules) fn report_backlog(&mut self, group: u32) {
         let group = self.run.groups.get(group);
         if group.is_provisional()

@@ -1,7 +1,12 @@
-//! What a stream does once its *owner*, the step that writes its list, has ended.
+//! Ends a *stream*, a map that starts items before its list is complete, once the step that writes
+//! the list has ended. That step is the stream's *owner*.
 //!
-//! After a success, it drops the frames that are not in the final list. Otherwise it cancels all of
-//! them. It is then *closed*, and ends with its last frame like any map.
+//! Each item runs in a *frame*. If the owner has succeeded, the stream drops the frames that are
+//! not in the final list. Otherwise it cancels all of them. It is then *closed*, and ends with its
+//! last frame like any map.
+//!
+//! `row` is the index of the stream's node, and `group` that of the [`GroupRow`] that tracks its
+//! frames.
 
 use dagmar_common::artifact;
 use dagmar_common::error::sanitize;
@@ -45,7 +50,8 @@ impl RunTurn<'_> {
         true
     }
 
-    /// Handles the decisions that would end a stream too soon, and returns true for them.
+    /// Intercepts the leader's answer about a stream's condition or list, if the usual handling
+    /// would end the stream too soon. Returns whether the answer was handled here.
     pub(in crate::rules) fn decide_stream(&mut self, row: u32, decision: &NodeDecision) -> bool {
         if !self.run.streams.contains_key(&row) || matches!(decision, NodeDecision::True) {
             return false;
@@ -91,6 +97,7 @@ impl RunTurn<'_> {
         self.force_end(row, group, ForcedEnd { status, reason });
     }
 
+    /// Fixes the status with which the stream will end, and starts to cancel its frames.
     fn force_end(&mut self, row: u32, group: u32, end: ForcedEnd) {
         self.stream_items(group).forced_end = Some(end);
         self.inbox(row).phase = StreamPhase::Cancelling { from: 0 };
@@ -107,6 +114,7 @@ impl RunTurn<'_> {
         self.inbox(row).phase = StreamPhase::Cancelling { from: frame + 1 };
     }
 
+    /// Drops one frame that is not in the final list, or closes the stream if none is left.
     pub(super) fn drop_next_item(&mut self, row: u32, group: u32) {
         let items = self.stream_items(group);
         let Some((&(key, frame), ())) = items.unlisted.first() else {
@@ -142,7 +150,8 @@ impl RunTurn<'_> {
         self.close_group(group);
     }
 
-    /// For a stream whose frames have all ended: how it ends, unless they decide that.
+    /// Returns the status of a stream whose frames have all ended, or `None` if it follows from
+    /// those frames as for any map.
     pub(in crate::rules) fn forced_end_of_stream(&mut self, group: u32) -> Option<ForcedEnd> {
         let group = self.run.groups.get(group);
         if let Some(end) = group.stream.as_ref()?.forced_end {
@@ -184,8 +193,8 @@ impl RunRow {
         }
     }
 
-    /// Says so if an owner has written something that the items of the stream at `row` would have
-    /// seen without `stream`. The compiler has checked only the outputs that are declared.
+    /// Returns an error message if an owner has written something that the items of the stream at
+    /// `row` would have seen without `stream`. The compiler can check only the declared outputs.
     fn describe_missed_output(&self, row: u32) -> Option<String> {
         let graph = &self.graph.graph;
         let missed = self.outputs_of_owners(row);
@@ -216,8 +225,8 @@ impl RunRow {
         })
     }
 
-    /// The keys of what the chain of owners has written, without the lists that every stream lacks.
-    /// One artifact stands for all, since the same steps can read them.
+    /// Returns the keys that the chain of owners has written, except for the lists that no stream
+    /// can see. At most one artifact is included, since the same steps can read all of them.
     fn outputs_of_owners(&self, row: u32) -> Vec<String> {
         let owners: Vec<u32> = self.stream_owners(row).collect();
         let mut expected = self.lists_of_owners(row);

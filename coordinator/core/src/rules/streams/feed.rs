@@ -1,7 +1,9 @@
-//! How a generator or a map hands the elements of its list to the streams that it feeds.
+//! Passes the elements of a list to the *streams* that read it: maps that start their items before
+//! the list is complete. The *owner* of the list is a generator, or another map.
 //!
-//! Each of those streams has an inbox of its own, because they can start at different times, and can
-//! iterate over different outputs of one map.
+//! Each stream, or *consumer*, has its own inbox, because streams can start at different times, and
+//! can iterate over different outputs of one map. This module fills the inboxes, and `items`
+//! empties them. Owners and consumers are identified by their rows among the nodes of the run.
 
 use dagmar_common::value::Value;
 use thiserror::Error;
@@ -42,7 +44,8 @@ impl RunTurn<'_> {
         }
     }
 
-    /// What `consumer` has from the latest attempt of `owner`. Each attempt starts a new list.
+    /// Returns the elements that `consumer` has received from the latest attempt of `owner`. Those
+    /// of an earlier attempt are discarded, because each attempt starts a new list.
     fn received_from_attempt(&mut self, owner: u32, consumer: u32) -> &mut Received {
         let fence = Some(self.run.nodes.get(owner).fence);
         if self.inbox(consumer).received.fence != fence {
@@ -88,6 +91,7 @@ impl RunTurn<'_> {
         }
     }
 
+    /// Puts an element into the inbox of a stream, and schedules that stream.
     pub(super) fn offer(&mut self, consumer: u32, position: u32, element: Element) {
         // After a live retry, an item of the owner ends for the second time.
         self.take_element(consumer, position);

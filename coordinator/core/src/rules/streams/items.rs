@@ -1,4 +1,9 @@
-//! Turns the elements that a stream has received, and later its final list, into frames.
+//! Starts the items of a *stream*, a map that runs while another step, its *owner*, is still
+//! writing its list.
+//!
+//! Elements first come from the stream's inbox, and later from the final list. Each gets a *frame*,
+//! which runs the steps of one item. `row` is the index of the stream's node, and `group` that of
+//! the row that tracks its frames.
 //!
 //! A list can be long, so this advances by one element at a time, through the phases of
 //! [`StreamPhase`], and pauses when the run's turn is over.
@@ -22,7 +27,8 @@ use crate::state::stream::{Element, Received, StreamPhase};
 const HASHED_BYTES_PER_UNIT: usize = 512;
 
 impl RunTurn<'_> {
-    /// Does all that the stream at `row` can do now.
+    /// Advances the stream at `row` until it has to wait, or this turn has done `unit_limit` units
+    /// of work.
     pub(in crate::rules) fn advance_stream(&mut self, row: u32, unit_limit: u32) {
         // The node may have been skipped since it was put on the agenda.
         let Some(inbox) = self.run.streams.get_mut(&row) else {
@@ -42,7 +48,7 @@ impl RunTurn<'_> {
         }
     }
 
-    /// Breaks if the stream has to wait, or is closed.
+    /// Does one unit of work in the current phase. Breaks if the stream has to wait, or is closed.
     fn advance_once(&mut self, row: u32, group: u32) -> ControlFlow<()> {
         // A retried run still opens frames after a stop, to keep their earlier results.
         let is_stopped = self.is_stopped(row) && !self.run.may_reuse_results();
@@ -137,6 +143,8 @@ impl RunTurn<'_> {
         }
     }
 
+    /// Takes one of the elements that remain after the owner's success. Falls back to the owner's
+    /// output if the received elements are not known to be the final list.
     fn drain_next_element(&mut self, row: u32, group: u32) {
         if !self.run.has_received_final_list(row, self.ruleset) {
             return self.read_final_list(row, group);
@@ -227,7 +235,8 @@ impl RunRow {
 }
 
 impl Received {
-    /// If so, the stream waits for the final list, which fails with the usual error.
+    /// Returns whether the batch exceeds the size limit. The stream then waits for the final list,
+    /// which fails with the same error as without `stream`.
     fn is_batch_too_long(&self, ruleset: &Ruleset) -> bool {
         self.batch_bytes > u64::from(ruleset.batch_bytes)
     }

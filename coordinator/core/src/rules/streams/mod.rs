@@ -10,6 +10,10 @@
 //!
 //! The owner has an ordinary edge to the map. The map can start before that edge has ended, but
 //! never ends before it, so the steps after the map notice no difference.
+//!
+//! `feed` receives elements, `start` starts the map, `items` opens its frames and `end` closes it.
+//! `backpressure` limits how far the producer runs ahead. A `row` is the index of a node in its
+//! run.
 
 mod backpressure;
 mod end;

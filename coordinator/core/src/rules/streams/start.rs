@@ -1,4 +1,6 @@
-//! When a stream starts, and which values its items see.
+//! Starts a *stream*, a map that runs before its list is complete, and decides which values its
+//! items see. A `row` is the index of a node in its run, and a *view* is the set of values visible
+//! to it.
 //!
 //! A stream starts early once its *owner*, the step that writes its list, has sent an element and is
 //! the only step that it still waits for. Otherwise it starts like any other step. In both cases its
@@ -124,7 +126,8 @@ impl RunRow {
             .contains(&value_rank)
     }
 
-    /// Says so if a generated step, or its condition, could read the list of a stream around it.
+    /// Returns an error message if a generated step, or its condition, could read the list of an
+    /// enclosing stream.
     pub(in crate::rules) fn describe_missed_list(&self, row: u32) -> Option<String> {
         let graph = &self.graph.graph;
         let could_read = |list: &&str| {

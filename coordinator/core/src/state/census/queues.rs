@@ -1,4 +1,4 @@
-//! What is waiting: trials for a worker, and ended runs for their archive.
+//! Counts the trials that wait for a worker, and the ended runs that wait to be archived.
 //!
 //! Trials are counted by scheduling class, which is a set of tasks with equal requirements. Each run
 //! has its own queue for each class, and this module sums those queues over all runs.

@@ -1,4 +1,7 @@
 //! The invariants of budgets: the counts agree with the rows, and every throttled map will resume.
+//!
+//! A run has two budgets. Its *footprint* estimates its memory, and its *open steps* are the steps
+//! of the map items in progress. A map is *throttled* while the run has too many open steps.
 
 use super::holds;
 use crate::state::composite::Phase;
@@ -81,15 +84,12 @@ impl RunRow {
             bytes += footprint::ENTRY + (path.len() + reason.len()) as u64;
         }
         bytes += self.trials.iter().map(footprint::of_trial).sum::<u64>();
-        bytes += self
-            .lists
-            .values()
-            .map(|list| footprint::of_value("", list))
-            .sum::<u64>();
+        for list in self.lists.values() {
+            bytes += footprint::of_value("", list);
+        }
+        if let Some(imported) = &self.imported {
+            bytes += imported.footprint();
+        }
         bytes
-            + self
-                .imported
-                .as_ref()
-                .map_or(0, |imported| imported.footprint())
     }
 }

@@ -1,4 +1,5 @@
-//! Compares the census, which each entry updates in part, with a count of all rows.
+//! Checks the *census*, the incrementally updated counts of workers and waiting trials, against a
+//! full recount.
 
 use super::holds;
 use crate::state::State;

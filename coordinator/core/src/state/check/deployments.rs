@@ -1,4 +1,8 @@
 //! The invariants of deployed pipelines.
+//!
+//! A live run of a deployed pipeline is either *queued*, or has been *admitted* and is *active*.
+//! These checks compare each pipeline's lists with the run table, the records of its partitions and
+//! its backfills. A *ticket* is the number of a triggered run that the leader has yet to submit.
 
 use std::collections::BTreeSet;
 

@@ -118,21 +118,21 @@ impl RunRow {
         let section = self.graph.graph.section(frame.section);
         let mut frame_counts = FrameCounts::default();
         let mut remaining = 0;
-        for no in section.nodes() {
-            let row = frame.row(no);
+        for node_no in section.nodes() {
+            let row = frame.row(node_no);
             let node = self.nodes.get(row);
-            let name = section.name(no);
+            let name = section.name(node_no);
             holds!(
                 node.frame == number,
                 "{name} in frame {number} says {}",
                 node.frame
             );
             holds!(
-                node.ended_edges <= section.incoming(no),
+                node.ended_edges <= section.incoming(node_no),
                 "{name} has too many ended edges"
             );
             remaining += u32::from(!node.status.has_ended());
-            let all_edges_ended = node.ended_edges == section.incoming(no);
+            let all_edges_ended = node.ended_edges == section.incoming(node_no);
             let starts_early = node
                 .group()
                 .is_some_and(|group| self.groups.get(group).added.is_some());
@@ -146,7 +146,7 @@ impl RunRow {
             let is_backoff =
                 node.status == NodeStatus::Waiting && node.flags.has(NodeFlags::BACKOFF);
             frame_counts.backoffs += u32::from(is_backoff);
-            match section.kind(no) {
+            match section.kind(node_no) {
                 NodeKind::Success | NodeKind::Fail => continue,
                 NodeKind::Task(_) => {
                     frame_counts.ready += u32::from(node.status == NodeStatus::Ready);
@@ -262,15 +262,15 @@ impl RunRow {
                     continue;
                 }
                 let section = self.graph.graph.section(self.body(group, range.first));
-                for no in section.nodes() {
-                    if section.kind(no).is_terminal() {
+                for node_no in section.nodes() {
+                    if section.kind(node_no).is_terminal() {
                         continue;
                     }
-                    let node = self.ended_nodes.get(range.block + no.0);
+                    let node = self.ended_nodes.get(range.block + node_no.0);
                     if node.status.has_ended() {
                         sum.add(node.status, u64::from(range.count));
                     }
-                    if matches!(section.kind(no), NodeKind::Composite(_))
+                    if matches!(section.kind(node_no), NodeKind::Composite(_))
                         && let Some(inner) = node.group()
                     {
                         sum += sums[inner as usize];

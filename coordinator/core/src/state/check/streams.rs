@@ -1,4 +1,7 @@
 //! The invariants of the maps with `stream` in one run.
+//!
+//! A stream that has work to do must be on the run's agenda, or nothing would ever advance it. The
+//! mapping between its frames and their positions in the list must agree in both directions.
 
 use super::holds;
 use crate::state::run::{AgendaItem, RunRow};
