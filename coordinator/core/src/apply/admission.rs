@@ -166,15 +166,14 @@ impl State {
 
     /// Admits the queued runs of the pipelines that have changed.
     pub(super) fn settle_pipelines(&mut self, entry: EntryContext) {
-        let changed = self.deployments.take_changed();
-        let unsettled = changed.iter().flat_map(|namespace| {
-            self.deployments[namespace]
-                .rows
-                .unsettled
-                .iter()
-                .map(|name| (namespace.clone(), name.clone()))
-        });
-        for (namespace, name) in Vec::from_iter(unsettled) {
+        let mut unsettled = Vec::new();
+        for namespace in self.deployments.take_changed() {
+            for name in &self.deployments[&namespace].rows.unsettled {
+                unsettled.push((namespace.clone(), name.clone()));
+            }
+        }
+
+        for (namespace, name) in unsettled {
             let admitted =
                 self.deployments[&namespace].change(&name, |pipeline, _| pipeline.admit_queued());
             for run in admitted.unwrap_or_default() {

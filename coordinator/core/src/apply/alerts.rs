@@ -40,19 +40,16 @@ impl State {
         }
         // Deadlines beyond this limit stay due, which makes the leader propose another entry.
         for _ in 0..self.ruleset.turn_units {
-            match self.alerts.pop_late(entry.wall) {
-                Some((_, Watched::Run(run))) => self.alert_late_run(entry, run),
-                Some((
-                    deadline,
-                    Watched::Scheduled {
-                        namespace,
-                        pipeline,
-                        time,
-                    },
-                )) => {
-                    self.alert_not_started(entry, &namespace, &pipeline, time, deadline);
-                }
-                None => return,
+            let Some((deadline, watched)) = self.alerts.pop_late(entry.wall) else {
+                return;
+            };
+            match watched {
+                Watched::Run(run) => self.alert_late_run(entry, run),
+                Watched::Scheduled {
+                    namespace,
+                    pipeline,
+                    time,
+                } => self.alert_not_started(entry, &namespace, &pipeline, time, deadline),
             }
         }
     }

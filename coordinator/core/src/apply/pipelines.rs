@@ -157,12 +157,12 @@ impl State {
         mut tick: ScheduleTick,
     ) -> Reply {
         // Compare-and-swap: a repeated tick, or one from before a deploy, must not start runs.
-        let seen = Some((tick.version, tick.previous_next_time));
-        if self.deployments[namespace]
+        let is_current = self.deployments[namespace]
             .get(name)
-            .map(|pipeline| (pipeline.current, pipeline.next_time))
-            != seen
-        {
+            .is_some_and(|pipeline| {
+                pipeline.current == tick.version && pipeline.next_time == tick.previous_next_time
+            });
+        if !is_current {
             return Reply::Dropped;
         }
 
@@ -192,12 +192,8 @@ impl State {
         };
         let row = self.runs.get(slot);
         if row.is_live() && row.stop.is_none() {
-            self.stop(
-                slot,
-                StopReason::Cancelled {
-                    reason: reason.into(),
-                },
-            );
+            let reason = reason.into();
+            self.stop(slot, StopReason::Cancelled { reason });
         }
     }
 }

@@ -1,4 +1,9 @@
 //! The commands that change a deployed pipeline, and the reasons for refusing them.
+//!
+//! A command is prepared outside of `apply` by its *proposer*, from a state that may be outdated by
+//! the time it is applied. So several commands carry what the proposer has seen, and are refused if
+//! that has changed. A *release* deploys several pipelines at once, and a *backfill* builds a list
+//! of partitions.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -18,7 +23,7 @@ use super::size_limits::ExcessiveSize;
 use super::{BackfillPlan, BackfillState, ClosedTarget, ObjectBatch, ObjectWatch, PipelineVersion};
 use crate::command::Command;
 
-/// Variants are stored by their position, so new ones go at the end.
+/// A change to one pipeline. Variants are stored by their position, so new ones go at the end.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 #[expect(clippy::large_enum_variant, reason = "a command holds it in a box")]
 pub enum PipelineChange {
@@ -39,6 +44,7 @@ pub enum PipelineChange {
     Observe(Observation),
 }
 
+/// Makes a new or an earlier version of a pipeline the current one.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct Activation {
     pub request: RequestId,
@@ -67,7 +73,7 @@ pub enum NewVersion {
     RolledBack(u32),
 }
 
-/// Variants are stored by their position, so new ones go at the end.
+/// A change to one backfill. Variants are stored by their position, so new ones go at the end.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub enum BackfillChange {
     Create {

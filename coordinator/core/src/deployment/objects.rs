@@ -1,4 +1,4 @@
-//! What the state does with the objects that the leader reports for `on.objects`.
+//! Records the objects that the leader has found in a bucket for an `on.objects` trigger.
 //!
 //! The state remembers the recent objects, and `apply` ignores those that it remembers. So any
 //! leader may report any listing, however old, and each version of an object still arrives once.

@@ -3,6 +3,9 @@
 //!
 //! A task with `poll` runs again and again until it succeeds. Each of its trials is a *poll*, and a
 //! nonzero exit code means "not yet".
+//!
+//! A `row` is the index of a node in its run. Timers run in *log time*, which stands still while
+//! the cluster has no leader.
 
 use std::sync::Arc;
 

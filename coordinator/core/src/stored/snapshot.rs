@@ -1,4 +1,8 @@
 //! Snapshots: freezing the state, writing it on another thread, and restoring it.
+//!
+//! To *freeze* the state is to take a copy that shares its memory with the original, so that
+//! `apply` can continue while the copy is written. Indexes are not stored, but rebuilt from the
+//! rows.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
