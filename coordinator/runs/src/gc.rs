@@ -20,7 +20,7 @@ use dagmar_storage::checkpoint::run_hash;
 use dagmar_storage::references::{BlobUse, References};
 
 use crate::archive::Archive;
-use crate::garbage::{Garbage, add_chunks};
+use crate::blob_deletion::{Garbage, add_chunks};
 use crate::history::{IndexedHistory, RunHistory};
 use crate::{RunBackend, Sweep, blobs};
 

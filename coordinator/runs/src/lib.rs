@@ -12,6 +12,7 @@
 pub mod archive;
 mod archived_runs;
 mod backend;
+mod blob_deletion;
 pub mod blobs;
 pub mod cache_advice;
 pub mod catalog;
@@ -24,7 +25,6 @@ pub mod dry_run;
 pub mod environments;
 pub mod explain;
 pub mod failures;
-mod garbage;
 pub mod gc;
 pub mod history;
 pub mod images;

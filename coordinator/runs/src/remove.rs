@@ -17,7 +17,7 @@ use dagmar_proto::convert::{run_status_to_wire, wall_time};
 use dagmar_proto::v1;
 
 use crate::archive::Archive;
-use crate::garbage::{self, Garbage};
+use crate::blob_deletion::{self, Garbage};
 use crate::gc::{oldest_live_submission, unreferenced, without_unlogged_trees};
 use crate::history::index::SortKey;
 use crate::results::{marks, protection, removed_builds};
@@ -225,7 +225,7 @@ fn delete_blobs(
     let unused_since = oldest_live_submission(&backend.live_outlines()?).unwrap_or(now);
 
     // Chunks take part in the search, because one may equal a small file of another run.
-    garbage::add_chunks(backend, &mut candidates)?;
+    blob_deletion::add_chunks(backend, &mut candidates)?;
     let blobs = unreferenced(backend, candidates, removed)?;
     *garbage = Garbage::new(backend, without_unlogged_trees(backend, blobs, removed)?)?;
     garbage.delete(&|blobs| sweep.delete_unused(blobs, unused_since))

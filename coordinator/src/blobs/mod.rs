@@ -6,8 +6,8 @@
 mod cache_entries;
 mod checkpoint_files;
 mod deferred;
-mod garbage;
 mod large_submissions;
+mod list_and_delete;
 mod pins;
 mod reading;
 mod value_copies;

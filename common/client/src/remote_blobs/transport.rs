@@ -75,7 +75,8 @@ impl RemoteBlobs<'_> {
             self.link.has_reached_store.store(true, Ordering::Relaxed);
             return Ok(true);
         }
-        // An outage may have begun just after the coordinator's own test.
+        // The store may be down for everybody. Then this second probe fails, and we report its error
+        // instead of concluding that only this machine cannot reach the store.
         self.call(self.service().probe_store(v1::ProbeStoreRequest {}))
             .await?;
         Ok(false)

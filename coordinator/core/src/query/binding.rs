@@ -5,6 +5,7 @@
 //!
 //! To *bind* a task is to fill in those names from its *scope*, the values that it can see. Its
 //! cost is estimated in graph edges, and converted to the units that limit the work of a log entry.
+//! All replicas must compute the same cost, so the constants here are part of the replicated rules.
 
 use std::sync::Arc;
 

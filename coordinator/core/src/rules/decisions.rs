@@ -29,7 +29,7 @@ impl RunRow {
 
 impl RunTurn<'_> {
     /// Requests the evaluation of the node's condition, or starts the node if it has none.
-    pub(super) fn check_condition(&mut self, row: u32) {
+    pub(super) fn start_if_condition_holds(&mut self, row: u32) {
         let Some(condition) = self.run.condition(row) else {
             return self.start_node(row);
         };

@@ -234,7 +234,7 @@ impl RunTurn<'_> {
             self.record_reason(row, refusal.into());
             return self.end_node(row, NodeStatus::Failed, EndReason::BindError);
         }
-        self.check_condition(row);
+        self.start_if_condition_holds(row);
     }
 
     /// Starts a node whose condition holds.

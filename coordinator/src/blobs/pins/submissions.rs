@@ -22,7 +22,7 @@ use dagmar_storage::{BlobStore, SharedStore, files};
 use futures_util::{StreamExt as _, stream};
 
 use super::PinGuard;
-use crate::blobs::garbage::CONCURRENT_LISTS;
+use crate::blobs::list_and_delete::CONCURRENT_LISTS;
 use crate::blobs::{ClusterBlobs, NamedStore};
 
 impl PinGuard {

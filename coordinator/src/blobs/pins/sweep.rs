@@ -17,7 +17,7 @@ use tokio::time::{Instant, sleep_until};
 use super::table::PinTable;
 use super::{BATCH_TIMEOUT, Pins, announcement_path, withdraw};
 use crate::blobs::deferred::{encode_hashes, unique_name};
-use crate::blobs::{ClusterBlobs, garbage};
+use crate::blobs::{ClusterBlobs, list_and_delete};
 use crate::raft::handle::leader_changed_error;
 
 /// The pieces of a checkpoint that are announced and deleted at a time.
@@ -153,7 +153,7 @@ impl ClusterSweep<'_> {
         let deleted = tokio::select! {
             biased;
             () = sleep_until(deadline) => Err(timeout_error(store)),
-            deleted = garbage::remove(store, batch) => deleted,
+            deleted = list_and_delete::remove(store, batch) => deleted,
         };
         // After an error, a DELETE may still reach the store. Keep the announcement, and delay pins
         // on these blobs, until that request can no longer take effect.

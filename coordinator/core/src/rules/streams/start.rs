@@ -43,7 +43,7 @@ impl RunTurn<'_> {
             .condition(row)
             .is_some_and(|condition| condition.when.is_none());
         if !is_disabled && !self.is_stopped(row) {
-            self.check_condition(row);
+            self.start_if_condition_holds(row);
         }
     }
 
@@ -90,7 +90,8 @@ impl RunTurn<'_> {
 }
 
 impl RunRow {
-    /// Reserves the frames of earlier generations, under whose paths their results were imported.
+    /// After `dagmar retry`, gives each earlier item its earlier number. Kept results are looked up
+    /// by path, and the path of an item contains its number.
     fn earlier_stream_items(&self, row: u32) -> StreamItems {
         let mut items = StreamItems::default();
         let Some(imported) = &self.imported else {
