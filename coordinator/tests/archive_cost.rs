@@ -98,7 +98,7 @@ fn coordinator(
         run_sinks,
     };
     Ok((
-        Coordinator::start(config, (handle, inputs), NoWorkers)?,
+        Coordinator::start(config, handle, inputs, NoWorkers)?,
         history,
     ))
 }

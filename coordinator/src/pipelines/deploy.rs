@@ -121,9 +121,7 @@ impl Pipelines {
         let mut warnings = Vec::new();
         let mut old = None;
         if let Some(pipeline) = &pipeline {
-            if !options.replace {
-                check_same_project(&name, pipeline, &new)?;
-            }
+            check_same_project(&name, pipeline, &new, options.replace)?;
             match self.load_current(&name, pipeline) {
                 Err(error) if error.code == Code::FilesMissing => {
                     warnings.push(format!("{error}, so its parameters are not kept"));
@@ -336,7 +334,7 @@ fn check_renaming(name: &str, graph: &Graph, template: &Submission) -> Result<()
         .with_help(format!("or set `name: {name}` in the pipeline")))
 }
 
-/// Refuses to overwrite another project's pipeline of the same name.
+/// Refuses to overwrite another project's pipeline of the same name, unless `replaces` allows it.
 ///
 /// Projects are compared only if both have a remote repository. Otherwise a project is named by its
 /// directory, which differs from one checkout to the next.
@@ -344,10 +342,11 @@ fn check_same_project(
     name: &str,
     pipeline: &DeployedPipeline,
     new: &Submission,
+    replaces: bool,
 ) -> Result<(), Error> {
     let old = pipeline.current_version();
     let new = describe_version(new);
-    if !old.has_remote || !new.has_remote || old.project == new.project {
+    if replaces || !old.has_remote || !new.has_remote || old.project == new.project {
         return Ok(());
     }
     Err(Error::new(

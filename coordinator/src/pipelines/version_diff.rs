@@ -334,7 +334,7 @@ mod tests {
         new.tasks[0].secrets.names = vec!["TOKEN".to_owned()];
         propagate_between_tasks(&mut new.tasks);
         assert_eq!(
-            name_changes("step", [steps(&old), steps(&new)]),
+            name_changes("step", &steps(&old), &steps(&new)),
             ["changed step load"]
         );
     }
