@@ -42,9 +42,9 @@ impl State {
         };
         let inputs = Vec::from_iter(build.inputs.iter().map(Input::from_message));
         let deployments = &self.deployments[&run.namespace];
-        if let Some(revision) =
-            deployments.repeatable_revision(name, partition, deployment.version, &inputs)
-        {
+        let repeatable =
+            deployments.repeatable_revision(name, partition, deployment.version, &inputs);
+        if let Some(revision) = repeatable {
             let repeated = ChildBuild {
                 revision,
                 ..child.clone()
@@ -55,8 +55,14 @@ impl State {
             }
         }
 
+        // A run that repeats its own child, or makes up for a failed one, does not make itself stale.
+        let failed = deployments
+            .get(name)
+            .and_then(|pipeline| pipeline.partitions.build(partition))
+            .filter(|latest| !latest.has_succeeded());
+        let superseded = repeatable.or(failed.map(|latest| latest.revision));
         for ancestor in ancestors {
-            self.record_child(ancestor, &child);
+            self.record_child(ancestor, &child, superseded);
         }
     }
 
@@ -112,7 +118,7 @@ impl State {
         !is_refresh && !has_older_revision && current.revision < Stamp(build.start_stamp)
     }
 
-    fn record_child(&mut self, ancestor: Ancestor, child: &ChildBuild) {
+    fn record_child(&mut self, ancestor: Ancestor, child: &ChildBuild, superseded: Option<Stamp>) {
         let run = self.runs.get(ancestor.slot);
         let context = &run.context.fields;
         // Only the partitions of deployed pipelines become stale.
@@ -124,17 +130,26 @@ impl State {
             return;
         }
         self.update_deployment(ancestor.slot, |deployment| {
-            add_child(deployment, ancestor.step, child);
+            add_child(deployment, ancestor.step, child, superseded);
         });
     }
 }
 
-fn add_child(parent: &mut RunDeployment, step: String, child: &ChildBuild) {
+/// Other steps keep their revision of the partition unless it is the `superseded` one, because they
+/// have used data that has changed since.
+fn add_child(
+    parent: &mut RunDeployment,
+    step: String,
+    child: &ChildBuild,
+    superseded: Option<Stamp>,
+) {
     let new = child.to_message(step);
 
-    // A run that builds a partition twice does not make itself stale.
     for known in &mut parent.child_partitions {
-        if known.period == new.period && known.key == new.key && known.pipeline == new.pipeline {
+        if known.period != new.period || known.key != new.key || known.pipeline != new.pipeline {
+            continue;
+        }
+        if known.step == new.step || superseded == Some(Stamp(known.revision_stamp)) {
             known.revision_stamp = new.revision_stamp;
         }
     }
