@@ -125,7 +125,11 @@ impl State {
         if context.partition.is_none() || context.deployment.is_none() {
             return;
         }
-        if run.context.encoded.len() > PARENT_CONTEXT_BYTES_MAX {
+        // An orphan can start before it is cancelled, but the record of an ended run is final.
+        if !run.is_live() {
+            return;
+        }
+        if run.context.encoded.len() + ancestor.step.len() > PARENT_CONTEXT_BYTES_MAX {
             self.cancel_unless_stopping(run.number, TOO_MANY_CHILDREN);
             return;
         }

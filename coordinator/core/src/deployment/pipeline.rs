@@ -414,8 +414,12 @@ impl DeployedPipeline {
                     self.built_from.insert(input.pipeline.clone());
                 }
             }
-            for child in &build.children {
-                self.built_from.insert(child.pipeline.clone());
+            for child in &mut build.children {
+                if let Some(name) = self.built_from.get(&child.pipeline) {
+                    child.pipeline = name.clone();
+                } else {
+                    self.built_from.insert(child.pipeline.clone());
+                }
             }
 
             self.observations.forget_ready(partition);
