@@ -25,7 +25,7 @@ use dagmar_common::record::compare::{Difference, wildcard_path};
 use dagmar_common::record::json::StepIndex;
 use dagmar_common::record::{NodeRecord, NodeStatus, RunRecord, Submission, SuccessMark};
 use dagmar_common::value::Value;
-use dagmar_coordinator_core::deployment::ChildBuild;
+use dagmar_coordinator_core::deployment::{ChildBuild, InputFlaw};
 use dagmar_coordinator_core::retry::{
     ExternalChanges, FileChange, GraphChanges, ListEdit, OutputNames, PlanReason, UsedValues,
 };
@@ -174,6 +174,24 @@ fn add_rebuilt_children(
     let Some(deployment) = &record.context.deployment else {
         return Ok(());
     };
+
+    if deployment.child_partitions.is_empty() {
+        return Ok(());
+    }
+
+    // After a reset or a removal of the child's pipeline, only the parent's flaw shows the change.
+    if let Some(partition) = &record.context.partition
+        && let Some(parent) = backend.deployed_pipeline(&deployment.pipeline)?
+        && let Some(build) = parent.partitions.build(&partition.id())
+        && let Some(InputFlaw::Forgotten { pipeline }) = build.flaw.as_deref()
+    {
+        for child in &deployment.child_partitions {
+            if *child.pipeline == **pipeline {
+                let reason = PlanReason::BuildInputsChanged;
+                changed_inputs.insert(child.step.as_str().into(), vec![reason]);
+            }
+        }
+    }
 
     let mut pipelines = BTreeMap::new();
     for name in BTreeSet::from_iter(
