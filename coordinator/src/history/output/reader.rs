@@ -278,7 +278,10 @@ impl RunOutputReader {
                         return Err(over_budget_error());
                     }
                     if upload == UploadStatus::Lost {
-                        return Ok(None);
+                        // The cached listing lacks what another coordinator has stored since.
+                        *lock(&self.listing) = None;
+                        let page = self.next_stored_page(cursor)?;
+                        return Ok((!page.is_empty()).then_some(page));
                     }
                     let is_connected = self.tail().is_connected(cursor.location.worker);
                     return Err(missing_error(cursor, is_connected));
