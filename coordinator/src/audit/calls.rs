@@ -1,7 +1,7 @@
 //! The middleware that writes API calls to the audit log.
 //!
-//! It records every call of a method that its `.proto` file marks as audited, and every call that
-//! is denied. If the call changes the replicated state, its [`AuditScope`] commits the record in
+//! It records the calls of methods that their `.proto` file marks as audited, and the calls that
+//! are denied. If the call changes the replicated state, its [`AuditScope`] commits the record in
 //! the same Raft entry. Other records are sent through the [`Outbox`].
 
 use std::hash::{BuildHasher, RandomState};

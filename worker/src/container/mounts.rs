@@ -111,7 +111,7 @@ pub fn mounts(spec: &ContainerSpec) -> io::Result<Vec<Mount>> {
 }
 
 /// Returns the mounts for `$DAGMAR_OUTPUT` and the other files in which a step reports to its
-/// worker. They are created here, because an engine mounts only what exists.
+/// worker. An engine mounts only what exists, so all but the exported variables are created here.
 fn output_mounts(spec: &ContainerSpec, output: &Path) -> io::Result<Vec<Mount>> {
     let metrics = outputs::metrics_path(output);
     create_if_missing(output)?;

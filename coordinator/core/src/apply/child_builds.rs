@@ -8,6 +8,8 @@ use crate::deployment::{BackfillFilter, ChildBuild, Input, Stamp};
 use crate::state::State;
 use crate::state::run::RunRow;
 
+/// Bounds the record of a build, and the work of encoding a parent's context for each new child.
+const CHILD_PARTITIONS_MAX: usize = 2_000;
 /// Keeps the context of a parent below the size that readers accept.
 const PARENT_CONTEXT_BYTES_MAX: usize = 960 << 10;
 const TOO_MANY_CHILDREN: &str =
@@ -122,14 +124,16 @@ impl State {
         let run = self.runs.get(ancestor.slot);
         let context = &run.context.fields;
         // Only the partitions of deployed pipelines become stale.
-        if context.partition.is_none() || context.deployment.is_none() {
+        let (Some(_), Some(deployment)) = (&context.partition, &context.deployment) else {
             return;
-        }
+        };
         // An orphan can start before it is cancelled, but the record of an ended run is final.
         if !run.is_live() {
             return;
         }
-        if run.context.encoded.len() + ancestor.step.len() > PARENT_CONTEXT_BYTES_MAX {
+        if deployment.child_partitions.len() > CHILD_PARTITIONS_MAX
+            || run.context.encoded.len() + ancestor.step.len() > PARENT_CONTEXT_BYTES_MAX
+        {
             self.cancel_unless_stopping(run.number, TOO_MANY_CHILDREN);
             return;
         }

@@ -126,6 +126,11 @@ impl Build {
 }
 
 impl ChildBuild {
+    /// The builds of one revision have the same data, so invalidating the latest affects them all.
+    pub(super) fn is_outdated_by(&self, latest: &Build) -> bool {
+        latest.revision != self.revision || latest.invalidated.is_some()
+    }
+
     pub fn to_input(&self) -> Input {
         Input {
             pipeline: self.pipeline.clone(),

@@ -20,10 +20,10 @@ impl DeployedPipeline {
         self.partitions.get(&child.partition)
     }
 
-    /// The latest build of a child's partition, if that has another revision.
+    /// The latest build of a child's partition, unless that still has the child's data.
     pub fn build_replacing_child(&self, child: &ChildBuild) -> Option<&Build> {
         let latest = self.row_of_child(child)?.build.as_ref()?;
-        (latest.revision != child.revision).then_some(latest)
+        child.is_outdated_by(latest).then_some(latest)
     }
 }
 

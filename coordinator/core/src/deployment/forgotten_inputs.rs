@@ -140,7 +140,7 @@ impl<'a> StalenessSearch<'a> {
         sources: &mut Vec<BuiltPartition<'a>>,
     ) -> bool {
         self.partition_of(child).is_some_and(|built| {
-            built.build.revision != child.revision || self.has_input_changed(&built, sources)
+            child.is_outdated_by(built.build) || self.has_input_changed(&built, sources)
         })
     }
 

@@ -5,6 +5,7 @@
 //!
 //! A *class* is a set of tasks with equal requirements. Each class lists the runs that have ready
 //! trials for it, sorted by their *serving key*, so that the run with the fewest leases goes first.
+//! Runs of backfills come after all others.
 
 use std::collections::btree_map::Entry;
 

@@ -63,6 +63,11 @@ fn marked_summary(backend: &impl RunBackend, run: &RunId) -> Result<Option<RunSu
         return Ok(None);
     }
     let recorded = backend.with_run(run, |access| access.summary(run))?;
+    let build = BuildId::new(run, recorded.generation);
+    if registry.cause_of(&build).is_none() {
+        return Ok(None);
+    }
+
     let mut shown = recorded.clone();
     show_in_summary(&registry, &mut shown);
     Ok((shown != recorded).then_some(shown))
