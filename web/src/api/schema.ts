@@ -524,6 +524,19 @@ export interface components {
             /** @description Required. The tree of its files. */
             tree?: components["schemas"]["Digest"];
         };
+        /** @description Internal: a partition that was built for a step of `type: run`. */
+        ChildPartition: {
+            /** @description The dot path of the step. */
+            step?: string;
+            /** @description The name of the child's pipeline. */
+            pipeline?: string;
+            /** @description The number of the period. */
+            period?: number;
+            /** @description Empty if the pipeline has no keys. */
+            key?: string;
+            /** @description The `revision_stamp` of the child, or else its `start_stamp`. */
+            revisionStamp?: number;
+        };
         /** @description The Python process that has defined a pipeline. */
         ClientPython: {
             /** @description Such as `3.12.4`. */
@@ -2877,6 +2890,8 @@ export interface components {
             endStamp?: number;
             /** @description Internal: the latest objects of its partition, so that a restored cluster does not take them for new. */
             objectIds?: string[];
+            /** @description Internal: for a child that only repeats a build, the number of the start of the original. */
+            revisionStamp?: number;
         };
         /** @description Everything that is recorded with a run besides its graph and its parameters. All fields are optional. A submission is refused if its context is larger than 1 MiB or has unknown fields. */
         RunContext: {
@@ -3043,6 +3058,8 @@ export interface components {
             inputsDigest?: components["schemas"]["Digest"];
             /** @description Internal: the version with which `arguments` were compared, if they change none of its values. */
             matchingVersion?: number;
+            /** @description Internal: the partitions that its children and their children have built, in any generation. */
+            childPartitions?: components["schemas"]["ChildPartition"][];
         };
         /** @description The run has ended. This is the last message. */
         RunEnded: {
@@ -3155,7 +3172,7 @@ export interface components {
             /** @description SHA-256 of the graph. */
             graphDigest?: string;
             status?: components["schemas"]["RunStatus"];
-            /** @description Human-readable, not for parsing: who paused the run, or why it ended. */
+            /** @description Human-readable, not for parsing: who paused the run, or why it ended. A run that has succeeded has one only if it was built from an invalidated run. */
             reason?: string;
             /**
              * Format: date-time
@@ -3758,6 +3775,7 @@ export type Cause = components['schemas']['Cause'];
 export type CauseKind = components['schemas']['CauseKind'];
 export type ChangesMissed = components['schemas']['ChangesMissed'];
 export type Checkpoint = components['schemas']['Checkpoint'];
+export type ChildPartition = components['schemas']['ChildPartition'];
 export type ClientPython = components['schemas']['ClientPython'];
 export type CodeIdentity = components['schemas']['CodeIdentity'];
 export type CollectGarbageRequest = components['schemas']['CollectGarbageRequest'];
