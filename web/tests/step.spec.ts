@@ -172,7 +172,7 @@ def flow(start: int = 21):
   await page.goto(server.url("/run/one/tune_steps"));
   await expect(page.getByText("call 1 is its first new one")).toBeVisible();
   await expect(page.getByText("awaited calls")).toBeVisible();
-  await expect(page.getByRole("table", { name: "Calls of tune_steps" })).toBeVisible();
+  await expect(page.getByRole("group", { name: "Calls of tune_steps" })).toBeVisible();
   await expect(page.getByText("1 of 1 done")).toBeVisible();
   await expect(page.getByRole("row", { name: "tune_steps[0].double" })).toContainText("dropped");
   await expectAccessible(page);
