@@ -217,7 +217,7 @@ fn dropped_work(state: &State, successor: Option<&State>) -> DroppedWork {
 fn end_finished_runs(state: &mut State, evidence: &Evidence) {
     for run in &evidence.finished_runs {
         if let Some(event) = &run.event {
-            state.report_success_of_queued(&run.namespace, event);
+            state.report_archived_build(&run.namespace, event);
         }
         state.mark_archived_after_backup(&run.namespace, &run.run, run.generation, run.status);
         match run.ended_at {

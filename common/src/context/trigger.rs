@@ -6,7 +6,7 @@
 
 use serde_json::{Value as Json, json};
 
-use super::{RunBuild, RunContext, RunDeployment, TriggerKind};
+use super::{ChildPartition, RunBuild, RunContext, RunDeployment, TriggerKind};
 use crate::ids::Digest;
 
 impl TriggerKind {
@@ -28,6 +28,20 @@ impl RunDeployment {
     /// Whether the coordinator has started this generation, for a trigger or for a backfill.
     pub fn is_triggered(&self) -> bool {
         self.ticket.is_some() || self.plan.is_some()
+    }
+
+    /// The partitions of child runs on which the present results of the run rest.
+    pub fn used_child_partitions(&self) -> impl Iterator<Item = &ChildPartition> {
+        self.child_partitions
+            .iter()
+            .filter(|child| !child.is_discarded)
+    }
+
+    /// `loses_result` gets the dot path of a step.
+    pub fn discard_child_partitions(&mut self, loses_result: impl Fn(&str) -> bool) {
+        for child in &mut self.child_partitions {
+            child.is_discarded |= loses_result(&child.step);
+        }
     }
 }
 

@@ -107,3 +107,15 @@ fn a_retry_repeats_only_the_steps_whose_children_were_rebuilt() {
     family.run(&format!("retry b-{DAY}"));
     assert_eq!(family.stale(), "");
 }
+
+#[test]
+fn a_retry_without_the_step_no_longer_depends_on_its_child() {
+    let family = Family::deploy(&[("child", STUB), ("a", CALL)]);
+    family.build("a");
+    family.build("child");
+    assert_eq!(family.stale(), "a");
+
+    family.deployer.deploy("a", &format!("{DAILY}{STUB}"), &[]);
+    family.run(&format!("retry a-{DAY} --latest"));
+    assert_eq!(family.stale(), "");
+}

@@ -536,6 +536,8 @@ export interface components {
             key?: string;
             /** @description The `revision_stamp` of the child, or else its `start_stamp`. */
             revisionStamp?: number;
+            /** @description The step has lost that result. The record then only tells which data the run has had before. */
+            isDiscarded?: boolean;
         };
         /** @description The Python process that has defined a pipeline. */
         ClientPython: {

@@ -143,6 +143,7 @@ impl State {
         let namespace = &self.runs.get(slot).namespace;
         start.build.start_stamp = self.deployments[namespace].next_stamp().0;
         start.build.start_time = Some(now);
+        self.discard_earlier_children(slot);
         if let Some(partition) = &start.partition
             && start.build.counts
         {

@@ -1,10 +1,10 @@
 //! Records a partition that a child run builds in the runs above it, which then depend on it.
 
-use dagmar_common::context::{RunBuild, RunDeployment};
+use dagmar_common::context::{ChildPartition, RunBuild, RunDeployment};
 use dagmar_common::partition::PartitionId;
 
 use super::children::parent_of;
-use crate::deployment::{BackfillFilter, ChildBuild, Input, Stamp};
+use crate::deployment::{BackfillFilter, ChildBuild, HandledEvent, Input, Stamp};
 use crate::state::State;
 use crate::state::run::RunRow;
 
@@ -22,6 +22,49 @@ struct Ancestor {
 }
 
 impl State {
+    /// A step that starts another child, as in a retry, no longer rests on its earlier ones.
+    pub(super) fn discard_earlier_children(&mut self, child_slot: u32) {
+        let ancestors = self.recording_ancestors(child_slot);
+        let Some(parent) = ancestors.first() else {
+            return;
+        };
+        let run = self.runs.get(parent.slot);
+        let has_earlier = run
+            .context
+            .fields
+            .deployment
+            .as_ref()
+            .is_some_and(|deployment| {
+                let mut used = deployment.used_child_partitions();
+                used.any(|known| known.step == parent.step)
+            });
+        if has_earlier && run.is_live() {
+            self.update_deployment(parent.slot, |deployment| {
+                deployment.discard_child_partitions(|step| step == parent.step);
+            });
+        }
+    }
+
+    /// Records what a child and its children have built after a backup, which only the history knows.
+    pub(super) fn record_archived_child(&mut self, slot: u32, archived: &HandledEvent) {
+        let used = archived.deployment.used_child_partitions();
+        let mut children = Vec::from_iter(used.map(ChildBuild::from_message));
+        if let (Some(partition), Some(build)) = (&archived.partition, &archived.build) {
+            children.push(ChildBuild {
+                pipeline: archived.deployment.pipeline.as_str().into(),
+                partition: partition.id(),
+                revision: build.revision,
+            });
+        }
+
+        self.discard_earlier_children(slot);
+        for ancestor in self.recording_ancestors(slot) {
+            for child in &children {
+                self.record_child(&ancestor, child, None);
+            }
+        }
+    }
+
     /// Does nothing unless the run is a child. Call it before the build is recorded.
     pub(super) fn start_child_build(
         &mut self,
@@ -63,9 +106,21 @@ impl State {
             .and_then(|pipeline| pipeline.partitions.build(partition))
             .filter(|latest| !latest.has_succeeded());
         let superseded = repeatable.or(failed.map(|latest| latest.revision));
-        for ancestor in ancestors {
-            self.record_child(ancestor, &child, superseded);
+        for ancestor in self.recording_ancestors(slot) {
+            self.record_child(&ancestor, &child, superseded);
         }
+    }
+
+    /// The ancestors up to the highest one with a deployed partition, since only those become
+    /// stale. The runs in between keep records too, from which a restore can recover them.
+    fn recording_ancestors(&self, slot: u32) -> Vec<Ancestor> {
+        let mut ancestors = self.ancestors_of(self.runs.get(slot));
+        let highest = ancestors.iter().rposition(|ancestor| {
+            let context = &self.runs.get(ancestor.slot).context.fields;
+            context.partition.is_some() && context.deployment.is_some()
+        });
+        ancestors.truncate(highest.map_or(0, |index| index + 1));
+        ancestors
     }
 
     /// The parent comes first.
@@ -120,44 +175,44 @@ impl State {
         !is_refresh && !has_older_revision && current.revision < Stamp(build.start_stamp)
     }
 
-    fn record_child(&mut self, ancestor: Ancestor, child: &ChildBuild, superseded: Option<Stamp>) {
+    fn record_child(&mut self, ancestor: &Ancestor, child: &ChildBuild, superseded: Option<Stamp>) {
         let run = self.runs.get(ancestor.slot);
-        let context = &run.context.fields;
-        // Only the partitions of deployed pipelines become stale.
-        let (Some(_), Some(deployment)) = (&context.partition, &context.deployment) else {
+        let Some(deployment) = &run.context.fields.deployment else {
             return;
         };
         // An orphan can start before it is cancelled, but the record of an ended run is final.
         if !run.is_live() {
             return;
         }
-        if deployment.child_partitions.len() > CHILD_PARTITIONS_MAX
+        if deployment.used_child_partitions().count() > CHILD_PARTITIONS_MAX
             || run.context.encoded.len() + ancestor.step.len() > PARENT_CONTEXT_BYTES_MAX
         {
             self.cancel_unless_stopping(run.number, TOO_MANY_CHILDREN);
             return;
         }
         self.update_deployment(ancestor.slot, |deployment| {
-            add_child(deployment, ancestor.step, child, superseded);
+            add_child(
+                deployment,
+                child.to_message(ancestor.step.clone()),
+                superseded,
+            );
         });
     }
 }
 
-/// Other steps keep their revision of the partition unless it is the `superseded` one, because they
-/// have used data that has changed since.
-fn add_child(
-    parent: &mut RunDeployment,
-    step: String,
-    child: &ChildBuild,
-    superseded: Option<Stamp>,
-) {
-    let new = child.to_message(step);
+/// Earlier records of the partition keep their revision unless it is the `superseded` one, because
+/// the run has used data that has changed since.
+fn add_child(parent: &mut RunDeployment, new: ChildPartition, superseded: Option<Stamp>) {
+    let is_same_partition = |known: &ChildPartition| {
+        known.period == new.period && known.key == new.key && known.pipeline == new.pipeline
+    };
+    let is_replaced = |known: &ChildPartition| {
+        known.is_discarded && known.step == new.step && is_same_partition(known)
+    };
 
+    parent.child_partitions.retain(|known| !is_replaced(known));
     for known in &mut parent.child_partitions {
-        if known.period != new.period || known.key != new.key || known.pipeline != new.pipeline {
-            continue;
-        }
-        if known.step == new.step || superseded == Some(Stamp(known.revision_stamp)) {
+        if is_same_partition(known) && superseded == Some(Stamp(known.revision_stamp)) {
             known.revision_stamp = new.revision_stamp;
         }
     }

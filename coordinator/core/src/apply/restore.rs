@@ -174,13 +174,18 @@ impl State {
         }
     }
 
-    /// Triggers the dependants of a run that was queued at the backup, and has succeeded since. Only
-    /// the history knows that such a run has counted. Call this just before
-    /// [`Self::mark_archived_after_backup`], which triggers those of a run that had started.
-    pub fn report_success_of_queued(&mut self, namespace: &Namespace, event: &HandledEvent) {
+    /// Tells the parents and dependants of a run that was live at the backup what it has built since.
+    /// Call this just before [`Self::mark_archived_after_backup`].
+    pub fn report_archived_build(&mut self, namespace: &Namespace, event: &HandledEvent) {
         let Some(&RunLocation::Live(slot)) = self.runs.by_id[namespace].get(&event.run) else {
             return;
         };
+        if event.generation == 0 {
+            self.record_archived_child(slot, event);
+        }
+
+        // Only the history knows whether a queued run has counted. A run that had started triggers
+        // its dependants when it is marked as archived.
         let run = self.runs.get(slot);
         let deployment = run.context.fields.deployment.as_ref();
         let is_queued = deployment.is_some_and(|deployment| deployment.build.is_none());

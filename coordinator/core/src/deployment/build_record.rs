@@ -50,7 +50,7 @@ impl Build {
             pipeline: input.pipeline,
         });
 
-        let children = deployment.child_partitions.iter();
+        let children = deployment.used_child_partitions();
         Some(Build {
             run: record.run_id.clone(),
             uid: Some(record.uid().into()),
@@ -116,6 +116,7 @@ impl ChildBuild {
             period: self.partition.number.0,
             key: key.map(ToString::to_string).unwrap_or_default(),
             revision_stamp: self.revision.0,
+            is_discarded: false,
         }
     }
 }

@@ -429,7 +429,7 @@ impl Cluster {
         state.skip_stamps_until(now);
         for record in &ended {
             if let Some(event) = HandledEvent::of(record) {
-                state.report_success_of_queued(&Namespace::DEFAULT, &event);
+                state.report_archived_build(&Namespace::DEFAULT, &event);
             }
             state.mark_archived_after_backup(&Namespace::DEFAULT, &record.run_id, 0, record.status);
             self.history
@@ -866,6 +866,15 @@ fn cycles_are_refused() {
     assert_eq!(
         cluster.change("c", PipelineChange::Activate(parent)),
         cycle(&["c", "b", "c"])
+    );
+
+    // Each build of `c` would make its own input stale.
+    let version = NewVersion::Deployed(PipelineVersion::default());
+    let mut parent = cluster.activation("c", version, plain().after(&["b"]));
+    parent.children.push("a".into());
+    assert_eq!(
+        cluster.change("c", PipelineChange::Activate(parent)),
+        cycle(&["c", "a", "b", "c"])
     );
 }
 

@@ -175,7 +175,8 @@ fn add_rebuilt_children(
         return Ok(());
     };
 
-    if deployment.child_partitions.is_empty() {
+    let children = Vec::from_iter(deployment.used_child_partitions());
+    if children.is_empty() {
         return Ok(());
     }
 
@@ -185,7 +186,7 @@ fn add_rebuilt_children(
         && let Some(build) = parent.partitions.build(&partition.id())
         && let Some(InputFlaw::Forgotten { pipeline }) = build.flaw.as_deref()
     {
-        for child in &deployment.child_partitions {
+        for child in &children {
             if *child.pipeline == **pipeline {
                 let reason = PlanReason::BuildInputsChanged;
                 changed_inputs.insert(child.step.as_str().into(), vec![reason]);
@@ -194,16 +195,11 @@ fn add_rebuilt_children(
     }
 
     let mut pipelines = BTreeMap::new();
-    for name in BTreeSet::from_iter(
-        deployment
-            .child_partitions
-            .iter()
-            .map(|child| &child.pipeline),
-    ) {
+    for name in BTreeSet::from_iter(children.iter().map(|child| &child.pipeline)) {
         pipelines.insert(name, backend.deployed_pipeline(name)?);
     }
 
-    for child in &deployment.child_partitions {
+    for child in &children {
         if let Some(pipeline) = &pipelines[&child.pipeline]
             && let Some(other) = pipeline.build_replacing_child(&ChildBuild::from_message(child))
         {

@@ -223,6 +223,12 @@ impl<'a> NextGeneration<'a> {
 
         let outdated_checkpoints = OutdatedCheckpoints::of_plan(backend, archive, &plan.steps)?;
         submission.context.outdated_checkpoints = outdated_checkpoints.roots();
+        if let Some(deployment) = &mut submission.context.deployment {
+            deployment
+                .child_partitions
+                .retain(|child| !child.is_discarded);
+            deployment.discard_child_partitions(|step| plan.steps.discards(step));
+        }
         Ok(NextGeneration {
             recorded,
             generation: record.generation + 1,
