@@ -2,13 +2,14 @@
 
 mod backfills;
 mod builds;
+mod child_builds;
 mod size_limits;
 mod status;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use dagmar_common::context::{ExecutorConfig, RunContext, RunDeployment, TriggerKind};
+use dagmar_common::context::{ExecutorConfig, ParentRun, RunContext, RunDeployment, TriggerKind};
 use dagmar_common::graph::{
     self, Dependency, Graph, Partitioning, PipelineSettings, ScheduleTrigger,
 };
@@ -313,6 +314,19 @@ impl Cluster {
     }
 
     fn try_start(&mut self, name: &str, partition: Option<PartitionNo>) -> Reply {
+        self.try_start_under(None, name, partition)
+    }
+
+    fn try_start_under(
+        &mut self,
+        parent: Option<ParentRun>,
+        name: &str,
+        partition: Option<PartitionNo>,
+    ) -> Reply {
+        let trigger = match parent {
+            Some(_) => TriggerKind::Parent,
+            None => TriggerKind::Manual,
+        };
         let mut submission = self.template(name);
         let version = self.pipeline(name).current;
         let graph = self.graph_of(name, version);
@@ -326,7 +340,8 @@ impl Cluster {
         submission.context.deployment = Some(RunDeployment {
             pipeline: name.to_owned(),
             version,
-            trigger: TriggerKind::Manual.into(),
+            trigger: trigger.into(),
+            parent,
             idempotency_key: self.idempotency_key.clone(),
             ..RunDeployment::default()
         });

@@ -56,7 +56,7 @@ impl Cluster {
         self.apply(change.into_command(Namespace::DEFAULT))
     }
 
-    fn create_backfill(&mut self, request: BackfillRequest) -> u64 {
+    pub(super) fn create_backfill(&mut self, request: BackfillRequest) -> u64 {
         match self.propose_backfill(self.plan_backfill(request)) {
             Reply::Created(id) => id,
             other => panic!("unexpected reply: {other:?}"),

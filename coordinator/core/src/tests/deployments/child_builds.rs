@@ -1,0 +1,214 @@
+//! A partition depends on the partitions that its child runs build. All runs here are for one day,
+//! so the name of a pipeline stands for a partition.
+
+mod random;
+
+use dagmar_common::graph::Wait;
+use dagmar_common::ids::RunId;
+use dagmar_common::lease::{ExitReason, TrialStatus};
+use dagmar_common::namespace::Namespace;
+use dagmar_common::record::RunStatus;
+
+use super::{Cluster, daily, day};
+use crate::command::{Command, RetryStep};
+use crate::effect::Reply;
+use crate::query::{ChildRequest, DecisionKind};
+use crate::status::{PartitionState, Reconciler};
+use crate::tests::builder::{Step, graph, task, wait};
+
+const FAILED: TrialStatus = TrialStatus::Failed(ExitReason::Code(1));
+/// No graph of these tests has more steps.
+const STEPS_MAX: u32 = 8;
+
+/// Runs its children one after the other, and then a task that writes its data.
+#[derive(Clone, Copy)]
+struct Pipeline {
+    name: &'static str,
+    inputs: &'static [&'static str],
+    children: &'static [&'static str],
+}
+
+const LEAF: Pipeline = parent("leaf", &[]);
+
+const fn parent(name: &'static str, children: &'static [&'static str]) -> Pipeline {
+    Pipeline {
+        name,
+        inputs: &[],
+        children,
+    }
+}
+
+const fn dependant(name: &'static str, inputs: &'static [&'static str]) -> Pipeline {
+    Pipeline {
+        name,
+        inputs,
+        children: &[],
+    }
+}
+
+fn run_step(name: &str, pipeline: &str) -> Step {
+    let child = Wait::Run {
+        output: None,
+        pipeline: pipeline.to_owned(),
+        arguments: Vec::new(),
+    };
+    wait(name, child)
+}
+
+fn state_of(reconciler: &Reconciler, name: &str) -> PartitionState {
+    let rules = reconciler.rules(name).unwrap().expect("it has partitions");
+    rules.status(&day(1).into()).state
+}
+
+impl Cluster {
+    fn with_family(pipelines: &[Pipeline]) -> Self {
+        let mut cluster = Cluster::with(&[]);
+        for pipeline in pipelines {
+            let mut steps = vec![task("write")];
+            for (index, child) in pipeline.children.iter().enumerate().rev() {
+                let step = run_step(&format!("child{index}"), child).next(&steps[0].name);
+                steps.insert(0, step);
+            }
+            let settings = daily().after(pipeline.inputs);
+            let reply = cluster.deploy_graph(pipeline.name, settings, graph(&steps));
+            assert_eq!(reply, Reply::Created(1));
+        }
+        cluster
+    }
+
+    /// The child that a run asks the leader to submit.
+    fn requested_child(&self, run: &str) -> Option<ChildRequest> {
+        let state = &self.harness.state;
+        let number = state.within_default().find_run(&RunId::new(run))?.number();
+        (0..STEPS_MAX).find_map(|row| match state.decision_request(number, row)?.kind {
+            DecisionKind::Child(request) => Some(*request),
+            _ => None,
+        })
+    }
+
+    #[track_caller]
+    fn start_child_of(&mut self, run: &str) -> String {
+        let request = self.requested_child(run).expect("it asks for a child");
+        match self.try_start_under(Some(request.parent), &request.pipeline, Some(day(1))) {
+            Reply::Submitted { run, .. } => run.to_string(),
+            other => panic!("unexpected reply: {other:?}"),
+        }
+    }
+
+    /// Lets a run succeed, with all the children that it has yet to start.
+    fn succeed_with_children(&mut self, run: &str) {
+        while self.requested_child(run).is_some() {
+            let child = self.start_child_of(run);
+            self.succeed_with_children(&child);
+        }
+        self.succeed(run);
+    }
+
+    fn cancellation_of(&mut self, run: &str) -> Command {
+        Command::Cancel {
+            namespace: Namespace::DEFAULT,
+            request: self.request(),
+            run: RunId::new(run),
+            reason: "enough".into(),
+        }
+    }
+}
+
+#[track_caller]
+fn assert_done(cluster: &Cluster, name: &str) {
+    assert_eq!(state_of(&cluster.reconciler(), name), PartitionState::Done);
+}
+
+#[track_caller]
+fn assert_stale(cluster: &Cluster, name: &str) {
+    let state = state_of(&cluster.reconciler(), name);
+    assert!(
+        matches!(state, PartitionState::Stale(_)),
+        "{name} is {state:?}"
+    );
+}
+
+#[test]
+fn an_orphan_does_not_change_the_record_of_an_ended_run() {
+    let mut cluster = Cluster::with_family(&[
+        LEAF,
+        parent("middle", &["leaf"]),
+        parent("top", &["middle"]),
+    ]);
+    let top = cluster.start("top", Some(day(1)));
+    let middle = cluster.start_child_of(&top);
+
+    // A cancellation descends one level in each entry, so the next entry can still start the leaf.
+    let cancel = cluster.cancellation_of(&top);
+    cluster.harness.apply(vec![cancel]);
+    assert_eq!(cluster.status(&top), RunStatus::Cancelled);
+    let recorded = cluster.context_of(&top);
+
+    let orphan = cluster.start_child_of(&middle);
+    assert!(cluster.context_of(&orphan).build().is_some());
+    assert_eq!(cluster.context_of(&top), recorded);
+}
+
+#[test]
+fn a_parent_whose_handler_repeats_its_failed_child_is_done() {
+    let mut cluster = Cluster::with_family(&[LEAF]);
+    let steps = [
+        run_step("first", "leaf")
+            .next("success")
+            .on_failure("second"),
+        run_step("second", "leaf").next("write"),
+        task("write").next("success"),
+    ];
+    cluster.deploy_graph("top", daily(), graph(&steps));
+    let top = cluster.start("top", Some(day(1)));
+    let first = cluster.start_child_of(&top);
+    cluster.end(&first, FAILED);
+
+    cluster.succeed_with_children(&top);
+    assert_done(&cluster, "leaf");
+    assert_done(&cluster, "top");
+}
+
+#[test]
+fn a_retry_of_the_step_of_a_failed_child_leaves_all_runs_above_it_done() {
+    let mut cluster = Cluster::with_family(&[LEAF, parent("top", &["middle"])]);
+    // The task keeps the run alive after the other step has failed.
+    let steps = [run_step("load", "leaf"), task("write")];
+    cluster.deploy_graph("middle", daily(), graph(&steps));
+    let top = cluster.start("top", Some(day(1)));
+    let middle = cluster.start_child_of(&top);
+    let first = cluster.start_child_of(&middle);
+    cluster.end(&first, FAILED);
+
+    let retry = RetryStep {
+        namespace: Namespace::DEFAULT,
+        request: cluster.request(),
+        run: RunId::new(&middle),
+        path: "load".to_owned(),
+        by: None,
+    };
+    assert_eq!(cluster.apply(Command::RetryStep(retry)), Reply::Done);
+    cluster.succeed_with_children(&middle);
+    cluster.succeed(&top);
+    assert_done(&cluster, "middle");
+    assert_done(&cluster, "top");
+}
+
+#[test]
+fn a_grandparent_whose_step_used_a_leaf_before_and_after_its_repair_is_stale() {
+    let mut cluster = Cluster::with_family(&[
+        LEAF,
+        parent("twice", &["leaf", "leaf"]),
+        parent("top", &["twice"]),
+    ]);
+    let top = cluster.start("top", Some(day(1)));
+    let twice = cluster.start_child_of(&top);
+    let first = cluster.start_child_of(&twice);
+    cluster.succeed(&first);
+
+    cluster.run("leaf", Some(day(1)));
+    cluster.succeed_with_children(&twice);
+    cluster.succeed(&top);
+    assert_stale(&cluster, "twice");
+    assert_stale(&cluster, "top");
+}
