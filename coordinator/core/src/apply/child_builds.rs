@@ -2,6 +2,7 @@
 
 use dagmar_common::context::{ChildPartition, RunBuild, RunDeployment};
 use dagmar_common::partition::PartitionId;
+use dagmar_common::record::RunStatus;
 
 use super::children::parent_of;
 use crate::deployment::{BackfillFilter, ChildBuild, HandledEvent, Input, Stamp};
@@ -101,10 +102,11 @@ impl State {
         }
 
         // A run that repeats its own child, or makes up for a failed one, does not make itself stale.
+        // A failed repetition does not count, since steps may have used the data of its revision.
         let failed = deployments
             .get(name)
             .and_then(|pipeline| pipeline.partitions.build(partition))
-            .filter(|latest| !latest.has_succeeded());
+            .filter(|latest| latest.status != RunStatus::Succeeded && !latest.is_repetition());
         let superseded = repeatable.or(failed.map(|latest| latest.revision));
         for ancestor in self.recording_ancestors(slot) {
             self.record_child(&ancestor, &child, superseded);

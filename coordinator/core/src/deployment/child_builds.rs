@@ -27,6 +27,21 @@ impl DeployedPipeline {
     }
 }
 
+impl Build {
+    /// Whether its partition has changed after `stamp`, other than by a repetition.
+    fn has_new_data_since(&self, stamp: Stamp) -> bool {
+        let repeats_older_data = self.is_repetition()
+            && self.has_succeeded()
+            && self.revision < stamp
+            && self.children.iter().all(|child| child.revision < stamp);
+        self.last_change() > stamp && !repeats_older_data
+    }
+
+    pub(crate) fn is_repetition(&self) -> bool {
+        self.revision != self.started.stamp
+    }
+}
+
 impl Deployments {
     /// The revision of a partition, if it was built well from this version and these very inputs.
     pub(crate) fn repeatable_revision(
@@ -42,10 +57,9 @@ impl Deployments {
 
         let is_good = latest.has_succeeded() && latest.flaw.is_none();
         let is_alike = latest.version == version && *latest.inputs == *inputs;
+        let mut sources = inputs.iter().flat_map(|input| self.builds_of(input));
         let has_new_data = row.objects_changed > Some(started)
-            || inputs
-                .iter()
-                .any(|input| self.has_changed_since(input, started));
+            || sources.any(|source| source.has_new_data_since(started));
         (is_good && is_alike && !has_new_data).then_some(latest.revision)
     }
 }

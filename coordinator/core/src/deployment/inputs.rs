@@ -60,13 +60,16 @@ impl Deployments {
                 .any(|input| self.has_changed_since(input, plan.seen))
     }
 
-    pub(super) fn has_changed_since(&self, input: &Input, stamp: Stamp) -> bool {
+    fn has_changed_since(&self, input: &Input, stamp: Stamp) -> bool {
         self.builds_of(input)
             .any(|build| build.last_change() > stamp)
     }
 
     /// The latest builds of an input, whatever their outcomes.
-    fn builds_of<'a>(&'a self, input: &'a Input) -> Box<dyn Iterator<Item = &'a Build> + 'a> {
+    pub(super) fn builds_of<'a>(
+        &'a self,
+        input: &'a Input,
+    ) -> Box<dyn Iterator<Item = &'a Build> + 'a> {
         let Some(upstream) = self.get(&input.pipeline) else {
             return Box::new(std::iter::empty());
         };

@@ -317,11 +317,13 @@ fn outcome_without_run(
     let is_new = build.started.stamp > backfill.since;
 
     // Without a filter, the user wants the work to be done again. A retry may have kept the very
-    // steps that they mean, and an older version may lack their fix.
+    // steps that they mean, and an older version may lack their fix. A child that has only repeated
+    // older data would leave the other parents of the partition done.
     let is_forced = target.is_selected && backfill.request.filter == BackfillFilter::All;
     let is_equivalent = is_new && build.generation == 0 && build.version == rules.pipeline.current;
+    let is_repair = is_equivalent && build.revision > backfill.since;
     match rules.status(&target.partition).state {
-        _ if is_forced && !is_equivalent => None,
+        _ if is_forced && !is_repair => None,
         PartitionState::Done if is_new => Some(TargetOutcome::Succeeded),
         PartitionState::Done => Some(TargetOutcome::Skipped),
         _ if !is_equivalent || has_newer_input(rules, build) => None,

@@ -212,3 +212,43 @@ fn a_grandparent_whose_step_used_a_leaf_before_and_after_its_repair_is_stale() {
     assert_stale(&cluster, "twice");
     assert_stale(&cluster, "top");
 }
+
+#[test]
+fn the_failed_repetition_of_another_parent_does_not_hide_a_repair() {
+    let mut cluster = Cluster::with_family(&[
+        LEAF,
+        dependant("clean", &["leaf"]),
+        parent("once", &["clean"]),
+        parent("twice", &["clean", "clean"]),
+    ]);
+    cluster.run("leaf", Some(day(1)));
+    let twice = cluster.start("twice", Some(day(1)));
+    let first = cluster.start_child_of(&twice);
+    cluster.succeed(&first);
+    let once = cluster.start("once", Some(day(1)));
+    let repetition = cluster.start_child_of(&once);
+    cluster.end(&repetition, FAILED);
+
+    cluster.run("leaf", Some(day(1)));
+    cluster.succeed_with_children(&twice);
+    assert_stale(&cluster, "twice");
+}
+
+#[test]
+fn a_restored_parent_depends_on_what_its_child_built_after_the_backup() {
+    let mut cluster = Cluster::with_family(&[
+        LEAF,
+        parent("middle", &["leaf"]),
+        parent("top", &["middle"]),
+    ]);
+    let top = cluster.start("top", Some(day(1)));
+    let middle = cluster.start_child_of(&top);
+    let backup = cluster.backup();
+    cluster.succeed_with_children(&middle);
+
+    cluster.restore(backup);
+    cluster.succeed(&top);
+    assert_done(&cluster, "top");
+    cluster.run("leaf", Some(day(1)));
+    assert_stale(&cluster, "top");
+}

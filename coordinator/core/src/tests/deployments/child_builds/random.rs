@@ -52,6 +52,13 @@ const SHAPES: &[&[Pipeline]] = &[
         CLEAN,
         dependant("summary", &["left"]),
         parent("top", &["summary"]),
+        parent("other", &["left", "summary"]),
+    ],
+    &[
+        LEAF,
+        CLEAN,
+        parent("one", &["leaf", "clean"]),
+        parent("other", &["leaf", "clean"]),
     ],
 ];
 
