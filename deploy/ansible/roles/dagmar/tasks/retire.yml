@@ -6,6 +6,9 @@
     fail_msg: dagmar_upgrade_backup must be the absolute path of a backup on this machine.
     quiet: true
 
+- name: Refuse removed variables while the old cluster still runs
+  ansible.builtin.import_tasks: removed_variables.yml
+
 - name: Read the installed version
   ansible.builtin.command: /usr/bin/dagmar --version
   register: dagmar_installed

@@ -1,11 +1,6 @@
 # Installs the binary, and one service with its user and its options: `dagmar_service` names it.
-- name: Refuse the variable that gave every host the same credentials
-  ansible.builtin.assert:
-    that: dagmar_environment is not defined
-    fail_msg: >-
-      dagmar_environment was removed. Put the store's credentials in dagmar_coordinator_environment,
-      and what workers need in dagmar_worker_environment.
-    quiet: true
+- name: Refuse removed variables
+  ansible.builtin.import_tasks: removed_variables.yml
 
 - name: Copy the binary
   ansible.builtin.copy:

@@ -26,3 +26,9 @@
       --members {{ dagmar_addresses | quote }}
       {{ '--store ' ~ dagmar_store | quote if dagmar_store != '' else '' }}
       {{ '--abandon-runs' if dagmar_abandon_runs | bool else '' }}
+
+# The restore has copied that of the first coordinator, and authority.yml distributes the CA.
+- name: Keep the local token of the other coordinators
+  ansible.builtin.command:
+    cmd: cp -a /var/lib/dagmar-0.1.0/token /var/lib/dagmar/token
+    creates: /var/lib/dagmar/token
