@@ -247,6 +247,7 @@ fn a_restored_parent_depends_on_what_its_child_built_after_the_backup() {
     cluster.succeed_with_children(&middle);
 
     cluster.restore(backup);
+    cluster.harness.restart_worker(64);
     cluster.succeed(&top);
     assert_done(&cluster, "top");
     cluster.run("leaf", Some(day(1)));
