@@ -1,4 +1,4 @@
-# The coordinator and worker images. See `dagmar help deploy` for how to get the binary.
+# The coordinator and worker images. See `dagmar help cluster-setup` for how to get the binary.
 FROM debian:12-slim AS system
 # CA certificates, for TLS connections to object stores. The Helm chart calls Kubernetes with curl.
 RUN [ -e /etc/ssl/certs/ca-certificates.crt ] && [ -e /usr/bin/curl ] || { \

@@ -1,4 +1,4 @@
-# One or three Dagmar coordinators. See `dagmar help deploy` for the prerequisites.
+# One or three Dagmar coordinators. See `dagmar help cluster-setup` for the prerequisites.
 variable "datacenters" {
   type    = list(string)
   default = ["dc1"]

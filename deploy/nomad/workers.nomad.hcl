@@ -1,4 +1,4 @@
-# A Dagmar worker on every Nomad client. See `dagmar help deploy` for the prerequisites.
+# A Dagmar worker on every Nomad client. See `dagmar help cluster-setup` for the prerequisites.
 variable "datacenters" {
   type    = list(string)
   default = ["dc1"]
