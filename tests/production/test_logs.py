@@ -40,7 +40,7 @@ def test_unstored_output_survives_the_loss_of_its_worker_with_the_leader(bed):
     wait_until(lambda: "dagmar approve" in bed.dagmar("why", run_id), "the step to end")
     assert bed.dagmar("logs", f"{run_id}/say") == "said\n"
 
-    with bed.proxy.failing(Fault.EXPIRED, when=lambda request: request.method == "PUT"):
+    with bed.proxy.failing(Fault.EXPIRED, when=lambda request: request.operation == "PUT"):
         leader = bed.leader()
         for worker in bed.workers:
             worker.kill()
