@@ -1,6 +1,6 @@
 # Installs a Dagmar cluster: ansible-playbook -i inventory deploy/ansible/site.yml
 # Hosts are in the groups `coordinators` (one or three) and `workers`. For the variables, see
-# `dagmar help deploy`.
+# `dagmar help cluster-setup`.
 - name: Stop a cluster of 0.1.0 for its upgrade
   hosts: coordinators:workers
   become: true

@@ -22,7 +22,7 @@ pub fn print_summary(
     for line in warnings(summary).iter().chain(problems) {
         print_line(line)?;
     }
-    print_line("start this coordinator, then start the others with an empty --data")
+    print_line("start this coordinator, then the others with only authority.* in their --data")
 }
 
 pub fn contents(summary: &RestoreSummary) -> String {

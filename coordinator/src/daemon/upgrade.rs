@@ -189,12 +189,18 @@ fn copy_directory(from: &Path, to: &Path, skipped: &[&str]) -> Result<(), Error>
         }
         if source.is_dir() {
             copy_directory(&source, &target, &[])?;
+            copy_permissions(&source, &target)
+                .map_err(|error| Error::storage("copy", &source, &error))?;
         } else {
             copy_file(&source, &target).map_err(|error| Error::storage("copy", &source, &error))?;
             written.push(target);
         }
     }
     files::sync_all(&written)
+}
+
+fn copy_permissions(source: &Path, target: &Path) -> io::Result<()> {
+    fs::set_permissions(target, fs::metadata(source)?.permissions())
 }
 
 /// Keeps the modification time, by which garbage collection tells the age of a blob.
