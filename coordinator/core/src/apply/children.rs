@@ -61,27 +61,22 @@ impl State {
         entry: EntryContext,
         out: &mut ApplyOutput,
     ) {
-        let child = self.runs.get(slot);
-        let Some(parent) = parent_of(&child.context.fields, child.generation) else {
+        let Some(step) = self.step_awaiting(slot) else {
             return;
         };
-        let Some(parent_slot) = self.runs.slot(RunNo(parent.run_number)) else {
-            return;
-        };
+        let status = self.runs.get(slot).status;
+        self.turn(step.slot, entry, out)
+            .on_child_ended(step.row, status);
+        self.enqueue_run(step.slot);
+    }
 
-        let row = parent.row;
-        let status = child.status;
-        let awaited = self
-            .runs
-            .get(parent_slot)
-            .waits
-            .get(&row)
-            .and_then(|wait| wait.child.as_ref());
-        if awaited.is_some_and(|(number, _)| *number == child.number) {
-            self.turn(parent_slot, entry, out)
-                .on_child_ended(row, status);
-            self.enqueue_run(parent_slot);
-        }
+    /// None if the run is no child, or if its step has ended or has started another one.
+    pub(super) fn step_awaiting(&self, child_slot: u32) -> Option<ParentStep> {
+        let child = self.runs.get(child_slot);
+        let row = parent_of(&child.context.fields, child.generation)?.row;
+        let slot = self.parent_slot(child)?;
+        let (awaited, _) = self.runs.get(slot).waits.get(&row)?.child.as_ref()?;
+        (*awaited == child.number).then_some(ParentStep { slot, row })
     }
 
     /// Cancels the children whose steps have ended in this entry.

@@ -180,7 +180,7 @@ impl State {
         let Some(&RunLocation::Live(slot)) = self.runs.by_id[namespace].get(&event.run) else {
             return;
         };
-        if event.generation == 0 {
+        if event.generation == 0 && self.step_awaiting(slot).is_some() {
             self.record_archived_child(slot, event);
         }
 

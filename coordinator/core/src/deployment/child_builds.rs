@@ -28,12 +28,13 @@ impl DeployedPipeline {
 }
 
 impl Build {
-    /// Whether its partition has changed after `stamp`, other than by a repetition.
+    /// Whether its partition has changed after `stamp`, other than by a repetition. A build with
+    /// children keeps its revision whatever their data is, so it always counts as a change.
     fn has_new_data_since(&self, stamp: Stamp) -> bool {
         let repeats_older_data = self.is_repetition()
             && self.has_succeeded()
             && self.revision < stamp
-            && self.children.iter().all(|child| child.revision < stamp);
+            && self.children.is_empty();
         self.last_change() > stamp && !repeats_older_data
     }
 

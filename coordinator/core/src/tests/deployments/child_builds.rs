@@ -4,7 +4,7 @@
 mod random;
 
 use dagmar_common::graph::Wait;
-use dagmar_common::ids::RunId;
+use dagmar_common::ids::{RunId, WorkerId};
 use dagmar_common::lease::{ExitReason, TrialStatus};
 use dagmar_common::namespace::Namespace;
 use dagmar_common::record::RunStatus;
@@ -15,6 +15,7 @@ use crate::effect::Reply;
 use crate::query::{ChildRequest, DecisionKind};
 use crate::status::{PartitionState, Reconciler};
 use crate::tests::builder::{Step, graph, task, wait};
+use crate::tests::harness::hello;
 
 const FAILED: TrialStatus = TrialStatus::Failed(ExitReason::Code(1));
 /// No graph of these tests has more steps.
@@ -248,8 +249,25 @@ fn a_restored_parent_depends_on_what_its_child_built_after_the_backup() {
 
     cluster.restore(backup);
     cluster.harness.restart_worker(64);
+    cluster.apply(Command::Hello(hello(WorkerId(8), 1, 64)));
     cluster.succeed(&top);
     assert_done(&cluster, "top");
     cluster.run("leaf", Some(day(1)));
+    assert_stale(&cluster, "top");
+}
+
+#[test]
+fn an_input_that_has_caught_up_with_its_child_is_new_data() {
+    let mut cluster = Cluster::with_family(&[
+        LEAF,
+        parent("left", &["leaf"]),
+        dependant("summary", &["left"]),
+        parent("top", &["summary"]),
+        parent("other", &["left", "summary"]),
+    ]);
+    for name in ["left", "leaf", "top", "other"] {
+        let run = cluster.start(name, Some(day(1)));
+        cluster.succeed_with_children(&run);
+    }
     assert_stale(&cluster, "top");
 }
