@@ -22,7 +22,7 @@ from workloads import REUSE, WORKLOADS, Case
 
 SCRIPT = Path(__file__).resolve()
 PUBLISHED_RESULTS = SCRIPT.with_name("results.json")
-DEFAULT_TIMEOUT_S = 60
+DEFAULT_TIMEOUT_S = 400
 DEFAULT_ROUNDS = 3
 
 
