@@ -313,7 +313,11 @@ if __name__ == "__main__":
     [
         ("RATE = len(sys.argv)", "pass", ["1"], "script.py:2 reads the command line"),
         ("from config import RATE", "pass", ["1"], "config.py:2 reads the command line"),
-        ("RATE = 1", "RATE = 2", [], "`fit` reads the global `RATE`, which script.py:7 assigns"),
+        ("RATE = 1", "RATE = 2", [], "`fit` reads the global `RATE`, which script.py:7 changes"),
+        ("RATE = {}", "RATE.update(first=2)", [], "`RATE`, which script.py:7 changes"),
+        ("from config import RATE", "RATE += 1", [], "`RATE`, which script.py:7 changes"),
+        ("def main(): global RATE; RATE = 2", "main()", [], "`RATE`, which script.py:2 changes"),
+        ("RATE = {}; SEEN = []", "SEEN.append(RATE.get(1))", [], ""),
         ("RATE = len(sys.argv)", "pass", [], ""),
         ("RATE = sys.argv[0]", "import config; other = [RATE for RATE in sys.argv]", ["1"], ""),
     ],
@@ -325,6 +329,21 @@ def test_a_setting_that_steps_would_not_get_is_refused(
     project.write("script.py", SCRIPT.format(top=top, main=main))
     result = project.python("script.py", *arguments, check=not message)
     assert message in result.stderr
+
+
+def test_a_setting_that_the_pipeline_changes_is_refused(project: Project) -> None:
+    program = """import dagmar as dg
+CONFIG = {"rate": 1}
+@dg.task
+def fit(): return CONFIG["rate"]
+@dg.pipeline
+def flow():
+    CONFIG["rate"] = 2
+    return fit()
+"""
+    project.write("flows.py", program)
+    result = project.python("-c", "import flows; flows.flow.define({})", check=False)
+    assert "`fit` reads the global `CONFIG`, which flows.py:7 changes" in result.stderr
 
 
 def test_fill_refuses_a_list_of_failures_that_may_be_incomplete() -> None:

@@ -200,8 +200,10 @@ class Builder:
         self.constants: dict[str, Any] = {}
         #: What `steps.describe` has found out about each function.
         self.callees: dict[object, Any] = {}
-        #: The modules that `settings.check` has read.
-        self.checked_modules: set[str] = set()
+        #: The outermost function that adds steps.
+        self.body: Callable[..., Any] | None = None
+        #: The `SettingsCheck`, which `steps` creates for the first task that needs it.
+        self.settings: Any = None
         #: Whether the body, which is that of a dynamic function, has waited for a step.
         self.has_waited = False
         self._items: set[str] = set()
@@ -216,6 +218,8 @@ class Builder:
     def trace(self, body: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         """Calls a function that adds steps. `tracebacks` looks for this frame."""
         reference_checks.check(body, args, kwargs)
+        if self.body is None:
+            self.body = body
         return body(*args, **kwargs)
 
     def document(self) -> dict[str, Any]:

@@ -6,31 +6,44 @@ A step imports the module of its task, without a command line and not as `__main
 from __future__ import annotations
 
 import ast
-import dis
-import inspect
 import sys
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from importlib.util import resolve_name
-from types import CodeType, FunctionType
 from typing import Any
 
 from dagmar.authoring import locations, syntax
+from dagmar.authoring.changed_globals import GlobalUses
+from dagmar.authoring.tasks import TaskFunction
 from dagmar.errors import PipelineError
 from dagmar.runtime.command_line import READ_DURING_IMPORT
 
 _MAIN_TESTS = ("__name__ == '__main__'", "'__main__' == __name__")
-_SCOPES = (*syntax.FUNCTIONS, ast.ClassDef, ast.comprehension)
 
 
-def check(name: str, function: Any, checked_modules: set[str]) -> None:
-    """Checks a task that steps will import, and adds to the modules that need no second check."""
-    if not locations.main_script():
-        return
-    if len(sys.argv) > 1:
-        _check_command_line(function.__module__, checked_modules)
-    if function.__module__ == "__main__":
-        _check_globals(name, function)
+class SettingsCheck:
+    """Checks the tasks of one graph that steps will import."""
+
+    def __init__(self, body: Any) -> None:
+        self._checked_modules: set[str] = set()
+        self._caller = GlobalUses(body, follows_tasks=False)
+        if locations.main_script():
+            namespace = vars(sys.modules["__main__"])
+            self._caller.add_block(_main_block(namespace["__file__"]), namespace)
+
+    def check(self, task: TaskFunction[..., Any]) -> None:
+        if locations.main_script() and len(sys.argv) > 1:
+            _check_command_line(task.function.__module__, self._checked_modules)
+        self._caller.check_call(task)
+
+
+def _main_block(file: str) -> list[ast.stmt]:
+    tree = syntax.parse(file, if_contains="__main__")
+    statements = []
+    for block in tree.body if tree else ():
+        if isinstance(block, ast.If) and _is_main_test(block.test):
+            statements += block.body
+    return statements
 
 
 def _is_main_test(test: ast.expr) -> bool:
@@ -89,50 +102,3 @@ def _is_argv(node: ast.expr, namespace: dict[str, Any]) -> bool:
     if isinstance(node, ast.Attribute):
         return node.attr == "argv" and namespace.get(getattr(node.value, "id", "")) is sys
     return isinstance(node, ast.Name) and namespace.get(node.id) is sys.argv
-
-
-def _check_globals(task: str, function: Any) -> None:
-    namespace = vars(sys.modules["__main__"])
-    file = namespace["__file__"]
-    tree = syntax.parse(file, if_contains="__main__")
-    assigned: dict[str, int] = {}
-    for block in tree.body if tree else ():
-        if isinstance(block, ast.If) and _is_main_test(block.test):
-            for node in syntax.walk(block.body, skip=_SCOPES):
-                if isinstance(node, ast.Name) and isinstance(node.ctx, ast.Store):
-                    assigned.setdefault(node.id, node.lineno)
-    for name in _globals_read(function, namespace, set()) if assigned else ():
-        if name in assigned:
-            raise PipelineError(
-                f"`{task}` reads the global `{name}`, which {locations.line(file, assigned[name])}"
-                ' assigns under `if __name__ == "__main__":`. Steps do not run that block, so they'
-                " would not get this value. Make it a parameter of the task and of the pipeline,"
-                " and pass it to `.run()`"
-            )
-
-
-def _globals_read(value: Any, namespace: dict[str, Any], seen: set[int]) -> Iterator[str]:
-    """The globals that a function or class of the script reads, also through others in it."""
-    if id(value) in seen:
-        return
-    seen.add(id(value))
-    parts: list[Any] = []
-    if isinstance(value, CodeType):
-        instructions = dis.get_instructions(value)
-        names = [it.argval for it in instructions if it.opname == "LOAD_GLOBAL"]
-        yield from names
-        parts = [it for it in value.co_consts if isinstance(it, CodeType)]
-        parts += [namespace[name] for name in names if name in namespace]
-    elif isinstance(value, type):
-        if value.__module__ == "__main__":
-            parts = [*vars(value).values(), *value.__bases__]
-    elif isinstance(value, (staticmethod, classmethod)) or inspect.ismethod(value):
-        parts = [value.__func__]
-    elif isinstance(value, property):
-        parts = [value.fget]
-    elif callable(value):
-        parts = [inspect.getattr_static(value, "__wrapped__", None)]
-        if isinstance(value, FunctionType) and value.__globals__ is namespace:
-            parts.append(value.__code__)
-    for part in parts:
-        yield from _globals_read(part, namespace, seen)

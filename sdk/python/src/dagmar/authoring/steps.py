@@ -78,12 +78,19 @@ def _command(builder: Builder, task: TaskFunction[..., Any]) -> str | None:
             if root and root not in builder.search_path:
                 builder.search_path = [root, *builder.search_path]
             if builder.functions is None:
-                settings.check(task.name, task.function, builder.checked_modules)
+                _check_settings(builder, task)
             return command
     # Only a pickle can replace the references in a closure with their values.
     if builder.functions is None or _captures_references(task.function):
         return None
     return f"{_INLINE_MODULE}:function_{id(task.function)}"
+
+
+def _check_settings(builder: Builder, task: TaskFunction[..., Any]) -> None:
+    if builder.settings is None:
+        # A dynamic function checks its own changes, in `check_imported_task`.
+        builder.settings = settings.SettingsCheck(None if builder.is_dynamic else builder.body)
+    builder.settings.check(task)
 
 
 def _captures_references(function: Any) -> bool:

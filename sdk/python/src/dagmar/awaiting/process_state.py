@@ -14,8 +14,8 @@ from functools import cached_property
 from itertools import islice
 from typing import Any, NamedTuple
 
+from dagmar.authoring.changed_globals import Global, GlobalUses, Place, is_data, named_globals
 from dagmar.authoring.tasks import TaskFunction
-from dagmar.awaiting.changed_globals import Global, GlobalUses, Place, is_data, named_globals
 from dagmar.runtime import parameters, results
 
 #: Every call compares this many parts of a global at most, because it may be a large table.

@@ -1,8 +1,8 @@
-"""Refuses a task that reads a global which its dynamic function changes.
+"""Refuses a task that reads a global which its script, pipeline or dynamic function changes.
 
 The task imports its module in another process, so it would silently compute with the old value.
-This reads the source, which shows who makes a change. `process_state` warns about the changes that
-the source does not show, such as those through an alias.
+This reads the source, which shows who makes a change. In a dynamic function, `process_state` also
+warns about the changes that the source does not show, such as those through an alias.
 """
 
 from __future__ import annotations
@@ -11,13 +11,14 @@ import ast
 import inspect
 import sys
 from collections.abc import Iterator
-from types import CodeType, FunctionType, ModuleType
+from types import CodeType, FunctionType, MethodType, ModuleType
 from typing import Any, NamedTuple
 
 from dagmar.authoring import locations, syntax
 from dagmar.authoring.tasks import TaskFunction, class_of_task
 from dagmar.errors import PipelineError
 
+_SCOPES = (*syntax.FUNCTIONS, ast.ClassDef)
 _CONTAINERS = (dict, list, set)
 _CHANGING_METHODS = (
     *("add", "append", "clear", "discard", "extend", "insert", "pop", "popitem", "remove"),
@@ -40,6 +41,8 @@ class Place(NamedTuple):
 class _Change(NamedTuple):
     name: str
     line: str
+    #: A task can make a change in a function itself, but not one in the main block of a script.
+    is_in_function: bool
 
 
 class Global(NamedTuple):
@@ -72,13 +75,25 @@ class GlobalUses:
         self._reads: set[Place] = set()
         self._changes: dict[Place, _Change] = {}
         self._pending = [definition]
-        for function in _project_functions(self._pending, follows_tasks=follows_tasks):
-            self._add_function(function)
+        self._add_pending(follows_tasks=follows_tasks)
+
+    def add_block(self, statements: list[ast.stmt], namespace: dict[str, Any]) -> None:
+        """Adds code at the top level of a module."""
+        nodes = list(syntax.walk(statements, skip=_SCOPES))
+        loops = [node.target for node in nodes if isinstance(node, ast.comprehension)]
+        loop_variables = set(syntax.walk(loops))
+        nodes = [node for node in nodes if node not in loop_variables]
+        for access in _accesses(nodes):
+            self._add_use(access, namespace, namespace["__file__"], is_in_function=False)
+        self._add_pending(follows_tasks=False)
 
     def depends_on(self, place: Place) -> bool:
         # A task that sets the value itself, as in a lazy cache, does not depend on its caller.
         is_own = any(map(place.overlaps, self._changes))
-        return not is_own and any(map(place.overlaps, self._reads))
+        return not is_own and self.reads(place)
+
+    def reads(self, place: Place) -> bool:
+        return any(map(place.overlaps, self._reads))
 
     def check_call(self, task: TaskFunction[..., Any]) -> None:
         if not self._changes:
@@ -86,12 +101,17 @@ class GlobalUses:
         # Within an ordinary task, other tasks are plain functions.
         uses = GlobalUses(task.function, follows_tasks=True)
         for place, change in self._changes.items():
-            if uses.depends_on(place):
+            is_missed = uses.depends_on(place) if change.is_in_function else uses.reads(place)
+            if is_missed:
                 raise PipelineError(
                     f"`{task.name}` reads the global `{change.name}`, which {change.line} changes."
                     " A task runs in another process, so it would not see that. Pass the value as"
                     " an argument of the task"
                 )
+
+    def _add_pending(self, *, follows_tasks: bool) -> None:
+        for function in _project_functions(self._pending, follows_tasks=follows_tasks):
+            self._add_function(function)
 
     def _add_function(self, function: FunctionType) -> None:
         code = function.__code__
@@ -99,14 +119,13 @@ class GlobalUses:
         if definition is None:
             return
         local_names = set(_local_names(code))
-        nodes = list(ast.walk(definition))
-        parents = {child: node for node in nodes for child in ast.iter_child_nodes(node)}
-        for node in nodes:
-            if isinstance(node, ast.Name) and node.id not in local_names:
-                self._add_use(function, _access_from(node, parents))
+        for access in _accesses(list(ast.walk(definition))):
+            if access.path[0] not in local_names:
+                self._add_use(access, function.__globals__, code.co_filename, is_in_function=True)
 
-    def _add_use(self, function: FunctionType, access: _Access) -> None:
-        namespace = function.__globals__
+    def _add_use(
+        self, access: _Access, namespace: dict[str, Any], file: str, *, is_in_function: bool
+    ) -> None:
         path = access.path
         while len(path) > 1 and _is_project_module(namespace.get(path[0])):
             namespace = vars(namespace[path[0]])
@@ -116,6 +135,8 @@ class GlobalUses:
         self._pending.append(value)
 
         variable = Place(id(namespace), (name,))
+        # Even a change may start from the old value, as in `COUNT += 1`.
+        self._reads.add(variable)
         # A method can use all of its object.
         part = Place(id(value), path[1:-1] if access.is_called else path[1:])
         is_changing_call = (
@@ -124,10 +145,10 @@ class GlobalUses:
             and path[-1] in _CHANGING_METHODS
         )
         if not access.is_assigned and not is_changing_call:
-            self._reads.update([variable, part])
+            self._reads.add(part)
             return
 
-        change = _Change(name, locations.line(function.__code__.co_filename, access.line))
+        change = _Change(name, locations.line(file, access.line), is_in_function)
         if len(path) == 1 and not access.has_computed_key:
             self._changes.setdefault(variable, change)
         elif is_data(value):
@@ -148,8 +169,10 @@ def _project_functions(pending: list[Any], *, follows_tasks: bool) -> Iterator[F
         if issubclass(kind, type):
             if _is_in_project(value) and (follows_tasks or not class_of_task(value)):
                 pending += [*vars(value).values(), *value.__bases__]
-        elif kind in (staticmethod, classmethod):
+        elif kind in (staticmethod, classmethod, MethodType):
             pending.append(value.__func__)
+        elif kind is property:
+            pending.append(value.fget)
         elif follows_tasks or not issubclass(kind, TaskFunction):
             pending.append(inspect.getattr_static(value, "__wrapped__", None))
             if kind is FunctionType and locations.is_user_code(value.__code__.co_filename):
@@ -165,6 +188,13 @@ class _Access(NamedTuple):
     is_assigned: bool
     is_called: bool
     line: int
+
+
+def _accesses(nodes: list[ast.AST]) -> Iterator[_Access]:
+    parents = {child: node for node in nodes for child in ast.iter_child_nodes(node)}
+    for node in nodes:
+        if isinstance(node, ast.Name):
+            yield _access_from(node, parents)
 
 
 def _access_from(name: ast.Name, parents: dict[ast.AST, ast.AST]) -> _Access:
