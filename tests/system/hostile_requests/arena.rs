@@ -29,12 +29,14 @@ use crate::out_of_memory::{MemoryCgroup, oom_killer};
 use crate::support::assertions::assert_success;
 use crate::support::cluster::Cluster;
 use crate::support::isolation::cluster;
-use crate::support::project::{CommandOutput, wait_until};
+use crate::support::project::{CommandOutput, RunningCommand, wait_until};
 use crate::tools::require_root;
 
 const MEMORY_BYTES: u64 = 1_000_000_000;
 /// Longer than a request waits for memory.
 const CALL_TIMEOUT: Duration = Duration::from_secs(120);
+/// An unoptimised daemon can compute for a minute before an attack has used up a budget.
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(300);
 
 pub struct Arena {
     runtime: Runtime,
@@ -111,8 +113,9 @@ impl Arena {
 
     /// Runs a command in `red`.
     pub fn dagmar(&self, arguments: &[&str]) -> CommandOutput {
-        self.cluster
-            .dagmar(&[arguments, &["--namespace", "red"]].concat())
+        let mut command = self.cluster.project.command(arguments);
+        command.args(["--namespace", "red", "--on", &self.cluster.address]);
+        RunningCommand::start(command).wait_with_timeout(COMMAND_TIMEOUT)
     }
 
     /// The least trusted caller that a method admits. None is anonymous.
