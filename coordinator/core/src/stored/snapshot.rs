@@ -128,14 +128,34 @@ impl State {
         let mut reader = Reader::new(&mut next);
         let mut state = State::unpack(&mut reader)?;
         reader.finish()?;
-        // Rebuilding the indexes looks classes up by number, and would panic on a bad one.
-        if !state.has_valid_classes() {
-            return Err(RestoreError::Malformed(
-                "a reference to an undefined scheduling class",
-            ));
-        }
+        state.check_rows().map_err(RestoreError::Malformed)?;
         state.rebuild_indexes();
         Ok(state)
+    }
+
+    /// Checks what rebuilding the indexes relies on. It would panic otherwise.
+    fn check_rows(&self) -> Result<(), &'static str> {
+        if !self.has_valid_classes() {
+            return Err("a reference to an undefined scheduling class");
+        }
+        for run in self.runs.slots.iter().flatten() {
+            let mut heads = run.queues.iter().filter_map(|queue| queue.first_row());
+            if heads.any(|row| row as usize >= run.nodes.len()) {
+                return Err("a queue whose first node is missing");
+            }
+        }
+        for (_, lease) in self.leases.iter() {
+            let is_in_process = lease.is_live && lease.process.is_some();
+            if is_in_process && self.workers.find(lease.worker).is_none() {
+                return Err("a process whose worker is missing");
+            }
+        }
+        for worker in self.workers.values() {
+            if worker.charged > worker.leases {
+                return Err("a worker that is charged for more leases than it has");
+            }
+        }
+        Ok(())
     }
 
     fn has_valid_classes(&self) -> bool {
