@@ -9,11 +9,19 @@ use dagmar_coordinator_core::stored::{
     decode_batch, decode_parameters, encode_batch, encode_parameters,
 };
 
-const GOLDEN_BATCH: &[u8] = include_bytes!("../../golden/files/batch-v1.bin");
+use super::snapshot::{GOLDEN_SNAPSHOT, LEVEL};
+
+const GOLDEN_BATCH: &[u8] = include_bytes!("../../golden/files/batch-v2.bin");
 
 /// Encoded batches without their envelope.
 pub fn seeds() -> Vec<Vec<u8>> {
-    vec![GOLDEN_BATCH[HEADER_BYTES..].to_vec()]
+    let body = &GOLDEN_BATCH[HEADER_BYTES..];
+    decode_batch(&sealed(body)).expect("the seed reaches the state machine");
+    vec![body.to_vec()]
+}
+
+fn sealed(body: &[u8]) -> Vec<u8> {
+    seal(EnvelopeKind::Batch, LEVEL, body)
 }
 
 pub fn check(bytes: &[u8]) {
@@ -21,7 +29,7 @@ pub fn check(bytes: &[u8]) {
         let decoded = decode_parameters(&encode_parameters(&parameters));
         assert_eq!(decoded, Ok(parameters));
     }
-    let Ok(batch) = decode_batch(&seal(EnvelopeKind::Batch, 1, bytes)) else {
+    let Ok(batch) = decode_batch(&sealed(bytes)) else {
         return;
     };
 
@@ -29,7 +37,7 @@ pub fn check(bytes: &[u8]) {
     encode_batch(&batch, &mut encoded);
     assert_eq!(decode_batch(&encoded).as_ref(), Ok(&batch));
 
-    let mut state = State::restore([super::snapshot::GOLDEN_SNAPSHOT]).expect("it is valid");
+    let mut state = State::restore([GOLDEN_SNAPSHOT]).expect("it is valid");
     let index = LogIndex(state.last_applied().0 + 1);
     let mut applied = ApplyOutput::default();
     let commands = batch.commands.len();
