@@ -11,6 +11,7 @@ use dagmar_common::record::RunStatus;
 
 use super::{Cluster, daily, day};
 use crate::command::{Command, RetryStep};
+use crate::deployment::BackfillRequest;
 use crate::effect::Reply;
 use crate::query::{ChildRequest, DecisionKind};
 use crate::status::{PartitionState, Reconciler};
@@ -270,4 +271,27 @@ fn an_input_that_has_caught_up_with_its_child_is_new_data() {
         cluster.succeed_with_children(&run);
     }
     assert_stale(&cluster, "top");
+}
+
+#[test]
+fn the_repetition_of_a_child_does_not_replace_a_forced_backfill() {
+    let mut cluster =
+        Cluster::with_family(&[LEAF, parent("one", &["leaf"]), parent("other", &["leaf"])]);
+    let one = cluster.start("one", Some(day(1)));
+    cluster.succeed_with_children(&one);
+    cluster.create_backfill(BackfillRequest {
+        pipeline: Some("leaf".to_owned()),
+        periods: Some("2024-01-01".to_owned()),
+        max_runs: 1,
+        ..BackfillRequest::default()
+    });
+
+    let other = cluster.start("other", Some(day(1)));
+    cluster.succeed_with_children(&other);
+    assert_done(&cluster, "one");
+
+    let repairs = cluster.launch();
+    assert_eq!(repairs.len(), 1);
+    cluster.succeed(&repairs[0]);
+    assert_stale(&cluster, "one");
 }
