@@ -128,6 +128,7 @@ class Nomad(Daemon):
     def wait_until_healthy(self, job: str) -> None:
         def is_healthy() -> bool:
             for allocation in json.loads(self.call("job", "allocs", "-json", job)):
+                assert allocation["ClientStatus"] != "failed", allocation["TaskStates"]
                 if (allocation.get("DeploymentStatus") or {}).get("Healthy"):
                     return True
             return False
