@@ -1,5 +1,8 @@
 """Cached runs print and leave the same as runs by hand (guarantee C23), and are hits when due."""
 
+import resource
+import socket
+from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
@@ -152,6 +155,30 @@ def test_shared_side_files(user, program, record_property):
         edit.apply(checkout.root)
         edit.apply(oracle.root)
         assert checkout.run_cached().printed == 2 * oracle.by_hand()
+
+
+@pytest.fixture
+def many_connections():
+    """Fills the kernel's table of sockets, as other programs do on a busy host."""
+    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
+    with ExitStack() as cleanup:
+        cleanup.callback(resource.setrlimit, resource.RLIMIT_NOFILE, (soft, hard))
+        server = cleanup.enter_context(socket.create_server(("127.0.0.1", 0)))
+        for _ in range(5_000):
+            cleanup.enter_context(socket.create_connection(server.getsockname()))
+            cleanup.enter_context(server.accept()[0])
+        yield
+
+
+@pytest.mark.parametrize(
+    "program", [program for program in PROGRAMS if program.id == "jupyter_kernel"]
+)
+def test_a_client_that_retries_does_not_starve_its_server(user, program, many_connections):
+    comparison = Comparison(user, program, PLAIN_COMMAND)
+    comparison.run()
+    unchanged = comparison.run_unchanged()
+    assert unchanged.is_hit, str(unchanged)
 
 
 def test_nine_in_ten_programs_must_hit():

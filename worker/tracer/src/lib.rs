@@ -48,6 +48,7 @@ pub mod report;
 mod runtime_files;
 mod seccomp_filter;
 mod side_files;
+mod socket_diagnostics;
 mod sockets;
 mod startup_files;
 mod tracee;

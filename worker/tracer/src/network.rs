@@ -14,7 +14,8 @@ use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
-use crate::sockets::{self, Protocol, Socket, TableEntry};
+use crate::socket_diagnostics::Protocol;
+use crate::sockets::Socket;
 use crate::tracee::Tracee;
 
 /// Sockets of the C library: caches of users and hosts, and the system log.
@@ -87,7 +88,7 @@ enum PendingCall {
 enum Owner {
     Nobody,
     Step,
-    /// At least one of the sockets there is not the step's.
+    /// At least one of the sockets there is not the step's, or the kernel does not tell.
     Outsider,
 }
 
@@ -168,7 +169,7 @@ impl Network {
 
     fn connect_to_ip(&mut self, socket: Socket, address: SocketAddr) {
         let name = address.to_string();
-        // Reading the kernel's tables takes milliseconds, and could not take this address back.
+        // No answer of the kernel could take this address back.
         if self.connections.contains(&name) {
             return;
         }
@@ -183,9 +184,7 @@ impl Network {
             return self.add(name);
         }
 
-        let table = sockets::table(socket.thread, protocol);
-        let owner = table.map_or(Owner::Outsider, |table| self.owner(&table, address));
-        match (owner, protocol) {
+        match (self.owner(socket, protocol, address), protocol) {
             (Owner::Step, Protocol::Tcp) => {
                 self.add_own_client(Server::TcpPort(address.port()), socket)
             }
@@ -216,7 +215,9 @@ impl Network {
                 self.bound_abstract.insert(name);
             }
             PendingCall::Listen(socket) => {
-                let server = tcp_port(socket).map_or(Server::Other, Server::TcpPort);
+                let server = socket
+                    .listening_port()
+                    .map_or(Server::Other, Server::TcpPort);
                 self.listeners.insert(socket.inode, server);
                 self.clients.entry(server).or_default();
             }
@@ -240,15 +241,14 @@ impl Network {
         if [libc::ECONNREFUSED, libc::EADDRNOTAVAIL, libc::ENETUNREACH].contains(&error) {
             return self.add_refused(address);
         }
-        let Ok(table) = sockets::table(socket.thread, Protocol::Tcp) else {
+        let Ok(is_client) = socket.is_client_of(address.port()) else {
             return self.add(address.to_string());
         };
 
         // A call that does not block reports no refusal. Within one host the refusal has arrived by
-        // now, and has taken the socket out of the table.
-        let is_listed = table.iter().any(|entry| entry.inode == socket.inode);
-        let is_refused = error == libc::EINPROGRESS && !is_listed;
-        match self.owner(&table, address) {
+        // now, and has closed the socket.
+        let is_refused = error == libc::EINPROGRESS && !is_client;
+        match self.owner(socket, Protocol::Tcp, address) {
             // The step's server has started during the call.
             Owner::Step => self.add_own_client(Server::TcpPort(address.port()), socket),
             Owner::Nobody if is_refused => self.add_refused(address),
@@ -256,10 +256,13 @@ impl Network {
         }
     }
 
-    fn owner(&self, table: &[TableEntry], address: SocketAddr) -> Owner {
+    fn owner(&self, client: Socket, protocol: Protocol, address: SocketAddr) -> Owner {
+        let Ok(servers) = client.servers_at(protocol, address) else {
+            return Owner::Outsider;
+        };
         let mut owner = Owner::Nobody;
-        for entry in table.iter().filter(|entry| entry.serves(address)) {
-            if !self.bound.contains(&entry.inode) {
+        for server in servers {
+            if !self.bound.contains(&server.inode) {
                 return Owner::Outsider;
             }
             owner = Owner::Step;
@@ -318,13 +321,6 @@ fn is_this_host(address: SocketAddr) -> bool {
     let ip = address.ip();
     // Binding succeeds for the addresses of this host's interfaces, but also for multicast groups.
     ip.is_loopback() || (!ip.is_multicast() && UdpSocket::bind((ip, 0)).is_ok())
-}
-
-/// The port on which a socket listens, which the kernel may have chosen.
-fn tcp_port(socket: Socket) -> Option<u16> {
-    let table = sockets::table(socket.thread, socket.protocol()?).ok()?;
-    let entry = table.iter().find(|entry| entry.inode == socket.inode)?;
-    Some(entry.local.port())
 }
 
 #[cfg(test)]

@@ -1,17 +1,15 @@
-//! What /proc tells about the sockets of a traced thread, and about the others on its host.
+//! What the kernel tells about the sockets of a traced thread, and about the others on its host.
 //!
 //! `network` uses this to find out whose server is behind an address.
 
 use std::fs;
 use std::io::{self, ErrorKind};
-use std::net::{IpAddr, Ipv6Addr, SocketAddr};
+use std::net::SocketAddr;
 
 use libc::c_int;
 
+use crate::socket_diagnostics::{ANY_PORT, FoundSocket, Protocol, Query};
 use crate::tracee::Tracee;
-
-/// `TCP_LISTEN`, as the kernel's tables show it.
-const LISTENING: &str = "0A";
 
 /// A socket on which a thread is making a call.
 #[derive(Clone, Copy)]
@@ -20,20 +18,6 @@ pub struct Socket {
     descriptor: c_int,
     /// Identifies the socket in all processes.
     pub inode: u64,
-}
-
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub enum Protocol {
-    Tcp,
-    Udp,
-}
-
-/// A line of a table such as /proc/net/tcp.
-pub struct TableEntry {
-    pub local: SocketAddr,
-    pub inode: u64,
-    /// Whether the socket takes new connections, or datagrams.
-    is_server: bool,
 }
 
 impl Socket {
@@ -66,62 +50,47 @@ impl Socket {
             _ => None,
         }
     }
-}
 
-/// All sockets of a protocol in the thread's network namespace. A TCP socket is listed only while
-/// it is listening, connecting or connected.
-pub fn table(thread: Tracee, protocol: Protocol) -> io::Result<Vec<TableEntry>> {
-    let name = match protocol {
-        Protocol::Tcp => "net/tcp",
-        Protocol::Udp => "net/udp",
-    };
-    let ipv4 = fs::read_to_string(thread.proc_path(name))?;
-    let ipv6 = match fs::read_to_string(thread.proc_path(&format!("{name}6"))) {
-        // The kernel has no IPv6.
-        Err(error) if error.kind() == ErrorKind::NotFound => String::new(),
-        text => text?,
-    };
-
-    // The first line of each table has the names of the columns.
-    let lines = ipv4.lines().skip(1).chain(ipv6.lines().skip(1));
-    lines
-        .map(|line| TableEntry::parse(line, protocol).ok_or_else(|| ErrorKind::InvalidData.into()))
-        .collect()
-}
-
-impl TableEntry {
-    fn parse(line: &str, protocol: Protocol) -> Option<TableEntry> {
-        let fields: Vec<&str> = line.split_whitespace().collect();
-        let (ip, port) = fields.get(1)?.split_once(':')?;
-        Some(TableEntry {
-            local: SocketAddr::new(parse_ip(ip)?, u16::from_str_radix(port, 16).ok()?),
-            inode: fields.get(9)?.parse().ok()?,
-            is_server: protocol == Protocol::Udp || *fields.get(3)? == LISTENING,
-        })
+    /// The port on which it listens, which the kernel may have chosen.
+    pub fn listening_port(self) -> Option<u16> {
+        let servers = self.find(Query::servers(self.protocol()?, ANY_PORT)).ok()?;
+        let server = servers.iter().find(|server| server.inode == self.inode)?;
+        Some(server.local.port())
     }
 
-    /// Whether this socket may receive what is sent to an address of this host.
-    pub fn serves(&self, address: SocketAddr) -> bool {
-        let ip = self.local.ip();
-        // A server on `::` can take IPv4 too, but one on `0.0.0.0` takes no IPv6.
-        let is_wildcard = ip.is_unspecified() && (ip.is_ipv6() || address.is_ipv4());
-        // As a destination, the unspecified address stands for this host.
-        let has_ip = is_wildcard || ip == address.ip() || address.ip().is_unspecified();
-        self.is_server && self.local.port() == address.port() && has_ip
+    /// Whether it is connecting or connected to a TCP port.
+    pub fn is_client_of(self, port: u16) -> io::Result<bool> {
+        let clients = self.find(Query::clients(port))?;
+        Ok(clients.iter().any(|client| client.inode == self.inode))
+    }
+
+    /// The sockets that may receive what this one sends to an address of this host.
+    pub fn servers_at(
+        self,
+        protocol: Protocol,
+        address: SocketAddr,
+    ) -> io::Result<Vec<FoundSocket>> {
+        let mut servers = self.find(Query::servers(protocol, address.port()))?;
+        servers.retain(|server| serves(server.local, address));
+        Ok(servers)
+    }
+
+    /// Fails if the thread is in another network namespace, which a query cannot see.
+    fn find(self, query: Query) -> io::Result<Vec<FoundSocket>> {
+        if fs::read_link(self.thread.proc_path("ns/net"))? != fs::read_link("/proc/self/ns/net")? {
+            return Err(ErrorKind::Unsupported.into());
+        }
+        query.run()
     }
 }
 
-/// The tables show an address as words of 32 bits, in the byte order of the machine.
-fn parse_ip(hex: &str) -> Option<IpAddr> {
-    let mut bytes = Vec::new();
-    for start in (0..hex.len()).step_by(8) {
-        let word = u32::from_str_radix(hex.get(start..start + 8)?, 16).ok()?;
-        bytes.extend(word.to_ne_bytes());
-    }
-    match bytes.first_chunk::<16>() {
-        Some(ipv6) => Some(Ipv6Addr::from(*ipv6).to_canonical()),
-        None => Some(IpAddr::from(*bytes.first_chunk::<4>()?)),
-    }
+fn serves(server: SocketAddr, destination: SocketAddr) -> bool {
+    let ip = server.ip();
+    // A server on `::` can take IPv4 too, but one on `0.0.0.0` takes no IPv6.
+    let is_wildcard = ip.is_unspecified() && (ip.is_ipv6() || destination.is_ipv4());
+    // As a destination, the unspecified address stands for this host.
+    let has_ip = is_wildcard || ip == destination.ip() || destination.ip().is_unspecified();
+    server.port() == destination.port() && has_ip
 }
 
 #[cfg(test)]
@@ -130,28 +99,20 @@ mod tests {
 
     #[test]
     fn a_server_takes_its_port_on_the_addresses_that_it_covers() {
-        let any_ipv6 = "00000000000000000000000000000000";
-        let mapped = "0000000000000000FFFF00000100007F";
-        let established = "01";
-        for (ip, state, destination, expected) in [
-            ("0100007F", LISTENING, "127.0.0.1:80", true),
-            ("0100007F", established, "127.0.0.1:80", false),
-            ("0100007F", LISTENING, "127.0.0.1:81", false),
-            ("0100007F", LISTENING, "127.0.0.2:80", false),
-            ("0100007F", LISTENING, "0.0.0.0:80", true),
-            ("00000000", LISTENING, "127.0.0.2:80", true),
-            ("00000000", LISTENING, "[::1]:80", false),
-            (any_ipv6, LISTENING, "[::1]:80", true),
-            (any_ipv6, LISTENING, "127.0.0.1:80", true),
-            (mapped, LISTENING, "127.0.0.1:80", true),
+        for (server, destination, expected) in [
+            ("127.0.0.1:80", "127.0.0.1:80", true),
+            ("127.0.0.1:80", "127.0.0.1:81", false),
+            ("127.0.0.1:80", "127.0.0.2:80", false),
+            ("127.0.0.1:80", "0.0.0.0:80", true),
+            ("0.0.0.0:80", "127.0.0.2:80", true),
+            ("0.0.0.0:80", "[::1]:80", false),
+            ("[::]:80", "[::1]:80", true),
+            ("[::]:80", "127.0.0.1:80", true),
         ] {
-            let line = format!("0: {ip}:0050 00000000:0000 {state} 0:0 0:0 0 1000 0 77 1");
-            let entry = TableEntry::parse(&line, Protocol::Tcp).unwrap();
-            assert_eq!(entry.inode, 77);
             assert_eq!(
-                entry.serves(destination.parse().unwrap()),
+                serves(server.parse().unwrap(), destination.parse().unwrap()),
                 expected,
-                "{line} for {destination}"
+                "{server} for {destination}"
             );
         }
     }
