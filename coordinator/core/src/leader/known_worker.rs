@@ -21,6 +21,8 @@ pub(crate) struct KnownWorker {
     pub proposed_bytes: usize,
     /// Those among them that may end its readiness.
     pub ending_readiness: u32,
+    /// Those among them that its running steps have sent.
+    pub from_steps: u32,
     /// Streams with a hello, answered or not; the newest last.
     pub streams: Vec<StreamNo>,
     /// The session whose stream broke last, and when.
@@ -47,6 +49,7 @@ impl KnownWorker {
         self.proposed += 1;
         self.proposed_bytes += command.estimated_size();
         self.ending_readiness += u32::from(may_end_readiness(command));
+        self.from_steps += u32::from(is_from_step(command));
     }
 
     pub fn remove_proposal(&mut self, command: &Command) {
@@ -55,12 +58,28 @@ impl KnownWorker {
         if may_end_readiness(command) {
             self.ending_readiness = self.ending_readiness.saturating_sub(1);
         }
+        if is_from_step(command) {
+            self.from_steps = self.from_steps.saturating_sub(1);
+        }
     }
 
     /// Whether a command about this worker is proposed, or will be at the end of this turn.
     pub fn has_pending_commands(&self) -> bool {
-        self.proposed > 0 || !self.outcomes.is_empty() || !self.returned.is_empty()
+        self.from_steps > 0 || self.may_change_readiness()
     }
+
+    /// Whether its readiness may depend on a pending command. It never depends on those of running
+    /// steps, of which a stream can send any number.
+    pub fn may_change_readiness(&self) -> bool {
+        self.proposed > self.from_steps || !self.outcomes.is_empty() || !self.returned.is_empty()
+    }
+}
+
+fn is_from_step(command: &Command) -> bool {
+    matches!(
+        command,
+        Command::AtBarrier { .. } | Command::StepRequests { .. }
+    )
 }
 
 /// The worker that a command is about.

@@ -515,7 +515,7 @@ impl Leader {
             .worker(established.worker)
             .is_some_and(|worker| worker.ready_session == Some(established.number));
         let known_worker = self.workers.entry(established.worker).or_default();
-        if is_ready || known_worker.has_pending_commands() || !self.is_up {
+        if is_ready || known_worker.may_change_readiness() || !self.is_up {
             let round = self.rounds.request(Urgency::Soon);
             self.pending_heartbeats.push_back(PendingHeartbeat {
                 stream,

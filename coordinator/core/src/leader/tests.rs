@@ -5,7 +5,9 @@ mod resident_release;
 
 use dagmar_common::graph::{self, Function, Graph, NodeKind, Resources, SectionBuilder, Task};
 use dagmar_common::ids::{Fence, Incarnation, RequestId, RunId, TaskNo};
-use dagmar_common::lease::{HeldFence, Hello, LeaseState, Outcome, StartedTrial, TrialStatus};
+use dagmar_common::lease::{
+    HeldFence, Hello, LeaseState, Outcome, StartedTrial, StepRequest, StepRequests, TrialStatus,
+};
 use dagmar_common::limits::WORKER_HEARTBEAT_INTERVAL;
 use dagmar_common::namespace::Namespace;
 use dagmar_common::time::WallTime;
@@ -465,6 +467,27 @@ fn heartbeats_are_not_acknowledged_while_a_suspension_is_pending() {
     harness.confirm();
     harness.assert_actions("");
     harness.apply();
+    harness.send_heartbeat(1, &[]);
+    harness.assert_actions("closes 1 NotReady");
+}
+
+#[test]
+fn requests_of_steps_do_not_keep_a_suspended_worker_from_reconnecting() {
+    let mut harness = Harness::ready();
+    harness.advance(10);
+    harness.send_heartbeat(1, &[]);
+    harness.apply();
+    harness.assert_actions("proposes Suspended");
+
+    let requests = StepRequests {
+        fence: Fence(1),
+        first: 0,
+        requests: vec![StepRequest::Wait],
+    };
+    harness.send_message(1, FromWorker::Requests(requests));
+    assert_eq!(harness.proposed.len(), 1);
+    harness.actions.clear();
+
     harness.send_heartbeat(1, &[]);
     harness.assert_actions("closes 1 NotReady");
 }
