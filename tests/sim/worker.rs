@@ -40,8 +40,8 @@ pub struct Worker {
     /// Identifies the current series of incarnations whose records are complete.
     epoch: u64,
     inputs: Vec<AgentInput>,
-    /// The disk is full until this time.
-    full_until: Option<BootTime>,
+    /// The disk is full until this time. A reboot resets the clock, and thus prolongs that.
+    pub full_until: Option<BootTime>,
     /// The functions that this daemon has resident processes for, each with the trials it was given.
     residents: BTreeMap<ResidentFunction, BTreeSet<Fence>>,
 }

@@ -223,7 +223,7 @@ impl Simulation {
         let busy: Vec<_> = self
             .workers
             .iter()
-            .map(|machine| !machine.is_quiescent())
+            .map(|machine| !machine.is_quiescent(self.env.now))
             .collect();
         let applied = |node: &Node| {
             node.process
@@ -503,7 +503,10 @@ impl Simulation {
                 .partitioned
                 .as_ref()
                 .is_none_or(|partitioned| partitioned.is_idle(self.env.now))
-            && self.workers.iter().all(WorkerMachine::is_quiescent)
+            && self
+                .workers
+                .iter()
+                .all(|machine| machine.is_quiescent(self.env.now))
             && self
                 .nodes
                 .iter()

@@ -51,8 +51,11 @@ impl WorkerMachine {
         }
     }
 
-    pub fn is_quiescent(&self) -> bool {
-        self.worker.is_gone || self.worker.is_quiescent()
+    pub fn is_quiescent(&self, now: BootTime) -> bool {
+        // A full disk can outlast the other faults, and its end makes the worker reconnect.
+        let local_time = self.clock.to_local(now);
+        let has_room = self.worker.full_until.is_none_or(|end| end <= local_time);
+        self.worker.is_gone || (has_room && self.worker.is_quiescent())
     }
 
     pub fn step(&mut self, nodes: &mut [Node], env: &mut SimEnvironment) {
