@@ -174,35 +174,44 @@ fn stateful_steps(skipped: &[&str]) -> String {
 /// The mode and content of each path.
 type Files = BTreeMap<String, String>;
 
-/// For each stateful step, its input and its files after each time that it really ran.
+/// For each stateful step, its input and its files as its results have left them.
 #[derive(Default)]
-struct Executions(BTreeMap<&'static str, Vec<Files>>);
+struct Executions {
+    real: BTreeMap<&'static str, Vec<Files>>,
+    /// After hits that changed files. These are compared with a fresh run without any exception.
+    restored: BTreeMap<&'static str, Vec<Files>>,
+}
 
 impl Executions {
     /// Records a run. Returns the cached steps that were entitled to leave their files alone.
     fn add(&mut self, run: &CachedRun, before: &Files, after: &Files) -> Vec<&'static str> {
         let mut skipped = Vec::new();
         for (name, _) in STATEFUL_STEPS {
-            let executions = self.0.entry(name).or_default();
+            let executions = self.real.entry(name).or_default();
+            let restored = self.restored.entry(name).or_default();
             let found = files_of_step(name, before);
             let left = files_of_step(name, after);
             if run.executed().contains(&name) {
                 executions.push(left);
                 continue;
             }
+            if found != left {
+                restored.push(left);
+                continue;
+            }
 
             let is_up_to_date = run.log["steps"][name]["cache"]["up_to_date"].is_array();
             let candidates = if is_up_to_date {
-                &executions[executions.len() - 1..]
+                Vec::from_iter(executions.last())
             } else {
-                &executions[..]
+                executions.iter().chain(restored.iter()).collect()
             };
             // A step may never look at some of the files in its directory.
             let is_in_place = |earlier: &Files| {
                 let mut used = earlier.iter().filter(|(path, _)| is_used_by(name, path));
                 used.all(|(path, state)| found.get(path) == Some(state))
             };
-            if found == left && candidates.iter().any(is_in_place) {
+            if candidates.into_iter().any(is_in_place) {
                 skipped.push(name);
             }
         }
