@@ -181,8 +181,19 @@ fn steps_do_not_see_the_variables_of_their_worker() {
         variables: vec![("STORE_KEY".to_owned(), KEY.to_owned())],
         ..ClusterSettings::default()
     };
-    let pipeline =
-        "steps: {a: {command: \"tr '\\\\0' '\\\\n' < /proc/$PPID/environ; echo seen\"}}\n";
+    // A privileged step finds the supervisor's environment empty, and others cannot open it.
+    let pipeline = r"
+steps:
+  a:
+    command: |
+      printenv STORE_KEY || true
+      if error=$(LC_ALL=C cp /proc/$PPID/environ copy 2>&1); then
+        tr '\0' '\n' < copy
+      else
+        echo $error | grep -q 'Permission denied'
+      fi
+      echo seen
+";
     let cluster = Cluster::with_settings(TestProject::with(pipeline), settings);
     assert_eq!(cluster.dagmar(&["run", "--run-id", "r"]).code, Some(0));
     assert_eq!(cluster.dagmar(&["logs", "r/a"]).out, "seen\n");

@@ -1,12 +1,14 @@
 //! A temporary project in which the real binary runs, as it would in a user's terminal.
 
 use std::fs;
-use std::io::{Read, Write};
+use std::io::{ErrorKind, Read, Write};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::thread::{JoinHandle, sleep};
 use std::time::{Duration, Instant};
 
+use dagmar_supervisor::procfs;
+use dagmar_tests::project_mark::{PROJECT_PREFIX, ProjectMark};
 use rustix::process::{Pid, Signal};
 use serde_json::Value as Json;
 use tempfile::TempDir;
@@ -26,6 +28,7 @@ steps:
 /// The directory; dropping it removes all files and ends all processes in it.
 pub struct TestProject {
     dir: PathBuf,
+    mark: ProjectMark,
     _temp: TempDir,
 }
 
@@ -47,9 +50,10 @@ pub struct RunningCommand {
 
 impl TestProject {
     pub fn new() -> TestProject {
-        let temp = TempDir::with_prefix("dagmar-it-").expect("a temporary directory");
+        let temp = TempDir::with_prefix(PROJECT_PREFIX).expect("a temporary directory");
         TestProject {
             dir: temp.path().canonicalize().expect("it exists"),
+            mark: ProjectMark::of_directory(temp.path()).expect("it has the prefix"),
             _temp: temp,
         }
     }
@@ -122,7 +126,6 @@ impl TestProject {
         names
     }
 
-    /// The runs that have a live directory.
     /// Whether a file below a directory contains the text.
     pub fn contains(&self, dir: &str, text: &str) -> bool {
         let entries = walkdir::WalkDir::new(self.path(dir))
@@ -139,6 +142,7 @@ impl TestProject {
         })
     }
 
+    /// The runs that have a live directory.
     pub fn live_runs(&self) -> Vec<String> {
         self.list(".dagmar/live")
     }
@@ -184,12 +188,20 @@ impl TestProject {
 
     /// Running processes of this directory, without zombies.
     pub fn processes(&self) -> Vec<u32> {
-        let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
-        let pids = entries.filter_map(|entry| entry.file_name().to_str()?.parse::<u32>().ok());
-        let is_in_project = |pid: &u32| {
-            fs::read_link(format!("/proc/{pid}/cwd")).is_ok_and(|cwd| cwd.starts_with(&self.dir))
-        };
-        pids.filter(is_in_project).collect()
+        procfs::all_pids()
+            .filter(|pid| self.has_process(*pid))
+            .collect()
+    }
+
+    fn has_process(&self, pid: u32) -> bool {
+        match fs::read_link(format!("/proc/{pid}/cwd")) {
+            Ok(cwd) => cwd.starts_with(&self.dir),
+            Err(error) if error.kind() == ErrorKind::PermissionDenied => {
+                ProjectMark::of_process(pid) == Some(self.mark)
+                    && procfs::stat(pid).is_some_and(|process| !process.zombie)
+            }
+            Err(_) => false,
+        }
     }
 
     /// Running processes with this first argument.
@@ -210,7 +222,7 @@ impl TestProject {
 
 impl Drop for TestProject {
     fn drop(&mut self) {
-        // Processes remain only after a failed test. Kill them by id until none is left.
+        // Daemons remain, and anything after a failed test. Kill them by id until none is left.
         let started_at = Instant::now();
         while started_at.elapsed() < TIMEOUT {
             let remaining = self.processes();
