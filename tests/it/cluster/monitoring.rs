@@ -306,6 +306,13 @@ fn the_survivors_name_a_failed_disk_and_a_damaged_log_and_keep_the_pipeline_resu
             third.address, first.address
         ))
     });
+
+    // A leader logs only changes, and the worker may have been disconnected since the transfer.
+    let connected = "dagmar_workers{state=\"connected\"}";
+    wait_until("the worker has found the next leader", || {
+        let count = second.value(connected).or(third.value(connected));
+        (count == Some(1.0)).then_some(())
+    });
     cluster.dev(&["kill", "worker-1"]);
     wait_until("the leader logs the worker", || {
         let is_about_it = |line: &str| line.contains("worker is disconnected");
