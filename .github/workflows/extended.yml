@@ -34,7 +34,7 @@ jobs:
           - {run: mutants, minutes: 120}
           - {run: bench, minutes: 60}
           - {run: python, minutes: 120}
-          - {run: deploy, minutes: 270}
+          - {run: deploy, minutes: 330}
           - {run: aarch64, minutes: 120}
     runs-on: ubuntu-latest
     timeout-minutes: ${{ matrix.minutes }}
