@@ -179,21 +179,25 @@ fn workers(cluster: &Cluster) -> Vec<Json> {
 fn a_worker_is_drained_and_removed() {
     let cluster = Cluster::with("steps:\n  one: {command: 'true'}\n");
     let other = cluster.spawn_worker(&["--data", "o", "--name", "a", "--resource", "licences=3"]);
-    let listed = wait_until("both have joined", || {
-        Some(workers(&cluster)).filter(|all| all.len() == 2)
+    wait_until("both have joined", || {
+        (workers(&cluster).len() == 2).then_some(())
     });
-    assert_eq!(listed[0]["resources"]["licences"], 3, "{listed:?}");
+    let worker_a = || {
+        let mut listed = workers(&cluster).into_iter();
+        listed.find(|worker| worker["name"] == "a").unwrap()
+    };
+    assert_eq!(worker_a()["resources"]["licences"], 3);
 
     let table = cluster.dagmar(&["worker", "ls"]);
     assert!(table.out.contains("licences 0/3"), "{table:?}");
     let drained = cluster.dagmar(&["worker", "drain", "a"]);
     assert_eq!(drained.out, "a is drained\n", "{drained:?}");
-    assert_eq!(workers(&cluster)[0]["drains"], true);
+    assert_eq!(worker_a()["drains"], true);
     assert_eq!(
         cluster.dagmar(&["worker", "drain", "a", "--undo"]).code,
         Some(0)
     );
-    assert_eq!(workers(&cluster)[0]["drains"], false);
+    assert_eq!(worker_a()["drains"], false);
     assert_eq!(cluster.dagmar(&["worker", "remove", "a"]).code, Some(0));
 
     let ended = other.wait();
