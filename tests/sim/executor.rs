@@ -31,6 +31,13 @@ struct Process {
     program: Option<Program>,
 }
 
+impl Process {
+    /// Whether the supervisor has to stop it at the deadline.
+    fn has_deadline(&self) -> bool {
+        self.guarantees.exclusive && self.stopped != Some(StopCause::NotLeased)
+    }
+}
+
 /// The record of one fence on the host's disk.
 #[derive(Clone, Debug)]
 struct Record {
@@ -225,8 +232,8 @@ impl Executor {
             let late = self
                 .processes
                 .values_mut()
-                .filter(|process| process.guarantees.exclusive);
-            for process in late.filter(|process| process.stopped != Some(StopCause::NotLeased)) {
+                .filter(|process| process.has_deadline());
+            for process in late {
                 // The supervisor reports a process that it killed itself, so there is no outcome.
                 process.stopped = Some(StopCause::NotLeased);
                 process.is_overdue = true;
@@ -369,11 +376,7 @@ impl Executor {
     pub fn wakes_at(&self) -> Option<BootTime> {
         let all = self.processes.values().chain(&self.orphans);
         let next_exit = all.map(|process| process.ends_at).min();
-        let mut exclusive = self
-            .processes
-            .values()
-            .filter(|process| process.guarantees.exclusive);
-        let has_deadline = exclusive.any(|process| !process.is_overdue);
+        let has_deadline = self.processes.values().any(Process::has_deadline);
         let deadline = has_deadline.then_some(self.deadline);
         next_exit.into_iter().chain(deadline.flatten()).min()
     }

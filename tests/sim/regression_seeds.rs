@@ -3,7 +3,7 @@
 /// Regression seeds for the cluster simulation, each with the bug that it found. Each bug also has
 /// a small test next to its fix, or an assertion in the simulator, since any change to the
 /// simulator changes a seed's trace.
-pub const CLUSTER: [(u64, &str); 6] = [
+pub const CLUSTER: [(u64, &str); 7] = [
     (
         0,
         "proposals during a failed leadership transfer were lost, so a run was never archived",
@@ -19,6 +19,10 @@ pub const CLUSTER: [(u64, &str); 6] = [
     (
         214,
         "after a crash during a snapshot install, the log rejected all further entries",
+    ),
+    (
+        952,
+        "the simulated supervisor kept waking for the deadline of a process that was stopping",
     ),
     (
         1_096,
