@@ -66,7 +66,7 @@ class Machine:
         assert device.startswith("/dev/loop")
 
         # No process may live to see the disk fail, or it could tell others about that.
-        self._signal_processes(signal.SIGSTOP)
+        self._stop_processes()
         descriptor = os.open(self.path, os.O_RDONLY)
         try:
             fcntl.ioctl(descriptor, _FS_IOC_SHUTDOWN, struct.pack("I", _NOLOGFLUSH))
@@ -82,16 +82,31 @@ class Machine:
         self._boot_id.write_text(f"{uuid.uuid4()}\n")
         self._disk.mount()
 
-    def _kill_processes(self) -> None:
-        wait_until(lambda: self._signal_processes(signal.SIGKILL) == 0, "all processes to exit")
+    def _stop_processes(self) -> None:
+        """Stops all processes, including those that are started in the meantime."""
+        stopped: set[Path] = set()
+        while new := self._signal_processes(signal.SIGSTOP) - stopped:
+            stopped.update(new)
+            # A process finishes its current `fork` before it stops.
+            wait_until(lambda: not any(map(_is_running, stopped)), "all processes to stop")
 
-    def _signal_processes(self, signal_number: int) -> int:
-        """Signals the processes that see this machine's boot ID, and returns their number."""
-        count = 0
+    def _kill_processes(self) -> None:
+        wait_until(lambda: not self._signal_processes(signal.SIGKILL), "all processes to exit")
+
+    def _signal_processes(self, signal_number: int) -> set[Path]:
+        """Signals the processes that see this machine's boot ID, and returns their paths."""
+        signalled = set()
         for process in Path("/proc").glob("[0-9]*"):
             # A process may exit at any time during this search.
             with suppress(OSError):
                 if f"{self._root.name}/boot_id " in (process / "mountinfo").read_text():
                     os.kill(int(process.name), signal_number)
-                    count += 1
-        return count
+                    signalled.add(process)
+        return signalled
+
+
+def _is_running(process: Path) -> bool:
+    """Returns whether a thread of the process uses a CPU, or waits for one."""
+    with suppress(OSError):
+        return any("State:\tR" in status.read_text() for status in process.glob("task/*/status"))
+    return False
