@@ -938,6 +938,17 @@ fn a_snapshot_that_lacks_the_class_of_a_lease_is_refused() {
 }
 
 #[test]
+fn a_snapshot_that_lacks_the_worker_of_a_process_is_refused() {
+    let mut state = busy_harness().state;
+    let (fence, _) = state.leases.iter().find(|(_, row)| row.is_live).unwrap();
+    state.leases.get_mut(fence).unwrap().process = Some(fence);
+    state.workers = State::new().workers;
+
+    let refused = RestoreError::Malformed("a process whose worker is missing");
+    assert_eq!(State::restore([snapshot(&mut state)]).err(), Some(refused));
+}
+
+#[test]
 fn the_outcome_of_a_small_trial_is_small() {
     let size = |count: u64| {
         let first = 3_000_000_000;
