@@ -313,10 +313,11 @@ fn the_survivors_name_a_failed_disk_and_a_damaged_log_and_keep_the_pipeline_resu
         let count = second.value(connected).or(third.value(connected));
         (count == Some(1.0)).then_some(())
     });
+    let disconnections = || logs().concat().matches("worker is disconnected").count();
+    let before_kill = disconnections();
     cluster.dev(&["kill", "worker-1"]);
     wait_until("the leader logs the worker", || {
-        let is_about_it = |line: &str| line.contains("worker is disconnected");
-        logs().concat().lines().any(is_about_it).then_some(())
+        (disconnections() > before_kill).then_some(())
     });
 
     // Another cannot open its log, which ends the quorum.
