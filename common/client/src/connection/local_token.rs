@@ -6,15 +6,18 @@
 
 use std::fmt;
 use std::fs::File;
-use std::io::Read;
-use std::net::{SocketAddr, TcpStream};
+use std::io::{self, Read};
+use std::net::{Shutdown, SocketAddr, TcpStream};
 use std::path::{Path, PathBuf};
 
 use aws_lc_rs::hmac;
 use dagmar_common::error::{Code, Error};
 use tonic::codegen::http::HeaderValue;
 
-use super::{Address, TOKEN_FILE_VARIABLE, connect_error, runtime_directory};
+use super::{
+    Address, CONNECT_TIMEOUT, TOKEN_FILE_VARIABLE, connect_error, runtime_directory,
+    unresponsive_error,
+};
 
 /// The size limit of a token file.
 const TEXT_BYTES_MAX: u64 = 64 << 10;
@@ -54,9 +57,12 @@ impl LocalToken {
             return LocalToken::read(&path);
         }
 
-        // If nothing is listening, report that instead of the missing token.
-        TcpStream::connect((&*address.host, address.port))
-            .map_err(|error| connect_error(address, &error))?;
+        // A coordinator writes the file after it has opened its port, and before it serves.
+        wait_until_serving(address)?;
+        if path.exists() {
+            return LocalToken::read(&path);
+        }
+
         Err(Error::new(Code::Forbidden, format!("no token found for {address}"))
             .with_detail("the server was not started by this user, and no token file was specified")
             .with_help(
@@ -100,6 +106,22 @@ impl LocalToken {
         let ours = self.0.as_bytes();
         let differences = ours.iter().zip(theirs).fold(0, |sum, (a, b)| sum | (a ^ b));
         ours.len() == theirs.len() && differences == 0
+    }
+}
+
+/// Waits until a server handles connections. Connecting does not prove that, because the kernel
+/// queues connections for it. So this sends an empty request, and waits for the server to hang up.
+fn wait_until_serving(address: &Address) -> Result<(), Error> {
+    let probe = || {
+        let stream = TcpStream::connect((&*address.host, address.port))?;
+        stream.set_read_timeout(Some(CONNECT_TIMEOUT))?;
+        stream.shutdown(Shutdown::Write)?;
+        stream.take(1).read_to_end(&mut Vec::new())
+    };
+    match probe() {
+        Ok(_) => Ok(()),
+        Err(error) if error.kind() == io::ErrorKind::WouldBlock => Err(unresponsive_error(address)),
+        Err(error) => Err(connect_error(address, &error)),
     }
 }
 
@@ -149,7 +171,53 @@ pub fn token_file(port: u16) -> Result<PathBuf, Error> {
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
+    use std::net::TcpListener;
+
     use super::*;
+
+    /// Looks for the token of a server whose port is open, and which is still starting: it calls
+    /// `start` with the path of its token only when the client has done all that it can.
+    fn discover_during(start: impl FnOnce(&Path) + Send) -> Result<LocalToken, Error> {
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let address = Address::parse(&listener.local_addr().unwrap().to_string()).unwrap();
+        let path = token_file(address.port).unwrap();
+        // A killed coordinator may have left a token for this port.
+        let _ = fs::remove_file(&path);
+
+        let found = std::thread::scope(|scope| {
+            scope.spawn(|| {
+                let (mut client, _) = listener.accept().unwrap();
+                client.read_to_end(&mut Vec::new()).unwrap();
+                start(&path);
+            });
+            LocalToken::discover(&address)
+        });
+        let _ = fs::remove_file(&path);
+        found
+    }
+
+    #[test]
+    fn the_token_of_a_starting_coordinator_is_awaited() {
+        let found = discover_during(|path| fs::write(path, "abc").unwrap());
+        assert!(found.unwrap().matches(b"Bearer abc"));
+    }
+
+    #[test]
+    fn a_server_that_writes_no_token_belongs_to_another_user() {
+        let found = discover_during(|_| {});
+        assert_eq!(found.unwrap_err().code, Code::Forbidden);
+    }
+
+    /// Workers retry after this error, but exit when they are denied access.
+    #[test]
+    fn a_server_that_takes_too_long_to_start_is_unreachable() {
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let address = Address::parse(&listener.local_addr().unwrap().to_string()).unwrap();
+        let error = wait_until_serving(&address).unwrap_err();
+        assert_eq!(error.code, Code::Unreachable);
+        assert!(error.to_string().contains("does not respond"), "{error}");
+    }
 
     #[test]
     fn only_the_same_token_is_accepted() {
