@@ -5,7 +5,7 @@
 //! pids and addresses for the commands that later stop, kill or restart them.
 
 use std::fs::{self, File};
-use std::net::{TcpListener, TcpStream};
+use std::net::TcpListener;
 use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
@@ -15,7 +15,7 @@ use crossbeam_channel::{Receiver, RecvTimeoutError};
 use dagmar_api::{RunAccess as _, RunService as _, new_request_id};
 use dagmar_client::Client;
 use dagmar_client::connection::{
-    AddressList, Credentials, LocalToken, TOKEN_FILE_VARIABLE, TOKEN_VARIABLE,
+    AddressList, Credentials, LocalToken, TOKEN_FILE_VARIABLE, TOKEN_VARIABLE, is_serving,
 };
 use dagmar_common::error::{Code, Error};
 use dagmar_common::graph::{self, Function, Graph, NodeKind, SectionBuilder, Task};
@@ -259,7 +259,7 @@ impl DevCluster {
         Ok(())
     }
 
-    /// Starts a coordinator and waits until it listens. `members` has the comma-separated addresses
+    /// Starts a coordinator and waits until it serves. `members` has the comma-separated addresses
     /// of all coordinators, and is not used if there is only one.
     fn spawn_coordinator(
         &self,
@@ -284,8 +284,7 @@ impl DevCluster {
             arguments.extend(["--members", members, "--store", &store]);
         }
         let mut child = self.spawn(name, &arguments)?;
-        let address =
-            self.wait_until_listening(name, &address_file, &mut child, PROCESS_TIMEOUT)?;
+        let address = self.wait_until_serving(name, &address_file, &mut child, PROCESS_TIMEOUT)?;
         let process = DevProcess {
             name: name.to_owned(),
             pid: child.id(),
@@ -297,8 +296,8 @@ impl DevCluster {
         Ok((process, child))
     }
 
-    /// Returns the address that a new coordinator has written, once it accepts connections there.
-    fn wait_until_listening(
+    /// Returns the address that a new coordinator has written, once it serves there.
+    fn wait_until_serving(
         &self,
         name: &str,
         address_file: &Path,
@@ -309,7 +308,7 @@ impl DevCluster {
         loop {
             let text = fs::read_to_string(address_file).unwrap_or_default();
             let address = text.trim();
-            if !address.is_empty() && TcpStream::connect(address).is_ok() {
+            if !address.is_empty() && is_serving(address) {
                 return Ok(address.to_owned());
             }
 
@@ -723,9 +722,9 @@ mod tests {
         let address_file = cluster.path().join(ADDRESS_FILE);
         let mut child = Command::new("cat").stdin(Stdio::piped()).spawn().unwrap();
 
-        let listening =
-            cluster.wait_until_listening("stuck", &address_file, &mut child, Duration::ZERO);
-        assert_eq!(listening.unwrap_err().code, Code::Unreachable);
+        let serving =
+            cluster.wait_until_serving("stuck", &address_file, &mut child, Duration::ZERO);
+        assert_eq!(serving.unwrap_err().code, Code::Unreachable);
         // `wait` closes the input, so a surviving `cat` would exit with 0.
         assert_eq!(child.wait().unwrap().code(), None);
     }

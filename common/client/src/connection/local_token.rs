@@ -6,18 +6,16 @@
 
 use std::fmt;
 use std::fs::File;
-use std::io::{self, Read};
-use std::net::{Shutdown, SocketAddr, TcpStream};
+use std::io::Read;
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
 use aws_lc_rs::hmac;
 use dagmar_common::error::{Code, Error};
 use tonic::codegen::http::HeaderValue;
 
-use super::{
-    Address, CONNECT_TIMEOUT, TOKEN_FILE_VARIABLE, connect_error, runtime_directory,
-    unresponsive_error,
-};
+use super::probe::wait_until_serving;
+use super::{Address, TOKEN_FILE_VARIABLE, runtime_directory};
 
 /// The size limit of a token file.
 const TEXT_BYTES_MAX: u64 = 64 << 10;
@@ -109,22 +107,6 @@ impl LocalToken {
     }
 }
 
-/// Waits until a server handles connections. Connecting does not prove that, because the kernel
-/// queues connections for it. So this sends an empty request, and waits for the server to hang up.
-fn wait_until_serving(address: &Address) -> Result<(), Error> {
-    let probe = || {
-        let stream = TcpStream::connect((&*address.host, address.port))?;
-        stream.set_read_timeout(Some(CONNECT_TIMEOUT))?;
-        stream.shutdown(Shutdown::Write)?;
-        stream.take(1).read_to_end(&mut Vec::new())
-    };
-    match probe() {
-        Ok(_) => Ok(()),
-        Err(error) if error.kind() == io::ErrorKind::WouldBlock => Err(unresponsive_error(address)),
-        Err(error) => Err(connect_error(address, &error)),
-    }
-}
-
 /// The error for a caller that has not joined a remote cluster.
 pub fn no_certificate_error(address: &Address) -> Error {
     Error::new(
@@ -207,16 +189,6 @@ mod tests {
     fn a_server_that_writes_no_token_belongs_to_another_user() {
         let found = discover_during(|_| {});
         assert_eq!(found.unwrap_err().code, Code::Forbidden);
-    }
-
-    /// Workers retry after this error, but exit when they are denied access.
-    #[test]
-    fn a_server_that_takes_too_long_to_start_is_unreachable() {
-        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-        let address = Address::parse(&listener.local_addr().unwrap().to_string()).unwrap();
-        let error = wait_until_serving(&address).unwrap_err();
-        assert_eq!(error.code, Code::Unreachable);
-        assert!(error.to_string().contains("does not respond"), "{error}");
     }
 
     #[test]
