@@ -2,6 +2,7 @@
 
 use std::fs;
 
+use crate::support::cluster::wait_for_coordinator;
 use crate::support::project::{TWO_STEPS, TestProject, wait_until};
 use crate::tools::strace::{DiskModel, Syscall, parse_trace, traced};
 
@@ -175,16 +176,12 @@ fn daemon_files_are_synced_before_they_are_renamed() {
 
     let listen = ["coordinator", "--data", "c", "--listen", "127.0.0.1:0"];
     let _coordinator = start(&listen, "coordinator.calls");
-    let address = wait_until("the coordinator listens", || {
-        let address = fs::read_to_string(project.path("c/address"));
-        address.ok().filter(|text| text.ends_with('\n'))
-    });
-    let address = address.trim();
+    let address = wait_for_coordinator(&project);
     let _worker = start(
-        &["worker", "--data", "w", "--join", address],
+        &["worker", "--data", "w", "--join", &address],
         "worker.calls",
     );
-    let output = project.dagmar(&["run", "--run-id", "r", "--on", address]);
+    let output = project.dagmar(&["run", "--run-id", "r", "--on", &address]);
     assert_eq!(output.code, Some(0), "{output:?}");
 
     wait_until("the run is archived", || {
@@ -261,4 +258,25 @@ fn outputs_are_retained_while_their_record_cannot_be_written() {
         .lines()
         .find(|line| line.contains("unlink(") && line.ends_with("= 0"));
     assert_eq!(removed, None, "{calls}");
+}
+
+/// A coordinator opens its port before it creates its index. Here that takes longer than a client
+/// waits for a response.
+#[test]
+fn a_development_cluster_starts_on_a_slow_disk() {
+    let project = TestProject::new();
+    // `strace` waits for the daemons too, so they have to be stopped before it returns.
+    let script = r#""$0" dev --detach --data d && "$0" dev stop --data d"#;
+    let output = std::process::Command::new("strace")
+        .args(["-f", "-o", "calls", "-e", "trace=fsync"])
+        .args(["-e", "inject=fsync:delay_enter=6s:when=1", "-P"])
+        .arg(project.path("d/coordinator-1/index"))
+        .args(["sh", "-c", script, env!("CARGO_BIN_EXE_test-dagmar")])
+        .current_dir(project.path(""))
+        .output()
+        .expect("strace starts");
+    assert!(output.status.success(), "{output:?}");
+
+    let calls = project.read("calls");
+    assert!(calls.contains("DELAYED"), "{calls}");
 }

@@ -6,7 +6,7 @@ use std::process::Command;
 use dagmar_client::connection::Address;
 use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyPair};
 
-use crate::support::cluster::Cluster;
+use crate::support::cluster::{Cluster, wait_for_coordinator};
 use crate::support::dev_cluster::DevCluster;
 use crate::support::docs::{Terminal, block};
 use crate::support::project::{RunningCommand, TestProject, wait_until};
@@ -348,12 +348,7 @@ fn a_coordinator_serves_a_public_certificate_beside_its_own() {
         .filter(|word| *word != "\\")
         .collect();
     let coordinator = Some(RunningCommand::start(project.command(&arguments)));
-    let address = wait_until("the coordinator listens", || {
-        project
-            .read("c/address")
-            .strip_suffix('\n')
-            .map(str::to_owned)
-    });
+    let address = wait_for_coordinator(&project);
     let cluster = Cluster {
         project,
         coordinator,

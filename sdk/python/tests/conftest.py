@@ -2,7 +2,6 @@ from __future__ import annotations
 
 import importlib
 import os
-import socket
 import sys
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -12,7 +11,7 @@ import pytest
 
 pytest.register_assert_rewrite("harness")
 
-from harness import REPOSITORY, Project, wait_until  # noqa: E402
+from harness import REPOSITORY, Project  # noqa: E402
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
@@ -88,18 +87,7 @@ def cluster(
 ) -> str:
     """The address of a coordinator with one worker. `project` has its token."""
     servers = make_project("cluster")
-    servers.start("coordinator", "--data", "c", "--listen", "127.0.0.1:0", log="coordinator.log")
-
-    def listening_address() -> str | None:
-        address = servers.read("c/address").strip()
-        host, _, port = address.rpartition(":")
-        try:
-            socket.create_connection((host, int(port))).close()
-        except (OSError, ValueError):
-            return None
-        return address
-
-    address = wait_until("the coordinator listens", listening_address)
+    address = servers.start_coordinator()
     user = str(os.geteuid())
     servers.start("worker", "--join", address, "--task-user", user, "--data", "w", log="worker.log")
     monkeypatch.setenv("DAGMAR_TOKEN_FILE", str(servers / "c/token"))

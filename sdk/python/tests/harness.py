@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import http.client
 import json
 import os
 import shutil
@@ -99,6 +100,18 @@ class Project:
             )
         self._started.append(process)
         return process
+
+    def start_coordinator(self) -> str:
+        """Starts a coordinator in the directory `c`, and returns its address once it serves."""
+        self.start("coordinator", "--data", "c", "--listen", "127.0.0.1:0", log="coordinator.log")
+        address = wait_until("the coordinator listens", lambda: self.read("c/address").strip())
+
+        # The port is open already, but the response comes only when the start is complete.
+        connection = http.client.HTTPConnection(address, timeout=TIMEOUT_SECONDS)
+        with contextlib.closing(connection):
+            connection.request("GET", "/livez")
+            connection.getresponse().read()
+        return address
 
     def logs(self, step: str, run_id: str = "r") -> str:
         """The output of a step."""

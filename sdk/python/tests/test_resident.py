@@ -115,13 +115,7 @@ class Servers:
 
     def __init__(self, project: Project) -> None:
         self.project = project
-        project.start("coordinator", "--data", "c", "--listen", "127.0.0.1:0", log="c.log")
-
-        def address() -> str | None:
-            text = project.read("c/address").strip()
-            return text if text and not text.endswith(":0") else None
-
-        self.address = wait_until("the coordinator listens", address)
+        self.address = project.start_coordinator()
         self.start_worker()
 
     def start_worker(self) -> None:

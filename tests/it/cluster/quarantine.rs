@@ -2,7 +2,7 @@
 
 use rustix::process::Signal;
 
-use crate::support::cluster::Cluster;
+use crate::support::cluster::{Cluster, wait_for_coordinator};
 use crate::support::project::{RunningCommand, TestProject, wait_until};
 
 const PIPELINE: &str = "
@@ -21,9 +21,7 @@ fn restart(cluster: &mut Cluster, runs: &[&str]) -> String {
     let mut command = cluster.project.command(&arguments);
     command.args(runs.iter().flat_map(|run| ["--quarantine", run]));
     cluster.coordinator = Some(RunningCommand::start(command));
-    wait_until("the coordinator listens", || {
-        std::net::TcpStream::connect(&cluster.address).ok()
-    });
+    wait_for_coordinator(&cluster.project);
     log
 }
 

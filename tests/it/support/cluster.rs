@@ -4,6 +4,7 @@ use std::fs;
 use std::path::PathBuf;
 
 use dagmar_client::Client;
+use dagmar_client::connection::is_serving;
 use rustix::process::Signal;
 
 use super::project::{CommandOutput, RunningCommand, TestProject, wait_until};
@@ -73,12 +74,7 @@ impl Cluster {
         command.args(config.flat_map(|file| ["--config", file.as_str()]));
         command.envs(self.settings.variables.clone());
         self.coordinator = Some(RunningCommand::start(command));
-        self.address = wait_until("the coordinator listens", || {
-            let address = self.project.read("c/address").trim().to_owned();
-            std::net::TcpStream::connect(&address)
-                .is_ok()
-                .then_some(address)
-        });
+        self.address = wait_for_coordinator(&self.project);
     }
 
     pub fn start_worker(&mut self) {
@@ -120,6 +116,14 @@ impl Cluster {
         self.project
             .dagmar(&[arguments, &["--on", &self.address]].concat())
     }
+}
+
+/// Waits until the coordinator with the data directory `c` serves, and returns its address.
+pub fn wait_for_coordinator(project: &TestProject) -> String {
+    wait_until("the coordinator serves", || {
+        let address = project.read("c/address").trim().to_owned();
+        is_serving(&address).then_some(address)
+    })
 }
 
 /// A run without events until it is approved or cancelled.
