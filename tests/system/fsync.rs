@@ -259,24 +259,3 @@ fn outputs_are_retained_while_their_record_cannot_be_written() {
         .find(|line| line.contains("unlink(") && line.ends_with("= 0"));
     assert_eq!(removed, None, "{calls}");
 }
-
-/// A coordinator opens its port before it creates its index. Here that takes longer than a client
-/// waits for a response.
-#[test]
-fn a_development_cluster_starts_on_a_slow_disk() {
-    let project = TestProject::new();
-    // `strace` waits for the daemons too, so they have to be stopped before it returns.
-    let script = r#""$0" dev --detach --data d && "$0" dev stop --data d"#;
-    let output = std::process::Command::new("strace")
-        .args(["-f", "-o", "calls", "-e", "trace=fsync"])
-        .args(["-e", "inject=fsync:delay_enter=6s:when=1", "-P"])
-        .arg(project.path("d/coordinator-1/index"))
-        .args(["sh", "-c", script, env!("CARGO_BIN_EXE_test-dagmar")])
-        .current_dir(project.path(""))
-        .output()
-        .expect("strace starts");
-    assert!(output.status.success(), "{output:?}");
-
-    let calls = project.read("calls");
-    assert!(calls.contains("DELAYED"), "{calls}");
-}

@@ -40,6 +40,7 @@ mod outages;
 mod postgres;
 mod s3;
 mod s3_uploads;
+mod slow_disks;
 mod sso;
 mod step_functions;
 mod systemd;

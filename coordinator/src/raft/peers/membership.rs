@@ -34,7 +34,7 @@ pub async fn maintain_membership(roster: Arc<Roster>, driver: DriverHandle, log_
     loop {
         tokio::time::sleep(POLL_INTERVAL).await;
         let addresses = roster.addresses();
-        if addresses != saved && save_addresses(&path, &addresses) {
+        if addresses != saved && save_addresses(path.clone(), &addresses).await {
             saved = addresses;
         }
 
@@ -119,14 +119,17 @@ fn parse_address_line(line: &str) -> Option<(ReplicaId, Address)> {
 
 /// Saves the addresses for the next start. After all coordinators restart, nothing else identifies
 /// a member whose disk is gone. Returns whether the file was written.
-fn save_addresses(path: &Path, addresses: &BTreeMap<ReplicaId, Address>) -> bool {
-    let lines = addresses
+async fn save_addresses(path: PathBuf, addresses: &BTreeMap<ReplicaId, Address>) -> bool {
+    let text: String = addresses
         .iter()
-        .map(|(replica, address)| format!("{} {address}\n", replica.0));
-    let written = files::replace(path, lines.collect::<String>().as_bytes());
-    written
-        .inspect_err(|error| tracing::debug!("{error}"))
-        .is_ok()
+        .map(|(replica, address)| format!("{} {address}\n", replica.0))
+        .collect();
+    let write = move || {
+        files::replace(&path, text.as_bytes()).inspect_err(|error| tracing::debug!("{error}"))
+    };
+    tokio::task::spawn_blocking(write)
+        .await
+        .is_ok_and(|written| written.is_ok())
 }
 
 /// Whether the replicated state is at this rule level.
