@@ -20,7 +20,6 @@ jobs:
           - {run: ecosystem, minutes: 120}
           - {run: matrix, minutes: 60}
           - {run: production, minutes: 240}
-          - {run: upgrade, minutes: 90}
           - {run: simulation, minutes: 120}
           - {run: models, minutes: 60}
           - {run: cache, minutes: 60}

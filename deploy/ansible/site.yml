@@ -1,18 +1,6 @@
 # Installs a Dagmar cluster: ansible-playbook -i inventory deploy/ansible/site.yml
 # Hosts are in the groups `coordinators` (one or three) and `workers`. For the variables, see
 # `dagmar help cluster-setup`.
-- name: Stop a cluster of 0.1.0 for its upgrade
-  hosts: coordinators:workers
-  become: true
-  gather_facts: false
-  any_errors_fatal: true
-  tasks:
-    - name: Stop the services, and set their data aside
-      ansible.builtin.import_role:
-        name: dagmar
-        tasks_from: retire
-      when: dagmar_upgrade_backup != ''
-
 - name: Coordinators
   hosts: coordinators
   become: true

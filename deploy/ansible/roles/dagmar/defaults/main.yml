@@ -25,11 +25,6 @@ dagmar_worker_environment: {}
 dagmar_restore: false
 dagmar_authority_dir: ""
 
-# Set on the command line to upgrade from 0.1.0: the absolute path of its backup on the control node.
-# A backup with open runs is refused, unless they may be abandoned.
-dagmar_upgrade_backup: ""
-dagmar_abandon_runs: false
-
 # The namespaces to which a worker is dedicated. By default it serves all.
 dagmar_worker_namespaces: []
 

@@ -26,12 +26,6 @@ argument_specs:
       dagmar_authority_dir:
         description: Directory on the control node with authority.pem and authority.key, for a restore.
         type: str
-      dagmar_upgrade_backup:
-        description: Backup of a cluster of 0.1.0 on the control node, to upgrade that cluster.
-        type: str
-      dagmar_abandon_runs:
-        description: Drop the open runs in dagmar_upgrade_backup, instead of refusing it.
-        type: bool
       dagmar_worker_namespaces:
         description: Namespaces to which a worker is dedicated.
         type: list

@@ -32,10 +32,6 @@
   ansible.builtin.import_tasks: restore.yml
   when: dagmar_restore | bool
 
-- name: Upgrade the cluster from 0.1.0
-  ansible.builtin.import_tasks: upgrade.yml
-  when: dagmar_upgrade_backup != ''
-
 - name: Give all coordinators the same CA
   ansible.builtin.import_tasks: authority.yml
   when: groups['coordinators'] | length > 1

@@ -1,7 +1,4 @@
 # Installs the binary, and one service with its user and its options: `dagmar_service` names it.
-- name: Refuse removed variables
-  ansible.builtin.import_tasks: removed_variables.yml
-
 - name: Copy the binary
   ansible.builtin.copy:
     src: "{{ dagmar_program }}"

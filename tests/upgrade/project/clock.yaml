@@ -1,5 +1,0 @@
-on:
-  schedule: "* * * * *"
-steps:
-  tick:
-    command: echo "$DAGMAR_SCHEDULED_TIME"

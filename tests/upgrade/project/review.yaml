@@ -1,3 +1,0 @@
-steps:
-  review:
-    type: approval
