@@ -16,7 +16,7 @@ use crate::session::{BaseSession, print_line, print_lines};
 
 /// The commands of `dagmar --help`, in groups.
 pub(super) const GROUPS: &[(&str, &[&str])] = &[
-    ("Write", &["init", "lint", "graph", "compile", "convert"]),
+    ("Write", &["init", "lint", "graph", "compile"]),
     (
         "Run",
         &[

@@ -13,7 +13,6 @@ mod cluster;
 mod compile;
 mod completion;
 mod context;
-mod convert;
 mod deliver;
 mod deploy;
 mod detached;
@@ -114,8 +113,6 @@ pub enum Command {
     Graph(graph::GraphArguments),
     /// Compile a pipeline to a graph file, or export it to Argo or Step Functions
     Compile(compile::CompileArguments),
-    /// Convert files from Magnus or runnable
-    Convert(convert::ConvertArguments),
 
     /// Run a pipeline
     Run(run::RunArguments),
@@ -318,7 +315,6 @@ pub fn execute(session: &BaseSession, mut arguments: Arguments) -> CommandResult
         }
         Command::Graph(arguments) => graph::execute(&with_runs()?, arguments),
         Command::Compile(arguments) => compile::execute(session, arguments),
-        Command::Convert(arguments) => convert::execute(session, arguments),
         Command::Wait(arguments) => wait::execute(&with_runs()?, arguments),
         Command::Cancel(arguments) => cancel::execute(&with_runs()?, arguments),
         Command::Pause(arguments) => pause::execute(&with_runs()?, arguments),
@@ -443,8 +439,8 @@ impl Command {
             | Deliver(_) | Pool(_) => CommandScope::Either,
             Deploy(_) | Pipeline(_) | Backfill(_) => CommandScope::Cluster,
             Init(_) | Dev(_) | ExecuteStep(_) | Detached => CommandScope::Directory,
-            Lint(_) | Compile(_) | Convert(_) | Coordinator(_) | Worker(_) | Cluster(_)
-            | Namespace(_) | Token(_) | Member(_) | Context(_) | Login(_) | Help(_) | Doctor(_)
+            Lint(_) | Compile(_) | Coordinator(_) | Worker(_) | Cluster(_) | Namespace(_)
+            | Token(_) | Member(_) | Context(_) | Login(_) | Help(_) | Doctor(_)
             | Completion(_) | Version | Man(_) | Supervisor | Send(_) | Schedule(_) => {
                 CommandScope::None
             }

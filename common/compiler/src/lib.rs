@@ -7,7 +7,6 @@
 mod compile;
 mod condition;
 mod configuration;
-mod convert;
 mod diagnostic;
 mod dynamic_section;
 mod file;
@@ -36,7 +35,6 @@ pub use configuration::{
     ArgoSettings, Configuration, ExportTarget, StepFunctionsSettings, kubernetes_quantity,
     read_configuration,
 };
-pub use convert::{Conversion, ConversionNote, convert};
 use dagmar_common::graph::{CacheDefaults, Graph, LocalCapacity};
 use dagmar_common::ids::Digest;
 use dagmar_common::limits::PIPELINE_FILE_BYTES_MAX;

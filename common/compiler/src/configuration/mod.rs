@@ -26,7 +26,6 @@ use dagmar_common::graph::{Return, SecretSource};
 use dagmar_common::plugin::Plugin;
 pub use kubernetes_pod_options::quantity as kubernetes_quantity;
 pub use step_functions::StepFunctionsSettings;
-pub(crate) use template::dummy_variables;
 
 use crate::diagnostic::{Diagnostics, Report};
 use crate::source::Source;

@@ -22,19 +22,7 @@ pub(super) fn substitute(text: &str, variables: &BTreeMap<String, String>) -> Op
 
 /// The name in the first `$name` or `${name}` of a text.
 pub(super) fn first_placeholder(text: &str) -> Option<&str> {
-    placeholder_names(text).next()
-}
-
-/// Gives each `$name` in a text its own name as a dummy value, so that a configuration can be read
-/// without its environment.
-pub(crate) fn dummy_variables(text: &str) -> BTreeMap<String, String> {
-    placeholder_names(text)
-        .map(|name| (name.to_owned(), name.to_owned()))
-        .collect()
-}
-
-fn placeholder_names(text: &str) -> impl Iterator<Item = &str> {
-    pieces(text).into_iter().filter_map(|piece| match piece {
+    pieces(text).into_iter().find_map(|piece| match piece {
         Piece::Literal(_) => None,
         Piece::Placeholder { name, .. } => Some(name),
     })

@@ -75,6 +75,37 @@ defaults:
 }
 
 #[test]
+fn the_spellings_of_magnus_and_runnable_mean_the_same() {
+    for (old, new) in [
+        (
+            "pipeline_executor: {type: local, config: {object_serialisation: false}}",
+            "executor: {type: local}",
+        ),
+        (
+            "executor: {type: local-container, docker_image: i, auto_remove_container: false}",
+            "executor: {type: local-container, docker_image: i}",
+        ),
+        (
+            "experiment-tracker: {type: mlflow, server_url: 'http://a'}",
+            "experiment_tracker: {type: mlflow, server_url: 'http://a'}",
+        ),
+        ("secrets: {type: env-secrets}", "secrets: {type: env}"),
+        (
+            "secrets: {type: env-secrets-manager}",
+            "secrets: {type: env}",
+        ),
+        ("pickler: {type: pickle}", ""),
+        (
+            "executor: {type: argo, image: i, name: x-, parallelism: 0}",
+            "executor: {type: argo, image: i, name: x}",
+        ),
+    ] {
+        let [old_meaning, new_meaning] = [old, new].map(|text| read(&[text]).expect(text));
+        assert_eq!(old_meaning, new_meaning, "{old}");
+    }
+}
+
+#[test]
 fn patterns_are_relative_to_the_data_folder() {
     for kind in ["file-system", "s3, bucket: b"] {
         let configuration = format!("catalog: {{type: {kind}, compute_data_folder: data}}");

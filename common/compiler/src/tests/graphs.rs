@@ -110,6 +110,32 @@ fn a_magnus_pipeline_compiles() {
 }
 
 #[test]
+fn the_keys_of_magnus_mean_the_same_as_ours() {
+    let magnus = "
+dag:
+  start_at: begin
+  max_time: 3600
+  steps:
+    begin: {type: as-is, next: load}
+    load: {type: task, command: steps.load, max_attempts: 3, max_time: 10, next: success}
+    success: {type: success}
+    fail: {type: fail}
+";
+    let ours = "
+import_as: [magnus, runnable]
+convert_values: true
+start_at: begin
+time_limit: 3600
+steps:
+  begin: {type: stub, next: load}
+  load: {command_type: python, command: steps.load, retry: 3, timeout: 10, next: success}
+  success: {type: success}
+  fail: {type: fail}
+";
+    assert_eq!(graph(magnus), graph(ours));
+}
+
+#[test]
 fn a_step_overrides_the_defaults_of_its_file() {
     let text = "env: {B: 1.10, A: yes}\nworking_dir: data\nshell: bash\nsteps:\n  \
         a: {command: x}\n  b: {command: x, env: {B: '', C: 2}, working_dir: /tmp, shell: sh}\n  \
