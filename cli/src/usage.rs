@@ -27,6 +27,10 @@ const EQUIVALENTS: &[(&[&str], &str)] = &[
     ),
     (&["kill", "terminate"], "use `dagmar cancel RUN`"),
     (
+        &["schedule"],
+        "call `dagmar run FILE` from cron, or use `dagmar dev` and `dagmar deploy FILE`",
+    ),
+    (
         &["--conf", "--param"],
         "pass parameters with `-p NAME=VALUE` or `--params FILE`",
     ),

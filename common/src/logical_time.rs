@@ -131,7 +131,7 @@ impl RunRecord {
     }
 }
 
-/// A warning for schedulers that start one run at each scheduled time, such as cron and Argo, if
+/// A warning for schedulers that start one run at each scheduled time, such as Argo, if
 /// that leaves a period without a run within a year. A coordinator starts all periods that are due.
 pub fn skipped_period_warning(settings: &PipelineSettings, now: WallTime) -> Option<String> {
     let calendar = settings.calendar().ok()??;

@@ -1,7 +1,7 @@
-//! Pipeline schedules: cron expressions, and their translation for crontab, systemd and Argo.
+//! Pipeline schedules: cron expressions, and the times at which they are due.
 //!
 //! The `croner` crate parses expressions and matches dates. This module restricts the syntax to
-//! what all those schedulers share, and enumerates the times itself, with its own rules for
+//! what Argo accepts too, and enumerates the times itself, with its own rules for
 //! daylight saving.
 
 use std::collections::BTreeSet;
@@ -9,7 +9,7 @@ use std::str::FromStr;
 
 use croner::parser::CronParser;
 use croner::time::days_in_month;
-use croner::{CronComponent, CronPattern, Weekday};
+use croner::{CronPattern, Weekday};
 use jiff::civil::Date;
 use jiff::tz::TimeZone;
 
@@ -127,8 +127,8 @@ pub fn time_zone(name: &str) -> Result<TimeZone, Error> {
 
 /// Five cron fields such as `0 6 * * MON-FRI`, or a shorthand such as `@daily`.
 ///
-/// Schedules are also passed to crontab, systemd and Argo, so extensions that they do not share
-/// (`L`, `W`, `#`, seconds, years) are rejected.
+/// Schedules are also passed to Argo, so extensions of the standard syntax (`L`, `W`, `#`, seconds,
+/// years) are rejected.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CronExpression(Box<CronPattern>);
 
@@ -272,7 +272,7 @@ fn has_valid_date(pattern: &CronPattern) -> bool {
 }
 
 impl CronExpression {
-    /// The fields for a crontab, with numbers in place of names.
+    /// The five fields, with numbers in place of names.
     pub fn as_str(&self) -> &str {
         self.0.as_str()
     }
@@ -312,60 +312,6 @@ impl CronExpression {
             minutes.into_iter().map(move |minute| (hour, minute))
         })
     }
-
-    /// The values of systemd's `OnCalendar`. One value requires both day and weekday to match, so
-    /// an expression that accepts either needs two.
-    pub fn systemd_calendars(&self) -> Vec<String> {
-        const WEEKDAYS: [&str; 7] = ["Sun", "Mon", "Tue", "Wed", "Thu", "Fri", "Sat"];
-        let CronPattern {
-            minutes,
-            hours,
-            days,
-            months,
-            days_of_week,
-            ..
-        } = &*self.0;
-        let time = format!("{}:{}:00", systemd_numbers(hours), systemd_numbers(minutes));
-        let months = systemd_numbers(months);
-        // systemd has no `*` for weekdays. To select all of them, the field is left out.
-        let weekdays = systemd_list(&days_of_week.values(), 7, |day| {
-            WEEKDAYS[usize::from(day)].to_owned()
-        })
-        .replace('*', "");
-        let calendar = |weekdays: &str, days: &str| {
-            format!("{weekdays} *-{months}-{days} {time}")
-                .trim_start()
-                .to_owned()
-        };
-
-        if self.0.matches_dom_and_dow() {
-            vec![calendar(&weekdays, &systemd_numbers(days))]
-        } else {
-            vec![
-                calendar("", &systemd_numbers(days)),
-                calendar(&weekdays, "*"),
-            ]
-        }
-    }
-}
-
-fn systemd_numbers(field: &CronComponent) -> String {
-    let count = usize::from(field.max - field.min) + 1;
-    systemd_list(&field.values(), count, |number| format!("{number:02}"))
-}
-
-/// Formats sorted values as `Sun,Tue..Fri`, or as `*` if all `count` possible ones are present.
-fn systemd_list(values: &[u16], count: usize, name: impl Fn(u16) -> String) -> String {
-    if values.len() == count {
-        return "*".to_owned();
-    }
-    let items = values
-        .chunk_by(|a, b| a + 1 == *b)
-        .flat_map(|run| match *run {
-            [first, _, .., last] => vec![format!("{}..{}", name(first), name(last))],
-            _ => run.iter().copied().map(&name).collect(),
-        });
-    items.collect::<Vec<_>>().join(",")
 }
 
 #[cfg(test)]
@@ -377,43 +323,18 @@ mod tests {
     }
 
     #[test]
-    fn translates_to_crontab_and_systemd() {
-        #[track_caller]
-        fn check(text: &str, crontab: &str, calendars: &[&str]) {
-            assert_eq!(parse(text).as_str(), crontab);
-            assert_eq!(parse(text).systemd_calendars(), calendars);
+    fn names_shorthands_and_open_ranges_are_normalized() {
+        for (text, expected) in [
+            ("0  6 * * MON-FRI", "0 6 * * 1-5"),
+            ("@weekly", "0 0 * * 0"),
+            ("*/20 8-10,12 * * *", "*/20 8-10,12 * * *"),
+            ("5/30 * 1 jan,Feb *", "5-59/30 * 1 1,2 *"),
+            ("0 0 1 * 5-7", "0 0 1 * 5-7"),
+            ("0 0 */10 * 1", "0 0 */10 * 1"),
+            ("0 0 * */5 1/2", "0 0 * */5 1-6/2"),
+        ] {
+            assert_eq!(parse(text).as_str(), expected);
         }
-        check(
-            "0  6 * * MON-FRI",
-            "0 6 * * 1-5",
-            &["Mon..Fri *-*-* 06:00:00"],
-        );
-        check("@weekly", "0 0 * * 0", &["Sun *-*-* 00:00:00"]);
-        check(
-            "*/20 8-10,12 * * *",
-            "*/20 8-10,12 * * *",
-            &["*-*-* 08..10,12:00,20,40:00"],
-        );
-        check(
-            "5/30 * 1 jan,Feb *",
-            "5-59/30 * 1 1,2 *",
-            &["*-01,02-01 *:05,35:00"],
-        );
-        check(
-            "0 0 1 * 5-7",
-            "0 0 1 * 5-7",
-            &["*-*-01 00:00:00", "Sun,Fri,Sat *-*-* 00:00:00"],
-        );
-        check(
-            "0 0 */10 * 1",
-            "0 0 */10 * 1",
-            &["Mon *-*-01,11,21,31 00:00:00"],
-        );
-        check(
-            "0 0 * */5 1/2",
-            "0 0 * */5 1-6/2",
-            &["Mon,Wed,Fri *-01,06,11-* 00:00:00"],
-        );
     }
 
     fn at(text: &str) -> WallTime {

@@ -40,7 +40,6 @@ mod recorded_code;
 mod rehearsal;
 mod result_registry;
 mod run_sinks;
-pub mod schedules;
 pub mod send;
 mod sent_marker;
 pub mod shell;

@@ -40,10 +40,7 @@ pub(super) const GROUPS: &[(&str, &[&str])] = &[
             "rm",
         ],
     ),
-    (
-        "Automate",
-        &["deploy", "pipeline", "backfill", "schedule", "pool"],
-    ),
+    ("Automate", &["deploy", "pipeline", "backfill", "pool"]),
     (
         "Cluster",
         &[

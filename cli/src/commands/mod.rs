@@ -43,7 +43,6 @@ mod resume;
 mod retry;
 mod rm;
 mod run;
-mod schedule;
 mod send;
 mod shell;
 mod show;
@@ -171,8 +170,6 @@ pub enum Command {
     /// Run a deployed pipeline for a range of partitions
     Backfill(backfill::BackfillArguments),
 
-    /// Run pipelines on a schedule on this machine
-    Schedule(schedule::ScheduleArguments),
     /// Limit how many steps run at once, across all runs
     Pool(pool::PoolArguments),
 
@@ -352,7 +349,6 @@ pub fn execute(session: &BaseSession, mut arguments: Arguments) -> CommandResult
             namespace::execute(session, on, token_file, &arguments.action)
         }
         Command::Pool(arguments) => pool::execute(&with_runs()?, &arguments.action),
-        Command::Schedule(arguments) => schedule::execute(session, &arguments.action),
         Command::Coordinator(arguments) => success(dagmar_coordinator::daemon::run(arguments)),
         Command::Worker(arguments) => match &arguments.action {
             Some(action) => worker::execute(
@@ -402,8 +398,8 @@ fn check_namespace(
     let is_local = match command.scope() {
         CommandScope::Directory | CommandScope::Either => on.is_none(),
         CommandScope::Cluster => false,
-        // These two prepare later runs, which a user might expect to use the namespace.
-        CommandScope::None => matches!(command, Command::Compile(_) | Command::Schedule(_)),
+        // `compile` prepares later runs, which a user might expect to use the namespace.
+        CommandScope::None => matches!(command, Command::Compile(_)),
     };
     if let Some(namespace) = session.namespace_flag()
         && is_local
@@ -441,9 +437,7 @@ impl Command {
             Init(_) | Dev(_) | ExecuteStep(_) | Detached => CommandScope::Directory,
             Lint(_) | Compile(_) | Coordinator(_) | Worker(_) | Cluster(_) | Namespace(_)
             | Token(_) | Member(_) | Context(_) | Login(_) | Help(_) | Doctor(_)
-            | Completion(_) | Version | Man(_) | Supervisor | Send(_) | Schedule(_) => {
-                CommandScope::None
-            }
+            | Completion(_) | Version | Man(_) | Supervisor | Send(_) => CommandScope::None,
         }
     }
 

@@ -354,7 +354,7 @@ fn directory() -> Result<PathBuf, Error> {
 }
 
 /// The user's XDG configuration directory.
-pub fn configuration_home() -> Result<PathBuf, Error> {
+fn configuration_home() -> Result<PathBuf, Error> {
     let variable = |name| {
         std::env::var_os(name)
             .map(PathBuf::from)

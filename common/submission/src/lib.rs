@@ -25,7 +25,7 @@ mod forced_steps;
 pub mod git;
 mod in_place_conflicts;
 pub mod in_place_snapshot;
-pub mod pass_env;
+mod pass_env;
 pub mod pipeline_files;
 mod place_check;
 mod project_dir;

@@ -88,8 +88,8 @@ fn passed_by(source: &PipelineSource) -> PassedVariables {
         .unwrap_or_default()
 }
 
-/// Tells the user which values a deployment, a schedule or an export keeps for all of its runs.
-pub fn report_stored(pipeline: &CompiledPipeline, notices: &Notices) {
+/// Tells the user which values a deployment or an export keeps for all of its runs.
+pub(crate) fn report_stored(pipeline: &CompiledPipeline, notices: &Notices) {
     for (name, value) in pipeline.passed.iter().flat_map(PassedVariables::iter) {
         notices.info(format!("every run will have {}", describe(name, value)));
     }

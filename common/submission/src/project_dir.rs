@@ -42,7 +42,7 @@ impl ProjectDir {
     }
 
     /// The project that contains a canonical directory. Without one, that directory is the project.
-    pub fn containing(directory: &Path, state_name: Option<&str>) -> Self {
+    fn containing(directory: &Path, state_name: Option<&str>) -> Self {
         if let Some(root) = find_root(directory, state_name, &Boundary::of_process())
             && let Some(inside) = directory.strip_prefix(root).ok().and_then(Path::to_str)
         {

@@ -1,4 +1,4 @@
-//! Notifiers, trackers, databases and schedulers.
+//! Notifiers, trackers and databases.
 
 pub mod alerts;
 pub mod deliveries;
@@ -9,5 +9,4 @@ pub mod notifications;
 pub mod object_triggers;
 pub mod owed_deliveries;
 pub mod plugins;
-pub mod schedules;
 pub mod sql;

@@ -13,7 +13,6 @@ pub mod monitoring;
 pub mod project;
 pub mod python;
 pub mod repository;
-pub mod schedules;
 pub mod secrets;
 pub mod sql;
 pub mod ui;

@@ -54,6 +54,11 @@ fn assert_not_run(source: PipelineSource, expected: &str) {
 }
 
 #[test]
+fn an_invalid_schedule_is_rejected() {
+    assert_rejected("on: {schedule: 0 6 * * MO}", "invalid weekday `MO`");
+}
+
+#[test]
 fn all_settings_reach_the_graph_and_survive_encoding() {
     let graph = graph(&format!(
         "{DAILY}

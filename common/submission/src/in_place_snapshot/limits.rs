@@ -38,13 +38,6 @@ impl Default for SnapshotLimits {
 }
 
 impl SnapshotLimits {
-    pub const VARIABLES: [&str; 4] = [
-        FILES_VARIABLE,
-        SIZE_VARIABLE,
-        FILE_SIZE_VARIABLE,
-        HASHED_SIZE_VARIABLE,
-    ];
-
     pub fn from_environment() -> Result<Self, Error> {
         let default = SnapshotLimits::default();
         let count = |text: &str| text.parse().map_err(|_| "expected a number such as 50000");

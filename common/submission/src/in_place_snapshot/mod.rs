@@ -33,7 +33,7 @@ use dagmar_storage::tree::{
     BlobSink, Entry, EntryKind, PackSize, StoredTree, TreeWriter, stays_inside,
 };
 use dagmar_storage::{hash, regular_file};
-pub use limits::SnapshotLimits;
+pub(crate) use limits::SnapshotLimits;
 use limits::{FILES_VARIABLE, HASHED_SIZE_VARIABLE, SIZE_VARIABLE};
 use secret_values::SecretValues;
 

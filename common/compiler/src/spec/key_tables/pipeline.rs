@@ -1178,8 +1178,7 @@ pub const TRIGGERS: Keys = Keys {
         key(
             "schedule",
             Either(&[Text, Mapping(&SCHEDULE)]),
-            "A cron expression, such as `0 6 * * MON-FRI`. Without a cluster, `dagmar schedule \
-             install` activates it.",
+            "A cron expression, such as `0 6 * * MON-FRI`. `dagmar deploy` activates it.",
         )
         .guide("guides/schedules"),
         key(
