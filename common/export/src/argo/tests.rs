@@ -198,7 +198,8 @@ notify: [{on: failure, to: team}]";
 
 #[test]
 fn options_are_written_where_argo_reads_them() {
-    let options = "namespace: team, service_account_name: runner, node_selector: {disk: fast}";
+    let options = "namespace: team, service_account_name: runner, node_selector: {disk: fast}, \
+                   persistent_volumes: [{name: mine, mount_path: /d}]";
     let schedule = "on: {schedule: {cron: '0 6 * * *', time_zone: Europe/Oslo}}";
     let workflow = exported(
         &format!("{schedule}\nsteps: {{a: {{command: x}}}}"),
@@ -216,6 +217,10 @@ fn options_are_written_where_argo_reads_them() {
     let spec = &spec["workflowSpec"];
     assert_eq!(spec["serviceAccountName"], "runner");
     assert_eq!(spec["nodeSelector"]["disk"], "fast");
+    assert_eq!(
+        spec["volumes"][1]["persistentVolumeClaim"]["claimName"],
+        "mine"
+    );
 }
 
 fn template(workflow: &Json, name: &str) -> Json {
