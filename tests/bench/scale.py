@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Measures the limits in docs/operations/tested-limits.md, with `dagmar cluster load-test`.
+"""Measures the limits in docs/operations/tested-limits.md, with the program in load_test/.
 
 Each measurement starts three coordinators with their default settings, and prints one line of JSON.
 A case then compares its figures with their targets. The exit code is 1 if one was missed.
@@ -47,7 +47,7 @@ def free_addresses(count):
 
 
 class Process:
-    """A `dagmar` process, whose output goes to the files NAME.out and NAME.err."""
+    """A process whose output goes to the files NAME.out and NAME.err."""
 
     def __init__(self, command, name):
         self.out = name.with_suffix(".out")
@@ -148,9 +148,10 @@ class Usage:
 class Cluster(contextlib.ExitStack):
     """Three coordinators in a temporary directory, and the processes that load them."""
 
-    def __init__(self, dagmar):
+    def __init__(self, dagmar, load_test):
         super().__init__()
         self.dagmar = dagmar
+        self.load_test = load_test
         self.directory = Path(self.enter_context(tempfile.TemporaryDirectory(prefix="scale-")))
         self.addresses = free_addresses(3)
         self.members = ",".join(self.addresses)
@@ -161,8 +162,8 @@ class Cluster(contextlib.ExitStack):
     def run(self, *arguments):
         return subprocess.check_output([self.dagmar, *arguments], text=True)
 
-    def spawn(self, name, *arguments, stop_with=signal.SIGKILL):
-        process = Process([self.dagmar, *arguments], self.directory / name)
+    def spawn(self, name, *arguments, program=None, stop_with=signal.SIGKILL):
+        process = Process([program or self.dagmar, *arguments], self.directory / name)
         self.callback(process.stop, stop_with)
         return process
 
@@ -218,15 +219,7 @@ class Cluster(contextlib.ExitStack):
         """Starts load tests that each have `flags`, and their share of the counts in `totals`."""
         processes = max(1, math.ceil(totals.get("workers", 0) / WORKERS_PER_PROCESS))
         for number in range(processes):
-            arguments = [
-                "cluster",
-                "load-test",
-                "--duration=1d",
-                "-o",
-                "json",
-                *self.as_admin,
-                *flags,
-            ]
+            arguments = ["--duration=1d", "-o", "json", *self.as_admin, *flags]
             for name, total in totals.items():
                 share = (total + number) // processes
                 arguments.append(f"--{name.replace('_', '-')}={share}")
@@ -234,7 +227,7 @@ class Cluster(contextlib.ExitStack):
             # binding a socket is slow once an address has few free ports.
             if number > 0:
                 arguments += [f"--source-address=127.0.{number}.{host}" for host in range(1, 9)]
-            self.generators.append(self.spawn(f"load{number}", *arguments))
+            self.generators.append(self.spawn(f"load{number}", *arguments, program=self.load_test))
 
         def is_measuring():
             return all(generator.has_printed("measuring") for generator in self.generators)
@@ -308,7 +301,7 @@ class Bench:
 
     @contextlib.contextmanager
     def cluster(self, title):
-        with Cluster(self.options.dagmar.resolve()) as cluster:
+        with Cluster(self.options.dagmar.resolve(), self.options.load_test.resolve()) as cluster:
             cluster.start_coordinators()
             leader = cluster.leader().process.child.pid
             print(
@@ -523,6 +516,7 @@ def main():
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
     parser.add_argument("dagmar", type=Path, help="a release build")
+    parser.add_argument("load_test", type=Path, help="a release build of the example `load-test`")
     parser.add_argument("cases", nargs="+", choices=cases, metavar="CASE")
     parser.add_argument("--scale", type=float, default=1, help="multiplies all sizes")
     parser.add_argument("--seconds", type=float, help="the length of each measurement")

@@ -16,7 +16,7 @@
 //!    `virtual_environment`, `task`, `host_environment`, `logs`, `path_locks`, `container`,
 //!    `attached`.
 //! 4. The course of a trial: `stages`, `executor`, `container_broker`, `preemption`.
-//! 5. The program: `driver`, `daemon`, `load_test`, `reexec`.
+//! 5. The program: `driver`, `daemon`, `reexec`.
 
 #![cfg_attr(test, allow(clippy::unwrap_used, clippy::disallowed_methods))]
 
@@ -31,7 +31,6 @@ pub mod error_text;
 pub mod executor;
 pub mod host_environment;
 pub mod limits;
-pub mod load_test;
 pub mod logs;
 pub mod parent_processes;
 pub mod path_locks;

@@ -4,7 +4,6 @@
 //! the log, and becomes a voter once it has caught up. So `add` changes nothing: it waits for that
 //! promotion, or explains how to start the coordinator.
 
-mod load_test;
 mod maintenance;
 
 use std::fs::OpenOptions;
@@ -18,7 +17,6 @@ use dagmar_client::Client;
 use dagmar_common::error::{Code, Error, sanitize};
 use dagmar_common::record::display::format_count;
 use dagmar_proto::v1::Coordinator;
-use load_test::LoadTestArguments;
 use maintenance::MaintenanceArguments;
 use serde_json::{Value as Json, json};
 
@@ -77,8 +75,6 @@ pub enum ClusterAction {
     },
     /// Stop accepting runs, and wait for the open ones to end
     Maintenance(MaintenanceArguments),
-    /// Measure a scratch cluster with simulated workers, runs and users
-    LoadTest(Box<LoadTestArguments>),
     /// Show who changed what, and who was refused
     Audit(AuditArguments),
     /// Back up all live runs to a file for `coordinator restore`
@@ -95,7 +91,7 @@ pub fn execute(
     token_file: Option<&Path>,
     action: &ClusterAction,
 ) -> CommandResult {
-    let (addresses, client) = connect_or_local(on, token_file)?;
+    let (_, client) = connect_or_local(on, token_file)?;
     // A single coordinator without replication lists no members, not even itself.
     let members = client.members()?;
 
@@ -114,9 +110,6 @@ pub fn execute(
         }
         ClusterAction::Maintenance(arguments) => {
             return maintenance::execute(session, &client, arguments);
-        }
-        ClusterAction::LoadTest(arguments) => {
-            return load_test::execute(session, addresses, &client, arguments);
         }
         ClusterAction::Audit(arguments) => return audit::execute(session, &client, arguments),
         ClusterAction::Backup { file } => {

@@ -19,7 +19,6 @@ mod fields;
 pub mod html_report;
 pub mod lineage;
 pub mod live_writer;
-pub mod load_report;
 mod map_items;
 pub mod members;
 pub mod metric_rows;

@@ -1,4 +1,8 @@
-//! `dagmar cluster load-test` measures a cluster, never fakes real work, and leaves nothing behind.
+//! The load test of `tests/bench` measures a cluster, never fakes real work, and leaves nothing behind.
+
+use std::path::PathBuf;
+use std::process::{Command, Stdio};
+use std::sync::LazyLock;
 
 use rustix::process::Signal;
 use serde_json::Value as Json;
@@ -6,19 +10,50 @@ use serde_json::Value as Json;
 use crate::support::assertions::{assert_exit, assert_success};
 use crate::support::cluster::{Cluster, IDLE_PIPELINE};
 use crate::support::project::{RunningCommand, wait_until};
+use crate::support::repository;
+
+static PROGRAM: LazyLock<PathBuf> = LazyLock::new(build_program);
+
+/// `cargo test --workspace` has built the example already, but with `--test it` it may be missing or
+/// out of date.
+fn build_program() -> PathBuf {
+    let output = Command::new(env!("CARGO"))
+        .args(["build", "--frozen", "--workspace", "--example=load-test"])
+        .arg("--message-format=json-render-diagnostics")
+        .current_dir(repository::path(""))
+        .output()
+        .expect("cargo starts");
+    let errors = String::from_utf8_lossy(&output.stderr);
+    assert!(output.status.success(), "{errors}");
+
+    for line in String::from_utf8_lossy(&output.stdout).lines() {
+        let message: Json = serde_json::from_str(line).expect("each line is JSON");
+        if message["target"]["name"] == "load-test"
+            && let Some(path) = message["executable"].as_str()
+        {
+            return path.into();
+        }
+    }
+    panic!("cargo names no executable: {errors}");
+}
+
+fn spawn(cluster: &Cluster, flags: &str) -> RunningCommand {
+    let mut command = Command::new(&*PROGRAM);
+    command
+        .args(["--on", &cluster.address])
+        .args(flags.split_whitespace())
+        .current_dir(cluster.project.path(""))
+        // A test that is killed leaves the directories of its workers.
+        .env("TMPDIR", cluster.project.path("c"))
+        .stdin(Stdio::null())
+        .stdout(Stdio::piped())
+        .stderr(Stdio::piped());
+    RunningCommand::start(command)
+}
 
 /// Starts a test that lasts until it is stopped. Returns it with the name of its first namespace.
 fn start(cluster: &Cluster, flags: &str) -> (RunningCommand, String) {
-    let line = format!(
-        "cluster load-test --on {} --duration 1h -o json {flags}",
-        cluster.address
-    );
-    let arguments: Vec<&str> = line.split_whitespace().collect();
-    let mut command = cluster.project.command(&arguments);
-    // A test that is killed leaves the directories of its workers.
-    command.env("TMPDIR", cluster.project.path("c"));
-    let test = RunningCommand::start(command);
-
+    let test = spawn(cluster, &format!("--duration 1h -o json {flags}"));
     let namespace = wait_until("the load test has a namespace", || {
         let listed = cluster.dagmar(&["namespace", "ls"]).out;
         let mut words = listed.split_whitespace();
@@ -80,16 +115,12 @@ fn other_work_ends_a_load_test_and_prevents_the_next() {
     assert_success(cluster.dagmar(&["run", "--detach", "--run-id", "real"]));
     let refusal = ["open runs in the namespace `default`"];
     assert_exit(test.wait(), 1, &refusal);
-    assert_exit(cluster.dagmar(&["cluster", "load-test"]), 1, &refusal);
+    assert_exit(spawn(&cluster, "").wait(), 1, &refusal);
 
     assert_success(cluster.dagmar(&["approve", "real"]));
     assert_success(cluster.dagmar(&["wait", "real"]));
     assert_success(cluster.dagmar(&["deploy", "pipeline.yaml"]));
-    assert_exit(
-        cluster.dagmar(&["cluster", "load-test"]),
-        1,
-        &["deployed pipelines"],
-    );
+    assert_exit(spawn(&cluster, "").wait(), 1, &["deployed pipelines"]);
     assert_nothing_is_left(&cluster);
 }
 
@@ -130,7 +161,7 @@ fn a_killed_load_test_is_cleaned_up_later() {
 
     let lookalike = "load-test-0123abcd-1";
     assert_success(cluster.dagmar(&["namespace", "create", lookalike]));
-    let cleaned = cluster.dagmar(&["cluster", "load-test", "--clean-up"]);
+    let cleaned = spawn(&cluster, "--clean-up").wait();
     assert_eq!(cleaned.out, "removed 1 load test\n", "{cleaned:?}");
     assert_success(cluster.dagmar(&["namespace", "rm", lookalike]));
     assert_nothing_is_left(&cluster);

@@ -26,7 +26,7 @@ const LAYERS: &[(&str, &[&str])] = &[
     (
         "worker",
         &[
-            "reexec load_test daemon driver",
+            "reexec daemon driver",
             "preemption container_broker executor stages",
             "attached container path_locks logs host_environment task virtual_environment",
             "python_bytecode python_packages",

@@ -3,6 +3,9 @@
 //! One synchronous loop receives network events and signals from `network`, passes them to the
 //! `WorkerDriver`, and sends the driver's messages back. An *ephemeral* worker is one with
 //! `--exit-when-idle` or `--max-lifetime`, such as those of the autoscaler.
+//!
+//! [`run_connections`], with what it takes and sends, is public for the simulated workers of the load
+//! test in `tests/bench` (decision 0150).
 
 mod arguments;
 mod cluster_link;
@@ -29,8 +32,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 pub use arguments::WorkerArguments;
-pub(crate) use cluster_link::JoinConfig;
-pub(crate) use credentials::certified_worker_id;
+pub use cluster_link::JoinConfig;
+pub use credentials::certified_worker_id;
 use crossbeam_channel::{Receiver, RecvTimeoutError, unbounded};
 use dagmar_client::connection::{AddressList, install_crypto_provider};
 use dagmar_common::error::{Code, Error};
@@ -45,12 +48,12 @@ use dagmar_storage::{ignore_if_empty, prerelease};
 use dagmar_worker_core::WorkerIdentity;
 use eviction::{Eviction, EvictionAction};
 use health::HealthCheck;
-pub(crate) use known_coordinators::KnownCoordinators;
-pub(crate) use lease_stream::LeaseSender;
-pub(crate) use log_upload::LogBacklog;
+pub use known_coordinators::KnownCoordinators;
+pub use lease_stream::LeaseSender;
+pub use log_upload::LogBacklog;
 use metrics::counter;
 use monitoring::{Monitor, Observation};
-pub(crate) use network::run_connections;
+pub use network::run_connections;
 use retirement::{Retirement, RetirementAction};
 use rustix::process::{DumpableBehavior, set_dumpable_behavior};
 use tenants::Tenants;
@@ -69,7 +72,7 @@ const LAST_LOGS_TIMEOUT: Span = Span::from_secs(5);
 const LAST_LOGS_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// An event that the daemon's loop handles.
-pub(crate) enum DaemonEvent {
+pub enum DaemonEvent {
     Opened(StreamNo, LeaseSender),
     Received(StreamNo, Sequenced<ToWorker>),
     Closed(StreamNo),
@@ -94,7 +97,7 @@ pub(crate) enum DaemonEvent {
 
 /// Passes events from the async tasks to whatever drives the worker's core.
 #[derive(Clone)]
-pub(crate) struct EventSender(Arc<dyn Fn(DaemonEvent) -> bool + Send + Sync>);
+pub struct EventSender(Arc<dyn Fn(DaemonEvent) -> bool + Send + Sync>);
 
 impl EventSender {
     pub fn new(send: impl Fn(DaemonEvent) -> bool + Send + Sync + 'static) -> EventSender {

@@ -1,11 +1,10 @@
-//! The flags of `dagmar cluster load-test`, which describe the workers, the runs and the viewers.
+//! The flags of the load test, which describe the workers, the runs and the viewers.
 
 use std::net::IpAddr;
 
 use clap::{Args, value_parser};
 use dagmar_common::time::Span;
-
-use crate::resources::parse_duration;
+use dagmar_worker::resources::parse_duration;
 
 #[derive(Clone, Debug, Args)]
 pub struct LoadSettings {

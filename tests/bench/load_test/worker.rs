@@ -10,6 +10,7 @@ use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::StreamNo;
 use dagmar_common::time::Now;
 use dagmar_daemon::clock;
+use dagmar_worker::daemon::{DaemonEvent, EventSender, JoinConfig, LeaseSender, run_connections};
 use dagmar_worker_core::{Agent, AgentInput, AgentOutput, WorkerIdentity};
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinSet;
@@ -17,7 +18,6 @@ use tokio::time::timeout;
 
 use super::context::TestContext;
 use super::executor::SimulatedExecutor;
-use crate::daemon::{DaemonEvent, EventSender, JoinConfig, LeaseSender, run_connections};
 
 pub struct SimulatedWorker {
     test: Arc<TestContext>,

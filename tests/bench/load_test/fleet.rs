@@ -18,6 +18,8 @@ use dagmar_common::namespace::NamespaceSet;
 use dagmar_proto::convert::worker_id_bytes;
 use dagmar_proto::v1;
 use dagmar_supervisor::sync::lock;
+use dagmar_worker::daemon::{JoinConfig, KnownCoordinators, LogBacklog, certified_worker_id};
+use dagmar_worker::logs::segments::LogStore;
 use dagmar_worker_core::WorkerIdentity;
 use tempfile::TempDir;
 use tokio::sync::{oneshot, watch};
@@ -28,8 +30,6 @@ use super::admin::{PATIENCE, timeout_error, with_retries};
 use super::context::TestContext;
 use super::worker::SimulatedWorker;
 use super::workload::worker_resources;
-use crate::daemon::{JoinConfig, KnownCoordinators, LogBacklog, certified_worker_id};
-use crate::logs::segments::LogStore;
 
 const WORKERS_PER_TOKEN: u32 = 1_000;
 

@@ -1,42 +1,30 @@
-//! `dagmar cluster load-test`: puts real coordinators under the load of many workers, runs and users.
+//! The course of a load test.
 //!
 //! A test creates namespaces of its own, starts simulated workers for them, opens runs, measures for
-//! a while, and then removes what it has created. It lives in this crate because a simulated worker
-//! is the real one without its processes and files (decision 0150).
-
-mod admin;
-mod arguments;
-mod cleanup;
-mod context;
-mod executor;
-mod fleet;
-mod report;
-mod scope;
-mod submitter;
-mod viewer;
-mod worker;
-mod workload;
+//! a while, and then removes what it has created.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use admin::{Admin, RETRY_DELAY, concurrently};
-pub use arguments::LoadSettings;
-use context::TestContext;
 use dagmar_client::Client;
-use dagmar_client::connection::{AddressList, Scheme, install_crypto_provider};
+use dagmar_client::connection::{AddressList, Scheme};
 use dagmar_common::error::{Code, Error};
-use fleet::Fleet;
-pub use report::{FleetReport, Latencies, LoadReport, RequestReport};
 use rustix::process::{Resource, getrlimit};
-use scope::{TestScope, refuse_other_work};
-use submitter::Submitter;
 use tokio::runtime::Runtime;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::{interval, sleep};
-use viewer::Viewer;
+
+use super::admin::{Admin, RETRY_DELAY, concurrently};
+use super::arguments::LoadSettings;
+use super::cleanup;
+use super::context::TestContext;
+use super::fleet::Fleet;
+use super::report::LoadReport;
+use super::scope::{TestScope, refuse_other_work};
+use super::submitter::Submitter;
+use super::viewer::Viewer;
 
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(100);
 /// How often the test looks for other work and for a new leader.
@@ -81,7 +69,6 @@ pub fn run(
     // A single coordinator lists no members.
     let coordinator_count = client.members()?.len().max(1);
     reserve_descriptors(&settings, coordinator_count as u64)?;
-    install_crypto_provider();
 
     let (failures, failed) = mpsc::channel(1);
     let test = Arc::new(TestContext {

@@ -1,6 +1,6 @@
 //! The state that the simulated workers, the viewers and the submitter of a load test share.
 //!
-//! They run as async tasks of `dagmar cluster load-test`. Each records what it sees in the
+//! They run as async tasks of one process. Each records what it sees in the
 //! [`Observations`], and can end the whole test with [`TestContext::fail`].
 
 use std::sync::{Mutex, MutexGuard};

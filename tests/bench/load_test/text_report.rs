@@ -1,14 +1,12 @@
-//! The report of `dagmar cluster load-test`: the totals, a table of latencies, and any errors.
+//! The report of a load test as text: the totals, a table of latencies, and any errors.
 
 use std::fmt::Display;
 
-use dagmar_worker::load_test::{FleetReport, Latencies, LoadReport};
+use dagmar_common::error::escape_invisible;
 
-use super::Screen;
-use super::table::{Cell, Table};
-use super::text::escaped;
+use super::report::{FleetReport, Latencies, LoadReport};
 
-pub fn lines(report: &LoadReport, screen: &Screen) -> Vec<String> {
+pub fn lines(report: &LoadReport) -> Vec<String> {
     let mut lines = vec![
         total("measured", format!("{:.1} s", report.seconds)),
         total("leader changes", report.leader_changes),
@@ -18,14 +16,14 @@ pub fn lines(report: &LoadReport, screen: &Screen) -> Vec<String> {
         lines.extend(fleet_lines(fleet, report.seconds));
     }
     lines.push(String::new());
-    lines.extend(latency_table(report).full_lines(screen));
+    lines.extend(latency_table(report));
 
     for (method, requests) in &report.requests {
         if let Some(error) = &requests.last_error {
             lines.push(format!(
                 "{method}: {} failed, the last with: {}",
                 requests.failed,
-                escaped(error)
+                escape_invisible(error)
             ));
         }
     }
@@ -48,32 +46,36 @@ fn total(name: &str, value: impl Display) -> String {
     format!("{name:<22}{value}")
 }
 
-fn latency_table(report: &LoadReport) -> Table {
-    let mut table = Table::new(&["LATENCY", "COUNT", "MEDIAN", "P99", "MAX"]);
+fn latency_table(report: &LoadReport) -> Vec<String> {
+    let mut table = vec![row("LATENCY", ["COUNT", "MEDIAN", "P99", "MAX"])];
     if let Some(fleet) = &report.simulated {
-        table.row(latency_row("urgent step starts", &fleet.urgent_starts));
-        table.row(latency_row("worker reconnects", &fleet.reconnects));
-        table.row(latency_row(
+        table.push(latency_row("urgent step starts", &fleet.urgent_starts));
+        table.push(latency_row("worker reconnects", &fleet.reconnects));
+        table.push(latency_row(
             "exclusive worker reconnects",
             &fleet.exclusive_reconnects,
         ));
     }
     for (method, requests) in &report.requests {
-        table.row(latency_row(method, &requests.succeeded));
+        table.push(latency_row(method, &requests.succeeded));
     }
     table
 }
 
-fn latency_row(name: &str, latencies: &Latencies) -> Vec<Cell> {
+fn latency_row(name: &str, latencies: &Latencies) -> String {
     let time = |seconds: Option<f64>| match seconds {
-        Some(seconds) => Cell::plain(&format!("{seconds:.3} s")),
-        None => Cell::plain("-"),
+        Some(seconds) => format!("{seconds:.3} s"),
+        None => "-".to_owned(),
     };
-    vec![
-        Cell::plain(name),
-        Cell::plain(&latencies.count.to_string()),
+    let cells = [
+        latencies.count.to_string(),
         time(latencies.median_seconds),
         time(latencies.p99_seconds),
         time(latencies.max_seconds),
-    ]
+    ];
+    row(name, cells)
+}
+
+fn row(name: &str, [count, median, p99, max]: [impl Display; 4]) -> String {
+    format!("{name:<40}{count:>8}{median:>11}{p99:>11}{max:>11}")
 }
