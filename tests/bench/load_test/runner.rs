@@ -121,7 +121,7 @@ async fn measure_and_clean_up(
         result = wind_down(&test, &fleet) => result,
         () = signals.next() => Err(Error::new(Code::Interrupted, "the cleanup was interrupted")),
     };
-    let help = "dagmar cluster load-test --clean-up    removes what is left";
+    let help = "load-test --clean-up    removes what is left";
     let cleanup = cleanup.map_err(|error| error.with_help(help));
     Ok(LoadOutcome { report, cleanup })
 }

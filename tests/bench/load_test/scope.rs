@@ -12,7 +12,7 @@ use super::admin::{Admin, open_run_count};
 
 /// The key of the label that simulated workers have and that their steps require.
 pub const LABEL: &str = "load-test";
-const DESCRIPTION: &str = "Created by `dagmar cluster load-test`. Its results are simulated.";
+const DESCRIPTION: &str = "Created by Dagmar's load test. Its results are simulated.";
 const TOKEN_SECONDS: i64 = 7 * 24 * 3_600;
 
 pub struct TestScope {
