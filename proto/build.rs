@@ -1,14 +1,17 @@
 //! Compiles the services with protox, so that no protoc has to be installed.
 
+mod service_generator;
+
 use std::error::Error;
 use std::path::PathBuf;
 
+use prost_build::Config;
 use protox::prost_reflect::prost_types::FileDescriptorSet;
 use protox::prost_reflect::prost_types::field_descriptor_proto::Type;
 use protox::prost_reflect::{
     DescriptorPool, DynamicMessage, MethodDescriptor, ReflectMessage as _,
 };
-use tonic_prost_build::Builder;
+use service_generator::ServiceGenerator;
 
 const FILES: &[&str] = &[
     "dagmar/v1/rule.proto",
@@ -60,11 +63,14 @@ fn main() -> Result<(), Box<dyn Error>> {
 
     let mut descriptors = compiler.file_descriptor_set();
     keep_submitted_context_as_bytes(&mut descriptors);
-    let builder = tonic_prost_build::configure()
-        .bytes(".dagmar.v1.SubmitRunRequest.graph")
-        .bytes(".dagmar.v1.SubmitRunRequest.context")
-        .bytes(".dagmar.v1.SendRaftMessagesRequest.data");
-    with_shared_types(builder, &descriptors).compile_fds(descriptors)?;
+    let mut config = Config::new();
+    config.service_generator(Box::new(ServiceGenerator)).bytes([
+        ".dagmar.v1.SubmitRunRequest.graph",
+        ".dagmar.v1.SubmitRunRequest.context",
+        ".dagmar.v1.SendRaftMessagesRequest.data",
+    ]);
+    use_shared_types(&mut config, &descriptors);
+    config.compile_fds(descriptors)?;
     Ok(())
 }
 
@@ -89,7 +95,7 @@ fn keep_submitted_context_as_bytes(descriptors: &mut FileDescriptorSet) {
 
 /// Makes the generated code use the types that `dagmar-common` has for `context.proto`, instead of
 /// generating them a second time.
-fn with_shared_types(mut builder: Builder, descriptors: &FileDescriptorSet) -> Builder {
+fn use_shared_types(config: &mut Config, descriptors: &FileDescriptorSet) {
     let shared = descriptors
         .file
         .iter()
@@ -103,16 +109,16 @@ fn with_shared_types(mut builder: Builder, descriptors: &FileDescriptorSet) -> B
             "Digest" => "ids",
             _ => "context",
         };
-        builder = builder.extern_path(
+        config.extern_path(
             format!(".dagmar.v1.{name}"),
             format!("::dagmar_common::{module}::{name}"),
         );
     }
 
-    builder.extern_path(
+    config.extern_path(
         ".dagmar.v1.TriggerKind",
         "::dagmar_common::context::TriggerKind",
-    )
+    );
 }
 
 /// The source of `rules::METHODS`. Fails for a method that does not say who may call it.

@@ -309,7 +309,7 @@ impl Authorizer {
     /// this cluster.
     fn credential(&self, request: &Request) -> Result<Credential, Error> {
         let authority = &self.members.authority;
-        let connection = request.extensions().get::<ConnectionInfo>();
+        let connection = ConnectionInfo::of(request);
         if let Some(claims) = connection.and_then(|connection| connection.certificate.as_deref()) {
             let holder = claims
                 .member
@@ -392,7 +392,7 @@ impl Authorizer {
     /// Counts a connection against the limits of its first authenticated caller. Fails if the
     /// coordinator has no room for another connection of that kind.
     fn admit_connection(&self, request: &Request, caller: &Caller) -> Result<(), Error> {
-        let connection = request.extensions().get::<ConnectionInfo>();
+        let connection = ConnectionInfo::of(request);
         let Some(connection) = connection.filter(|connection| connection.slot.is_unauthenticated())
         else {
             return Ok(());
@@ -431,7 +431,7 @@ impl Authorizer {
         let members = self.members.clone();
         let may_idle = access.rule.may_idle;
         let check_access = move || access.check(&members.view()).map(drop);
-        let connection = request.extensions().get::<ConnectionInfo>();
+        let connection = ConnectionInfo::of(request);
         let check_interval = if may_idle && connection.is_some_and(ConnectionInfo::is_worker) {
             watchdog::WORKER_STREAM_CHECK_INTERVAL
         } else {
@@ -471,7 +471,7 @@ fn connection_kind(request: &Request, caller: &Caller) -> ConnectionKind {
 }
 
 fn client_address(request: &Request) -> Option<ClientAddress> {
-    let connection = request.extensions().get::<ConnectionInfo>()?;
+    let connection = ConnectionInfo::of(request)?;
     if let Some(forwarded) = forwarded_address(request.headers())
         && connection.is_peer()
     {
@@ -512,7 +512,7 @@ fn local_connection(request: &Request) -> Option<&ConnectionInfo> {
     let is_proxied = PROXY_HEADERS
         .iter()
         .any(|name| request.headers().contains_key(*name));
-    let connection = request.extensions().get::<ConnectionInfo>();
+    let connection = ConnectionInfo::of(request);
     connection.filter(|connection| connection.is_local && !is_proxied)
 }
 

@@ -5,6 +5,7 @@ pub mod convert;
 pub mod footprint;
 pub mod json;
 pub mod rules;
+pub mod transport;
 mod wire;
 
 use std::sync::LazyLock;

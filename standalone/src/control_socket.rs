@@ -15,11 +15,16 @@ use dagmar_api::RunService;
 use dagmar_client::socket::SocketPath;
 use dagmar_common::error::Error;
 use dagmar_coordinator::grpc::runs::RunGrpc;
+use dagmar_coordinator::grpc::server;
+use dagmar_daemon::tasks;
+use dagmar_proto::transport::add_servers;
 use dagmar_storage::files;
 use tokio::net::UnixStream;
 use tokio::sync::{mpsc, oneshot};
 use tokio_stream::StreamExt;
 use tokio_stream::wrappers::ReceiverStream;
+use tonic::service::Routes;
+use tonic::transport::Server;
 
 use super::live_directory::LiveRun;
 
@@ -126,25 +131,21 @@ fn serve(
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()?;
-    let listener = runtime.block_on(async { tokio::net::UnixListener::from_std(listener) })?;
-    runtime.block_on(async move {
+    let listener = {
+        let _context = runtime.enter();
+        tokio::net::UnixListener::from_std(listener)?
+    };
+    tasks::block_on(&runtime, async move {
         let (accepted, connections) = mpsc::channel(1);
-        tokio::spawn(accept(listener, path, accepted));
+        tasks::spawn(accept(listener, path, accepted));
         let (start_drain, drain_started) = oneshot::channel::<()>();
-        let server = tonic::transport::Server::builder()
-            // Requests may have any size: a large one cannot travel as a blob on this socket, and
-            // only this user and root can connect.
-            .add_service(RunGrpc::server(runs.clone()).max_decoding_message_size(usize::MAX))
-            .add_service(RunGrpc::diagram_server(runs.clone()))
-            .add_service(RunGrpc::step_server(runs))
-            .serve_with_incoming_shutdown(
-                ReceiverStream::new(connections).filter_map(accept_own_user),
-                async move {
-                    // Both a message and a dropped sender mean that the run is over.
-                    let _ = stopped.await;
-                    let _ = start_drain.send(());
-                },
-            );
+        let shutdown = Box::pin(async move {
+            // Both a message and a dropped sender mean that the run is over.
+            let _ = stopped.await;
+            let _ = start_drain.send(());
+        });
+        let connections = ReceiverStream::new(connections).filter_map(accept_own_user);
+        let server = server::serve(Server::builder(), routes(runs), connections, Some(shutdown));
         // A graceful shutdown waits for open streams, so a stalled client could delay the exit
         // forever.
         let drain_deadline = async move {
@@ -162,14 +163,23 @@ fn serve(
     Ok(())
 }
 
+fn routes(runs: Arc<dyn RunService>) -> Routes {
+    let servers = vec![
+        // Requests may have any size: a large one cannot travel as a blob on this socket, and only
+        // this user and root can connect.
+        RunGrpc::server(runs.clone()).max_decoding_message_size(usize::MAX),
+        RunGrpc::diagram_server(runs.clone()),
+        RunGrpc::step_server(runs),
+    ];
+    add_servers(Routes::default(), servers)
+}
+
 /// Accepts this user and root only, even if the directory was opened to others.
-fn accept_own_user(stream: std::io::Result<UnixStream>) -> Option<std::io::Result<UnixStream>> {
-    let Ok(stream) = stream else {
-        return Some(stream);
-    };
+fn accept_own_user(stream: std::io::Result<UnixStream>) -> Option<UnixStream> {
+    let stream = stream.ok()?;
     let own_uid = rustix::process::geteuid().as_raw();
     match stream.peer_cred() {
-        Ok(peer) if peer.uid() == own_uid || peer.uid() == 0 => Some(Ok(stream)),
+        Ok(peer) if peer.uid() == own_uid || peer.uid() == 0 => Some(stream),
         _ => None,
     }
 }

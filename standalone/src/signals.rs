@@ -3,6 +3,7 @@
 use std::time::{Duration, Instant};
 
 use crossbeam_channel::{Receiver, Sender, unbounded};
+use dagmar_daemon::tasks;
 use rustix::process::Signal;
 use tokio::signal::unix::{SignalKind, signal};
 
@@ -20,7 +21,7 @@ pub fn listen() -> Receiver<()> {
         .spawn(move || {
             let mut builder = tokio::runtime::Builder::new_current_thread();
             if let Ok(runtime) = builder.enable_io().build() {
-                runtime.block_on(forward_signals(sender, ready));
+                tasks::block_on(&runtime, forward_signals(sender, ready));
             }
         });
 

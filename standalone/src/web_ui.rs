@@ -7,13 +7,13 @@
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::Path;
 use std::sync::Arc;
+use std::time::Duration;
 
 use axum::Router;
 use axum::extract::{Request, State};
 use axum::http::header::AUTHORIZATION;
 use axum::middleware::{Next, from_fn_with_state};
 use axum::response::{IntoResponse, Response};
-use axum::serve::ListenerExt as _;
 use dagmar_api::{RunService, new_request_id};
 use dagmar_client::Client;
 use dagmar_client::connection::LocalToken;
@@ -26,18 +26,25 @@ use dagmar_coordinator::grpc::blobs::BlobGrpc;
 use dagmar_coordinator::grpc::overview::OverviewGrpc;
 use dagmar_coordinator::grpc::pools::PoolGrpc;
 use dagmar_coordinator::grpc::runs::RunGrpc;
+use dagmar_coordinator::grpc::server;
 use dagmar_coordinator::web::{self, UiSource};
-use dagmar_daemon::clock;
+use dagmar_daemon::{clock, tasks};
 use dagmar_proto::convert::to_status;
 use dagmar_proto::json;
-use tokio::net::TcpListener;
+use dagmar_proto::transport::{RpcServer, add_servers};
+use tokio::net::{TcpListener, TcpStream};
 use tokio::runtime::{Handle, Runtime};
+use tokio::sync::mpsc;
+use tokio_stream::wrappers::ReceiverStream;
 use tonic::body::Body;
 use tonic::service::Routes;
+use tonic::transport::Server;
 use tower::Service as _;
 
 use crate::StandaloneBackend;
 use crate::bundle::OpenBundle;
+
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// What answers the API calls of the web UI.
 pub trait UiBackend: Send + Sync {
@@ -73,14 +80,20 @@ impl UiServer {
                 .with_help("dagmar ui    without --port, uses a free port")
         };
 
-        let listener = runtime
-            .block_on(TcpListener::bind(address))
-            .map_err(listen_error)?;
+        let listener =
+            tasks::block_on(&runtime, TcpListener::bind(address)).map_err(listen_error)?;
         let address = listener.local_addr().map_err(listen_error)?;
 
-        // Otherwise each small write waits for the previous one to be acknowledged.
-        let listener = listener.tap_io(|stream| drop(stream.set_nodelay(true)));
-        runtime.spawn(async move { axum::serve(listener, routes).await });
+        let (accepted, connections) = mpsc::channel(1);
+        let connections = ReceiverStream::new(connections);
+        let server = Server::builder().accept_http1(true);
+        let served = server::serve(server, routes.into(), connections, None);
+        tasks::spawn_on(runtime.handle(), accept(listener, accepted));
+        tasks::spawn_on(runtime.handle(), async move {
+            if let Err(error) = served.await {
+                tracing::warn!(%error, "the server of the web UI failed");
+            }
+        });
         Ok(UiServer {
             address,
             token,
@@ -94,12 +107,28 @@ impl UiServer {
     }
 }
 
+async fn accept(listener: TcpListener, accepted: mpsc::Sender<TcpStream>) {
+    loop {
+        // An error such as too many open files would recur at once, so pause before retrying.
+        let Ok((stream, _)) = listener.accept().await else {
+            tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
+            continue;
+        };
+        // Otherwise each small write waits for the previous one to be acknowledged.
+        let _ = stream.set_nodelay(true);
+        if accepted.send(stream).await.is_err() {
+            return;
+        }
+    }
+}
+
 impl UiBackend for StandaloneBackend {
     fn routes(&self, runtime: &Handle) -> Result<Router, Error> {
-        let routes = run_routes(self.service())
-            .add_service(OverviewGrpc::server(self.clone(), None))
-            .add_service(PoolGrpc::server(Arc::new(self.clone())));
-        Ok(add_blobs(routes, &self.project.catalog(), runtime)?.into_axum_router())
+        let mut servers = run_servers(self.service());
+        servers.push(OverviewGrpc::server(self.clone(), None));
+        servers.push(PoolGrpc::server(Arc::new(self.clone())));
+        servers.extend(blob_server(&self.project.catalog(), runtime)?);
+        Ok(add_servers(Routes::default(), servers).into_axum_router())
     }
 
     fn source(&self) -> UiSource {
@@ -110,9 +139,10 @@ impl UiBackend for StandaloneBackend {
 impl UiBackend for OpenBundle {
     fn routes(&self, runtime: &Handle) -> Result<Router, Error> {
         self.unpack_blobs()?;
-        let overview = OverviewGrpc::server(self.backend.clone(), None);
-        let routes = run_routes(self.service.clone()).add_service(overview);
-        Ok(add_blobs(routes, &self.backend.project.catalog(), runtime)?.into_axum_router())
+        let mut servers = run_servers(self.service.clone());
+        servers.push(OverviewGrpc::server(self.backend.clone(), None));
+        servers.extend(blob_server(&self.backend.project.catalog(), runtime)?);
+        Ok(add_servers(Routes::default(), servers).into_axum_router())
     }
 
     fn source(&self) -> UiSource {
@@ -166,20 +196,22 @@ fn display_name(path: &Path) -> String {
         .into_owned()
 }
 
-/// Adds the blob service, from which the web UI loads values that are too large to be inline.
-fn add_blobs(routes: Routes, catalog: &Path, runtime: &Handle) -> Result<Routes, Error> {
+/// The blob service, from which the web UI loads values that are too large to be inline.
+fn blob_server(catalog: &Path, runtime: &Handle) -> Result<Option<RpcServer>, Error> {
     if !catalog.is_dir() {
-        return Ok(routes);
+        return Ok(None);
     }
     let disk = DiskBudget::new(catalog, None);
     let blobs = ClusterBlobs::open(catalog, None, &disk, runtime)?;
-    Ok(routes.add_service(BlobGrpc::server(blobs, None)))
+    Ok(Some(BlobGrpc::server(blobs, None)))
 }
 
-fn run_routes(runs: Arc<dyn RunService>) -> Routes {
-    Routes::new(RunGrpc::server(runs.clone()))
-        .add_service(RunGrpc::step_server(runs.clone()))
-        .add_service(RunGrpc::diagram_server(runs))
+fn run_servers(runs: Arc<dyn RunService>) -> Vec<RpcServer> {
+    vec![
+        RunGrpc::server(runs.clone()),
+        RunGrpc::step_server(runs.clone()),
+        RunGrpc::diagram_server(runs),
+    ]
 }
 
 struct AccessSecrets {

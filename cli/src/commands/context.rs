@@ -16,6 +16,7 @@ use dagmar_client::{Client, runtime};
 use dagmar_common::context::Submitter;
 use dagmar_common::error::{Code, Error, shell_quote};
 use dagmar_common::member::Role;
+use dagmar_daemon::tasks;
 
 use crate::exit::Exit;
 use crate::failure::CommandResult;
@@ -137,7 +138,7 @@ fn join(
 
     let key = MemberKey::generate()?;
     let certificate_file = contexts::save_certificate(name, |path| {
-        runtime()?.block_on(connection::join(endpoints, &token, &key, path))
+        tasks::block_on(&runtime()?, connection::join(endpoints, &token, &key, path))
     })?;
     discover_coordinators(endpoints, &certificate_file);
     let holder = MemberCertificate::read(&certificate_file)?.claims.member;
@@ -153,13 +154,12 @@ fn join(
 fn discover_coordinators(endpoints: &AddressList, certificate_file: &Path) {
     let credentials = Credentials::Certificate(certificate_file.to_owned());
     let result = runtime().and_then(|runtime| {
-        let connection = runtime.block_on(connection::connect(endpoints, &credentials))?;
+        let connection = tasks::block_on(&runtime, connection::connect(endpoints, &credentials))?;
         // This adds the addresses that it finds to `endpoints`.
-        runtime.block_on(connection::discover_members(
-            endpoints,
-            &credentials,
-            connection,
-        ));
+        tasks::block_on(
+            &runtime,
+            connection::discover_members(endpoints, &credentials, connection),
+        );
         MemberCertificate::save_addresses(certificate_file, endpoints)
     });
     // The join has succeeded, and the context works with the addresses that the user gave.

@@ -9,6 +9,7 @@ use clap::Args;
 use dagmar_client::login::LoginTarget;
 use dagmar_client::runtime;
 use dagmar_common::error::{escape_invisible, sanitize, shell_quote};
+use dagmar_daemon::tasks;
 use dagmar_proto::v1;
 
 use crate::exit::Exit;
@@ -49,16 +50,19 @@ pub fn execute(
         ca_file.as_deref(),
     )?;
 
-    let login = runtime()?.block_on(target.sign_in(id_token_file.as_deref(), |device| {
-        session.hint(&format!(
-            "open {}",
-            escape_invisible(&device.verification_url)
-        ));
-        session.hint(&format!(
-            "and confirm the code {}",
-            sanitize(&device.user_code)
-        ));
-    }))?;
+    let login = tasks::block_on(
+        &runtime()?,
+        target.sign_in(id_token_file.as_deref(), |device| {
+            session.hint(&format!(
+                "open {}",
+                escape_invisible(&device.verification_url)
+            ));
+            session.hint(&format!(
+                "and confirm the code {}",
+                sanitize(&device.user_code)
+            ));
+        }),
+    )?;
 
     let member = escape_invisible(&format!("{} ({})", login.name, roles(&login)));
     print_line(format!("signed in to {} as {member}", target.addresses))?;

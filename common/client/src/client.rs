@@ -21,6 +21,7 @@ mod upload;
 mod workers;
 
 use std::path::{Path, PathBuf};
+use std::pin::{Pin, pin};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -29,7 +30,9 @@ use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::RunId;
 use dagmar_common::namespace::Namespace;
 use dagmar_common::record::display;
+use dagmar_daemon::tasks;
 use dagmar_proto::convert::{MalformedMessage, from_status, is_transport_error};
+use dagmar_proto::transport::{ResponseFuture, Streaming};
 use dagmar_proto::v1::run_service_client::RunServiceClient;
 use hyper_util::rt::TokioIo;
 use tokio::net::UnixStream;
@@ -60,6 +63,9 @@ const REMOVAL_TIMEOUT: Duration = Duration::from_secs(3_600);
 
 /// How many times a request is retried while the coordinator is unreachable: about five seconds.
 const RETRIES_MAX: usize = 6;
+
+/// A method of a generated client, such as `RunServiceClient::list_runs`.
+type Method<Service, Request, Response> = fn(&mut Service, Request) -> ResponseFuture<Response>;
 
 /// A connection to the owner of a live run, or to a coordinator.
 #[derive(Clone)]
@@ -112,11 +118,10 @@ impl Client {
     /// Connects to a coordinator.
     pub fn connect(addresses: &AddressList, credentials: &Credentials) -> Result<Self, Error> {
         let runtime = runtime()?;
-        let connection = runtime.block_on(open(addresses, credentials))?;
+        let connection = tasks::block_on(&runtime, open(addresses, credentials))?;
         if let Credentials::Certificate(path) = credentials {
             let renewal = connection::renew_if_due(addresses, path, connection.clone());
-            let updated = runtime
-                .block_on(renewal)
+            let updated = tasks::block_on(&runtime, renewal)
                 .and_then(|()| MemberCertificate::save_addresses(path, addresses));
             // The old certificate still works, and the next connection tries again.
             if let Err(error) = updated {
@@ -176,7 +181,7 @@ impl Client {
         let Server::Coordinator(addresses, credentials) = &self.target.server else {
             return;
         };
-        if let Ok(connection) = self.runtime.block_on(open(addresses, credentials)) {
+        if let Ok(connection) = tasks::block_on(&self.runtime, open(addresses, credentials)) {
             *self
                 .connection
                 .lock()
@@ -201,7 +206,7 @@ impl Client {
         tracing::debug!(%run, pid, "connecting to the run's owner");
         let started_at = Instant::now();
         loop {
-            match runtime.block_on(connect_socket(socket.to_owned())) {
+            match tasks::block_on(&runtime, connect_socket(socket.to_owned())) {
                 Ok(channel) => {
                     let server = Server::Owner {
                         run: run.clone(),
@@ -221,12 +226,13 @@ impl Client {
         }
     }
 
+    fn run_service(&self) -> RunServiceClient {
+        RunServiceClient::new(self.connection()).max_decoding_message_size(RESPONSE_BYTES_MAX)
+    }
+
     /// Makes one call to `RunService`, with the time limit of a query.
-    fn call<M, A: Future<Output = Result<tonic::Response<M>, tonic::Status>>>(
-        &self,
-        send: impl FnOnce(RunServiceClient<Connection>) -> A,
-    ) -> Result<M, Error> {
-        self.call_with_timeout(self.target.timeout, send)
+    fn call<R, M>(&self, request: R, method: Method<RunServiceClient, R, M>) -> Result<M, Error> {
+        self.call_with_timeout(self.target.timeout, request, method)
     }
 
     /// Makes an idempotent call, and repeats it while the coordinator is unreachable.
@@ -234,10 +240,10 @@ impl Client {
         &self,
         timeout: Duration,
         request: R,
-        call: impl AsyncFn(RunServiceClient<Connection>, R) -> Result<tonic::Response<M>, tonic::Status>,
+        method: Method<RunServiceClient, R, M>,
     ) -> Result<M, Error> {
         self.call_with_retries(RETRIES_MAX, || {
-            self.call_with_timeout(timeout, |rpc| call(rpc, request.clone()))
+            self.call_with_timeout(timeout, request.clone(), method)
         })
     }
 
@@ -245,66 +251,46 @@ impl Client {
     fn call_slow_query<R: Clone, M>(
         &self,
         request: R,
-        call: impl AsyncFn(RunServiceClient<Connection>, R) -> Result<tonic::Response<M>, tonic::Status>,
+        method: Method<RunServiceClient, R, M>,
     ) -> Result<M, Error> {
-        self.call_idempotent(ANALYSIS_TIMEOUT, request, call)
+        self.call_idempotent(ANALYSIS_TIMEOUT, request, method)
     }
 
     /// Reads a response stream, with the time limit of a query for each message.
     fn messages<M>(
         &self,
-        mut stream: tonic::Streaming<M>,
+        mut stream: Streaming<M>,
     ) -> impl Iterator<Item = Result<M, Error>> + use<M> {
         let runtime = self.runtime.clone();
         let target = self.target.clone();
         std::iter::from_fn(move || {
-            let next = async { tokio::time::timeout(target.timeout, stream.message()).await };
-            match runtime.block_on(next) {
-                Ok(message) => message
-                    .map_err(|status| target.to_error(&status))
-                    .transpose(),
-                Err(_) => Some(Err(target.timeout_error(target.timeout))),
-            }
+            let next = target.wait(&runtime, target.timeout, stream.message());
+            next.transpose()
         })
     }
 
     /// Waits for the next message of a response stream, without a time limit.
-    fn next_message<M>(&self, stream: &mut tonic::Streaming<M>) -> Result<Option<M>, Error> {
-        self.runtime
-            .block_on(stream.message())
+    fn next_message<M>(&self, stream: &mut Streaming<M>) -> Result<Option<M>, Error> {
+        tasks::block_on(&self.runtime, stream.message())
             .map_err(|status| self.target.to_error(&status))
     }
 
-    fn call_with_timeout<M, A: Future<Output = Result<tonic::Response<M>, tonic::Status>>>(
+    fn call_with_timeout<R, M>(
         &self,
         timeout: Duration,
-        send: impl FnOnce(RunServiceClient<Connection>) -> A,
+        request: R,
+        method: Method<RunServiceClient, R, M>,
     ) -> Result<M, Error> {
-        let service =
-            RunServiceClient::new(self.connection()).max_decoding_message_size(RESPONSE_BYTES_MAX);
-        self.wait_with_timeout(timeout, send(service))
+        self.wait_with_timeout(timeout, method(&mut self.run_service(), request))
     }
 
     /// Waits for the response of a call to any service, with the time limit of a query.
-    fn wait_for<M>(
-        &self,
-        call: impl Future<Output = Result<tonic::Response<M>, tonic::Status>>,
-    ) -> Result<M, Error> {
+    fn wait_for<M>(&self, call: ResponseFuture<M>) -> Result<M, Error> {
         self.wait_with_timeout(self.target.timeout, call)
     }
 
-    fn wait_with_timeout<M>(
-        &self,
-        timeout: Duration,
-        call: impl Future<Output = Result<tonic::Response<M>, tonic::Status>>,
-    ) -> Result<M, Error> {
-        let response = self
-            .runtime
-            .block_on(async { tokio::time::timeout(timeout, call).await })
-            .map_err(|_| self.target.timeout_error(timeout))?;
-        response
-            .map(tonic::Response::into_inner)
-            .map_err(|status| self.target.to_error(&status))
+    fn wait_with_timeout<M>(&self, timeout: Duration, call: ResponseFuture<M>) -> Result<M, Error> {
+        Ok(self.target.wait(&self.runtime, timeout, call)?.into_inner())
     }
 }
 
@@ -317,6 +303,36 @@ async fn open(addresses: &AddressList, credentials: &Credentials) -> Result<Conn
 }
 
 impl CallTarget {
+    /// Blocks until the server has responded, or `timeout` has passed.
+    fn wait<T>(
+        &self,
+        runtime: &Runtime,
+        timeout: Duration,
+        response: impl Future<Output = Result<T, tonic::Status>>,
+    ) -> Result<T, Error> {
+        let mut output = None;
+        let receive = async {
+            output = Some(response.await?);
+            Ok(())
+        };
+        self.wait_erased(runtime, timeout, pin!(receive))?;
+        Ok(output.expect("the future has succeeded"))
+    }
+
+    /// The part of [`Self::wait`] that is compiled once for all methods.
+    fn wait_erased(
+        &self,
+        runtime: &Runtime,
+        timeout: Duration,
+        receive: Pin<&mut dyn Future<Output = Result<(), tonic::Status>>>,
+    ) -> Result<(), Error> {
+        let limited = async { tokio::time::timeout(timeout, receive).await };
+        match tasks::block_on(runtime, limited) {
+            Ok(received) => received.map_err(|status| self.to_error(&status)),
+            Err(_elapsed) => Err(self.timeout_error(timeout)),
+        }
+    }
+
     /// Converts a status; a broken connection means that the server has gone.
     fn to_error(&self, status: &tonic::Status) -> Error {
         let error = from_status(status);

@@ -19,7 +19,7 @@ use dagmar_proto::v1::login_service_client::LoginServiceClient;
 use tokio::time::sleep;
 use tonic::{Request, Status};
 
-use crate::connection::{self, AddressList, ApiToken, Connection, Credentials, Scheme};
+use crate::connection::{self, AddressList, ApiToken, Credentials, Scheme};
 use crate::contexts::{self, SavedContext};
 
 const DEFAULT_CONTEXT: &str = "cluster";
@@ -179,7 +179,7 @@ fn trusted_authority(
 }
 
 async fn device_flow(
-    service: &mut LoginServiceClient<Connection>,
+    service: &mut LoginServiceClient,
     prompt: impl FnOnce(&v1::StartDeviceLoginResponse),
 ) -> Result<v1::LoginSession, Error> {
     let started = service
@@ -211,10 +211,7 @@ async fn device_flow(
     }
 }
 
-async fn login(
-    service: &mut LoginServiceClient<Connection>,
-    proof: Proof,
-) -> Result<Outcome, Error> {
+async fn login(service: &mut LoginServiceClient, proof: Proof) -> Result<Outcome, Error> {
     let response = service
         .login(request(v1::LoginRequest { proof: Some(proof) }))
         .await;

@@ -30,7 +30,6 @@ use tonic::{Response, Status};
 
 use self::reach::Reach;
 use crate::client::malformed_error;
-use crate::connection::Connection;
 
 /// The time limit of a call that carries no content. The coordinator may have to ask its store.
 const CALL_TIMEOUT: Duration = Duration::from_secs(120);
@@ -57,7 +56,7 @@ pub struct StoreLink {
 
 /// The blobs of one namespace, for the duration of one transfer.
 pub struct RemoteBlobs<'a> {
-    service: BlobServiceClient<Connection>,
+    service: BlobServiceClient,
     link: Arc<StoreLink>,
     options: v1::GetTransferOptionsResponse,
     to_error: Box<StatusConverter>,
@@ -68,16 +67,13 @@ pub struct RemoteBlobs<'a> {
 
 impl<'a> RemoteBlobs<'a> {
     /// Asks the coordinator how it keeps blobs. That can change whenever it restarts.
-    pub async fn open(
-        service: BlobServiceClient<Connection>,
-        link: Arc<StoreLink>,
-    ) -> Result<Self, Error> {
+    pub async fn open(service: BlobServiceClient, link: Arc<StoreLink>) -> Result<Self, Error> {
         Self::open_with_errors(service, link, Box::new(from_status)).await
     }
 
     /// Like [`Self::open`], for a caller that has its own messages for a broken connection.
     pub(crate) async fn open_with_errors(
-        service: BlobServiceClient<Connection>,
+        service: BlobServiceClient,
         link: Arc<StoreLink>,
         to_error: Box<StatusConverter>,
     ) -> Result<Self, Error> {
@@ -239,7 +235,7 @@ impl<'a> RemoteBlobs<'a> {
         Ok(())
     }
 
-    fn service(&self) -> BlobServiceClient<Connection> {
+    fn service(&self) -> BlobServiceClient {
         self.service.clone()
     }
 

@@ -1,5 +1,5 @@
-//! What the daemons share: configuration files, logging, systemd notifications, panic handling, and
-//! subprocesses.
+//! What the daemons share: configuration files, logging, systemd notifications, panic handling,
+//! tasks and subprocesses.
 
 pub mod clock;
 pub mod config;
@@ -8,6 +8,7 @@ pub mod memory;
 pub mod panics;
 pub mod subprocess;
 pub mod systemd;
+pub mod tasks;
 pub mod terminal;
 pub mod turns;
 pub mod user;
@@ -41,6 +42,10 @@ pub fn host_name() -> String {
 
 /// Starts a named, detached thread.
 pub fn spawn_thread(name: &str, work: impl FnOnce() + Send + 'static) -> Result<(), Error> {
+    spawn_thread_erased(name, Box::new(work))
+}
+
+fn spawn_thread_erased(name: &str, work: Box<dyn FnOnce() + Send>) -> Result<(), Error> {
     let thread = std::thread::Builder::new()
         .name(name.to_owned())
         .spawn(work);

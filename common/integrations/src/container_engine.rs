@@ -8,6 +8,7 @@ use bollard::Docker;
 use bollard::errors::Error;
 use bollard::models::ImageInspect;
 use dagmar_common::host_variables::ENGINE_VARIABLE;
+use dagmar_daemon::tasks;
 
 /// An engine that takes longer to respond is treated as absent.
 const TIMEOUT: Duration = Duration::from_secs(10);
@@ -56,7 +57,7 @@ pub fn local_image_digests(name: &str) -> Vec<String> {
         .build();
     runtime
         .ok()
-        .and_then(|runtime| runtime.block_on(inspect))
+        .and_then(|runtime| tasks::block_on(&runtime, inspect))
         .map(digests)
         .unwrap_or_default()
 }

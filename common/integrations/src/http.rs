@@ -6,6 +6,7 @@
 use std::fmt;
 use std::time::Duration;
 
+use dagmar_daemon::tasks;
 use http::Request;
 use http_body_util::{BodyExt as _, Limited};
 use object_store::client::{HttpClient, HttpRequest};
@@ -52,7 +53,7 @@ impl BlockingHttpClient {
     }
 
     pub fn block_on<T>(&self, work: impl Future<Output = T>) -> T {
-        self.runtime.block_on(work)
+        tasks::block_on(&self.runtime, work)
     }
 
     /// Sends a request and ignores the response body.

@@ -7,6 +7,7 @@ use std::time::Duration;
 use dagmar_common::error::{Code, Error};
 use dagmar_coordinator_core::audit::{AuditOutcome, AuditRecord};
 use dagmar_coordinator_core::command::Command;
+use dagmar_daemon::tasks;
 use dagmar_proto::convert::from_status;
 use dagmar_proto::v1;
 use dagmar_proto::v1::audit_service_client::AuditServiceClient;
@@ -62,8 +63,8 @@ impl Outbox {
             queue,
             limiter: Arc::default(),
         };
-        runtime.spawn(deliver_all(queued, driver, peers));
-        runtime.spawn(outbox.clone().report_counts());
+        tasks::spawn_on(runtime, deliver_all(queued, driver, peers));
+        tasks::spawn_on(runtime, outbox.clone().report_counts());
         outbox
     }
 

@@ -13,7 +13,7 @@ use dagmar_coordinator_core::command::Command;
 use dagmar_coordinator_core::members::{
     Invitation, MemberChange, MemberKind, NewToken, SsoSubject,
 };
-use dagmar_daemon::{clock, user};
+use dagmar_daemon::{clock, tasks, user};
 use tokio::sync::{Notify, oneshot, watch};
 use tokio::time::{Instant, timeout};
 
@@ -70,7 +70,7 @@ impl Members {
             current_at,
             catch_up_wanted,
         });
-        runtime.spawn(members.clone().serve_catch_ups());
+        tasks::spawn_on(runtime, members.clone().serve_catch_ups());
         members
     }
 

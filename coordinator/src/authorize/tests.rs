@@ -150,7 +150,7 @@ impl Follower {
 fn request(path: &str, from: &str, certificate: Option<CertificateClaims>) -> Builder {
     let address: std::net::SocketAddr = from.parse().unwrap();
     let (socket, _) = std::os::unix::net::UnixStream::pair().unwrap();
-    Builder::new().uri(path).extension(ConnectionInfo {
+    Builder::new().uri(path).extension(Some(ConnectionInfo {
         address,
         local_address: "127.0.0.1:7420".parse().unwrap(),
         is_local: address.ip().is_loopback(),
@@ -162,7 +162,7 @@ fn request(path: &str, from: &str, certificate: Option<CertificateClaims>) -> Bu
         ),
         permit: <_>::default(),
         calls: <_>::default(),
-    })
+    }))
 }
 
 fn with_token(path: &str, token: &str) -> Builder {

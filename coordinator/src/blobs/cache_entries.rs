@@ -11,6 +11,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use dagmar_common::error::Error;
 use dagmar_common::ids::{Digest, Term};
+use dagmar_daemon::tasks;
 use dagmar_storage::trace::Salt;
 use dagmar_storage::{CacheEntry, CachedResult, ResultCache, SharedStore};
 use futures_util::{StreamExt, TryStreamExt, stream};
@@ -127,7 +128,7 @@ impl ClusterBlobs {
                 return;
             };
             let blobs = self.clone();
-            self.runtime.spawn(async move {
+            tasks::spawn_on(&self.runtime, async move {
                 let _ = blobs.cache_entry(key).await;
                 drop(permit);
             });

@@ -17,6 +17,7 @@ use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::Digest;
 use dagmar_common::limits::LOADED_BYTES_MAX;
 use dagmar_common::record::display::format_bytes;
+use dagmar_daemon::tasks;
 use dagmar_storage::disk_space::{Disk, Footprint};
 use dagmar_storage::transfer::{self, CHUNK_BYTES, Stored};
 use dagmar_storage::{BlobPieces, BlobSource, SharedStore};
@@ -116,7 +117,7 @@ impl ClusterBlobs {
         // cannot call `block_on`. Each request carries the channel for its answer.
         let (requests, mut pending) = mpsc::unbounded_channel::<crossbeam_channel::Sender<_>>();
         let store = store.clone();
-        self.runtime.spawn(async move {
+        tasks::spawn_on(&self.runtime, async move {
             let mut pieces = transfer::read(&store, blob);
             while let Some(answer) = pending.recv().await {
                 // The consumer is waiting for this, so it cannot have gone.

@@ -11,7 +11,8 @@ use std::time::Duration;
 use axum::Router;
 use dagmar_client::connection::Address;
 use dagmar_common::error::{Code, Error};
-use dagmar_daemon::clock;
+use dagmar_daemon::{clock, tasks};
+use dagmar_proto::transport::add_servers;
 use dagmar_storage::SharedStore;
 use dagmar_storage::epochs::StoreLease;
 use tokio::runtime::Runtime;
@@ -130,12 +131,11 @@ impl ClusterMember {
             (roster, InitialLog::Open(Box::new(log)))
         };
 
-        runtime.spawn(network.clone().poll_peers(roster.clone()));
-        runtime.spawn(maintain_membership(
-            roster.clone(),
-            driver.clone(),
-            log_dir.clone(),
-        ));
+        tasks::spawn_on(runtime.handle(), network.clone().poll_peers(roster.clone()));
+        tasks::spawn_on(
+            runtime.handle(),
+            maintain_membership(roster.clone(), driver.clone(), log_dir.clone()),
+        );
         Ok((
             ClusterMember {
                 roster,
@@ -163,8 +163,8 @@ impl ClusterMember {
     ) -> Router {
         let roster = self.roster.clone();
         let log_dir = self.log_dir.clone();
-        let service = PeerGrpc::server(roster, driver.clone(), log_dir, advertised.cloned());
-        let routes = routes.add_service(service).into_axum_router();
+        let server = PeerGrpc::server(roster, driver.clone(), log_dir, advertised.cloned());
+        let routes = add_servers(routes, vec![server]).into_axum_router();
         Forwarder {
             roster: self.roster.clone(),
             network: self.network.clone(),

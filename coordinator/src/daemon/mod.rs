@@ -14,11 +14,11 @@ mod recovery;
 mod restore_report;
 mod upgrade;
 
+use std::fs;
 use std::net::SocketAddr;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
-use std::{fs, io};
 
 use addresses::{external_address, listen, listen_error, ui_url};
 pub use arguments::{CoordinatorAction, CoordinatorArguments, RestoreArguments};
@@ -28,6 +28,7 @@ use dagmar_common::error::{Code, Error};
 use dagmar_daemon::systemd;
 use dagmar_monitoring::Recorder;
 use dagmar_proto::DESCRIPTORS;
+use dagmar_proto::transport::add_servers;
 use dagmar_storage::{Presigner, SharedStore, files, prerelease};
 use data_dir::prepare_data_dir;
 use tokio::runtime::Runtime;
@@ -60,6 +61,7 @@ use crate::grpc::login::LoginGrpc;
 use crate::grpc::memory::REQUEST_MEMORY_DEFAULT;
 use crate::grpc::namespace_routes;
 use crate::grpc::namespaces::NamespaceGrpc;
+use crate::grpc::server;
 use crate::grpc::worker::WorkerGrpc;
 use crate::grpc::worker_admin::WorkerAdminGrpc;
 use crate::live_runs::LiveRuns;
@@ -440,25 +442,21 @@ impl<'a> Daemon<'a> {
         let advertised = arguments.advertise.as_ref();
         let external = external_address(advertised, self.address);
         let ui_source = web::UiSource::Coordinator(external.clone().unwrap_or_default());
-        let routes = namespace_routes::routes(&namespaces)
-            .add_service(WorkerGrpc::server(
+        let servers = vec![
+            WorkerGrpc::server(
                 leases,
                 self.output.clone(),
                 audit.clone(),
                 namespaces.clone(),
-            ))
-            .add_service(NamespaceGrpc::server(live.clone(), namespaces.clone()))
-            .add_service(WorkerAdminGrpc::server(live))
-            .add_service(cluster_service)
-            .add_service(LoginGrpc::server(
-                identity_providers,
-                member_registry.clone(),
-            ))
-            .add_service(AuditGrpc::server(
-                driver.clone(),
-                self.audit_segments.clone(),
-            ))
-            .add_service(AccessGrpc::server(member_registry.clone(), external));
+            ),
+            NamespaceGrpc::server(live.clone(), namespaces.clone()),
+            WorkerAdminGrpc::server(live),
+            cluster_service,
+            LoginGrpc::server(identity_providers, member_registry.clone()),
+            AuditGrpc::server(driver.clone(), self.audit_segments.clone()),
+            AccessGrpc::server(member_registry.clone(), external),
+        ];
+        let routes = add_servers(namespace_routes::routes(&namespaces), servers);
         let routes = grpc_router(routes, cluster_member, driver, advertised, audit.clone())?;
 
         let request_memory = arguments.request_memory.unwrap_or(REQUEST_MEMORY_DEFAULT);
@@ -546,7 +544,7 @@ fn shut_down(mut coordinator: Coordinator) -> Result<(), Error> {
 /// Serves until the process is asked to stop, or its driver ends.
 async fn serve(
     routes: Routes,
-    accepted: ReceiverStream<io::Result<AcceptedConnection>>,
+    accepted: ReceiverStream<AcceptedConnection>,
     coordinator: &Coordinator,
     cluster_member: Option<&ClusterMember>,
 ) -> Result<(), Error> {
@@ -560,9 +558,7 @@ async fn serve(
         }
     };
     tokio::select! {
-        result = server().add_routes(routes).serve_with_incoming(accepted) => {
-            result.map_err(|error| Error::new(Code::Internal, error.to_string()))
-        }
+        result = server::serve(limited_server(), routes, accepted, None) => result,
         () = shutdown => Ok(()),
         () = driver_exit(coordinator) => Ok(()),
     }
@@ -658,7 +654,7 @@ fn store_mismatch_error(url: &str, record_path: &Path) -> Error {
 }
 
 /// A server with the per-connection limits.
-fn server() -> Server {
+fn limited_server() -> Server {
     Server::builder()
         .accept_http1(true)
         .http2_keepalive_interval(Some(KEEPALIVE_INTERVAL))

@@ -20,8 +20,9 @@ use dagmar_coordinator_core::members::{
 };
 use dagmar_daemon::clock;
 use dagmar_proto::convert::{role_from_wire, role_to_wire, span, timestamp, to_status, worker_id};
+use dagmar_proto::transport::RpcServer;
 use dagmar_proto::v1;
-use dagmar_proto::v1::access_service_server::{AccessService, AccessServiceServer};
+use dagmar_proto::v1::access_service_server::AccessService;
 use dagmar_proto::v1::revoke_request::Target;
 use tonic::{Request, Response, Status};
 
@@ -45,11 +46,8 @@ pub struct AccessGrpc {
 }
 
 impl AccessGrpc {
-    pub fn server(
-        members: Arc<Members>,
-        address: Option<String>,
-    ) -> AccessServiceServer<AccessGrpc> {
-        AccessServiceServer::new(AccessGrpc { members, address })
+    pub fn server(members: Arc<Members>, address: Option<String>) -> RpcServer {
+        AccessService::into_server(AccessGrpc { members, address })
             .max_decoding_message_size(REQUEST_BYTES_MAX)
     }
 

@@ -9,8 +9,9 @@ use dagmar_common::time::WallTime;
 use dagmar_coordinator_core::audit::{AuditKey, AuditOutcome, AuditRecord};
 use dagmar_coordinator_core::command::Command;
 use dagmar_proto::convert::{MalformedMessage, timestamp, to_status, wall_time};
+use dagmar_proto::transport::RpcServer;
 use dagmar_proto::v1;
-use dagmar_proto::v1::audit_service_server::{AuditService, AuditServiceServer};
+use dagmar_proto::v1::audit_service_server::AuditService;
 use tonic::{Request, Response, Status};
 
 use super::handlers::{blocking, malformed_status};
@@ -26,8 +27,8 @@ pub struct AuditGrpc {
 }
 
 impl AuditGrpc {
-    pub fn server(driver: DriverHandle, segments: AuditSegments) -> AuditServiceServer<AuditGrpc> {
-        AuditServiceServer::new(AuditGrpc {
+    pub fn server(driver: DriverHandle, segments: AuditSegments) -> RpcServer {
+        AuditService::into_server(AuditGrpc {
             driver: Arc::new(driver),
             segments,
         })

@@ -15,16 +15,17 @@ use std::sync::Arc;
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::{Digest, Fence};
 use dagmar_proto::convert::{MalformedMessage, digest_bytes, digests, to_status};
+use dagmar_proto::transport::{ResponseStream, RpcServer, Streaming};
 use dagmar_proto::v1;
-use dagmar_proto::v1::blob_service_server::{BlobService, BlobServiceServer};
+use dagmar_proto::v1::blob_service_server::BlobService;
 use dagmar_storage::transfer::{BlobTransport as _, SizedBlob, WHOLE_BYTES_MAX};
 use dagmar_storage::{CacheEntry, SignedRequest};
-use tonic::{Request, Response, Status, Streaming};
+use tonic::{Request, Response, Status};
 
 use self::downloads::{BlobMessages, read_object, wait_for_memory};
 use self::uploads::UploadStream;
 use super::handlers::{blocking, malformed_status};
-use super::streams::{ResponseStream, stream_blocking};
+use super::streams::stream_blocking;
 use crate::auth::caller::Caller;
 use crate::blobs::{ClusterBlobs, NamedStore};
 use crate::raft::handle::NamespaceHandle;
@@ -39,11 +40,8 @@ pub struct BlobGrpc {
 }
 
 impl BlobGrpc {
-    pub fn server(
-        blobs: ClusterBlobs,
-        driver: Option<NamespaceHandle>,
-    ) -> BlobServiceServer<BlobGrpc> {
-        BlobServiceServer::new(BlobGrpc { blobs, driver })
+    pub fn server(blobs: ClusterBlobs, driver: Option<NamespaceHandle>) -> RpcServer {
+        BlobService::into_server(BlobGrpc { blobs, driver })
     }
 
     fn require_store(&self) -> Result<&NamedStore, Status> {
@@ -65,10 +63,6 @@ fn status_with_host(error: Error) -> Status {
 
 #[tonic::async_trait]
 impl BlobService for BlobGrpc {
-    type HoldPinsStream = ResponseStream<v1::HoldPinsResponse>;
-    type GetBlobsStream = ResponseStream<v1::BlobChunk>;
-    type ReadBlobStream = ResponseStream<v1::ReadBlobResponse>;
-
     async fn get_store(
         &self,
         _: Request<v1::GetStoreRequest>,
@@ -101,7 +95,7 @@ impl BlobService for BlobGrpc {
     async fn hold_pins(
         &self,
         request: Request<v1::HoldPinsRequest>,
-    ) -> Result<Response<Self::HoldPinsStream>, Status> {
+    ) -> Result<Response<ResponseStream<v1::HoldPinsResponse>>, Status> {
         self.hold_upload(request.into_inner().upload_id)
             .map(Response::new)
     }
@@ -151,7 +145,7 @@ impl BlobService for BlobGrpc {
     async fn get_blobs(
         &self,
         request: Request<v1::GetBlobsRequest>,
-    ) -> Result<Response<Self::GetBlobsStream>, Status> {
+    ) -> Result<Response<ResponseStream<v1::BlobChunk>>, Status> {
         let (_, extensions, request) = request.into_parts();
         let blobs = digests(&request.digests).map_err(malformed_status)?;
         let messages = BlobMessages::new(self.blobs.clone(), blobs).await;
@@ -245,7 +239,7 @@ impl BlobService for BlobGrpc {
     async fn read_blob(
         &self,
         request: Request<v1::ReadBlobRequest>,
-    ) -> Result<Response<Self::ReadBlobStream>, Status> {
+    ) -> Result<Response<ResponseStream<v1::ReadBlobResponse>>, Status> {
         let store = &self.require_store()?.store;
         let request = request.into_inner();
         let read = read_object(store, parse_digest(&request.digest)?, request.range).await;

@@ -18,17 +18,18 @@ use dagmar_common::time::WallTime;
 use dagmar_coordinator_core::State;
 use dagmar_coordinator_core::command::Command;
 use dagmar_coordinator_core::query::WorkerCondition;
-use dagmar_daemon::clock;
+use dagmar_daemon::{clock, tasks};
 use dagmar_proto::convert::{timestamp, to_status};
+use dagmar_proto::transport::{ResponseStream, RpcServer};
 use dagmar_proto::v1;
-use dagmar_proto::v1::cluster_service_server::{ClusterService, ClusterServiceServer};
+use dagmar_proto::v1::cluster_service_server::ClusterService;
 use dagmar_replica::MembershipChange;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 use tonic::{Request, Response, Status};
 
 use super::handlers::blocking;
-use super::streams::{FILE_CHUNK_BYTES, ResponseStream, stream_blocking};
+use super::streams::{FILE_CHUNK_BYTES, stream_blocking};
 use crate::auth::caller::Caller;
 use crate::monitoring::Monitor;
 use crate::raft::backup;
@@ -64,8 +65,8 @@ impl ClusterGrpc {
         peers: Option<PeerAccess>,
         monitor: Arc<Monitor>,
         backup_files: BackupFiles,
-    ) -> ClusterServiceServer<ClusterGrpc> {
-        ClusterServiceServer::new(ClusterGrpc {
+    ) -> RpcServer {
+        ClusterService::into_server(ClusterGrpc {
             handle: handle.clone(),
             cluster: cluster.to_owned(),
             started_at: clock::wall(),
@@ -150,7 +151,7 @@ impl ClusterService for ClusterGrpc {
         let handle = self.handle.clone();
         let caller = Caller::of(request.extensions());
         let count = move |state: &State| visible_counts(state, &caller);
-        let read = tokio::task::spawn_blocking(move || handle.read(count)).await;
+        let read = tasks::spawn_blocking(move || handle.read(count)).await;
         let Ok(Ok(counts)) = read else {
             let error = Error::new(Code::Interrupted, "the coordinator has stopped");
             return Err(to_status(&error));
@@ -258,12 +259,10 @@ impl ClusterService for ClusterGrpc {
         Ok(Response::new(v1::TransferLeadershipResponse {}))
     }
 
-    type GetBackupStream = ResponseStream<v1::GetBackupResponse>;
-
     async fn get_backup(
         &self,
         request: Request<v1::GetBackupRequest>,
-    ) -> Result<Response<Self::GetBackupStream>, Status> {
+    ) -> Result<Response<ResponseStream<v1::GetBackupResponse>>, Status> {
         let number = self.backup_count.fetch_add(1, Ordering::Relaxed);
         let handle = self.handle.clone();
         let staging = self.data_dir.join(format!("backup-{number}"));

@@ -12,18 +12,19 @@ use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
+use axum::extract::Request;
 use dagmar_client::connection::CertificateClaims;
 use dagmar_common::member::Role;
-use dagmar_daemon::clock;
+use dagmar_daemon::{clock, tasks};
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt, ReadBuf};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, Sleep, timeout};
 use tokio_rustls::TlsAcceptor;
 use tokio_stream::wrappers::ReceiverStream;
-use tonic::transport::server::Connected;
 
 use super::quotas::Permit;
+use super::server::ServedConnection;
 use super::watchdog::OpenCalls;
 use crate::connection_limits::{ConnectionKind, ConnectionLimiter, ConnectionSlot};
 use crate::raft::access_view::PublishedAccess;
@@ -69,6 +70,11 @@ pub struct ConnectionInfo {
 }
 
 impl ConnectionInfo {
+    /// The connection over which a request has arrived.
+    pub fn of(request: &Request) -> Option<&ConnectionInfo> {
+        request.extensions().get::<Option<Self>>()?.as_ref()
+    }
+
     /// Whether this is another coordinator, which may forward the calls of many members.
     pub fn is_peer(&self) -> bool {
         self.has_certificate_of(Role::Peer)
@@ -108,7 +114,7 @@ struct ConnectionAcceptor {
     tls: TlsAcceptor,
     limiter: ConnectionLimiter,
     access: PublishedAccess,
-    accepted: mpsc::Sender<io::Result<AcceptedConnection>>,
+    accepted: mpsc::Sender<AcceptedConnection>,
 }
 
 /// Accepts connections until the receiver is dropped. Handshakes run concurrently.
@@ -117,7 +123,7 @@ pub fn accept(
     tls: &TlsAcceptor,
     access: &PublishedAccess,
     limiter: &ConnectionLimiter,
-) -> io::Result<ReceiverStream<io::Result<AcceptedConnection>>> {
+) -> io::Result<ReceiverStream<AcceptedConnection>> {
     let (accepted, connections) = mpsc::channel(ACCEPT_BACKLOG);
     let acceptor = ConnectionAcceptor {
         tls: tls.clone(),
@@ -128,7 +134,7 @@ pub fn accept(
     for listener in listeners {
         rustix::net::listen(&listener, LISTEN_BACKLOG)?;
         listener.set_nonblocking(true)?;
-        tokio::spawn(acceptor.clone().serve(TcpListener::from_std(listener)?));
+        tasks::spawn(acceptor.clone().serve(TcpListener::from_std(listener)?));
     }
     Ok(ReceiverStream::new(connections))
 }
@@ -159,11 +165,11 @@ impl ConnectionAcceptor {
             };
 
             let acceptor = self.clone();
-            tokio::spawn(async move {
+            tasks::spawn(async move {
                 let handshake = acceptor.handshake(stream, address, slot);
                 match timeout(HANDSHAKE_TIMEOUT, handshake).await {
                     // The server may have stopped.
-                    Ok(Ok(connection)) => drop(acceptor.accepted.send(Ok(connection)).await),
+                    Ok(Ok(connection)) => drop(acceptor.accepted.send(connection).await),
                     Ok(Err(error)) => tracing::debug!(%address, %error, "handshake failed"),
                     Err(_) => tracing::debug!(%address, "handshake timed out"),
                 }
@@ -280,11 +286,9 @@ impl AcceptedConnection {
     }
 }
 
-impl Connected for AcceptedConnection {
-    type ConnectInfo = ConnectionInfo;
-
-    fn connect_info(&self) -> ConnectionInfo {
-        self.info.clone()
+impl ServedConnection for AcceptedConnection {
+    fn info(&self) -> Option<ConnectionInfo> {
+        Some(self.info.clone())
     }
 }
 

@@ -1,16 +1,20 @@
 //! What the handlers of all services and their middleware share.
 
+use std::any::Any;
 use std::sync::Arc;
 
 use axum::extract::Request;
 use axum::http::header;
 use dagmar_common::error::{Code, Error};
+use dagmar_daemon::tasks;
 use dagmar_proto::convert::{MalformedMessage, to_status};
 use tonic::Status;
 
 use crate::allowance::Allowance;
 use crate::raft::audit_scope::AuditScope;
 use crate::refusals::malformed_error;
+
+type BlockingWork = Box<dyn FnOnce() -> Result<Box<dyn Any + Send>, Error> + Send>;
 
 /// Runs `work` on a thread that may block, with the memory allowance and the audit scope of the
 /// current call.
@@ -19,8 +23,14 @@ pub(crate) async fn blocking<S: ?Sized + Send + Sync + 'static, T: Send + 'stati
     work: impl FnOnce(&S) -> Result<T, Error> + Send + 'static,
 ) -> Result<T, Status> {
     let state = state.clone();
-    let work = Allowance::inherit(AuditScope::inherit(move || work(&state)));
-    match tokio::task::spawn_blocking(work).await {
+    let work = move || -> Result<Box<dyn Any + Send>, Error> { Ok(Box::new(work(&state)?)) };
+    let output = blocking_erased(Box::new(work)).await?;
+    Ok(*output.downcast().expect("the work has returned a `T`"))
+}
+
+/// The part of [`blocking`] that is compiled once for all handlers.
+async fn blocking_erased(work: BlockingWork) -> Result<Box<dyn Any + Send>, Status> {
+    match tasks::spawn_blocking(Allowance::inherit(AuditScope::inherit(work))).await {
         Ok(result) => result.map_err(|error| to_status(&error)),
         Err(_) => Err(to_status(&Error::new(
             Code::Internal,

@@ -14,11 +14,12 @@ use dagmar_common::ids::{Fence, RunNo};
 use dagmar_common::lease::{Sequenced, StartTrial, ToWorker};
 use dagmar_common::namespace::Namespace;
 use dagmar_common::value::Value;
+use dagmar_daemon::tasks;
 use dagmar_proto::convert::{LongValue, Replacement, StartEncoder, lease_response};
 use dagmar_proto::v1;
 use futures_util::{Stream, stream};
 use tokio::sync::{Semaphore, mpsc, watch};
-use tokio::task::{spawn_blocking, yield_now};
+use tokio::task::yield_now;
 use tokio::time::{Instant, sleep, timeout_at};
 
 use crate::blobs::ClusterBlobs;
@@ -93,7 +94,7 @@ impl ValueCopies {
         let fence = long.trial.fence;
         // The task holds the value until the key is removed, so that its address is not reused.
         let value = long.value.clone();
-        tokio::spawn(async move {
+        tasks::spawn(async move {
             let lifetime = match copy_value(blobs, fence, value.clone()).await {
                 Some(reference) => {
                     sender.send_replace(Some(reference));
@@ -115,7 +116,7 @@ impl ValueCopies {
 /// Stores a value, and returns the reference to it.
 async fn copy_value(blobs: ClusterBlobs, fence: Fence, value: Value) -> Option<Value> {
     let _upload = UPLOADS.acquire().await;
-    let copy = spawn_blocking(move || blobs.copy_value(fence, &value));
+    let copy = tasks::spawn_blocking(move || blobs.copy_value(fence, &value));
     match copy.await.ok()? {
         Ok(reference) => reference,
         Err(error) => {

@@ -5,7 +5,6 @@
 //! [`WorkerStreams`] is the end on the driver's thread, and never blocks. Channels join the two.
 
 use std::collections::HashMap;
-use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -17,13 +16,15 @@ use dagmar_common::member::WorkerBounds;
 use dagmar_common::namespace::NamespaceSet;
 use dagmar_common::time::BootTime;
 use dagmar_coordinator_core::audit::AuditRecord;
+use dagmar_daemon::tasks;
 use dagmar_member::{FIRST_REMOTE_STREAM, StreamEvent};
 use dagmar_proto::convert::{from_worker, to_status, worker_id};
+use dagmar_proto::transport::{ResponseStream, Streaming};
 use dagmar_proto::v1;
 use tokio::sync::mpsc;
 use tokio::sync::mpsc::error::TryRecvError;
-use tokio_stream::{Stream, StreamExt};
-use tonic::{Status, Streaming};
+use tokio_stream::StreamExt;
+use tonic::Status;
 
 use super::lease_responses::{FindBlobs, Responder, ValueCopies};
 use crate::allowance::Allowance;
@@ -157,7 +158,7 @@ pub struct LeaseGrpc {
     handle: DriverHandle,
 }
 
-pub type LeaseResponses = Pin<Box<dyn Stream<Item = Result<v1::LeaseResponse, Status>> + Send>>;
+pub type LeaseResponses = ResponseStream<v1::LeaseResponse>;
 
 impl LeaseGrpc {
     /// Serves one lease stream until either end closes it. A rejected worker gets the reason as the
@@ -179,7 +180,7 @@ impl LeaseGrpc {
             .await
         {
             let this = self.clone();
-            tokio::spawn(async move {
+            tasks::spawn(async move {
                 if let Err(error) = this.read(stream, &caller, &allowance, requests).await {
                     tracing::warn!(worker = record.caller, "worker stream closed: {error}");
                     record_error(&audit, record, &error).await;

@@ -9,10 +9,11 @@ use std::sync::Arc;
 use dagmar_common::error::{Code, Error};
 use dagmar_coordinator_core::members::SsoSubject;
 use dagmar_proto::convert::{MalformedMessage, timestamp, to_status};
+use dagmar_proto::transport::RpcServer;
 use dagmar_proto::v1;
 use dagmar_proto::v1::login_request::Proof;
 use dagmar_proto::v1::login_response::Outcome;
-use dagmar_proto::v1::login_service_server::{LoginService, LoginServiceServer};
+use dagmar_proto::v1::login_service_server::LoginService;
 use tokio::sync::Semaphore;
 use tonic::{Request, Response, Status};
 
@@ -32,9 +33,9 @@ pub struct LoginGrpc {
 }
 
 impl LoginGrpc {
-    pub fn server(providers: IdentityProviders, members: Arc<Members>) -> LoginServiceServer<Self> {
+    pub fn server(providers: IdentityProviders, members: Arc<Members>) -> RpcServer {
         let permits = Arc::new(Semaphore::new(PROVIDER_CALLS_MAX));
-        LoginServiceServer::new(LoginGrpc {
+        LoginService::into_server(LoginGrpc {
             providers: Arc::new(providers),
             members,
             permits,

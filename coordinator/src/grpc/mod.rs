@@ -22,6 +22,7 @@ pub mod pools;
 pub(crate) mod quotas;
 pub(crate) mod reconnect_delays;
 pub mod runs;
+pub mod server;
 pub(crate) mod steps;
 pub(crate) mod streams;
 pub(crate) mod submission_blobs;

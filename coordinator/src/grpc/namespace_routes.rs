@@ -8,6 +8,7 @@ use axum::middleware::from_fn;
 use axum::response::{IntoResponse, Response};
 use axum::routing::any;
 use dagmar_common::namespace::Namespace;
+use dagmar_proto::transport::add_servers;
 use dagmar_proto::v1;
 use tonic::service::Routes;
 use tower::ServiceExt as _;
@@ -79,16 +80,16 @@ fn namespace_router(services: &NamespaceServices) -> Router {
         blobs,
         ..
     } = services;
-    Routes::new(RunGrpc::cluster_server(runs.clone(), blobs.clone()))
-        .add_service(RunGrpc::diagram_server(runs.clone()))
-        .add_service(RunGrpc::step_server(runs.clone()))
-        .add_service(OverviewGrpc::server(
-            backend.clone(),
-            Some(pipelines.clone()),
-        ))
-        .add_service(PipelineGrpc::server(pipelines.clone()))
-        .add_service(PoolGrpc::server(Arc::new(live.clone())))
-        .add_service(BlobGrpc::server(blobs.clone(), Some(live.scoped())))
+    let servers = vec![
+        RunGrpc::cluster_server(runs.clone(), blobs.clone()),
+        RunGrpc::diagram_server(runs.clone()),
+        RunGrpc::step_server(runs.clone()),
+        OverviewGrpc::server(backend.clone(), Some(pipelines.clone())),
+        PipelineGrpc::server(pipelines.clone()),
+        PoolGrpc::server(Arc::new(live.clone())),
+        BlobGrpc::server(blobs.clone(), Some(live.scoped())),
+    ];
+    add_servers(Routes::default(), servers)
         .prepare()
         .into_axum_router()
         .layer(from_fn(enter_allowance))

@@ -11,8 +11,9 @@ use dagmar_coordinator_core::command::Command;
 use dagmar_coordinator_core::namespaces::{NamespaceChange, NamespaceSetting};
 use dagmar_coordinator_core::query::NamespaceStatus;
 use dagmar_proto::convert::to_status;
+use dagmar_proto::transport::RpcServer;
 use dagmar_proto::v1;
-use dagmar_proto::v1::namespace_service_server::{NamespaceService, NamespaceServiceServer};
+use dagmar_proto::v1::namespace_service_server::NamespaceService;
 use tonic::{Request, Response, Status};
 
 use super::handlers::blocking;
@@ -28,11 +29,8 @@ pub struct NamespaceGrpc {
 }
 
 impl NamespaceGrpc {
-    pub fn server(
-        live: LiveRuns,
-        registry: Arc<NamespaceRegistry>,
-    ) -> NamespaceServiceServer<NamespaceGrpc> {
-        NamespaceServiceServer::new(NamespaceGrpc {
+    pub fn server(live: LiveRuns, registry: Arc<NamespaceRegistry>) -> RpcServer {
+        NamespaceService::into_server(NamespaceGrpc {
             live: Arc::new(live),
             registry,
         })

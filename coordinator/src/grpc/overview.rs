@@ -3,8 +3,9 @@
 use std::sync::Arc;
 
 use dagmar_daemon::panics::isolated;
+use dagmar_proto::transport::RpcServer;
 use dagmar_proto::v1;
-use dagmar_proto::v1::overview_service_server::{OverviewService, OverviewServiceServer};
+use dagmar_proto::v1::overview_service_server::OverviewService;
 use dagmar_runs::RunBackend;
 use dagmar_runs::overview::{DeployedPipelines, Overview};
 use tonic::{Request, Response, Status};
@@ -14,11 +15,8 @@ use super::handlers::blocking;
 pub struct OverviewGrpc<B>(Arc<Overview<B>>);
 
 impl<B: RunBackend> OverviewGrpc<B> {
-    pub fn server(
-        backend: B,
-        deployed: Option<Arc<dyn DeployedPipelines>>,
-    ) -> OverviewServiceServer<Self> {
-        OverviewServiceServer::new(OverviewGrpc(Arc::new(Overview::new(backend, deployed))))
+    pub fn server(backend: B, deployed: Option<Arc<dyn DeployedPipelines>>) -> RpcServer {
+        OverviewService::into_server(OverviewGrpc(Arc::new(Overview::new(backend, deployed))))
     }
 }
 

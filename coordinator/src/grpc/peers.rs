@@ -13,13 +13,14 @@ use dagmar_common::ids::ReplicaId;
 use dagmar_daemon::clock;
 use dagmar_member::StateHash;
 use dagmar_proto::convert::to_status;
+use dagmar_proto::transport::{ResponseStream, RpcServer, Streaming};
 use dagmar_proto::v1;
-use dagmar_proto::v1::peer_service_server::{PeerService, PeerServiceServer};
+use dagmar_proto::v1::peer_service_server::PeerService;
 use dagmar_replica::{MembershipChange, MembershipChangeError};
 use tokio::runtime::Handle;
 use tokio::sync::{Mutex, mpsc};
 use tokio_stream::wrappers::ReceiverStream;
-use tonic::{Request, Response, Status, Streaming};
+use tonic::{Request, Response, Status};
 
 use crate::free_space;
 use crate::raft::handle::{DriverHandle, DriverInput};
@@ -50,7 +51,7 @@ impl PeerGrpc {
         driver: DriverHandle,
         log_dir: PathBuf,
         advertised: Option<Address>,
-    ) -> PeerServiceServer<PeerGrpc> {
+    ) -> RpcServer {
         let service = PeerGrpc {
             roster,
             driver,
@@ -58,7 +59,7 @@ impl PeerGrpc {
             advertised,
             snapshot_lock: Arc::default(),
         };
-        PeerServiceServer::new(service).max_decoding_message_size(REQUEST_BYTES_MAX)
+        PeerService::into_server(service).max_decoding_message_size(REQUEST_BYTES_MAX)
     }
 
     /// Returns the sender of a stream. Refuses a stream that is meant for another coordinator, such
@@ -173,12 +174,10 @@ impl PeerService for PeerGrpc {
         Ok(Response::new(v1::SendRaftMessagesResponse {}))
     }
 
-    type InstallSnapshotStream = ReceiverStream<Result<v1::InstallSnapshotResponse, Status>>;
-
     async fn install_snapshot(
         &self,
         request: Request<Streaming<v1::InstallSnapshotRequest>>,
-    ) -> Result<Response<Self::InstallSnapshotStream>, Status> {
+    ) -> Result<Response<ResponseStream<v1::InstallSnapshotResponse>>, Status> {
         let mut chunks = request.into_inner();
         let first = chunks.message().await?.unwrap_or_default();
         self.accept_stream(first.header.as_ref())?;
@@ -201,7 +200,7 @@ impl PeerService for PeerGrpc {
             // The peer may have gone away.
             let _ = sender.blocking_send(response.map_err(|error| to_status(&error)));
         });
-        Ok(Response::new(ReceiverStream::new(responses)))
+        Ok(Response::new(Box::pin(ReceiverStream::new(responses))))
     }
 }
 

@@ -5,8 +5,9 @@ use std::sync::Arc;
 use dagmar_common::context::Submitter;
 use dagmar_common::error::Error;
 use dagmar_daemon::panics::isolated;
+use dagmar_proto::transport::RpcServer;
 use dagmar_proto::v1;
-use dagmar_proto::v1::pipeline_service_server::{PipelineService, PipelineServiceServer};
+use dagmar_proto::v1::pipeline_service_server::PipelineService;
 use tonic::{Request, Response, Status};
 
 use super::handlers::blocking;
@@ -17,8 +18,8 @@ use crate::pipelines::Pipelines;
 pub struct PipelineGrpc(Arc<Pipelines>);
 
 impl PipelineGrpc {
-    pub fn server(pipelines: Arc<Pipelines>) -> PipelineServiceServer<PipelineGrpc> {
-        PipelineServiceServer::new(PipelineGrpc(pipelines))
+    pub fn server(pipelines: Arc<Pipelines>) -> RpcServer {
+        PipelineService::into_server(PipelineGrpc(pipelines))
     }
 
     async fn call<T: Send + 'static, R: Send + 'static>(

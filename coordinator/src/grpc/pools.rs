@@ -7,8 +7,9 @@ use dagmar_common::pool::{self, PoolOccupancy, RateSetting};
 use dagmar_coordinator_core::command::Command;
 use dagmar_coordinator_core::query::PoolView;
 use dagmar_proto::convert::to_status;
+use dagmar_proto::transport::RpcServer;
 use dagmar_proto::v1;
-use dagmar_proto::v1::pool_service_server::{PoolService, PoolServiceServer};
+use dagmar_proto::v1::pool_service_server::PoolService;
 use tonic::{Request, Response, Status};
 
 use super::handlers::blocking;
@@ -20,8 +21,8 @@ pub struct PoolGrpc {
 }
 
 impl PoolGrpc {
-    pub fn server(pools: Arc<dyn dagmar_api::PoolService>) -> PoolServiceServer<PoolGrpc> {
-        PoolServiceServer::new(PoolGrpc { pools })
+    pub fn server(pools: Arc<dyn dagmar_api::PoolService>) -> RpcServer {
+        PoolService::into_server(PoolGrpc { pools })
     }
 }
 

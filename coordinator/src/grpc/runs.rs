@@ -25,17 +25,18 @@ use dagmar_common::step_path::{format_step_path, parse_step_path};
 use dagmar_daemon::panics::isolated;
 use dagmar_evaluator::Evaluator;
 use dagmar_proto::convert::{request_id, submission, to_status};
+use dagmar_proto::transport::{ResponseStream, RpcServer};
 use dagmar_proto::v1;
-use dagmar_proto::v1::diagram_service_server::DiagramServiceServer;
-use dagmar_proto::v1::run_service_server::{self, RunServiceServer};
-use dagmar_proto::v1::step_service_server::StepServiceServer;
+use dagmar_proto::v1::diagram_service_server::DiagramService;
+use dagmar_proto::v1::run_service_server;
+use dagmar_proto::v1::step_service_server::StepService;
 use dagmar_runs::logs::FRAGMENTS_MAX;
 use tokio::sync::Semaphore;
 use tonic::{Request, Response, Status};
 
 use super::handlers::{blocking, malformed_status};
 use super::memory::allowance_of;
-use super::streams::{ResponseStream, relay, stream_blocking};
+use super::streams::{relay, stream_blocking};
 use crate::allowance::Allowance;
 use crate::auth::caller::Caller;
 use crate::blobs::ClusterBlobs;
@@ -79,29 +80,26 @@ impl RunGrpc {
         }
     }
 
-    pub fn server(runs: Arc<dyn RunService>) -> RunServiceServer<RunGrpc> {
-        RunServiceServer::new(RunGrpc::new(runs))
+    pub fn server(runs: Arc<dyn RunService>) -> RpcServer {
+        run_service_server::RunService::into_server(RunGrpc::new(runs))
     }
 
     /// The service of a cluster's namespace, which has these blobs.
-    pub(super) fn cluster_server(
-        runs: Arc<dyn RunService>,
-        blobs: ClusterBlobs,
-    ) -> RunServiceServer<RunGrpc> {
-        RunServiceServer::new(RunGrpc {
+    pub(super) fn cluster_server(runs: Arc<dyn RunService>, blobs: ClusterBlobs) -> RpcServer {
+        run_service_server::RunService::into_server(RunGrpc {
             blobs: Some(blobs),
             ..RunGrpc::new(runs)
         })
     }
 
     /// The diagram service for the same runs.
-    pub fn diagram_server(runs: Arc<dyn RunService>) -> DiagramServiceServer<RunGrpc> {
-        DiagramServiceServer::new(RunGrpc::new(runs))
+    pub fn diagram_server(runs: Arc<dyn RunService>) -> RpcServer {
+        DiagramService::into_server(RunGrpc::new(runs))
     }
 
     /// The step service for the same runs.
-    pub fn step_server(runs: Arc<dyn RunService>) -> StepServiceServer<RunGrpc> {
-        StepServiceServer::new(RunGrpc::new(runs))
+    pub fn step_server(runs: Arc<dyn RunService>) -> RpcServer {
+        StepService::into_server(RunGrpc::new(runs))
     }
 
     fn blob_of(&self, submission: Option<&v1::SubmitRunRequest>) -> Option<SubmissionBlob> {
@@ -190,14 +188,6 @@ fn parse_mark(mark: v1::MarkSucceeded) -> Result<MarkSucceeded, Error> {
 
 #[tonic::async_trait]
 impl run_service_server::RunService for RunGrpc {
-    type GetRunStream = ResponseStream<v1::GetRunResponse>;
-    type GetRunLogStream = ResponseStream<v1::GetRunLogResponse>;
-    type GetMetricsStream = ResponseStream<v1::GetMetricsResponse>;
-    type ListArtifactsStream = ResponseStream<v1::ListArtifactsResponse>;
-    type ReadArtifactStream = ResponseStream<v1::ReadArtifactResponse>;
-    type WatchRunStream = ResponseStream<v1::WatchRunResponse>;
-    type ReadLogsStream = ResponseStream<v1::ReadLogsResponse>;
-
     async fn submit_run(
         &self,
         request: Request<v1::SubmitRunRequest>,
@@ -274,7 +264,7 @@ impl run_service_server::RunService for RunGrpc {
     async fn get_run(
         &self,
         request: Request<v1::GetRunRequest>,
-    ) -> Result<Response<Self::GetRunStream>, Status> {
+    ) -> Result<Response<ResponseStream<v1::GetRunResponse>>, Status> {
         let (_, extensions, request) = request.into_parts();
         let run = parse_run_id(&request.run_id)?;
         let run_log = self.blocking(move |runs| runs.run_log(&run)).await?;
@@ -300,7 +290,7 @@ impl run_service_server::RunService for RunGrpc {
     async fn watch_run(
         &self,
         request: Request<v1::WatchRunRequest>,
-    ) -> Result<Response<Self::WatchRunStream>, Status> {
+    ) -> Result<Response<ResponseStream<v1::WatchRunResponse>>, Status> {
         let request = request.into_inner();
         let detail = if request.all_changes {
             WatchDetail::AllChanges
@@ -330,7 +320,7 @@ impl run_service_server::RunService for RunGrpc {
     async fn read_logs(
         &self,
         request: Request<v1::ReadLogsRequest>,
-    ) -> Result<Response<Self::ReadLogsStream>, Status> {
+    ) -> Result<Response<ResponseStream<v1::ReadLogsResponse>>, Status> {
         let allowance = allowance_of(request.extensions());
         let request = request.into_inner();
         let query = LogQuery {
@@ -476,7 +466,7 @@ impl run_service_server::RunService for RunGrpc {
     async fn get_run_log(
         &self,
         request: Request<v1::GetRunLogRequest>,
-    ) -> Result<Response<Self::GetRunLogStream>, Status> {
+    ) -> Result<Response<ResponseStream<v1::GetRunLogResponse>>, Status> {
         let (_, extensions, request) = request.into_parts();
         let chunks = self.blocking(|runs| runs.run_log_json(request)).await?;
         let messages = chunks.map(|json| Ok(v1::GetRunLogResponse { json: json? }));
@@ -493,7 +483,7 @@ impl run_service_server::RunService for RunGrpc {
     async fn get_metrics(
         &self,
         request: Request<v1::GetMetricsRequest>,
-    ) -> Result<Response<Self::GetMetricsStream>, Status> {
+    ) -> Result<Response<ResponseStream<v1::GetMetricsResponse>>, Status> {
         let (_, extensions, request) = request.into_parts();
         let pages = self.analyze(move |runs| runs.metrics(&request)).await?;
         Ok(pages.map(|pages| stream_blocking(extensions, pages)))
@@ -502,7 +492,7 @@ impl run_service_server::RunService for RunGrpc {
     async fn list_artifacts(
         &self,
         request: Request<v1::ListArtifactsRequest>,
-    ) -> Result<Response<Self::ListArtifactsStream>, Status> {
+    ) -> Result<Response<ResponseStream<v1::ListArtifactsResponse>>, Status> {
         let (_, extensions, request) = request.into_parts();
         let pages = self.analyze(|runs| runs.list_artifacts(request)).await?;
         Ok(pages.map(|pages| stream_blocking(extensions, pages)))
@@ -522,7 +512,7 @@ impl run_service_server::RunService for RunGrpc {
     async fn read_artifact(
         &self,
         request: Request<v1::ReadArtifactRequest>,
-    ) -> Result<Response<Self::ReadArtifactStream>, Status> {
+    ) -> Result<Response<ResponseStream<v1::ReadArtifactResponse>>, Status> {
         let (_, extensions, request) = request.into_parts();
         let chunks = self.blocking(|runs| runs.read_artifact(request)).await?;
         let chunks = chunks.inspect(|chunk| {

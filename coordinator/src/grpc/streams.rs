@@ -3,15 +3,14 @@
 //! A client may read slowly or not at all, so neither adapter occupies a thread of tokio's blocking
 //! pool while it waits. [`stream_blocking`] is for stored data, and [`relay`] for live events.
 
-use std::pin::Pin;
 use std::time::Duration;
 
 use crossbeam_channel::{Receiver, RecvTimeoutError, Sender};
 use dagmar_common::error::{Code, Error};
-use dagmar_daemon::spawn_thread;
+use dagmar_daemon::{spawn_thread, tasks};
 use dagmar_proto::convert::to_status;
+use dagmar_proto::transport::ResponseStream;
 use tokio::sync::mpsc;
-use tokio_stream::Stream;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Extensions, Status};
 
@@ -21,8 +20,6 @@ pub(crate) const FILE_CHUNK_BYTES: u64 = 256 << 10;
 const READ_AHEAD_MAX: usize = 2;
 /// The time in which an idle stream notices that its client has gone.
 const DISCONNECT_POLL_INTERVAL: Duration = Duration::from_millis(200);
-
-pub type ResponseStream<M> = Pin<Box<dyn Stream<Item = Result<M, Status>> + Send>>;
 
 /// Streams an iterator whose `next` may block on the disk. A thread is taken for one message at a
 /// time, and only when there is capacity for that message. The first error ends the stream.
@@ -34,11 +31,11 @@ pub(crate) fn stream_blocking<M: Send + 'static>(
     mut messages: impl Iterator<Item = Result<M, Error>> + Send + 'static,
 ) -> ResponseStream<M> {
     let (sender, receiver) = mpsc::channel(READ_AHEAD_MAX);
-    tokio::spawn(async move {
+    tasks::spawn(async move {
         let _request = request;
         while let Ok(slot) = sender.reserve().await {
             // The iterator moves to the blocking thread, and comes back with its next item.
-            let read = tokio::task::spawn_blocking(|| (messages.next(), messages)).await;
+            let read = tasks::spawn_blocking(|| (messages.next(), messages)).await;
             let Ok((next, rest)) = read else {
                 let error = Error::new(Code::Internal, "the response stream panicked");
                 slot.send(Err(to_status(&error)));

@@ -15,6 +15,7 @@ use axum::http::{HeaderMap, StatusCode};
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
 use dagmar_common::error::Error;
+use dagmar_daemon::tasks;
 use dagmar_proto::convert::to_status;
 use http_body::{Frame, SizeHint};
 use tokio::time::Instant;
@@ -105,7 +106,7 @@ impl Watchdog {
                 may_idle,
             })
         });
-        tokio::spawn(self.watch(Arc::downgrade(&call)));
+        tasks::spawn(self.watch(Arc::downgrade(&call)));
 
         // If the client cancels, this future is dropped, but blocking work of the handler continues.
         // In a task of its own, the handler keeps the call and its permit until that work ends.

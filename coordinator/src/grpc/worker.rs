@@ -3,21 +3,22 @@
 //! Workers append the output of steps to segment files, which `StoreLogs` brings here. With
 //! `GetNextRemoval`, they learn which output and blobs to delete after a run was removed.
 
-use std::pin::Pin;
 use std::sync::Arc;
 
 use dagmar_client::connection::RECONNECT_DELAY_HEADER;
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::WorkerId;
 use dagmar_common::time::Span;
+use dagmar_daemon::tasks;
 use dagmar_proto::convert::{digest_bytes, timestamp, to_status, worker_id};
 use dagmar_proto::rules::MethodRule;
+use dagmar_proto::transport::{ResponseStream, RpcServer, Streaming};
 use dagmar_proto::v1;
-use dagmar_proto::v1::worker_service_server::{WorkerService, WorkerServiceServer};
+use dagmar_proto::v1::worker_service_server::WorkerService;
 use tokio::sync::mpsc;
+use tokio_stream::StreamExt as _;
 use tokio_stream::wrappers::ReceiverStream;
-use tokio_stream::{Stream, StreamExt as _};
-use tonic::{Request, Response, Status, Streaming};
+use tonic::{Request, Response, Status};
 
 use super::handlers::{blocking, malformed_status};
 use super::lease_responses::FindBlobs;
@@ -48,8 +49,8 @@ impl WorkerGrpc {
         logs: Arc<WorkerLogs>,
         audit: Outbox,
         namespaces: Arc<NamespaceRegistry>,
-    ) -> WorkerServiceServer<WorkerGrpc> {
-        WorkerServiceServer::new(WorkerGrpc {
+    ) -> RpcServer {
+        WorkerService::into_server(WorkerGrpc {
             leases,
             logs,
             audit,
@@ -59,13 +60,8 @@ impl WorkerGrpc {
     }
 }
 
-type Acknowledgements = Pin<Box<dyn Stream<Item = Result<v1::StoreLogsResponse, Status>> + Send>>;
-
 #[tonic::async_trait]
 impl WorkerService for WorkerGrpc {
-    type LeaseStream = LeaseResponses;
-    type StoreLogsStream = Acknowledgements;
-
     async fn lease(
         &self,
         request: Request<Streaming<v1::LeaseRequest>>,
@@ -99,12 +95,12 @@ impl WorkerService for WorkerGrpc {
     async fn store_logs(
         &self,
         request: Request<Streaming<v1::StoreLogsRequest>>,
-    ) -> Result<Response<Acknowledgements>, Status> {
+    ) -> Result<Response<ResponseStream<v1::StoreLogsResponse>>, Status> {
         let (sender, responses) = mpsc::channel(ACKNOWLEDGEMENTS_MAX);
         let caller = Caller::of(request.extensions());
         let logs = self.logs.clone();
         let requests = request.into_inner();
-        tokio::spawn(async move {
+        tasks::spawn(async move {
             if let Err(status) = receive_logs(&logs, &caller, requests, &sender).await {
                 // A worker that is gone needs no reason.
                 let _ = sender.send(Err(status)).await;

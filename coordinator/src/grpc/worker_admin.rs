@@ -12,8 +12,9 @@ use dagmar_coordinator_core::State;
 use dagmar_coordinator_core::command::Command;
 use dagmar_coordinator_core::query::{UnavailableWorkers, WorkerDemand};
 use dagmar_proto::convert::{duration, worker_id};
+use dagmar_proto::transport::RpcServer;
 use dagmar_proto::v1;
-use dagmar_proto::v1::worker_admin_service_server::{WorkerAdminService, WorkerAdminServiceServer};
+use dagmar_proto::v1::worker_admin_service_server::WorkerAdminService;
 use tonic::{Request, Response, Status};
 
 use super::handlers::{blocking, malformed_status};
@@ -27,8 +28,8 @@ pub struct WorkerAdminGrpc {
 }
 
 impl WorkerAdminGrpc {
-    pub fn server(live: LiveRuns) -> WorkerAdminServiceServer<WorkerAdminGrpc> {
-        WorkerAdminServiceServer::new(WorkerAdminGrpc {
+    pub fn server(live: LiveRuns) -> RpcServer {
+        WorkerAdminService::into_server(WorkerAdminGrpc {
             live: Arc::new(live),
         })
     }

@@ -19,7 +19,7 @@ use crossbeam_channel::{Receiver, bounded};
 use dagmar_common::error::Error;
 use dagmar_coordinator_core::State;
 use dagmar_coordinator_core::query::{ArchiveBacklog, ConditionChange, WorkerCondition};
-use dagmar_daemon::{clock, spawn_thread};
+use dagmar_daemon::{clock, spawn_thread, tasks};
 use dagmar_monitoring::{DaemonKind, Health, HealthReport, Recorder};
 use dagmar_storage::SharedStore;
 use tokio::runtime::Handle;
@@ -101,7 +101,7 @@ impl Monitor {
             deployed_code_error: Mutex::default(),
         });
         if let Some(backups) = &monitor.subjects.backups {
-            runtime.spawn(monitor.clone().check_store(backups.store.clone()));
+            tasks::spawn_on(runtime, monitor.clone().check_store(backups.store.clone()));
         }
 
         let checker = monitor.clone();

@@ -96,6 +96,8 @@ pub type ReplySender = Option<Sender<Reply>>;
 /// A read of the state, run on the driver's thread.
 pub type StateRead = Box<dyn FnOnce(&State, LeaderView<'_>) + Send>;
 
+type ErasedRead = Box<dyn FnOnce(&State, LeaderView<'_>) -> Box<dyn Any + Send> + Send>;
+
 /// Asks for a copy of the state with only some runs.
 pub struct CopyRequest {
     pub namespace: Namespace,
@@ -439,17 +441,23 @@ impl DriverHandle {
         T: Send + 'static,
         F: FnOnce(&State, LeaderView<'_>) -> T + Send + 'static,
     {
-        // We send the result as `dyn Any`, so that all reads share one channel type. Compiling the
-        // channel for each of some fifty result types would add 0.7 MB to the binary.
+        let boxed =
+            self.read_erased(Box::new(move |state, leader| Box::new(read(state, leader))))?;
+        // The downcast cannot fail, since the closure has boxed a `T`.
+        let value = boxed.downcast::<T>().map_err(|_| DriverStopped)?;
+        Ok(*value)
+    }
+
+    /// The part of a read that is compiled once, instead of for each of over a hundred closures.
+    fn read_erased(&self, read: ErasedRead) -> Result<Box<dyn Any + Send>, DriverStopped> {
         let (sender, reply) = bounded::<Result<Box<dyn Any + Send>, Panicked>>(1);
         let is_isolated = panics::is_isolated();
         let read_and_reply = move |state: &State, leader: LeaderView<'_>| {
-            let read_boxed = || -> Box<dyn Any + Send> { Box::new(read(state, leader)) };
             // A read changes nothing, so the driver can continue after its panic.
             let result = if is_isolated {
-                panics::isolate(read_boxed)
+                panics::isolate(|| read(state, leader))
             } else {
-                Ok(read_boxed())
+                Ok(read(state, leader))
             };
             let _ = sender.send(result);
         };
@@ -458,13 +466,10 @@ impl DriverHandle {
             Box::new(read_and_reply),
             self.consistency,
         ))?;
-        let boxed = match reply.recv().map_err(|_| DriverStopped)? {
-            Ok(boxed) => boxed,
+        match reply.recv().map_err(|_| DriverStopped)? {
+            Ok(boxed) => Ok(boxed),
             Err(panicked) => panicked.resume(),
-        };
-        // The downcast cannot fail, since `read_boxed` has boxed a `T`.
-        let value = boxed.downcast::<T>().map_err(|_| DriverStopped)?;
-        Ok(*value)
+        }
     }
 
     /// Copies runs, so that a slow read can use them without blocking the driver. This is cheap, as

@@ -101,7 +101,7 @@ impl Download {
 }
 
 async fn respond(
-    mut runs: RunServiceClient<Router>,
+    mut runs: RunServiceClient,
     signer: UrlSigner,
     request: Parts,
 ) -> Result<Response, Error> {
@@ -180,7 +180,7 @@ fn content_headers(name: &OsStr, tag: &str, inline: bool) -> [(header::HeaderNam
 
 /// Streams the content, unless it is no longer that of `artifact`.
 async fn read_body(
-    runs: &mut RunServiceClient<Router>,
+    runs: &mut RunServiceClient,
     read: tonic::Request<v1::ReadArtifactRequest>,
     artifact: &v1::Artifact,
 ) -> Result<Body, Error> {

@@ -16,7 +16,8 @@ use axum::response::Response;
 use dagmar_common::error::{Code, Error};
 use dagmar_common::namespace::NAMESPACE_HEADER;
 use dagmar_proto::json;
-use dagmar_proto::v1::web_service_server::WebServiceServer;
+use dagmar_proto::transport::{RpcClient, add_servers};
+use dagmar_proto::v1::web_service_server::WebService;
 pub use download::is_download;
 pub use service::UiSource;
 use service::WebGrpc;
@@ -95,14 +96,14 @@ pub fn is_ui_method(path: &str) -> bool {
 /// Adds the web UI to the methods, makes them callable as JSON, and bounds their requests.
 pub fn add_routes(methods: Router, source: UiSource, signer: UrlSigner) -> Router {
     let downloads = download::routes(methods.clone(), signer.clone());
-    let service = WebServiceServer::new(WebGrpc {
+    let server = WebService::into_server(WebGrpc {
         methods: methods.clone(),
         source,
         signer,
     });
     // The last layer runs first, so a JSON call is transcoded before its messages are admitted.
-    methods
-        .route_service("/dagmar.v1.WebService/{*method}", service)
+    add_servers(methods.into(), vec![server])
+        .into_axum_router()
         .layer(from_fn(admit_messages))
         .layer(from_fn(json_gateway))
         .merge(assets::routes())
@@ -138,7 +139,7 @@ async fn json_gateway(request: Request, next: Next) -> Response {
             Ok::<_, std::convert::Infallible>(next.run(request).await)
         }
     });
-    json::transcode(request.map(Body::new), call)
+    json::transcode(request.map(Body::new), RpcClient::new(call))
         .await
         .map(axum::body::Body::new)
 }

@@ -4,12 +4,10 @@
 //! descriptor and passed to the gRPC service in this process. No method has a JSON handler of its
 //! own.
 
-mod codec;
 mod openapi;
 mod value;
 
 use bytes::Bytes;
-use codec::DynamicCodec;
 use dagmar_common::error::{Code, Error, sanitize};
 use http::header::CONTENT_TYPE;
 use http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode};
@@ -19,11 +17,11 @@ use prost_reflect::{DynamicMessage, MethodDescriptor, SerializeOptions};
 use tokio_stream::StreamExt as _;
 use tonic::Status;
 use tonic::body::Body;
-use tonic::client::{Grpc, GrpcService};
 pub(crate) use value::parse_message;
 
 use crate::DECODED_DESCRIPTORS;
 use crate::convert::{from_status, to_status};
+use crate::transport::{self, RpcClient};
 
 const JSON: &str = "application/json";
 const GRPC: &str = "application/grpc";
@@ -52,13 +50,8 @@ fn has_content_type(headers: &HeaderMap, content_type: &str) -> bool {
 /// Makes the call that a request describes, and responds in JSON. The service sees the request's
 /// extensions, but none of its headers. The caller must limit the size of the body, and its
 /// [footprint](crate::footprint::transcoding_footprint).
-pub async fn transcode<S>(request: Request<Body>, service: S) -> Response<Body>
-where
-    S: GrpcService<Body>,
-    S::ResponseBody: http_body::Body<Data = Bytes> + Send + 'static,
-    <S::ResponseBody as http_body::Body>::Error: Into<tonic::codegen::StdError>,
-{
-    call(request, service)
+pub async fn transcode(request: Request<Body>, client: RpcClient) -> Response<Body> {
+    call(request, client)
         .await
         .unwrap_or_else(|status| error_response(&from_status(&status)))
 }
@@ -90,12 +83,7 @@ fn respond(content_type: &'static str, body: Body) -> Response<Body> {
     response
 }
 
-async fn call<S>(request: Request<Body>, service: S) -> Result<Response<Body>, Status>
-where
-    S: GrpcService<Body>,
-    S::ResponseBody: http_body::Body<Data = Bytes> + Send + 'static,
-    <S::ResponseBody as http_body::Body>::Error: Into<tonic::codegen::StdError>,
-{
+async fn call(request: Request<Body>, client: RpcClient) -> Result<Response<Body>, Status> {
     let (head, body) = request.into_parts();
     let path = head.uri.path();
     let method = find_method(path).ok_or_else(|| {
@@ -111,11 +99,6 @@ where
     let mut request = tonic::Request::new(message);
     *request.extensions_mut() = head.extensions;
 
-    let mut client = Grpc::new(service).max_decoding_message_size(RESPONSE_BYTES_MAX);
-    client
-        .ready()
-        .await
-        .map_err(|error| Status::unavailable(error.into().to_string()))?;
     let path_and_query = head
         .uri
         .path_and_query()
@@ -123,9 +106,13 @@ where
         .unwrap_or_else(|| http::uri::PathAndQuery::from_static("/"));
     // A unary response is a stream of one message on the wire, so this serves both kinds.
     let response = client
-        .server_streaming(request, path_and_query, DynamicCodec(method.output()))
+        .max_decoding_message_size(RESPONSE_BYTES_MAX)
+        .call_streaming(path_and_query, transport::client::encode_one(request))
         .await?;
-    let mut messages = response.into_inner();
+    let output = method.output();
+    let mut messages = response.into_inner().map(move |bytes| {
+        DynamicMessage::decode(output.clone(), bytes?).map_err(transport::decode_error)
+    });
     if method.is_server_streaming() {
         let lines = messages.map(|message| {
             let line = match message {
@@ -138,7 +125,7 @@ where
         return Ok(respond(NDJSON, Body::new(StreamBody::new(lines))));
     }
 
-    match messages.message().await? {
+    match messages.try_next().await? {
         Some(message) => Ok(respond(JSON, Body::new(Full::from(json_line(&message))))),
         None => Err(Status::internal("the method returned no response")),
     }

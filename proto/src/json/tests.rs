@@ -25,7 +25,7 @@ async fn send(request: Request<String>, frames: Vec<u8>) -> (u16, String) {
         }
     });
     let request = request.map(|text| Body::new(Full::from(text)));
-    let response = super::transcode(request, service).await;
+    let response = super::transcode(request, RpcClient::new(service)).await;
     let status = response.status().as_u16();
     let text = response.into_body().collect().await.unwrap().to_bytes();
     (status, String::from_utf8(text.to_vec()).unwrap())

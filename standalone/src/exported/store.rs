@@ -13,6 +13,7 @@ use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::{Digest, Fence};
 use dagmar_common::lease::TrialName;
 use dagmar_coordinator::history::store::SegmentStore;
+use dagmar_daemon::tasks;
 use dagmar_runs::blobs;
 use dagmar_storage::checkpoint::{CheckpointSlot, CheckpointStore, CheckpointVersion};
 use dagmar_storage::references::References;
@@ -44,7 +45,7 @@ impl ExportStore {
 
     /// Blocks on a request to the shared store.
     pub fn block_on<T>(&self, future: impl Future<Output = T>) -> T {
-        self.runtime.block_on(future)
+        tasks::block_on(&self.runtime, future)
     }
 
     /// The finished runs in the shared store.

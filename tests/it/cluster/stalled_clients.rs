@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use dagmar_client::connection::{Connection, LocalToken, authorized};
 use dagmar_common::ids::Digest;
+use dagmar_proto::transport::Streaming;
 use dagmar_proto::v1;
 use dagmar_proto::v1::blob_service_client::BlobServiceClient;
 use dagmar_proto::v1::run_service_client::RunServiceClient;
@@ -14,7 +15,7 @@ use serde_json::json;
 use tokio::runtime::Runtime;
 use tokio_stream::StreamExt;
 use tonic::transport::{Channel, Endpoint};
-use tonic::{Code, Response, Status, Streaming};
+use tonic::{Code, Response, Status};
 
 use crate::support::assertions::assert_success;
 use crate::support::cluster::{Cluster, ClusterSettings, IDLE_PIPELINE};

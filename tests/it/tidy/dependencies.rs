@@ -50,8 +50,8 @@ const OWNERS: &[(&str, &str)] = &[
     ("object_store", "common/storage common/integrations"),
     (
         "tokio tonic",
-        "proto common/api common/client common/storage common/integrations common/monitoring \
-         coordinator coordinator/runs worker standalone cli sdk/rust",
+        "proto common/api common/client common/daemon common/storage common/integrations \
+         common/monitoring coordinator coordinator/runs worker standalone cli sdk/rust",
     ),
 ];
 

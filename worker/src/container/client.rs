@@ -13,6 +13,7 @@ use bollard::models::{
     ContainerCreateBody, HostConfig, HostConfigLogConfig, ImageInspect, Mount, MountType,
 };
 use dagmar_common::code_identity;
+use dagmar_daemon::tasks;
 use dagmar_daemon::terminal::TerminalGuard;
 use dagmar_integrations::container_engine;
 use dagmar_supervisor::environment::{FENCE_VARIABLE, MARK_VARIABLE};
@@ -211,7 +212,7 @@ pub async fn execute(
         .map_err(|error| gpus::with_advice(engine_message(&error), &spec.gpus))
         .map_err(ContainerError::Start)?;
     if attach_stdin {
-        tokio::spawn(forward_stdin(attached.input));
+        tasks::spawn(forward_stdin(attached.input));
     }
 
     // Until the container exits, track its usage and pass on interrupts and terminal sizes.

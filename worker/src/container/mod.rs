@@ -39,6 +39,7 @@ pub use access::{ContainerAccess, ContainerGrants, NamedMount, SelectedAccess};
 pub use brokered::{BROKER_VARIABLE, Grant, SERVE_ARGUMENT};
 use dagmar_common::code_identity;
 pub use dagmar_common::host_variables::ENGINE_VARIABLE;
+use dagmar_daemon::tasks;
 use engine::Engine;
 use error::ContainerError;
 pub use images::local_image_id;
@@ -106,26 +107,26 @@ pub fn main(mut arguments: impl Iterator<Item = OsString>) -> ExitCode {
 
     if first == reaper::REAPER_ARGUMENT {
         let name = arguments.next().and_then(|name| name.into_string().ok());
-        runtime.block_on(reaper::reap(name.as_deref()));
+        tasks::block_on(&runtime, reaper::reap(name.as_deref()));
         return ExitCode::SUCCESS;
     }
 
     if first == init::INIT_ARGUMENT {
-        return match runtime.block_on(init::main(arguments)) {
+        return match tasks::block_on(&runtime, init::main(arguments)) {
             Ok(code) => ExitCode::from(code),
             Err(error) => fail(&ContainerError::Init(error)),
         };
     }
 
     if first == SERVE_ARGUMENT {
-        let served = runtime.block_on(brokered::serve(arguments));
+        let served = tasks::block_on(&runtime, brokered::serve(arguments));
         return served.map_or(ExitCode::FAILURE, |()| ExitCode::SUCCESS);
     }
     let argv = arguments
         .map(|word| word.to_string_lossy().into_owned())
         .collect();
     let result = match serde_json::from_str(&first) {
-        Ok(spec) => runtime.block_on(init::run(&spec, argv)),
+        Ok(spec) => tasks::block_on(&runtime, init::run(&spec, argv)),
         Err(error) => Err(ContainerError::InvalidSpecification(error)),
     };
     match result {

@@ -9,12 +9,13 @@ use std::path::Path;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use dagmar_client::connection::{AddressList, Connection, Credentials};
+use dagmar_client::connection::{AddressList, Credentials};
 use dagmar_client::{RemoteBlobs, StoreLink};
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::{Digest, Fence};
 use dagmar_common::lease::TrialName;
 use dagmar_common::namespace::Namespace;
+use dagmar_daemon::tasks;
 use dagmar_proto::convert::{digest_bytes, digests, from_status};
 use dagmar_proto::v1;
 use dagmar_proto::v1::blob_service_client::BlobServiceClient;
@@ -35,7 +36,7 @@ const RETRY_AFTER: Duration = Duration::from_secs(60);
 /// Requests to the coordinator name at most this many blobs, far below the limit of a message.
 const BATCH_BLOBS_MAX: usize = 1_024;
 
-type Service = BlobServiceClient<Connection>;
+type Service = BlobServiceClient;
 
 pub struct ClusterStore {
     namespace: Namespace,
@@ -107,7 +108,7 @@ impl ClusterStore {
 
     /// Runs `work`, which must be idempotent, and blocks until it has ended.
     fn with_service<T>(&self, work: impl AsyncFn(Service) -> Result<T, Error>) -> Result<T, Error> {
-        self.runtime.block_on(async {
+        tasks::block_on(&self.runtime, async {
             if let Some(open) = self.connection.reuse() {
                 let mut service = self.service(&open);
                 let result = work(service.clone()).await;
@@ -286,7 +287,7 @@ impl RemoteStore for ClusterStore {
             .and_then(|known| known.route.into_shared_store());
         let mut failure = None;
         if let Some(shared) = &known {
-            let fetched = self.runtime.block_on(shared.fetch(local, blobs));
+            let fetched = tasks::block_on(&self.runtime, shared.fetch(local, blobs));
             if fetched.is_ok() {
                 return fetched;
             }

@@ -14,7 +14,7 @@ use dagmar_client::connection::{
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::WorkerId;
 use dagmar_common::member::Role;
-use dagmar_daemon::{clock, systemd};
+use dagmar_daemon::{clock, systemd, tasks};
 
 /// The extension of the file that holds the hash of the token used to obtain the certificate.
 const TOKEN_HASH_EXTENSION: &str = "token";
@@ -98,7 +98,7 @@ fn join(endpoints: &AddressList, token: &JoinToken, path: &Path) -> Result<Crede
             )
         })?;
     let key = MemberKey::generate()?;
-    let attempt = || runtime.block_on(connection::join(endpoints, token, &key, path));
+    let attempt = || tasks::block_on(&runtime, connection::join(endpoints, token, &key, path));
     retry_while_unreachable(endpoints, attempt)?;
     connection::write_private_file(
         &path.with_extension(TOKEN_HASH_EXTENSION),

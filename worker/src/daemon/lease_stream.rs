@@ -20,13 +20,13 @@ use dagmar_common::lease::{FromWorker, Sequenced};
 use dagmar_common::limits::WORKER_HEARTBEAT_TIMEOUT;
 use dagmar_daemon::systemd;
 use dagmar_proto::convert::{StartDecoder, from_status, lease_request, to_worker};
+use dagmar_proto::transport::Streaming;
 use dagmar_proto::v1;
 use dagmar_proto::v1::worker_service_client::WorkerServiceClient;
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 use tokio_stream::wrappers::UnboundedReceiverStream;
-use tonic::Streaming;
 use tonic::metadata::MetadataMap;
 
 use super::cluster_link::{ClusterLink, JoinConfig, MESSAGE_BYTES_MAX, REFUSAL_DELAY};

@@ -17,7 +17,9 @@ pub use backlog::LogBacklog;
 use dagmar_client::connection::{Address, Connection, CoordinatorConnection, FORWARDED_HEADER};
 use dagmar_common::ids::Fence;
 use dagmar_common::limits::{LOG_UPLOAD_BYTES_MAX, LOG_UPLOAD_SEGMENTS_MAX};
+use dagmar_daemon::tasks;
 use dagmar_proto::convert::worker_id_bytes;
+use dagmar_proto::transport::Streaming;
 use dagmar_proto::v1;
 use dagmar_proto::v1::worker_service_client::WorkerServiceClient;
 use tokio::sync::{mpsc, oneshot};
@@ -25,7 +27,7 @@ use tokio::task::JoinSet;
 use tokio::time::timeout;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::metadata::MetadataValue;
-use tonic::{Request, Status, Streaming};
+use tonic::{Request, Status};
 
 use super::cluster_link::{ClusterLink, JoinConfig, REFUSAL_DELAY};
 use super::removals::Removals;
@@ -77,7 +79,7 @@ async fn blocking<T: Send + 'static>(
     work: impl FnOnce(&LogBacklog) -> io::Result<T> + Send + 'static,
 ) -> io::Result<T> {
     let logs = logs.clone();
-    tokio::task::spawn_blocking(move || work(&logs)).await?
+    tasks::spawn_blocking(move || work(&logs)).await?
 }
 
 /// Wakes the uploads whenever steps have written output, for as long as the daemon runs.

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use dagmar_common::error::{Code, Error, describe_io_error};
 use dagmar_common::lease::{HeldFence, LeaseState};
-use dagmar_daemon::{clock, spawn_thread};
+use dagmar_daemon::{clock, spawn_thread, tasks};
 use dagmar_monitoring::{Check, DaemonKind, Gauges, Health, Recorder};
 use dagmar_storage::SharedStore;
 use metrics::{counter, describe_counter, describe_gauge, gauge};
@@ -89,9 +89,8 @@ fn serve(address: SocketAddr, health: Arc<Health>, data_dir: &Path) -> Result<()
         .enable_all()
         .build()
         .map_err(listen_error)?;
-    let listener = runtime
-        .block_on(tokio::net::TcpListener::bind(address))
-        .map_err(listen_error)?;
+    let listener =
+        tasks::block_on(&runtime, tokio::net::TcpListener::bind(address)).map_err(listen_error)?;
     let address = listener.local_addr().map_err(listen_error)?;
     let recorder = Recorder::install()?;
     register_metrics();
@@ -103,7 +102,7 @@ fn serve(address: SocketAddr, health: Arc<Health>, data_dir: &Path) -> Result<()
     });
     tracing::info!(%address, "serving metrics and health checks");
     spawn_thread("monitoring", move || {
-        runtime.block_on(dagmar_monitoring::serve(listener, routes))
+        tasks::block_on(&runtime, dagmar_monitoring::serve(listener, routes))
     })
 }
 

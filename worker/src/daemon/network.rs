@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use dagmar_client::connection::WorkerConnections;
 use dagmar_common::error::{Code, Error};
+use dagmar_daemon::tasks;
 use tokio::runtime::Runtime;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::watch;
@@ -28,10 +29,14 @@ pub fn start(
                 format!("cannot start the network threads: {error}"),
             )
         })?;
-    runtime.spawn(forward_signals(preemption, events.clone()));
-    runtime.spawn(log_upload::announce_output(join.logs.clone()));
-    runtime.spawn(log_upload::delete_stored(join.logs.clone(), events.clone()));
-    runtime.spawn(run_connections(join, events));
+    let handle = runtime.handle();
+    tasks::spawn_on(handle, forward_signals(preemption, events.clone()));
+    tasks::spawn_on(handle, log_upload::announce_output(join.logs.clone()));
+    tasks::spawn_on(
+        handle,
+        log_upload::delete_stored(join.logs.clone(), events.clone()),
+    );
+    tasks::spawn_on(handle, run_connections(join, events));
     Ok(runtime)
 }
 

@@ -12,7 +12,7 @@ use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::{Digest, Fence, WorkerId};
 use dagmar_common::namespace::Namespace;
 use dagmar_common::time::BootTime;
-use dagmar_daemon::clock;
+use dagmar_daemon::{clock, tasks};
 use dagmar_proto::convert::{digests, from_status, system_time, worker_id_bytes};
 use dagmar_proto::v1;
 use dagmar_proto::v1::worker_service_client::WorkerServiceClient;
@@ -30,7 +30,7 @@ const PURGE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The removals of one coordinator, which tracks which of them this worker has applied.
 pub struct Removals {
-    service: WorkerServiceClient<Connection>,
+    service: WorkerServiceClient,
     worker: WorkerId,
     /// Lets a new worker skip earlier removals. It is sent only with the first request.
     first_started_at: Option<BootTime>,
@@ -122,7 +122,7 @@ impl Removals {
                 return Ok(true);
             }
             let logs = self.logs.clone();
-            tokio::task::spawn_blocking(move || purge_logs(&logs, &removal))
+            tasks::spawn_blocking(move || purge_logs(&logs, &removal))
                 .await
                 .map_err(|error| Error::new(Code::Internal, error.to_string()))??;
             if !self.purge_files(number, namespace, blobs).await {

@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 
 use dagmar_client::connection::{self, Address, AddressList, Connection, Credentials};
 use dagmar_common::error::Error;
+use dagmar_daemon::tasks;
 use dagmar_supervisor::sync::lock;
 
 const IDLE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -87,7 +88,7 @@ impl TransferConnection {
             last_used_at: Mutex::new(Instant::now()),
         });
         *lock(&self.current) = Arc::downgrade(&open);
-        tokio::spawn(keep_until_idle(open.clone()));
+        tasks::spawn(keep_until_idle(open.clone()));
         Ok(open)
     }
 }

@@ -15,6 +15,7 @@ use dagmar_api::artifacts::{ArtifactChunks, stored_content};
 use dagmar_common::data::FileLocation;
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::Digest;
+use dagmar_daemon::tasks;
 use dagmar_proto::v1;
 use dagmar_proto::v1::blob_service_client::BlobServiceClient;
 use dagmar_storage::{BlobStore, files, hash, transfer};
@@ -40,7 +41,7 @@ impl Client {
             let target = self.target.clone();
             let to_error = Box::new(move |status: &tonic::Status| target.to_error(status));
             let opening = RemoteBlobs::open_with_errors(service, self.store_link.clone(), to_error);
-            self.runtime.block_on(async { work(opening.await?).await })
+            tasks::block_on(&self.runtime, async { work(opening.await?).await })
         })
     }
 
@@ -126,7 +127,7 @@ impl Iterator for BlockingDownload {
     type Item = Result<v1::ReadArtifactResponse, Error>;
 
     fn next(&mut self) -> Option<Self::Item> {
-        if let Some(piece) = self.runtime.block_on(self.pieces.recv()) {
+        if let Some(piece) = tasks::block_on(&self.runtime, self.pieces.recv()) {
             return Some(piece.map(|data| v1::ReadArtifactResponse {
                 artifact: self.artifact.take(),
                 data: data.into(),
@@ -136,7 +137,7 @@ impl Iterator for BlockingDownload {
         // The channel also closes if the task panics. We check how the task ended, because the
         // caller would otherwise take a truncated file for a complete one.
         let task = self.task.take()?;
-        match self.runtime.block_on(task) {
+        match tasks::block_on(&self.runtime, task) {
             Ok(()) => None,
             Err(panic) => Some(Err(Error::new(Code::Internal, panic.to_string()))),
         }

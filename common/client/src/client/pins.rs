@@ -9,6 +9,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use dagmar_common::namespace::Namespace;
+use dagmar_daemon::tasks;
 use dagmar_proto::v1;
 use dagmar_proto::v1::blob_service_client::BlobServiceClient;
 use tokio::task::JoinHandle;
@@ -40,7 +41,7 @@ impl Client {
             let call = hold(self.connection.clone(), self.namespace.clone(), upload_id);
             HeldPins {
                 upload_id,
-                call: self.runtime.spawn(call),
+                call: tasks::spawn_on(self.runtime.handle(), call),
             }
         });
         v1::PinOwner {

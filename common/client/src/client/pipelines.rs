@@ -12,15 +12,14 @@ use dagmar_proto::convert::{MalformedMessage, request_id_bytes};
 use dagmar_proto::v1;
 use dagmar_proto::v1::pipeline_service_client::PipelineServiceClient;
 
-use super::{QUERY_TIMEOUT, RESPONSE_BYTES_MAX, RETRIES_MAX, SUBMIT_TIMEOUT, malformed_error};
+use super::{
+    Method, QUERY_TIMEOUT, RESPONSE_BYTES_MAX, RETRIES_MAX, SUBMIT_TIMEOUT, malformed_error,
+};
 use crate::Client;
-use crate::connection::Connection;
-
-type Rpc = PipelineServiceClient<Connection>;
 
 impl Client {
-    fn pipeline_rpc(&self) -> Rpc {
-        Rpc::new(self.connection()).max_decoding_message_size(RESPONSE_BYTES_MAX)
+    fn pipeline_rpc(&self) -> PipelineServiceClient {
+        PipelineServiceClient::new(self.connection()).max_decoding_message_size(RESPONSE_BYTES_MAX)
     }
 
     /// Makes an idempotent call, and repeats it while the coordinator is unreachable.
@@ -28,10 +27,10 @@ impl Client {
         &self,
         timeout: Duration,
         request: R,
-        call: impl AsyncFn(Rpc, R) -> Result<tonic::Response<M>, tonic::Status>,
+        method: Method<PipelineServiceClient, R, M>,
     ) -> Result<M, Error> {
         self.call_with_retries(RETRIES_MAX, || {
-            self.wait_with_timeout(timeout, call(self.pipeline_rpc(), request.clone()))
+            self.wait_with_timeout(timeout, method(&mut self.pipeline_rpc(), request.clone()))
         })
     }
 }
@@ -46,9 +45,11 @@ impl PipelineService for Client {
             request.submission = Some(self.upload_if_large(submission)?);
         }
         let _pins = self.take_pins();
-        self.call_pipelines(SUBMIT_TIMEOUT, request, async |mut rpc, request| {
-            rpc.deploy_pipeline(request).await
-        })
+        self.call_pipelines(
+            SUBMIT_TIMEOUT,
+            request,
+            PipelineServiceClient::deploy_pipeline,
+        )
     }
 
     fn list_pipelines(&self) -> Result<Vec<v1::PipelineSummary>, Error> {
@@ -59,9 +60,11 @@ impl PipelineService for Client {
                 page_size: 0,
                 page_token,
             };
-            let page = self.call_pipelines(QUERY_TIMEOUT, request, async |mut rpc, request| {
-                rpc.list_pipelines(request).await
-            })?;
+            let page = self.call_pipelines(
+                QUERY_TIMEOUT,
+                request,
+                PipelineServiceClient::list_pipelines,
+            )?;
             pipelines.extend(page.pipelines);
             page_token = page.next_page_token;
             if page_token.is_empty() {
@@ -71,18 +74,18 @@ impl PipelineService for Client {
     }
 
     fn pipeline(&self, request: v1::GetPipelineRequest) -> Result<v1::GetPipelineResponse, Error> {
-        self.call_pipelines(QUERY_TIMEOUT, request, async |mut rpc, request| {
-            rpc.get_pipeline(request).await
-        })
+        self.call_pipelines(QUERY_TIMEOUT, request, PipelineServiceClient::get_pipeline)
     }
 
     fn diff_versions(
         &self,
         request: v1::DiffPipelineVersionsRequest,
     ) -> Result<v1::DiffPipelineVersionsResponse, Error> {
-        self.call_pipelines(SUBMIT_TIMEOUT, request, async |mut rpc, request| {
-            rpc.diff_pipeline_versions(request).await
-        })
+        self.call_pipelines(
+            SUBMIT_TIMEOUT,
+            request,
+            PipelineServiceClient::diff_pipeline_versions,
+        )
     }
 
     fn start_pipeline(
@@ -91,9 +94,11 @@ impl PipelineService for Client {
     ) -> Result<v1::StartPipelineResponse, Error> {
         fill_request_id(&mut request.request_id)?;
         let _pins = self.take_pins();
-        self.call_pipelines(SUBMIT_TIMEOUT, request, async |mut rpc, request| {
-            rpc.start_pipeline(request).await
-        })
+        self.call_pipelines(
+            SUBMIT_TIMEOUT,
+            request,
+            PipelineServiceClient::start_pipeline,
+        )
     }
 
     fn pause_pipeline(&self, name: &str, paused: bool) -> Result<v1::PipelineSummary, Error> {
@@ -101,9 +106,11 @@ impl PipelineService for Client {
             name: name.to_owned(),
             paused,
         };
-        let response = self.call_pipelines(QUERY_TIMEOUT, request, async |mut rpc, request| {
-            rpc.pause_pipeline(request).await
-        })?;
+        let response = self.call_pipelines(
+            QUERY_TIMEOUT,
+            request,
+            PipelineServiceClient::pause_pipeline,
+        )?;
         response
             .pipeline
             .ok_or_else(|| malformed_error(MalformedMessage("pipeline")))
@@ -114,9 +121,11 @@ impl PipelineService for Client {
         mut request: v1::RollBackPipelineRequest,
     ) -> Result<v1::RollBackPipelineResponse, Error> {
         fill_request_id(&mut request.request_id)?;
-        self.call_pipelines(SUBMIT_TIMEOUT, request, async |mut rpc, request| {
-            rpc.roll_back_pipeline(request).await
-        })
+        self.call_pipelines(
+            SUBMIT_TIMEOUT,
+            request,
+            PipelineServiceClient::roll_back_pipeline,
+        )
     }
 
     fn deploy_release(
@@ -131,9 +140,11 @@ impl PipelineService for Client {
             }
         }
         let _pins = self.take_pins();
-        self.call_pipelines(SUBMIT_TIMEOUT, request, async |mut rpc, request| {
-            rpc.deploy_release(request).await
-        })
+        self.call_pipelines(
+            SUBMIT_TIMEOUT,
+            request,
+            PipelineServiceClient::deploy_release,
+        )
     }
 
     fn roll_back_release(
@@ -141,16 +152,17 @@ impl PipelineService for Client {
         mut request: v1::RollBackReleaseRequest,
     ) -> Result<v1::RollBackReleaseResponse, Error> {
         fill_request_id(&mut request.request_id)?;
-        self.call_pipelines(SUBMIT_TIMEOUT, request, async |mut rpc, request| {
-            rpc.roll_back_release(request).await
-        })
+        self.call_pipelines(
+            SUBMIT_TIMEOUT,
+            request,
+            PipelineServiceClient::roll_back_release,
+        )
     }
 
     fn list_releases(&self) -> Result<Vec<v1::Release>, Error> {
         let request = v1::ListReleasesRequest {};
-        let response = self.call_pipelines(QUERY_TIMEOUT, request, async |mut rpc, request| {
-            rpc.list_releases(request).await
-        })?;
+        let response =
+            self.call_pipelines(QUERY_TIMEOUT, request, PipelineServiceClient::list_releases)?;
         Ok(response.releases)
     }
 
@@ -168,18 +180,22 @@ impl PipelineService for Client {
         mut request: v1::CreateBackfillRequest,
     ) -> Result<v1::CreateBackfillResponse, Error> {
         fill_request_id(&mut request.request_id)?;
-        self.call_pipelines(SUBMIT_TIMEOUT, request, async |mut rpc, request| {
-            rpc.create_backfill(request).await
-        })
+        self.call_pipelines(
+            SUBMIT_TIMEOUT,
+            request,
+            PipelineServiceClient::create_backfill,
+        )
     }
 
     fn list_backfills(&self, pipeline: Option<&str>) -> Result<Vec<v1::Backfill>, Error> {
         let request = v1::ListBackfillsRequest {
             pipeline: pipeline.unwrap_or_default().into(),
         };
-        let response = self.call_pipelines(QUERY_TIMEOUT, request, async |mut rpc, request| {
-            rpc.list_backfills(request).await
-        })?;
+        let response = self.call_pipelines(
+            QUERY_TIMEOUT,
+            request,
+            PipelineServiceClient::list_backfills,
+        )?;
         Ok(response.backfills)
     }
 
@@ -188,9 +204,11 @@ impl PipelineService for Client {
             id,
             state: state.into(),
         };
-        let response = self.call_pipelines(QUERY_TIMEOUT, request, async |mut rpc, request| {
-            rpc.update_backfill(request).await
-        })?;
+        let response = self.call_pipelines(
+            QUERY_TIMEOUT,
+            request,
+            PipelineServiceClient::update_backfill,
+        )?;
         response
             .backfill
             .ok_or_else(|| malformed_error(MalformedMessage("backfill")))

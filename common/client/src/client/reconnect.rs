@@ -15,17 +15,16 @@ use dagmar_common::ids::{LogIndex, RunId};
 use dagmar_common::record::NodeStatus;
 use dagmar_common::record::watch::{LogFragment, LogQuery, RunChange, WatchDetail};
 use dagmar_common::step_path::format_step_path;
+use dagmar_daemon::tasks;
 use dagmar_proto::convert::{from_status, is_transport_error};
+use dagmar_proto::transport::{ResponseFuture, Streaming};
 use dagmar_proto::v1;
 use dagmar_proto::v1::run_service_client::RunServiceClient;
-use tonic::{Response, Status, Streaming};
+use tonic::Status;
 
 use super::{STREAM_BUFFER_MAX, Server};
 use crate::Client;
-use crate::connection::{self, Connection};
-
-type Service = RunServiceClient<Connection>;
-type OpenResult<M> = Result<Response<Streaming<M>>, Status>;
+use crate::connection;
 
 const BACKOFF_INITIAL: Duration = Duration::from_millis(100);
 const BACKOFF_MAX: Duration = Duration::from_secs(2);
@@ -72,7 +71,7 @@ pub trait ResumableStream: Send + 'static {
     /// of a run, and should report each outage once.
     const REPORTS_OUTAGES: bool;
 
-    fn open(&mut self, service: Service) -> impl Future<Output = OpenResult<Self::Message>>;
+    fn open(&mut self, service: RunServiceClient) -> ResponseFuture<Streaming<Self::Message>>;
 
     /// `None` if the message is a duplicate or invalid.
     fn on_message(&mut self, message: Self::Message) -> Option<Self::Item>;
@@ -113,7 +112,7 @@ impl Client {
         &self,
         mut follower: F,
     ) -> Result<Receiver<F::Item>, Error> {
-        let stream = match self.call(|service| follower.open(service)) {
+        let stream = match self.wait_for(follower.open(self.run_service())) {
             // A coordinator may die right after it has accepted the run.
             Err(error) if error.code == Code::Unreachable => self.reopen(&mut follower, error)?,
             opened => opened?,
@@ -124,7 +123,7 @@ impl Client {
             let addresses = addresses.clone();
             let credentials = credentials.clone();
             let connection = self.connection();
-            self.runtime.spawn(async move {
+            tasks::spawn_on(self.runtime.handle(), async move {
                 connection::discover_members(&addresses, &credentials, connection).await;
             });
         }
@@ -160,8 +159,9 @@ impl Client {
             "a coordinator is unreachable; the run continues on the others"
         });
         // Only `RECONNECT_TIMEOUT` limits these retries.
-        let stream =
-            self.call_with_retries(usize::MAX, || self.call(|service| follower.open(service)))?;
+        let stream = self.call_with_retries(usize::MAX, || {
+            self.wait_for(follower.open(self.run_service()))
+        })?;
         if is_single_node {
             self.report_outage::<F>("reconnected to the coordinator");
         }
@@ -206,7 +206,7 @@ impl Client {
         sender: &Sender<F::Item>,
     ) -> StreamEnd {
         loop {
-            let message = match self.runtime.block_on(stream.message()) {
+            let message = match tasks::block_on(&self.runtime, stream.message()) {
                 Ok(Some(message)) => message,
                 Ok(None) if follower.is_complete() => return StreamEnd::Complete,
                 Ok(None) => {
@@ -278,7 +278,7 @@ impl ResumableStream for ChangeStream {
     type Item = RunChange;
     const REPORTS_OUTAGES: bool = true;
 
-    async fn open(&mut self, mut service: Service) -> OpenResult<Self::Message> {
+    fn open(&mut self, mut service: RunServiceClient) -> ResponseFuture<Streaming<Self::Message>> {
         let request = v1::WatchRunRequest {
             run_id: self.run.as_str().to_owned(),
             all_changes: self.detail == WatchDetail::AllChanges,
@@ -286,7 +286,7 @@ impl ResumableStream for ChangeStream {
             // and only some may have arrived. `on_message` drops those that have.
             after_index: self.last_index.map(|last| last.0),
         };
-        service.watch_run(request).await
+        service.watch_run(request)
     }
 
     fn on_message(&mut self, message: v1::WatchRunResponse) -> Option<RunChange> {
@@ -385,7 +385,7 @@ impl ResumableStream for OutputStream {
     type Item = Result<LogFragment, Error>;
     const REPORTS_OUTAGES: bool = false;
 
-    async fn open(&mut self, mut service: Service) -> OpenResult<Self::Message> {
+    fn open(&mut self, mut service: RunServiceClient) -> ResponseFuture<Streaming<Self::Message>> {
         self.to_skip = self.delivered.clone();
         let request = v1::ReadLogsRequest {
             run_id: self.run.as_str().to_owned(),
@@ -396,7 +396,7 @@ impl ResumableStream for OutputStream {
             offset: self.query.offset,
             include_metrics: self.query.include_metrics,
         };
-        service.read_logs(request).await
+        service.read_logs(request)
     }
 
     fn on_message(&mut self, message: v1::ReadLogsResponse) -> Option<Result<LogFragment, Error>> {

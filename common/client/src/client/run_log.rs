@@ -13,17 +13,18 @@ use dagmar_proto::convert::{MalformedMessage, timeline_from_wire, timeline_reque
 use dagmar_proto::v1;
 use dagmar_proto::v1::diagram_service_client::DiagramServiceClient;
 use dagmar_proto::v1::get_run_response::Part;
+use dagmar_proto::v1::run_service_client::RunServiceClient;
 use dagmar_proto::v1::step_service_client::StepServiceClient;
 
-use super::{Connection, RESPONSE_BYTES_MAX, malformed_error};
+use super::{RESPONSE_BYTES_MAX, malformed_error};
 use crate::Client;
 
 impl Client {
-    pub(super) fn diagram_service(&self) -> DiagramServiceClient<Connection> {
+    pub(super) fn diagram_service(&self) -> DiagramServiceClient {
         DiagramServiceClient::new(self.connection()).max_decoding_message_size(RESPONSE_BYTES_MAX)
     }
 
-    pub(super) fn step_service(&self) -> StepServiceClient<Connection> {
+    pub(super) fn step_service(&self) -> StepServiceClient {
         StepServiceClient::new(self.connection()).max_decoding_message_size(RESPONSE_BYTES_MAX)
     }
 
@@ -32,9 +33,7 @@ impl Client {
             run_id: run.as_str().to_owned(),
         };
         let stream =
-            self.call_idempotent(self.target.timeout, request, async |mut rpc, request| {
-                rpc.get_run(request).await
-            })?;
+            self.call_idempotent(self.target.timeout, request, RunServiceClient::get_run)?;
         let mut parts = self.messages(stream).map(|message| {
             message?
                 .part

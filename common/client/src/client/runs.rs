@@ -29,10 +29,13 @@ use dagmar_common::record::watch::{
 use dagmar_common::step_path::{format_step_path, to_dot_path};
 use dagmar_proto::convert::{MalformedMessage, request_id_bytes, submit_request};
 use dagmar_proto::v1;
+use dagmar_proto::v1::run_service_client::RunServiceClient;
 use dagmar_storage::upload::{OnProgress, WriteBlobs};
 
 use super::reconnect::{ChangeStream, OutputStream};
-use super::{Client, REMOVAL_TIMEOUT, SUBMIT_TIMEOUT, Server, malformed_error};
+use super::{
+    ANALYSIS_TIMEOUT, Client, REMOVAL_TIMEOUT, RETRIES_MAX, SUBMIT_TIMEOUT, Server, malformed_error,
+};
 
 /// Finding runs is retried just once, which is enough to move to another coordinator.
 const LOOKUP_RETRIES_MAX: usize = 1;
@@ -64,10 +67,8 @@ impl Client {
             skip_finalizers: finalizers == Finalizers::Skip,
         };
         // Safe to retry: the coordinator recognizes the request id.
-        self.call_idempotent(self.target.timeout, request, async |mut rpc, request| {
-            rpc.cancel_run(request).await
-        })
-        .map(drop)
+        self.call_idempotent(self.target.timeout, request, RunServiceClient::cancel_run)
+            .map(drop)
     }
 
     fn send_retry(
@@ -122,7 +123,7 @@ impl Client {
             self.take_pins()
         };
         // The long time limit is for planning, which reads the whole run log.
-        self.call_with_timeout(SUBMIT_TIMEOUT, async |mut rpc| rpc.retry_run(request).await)
+        self.call_with_timeout(SUBMIT_TIMEOUT, request, RunServiceClient::retry_run)
     }
 }
 
@@ -142,9 +143,7 @@ impl RunService for Client {
             run_id,
             warnings,
             plan,
-        } = self.call_idempotent(SUBMIT_TIMEOUT, message, async |mut rpc, request| {
-            rpc.submit_run(request).await
-        })?;
+        } = self.call_idempotent(SUBMIT_TIMEOUT, message, RunServiceClient::submit_run)?;
         Ok(StartedRun {
             run: RunId::new(&run_id),
             plan,
@@ -163,7 +162,7 @@ impl RunService for Client {
             request_id: request_id_bytes(request),
             run_id: run.to_string(),
         };
-        self.call(async |mut rpc| rpc.resume_run(request).await)?;
+        self.call(request, RunServiceClient::resume_run)?;
         Ok(StartedRun::detached(run.clone()))
     }
 
@@ -211,9 +210,7 @@ impl RunService for Client {
         }
 
         let v1::ReproduceRunResponse { run_id, warnings } =
-            self.call_idempotent(SUBMIT_TIMEOUT, message, async |mut rpc, request| {
-                rpc.reproduce_run(request).await
-            })?;
+            self.call_idempotent(SUBMIT_TIMEOUT, message, RunServiceClient::reproduce_run)?;
         Ok(StartedRun {
             warnings,
             ..StartedRun::detached(RunId::new(&run_id))
@@ -224,9 +221,7 @@ impl RunService for Client {
         let request = v1::GetReproductionReportRequest {
             run_id: run.to_string(),
         };
-        self.call_slow_query(request, async |mut rpc, request| {
-            rpc.get_reproduction_report(request).await
-        })
+        self.call_slow_query(request, RunServiceClient::get_reproduction_report)
     }
 
     fn plan_run(
@@ -243,7 +238,7 @@ impl RunService for Client {
             submission: Some(self.upload_if_large(submission)?),
         };
         let response =
-            self.call_with_timeout(SUBMIT_TIMEOUT, async |mut rpc| rpc.plan_run(request).await)?;
+            self.call_with_timeout(SUBMIT_TIMEOUT, request, RunServiceClient::plan_run)?;
         Ok(response.plan.unwrap_or_default())
     }
 
@@ -256,7 +251,7 @@ impl RunService for Client {
 
     fn caller(&self) -> Result<Submitter, Error> {
         let request = v1::GetCallerRequest {};
-        let caller = self.call(async |mut rpc| rpc.get_caller(request).await)?;
+        let caller = self.call(request, RunServiceClient::get_caller)?;
         Ok(Submitter {
             name: caller.name,
             role: caller.role,
@@ -268,7 +263,7 @@ impl RunService for Client {
             let request = v1::ResolveRunRequest {
                 reference: reference.to_owned(),
             };
-            self.call(async |mut rpc| rpc.resolve_run(request).await)
+            self.call(request, RunServiceClient::resolve_run)
         })?;
         dagmar_common::ids::check_run_id(&response.run_id)
     }
@@ -277,27 +272,21 @@ impl RunService for Client {
         let request = v1::EstimateEndTimeRequest {
             run_id: run.to_string(),
         };
-        self.call(async |mut rpc| rpc.estimate_end_time(request).await)
+        self.call(request, RunServiceClient::estimate_end_time)
             .map(Into::into)
     }
 
     fn run_log_json(&self, request: v1::GetRunLogRequest) -> Result<JsonChunks, Error> {
-        let stream = self.call_slow_query(request, async |mut rpc, request| {
-            rpc.get_run_log(request).await
-        })?;
+        let stream = self.call_slow_query(request, RunServiceClient::get_run_log)?;
         Ok(Box::new(self.messages(stream).map(|chunk| Ok(chunk?.json))))
     }
 
     fn diff(&self, request: v1::DiffRunsRequest) -> Result<v1::DiffRunsResponse, Error> {
-        self.call_slow_query(request, async |mut rpc, request| {
-            rpc.diff_runs(request).await
-        })
+        self.call_slow_query(request, RunServiceClient::diff_runs)
     }
 
     fn list_artifacts(&self, request: v1::ListArtifactsRequest) -> Result<ArtifactPages, Error> {
-        let stream = self.call_slow_query(request, async |mut rpc, request| {
-            rpc.list_artifacts(request).await
-        })?;
+        let stream = self.call_slow_query(request, RunServiceClient::list_artifacts)?;
         Ok(Box::new(self.messages(stream)))
     }
 
@@ -305,9 +294,7 @@ impl RunService for Client {
         let request = v1::GetArtifactRequest {
             selector: Some(selector),
         };
-        let response = self.call_slow_query(request, async |mut rpc, request| {
-            rpc.get_artifact(request).await
-        })?;
+        let response = self.call_slow_query(request, RunServiceClient::get_artifact)?;
         response
             .artifact
             .ok_or_else(|| malformed_error(MalformedMessage("artifact")))
@@ -317,9 +304,7 @@ impl RunService for Client {
         if let Some(chunks) = self.read_from_store(&request)? {
             return Ok(chunks);
         }
-        let stream = self.call_slow_query(request, async |mut rpc, request| {
-            rpc.read_artifact(request).await
-        })?;
+        let stream = self.call_slow_query(request, RunServiceClient::read_artifact)?;
         Ok(Box::new(self.messages(stream)))
     }
 
@@ -328,15 +313,14 @@ impl RunService for Client {
     }
 
     fn step(&self, request: v1::GetStepRequest) -> Result<v1::GetStepResponse, Error> {
-        self.call_slow_query(request, async |_, request| {
-            self.step_service().get_step(request).await
+        self.call_with_retries(RETRIES_MAX, || {
+            let call = self.step_service().get_step(request.clone());
+            self.wait_with_timeout(ANALYSIS_TIMEOUT, call)
         })
     }
 
     fn lineage(&self, request: v1::GetLineageRequest) -> Result<v1::GetLineageResponse, Error> {
-        self.call_slow_query(request, async |mut rpc, request| {
-            rpc.get_lineage(request).await
-        })
+        self.call_slow_query(request, RunServiceClient::get_lineage)
     }
 
     fn download_blobs(
@@ -348,18 +332,14 @@ impl RunService for Client {
     }
 
     fn remove(&self, request: v1::RemoveRunsRequest) -> Result<v1::RemoveRunsResponse, Error> {
-        self.call_with_timeout(REMOVAL_TIMEOUT, async |mut rpc| {
-            rpc.remove_runs(request).await
-        })
+        self.call_with_timeout(REMOVAL_TIMEOUT, request, RunServiceClient::remove_runs)
     }
 
     fn collect_garbage(
         &self,
         request: v1::CollectGarbageRequest,
     ) -> Result<v1::CollectGarbageResponse, Error> {
-        self.call_with_timeout(REMOVAL_TIMEOUT, async |mut rpc| {
-            rpc.collect_garbage(request).await
-        })
+        self.call_with_timeout(REMOVAL_TIMEOUT, request, RunServiceClient::collect_garbage)
     }
 
     fn set_alias(
@@ -367,11 +347,11 @@ impl RunService for Client {
         request: v1::SetAliasRequest,
         _user: &str,
     ) -> Result<v1::SetAliasResponse, Error> {
-        self.call(async |mut rpc| rpc.set_alias(request).await)
+        self.call(request, RunServiceClient::set_alias)
     }
 
     fn aliases(&self, request: v1::ListAliasesRequest) -> Result<Vec<v1::Alias>, Error> {
-        let response = self.call(async |mut rpc| rpc.list_aliases(request).await)?;
+        let response = self.call(request, RunServiceClient::list_aliases)?;
         Ok(response.aliases)
     }
 
@@ -381,27 +361,25 @@ impl RunService for Client {
         _user: &str,
     ) -> Result<v1::InvalidateRunResponse, Error> {
         // Like a removal, this may have to read much of the history.
-        self.call_idempotent(REMOVAL_TIMEOUT, request, async |mut rpc, request| {
-            rpc.invalidate_run(request).await
-        })
+        self.call_idempotent(REMOVAL_TIMEOUT, request, RunServiceClient::invalidate_run)
     }
 
     fn recall(&self, run: &RunId) -> Result<v1::GetRecallResponse, Error> {
         let request = v1::GetRecallRequest {
             run_id: run.to_string(),
         };
-        self.call(async |mut rpc| rpc.get_recall(request).await)
+        self.call(request, RunServiceClient::get_recall)
     }
 
     fn deliveries(
         &self,
         request: v1::ListDeliveriesRequest,
     ) -> Result<v1::ListDeliveriesResponse, Error> {
-        self.call(async |mut rpc| rpc.list_deliveries(request).await)
+        self.call(request, RunServiceClient::list_deliveries)
     }
 
     fn deliver(&self, request: v1::DeliverRunsRequest) -> Result<(), Error> {
-        self.call(async |mut rpc| rpc.deliver_runs(request).await)?;
+        self.call(request, RunServiceClient::deliver_runs)?;
         Ok(())
     }
 
@@ -416,8 +394,7 @@ impl RunService for Client {
     fn list(&self, query: &ListRunsQuery) -> Result<RunPage, Error> {
         let request = v1::ListRunsRequest::from(query);
         let page = self.call_with_retries(LOOKUP_RETRIES_MAX, || {
-            let request = request.clone();
-            self.call(async |mut rpc| rpc.list_runs(request).await)
+            self.call(request.clone(), RunServiceClient::list_runs)
         })?;
         page.try_into().map_err(malformed_error)
     }
@@ -438,7 +415,7 @@ impl RunAccess for Client {
             run_id: run.as_str().to_owned(),
             max_steps,
         };
-        let response = self.call(async |mut rpc| rpc.get_progress(request).await)?;
+        let response = self.call(request, RunServiceClient::get_progress)?;
         response.try_into().map_err(malformed_error)
     }
 
@@ -472,9 +449,7 @@ impl RunAccess for Client {
     }
 
     fn metrics(&self, request: &v1::GetMetricsRequest) -> Result<MetricPages, Error> {
-        let stream = self.call_slow_query(request.clone(), async |mut rpc, request| {
-            rpc.get_metrics(request).await
-        })?;
+        let stream = self.call_slow_query(request.clone(), RunServiceClient::get_metrics)?;
         Ok(Box::new(self.messages(stream)))
     }
 
@@ -497,10 +472,8 @@ impl RunAccess for Client {
             run_id: run.as_str().to_owned(),
             resume: by.is_none(),
         };
-        self.call_idempotent(self.target.timeout, request, async |mut rpc, request| {
-            rpc.pause_run(request).await
-        })
-        .map(drop)
+        self.call_idempotent(self.target.timeout, request, RunServiceClient::pause_run)
+            .map(drop)
     }
 
     fn approve(&self, run: &RunId, approval: &ApprovalRequest) -> Result<Arc<str>, Error> {
@@ -510,7 +483,7 @@ impl RunAccess for Client {
             reject: !approval.is_approved,
             comment: approval.comment.clone(),
         };
-        let approved = self.call(async |mut rpc| rpc.approve_step(request).await);
+        let approved = self.call(request, RunServiceClient::approve_step);
         approved.map(|approval| to_dot_path(&approval.path).into())
     }
 
@@ -534,7 +507,7 @@ impl RunAccess for Client {
             run_id: run.as_str().to_owned(),
             path,
         };
-        let response = self.call(async |mut rpc| rpc.explain_run(request).await)?;
+        let response = self.call(request, RunServiceClient::explain_run)?;
         response
             .explanations
             .into_iter()

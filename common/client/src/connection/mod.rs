@@ -155,7 +155,7 @@ fn worker_connection(
         connector(addresses.clone(), credentials.transport()).map_response(limit_unsent_bytes);
     let channel = endpoint(&addresses.first())?
         .http2_keep_alive_interval(WORKER_KEEPALIVE_INTERVAL)
-        .connect_with_connector_lazy(connector);
+        .connect_with_connector_lazy(Connector::new(connector));
     Ok(with_credentials(channel, addresses, credentials).for_worker())
 }
 
@@ -201,12 +201,12 @@ async fn open_channel(addresses: &AddressList, transport: Transport) -> Result<C
     channel.map_err(|error| transport_error(&first, &error))
 }
 
-/// What a channel calls whenever it needs a new connection.
-fn connector(
-    addresses: AddressList,
-    transport: Transport,
-) -> BoxService<Uri, TokioIo<Box<dyn Stream>>, Error> {
-    BoxService::new(tower::service_fn(move |_| {
+/// What a channel calls whenever it needs a new connection. All channels to coordinators use this
+/// type, because tonic's channel is compiled again for each type of connector.
+type Connector = BoxService<Uri, TokioIo<Box<dyn Stream>>, Error>;
+
+fn connector(addresses: AddressList, transport: Transport) -> Connector {
+    Connector::new(tower::service_fn(move |_| {
         let addresses = addresses.clone();
         let transport = transport.clone();
         async move { open_any(&addresses, &transport).await.map(TokioIo::new) }
@@ -292,19 +292,19 @@ fn member_tls_config(
 /// certificate from `identity`.
 pub fn peer_channel(
     address: &Address,
-    identity: impl Fn() -> Result<MemberCertificate, Error> + Send + Sync + 'static,
+    identity: Arc<dyn Fn() -> Result<MemberCertificate, Error> + Send + Sync>,
 ) -> Result<Channel, Error> {
     let target = address.clone();
-    let identity = Arc::new(identity);
     let connector = tower::service_fn(move |_| {
         let address = target.clone();
         let identity = identity.clone();
         async move {
             let config = member_tls_config(&address, identity()?)?;
-            tls::open(&address, None, config).await.map(TokioIo::new)
+            let stream: Box<dyn Stream> = Box::new(tls::open(&address, None, config).await?);
+            Ok::<_, Error>(TokioIo::new(stream))
         }
     });
-    Ok(endpoint(address)?.connect_with_connector_lazy(connector))
+    Ok(endpoint(address)?.connect_with_connector_lazy(Connector::new(connector)))
 }
 
 fn endpoint(address: &Address) -> Result<Endpoint, Error> {

@@ -13,6 +13,7 @@ use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use dagmar_common::error::{Code, Error, sanitize};
 use dagmar_common::step_metrics::{self, number_to_json};
+use dagmar_daemon::tasks;
 use reqwest::header::{AUTHORIZATION, CONTENT_LENGTH, CONTENT_TYPE};
 use reqwest::{Method, RequestBuilder, Response, StatusCode};
 use serde_json::{Value as Json, json};
@@ -261,7 +262,7 @@ impl Client {
         }
         let time_left = self.time_left()?;
         let wait = async { tokio::time::timeout(time_left, LONG_HISTORY_PERMITS.acquire()).await };
-        let Ok(Ok(permit)) = self.runtime.block_on(wait) else {
+        let Ok(Ok(permit)) = tasks::block_on(&self.runtime, wait) else {
             return Err(MlflowError::Timeout);
         };
         held.permit = Some(permit);
@@ -337,7 +338,7 @@ impl Client {
             .timeout(timeout)
             .header(CONTENT_TYPE, "application/octet-stream")
             .header(CONTENT_LENGTH, file.size);
-        self.runtime.block_on(async {
+        tasks::block_on(&self.runtime, async {
             let content = send(download).await?;
             send(upload.body(content)).await?;
             Ok(())
@@ -361,8 +362,9 @@ impl Client {
     }
 
     fn fetch(&self, request: RequestBuilder) -> Result<Json, MlflowError> {
-        self.runtime
-            .block_on(async { read_json(send(request).await?).await })
+        tasks::block_on(&self.runtime, async {
+            read_json(send(request).await?).await
+        })
     }
 }
 

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use dagmar_daemon::tasks;
 use futures_util::SinkExt as _;
 use rustls::crypto::aws_lc_rs;
 use rustls::{ClientConfig, RootCertStore};
@@ -77,10 +78,8 @@ impl Session {
         if Instant::now() > self.deadline {
             return Err(SqlError::TimedOut(TOTAL_TIMEOUT));
         }
-        match self
-            .runtime
-            .block_on(async { tokio::time::timeout(STATEMENT_TIMEOUT, work).await })
-        {
+        let limited = async { tokio::time::timeout(STATEMENT_TIMEOUT, work).await };
+        match tasks::block_on(&self.runtime, limited) {
             Ok(result) => result.map_err(SqlError::Postgres),
             Err(_) => Err(SqlError::NoResponse(STATEMENT_TIMEOUT)),
         }

@@ -20,6 +20,7 @@ use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::{Digest, Fence, Term};
 use dagmar_common::record::RunStatus;
 use dagmar_coordinator_core::State;
+use dagmar_daemon::tasks;
 use dagmar_storage::SharedStore;
 use tokio::task::block_in_place;
 
@@ -215,7 +216,7 @@ impl Pins {
         self.table()
             .add_unsettled(blobs, Instant::now() + SETTLE_TIME);
         let store = store.clone();
-        tokio::spawn(async move {
+        tasks::spawn(async move {
             tokio::time::sleep(SETTLE_TIME).await;
             withdraw(&store, announcement).await;
         });

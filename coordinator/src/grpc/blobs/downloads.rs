@@ -8,13 +8,14 @@ use std::io::Read as _;
 use bytes::Bytes;
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::Digest;
+use dagmar_proto::transport::ResponseStream;
 use dagmar_proto::v1;
 use dagmar_storage::transfer::{BlobTransport as _, Stored, WHOLE_BYTES_MAX};
 use dagmar_storage::{BlobPieces, BlobSource as _, SharedStore};
 
 use crate::allowance::Allowance;
 use crate::blobs::ClusterBlobs;
-use crate::grpc::streams::{FILE_CHUNK_BYTES, ResponseStream};
+use crate::grpc::streams::FILE_CHUNK_BYTES;
 use crate::monitoring::rpc::count_streamed;
 
 /// The messages of `GetBlobs`. Each blob is opened when its first message is requested.

@@ -7,13 +7,13 @@
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::{Digest, Fence};
 use dagmar_proto::convert::to_status;
+use dagmar_proto::transport::ResponseStream;
 use dagmar_proto::v1;
 use futures_util::stream;
 use tonic::Status;
 
 use super::BlobGrpc;
 use crate::auth::caller::Caller;
-use crate::grpc::streams::ResponseStream;
 
 impl BlobGrpc {
     /// Returns when the blobs are pinned, and no earlier deletion can remove them any more.

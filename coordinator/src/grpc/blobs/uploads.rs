@@ -7,13 +7,13 @@ use aws_lc_rs::digest::{Context, SHA256};
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::Digest;
 use dagmar_proto::convert::{blob_chunk_from_wire, from_status};
+use dagmar_proto::transport::Streaming;
 use dagmar_proto::v1;
 use dagmar_storage::transfer::{
     self, BlobTransport as _, CHUNK_BYTES, CHUNKS_MAX, ChunkList, LIST_BYTES_MAX, WHOLE_BYTES_MAX,
 };
 use dagmar_storage::{BlobStore, SharedStore};
 use tokio::task::block_in_place;
-use tonic::Streaming;
 
 use super::downloads::wait_for_memory;
 use crate::allowance::Allowance;

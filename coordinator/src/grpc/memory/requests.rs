@@ -13,6 +13,7 @@ use axum::extract::Request;
 use axum::middleware::Next;
 use axum::response::Response;
 use dagmar_common::error::{Code, Error};
+use dagmar_daemon::tasks;
 use dagmar_proto::convert::{from_status, to_status};
 use dagmar_proto::footprint::{RequestType, transcoding_footprint};
 use futures_util::stream::try_unfold;
@@ -265,7 +266,7 @@ async fn scan<T: Send + 'static>(
     if bytes.len() <= INLINE_SCAN_BYTES_MAX {
         return Ok(measure(&bytes));
     }
-    let scanned = tokio::task::spawn_blocking(move || measure(&bytes)).await;
+    let scanned = tasks::spawn_blocking(move || measure(&bytes)).await;
     scanned.map_err(|_| Error::new(Code::Internal, "the scan of the request panicked"))
 }
 

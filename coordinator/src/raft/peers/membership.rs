@@ -13,6 +13,7 @@ use std::time::Duration;
 use crossbeam_channel::bounded;
 use dagmar_client::connection::Address;
 use dagmar_common::ids::ReplicaId;
+use dagmar_daemon::tasks;
 use dagmar_replica::{MembershipChange, MembershipChangeError};
 use dagmar_storage::files;
 
@@ -127,7 +128,7 @@ async fn save_addresses(path: PathBuf, addresses: &BTreeMap<ReplicaId, Address>)
     let write = move || {
         files::replace(&path, text.as_bytes()).inspect_err(|error| tracing::debug!("{error}"))
     };
-    tokio::task::spawn_blocking(write)
+    tasks::spawn_blocking(write)
         .await
         .is_ok_and(|written| written.is_ok())
 }
@@ -136,7 +137,7 @@ async fn save_addresses(path: PathBuf, addresses: &BTreeMap<ReplicaId, Address>)
 async fn is_at_level(level: u32, driver: &DriverHandle) -> bool {
     let driver = driver.clone();
     let read = move || driver.read(|state| state.level());
-    tokio::task::spawn_blocking(read)
+    tasks::spawn_blocking(read)
         .await
         .is_ok_and(|result| result.is_ok_and(|current| current == level))
 }
@@ -193,7 +194,7 @@ impl Peers {
         driver
             .send(DriverInput::Peer(PeerInput::Change(change, sender)))
             .ok()?;
-        let changed = tokio::task::spawn_blocking(move || changed.recv()).await;
+        let changed = tasks::spawn_blocking(move || changed.recv()).await;
         Some(changed.ok()?.ok()?.map(|_| ()))
     }
 }

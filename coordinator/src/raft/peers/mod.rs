@@ -20,6 +20,7 @@ use bytes::Bytes;
 use crossbeam_channel::Sender;
 use dagmar_common::ids::{ClusterId, LogIndex, ReplicaId};
 use dagmar_coordinator_core::State;
+use dagmar_daemon::tasks;
 use dagmar_member::StateHash;
 use dagmar_proto::v1;
 use dagmar_proto::v1::peer_service_client::PeerServiceClient;
@@ -173,7 +174,7 @@ impl Peers {
             raft_message,
         };
         let driver = self.driver.clone();
-        self.network.runtime().spawn(async move {
+        tasks::spawn_on(self.network.runtime(), async move {
             let sent = transfer.send().await;
             if let Err(error) = &sent {
                 tracing::warn!(member = to.0, %error, "cannot send snapshot");
@@ -207,9 +208,7 @@ impl Peers {
             network,
             queue,
         };
-        self.network
-            .runtime()
-            .spawn(stream.serve(self.driver.clone()));
+        tasks::spawn_on(self.network.runtime(), stream.serve(self.driver.clone()));
         messages
     }
 }

@@ -102,8 +102,7 @@ impl PeerNetwork {
     pub fn dedicated_channel(&self, address: &Address) -> Result<Channel, Error> {
         // Connections are opened within the runtime.
         let _runtime = self.runtime.enter();
-        let issue_certificate = self.issue_certificate.clone();
-        connection::peer_channel(address, move || issue_certificate())
+        connection::peer_channel(address, self.issue_certificate.clone())
     }
 
     /// Asks the leader to add this coordinator as a member. Call it outside the async runtime.

@@ -12,7 +12,9 @@ use bytes::Bytes;
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::{ClusterId, ReplicaId};
 use dagmar_coordinator_core::State;
+use dagmar_daemon::tasks;
 use dagmar_proto::convert::from_status;
+use dagmar_proto::transport::Streaming;
 use dagmar_proto::v1;
 use dagmar_proto::v1::peer_service_client::PeerServiceClient;
 use dagmar_replica::durable::BOOTSTRAP;
@@ -20,7 +22,7 @@ use dagmar_replica::{SnapshotMeta, announced_snapshot};
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
-use tonic::{Status, Streaming};
+use tonic::Status;
 
 use super::{PeerNetwork, ReceivedSnapshot, Roster};
 use crate::raft::replay;
@@ -88,7 +90,7 @@ impl SnapshotTransfer {
         };
 
         let received = next_response().await?.received_chunk_count;
-        let sending = tokio::task::spawn_blocking(move || self.send_chunks(received, &requests));
+        let sending = tasks::spawn_blocking(move || self.send_chunks(received, &requests));
         let read_error = |reason: String| {
             Error::new(Code::Storage, "cannot read the snapshot").with_detail(reason)
         };

@@ -1,0 +1,222 @@
+//! Generates a client and a trait for each service, on top of `src/transport`.
+//!
+//! They have the names and the methods that tonic's own generator would give them, but no type
+//! parameters. So each message's encoder and decoder is compiled once, in this crate.
+
+use prost_build::{Method, Service};
+
+pub struct ServiceGenerator;
+
+impl prost_build::ServiceGenerator for ServiceGenerator {
+    fn generate(&mut self, service: Service, code: &mut String) {
+        *code += &client_module(&service);
+        *code += &server_module(&service);
+    }
+}
+
+/// Such as `pool_service_client`, with `PoolServiceClient`.
+fn client_module(service: &Service) -> String {
+    let name = &service.name;
+    let module = snake_case(name);
+    let mut methods = String::new();
+    for method in &service.methods {
+        methods += &client_method(service, method);
+    }
+
+    format!(
+        "pub mod {module}_client {{
+            use super::*;
+            use crate::transport::{{self, client}};
+
+            #[derive(Clone)]
+            pub struct {name}Client(transport::RpcClient);
+
+            impl {name}Client {{
+                /// See [`transport::RpcClient::new`].
+                pub fn new<S, B>(service: S) -> Self
+                where
+                    S: tower::Service<http::Request<tonic::body::Body>, Response = http::Response<B>>,
+                    S: Clone + Send + Sync + 'static,
+                    S::Error: Into<tower::BoxError>,
+                    S::Future: Send,
+                    B: http_body::Body<Data = bytes::Bytes> + Send + 'static,
+                    B::Error: Into<tower::BoxError>,
+                {{
+                    Self(transport::RpcClient::new(service))
+                }}
+
+                /// See [`transport::RpcClient::max_decoding_message_size`].
+                pub fn max_decoding_message_size(self, bytes: usize) -> Self {{
+                    Self(self.0.max_decoding_message_size(bytes))
+                }}
+
+                /// See [`transport::RpcClient::max_encoding_message_size`].
+                pub fn max_encoding_message_size(self, bytes: usize) -> Self {{
+                    Self(self.0.max_encoding_message_size(bytes))
+                }}
+
+                {methods}
+            }}
+        }}\n"
+    )
+}
+
+/// The method itself is generic over its argument, and so is compiled by its callers. It leaves the
+/// work to an inner function.
+fn client_method(service: &Service, method: &Method) -> String {
+    let Method {
+        name,
+        input_type: input,
+        output_type: output,
+        ..
+    } = method;
+    let comments = comments(method);
+    let path = path(service, method);
+
+    let (argument, into_request, request, encode) = if method.client_streaming {
+        (
+            format!("tonic::IntoStreamingRequest<Message = {input}>"),
+            "into_streaming_request().map(|messages| Box::pin(messages) as _)",
+            format!("transport::RequestStream<{input}>"),
+            "encode_stream",
+        )
+    } else {
+        (
+            format!("tonic::IntoRequest<{input}>"),
+            "into_request()",
+            input.clone(),
+            "encode_one",
+        )
+    };
+    let (response, call, decode) = if method.server_streaming {
+        let response = format!("transport::Streaming<{output}>");
+        (response, "call_streaming", "decode_stream")
+    } else {
+        (output.clone(), "call", "decode_one")
+    };
+
+    format!(
+        "{comments}
+        pub fn {name}(&mut self, request: impl {argument}) -> transport::ResponseFuture<{response}> {{
+            fn inner(
+                rpc: &transport::RpcClient,
+                request: tonic::Request<{request}>,
+            ) -> transport::ResponseFuture<{response}> {{
+                let path = http::uri::PathAndQuery::from_static({path:?});
+                client::{decode}(rpc.{call}(path, client::{encode}(request)))
+            }}
+            inner(&self.0, request.{into_request})
+        }}\n"
+    )
+}
+
+/// Such as `pool_service_server`, with the trait `PoolService`.
+fn server_module(service: &Service) -> String {
+    let name = &service.name;
+    let module = snake_case(name);
+    let full_name = full_name(service);
+    let mut handlers = String::new();
+    let mut arms = String::new();
+    for method in &service.methods {
+        handlers += &handler_declaration(method);
+        arms += &dispatch_arm(service, method);
+    }
+
+    format!(
+        "pub mod {module}_server {{
+            use std::sync::Arc;
+
+            use super::*;
+            use crate::transport::{{self, server}};
+
+            pub const SERVICE_NAME: &str = {full_name:?};
+
+            #[tonic::async_trait]
+            pub trait {name}: Send + Sync + 'static {{
+                {handlers}
+
+                fn into_server(self) -> transport::RpcServer where Self: Sized {{
+                    new_server(Arc::new(self))
+                }}
+            }}
+
+            fn new_server(service: Arc<dyn {name}>) -> transport::RpcServer {{
+                transport::RpcServer::new(SERVICE_NAME, Arc::new(move |path, request| {{
+                    let service = service.clone();
+                    match path {{
+                        {arms}
+                        _ => server::unknown_method(),
+                    }}
+                }}))
+            }}
+        }}\n"
+    )
+}
+
+fn handler_declaration(method: &Method) -> String {
+    let name = &method.name;
+    let comments = comments(method);
+    let mut request = method.input_type.clone();
+    if method.client_streaming {
+        request = format!("transport::Streaming<{request}>");
+    }
+    let mut response = method.output_type.clone();
+    if method.server_streaming {
+        response = format!("transport::ResponseStream<{response}>");
+    }
+
+    format!(
+        "{comments}
+        async fn {name}(
+            &self,
+            request: tonic::Request<{request}>,
+        ) -> std::result::Result<tonic::Response<{response}>, tonic::Status>;\n"
+    )
+}
+
+fn dispatch_arm(service: &Service, method: &Method) -> String {
+    let name = &method.name;
+    let path = path(service, method);
+    let decode = if method.client_streaming {
+        "server::decode_stream(request)"
+    } else {
+        "server::decode_one(server::receive_one(request).await?)?"
+    };
+    let encode = if method.server_streaming {
+        "server::encode_stream"
+    } else {
+        "server::encode_one"
+    };
+
+    format!(
+        "{path:?} => Box::pin(async move {{
+            let request = {decode};
+            Ok({encode}(service.{name}(request).await?))
+        }}),\n"
+    )
+}
+
+fn comments(method: &Method) -> String {
+    let mut comments = String::new();
+    method.comments.append_with_indent(0, &mut comments);
+    comments
+}
+
+fn full_name(service: &Service) -> String {
+    format!("{}.{}", service.package, service.proto_name)
+}
+
+fn path(service: &Service, method: &Method) -> String {
+    format!("/{}/{}", full_name(service), method.proto_name)
+}
+
+fn snake_case(name: &str) -> String {
+    let mut words = String::new();
+    for letter in name.chars() {
+        if letter.is_ascii_uppercase() && !words.is_empty() {
+            words.push('_');
+        }
+        words.push(letter.to_ascii_lowercase());
+    }
+    words
+}
