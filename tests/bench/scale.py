@@ -516,7 +516,7 @@ def main():
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
     parser.add_argument("dagmar", type=Path, help="a release build")
-    parser.add_argument("load_test", type=Path, help="a release build of the example `load-test`")
+    parser.add_argument("load_test", type=Path, help="a release build of `load-test`")
     parser.add_argument("cases", nargs="+", choices=cases, metavar="CASE")
     parser.add_argument("--scale", type=float, default=1, help="multiplies all sizes")
     parser.add_argument("--seconds", type=float, help="the length of each measurement")

@@ -1,8 +1,6 @@
 //! The load test of `tests/bench` measures a cluster, never fakes real work, and leaves nothing behind.
 
-use std::path::PathBuf;
 use std::process::{Command, Stdio};
-use std::sync::LazyLock;
 
 use rustix::process::Signal;
 use serde_json::Value as Json;
@@ -10,35 +8,9 @@ use serde_json::Value as Json;
 use crate::support::assertions::{assert_exit, assert_success};
 use crate::support::cluster::{Cluster, IDLE_PIPELINE};
 use crate::support::project::{RunningCommand, wait_until};
-use crate::support::repository;
-
-static PROGRAM: LazyLock<PathBuf> = LazyLock::new(build_program);
-
-/// `cargo test --workspace` has built the example already, but with `--test it` it may be missing or
-/// out of date.
-fn build_program() -> PathBuf {
-    let output = Command::new(env!("CARGO"))
-        .args(["build", "--frozen", "--workspace", "--example=load-test"])
-        .arg("--message-format=json-render-diagnostics")
-        .current_dir(repository::path(""))
-        .output()
-        .expect("cargo starts");
-    let errors = String::from_utf8_lossy(&output.stderr);
-    assert!(output.status.success(), "{errors}");
-
-    for line in String::from_utf8_lossy(&output.stdout).lines() {
-        let message: Json = serde_json::from_str(line).expect("each line is JSON");
-        if message["target"]["name"] == "load-test"
-            && let Some(path) = message["executable"].as_str()
-        {
-            return path.into();
-        }
-    }
-    panic!("cargo names no executable: {errors}");
-}
 
 fn spawn(cluster: &Cluster, flags: &str) -> RunningCommand {
-    let mut command = Command::new(&*PROGRAM);
+    let mut command = Command::new(env!("CARGO_BIN_EXE_load-test"));
     command
         .args(["--on", &cluster.address])
         .args(flags.split_whitespace())
