@@ -28,6 +28,8 @@ use failure::Failure;
 use options::ColorChoice;
 use render::Screen;
 use session::{BaseSession, Response};
+use tracing_subscriber::layer::SubscriberExt;
+use tracing_subscriber::util::SubscriberInitExt;
 
 /// Runs the program. No thread or async runtime is started before the arguments are parsed.
 pub fn main() -> ExitCode {
@@ -97,21 +99,18 @@ fn error_color(color: ColorChoice, as_json: bool) -> ColorChoice {
     if as_json { ColorChoice::Never } else { color }
 }
 
-/// Default log levels of chatty libraries; DAGMAR_LOG can raise them by name.
-const LIBRARY_LOG_LEVELS: &str = "h2=warn,hyper=warn,hyper_util=warn,tonic=warn,tower=warn";
-
 /// Sets up logging to stderr if DAGMAR_LOG is set.
 fn log_to_stderr() {
-    let Ok(filter) = std::env::var("DAGMAR_LOG") else {
+    let Ok(setting) = std::env::var("DAGMAR_LOG") else {
         return;
     };
-    let subscriber = tracing_subscriber::fmt()
-        .with_env_filter(tracing_subscriber::EnvFilter::new(format!(
-            "{LIBRARY_LOG_LEVELS},{filter}"
-        )))
+    let output = tracing_subscriber::fmt::layer()
         .with_writer(terminal::stderr)
         .with_ansi(false)
         // Errors of the writer would be printed on stderr too, which panics if it is closed.
         .log_internal_errors(false);
-    subscriber.init();
+    tracing_subscriber::registry()
+        .with(dagmar_daemon::log::parse_filter(&setting))
+        .with(output)
+        .init();
 }

@@ -1,20 +1,28 @@
 //! Daemon logging to stderr, as text or JSON lines.
 
 use std::fmt::{self, Debug};
-use std::io::IsTerminal;
+use std::io::{IsTerminal, Write};
 
 use serde_json::{Map, Value};
 use tracing::field::{Field, Visit};
 use tracing::{Event, Subscriber};
-use tracing_subscriber::EnvFilter;
+use tracing_subscriber::filter::{LevelFilter, Targets};
 use tracing_subscriber::fmt::format::Writer;
 use tracing_subscriber::fmt::time::{FormatTime, SystemTime};
 use tracing_subscriber::fmt::{FmtContext, FormatEvent, FormatFields};
+use tracing_subscriber::layer::SubscriberExt;
 use tracing_subscriber::registry::LookupSpan;
+use tracing_subscriber::util::SubscriberInitExt;
 
 /// Libraries log only warnings and errors, unless DAGMAR_LOG overrides this.
-const LIBRARY_FILTER: &str =
-    "h2=warn,hyper=warn,hyper_util=warn,object_store=warn,tonic=warn,tower=warn";
+const QUIET_LIBRARIES: [&str; 6] = [
+    "h2",
+    "hyper",
+    "hyper_util",
+    "object_store",
+    "tonic",
+    "tower",
+];
 
 /// The flags of a daemon's log.
 #[derive(Clone, Copy, Debug, Default, clap::Args)]
@@ -36,19 +44,45 @@ pub enum LogFormat {
 impl LogArguments {
     /// Installs the global logger, unless there is one already.
     pub fn init(self) {
-        let filter = std::env::var("DAGMAR_LOG").unwrap_or_else(|_| "info".to_owned());
-        let filter = EnvFilter::new(format!("{LIBRARY_FILTER},{filter}"));
-        let logger = tracing_subscriber::fmt()
-            .with_env_filter(filter)
+        let setting = std::env::var("DAGMAR_LOG").unwrap_or_else(|_| "info".to_owned());
+        let logger = tracing_subscriber::registry().with(parse_filter(&setting));
+        let output = tracing_subscriber::fmt::layer()
             .with_writer(std::io::stderr)
             // Errors of the writer would be printed on stderr too, which panics if it is closed.
             .log_internal_errors(false);
         // Fails only if a logger is already installed.
         let _ = match self.log_format {
-            LogFormat::Text => logger.with_ansi(std::io::stderr().is_terminal()).try_init(),
-            LogFormat::Json => logger.event_format(Json).try_init(),
+            LogFormat::Text => {
+                let is_terminal = std::io::stderr().is_terminal();
+                logger.with(output.with_ansi(is_terminal)).try_init()
+            }
+            LogFormat::Json => logger.with(output.event_format(Json)).try_init(),
         };
     }
+}
+
+/// Parses the value of DAGMAR_LOG, such as `info,dagmar_worker=debug`. An invalid part is reported
+/// on stderr and ignored.
+pub fn parse_filter(setting: &str) -> Targets {
+    let quiet = QUIET_LIBRARIES.map(|library| (library, LevelFilter::WARN));
+    let mut filter = Targets::new().with_targets(quiet);
+    for part in setting.split(',').filter(|part| !part.is_empty()) {
+        match part.trim().parse::<Targets>() {
+            Ok(parsed) => {
+                filter = match parsed.default_level() {
+                    Some(level) => filter.with_default(level),
+                    None => filter.with_targets(parsed),
+                };
+            }
+            Err(error) => {
+                let _ = writeln!(
+                    std::io::stderr(),
+                    "ignoring `{part}` in DAGMAR_LOG: {error}"
+                );
+            }
+        }
+    }
+    filter
 }
 
 /// Formats an event as `{"time", "level", "target", "message", …}`, with its fields flattened.
@@ -113,8 +147,9 @@ impl Visit for Fields {
 
 #[cfg(test)]
 mod tests {
-    use std::io::Write;
     use std::sync::{Arc, Mutex};
+
+    use tracing::Level;
 
     use super::*;
 
@@ -129,6 +164,16 @@ mod tests {
         fn flush(&mut self) -> std::io::Result<()> {
             Ok(())
         }
+    }
+
+    #[test]
+    fn a_filter_sets_levels_by_target_and_ignores_invalid_parts() {
+        let filter = parse_filter("info,dagmar_worker=debug,tonic=trace,raft=loud,");
+        assert!(filter.would_enable("raft", &Level::INFO));
+        assert!(!filter.would_enable("raft", &Level::DEBUG));
+        assert!(filter.would_enable("dagmar_worker::daemon", &Level::DEBUG));
+        assert!(filter.would_enable("tonic", &Level::TRACE));
+        assert!(!filter.would_enable("h2::codec", &Level::INFO));
     }
 
     #[test]

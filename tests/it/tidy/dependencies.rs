@@ -42,7 +42,7 @@ const LAYERS: &[(&str, &str)] = &[
 /// Libraries, and the only crates that may use them, so that replacing one stays a local change.
 const OWNERS: &[(&str, &str)] = &[
     ("raft protobuf", "coordinator/replica"),
-    ("serde-saphyr", "common/compiler"),
+    ("granit-parser", "common/compiler"),
     ("ruff_python_ast ruff_python_parser", "common/fingerprint"),
     ("redb", "coordinator"),
     ("bollard", "worker common/integrations"),
@@ -213,8 +213,8 @@ fn forbidden_dependencies_are_found() {
         ),
         (
             "cli",
-            "dependencies.yaml.package = 'serde-saphyr'",
-            "may not use serde-saphyr",
+            "dependencies.yaml.package = 'granit-parser'",
+            "may not use granit-parser",
         ),
         (
             "worker/supervisor",

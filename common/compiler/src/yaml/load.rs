@@ -9,7 +9,7 @@ use std::collections::{HashMap, HashSet};
 use std::ops::ControlFlow;
 
 use dagmar_common::limits::{PIPELINE_DEPTH_MAX, PIPELINE_FILE_BYTES_MAX, PIPELINE_YAML_NODES_MAX};
-use serde_saphyr::granit_parser::{self, ErrorKind, Event, Parser, ScalarStyle, ScanError, Tag};
+use granit_parser::{ErrorKind, Event, Parser, ScalarStyle, ScanError, Tag};
 
 use super::{Content, Node, NodeId, Tree};
 use crate::diagnostic::{DiagnosticCode, Report, sanitize, source_map};
