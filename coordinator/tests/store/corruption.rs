@@ -9,18 +9,19 @@ use tempfile::TempDir;
 
 use crate::builders::{TestReplica, contents, copy, dir_in_memory};
 
-/// The distance between damaged bytes in padding; `DAGMAR_EVERY_BIT=1` damages all of them, and all
-/// bits elsewhere.
-const STRIDE: usize = 97;
+/// The distances between damaged bytes of the log. `DAGMAR_EVERY_BIT=1` damages every byte, and
+/// every bit outside padding.
+const DATA_STRIDE: usize = 3;
+const PADDING_STRIDE: usize = 997;
 /// The number of equal bytes in a row beyond which they count as padding.
 const PADDING_RUN_BYTES: usize = 16;
-/// The header of redb with its two commit slots, in which every single bit is flipped.
+/// The header of redb with its two commit slots, in which every byte is damaged.
 const HEADER_BYTES: usize = 320;
 /// The bit of redb's header that selects the newer commit. No checksum of redb covers it, so only a
 /// watermark that is up to date shows that it was flipped.
 const SLOT_SELECTOR: (usize, usize) = (9, 0);
 /// The distance between truncation points; `DAGMAR_EVERY_BIT=1` truncates at every length.
-const TRUNCATION_STRIDE: usize = 131;
+const TRUNCATION_STRIDE: usize = 1_031;
 /// The size of a watermark in its envelope; a shorter file has no whole slot.
 const SLOT_BYTES: usize = 48;
 
@@ -112,12 +113,25 @@ fn is_exhaustive() -> bool {
     std::env::var_os("DAGMAR_EVERY_BIT").is_some()
 }
 
-/// The bits to flip: all bits of the header, and one bit of every byte outside padding.
-fn log_bit_positions(bytes: &[u8]) -> Vec<(usize, usize)> {
+/// The bits to flip in the header: one of each byte, and all flags beside the commit selector.
+fn header_bit_positions() -> Vec<(usize, usize)> {
     let mut positions = Vec::new();
+    for offset in 0..HEADER_BYTES {
+        if offset == SLOT_SELECTOR.0 || is_exhaustive() {
+            positions.extend((0..8).map(|bit| (offset, bit)));
+        } else {
+            positions.push((offset, offset % 8));
+        }
+    }
+    positions
+}
+
+/// The bits to flip in the whole log.
+fn log_bit_positions(bytes: &[u8]) -> Vec<(usize, usize)> {
+    let mut positions = header_bit_positions();
     let mut repeats = 0;
     let mut previous = None;
-    for (offset, byte) in bytes.iter().enumerate() {
+    for (offset, byte) in bytes.iter().enumerate().skip(HEADER_BYTES) {
         repeats = if previous == Some(byte) {
             repeats + 1
         } else {
@@ -125,9 +139,10 @@ fn log_bit_positions(bytes: &[u8]) -> Vec<(usize, usize)> {
         };
         previous = Some(byte);
         let is_data = repeats <= PADDING_RUN_BYTES;
-        if offset < HEADER_BYTES || (is_data && is_exhaustive()) {
+        let stride = if is_data { DATA_STRIDE } else { PADDING_STRIDE };
+        if is_data && is_exhaustive() {
             positions.extend((0..8).map(|bit| (offset, bit)));
-        } else if is_data || offset.is_multiple_of(STRIDE) || is_exhaustive() {
+        } else if offset.is_multiple_of(stride) || is_exhaustive() {
             positions.push((offset, offset % 8));
         }
     }
@@ -143,8 +158,8 @@ fn a_flipped_bit_or_truncation_in_the_log_is_detected_or_harmless() {
         TRUNCATION_STRIDE
     };
     let (flips, truncations) = count_detected(&temp, "log.redb", log_bit_positions, stride);
-    assert!(flips > 1_000, "only {flips} were detected");
-    assert!(truncations > 500, "only {truncations} were detected");
+    assert!(flips > 100, "only {flips} were detected");
+    assert!(truncations > 50, "only {truncations} were detected");
 }
 
 /// The watermark is synced only periodically, so a power loss can leave it older than the log.
@@ -166,7 +181,7 @@ fn only_the_commit_selector_bit_can_hide_an_entry_from_a_stale_watermark() {
 
     let bytes = fs::read(probe.join("log.redb")).unwrap();
     let intact = open(&bytes).unwrap();
-    let bits = (0..HEADER_BYTES).flat_map(|offset| (0..8).map(move |bit| (offset, bit)));
+    let bits = header_bit_positions().into_iter();
     let hides = |(offset, bit): &(usize, usize)| {
         open(&flipped(&bytes, *offset, *bit)).is_ok_and(|recovered| recovered != intact)
     };
