@@ -6,6 +6,7 @@ use std::error::Error;
 use std::path::PathBuf;
 
 use prost_build::Config;
+use protox::prost_reflect::prost::Message as _;
 use protox::prost_reflect::prost_types::FileDescriptorSet;
 use protox::prost_reflect::prost_types::field_descriptor_proto::Type;
 use protox::prost_reflect::{
@@ -52,10 +53,7 @@ fn main() -> Result<(), Box<dyn Error>> {
 
     // Clients without these files ask the server for them, with their comments.
     let out = PathBuf::from(std::env::var("OUT_DIR")?);
-    std::fs::write(
-        out.join("descriptors.bin"),
-        compiler.encode_file_descriptor_set(),
-    )?;
+    std::fs::write(out.join("descriptors.bin"), encode_descriptors(&compiler)?)?;
     std::fs::write(
         out.join("rules.rs"),
         rule_table(&compiler.descriptor_pool())?,
@@ -72,6 +70,38 @@ fn main() -> Result<(), Box<dyn Error>> {
     use_shared_types(&mut config, &descriptors);
     config.compile_fds(descriptors)?;
     Ok(())
+}
+
+/// Leaves out the source locations that have no comment. They are most of the set, which a
+/// coordinator decodes whenever it starts.
+fn encode_descriptors(compiler: &protox::Compiler) -> Result<Vec<u8>, Box<dyn Error>> {
+    // A dynamic message, because `FileDescriptorSet` would drop our options.
+    let set_type = FileDescriptorSet::default().descriptor();
+    let mut set = DynamicMessage::decode(set_type, &*compiler.encode_file_descriptor_set())?;
+    let files = set
+        .get_field_by_name_mut("file")
+        .and_then(|files| files.as_list_mut())
+        .ok_or("the set has no files")?;
+    for file in files {
+        let locations = file
+            .as_message_mut()
+            .and_then(|file| file.get_field_by_name_mut("source_code_info"))
+            .and_then(|info| info.as_message_mut()?.get_field_by_name_mut("location"))
+            .and_then(|locations| locations.as_list_mut())
+            .ok_or("a file has no source locations")?;
+        locations.retain(|location| location.as_message().is_some_and(has_comment));
+    }
+    Ok(set.encode_to_vec())
+}
+
+fn has_comment(location: &DynamicMessage) -> bool {
+    [
+        "leading_comments",
+        "trailing_comments",
+        "leading_detached_comments",
+    ]
+    .iter()
+    .any(|field| location.has_field_by_name(field))
 }
 
 /// prost drops unknown fields, which a submitted context must not have. So the generated request
