@@ -5,7 +5,7 @@
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
-use std::io::BufReader;
+use std::io;
 
 use dagmar_common::error::{Code, Error};
 use flate2::read::ZlibDecoder;
@@ -44,14 +44,18 @@ pub enum Relevance {
 
 impl Guides {
     pub fn load() -> Result<Guides, Error> {
-        let json = BufReader::new(ZlibDecoder::new(PACKED));
-        let pages = serde_json::from_reader(json).map_err(|error| {
+        let pages = Guides::unpack().map_err(|error| {
             Error::new(
                 Code::Internal,
                 format!("cannot read the embedded guides: {error}"),
             )
         })?;
         Ok(Guides::new(pages))
+    }
+
+    fn unpack() -> io::Result<BTreeMap<String, String>> {
+        let json = io::read_to_string(ZlibDecoder::new(PACKED))?;
+        Ok(serde_json::from_str(&json)?)
     }
 
     /// The keys are `CHAPTER/NAME`.
@@ -166,10 +170,17 @@ impl Guide {
 
 /// Counts the phrase `query` in `text`. The query comes from [`stems`], and must not be empty.
 fn occurrences(query: &[String], text: &str) -> usize {
-    stems(text)
-        .windows(query.len())
-        .filter(|words| *words == query)
-        .count()
+    // Few paragraphs have the first word, and splitting all of them into stems would be slow.
+    text.to_lowercase()
+        .split("\n\n")
+        .filter(|paragraph| paragraph.contains(&query[0]))
+        .map(|paragraph| {
+            stems(paragraph)
+                .windows(query.len())
+                .filter(|words| *words == query)
+                .count()
+        })
+        .sum()
 }
 
 /// The words of a text without their English endings, so that `cache` finds "Caching".
