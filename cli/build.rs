@@ -1,4 +1,4 @@
-//! Embeds the documentation in the binary, and enables identical code folding in the linker.
+//! Embeds the documentation in the binary, and chooses options of the linker.
 
 use std::collections::BTreeMap;
 use std::error::Error;
@@ -25,6 +25,11 @@ fn main() -> Result<(), Box<dyn Error>> {
     if std::env::var("PROFILE")? == "release" && linker_supports(ICF_FLAG)? {
         println!("cargo::rustc-link-arg-bins={ICF_FLAG}");
     }
+    // At a fixed address, an unoptimised build starts without applying its many relocations.
+    if std::env::var("OPT_LEVEL")? == "0" && std::env::var("CARGO_CFG_TARGET_ENV")? == "gnu" {
+        println!("cargo::rustc-link-arg-bins=-no-pie");
+    }
+
     let mut pages = BTreeMap::new();
     for chapter in CHAPTERS {
         let dir = Path::new("../docs").join(chapter);
