@@ -10,6 +10,7 @@ mod cluster;
 mod deployments;
 mod diff;
 mod docs;
+mod environment;
 mod export;
 mod integrations;
 mod pipelines;

@@ -13,10 +13,13 @@ use rustix::process::{Pid, Signal};
 use serde_json::Value as Json;
 use tempfile::TempDir;
 
+use super::python;
+
 /// The timeout of every wait; far longer than any should take.
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
+const POLL_INTERVAL_MAX: Duration = Duration::from_millis(150);
 
 /// The second step writes a line to `ran` when it starts, and then waits for a file `go`.
 pub const TWO_STEPS: &str = "
@@ -50,6 +53,7 @@ pub struct RunningCommand {
 
 impl TestProject {
     pub fn new() -> TestProject {
+        python::compile_sdk();
         let temp = TempDir::with_prefix(PROJECT_PREFIX).expect("a temporary directory");
         TestProject {
             dir: temp.path().canonicalize().expect("it exists"),
@@ -301,6 +305,7 @@ pub fn wait_until<T>(condition: &str, poll: impl FnMut() -> Option<T>) -> T {
 pub fn poll_until<T>(condition: &str, timeout: Duration, mut poll: impl FnMut() -> Option<T>) -> T {
     let started_at = Instant::now();
     loop {
+        let polled_at = Instant::now();
         if let Some(value) = poll() {
             return value;
         }
@@ -308,7 +313,8 @@ pub fn poll_until<T>(condition: &str, timeout: Duration, mut poll: impl FnMut() 
             started_at.elapsed() < timeout,
             "timed out waiting until {condition}"
         );
-        sleep(POLL_INTERVAL);
+        // A poll that starts a process or calls a server must leave the CPU to what it waits for.
+        sleep((polled_at.elapsed() * 4).clamp(POLL_INTERVAL, POLL_INTERVAL_MAX));
     }
 }
 
