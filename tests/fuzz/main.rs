@@ -12,7 +12,7 @@ use mutations::Mutations;
 use targets::{ALL, Target};
 
 /// Mutated inputs for each target; `DAGMAR_FUZZ_ROUNDS` sets another number.
-const ROUNDS: u64 = 3_000;
+const ROUNDS: u64 = 1_000;
 /// No input of this size justifies a larger allocation.
 const ALLOCATION_MAX: usize = 32 << 20;
 

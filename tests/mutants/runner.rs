@@ -15,7 +15,7 @@ use super::table::Mutant;
 const SEEDS: &str = "150";
 /// Seeds without a mutant, which only show that the test passes.
 const BASELINE_SEEDS: &str = "2";
-/// Random cases for the tests of the state machine.
+/// Random cases for the tests of the state machine and the replica.
 const MODEL_SEEDS: &str = "200";
 
 pub enum Verdict {

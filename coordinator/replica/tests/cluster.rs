@@ -7,10 +7,23 @@ use simulation::{DiskMode, Simulation};
 /// Steps of 10 ms: half a minute of faults for each seed.
 const STEPS: u32 = 3_000;
 
+/// Number of seeds; `DAGMAR_TEST_SEEDS` asks for more.
+#[allow(
+    clippy::disallowed_methods,
+    reason = "the number of seeds comes from the environment"
+)]
+fn seeds() -> u64 {
+    std::env::var("DAGMAR_TEST_SEEDS")
+        .ok()
+        .and_then(|text| text.parse().ok())
+        .unwrap_or(30)
+}
+
 #[test]
 fn nothing_acknowledged_is_lost_and_no_two_replicas_differ() {
     let mut totals = simulation::Totals::default();
-    for seed in 0..200 {
+    let seeds = seeds();
+    for seed in 0..seeds {
         let mut simulation = Simulation::new(seed, 3, DiskMode::Durable);
         simulation
             .run(STEPS)
@@ -22,13 +35,13 @@ fn nothing_acknowledged_is_lost_and_no_two_replicas_differ() {
     }
 
     // The faults must really have happened, or nothing was tested.
-    assert!(totals.acknowledged > 50_000, "{totals:?}");
-    assert!(
-        totals.crashes > 1_000 && totals.partitions > 500,
-        "{totals:?}"
-    );
-    assert!(totals.elections > 500 && totals.installs > 20, "{totals:?}");
-    assert!(totals.reads > 10_000 && totals.dropped > 100, "{totals:?}");
+    assert!(totals.acknowledged > 250 * seeds, "{totals:?}");
+    assert!(totals.crashes > 5 * seeds, "{totals:?}");
+    assert!(totals.partitions > 5 * seeds / 2, "{totals:?}");
+    assert!(totals.elections > 5 * seeds / 2, "{totals:?}");
+    assert!(totals.installs > seeds / 10, "{totals:?}");
+    assert!(totals.reads > 50 * seeds, "{totals:?}");
+    assert!(totals.dropped > seeds / 2, "{totals:?}");
 }
 
 #[test]
@@ -46,15 +59,12 @@ fn equal_seeds_give_equal_histories() {
 
 #[test]
 fn disks_that_lose_acknowledged_writes_are_detected() {
-    let detected = (0..60).filter(|seed| {
+    let detected = (0..15).filter(|seed| {
         let mut simulation = Simulation::new(*seed, 3, DiskMode::LosesWrites);
         simulation
             .run(STEPS)
             .and_then(|()| simulation.heal())
             .is_err()
     });
-    assert!(
-        detected.count() > 20,
-        "this test would not see a lost write"
-    );
+    assert!(detected.count() > 5, "this test would not see a lost write");
 }

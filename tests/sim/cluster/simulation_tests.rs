@@ -2,17 +2,18 @@
 
 use dagmar_common::time::Span;
 
+use super::assert_same_trace;
 use super::simulation::Simulation;
-use super::{assert_same_trace, fault_phase_duration, simulate};
 
 /// One extra random draw simulates a machine that is not deterministic.
 #[test]
 #[should_panic(expected = "the same seed produced a different trace")]
 fn detects_nondeterminism() {
-    let baseline = simulate(7, false);
+    let mut baseline = Simulation::new(7);
+    baseline.run(Span::from_secs(1));
     let mut perturbed = Simulation::new(7);
     perturbed.env.random.below(2);
-    perturbed.run(fault_phase_duration(7));
+    perturbed.run(Span::from_secs(1));
     assert_same_trace(&baseline, &perturbed);
 }
 

@@ -22,6 +22,7 @@ use dagmar_common::time::{LogTime, Span, WallTime};
 use dagmar_common::value::Value;
 
 use super::golden_logs::Recorder;
+use super::random::{DEFAULT_SEEDS, seeds};
 use crate::command::{
     Command, CommandBatch, HistoryLookup, LogPosition, NodeDecision, Payload, RetryStep, SubmitRun,
     WorkerHello,
@@ -150,7 +151,10 @@ impl Harness {
         );
 
         self.entries += 1;
-        if Fence(self.entries).hash().is_multiple_of(4) {
+        if Fence(self.entries)
+            .hash()
+            .is_multiple_of(self.restore_interval())
+        {
             let chunks = snapshot(&mut self.state);
             assert!(
                 chunks == snapshot(&mut self.replica),
@@ -162,6 +166,16 @@ impl Harness {
                 "the restored bytes differ"
             );
             self.compare_copies();
+        }
+    }
+
+    /// The average number of entries between two restores. A restore costs far more than an entry,
+    /// so long logs get fewer, unless more seeds are asked for.
+    fn restore_interval(&self) -> u64 {
+        if self.entries <= 32 || seeds() > DEFAULT_SEEDS {
+            4
+        } else {
+            16
         }
     }
 

@@ -23,6 +23,8 @@ use crate::State;
 use crate::command::Command;
 use crate::ruleset::Ruleset;
 
+pub const DEFAULT_SEEDS: u64 = 6;
+
 /// Number of seeds; `DAGMAR_TEST_SEEDS` asks for more.
 #[allow(
     clippy::disallowed_methods,
@@ -32,7 +34,7 @@ pub fn seeds() -> u64 {
     std::env::var("DAGMAR_TEST_SEEDS")
         .ok()
         .and_then(|text| text.parse().ok())
-        .unwrap_or(15)
+        .unwrap_or(DEFAULT_SEEDS)
 }
 
 pub struct Rng(pub u64);

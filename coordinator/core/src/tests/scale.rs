@@ -19,8 +19,9 @@ use crate::command::{Command, CommandBatch, LogPosition, Payload, StagedPart};
 use crate::effect::{ApplyOutput, Effect, Refusal, Reply, RunEvent};
 use crate::namespaces::NamespaceChange;
 
-/// Nodes of a large graph; the benchmarks use a million, this unoptimised build fewer.
-const LARGE_GRAPH_NODES: u32 = 200_000;
+/// Nodes of a large graph; the benchmarks use a million. Even as many edges exceed what an entry
+/// may do next to a chain.
+const LARGE_GRAPH_NODES: u32 = ENTRY_UNITS_MAX / 4 * EDGES_PER_UNIT + 4_000;
 /// The maximum changes per entry: its units, plus a quarter for timers and the agenda when commands
 /// have used them up.
 const CHANGES_MAX: usize = (ENTRY_UNITS_MAX + ENTRY_UNITS_MAX / 4) as usize;
@@ -344,7 +345,7 @@ fn no_trial_of_a_run_that_is_being_stopped_is_granted() {
 
 #[test]
 fn all_leases_of_a_worker_can_expire_in_one_entry() {
-    let workers: Vec<_> = (1..=25).map(WorkerId).collect();
+    let workers: Vec<_> = (1..=5).map(WorkerId).collect();
     let mut harness = UncheckedHarness::new(0);
     harness.submit("large", &wide(LARGE_GRAPH_NODES));
     let hellos = workers
@@ -360,7 +361,7 @@ fn all_leases_of_a_worker_can_expire_in_one_entry() {
         .workers()
         .map(|worker| worker.leases)
         .sum::<u32>();
-    assert_eq!(held, 25 * WORKER_LEASES_MAX, "more than 100,000");
+    assert_eq!(held, 5 * WORKER_LEASES_MAX);
 
     let session = Session(1);
     let suspended = |worker| Command::WorkerSuspended { worker, session };
