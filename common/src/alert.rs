@@ -5,10 +5,9 @@
 use bincode::{Decode, Encode};
 
 use crate::context::RunContext;
-use crate::graph::{AlertEvent, Partitioning};
+use crate::graph::AlertEvent;
 use crate::ids::RunId;
 use crate::namespace::Namespace;
-use crate::partition::{Calendar, PartitionNo, Period};
 use crate::record::{NodeRecord, NodeStatus, RunLogEntry, RunSummary, display};
 use crate::time::{Span, WallTime};
 
@@ -26,21 +25,8 @@ pub struct Alert {
     pub pipeline: String,
     /// The version of a deployed pipeline.
     pub version: Option<u32>,
-    pub partition: Option<AlertPartition>,
+    pub partition: Option<String>,
     pub subject: AlertSubject,
-}
-
-#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
-pub enum AlertPartition {
-    Key(String),
-    /// Only in a backup of 0.1.0, which stored a partition without a run as its calendar and number.
-    Numbered {
-        name: String,
-        period: Period,
-        first: PartitionNo,
-        time_zone: String,
-        number: PartitionNo,
-    },
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
@@ -127,28 +113,6 @@ impl Alert {
             AlertSubject::NotStarted { .. }
             | AlertSubject::Missed { .. }
             | AlertSubject::Partitions(_) => None,
-        }
-    }
-
-    pub fn partition_key(&self) -> Option<String> {
-        match self.partition.as_ref()? {
-            AlertPartition::Key(key) => Some(key.clone()),
-            AlertPartition::Numbered {
-                name,
-                period,
-                first,
-                time_zone,
-                number,
-            } => {
-                let partitioning = Partitioning {
-                    name: name.clone(),
-                    period: *period,
-                    first: *first,
-                    time_zone: time_zone.clone(),
-                    dimension: None,
-                };
-                Some(Calendar::new(&partitioning).ok()?.label(*number))
-            }
         }
     }
 }

@@ -462,7 +462,7 @@ mod tests {
         encoding::encode_into(&ledger, &mut bytes);
         let sealed = envelope::seal(EnvelopeKind::DeliveryLedger, 1, &bytes);
         let golden = dagmar_golden::frozen("delivery-ledger-v1.bin", &sealed);
-        let (_, body) = envelope::open(EnvelopeKind::DeliveryLedger, 1, &golden).unwrap();
+        let body = envelope::open(EnvelopeKind::DeliveryLedger, 1, &golden).unwrap();
         assert_eq!(encoding::decode(body), Ok(ledger));
     }
 }

@@ -6,8 +6,12 @@
 //!
 //! Numbers are little-endian, and the checksum covers the first 12 bytes and the body. Readers tell
 //! a *torn* envelope, which a crash cut short and recovery may discard, from a corrupt one.
+//!
+//! A reader accepts one version of its kind, and refuses all others.
 
 use thiserror::Error;
+
+use crate::error::{self, Code};
 
 /// Bytes before the body.
 pub const HEADER_BYTES: usize = 16;
@@ -16,9 +20,6 @@ const CHECKSUM_OFFSET: usize = 12;
 
 /// The first bytes of every envelope.
 pub const MAGIC: [u8; 4] = *b"DAGM";
-
-/// The magic of pre-release builds. Their version numbers meant other formats.
-pub const PRERELEASE_MAGIC: [u8; 4] = *b"DGM1";
 
 /// The type of what an envelope holds. Numbers are never reused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -109,18 +110,46 @@ pub enum EnvelopeError {
     Corrupt { expected: u32, found: u32 },
     #[error("has kind {found}, expected kind {expected}")]
     WrongKind { expected: u16, found: u16 },
-    #[error(
-        "has version {found} of kind {kind}, but the newest supported version is {max_version}"
-    )]
-    UnsupportedVersion {
-        kind: u16,
-        found: u16,
-        max_version: u16,
-    },
-    #[error("was written by Dagmar 0.1.0, whose rules this version cannot replay")]
-    Retired,
-    #[error("was written by a pre-release build of Dagmar, whose formats are not supported")]
-    Prerelease,
+    #[error("{0}")]
+    UnsupportedVersion(VersionMismatch),
+}
+
+/// An intact envelope in a version that this build does not read.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
+#[error("has version {found} of kind {kind}, but this build reads version {supported}")]
+pub struct VersionMismatch {
+    pub kind: u16,
+    pub found: u16,
+    pub supported: u16,
+}
+
+impl VersionMismatch {
+    pub fn is_older(self) -> bool {
+        self.found < self.supported
+    }
+
+    pub fn code(self) -> Code {
+        if self.is_older() {
+            Code::Older
+        } else {
+            Code::Newer
+        }
+    }
+
+    /// The error for users. `subject` names the data, such as "the log of etl-7".
+    pub fn to_error(self, subject: &str) -> error::Error {
+        let (age, help) = if self.is_older() {
+            ("an older", "use the version that wrote it")
+        } else {
+            ("a newer", "use the version that wrote it, or a newer one")
+        };
+        error::Error::new(
+            self.code(),
+            format!("{subject} was written by {age} version of Dagmar"),
+        )
+        .with_detail(format!("it {self}; it was left unchanged"))
+        .with_help(help)
+    }
 }
 
 /// Appends `body` in an envelope to `out`.
@@ -141,30 +170,31 @@ pub fn seal(kind: EnvelopeKind, version: u16, body: &[u8]) -> Vec<u8> {
     out
 }
 
-/// Opens the one envelope that fills `bytes` exactly, and returns its version and body.
-pub fn open(
-    kind: EnvelopeKind,
-    max_version: u16,
-    bytes: &[u8],
-) -> Result<(u16, &[u8]), EnvelopeError> {
-    let (version, body, rest) = open_first(kind, max_version, bytes)?;
+/// Opens the one envelope that fills `bytes` exactly, and returns its body.
+pub fn open(kind: EnvelopeKind, version: u16, bytes: &[u8]) -> Result<&[u8], EnvelopeError> {
+    let (body, rest) = open_first(kind, version, bytes)?;
     if rest.is_empty() {
-        Ok((version, body))
+        Ok(body)
     } else {
         Err(EnvelopeError::BadMagic)
     }
 }
 
-/// Opens the first of several envelopes, and returns its version, its body and the remaining bytes.
+/// The version in the header that `bytes` start with. Only opening the envelope verifies it.
+pub fn peek_version(bytes: &[u8]) -> Option<u16> {
+    let header = bytes.get(..HEADER_BYTES)?;
+    header
+        .starts_with(&MAGIC)
+        .then(|| u16::from_le_bytes([header[6], header[7]]))
+}
+
+/// Opens the first of several envelopes, and returns its body and the remaining bytes.
 pub fn open_first(
     kind: EnvelopeKind,
-    max_version: u16,
+    version: u16,
     bytes: &[u8],
-) -> Result<(u16, &[u8], &[u8]), EnvelopeError> {
+) -> Result<(&[u8], &[u8]), EnvelopeError> {
     let magic = &bytes[..bytes.len().min(MAGIC.len())];
-    if magic == PRERELEASE_MAGIC {
-        return Err(EnvelopeError::Prerelease);
-    }
     // A torn write can end within the magic, so a prefix of it is accepted here.
     if !MAGIC.starts_with(magic) {
         return Err(EnvelopeError::BadMagic);
@@ -178,7 +208,7 @@ pub fn open_first(
     }
 
     let found_kind = u16::from_le_bytes([bytes[4], bytes[5]]);
-    let version = u16::from_le_bytes([bytes[6], bytes[7]]);
+    let found_version = u16::from_le_bytes([bytes[6], bytes[7]]);
     let body_len = u32::from_le_bytes([bytes[8], bytes[9], bytes[10], bytes[11]]);
     let expected = u32::from_le_bytes([bytes[12], bytes[13], bytes[14], bytes[15]]);
 
@@ -196,7 +226,7 @@ pub fn open_first(
         });
     };
 
-    // The checksum comes first, so that a corrupt header is not taken for a newer version.
+    // The checksum comes first, so that a corrupt header is not taken for another version.
     let found = checksum(&bytes[..CHECKSUM_OFFSET], body);
     if expected != found {
         return Err(EnvelopeError::Corrupt { expected, found });
@@ -208,14 +238,14 @@ pub fn open_first(
         });
     }
 
-    if version > max_version || version == 0 {
-        return Err(EnvelopeError::UnsupportedVersion {
+    if found_version != version {
+        return Err(EnvelopeError::UnsupportedVersion(VersionMismatch {
             kind: found_kind,
-            found: version,
-            max_version,
-        });
+            found: found_version,
+            supported: version,
+        }));
     }
-    Ok((version, body, &bytes[expected_len..]))
+    Ok((body, &bytes[expected_len..]))
 }
 
 /// Whether a seemingly truncated envelope would have the `expected` checksum with another value in
@@ -256,7 +286,7 @@ mod tests {
         let sealed = seal(EnvelopeKind::Manifest, 1, b"what was run");
         assert_eq!(
             open(EnvelopeKind::Manifest, 1, &sealed),
-            Ok((1, &b"what was run"[..]))
+            Ok(&b"what was run"[..])
         );
 
         for bit in 0..sealed.len() * 8 {
@@ -290,7 +320,7 @@ mod tests {
         let read = |mut bytes: &[u8]| -> Result<usize, EnvelopeError> {
             let mut count = 0;
             while !bytes.is_empty() {
-                bytes = open_first(EnvelopeKind::LogChunk, 1, bytes)?.2;
+                bytes = open_first(EnvelopeKind::LogChunk, 1, bytes)?.1;
                 count += 1;
             }
             Ok(count)
@@ -341,20 +371,17 @@ mod tests {
 
     #[test]
     fn wrong_kinds_and_versions_have_distinct_errors() {
-        let prerelease = [&PRERELEASE_MAGIC, &seal(EnvelopeKind::Segment, 1, b"")[4..]].concat();
-        assert_eq!(
-            open(EnvelopeKind::Segment, 1, &prerelease),
-            Err(EnvelopeError::Prerelease)
-        );
-
         let sealed = seal(EnvelopeKind::Segment, 2, b"");
         assert!(matches!(
             open(EnvelopeKind::Manifest, 2, &sealed),
             Err(EnvelopeError::WrongKind { .. })
         ));
-        assert!(matches!(
-            open(EnvelopeKind::Segment, 1, &sealed),
-            Err(EnvelopeError::UnsupportedVersion { .. })
-        ));
+        for (supported, code) in [(1, Code::Newer), (3, Code::Older)] {
+            let opened = open(EnvelopeKind::Segment, supported, &sealed);
+            let Err(EnvelopeError::UnsupportedVersion(mismatch)) = opened else {
+                panic!("a reader of version {supported} gives {opened:?}");
+            };
+            assert_eq!(mismatch.to_error("the segment").code, code);
+        }
     }
 }

@@ -30,20 +30,6 @@ pub const ALL: [&str; 7] = [
     PLUGIN_DIR,
 ];
 
-/// Whether a variable in the `env` of a task was put there for a tracker, as Dagmar 0.1 did.
-pub fn is_injected(env: &[(String, String)], name: &str) -> bool {
-    let value = |wanted: &str| {
-        let found = env.iter().find(|(name, _)| name == wanted);
-        found.map(|(_, value)| value)
-    };
-    match name {
-        ADDRESS | OWN_RUN | AUTOLOG => value(OWN_RUN).is_some(),
-        // An ID that the user has set differs from the tracker's.
-        RUN => value(OWN_RUN).is_some() && value(RUN) == value(OWN_RUN),
-        _ => false,
-    }
-}
-
 /// Identifies the attempt that logged something to MLflow. The attempts of a step sort in the order
 /// in which they started.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

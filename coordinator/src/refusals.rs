@@ -248,10 +248,6 @@ pub(crate) fn pipeline_error(refusal: PipelineRefusal) -> Error {
                 "remove an `on.success` or a `type: run` step from one of these pipelines",
             )
         }
-        PipelineRefusal::PeriodMismatch { .. } | PipelineRefusal::PeriodInUse => {
-            Error::new(Code::Usage, "this request was refused before the upgrade")
-                .with_help("deploy again")
-        }
         PipelineRefusal::NeedsReset(name) => {
             let message = format!("the partitions of {name} would get another period or time zone");
             Error::new(Code::Usage, message)

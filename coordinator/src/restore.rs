@@ -19,7 +19,6 @@ use dagmar_common::record::RunStatus;
 use dagmar_common::time::WallTime;
 use dagmar_coordinator_core::command::{Command, CommandBatch, LogPosition, WorkerHello};
 use dagmar_coordinator_core::effect::ApplyOutput;
-use dagmar_coordinator_core::stored::DroppedWork;
 use dagmar_coordinator_core::{LostRun, State};
 use dagmar_daemon::clock;
 use dagmar_replica::durable::BOOTSTRAP;
@@ -49,7 +48,6 @@ pub struct RestoreSummary {
     pub live_runs: usize,
     pub paused: Vec<PausedRun>,
     pub lost_runs: Vec<LostRun>,
-    pub dropped: DroppedWork,
     /// Describes the objects of the store that could not be read.
     pub damage: Vec<String>,
     /// The last entry of the old log that is known.
@@ -76,11 +74,7 @@ impl Survivor {
     /// may have acknowledged them.
     pub fn read(log_dir: &Path) -> Result<Survivor, Error> {
         refuse_interrupted(log_dir)?;
-        let (recovered, mut state) = read_only(log_dir).map_err(|error| {
-            error
-                .upgrade_error()
-                .unwrap_or_else(|| restore_error(&error))
-        })?;
+        let (recovered, mut state) = read_only(log_dir).map_err(|error| restore_error(&error))?;
         let mut last_time = None;
         let mut applied = ApplyOutput::default();
         for (position, batch) in replay::decode_batches(&recovered.entries, recovered.base.index) {
@@ -106,7 +100,6 @@ impl RestoredCluster {
             .later_state
             .as_ref()
             .filter(|later| later.is_same_cluster(&state));
-        let dropped = dropped_work(&state, successor);
         // Workers get new ids in the new cluster. Remember which were draining, to drain them again.
         let drained = draining_workers(&state);
         // This ends all leases, since the old cluster may still be running somewhere.
@@ -152,7 +145,6 @@ impl RestoredCluster {
             live_runs: live.count(),
             paused,
             lost_runs,
-            dropped,
             damage: evidence.damage,
             last_index,
         };
@@ -190,28 +182,6 @@ impl RestoredCluster {
         rename_durably(log_dir, old_log_dir)?;
         rename_durably(&staged, log_dir)
     }
-}
-
-/// The unfinished work in a backup of 0.1.0, which this version cannot continue. `successor` is a
-/// later state of the same cluster, which may have accepted further runs.
-fn dropped_work(state: &State, successor: Option<&State>) -> DroppedWork {
-    let mut dropped = state.dropped_work().clone();
-    let Some(successor) = successor else {
-        return dropped;
-    };
-
-    let known: BTreeSet<_> = state
-        .dropped_work()
-        .runs
-        .iter()
-        .map(|run| (&run.namespace, &run.id))
-        .collect();
-    for run in &successor.dropped_work().runs {
-        if !known.contains(&(&run.namespace, &run.id)) {
-            dropped.runs.push(run.clone());
-        }
-    }
-    dropped
 }
 
 fn end_finished_runs(state: &mut State, evidence: &Evidence) {

@@ -44,19 +44,9 @@ fn store_error(live_dir: &Path, error: &StoreError) -> Error {
     match error {
         StoreError::Corrupt { reason, path } => log_error(live_dir, path, reason),
         StoreError::NoLog { path } => log_error(live_dir, path, "the log file is missing"),
-        StoreError::Newer { reason, path } => {
-            newer_version_error(&format!("the log of {run} was"), path, reason)
-        }
-        StoreError::Retired { path } => Error::new(
-            Code::Older,
-            format!("{run} was started by Dagmar 0.1.0, and has not ended"),
-        )
-        .at(path.display().to_string())
-        .with_detail("this version cannot replay its log; nothing was changed")
-        .with_help(format!(
-            "dagmar resume {run}    with 0.1.0, or dagmar cancel {run}"
-        ))
-        .with_help(deletion_hint(live_dir)),
+        StoreError::UnsupportedVersion { mismatch, path } => mismatch
+            .to_error(&format!("the log of {run}"))
+            .at(path.display().to_string()),
         StoreError::Locked { pid, .. } => {
             let holder = pid.map_or_else(
                 || "another process".to_owned(),
@@ -102,8 +92,10 @@ pub fn records_error(live_dir: &Path, error: &std::io::Error) -> Error {
     let cause = error
         .get_ref()
         .and_then(|cause| cause.downcast_ref::<EnvelopeError>());
-    if let Some(newer @ EnvelopeError::UnsupportedVersion { .. }) = cause {
-        return newer_version_error(&format!("the worker's records of {run} were"), &path, newer);
+    if let Some(EnvelopeError::UnsupportedVersion(mismatch)) = cause {
+        return mismatch
+            .to_error(&format!("the file with the worker's records of {run}"))
+            .at(path.display().to_string());
     }
 
     let detail = cause.map_or_else(|| error.to_string(), |cause| format!("a record {cause}"));
@@ -175,17 +167,6 @@ fn abandoned_records_path(live_dir: &Path) -> PathBuf {
     live_dir.join(format!("{RECORDS_FILE}.damaged"))
 }
 
-/// `subject` ends with its verb, as in "the log of etl-7 was".
-fn newer_version_error(subject: &str, path: &Path, detail: &dyn std::fmt::Display) -> Error {
-    Error::new(
-        Code::Newer,
-        format!("{subject} written by a newer version of dagmar"),
-    )
-    .at(path.display().to_string())
-    .with_detail(detail.to_string())
-    .with_help("use the version that wrote it, or a newer one")
-}
-
 /// Error for unreadable output of one attempt.
 pub fn output_error(path: &Path, code: Code, error: &dyn std::fmt::Display) -> Error {
     let error = Error::new(code, "cannot read some step logs")
@@ -195,6 +176,7 @@ pub fn output_error(path: &Path, code: Code, error: &dyn std::fmt::Display) -> E
             "the logs of other steps were printed to stdout; for step states, run dagmar show RUN",
         );
     match code {
+        Code::Older => error.with_help("use the version that wrote it"),
         Code::Newer => error.with_help("use the version that wrote it, or a newer one"),
         _ => error,
     }

@@ -7,29 +7,25 @@
 //! lists the deliveries that are still owed, so that `run_sinks` can retry them later.
 
 use std::fmt::Display;
-use std::fs::{self, File};
+use std::fs::File;
 use std::path::PathBuf;
 
-use dagmar_common::delivery::{DeliveryChange, DeliveryKind, DeliveryLedger};
+use dagmar_common::delivery::{DeliveryChange, DeliveryLedger};
 use dagmar_common::encoding;
 use dagmar_common::envelope::{self, EnvelopeError, EnvelopeKind};
 use dagmar_common::error::{Code, Error, shell_quote};
-use dagmar_common::ids::check_run_id;
 use dagmar_common::limits::LISTED_DELIVERIES_MAX;
 use dagmar_daemon::clock;
-use dagmar_runs::deliveries::{self, LedgerStore};
+use dagmar_runs::deliveries::LedgerStore;
 use dagmar_storage::files;
 
 use crate::{Project, private_files};
 
 const VERSION: u16 = 1;
 const DIRECTORY: &str = "deliveries";
-/// Dagmar 0.1.0 kept an empty file here for each run that had missed its run log store.
-const OLD_DIRECTORY: &str = "undelivered";
 
 impl LedgerStore for Project {
     fn ledger(&self) -> Result<DeliveryLedger, Error> {
-        migrate(self)?;
         read(self)
     }
 
@@ -74,29 +70,8 @@ fn read(project: &Project) -> Result<DeliveryLedger, Error> {
             .with_help("dagmar deliver RUN    delivers a run again")
     };
     match envelope::open(EnvelopeKind::DeliveryLedger, VERSION, &bytes) {
-        Ok((_, body)) => encoding::decode(body).map_err(|error| damaged(&error)),
-        Err(error @ EnvelopeError::UnsupportedVersion { .. }) => {
-            Err(Error::new(Code::Newer, format!("{name} {error}")).with_help("upgrade Dagmar"))
-        }
+        Ok(body) => encoding::decode(body).map_err(|error| damaged(&error)),
+        Err(EnvelopeError::UnsupportedVersion(mismatch)) => Err(mismatch.to_error(&name)),
         Err(error) => Err(damaged(&error)),
     }
-}
-
-/// Converts the marker files in [`OLD_DIRECTORY`] to entries of the ledger.
-fn migrate(project: &Project) -> Result<(), Error> {
-    let Ok(entries) = fs::read_dir(project.state_dir().join(OLD_DIRECTORY)) else {
-        return Ok(());
-    };
-    for entry in entries.flatten() {
-        // The file of a run that cannot be read stays, and must not fail other commands.
-        if let Ok(run) = check_run_id(&entry.file_name().to_string_lossy())
-            && let Ok(Some(mut owed)) = deliveries::owed_by(&project.history(), &run)
-        {
-            owed.destinations
-                .retain(|destination| destination.kind == DeliveryKind::RunLogStore);
-            project.change_ledger(DeliveryChange::Owe(owed))?;
-            files::remove_if_exists(&entry.path())?;
-        }
-    }
-    Ok(())
 }

@@ -265,7 +265,7 @@ fn list_archives(segments: &SegmentStore) -> Result<Vec<(StoredSegment, HistoryE
                     let removed = removals.entry(entry.run).or_insert(entry.generation);
                     *removed = entry.generation.max(*removed);
                 }
-                EntryKind::Output(_) | EntryKind::OutputBlock(_) | EntryKind::OutputComplete => {}
+                EntryKind::OutputBlock(_) | EntryKind::OutputComplete => {}
             }
         }
     }

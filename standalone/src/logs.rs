@@ -135,7 +135,7 @@ fn missing_bytes(
 pub fn read_error(directory: &Path, error: &LogSegmentError) -> Error {
     let code = match error {
         LogSegmentError::Read(_) => Code::Storage,
-        LogSegmentError::Damaged(_, EnvelopeError::UnsupportedVersion { .. }) => Code::Newer,
+        LogSegmentError::Damaged(_, EnvelopeError::UnsupportedVersion(mismatch)) => mismatch.code(),
         LogSegmentError::Missing(_)
         | LogSegmentError::Damaged(..)
         | LogSegmentError::TooLong(..) => Code::Damaged,

@@ -2,12 +2,15 @@
 
 use std::path::{Path, PathBuf};
 
+use dagmar_common::envelope::EnvelopeKind;
 use dagmar_common::error::{Code, Error, shell_quote};
 use dagmar_common::ids::RunId;
+use dagmar_common::record::archive_format::MANIFEST_VERSION;
 use dagmar_coordinator::raft::store::LocalLogStore;
 use dagmar_runs::ArchiveDirectory;
 use dagmar_runs::archive::MANIFEST_FILE;
-use dagmar_storage::{files, prerelease, unsynced};
+use dagmar_storage::older_formats::{self, FormatSample};
+use dagmar_storage::{files, unsynced};
 use dagmar_submission::ProjectDir;
 use dagmar_worker::path_locks::LockDirectories;
 
@@ -40,7 +43,7 @@ impl Project {
     pub fn open(dir: ProjectDir) -> Result<Self, Error> {
         let project = Project { dir };
         state_directory::check(&project)?;
-        prerelease::check_directory(project.state_dir(), project.format_samples())?;
+        older_formats::check_directory(project.state_dir(), project.format_samples())?;
         // This check changes permissions, so it comes last.
         private_files::check_owner(project.state_dir())?;
         Ok(project)
@@ -126,10 +129,10 @@ impl Project {
         .with_help(format!("dagmar dev --data {name}    if you trust it")))
     }
 
-    /// Files whose format shows whether a pre-release build has written the state directory: one of
+    /// Files whose format shows whether an older version has written the state directory: one of
     /// each live run, and one of any archive. A single archive is enough, since this build never
-    /// adds its own archives to those of a pre-release.
-    fn format_samples(&self) -> impl Iterator<Item = PathBuf> {
+    /// adds its own archives to those of an older one.
+    fn format_samples(&self) -> impl Iterator<Item = FormatSample> {
         let entries = |directory: PathBuf| {
             std::fs::read_dir(directory)
                 .into_iter()
@@ -139,11 +142,16 @@ impl Project {
         };
 
         let logs = entries(self.live())
-            .map(|run| LocalLogStore::watermark(&run.join(live_directory::LOG)));
+            .map(|run| LocalLogStore::format_sample(&run.join(live_directory::LOG)));
         let generations = entries(self.history().runs_dir()).flat_map(entries);
         let manifest = generations
             .map(|generation| generation.join(MANIFEST_FILE))
-            .find(|file| file.is_file());
+            .find(|file| file.is_file())
+            .map(|file| FormatSample {
+                file,
+                kind: EnvelopeKind::Manifest,
+                version: MANIFEST_VERSION,
+            });
         logs.chain(manifest)
     }
 

@@ -15,7 +15,7 @@ use crate::{
 };
 
 /// Version of the file, which is also that of the graph in a run's archive.
-const VERSION: u16 = 1;
+const VERSION: u16 = 2;
 
 /// The contents of a compiled graph file.
 pub(crate) struct GraphFile {
@@ -50,7 +50,7 @@ pub(crate) fn read(path: &Path) -> Option<Result<GraphFile, Diagnostics>> {
     let mut file = File::open(path).ok()?;
     let mut bytes = vec![0; envelope::MAGIC.len()];
     file.read_exact(&mut bytes).ok()?;
-    if bytes != envelope::MAGIC && bytes != envelope::PRERELEASE_MAGIC {
+    if bytes != envelope::MAGIC {
         return None;
     }
 
@@ -72,7 +72,7 @@ fn read_rest(mut file: File, mut bytes: Vec<u8>) -> Result<GraphFile, LoadError>
 }
 
 fn decode_and_validate(bytes: &[u8]) -> Result<Graph, LoadError> {
-    let (_, graph) = envelope::open(EnvelopeKind::Graph, VERSION, bytes)?;
+    let graph = envelope::open(EnvelopeKind::Graph, VERSION, bytes)?;
     let graph = graph::decode(graph)?;
     check_conditions(
         graph

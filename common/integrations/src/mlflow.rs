@@ -17,7 +17,7 @@ mod models;
 mod names;
 mod recorded_metrics;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use dagmar_common::context::{RunContext, ServiceAddress};
@@ -135,7 +135,7 @@ fn is_key(text: &str) -> bool {
     text.len() == 32 && text.bytes().all(|byte| byte.is_ascii_hexdigit())
 }
 
-/// Returns the key of a recorded run. A run of Dagmar 0.1 has none, so its uid is used.
+/// Returns the key of a recorded run. One that had no tracker has none, so its uid is used.
 fn recorded_key(record: &RunRecord) -> String {
     match &record.context.tracker {
         Some(config) if is_key(&config.run_key) => config.run_key.clone(),
@@ -254,7 +254,6 @@ impl Tracker {
             claims: &claims,
             sources: &sources,
             target,
-            recorded_keys: BTreeSet::new(),
             phase: Phase::Start,
         };
         kept.copy()
@@ -317,7 +316,6 @@ impl Tracker {
             claims: &claims,
             sources: &sources,
             target: &target,
-            recorded_keys: metrics.keys(),
             phase: Phase::End,
         };
 

@@ -19,6 +19,11 @@ pub enum SqlError {
     /// The [`RowSource`] has failed.
     #[error(transparent)]
     Rows(Error),
+    #[error("the table {table} has no column {column}; rename it, or use another database")]
+    MissingColumn {
+        table: &'static str,
+        column: &'static str,
+    },
     #[error(transparent)]
     Sqlite(#[from] rusqlite::Error),
     #[error("{path}: {error}")]
@@ -40,9 +45,6 @@ pub enum SqlError {
 pub struct Table {
     pub name: &'static str,
     pub columns: &'static [(&'static str, ColumnType)],
-    /// Text columns after the others, which a table of an earlier release lacks. They are empty in
-    /// the rows that it has.
-    pub added_columns: &'static [&'static str],
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -88,18 +90,20 @@ pub fn transact(database: &Database, body: TransactionBody<'_>) -> Result<(), Sq
 }
 
 impl Table {
-    /// Creates or migrates the table. A current one is left alone, so that users other than its
-    /// owner can write to it.
+    /// Creates the table. An existing one is only checked, so that users other than its owner can
+    /// write to it.
     pub fn prepare(&self, transaction: &dyn SqlTransaction) -> Result<(), SqlError> {
         let name = self.name;
         let existing = transaction.column_names(name)?;
         if existing.is_empty() {
-            self.create(transaction)?;
+            return self.create(transaction);
         }
-        for column in self.added_columns {
+        for (column, _) in self.columns {
             if !existing.iter().any(|known| known == column) {
-                let add = format!("ALTER TABLE {name} ADD COLUMN \"{column}\" TEXT DEFAULT ''");
-                transaction.query(&add, &[])?;
+                return Err(SqlError::MissingColumn {
+                    table: name,
+                    column,
+                });
             }
         }
         Ok(())
@@ -124,7 +128,6 @@ impl Table {
 
     fn quoted_columns(&self) -> Vec<String> {
         let names = self.columns.iter().map(|(name, _)| name);
-        let all = names.chain(self.added_columns);
-        all.map(|name| format!("\"{name}\"")).collect()
+        names.map(|name| format!("\"{name}\"")).collect()
     }
 }

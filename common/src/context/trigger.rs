@@ -58,8 +58,8 @@ impl RunContext {
         self.deployment.as_ref()?.build.as_ref()
     }
 
-    /// Whether a success of this run stands for its pipeline. A run of 0.1.0, or one that is not
-    /// of a deployed pipeline, does so unless it is mocked.
+    /// Whether a success of this run stands for its pipeline. One without a [build](Self::build)
+    /// does so unless it is mocked.
     pub fn counts(&self) -> bool {
         self.build().map_or(!self.is_mocked(), |build| build.counts)
     }

@@ -50,12 +50,6 @@ impl GraphAssembler {
     /// Call it after each `push`: an older replica fails as soon as it decodes an unknown key, and
     /// all replicas must fail at the same point. It finds nothing once `advance` has been called.
     pub fn check_runnable(&self, level: u32) -> Result<(), DecodeError> {
-        if self.decoder.has_too_many_patterns {
-            return Err(DecodeError::TooManyPatterns);
-        }
-        if self.decoder.has_keep {
-            return Err(DecodeError::RemovedKeep);
-        }
         self.decoder.required_level.check(level)
     }
 

@@ -12,8 +12,8 @@ use crate::limits::WILDCARD_PATTERNS_MAX;
 pub enum DecodeError {
     #[error("malformed graph: {0}")]
     Malformed(String),
-    #[error("the graph has version {found}, but the newest supported version is {VERSION}")]
-    Newer { found: u32 },
+    #[error("the graph has version {found}, but this build reads version {VERSION}")]
+    UnsupportedVersion { found: u32 },
     #[error("the graph is not in canonical form: encoding it again produces different bytes")]
     NotCanonical,
     #[error(
@@ -23,11 +23,6 @@ pub enum DecodeError {
     LevelTooLow { key: &'static str },
     #[error("a step has more than {WILDCARD_PATTERNS_MAX} patterns with wildcards in one list")]
     TooManyPatterns,
-    #[error(
-        "a step has `keep`, which was removed; write its checkpoints to `$DAGMAR_CHECKPOINT`, and \
-         run or deploy the changed pipeline"
-    )]
-    RemovedKeep,
     #[error("the graph takes at least {footprint} bytes of memory, which is too much")]
     TooLarge { footprint: u64 },
     #[error("invalid graph: {0}")]

@@ -44,11 +44,6 @@ pub(super) struct StreamingDecoder {
     section: Option<OpenSection>,
     /// The highest level needed by what was read so far.
     pub required_level: RequiredLevel,
-    /// Whether a task has more patterns than a worker compiles. This is not a decoding error,
-    /// because Dagmar 0.1.0 has recorded such graphs, and they must stay readable.
-    pub has_too_many_patterns: bool,
-    /// Whether a task has the removed key `keep`.
-    pub has_keep: bool,
     pub meter: Meter,
 }
 
@@ -153,7 +148,7 @@ impl StreamingDecoder {
         match field {
             graph_field::VERSION if number != u64::from(wire::VERSION) => {
                 let found = u32::try_from(number).unwrap_or(u32::MAX);
-                return Err(DecodeError::Newer { found });
+                return Err(DecodeError::UnsupportedVersion { found });
             }
             graph_field::VERSION => {}
             graph_field::TIME_LIMIT => self.graph.time_limit = Some(Span(number)),
@@ -187,8 +182,9 @@ impl StreamingDecoder {
             graph_field::TASKS => {
                 let task = task_from_wire(decode_canonical(body)?)?;
                 self.required_level = self.required_level.max(RequiredLevel::of_task(&task));
-                self.has_too_many_patterns |= !can_compile_patterns(&task);
-                self.has_keep |= !task.keep.is_empty();
+                if !can_compile_patterns(&task) {
+                    return Err(DecodeError::TooManyPatterns);
+                }
                 self.graph.tasks.push(task);
             }
             graph_field::WAITS => {

@@ -274,7 +274,6 @@ pub(super) fn verify_task(task: &Task) -> Result<(), &'static str> {
         trace: _,
         varies: _,
         attached_streams: _,
-        keep: _,
         replay: _,
     } = task;
 

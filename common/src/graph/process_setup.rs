@@ -110,7 +110,6 @@ impl Task {
             returns: _,
             catalog: _,
             varies: _,
-            keep: _,
             replay: _,
             poll: _,
             attached_streams: _,

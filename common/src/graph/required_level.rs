@@ -1,7 +1,7 @@
 //! The [rule level](crate::rule_level), or version of the replicated rules, that a graph needs.
 //!
 //! Old and new coordinators of one cluster must accept the same graphs. So a key that was added
-//! after level 1 is rejected until the log has reached the level that introduced it.
+//! after the lowest supported level is rejected until the log has reached the level that introduced it.
 
 use super::{DecodeError, Task};
 use crate::rule_level::TEST_LEVEL;
@@ -40,7 +40,6 @@ impl RequiredLevel {
             cache: _,
             trace: _,
             varies: _,
-            keep: _,
             replay: _,
             poll: _,
             attached_streams: _,

@@ -243,23 +243,16 @@ impl PipelineSettings {
             catch_up,
         } = self.triggers.clone();
 
-        // Whatever 0.1.0 could express stays in its fields, so that old graphs keep their hashes.
-        let (plain, mapped): (Vec<_>, Vec<_>) = success
-            .into_iter()
-            .partition(|dependency| dependency.mapping.is_default());
-        let mut catch_up_micros = catch_up.map(|span| span.0);
         let schedule = schedule.map(|trigger| wire::ScheduleTrigger {
             cron: trigger.cron,
             time_zone: trigger.time_zone,
-            catch_up_micros: catch_up_micros.take(),
         });
 
         Some(wire::PipelineSettings {
             partition: self.partition.as_ref().map(partitioning_to_wire),
             schedule,
-            catch_up_micros,
-            success: plain.into_iter().map(|plain| plain.pipeline).collect(),
-            mapped_success: mapped.iter().map(dependency_to_wire).collect(),
+            catch_up_micros: catch_up.map(|span| span.0),
+            success: success.iter().map(dependency_to_wire).collect(),
             referenced: self.referenced.iter().map(dependency_to_wire).collect(),
             refresh_micros: self.refresh.map(|span| span.0),
             objects: objects.map(|trigger| wire::ObjectTrigger {
@@ -273,7 +266,9 @@ impl PipelineSettings {
     }
 
     pub(super) fn from_wire(message: wire::PipelineSettings) -> Result<Self, DecodeError> {
-        let longest_list = (message.success.len() + message.mapped_success.len())
+        let longest_list = message
+            .success
+            .len()
             .max(message.referenced.len())
             .max(message.notify.len());
         let bytes = prost::Message::encoded_len(&message);
@@ -282,13 +277,7 @@ impl PipelineSettings {
         }
         let original = message.clone();
 
-        let mut success: Vec<_> = message.success.into_iter().map(Dependency::on).collect();
-        success.extend(message.mapped_success.into_iter().map(dependency_from_wire));
-        success.sort();
-        let catch_up_micros = match &message.schedule {
-            Some(schedule) => schedule.catch_up_micros,
-            None => message.catch_up_micros,
-        };
+        let success = message.success.into_iter().map(dependency_from_wire);
         let referenced = message.referenced.into_iter().map(dependency_from_wire);
 
         let settings = PipelineSettings {
@@ -300,8 +289,8 @@ impl PipelineSettings {
                     cron: trigger.cron,
                     time_zone: trigger.time_zone,
                 }),
-                success,
-                catch_up: catch_up_micros.map(Span),
+                success: success.collect(),
+                catch_up: message.catch_up_micros.map(Span),
                 objects: message.objects.map(|trigger| ObjectTrigger {
                     url: trigger.url,
                     poll_interval: Span(trigger.poll_interval_micros),

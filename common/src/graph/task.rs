@@ -21,7 +21,6 @@ use crate::limits::WARM_MODULE_BYTES_MAX;
 use crate::plugin::Plugin;
 use crate::record::display::format_thousandths;
 use crate::time::Span;
-use crate::tracker_variables;
 use crate::value::Value;
 
 /// One computation with its policy. Equal tasks of a graph share one entry.
@@ -56,8 +55,6 @@ pub struct Task {
     pub trace: bool,
     /// Names of values and patterns of files that differ from run to run, such as times.
     pub varies: Vec<String>,
-    /// A removed key. Graphs of 0.1.0 that have it can be read, but not run.
-    pub keep: Vec<String>,
     /// Set in a reproduction, if the task may return its recorded result instead of running.
     pub replay: Option<super::Replay>,
     /// `until`: the task runs repeatedly until it succeeds.
@@ -89,7 +86,6 @@ impl Default for Task {
             cache: None,
             trace: false,
             varies: Vec::new(),
-            keep: Vec::new(),
             replay: None,
             poll: None,
             attached_streams: None,
@@ -179,7 +175,6 @@ impl Task {
             cache,
             trace,
             varies,
-            keep,
             // Left out, or every task of a reproduction would differ from its original.
             replay: _,
             poll,
@@ -213,7 +208,6 @@ impl Task {
             fields.set(Policy, "poll.every", duration(Some(every)));
             fields.set(Policy, "poll.timeout", duration(timeout));
         }
-        fields.set(Policy, "keep", json!(keep));
 
         describe_requirements(*resources, placement, &mut fields);
         fields.set(Policy, "pool", json!(pool));
@@ -368,7 +362,7 @@ fn describe_environment<'t>(environment: &'t TaskEnvironment, fields: &mut Field
 
     for (name, value) in env {
         // The pinned image only records what `container` resolved to.
-        if name != PINNED_IMAGE_VARIABLE && !tracker_variables::is_injected(env, name) {
+        if name != PINNED_IMAGE_VARIABLE {
             fields.set_entry(Computation, "env", name, Value::text(value));
         }
     }

@@ -296,20 +296,6 @@ mod tests {
     }
 
     #[test]
-    fn only_the_mlflow_run_of_the_tracker_is_no_input() {
-        check("env.MLFLOW_RUN_ID", Computation, |task| {
-            task.environment.env = vec![("MLFLOW_RUN_ID".into(), "1".into())];
-        });
-
-        let original = original();
-        let mut tracked = original.clone();
-        for name in ["MLFLOW_DAGMAR_RUN", "MLFLOW_RUN_ID"] {
-            tracked.environment.env.push((name.into(), "1".into()));
-        }
-        assert_eq!(tracked.fields(), original.fields());
-    }
-
-    #[test]
     fn a_pinned_image_and_the_secrets_of_other_steps_are_no_change() {
         let mut task = original();
         task.secrets.masked = texts(&["OTHER"]);

@@ -237,7 +237,7 @@ fn bytes_and_hash_do_not_change_between_versions() {
     let bytes = encode(&map_graph());
     assert_eq!(
         Graph::hash(&bytes).to_string(),
-        "9a5ae36aa2dc749d25f7582e3e08e9f0d86fd2ee249f6616ba997c87d5fd64f7",
+        "6e5d928b0c36dec8497445a5703b2d7635654f381068acbe73918399cb209951",
         "a stored graph keeps its hash; the bytes are now {bytes:02x?}"
     );
     assert_eq!(Graph::hash(b""), Digest::of(b""));
@@ -247,13 +247,18 @@ fn bytes_and_hash_do_not_change_between_versions() {
 fn non_canonical_bytes_are_rejected() {
     let bytes = encode(&map_graph());
     // An unknown field, and the version written twice.
-    for tail in [&[0x78, 1][..], &[0x08, 1][..]] {
+    for tail in [&[0x78, 1][..], &[0x08, 2][..]] {
         assert_eq!(
             decode(&[&bytes, tail].concat()),
             Err(DecodeError::NotCanonical)
         );
     }
-    assert_eq!(decode(&[0x08, 2]), Err(DecodeError::Newer { found: 2 }));
+    for found in [1, 3] {
+        assert_eq!(
+            decode(&[0x08, found as u8]),
+            Err(DecodeError::UnsupportedVersion { found })
+        );
+    }
     assert!(matches!(decode(b"dag:\n"), Err(DecodeError::Malformed(_))));
 }
 
@@ -489,32 +494,9 @@ fn descriptions_are_appended_to_the_bytes_and_verified() {
 }
 
 #[test]
-fn a_graph_with_keep_can_be_read_but_not_run() {
-    let mut graph = map_graph();
-    graph.tasks[0].keep = vec!["ckpt/".to_owned()];
-    let bytes = encode(&graph);
-    assert_eq!(decode(&bytes), Ok(graph));
-
-    let mut assembler = GraphAssembler::default();
-    assembler.push(&bytes).unwrap();
-    assert_eq!(
-        assembler.check_runnable(u32::MAX),
-        Err(DecodeError::RemovedKeep)
-    );
-}
-
-#[test]
-fn a_graph_with_too_many_patterns_can_be_read_but_not_run() {
+fn a_graph_with_too_many_patterns_is_rejected() {
     let mut graph = map_graph();
     let numbers = 0..=crate::limits::WILDCARD_PATTERNS_MAX;
     graph.tasks[0].catalog.get = numbers.map(|number| format!("{number}/*")).collect();
-    let bytes = encode(&graph);
-    assert_eq!(decode(&bytes), Ok(graph));
-
-    let mut assembler = GraphAssembler::default();
-    assembler.push(&bytes).unwrap();
-    assert_eq!(
-        assembler.check_runnable(u32::MAX),
-        Err(DecodeError::TooManyPatterns)
-    );
+    assert_eq!(decode(&encode(&graph)), Err(DecodeError::TooManyPatterns));
 }

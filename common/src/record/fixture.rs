@@ -83,7 +83,7 @@ pub fn manifest() -> ArchiveManifest {
             entries: 5,
         }],
         logs: vec!["0".to_owned()],
-        binary_version: "0.1.0".to_owned(),
+        binary_version: "1.2.3".to_owned(),
     }
 }
 

@@ -8,7 +8,6 @@ mod added_frame;
 mod approval;
 pub mod archive_format;
 pub mod artifacts;
-mod attempt_encoding;
 pub mod child_run;
 mod code_identity;
 pub mod compare;

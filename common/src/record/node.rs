@@ -227,7 +227,7 @@ impl NodeRecord {
     }
 }
 
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct AttemptRecord {
     /// Counts from 1; a lost attempt and its repetition have the same number.
     pub number: u32,

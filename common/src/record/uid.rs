@@ -37,7 +37,6 @@ impl RunRecord {
         let namespace = &self.context.namespace;
         let run = &self.run_id;
         let time = self.first_submitted_at().0;
-        // Runs of 0.1.0 have no seed.
         let seed = self.context.uid_seed.unwrap_or_default();
         let identity = format!("{namespace}/{run}/{time}/{seed}");
         format!("{:.32}", Digest::of(identity.as_bytes()))

@@ -284,10 +284,8 @@ impl ResultRegistry {
             Error::new(Code::Damaged, message).with_detail(cause)
         };
         match envelope::open(EnvelopeKind::ResultRegistry, FORMAT_VERSION, bytes) {
-            Ok((_, body)) => encoding::decode(body).map_err(|error| damaged(error.to_string())),
-            Err(error @ EnvelopeError::UnsupportedVersion { .. }) => {
-                Err(Error::new(Code::Newer, format!("{file} {error}")).with_help("upgrade Dagmar"))
-            }
+            Ok(body) => encoding::decode(body).map_err(|error| damaged(error.to_string())),
+            Err(EnvelopeError::UnsupportedVersion(mismatch)) => Err(mismatch.to_error(file)),
             Err(error) => Err(damaged(error.to_string())),
         }
     }

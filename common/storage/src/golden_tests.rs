@@ -4,13 +4,15 @@ use std::fs::File;
 use std::io::{Seek, Write as _};
 use std::sync::Arc;
 
-use dagmar_common::error::Error;
+use dagmar_common::envelope::{EnvelopeKind, seal};
+use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::{Digest, RunId};
 use dagmar_common::lease::ExitReason;
 use dagmar_common::time::WallTime;
-use dagmar_golden::{frozen, released};
+use dagmar_golden::frozen;
 
 use crate::BlobSource;
+use crate::references::References;
 use crate::replay::{RecordedResults, RecordedStep};
 use crate::result_cache::{CacheEntry, CachedResult, Selector};
 use crate::trace::*;
@@ -34,7 +36,6 @@ fn digest(byte: u8) -> Digest {
 
 fn key() -> StepKey {
     let parts = [
-        KeyPart::Project,
         KeyPart::Definition("command".into()),
         KeyPart::Image,
         KeyPart::Value("rate".into()),
@@ -115,8 +116,7 @@ fn code() -> TracedCode {
     TracedCode::of(entry, &inputs, &view, |_| false)
 }
 
-/// A trace with all that the first version could hold.
-fn first_trace() -> Trace {
+fn trace() -> Trace {
     let path = || TracedPath::new("out");
     Trace {
         key: key(),
@@ -148,18 +148,8 @@ fn first_trace() -> Trace {
 }
 
 #[test]
-fn a_trace_of_the_first_version_is_read_as_outdated() {
-    let trace = Trace {
-        is_outdated: true,
-        ..first_trace()
-    };
-    let golden = OneBlob(released("trace-v1.bin"));
-    assert_eq!(Trace::load(&golden, digest(0)), Ok(trace));
-}
-
-#[test]
 fn a_trace_is_stable() {
-    let mut trace = first_trace();
+    let mut trace = trace();
     for found in [
         Prior::State(FileState::Absent),
         Prior::Present,
@@ -179,8 +169,27 @@ fn a_trace_is_stable() {
     trace.ignored.patterns.push("logs/**".into());
     trace.ignored.read.push(TracedPath::new("logs/read"));
     trace.ignored.written.push(TracedPath::new("logs/written"));
-    let golden = OneBlob(frozen("trace-v2.bin", &trace.to_bytes()));
+    let golden = OneBlob(frozen("trace-v3.bin", &trace.to_bytes()));
     assert_eq!(Trace::load(&golden, digest(0)), Ok(trace));
+}
+
+/// Garbage collection must not take such a blob for one that keeps no others alive.
+#[test]
+fn a_search_for_references_stops_at_another_version() {
+    for (kind, version, code) in [
+        (EnvelopeKind::Trace, 1, Code::Older),
+        (EnvelopeKind::Trace, 900, Code::Newer),
+        (EnvelopeKind::TreeNode, 900, Code::Newer),
+    ] {
+        let source = OneBlob(seal(kind, version, b""));
+        let mut visit = |_| {};
+        let mut references = References::new(&source, &mut visit);
+        let searched = match kind {
+            EnvelopeKind::Trace => references.trace(digest(0)),
+            _ => references.tree(digest(0)),
+        };
+        assert_eq!(searched.map_err(|error| error.code), Err(code), "{kind:?}");
+    }
 }
 
 #[test]
@@ -204,7 +213,7 @@ fn a_cache_entry_and_its_key_are_stable() {
         results: vec![result],
         selectors,
     };
-    let golden = frozen("cache-entry-v1.bin", &entry.to_bytes());
+    let golden = frozen("cache-entry-v2.bin", &entry.to_bytes());
     assert_eq!(CacheEntry::from_bytes(&golden), Some(entry));
 }
 

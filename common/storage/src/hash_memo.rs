@@ -397,10 +397,7 @@ impl Block {
         // A corrupt length must not cause a huge allocation. Opening the envelope detects it.
         let mut bytes = vec![0; u32::from_le_bytes(length).min(BLOCK_BYTES_MAX) as usize];
         reader.read_exact(&mut bytes).ok()?;
-        let (version, body) = envelope::open(EnvelopeKind::HashMemo, VERSION, &bytes).ok()?;
-        if version != VERSION {
-            return None;
-        }
+        let body = envelope::open(EnvelopeKind::HashMemo, VERSION, &bytes).ok()?;
         encoding::decode(body).ok()
     }
 

@@ -29,15 +29,6 @@ pub trait MeteredRecord: Encode + Decode<()> {
     const FIELD_BYTES: usize;
 
     fn set_charge(&mut self, charge: Charge);
-
-    /// A record whose format has changed overrides this to read its earlier versions.
-    fn decode_version(
-        _version: u16,
-        body: &[u8],
-        on_field: impl FnMut(usize) -> Result<(), RecordError>,
-    ) -> Result<Self, RecordError> {
-        encoding::decode_metered(body, on_field)
-    }
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -60,10 +51,13 @@ pub fn seal<T: MeteredRecord>(record: &T) -> Vec<u8> {
 }
 
 pub(crate) fn load<T: MeteredRecord>(source: &dyn BlobSource, blob: Digest) -> Result<T, Error> {
-    // Callers such as garbage collection skip a blob that is invalid (`BadProject`). A failed read
-    // or a lack of memory needs another code, or a valid record would be skipped too.
+    // Callers such as garbage collection skip a blob that is invalid (`BadProject`). A failed read,
+    // a lack of memory or another version needs another code, or a valid record would be skipped too.
     read(source.open_for_loading(blob)?, source).map_err(|error| match error {
         RecordError::NoMemory(error) => error,
+        RecordError::Envelope(EnvelopeError::UnsupportedVersion(mismatch)) => {
+            mismatch.to_error(&format!("blob {blob}"))
+        }
         RecordError::Read(error) if error.kind() != io::ErrorKind::FileTooLarge => {
             Error::storage("read", blob.to_string().as_ref(), &error)
         }
@@ -90,9 +84,10 @@ pub fn read<T: MeteredRecord>(file: File, source: &dyn BlobSource) -> Result<T, 
     };
     meter.add(file_bytes as usize)?;
     let bytes = regular_file::read(file, file_bytes)?;
-    let (version, body) = envelope::open(T::KIND, T::VERSION, &bytes)?;
+    let body = envelope::open(T::KIND, T::VERSION, &bytes)?;
 
-    let mut record = T::decode_version(version, body, |length| meter.add(length + T::FIELD_BYTES))?;
+    let mut record: T =
+        encoding::decode_metered(body, |length| meter.add(length + T::FIELD_BYTES))?;
     // The encoded bytes are about to be dropped, so only the decoded record stays charged.
     meter.load.shrink_to(meter.used - file_bytes as usize);
     record.set_charge(meter.load.finish());

@@ -25,7 +25,7 @@ use crate::trace::{KeyPart, Salt};
 
 const DIRECTORY: &str = "results";
 const SALT_FILE: &str = "salt";
-const VERSION: u16 = 1;
+const VERSION: u16 = 2;
 /// An entry keeps this many of the newest results. A lookup may have to validate each.
 const RESULTS_MAX: usize = 8;
 /// An entry keeps this many of the newest selectors.
@@ -72,7 +72,7 @@ impl CacheEntry {
 
     /// None if the bytes are damaged.
     pub fn from_bytes(bytes: &[u8]) -> Option<CacheEntry> {
-        let (_, body) = envelope::open(EnvelopeKind::CacheEntry, VERSION, bytes).ok()?;
+        let body = envelope::open(EnvelopeKind::CacheEntry, VERSION, bytes).ok()?;
         encoding::decode(body).ok()
     }
 

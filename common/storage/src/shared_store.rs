@@ -8,7 +8,6 @@
 
 mod blobs;
 mod chunk_lists;
-mod copy;
 pub mod epochs;
 pub(crate) mod presign;
 

@@ -24,8 +24,7 @@ pub enum Origin<'a> {
 /// as in "RUN belongs to anna".
 #[derive(Debug, PartialEq, Eq)]
 pub enum Foreign {
-    /// It was imported, or came with a copy of the directory. Dagmar 0.1.0 did not mark its own runs,
-    /// so they look the same.
+    /// It was imported, or came with a copy of the directory.
     Imported,
     OtherUser(String),
     /// Others may have written parts of the record: the run has no known owner, comes from a
@@ -117,9 +116,7 @@ impl<'a> OwnRecord<'a> {
 impl fmt::Display for Foreign {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Foreign::Imported => {
-                f.write_str("was not submitted in this directory (or is from Dagmar 0.1.0)")
-            }
+            Foreign::Imported => f.write_str("was not submitted in this directory"),
             Foreign::OtherUser(name) => write!(f, "belongs to {name}"),
             Foreign::Shared => f.write_str("was not submitted by you alone"),
             Foreign::OutsideProject => f.write_str("has its pipeline outside this project"),

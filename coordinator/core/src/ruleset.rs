@@ -7,7 +7,7 @@
 //! The *level* is the version number of the behaviour of `apply`.
 
 use dagmar_common::limits;
-use dagmar_common::rule_level::{self, LEVEL, LEVEL_MIN, RETIRED_LEVEL, TEST_LEVEL};
+use dagmar_common::rule_level::{self, LEVEL, LEVEL_MIN, TEST_LEVEL};
 use dagmar_common::time::Span;
 
 /// A type of constant, and the range in which sums and products with it cannot overflow. Zero is
@@ -81,7 +81,7 @@ macro_rules! constants {
 
             /// The rule set before the first leader, which is the same in every build.
             pub fn baseline() -> Self {
-                Ruleset { level: 2, $( $name: $baseline, )* }
+                Ruleset { level: 3, $( $name: $baseline, )* }
             }
 
             /// The constants that differ from their baseline, by id.
@@ -214,11 +214,6 @@ impl Ruleset {
 
     /// The rule set recorded in a log; None if this build does not support it.
     pub(crate) fn from_overrides(level: u32, overrides: &[(u8, u64)]) -> Option<Self> {
-        if level == RETIRED_LEVEL {
-            // The runs of such a backup are dropped, and the first leader sets its own rules.
-            return Some(Ruleset::baseline());
-        }
-
         let mut ruleset = Ruleset {
             level,
             ..Ruleset::baseline()

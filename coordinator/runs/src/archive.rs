@@ -25,7 +25,7 @@ use dagmar_common::record::archive_format::{
 use dagmar_common::record::{FrameFolder, RunLogEntry, RunRecord, RunSummary};
 use dagmar_common::step_metrics::ReadAttemptLog;
 use dagmar_integrations::sinks::EndedRun;
-use dagmar_storage::{BlobSource, files, prerelease};
+use dagmar_storage::{BlobSource, files};
 
 use crate::catalog::delivered;
 use crate::history::RunHistory;
@@ -39,7 +39,7 @@ const LOGS_DIR: &str = "logs";
 const SEGMENTS_DIR: &str = "segments";
 const GRAPH_FILE: &str = "graph";
 
-const GRAPH_VERSION: u16 = 1;
+const GRAPH_VERSION: u16 = 2;
 /// The name of the manifest in the directory of a generation.
 pub const MANIFEST_FILE: &str = "manifest";
 
@@ -535,7 +535,7 @@ impl Archive {
             Contents::Draft { graph, .. } => return Ok(graph.clone()),
         };
         files.decode(GRAPH_FILE, |bytes| {
-            let (_, graph) = envelope::open(EnvelopeKind::Graph, GRAPH_VERSION, bytes)?;
+            let graph = envelope::open(EnvelopeKind::Graph, GRAPH_VERSION, bytes)?;
             let expected = self.manifest.record.graph;
             let found = Graph::hash(graph);
             if found != expected {
@@ -593,9 +593,6 @@ impl Archive {
 }
 
 fn unreadable_file_error(path: &Path, error: &ArchiveDecodeError) -> Error {
-    if *error == ArchiveDecodeError::Envelope(envelope::EnvelopeError::Prerelease) {
-        return prerelease::error("the archived run").at(path.display().to_string());
-    }
     let error = decode_error(&path.display().to_string(), error);
 
     // The path is below `runs/RUN/GENERATION`, and the generation is a number.

@@ -73,7 +73,6 @@ pub(crate) fn collect(
     Ok(v1::CollectGarbageResponse {
         blob_count: garbage.deleted_files().len() as u64,
         size_bytes: sizes.iter().map(|(_, size)| size).sum(),
-        added_grace_period: None,
         warnings,
     })
 }

@@ -156,8 +156,8 @@ fn records_environments(task: &Task) -> bool {
         && settings.pass_env.is_none()
 }
 
-/// Infers the paths of environments from traces and `python` keys. A run of Dagmar 0.1.0 has no
-/// usable descriptions, because its lists of packages do not say where a package came from.
+/// Infers the paths of environments from traces and `python` keys, because not every step records a
+/// description of the environment that it uses.
 fn inferred_paths(
     recording: &RecordedRun<'_>,
     found: &BTreeSet<PathBuf>,

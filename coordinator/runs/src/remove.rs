@@ -143,7 +143,12 @@ fn collect_footprint(
     for run in runs {
         match add_footprint(backend, &*history, &unlogged, run, &mut footprint) {
             // Only warn, or a damaged run could never be removed.
-            Err(error) if matches!(error.code, Code::Damaged | Code::Newer | Code::Storage) => {
+            Err(error)
+                if matches!(
+                    error.code,
+                    Code::Damaged | Code::Newer | Code::Older | Code::Storage
+                ) =>
+            {
                 warnings.push(format!("data of {run} may remain: {error}"));
             }
             result => result?,

@@ -29,7 +29,7 @@ pub fn encode(records: &[AuditRecord]) -> Vec<u8> {
 }
 
 pub fn decode(bytes: &[u8]) -> Result<Vec<AuditRecord>, StoredError> {
-    let (_, body) = envelope::open(EnvelopeKind::AuditSegment, VERSION, bytes)?;
+    let body = envelope::open(EnvelopeKind::AuditSegment, VERSION, bytes)?;
     Ok(encoding::decode(body)?)
 }
 

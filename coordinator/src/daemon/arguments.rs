@@ -207,14 +207,6 @@ pub struct RestoreArguments {
     /// Take the store from the old cluster, which stops permanently if it still runs
     #[arg(long)]
     pub take_over: bool,
-    /// Data directory of a stopped coordinator of 0.1.0, which is copied to --data
-    ///
-    /// FROM must be a backup file. A store is copied to --store, once all --members have stopped.
-    #[arg(long, value_name = "DIR", conflicts_with_all = ["check", "take_over"])]
-    pub upgrade_from: Option<PathBuf>,
-    /// Drop the open runs in a backup of 0.1.0, instead of refusing it
-    #[arg(long)]
-    pub abandon_runs: bool,
 }
 
 impl CoordinatorArguments {

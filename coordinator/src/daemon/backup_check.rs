@@ -40,7 +40,6 @@ pub fn check(options: &RestoreArguments, arguments: &CoordinatorArguments) -> Re
             restored => break restored?,
         }
     };
-    recovery::refuse_open_runs(&restored.summary.dropped, options)?;
     print_line(&format!(
         "a restore would create a cluster {}",
         contents(&restored.summary)

@@ -12,7 +12,6 @@ mod file_ownership;
 mod host_memory;
 mod recovery;
 mod restore_report;
-mod upgrade;
 
 use std::fs;
 use std::net::SocketAddr;
@@ -29,7 +28,7 @@ use dagmar_daemon::systemd;
 use dagmar_monitoring::Recorder;
 use dagmar_proto::DESCRIPTORS;
 use dagmar_proto::transport::add_servers;
-use dagmar_storage::{Presigner, SharedStore, files, prerelease};
+use dagmar_storage::{Presigner, SharedStore, files, older_formats};
 use data_dir::prepare_data_dir;
 use tokio::runtime::Runtime;
 use tokio::signal::unix::{SignalKind, signal};
@@ -108,18 +107,11 @@ pub fn run(arguments: &CoordinatorArguments) -> Result<(), Error> {
         return backup_check::check(options, arguments);
     }
     let arguments = &cluster_member::resolve_member_list(arguments)?;
-    // Refuse the data of a pre-release build, which the log's watermark file reveals.
-    let watermark = LocalLogStore::watermark(&arguments.data.join("log"));
-    prerelease::check_directory(&arguments.data, [watermark])?;
+    let sample = LocalLogStore::format_sample(&arguments.data.join("log"));
+    older_formats::check_directory(&arguments.data, [sample])?;
     let owner = file_ownership::DataOwner::find(arguments);
-    let result = if let Some(CoordinatorAction::Restore(options)) = &arguments.action
-        && let Some(old_dir) = &options.upgrade_from
-    {
-        upgrade::upgrade(old_dir, options, arguments)
-    } else {
-        cluster_member::check_arguments(arguments)?;
-        dispatch(arguments, &prepare_data_dir(&arguments.data)?)
-    };
+    cluster_member::check_arguments(arguments)?;
+    let result = dispatch(arguments, &prepare_data_dir(&arguments.data)?);
     // Change the owner even after a failure, since a failed command leaves files too.
     let chowned = owner.map_or(Ok(()), |owner| owner.chown_files());
     result.and(chowned)
@@ -237,7 +229,6 @@ fn finish_restore(
     authority: &CertificateAuthority,
     runtime: &Runtime,
 ) -> Result<(), Error> {
-    recovery::require_intended_store(arguments.store.as_deref(), data_dir)?;
     let named = runtime.block_on(open_store(arguments, authority.cluster(), data_dir))?;
     let store = named.map(|named| named.store);
     recovery::finish_pending(store.as_ref(), data_dir, runtime.handle())
@@ -669,11 +660,9 @@ fn open_log(data_dir: &Path) -> Result<OpenLog, Error> {
 }
 
 fn log_error(data_dir: &Path, error: &OpenError) -> Error {
-    error.upgrade_error().unwrap_or_else(|| {
-        Error::new(Code::Storage, "cannot open the coordinator's log")
-            .at(data_dir.display().to_string())
-            .with_detail(error.to_string())
-    })
+    Error::new(Code::Storage, "cannot open the coordinator's log")
+        .at(data_dir.display().to_string())
+        .with_detail(error.to_string())
 }
 
 async fn shutdown_signal() {

@@ -11,10 +11,8 @@ use std::time::Duration;
 
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::ClusterId;
-use dagmar_common::record::display::format_count;
 use dagmar_common::time::WallTime;
 use dagmar_coordinator_core::State;
-use dagmar_coordinator_core::stored::DroppedWork;
 use dagmar_daemon::{clock, host_name};
 use dagmar_storage::epochs::EpochClaim;
 use dagmar_storage::{SharedStore, files};
@@ -31,9 +29,8 @@ use crate::restore::{self, BlobLocation, Depth, Evidence, Inventory, RestoredClu
 /// which that start repeats the restore, this time with the store.
 const PENDING_FILE: &str = "restored.backup";
 /// Exists beside [`PENDING_FILE`] if the operator has allowed the first start to take over.
-/// It is empty, or has the URL of the only store that is meant.
 const TAKEOVER_FILE: &str = "restored.take-over";
-pub const LOST_AFTER_BACKUP: &str = "only changes made after the backup was taken are lost";
+const LOST_AFTER_BACKUP: &str = "only changes made after the backup was taken are lost";
 const LOCK_ATTEMPTS_MAX: u32 = 100;
 const LOCK_RETRY_DELAY: Duration = Duration::from_millis(20);
 
@@ -61,7 +58,7 @@ pub fn exclude_restores(data_dir: &Path) -> Result<File, Error> {
 }
 
 /// Locks the data directory against daemons until the result is dropped. Fails if one is running.
-pub fn exclude_daemons(data_dir: &Path) -> Result<File, Error> {
+fn exclude_daemons(data_dir: &Path) -> Result<File, Error> {
     let directory =
         File::open(data_dir).map_err(|error| Error::storage("lock", data_dir, &error))?;
     // A daemon that was killed a moment ago may not be gone yet.
@@ -114,9 +111,7 @@ fn restore_from_store(
     let url = &options.from;
     let store = SharedStore::open(url)?;
     // A takeover cannot be undone, so first make sure that there is something to restore.
-    let newest = newest_backup(&runtime.block_on(store.read_only())?, runtime)?;
-    refuse_open_runs(newest.state.dropped_work(), options)?;
-    drop(newest);
+    newest_backup(&runtime.block_on(store.read_only())?, runtime)?;
     if !options.take_over {
         return Err(takeover_error(url)
             .with_help("--check    verifies the backup, and writes nothing")
@@ -148,7 +143,6 @@ fn restore_from_file(
     let state = backup::load_file(file)?;
     let evidence = evidence_in(location, &state, runtime)?;
     let mut restored = RestoredCluster::new(state, restore::new_cluster_id()?, evidence)?;
-    refuse_open_runs(&restored.summary.dropped, options)?;
 
     // The log comes last, so that it can never start without being reconciled.
     set_takeover(data_dir, options.take_over)?;
@@ -159,30 +153,8 @@ fn restore_from_file(
     print_summary(&restored.summary, LOST_AFTER_BACKUP, &problems)
 }
 
-/// Fails if the backup has runs of 0.1.0 that would be dropped, unless `--abandon-runs` allows
-/// that.
-pub fn refuse_open_runs(dropped: &DroppedWork, options: &RestoreArguments) -> Result<(), Error> {
-    if dropped.runs.is_empty() || options.abandon_runs {
-        return Ok(());
-    }
-    let count = format_count(dropped.runs.len() as u64, "open run");
-    let mut error = Error::new(Code::Older, format!("the cluster of 0.1.0 had {count}"));
-    for run in &dropped.runs {
-        let note = if run.has_ended {
-            " (ended, but not archived yet)"
-        } else {
-            ""
-        };
-        error = error.with_detail(format!("{} in namespace {}{note}", run.id, run.namespace));
-    }
-    Err(error
-        .with_detail("this version cannot continue such runs; nothing was changed")
-        .with_help("with 0.1.0, let them end or cancel them, and take another backup")
-        .with_help("--abandon-runs    drops them, without a record and without cleanup steps"))
-}
-
 /// The URL of the shared store that a coordinator has used last.
-pub fn last_store(data_dir: &Path) -> Result<Option<String>, Error> {
+fn last_store(data_dir: &Path) -> Result<Option<String>, Error> {
     let record = files::read_if_exists(&data_dir.join(STORE_FILE))?.unwrap_or_default();
     let record = String::from_utf8_lossy(&record);
     let url = record.lines().next().filter(|url| is_url(url));
@@ -236,7 +208,7 @@ fn takeover_error(url: &str) -> Error {
 }
 
 /// Describes the files that the new cluster lacks. The rest of it works, so this is never an error.
-pub fn missing_files(
+fn missing_files(
     restored: &mut RestoredCluster,
     location: BlobLocation<'_>,
     runtime: &Handle,
@@ -268,26 +240,8 @@ fn set_takeover(data_dir: &Path, is_allowed: bool) -> Result<(), Error> {
     files::sync(data_dir)
 }
 
-pub fn allow_takeover_of(data_dir: &Path, store: &SharedStore) -> Result<(), Error> {
-    files::replace_durably(&data_dir.join(TAKEOVER_FILE), store.url().as_bytes())
-}
-
-/// Keeps an upgraded coordinator that is started with its old flags from taking over the old store.
-pub fn require_intended_store(url: Option<&str>, data_dir: &Path) -> Result<(), Error> {
-    let intended = files::read_if_exists(&data_dir.join(TAKEOVER_FILE))?.unwrap_or_default();
-    let intended = String::from_utf8_lossy(&intended);
-    if intended.is_empty() || url == Some(&*intended) {
-        return Ok(());
-    }
-    Err(Error::new(
-        Code::Usage,
-        "the upgraded cluster must use its copy of the store",
-    )
-    .with_help(format!("--store {intended}    on every coordinator")))
-}
-
 /// Keeps a copy of the backup, from which the first start completes the restore.
-pub fn set_pending(data_dir: &Path, backup: &Path) -> Result<(), Error> {
+fn set_pending(data_dir: &Path, backup: &Path) -> Result<(), Error> {
     let bytes = std::fs::read(backup).map_err(|error| Error::storage("read", backup, &error))?;
     files::replace_durably(&data_dir.join(PENDING_FILE), &bytes)
 }

@@ -1,13 +1,11 @@
 //! Prints the result of `dagmar coordinator restore`, `restore --check` and `recover`: what the new
-//! cluster contains, and which runs and backfills need the operator's attention.
+//! cluster contains, and which runs need the operator's attention.
 
 use std::io::Write;
 
-use dagmar_common::error::{Code, Error, shell_quote};
+use dagmar_common::error::{Code, Error};
 use dagmar_common::namespace::Namespace;
 use dagmar_common::record::display::format_count;
-use dagmar_common::step_path::format_step_path;
-use dagmar_coordinator_core::deployment::{BackfillFilter, DroppedBackfill};
 
 use crate::restore::RestoreSummary;
 
@@ -56,46 +54,7 @@ pub fn warnings(summary: &RestoreSummary) -> Vec<String> {
             ));
         }
     }
-    for run in &summary.dropped.runs {
-        lines.push(format!(
-            "{} in namespace {} is abandoned",
-            run.id, run.namespace
-        ));
-    }
-    lines.extend(summary.dropped.backfills.iter().map(backfill_warning));
     lines
-}
-
-fn backfill_warning(backfill: &DroppedBackfill) -> String {
-    if !backfill.has_ended {
-        let command = backfill_command(backfill);
-        return format!("an unfinished backfill is dropped. To start it again, run: {command}");
-    }
-    format!(
-        "the ended backfill of {} {} in namespace {} is no longer listed; its runs are kept",
-        backfill.pipeline,
-        backfill.range.join(".."),
-        backfill.namespace
-    )
-}
-
-fn backfill_command(backfill: &DroppedBackfill) -> String {
-    let range = shell_quote(&backfill.range.join(".."));
-    let mut command = format!(
-        "dagmar backfill {} {range} --max {}",
-        backfill.pipeline, backfill.max_runs
-    );
-    match backfill.filter {
-        BackfillFilter::Missing => command += " --missing",
-        BackfillFilter::Failed => command += " --failed",
-        BackfillFilter::Stale => command += " --stale",
-        BackfillFilter::All => {}
-    }
-    for step in &backfill.steps {
-        command += " --step ";
-        command += &shell_quote(&format_step_path(step));
-    }
-    command + &namespace_flag(&backfill.namespace)
 }
 
 pub fn print_line(line: &str) -> Result<(), Error> {

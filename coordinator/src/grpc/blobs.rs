@@ -125,7 +125,7 @@ impl BlobService for BlobGrpc {
             None => incoming.save_to(self.blobs.local_store()).await,
         };
         stored.map_err(status_with_host)?;
-        Ok(Response::new(v1::PutBlobsResponse::default()))
+        Ok(Response::new(v1::PutBlobsResponse {}))
     }
 
     async fn get_upload_offset(

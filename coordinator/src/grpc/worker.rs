@@ -138,7 +138,6 @@ impl WorkerService for WorkerGrpc {
                 fences: tombstone.attempts.iter().map(|fence| fence.0).collect(),
                 digests: digest_bytes(tombstone.blobs),
                 earliest_output_time: Some(timestamp(tombstone.since)),
-                output_cutoff_time: None,
             },
         };
         Ok(Response::new(removal))

@@ -379,7 +379,7 @@ impl ContentsFetcher<'_> {
         let mut fetched = Vec::new();
         for (segment, contents) in segments.iter().zip(self.store.contents_of(segments)) {
             match contents {
-                Err(error) if matches!(error.code, Code::Damaged | Code::Newer) => {
+                Err(error) if matches!(error.code, Code::Damaged | Code::Newer | Code::Older) => {
                     self.unreadable.push(UnreadableArchive {
                         run: None,
                         message: error.message,

@@ -144,7 +144,7 @@ impl Pipelines {
         let is_changed = old.is_none() || is_withdrawn || !changes.is_empty();
 
         let version = PipelineVersion {
-            parameters: Some(parameters_digest(&graph.settings, &new.parameters)),
+            parameters: parameters_digest(&graph.settings, &new.parameters),
             open_parameters: open_parameters(&graph, &new.parameters),
             ..describe_version(&new)
         };

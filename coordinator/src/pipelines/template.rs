@@ -48,7 +48,7 @@ impl Template {
             )
             .with_detail(reason)
         };
-        let (_, body) = envelope::open(EnvelopeKind::PipelineTemplate, VERSION, bytes)
+        let body = envelope::open(EnvelopeKind::PipelineTemplate, VERSION, bytes)
             .map_err(|error| damaged(error.to_string()))?;
         encoding::decode(body).map_err(|error| damaged(error.to_string()))
     }

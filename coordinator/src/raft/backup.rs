@@ -13,24 +13,25 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 use std::{fs, io};
 
+use dagmar_common::envelope::EnvelopeError;
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::{ClusterId, Digest, LogIndex};
 use dagmar_common::namespace::Namespace;
 use dagmar_common::time::{BootTime, Span, WallTime};
 use dagmar_coordinator_core::State;
 use dagmar_coordinator_core::deployment::Templates;
-use dagmar_coordinator_core::stored::FrozenState;
+use dagmar_coordinator_core::stored::{FrozenState, RestoreError};
 use dagmar_daemon::clock;
 use dagmar_replica::SnapshotMeta;
 use dagmar_replica::durable::BOOTSTRAP;
 use dagmar_storage::epochs::{BACKUPS_DIR, StoreLease};
-use dagmar_storage::{SharedStore, files, prerelease};
+use dagmar_storage::{SharedStore, files};
 use tokio::runtime::Handle;
 
 use crate::raft::driver::snapshot_writer;
 use crate::raft::handle::DriverHandle;
-use crate::raft::replay;
-use crate::raft::store::LocalSnapshots;
+use crate::raft::replay::{self, RestoreFailure};
+use crate::raft::store::{LocalSnapshots, StoreError, older_snapshot_version};
 
 /// The backup interval, which bounds the work lost if all disks fail.
 const BACKUP_INTERVAL: Duration = Duration::from_secs(5);
@@ -269,8 +270,7 @@ impl Backups {
 }
 
 /// The start of a backup's name, which is `eEPOCH-ENTRY-TIME`. So the latest state sorts last,
-/// whatever the clocks say and however late an upload arrives. The names of 0.1.0 start with a
-/// digit, and sort before all of these.
+/// whatever the clocks say and however late an upload arrives.
 fn position_in_name(epoch: u64, index: LogIndex) -> String {
     format!("e{epoch:010}-{:020}", index.0)
 }
@@ -334,13 +334,14 @@ pub fn load_file(file: &Path) -> Result<State, Error> {
 }
 
 fn load(file: &Path, description: &str) -> Result<State, Error> {
-    if prerelease::is_prerelease_file(file) {
-        return Err(prerelease::error(&format!("the backup {description}")));
-    }
-    replay::restore_file(file).map_err(|failure| {
-        Error::new(Code::Damaged, "cannot read the backup")
+    replay::restore_file(file).map_err(|failure| match failure {
+        RestoreFailure::Store(StoreError::UnsupportedVersion { mismatch, .. })
+        | RestoreFailure::State(RestoreError::Envelope(EnvelopeError::UnsupportedVersion(
+            mismatch,
+        ))) => mismatch.to_error("the backup").at(description),
+        _ => Error::new(Code::Damaged, "cannot read the backup")
             .at(description)
-            .with_detail(failure.to_string())
+            .with_detail(failure.to_string()),
     })
 }
 
@@ -373,20 +374,18 @@ pub async fn unrestored(store: &SharedStore) -> Result<Option<Error>, Error> {
     Ok(Some(error))
 }
 
-/// Refuses the store of a pre-release cluster, whose backups and files a new one would replace.
+/// Refuses the store of an older version, whose backups and files a new one would replace.
 pub async fn check_format(store: &SharedStore) -> Result<(), Error> {
     let Some((name, _)) = newest(store).await? else {
         return Ok(());
     };
 
     // The leader of a running cluster may have deleted this backup since.
-    if store
-        .get_bytes(&name)
-        .await
-        .is_ok_and(|bytes| prerelease::is_prerelease(&bytes))
+    if let Ok(bytes) = store.get_bytes(&name).await
+        && let Some(mismatch) = older_snapshot_version(&bytes)
     {
-        let error = prerelease::error(&format!("the store {}", store.url()));
-        return Err(error
+        return Err(mismatch
+            .to_error(&format!("the store {}", store.url()))
             .at(name)
             .with_help("--store URL    with an empty location, for a new cluster"));
     }
@@ -402,17 +401,8 @@ mod tests {
         let name = |epoch, index, time: i64| {
             format!("{}-{time}", position_in_name(epoch, LogIndex(index)))
         };
-        let of_first_release = "00001798000000000000-70-9".to_owned();
-        let names = [
-            of_first_release,
-            name(1, 9, 8),
-            name(1, 10, 7),
-            name(2, 3, 6),
-        ];
+        let names = [name(1, 9, 8), name(1, 10, 7), name(2, 3, 6)];
         assert!(names.is_sorted());
-        assert_eq!(
-            names.map(|name| time_in_name(&name).unwrap().0),
-            [9, 8, 7, 6]
-        );
+        assert_eq!(names.map(|name| time_in_name(&name).unwrap().0), [8, 7, 6]);
     }
 }

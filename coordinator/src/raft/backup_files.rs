@@ -135,7 +135,7 @@ fn encode(templates: &Templates) -> Vec<u8> {
 }
 
 fn decode(bytes: &[u8]) -> Result<Templates, StoredError> {
-    let (_, body) = envelope::open(EnvelopeKind::BackupTemplates, VERSION, bytes)?;
+    let body = envelope::open(EnvelopeKind::BackupTemplates, VERSION, bytes)?;
     Ok(encoding::decode(body)?)
 }
 

@@ -6,7 +6,6 @@
 use std::io;
 use std::path::Path;
 
-use dagmar_common::error::{Code, Error, shell_quote};
 use dagmar_common::ids::{ClusterId, LogIndex, ReplicaId, StorageId};
 use dagmar_coordinator_core::State;
 use dagmar_coordinator_core::stored::RestoreError;
@@ -41,32 +40,6 @@ pub enum OpenError {
     Snapshot { at: LogIndex, error: RestoreError },
     #[error("cannot generate a random number: {0}")]
     Random(io::Error),
-}
-
-impl OpenError {
-    /// The instructions for the operator, if this is the log of a coordinator of Dagmar 0.1.0.
-    pub fn upgrade_error(&self) -> Option<Error> {
-        let OpenError::Store(StoreError::Retired { path }) = self else {
-            return None;
-        };
-        let directory = path.parent().unwrap_or(path).display();
-        let data = shell_quote(&directory.to_string());
-        let kept = shell_quote(&format!("{directory}-0.1.0"));
-
-        let error = Error::new(
-            Code::Older,
-            "the coordinator's log was written by Dagmar 0.1.0",
-        )
-        .at(path.display().to_string())
-        .with_detail("this version cannot replay that log; nothing was changed")
-        .with_detail("see \"Upgrade from 0.1.0\" in docs/operations/upgrades.md")
-        .with_help("dagmar cluster backup FILE    with 0.1.0, once all runs have ended")
-        .with_help(format!("mv {data} {kept}    on every coordinator"))
-        .with_help(format!(
-            "dagmar coordinator restore FILE --upgrade-from {kept} --data {data}    on one of them"
-        ));
-        Some(error)
-    }
 }
 
 impl OpenLog {

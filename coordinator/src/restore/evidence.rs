@@ -90,7 +90,7 @@ impl Evidence {
             }
             Ok(None) => {}
             // An unusable backup in the store is a common reason to restore a file.
-            Err(error) if matches!(error.code, Code::Damaged | Code::Older) => {
+            Err(error) if error.code == Code::Damaged => {
                 evidence.damage.push(error.message);
             }
             Err(error) => return Err(error),

@@ -37,8 +37,3 @@ def test_each_call_outside_of_a_run_has_its_own_checkpoint() -> None:
         return saved()
 
     assert fit.map(["a", "b"]) == [["a"], ["b"]]
-
-
-def test_the_error_for_keep_names_its_replacement() -> None:
-    with pytest.raises(dg.PipelineError, match="checkpoint_dir"):
-        dg.task(keep=["ckpt/"])(print)  # type: ignore[call-overload]

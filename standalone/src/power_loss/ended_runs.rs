@@ -105,7 +105,7 @@ pub(crate) fn unsynced_steps(
         return Ok(steps);
     };
     // Nothing was lost if the machine has not rebooted, or if the last sync completed. Imported
-    // runs, and those of older versions, have no status file and are trusted too.
+    // runs have no status file and are trusted too.
     let is_trusted = files::read_if_exists(&paths.status)?.is_none_or(|status| {
         status.starts_with(boot_id().as_bytes()) || status.ends_with(b"synced\n")
     });

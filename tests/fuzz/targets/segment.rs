@@ -4,12 +4,13 @@ use dagmar_common::envelope::{EnvelopeKind, HEADER_BYTES, seal};
 use dagmar_common::ids::Digest;
 use dagmar_common::limits::FOLDED_FRAMES_MAX;
 use dagmar_common::record::archive_format::{
-    ArchiveDecodeError, SegmentInfo, SegmentWriter, open_manifest, read_segment, seal_manifest,
+    ArchiveDecodeError, MANIFEST_VERSION, SEGMENT_VERSION, SegmentInfo, SegmentWriter,
+    open_manifest, read_segment, seal_manifest,
 };
 use dagmar_common::record::{RunLogEntry, unfold};
 
-const MANIFEST: &[u8] = include_bytes!("../../golden/files/manifest-v1.bin");
-const SEGMENT: &[u8] = include_bytes!("../../golden/files/segment-v1.bin");
+const MANIFEST: &[u8] = include_bytes!("../../golden/files/manifest-v2.bin");
+const SEGMENT: &[u8] = include_bytes!("../../golden/files/segment-v2.bin");
 
 /// Encoded segments without their envelope.
 pub fn seeds() -> Vec<Vec<u8>> {
@@ -24,11 +25,11 @@ pub fn run_log() -> Vec<RunLogEntry> {
 }
 
 pub fn check(bytes: &[u8]) {
-    if let Ok(manifest) = open_manifest(&seal(EnvelopeKind::Manifest, 1, bytes)) {
+    if let Ok(manifest) = open_manifest(&seal(EnvelopeKind::Manifest, MANIFEST_VERSION, bytes)) {
         let sealed = seal_manifest(&manifest);
         assert_eq!(open_manifest(&sealed), Ok(manifest));
     }
-    let Ok(entries) = read(&seal(EnvelopeKind::Segment, 1, bytes)) else {
+    let Ok(entries) = read(&seal(EnvelopeKind::Segment, SEGMENT_VERSION, bytes)) else {
         return;
     };
 

@@ -25,13 +25,6 @@ pub fn frozen(name: &str, written: &[u8]) -> Vec<u8> {
     golden
 }
 
-/// Returns the golden file `name`, which only an earlier release can write.
-#[must_use]
-#[track_caller]
-pub fn released(name: &str) -> Vec<u8> {
-    fs::read(Path::new(DIRECTORY).join(name)).expect("the golden file can be read")
-}
-
 /// Returns the golden file `name`, for data that must stay readable but is not written identically.
 #[must_use]
 #[track_caller]

@@ -2,24 +2,25 @@
 
 use std::fs;
 
-use dagmar_common::envelope::{EnvelopeKind, open_first, seal};
+use dagmar_common::envelope::{EnvelopeKind, open_first, peek_version, seal};
 
 use crate::support::project::{TWO_STEPS, TestProject};
 
 /// A version far above every known one.
 const NEWER_VERSION: u16 = 900;
 
-/// The same file with a later version in every envelope, with valid checksums.
-fn with_newer_version(bytes: &[u8], kind: EnvelopeKind) -> Vec<u8> {
+/// The same file with another version in every envelope of `kind`, with valid checksums.
+pub fn with_version(bytes: &[u8], kind: EnvelopeKind, version: u16) -> Vec<u8> {
     let mut at = 0;
     let mut out = bytes.to_vec();
     while at < out.len() {
-        let Ok((_, body, rest)) = open_first(kind, NEWER_VERSION, &bytes[at..]) else {
+        let found = peek_version(&bytes[at..]).unwrap_or_default();
+        let Ok((body, rest)) = open_first(kind, found, &bytes[at..]) else {
             at += 1;
             continue;
         };
         let end = bytes.len() - rest.len();
-        out[at..end].copy_from_slice(&seal(kind, NEWER_VERSION, body));
+        out[at..end].copy_from_slice(&seal(kind, version, body));
         at = end;
     }
     assert_ne!(out, bytes, "it holds nothing of this kind");
@@ -30,7 +31,7 @@ fn with_newer_version(bytes: &[u8], kind: EnvelopeKind) -> Vec<u8> {
 fn check(project: &TestProject, file: &str, kind: EnvelopeKind, commands: &[&[&str]]) {
     let path = project.path(file);
     let before = fs::read(&path).expect("the file exists");
-    let newer = with_newer_version(&before, kind);
+    let newer = with_version(&before, kind, NEWER_VERSION);
     let replace = |bytes: &[u8]| {
         // The file is replaced and not rewritten, since it may have other hard links.
         fs::remove_file(&path).expect("it can be removed");

@@ -18,4 +18,3 @@ pub mod submissions;
 pub mod systemd;
 mod takeover;
 pub mod transfers;
-pub mod upgrade;

@@ -148,16 +148,6 @@ fn the_ledger_of_a_copied_project_contacts_nobody() {
 }
 
 #[test]
-fn a_note_of_the_previous_release_becomes_a_delivery() {
-    let project = project_in_outage(LOCAL_SERVICES);
-    project.dagmar(&run("r"));
-    project.remove(".dagmar/deliveries/ledger");
-    fs::create_dir(project.path(".dagmar/undelivered")).expect("the directory is writable");
-    project.write(".dagmar/undelivered/r", "");
-    assert_eq!(owed(&project.dagmar(LIST)), ["r/0 pending"]);
-}
-
-#[test]
 fn a_restarted_coordinator_delivers_the_latest_generation() {
     let mut cluster = cluster_in_outage();
     for id in ["removed", "retried"] {

@@ -382,11 +382,3 @@ fn values(project: &TestProject, flags: &[&str]) -> String {
         .flat_map(|row| row["series"]["loss"].as_array().expect("a list"));
     Vec::from_iter(points.map(|point| point["value"].to_string())).join(" ")
 }
-
-#[test]
-fn the_error_for_keep_names_its_replacement() {
-    let project = TestProject::with("steps: {a: {command: 'true', keep: [ckpt/]}}");
-    let output = project.dagmar(&["run"]);
-    assert!(output.err.contains("`keep` was removed"), "{output:?}");
-    assert!(output.err.contains("$DAGMAR_CHECKPOINT"), "{output:?}");
-}

@@ -59,7 +59,7 @@ fn lint_refuses_a_deep_condition_in_a_pipeline_and_in_a_compiled_graph() {
     let project = TestProject::new();
     for when in deep_conditions() {
         project.write("pipeline.yaml", &pipeline(&when));
-        let sealed = envelope::seal(EnvelopeKind::Graph, 1, &graph(&when));
+        let sealed = envelope::seal(EnvelopeKind::Graph, 2, &graph(&when));
         std::fs::write(project.path("compiled"), sealed).expect("the directory is writable");
         for command in [
             ["lint", "pipeline.yaml"],

@@ -59,9 +59,6 @@ steps:
 
 /// Checks that two projects can share an empty database. `query` also executes changes.
 pub fn check_shared_database(url: &str, query: &dyn Fn(&str) -> String) {
-    // A table of 0.1.0, with a third run of that id.
-    query("CREATE TABLE steps (run TEXT, step TEXT, status TEXT, reason TEXT, attempts BIGINT)");
-    query("INSERT INTO steps (run, step) VALUES ('r', 'old')");
     let succeed = |project: &TestProject, arguments: &[&str]| {
         let output = project.dagmar(arguments);
         assert!(
@@ -78,7 +75,7 @@ pub fn check_shared_database(url: &str, query: &dyn Fn(&str) -> String) {
     }
     succeed(&projects[0], &["retry", "r", "--step", "odd"]);
     assert_eq!(query("SELECT retries FROM runs ORDER BY 1"), "0\n1");
-    assert_eq!(query("SELECT step FROM steps ORDER BY 1"), "odd\nodd\nold");
+    assert_eq!(query("SELECT step FROM steps ORDER BY 1"), "odd\nodd");
     assert_eq!(query("SELECT count(DISTINCT path) FROM files"), "3");
     assert_eq!(
         query("SELECT count(*) FROM files WHERE path = 'out/a\tb'"),

@@ -240,7 +240,7 @@ impl DeployedWorkload {
             request: self.request(),
             replaces,
             version: NewVersion::Deployed(PipelineVersion {
-                parameters: Some(parameters_digest(&settings, &[])),
+                parameters: parameters_digest(&settings, &[]),
                 ..PipelineVersion::default()
             }),
             description: String::new(),

@@ -95,7 +95,7 @@ impl Requests {
         let template = Digest::of(&request.0.to_le_bytes());
         let version = PipelineVersion {
             template,
-            parameters: Some(parameters_digest(&settings, &parameters(definition.target))),
+            parameters: parameters_digest(&settings, &parameters(definition.target)),
             ..PipelineVersion::default()
         };
         let activation = Activation {

@@ -72,7 +72,7 @@ fn wrap(path: &FieldPath, mut content: Vec<u8>) -> Vec<u8> {
         let mut start = Vec::new();
         if pair[1].parent_message().name() == "Graph" {
             // Its version.
-            start.extend([8, 1]);
+            start.extend([8, 2]);
         }
         start.extend(request_id(pair[1].parent_message()));
         content = field(pair[0].number(), &[start, content].concat());

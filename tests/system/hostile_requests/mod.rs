@@ -139,7 +139,7 @@ fn a_request_that_would_take_too_much_memory_is_refused_in_every_form() {
 
         let tasks = field(
             5,
-            &[&[8, 1], &field(5, &[]).repeat(LARGE_BYTES / 2)[..]].concat(),
+            &[&[8, 2], &field(5, &[]).repeat(LARGE_BYTES / 2)[..]].concat(),
         );
         let value = submission("r", "steps: {}", "x", inputs::wide_json(LARGE_BYTES));
         for submission in [empty_steps(LARGE_BYTES), tasks, value.encode_to_vec()] {

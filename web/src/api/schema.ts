@@ -586,11 +586,6 @@ export interface components {
             blobCount?: number;
             /** @description The total size of those blobs. */
             sizeBytes?: number;
-            /**
-             * @description Never set. The grace period is no longer extended for a shared store.
-             * @example 1.5s
-             */
-            addedGracePeriod?: string;
             /** @description Why unreferenced blobs were kept, one line each. */
             warnings?: string[];
         };
@@ -1038,8 +1033,6 @@ export interface components {
             links?: {
                 [key: string]: string;
             };
-            /** @description No longer used; see `local_files`. */
-            credentialPaths?: string[];
             /** @description The directory has the path of the working tree below a root of its own. This tree has stored inputs from outside the project, relative to that root. */
             outsideFiles?: components["schemas"]["Digest"];
             /** @description Paths below that root that are links to the same paths below `/`. */
@@ -2566,11 +2559,6 @@ export interface components {
              * @description No output of these attempts is older.
              */
             earliestOutputTime?: string;
-            /**
-             * Format: date-time
-             * @description Never set: a worker deletes output as soon as it is stored.
-             */
-            outputCutoffTime?: string;
             /** @description The namespace of the files. Empty for `default`. */
             namespace?: string;
         };
@@ -3054,7 +3042,7 @@ export interface components {
             objectId?: string;
             /** @description Internal: present if the coordinator has started this generation for a partition. */
             plan?: components["schemas"]["BuildPlan"];
-            /** @description Absent until this generation leaves the queue, and in runs of 0.1.0. */
+            /** @description Absent until this generation leaves the queue. */
             build?: components["schemas"]["RunBuild"];
             /** @description Internal: identifies the upstream builds and the objects from which the results of the steps are made. No step is kept or restored from a build with another digest. */
             inputsDigest?: components["schemas"]["Digest"];

@@ -12,16 +12,28 @@ use std::path::Path;
 use dagmar_common::envelope::{self, EnvelopeError, EnvelopeKind};
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::{Incarnation, WorkerId};
+use dagmar_storage::older_formats::{self, FormatSample};
 use dagmar_storage::{files, unsynced};
 
 use crate::trial_records;
 
-pub const FILE: &str = "worker";
+const FILE: &str = "worker";
 /// Holds `WORKER BOOT_ID DEVICE:INODE EPOCH`: the current records epoch, after the worker, the boot
 /// and the lock file for which it is valid.
 const EPOCH_FILE: &str = "records.row";
-const VERSION: u16 = 1;
+/// It also stands for the whole data directory.
+const VERSION: u16 = 2;
 const ID_BYTES: usize = 16;
+
+/// Refuses a data directory that an older version has written.
+pub fn check_version(data_dir: &Path) -> Result<(), Error> {
+    let sample = FormatSample {
+        file: data_dir.join(FILE),
+        kind: EnvelopeKind::WorkerIdentity,
+        version: VERSION,
+    };
+    older_formats::check_directory(data_dir, [sample])
+}
 
 /// Whether no daemon has run steps in this directory.
 pub fn is_unused(data_dir: &Path) -> bool {
@@ -96,7 +108,7 @@ enum DecodeError {
 
 /// Returns the worker id and the number of its last incarnation.
 fn decode(bytes: &[u8]) -> Result<(u128, u64), DecodeError> {
-    let (_, body) = envelope::open(EnvelopeKind::WorkerIdentity, VERSION, bytes)
+    let body = envelope::open(EnvelopeKind::WorkerIdentity, VERSION, bytes)
         .map_err(DecodeError::Envelope)?;
     let (id, number) = body
         .split_first_chunk::<ID_BYTES>()
@@ -187,7 +199,7 @@ mod tests {
         let directory = TempDir::new().unwrap();
         start_worker(&directory, Some(WorkerId(258)));
         let written = fs::read(directory.path().join(FILE)).unwrap();
-        let golden = dagmar_golden::frozen("worker-identity-v1.bin", &written);
+        let golden = dagmar_golden::frozen("worker-identity-v2.bin", &written);
         assert_eq!(decode(&golden), Ok((258, 1)));
     }
 }

@@ -44,7 +44,7 @@ use dagmar_common::namespace::{Namespace, NamespaceSet};
 use dagmar_common::time::{BootTime, Span};
 use dagmar_daemon::{clock, host_name, systemd};
 use dagmar_storage::files::create_private_dir;
-use dagmar_storage::{ignore_if_empty, prerelease};
+use dagmar_storage::ignore_if_empty;
 use dagmar_worker_core::WorkerIdentity;
 use eviction::{Eviction, EvictionAction};
 use health::HealthCheck;
@@ -119,7 +119,7 @@ pub fn run(arguments: WorkerArguments) -> Result<(), Error> {
     let join = arguments.join.clone().unwrap_or_default();
     let endpoints = AddressList::parse(&join)?;
 
-    prerelease::check_directory(&arguments.data, [arguments.data.join(identity::FILE)])?;
+    identity::check_version(&arguments.data)?;
     let data_dir = prepare_data_dir(&arguments.data)?;
     let lock = lock_data_dir(&data_dir)?;
     let first_started_at = identity::is_unused(&data_dir).then(clock::boot);
@@ -561,7 +561,7 @@ fn await_last_logs(logs: &LogBacklog) {
 
 /// Ends the tasks that a daemon which no longer runs left in its data directory.
 pub fn stop_tasks(data_dir: &Path) -> Result<(), Error> {
-    prerelease::check_directory(data_dir, [data_dir.join(identity::FILE)])?;
+    identity::check_version(data_dir)?;
     let _lock = lock_data_dir(data_dir)?;
     let confined = tenants::existing(data_dir)
         .into_iter()

@@ -61,7 +61,7 @@ pub fn read(path: &Path) -> io::Result<BTreeMap<Fence, JournalEntry>> {
     while !rest.is_empty() {
         let (body, remainder) =
             match envelope::open_first(EnvelopeKind::PersistedStart, VERSION, rest) {
-                Ok((_, body, remainder)) => (body, remainder),
+                Ok(opened) => opened,
                 // The daemon died during this write, before it requested these processes.
                 Err(EnvelopeError::Torn { .. }) => break,
                 Err(error) => {

@@ -32,7 +32,7 @@ use dagmar_storage::files::{AtomicFile, Durability};
 use dagmar_storage::tree::{self, ContentReader};
 use dagmar_storage::{BlobSource, regular_file};
 use dagmar_supervisor::sync::lock;
-use rustix::net::{RecvFlags, SendAncillaryBuffer, SendAncillaryMessage, SendFlags};
+use rustix::net::{SendAncillaryBuffer, SendAncillaryMessage, SendFlags};
 use serde::Deserialize;
 use serde_json::{Value as Json, json};
 
@@ -506,9 +506,6 @@ fn reply(mut stream: &UnixStream, message: &Json, file: Option<&File>) -> io::Re
     if file.is_some() {
         // Wait for the acknowledgement, since the number of files in flight is limited.
         stream.read_exact(&mut [0])?;
-    } else {
-        // The SDK of 0.1.0 acknowledges every reply, and would block if nobody read those bytes.
-        let _ = rustix::net::recv(stream, &mut [0_u8; 512], RecvFlags::DONTWAIT);
     }
     Ok(())
 }

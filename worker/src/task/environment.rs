@@ -737,10 +737,6 @@ impl Environments {
         let reader = self.reader(start);
         let mut total_bytes = 0;
         for (name, template) in &start.task.environment.env {
-            // A graph of Dagmar 0.1 names the MLflow run of its first generation.
-            if tracker_variables::is_injected(&start.task.environment.env, name) {
-                continue;
-            }
             let value = self.fill_placeholders(start, template, values, &reader)?;
             total_bytes += value.len();
             if total_bytes > ENVIRONMENT_BYTES_MAX {

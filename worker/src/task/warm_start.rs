@@ -12,7 +12,6 @@ use dagmar_common::graph::{Function, PythonFunction, SecretSource, Task, TaskCom
 use dagmar_common::ids::{Digest, RunNo};
 use dagmar_common::lease::{ExitReason, StartTrial, TrialName, TrialStatus};
 use dagmar_common::template::Template;
-use dagmar_common::tracker_variables;
 use dagmar_supervisor::packed::PackedStrings;
 use dagmar_supervisor::protocol::{Request, RequestBatch};
 use dagmar_supervisor::variables::Variables;
@@ -289,9 +288,6 @@ pub(crate) fn version_files(directory: &Path, top: &Path) -> Vec<u8> {
 fn environment_changes(python: &PythonSdk, task: &Task) -> Variables {
     let mut changes = Variables::default();
     for (name, value) in &task.environment.env {
-        if tracker_variables::is_injected(&task.environment.env, name) {
-            continue;
-        }
         let value = value.as_bytes();
         if name == PYTHON_PATH {
             changes.set(name, &with_library(value, python.library()));

@@ -157,7 +157,7 @@ mod tests {
         let golden = dagmar_golden::frozen("worker-records-v1.bin", &bytes);
         let mut rest = &golden[..];
         for record in records {
-            let (_, body, after) =
+            let (body, after) =
                 envelope::open_first(EnvelopeKind::WorkerRecord, VERSION, rest).unwrap();
             assert_eq!(Record::decode(body), Some(record));
             rest = after;

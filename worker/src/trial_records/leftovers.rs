@@ -98,7 +98,7 @@ impl Leftovers {
         while !rest.is_empty() {
             let (body, remainder) =
                 match envelope::open_first(EnvelopeKind::WorkerRecord, VERSION, rest) {
-                    Ok((_, body, remainder)) => (body, remainder),
+                    Ok(opened) => opened,
                     // The worker was killed during this write, before it asked for these processes.
                     Err(EnvelopeError::Torn { .. }) => break,
                     Err(error @ (EnvelopeError::BadMagic | EnvelopeError::Corrupt { .. })) => {

@@ -12,7 +12,6 @@ use std::{fmt, io};
 
 use dagmar_common::envelope::{self, EnvelopeKind};
 use dagmar_storage::files::{AtomicFile, Durability};
-use dagmar_storage::unsynced;
 
 use super::format::{UUID_BYTES, VERSION};
 use crate::supervisor::SupervisorMark;
@@ -83,13 +82,9 @@ pub fn synced_length(records: &Path) -> io::Result<u64> {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(0),
         Err(error) => return Err(error),
     };
-    // Dagmar 0.1.0 did not sync this file.
-    if unsynced::is_blank(&bytes) {
-        return Ok(0);
-    }
 
     let damaged = || io::Error::new(io::ErrorKind::InvalidData, DamagedWatermark);
-    let (_, body) =
+    let body =
         envelope::open(EnvelopeKind::WorkerRecord, VERSION, &bytes).map_err(|_| damaged())?;
     let (_mark, length) = decode(body).ok_or_else(damaged)?;
     Ok(length)

@@ -26,7 +26,7 @@ use crate::packed::PackedView;
 
 /// The version that is written.
 pub const VERSION: u8 = 2;
-/// The oldest version that is read. Version 1 is that of 0.1.0.
+/// The oldest version that is read.
 pub const VERSION_MIN: u8 = 2;
 
 /// A message from the daemon.

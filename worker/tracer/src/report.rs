@@ -222,7 +222,7 @@ mod tests {
                 ..Access::new(Found::Unreadable)
             },
         ];
-        let mut report = Report {
+        let report = Report {
             started_at: Some(WallTime(3)),
             accesses: ["a", "b", "c", "d", "in"]
                 .map(TracedPath::new)
@@ -240,13 +240,6 @@ mod tests {
         };
         let golden = dagmar_golden::frozen("tracer-report-paths-v1.bin", &metered::seal(&report));
         assert_eq!(read(&golden), report);
-
-        // This earlier sample has the same accesses, all under the last path.
-        report.accesses = report.accesses.split_off(&TracedPath::new("in"));
-        assert_eq!(
-            read(&dagmar_golden::released("tracer-report-v1.bin")),
-            report
-        );
     }
 
     fn read(bytes: &[u8]) -> Report {

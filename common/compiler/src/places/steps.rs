@@ -148,8 +148,6 @@ impl Review<'_> {
             // Only a reproduction uses these.
             varies: _,
             replay: _,
-            // Every place refuses this removed key at submission.
-            keep: _,
         } = task;
         if let Some(limitation) = self
             .check_environment(environment)
@@ -220,8 +218,7 @@ impl Review<'_> {
         } = environment;
         let engine = self.place.engine();
 
-        // The reducers of older graphs have both keys, whatever their executor.
-        if container.is_some() && python.is_some() && !self.workload.is_precompiled {
+        if container.is_some() && python.is_some() {
             return Some(limitations::PACKAGES_IN_CONTAINER);
         }
         let has_own_container = container.is_some() && executor.is_none() && engine.is_none();

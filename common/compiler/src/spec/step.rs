@@ -312,7 +312,6 @@ pub(super) fn read_task<'t>(
         cache: None,
         trace: false,
         varies: read_patterns(fields, "varies", report),
-        keep: Vec::new(),
         replay: None,
         poll: policy.poll,
     };

@@ -112,15 +112,6 @@ pub(super) fn reject(key: Spanned<&str>, keys: &Keys, owner: &str, report: &mut 
         return;
     }
 
-    if name == "keep" && keys.includes(&TASK) {
-        report
-            .error(DiagnosticCode::UnknownKey, key.span, "`keep` was removed")
-            .help(
-                "delete it, and write checkpoints to `$DAGMAR_CHECKPOINT` or `dg.checkpoint_dir()`",
-            );
-        return;
-    }
-
     if keys.allows_unknown {
         return;
     }

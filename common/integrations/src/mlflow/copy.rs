@@ -50,8 +50,6 @@ pub(super) struct KeptData<'a> {
     /// Newest first.
     pub sources: &'a [&'a MlflowRun],
     pub target: &'a MlflowRun,
-    /// The metrics that Dagmar logs itself. Dagmar 0.1 did so without claims.
-    pub recorded_keys: BTreeSet<&'a str>,
     pub phase: Phase,
 }
 
@@ -161,7 +159,7 @@ impl KeptData<'_> {
 
         for key in keys {
             let points = self.judge_points(key, &runs, &delivered)?;
-            for batch in self.missing_points(key, &points).chunks(POINTS_PER_BATCH) {
+            for batch in self.missing_points(&points).chunks(POINTS_PER_BATCH) {
                 let batch = Vec::from_iter(batch.iter().map(|point| point.to_json(key)));
                 self.client.log_points(&self.target.id, &batch)?;
             }
@@ -205,7 +203,7 @@ impl KeptData<'_> {
     }
 
     /// Selects the points of a metric that the target should have, but lacks.
-    fn missing_points(&self, key: &str, points: &[JudgedPoint]) -> Vec<Point> {
+    fn missing_points(&self, points: &[JudgedPoint]) -> Vec<Point> {
         let mut first_steps = BTreeMap::<AttemptId, i64>::new();
         let mut newest_ages = BTreeMap::<i64, usize>::new();
         for judged in points {
@@ -229,10 +227,9 @@ impl KeptData<'_> {
                 .all(|(_, first)| judged.point.step < *first),
             Verdict::Discarded => false,
             // The author is unknown. Drop the point only if a discarded attempt was running at its
-            // time, and a newer run or Dagmar itself provides a replacement.
+            // time, and a newer run provides a replacement.
             Verdict::Unclaimed => {
-                let has_newer = newest_ages[&judged.point.step] < judged.age
-                    || self.recorded_keys.contains(key);
+                let has_newer = newest_ages[&judged.point.step] < judged.age;
                 let is_replaced = has_newer && self.claims.is_during_discarded(judged.point);
                 self.phase == Phase::End && !is_replaced
             }

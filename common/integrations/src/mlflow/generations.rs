@@ -182,7 +182,7 @@ fn active_run(client: &Client, id: &str) -> Result<Option<MlflowRun>, MlflowErro
     MlflowRun::from_json(&found["run"]).map(Some)
 }
 
-/// Takes a run that a client has created, such as Dagmar 0.1, as that of the first generation.
+/// Takes a run that a client has created as that of the first generation.
 /// Returns None if it is gone, or belongs to another run.
 fn adopt(client: &Client, id: &str, key: &str) -> Result<Option<MlflowRun>, MlflowError> {
     let Some(run) = active_run(client, id)? else {

@@ -118,11 +118,6 @@ impl<'a> RecordedMetrics<'a> {
         }
     }
 
-    pub fn keys(&self) -> BTreeSet<&str> {
-        let all = self.keys.values().flat_map(BTreeMap::values);
-        all.map(|key| key.actual.as_str()).collect()
-    }
-
     /// Logs what the MLflow run `id` lacks.
     pub fn log(
         &self,

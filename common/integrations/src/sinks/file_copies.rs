@@ -113,7 +113,6 @@ impl RunSink for FileCopies {
             run_id: run.record.run_id.as_str(),
             uid: &uid,
             generation: run.record.generation,
-            predates_manifests: run.record.context.uid_seed.is_none(),
             entries: BTreeMap::new(),
             unreadable: Vec::new(),
             inherited: BTreeSet::new(),

@@ -4,9 +4,7 @@
 //! schedule. [`alert_message`] turns it into JSON, which is reformatted if the webhook is Slack's.
 //! A [`Notifier`] makes one attempt to send it; retrying is up to the caller.
 
-use dagmar_common::alert::{
-    Alert, AlertPartition, AlertSubject, PartitionAlert, PartitionProblem, StepFailures,
-};
+use dagmar_common::alert::{Alert, AlertSubject, PartitionAlert, PartitionProblem, StepFailures};
 use dagmar_common::error::{Code, Error, escape_invisible, shell_quote};
 use dagmar_common::graph::AlertEvent;
 use dagmar_common::namespace::Namespace;
@@ -76,7 +74,7 @@ impl RunSink for Notifier {
             namespace: Namespace::DEFAULT,
             pipeline: run.pipeline.to_owned(),
             version: None,
-            partition: partition.map(|partition| AlertPartition::Key(partition.name())),
+            partition: partition.map(|partition| partition.name()),
             subject: AlertSubject::Ended { summary, failures },
         };
         self.notify(&alert_message(&alert, None, None))
@@ -131,7 +129,7 @@ pub fn alert_message(alert: &Alert, rule: Option<AlertEvent>, ui_url: Option<&st
         "time": alert.time.rfc3339(),
         "pipeline": alert.pipeline,
         "version": alert.version,
-        "partition": alert.partition_key(),
+        "partition": alert.partition,
         "run": alert.run().map(|run| json!({ "run_id": run.as_str() })),
         "step": null,
         "error": null,
@@ -274,7 +272,7 @@ fn failed_paths(failures: &StepFailures) -> Vec<String> {
 }
 
 fn partitions_text(alert: &Alert, partitions: &PartitionAlert) -> String {
-    let first = alert.partition_key().unwrap_or_default();
+    let first = alert.partition.clone().unwrap_or_default();
     let subject = match partitions.count.saturating_sub(1) {
         0 => format!("{first} is"),
         others => format!(
@@ -371,7 +369,7 @@ mod tests {
             time: WallTime(0),
             pipeline: "nightly".into(),
             version: Some(3),
-            partition: Some(AlertPartition::Key("2026-12-01".into())),
+            partition: Some("2026-12-01".into()),
             subject: AlertSubject::Approval {
                 run,
                 step: "ok".into(),

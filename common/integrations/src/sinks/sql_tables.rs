@@ -42,8 +42,10 @@ const TABLES: [Table; 6] = [
             ("ended", Time),
             ("seconds", Real),
             ("graph", Text),
+            ("project", Text),
+            ("namespace", Text),
+            ("run_uid", Text),
         ],
-        added_columns: &["project", "namespace", "run_uid"],
     },
     Table {
         name: "steps",
@@ -53,8 +55,8 @@ const TABLES: [Table; 6] = [
             ("status", Text),
             ("reason", Text),
             ("attempts", Integer),
+            ("run_uid", Text),
         ],
-        added_columns: &["run_uid"],
     },
     Table {
         name: "attempts",
@@ -67,8 +69,8 @@ const TABLES: [Table; 6] = [
             ("worker", Text),
             ("started", Time),
             ("seconds", Real),
+            ("run_uid", Text),
         ],
-        added_columns: &["run_uid"],
     },
     Table {
         name: "parameters",
@@ -77,8 +79,8 @@ const TABLES: [Table; 6] = [
             ("name", Text),
             ("at_start", Text),
             ("at_end", Text),
+            ("run_uid", Text),
         ],
-        added_columns: &["run_uid"],
     },
     Table {
         name: "metrics",
@@ -91,8 +93,8 @@ const TABLES: [Table; 6] = [
             ("text", Text),
             ("attempt", Integer),
             ("time", Time),
+            ("run_uid", Text),
         ],
-        added_columns: &["run_uid"],
     },
     Table {
         name: "files",
@@ -102,8 +104,8 @@ const TABLES: [Table; 6] = [
             ("path", Text),
             ("sha256", Text),
             ("bytes", Integer),
+            ("run_uid", Text),
         ],
-        added_columns: &["run_uid"],
     },
 ];
 
@@ -127,7 +129,6 @@ fn replace_rows(transaction: &dyn SqlTransaction, run: &EndedRun<'_>) -> Result<
         return Ok(());
     }
 
-    let owns_old_rows = owns_rows_without_uid(transaction, run)?;
     let metrics = StoredMetrics::find(transaction, run)?;
     for table in &TABLES {
         let delete = format!("DELETE FROM {} WHERE run = $1 AND run_uid = $2", table.name);
@@ -135,9 +136,6 @@ fn replace_rows(transaction: &dyn SqlTransaction, run: &EndedRun<'_>) -> Result<
             metrics.delete_replaced(transaction, run)?;
         } else {
             transaction.query(&delete, &[id, &uid])?;
-        }
-        if owns_old_rows {
-            transaction.query(&delete, &[id, ""])?;
         }
         transaction.insert(table, &|emit| {
             emit_rows(run, table.name, &metrics, &mut |mut row| {
@@ -232,43 +230,6 @@ fn attempts_without_log(node: &NodeRecord) -> impl Iterator<Item = &AttemptRecor
 fn attempt_key(node: &NodeRecord, attempt: &AttemptRecord) -> String {
     let step = storable(&format_step_path(&node.path));
     format!("{} {step}", attempt.number)
-}
-
-/// Whether the rows that Dagmar 0.1.0 wrote for this run id are those of this run. They then have
-/// the time of its first submission, or, if it was retried, still that of its first attempt.
-fn owns_rows_without_uid(
-    transaction: &dyn SqlTransaction,
-    run: &EndedRun<'_>,
-) -> Result<bool, SqlError> {
-    // Only runs of 0.1.0 lack a seed.
-    if run.record.context.uid_seed.is_some() {
-        return Ok(false);
-    }
-    let has_time = |table: &str, time: WallTime| -> Result<bool, SqlError> {
-        let statement = format!(
-            "SELECT run FROM {table} WHERE run = $1 AND run_uid = '' AND started = CAST($2 AS {})",
-            transaction.type_name(Time)
-        );
-        let rows = transaction.query(&statement, &[run.record.run_id.as_str(), &time.rfc3339()])?;
-        Ok(!rows.is_empty())
-    };
-    if has_time("runs", run.record.first_submitted_at())? {
-        return Ok(true);
-    }
-    match first_attempt_time(run).map_err(SqlError::Rows)? {
-        Some(time) => has_time("attempts", time),
-        None => Ok(false),
-    }
-}
-
-fn first_attempt_time(run: &EndedRun<'_>) -> Result<Option<WallTime>, Error> {
-    let mut first = None;
-    run.for_each_node(|node| {
-        let times = node.attempts.iter().map(|attempt| attempt.started_at);
-        first = times.filter(|time| time.0 > 0).chain(first).min();
-        Ok(())
-    })?;
-    Ok(first)
 }
 
 fn emit_rows(

@@ -58,7 +58,6 @@ pub(super) fn task_to_wire(task: &Task) -> wire::Task {
         attached_streams: task.attached_streams.map(AttachedStreams::to_wire),
         replay: task.replay.map(Replay::to_wire),
         poll: task.poll.map(PollPolicy::to_wire),
-        keep: task.keep.clone(),
         trace: task.trace,
     }
 }
@@ -135,7 +134,6 @@ pub(in crate::graph) fn task_from_wire(message: wire::Task) -> Result<Task, Deco
         attached_streams: message.attached_streams.map(AttachedStreams::from_wire),
         replay: message.replay.map(Replay::from_wire).transpose()?,
         poll: message.poll.map(PollPolicy::from_wire),
-        keep: message.keep,
         trace: message.trace,
     })
 }

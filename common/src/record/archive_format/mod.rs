@@ -48,8 +48,9 @@ pub enum ArchiveDecodeError {
     FoldedFrames { count: u32 },
 }
 
-const MANIFEST_VERSION: u16 = 1;
-const SEGMENT_VERSION: u16 = 1;
+/// Raise it with that of any other file of an archive: it tells whether the whole is readable.
+pub const MANIFEST_VERSION: u16 = 2;
+pub const SEGMENT_VERSION: u16 = 2;
 
 pub fn seal_manifest(manifest: &ArchiveManifest) -> Vec<u8> {
     let mut body = Vec::new();
@@ -58,7 +59,7 @@ pub fn seal_manifest(manifest: &ArchiveManifest) -> Vec<u8> {
 }
 
 pub fn open_manifest(bytes: &[u8]) -> Result<ArchiveManifest, ArchiveDecodeError> {
-    let (_, body) = envelope::open(EnvelopeKind::Manifest, MANIFEST_VERSION, bytes)?;
+    let body = envelope::open(EnvelopeKind::Manifest, MANIFEST_VERSION, bytes)?;
     Ok(encoding::decode(body)?)
 }
 
@@ -143,7 +144,7 @@ pub fn read_segment<E: From<ArchiveDecodeError>>(
 ) -> Result<(), E> {
     verify_segment(info, bytes)?;
     let opened = envelope::open(EnvelopeKind::Segment, SEGMENT_VERSION, bytes);
-    let (_, mut body) = opened.map_err(|error| E::from(ArchiveDecodeError::from(error)))?;
+    let mut body = opened.map_err(|error| E::from(ArchiveDecodeError::from(error)))?;
     while !body.is_empty() {
         let (entry, length) = decode_entry(body)?;
         body = &body[length..];

@@ -24,8 +24,8 @@ use crate::record::display;
 /// The keys of a task whose entries [`write_task`] groups into one object each.
 const KEYS_WITH_OWN_OBJECT: [&str; 5] = ["with", "env", "pass_env", "catalog", "resources"];
 
-/// The other fields for which [`write_task`] has code of its own, because they must keep the form
-/// that they had in the run logs of version 0.1.0.
+/// The other fields for which [`write_task`] has code of its own, because the JSON run log gives
+/// them another form than `Task::fields` does.
 const FIELDS_WITH_OWN_FORM: [&str; 16] = [
     "command",
     "command_type",

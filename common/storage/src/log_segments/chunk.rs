@@ -144,7 +144,7 @@ impl ChunkBuilder {
 
 /// Parses the first chunk in `bytes` into its fence, its records, and the remaining bytes.
 pub fn open_first(bytes: &[u8]) -> Result<(Fence, ChunkRecords<'_>, &[u8]), EnvelopeError> {
-    let (_, body, remainder) = envelope::open_first(EnvelopeKind::LogChunk, VERSION, bytes)?;
+    let (body, remainder) = envelope::open_first(EnvelopeKind::LogChunk, VERSION, bytes)?;
     let Some((fence, rest)) = body.split_first_chunk() else {
         return Err(EnvelopeError::BadMagic);
     };
@@ -157,7 +157,7 @@ pub fn open_first(bytes: &[u8]) -> Result<(Fence, ChunkRecords<'_>, &[u8]), Enve
 
 /// The chunk with the same length and its text zeroed.
 pub fn redacted(bytes: &[u8]) -> Result<Vec<u8>, EnvelopeError> {
-    let (_, body, _) = envelope::open_first(EnvelopeKind::LogChunk, VERSION, bytes)?;
+    let (body, _) = envelope::open_first(EnvelopeKind::LogChunk, VERSION, bytes)?;
     let mut body = body.to_vec();
     // Zeros read as records without any bytes.
     for byte in body.iter_mut().skip(FENCE_BYTES) {

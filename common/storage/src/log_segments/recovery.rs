@@ -37,7 +37,7 @@ fn recover_segment(directory: &Path, number: u32) -> io::Result<()> {
     });
     match visited {
         Err(LogSegmentError::Read(error)) => return Err(error),
-        // The checksum of this chunk is right, so a newer version of Dagmar can read it.
+        // The checksum of this chunk is right, so another version of Dagmar can read it.
         Err(LogSegmentError::Damaged(_, EnvelopeError::UnsupportedVersion { .. })) => return Ok(()),
         _ => {}
     }

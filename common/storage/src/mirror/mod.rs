@@ -162,8 +162,6 @@ pub struct Mirror<'a> {
     pub run_id: &'a str,
     pub uid: &'a str,
     pub generation: u32,
-    /// Whether the run began with Dagmar 0.1.0, and so may have a copy without a manifest.
-    pub predates_manifests: bool,
     pub entries: BTreeMap<PathBuf, MirrorEntry<'a>>,
     /// Paths whose content cannot be read now. An earlier copy of it is left alone.
     pub unreadable: Vec<PathBuf>,
@@ -282,9 +280,8 @@ impl Mirror<'_> {
     /// must not hold the copy of another run, nor a file at a path that this run needs.
     fn can_share_folder(&self, store: &mut dyn MirrorStore, place: &Place) -> Result<bool, Error> {
         let names = store.list(&place.name)?.unwrap_or_default();
-        // Magnus and Dagmar 0.1.0 wrote step logs, but no manifests.
-        let has_run =
-            self.predates_manifests || names.iter().any(|name| name.ends_with(STEP_LOG_SUFFIX));
+        // Magnus writes step logs, but no manifests.
+        let has_run = names.iter().any(|name| name.ends_with(STEP_LOG_SUFFIX));
         if self.kind == MirrorKind::RunLog || names.is_empty() || has_run {
             return Ok(false);
         }

@@ -86,7 +86,6 @@ fn deliver(store: &mut dyn MirrorStore, uid: &str, generation: usize) -> Result<
         run_id: "r",
         uid,
         generation: generation as u32,
-        predates_manifests: false,
         entries,
         unreadable: Vec::new(),
         inherited: [].into(),

@@ -29,7 +29,7 @@ use crate::transfer::{
 };
 use crate::{bucket, store_errors as errors};
 
-pub(super) const BLOBS_DIR: &str = "blobs";
+const BLOBS_DIR: &str = "blobs";
 
 impl SharedStore {
     /// Uploads the missing blobs. When this returns, all of them can be fetched.

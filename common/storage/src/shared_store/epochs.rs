@@ -63,7 +63,7 @@ struct LatestEpochs {
 }
 
 impl SharedStore {
-    /// Whether a cluster has used this store. A cluster of 0.1.0 has left backups, but no claim.
+    /// Whether a cluster has used this store. Its backups show that even if its claim is gone.
     pub async fn has_owner(&self) -> Result<bool, Error> {
         Ok(self.latest_epochs().await?.claimed.is_some() || self.has_backups().await?)
     }
@@ -254,7 +254,7 @@ impl SharedStore {
         };
         let bytes = self.get_bytes_if_exists(name).await?;
         let bytes = bytes.ok_or_else(|| unreadable("it is missing".to_owned()))?;
-        let (_, body) =
+        let body =
             envelope::open(kind, VERSION, &bytes).map_err(|error| unreadable(error.to_string()))?;
         encoding::decode(body).map_err(|error| unreadable(error.to_string()))
     }

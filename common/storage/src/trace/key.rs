@@ -19,8 +19,6 @@ pub struct StepKey {
 
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
 pub enum KeyPart {
-    /// The name of the project. Only the traces of Dagmar 0.1 have it.
-    Project,
     /// A part of the step's definition, named as in a pipeline file: `run`, `env`, `returns`.
     Definition(String),
     /// The digest of the container image.
@@ -95,8 +93,7 @@ impl KeyPart {
     /// because people change the circumstances to make the failed step succeed.
     pub fn is_circumstance(&self) -> bool {
         match self {
-            KeyPart::Project
-            | KeyPart::Variable(_)
+            KeyPart::Variable(_)
             | KeyPart::Secret(_)
             | KeyPart::Directory
             | KeyPart::HostCpus
@@ -113,7 +110,6 @@ impl KeyPart {
     /// These strings are hashed into cache keys, so changing one invalidates cached results.
     fn kind_and_name(&self) -> (&'static str, &str) {
         match self {
-            KeyPart::Project => ("project", ""),
             KeyPart::Definition(name) => ("definition", name),
             KeyPart::Image => ("image", ""),
             KeyPart::Value(name) => ("value", name),
@@ -132,7 +128,6 @@ impl KeyPart {
 impl fmt::Display for KeyPart {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            KeyPart::Project => f.write_str("the project"),
             KeyPart::Definition(name) | KeyPart::Setting(name) => write!(f, "the step's `{name}`"),
             KeyPart::Image => f.write_str("the container image"),
             KeyPart::Value(name) => write!(f, "parameter {name}"),

@@ -13,7 +13,6 @@ mod reuse;
 mod side_files;
 #[cfg(test)]
 mod tests;
-mod version_1;
 
 use std::fmt;
 use std::path::Path;
@@ -21,7 +20,6 @@ use std::path::Path;
 use bincode::{Decode, Encode};
 pub use code::{TracedCode, stored_source};
 pub use compare::{Change, Comparison, FileView};
-use dagmar_common::encoding;
 use dagmar_common::envelope::EnvelopeKind;
 use dagmar_common::error::Error;
 use dagmar_common::ids::Digest;
@@ -35,9 +33,8 @@ pub use path::{EntryName, EntryType, TracedPath};
 pub use restore::{Conflict, Restoration};
 pub use reuse::{OwnFiles, Precondition, Prior, ReuseSite};
 pub use side_files::{ChangedFile, ChangedVariable, Clues, FileOrigin, IgnoredFiles, VaryingEntry};
-use version_1::TraceV1;
 
-use crate::metered::{self, MeteredRecord, RecordError};
+use crate::metered::{self, MeteredRecord};
 use crate::tree::Tree;
 use crate::{BlobSource, Charge};
 
@@ -79,8 +76,6 @@ pub struct Trace {
     pub result: Option<TracedResult>,
     /// What the step knew about paths before it changed them. Sorted by path.
     pub preconditions: Vec<Precondition>,
-    /// The trace is from a version of Dagmar that observed less, so it never justifies reuse.
-    pub is_outdated: bool,
     /// What `cache: {ignore: [...]}` has kept out of the other fields.
     pub ignored: IgnoredFiles,
     pub clues: Clues,
@@ -207,21 +202,9 @@ pub struct TracedResult {
 
 impl MeteredRecord for Trace {
     const KIND: EnvelopeKind = EnvelopeKind::Trace;
-    const VERSION: u16 = 2;
+    const VERSION: u16 = 3;
     const FILE_BYTES_MAX: u64 = 512 << 20;
     const FIELD_BYTES: usize = 40;
-
-    fn decode_version(
-        version: u16,
-        body: &[u8],
-        on_field: impl FnMut(usize) -> Result<(), RecordError>,
-    ) -> Result<Trace, RecordError> {
-        if version == 1 {
-            let old: TraceV1 = encoding::decode_metered(body, on_field)?;
-            return Ok(old.into());
-        }
-        encoding::decode_metered(body, on_field)
-    }
 
     fn set_charge(&mut self, charge: Charge) {
         self.charge = charge;
@@ -335,8 +318,7 @@ impl SharedInputs {
 
 impl Listing {
     /// A copy in which every entry other than a directory is a regular file. Reports compare two
-    /// runs in this form, because a reproduction links some files into its fresh directory, and
-    /// traces of version 1 have no other types.
+    /// runs in this form, because a reproduction links some files into its fresh directory.
     #[must_use]
     pub fn without_file_types(&self) -> Listing {
         let mut listing = self.clone();

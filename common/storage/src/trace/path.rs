@@ -28,7 +28,6 @@ const SPECIAL_MARK: &[u8] = b"\0s";
 pub struct TracedPath(Vec<u8>);
 
 /// The name of an entry in a directory, followed by a mark of its type unless it is a regular file.
-/// Traces of version 1 mark only directories.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Decode)]
 pub struct EntryName(Vec<u8>);
 

@@ -85,9 +85,9 @@ impl ChunkList {
 
     pub fn from_bytes(file: Digest, bytes: &[u8]) -> Result<ChunkList, Error> {
         let body = match envelope::open(EnvelopeKind::ChunkList, VERSION, bytes) {
-            Ok((_, body)) => body,
-            Err(error @ EnvelopeError::UnsupportedVersion { .. }) => {
-                return Err(invalid(Code::Newer, file, &error.to_string()));
+            Ok(body) => body,
+            Err(EnvelopeError::UnsupportedVersion(mismatch)) => {
+                return Err(mismatch.to_error(&format!("the list of the chunks of {file}")));
             }
             Err(error) => return Err(invalid(Code::Damaged, file, &error.to_string())),
         };

@@ -55,8 +55,8 @@ pub struct SizedBlob {
 pub enum Stored {
     Whole(Bytes),
     Chunked(ChunkList),
-    /// One object of more than [`WHOLE_BYTES_MAX`], which is read in ranges. Earlier versions stored
-    /// large files like that, and so does a coordinator without a shared store.
+    /// One object of more than [`WHOLE_BYTES_MAX`], which is read in ranges. A coordinator without a
+    /// shared store keeps large files like that.
     Oversized {
         size: u64,
     },

@@ -247,7 +247,7 @@ async fn one_upload_repairs_several_corrupt_chunks() {
 }
 
 #[tokio::test]
-async fn a_large_blob_of_an_earlier_version_is_reused_and_verified() {
+async fn a_large_blob_in_one_object_is_reused_and_verified() {
     let route = Route::new();
     let content = chunks(b"abc");
     let blob = Digest::of(&content);

@@ -16,7 +16,7 @@ use std::vec;
 use bincode::{Decode, Encode};
 use dagmar_common::data::{BucketObject, FileContent, FileLocation, Pack};
 use dagmar_common::encoding;
-use dagmar_common::envelope::{self, EnvelopeKind};
+use dagmar_common::envelope::{self, EnvelopeError, EnvelopeKind};
 use dagmar_common::error::Error;
 use dagmar_common::ids::Digest;
 use dagmar_common::limits::TREE_ENTRIES_MAX;
@@ -242,13 +242,19 @@ fn read_node(source: &dyn BlobSource, blob: Digest) -> Result<(Node, Charge), Er
     let malformed = |reason: &dyn std::fmt::Display| invalid(format!("listing {blob}: {reason}"));
     let file = source.open_for_loading(blob)?;
     let charge = Load::for_file(source.load_budget(), &file, NODE_COPIES)?;
-    // Garbage collection skips a malformed listing, so a failed read must not look like one.
+    // Garbage collection skips a malformed listing, so a failed read or another version must not
+    // look like one.
     let bytes = regular_file::read(file, NODE_BYTES_MAX).map_err(|error| match error.kind() {
         ErrorKind::FileTooLarge => malformed(&error),
         _ => Error::storage("read", Path::new(&blob.to_string()), &error),
     })?;
-    let (_, body) = envelope::open(EnvelopeKind::TreeNode, VERSION, &bytes)
-        .map_err(|error| malformed(&error))?;
+    let body =
+        envelope::open(EnvelopeKind::TreeNode, VERSION, &bytes).map_err(|error| match error {
+            EnvelopeError::UnsupportedVersion(mismatch) => {
+                mismatch.to_error(&format!("listing {blob}"))
+            }
+            _ => malformed(&error),
+        })?;
     if !has_valid_lengths(body) {
         return Err(malformed(&"it has too many entries"));
     }

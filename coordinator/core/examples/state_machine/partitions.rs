@@ -134,7 +134,7 @@ impl Leader {
             request: RequestId(self.last_request),
             replaces: None,
             version: NewVersion::Deployed(PipelineVersion {
-                parameters: Some(parameters_digest(&settings, &[])),
+                parameters: parameters_digest(&settings, &[]),
                 ..PipelineVersion::default()
             }),
             description: String::new(),

@@ -7,8 +7,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use dagmar_common::alert::{
-    Alert, AlertPartition, AlertSubject, StepFailures, is_real_run, own_scheduled_time,
-    run_deadline, truncated,
+    Alert, AlertSubject, StepFailures, is_real_run, own_scheduled_time, run_deadline, truncated,
 };
 use dagmar_common::context::{Partition, RunContext};
 use dagmar_common::graph::{AlertEvent, PipelineSettings};
@@ -295,7 +294,7 @@ impl State {
             partition: context
                 .partition
                 .as_ref()
-                .map(|partition| AlertPartition::Key(truncated(&partition.name()))),
+                .map(|partition| truncated(&partition.name())),
             subject,
         };
         self.raise(recipients, alert);
@@ -325,7 +324,7 @@ impl State {
             namespace: namespace.clone(),
             pipeline: name.to_owned(),
             version: Some(pipeline.current),
-            partition: partition.map(AlertPartition::Key),
+            partition,
             subject,
         };
         self.raise(recipients, alert);

@@ -359,8 +359,8 @@ fn has_deployed_parameters(
     let settings = &run.graph.graph.settings;
     let is_open = |name: &str| version.open_parameters.iter().any(|open| open == name);
 
-    // A version that 0.1.0 has deployed has no digest, but most runs need none: they have taken
-    // their values from the current version, and have no arguments that change one.
+    // Most runs need no digest: they have taken their values from the current version, and have no
+    // arguments that change one.
     let has_no_overrides = deployment.matching_version == Some(version.number)
         || (deployment.arguments.is_empty() && deployment.trigger() != TriggerKind::Manual);
     if deployment.version == version.number && has_no_overrides {
@@ -373,5 +373,5 @@ fn has_deployed_parameters(
     });
     let mut parameters = run.context.fields.with_references(&parameters);
     parameters.retain(|(name, _)| !is_open(name));
-    version.parameters == Some(parameters_digest(settings, &parameters))
+    version.parameters == parameters_digest(settings, &parameters)
 }

@@ -279,13 +279,6 @@ pub struct Backfills {
 }
 
 impl Backfills {
-    pub(crate) fn starting_after(last_id: u64) -> Self {
-        Backfills {
-            last_id,
-            ..Backfills::default()
-        }
-    }
-
     pub fn get(&self, id: u64) -> Option<&Backfill> {
         let ended = || self.ended.iter().rfind(|backfill| backfill.id == id);
         self.unfinished.get(&id).or_else(ended).map(Arc::as_ref)

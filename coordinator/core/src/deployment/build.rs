@@ -29,9 +29,8 @@ pub struct Moment {
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct Build {
     pub run: RunId,
-    /// Tells the run from others with its id. None for a build of 0.1.0, whose generation is
-    /// unknown too.
-    pub uid: Option<Arc<str>>,
+    /// Tells the run from others with its id.
+    pub uid: Arc<str>,
     pub generation: u32,
     pub version: u32,
     pub status: RunStatus,

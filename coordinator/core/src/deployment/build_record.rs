@@ -53,7 +53,7 @@ impl Build {
         let children = deployment.used_child_partitions();
         Some(Build {
             run: record.run_id.clone(),
-            uid: Some(record.uid().into()),
+            uid: record.uid().into(),
             generation: record.generation,
             version: deployment.version,
             status: record.status,

@@ -145,13 +145,6 @@ pub enum PipelineRefusal {
     NoSuchVersion(u32),
     /// Each of these pipelines would start the next, and the last is the first.
     Cycle(Vec<String>),
-    /// Occurs only among the remembered replies in a backup of 0.1.0.
-    PeriodMismatch {
-        upstream: String,
-        downstream: String,
-    },
-    /// Occurs only among the remembered replies in a backup of 0.1.0.
-    PeriodInUse,
     NoSuchBackfill(u64),
     BackfillEnded(u64),
     /// The ticket of a submission is gone, its plan is outdated, or it is not its turn.

@@ -24,10 +24,9 @@ pub enum DueEvent {
     Time(WallTime),
     /// One successful run of each upstream pipeline.
     Successes(Vec<RunId>),
-    /// A backup of 0.1.0 has no id for the object.
     Object {
         url: String,
-        id: Option<ObjectId>,
+        id: ObjectId,
     },
 }
 
@@ -47,7 +46,7 @@ impl DueRun {
 
     pub(super) fn object_id(&self) -> Option<ObjectId> {
         match self.event {
-            DueEvent::Object { id, .. } => id,
+            DueEvent::Object { id, .. } => Some(id),
             DueEvent::Time(_) | DueEvent::Successes(_) => None,
         }
     }

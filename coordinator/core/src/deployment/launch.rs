@@ -124,7 +124,7 @@ impl Launch {
                 let explicit = &mut submission.context.explicit_parameters;
                 explicit.push(OBJECT_PARAMETER.to_owned());
                 deployment.object = Some(url.clone());
-                deployment.object_id = id.map(|id| id.to_string());
+                deployment.object_id = Some(id.to_string());
             }
         }
         Ok(deployment)

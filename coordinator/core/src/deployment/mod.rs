@@ -28,7 +28,6 @@ mod planner;
 mod release;
 mod release_check;
 mod restore;
-mod retired;
 mod size_limits;
 mod table;
 
@@ -63,8 +62,6 @@ pub use release::{
     Membership, Release, ReleaseOrigin, Releases, Rollout, RolloutState, Transition,
 };
 pub use restore::HandledEvent;
-pub use retired::DroppedBackfill;
-pub(crate) use retired::decode_retired_rows;
 pub use size_limits::{ExcessiveSize, check_initial_size};
 pub(crate) use table::DeploymentRows;
 pub use table::{Deployments, Templates};

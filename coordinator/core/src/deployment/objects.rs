@@ -208,7 +208,7 @@ impl DeployedPipeline {
         if self.settings.partition.is_none() {
             let event = DueEvent::Object {
                 url: object.url,
-                id: Some(object.id),
+                id: object.id,
             };
             return self.on_event(event, last_ticket);
         }

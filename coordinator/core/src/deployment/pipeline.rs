@@ -81,9 +81,8 @@ pub struct PipelineVersion {
     pub number: u32,
     /// The blob with the submission from which runs start.
     pub template: Digest,
-    /// The hash of its parameters, which a run must match in order to count as a build. Versions
-    /// that 0.1.0 has deployed have none.
-    pub parameters: Option<Digest>,
+    /// The hash of its parameters, which a run must match in order to count as a build.
+    pub parameters: Digest,
     /// The parameters that were deployed without a value, so that every run has to give its own.
     pub open_parameters: Vec<String>,
     pub created: WallTime,
@@ -449,10 +448,7 @@ impl DeployedPipeline {
         generation: u32,
         amend: impl Fn(&mut Build),
     ) {
-        // A build from 0.1.0 has no uid, and its generation is unknown.
-        let is_meant = |build: &Build| {
-            build.run == *run && (build.generation == generation || build.uid.is_none())
-        };
+        let is_meant = |build: &Build| build.run == *run && build.generation == generation;
         let records = match partition {
             None => vec![&mut self.last_build, &mut self.last_success],
             Some(partition) if self.partitions.build(partition).is_some_and(is_meant) => {

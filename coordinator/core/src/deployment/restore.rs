@@ -246,7 +246,7 @@ mod tests {
         for name in names {
             let event = DueEvent::Object {
                 url: (*name).to_owned(),
-                id: Some(object(name)),
+                id: object(name),
             };
             pipeline.on_event(event, &mut 0);
         }

@@ -71,7 +71,6 @@ use crate::namespaces::NamespaceTable;
 use crate::placement::Scheduler;
 use crate::placement::locality::FileHolders;
 use crate::ruleset::Ruleset;
-use crate::stored::DroppedWork;
 
 /// The state machine. Once the state has a log, only [`State::apply`] changes it.
 #[derive(Debug)]
@@ -116,8 +115,6 @@ pub struct State {
     pub(crate) touched: Vec<u32>,
     /// Derived: counts for monitoring and the API. Copies of the state leave it empty.
     pub(crate) census: Census,
-    /// Not stored, and never read by `apply`.
-    pub(crate) dropped_work: DroppedWork,
 }
 
 /// The runs in the state by slot, and the summaries of those that left it last.
@@ -186,7 +183,6 @@ impl State {
             run_queue: VecDeque::new(),
             touched: Vec::new(),
             census: Census::default(),
-            dropped_work: DroppedWork::default(),
         }
     }
 

@@ -91,8 +91,6 @@ pub(crate) enum Readiness {
     },
     /// The leases of this worker were taken away.
     Lost,
-    /// Occurs only in a snapshot of Dagmar 0.1.0. Reading it turns the row into a tombstone.
-    Removed,
 }
 
 /// The number of leaders so far, and the log time at which the latest one started. A worker that
@@ -156,7 +154,7 @@ impl WorkerRow {
             Readiness::Ready if self.leader_epoch == leader_epoch.number => None,
             Readiness::Ready => Some(leader_epoch.since),
             Readiness::Suspended { since } => Some(since),
-            Readiness::Lost | Readiness::Removed => None,
+            Readiness::Lost => None,
         }
     }
 

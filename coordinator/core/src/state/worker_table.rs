@@ -11,7 +11,7 @@ use dagmar_common::ids::{WorkerId, WorkerNo};
 use dagmar_common::time::LogTime;
 
 use super::State;
-use super::worker::{Readiness, WorkerRow};
+use super::worker::WorkerRow;
 use crate::cow_map::CowMap;
 use crate::deadlines::Deadlines;
 
@@ -70,10 +70,6 @@ impl Workers {
                 continue;
             }
             workers.add(rows.next()?);
-            // Dagmar 0.1.0 kept the whole row of a removed worker.
-            if workers.get(number).readiness == Readiness::Removed {
-                workers.remove(number);
-            }
         }
         Some(workers)
     }

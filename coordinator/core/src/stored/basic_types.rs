@@ -17,7 +17,7 @@ use crate::placement::ClassNo;
 use crate::state::cow_table::Column;
 
 /// Stores a struct as a sequence of its fields. Their order is the stored format and never changes.
-/// Fields added by a later version follow, as in `{ a, b; 2: c }`, and get their default in older
+/// Fields added by a later version follow, as in `{ a, b; 4: c }`, and get their default in older
 /// snapshots. Derived fields are not stored and start with their default.
 macro_rules! fields {
     ($name:ident {

@@ -6,7 +6,7 @@
 
 use dagmar_common::encoding::{self, EncodingError};
 use dagmar_common::envelope::{self, EnvelopeError, EnvelopeKind};
-use dagmar_common::rule_level::{self, LEVEL, RETIRED_LEVEL};
+use dagmar_common::rule_level::{self, LEVEL};
 use thiserror::Error;
 
 use crate::command::CommandBatch;
@@ -34,30 +34,18 @@ pub fn encode_batch_at(level: u32, batch: &CommandBatch, out: &mut Vec<u8>) {
 }
 
 pub fn decode_batch(bytes: &[u8]) -> Result<CommandBatch, StoredError> {
-    let (level, body) = open_at_level(EnvelopeKind::Batch, bytes)?;
-    if u32::from(level) == RETIRED_LEVEL {
-        return Err(EnvelopeError::Retired.into());
-    }
+    let (_level, body) = open_at_level(EnvelopeKind::Batch, bytes)?;
     Ok(encoding::decode(body)?)
 }
 
 /// Opens an envelope whose version is a rule level, and returns that level and the body.
-///
-/// `RETIRED_LEVEL`, the level of Dagmar 0.1.0, is accepted here, because a snapshot of that level
-/// can still be restored if it has no live runs.
 pub(super) fn open_at_level(
     kind: EnvelopeKind,
     bytes: &[u8],
 ) -> Result<(u16, &[u8]), EnvelopeError> {
-    // Accept any version at first: `rule_level` decides which ones are supported.
-    let (version, body) = envelope::open(kind, u16::MAX, bytes)?;
-    let level = u32::from(version);
-    if level != RETIRED_LEVEL && !rule_level::is_supported(level) {
-        return Err(EnvelopeError::UnsupportedVersion {
-            kind: kind as u16,
-            found: version,
-            max_version: LEVEL as u16,
-        });
-    }
-    Ok((version, body))
+    // An envelope of an unsupported level is refused as not being of this build's level.
+    let level = envelope::peek_version(bytes)
+        .filter(|found| rule_level::is_supported(u32::from(*found)))
+        .unwrap_or(LEVEL as u16);
+    Ok((level, envelope::open(kind, level, bytes)?))
 }

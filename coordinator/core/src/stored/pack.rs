@@ -87,6 +87,7 @@ impl<'a> Writer<'a> {
         }
     }
 
+    #[cfg_attr(not(test), expect(dead_code, reason = "for fields of a later level"))]
     pub fn version(&self) -> u16 {
         self.version
     }
@@ -208,6 +209,7 @@ impl<'a> Reader<'a> {
         }
     }
 
+    #[cfg_attr(not(test), expect(dead_code, reason = "for fields of a later level"))]
     pub fn version(&self) -> u16 {
         self.version
     }

@@ -16,7 +16,6 @@ use dagmar_common::namespace::{Namespace, NamespaceSet};
 use dagmar_common::pool::{PoolId, Rate};
 use dagmar_common::record::{ApprovalDecision, AttemptStatus, NodeCounts, NodeStatus, RunStatus};
 use dagmar_common::results::{RegistryRefusal, ResultRegistry};
-use dagmar_common::rule_level::RETIRED_LEVEL;
 use dagmar_common::scope::Scope;
 use dagmar_common::usage::{Enforcement, ResourceUsage};
 
@@ -412,8 +411,9 @@ fields!(WorkerRow {
     namespaces,
     protocol_version,
     resources,
-    unhealthy_reason;
-    2: certificate, gpu_shares;
+    unhealthy_reason,
+    certificate,
+    gpu_shares;
     derived: used_resources, processes, waiting, isolated
 });
 fields!(Tombstone { id, name });
@@ -441,8 +441,8 @@ fields!(Resources { cpu_millis });
 fields!(Placement {
     amounts,
     requires,
-    priority;
-    2: nodes
+    priority,
+    nodes
 });
 fields!(ExecutionGuarantees {
     exclusive,
@@ -456,8 +456,11 @@ fields!(Scheduler {
     recheck_at,
     accounts,
     accounted_until,
-    claims;
-    2: withholds_exclusive, gang_reservation, deadlock_check, classes_to_fill;
+    claims,
+    withholds_exclusive,
+    gang_reservation,
+    deadlock_check,
+    classes_to_fill;
     derived: workers, waiting, waiting_leases, open_processes, directory, reservations, changed_classes
 });
 fields!(Account {
@@ -468,8 +471,8 @@ fields!(Account {
     lead_limit,
     overclaiming_since,
     last_fence,
-    quota_reserved_for;
-    2: kept_by_waiting
+    quota_reserved_for,
+    kept_by_waiting
 });
 fields!(Allocation {
     cpu_millis,
@@ -483,22 +486,25 @@ fields!(GangReservation {
     turn_ends_at
 });
 fields!(Claim { class, worker });
-fields!(Reservation { class; 2: up_to });
-// Dagmar 0.1.0 stored a flag in this place, with the meanings of 0 and 1.
+fields!(Reservation { class, up_to });
 numbered!(WaitStatus { Blocked = 0, Unsearched = 1, Parked = 2, Withheld = 3 });
 numbered!(RunQuotaStatus { Uncounted = 0, Queued = 1, Counted = 2 });
 fields!(Pools {
     sizes,
     usage,
-    are_external;
-    2: used_by_other_runs, kept_by_other_runs, rates, next_leases, next_starts;
+    are_external,
+    used_by_other_runs,
+    kept_by_other_runs,
+    rates,
+    next_leases,
+    next_starts;
     derived: releases
 });
 fields!(PoolUsage {
     leases,
     lost_until,
-    was_resized;
-    2: at_barrier
+    was_resized,
+    at_barrier
 });
 encoded!(Rate);
 encoded!(StepNeed);
@@ -763,7 +769,6 @@ impl Pack for Readiness {
         match self {
             Readiness::Ready => writer.varint(0),
             Readiness::Lost => writer.varint(1),
-            Readiness::Removed => writer.varint(3),
             Readiness::Suspended { since } => {
                 writer.varint(2);
                 since.pack(writer);
@@ -778,7 +783,6 @@ impl Pack for Readiness {
             2 => Ok(Readiness::Suspended {
                 since: Pack::unpack(reader)?,
             }),
-            3 => Ok(Readiness::Removed),
             _ => Err(RestoreError::Malformed("an unknown worker state")),
         }
     }
@@ -808,15 +812,6 @@ impl Pack for Leases {
     }
 }
 
-/// The numbers of two workers that Dagmar 0.1.0 stored with each class.
-#[derive(Default)]
-struct RetiredSearch {
-    cursor: u32,
-    reserved: Option<u32>,
-}
-
-fields!(RetiredSearch { cursor, reserved });
-
 impl Pack for SchedulingClass {
     fn pack(&self, writer: &mut Writer<'_>) {
         self.namespace.pack(writer);
@@ -825,15 +820,11 @@ impl Pack for SchedulingClass {
         self.mean_duration.pack(writer);
         self.blocked_since.pack(writer);
         self.status.pack(writer);
-        if u32::from(writer.version()) == RETIRED_LEVEL {
-            RetiredSearch::default().pack(writer);
-        } else {
-            self.turn_ends_at.pack(writer);
-            self.turns_lost.pack(writer);
-            self.concurrency.pack(writer);
-            self.waiting_depth.pack(writer);
-            self.stream_stage.pack(writer);
-        }
+        self.turn_ends_at.pack(writer);
+        self.turns_lost.pack(writer);
+        self.concurrency.pack(writer);
+        self.waiting_depth.pack(writer);
+        self.stream_stage.pack(writer);
         self.is_isolated.pack(writer);
         self.pool.pack(writer);
         self.placement.pack(writer);
@@ -848,15 +839,11 @@ impl Pack for SchedulingClass {
         let mut class = SchedulingClass::new(namespace, resources, guarantees, blocked_since);
         class.mean_duration = mean_duration;
         class.status = Pack::unpack(reader)?;
-        if u32::from(reader.version()) == RETIRED_LEVEL {
-            RetiredSearch::unpack(reader)?;
-        } else {
-            class.turn_ends_at = Pack::unpack(reader)?;
-            class.turns_lost = Pack::unpack(reader)?;
-            class.concurrency = Pack::unpack(reader)?;
-            class.waiting_depth = Pack::unpack(reader)?;
-            class.stream_stage = Pack::unpack(reader)?;
-        }
+        class.turn_ends_at = Pack::unpack(reader)?;
+        class.turns_lost = Pack::unpack(reader)?;
+        class.concurrency = Pack::unpack(reader)?;
+        class.waiting_depth = Pack::unpack(reader)?;
+        class.stream_stage = Pack::unpack(reader)?;
         class.is_isolated = Pack::unpack(reader)?;
         class.pool = Pack::unpack(reader)?;
         class.placement = Pack::unpack(reader)?;

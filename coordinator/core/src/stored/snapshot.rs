@@ -12,9 +12,7 @@ use std::sync::Arc;
 use dagmar_common::graph;
 use dagmar_common::ids::{Digest, RunId};
 use dagmar_common::namespace::Namespace;
-use dagmar_common::rule_level::RETIRED_LEVEL;
 
-use super::DroppedWork;
 use super::pack::{Pack, Reader, RestoreError, Writer};
 use crate::deployment::Templates;
 use crate::state::archived::RecentArchives;
@@ -71,7 +69,6 @@ impl State {
             run_queue: self.run_queue.clone(),
             touched: Vec::new(),
             census: Census::default(),
-            dropped_work: DroppedWork::default(),
         }))
     }
 
@@ -282,10 +279,6 @@ impl Pack for State {
         state.last_run = Pack::unpack(reader)?;
         state.ready_sequence = Pack::unpack(reader)?;
         state.namespaces = Pack::unpack(reader)?;
-        if u32::from(reader.version()) == RETIRED_LEVEL {
-            state.unpack_retired(reader)?;
-            return Ok(state);
-        }
 
         unpack_graphs(reader)?;
         state.runs.slots = Pack::unpack(reader)?;

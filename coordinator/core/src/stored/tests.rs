@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use bincode::error::DecodeError;
 use dagmar_common::delivery::{DeliveryChange, DeliveryKey, DeliveryKind, DestinationId, OwedRun};
-use dagmar_common::envelope::{self, EnvelopeError, EnvelopeKind, seal};
+use dagmar_common::envelope::{self, EnvelopeError, EnvelopeKind, VersionMismatch, seal};
 use dagmar_common::graph::{
     AlertEvent, AlertRule, Dependency, ObjectTrigger, Partitioning, PipelineSettings,
     ScheduleTrigger, Triggers,
@@ -22,7 +22,7 @@ use dagmar_common::namespace::{Namespace, NamespaceSet};
 use dagmar_common::partition::{PartitionId, PartitionNo, Period};
 use dagmar_common::record::ApprovalDecision;
 use dagmar_common::record::RunStatus;
-use dagmar_common::rule_level::{LEVEL, TEST_LEVEL};
+use dagmar_common::rule_level::{LEVEL, LEVEL_MIN, TEST_LEVEL};
 use dagmar_common::time::{LogTime, Span, WallTime};
 use dagmar_common::usage::{Enforcement, ResourceUsage};
 use dagmar_common::value::Value;
@@ -515,7 +515,7 @@ fn pipeline_changes() -> Vec<PipelineChange> {
         activate(NewVersion::Deployed(PipelineVersion {
             number: 2,
             template: Digest([6; 32]),
-            parameters: Some(Digest([7; 32])),
+            parameters: Digest([7; 32]),
             open_parameters: vec!["order".into()],
             created: WALL,
             author: ("anna".into(), "admin".into()),
@@ -666,7 +666,7 @@ fn worker_commands() -> Vec<Command> {
         local_session: Some(Session(1)),
         lost_after: Some(Span(60)),
         unhealthy_reason: Some("its disk is full".to_owned()),
-        binary_version: "0.1.0".into(),
+        binary_version: "1.2.3".into(),
         enforcement: Enforcement::CgroupV2,
         namespaces: NamespaceSet::All,
         protocol_version: 1,
@@ -784,7 +784,7 @@ fn the_golden_batch_has_every_command() {
 fn a_batch_with_all_commands_matches_the_golden_file() {
     let mut bytes = Vec::new();
     encode_batch(&batch_with_all_commands(), &mut bytes);
-    let golden = dagmar_golden::frozen("batch-v2.bin", &bytes);
+    let golden = dagmar_golden::frozen("batch-v3.bin", &bytes);
     assert_eq!(decode_batch(&golden), Ok(batch_with_all_commands()));
 }
 
@@ -860,7 +860,7 @@ fn snapshot(state: &mut State) -> Vec<u8> {
 #[test]
 fn a_snapshot_matches_the_golden_file() {
     let bytes = snapshot(&mut busy_harness().state);
-    let golden = dagmar_golden::frozen("snapshot-v2.bin", &bytes);
+    let golden = dagmar_golden::frozen("snapshot-v3.bin", &bytes);
     let restored = State::restore([golden]).unwrap();
     assert_eq!(restored.check(), Ok(()));
     assert_eq!(
@@ -870,37 +870,29 @@ fn a_snapshot_matches_the_golden_file() {
 }
 
 #[test]
-fn entries_of_the_retired_level_are_refused_and_its_runs_are_dropped() {
-    let entry = dagmar_golden::released("batch-v1.bin");
-    assert_eq!(decode_batch(&entry), Err(EnvelopeError::Retired.into()));
-
-    let snapshot = dagmar_golden::released("snapshot-v1.bin");
-    let state = State::restore([snapshot]).unwrap();
-    assert_eq!(state.check(), Ok(()));
-    assert_eq!(state.runs().count(), 0);
-    assert_eq!(state.dropped_work().runs.len(), 5);
-}
-
-#[test]
-fn entries_and_snapshots_of_the_next_level_are_refused() {
-    let next = LEVEL as u16 + 1;
-    let raised = |kind, bytes: &[u8]| seal(kind, next, &bytes[envelope::HEADER_BYTES..]);
-    let newer = |kind| EnvelopeError::UnsupportedVersion {
-        kind: kind as u16,
-        found: next,
-        max_version: next - 1,
-    };
-
+fn entries_and_snapshots_of_other_levels_are_refused() {
     let mut entry = Vec::new();
     encode_batch(&batch_with_all_commands(), &mut entry);
-    assert_eq!(
-        decode_batch(&raised(EnvelopeKind::Batch, &entry)),
-        Err(newer(EnvelopeKind::Batch).into())
-    );
+    let chunk = snapshot(&mut State::new());
 
-    let chunk = raised(EnvelopeKind::SnapshotChunk, &snapshot(&mut State::new()));
-    let refused = RestoreError::Envelope(newer(EnvelopeKind::SnapshotChunk));
-    assert_eq!(State::restore([chunk]).err(), Some(refused));
+    for found in [LEVEL_MIN as u16 - 1, LEVEL as u16 + 1] {
+        let resealed = |kind, bytes: &[u8]| seal(kind, found, &bytes[envelope::HEADER_BYTES..]);
+        let refusal = |kind: EnvelopeKind| {
+            EnvelopeError::UnsupportedVersion(VersionMismatch {
+                kind: kind as u16,
+                found,
+                supported: LEVEL as u16,
+            })
+        };
+        assert_eq!(
+            decode_batch(&resealed(EnvelopeKind::Batch, &entry)),
+            Err(refusal(EnvelopeKind::Batch).into())
+        );
+        assert_eq!(
+            State::restore([resealed(EnvelopeKind::SnapshotChunk, &chunk)]).err(),
+            Some(RestoreError::Envelope(refusal(EnvelopeKind::SnapshotChunk)))
+        );
+    }
 }
 
 #[test]
@@ -1070,7 +1062,7 @@ fn an_excessively_deep_view_is_refused() {
         let links = [1, 2, b'x', 0, 2, b'1'].repeat(depth);
         let head = [0, 0, 0, 0, 1].to_vec();
         let body = [head, links, vec![0; depth + 1]].concat();
-        let mut chunk = Some(seal(EnvelopeKind::SnapshotChunk, 1, &body));
+        let mut chunk = Some(seal(EnvelopeKind::SnapshotChunk, LEVEL as u16, &body));
         let mut next = || chunk.take();
         <ValueView as pack::Pack>::unpack(&mut pack::Reader::new(&mut next)).map(|_| ())
     };

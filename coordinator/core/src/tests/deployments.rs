@@ -197,7 +197,7 @@ impl Cluster {
     fn deploy_graph(&mut self, name: &str, settings: Settings, mut graph: Graph) -> Reply {
         graph.settings = settings.0.clone();
         let version = NewVersion::Deployed(PipelineVersion {
-            parameters: Some(parameters_digest(&settings.0, &[])),
+            parameters: parameters_digest(&settings.0, &[]),
             ..PipelineVersion::default()
         });
         let activation = self.activation(name, version, settings);

@@ -409,7 +409,7 @@ pub(super) fn seal(run: &IndexedRun) -> Vec<u8> {
 }
 
 fn unseal(data: &[u8]) -> Result<IndexedRun, ArchiveDecodeError> {
-    let (_, body) = envelope::open(EnvelopeKind::IndexedRun, ROW_VERSION, data)?;
+    let body = envelope::open(EnvelopeKind::IndexedRun, ROW_VERSION, data)?;
     Ok(encoding::decode(body)?)
 }
 

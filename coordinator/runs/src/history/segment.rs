@@ -27,7 +27,7 @@ use tempfile::NamedTempFile;
 
 use super::index::IndexedRun;
 
-const VERSION: u16 = 1;
+const VERSION: u16 = 2;
 const LENGTH_BYTES: u64 = size_of::<u64>() as u64;
 /// How much of the end of an object is read at first to find its table. For a small archive, this
 /// also fetches all its files.
@@ -53,8 +53,6 @@ pub enum EntryKind {
         run: Box<IndexedRun>,
         lacks_output: bool,
     },
-    /// All log chunks of the run's attempts in a range of fences. Only version 0.1.0 wrote these.
-    Output(RangeInclusive<Fence>),
     /// The output that the archive lacked has been added.
     OutputComplete,
     /// Removes the run up to this generation. The body says what else hosts must delete.
@@ -310,7 +308,7 @@ fn read_table<T: for<'a> bincode::BorrowDecode<'a, ()>>(
     let start_in_tail = tail.len() - needed_bytes as usize;
     let sealed = &tail[start_in_tail..][..table_bytes as usize];
     let decode = || -> Result<T, ArchiveDecodeError> {
-        let (_, encoded) = envelope::open(kind, VERSION, sealed)?;
+        let encoded = envelope::open(kind, VERSION, sealed)?;
         Ok(encoding::decode(encoded)?)
     };
     let table = decode().map_err(|error| decode_error(name, &error))?;
@@ -318,16 +316,11 @@ fn read_table<T: for<'a> bincode::BorrowDecode<'a, ()>>(
 }
 
 pub(crate) fn decode_error(name: &str, error: &ArchiveDecodeError) -> Error {
-    let message = format!("{name} {error}");
     match error {
-        ArchiveDecodeError::Envelope(envelope::EnvelopeError::UnsupportedVersion { .. }) => {
-            Error::new(Code::Newer, message)
-                .with_detail(
-                    "the archive was written by a newer version of dagmar and was left unchanged",
-                )
-                .with_help("use the version that wrote it, or a newer one")
+        ArchiveDecodeError::Envelope(envelope::EnvelopeError::UnsupportedVersion(mismatch)) => {
+            mismatch.to_error(name)
         }
-        _ => Error::new(Code::Damaged, message),
+        _ => Error::new(Code::Damaged, format!("{name} {error}")),
     }
 }
 

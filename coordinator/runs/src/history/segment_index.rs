@@ -4,16 +4,16 @@
 //! A segment is an immutable object in a cluster's store, with the archives, step output and
 //! removals (tombstones) of many runs. The table `entries` mirrors their tables of contents;
 //! `runs`, `lacking_output` and `removals` are derived from it. The *position* counts the committed
-//! changes to the history, and a *fence* is the number that identifies the lease of one attempt.
+//! changes to the history.
 
 use std::collections::BTreeSet;
-use std::ops::{Range, RangeInclusive};
+use std::ops::Range;
 use std::path::Path;
 use std::sync::Arc;
 
 use dagmar_common::encoding;
 use dagmar_common::error::Error;
-use dagmar_common::ids::{Fence, HistoryPosition, RunId};
+use dagmar_common::ids::{HistoryPosition, RunId};
 use dagmar_common::record::RunStatus;
 use dagmar_common::time::WallTime;
 use dagmar_coordinator_core::command::HistoryLookup;
@@ -24,9 +24,8 @@ use super::database::{Database, DatabaseResult, Sharing};
 use super::index::{self, RunIndex, execute, query, run_id};
 use super::segment::{BlockExtent, EntryKind, HistoryEntry};
 
-/// `entries.first` and `entries.last` are the range of fences of an output entry. A removal and a
-/// block of output have their time in `first`. Where they have no meaning, they are 0. `extent` is
-/// the encoded [`BlockExtent`] of a block.
+/// `entries.time` is the time of a removal or a block of output, and 0 for other entries. `extent`
+/// is the encoded [`BlockExtent`] of a block.
 ///
 /// `dropped` is scratch space within one update: the runs that had entries in the dropped segments.
 const SCHEMA: &str = "
@@ -44,13 +43,12 @@ const SCHEMA: &str = "
         kind INTEGER NOT NULL,
         start INTEGER NOT NULL,
         length INTEGER NOT NULL,
-        first INTEGER NOT NULL,
-        last INTEGER NOT NULL,
+        time INTEGER NOT NULL,
         extent BLOB,
         PRIMARY KEY (segment, number)
     ) WITHOUT ROWID;
-    CREATE INDEX by_run ON entries (run, kind, generation, first);
-    CREATE INDEX removals_by_time ON entries (first) WHERE kind = 3;
+    CREATE INDEX by_run ON entries (run, kind, generation, time);
+    CREATE INDEX removals_by_time ON entries (time) WHERE kind = 3;
 
     CREATE TABLE lacking_output (run TEXT, generation INTEGER, PRIMARY KEY (run, generation))
         WITHOUT ROWID;
@@ -64,7 +62,6 @@ const SCHEMA: &str = "
 
 // The values of `entries.kind`. Some SQL in this file has 0 and 3 as literals.
 const ARCHIVE: u8 = 0;
-const OUTPUT: u8 = 1;
 const OUTPUT_COMPLETE: u8 = 2;
 const REMOVAL: u8 = 3;
 const OUTPUT_BLOCK: u8 = 4;
@@ -90,7 +87,6 @@ pub struct BodyKey {
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum BodyKind {
     Archive,
-    Output(RangeInclusive<Fence>),
     OutputBlock(BlockExtent),
     Removal,
 }
@@ -267,7 +263,7 @@ impl SegmentIndex {
         time: WallTime,
     ) -> Result<BTreeSet<StoredSegment>, Error> {
         let sql = "SELECT name, bytes FROM segments
-            WHERE id IN (SELECT segment FROM entries WHERE kind = 3 AND first < ?)";
+            WHERE id IN (SELECT segment FROM entries WHERE kind = 3 AND time < ?)";
         self.read(|connection| query(connection, sql, [time.0], segment))
     }
 
@@ -340,29 +336,18 @@ impl SegmentIndex {
         })
     }
 
-    /// The output that the history has of a run.
-    pub fn output_of(&self, run: &RunId) -> Result<Vec<BodyKey>, Error> {
-        let sql = "SELECT DISTINCT generation, first, last, extent FROM entries
-            WHERE run = ? AND kind IN (?, ?)";
-        let key = |row: &Row<'_>| {
-            let part = match extent(row, 3)? {
-                Some(extent) => BodyKind::OutputBlock(extent),
-                None => BodyKind::Output(Fence(unsigned(row, 1)?)..=Fence(unsigned(row, 2)?)),
-            };
-            Ok(BodyKey {
-                run: run.clone(),
-                generation: row.get(0)?,
-                part,
-            })
-        };
-        let values = params![run.as_str(), OUTPUT, OUTPUT_BLOCK];
-        self.read(|connection| query(connection, sql, values, key))
+    /// The blocks of output that the history has of a run, each with its generation.
+    pub fn output_of(&self, run: &RunId) -> Result<Vec<(u32, BlockExtent)>, Error> {
+        let sql = "SELECT DISTINCT generation, extent FROM entries WHERE run = ? AND kind = ?";
+        let block = |row: &Row<'_>| Ok((row.get(0)?, extent(row, 1)?));
+        let values = params![run.as_str(), OUTPUT_BLOCK];
+        self.read(|connection| query(connection, sql, values, block))
     }
 
     /// The runs that have output from before a time, and no archive.
     pub fn runs_with_only_output(&self, before: WallTime) -> Result<Vec<RunId>, Error> {
         let sql = "SELECT DISTINCT run FROM entries
-            WHERE kind = ? AND first < ? AND run NOT IN (SELECT id FROM runs)";
+            WHERE kind = ? AND time < ? AND run NOT IN (SELECT id FROM runs)";
         let values = params![OUTPUT_BLOCK, before.0];
         self.read(|connection| query(connection, sql, values, |row| run_id(row, 0)))
     }
@@ -373,31 +358,24 @@ impl SegmentIndex {
         time: WallTime,
     ) -> Result<BTreeSet<StoredSegment>, Error> {
         let sql = "SELECT name, bytes FROM segments
-            WHERE id IN (SELECT segment FROM entries WHERE run = ? AND kind = ? AND first < ?)";
+            WHERE id IN (SELECT segment FROM entries WHERE run = ? AND kind = ? AND time < ?)";
         let values = params![run.as_str(), OUTPUT_BLOCK, time.0];
         self.read(|connection| query(connection, sql, values, segment))
     }
 
     /// Finds a body. Of several copies, the same one is chosen for as long as it exists.
     pub fn locate(&self, key: &BodyKey) -> Result<Option<BodyLocation>, Error> {
-        // A removal is found whatever its time is, so `first` is compared with a range.
+        // A removal is found whatever its time is, so `time` is compared with a range.
         let sql = "SELECT name, bytes, start, length FROM entries JOIN segments ON id = segment
-            WHERE run = ? AND kind = ? AND generation = ? AND first BETWEEN ? AND ?
-            AND last = ? AND extent IS ? AND length > 0 ORDER BY segment LIMIT 1";
-        let mut first = i64::MIN..=i64::MAX;
-        let mut last = 0;
+            WHERE run = ? AND kind = ? AND generation = ? AND time BETWEEN ? AND ?
+            AND extent IS ? AND length > 0 ORDER BY segment LIMIT 1";
+        let mut times = i64::MIN..=i64::MAX;
         let mut encoded_extent = None;
         let kind = match &key.part {
             BodyKind::Archive => ARCHIVE,
             BodyKind::Removal => REMOVAL,
-            BodyKind::Output(fences) => {
-                let (first_fence, last_fence) = signed_fences(fences);
-                first = first_fence..=first_fence;
-                last = last_fence;
-                OUTPUT
-            }
             BodyKind::OutputBlock(extent) => {
-                first = extent.stored_at.0..=extent.stored_at.0;
+                times = extent.stored_at.0..=extent.stored_at.0;
                 encoded_extent = Some(encode_extent(extent));
                 OUTPUT_BLOCK
             }
@@ -417,9 +395,8 @@ impl SegmentIndex {
             run,
             kind,
             key.generation,
-            first.start(),
-            first.end(),
-            last,
+            times.start(),
+            times.end(),
             encoded_extent
         ];
         Ok(self
@@ -508,7 +485,7 @@ impl RunEntries {
 fn needs_second_pass(entry: &HistoryEntry) -> bool {
     match entry.kind {
         EntryKind::Archive { lacks_output, .. } => entry.generation > 0 || lacks_output,
-        EntryKind::Output(_) | EntryKind::OutputBlock(_) => false,
+        EntryKind::OutputBlock(_) => false,
         EntryKind::OutputComplete | EntryKind::Removal(_) => true,
     }
 }
@@ -567,12 +544,11 @@ fn add_segment(
 
     let id = connection.last_insert_rowid();
     for (number, entry) in (0_i64..).zip(entries) {
-        let (kind, (first, last)) = match &entry.kind {
-            EntryKind::Archive { .. } => (ARCHIVE, (0, 0)),
-            EntryKind::Output(fences) => (OUTPUT, signed_fences(fences)),
-            EntryKind::OutputBlock(extent) => (OUTPUT_BLOCK, (extent.stored_at.0, 0)),
-            EntryKind::OutputComplete => (OUTPUT_COMPLETE, (0, 0)),
-            EntryKind::Removal(time) => (REMOVAL, (time.0, 0)),
+        let (kind, time) = match &entry.kind {
+            EntryKind::Archive { .. } => (ARCHIVE, 0),
+            EntryKind::OutputBlock(extent) => (OUTPUT_BLOCK, extent.stored_at.0),
+            EntryKind::OutputComplete => (OUTPUT_COMPLETE, 0),
+            EntryKind::Removal(time) => (REMOVAL, time.0),
         };
 
         let Range { start, end } = entry.body;
@@ -581,7 +557,7 @@ fn add_segment(
         let start = start.cast_signed();
         execute(
             connection,
-            "INSERT INTO entries VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?)",
+            "INSERT INTO entries VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?)",
             params![
                 id,
                 number,
@@ -590,8 +566,7 @@ fn add_segment(
                 kind,
                 start,
                 length,
-                first,
-                last,
+                time,
                 entry.kind.block_extent().map(encode_extent)
             ],
         )?;
@@ -631,7 +606,7 @@ fn apply_entry(connection: &Connection, entry: &HistoryEntry) -> DatabaseResult<
             }
             Ok(())
         }
-        EntryKind::Output(_) | EntryKind::OutputBlock(_) => Ok(()),
+        EntryKind::OutputBlock(_) => Ok(()),
         EntryKind::OutputComplete => {
             change("DELETE FROM lacking_output WHERE run = ? AND generation = ?")
         }
@@ -705,11 +680,9 @@ fn encode_extent(extent: &BlockExtent) -> Vec<u8> {
     bytes
 }
 
-fn extent(row: &Row<'_>, column: usize) -> rusqlite::Result<Option<BlockExtent>> {
-    let Some(bytes) = row.get::<_, Option<Vec<u8>>>(column)? else {
-        return Ok(None);
-    };
-    encoding::decode(&bytes).map(Some).map_err(|error| {
+fn extent(row: &Row<'_>, column: usize) -> rusqlite::Result<BlockExtent> {
+    let bytes: Vec<u8> = row.get(column)?;
+    encoding::decode(&bytes).map_err(|error| {
         rusqlite::Error::FromSqlConversionFailure(column, Type::Blob, error.into())
     })
 }
@@ -717,10 +690,6 @@ fn extent(row: &Row<'_>, column: usize) -> rusqlite::Result<Option<BlockExtent>>
 /// SQLite has only signed integers.
 fn unsigned(row: &Row<'_>, column: usize) -> rusqlite::Result<u64> {
     row.get(column).map(i64::cast_unsigned)
-}
-
-fn signed_fences(fences: &RangeInclusive<Fence>) -> (i64, i64) {
-    (fences.start().0.cast_signed(), fences.end().0.cast_signed())
 }
 
 #[cfg(test)]

@@ -141,8 +141,7 @@ impl WriteIndex {
             let is_file = matches!(write.state, FileState::File { .. });
             is_file && write.path.is_in_project() && was_found_absent(&write.path)
         });
-        // An outdated trace has no preconditions, so any of its writes may have had one.
-        let applies_to_all = may_have_marker || trace.has_updates() || trace.is_outdated;
+        let applies_to_all = may_have_marker || trace.has_updates();
         for traced in &trace.writes {
             let writes = self.by_path.get_mut(&traced.path).into_iter().flatten();
             for write in writes.rev().take_while(|write| write.step == step.path) {

@@ -44,8 +44,7 @@ pub(super) enum Selection {
 pub(super) struct Target {
     run: RunId,
     generation: u32,
-    /// None for a partition that version 0.1.0 has built.
-    uid: Option<String>,
+    uid: String,
     /// The step that an alias names.
     pub step: Option<String>,
     /// The output that an alias names.
@@ -57,7 +56,7 @@ impl Target {
         Target {
             run: record.run_id.clone(),
             generation: record.generation,
-            uid: Some(record.uid()),
+            uid: record.uid(),
             step: None,
             output: None,
         }
@@ -67,7 +66,7 @@ impl Target {
         Target {
             run: build.run.clone(),
             generation: build.generation,
-            uid: build.uid.as_deref().map(str::to_owned),
+            uid: build.uid.to_string(),
             step: None,
             output: None,
         }
@@ -76,17 +75,10 @@ impl Target {
     /// Fails unless the run still exists, and its results can be used.
     pub fn open(&self, backend: &impl RunBackend) -> Result<RunLog, Error> {
         let run = &self.run;
-        let Some(uid) = &self.uid else {
-            // Version 0.1.0 has not recorded the generation either, so it is the last one.
-            let summary = backend.with_run(run, |access| access.summary(run))?;
-            let run_log = open_valid(backend, run, summary.generation)?;
-            check_succeeded(&run_log.record)?;
-            return Ok(run_log);
-        };
 
         let run_log = open_valid(backend, run, self.generation)?;
         // The id of a removed run can be given to a new one.
-        if run_log.record.uid() != *uid {
+        if run_log.record.uid() != self.uid {
             return Err(removed_error(run));
         }
         // An alias may name a successful step of a run that has failed.
@@ -152,7 +144,7 @@ impl<B: RunBackend> TargetFinder<'_, B> {
         Ok(Selection::One(Target {
             run: alias.build.run.clone(),
             generation: alias.build.generation,
-            uid: Some(alias.uid.clone()),
+            uid: alias.uid.clone(),
             step: alias.step.clone(),
             output: alias.output.clone(),
         }))
@@ -440,11 +432,9 @@ fn stands_for_pipeline(record: &RunRecord) -> bool {
     !is_rehearsal && (context.deployment.is_none() || is_build(record))
 }
 
-/// Whether the run counts for its deployed pipeline. Version 0.1.0 did not record that, and counted
-/// every run.
+/// Whether the run counts for its deployed pipeline.
 fn is_build(record: &RunRecord) -> bool {
-    let deployment = record.context.deployment.as_ref();
-    deployment.is_some_and(|deployment| deployment.build.as_ref().is_none_or(|build| build.counts))
+    record.context.deployment.is_some() && record.context.counts()
 }
 
 /// Opens a generation of a run, unless a user has marked its results as bad.

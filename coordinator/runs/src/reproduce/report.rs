@@ -578,7 +578,7 @@ impl<'a> Comparison<'a> {
         let parts = before
             .key
             .differences(&after.key)
-            .filter(|part| part.is_salted() || (**part == KeyPart::HostCpus && !before.is_outdated))
+            .filter(|part| part.is_salted() || **part == KeyPart::HostCpus)
             .filter(|part| !is_missing(part))
             .filter(|part| !matches!(part, KeyPart::Variable(name) if is_set_by_dagmar(name)))
             .filter(|part| has_all_variables || before.key.parts.contains_key(part));

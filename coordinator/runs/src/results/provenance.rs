@@ -147,7 +147,7 @@ fn sources_in_context(record: &RunRecord) -> Vec<Source> {
         );
     }
     if let Some(deployment) = deployment {
-        // A run without a partition, or of Dagmar 0.1.0, names only the runs that triggered it.
+        // A run without a partition names only the runs that triggered it.
         if inputs.is_empty() {
             for run in &deployment.upstream_runs {
                 add(SourceKind::Upstream, run, None, started_at);

@@ -133,7 +133,7 @@ fn decode(bytes: &[u8], name: &str) -> Result<Vec<Provenance>, Error> {
             format!("cannot read lineage/{name}: {cause}"),
         )
     };
-    let (_, body) = envelope::open(EnvelopeKind::RemovedBuilds, FORMAT_VERSION, bytes)
+    let body = envelope::open(EnvelopeKind::RemovedBuilds, FORMAT_VERSION, bytes)
         .map_err(|error| damaged(error.to_string()))?;
     encoding::decode(body).map_err(|error| damaged(error.to_string()))
 }

@@ -382,10 +382,7 @@ impl<'a> StepReview<'a> {
             return Ok(());
         }
 
-        // An outdated trace can show a change, but cannot prove that there was none. A retry keeps
-        // such a step like one without a trace, instead of repeating its side effects.
-        let is_unproven = trace.as_ref().is_none_or(|trace| trace.is_outdated);
-        if is_unproven && step.status == NodeStatus::Succeeded {
+        if trace.is_none() && step.status == NodeStatus::Succeeded {
             self.findings.untraced.insert(wildcard_path(&step.path));
             self.earlier_snapshots.extend(root);
             let edits = self.code_edits(step);
@@ -548,10 +545,7 @@ impl<'a> StepReview<'a> {
         let counts = |doubt: &&Doubt| invalidates(doubt, self.scope);
         let doubts = trace.doubts.iter().filter(counts).take(DOUBTS_MAX);
         reasons.extend(doubts.map(|doubt| PlanReason::NotCacheable(doubt.to_string())));
-        if is_new_run && trace.is_outdated {
-            let reason = "an older version of Dagmar recorded the result";
-            reasons.push(PlanReason::NotCacheable(reason.to_owned()));
-        } else if is_new_run {
+        if is_new_run {
             reasons.extend(self.traces.lost_updates(trace).iter().map(file_changed));
             reasons.extend(self.check_circumstances(task, trace));
             self.note_unchecked_secrets(step, trace);

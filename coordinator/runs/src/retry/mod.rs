@@ -283,7 +283,7 @@ fn refresh_partition_inputs(
 ) -> Result<Option<PlanReason>, Error> {
     let replacing = replacing_build(backend, record, graph)?;
     let has_new_inputs = update_inputs_digest(backend, context, graph, replacing.as_ref())?;
-    if has_new_inputs || is_early_without_digest(record) {
+    if has_new_inputs {
         return Ok(Some(PlanReason::BuildInputsChanged));
     }
     Ok(replacing.map(|other| PlanReason::PartitionRebuilt(other.run.to_string())))
@@ -326,18 +326,6 @@ fn replacing_build(
     };
     let replacing = pipeline.replacing_build(&partition.id(), &record.run_id, &graph.settings);
     Ok(replacing.cloned())
-}
-
-/// Whether 0.1.0, which recorded no inputs, has run a deployed partition before its end.
-fn is_early_without_digest(record: &RunRecord) -> bool {
-    let context = &record.context;
-    let period_end = context
-        .partition
-        .as_ref()
-        .and_then(|partition| partition.end_time);
-    context.deployment.is_some()
-        && context.build().is_none()
-        && Some(record.submitted_at) < period_end
 }
 
 fn invalidation_scope(source: &RetrySource, ignores_inputs: bool) -> InvalidationScope {

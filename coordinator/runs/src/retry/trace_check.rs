@@ -111,17 +111,6 @@ fn list_in(snapshot: &Tree, directory: &Path) -> Vec<EntryName> {
     names
 }
 
-/// An outdated trace lists links and special files as regular files. That must not look like a
-/// change, so its entries get the types that they have now, which keeps them sorted.
-fn assume_current_types(recorded: &mut [EntryName], current: &[EntryName]) {
-    for name in current.iter().filter(|name| !name.is_directory()) {
-        let as_file = EntryName::new(name.as_os_str(), EntryType::File);
-        if let Ok(index) = recorded.binary_search(&as_file) {
-            recorded[index].clone_from(name);
-        }
-    }
-}
-
 /// A view that reports the same state for every path, to compare one input with that state.
 struct FixedState<'a>(&'a FileState);
 
@@ -206,7 +195,6 @@ impl<'a> TraceCheck<'a> {
         let check = InputCheck {
             visible: &visible,
             code: &trace.code,
-            is_outdated: trace.is_outdated,
             files: self.files,
             written: self.written,
             salt: self
@@ -249,7 +237,6 @@ struct InputCheck<'a> {
     /// Like `files`, but its listings lack the entries that the step ignores.
     visible: &'a dyn FileView,
     code: &'a TracedCode,
-    is_outdated: bool,
     files: &'a CurrentFiles<'a>,
     written: &'a WriteIndex,
     /// The salt for hashing credential files. None unless the trace was made with the same one.
@@ -312,10 +299,6 @@ impl InputCheck<'_> {
         };
         let mut listing = listing.clone();
         let current = self.files.list(path).unwrap_or_default();
-        if self.is_outdated {
-            assume_current_types(&mut listing.names, &current);
-            assume_current_types(&mut listing.ignored, &current);
-        }
         let names = current.into_iter().chain(listing.names.iter().cloned());
         listing
             .ignored

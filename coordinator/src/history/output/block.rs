@@ -72,7 +72,7 @@ pub fn encode(
 }
 
 pub fn decode(extent: &BlockExtent, body: &[u8]) -> io::Result<Vec<OutputChunk>> {
-    let (_, compressed) =
+    let compressed =
         envelope::open(EnvelopeKind::OutputBlock, VERSION, body).map_err(io::Error::other)?;
     let mut content = Vec::new();
     ZlibDecoder::new(compressed)
@@ -94,24 +94,6 @@ pub fn decode(extent: &BlockExtent, body: &[u8]) -> io::Result<Vec<OutputChunk>>
                 offset: u64::from_le_bytes(*offset),
             },
             bytes: bytes[..bytes.len() - rest.len()].into(),
-        });
-        unread = rest;
-    }
-    Ok(chunks)
-}
-
-/// Decodes an entry of version 0.1.0, which has all chunks of its attempts, uncompressed. It does
-/// not say where they came from.
-pub fn decode_whole_attempts(body: &[u8]) -> io::Result<Vec<OutputChunk>> {
-    let mut chunks = Vec::new();
-    let mut unread = body;
-    while !unread.is_empty() {
-        let (fence, _, rest) = chunk::open_first(unread).map_err(io::Error::other)?;
-        chunks.push(OutputChunk {
-            worker: Default::default(),
-            fence,
-            start: ChunkPosition::default(),
-            bytes: unread[..unread.len() - rest.len()].into(),
         });
         unread = rest;
     }
@@ -144,7 +126,7 @@ mod tests {
         let kind = EntryKind::OutputBlock(extent);
         let mut encoded = Vec::new();
         encoding::encode_into(&kind, &mut encoded);
-        let golden = dagmar_golden::frozen("output-block-entry-v1.bin", &encoded);
+        let golden = dagmar_golden::frozen("output-block-entry-v2.bin", &encoded);
         assert_eq!(encoding::decode::<EntryKind>(&golden).unwrap(), kind);
     }
 }

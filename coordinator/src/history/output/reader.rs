@@ -91,18 +91,6 @@ impl LogReader for RunOutputReader {
         visit: &mut dyn FnMut(LogText<&[u8]>) -> bool,
     ) -> Result<(), Error> {
         lock(&self.followed).remove(&location.fence);
-        // Output in the tail must stay readable while the store is unavailable.
-        let stored = if self.tail().has_end_of(location) {
-            self.stored_without_waiting()?
-        } else {
-            self.stored()?
-        };
-        // An entry of version 0.1.0 comes first. An upgraded worker sends that output again, and the
-        // tail may drop any part of it without storing it.
-        if let Some(key) = stored.whole_attempt(location.fence) {
-            visit_records(chunks_with(&self.load(key)?, location.fence), visit)?;
-            return Ok(());
-        }
         // The range is unknown if the worker was lost before it could report it.
         if location.is_truncated() {
             self.read_available(Cursor::new(location), visit)
@@ -372,7 +360,7 @@ impl RunOutputReader {
     }
 
     fn load_all(&self, blocks: &[&StoredBlock]) -> Result<Vec<EntryChunks>, Error> {
-        let load = |block: &&StoredBlock| self.load(&block.key);
+        let load = |block: &&StoredBlock| self.load(block);
         let uncached = blocks
             .iter()
             .filter(|block| lock(&self.cache).get(&block.key).is_none());
@@ -384,16 +372,13 @@ impl RunOutputReader {
         }
     }
 
-    fn load(&self, key: &BodyKey) -> Result<EntryChunks, Error> {
+    fn load(&self, StoredBlock { key, extent }: &StoredBlock) -> Result<EntryChunks, Error> {
         if let Some(chunks) = lock(&self.cache).get(key) {
             return Ok(chunks);
         }
         let body = self.history.read_body(key)?;
         let body = body.ok_or_else(|| removed_error(&self.run))?;
-        let decoded = match &key.part {
-            BodyKind::OutputBlock(extent) => block::decode(extent, &body),
-            _ => block::decode_whole_attempts(&body),
-        };
+        let decoded = block::decode(extent, &body);
         let chunks = EntryChunks::from(decoded.map_err(|error| self.report_damage(key, &error))?);
         // Cache only entries that several attempts share. The others are not read a second time.
         if chunks.iter().any(|chunk| chunk.fence != chunks[0].fence) {

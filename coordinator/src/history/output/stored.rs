@@ -29,8 +29,6 @@ pub struct StoredOutput {
     blocks: BTreeMap<(ShortWorkerId, u32), Vec<StoredBlock>>,
     /// The ends of blocks that other blocks follow, and that are not in the store any more.
     gaps: BTreeSet<(ShortWorkerId, ChunkPosition)>,
-    /// Entries of version 0.1.0.
-    whole_attempts: Vec<BodyKey>,
 }
 
 pub struct StoredBlock {
@@ -41,10 +39,11 @@ pub struct StoredBlock {
 impl StoredOutput {
     pub fn of(index: &SegmentIndex, run: &RunId) -> Result<StoredOutput, Error> {
         let mut stored = StoredOutput::default();
-        for key in index.output_of(run)? {
-            let BodyKind::OutputBlock(extent) = key.part.clone() else {
-                stored.whole_attempts.push(key);
-                continue;
+        for (generation, extent) in index.output_of(run)? {
+            let key = BodyKey {
+                run: run.clone(),
+                generation,
+                part: BodyKind::OutputBlock(extent.clone()),
             };
             let source = (extent.worker, extent.segment);
             let blocks = stored.blocks.entry(source).or_default();
@@ -128,13 +127,6 @@ impl StoredOutput {
             .any(|(_, gap_end)| *gap_end > position)
     }
 
-    /// The entry of version 0.1.0 that has all output of an attempt.
-    pub fn whole_attempt(&self, fence: Fence) -> Option<&BodyKey> {
-        self.whole_attempts
-            .iter()
-            .find(|key| matches!(&key.part, BodyKind::Output(fences) if fences.contains(&fence)))
-    }
-
     /// Whether the output of an attempt in the archive of `generation` is stored to its end. That
     /// is never known of a lost attempt.
     ///
@@ -146,8 +138,7 @@ impl StoredOutput {
         let reaches_end = |block: &StoredBlock| {
             block.key.generation <= generation && positions(&block.extent).end >= end
         };
-        self.whole_attempt(location.fence).is_some()
-            || self.blocks_of(*location, range).any(reaches_end)
+        self.blocks_of(*location, range).any(reaches_end)
     }
 }
 

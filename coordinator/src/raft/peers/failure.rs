@@ -36,7 +36,7 @@ impl FailureCause {
         Some(match error {
             OpenError::Store(StoreError::Io { .. }) => FailureCause::Disk,
             OpenError::Store(StoreError::Corrupt { .. }) => FailureCause::DamagedLog,
-            OpenError::Store(StoreError::Newer { .. } | StoreError::Retired { .. })
+            OpenError::Store(StoreError::UnsupportedVersion { .. })
             | OpenError::Snapshot { .. } => FailureCause::UnreadableLog,
             // A locked log, for example, belongs to a process that is running.
             _ => return None,

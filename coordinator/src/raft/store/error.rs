@@ -3,7 +3,7 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
-use dagmar_common::envelope::EnvelopeError;
+use dagmar_common::envelope::{EnvelopeError, VersionMismatch};
 use thiserror::Error;
 
 #[derive(Debug, Error)]
@@ -17,11 +17,11 @@ pub enum StoreError {
     Exists { path: PathBuf },
     #[error("{}: {reason}; {}", .path.display(), RESTORE_HELP)]
     Corrupt { reason: String, path: PathBuf },
-    #[error("{}: {reason}; use the version that wrote it, or a newer one", .path.display())]
-    Newer { reason: String, path: PathBuf },
-    /// The log has the format of Dagmar 0.1.0, which is no longer read.
-    #[error("{}: this log {}", .path.display(), EnvelopeError::Retired)]
-    Retired { path: PathBuf },
+    #[error("{}: the file {mismatch}; use the version that wrote it", .path.display())]
+    UnsupportedVersion {
+        mismatch: VersionMismatch,
+        path: PathBuf,
+    },
     #[error("{}: cannot {action}: {source}", .path.display())]
     Io {
         action: &'static str,
@@ -50,13 +50,12 @@ impl StoreError {
 
     /// The error for a part of a file that cannot be decoded.
     pub(super) fn decode(path: &Path, part: &str, error: EnvelopeError) -> Self {
-        let reason = format!("its {part} {error}");
         match error {
-            EnvelopeError::UnsupportedVersion { .. } => StoreError::Newer {
-                reason,
+            EnvelopeError::UnsupportedVersion(mismatch) => StoreError::UnsupportedVersion {
+                mismatch,
                 path: path.into(),
             },
-            _ => StoreError::corrupt(path, reason),
+            _ => StoreError::corrupt(path, format!("its {part} {error}")),
         }
     }
 

@@ -1,15 +1,17 @@
 //! The on-disk formats of the log, its snapshots and its watermark. No other file knows them.
 //!
-//! Numbers are little-endian. A version is frozen once it has been written: a change adds a new
-//! version, and the golden files stay.
+//! Numbers are little-endian.
 
 use bytes::Bytes;
-use dagmar_common::envelope::{self, EnvelopeError, EnvelopeKind};
+use dagmar_common::envelope::{self, EnvelopeError, EnvelopeKind, VersionMismatch};
 use dagmar_common::ids::{ClusterId, Digest, LogIndex, ReplicaId, StorageId, Term};
 use dagmar_replica::durable::EntryKind;
 use dagmar_replica::{HardState, LogEntry, Membership, SnapshotMeta};
+use dagmar_storage::older_formats;
 
-const VERSION: u16 = 1;
+/// The version of all these formats. It also stands for a whole data directory, backup or store, so
+/// raise it whenever those of an earlier build become unreadable.
+pub(super) const VERSION: u16 = 3;
 /// The largest plausible number of members of one kind; more means damage.
 const MEMBERS_MAX: u32 = 1_000;
 
@@ -61,21 +63,17 @@ pub(super) struct Watermark {
 /// `read` convert the bare body, while `seal` and `open` include the envelope.
 pub(super) trait StoredRecord: Sized {
     const KIND: EnvelopeKind;
-    const VERSION: u16 = VERSION;
     fn write(&self, out: &mut Vec<u8>);
     fn read(reader: &mut Reader<'_>) -> Option<Self>;
 
     fn seal(&self) -> Vec<u8> {
         let mut body = Vec::new();
         self.write(&mut body);
-        envelope::seal(Self::KIND, Self::VERSION, &body)
+        envelope::seal(Self::KIND, VERSION, &body)
     }
 
     fn open(bytes: &[u8]) -> Result<Self, EnvelopeError> {
-        let (version, body) = envelope::open(Self::KIND, Self::VERSION, bytes)?;
-        if version < Self::VERSION {
-            return Err(EnvelopeError::Retired);
-        }
+        let body = envelope::open(Self::KIND, VERSION, bytes)?;
 
         let mut reader = Reader(body);
         // A valid envelope with an invalid body: the format changed without a version bump.
@@ -183,9 +181,6 @@ impl StoredRecord for SnapshotFooter {
 
 impl StoredRecord for Watermark {
     const KIND: EnvelopeKind = EnvelopeKind::Watermark;
-    /// Version 1 has the same fields, and marks a log of Dagmar 0.1.0. The watermark is read first,
-    /// so such a log is refused before anything writes to it.
-    const VERSION: u16 = 2;
 
     fn write(&self, out: &mut Vec<u8>) {
         out.extend_from_slice(&self.storage.0.to_le_bytes());
@@ -215,7 +210,7 @@ pub(super) fn seal_entry(entry: &LogEntry, body: &mut Vec<u8>, out: &mut Vec<u8>
 }
 
 pub(super) fn open_entry(bytes: &[u8]) -> Result<LogEntry, EnvelopeError> {
-    let (_, body) = envelope::open(EnvelopeKind::LogEntry, VERSION, bytes)?;
+    let body = envelope::open(EnvelopeKind::LogEntry, VERSION, bytes)?;
     read_entry(&mut Reader(body)).ok_or(EnvelopeError::BadMagic)
 }
 
@@ -240,8 +235,13 @@ pub(super) fn seal_chunk(number: u32, chunk: &[u8], body: &mut Vec<u8>, out: &mu
     envelope::seal_into(EnvelopeKind::SnapshotChunk, VERSION, body, out);
 }
 
+/// Some if an older version has written this file of a snapshot, such as a backup.
+pub fn older_snapshot_version(file: &[u8]) -> Option<VersionMismatch> {
+    older_formats::older_version(EnvelopeKind::SnapshotChunk, VERSION, file)
+}
+
 pub(super) fn open_chunk(number: u32, bytes: &[u8]) -> Result<&[u8], EnvelopeError> {
-    let (_, body) = envelope::open(EnvelopeKind::SnapshotChunk, VERSION, bytes)?;
+    let body = envelope::open(EnvelopeKind::SnapshotChunk, VERSION, bytes)?;
     let mut reader = Reader(body);
     match reader.u32() {
         Some(found) if found == number => Ok(reader.0),
@@ -320,9 +320,9 @@ mod tests {
         let mut body = Vec::new();
         record.write(&mut body);
         body.push(0);
-        let longer = envelope::seal(F::KIND, F::VERSION, &body);
+        let longer = envelope::seal(F::KIND, VERSION, &body);
         assert!(F::open(&longer).is_err(), "a byte too many");
-        let shorter = envelope::seal(F::KIND, F::VERSION, &body[..body.len() - 2]);
+        let shorter = envelope::seal(F::KIND, VERSION, &body[..body.len() - 2]);
         assert!(F::open(&shorter).is_err(), "a byte too few");
     }
 
@@ -355,7 +355,7 @@ mod tests {
                 first,
                 last,
             },
-            "raft-state-v1.bin",
+            "raft-state-v3.bin",
         );
     }
 
@@ -371,7 +371,7 @@ mod tests {
                 owner,
                 base: meta(),
             },
-            "raft-base-v1.bin",
+            "raft-base-v3.bin",
         );
     }
 
@@ -385,7 +385,7 @@ mod tests {
             bytes: 4_000,
             digest,
         };
-        check(&footer, "raft-snapshot-footer-v1.bin");
+        check(&footer, "raft-snapshot-footer-v3.bin");
     }
 
     #[test]
@@ -398,11 +398,8 @@ mod tests {
                 sequence: 99,
                 last,
             },
-            "raft-watermark-v2.bin",
+            "raft-watermark-v3.bin",
         );
-
-        let retired = dagmar_golden::released("raft-watermark-v1.bin");
-        assert_eq!(Watermark::open(&retired), Err(EnvelopeError::Retired));
     }
 
     #[test]
@@ -416,7 +413,7 @@ mod tests {
         let mut body = Vec::new();
         let mut sealed = Vec::new();
         seal_entry(&entry, &mut body, &mut sealed);
-        let golden = dagmar_golden::frozen("raft-entry-v1.bin", &sealed);
+        let golden = dagmar_golden::frozen("raft-entry-v3.bin", &sealed);
         assert_eq!(open_entry(&golden).unwrap(), entry);
         assert!(
             open_entry(&envelope::seal(
@@ -430,7 +427,7 @@ mod tests {
         body[16] = 2;
         assert!(open_entry(&envelope::seal(EnvelopeKind::LogEntry, VERSION, &body)).is_err());
         seal_chunk(3, b"chunk", &mut body, &mut sealed);
-        let golden = dagmar_golden::frozen("raft-snapshot-chunk-v1.bin", &sealed);
+        let golden = dagmar_golden::frozen("raft-snapshot-chunk-v3.bin", &sealed);
         assert_eq!(open_chunk(3, &golden).unwrap(), b"chunk");
         assert!(open_chunk(4, &sealed).is_err(), "wrong chunk number");
     }

@@ -6,13 +6,15 @@
 
 use std::path::{Path, PathBuf};
 
+use dagmar_common::envelope::EnvelopeKind;
 use dagmar_common::ids::LogIndex;
 use dagmar_replica::durable::BOOTSTRAP;
 use dagmar_replica::{PersistRequest, RecoveredLog, SnapshotMeta, WriteToken};
+use dagmar_storage::older_formats::FormatSample;
 
 use super::RaftLogStore;
 use super::error::StoreError;
-use super::format::{LogBase, LogOwner, LogState, Watermark};
+use super::format::{LogBase, LogOwner, LogState, VERSION, Watermark};
 use super::lock::DirectoryLock;
 use super::log::{LogContents, LogFile};
 use super::snapshots::LocalSnapshots;
@@ -46,9 +48,13 @@ pub struct StoreContents {
 }
 
 impl LocalLogStore {
-    /// The path of the watermark file of the log in `directory`.
-    pub fn watermark(directory: &Path) -> std::path::PathBuf {
-        directory.join(super::watermark::FILE_NAME)
+    /// The file that tells the version of the log in `directory`.
+    pub fn format_sample(directory: &Path) -> FormatSample {
+        FormatSample {
+            file: directory.join(super::watermark::FILE_NAME),
+            kind: EnvelopeKind::Watermark,
+            version: VERSION,
+        }
     }
 
     /// Creates a store whose first transaction is `first`, on top of `base`; atomic.
@@ -115,11 +121,6 @@ impl LocalLogStore {
             return Err(StoreError::NoLog {
                 path: directory.into(),
             });
-        }
-
-        // Refuse a log of 0.1.0 before taking the lock, which would write to its directory.
-        if let Err(retired @ StoreError::Retired { .. }) = WatermarkFile::open(directory) {
-            return Err(retired);
         }
 
         let lock = DirectoryLock::exclusive(directory)?;

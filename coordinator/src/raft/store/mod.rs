@@ -22,7 +22,7 @@ use dagmar_common::ids::{ClusterId, LogIndex, ReplicaId, StorageId};
 use dagmar_replica::durable::EntryKind;
 use dagmar_replica::{LogEntry, PersistRequest, RecoveredLog, SnapshotMeta, WriteToken};
 pub use error::StoreError;
-pub use format::LogOwner;
+pub use format::{LogOwner, older_snapshot_version};
 pub use local_store::{LocalLogStore, OpenedStore, StoreContents};
 pub(crate) use log::FILE_NAME as LOG_FILE_NAME;
 pub use snapshots::{CHUNK_BYTES_MAX, EarlierChunks, LocalSnapshots, read_file};

@@ -59,18 +59,12 @@ impl WatermarkFile {
             read_slot(&file, 1).map_err(StoreError::io("read", &path))?,
         ];
         for slot in &slots {
-            if let Err(newer @ EnvelopeError::UnsupportedVersion { .. }) = slot {
-                return Err(StoreError::Newer {
-                    reason: newer.to_string(),
+            if let Err(EnvelopeError::UnsupportedVersion(mismatch)) = slot {
+                return Err(StoreError::UnsupportedVersion {
+                    mismatch: *mismatch,
                     path,
                 });
             }
-        }
-
-        if slots.contains(&Err(EnvelopeError::Retired)) {
-            return Err(StoreError::Retired {
-                path: directory.into(),
-            });
         }
 
         // Ignore an unreadable slot, which a torn write can leave.

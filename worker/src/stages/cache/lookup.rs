@@ -225,7 +225,7 @@ impl Trial<'_> {
         };
         let Some(trace) = self
             .load_trace(result)?
-            .filter(|trace| trace.doubts.is_empty() && !trace.is_outdated)
+            .filter(|trace| trace.doubts.is_empty())
         else {
             return Ok(None);
         };
@@ -363,13 +363,13 @@ impl Trial<'_> {
         Ok(selectors)
     }
 
-    /// None if the trace was removed with its run, or is damaged.
+    /// None if the trace was removed with its run, is damaged, or has another version.
     fn load_trace(&self, result: &CachedResult) -> Result<Option<Trace>, Error> {
         match Trace::load(self.workspaces, result.trace) {
             Err(error)
                 if matches!(
                     error.code,
-                    Code::NotFound | Code::Damaged | Code::BadProject
+                    Code::NotFound | Code::Damaged | Code::BadProject | Code::Older | Code::Newer
                 ) =>
             {
                 Ok(None)
@@ -414,10 +414,6 @@ impl Trial<'_> {
         let Some((result, trace)) = latest else {
             return Ok(None);
         };
-
-        if trace.is_outdated {
-            return Ok(Some((result, vec![MissReason::Outdated])));
-        }
 
         let key = self.key_like(fixed, &trace)?;
         // Skip `ValueNames`, because an added or removed parameter is reported by its own name.
@@ -960,9 +956,6 @@ pub fn outputs_of(trace: &Trace) -> &[OutputValue] {
 
 /// Why the observations in a trace do not determine the result of a task.
 pub fn not_cacheable(task: &Task, trace: &Trace) -> Option<MissReason> {
-    if trace.is_outdated {
-        return Some(MissReason::Outdated);
-    }
     if !task.environment.mounts.is_empty() {
         return Some(MissReason::Mounts);
     }

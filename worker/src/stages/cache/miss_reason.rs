@@ -26,8 +26,6 @@ pub enum MissReason {
     /// Nothing has changed, but the last result never entered the cache. The cause may be unknown.
     NotCached(Option<Box<MissReason>>),
     Expired,
-    /// The trace has an earlier format.
-    Outdated,
     Forced,
     /// The text of an error during the lookup.
     Failed(String),
@@ -60,7 +58,6 @@ impl fmt::Display for MissReason {
             Self::NotCached(Some(cause)) => write!(f, "the last result was not cached: {cause}"),
             Self::NotCached(None) => f.write_str("the last result was not cached"),
             Self::Expired => f.write_str("the result is older than the step's `ttl`"),
-            Self::Outdated => f.write_str("an older version of Dagmar recorded the result"),
             Self::Forced => f.write_str("the step was forced to run"),
             Self::Failed(text) => f.write_str(text),
         }

@@ -95,13 +95,7 @@ fn a_key_has_the_definition_and_not_the_policy() {
     let nothing = Observed::default();
     let workspaces = worker(&dir, &[]);
     let plain = key(&workspaces, &cached(|_| ()), &nothing);
-    let mut renamed = cached(|task| {
-        task.max_attempts = 9;
-        task.environment.env = vec![
-            ("MLFLOW_DAGMAR_RUN".into(), "1".into()),
-            ("MLFLOW_RUN_ID".into(), "1".into()),
-        ];
-    });
+    let mut renamed = cached(|task| task.max_attempts = 9);
     renamed.name.path = "other".into();
     assert_eq!(key(&workspaces, &renamed, &nothing), plain);
 

@@ -2,7 +2,7 @@
 //! exits of tasks that ended by themselves.
 //!
 //! It is a stored format, so it does not follow the version of the protocol. A frame's body is
-//! `version u8 | kind u8 | fields`. Earlier releases also wrote other kinds, which are skipped.
+//! `version u8 | kind u8 | fields`.
 
 use std::fs::File;
 use std::path::Path;
@@ -16,7 +16,7 @@ use super::{
     Stream, Usage,
 };
 
-const VERSION: u8 = 1;
+const VERSION: u8 = 2;
 
 const STARTED: u8 = 130;
 const OUTPUT: u8 = 131;
@@ -24,7 +24,6 @@ const EXITED: u8 = 132;
 
 const STDOUT: u8 = 1;
 const STDERR: u8 = 2;
-const NATURAL_CAUSE: u8 = 0;
 
 /// The output itself is the rest of the frame.
 #[derive(Encode, Decode)]
@@ -41,7 +40,6 @@ struct StoredExit {
     fence: u64,
     is_signal: bool,
     code_or_signal: u8,
-    cause: u8,
     duration_us: u64,
     omitted: u64,
     usage: Usage,
@@ -83,7 +81,6 @@ fn append_exit(out: &mut Vec<u8>, exited: Exited) {
         fence: exited.fence,
         is_signal: matches!(exited.exit, ProcessExit::Signal(_)),
         code_or_signal,
-        cause: NATURAL_CAUSE,
         duration_us: exited.duration_us,
         omitted: exited.omitted,
         usage: exited.usage,
@@ -105,21 +102,19 @@ pub fn read(path: &Path, mut visit: impl FnMut(Event<'_>)) {
     while frames.read_from(&file).is_ok_and(|bytes| bytes > 0) {
         while let Ok(Some(body)) = frames.next_body() {
             match decode_record(body) {
-                Ok(Some(event)) => visit(event),
-                Ok(None) => {}
+                Ok(event) => visit(event),
                 Err(_) => return,
             }
         }
     }
 }
 
-fn decode_record(body: &[u8]) -> Result<Option<Event<'_>>, MalformedFrame> {
+fn decode_record(body: &[u8]) -> Result<Event<'_>, MalformedFrame> {
     match body {
-        [VERSION, STARTED, fields @ ..] => Ok(Some(Event::Started(decode(fields)?))),
-        [VERSION, OUTPUT, fields @ ..] => decode_output(fields).map(Some),
-        [VERSION, EXITED, fields @ ..] => Ok(natural_exit(decode(fields)?).map(Event::Exited)),
-        [VERSION, ..] => Ok(None),
-        _ => Err(MalformedFrame::invalid("unknown version")),
+        [VERSION, STARTED, fields @ ..] => Ok(Event::Started(decode(fields)?)),
+        [VERSION, OUTPUT, fields @ ..] => decode_output(fields),
+        [VERSION, EXITED, fields @ ..] => Ok(Event::Exited(natural_exit(decode(fields)?))),
+        _ => Err(MalformedFrame::invalid("unknown version or kind")),
     }
 }
 
@@ -139,18 +134,18 @@ fn decode_output(fields: &[u8]) -> Result<Event<'_>, MalformedFrame> {
     Ok(Event::Output { header, bytes })
 }
 
-fn natural_exit(stored: StoredExit) -> Option<Exited> {
+fn natural_exit(stored: StoredExit) -> Exited {
     let exit = if stored.is_signal {
         ProcessExit::Signal(stored.code_or_signal)
     } else {
         ProcessExit::Code(stored.code_or_signal)
     };
-    (stored.cause == NATURAL_CAUSE).then_some(Exited {
+    Exited {
         fence: stored.fence,
         exit,
         cause: ExitCause::Natural,
         duration_us: stored.duration_us,
         omitted: stored.omitted,
         usage: stored.usage,
-    })
+    }
 }

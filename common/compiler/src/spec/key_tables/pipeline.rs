@@ -339,7 +339,6 @@ const _: fn(&Task) = |task| {
         cache: _,
         trace: _,
         varies: _,
-        keep: _,
         replay: _,
         poll: _,
         // Only `dagmar run --cache` sets this.

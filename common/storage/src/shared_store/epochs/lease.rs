@@ -245,7 +245,7 @@ impl StoreLease {
         }
 
         let Some(epoch) = store.latest_epochs().await?.claimed else {
-            let message = format!("{} belongs to a cluster of an earlier version", store.url());
+            let message = format!("{} has the backups of another cluster", store.url());
             return Err(self.record_loss(Error::new(Code::Usage, message)));
         };
         self.verify_claim(epoch).await?;

@@ -73,7 +73,7 @@ async fn one_of_two_concurrent_takeovers_wins() {
 }
 
 #[tokio::test]
-async fn the_store_of_0_1_0_needs_a_takeover_and_its_late_backups_can_be_erased() {
+async fn a_store_with_backups_needs_a_takeover_and_late_backups_can_be_erased() {
     let store = SharedStore::open("memory:").unwrap();
     store.put_marker("backups/old").await.unwrap();
     assert!(lease(&store, 1).check_for_loss().await.is_some());

@@ -4,8 +4,7 @@
 //! one, and must not see what the previous owner writes afterwards.
 //!
 //! In the *fenced* directories, epoch 2 stores the object `history/a` as `history/a.e2`. Epoch 0
-//! adds no suffix, so the stores of 0.1.0 need no migration. An epoch sees its own objects, and
-//! those that it has inherited at its takeover.
+//! adds no suffix. An epoch sees its own objects, and those that it has inherited at its takeover.
 
 use std::collections::BTreeMap;
 

@@ -147,9 +147,7 @@ impl Search<'_> {
                 }
                 KeyPart::Artifacts(name) => self.causes.changed(blame, CauseKind::Artifact, name),
                 KeyPart::Definition(name)
-                    if !known.has_new_definition
-                        && is_resolved_at_run_time(name)
-                        && step.has_changed(part) =>
+                    if !known.has_new_definition && step.has_changed(part) =>
                 {
                     let subject = format!("{name} of {}", format_step_path(blame.step));
                     self.causes
@@ -168,15 +166,4 @@ impl Search<'_> {
             }
         }
     }
-}
-
-/// Whether a part of a key can differ although the tasks are the same: the Python environment,
-/// texts with placeholders, and the declared types of outputs. Any other part differs only if an
-/// earlier version of Dagmar has hashed it.
-fn is_resolved_at_run_time(name: &str) -> bool {
-    name == "python"
-        || matches!(
-            name.split_once('.'),
-            Some(("env" | "catalog" | "returns", _))
-        )
 }

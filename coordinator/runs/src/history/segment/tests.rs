@@ -110,17 +110,12 @@ fn a_segment_matches_the_golden_file() {
     };
 
     writer.add_archive(true, write).unwrap();
-    let output = EntryKind::Output(Fence(3)..=Fence(5));
-    for kind in [
-        output,
-        EntryKind::OutputComplete,
-        EntryKind::Removal(WallTime(9)),
-    ] {
+    for kind in [EntryKind::OutputComplete, EntryKind::Removal(WallTime(9))] {
         writer.add(&RunId::new("run"), 2, kind, b"body").unwrap();
     }
 
     let kinds = Vec::from_iter(writer.entries.iter().map(|entry| entry.kind.clone()));
-    let golden = dagmar_golden::frozen("history-segment-v1.bin", &bytes_of(writer));
+    let golden = dagmar_golden::frozen("history-segment-v2.bin", &bytes_of(writer));
     let entries = read_contents("segment", golden.len() as u64, &*reader(&golden)).unwrap();
     assert!(entries.iter().map(|entry| &entry.kind).eq(&kinds));
     PackedArchive::open("run".into(), entries[0].body.end, reader(&golden)).unwrap();

@@ -192,10 +192,6 @@ def check_options(owner: str, given: Mapping[str, Any], options: type) -> None:
 
 def check_task_options(owner: str, given: Mapping[str, Any], options: type) -> None:
     """Like `check_options`, for options that include those of `TaskDefaults`."""
-    if "keep" in given:
-        raise PipelineError(
-            f"{owner} has `keep`, which was removed; write checkpoints to `dg.checkpoint_dir()`"
-        )
     check_options(owner, given, options)
     if isinstance(given.get("retry"), int) and given["retry"] == 1:
         raise PipelineError(

@@ -295,8 +295,7 @@ def is_outdated_build(target: Target, log: Mapping[str, Any]) -> bool:
     """Whether the run of `log` has built a partition that is now stale, or has another build."""
     deployment = log.get("deployment")
     partition = log.get("partition")
-    # 0.1.0 has counted every run.
-    if not deployment or not partition or not deployment.get("counts", True):
+    if not deployment or not partition or not deployment.get("counts"):
         return False
 
     name = deployment["pipeline"]
