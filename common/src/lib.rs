@@ -4,6 +4,8 @@
 //! messages with which a coordinator hands its tasks to workers, and [`record`] describes what
 //! happened. [`ids`], [`time`], [`value`], [`error`] and [`limits`] are used throughout.
 
+pub use dagmar_collections as collections;
+
 pub mod alert;
 pub mod artifact;
 pub mod cache_status;

@@ -14,7 +14,8 @@ use crate::support::repository;
 
 /// Crates, and the crates that they may depend on. The first matching row applies.
 const LAYERS: &[(&str, &str)] = &[
-    ("common", ""),
+    ("common/collections", ""),
+    ("common", "common/collections"),
     ("proto", "common"),
     ("common/api common/client", "common/* proto"),
     ("common/*", "common/*"),

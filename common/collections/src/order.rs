@@ -1,0 +1,326 @@
+//! The order of a map's entries, apart from their types.
+//!
+//! A map stores its entries in a vector, whose indexes are called slots. While the vector is short,
+//! it is sorted. In a longer one, an insertion would move too many entries. So new entries are
+//! appended instead, and an index lists the slots in the order of their keys. The index is a
+//! B+ tree of two levels: a list of pages, each of which is a list of slots.
+
+use std::cmp::Ordering;
+
+/// A vector with more entries gets an index when it changes.
+const UNINDEXED_LEN_MAX: usize = 32;
+/// A page with more slots is split. Pages are never merged, but an empty one is dropped.
+const PAGE_LEN_MAX: usize = 1024;
+
+#[derive(Clone)]
+pub(crate) struct Order {
+    /// `None` if the vector is sorted.
+    index: Option<Box<Index>>,
+}
+
+#[derive(Clone)]
+struct Index {
+    /// There is at least one page, and none is empty.
+    pages: Vec<Vec<u32>>,
+}
+
+/// A place in the order of the keys. A sorted vector counts as one page.
+///
+/// Only the end of the map lies behind the last slot of a page, so each place has one position.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Position {
+    page: usize,
+    offset: usize,
+}
+
+impl Position {
+    pub const START: Position = Position::in_vector(0);
+
+    const fn in_vector(slot: usize) -> Position {
+        Position {
+            page: 0,
+            offset: slot,
+        }
+    }
+}
+
+impl Order {
+    pub const SORTED: Order = Order { index: None };
+
+    /// Returns the position of a key, or as an error the position where it would be inserted.
+    /// `compare` compares the key in a slot with that key.
+    pub fn search(
+        &self,
+        len: usize,
+        compare: impl Fn(usize) -> Ordering,
+    ) -> Result<Position, Position> {
+        match &self.index {
+            None => search_page(0, len, compare),
+            Some(index) => index.search(&compare),
+        }
+    }
+
+    #[inline]
+    pub fn slot(&self, position: Position) -> usize {
+        match &self.index {
+            None => position.offset,
+            Some(index) => index.pages[position.page][position.offset] as usize,
+        }
+    }
+
+    #[inline]
+    pub fn end(&self, len: usize) -> Position {
+        match &self.index {
+            None => Position::in_vector(len),
+            Some(index) => index.end_of(index.pages.len() - 1),
+        }
+    }
+
+    /// `position` must not be the end.
+    #[inline]
+    pub fn after(&self, position: Position) -> Position {
+        let next = Position {
+            page: position.page,
+            offset: position.offset + 1,
+        };
+        match &self.index {
+            Some(index) if next == index.end_of(next.page) && next.page + 1 < index.pages.len() => {
+                Position {
+                    page: next.page + 1,
+                    offset: 0,
+                }
+            }
+            _ => next,
+        }
+    }
+
+    /// `position` must not be the start.
+    #[inline]
+    pub fn before(&self, position: Position) -> Position {
+        let behind = match &self.index {
+            Some(index) if position.offset == 0 => index.end_of(position.page - 1),
+            _ => position,
+        };
+        Position {
+            page: behind.page,
+            offset: behind.offset - 1,
+        }
+    }
+
+    /// Adds a key at `position`, and returns the slot at which the vector must insert its entry.
+    pub fn insert(&mut self, position: Position, len: usize) -> usize {
+        let position = self.index_if_long(position, len);
+        match &mut self.index {
+            None => position.offset,
+            Some(index) => {
+                index.insert(position, len);
+                len
+            }
+        }
+    }
+
+    /// Removes the key at `position`, and says how the vector must remove its entry.
+    /// `compare_with_last` compares the key in a slot with the key in the last slot.
+    pub fn remove(
+        &mut self,
+        position: Position,
+        len: usize,
+        compare_with_last: &dyn Fn(usize) -> Ordering,
+    ) -> Removal {
+        let position = self.index_if_long(position, len);
+        let slot = self.slot(position);
+        if len == 1 {
+            self.index = None;
+        }
+        let Some(index) = &mut self.index else {
+            return Removal::Shift(slot);
+        };
+
+        if slot != len - 1 {
+            let Ok(last) = index.search(compare_with_last) else {
+                panic!("the keys of a map have no total order");
+            };
+            index.pages[last.page][last.offset] = slot as u32;
+        }
+        index.remove(position);
+        Removal::SwapWithLast(slot)
+    }
+
+    /// Sorts the vector by calling `swap` with pairs of slots, and drops the index.
+    pub fn sort(&mut self, swap: &mut dyn FnMut(usize, usize)) {
+        let Some(index) = self.index.take() else {
+            return;
+        };
+        // The entry that belongs in slot `n` is in slot `sources[n]`. Each cycle of this
+        // permutation is followed once, and its slots are marked as being their own sources.
+        let mut sources = index.pages.concat();
+        for start in 0..sources.len() {
+            let mut slot = start;
+            loop {
+                let source = std::mem::replace(&mut sources[slot], slot as u32) as usize;
+                if source == start || source == slot {
+                    break;
+                }
+                swap(slot, source);
+                slot = source;
+            }
+        }
+    }
+
+    /// Gives a long vector an index, and returns what has become of `position`.
+    fn index_if_long(&mut self, position: Position, len: usize) -> Position {
+        if self.index.is_some() || len <= UNINDEXED_LEN_MAX {
+            return position;
+        }
+        let index = self.index.insert(Box::new(Index::of_sorted(len)));
+        let page = (position.offset / PAGE_LEN_MAX).min(index.pages.len() - 1);
+        Position {
+            page,
+            offset: position.offset - page * PAGE_LEN_MAX,
+        }
+    }
+}
+
+/// What fills the slot of a removed entry.
+pub(crate) enum Removal {
+    Shift(usize),
+    SwapWithLast(usize),
+}
+
+impl Index {
+    fn of_sorted(len: usize) -> Index {
+        let slots: Vec<u32> = (0..compact(len)).collect();
+        Index {
+            pages: slots.chunks(PAGE_LEN_MAX).map(Vec::from).collect(),
+        }
+    }
+
+    #[inline]
+    fn end_of(&self, page: usize) -> Position {
+        Position {
+            page,
+            offset: self.pages[page].len(),
+        }
+    }
+
+    fn search(&self, compare: &dyn Fn(usize) -> Ordering) -> Result<Position, Position> {
+        // The last page also takes the keys that are higher than all others.
+        let other_pages = &self.pages[..self.pages.len() - 1];
+        let page = other_pages.partition_point(|slots| {
+            let highest = slots[slots.len() - 1];
+            compare(highest as usize).is_lt()
+        });
+        let slots = &self.pages[page];
+        search_page(page, slots.len(), |offset| compare(slots[offset] as usize))
+    }
+
+    fn insert(&mut self, position: Position, slot: usize) {
+        let slots = &mut self.pages[position.page];
+        slots.insert(position.offset, compact(slot));
+        if slots.len() > PAGE_LEN_MAX {
+            let upper = slots.split_off(slots.len() / 2);
+            // Keys often arrive in ascending order, and then the lower half never grows again.
+            slots.shrink_to_fit();
+            self.pages.insert(position.page + 1, upper);
+        }
+    }
+
+    fn remove(&mut self, position: Position) {
+        let slots = &mut self.pages[position.page];
+        slots.remove(position.offset);
+        if slots.is_empty() {
+            self.pages.remove(position.page);
+        } else if let Some(capacity) = smaller_capacity(slots.len(), slots.capacity()) {
+            slots.shrink_to(capacity);
+        }
+    }
+}
+
+/// The capacity that a vector should shrink to, if it has lost most of its items.
+#[inline]
+pub(crate) fn smaller_capacity(len: usize, capacity: usize) -> Option<usize> {
+    if capacity > UNINDEXED_LEN_MAX && len < capacity / 4 {
+        Some(2 * len)
+    } else {
+        None
+    }
+}
+
+fn compact(slot: usize) -> u32 {
+    u32::try_from(slot).expect("a map has fewer than 2^32 entries")
+}
+
+/// A binary search among the first `len` offsets of a page.
+fn search_page(
+    page: usize,
+    len: usize,
+    compare: impl Fn(usize) -> Ordering,
+) -> Result<Position, Position> {
+    let mut low = 0;
+    let mut high = len;
+    while low < high {
+        let offset = (low + high) / 2;
+        match compare(offset) {
+            Ordering::Less => low = offset + 1,
+            Ordering::Equal => return Ok(Position { page, offset }),
+            Ordering::Greater => high = offset,
+        }
+    }
+    Err(Position { page, offset: low })
+}
+
+/// The slots from one position up to another, in the order of their keys.
+#[derive(Clone)]
+pub(crate) struct Slots<'a> {
+    order: &'a Order,
+    start: Position,
+    end: Position,
+    /// Known only for a whole map.
+    remaining: Option<usize>,
+}
+
+impl<'a> Slots<'a> {
+    #[inline]
+    pub fn all(order: &'a Order, len: usize) -> Self {
+        Slots {
+            order,
+            start: Position::START,
+            end: order.end(len),
+            remaining: Some(len),
+        }
+    }
+
+    #[inline]
+    pub fn between(order: &'a Order, start: Position, end: Position) -> Self {
+        Slots {
+            order,
+            start,
+            end,
+            remaining: None,
+        }
+    }
+
+    #[inline]
+    pub fn size_hint(&self) -> (usize, Option<usize>) {
+        (self.remaining.unwrap_or(0), self.remaining)
+    }
+
+    pub fn pop_front(&mut self) -> Option<usize> {
+        if self.start >= self.end {
+            return None;
+        }
+        let slot = self.order.slot(self.start);
+        self.start = self.order.after(self.start);
+        self.remaining = self.remaining.map(|count| count - 1);
+        Some(slot)
+    }
+
+    pub fn pop_back(&mut self) -> Option<usize> {
+        if self.start >= self.end {
+            return None;
+        }
+        self.end = self.order.before(self.end);
+        self.remaining = self.remaining.map(|count| count - 1);
+        Some(self.order.slot(self.end))
+    }
+}
