@@ -7,7 +7,6 @@
 
 mod end_report;
 
-use std::collections::BTreeMap;
 use std::io::Write;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -17,6 +16,7 @@ use dagmar_api::{
     Cancellation, CompletedRun, ForegroundRun, RunService, StartMode, StartedRun, check_has_ended,
     new_request_id,
 };
+use dagmar_common::collections::SortedMap;
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::RunId;
 use dagmar_common::record::eta::Eta;
@@ -83,7 +83,7 @@ impl Verbosity {
 }
 
 /// The number of each step's last attempt, by its path.
-pub type LastAttempts = BTreeMap<Arc<str>, u32>;
+pub type LastAttempts = SortedMap<Arc<str>, u32>;
 
 /// What is shown of a run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -8,13 +8,13 @@
 //! MLflow. Each retry of a run is a new *generation*, which must be delivered again. A *ticket* is
 //! a version number, with which the ledger ignores changes that were based on an outdated entry.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::sync::Arc;
 
 use bincode::{Decode, Encode};
 
 use crate::alert::truncated;
+use crate::collections::{SortedMap, SortedSet};
 use crate::context::{RunContext, StoreConfig, TrackerConfig};
 use crate::ids::{Digest, RunId};
 use crate::record::RunRecord;
@@ -213,7 +213,7 @@ impl DeliveryChange {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct DeliveryLedger {
     /// The rows are shared, so that a copy of the ledger is cheap.
-    rows: BTreeMap<DeliveryKey, Arc<OwedDelivery>>,
+    rows: SortedMap<DeliveryKey, Arc<OwedDelivery>>,
     unlisted: Option<UnlistedPeriod>,
     last_ticket: u64,
 }
@@ -233,7 +233,7 @@ impl DeliveryLedger {
     }
 
     /// The runs that retention must keep.
-    pub fn pending_runs(&self) -> BTreeSet<RunId> {
+    pub fn pending_runs(&self) -> SortedSet<RunId> {
         let pending = self.iter().filter(|row| row.is_pending());
         pending.map(|row| row.key.run.clone()).collect()
     }
@@ -357,7 +357,7 @@ impl DeliveryLedger {
     /// that a dead destination cannot displace the deliveries of another. Rows that were given up
     /// go first, and then the oldest.
     fn least_important(&self) -> Option<DeliveryKey> {
-        let mut counts = BTreeMap::<DestinationId, usize>::new();
+        let mut counts = SortedMap::<DestinationId, usize>::new();
         for key in self.rows.keys() {
             *counts.entry(key.destination).or_default() += 1;
         }

@@ -2,10 +2,9 @@
 //!
 //! An environment is stored as a blob with its JSON, and an output of each attempt names that blob.
 
-use std::collections::BTreeMap;
-
 use serde_json::{Value as Json, json};
 
+use crate::collections::SortedMap;
 use crate::graph::PythonPin;
 use crate::ids::Digest;
 use crate::lease::{OutputSource, OutputValue};
@@ -22,7 +21,7 @@ pub struct HostEnvironment {
     /// None if the step had no interpreter.
     pub python: Option<PythonInstallation>,
     /// The Python environments that the step could use in its project, by paths such as `.venv`.
-    pub project_environments: BTreeMap<String, ProjectEnvironment>,
+    pub project_environments: SortedMap<String, ProjectEnvironment>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -30,7 +29,7 @@ pub struct PythonInstallation {
     /// Such as `3.12.4`.
     pub version: String,
     /// Versions by normalized name.
-    pub packages: BTreeMap<String, String>,
+    pub packages: SortedMap<String, String>,
     /// Whether Dagmar has built it, and can build it again.
     pub is_managed: bool,
 }

@@ -4,9 +4,9 @@
 //! that is scheduled for 2 December is for 1 December, however late it starts or is retried.
 //! [`bind`] decides this at submission, and passes it to the steps as parameters.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use crate::collections::SortedMap;
 use crate::context::RunContext;
 use crate::error::{Code, Error};
 use crate::graph::{Graph, OBJECT_PARAMETER, PipelineSettings, SCHEDULED_TIME_PARAMETER};
@@ -26,7 +26,7 @@ pub fn bind(
     context: &mut RunContext,
     now: WallTime,
 ) -> Result<(), Error> {
-    let mut values: BTreeMap<Arc<str>, Value> = parameters.iter().cloned().collect();
+    let mut values: SortedMap<Arc<str>, Value> = parameters.iter().cloned().collect();
     check_object(graph, values.get(OBJECT_PARAMETER))?;
 
     let mut bound = Vec::new();

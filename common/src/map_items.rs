@@ -3,13 +3,13 @@
 //! The state machine only walks a list. Everything that is needed to get one happens here, outside
 //! of it: reading the catalog, listing directories, the cross product and batches.
 
-use std::collections::BTreeMap;
 use std::path::Path;
 
 use bincode::{Decode, Encode};
 use thiserror::Error;
 
 use crate::artifact::{PathPattern, PathPatternError};
+use crate::collections::SortedMap;
 use crate::data::{self, DataRef, FileContent, TreeRef, display_path};
 use crate::error::Error;
 use crate::graph::{Dimension, DimensionValues, ItemFill, ItemSource, MapItems, StepArgument};
@@ -83,7 +83,7 @@ pub enum ItemsError {
 pub struct ItemsRequest {
     items: MapItems,
     /// The value of every parameter that `items` names, so indexing by such a name cannot fail.
-    values: BTreeMap<String, Value>,
+    values: SortedMap<String, Value>,
 }
 
 impl ItemsRequest {
@@ -540,7 +540,7 @@ mod tests {
             matrix(&[("b", "data")]),
             data,
         ];
-        let digests: std::collections::BTreeSet<_> =
+        let digests: crate::collections::SortedSet<_> =
             all.iter().map(|items| request(items).digest()).collect();
         assert_eq!(digests.len(), all.len());
     }

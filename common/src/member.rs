@@ -4,11 +4,11 @@
 //! coordinator. A certificate names its holder as `dagmar://CLUSTER/ROLE/NAME`, optionally followed
 //! by `/ID`.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 use bincode::{Decode, Encode};
 
+use crate::collections::{SortedMap, SortedSet};
 use crate::graph::SecretLocation;
 use crate::ids::WorkerId;
 use crate::namespace::{Namespace, NamespaceSet};
@@ -80,7 +80,7 @@ impl fmt::Display for Role {
 pub struct Grants {
     /// Applies to the cluster itself, and to every namespace.
     pub cluster: Option<Role>,
-    pub namespaces: BTreeMap<Namespace, Role>,
+    pub namespaces: SortedMap<Namespace, Role>,
 }
 
 impl Grants {
@@ -129,7 +129,7 @@ impl Grants {
 pub struct WorkerBounds {
     pub namespaces: NamespaceSet,
     /// The allowed pairs of key and value; None allows all.
-    pub labels: Option<BTreeSet<(String, String)>>,
+    pub labels: Option<SortedSet<(String, String)>>,
 }
 
 impl WorkerBounds {

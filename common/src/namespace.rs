@@ -3,7 +3,6 @@
 //! Each namespace has its own runs, stored data and quota. `default` always exists, and is
 //! represented by absence: no header, an empty protobuf field, and no subdirectory.
 
-use std::collections::BTreeSet;
 use std::fmt;
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
@@ -13,6 +12,7 @@ use bincode::de::Decoder;
 use bincode::error::DecodeError;
 use bincode::{Decode, Encode};
 
+use crate::collections::SortedSet;
 use crate::error::{Code, Error, sanitize};
 
 /// The header in which a call names its namespace. Without it, the call is for `default`.
@@ -124,7 +124,7 @@ pub enum NamespaceSet {
     #[default]
     All,
     /// Never empty.
-    Only(BTreeSet<Namespace>),
+    Only(SortedSet<Namespace>),
 }
 
 impl NamespaceSet {
@@ -134,7 +134,7 @@ impl NamespaceSet {
 
     /// The named namespaces, or all if none is named.
     pub fn named_or_all(names: impl IntoIterator<Item = Namespace>) -> NamespaceSet {
-        let names = BTreeSet::from_iter(names);
+        let names = SortedSet::from_iter(names);
         if names.is_empty() {
             NamespaceSet::All
         } else {

@@ -7,11 +7,11 @@
 //! A record can come from somebody else's export. Only [`InstalledPackage::requirement`] turns its
 //! texts into something that may be given to an installer.
 
-use std::collections::BTreeMap;
 use std::path::Path;
 
 use serde::{Deserialize, Serialize};
 
+use crate::collections::SortedMap;
 use crate::data::is_plain_path;
 use crate::graph::PythonPin;
 
@@ -34,7 +34,7 @@ pub struct ProjectEnvironment {
     pub kind: ProjectEnvironmentKind,
     pub activation: Activation,
     /// The packages by their normalized names.
-    pub packages: BTreeMap<String, InstalledPackage>,
+    pub packages: SortedMap<String, InstalledPackage>,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

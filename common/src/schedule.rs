@@ -4,7 +4,6 @@
 //! what Argo accepts too, and enumerates the times itself, with its own rules for
 //! daylight saving.
 
-use std::collections::BTreeSet;
 use std::str::FromStr;
 
 use croner::parser::CronParser;
@@ -13,6 +12,7 @@ use croner::{CronPattern, Weekday};
 use jiff::civil::Date;
 use jiff::tz::TimeZone;
 
+use crate::collections::SortedSet;
 use crate::error::{Code, Error, sanitize};
 use crate::time::{Span, WallTime};
 
@@ -95,13 +95,13 @@ impl Schedule {
         named.unwrap_or_else(TimeZone::system)
     }
 
-    fn times_on(&self, day: Date, zone: &TimeZone) -> BTreeSet<WallTime> {
+    fn times_on(&self, day: Date, zone: &TimeZone) -> SortedSet<WallTime> {
         let year = day.year().into();
         let month = day.month().unsigned_abs().into();
         let day_of_month = day.day().unsigned_abs().into();
         let weekday = day.weekday().to_sunday_zero_offset().unsigned_abs().into();
         if !self.cron.matches_date(year, month, day_of_month, weekday) {
-            return BTreeSet::new();
+            return SortedSet::new();
         }
 
         let is_hourly = self.cron.0.hours.values().len() == 24;

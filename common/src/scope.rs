@@ -8,10 +8,10 @@
 //! depend on timing. A [`Scope`] stacks one map for each enclosing frame, such as an item of a map.
 
 use std::cmp::Ordering;
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use crate::artifact::{self, Artifact};
+use crate::collections::SortedMap;
 use crate::output::OutputKind;
 use crate::value::Value;
 
@@ -317,8 +317,8 @@ impl Scope {
     }
 
     /// Returns every parameter with its innermost value, in order of names.
-    pub fn flatten(&self) -> BTreeMap<Arc<str>, Value> {
-        let mut all = BTreeMap::new();
+    pub fn flatten(&self) -> SortedMap<Arc<str>, Value> {
+        let mut all = SortedMap::new();
         // Inner values are visited later, so they overwrite outer ones.
         self.for_each(&mut |name, value| {
             if !OutputKind::File.matches(name) {
@@ -353,7 +353,7 @@ impl Scope {
 
     /// Like [`Self::artifacts`], but decodes only those whose [path](Artifact::path) is wanted.
     pub fn artifacts_where(&self, is_wanted: &dyn Fn(&str) -> bool) -> Vec<Artifact> {
-        let mut all = BTreeMap::new();
+        let mut all = SortedMap::new();
         self.for_each_ranked(&mut |name, depth, rank, value| {
             if artifact::path_in_key(name).is_some_and(is_wanted)
                 && let Some(artifact) = Artifact::from_output(name, value)
@@ -504,7 +504,7 @@ mod tests {
     fn joining_agrees_with_a_plain_map_and_keeps_one_shape() {
         let mut random = Random(7);
         for _ in 0..300 {
-            let mut plain: BTreeMap<String, (Rank, String)> = BTreeMap::new();
+            let mut plain: SortedMap<String, (Rank, String)> = SortedMap::new();
             let mut sides = [ValueView::default(), ValueView::default()];
             for _ in 0..random.below(60) {
                 let name = format!("n{}", random.below(25));

@@ -9,7 +9,6 @@
 mod continuation;
 
 use std::borrow::Cow;
-use std::collections::BTreeMap;
 use std::fmt;
 use std::ops::Range;
 use std::sync::Arc;
@@ -18,6 +17,7 @@ use serde_json::{Map, Value as Json, json};
 
 pub use self::continuation::continuation_line;
 use self::continuation::{RedoneSteps, continued_attempts};
+use crate::collections::SortedMap;
 use crate::error::Error;
 use crate::large_value;
 use crate::lease::{OutputSource, OutputValue};
@@ -167,7 +167,7 @@ pub fn number_to_json(number: f64) -> Json {
 /// The last value of each metric of an attempt.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct MetricSummary {
-    pub metrics: BTreeMap<String, LastValue>,
+    pub metrics: SortedMap<String, LastValue>,
     /// Whether metrics are missing, because they did not fit into the outcome, or because the
     /// attempt continues earlier ones.
     pub is_partial: bool,
@@ -283,8 +283,8 @@ impl MetricSummary {
     }
 }
 
-/// Like [`BTreeMap::entry`], but copies the name only if it is new.
-pub fn entry<'m, T: Default>(map: &'m mut BTreeMap<String, T>, name: &str) -> &'m mut T {
+/// Like [`SortedMap::entry`], but copies the name only if it is new.
+pub fn entry<'m, T: Default>(map: &'m mut SortedMap<String, T>, name: &str) -> &'m mut T {
     if !map.contains_key(name) {
         map.insert(name.to_owned(), T::default());
     }
@@ -387,7 +387,7 @@ impl<'a> MetricSource<'a> {
         if self.summary.as_ref().is_some_and(MetricSummary::is_empty) {
             return Ok(());
         }
-        let mut counts = BTreeMap::<String, u64>::new();
+        let mut counts = SortedMap::<String, u64>::new();
         let mut read_result = Ok(());
         if let Some(attempt) = self.attempt {
             for part in continued_attempts(attempt, self.earlier, read_log) {
@@ -430,7 +430,7 @@ fn visit_logged_values(
     attempt: &AttemptRecord,
     redone: &RedoneSteps,
     read_log: &ReadAttemptLog<'_>,
-    counts: &mut BTreeMap<String, u64>,
+    counts: &mut SortedMap<String, u64>,
     visit: &mut dyn FnMut(MetricValue<'_>),
 ) -> Result<(), Error> {
     for_each_line(attempt, read_log, &mut |line| {
@@ -497,8 +497,8 @@ pub fn expand_outputs(
     if !summary.is_partial && !summary.metrics.values().any(|last| last.is_tracked) {
         return;
     }
-    let mut missing = BTreeMap::<String, String>::new();
-    let mut series = BTreeMap::<String, BTreeMap<i64, String>>::new();
+    let mut missing = SortedMap::<String, String>::new();
+    let mut series = SortedMap::<String, SortedMap<i64, String>>::new();
     read(&mut |value| match summary.metrics.get(value.name) {
         None => value.json.clone_into(entry(&mut missing, value.name)),
         Some(last) if last.is_tracked => {
@@ -510,7 +510,7 @@ pub fn expand_outputs(
     let objects = series
         .into_iter()
         .filter_map(|(name, steps)| Some((name, series_to_json(&steps)?)));
-    let mut expanded: BTreeMap<Arc<str>, Value> = outputs.drain(..).collect();
+    let mut expanded: SortedMap<Arc<str>, Value> = outputs.drain(..).collect();
     for (name, json) in missing.into_iter().chain(objects) {
         if let Ok(value) = Value::parse(&json) {
             expanded.insert(OutputKind::Metric.key(&name), value);
@@ -521,7 +521,7 @@ pub fn expand_outputs(
 
 /// Formats a series as `{"0": 0.9, "1": 0.7}`. Returns None if it has only step 0, as when the log
 /// is gone. The metric then stays a plain value.
-fn series_to_json(steps: &BTreeMap<i64, String>) -> Option<String> {
+fn series_to_json(steps: &SortedMap<i64, String>) -> Option<String> {
     if steps.keys().all(|step| *step == 0) {
         return None;
     }

@@ -5,7 +5,6 @@
 
 use std::borrow::Cow;
 use std::cell::{Cell, OnceCell, RefCell};
-use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::fmt;
 use std::rc::Rc;
@@ -14,6 +13,7 @@ use serde_json::Value as Json;
 use thiserror::Error;
 
 use crate::artifact::{self, PathPattern, PathPatternError};
+use crate::collections::SortedMap;
 use crate::data::{self, DataRef, display_path};
 use crate::error::sanitize;
 use crate::large_value;
@@ -31,7 +31,7 @@ pub type ValueLookup<'a> = &'a dyn Fn(&str) -> Option<Value>;
 /// must not stall. So each value is parsed only once, and the bytes that are read are limited.
 pub struct TemplateValues<'a> {
     lookup: ValueLookup<'a>,
-    found: RefCell<BTreeMap<String, Rc<FoundValue>>>,
+    found: RefCell<SortedMap<String, Rc<FoundValue>>>,
     read_bytes: Cell<usize>,
 }
 

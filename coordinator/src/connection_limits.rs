@@ -6,12 +6,12 @@
 
 mod unauthenticated;
 
-use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::os::fd::OwnedFd;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Instant;
 
+use dagmar_common::collections::SortedMap;
 use dagmar_common::error::{Code, Error};
 use rustix::process::{Resource, getrlimit};
 
@@ -79,7 +79,7 @@ pub struct ConnectionLimiter {
 #[derive(Debug, Default)]
 struct Connections {
     unauthenticated: UnauthenticatedConnections,
-    authenticated: BTreeMap<ConnectionKind, usize>,
+    authenticated: SortedMap<ConnectionKind, usize>,
 }
 
 impl ConnectionLimiter {

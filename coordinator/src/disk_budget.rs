@@ -9,12 +9,13 @@
 //! - Without a shared store, this disk has the only copy of blobs and step output. They may use all
 //!   of it except the log's reserve; see `free_space::check_room`.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::HashMap;
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use dagmar_common::collections::{SortedMap, SortedSet};
 use dagmar_common::error::Error;
 use dagmar_common::limits::CACHE_BYTES_DEFAULT;
 use dagmar_daemon::spawn_thread;
@@ -44,12 +45,12 @@ struct Shared {
 #[derive(Debug, Default)]
 struct Usage {
     cached: HashMap<Arc<Path>, CachedFile>,
-    by_last_use: BTreeMap<u64, Arc<Path>>,
+    by_last_use: SortedMap<u64, Arc<Path>>,
     /// Counts insertions and reads, and serves as the clock for [`CachedFile::last_use`].
     uses: u64,
     cached_bytes: u64,
     reserved_bytes: u64,
-    measured: BTreeSet<PathBuf>,
+    measured: SortedSet<PathBuf>,
     measured_bytes: u64,
 }
 

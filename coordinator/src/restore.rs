@@ -8,10 +8,10 @@ mod evidence;
 mod inventory;
 mod revocations;
 
-use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
 
+use dagmar_common::collections::SortedSet;
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::{ClusterId, LogIndex, RequestId, RunId};
 use dagmar_common::namespace::Namespace;
@@ -211,7 +211,7 @@ fn skip_handled_events(state: &mut State, evidence: &Evidence) -> Vec<LostRun> {
     let Some(later) = &evidence.later_state else {
         return Vec::new();
     };
-    let finished: BTreeSet<_> = runs.iter().map(|run| (&run.namespace, &run.run)).collect();
+    let finished: SortedSet<_> = runs.iter().map(|run| (&run.namespace, &run.run)).collect();
     state.adopt_handled(later, |namespace, run| finished.contains(&(namespace, run)))
 }
 

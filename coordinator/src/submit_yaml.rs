@@ -4,8 +4,7 @@
 //! untrusted, so it goes to the *evaluator*, a child process whose crash does not affect the
 //! coordinator. Submissions with a graph pass through here too, to have their conditions checked.
 
-use std::collections::BTreeSet;
-
+use dagmar_common::collections::SortedSet;
 use dagmar_common::context::Submitter;
 use dagmar_common::error::{Code, Error};
 use dagmar_common::graph::{self, Graph};
@@ -172,7 +171,7 @@ fn check_conditions(graph: &[u8], evaluator: &Evaluator) -> Result<(), Error> {
     let Ok(GraphConditions { conditions }) = GraphConditions::decode(graph) else {
         return Ok(());
     };
-    let expressions: BTreeSet<String> = conditions
+    let expressions: SortedSet<String> = conditions
         .into_iter()
         .filter_map(|condition| condition.when)
         .collect();

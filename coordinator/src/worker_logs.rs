@@ -8,10 +8,10 @@ pub(crate) mod latest_metrics;
 pub(crate) mod tail;
 pub(crate) mod tombstones;
 
-use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
+use dagmar_common::collections::SortedMap;
 use dagmar_common::error::Error;
 use dagmar_common::ids::WorkerId;
 use dagmar_common::lease::LogRange;
@@ -38,7 +38,7 @@ pub struct WorkerLogs {
     pub tombstones: Tombstones,
     applied_dir: PathBuf,
     /// Why workers currently cannot start steps or store their files.
-    faults: Mutex<BTreeMap<WorkerId, String>>,
+    faults: Mutex<SortedMap<WorkerId, String>>,
 }
 
 impl WorkerLogs {
@@ -90,7 +90,7 @@ impl WorkerLogs {
         self.tombstones.next_after(applied.max(recorded))
     }
 
-    fn faults(&self) -> MutexGuard<'_, BTreeMap<WorkerId, String>> {
+    fn faults(&self) -> MutexGuard<'_, SortedMap<WorkerId, String>> {
         self.faults.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

@@ -3,10 +3,10 @@
 //! The `.proto` files mark those fields, and they are read here by reflection. So a new method
 //! needs no code to be audited, and an unmarked field of a request stays out of the log.
 
-use std::collections::BTreeMap;
 use std::sync::LazyLock;
 
 use bytes::Bytes;
+use dagmar_common::collections::SortedMap;
 use dagmar_common::record::display::shorten;
 use prost_reflect::{
     DynamicMessage, ExtensionDescriptor, FieldDescriptor, MessageDescriptor, ReflectMessage as _,
@@ -27,7 +27,7 @@ static AUDIT_OPTION: LazyLock<Option<ExtensionDescriptor>> = LazyLock::new(|| {
 });
 
 /// Values by field name.
-pub type AuditDetails = BTreeMap<String, String>;
+pub type AuditDetails = SortedMap<String, String>;
 
 /// The type of a request that has audited fields.
 pub struct AuditedRequest(MessageDescriptor);

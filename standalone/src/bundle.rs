@@ -4,7 +4,7 @@
 //! and `blobs/SHA-256` the blobs that they reference, and the files that they record only by hash.
 //! Bundles are untrusted input.
 
-use std::collections::{BTreeSet, HashSet};
+use std::collections::HashSet;
 use std::fs::{self, File};
 use std::io::{self, BufReader, BufWriter, Read, Seek as _, Write};
 use std::os::unix::fs::FileExt as _;
@@ -12,6 +12,7 @@ use std::path::{Component, Path, PathBuf};
 use std::sync::Arc;
 
 use dagmar_api::{Notices, RunService, interrupted_error};
+use dagmar_common::collections::SortedSet;
 use dagmar_common::error::{Code, Error, sanitize, shell_quote};
 use dagmar_common::host_environment::HostEnvironment;
 use dagmar_common::ids::{Digest, RunId, check_run_id};
@@ -190,8 +191,8 @@ fn append_archive(
 }
 
 /// The blobs that describe the environments of a run's steps. They are part of its run log.
-fn environment_blobs(archive: &Archive) -> Result<BTreeSet<Digest>, Error> {
-    let mut blobs = BTreeSet::new();
+fn environment_blobs(archive: &Archive) -> Result<SortedSet<Digest>, Error> {
+    let mut blobs = SortedSet::new();
     // Repeated entries are not unfolded, because a short run log can stand for millions of steps.
     for entry in archive.entries() {
         let steps = match entry? {
@@ -238,7 +239,7 @@ fn follow_generations(
 /// What the user should know about the input files of a bundle.
 struct BundledInputs {
     /// The included files that no code snapshot lists, and that the user may not expect to share.
-    unlisted: BTreeSet<PathBuf>,
+    unlisted: SortedSet<PathBuf>,
     omissions: Omissions,
 }
 
@@ -287,7 +288,7 @@ fn append_inputs(
         inputs.ignore_working_tree();
     }
 
-    let mut roots = BTreeSet::new();
+    let mut roots = SortedSet::new();
     let mut exclusions = Vec::new();
     for archive in generations {
         let run_log = archive.run_log()?;
@@ -348,7 +349,7 @@ fn used_only_as_inputs(
 fn add_snapshots(
     inputs: &mut HashOnlyFiles<'_>,
     store: &BlobStore,
-    roots: BTreeSet<Digest>,
+    roots: SortedSet<Digest>,
     uses: &mut BlobUses,
 ) -> Result<HashSet<PathBuf>, Error> {
     // A snapshot can have credential files that git tracks, since steps that run in a copy of the
@@ -376,7 +377,8 @@ fn add_snapshots(
     }
 
     // Blobs go by content, so keep one that an ordinary file shares with a credential file.
-    uses.remove_files(&(&credentials - &public));
+    let private = credentials.difference(&public).copied().collect();
+    uses.remove_files(&private);
     Ok(listed)
 }
 
@@ -401,13 +403,13 @@ fn append_input(
 
 /// The files in code snapshots that have an ordinary name, but contain a key or a token. They
 /// cannot be left out: an importer sees only the name, and would take them for lost files.
-fn files_with_keys(store: &BlobStore, generations: &[&Archive]) -> BTreeSet<PathBuf> {
+fn files_with_keys(store: &BlobStore, generations: &[&Archive]) -> SortedSet<PathBuf> {
     let roots = generations
         .iter()
         .filter_map(|generation| generation.manifest.record.context.code_snapshot);
     let mut reader = ContentReader::new(store);
-    let mut paths = BTreeSet::new();
-    for root in BTreeSet::from_iter(roots) {
+    let mut paths = SortedSet::new();
+    for root in SortedSet::from_iter(roots) {
         for (path, content) in code_snapshot::load(store, root).unwrap_or_default().files() {
             if content.size <= SEARCHED_BYTES_MAX
                 && let Ok(bytes) = reader.read(content)
@@ -523,7 +525,7 @@ pub fn open(file: &str, notices: Notices) -> Result<OpenBundle, Error> {
     let temp = files::private_temp_dir()?;
     let project = Project::at(temp.path())?;
     project.prepare()?;
-    let mut environments = BTreeSet::new();
+    let mut environments = SortedSet::new();
     for run in install(&project, Path::new(file), None)? {
         if let Some(archive) = Archive::newest(&project.history(), &run)? {
             environments.extend(environment_blobs(&archive)?);
@@ -637,7 +639,7 @@ fn unpack(file: &Path, staging: &Path, catalog: Option<&BlobStore>) -> Result<()
 /// Adds some blobs of a bundle to the catalog, and seeks past everything else.
 fn unpack_selected_blobs(
     file: &Path,
-    selected: &BTreeSet<Digest>,
+    selected: &SortedSet<Digest>,
     catalog: &BlobStore,
 ) -> Result<(), Error> {
     let to_error = |error| Error::storage("read", file, &error);

@@ -3,11 +3,11 @@
 //! A checkpoint is the saved progress of one step, from which a later attempt continues. No run log
 //! references it; a *marker* next to the catalog names its run, its step and its files.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use dagmar_api::RunLogEntries;
+use dagmar_common::collections::SortedSet;
 use dagmar_common::error::Error;
 use dagmar_common::ids::{Digest, Fence, RunId};
 use dagmar_common::record::RunLogEntry;
@@ -28,7 +28,7 @@ pub fn forget<'a>(
     project: &Project,
     runs: impl IntoIterator<Item = &'a RunId>,
 ) -> Result<(), Error> {
-    let runs: BTreeSet<Digest> = runs.into_iter().map(run_hash).collect();
+    let runs: SortedSet<Digest> = runs.into_iter().map(run_hash).collect();
     let directory = MarkerDir::next_to(&project.catalog());
     for marker in list(project)? {
         if runs.contains(&marker.slot.run) {

@@ -4,11 +4,11 @@
 //! than was recorded. The test is a heuristic: a known extension, a `#!` line, or a notebook that a
 //! step runs.
 
-use std::collections::BTreeSet;
 use std::ffi::{OsStr, OsString};
 use std::io::Read as _;
 use std::path::{Path, PathBuf};
 
+use dagmar_common::collections::SortedSet;
 use dagmar_common::graph::{Function, Graph, TaskCommand};
 use dagmar_storage::regular_file;
 
@@ -20,12 +20,12 @@ const SOURCE_EXTENSIONS: &[&str] = &[
 pub(crate) struct CodeFiles {
     root: PathBuf,
     /// The file names of the notebooks that steps run. Other notebooks are often their outputs.
-    notebooks: BTreeSet<OsString>,
+    notebooks: SortedSet<OsString>,
 }
 
 impl CodeFiles {
     pub fn of(root: &Path, graph: &Graph) -> Self {
-        let mut notebooks = BTreeSet::new();
+        let mut notebooks = SortedSet::new();
         for task in &graph.tasks {
             if let Function::Process(TaskCommand::Notebook(notebook)) = &task.function {
                 notebooks.extend(Path::new(&notebook.path).file_name().map(OsStr::to_owned));

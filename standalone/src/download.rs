@@ -4,7 +4,6 @@
 //! of output, from which a local archive is written; a shared store has archives that can be
 //! copied. Either way the record is untrusted, so the run's directory loses its `Own` stamp first.
 
-use std::collections::BTreeMap;
 use std::fs;
 use std::iter::Peekable;
 use std::path::PathBuf;
@@ -13,6 +12,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use crossbeam_channel::IntoIter;
 use dagmar_api::{RunLog, RunLogEntries, RunService};
+use dagmar_common::collections::SortedMap;
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::{Digest, Fence, RunId, check_run_id};
 use dagmar_common::lease::LogRange;
@@ -256,7 +256,7 @@ pub fn from_store(url: &str, backend: &StandaloneBackend) -> Result<Vec<RunId>, 
 /// The archives in a store that have not been removed, ordered by generation and then by end time.
 fn list_archives(segments: &SegmentStore) -> Result<Vec<(StoredSegment, HistoryEntry)>, Error> {
     let mut archives = Vec::new();
-    let mut removals = BTreeMap::new();
+    let mut removals = SortedMap::new();
     for segment in segments.list()? {
         for entry in segments.contents(&segment)? {
             match entry.kind {
@@ -300,12 +300,12 @@ struct OutputCopier {
 struct LocalOutput {
     directory: PathBuf,
     /// By step path and start time.
-    locations: BTreeMap<(Arc<str>, WallTime), LogRange>,
+    locations: SortedMap<(Arc<str>, WallTime), LogRange>,
 }
 
 impl LocalOutput {
     fn read(archive: Archive) -> Result<LocalOutput, Error> {
-        let mut locations = BTreeMap::new();
+        let mut locations = SortedMap::new();
         for entry in archive.entries() {
             let RunLogEntry::Node(node) = entry? else {
                 continue;

@@ -4,7 +4,6 @@
 //! together, with `InProcessWorker` in place of the network. The worker's *stages* prepare and
 //! store the files of each attempt; a *fence* is the token of an attempt's lease.
 
-use std::collections::BTreeSet;
 use std::ffi::OsString;
 use std::io;
 use std::path::{Path, PathBuf};
@@ -12,6 +11,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use crossbeam_channel::{Receiver, Sender, unbounded};
+use dagmar_common::collections::SortedSet;
 use dagmar_common::error::{Code, Error};
 use dagmar_common::graph::{GPUS, LocalCapacity, PLACEMENT_WILDCARD, SecretSource};
 use dagmar_common::ids::{Incarnation, Session, StreamNo, WorkerId};
@@ -285,7 +285,7 @@ impl EmbeddedCluster {
             let rules = state.runs().flat_map(|run| &run.graph().settings.notify);
             rules
                 .map(|rule| rule.notifier.clone())
-                .collect::<BTreeSet<_>>()
+                .collect::<SortedSet<_>>()
         });
         let mut warnings = Vec::new();
         for name in names.unwrap_or_default() {

@@ -5,11 +5,12 @@
 //! copy of the project. Files are taken smallest first, within a budget of bytes. Those that are
 //! left out are reported as `Omissions`.
 
-use std::collections::{BTreeMap, BTreeSet, HashSet};
+use std::collections::HashSet;
 use std::fs::File;
 use std::io::{ErrorKind, Seek as _};
 use std::path::{Path, PathBuf};
 
+use dagmar_common::collections::{SortedMap, SortedSet};
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::Digest;
 use dagmar_storage::credential_files::{has_password, is_credential, is_private_state};
@@ -35,7 +36,7 @@ pub enum Omission {
 
 /// Paths are relative in the project, and absolute outside.
 #[derive(Default)]
-pub struct Omissions(BTreeMap<Omission, BTreeSet<PathBuf>>);
+pub struct Omissions(SortedMap<Omission, SortedSet<PathBuf>>);
 
 impl Omissions {
     pub fn add(&mut self, reason: Omission, path: &Path) {
@@ -90,7 +91,7 @@ pub struct HashOnlyFile {
 /// The result of [`HashOnlyFiles::select_stored`].
 #[derive(Default)]
 pub struct StoredInputs {
-    pub included: BTreeSet<PathBuf>,
+    pub included: SortedSet<PathBuf>,
     /// The contents to leave out. No included file has any of them.
     pub omitted: HashSet<Digest>,
 }
@@ -102,7 +103,7 @@ pub struct HashOnlyFiles<'a> {
     /// Canonical paths outside the project below which inputs are wanted.
     external: &'a [PathBuf],
     /// The smallest first.
-    files: BTreeSet<HashOnlyFile>,
+    files: SortedSet<HashOnlyFile>,
     /// Contents that steps have written. They are not needed, since a rerun writes them again.
     produced: HashSet<Digest>,
     /// The traces, and the lists of inputs that traces share, that have been read.
@@ -230,7 +231,7 @@ impl<'a> HashOnlyFiles<'a> {
         remaining_bytes: &mut u64,
         is_secret: impl Fn(&Path) -> bool,
     ) -> StoredInputs {
-        let (files, others): (BTreeSet<_>, _) = std::mem::take(&mut self.files)
+        let (files, others): (SortedSet<_>, _) = std::mem::take(&mut self.files)
             .into_iter()
             .partition(|file| file.path.is_relative() && stored.contains(&file.hash));
         self.files = others;
@@ -436,7 +437,7 @@ mod tests {
         fs::write(root.join("edited"), "EDITED").unwrap();
         fs::remove_file(root.join("gone")).unwrap();
 
-        let mut taken = BTreeSet::new();
+        let mut taken = SortedSet::new();
         let take = |_: &HashOnlyFile, file| {
             taken.insert(std::io::read_to_string(file).unwrap());
             Ok(())

@@ -5,11 +5,12 @@
 //! file is restored from the catalog. A file that is in the way may also be the user's edit, so it
 //! is replaced only if a step appears to have written it, and its content is stored first.
 
-use std::collections::{BTreeMap, HashMap, HashSet};
+use std::collections::{HashMap, HashSet};
 use std::fs;
 use std::path::{Path, PathBuf};
 
 use dagmar_api::Notices;
+use dagmar_common::collections::SortedMap;
 use dagmar_common::error::{Code, Error, sanitize, shell_quote};
 use dagmar_common::ids::{Digest, RunId};
 use dagmar_common::record::AttemptRecord;
@@ -43,7 +44,7 @@ pub(crate) struct KeptFiles {
     /// The files that tracing saw the steps write.
     traced: Restoration,
     /// The files that steps have `put`, by the working directory of those steps.
-    artifacts: BTreeMap<PathBuf, Vec<Entry>>,
+    artifacts: SortedMap<PathBuf, Vec<Entry>>,
     /// Files that are overwritten, and whose content the catalog lacks.
     unsaved: Vec<TracedPath>,
 }

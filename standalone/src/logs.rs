@@ -4,13 +4,13 @@
 //! *fence* (the token of its lease). An outcome records the byte range. After a crash that range
 //! can be missing or too long, and the segments are searched for the fence instead.
 
-use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::{fs, io};
 
 use dagmar_api::RunLogEntries;
+use dagmar_common::collections::SortedMap;
 use dagmar_common::envelope::EnvelopeError;
 use dagmar_common::error::{Code, Error};
 use dagmar_common::lease::LogRange;
@@ -78,7 +78,7 @@ pub fn with_locations(
     directory: PathBuf,
     incomplete_logs: Arc<AtomicU64>,
 ) -> RunLogEntries {
-    let mut segment_sizes = BTreeMap::new();
+    let mut segment_sizes = SortedMap::new();
     Box::new(entries.map(move |entry| {
         let mut entry = entry?;
         let nodes = match &mut entry {
@@ -119,7 +119,7 @@ pub fn with_locations(
 fn missing_bytes(
     directory: &Path,
     location: &LogRange,
-    segment_sizes: &mut BTreeMap<u32, u64>,
+    segment_sizes: &mut SortedMap<u32, u64>,
 ) -> u64 {
     let path = log_segments::segment_path(directory, location.segment);
     let segment_size = segment_sizes

@@ -8,13 +8,13 @@
 //!
 //! The same thread drives `wait_observer`, which finds deadlocks between runs.
 
-use std::collections::BTreeSet;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::thread;
 use std::time::Duration;
 
+use dagmar_common::collections::SortedSet;
 use dagmar_common::graph;
 use dagmar_common::ids::RunId;
 use dagmar_common::pool::PoolId;
@@ -78,7 +78,7 @@ pub(crate) fn report_before_launch(
         .tasks
         .iter()
         .filter(|task| task.concurrency().is_some());
-    for pool in BTreeSet::from_iter(concurrent.filter_map(PoolId::of)) {
+    for pool in SortedSet::from_iter(concurrent.filter_map(PoolId::of)) {
         let _ = coordinator.propose(Command::ObservePool(observe(locks, pool.name, run)));
     }
 }

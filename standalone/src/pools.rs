@@ -4,9 +4,8 @@
 //! pool is a directory with its size and a lock file for each slot. Workers take the locks; this
 //! module only sets and reports the pools.
 
-use std::collections::BTreeSet;
-
 use dagmar_api::PoolService;
+use dagmar_common::collections::SortedSet;
 use dagmar_common::error::Error;
 use dagmar_common::graph::Graph;
 use dagmar_common::pool::{self, PoolId, PoolOccupancy, RateSetting};
@@ -44,7 +43,7 @@ impl PoolService for StandaloneBackend {
         let entries = std::fs::read_dir(pool_locks::pools_directory(&locks))
             .into_iter()
             .flatten();
-        let names: BTreeSet<String> = entries
+        let names: SortedSet<String> = entries
             .filter_map(|entry| entry.ok()?.file_name().into_string().ok())
             .collect();
         let pools = names.into_iter().map(|name| {
@@ -83,7 +82,7 @@ impl PoolService for StandaloneBackend {
 
 /// A warning for each pool that the graph uses, and that is undefined here or has no slots.
 pub(crate) fn warnings(project: &Project, graph: &Graph) -> Vec<String> {
-    let names: BTreeSet<_> = graph
+    let names: SortedSet<_> = graph
         .tasks
         .iter()
         .filter_map(|task| task.pool.as_deref())

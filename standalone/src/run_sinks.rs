@@ -4,13 +4,13 @@
 //! MLflow. What is owed to it is in the project's ledger. No daemon serves that, so attempts are
 //! made when the run ends, when a later run reaches the same destination, and by `dagmar deliver`.
 
-use std::collections::BTreeSet;
 use std::fs::File;
 use std::path::PathBuf;
 use std::sync::{Mutex, OnceLock, PoisonError};
 use std::time::{Duration, Instant};
 use std::{mem, panic, thread};
 
+use dagmar_common::collections::SortedSet;
 use dagmar_common::delivery::{DeliveryChange, DeliveryKey, DestinationId, OwedDelivery};
 use dagmar_common::error::Error;
 use dagmar_common::ids::{Digest, RunId};
@@ -249,7 +249,7 @@ fn for_each_destination(
         Ok(ledger) => ledger,
         Err(error) => return vec![error],
     };
-    let destinations: BTreeSet<DestinationId> = ledger
+    let destinations: SortedSet<DestinationId> = ledger
         .iter()
         .filter(|owed| run.is_none_or(|run| owed.key.run == *run))
         .map(|owed| owed.key.destination)

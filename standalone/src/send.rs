@@ -6,11 +6,11 @@
 //! records of the kept steps. A marker file (`sent_marker`) prevents the run from also continuing
 //! on this machine.
 
-use std::collections::BTreeMap;
 use std::fmt::Display;
 
 use dagmar_api::{ResultReuse, RunAccess, RunService, StartedRun, SubmitRequest, new_request_id};
 use dagmar_client::Client;
+use dagmar_common::collections::SortedMap;
 use dagmar_common::context::{Checkpoint, RunContext, RunTransfer};
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::{Digest, RunId};
@@ -263,7 +263,7 @@ fn needed_blobs(
     record: &RunRecord,
     context: &RunContext,
     plan: &RetryPlan,
-    checkpoints: &BTreeMap<Digest, Digest>,
+    checkpoints: &SortedMap<Digest, Digest>,
 ) -> Result<Vec<Digest>, Error> {
     // Each call on `references` adds all blobs that are reachable from its argument.
     let uses = BlobUses::collect(store, |references| {
@@ -294,9 +294,9 @@ fn current_checkpoints(
     project: &Project,
     store: &BlobStore,
     run: &RunId,
-) -> Result<BTreeMap<Digest, Digest>, Error> {
+) -> Result<SortedMap<Digest, Digest>, Error> {
     let run = run_hash(run);
-    let mut roots = BTreeMap::new();
+    let mut roots = SortedMap::new();
     for checkpoint in checkpoints::list(project)? {
         if checkpoint.slot.run == run && store.contains(checkpoint.root) {
             roots.insert(checkpoint.slot.step, checkpoint.root);

@@ -8,12 +8,12 @@
 //! This file does the I/O, on the thread of `pool_observer`. [`WaitReport::verdict`] analyzes the
 //! reports.
 
-use std::collections::BTreeSet;
 use std::os::unix::fs::MetadataExt;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::{fs, io};
 
+use dagmar_common::collections::SortedSet;
 use dagmar_common::encoding::{decode, encode_into};
 use dagmar_common::error::sanitize;
 use dagmar_coordinator::raft::handle::{DriverHandle, DriverStopped};
@@ -69,7 +69,7 @@ impl WaitObserver {
     }
 
     /// Records in the report how much exists of the pools and GPUs that this run's steps need.
-    fn update_resources(&mut self, needs: &BTreeSet<StepNeed>) {
+    fn update_resources(&mut self, needs: &SortedSet<StepNeed>) {
         // The directory exists once a step has asked for a lock.
         if let Ok(locks) = fs::metadata(&self.locks) {
             self.report.directory = format!("{}:{}", locks.dev(), locks.ino());

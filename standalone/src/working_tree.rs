@@ -3,11 +3,11 @@
 //! This implements the traits through which `dagmar-runs` and `dagmar-submission` reach the user's
 //! files and this machine's worker. Most methods delegate to the module of their topic.
 
-use std::collections::BTreeSet;
 use std::path::Path;
 use std::sync::Arc;
 
 use dagmar_api::{LocalWorker, RunLog};
+use dagmar_common::collections::SortedSet;
 use dagmar_common::error::Error;
 use dagmar_common::graph::{Graph, LocalCapacity, Task};
 use dagmar_common::ids::RunId;
@@ -87,7 +87,7 @@ impl WorkingTree for StandaloneBackend {
         local_images(graph)
     }
 
-    fn unsynced_steps(&self, recorded: &RecordedRun<'_>) -> Result<BTreeSet<Arc<str>>, Error> {
+    fn unsynced_steps(&self, recorded: &RecordedRun<'_>) -> Result<SortedSet<Arc<str>>, Error> {
         let steps = ended_runs::unsynced_steps(&self.project, recorded)?;
         if !steps.is_empty() {
             self.notices.warn(format!(

@@ -3,8 +3,7 @@
 //! An eviction looks like any cancellation to the worker. But it ends only the lease, so the attempt
 //! gets another outcome later.
 
-use std::collections::{BTreeMap, BTreeSet};
-
+use dagmar_common::collections::{SortedMap, SortedSet};
 use dagmar_common::ids::{Fence, RunId, WorkerId};
 use dagmar_common::lease::{AddedWork, StartTrial, StepRequest};
 use dagmar_coordinator_core::command::Command;
@@ -12,10 +11,10 @@ use dagmar_coordinator_core::effect::Reply;
 
 #[derive(Debug, Default)]
 pub struct Evictions {
-    draining: BTreeSet<WorkerId>,
+    draining: SortedSet<WorkerId>,
     /// The idempotent functions that have had no reason to stop so far.
-    candidates: BTreeMap<Fence, Candidate>,
-    evicted: BTreeSet<Fence>,
+    candidates: SortedMap<Fence, Candidate>,
+    evicted: SortedSet<Fence>,
 }
 
 #[derive(Debug)]

@@ -1,8 +1,8 @@
 //! Simulated processes of one host: they run for a while and exit, or are killed on request.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use dagmar_common::collections::{SortedMap, SortedSet};
 use dagmar_common::graph::ExecutionGuarantees;
 use dagmar_common::ids::{Fence, RunNo};
 use dagmar_common::lease::{
@@ -52,17 +52,17 @@ struct Record {
 /// The supervisor, its processes, and the host's records. All of them outlive the daemon.
 #[derive(Debug, Default)]
 pub struct Executor {
-    processes: BTreeMap<Fence, Process>,
+    processes: SortedMap<Fence, Process>,
     /// Processes of a dead supervisor; the next daemon kills them before it does anything else.
     orphans: Vec<Process>,
-    records: BTreeMap<Fence, Record>,
+    records: SortedMap<Fence, Record>,
     /// Outcomes that count only once their trial's files are stored. They are redelivered to each
     /// new daemon.
-    unpublished: BTreeMap<Fence, Outcome>,
+    unpublished: SortedMap<Fence, Outcome>,
     /// True while no daemon is running.
     is_daemon_down: bool,
     /// Every fence that ever got a process on this host.
-    spawned: BTreeSet<Fence>,
+    spawned: SortedSet<Fence>,
     /// Events not yet delivered to the daemon.
     pub events: Vec<AgentInput>,
     /// How long processes take, and which outputs they may write.

@@ -3,8 +3,7 @@
 //! The judge knows only what the workers were told and what they did. It checks that ranks are
 //! granted together and start together, and that each run ends as its attempts deserve.
 
-use std::collections::{BTreeMap, BTreeSet};
-
+use dagmar_common::collections::{SortedMap, SortedSet};
 use dagmar_common::graph::{self, ExecutionGuarantees, Graph, NodeKind, SectionBuilder, Task};
 use dagmar_common::ids::{Fence, RunNo, TaskNo, WorkerId};
 use dagmar_common::lease::{Barrier, BarrierNotice, ExitReason, StartTrial, TrialStatus};
@@ -39,8 +38,8 @@ struct Attempt {
 struct World {
     fixture: StateFixture,
     random: Random,
-    processes: BTreeMap<Fence, Process>,
-    attempts: BTreeMap<RunNo, Vec<Attempt>>,
+    processes: SortedMap<Fence, Process>,
+    attempts: SortedMap<RunNo, Vec<Attempt>>,
     worker_count: u128,
     /// Reports that may arrive again at any time, and those of workers that were given up.
     stray_reports: Vec<Command>,
@@ -55,7 +54,7 @@ impl World {
     fn perform_effects(&mut self) {
         let state = &self.fixture.state;
         state.check().expect("the state is consistent");
-        let mut granted: BTreeMap<RunNo, Vec<Process>> = BTreeMap::new();
+        let mut granted: SortedMap<RunNo, Vec<Process>> = SortedMap::new();
         for effect in &self.fixture.applied.effects {
             match *effect {
                 Effect::Start { worker, fence } => {
@@ -100,7 +99,7 @@ impl World {
 
     fn begin_attempt(&mut self, run: RunNo, ranks: Vec<Process>) {
         assert_eq!(self.processes_of(run).count(), 0, "two attempts overlap");
-        let workers: BTreeSet<WorkerId> = ranks.iter().map(|rank| rank.worker).collect();
+        let workers: SortedSet<WorkerId> = ranks.iter().map(|rank| rank.worker).collect();
         assert_eq!(
             workers.len() as u32,
             ranks[0].start.task.placement.rank_count()
@@ -254,8 +253,8 @@ fn ranks_start_and_end_together_and_every_run_ends() {
         let mut world = World {
             fixture: StateFixture::new(),
             random: Random::new(seed),
-            processes: BTreeMap::new(),
-            attempts: BTreeMap::new(),
+            processes: SortedMap::new(),
+            attempts: SortedMap::new(),
             worker_count: 0,
             stray_reports: Vec::new(),
         };

@@ -1,7 +1,6 @@
 //! The leader checker: verifies what a leader sends to its workers, and when.
 
-use std::collections::{BTreeMap, BTreeSet};
-
+use dagmar_common::collections::{SortedMap, SortedSet};
 use dagmar_common::ids::{LogIndex, Session, StreamNo, WorkerId};
 use dagmar_common::lease::{FromWorker, Sequenced, ToWorker};
 use dagmar_coordinator_core::command::{Command, CommandBatch};
@@ -23,16 +22,16 @@ pub struct LeaderChecker {
     /// Quorum rounds of this leader: the number requested, and the last one confirmed.
     pub rounds: (u64, u64),
     /// Streams that were opened to this leader.
-    open: BTreeSet<StreamNo>,
+    open: SortedSet<StreamNo>,
     /// The worker of each waiting hello, and the round that it needs.
-    hellos: BTreeMap<StreamNo, (WorkerId, u64)>,
+    hellos: SortedMap<StreamNo, (WorkerId, u64)>,
     /// The round that each heartbeat needs.
-    heartbeats: BTreeMap<(StreamNo, u64), u64>,
-    sessions: BTreeMap<StreamNo, (WorkerId, Session)>,
-    stale: BTreeSet<StreamNo>,
+    heartbeats: SortedMap<(StreamNo, u64), u64>,
+    sessions: SortedMap<StreamNo, (WorkerId, Session)>,
+    stale: SortedSet<StreamNo>,
     /// Workers with commands in entries that are written and not applied.
-    written: BTreeMap<LogIndex, Vec<(WorkerId, bool)>>,
-    pending: BTreeMap<WorkerId, Pending>,
+    written: SortedMap<LogIndex, Vec<(WorkerId, bool)>>,
+    pending: SortedMap<WorkerId, Pending>,
     /// The stream of a heartbeat, if it was the only message since the last turn.
     last_heartbeat: Option<StreamNo>,
     events_this_turn: u32,
@@ -195,8 +194,8 @@ impl LeaderChecker {
 /// The readiness checker, which spans all leaders.
 #[derive(Debug, Default)]
 pub struct ReadinessChecker {
-    previous_sessions: BTreeMap<WorkerId, Option<Session>>,
-    drained: BTreeSet<WorkerId>,
+    previous_sessions: SortedMap<WorkerId, Option<Session>>,
+    drained: SortedSet<WorkerId>,
 }
 
 impl ReadinessChecker {

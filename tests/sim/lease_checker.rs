@@ -1,8 +1,8 @@
 //! The lease checker: asserts the invariants that must hold in every history, whatever fails.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use dagmar_common::collections::{SortedMap, SortedSet};
 use dagmar_common::graph::{GPU_SHARE, GPUS, WHOLE_GPU, amount_of};
 use dagmar_common::ids::{Fence, RequestId, RunId, RunNo, WorkerId};
 use dagmar_common::lease::{ExitReason, Outcome, StartTrial, ToWorker, TrialStatus};
@@ -28,25 +28,25 @@ pub struct Entry<'a> {
 
 #[derive(Debug, Default)]
 pub struct LeaseChecker {
-    attempts: BTreeMap<Fence, Attempt>,
-    recorded: BTreeMap<Attempt, Outcome>,
-    succeeded: BTreeSet<(RunNo, Arc<str>)>,
-    acknowledged: BTreeSet<Fence>,
+    attempts: SortedMap<Fence, Attempt>,
+    recorded: SortedMap<Attempt, Outcome>,
+    succeeded: SortedSet<(RunNo, Arc<str>)>,
+    acknowledged: SortedSet<Fence>,
     /// Expired leases that their worker could not get back, for example because of a quota.
-    killed: BTreeSet<Fence>,
-    at_most_once_starts: BTreeMap<Attempt, Fence>,
+    killed: SortedSet<Fence>,
+    at_most_once_starts: SortedMap<Attempt, Fence>,
     /// The latest fence of each attempt that only an outcome can end.
-    latest_fences: BTreeMap<Attempt, Fence>,
+    latest_fences: SortedMap<Attempt, Fence>,
     /// The number of grants of each attempt; too many end it.
-    grants: BTreeMap<Attempt, u32>,
-    run_ids: BTreeMap<RunNo, RunId>,
+    grants: SortedMap<Attempt, u32>,
+    run_ids: SortedMap<RunNo, RunId>,
     /// Runs that are cancelled or gone: their trials may end without an outcome.
-    stopped: BTreeSet<RunId>,
+    stopped: SortedSet<RunId>,
     /// Runs whose time limit is over: some of their trials may end without an outcome.
-    cancelled: BTreeSet<RunNo>,
-    retries: BTreeSet<RequestId>,
+    cancelled: SortedSet<RunNo>,
+    retries: SortedSet<RequestId>,
     /// Workers whose outcomes no longer count.
-    removed: BTreeSet<WorkerId>,
+    removed: SortedSet<WorkerId>,
     evictions: Evictions,
     pub outcomes: u64,
 }
@@ -99,8 +99,8 @@ impl LeaseChecker {
             worker.name
         );
 
-        let mut used: BTreeMap<&str, u64> = BTreeMap::new();
-        let mut shared_gpus = BTreeMap::new();
+        let mut used: SortedMap<&str, u64> = SortedMap::new();
+        let mut shared_gpus = SortedMap::new();
         for (start, _) in leases {
             assert!(
                 start.task.placement.allows(worker.labels),
@@ -154,7 +154,7 @@ impl LeaseChecker {
 
     /// Asserts that no exclusive trial has two processes at one moment, on any hosts.
     pub fn check_exclusive<'a>(&self, alive: impl Iterator<Item = (RunNo, &'a Arc<str>)>) {
-        let mut seen = BTreeSet::new();
+        let mut seen = SortedSet::new();
         for trial in alive {
             assert!(
                 seen.insert(trial),
@@ -209,7 +209,7 @@ impl LeaseChecker {
     }
 
     pub fn on_applied(&mut self, entry: &Entry<'_>) {
-        let mut verdicts: BTreeMap<Fence, bool> = BTreeMap::new();
+        let mut verdicts: SortedMap<Fence, bool> = SortedMap::new();
         for effect in entry.effects {
             match effect {
                 Effect::Recorded { fence, .. } => {

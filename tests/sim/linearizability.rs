@@ -5,8 +5,9 @@
 //! without a response takes effect at any later time, or never. A run can end at any time without a
 //! request.
 
-use std::collections::{BTreeMap, BTreeSet, HashSet};
+use std::collections::HashSet;
 
+use dagmar_common::collections::{SortedMap, SortedSet};
 use dagmar_common::ids::RunId;
 use dagmar_common::record::RunStatus;
 
@@ -41,9 +42,9 @@ pub struct Invocation(u64);
 #[derive(Debug, Default)]
 pub struct History {
     now: u64,
-    runs: BTreeMap<RunId, Vec<Operation>>,
+    runs: SortedMap<RunId, Vec<Operation>>,
     /// Submissions without an answer; each may have created its run.
-    pending_submissions: BTreeMap<Invocation, RunId>,
+    pending_submissions: SortedMap<Invocation, RunId>,
 }
 
 impl History {
@@ -169,7 +170,7 @@ fn is_linearizable(operations: &mut [Operation]) -> bool {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 struct Linearized {
     prefix_len: usize,
-    beyond_prefix: BTreeSet<usize>,
+    beyond_prefix: SortedSet<usize>,
 }
 
 impl Linearized {

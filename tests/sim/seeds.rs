@@ -1,8 +1,9 @@
 //! Chooses the seeds of a test from the environment, and says how to replay one that fails.
 
-use std::collections::BTreeMap;
 use std::panic::{self, RefUnwindSafe};
 use std::thread;
+
+use dagmar_common::collections::SortedMap;
 
 /// A simulation is about ten times slower without optimisation, so only `.ci/extended` runs more.
 pub const DEFAULT_SEEDS: u64 = 1;
@@ -10,7 +11,7 @@ pub const DEFAULT_SEEDS: u64 = 1;
 const FAILURES_MAX: usize = 10;
 
 /// How often each interesting case has occurred.
-pub type Coverage = BTreeMap<&'static str, u64>;
+pub type Coverage = SortedMap<&'static str, u64>;
 
 pub fn env_number(variable: &str) -> Option<u64> {
     std::env::var(variable).ok()?.parse().ok()

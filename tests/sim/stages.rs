@@ -1,7 +1,6 @@
 //! Simulated stages around a process: files are staged before it starts, and stored after it exits.
 
-use std::collections::BTreeMap;
-
+use dagmar_common::collections::SortedMap;
 use dagmar_common::ids::Fence;
 use dagmar_common::lease::{Outcome, StartTrial};
 use dagmar_common::time::{BootTime, Span};
@@ -14,7 +13,7 @@ use crate::random::Random;
 pub struct Stages {
     /// None in simulations whose steps have no files.
     random: Option<Random>,
-    in_progress: BTreeMap<Fence, (BootTime, Stage)>,
+    in_progress: SortedMap<Fence, (BootTime, Stage)>,
     /// Trials that were stopped in a stage since the last check.
     pub aborted: u64,
 }

@@ -1,7 +1,8 @@
 //! The streams between workers and leaders: ordered and without losses until they break.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 
+use dagmar_common::collections::SortedMap;
 use dagmar_common::ids::StreamNo;
 use dagmar_common::lease::{FromWorker, Sequenced, ToWorker};
 use dagmar_common::time::BootTime;
@@ -36,7 +37,7 @@ impl Stream {
 
 #[derive(Debug, Default)]
 pub struct Streams {
-    pub all: BTreeMap<StreamNo, Stream>,
+    pub all: SortedMap<StreamNo, Stream>,
     opened: u64,
 }
 

@@ -1,7 +1,6 @@
 //! A simulated worker host: its agent, its executor, and how it dies and comes back.
 
-use std::collections::{BTreeMap, BTreeSet};
-
+use dagmar_common::collections::{SortedMap, SortedSet};
 use dagmar_common::graph::GPUS;
 use dagmar_common::ids::{Fence, Incarnation, Session, StreamNo, WorkerId};
 use dagmar_common::lease::{LeaseState, ResidentFunction};
@@ -43,7 +42,7 @@ pub struct Worker {
     /// The disk is full until this time. A reboot resets the clock, and thus prolongs that.
     pub full_until: Option<BootTime>,
     /// The functions that this daemon has resident processes for, each with the trials it was given.
-    residents: BTreeMap<ResidentFunction, BTreeSet<Fence>>,
+    residents: SortedMap<ResidentFunction, SortedSet<Fence>>,
 }
 
 impl Worker {
@@ -64,7 +63,7 @@ impl Worker {
             epoch: 1,
             inputs: Vec::new(),
             full_until: None,
-            residents: BTreeMap::new(),
+            residents: SortedMap::new(),
         };
         worker.start();
         worker

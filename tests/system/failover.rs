@@ -1,11 +1,11 @@
 //! Schedules, triggers, a backfill and a repair while the leader is killed again and again.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::thread::sleep;
 use std::time::Duration;
 
+use dagmar_common::collections::{SortedMap, SortedSet};
 use dagmar_common::time::{Span, WallTime};
 use serde_json::{Value as Json, json};
 
@@ -185,9 +185,9 @@ fn kill_and_restart_leader(cluster: &DevCluster) {
 /// Asserts that the steps never exceeded the pool. A step that has lost its lease is killed without
 /// an end mark and runs again, so only complete executions count.
 fn check_pool(marks: &str, steps: usize) {
-    let mut starts = BTreeMap::new();
+    let mut starts = SortedMap::new();
     let mut executions = Vec::new();
-    let mut ended = BTreeSet::new();
+    let mut ended = SortedSet::new();
     for (position, line) in marks.lines().enumerate() {
         let (mark, execution) = line.split_once(' ').expect("a mark");
         if mark == "start" {
@@ -255,8 +255,8 @@ fn sortable(time: &str) -> String {
 }
 
 /// All runs of a pipeline, by id.
-fn list_runs(cluster: &DevCluster, pipeline: &str) -> Option<BTreeMap<String, Json>> {
-    let mut runs = BTreeMap::new();
+fn list_runs(cluster: &DevCluster, pipeline: &str) -> Option<SortedMap<String, Json>> {
+    let mut runs = SortedMap::new();
     let mut token = String::new();
     loop {
         let request = json!({"pipeline": pipeline, "pageSize": 1_000, "pageToken": token});

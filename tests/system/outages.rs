@@ -1,10 +1,10 @@
 //! Coordinators that are killed, stopped or frozen, or whose disks fail, during runs.
 
-use std::collections::BTreeMap;
 use std::process::{Child, Command};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use dagmar_common::collections::SortedMap;
 use rustix::process::Signal;
 
 use crate::support::dev_cluster::DevCluster;
@@ -81,7 +81,7 @@ fn coordinator_faults_lose_no_run_and_repeat_no_step() {
         );
     }
 
-    let mut marks = BTreeMap::new();
+    let mut marks = SortedMap::new();
     for mark in cluster.project.read("ran").lines() {
         *marks.entry(mark.to_owned()).or_insert(0) += 1;
     }

@@ -1,9 +1,10 @@
 //! A worker that runs as root and starts steps as another user.
 
-use std::collections::BTreeSet;
 use std::fs;
 use std::os::unix::fs::{MetadataExt, chown};
 use std::process::Command;
+
+use dagmar_common::collections::SortedSet;
 
 use crate::support::cluster::Cluster;
 use crate::support::isolation::{assert_succeeds, cluster, install, run, set_mode, start_worker};
@@ -240,7 +241,7 @@ fn a_copy_of_the_project_is_reused_unless_a_step_has_modified_it() {
     assert_succeeds(&cluster, ITEMS_THAT_PLANT_LINKS);
 
     let copies = cluster.project.read("host/copies");
-    let distinct: BTreeSet<&str> = copies.lines().collect();
+    let distinct: SortedSet<&str> = copies.lines().collect();
     assert_eq!(copies.lines().count(), 12);
     assert!(distinct.len() < 9, "{copies}");
     assert!(!cluster.project.path("host/in").exists());

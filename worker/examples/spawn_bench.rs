@@ -6,7 +6,6 @@
 // The bare loops start processes themselves.
 #![allow(clippy::disallowed_methods)]
 
-use std::collections::BTreeMap;
 use std::process::{Command, ExitCode, Stdio};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -14,6 +13,7 @@ use std::sync::mpsc::channel;
 use std::time::Instant;
 
 use anyhow::{Context, Result, ensure};
+use dagmar_common::collections::SortedMap;
 use dagmar_common::graph::{self, Function, Resources, Shell, Task};
 use dagmar_common::ids::{Fence, LogIndex, NodeNo, RunId, RunNo};
 use dagmar_common::lease::{StartTrial, TrialName, TrialStatus};
@@ -81,7 +81,7 @@ fn measure() -> Result<()> {
             Box::new(|| supervised(&sizes, &script("/bin/true"))),
         ),
     ];
-    let mut timings: BTreeMap<usize, Vec<Timing>> = BTreeMap::new();
+    let mut timings: SortedMap<usize, Vec<Timing>> = SortedMap::new();
     for _ in 0..rounds {
         for (index, (_, run)) in contenders.iter().enumerate() {
             timings.entry(index).or_default().push(time(tasks, run)?);

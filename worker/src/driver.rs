@@ -18,13 +18,14 @@ mod sync_gate;
 mod tenant;
 mod tenant_handle;
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::HashMap;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use crossbeam_channel::{Receiver, unbounded};
+use dagmar_common::collections::SortedMap;
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::{Digest, Fence, Session, StreamNo};
 use dagmar_common::lease::{
@@ -109,7 +110,7 @@ pub struct DaemonTenants {
 pub struct WorkerDriver {
     agent: Agent,
     host: Host,
-    tenants: BTreeMap<TenantId, TenantHandle>,
+    tenants: SortedMap<TenantId, TenantHandle>,
     report_batches: Receiver<ReportBatch>,
     /// None for a local run.
     source: Option<Arc<dyn TenantSource>>,
@@ -125,7 +126,7 @@ pub struct WorkerDriver {
     outputs: Vec<DriverOutput>,
     host_fault: Option<String>,
     /// Trials of an earlier process that crashed.
-    crashed: BTreeMap<Fence, LeaseState>,
+    crashed: SortedMap<Fence, LeaseState>,
     /// Why this worker cannot go on.
     failure: Option<(TenantId, TenantError)>,
     next_check: BootTime,
@@ -232,7 +233,7 @@ impl WorkerDriver {
             ledger: ResourceLedger::new(identity.resources.clone()),
             agent: Agent::new(identity),
             host,
-            tenants: BTreeMap::new(),
+            tenants: SortedMap::new(),
             report_batches,
             source: None,
             owners: HashMap::new(),
@@ -241,7 +242,7 @@ impl WorkerDriver {
             agent_outputs: Vec::new(),
             outputs: Vec::new(),
             host_fault: None,
-            crashed: BTreeMap::new(),
+            crashed: SortedMap::new(),
             failure: None,
             next_check: clock::boot() + CHECK_INTERVAL,
         })

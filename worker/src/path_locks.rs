@@ -9,11 +9,13 @@ mod lineage;
 mod path_set;
 mod registry;
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::HashMap;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
+
+use dagmar_common::collections::SortedMap;
 
 pub use claim::Blocker;
 use claim::{Claim, ClaimTable, Decision};
@@ -209,7 +211,7 @@ fn serve(
     shared_blockers: &Blockers,
 ) {
     let lineage = Lineage::current();
-    let mut waiting: BTreeMap<Fence, Waiter> = BTreeMap::new();
+    let mut waiting: SortedMap<Fence, Waiter> = SortedMap::new();
     loop {
         let timeout = if waiting.is_empty() {
             Duration::MAX
@@ -246,7 +248,7 @@ fn serve(
 /// Tries each request once, and removes and calls back the waiters that succeed or fail. Returns
 /// what blocks the others, by the path of their step.
 fn retry_waiters(
-    waiting: &mut BTreeMap<Fence, Waiter>,
+    waiting: &mut SortedMap<Fence, Waiter>,
     directories: &LockDirectories,
     worker_dir: &Path,
 ) -> HashMap<Arc<str>, Blocker> {

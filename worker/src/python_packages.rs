@@ -1,11 +1,11 @@
 //! Installed Python packages, read from the names of their metadata directories.
 
-use std::collections::BTreeMap;
 use std::ffi::OsStr;
 use std::fs;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
+use dagmar_common::collections::SortedMap;
 use dagmar_common::host_environment::parse_package_entry;
 
 use crate::untrusted_files;
@@ -15,8 +15,8 @@ pub const PACKAGES_MAX: usize = 10_000;
 const METADATA_BYTES_MAX: u64 = 1 << 20;
 
 /// Versions by normalized name. The first directory wins, as for an import.
-pub fn installed(dirs: &[PathBuf]) -> BTreeMap<String, String> {
-    let mut packages = BTreeMap::new();
+pub fn installed(dirs: &[PathBuf]) -> SortedMap<String, String> {
+    let mut packages = SortedMap::new();
     let found = dirs
         .iter()
         .flat_map(|dir| entries_where(dir, |name| name.as_bytes().ends_with(b"-info")))

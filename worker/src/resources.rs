@@ -1,9 +1,9 @@
 //! Detection and parsing of the resources that a worker offers besides CPUs.
 
-use std::collections::BTreeMap;
 use std::fs;
 use std::path::Path;
 
+use dagmar_common::collections::SortedMap;
 use dagmar_common::graph::{
     GPUS, MEMORY, RESOURCE_NAME_RULE, is_label_value, is_resource_name, parse_bytes,
 };
@@ -75,7 +75,7 @@ pub fn with_overrides(overrides: Vec<(String, u64)>) -> (Vec<String>, Vec<(Strin
         gpus.truncate(usize::try_from(*count).unwrap_or(usize::MAX));
     }
 
-    let mut totals: BTreeMap<String, u64> = detect_amounts(&gpus).into_iter().collect();
+    let mut totals: SortedMap<String, u64> = detect_amounts(&gpus).into_iter().collect();
     totals.extend(overrides);
     totals.retain(|_, amount| *amount > 0);
     (gpus, totals.into_iter().collect())
@@ -167,7 +167,7 @@ fn usable_minors(devices: &Path) -> Vec<u32> {
 
 fn uuids_in_bus_order(devices: &Path, driver: &Path) -> Vec<String> {
     let usable = usable_minors(devices);
-    let mut by_address = BTreeMap::new();
+    let mut by_address = SortedMap::new();
     for entry in fs::read_dir(driver).into_iter().flatten().flatten() {
         let text = fs::read_to_string(entry.path().join("information")).unwrap_or_default();
         let field = |label: &str| {

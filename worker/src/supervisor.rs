@@ -670,7 +670,7 @@ fn is_helper(pid: u32) -> bool {
 /// Returns their number.
 fn kill_all(timeout: Duration, is_target: impl Fn(u32) -> bool) -> usize {
     let deadline = Instant::now() + timeout;
-    let mut killed = std::collections::BTreeSet::new();
+    let mut killed = dagmar_common::collections::SortedSet::new();
     loop {
         let mut found_any = false;
         for root in procfs::all_pids().filter(|pid| is_target(*pid)) {

@@ -9,12 +9,12 @@ mod leftovers;
 mod outcome;
 mod watermark;
 
-use std::collections::BTreeMap;
 use std::fs::File;
 use std::io;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
+use dagmar_common::collections::SortedMap;
 use dagmar_common::ids::Fence;
 use dagmar_common::lease::Outcome;
 use dagmar_storage::files::{self, AtomicFile, Durability};
@@ -69,7 +69,7 @@ pub struct TrialRecords {
     /// The `Opened` record, with which every version of the file starts.
     header: Vec<u8>,
     watermark: Watermark,
-    open: BTreeMap<Fence, OpenTrial>,
+    open: SortedMap<Fence, OpenTrial>,
 }
 
 /// Replaces damaged records of an earlier daemon. The fences in `leftovers` count as started.
@@ -87,7 +87,7 @@ impl TrialRecords {
     pub fn create(
         path: &Path,
         mark: &SupervisorMark,
-        mut leftovers: BTreeMap<Fence, OpenTrial>,
+        mut leftovers: SortedMap<Fence, OpenTrial>,
     ) -> io::Result<Self> {
         for trial in leftovers.values_mut() {
             trial.process = None;
@@ -100,7 +100,7 @@ impl TrialRecords {
     pub fn resume(
         path: &Path,
         mark: &SupervisorMark,
-        leftovers: BTreeMap<Fence, OpenTrial>,
+        leftovers: SortedMap<Fence, OpenTrial>,
     ) -> io::Result<Self> {
         let mut header = Vec::new();
         Record::Opened {
@@ -252,7 +252,7 @@ impl TrialRecords {
     }
 }
 
-fn seal_all(open: &BTreeMap<Fence, OpenTrial>, out: &mut Vec<u8>) {
+fn seal_all(open: &SortedMap<Fence, OpenTrial>, out: &mut Vec<u8>) {
     for (fence, open_trial) in open {
         let OpenTrial {
             trial,

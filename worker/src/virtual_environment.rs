@@ -13,12 +13,13 @@ mod lockfile;
 mod requirements;
 mod script;
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
 use std::io;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
+
+use dagmar_common::collections::{SortedMap, SortedSet};
 
 pub use builder::main;
 use dagmar_common::graph::{PythonEnvironment, PythonPin, Task};
@@ -50,7 +51,7 @@ const VERSION_BYTES_MAX: u64 = 64;
 const HASHES_FILE: &str = "dagmar-hashes.json";
 
 /// Environments that this process has verified.
-static VERIFIED: Mutex<BTreeSet<PathBuf>> = Mutex::new(BTreeSet::new());
+static VERIFIED: Mutex<SortedSet<PathBuf>> = Mutex::new(SortedSet::new());
 
 /// The environment that a task describes, if any; or the reason why it cannot have it.
 pub type ResolvedEnvironment = Result<Option<VirtualEnvironment>, ResolveError>;
@@ -101,7 +102,7 @@ pub struct VirtualEnvironment {
 #[derive(Clone, Debug, Serialize, Deserialize)]
 struct Pin {
     version: String,
-    packages: BTreeMap<String, String>,
+    packages: SortedMap<String, String>,
 }
 
 impl VirtualEnvironment {

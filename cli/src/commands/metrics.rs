@@ -1,11 +1,11 @@
 //! `dagmar metrics`: a row for each step or item of one or more runs, as a table, JSON or a chart.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::io::Write;
 use std::time::Duration;
 
 use clap::{Args, ValueEnum};
 use dagmar_api::collect_metrics;
+use dagmar_common::collections::{SortedMap, SortedSet};
 use dagmar_common::error::{Code, Error, sanitize};
 use dagmar_common::step_metrics;
 use dagmar_common::step_path::format_step_path;
@@ -186,7 +186,7 @@ fn load_rows(
     let differing = differing_parameters(&responses);
     let mut all = Vec::new();
     for (target, response) in targets.iter().zip(responses) {
-        let parameters: BTreeMap<_, _> = response
+        let parameters: SortedMap<_, _> = response
             .parameters_json
             .into_iter()
             .filter(|(name, _)| differing.contains(name))
@@ -205,7 +205,7 @@ fn load_rows(
 /// The rows of a step in all items of a map have one pattern, such as `each.*.fit`, and are kept or
 /// removed together. So an item that failed before its first metric is listed with the others.
 fn remove_steps_without_metrics(rows: &mut Vec<MetricRow>, target: &RunTarget) {
-    let patterns_with_metrics: BTreeSet<String> = rows
+    let patterns_with_metrics: SortedSet<String> = rows
         .iter()
         .filter(|row| !row.metrics.is_empty() || !row.error.is_empty())
         .map(|row| row.pattern.clone())
@@ -232,8 +232,8 @@ fn read_with_retry(
 }
 
 /// The names of the parameters that do not have the same value in all runs.
-fn differing_parameters(runs: &[v1::GetMetricsResponse]) -> BTreeSet<String> {
-    let mut differing = BTreeSet::new();
+fn differing_parameters(runs: &[v1::GetMetricsResponse]) -> SortedSet<String> {
+    let mut differing = SortedSet::new();
     for (name, value) in runs.iter().flat_map(|run| &run.parameters_json) {
         if runs
             .iter()
@@ -248,7 +248,7 @@ fn differing_parameters(runs: &[v1::GetMetricsResponse]) -> BTreeSet<String> {
 /// Numbers come first, then other values as text, then NaN, then rows without the name.
 fn sort(rows: &mut [MetricRow], name: &str, is_descending: bool) -> Result<(), Error> {
     if !rows.is_empty() && rows.iter().all(|row| row.value(name).is_none()) {
-        let names: BTreeSet<String> = rows
+        let names: SortedSet<String> = rows
             .iter()
             .flat_map(|row| row.metrics.keys().chain(row.arguments.keys()))
             .map(|name| escaped(name))

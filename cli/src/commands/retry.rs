@@ -5,11 +5,11 @@
 
 mod downstream;
 
-use std::collections::BTreeSet;
 use std::path::PathBuf;
 
 use clap::Args;
 use dagmar_api::{RunLog, StartedRun};
+use dagmar_common::collections::SortedSet;
 use dagmar_common::error::{Code, Error, sanitize};
 use dagmar_common::graph::{Graph, NodeKind};
 use dagmar_common::ids::{RunId, SectionNo};
@@ -297,7 +297,7 @@ fn selection(
         .step
         .iter()
         .map(|step| parse_step_path(step))
-        .collect::<Result<BTreeSet<_>, _>>()?;
+        .collect::<Result<SortedSet<_>, _>>()?;
     if arguments.item.is_empty() {
         return Ok(RetrySelection::new(steps, arguments.all_failed));
     }
@@ -313,7 +313,7 @@ fn selection(
         Some(map) => map,
         None => only_map(graph)?,
     };
-    let items: BTreeSet<String> = arguments
+    let items: SortedSet<String> = arguments
         .item
         .iter()
         .map(|item| format!("{map}.{item}"))

@@ -4,11 +4,11 @@
 //! composite step). It can be huge, so the tables are filled in one pass and keep only the rows
 //! that they will show.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use clap::Args;
 use dagmar_api::{RunLog, RunLogEntries, collect_metrics, list_deliveries};
+use dagmar_common::collections::SortedMap;
 use dagmar_common::context::{ProjectEdit, RunContext};
 use dagmar_common::error::{Code, Error, sanitize, shell_quote};
 use dagmar_common::graph::{decode, has_pass_env};
@@ -153,7 +153,7 @@ struct Findings<'a> {
     metrics: Metrics,
     selected: SelectedStep<'a>,
     /// For each distinct environment, the first step that ran in it.
-    environments: BTreeMap<Digest, String>,
+    environments: SortedMap<Digest, String>,
 }
 
 impl<'a> Findings<'a> {
@@ -172,7 +172,7 @@ impl<'a> Findings<'a> {
             },
             metrics: Metrics::default(),
             selected: SelectedStep::default(),
-            environments: BTreeMap::new(),
+            environments: SortedMap::new(),
         };
 
         let mut filter = target.filter();

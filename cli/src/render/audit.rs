@@ -3,8 +3,7 @@
 //! A record says who has called which API method, and with what outcome. One record can stand for
 //! several calls, and then has their count.
 
-use std::collections::BTreeMap;
-
+use dagmar_common::collections::SortedMap;
 use dagmar_common::error::shell_quote;
 use dagmar_common::namespace::Namespace;
 use dagmar_common::time::WallTime;
@@ -42,7 +41,7 @@ pub fn json(record: &v1::AuditRecord) -> Json {
     json!({
         "id": record.id, "time": time(record).rfc3339(), "caller": non_empty(&record.caller),
         "address": non_empty(&record.address), "namespace": non_empty(&record.namespace),
-        "method": non_empty(&record.method), "details": BTreeMap::from_iter(&record.details),
+        "method": non_empty(&record.method), "details": SortedMap::from_iter(&record.details),
         "outcome": outcome(record), "reason": non_empty(&record.reason), "count": record.count,
     })
 }
@@ -55,7 +54,7 @@ fn details(record: &v1::AuditRecord) -> String {
     if !record.namespace.is_empty() && record.namespace != Namespace::DEFAULT.as_str() {
         parts.push(format!("namespace={}", record.namespace));
     }
-    for (name, value) in BTreeMap::from_iter(&record.details) {
+    for (name, value) in SortedMap::from_iter(&record.details) {
         parts.push(format!("{name}={}", shell_quote(value)));
     }
     if !record.reason.is_empty() {

@@ -4,9 +4,9 @@
 //! parameter sweep can be compared. A metric that was logged repeatedly is a series; a table shows
 //! its last value and a sparkline such as `█▅▃▂▁`.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, Write};
 
+use dagmar_common::collections::{SortedMap, SortedSet};
 use dagmar_common::ids::RunId;
 use dagmar_common::record::compare::wildcard_path;
 use dagmar_common::record::json::JsonWriter;
@@ -38,9 +38,9 @@ pub struct MetricRow {
     pub attempt: u32,
     status: v1::AttemptStatus,
     /// The parameters of the run that differ between the selected runs.
-    parameters: BTreeMap<String, String>,
-    pub arguments: BTreeMap<String, String>,
-    pub metrics: BTreeMap<String, v1::Metric>,
+    parameters: SortedMap<String, String>,
+    pub arguments: SortedMap<String, String>,
+    pub metrics: SortedMap<String, v1::Metric>,
     pub error: String,
 }
 
@@ -54,7 +54,7 @@ pub struct Layout {
 impl MetricRow {
     pub fn new(
         run: &RunId,
-        parameters: &BTreeMap<String, String>,
+        parameters: &SortedMap<String, String>,
         attempt: v1::AttemptMetrics,
     ) -> Self {
         MetricRow {
@@ -218,9 +218,9 @@ fn join_columns(columns: Vec<Vec<String>>, height: usize) -> Vec<String> {
 }
 
 /// The parameters that differ, and the arguments that vary or are small.
-fn input_names(rows: &[MetricRow]) -> BTreeSet<&String> {
-    let mut names: BTreeSet<&String> = rows.iter().flat_map(|row| row.parameters.keys()).collect();
-    let mut first_values = BTreeMap::new();
+fn input_names(rows: &[MetricRow]) -> SortedSet<&String> {
+    let mut names: SortedSet<&String> = rows.iter().flat_map(|row| row.parameters.keys()).collect();
+    let mut first_values = SortedMap::new();
     for (name, json) in rows.iter().flat_map(|row| &row.arguments) {
         if names.contains(name) {
             continue;
@@ -233,7 +233,7 @@ fn input_names(rows: &[MetricRow]) -> BTreeSet<&String> {
     names
 }
 
-fn metric_names(rows: &[MetricRow]) -> BTreeSet<&String> {
+fn metric_names(rows: &[MetricRow]) -> SortedSet<&String> {
     rows.iter().flat_map(|row| row.metrics.keys()).collect()
 }
 
@@ -359,7 +359,7 @@ fn point_json(point: &v1::MetricPoint) -> String {
 
 /// A panel for each metric with numbers, and in it a curve for each row.
 pub fn panels(rows: &[MetricRow], layout: Layout) -> Vec<MetricPanel> {
-    let mut rows_of_run = BTreeMap::<&str, usize>::new();
+    let mut rows_of_run = SortedMap::<&str, usize>::new();
     for row in rows.iter() {
         *rows_of_run.entry(&row.run).or_default() += 1;
     }
@@ -427,7 +427,7 @@ mod tests {
             metrics: vec![metric],
             ..v1::AttemptMetrics::default()
         };
-        MetricRow::new(&RunId::new("r"), &BTreeMap::new(), attempt)
+        MetricRow::new(&RunId::new("r"), &SortedMap::new(), attempt)
     }
 
     #[test]

@@ -3,8 +3,7 @@
 //! With `pass_env`, a step gets only the listed variables of the submitter's shell. Showing the
 //! names of the others helps a user find the one that is missing from the list.
 
-use std::collections::BTreeSet;
-
+use dagmar_common::collections::SortedSet;
 use dagmar_common::context::RunContext;
 use dagmar_common::error::shell_quote;
 use dagmar_common::graph::Graph;
@@ -28,7 +27,7 @@ pub fn lines(
         return Vec::new();
     };
 
-    let mut withheld = BTreeSet::from_iter(&context.shell_variables);
+    let mut withheld = SortedSet::from_iter(&context.shell_variables);
     withheld.retain(|name| !passed.contains(name));
     // A variable that a step gets as a secret is not withheld.
     let tasks = match selected {

@@ -3,8 +3,7 @@
 //! A *release* is the result of one `dagmar deploy DIR`: a numbered set of pipeline versions that
 //! became current together.
 
-use std::collections::BTreeSet;
-
+use dagmar_common::collections::SortedSet;
 use dagmar_proto::convert::wall_time;
 use dagmar_proto::v1;
 use serde_json::{Value as Json, json};
@@ -47,7 +46,7 @@ fn report(headline: String, pipelines: &[v1::ReleasedPipeline]) -> Vec<String> {
         }
     }
 
-    let kept: BTreeSet<&str> = pipelines
+    let kept: SortedSet<&str> = pipelines
         .iter()
         .flat_map(|pipeline| &pipeline.kept_parameters)
         .map(String::as_str)

@@ -4,11 +4,12 @@
 //! of a large map are folded into rows such as `each[*].fit (990 more)`. A frame is one item,
 //! branch or iteration of a composite step.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::HashMap;
 use std::sync::Arc;
 
 use dagmar_common::artifact::Artifact;
 use dagmar_common::cache_status::CacheStatus;
+use dagmar_common::collections::SortedMap;
 use dagmar_common::context::Submitter;
 use dagmar_common::data::DataRef;
 use dagmar_common::graph::decode_result;
@@ -136,7 +137,7 @@ pub struct StepTable {
     groups: HashMap<GroupKey, Group>,
     /// If the run is interrupted, its leased steps are shown as interrupted instead of running.
     run_state: RunState,
-    rows: BTreeMap<RowKey, StepRow>,
+    rows: SortedMap<RowKey, StepRow>,
     next_position: u64,
     omitted: u64,
     items: Items,
@@ -208,7 +209,7 @@ impl StepTable {
             },
             groups: HashMap::new(),
             run_state,
-            rows: BTreeMap::new(),
+            rows: SortedMap::new(),
             next_position: 0,
             omitted: 0,
             items: Items::default(),
@@ -324,7 +325,7 @@ impl StepTable {
         if self.rows.is_empty() {
             return Vec::new();
         }
-        let in_order: BTreeMap<_, _> = self
+        let in_order: SortedMap<_, _> = self
             .rows
             .into_iter()
             .map(|(key, row)| (key.position, row))

@@ -3,8 +3,7 @@
 //! Each item imports its packages again, unless they are listed under `warm`: those are imported
 //! once, in an interpreter from which the items are forked.
 
-use std::collections::BTreeMap;
-
+use dagmar_common::collections::SortedMap;
 use dagmar_common::output::OutputKind;
 use dagmar_common::record::RunLogEntry;
 
@@ -17,7 +16,7 @@ const STEPS_MAX: usize = 3;
 #[derive(Debug, Default)]
 pub struct SlowImports {
     /// The modules to list under `warm`, by names such as `each[*].fit`.
-    modules: BTreeMap<String, String>,
+    modules: SortedMap<String, String>,
 }
 
 impl SlowImports {

@@ -5,10 +5,10 @@
 //! concurrent steps are interleaved. So an unfinished line is buffered for each step and stream,
 //! and printed as `fit | epoch 3` once it is complete.
 
-use std::collections::BTreeMap;
 use std::io::{self, Write};
 use std::sync::Arc;
 
+use dagmar_common::collections::SortedMap;
 use dagmar_common::record::display;
 use dagmar_common::record::watch::{LogEnd, LogFragment, LogStream};
 use dagmar_common::redraw::RedrawFilter;
@@ -40,16 +40,16 @@ pub struct OutputStyle {
 }
 
 /// For cache hits, by dot path and attempt: the step whose output they replay.
-pub type ReplayedOutput = BTreeMap<(Arc<str>, u32), String>;
+pub type ReplayedOutput = SortedMap<(Arc<str>, u32), String>;
 
 /// Prints fragments of output as they arrive.
 pub struct OutputPrinter<W> {
     out: W,
     style: OutputStyle,
     /// The incomplete lines, by [`Self::name`] and stream. The selected step has the empty name.
-    partial: BTreeMap<(String, LogStream), PartialLine>,
+    partial: SortedMap<(String, LogStream), PartialLine>,
     /// Incomplete characters at the end of raw output.
-    incomplete_characters: BTreeMap<LogStream, Vec<u8>>,
+    incomplete_characters: SortedMap<LogStream, Vec<u8>>,
     /// The cache hits that have not been announced yet.
     replayed: ReplayedOutput,
 }
@@ -70,9 +70,9 @@ impl<W: Write> OutputPrinter<W> {
         OutputPrinter {
             out,
             style,
-            partial: BTreeMap::new(),
-            incomplete_characters: BTreeMap::new(),
-            replayed: BTreeMap::new(),
+            partial: SortedMap::new(),
+            incomplete_characters: SortedMap::new(),
+            replayed: SortedMap::new(),
         }
     }
 

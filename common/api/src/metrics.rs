@@ -1,7 +1,6 @@
 //! Reassembles the metrics of a run, which the server sends as a stream of pages.
 
-use std::collections::BTreeMap;
-
+use dagmar_common::collections::SortedMap;
 use dagmar_common::error::Error;
 use dagmar_proto::v1;
 
@@ -12,7 +11,7 @@ pub fn collect_metrics(pages: MetricPages) -> Result<v1::GetMetricsResponse, Err
     let mut whole = v1::GetMetricsResponse::default();
     // An attempt with many points arrives in consecutive parts, all but the last with `has_more`.
     // Collect the points by metric, and attach them to the last part, which lists every metric.
-    let mut pending_points = BTreeMap::<String, Vec<v1::MetricPoint>>::new();
+    let mut pending_points = SortedMap::<String, Vec<v1::MetricPoint>>::new();
     for page in pages {
         let page = page?;
         whole.parameters_json.extend(page.parameters_json);

@@ -3,9 +3,10 @@
 //! Library code sends them to [`Notices`], and the program that called it decides how to show them.
 //! The CLI, for example, prints them on stderr.
 
-use std::collections::BTreeSet;
 use std::fmt::Display;
 use std::sync::{Arc, Mutex, PoisonError};
+
+use dagmar_common::collections::SortedSet;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum NoticeLevel {
@@ -59,7 +60,7 @@ impl Notices {
         let Some(inner) = self.on_message.clone() else {
             return self;
         };
-        let seen = Mutex::new(BTreeSet::new());
+        let seen = Mutex::new(SortedSet::new());
         let filtered = Notices::new(move |level, message| {
             let mut seen = seen.lock().unwrap_or_else(PoisonError::into_inner);
             if seen.insert(message.to_owned()) {

@@ -4,10 +4,10 @@
 //! The first line of either has the cluster's addresses. `NAME.namespace` has the namespace that
 //! the context selects, unless that is `default`.
 
-use std::collections::BTreeSet;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 
+use dagmar_common::collections::SortedSet;
 use dagmar_common::error::{Code, Error, sanitize};
 use dagmar_common::member::{Role, is_name};
 use dagmar_common::namespace::Namespace;
@@ -377,7 +377,7 @@ fn file(directory: &Path, name: &str, extension: &str) -> PathBuf {
     directory.join(format!("{name}.{extension}"))
 }
 
-fn names(directory: &Path) -> BTreeSet<String> {
+fn names(directory: &Path) -> SortedSet<String> {
     let entries = std::fs::read_dir(directory).into_iter().flatten().flatten();
     let names = entries.filter_map(|entry| {
         let file_name = entry.file_name().into_string().ok()?;

@@ -24,8 +24,9 @@ mod spec;
 mod suggest;
 mod yaml;
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
+
+use dagmar_common::collections::SortedMap;
 
 pub use condition::{
     CONDITION_STACK_BYTES, ConditionBindings, ConditionError, ConditionEvaluator, EvaluationError,
@@ -65,7 +66,7 @@ pub struct Compilation {
     /// None if the file has errors that hide its declarations.
     pub declarations: Option<ParameterDeclarations>,
     /// The other files that the pipeline consists of, with the digest of each.
-    pub nested_files: BTreeMap<String, Digest>,
+    pub nested_files: SortedMap<String, Digest>,
 }
 
 /// Compiles the text of a pipeline without reading other files. `source_name` is for messages.

@@ -4,12 +4,12 @@
 //! get a [`CompiledPipeline`] with the encoded graph, the parameter values and the context that the
 //! run records.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use bytes::Bytes;
+use dagmar_common::collections::{SortedMap, SortedSet};
 use dagmar_common::context::{PythonPipeline, RunContext};
 use dagmar_common::error::{Code, Error};
 use dagmar_common::graph::{
@@ -52,7 +52,7 @@ pub struct PipelineSource {
     /// pipeline gets none.
     pub read_variable: Option<fn(&str) -> Option<OsString>>,
     /// The values that an earlier run had for those variables that are not set now.
-    pub recorded_variables: BTreeMap<String, String>,
+    pub recorded_variables: SortedMap<String, String>,
     /// See [`ParameterSources::inherited`].
     pub inherited: Vec<(Arc<str>, Value)>,
     /// See [`ParameterSources::converted`].
@@ -60,7 +60,7 @@ pub struct PipelineSource {
     /// See [`ParameterSources::rejects_undeclared`].
     pub rejects_undeclared: bool,
     /// [`RunContext::data_paths`] of the run from which parameters are inherited.
-    pub data_paths: BTreeMap<String, String>,
+    pub data_paths: SortedMap<String, String>,
     pub configuration: ConfigurationSource,
     pub project: SourceProject,
     /// Whether only the graph is needed. Parameter values are validated, but may be missing.
@@ -80,7 +80,7 @@ pub struct ConfigurationSource {
     /// A service is taken from the first file that selects it.
     pub files: Vec<PathBuf>,
     /// The values of `$name` in them.
-    pub variables: BTreeMap<String, String>,
+    pub variables: SortedMap<String, String>,
 }
 
 /// A valid pipeline with valid parameters.
@@ -306,7 +306,7 @@ impl PipelineSource {
             parameters_file: self.recorded_name(self.parameters_file.as_ref()),
             configuration_file: self.recorded_name(self.configuration.files.first()),
             explicit_parameters: self.explicit_parameters(graph).into_iter().collect(),
-            data_paths: self.data_paths.clone(),
+            data_paths: self.data_paths.clone().into(),
             is_traced: self.is_traced,
             ..configuration.run_context()
         }
@@ -403,7 +403,7 @@ impl PipelineSource {
 
     /// The values from the parameters file, the environment and the arguments, for a program that
     /// converts them itself.
-    pub fn given_values(&self) -> BTreeMap<String, GivenValue> {
+    pub fn given_values(&self) -> SortedMap<String, GivenValue> {
         let read = |path| read_or_report(path, &mut Diagnostics::default());
         let file = self.parameters_file.as_deref().and_then(read);
         given_values(&self.parameter_sources(file.as_ref()))
@@ -411,7 +411,7 @@ impl PipelineSource {
 
     /// The same values as `-p` would spell them, for a pipeline whose declarations only the
     /// coordinator has. Fails if a source is malformed.
-    pub fn given_texts(&self) -> Result<BTreeMap<String, String>, Diagnostics> {
+    pub fn given_texts(&self) -> Result<SortedMap<String, String>, Diagnostics> {
         let file = self
             .parameters_file
             .as_deref()
@@ -445,7 +445,7 @@ impl PipelineSource {
     }
 
     /// The parameters whose values come neither from a default nor from a file.
-    fn explicit_parameters(&self, graph: &Graph) -> BTreeSet<String> {
+    fn explicit_parameters(&self, graph: &Graph) -> SortedSet<String> {
         let arguments = self
             .arguments
             .iter()

@@ -8,8 +8,7 @@ mod step_functions;
 #[cfg(test)]
 mod testing;
 
-use std::collections::BTreeMap;
-
+use dagmar_common::collections::SortedMap;
 use dagmar_common::graph::{Graph, NodeKind, Parameter, ParameterKind, Wait};
 use dagmar_common::ids::{Digest, NodeNo, SectionNo};
 use dagmar_common::parameter::is_hidden;
@@ -41,7 +40,7 @@ pub trait Exporter {
     fn submit_command(&self, file: &str, is_scheduled: bool) -> String;
 
     /// The parameters that a run can set, each with the text that the engine passes otherwise.
-    fn inputs(&self, graph: &Graph) -> BTreeMap<String, Option<String>>;
+    fn inputs(&self, graph: &Graph) -> SortedMap<String, Option<String>>;
 }
 
 /// The exporter for the engine that a configuration selects.

@@ -8,10 +8,10 @@
 //!
 //! The search is conservative: a name matches its definitions in all modules that were reached.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use dagmar_common::collections::{SortedMap, SortedSet};
 use dagmar_common::ids::Digest;
 
 use crate::outline::{Form, Outline, Part, Role};
@@ -22,7 +22,7 @@ use crate::{ImportedModule, outline_of};
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct ControlFlow {
     /// For each file, the hashes of the statements that the function depends on, in source order.
-    pub files: BTreeMap<PathBuf, Vec<Digest>>,
+    pub files: SortedMap<PathBuf, Vec<Digest>>,
 }
 
 impl ControlFlow {
@@ -36,8 +36,8 @@ impl ControlFlow {
     ) -> ControlFlow {
         let mut search = Search {
             function,
-            names: BTreeSet::from([function.to_owned()]),
-            module_paths: BTreeSet::new(),
+            names: SortedSet::from([function.to_owned()]),
+            module_paths: SortedSet::new(),
             has_reflection: false,
         };
         for file in own_files {
@@ -45,7 +45,7 @@ impl ControlFlow {
         }
 
         // Each round can discover more names and modules. Repeat until one discovers nothing.
-        let mut outlines: BTreeMap<&Path, Option<Arc<Outline>>> = BTreeMap::new();
+        let mut outlines: SortedMap<&Path, Option<Arc<Outline>>> = SortedMap::new();
         for _ in 0..ROUNDS_MAX {
             let known = search.size();
             let mut flow = ControlFlow::default();
@@ -83,10 +83,10 @@ const ROUNDS_MAX: usize = 64;
 /// The names and modules that the function is known to use so far. They only ever grow.
 struct Search<'a> {
     function: &'a str,
-    names: BTreeSet<String>,
+    names: SortedSet<String>,
     /// The path suffixes of the imported files. `sys.path` is unknown, so every file with such a
     /// suffix is treated as imported.
-    module_paths: BTreeSet<PathBuf>,
+    module_paths: SortedSet<PathBuf>,
     /// Whether the code uses reflection, and so may use any name.
     has_reflection: bool,
 }

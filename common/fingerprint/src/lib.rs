@@ -19,12 +19,13 @@ mod syntax;
 #[cfg(test)]
 mod tests;
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::HashMap;
 use std::path::Path;
 use std::sync::{Arc, LazyLock, Mutex, MutexGuard, PoisonError};
 
 use bincode::{Decode, Encode};
 pub use control_flow::ControlFlow;
+use dagmar_common::collections::SortedSet;
 use dagmar_common::ids::Digest;
 use outline::Outline;
 use ruff_python_ast::Stmt;
@@ -55,7 +56,7 @@ pub struct EntryPoints {
     /// is called, as in a notebook.
     pub function: Option<String>,
     /// The tasks and pipelines that were called while the step ran.
-    pub called: BTreeSet<String>,
+    pub called: SortedSet<String>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]

@@ -4,8 +4,7 @@
 //! binds. It also notes strings that could be names, and *reflection*, such as `globals()` or
 //! `eval`, with which code can reach a definition without naming it.
 
-use std::collections::BTreeSet;
-
+use dagmar_common::collections::SortedSet;
 use ruff_python_ast::visitor::{self, Visitor};
 use ruff_python_ast::{
     Alias, Comprehension, ExceptHandler, Expr, Parameters, Pattern, Stmt, StmtClassDef,
@@ -53,15 +52,15 @@ const POSITION_NAMES: [&str; 7] = [
 #[derive(Default)]
 pub struct References {
     /// Each global name with the attributes that follow it, such as `models.linear.fit`.
-    pub paths: BTreeSet<Vec<String>>,
+    pub paths: SortedSet<Vec<String>>,
     /// The names in strings such as `"fit"` and `"flow:fit"`.
-    pub strings: BTreeSet<String>,
+    pub strings: SortedSet<String>,
     pub imports: Vec<Import>,
     /// Whether `from x import *` may bind unknown names. `from dagmar import *` does not set this,
     /// because its names are known.
     pub has_star_import: bool,
     /// The global names that the code may bind.
-    pub bound: BTreeSet<String>,
+    pub bound: SortedSet<String>,
     pub reflection: Reflection,
 }
 
@@ -129,12 +128,12 @@ enum ScopeKind {
 
 #[derive(Default)]
 struct Scope<'a> {
-    bound: BTreeSet<&'a str>,
+    bound: SortedSet<&'a str>,
     /// Names that stand for something global even if they are bound here: those that are declared
     /// `global`, and those that are imported.
-    global: BTreeSet<&'a str>,
+    global: SortedSet<&'a str>,
     /// The dotted names that the scope uses. Each has at least one component.
-    paths: BTreeSet<Vec<&'a str>>,
+    paths: SortedSet<Vec<&'a str>>,
 }
 
 impl<'a> Collector<'a> {

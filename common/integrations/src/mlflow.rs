@@ -17,9 +17,9 @@ mod models;
 mod names;
 mod recorded_metrics;
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
+use dagmar_common::collections::SortedMap;
 use dagmar_common::context::{RunContext, ServiceAddress};
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::{Digest, RequestId};
@@ -115,7 +115,8 @@ pub fn start_tracking(
         Err(error) => tracking.warning = Some(tracker.start_error("create a run in", &error)),
     }
     let opened_id = config.mlflow_run_id.as_deref();
-    config.variables = tracker.step_variables(&generation, opened_id, config.autolog);
+    let variables = tracker.step_variables(&generation, opened_id, config.autolog);
+    config.variables = variables.into();
     if config.mlflow_run_id.is_none() {
         // Opening failed, so keep the ID that was known before. That MLflow run may not have our
         // tags yet, and then the delivery can find it only by its ID.
@@ -265,13 +266,13 @@ impl Tracker {
         generation: &Generation<'_>,
         id: Option<&str>,
         autolog: bool,
-    ) -> BTreeMap<String, String> {
+    ) -> SortedMap<String, String> {
         let address = match self.origin {
             DestinationOrigin::Operator => self.url.without_credentials(),
             DestinationOrigin::TrustedRun | DestinationOrigin::Run => self.url.as_str().to_owned(),
         };
 
-        let mut all = BTreeMap::new();
+        let mut all = SortedMap::new();
         let mut set = |name: &str, value: &str| all.insert(name.to_owned(), value.to_owned());
         set(variables::ADDRESS, address.trim_end_matches('/'));
         // Without any ID, MLflow's client would log to a stray run once the server is back.

@@ -1,9 +1,9 @@
 //! The health of a daemon. `/readyz`, the metrics, the log and `dagmar doctor` all show the same
 //! results.
 
-use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
+use dagmar_common::collections::SortedMap;
 use dagmar_common::error::{Code, Error};
 use dagmar_common::time::{BootTime, Span};
 
@@ -108,7 +108,7 @@ struct HealthState {
     results: Vec<CheckResult>,
     updated_at: Option<BootTime>,
     /// The message that was last logged for each failing check.
-    logged: BTreeMap<&'static str, String>,
+    logged: SortedMap<&'static str, String>,
 }
 
 impl Health {

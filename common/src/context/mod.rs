@@ -7,7 +7,6 @@ mod project_edits;
 mod scalars;
 mod trigger;
 
-use std::collections::BTreeSet;
 use std::fmt;
 
 use bincode::de::Decoder;
@@ -18,6 +17,7 @@ use prost::Message as _;
 
 pub use self::generated::service_target::Address as ServiceAddress;
 pub use self::generated::*;
+use crate::collections::SortedSet;
 use crate::error::{Code, Error};
 use crate::ids::{Digest, check_run_id};
 use crate::limits::{
@@ -253,7 +253,7 @@ impl RunContext {
     }
 
     /// The names of everybody who has caused this generation of the run, or an earlier one.
-    pub fn initiators(&self) -> BTreeSet<String> {
+    pub fn initiators(&self) -> SortedSet<String> {
         let submitter = self.submitter.iter().map(|submitter| &submitter.name);
         submitter.chain(&self.other_initiators).cloned().collect()
     }

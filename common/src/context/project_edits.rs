@@ -4,12 +4,12 @@
 //! edit is recorded with a time range, to tell which attempts may have seen it. An edit with an
 //! empty path stands for any file.
 
-use std::collections::BTreeSet;
 use std::path::Path;
 
 use prost::Message as _;
 
 use super::{ProjectEdit, RunContext};
+use crate::collections::SortedSet;
 use crate::record::{AttemptRecord, AttemptStatus, NodeRecord};
 use crate::time::WallTime;
 
@@ -33,8 +33,8 @@ impl ProjectEdit {
 
     /// The distinct names of some edits, those of code first.
     pub fn names<'a>(edits: impl IntoIterator<Item = &'a ProjectEdit>) -> Vec<&'a str> {
-        let mut code = BTreeSet::new();
-        let mut others = BTreeSet::new();
+        let mut code = SortedSet::new();
+        let mut others = SortedSet::new();
         for edit in edits {
             if edit.is_code {
                 code.insert(edit.name());

@@ -3,12 +3,11 @@
 //! Values are JSON, but the command line and shell steps supply plain text. The declared type
 //! resolves the ambiguity: `42` is a number, unless its parameter has the type `text`.
 
-use std::collections::BTreeMap;
-
 use jiff::Timestamp;
 use jiff::civil::{Date, DateTime};
 
 use super::Graph;
+use crate::collections::SortedMap;
 use crate::data::DataRef;
 use crate::markers::Marker;
 use crate::python_objects;
@@ -159,7 +158,7 @@ fn is_datetime(text: &str) -> bool {
 
 /// The declared types of a pipeline's parameters by name, as tasks need them for their outputs.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct ParameterKinds(BTreeMap<String, ParameterKind>);
+pub struct ParameterKinds(SortedMap<String, ParameterKind>);
 
 impl ParameterKinds {
     /// Types declared in `parameters` take precedence over those in `returns`, and earlier tasks

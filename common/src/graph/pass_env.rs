@@ -3,7 +3,6 @@
 //! The compiler writes the names into each task, and the submitter adds the values. From then on
 //! they are part of the graph.
 
-use std::collections::BTreeMap;
 use std::ffi::OsString;
 
 use bincode::{Decode, Encode};
@@ -11,6 +10,7 @@ use prost::Message;
 
 use super::decode_error::{DecodeError, malformed};
 use super::{CompositeMode, Graph, SecretSource, is_env_name, wire};
+use crate::collections::SortedMap;
 use crate::limits::{PASSED_BYTES_MAX, PASSED_VARIABLES_MAX};
 use crate::{step_metrics, trace_ids};
 
@@ -153,7 +153,7 @@ impl PassedVariables {
 /// Sorts the variables by name. If a name is repeated, its last value wins.
 impl FromIterator<(String, Option<String>)> for PassedVariables {
     fn from_iter<I: IntoIterator<Item = (String, Option<String>)>>(variables: I) -> Self {
-        let mut by_name = BTreeMap::new();
+        let mut by_name = SortedMap::new();
         by_name.extend(variables);
         PassedVariables(by_name.into_iter().collect())
     }

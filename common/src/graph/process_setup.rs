@@ -9,12 +9,12 @@
 //! `Ask(model="b")`, which need one each.
 
 use std::cell::LazyCell;
-use std::collections::BTreeMap;
 
 use super::{
     Function, Placement, PythonFunction, StepArgument, Task, TaskCommand, TaskEnvironment,
     encode_task,
 };
+use crate::collections::SortedMap;
 use crate::encoding::encode_into;
 use crate::ids::Digest;
 use crate::python_objects::EXPRESSION_KEY;
@@ -52,7 +52,7 @@ impl Task {
     pub fn arguments_loaded_once<'a>(
         &self,
         value_of: impl Fn(&str) -> Option<&'a Value>,
-    ) -> BTreeMap<&str, &'a str> {
+    ) -> SortedMap<&str, &'a str> {
         let names = self.arguments.iter().flatten().map(StepArgument::name);
         let mut pending = Vec::from_iter(names.clone());
         pending.retain(|name| name.starts_with(CONSTRUCTOR_PREFIX) || *name == FUNCTION_ARGUMENT);
@@ -60,10 +60,10 @@ impl Task {
         // The names as JSON spells them, which may be with escapes.
         let by_spelling = LazyCell::new(|| {
             let spell = |name: &str| Value::text(name).raw_json().trim_matches('"').to_owned();
-            BTreeMap::from_iter(names.map(|name| (spell(name), name)))
+            SortedMap::from_iter(names.map(|name| (spell(name), name)))
         });
 
-        let mut found = BTreeMap::new();
+        let mut found = SortedMap::new();
         while let Some(name) = pending.pop() {
             let Some(json) = value_of(name).map(Value::raw_json) else {
                 continue;

@@ -5,9 +5,8 @@
 //! pipeline again gets a graph without them, but it can keep the result of a call only if the
 //! definition is there from the start (decision 0161).
 
-use std::collections::BTreeMap;
-
 use super::{Composite, CompositeMode, Graph, NodeKind, SectionRole, propagate_between_tasks};
+use crate::collections::SortedMap;
 use crate::ids::{CompositeNo, NodeNo, SectionNo, TaskNo, WaitNo};
 
 impl Composite {
@@ -133,7 +132,7 @@ impl Graph {
         }
 
         // Nodes that share a task must still share it, or the copy could be far larger.
-        let mut tasks = BTreeMap::new();
+        let mut tasks = SortedMap::new();
         section.map_kinds(|kind| match kind {
             NodeKind::Task(task) => *tasks
                 .entry(task)

@@ -4,9 +4,8 @@
 //! that another prints, so masking only a task's own secrets is not enough. Only names are copied
 //! here; workers look up the values.
 
-use std::collections::BTreeSet;
-
 use super::{SecretSource, Task};
+use crate::collections::SortedSet;
 
 /// Lets each task mask the secrets of all others, which may appear in its environment or files.
 pub fn propagate_between_tasks(tasks: &mut [Task]) {
@@ -17,7 +16,7 @@ pub fn propagate_between_tasks(tasks: &mut [Task]) {
 
 /// The secrets that the tasks of a graph declare, by source.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct DeclaredSecrets(Vec<(SecretSource, BTreeSet<String>)>);
+pub struct DeclaredSecrets(Vec<(SecretSource, SortedSet<String>)>);
 
 impl DeclaredSecrets {
     /// Adds the secrets of these tasks; true if any of them is new.
@@ -33,11 +32,11 @@ impl DeclaredSecrets {
     }
 
     /// The names that are declared for a source. Adds the source if it is new.
-    fn names_mut(&mut self, source: &SecretSource) -> &mut BTreeSet<String> {
+    fn names_mut(&mut self, source: &SecretSource) -> &mut SortedSet<String> {
         let index = match self.0.iter().position(|(known, _)| known == source) {
             Some(index) => index,
             None => {
-                self.0.push((source.clone(), BTreeSet::new()));
+                self.0.push((source.clone(), SortedSet::new()));
                 self.0.len() - 1
             }
         };

@@ -8,9 +8,8 @@
 //! Items can run before their owner has ended, so they never see its outputs. [`Graph::reader_of`]
 //! finds the steps for which that would make a difference.
 
-use std::collections::{BTreeMap, BTreeSet};
-
 use super::{Composite, EdgeKind, Function, Graph, NodeKind, Task, TaskCommand};
+use crate::collections::{SortedMap, SortedSet};
 use crate::ids::{NodeNo, SectionNo};
 use crate::output::OutputKind;
 
@@ -48,8 +47,8 @@ impl Graph {
         streams.sort_by_key(|stream| self.section(number).rank(stream.map));
 
         // The producer of a stream is the first step of its chain of owners.
-        let mut producers = BTreeMap::new();
-        let mut counts: BTreeMap<NodeNo, usize> = BTreeMap::new();
+        let mut producers = SortedMap::new();
+        let mut counts: SortedMap<NodeNo, usize> = SortedMap::new();
         streams.retain(|stream| {
             let producer = *producers.get(&stream.owner).unwrap_or(&stream.owner);
             producers.insert(stream.map, producer);
@@ -68,7 +67,7 @@ impl Graph {
             return Vec::new();
         }
 
-        let mut owners = BTreeMap::new();
+        let mut owners = SortedMap::new();
         for source in section.nodes() {
             // Computed only if a stream follows, because it visits all steps inside `source`.
             let mut lists = None;
@@ -104,7 +103,7 @@ impl Graph {
     }
 
     /// The outputs of a step whose elements can be known before it ends.
-    fn growing_lists(&self, kind: NodeKind) -> BTreeSet<&str> {
+    fn growing_lists(&self, kind: NodeKind) -> SortedSet<&str> {
         let can_own_stream = match kind {
             NodeKind::Task(task) => self.task(task).returns.len() == 1,
             NodeKind::Composite(number) => {
@@ -116,14 +115,14 @@ impl Graph {
         if can_own_stream {
             self.returned_within(kind)
         } else {
-            BTreeSet::new()
+            SortedSet::new()
         }
     }
 
     /// The names in the `returns` of a step, and of the steps inside it.
-    pub fn returned_within(&self, kind: NodeKind) -> BTreeSet<&str> {
-        let mut names = BTreeSet::new();
-        let mut seen_tasks = BTreeSet::new();
+    pub fn returned_within(&self, kind: NodeKind) -> SortedSet<&str> {
+        let mut names = SortedSet::new();
+        let mut seen_tasks = SortedSet::new();
         let nested = self.steps_within(kind).into_iter().map(|step| step.kind);
         for kind in nested.chain([kind]) {
             match kind {

@@ -726,7 +726,7 @@ pub struct PythonPin {
     /// Such as `3.12.4`.
     pub version: String,
     /// Versions by normalized name.
-    pub packages: std::collections::BTreeMap<String, String>,
+    pub packages: crate::collections::SortedMap<String, String>,
 }
 
 impl PythonPin {

@@ -3,11 +3,10 @@
 //! The cache, `retry`, `reproduce`, `diff`, `deploy` and the run log all read [`Task::fields`], and
 //! differ only in the effects that they select (decision 0102).
 
-use std::collections::BTreeMap;
-
 use serde_json::Value as Json;
 
 use super::Task;
+use crate::collections::SortedMap;
 use crate::value::Value;
 
 /// What a field of a task can affect.
@@ -82,7 +81,7 @@ impl Task {
             return Vec::new();
         }
 
-        let mut unmatched = BTreeMap::new();
+        let mut unmatched = SortedMap::new();
         for field in earlier.fields() {
             unmatched.insert((field.key, field.entry), field);
         }

@@ -3,8 +3,6 @@
 //! The coordinator handles a [`Wait`] itself, so an approval or a delay occupies no worker. A step
 //! with `until` does need one: it is a task that a [`PollPolicy`] repeats until it succeeds.
 
-use std::collections::BTreeSet;
-
 use prost::Message;
 
 use super::codec::step_options::{argument_to_wire, arguments_from_wire};
@@ -12,6 +10,7 @@ use super::decode_error::{DecodeError, malformed};
 use super::invariants::verify_arguments;
 use super::{Function, Graph, StepArgument, TaskCommand, is_pipeline_name, wire};
 use crate::artifact::PathPattern;
+use crate::collections::SortedSet;
 use crate::error::sanitize;
 use crate::limits::{CONDITION_BYTES_MAX, SHOWN_FILES_MAX};
 use crate::member::Role;
@@ -326,7 +325,7 @@ impl Graph {
             _ => None,
         });
         names
-            .collect::<BTreeSet<_>>()
+            .collect::<SortedSet<_>>()
             .into_iter()
             .cloned()
             .collect()

@@ -219,9 +219,9 @@ impl LogRange {
 
 #[cfg(test)]
 mod tests {
-    use std::collections::BTreeSet;
 
     use super::*;
+    use crate::collections::SortedSet;
 
     #[test]
     fn every_field_of_an_outcome_affects_its_digest() {
@@ -325,7 +325,7 @@ mod tests {
                 ..range
             }),
         ];
-        let digests: BTreeSet<u64> = all.iter().map(Outcome::digest).collect();
+        let digests: SortedSet<u64> = all.iter().map(Outcome::digest).collect();
         assert_eq!(digests.len(), all.len());
         assert_eq!(plain.digest(), plain.clone().digest());
     }

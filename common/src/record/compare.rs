@@ -5,7 +5,6 @@
 //! element for each run. An output *varies* if the pipeline declares that it may differ, like a
 //! timestamp.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use super::artifacts::{self, ArtifactLister, PathDifference, artifacts_in};
@@ -13,6 +12,7 @@ use super::pipeline_description::{self, KIND_KEY, ORDER_KEY, StepAttributes};
 use super::{NodeRecord, display};
 use crate::artifact::{Artifact, PathPattern};
 use crate::code_identity;
+use crate::collections::{SortedMap, SortedSet};
 use crate::data::{self, DataRef, display_path};
 use crate::error::Error;
 use crate::graph::{FieldEffect, Graph};
@@ -33,7 +33,7 @@ const NAMED_FILES_MAX: usize = 20;
 pub type StepPair<'s> = (&'s Arc<str>, [Option<&'s NodeRecord>; 2]);
 
 /// The results of a step as texts, by names such as `output rate`, `file model.pt` or `state`.
-type Attributes = BTreeMap<String, String>;
+type Attributes = SortedMap<String, String>;
 
 /// An attribute with its text in both runs; None where a run does not have it.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -119,7 +119,7 @@ pub fn result_differences(
 pub fn compare_definitions(graphs: [&Graph; 2]) -> Vec<DefinitionChange> {
     let [left, right] = graphs.map(pipeline_description::describe);
     let mut changes = Vec::new();
-    for step in BTreeSet::from_iter(left.keys().chain(right.keys())) {
+    for step in SortedSet::from_iter(left.keys().chain(right.keys())) {
         match [left.get(step), right.get(step)] {
             [Some(old), Some(new)] => changes.extend(changed_keys(step, old, new)),
             added_or_removed => changes.push(DefinitionChange {
@@ -136,7 +136,7 @@ pub fn compare_definitions(graphs: [&Graph; 2]) -> Vec<DefinitionChange> {
 /// The changes of a step that both pipelines have.
 fn changed_keys(step: &str, old: &StepAttributes, new: &StepAttributes) -> Vec<DefinitionChange> {
     let mut changes = Vec::new();
-    for key in BTreeSet::from_iter(old.keys().chain(new.keys())) {
+    for key in SortedSet::from_iter(old.keys().chain(new.keys())) {
         let before = old.get(key);
         let after = new.get(key);
         if before == after {

@@ -3,12 +3,11 @@
 //! The indices in two graphs are unrelated, so each graph is flattened to a map from step path to
 //! key to text: `each.*.fit`, `command`, `python fit.py`. The same texts show a step's settings.
 
-use std::collections::BTreeMap;
-
 use serde_json::Value as Json;
 
 use super::compare::describe_value;
 use super::display;
+use crate::collections::SortedMap;
 use crate::graph::{
     Composite, CompositeMode, EdgeKind, FieldEffect, Graph, ItemSource, MEMORY, MapItems, NodeKind,
     PYTHON_PATH_VARIABLE, Section, StepArgument, Task, TaskField,
@@ -24,7 +23,7 @@ pub const KIND_KEY: &str = "step";
 const POLICY_KEYS: [&str; 2] = ["timeout", "fail_fast"];
 
 /// By key, such as `command` or `env.STAGE`.
-pub type StepAttributes = BTreeMap<String, StepAttribute>;
+pub type StepAttributes = SortedMap<String, StepAttribute>;
 
 #[derive(Debug, PartialEq, Eq)]
 pub struct StepAttribute {
@@ -37,8 +36,8 @@ pub struct StepAttribute {
 
 /// The attributes of all steps by path, with `*` for the items of maps and the iterations of loops.
 /// Each section has an entry too, under a path such as `each.*`, or the empty path for the root.
-pub fn describe(graph: &Graph) -> BTreeMap<String, StepAttributes> {
-    let mut steps = BTreeMap::from([(String::new(), StepAttributes::new())]);
+pub fn describe(graph: &Graph) -> SortedMap<String, StepAttributes> {
+    let mut steps = SortedMap::from([(String::new(), StepAttributes::new())]);
     // The sections still to describe, each with the prefix of its steps, such as `each.*.`.
     let mut stack = vec![(SectionNo(0), String::new())];
     while let Some((number, prefix)) = stack.pop() {
@@ -98,8 +97,8 @@ fn insert_text(attributes: &mut StepAttributes, key: &str, text: String) {
     attributes.insert(key.to_owned(), attribute);
 }
 
-fn describe_incoming_edges(section: &Section) -> BTreeMap<NodeNo, Vec<String>> {
-    let mut edges: BTreeMap<NodeNo, Vec<String>> = BTreeMap::new();
+fn describe_incoming_edges(section: &Section) -> SortedMap<NodeNo, Vec<String>> {
+    let mut edges: SortedMap<NodeNo, Vec<String>> = SortedMap::new();
     for node in section.nodes() {
         for (kind, target) in section.edges(node).iter() {
             let text = describe_edge(kind, section.name(node));

@@ -2,9 +2,8 @@
 //!
 //! These types only carry the request; `coordinator/runs/src/retry` plans the retry from them.
 
-use std::collections::{BTreeMap, BTreeSet};
-
 use super::{FrameRecord, NodeRecord};
+use crate::collections::{SortedMap, SortedSet};
 use crate::graph::is_inside;
 
 /// The steps of a run that moves from a directory to a cluster.
@@ -48,22 +47,22 @@ pub enum RetrySelection {
     /// Failed steps, even if the failure was handled.
     AllFailed,
     /// Steps and items of maps by dot path: `load`, `map.3`, `map.3.fetch`.
-    Named(BTreeSet<String>),
+    Named(SortedSet<String>),
 }
 
 /// Failed steps that a user declares to have succeeded. Their dependents run.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct MarkSucceeded {
     /// Dot paths.
-    pub steps: BTreeSet<String>,
+    pub steps: SortedSet<String>,
     /// The outputs of the steps, as text.
-    pub outputs: BTreeMap<String, String>,
+    pub outputs: SortedMap<String, String>,
     pub reason: String,
 }
 
 impl RetrySelection {
     /// The named steps, or else the failed ones.
-    pub fn new(named: BTreeSet<String>, all_failed: bool) -> Self {
+    pub fn new(named: SortedSet<String>, all_failed: bool) -> Self {
         if !named.is_empty() {
             RetrySelection::Named(named)
         } else if all_failed {
@@ -73,7 +72,7 @@ impl RetrySelection {
         }
     }
 
-    pub fn named(&self) -> Option<&BTreeSet<String>> {
+    pub fn named(&self) -> Option<&SortedSet<String>> {
         match self {
             RetrySelection::Named(paths) => Some(paths),
             RetrySelection::Failed | RetrySelection::AllFailed => None,

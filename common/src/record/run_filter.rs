@@ -1,9 +1,9 @@
 //! Paginated queries for lists of runs.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use super::{RunState, RunStatus, RunSummary};
+use crate::collections::SortedMap;
 use crate::ids::RunId;
 use crate::time::WallTime;
 use crate::value::Value;
@@ -28,7 +28,7 @@ pub struct ListRunsQuery {
     /// Text in the id, the pipeline, the tag or the partition, ignoring case.
     pub search: String,
     /// Initial parameters, with their values as in `-p name=value`.
-    pub parameters: BTreeMap<String, String>,
+    pub parameters: SortedMap<String, String>,
     pub include_parameters: bool,
     pub limit: usize,
     /// The cursor from the previous page; empty for the first page.
@@ -42,7 +42,7 @@ pub struct RunPage {
     /// Empty on the last page.
     pub next_page_token: String,
     /// With `include_parameters`: the initial parameters of `runs`, shortened for display.
-    pub parameters: BTreeMap<RunId, Vec<(Arc<str>, Value)>>,
+    pub parameters: SortedMap<RunId, Vec<(Arc<str>, Value)>>,
 }
 
 impl ListRunsQuery {

@@ -5,10 +5,10 @@
 //! its status, and a [`LogFragment`] is a piece of its output.
 
 use std::cmp::Reverse;
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use super::{AttemptStatus, NodeCounts, NodeStatus, RunStatus, RunSummary};
+use crate::collections::SortedMap;
 use crate::ids::LogIndex;
 use crate::lease::ExitReason;
 use crate::time::{Span, WallTime};
@@ -238,7 +238,7 @@ pub fn select_steps(
     steps: impl Iterator<Item = StepProgress>,
     limit: usize,
 ) -> (Vec<StepProgress>, u64) {
-    let mut selected: BTreeMap<DisplayPriority, (usize, StepProgress)> = BTreeMap::new();
+    let mut selected: SortedMap<DisplayPriority, (usize, StepProgress)> = SortedMap::new();
     let mut omitted = 0;
     for (index, step) in steps.enumerate() {
         selected.insert(display_priority(&step, index), (index, step));

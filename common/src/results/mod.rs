@@ -14,12 +14,11 @@ mod recall;
 #[cfg(test)]
 mod tests;
 
-use std::collections::{BTreeMap, BTreeSet};
-
 use bincode::{Decode, Encode};
 
 pub use self::alias::{AliasTarget, AliasVersion, check_alias_name, is_alias_name};
 pub use self::recall::{BuildId, BuildSummary, Invalidation, StaleBuild};
+use crate::collections::{SortedMap, SortedSet};
 use crate::encoding;
 use crate::envelope::{self, EnvelopeError, EnvelopeKind};
 use crate::error::{Code, Error};
@@ -43,11 +42,11 @@ pub struct ResultRegistry {
     /// can tell which of two registries is newer.
     revision: u64,
     /// The versions of each alias, oldest first. No list is empty.
-    aliases: BTreeMap<String, Vec<AliasVersion>>,
-    invalidations: BTreeMap<BuildId, Invalidation>,
+    aliases: SortedMap<String, Vec<AliasVersion>>,
+    invalidations: SortedMap<BuildId, Invalidation>,
     /// The invalidations for which the history may have stale builds that are not marked yet.
-    pending_searches: BTreeSet<BuildId>,
-    stale: BTreeMap<BuildId, StaleBuild>,
+    pending_searches: SortedSet<BuildId>,
+    stale: SortedMap<BuildId, StaleBuild>,
 }
 
 /// An idempotent change to the registry. Variants are stored by their position, so new ones go at

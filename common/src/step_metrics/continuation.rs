@@ -4,9 +4,8 @@
 //! epoch 5. The series then has epochs 0 to 4 from attempt 1, and the rest from attempt 2. The
 //! values of attempt 1 from epoch 5 on were *redone*, and are left out.
 
-use std::collections::BTreeMap;
-
 use super::{MetricRecord, ReadAttemptLog, for_each_line};
+use crate::collections::SortedMap;
 use crate::ids::Fence;
 use crate::limits::METRIC_NAMES_MAX;
 use crate::record::AttemptRecord;
@@ -22,7 +21,7 @@ pub fn continuation_line(origin: Fence) -> String {
 /// For each metric, the lowest `step` that later attempts have logged. All steps from there on
 /// count as redone.
 #[derive(Clone, Default)]
-pub(super) struct RedoneSteps(BTreeMap<String, i64>);
+pub(super) struct RedoneSteps(SortedMap<String, i64>);
 
 /// An earlier attempt, and the steps from which later attempts have done its work again.
 pub(super) struct ContinuedAttempt<'a> {

@@ -6,7 +6,7 @@
 
 mod eviction;
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::HashMap;
 use std::fs::{self, File, TryLockError};
 use std::io::{self, ErrorKind, Read, Seek, Write};
 use std::ops::Range;
@@ -16,6 +16,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, SystemTime};
 
+use dagmar_common::collections::SortedSet;
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::{Digest, Sha256};
 use eviction::CacheLimit;
@@ -277,9 +278,9 @@ impl BlobStore {
                     store: self,
                     directory,
                     open: None,
-                    complete: BTreeSet::new(),
+                    complete: SortedSet::new(),
                     adopted: HashMap::new(),
-                    reused: BTreeSet::new(),
+                    reused: SortedSet::new(),
                     _lock: lock,
                 });
             }
@@ -341,12 +342,12 @@ pub struct BlobWriter<'a> {
     /// The blob of which [`Self::append`] has yet to get the last chunk.
     open: Option<PartialBlob>,
     /// The blobs that are fully staged in `directory`.
-    complete: BTreeSet<Digest>,
+    complete: SortedSet<Digest>,
     /// The stamps that the files of [`Self::adopt_file`] had before they were hashed, by inode. The
     /// commit compares them, because a process may still have such a file open and write to it.
     adopted: HashMap<u64, Stamp>,
     /// The complete blobs that are links to files of the store.
-    reused: BTreeSet<Digest>,
+    reused: SortedSet<Digest>,
     _lock: File,
 }
 

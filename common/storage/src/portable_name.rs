@@ -95,7 +95,8 @@ fn split_extension(name: &str) -> (&str, &str) {
 
 #[cfg(test)]
 mod tests {
-    use std::collections::BTreeSet;
+
+    use dagmar_common::collections::SortedSet;
 
     use super::*;
 
@@ -118,7 +119,7 @@ mod tests {
             "ø".repeat(200).into(),
             "ø".repeat(201).into(),
         ];
-        let results: BTreeSet<_> = names.iter().map(|name| rules.apply(name)).collect();
+        let results: SortedSet<_> = names.iter().map(|name| rules.apply(name)).collect();
         assert_eq!(results.len(), names.len());
         for result in results {
             assert!(result.len() <= rules.bytes_max && !result.contains(rules.is_forbidden));

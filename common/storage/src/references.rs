@@ -7,11 +7,12 @@
 //! *packs*, blobs of concatenated small files. An export extracts the files that it needs from a
 //! partly used pack, so a store may hold a packed file as a blob of its own instead.
 
-use std::collections::{BTreeMap, BTreeSet, HashSet};
+use std::collections::HashSet;
 use std::path::Path;
 use std::sync::Arc;
 
 use dagmar_common::artifact::Artifact;
+use dagmar_common::collections::{SortedMap, SortedSet};
 use dagmar_common::data::{self, DataRef, FileContent, FileLocation, Pack};
 use dagmar_common::error::{Code, Error};
 use dagmar_common::host_environment::HostEnvironment;
@@ -168,7 +169,7 @@ impl<'a> References<'a> {
     }
 
     fn read_batch(&mut self, batch: &[(Digest, Referrer)]) -> Result<(), Error> {
-        let blobs: BTreeSet<Digest> = batch.iter().map(|(blob, _)| *blob).collect();
+        let blobs: SortedSet<Digest> = batch.iter().map(|(blob, _)| *blob).collect();
         if blobs.len() > 1 {
             ignore_unreachable(self.source.prefetch(&Vec::from_iter(blobs)))?;
         }
@@ -392,8 +393,8 @@ pub type FindMissing<'a> = &'a dyn Fn(&[Digest]) -> Result<HashSet<Digest>, Erro
 /// The uses of blobs by some references, for callers that copy, check or delete these blobs.
 #[derive(Debug, Default)]
 pub struct BlobUses {
-    whole: BTreeSet<Digest>,
-    packs: BTreeMap<Pack, BTreeSet<PackMember>>,
+    whole: SortedSet<Digest>,
+    packs: SortedMap<Pack, SortedSet<PackMember>>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -484,7 +485,7 @@ impl BlobUses {
     }
 
     /// The blobs to copy from a store: each pack that it has, and the used files of the others.
-    pub fn resolve(&self, has_pack: impl Fn(Digest) -> bool) -> BTreeSet<Digest> {
+    pub fn resolve(&self, has_pack: impl Fn(Digest) -> bool) -> SortedSet<Digest> {
         let mut blobs = self.whole.clone();
         for (pack, members) in &self.packs {
             if has_pack(pack.blob) {
@@ -554,7 +555,7 @@ impl BlobUses {
     pub fn without_other_files(
         self,
         has_pack: impl Fn(Digest) -> bool,
-    ) -> (BTreeSet<Digest>, impl Iterator<Item = FileContent>) {
+    ) -> (SortedSet<Digest>, impl Iterator<Item = FileContent>) {
         let mut blobs = self.whole;
         let mut to_extract = Vec::new();
         for (pack, members) in self.packs {
@@ -577,7 +578,7 @@ impl BlobUses {
     }
 }
 
-fn first_and_last(members: &BTreeSet<PackMember>) -> impl Iterator<Item = Digest> {
+fn first_and_last(members: &SortedSet<PackMember>) -> impl Iterator<Item = Digest> {
     [members.first(), members.last()]
         .into_iter()
         .flatten()
@@ -585,7 +586,7 @@ fn first_and_last(members: &BTreeSet<PackMember>) -> impl Iterator<Item = Digest
 }
 
 /// The offset up to which the members cover their pack; None if they leave a gap before it.
-fn contiguous_end(members: &BTreeSet<PackMember>) -> Option<u64> {
+fn contiguous_end(members: &SortedSet<PackMember>) -> Option<u64> {
     let mut end = 0;
     for member in members {
         let start = u64::from(member.offset);

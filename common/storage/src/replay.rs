@@ -4,12 +4,12 @@
 //! looks up a step that must not run again, returns its recorded outputs, and reports in a
 //! [`ReplayStatus`] whether its inputs differ from the original's.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use bincode::{Decode, Encode};
 use dagmar_common::artifact::Artifact;
 use dagmar_common::cache_status::CacheStatus;
+use dagmar_common::collections::{SortedMap, SortedSet};
 use dagmar_common::data;
 use dagmar_common::envelope::EnvelopeKind;
 use dagmar_common::error::Error;
@@ -27,12 +27,12 @@ use crate::{BlobSource, Charge};
 pub struct RecordedResults {
     pub run: String,
     /// The [`fingerprint`]s of the run's initial parameters.
-    pub parameters: BTreeMap<Arc<str>, Digest>,
+    pub parameters: SortedMap<Arc<str>, Digest>,
     /// The [`fingerprint`]s of all values and artifacts of the run. The record of a step may omit
     /// some of those that it saw.
-    pub known_values: BTreeSet<Digest>,
+    pub known_values: SortedSet<Digest>,
     /// By dot path.
-    pub steps: BTreeMap<Arc<str>, RecordedStep>,
+    pub steps: SortedMap<Arc<str>, RecordedStep>,
     pub charge: Charge,
 }
 
@@ -43,7 +43,7 @@ pub struct RecordedStep {
     /// Sorted by key, and without a cache status.
     pub outputs: Vec<OutputValue>,
     /// The [`fingerprint`]s of the artifacts and of the values from other steps that it was given.
-    pub inputs: BTreeMap<Arc<str>, Digest>,
+    pub inputs: SortedMap<Arc<str>, Digest>,
     /// The labels of the items of its maps.
     pub items: Vec<Arc<str>>,
     /// The names under which it sees the indices of its maps and loops.

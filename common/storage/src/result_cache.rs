@@ -7,12 +7,13 @@
 //! lists [`Selector`]s: which such parts earlier attempts used. Completing the key with a
 //! selector's parts leads to the entry with the results.
 
-use std::collections::{BTreeMap, HashSet};
+use std::collections::HashSet;
 use std::fs::{self, File};
 use std::io::{self, ErrorKind, Write};
 use std::path::{Path, PathBuf};
 
 use bincode::{Decode, Encode};
+use dagmar_common::collections::SortedMap;
 use dagmar_common::encoding;
 use dagmar_common::envelope::{self, EnvelopeKind};
 use dagmar_common::error::{Code, Error};
@@ -103,7 +104,7 @@ impl CacheEntry {
     /// Drops the results whose traces are gone, and the selectors that lead to no result. Returns
     /// the entries to rewrite, and the empty ones to remove.
     pub fn prune(
-        entries: BTreeMap<Digest, CacheEntry>,
+        entries: SortedMap<Digest, CacheEntry>,
         has_trace: impl Fn(Digest) -> bool,
     ) -> Vec<(Digest, CacheEntry)> {
         let results = entries.values().flat_map(|entry| &entry.results);
@@ -221,7 +222,7 @@ impl ResultCache {
         files::sync(&self.directory)
     }
 
-    fn entries(&self) -> Result<BTreeMap<Digest, CacheEntry>, Error> {
+    fn entries(&self) -> Result<SortedMap<Digest, CacheEntry>, Error> {
         let listed = fs::read_dir(&self.directory)
             .map_err(|error| Error::storage("read", &self.directory, &error))?;
         let keys = listed

@@ -4,9 +4,8 @@
 //! snapshot*, as on a cluster or with `--isolated`. A run in place gets a snapshot too, but only as
 //! a record of its code. Other modules of this crate add methods to `SubmissionBuilder`.
 
-use std::collections::{BTreeMap, BTreeSet};
-
 use dagmar_api::{Notices, RunService, new_request_id};
+use dagmar_common::collections::{SortedMap, SortedSet};
 use dagmar_common::context::{ImageDigests, RunContext};
 use dagmar_common::error::{Code, Error};
 use dagmar_common::graph::{self, Graph};
@@ -285,8 +284,8 @@ fn run_context(project: &ProjectDir, pipeline: &CompiledPipeline) -> RunContext 
 }
 
 /// The digests of the images on this machine that the container names of a graph refer to.
-pub fn local_images(graph: &Graph) -> BTreeMap<String, Vec<String>> {
-    let names: BTreeSet<&String> = graph
+pub fn local_images(graph: &Graph) -> SortedMap<String, Vec<String>> {
+    let names: SortedSet<&String> = graph
         .tasks
         .iter()
         .filter_map(|task| task.environment.container.as_ref())

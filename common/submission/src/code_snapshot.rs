@@ -2,12 +2,12 @@
 //!
 //! The module `project_files` decides which files these are.
 
-use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use dagmar_api::{Notices, RunService};
+use dagmar_common::collections::SortedSet;
 use dagmar_common::context::RunContext;
 use dagmar_common::error::{Code, Error, escape_invisible, shell_quote};
 use dagmar_common::graph::{self, Function, Graph, PYTHON_PATH_VARIABLE, Task, TaskCommand};
@@ -42,11 +42,11 @@ pub struct CodeSnapshot {
     root: PathBuf,
     /// Sorted by path.
     files: Vec<ListedFile>,
-    excluded: BTreeSet<PathBuf>,
+    excluded: SortedSet<PathBuf>,
     /// Well-known credential files, which are also excluded.
-    credentials: BTreeSet<PathBuf>,
+    credentials: SortedSet<PathBuf>,
     /// Excluded files such as `.env`, from which a step may load variables by itself.
-    dotenv_files: BTreeSet<PathBuf>,
+    dotenv_files: SortedSet<PathBuf>,
 }
 
 #[derive(Clone)]
@@ -143,7 +143,7 @@ impl CodeSnapshot {
         let listed = read_links(root, files, &mut excluded)?;
 
         // A dotenv file gets its own warning, unless the pipeline names it as a source of secrets.
-        let dotenv_files: BTreeSet<PathBuf> = excluded
+        let dotenv_files: SortedSet<PathBuf> = excluded
             .union(&credentials)
             .filter(|path| is_dotenv(root, path) && !exclusions.is_private(&root.join(path)))
             .cloned()
@@ -221,7 +221,7 @@ impl CodeSnapshot {
 fn read_links(
     root: &Path,
     files: Vec<(PathBuf, fs::Metadata)>,
-    excluded: &mut BTreeSet<PathBuf>,
+    excluded: &mut SortedSet<PathBuf>,
 ) -> Result<Vec<ListedFile>, Error> {
     let mut listed = Vec::with_capacity(files.len());
     for (path, metadata) in files {

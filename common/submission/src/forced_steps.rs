@@ -1,8 +1,7 @@
 //! Checks the names given to `dagmar run --force-step`. A mistyped name would otherwise leave the
 //! step to the cache without any sign.
 
-use std::collections::BTreeSet;
-
+use dagmar_common::collections::SortedSet;
 use dagmar_common::context::ForcedSteps;
 use dagmar_common::error::{Code, Error, sanitize};
 use dagmar_common::graph::{self, CompositeMode, Graph, NodeKind};
@@ -43,8 +42,8 @@ impl SubmissionBuilder<'_> {
     }
 }
 
-fn task_names(graph: &Graph) -> BTreeSet<&str> {
-    let mut names = BTreeSet::new();
+fn task_names(graph: &Graph) -> SortedSet<&str> {
+    let mut names = SortedSet::new();
     for section in &graph.sections {
         for node in section.nodes() {
             if matches!(section.kind(node), NodeKind::Task(_)) {

@@ -4,10 +4,10 @@
 //! The map then gets `max_parallel: 1`. A name that contains the item differs for each *frame*
 //! (item or branch), and needs no limit.
 
-use std::collections::BTreeSet;
 use std::path::Path;
 
 use dagmar_common::artifact::{PathPattern, is_literal};
+use dagmar_common::collections::SortedSet;
 use dagmar_common::graph::{Composite, CompositeMode, Graph, NodeKind, Task};
 use dagmar_common::ids::SectionNo;
 use dagmar_common::template::Template;
@@ -60,7 +60,7 @@ fn conflicting_file(graph: &Graph, composite: &Composite) -> Option<String> {
             written_files(graph, *body, &constants).into_iter().next()
         }
         CompositeMode::Parallel { branches, .. } => {
-            let mut seen = BTreeSet::new();
+            let mut seen = SortedSet::new();
             for branch in branches {
                 for file in written_files(graph, branch.body, &constants) {
                     if !seen.insert(file.clone()) {
@@ -76,13 +76,13 @@ fn conflicting_file(graph: &Graph, composite: &Composite) -> Option<String> {
 
 /// The placeholders that do not tell the frames of `composite` apart: the parameters of the
 /// pipeline, and the names that other composites give to their frames.
-fn constant_placeholders<'a>(graph: &'a Graph, composite: &Composite) -> BTreeSet<&'a str> {
+fn constant_placeholders<'a>(graph: &'a Graph, composite: &Composite) -> SortedSet<&'a str> {
     let may_have_placeholders = graph.tasks.iter().any(Task::needs_binding);
     if !may_have_placeholders {
-        return BTreeSet::new();
+        return SortedSet::new();
     }
     let parameters = graph.parameters.iter();
-    let mut constants: BTreeSet<&str> = parameters
+    let mut constants: SortedSet<&str> = parameters
         .map(|parameter| parameter.name.as_str())
         .collect();
     constants.extend(graph.composites.iter().flat_map(Composite::frame_names));
@@ -98,7 +98,7 @@ fn constant_placeholders<'a>(graph: &'a Graph, composite: &Composite) -> BTreeSe
 /// The item of an inner map over a constant list remains constant, because every outer frame goes
 /// through the same items and so writes the same files. Likewise for a loop. Any other name that
 /// `inner` provides, such as an argument of a nested pipeline, may differ between the outer frames.
-fn constants_inside<'a>(inner: &Composite, outer: &BTreeSet<&'a str>) -> BTreeSet<&'a str> {
+fn constants_inside<'a>(inner: &Composite, outer: &SortedSet<&'a str>) -> SortedSet<&'a str> {
     let has_constant_items = inner.is_numbered()
         && inner
             .referenced_names()
@@ -118,14 +118,14 @@ fn constants_inside<'a>(inner: &Composite, outer: &BTreeSet<&'a str>) -> BTreeSe
 fn written_files(
     graph: &Graph,
     section: SectionNo,
-    constants: &BTreeSet<&str>,
-) -> BTreeSet<String> {
+    constants: &SortedSet<&str>,
+) -> SortedSet<String> {
     let section = graph.section(section);
     let step_count = section
         .nodes()
         .filter(|node| !section.kind(*node).is_terminal())
         .count();
-    let mut files = BTreeSet::new();
+    let mut files = SortedSet::new();
     for node in section.nodes() {
         match section.kind(node) {
             NodeKind::Task(task) => {
@@ -156,7 +156,7 @@ fn written_files(
     files
 }
 
-fn is_same_file_in_all_frames(task: &Task, name: &str, constants: &BTreeSet<&str>) -> bool {
+fn is_same_file_in_all_frames(task: &Task, name: &str, constants: &SortedSet<&str>) -> bool {
     // An entry of the task's `with` shadows a constant of the same name.
     let is_constant = |name| task.argument(name).is_none() && constants.contains(name);
     // Any plain text can stand in for the placeholders when looking for wildcards.

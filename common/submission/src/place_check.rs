@@ -5,10 +5,10 @@
 //! knows, such as the GPUs of this machine and the files that would be uploaded.
 
 use std::cell::LazyCell;
-use std::collections::BTreeSet;
 use std::path::Path;
 
 use dagmar_api::Notices;
+use dagmar_common::collections::SortedSet;
 use dagmar_common::graph::{self, GPUS, LocalCapacity, amount_of};
 use dagmar_common::host_variables::{CREDENTIALS_VARIABLE, MOUNTS_VARIABLE};
 use dagmar_common::namespace::{Granted, Namespace};
@@ -113,7 +113,7 @@ impl SubmissionBuilder<'_> {
 }
 
 /// The names that a variable of the form `NAME=VALUE,…` defines. The worker checks the values.
-fn defined_names(variable: &str) -> BTreeSet<String> {
+fn defined_names(variable: &str) -> SortedSet<String> {
     let text = std::env::var(variable).unwrap_or_default();
     text.split(',').filter_map(defined_name).collect()
 }

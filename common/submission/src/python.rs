@@ -4,12 +4,12 @@
 //! that the user has named, has run before or deploys with its directory.
 //! `sdk/python/src/dagmar/client/load.py` is the other side.
 
-use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::OnceLock;
 use std::{fs, io};
 
+use dagmar_common::collections::SortedMap;
 use dagmar_common::context::PythonPipeline;
 use dagmar_common::error::{Code, Error, describe_io_error};
 use dagmar_common::project_path;
@@ -46,7 +46,7 @@ pub struct PythonParameter {
 }
 
 /// The parameters of a `@pipeline` function, by name.
-pub type PythonSignature = BTreeMap<String, PythonParameter>;
+pub type PythonSignature = SortedMap<String, PythonParameter>;
 
 impl PythonLoader {
     pub fn new(install: InstallPython) -> Self {

@@ -4,10 +4,10 @@
 //! On a cluster, the declared packages become the default environment of steps. The imported ones
 //! are only recorded, for a warning if a worker turns out to have other versions.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
+use dagmar_common::collections::{SortedMap, SortedSet};
 use dagmar_common::context::ClientPython;
 use dagmar_common::graph::{CompositeMode, Graph, PythonEnvironment};
 use dagmar_common::host_environment::parse_package_entry;
@@ -79,8 +79,8 @@ fn has_header(script: &Path) -> bool {
 }
 
 /// The files from which uv builds the environments of a graph. Projects often keep them out of git.
-pub(crate) fn uv_files(graph: &Graph) -> BTreeSet<PathBuf> {
-    let mut files = BTreeSet::new();
+pub(crate) fn uv_files(graph: &Graph) -> SortedSet<PathBuf> {
+    let mut files = SortedSet::new();
     for file in graph.tasks.iter().filter_map(package_files::named_by) {
         if file.ends_with(UV_LOCK) {
             files.insert(file.with_file_name(PYTHON_VERSION_FILE));
@@ -97,22 +97,22 @@ pub(crate) fn imported_by(document: &str) -> Option<ClientPython> {
     let line = document.lines().next_back()?;
     let report: Json = serde_json::from_str(line.strip_prefix(IMPORTS_COMMENT)?).ok()?;
 
-    let mut packages = BTreeMap::new();
+    let mut packages = SortedMap::new();
     for (directory, files) in report["modules"].as_object()? {
         let files = files.as_array()?.iter().filter_map(Json::as_str).collect();
         packages.extend(packages_owning(Path::new(directory), &files));
     }
     Some(ClientPython {
         version: report["version"].as_str()?.to_owned(),
-        packages,
+        packages: packages.into(),
         includes_tools: report["includes_tools"].as_bool()?,
     })
 }
 
 /// The versions, by name, of the packages that have installed any of `files`. The files are
 /// relative to `directory`, which is a directory such as `site-packages`.
-fn packages_owning(directory: &Path, files: &BTreeSet<&str>) -> BTreeMap<String, String> {
-    let mut packages = BTreeMap::new();
+fn packages_owning(directory: &Path, files: &SortedSet<&str>) -> SortedMap<String, String> {
+    let mut packages = SortedMap::new();
     for entry in fs::read_dir(directory).into_iter().flatten().flatten() {
         if let Some((name, version)) = parse_package_entry(&entry.file_name().to_string_lossy())
             && owns_any(&entry.path(), &name, files)
@@ -124,7 +124,7 @@ fn packages_owning(directory: &Path, files: &BTreeSet<&str>) -> BTreeMap<String,
 }
 
 /// `metadata_dir` is the `*.dist-info` or `*.egg-info` directory of the package.
-fn owns_any(metadata_dir: &Path, package: &str, files: &BTreeSet<&str>) -> bool {
+fn owns_any(metadata_dir: &Path, package: &str, files: &SortedSet<&str>) -> bool {
     if let Ok(record) = fs::read_to_string(metadata_dir.join("RECORD")) {
         let mut rows = record.lines().filter_map(|row| row.split_once(','));
         return rows.any(|(path, _)| files.contains(path));

@@ -4,10 +4,10 @@
 //! Python file is imported only if its source uses `dagmar.pipeline`, because importing any other
 //! script could start its work.
 
-use std::collections::BTreeSet;
 use std::ffi::OsStr;
 use std::path::{Path, PathBuf};
 
+use dagmar_common::collections::SortedSet;
 use dagmar_common::context::RunContext;
 use dagmar_common::error::{Code, Error, shell_quote};
 use dagmar_common::graph::Graph;
@@ -83,10 +83,10 @@ impl<'a> ReleaseDirectory<'a> {
     pub fn search(
         &self,
         python: &PythonLoader,
-        deployed: &BTreeSet<String>,
+        deployed: &SortedSet<String>,
     ) -> Result<ReleaseFiles, Error> {
         let mut found = ReleaseFiles::default();
-        let mut programs = BTreeSet::new();
+        let mut programs = SortedSet::new();
         let mut candidate_programs = Vec::new();
         for name in self.files()? {
             let path = self.project.path_to(&name);

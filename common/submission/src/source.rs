@@ -5,9 +5,9 @@
 //! has left open from an earlier run. They take file names only from the caller's own record; see
 //! `record_trust`.
 
-use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
+use dagmar_common::collections::SortedMap;
 use dagmar_common::context::PythonPipeline;
 use dagmar_common::error::{Code, Error, sanitize};
 use dagmar_common::graph::{ProjectDefaults, PythonFunction};
@@ -357,7 +357,7 @@ pub fn inherit_parameters(
     });
     source.inherited = inherited.cloned().collect();
     source.scheduled_time = record.context.scheduled_time;
-    source.data_paths.clone_from(&record.context.data_paths);
+    source.data_paths = record.context.data_paths.clone().into();
 }
 
 /// Finds the configuration files of a run: `file` or the one that the environment names, otherwise
@@ -397,7 +397,7 @@ fn setting(name: &str) -> Option<String> {
 }
 
 /// The values of `$name` in configuration files: variables such as `DAGMAR_VAR_name`.
-fn configuration_variables() -> BTreeMap<String, String> {
+fn configuration_variables() -> SortedMap<String, String> {
     let lowest_precedence_first = SETTING_PREFIXES.iter().rev();
     let variables = lowest_precedence_first.flat_map(|prefix| {
         let prefix = format!("{prefix}VAR_");

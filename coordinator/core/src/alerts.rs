@@ -3,11 +3,11 @@
 //! `apply` adds an alert for each of its recipients. The leader delivers it and then proposes
 //! `AlertDone`, so a new leader finds exactly the deliveries that may not have happened.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use bincode::{Decode, Encode};
 use dagmar_common::alert::Alert;
+use dagmar_common::collections::{SortedMap, SortedSet};
 use dagmar_common::graph::AlertEvent;
 use dagmar_common::ids::RunNo;
 use dagmar_common::namespace::Namespace;
@@ -16,11 +16,11 @@ use dagmar_common::time::{LogTime, WallTime};
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct Alerts {
     /// The deliveries of each recipient, by their numbers. No queue is empty.
-    outbox: BTreeMap<(Namespace, Recipient), BTreeMap<u64, OutboxRow>>,
+    outbox: SortedMap<(Namespace, Recipient), SortedMap<u64, OutboxRow>>,
     last_number: u64,
     /// Deadlines are in wall time, because log time stands still during an outage.
-    deadlines: BTreeMap<Watched, WallTime>,
-    by_deadline: BTreeSet<(WallTime, Watched)>,
+    deadlines: SortedMap<Watched, WallTime>,
+    by_deadline: SortedSet<(WallTime, Watched)>,
     /// The wall time of the last log entry, from which `next_deadline` converts a deadline to log
     /// time. `pop_late` is called for every entry, and updates this while there are deadlines.
     wall: WallTime,
@@ -68,7 +68,7 @@ pub(crate) enum Watched {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub(crate) struct OpenFailures {
     /// The keys of the partitions that have failed. A run without a partition has the empty key.
-    keys: BTreeSet<String>,
+    keys: SortedSet<String>,
     /// The key of the last run outside a backfill, if it failed.
     latest: Option<String>,
 }
@@ -95,7 +95,7 @@ impl Alerts {
     }
 
     pub fn pending_count(&self) -> usize {
-        self.outbox.values().map(BTreeMap::len).sum()
+        self.outbox.values().map(SortedMap::len).sum()
     }
 
     pub fn is_pending(&self, number: u64) -> bool {
@@ -117,7 +117,7 @@ impl Alerts {
             .range((alert.namespace.clone(), Recipient::Operator)..)
             .take_while(|((owner, _), _)| *owner == alert.namespace)
             .map(|(_, rows)| rows);
-        if queues.clone().map(BTreeMap::len).sum::<usize>() >= capacity as usize
+        if queues.clone().map(SortedMap::len).sum::<usize>() >= capacity as usize
             && let Some(longest) = queues.max_by_key(|rows| rows.len())
             && let Some(&oldest) = longest.keys().next()
         {

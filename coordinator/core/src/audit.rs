@@ -3,10 +3,11 @@
 //! `apply` appends records to this backlog. The leader copies them to the store, and then proposes
 //! `AuditStored` to remove them, so a failover can repeat a record but cannot lose one.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::sync::Arc;
 
 use bincode::{Decode, Encode};
+use dagmar_common::collections::SortedMap;
 use dagmar_common::namespace::Namespace;
 use dagmar_common::time::WallTime;
 
@@ -33,7 +34,7 @@ pub struct AuditRecord {
     /// Such as `CancelRun`. Empty if the record counts calls of several methods.
     pub method: String,
     /// What the call was about, such as its `run_id`.
-    pub details: BTreeMap<String, String>,
+    pub details: SortedMap<String, String>,
     pub outcome: AuditOutcome,
     /// Why it did not succeed.
     pub reason: String,

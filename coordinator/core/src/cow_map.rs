@@ -319,7 +319,7 @@ impl<K: fmt::Debug, V: fmt::Debug> fmt::Debug for CowMap<K, V> {
     }
 }
 
-/// The encoding is that of a `BTreeMap`, or that of a `BTreeSet` if the values are `()`.
+/// The encoding is that of a `SortedMap`, or that of a `SortedSet` if the values are `()`.
 impl<K: Encode, V: Encode> Encode for CowMap<K, V> {
     fn encode<E: Encoder>(&self, encoder: &mut E) -> Result<(), EncodeError> {
         self.len.encode(encoder)?;
@@ -332,7 +332,7 @@ impl<K: Encode, V: Encode> Encode for CowMap<K, V> {
 
 impl<C, K: Decode<C> + Ord + Clone, V: Decode<C> + Clone> Decode<C> for CowMap<K, V> {
     fn decode<D: Decoder<Context = C>>(decoder: &mut D) -> Result<Self, DecodeError> {
-        let entries = std::collections::BTreeMap::<K, V>::decode(decoder)?;
+        let entries = dagmar_common::collections::SortedMap::<K, V>::decode(decoder)?;
         Ok(entries.into_iter().collect())
     }
 }
@@ -348,8 +348,8 @@ where
 
 #[cfg(test)]
 mod tests {
-    use std::collections::BTreeMap;
 
+    use dagmar_common::collections::SortedMap;
     use dagmar_common::ids::Fence;
 
     use super::*;
@@ -358,7 +358,7 @@ mod tests {
     fn it_behaves_like_a_btree_map_and_its_copies_never_change() {
         const KEYS: u64 = 700;
         let mut map = CowMap::default();
-        let mut model = BTreeMap::new();
+        let mut model = SortedMap::new();
         let mut copies = Vec::new();
         for step in 0..24_000 {
             let key = Fence(step).hash() % KEYS;

@@ -1,9 +1,9 @@
 //! The results of apply: replies to clients, and effects that the leader performs outside the
 //! state.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use dagmar_common::collections::SortedSet;
 use dagmar_common::ids::{Fence, LogIndex, NodeNo, RunId, RunNo, SectionNo, WorkerNo};
 use dagmar_common::lease::BarrierNotice;
 use dagmar_common::namespace::Namespace;
@@ -32,7 +32,7 @@ pub struct ApplyOutput {
     pub(crate) call_reruns: Vec<CallRerun>,
     /// The slots of runs that have grown beyond the state limit. They are stopped before the next
     /// turn on the agenda.
-    pub(crate) oversized: BTreeSet<u32>,
+    pub(crate) oversized: SortedSet<u32>,
 }
 
 impl ApplyOutput {

@@ -3,17 +3,16 @@
 //! A namespace holds the runs and pipelines of one team. Its settings are a weight for fair
 //! scheduling, and quotas on resources and live runs.
 
-use std::collections::{BTreeMap, BTreeSet};
-
 use bincode::{Decode, Encode};
+use dagmar_common::collections::{SortedMap, SortedSet};
 use dagmar_common::namespace::{Namespace, NamespaceSettings, Quota};
 
 /// Always contains `default`.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct NamespaceTable {
-    pub(crate) settings: BTreeMap<Namespace, NamespaceSettings>,
+    pub(crate) settings: SortedMap<Namespace, NamespaceSettings>,
     /// Never used again, because configuration files, buckets and workers may still refer to them.
-    removed: BTreeSet<Namespace>,
+    removed: SortedSet<Namespace>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
@@ -62,7 +61,7 @@ impl Default for NamespaceTable {
     fn default() -> Self {
         NamespaceTable {
             settings: [(Namespace::DEFAULT, NamespaceSettings::default())].into(),
-            removed: BTreeSet::new(),
+            removed: SortedSet::new(),
         }
     }
 }
@@ -85,7 +84,7 @@ impl NamespaceTable {
         self.settings.len() == 1
     }
 
-    pub fn removed(&self) -> &BTreeSet<Namespace> {
+    pub fn removed(&self) -> &SortedSet<Namespace> {
         &self.removed
     }
 

@@ -4,10 +4,11 @@
 //! and `run` executes in a child process with limits. A new job also needs a `JobKind`, and an arm
 //! in `child::serve`.
 
-use std::collections::{BTreeMap, HashSet};
+use std::collections::HashSet;
 use std::sync::Arc;
 
 use bincode::{Decode, Encode};
+use dagmar_common::collections::SortedMap;
 use dagmar_common::error::{Code, Error, sanitize};
 use dagmar_common::graph::{
     self, CacheDefaults, Graph, ParameterKind, PassedVariables, ProjectDefaults, SecretSource,
@@ -88,7 +89,7 @@ pub struct CompilePipeline {
     pub parameters: Vec<(String, String)>,
     pub allows_missing_parameters: bool,
     /// The values of the variables that the pipeline lists.
-    pub pass_env: BTreeMap<String, String>,
+    pub pass_env: SortedMap<String, String>,
 }
 
 #[derive(Encode, Decode)]
@@ -159,7 +160,7 @@ impl Job for CompilePipeline {
     }
 }
 
-fn bind_variables(graph: &mut Graph, values: &BTreeMap<String, String>) -> Result<(), Error> {
+fn bind_variables(graph: &mut Graph, values: &SortedMap<String, String>) -> Result<(), Error> {
     let listed = graph.passed_variables().unwrap_or_default();
     if let Some(name) = values.keys().find(|name| !listed.contains(name)) {
         let message = format!("the pipeline does not pass the variable {}", sanitize(name));

@@ -4,8 +4,7 @@
 //! member has applied it. It drops a read if, for example, the leader changes. Such reads are
 //! retried here, so their clients only see a delay.
 
-use std::collections::BTreeMap;
-
+use dagmar_common::collections::SortedMap;
 use dagmar_common::ids::LogIndex;
 use dagmar_replica::{CompletedRead, ReadId, ReadResult, Replica};
 
@@ -19,7 +18,7 @@ pub enum ReadOrigin<Reader> {
 
 #[derive(Debug)]
 pub struct PendingReads<Reader> {
-    waiting: BTreeMap<ReadId, ReadOrigin<Reader>>,
+    waiting: SortedMap<ReadId, ReadOrigin<Reader>>,
     /// Reads that were dropped because there was no leader; each retry gets a new context.
     dropped: Vec<ReadOrigin<Reader>>,
 }
@@ -27,7 +26,7 @@ pub struct PendingReads<Reader> {
 impl<Reader> PendingReads<Reader> {
     pub fn new() -> Self {
         PendingReads {
-            waiting: BTreeMap::new(),
+            waiting: SortedMap::new(),
             dropped: Vec::new(),
         }
     }

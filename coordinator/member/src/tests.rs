@@ -1,7 +1,8 @@
 //! Tests of a single member, and of three with a network that loses nothing.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::VecDeque;
 
+use dagmar_common::collections::{SortedMap, SortedSet};
 use dagmar_common::ids::{Digest, LogIndex, ReplicaId, RequestId, RunId, Term};
 use dagmar_common::limits::STAGE_CHUNK_BYTES;
 use dagmar_common::namespace::Namespace;
@@ -248,15 +249,15 @@ fn a_new_leader_applies_all_older_entries_before_its_first_command() {
 /// Members, their disks (every write is durable at once), and messages in flight.
 struct Cluster {
     now: u64,
-    members: BTreeMap<ReplicaId, Member<u64, u64>>,
-    snapshots: BTreeMap<LogIndex, Chunks>,
+    members: SortedMap<ReplicaId, Member<u64, u64>>,
+    snapshots: SortedMap<LogIndex, Chunks>,
     network: VecDeque<(ReplicaId, OutgoingMessage)>,
-    partitioned: BTreeSet<ReplicaId>,
+    partitioned: SortedSet<ReplicaId>,
     /// Members whose writes never become durable.
-    hung: BTreeSet<ReplicaId>,
-    replies: BTreeMap<u64, Reply>,
+    hung: SortedSet<ReplicaId>,
+    replies: SortedMap<u64, Reply>,
     /// The last applied index that each read saw.
-    reads: BTreeMap<u64, LogIndex>,
+    reads: SortedMap<u64, LogIndex>,
     installs: usize,
 }
 
@@ -266,12 +267,12 @@ impl Cluster {
         let mut cluster = Cluster {
             now: 0,
             members: ids.iter().map(add).collect(),
-            snapshots: BTreeMap::new(),
+            snapshots: SortedMap::new(),
             network: VecDeque::new(),
-            partitioned: BTreeSet::new(),
-            hung: BTreeSet::new(),
-            replies: BTreeMap::new(),
-            reads: BTreeMap::new(),
+            partitioned: SortedSet::new(),
+            hung: SortedSet::new(),
+            replies: SortedMap::new(),
+            reads: SortedMap::new(),
             installs: 0,
         };
         cluster.member(A).campaign();

@@ -4,8 +4,7 @@
 //! A read writes nothing to the log. The leader notes its commit index and confirms with a quorum
 //! that it still leads. The *context* is an opaque tag that raft-rs returns with the confirmation.
 
-use std::collections::BTreeMap;
-
+use dagmar_common::collections::SortedMap;
 use dagmar_common::ids::LogIndex;
 
 use crate::config::ELECTION_TICKS;
@@ -49,7 +48,7 @@ pub(crate) struct ReadTracker {
     boot_nonce: u64,
     replica: u64,
     last_id: u64,
-    waiting: BTreeMap<ReadId, ReadState>,
+    waiting: SortedMap<ReadId, ReadState>,
     dropped: Vec<ReadId>,
 }
 
@@ -59,7 +58,7 @@ impl ReadTracker {
             boot_nonce,
             replica,
             last_id: 0,
-            waiting: BTreeMap::new(),
+            waiting: SortedMap::new(),
             dropped: Vec::new(),
         }
     }
@@ -153,8 +152,13 @@ impl ReadTracker {
     }
 
     fn drop_where(&mut self, condition: impl Fn(&ReadState) -> bool) {
-        let removed = self.waiting.extract_if(.., |_, state| condition(state));
-        self.dropped.extend(removed.map(|(id, _)| id));
+        self.waiting.retain(|id, state| {
+            let is_dropped = condition(state);
+            if is_dropped {
+                self.dropped.push(*id);
+            }
+            !is_dropped
+        });
     }
 }
 

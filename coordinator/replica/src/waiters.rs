@@ -3,8 +3,7 @@
 //! A new leader can overwrite a proposal with another entry at the same index. So a proposal counts
 //! as applied only if both its index and its term match.
 
-use std::collections::BTreeMap;
-
+use dagmar_common::collections::SortedMap;
 use dagmar_common::ids::{LogIndex, Term};
 
 use crate::replica::ProposalId;
@@ -24,13 +23,13 @@ pub enum ProposalOutcome {
 #[derive(Debug)]
 pub struct Waiters<T> {
     /// An index can have several proposals, from different terms. At most one of them is committed.
-    waiting: BTreeMap<LogIndex, Vec<(Term, T)>>,
+    waiting: SortedMap<LogIndex, Vec<(Term, T)>>,
 }
 
 impl<T> Default for Waiters<T> {
     fn default() -> Self {
         Waiters {
-            waiting: BTreeMap::new(),
+            waiting: SortedMap::new(),
         }
     }
 }
@@ -83,7 +82,7 @@ impl<T> Waiters<T> {
     }
 }
 
-fn unknown<T>(waiting: BTreeMap<LogIndex, Vec<(Term, T)>>) -> Vec<(ProposalOutcome, T)> {
+fn unknown<T>(waiting: SortedMap<LogIndex, Vec<(Term, T)>>) -> Vec<(ProposalOutcome, T)> {
     waiting
         .into_values()
         .flatten()

@@ -2,8 +2,7 @@
 
 #![allow(clippy::unwrap_used)]
 
-use std::collections::{BTreeMap, BTreeSet};
-
+use dagmar_common::collections::{SortedMap, SortedSet};
 use dagmar_common::ids::ReplicaId;
 use dagmar_replica::{
     EntryBody, Membership, MembershipChange, RaftRole, RecoveredLog, Replica, ReplicaConfig,
@@ -17,13 +16,13 @@ const C: ReplicaId = ReplicaId(3);
 /// Replicas with fast disks and a reliable network, except for those that are cut off.
 #[derive(Default)]
 struct Cluster {
-    replicas: BTreeMap<ReplicaId, Replica>,
-    members: BTreeMap<ReplicaId, Membership>,
-    data: BTreeMap<ReplicaId, Vec<Vec<u8>>>,
+    replicas: SortedMap<ReplicaId, Replica>,
+    members: SortedMap<ReplicaId, Membership>,
+    data: SortedMap<ReplicaId, Vec<Vec<u8>>>,
     /// Snapshots taken by the leader after each change, for new members.
-    snapshots: BTreeMap<u64, (SnapshotMeta, Vec<Vec<u8>>)>,
-    partitioned: BTreeSet<ReplicaId>,
-    past_leaders: BTreeSet<ReplicaId>,
+    snapshots: SortedMap<u64, (SnapshotMeta, Vec<Vec<u8>>)>,
+    partitioned: SortedSet<ReplicaId>,
+    past_leaders: SortedSet<ReplicaId>,
 }
 
 impl Cluster {

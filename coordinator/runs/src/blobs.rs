@@ -184,9 +184,9 @@ impl BlobSource for ServiceBlobs<'_> {
 
 #[cfg(test)]
 mod tests {
-    use std::collections::BTreeSet;
 
     use dagmar_common::artifact::ArtifactTree;
+    use dagmar_common::collections::SortedSet;
     use dagmar_common::data::DataRef;
     use dagmar_common::large_value;
     use dagmar_common::record::NodeStatus;
@@ -232,7 +232,7 @@ mod tests {
     fn downloaded(
         origin: &BlobStore,
         follow: &dyn Fn(&mut References<'_>) -> Result<(), Error>,
-    ) -> Result<BTreeSet<Digest>, Code> {
+    ) -> Result<SortedSet<Digest>, Code> {
         let (_dir, copy) = open_store();
         download(&copy, &|blobs| copy_missing(origin, blobs, &copy), follow)
             .map_err(|error| error.code)?;

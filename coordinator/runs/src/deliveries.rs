@@ -7,9 +7,8 @@
 //! keeps only the range of their end times, the *unlisted period*. When there is room again,
 //! `relist` finds those runs in the history and adds them back.
 
-use std::collections::BTreeSet;
-
 use dagmar_common::alert::truncated;
+use dagmar_common::collections::SortedSet;
 use dagmar_common::delivery::{
     DeliveryChange, DeliveryFailure, DeliveryKey, DeliveryLedger, OwedDelivery, OwedRun,
 };
@@ -161,9 +160,9 @@ pub fn owed_by(history: &dyn RunHistory, run: &RunId) -> Result<Option<OwedRun>,
 }
 
 /// Forgets the deliveries of runs that are being removed, and returns a warning for each.
-pub fn withdraw(store: &dyn LedgerStore, runs: &BTreeSet<RunId>) -> Result<Vec<String>, Error> {
+pub fn withdraw(store: &dyn LedgerStore, runs: &SortedSet<RunId>) -> Result<Vec<String>, Error> {
     let mut warnings = Vec::new();
-    let mut undelivered = BTreeSet::new();
+    let mut undelivered = SortedSet::new();
     for owed in store.ledger()?.iter() {
         let DeliveryKey { run, destination } = &owed.key;
         if runs.contains(run) {

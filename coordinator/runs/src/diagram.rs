@@ -3,9 +3,10 @@
 //! The layout depends only on the graph and on which composite steps the user has *folded* into a
 //! single box, so it is cached. The states are read from the run log for each request.
 
-use std::collections::{BTreeSet, HashSet, VecDeque};
+use std::collections::{HashSet, VecDeque};
 use std::sync::{Arc, Mutex, PoisonError};
 
+use dagmar_common::collections::SortedSet;
 use dagmar_common::error::Error;
 use dagmar_common::graph;
 use dagmar_common::ids::Digest;
@@ -55,7 +56,7 @@ pub fn lay_out(
 fn cached_layout(run: &RunScan<'_>, folded: HashSet<String>) -> Result<Arc<Diagram>, Error> {
     let lock = || LAYOUTS.lock().unwrap_or_else(PoisonError::into_inner);
     let graph = run.record.graph;
-    let folded_digest = Digest::of(format!("{:?}", BTreeSet::from_iter(&folded)).as_bytes());
+    let folded_digest = Digest::of(format!("{:?}", SortedSet::from_iter(&folded)).as_bytes());
     let is_wanted =
         |cached: &&CachedLayout| cached.graph == graph && cached.folded == folded_digest;
     if let Some(cached) = lock().iter().find(is_wanted) {

@@ -4,8 +4,7 @@
 //! `--use-cached`. Steps whose conditions are false are then marked as skipped. On a cluster, each
 //! step also gets the workers that meet its requirements.
 
-use std::collections::{BTreeMap, BTreeSet};
-
+use dagmar_common::collections::{SortedMap, SortedSet};
 use dagmar_common::error::Error;
 use dagmar_common::graph::{Condition, EdgeKind, Graph, NodeKind};
 use dagmar_common::ids::RunId;
@@ -22,7 +21,7 @@ use crate::{RunBackend, SecretLookups, references, use_cached};
 
 /// The predictions for tasks with `cache: true`, by path with `*` for every item. Nothing is known
 /// about a task that is absent.
-pub type CacheForecast = BTreeMap<String, StepForecast>;
+pub type CacheForecast = SortedMap<String, StepForecast>;
 
 /// What the instances of one task would do.
 #[derive(Debug, Default)]
@@ -179,16 +178,16 @@ fn false_conditions(
     submission: &Submission,
     graph: &Graph,
     evaluator: &Evaluator,
-) -> Result<BTreeSet<String>, Error> {
+) -> Result<SortedSet<String>, Error> {
     let decidable = graph
         .conditions
         .iter()
         .filter(|condition| !depends_on_other_steps(condition));
-    let expressions: BTreeSet<&String> = decidable
+    let expressions: SortedSet<&String> = decidable
         .filter_map(|condition| condition.when.as_ref())
         .collect();
     if expressions.is_empty() {
-        return Ok(BTreeSet::new());
+        return Ok(SortedSet::new());
     }
 
     let job = FindFalseConditions {
@@ -204,7 +203,7 @@ fn false_conditions(
 }
 
 /// The steps that the pipeline and its parameters disable, by path, each with the reason.
-fn skipped_steps(graph: &Graph, false_conditions: &BTreeSet<String>) -> BTreeMap<String, String> {
+fn skipped_steps(graph: &Graph, false_conditions: &SortedSet<String>) -> SortedMap<String, String> {
     let mut pending = Vec::new();
     for condition in &graph.conditions {
         let reason = match &condition.when {
@@ -217,7 +216,7 @@ fn skipped_steps(graph: &Graph, false_conditions: &BTreeSet<String>) -> BTreeMap
         pending.push((condition.section, condition.node, reason.to_owned()));
     }
 
-    let mut skipped = BTreeMap::new();
+    let mut skipped = SortedMap::new();
     // A skip spreads to the steps that need the skipped one, and to the steps inside it.
     while let Some((section_no, node, reason)) = pending.pop() {
         let section = graph.section(section_no);
@@ -277,7 +276,7 @@ fn add_workers(plan: &mut v1::RunPlan, graph: &Graph, mut workers: Vec<v1::Worke
     workers.retain(|worker| !worker.draining && worker.status() != WorkerStatus::Lost);
     plan.worker_count = Some(workers.len() as u32);
     let capacities: Vec<_> = workers.iter().map(WorkerCapacity::of).collect();
-    let tasks: BTreeMap<_, _> = graph.steps().collect();
+    let tasks: SortedMap<_, _> = graph.steps().collect();
     for step in &mut plan.steps {
         let Some(task) = tasks.get(&to_dot_path(&step.path)) else {
             continue;

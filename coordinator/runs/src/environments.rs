@@ -4,8 +4,7 @@
 //! virtual environment (it is *managed*), a later run can be *pinned* to the recorded versions
 //! instead of resolving the requirements again.
 
-use std::collections::{BTreeMap, btree_map};
-
+use dagmar_common::collections::{SortedMap, map};
 use dagmar_common::error::{Code, Error};
 use dagmar_common::graph::{self, Graph, PythonEnvironment, PythonPin, Task};
 use dagmar_common::host_environment::HostEnvironment;
@@ -72,12 +71,12 @@ fn recorded_pins(
     let original = images::unpinned(run_log.decode_graph()?);
 
     // An environment is recorded as a blob. Many steps share one, so each is read only once.
-    let mut pin_by_blob = BTreeMap::<Digest, Option<PythonPin>>::new();
+    let mut pin_by_blob = SortedMap::<Digest, Option<PythonPin>>::new();
     // The first choice for a task: the environment in which it ran last. A task in a map runs as
     // many steps, which may have had different ones.
-    let mut latest_by_task = BTreeMap::<&Task, EnvironmentUse>::new();
+    let mut latest_by_task = SortedMap::<&Task, EnvironmentUse>::new();
     // The second choice: any environment that was built from the same `python` setting.
-    let mut blob_by_definition = BTreeMap::<&PythonEnvironment, Digest>::new();
+    let mut blob_by_definition = SortedMap::<&PythonEnvironment, Digest>::new();
 
     for_each_step(run_log.entries, |step| {
         let recorded = original
@@ -86,7 +85,7 @@ fn recorded_pins(
         let Some((recorded, blob)) = recorded.zip(HostEnvironment::named_in(&step.outputs)) else {
             return Ok(());
         };
-        if let btree_map::Entry::Vacant(new) = pin_by_blob.entry(blob) {
+        if let map::Entry::Vacant(new) = pin_by_blob.entry(blob) {
             new.insert(read_pin(blobs, blob)?);
         }
 

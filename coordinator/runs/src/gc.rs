@@ -5,9 +5,10 @@
 //! the backend's [`Sweep`] also spares the blobs that they have started to use.
 
 use std::cell::RefCell;
-use std::collections::{BTreeSet, HashSet};
+use std::collections::HashSet;
 use std::thread;
 
+use dagmar_common::collections::SortedSet;
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::{Digest, RunId};
 use dagmar_common::record::RunSummary;
@@ -52,8 +53,8 @@ pub(crate) fn collect(
     // counts as a use.
     let cutoff = minus(now, span(&grace)).min(oldest_live_submission(&runs).unwrap_or(now));
     let old = backend.blobs_older_than(clock::system(cutoff))?;
-    let blobs = unreferenced(backend, old.into_iter().collect(), &BTreeSet::new())?;
-    let blobs = without_unlogged_trees(backend, blobs, &BTreeSet::new())?;
+    let blobs = unreferenced(backend, old.into_iter().collect(), &SortedSet::new())?;
+    let blobs = without_unlogged_trees(backend, blobs, &SortedSet::new())?;
     let mut garbage = Garbage::new(backend, blobs)?;
 
     let mut sizes = backend.blob_sizes(&garbage.contents())?;
@@ -89,7 +90,7 @@ pub fn expire(backend: &impl RunBackend, cutoff: WallTime) -> Result<usize, Erro
         return Err(Error::new(Code::Busy, obstacle));
     }
 
-    let blobs = unreferenced(backend, old.into_iter().collect(), &BTreeSet::new())?;
+    let blobs = unreferenced(backend, old.into_iter().collect(), &SortedSet::new())?;
     let mut garbage = Garbage::new(backend, blobs)?;
     delete(backend, &*sweep, &mut garbage, cutoff)?;
     Ok(garbage.deleted_files().len())
@@ -109,8 +110,8 @@ pub fn delete_deferred(backend: &impl RunBackend, blobs: &[Digest]) -> Result<Ve
     let deferred: HashSet<Digest> = blobs.iter().copied().collect();
     let mut candidates = deferred.clone();
     add_chunks(backend, &mut candidates)?;
-    let blobs = unreferenced(backend, candidates, &BTreeSet::new())?;
-    let blobs = without_unlogged_trees(backend, blobs, &BTreeSet::new())?;
+    let blobs = unreferenced(backend, candidates, &SortedSet::new())?;
+    let blobs = without_unlogged_trees(backend, blobs, &SortedSet::new())?;
     let mut garbage = Garbage::new(backend, blobs)?;
     if let Err(error) = delete(backend, &*sweep, &mut garbage, now) {
         // This attempt may have deleted the chunk list of a large file, but not yet its chunks.
@@ -142,7 +143,7 @@ fn delete(
 pub(crate) fn without_unlogged_trees(
     backend: &impl RunBackend,
     mut garbage: HashSet<Digest>,
-    removed: &BTreeSet<RunId>,
+    removed: &SortedSet<RunId>,
 ) -> Result<HashSet<Digest>, Error> {
     if !garbage.is_empty() {
         let mut mark = |used: BlobUse| {
@@ -186,7 +187,7 @@ fn unreadable_error(damage: String) -> Error {
 pub fn unreferenced(
     backend: &impl RunBackend,
     candidates: HashSet<Digest>,
-    removed: &BTreeSet<RunId>,
+    removed: &SortedSet<RunId>,
 ) -> Result<HashSet<Digest>, Error> {
     if candidates.is_empty() {
         return Ok(candidates);

@@ -4,10 +4,9 @@
 //! ran in. *Pinning* writes that digest into the task, as the variable `PINNED_IMAGE_VARIABLE`, so
 //! that the step runs in the same image again.
 
-use std::collections::BTreeMap;
-
 use dagmar_api::{RunLog, RunLogEntries};
 use dagmar_common::code_identity::{self, PINNED_IMAGE_VARIABLE};
+use dagmar_common::collections::SortedMap;
 use dagmar_common::context::RunContext;
 use dagmar_common::error::Error;
 use dagmar_common::graph::{Graph, Task};
@@ -18,7 +17,7 @@ use dagmar_common::time::WallTime;
 use crate::steps::for_each_step;
 
 /// The digests of the images on one machine, by names such as `python:3.12`.
-pub type ImagesByName = BTreeMap<String, Vec<String>>;
+pub type ImagesByName = SortedMap<String, Vec<String>>;
 
 /// The images whose names have moved on the client since an earlier submission to a cluster. Only
 /// they count as changed, because a client may always have had other images than the workers.
@@ -73,7 +72,7 @@ fn latest_images(
     entries: RunLogEntries,
     only_step: Option<&str>,
 ) -> Result<Vec<Option<String>>, Error> {
-    let mut latest = BTreeMap::<&Task, ImageUse>::new();
+    let mut latest = SortedMap::<&Task, ImageUse>::new();
     for_each_image(entries, |step, digest| {
         let is_selected = only_step.is_none_or(|path| *path == *step.path);
         if is_selected && let Some(task) = graph.task_at(&step.path) {

@@ -5,11 +5,11 @@
 //! and only the rows that can be on or before the requested page stay in memory.
 
 use std::cmp::Ordering;
-use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use dagmar_api::no_such_step;
 use dagmar_common::cache_status::CacheStatus;
+use dagmar_common::collections::{SortedMap, SortedSet};
 use dagmar_common::error::{Code, Error, sanitize};
 use dagmar_common::graph::{Graph, NodeKind, is_inside};
 use dagmar_common::record::display::failure_summary;
@@ -186,8 +186,8 @@ fn is_in_nested_map_or_loop(step: &str, frame: &str) -> bool {
 struct Item {
     frame: FrameRecord,
     times: TimeRange,
-    arguments: BTreeMap<String, String>,
-    metrics: BTreeMap<String, String>,
+    arguments: SortedMap<String, String>,
+    metrics: SortedMap<String, String>,
     last_step: Option<Arc<str>>,
     step_count: u64,
     /// The path and the error of the first failed step.
@@ -202,8 +202,8 @@ impl Item {
         Item {
             frame,
             times: TimeRange::default(),
-            arguments: BTreeMap::new(),
-            metrics: BTreeMap::new(),
+            arguments: SortedMap::new(),
+            metrics: SortedMap::new(),
             last_step: None,
             step_count: 0,
             failure: None,
@@ -364,8 +364,8 @@ struct Table<'a> {
     item_count: u64,
     matching_count: u64,
     /// The value of each argument; None once it has differed between items.
-    arguments: BTreeMap<String, Option<String>>,
-    metrics: BTreeSet<String>,
+    arguments: SortedMap<String, Option<String>>,
+    metrics: SortedSet<String>,
 }
 
 impl<'a> Table<'a> {
@@ -383,8 +383,8 @@ impl<'a> Table<'a> {
             rows: Vec::new(),
             item_count: 0,
             matching_count: 0,
-            arguments: BTreeMap::new(),
-            metrics: BTreeSet::new(),
+            arguments: SortedMap::new(),
+            metrics: SortedSet::new(),
         })
     }
 

@@ -4,9 +4,9 @@
 //! directory has a process for each running one, and so only a few, which it loads all at once.
 
 use std::cmp::Reverse;
-use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use dagmar_common::collections::SortedSet;
 use dagmar_common::error::Error;
 use dagmar_common::ids::RunId;
 use dagmar_common::record::run_filter::ListRunsQuery;
@@ -33,7 +33,7 @@ pub trait LiveList {
     fn count_in(&self, state: RunState) -> Result<usize, Error>;
 
     /// The names of the pipelines that have live runs.
-    fn pipelines(&self) -> Result<BTreeSet<Arc<str>>, Error>;
+    fn pipelines(&self) -> Result<SortedSet<Arc<str>>, Error>;
 
     /// Returns the `limit` late runs with the latest deadlines. The result may contain other runs
     /// too, so the caller must check each deadline.
@@ -80,7 +80,7 @@ impl LiveList for Vec<RunSummary> {
     }
 
     fn find(&self, runs: Vec<RunId>) -> Result<Vec<RunSummary>, Error> {
-        let wanted = BTreeSet::from_iter(runs);
+        let wanted = SortedSet::from_iter(runs);
         let found = self.iter().filter(|run| wanted.contains(&run.run_id));
         Ok(found.cloned().collect())
     }
@@ -89,7 +89,7 @@ impl LiveList for Vec<RunSummary> {
         Ok(self.iter().filter(|run| run.state() == state).count())
     }
 
-    fn pipelines(&self) -> Result<BTreeSet<Arc<str>>, Error> {
+    fn pipelines(&self) -> Result<SortedSet<Arc<str>>, Error> {
         Ok(self.iter().map(|run| Arc::from(&*run.pipeline)).collect())
     }
 

@@ -7,13 +7,14 @@
 //! A *list* is a file that declares packages. A *source* is a file of a local package, which a list
 //! names by its path. Both are compared between the step's snapshot and that of the new submission.
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::HashMap;
 use std::fs;
 use std::io::{self, Read as _};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
 
+use dagmar_common::collections::SortedSet;
 use dagmar_common::data::{FileContent, FileLocation, display_path};
 use dagmar_common::error::Error;
 use dagmar_common::graph::Task;
@@ -59,10 +60,10 @@ struct EnvironmentKey {
 #[derive(Default)]
 struct EnvironmentFiles {
     /// The files that declare the packages.
-    lists: BTreeSet<PathBuf>,
+    lists: SortedSet<PathBuf>,
     /// The files that the snapshots have of local packages. Installing copies them into the
     /// environment, so a trace has only the copies.
-    sources: BTreeSet<PathBuf>,
+    sources: SortedSet<PathBuf>,
     /// The first source that differs between the snapshots.
     changed_source: Option<PathBuf>,
     /// Of the sources that no snapshot has, the one that was touched last.
@@ -186,13 +187,13 @@ impl<'a> PackageCheck<'a> {
     fn copied_packages(
         &self,
         key: &EnvironmentKey,
-        lists: &BTreeSet<PathBuf>,
-    ) -> Result<BTreeSet<PathBuf>, Error> {
+        lists: &SortedSet<PathBuf>,
+    ) -> Result<SortedSet<PathBuf>, Error> {
         let copied = CopiedPackages {
             base: &key.base,
             is_project_copied: self.run.record.context.code_snapshot.is_some(),
         };
-        let mut packages = BTreeSet::new();
+        let mut packages = SortedSet::new();
         let mut add = |path: PathBuf| {
             let path = without_dots(&path);
             if packages.len() < INCLUDES_MAX && self.exists(&path) {
@@ -247,8 +248,8 @@ impl<'a> PackageCheck<'a> {
 
     /// A list, and those that accompany it: the lockfile of a script, the project files of
     /// `uv.lock`, or the includes of a requirements file.
-    fn package_lists(&self, root_list: PathBuf) -> Result<BTreeSet<PathBuf>, Error> {
-        let mut files = BTreeSet::from([root_list.clone()]);
+    fn package_lists(&self, root_list: PathBuf) -> Result<SortedSet<PathBuf>, Error> {
+        let mut files = SortedSet::from([root_list.clone()]);
         if package_files::is_script(&root_list) {
             files.insert(package_files::script_lock(&root_list));
         } else if root_list.ends_with(UV_LOCK) {
@@ -260,7 +261,7 @@ impl<'a> PackageCheck<'a> {
     }
 
     /// Stops at the limits beyond which a worker builds no environment.
-    fn add_includes(&self, list: PathBuf, files: &mut BTreeSet<PathBuf>) -> Result<(), Error> {
+    fn add_includes(&self, list: PathBuf, files: &mut SortedSet<PathBuf>) -> Result<(), Error> {
         let mut unread = vec![list];
         let mut bytes_read = 0;
         while let Some(file) = unread.pop()

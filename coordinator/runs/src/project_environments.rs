@@ -4,10 +4,11 @@
 //! environments. This module collects their descriptions from the steps of the original. The code
 //! that creates the fresh directory then builds each environment at its old path (decision 0141).
 
-use std::collections::{BTreeMap, BTreeSet, HashSet};
+use std::collections::HashSet;
 use std::path::{Path, PathBuf};
 
 use dagmar_common::cache_status::CacheStatus;
+use dagmar_common::collections::{SortedMap, SortedSet};
 use dagmar_common::context::RunContext;
 use dagmar_common::data::is_plain_path;
 use dagmar_common::error::{Error, sanitize};
@@ -28,13 +29,13 @@ use crate::recorded_run::{RecordedRun, RecordedTask, without_dots};
 /// The environments by their paths in the project. One without a description is copied from the
 /// working tree as it is today, and nothing is installed in it.
 #[derive(Default)]
-pub(crate) struct ProjectEnvironments(BTreeMap<String, Option<ProjectEnvironment>>);
+pub(crate) struct ProjectEnvironments(SortedMap<String, Option<ProjectEnvironment>>);
 
 impl ProjectEnvironments {
     pub fn of(blobs: &dyn BlobSource, recording: &RecordedRun<'_>) -> Result<Self, Error> {
         let steps = recording.tasks()?;
         let found = paths_found_by_traces(blobs, steps)?;
-        let mut all = BTreeMap::new();
+        let mut all = SortedMap::new();
         for path in inferred_paths(recording, &found)? {
             all.insert(path, None);
         }
@@ -74,7 +75,7 @@ impl ProjectEnvironments {
     }
 
     /// The value of `FreshDirectory::python_environments`.
-    pub fn to_message(&self) -> BTreeMap<String, String> {
+    pub fn to_message(&self) -> SortedMap<String, String> {
         self.0
             .iter()
             .map(|(path, environment)| (path.clone(), json!(environment).to_string()))
@@ -95,12 +96,12 @@ impl ProjectEnvironments {
 fn descriptions(
     blobs: &dyn BlobSource,
     steps: &[RecordedTask],
-) -> Result<BTreeMap<String, ProjectEnvironment>, Error> {
+) -> Result<SortedMap<String, ProjectEnvironment>, Error> {
     // The first description of a package wins. A reused result has that of an older run.
     let mut steps = Vec::from_iter(steps);
     steps.sort_by_key(|step| !was_executed(&step.node));
 
-    let mut merged = BTreeMap::<String, ProjectEnvironment>::new();
+    let mut merged = SortedMap::<String, ProjectEnvironment>::new();
     let mut seen = HashSet::new();
     for step in steps {
         if !seen.insert(HostEnvironment::named_in(&step.node.outputs)) {
@@ -133,7 +134,7 @@ fn was_executed(step: &NodeRecord) -> bool {
 fn initial_paths(
     blobs: &dyn BlobSource,
     recording: &RecordedRun<'_>,
-) -> Result<Option<BTreeSet<String>>, Error> {
+) -> Result<Option<SortedSet<String>>, Error> {
     let Some(first) = recording.tasks()?.first() else {
         return Ok(None);
     };
@@ -160,10 +161,10 @@ fn records_environments(task: &Task) -> bool {
 /// description of the environment that it uses.
 fn inferred_paths(
     recording: &RecordedRun<'_>,
-    found: &BTreeSet<PathBuf>,
-) -> Result<BTreeSet<String>, Error> {
+    found: &SortedSet<PathBuf>,
+) -> Result<SortedSet<String>, Error> {
     let tasks = recording.graph.tasks.iter();
-    let mut paths: BTreeSet<PathBuf> = tasks.filter_map(configured_environment).collect();
+    let mut paths: SortedSet<PathBuf> = tasks.filter_map(configured_environment).collect();
     // A program of the project, such as a wrapper script, is restored from the snapshot.
     if !paths.is_empty()
         && let Some(snapshot) = recording.snapshots().get(recording.last_snapshot())?
@@ -208,8 +209,8 @@ fn configured_environment(task: &Task) -> Option<PathBuf> {
 fn paths_found_by_traces(
     blobs: &dyn BlobSource,
     steps: &[RecordedTask],
-) -> Result<BTreeSet<PathBuf>, Error> {
-    let mut paths = BTreeSet::new();
+) -> Result<SortedSet<PathBuf>, Error> {
+    let mut paths = SortedSet::new();
     let mut add = |inputs: &[Input]| {
         for Input { path, observed } in inputs {
             if path.is_in_project() && *observed != Observation::State(FileState::Absent) {

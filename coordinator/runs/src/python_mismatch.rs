@@ -4,11 +4,11 @@
 //! records the versions that it imported, so that the client can warn, for example, that the
 //! pipeline was written with pandas 2.2 and ran with 1.5.
 
-use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::fs::File;
 
 use dagmar_api::{RunLog, RunService};
+use dagmar_common::collections::SortedMap;
 use dagmar_common::context::ClientPython;
 use dagmar_common::error::{Code, Error, sanitize};
 use dagmar_common::graph::{Function, Graph, Task, TaskCommand};
@@ -42,7 +42,7 @@ pub struct PythonComparison {
     graph: Graph,
     has_failed: bool,
     /// The warning names each distinct environment after the first step that ran in it.
-    first_steps: BTreeMap<Digest, String>,
+    first_steps: SortedMap<Digest, String>,
 }
 
 impl PythonComparison {
@@ -52,7 +52,7 @@ impl PythonComparison {
             client: run_log.record.context.client_python.clone()?,
             graph: run_log.decode_graph().ok()?,
             has_failed: run_log.record.status == RunStatus::Failed,
-            first_steps: BTreeMap::new(),
+            first_steps: SortedMap::new(),
         })
     }
 

@@ -4,10 +4,10 @@
 //!
 //! An imported run may lack its blobs. [`if_available`] lets callers treat those as not recorded.
 
-use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use dagmar_common::collections::SortedMap;
 use dagmar_common::error::Error;
 use dagmar_common::graph::{Graph, SecretSource, StepArgument};
 use dagmar_common::ids::Digest;
@@ -96,7 +96,7 @@ pub(crate) fn given_values(
     graph: &Graph,
     record: &RunRecord,
     step: &NodeRecord,
-) -> BTreeMap<Arc<str>, GivenValue> {
+) -> SortedMap<Arc<str>, GivenValue> {
     let task = graph.task_at(&step.path);
     // A task without `with` is given all parameters of the run.
     let sees_all = task.is_none_or(|task| task.arguments.is_none());
@@ -110,7 +110,7 @@ pub(crate) fn given_values(
         .last()
         .into_iter()
         .flat_map(|attempt| &attempt.parameters);
-    let mut given = BTreeMap::new();
+    let mut given = SortedMap::new();
     for (name, value) in initial.iter().chain(recorded) {
         if !OutputKind::Parameter.matches(name) {
             continue;

@@ -4,9 +4,9 @@
 //! that were built from such a run. The *lineage files* record what removed runs were built from. A
 //! project directory and a cluster each implement these traits.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use dagmar_common::collections::SortedMap;
 use dagmar_common::error::Error;
 use dagmar_common::ids::RunId;
 use dagmar_common::results::{RegistryChange, ResultRegistry};
@@ -29,8 +29,8 @@ pub trait RegistryStore {
     fn live_references(&self) -> Result<Vec<LiveReference>, Error>;
 
     /// All deployed pipelines by name. A directory has none.
-    fn deployed_pipelines(&self) -> Result<BTreeMap<Arc<str>, Arc<DeployedPipeline>>, Error> {
-        Ok(BTreeMap::new())
+    fn deployed_pipelines(&self) -> Result<SortedMap<Arc<str>, Arc<DeployedPipeline>>, Error> {
+        Ok(SortedMap::new())
     }
 
     fn lineage_files(&self) -> &dyn LineageFiles;

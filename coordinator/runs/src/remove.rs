@@ -4,8 +4,9 @@
 //! is everything that they have stored, gives the candidates for deletion. The archives go last, so
 //! that an interrupted removal can be repeated.
 
-use std::collections::{BTreeSet, HashSet};
+use std::collections::HashSet;
 
+use dagmar_common::collections::SortedSet;
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::{Digest, RunId, check_run_id};
 use dagmar_common::record::display::format_count;
@@ -41,7 +42,7 @@ fn requested_runs(
     backend: &impl RunBackend,
     request: &v1::RemoveRunsRequest,
     warnings: &mut Vec<String>,
-) -> Result<BTreeSet<RunId>, Error> {
+) -> Result<SortedSet<RunId>, Error> {
     match (&*request.run_ids, &request.policy) {
         ([], policy) => {
             let policy = policy.clone().unwrap_or_default();
@@ -134,7 +135,7 @@ fn select_and_remove(
 
 fn collect_footprint(
     backend: &impl RunBackend,
-    runs: &BTreeSet<RunId>,
+    runs: &SortedSet<RunId>,
     warnings: &mut Vec<String>,
 ) -> Result<RunFootprint, Error> {
     let history = backend.history()?;
@@ -160,7 +161,7 @@ fn collect_footprint(
 /// Takes the runs with a pending delivery out of a selection, and returns a warning if there are any.
 fn spare_undelivered(
     backend: &impl RunBackend,
-    selected: &mut BTreeSet<RunId>,
+    selected: &mut SortedSet<RunId>,
 ) -> Result<Option<String>, Error> {
     let pending = backend.ledger_store().ledger()?.pending_runs();
     let count = selected.intersection(&pending).count();
@@ -178,7 +179,7 @@ fn spare_undelivered(
 fn spare_protected(
     backend: &impl RunBackend,
     policy: &v1::RetentionPolicy,
-    selected: &mut BTreeSet<RunId>,
+    selected: &mut SortedSet<RunId>,
 ) -> Result<Vec<String>, Error> {
     // Without a limit, or with `--keep 0`, the user wants all matching runs gone, not only old ones.
     let keeps_newest = match policy.keep_count {
@@ -220,7 +221,7 @@ fn add_footprint(
 /// how far that got, even after an error.
 fn delete_blobs(
     backend: &impl RunBackend,
-    removed: &BTreeSet<RunId>,
+    removed: &SortedSet<RunId>,
     mut candidates: HashSet<Digest>,
     garbage: &mut Garbage,
 ) -> Result<(), Error> {
@@ -240,7 +241,7 @@ fn delete_blobs(
 fn select(
     backend: &impl RunBackend,
     policy: &v1::RetentionPolicy,
-) -> Result<BTreeSet<RunId>, Error> {
+) -> Result<SortedSet<RunId>, Error> {
     if *policy == v1::RetentionPolicy::default() {
         return Err(Error::new(Code::Usage, "no runs selected")
             .with_help("dagmar rm RUN")

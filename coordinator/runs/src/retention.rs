@@ -4,10 +4,11 @@
 //! `prepare_deletion`, `begin_removal`, `begin_sweep` and `finish_removal`, in that order.
 
 use std::any::Any;
-use std::collections::{BTreeSet, HashMap, HashSet};
+use std::collections::{HashMap, HashSet};
 use std::time::SystemTime;
 
 use dagmar_api::{RunLog, RunLogEntries};
+use dagmar_common::collections::SortedSet;
 use dagmar_common::error::Error;
 use dagmar_common::ids::{Digest, Fence, RunId};
 use dagmar_common::record::AttemptRecord;
@@ -44,7 +45,7 @@ pub trait Retention {
     /// and the current checkpoints of all runs except the `removed` ones.
     fn follow_roots(
         &self,
-        removed: &BTreeSet<RunId>,
+        removed: &SortedSet<RunId>,
         references: &mut References<'_>,
     ) -> Result<(), Error>;
 
@@ -87,14 +88,14 @@ pub trait Retention {
     /// Called before anything is deleted. Adds what only the backend knows to the footprint.
     fn begin_removal(
         &self,
-        runs: &BTreeSet<RunId>,
+        runs: &SortedSet<RunId>,
         footprint: &mut RunFootprint,
     ) -> Result<(), Error>;
 
     /// Deletes the archives, output, cache entries and checkpoints, and their copies elsewhere.
     fn finish_removal(
         &self,
-        runs: &BTreeSet<RunId>,
+        runs: &SortedSet<RunId>,
         footprint: RunFootprint,
         deleted: &[Digest],
     ) -> Result<(), Error>;
@@ -160,7 +161,7 @@ impl UnloggedRoots {
 pub struct RunFootprint {
     pub blobs: HashSet<Digest>,
     /// The attempts that have written output.
-    pub attempts: BTreeSet<Fence>,
+    pub attempts: SortedSet<Fence>,
     pub output_bytes: u64,
     /// From the first submission to the last end.
     pub period: Option<(WallTime, WallTime)>,

@@ -3,11 +3,11 @@
 //! Only the `standalone` backend implements this. Retries, reproductions and dry runs use it to
 //! look at the user's files, variables and images. On a cluster, only workers can see those.
 
-use std::collections::BTreeSet;
 use std::path::Path;
 use std::sync::Arc;
 
 use dagmar_api::{LocalWorker, RunLog};
+use dagmar_common::collections::SortedSet;
 use dagmar_common::error::Error;
 use dagmar_common::graph::{Graph, Task};
 use dagmar_common::ids::RunId;
@@ -57,7 +57,7 @@ pub trait WorkingTree: LocalWorker {
 
     /// The dot paths of the steps whose files were not synced before this machine rebooted. Fails
     /// if a file is gone that they may need to run again.
-    fn unsynced_steps(&self, recorded: &RecordedRun<'_>) -> Result<BTreeSet<Arc<str>>, Error>;
+    fn unsynced_steps(&self, recorded: &RecordedRun<'_>) -> Result<SortedSet<Arc<str>>, Error>;
 
     /// Fails if `submission` must not start with the results of `recorded`, as when
     /// [`Self::restore`] would overwrite a file that the user has edited.

@@ -4,10 +4,10 @@
 //! namespace). Of a budget of 320 MB, one reservation may take 120 MB, one holder 130 MB and one
 //! group 160 MB. This is only bookkeeping: nothing is allocated here.
 
-use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use dagmar_common::collections::SortedMap;
 use dagmar_common::member::MemberId;
 use dagmar_common::namespace::Namespace;
 
@@ -52,8 +52,8 @@ pub struct MemoryBudget {
 #[derive(Default)]
 struct Ledger {
     total: usize,
-    groups: BTreeMap<Group, usize>,
-    holders: BTreeMap<Holder, usize>,
+    groups: SortedMap<Group, usize>,
+    holders: SortedMap<Holder, usize>,
 }
 
 impl MemoryBudget {
@@ -172,7 +172,7 @@ impl Drop for Reservation {
     }
 }
 
-fn subtract<K: Ord>(sums: &mut BTreeMap<K, usize>, key: &K, bytes: usize) {
+fn subtract<K: Ord>(sums: &mut SortedMap<K, usize>, key: &K, bytes: usize) {
     if let Some(sum) = sums.get_mut(key) {
         *sum -= bytes;
         if *sum == 0 {

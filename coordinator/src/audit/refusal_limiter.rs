@@ -4,9 +4,9 @@
 //! window, the outbox writes one summary for each caller or address. Anonymous refusals, whose
 //! `caller` is empty, appear only in summaries.
 
-use std::collections::BTreeMap;
 use std::mem::take;
 
+use dagmar_common::collections::SortedMap;
 use dagmar_coordinator_core::audit::AuditRecord;
 
 /// Refusals of one authenticated caller that get a record each, in one window.
@@ -17,11 +17,11 @@ const ADDRESSES_MAX: usize = 16;
 #[derive(Default)]
 pub struct RefusalLimiter {
     /// How many refusals of each authenticated caller got a record of their own in this window.
-    recorded: BTreeMap<String, u32>,
+    recorded: SortedMap<String, u32>,
     /// The summary of the other refusals of each authenticated caller.
-    by_caller: BTreeMap<String, AuditRecord>,
+    by_caller: SortedMap<String, AuditRecord>,
     /// The summaries of anonymous refusals. Addresses beyond [`ADDRESSES_MAX`] share the empty key.
-    by_address: BTreeMap<String, AuditRecord>,
+    by_address: SortedMap<String, AuditRecord>,
 }
 
 impl RefusalLimiter {

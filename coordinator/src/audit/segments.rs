@@ -3,11 +3,11 @@
 //! Readers merge all segments by the keys of their records. So it does no harm if a record is
 //! stored twice, for example by a deposed leader or by one that was restored from a backup.
 
-use std::collections::BTreeMap;
 use std::fmt;
 use std::ops::Range;
 use std::sync::Arc;
 
+use dagmar_common::collections::SortedMap;
 use dagmar_common::encoding;
 use dagmar_common::envelope::{self, EnvelopeKind};
 use dagmar_common::error::{Code, Error};
@@ -74,7 +74,7 @@ pub struct AuditQuery<F> {
 
 #[derive(Default)]
 pub struct AuditPage {
-    pub records: BTreeMap<AuditKey, AuditRecord>,
+    pub records: SortedMap<AuditKey, AuditRecord>,
     /// One for each segment that cannot be read.
     pub warnings: Vec<String>,
 }

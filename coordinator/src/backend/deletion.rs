@@ -5,12 +5,12 @@
 //! every coordinator and worker must delete its own copies.
 
 use std::any::Any;
-use std::collections::BTreeSet;
 use std::fs::File;
 use std::ops::Range;
 use std::time::{Duration, Instant, SystemTime};
 
 use dagmar_api::RunAccess;
+use dagmar_common::collections::SortedSet;
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::{Digest, RunId};
 use dagmar_common::record::RunStatus;
@@ -102,7 +102,7 @@ impl Retention for ClusterBackend {
 
     fn follow_roots(
         &self,
-        removed: &BTreeSet<RunId>,
+        removed: &SortedSet<RunId>,
         references: &mut References<'_>,
     ) -> Result<(), Error> {
         checkpoint::follow(&self.blobs.checkpoints()?, removed, references)?;
@@ -147,7 +147,7 @@ impl Retention for ClusterBackend {
 
     fn begin_removal(
         &self,
-        runs: &BTreeSet<RunId>,
+        runs: &SortedSet<RunId>,
         footprint: &mut RunFootprint,
     ) -> Result<(), Error> {
         for run in runs {
@@ -167,7 +167,7 @@ impl Retention for ClusterBackend {
 
     fn finish_removal(
         &self,
-        runs: &BTreeSet<RunId>,
+        runs: &SortedSet<RunId>,
         footprint: RunFootprint,
         deleted: &[Digest],
     ) -> Result<(), Error> {
@@ -192,7 +192,7 @@ impl Retention for ClusterBackend {
         if deleted.is_empty() {
             return Ok(());
         }
-        let attempts = BTreeSet::new();
+        let attempts = SortedSet::new();
         let blobs = deleted.iter().copied().collect();
         self.output.tombstones.add(&Tombstone {
             namespace: self.live.namespace.clone(),
@@ -207,7 +207,7 @@ impl Retention for ClusterBackend {
 
 impl ClusterBackend {
     /// The versions of pipelines that this cluster, or one restored from its backups, can run.
-    fn needed_templates(&self) -> Result<BTreeSet<Digest>, Error> {
+    fn needed_templates(&self) -> Result<SortedSet<Digest>, Error> {
         // The state comes first: a version that has left it cannot enter a later backup.
         let mut templates = self
             .live
@@ -261,7 +261,7 @@ impl ClusterBackend {
     /// to garbage collection.
     pub(crate) fn expire_runs(&self, horizon: WallTime) -> Result<usize, Error> {
         let mut count = 0;
-        let mut spared = BTreeSet::new();
+        let mut spared = SortedSet::new();
         while self.history.is_leader() {
             // The runs that stay must not be able to fill the batch.
             let limit = BATCH_RUNS.saturating_add(spared.len() as u32);
@@ -286,8 +286,8 @@ impl ClusterBackend {
     }
 
     /// Returns the runs that it has removed.
-    fn remove_unless_needed(&self, expired: Vec<RunId>) -> Result<BTreeSet<RunId>, Error> {
-        let mut runs = BTreeSet::from_iter(expired);
+    fn remove_unless_needed(&self, expired: Vec<RunId>) -> Result<SortedSet<RunId>, Error> {
+        let mut runs = SortedSet::from_iter(expired);
         protection::spare(self, &mut runs)?;
         runs = self.without_unfinished(runs)?;
         removed_builds::keep_lineage(self, &runs)?;
@@ -310,7 +310,7 @@ impl ClusterBackend {
 
     /// Leaves out the runs with a pending delivery, and those that are live again: while a run is
     /// retried, the index still lists the archive of its previous generation.
-    fn without_unfinished(&self, runs: BTreeSet<RunId>) -> Result<BTreeSet<RunId>, Error> {
+    fn without_unfinished(&self, runs: SortedSet<RunId>) -> Result<SortedSet<RunId>, Error> {
         Ok(self.live.scoped().read(move |state| {
             let undelivered = state.deliveries().pending_runs();
             runs.into_iter()
@@ -375,7 +375,7 @@ impl ClusterBackend {
 
     /// Drops the undelivered alerts of these runs, because alerts quote output. Alerts for the
     /// operator stay, or a user could hide a run from the operator by removing it.
-    fn withdraw_alerts(&self, runs: &BTreeSet<RunId>) -> Result<(), Error> {
+    fn withdraw_alerts(&self, runs: &SortedSet<RunId>) -> Result<(), Error> {
         let mut pending = self.live.read(|state| state.alerts().pending_after(0))?;
         pending.retain(|alert| {
             alert.recipient != Recipient::Operator

@@ -4,10 +4,10 @@
 //! *invalidations*, which mark one as bad. It is part of the replicated state. The leader also
 //! copies it to the store, so that restoring an older backup does not lose later changes.
 
-use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 
+use dagmar_common::collections::SortedMap;
 use dagmar_common::error::Error;
 use dagmar_common::ids::RunId;
 use dagmar_common::record::RunStatus;
@@ -99,7 +99,7 @@ impl RegistryStore for ClusterBackend {
         })?)
     }
 
-    fn deployed_pipelines(&self) -> Result<BTreeMap<Arc<str>, Arc<DeployedPipeline>>, Error> {
+    fn deployed_pipelines(&self) -> Result<SortedMap<Arc<str>, Arc<DeployedPipeline>>, Error> {
         Ok(self.live.scoped().read(|state| {
             let pipelines = state.deployments().iter();
             pipelines

@@ -5,12 +5,13 @@
 //! A namespace has two threads, so that an expensive request does not delay the cheap ones: see
 //! `Lane`. In both threads, the runs take turns.
 
-use std::collections::{BTreeMap, BTreeSet, HashSet, VecDeque};
+use std::collections::{HashSet, VecDeque};
 use std::io;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use crossbeam_channel::{Receiver, Sender, unbounded};
+use dagmar_common::collections::{SortedMap, SortedSet};
 use dagmar_common::error::Error;
 use dagmar_common::graph;
 use dagmar_common::ids::{Digest, RunNo};
@@ -118,7 +119,7 @@ impl Decisions {
 #[derive(Default)]
 struct Backlog {
     /// No queue in this map is empty.
-    by_run: BTreeMap<RunNo, VecDeque<Request>>,
+    by_run: SortedMap<RunNo, VecDeque<Request>>,
     /// The run that had the last turn.
     last_run: Option<RunNo>,
 }
@@ -156,7 +157,7 @@ impl Backlog {
     /// Drops the requests of steps that were cancelled, or that another leader has decided.
     fn prune(&mut self, driver: &NamespaceHandle) -> Result<(), DriverStopped> {
         let key = |request: &Request| (request.run, request.node, request.ticket);
-        let mut keys: BTreeSet<_> = self.by_run.values().flatten().map(key).collect();
+        let mut keys: SortedSet<_> = self.by_run.values().flatten().map(key).collect();
         let mut needed = driver.cluster().monotonic().read(move |state| {
             keys.retain(|(run, node, ticket)| state.awaits_decision(*run, *node, *ticket));
             keys
@@ -421,7 +422,7 @@ fn evaluate_conditions(
 ) -> Result<Vec<NodeDecision>, Error> {
     // First ask which parameters each expression reads, so that only those have to be sent to the
     // evaluator's process.
-    let expressions: BTreeSet<&String> = batch
+    let expressions: SortedSet<&String> = batch
         .iter()
         .filter_map(|request| match &request.kind {
             DecisionKind::Condition { when, .. } => Some(when),
@@ -429,7 +430,7 @@ fn evaluate_conditions(
         })
         .collect();
     let job = FindUsedParameters(expressions.iter().copied().cloned().collect());
-    let used: BTreeMap<_, _> = expressions
+    let used: SortedMap<_, _> = expressions
         .into_iter()
         .zip(evaluator.run(&job, blobs)?)
         .collect();

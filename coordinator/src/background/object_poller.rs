@@ -4,10 +4,11 @@
 //!
 //! Each bucket has its own queue and threads, so a slow one delays only the pipelines that watch it.
 
-use std::collections::{BTreeSet, HashMap, VecDeque};
+use std::collections::{HashMap, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::{Duration, Instant};
 
+use dagmar_common::collections::SortedSet;
 use dagmar_common::error::{Code, Error};
 use dagmar_common::graph::{ObjectTrigger, PipelineSettings};
 use dagmar_common::time::WallTime;
@@ -54,7 +55,7 @@ struct PollStatus {
     error: Option<String>,
     /// What the last poll has found, if a pipeline with partitions watches a directory. A file that
     /// is moved there keeps its old modification time, so this is what shows that it has arrived.
-    files: Option<Arc<BTreeSet<ObjectId>>>,
+    files: Option<Arc<SortedSet<ObjectId>>>,
 }
 
 #[derive(Default)]
@@ -214,7 +215,7 @@ impl Poller {
             .lock()
             .status_of(queued)
             .and_then(|status| status.files.clone());
-        let mut files = BTreeSet::new();
+        let mut files = SortedSet::new();
         let objects = prefix.list(&self.allowed, |object| {
             let id = id_of(&object);
             if remembers_files {
@@ -236,7 +237,7 @@ impl Poller {
         // Remember a new file only once the state has accepted it, so that the next poll offers the
         // others again.
         let arrivals = objects.iter().filter(|object| object.was_absent);
-        let mut postponed: BTreeSet<ObjectId> = arrivals.map(|object| object.id).collect();
+        let mut postponed: SortedSet<ObjectId> = arrivals.map(|object| object.id).collect();
         let reported = self.report(name, &pattern, objects, now, &mut postponed);
         // Even after an error, the files that the state has taken must not arrive a second time.
         files.retain(|id| !postponed.contains(id));
@@ -253,7 +254,7 @@ impl Poller {
         pattern: &ObjectPattern<'_>,
         objects: Vec<NewObject>,
         now: WallTime,
-        postponed: &mut BTreeSet<ObjectId>,
+        postponed: &mut SortedSet<ObjectId>,
     ) -> Result<(), Error> {
         let key = name.clone();
         let room = self.driver.read(move |state| state.trigger_room(&key))?;

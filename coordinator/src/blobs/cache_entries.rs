@@ -6,9 +6,10 @@
 //! All lookups and additions go to the leader, which remembers the entries that it has read or
 //! written in its term. An outdated entry can only cause a miss, since workers verify each result.
 
-use std::collections::{BTreeMap, HashMap, HashSet};
+use std::collections::{HashMap, HashSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use dagmar_common::collections::SortedMap;
 use dagmar_common::error::Error;
 use dagmar_common::ids::{Digest, Term};
 use dagmar_daemon::tasks;
@@ -191,7 +192,7 @@ impl ClusterBlobs {
 }
 
 async fn prune_entries(store: &SharedStore) -> Result<(), Error> {
-    let mut entries = BTreeMap::new();
+    let mut entries = SortedMap::new();
     let add = |key, bytes: Vec<u8>| {
         // A malformed entry counts as empty, and so is removed below.
         entries.insert(key, CacheEntry::from_bytes(&bytes).unwrap_or_default());

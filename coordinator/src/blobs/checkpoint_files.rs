@@ -4,8 +4,7 @@
 //! tree. Markers are in the shared store, where the next leader finds them, or else beside the
 //! blobs. Call all of this outside the async runtime.
 
-use std::collections::BTreeSet;
-
+use dagmar_common::collections::SortedSet;
 use dagmar_common::error::Error;
 use dagmar_common::ids::{Digest, RunId};
 use dagmar_common::record::Submission;
@@ -71,8 +70,8 @@ impl ClusterBlobs {
     }
 
     /// Removes the markers of these runs.
-    pub fn forget_unlogged_trees(&self, runs: &BTreeSet<RunId>) -> Result<(), Error> {
-        let runs: BTreeSet<Digest> = runs.iter().map(run_hash).collect();
+    pub fn forget_unlogged_trees(&self, runs: &SortedSet<RunId>) -> Result<(), Error> {
+        let runs: SortedSet<Digest> = runs.iter().map(run_hash).collect();
         for tree in self.unlogged_trees()? {
             if runs.contains(&tree.run) {
                 self.remove_marker(&tree.marker)?;

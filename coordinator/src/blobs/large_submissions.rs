@@ -5,8 +5,7 @@
 //! it to the run. The marker does not protect the blob from garbage collection. Call all of this
 //! outside the async runtime.
 
-use std::collections::BTreeSet;
-
+use dagmar_common::collections::SortedSet;
 use dagmar_common::error::Error;
 use dagmar_common::ids::{Digest, RunId};
 use dagmar_storage::checkpoint::{CheckpointStore as _, run_hash};
@@ -42,7 +41,7 @@ impl ClusterBlobs {
     }
 
     /// The blobs in which these runs were submitted, as far as they still exist.
-    pub(crate) fn submission_blobs(&self, runs: &BTreeSet<RunId>) -> Result<Vec<Digest>, Error> {
+    pub(crate) fn submission_blobs(&self, runs: &SortedSet<RunId>) -> Result<Vec<Digest>, Error> {
         let markers = self.submission_markers(runs)?;
         let blobs = Vec::from_iter(markers.iter().map(|marker| marker.blob));
         let existing = self.sizes(&blobs)?;
@@ -50,7 +49,7 @@ impl ClusterBlobs {
     }
 
     /// Removes the markers of these runs.
-    pub(crate) fn forget_submission_blobs(&self, runs: &BTreeSet<RunId>) -> Result<(), Error> {
+    pub(crate) fn forget_submission_blobs(&self, runs: &SortedSet<RunId>) -> Result<(), Error> {
         for marker in self.submission_markers(runs)? {
             self.remove_marker(&marker.path())?;
         }
@@ -58,8 +57,8 @@ impl ClusterBlobs {
     }
 
     /// Few runs have a marker, so listing all is cheaper than a request for each run.
-    fn submission_markers(&self, runs: &BTreeSet<RunId>) -> Result<Vec<Marker>, Error> {
-        let runs: BTreeSet<Digest> = runs.iter().map(run_hash).collect();
+    fn submission_markers(&self, runs: &SortedSet<RunId>) -> Result<Vec<Marker>, Error> {
+        let runs: SortedSet<Digest> = runs.iter().map(run_hash).collect();
         let names = self.list_markers(MARKERS_DIR)?;
         let mut markers = Vec::from_iter(names.iter().filter_map(|name| Marker::parse(name)));
         markers.retain(|marker| runs.contains(&marker.run));

@@ -6,11 +6,12 @@
 //! send is *protected* for a short time, and the new connection is closed instead.
 
 use std::cmp::Reverse;
-use std::collections::{BTreeMap, HashMap};
+use std::collections::HashMap;
 use std::net::IpAddr;
 use std::os::fd::OwnedFd;
 use std::time::{Duration, Instant};
 
+use dagmar_common::collections::SortedMap;
 use rustix::net::{Shutdown, shutdown};
 
 /// Our clients give up a TLS handshake after this time.
@@ -27,7 +28,7 @@ pub struct ConnectionId {
 pub struct UnauthenticatedConnections {
     count: usize,
     last_number: u64,
-    by_address: HashMap<IpAddr, BTreeMap<u64, Connection>>,
+    by_address: HashMap<IpAddr, SortedMap<u64, Connection>>,
 }
 
 #[derive(Debug)]
@@ -101,7 +102,7 @@ impl UnauthenticatedConnections {
     }
 
     fn count_of(&self, address: IpAddr) -> usize {
-        self.by_address.get(&address).map_or(0, BTreeMap::len)
+        self.by_address.get(&address).map_or(0, SortedMap::len)
     }
 
     fn choose_eviction(&self, newcomer: IpAddr, now: Instant) -> Option<ConnectionId> {

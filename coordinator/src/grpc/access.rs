@@ -4,9 +4,9 @@
 //! a token: a *join token* is exchanged for a certificate, and an *API token* is sent with every
 //! call. This file validates and converts the messages, and [`Members`] makes the changes.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use dagmar_common::collections::SortedMap;
 use dagmar_common::error::{Code, Error};
 use dagmar_common::member::{MemberId, Role};
 use dagmar_common::namespace::NamespaceSet;
@@ -312,7 +312,7 @@ fn revoke(members: &Members, by: Administrator, target: Option<Target>) -> Resul
 }
 
 fn list(table: &MemberTable, admin: &Administrator, now: WallTime) -> Vec<v1::MemberSummary> {
-    let mut tokens = BTreeMap::<MemberId, Vec<&TokenRow>>::new();
+    let mut tokens = SortedMap::<MemberId, Vec<&TokenRow>>::new();
     for token in table.tokens().filter(|token| token.expires_at >= now) {
         tokens.entry(token.member).or_default().push(token);
     }

@@ -5,9 +5,10 @@
 //! how long to wait. It hands out the shortest delay that no other worker has, so workers return at
 //! an even rate, and those of a small cluster hardly wait at all.
 
-use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
+
+use dagmar_common::collections::SortedSet;
 
 /// The time between the returns of two workers.
 const SPACING: Duration = Duration::from_millis(3);
@@ -22,7 +23,7 @@ pub struct ReconnectDelays(Arc<Mutex<Positions>>);
 #[derive(Default)]
 struct Positions {
     first_unused: u32,
-    released: BTreeSet<u32>,
+    released: SortedSet<u32>,
 }
 
 /// The delay of one worker. Another worker can get it once this is dropped.
@@ -74,7 +75,7 @@ mod tests {
             workers.remove(0);
             workers.push(delays.assign());
         }
-        let assigned: BTreeSet<u64> = workers.iter().map(ReconnectDelay::as_millis).collect();
+        let assigned: SortedSet<u64> = workers.iter().map(ReconnectDelay::as_millis).collect();
         assert_eq!(assigned, [0, 3, 6].into());
     }
 }

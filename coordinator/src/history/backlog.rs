@@ -4,10 +4,10 @@
 //! report back how far each has come. Unfinished runs are queued again, with a backoff. If the
 //! queue grows too long, new submissions wait.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
+use dagmar_common::collections::{SortedMap, SortedSet};
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::RunNo;
 use dagmar_common::limits::ARCHIVE_BACKLOG_MAX;
@@ -37,7 +37,7 @@ pub(super) enum Progress {
     Done,
 }
 
-pub(super) type Batch = BTreeMap<RunNo, Progress>;
+pub(super) type Batch = SortedMap<RunNo, Progress>;
 
 #[derive(Default)]
 pub struct Backlog {
@@ -49,9 +49,9 @@ pub struct Backlog {
 #[derive(Default)]
 struct Queue {
     /// The runs that no thread is working on, ordered by the time of their next attempt.
-    due: BTreeSet<(Instant, RunNo)>,
+    due: SortedSet<(Instant, RunNo)>,
     /// All runs of the backlog, including those in batches that threads have taken.
-    runs: BTreeMap<RunNo, QueuedRun>,
+    runs: SortedMap<RunNo, QueuedRun>,
     /// When the last batch of new runs is or was due.
     batch_time: Option<Instant>,
     is_closed: bool,

@@ -5,10 +5,11 @@
 //! form three classes, and a class is merged once it has 16 segments. The result is uploaded before
 //! its sources are deleted, so a crash leaves duplicates but loses nothing.
 
-use std::collections::{BTreeSet, HashSet};
+use std::collections::HashSet;
 use std::mem::{Discriminant, discriminant};
 use std::sync::MutexGuard;
 
+use dagmar_common::collections::SortedSet;
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::RunId;
 use dagmar_common::time::WallTime;
@@ -121,7 +122,7 @@ impl ClusterHistory {
 
     /// Deletes the bytes of some removed runs from the store and the cache. A damaged segment is
     /// reported only after all other segments have been rewritten.
-    pub fn erase(&self, removed: &BTreeSet<RunId>) -> Result<(), Error> {
+    pub fn erase(&self, removed: &SortedSet<RunId>) -> Result<(), Error> {
         let mut result = Ok(());
         for run in removed {
             let erased = self.rewrite_each(Forget::Nothing, || {
@@ -178,9 +179,9 @@ impl ClusterHistory {
     fn rewrite_each(
         &self,
         forget: Forget<'_>,
-        select: impl Fn() -> Result<BTreeSet<StoredSegment>, Error>,
+        select: impl Fn() -> Result<SortedSet<StoredSegment>, Error>,
     ) -> Result<(), Error> {
-        let mut corrupt = BTreeSet::new();
+        let mut corrupt = SortedSet::new();
         let mut result = Ok(());
         loop {
             let mut rewriter = Rewriter::new(self)?;
@@ -270,7 +271,7 @@ mod tests {
 
     #[test]
     fn a_year_of_small_segments_stays_few_and_is_rewritten_rarely() {
-        let mut segments = BTreeSet::new();
+        let mut segments = SortedSet::new();
         let mut written = 0;
         let mut rewritten = 0;
         for number in 0..20_000_u64 {

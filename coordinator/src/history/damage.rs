@@ -5,10 +5,10 @@
 //! Reading everything regularly would cost too much, so a segment is verified only after a reader
 //! has failed on it. That is repeated until it is intact again, or has been replaced.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
+use dagmar_common::collections::{SortedMap, SortedSet};
 use dagmar_common::error::Code;
 use dagmar_runs::history::segment_index::StoredSegment;
 
@@ -17,7 +17,7 @@ use super::store::SegmentStore;
 const VERIFICATION_INTERVAL: Duration = Duration::from_secs(30);
 
 #[derive(Default)]
-pub(super) struct DamagedSegments(Mutex<BTreeMap<StoredSegment, Finding>>);
+pub(super) struct DamagedSegments(Mutex<SortedMap<StoredSegment, Finding>>);
 
 struct Finding {
     /// None until the segment has been verified.
@@ -35,7 +35,7 @@ impl DamagedSegments {
     }
 
     /// The segments that are known or suspected to be damaged.
-    pub fn segments(&self) -> BTreeSet<StoredSegment> {
+    pub fn segments(&self) -> SortedSet<StoredSegment> {
         self.findings().keys().cloned().collect()
     }
 
@@ -47,7 +47,7 @@ impl DamagedSegments {
     }
 
     /// Forgets the segments that no longer exist, and verifies those that are due.
-    pub fn verify(&self, store: &SegmentStore, existing: &BTreeSet<StoredSegment>) {
+    pub fn verify(&self, store: &SegmentStore, existing: &SortedSet<StoredSegment>) {
         self.findings()
             .retain(|segment, _| existing.contains(segment));
         for segment in self.segments() {
@@ -77,7 +77,7 @@ impl DamagedSegments {
         }
     }
 
-    fn findings(&self) -> MutexGuard<'_, BTreeMap<StoredSegment, Finding>> {
+    fn findings(&self) -> MutexGuard<'_, SortedMap<StoredSegment, Finding>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

@@ -18,12 +18,12 @@ mod result_files;
 pub mod store;
 mod sync;
 
-use std::collections::BTreeSet;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use dagmar_common::collections::SortedSet;
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::{HistoryPosition, RunId, RunNo};
 use dagmar_common::record::{RunStatus, Submission};
@@ -262,7 +262,7 @@ impl ClusterHistory {
     ///
     /// Each run gets a removal entry. `details` tells the other coordinators what else to delete. It
     /// covers all of the runs, so it is stored only once, as the body of the first entry.
-    pub fn remove(&self, runs: &BTreeSet<RunId>, mut details: &[u8]) -> Result<(), Error> {
+    pub fn remove(&self, runs: &SortedSet<RunId>, mut details: &[u8]) -> Result<(), Error> {
         let position = self.driver().read(|state| state.history_position())?;
         let kind = EntryKind::Removal(clock::wall());
         let mut runs = runs.iter().peekable();

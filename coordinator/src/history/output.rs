@@ -16,9 +16,9 @@ mod block;
 mod reader;
 mod stored;
 
-use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
+use dagmar_common::collections::SortedMap;
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::{Fence, HistoryPosition, RunId};
 use dagmar_common::lease::LogRange;
@@ -46,7 +46,7 @@ const WINDOW_BYTES: usize = 4 << 20;
 /// one attempt loads in vain.
 const SHARED_BLOCK_BYTES: usize = 256 << 10;
 
-type Locations = BTreeMap<Fence, LogRange>;
+type Locations = SortedMap<Fence, LogRange>;
 
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct RunGeneration {
@@ -54,14 +54,14 @@ pub(crate) struct RunGeneration {
     pub generation: u32,
 }
 
-pub(crate) type OutputByRun = BTreeMap<RunGeneration, Vec<OutputChunk>>;
+pub(crate) type OutputByRun = SortedMap<RunGeneration, Vec<OutputChunk>>;
 
 /// Finds, in the entries of a run log, where each attempt's output is on its worker. Attempts that
 /// are known to have printed nothing are left out.
 pub(super) fn locations(
     entries: impl Iterator<Item = Result<RunLogEntry, Error>>,
 ) -> Result<Locations, Error> {
-    let mut locations = BTreeMap::new();
+    let mut locations = SortedMap::new();
     for entry in entries {
         unfold::<Error>(entry?, &mut |entry| {
             if let RunLogEntry::Node(node) = entry {
@@ -290,7 +290,7 @@ impl ClusterHistory {
 /// saves reading the same archives again and again.
 #[derive(Default)]
 pub(crate) struct AwaitedOutput {
-    by_run: BTreeMap<RunGeneration, Locations>,
+    by_run: SortedMap<RunGeneration, Locations>,
 }
 
 impl AwaitedOutput {

@@ -6,12 +6,12 @@
 //! position 7, all runs that were archived or removed since are in segments with a position of 7 or
 //! more, and a restore reads only those.
 
-use std::collections::BTreeSet;
 use std::ops::Range;
 use std::path::Path;
 use std::sync::{Mutex, PoisonError};
 
 use dagmar_api::new_request_id;
+use dagmar_common::collections::SortedSet;
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::HistoryPosition;
 use dagmar_common::namespace::Namespace;
@@ -67,7 +67,7 @@ impl SegmentStore {
         Ok(())
     }
 
-    pub fn list(&self) -> Result<BTreeSet<StoredSegment>, Error> {
+    pub fn list(&self) -> Result<SortedSet<StoredSegment>, Error> {
         let files = self
             .runtime
             .block_on(self.store.list_with_sizes(HISTORY_DIR, ""))?;

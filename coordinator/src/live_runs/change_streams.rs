@@ -4,10 +4,10 @@
 //! of interest, and looks up the step's path and result. A failure that will be retried has no
 //! event of its own: it shows as the step becoming `Waiting` or `Ready` for the next attempt.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use crossbeam_channel::{Receiver, Sender, bounded, select};
+use dagmar_common::collections::{SortedMap, SortedSet};
 use dagmar_common::error::Error;
 use dagmar_common::ids::{LogIndex, NodeNo, RunId, RunNo, SectionNo};
 use dagmar_common::record::watch::{RunChange, StepChange, WatchDetail};
@@ -134,9 +134,9 @@ struct Watcher {
     detail: WatchDetail,
     changes: Sender<RunChange>,
     /// Nodes that wait before another attempt.
-    backing_off: BTreeSet<NodeKey>,
+    backing_off: SortedSet<NodeKey>,
     /// The attempt that a node is leased for, if it is not the first.
-    retry_attempts: BTreeMap<NodeKey, u32>,
+    retry_attempts: SortedMap<NodeKey, u32>,
     /// Changes up to this log index have been replayed from the run log.
     replayed_until: LogIndex,
     /// Keeps the run in the state after its end, until its last changes have been looked up.
@@ -193,8 +193,8 @@ impl Watcher {
             number,
             detail,
             changes,
-            backing_off: BTreeSet::new(),
-            retry_attempts: BTreeMap::new(),
+            backing_off: SortedSet::new(),
+            retry_attempts: SortedMap::new(),
             replayed_until: LogIndex(0),
         }
     }

@@ -6,10 +6,11 @@
 //!
 //! Only the leader knows which attempts are running. [`LeaderView::complete`] adds that to a run.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::HashMap;
 use std::ops::ControlFlow;
 use std::sync::Arc;
 
+use dagmar_common::collections::{SortedMap, SortedSet};
 use dagmar_common::error::Error;
 use dagmar_common::ids::{RunId, RunNo};
 use dagmar_common::record::run_filter::ListRunsQuery;
@@ -27,7 +28,7 @@ use crate::raft::handle::ROWS_PER_READ;
 #[derive(Default)]
 struct ListedRuns {
     /// By id, because a run that is retried between two parts is read twice.
-    runs: BTreeMap<RunId, RunSummary>,
+    runs: SortedMap<RunId, RunSummary>,
     /// The number of the newest run so far. Numbers start at 1.
     last: RunNo,
 }
@@ -163,7 +164,7 @@ impl LiveList for LiveRuns {
         self.read_namespace(move |runs, _| runs.run_count_in(state))
     }
 
-    fn pipelines(&self) -> Result<BTreeSet<Arc<str>>, Error> {
+    fn pipelines(&self) -> Result<SortedSet<Arc<str>>, Error> {
         self.read_namespace(|runs, _| runs.pipelines_with_runs().cloned().collect())
     }
 

@@ -7,12 +7,12 @@
 
 mod merge;
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
 use crossbeam_channel::{Receiver, Sender, after, bounded, never, select};
 use dagmar_api::RunAccess;
+use dagmar_common::collections::{SortedMap, SortedSet};
 use dagmar_common::error::{Code, Error};
 use dagmar_common::graph::is_inside;
 use dagmar_common::ids::{LogIndex, RunId, RunNo};
@@ -56,8 +56,8 @@ pub fn logs(
         number,
         query,
         fragments: fragments.clone(),
-        open: BTreeMap::new(),
-        finished: BTreeSet::new(),
+        open: SortedMap::new(),
+        finished: SortedSet::new(),
         has_step_ended: false,
         _hold: hold,
     };
@@ -85,8 +85,8 @@ struct LogFollower {
     query: LogQuery,
     fragments: Sender<Result<LogFragment, Error>>,
     /// Attempts whose output is not sent completely.
-    open: BTreeMap<AttemptKey, OpenAttempt>,
-    finished: BTreeSet<AttemptKey>,
+    open: SortedMap<AttemptKey, OpenAttempt>,
+    finished: SortedSet<AttemptKey>,
     /// Whether the followed step had ended in the last copy of the state.
     has_step_ended: bool,
     _hold: HoldGuard,
@@ -234,7 +234,7 @@ impl LogFollower {
         &mut self,
         items: impl Iterator<Item = WatchItem>,
     ) -> Result<bool, StreamEnd> {
-        let mut nodes = BTreeSet::new();
+        let mut nodes = SortedSet::new();
         let mut has_run_ended = false;
         let mut has_missed = false;
         for watched in items {

@@ -3,10 +3,11 @@
 //! Otherwise nobody would notice until their next run. The leader checks each version once, and
 //! repeats only the checks that have failed, so a healthy cluster sends no further requests.
 
-use std::collections::{BTreeMap, HashSet};
+use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use dagmar_common::collections::SortedMap;
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::Digest;
 use dagmar_common::namespace::Namespace;
@@ -42,13 +43,13 @@ enum CodeStatus {
 /// The findings for all namespaces. The monitor updates them, and reports them as a health check.
 #[derive(Default)]
 pub struct DeployedCode {
-    namespaces: BTreeMap<Namespace, NamespaceCode>,
+    namespaces: SortedMap<Namespace, NamespaceCode>,
 }
 
 #[derive(Default)]
 struct NamespaceCode {
     /// For the current version of each pipeline.
-    findings: BTreeMap<Arc<str>, Finding>,
+    findings: SortedMap<Arc<str>, Finding>,
     /// The last change to the pipelines that `findings` includes.
     seen: Stamp,
 }
@@ -107,7 +108,7 @@ impl NamespaceCode {
         let seen = self.seen;
         let changes = driver.read(move |state| Changes::since(state.deployments(), seen))?;
         self.seen = changes.stamp;
-        let templates = BTreeMap::from_iter(changes.templates);
+        let templates = SortedMap::from_iter(changes.templates);
         if changes.has_removals {
             self.findings.retain(|name, _| templates.contains_key(name));
         }

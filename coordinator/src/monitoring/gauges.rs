@@ -4,11 +4,11 @@
 //! only one to report series for single pipelines and workers, which a monitoring system would
 //! otherwise store once for each coordinator.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
 use std::sync::Arc;
 
 use crossbeam_channel::bounded;
+use dagmar_common::collections::{SortedMap, SortedSet};
 use dagmar_common::error::sanitize;
 use dagmar_common::graph::{GPU_SHARE, GPUS, MEMORY, Placement, amount_of};
 use dagmar_common::namespace::Namespace;
@@ -264,7 +264,7 @@ fn write_quorum(out: &mut Gauges, roster: Option<&Roster>) {
 
     // While a disk is being replaced, two members have the same address, and so the same name. They
     // share one series.
-    let mut peers: BTreeMap<String, bool> = BTreeMap::new();
+    let mut peers: SortedMap<String, bool> = SortedMap::new();
     for member in &members {
         if Some(member.replica) != roster.map(Roster::local_id) {
             *peers.entry(member.name()).or_default() |= member.is_reachable;
@@ -287,7 +287,7 @@ fn write_quorum(out: &mut Gauges, roster: Option<&Roster>) {
     let failed = members
         .iter()
         .filter_map(|member| Some((member.name(), *failures.get(&member.replica)?)));
-    for (peer, cause) in BTreeMap::from_iter(failed) {
+    for (peer, cause) in SortedMap::from_iter(failed) {
         out.sample(&[("peer", &peer), ("cause", cause.label())], 1.0);
     }
 }
@@ -471,7 +471,7 @@ fn write_unavailable_workers(out: &mut Gauges, workers: &[WorkerStatus]) {
             .iter()
             .filter(|worker| worker.condition == condition)
             .map(|worker| sanitize(&worker.name));
-        for name in BTreeSet::from_iter(names) {
+        for name in SortedSet::from_iter(names) {
             out.sample(&[("worker", &name), ("state", state)], 1.0);
         }
     }

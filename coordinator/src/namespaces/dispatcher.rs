@@ -4,12 +4,13 @@
 //! The tasks come from the *driver*, the thread that runs Raft. It cannot dispatch them itself,
 //! because opening a namespace waits for the disk.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::io;
 use std::sync::{PoisonError, Weak};
 use std::time::{Duration, Instant};
 
 use crossbeam_channel::{Receiver, RecvTimeoutError, Sender};
+use dagmar_common::collections::SortedMap;
 use dagmar_common::error::Error;
 use dagmar_common::namespace::Namespace;
 use dagmar_daemon::panics::isolated;
@@ -31,7 +32,7 @@ impl TaskQueue for Sender<(Namespace, LeaderTask)> {
 
 /// Serves until the driver or the registry is gone.
 pub(super) fn serve(registry: &Weak<NamespaceRegistry>, tasks: &Receiver<(Namespace, LeaderTask)>) {
-    let mut backlogs = BTreeMap::<Namespace, VecDeque<LeaderTask>>::new();
+    let mut backlogs = SortedMap::<Namespace, VecDeque<LeaderTask>>::new();
     while let Some(registry) = registry.upgrade() {
         let Ok(namespaces) = registry.existing() else {
             return;

@@ -8,10 +8,10 @@ mod output_writer;
 mod services;
 mod sweeper;
 
-use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use crossbeam_channel::Receiver;
+use dagmar_common::collections::SortedMap;
 use dagmar_common::error::Error;
 use dagmar_common::namespace::Namespace;
 use dagmar_coordinator_core::command::Command;
@@ -26,7 +26,7 @@ use crate::raft::leader_queues::LeaderTask;
 use crate::refusals::{check_reply, namespace_error};
 use crate::worker_logs::tail::OutputTail;
 
-type OpenNamespaces = BTreeMap<Namespace, Arc<NamespaceServices>>;
+type OpenNamespaces = SortedMap<Namespace, Arc<NamespaceServices>>;
 
 /// The services of all open namespaces.
 ///

@@ -5,10 +5,10 @@
 //! or else among the archived runs that still lack output. A chunk without a run is dropped. It is
 //! stored already, or its run was removed, or the worker never had that lease.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
+use dagmar_common::collections::{SortedMap, SortedSet};
 use dagmar_common::error::Error;
 use dagmar_common::namespace::Namespace;
 use dagmar_coordinator_core::query::{OutputOwner, OutputOwnerSearch, WorkerAttempt};
@@ -27,17 +27,17 @@ const LATE_OUTPUT_INTERVAL: Duration = Duration::from_secs(1);
 /// Bounds the time for which the search for owners occupies the Raft thread at once.
 const ATTEMPTS_PER_READ: usize = 2_048;
 
-type Owners = BTreeMap<WorkerAttempt, OutputOwner>;
+type Owners = SortedMap<WorkerAttempt, OutputOwner>;
 
 struct OutputWriter {
-    awaited: BTreeMap<Namespace, AwaitedOutput>,
+    awaited: SortedMap<Namespace, AwaitedOutput>,
     next_late_check: Instant,
 }
 
 /// Serves until the registry is dropped.
 pub(super) fn serve(registry: &Weak<NamespaceRegistry>) {
     let mut writer = OutputWriter {
-        awaited: BTreeMap::new(),
+        awaited: SortedMap::new(),
         next_late_check: Instant::now(),
     };
     // The closure drops the registry, so that the sleep does not keep it alive.
@@ -98,7 +98,7 @@ impl OutputWriter {
         let tail = registry.output_tail();
         let _storing = tail.lock_for_storing();
         let chunks = tail.all_chunks();
-        let sources: BTreeSet<WorkerAttempt> = chunks.iter().map(source_of).collect();
+        let sources: SortedSet<WorkerAttempt> = chunks.iter().map(source_of).collect();
 
         // Find the run of each chunk. Search live runs before archived ones: in the other order, a
         // run that is archived between the searches would be missed, and its output dropped.
@@ -110,7 +110,7 @@ impl OutputWriter {
             })?
             .owners;
         let mut result = Ok(());
-        let mut readable = BTreeSet::new();
+        let mut readable = SortedSet::new();
         if owners.len() < sources.len() {
             for namespace in registry.existing()? {
                 let added = self.add_archived_owners(registry, &namespace, &mut owners);
@@ -121,7 +121,7 @@ impl OutputWriter {
             }
         }
 
-        let mut by_namespace = BTreeMap::<&Namespace, OutputByRun>::new();
+        let mut by_namespace = SortedMap::<&Namespace, OutputByRun>::new();
         let mut unowned = Vec::new();
         for chunk in chunks {
             let Some(owner) = owners.get(&source_of(&chunk)) else {

@@ -1,12 +1,12 @@
 //! The retention thread: applies removals, and periodically removes expired runs, the output of
 //! lost runs and unreferenced blobs. It also finishes invalidations that were interrupted.
 
-use std::collections::BTreeMap;
 use std::io;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, bounded};
+use dagmar_common::collections::SortedMap;
 use dagmar_common::error::Error;
 use dagmar_common::namespace::Namespace;
 use dagmar_common::time::{Span, WallTime};
@@ -80,7 +80,7 @@ fn serve(
     roster: Option<&Roster>,
     stopped: &Receiver<()>,
 ) {
-    let mut schedules = BTreeMap::<Namespace, SweepSchedule>::new();
+    let mut schedules = SortedMap::<Namespace, SweepSchedule>::new();
     loop {
         if let Err(error) = isolated(|| registry.delete_removed()) {
             tracing::warn!("cannot delete the files of a removed namespace; will retry: {error}");

@@ -3,10 +3,10 @@
 //! A version is a *template*: a stored submission from which its runs start. Deploying an unchanged
 //! pipeline creates no version.
 
-use std::collections::BTreeSet;
 use std::path::Path;
 use std::sync::Arc;
 
+use dagmar_common::collections::SortedSet;
 use dagmar_common::context::Submitter;
 use dagmar_common::error::{Code, Error, sanitize};
 use dagmar_common::graph::{Graph, OBJECT_PARAMETER, PIPELINE_NAME_RULE, is_pipeline_name};
@@ -55,7 +55,7 @@ pub(super) struct Candidate {
     /// The values that it takes over from the current version.
     pub kept: Vec<v1::NamedValue>,
     /// The parameters to unset that this pipeline does not have.
-    pub unknown_unset: BTreeSet<String>,
+    pub unknown_unset: SortedSet<String>,
     pub warnings: Vec<String>,
 }
 
@@ -226,7 +226,7 @@ impl Pipelines {
         name: &str,
         activation: &Activation,
     ) -> Result<Vec<String>, Error> {
-        let mut names: BTreeSet<String> = activation.children.iter().cloned().collect();
+        let mut names: SortedSet<String> = activation.children.iter().cloned().collect();
         for dependency in activation.settings.dependencies() {
             names.insert(dependency.pipeline.clone());
         }
@@ -421,7 +421,7 @@ fn unknown_parameters(
     names: &[String],
     old: Option<&Submission>,
     graph: &Graph,
-) -> BTreeSet<String> {
+) -> SortedSet<String> {
     let is_known =
         |name: &str| declares(graph, name) || old.is_some_and(|old| is_explicit(old, name));
     names
@@ -431,7 +431,7 @@ fn unknown_parameters(
         .collect()
 }
 
-pub(super) fn check_unset(unknown: &BTreeSet<String>) -> Result<(), Error> {
+pub(super) fn check_unset(unknown: &SortedSet<String>) -> Result<(), Error> {
     let Some(name) = unknown.first() else {
         return Ok(());
     };

@@ -3,9 +3,9 @@
 //! These are the read-only methods of `PipelineService`, for the CLI and the web UI. The status of
 //! single partitions is in `partitions.rs`.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use dagmar_common::collections::{SortedMap, SortedSet};
 use dagmar_common::context::Submitter;
 use dagmar_common::error::Error;
 use dagmar_common::graph::PipelineSettings;
@@ -237,7 +237,7 @@ impl DeployedPipelines for Pipelines {
         self.summarize_all(&found)
     }
 
-    fn partition_counts(&self) -> Result<BTreeMap<String, v1::PartitionCounts>, Error> {
+    fn partition_counts(&self) -> Result<SortedMap<String, v1::PartitionCounts>, Error> {
         self.with_status(|reconciler| {
             let is_wanted = |name: &str| {
                 reconciler
@@ -296,7 +296,7 @@ fn next_run_time(pipeline: &DeployedPipeline) -> Option<WallTime> {
 
 /// The other pipelines on which the pipeline `name` depends, each of them once.
 fn upstream_names(name: &str, settings: &PipelineSettings) -> Vec<String> {
-    let mut listed = BTreeSet::from([name]);
+    let mut listed = SortedSet::from([name]);
     let mut names = Vec::new();
     for dependency in settings.dependencies() {
         if listed.insert(&dependency.pipeline) {

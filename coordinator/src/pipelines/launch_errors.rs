@@ -1,13 +1,13 @@
 //! Remembers, for each deployed pipeline, why the launcher has last failed to start a run of it.
 //! The API and the metrics show these errors. They are only in the leader's memory.
 
-use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use dagmar_common::collections::SortedMap;
 use dagmar_common::error::Error;
 
 #[derive(Debug, Default)]
-pub struct LaunchErrors(Mutex<BTreeMap<Arc<str>, Error>>);
+pub struct LaunchErrors(Mutex<SortedMap<Arc<str>, Error>>);
 
 impl LaunchErrors {
     /// Replaces the pipeline's error, and returns a message to report if the error code is new.
@@ -34,7 +34,7 @@ impl LaunchErrors {
         self.lock().clear();
     }
 
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<Arc<str>, Error>> {
+    fn lock(&self) -> MutexGuard<'_, SortedMap<Arc<str>, Error>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

@@ -8,13 +8,13 @@
 //! partitions, and the reconciler for the partitions to build. It loads their templates and submits
 //! them. It also proposes whatever else needs a calendar, such as alerts about late partitions.
 
-use std::collections::BTreeMap;
 use std::io;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use crossbeam_channel::{Receiver, Sender, bounded, select, unbounded};
 use dagmar_api::{DueTicket, RetryRequest, RetrySource, StartMode, new_request_id};
+use dagmar_common::collections::SortedMap;
 use dagmar_common::context::Submitter;
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::RunId;
@@ -55,7 +55,7 @@ impl Launcher {
             pipelines,
             roster,
             run_sinks,
-            backoffs: BTreeMap::new(),
+            backoffs: SortedMap::new(),
             last_round_at: None,
         };
         let serve = move || work.serve(&woken, &stopped);
@@ -71,7 +71,7 @@ struct LauncherThread {
     roster: Option<Arc<Roster>>,
     run_sinks: RunSinks,
     /// The pipelines whose last launch has failed.
-    backoffs: BTreeMap<Arc<str>, Backoff>,
+    backoffs: SortedMap<Arc<str>, Backoff>,
     /// The time of the last round of this leadership.
     last_round_at: Option<WallTime>,
 }
@@ -225,7 +225,7 @@ impl LauncherThread {
             Vec::new()
         };
 
-        let remaining: BTreeMap<&str, &[Launch]> = group_by_pipeline(&remaining)
+        let remaining: SortedMap<&str, &[Launch]> = group_by_pipeline(&remaining)
             .map(|launches| (&*launches[0].name, launches))
             .collect();
         let is_still_due = |launch: &Launch| {

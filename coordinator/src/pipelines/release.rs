@@ -6,10 +6,10 @@
 //! time. If the release is then refused, nothing refers to the stored versions, and garbage
 //! collection deletes them.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::sync::Arc;
 
+use dagmar_common::collections::{SortedMap, SortedSet};
 use dagmar_common::context::Submitter;
 use dagmar_common::encoding;
 use dagmar_common::error::{Code, Error, sanitize};
@@ -40,7 +40,7 @@ type ResolveSubmission<'a> =
 /// report for the client.
 #[derive(Default)]
 pub(super) struct ReleasePlan {
-    updates: BTreeMap<Arc<str>, PipelineUpdate>,
+    updates: SortedMap<Arc<str>, PipelineUpdate>,
     /// The size of `updates` in the command, which is limited.
     encoded_bytes: usize,
     /// Sorted by name.
@@ -53,9 +53,9 @@ struct NewRelease {
     plan: ReleasePlan,
     origin: ReleaseOrigin,
     /// The file of each pipeline, by the pipeline's name.
-    files: BTreeMap<String, String>,
+    files: SortedMap<String, String>,
     /// The parameters to unset that none of the pipelines so far has.
-    unknown_unset: BTreeSet<String>,
+    unknown_unset: SortedSet<String>,
     /// These protect the files of the stored versions from garbage collection.
     pins: Vec<PinGuard>,
 }
@@ -169,7 +169,7 @@ impl Pipelines {
     /// release lacks.
     fn withdraw_absent(&self, release: &mut NewRelease) -> Result<(), Error> {
         let origin = release.origin.clone();
-        let deployed: BTreeMap<Arc<str>, Arc<DeployedPipeline>> =
+        let deployed: SortedMap<Arc<str>, Arc<DeployedPipeline>> =
             self.driver.read(move |state| {
                 state
                     .deployments()
@@ -287,7 +287,7 @@ impl NewRelease {
                 directory,
                 ..ReleaseOrigin::default()
             },
-            files: BTreeMap::new(),
+            files: SortedMap::new(),
             unknown_unset: options.unset.iter().cloned().collect(),
             pins: Vec::new(),
         }

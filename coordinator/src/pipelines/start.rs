@@ -4,10 +4,10 @@
 //! With an idempotency key, a repeated request returns the first run instead of starting another.
 //! Runs that triggers cause start in `launcher.rs`.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use dagmar_api::new_request_id;
+use dagmar_common::collections::SortedMap;
 use dagmar_common::context::{Partition, RunContext, RunDeployment, Submitter, TriggerKind};
 use dagmar_common::error::{Code, Error, sanitize};
 use dagmar_common::graph::{Graph, PipelineSettings};
@@ -41,7 +41,7 @@ impl Pipelines {
             tag,
             ..
         } = request;
-        let arguments = BTreeMap::from_iter(parameters);
+        let arguments = SortedMap::from_iter(parameters);
         let key = Some(idempotency_key).filter(|key| !key.is_empty());
 
         // Look for a duplicate first: the current version may no longer accept its parameters.
@@ -56,7 +56,7 @@ impl Pipelines {
             pipeline: name.clone(),
             trigger: TriggerKind::Manual.into(),
             idempotency_key: key.clone(),
-            arguments: arguments.clone(),
+            arguments: arguments.clone().into(),
             ..RunDeployment::default()
         };
         let sources = ParameterSources {
@@ -158,7 +158,7 @@ impl Pipelines {
         &self,
         name: &str,
         key: Option<&str>,
-        arguments: &BTreeMap<String, String>,
+        arguments: &SortedMap<String, String>,
     ) -> Result<Option<v1::StartPipelineResponse>, Error> {
         let Some(key) = key else { return Ok(None) };
         if key.len() > IDEMPOTENCY_KEY_BYTES_MAX {
@@ -181,7 +181,7 @@ impl Pipelines {
         if context
             .deployment
             .as_ref()
-            .is_some_and(|deployment| deployment.arguments != *arguments)
+            .is_some_and(|deployment| deployment.arguments.iter().ne(arguments))
         {
             let message = format!("this idempotency key has started {run} with other parameters");
             return Err(

@@ -5,9 +5,9 @@
 //! caches it. Each reader first updates the reconciler, on its own thread. So users see the same
 //! status from which the launcher starts runs, and the Raft thread evaluates no calendars.
 
-use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use dagmar_common::collections::SortedMap;
 use dagmar_common::error::Error;
 use dagmar_common::time::WallTime;
 use dagmar_coordinator_core::deployment::ON_TIME;
@@ -17,7 +17,7 @@ use dagmar_daemon::clock;
 use super::Pipelines;
 use crate::raft::peers::Roster;
 
-type CountsByPipeline = BTreeMap<Arc<str>, PartitionCounts>;
+type CountsByPipeline = SortedMap<Arc<str>, PartitionCounts>;
 
 pub struct SharedReconciler {
     reconciler: Mutex<Reconciler>,

@@ -4,8 +4,7 @@
 //! Each aspect of a version (settings, steps, parameters, files) is reduced to a map by name, and
 //! the old map is compared with the new one.
 
-use std::collections::{BTreeMap, BTreeSet};
-
+use dagmar_common::collections::{SortedMap, SortedSet};
 use dagmar_common::context::RunContext;
 use dagmar_common::data::{self, display_path};
 use dagmar_common::error::{Code, Error, sanitize};
@@ -65,9 +64,9 @@ pub fn between(
 
 /// The names that only one of the maps has, or whose values differ.
 fn changed_names<'a, T: PartialEq>(
-    old: &'a BTreeMap<String, T>,
-    new: &'a BTreeMap<String, T>,
-) -> BTreeSet<&'a str> {
+    old: &'a SortedMap<String, T>,
+    new: &'a SortedMap<String, T>,
+) -> SortedSet<&'a str> {
     let names = old.keys().chain(new.keys()).map(String::as_str);
     names
         .filter(|name| old.get(*name) != new.get(*name))
@@ -77,8 +76,8 @@ fn changed_names<'a, T: PartialEq>(
 /// Lines such as `max_runs: 1 -> 2`.
 fn value_changes(
     prefix: &str,
-    old: &BTreeMap<String, String>,
-    new: &BTreeMap<String, String>,
+    old: &SortedMap<String, String>,
+    new: &SortedMap<String, String>,
 ) -> Vec<String> {
     let show = |value: Option<&String>| value.map_or("(none)".to_owned(), |text| sanitize(text));
     let mut lines = Vec::new();
@@ -93,8 +92,8 @@ fn value_changes(
 /// Lines such as `added step load`.
 fn name_changes<T: PartialEq>(
     kind: &str,
-    old: &BTreeMap<String, T>,
-    new: &BTreeMap<String, T>,
+    old: &SortedMap<String, T>,
+    new: &SortedMap<String, T>,
 ) -> Vec<String> {
     let describe = |name: &str| match (old.get(name), new.get(name)) {
         (None, _) => format!("added {kind} {name}"),
@@ -116,18 +115,18 @@ fn dependency_list(dependencies: &[Dependency]) -> String {
 }
 
 /// The keys of the partitions, such as customers, each with the name of its parameter.
-fn partition_keys(graph: &Graph) -> BTreeMap<String, String> {
+fn partition_keys(graph: &Graph) -> SortedMap<String, String> {
     let partitioning = graph.settings.partition.as_ref();
     let Some(dimension) = partitioning.and_then(|partitioning| partitioning.dimension.as_ref())
     else {
-        return BTreeMap::new();
+        return SortedMap::new();
     };
     let keys = dimension.keys.iter();
     keys.map(|key| (key.to_string(), dimension.name.clone()))
         .collect()
 }
 
-fn settings(settings: &PipelineSettings) -> BTreeMap<String, String> {
+fn settings(settings: &PipelineSettings) -> SortedMap<String, String> {
     let PipelineSettings {
         partition,
         triggers,
@@ -138,7 +137,7 @@ fn settings(settings: &PipelineSettings) -> BTreeMap<String, String> {
         referenced,
     } = settings;
 
-    let mut entries = BTreeMap::new();
+    let mut entries = SortedMap::new();
     let mut set = |name: &str, value: String| {
         if !value.is_empty() {
             entries.insert(name.to_owned(), value);
@@ -194,7 +193,7 @@ struct StepDefinition<'a> {
     fields: Vec<TaskField<'a>>,
     wait: Option<&'a Wait>,
     when: When<'a>,
-    predecessors: BTreeSet<(EdgeKind, &'a str)>,
+    predecessors: SortedSet<(EdgeKind, &'a str)>,
 }
 
 #[derive(PartialEq)]
@@ -205,13 +204,13 @@ enum When<'a> {
 }
 
 /// The steps at every depth, by paths such as `each.fit` or `fork[left].fit`.
-fn steps(graph: &Graph) -> BTreeMap<String, StepDefinition<'_>> {
-    let mut steps = BTreeMap::new();
+fn steps(graph: &Graph) -> SortedMap<String, StepDefinition<'_>> {
+    let mut steps = SortedMap::new();
     // Each section comes with the prefix of the paths of its steps. Section 0 is the top level.
     let mut unvisited = vec![(SectionNo(0), String::new())];
     while let Some((section_number, prefix)) = unvisited.pop() {
         let section = graph.section(section_number);
-        let mut predecessors = vec![BTreeSet::new(); section.len() as usize];
+        let mut predecessors = vec![SortedSet::new(); section.len() as usize];
         for from in section.nodes() {
             for (kind, to) in section.edges(from).iter() {
                 predecessors[to.0 as usize].insert((kind, section.name(from)));
@@ -267,9 +266,9 @@ fn steps(graph: &Graph) -> BTreeMap<String, StepDefinition<'_>> {
 
 /// The text of each value, with defaults marked as such. Setting a parameter to its default value
 /// must count as a change, because later deployments keep a value that was set.
-fn parameters(submission: &Submission) -> BTreeMap<String, String> {
+fn parameters(submission: &Submission) -> SortedMap<String, String> {
     let explicit = &submission.context.explicit_parameters;
-    let mut described = BTreeMap::new();
+    let mut described = SortedMap::new();
     for (name, value) in &submission.parameters {
         let is_default = !explicit
             .iter()
@@ -298,9 +297,9 @@ fn services(context: &RunContext) -> impl PartialEq {
 fn files(
     blobs: &dyn BlobSource,
     context: &RunContext,
-) -> Result<BTreeMap<String, FileState>, Error> {
+) -> Result<SortedMap<String, FileState>, Error> {
     let Some(root) = context.snapshot() else {
-        return Ok(BTreeMap::new());
+        return Ok(SortedMap::new());
     };
     let snapshot = code_snapshot::load(blobs, root)?;
     let states = snapshot

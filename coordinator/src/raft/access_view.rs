@@ -3,9 +3,9 @@
 //! Every API call is authorized against them. The *driver*, the thread that owns the state,
 //! publishes this copy so that authorization never has to wait for that thread.
 
-use std::collections::BTreeSet;
 use std::sync::{Arc, PoisonError, RwLock};
 
+use dagmar_common::collections::SortedSet;
 use dagmar_common::member::MemberName;
 use dagmar_common::namespace::Namespace;
 use dagmar_coordinator_core::State;
@@ -14,7 +14,7 @@ use dagmar_coordinator_core::members::{MemberRefusal, MemberTable};
 #[derive(Debug, Default)]
 pub struct AccessView {
     pub members: Arc<MemberTable>,
-    pub(crate) namespaces: BTreeSet<Namespace>,
+    pub(crate) namespaces: SortedSet<Namespace>,
     /// Tells whether `namespaces` is still current, without a comparison of all names.
     pub(crate) name_changes: usize,
 }

@@ -6,13 +6,13 @@
 //! A cluster holds a *lease* on its store, and each restore that takes the store over begins a new
 //! *epoch*. A backup refers to *templates*, the blobs that define deployed pipelines, only by hash.
 
-use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 use std::{fs, io};
 
+use dagmar_common::collections::SortedSet;
 use dagmar_common::envelope::EnvelopeError;
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::{ClusterId, Digest, LogIndex};
@@ -179,7 +179,7 @@ impl Backups {
 
     /// The templates of a namespace's pipelines in the backup that a restore would use. It can be
     /// behind the state, so garbage collection must spare them too.
-    pub fn templates(&self, namespace: &Namespace) -> Result<BTreeSet<Digest>, Error> {
+    pub fn templates(&self, namespace: &Namespace) -> Result<SortedSet<Digest>, Error> {
         let mut known = self.lock();
         if let Some(name) = self.list()?.pop()
             && name != known.name

@@ -8,9 +8,9 @@
 //! The files of runs need no such list. A run in the backup is either still in the cluster or its
 //! history, or it has been removed and is never restored.
 
-use std::collections::BTreeSet;
 use std::time::Duration;
 
+use dagmar_common::collections::SortedSet;
 use dagmar_common::encoding;
 use dagmar_common::envelope::{self, EnvelopeKind};
 use dagmar_common::error::{Code, Error};
@@ -81,11 +81,11 @@ impl BackupFiles {
     }
 
     /// The templates of one namespace that the recorded backups need.
-    pub fn templates(&self, namespace: &Namespace) -> Result<BTreeSet<Digest>, Error> {
+    pub fn templates(&self, namespace: &Namespace) -> Result<SortedSet<Digest>, Error> {
         let mut names = self.list()?;
         // The backups between two deployments all have the same list.
         names.dedup_by_key(|name| name.hash);
-        let mut needed = BTreeSet::new();
+        let mut needed = SortedSet::new();
         for name in names {
             let key = name.key();
             let bytes = self.runtime.block_on(self.store.get_bytes(&key))?;

@@ -12,12 +12,12 @@
 //! caller has stopped waiting.
 
 use std::any::Any;
-use std::collections::BTreeMap;
 use std::ops::{ControlFlow, Deref};
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::time::Duration;
 
 use crossbeam_channel::{Receiver, Sender, bounded, unbounded};
+use dagmar_common::collections::SortedMap;
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::{RunId, RunNo};
 use dagmar_common::namespace::Namespace;
@@ -187,7 +187,7 @@ pub struct DriverHandle {
 }
 
 /// The number of live [`HoldGuard`]s for each run.
-type Holds = Arc<Mutex<BTreeMap<RunNo, usize>>>;
+type Holds = Arc<Mutex<SortedMap<RunNo, usize>>>;
 
 /// A client's hold on a run, which keeps the run in the state after its end.
 pub struct HoldGuard {

@@ -4,9 +4,9 @@
 //! There are three sources: the history of finished runs, a later backup, and the audit log. A
 //! coordinator without `--store` has the first and the last in its data directory.
 
-use std::collections::BTreeMap;
 use std::ops::Range;
 
+use dagmar_common::collections::SortedMap;
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::RunId;
 use dagmar_common::namespace::Namespace;
@@ -40,7 +40,7 @@ pub struct Evidence {
     /// The members of the backup, after the revocations in the audit log.
     pub(super) audited_members: MemberTable,
     /// The latest aliases and invalidations of the namespaces that have any.
-    pub(super) registries: BTreeMap<Namespace, ResultRegistry>,
+    pub(super) registries: SortedMap<Namespace, ResultRegistry>,
     /// Describes each object that could not be read, so that its evidence is missing.
     pub damage: Vec<String>,
 }

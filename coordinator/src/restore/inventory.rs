@@ -4,11 +4,12 @@
 //! the shared store, or without one in the data directory. Nothing here writes to either.
 
 use std::cell::RefCell;
-use std::collections::{BTreeSet, HashMap, HashSet};
+use std::collections::{HashMap, HashSet};
 use std::fs::File;
 use std::io::{ErrorKind, Seek};
 use std::path::Path;
 
+use dagmar_common::collections::SortedSet;
 use dagmar_common::error::{Code, Error};
 use dagmar_common::graph::{DecodeError, GraphAssembler};
 use dagmar_common::ids::Digest;
@@ -118,7 +119,7 @@ impl Inventory {
             uses => uses?,
         };
         let unusable = uses.unsatisfied(&|wanted| blobs.find_unusable(wanted))?;
-        for blob in BTreeSet::from_iter(unusable) {
+        for blob in SortedSet::from_iter(unusable) {
             let defect = match blobs.verdicts.borrow().get(&blob) {
                 Some(Verdict::Corrupt) => "corrupt",
                 _ => "missing",

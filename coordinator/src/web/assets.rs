@@ -1,6 +1,5 @@
 //! Static files: the web UI's bundle from `web/dist`, and the OpenAPI document.
 
-use std::collections::BTreeMap;
 use std::io::Read as _;
 use std::sync::{LazyLock, OnceLock};
 
@@ -9,6 +8,7 @@ use axum::http::{HeaderMap, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
 use bytes::Bytes;
+use dagmar_common::collections::SortedMap;
 use dagmar_common::ids::Digest;
 use dagmar_proto::json;
 use flate2::Compression;
@@ -30,7 +30,7 @@ const POLICY: &str = "default-src 'none'; script-src 'self' 'wasm-unsafe-eval'; 
     worker-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'";
 
 /// The bundle's files, by the path of their URL.
-static FILES: LazyLock<BTreeMap<String, Asset>> = LazyLock::new(|| {
+static FILES: LazyLock<SortedMap<String, Asset>> = LazyLock::new(|| {
     let path = |name: &str| format!("/{}", if name == INDEX { "" } else { name });
     let files = BUNDLE.iter();
     files
@@ -170,7 +170,7 @@ mod tests {
                 .map_or(asset.content.len(), |gzipped| gzipped.len())
         };
         let loaded = FILES.values().filter(is_loaded);
-        let sizes: BTreeMap<_, _> = loaded.map(|asset| (asset.name, size(asset))).collect();
+        let sizes: SortedMap<_, _> = loaded.map(|asset| (asset.name, size(asset))).collect();
         assert!(sizes.values().sum::<usize>() <= 200_000, "{sizes:#?}");
     }
 

@@ -161,7 +161,8 @@ fn is_from_sandbox(headers: &HeaderMap) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use std::collections::BTreeSet;
+
+    use dagmar_common::collections::SortedSet;
 
     use super::*;
 
@@ -177,7 +178,7 @@ mod tests {
             .filter(|(name, _)| name.ends_with(".js"));
         let scripts = scripts.map(|(_, script)| std::str::from_utf8(script).unwrap());
         let literals = scripts.flat_map(|script| script.split(['"', '\'', '`']));
-        let called: BTreeSet<&str> = literals.filter(is_method).collect();
+        let called: SortedSet<&str> = literals.filter(is_method).collect();
         assert_eq!(Vec::from_iter(called), UI_METHODS);
     }
 }

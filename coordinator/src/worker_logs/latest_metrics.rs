@@ -4,9 +4,9 @@
 //! An attempt, identified by its *fence* (lease number), logs its metrics as lines. The cache keeps
 //! the lines with the last value of each metric, and the position from which to continue reading.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Mutex, PoisonError};
 
+use dagmar_common::collections::{SortedMap, SortedSet};
 use dagmar_common::ids::Fence;
 use dagmar_common::step_metrics::MetricRecord;
 
@@ -27,7 +27,7 @@ pub struct LatestMetrics {
 impl LatestMetrics {
     /// Drops the lines whose metrics all have a later value.
     pub fn drop_superseded(&mut self) {
-        let mut names = BTreeSet::new();
+        let mut names = SortedSet::new();
         let mut kept = Vec::new();
         // Go from the newest line to the oldest, and keep a line if it has a metric not yet seen.
         for line in self.lines.split_inclusive(|byte| *byte == b'\n').rev() {
@@ -61,7 +61,7 @@ pub struct LatestMetricsCache(Mutex<CacheState>);
 
 #[derive(Default)]
 struct CacheState {
-    attempts: BTreeMap<Fence, LatestMetrics>,
+    attempts: SortedMap<Fence, LatestMetrics>,
     bytes: usize,
 }
 

@@ -8,11 +8,11 @@
 //! Workers keep what is not stored. So this tail can refuse output when it is full, and nothing is
 //! lost when a coordinator restarts.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
+use dagmar_common::collections::{SortedMap, SortedSet};
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::{Fence, ShortWorkerId};
 use dagmar_common::lease::LogRange;
@@ -101,25 +101,25 @@ pub struct OutputTail {
 #[derive(Default)]
 struct TailState {
     /// Workers are kept apart, because one could otherwise forge output with the fence of another.
-    workers: BTreeMap<ShortWorkerId, WorkerTail>,
+    workers: SortedMap<ShortWorkerId, WorkerTail>,
     /// The workers that have chunks here. With this and `leaving`, periodic checks skip idle workers.
-    by_oldest_arrival: BTreeSet<(Instant, ShortWorkerId)>,
+    by_oldest_arrival: SortedSet<(Instant, ShortWorkerId)>,
     /// The workers that are disconnected, or about to exit.
-    leaving: BTreeSet<ShortWorkerId>,
+    leaving: SortedSet<ShortWorkerId>,
     bytes: usize,
     store_version: u64,
     store_error: Option<Error>,
     /// Kept apart from `workers`, so that reconnecting does not reset a count.
-    early_writes: BTreeMap<ShortWorkerId, u32>,
+    early_writes: SortedMap<ShortWorkerId, u32>,
     early_writes_reset_at: Option<Instant>,
 }
 
 #[derive(Default)]
 struct WorkerTail {
-    chunks: BTreeMap<(Fence, ChunkPosition), HeldChunk>,
+    chunks: SortedMap<(Fence, ChunkPosition), HeldChunk>,
     /// For each segment, the range from the first byte that is not stored to the end of what has
     /// arrived. An empty range stays until the worker has shown that it knows of it.
-    unstored: BTreeMap<u32, Range<u64>>,
+    unstored: SortedMap<u32, Range<u64>>,
     bytes: usize,
     oldest_arrival: Option<Instant>,
     /// A worker can have two streams: a direct one, and one through another coordinator.
@@ -182,7 +182,7 @@ impl OutputTail {
     pub fn all_chunks(&self) -> Vec<OutputChunk> {
         let state = self.lock();
         let with_chunks =
-            BTreeSet::from_iter(state.by_oldest_arrival.iter().map(|(_, worker)| worker));
+            SortedSet::from_iter(state.by_oldest_arrival.iter().map(|(_, worker)| worker));
         let held = with_chunks
             .into_iter()
             .flat_map(|worker| state.workers[worker].chunks.values());
@@ -278,7 +278,7 @@ impl OutputTail {
 
     /// Drops chunks that are in the store, or that belong to no run. Workers then delete them too.
     pub fn release(&self, chunks: &[OutputChunk]) {
-        let mut by_worker = BTreeMap::<ShortWorkerId, BTreeSet<ChunkPosition>>::new();
+        let mut by_worker = SortedMap::<ShortWorkerId, SortedSet<ChunkPosition>>::new();
         for chunk in chunks {
             let starts = by_worker.entry(chunk.worker).or_default();
             starts.insert(chunk.start);
@@ -293,7 +293,7 @@ impl OutputTail {
     }
 
     /// Drops the output of removed runs. Afterwards, none of it is on its way to the store.
-    pub fn discard(&self, attempts: &BTreeSet<Fence>) {
+    pub fn discard(&self, attempts: &SortedSet<Fence>) {
         let _storing = self.lock_for_storing();
         let mut chunks = self.all_chunks();
         chunks.retain(|chunk| attempts.contains(&chunk.fence));
@@ -440,7 +440,7 @@ impl WorkerTail {
     /// Drops the chunks that the worker reports as stored. Returns whether the report covers any
     /// output that this coordinator still considered unstored.
     fn drop_stored(&mut self, reported: &[v1::StoredSegment]) -> bool {
-        let mut stored_lengths = BTreeMap::new();
+        let mut stored_lengths = SortedMap::new();
         for stored in reported {
             let Some(range) = self.unstored.get(&stored.segment) else {
                 continue;

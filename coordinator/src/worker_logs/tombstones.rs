@@ -4,12 +4,12 @@
 //! A tombstone is a text file with the lines `namespace NAME` and `since TIME`, and then any number
 //! of `attempt FENCE` and `blob HASH`.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use dagmar_common::collections::{SortedMap, SortedSet};
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::{Digest, Fence};
 use dagmar_common::namespace::Namespace;
@@ -27,9 +27,9 @@ pub struct Tombstone {
     /// The namespace of the runs and the blobs.
     pub namespace: Namespace,
     /// The attempts that have written output.
-    pub attempts: BTreeSet<Fence>,
+    pub attempts: SortedSet<Fence>,
     /// Blobs that no other run references.
-    pub blobs: BTreeSet<Digest>,
+    pub blobs: SortedSet<Digest>,
     /// Output from before this time belongs to other runs.
     pub since: WallTime,
 }
@@ -40,7 +40,7 @@ pub struct Tombstones {
     directory: PathBuf,
     /// The names of the files, so that no request of a worker has to list the directory. With
     /// each is the time since which this process knows it.
-    numbers: Mutex<BTreeMap<u64, BootTime>>,
+    numbers: Mutex<SortedMap<u64, BootTime>>,
     /// Wakes the tasks that notify workers of new tombstones.
     changed: watch::Sender<()>,
 }
@@ -110,7 +110,7 @@ impl Tombstones {
         Ok(Some((next, tombstone)))
     }
 
-    fn numbers(&self) -> MutexGuard<'_, BTreeMap<u64, BootTime>> {
+    fn numbers(&self) -> MutexGuard<'_, SortedMap<u64, BootTime>> {
         self.numbers.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -119,9 +119,9 @@ impl Tombstones {
     }
 }
 
-fn list_numbers(directory: &Path) -> Result<BTreeMap<u64, BootTime>, Error> {
+fn list_numbers(directory: &Path) -> Result<SortedMap<u64, BootTime>, Error> {
     let to_error = |error| Error::storage("read", directory, &error);
-    let mut numbers = BTreeMap::new();
+    let mut numbers = SortedMap::new();
     for entry in fs::read_dir(directory).map_err(to_error)? {
         let name = entry.map_err(to_error)?.file_name();
         if let Some(number) = name.to_str().and_then(|name| name.parse().ok()) {
@@ -173,8 +173,8 @@ mod tests {
         let dir = TempDir::new().unwrap();
         let tombstone = |fence| Tombstone {
             namespace: "ml".parse().unwrap(),
-            attempts: BTreeSet::from([Fence(fence), Fence(9)]),
-            blobs: BTreeSet::from([Digest([7; 32])]),
+            attempts: SortedSet::from([Fence(fence), Fence(9)]),
+            blobs: SortedSet::from([Digest([7; 32])]),
             since: WallTime(-5),
         };
 

@@ -52,9 +52,10 @@ wire_struct! {
 }
 
 mod parameters_by_run {
-    use std::collections::{BTreeMap, HashMap};
+    use std::collections::HashMap;
     use std::sync::Arc;
 
+    use dagmar_common::collections::SortedMap;
     use dagmar_common::ids::RunId;
     use dagmar_common::value::Value;
 
@@ -62,7 +63,7 @@ mod parameters_by_run {
     use crate::convert::scalars::{values_from_wire, values_to_wire};
     use crate::v1;
 
-    type ParametersByRun = BTreeMap<RunId, Vec<(Arc<str>, Value)>>;
+    type ParametersByRun = SortedMap<RunId, Vec<(Arc<str>, Value)>>;
 
     pub fn to_wire(runs: &ParametersByRun) -> HashMap<String, v1::RunParameters> {
         let entries = runs.iter().map(|(run, parameters)| {

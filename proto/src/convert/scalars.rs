@@ -3,10 +3,11 @@
 //! `wire_field! { Ours => Wire, |ours| …, |wire| … }` defines both directions for one type, so that
 //! `wire_struct!` can convert fields of that type; see [`super::fields`].
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
+use dagmar_common::collections::SortedMap;
 use dagmar_common::graph::{EdgeKind, StepKind};
 use dagmar_common::ids::{Digest, Fence, LogIndex, RequestId};
 use dagmar_common::lease::{ExitReason, LeaseState, LeaseVerdict, LogRange, OutputSource};
@@ -51,7 +52,7 @@ wire_field! {
 }
 
 wire_field! {
-    BTreeMap<String, String> => HashMap<String, String>,
+    SortedMap<String, String> => HashMap<String, String>,
     |map| map.clone().into_iter().collect(),
     |map| Ok(map.into_iter().collect())
 }

@@ -1,7 +1,6 @@
 //! The OpenAPI document, generated from the protobuf definitions and their comments.
 
-use std::collections::BTreeMap;
-
+use dagmar_common::collections::SortedMap;
 use prost_reflect::{
     DescriptorPool, EnumDescriptor, FieldDescriptor, FileDescriptor, Kind, MessageDescriptor,
     MethodDescriptor,
@@ -116,7 +115,7 @@ fn error_schema() -> Value {
 
 #[derive(Default)]
 struct Schemas {
-    by_name: BTreeMap<String, Value>,
+    by_name: SortedMap<String, Value>,
 }
 
 impl Schemas {

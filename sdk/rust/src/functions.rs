@@ -4,13 +4,13 @@
 //! `PROGRAM dagmar-call NAME`. [`Functions::dispatch`] recognizes that command line and calls the
 //! function. Inputs and outputs pass through files, as for any other command.
 
-use std::collections::BTreeMap;
 use std::env;
 use std::fs::{self, OpenOptions};
 use std::io::Write;
 use std::path::PathBuf;
 use std::process::ExitCode;
 
+use dagmar_common::collections::SortedMap;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Map, Value as Json};
@@ -32,7 +32,7 @@ const CALL_ARGUMENT: &str = "dagmar-call";
 
 /// Functions that steps can call.
 #[derive(Default)]
-pub struct Functions(BTreeMap<String, Function>);
+pub struct Functions(SortedMap<String, Function>);
 
 impl Functions {
     /// Registers a function. It takes a struct of input parameters and returns a struct of outputs.

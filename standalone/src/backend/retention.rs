@@ -4,13 +4,14 @@
 //! a shared lock on its directory from the upload until the run has started, and a deletion takes
 //! the lock exclusively.
 
-use std::collections::{BTreeSet, HashSet};
+use std::collections::HashSet;
 use std::fs::File;
 use std::io;
 use std::ops::Range;
 use std::sync::PoisonError;
 use std::time::{Duration, SystemTime};
 
+use dagmar_common::collections::SortedSet;
 use dagmar_common::context::RunContext;
 use dagmar_common::error::Error;
 use dagmar_common::ids::{Digest, RunId};
@@ -173,7 +174,7 @@ impl Retention for StandaloneBackend {
 
     fn follow_roots(
         &self,
-        removed: &BTreeSet<RunId>,
+        removed: &SortedSet<RunId>,
         references: &mut References<'_>,
     ) -> Result<(), Error> {
         checkpoint::follow(&checkpoints::list(&self.project)?, removed, references)?;
@@ -207,7 +208,7 @@ impl Retention for StandaloneBackend {
 
     fn begin_removal(
         &self,
-        _: &BTreeSet<RunId>,
+        _: &SortedSet<RunId>,
         footprint: &mut RunFootprint,
     ) -> Result<(), Error> {
         let Some(store) = self.existing_catalog()? else {
@@ -239,7 +240,7 @@ impl Retention for StandaloneBackend {
 
     fn finish_removal(
         &self,
-        runs: &BTreeSet<RunId>,
+        runs: &SortedSet<RunId>,
         _footprint: RunFootprint,
         _deleted: &[Digest],
     ) -> Result<(), Error> {

@@ -3,14 +3,13 @@
 //!
 //! Those engines pass all inputs as one JSON document, so that a misspelled name is noticed.
 
-use std::collections::BTreeMap;
-
+use dagmar_common::collections::SortedMap;
 use dagmar_common::error::{Code, Error};
 use serde::Deserialize;
 use serde_json::Value as Json;
 
 /// Values as text, by name.
-pub type GivenInputs = BTreeMap<String, String>;
+pub type GivenInputs = SortedMap<String, String>;
 
 /// The key by which AWS links an execution to the one that has started it.
 const PARENT_EXECUTION: &str = "AWS_STEP_FUNCTIONS_STARTED_BY_EXECUTION_ID";

@@ -3,8 +3,7 @@
 //! `dagmar compile --to argo` uploads the plan, and writes its hash into the workflow. Each
 //! container of the workflow then fetches the plan by that hash.
 
-use std::collections::{BTreeMap, BTreeSet};
-
+use dagmar_common::collections::{SortedMap, SortedSet};
 use dagmar_common::error::{Code, Error, sanitize};
 use dagmar_common::ids::Digest;
 use dagmar_common::record::Submission;
@@ -22,7 +21,7 @@ use super::submission::StoredSubmission;
 pub struct ExportPlan {
     pub(super) template: StoredSubmission,
     /// The parameters that a run can set, each with the text that the engine passes otherwise.
-    inputs: BTreeMap<String, Option<String>>,
+    inputs: SortedMap<String, Option<String>>,
 }
 
 impl ExportPlan {
@@ -31,9 +30,9 @@ impl ExportPlan {
     pub fn upload(
         store: &ExportStore,
         template: Submission,
-        inputs: BTreeMap<String, Option<String>>,
+        inputs: SortedMap<String, Option<String>>,
     ) -> Result<Digest, Error> {
-        let mut referenced = BTreeSet::new();
+        let mut referenced = SortedSet::new();
         blobs::follow_submission(
             &mut References::new(store, &mut |used| {
                 referenced.insert(used.blob());

@@ -6,11 +6,11 @@
 //! file in `steps/RUN`, named after both hashes, links them to the run. A stopped process leaves
 //! the record of a waiting step, with its attempts and output.
 
-use std::collections::BTreeMap;
 use std::fs;
 use std::path::Path;
 use std::sync::Arc;
 
+use dagmar_common::collections::SortedMap;
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::{Digest, RunId};
 use dagmar_common::record::archive_format::{
@@ -33,7 +33,7 @@ pub struct StepRecord {
 /// The ended steps of a run, by dot path.
 #[derive(Clone, Debug, Default)]
 pub struct StepRecords {
-    steps: BTreeMap<Arc<str>, StepRecord>,
+    steps: SortedMap<Arc<str>, StepRecord>,
 }
 
 /// Replaces the second hash in the name of a marker if the step has no output.

@@ -5,9 +5,8 @@
 //! This module names every field of `Submission` and of `RunContext`, and never uses `..` for them.
 //! A new field does not compile until somebody has decided what it means for an exported run.
 
-use std::collections::BTreeMap;
-
 use dagmar_api::new_request_id;
+use dagmar_common::collections::SortedMap;
 use dagmar_common::context::RunContext;
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::{Digest, RequestId, RunId};
@@ -28,7 +27,7 @@ pub struct StoredSubmission {
     /// The hash of the encoded graph.
     graph: [u8; 32],
     /// The JSON text of each value.
-    parameters: BTreeMap<String, String>,
+    parameters: SortedMap<String, String>,
     context: Vec<u8>,
 }
 
@@ -172,9 +171,9 @@ fn context_for_run(template: RunContext, bound: RunContext) -> RunContext {
         first_submitter: None,
         first_submit_time: None,
         replaced_snapshots: Vec::new(),
-        step_snapshots: BTreeMap::new(),
+        step_snapshots: Default::default(),
         rerun_steps: Vec::new(),
-        outdated_checkpoints: BTreeMap::new(),
+        outdated_checkpoints: Default::default(),
         reproduction: None,
         original_run_id: None,
         transfer: None,

@@ -5,13 +5,13 @@
 //! step writes. So every other file that changed after the last recorded attempt is copied to
 //! `.dagmar/edits/RUN/TIME`, and the copy is kept if the file is different when the run ends.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, Metadata};
 use std::io::{self, BufReader, Read};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use dagmar_common::collections::{SortedMap, SortedSet};
 use dagmar_common::error::{Code, Error, sanitize, shell_quote};
 use dagmar_common::ids::{Digest, RunId};
 use dagmar_common::record::NodeStatus;
@@ -52,7 +52,7 @@ struct ChangedFile {
 pub(super) fn protect(
     project: &Project,
     recorded: &RecordedRun<'_>,
-    repeated: &BTreeSet<Arc<str>>,
+    repeated: &SortedSet<Arc<str>>,
 ) -> Result<(), Error> {
     let run = &recorded.record.run_id;
     let timeline = Timeline::of(recorded, repeated)?;
@@ -63,7 +63,7 @@ pub(super) fn protect(
     let mut changed = changed_files(project, timeline.last_end);
     // Smallest first, so that as many files as possible fit within `COPIED_BYTES_MAX`.
     changed.sort_by_key(|file| file.metadata.len());
-    let outputs: BTreeMap<&Path, Option<Digest>> = writes
+    let outputs: SortedMap<&Path, Option<Digest>> = writes
         .iter()
         .map(|(path, write)| (path.as_path(), write.state.hash()))
         .collect();
@@ -99,7 +99,7 @@ pub(super) fn protect(
 }
 
 impl Timeline {
-    fn of(recorded: &RecordedRun<'_>, repeated: &BTreeSet<Arc<str>>) -> Result<Timeline, Error> {
+    fn of(recorded: &RecordedRun<'_>, repeated: &SortedSet<Arc<str>>) -> Result<Timeline, Error> {
         let mut first_start = clock::wall();
         let mut last_end = recorded.record.submitted_at;
         let mut had_active_steps = false;
@@ -232,7 +232,7 @@ fn save_copies(project: &Project, run: &RunId, paths: &[PathBuf]) -> Result<(), 
 /// remain.
 pub(crate) fn review_copies(project: &Project, run: &RunId) -> Option<String> {
     let directory = copies_dir(project, run);
-    let mut overwritten = BTreeSet::new();
+    let mut overwritten = SortedSet::new();
     let entries = WalkDir::new(&directory).contents_first(true);
     for entry in entries.into_iter().flatten() {
         if entry.file_type().is_dir() {

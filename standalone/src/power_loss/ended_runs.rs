@@ -4,7 +4,6 @@
 //! with the boot ID. A child process, which can outlive the run, syncs and then appends a line to
 //! the status. If the machine reboots without that line, the steps after the record run again.
 
-use std::collections::BTreeSet;
 use std::fs::File;
 use std::io;
 use std::os::unix::process::CommandExt;
@@ -12,6 +11,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::sync::Arc;
 
+use dagmar_common::collections::SortedSet;
 use dagmar_common::error::Error;
 use dagmar_common::record::{NodeStatus, RunRecord, RunStatus};
 use dagmar_runs::recorded_run::RecordedRun;
@@ -99,8 +99,8 @@ fn spawn_sync(root: &Path, status: &Path) -> io::Result<()> {
 pub(crate) fn unsynced_steps(
     project: &Project,
     recorded: &RecordedRun<'_>,
-) -> Result<BTreeSet<Arc<str>>, Error> {
-    let mut steps = BTreeSet::new();
+) -> Result<SortedSet<Arc<str>>, Error> {
+    let mut steps = SortedSet::new();
     let Some(paths) = Paths::of(project, &recorded.record)? else {
         return Ok(steps);
     };

@@ -5,7 +5,7 @@
 //! moved or deleted them. A command such as `cat input | sort` succeeds even without its input, so
 //! Dagmar refuses to repeat steps if a listed file is gone.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::VecDeque;
 use std::ffi::OsStr;
 use std::fs;
 use std::os::unix::ffi::OsStrExt;
@@ -13,6 +13,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
 
+use dagmar_common::collections::{SortedMap, SortedSet};
 use dagmar_common::encoding;
 use dagmar_common::error::{Code, Error, shell_quote};
 use dagmar_common::ids::{Digest, LogIndex};
@@ -35,7 +36,7 @@ const END_TIME_SLACK: Duration = Duration::from_millis(100);
 
 /// The creation time of each file in milliseconds since 1970, or 0 if it is unknown. The keys are
 /// paths relative to the project.
-type Listing = BTreeMap<Vec<u8>, u64>;
+type Listing = SortedMap<Vec<u8>, u64>;
 
 pub(super) struct SyncRecord {
     /// The last entry of the run's log whose steps have their files on disk.
@@ -85,7 +86,7 @@ fn creation_millis(path: &Path) -> Option<u64> {
 /// When the last of the steps that do not run again has ended.
 fn last_end_of_kept_steps(
     recorded: &RecordedRun<'_>,
-    repeated: &BTreeSet<Arc<str>>,
+    repeated: &SortedSet<Arc<str>>,
 ) -> Result<WallTime, Error> {
     let mut last_end = recorded.record.submitted_at;
     recorded.for_each_step(|step| {
@@ -137,7 +138,7 @@ impl SyncRecord {
         &self,
         project: &Path,
         recorded: &RecordedRun<'_>,
-        repeated: &BTreeSet<Arc<str>>,
+        repeated: &SortedSet<Arc<str>>,
     ) -> Result<(), Error> {
         // The user can skip this check by creating a file, as the error below suggests. Its name
         // includes the log index, so that the consent does not extend to a later sync.

@@ -3,16 +3,16 @@
 //! After `pip install --find-links wheels NAME`, a package looks as if it came from an index, where
 //! its name may belong to somebody else. So an archive in the project always takes precedence.
 
-use std::collections::BTreeMap;
 use std::path::Path;
 
+use dagmar_common::collections::SortedMap;
 use dagmar_common::graph::PythonPin;
 use dagmar_common::project_environment::{CONFIG_FILE, InstalledPackage, PackageOrigin};
 use walkdir::WalkDir;
 
 /// The directory of each archive, relative to the project, by its normalized `NAME-VERSION`.
 #[derive(Default)]
-pub(super) struct ProjectArchives(BTreeMap<String, String>);
+pub(super) struct ProjectArchives(SortedMap<String, String>);
 
 impl ProjectArchives {
     pub fn find(project: &Path) -> ProjectArchives {
@@ -20,7 +20,7 @@ impl ProjectArchives {
         let outside_environments = entries.filter_entry(|entry| {
             !entry.file_type().is_dir() || !entry.path().join(CONFIG_FILE).exists()
         });
-        let mut directories = BTreeMap::new();
+        let mut directories = SortedMap::new();
         for entry in outside_environments.flatten() {
             if let Some(release) = entry.file_name().to_str().and_then(release_of)
                 && let Ok(path) = entry.path().strip_prefix(project)

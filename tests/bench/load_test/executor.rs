@@ -3,10 +3,11 @@
 //! Like the real supervisor, it starts steps in order as CPUs become free, and stops exclusive steps
 //! when the worker has been out of contact for too long.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
+use dagmar_common::collections::SortedMap;
 use dagmar_common::ids::Fence;
 use dagmar_common::lease::{Outcome, StartTrial, TrialName, TrialStatus};
 use dagmar_common::time::{BootTime, Now, Span, WallTime};
@@ -20,7 +21,7 @@ pub struct SimulatedExecutor {
     test: Arc<TestContext>,
     free_cpu_millis: u32,
     waiting: VecDeque<WaitingStep>,
-    running: BTreeMap<Fence, RunningStep>,
+    running: SortedMap<Fence, RunningStep>,
     accepted_count: u64,
     pub exclusive_deadline: Option<BootTime>,
 }
@@ -46,7 +47,7 @@ impl SimulatedExecutor {
             free_cpu_millis: test.settings.cpus * 1_000,
             test,
             waiting: VecDeque::new(),
-            running: BTreeMap::new(),
+            running: SortedMap::new(),
             accepted_count: 0,
             exclusive_deadline: None,
         }

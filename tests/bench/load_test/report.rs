@@ -1,8 +1,9 @@
 //! What the workers and viewers of a load test observe, and the report that is made from it.
 
-use std::collections::{BTreeMap, HashSet};
+use std::collections::HashSet;
 use std::time::{Duration, Instant};
 
+use dagmar_common::collections::SortedMap;
 use dagmar_common::ids::{NodeNo, RunNo};
 use dagmar_common::lease::TrialName;
 use serde::Serialize;
@@ -20,7 +21,7 @@ pub struct LoadReport {
     /// None if the cluster's own workers ran the steps.
     pub simulated: Option<FleetReport>,
     /// The submissions and the requests of viewers, by method.
-    pub requests: BTreeMap<&'static str, RequestReport>,
+    pub requests: SortedMap<&'static str, RequestReport>,
 }
 
 #[derive(Debug, Serialize)]
@@ -97,7 +98,7 @@ pub struct Measurement {
     pub reconnects: Vec<Duration>,
     pub exclusive_reconnects: Vec<Duration>,
     urgent_starts: Vec<Duration>,
-    requests: BTreeMap<&'static str, Requests>,
+    requests: SortedMap<&'static str, Requests>,
     sums: SampleSums,
 }
 

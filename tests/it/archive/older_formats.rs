@@ -1,9 +1,9 @@
 //! Data in an older format is refused, and stays unchanged.
 
-use std::collections::BTreeMap;
 use std::fs;
 use std::path::PathBuf;
 
+use dagmar_common::collections::SortedMap;
 use dagmar_common::envelope::EnvelopeKind;
 
 use super::newer_formats::with_version;
@@ -22,8 +22,8 @@ fn make_old(project: &TestProject, file: &str, kind: EnvelopeKind) {
     fs::write(&path, old).unwrap();
 }
 
-fn contents(project: &TestProject, path: &str) -> BTreeMap<PathBuf, Vec<u8>> {
-    let mut contents = BTreeMap::new();
+fn contents(project: &TestProject, path: &str) -> SortedMap<PathBuf, Vec<u8>> {
+    let mut contents = SortedMap::new();
     for entry in walkdir::WalkDir::new(project.path(path)) {
         let path = entry.unwrap().into_path();
         if let Ok(bytes) = fs::read(&path) {

@@ -6,10 +6,10 @@
 //! `DAGMAR_CACHE_SEEDS` projects, starting at `DAGMAR_CACHE_SEED`, get `DAGMAR_CACHE_ROUNDS` rounds
 //! of edits each. A failure prints its seed and its edits.
 
-use std::collections::BTreeMap;
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
 
+use dagmar_common::collections::SortedMap;
 use serde_json::Value as Json;
 use walkdir::WalkDir;
 
@@ -172,14 +172,14 @@ fn stateful_steps(skipped: &[&str]) -> String {
 }
 
 /// The mode and content of each path.
-type Files = BTreeMap<String, String>;
+type Files = SortedMap<String, String>;
 
 /// For each stateful step, its input and its files as its results have left them.
 #[derive(Default)]
 struct Executions {
-    real: BTreeMap<&'static str, Vec<Files>>,
+    real: SortedMap<&'static str, Vec<Files>>,
     /// After hits that changed files. These are compared with a fresh run without any exception.
-    restored: BTreeMap<&'static str, Vec<Files>>,
+    restored: SortedMap<&'static str, Vec<Files>>,
 }
 
 impl Executions {
@@ -235,7 +235,7 @@ fn files_of_step(name: &str, all: &Files) -> Files {
 #[derive(Debug, PartialEq)]
 struct Outcome {
     files: Files,
-    outputs: BTreeMap<String, Json>,
+    outputs: SortedMap<String, Json>,
     /// Sorted, because steps run concurrently.
     log_lines: Vec<String>,
 }

@@ -1,9 +1,9 @@
 //! Health checks, metrics and log lines of real daemons, with and without faults.
 
-use std::collections::BTreeSet;
 use std::fs;
 use std::net::TcpStream;
 
+use dagmar_common::collections::SortedSet;
 use rustix::process::Signal;
 
 use crate::support::cluster::Cluster;
@@ -43,13 +43,13 @@ fn the_docs_the_rules_and_the_dashboard_use_the_metrics_that_exist() {
     let types = scrapes
         .lines()
         .filter_map(|line| line.strip_prefix("# TYPE "));
-    let exported: BTreeSet<&str> = types.flat_map(metric_names).collect();
+    let exported: SortedSet<&str> = types.flat_map(metric_names).collect();
     let page = repository::text("docs/operations/monitoring.md");
     let first_cells = page
         .lines()
         .filter_map(|row| row.strip_prefix("| ")?.split(" | ").next());
     assert_eq!(
-        BTreeSet::from_iter(first_cells.flat_map(metric_names)),
+        SortedSet::from_iter(first_cells.flat_map(metric_names)),
         exported
     );
 

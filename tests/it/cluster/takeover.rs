@@ -1,9 +1,9 @@
 //! One cluster writes to a store, and a restore honours what has happened since its backup.
 
-use std::collections::BTreeMap;
 use std::fs;
 use std::path::PathBuf;
 
+use dagmar_common::collections::SortedMap;
 use dagmar_common::ids::Digest;
 use rustix::process::Signal;
 use tempfile::TempDir;
@@ -64,8 +64,8 @@ fn lose_disk(cluster: &Cluster) {
     copy_authority(&cluster.project, ".lost", "c");
 }
 
-fn hashes_below(directory: PathBuf) -> BTreeMap<PathBuf, Digest> {
-    let mut hashes = BTreeMap::new();
+fn hashes_below(directory: PathBuf) -> SortedMap<PathBuf, Digest> {
+    let mut hashes = SortedMap::new();
     for entry in walkdir::WalkDir::new(directory) {
         let path = entry.unwrap().into_path();
         if let Ok(bytes) = fs::read(&path) {

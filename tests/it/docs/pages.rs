@@ -28,7 +28,7 @@ fn every_named_block_is_used_by_a_test() {
         .into_iter()
         .flat_map(repository::files);
     let words = tests.flat_map(|(_, text)| text.split([' ', '\n', '"', '`', ';', ')']));
-    let words: std::collections::BTreeSet<&str> = words.collect();
+    let words: dagmar_common::collections::SortedSet<&str> = words.collect();
     let blocks = pages().flat_map(|page| blocks(page, repository::text(page)));
     let is_unused = |block: &Block| block.name().is_some_and(|name| !words.contains(name));
     let unused: Vec<String> = blocks

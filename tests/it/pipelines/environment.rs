@@ -1,6 +1,6 @@
 //! The environment of steps, end to end: `env`, `working_dir`, `shell`.
 
-use std::collections::BTreeMap;
+use dagmar_common::collections::SortedMap;
 
 use crate::support::project::TestProject;
 
@@ -67,7 +67,7 @@ steps: {a: {command: [env, '-0'], resources: {cpus: 2}}}",
     assert_eq!(run.code, Some(0), "{}", run.err);
 
     let printed = project.dagmar(&["logs", "r/a"]).out;
-    let mut variables = BTreeMap::new();
+    let mut variables = SortedMap::new();
     for (name, value) in printed
         .split('\0')
         .filter_map(|entry| entry.split_once('='))

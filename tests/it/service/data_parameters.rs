@@ -1,7 +1,6 @@
 //! Parameters of type `file` and `dir`, from the path that a user gives to the stored reference.
 
-use std::collections::BTreeSet;
-
+use dagmar_common::collections::SortedSet;
 use dagmar_common::data::{DataRef, TreeRef};
 use dagmar_common::error::Code;
 use dagmar_common::ids::{Digest, RunId};
@@ -46,7 +45,7 @@ fn run(target: &Target<'_>, run: &str, arguments: &[&str]) -> String {
 }
 
 /// The names of the files in the store of a directory, or of a cluster.
-fn stored_blobs(target: &Target<'_>) -> BTreeSet<String> {
+fn stored_blobs(target: &Target<'_>) -> SortedSet<String> {
     let dir = if target.address.is_some() {
         "c/blobs"
     } else {
@@ -124,7 +123,7 @@ fn neither_a_wrong_path_nor_a_dry_run_uploads_anything() {
             );
         }
         assert_exit(target.dagmar(&["run", "--dry-run"]), 0, &[]);
-        assert_eq!(stored_blobs(target), BTreeSet::new());
+        assert_eq!(stored_blobs(target), SortedSet::new());
     });
 }
 

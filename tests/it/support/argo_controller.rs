@@ -1,15 +1,15 @@
 //! A minimal Argo controller: it schedules templates as Argo does, and runs their commands, each
 //! pod in its own directory.
 
-use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::process::Stdio;
 
+use dagmar_common::collections::SortedMap;
 use serde_json::{Value as Json, json};
 
 use crate::support::project::{CommandOutput, RunningCommand, TestProject};
 
-pub type Values = BTreeMap<String, String>;
+pub type Values = SortedMap<String, String>;
 
 /// The final phase of a node, in Argo's terms.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -140,7 +140,7 @@ impl<'a> FakeArgoController<'a> {
     /// Runs each task when all tasks that its `depends` names have ended.
     fn run_dag(&mut self, tasks: &[Json], inputs: &Values) -> Phase {
         let mut scope = self.scope(inputs);
-        let mut ended: BTreeMap<String, Phase> = BTreeMap::new();
+        let mut ended: SortedMap<String, Phase> = SortedMap::new();
         let mut pending: Vec<&Json> = tasks.iter().collect();
         while !pending.is_empty() {
             let is_due = |task: &&Json| {
@@ -344,8 +344,8 @@ fn tokenize(expression: &str) -> Vec<String> {
 }
 
 /// Evaluates `depends`, such as `a.Succeeded && (b.Failed || b.Errored)`.
-fn eval_depends(depends: &str, ended: &BTreeMap<String, Phase>) -> bool {
-    fn eval(tokens: &mut std::vec::IntoIter<String>, ended: &BTreeMap<String, Phase>) -> bool {
+fn eval_depends(depends: &str, ended: &SortedMap<String, Phase>) -> bool {
+    fn eval(tokens: &mut std::vec::IntoIter<String>, ended: &SortedMap<String, Phase>) -> bool {
         let mut all = true;
         let mut any = false;
         loop {

@@ -1,14 +1,14 @@
 //! The repository's own files, for tests of the documentation and of the source.
 
-use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::LazyLock;
 
+use dagmar_common::collections::SortedMap;
 use walkdir::{DirEntry, WalkDir};
 
 /// The text of each file by its path from the root. Binary files are empty.
-static FILES: LazyLock<BTreeMap<String, String>> = LazyLock::new(read_all);
+static FILES: LazyLock<SortedMap<String, String>> = LazyLock::new(read_all);
 
 /// The absolute path of a file in the repository.
 pub fn path(name: &str) -> PathBuf {
@@ -32,7 +32,7 @@ pub fn text(path: &str) -> &'static str {
     FILES.get(path).map_or("", String::as_str)
 }
 
-fn read_all() -> BTreeMap<String, String> {
+fn read_all() -> SortedMap<String, String> {
     let root = path("");
     let entries = WalkDir::new(&root)
         .min_depth(1)

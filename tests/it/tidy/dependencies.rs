@@ -3,9 +3,9 @@
 //! Crates are named by their directory, and `a/*` stands for `a` and every crate below it.
 //! Dev-dependencies are not restricted.
 
-use std::collections::BTreeSet;
 use std::process::Command;
 
+use dagmar_common::collections::SortedSet;
 use toml::{Table, Value};
 
 use super::assert_none;
@@ -156,7 +156,7 @@ fn crates_inherit_the_workspace_lints() {
 }
 
 /// Each package of a build, with its features.
-fn resolved(selection: &[&str]) -> BTreeSet<String> {
+fn resolved(selection: &[&str]) -> SortedSet<String> {
     let mut cargo = Command::new(env!("CARGO"));
     cargo
         .args(["tree", "--frozen", "--prefix=none", "--format={p} {f}"])

@@ -3,7 +3,7 @@
 //! This reads the paths that start with `crate` or `super`. Code under `#[cfg(test)]` is not
 //! restricted.
 
-use std::collections::BTreeSet;
+use dagmar_common::collections::SortedSet;
 
 use super::assert_none;
 use crate::support::repository;
@@ -223,7 +223,7 @@ fn product_files<'t>(sources: &[(&'t str, &'t str)]) -> Vec<SourceFile<'t>> {
 }
 
 /// `sources` has the path below `src` and the text of each file.
-fn violations(layers: &[&str], sources: &[(&str, &str)]) -> BTreeSet<String> {
+fn violations(layers: &[&str], sources: &[(&str, &str)]) -> SortedSet<String> {
     let order: Vec<&str> = layers
         .iter()
         .flat_map(|layer| layer.split_whitespace())
@@ -234,7 +234,7 @@ fn violations(layers: &[&str], sources: &[(&str, &str)]) -> BTreeSet<String> {
         .partition(|file| file.module.is_empty());
     let re_exports: Vec<&Reference> = root.iter().flat_map(|file| &file.references).collect();
 
-    let mut found = BTreeSet::new();
+    let mut found = SortedSet::new();
     for module in &order {
         if !files.iter().any(|file| file.module[0] == *module) {
             found.insert(format!("{module}: has a layer, but does not exist"));

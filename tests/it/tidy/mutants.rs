@@ -4,7 +4,7 @@
 #[expect(dead_code, reason = "the mutation runner uses the rest")]
 mod table;
 
-use std::collections::BTreeSet;
+use dagmar_common::collections::SortedSet;
 
 use self::table::Edit;
 use super::assert_none;
@@ -15,7 +15,7 @@ use crate::support::repository;
 fn every_mutant_matches_the_code() {
     let mutants = table::read(&repository::path("tests/mutants")).unwrap();
     let mut violations = Vec::new();
-    let mut names = BTreeSet::new();
+    let mut names = SortedSet::new();
     for mutant in &mutants {
         let mut report = |error: &str| violations.push(format!("mutant {}: {error}", mutant.name));
         if !names.insert(&mutant.name) {

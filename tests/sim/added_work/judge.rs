@@ -8,9 +8,9 @@
 //! A worker stops a zombie as soon as it reconnects, so few requests of zombies would reach the log.
 //! The judge therefore also makes some up.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use dagmar_common::collections::{SortedMap, SortedSet};
 use dagmar_common::ids::{Fence, RunNo, WorkerId, WorkerNo};
 use dagmar_common::lease::{Outcome, StartTrial, StepRequest, StepRequests, TrialStatus};
 use dagmar_common::limits::CRASH_LIMIT;
@@ -28,8 +28,8 @@ const FORGED_ARGUMENT: u64 = 50;
 #[derive(Default)]
 pub struct AddedWorkJudge {
     /// The trials that have no recorded outcome.
-    trials: BTreeMap<Fence, StartTrial>,
-    runs: BTreeMap<RunNo, RunFacts>,
+    trials: SortedMap<Fence, StartTrial>,
+    runs: SortedMap<RunNo, RunFacts>,
     /// Requests that the simulation should propose.
     pub forgeries: Vec<Command>,
     pub coverage: Coverage,
@@ -40,14 +40,14 @@ pub struct AddedWorkJudge {
 struct RunFacts {
     latest_owner: Option<OwnerAttempt>,
     /// The arguments of the work that was added rightfully.
-    requested: BTreeSet<u64>,
+    requested: SortedSet<u64>,
     /// The argument of each call or item that has succeeded.
     succeeded: Vec<u64>,
     /// The longest series of results that an attempt of the function has seen.
     history: Vec<u64>,
     /// What the producer has returned.
     list: Option<Vec<u64>>,
-    grants: BTreeMap<Arc<str>, u32>,
+    grants: SortedMap<Arc<str>, u32>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]

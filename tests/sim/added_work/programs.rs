@@ -1,7 +1,8 @@
 //! What the processes of these pipelines do. No two attempts of a step add quite the same work.
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::VecDeque;
 
+use dagmar_common::collections::SortedSet;
 use dagmar_common::ids::{Digest, Fence};
 use dagmar_common::lease::{
     Call, CallDelivery, CallKey, CallOutcome, NamedValue, OutputSource, OutputValue, StartTrial,
@@ -144,7 +145,7 @@ struct Function {
     /// The arguments of the calls that it has yet to make, and of those that it waits for.
     unsent: Vec<u64>,
     awaited: Vec<u64>,
-    ended: BTreeSet<CallKey>,
+    ended: SortedSet<CallKey>,
     /// The results of the successful calls, in the order of their delivery.
     history: Vec<u64>,
 }
@@ -152,7 +153,7 @@ struct Function {
 impl Function {
     fn draw(fence: Fence, random: &mut Random) -> Self {
         let mut unsent = draw_arguments(fence, random);
-        let mut seen = BTreeSet::new();
+        let mut seen = SortedSet::new();
         unsent.retain(|x| seen.insert(*x));
         Function {
             unsent,

@@ -3,8 +3,7 @@
 //! Attempts are made from the ledger of any node that believes it leads, and their reports are
 //! delayed, duplicated or lost. The destination must end up with every run that has ended.
 
-use std::collections::BTreeSet;
-
+use dagmar_common::collections::SortedSet;
 use dagmar_common::context::{RunContext, StoreConfig};
 use dagmar_common::delivery::{DeliveryChange, DeliveryFailure};
 use dagmar_common::ids::RunId;
@@ -17,16 +16,16 @@ use crate::random::Random;
 pub struct DestinationModel {
     random: Random,
     /// The runs that a leader has had, and that select the destination.
-    expected: BTreeSet<RunId>,
-    received: BTreeSet<RunId>,
+    expected: SortedSet<RunId>,
+    received: SortedSet<RunId>,
 }
 
 impl DestinationModel {
     pub fn new(seed: u64) -> Self {
         DestinationModel {
             random: Random::new(seed.rotate_left(16) ^ 2),
-            expected: BTreeSet::new(),
-            received: BTreeSet::new(),
+            expected: SortedSet::new(),
+            received: SortedSet::new(),
         }
     }
 

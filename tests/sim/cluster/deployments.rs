@@ -3,8 +3,7 @@
 //! The launcher runs the real planner on a leader's state. It forgets what it has proposed, and its
 //! proposals reach any leader after a delay, so many of them are stale or duplicates.
 
-use std::collections::BTreeMap;
-
+use dagmar_common::collections::SortedMap;
 use dagmar_common::context::{RunContext, TriggerKind};
 use dagmar_common::graph::{self, Dependency, Graph, PipelineSettings, ScheduleTrigger};
 use dagmar_common::ids::{RequestId, RunId};
@@ -42,7 +41,7 @@ const FIRST_REQUEST: u128 = 1 << 100;
 pub struct DeployedWorkload {
     /// Its own, so that the draws of the cluster do not depend on those of this workload.
     random: Random,
-    graphs: BTreeMap<&'static str, Graph>,
+    graphs: SortedMap<&'static str, Graph>,
     next_poll: BootTime,
     in_flight: Vec<(BootTime, Command)>,
     last_request: u128,
@@ -53,7 +52,7 @@ pub struct DeployedWorkload {
     pub destination: DestinationModel,
 }
 
-fn pipelines() -> BTreeMap<&'static str, Graph> {
+fn pipelines() -> SortedMap<&'static str, Graph> {
     let compile = |text| {
         dagmar_compiler::compile("deployed.yaml", text)
             .graph
@@ -75,7 +74,7 @@ fn pipelines() -> BTreeMap<&'static str, Graph> {
         graph.settings.max_runs = max_runs;
         graph
     };
-    BTreeMap::from([
+    SortedMap::from([
         ("clock", clock),
         ("serial", follower(Some(1))),
         ("parallel", follower(None)),

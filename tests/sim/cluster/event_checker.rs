@@ -3,8 +3,7 @@
 //! It sees only commands, replies and effects, and derives the events itself. It knows only
 //! pipelines without partitions, and schedules that fire every minute.
 
-use std::collections::{BTreeMap, BTreeSet};
-
+use dagmar_common::collections::{SortedMap, SortedSet};
 use dagmar_common::context::{RunContext, TriggerKind};
 use dagmar_common::graph::{Dependency, PipelineSettings};
 use dagmar_common::ids::{RunId, RunNo};
@@ -30,8 +29,8 @@ struct Pipeline {
     /// The first scheduled time that no leader has handled.
     next_time: Option<WallTime>,
     /// Whether each event has had its run.
-    events: BTreeMap<Event, bool>,
-    active: BTreeSet<RunNo>,
+    events: SortedMap<Event, bool>,
+    active: SortedSet<RunNo>,
 }
 
 #[derive(Debug)]
@@ -42,10 +41,10 @@ struct Run {
 
 #[derive(Debug, Default)]
 pub struct EventChecker {
-    pipelines: BTreeMap<String, Pipeline>,
-    runs: BTreeMap<RunNo, Run>,
+    pipelines: SortedMap<String, Pipeline>,
+    runs: SortedMap<RunNo, Run>,
     /// How often each kind of event has started a run, and each kind of proposal was stale.
-    pub counts: BTreeMap<&'static str, u64>,
+    pub counts: SortedMap<&'static str, u64>,
 }
 
 impl Event {

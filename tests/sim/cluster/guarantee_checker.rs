@@ -1,7 +1,6 @@
 //! Checks the guarantees to clients: a response never changes, and an accepted run ends.
 
-use std::collections::BTreeMap;
-
+use dagmar_common::collections::SortedMap;
 use dagmar_common::ids::{RequestId, RunId, RunNo};
 use dagmar_common::lease::TrialStatus;
 use dagmar_common::record::{self, AttemptRecord, AttemptStatus, NodeRecord, RunStatus};
@@ -20,8 +19,8 @@ struct AcceptedRun {
 
 #[derive(Debug, Default)]
 pub struct GuaranteeChecker {
-    responses: BTreeMap<RequestId, Reply>,
-    runs: BTreeMap<RunId, AcceptedRun>,
+    responses: SortedMap<RequestId, Reply>,
+    runs: SortedMap<RunId, AcceptedRun>,
     /// Runs whose client got an answer.
     accepted: Vec<RunId>,
     pub records: u64,
@@ -149,7 +148,8 @@ pub fn assert_outcomes_recorded(run: RunNo, nodes: &[NodeRecord], lease_checker:
         );
     }
 
-    let nodes: BTreeMap<&str, &NodeRecord> = nodes.iter().map(|node| (&*node.path, node)).collect();
+    let nodes: SortedMap<&str, &NodeRecord> =
+        nodes.iter().map(|node| (&*node.path, node)).collect();
     for (path, attempt, outcome) in lease_checker.outcomes_of(run) {
         let status = match outcome.status {
             TrialStatus::Succeeded => AttemptStatus::Succeeded,

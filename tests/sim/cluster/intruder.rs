@@ -1,8 +1,7 @@
 //! A malicious worker. It holds no lease, and sends well-formed messages about the past, present
 //! and future leases of others.
 
-use std::collections::BTreeSet;
-
+use dagmar_common::collections::SortedSet;
 use dagmar_common::ids::{Fence, Incarnation, RunNo, StreamNo, WorkerId};
 use dagmar_common::lease::{
     ExitReason, FromWorker, Heartbeat, HeldFence, Hello, LeaseState, LeaseVerdict, Outcome,
@@ -37,7 +36,7 @@ struct Connection {
     sent: u64,
     is_answered: bool,
     /// What it has claimed to run. A wrong checksum would only get its stream closed.
-    started: BTreeSet<Fence>,
+    started: SortedSet<Fence>,
 }
 
 impl Intruder {
@@ -215,14 +214,14 @@ impl Intruder {
     }
 
     /// Fences are consecutive, so anybody who has seen one can guess those around it.
-    fn draw_fences(&mut self, latest: Fence) -> BTreeSet<Fence> {
+    fn draw_fences(&mut self, latest: Fence) -> SortedSet<Fence> {
         let first = match self.random.below(4) {
             0 => self.random.below(latest.0 as usize) as u64,
             1 => latest.0.saturating_sub(4),
             _ => latest.0 + 1,
         };
         let count = 1 + self.random.below(6) as u64;
-        let mut fences: BTreeSet<Fence> = (first..first + count).map(Fence).collect();
+        let mut fences: SortedSet<Fence> = (first..first + count).map(Fence).collect();
         if self.random.chance(1, 20) {
             fences.extend([Fence(0), Fence(u64::MAX)]);
         }

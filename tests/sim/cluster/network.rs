@@ -1,7 +1,6 @@
 //! The network: messages in flight, partitions, and losses.
 
-use std::collections::BTreeMap;
-
+use dagmar_common::collections::SortedMap;
 use dagmar_common::ids::ReplicaId;
 use dagmar_common::time::{BootTime, Span};
 use dagmar_coordinator_core::command::Command;
@@ -85,7 +84,7 @@ pub struct InFlightMessage {
 }
 
 pub struct Network {
-    in_flight: BTreeMap<(BootTime, u64), InFlightMessage>,
+    in_flight: SortedMap<(BootTime, u64), InFlightMessage>,
     sent: u64,
     /// For each pair of endpoints, the time until which messages from the first to the second are
     /// blocked.
@@ -107,7 +106,7 @@ impl Network {
             &[500, 2_000, 10_000, 60_000],
         ];
         Network {
-            in_flight: BTreeMap::new(),
+            in_flight: SortedMap::new(),
             sent: 0,
             blocked_until: vec![BootTime(0); 9 * ENDPOINTS_MAX * ENDPOINTS_MAX],
             delays: random.pick(&delays),

@@ -3,8 +3,7 @@
 //! Each replica that believes it leads runs the real reconciler. Its proposals arrive late, twice, or
 //! at another leader. While there are faults, all wall clocks run fast, so that a week passes.
 
-use std::collections::BTreeMap;
-
+use dagmar_common::collections::SortedMap;
 use dagmar_common::time::{BootTime, Span};
 use dagmar_coordinator_core::State;
 use dagmar_coordinator_core::command::Command;
@@ -31,7 +30,7 @@ pub struct PartitionWorkload {
     random: Random,
     users: Users,
     /// By the index of the leader's machine.
-    reconcilers: BTreeMap<usize, Reconciler>,
+    reconcilers: SortedMap<usize, Reconciler>,
     next_poll: BootTime,
     in_flight: Vec<(BootTime, Command)>,
     /// The latest time that a leader's clock has shown. It stops with the faults.
@@ -46,7 +45,7 @@ impl PartitionWorkload {
             random: Random::new(seed.rotate_left(32) ^ 4),
             latest_time: users.start,
             users,
-            reconcilers: BTreeMap::new(),
+            reconcilers: SortedMap::new(),
             next_poll: BootTime(0),
             in_flight: Vec::new(),
             idle_since: None,

@@ -1,8 +1,7 @@
 //! The replication checker: applies the committed log once to a reference state, and compares every
 //! replica with it.
 
-use std::collections::BTreeMap;
-
+use dagmar_common::collections::SortedMap;
 use dagmar_common::ids::{Digest, Fence, LogIndex};
 use dagmar_common::time::{BootTime, LogTime};
 use dagmar_coordinator_core::State;
@@ -32,11 +31,11 @@ pub struct ReplicationChecker {
     /// The reference state: it applies every entry once, and is never restored.
     pub state: State,
     /// Entries that some replica may apply again.
-    entries: BTreeMap<LogIndex, CommittedEntry>,
+    entries: SortedMap<LogIndex, CommittedEntry>,
     last_index: LogIndex,
-    hashes: BTreeMap<LogIndex, Digest>,
+    hashes: SortedMap<LogIndex, Digest>,
     /// The first replica's hash for each block of entries.
-    checksums: BTreeMap<LogIndex, u64>,
+    checksums: SortedMap<LogIndex, u64>,
     last_fence: Fence,
     last_time: LogTime,
     readiness: ReadinessChecker,
@@ -54,10 +53,10 @@ impl Default for ReplicationChecker {
     fn default() -> Self {
         ReplicationChecker {
             state: State::new(),
-            entries: BTreeMap::new(),
+            entries: SortedMap::new(),
             last_index: BOOTSTRAP.0,
-            hashes: BTreeMap::new(),
-            checksums: BTreeMap::new(),
+            hashes: SortedMap::new(),
+            checksums: SortedMap::new(),
             last_fence: Fence(0),
             last_time: LogTime(0),
             readiness: ReadinessChecker::default(),

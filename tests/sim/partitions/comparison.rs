@@ -2,8 +2,7 @@
 //!
 //! The reconciler and the judge must have seen the same entries of the log.
 
-use std::collections::BTreeMap;
-
+use dagmar_common::collections::SortedMap;
 use dagmar_common::namespace::Namespace;
 use dagmar_coordinator_core::State;
 use dagmar_coordinator_core::command::Command;
@@ -19,7 +18,7 @@ use super::translation::{self, model_time, partition_id};
 struct Comparison<'a> {
     model: &'a Model,
     reconciler: &'a Reconciler,
-    verdicts: BTreeMap<Partition, Verdict>,
+    verdicts: SortedMap<Partition, Verdict>,
     now: Time,
 }
 
@@ -96,7 +95,7 @@ impl Comparison<'_> {
     }
 
     fn check_statuses(&self) {
-        let mut all_rules = BTreeMap::new();
+        let mut all_rules = SortedMap::new();
         for (partition, expected) in &self.verdicts {
             let rules = all_rules.entry(partition.pipeline).or_insert_with(|| {
                 let rules = self
@@ -125,7 +124,7 @@ impl Comparison<'_> {
 
     /// The engine adjusts its counts change by change, so they show any change that it overlooks.
     fn check_counts(&self) {
-        let mut expected: BTreeMap<Name, PartitionCounts> = BTreeMap::new();
+        let mut expected: SortedMap<Name, PartitionCounts> = SortedMap::new();
         for (partition, verdict) in &self.verdicts {
             let counts = expected.entry(partition.pipeline).or_default();
             if self.now < partition.period.end {

@@ -3,8 +3,9 @@
 //! From the engine, the judge learns only what has happened: which commands were accepted, and when
 //! runs left the queue and ended. What follows from that is for the model to say.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::VecDeque;
 
+use dagmar_common::collections::{SortedMap, SortedSet};
 use dagmar_common::context::RunDeployment;
 use dagmar_common::ids::{Digest, RunId, RunNo};
 use dagmar_common::record::RunStatus;
@@ -50,15 +51,15 @@ pub struct Judge {
     pub coverage: Coverage,
     /// The partitions that have started by themselves, in order.
     pub automatic_starts: Vec<Partition>,
-    live: BTreeMap<RunNo, Run>,
-    builds_of_run: BTreeMap<RunId, Vec<BuildNo>>,
-    paused: BTreeSet<Name>,
-    backfill_limits: BTreeMap<u64, u32>,
-    backfilled: BTreeSet<(u64, Partition)>,
+    live: SortedMap<RunNo, Run>,
+    builds_of_run: SortedMap<RunId, Vec<BuildNo>>,
+    paused: SortedSet<Name>,
+    backfill_limits: SortedMap<u64, u32>,
+    backfilled: SortedSet<(u64, Partition)>,
     /// A repeated command gets the reply of the first. These three fields recognise repetitions.
     last_run: Option<RunNo>,
-    deploys: BTreeSet<Digest>,
-    objects: BTreeMap<Name, BTreeSet<ObjectId>>,
+    deploys: SortedSet<Digest>,
+    objects: SortedMap<Name, SortedSet<ObjectId>>,
 }
 
 impl Judge {
@@ -142,7 +143,7 @@ impl Judge {
     }
 
     fn run_events(&self, state: &State) -> VecDeque<RunEvent> {
-        let mut events = BTreeSet::new();
+        let mut events = SortedSet::new();
         for view in state.runs() {
             let run = view.number();
             let known = self.live.get(&run);

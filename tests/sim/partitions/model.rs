@@ -4,7 +4,7 @@
 //! read. It answers every question by going through that history again. It imports nothing from the
 //! engine, which keeps only the latest builds, and updates its answers as they change.
 
-use std::collections::{BTreeMap, BTreeSet};
+use dagmar_common::collections::{SortedMap, SortedSet};
 
 use super::calendar::{DAY, Time};
 use super::definition::{Definition, Name, Partition};
@@ -73,7 +73,7 @@ struct Version {
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Inputs {
-    upstream: BTreeMap<Data, Option<Version>>,
+    upstream: SortedMap<Data, Option<Version>>,
     /// How often an object of the partition had arrived or been replaced.
     arrivals: usize,
 }
@@ -93,7 +93,7 @@ struct Build {
     data: Data,
     inputs: Inputs,
     /// The builds that it was made from, directly or not.
-    ancestors: BTreeSet<BuildNo>,
+    ancestors: SortedSet<BuildNo>,
     /// It lacked an input at its start, has an invalidated ancestor, or was stale because of a
     /// pipeline that is now forgotten.
     is_flawed: bool,
@@ -109,22 +109,22 @@ struct Expectation {
 #[derive(Debug)]
 struct Pipeline {
     definition: Definition,
-    expected: BTreeMap<Option<Name>, Expectation>,
+    expected: SortedMap<Option<Name>, Expectation>,
     created: Moment,
     has_had_conditions: bool,
     conditions_changed: Time,
-    builds: BTreeMap<Data, Vec<BuildNo>>,
-    arrivals: BTreeMap<Partition, Vec<Moment>>,
+    builds: SortedMap<Data, Vec<BuildNo>>,
+    arrivals: SortedMap<Partition, Vec<Moment>>,
     /// When the first object appeared below the URL that is watched now.
-    first_object: BTreeMap<Partition, Time>,
+    first_object: SortedMap<Partition, Time>,
     /// When all conditions of a partition first held.
-    ready: BTreeMap<Partition, Time>,
-    alerted: BTreeSet<(Partition, Alert)>,
+    ready: SortedMap<Partition, Time>,
+    alerted: SortedSet<(Partition, Alert)>,
 }
 
 #[derive(Debug, Default)]
 pub struct Model {
-    pipelines: BTreeMap<Name, Pipeline>,
+    pipelines: SortedMap<Name, Pipeline>,
     builds: Vec<Build>,
     events: u64,
 }
@@ -145,15 +145,15 @@ impl Model {
         let deployed = self.moment(now);
         let pipeline = self.pipelines.entry(new.name).or_insert_with(|| Pipeline {
             definition: new.clone(),
-            expected: BTreeMap::new(),
+            expected: SortedMap::new(),
             created: deployed,
             has_had_conditions: false,
             conditions_changed: now,
-            builds: BTreeMap::new(),
-            arrivals: BTreeMap::new(),
-            first_object: BTreeMap::new(),
-            ready: BTreeMap::new(),
-            alerted: BTreeSet::new(),
+            builds: SortedMap::new(),
+            arrivals: SortedMap::new(),
+            first_object: SortedMap::new(),
+            ready: SortedMap::new(),
+            alerted: SortedSet::new(),
         });
 
         let old = &pipeline.definition;
@@ -234,7 +234,7 @@ impl Model {
             Data::Partition(_) => return None,
         };
 
-        let mut ancestors = BTreeSet::new();
+        let mut ancestors = SortedSet::new();
         for version in inputs.upstream.values().flatten() {
             ancestors.insert(version.build);
             ancestors.extend(&self.builds[version.build].ancestors);
@@ -323,9 +323,9 @@ impl Model {
     }
 
     /// The verdicts on all partitions that have begun.
-    pub fn verdicts(&self, now: Time) -> BTreeMap<Partition, Verdict> {
+    pub fn verdicts(&self, now: Time) -> SortedMap<Partition, Verdict> {
         let stale = self.stale_builds();
-        let mut verdicts = BTreeMap::new();
+        let mut verdicts = SortedMap::new();
         for Pipeline { definition, .. } in self.pipelines.values() {
             for partition in definition.partitions_in(definition.from, now + 1) {
                 verdicts.insert(partition, self.verdict(partition, &stale, now));
@@ -334,7 +334,7 @@ impl Model {
         verdicts
     }
 
-    fn verdict(&self, partition: Partition, stale: &BTreeSet<BuildNo>, now: Time) -> Verdict {
+    fn verdict(&self, partition: Partition, stale: &SortedSet<BuildNo>, now: Time) -> Verdict {
         let is_late = self.is_late(partition, now);
         let Some(latest) = self.latest(partition) else {
             let status = self.status_without_build(partition, now);
@@ -442,7 +442,7 @@ impl Model {
         let mut moments = self.arrivals(partition).to_vec();
         let inputs = self.inputs(partition).upstream;
         let absent = inputs.keys().filter(|data| self.never_comes(**data));
-        let incomplete: BTreeSet<Name> = absent.map(|data| data.pipeline()).collect();
+        let incomplete: SortedSet<Name> = absent.map(|data| data.pipeline()).collect();
         for (data, version) in inputs {
             if let Data::Partition(input) = data
                 && input.pipeline != partition.pipeline
@@ -507,7 +507,7 @@ impl Model {
     pub fn inputs(&self, partition: Partition) -> Inputs {
         let definition = &self.pipelines[partition.pipeline].definition;
         let periods = definition.periods.expect("it has partitions");
-        let mut upstream = BTreeMap::new();
+        let mut upstream = SortedMap::new();
         for entry in &definition.upstream {
             let other = self.definition(entry.pipeline);
             let Some(other) = other.filter(|other| other.periods.is_some()) else {
@@ -537,8 +537,8 @@ impl Model {
     }
 
     /// A build reads only builds that have started before it, so one pass finds all stale ones.
-    fn stale_builds(&self) -> BTreeSet<BuildNo> {
-        let mut stale = BTreeSet::new();
+    fn stale_builds(&self) -> SortedSet<BuildNo> {
+        let mut stale = SortedSet::new();
         for (number, build) in self.builds.iter().enumerate() {
             if build.is_flawed
                 || self.has_differing_input(build)
@@ -550,7 +550,7 @@ impl Model {
         stale
     }
 
-    fn has_stale_input(&self, inputs: &Inputs, stale: &BTreeSet<BuildNo>) -> bool {
+    fn has_stale_input(&self, inputs: &Inputs, stale: &SortedSet<BuildNo>) -> bool {
         inputs
             .upstream
             .values()

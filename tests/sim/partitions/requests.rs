@@ -3,9 +3,9 @@
 //! It also remembers what each command means in the model's terms. A command may be applied late,
 //! twice or never, so the judge looks the meaning up only when it sees the command in the log.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use dagmar_common::collections::SortedMap;
 use dagmar_common::context::{RunContext, RunDeployment, TriggerKind};
 use dagmar_common::graph::{self, Graph};
 use dagmar_common::ids::{Digest, RequestId, RunId};
@@ -53,8 +53,8 @@ pub struct RunRequest {
 pub struct Requests {
     count: u128,
     /// By the digest of the version's template.
-    pub deploys: BTreeMap<Digest, Arc<Deploy>>,
-    pub runs: BTreeMap<RunId, RunRequest>,
+    pub deploys: SortedMap<Digest, Arc<Deploy>>,
+    pub runs: SortedMap<RunId, RunRequest>,
 }
 
 impl Deploy {

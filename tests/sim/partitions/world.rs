@@ -2,8 +2,7 @@
 //!
 //! There is no network and no consensus here, so weeks pass in a fraction of a second.
 
-use std::collections::{BTreeMap, BTreeSet};
-
+use dagmar_common::collections::{SortedMap, SortedSet};
 use dagmar_common::context::RunContext;
 use dagmar_common::ids::{Fence, LogIndex, RunId, Term, WorkerId};
 use dagmar_common::lease::{ExitReason, TrialStatus};
@@ -35,9 +34,9 @@ pub struct World {
     pub judge: Judge,
     pub now: Time,
     /// The steps that the worker is running.
-    pub leases: BTreeSet<Fence>,
+    pub leases: SortedSet<Fence>,
     /// The contexts of the archived generations of all runs.
-    pub history: BTreeMap<BuildId, RunContext>,
+    pub history: SortedMap<BuildId, RunContext>,
     pub is_verbose: bool,
 }
 
@@ -50,8 +49,8 @@ impl World {
             reconciler: Reconciler::default(),
             judge: Judge::default(),
             now,
-            leases: BTreeSet::new(),
-            history: BTreeMap::new(),
+            leases: SortedSet::new(),
+            history: SortedMap::new(),
             is_verbose: false,
         }
     }
@@ -188,7 +187,7 @@ impl World {
         );
     }
 
-    fn stale_partitions(&self) -> BTreeSet<Partition> {
+    fn stale_partitions(&self) -> SortedSet<Partition> {
         let mut verdicts = self.judge.model.verdicts(self.now);
         verdicts.retain(|_, verdict| verdict.status == Status::Stale);
         verdicts.into_keys().collect()
@@ -246,7 +245,7 @@ impl World {
 
     /// Follows the lineage that the engine has written into the contexts of runs.
     fn built_from(&self, cause: &BuildId) -> Vec<BuildSummary> {
-        let mut contexts: BTreeMap<_, _> = self
+        let mut contexts: SortedMap<_, _> = self
             .history
             .iter()
             .map(|(id, context)| (id.clone(), context))

@@ -1,12 +1,14 @@
 //! An S3 server behind a proxy that injects faults.
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::VecDeque;
 use std::io::{Read, Write};
 use std::net::{Shutdown, TcpListener, TcpStream};
 use std::process::Command;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
+
+use dagmar_common::collections::SortedSet;
 
 use crate::support::cluster::ClusterSettings;
 use crate::support::project::wait_until;
@@ -45,7 +47,7 @@ pub struct Proxy {
     /// Blobs that begin with `held` wait for this lock.
     gate: Mutex<()>,
     /// The contents of all such blobs so far.
-    held: Mutex<BTreeSet<Vec<u8>>>,
+    held: Mutex<SortedSet<Vec<u8>>>,
     forwarded: AtomicU32,
     pub expired: AtomicU32,
     /// While this is true, finished runs cannot be deleted.

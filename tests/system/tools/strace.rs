@@ -1,8 +1,9 @@
 //! Uses `strace` to find which data and directory entries a power failure would lose.
 
-use std::collections::BTreeSet;
 use std::path::Path;
 use std::process::{Command, Stdio};
+
+use dagmar_common::collections::SortedSet;
 
 const TRACE_FILTER: &str = "trace=openat,mkdir,write,pwrite64,ftruncate,fsync,fdatasync,rename,\
                      renameat,renameat2,linkat,unlink,sendto,sendmsg";
@@ -131,10 +132,10 @@ fn parse_call(call: &str) -> Option<Syscall> {
 /// separately.
 #[derive(Debug, Default)]
 pub struct DiskModel {
-    dirty_data: BTreeSet<String>,
-    dirty_entries: BTreeSet<String>,
+    dirty_data: SortedSet<String>,
+    dirty_entries: SortedSet<String>,
     /// Files and directories that have been seen.
-    known: BTreeSet<String>,
+    known: SortedSet<String>,
 }
 
 impl DiskModel {

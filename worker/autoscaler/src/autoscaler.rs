@@ -4,12 +4,12 @@
 //! same name, which is how the two listings are matched. `policy` makes the decisions, and this
 //! file does the I/O.
 
-use std::collections::BTreeSet;
 use std::time::Duration;
 
 use crossbeam_channel::{Receiver, RecvTimeoutError};
 use dagmar_api::{Notices, WorkerRegistry as _};
 use dagmar_client::Client;
+use dagmar_common::collections::SortedSet;
 use dagmar_common::error::{Code, Error};
 use dagmar_common::record::display::format_span_short;
 use dagmar_daemon::clock;
@@ -31,7 +31,7 @@ pub struct Autoscaler {
     policy: ScalingPolicy,
     notices: Notices,
     /// Unsatisfiable requirements are reported only once.
-    reported_requirements: BTreeSet<String>,
+    reported_requirements: SortedSet<String>,
 }
 
 impl Autoscaler {
@@ -50,7 +50,7 @@ impl Autoscaler {
             template,
             policy: ScalingPolicy::new(group),
             notices,
-            reported_requirements: BTreeSet::new(),
+            reported_requirements: SortedSet::new(),
         }
     }
 

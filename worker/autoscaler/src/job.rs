@@ -4,8 +4,7 @@
 //! turns it into the worker's command line or a job script. A *scaling group* is the set of workers
 //! that one autoscaler manages.
 
-use std::collections::BTreeMap;
-
+use dagmar_common::collections::SortedMap;
 use dagmar_common::error::shell_quote;
 use dagmar_common::graph::{GPUS, MEMORY, Placement};
 use dagmar_common::namespace::Namespace;
@@ -47,7 +46,7 @@ impl Job {
 }
 
 /// Pending and running jobs by name, each with the scheduler's reason if it can never start.
-pub type ActiveJobs = BTreeMap<String, Option<String>>;
+pub type ActiveJobs = SortedMap<String, Option<String>>;
 
 /// The part of a worker's command line that is the same for all workers of a scaling group.
 #[derive(Clone, Debug, Default)]

@@ -6,8 +6,7 @@
 //! CPUs, less those that are still pending. A job is named `GROUP-CLASS-SUFFIX`, where `CLASS` is a
 //! hash of the requirements.
 
-use std::collections::{BTreeMap, BTreeSet};
-
+use dagmar_common::collections::{SortedMap, SortedSet};
 use dagmar_common::graph::{
     GPU_SHARE, GPUS, MEMORY, Placement, SecretLocation, WHOLE_GPU, amount_of,
 };
@@ -54,7 +53,7 @@ pub struct Observation {
     /// The group's pending and running jobs.
     pub jobs: ActiveJobs,
     /// All workers that have joined, by name.
-    pub workers: BTreeMap<String, JoinedWorker>,
+    pub workers: SortedMap<String, JoinedWorker>,
 }
 
 /// A worker as the coordinator knows it, which may differ from what its job asked for.
@@ -70,14 +69,14 @@ pub struct JoinedWorker {
 pub struct ScalingPolicy {
     group: ScalingGroup,
     /// The number of queued steps of each class at the last poll; None before the first poll.
-    previous_demand: Option<BTreeMap<String, u64>>,
+    previous_demand: Option<SortedMap<String, u64>>,
     /// Jobs whose workers have not joined yet, with the time they were first seen.
-    pending: BTreeMap<String, BootTime>,
+    pending: SortedMap<String, BootTime>,
     /// Backoffs for the classes of requirements whose last job produced no usable worker.
-    backoffs: BTreeMap<String, Backoff>,
+    backoffs: SortedMap<String, Backoff>,
     /// Reduced limits on steps per job, for classes whose larger job was rejected or could never
     /// start.
-    size_limits: BTreeMap<String, u64>,
+    size_limits: SortedMap<String, u64>,
 }
 
 /// The backoff before the next job of a class.
@@ -113,9 +112,9 @@ impl ScalingPolicy {
         ScalingPolicy {
             group,
             previous_demand: None,
-            pending: BTreeMap::new(),
-            backoffs: BTreeMap::new(),
-            size_limits: BTreeMap::new(),
+            pending: SortedMap::new(),
+            backoffs: SortedMap::new(),
+            size_limits: SortedMap::new(),
         }
     }
 
@@ -163,7 +162,7 @@ impl ScalingPolicy {
         mut suffix: u32,
         submit: &mut dyn FnMut(&Job) -> bool,
     ) {
-        let mut current_demand = BTreeMap::new();
+        let mut current_demand = SortedMap::new();
         let mut free_slots =
             u64::from(self.group.max_workers).saturating_sub(observed.jobs.len() as u64);
         for demand in &observed.demand {
@@ -319,7 +318,7 @@ impl ScalingPolicy {
     fn record_failures<'a>(&mut self, now: BootTime, jobs: impl Iterator<Item = &'a String>) {
         // Jobs of one class that fail together count as one failure, or a single bad batch would
         // push the delay to its maximum.
-        let mut classes = BTreeSet::new();
+        let mut classes = SortedSet::new();
         for job in jobs {
             self.pending.remove(job);
             classes.insert(class_prefix_of(job));

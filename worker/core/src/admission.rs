@@ -13,8 +13,7 @@
 //! Trials with `concurrency` share a process, and their leases have no CPUs of their own. The
 //! process is charged from the dispatch of its first trial to the end of its last.
 
-use std::collections::BTreeMap;
-
+use dagmar_common::collections::SortedMap;
 use dagmar_common::ids::Fence;
 use dagmar_common::lease::{StartTrial, TenantId};
 use dagmar_common::limits::SUPERVISOR_QUEUE_FACTOR;
@@ -27,12 +26,12 @@ pub(crate) struct Admission {
     /// Milli-cpus of all trials at the supervisor, running or waiting there.
     dispatched_millis: u64,
     /// The same for each tenant.
-    tenant_millis: BTreeMap<TenantId, u64>,
-    waiting: BTreeMap<Fence, StartTrial>,
+    tenant_millis: SortedMap<TenantId, u64>,
+    waiting: SortedMap<Fence, StartTrial>,
     /// Trials whose older process still runs on this host.
-    parked: BTreeMap<Fence, (TrialKey, StartTrial)>,
+    parked: SortedMap<Fence, (TrialKey, StartTrial)>,
     /// By [`StartTrial::process`].
-    shared_processes: BTreeMap<Fence, SharedProcess>,
+    shared_processes: SortedMap<Fence, SharedProcess>,
 }
 
 #[derive(Debug)]
@@ -46,10 +45,10 @@ impl Admission {
         Admission {
             capacity_millis,
             dispatched_millis: 0,
-            tenant_millis: BTreeMap::new(),
-            waiting: BTreeMap::new(),
-            parked: BTreeMap::new(),
-            shared_processes: BTreeMap::new(),
+            tenant_millis: SortedMap::new(),
+            waiting: SortedMap::new(),
+            parked: SortedMap::new(),
+            shared_processes: SortedMap::new(),
         }
     }
 

@@ -11,9 +11,9 @@ mod outbox;
 mod resident_release;
 mod step_requests;
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use dagmar_common::collections::SortedMap;
 use dagmar_common::graph::Function;
 use dagmar_common::ids::{Fence, Session, StreamNo};
 use dagmar_common::lease::{
@@ -64,7 +64,7 @@ pub struct Agent {
     outbox: Outbox,
     residents: Residents,
     /// Has an entry for each running process that adds work to its run.
-    unanswered: BTreeMap<Fence, UnansweredMessages>,
+    unanswered: SortedMap<Fence, UnansweredMessages>,
     exclusive_deadline: ExclusiveDeadline,
     /// The time since which outcomes wait in the outbox.
     outcomes_wait_since: Option<BootTime>,
@@ -89,7 +89,7 @@ impl Agent {
             unhealthy: None,
             outbox: Outbox::default(),
             residents: Residents::default(),
-            unanswered: BTreeMap::new(),
+            unanswered: SortedMap::new(),
             exclusive_deadline: ExclusiveDeadline::NotGranted,
             outcomes_wait_since: None,
             is_stale: false,

@@ -3,9 +3,9 @@
 //! A fence is the number of a lease. One trial can have several here, for example when its lease
 //! expired during a network outage and was granted again while the first process still runs.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use dagmar_common::collections::{SortedMap, SortedSet};
 use dagmar_common::ids::{Fence, RunNo};
 use dagmar_common::lease::{
     BarrierNotice, LeaseState, Outcome, ResidentFunction, StartTrial, TenantId,
@@ -172,8 +172,8 @@ pub enum RecoveredState {
 /// All fences in order, with an index by trial.
 #[derive(Debug, Default)]
 pub(crate) struct FenceTable {
-    leases: BTreeMap<Fence, Lease>,
-    trials: BTreeSet<(TrialKey, Fence)>,
+    leases: SortedMap<Fence, Lease>,
+    trials: SortedSet<(TrialKey, Fence)>,
 }
 
 impl FenceTable {
@@ -208,7 +208,7 @@ impl FenceTable {
 
     /// Adds a fence. Returns false, and changes nothing, if the table has it already.
     pub fn insert(&mut self, fence: Fence, lease: Lease) -> bool {
-        let std::collections::btree_map::Entry::Vacant(slot) = self.leases.entry(fence) else {
+        let dagmar_common::collections::map::Entry::Vacant(slot) = self.leases.entry(fence) else {
             return false;
         };
         if let Some(trial) = &lease.trial {
@@ -268,7 +268,7 @@ impl FenceTable {
             "a trial lists a fence that is not held"
         );
 
-        let mut running = BTreeSet::new();
+        let mut running = SortedSet::new();
         for lease in self.leases.values().filter(|lease| lease.is_running()) {
             assert!(
                 running.insert(&lease.trial),

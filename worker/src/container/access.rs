@@ -3,11 +3,11 @@
 //! A daemon gets the definitions as flags, each for some namespaces. A local run reads the same
 //! syntax from variables. A pipeline never holds a path of the host or a password.
 
-use std::collections::BTreeSet;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Component, Path, PathBuf};
 use std::{env, fs, io};
 
+use dagmar_common::collections::SortedSet;
 use dagmar_common::error::{Code, Error};
 use dagmar_common::graph::{POOL_NAME_RULE, Task, is_pool_name};
 use dagmar_common::host_variables::{CREDENTIALS_VARIABLE, MOUNTS_VARIABLE};
@@ -176,8 +176,8 @@ impl NamedMount {
 }
 
 /// Every directory entry on the way to `source`, also between one link and the next.
-fn traversed_paths(source: &Path) -> io::Result<BTreeSet<PathBuf>> {
-    let mut traversed = BTreeSet::new();
+fn traversed_paths(source: &Path) -> io::Result<SortedSet<PathBuf>> {
+    let mut traversed = SortedSet::new();
     let mut pending = vec![source.to_owned()];
     while let Some(target) = pending.pop() {
         for path in target.ancestors() {

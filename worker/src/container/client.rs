@@ -5,7 +5,7 @@
 //! like any other step. The broker, which runs containers for users without access to the engine,
 //! shares [`create_body`] and [`execute`].
 
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::HashMap;
 use std::time::Duration;
 use std::{env, io};
 
@@ -13,6 +13,7 @@ use bollard::models::{
     ContainerCreateBody, HostConfig, HostConfigLogConfig, ImageInspect, Mount, MountType,
 };
 use dagmar_common::code_identity;
+use dagmar_common::collections::{SortedMap, SortedSet};
 use dagmar_daemon::tasks;
 use dagmar_daemon::terminal::TerminalGuard;
 use dagmar_integrations::container_engine;
@@ -47,7 +48,7 @@ const PERIOD_US: i64 = 100_000;
 #[derive(Serialize, Deserialize)]
 pub struct ContainerProcess {
     argv: Vec<String>,
-    env: BTreeMap<String, String>,
+    env: SortedMap<String, String>,
     run: String,
     step: String,
 }
@@ -71,7 +72,7 @@ pub enum Interrupt {
 
 impl ContainerProcess {
     /// `declared` are the variables to pass, besides the parameters and ours.
-    pub fn of_step(declared: &BTreeSet<String>, argv: Vec<String>) -> ContainerProcess {
+    pub fn of_step(declared: &SortedSet<String>, argv: Vec<String>) -> ContainerProcess {
         let [run, step] =
             ["DAGMAR_RUN", "DAGMAR_STEP"].map(|name| env::var(name).unwrap_or_default());
         ContainerProcess {

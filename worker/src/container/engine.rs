@@ -97,7 +97,7 @@ impl Engine {
             .build();
         let credentials = login.map(engine_credentials);
         let mut pulling = Box::pin(self.0.create_image(Some(options), None, credentials));
-        let mut layers = std::collections::BTreeMap::new();
+        let mut layers = dagmar_common::collections::SortedMap::new();
         let mut last_report = Instant::now();
         while let Some(progress) = pulling.next().await {
             let progress = progress.map_err(|error| ContainerError::Pull {

@@ -7,12 +7,12 @@
 //! `/srv/data/a.csv`. An access that cannot be translated sets the report's `gap`, which says why
 //! the trace is incomplete.
 
-use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::os::unix::ffi::OsStringExt;
 use std::path::{Path, PathBuf};
 use std::{env, fs, io, mem};
 
+use dagmar_common::collections::SortedMap;
 use dagmar_storage::trace::TracedPath;
 use dagmar_tracer::report::{Found, Report};
 use serde::{Deserialize, Serialize};
@@ -45,12 +45,12 @@ pub enum Content {
 }
 
 /// The mounts of a container, by their canonical paths in it.
-pub struct MountTable(BTreeMap<PathBuf, Content>);
+pub struct MountTable(SortedMap<PathBuf, Content>);
 
 impl MountTable {
     /// `known` are the mounts that the client has asked for.
     pub fn of_this_container(known: Vec<MountPoint>) -> io::Result<MountTable> {
-        let mut table = BTreeMap::new();
+        let mut table = SortedMap::new();
         for target in mount_targets(&fs::read("/proc/self/mounts")?) {
             // Engines mount single files that describe the machine, such as /etc/hosts and drivers.
             let content = if Found::at(&target) == Found::Directory {
@@ -157,7 +157,7 @@ mod tests {
     use super::*;
 
     fn translated(paths: &[&str]) -> Report {
-        let table = MountTable(BTreeMap::from([
+        let table = MountTable(SortedMap::from([
             ("/site".into(), Content::Unknown),
             ("/site/app".into(), Content::Host("/project".into())),
             ("/site/app/.dagmar".into(), Content::Container),

@@ -3,12 +3,12 @@
 //! Podman 4 accepts device requests in its Docker API, and silently drops them. So this one call is
 //! translated; the container is then started, followed and removed like any other.
 
-use std::collections::BTreeMap;
 use std::io::{self, Read, Write};
 use std::os::unix::net::UnixStream;
 use std::time::Duration;
 
 use bollard::models::{ContainerCreateBody, HostConfig, Mount};
+use dagmar_common::collections::SortedMap;
 use dagmar_integrations::container_engine;
 use serde_json::{Value as Json, json};
 
@@ -68,7 +68,7 @@ fn call(method_and_path: &str, body: &str) -> Result<Json, PodmanError> {
 fn translate(mut body: ContainerCreateBody) -> Result<Json, PodmanError> {
     let mut host = body.host_config.take().unwrap_or_default();
     let entries = body.env.take().unwrap_or_default();
-    let env: BTreeMap<&str, &str> = entries
+    let env: SortedMap<&str, &str> = entries
         .iter()
         .filter_map(|entry| entry.split_once('='))
         .collect();

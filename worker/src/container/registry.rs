@@ -3,11 +3,11 @@
 //! The worker reads a [`RegistryLogin`] from a file of `docker login`, and passes it to the process
 //! that pulls the image.
 
-use std::collections::BTreeMap;
 use std::path::Path;
 use std::{env, fmt, fs};
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
+use dagmar_common::collections::SortedMap;
 use dagmar_common::error::{Code, Error};
 use serde::{Deserialize, Serialize};
 
@@ -78,7 +78,7 @@ pub struct RegistryLogin {
 /// The file that `docker login` and `podman login` write.
 #[derive(Deserialize)]
 struct LoginFile {
-    auths: BTreeMap<String, LoginEntry>,
+    auths: SortedMap<String, LoginEntry>,
 }
 
 #[derive(Deserialize)]

@@ -3,10 +3,10 @@
 //! The worker builds a [`ContainerSpec`], and passes it as a JSON argument to the *client*: this
 //! binary, executed again as the step's process, which then talks to the container engine.
 
-use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
 
+use dagmar_common::collections::SortedSet;
 use dagmar_common::graph::{MEMORY, SecretSource, Task, amount_of};
 use dagmar_supervisor::protocol::Limits;
 use serde::{Deserialize, Serialize};
@@ -40,7 +40,7 @@ pub struct ContainerSpec {
     /// Whether the init starts the command under the tracer.
     pub is_traced: bool,
     /// The variables that the step declares. The worker's other variables are not passed in.
-    pub variables: BTreeSet<String>,
+    pub variables: SortedSet<String>,
     pub limits: ContainerLimits,
     /// The step's GPUs, as `CUDA_VISIBLE_DEVICES` names them on the host.
     pub gpus: Vec<String>,

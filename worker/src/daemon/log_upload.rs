@@ -7,7 +7,6 @@
 
 mod backlog;
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -15,6 +14,7 @@ use std::time::{Duration, Instant};
 use backlog::DeletableSegments;
 pub use backlog::LogBacklog;
 use dagmar_client::connection::{Address, Connection, CoordinatorConnection, FORWARDED_HEADER};
+use dagmar_common::collections::{SortedMap, SortedSet};
 use dagmar_common::ids::Fence;
 use dagmar_common::limits::{LOG_UPLOAD_BYTES_MAX, LOG_UPLOAD_SEGMENTS_MAX};
 use dagmar_daemon::tasks;
@@ -67,7 +67,7 @@ pub async fn delete_stored(logs: Arc<LogBacklog>, events: EventSender) {
 }
 
 /// None if the daemon is exiting.
-fn held_attempts(events: &EventSender) -> Option<BTreeSet<Fence>> {
+fn held_attempts(events: &EventSender) -> Option<SortedSet<Fence>> {
     let (reply, answer) = oneshot::channel();
     events.send(DaemonEvent::ListHeld(reply));
     answer.blocking_recv().ok()
@@ -98,7 +98,7 @@ pub async fn announce_output(logs: Arc<LogBacklog>) {
 /// Uploads to every coordinator, since any of them may become the leader.
 pub async fn upload_to_all(link: &Arc<ClusterLink>) {
     // The keys are the numbers of connections. Dropping a `JoinSet` ends its task.
-    let mut uploads = BTreeMap::<u64, JoinSet<()>>::new();
+    let mut uploads = SortedMap::<u64, JoinSet<()>>::new();
     loop {
         let coordinators = link.connections.refresh();
         uploads.retain(|number, _| coordinators.iter().any(|open| open.number == *number));
@@ -167,7 +167,7 @@ struct Upload {
     responses: Streaming<v1::StoreLogsResponse>,
     logs: Arc<LogBacklog>,
     /// How far the coordinator has each segment. It forgets those that are completely stored.
-    received: BTreeMap<u32, u64>,
+    received: SortedMap<u32, u64>,
     /// The segments of which the coordinator lacks something.
     unsent: Vec<u32>,
     /// Until then, `unsent` is empty whatever the coordinator lacks.
@@ -206,7 +206,7 @@ impl Upload {
             requests,
             responses,
             logs: join.logs.clone(),
-            received: BTreeMap::new(),
+            received: SortedMap::new(),
             unsent: Vec::new(),
             has_listed_unsent: false,
             is_full: false,
@@ -348,7 +348,7 @@ impl Upload {
 
     /// Adds the progress of this worker to a request, sends it, and applies the response.
     async fn exchange(&mut self, mut request: v1::StoreLogsRequest) -> io::Result<()> {
-        let mut segments = BTreeSet::from_iter(self.received.keys().copied());
+        let mut segments = SortedSet::from_iter(self.received.keys().copied());
         if !request.data.is_empty() {
             segments.insert(request.segment);
         }
@@ -396,7 +396,7 @@ impl Upload {
 }
 
 /// Where the upload of a segment continues. A coordinator does not need what is stored.
-fn next_offset(logs: &LogBacklog, received: &BTreeMap<u32, u64>, segment: u32) -> u64 {
+fn next_offset(logs: &LogBacklog, received: &SortedMap<u32, u64>, segment: u32) -> u64 {
     let received = received.get(&segment).copied().unwrap_or(0);
     received.max(logs.stored_length(segment))
 }

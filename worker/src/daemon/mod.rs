@@ -25,11 +25,12 @@ mod tenants;
 mod transfer_connection;
 mod users;
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
+
+use dagmar_common::collections::{SortedMap, SortedSet};
 
 pub use arguments::WorkerArguments;
 pub use cluster_link::JoinConfig;
@@ -84,7 +85,7 @@ pub enum DaemonEvent {
         oneshot::Sender<Vec<oneshot::Receiver<bool>>>,
     ),
     /// Asks for the attempts whose outcomes the leader has not confirmed yet.
-    ListHeld(oneshot::Sender<BTreeSet<Fence>>),
+    ListHeld(oneshot::Sender<SortedSet<Fence>>),
     /// Asks whether the worker has steps that are stopped if it stays disconnected.
     HasExclusiveTrials(oneshot::Sender<bool>),
     /// Something happened in the executor.
@@ -195,7 +196,7 @@ struct Offer {
     namespaces: NamespaceSet,
     gpus: Vec<String>,
     resources: Vec<(String, u64)>,
-    labels: BTreeMap<String, String>,
+    labels: SortedMap<String, String>,
 }
 
 impl Offer {
@@ -206,7 +207,7 @@ impl Offer {
         }
         let (gpus, resources) = resources::with_overrides(overrides);
 
-        let mut labels = BTreeMap::from_iter(arguments.secrets.labels());
+        let mut labels = SortedMap::from_iter(arguments.secrets.labels());
         labels.extend(arguments.label.iter().cloned());
         Offer {
             namespaces,

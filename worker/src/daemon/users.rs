@@ -4,12 +4,12 @@
 //! of one host. A worker *claims* an ID by creating a symbolic link, named after the ID, to the
 //! namespace's directory.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
 use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
+use dagmar_common::collections::{SortedMap, SortedSet};
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::Digest;
 use dagmar_common::lease::TenantId;
@@ -53,14 +53,14 @@ pub fn parse_uids(text: &str) -> Result<RangeInclusive<u32>, &'static str> {
 pub struct TaskUsers {
     /// The user of `default`, and those that `--task-user` names for other namespaces. Empty if
     /// steps run as the user of the worker.
-    named: BTreeMap<Namespace, RunAs>,
+    named: SortedMap<Namespace, RunAs>,
     uids: RangeInclusive<u32>,
     data_dir: Box<Path>,
 }
 
 impl TaskUsers {
     pub fn new(arguments: &WorkerArguments, data_dir: &Path) -> Result<TaskUsers, Error> {
-        let mut requested: BTreeMap<_, _> = arguments.task_user.iter().cloned().collect();
+        let mut requested: SortedMap<_, _> = arguments.task_user.iter().cloned().collect();
         let choose = |name: Option<String>| RunAs::choose(name.as_deref(), geteuid(), data_dir);
         let default = choose(requested.remove(&Namespace::DEFAULT))?;
         let named = default
@@ -241,7 +241,7 @@ fn claim(
     claims: &Path,
     root: &Path,
     range: &RangeInclusive<u32>,
-    taken: &BTreeSet<u32>,
+    taken: &SortedSet<u32>,
 ) -> io::Result<Option<u32>> {
     let file = root.join(UID_FILE);
     let earlier = fs::read_to_string(&file)
@@ -301,7 +301,7 @@ mod tests {
 
     fn without_users() -> TaskUsers {
         TaskUsers {
-            named: BTreeMap::new(),
+            named: SortedMap::new(),
             uids: 1..=1,
             data_dir: Path::new("/").into(),
         }
@@ -315,7 +315,7 @@ mod tests {
         };
         let [first, second, third] = [&a, &b, &c].map(|root| take(&claims, root, 10..=12));
         assert_eq!(
-            (BTreeSet::from([first, second]), third),
+            (SortedSet::from([first, second]), third),
             ([Some(10), Some(12)].into(), None)
         );
         assert_eq!(take(&claims, &a, 10..=12), first);

@@ -10,10 +10,10 @@
 //! which decides when the barrier opens. Each rank is a separate trial, identified by its
 //! [`Fence`].
 
-use std::collections::BTreeMap;
 use std::io;
 use std::net::SocketAddr;
 
+use dagmar_common::collections::SortedMap;
 use dagmar_common::ids::Fence;
 use dagmar_common::lease::{Barrier, BarrierNotice, Outcome, StartTrial};
 use dagmar_worker_core::AgentInput;
@@ -25,11 +25,11 @@ use crate::task::ranks::{HostAddress, ReservedPort};
 #[derive(Default)]
 pub(super) struct Barriers {
     /// The ranks that have reached the start barrier, until their processes start.
-    starting: BTreeMap<Fence, StartingRank>,
+    starting: SortedMap<Fence, StartingRank>,
     /// The outcomes that wait at the end barrier.
-    ending: BTreeMap<Fence, Outcome>,
+    ending: SortedMap<Fence, Outcome>,
     /// For each rank of a local run, from the start barrier to its end: the fence of its rank 0.
-    local_attempts: BTreeMap<Fence, Fence>,
+    local_attempts: SortedMap<Fence, Fence>,
 }
 
 struct StartingRank {

@@ -4,11 +4,11 @@
 //! supervisor (*adopted*), or is gone, with any remaining processes killed (*swept*). The driver
 //! gives this list to the agent before it connects to a coordinator.
 
-use std::collections::BTreeMap;
 use std::io;
 use std::path::Path;
 use std::sync::Arc;
 
+use dagmar_common::collections::SortedMap;
 use dagmar_common::graph::Task;
 use dagmar_common::ids::Fence;
 use dagmar_common::lease::{LeaseState, TenantId};
@@ -25,9 +25,9 @@ use crate::trial_records::{self, Leftovers, OpenTrial, RecordedTrial};
 pub(super) struct Recovery {
     pub leases: Vec<RecoveredLease>,
     /// The tasks of the leases that still run.
-    pub tasks: BTreeMap<Fence, Arc<Task>>,
+    pub tasks: SortedMap<Fence, Arc<Task>>,
     /// If the earlier daemon has crashed: how far its trials without an outcome had come.
-    pub crashed: BTreeMap<Fence, LeaseState>,
+    pub crashed: SortedMap<Fence, LeaseState>,
     /// The supervisor of the earlier daemon. Only [`Recovery::assume_running`] sets it, and only if
     /// the host has not restarted.
     pub supervisor: Option<SupervisorMark>,

@@ -5,9 +5,10 @@
 //! considers its resources free. If one holds 6 GB of a worker's 8 GB and another tenant
 //! (namespace) is leased 4 GB, the new trial must wait until that process has exited.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::HashMap;
 use std::sync::Arc;
 
+use dagmar_common::collections::SortedMap;
 use dagmar_common::graph::{GPU_SHARE, Task, amount_of};
 use dagmar_common::ids::Fence;
 use dagmar_common::lease::TenantId;
@@ -16,7 +17,7 @@ use dagmar_common::lease::TenantId;
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Holdings {
     /// The resources of idle processes.
-    pub idle: BTreeMap<String, u64>,
+    pub idle: SortedMap<String, u64>,
     /// The IDs of the process sets (pools of resident processes) that were told to exit and have
     /// not done so yet, in ascending order.
     pub exiting: Vec<u64>,
@@ -42,10 +43,10 @@ pub(super) struct ResourceLedger {
     totals: Vec<(String, u64)>,
     /// The dispatched trials that hold resources besides CPUs.
     leased: HashMap<Fence, LeasedTrial>,
-    holdings: BTreeMap<TenantId, Holdings>,
+    holdings: SortedMap<TenantId, Holdings>,
     /// What each tenant was asked to shrink to, since it last reported its holdings.
-    asked: BTreeMap<TenantId, BTreeMap<String, u64>>,
-    waiting: BTreeMap<Fence, Waiter>,
+    asked: SortedMap<TenantId, SortedMap<String, u64>>,
+    waiting: SortedMap<Fence, Waiter>,
 }
 
 struct LeasedTrial {

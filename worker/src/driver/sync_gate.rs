@@ -5,10 +5,10 @@
 //! such a step waits for one sync before it starts, which covers the steps before it, and for
 //! another before its outcome is reported. Another thread syncs, so other steps continue meanwhile.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use crossbeam_channel::{Receiver, Sender, unbounded};
+use dagmar_common::collections::SortedMap;
 use dagmar_common::error::Error;
 use dagmar_common::ids::Fence;
 use dagmar_common::lease::{StartTrial, TrialStatus};
@@ -21,7 +21,7 @@ pub(super) struct SyncGate {
     /// None on a cluster, where an outcome refers only to files that are in the store.
     requests: Option<Sender<SyncRequest>>,
     mailbox: Arc<Mailbox>,
-    phases: BTreeMap<Fence, Phase>,
+    phases: SortedMap<Fence, Phase>,
     answer_sender: Sender<Answer>,
     answers: Receiver<Answer>,
 }
@@ -50,7 +50,7 @@ impl SyncGate {
         SyncGate {
             requests,
             mailbox,
-            phases: BTreeMap::new(),
+            phases: SortedMap::new(),
             answer_sender,
             answers,
         }

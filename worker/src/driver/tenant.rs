@@ -9,12 +9,12 @@
 //! The thread works in *turns*: each iteration of its loop collects the results of background work,
 //! handles the requests in its [`Mailbox`], and sends a batch of reports to the driver.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 use std::{io, thread};
 
 use crossbeam_channel::{Receiver, Sender, unbounded};
+use dagmar_common::collections::{SortedMap, SortedSet};
 use dagmar_common::error::Error;
 use dagmar_common::ids::{Digest, Fence};
 use dagmar_common::lease::{Barrier, BarrierNotice, Outcome, StartTrial, TenantId, TrialStatus};
@@ -96,9 +96,9 @@ struct Tenant {
     sync_gate: SyncGate,
     barriers: Barriers,
     /// Trials that wait until other tenants have freed their resources.
-    deferred: BTreeMap<Fence, Admitted>,
+    deferred: SortedMap<Fence, Admitted>,
     /// Trials that the supervisor was asked to stop, until they are forgotten.
-    stopping: BTreeSet<Fence>,
+    stopping: SortedSet<Fence>,
     cpu_weight: Option<CpuWeight>,
     /// Why it cannot start trials.
     fault: Option<String>,
@@ -253,8 +253,8 @@ impl Tenant {
             batch: ExecutorRequests::default(),
             sync_gate,
             barriers: Barriers::default(),
-            deferred: BTreeMap::new(),
-            stopping: BTreeSet::new(),
+            deferred: SortedMap::new(),
+            stopping: SortedSet::new(),
             cpu_weight,
             fault: None,
             has_eviction_failed: false,

@@ -4,9 +4,9 @@
 //! files. If it stops reading its mailbox it is *stalled*, and gets no new trials. If it owes an
 //! answer for much longer it is *lost*, and the driver kills its processes.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use dagmar_common::collections::SortedSet;
 use dagmar_common::ids::Fence;
 use dagmar_common::time::Span;
 
@@ -33,9 +33,9 @@ pub(super) struct TenantHandle {
     pub mailbox: Arc<Mailbox>,
     pub phase: Phase,
     /// The dispatched trials that have not ended.
-    pub open: BTreeSet<Fence>,
+    pub open: SortedSet<Fence>,
     /// The open trials that the tenant was asked to stop.
-    pub stopping: BTreeSet<Fence>,
+    pub stopping: SortedSet<Fence>,
     pub fault: Option<String>,
     pub transfer_stall: Option<String>,
     /// The size of its caches, once it has been told one.
@@ -56,8 +56,8 @@ impl TenantHandle {
         TenantHandle {
             mailbox,
             phase,
-            open: BTreeSet::new(),
-            stopping: BTreeSet::new(),
+            open: SortedSet::new(),
+            stopping: SortedSet::new(),
             fault: None,
             transfer_stall: None,
             cache_share: None,

@@ -4,11 +4,11 @@
 //! its supervisor writes the events that may not have been read to [`UNREAD_FILE`]. The next worker
 //! replays that file before it starts anything, so that finished steps do not run again.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::sync::Arc;
 use std::{fs, io};
 
+use dagmar_common::collections::{SortedMap, SortedSet};
 use dagmar_common::ids::Fence;
 use dagmar_supervisor::protocol::{Event, ExitCause, Exited, OutputHeader, Started, unread_file};
 
@@ -25,15 +25,15 @@ use crate::trial_records::{OpenTrial, with_path};
 /// listener builds the outcomes as usual.
 pub fn recover(
     config: &ExecutorConfig,
-    starts: &BTreeMap<Fence, JournalEntry>,
-    open: &mut BTreeMap<Fence, OpenTrial>,
+    starts: &SortedMap<Fence, JournalEntry>,
+    open: &mut SortedMap<Fence, OpenTrial>,
     shared: &Arc<Shared>,
     listener: &mut Listener,
 ) {
     let path = config.root.join(UNREAD_FILE);
     let unread = UnreadTrials::read(&path);
 
-    let mut recoverable = BTreeSet::new();
+    let mut recoverable = SortedSet::new();
     for fence in unread.exited_naturally {
         let Some(open_trial) = open.get(&fence).filter(|trial| trial.outcome.is_none()) else {
             continue;
@@ -75,9 +75,9 @@ pub fn discard(config: &ExecutorConfig) -> io::Result<()> {
 /// The trials whose starts and exits are in the file.
 #[derive(Default)]
 struct UnreadTrials {
-    started: BTreeSet<Fence>,
+    started: SortedSet<Fence>,
     /// Trials that ended by themselves, and were neither stopped nor killed.
-    exited_naturally: BTreeSet<Fence>,
+    exited_naturally: SortedSet<Fence>,
 }
 
 impl UnreadTrials {
@@ -107,7 +107,7 @@ fn needs_publishing_stage(running: &RunningTrial) -> bool {
 }
 
 /// Passes the events of these trials from the file to the listener, and returns its reports.
-fn replay(path: &Path, fences: &BTreeSet<Fence>, listener: &mut Listener) -> Vec<TrialReport> {
+fn replay(path: &Path, fences: &SortedSet<Fence>, listener: &mut Listener) -> Vec<TrialReport> {
     unread_file::read(path, |event| {
         let (Event::Started(Started { fence, .. })
         | Event::Output {

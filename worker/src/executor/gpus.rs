@@ -11,10 +11,10 @@
 mod registry;
 pub mod wait_reports;
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::sync::{Arc, Mutex};
 
+use dagmar_common::collections::{SortedMap, SortedSet};
 use dagmar_common::graph::{GPUS, WHOLE_GPU};
 use dagmar_common::ids::Fence;
 use dagmar_common::lease::{StartTrial, TenantId};
@@ -61,14 +61,14 @@ pub struct GpuClaims {
     tenant: TenantId,
 }
 
-type Table = BTreeMap<TenantId, TenantGpus>;
+type Table = SortedMap<TenantId, TenantGpus>;
 
 #[derive(Debug, Default)]
 struct TenantGpus {
-    trials: BTreeMap<Fence, Arc<Grant>>,
+    trials: SortedMap<Fence, Arc<Grant>>,
     /// What resident processes keep between their trials, by process set.
-    process_sets: BTreeMap<u64, Arc<Grant>>,
-    waiting: BTreeMap<Fence, Waiter>,
+    process_sets: SortedMap<u64, Arc<Grant>>,
+    waiting: SortedMap<Fence, Waiter>,
 }
 
 /// The GPUs of one process. A resident process has the same grant as its current trial.
@@ -107,7 +107,7 @@ fn millis_per_device(start: &StartTrial) -> u64 {
 impl TenantGpus {
     /// All grants of the tenant, each once. A resident process shares its grant with its trials.
     fn grants(&self) -> impl Iterator<Item = &Arc<Grant>> {
-        let mut seen = BTreeSet::new();
+        let mut seen = SortedSet::new();
         let all = self.trials.values().chain(self.process_sets.values());
         all.filter(move |grant| seen.insert(Arc::as_ptr(grant)))
     }

@@ -7,12 +7,12 @@
 //! As on a lease stream, tasks and parameters are written once, and later messages refer back to
 //! them. A record can thus be decoded only after all earlier ones.
 
-use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
+use dagmar_common::collections::SortedMap;
 use dagmar_common::envelope::{self, EnvelopeError, EnvelopeKind};
 use dagmar_common::ids::Fence;
 use dagmar_common::lease::StartTrial;
@@ -44,18 +44,18 @@ pub struct Journal {
     /// The length at which the file is compacted.
     compact_at: u64,
     encoder: StartEncoder,
-    running: BTreeMap<Fence, JournalEntry>,
+    running: SortedMap<Fence, JournalEntry>,
 }
 
 /// Reads the trials of an earlier daemon. Entries after a damaged one are lost.
-pub fn read(path: &Path) -> io::Result<BTreeMap<Fence, JournalEntry>> {
+pub fn read(path: &Path) -> io::Result<SortedMap<Fence, JournalEntry>> {
     let bytes = match fs::read(path) {
         Ok(bytes) => bytes,
         Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
         Err(error) => return Err(error),
     };
 
-    let mut entries = BTreeMap::new();
+    let mut entries = SortedMap::new();
     let mut decoder = StartDecoder::default();
     let mut rest = &bytes[..];
     while !rest.is_empty() {
@@ -134,7 +134,7 @@ fn words_after<'a>(lines: &'a str, first: &str) -> impl Iterator<Item = &'a str>
 
 impl Journal {
     /// Replaces the journal of an earlier daemon. `running` holds the adopted trials.
-    pub fn create(path: &Path, running: BTreeMap<Fence, JournalEntry>) -> io::Result<Journal> {
+    pub fn create(path: &Path, running: SortedMap<Fence, JournalEntry>) -> io::Result<Journal> {
         let mut encoder = StartEncoder::default();
         let mut bytes = Vec::new();
         for entry in running.values() {
@@ -240,7 +240,7 @@ mod tests {
             ..first.start.clone()
         };
         let gpus = vec!["0".to_owned(), "GPU-7".to_owned()];
-        let mut journal = Journal::create(&path, BTreeMap::new()).unwrap();
+        let mut journal = Journal::create(&path, SortedMap::new()).unwrap();
         journal.add(vec![first]).unwrap();
         let first_length = journal.length as usize;
         journal
@@ -275,7 +275,7 @@ mod tests {
     fn a_long_journal_is_compacted_to_running_trials() {
         let directory = TempDir::new().unwrap();
         let path = directory.path().join(FILE);
-        let mut journal = Journal::create(&path, BTreeMap::new()).unwrap();
+        let mut journal = Journal::create(&path, SortedMap::new()).unwrap();
         for fence in 1..=3 {
             journal.add(vec![entry(fence, 1)]).unwrap();
         }
@@ -320,7 +320,7 @@ mod tests {
     fn nothing_is_appended_after_a_record_that_could_not_be_written() {
         let directory = TempDir::new().unwrap();
         let path = directory.path().join(FILE);
-        let mut journal = Journal::create(&path, BTreeMap::new()).unwrap();
+        let mut journal = Journal::create(&path, SortedMap::new()).unwrap();
         let first = entry(1, 1);
         let mut second = first.clone();
         second.start.fence = Fence(2);

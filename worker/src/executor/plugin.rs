@@ -4,13 +4,13 @@
 //! command line, and then executes that. The plugin thus runs as part of the step: with its user,
 //! environment and time limit.
 
-use std::collections::BTreeSet;
 use std::convert::Infallible;
 use std::env;
 use std::ffi::OsString;
 use std::os::unix::process::CommandExt;
 use std::process::ExitCode;
 
+use dagmar_common::collections::SortedSet;
 use dagmar_common::graph::{GPUS, MEMORY};
 use dagmar_common::plugin::Plugin;
 use dagmar_integrations::plugin::{PluginCall, PluginOperation, strings};
@@ -67,7 +67,7 @@ fn launch(arguments: &[String]) -> Result<Infallible, Box<dyn std::error::Error>
     let mut params: Json = serde_json::from_str(params)?;
     // `launcher` could list only the variables that the task declares. This process has the step's
     // environment, so it replaces that list with the complete one.
-    let declared: BTreeSet<String> = serde_json::from_value(params["variables"].take())?;
+    let declared: SortedSet<String> = serde_json::from_value(params["variables"].take())?;
     params["variables"] = variables::of_step(&declared)
         .map(|(name, _)| name)
         .collect();

@@ -10,7 +10,6 @@ mod config;
 mod refusal;
 mod resident_trials;
 
-use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::io;
@@ -19,6 +18,8 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Instant;
+
+use dagmar_common::collections::SortedMap;
 
 pub(super) use adopt::restore_running;
 pub use config::{ExecutorConfig, SyncRequest};
@@ -94,9 +95,9 @@ pub struct TrialRunner {
     terminal: Option<PathBuf>,
     grace_us: u64,
     outlives_daemon: bool,
-    leftovers: BTreeMap<Fence, OpenTrial>,
+    leftovers: SortedMap<Fence, OpenTrial>,
     /// Trials adopted from an earlier daemon.
-    adopted: BTreeMap<Fence, ExitCause>,
+    adopted: SortedMap<Fence, ExitCause>,
     follows_crash: bool,
     /// The supervisor was started by an earlier daemon.
     is_adopted: bool,
@@ -177,7 +178,7 @@ impl TrialRunner {
             .map_err(with_path(&records_path))?;
         let gpus = GpuAllocator::new(config.gpus.clone(), config.gpu_claims.clone());
         let journal =
-            Journal::create(&journal_path, BTreeMap::new()).map_err(with_path(&journal_path))?;
+            Journal::create(&journal_path, SortedMap::new()).map_err(with_path(&journal_path))?;
         let trials = Trials::new(environments, records, journal, gpus);
 
         // The processes that held GPUs are gone.
@@ -196,7 +197,8 @@ impl TrialRunner {
 
         supervisor.send_initial(&hello)?;
         let follows_crash = leftovers.is_from_this_boot();
-        let runner = TrialRunner::new(config, supervisor, shared, leftovers.open, BTreeMap::new())?;
+        let runner =
+            TrialRunner::new(config, supervisor, shared, leftovers.open, SortedMap::new())?;
         Ok(TrialRunner {
             follows_crash,
             ..runner
@@ -207,8 +209,8 @@ impl TrialRunner {
         config: &ExecutorConfig,
         supervisor: SupervisorClient,
         shared: Arc<Shared>,
-        leftovers: BTreeMap<Fence, OpenTrial>,
-        adopted: BTreeMap<Fence, ExitCause>,
+        leftovers: SortedMap<Fence, OpenTrial>,
+        adopted: SortedMap<Fence, ExitCause>,
     ) -> io::Result<Self> {
         let mut packed_project = PackedStrings::new();
         if !packed_project.push(config.directory.as_os_str().as_bytes()) {
@@ -258,7 +260,7 @@ impl TrialRunner {
     }
 
     /// Takes the trials that an earlier daemon requested and the leader has not acknowledged.
-    pub fn take_leftovers(&mut self) -> BTreeMap<Fence, OpenTrial> {
+    pub fn take_leftovers(&mut self) -> SortedMap<Fence, OpenTrial> {
         std::mem::take(&mut self.leftovers)
     }
 

@@ -12,10 +12,11 @@
 //! With `concurrency`, each process is a set of its own too, but takes many trials at once. The
 //! coordinator says which ones, because it has charged their resources together (decision 0163).
 
-use std::collections::{BTreeMap, HashMap, VecDeque};
+use std::collections::{HashMap, VecDeque};
 use std::hash::{BuildHasher, DefaultHasher, Hash, Hasher, RandomState};
 use std::sync::Arc;
 
+use dagmar_common::collections::SortedMap;
 use dagmar_common::graph::{GPU_SHARE, PythonFunction, Task, amount_of};
 use dagmar_common::ids::{Fence, RunNo};
 use dagmar_common::lease::StartTrial;
@@ -242,8 +243,8 @@ impl Residents {
     }
 
     /// The resources that the idle processes hold.
-    pub fn idle_amounts(&self) -> BTreeMap<String, u64> {
-        let mut amounts = BTreeMap::<String, u64>::new();
+    pub fn idle_amounts(&self) -> SortedMap<String, u64> {
+        let mut amounts = SortedMap::<String, u64>::new();
         for group in self.groups.values() {
             let idle_sets = group.sets.iter().filter(|set| set.trials == 0).count() as u64;
             for (resource, amount) in &group.amounts {

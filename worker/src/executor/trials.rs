@@ -3,12 +3,13 @@
 //! The tenant's thread adds a trial when it requests the process, and the listener's thread removes
 //! it at the exit. A third thread copies the metrics of running trials to their logs.
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::HashMap;
 use std::io;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard, Weak};
 use std::time::Duration;
 
+use dagmar_common::collections::SortedSet;
 use dagmar_common::graph::{ParameterKinds, Return, Task};
 use dagmar_common::ids::Fence;
 use dagmar_common::lease::{Outcome, StartTrial, StartedTrial};
@@ -81,7 +82,7 @@ pub(super) struct Trials {
     pub(super) journal: Journal,
     pub(super) gpus: GpuAllocator,
     /// Trials of an earlier daemon that may never have reached the supervisor.
-    pub(super) unconfirmed: BTreeSet<Fence>,
+    pub(super) unconfirmed: SortedSet<Fence>,
     /// The workspaces of trials that are about to start.
     pub(super) workspaces: HashMap<Fence, Workspace>,
     /// Trials whose process has ended, and whose files are still to be stored.
@@ -256,7 +257,7 @@ impl Trials {
             records,
             journal,
             gpus,
-            unconfirmed: BTreeSet::new(),
+            unconfirmed: SortedSet::new(),
             workspaces: HashMap::new(),
             ended: HashMap::new(),
             cold_steps: ColdSteps::default(),

@@ -4,7 +4,6 @@
 //! interpreter to ask (a *probe*) is slow, so the answer is cached on disk, keyed by everything
 //! that selects an interpreter.
 
-use std::collections::BTreeMap;
 use std::ffi::OsStr;
 use std::fs::{self, DirBuilder};
 use std::os::unix::ffi::OsStrExt;
@@ -12,6 +11,7 @@ use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use dagmar_common::collections::SortedMap;
 use dagmar_common::graph::Task;
 use dagmar_common::host_environment::PythonInstallation;
 use dagmar_common::ids::Digest;
@@ -109,10 +109,10 @@ impl Interpreter {
         &self,
         location: StepLocation<'_>,
         watched: &mut Watched,
-    ) -> BTreeMap<String, ProjectEnvironment> {
+    ) -> SortedMap<String, ProjectEnvironment> {
         // A copy is made from a snapshot, which leaves environments out.
         if location.is_copy {
-            return BTreeMap::new();
+            return SortedMap::new();
         }
         run_as::impersonate(|| {
             let working_dir = self.directory(location);

@@ -8,12 +8,12 @@
 mod interpreter;
 pub mod project_environments;
 
-use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::fs;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
+use dagmar_common::collections::SortedMap;
 use dagmar_common::graph::{Function, Task, TaskCommand};
 use dagmar_common::host_environment::{HostEnvironment, PythonInstallation, parse_package_entry};
 use serde::{Deserialize, Serialize};
@@ -106,7 +106,7 @@ impl EnvironmentSource {
         location: StepLocation<'_>,
         watched: &mut Watched,
     ) -> Option<HostEnvironment> {
-        let mut project_environments = BTreeMap::new();
+        let mut project_environments = SortedMap::new();
         let python = match self {
             EnvironmentSource::Host(interpreter) => {
                 // These come first: the step is starting, and may create or change one of them.
@@ -166,7 +166,7 @@ fn on_this_host(os: String, python: Option<PythonInstallation>) -> HostEnvironme
         os,
         architecture,
         python,
-        project_environments: BTreeMap::new(),
+        project_environments: SortedMap::new(),
     }
 }
 
@@ -194,7 +194,7 @@ fn read_report(file: &Path) -> Option<HostEnvironment> {
         os: os_name(&os_release),
         architecture,
         python: Some(python),
-        project_environments: BTreeMap::new(),
+        project_environments: SortedMap::new(),
     })
 }
 

@@ -3,11 +3,11 @@
 //! A command can start any of them, so all are recorded with a step that runs in place. Only files
 //! are read: nothing in an environment is executed.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
 use std::fs;
 use std::path::{Path, PathBuf};
 
+use dagmar_common::collections::{SortedMap, SortedSet};
 use dagmar_common::project_environment::{
     Activation, CONFIG_FILE, ENVIRONMENTS_MAX, GitOrigin, InstalledPackage, PackageOrigin,
     ProjectEnvironment, ProjectEnvironmentKind,
@@ -38,8 +38,8 @@ pub(super) struct SearchedPlaces<'a> {
 
 impl SearchedPlaces<'_> {
     /// The environments by their paths in the project.
-    pub fn describe(&self, watched: &mut Watched) -> BTreeMap<String, ProjectEnvironment> {
-        let mut found = BTreeMap::new();
+    pub fn describe(&self, watched: &mut Watched) -> SortedMap<String, ProjectEnvironment> {
+        let mut found = SortedMap::new();
         for directory in self.candidates() {
             if found.len() == ENVIRONMENTS_MAX || !is_environment(&directory) {
                 continue;
@@ -77,7 +77,7 @@ impl SearchedPlaces<'_> {
 }
 
 /// The entries of a directory that are directories or links.
-fn subdirectories(parent: &Path) -> BTreeSet<PathBuf> {
+fn subdirectories(parent: &Path) -> SortedSet<PathBuf> {
     let entries = fs::read_dir(parent).into_iter().flatten().flatten();
     entries
         .filter(|entry| entry.file_type().is_ok_and(|kind| !kind.is_file()))

@@ -7,12 +7,12 @@
 //! - [`MARK`] and a [`MetricRecord`], which the Python SDK writes.
 
 use std::borrow::Cow;
-use std::collections::BTreeMap;
 use std::fmt::Write;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::sync::Mutex;
 
+use dagmar_common::collections::SortedMap;
 use dagmar_common::graph::{Return, ReturnKind};
 use dagmar_common::ids::{Digest, Fence};
 use dagmar_common::lease::{OutputSource, OutputValue};
@@ -65,7 +65,7 @@ struct Follower {
     summary: MetricSummary,
     /// By metric name, the last record that arrived after [`METRICS_BYTES_MAX`] was reached. These
     /// are added to the log when the attempt ends.
-    overflow: BTreeMap<String, String>,
+    overflow: SortedMap<String, String>,
     /// The number of lines that were ignored, and the reason for the first.
     ignored: Option<(u64, Rejection)>,
 }
@@ -396,10 +396,10 @@ fn mask(masks: &Masks, record: &mut MetricRecord<'_>) {
 
 #[cfg(test)]
 mod tests {
-    use std::collections::BTreeSet;
     use std::fs::File;
     use std::io::Write;
 
+    use dagmar_common::collections::SortedSet;
     use dagmar_storage::log_segments;
     use tempfile::TempDir;
 
@@ -533,7 +533,7 @@ mod tests {
         fixture.append("a=1\n");
         fixture.logs.flush();
         fixture.logs = LogStore::open(&fixture.logs.directory()).unwrap();
-        fixture.logs.resume(&BTreeSet::from([FENCE]), 0).unwrap();
+        fixture.logs.resume(&SortedSet::from([FENCE]), 0).unwrap();
         fixture.file = MetricFile::new(FENCE, &fixture.dir.path().join("output"), None);
         fixture.append("a=2\n");
         assert_eq!(fixture.finish().0, [" a 1", " a 2"]);

@@ -9,7 +9,7 @@
 //! turns that body into a chunk in the `pending` buffer of a segment, which is later written to the
 //! file. In byte counts and positions, *output* means stdout and stderr together, without metrics.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::HashMap;
 use std::fs::{self, File};
 use std::io;
 use std::os::unix::fs::FileExt;
@@ -17,6 +17,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Mutex;
 use std::time::{Duration, Instant, SystemTime};
 
+use dagmar_common::collections::{SortedMap, SortedSet};
 use dagmar_common::ids::Fence;
 use dagmar_common::lease::LogRange;
 use dagmar_storage::files::{AtomicFile, Durability};
@@ -58,7 +59,7 @@ struct Inner {
     open: HashMap<u32, Segment>,
     attempts: HashMap<Fence, Attempt>,
     /// The locations of ended attempts with metrics, whose outcomes may not be recorded yet.
-    recent: BTreeMap<Fence, LogRange>,
+    recent: SortedMap<Fence, LogRange>,
     /// The error of the last write, until one succeeds.
     fault: Option<String>,
     /// The first error that lost output.
@@ -126,7 +127,7 @@ impl LogStore {
             current: last.max(last_removed(directory)?) + 1,
             open: HashMap::new(),
             attempts: HashMap::new(),
-            recent: BTreeMap::new(),
+            recent: SortedMap::new(),
             fault: None,
             loss_reason: None,
             written: 0,
@@ -155,7 +156,7 @@ impl LogStore {
     }
 
     /// Resumes the attempts of an earlier daemon. Their chunks are in segment `first` or later.
-    pub fn resume(&self, fences: &BTreeSet<Fence>, first: u32) -> io::Result<()> {
+    pub fn resume(&self, fences: &SortedSet<Fence>, first: u32) -> io::Result<()> {
         lock(&self.inner).resume(fences, first)
     }
 
@@ -403,7 +404,7 @@ impl Inner {
         self.write_pending();
     }
 
-    fn resume(&mut self, fences: &BTreeSet<Fence>, first: u32) -> io::Result<()> {
+    fn resume(&mut self, fences: &SortedSet<Fence>, first: u32) -> io::Result<()> {
         self.attempts
             .extend(fences.iter().map(|fence| (*fence, Attempt::new(*fence))));
         for number in segments_in(&self.directory)? {
@@ -417,7 +418,7 @@ impl Inner {
 
     /// Gives these attempts their chunks in a segment. Returns the offset at which the last
     /// complete chunk of any attempt ends.
-    fn restore_chunks(&mut self, number: u32, fences: &BTreeSet<Fence>) -> io::Result<u64> {
+    fn restore_chunks(&mut self, number: u32, fences: &SortedSet<Fence>) -> io::Result<u64> {
         let mut end = 0;
         let visited = visit_chunks(&self.directory, number, &mut |range, fence, payload| {
             end = range.end;
@@ -730,7 +731,7 @@ impl LogStore {
     /// Redacts the output of finished attempts. Segments older than `since` contain none of it.
     pub fn redact_attempts(
         &self,
-        attempts: &BTreeSet<Fence>,
+        attempts: &SortedSet<Fence>,
         since: SystemTime,
     ) -> Result<(), LogSegmentError> {
         if attempts.is_empty() {

@@ -4,8 +4,7 @@
 //! allows a deadlock: steps A and B hold `a` and `b`, and each starts a run that needs the other's
 //! path.
 
-use std::collections::BTreeSet;
-
+use dagmar_common::collections::SortedSet;
 use serde::{Deserialize, Serialize};
 
 use super::lineage::Lineage;
@@ -122,7 +121,7 @@ impl ClaimTable<'_> {
         if claim.lineage.steps.is_empty() {
             return None;
         }
-        let mut seen = BTreeSet::new();
+        let mut seen = SortedSet::new();
         for holder in self.awaited_steps(claim) {
             let mut stack = vec![holder.clone()];
             while let Some(step) = stack.pop() {

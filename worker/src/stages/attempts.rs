@@ -4,7 +4,7 @@
 //! socket on which the step asks for data. While it exists, its inputs cannot be evicted. Attempts
 //! are keyed by *fence*, the unique number of their lease.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::HashMap;
 use std::fs::{self, DirBuilder};
 use std::io::{self, Write};
 use std::os::unix::ffi::OsStrExt;
@@ -14,6 +14,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, OnceLock, Weak};
 use std::time::Instant;
 
+use dagmar_common::collections::{SortedMap, SortedSet};
 use dagmar_common::data::{self, DataRef};
 use dagmar_common::error::{Code, Error};
 use dagmar_common::graph::{Function, TaskCommand};
@@ -79,7 +80,7 @@ pub struct Attempt {
     pub scratch: PathBuf,
     pub(crate) checkpoint: CheckpointDir,
     pub(super) environment: OnceLock<Arc<Recording>>,
-    inputs: Mutex<BTreeMap<PathBuf, InputGuard>>,
+    inputs: Mutex<SortedMap<PathBuf, InputGuard>>,
     /// The parameters that refer to data, in the form that `remember_given_values` describes.
     given_values: OnceLock<Parameters>,
     pub(super) requests: Mutex<DataRequests>,
@@ -100,9 +101,9 @@ pub struct Attempt {
 /// What a traced step has asked for while it ran, which becomes part of its key.
 #[derive(Default)]
 pub struct DataRequests {
-    pub parameters: BTreeSet<String>,
+    pub parameters: SortedSet<String>,
     /// The patterns that `catalog.get` does not cover.
-    pub artifacts: BTreeSet<String>,
+    pub artifacts: SortedSet<String>,
     pattern_bytes: usize,
 }
 

@@ -9,13 +9,14 @@
 //! little there. Every file that is kept makes Python compare the hash of the source instead
 //! (PEP 552). This is only an optimization: after any error, Python compiles the source.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::HashMap;
 use std::io::Write;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 use std::{fs, io};
 
+use dagmar_common::collections::{SortedMap, SortedSet};
 use dagmar_common::graph::{Function, TaskCommand};
 use dagmar_common::ids::Digest;
 use dagmar_common::lease::StartTrial;
@@ -51,7 +52,7 @@ pub struct BytecodeKey {
 }
 
 /// The contents of `.pyc` files, by their paths in the project.
-type Files = BTreeMap<String, Arc<[u8]>>;
+type Files = SortedMap<String, Arc<[u8]>>;
 
 /// The bytecode that one tenant keeps.
 #[derive(Default)]
@@ -238,7 +239,7 @@ fn matches_snapshot(root: &Path, path: &Path, snapshot: &Tree) -> bool {
 
 /// The paths in each `__pycache__` below `root` that is next to a module of the snapshot.
 fn cached_files(root: &Path, snapshot: &Tree) -> impl Iterator<Item = String> {
-    let directories: BTreeSet<&Path> = snapshot
+    let directories: SortedSet<&Path> = snapshot
         .files()
         .filter(|(path, _)| path.extension().is_some_and(|extension| extension == "py"))
         .filter_map(|(path, _)| path.parent())

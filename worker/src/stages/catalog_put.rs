@@ -4,13 +4,14 @@
 //! pattern yields an output that refers to one file or to a *tree* (a stored directory). The step
 //! controls these paths, so they are opened with its rights.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::HashMap;
 use std::fs::{self, File};
 use std::io::{self, Read};
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
 use dagmar_common::artifact::{ArtifactFile, ArtifactTree, PathPattern, is_artifact_path};
+use dagmar_common::collections::SortedMap;
 use dagmar_common::data::{FileContent, FileLocation, Pack};
 use dagmar_common::error::{Code, Error};
 use dagmar_common::graph::{Catalog, Function, TaskCommand};
@@ -145,7 +146,7 @@ impl<'a> OutputWriter<'a> {
         } else {
             Keep::Content
         };
-        let mut outputs = BTreeMap::new();
+        let mut outputs = SortedMap::new();
         for text in &catalog.put {
             let pattern = parse_pattern(text)?;
             let mut has_match = false;

@@ -5,12 +5,13 @@
 //! it never runs; without a recorded result, the first fails and the second succeeds with no
 //! outputs.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::HashMap;
 use std::ops::ControlFlow;
 use std::path::Path;
 use std::sync::{Arc, Mutex};
 
 use dagmar_common::artifact::Artifact;
+use dagmar_common::collections::{SortedMap, SortedSet};
 use dagmar_common::data::display_path;
 use dagmar_common::error::Error;
 use dagmar_common::graph::{Function, Replay, ReplayMode, Task, TaskCommand};
@@ -262,7 +263,7 @@ impl Workspaces {
         step: &RecordedStep,
         trace: Option<&Trace>,
     ) -> Result<Vec<String>, Error> {
-        let mut unrestored = BTreeSet::new();
+        let mut unrestored = SortedSet::new();
         if let Some(trace) = trace {
             unrestored.extend(self.restore_traced_writes(recording, trace)?);
         }
@@ -386,7 +387,7 @@ struct ValueComparison<'a> {
     results: &'a RecordedResults,
     step: &'a RecordedStep,
     /// The recorded cache key, if it tells which parameters the step uses. Otherwise all count.
-    selective_key: Option<&'a BTreeMap<KeyPart, Digest>>,
+    selective_key: Option<&'a SortedMap<KeyPart, Digest>>,
     /// Whether the step asked for artifacts while it ran, beyond those of `catalog.get`.
     fetches_artifacts: bool,
 }
@@ -439,7 +440,7 @@ impl<'a> ValueComparison<'a> {
 
     /// Describes the values that the step had only in the original.
     fn removed(&self) -> Vec<String> {
-        let mut keys: BTreeSet<&Arc<str>> = self.step.inputs.keys().collect();
+        let mut keys: SortedSet<&Arc<str>> = self.step.inputs.keys().collect();
         if self.start.task.arguments.is_some() {
             // Placeholders are recorded for a step with `with`, but are not in its scope.
             keys.retain(|key| OutputKind::File.matches(key));

@@ -8,13 +8,13 @@
 //! directory. From later ones, only the artifacts that the step names under `catalog` are moved
 //! there. Trials with `concurrency` have no such files, and use the directory together.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::{fs, io};
 
 use dagmar_common::artifact::PathPattern;
+use dagmar_common::collections::{SortedMap, SortedSet};
 use dagmar_common::error::{Code, Error};
 use dagmar_common::graph::Task;
 use dagmar_common::ids::Fence;
@@ -44,7 +44,7 @@ pub struct ResidentFiles {
     /// Held while a trial moves in. Trials with `concurrency` are prepared by several threads at once.
     moving: Mutex<()>,
     /// The files and directories that a constructor was given.
-    inputs: Mutex<BTreeMap<PathBuf, InputGuard>>,
+    inputs: Mutex<SortedMap<PathBuf, InputGuard>>,
     is_abandoned: AtomicBool,
     jobs: JobQueue,
 }
@@ -53,7 +53,7 @@ struct Contents {
     snapshot: Option<Arc<Tree>>,
     python: ResolvedEnvironment,
     /// The patterns of the files that belong to the latest trial.
-    patterns: BTreeSet<String>,
+    patterns: SortedSet<String>,
 }
 
 impl ResidentFiles {
@@ -270,7 +270,7 @@ impl Workspaces {
     }
 }
 
-fn catalog_patterns(task: &Task) -> BTreeSet<String> {
+fn catalog_patterns(task: &Task) -> SortedSet<String> {
     task.catalog
         .get
         .iter()

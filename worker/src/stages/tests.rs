@@ -4,11 +4,11 @@ mod concurrency;
 mod shared_inputs;
 mod spare_copies;
 
-use std::collections::BTreeMap;
 use std::os::unix::fs::{PermissionsExt, symlink};
 use std::sync::{Mutex, PoisonError};
 
 use dagmar_common::artifact::ArtifactFile;
+use dagmar_common::collections::SortedMap;
 use dagmar_common::data::{FileContent, FileLocation};
 use dagmar_common::error::Code;
 use dagmar_common::graph::Catalog;
@@ -28,7 +28,7 @@ const TEXT: &[u8] = b"1,2\n";
 
 /// A store in memory that several workers use.
 #[derive(Clone, Default)]
-struct MemoryStore(Arc<Mutex<BTreeMap<Digest, Vec<u8>>>>);
+struct MemoryStore(Arc<Mutex<SortedMap<Digest, Vec<u8>>>>);
 
 impl MemoryStore {
     fn add(&self, bytes: &[u8]) -> Digest {

@@ -9,7 +9,7 @@
 
 use std::borrow::Cow;
 use std::cell::OnceCell;
-use std::collections::{BTreeMap, HashMap};
+use std::collections::HashMap;
 use std::ffi::OsString;
 use std::fs;
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
@@ -19,6 +19,7 @@ use std::os::unix::fs::{MetadataExt, OpenOptionsExt, lchown};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use dagmar_common::collections::SortedMap;
 use dagmar_common::error::{Code, Error};
 use dagmar_common::graph::{BindError, Function, Task, TaskCommand, ValueConversion};
 use dagmar_common::ids::{Digest, Fence, RunNo};
@@ -507,7 +508,7 @@ impl Environments {
             inheritable_values: if is_extensible {
                 values
             } else {
-                BTreeMap::new()
+                SortedMap::new()
             },
             budget: parent.budget,
             map_variables: Variables::default(),
@@ -549,7 +550,7 @@ impl Environments {
         }
         Inheritance {
             parent: None,
-            parent_values: BTreeMap::new(),
+            parent_values: SortedMap::new(),
             own_values: start.scope.flatten(),
         }
     }
@@ -799,7 +800,7 @@ impl Environments {
         &self,
         start: &StartTrial,
         kind: ParameterFile,
-        values: &BTreeMap<Arc<str>, Value>,
+        values: &SortedMap<Arc<str>, Value>,
     ) -> io::Result<(PathBuf, FileStamp)> {
         let directory = self.directory(start.name.run);
         let path =

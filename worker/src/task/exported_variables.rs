@@ -5,12 +5,12 @@
 //! numbers and messages stay as they are.
 
 use std::borrow::Cow;
-use std::collections::BTreeMap;
 use std::fs;
 use std::io::{self, Write};
 use std::os::unix::fs::fchown;
 use std::path::{Path, PathBuf};
 
+use dagmar_common::collections::SortedMap;
 use dagmar_common::graph::{ParameterKinds, Return};
 use dagmar_common::ids::Digest;
 use dagmar_common::large_value;
@@ -160,7 +160,7 @@ pub fn outputs(
     parameters: &Scope,
     returns: &[Return],
     kinds: &ParameterKinds,
-) -> Result<BTreeMap<String, OutputValue>, BadOutput> {
+) -> Result<SortedMap<String, OutputValue>, BadOutput> {
     // The file starts as `UNTOUCHED`, so it is empty only after a failed write.
     if exports.is_empty() {
         let reason = "write failed; the disk may be full".to_owned();
@@ -170,7 +170,7 @@ pub fn outputs(
         });
     }
 
-    let mut changed = BTreeMap::new();
+    let mut changed = SortedMap::new();
     let exported = parse_variables(exports, returns)?;
     // The prefixes are in increasing precedence, so a later one overwrites an earlier one.
     for prefix in PREFIXES {
@@ -256,8 +256,8 @@ pub fn metrics(exports: &[u8]) -> Vec<MetricRecord<'static>> {
 fn parse_variables(
     exports: &[u8],
     returns: &[Return],
-) -> Result<BTreeMap<String, Vec<u8>>, BadOutput> {
-    let mut exported = BTreeMap::new();
+) -> Result<SortedMap<String, Vec<u8>>, BadOutput> {
+    let mut exported = SortedMap::new();
     for command in Commands::new(exports) {
         let Ok(words) = command else {
             let reason = "cannot be parsed; write outputs to $DAGMAR_OUTPUT instead".to_owned();

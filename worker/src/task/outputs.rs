@@ -6,12 +6,12 @@
 //! Python steps write *typed lines*, which start with [`MARK`] and continue with `SOURCE
 //! name=JSON`. `SOURCE` is `return`, `set` or `variable`; the JSON of a variable is its text.
 
-use std::collections::BTreeMap;
 use std::fs;
 use std::io::{self, Read, Write};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use dagmar_common::collections::SortedMap;
 use dagmar_common::error::sanitize;
 use dagmar_common::graph::{ParameterKinds, Return};
 use dagmar_common::lease::{OutputSource, OutputValue};
@@ -300,8 +300,8 @@ enum Precedence {
 /// Parses lines `name=value`, or `name<<END`, lines, `END`, and typed ones. Of several values for
 /// one name, the last one with the highest [`Precedence`] wins.
 pub fn parse(bytes: &[u8], kinds: &ParameterKinds) -> Result<Vec<OutputValue>, BadOutput> {
-    let mut values: BTreeMap<&str, Ranked> = BTreeMap::new();
-    let mut records: BTreeMap<Arc<str>, OutputValue> = BTreeMap::new();
+    let mut values: SortedMap<&str, Ranked> = SortedMap::new();
+    let mut records: SortedMap<Arc<str>, OutputValue> = SortedMap::new();
     let mut lines = Lines {
         rest: bytes,
         number: 0,
@@ -395,7 +395,7 @@ fn bad_line(number: usize, reason: &str) -> BadOutput {
 }
 
 fn add_ranked<'a>(
-    values: &mut BTreeMap<&'a str, Ranked>,
+    values: &mut SortedMap<&'a str, Ranked>,
     name: &'a str,
     precedence: Precedence,
     value: Value,
@@ -410,8 +410,8 @@ fn add_ranked<'a>(
 
 /// All outputs, sorted by name.
 fn by_name(
-    records: BTreeMap<Arc<str>, OutputValue>,
-    values: BTreeMap<&str, Ranked>,
+    records: SortedMap<Arc<str>, OutputValue>,
+    values: SortedMap<&str, Ranked>,
 ) -> Vec<OutputValue> {
     let mut sorted = records;
     for (name, Ranked { precedence, value }) in values {

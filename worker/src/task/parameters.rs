@@ -5,10 +5,10 @@
 //! parameters, or a map over N items would write its list N times.
 
 use std::borrow::Cow;
-use std::collections::BTreeMap;
 use std::io::{self, Write};
 use std::sync::Arc;
 
+use dagmar_common::collections::SortedMap;
 use dagmar_common::data;
 use dagmar_common::error::Error;
 use dagmar_common::graph::BindError;
@@ -27,7 +27,7 @@ use super::exported_variables;
 use super::value_reader::{Convert, ValueReader};
 
 /// Parameters by name.
-pub type Parameters = BTreeMap<Arc<str>, Value>;
+pub type Parameters = SortedMap<Arc<str>, Value>;
 
 /// The text of `$DAGMAR_PARAMETERS`: one JSON object, sorted by name.
 pub fn file_text(values: &Parameters) -> String {

@@ -3,12 +3,12 @@
 //! With `pass_env`, a step gets the listed variables with the values that were submitted with its
 //! run, instead of inheriting whatever the shell that started a local worker had.
 
-use std::collections::BTreeSet;
 use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 use std::sync::Arc;
 
+use dagmar_common::collections::SortedSet;
 use dagmar_common::graph::Task;
 use dagmar_common::host_variables;
 use dagmar_supervisor::environment::MARK_VARIABLE;
@@ -26,7 +26,7 @@ pub type RedirectPythonPath = Arc<dyn Fn(&OsStr) -> OsString + Send + Sync>;
 #[derive(Clone, Default)]
 pub struct PassEnvRules {
     /// The variables of the worker that such steps do not inherit.
-    pub withheld: BTreeSet<OsString>,
+    pub withheld: SortedSet<OsString>,
     pub redirect_python_path: Option<RedirectPythonPath>,
 }
 

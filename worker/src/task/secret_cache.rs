@@ -4,7 +4,7 @@
 //! `Workspaces::prepare` fetches what is missing or expired before a trial starts, and
 //! [`SecretCache::find`] later reads the result without waiting for any program.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::HashMap;
 use std::ffi::OsString;
 use std::path::Path;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -12,6 +12,7 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use dagmar_common::artifact::{Artifact, PathPattern};
+use dagmar_common::collections::SortedMap;
 use dagmar_common::graph::{SecretSource, Task};
 use dagmar_common::ids::{Digest, RunNo};
 use dagmar_common::lease::StartTrial;
@@ -231,9 +232,9 @@ impl SecretCache {
 
     /// The names to fetch from each source. A missing secret is fetched every time, unless it is
     /// only needed for masking.
-    fn to_fetch<'a>(&self, task: &'a Task) -> BTreeMap<&'a SecretSource, Vec<&'a str>> {
+    fn to_fetch<'a>(&self, task: &'a Task) -> SortedMap<&'a SecretSource, Vec<&'a str>> {
         let by_source = lock(&self.by_source);
-        let mut to_fetch: BTreeMap<_, Vec<&str>> = BTreeMap::new();
+        let mut to_fetch: SortedMap<_, Vec<&str>> = SortedMap::new();
         for (source, name) in task.secrets.all() {
             if !source.is_external() {
                 continue;

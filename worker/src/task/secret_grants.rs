@@ -4,11 +4,11 @@
 //! granted variables and files as labels, so that steps are placed where their secrets are, and
 //! enforces the grants again when it reads a secret.
 
-use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::fs::{self, File};
 use std::path::PathBuf;
 
+use dagmar_common::collections::SortedMap;
 use dagmar_common::error::{Code, Error};
 use dagmar_common::graph::{SecretLocation, SecretSource};
 use dagmar_common::namespace::{Granted, Namespace, NamespaceSet};
@@ -45,7 +45,7 @@ fn labels_of<'a>(
     location: SecretLocation,
     grants: impl IntoIterator<Item = &'a Granted<String>>,
 ) -> Vec<(String, String)> {
-    let mut merged = BTreeMap::new();
+    let mut merged = SortedMap::new();
     for Granted { namespaces, value } in grants {
         let granted = merged.entry(value).or_insert_with(|| namespaces.clone());
         match (granted, namespaces) {

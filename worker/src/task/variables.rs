@@ -1,9 +1,9 @@
 //! Environment variables that Dagmar sets for every task.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::{env, fs};
 
 use dagmar_common::code_identity::PINNED_IMAGE_VARIABLE;
+use dagmar_common::collections::{SortedMap, SortedSet};
 use dagmar_common::graph::Task;
 use dagmar_common::tracker_variables;
 use dagmar_common::{parameter, step_metrics};
@@ -106,9 +106,9 @@ pub fn is_always_passed(name: &str) -> bool {
 }
 
 /// The names of a task's `env`, of its secrets, and of the variables for its `nodes`.
-pub fn declared_by(task: &Task) -> BTreeSet<String> {
+pub fn declared_by(task: &Task) -> SortedSet<String> {
     let set = task.environment.env.iter().map(|(name, _)| name);
-    let mut names: BTreeSet<String> = set
+    let mut names: SortedSet<String> = set
         .filter(|name| *name != PINNED_IMAGE_VARIABLE)
         .chain(task.secrets.exposed())
         .cloned()
@@ -121,7 +121,7 @@ pub fn declared_by(task: &Task) -> BTreeSet<String> {
 
 /// In the launcher of a step: the variables that belong to the step and not to its host. These are
 /// the `declared` ones, its parameters, and ours.
-pub fn of_step(declared: &BTreeSet<String>) -> impl Iterator<Item = (String, String)> {
+pub fn of_step(declared: &SortedSet<String>) -> impl Iterator<Item = (String, String)> {
     let parameters: Map<String, Json> = env::var_os("DAGMAR_PARAMETERS")
         .and_then(|path| fs::read(path).ok())
         .and_then(|text| serde_json::from_slice(&text).ok())
@@ -140,8 +140,8 @@ pub fn of_step(declared: &BTreeSet<String>) -> impl Iterator<Item = (String, Str
 
 /// In the client of a container: the variables of [`of_step`], and those that were deferred so
 /// that they affect only the step's command, and not its launchers.
-pub fn of_container(declared: &BTreeSet<String>) -> impl Iterator<Item = (String, String)> {
-    let mut variables: BTreeMap<String, String> = of_step(declared).collect();
+pub fn of_container(declared: &SortedSet<String>) -> impl Iterator<Item = (String, String)> {
+    let mut variables: SortedMap<String, String> = of_step(declared).collect();
     for (name, value) in Variables::for_command().iter() {
         if let Some(value) = value {
             variables.insert(name.display().to_string(), value.display().to_string());

@@ -4,10 +4,10 @@
 //! server*. A *cold* start executes a new one. Trials share a server if their requests are equal,
 //! so a request must include everything that can affect an import.
 
-use std::collections::BTreeSet;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
+use dagmar_common::collections::SortedSet;
 use dagmar_common::graph::{Function, PythonFunction, SecretSource, Task, TaskCommand};
 use dagmar_common::ids::{Digest, RunNo};
 use dagmar_common::lease::{ExitReason, StartTrial, TrialName, TrialStatus};
@@ -44,7 +44,7 @@ const STARTUP_MODULES: [&str; 4] = [
 
 /// Steps that are not forked any more, since a fork of theirs was killed or timed out.
 #[derive(Default)]
-pub struct ColdSteps(BTreeSet<StepKey>);
+pub struct ColdSteps(SortedSet<StepKey>);
 
 /// A step of a run, with all of its items and iterations.
 pub type StepKey = (RunNo, String);

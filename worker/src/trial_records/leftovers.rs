@@ -4,11 +4,11 @@
 //! supervisor cannot be adopted, `sweep` finds their processes by pid and start time, and by the
 //! supervisor's *mark* in their environment.
 
-use std::collections::BTreeMap;
 use std::path::Path;
 use std::time::{Duration, Instant};
 use std::{fs, io};
 
+use dagmar_common::collections::SortedMap;
 use dagmar_common::envelope::{self, EnvelopeError, EnvelopeKind};
 use dagmar_common::ids::Fence;
 use dagmar_storage::unsynced::boot_id;
@@ -31,7 +31,7 @@ const START_SLACK_TICKS: u64 = 100;
 pub struct Leftovers {
     /// None if the host has restarted since, or there are no records.
     pub(super) mark: Option<SupervisorMark>,
-    pub open: BTreeMap<Fence, OpenTrial>,
+    pub open: SortedMap<Fence, OpenTrial>,
     /// Whether there are records at all. They may have been deleted. A power failure can lose them
     /// too, since they are not fsynced until a trial starts that must not run twice.
     pub has_records: bool,

@@ -18,7 +18,7 @@ impl Fixture {
     fn new() -> Self {
         let directory = TempDir::new().unwrap();
         let path = directory.path().join(FILE);
-        let records = TrialRecords::create(&path, &mark(), BTreeMap::new()).unwrap();
+        let records = TrialRecords::create(&path, &mark(), SortedMap::new()).unwrap();
         Fixture { directory, records }
     }
 
@@ -236,7 +236,7 @@ fn records_of_a_running_supervisor_can_shrink_repeatedly() {
     let directory = TempDir::new().unwrap();
     let path = directory.path().join(FILE);
     let mark = mark();
-    let mut records = TrialRecords::create(&path, &mark, BTreeMap::new()).unwrap();
+    let mut records = TrialRecords::create(&path, &mark, SortedMap::new()).unwrap();
     for fence in 1..=20 {
         records.requested(Fence(fence), trial(fence));
     }

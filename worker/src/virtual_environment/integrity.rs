@@ -4,11 +4,11 @@
 //! hashes, and a mismatch causes a rebuild. The check is shallow: it catches accidents, not
 //! tampering.
 
-use std::collections::BTreeMap;
 use std::fs;
 use std::io::Read;
 use std::path::Path;
 
+use dagmar_common::collections::SortedMap;
 use dagmar_common::ids::Digest;
 use dagmar_storage::hash;
 
@@ -21,7 +21,7 @@ const RECORD: &str = "RECORD";
 const RECORD_BYTES_MAX: u64 = 64 << 20;
 
 /// A hash for each entry of the site directories, by name.
-pub type PackageHashes = BTreeMap<String, String>;
+pub type PackageHashes = SortedMap<String, String>;
 
 /// Covers the names and sizes of the files at the top of each package, and the installer's record.
 pub fn hashes(environment: &Path) -> PackageHashes {

@@ -1,11 +1,11 @@
 //! A worker's executor in a directory of its own, with helpers to run trials and wait for results.
 
-use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, channel};
 use std::time::{Duration, Instant};
 
+use dagmar_common::collections::SortedMap;
 use dagmar_common::graph::{Function, Resources, Shell, Task, TaskCommand};
 use dagmar_common::ids::{Fence, LogIndex, NodeNo, RunId, RunNo};
 use dagmar_common::lease::{Outcome, StartTrial, TrialName};
@@ -300,7 +300,7 @@ fn start(fence: u64, command: TaskCommand) -> StartTrial {
 }
 
 pub fn scope(values: &[(&str, &str)]) -> Scope {
-    let values: BTreeMap<_, _> = values.iter().copied().collect();
+    let values: SortedMap<_, _> = values.iter().copied().collect();
     let overlay = values
         .into_iter()
         .fold(ValueView::default(), |view, (name, value)| {

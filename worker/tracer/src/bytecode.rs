@@ -7,12 +7,12 @@
 //!
 //! Other files in `__pycache__`, such as Numba's compiled functions, are traced like any file.
 
-use std::collections::BTreeMap;
 use std::fs;
 use std::io::{self, Read};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
+use dagmar_common::collections::SortedMap;
 use dagmar_storage::regular_file;
 use dagmar_storage::trace::{BYTECODE_DIR, TracedPath, is_bytecode_file};
 
@@ -23,7 +23,7 @@ const BY_TIMESTAMP: u32 = 0;
 const BY_HASH: u32 = 3;
 
 /// Removes the accesses to bytecode on which the result of the step does not depend.
-pub fn remove_derived(accesses: &mut BTreeMap<TracedPath, Access>, project: &Path) {
+pub fn remove_derived(accesses: &mut SortedMap<TracedPath, Access>, project: &Path) {
     let mut derived = Vec::new();
     for (path, access) in &*accesses {
         if is_derived(path.as_path(), access, accesses, project) {
@@ -38,7 +38,7 @@ pub fn remove_derived(accesses: &mut BTreeMap<TracedPath, Access>, project: &Pat
 fn is_derived(
     path: &Path,
     access: &Access,
-    accesses: &BTreeMap<TracedPath, Access>,
+    accesses: &SortedMap<TracedPath, Access>,
     project: &Path,
 ) -> bool {
     if path.ends_with(BYTECODE_DIR) {

@@ -5,9 +5,10 @@
 //! however, any running item may have made those changes. They are therefore kept here, and
 //! repeated in the report of each item that was running at the time.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::HashMap;
 use std::path::{Path, PathBuf};
 
+use dagmar_common::collections::SortedMap;
 use dagmar_storage::trace::TracedPath;
 
 use crate::report::Access;
@@ -18,7 +19,7 @@ pub struct ConcurrentItems {
     now: u64,
     /// When each running item started, by the path of its report.
     started_at: HashMap<PathBuf, u64>,
-    changes: BTreeMap<TracedPath, Change>,
+    changes: SortedMap<TracedPath, Change>,
 }
 
 struct Change {
@@ -33,7 +34,7 @@ impl ConcurrentItems {
 
     /// Adds to the `accesses` of an ended item all changes since its start. Does nothing for a step
     /// without `concurrency`.
-    pub fn leave(&mut self, report_path: &Path, accesses: &mut BTreeMap<TracedPath, Access>) {
+    pub fn leave(&mut self, report_path: &Path, accesses: &mut SortedMap<TracedPath, Access>) {
         let Some(started_at) = self.started_at.remove(report_path) else {
             return;
         };
@@ -57,7 +58,7 @@ impl ConcurrentItems {
             .retain(|path, _| !roots.iter().any(|root| path.as_path().starts_with(root)));
     }
 
-    fn remember_changes(&mut self, accesses: &BTreeMap<TracedPath, Access>) {
+    fn remember_changes(&mut self, accesses: &SortedMap<TracedPath, Access>) {
         for (path, access) in accesses {
             if let Some(change) = self.changes.get_mut(path) {
                 change.extend(access, self.now);

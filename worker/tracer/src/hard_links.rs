@@ -5,8 +5,9 @@
 //! link also changes one of the times, and uv makes one to every file of a library whenever it
 //! installs that library in another environment.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::HashMap;
 
+use dagmar_common::collections::SortedMap;
 use dagmar_storage::hash_memo::FileStamp;
 use dagmar_storage::trace::{FileHashes, FileState, TracedPath};
 
@@ -14,7 +15,7 @@ use crate::report::{Access, Found};
 
 /// Sets `hash_before` wherever the hash is known: because the worker remembers it, or because the
 /// tracer has hashed the same file under another name.
-pub fn add_earlier_hashes(accesses: &mut BTreeMap<TracedPath, Access>, hashes: &FileHashes) {
+pub fn add_earlier_hashes(accesses: &mut SortedMap<TracedPath, Access>, hashes: &FileHashes) {
     let mut from_tracer = HashMap::new();
     for access in accesses.values() {
         if let Found::File { stamp, .. } = access.before

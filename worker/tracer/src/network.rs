@@ -8,11 +8,13 @@
 //! Unlike the calls on files, some of these are judged by their result. The tracer then stops the
 //! thread a second time, and calls [`Network::on_return`].
 
-use std::collections::{BTreeSet, HashMap, HashSet};
+use std::collections::{HashMap, HashSet};
 use std::ffi::OsStr;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
+
+use dagmar_common::collections::SortedSet;
 
 use crate::socket_diagnostics::Protocol;
 use crate::sockets::Socket;
@@ -44,9 +46,9 @@ pub enum Address {
 
 #[derive(Default)]
 pub struct Network {
-    connections: BTreeSet<String>,
+    connections: SortedSet<String>,
     /// The addresses on this host at which the step has found no server.
-    refused: BTreeSet<SocketAddr>,
+    refused: SortedSet<SocketAddr>,
     /// The inodes of the sockets that the step has bound, or on which it has listened.
     bound: HashSet<u64>,
     bound_abstract: HashSet<Vec<u8>>,
@@ -293,7 +295,7 @@ impl Network {
     }
 
     /// The step's network use so far.
-    pub fn connections(&self) -> BTreeSet<String> {
+    pub fn connections(&self) -> SortedSet<String> {
         let mut connections = self.connections.clone();
 
         // The step has learned that somebody else's server is down, which can change.

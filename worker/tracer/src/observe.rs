@@ -4,13 +4,13 @@
 //! path with what is there now. A *doubt* is a reason not to trust the result for caching, such as
 //! an input that somebody else changed while the step ran.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsStr;
 use std::fs::Metadata;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
+use dagmar_common::collections::{SortedMap, SortedSet};
 use dagmar_common::time::WallTime;
 use dagmar_storage::hash_memo::FileStamp;
 use dagmar_storage::trace::{
@@ -59,12 +59,12 @@ pub struct Observed {
     pub connections: Vec<String>,
     pub doubts: Vec<Doubt>,
     /// The parameters that the step has announced.
-    pub values: BTreeSet<String>,
+    pub values: SortedSet<String>,
     pub saw_all_values: bool,
     /// The patterns of artifacts that it has announced.
-    pub artifacts: BTreeSet<String>,
+    pub artifacts: SortedSet<String>,
     /// The tasks and pipelines that it has called.
-    pub called: BTreeSet<String>,
+    pub called: SortedSet<String>,
     /// When its process started, which may have served other attempts before.
     pub started_at: Option<WallTime>,
     /// The private files that the step has opened for reading, such as `$DAGMAR_PARAMETERS`.
@@ -114,7 +114,7 @@ pub fn observe(
     let mut observer = Observer {
         layout,
         accesses: &accesses,
-        must_start_empty: BTreeSet::new(),
+        must_start_empty: SortedSet::new(),
         observed,
     };
     for (path, access) in &accesses {
@@ -139,10 +139,10 @@ impl Observed {
     /// private directories, and doubts those in homes.
     fn select_accesses(
         &mut self,
-        accesses: BTreeMap<TracedPath, Access>,
+        accesses: SortedMap<TracedPath, Access>,
         layout: &Layout,
-    ) -> BTreeMap<TracedPath, Access> {
-        let mut selected = BTreeMap::new();
+    ) -> SortedMap<TracedPath, Access> {
+        let mut selected = SortedMap::new();
         for (path, mut access) in accesses {
             // A module outside the project counts as an ordinary file that the step has read.
             if access.module.is_some() && !path.as_path().starts_with(&layout.project) {
@@ -245,10 +245,10 @@ impl Current {
 struct Observer<'a> {
     layout: &'a Layout,
     /// By absolute path.
-    accesses: &'a BTreeMap<TracedPath, Access>,
+    accesses: &'a SortedMap<TracedPath, Access>,
     /// New directories that the step might have emptied, had they existed. Its result holds only
     /// while they contain nothing but its own files.
-    must_start_empty: BTreeSet<&'a Path>,
+    must_start_empty: SortedSet<&'a Path>,
     observed: Observed,
 }
 
@@ -480,7 +480,7 @@ impl<'a> Observer<'a> {
         };
         let mut is_changed_by_others = false;
 
-        let all_names: BTreeSet<&EntryName> = listed.iter().chain(&present).collect();
+        let all_names: SortedSet<&EntryName> = listed.iter().chain(&present).collect();
         for name in all_names {
             if self
                 .layout

@@ -8,13 +8,14 @@
 //! `f`.
 
 use std::cell::LazyCell;
-use std::collections::{BTreeMap, HashMap, HashSet};
+use std::collections::{HashMap, HashSet};
 use std::ffi::{OsStr, OsString};
 use std::fs;
 use std::io::Read;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Component, Path, PathBuf};
 
+use dagmar_common::collections::SortedMap;
 use dagmar_common::ids::Digest;
 use dagmar_storage::trace::{ListingFilter, TracedPath, list_directory};
 use dagmar_storage::tree::LINKS_MAX;
@@ -499,7 +500,7 @@ impl Paths {
     }
 
     /// The accesses for a report, with the current state of each path that may have changed.
-    pub fn accesses(&mut self) -> BTreeMap<TracedPath, Access> {
+    pub fn accesses(&mut self) -> SortedMap<TracedPath, Access> {
         let unshared = self.other_writers.take_unshared_files();
         let used = self.accesses.iter().filter(|(_, access)| access.is_used());
         let complete = |(path, access): (&OsString, &Access)| {

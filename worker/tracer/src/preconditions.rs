@@ -4,8 +4,7 @@
 //! up, lists its directory, or makes a call that can fail, may act on the answer. Its result then
 //! has a precondition. Files whose content the step has used are handled in `observe`.
 
-use std::collections::BTreeMap;
-
+use dagmar_common::collections::SortedMap;
 use dagmar_storage::trace::{EntryName, EntryType, FileState, ListingFilter, Prior, TracedPath};
 
 use crate::observe::file_before;
@@ -14,7 +13,7 @@ use crate::report::{Access, Found, Seen};
 /// A path that the step has written or removed.
 pub struct ChangedPath<'a> {
     /// All accesses of the step, by absolute path.
-    pub accesses: &'a BTreeMap<TracedPath, Access>,
+    pub accesses: &'a SortedMap<TracedPath, Access>,
     pub path: &'a TracedPath,
     pub access: &'a Access,
     /// What the step has left there.

@@ -4,13 +4,13 @@
 //! their *stamp* (inode, size and times). Hashing is mostly left to the worker, which caches hashes
 //! across steps.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::io::{self, ErrorKind};
 use std::os::unix::ffi::OsStringExt;
 use std::path::Path;
 
 use bincode::{Decode, Encode};
+use dagmar_common::collections::{SortedMap, SortedSet};
 use dagmar_common::envelope::EnvelopeKind;
 use dagmar_common::ids::Digest;
 use dagmar_common::time::WallTime;
@@ -25,16 +25,16 @@ pub struct Report {
     /// When the process started.
     pub started_at: Option<WallTime>,
     /// With absolute paths.
-    pub accesses: BTreeMap<TracedPath, Access>,
-    pub connections: BTreeSet<String>,
+    pub accesses: SortedMap<TracedPath, Access>,
+    pub connections: SortedSet<String>,
     /// The Unix sockets of other programs to which the step has connected.
-    pub sockets: BTreeSet<TracedPath>,
+    pub sockets: SortedSet<TracedPath>,
     /// The parameters that the step has looked up. This and the next three fields come from its
     /// announcements (see the crate documentation).
-    pub values: BTreeSet<String>,
+    pub values: SortedSet<String>,
     pub saw_all_values: bool,
-    pub artifacts: BTreeSet<String>,
-    pub called: BTreeSet<String>,
+    pub artifacts: SortedSet<String>,
+    pub called: SortedSet<String>,
     /// Why some calls were not observed.
     pub gap: Option<String>,
     /// The memory that is reserved for a report that was read.

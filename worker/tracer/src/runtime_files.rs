@@ -3,12 +3,12 @@
 //! Each needs a reason why it cannot change a result. Files that are merely unimportant, such as
 //! logs, are for the user to name under `cache.ignore`.
 
-use std::collections::BTreeMap;
 use std::ffi::OsStr;
 use std::io::{self, Read};
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 
+use dagmar_common::collections::SortedMap;
 use dagmar_storage::regular_file::{self, FLAGS, open_outside_proc};
 use dagmar_storage::trace::TracedPath;
 
@@ -25,7 +25,7 @@ pub fn is_java_process_file(path: &Path) -> bool {
 
 /// Whether a file is the shared memory of SQLite's write-ahead log. Every reader changes it, and it
 /// holds nothing that the log does not, which is in the trace.
-pub fn is_sqlite_index(path: &TracedPath, accesses: &BTreeMap<TracedPath, Access>) -> bool {
+pub fn is_sqlite_index(path: &TracedPath, accesses: &SortedMap<TracedPath, Access>) -> bool {
     let Some(database) = path.as_path().as_os_str().as_bytes().strip_suffix(b"-shm") else {
         return false;
     };

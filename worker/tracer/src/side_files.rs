@@ -4,10 +4,10 @@
 //! Of the remaining paths, the ones that behave like side files are noted, so that the run can
 //! suggest them.
 
-use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use dagmar_common::artifact::PathPattern;
+use dagmar_common::collections::SortedMap;
 use dagmar_common::ignored_paths::{IgnoredPaths, database_of_journal};
 use dagmar_storage::hash_memo::FileStamp;
 use dagmar_storage::trace::{BYTECODE_DIR, Clues, IgnoredFiles, TracedPath};
@@ -71,7 +71,7 @@ impl Layout {
 
 impl SideFiles {
     /// Removes the ignored paths from `accesses`.
-    pub(crate) fn extract(accesses: &mut BTreeMap<TracedPath, Access>, layout: &Layout) -> Self {
+    pub(crate) fn extract(accesses: &mut SortedMap<TracedPath, Access>, layout: &Layout) -> Self {
         let mut files = SideFiles::default();
         accesses.retain(|path, access| {
             let is_left_out = is_left_out(path, access, layout);
@@ -167,7 +167,7 @@ fn may_be_suggested(path: &Path, access: &Access, layout: &Layout) -> bool {
     layout.can_be_input_or_write(path, access)
 }
 
-fn is_new_entry(path: &Path, accesses: &BTreeMap<TracedPath, Access>) -> bool {
+fn is_new_entry(path: &Path, accesses: &SortedMap<TracedPath, Access>) -> bool {
     let is_new = |path: &Path| {
         accesses.get(&TracedPath::new(path)).is_some_and(|access| {
             let exists = matches!(access.after, Some(Found::File { .. } | Found::Directory));

@@ -3,10 +3,10 @@
 //! Every pipeline is compiled before anything is uploaded. The coordinator then checks them against
 //! each other, and makes all of them current or none.
 
-use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
 use dagmar_api::PipelineService;
+use dagmar_common::collections::SortedSet;
 use dagmar_common::error::{Code, Error, sanitize};
 use dagmar_common::graph::{decode_parameters, decode_settings};
 use dagmar_common::parameter;
@@ -89,7 +89,7 @@ pub fn execute(session: &Session, arguments: &DeployArguments, directory: &Path)
 fn deployed_files(
     session: &Session,
     service: &dyn PipelineService,
-) -> Result<BTreeSet<String>, Error> {
+) -> Result<SortedSet<String>, Error> {
     let project = git::project_name(session.project.root());
     Ok(service
         .list_pipelines()?
@@ -104,7 +104,7 @@ fn find_pipelines(
     session: &Session,
     arguments: &DeployArguments,
     directory: &ReleaseDirectory<'_>,
-    deployed: &BTreeSet<String>,
+    deployed: &SortedSet<String>,
 ) -> Result<Vec<FoundPipeline>, Error> {
     let files = directory.search(&session.python, deployed)?;
     if !files.other_yaml.is_empty() {
@@ -144,9 +144,9 @@ fn other_yaml_notice(files: &[PathBuf]) -> String {
 }
 
 /// Leaves out the files that only serve as a `type: dag` step of another pipeline.
-fn drop_nested_files(found: &mut Vec<FoundPipeline>, deployed: &BTreeSet<String>) {
+fn drop_nested_files(found: &mut Vec<FoundPipeline>, deployed: &SortedSet<String>) {
     // The same file can be included by several paths, such as `a/../common.yaml`.
-    let mut nested = BTreeSet::new();
+    let mut nested = SortedSet::new();
     for FoundPipeline { source, outline } in found.iter() {
         let Ok(outline) = outline else {
             continue;
@@ -169,8 +169,8 @@ fn drop_nested_files(found: &mut Vec<FoundPipeline>, deployed: &BTreeSet<String>
 /// Gives each pipeline only the `-p` values that it would accept if it were deployed by itself.
 fn distribute_arguments(found: Vec<FoundPipeline>) -> Result<Vec<PipelineSource>, Failure> {
     let mut errors = Diagnostics::default();
-    let mut declared_anywhere = BTreeSet::new();
-    let mut refused = BTreeSet::new();
+    let mut declared_anywhere = SortedSet::new();
+    let mut refused = SortedSet::new();
     let mut sources = Vec::new();
     for pipeline in found {
         let parameters = match pipeline.outline {
@@ -187,7 +187,7 @@ fn distribute_arguments(found: Vec<FoundPipeline>) -> Result<Vec<PipelineSource>
             .iter()
             .any(|declared| !declared.is_implicit && !parameter::is_hidden(&declared.name));
         let accepts_all = !declares_any && !source.rejects_undeclared;
-        let declared: BTreeSet<String> = parameters
+        let declared: SortedSet<String> = parameters
             .into_iter()
             .map(|declared| declared.name)
             .collect();

@@ -4,9 +4,9 @@
 //! and that above one in the text; the number of occurrences breaks ties.
 
 use std::cmp::Reverse;
-use std::collections::BTreeMap;
 use std::io;
 
+use dagmar_common::collections::SortedMap;
 use dagmar_common::error::{Code, Error};
 use flate2::read::ZlibDecoder;
 
@@ -53,13 +53,13 @@ impl Guides {
         Ok(Guides::new(pages))
     }
 
-    fn unpack() -> io::Result<BTreeMap<String, String>> {
+    fn unpack() -> io::Result<SortedMap<String, String>> {
         let json = io::read_to_string(ZlibDecoder::new(PACKED))?;
         Ok(serde_json::from_str(&json)?)
     }
 
     /// The keys are `CHAPTER/NAME`.
-    fn new(pages: BTreeMap<String, String>) -> Guides {
+    fn new(pages: SortedMap<String, String>) -> Guides {
         let guides = pages.iter().map(|(path, text)| {
             let (chapter, name) = path.split_once('/').unwrap_or(("", path));
             Guide {

@@ -1,8 +1,7 @@
 //! Generates the reference page of the public gRPC API from the protobuf descriptors, which have
 //! the comments of the `.proto` files.
 
-use std::collections::BTreeMap;
-
+use dagmar_common::collections::SortedMap;
 use dagmar_common::member::Role;
 use dagmar_proto::json::comment;
 use dagmar_proto::rules::{MethodRule, Scope};
@@ -71,8 +70,8 @@ pub fn page() -> Page {
 /// The types of the package that the listed methods use, by name.
 #[derive(Default)]
 struct Types {
-    messages: BTreeMap<String, MessageDescriptor>,
-    enums: BTreeMap<String, EnumDescriptor>,
+    messages: SortedMap<String, MessageDescriptor>,
+    enums: SortedMap<String, EnumDescriptor>,
 }
 
 impl Types {

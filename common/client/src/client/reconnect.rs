@@ -5,11 +5,11 @@
 //! index of the Raft log that was seen. Output starts over, and the bytes that were already
 //! delivered are skipped for each attempt.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use crossbeam_channel::{Receiver, Sender, bounded};
+use dagmar_common::collections::SortedMap;
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::{LogIndex, RunId};
 use dagmar_common::record::NodeStatus;
@@ -323,9 +323,9 @@ impl ResumableStream for ChangeStream {
 pub struct OutputStream {
     run: RunId,
     query: LogQuery,
-    delivered: BTreeMap<AttemptKey, DeliveredOutput>,
+    delivered: SortedMap<AttemptKey, DeliveredOutput>,
     /// What the current stream has yet to repeat of the output already delivered.
-    to_skip: BTreeMap<AttemptKey, DeliveredOutput>,
+    to_skip: SortedMap<AttemptKey, DeliveredOutput>,
 }
 
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -344,8 +344,8 @@ struct DeliveredOutput {
 
 impl OutputStream {
     pub fn new(run: &RunId, query: LogQuery) -> OutputStream {
-        let delivered = BTreeMap::new();
-        let to_skip = BTreeMap::new();
+        let delivered = SortedMap::new();
+        let to_skip = SortedMap::new();
         OutputStream {
             run: run.clone(),
             query,

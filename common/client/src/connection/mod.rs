@@ -20,12 +20,13 @@ mod runtime_directory;
 mod tls;
 mod worker_connections;
 
-use std::collections::BTreeMap;
 use std::io::{self, Write as _};
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
+
+use dagmar_common::collections::SortedMap;
 
 pub use address::{Address, DEFAULT_PORT, Scheme};
 pub use address_list::AddressList;
@@ -229,7 +230,7 @@ async fn open_any(
         });
     }
 
-    let mut failures = BTreeMap::new();
+    let mut failures = SortedMap::new();
     while let Some(Ok((rank, address, opened))) = attempts.join_next().await {
         match opened {
             Ok(stream) => {

@@ -4,10 +4,10 @@
 //! So after a failover, the worker is already connected to the new leader, and only has to find out
 //! which coordinator that is.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use dagmar_common::collections::{SortedMap, SortedSet};
 use dagmar_common::error::{Code, Error};
 use dagmar_proto::convert::is_transport_error;
 use dagmar_proto::v1;
@@ -38,12 +38,12 @@ pub struct WorkerConnections {
 
 #[derive(Default)]
 struct ConnectionTable {
-    open: BTreeMap<Address, CoordinatorConnection>,
+    open: SortedMap<Address, CoordinatorConnection>,
     last_number: u64,
     /// The addresses that the coordinators advertise. Empty unless all of them are known and usable.
-    members: BTreeSet<Address>,
+    members: SortedSet<Address>,
     /// The addresses at which a coordinator has ever answered.
-    reached: BTreeSet<Address>,
+    reached: SortedSet<Address>,
     /// The address at which the leader was last found, directly or not.
     leader_route: Option<Address>,
 }
@@ -100,7 +100,7 @@ impl WorkerConnections {
         let mut needed = if reaches_members {
             state.members.clone()
         } else {
-            BTreeSet::from_iter(self.addresses.all())
+            SortedSet::from_iter(self.addresses.all())
         };
         needed.extend(state.leader_route.clone());
         state.open.retain(|address, _| needed.contains(address));
@@ -164,8 +164,8 @@ impl WorkerConnections {
         let mut unasked = self.addresses.all().into_iter().enumerate();
         let mut questions = JoinSet::new();
         let mut first_answer = None;
-        let mut leaderless = BTreeSet::new();
-        let mut failures = BTreeMap::new();
+        let mut leaderless = SortedSet::new();
+        let mut failures = SortedMap::new();
         loop {
             if let Some((rank, address)) = unasked.next() {
                 let this = self.clone();
@@ -208,7 +208,7 @@ impl WorkerConnections {
         })
     }
 
-    fn is_majority(&self, addresses: &BTreeSet<Address>) -> bool {
+    fn is_majority(&self, addresses: &SortedSet<Address>) -> bool {
         let state = self.lock();
         2 * state.members.intersection(addresses).count() > state.members.len()
     }
@@ -256,7 +256,7 @@ impl WorkerConnections {
 
         // A coordinator without a leader may have an outdated list.
         if members.iter().any(|member| member.is_leader) {
-            let complete: Option<BTreeSet<Address>> = usable().collect();
+            let complete: Option<SortedSet<Address>> = usable().collect();
             self.lock().members = complete.unwrap_or_default();
         }
     }

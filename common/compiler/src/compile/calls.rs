@@ -4,8 +4,7 @@
 //! true` holds those tasks. It starts before the function has ended, so it must depend on nothing
 //! else. [`Graph::calls_section`] has the exact rule.
 
-use std::collections::BTreeSet;
-
+use dagmar_common::collections::SortedSet;
 use dagmar_common::graph::Graph;
 use dagmar_common::ids::{NodeNo, SectionNo};
 
@@ -42,8 +41,8 @@ pub(super) fn check(graph: &Graph, steps: &[CallsStep], report: &mut Report<'_>)
 }
 
 /// The nodes that are the calls section of some task.
-fn valid_calls_sections(graph: &Graph) -> BTreeSet<(SectionNo, NodeNo)> {
-    let mut valid = BTreeSet::new();
+fn valid_calls_sections(graph: &Graph) -> SortedSet<(SectionNo, NodeNo)> {
+    let mut valid = SortedSet::new();
     for (number, section) in (0..).map(SectionNo).zip(&graph.sections) {
         for owner in section.nodes() {
             if let Some(node) = graph.calls_section(number, owner) {

@@ -3,8 +3,7 @@
 //! If `a` and `b` both return `rows` and `b` depends on `a`, then `b` deliberately replaces the
 //! value. Without such a dependency, one of the values is probably lost by accident.
 
-use std::collections::{BTreeMap, BTreeSet};
-
+use dagmar_common::collections::{SortedMap, SortedSet};
 use dagmar_common::ids::NodeNo;
 
 use super::links::Links;
@@ -52,14 +51,14 @@ pub(super) fn check(
 }
 
 /// For each returned name, the steps without a condition that return it.
-fn unconditional_writers<'s>(steps: &'s [StepSpec<'_>]) -> BTreeMap<&'s str, BTreeSet<NodeNo>> {
-    let mut writers: BTreeMap<&str, BTreeSet<NodeNo>> = BTreeMap::new();
+fn unconditional_writers<'s>(steps: &'s [StepSpec<'_>]) -> SortedMap<&'s str, SortedSet<NodeNo>> {
+    let mut writers: SortedMap<&str, SortedSet<NodeNo>> = SortedMap::new();
     for (index, step) in steps.iter().enumerate() {
         // A step with a condition may be one arm of an either/or, which is not a conflict.
         if step.condition.is_some() {
             continue;
         }
-        let mut names = BTreeSet::new();
+        let mut names = SortedSet::new();
         collect_returned(&step.kind, &mut names);
         for name in names {
             writers.entry(name).or_default().insert(node_at(index));
@@ -73,12 +72,12 @@ pub(super) fn check_branches(composite: &CompositeSpec<'_>, report: &mut Report<
     if !matches!(composite.mode, ModeSpec::Parallel { .. }) {
         return;
     }
-    let mut writers: BTreeMap<&str, Spanned<&str>> = BTreeMap::new();
+    let mut writers: SortedMap<&str, Spanned<&str>> = SortedMap::new();
     for branch in &composite.branches {
         let BodySpec::Section(section) = &branch.body else {
             continue;
         };
-        let mut names = BTreeSet::new();
+        let mut names = SortedSet::new();
         for step in section.steps.iter() {
             collect_returned(&step.kind, &mut names);
         }
@@ -115,7 +114,7 @@ fn warn(name: &str, earlier: Spanned<&str>, later: Spanned<&str>, report: &mut R
 /// Whether there is a path from `from` to `to`. `positions` gives each step's topological index.
 fn leads_to(links: &Links, positions: &[usize], from: NodeNo, to: NodeNo) -> bool {
     let mut stack = vec![from];
-    let mut seen = BTreeSet::new();
+    let mut seen = SortedSet::new();
     while let Some(node) = stack.pop() {
         for link in links.outgoing(node) {
             if link.to == to {
@@ -131,7 +130,7 @@ fn leads_to(links: &Links, positions: &[usize], from: NodeNo, to: NodeNo) -> boo
 }
 
 /// Adds the names that a step returns, including those of nested steps.
-fn collect_returned<'s>(kind: &'s StepKind<'_>, names: &mut BTreeSet<&'s str>) {
+fn collect_returned<'s>(kind: &'s StepKind<'_>, names: &mut SortedSet<&'s str>) {
     match kind {
         StepKind::Task(task) => names.extend(task.returns.iter().map(|value| value.name.as_str())),
         StepKind::Wait(wait) => names.extend(wait.output()),

@@ -7,10 +7,11 @@
 //! 2. Which outputs a later map iterates over. These must be encoded item by item, so that the map
 //!    can split them.
 
+use std::collections::HashMap;
 use std::collections::hash_map::Entry;
-use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 
+use dagmar_common::collections::{SortedMap, SortedSet};
 use dagmar_common::graph::{
     Composite, CompositeMode, DimensionValues, Function, Graph, ItemSource, MapItems, NodeKind,
     ParameterKind, PythonFunction, ReturnKind, Section, StepArgument, Task, TaskCommand,
@@ -48,7 +49,7 @@ struct Origin {
     depth: u32,
 }
 
-type Origins = BTreeMap<Arc<str>, Origin>;
+type Origins = SortedMap<Arc<str>, Origin>;
 
 /// The steps together see more than [`PYTHON_VISIBLE_VALUES_MAX`] values.
 struct TooManyValues;
@@ -69,11 +70,11 @@ struct Flow<'g> {
 #[derive(Default)]
 struct Findings {
     /// For each step that runs Python, the names of the values that it must not convert from text.
-    steps: BTreeMap<Place, Vec<String>>,
+    steps: SortedMap<Place, Vec<String>>,
     /// The same for each dynamic composite, whose steps are compiled only at run time.
     generated_sections: Vec<(CompositeNo, Vec<String>)>,
     /// The returned values that a map iterates over.
-    iterated: BTreeSet<ReturnEntry>,
+    iterated: SortedSet<ReturnEntry>,
 }
 
 pub(super) fn annotate(graph: &mut Graph, report: &mut Report<'_>) {

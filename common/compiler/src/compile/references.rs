@@ -3,8 +3,7 @@
 //! An unknown name is an error only if nothing could supply it at run time. If an earlier step
 //! might write it without declaring it in `returns`, it is a warning.
 
-use std::collections::BTreeSet;
-
+use dagmar_common::collections::SortedSet;
 use dagmar_common::graph::{Graph, NodeKind, Wait};
 use dagmar_common::ids::{NodeNo, SectionNo};
 
@@ -34,7 +33,7 @@ pub(super) fn check(graph: &Graph, steps: &[StepReferences], report: &mut Report
     if steps.is_empty() || is_nested || report.is_dynamic || report.has_errors() {
         return;
     }
-    let declared: BTreeSet<&str> = graph
+    let declared: SortedSet<&str> = graph
         .parameters
         .iter()
         .map(|parameter| parameter.name.as_str())
@@ -118,7 +117,7 @@ pub(super) fn check_result(graph: &Graph, name: &Spanned<String>, report: &mut R
 }
 
 /// The names in all `returns`, and those under which maps list the failures that they allow.
-fn returned_names(graph: &Graph) -> BTreeSet<&str> {
+fn returned_names(graph: &Graph) -> SortedSet<&str> {
     let returns = graph.tasks.iter().flat_map(|task| &task.returns);
     let allowances = graph
         .composites

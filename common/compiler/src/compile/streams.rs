@@ -8,8 +8,7 @@
 //! This pass also completes `fill`, the value that stands in for the failed items of an owner that
 //! is itself a map.
 
-use std::collections::{BTreeMap, BTreeSet};
-
+use dagmar_common::collections::{SortedMap, SortedSet};
 use dagmar_common::graph::{
     Composite, CompositeMode, Graph, NestedStep, NodeKind, STREAMS_PER_PRODUCER_MAX,
 };
@@ -86,7 +85,7 @@ pub(super) fn check(graph: &mut Graph, steps: &[StreamStep], report: &mut Report
         return;
     }
 
-    let mut owners_by_section: BTreeMap<SectionNo, BTreeMap<NodeNo, NodeNo>> = BTreeMap::new();
+    let mut owners_by_section: SortedMap<SectionNo, SortedMap<NodeNo, NodeNo>> = SortedMap::new();
     for step in steps {
         let owners = owners_by_section.entry(step.section).or_insert_with(|| {
             let streams = graph.streams(step.section).into_iter();
@@ -106,7 +105,7 @@ pub(super) fn check(graph: &mut Graph, steps: &[StreamStep], report: &mut Report
 fn check_stream(
     graph: &mut Graph,
     step: &StreamStep,
-    owners: &BTreeMap<NodeNo, NodeNo>,
+    owners: &SortedMap<NodeNo, NodeNo>,
 ) -> Result<(), Refusal> {
     let kind = graph.section(step.section).kind(step.node);
     let Some(owner) = owners.get(&step.node) else {
@@ -189,7 +188,7 @@ impl StreamChecker<'_> {
     /// `owner` feeds directly: the map itself, or an earlier stream in its chain.
     fn check_values_of(&self, owner: NodeNo, consumer: NodeNo) -> Result<(), Refusal> {
         let section = self.graph.section(self.map.section);
-        let mut lists = BTreeSet::new();
+        let mut lists = SortedSet::new();
         lists.extend(self.graph.streamed_list(section.kind(consumer)));
         lists.extend(failure_list(self.graph, section.kind(owner)));
         let returned = self.graph.returned_within(section.kind(owner));

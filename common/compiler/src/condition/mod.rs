@@ -9,13 +9,12 @@ mod evaluate;
 mod operators;
 mod syntax;
 
-use std::collections::BTreeSet;
-
 use cel::common::ast::operators::{EQUALS, IN, INDEX, NOT_EQUALS};
 use cel::common::ast::{
     CallExpr, ComprehensionExpr, EntryExpr, Expr, IdedEntryExpr, IdedExpr, LiteralValue, SelectExpr,
 };
 use cel::parser::{ParseErrors, Parser};
+use dagmar_common::collections::SortedSet;
 use dagmar_common::error::sanitize;
 use dagmar_common::limits::CONDITION_BYTES_MAX;
 use dagmar_common::record::StepState;
@@ -44,14 +43,14 @@ const TYPES: [&str; 10] = [
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct References {
     /// Steps whose states are referenced.
-    pub steps: BTreeSet<String>,
+    pub steps: SortedSet<String>,
     /// Parameters by name; `params` itself sets `uses_all_parameters`.
-    pub parameters: BTreeSet<String>,
+    pub parameters: SortedSet<String>,
     pub uses_all_parameters: bool,
     pub calls_failure: bool,
     pub calls_always: bool,
     /// Steps whose states are compared with the string `upstream_failed`.
-    pub tested_for_upstream_failure: BTreeSet<String>,
+    pub tested_for_upstream_failure: SortedSet<String>,
 }
 
 /// A validated expression.
@@ -108,7 +107,7 @@ pub struct InvalidCondition {
 pub fn check_conditions<'a>(
     texts: impl IntoIterator<Item = &'a str>,
 ) -> Result<(), InvalidCondition> {
-    let texts: BTreeSet<&str> = texts.into_iter().collect();
+    let texts: SortedSet<&str> = texts.into_iter().collect();
     for text in texts {
         parse(text).map_err(|reason| InvalidCondition {
             text: text.to_owned(),
@@ -181,7 +180,7 @@ struct LoopVariable<'a> {
 #[derive(Default)]
 struct Operands<'a> {
     /// The names in `steps.NAME.state`.
-    steps: BTreeSet<&'a str>,
+    steps: SortedSet<&'a str>,
     /// Whether the string `upstream_failed` occurs. If so, `steps` count as tested for that state.
     has_upstream_failed: bool,
 }

@@ -4,8 +4,7 @@
 //! or plugin of a task, a limit on parallelism, or a patch (a replacement command under the
 //! `mocked` executor).
 
-use std::collections::{BTreeMap, BTreeSet};
-
+use dagmar_common::collections::{SortedMap, SortedSet};
 use dagmar_common::graph::{
     Function, Graph, NodeKind, Notebook, PythonFunction, SecretSource, Shell, Task, TaskCommand,
     TaskEnvironment,
@@ -55,7 +54,7 @@ impl Configuration {
         let Some(Executor::Mocked(patches)) = &self.executor else {
             return;
         };
-        let mut tasks = BTreeSet::new();
+        let mut tasks = SortedSet::new();
         for section in &graph.sections {
             for node in section.nodes() {
                 if matches!(section.kind(node), NodeKind::Task(_)) {
@@ -182,7 +181,7 @@ impl LocalSettings {
 pub(super) fn selected_override<'a, T>(
     field: Option<Field<'_>>,
     executor: &str,
-    overrides: &'a BTreeMap<String, T>,
+    overrides: &'a SortedMap<String, T>,
     report: &mut Report<'_>,
 ) -> Option<(&'a String, &'a T)> {
     let (key, value) = match field?.value.view() {

@@ -3,8 +3,7 @@
 //! With this executor, the pipeline is exported as an Argo workflow instead of being run. Most
 //! options are only renamed for the exporter, such as `node_selector` to `nodeSelector`.
 
-use std::collections::BTreeMap;
-
+use dagmar_common::collections::SortedMap;
 use dagmar_common::context::ExecutorConfig;
 use dagmar_common::graph::{Parameter, Task, TaskEnvironment};
 use dagmar_common::time::Span;
@@ -50,7 +49,7 @@ pub struct ArgoSettings {
     /// Persistent volume claims with their mount paths.
     pub claims: Vec<(String, String)>,
     /// Settings that individual steps select by name.
-    pub overrides: BTreeMap<String, Override>,
+    pub overrides: SortedMap<String, Override>,
 }
 
 /// Settings for the pods of some steps, as Argo names them.
@@ -156,8 +155,11 @@ pub(super) fn read(service: &Service<'_>, report: &mut Report<'_>) -> Option<Arg
     })
 }
 
-fn read_overrides(field: Option<Field<'_>>, report: &mut Report<'_>) -> BTreeMap<String, Override> {
-    let mut overrides = BTreeMap::new();
+fn read_overrides(
+    field: Option<Field<'_>>,
+    report: &mut Report<'_>,
+) -> SortedMap<String, Override> {
+    let mut overrides = SortedMap::new();
     let Some(map) = field.and_then(|field| field.map(report)) else {
         return overrides;
     };

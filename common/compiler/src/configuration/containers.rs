@@ -5,8 +5,7 @@
 //! step selects one with, for example, `overrides: {local-container: gpu}`. Whatever the override
 //! leaves unset comes from the defaults.
 
-use std::collections::BTreeMap;
-
+use dagmar_common::collections::SortedMap;
 use dagmar_common::graph::{PythonEnvironment, TaskEnvironment, is_env_name, is_image};
 use dagmar_common::template::Template;
 
@@ -27,8 +26,8 @@ pub(super) struct ContainerSettings {
     /// If true, this executor does not put the task in a container.
     pub run_in_local: Option<bool>,
     /// The environment variables to set in the container.
-    environment: BTreeMap<String, String>,
-    overrides: BTreeMap<String, ContainerSettings>,
+    environment: SortedMap<String, String>,
+    overrides: SortedMap<String, ContainerSettings>,
 }
 
 /// Reads the executor's entry in a configuration file. Returns None if it lacks a required image.
@@ -61,7 +60,7 @@ impl ContainerSettings {
         let variables = options.entries("environment", report);
         let override_entries = options.entries("overrides", report);
 
-        let mut environment = BTreeMap::new();
+        let mut environment = SortedMap::new();
         for variable in variables {
             if !is_env_name(variable.key.value) {
                 let message = format!(
@@ -78,7 +77,7 @@ impl ContainerSettings {
             }
         }
 
-        let mut overrides = BTreeMap::new();
+        let mut overrides = SortedMap::new();
         for entry in override_entries {
             let Some(map) = entry.map(report) else {
                 continue;

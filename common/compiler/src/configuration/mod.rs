@@ -14,7 +14,7 @@ mod template;
 #[cfg(test)]
 mod tests;
 
-use std::collections::BTreeMap;
+use dagmar_common::collections::SortedMap;
 
 pub use argo_options::ArgoSettings;
 use containers::ContainerSettings;
@@ -60,7 +60,7 @@ pub(crate) enum Executor {
     /// Another engine orchestrates the steps.
     ExportTarget(Box<ExportTarget>),
     /// Steps do nothing and succeed, except those with a patch.
-    Mocked(BTreeMap<String, Patch>),
+    Mocked(SortedMap<String, Patch>),
     Plugin(Plugin),
 }
 
@@ -102,7 +102,7 @@ pub(crate) struct LocalSettings {
     /// False: branches and items run one at a time.
     enable_parallel: Option<bool>,
     /// The same setting for each named override.
-    overrides: BTreeMap<String, Option<bool>>,
+    overrides: SortedMap<String, Option<bool>>,
     /// The containers in which tasks run.
     containers: Option<Box<ContainerSettings>>,
 }
@@ -155,7 +155,7 @@ pub(crate) struct Notifier {
 /// that selects it. `variables` replace `$name` in the files.
 pub fn read_configuration(
     files: &[(String, String)],
-    variables: &BTreeMap<String, String>,
+    variables: &SortedMap<String, String>,
 ) -> (Configuration, Diagnostics) {
     let mut configuration = Configuration::default();
     let mut diagnostics = Diagnostics::default();

@@ -4,7 +4,7 @@
 //! may also stand next to `type`. A block with only a `name` selects a service that the cluster's
 //! operator has defined.
 
-use std::collections::BTreeMap;
+use dagmar_common::collections::SortedMap;
 
 use super::template::{first_placeholder, substitute};
 use super::{
@@ -57,7 +57,7 @@ pub(super) struct Service<'t> {
 /// Adds the services of a file that no earlier file has selected.
 pub(super) fn read(
     text: &str,
-    variables: &BTreeMap<String, String>,
+    variables: &SortedMap<String, String>,
     configuration: &mut Configuration,
     report: &mut Report<'_>,
 ) {
@@ -260,7 +260,7 @@ fn read_local(service: &Service<'_>, report: &mut Report<'_>) -> LocalSettings {
     };
     let enable_parallel = options.boolean("enable_parallel", report);
 
-    let mut overrides = BTreeMap::new();
+    let mut overrides = SortedMap::new();
     for entry in options.entries("overrides", report) {
         let Some(map) = entry.map(report) else {
             continue;
@@ -277,13 +277,16 @@ fn read_local(service: &Service<'_>, report: &mut Report<'_>) -> LocalSettings {
     }
 }
 
-fn read_patches(service: &Service<'_>, report: &mut Report<'_>) -> Option<BTreeMap<String, Patch>> {
+fn read_patches(
+    service: &Service<'_>,
+    report: &mut Report<'_>,
+) -> Option<SortedMap<String, Patch>> {
     let options = service.options(key_tables::MOCKED, report);
     let Some(field) = options.and_then(|options| options.non_empty("patches")) else {
-        return Some(BTreeMap::new());
+        return Some(SortedMap::new());
     };
 
-    let mut patches = BTreeMap::new();
+    let mut patches = SortedMap::new();
     for entry in field.entries(report)? {
         if let Some(patch) = read_patch(entry, report) {
             patches.insert(entry.key.value.to_owned(), patch);

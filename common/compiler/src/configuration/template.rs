@@ -1,10 +1,10 @@
 //! Substitution of `$name` and `${name}`, as in Python's `string.Template`.
 
-use std::collections::BTreeMap;
+use dagmar_common::collections::SortedMap;
 
 /// Replaces each placeholder that has a value in `variables`, and each `$$` by `$`. Everything else
 /// stays as it is written. None if the text contains no `$`.
-pub(super) fn substitute(text: &str, variables: &BTreeMap<String, String>) -> Option<String> {
+pub(super) fn substitute(text: &str, variables: &SortedMap<String, String>) -> Option<String> {
     if !text.contains('$') {
         return None;
     }
@@ -80,7 +80,7 @@ mod tests {
 
     #[test]
     fn names_with_a_value_are_replaced() {
-        let variables = BTreeMap::from([("image".to_owned(), "a:1".to_owned())]);
+        let variables = SortedMap::from([("image".to_owned(), "a:1".to_owned())]);
         let check = |text: &str, expected: Option<&str>| {
             assert_eq!(substitute(text, &variables).as_deref(), expected, "{text}");
         };

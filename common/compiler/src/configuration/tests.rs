@@ -1,8 +1,8 @@
 //! Tests of configuration files: what they select, and what they change in a graph.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use dagmar_common::collections::SortedMap;
 use dagmar_common::graph::{CompositeMode, Function, Graph, LocalCapacity, TaskCommand};
 
 use super::{Configuration, read_configuration};
@@ -13,7 +13,7 @@ fn read(files: &[&str]) -> Result<Configuration, Vec<String>> {
         .iter()
         .map(|text| ("c.yaml".to_owned(), (*text).into()))
         .collect();
-    let variables = BTreeMap::from([("place".to_owned(), "/mnt/x".to_owned())]);
+    let variables = SortedMap::from([("place".to_owned(), "/mnt/x".to_owned())]);
     let (configuration, diagnostics) = read_configuration(&files, &variables);
     if !diagnostics.has_errors() {
         return Ok(configuration);

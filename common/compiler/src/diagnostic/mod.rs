@@ -8,8 +8,10 @@ mod code;
 mod render;
 pub(crate) mod source_map;
 
-use std::collections::{BTreeMap, HashSet};
+use std::collections::HashSet;
 use std::sync::Arc;
+
+use dagmar_common::collections::SortedMap;
 
 pub use code::DiagnosticCode;
 pub(crate) use dagmar_common::error::sanitize;
@@ -187,7 +189,7 @@ pub(crate) struct Report<'a> {
     /// The `pass_env` that a generated section inherits, with its values.
     pub inherited_variables: Option<PassedVariables>,
     /// Where `pass_env` first lists each name.
-    pub passed_names: BTreeMap<String, SourceSpan>,
+    pub passed_names: SortedMap<String, SourceSpan>,
     /// The file with the packages of the tasks that select no Python.
     pub packages_file: Option<String>,
     /// How many more steps the pipeline may have, including those of nested files.
@@ -197,9 +199,9 @@ pub(crate) struct Report<'a> {
     /// Diagnostics that are already resolved, such as those of nested files.
     pub nested: Diagnostics,
     /// The nested files that were read, with the digest of each.
-    pub nested_files: BTreeMap<String, Digest>,
+    pub nested_files: SortedMap<String, Digest>,
     /// The secrets and files that Python modules request, cached because steps share modules.
-    pub implicit_requests: BTreeMap<ScanInputs, ImplicitRequests>,
+    pub implicit_requests: SortedMap<ScanInputs, ImplicitRequests>,
     /// Each diagnostic with its offset in the text, by which `finish` sorts them.
     diagnostics: Vec<(u32, Diagnostic)>,
     /// The number of diagnostics beyond [`DIAGNOSTICS_MAX`], indexed by [`Severity`].
@@ -221,13 +223,13 @@ impl<'a> Report<'a> {
             cache_defaults: CacheDefaults::default(),
             value_defaults: ValueDefaults::default(),
             inherited_variables: None,
-            passed_names: BTreeMap::new(),
+            passed_names: SortedMap::new(),
             packages_file: None,
             step_budget: PIPELINE_STEPS_MAX,
             origins: Origins::default(),
             nested: Diagnostics::default(),
-            nested_files: BTreeMap::new(),
-            implicit_requests: BTreeMap::new(),
+            nested_files: SortedMap::new(),
+            implicit_requests: SortedMap::new(),
             diagnostics: Vec::new(),
             omitted: [0; 2],
             seen: HashSet::new(),

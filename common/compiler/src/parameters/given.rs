@@ -4,8 +4,7 @@
 //! arguments, and only the coordinator has the declarations of a deployed pipeline. The spelling is
 //! kept, because `1.10` may turn out to be a string.
 
-use std::collections::BTreeMap;
-
+use dagmar_common::collections::SortedMap;
 use dagmar_common::graph::ParameterKind;
 use dagmar_common::parameter::{self, PREFIXES};
 use dagmar_common::value::Value;
@@ -28,7 +27,7 @@ pub struct GivenValue {
 
 /// The values that take effect, apart from defaults and recorded ones. Errors are left to
 /// [`super::initial_values`].
-pub(crate) fn given_values(sources: &ParameterSources<'_>) -> BTreeMap<String, GivenValue> {
+pub(crate) fn given_values(sources: &ParameterSources<'_>) -> SortedMap<String, GivenValue> {
     let mut given = sources
         .file
         .and_then(|(file, text)| from_file(file, text))
@@ -82,14 +81,14 @@ pub(crate) fn given_values(sources: &ParameterSources<'_>) -> BTreeMap<String, G
     given
 }
 
-fn from_file(file: &str, text: &str) -> Option<BTreeMap<String, GivenValue>> {
+fn from_file(file: &str, text: &str) -> Option<SortedMap<String, GivenValue>> {
     let source = Source::new(file, text);
     let mut report = Report::new(&source);
     let tree = yaml::load(text, &mut report)?;
 
     // Prefer the JSON reading if the file is JSON: there `1e5` is a number, in YAML a string.
     let json: serde_json::Value = serde_json::from_str(text).unwrap_or_default();
-    let mut given = BTreeMap::new();
+    let mut given = SortedMap::new();
     for (name, value) in tree.root().as_map()?.iter() {
         let exact = json.get(name.value).map(Value::from_json);
         let Some(inferred) = exact.or_else(|| to_value(value, &mut report)) else {

@@ -7,9 +7,10 @@ mod sources;
 #[cfg(test)]
 mod tests;
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::HashMap;
 use std::sync::Arc;
 
+use dagmar_common::collections::SortedMap;
 use dagmar_common::graph::{Parameter, ParameterKind, SCHEDULED_TIME_PARAMETER};
 use dagmar_common::parameter;
 use dagmar_common::reference::{self, ResultReference};
@@ -86,7 +87,7 @@ pub fn initial_values(
     let source = Source::new(file_name, file_text);
     let mut report = Report::new(&source);
 
-    let mut values: BTreeMap<Arc<str>, Value> = BTreeMap::new();
+    let mut values: SortedMap<Arc<str>, Value> = SortedMap::new();
     for parameter in &declarations.parameters {
         if let Some(default) = &parameter.default {
             values.insert(parameter.name.as_str().into(), default.clone());
@@ -212,7 +213,7 @@ impl<'a> DeclarationIndex<'a> {
         }
     }
 
-    fn check_choices(&self, values: &BTreeMap<Arc<str>, Value>, report: &mut Report<'_>) {
+    fn check_choices(&self, values: &SortedMap<Arc<str>, Value>, report: &mut Report<'_>) {
         for Parameter { name, choices, .. } in self.parameters {
             if let Some(value) = values.get(name.as_str())
                 && let Some(problem) = check_choice(choices, value)
@@ -225,7 +226,7 @@ impl<'a> DeclarationIndex<'a> {
     }
 
     /// Checks the references that were given. Those in defaults are checked with the pipeline.
-    fn check_references(&self, values: &BTreeMap<Arc<str>, Value>, report: &mut Report<'_>) {
+    fn check_references(&self, values: &SortedMap<Arc<str>, Value>, report: &mut Report<'_>) {
         for (name, value) in values {
             let default = self.find(name).and_then(|found| found.default.as_ref());
             if reference::is_reference(value)
@@ -240,7 +241,7 @@ impl<'a> DeclarationIndex<'a> {
         }
     }
 
-    fn check_missing(&self, values: &BTreeMap<Arc<str>, Value>, report: &mut Report<'_>) {
+    fn check_missing(&self, values: &SortedMap<Arc<str>, Value>, report: &mut Report<'_>) {
         for parameter in self.parameters {
             let name = &parameter.name;
             if parameter.is_bound || values.contains_key(name.as_str()) {

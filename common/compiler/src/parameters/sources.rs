@@ -4,9 +4,10 @@
 //! overwrites the values so far. They skip "converted" parameters, whose text a Python pipeline has
 //! already parsed; those arrive through `from_program`.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::HashMap;
 use std::sync::Arc;
 
+use dagmar_common::collections::SortedMap;
 use dagmar_common::graph::ParameterKind;
 use dagmar_common::markers::has_markers;
 use dagmar_common::parameter::{self, PREFIXES};
@@ -21,7 +22,7 @@ use crate::source::Source;
 use crate::spec::{accepts_input, parse_input, read_typed};
 use crate::yaml::{self, View, to_value};
 
-type Values = BTreeMap<Arc<str>, Value>;
+type Values = SortedMap<Arc<str>, Value>;
 
 /// Reads a mapping from names to values, in YAML or JSON.
 pub(super) fn from_file(

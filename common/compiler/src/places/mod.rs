@@ -11,10 +11,10 @@ mod limitations;
 mod services;
 mod steps;
 
-use std::collections::BTreeSet;
 use std::path::Path;
 use std::sync::Arc;
 
+use dagmar_common::collections::SortedSet;
 use dagmar_common::graph::{Graph, Parameter, PipelineSettings, Triggers};
 use dagmar_common::markers::has_markers;
 use dagmar_common::reference::is_reference;
@@ -56,9 +56,9 @@ impl<'a> Place<'a> {
 pub struct LocalMachine {
     pub gpus: u64,
     /// The names that are defined for `mounts`.
-    pub mounts: BTreeSet<String>,
+    pub mounts: SortedSet<String>,
     /// The names that are defined for `registry_credentials`.
-    pub credentials: BTreeSet<String>,
+    pub credentials: SortedSet<String>,
 }
 
 /// What is to be run.
@@ -85,7 +85,7 @@ pub struct PlaceFindings {
     /// The run must not start if there are any.
     pub refused: Vec<Unsupported>,
     /// Notices about settings that have no effect, and change no result.
-    pub ignored: BTreeSet<String>,
+    pub ignored: SortedSet<String>,
 }
 
 /// Lists everything in a workload that a place cannot honour.

@@ -3,8 +3,9 @@
 //! In `with: {df: $train, n: 3}`, `df` takes the value of `train`, and `n` is a literal. References
 //! are only collected here; `compile::references` checks them once all steps are known.
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::HashMap;
 
+use dagmar_common::collections::SortedSet;
 use dagmar_common::graph::StepArgument;
 use dagmar_common::template::{Template, is_reference_name};
 use dagmar_common::value::Value;
@@ -117,16 +118,16 @@ pub(super) fn references(
     fields: &Fields<'_>,
     step: SourceSpan,
 ) -> Vec<Spanned<String>> {
-    let names: BTreeSet<&str> = match kind {
+    let names: SortedSet<&str> = match kind {
         StepKind::Task(task) => task.referenced_names().collect(),
         StepKind::Wait(wait) => wait.referenced_names().collect(),
         StepKind::Composite(composite) => match &composite.mode {
             ModeSpec::Nested { arguments } | ModeSpec::Dynamic { arguments, .. } => {
                 arguments.iter().filter_map(StepArgument::source).collect()
             }
-            _ => BTreeSet::new(),
+            _ => SortedSet::new(),
         },
-        _ => BTreeSet::new(),
+        _ => SortedSet::new(),
     };
 
     if names.is_empty() {

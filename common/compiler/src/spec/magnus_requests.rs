@@ -4,10 +4,11 @@
 //! secrets that appear in the code count as declared, but optional. Files are fetched on demand;
 //! their names show which steps would collide in a shared directory.
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::VecDeque;
 use std::path::{Path, PathBuf};
 
 use dagmar_common::artifact::PathPattern;
+use dagmar_common::collections::SortedSet;
 use dagmar_common::graph::{
     Function, PYTHON_PATH_VARIABLE, PythonFunction, SecretSource, TaskCommand, is_env_name,
 };
@@ -29,8 +30,8 @@ const LOGIN_VARIABLES: [&str; 9] = [
 /// Names of secrets, and patterns of files.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct ImplicitRequests {
-    pub secrets: BTreeSet<String>,
-    pub files: BTreeSet<String>,
+    pub secrets: SortedSet<String>,
+    pub files: SortedSet<String>,
 }
 
 /// Everything that [`scan`] depends on, and so the key under which its result is cached.
@@ -110,7 +111,7 @@ fn scan(
     }: &ScanInputs,
 ) -> ImplicitRequests {
     let mut requests = ImplicitRequests::default();
-    let mut seen = BTreeSet::from([entry.clone()]);
+    let mut seen = SortedSet::from([entry.clone()]);
     let mut queue = VecDeque::from([entry.clone()]);
     while let Some(path) = queue.pop_front() {
         let Some(text) = read_code(&path) else {
@@ -311,7 +312,7 @@ mod tests {
     fn check(text: &str, secrets: &[&str], files: &[&str]) {
         let mut requests = ImplicitRequests::default();
         requests.add(text, &SecretSource::default());
-        let texts = |found: &BTreeSet<String>| found.iter().cloned().collect::<Vec<_>>();
+        let texts = |found: &SortedSet<String>| found.iter().cloned().collect::<Vec<_>>();
         assert_eq!(
             (texts(&requests.secrets), texts(&requests.files)),
             (owned(secrets), owned(files))

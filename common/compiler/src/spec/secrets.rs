@@ -4,8 +4,7 @@
 //! of a pipeline or configuration file, it selects the source, as in `{type: dotenv}`. The compiler
 //! never sees the values.
 
-use std::collections::BTreeSet;
-
+use dagmar_common::collections::SortedSet;
 use dagmar_common::graph::{SecretSource, Secrets, is_env_name};
 
 use super::field_reader::{Field, Fields};
@@ -51,7 +50,7 @@ pub(crate) fn read_names(field: Field<'_>, report: &mut Report<'_>) -> Vec<Strin
 /// A task without secrets does not record `source`, so its definition is the same for any provider.
 pub(super) fn of_task(
     names: Vec<String>,
-    on_demand: BTreeSet<String>,
+    on_demand: SortedSet<String>,
     source: &SecretSource,
 ) -> Secrets {
     let on_demand = on_demand

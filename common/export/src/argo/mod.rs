@@ -10,8 +10,7 @@ mod sections;
 #[cfg(test)]
 mod tests;
 
-use std::collections::{BTreeMap, BTreeSet};
-
+use dagmar_common::collections::{SortedMap, SortedSet};
 use dagmar_common::graph::{Graph, Parameter, Task};
 use dagmar_common::ids::SectionNo;
 use dagmar_compiler::{ArgoSettings, write_yaml};
@@ -41,7 +40,7 @@ impl Exporter for ArgoSettings {
         )
     }
 
-    fn inputs(&self, graph: &Graph) -> BTreeMap<String, Option<String>> {
+    fn inputs(&self, graph: &Graph) -> SortedMap<String, Option<String>> {
         input_parameters(self, graph)
             .map(|parameter| (parameter.name.clone(), default_text(parameter)))
             .collect()
@@ -79,7 +78,7 @@ fn workflow(argo: &ArgoSettings, request: ExportRequest<'_>) -> String {
         argo,
         request,
         templates: Vec::new(),
-        names: BTreeSet::new(),
+        names: SortedSet::new(),
     };
     writer.add_entrypoint();
     writer.add_exit_handler();
@@ -140,7 +139,7 @@ struct Writer<'a> {
     request: ExportRequest<'a>,
     templates: Vec<Json>,
     /// Template names derived from steps. The names of all other templates contain no number.
-    names: BTreeSet<String>,
+    names: SortedSet<String>,
 }
 
 impl Writer<'_> {

@@ -1,8 +1,8 @@
 //! The order of steps in workflows, as text.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use dagmar_common::collections::{SortedMap, SortedSet};
 use dagmar_common::ids::Digest;
 use dagmar_compiler::places::Unsupported;
 use dagmar_compiler::{compile_file, read_configuration};
@@ -19,7 +19,7 @@ fn exported(steps: &str, options: &str) -> Json {
 fn export_text(steps: &str, options: &str) -> Result<String, Vec<Unsupported>> {
     let text = format!("executor: {{type: argo, image: tools, store: s3://runs, {options}}}");
     let files = [("argo.yaml".to_owned(), text)];
-    let (configuration, diagnostics) = read_configuration(&files, &BTreeMap::new());
+    let (configuration, diagnostics) = read_configuration(&files, &SortedMap::new());
     assert!(!diagnostics.has_errors(), "{}", diagnostics.render(false));
 
     let configuration = Arc::new(configuration);
@@ -293,7 +293,7 @@ fn no_two_templates_or_tasks_have_the_same_name() {
             &template(&workflow, "steps")["dag"]["tasks"],
         ] {
             let all = all.as_array().expect("a list");
-            let names: BTreeSet<_> = all
+            let names: SortedSet<_> = all
                 .iter()
                 .map(|template| template["name"].as_str())
                 .collect();
@@ -325,7 +325,7 @@ fn options_have_the_types_that_argo_reads() {
     for (options, expected) in cases {
         let text = format!("executor: {{type: argo, image: tools, {options}}}");
         let (_, diagnostics) =
-            read_configuration(&[("argo.yaml".to_owned(), text)], &BTreeMap::new());
+            read_configuration(&[("argo.yaml".to_owned(), text)], &SortedMap::new());
         let rendered = diagnostics.render(false);
         assert!(
             diagnostics.has_errors() && rendered.contains(expected),

@@ -9,8 +9,7 @@ mod states;
 #[cfg(test)]
 mod tests;
 
-use std::collections::{BTreeMap, BTreeSet};
-
+use dagmar_common::collections::{SortedMap, SortedSet};
 use dagmar_common::graph::Graph;
 use dagmar_common::ids::SectionNo;
 use dagmar_compiler::StepFunctionsSettings;
@@ -33,7 +32,7 @@ impl Exporter for StepFunctionsSettings {
         format!("aws stepfunctions create-state-machine --definition file://{file} …")
     }
 
-    fn inputs(&self, graph: &Graph) -> BTreeMap<String, Option<String>> {
+    fn inputs(&self, graph: &Graph) -> SortedMap<String, Option<String>> {
         let parameters = graph.parameters.iter();
         parameters
             .filter(|parameter| !is_constant(parameter))
@@ -49,7 +48,7 @@ fn machine(settings: &StepFunctionsSettings, request: ExportRequest<'_>) -> Stri
         graph,
         settings,
         request,
-        names: BTreeSet::new(),
+        names: SortedSet::new(),
     };
     let steps = writer.section(SectionNo(0), &PathContext::Run);
     let inputs = writer.unique_name("inputs");
@@ -95,7 +94,7 @@ struct Writer<'a> {
     settings: &'a StepFunctionsSettings,
     request: ExportRequest<'a>,
     /// State names, which must be unique in the whole machine.
-    names: BTreeSet<String>,
+    names: SortedSet<String>,
 }
 
 /// The longest name of a state.

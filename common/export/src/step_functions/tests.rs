@@ -1,7 +1,6 @@
 //! The rounds of steps in state machines.
 
-use std::collections::BTreeMap;
-
+use dagmar_common::collections::SortedMap;
 use dagmar_common::ids::Digest;
 use dagmar_compiler::places::Unsupported;
 use dagmar_compiler::{Configuration, Diagnostics, PipelineElement, compile, read_configuration};
@@ -17,7 +16,7 @@ fn machine(steps: &str) -> Result<String, Vec<Unsupported>> {
 fn read(options: &str) -> (Configuration, Diagnostics) {
     let text =
         format!("executor: {{type: step-functions, cluster: c, task_definition: t, {options}}}");
-    read_configuration(&[("aws.yaml".to_owned(), text)], &BTreeMap::new())
+    read_configuration(&[("aws.yaml".to_owned(), text)], &SortedMap::new())
 }
 
 fn machine_with(steps: &str, options: &str, store: &str) -> Result<String, Vec<Unsupported>> {

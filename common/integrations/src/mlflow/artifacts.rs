@@ -4,8 +4,7 @@
 //! Files go through the tracking server only. Their location comes from outside, so it is never
 //! opened with the rights of this process.
 
-use std::collections::BTreeMap;
-
+use dagmar_common::collections::SortedMap;
 use dagmar_common::error::sanitize;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use reqwest::Method;
@@ -78,8 +77,8 @@ impl ArtifactRoot {
     }
 
     /// The size of each file, by path.
-    pub fn sizes(&self, client: &Client) -> Result<BTreeMap<String, u64>, MlflowError> {
-        let mut sizes = BTreeMap::new();
+    pub fn sizes(&self, client: &Client) -> Result<SortedMap<String, u64>, MlflowError> {
+        let mut sizes = SortedMap::new();
         let mut listed_bytes = 0;
         let mut directories = vec![String::new()];
         while let Some(directory) = directories.pop() {

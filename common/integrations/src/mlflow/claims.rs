@@ -10,10 +10,10 @@
 //! If `train` fails and starts afresh, its first attempt is *discarded* and only the second
 //! *counts*.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
 
 use dagmar_common::cache_status::CacheStatus;
+use dagmar_common::collections::{SortedMap, SortedSet};
 use dagmar_common::error::Error;
 use dagmar_common::ids::{Digest, Fence};
 use dagmar_common::record::{AttemptRecord, AttemptStatus, NodeRecord, NodeStatus, RunRecord};
@@ -69,7 +69,7 @@ pub(super) enum Verdict {
 
 /// The attempts of a run, by the hashes of their steps.
 #[derive(Default)]
-pub(super) struct Attempts(BTreeMap<u64, Vec<Attempt>>);
+pub(super) struct Attempts(SortedMap<u64, Vec<Attempt>>);
 
 struct Attempt {
     number: u32,
@@ -163,8 +163,8 @@ impl Attempts {
     }
 
     /// Those of the `authors` that count.
-    fn valid_among(&self, authors: &BTreeSet<AttemptId>) -> BTreeSet<AttemptId> {
-        let mut valid = BTreeSet::new();
+    fn valid_among(&self, authors: &SortedSet<AttemptId>) -> SortedSet<AttemptId> {
+        let mut valid = SortedSet::new();
         let mut in_order = authors.iter().copied().peekable();
         while let Some(id) = in_order.next() {
             let Some(attempt) = self.find(id) else {
@@ -187,7 +187,7 @@ impl Attempts {
 }
 
 /// The times at which any of several attempts was running, as the ends of ranges by their starts.
-struct Periods(BTreeMap<i64, i64>);
+struct Periods(SortedMap<i64, i64>);
 
 impl Periods {
     fn of(attempts: &Attempts, role: Role) -> Self {
@@ -195,7 +195,7 @@ impl Periods {
         let mut selected = Vec::from_iter(all.filter(|attempt| attempt.role == role));
         selected.sort_by_key(|attempt| *attempt.milliseconds.start());
 
-        let mut ends = BTreeMap::new();
+        let mut ends = SortedMap::new();
         // Attempts overlap. Storing the latest end so far lets `contains` look at a single entry:
         // 0..=10 and 2..=3 are stored as {0: 10, 2: 10}.
         let mut latest_end = i64::MIN;
@@ -215,16 +215,16 @@ impl Periods {
 /// The claims of steps in all runs of a family.
 pub(super) struct Claims {
     attempts: Attempts,
-    authors: BTreeMap<Fingerprint, BTreeSet<AttemptId>>,
-    valid: BTreeSet<AttemptId>,
+    authors: SortedMap<Fingerprint, SortedSet<AttemptId>>,
+    valid: SortedSet<AttemptId>,
     valid_periods: Periods,
     discarded_periods: Periods,
 }
 
 impl Claims {
     pub fn read(runs: &[MlflowRun], attempts: Attempts) -> Self {
-        let mut authors = BTreeMap::<Fingerprint, BTreeSet<AttemptId>>::new();
-        let mut all_authors = BTreeSet::new();
+        let mut authors = SortedMap::<Fingerprint, SortedSet<AttemptId>>::new();
+        let mut all_authors = SortedSet::new();
         for tag in runs.iter().flat_map(ClaimTag::all_of) {
             let Some(id) = tag.attempt() else { continue };
             all_authors.insert(id);
@@ -252,7 +252,7 @@ impl Claims {
     /// The value of a tag from the last attempt that has set it, among those that count.
     pub fn saved_tag<'a>(&self, run: &'a MlflowRun, key: &str) -> Option<&'a String> {
         let prefix = format!("{SAVED_TAG_PREFIX}{:016x}.", Fingerprint::of(&[key]).0);
-        let mut values_by_end = BTreeMap::new();
+        let mut values_by_end = SortedMap::new();
         for (name, value) in run.tags.range(prefix.clone()..) {
             let Some(author) = name.strip_prefix(&prefix) else {
                 break;
@@ -272,7 +272,7 @@ impl Claims {
         let Some(authors) = self.authors.get(&Fingerprint::of(&["path", path])) else {
             return false;
         };
-        let repeated = BTreeSet::from_iter(authors.difference(&self.valid).map(|id| id.step));
+        let repeated = SortedSet::from_iter(authors.difference(&self.valid).map(|id| id.step));
         !repeated.is_empty() && authors.iter().any(|id| !repeated.contains(&id.step))
     }
 
@@ -324,7 +324,7 @@ impl Claims {
 }
 
 /// What deliveries have logged to a run.
-pub(super) fn delivered_to(run: &MlflowRun) -> BTreeSet<Fingerprint> {
+pub(super) fn delivered_to(run: &MlflowRun) -> SortedSet<Fingerprint> {
     ClaimTag::all_of(run)
         .filter(|tag| tag.value.starts_with(DELIVERY))
         .flat_map(ClaimTag::fingerprints)

@@ -5,12 +5,12 @@
 //! Histories can be very long, so only a few clients at a time may hold a long one in memory.
 
 use std::cell::RefCell;
-use std::collections::BTreeMap;
 use std::env;
 use std::time::{Duration, Instant};
 
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
+use dagmar_common::collections::SortedMap;
 use dagmar_common::error::{Code, Error, sanitize};
 use dagmar_common::step_metrics::{self, number_to_json};
 use dagmar_daemon::tasks;
@@ -46,7 +46,7 @@ const TEXTS_PER_BATCH: usize = 20;
 static LONG_HISTORY_PERMITS: Semaphore = Semaphore::const_new(2);
 
 /// Parameters or tags.
-pub(super) type Texts = BTreeMap<String, String>;
+pub(super) type Texts = SortedMap<String, String>;
 
 pub(super) struct Client {
     http: reqwest::Client,
@@ -111,7 +111,7 @@ pub(super) struct MlflowRun {
     pub end_time: Option<i64>,
     pub artifact_uri: String,
     /// The latest point of each metric.
-    pub metrics: BTreeMap<String, Point>,
+    pub metrics: SortedMap<String, Point>,
     pub parameters: Texts,
     pub tags: Texts,
     pub datasets: Vec<Json>,

@@ -7,8 +7,7 @@
 //! their entries are copied from the earlier runs, the *sources*. [`Claims`] says which attempt
 //! logged each entry. An entry whose author is unknown is *unclaimed*.
 
-use std::collections::{BTreeMap, BTreeSet};
-
+use dagmar_common::collections::{SortedMap, SortedSet};
 use dagmar_common::error::sanitize;
 use dagmar_common::tracker_variables::AttemptId;
 use serde_json::json;
@@ -82,7 +81,7 @@ impl KeptData<'_> {
     /// MLflow keeps no versions of an artifact, so one that a discarded attempt has overwritten cannot
     /// be restored. Names those in a tag, and returns a remark for the user.
     pub fn report_overwritten(&self) -> Result<Option<String>, MlflowError> {
-        let mut paths = BTreeSet::new();
+        let mut paths = SortedSet::new();
         for source in self.sources {
             let files = ArtifactRoot::of_run(source).sizes(self.client)?.into_keys();
             paths.extend(files.filter(|path| self.claims.is_overwritten(path)));
@@ -151,7 +150,7 @@ impl KeptData<'_> {
         let delivered = Vec::from_iter(runs.iter().map(|run| claims::delivered_to(run)));
 
         // A large map has a metric for each item, so those that only deliveries wrote are not read.
-        let mut keys = BTreeSet::new();
+        let mut keys = SortedSet::new();
         for (source, delivered) in runs.iter().zip(&delivered).skip(1) {
             let is_from_steps = |key: &&String| !delivered.contains(&Fingerprint::series(key));
             keys.extend(source.metrics.keys().filter(is_from_steps));
@@ -173,9 +172,9 @@ impl KeptData<'_> {
         &self,
         key: &str,
         runs: &[&MlflowRun],
-        delivered: &[BTreeSet<Fingerprint>],
+        delivered: &[SortedSet<Fingerprint>],
     ) -> Result<Vec<JudgedPoint>, MlflowError> {
-        let mut points = BTreeMap::new();
+        let mut points = SortedMap::new();
         for (age, (run, delivered)) in runs.iter().zip(delivered).enumerate() {
             if delivered.contains(&Fingerprint::series(key)) {
                 continue;
@@ -204,8 +203,8 @@ impl KeptData<'_> {
 
     /// Selects the points of a metric that the target should have, but lacks.
     fn missing_points(&self, points: &[JudgedPoint]) -> Vec<Point> {
-        let mut first_steps = BTreeMap::<AttemptId, i64>::new();
-        let mut newest_ages = BTreeMap::<i64, usize>::new();
+        let mut first_steps = SortedMap::<AttemptId, i64>::new();
+        let mut newest_ages = SortedMap::<i64, usize>::new();
         for judged in points {
             let step = judged.point.step;
             if let Verdict::Valid(author) = judged.verdict {

@@ -67,7 +67,8 @@ fn with_hash(stem: &str, original: &str) -> String {
 
 #[cfg(test)]
 mod tests {
-    use std::collections::BTreeSet;
+
+    use dagmar_common::collections::SortedSet;
 
     use super::*;
 
@@ -93,7 +94,7 @@ mod tests {
             &long,
             &longer,
         ];
-        let keys = BTreeSet::from(names.map(|name| key(name, |_| true)));
+        let keys = SortedSet::from(names.map(|name| key(name, |_| true)));
         assert_eq!(keys.len(), names.len());
         for key in &keys {
             assert!(is_valid_key(key) && is_valid_key(&name_tag(key)), "{key}");

@@ -8,10 +8,10 @@
 //! entry in a tag before it logs it, so that its entries can later be told from those that steps
 //! logged themselves (see [`claims`]).
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::mem;
 use std::sync::Arc;
 
+use dagmar_common::collections::{SortedMap, SortedSet};
 use dagmar_common::error::Error;
 use dagmar_common::limits::METRIC_NAME_BYTES_MAX;
 use dagmar_common::record::NodeRecord;
@@ -33,7 +33,7 @@ const NAMES_PER_TAG: usize = 4_900 / (METRIC_NAME_BYTES_MAX + 1);
 pub(super) struct RecordedMetrics<'a> {
     run: &'a EndedRun<'a>,
     /// The MLflow key of each metric, by the path of its step and then by its name.
-    keys: BTreeMap<Arc<str>, BTreeMap<String, MetricKey>>,
+    keys: SortedMap<Arc<str>, SortedMap<String, MetricKey>>,
 }
 
 #[derive(Default)]
@@ -49,7 +49,7 @@ struct MetricKey {
 struct Series {
     points: Vec<Point>,
     /// The values that are not numbers, by their position in the series.
-    texts: BTreeMap<i64, String>,
+    texts: SortedMap<i64, String>,
     /// How many values the step has recorded. Without its log, only the last one is here.
     count: u64,
     is_partial: bool,
@@ -59,9 +59,9 @@ impl<'a> RecordedMetrics<'a> {
     /// Collects the names of a run's metrics, and assigns their keys. `family` has the MLflow runs
     /// of all its retries, whose tags list the names for steps whose log is not available.
     pub fn of(run: &'a EndedRun<'a>, family: &[MlflowRun]) -> Result<Self, Error> {
-        let mut keys = BTreeMap::new();
+        let mut keys = SortedMap::new();
         run.for_each_node(|node| {
-            let mut of_step = BTreeMap::<String, MetricKey>::new();
+            let mut of_step = SortedMap::<String, MetricKey>::new();
             for_each_value(run, node, |value| {
                 step_metrics::entry(&mut of_step, value.name);
             })?;
@@ -87,7 +87,7 @@ impl<'a> RecordedMetrics<'a> {
     /// Prefixes each name with its step where it would otherwise be ambiguous.
     fn qualify_names(&mut self) {
         let is_item = |path: &str| wildcard_path(path) != path;
-        let mut steps_by_name = BTreeMap::<String, u32>::new();
+        let mut steps_by_name = SortedMap::<String, u32>::new();
         for (_, of_step) in self.keys.iter().filter(|(path, _)| !is_item(path)) {
             for name in of_step.keys() {
                 *step_metrics::entry(&mut steps_by_name, name) += 1;
@@ -111,7 +111,7 @@ impl<'a> RecordedMetrics<'a> {
         all.sort_by_cached_key(|(name, key)| {
             (!names::is_valid_key(&key.wanted), **name != key.wanted)
         });
-        let mut taken = BTreeSet::<String>::new();
+        let mut taken = SortedSet::<String>::new();
         for (_, key) in all {
             key.actual = names::key(&key.wanted, |candidate| !taken.contains(candidate));
             taken.insert(key.actual.clone());
@@ -144,7 +144,7 @@ impl<'a> RecordedMetrics<'a> {
         let Some(keys) = self.keys.get(&node.path) else {
             return Ok(());
         };
-        let mut by_name = BTreeMap::<String, Series>::new();
+        let mut by_name = SortedMap::<String, Series>::new();
         for_each_value(self.run, node, |value| {
             step_metrics::entry(&mut by_name, value.name).add(&value);
         })?;
@@ -235,7 +235,7 @@ impl Series {
 /// What Dagmar has logged to an earlier MLflow run.
 struct EarlierDelivery<'a> {
     run: &'a MlflowRun,
-    claimed: BTreeSet<Fingerprint>,
+    claimed: SortedSet<Fingerprint>,
 }
 
 impl<'a> EarlierDelivery<'a> {
@@ -257,10 +257,10 @@ impl<'a> EarlierDelivery<'a> {
         Ok(points)
     }
 
-    fn texts(&self, key: &str) -> BTreeMap<i64, String> {
+    fn texts(&self, key: &str) -> SortedMap<i64, String> {
         let parameters = &self.run.parameters;
         let prefix = format!("{key}_");
-        let mut texts = BTreeMap::new();
+        let mut texts = SortedMap::new();
         for (name, start) in parameters.range(prefix.clone()..) {
             let Some(position) = name.strip_prefix(&prefix) else {
                 break;
@@ -283,7 +283,7 @@ struct Writer<'a> {
     client: &'a Client,
     target: MlflowRun,
     earlier: Vec<EarlierDelivery<'a>>,
-    claimed: BTreeSet<Fingerprint>,
+    claimed: SortedSet<Fingerprint>,
     batch: Batch,
 }
 
@@ -322,7 +322,7 @@ impl Writer<'_> {
             let texts = earlier.texts(key);
 
             // That delivery may have been of another attempt, or incomplete.
-            let numbers = BTreeSet::from_iter(points.iter().map(|point| point.stored_bits()));
+            let numbers = SortedSet::from_iter(points.iter().map(|point| point.stored_bits()));
             let has_number = |point: &Point| numbers.contains(&point.stored_bits());
             let has_text = |text: &String| texts.values().any(|other| other == text);
             let count = (points.len() + texts.len()) as u64;
@@ -355,7 +355,7 @@ impl Writer<'_> {
         }
 
         let history = self.client.history(&self.target, key)?;
-        let existing = BTreeSet::from_iter(history.iter().map(fingerprint));
+        let existing = SortedSet::from_iter(history.iter().map(fingerprint));
         // A step may have logged to the same key itself, and then each point needs its own claim.
         let is_exclusive = existing.is_empty() || self.claimed.contains(&Fingerprint::series(key));
         if is_exclusive {
@@ -389,7 +389,7 @@ impl Writer<'_> {
         self.flush_if_full()
     }
 
-    fn list_names(&mut self, prefix: &str, keys: &BTreeMap<String, MetricKey>) {
+    fn list_names(&mut self, prefix: &str, keys: &SortedMap<String, MetricKey>) {
         let all = Vec::from_iter(keys.keys().map(String::as_str));
         for (index, chunk) in all.chunks(NAMES_PER_TAG).enumerate() {
             // The first word distinguishes this tag from a claim, which has the same prefix.

@@ -1,6 +1,6 @@
 //! Files with lines `NAME=value`, read as python-dotenv reads them.
 
-use std::collections::BTreeMap;
+use dagmar_common::collections::SortedMap;
 
 /// The escape sequences that are recognised between double quotes.
 const ESCAPES: [(char, char); 7] = [
@@ -17,7 +17,7 @@ const ESCAPES: [(char, char); 7] = [
 const EXPANDED_BYTES_MAX: usize = 1 << 20;
 
 /// Each value or its error, by name. An error never reveals any part of the value.
-pub type Values = BTreeMap<String, Result<String, &'static str>>;
+pub type Values = SortedMap<String, Result<String, &'static str>>;
 
 /// Reads all values; the last one of a name counts. `lookup_env` looks up environment variables.
 pub fn parse(text: &str, lookup_env: &dyn Fn(&str) -> Option<String>) -> Values {

@@ -4,12 +4,12 @@
 //! The run log goes to `LOCATION/RUN.json`, and the artifacts and the output of the steps to
 //! `LOCATION/RUN/`. This module decides what a copy contains. [`dagmar_storage::mirror`] writes it.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::fs::File;
 use std::io::{BufWriter, Seek as _, Write as _};
 use std::path::{Path, PathBuf};
 
+use dagmar_common::collections::{SortedMap, SortedSet};
 use dagmar_common::data::display_path;
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::Digest;
@@ -106,16 +106,16 @@ impl RunSink for FileCopies {
         let mut source = CatalogSource {
             run,
             temp: temp.path(),
-            logs: BTreeMap::new(),
+            logs: SortedMap::new(),
         };
         let mut mirror = Mirror {
             kind: self.kind,
             run_id: run.record.run_id.as_str(),
             uid: &uid,
             generation: run.record.generation,
-            entries: BTreeMap::new(),
+            entries: SortedMap::new(),
             unreadable: Vec::new(),
-            inherited: BTreeSet::new(),
+            inherited: SortedSet::new(),
             blobs: run,
         };
 
@@ -178,7 +178,7 @@ fn add_artifacts<'a>(
 struct CatalogSource<'a, 'run> {
     run: &'a EndedRun<'run>,
     temp: &'a Path,
-    logs: BTreeMap<Digest, AttemptRecord>,
+    logs: SortedMap<Digest, AttemptRecord>,
 }
 
 struct StagedLog {

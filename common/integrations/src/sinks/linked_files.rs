@@ -3,9 +3,9 @@
 //! A link becomes a copy of its target. With the file `v2/model.pt` and the link `latest -> v2`,
 //! the list has both `v2/model.pt` and `latest/model.pt`.
 
-use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
+use dagmar_common::collections::SortedMap;
 use dagmar_common::data::FileContent;
 use dagmar_common::error::Error;
 use dagmar_common::limits::{TREE_ENTRIES_MAX, TREE_NAMES_BYTES_MAX};
@@ -23,8 +23,8 @@ struct Alias<'a> {
 }
 
 /// Every path at which a file can be read, without those that lead through a cycle.
-pub fn list(tree: &Tree) -> Result<BTreeMap<PathBuf, &FileContent>, Error> {
-    let mut files = BTreeMap::new();
+pub fn list(tree: &Tree) -> Result<SortedMap<PathBuf, &FileContent>, Error> {
+    let mut files = SortedMap::new();
     let mut pending = vec![Alias {
         target: PathBuf::new(),
         path: PathBuf::new(),

@@ -2,9 +2,9 @@
 //!
 //! Traces are sent as OTLP/HTTP with JSON, which collectors accept on port 4318.
 
-use std::collections::BTreeMap;
 use std::env;
 
+use dagmar_common::collections::SortedMap;
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::RunId;
 use dagmar_common::record::{AttemptStatus, NodeRecord, RunStatus, display};
@@ -100,7 +100,7 @@ fn spans(archived: &EndedRun<'_>) -> Result<Vec<Json>, Error> {
         retried_at,
         ended,
         spans: Vec::new(),
-        parent_spans: BTreeMap::new(),
+        parent_spans: SortedMap::new(),
     };
     archived.for_each_node(|node| {
         trace.add(node);
@@ -167,7 +167,7 @@ struct Trace<'a> {
     ended: WallTime,
     spans: Vec<Json>,
     /// The start of the first attempt and the end of the last one under each path.
-    parent_spans: BTreeMap<String, SpanTimes>,
+    parent_spans: SortedMap<String, SpanTimes>,
 }
 
 impl Trace<'_> {

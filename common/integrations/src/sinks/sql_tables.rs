@@ -5,8 +5,7 @@
 //! Each retry of a run starts a new *generation*. One transaction replaces all rows of the run,
 //! unless the database already has a later generation.
 
-use std::collections::BTreeSet;
-
+use dagmar_common::collections::SortedSet;
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::Digest;
 use dagmar_common::output::OutputKind;
@@ -153,8 +152,8 @@ fn replace_rows(transaction: &dyn SqlTransaction, run: &EndedRun<'_>) -> Result<
 /// rows of such an attempt cannot be written again, so they are kept.
 #[derive(Default)]
 struct StoredMetrics {
-    kept: BTreeSet<String>,
-    replaced: BTreeSet<String>,
+    kept: SortedSet<String>,
+    replaced: SortedSet<String>,
 }
 
 impl StoredMetrics {

@@ -13,8 +13,9 @@ mod step_index;
 mod summary;
 mod writer;
 
-use std::collections::BTreeSet;
 use std::io::{self, Write};
+
+use crate::collections::SortedSet;
 
 pub use summary::write_summary;
 pub use writer::JsonWriter;
@@ -47,7 +48,7 @@ pub struct RunLogWriter<'a, W> {
     /// Composites and frames whose JSON objects are still open, outermost first.
     open: Vec<OpenObject>,
     /// The environments that the steps so far refer to.
-    environments: BTreeSet<Digest>,
+    environments: SortedSet<Digest>,
     read_environment: ReadEnvironment<'a>,
     /// Suggested options of `cache`, which are written after the steps.
     pub cache_advice: Vec<serde_json::Value>,
@@ -97,7 +98,7 @@ impl<'a, W: Write> RunLogWriter<'a, W> {
             steps: StepIndex::of(header.graph),
             lister,
             open: Vec::new(),
-            environments: BTreeSet::new(),
+            environments: SortedSet::new(),
             read_environment: &|_| None,
             cache_advice: Vec::new(),
         })

@@ -12,11 +12,11 @@
 #[cfg(test)]
 mod tests;
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::thread;
 use std::time::SystemTime;
 
+use dagmar_common::collections::{SortedMap, SortedSet};
 use dagmar_common::data::FileLocation;
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::{Digest, Fence, RunId};
@@ -81,9 +81,9 @@ pub struct CheckpointMarker {
 #[derive(Default)]
 struct Blobs {
     /// The blobs and packs that hold its files, with their sizes.
-    contents: BTreeMap<Digest, u64>,
+    contents: SortedMap<Digest, u64>,
     /// The blobs that hold the listing of its tree.
-    listing: BTreeSet<Digest>,
+    listing: SortedSet<Digest>,
 }
 
 /// Stands for a run in the names of markers.
@@ -262,10 +262,10 @@ impl CheckpointSlot {
 /// blobs.
 pub fn follow(
     markers: &[CheckpointMarker],
-    removed: &BTreeSet<RunId>,
+    removed: &SortedSet<RunId>,
     references: &mut References<'_>,
 ) -> Result<(), Error> {
-    let removed: BTreeSet<Digest> = removed.iter().map(run_hash).collect();
+    let removed: SortedSet<Digest> = removed.iter().map(run_hash).collect();
     for marker in markers {
         if !removed.contains(&marker.slot.run) {
             references.tree(marker.root)?;

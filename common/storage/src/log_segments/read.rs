@@ -5,7 +5,6 @@
 //! Without an outcome, all segments are searched. A *torn* chunk is one that was only partly
 //! written.
 
-use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io;
 use std::ops::Range;
@@ -13,6 +12,7 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
+use dagmar_common::collections::SortedSet;
 use dagmar_common::envelope::{EnvelopeError, HEADER_BYTES};
 use dagmar_common::ids::Fence;
 use dagmar_common::lease::LogRange;
@@ -140,7 +140,7 @@ pub fn visit_chunks(
 pub fn redact(
     directory: &Path,
     number: u32,
-    attempts: &BTreeSet<Fence>,
+    attempts: &SortedSet<Fence>,
     since: SystemTime,
 ) -> Result<(), LogSegmentError> {
     let stat =

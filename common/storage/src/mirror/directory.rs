@@ -5,13 +5,13 @@
 //! Files are prepared next to the manifests and then renamed, so a crash leaves nothing partial in
 //! a mirror. Links below the directory are not followed: a step may have made them.
 
-use std::collections::BTreeSet;
 use std::fs::{self, File, TryLockError};
 use std::io::{self, ErrorKind};
 use std::os::unix::fs::{OpenOptionsExt as _, PermissionsExt as _, symlink};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
+use dagmar_common::collections::SortedSet;
 use dagmar_common::error::Error;
 use rustix::fs::{Mode, OFlags};
 use rustix::io::Errno;
@@ -104,7 +104,7 @@ impl MirrorDirectory {
 
     /// Makes the creation or removal of paths durable, before the manifest reports it.
     fn sync_parents<'p>(&self, paths: impl Iterator<Item = &'p PathBuf>) -> Result<(), Error> {
-        let parents: BTreeSet<_> = paths.flat_map(|path| path.ancestors().skip(1)).collect();
+        let parents: SortedSet<_> = paths.flat_map(|path| path.ancestors().skip(1)).collect();
         let mut locations: Vec<_> = parents.iter().map(|path| self.root.join(path)).collect();
         locations.retain(|location| location.is_dir());
         files::sync_all(&locations)

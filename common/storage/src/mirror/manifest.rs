@@ -4,11 +4,11 @@
 //! has written. An update uses it to tell its own files from those of others. It is stored as JSON,
 //! so that other tools can check that a mirror is complete.
 
-use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::os::unix::ffi::{OsStrExt as _, OsStringExt as _};
 use std::path::{Component, Path, PathBuf};
 
+use dagmar_common::collections::SortedMap;
 use dagmar_common::data::display_path;
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::Digest;
@@ -26,7 +26,7 @@ pub struct Manifest {
     pub generation: u32,
     pub is_complete: bool,
     /// The contents that the run may have at each path: several if an update has not ended.
-    pub files: BTreeMap<PathBuf, Vec<Digest>>,
+    pub files: SortedMap<PathBuf, Vec<Digest>>,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -89,7 +89,7 @@ impl Manifest {
             run_uid: stored.run_uid,
             generation: stored.generation,
             is_complete: stored.is_complete,
-            files: BTreeMap::new(),
+            files: SortedMap::new(),
         };
         for file in stored.files {
             let bytes = file.path_bytes.unwrap_or(file.path.into_bytes());

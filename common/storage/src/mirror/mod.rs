@@ -17,10 +17,11 @@ mod manifest;
 mod tests;
 
 use std::cell::RefCell;
-use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::os::unix::ffi::OsStrExt as _;
 use std::path::{Path, PathBuf};
+
+use dagmar_common::collections::{SortedMap, SortedSet};
 
 pub use bucket::{BucketLocation, MirrorBucket};
 use dagmar_common::data::{FileContent, display_path};
@@ -162,11 +163,11 @@ pub struct Mirror<'a> {
     pub run_id: &'a str,
     pub uid: &'a str,
     pub generation: u32,
-    pub entries: BTreeMap<PathBuf, MirrorEntry<'a>>,
+    pub entries: SortedMap<PathBuf, MirrorEntry<'a>>,
     /// Paths whose content cannot be read now. An earlier copy of it is left alone.
     pub unreadable: Vec<PathBuf>,
     /// Paths that are as in the previous generation, whose content stayed on another machine.
-    pub inherited: BTreeSet<PathBuf>,
+    pub inherited: SortedSet<PathBuf>,
     pub blobs: &'a dyn BlobSource,
 }
 

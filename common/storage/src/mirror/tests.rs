@@ -74,7 +74,7 @@ impl MirrorStore for Interrupted<'_> {
 
 fn deliver(store: &mut dyn MirrorStore, uid: &str, generation: usize) -> Result<(), Error> {
     let sources = TempDir::new().unwrap();
-    let mut entries = BTreeMap::new();
+    let mut entries = SortedMap::new();
     for (name, text) in GENERATIONS[generation] {
         let path = sources.path().join(text);
         fs::write(&path, text).unwrap();

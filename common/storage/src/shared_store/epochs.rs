@@ -16,11 +16,11 @@ mod lease;
 mod tests;
 mod view;
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bincode::{BorrowDecode, Decode, Encode};
+use dagmar_common::collections::SortedMap;
 use dagmar_common::encoding;
 use dagmar_common::envelope::{self, EnvelopeKind};
 use dagmar_common::error::{Code, Error};
@@ -193,7 +193,7 @@ impl SharedStore {
 
     async fn view_of(&self, epoch: u64) -> Result<EpochView, Error> {
         let inherited = if epoch == 0 {
-            BTreeMap::new()
+            SortedMap::new()
         } else {
             self.read_record(EnvelopeKind::EpochInheritance, &inherited_name(epoch))
                 .await?
@@ -206,7 +206,7 @@ impl SharedStore {
     }
 
     /// The fenced objects of all namespaces that `view` shows, each with the epoch that wrote it.
-    async fn visible_objects(&self, view: &EpochView) -> Result<BTreeMap<String, u64>, Error> {
+    async fn visible_objects(&self, view: &EpochView) -> Result<SortedMap<String, u64>, Error> {
         let namespaces = self
             .store
             .list_with_delimiter(Some(&self.file_key(NAMESPACES_DIR)))
@@ -216,7 +216,7 @@ impl SharedStore {
             .common_prefixes;
         prefixes.push(self.root.clone());
 
-        let mut visible = BTreeMap::new();
+        let mut visible = SortedMap::new();
         for prefix in prefixes {
             for directory in FENCED_DIRS {
                 for stored in self.keys_below(&prefix.clone().join(*directory)).await? {

@@ -12,11 +12,11 @@
 mod probe;
 mod s3_upload;
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use dagmar_common::collections::SortedMap;
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::Digest;
 use http::Method;
@@ -42,7 +42,7 @@ const SIGNING_TIMEOUT: Duration = Duration::from_secs(10);
 #[derive(Clone)]
 pub struct SignedRequest {
     pub url: String,
-    pub headers: BTreeMap<String, String>,
+    pub headers: SortedMap<String, String>,
 }
 
 impl SignedRequest {
@@ -126,7 +126,7 @@ impl Presigner {
         match signed {
             Ok(url) => Some(SignedRequest {
                 url: url.into(),
-                headers: BTreeMap::new(),
+                headers: SortedMap::new(),
             }),
             // Some kinds of credentials, such as a bearer token, give access but cannot sign.
             Err(error) => {

@@ -3,15 +3,15 @@
 //! The cache looks up results by the digest of the key. The parts are kept separately so that a
 //! miss can be explained, for example by a change of `parameter rate`.
 
-use std::collections::BTreeMap;
 use std::fmt;
 
 use bincode::{Decode, Encode};
+use dagmar_common::collections::SortedMap;
 use dagmar_common::ids::{Digest, Sha256};
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct StepKey {
-    pub parts: BTreeMap<KeyPart, Digest>,
+    pub parts: SortedMap<KeyPart, Digest>,
     /// The [`Salt::id`] of the salt with which the key's secrets and variables, and the credential
     /// files of its trace, were hashed.
     pub salt: Digest,

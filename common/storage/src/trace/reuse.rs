@@ -9,9 +9,8 @@
 //! An *update* is a change of a file that the step has read or appended to. It is never repeated in
 //! the working tree. If the updated files are still as the step left them, the step is *up to date*.
 
-use std::collections::BTreeSet;
-
 use bincode::{Decode, Encode};
+use dagmar_common::collections::SortedSet;
 
 use super::{Conflict, FileState, FileView, Salt, Trace, TracedPath};
 
@@ -55,7 +54,7 @@ pub struct OwnFiles<'a> {
     pub updated: Vec<&'a TracedPath>,
     /// Whether the paths include a file or a link that the step looked up, but did not update.
     has_tested_file: bool,
-    directories: BTreeSet<&'a TracedPath>,
+    directories: SortedSet<&'a TracedPath>,
 }
 
 impl Prior {
@@ -155,7 +154,7 @@ impl<'a> OwnFiles<'a> {
             return Ok(());
         }
 
-        let mut refilled = BTreeSet::new();
+        let mut refilled = SortedSet::new();
         for &path in restored {
             let mut ancestors = path.as_path().ancestors().map(TracedPath::new);
             let directory = ancestors.find(|ancestor| self.directories.contains(ancestor));

@@ -4,10 +4,10 @@
 //! check a list as it checks a blob. A list is therefore only a claim, until a reader has hashed
 //! all of its chunks together.
 
-use std::collections::BTreeSet;
 use std::ops::Range;
 use std::sync::Arc;
 
+use dagmar_common::collections::SortedSet;
 use dagmar_common::envelope::{self, EnvelopeError, EnvelopeKind};
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::Digest;
@@ -65,7 +65,7 @@ impl ChunkList {
 
     /// The chunks with their sizes, each only once.
     pub fn blobs(&self) -> Vec<SizedBlob> {
-        let mut blobs = BTreeSet::new();
+        let mut blobs = SortedSet::new();
         for (index, &blob) in self.chunks.iter().enumerate() {
             let range = self.range_of(index);
             let size = range.end - range.start;

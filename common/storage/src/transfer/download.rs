@@ -8,7 +8,6 @@
 //! *piece* is what one request fetches of a large file: a chunk, or a byte range if the file has no
 //! chunks.
 
-use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io;
 use std::ops::Range;
@@ -17,6 +16,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use dagmar_common::collections::SortedSet;
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::Digest;
 use futures_util::future::try_join;
@@ -53,7 +53,7 @@ pub async fn fetch(
     into: &BlobStore,
     blobs: &[Digest],
 ) -> Result<(), Error> {
-    let blobs = Vec::from_iter(BTreeSet::from_iter(blobs.iter().copied()));
+    let blobs = Vec::from_iter(SortedSet::from_iter(blobs.iter().copied()));
     let mut writer = into.writer()?;
     let mut arrived = Vec::new();
     let stage = |blob| fetch_to_path(from, into, blob, writer.staged_path(blob));
@@ -140,7 +140,7 @@ pub(crate) async fn verify_list(from: &impl BlobTransport, list: &ChunkList) -> 
 
 /// Like [`BlobTransport::get`], with retries. The bytes of a [`Stored::Whole`] match the hash.
 pub async fn get_verified(from: &impl BlobTransport, blob: Digest) -> Result<Stored, Error> {
-    let mut wrong_hashes = BTreeSet::new();
+    let mut wrong_hashes = SortedSet::new();
     for attempt in 1..=ATTEMPTS_MAX {
         if attempt > 1 {
             sleep(ATTEMPT_PAUSE).await;
@@ -165,7 +165,7 @@ pub async fn get_verified(from: &impl BlobTransport, blob: Digest) -> Result<Sto
 pub(super) async fn give_up(
     from: &impl BlobTransport,
     blob: Digest,
-    hashes: &BTreeSet<Digest>,
+    hashes: &SortedSet<Digest>,
 ) -> Error {
     // A corrupt object has the same wrong hash each time. Otherwise the fault is on the way.
     if hashes.len() > 1 {
@@ -244,7 +244,7 @@ impl LargeFile {
         path: &Path,
     ) -> Result<(), Error> {
         let file = Arc::new(file);
-        let mut wrong_hashes = BTreeSet::new();
+        let mut wrong_hashes = SortedSet::new();
         for _ in 0..ATTEMPTS_MAX {
             let (on_written, written) = mpsc::unbounded_channel();
             let pass = if wrong_hashes.is_empty() {
@@ -338,7 +338,7 @@ impl LargeFile {
         mut written: mpsc::UnboundedReceiver<usize>,
     ) -> Result<Digest, Error> {
         let mut hash = FileHash::default();
-        let mut waiting = BTreeSet::new();
+        let mut waiting = SortedSet::new();
         let mut next = 0;
         while let Some(index) = written.recv().await {
             waiting.insert(index);

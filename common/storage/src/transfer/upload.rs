@@ -7,13 +7,13 @@
 //! To *pin* a blob is to protect it from garbage collection. Blobs are pinned before the store is
 //! asked for them, so that one that is skipped as present cannot be deleted in the meantime.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
 use std::io::ErrorKind;
 use std::ops::Range;
 use std::path::Path;
 use std::sync::Arc;
 
+use dagmar_common::collections::{SortedMap, SortedSet};
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::Digest;
 use futures_util::future::try_join;
@@ -50,7 +50,7 @@ pub async fn upload(
     blobs: &[Digest],
 ) -> Result<(), Error> {
     let mut sized = Vec::new();
-    for blob in BTreeSet::from_iter(blobs.iter().copied()) {
+    for blob in SortedSet::from_iter(blobs.iter().copied()) {
         let path = from.path(blob);
         let metadata = fs::metadata(&path).map_err(|error| Error::storage("read", &path, &error));
         let size = metadata?.len();
@@ -105,7 +105,7 @@ async fn pin_and_select(
         .iter()
         .partition(|sized| sized.size <= SMALL_BYTES_MAX && !is_repeated);
     if !uncertain.is_empty() {
-        let absent = BTreeSet::from_iter(retry(|| to.absent(&uncertain)).await?);
+        let absent = SortedSet::from_iter(retry(|| to.absent(&uncertain)).await?);
         needed.extend(
             uncertain
                 .iter()
@@ -191,7 +191,7 @@ enum FileCheck {
 }
 
 /// Chunks of a file, each with an offset at which it occurs.
-type ChunkOffsets = BTreeMap<SizedBlob, u64>;
+type ChunkOffsets = SortedMap<SizedBlob, u64>;
 
 /// Sends the chunks that the store lacks, and returns the file's list.
 async fn send_chunks(

@@ -21,10 +21,12 @@ mod validation;
 mod walk;
 mod write;
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::HashMap;
 use std::fmt;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Component, Path, PathBuf};
+
+use dagmar_common::collections::SortedSet;
 
 pub use content_stream::ContentStream;
 pub use contents::{ContentReader, StoredContents};
@@ -283,8 +285,8 @@ impl Tree {
     }
 
     /// The blobs that hold the contents of the files.
-    pub fn content_blobs(&self) -> BTreeSet<Digest> {
-        let mut blobs = BTreeSet::new();
+    pub fn content_blobs(&self) -> SortedSet<Digest> {
+        let mut blobs = SortedSet::new();
         blobs.extend(self.files().filter_map(|(_, content)| content.blob()));
         blobs
     }

@@ -1,9 +1,9 @@
-use std::collections::BTreeMap;
 use std::ffi::OsStr;
 use std::fs::{self, File, Permissions};
 use std::os::unix::fs::{PermissionsExt, symlink};
 
 use dagmar_common::artifact::{Artifact, ArtifactTree, PathPattern};
+use dagmar_common::collections::SortedMap;
 use tempfile::TempDir;
 
 use super::*;
@@ -474,7 +474,7 @@ fn any_part_of_a_large_listing_can_be_read_and_all_blobs_are_referenced() {
         assert_eq!(count, expected, "{path}");
     }
 
-    let mut visited = BTreeMap::new();
+    let mut visited = SortedMap::new();
     let mut visit = |used: BlobUse| {
         visited.insert(used.blob(), used);
     };

@@ -4,13 +4,14 @@
 //! offers the files of an earlier tree with `reuse`, adds the new tree's files, and calls `finish`.
 //! Only then is it known which earlier packs are worth keeping, so `finish` may reopen files.
 
-use std::collections::{BTreeSet, HashMap, HashSet};
+use std::collections::{HashMap, HashSet};
 use std::fs::File;
 use std::io::{self, Read};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use dagmar_common::collections::SortedSet;
 use dagmar_common::data::{FileContent, FileLocation, Pack, TreeRef, display_path};
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::Digest;
@@ -80,7 +81,7 @@ pub struct StoredTree {
     pub reference: TreeRef,
     pub tree: Tree,
     /// All blobs that the tree needs, whether they are new or not.
-    pub blobs: BTreeSet<Digest>,
+    pub blobs: SortedSet<Digest>,
 }
 
 pub struct TreeWriter<'a> {

@@ -4,11 +4,11 @@
 //! store. So the snapshot searches untracked files for the values of the pipeline's secrets, and
 //! leaves out those that have one.
 
-use std::collections::BTreeSet;
 use std::io::Read as _;
 use std::path::Path;
 use std::{env, fs};
 
+use dagmar_common::collections::SortedSet;
 use dagmar_common::graph::{Graph, SecretSource};
 use dagmar_integrations::secrets::dotenv;
 use dagmar_storage::regular_file;
@@ -17,7 +17,7 @@ use dagmar_storage::regular_file;
 const VALUE_BYTES_MIN: usize = 4;
 
 /// The secrets of a pipeline that can be read without calling a provider.
-pub struct SecretValues(BTreeSet<String>);
+pub struct SecretValues(SortedSet<String>);
 
 impl SecretValues {
     pub fn of(root: &Path, graph: &Graph) -> Self {

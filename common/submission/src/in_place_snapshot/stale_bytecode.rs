@@ -4,12 +4,12 @@
 //! Python trusts bytecode that names the size of its source and the second of its mtime. It misses
 //! an edit within that second, as when a script changes a constant between two short runs.
 
-use std::collections::BTreeSet;
 use std::fs::{self, Metadata};
 use std::io::{self, Read as _};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
+use dagmar_common::collections::SortedSet;
 use dagmar_storage::regular_file;
 
 use crate::project_files::source_of_bytecode;
@@ -17,7 +17,7 @@ use crate::project_files::source_of_bytecode;
 /// Removes the stale bytecode of the project's `files`, which must be relative to `root` and
 /// sorted.
 pub(super) fn remove(root: &Path, files: &[(PathBuf, Metadata)]) {
-    let directories: BTreeSet<&Path> = files
+    let directories: SortedSet<&Path> = files
         .iter()
         .filter(|(path, _)| path.extension().is_some_and(|extension| extension == "py"))
         .filter_map(|(path, _)| path.parent())

@@ -1,6 +1,6 @@
-use std::collections::BTreeSet;
 use std::os::unix::fs::symlink;
 
+use dagmar_common::collections::SortedSet;
 use dagmar_storage::{BlobStore, upload};
 use git2::Repository;
 use tempfile::TempDir;
@@ -186,7 +186,7 @@ fn only_changes_are_stored_and_no_pack_keeps_an_old_version() {
     assert!(second.blobs.is_disjoint(&first.blobs));
     fixture.write("a", "the third");
     let third = fixture.snapshot().0.unwrap();
-    let new: BTreeSet<Digest> = third.blobs.difference(&second.blobs).copied().collect();
+    let new: SortedSet<Digest> = third.blobs.difference(&second.blobs).copied().collect();
     assert_eq!(new, [Digest::of(b"the third"), third.reference.root].into());
 }
 

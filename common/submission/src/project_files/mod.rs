@@ -9,13 +9,13 @@ mod secrets_and_data;
 #[cfg(test)]
 mod tests;
 
-use std::collections::BTreeSet;
 use std::ffi::OsStr;
 use std::fs::{self, FileType, Metadata};
 use std::io::{self, ErrorKind};
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
+use dagmar_common::collections::SortedSet;
 use dagmar_storage::credential_files::is_credential;
 use dagmar_storage::is_ignored_dir;
 use dagmar_storage::trace::BYTECODE_DIR;
@@ -65,9 +65,9 @@ pub struct ProjectFiles {
     /// Regular files and links, sorted by path.
     pub files: Vec<(PathBuf, Metadata)>,
     /// The excluded paths to tell the user about. Tracked files below them are still listed.
-    pub excluded: BTreeSet<PathBuf>,
+    pub excluded: SortedSet<PathBuf>,
     /// The credential files that an upload leaves out.
-    pub credentials: BTreeSet<PathBuf>,
+    pub credentials: SortedSet<PathBuf>,
     pub unreadable: Vec<(PathBuf, io::Error)>,
     /// Set for an upload if an index of git is unreadable, so that its tracked files are unknown.
     pub index_error: Option<git2::Error>,
@@ -106,7 +106,7 @@ impl ProjectFiles {
                 .binary_search_by(|(path, _)| path.cmp(&source))
                 .is_ok()
         };
-        let mut compiled = BTreeSet::new();
+        let mut compiled = SortedSet::new();
         for (path, _) in &self.files {
             if source_of_bytecode(path).is_some_and(is_listed) {
                 compiled.insert(path.clone());

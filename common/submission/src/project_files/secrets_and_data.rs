@@ -3,9 +3,9 @@
 //! Snapshots use this to leave out sources of secrets, such as a `.env` file, and the inputs of
 //! `file` and `dir` parameters, which are stored separately.
 
-use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
+use dagmar_common::collections::SortedSet;
 use dagmar_common::context::RunContext;
 use dagmar_common::graph::{Graph, SecretSource};
 
@@ -19,9 +19,9 @@ pub struct Exclusions<'a> {
     /// The directory of the run, relative to the project. It is included even if it is ignored.
     pub(crate) base_dir: String,
     /// Files such as `uv.lock`, relative to the project. They are included even if ignored.
-    pub(crate) uv_files: BTreeSet<PathBuf>,
+    pub(crate) uv_files: SortedSet<PathBuf>,
     /// The absolute paths of the files and directories from which steps read secrets.
-    secrets: BTreeSet<PathBuf>,
+    secrets: SortedSet<PathBuf>,
     /// The absolute paths of the files and directories that steps get as parameters.
     data: Vec<PathBuf>,
 }
@@ -67,7 +67,7 @@ impl<'a> Exclusions<'a> {
 }
 
 /// The files and directories in which the steps of a graph look up their secrets.
-fn secret_paths(project: &ProjectDir, graph: &Graph) -> BTreeSet<PathBuf> {
+fn secret_paths(project: &ProjectDir, graph: &Graph) -> SortedSet<PathBuf> {
     let all = graph.tasks.iter().flat_map(|task| task.secrets.all());
     let declared = all.filter_map(|(source, name)| match source {
         SecretSource::Dotenv { file } => Some(project.root().join(file)),
@@ -82,7 +82,7 @@ fn secret_paths(project: &ProjectDir, graph: &Graph) -> BTreeSet<PathBuf> {
         }
         _ => None,
     });
-    let paths: BTreeSet<PathBuf> = declared.collect();
+    let paths: SortedSet<PathBuf> = declared.collect();
 
     // If one of the paths is a link, its target holds the secrets and must be left out too.
     let real = paths.iter().filter_map(|path| path.canonicalize().ok());

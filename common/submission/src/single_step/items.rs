@@ -3,11 +3,11 @@
 //! The graph for `run --step 'each[3].fit'` has no map, so the coordinator cannot provide item 3.
 //! It is computed here, and passed as a parameter.
 
-use std::collections::BTreeMap;
 use std::fs::File;
 use std::sync::Arc;
 
 use dagmar_api::RunService;
+use dagmar_common::collections::SortedMap;
 use dagmar_common::error::{Code, Error};
 use dagmar_common::graph::MapItems;
 use dagmar_common::ids::Digest;
@@ -24,7 +24,7 @@ use super::Values;
 pub(super) fn item_values(
     items: &MapItems,
     index: u32,
-    outer: &BTreeMap<Arc<str>, Value>,
+    outer: &SortedMap<Arc<str>, Value>,
     service: &dyn RunService,
 ) -> Result<Values, Error> {
     let Some(request) = ItemsRequest::new(items, |name| outer.get(name).cloned()) else {

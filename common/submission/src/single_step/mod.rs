@@ -8,10 +8,10 @@ mod failures;
 mod items;
 mod task_lookup;
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use dagmar_api::{RunLog, RunService, list_runs, no_such_attempt, no_such_step};
+use dagmar_common::collections::SortedMap;
 use dagmar_common::context::{PrecedingSteps, RunContext};
 use dagmar_common::error::{Code, Error};
 use dagmar_common::graph::{
@@ -64,9 +64,7 @@ impl SubmissionBuilder<'_> {
         };
         let run_log = self.service.run_log(&run)?;
         source.scheduled_time = run_log.record.context.scheduled_time;
-        source
-            .data_paths
-            .clone_from(&run_log.record.context.data_paths);
+        source.data_paths = run_log.record.context.data_paths.clone().into();
         let inputs = StepInputs::recorded(run_log, path, attempt)?;
         let is_recorded = |variable: &str| {
             inputs
@@ -89,7 +87,7 @@ impl SubmissionBuilder<'_> {
     fn latest_full_run(&self, file: &str) -> Result<Option<RunId>, Error> {
         let (mut runs, _) = list_runs(self.service, ListRunsQuery::default(), SEARCHED_RUNS_MAX)?;
         // Reading a run log is slow, so the newest run of each pipeline decides for all its runs.
-        let mut pipeline_is_in_file = BTreeMap::new();
+        let mut pipeline_is_in_file = SortedMap::new();
         for run in &runs {
             pipeline_is_in_file
                 .entry(run.pipeline.clone())
@@ -301,7 +299,7 @@ impl SingleStep {
             Some(step) => locate(pipeline, step)?,
             None => only_task(pipeline)?,
         };
-        let mut parameters: BTreeMap<_, _> = parameters.into_iter().collect();
+        let mut parameters: SortedMap<_, _> = parameters.into_iter().collect();
         for (composite, frame) in &location.frames {
             let provided =
                 frame_values(composite, *frame, &parameters, &inputs.overrides, service)?;
@@ -446,7 +444,7 @@ fn describe_origin(pipeline: &Graph, name: &str, source: &str) -> String {
 fn frame_values(
     composite: &Composite,
     frame: u32,
-    outer: &BTreeMap<Arc<str>, Value>,
+    outer: &SortedMap<Arc<str>, Value>,
     overrides: &[Arc<str>],
     service: &dyn RunService,
 ) -> Result<Values, Error> {

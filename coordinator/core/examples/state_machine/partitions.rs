@@ -1,10 +1,10 @@
 //! The cost of deriving the status of partitions: 10,000 pipelines, of which 1,000 have been built
 //! daily for a year.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Instant;
 
+use dagmar_common::collections::SortedMap;
 use dagmar_common::context::TriggerKind;
 use dagmar_common::graph::{self, Dependency, Graph, NodeKind, ScheduleTrigger, SectionBuilder};
 use dagmar_common::ids::{RequestId, RunId};
@@ -36,7 +36,7 @@ const DAY: Span = Span::from_secs(24 * 3_600);
 struct Leader {
     bench: Bench,
     reconciler: Reconciler,
-    graphs: BTreeMap<Arc<str>, Graph>,
+    graphs: SortedMap<Arc<str>, Graph>,
     last_request: u128,
 }
 

@@ -6,9 +6,9 @@
 //! A *release* deploys all pipelines of a directory at once. A pipeline that it no longer contains
 //! is *withdrawn*, which pauses it, and a later release or rollback can *reinstate* it.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use dagmar_common::collections::SortedMap;
 use dagmar_common::graph::PipelineSettings;
 use dagmar_common::namespace::Namespace;
 use dagmar_common::time::WallTime;
@@ -81,7 +81,7 @@ impl State {
             ReleaseAction::RollBack(number) => format!("the rollback of release {number}"),
         };
 
-        let mut transitions = BTreeMap::new();
+        let mut transitions = SortedMap::new();
         for (name, update) in change.updates {
             if !update.is_change() {
                 continue;

@@ -3,12 +3,12 @@
 //! Nothing is sent from here. Alerts wait in the replicated state until a leader has delivered
 //! them, so they survive a failover. A *watch* is a deadline at which a run is reported as late.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use dagmar_common::alert::{
     Alert, AlertSubject, StepFailures, is_real_run, own_scheduled_time, run_deadline, truncated,
 };
+use dagmar_common::collections::SortedMap;
 use dagmar_common::context::{Partition, RunContext};
 use dagmar_common::graph::{AlertEvent, PipelineSettings};
 use dagmar_common::ids::RunNo;
@@ -24,7 +24,7 @@ use crate::state::State;
 use crate::state::run::{RunRow, StopReason};
 
 /// Each recipient, with the event of its rule if it has one.
-type Recipients = BTreeMap<Recipient, Option<AlertEvent>>;
+type Recipients = SortedMap<Recipient, Option<AlertEvent>>;
 
 impl State {
     /// Raises the alerts for what this entry has done, and for the deadlines that have passed.

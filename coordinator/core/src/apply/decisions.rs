@@ -5,8 +5,7 @@
 //! a *decision*. The decision `True` starts the node. Items and sections are *content*: they are
 //! stored in the run, and the node is then started so that it finds them there.
 
-use std::collections::btree_map::Entry;
-
+use dagmar_common::collections::map::Entry;
 use dagmar_common::graph::SectionRole;
 use dagmar_common::ids::{Digest, RunNo};
 use dagmar_common::namespace::Namespace;

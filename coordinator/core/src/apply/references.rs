@@ -3,9 +3,9 @@
 //! Those results are in the history, which `apply` cannot read. So when such a run leaves the queue,
 //! its first turn only asks the leader for them, and its steps start once the leader has answered.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use dagmar_common::collections::SortedMap;
 use dagmar_common::encoding;
 use dagmar_common::ids::{RunId, RunNo};
 use dagmar_common::lease::truncate_reason;
@@ -103,7 +103,7 @@ impl State {
         });
 
         let mut turn = self.turn(slot, entry, out);
-        let mut values = BTreeMap::new();
+        let mut values = SortedMap::new();
         let submitted = &turn.run.initial_scope.overlay;
         submitted.for_each(&mut |name, _, value| {
             values.insert(name.clone(), value.clone());

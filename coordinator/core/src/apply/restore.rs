@@ -6,9 +6,9 @@
 //! a number. These methods change the state outside of `apply`, which is safe only before it is
 //! replicated.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use dagmar_common::collections::SortedMap;
 use dagmar_common::graph::{Graph, NodeKind};
 use dagmar_common::ids::RunId;
 use dagmar_common::namespace::Namespace;
@@ -88,7 +88,7 @@ impl State {
         is_finished: impl Fn(&Namespace, &RunId) -> bool,
     ) -> Vec<LostRun> {
         let mut lost_runs = Vec::new();
-        let mut repeated = BTreeMap::<&Namespace, Vec<HandledEvent>>::new();
+        let mut repeated = SortedMap::<&Namespace, Vec<HandledEvent>>::new();
         for (_, run) in later.runs.unarchived() {
             let namespace = &run.namespace;
             if self.within(namespace).find_run(&run.id).is_some() || is_finished(namespace, &run.id)

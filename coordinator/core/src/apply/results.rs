@@ -8,10 +8,10 @@
 //! which they do. It also copies each mark into the record that the run's deployed pipeline has of
 //! it, since the status of partitions is derived from those records alone.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use dagmar_common::cache_status::CacheStatus;
+use dagmar_common::collections::SortedMap;
 use dagmar_common::context::RunDeployment;
 use dagmar_common::ids::{RunId, RunNo};
 use dagmar_common::lease::Outcome;
@@ -58,7 +58,7 @@ impl State {
     }
 
     /// For a state from a backup: takes over the registries that are newer in the store.
-    pub fn restore_results(&mut self, copies: &BTreeMap<Namespace, ResultRegistry>) {
+    pub fn restore_results(&mut self, copies: &SortedMap<Namespace, ResultRegistry>) {
         for namespace in &Vec::from_iter(self.namespaces.names().cloned()) {
             Arc::make_mut(&mut self.results[namespace]).restore(copies.get(namespace).cloned());
             let registry = self.results[namespace].clone();

@@ -3,9 +3,9 @@
 //! The [`RetryPlanner`] reads the records of that part of the run, as it would for an ended run.
 //! The results to keep are then *imported* into the run, and the part starts again.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use dagmar_common::collections::SortedSet;
 use dagmar_common::ids::Digest;
 use dagmar_common::lease::truncate_reason;
 use dagmar_common::record::archive_format::ArchiveDecodeError;
@@ -131,7 +131,7 @@ impl State {
         let run = self.runs.get(slot);
         let target = run.restart_target(path)?;
         run.check_restartable(target, self.ruleset.entry_units)?;
-        let selection = RetrySelection::Named(BTreeSet::from([path.to_owned()]));
+        let selection = RetrySelection::Named(SortedSet::from([path.to_owned()]));
         let mut planner = RetryPlanner::new(&run.graph.graph, selection);
         // Planning takes two passes over the records: the first finds how the steps ended, and the
         // second collects the records to reuse.

@@ -3,9 +3,9 @@
 //! An *import* is a submission that brings the results of earlier steps, as a retry does. A payload
 //! too large for one log entry is *staged*: sent ahead in chunks, and then named by its digest.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use dagmar_common::collections::SortedMap;
 use dagmar_common::ids::{Digest, LogIndex, RequestId, RunId, RunNo, SectionNo};
 use dagmar_common::namespace::Namespace;
 use dagmar_common::record::{NodeCounts, RunStatus};
@@ -438,7 +438,7 @@ impl RunRow {
     /// Assigns a ready queue to each task that was just added to the graph. `classes` has the
     /// scheduling class of each of those tasks, in order. Tasks of one class share a queue.
     pub(super) fn add_queues(&mut self, classes: &[ClassNo]) {
-        let mut by_class: BTreeMap<ClassNo, u32> = self
+        let mut by_class: SortedMap<ClassNo, u32> = self
             .queues
             .iter()
             .map(|queue| queue.class)

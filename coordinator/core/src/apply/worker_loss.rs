@@ -5,8 +5,7 @@
 //! steps that must not run twice, and whether the loss counts as a *crash* that the trial may have
 //! caused. `rules::lease_expiry` then decides what becomes of the trial.
 
-use std::collections::BTreeSet;
-
+use dagmar_common::collections::SortedSet;
 use dagmar_common::ids::{Fence, Incarnation, WorkerId, WorkerNo};
 use dagmar_common::lease::ReturnedLease;
 use dagmar_common::time::Span;
@@ -69,8 +68,8 @@ impl State {
             self.workers.get_mut(worker).readiness = Readiness::Lost;
         }
 
-        let started: BTreeSet<_> = started.iter().collect();
-        let unsent: BTreeSet<_> = unsent.iter().collect();
+        let started: SortedSet<_> = started.iter().collect();
+        let unsent: SortedSet<_> = unsent.iter().collect();
         for LeaseSnapshot { fence, is_charged } in expired {
             // A trial not known to have started is not blamed for the loss of its worker.
             let is_unsent = unsent.contains(&fence);
@@ -128,7 +127,7 @@ impl State {
         let charged = if returned.iter().any(|lease| lease.started) {
             self.charged_leases(worker)
         } else {
-            BTreeSet::new()
+            SortedSet::new()
         };
         for ReturnedLease {
             fence,
@@ -159,7 +158,7 @@ impl State {
         Reply::Done
     }
 
-    fn charged_leases(&self, worker: WorkerNo) -> BTreeSet<Fence> {
+    fn charged_leases(&self, worker: WorkerNo) -> SortedSet<Fence> {
         self.snapshot_leases(worker)
             .into_iter()
             .filter(|lease| lease.is_charged)

@@ -4,9 +4,9 @@
 //! begins with a *hello*, and becomes a *session*. Only a ready worker is granted leases; a
 //! suspended one keeps those that it has until it reconnects or is declared lost.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use dagmar_common::collections::{SortedMap, SortedSet};
 use dagmar_common::graph::LIFETIME;
 use dagmar_common::ids::{ClusterId, Fence, Incarnation, Session, WorkerId, WorkerNo};
 use dagmar_common::lease::{HeldFence, LeaseState};
@@ -172,7 +172,7 @@ impl State {
         restart: &WorkerRestart<'_>,
         out: &mut ApplyOutput,
     ) {
-        let held: BTreeMap<Fence, LeaseState> = restart
+        let held: SortedMap<Fence, LeaseState> = restart
             .held
             .iter()
             .map(|held| (held.fence, held.state))
@@ -222,7 +222,7 @@ impl State {
             first_lease: NO_FENCE,
             last_lease: NO_FENCE,
             first_prefetched: NO_FENCE,
-            reserved_for: BTreeMap::new(),
+            reserved_for: SortedMap::new(),
             is_draining: false,
             unhealthy_reason: None,
             binary_version: Arc::default(),
@@ -231,11 +231,11 @@ impl State {
             protocol_version: 0,
             certificate: None,
             resources: Arc::default(),
-            used_resources: BTreeMap::new(),
+            used_resources: SortedMap::new(),
             gpu_shares: GpuShares::default(),
-            processes: BTreeMap::new(),
-            waiting: BTreeSet::new(),
-            isolated: BTreeSet::new(),
+            processes: SortedMap::new(),
+            waiting: SortedSet::new(),
+            isolated: SortedSet::new(),
         })
     }
 

@@ -4,11 +4,12 @@
 //! records only how each target has ended. Which one may start next depends on calendars, so the
 //! leader decides that, in `status/backfill_work.rs`.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 
 use bincode::{Decode, Encode};
+use dagmar_common::collections::SortedMap;
 use dagmar_common::partition::{PartitionId, PartitionNo};
 use dagmar_common::time::WallTime;
 
@@ -273,7 +274,7 @@ impl Backfill {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct Backfills {
     last_id: u64,
-    unfinished: Arc<BTreeMap<u64, Arc<Backfill>>>,
+    unfinished: Arc<SortedMap<u64, Arc<Backfill>>>,
     /// In the order in which they have ended.
     ended: Arc<VecDeque<Arc<Backfill>>>,
 }

@@ -6,9 +6,9 @@
 //! A *build* is a run that counts as the data of its deployed pipeline. The functions at the end
 //! define which parameters must equal the deployed ones for a run to count.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use dagmar_common::collections::SortedMap;
 use dagmar_common::context::{BuildInput, BuildPlan, ChildPartition};
 use dagmar_common::encoding;
 use dagmar_common::graph::{Graph, OBJECT_PARAMETER, PipelineSettings};
@@ -139,7 +139,7 @@ impl InputPlan {
 
 /// Hashes the parameters in which a run must equal the deployed version in order to count.
 pub fn parameters_digest(settings: &PipelineSettings, parameters: &[(Arc<str>, Value)]) -> Digest {
-    let compared: BTreeMap<&str, &str> = parameters
+    let compared: SortedMap<&str, &str> = parameters
         .iter()
         .filter(|(name, _)| is_compared_parameter(settings, name))
         .map(|(name, value)| (&**name, value.raw_json()))

@@ -5,10 +5,10 @@
 //! that has changed. A *release* deploys several pipelines at once, and a *backfill* builds a list
 //! of partitions.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bincode::{Decode, Encode};
+use dagmar_common::collections::SortedMap;
 use dagmar_common::encoding;
 use dagmar_common::graph::PipelineSettings;
 use dagmar_common::ids::{Digest, RequestId, RunNo};
@@ -95,7 +95,7 @@ pub struct ReleaseChange {
     /// a pipeline that this one would have withdrawn.
     pub next_number: u32,
     /// Includes the pipelines that stay as they are, so that a concurrent change of one is noticed.
-    pub updates: BTreeMap<Arc<str>, PipelineUpdate>,
+    pub updates: SortedMap<Arc<str>, PipelineUpdate>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
@@ -226,7 +226,7 @@ impl ReleaseChange {
     }
 
     /// The new versions, by the names of their pipelines.
-    pub fn activations(&self) -> BTreeMap<&str, &Activation> {
+    pub fn activations(&self) -> SortedMap<&str, &Activation> {
         self.updates
             .iter()
             .filter_map(|(name, update)| Some((&**name, update.activation.as_ref()?)))

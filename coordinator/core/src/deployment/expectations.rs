@@ -4,10 +4,10 @@
 //! at that deploy are its *history*: the passing of time does not start them, and they are never
 //! late. The boundary is stored as a number, so that a later change of the schedule cannot move it.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bincode::{Decode, Encode};
+use dagmar_common::collections::SortedMap;
 use dagmar_common::error::Error;
 use dagmar_common::graph::PipelineSettings;
 use dagmar_common::limits::PARTITION_KEYS_MAX;
@@ -19,7 +19,7 @@ use super::build::{Moment, Stamp};
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct Expectations {
     /// Each key has its own history, because a later version can add a key.
-    by_key: Arc<BTreeMap<Option<PartitionKey>, Expectation>>,
+    by_key: Arc<SortedMap<Option<PartitionKey>, Expectation>>,
     /// The keys that a deploy has removed. If a rollback brings one back, it is not new: the periods
     /// in between are built or reported as missing.
     removed_keys: Arc<Vec<(Option<PartitionKey>, Expectation)>>,
@@ -134,6 +134,6 @@ impl Expectations {
         // Those that were removed longest ago come first.
         unlisted.drain(..unlisted.len().saturating_sub(PARTITION_KEYS_MAX));
         self.removed_keys = Arc::new(unlisted);
-        self.by_key = Arc::new(BTreeMap::from_iter(listed));
+        self.by_key = Arc::new(SortedMap::from_iter(listed));
     }
 }

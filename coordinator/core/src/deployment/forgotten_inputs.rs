@@ -3,9 +3,9 @@
 //! Staleness is derived by comparing a build with the records of its inputs. Without those records
 //! the build would look current again. So this is the one case in which staleness is written down.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use dagmar_common::collections::{SortedMap, SortedSet};
 use dagmar_common::partition::PartitionId;
 
 use super::build::{Build, ChildBuild, Input, InputFlaw};
@@ -24,7 +24,7 @@ struct BuiltPartition<'a> {
 /// Follows inputs upstream, and remembers which partitions it has found to be stale or current.
 struct StalenessSearch<'a> {
     deployments: &'a Deployments,
-    is_stale: BTreeMap<(&'a str, PartitionId), bool>,
+    is_stale: SortedMap<(&'a str, PartitionId), bool>,
 }
 
 impl Deployments {
@@ -47,12 +47,12 @@ impl Deployments {
     }
 
     /// The pipelines that were built from `name`, each with the partitions that it makes stale.
-    fn stale_because_of(&self, name: &str) -> BTreeMap<Arc<str>, Vec<PartitionId>> {
+    fn stale_because_of(&self, name: &str) -> SortedMap<Arc<str>, Vec<PartitionId>> {
         let mut search = StalenessSearch {
             deployments: self,
-            is_stale: BTreeMap::new(),
+            is_stale: SortedMap::new(),
         };
-        let mut found = BTreeMap::new();
+        let mut found = SortedMap::new();
         for (dependant, pipeline) in self.built_from(name) {
             if **dependant == *name {
                 continue;
@@ -93,7 +93,7 @@ impl<'a> StalenessSearch<'a> {
     /// its previous partition forms a chain of any length.
     fn search(&mut self, start: &BuiltPartition<'a>) -> bool {
         let mut stack = vec![start.clone()];
-        let mut visited = BTreeSet::new();
+        let mut visited = SortedSet::new();
         while let Some(built) = stack.pop() {
             if self.known(&built).is_some() {
                 continue;

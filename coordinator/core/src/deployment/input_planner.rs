@@ -4,9 +4,9 @@
 //! retries stays queued until the leader has proposed one. `apply` asks for another plan if a deploy
 //! comes in between, so a build always gets the dependencies that are deployed when it starts.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use dagmar_common::collections::SortedMap;
 use dagmar_common::context::Partition;
 use dagmar_common::error::Error;
 use dagmar_common::graph::PipelineSettings;
@@ -34,7 +34,7 @@ pub struct InputWork {
     partition: PartitionId,
     seen: Stamp,
     pipeline: Arc<DeployedPipeline>,
-    upstream: BTreeMap<String, Arc<DeployedPipeline>>,
+    upstream: SortedMap<String, Arc<DeployedPipeline>>,
 }
 
 /// The inputs of a partition of the pipeline `name`. `deployed` finds another pipeline's settings.

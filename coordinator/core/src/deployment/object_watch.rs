@@ -1,9 +1,9 @@
 //! Remembers which objects below a URL have been seen, so that each version is new only once.
 
-use std::collections::BTreeSet;
 use std::fmt;
 
 use bincode::{Decode, Encode};
+use dagmar_common::collections::SortedSet;
 use dagmar_common::ids::Digest;
 use dagmar_common::time::{Span, WallTime};
 
@@ -34,7 +34,7 @@ impl UrlHash {
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct ObjectWatch {
     pub since: WallTime,
-    pub seen: BTreeSet<ObjectId>,
+    pub seen: SortedSet<ObjectId>,
 }
 
 impl ObjectId {
@@ -75,7 +75,7 @@ impl ObjectWatch {
     pub fn starting_at(now: WallTime) -> Self {
         ObjectWatch {
             since: now.minus(CLOCK_MARGIN),
-            seen: BTreeSet::new(),
+            seen: SortedSet::new(),
         }
     }
 

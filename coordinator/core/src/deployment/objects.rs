@@ -5,9 +5,8 @@
 //! Without partitions, an arrival makes a run due. With them, it is noted in the partition's row,
 //! where it lets the first build start, and makes an earlier build stale.
 
-use std::collections::{BTreeMap, BTreeSet};
-
 use bincode::{Decode, Encode};
+use dagmar_common::collections::{SortedMap, SortedSet};
 use dagmar_common::graph::{Partitioning, PipelineSettings};
 use dagmar_common::partition::PartitionId;
 use dagmar_common::time::WallTime;
@@ -70,7 +69,7 @@ impl DeployedPipeline {
     /// partitions have room for.
     pub fn unreported(&self, listing: impl IntoIterator<Item = NewObject>) -> Vec<NewObject> {
         let mut selected = Vec::new();
-        let mut old_counts = BTreeMap::new();
+        let mut old_counts = SortedMap::new();
         for mut object in listing {
             if !self.is_new_object(object.id) {
                 let lacking = self.partitions_lacking(&object);
@@ -112,7 +111,7 @@ impl DeployedPipeline {
 
     /// How many partitions would get their first record from this batch.
     pub(crate) fn rows_added_by(&self, batch: &ObjectBatch) -> usize {
-        let added: BTreeSet<PartitionId> = batch
+        let added: SortedSet<PartitionId> = batch
             .objects
             .iter()
             .flat_map(|object| self.partitions_of(object))
@@ -151,7 +150,7 @@ impl DeployedPipeline {
         }
         let empty = || ObjectWatch {
             since: now,
-            seen: BTreeSet::new(),
+            seen: SortedSet::new(),
         };
         self.objects = watched_url(settings).map(|_| baseline.unwrap_or_else(empty));
 

@@ -5,11 +5,11 @@
 //! conditions of a partition first held. Both concern partitions without a run, of which there are
 //! more with every period. So alerts are stored as ranges, and the number of times is limited.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use bincode::{Decode, Encode};
 use dagmar_common::alert::{PartitionAlert, PartitionProblem};
+use dagmar_common::collections::{SortedMap, SortedSet};
 use dagmar_common::partition::{PartitionId, PartitionKey, PartitionNo, Partitioning};
 use dagmar_common::time::WallTime;
 
@@ -24,8 +24,8 @@ const READY_TIMES_MAX: usize = 10_000;
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct Observations {
     /// When all conditions first held, for the partitions that could not start at that time.
-    ready: Arc<BTreeMap<PartitionId, WallTime>>,
-    alerted: Arc<BTreeMap<(PartitionProblem, Option<PartitionKey>), PeriodSet>>,
+    ready: Arc<SortedMap<PartitionId, WallTime>>,
+    alerted: Arc<SortedMap<(PartitionProblem, Option<PartitionKey>), PeriodSet>>,
 }
 
 /// What the leader proposes to add to the [`Observations`].
@@ -38,7 +38,7 @@ pub struct Observation {
 
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub enum Finding {
-    Ready(BTreeMap<PartitionId, WallTime>),
+    Ready(SortedMap<PartitionId, WallTime>),
     Problem {
         partitions: Vec<PartitionId>,
         alert: PartitionAlert,
@@ -51,7 +51,7 @@ pub enum Finding {
 /// A set of periods, stored as a map from the first to the last period of each range. No two ranges
 /// touch.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
-struct PeriodSet(BTreeMap<PartitionNo, PartitionNo>);
+struct PeriodSet(SortedMap<PartitionNo, PartitionNo>);
 
 impl PeriodSet {
     /// The last period of the range that contains `number`.
@@ -115,8 +115,8 @@ impl Observations {
     }
 
     /// The periods about which something is recorded here, but not in the `earlier` observations.
-    pub(crate) fn added_since(&self, earlier: &Observations) -> BTreeSet<PartitionNo> {
-        let mut numbers = BTreeSet::new();
+    pub(crate) fn added_since(&self, earlier: &Observations) -> SortedSet<PartitionNo> {
+        let mut numbers = SortedSet::new();
         if !Arc::ptr_eq(&self.ready, &earlier.ready) {
             let added = self
                 .ready

@@ -3,11 +3,11 @@
 //! Snapshots and the leader hold on to earlier states of a pipeline. So the rows are kept in shared
 //! pages, and a change copies only its own page.
 
-use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 
 use bincode::{Decode, Encode};
+use dagmar_common::collections::SortedMap;
 use dagmar_common::ids::RunId;
 use dagmar_common::partition::{PartitionId, PartitionKey, PartitionNo};
 use dagmar_common::time::WallTime;
@@ -49,7 +49,7 @@ pub struct PartitionObjects {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct PartitionRows {
     /// By key, and then by the number of the page.
-    pages: BTreeMap<Option<PartitionKey>, BTreeMap<i32, Arc<Page>>>,
+    pages: SortedMap<Option<PartitionKey>, SortedMap<i32, Arc<Page>>>,
     /// The number of rows in all pages.
     len: usize,
 }

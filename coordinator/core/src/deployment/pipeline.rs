@@ -4,10 +4,11 @@
 //! depends on the kind of pipeline. Without partitions, each event makes a run due (`due_runs.rs`).
 //! With them, the leader derives what to start from the records in `partition_rows.rs`.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::VecDeque;
 use std::sync::Arc;
 
 use bincode::{Decode, Encode};
+use dagmar_common::collections::{SortedMap, SortedSet};
 use dagmar_common::graph::PipelineSettings;
 use dagmar_common::ids::{Digest, RunId, RunNo};
 use dagmar_common::partition::PartitionId;
@@ -34,7 +35,7 @@ pub struct DeployedPipeline {
     /// started earlier cannot have read any partition that is recorded now.
     pub reset: Stamp,
     /// By number. Never empty. They are shared, because most changes copy the pipeline.
-    pub versions: BTreeMap<u32, Arc<PipelineVersion>>,
+    pub versions: SortedMap<u32, Arc<PipelineVersion>>,
     /// The number of the current version, from which the next three fields come.
     pub current: u32,
     pub description: String,
@@ -54,13 +55,13 @@ pub struct DeployedPipeline {
     pub expectations: Expectations,
     pub observations: Observations,
     /// The pipelines whose partitions have been inputs of its builds, under any version.
-    pub built_from: BTreeSet<Arc<str>>,
+    pub built_from: SortedSet<Arc<str>>,
     /// Without partitions: of the builds that have ended, the one that started last.
     pub last_build: Option<Build>,
     /// Without partitions: of the builds that have succeeded, the one that started last.
     pub last_success: Option<Build>,
     /// Without partitions: the upstream runs that have succeeded since the last trigger.
-    pub successes: BTreeMap<String, RunId>,
+    pub successes: SortedMap<String, RunId>,
     /// Present if the current version has `on.objects`.
     pub objects: Option<ObjectWatch>,
     /// Without partitions: the runs that events have called for, oldest first.
@@ -71,9 +72,9 @@ pub struct DeployedPipeline {
     pub(crate) keyed_runs: VecDeque<(Digest, RunId)>,
     pub(crate) failures: OpenFailures,
     /// The runs that have been admitted and have not ended.
-    pub(crate) active: BTreeMap<RunNo, AdmittedRun>,
+    pub(crate) active: SortedMap<RunNo, AdmittedRun>,
     /// Runs that exist and wait for admission. They go before all due runs.
-    pub(crate) queued: BTreeMap<RunNo, AdmittedRun>,
+    pub(crate) queued: SortedMap<RunNo, AdmittedRun>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
@@ -366,7 +367,7 @@ impl DeployedPipeline {
         limit.saturating_sub(self.active.len())
     }
 
-    fn active_partitions(&self) -> BTreeSet<&PartitionId> {
+    fn active_partitions(&self) -> SortedSet<&PartitionId> {
         self.active
             .values()
             .filter_map(|run| run.partition.as_ref())

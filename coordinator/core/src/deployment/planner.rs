@@ -4,9 +4,9 @@
 //! [`TriggerWork`] or a [`Launch`]. Schedules are then evaluated on that copy. For pipelines with
 //! partitions, see [`crate::status`].
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use dagmar_common::collections::SortedSet;
 use dagmar_common::error::Error;
 use dagmar_common::graph::PipelineSettings;
 use dagmar_common::namespace::Namespace;
@@ -44,7 +44,7 @@ impl NamespaceView<'_> {
     /// scan, so ask for it only in a new term and after the clock was set back.
     pub fn trigger_work(self, now: WallTime, may_be_ahead: bool) -> Vec<TriggerWork> {
         let all = self.deployments();
-        let mut names: BTreeSet<_> = all.scheduled_until(now).collect();
+        let mut names: SortedSet<_> = all.scheduled_until(now).collect();
         if may_be_ahead {
             for (name, pipeline) in all.iter() {
                 if pipeline.was_handled_ahead_of(now) {

@@ -4,10 +4,10 @@
 //! no longer contains is *withdrawn*: it is paused instead of removed, so that a rollback finds its
 //! versions and the records of its partitions again.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bincode::{Decode, Encode};
+use dagmar_common::collections::SortedMap;
 use dagmar_common::time::WallTime;
 
 /// How a pipeline has come to its current version.
@@ -39,7 +39,7 @@ pub struct RolloutState {
 
 /// The latest releases of a namespace, by number.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
-pub struct Releases(BTreeMap<u32, Arc<Release>>);
+pub struct Releases(SortedMap<u32, Arc<Release>>);
 
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct Release {
@@ -47,7 +47,7 @@ pub struct Release {
     pub created: WallTime,
     pub origin: ReleaseOrigin,
     /// Only the pipelines that it has changed.
-    pub transitions: BTreeMap<Arc<str>, Transition>,
+    pub transitions: SortedMap<Arc<str>, Transition>,
     pub is_rolled_back: bool,
 }
 

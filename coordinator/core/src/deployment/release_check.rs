@@ -3,9 +3,9 @@
 //! The checks see only the result of the whole change. So a release can do what no single deploy
 //! could, such as reverse a dependency. The leader runs them for a dry run, and `apply` repeats them.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use dagmar_common::collections::{SortedMap, SortedSet};
 use dagmar_common::graph::{Dependency, PipelineSettings};
 use dagmar_common::partition::PartitionKey;
 
@@ -36,7 +36,7 @@ impl Deployments {
 
     /// Checks whether a version can become current by itself.
     pub fn check_activation(&self, name: &str, new: &Activation) -> Result<(), PipelineRefusal> {
-        let mut proposed = ProposedPipelines::new(self, BTreeMap::from([(name, new)]));
+        let mut proposed = ProposedPipelines::new(self, SortedMap::from([(name, new)]));
         proposed.memberships.insert(name, Membership::Independent);
         proposed.check()
     }
@@ -76,11 +76,11 @@ impl Deployments {
 /// The pipelines of a namespace as they would be with some new versions.
 struct ProposedPipelines<'a> {
     deployed: &'a Deployments,
-    new: BTreeMap<&'a str, &'a Activation>,
+    new: SortedMap<&'a str, &'a Activation>,
     /// Has all pipelines of the change, with and without a new version.
-    memberships: BTreeMap<&'a str, Membership>,
+    memberships: SortedMap<&'a str, Membership>,
     /// For each pipeline, those whose new versions depend on it.
-    new_dependants: BTreeMap<&'a str, BTreeSet<&'a str>>,
+    new_dependants: SortedMap<&'a str, SortedSet<&'a str>>,
 }
 
 /// A pipeline on the path of the search for a cycle.
@@ -91,8 +91,8 @@ struct Visit<'a> {
 }
 
 impl<'a> ProposedPipelines<'a> {
-    fn new(deployed: &'a Deployments, new: BTreeMap<&'a str, &'a Activation>) -> Self {
-        let mut new_dependants: BTreeMap<&str, BTreeSet<&str>> = BTreeMap::new();
+    fn new(deployed: &'a Deployments, new: SortedMap<&'a str, &'a Activation>) -> Self {
+        let mut new_dependants: SortedMap<&str, SortedSet<&str>> = SortedMap::new();
         for (&name, &activation) in &new {
             for dependency in activation.settings.dependencies() {
                 let dependants = new_dependants.entry(&dependency.pipeline).or_default();
@@ -102,13 +102,13 @@ impl<'a> ProposedPipelines<'a> {
         ProposedPipelines {
             deployed,
             new,
-            memberships: BTreeMap::new(),
+            memberships: SortedMap::new(),
             new_dependants,
         }
     }
 
     fn check(&self) -> Result<(), PipelineRefusal> {
-        let mut affected: BTreeSet<&str> = self.memberships.keys().copied().collect();
+        let mut affected: SortedSet<&str> = self.memberships.keys().copied().collect();
         for (&name, activation) in &self.new {
             check_replacement(name, self.deployed.get(name).map(Arc::as_ref), activation)?;
             affected.extend(self.dependants(name));
@@ -172,8 +172,8 @@ impl<'a> ProposedPipelines<'a> {
     /// Finds pipelines that would start each other forever, such as `[a, b, a]`. The deployed ones
     /// have no cycle, so it is enough to search from the new versions.
     fn find_cycle(&self) -> Option<Vec<String>> {
-        let mut entered = BTreeSet::new();
-        let mut finished = BTreeSet::new();
+        let mut entered = SortedSet::new();
+        let mut finished = SortedSet::new();
         for &start in self.new.keys() {
             if !entered.insert(start) {
                 continue;
@@ -304,7 +304,7 @@ fn check_dependency(
 }
 
 /// None unless the partitions have a dimension with keys.
-fn listed_keys(settings: &PipelineSettings) -> Option<BTreeSet<&str>> {
+fn listed_keys(settings: &PipelineSettings) -> Option<SortedSet<&str>> {
     let dimension = settings.partition.as_ref()?.dimension.as_ref()?;
     Some(dimension.keys.iter().map(PartitionKey::as_str).collect())
 }

@@ -4,8 +4,7 @@
 //! Two things can be newer than a backup: the finished runs in the history, which record what
 //! started them, and a later backup. All of this happens before the restored state is replicated.
 
-use std::collections::BTreeSet;
-
+use dagmar_common::collections::SortedSet;
 use dagmar_common::context::{Partition, RunContext, RunDeployment};
 use dagmar_common::ids::{Digest, RunId};
 use dagmar_common::partition::PartitionId;
@@ -76,7 +75,7 @@ impl DeployedPipeline {
             self.add_key(Digest::of(key.as_bytes()), &event.run, kept_keys);
         }
         if let Some(object) = event.object() {
-            self.mark_objects_handled(&BTreeSet::from([object]));
+            self.mark_objects_handled(&SortedSet::from([object]));
         }
 
         // A retried upstream run triggers again under its old id, so an old run proves nothing.
@@ -189,10 +188,11 @@ impl DeployedPipeline {
             return;
         }
         let due = later.due.iter().filter_map(DueRun::object_id);
-        let open: BTreeSet<ObjectId> = due
+        let open: SortedSet<ObjectId> = due
             .chain(repeated.iter().filter_map(HandledEvent::object))
             .collect();
-        self.mark_objects_handled(&(&later_watch.seen - &open));
+        let handled = later_watch.seen.difference(&open).copied().collect();
+        self.mark_objects_handled(&handled);
         if let Some(watch) = &mut self.objects {
             // The later state has no ids for the objects before its `since`.
             let oldest_open = open.first().map_or(later_watch.since, |id| id.modified());
@@ -200,7 +200,7 @@ impl DeployedPipeline {
         }
     }
 
-    fn mark_objects_handled(&mut self, objects: &BTreeSet<ObjectId>) {
+    fn mark_objects_handled(&mut self, objects: &SortedSet<ObjectId>) {
         if let Some(watch) = &mut self.objects {
             watch.seen.extend(objects);
         }

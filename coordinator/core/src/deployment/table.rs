@@ -3,11 +3,11 @@
 //! The table also enforces the namespace's limit on *due runs*, which have been triggered but not
 //! yet submitted. `Deployments::change` keeps the indexes in step with each modification.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 use std::sync::Arc;
 
 use bincode::{Decode, Encode};
+use dagmar_common::collections::{SortedMap, SortedSet};
 use dagmar_common::graph::{ObjectTrigger, PipelineSettings};
 use dagmar_common::ids::Digest;
 use dagmar_common::namespace::Namespace;
@@ -20,7 +20,7 @@ use super::release::Releases;
 use crate::ruleset::Ruleset;
 
 /// The blobs from which the runs of deployed pipelines start, in each namespace.
-pub type Templates = BTreeMap<Namespace, BTreeSet<Digest>>;
+pub type Templates = SortedMap<Namespace, SortedSet<Digest>>;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Deployments {
@@ -32,7 +32,7 @@ pub struct Deployments {
 /// [`Deployments::freeze`] need not copy it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub(crate) struct DeploymentRows {
-    pub pipelines: BTreeMap<Arc<str>, Arc<DeployedPipeline>>,
+    pub pipelines: SortedMap<Arc<str>, Arc<DeployedPipeline>>,
     /// The latest change to any pipeline.
     pub stamp: Stamp,
     /// When a pipeline was last removed.
@@ -41,24 +41,24 @@ pub(crate) struct DeploymentRows {
     pub backfills: Backfills,
     pub releases: Releases,
     /// Pipelines that have changed since their runs were last admitted.
-    pub unsettled: BTreeSet<Arc<str>>,
+    pub unsettled: SortedSet<Arc<str>>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 struct DeploymentIndex {
     /// The schedules that are not paused.
-    by_next_time: BTreeSet<(WallTime, Arc<str>)>,
-    by_change: BTreeSet<(Stamp, Arc<str>)>,
+    by_next_time: SortedSet<(WallTime, Arc<str>)>,
+    by_change: SortedSet<(Stamp, Arc<str>)>,
     /// Pipelines with due runs.
-    with_work: BTreeSet<Arc<str>>,
+    with_work: SortedSet<Arc<str>>,
     /// Pipelines with `on.objects` that the leader polls.
-    watching: BTreeSet<Arc<str>>,
+    watching: SortedSet<Arc<str>>,
     /// Pairs of an upstream pipeline, which need not be deployed, and another that depends on it.
-    edges: BTreeSet<(Arc<str>, Arc<str>)>,
+    edges: SortedSet<(Arc<str>, Arc<str>)>,
     /// Pairs of a pipeline, and one with a partition that was built from it.
-    built_from: BTreeSet<(Arc<str>, Arc<str>)>,
+    built_from: SortedSet<(Arc<str>, Arc<str>)>,
     /// Pipelines with active or queued runs.
-    with_runs: BTreeSet<Arc<str>>,
+    with_runs: SortedSet<Arc<str>>,
     /// The number of due runs.
     due: usize,
     queued: usize,
@@ -168,7 +168,7 @@ impl Deployments {
     }
 
     /// The templates of all kept versions.
-    pub fn templates(&self) -> BTreeSet<Digest> {
+    pub fn templates(&self) -> SortedSet<Digest> {
         let versions = self
             .iter()
             .flat_map(|(_, pipeline)| pipeline.versions.values());
@@ -284,7 +284,7 @@ impl Deployments {
     /// How many more runs of `name` may become due under new settings: one for each run in progress
     /// of a pipeline that does not trigger it yet.
     pub(crate) fn added_successes(&self, name: &str, settings: &PipelineSettings) -> usize {
-        let upstream: BTreeSet<&str> = settings
+        let upstream: SortedSet<&str> = settings
             .dependencies()
             .map(|dependency| dependency.pipeline.as_str())
             .collect();

@@ -4,8 +4,7 @@
 //! with a quorum that it still leads, and answers with a verdict for each: keep, cancel, kill or
 //! report. Once the requested reports are applied, it proposes `WorkerReady`, and grants resume.
 
-use std::collections::BTreeSet;
-
+use dagmar_common::collections::SortedSet;
 use dagmar_common::ids::{Fence, StreamNo, WorkerId, WorkerNo};
 use dagmar_common::lease::{HeldFence, Hello, HelloResponse, LeaseState, LeaseVerdict, ToWorker};
 use dagmar_common::limits::{WORKER_FENCES_MAX, WORKER_STREAMS_MAX};
@@ -156,7 +155,7 @@ impl Leader {
 
         let reacquirable = reacquirable_fences(&hello, worker.number, state);
         let mut verdicts = Vec::new();
-        let mut awaited_reports = BTreeSet::new();
+        let mut awaited_reports = SortedSet::new();
         for held in &hello.held {
             let verdict = verdict(held, worker.number, &reacquirable, state);
             if verdict == LeaseVerdict::Report {
@@ -172,7 +171,7 @@ impl Leader {
             is_stale,
             awaited_reports,
             reacquire: if is_stale {
-                BTreeSet::new()
+                SortedSet::new()
             } else {
                 reacquirable
             },
@@ -237,7 +236,11 @@ fn held_as(hello: &Hello, state: LeaseState) -> impl Iterator<Item = &HeldFence>
     hello.held.iter().filter(move |held| held.state == state)
 }
 
-fn reacquirable_fences(hello: &Hello, worker: WorkerNo, state: &impl StateView) -> BTreeSet<Fence> {
+fn reacquirable_fences(
+    hello: &Hello,
+    worker: WorkerNo,
+    state: &impl StateView,
+) -> SortedSet<Fence> {
     held_as(hello, LeaseState::Queued)
         .chain(held_as(hello, LeaseState::Running))
         .map(|held| held.fence)
@@ -252,7 +255,7 @@ fn send_missing_leases(
     worker: WorkerNo,
     state: &impl StateView,
 ) {
-    let held: BTreeSet<Fence> = hello.held.iter().map(|held| held.fence).collect();
+    let held: SortedSet<Fence> = hello.held.iter().map(|held| held.fence).collect();
     for fence in state.leases_of(worker) {
         if held.contains(&fence) {
             continue;
@@ -270,7 +273,7 @@ fn send_missing_leases(
 fn verdict(
     held: &HeldFence,
     worker: WorkerNo,
-    reacquirable: &BTreeSet<Fence>,
+    reacquirable: &SortedSet<Fence>,
     state: &impl StateView,
 ) -> LeaseVerdict {
     match held.state {

@@ -4,8 +4,7 @@
 //! commands that it has proposed about a worker, so that it does not act on state that is about to
 //! change.
 
-use std::collections::BTreeSet;
-
+use dagmar_common::collections::SortedSet;
 use dagmar_common::ids::{Fence, Incarnation, Session, StreamNo, WorkerId};
 use dagmar_common::lease::{Outcome, ReturnedLease};
 use dagmar_common::time::BootTime;
@@ -30,7 +29,7 @@ pub(crate) struct KnownWorker {
     /// Trials that had started and were not reported when that stream broke.
     pub running: RunningTrials,
     /// Leases granted under this leader whose start was never sent.
-    pub unsent: BTreeSet<Fence>,
+    pub unsent: SortedSet<Fence>,
     /// Outcomes and returns reported in this turn.
     pub outcomes: Vec<Outcome>,
     pub returned: Vec<ReturnedLease>,

@@ -20,8 +20,9 @@ mod worker_liveness;
 #[cfg(test)]
 mod tests;
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::VecDeque;
 
+use dagmar_common::collections::{SortedMap, SortedSet};
 use dagmar_common::ids::{Fence, Incarnation, LogIndex, Session, StreamNo, Term, WorkerId};
 use dagmar_common::lease::{
     BarrierNotice, FromWorker, Heartbeat, Outcome, ResidentFunction, ReturnedLease, Sequenced,
@@ -132,20 +133,20 @@ pub struct Leader {
     is_up: bool,
     rounds: QuorumRounds,
     session_count: u32,
-    sessions: BTreeMap<StreamNo, WorkerSession>,
-    workers: BTreeMap<WorkerId, KnownWorker>,
+    sessions: SortedMap<StreamNo, WorkerSession>,
+    workers: SortedMap<WorkerId, KnownWorker>,
     running: RunningTracker,
     /// Workers whose reports of this turn are not proposed yet.
-    workers_with_reports: BTreeSet<WorkerId>,
+    workers_with_reports: SortedSet<WorkerId>,
     /// Hellos that wait for their quorum round. One that waits for a command about its worker is
     /// left out until that command is applied.
-    pending_hellos: BTreeSet<QueuedHello>,
+    pending_hellos: SortedSet<QueuedHello>,
     /// Streams for which `WorkerReady` may have become due in this turn.
-    maybe_ready: BTreeSet<StreamNo>,
+    maybe_ready: SortedSet<StreamNo>,
     /// Heartbeats that are not acknowledged, in order of arrival and therefore of their rounds.
     pending_heartbeats: VecDeque<PendingHeartbeat>,
     /// Streams with messages to send at the end of this turn.
-    to_flush: BTreeSet<StreamNo>,
+    to_flush: SortedSet<StreamNo>,
     /// When the readiness of a worker is next compared with its streams.
     worker_checks: Deadlines<WorkerId, BootTime>,
     /// When each stream is next checked for silence.
@@ -164,14 +165,14 @@ impl Leader {
             is_up: false,
             rounds: QuorumRounds::default(),
             session_count: 0,
-            sessions: BTreeMap::new(),
-            workers: BTreeMap::new(),
+            sessions: SortedMap::new(),
+            workers: SortedMap::new(),
             running: RunningTracker::default(),
-            workers_with_reports: BTreeSet::new(),
-            pending_hellos: BTreeSet::new(),
-            maybe_ready: BTreeSet::new(),
+            workers_with_reports: SortedSet::new(),
+            pending_hellos: SortedSet::new(),
+            maybe_ready: SortedSet::new(),
             pending_heartbeats: VecDeque::new(),
-            to_flush: BTreeSet::new(),
+            to_flush: SortedSet::new(),
             worker_checks: Deadlines::default(),
             stream_checks: Deadlines::default(),
             must_check_all: false,
@@ -194,8 +195,8 @@ impl Leader {
             worker,
             incarnation,
             is_stale: false,
-            awaited_reports: BTreeSet::new(),
-            reacquire: BTreeSet::new(),
+            awaited_reports: SortedSet::new(),
+            reacquire: SortedSet::new(),
             is_ready_proposed: true,
         });
         self.sessions.insert(stream, session);

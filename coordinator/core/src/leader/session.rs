@@ -4,8 +4,7 @@
 //! hashes of their fences (lease numbers). Heartbeats carry both. On any mismatch the stream is
 //! closed, and the worker's next hello resynchronises the two ends.
 
-use std::collections::{BTreeMap, BTreeSet};
-
+use dagmar_common::collections::{SortedMap, SortedSet};
 use dagmar_common::ids::{Fence, Incarnation, Session, StreamNo, WorkerId};
 use dagmar_common::lease::{
     FromWorker, Heartbeat, Hello, ProgressQuery, Sequenced, StartTrial, ToWorker,
@@ -20,7 +19,7 @@ pub(crate) struct WorkerSession {
     pub phase: SessionPhase,
     pub last_contact: BootTime,
     /// The unanswered queries of the running steps that add work to their runs.
-    pub progress_queries: BTreeMap<Fence, ProgressQuery>,
+    pub progress_queries: SortedMap<Fence, ProgressQuery>,
     /// The number of the last message received. The hello has the number 0.
     received: u64,
     /// The number of the last message sent. The first has the number 1.
@@ -75,10 +74,10 @@ pub(crate) struct Established {
     /// The stream belongs to an older incarnation: it may report, and gets no work.
     pub is_stale: bool,
     /// Fences whose outcome or return must be applied before the worker is ready.
-    pub awaited_reports: BTreeSet<Fence>,
+    pub awaited_reports: SortedSet<Fence>,
     /// Expired leases whose trials the worker still runs. `WorkerReady` asks to give them back to
     /// the worker, except for those whose end it has reported by then.
-    pub reacquire: BTreeSet<Fence>,
+    pub reacquire: SortedSet<Fence>,
     pub is_ready_proposed: bool,
 }
 
@@ -94,7 +93,7 @@ impl WorkerSession {
         WorkerSession {
             phase: SessionPhase::Open,
             last_contact: now,
-            progress_queries: BTreeMap::new(),
+            progress_queries: SortedMap::new(),
             received: 0,
             sent: 0,
             running: query::RunningTrials::default(),

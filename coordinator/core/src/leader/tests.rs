@@ -30,7 +30,7 @@ struct Harness {
     seconds: u64,
     proposed: Vec<Command>,
     rounds: Vec<u64>,
-    streams: BTreeMap<u64, u64>,
+    streams: SortedMap<u64, u64>,
     actions: Vec<String>,
 }
 
@@ -44,7 +44,7 @@ impl Harness {
             seconds: 100,
             proposed: vec![Command::leader_up()],
             rounds: Vec::new(),
-            streams: BTreeMap::new(),
+            streams: SortedMap::new(),
             actions: Vec::new(),
         }
     }

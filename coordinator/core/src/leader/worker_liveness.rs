@@ -6,8 +6,7 @@
 //! or falls silent. A check that cannot decide yet sets a time for the next one. So a healthy worker
 //! costs only its heartbeats, and a lost or removed one costs nothing.
 
-use std::collections::BTreeMap;
-
+use dagmar_common::collections::SortedMap;
 use dagmar_common::ids::{Session, StreamNo, WorkerId};
 use dagmar_common::lease::{ReturnedLease, ToWorker};
 use dagmar_common::limits::{RECONNECT_GRACE, WORKER_HEARTBEAT_INTERVAL, WORKER_HEARTBEAT_TIMEOUT};
@@ -24,7 +23,7 @@ impl Leader {
     /// only while no pending command ends that readiness. Of several heartbeats, the last is
     /// answered.
     pub(super) fn acknowledge_heartbeats(&mut self, state: &impl StateView) {
-        let mut settled = BTreeMap::new();
+        let mut settled = SortedMap::new();
         while let Some(heartbeat) = self.pending_heartbeats.front()
             && self.rounds.is_settled(heartbeat.round)
         {

@@ -5,10 +5,10 @@
 //! members with a role there, but *manages* only users whose roles are all in that admin's
 //! namespaces.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use bincode::{Decode, Encode};
+use dagmar_common::collections::SortedSet;
 use dagmar_common::encoding::encode_into;
 use dagmar_common::ids::WorkerId;
 use dagmar_common::member::{Grants, MemberId, Role, TokenId, WorkerBounds};
@@ -91,7 +91,7 @@ pub struct Invitation {
     pub role: Role,
     pub scope: NamespaceSet,
     /// The labels that workers may have; None allows all.
-    pub labels: Option<BTreeSet<(String, String)>>,
+    pub labels: Option<SortedSet<(String, String)>>,
     /// Whether the member may exist already.
     pub reuse: bool,
     pub token: NewToken,

@@ -7,9 +7,9 @@
 //! A `class` stands for all trials with the same requirements, and `holders` are the fences of the
 //! waiting steps' leases.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use dagmar_common::collections::SortedSet;
 use dagmar_common::graph::GPUS;
 use dagmar_common::ids::{Fence, WorkerNo};
 use dagmar_common::step_path::{format_step_path, format_step_reference};
@@ -31,7 +31,7 @@ pub(super) struct Blockage {
 
 impl State {
     /// Finds a pool, quota or worker resource that the class lacks because the `holders` have it.
-    pub(super) fn blockage(&self, class: ClassNo, holders: &BTreeSet<Fence>) -> Option<Blockage> {
+    pub(super) fn blockage(&self, class: ClassNo, holders: &SortedSet<Fence>) -> Option<Blockage> {
         self.pool_blockage(class, holders)
             .or_else(|| self.quota_blockage(class, holders))
             .or_else(|| self.worker_blockage(class, holders))
@@ -39,7 +39,7 @@ impl State {
 
     /// Whether the class could not start even if only the `holders` were left. Unlike a `blockage`,
     /// that need not be their fault, and may pass when a worker joins or an operator acts.
-    pub(super) fn cannot_start_beside(&self, class: ClassNo, holders: &BTreeSet<Fence>) -> bool {
+    pub(super) fn cannot_start_beside(&self, class: ClassNo, holders: &SortedSet<Fence>) -> bool {
         let pools = &self.scheduler.pools;
         let pool = self.scheduler.pool_of(class);
         pool.is_some_and(|(namespace, pool)| pools.limit(&namespace, &pool) == 0)
@@ -57,7 +57,7 @@ impl State {
     }
 
     /// Whether the `holders` leave room on too few of the workers that take trials at the moment.
-    pub(super) fn lacks_workers_beside(&self, class: ClassNo, holders: &BTreeSet<Fence>) -> bool {
+    pub(super) fn lacks_workers_beside(&self, class: ClassNo, holders: &SortedSet<Fence>) -> bool {
         self.usable_workers(class, &self.scheduler.classes[class].namespace)
             .filter(|worker| self.blockage_on(*worker, class, holders).is_none())
             .nth(self.workers_needed(class) - 1)
@@ -91,7 +91,7 @@ impl State {
             .min()
     }
 
-    fn pool_blockage(&self, class: ClassNo, holders: &BTreeSet<Fence>) -> Option<Blockage> {
+    fn pool_blockage(&self, class: ClassNo, holders: &SortedSet<Fence>) -> Option<Blockage> {
         let (namespace, pool) = self.scheduler.pool_of(class)?;
         let pools = &self.scheduler.pools;
         let leases = &pools.usage[&namespace].get(&pool)?.leases;
@@ -104,7 +104,7 @@ impl State {
         })
     }
 
-    fn quota_blockage(&self, class: ClassNo, holders: &BTreeSet<Fence>) -> Option<Blockage> {
+    fn quota_blockage(&self, class: ClassNo, holders: &SortedSet<Fence>) -> Option<Blockage> {
         for quota in self.quotas_of(class).filter(|quota| !quota.is_too_small()) {
             let resource = match quota.resource {
                 QuotaResource::Cpus => continue,
@@ -131,7 +131,7 @@ impl State {
     }
 
     /// Finds a resource that the `holders` occupy on so many workers that too few are left.
-    fn worker_blockage(&self, class: ClassNo, holders: &BTreeSet<Fence>) -> Option<Blockage> {
+    fn worker_blockage(&self, class: ClassNo, holders: &SortedSet<Fence>) -> Option<Blockage> {
         let mut found: Option<Blockage> = None;
         let mut missing = self.workers_needed(class);
         // With too few workers for its `nodes`, the step would also wait without the holders.
@@ -156,7 +156,7 @@ impl State {
         &self,
         worker: WorkerNo,
         class: ClassNo,
-        holders: &BTreeSet<Fence>,
+        holders: &SortedSet<Fence>,
     ) -> Option<Blockage> {
         let on_worker = self.workers.get(worker).waiting.intersection(holders);
         if on_worker.clone().count() >= self.ruleset.worker_leases as usize {

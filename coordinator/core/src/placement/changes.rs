@@ -7,7 +7,7 @@
 //! trials for it, sorted by their *serving key*, so that the run with the fewest leases goes first.
 //! Runs of backfills come after all others.
 
-use std::collections::btree_map::Entry;
+use dagmar_common::collections::map::Entry;
 
 use super::class::{ListedQueue, WaitStatus};
 use super::class_index::ClassIndex;

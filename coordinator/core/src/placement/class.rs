@@ -3,11 +3,11 @@
 //! Trials of one class need the same from a worker: if one does not fit, none does. The mean run
 //! time decides how many leases a worker may *prefetch*, that is, queue beyond its free CPUs.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::ops::{Index, IndexMut};
 use std::sync::Arc;
 
+use dagmar_common::collections::{SortedMap, SortedSet};
 use dagmar_common::graph::{
     ExecutionGuarantees, GPUS, MEMORY, PLACEMENT_WILDCARD, Placement, Resources, SecretLocation,
     Task, amount_of, label_of,
@@ -56,13 +56,13 @@ pub(crate) struct SchedulingClass {
     /// How often that reservation has had to yield since the class last got a lease.
     pub turns_lost: u8,
     /// Runs with ready trials of this class. This and all further fields are derived.
-    pub waiting: BTreeSet<WaitingRun>,
+    pub waiting: SortedSet<WaitingRun>,
     /// The ready trials of those runs.
     pub ready: u64,
     /// The queue of every run that has steps of this class, by the slot of the run.
-    pub queues: BTreeMap<u32, ListedQueue>,
+    pub queues: SortedMap<u32, ListedQueue>,
     /// The workers that keep room for its trials; the weakest reservation comes first.
-    pub reserved: BTreeSet<ReservedWorker>,
+    pub reserved: SortedSet<ReservedWorker>,
 }
 
 /// Which trials can share a process, and how many of them.
@@ -162,14 +162,14 @@ impl SchedulingClass {
             waiting_depth: None,
             stream_stage: 0,
             mean_duration: None,
-            waiting: BTreeSet::new(),
+            waiting: SortedSet::new(),
             blocked_since: now,
             status: WaitStatus::Unsearched,
             turn_ends_at: now,
             turns_lost: 0,
             ready: 0,
-            queues: BTreeMap::new(),
-            reserved: BTreeSet::new(),
+            queues: SortedMap::new(),
+            reserved: SortedSet::new(),
         }
     }
 
@@ -180,10 +180,10 @@ impl SchedulingClass {
             placement: self.placement.clone(),
             pool: self.pool.clone(),
             concurrency: self.concurrency.clone(),
-            waiting: BTreeSet::new(),
+            waiting: SortedSet::new(),
             ready: 0,
-            queues: BTreeMap::new(),
-            reserved: BTreeSet::new(),
+            queues: SortedMap::new(),
+            reserved: SortedSet::new(),
             ..*self
         }
     }

@@ -5,8 +5,8 @@
 //! of the runs, and `ClassIndex::update` is the only place that derives it.
 
 use std::cmp::{Ordering, Reverse};
-use std::collections::{BTreeMap, BTreeSet};
 
+use dagmar_common::collections::{SortedMap, SortedSet};
 use dagmar_common::ids::RunNo;
 use dagmar_common::namespace::Namespace;
 use dagmar_common::pool::PoolId;
@@ -24,10 +24,10 @@ pub(super) type ClassTree = SummaryTree<ClassNo, ClassSummary>;
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct ClassIndex {
     /// All classes with ready trials. No set is empty.
-    pub(super) by_namespace: BTreeMap<Namespace, BTreeSet<ClassNo>>,
-    pub by_pool: BTreeMap<(Namespace, PoolId), BTreeSet<ClassNo>>,
+    pub(super) by_namespace: SortedMap<Namespace, SortedSet<ClassNo>>,
+    pub by_pool: SortedMap<(Namespace, PoolId), SortedSet<ClassNo>>,
     /// The classes that compete for workers: those that are neither parked nor withheld.
-    pub(super) competing: BTreeMap<Namespace, ClassTree>,
+    pub(super) competing: SortedMap<Namespace, ClassTree>,
     pub(super) parked: ClassTree,
 }
 

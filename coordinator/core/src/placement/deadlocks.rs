@@ -12,10 +12,10 @@
 //! every log entry. Steps are identified by the fences of their leases. Changing the constants
 //! below needs a new rule level, because all replicas must agree on them.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::sync::Arc;
 
+use dagmar_common::collections::{SortedMap, SortedSet};
 use dagmar_common::graph::NodeKind;
 use dagmar_common::ids::Fence;
 use dagmar_common::namespace::Namespace;
@@ -56,7 +56,7 @@ pub(super) struct Waiter {
     slot: u32,
     pub is_producer: bool,
     /// The rows of the steps that wait for a lease.
-    pub ready: BTreeMap<QueueId, Vec<u32>>,
+    pub ready: SortedMap<QueueId, Vec<u32>>,
     /// The steps that wait for other steps in turn.
     pub waiting: Vec<Fence>,
     /// Whether any step runs, or waits for something else, such as a time or an approval.
@@ -64,7 +64,7 @@ pub(super) struct Waiter {
     visited: u64,
 }
 
-pub(super) type Waiters = BTreeMap<Fence, Waiter>;
+pub(super) type Waiters = SortedMap<Fence, Waiter>;
 
 impl State {
     /// Runs the check if it is due, and otherwise plans one if this entry may have caused a deadlock.
@@ -95,10 +95,10 @@ impl State {
         };
 
         // A step that blocks its own work by itself need not wait until its other work has ended.
-        let mut relieved = BTreeSet::new();
+        let mut relieved = SortedSet::new();
         for (fence, waiter) in &waiters {
             if self.holds_more_than_cpus(*fence)
-                && self.unblock(*fence, waiter, &BTreeSet::from([*fence]), entry, out)
+                && self.unblock(*fence, waiter, &SortedSet::from([*fence]), entry, out)
             {
                 relieved.insert(*fence);
             }
@@ -133,13 +133,13 @@ impl State {
         out: &mut ApplyOutput,
     ) {
         let stuck = self.stuck_among(waiters);
-        let culprits: BTreeSet<Fence> = ready_classes(stuck.iter().map(|fence| &waiters[fence]))
+        let culprits: SortedSet<Fence> = ready_classes(stuck.iter().map(|fence| &waiters[fence]))
             .into_iter()
             .filter_map(|class| self.blockage(class, &stuck))
             .flat_map(|blockage| blockage.holders)
             .collect();
 
-        let mut helped: BTreeSet<Namespace> = BTreeSet::new();
+        let mut helped: SortedSet<Namespace> = SortedSet::new();
         let mut youngest_first: Vec<Fence> = stuck.iter().rev().copied().collect();
         youngest_first.sort_by_key(|fence| !culprits.contains(fence));
         for fence in youngest_first {
@@ -199,7 +199,7 @@ impl State {
         &mut self,
         fence: Fence,
         waiter: &Waiter,
-        holders: &BTreeSet<Fence>,
+        holders: &SortedSet<Fence>,
         entry: EntryContext,
         out: &mut ApplyOutput,
     ) -> bool {
@@ -250,7 +250,7 @@ impl State {
     }
 
     /// Finds the deadlocked waiters, by removing those that can progress until none can.
-    fn stuck_among(&self, waiters: &Waiters) -> BTreeSet<Fence> {
+    fn stuck_among(&self, waiters: &Waiters) -> SortedSet<Fence> {
         let mut stuck = idle_among(waiters);
         loop {
             let remaining = self.blocked_by(&stuck, waiters);
@@ -262,8 +262,8 @@ impl State {
     }
 
     /// The `holders` whose work cannot progress as long as all of them wait.
-    fn blocked_by(&self, holders: &BTreeSet<Fence>, waiters: &Waiters) -> BTreeSet<Fence> {
-        let mut holders_by_queue: BTreeMap<QueueId, u32> = BTreeMap::new();
+    fn blocked_by(&self, holders: &SortedSet<Fence>, waiters: &Waiters) -> SortedSet<Fence> {
+        let mut holders_by_queue: SortedMap<QueueId, u32> = SortedMap::new();
         for lease in holders.iter().filter_map(|fence| self.leases.get(*fence)) {
             let LeaseRow { slot, class, .. } = *lease;
             *holders_by_queue.entry(QueueId { slot, class }).or_default() += 1;
@@ -388,7 +388,7 @@ impl State {
     }
 }
 
-pub(super) fn idle_among(waiters: &Waiters) -> BTreeSet<Fence> {
+pub(super) fn idle_among(waiters: &Waiters) -> SortedSet<Fence> {
     waiters
         .iter()
         .filter(|(_, waiter)| waiter.is_idle())
@@ -396,7 +396,7 @@ pub(super) fn idle_among(waiters: &Waiters) -> BTreeSet<Fence> {
         .collect()
 }
 
-fn ready_classes<'a>(waiters: impl Iterator<Item = &'a Waiter>) -> BTreeSet<ClassNo> {
+fn ready_classes<'a>(waiters: impl Iterator<Item = &'a Waiter>) -> SortedSet<ClassNo> {
     let queues = waiters.flat_map(|waiter| waiter.ready.keys());
     queues.map(|queue| queue.class).collect()
 }
@@ -415,7 +415,7 @@ impl RunRow {
     fn groups_fed_by(&self, row: u32) -> Vec<u32> {
         let frame = self.frames.get(self.nodes.get(row).frame);
         let section = self.graph.graph.section(frame.section);
-        let mut groups = BTreeSet::new();
+        let mut groups = SortedSet::new();
         let mut sources = vec![frame.node(row)];
         while let Some(source) = sources.pop() {
             for (_, target) in section.edges(source).iter() {

@@ -10,8 +10,7 @@
 //! after which it yields for a minute. Each turn is twice as long as the last, so that one of them is
 //! long enough (decision 0164).
 
-use std::collections::BTreeSet;
-
+use dagmar_common::collections::SortedSet;
 use dagmar_common::ids::WorkerNo;
 use dagmar_common::time::{LogTime, Span};
 
@@ -26,7 +25,7 @@ const FIRST_TURN_FACTOR: u64 = 5;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct GangReservation {
     pub class: ClassNo,
-    pub workers: BTreeSet<WorkerNo>,
+    pub workers: SortedSet<WorkerNo>,
     /// Set while the reservation holds against all priorities and namespaces.
     pub turn_ends_at: Option<LogTime>,
 }
@@ -127,7 +126,7 @@ impl State {
     }
 
     /// The workers that the class has reserved so far, and that are still of use to it.
-    fn kept_workers(&self, class: ClassNo) -> BTreeSet<WorkerNo> {
+    fn kept_workers(&self, class: ClassNo) -> SortedSet<WorkerNo> {
         let reservation = self.gang_reservation_of(class);
         let mut workers = reservation
             .map(|own| own.workers.clone())

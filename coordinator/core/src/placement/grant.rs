@@ -5,8 +5,7 @@
 //! requirements. Its work is limited, so that an entry stays short; `is_unfinished` asks for
 //! another entry in which to continue.
 
-use std::collections::BTreeSet;
-
+use dagmar_common::collections::SortedSet;
 use dagmar_common::ids::{Fence, WorkerNo};
 use dagmar_common::namespace::Namespace;
 use dagmar_common::record::NodeStatus;
@@ -149,7 +148,7 @@ impl State {
     }
 
     /// Updates the reservations of workers and quota for the classes that are still waiting.
-    fn prevent_starvation(&mut self, waiting: &[Namespace], offered: &BTreeSet<WorkerNo>) {
+    fn prevent_starvation(&mut self, waiting: &[Namespace], offered: &SortedSet<WorkerNo>) {
         for worker in offered {
             self.end_futile_reservations(*worker);
         }

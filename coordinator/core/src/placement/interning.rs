@@ -4,8 +4,7 @@
 //! A namespace has a limited number of classes. At that limit, new classes replace those that no
 //! run uses.
 
-use std::collections::{BTreeMap, BTreeSet};
-
+use dagmar_common::collections::{SortedMap, SortedSet};
 use dagmar_common::graph::{ExecutionGuarantees, Graph, Placement, Resources, Task};
 use dagmar_common::namespace::Namespace;
 use dagmar_common::pool::PoolId;
@@ -21,9 +20,9 @@ use crate::state::State;
 /// Finds classes without a scan. It is derived from the classes.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct ClassDirectory {
-    numbers: BTreeMap<Namespace, BTreeMap<Requirements, ClassNo>>,
+    numbers: SortedMap<Namespace, SortedMap<Requirements, ClassNo>>,
     /// The classes in which no run has a queue.
-    unused: BTreeMap<Namespace, BTreeSet<ClassNo>>,
+    unused: SortedMap<Namespace, SortedSet<ClassNo>>,
 }
 
 /// What distinguishes the classes of a namespace.
@@ -93,7 +92,7 @@ impl ClassDirectory {
     }
 
     fn count(&self, namespace: &Namespace) -> usize {
-        self.numbers.get(namespace).map_or(0, BTreeMap::len)
+        self.numbers.get(namespace).map_or(0, SortedMap::len)
     }
 
     fn add(&mut self, class_no: ClassNo, class: &SchedulingClass) {
@@ -191,7 +190,7 @@ impl State {
         now: LogTime,
     ) -> Result<Vec<ClassNo>, LimitExceeded> {
         // Many tasks have equal requirements. Give each distinct set a position in `classes`.
-        let mut distinct = BTreeMap::new();
+        let mut distinct = SortedMap::new();
         let mut task_positions = Vec::with_capacity(graph.tasks.len());
         let depths = waiting_depths(graph, depth);
         let stages = stream_stages(graph);
@@ -204,7 +203,7 @@ impl State {
         let mut classes = vec![ClassNo(0); distinct.len()];
 
         let directory = &self.scheduler.directory;
-        let mut existing = BTreeSet::new();
+        let mut existing = SortedSet::new();
         let mut missing = Vec::new();
         for (requirements, position) in distinct {
             if let Some(class) = directory.find(namespace, &requirements) {
@@ -221,7 +220,7 @@ impl State {
         // A namespace may be over the limit already, since classes for isolation and for more
         // memory are added regardless. It then only has to make room for its new classes.
         let evictions_needed = excess.min(missing.len());
-        let mut evictable: BTreeSet<ClassNo> = self
+        let mut evictable: SortedSet<ClassNo> = self
             .scheduler
             .unused_classes(namespace)
             .filter(|class| !existing.contains(class))

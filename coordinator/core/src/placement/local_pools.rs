@@ -6,8 +6,7 @@
 //! It also reports the pools of tasks with `concurrency`, whose waiting trials would fill every CPU
 //! with a process.
 
-use std::collections::BTreeSet;
-
+use dagmar_common::collections::SortedSet;
 use dagmar_common::ids::{Fence, RunId};
 use dagmar_common::namespace::Namespace;
 use dagmar_common::pool::PoolId;
@@ -35,7 +34,7 @@ impl State {
         let scheduler = &self.scheduler;
         let namespace = &Namespace::DEFAULT;
         let reported = scheduler.pools.sizes[namespace].keys();
-        let mut pools: BTreeSet<PoolId> = reported.map(|name| PoolId::pool(name)).collect();
+        let mut pools: SortedSet<PoolId> = reported.map(|name| PoolId::pool(name)).collect();
         for (pool, usage) in &scheduler.pools.usage[namespace] {
             // The scheduler knows the size of a mutex.
             if !pool.is_mutex && !usage.leases.is_disjoint(&scheduler.waiting_leases) {

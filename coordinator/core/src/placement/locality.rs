@@ -4,9 +4,9 @@
 //! constants below needs a new rule level.
 
 use std::cmp::Reverse;
-use std::collections::BTreeMap;
 
 use dagmar_common::artifact::{self, Artifact};
+use dagmar_common::collections::SortedMap;
 use dagmar_common::data::DataRef;
 use dagmar_common::ids::{Digest, LogIndex, WorkerNo};
 use dagmar_common::lease::OutputValue;
@@ -30,7 +30,7 @@ const FILES_READ_MAX: u32 = 256;
 
 /// The workers that produced or fetched large files, by the prefix of each file's hash. Each worker
 /// comes with the entry since which it has had the file, and the latest worker is listed last.
-pub(crate) type FileHolders = BTreeMap<u64, Vec<(WorkerNo, LogIndex)>>;
+pub(crate) type FileHolders = SortedMap<u64, Vec<(WorkerNo, LogIndex)>>;
 
 /// A file of at least [`FILE_BYTES_MIN`] that a step reads or writes.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -103,8 +103,8 @@ impl State {
     }
 
     /// How much of these files each worker had at an entry.
-    fn held_bytes(&self, inputs: &[LargeFile], at: LogIndex) -> BTreeMap<WorkerNo, u64> {
-        let mut held = BTreeMap::new();
+    fn held_bytes(&self, inputs: &[LargeFile], at: LogIndex) -> SortedMap<WorkerNo, u64> {
+        let mut held = SortedMap::new();
         for file in inputs {
             let holders = self
                 .file_holders

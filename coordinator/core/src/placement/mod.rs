@@ -40,11 +40,10 @@ mod waiting_steps;
 mod worker_index;
 mod worker_selection;
 
-use std::collections::{BTreeMap, BTreeSet};
-
 use claims::Claim;
 pub(crate) use class::{ClassNo, SchedulingClass, WaitingRun};
 use class_index::ClassIndex;
+use dagmar_common::collections::{SortedMap, SortedSet};
 use dagmar_common::ids::{Fence, WorkerNo};
 use dagmar_common::namespace::Namespace;
 use dagmar_common::time::{LogTime, Span};
@@ -67,7 +66,7 @@ pub(crate) struct Scheduler {
     /// mean run time. It is replaced only when its namespace has reached the limit on classes.
     pub classes: Vec<SchedulingClass>,
     /// Workers that may have gained capacity since they were last examined.
-    pub candidates: BTreeSet<WorkerNo>,
+    pub candidates: SortedSet<WorkerNo>,
     /// Whether another round is needed at once. The last round has either reached a limit on its
     /// work, or changed a claim or a reservation after some classes had had their turn.
     pub is_unfinished: bool,
@@ -75,7 +74,7 @@ pub(crate) struct Scheduler {
     /// When a round is needed even if nothing else happens: a trial stops avoiding an idle worker,
     /// or a window for claims opens or closes.
     pub recheck_at: Option<LogTime>,
-    pub accounts: BTreeMap<Namespace, Account>,
+    pub accounts: SortedMap<Namespace, Account>,
     /// The time up to which the leads in the accounts are counted.
     pub accounted_until: LogTime,
     /// The claims of the latest round, in the order in which they were made.
@@ -86,17 +85,17 @@ pub(crate) struct Scheduler {
     pub withholds_exclusive: bool,
     pub deadlock_check: DeadlockCheck,
     /// The classes with `concurrency` whose ready trials have yet to look for room in a process.
-    pub classes_to_fill: BTreeSet<ClassNo>,
+    pub classes_to_fill: SortedSet<ClassNo>,
     /// This and all further fields are derived.
     pub workers: WorkerIndex,
     pub waiting: ClassIndex,
     pub directory: ClassDirectory,
     /// The live leases whose processes wait for other steps.
-    pub waiting_leases: BTreeSet<Fence>,
-    pub open_processes: BTreeSet<OpenProcess>,
+    pub waiting_leases: SortedSet<Fence>,
+    pub open_processes: SortedSet<OpenProcess>,
     pub reservations: PerNamespace<NamespaceReservations>,
     /// The classes whose queues, pools or quotas have changed. It is empty between entries.
-    pub changed_classes: BTreeSet<ClassNo>,
+    pub changed_classes: SortedSet<ClassNo>,
 }
 
 impl Scheduler {
@@ -148,7 +147,7 @@ impl Scheduler {
 }
 
 /// Removes a member from the group with this key, and the group with its last member.
-fn remove_from_group<K: Ord, T: Ord>(groups: &mut BTreeMap<K, BTreeSet<T>>, key: &K, member: &T) {
+fn remove_from_group<K: Ord, T: Ord>(groups: &mut SortedMap<K, SortedSet<T>>, key: &K, member: &T) {
     let Some(group) = groups.get_mut(key) else {
         return;
     };

@@ -9,8 +9,7 @@
 //! waiting step, its calls may need exactly those resources. We therefore take such a lease back,
 //! and keep the trial in its ready queue.
 
-use std::collections::{BTreeMap, BTreeSet};
-
+use dagmar_common::collections::{SortedMap, SortedSet};
 use dagmar_common::graph::{GPUS, WHOLE_GPU, amount_of};
 use dagmar_common::ids::{Fence, WorkerNo};
 use dagmar_common::step_path::format_step_reference;
@@ -28,11 +27,11 @@ use crate::state::lease::LeaseRow;
 #[derive(Default)]
 pub struct LocalWaits {
     /// The pools, mutexes and GPUs that any of its steps need.
-    pub needs: BTreeSet<StepNeed>,
+    pub needs: SortedSet<StepNeed>,
     /// Empty unless a waiting step holds one of those.
     pub steps: Vec<WaitingStep>,
     /// [`WaitVerdict::kept`] of the latest verdict.
-    pub kept: BTreeMap<StepNeed, Vec<String>>,
+    pub kept: SortedMap<StepNeed, Vec<String>>,
     /// Whether that verdict has to be repeated, because the worker could not return a lease yet.
     pub has_leases_to_recall: bool,
 }

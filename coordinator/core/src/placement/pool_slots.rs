@@ -3,8 +3,7 @@
 //! A pool limits how many trials of a namespace run at once across its runs and workers, for
 //! example to protect a database. A mutex is a pool of size 1 that needs no definition.
 
-use std::collections::{BTreeMap, BTreeSet};
-
+use dagmar_common::collections::{SortedMap, SortedSet};
 use dagmar_common::ids::Fence;
 use dagmar_common::namespace::Namespace;
 use dagmar_common::pool::PoolId;
@@ -18,23 +17,23 @@ use crate::state::per_namespace::PerNamespace;
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Pools {
     /// The pools that are defined, by name.
-    pub sizes: PerNamespace<BTreeMap<String, u32>>,
+    pub sizes: PerNamespace<SortedMap<String, u32>>,
     /// Only pools and mutexes in which a slot is taken.
-    pub usage: PerNamespace<BTreeMap<PoolId, PoolUsage>>,
+    pub usage: PerNamespace<SortedMap<PoolId, PoolUsage>>,
     /// The worker enforces the pools, because other coordinators share them.
     pub are_external: bool,
     /// The slots of such pools that other runs hold, as far as `local_pools` has been told.
-    pub used_by_other_runs: BTreeMap<PoolId, u32>,
+    pub used_by_other_runs: SortedMap<PoolId, u32>,
     /// The needs that cannot be met because of waiting steps in other local runs, with the names of
     /// some of those steps.
-    pub kept_by_other_runs: BTreeMap<StepNeed, Vec<String>>,
-    pub rates: PerNamespace<BTreeMap<PoolId, RateLimit>>,
+    pub kept_by_other_runs: SortedMap<StepNeed, Vec<String>>,
+    pub rates: PerNamespace<SortedMap<PoolId, RateLimit>>,
     /// For each pool whose rate allows no lease at the moment, the time at which it does.
     pub next_leases: PoolDeadlines,
     /// For each pool with trials at the start barrier, the time at which the next may pass.
     pub next_starts: PoolDeadlines,
     /// When the slots of lost trials become free. Derived from `usage`.
-    pub releases: BTreeSet<SlotRelease>,
+    pub releases: SortedSet<SlotRelease>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -46,13 +45,13 @@ pub(crate) struct SlotRelease {
 
 #[derive(Clone, Debug, Default)]
 pub(crate) struct PoolUsage {
-    pub leases: BTreeSet<Fence>,
+    pub leases: SortedSet<Fence>,
     /// For each lost exclusive trial, the time by which its process has stopped.
     pub lost_until: Vec<LogTime>,
     /// The size has changed since a slot was last taken, so more slots than that may be in use.
     pub was_resized: bool,
     /// The leases that are prepared, and wait until the rate of the pool lets them start.
-    pub at_barrier: BTreeSet<Fence>,
+    pub at_barrier: SortedSet<Fence>,
 }
 
 impl PoolUsage {
@@ -98,8 +97,8 @@ impl Pools {
     }
 
     /// Derives `releases`.
-    pub(super) fn list_releases(&self) -> BTreeSet<SlotRelease> {
-        let mut releases = BTreeSet::new();
+    pub(super) fn list_releases(&self) -> SortedSet<SlotRelease> {
+        let mut releases = SortedSet::new();
         for (namespace, pools) in self.usage.iter() {
             for (pool, usage) in pools {
                 releases.extend(usage.lost_until.iter().map(|at| SlotRelease {

@@ -5,8 +5,8 @@
 //! have started meanwhile.
 
 use std::cmp::Reverse;
-use std::collections::BTreeSet;
 
+use dagmar_common::collections::SortedSet;
 use dagmar_common::ids::{Fence, WorkerNo};
 use dagmar_common::namespace::Namespace;
 
@@ -49,7 +49,7 @@ impl State {
     pub(super) fn recall_contested(
         &mut self,
         newly_blocked: &[ClassNo],
-        offered: &BTreeSet<WorkerNo>,
+        offered: &SortedSet<WorkerNo>,
         out: &mut ApplyOutput,
     ) {
         let mut workers = offered.clone();

@@ -20,8 +20,7 @@
 //! A reservation binds only its own namespace; `claims` do the same job between namespaces.
 //! Changing the constants below needs a new rule level.
 
-use std::collections::BTreeSet;
-
+use dagmar_common::collections::SortedSet;
 use dagmar_common::ids::WorkerNo;
 use dagmar_common::namespace::Namespace;
 use dagmar_common::time::{LogTime, Span};
@@ -41,7 +40,7 @@ const WORKERS_PER_RESERVATION: usize = 4;
 #[derive(Clone, Debug, Default)]
 pub(crate) struct NamespaceReservations {
     /// The weakest comes first.
-    pub workers: BTreeSet<ReservedWorker>,
+    pub workers: SortedSet<ReservedWorker>,
     /// How many of them hold against all priorities.
     pub protected: usize,
 }
@@ -208,7 +207,7 @@ impl State {
 
     /// Protects the overdue classes of a namespace, starting with the one that has waited longest.
     /// `freed` are the workers that have gained capacity in this entry.
-    pub(super) fn protect_overdue(&mut self, namespace: &Namespace, freed: &BTreeSet<WorkerNo>) {
+    pub(super) fn protect_overdue(&mut self, namespace: &Namespace, freed: &SortedSet<WorkerNo>) {
         loop {
             let Some(class) = self.find_with_worker(|state| state.next_to_protect(namespace, None))
             else {

@@ -9,8 +9,8 @@
 //! another step has reserved or claimed them.
 
 use std::cmp::Reverse;
-use std::collections::BTreeSet;
 
+use dagmar_common::collections::SortedSet;
 use dagmar_common::ids::{Digest, Fence, WorkerNo};
 
 use super::class::ReadyTrial;
@@ -123,7 +123,7 @@ impl State {
     }
 
     /// Derives the index of open processes.
-    pub(super) fn list_open_processes(&self) -> BTreeSet<OpenProcess> {
+    pub(super) fn list_open_processes(&self) -> SortedSet<OpenProcess> {
         self.leases
             .iter()
             .filter(|(_, lease)| lease.is_live && self.has_room_in_process(lease))
@@ -135,7 +135,7 @@ impl State {
     /// false if it had to stop after `grants_left`.
     pub(super) fn fill_processes(
         &mut self,
-        offered: &BTreeSet<WorkerNo>,
+        offered: &SortedSet<WorkerNo>,
         mut grants_left: u32,
         entry: EntryContext,
         out: &mut ApplyOutput,
@@ -207,8 +207,8 @@ impl State {
 
     /// Lists the runs with ready trials that have a process on an `offered` worker, or an open
     /// process in a class that has changed.
-    fn list_joiners(&self, offered: &BTreeSet<WorkerNo>) -> BTreeSet<Joiner> {
-        let mut joiners = BTreeSet::new();
+    fn list_joiners(&self, offered: &SortedSet<WorkerNo>) -> SortedSet<Joiner> {
+        let mut joiners = SortedSet::new();
         for worker in offered {
             let Some(row) = self.workers.find(*worker) else {
                 continue;

@@ -10,8 +10,7 @@
 //! This order does not affect *prefetched* leases, which are already queued on a worker. An earlier
 //! stage may therefore prefetch only as many leases as the later stages have finished items.
 
-use std::collections::BTreeMap;
-
+use dagmar_common::collections::SortedMap;
 use dagmar_common::graph::{Graph, NodeKind};
 use dagmar_common::ids::SectionNo;
 
@@ -55,7 +54,7 @@ pub(super) fn stream_stages(graph: &Graph) -> Vec<u32> {
         return stages;
     }
 
-    let mut stages_of_maps = BTreeMap::new();
+    let mut stages_of_maps = SortedMap::new();
     for section in (0..graph.sections.len() as u32).map(SectionNo) {
         // A stream is listed after the one that feeds it.
         for stream in graph.streams(section) {

@@ -8,7 +8,8 @@
 //! result does: ties are broken by id.
 
 use std::cmp::Ordering;
-use std::collections::BTreeMap;
+
+use dagmar_common::collections::SortedMap;
 
 /// Describes one entry, or the best case of several.
 pub(super) trait Summary: Clone + PartialEq {
@@ -21,7 +22,7 @@ pub(super) trait Summary: Clone + PartialEq {
 
 #[derive(Clone, Debug)]
 pub(super) struct SummaryTree<Id, S> {
-    entries: BTreeMap<Id, S>,
+    entries: SortedMap<Id, S>,
     root: Link<Id, S>,
 }
 
@@ -55,7 +56,7 @@ struct Part<'a, R, Id, S> {
 impl<Id, S> Default for SummaryTree<Id, S> {
     fn default() -> Self {
         SummaryTree {
-            entries: BTreeMap::new(),
+            entries: SortedMap::new(),
             root: None,
         }
     }
@@ -126,7 +127,7 @@ impl<Id: Copy + Ord, S: Summary> SummaryTree<Id, S> {
         accept: impl Fn(Id) -> bool,
     ) -> impl Iterator<Item = Id> {
         // Single entries (None), and subtrees that have not been opened, by their best case.
-        let mut pending = BTreeMap::new();
+        let mut pending = SortedMap::new();
         let mut to_open = self.root.as_deref();
         std::iter::from_fn(move || {
             loop {

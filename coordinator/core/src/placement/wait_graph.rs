@@ -7,10 +7,10 @@
 //! Each run publishes a [`WaitReport`], and passes those of the others to [`WaitReport::verdict`].
 //! All runs choose the same step as the *victim* of a deadlock, and only the victim's run acts.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 use bincode::{Decode, Encode};
+use dagmar_common::collections::{SortedMap, SortedSet};
 use dagmar_common::encoding::encode_into;
 use dagmar_common::graph::WHOLE_GPU;
 use dagmar_common::ids::Fence;
@@ -60,7 +60,7 @@ pub struct WaitReport {
     /// Equal for the runs that share pools and mutexes.
     pub directory: String,
     /// A pool that is missing here is unlimited.
-    pub pool_sizes: BTreeMap<PoolId, u32>,
+    pub pool_sizes: SortedMap<PoolId, u32>,
     /// The devices that the run can use.
     pub gpus: Vec<String>,
     pub steps: Vec<WaitingStep>,
@@ -72,7 +72,7 @@ pub struct WaitReport {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct WaitVerdict {
     /// The needs that cannot be met while steps of other runs wait, with some of the holders.
-    pub kept: BTreeMap<StepNeed, Vec<String>>,
+    pub kept: SortedMap<StepNeed, Vec<String>>,
     /// The waiting step of this run that has to give way in a deadlock.
     pub victim: Option<Fence>,
 }
@@ -83,9 +83,9 @@ struct StepIndex {
     step: usize,
 }
 
-type Steps = BTreeSet<StepIndex>;
+type Steps = SortedSet<StepIndex>;
 /// The edges of the wait-for graph: for each step, the steps that hold what its work needs.
-type Blockers = BTreeMap<StepIndex, Steps>;
+type Blockers = SortedMap<StepIndex, Steps>;
 
 /// The index in `WaitGraph::reports` of the run for which the verdict is computed.
 const OWN_RUN: usize = 0;
@@ -110,7 +110,7 @@ impl WaitReport {
     }
 
     /// The verdict for the run of this report, whose steps have these `needs`.
-    pub fn verdict(&self, needs: &BTreeSet<StepNeed>, others: &[WaitReport]) -> WaitVerdict {
+    pub fn verdict(&self, needs: &SortedSet<StepNeed>, others: &[WaitReport]) -> WaitVerdict {
         // A report from the future is from before the last boot.
         let current = others
             .iter()
@@ -120,12 +120,12 @@ impl WaitReport {
         };
         let all = graph.all_steps();
 
-        let mut kept = BTreeMap::new();
+        let mut kept = SortedMap::new();
         for need in needs {
             let holders = graph.blockers(OWN_RUN, need, &all);
             if holders.iter().any(|holder| holder.run != OWN_RUN) {
                 let names = holders.iter().map(|holder| &graph.step(*holder).name);
-                let sorted = BTreeSet::from_iter(names).into_iter().cloned();
+                let sorted = SortedSet::from_iter(names).into_iter().cloned();
                 kept.insert(need.clone(), sorted.take(HOLDERS_NAMED_MAX).collect());
             }
         }

@@ -8,9 +8,9 @@
 //! *recalled* if another worker becomes free.
 
 use std::cmp::{Ordering, Reverse};
-use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use dagmar_common::collections::{SortedMap, SortedSet};
 use dagmar_common::graph::{GPUS, WHOLE_GPU, amount_of};
 use dagmar_common::ids::{Fence, WorkerNo};
 use dagmar_common::namespace::{Namespace, NamespaceSet};
@@ -32,10 +32,10 @@ pub(crate) struct WorkerIndex {
     pub(super) by_load: LoadTree,
     /// The part of `by_load` that is in `Scheduler::candidates`. It is empty between rounds.
     pub(super) candidates: LoadTree,
-    profiles: BTreeMap<WorkerNo, Profile>,
-    by_profile: BTreeMap<Profile, BTreeSet<WorkerNo>>,
+    profiles: SortedMap<WorkerNo, Profile>,
+    by_profile: SortedMap<Profile, SortedSet<WorkerNo>>,
     /// The workers that list each namespace. Those that serve all namespaces are under None.
-    counts: BTreeMap<Option<Namespace>, WorkerCount>,
+    counts: SortedMap<Option<Namespace>, WorkerCount>,
     /// The number of workers that take new leases, whichever namespaces they serve.
     pub(super) schedulable: usize,
 }
@@ -50,7 +50,7 @@ struct Profile {
     resources: Arc<[(String, u64)]>,
     labels: Arc<[(String, String)]>,
     /// None if the worker serves all namespaces.
-    namespaces: Option<BTreeSet<Namespace>>,
+    namespaces: Option<SortedSet<Namespace>>,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
@@ -243,7 +243,7 @@ impl WorkerIndex {
     }
 
     /// All workers, in groups whose members would take the same trials if they were idle.
-    pub fn groups(&self) -> impl Iterator<Item = &BTreeSet<WorkerNo>> {
+    pub fn groups(&self) -> impl Iterator<Item = &SortedSet<WorkerNo>> {
         self.by_profile.values()
     }
 

@@ -3,9 +3,9 @@
 //!
 //! A `row` or `node` is the index of a step's node in its run.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use dagmar_common::collections::SortedSet;
 use dagmar_common::error::{sanitize, shell_quote};
 use dagmar_common::graph::{Approvers, BindError, Wait};
 use dagmar_common::ids::RunNo;
@@ -28,7 +28,7 @@ pub struct PendingApproval {
     /// Identifies this wait in the decision, since the node's row may be reused.
     ticket: u64,
     approvers: Approvers,
-    initiators: BTreeSet<String>,
+    initiators: SortedSet<String>,
 }
 
 /// Why a user may not decide an approval.
@@ -99,7 +99,7 @@ impl RunRow {
     }
 
     /// The names of everybody who has submitted, started or retried the run.
-    pub(super) fn initiators(&self) -> BTreeSet<String> {
+    pub(super) fn initiators(&self) -> SortedSet<String> {
         let mut initiators = self.context.fields.initiators();
         initiators.extend(self.retried_by.iter().cloned());
         initiators

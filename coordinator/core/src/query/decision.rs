@@ -4,8 +4,7 @@
 //! `apply`. It emits `Effect::Decide` instead; the leader fetches the inputs here, computes the
 //! answer, and proposes `Command::Decided`.
 
-use std::collections::BTreeSet;
-
+use dagmar_common::collections::SortedSet;
 use dagmar_common::graph::{
     CacheDefaults, CompositeMode, PassedVariables, ProjectDefaults, SecretSource, Section,
     ValueDefaults,
@@ -210,7 +209,7 @@ fn has_upstream_failure(run: &RunRow, node: u32, section: &Section) -> bool {
             || (ends_section() && section_has_failed(run, frame.row(node_no)))
     };
 
-    let mut visited = BTreeSet::new();
+    let mut visited = SortedSet::new();
     let mut stack = vec![frame.node(node)];
     while let Some(node_no) = stack.pop() {
         for from in &predecessors[node_no.0 as usize] {

@@ -3,8 +3,8 @@
 //! Autoscaling relies on these numbers, so they include only steps that another worker would help.
 
 use std::cmp::Reverse;
-use std::collections::BTreeMap;
 
+use dagmar_common::collections::SortedMap;
 use dagmar_common::graph::Placement;
 use dagmar_common::ids::RunId;
 use dagmar_common::namespace::Namespace;
@@ -100,7 +100,7 @@ impl State {
         by_time_limit: bool,
         is_visible: impl Fn(&Namespace) -> bool,
     ) -> Vec<WorkerDemand> {
-        let mut demands: BTreeMap<DemandKey<'_>, WorkerDemand> = BTreeMap::new();
+        let mut demands: SortedMap<DemandKey<'_>, WorkerDemand> = SortedMap::new();
         for trials in self.waiting_trials(is_visible) {
             let class = &self.scheduler.classes[trials.class];
             // A class records its tasks' time limit as the lifetime that it requires of a worker.
@@ -214,8 +214,8 @@ impl State {
 
     /// Divides the room in quotas and pools among the classes, in the given order.
     fn share_out_limits(&self, waiting: &mut [WaitingTrials<'_>]) {
-        let mut free_slots_by_pool = BTreeMap::new();
-        let mut planned_by_namespace: BTreeMap<&Namespace, Allocation> = BTreeMap::new();
+        let mut free_slots_by_pool = SortedMap::new();
+        let mut planned_by_namespace: SortedMap<&Namespace, Allocation> = SortedMap::new();
         // Each class gets one trial before any gets more. Otherwise a long queue for which nobody
         // can start a worker would hide the other classes from their autoscalers.
         for most in [1, u64::MAX] {

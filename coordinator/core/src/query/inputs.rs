@@ -4,10 +4,10 @@
 //! the views of earlier steps. Writing each one out in full would make the run log of a long chain
 //! quadratic, so beyond a size limit a record lists only what is new in its frame.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use dagmar_common::artifact::{self, Artifact, PathPattern};
+use dagmar_common::collections::{SortedMap, SortedSet};
 use dagmar_common::graph::Task;
 use dagmar_common::limits::ATTEMPT_PARAMETERS_BYTES_MAX;
 use dagmar_common::output::OutputKind;
@@ -18,9 +18,9 @@ use dagmar_common::value::Value;
 #[derive(Default)]
 pub(super) struct InputTracker {
     /// Parameters already written to a record of this frame: name, and rank of the writer.
-    emitted: BTreeSet<(Arc<str>, Rank)>,
+    emitted: SortedSet<(Arc<str>, Rank)>,
     /// Subtrees of views already written whole, by identity; they are skipped.
-    visited: BTreeSet<usize>,
+    visited: SortedSet<usize>,
     /// Whether only one record of this frame is requested. Watchers get one on every change, so its
     /// cost must not grow with the number of parameters.
     pub is_single_record: bool,
@@ -41,7 +41,7 @@ impl InputTracker {
         task: &Task,
     ) -> Vec<(Arc<str>, Value)> {
         let mut inputs = match task.arguments {
-            Some(_) => BTreeMap::new(),
+            Some(_) => SortedMap::new(),
             None => self.inherited_parameters(enclosing, view),
         };
 
@@ -76,10 +76,10 @@ impl InputTracker {
         &mut self,
         enclosing: &[ValueView],
         view: &ValueView,
-    ) -> BTreeMap<Arc<str>, Value> {
+    ) -> SortedMap<Arc<str>, Value> {
         // This is needed even if all parameters fit, because it marks them as emitted for the later
         // records of the frame.
-        let mut unemitted = BTreeMap::new();
+        let mut unemitted = SortedMap::new();
         if !self.is_single_record {
             self.collect_unemitted(view, &mut unemitted);
         }
@@ -89,7 +89,7 @@ impl InputTracker {
 
     /// Collects what no record of this frame has written yet. Subtrees written whole are skipped by
     /// identity, so a view that many steps share costs once; the result does not depend on sharing.
-    fn collect_unemitted(&mut self, view: &ValueView, unemitted: &mut BTreeMap<Arc<str>, Value>) {
+    fn collect_unemitted(&mut self, view: &ValueView, unemitted: &mut SortedMap<Arc<str>, Value>) {
         let (Some(identity), Some((name, rank, value, left, right))) =
             (view.identity(), view.parts())
         else {
@@ -116,7 +116,7 @@ fn input_artifacts<'v>(
     views: impl Iterator<Item = &'v ValueView>,
     patterns: &[PathPattern],
 ) -> impl Iterator<Item = (Arc<str>, Value)> {
-    let mut found = BTreeMap::new();
+    let mut found = SortedMap::new();
     let mut has_tree = false;
     for (view, depth) in views.zip(0..) {
         view.for_each(&mut |name: &Arc<str>, rank, value: &Value| {
@@ -142,8 +142,8 @@ fn input_artifacts<'v>(
 
 /// The parameters of all these views, with inner values replacing outer ones; None if they exceed
 /// [`ATTEMPT_PARAMETERS_BYTES_MAX`].
-fn all_parameters(enclosing: &[ValueView], view: &ValueView) -> Option<BTreeMap<Arc<str>, Value>> {
-    let mut parameters = BTreeMap::new();
+fn all_parameters(enclosing: &[ValueView], view: &ValueView) -> Option<SortedMap<Arc<str>, Value>> {
+    let mut parameters = SortedMap::new();
     let mut budget = ATTEMPT_PARAMETERS_BYTES_MAX;
     for view in enclosing.iter().chain([view]) {
         if !collect_within_budget(view, &mut parameters, &mut budget) {
@@ -156,7 +156,7 @@ fn all_parameters(enclosing: &[ValueView], view: &ValueView) -> Option<BTreeMap<
 /// Overlays the parameters of `view` on `parameters`; false if they exceed the remaining budget.
 fn collect_within_budget(
     view: &ValueView,
-    parameters: &mut BTreeMap<Arc<str>, Value>,
+    parameters: &mut SortedMap<Arc<str>, Value>,
     budget: &mut usize,
 ) -> bool {
     let Some((name, _, value, left, right)) = view.parts() else {

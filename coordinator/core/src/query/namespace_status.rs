@@ -1,7 +1,6 @@
 //! Reports the settings, the resource usage and the queue lengths of each namespace.
 
-use std::collections::BTreeMap;
-
+use dagmar_common::collections::SortedMap;
 use dagmar_common::namespace::{Namespace, NamespaceSettings};
 
 use crate::placement::quota::Allocation;
@@ -26,7 +25,7 @@ pub struct NamespaceStatus {
 impl State {
     /// All namespaces, by name.
     pub fn namespace_statuses(&self) -> Vec<NamespaceStatus> {
-        let mut all = BTreeMap::new();
+        let mut all = SortedMap::new();
         for (namespace, settings) in &self.namespaces.settings {
             let runs = self.runs.quotas.get(namespace);
             let status = NamespaceStatus {

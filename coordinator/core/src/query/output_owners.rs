@@ -4,9 +4,9 @@
 //! an ended attempt takes a scan, so [`OutputOwnerSearch`] examines a bounded number of rows per
 //! call.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
 
+use dagmar_common::collections::{SortedMap, SortedSet};
 use dagmar_common::ids::{Fence, RunId, RunNo, ShortWorkerId, WorkerNo};
 use dagmar_common::lease::LogRange;
 use dagmar_common::namespace::Namespace;
@@ -35,20 +35,20 @@ pub struct OutputOwner {
 /// was leased to another worker.
 #[derive(Debug)]
 pub struct OutputOwnerSearch {
-    pub owners: BTreeMap<WorkerAttempt, OutputOwner>,
-    unexamined: BTreeSet<WorkerAttempt>,
-    without_lease: BTreeSet<WorkerAttempt>,
+    pub owners: SortedMap<WorkerAttempt, OutputOwner>,
+    unexamined: SortedSet<WorkerAttempt>,
+    without_lease: SortedSet<WorkerAttempt>,
     /// Where the search among the ended attempts continues.
     next_run: RunNo,
     next_trial: usize,
 }
 
 impl OutputOwnerSearch {
-    pub fn new(wanted: BTreeSet<WorkerAttempt>) -> Self {
+    pub fn new(wanted: SortedSet<WorkerAttempt>) -> Self {
         OutputOwnerSearch {
-            owners: BTreeMap::new(),
+            owners: SortedMap::new(),
             unexamined: wanted,
-            without_lease: BTreeSet::new(),
+            without_lease: SortedSet::new(),
             next_run: RunNo(0),
             next_trial: 0,
         }

@@ -1,8 +1,7 @@
 //! Reports the pools of a namespace to users. A pool limits how many steps run at once: each
 //! running step holds one of its *slots*.
 
-use std::collections::{BTreeMap, BTreeSet};
-
+use dagmar_common::collections::{SortedMap, SortedSet};
 use dagmar_common::graph::Graph;
 use dagmar_common::pool::{HOLDERS_LISTED_MAX, PoolId, PoolOccupancy};
 use dagmar_common::step_path::format_step_reference;
@@ -25,7 +24,7 @@ impl NamespaceView<'_> {
             .keys()
             .filter(|pool| !pool.is_mutex)
             .map(|pool| &pool.name);
-        let mut waiting_by_pool: BTreeMap<&String, u64> = pools.sizes[self.namespace]
+        let mut waiting_by_pool: SortedMap<&String, u64> = pools.sizes[self.namespace]
             .keys()
             .chain(used)
             .map(|name| (name, 0))
@@ -71,7 +70,7 @@ impl NamespaceView<'_> {
 
     /// The sorted names of the pools that the graph uses and that are not defined.
     pub fn undefined_pools(self, graph: &Graph) -> Vec<String> {
-        let names: BTreeSet<_> = graph
+        let names: SortedSet<_> = graph
             .tasks
             .iter()
             .filter_map(|task| task.pool.as_ref())

@@ -4,8 +4,7 @@
 //! process is idle, the worker asks the leader whether to end it. The search is bounded, and
 //! answers yes when it gives up: that only keeps the process for longer.
 
-use std::collections::{BTreeMap, BTreeSet};
-
+use dagmar_common::collections::{SortedMap, SortedSet};
 use dagmar_common::graph::{CompositeMode, Graph, NodeKind};
 use dagmar_common::ids::{NodeNo, SectionNo};
 use dagmar_common::lease::ResidentFunction;
@@ -18,14 +17,14 @@ use crate::state::run::RunRow;
 /// Where a graph calls its resident functions.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct CallIndex {
-    by_function: BTreeMap<String, CallSites>,
+    by_function: SortedMap<String, CallSites>,
     /// Steps that run generated sections, which can call any function.
     generated: CallSites,
 }
 
 /// Some nodes, and all composites around them.
 #[derive(Clone, Debug, Default)]
-struct CallSites(BTreeMap<SectionNo, BTreeSet<NodeNo>>);
+struct CallSites(SortedMap<SectionNo, SortedSet<NodeNo>>);
 
 impl CallIndex {
     fn of(graph: &Graph) -> Self {

@@ -1,9 +1,9 @@
 //! Read access to one run: its record, graph, counts, status and progress.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use dagmar_common::cache_status::CacheStatus;
+use dagmar_common::collections::SortedSet;
 use dagmar_common::context::{Partition, RunContext, RunDeployment};
 use dagmar_common::graph::Graph;
 use dagmar_common::ids::{Fence, NodeNo, RunId, RunNo, SectionNo};
@@ -149,7 +149,7 @@ impl<'a> RunView<'a> {
         // Maps are found through their open frames. A frame has one index for each composite around
         // it, so more than one means that its composite is nested. The set removes duplicates, and
         // orders the groups by the items that enclose them.
-        let maps: BTreeSet<(&[u32], u32)> = frames
+        let maps: SortedSet<(&[u32], u32)> = frames
             .filter(|frame| !frame.is_free() && frame.indices.len() > 1)
             .map(|frame| (run.groups.get(frame.group), frame.group))
             .filter(|(group, _)| run.composite(group).is_map() || group.calls.is_some())

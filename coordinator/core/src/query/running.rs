@@ -3,8 +3,7 @@
 //! Only the leader knows this, because workers report starts to it without a write to the Raft log.
 //! Queries combine the state with a [`LeaderView`]. A trial is identified by its lease's *fence*.
 
-use std::collections::BTreeMap;
-
+use dagmar_common::collections::SortedMap;
 use dagmar_common::ids::{Fence, RunNo};
 use dagmar_common::record::{AttemptStatus, NodeCounts, NodeRecord, NodeStatus};
 use dagmar_common::time::{LogTime, WallTime};
@@ -24,7 +23,7 @@ pub struct LeaderView<'a> {
 impl<'a> LeaderView<'a> {
     pub fn running_trials(self, run: RunNo) -> &'a RunningTrials {
         static NONE: RunningTrials = RunningTrials {
-            trials: BTreeMap::new(),
+            trials: SortedMap::new(),
         };
         let trials = self.running.and_then(|index| index.by_run.get(&run));
         trials.unwrap_or(&NONE)
@@ -39,9 +38,9 @@ impl<'a> LeaderView<'a> {
 /// The running trials of each run. `leader/running.rs` keeps them up to date.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct RunningIndex {
-    by_run: BTreeMap<RunNo, RunningTrials>,
+    by_run: SortedMap<RunNo, RunningTrials>,
     /// Once a lease has ended, the state no longer tells to which run it belonged.
-    run_of: BTreeMap<Fence, RunNo>,
+    run_of: SortedMap<Fence, RunNo>,
 }
 
 #[derive(Clone, Copy)]
@@ -73,7 +72,7 @@ impl RunningIndex {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RunningTrials {
     /// Trials that have started and have no outcome yet, with their start time if it is known.
-    trials: BTreeMap<Fence, Option<WallTime>>,
+    trials: SortedMap<Fence, Option<WallTime>>,
 }
 
 impl RunningTrials {

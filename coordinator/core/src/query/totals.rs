@@ -1,7 +1,6 @@
 //! Totals over the whole state, for metrics.
 
-use std::collections::BTreeSet;
-
+use dagmar_common::collections::SortedSet;
 use dagmar_common::ids::RunId;
 use dagmar_common::namespace::Namespace;
 use dagmar_common::time::{Span, WallTime};
@@ -60,7 +59,7 @@ impl State {
         &self,
         exempt: impl IntoIterator<Item = (&'a Namespace, &'a RunId)>,
     ) -> ArchiveBacklog {
-        let mut exempt_slots = BTreeSet::new();
+        let mut exempt_slots = SortedSet::new();
         for (namespace, run) in exempt {
             if let Some(&RunLocation::Live(slot)) = self.runs.by_id[namespace].get(run)
                 && self.runs.get(slot).ended.is_some()

@@ -3,8 +3,7 @@
 //! Only *open frames*, the instances of sections that are in progress, have rows with a status. So
 //! this reads those rows first, and then adds every task of the sections that may still be opened.
 
-use std::collections::BTreeSet;
-
+use dagmar_common::collections::SortedSet;
 use dagmar_common::graph::NodeKind;
 use dagmar_common::ids::{NodeNo, SectionNo};
 use dagmar_common::record::NodeStatus;
@@ -13,11 +12,11 @@ use super::RunView;
 
 impl RunView<'_> {
     /// The tasks that wait in an open frame, or are part of a frame that may still be opened.
-    pub fn unstarted_tasks(&self) -> BTreeSet<(SectionNo, NodeNo)> {
+    pub fn unstarted_tasks(&self) -> SortedSet<(SectionNo, NodeNo)> {
         let run = self.run;
         let graph = self.graph();
-        let mut tasks = BTreeSet::new();
-        let mut unopened: BTreeSet<SectionNo> = BTreeSet::new();
+        let mut tasks = SortedSet::new();
+        let mut unopened: SortedSet<SectionNo> = SortedSet::new();
 
         for frame in run.frames.iter().filter(|frame| !frame.is_free()) {
             let section = graph.section(frame.section);

@@ -3,9 +3,9 @@
 //! The scheduler does not record why it passed a step over. This file repeats its checks on demand,
 //! in a form that names the obstacle, so a new condition in `placement` needs a counterpart here.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use dagmar_common::collections::SortedSet;
 use dagmar_common::graph::{NodeKind, Placement, amount_of};
 use dagmar_common::ids::{Fence, LogIndex, NodeNo, RunId, RunNo, SectionNo, WorkerNo};
 use dagmar_common::namespace::Namespace;
@@ -396,7 +396,7 @@ fn add_run_reasons(
 ) {
     // Approvals have a limit of their own, so that busy steps cannot hide them.
     let approvals = run.awaiting_approval.iter().copied();
-    let mut listed: BTreeSet<u32> = approvals.take(STEPS_LISTED_MAX).collect();
+    let mut listed: SortedSet<u32> = approvals.take(STEPS_LISTED_MAX).collect();
     let listed_max = listed.len() + STEPS_LISTED_MAX;
     let mut omitted = 0;
     for row in rows_in_progress(run) {
@@ -740,7 +740,7 @@ fn workers_reason(
         .usable_workers(class_no, &class.namespace)
         .chain(state.fitting_workers(class_no))
         .chain(state.serving_workers(&class.namespace));
-    let mut listed = BTreeSet::new();
+    let mut listed = SortedSet::new();
     while listed.len() < WORKERS_LISTED_MAX
         && let Some(worker) = by_relevance.next()
     {

@@ -4,9 +4,9 @@
 //! increases with each grant. A worker that is out of contact is *suspended*, and keeps its leases
 //! until it is *lost*.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use dagmar_common::collections::SortedMap;
 use dagmar_common::ids::{
     Fence, Incarnation, NodeNo, RunId, RunNo, SectionNo, Session, WorkerId, WorkerNo,
 };
@@ -38,7 +38,7 @@ pub struct WorkerView<'a> {
     pub protocol_version: u32,
     pub resources: &'a [(String, u64)],
     /// The amounts of them that are in use.
-    pub used_resources: &'a BTreeMap<String, u64>,
+    pub used_resources: &'a SortedMap<String, u64>,
     /// The session under which the worker is ready; None while it is suspended or lost.
     pub ready_session: Option<Session>,
     /// Log time since which the worker is suspended.

@@ -3,9 +3,9 @@
 //!
 //! A parameter `is_visible` selects workers by the namespaces that they serve.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 
+use dagmar_common::collections::{SortedMap, SortedSet};
 use dagmar_common::ids::WorkerNo;
 use dagmar_common::namespace::NamespaceSet;
 
@@ -14,7 +14,7 @@ use crate::state::census::{ConditionChange, WorkerCondition, WorkerPosition, Wor
 
 /// Sums over the workers in each condition.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct WorkerCounts(BTreeMap<WorkerCondition, WorkerSums>);
+pub struct WorkerCounts(SortedMap<WorkerCondition, WorkerSums>);
 
 #[derive(Clone, Debug, Default)]
 pub struct WorkerQuery {
@@ -81,7 +81,7 @@ impl State {
         is_visible: impl Fn(&NamespaceSet) -> bool,
     ) -> Vec<WorkerPosition> {
         let start = query.start();
-        let mut page = BTreeSet::new();
+        let mut page = SortedSet::new();
         for (key, group) in &self.census.workers.groups {
             let is_available = key.condition == WorkerCondition::Connected;
             if (query.only_unavailable && is_available) || !is_visible(&key.namespaces) {

@@ -6,9 +6,9 @@
 //! `each`.
 
 use std::cell::OnceCell;
-use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use dagmar_common::collections::{SortedMap, SortedSet};
 use dagmar_common::graph::{
     Composite, CompositeMode, Condition, DynamicSection, EdgeKind, Graph, MapItems, NodeKind,
     SectionRole, Task, Wait,
@@ -24,14 +24,14 @@ use super::owner_edges::OwnerEdges;
 /// The changes outside of the graph.
 pub struct ExternalChanges<'a> {
     /// The changed parameters.
-    pub parameters: BTreeSet<Arc<str>>,
+    pub parameters: SortedSet<Arc<str>>,
     /// Compares the items of a map in both runs, if their initial parameters determine them.
     pub item_edit: &'a dyn Fn(&MapItems) -> Option<ListEdit>,
     /// The parameters that tasks have used, by path with `*` for the numbers of frames. A task that
     /// is absent depends on all that it is given.
-    pub used_values: &'a BTreeMap<String, UsedValues>,
+    pub used_values: &'a SortedMap<String, UsedValues>,
     /// The steps whose inputs have changed, by dot path.
-    pub changed_inputs: &'a BTreeMap<Arc<str>, Vec<PlanReason>>,
+    pub changed_inputs: &'a SortedMap<Arc<str>, Vec<PlanReason>>,
     /// Whether a stub stands in for the earlier run's step of the same name.
     pub has_stand_ins: bool,
     /// Collects the outputs of the earlier run's steps. Called only if steps were reordered.
@@ -41,7 +41,7 @@ pub struct ExternalChanges<'a> {
 /// The parameters on which the results of a task depend.
 #[derive(Clone, Debug, Default)]
 pub struct UsedValues {
-    pub names: BTreeSet<String>,
+    pub names: SortedSet<String>,
     /// The task also depends on every other parameter, except for the list of its map.
     pub sees_all: bool,
 }
@@ -50,7 +50,7 @@ pub struct UsedValues {
 #[derive(Clone, Debug)]
 pub struct ListEdit {
     /// The indices of the earlier list whose item was replaced or removed.
-    changed: BTreeSet<usize>,
+    changed: SortedSet<usize>,
     /// The items that the list has gained, or lost if negative.
     pub(super) growth: i64,
 }
@@ -77,7 +77,7 @@ pub(super) struct EditedList {
 
 /// The names of the values that steps wrote, by path with `*` for numbers of frames.
 #[derive(Clone, Debug, Default)]
-pub struct OutputNames(BTreeMap<String, BTreeSet<Arc<str>>>);
+pub struct OutputNames(SortedMap<String, SortedSet<Arc<str>>>);
 
 impl OutputNames {
     pub fn push(&mut self, node: &NodeRecord) {
@@ -92,21 +92,21 @@ impl OutputNames {
 pub struct GraphChanges {
     /// Why each step runs again. Every step of the changed graph has an entry, so a missing entry
     /// means that the step was removed. With an empty entry, a successful step keeps its result.
-    pub(super) reasons: BTreeMap<String, Vec<PlanReason>>,
+    pub(super) reasons: SortedMap<String, Vec<PlanReason>>,
     /// Steps in single items or iterations whose inputs have changed, by dot path.
-    pub(super) instances: BTreeMap<Arc<str>, Vec<PlanReason>>,
+    pub(super) instances: SortedMap<Arc<str>, Vec<PlanReason>>,
     /// Composites of which only some nested steps have changed.
-    partly_changed: BTreeSet<String>,
+    partly_changed: SortedSet<String>,
     /// Streams and sections with calls whose owners run again. Only the search of the run log can
     /// tell which of their frames keep their results. These paths have no `*`.
-    pub(super) continued: BTreeSet<String>,
+    pub(super) continued: SortedSet<String>,
     /// Maps whose unchanged items keep their results. Only top-level maps qualify.
-    lists: BTreeMap<String, EditedList>,
+    lists: SortedMap<String, EditedList>,
     /// The paths of all tasks, in order of declaration.
     pub(super) tasks: Vec<String>,
     /// Non-idempotent steps of the earlier run in sections that will be generated again. The
     /// changed graph does not have them yet.
-    pub(super) regenerated_non_idempotent: BTreeSet<String>,
+    pub(super) regenerated_non_idempotent: SortedSet<String>,
 }
 
 impl GraphChanges {
@@ -135,7 +135,7 @@ impl GraphChanges {
             .collect();
 
         // Remove duplicates: generated sections, and branches whose names are numbers, share paths.
-        let mut seen = BTreeSet::new();
+        let mut seen = SortedSet::new();
         changes.tasks.retain(|path| seen.insert(path.clone()));
         if earlier.composites.iter().any(Composite::is_dynamic) {
             changes.regenerated_non_idempotent = changes.find_regenerated(earlier, changed);
@@ -151,7 +151,7 @@ impl GraphChanges {
     }
 
     /// The non-idempotent steps of `earlier` that `changed` lacks now, but may generate again.
-    fn find_regenerated(&self, earlier: &Graph, changed: &Graph) -> BTreeSet<String> {
+    fn find_regenerated(&self, earlier: &Graph, changed: &Graph) -> SortedSet<String> {
         // `may_contain` takes no wildcards, so item 0 stands for all items.
         let may_be_generated = |path: &str| changed.may_contain(&path.replace(".*.", ".0."));
         earlier
@@ -318,8 +318,8 @@ impl Comparison<'_> {
         let reordered = self.reordered_writers(prefix, &earlier_steps, &current);
 
         // Find each step's own reasons to run again.
-        let mut reasons = BTreeMap::new();
-        let mut reevaluated = BTreeSet::new();
+        let mut reasons = SortedMap::new();
+        let mut reevaluated = SortedSet::new();
         for node in section.nodes() {
             if section.kind(node).is_terminal() {
                 continue;
@@ -373,7 +373,7 @@ impl Comparison<'_> {
         &mut self,
         prefix: &str,
         number: SectionNo,
-        reasons: BTreeMap<NodeNo, Vec<PlanReason>>,
+        reasons: SortedMap<NodeNo, Vec<PlanReason>>,
         owner_edges: &OwnerEdges,
     ) {
         let section = self.changed.section(number);
@@ -400,8 +400,8 @@ impl Comparison<'_> {
         &self,
         prefix: &str,
         number: SectionNo,
-        earlier_steps: &BTreeMap<&str, StepInfo<'_>>,
-        reasons: &mut BTreeMap<NodeNo, Vec<PlanReason>>,
+        earlier_steps: &SortedMap<&str, StepInfo<'_>>,
+        reasons: &mut SortedMap<NodeNo, Vec<PlanReason>>,
     ) -> OwnerEdges {
         let section = self.changed.section(number);
         let mut edges = OwnerEdges::default();
@@ -486,24 +486,24 @@ impl Comparison<'_> {
     fn reordered_writers<'g>(
         &self,
         prefix: &str,
-        previous: &BTreeMap<&'g str, StepInfo<'g>>,
-        current: &BTreeMap<&'g str, StepInfo<'g>>,
-    ) -> BTreeMap<&'g str, Arc<str>> {
+        previous: &SortedMap<&'g str, StepInfo<'g>>,
+        current: &SortedMap<&'g str, StepInfo<'g>>,
+    ) -> SortedMap<&'g str, Arc<str>> {
         let common: Vec<&str> = previous
             .keys()
             .copied()
             .filter(|name| current.contains_key(name))
             .collect();
-        let ordered = |steps: &BTreeMap<&str, StepInfo<'_>>, mut names: Vec<&'g str>| {
+        let ordered = |steps: &SortedMap<&str, StepInfo<'_>>, mut names: Vec<&'g str>| {
             names.sort_by_key(|name| steps[name].rank);
             names
         };
         if ordered(previous, common.clone()) == ordered(current, common.clone()) {
-            return BTreeMap::new();
+            return SortedMap::new();
         }
 
         let output_names = self.output_names.get_or_init(self.external.output_names);
-        let mut writers: BTreeMap<&Arc<str>, Vec<&str>> = BTreeMap::new();
+        let mut writers: SortedMap<&Arc<str>, Vec<&str>> = SortedMap::new();
         for step in common {
             let written = output_names.0.get(&format!("{prefix}{step}"));
             for value in written.into_iter().flatten() {
@@ -682,7 +682,7 @@ impl Comparison<'_> {
         earlier: Option<&Composite>,
         composite: &Composite,
     ) -> bool {
-        let mut earlier_sections = BTreeMap::new();
+        let mut earlier_sections = SortedMap::new();
         if let Some(earlier) = earlier {
             for (frame, body) in (0..).zip(earlier.sections()) {
                 earlier_sections.insert(earlier.frame_key(frame, body), body);
@@ -768,7 +768,7 @@ fn propagate_downstream(
     number: SectionNo,
     mut sources: Vec<NodeNo>,
     owner_edges: &mut OwnerEdges,
-    reasons: &mut BTreeMap<NodeNo, Vec<PlanReason>>,
+    reasons: &mut SortedMap<NodeNo, Vec<PlanReason>>,
 ) {
     let section = graph.section(number);
     let finalizers = graph
@@ -784,7 +784,7 @@ fn propagate_downstream(
         }
     }
 
-    let mut downstream = BTreeSet::new();
+    let mut downstream = SortedSet::new();
     while let Some(node) = sources.pop() {
         for target in section.edges(node).targets {
             if owner_edges.contains(node, *target) && !downstream.contains(&node) {
@@ -877,7 +877,7 @@ fn changed_position<'a>(previous: &StepInfo<'a>, current: &StepInfo<'a>) -> Vec<
 }
 
 /// The steps of a section by name.
-fn steps_by_name(graph: &Graph, number: SectionNo) -> BTreeMap<&str, StepInfo<'_>> {
+fn steps_by_name(graph: &Graph, number: SectionNo) -> SortedMap<&str, StepInfo<'_>> {
     let section = graph.section(number);
     let mut needs = vec![Vec::new(); section.len() as usize];
     for node in section.nodes() {
@@ -886,7 +886,7 @@ fn steps_by_name(graph: &Graph, number: SectionNo) -> BTreeMap<&str, StepInfo<'_
         }
     }
 
-    let mut steps = BTreeMap::new();
+    let mut steps = SortedMap::new();
     for (node, mut needs) in section.nodes().zip(needs) {
         if section.kind(node).is_terminal() {
             continue;

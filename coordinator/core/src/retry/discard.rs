@@ -4,9 +4,9 @@
 //! [`ImportedSteps`] holds the encoded records that a retry takes over from the earlier run.
 //! `apply` strips the results from them, unless that would repeat a step with `idempotent: false`.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use dagmar_common::collections::SortedSet;
 use dagmar_common::graph::Graph;
 use dagmar_common::record::archive_format::{ArchiveDecodeError, decode_entry};
 use dagmar_common::record::compare::wildcard_path;
@@ -40,7 +40,7 @@ impl ImportedSteps {
 
     /// The path of a step with `idempotent: false` that has run, and that was to keep its result.
     pub fn first_non_idempotent_result(&self, graph: &Graph) -> Option<Arc<str>> {
-        let non_idempotent: BTreeSet<String> = graph
+        let non_idempotent: SortedSet<String> = graph
             .steps()
             .filter(|(_, task)| task.guarantees.at_most_once)
             .map(|(path, _)| wildcard_path(&path))

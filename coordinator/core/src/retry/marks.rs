@@ -4,10 +4,10 @@
 //! them against the graph, and the retry then imports each marked step as a success with those
 //! outputs.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::sync::Arc;
 
+use dagmar_common::collections::{SortedMap, SortedSet};
 use dagmar_common::error::sanitize;
 use dagmar_common::graph::{Graph, ParameterKind, ParameterKinds, Task};
 use dagmar_common::limits::LARGE_VALUE_BYTES;
@@ -23,7 +23,7 @@ const REASON_BYTES_MAX: usize = 1 << 10;
 /// The marked steps with their outputs, by dot path.
 #[derive(Clone, Debug, Default)]
 pub struct MarkedSteps {
-    steps: BTreeMap<String, Vec<(Arc<str>, Value)>>,
+    steps: SortedMap<String, Vec<(Arc<str>, Value)>>,
     reason: Arc<str>,
 }
 
@@ -73,8 +73,8 @@ impl MarkedSteps {
             return Err(MarkError::InvalidReason);
         }
         let kinds = ParameterKinds::of(graph);
-        let mut steps = BTreeMap::new();
-        let mut unused: BTreeSet<&String> = request.outputs.keys().collect();
+        let mut steps = SortedMap::new();
+        let mut unused: SortedSet<&String> = request.outputs.keys().collect();
         for path in &request.steps {
             let task = task_to_mark(graph, path, request)?;
             let mut outputs = vec![mark.to_output()];

@@ -17,8 +17,9 @@ mod rerun_set;
 mod summary;
 mod unsynced;
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+
+use dagmar_common::collections::{SortedMap, SortedSet};
 
 pub use changes::{ExternalChanges, GraphChanges, ListEdit, OutputNames, UsedValues};
 use dagmar_common::artifact;
@@ -90,7 +91,7 @@ pub struct RetryPlan {
     rerun: RerunSet,
     /// The encoded records to import, by path. Items that ended identically and keep their results
     /// share one record.
-    steps: BTreeMap<Arc<str>, Vec<u8>>,
+    steps: SortedMap<Arc<str>, Vec<u8>>,
     /// The calls and streamed items around the current entry of the run log, outermost first.
     added_frames: Vec<FrameRecord>,
     marks: MarkedSteps,
@@ -104,7 +105,7 @@ pub struct RetryPlan {
     traces: Vec<StoredResult>,
     frame_values: Vec<Value>,
     /// The keys of the imported calls, by the path of their section.
-    call_keys: BTreeMap<String, BTreeSet<Digest>>,
+    call_keys: SortedMap<String, SortedSet<Digest>>,
     outdated: Option<OutdatedStep>,
 }
 
@@ -151,7 +152,7 @@ pub fn encode_import(
     nodes: impl Iterator<Item = NodeRecord>,
     added_frames: Vec<FrameRecord>,
 ) -> Vec<u8> {
-    let mut records = BTreeMap::new();
+    let mut records = SortedMap::new();
     for frame in added_frames {
         records.insert(added_frame_key(&frame), encode_frame(frame));
     }
@@ -212,7 +213,7 @@ fn encode_frame(frame: FrameRecord) -> Vec<u8> {
 
 impl<'a> RetryPlanner<'a> {
     pub fn new(graph: &'a Graph, selection: RetrySelection) -> Self {
-        let none = BTreeSet::new();
+        let none = SortedSet::new();
         let outcomes = StepOutcomes::new(graph, selection.named().unwrap_or(&none));
         RetryPlanner {
             graph,
@@ -605,7 +606,7 @@ impl RetryPlan {
     }
 
     /// The records to import, by path.
-    pub(crate) fn into_records(self) -> BTreeMap<Arc<str>, Vec<u8>> {
+    pub(crate) fn into_records(self) -> SortedMap<Arc<str>, Vec<u8>> {
         self.steps
     }
 

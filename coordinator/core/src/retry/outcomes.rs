@@ -4,9 +4,9 @@
 //! maps, it treats an unlisted step as succeeded, and lists only the frames (items, iterations and
 //! branches) that the search has to enter.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use dagmar_common::collections::{SortedMap, SortedSet};
 use dagmar_common::graph::Graph;
 use dagmar_common::ids::{Digest, SectionNo};
 use dagmar_common::lease::CallKey;
@@ -49,11 +49,11 @@ impl StepOutcome {
 
 /// The steps that must not run twice, by path with `*` for the numbers of frames.
 #[derive(Debug, Default)]
-pub(super) struct NonIdempotentSteps(BTreeSet<String>);
+pub(super) struct NonIdempotentSteps(SortedSet<String>);
 
 impl NonIdempotentSteps {
     fn of(graph: &Graph) -> Self {
-        let mut paths = BTreeSet::new();
+        let mut paths = SortedSet::new();
         for (number, section) in (0..).map(SectionNo).zip(&graph.sections) {
             for node in section.nodes() {
                 if graph.runs_once(section.kind(node)) {
@@ -98,25 +98,25 @@ pub(super) struct RecordedCall {
 /// Steps that did not succeed; succeeded items of a large map cost nothing.
 #[derive(Debug, Default)]
 pub(super) struct StepOutcomes {
-    steps: BTreeMap<Arc<str>, StepOutcome>,
+    steps: SortedMap<Arc<str>, StepOutcome>,
     /// By the path of a composite: the keys of frames to look into.
-    frames: BTreeMap<String, BTreeSet<Box<str>>>,
+    frames: SortedMap<String, SortedSet<Box<str>>>,
     /// The calls of each function, by the path of the section that runs them.
-    calls: BTreeMap<String, Vec<RecordedCall>>,
+    calls: SortedMap<String, Vec<RecordedCall>>,
     /// The paths of the calls and streamed items that are no part of any result.
-    dropped: BTreeSet<Arc<str>>,
+    dropped: SortedSet<Arc<str>>,
     /// Selected paths that have not appeared yet.
-    unmatched: BTreeSet<String>,
+    unmatched: SortedSet<String>,
     /// Selected steps that were marked as succeeded before.
-    marked: BTreeSet<Arc<str>>,
+    marked: SortedSet<Arc<str>>,
     pub non_idempotent: NonIdempotentSteps,
     /// The paths of the steps for which [`NonIdempotentSteps::has_executed`] holds.
-    executed_non_idempotent: BTreeSet<Arc<str>>,
+    executed_non_idempotent: SortedSet<Arc<str>>,
 }
 
 impl StepOutcomes {
     /// Calls [`Self::look_for`] with each of the `selected` paths.
-    pub fn new(graph: &Graph, selected: &BTreeSet<String>) -> Self {
+    pub fn new(graph: &Graph, selected: &SortedSet<String>) -> Self {
         let mut outcomes = StepOutcomes {
             non_idempotent: NonIdempotentSteps::of(graph),
             ..StepOutcomes::default()
@@ -140,7 +140,7 @@ impl StepOutcomes {
         self.marked.contains(path)
     }
 
-    pub fn add_non_idempotent(&mut self, paths: &BTreeSet<String>) {
+    pub fn add_non_idempotent(&mut self, paths: &SortedSet<String>) {
         self.non_idempotent.0.extend(paths.iter().cloned());
     }
 

@@ -5,17 +5,16 @@
 //! added them, finds them again. That holds only while the owner runs again for a reason of its
 //! own. If it follows another step that runs again, its calls and items follow that step too.
 
-use std::collections::{BTreeMap, BTreeSet};
-
+use dagmar_common::collections::{SortedMap, SortedSet};
 use dagmar_common::ids::NodeNo;
 
 /// The edges from owners to their composites in one section.
 #[derive(Debug, Default)]
 pub(super) struct OwnerEdges {
     /// The owner of each composite.
-    owners: BTreeMap<NodeNo, NodeNo>,
+    owners: SortedMap<NodeNo, NodeNo>,
     /// The composites that the search for steps to rerun has reached from their owners.
-    followed: BTreeSet<NodeNo>,
+    followed: SortedSet<NodeNo>,
 }
 
 impl OwnerEdges {

@@ -6,8 +6,7 @@
 
 mod added_work;
 
-use std::collections::BTreeSet;
-
+use dagmar_common::collections::SortedSet;
 use dagmar_common::graph::{Graph, NodeKind};
 use dagmar_common::ids::{CompositeNo, NodeNo, SectionNo};
 use dagmar_common::record::NodeStatus;
@@ -32,7 +31,7 @@ enum Causes {
 struct RerunSearch<'a> {
     graph: &'a Graph,
     outcomes: &'a StepOutcomes,
-    selected: BTreeSet<&'a str>,
+    selected: SortedSet<&'a str>,
     changes: Option<&'a GraphChanges>,
     rerun: RerunSet,
 }
@@ -47,8 +46,8 @@ pub(super) fn rerun_set(
     changes: Option<&GraphChanges>,
 ) -> Option<RerunSet> {
     let (causes, mut selected) = match selection {
-        RetrySelection::Failed => (Causes::UnhandledFailures, BTreeSet::new()),
-        RetrySelection::AllFailed => (Causes::AllFailures, BTreeSet::new()),
+        RetrySelection::Failed => (Causes::UnhandledFailures, SortedSet::new()),
+        RetrySelection::AllFailed => (Causes::AllFailures, SortedSet::new()),
         RetrySelection::Named(paths) => (
             Causes::OnlyCancelled,
             paths.iter().map(String::as_str).collect(),
@@ -78,7 +77,7 @@ impl RerunSearch<'_> {
         let led_to_fail = self.led_to_fail(number, indices);
 
         let mut sources = Vec::new();
-        let mut rerun_nodes = BTreeSet::new();
+        let mut rerun_nodes = SortedSet::new();
         let mut sections_with_calls = Vec::new();
         for node in section.nodes() {
             let kind = section.kind(node);
@@ -150,7 +149,7 @@ impl RerunSearch<'_> {
         &mut self,
         number: SectionNo,
         indices: &[u32],
-        mut rerun_nodes: BTreeSet<NodeNo>,
+        mut rerun_nodes: SortedSet<NodeNo>,
         mut sources: Vec<NodeNo>,
         mut owner_edges: OwnerEdges,
     ) {
@@ -159,7 +158,7 @@ impl RerunSearch<'_> {
         let path = |node: NodeNo| graph.path(number, node, indices);
 
         // `downstream` collects the nodes that follow a source. `reached` has `rerun_nodes` too.
-        let mut downstream = BTreeSet::new();
+        let mut downstream = SortedSet::new();
         let mut reached = rerun_nodes.clone();
 
         // These finalizers follow all other steps of the section, without an edge from them.
@@ -295,7 +294,7 @@ impl RerunSearch<'_> {
     }
 
     /// The nearest failed steps upstream of each reached `fail`, following taken edges backwards.
-    fn led_to_fail(&self, number: SectionNo, indices: &[u32]) -> BTreeSet<NodeNo> {
+    fn led_to_fail(&self, number: SectionNo, indices: &[u32]) -> SortedSet<NodeNo> {
         let section = self.graph.section(number);
         failure_causes(section, |node| {
             match self.outcomes.get(&self.graph.path(number, node, indices)) {

@@ -5,9 +5,9 @@
 //! `idempotent: false` that may have run is *protected*: it keeps its result unless the user names
 //! it.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use dagmar_common::collections::{SortedMap, SortedSet};
 use dagmar_common::graph::{EdgeKind, Graph};
 use dagmar_common::record::RepeatedFrames;
 use dagmar_common::record::compare::wildcard_path;
@@ -24,23 +24,23 @@ pub(super) struct RerunSet {
     /// Whether a cancelled composite continues, with frames that may never have been opened.
     pub continues_composites: bool,
     /// Steps, composites and items, by dot path. Everything nested in them runs again.
-    pub paths: BTreeSet<Arc<str>>,
+    pub paths: SortedSet<Arc<str>>,
     /// Steps and items that must not continue the work of their earlier attempts, because they run
     /// again as a whole or follow something that runs again. This extends to their nested steps.
-    pub from_scratch: BTreeSet<Arc<str>>,
+    pub from_scratch: SortedSet<Arc<str>>,
     /// The items in which something runs again, by the path of their composite.
-    pub items: BTreeSet<(Arc<str>, u32)>,
+    pub items: SortedSet<(Arc<str>, u32)>,
     /// By the path of a loop: its first iteration in which something runs again. All later ones run
     /// again as a whole, because each starts with the values of the one before.
-    pub loops: BTreeMap<Arc<str>, u32>,
+    pub loops: SortedMap<Arc<str>, u32>,
     /// A composite runs again as a whole, perhaps with another list.
     pub reopens_composites: bool,
     /// The dynamic functions that run again because one of their calls does.
-    pub functions: BTreeSet<Arc<str>>,
+    pub functions: SortedSet<Arc<str>>,
     /// Steps that rerun because the graph has changed.
     pub changes: Option<GraphChanges>,
     /// Non-idempotent steps that keep their results, although they or steps before them changed.
-    pub protected: BTreeSet<Arc<str>>,
+    pub protected: SortedSet<Arc<str>>,
 }
 
 impl RerunSet {
@@ -156,7 +156,7 @@ impl RerunSet {
     }
 
     /// Whether a step is in one of the `parts`, or in an iteration after one that runs again.
-    pub fn is_restarted_by(&self, parts: &BTreeSet<Arc<str>>, path: &str) -> bool {
+    pub fn is_restarted_by(&self, parts: &SortedSet<Arc<str>>, path: &str) -> bool {
         let dots = path.match_indices('.').map(|(at, _)| at);
         dots.chain([path.len()]).any(|end| {
             let path = &path[..end];

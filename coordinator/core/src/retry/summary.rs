@@ -4,8 +4,7 @@
 //! counts the instances while the earlier run's log is read, and then reduces them to one
 //! [`TaskPlan`].
 
-use std::collections::BTreeMap;
-
+use dagmar_common::collections::SortedMap;
 use dagmar_common::record::compare::wildcard_path;
 use dagmar_common::record::{NodeRecord, NodeStatus};
 
@@ -41,7 +40,7 @@ pub enum TaskAction {
 /// Counts the steps of the earlier run, by path with `*` for the numbers of frames.
 #[derive(Debug, Default)]
 pub(super) struct PlanSummary {
-    steps: BTreeMap<String, Instances>,
+    steps: SortedMap<String, Instances>,
 }
 
 /// What happens to the instances of one step: it has one in each item or iteration around it.

@@ -5,9 +5,9 @@
 //! entry may have lost its files. Whatever depends on it has ended later still, so the order of the
 //! log finds the dependants without a search of the graph.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use dagmar_common::collections::SortedSet;
 use dagmar_common::graph::NodeKind;
 use dagmar_common::ids::{Fence, LogIndex, RunNo};
 use dagmar_common::record::{NodeRecord, NodeStatus, RunLogEntry};
@@ -22,7 +22,7 @@ use crate::state::run::RunRow;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct UnsyncedResults {
     /// The dot paths of the tasks that have ended, and must run again.
-    pub steps: BTreeSet<Arc<str>>,
+    pub steps: SortedSet<Arc<str>>,
     /// Attempts with this fence or a higher one may have used those results.
     pub first_later_fence: Option<Fence>,
     /// The entry of the log in which the first of the tasks ended.
@@ -52,7 +52,7 @@ impl UnsyncedResults {
     /// no result is in doubt.
     pub fn find(state: &State, run: RunNo, synced: LogIndex) -> Option<UnsyncedResults> {
         let run = state.runs.get(state.runs.slot(run)?);
-        let mut steps = BTreeSet::new();
+        let mut steps = SortedSet::new();
         let mut since: Option<LogIndex> = None;
         for step in steps_of(state, run) {
             if let Some(index) = step.repeatable_result_index(run)
@@ -84,7 +84,7 @@ impl UnsyncedResults {
         // The run may not have reached all steps whose records it has imported.
         let mut steps = run.imported.as_deref().cloned().unwrap_or_default();
         let mut failed_waits = Vec::new();
-        let mut discarded = BTreeSet::new();
+        let mut discarded = SortedSet::new();
         for step in steps_of(state, run) {
             let is_kept = self.keeps(&step);
             if step.has_result() && !is_kept {
@@ -171,7 +171,7 @@ impl Step {
 fn import_added_frames(
     state: &State,
     run: &RunRow,
-    discarded: &BTreeSet<Arc<str>>,
+    discarded: &SortedSet<Arc<str>>,
     steps: &mut ImportedSteps,
 ) {
     for entry in state.node_records(run.number).into_iter().flatten() {

@@ -3,8 +3,7 @@
 //! For example, `train` fails, its `on_failure` step `clean_up` succeeds, and the next node is
 //! `fail`. The failure was handled, but `train` is still the reason why the section failed.
 
-use std::collections::BTreeSet;
-
+use dagmar_common::collections::SortedSet;
 use dagmar_common::graph::{EdgeKind, NodeKind, Section};
 use dagmar_common::ids::NodeNo;
 use dagmar_common::record::NodeStatus;
@@ -22,13 +21,13 @@ enum SkippedNodes {
 pub(crate) fn failure_causes(
     section: &Section,
     status: impl Fn(NodeNo) -> NodeStatus,
-) -> BTreeSet<NodeNo> {
+) -> SortedSet<NodeNo> {
     let fail_nodes: Vec<NodeNo> = section
         .nodes()
         .filter(|node| section.kind(*node) == NodeKind::Fail)
         .collect();
     if fail_nodes.is_empty() {
-        return BTreeSet::new();
+        return SortedSet::new();
     }
     let status: Vec<NodeStatus> = section.nodes().map(status).collect();
     let causes = search(section, &status, &fail_nodes, SkippedNodes::EndPath);
@@ -44,7 +43,7 @@ fn search(
     status: &[NodeStatus],
     fail_nodes: &[NodeNo],
     skipped: SkippedNodes,
-) -> BTreeSet<NodeNo> {
+) -> SortedSet<NodeNo> {
     // A section stores only outgoing edges, so reverse the ones that were taken.
     let mut taken_from: Vec<Vec<NodeNo>> = vec![Vec::new(); section.len() as usize];
     for node in section.nodes() {
@@ -64,8 +63,8 @@ fn search(
         }
     }
 
-    let mut causes = BTreeSet::new();
-    let mut visited = BTreeSet::new();
+    let mut causes = SortedSet::new();
+    let mut visited = SortedSet::new();
     let mut stack = fail_nodes.to_vec();
     while let Some(node) = stack.pop() {
         for source in &taken_from[node.0 as usize] {

@@ -5,9 +5,9 @@
 //! have ended. It runs if one was taken and all of its `needs` succeeded. Otherwise it is skipped,
 //! which ends its own edges in turn.
 
-use std::collections::BTreeSet;
 use std::ops::ControlFlow;
 
+use dagmar_common::collections::SortedSet;
 use dagmar_common::graph::{EdgeKind, NodeKind};
 use dagmar_common::ids::NodeNo;
 use dagmar_common::record::{NodeStatus, StepState};
@@ -116,7 +116,7 @@ impl RunTurn<'_> {
     }
 
     /// Replays the edges from all other ended nodes of the frame into the restarted `rows`.
-    pub(super) fn replay_edges(&mut self, frame: u32, rows: &BTreeSet<u32>) {
+    pub(super) fn replay_edges(&mut self, frame: u32, rows: &SortedSet<u32>) {
         let graph = self.run.graph.clone();
         let section = graph.graph.section(self.run.frames.get(frame).section);
         for no in section.nodes() {

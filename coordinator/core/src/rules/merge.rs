@@ -7,10 +7,10 @@
 //! Only values with [`OutputSource::File`], which steps write to `$DAGMAR_OUTPUT`, become lists.
 //! The source of a value is part of its rank; see [`rank_of`].
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use dagmar_common::artifact;
+use dagmar_common::collections::SortedMap;
 use dagmar_common::graph::Graph;
 use dagmar_common::ids::CompositeNo;
 use dagmar_common::lease::OutputSource;
@@ -109,7 +109,7 @@ impl RunTurn<'_> {
         &mut self,
         group: u32,
         makes_lists: bool,
-    ) -> BTreeMap<Arc<str>, MergedValue> {
+    ) -> SortedMap<Arc<str>, MergedValue> {
         let declared = if makes_lists {
             self.declared_lists(self.run.groups.get(group).composite)
         } else {
@@ -192,7 +192,7 @@ impl GroupRow {
     /// The value of `failures_as`.
     fn failure_list(&self, bytes_max: u32) -> Value {
         let mut entries = String::new();
-        let by_position: BTreeMap<u32, u32> = self
+        let by_position: SortedMap<u32, u32> = self
             .failing_items
             .iter()
             .filter_map(|frame| Some((self.position_of(*frame)?, *frame)))

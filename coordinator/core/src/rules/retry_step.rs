@@ -6,8 +6,7 @@
 //! A *frame* is one instance of a section, such as a map item, and a *group* tracks the frames of
 //! one composite node, such as a map.
 
-use std::collections::BTreeSet;
-
+use dagmar_common::collections::SortedSet;
 use dagmar_common::graph::{Composite, NodeKind};
 use dagmar_common::record::{NodeCounts, NodeStatus};
 use dagmar_common::scope::ValueView;
@@ -261,10 +260,10 @@ impl RunRow {
     }
 
     /// The node at `row` and all rows downstream of it.
-    fn downstream(&self, row: u32) -> BTreeSet<u32> {
+    fn downstream(&self, row: u32) -> SortedSet<u32> {
         let frame = self.frames.get(self.nodes.get(row).frame);
         let section = self.graph.graph.section(frame.section);
-        let mut downstream = BTreeSet::from([row]);
+        let mut downstream = SortedSet::from([row]);
         let mut stack = vec![frame.node(row)];
         while let Some(node_no) = stack.pop() {
             for &target in section.edges(node_no).targets {

@@ -4,9 +4,9 @@
 //! frame. These rows outlive the owner's attempts, so a function that starts again finds its calls.
 //! A *definition* is the section that a call runs, and a *delivery* reports how a call has ended.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use dagmar_common::collections::SortedMap;
 use dagmar_common::ids::{Digest, Fence};
 use dagmar_common::lease::{CallKey, CallOutcome};
 use dagmar_common::scope::ValueView;
@@ -43,7 +43,7 @@ pub(crate) struct Calls {
     /// graph is shared with other steps, so it must not go by a name that a process chooses.
     pub definitions: CowMap<Digest, Digest>,
     /// The definitions that the leader has yet to compile, by the digests of their documents.
-    pub uncompiled: BTreeMap<Digest, UncompiledDefinition>,
+    pub uncompiled: SortedMap<Digest, UncompiledDefinition>,
     /// The entry of `uncompiled` that the leader has been asked for.
     pub compiling: Option<Digest>,
     /// The attempt that has made the latest call.

@@ -4,9 +4,9 @@
 //! *frame*, and this row is called its *group*. Frames open lazily and free their rows when they
 //! end, so a map of a million items has node rows only for the items in progress.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, OnceLock};
 
+use dagmar_common::collections::{SortedMap, SortedSet};
 use dagmar_common::ids::{CompositeNo, SectionNo};
 use dagmar_common::record::NodeCounts;
 use dagmar_common::scope::{Scope, ValueView};
@@ -53,7 +53,7 @@ pub(crate) struct GroupRow {
     pub failed: u32,
     pub cancelled: u32,
     /// The items that have failed or are certain to; only with `allow_failures` or `stream`.
-    pub failing_items: BTreeSet<u32>,
+    pub failing_items: SortedSet<u32>,
     pub phase: Phase,
     /// An `OpenFrames` item is on the agenda.
     pub is_opening: bool,
@@ -128,7 +128,7 @@ pub(crate) struct ItemRange {
 pub(crate) struct MergeState {
     /// The next item to merge.
     pub next: u32,
-    pub names: BTreeMap<Arc<str>, MergedValue>,
+    pub names: SortedMap<Arc<str>, MergedValue>,
 }
 
 #[derive(Clone, Debug)]

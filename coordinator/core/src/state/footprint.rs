@@ -4,8 +4,7 @@
 //! A run is charged wherever it allocates something that lasts, and holds the sum until it leaves the
 //! state. Where its record would be much larger than its rows, it is charged for the record.
 
-use std::collections::BTreeMap;
-
+use dagmar_common::collections::SortedMap;
 use dagmar_common::graph::{Graph, NodeKind, SecretSource, Task};
 use dagmar_common::ids::{NodeNo, SectionNo};
 use dagmar_common::lease::{CallKey, CallOutcome, NamedValue, OutputValue, StepRequest};
@@ -69,7 +68,7 @@ pub(crate) struct FrameCosts {
 /// parent.
 pub(crate) fn add_frame_costs(graph: &Graph, costs: &mut Vec<FrameCosts>) {
     // The name of a branch is part of its path. Its parent notes the length here, by section.
-    let mut branch_name_lengths = BTreeMap::new();
+    let mut branch_name_lengths = SortedMap::new();
     for number in (costs.len() as u32..graph.sections.len() as u32).map(SectionNo) {
         let section = graph.section(number);
         let mut frame = FrameCosts {

@@ -4,8 +4,7 @@
 //! share is assigned to a device when it is leased. A shared device belongs to one namespace, and
 //! counts as one used GPU of the worker until its last lease ends.
 
-use std::collections::BTreeMap;
-
+use dagmar_common::collections::SortedMap;
 use dagmar_common::graph::WHOLE_GPU;
 use dagmar_common::ids::Fence;
 use dagmar_common::namespace::Namespace;
@@ -13,14 +12,14 @@ use dagmar_common::namespace::Namespace;
 #[derive(Clone, Debug, Default)]
 pub(crate) struct GpuShares {
     /// By a number that only tells the devices apart. The worker maps it to a real one.
-    pub devices: BTreeMap<u32, SharedGpu>,
+    pub devices: SortedMap<u32, SharedGpu>,
 }
 
 #[derive(Clone, Debug)]
 pub(crate) struct SharedGpu {
     pub namespace: Namespace,
     /// The thousandths that each lease holds. Never empty.
-    pub shares: BTreeMap<Fence, u64>,
+    pub shares: SortedMap<Fence, u64>,
 }
 
 impl SharedGpu {
@@ -103,7 +102,7 @@ impl GpuShares {
         }
         let device = SharedGpu {
             namespace: namespace.clone(),
-            shares: BTreeMap::from([(fence, share)]),
+            shares: SortedMap::from([(fence, share)]),
         };
         self.devices.insert(number, device);
         true

@@ -4,9 +4,9 @@
 //! *composite* such as a map. A step can generate such a body at run time. That is compiled to a
 //! graph of its own, whose sections are then appended to the graph of the run.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, OnceLock};
 
+use dagmar_common::collections::{SortedMap, SortedSet};
 use dagmar_common::graph::{
     DeclaredSecrets, DecodeError, DynamicSectionError, Graph, GraphAssembler, NodeKind,
     ParameterKinds, SectionRole, Task,
@@ -43,9 +43,9 @@ pub(crate) struct SharedGraph {
     /// The most trials that any task runs in one process.
     pub highest_concurrency: u32,
     /// For each map, the names that tasks in it declare in `returns`: they become lists.
-    pub list_outputs: BTreeMap<CompositeNo, BTreeSet<Arc<str>>>,
+    pub list_outputs: SortedMap<CompositeNo, SortedSet<Arc<str>>>,
     /// Sections with finalizers.
-    pub finalizers: BTreeMap<SectionNo, SectionFinalizers>,
+    pub finalizers: SortedMap<SectionNo, SectionFinalizers>,
     pub streams: StreamLinks,
     secrets: DeclaredSecrets,
     /// Built when a worker first asks about a resident process.
@@ -130,8 +130,8 @@ impl SharedGraph {
             frame_costs: Vec::new(),
             has_fail_fast: has_fail_fast(&graph),
             highest_concurrency: highest_concurrency(&graph),
-            list_outputs: BTreeMap::new(),
-            finalizers: BTreeMap::new(),
+            list_outputs: SortedMap::new(),
+            finalizers: SortedMap::new(),
             streams: StreamLinks::default(),
             secrets,
             calls: OnceLock::new(),
@@ -286,12 +286,12 @@ fn has_fail_fast(graph: &Graph) -> bool {
 }
 
 /// The names in the `returns` of the steps of a section other than the root, which is in no map.
-fn returned_names(graph: &Graph, number: SectionNo) -> BTreeSet<Arc<str>> {
+fn returned_names(graph: &Graph, number: SectionNo) -> SortedSet<Arc<str>> {
     let section = graph.section(number);
     if section.parent().is_none() {
-        return BTreeSet::new();
+        return SortedSet::new();
     }
-    let mut names = BTreeSet::new();
+    let mut names = SortedSet::new();
     for node in section.nodes() {
         match section.kind(node) {
             NodeKind::Task(task) => {

@@ -3,10 +3,10 @@
 //!
 //! Records are found by *dot path*: `each.3.fit` is the step `fit` in item 3 of the map `each`.
 
-use std::collections::BTreeMap;
 use std::ops::Bound;
 use std::sync::Arc;
 
+use dagmar_common::collections::SortedMap;
 use dagmar_common::record::archive_format::decode_entry;
 use dagmar_common::record::{FrameRecord, NodeRecord, RepeatedFrames, RunLogEntry};
 
@@ -17,7 +17,7 @@ use super::footprint;
 /// streamed items have a record besides those of their steps, under an [`added_frame_key`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct ImportedSteps {
-    pub records: BTreeMap<Arc<str>, Box<[u8]>>,
+    pub records: SortedMap<Arc<str>, Box<[u8]>>,
 }
 
 impl ImportedSteps {

@@ -3,8 +3,7 @@
 //! A lease lets one worker run one trial. Its *fence* is a fencing token that increases with each
 //! grant, so live fences are mostly consecutive and serve as indexes into a sparse, paged array.
 
-use std::collections::{BTreeMap, BTreeSet};
-
+use dagmar_common::collections::{SortedMap, SortedSet};
 use dagmar_common::ids::{Fence, WorkerNo};
 
 use super::cow_table::{Column, Freeze, Page};
@@ -68,14 +67,14 @@ impl LeaseRow {
 /// memory.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Leases {
-    pages: BTreeMap<u64, LeasePage>,
+    pages: SortedMap<u64, LeasePage>,
     /// Derived from the rows: the expired leases of each worker. Its row lists the live ones.
     expired: CowMap<(WorkerNo, Fence), ()>,
     pub last_fence: u64,
     /// The latest recorded outcomes; a fence has row `fence % RECORDED_OUTCOMES_MAX`.
     pub recorded: Column<RecordedOutcome, 512>,
     /// Each lease with the slot of its run. Derived from the rows.
-    by_run: BTreeSet<(u32, Fence)>,
+    by_run: SortedSet<(u32, Fence)>,
     /// The leases that the current entry has added, written or removed. The leader updates its
     /// running trials from them.
     pub changed: Vec<Fence>,

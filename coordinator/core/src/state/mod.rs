@@ -36,13 +36,14 @@ pub(crate) mod trial;
 pub(crate) mod worker;
 pub(crate) mod worker_table;
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::VecDeque;
 use std::sync::{Arc, Weak};
 
 use archived::{ArchivedRunSummary, RecentArchives};
 use budget::NamespaceUsage;
 use census::Census;
 use cow_table::Column;
+use dagmar_common::collections::{SortedMap, SortedSet};
 use dagmar_common::delivery::DeliveryLedger;
 use dagmar_common::ids::{ClusterId, Digest, LogIndex, RunId, RunNo, WorkerId, WorkerNo};
 use dagmar_common::namespace::Namespace;
@@ -97,7 +98,7 @@ pub struct State {
     /// Derived: when the next request or staged payload of each namespace expires.
     pub(crate) next_expiry: Deadlines<Namespace, LogTime>,
     /// Derived: the namespaces with a staged graph that is still being checked.
-    pub(crate) validating: BTreeSet<Namespace>,
+    pub(crate) validating: SortedSet<Namespace>,
     pub(crate) audit: AuditBacklog,
     pub(crate) scheduler: Scheduler,
     /// Shared with the threads that authenticate callers, and copied on each change.
@@ -124,14 +125,14 @@ pub(crate) struct RunTable {
     pub free: Vec<u32>,
     pub archived: PerNamespace<RecentArchives>,
     /// The slot of each run. This and the next five fields are derived from the rows.
-    pub by_number: BTreeMap<RunNo, u32>,
-    pub by_id: PerNamespace<BTreeMap<RunId, RunLocation>>,
-    pub graphs: BTreeMap<Digest, Weak<SharedGraph>>,
+    pub by_number: SortedMap<RunNo, u32>,
+    pub by_id: PerNamespace<SortedMap<RunId, RunLocation>>,
+    pub graphs: SortedMap<Digest, Weak<SharedGraph>>,
     pub lists: RunLists,
     pub quotas: RunQuotas,
     pub usage: PerNamespace<NamespaceUsage>,
     /// The namespaces whose run quota may have room for a queued run.
-    pub changed_quotas: BTreeSet<Namespace>,
+    pub changed_quotas: SortedSet<Namespace>,
     /// Archived runs that are no longer part of the state. They are freed incrementally, a little
     /// per entry, to avoid a pause.
     pub pending_drop: Vec<RunRow>,
@@ -171,7 +172,7 @@ impl State {
             requests: TrackedPerNamespace::default(),
             staging: TrackedPerNamespace::default(),
             next_expiry: Deadlines::default(),
-            validating: BTreeSet::new(),
+            validating: SortedSet::new(),
             audit: AuditBacklog::default(),
             scheduler: Scheduler::default(),
             members: Arc::default(),

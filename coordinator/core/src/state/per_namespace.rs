@@ -1,15 +1,15 @@
 //! Maps from a namespace to its own part of the state, such as its deployed pipelines.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::ops::{Deref, Index, IndexMut};
 
+use dagmar_common::collections::{SortedMap, SortedSet};
 use dagmar_common::namespace::Namespace;
 
 /// One `T` for each namespace, which is empty until it is first written. Whatever a user can name
 /// is inside such a `T`, so it cannot be looked up without a namespace.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct PerNamespace<T> {
-    parts: BTreeMap<Namespace, T>,
+    parts: SortedMap<Namespace, T>,
     empty: T,
 }
 
@@ -74,12 +74,12 @@ impl<T: Default> IndexMut<&Namespace> for PerNamespace<T> {
 #[derive(Clone, Debug, Default)]
 pub(crate) struct TrackedPerNamespace<T> {
     all: PerNamespace<T>,
-    changed: BTreeSet<Namespace>,
+    changed: SortedSet<Namespace>,
 }
 
 impl<T: Default> TrackedPerNamespace<T> {
     /// The namespaces that may have been written since the last call.
-    pub fn take_changed(&mut self) -> BTreeSet<Namespace> {
+    pub fn take_changed(&mut self) -> SortedSet<Namespace> {
         std::mem::take(&mut self.changed)
     }
 

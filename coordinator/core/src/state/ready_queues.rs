@@ -4,8 +4,9 @@
 //! There may be thousands, of which a step changes one or two. So changes are noted here, and the
 //! scheduler reviews only those queues.
 
-use std::collections::BTreeSet;
 use std::ops::{Deref, DerefMut};
+
+use dagmar_common::collections::SortedSet;
 
 use super::node::{NONE, from_link};
 use crate::placement::ClassNo;
@@ -34,9 +35,9 @@ pub(crate) struct ReadyQueue {
 pub(crate) struct ReadyQueues {
     all: Vec<ReadyQueue>,
     /// The queues that had startable trials at the last review. They all have the same key.
-    filled: BTreeSet<usize>,
+    filled: SortedSet<usize>,
     /// The queues that the scheduler has yet to review. There are none between entries.
-    changed: BTreeSet<usize>,
+    changed: SortedSet<usize>,
 }
 
 impl ReadyQueue {
@@ -77,7 +78,7 @@ impl ReadyQueues {
             filled: (0..all.len())
                 .filter(|index| all[*index].has_startable())
                 .collect(),
-            changed: BTreeSet::new(),
+            changed: SortedSet::new(),
             all,
         }
     }

@@ -1,7 +1,6 @@
 //! Recent requests and their replies, so that a repeated request gets the original reply.
 
-use std::collections::BTreeMap;
-
+use dagmar_common::collections::SortedMap;
 use dagmar_common::ids::{Digest, RequestId};
 use dagmar_common::time::{LogTime, Span};
 
@@ -19,7 +18,7 @@ pub(crate) struct Requests {
 pub(crate) struct RequestLog {
     pub rows: Fifo<CompletedRequest, 256>,
     /// Derived from the rows.
-    index_by_id: BTreeMap<RequestId, u64>,
+    index_by_id: SortedMap<RequestId, u64>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -59,7 +58,7 @@ impl Requests {
         Requests {
             log: RequestLog {
                 rows: self.log.rows.freeze(),
-                index_by_id: BTreeMap::new(),
+                index_by_id: SortedMap::new(),
             },
         }
     }

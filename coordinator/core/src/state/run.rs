@@ -4,10 +4,10 @@
 //! their row in these columns. The *agenda* is the run's stack of pending work, which `rules`
 //! processes a bounded amount at a time.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::sync::Arc;
 
+use dagmar_common::collections::{SortedMap, SortedSet};
 use dagmar_common::context::{InvalidContext, RunContext};
 use dagmar_common::graph::{NodeKind, Section};
 use dagmar_common::ids::{Digest, LogIndex, NodeNo, RunId, RunNo, SectionNo, TaskNo, WorkerNo};
@@ -61,32 +61,32 @@ pub(crate) struct RunRow {
     pub generation: u32,
     pub imported: Option<Arc<ImportedSteps>>,
     /// Nodes that wait for a decision of the leader.
-    pub deciding: BTreeSet<u32>,
+    pub deciding: SortedSet<u32>,
     /// The subset of `deciding` whose condition holds, and whose section must be compiled or whose
     /// list must be loaded.
-    pub awaiting_content: BTreeSet<u32>,
+    pub awaiting_content: SortedSet<u32>,
     /// The subset of `deciding` that are approvals whose condition holds.
-    pub awaiting_approval: BTreeSet<u32>,
+    pub awaiting_approval: SortedSet<u32>,
     /// The decisions on approvals, by the path of their step.
-    pub approvals: BTreeMap<Arc<str>, ApprovalDecision>,
+    pub approvals: SortedMap<Arc<str>, ApprovalDecision>,
     /// When waits ended, by the path of their step.
-    pub wait_ends: BTreeMap<Arc<str>, WallTime>,
+    pub wait_ends: SortedMap<Arc<str>, WallTime>,
     /// The results of child runs, by the path of the step that returns them.
-    pub child_results: BTreeMap<Arc<str>, Value>,
+    pub child_results: SortedMap<Arc<str>, Value>,
     /// The items that the leader has computed for maps, by the digest of their request.
-    pub lists: BTreeMap<Digest, Value>,
+    pub lists: SortedMap<Digest, Value>,
     /// What the maps with `stream` have received, by the rows of their nodes.
     pub streams: CowMap<u32, StreamInbox>,
     /// The waits that have started, and the tasks that are being polled.
-    pub waits: BTreeMap<u32, ActiveWait>,
+    pub waits: SortedMap<u32, ActiveWait>,
     /// Errors from evaluating a condition or compiling a section, and how waits ended, by step path.
-    pub decision_errors: BTreeMap<Arc<str>, Arc<str>>,
+    pub decision_errors: SortedMap<Arc<str>, Arc<str>>,
     /// Time limits of finalizers after a stop: the timer of each node.
-    pub finalizer_timers: BTreeMap<u32, u32>,
+    pub finalizer_timers: SortedMap<u32, u32>,
     /// The requests that steps have made to add work, by the row of each step that has not ended.
-    pub accepted_requests: BTreeMap<u32, AcceptedRequests>,
+    pub accepted_requests: SortedMap<u32, AcceptedRequests>,
     /// The steps whose trials are being stopped because a request was refused. They then fail.
-    pub refused_steps: BTreeSet<u32>,
+    pub refused_steps: SortedSet<u32>,
     /// Whether the submitter was demoted or removed. The name may be somebody else's by now.
     pub has_lost_submitter: bool,
     /// Set by a second cancel, which also ends finalizers.
@@ -94,15 +94,15 @@ pub(crate) struct RunRow {
     /// The user who has paused the run.
     pub paused_by: Option<Arc<str>>,
     /// The users who have retried steps of this generation.
-    pub retried_by: BTreeSet<String>,
+    pub retried_by: SortedSet<String>,
     /// Nodes that request more memory than their task declares.
-    pub memory_increases: BTreeMap<u32, MemoryIncrease>,
+    pub memory_increases: SortedMap<u32, MemoryIncrease>,
     /// Nodes whose next trial prefers other workers.
-    pub avoidances: BTreeMap<u32, Avoidance>,
+    pub avoidances: SortedMap<u32, Avoidance>,
     /// The running attempts of steps with `nodes`, by row.
-    pub gangs: BTreeMap<u32, Gang>,
+    pub gangs: SortedMap<u32, Gang>,
     /// The workers that have run each function with `reuse`, the most recent first.
-    pub resident_workers: BTreeMap<Arc<str>, Vec<WorkerNo>>,
+    pub resident_workers: SortedMap<Arc<str>, Vec<WorkerNo>>,
     /// The log entries that started and ended the run.
     pub first_index: LogIndex,
     pub last_index: LogIndex,
@@ -120,7 +120,7 @@ pub(crate) struct RunRow {
     /// The open frames other than the root, by their group and item. Derived from `frames`.
     pub open_frames: CowMap<(u32, u32), u32>,
     /// Frames whose rows can be reused, by section.
-    pub free_frames: BTreeMap<u32, Vec<u32>>,
+    pub free_frames: SortedMap<u32, Vec<u32>>,
     /// Work left to do; the next item is the last.
     pub agenda: Vec<AgendaItem>,
     /// Whether the agenda waits until the run's deployed pipeline and its namespace have room.
@@ -135,7 +135,7 @@ pub(crate) struct RunRow {
     /// The steps in the open items of its maps, without the first item of each.
     pub open_steps: u64,
     /// The maps whose next item waits until there are fewer open steps.
-    pub throttled_maps: BTreeSet<u32>,
+    pub throttled_maps: SortedSet<u32>,
     /// The group that last left `throttled_maps`, so that the maps can take turns.
     pub last_resumed_map: u32,
     /// The run kept growing after a stop, far beyond the state limit. It now ends without its

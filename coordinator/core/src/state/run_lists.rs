@@ -4,9 +4,9 @@
 //! few of them every few seconds. These lists let such a read visit only the runs that it returns.
 //! They are derived from the rows of the run table, and `apply` decides nothing by them.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use dagmar_common::collections::SortedMap;
 use dagmar_common::ids::{RunId, RunNo};
 use dagmar_common::namespace::Namespace;
 use dagmar_common::record::{RunState, RunSummary};
@@ -32,24 +32,24 @@ impl SortKey {
 }
 
 /// For each state that some run is in, the slots of those runs.
-pub(crate) type RunsByState = BTreeMap<RunState, BTreeMap<SortKey, u32>>;
+pub(crate) type RunsByState = SortedMap<RunState, SortedMap<SortKey, u32>>;
 
 /// The slots of the runs of one namespace.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct NamespaceRuns {
-    pub by_number: BTreeMap<RunNo, u32>,
+    pub by_number: SortedMap<RunNo, u32>,
     pub by_state: RunsByState,
-    pub by_pipeline: BTreeMap<Arc<str>, RunsByState>,
+    pub by_pipeline: SortedMap<Arc<str>, RunsByState>,
     /// The runs that can become late.
-    pub by_deadline: BTreeMap<(WallTime, RunNo), u32>,
+    pub by_deadline: SortedMap<(WallTime, RunNo), u32>,
 }
 
 #[derive(Debug, Default)]
 pub(crate) struct RunLists {
     /// Only the namespaces that have runs.
-    namespaces: BTreeMap<Namespace, NamespaceRuns>,
+    namespaces: SortedMap<Namespace, NamespaceRuns>,
     /// Where the run in each slot is listed now, which tells from where it must be removed.
-    listed_as: BTreeMap<u32, Listing>,
+    listed_as: SortedMap<u32, Listing>,
     /// The slots whose rows were written since the last update, possibly with repetitions.
     pub changed: Vec<u32>,
 }
@@ -75,10 +75,10 @@ impl Listing {
 impl RunLists {
     pub fn of(&self, namespace: &Namespace) -> &NamespaceRuns {
         static NO_RUNS: NamespaceRuns = NamespaceRuns {
-            by_number: BTreeMap::new(),
-            by_state: BTreeMap::new(),
-            by_pipeline: BTreeMap::new(),
-            by_deadline: BTreeMap::new(),
+            by_number: SortedMap::new(),
+            by_state: SortedMap::new(),
+            by_pipeline: SortedMap::new(),
+            by_deadline: SortedMap::new(),
         };
         self.namespaces.get(namespace).unwrap_or(&NO_RUNS)
     }

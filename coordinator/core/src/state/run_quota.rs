@@ -3,8 +3,7 @@
 //! This is only an index of `RunRow::quota_status`. `apply::run_quota` decides when a queued run
 //! starts.
 
-use std::collections::{BTreeMap, BTreeSet};
-
+use dagmar_common::collections::{SortedMap, SortedSet};
 use dagmar_common::ids::RunNo;
 use dagmar_common::namespace::Namespace;
 
@@ -21,12 +20,12 @@ pub(crate) enum RunQuotaStatus {
 /// The runs of one namespace by their [`RunQuotaStatus`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct QuotaRuns {
-    pub counted: BTreeSet<RunNo>,
-    pub queued: BTreeSet<RunNo>,
+    pub counted: SortedSet<RunNo>,
+    pub queued: SortedSet<RunNo>,
 }
 
 /// A namespace without counted or queued runs has no entry.
-pub(crate) type RunQuotas = BTreeMap<Namespace, QuotaRuns>;
+pub(crate) type RunQuotas = SortedMap<Namespace, QuotaRuns>;
 
 impl RunTable {
     pub fn set_quota_status(&mut self, slot: u32, status: RunQuotaStatus) {

@@ -4,9 +4,9 @@
 //! entries, and a later command names it by its digest. This is unrelated to the staging of input
 //! files on a worker.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use dagmar_common::collections::SortedMap;
 use dagmar_common::graph::{DecodeError, GraphAssembler};
 use dagmar_common::ids::Digest;
 use dagmar_common::time::{LogTime, Span};
@@ -18,7 +18,7 @@ use crate::command::{Payload, StagedPart};
 
 #[derive(Debug, Default)]
 pub(crate) struct Staging {
-    pub payloads: BTreeMap<Digest, StagedPayload>,
+    pub payloads: SortedMap<Digest, StagedPayload>,
 }
 
 #[derive(Debug)]

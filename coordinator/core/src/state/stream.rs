@@ -3,8 +3,7 @@
 //! The *owner* of a stream is the step that writes its list. A *frame* runs the steps of one item,
 //! and keeps its number. The *position* of an item in the list can change until the owner has ended.
 
-use std::collections::BTreeMap;
-
+use dagmar_common::collections::SortedMap;
 use dagmar_common::graph::Graph;
 use dagmar_common::ids::{Digest, NodeNo, SectionNo};
 use dagmar_common::record::NodeStatus;
@@ -16,8 +15,8 @@ use crate::cow_map::CowMap;
 /// Which step of a graph feeds which streams.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct StreamLinks {
-    pub owners: BTreeMap<(SectionNo, NodeNo), NodeNo>,
-    pub consumers: BTreeMap<(SectionNo, NodeNo), Vec<NodeNo>>,
+    pub owners: SortedMap<(SectionNo, NodeNo), NodeNo>,
+    pub consumers: SortedMap<(SectionNo, NodeNo), Vec<NodeNo>>,
 }
 
 /// What a stream has received from its owner. The map may still wait for other steps, so the run

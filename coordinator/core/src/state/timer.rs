@@ -3,8 +3,7 @@
 //! Log time is elapsed time as the Raft log records it, so every replica fires a timer in the same
 //! entry. A timer is identified by its row, which is reused once it fires or is removed.
 
-use std::collections::BTreeSet;
-
+use dagmar_common::collections::SortedSet;
 use dagmar_common::ids::RunNo;
 use dagmar_common::time::LogTime;
 
@@ -19,7 +18,7 @@ pub(crate) struct Timers {
     /// The number of timers that were ever set.
     pub sequence: u64,
     /// Derived from the rows: the timers in the order in which they fire.
-    order: BTreeSet<TimerKey>,
+    order: SortedSet<TimerKey>,
 }
 
 /// Sorts by deadline, then by when the timer was set.
@@ -136,7 +135,7 @@ impl Timers {
             rows: self.rows.freeze(),
             first_free: self.first_free,
             sequence: self.sequence,
-            order: BTreeSet::new(),
+            order: SortedSet::new(),
         }
     }
 

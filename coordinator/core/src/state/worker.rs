@@ -7,9 +7,9 @@
 //! A lease that waits for other steps occupies no CPUs. A lease of a task with `concurrency` occupies
 //! nothing itself: its process does, from the first lease in it until the last one ends.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use dagmar_common::collections::{SortedMap, SortedSet};
 use dagmar_common::graph::{GPU_SHARE, GPUS, PLACEMENT_WILDCARD, TERMINATION_TIME, amount_of};
 use dagmar_common::ids::{Fence, Incarnation, Session, WorkerId};
 use dagmar_common::member::MemberName;
@@ -48,7 +48,7 @@ pub(crate) struct WorkerRow {
     pub last_lease: u64,
     pub first_prefetched: u64,
     /// The room that each namespace keeps here for one of its waiting trials.
-    pub reserved_for: BTreeMap<Namespace, Reservation>,
+    pub reserved_for: SortedMap<Namespace, Reservation>,
     /// Gets no new leases. Set and cleared by `Drain` alone, never by a hello.
     pub is_draining: bool,
     /// Why the worker gets no new leases, according to its latest hello.
@@ -63,15 +63,15 @@ pub(crate) struct WorkerRow {
     /// Resources besides CPUs, sorted by name.
     pub resources: Arc<[(String, u64)]>,
     /// The amounts that charged leases occupy. Derived from them.
-    pub used_resources: BTreeMap<String, u64>,
+    pub used_resources: SortedMap<String, u64>,
     /// Each of these devices is also one of the GPUs in `used_resources`.
     pub gpu_shares: GpuShares,
     /// The processes that leases share, by [`LeaseRow::process`]. Derived, like the next two fields.
-    pub processes: BTreeMap<Fence, SharedProcess>,
+    pub processes: SortedMap<Fence, SharedProcess>,
     /// The leases whose processes wait for other steps.
-    pub waiting: BTreeSet<Fence>,
+    pub waiting: SortedSet<Fence>,
     /// The leases that run in isolation.
-    pub isolated: BTreeSet<Fence>,
+    pub isolated: SortedSet<Fence>,
 }
 
 /// A process that runs several trials of one function and one run at once.

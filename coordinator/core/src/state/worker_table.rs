@@ -4,9 +4,9 @@
 //! keeps the id of a removed worker refused, and names the worker in the records of its attempts.
 //! Tombstones are only ever looked up, so they cost an event nothing however many there are.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use dagmar_common::collections::SortedSet;
 use dagmar_common::ids::{WorkerId, WorkerNo};
 use dagmar_common::time::LogTime;
 
@@ -28,10 +28,10 @@ pub(crate) struct Workers {
     /// When each suspended worker with leases can lose the first of them.
     pub loss_times: Deadlines<WorkerNo, LogTime>,
     /// The workers that this entry may have changed. It is empty between entries.
-    changed: BTreeSet<WorkerNo>,
+    changed: SortedSet<WorkerNo>,
     /// The changed workers that the scheduler has yet to review. It empties this set several times
     /// within an entry.
-    pub changed_for_scheduler: BTreeSet<WorkerNo>,
+    pub changed_for_scheduler: SortedSet<WorkerNo>,
 }
 
 #[derive(Clone, Debug)]

@@ -5,10 +5,10 @@
 //! learns of that before anything runs.
 
 use std::cell::Cell;
-use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 
+use dagmar_common::collections::{SortedMap, SortedSet};
 use dagmar_common::error::{Code, Error};
 use dagmar_common::limits::{BACKFILL_DEPENDENCIES_MAX, BACKFILL_PARTITIONS_MAX};
 use dagmar_common::partition::{PartitionId, PartitionNo};
@@ -29,7 +29,7 @@ use crate::deployment::{
 pub struct BackfillPreview {
     pub plan: BackfillPlan,
     /// The partitions that lack an input, each with the reason, by pipeline.
-    pub blocked: BTreeMap<Arc<str>, BTreeMap<PartitionId, String>>,
+    pub blocked: SortedMap<Arc<str>, SortedMap<PartitionId, String>>,
     pub warnings: Vec<String>,
 }
 
@@ -47,7 +47,7 @@ struct PlannedPartition {
 
 struct Planner<'a> {
     reconciler: &'a Reconciler,
-    planned: BTreeMap<Arc<str>, BTreeMap<PartitionId, PlannedPartition>>,
+    planned: SortedMap<Arc<str>, SortedMap<PartitionId, PlannedPartition>>,
     partition_count: u32,
     /// How many dependencies between partitions have been followed. No run starts while the planner
     /// works, and wide windows could otherwise keep it busy for hours.
@@ -59,7 +59,7 @@ impl Reconciler {
     pub fn plan_backfill(&self, mut request: BackfillRequest) -> Result<BackfillPreview, Error> {
         let mut planner = Planner {
             reconciler: self,
-            planned: BTreeMap::new(),
+            planned: SortedMap::new(),
             partition_count: 0,
             followed: Cell::new(0),
             warnings: Vec::new(),
@@ -91,16 +91,16 @@ impl Reconciler {
                 .filter(|other| *other != name)
                 .collect()
         };
-        let mut upstream_counts: BTreeMap<&Arc<str>, usize> = BTreeMap::new();
+        let mut upstream_counts: SortedMap<&Arc<str>, usize> = SortedMap::new();
         for dependant in self.summaries.keys().flat_map(dependants) {
             *upstream_counts.entry(dependant).or_default() += 1;
         }
 
         // A deploy refuses cycles, so every pipeline becomes ready in the end.
-        let mut ready: BTreeSet<&Arc<str>> = self.summaries.keys().collect();
+        let mut ready: SortedSet<&Arc<str>> = self.summaries.keys().collect();
         ready.retain(|name| !upstream_counts.contains_key(name));
         let mut ordered = Vec::new();
-        let mut remaining: BTreeSet<&Arc<str>> = self.summaries.keys().collect();
+        let mut remaining: SortedSet<&Arc<str>> = self.summaries.keys().collect();
         while let Some(name) = self.next_in_order(&ready, &remaining) {
             ready.remove(name);
             remaining.remove(name);
@@ -122,8 +122,8 @@ impl Reconciler {
     /// Puts children before their parents, unless their dependencies demand the opposite.
     fn next_in_order<'a>(
         &self,
-        ready: &BTreeSet<&'a Arc<str>>,
-        remaining: &BTreeSet<&Arc<str>>,
+        ready: &SortedSet<&'a Arc<str>>,
+        remaining: &SortedSet<&Arc<str>>,
     ) -> Option<&'a Arc<str>> {
         for &name in ready {
             let pipeline = self.facts.get(name).into_iter();
@@ -268,8 +268,8 @@ impl Planner<'_> {
     }
 
     /// The partitions of one pipeline whose child runs have built something in the plan.
-    fn parents_in(&self, rules: &Rules<'_>) -> BTreeSet<PartitionId> {
-        let mut parents = BTreeSet::new();
+    fn parents_in(&self, rules: &Rules<'_>) -> SortedSet<PartitionId> {
+        let mut parents = SortedSet::new();
         let mut sources = rules.pipeline.built_from.iter();
         if !sources.any(|source| self.planned.contains_key(source)) {
             return parents;
@@ -290,7 +290,7 @@ impl Planner<'_> {
         rules: &Rules<'_>,
         upstream: &Upstream<'_>,
         input: &PartitionId,
-        found: &mut BTreeSet<PartitionId>,
+        found: &mut SortedSet<PartitionId>,
     ) -> Result<(), Error> {
         let Some(calendar) = &upstream.calendar else {
             return Ok(());
@@ -444,7 +444,7 @@ impl Planner<'_> {
                 seen: self.reconciler.seen(),
                 pipelines: Vec::new(),
             },
-            blocked: BTreeMap::new(),
+            blocked: SortedMap::new(),
             warnings: self.warnings,
         };
         for rules in pipelines {
@@ -465,7 +465,7 @@ impl Planner<'_> {
         self.planned
             .get(name)
             .into_iter()
-            .flat_map(BTreeMap::keys)
+            .flat_map(SortedMap::keys)
             .cloned()
             .collect()
     }
@@ -512,13 +512,13 @@ impl BackfillPreview {
     fn add_pipeline(
         &mut self,
         rules: &Rules<'_>,
-        partitions: BTreeMap<PartitionId, PlannedPartition>,
+        partitions: SortedMap<PartitionId, PlannedPartition>,
     ) {
         let name = rules.name;
         let mut targets = Vec::new();
-        let mut blocked = BTreeMap::new();
-        let mut stale = BTreeMap::new();
-        let mut without_object = BTreeMap::new();
+        let mut blocked = SortedMap::new();
+        let mut stale = SortedMap::new();
+        let mut without_object = SortedMap::new();
         for (id, planned) in partitions {
             targets.push(BackfillTarget {
                 partition: id.clone(),
@@ -558,7 +558,7 @@ impl BackfillPreview {
     }
 
     /// Says how many partitions have a problem, and gives the reason of the first one.
-    fn warn(&mut self, rules: &Rules<'_>, problem: &str, reasons: &BTreeMap<PartitionId, String>) {
+    fn warn(&mut self, rules: &Rules<'_>, problem: &str, reasons: &SortedMap<PartitionId, String>) {
         if let Some((id, reason)) = reasons.first_key_value() {
             let count = format_count(reasons.len() as u64, "partition");
             let first = rules.name_input(rules.name, Some(id));

@@ -4,9 +4,9 @@
 //! about to happen to its inputs, which gives the dependency order. Then it gets a run, or is closed
 //! without one. Nothing is remembered between rounds, so any leader can continue.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use dagmar_common::collections::SortedMap;
 use dagmar_common::context::TriggerKind;
 use dagmar_common::partition::PartitionId;
 
@@ -27,7 +27,7 @@ const CLOSED_MAX: usize = 1_000;
 #[derive(Default)]
 pub(super) struct BackfillWork {
     /// By pipeline. These include the launches that were passed to [`Reconciler::backfill_work`].
-    pub launches: BTreeMap<Arc<str>, Vec<Launch>>,
+    pub launches: SortedMap<Arc<str>, Vec<Launch>>,
     pub changes: Vec<BackfillChange>,
 }
 
@@ -44,7 +44,7 @@ struct Round<'a> {
     reconciler: &'a Reconciler,
     /// By pipeline and backfill. These are copies, in which the round closes targets as it goes. So
     /// one failure blocks a whole chain of partitions without a round for each link.
-    progress: BTreeMap<&'a str, BTreeMap<u64, PipelineProgress>>,
+    progress: SortedMap<&'a str, SortedMap<u64, PipelineProgress>>,
     work: BackfillWork,
 }
 
@@ -54,7 +54,7 @@ impl Reconciler {
     pub(super) fn backfill_work(&self, automatic: Vec<Launch>) -> BackfillWork {
         let mut round = Round {
             reconciler: self,
-            progress: BTreeMap::new(),
+            progress: SortedMap::new(),
             work: BackfillWork::default(),
         };
         for launch in automatic {

@@ -6,9 +6,9 @@
 //! The reconciler derives the status of partitions from this copy, the [`Facts`]. Each change in a
 //! namespace has a sequence number, its [`Stamp`], so an update fetches only the newer changes.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use dagmar_common::collections::{SortedMap, SortedSet};
 use dagmar_common::partition::PartitionNo;
 
 use crate::deployment::{Backfills, DeployedPipeline, Stamp};
@@ -49,9 +49,9 @@ pub(super) struct Facts {
     pub seen: Stamp,
     pub is_in_maintenance: bool,
     pub backfills: Backfills,
-    pub pipelines: BTreeMap<Arc<str>, Arc<DeployedPipeline>>,
+    pub pipelines: SortedMap<Arc<str>, Arc<DeployedPipeline>>,
     /// For each pipeline, which need not be deployed, those whose settings depend on it.
-    dependants: BTreeMap<Arc<str>, BTreeSet<Arc<str>>>,
+    dependants: SortedMap<Arc<str>, SortedSet<Arc<str>>>,
 }
 
 /// How one pipeline differs from its previous copy.
@@ -64,9 +64,9 @@ pub(super) struct Difference {
     /// Whether it has no partitions, and the record of its latest build has changed.
     pub has_new_result: bool,
     /// The periods whose builds or objects have changed.
-    pub changed_periods: BTreeSet<PartitionNo>,
+    pub changed_periods: SortedSet<PartitionNo>,
     /// The periods for which a leader has recorded or taken back an alert or a time.
-    pub observed_periods: BTreeSet<PartitionNo>,
+    pub observed_periods: SortedSet<PartitionNo>,
 }
 
 impl Difference {
@@ -76,8 +76,8 @@ impl Difference {
             is_replaced: true,
             is_redefined: true,
             has_new_result: false,
-            changed_periods: BTreeSet::new(),
-            observed_periods: BTreeSet::new(),
+            changed_periods: SortedSet::new(),
+            observed_periods: SortedSet::new(),
         }
     }
 

@@ -3,9 +3,8 @@
 //! Partitions of one pipeline that get the same problem at the same time share an alert, so that a
 //! long outage does not end in a flood of messages.
 
-use std::collections::{BTreeMap, BTreeSet};
-
 use dagmar_common::alert::{PartitionAlert, PartitionProblem, truncated};
+use dagmar_common::collections::{SortedMap, SortedSet};
 use dagmar_common::namespace::Namespace;
 use dagmar_common::partition::{Calendar, PartitionId, PartitionNo};
 
@@ -81,12 +80,12 @@ impl Rules<'_> {
             let is_held = room == 0 || busy.contains(&id) || self.now.since(since) > ON_TIME;
             is_held.then_some((id, since))
         });
-        let times: BTreeMap<_, _> = held_back.take(limit).collect();
+        let times: SortedMap<_, _> = held_back.take(limit).collect();
         (!times.is_empty()).then_some(Finding::Ready(times))
     }
 
     fn problems(&self, summary: &Summary) -> Vec<Finding> {
-        let mut affected: BTreeMap<PartitionProblem, Vec<PartitionId>> = BTreeMap::new();
+        let mut affected: SortedMap<PartitionProblem, Vec<PartitionId>> = SortedMap::new();
         for (id, status) in summary
             .to_alert
             .iter()
@@ -132,12 +131,12 @@ impl Rules<'_> {
 
     /// The commands that build the upstream history for which these partitions wait.
     fn backfills_of_history(&self, partitions: &[PartitionId]) -> Vec<String> {
-        let mut commands = BTreeSet::new();
+        let mut commands = SortedSet::new();
         for upstream in &self.upstreams {
             let Some(calendar) = &upstream.calendar else {
                 continue;
             };
-            let mut bounds = BTreeSet::new();
+            let mut bounds = SortedSet::new();
             for id in partitions {
                 bounds.extend(self.bounds_of_history(id, upstream, calendar));
             }
@@ -189,7 +188,7 @@ impl Rules<'_> {
 fn backfill_command(
     pipeline: &str,
     calendar: &Calendar<'_>,
-    partitions: &BTreeSet<PartitionId>,
+    partitions: &SortedSet<PartitionId>,
 ) -> Option<String> {
     let first = calendar.label(partitions.first()?.number);
     let last = calendar.label(partitions.last()?.number);
@@ -197,7 +196,7 @@ fn backfill_command(
         "dagmar backfill {pipeline} {first}..{last} --missing"
     )];
 
-    let keys: BTreeSet<_> = partitions.iter().filter_map(|id| id.key.as_ref()).collect();
+    let keys: SortedSet<_> = partitions.iter().filter_map(|id| id.key.as_ref()).collect();
     if keys.len() <= KEYS_MAX && keys.len() < calendar.partitioning().keys().len() {
         words.extend(keys.iter().map(|key| format!("--key {key}")));
     }

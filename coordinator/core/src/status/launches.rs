@@ -4,8 +4,7 @@
 //! describes one to submit. [`Rules`] says which partitions should be built. This module adds the
 //! limits that hold back a whole pipeline: maintenance, a pause, and `max_runs`.
 
-use std::collections::BTreeSet;
-
+use dagmar_common::collections::SortedSet;
 use dagmar_common::context::TriggerKind;
 use dagmar_common::error::Error;
 use dagmar_common::partition::PartitionId;
@@ -76,7 +75,7 @@ fn automatic_launches(rules: &Rules<'_>, summary: &Summary) -> impl Iterator<Ite
 }
 
 /// The partitions with a run that is active or queued, whether or not that run counts as a build.
-pub(super) fn busy_partitions(pipeline: &DeployedPipeline) -> BTreeSet<&PartitionId> {
+pub(super) fn busy_partitions(pipeline: &DeployedPipeline) -> SortedSet<&PartitionId> {
     pipeline
         .live_runs()
         .filter_map(|run| run.partition.as_ref())

@@ -8,9 +8,9 @@
 //! calls [`Reconciler::update`], and then reads the runs to start from `launches`, and the alerts
 //! to raise from `commands`.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use dagmar_common::collections::{SortedMap, SortedSet};
 use dagmar_common::error::Error;
 use dagmar_common::partition::{PartitionId, PartitionNo};
 use dagmar_common::time::WallTime;
@@ -27,8 +27,8 @@ pub struct Reconciler {
     now: WallTime,
     staleness: Staleness,
     /// Each pipeline with partitions is either here or in `errors`.
-    pub(super) summaries: BTreeMap<Arc<str>, Summary>,
-    errors: BTreeMap<Arc<str>, Error>,
+    pub(super) summaries: SortedMap<Arc<str>, Summary>,
+    errors: SortedMap<Arc<str>, Error>,
 }
 
 impl Reconciler {
@@ -105,7 +105,7 @@ impl Reconciler {
     fn evaluate(
         &mut self,
         name: &Arc<str>,
-        mut numbers: BTreeSet<PartitionNo>,
+        mut numbers: SortedSet<PartitionNo>,
         changed: &Periods,
     ) -> Result<(), Error> {
         let Some(rules) = Rules::new(&self.facts, &self.staleness, name, self.now)? else {
@@ -131,7 +131,7 @@ impl Reconciler {
     }
 
     /// The pipelines whose calendars cannot be evaluated, so that none of their partitions starts.
-    pub fn errors(&self) -> &BTreeMap<Arc<str>, Error> {
+    pub fn errors(&self) -> &SortedMap<Arc<str>, Error> {
         &self.errors
     }
 
@@ -154,7 +154,7 @@ impl Reconciler {
         name: &str,
         end: PartitionNo,
         count: usize,
-    ) -> BTreeSet<PartitionNo> {
+    ) -> SortedSet<PartitionNo> {
         let summary = self.summaries.get(name).into_iter();
         summary
             .flat_map(|summary| summary.periods_before(end))
@@ -190,7 +190,7 @@ impl Reconciler {
     }
 
     /// The pipelines that depend on `name` now, or have builds that were made from it.
-    pub fn dependants(&self, name: &str) -> BTreeSet<&Arc<str>> {
+    pub fn dependants(&self, name: &str) -> SortedSet<&Arc<str>> {
         self.facts
             .dependants(name)
             .chain(self.staleness.readers(name))

@@ -10,10 +10,10 @@
 //! [`Rules::status`].
 
 use std::cell::Cell;
-use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use dagmar_common::alert::PartitionProblem;
+use dagmar_common::collections::{SortedMap, SortedSet};
 use dagmar_common::context::TriggerKind;
 use dagmar_common::error::Error;
 use dagmar_common::partition::{Calendar, Mapping, PartitionId, PartitionNo};
@@ -67,9 +67,9 @@ struct InputCheck {
     has_stale_input: bool,
     latest_success: Option<WallTime>,
     /// For each other pipeline, when one of the needed partitions last succeeded.
-    arrivals: BTreeMap<Arc<str>, Stamp>,
+    arrivals: SortedMap<Arc<str>, Stamp>,
     /// The pipelines from which something is needed that will not be built by itself.
-    incomplete: BTreeSet<Arc<str>>,
+    incomplete: SortedSet<Arc<str>>,
 }
 
 /// The condition that was the last to hold.

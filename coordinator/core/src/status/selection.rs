@@ -1,8 +1,8 @@
 //! Reads the periods and the keys by which a user selects partitions of one pipeline.
 
-use std::collections::BTreeSet;
 use std::ops::RangeInclusive;
 
+use dagmar_common::collections::SortedSet;
 use dagmar_common::error::{Code, Error, sanitize};
 use dagmar_common::limits::BACKFILL_PARTITIONS_MAX;
 use dagmar_common::partition::{PartitionId, PartitionKey, PartitionNo};
@@ -14,7 +14,7 @@ use super::rules::Rules;
 const LISTED_KEYS_MAX: usize = 10;
 
 /// Keys as a [`PartitionId`] has them: a single None for a pipeline without keys.
-pub type SelectedKeys = BTreeSet<Option<PartitionKey>>;
+pub type SelectedKeys = SortedSet<Option<PartitionKey>>;
 
 impl Reconciler {
     /// The rules of a pipeline that a user has named. Fails unless it has partitions.

@@ -5,9 +5,9 @@
 //! are kept in a set and spread with a work list. That ends, because staleness passes only from a
 //! build to one that started later, and from the inputs of a child to the runs above it.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use dagmar_common::collections::{SortedMap, SortedSet};
 use dagmar_common::partition::{PartitionId, PartitionNo};
 
 use super::facts::{Difference, Facts};
@@ -15,24 +15,24 @@ use super::partition_status::StaleReason;
 use crate::deployment::{Build, ChildBuild, Input, PartitionRow};
 
 /// Some periods of some pipelines.
-pub(super) type Periods = BTreeMap<Arc<str>, BTreeSet<PartitionNo>>;
+pub(super) type Periods = SortedMap<Arc<str>, SortedSet<PartitionNo>>;
 
 #[derive(Debug, Default)]
 pub(super) struct Staleness {
     /// For each pipeline, the partitions whose latest build has succeeded and is stale.
-    stale: BTreeMap<Arc<str>, BTreeSet<PartitionId>>,
+    stale: SortedMap<Arc<str>, SortedSet<PartitionId>>,
     /// Those whose latest build has outdated inputs, whatever its outcome. A parent inherits only
     /// this, because it has recorded the children of its children itself.
-    with_outdated_inputs: BTreeMap<Arc<str>, BTreeSet<PartitionId>>,
+    with_outdated_inputs: SortedMap<Arc<str>, SortedSet<PartitionId>>,
     /// By the pipeline that was read, and then by the pipeline whose builds have read it.
-    reads: BTreeMap<Arc<str>, BTreeMap<Arc<str>, Reads>>,
+    reads: SortedMap<Arc<str>, SortedMap<Arc<str>, Reads>>,
 }
 
 /// Finds the periods of one pipeline whose builds have read a given period of another. Entries of
 /// replaced builds stay, which only costs a needless check.
 #[derive(Debug, Default)]
 struct Reads {
-    ranges: BTreeSet<Read>,
+    ranges: SortedSet<Read>,
     /// The greatest distance from `first` to `last`, which bounds a search.
     longest: i32,
 }
@@ -75,7 +75,7 @@ impl Staleness {
 
     /// The pipelines with builds that have read partitions of `name`.
     pub fn readers(&self, name: &str) -> impl Iterator<Item = &Arc<str>> + use<'_> {
-        self.reads.get(name).into_iter().flat_map(BTreeMap::keys)
+        self.reads.get(name).into_iter().flat_map(SortedMap::keys)
     }
 
     /// Why the latest build in a row is out of date, whatever its outcome. A change of a direct
@@ -183,7 +183,7 @@ impl Staleness {
 
     /// Drops what is known of pipelines that have lost their records, and queues their readers.
     fn forget_replaced(&mut self, differences: &[Difference], pending: &mut Periods) {
-        let replaced: BTreeSet<&Arc<str>> = differences
+        let replaced: SortedSet<&Arc<str>> = differences
             .iter()
             .filter(|difference| difference.is_replaced)
             .map(|difference| &difference.name)
@@ -258,7 +258,7 @@ impl Staleness {
 
 /// Returns whether that has changed the set of the pipeline `name`.
 fn set_membership(
-    sets: &mut BTreeMap<Arc<str>, BTreeSet<PartitionId>>,
+    sets: &mut SortedMap<Arc<str>, SortedSet<PartitionId>>,
     name: &Arc<str>,
     id: &PartitionId,
     is_member: bool,

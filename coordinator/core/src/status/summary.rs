@@ -4,9 +4,8 @@
 //! The unit is a period with all its keys. No status is kept, so the memory does not grow with the
 //! number of keys, and whoever needs a status gets it from the rules.
 
-use std::collections::{BTreeMap, BTreeSet};
-
 use dagmar_common::alert::PartitionProblem;
+use dagmar_common::collections::{SortedMap, SortedSet};
 use dagmar_common::partition::{PartitionId, PartitionNo};
 use dagmar_common::time::WallTime;
 
@@ -71,16 +70,16 @@ pub(super) struct Summary {
     current: PartitionNo,
     current_end: WallTime,
     /// The periods in which every key is done. They are the majority, and need no more than this.
-    finished: BTreeSet<PartitionNo>,
-    unfinished: BTreeMap<PartitionNo, PeriodSummary>,
-    timers: BTreeSet<(WallTime, PartitionNo)>,
+    finished: SortedSet<PartitionNo>,
+    unfinished: SortedMap<PartitionNo, PeriodSummary>,
+    timers: SortedSet<(WallTime, PartitionNo)>,
     pub counts: PartitionCounts,
     /// The periods with a partition that should be built.
-    pub to_start: BTreeSet<PartitionNo>,
+    pub to_start: SortedSet<PartitionNo>,
     /// The periods with a partition that is ready, and for which the state does not say since when.
-    pub to_record: BTreeSet<PartitionNo>,
+    pub to_record: SortedSet<PartitionNo>,
     /// The periods with a problem that has not been alerted.
-    pub to_alert: BTreeSet<PartitionNo>,
+    pub to_alert: SortedSet<PartitionNo>,
     /// The first period that has not ended, if the state has observations from there on.
     pub to_retract: Option<PartitionNo>,
 }
@@ -103,13 +102,13 @@ impl Summary {
         let mut summary = Summary {
             current: first,
             current_end: rules.end(first),
-            finished: BTreeSet::new(),
-            unfinished: BTreeMap::new(),
-            timers: BTreeSet::new(),
+            finished: SortedSet::new(),
+            unfinished: SortedMap::new(),
+            timers: SortedSet::new(),
             counts: PartitionCounts::default(),
-            to_start: BTreeSet::new(),
-            to_record: BTreeSet::new(),
-            to_alert: BTreeSet::new(),
+            to_start: SortedSet::new(),
+            to_record: SortedSet::new(),
+            to_alert: SortedSet::new(),
             to_retract: None,
         };
 
@@ -144,7 +143,7 @@ impl Summary {
     }
 
     /// Evaluates these periods again, and those whose time has come.
-    pub fn update(&mut self, rules: &Rules<'_>, mut numbers: BTreeSet<PartitionNo>) {
+    pub fn update(&mut self, rules: &Rules<'_>, mut numbers: SortedSet<PartitionNo>) {
         let current = rules.calendar.containing(rules.now);
         numbers.extend(PartitionNo::each(self.current..=current.previous()));
         self.current = current;
@@ -214,7 +213,7 @@ impl Summary {
     }
 }
 
-fn recorded_periods(pipeline: &DeployedPipeline) -> BTreeSet<PartitionNo> {
+fn recorded_periods(pipeline: &DeployedPipeline) -> SortedSet<PartitionNo> {
     pipeline
         .partitions
         .iter()
@@ -240,7 +239,7 @@ impl Rules<'_> {
     pub(super) fn periods_that_need(
         &self,
         upstream: &Upstream<'_>,
-        numbers: &BTreeSet<PartitionNo>,
+        numbers: &SortedSet<PartitionNo>,
     ) -> Vec<PartitionNo> {
         let Some(calendar) = &upstream.calendar else {
             return Vec::new();

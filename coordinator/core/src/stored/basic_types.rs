@@ -1,9 +1,10 @@
 //! Implements [`Pack`], the serialisation of snapshots, for numbers, strings and collections, and
 //! provides the macros that implement it for the rows of the state.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::VecDeque;
 use std::sync::Arc;
 
+use dagmar_common::collections::{SortedMap, SortedSet};
 use dagmar_common::ids::{
     ClusterId, CompositeNo, Digest, Fence, HistoryPosition, Incarnation, LogIndex, RequestId,
     RunId, RunNo, SectionNo, Session, WorkerId, WorkerNo,
@@ -289,7 +290,7 @@ impl<T: Pack> Pack for VecDeque<T> {
     }
 }
 
-impl<T: Pack + Ord> Pack for BTreeSet<T> {
+impl<T: Pack + Ord> Pack for SortedSet<T> {
     fn pack(&self, writer: &mut Writer<'_>) {
         pack_sequence(self.len(), self.iter(), writer);
     }
@@ -299,7 +300,7 @@ impl<T: Pack + Ord> Pack for BTreeSet<T> {
     }
 }
 
-impl<K: Pack + Ord, T: Pack> Pack for BTreeMap<K, T> {
+impl<K: Pack + Ord, T: Pack> Pack for SortedMap<K, T> {
     fn pack(&self, writer: &mut Writer<'_>) {
         writer.varint(self.len() as u64);
         for (key, value) in self {

@@ -5,10 +5,10 @@
 //! of named values) are written once and then referred to by number, so they stay shared after a
 //! restore.
 
-use std::collections::BTreeMap;
 use std::io;
 use std::sync::Arc;
 
+use dagmar_common::collections::SortedMap;
 use dagmar_common::envelope::{self, EnvelopeError, EnvelopeKind};
 use dagmar_common::ids::Digest;
 use dagmar_common::scope::ValueView;
@@ -67,9 +67,9 @@ pub(crate) struct Writer<'a> {
     digests: Vec<u8>,
     result: io::Result<()>,
     /// The ids of the view nodes and texts that are already written, by their addresses.
-    views: BTreeMap<usize, u32>,
-    texts: BTreeMap<usize, u32>,
-    texts_by_content: BTreeMap<Digest, u32>,
+    views: SortedMap<usize, u32>,
+    texts: SortedMap<usize, u32>,
+    texts_by_content: SortedMap<Digest, u32>,
 }
 
 impl<'a> Writer<'a> {
@@ -81,9 +81,9 @@ impl<'a> Writer<'a> {
             chunk_count: 0,
             digests: Vec::new(),
             result: Ok(()),
-            views: BTreeMap::new(),
-            texts: BTreeMap::new(),
-            texts_by_content: BTreeMap::new(),
+            views: SortedMap::new(),
+            texts: SortedMap::new(),
+            texts_by_content: SortedMap::new(),
         }
     }
 
@@ -191,7 +191,7 @@ pub(crate) struct Reader<'a> {
     views: Vec<ValueView>,
     texts: Vec<Arc<str>>,
     /// The graphs of the snapshot, which are read before the runs that refer to them.
-    pub graphs: BTreeMap<Digest, Arc<SharedGraph>>,
+    pub graphs: SortedMap<Digest, Arc<SharedGraph>>,
 }
 
 impl<'a> Reader<'a> {
@@ -205,7 +205,7 @@ impl<'a> Reader<'a> {
             is_last: false,
             views: Vec::new(),
             texts: Vec::new(),
-            graphs: BTreeMap::new(),
+            graphs: SortedMap::new(),
         }
     }
 

@@ -3,9 +3,9 @@
 //! Imported steps are a list that is sorted by dot path. Each element is the path of a step and its
 //! record, encoded as in an archive.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use dagmar_common::collections::SortedMap;
 use dagmar_common::encoding;
 use dagmar_common::value::Value;
 
@@ -30,7 +30,7 @@ pub fn decode_parameters(bytes: &[u8]) -> Result<Vec<(Arc<str>, Value)>, StoredE
     Ok(encoding::decode(bytes)?)
 }
 
-pub(crate) fn encode_steps(steps: &BTreeMap<Arc<str>, Vec<u8>>) -> Vec<u8> {
+pub(crate) fn encode_steps(steps: &SortedMap<Arc<str>, Vec<u8>>) -> Vec<u8> {
     let mut out = Vec::new();
     encoding::encode_into(steps, &mut out);
     out

@@ -5,10 +5,10 @@
 //! rows.
 
 use std::borrow::Cow;
-use std::collections::BTreeMap;
 use std::io;
 use std::sync::Arc;
 
+use dagmar_common::collections::SortedMap;
 use dagmar_common::graph;
 use dagmar_common::ids::{Digest, RunId};
 use dagmar_common::namespace::Namespace;
@@ -320,7 +320,7 @@ impl Pack for Arc<SharedGraph> {
 
 fn pack_graphs(state: &State, writer: &mut Writer<'_>) {
     let runs = state.runs.slots.iter().flatten();
-    let graphs: BTreeMap<Digest, &Arc<SharedGraph>> =
+    let graphs: SortedMap<Digest, &Arc<SharedGraph>> =
         runs.map(|run| (run.graph.digest, &run.graph)).collect();
     writer.varint(graphs.len() as u64);
     for (digest, graph) in graphs {

@@ -1,8 +1,7 @@
 //! Golden bytes: every stored form stays readable, and is written exactly so.
 
-use std::collections::BTreeSet;
-
 use bincode::error::DecodeError;
+use dagmar_common::collections::SortedSet;
 use dagmar_common::delivery::{DeliveryChange, DeliveryKey, DeliveryKind, DestinationId, OwedRun};
 use dagmar_common::envelope::{self, EnvelopeError, EnvelopeKind, VersionMismatch, seal};
 use dagmar_common::graph::{
@@ -761,7 +760,7 @@ fn outcomes() -> Vec<Outcome> {
 fn assert_every_variant<T: bincode::Encode + bincode::Decode<()>>(samples: &[T]) {
     let config = bincode::config::standard();
     let tag = |sample: &T| bincode::encode_to_vec(sample, config).unwrap()[0];
-    let tags: BTreeSet<u8> = samples.iter().map(tag).collect();
+    let tags: SortedSet<u8> = samples.iter().map(tag).collect();
     let unused = (0..u8::MAX).find(|tag| !tags.contains(tag)).unwrap();
     let decoded = bincode::decode_from_slice::<T, _>(&[unused], config);
     let is_unknown = matches!(decoded, Err(DecodeError::UnexpectedVariant { .. }));

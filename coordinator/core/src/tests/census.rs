@@ -1,7 +1,6 @@
 //! Tests of the reads that monitoring and the API make across all workers and runs.
 
-use std::collections::BTreeSet;
-
+use dagmar_common::collections::SortedSet;
 use dagmar_common::ids::WorkerId;
 use dagmar_common::lease::{LogRange, TrialStatus};
 use dagmar_common::namespace::{Namespace, NamespaceSet};
@@ -114,7 +113,7 @@ fn output_finds_its_run_wherever_the_search_is_when_the_attempts_end() {
         harness.submit(&graph(&[task("c")]), &[]);
         let fences = ["a", "b", "c"].map(|path| harness.fence(path));
         let worker = WORKER.short();
-        let mut wanted = BTreeSet::from(fences.map(|fence| WorkerAttempt { fence, worker }));
+        let mut wanted = SortedSet::from(fences.map(|fence| WorkerAttempt { fence, worker }));
         let forged = WorkerAttempt {
             fence: fences[0],
             worker: WorkerId(99).short(),

@@ -6,9 +6,9 @@ mod child_builds;
 mod size_limits;
 mod status;
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use dagmar_common::collections::SortedMap;
 use dagmar_common::context::{ExecutorConfig, ParentRun, RunContext, RunDeployment, TriggerKind};
 use dagmar_common::graph::{
     self, Dependency, Graph, Partitioning, PipelineSettings, ScheduleTrigger,
@@ -100,7 +100,7 @@ impl Settings {
 /// The harness, with the parts of a leader that deploy and launch. It starts on January 10.
 struct Cluster {
     harness: Harness,
-    graphs: BTreeMap<(String, u32), Graph>,
+    graphs: SortedMap<(String, u32), Graph>,
     last_request: u128,
     /// The context of the runs that are submitted next.
     context: RunContext,
@@ -108,7 +108,7 @@ struct Cluster {
     /// The parameters of the next manual runs. No pipeline is deployed with any.
     arguments: Vec<(Arc<str>, Value)>,
     /// The runs that only the history has.
-    history: BTreeMap<RunId, (RunStatus, WallTime)>,
+    history: SortedMap<RunId, (RunStatus, WallTime)>,
 }
 
 impl Cluster {
@@ -121,13 +121,13 @@ impl Cluster {
         let context = RunContext::default();
         let mut cluster = Cluster {
             harness,
-            graphs: BTreeMap::new(),
+            graphs: SortedMap::new(),
             // Above the request ids of the harness.
             last_request: 1 << 64,
             context,
             idempotency_key: None,
             arguments: Vec::new(),
-            history: BTreeMap::new(),
+            history: SortedMap::new(),
         };
         cluster.set_time(time);
         for (name, settings) in pipelines {

@@ -7,12 +7,12 @@
     reason = "records other tests"
 )]
 
-use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::process::Command;
 use std::{env, fs, thread};
 
 use bincode::{Decode, Encode};
+use dagmar_common::collections::SortedMap;
 use dagmar_common::encoding;
 use dagmar_common::ids::{Digest, LogIndex};
 
@@ -119,7 +119,7 @@ fn record_logs() -> Vec<u8> {
     let files = fs::read_dir(&directory)
         .unwrap()
         .map(|file| file.unwrap().path());
-    let logs: BTreeMap<PathBuf, RecordedLog> = files
+    let logs: SortedMap<PathBuf, RecordedLog> = files
         .map(|file| {
             (
                 file.clone(),

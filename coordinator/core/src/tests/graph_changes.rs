@@ -1,7 +1,6 @@
 //! Changed pipelines that reuse results of an earlier run.
 
-use std::collections::BTreeMap;
-
+use dagmar_common::collections::SortedMap;
 use dagmar_common::graph::{Function, Graph, TaskCommand};
 use dagmar_common::ids::{RunId, RunNo};
 use dagmar_common::output::OutputKind;
@@ -44,7 +43,7 @@ fn compare(harness: &Harness, [graph, changed]: [&Graph; 2], edited: &[&str]) ->
     let external = ExternalChanges {
         parameters: Default::default(),
         item_edit: &|_| None,
-        used_values: &BTreeMap::new(),
+        used_values: &SortedMap::new(),
         changed_inputs: &changed_inputs,
         has_stand_ins: true,
         output_names: &output_names,

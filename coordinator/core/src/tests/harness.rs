@@ -1,9 +1,9 @@
 //! The test harness: one state machine and one simulated worker.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use dagmar_common::artifact::PathPattern;
+use dagmar_common::collections::SortedMap;
 use dagmar_common::data::{FileContent, FileLocation, TreeRef};
 use dagmar_common::error::Error;
 use dagmar_common::graph::{self, Graph};
@@ -45,22 +45,22 @@ pub struct Harness {
     pub wall_offset: i64,
     pub applied: ApplyOutput,
     /// Trials that the worker was asked to run and has not reported.
-    pub running: BTreeMap<Fence, StartTrial>,
+    pub running: SortedMap<Fence, StartTrial>,
     /// The newest status of each node, by path.
-    pub statuses: BTreeMap<(RunNo, String), NodeStatus>,
-    pub ended: BTreeMap<RunNo, RunStatus>,
+    pub statuses: SortedMap<(RunNo, String), NodeStatus>,
+    pub ended: SortedMap<RunNo, RunStatus>,
     /// The values that each started task saw, by path.
-    pub inputs: BTreeMap<String, BTreeMap<String, String>>,
+    pub inputs: SortedMap<String, SortedMap<String, String>>,
     pub cancels: Vec<Fence>,
     /// Pending requests for a decision of the leader.
     pub decision_requests: Vec<(RunNo, u32)>,
     /// The sections that the leader compiles, by their source value.
-    pub sections: BTreeMap<String, Graph>,
+    pub sections: SortedMap<String, Graph>,
     pub acks: Vec<(Fence, bool)>,
     recorder: Option<Recorder>,
     requests: u128,
     incarnation: u64,
-    graphs: BTreeMap<RunNo, Graph>,
+    graphs: SortedMap<RunNo, Graph>,
 }
 
 impl Harness {
@@ -90,18 +90,18 @@ impl Harness {
             time: 0,
             wall_offset: 0,
             applied: ApplyOutput::default(),
-            running: BTreeMap::new(),
-            statuses: BTreeMap::new(),
-            ended: BTreeMap::new(),
-            inputs: BTreeMap::new(),
+            running: SortedMap::new(),
+            statuses: SortedMap::new(),
+            ended: SortedMap::new(),
+            inputs: SortedMap::new(),
             cancels: Vec::new(),
             decision_requests: Vec::new(),
-            sections: BTreeMap::new(),
+            sections: SortedMap::new(),
             acks: Vec::new(),
             recorder: Recorder::if_requested(),
             requests: 0,
             incarnation: 1,
-            graphs: BTreeMap::new(),
+            graphs: SortedMap::new(),
         }
     }
 
@@ -558,7 +558,7 @@ impl Harness {
 
 /// Evaluates the few expressions that these tests use, because the core knows no CEL: a word that
 /// is true or false, the name of a parameter, or `STEP is STATE`.
-fn decide(request: &DecisionRequest, sections: &BTreeMap<String, Graph>) -> Command {
+fn decide(request: &DecisionRequest, sections: &SortedMap<String, Graph>) -> Command {
     let DecisionRequest {
         run,
         node,
@@ -601,7 +601,7 @@ fn decide(request: &DecisionRequest, sections: &BTreeMap<String, Graph>) -> Comm
 
 /// The names of the sections are its large values. Each directory has the files `0.txt`, `1.txt`
 /// and so on.
-struct TestCatalog<'a>(&'a BTreeMap<String, Graph>);
+struct TestCatalog<'a>(&'a SortedMap<String, Graph>);
 
 impl ItemCatalog for TestCatalog<'_> {
     fn large_value(&self, text: Digest) -> Result<String, Error> {

@@ -1,7 +1,6 @@
 //! A tiny second implementation of the rules: a fixpoint over a whole frame, nothing incremental.
 
-use std::collections::{BTreeMap, BTreeSet};
-
+use dagmar_common::collections::{SortedMap, SortedSet};
 use dagmar_common::graph::{
     Composite, CompositeMode, Condition, Dimension, DimensionValues, EdgeKind, Graph, ItemSource,
     MapItems, NodeKind, Section, StepArgument,
@@ -12,9 +11,9 @@ use dagmar_common::value::Value;
 use serde_json::{Value as Json, json};
 
 /// Each written value, and whether a map collects it into a list.
-pub type Values = BTreeMap<String, (String, bool)>;
+pub type Values = SortedMap<String, (String, bool)>;
 /// Outputs by name, each with the rank of its writer.
-type RankedValues = BTreeMap<String, (u32, String, bool)>;
+type RankedValues = SortedMap<String, (u32, String, bool)>;
 
 /// The outcome of each task: whether it finally succeeds, and its outputs.
 pub type TaskOutcome<'a> = &'a dyn Fn(&str) -> (bool, Values);
@@ -23,11 +22,11 @@ pub struct Model<'a> {
     pub graph: &'a Graph,
     pub task_outcome: TaskOutcome<'a>,
     /// Status and outputs of every step in every frame.
-    pub results: BTreeMap<String, (NodeStatus, Values)>,
+    pub results: SortedMap<String, (NodeStatus, Values)>,
     /// The values that every task sees when it starts.
-    pub inputs: BTreeMap<String, BTreeMap<String, String>>,
+    pub inputs: SortedMap<String, SortedMap<String, String>>,
     /// The steps in the state `upstream_failed`, each with the name of the step that has failed.
-    pub upstream_failures: BTreeMap<String, String>,
+    pub upstream_failures: SortedMap<String, String>,
 }
 
 impl Model<'_> {
@@ -35,13 +34,13 @@ impl Model<'_> {
     pub fn run_frame(
         &mut self,
         number: SectionNo,
-        visible: &BTreeMap<String, String>,
+        visible: &SortedMap<String, String>,
         indices: &[u32],
     ) -> (bool, Values) {
         let graph = self.graph;
         let section = graph.section(number);
-        let mut statuses: BTreeMap<NodeNo, NodeStatus> = BTreeMap::new();
-        let mut views: BTreeMap<NodeNo, RankedValues> = BTreeMap::new();
+        let mut statuses: SortedMap<NodeNo, NodeStatus> = SortedMap::new();
+        let mut views: SortedMap<NodeNo, RankedValues> = SortedMap::new();
         let mut is_failed = false;
         let mut result = RankedValues::new();
         let is_finalizer = |node| {
@@ -53,8 +52,8 @@ impl Model<'_> {
         let is_step = |node: &NodeNo| !section.kind(*node).is_terminal() && !is_finalizer(*node);
         // Whether the section fails and what it has written, when its finalizers start.
         let mut at_end: Option<(bool, RankedValues)> = None;
-        let mut bypassed: BTreeSet<NodeNo> = BTreeSet::new();
-        let mut upstream_failures: BTreeMap<NodeNo, NodeNo> = BTreeMap::new();
+        let mut bypassed: SortedSet<NodeNo> = SortedSet::new();
+        let mut upstream_failures: SortedMap<NodeNo, NodeNo> = SortedMap::new();
         while statuses.len() < section.len() as usize {
             for node in section.nodes() {
                 if statuses.contains_key(&node) {
@@ -166,7 +165,7 @@ impl Model<'_> {
         &mut self,
         number: SectionNo,
         node: NodeNo,
-        visible: &BTreeMap<String, String>,
+        visible: &SortedMap<String, String>,
         view: &RankedValues,
         indices: &[u32],
     ) -> (NodeStatus, Values) {
@@ -204,7 +203,7 @@ impl Model<'_> {
     fn run_composite(
         &mut self,
         composite: &Composite,
-        inputs: BTreeMap<String, String>,
+        inputs: SortedMap<String, String>,
         indices: &[u32],
     ) -> (NodeStatus, Values) {
         match &composite.mode {
@@ -287,7 +286,7 @@ impl Model<'_> {
     fn run_single_frame(
         &mut self,
         body: SectionNo,
-        visible: &BTreeMap<String, String>,
+        visible: &SortedMap<String, String>,
         indices: &[u32],
     ) -> (NodeStatus, Values) {
         match self.run_frame(body, visible, indices) {
@@ -299,7 +298,7 @@ impl Model<'_> {
     fn run_map(
         &mut self,
         mode: &CompositeMode,
-        inputs: &BTreeMap<String, String>,
+        inputs: &SortedMap<String, String>,
         indices: &[u32],
     ) -> (NodeStatus, Values) {
         let CompositeMode::Map {
@@ -318,7 +317,7 @@ impl Model<'_> {
             return (Failed, Values::new());
         };
         let mut failed = Vec::new();
-        let mut merged = BTreeMap::<String, (Vec<String>, bool)>::new();
+        let mut merged = SortedMap::<String, (Vec<String>, bool)>::new();
         for (index, item) in items.iter().enumerate() {
             let mut own = inputs.clone();
             if matches!(spec.source, ItemSource::Matrix(_)) {
@@ -383,7 +382,7 @@ impl Model<'_> {
 }
 
 /// None if a parameter is missing or not a list.
-fn map_items(spec: &MapItems, inputs: &BTreeMap<String, String>) -> Option<Vec<Json>> {
+fn map_items(spec: &MapItems, inputs: &SortedMap<String, String>) -> Option<Vec<Json>> {
     let parse = |text: &str| serde_json::from_str::<Vec<Json>>(text).ok();
     let items = match &spec.source {
         ItemSource::Parameter(name) => parse(inputs.get(name)?)?,
@@ -449,8 +448,8 @@ fn overlay(view: &mut RankedValues, over: &RankedValues) {
 fn fails_section(
     section: &Section,
     no: NodeNo,
-    statuses: &BTreeMap<NodeNo, NodeStatus>,
-    bypassed: &BTreeSet<NodeNo>,
+    statuses: &SortedMap<NodeNo, NodeStatus>,
+    bypassed: &SortedSet<NodeNo>,
 ) -> bool {
     let to_fail = |(kind, to): (EdgeKind, NodeNo)| {
         section.kind(to) == NodeKind::Fail
@@ -481,8 +480,8 @@ fn verdict_by_state(
     section: &Section,
     condition: &Condition,
     is_reached: bool,
-    statuses: &BTreeMap<NodeNo, NodeStatus>,
-    upstream_failures: &BTreeMap<NodeNo, NodeNo>,
+    statuses: &SortedMap<NodeNo, NodeStatus>,
+    upstream_failures: &SortedMap<NodeNo, NodeNo>,
 ) -> Verdict {
     let step = condition.referenced_steps[0];
     let is_upstream_failed = upstream_failures.contains_key(&step);
@@ -518,10 +517,10 @@ fn leads_to_fail(section: &Section, node: NodeNo) -> bool {
 /// The first declared of the failed steps before a node, except for those that it handles.
 fn first_upstream_failure(
     incoming: &[(NodeNo, EdgeKind)],
-    statuses: &BTreeMap<NodeNo, NodeStatus>,
-    upstream_failures: &BTreeMap<NodeNo, NodeNo>,
+    statuses: &SortedMap<NodeNo, NodeStatus>,
+    upstream_failures: &SortedMap<NodeNo, NodeNo>,
 ) -> Option<NodeNo> {
-    let mut failed = BTreeSet::new();
+    let mut failed = SortedSet::new();
     for (from, kind) in incoming {
         if statuses[from] == Failed && *kind != EdgeKind::OnFailure {
             failed.insert(*from);
@@ -535,8 +534,8 @@ fn first_upstream_failure(
 fn join_succeeds(
     is_head: bool,
     incoming: &[(NodeNo, EdgeKind)],
-    statuses: &BTreeMap<NodeNo, NodeStatus>,
-    bypassed: &BTreeSet<NodeNo>,
+    statuses: &SortedMap<NodeNo, NodeStatus>,
+    bypassed: &SortedSet<NodeNo>,
 ) -> bool {
     let is_taken = |(from, kind): &(NodeNo, EdgeKind)| match kind {
         EdgeKind::Next => statuses[from] == Succeeded || bypassed.contains(from),
@@ -564,7 +563,7 @@ fn incoming_edges(section: &Section, node: NodeNo) -> Vec<(NodeNo, EdgeKind)> {
 fn evaluate_condition(
     condition: Option<&Condition>,
     fails: Option<bool>,
-    inputs: &BTreeMap<String, String>,
+    inputs: &SortedMap<String, String>,
 ) -> Option<bool> {
     match condition.map(|condition| condition.when.as_deref()) {
         None | Some(Some("always()")) => Some(true),
@@ -577,8 +576,8 @@ fn evaluate_condition(
 /// The values of `with`; None if one is missing.
 fn resolve(
     arguments: &[StepArgument],
-    inputs: &BTreeMap<String, String>,
-) -> Option<BTreeMap<String, String>> {
+    inputs: &SortedMap<String, String>,
+) -> Option<SortedMap<String, String>> {
     let entry = |argument: &StepArgument| match argument {
         StepArgument::Value { name, value } => Some((name.clone(), value.raw_json().to_owned())),
         StepArgument::Parameter { name, from } => Some((name.clone(), inputs.get(from)?.clone())),

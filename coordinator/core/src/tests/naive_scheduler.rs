@@ -6,8 +6,8 @@
 //! scans for a step that waits beside an idle worker.
 
 use std::cmp::Reverse;
-use std::collections::BTreeMap;
 
+use dagmar_common::collections::SortedMap;
 use dagmar_common::ids::WorkerId;
 use dagmar_common::lease::TrialStatus;
 
@@ -48,7 +48,7 @@ struct NaiveScheduler {
     machines: Vec<Machine>,
     /// In the order of their submission.
     waiting: Vec<Job>,
-    reserved: BTreeMap<usize, Shape>,
+    reserved: SortedMap<usize, Shape>,
 }
 
 impl Machine {

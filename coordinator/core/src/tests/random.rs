@@ -4,8 +4,7 @@
     reason = "the number of seeds comes from the environment"
 )]
 
-use std::collections::BTreeMap;
-
+use dagmar_common::collections::SortedMap;
 use dagmar_common::graph::{Graph, StepArgument};
 use dagmar_common::ids::{Fence, RunNo, SectionNo};
 use dagmar_common::lease::{ExitReason, TrialStatus};
@@ -234,7 +233,7 @@ pub fn task_outcome(seed: u64, path: &str) -> (u32, Vec<(String, String)>) {
         0
     };
 
-    let mut writes = BTreeMap::new();
+    let mut writes = SortedMap::new();
     for _ in 0..rng.below(3) {
         let tilde = if rng.chance(30) { "~" } else { "" };
         let name = rng.below(3);
@@ -269,7 +268,7 @@ pub fn with_model_result(
     is_retried: bool,
     check: impl FnOnce(bool, Values, Model<'_>),
 ) {
-    let attempts: BTreeMap<String, u32> = attempts_by_name(graph);
+    let attempts: SortedMap<String, u32> = attempts_by_name(graph);
     let outcome_of = |path: &str| {
         let (failing, writes) = task_outcome(seed, path);
         let step: String = path
@@ -286,9 +285,9 @@ pub fn with_model_result(
     let mut model = Model {
         graph,
         task_outcome: &outcome_of,
-        results: BTreeMap::new(),
-        inputs: BTreeMap::new(),
-        upstream_failures: BTreeMap::new(),
+        results: SortedMap::new(),
+        inputs: SortedMap::new(),
+        upstream_failures: SortedMap::new(),
     };
     let visible = PARAMETERS
         .iter()
@@ -299,8 +298,8 @@ pub fn with_model_result(
 }
 
 /// The attempts of each task, by its path without indices and dots.
-fn attempts_by_name(graph: &Graph) -> BTreeMap<String, u32> {
-    let mut attempts = BTreeMap::new();
+fn attempts_by_name(graph: &Graph) -> SortedMap<String, u32> {
+    let mut attempts = SortedMap::new();
     for (number, section) in (0..).map(SectionNo).zip(&graph.sections) {
         for node in section.nodes() {
             if let dagmar_common::graph::NodeKind::Task(task) = section.kind(node) {
@@ -416,7 +415,7 @@ pub fn check_against_model(
     };
 
     assert_eq!(harness.ended[&run], status, "seed {seed}");
-    let mut actual = BTreeMap::new();
+    let mut actual = SortedMap::new();
     for record in records(harness, run) {
         let cause = record.reason.strip_prefix("upstream failed: ");
         assert_eq!(
@@ -434,18 +433,18 @@ pub fn check_against_model(
             .iter()
             .filter(|(name, _)| !OutputKind::of(name).is_log_only());
         let outputs = outputs.map(|(name, value)| (name.to_string(), value.raw_json().to_owned()));
-        let outputs: BTreeMap<_, _> = outputs.collect();
+        let outputs: SortedMap<_, _> = outputs.collect();
         actual.insert(record.path.to_string(), (record.status, outputs));
     }
 
-    let plain = |values: Values| -> BTreeMap<String, String> {
+    let plain = |values: Values| -> SortedMap<String, String> {
         values
             .into_iter()
             .map(|(name, (value, _))| (name, value))
             .collect()
     };
 
-    let ends: BTreeMap<_, _> = model
+    let ends: SortedMap<_, _> = model
         .results
         .iter()
         .map(|(path, (end, written))| (path.clone(), (*end, plain(written.clone()))))
@@ -458,13 +457,13 @@ pub fn check_against_model(
         .expect("the run is not archived")
         .record();
     let at_end = record.final_parameters.iter();
-    let at_end: BTreeMap<_, _> = at_end
+    let at_end: SortedMap<_, _> = at_end
         .map(|(name, value)| (name.to_string(), value.raw_json().to_owned()))
         .collect();
     let parameters = PARAMETERS
         .iter()
         .map(|(name, value)| (name.to_string(), value.to_string()));
-    let expected: BTreeMap<_, _> = parameters.chain(plain(written)).collect();
+    let expected: SortedMap<_, _> = parameters.chain(plain(written)).collect();
     assert_eq!(at_end, expected, "seed {seed}");
     assert_eq!(record.counts.total(), actual.len() as u64, "seed {seed}");
 }
@@ -480,7 +479,7 @@ fn check_parameters(harness: &Harness, record: &NodeRecord, seed: u64) {
         initial || ["x", "i", "a", "b"].contains(&name)
     };
     for attempt in &record.attempts {
-        let reported: BTreeMap<&str, &str> = attempt
+        let reported: SortedMap<&str, &str> = attempt
             .parameters
             .iter()
             .map(|(name, value)| (&**name, value.raw_json()))

@@ -1,7 +1,6 @@
 //! Submitting and cancelling: names, repeats, staging and refusals.
 
-use std::collections::BTreeSet;
-
+use dagmar_common::collections::SortedSet;
 use dagmar_common::graph;
 use dagmar_common::ids::{Digest, HistoryPosition, RequestId, RunId, RunNo};
 use dagmar_common::limits::{REQUEST_DEDUP_TTL, STAGE_CHUNK_BYTES};
@@ -385,7 +384,7 @@ fn ids_stay_unique_however_far_behind_the_proposers_are() {
         harness.apply(vec![Command::LeaderUp(Box::new(ruleset))]);
         let mut batches = Vec::new();
         let mut ended = Vec::new();
-        let mut taken = BTreeSet::new();
+        let mut taken = SortedSet::new();
         for _ in 0..100 {
             if rng.chance(30) {
                 let (runs, ids) = ended

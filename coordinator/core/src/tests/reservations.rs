@@ -1,7 +1,6 @@
 //! Large steps among small ones, and steps that fit nowhere, on clusters of up to 1,000 workers.
 
-use std::collections::BTreeSet;
-
+use dagmar_common::collections::SortedSet;
 use dagmar_common::ids::{Fence, LogIndex, RunNo, Term, WorkerId};
 use dagmar_common::lease::TrialStatus;
 use dagmar_common::limits::RESERVE_AFTER;
@@ -22,7 +21,7 @@ const LONGEST_SMALL_STEP: Span = Span::from_secs(20);
 /// It bypasses the checks that the harness makes after every entry, which scan everything.
 struct BusyCluster {
     harness: Harness,
-    ends: BTreeSet<(LogTime, Fence)>,
+    ends: SortedSet<(LogTime, Fence)>,
     large_steps_started: usize,
 }
 
@@ -30,7 +29,7 @@ impl BusyCluster {
     fn new(workers: u128) -> Self {
         let mut cluster = BusyCluster {
             harness: Harness::empty(),
-            ends: BTreeSet::new(),
+            ends: SortedSet::new(),
             large_steps_started: 0,
         };
         cluster.apply(Command::leader_up());

@@ -1,7 +1,6 @@
 //! Retrying steps and items of a live run.
 
-use std::collections::BTreeMap;
-
+use dagmar_common::collections::SortedMap;
 use dagmar_common::graph::Graph;
 use dagmar_common::ids::{RequestId, RunId, RunNo};
 use dagmar_common::namespace::Namespace;
@@ -125,7 +124,7 @@ fn a_cancelled_run_reports_all_attempts_of_retried_steps() {
 }
 
 /// The number of attempts of each step that has started.
-fn attempts(harness: &Harness) -> BTreeMap<String, usize> {
+fn attempts(harness: &Harness) -> SortedMap<String, usize> {
     let started = records(harness, RUN)
         .into_iter()
         .filter(|record| !record.attempts.is_empty());

@@ -1,7 +1,6 @@
 //! Maps with `stream`: worked examples, and random runs against the same graph without it.
 
-use std::collections::BTreeMap;
-
+use dagmar_common::collections::SortedMap;
 use dagmar_common::graph::{ItemFill, StepArgument};
 use dagmar_common::ids::{Fence, RunNo};
 use dagmar_common::lease::{StepRequest, StepRequests, TrialStatus};
@@ -22,7 +21,7 @@ const RUN: RunNo = RunNo(1);
 struct StreamRun {
     harness: Harness,
     /// The number of requests that each attempt has sent.
-    sent: BTreeMap<Fence, u64>,
+    sent: SortedMap<Fence, u64>,
 }
 
 impl StreamRun {
@@ -33,7 +32,7 @@ impl StreamRun {
     }
 
     fn of(harness: Harness) -> Self {
-        let sent = BTreeMap::new();
+        let sent = SortedMap::new();
         StreamRun { harness, sent }
     }
 

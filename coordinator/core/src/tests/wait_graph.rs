@@ -1,7 +1,6 @@
 //! Deadlocks between local runs, as their reports show them.
 
-use std::collections::BTreeSet;
-
+use dagmar_common::collections::SortedSet;
 use dagmar_common::pool::PoolId;
 
 use super::random::Rng;
@@ -33,14 +32,14 @@ fn victims(reports: &[WaitReport]) -> Vec<usize> {
     let gives_way = |index: &usize| {
         let mut others = reports.to_vec();
         let own = others.remove(*index);
-        own.verdict(&BTreeSet::new(), &others).victim.is_some()
+        own.verdict(&SortedSet::new(), &others).victim.is_some()
     };
     (0..reports.len()).filter(gives_way).collect()
 }
 
 /// The model: the `failed` runs end, and then each run whose call finds a slot.
 fn all_end(pairs: &[(u64, u64)], failed: &[usize]) -> bool {
-    let mut ended = BTreeSet::from_iter(failed.iter().copied());
+    let mut ended = SortedSet::from_iter(failed.iter().copied());
     for _ in pairs {
         for (index, (_, wanted)) in pairs.iter().enumerate() {
             let is_unlimited = pairs.iter().all(|(held, _)| held != wanted);
@@ -111,7 +110,7 @@ fn directories_share_gpus_but_no_pools() {
 #[test]
 fn a_report_that_is_not_renewed_keeps_nothing() {
     const MINUTE: u64 = 60_000_000;
-    let needs = BTreeSet::from([StepNeed::Pool(pool(1))]);
+    let needs = SortedSet::from([StepNeed::Pool(pool(1))]);
     let mut reports = runs(&[(0, 1), (1, 0)]);
     reports[0].until = MINUTE;
     for (until, kept_count) in [(0, 0), (MINUTE - 1, 1), (MINUTE + 1, 1), (2 * MINUTE, 0)] {

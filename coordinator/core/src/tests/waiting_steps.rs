@@ -1,7 +1,6 @@
 //! Steps that wait for other steps: their CPUs, their number, and the deadlocks that they can cause.
 
-use std::collections::BTreeMap;
-
+use dagmar_common::collections::SortedMap;
 use dagmar_common::graph::Graph;
 use dagmar_common::ids::{Fence, RunNo, Session, WorkerId, WorkerNo};
 use dagmar_common::lease::{CallOutcome, StepProgress, StepRequest, TrialStatus};
@@ -381,7 +380,7 @@ fn every_random_recursion_ends() {
 
 /// Plays all processes in a random order until the runs have ended. Returns the failures of calls.
 fn play_functions(harness: &mut Harness, rng: &mut Rng, runs: usize) -> String {
-    let mut awaited: BTreeMap<Fence, u8> = BTreeMap::new();
+    let mut awaited: SortedMap<Fence, u8> = SortedMap::new();
     let mut all_failures = String::new();
     for _ in 0..2_000 {
         if harness.ended.len() == runs {

@@ -1,7 +1,6 @@
 //! One replica with a simulated disk: writes take time, and a crash may lose the one in flight.
 
-use std::collections::BTreeMap;
-
+use dagmar_common::collections::SortedMap;
 use dagmar_common::ids::{LogIndex, ReplicaId, Term};
 use dagmar_replica::waiters::{ProposalOutcome, Waiters};
 use dagmar_replica::{
@@ -17,7 +16,7 @@ const SNAPSHOT_EVERY: u64 = 150;
 const TICK_EVERY: u64 = 10;
 
 /// The state: every applied entry, by index.
-type State = BTreeMap<LogIndex, (Term, Vec<u8>)>;
+type State = SortedMap<LogIndex, (Term, Vec<u8>)>;
 
 /// The visible results of one turn.
 #[derive(Default)]
@@ -34,7 +33,7 @@ pub struct TurnOutput {
 #[derive(Clone)]
 struct Disk {
     log: RecoveredLog,
-    snapshots: BTreeMap<LogIndex, (SnapshotMeta, State)>,
+    snapshots: SortedMap<LogIndex, (SnapshotMeta, State)>,
 }
 
 struct Process {
@@ -43,7 +42,7 @@ struct Process {
     applied: (LogIndex, Term),
     membership: Membership,
     waiters: Waiters<Vec<u8>>,
-    reads: BTreeMap<ReadId, LogIndex>,
+    reads: SortedMap<ReadId, LogIndex>,
     /// The current write, and the time when it will be durable.
     in_flight: Option<(PersistRequest, u64)>,
     next_tick: u64,
@@ -69,7 +68,7 @@ impl Member {
             disks,
             disk: Disk {
                 log,
-                snapshots: BTreeMap::new(),
+                snapshots: SortedMap::new(),
             },
             unsynced: Vec::new(),
             process: None,
@@ -218,7 +217,7 @@ impl Member {
             applied,
             membership,
             waiters: Waiters::default(),
-            reads: BTreeMap::new(),
+            reads: SortedMap::new(),
             in_flight: None,
             next_tick: now + rng.below(TICK_EVERY),
         });

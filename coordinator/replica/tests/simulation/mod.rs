@@ -2,8 +2,7 @@
 
 mod member;
 
-use std::collections::{BTreeMap, BTreeSet};
-
+use dagmar_common::collections::{SortedMap, SortedSet};
 use dagmar_common::ids::{LogIndex, ReplicaId, Term};
 use dagmar_replica::{OutgoingMessage, RaftRole};
 use member::Member;
@@ -61,12 +60,12 @@ impl Rng {
 /// Checks the invariants on every output of the replicas.
 #[derive(Debug, Default)]
 pub struct Checker {
-    leaders: BTreeMap<Term, ReplicaId>,
-    applied: BTreeMap<LogIndex, (Term, Vec<u8>)>,
+    leaders: SortedMap<Term, ReplicaId>,
+    applied: SortedMap<LogIndex, (Term, Vec<u8>)>,
     /// Data of all proposals whose success was reported to the client.
-    acknowledged: BTreeSet<Vec<u8>>,
+    acknowledged: SortedSet<Vec<u8>>,
     acknowledged_up_to: LogIndex,
-    dropped: BTreeSet<Vec<u8>>,
+    dropped: SortedSet<Vec<u8>>,
 }
 
 impl Checker {
@@ -98,7 +97,7 @@ impl Checker {
     }
 
     fn check_acknowledged_are_applied(&self) -> Result<(), String> {
-        let applied: BTreeSet<_> = self.applied.values().map(|(_, data)| data).collect();
+        let applied: SortedSet<_> = self.applied.values().map(|(_, data)| data).collect();
         match self
             .acknowledged
             .iter()
@@ -115,9 +114,9 @@ pub struct Simulation {
     rng: Rng,
     members: Vec<Member>,
     /// Messages in flight: (arrival time, number) → (sender, message).
-    network: BTreeMap<(u64, u64), (ReplicaId, OutgoingMessage)>,
+    network: SortedMap<(u64, u64), (ReplicaId, OutgoingMessage)>,
     sent: u64,
-    partitions: BTreeSet<(ReplicaId, ReplicaId)>,
+    partitions: SortedSet<(ReplicaId, ReplicaId)>,
     partitioned_until: u64,
     loss_percent: u64,
     delay_max: u64,
@@ -138,9 +137,9 @@ impl Simulation {
         Simulation {
             now: 0,
             members,
-            network: BTreeMap::new(),
+            network: SortedMap::new(),
             sent: 0,
-            partitions: BTreeSet::new(),
+            partitions: SortedSet::new(),
             partitioned_until: 0,
             loss_percent: rng.below(20),
             delay_max: 1 + rng.below(15),

@@ -4,10 +4,10 @@
 //! *clues* to the cause, such as a file that the step changed in place. The cache statuses in the
 //! run log say whether there are clues, so for most runs no trace is loaded.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
 
 use dagmar_common::cache_status::CacheStatus;
+use dagmar_common::collections::{SortedMap, SortedSet};
 use dagmar_common::graph::{CachePolicy, Graph};
 use dagmar_common::ids::Digest;
 use dagmar_common::record::compare::wildcard_path;
@@ -30,7 +30,7 @@ const PATH_BYTES_MAX: usize = 4 << 20;
 #[derive(Default)]
 pub struct TracedSteps {
     /// By dot path, with `*` for each item.
-    by_step: BTreeMap<String, Vec<TracedStep>>,
+    by_step: SortedMap<String, Vec<TracedStep>>,
     count: usize,
 }
 
@@ -56,10 +56,10 @@ pub(super) struct Execution {
     /// The paths that another process changed at the same time.
     pub contended: Vec<TracedPath>,
     // These sets have only the paths that a suggestion could cover.
-    pub read: BTreeSet<TracedPath>,
-    pub written: BTreeSet<TracedPath>,
-    pub deleted: BTreeSet<TracedPath>,
-    pub listed: BTreeSet<TracedPath>,
+    pub read: SortedSet<TracedPath>,
+    pub written: SortedSet<TracedPath>,
+    pub deleted: SortedSet<TracedPath>,
+    pub listed: SortedSet<TracedPath>,
 }
 
 impl TracedSteps {
@@ -116,7 +116,7 @@ impl TracedSteps {
         }
 
         // Only now is it known which paths matter. Loading each trace again keeps one in memory.
-        let scope = BTreeSet::from_iter(executions.iter().flat_map(Execution::scope));
+        let scope = SortedSet::from_iter(executions.iter().flat_map(Execution::scope));
         let is_in_scope = |path: &TracedPath| {
             let mut ancestors = path.as_path().ancestors();
             ancestors.any(|ancestor| scope.contains(&TracedPath::new(ancestor)))

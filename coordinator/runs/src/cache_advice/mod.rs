@@ -11,9 +11,8 @@ mod syntax;
 #[cfg(test)]
 mod tests;
 
-use std::collections::BTreeSet;
-
 use dagmar_api::RunService;
+use dagmar_common::collections::SortedSet;
 use dagmar_common::error::Error;
 use dagmar_common::graph::{CachePolicy, Graph};
 use dagmar_common::ids::RunId;
@@ -136,12 +135,12 @@ fn advise_step(items: &[Execution], findings: &Findings) -> Option<CacheAdvice> 
     let misses = items.iter().filter(|item| item.has_missed);
     let changed = Vec::from_iter(misses.flat_map(|item| &item.clues.variables));
     let inputs = changed.iter().filter(|variable| variable.may_be_input);
-    let inputs = BTreeSet::from_iter(inputs.map(|variable| &variable.name));
+    let inputs = SortedSet::from_iter(inputs.map(|variable| &variable.name));
 
     // A variable that has changed only once does not justify advice. If the step gets a line
     // anyway, include the variable, so that the user need not edit the pipeline twice.
     let needs_line = ignores_network || !files.is_empty();
-    let variables: BTreeSet<String> = changed
+    let variables: SortedSet<String> = changed
         .iter()
         .filter(|variable| needs_line || variable.keeps_changing)
         .map(|variable| variable.name.clone())

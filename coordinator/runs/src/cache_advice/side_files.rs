@@ -8,10 +8,10 @@
 //! or a repository whose changes have had no effect. What a step only reads never qualifies, so an
 //! edited input is never suggested.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
 use dagmar_common::artifact::{PathPattern, escape_wildcards, pattern_of_name};
+use dagmar_common::collections::{SortedMap, SortedSet};
 use dagmar_common::graph::Graph;
 use dagmar_common::ignored_paths::IgnoredPaths;
 use dagmar_storage::trace::{ChangedFile, FileOrigin, TracedPath, VaryingEntry};
@@ -28,7 +28,7 @@ const PATTERNS_MAX: usize = 128;
 pub(super) struct Findings {
     side_files: Vec<SideFile>,
     /// The paths that cause misses but may be real inputs or outputs, with the steps that miss.
-    rejected: BTreeMap<String, BTreeSet<String>>,
+    rejected: SortedMap<String, SortedSet<String>>,
 }
 
 pub(super) struct SideFile {
@@ -36,7 +36,7 @@ pub(super) struct SideFile {
     pub pattern: String,
     pub suggestion: SuggestedPath,
     /// The steps that should ignore it.
-    steps: BTreeSet<String>,
+    steps: SortedSet<String>,
 }
 
 /// The working state from which [`Findings`] are computed.
@@ -45,10 +45,10 @@ struct Review<'a> {
     outputs: &'a [PathPattern],
     is_in_place: bool,
     /// The changed files that have qualified, with the steps that change them.
-    files: BTreeMap<&'a TracedPath, BTreeSet<String>>,
+    files: SortedMap<&'a TracedPath, SortedSet<String>>,
     /// The steps that should ignore each pattern.
-    patterns: BTreeMap<String, BTreeSet<String>>,
-    rejected: BTreeMap<String, BTreeSet<String>>,
+    patterns: SortedMap<String, SortedSet<String>>,
+    rejected: SortedMap<String, SortedSet<String>>,
 }
 
 /// An execution that has changed a file.
@@ -75,9 +75,9 @@ impl Findings {
             executions,
             outputs,
             is_in_place,
-            files: BTreeMap::new(),
-            patterns: BTreeMap::new(),
-            rejected: BTreeMap::new(),
+            files: SortedMap::new(),
+            patterns: SortedMap::new(),
+            rejected: SortedMap::new(),
         };
         review.judge_changed_files();
         review.add_varying_entries();
@@ -121,7 +121,7 @@ impl<'a> Review<'a> {
 
     /// Accepts or rejects each file that causes misses because steps change it in place.
     fn judge_changed_files(&mut self) {
-        let mut by_path = BTreeMap::<&TracedPath, Vec<Writer<'a>>>::new();
+        let mut by_path = SortedMap::<&TracedPath, Vec<Writer<'a>>>::new();
         for execution in self.executions {
             for file in &execution.clues.files {
                 by_path
@@ -183,8 +183,9 @@ impl<'a> Review<'a> {
         let offending = entries.iter().filter(|entry| entry.causes_misses);
 
         // A step that lists a directory must also ignore the names that other steps put there.
-        let directories = BTreeSet::from_iter(offending.map(|entry| entry.path.as_path().parent()));
-        let by_pattern: BTreeMap<&String, &VaryingEntry> = entries
+        let directories =
+            SortedSet::from_iter(offending.map(|entry| entry.path.as_path().parent()));
+        let by_pattern: SortedMap<&String, &VaryingEntry> = entries
             .into_iter()
             .filter(|entry| directories.contains(&entry.path.as_path().parent()))
             .map(|entry| (&entry.pattern, entry))
@@ -206,7 +207,7 @@ impl<'a> Review<'a> {
     }
 
     /// The steps that list a directory, and write varying names into it or next to it.
-    fn steps_filling(&self, directory: &Path) -> BTreeSet<String> {
+    fn steps_filling(&self, directory: &Path) -> SortedSet<String> {
         let fills = |execution: &&Execution| {
             let entries = self.varying_entries_of(execution);
             execution.listed.contains(&TracedPath::new(directory))
@@ -221,7 +222,7 @@ impl<'a> Review<'a> {
             .collect()
     }
 
-    fn varying_entries_of(&self, execution: &'a Execution) -> BTreeSet<&'a Path> {
+    fn varying_entries_of(&self, execution: &'a Execution) -> SortedSet<&'a Path> {
         if !execution.clues.entries.is_empty() {
             let entries = execution
                 .clues
@@ -235,7 +236,7 @@ impl<'a> Review<'a> {
         // they look like those of the others, and if it lists their directory as the others do.
         let shape = |path: &'a Path| (path.parent(), path.extension(), path.as_os_str().len());
         let known = self.misses().flat_map(|other| &other.clues.entries);
-        let shapes = BTreeSet::from_iter(known.map(|entry| shape(entry.path.as_path())));
+        let shapes = SortedSet::from_iter(known.map(|entry| shape(entry.path.as_path())));
         let is_listed = |directory: &Path| execution.listed.contains(&TracedPath::new(directory));
         let written = execution
             .written
@@ -290,7 +291,7 @@ impl<'a> Review<'a> {
 
     /// Turns the accepted files into patterns, with one wildcard for many similar files.
     fn add_changed_files(&mut self) {
-        let mut similar = BTreeMap::<Option<String>, Vec<&TracedPath>>::new();
+        let mut similar = SortedMap::<Option<String>, Vec<&TracedPath>>::new();
         for path in self.files.keys() {
             similar
                 .entry(sibling_pattern(path.as_path()))

@@ -8,12 +8,13 @@
 //! value is its path in this directory, such as `models/3` for an element of the parameter `models`.
 //! This namespace of paths is unrelated to the namespaces that teams own in a cluster.
 
-use std::collections::{BTreeMap, HashMap, HashSet};
+use std::collections::{HashMap, HashSet};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use dagmar_api::{RunLog, StepFilter};
 use dagmar_common::artifact::{self, Artifact};
+use dagmar_common::collections::SortedMap;
 use dagmar_common::data::{self, DataRef};
 use dagmar_common::error::{Code, Error};
 use dagmar_common::graph::{Graph, NodeKind, REDUCER_FRAME, is_inside};
@@ -69,7 +70,7 @@ struct Parameter {
     writer: Vec<u32>,
     is_from_items: bool,
     /// By the [`StepPosition::items`] of the step that returned the value.
-    values: BTreeMap<PathBuf, Value>,
+    values: SortedMap<PathBuf, Value>,
 }
 
 impl Namespace {
@@ -93,7 +94,7 @@ impl Namespace {
 
         // Apply the outputs in order of precedence, so that the last writer of a parameter wins.
         let mut artifacts = Vec::new();
-        let mut parameters = BTreeMap::<_, Parameter>::new();
+        let mut parameters = SortedMap::<_, Parameter>::new();
         for StepData {
             position,
             mut outputs,
@@ -217,7 +218,7 @@ impl Parameter {
             *self = Parameter {
                 writer: writer.to_vec(),
                 is_from_items: is_item,
-                values: BTreeMap::new(),
+                values: SortedMap::new(),
             };
         }
 

@@ -11,10 +11,10 @@ mod results;
 mod text;
 mod writes;
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use dagmar_api::{RunAccess, RunService};
+use dagmar_common::collections::SortedSet;
 use dagmar_common::error::Error;
 use dagmar_common::ids::check_run_id;
 use dagmar_common::record::NodeStatus;
@@ -104,7 +104,7 @@ fn without_pins(mut run: RecordedRun<'_>) -> RecordedRun<'_> {
 fn pair_steps<'s>([left, right]: [&'s RecordedRun<'_>; 2]) -> Result<Vec<StepPair<'s>>, Error> {
     let steps = [left.steps()?, right.steps()?];
     let all = steps.into_iter().flat_map(|side| side.iter());
-    let paths: BTreeSet<&Arc<str>> = all.map(|step| &step.path).collect();
+    let paths: SortedSet<&Arc<str>> = all.map(|step| &step.path).collect();
     let mut pairs: Vec<StepPair<'s>> = paths
         .into_iter()
         .map(|path| (path, steps.map(|side| side.at(path))))

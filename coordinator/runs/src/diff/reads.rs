@@ -3,9 +3,9 @@
 //! Only a path that both have observed can be a cause. Two executions read the same paths until one
 //! of those differs, so a path that only one has read is a consequence.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 
+use dagmar_common::collections::{SortedMap, SortedSet};
 use dagmar_common::ids::Digest;
 use dagmar_storage::trace::{FileState, Input, Listing, Observation, TracedPath};
 
@@ -14,14 +14,14 @@ use crate::path_owner::{PathOwner, installed_version};
 /// The inputs of one trace, including the shared ones.
 #[derive(Default)]
 pub(super) struct Reads {
-    states: BTreeMap<TracedPath, Observation>,
-    listings: BTreeMap<TracedPath, Listing>,
+    states: SortedMap<TracedPath, Observation>,
+    listings: SortedMap<TracedPath, Listing>,
     /// For each Python package, the hashes of its files by their paths below `site-packages`. A
     /// hash is None if the step looked for the file and did not find it.
-    modules: BTreeMap<String, BTreeMap<PathBuf, Option<Digest>>>,
+    modules: SortedMap<String, SortedMap<PathBuf, Option<Digest>>>,
     /// Package versions, from names such as `six-1.0.dist-info` in directories that the step
     /// listed.
-    pub versions: BTreeMap<String, String>,
+    pub versions: SortedMap<String, String>,
     pub uses_python: bool,
 }
 
@@ -120,7 +120,7 @@ fn state_of(observed: &Observation) -> FileState {
 
 /// The paths outside Python packages that differ, sorted.
 pub(super) fn changed_files(sides: [&Reads; 2]) -> Vec<FileChange> {
-    let mut changes = BTreeMap::new();
+    let mut changes = SortedMap::new();
     // Directories that both have listed: find the names that only one side saw.
     for (path, left) in &sides[0].listings {
         let Some(right) = sides[1].listings.get(path) else {
@@ -174,7 +174,7 @@ fn is_same_state(observed: [Option<&Observation>; 2], left: &FileState, right: &
 }
 
 /// The packages of which a file differs, or which one step imported and the other did not find.
-pub(super) fn changed_packages([left, right]: [&Reads; 2]) -> BTreeSet<&str> {
+pub(super) fn changed_packages([left, right]: [&Reads; 2]) -> SortedSet<&str> {
     let changed = left.modules.iter().filter(|(name, files)| {
         right.modules.get(*name).is_some_and(|others| {
             left.uses_package(name) != right.uses_package(name)
@@ -300,7 +300,7 @@ mod tests {
         ]);
         assert_eq!(
             changed_packages([&left, &right]),
-            BTreeSet::from(["numba", "pandas"])
+            SortedSet::from(["numba", "pandas"])
         );
         assert_eq!(changed_files([&left, &right]), []);
         assert_eq!(left.versions["pandas"], "2.2.1");

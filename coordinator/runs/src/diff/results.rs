@@ -5,9 +5,10 @@
 //! A `StepPair` holds the path of a step and its records in the left and the right run, the
 //! *sides*.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
+use std::collections::{HashMap, HashSet};
 
 use dagmar_common::cache_status::CacheStatus;
+use dagmar_common::collections::{SortedMap, SortedSet};
 use dagmar_common::data::display_path;
 use dagmar_common::error::Error;
 use dagmar_common::graph::Function;
@@ -48,7 +49,7 @@ pub(super) struct Results {
     /// The names of those among them that lack a complete trace.
     pub untraced_steps: Vec<String>,
     /// The first files that traces name but cannot compare, each with the reason.
-    pub uncompared_files: BTreeMap<TracedPath, &'static str>,
+    pub uncompared_files: SortedMap<TracedPath, &'static str>,
     /// The steps whose standard output may differ although their logs do not show it.
     pub uncompared_logs: Vec<v1::UncomparedLog>,
     /// The steps with equal results that have printed something else to standard error.
@@ -187,7 +188,7 @@ fn is_one_cached_result(pair: &StepPair<'_>) -> bool {
 pub(super) fn ignored_patterns(sides: [&RecordedRun<'_>; 2]) -> Vec<String> {
     let tasks = sides.iter().flat_map(|side| &side.graph.tasks);
     let policies = tasks.filter_map(|task| task.cache.as_ref());
-    let patterns: BTreeSet<&String> = policies.flat_map(|policy| &policy.ignored_paths).collect();
+    let patterns: SortedSet<&String> = policies.flat_map(|policy| &policy.ignored_paths).collect();
     patterns.into_iter().take(ITEMS_MAX).cloned().collect()
 }
 
@@ -301,7 +302,7 @@ impl Results {
         differences: &mut Vec<Difference>,
     ) -> Coverage {
         let writes = step.traces.iter().flat_map(|trace| &trace.writes);
-        let paths: BTreeSet<&TracedPath> = writes.map(|write| &write.path).collect();
+        let paths: SortedSet<&TracedPath> = writes.map(|write| &write.path).collect();
         self.remember_written(&paths);
         let changed = changed_files(step.traces);
         if changed.is_empty() {
@@ -351,7 +352,7 @@ impl Results {
         coverage
     }
 
-    fn remember_written(&mut self, paths: &BTreeSet<&TracedPath>) {
+    fn remember_written(&mut self, paths: &SortedSet<&TracedPath>) {
         let room = REMEMBERED_PATHS_MAX - self.written.len();
         for &path in paths.iter().take(room) {
             if path.is_in_project() {

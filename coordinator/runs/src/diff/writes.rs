@@ -6,9 +6,9 @@
 //!
 //! Arrays of two hold the values of the left and the right run.
 
-use std::collections::BTreeSet;
 use std::path::Path;
 
+use dagmar_common::collections::SortedSet;
 use dagmar_storage::trace::{Doubt, FileState, Observation, Trace, TracedPath};
 
 /// A file that the two executions have left in different states, or may have.
@@ -30,9 +30,9 @@ impl ChangedFile<'_> {
 
 /// Returns the files that differ or cannot be compared, sorted by path.
 pub(super) fn changed_files(traces: [&Trace; 2]) -> Vec<ChangedFile<'_>> {
-    let unsettled: BTreeSet<_> = traces.into_iter().flat_map(unsettled_files).collect();
+    let unsettled: SortedSet<_> = traces.into_iter().flat_map(unsettled_files).collect();
     let writes = traces.into_iter().flat_map(|trace| &trace.writes);
-    let mut paths: BTreeSet<_> = writes.map(|write| &write.path).collect();
+    let mut paths: SortedSet<_> = writes.map(|write| &write.path).collect();
     paths.extend(&unsettled);
 
     let mut changed = Vec::new();

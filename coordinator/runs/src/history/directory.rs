@@ -3,12 +3,13 @@
 //! The directories `runs/RUN/GENERATION/` are the source of truth. The SQLite index only speeds up
 //! listings, and is reconciled with the names in `runs/` before it is used.
 
-use std::collections::{BTreeSet, HashSet};
+use std::collections::HashSet;
 use std::fs;
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use dagmar_common::collections::SortedSet;
 use dagmar_common::error::{Error, shell_quote};
 use dagmar_common::ids::{RunId, check_run_id};
 use dagmar_common::record::archive_format::ArchiveManifest;
@@ -84,7 +85,7 @@ impl ArchiveDirectory {
     }
 
     /// Deletes the archives and index entries of runs.
-    pub fn remove(&self, runs: &BTreeSet<RunId>) -> Result<(), Error> {
+    pub fn remove(&self, runs: &SortedSet<RunId>) -> Result<(), Error> {
         let trash = self.directory.join("removed");
         for run in runs {
             // Renamed first, so that a crash leaves no partial run.

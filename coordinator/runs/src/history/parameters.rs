@@ -3,10 +3,10 @@
 //! The index of runs stores [`ParameterHashes`] for each run. A query such as `lr=0.1` becomes a
 //! [`ParameterFilter`], which is matched against these hashes without opening any archive.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bincode::{Decode, Encode};
+use dagmar_common::collections::SortedMap;
 use dagmar_common::ids::Digest;
 use dagmar_common::record::display::describe_references;
 use dagmar_common::value::Value;
@@ -44,7 +44,7 @@ impl ParameterHashes {
 pub struct ParameterFilter(Vec<[u64; 2]>);
 
 impl ParameterFilter {
-    pub fn new(texts: &BTreeMap<String, String>) -> Self {
+    pub fn new(texts: &SortedMap<String, String>) -> Self {
         let forms = |(name, text): (&String, &String)| {
             [hash(name, text), hash(name, Value::infer(text).raw_json())]
         };

@@ -6,11 +6,11 @@
 //! `runs`, `lacking_output` and `removals` are derived from it. The *position* counts the committed
 //! changes to the history.
 
-use std::collections::BTreeSet;
 use std::ops::Range;
 use std::path::Path;
 use std::sync::Arc;
 
+use dagmar_common::collections::SortedSet;
 use dagmar_common::encoding;
 use dagmar_common::error::Error;
 use dagmar_common::ids::{HistoryPosition, RunId};
@@ -241,18 +241,18 @@ impl SegmentIndex {
     }
 
     /// All segments, by name.
-    pub fn segments(&self) -> Result<BTreeSet<StoredSegment>, Error> {
+    pub fn segments(&self) -> Result<SortedSet<StoredSegment>, Error> {
         self.read(|connection| query(connection, "SELECT name, bytes FROM segments", [], segment))
     }
 
     /// The segments that still have bytes of removed runs.
-    pub fn segments_with_removed_runs(&self) -> Result<BTreeSet<StoredSegment>, Error> {
+    pub fn segments_with_removed_runs(&self) -> Result<SortedSet<StoredSegment>, Error> {
         let sql = "SELECT name, bytes FROM segments WHERE has_removed_runs";
         self.read(|connection| query(connection, sql, [], segment))
     }
 
     /// The segments that have archives or output of a run.
-    pub fn segments_of(&self, run: &RunId) -> Result<BTreeSet<StoredSegment>, Error> {
+    pub fn segments_of(&self, run: &RunId) -> Result<SortedSet<StoredSegment>, Error> {
         let sql = "SELECT name, bytes FROM segments
             WHERE id IN (SELECT segment FROM entries WHERE run = ? AND kind != 3)";
         self.read(|connection| query(connection, sql, [run.as_str()], segment))
@@ -261,7 +261,7 @@ impl SegmentIndex {
     pub fn segments_with_removals_before(
         &self,
         time: WallTime,
-    ) -> Result<BTreeSet<StoredSegment>, Error> {
+    ) -> Result<SortedSet<StoredSegment>, Error> {
         let sql = "SELECT name, bytes FROM segments
             WHERE id IN (SELECT segment FROM entries WHERE kind = 3 AND time < ?)";
         self.read(|connection| query(connection, sql, [time.0], segment))
@@ -356,7 +356,7 @@ impl SegmentIndex {
         &self,
         run: &RunId,
         time: WallTime,
-    ) -> Result<BTreeSet<StoredSegment>, Error> {
+    ) -> Result<SortedSet<StoredSegment>, Error> {
         let sql = "SELECT name, bytes FROM segments
             WHERE id IN (SELECT segment FROM entries WHERE run = ? AND kind = ? AND time < ?)";
         let values = params![run.as_str(), OUTPUT_BLOCK, time.0];
@@ -405,7 +405,7 @@ impl SegmentIndex {
     }
 
     /// The generations whose output is incomplete, of the runs that ended since a time.
-    pub fn lacking_output(&self, since: WallTime) -> Result<BTreeSet<(RunId, u32)>, Error> {
+    pub fn lacking_output(&self, since: WallTime) -> Result<SortedSet<(RunId, u32)>, Error> {
         let sql = "SELECT run, lacking.generation
             FROM lacking_output AS lacking CROSS JOIN runs ON id = run WHERE ended >= ?";
         let read = |row: &Row<'_>| Ok((run_id(row, 0)?, row.get(1)?));
@@ -453,7 +453,7 @@ fn highest_suffix(connection: &Connection, run: &RunId) -> DatabaseResult<u64> {
 }
 
 /// The kinds and generations of the entries of one run, except its many blocks of output.
-struct RunEntries(BTreeSet<(u8, u32)>);
+struct RunEntries(SortedSet<(u8, u32)>);
 
 impl RunEntries {
     fn of(connection: &Connection, run: &RunId) -> DatabaseResult<RunEntries> {

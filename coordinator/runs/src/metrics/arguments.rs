@@ -5,8 +5,9 @@
 //! Python becomes `<computed>`.
 
 use std::cell::Cell;
-use std::collections::{BTreeMap, HashMap};
+use std::collections::HashMap;
 
+use dagmar_common::collections::SortedMap;
 use dagmar_common::graph::{Graph, MapItems, StepArgument, Task, is_inside};
 use dagmar_common::limits::REPEATED_VALUE_BYTES_MAX;
 use dagmar_common::map_items::with_names;
@@ -60,7 +61,7 @@ impl<'a> Arguments<'a> {
         path: &str,
         task: &Task,
         attempt: Option<&AttemptRecord>,
-    ) -> BTreeMap<String, String> {
+    ) -> SortedMap<String, String> {
         let mut items = self.items(path);
         // An attempt does not record a value that can be found in the graph, in the items or in the
         // run's parameters.
@@ -99,7 +100,7 @@ impl<'a> Arguments<'a> {
 
     /// The items of the maps around a step, by the names that the maps give them. The run log has
     /// only the label of each frame, so the values are inferred from the labels.
-    fn items(&mut self, path: &str) -> BTreeMap<String, Value> {
+    fn items(&mut self, path: &str) -> SortedMap<String, Value> {
         let graph = self.graph;
         let maps = self.maps.entry(wildcard_path(path)).or_insert_with(|| {
             graph
@@ -108,7 +109,7 @@ impl<'a> Arguments<'a> {
                 .map(|composite| composite.items())
                 .collect()
         });
-        let mut items = BTreeMap::new();
+        let mut items = SortedMap::new();
         let frames = self
             .frames
             .iter()

@@ -6,13 +6,13 @@
 mod arguments;
 mod series;
 
-use std::collections::BTreeMap;
 use std::iter::Peekable;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use crossbeam_channel::{Sender, bounded};
 use dagmar_api::{MetricPages, RunLog, StepFilter};
+use dagmar_common::collections::SortedMap;
 use dagmar_common::error::{Code, Error};
 use dagmar_common::graph::is_inside;
 use dagmar_common::limits::REPEATED_VALUE_BYTES_MAX;
@@ -171,7 +171,7 @@ fn read_row(
         status: attempt_status_to_wire(status),
         ..v1::AttemptMetrics::default()
     };
-    let mut series_by_name = BTreeMap::<String, Series>::new();
+    let mut series_by_name = SortedMap::<String, Series>::new();
     let has_full_summary = source
         .summary
         .as_ref()
@@ -216,7 +216,10 @@ fn read_row(
     Ok(row)
 }
 
-fn take_metrics(series_by_name: &mut BTreeMap<String, Series>, max_points: u32) -> Vec<v1::Metric> {
+fn take_metrics(
+    series_by_name: &mut SortedMap<String, Series>,
+    max_points: u32,
+) -> Vec<v1::Metric> {
     let mut metrics = Vec::with_capacity(series_by_name.len());
     for (name, series) in series_by_name {
         metrics.push(series.take(name, max_points));
@@ -229,11 +232,11 @@ fn take_metrics(series_by_name: &mut BTreeMap<String, Series>, max_points: u32) 
 pub(crate) fn last_values(
     node: &NodeRecord,
     logs: Option<&dyn LogReader>,
-) -> BTreeMap<String, String> {
+) -> SortedMap<String, String> {
     let Some(source) = MetricSource::all_of(node).pop() else {
-        return BTreeMap::new();
+        return SortedMap::new();
     };
-    let mut values = BTreeMap::<String, String>::new();
+    let mut values = SortedMap::<String, String>::new();
     let is_running = source
         .attempt
         .is_some_and(|attempt| attempt.status == AttemptStatus::Running);

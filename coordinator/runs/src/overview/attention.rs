@@ -5,9 +5,10 @@
 //! list, so what has to be read from run logs is cached in [`RunFacts`].
 
 use std::cmp::Reverse;
-use std::collections::{BTreeSet, HashMap, HashSet};
+use std::collections::{HashMap, HashSet};
 use std::sync::PoisonError;
 
+use dagmar_common::collections::SortedSet;
 use dagmar_common::error::Error;
 use dagmar_common::ids::RunId;
 use dagmar_common::record::display::format_span_short;
@@ -143,7 +144,7 @@ impl<B: RunBackend> Overview<B> {
         let invalidated = registry.invalidations().map(|found| &found.build);
         let stale = registry.stale_builds().map(|found| &found.build);
         // Partitions are reported by `not_current_items`.
-        let pipelines: BTreeSet<&String> = invalidated
+        let pipelines: SortedSet<&String> = invalidated
             .chain(stale)
             .filter(|build| build.partition.is_none())
             .map(|build| &build.pipeline)

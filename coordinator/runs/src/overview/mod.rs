@@ -4,9 +4,9 @@
 mod attention;
 
 use std::cmp::Reverse;
-use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
 
+use dagmar_common::collections::{SortedMap, SortedSet};
 use dagmar_common::error::Error;
 use dagmar_common::ids::RunId;
 use dagmar_common::record::RunSummary;
@@ -32,7 +32,7 @@ pub trait DeployedPipelines: Send + Sync {
     fn summaries(&self, names: Vec<String>) -> Result<Vec<v1::PipelineSummary>, Error>;
 
     /// The counts of every pipeline that has partitions, by its name.
-    fn partition_counts(&self) -> Result<BTreeMap<String, v1::PartitionCounts>, Error>;
+    fn partition_counts(&self) -> Result<SortedMap<String, v1::PartitionCounts>, Error>;
 
     /// Why the pipeline cannot start its runs at the moment.
     fn start_error(&self, name: &str) -> Option<String>;
@@ -71,7 +71,7 @@ impl<B: RunBackend> Overview<B> {
         let archived_names = self.index()?.pipelines()?;
 
         let search = request.search.to_lowercase();
-        let names: BTreeSet<&str> = (archived_names.iter().map(String::as_str))
+        let names: SortedSet<&str> = (archived_names.iter().map(String::as_str))
             .chain(live_names.iter().map(|name| &**name))
             .chain(deployed_names.iter().map(|name| &**name))
             .filter(|name| !name.is_empty() && name.to_lowercase().contains(&search))
@@ -81,7 +81,7 @@ impl<B: RunBackend> Overview<B> {
         let mut following = names
             .into_iter()
             .filter(|name| **name > *request.page_token);
-        let mut page: BTreeMap<String, Vec<RunSummary>> = BTreeMap::new();
+        let mut page: SortedMap<String, Vec<RunSummary>> = SortedMap::new();
         for name in following.by_ref().take(size) {
             let runs = page.entry(name.to_owned()).or_default();
             if live_names.contains(name) {
@@ -115,7 +115,10 @@ impl<B: RunBackend> Overview<B> {
     }
 
     /// Merges the newest archived runs of each pipeline into its list of live runs.
-    fn add_archived_runs(&self, page: &mut BTreeMap<String, Vec<RunSummary>>) -> Result<(), Error> {
+    fn add_archived_runs(
+        &self,
+        page: &mut SortedMap<String, Vec<RunSummary>>,
+    ) -> Result<(), Error> {
         // The index is fetched again, so that it has the runs that were archived in the meantime.
         let index = self.index()?;
         for (name, runs) in page {
@@ -132,8 +135,8 @@ impl<B: RunBackend> Overview<B> {
     fn deployed_summaries(
         &self,
         names: Vec<String>,
-    ) -> Result<BTreeMap<String, v1::PipelineSummary>, Error> {
-        let mut by_name = BTreeMap::new();
+    ) -> Result<SortedMap<String, v1::PipelineSummary>, Error> {
+        let mut by_name = SortedMap::new();
         if let Some(deployed) = &self.deployed {
             for summary in deployed.summaries(names)? {
                 by_name.insert(summary.name.clone(), summary);

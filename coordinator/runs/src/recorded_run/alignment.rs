@@ -6,9 +6,10 @@
 //! their keys, and items by their positions in the list. One run keeps its numbers, and the frames
 //! of the other are renumbered to match.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
+use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 
+use dagmar_common::collections::{SortedMap, SortedSet};
 use dagmar_common::ids::Digest;
 use dagmar_common::record::{FrameContent, FrameRecord};
 
@@ -16,7 +17,7 @@ use dagmar_common::record::{FrameContent, FrameRecord};
 #[derive(Default)]
 pub(super) struct FrameIdentities {
     /// By the dot path of a composite, and then by the number of the frame.
-    composites: BTreeMap<String, BTreeMap<u32, Identity>>,
+    composites: SortedMap<String, SortedMap<u32, Identity>>,
     dropped: HashSet<Arc<str>>,
 }
 
@@ -85,7 +86,7 @@ impl<'a> Renumbering<'a> {
             let numbers = self
                 .numbers
                 .entry(composite)
-                .or_insert_with(|| pair_frames(own, other.unwrap_or(&BTreeMap::new())));
+                .or_insert_with(|| pair_frames(own, other.unwrap_or(&SortedMap::new())));
             if let Ok(number) = old[index].parse::<u32>()
                 && let Some(paired) = numbers.get(&number)
             {
@@ -98,8 +99,8 @@ impl<'a> Renumbering<'a> {
 
 /// Gives each of the `own` frames a distinct number: that of its partner, if it has one.
 fn pair_frames(
-    own: &BTreeMap<u32, Identity>,
-    other: &BTreeMap<u32, Identity>,
+    own: &SortedMap<u32, Identity>,
+    other: &SortedMap<u32, Identity>,
 ) -> HashMap<u32, u32> {
     let mut partners: HashMap<Identity, u32> = other
         .iter()
@@ -121,7 +122,7 @@ fn pair_frames(
         Identity::Position(position) => position,
         Identity::Key(_) => *number,
     });
-    let remaining: BTreeSet<u32> = partners.into_values().collect();
+    let remaining: SortedSet<u32> = partners.into_values().collect();
     let unused = (0..u32::MAX).filter(|number| !other.contains_key(number));
     numbers.extend(
         unpaired

@@ -4,12 +4,12 @@
 //! A retry uses this index to tell the run's own files from the user's edits, and to restore the
 //! files of the steps that it keeps.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 use std::sync::Arc;
 
+use dagmar_common::collections::{SortedMap, SortedSet};
 use dagmar_common::error::Error;
 use dagmar_common::graph::Task;
 use dagmar_common::record::{NodeRecord, NodeStatus};
@@ -29,7 +29,7 @@ const BEFORE_ALL_ATTEMPTS: RangeInclusive<WallTime> = WallTime(0)..=WallTime(0);
 pub struct WriteIndex {
     /// The writes of each path, oldest first. Paths sort so that a directory is directly followed
     /// by its content, which `states_at` and `last_writes` rely on.
-    by_path: BTreeMap<TracedPath, Vec<FileWrite>>,
+    by_path: SortedMap<TracedPath, Vec<FileWrite>>,
 }
 
 /// What one step left at a path.
@@ -93,7 +93,7 @@ impl WriteIndex {
         trace: &Trace,
     ) -> Result<(), Error> {
         let stored = if_available(trace.load_written_files(run.blobs))?.unwrap_or_default();
-        let updated: BTreeSet<&TracedPath> = trace.updated_paths().collect();
+        let updated: SortedSet<&TracedPath> = trace.updated_paths().collect();
         for write in &trace.writes {
             let origin = if updated.contains(&write.path) {
                 WriteOrigin::Update

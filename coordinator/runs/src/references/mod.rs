@@ -16,8 +16,7 @@ mod expressions;
 mod targets;
 mod values;
 
-use std::collections::BTreeMap;
-
+use dagmar_common::collections::SortedMap;
 use dagmar_common::context::{ReferenceTarget, RunContext, RunReference};
 use dagmar_common::error::{Code, Error, sanitize};
 use dagmar_common::graph::{Graph, Parameter, ParameterKind};
@@ -304,10 +303,10 @@ impl<B: RunBackend> ResultReader<'_, B> {
 
     fn read_keys(
         &mut self,
-        keys: BTreeMap<String, Selection>,
+        keys: SortedMap<String, Selection>,
         reference: &ResultReference,
     ) -> Result<Value, Error> {
-        let mut fields = BTreeMap::new();
+        let mut fields = SortedMap::new();
         for (key, selection) in keys {
             fields.insert(key, self.read(selection, reference)?);
         }

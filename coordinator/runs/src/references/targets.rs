@@ -6,10 +6,10 @@
 //! the same name are ignored. Any other pipeline, and so every pipeline in a directory, is looked
 //! up in the history of runs.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use dagmar_api::RunLog;
+use dagmar_common::collections::SortedMap;
 use dagmar_common::error::{Code, Error};
 use dagmar_common::graph::{Dependency, PipelineSettings};
 use dagmar_common::ids::RunId;
@@ -37,7 +37,7 @@ pub(super) enum Selection {
     /// Becomes a list, oldest first.
     Periods(Vec<Selection>),
     /// Becomes an object with an entry for each key of the partitions.
-    Keys(BTreeMap<String, Selection>),
+    Keys(SortedMap<String, Selection>),
 }
 
 /// One generation of a run.
@@ -255,7 +255,7 @@ impl<B: RunBackend> TargetFinder<'_, B> {
             return Ok(Selection::Nothing(reason));
         }
 
-        let mut by_key = BTreeMap::new();
+        let mut by_key = SortedMap::new();
         for key in keys {
             let mut found = Vec::new();
             for number in PartitionNo::each(periods.clone()) {

@@ -3,12 +3,12 @@
 //! A reference is a parameter that takes its value from another run. Once `targets` has found that
 //! run, this module applies the `/STEP` and `:OUTPUT` parts of the reference to its run log.
 
-use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
 
 use dagmar_api::{RunLog, no_such_step};
 use dagmar_common::artifact::Artifact;
+use dagmar_common::collections::SortedMap;
 use dagmar_common::data::DataRef;
 use dagmar_common::error::{Code, Error, sanitize};
 use dagmar_common::graph::{Graph, Task, decode_result};
@@ -206,8 +206,8 @@ fn named_output(outputs: &[(Arc<str>, Value)], name: &str, owner: &str) -> Resul
     })
 }
 
-fn returned_values(outputs: &[(Arc<str>, Value)]) -> BTreeMap<String, Value> {
-    let mut values = BTreeMap::new();
+fn returned_values(outputs: &[(Arc<str>, Value)]) -> SortedMap<String, Value> {
+    let mut values = SortedMap::new();
     for (key, value) in outputs {
         if let Some(name) = OutputKind::Parameter.name_in(key) {
             values.insert(name.to_owned(), value.clone());
@@ -218,8 +218,8 @@ fn returned_values(outputs: &[(Arc<str>, Value)]) -> BTreeMap<String, Value> {
 
 /// The artifacts as `file` and `dir` values, by path. If several patterns have stored files of one
 /// directory, its value is a list with a directory for each of them.
-fn stored_artifacts(outputs: &[(Arc<str>, Value)]) -> BTreeMap<String, Value> {
-    let mut by_path = BTreeMap::<String, Vec<String>>::new();
+fn stored_artifacts(outputs: &[(Arc<str>, Value)]) -> SortedMap<String, Value> {
+    let mut by_path = SortedMap::<String, Vec<String>>::new();
     for artifact in artifacts_in(outputs)
         .iter()
         .filter(|artifact| artifact.is_stored())
@@ -253,7 +253,7 @@ fn stored_artifacts(outputs: &[(Arc<str>, Value)]) -> BTreeMap<String, Value> {
         .collect()
 }
 
-pub(super) fn object_of(fields: &BTreeMap<String, Value>) -> Value {
+pub(super) fn object_of(fields: &SortedMap<String, Value>) -> Value {
     let entries: Vec<String> = fields
         .iter()
         .map(|(key, value)| format!("{}: {}", Value::text(key).raw_json(), value.raw_json()))

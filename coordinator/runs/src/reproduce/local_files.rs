@@ -5,11 +5,11 @@
 //! in this directory, the reproduction gets copies of their current versions. Any other run may be
 //! hostile, so it gets only the files that the user names with `--input`.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::{Path, PathBuf};
 
 use dagmar_api::SuppliedInput;
+use dagmar_common::collections::{SortedMap, SortedSet};
 use dagmar_common::context::RunContext;
 use dagmar_common::data::{display_path, is_plain_path};
 use dagmar_common::error::{Code, Error, shell_quote};
@@ -28,7 +28,7 @@ pub(super) struct LocalFiles {
     pub is_own_run: bool,
     /// The absolute source of each copy, by the path at which steps find it. That path is relative
     /// to the project, or absolute if it is outside.
-    sources: BTreeMap<PathBuf, PathBuf>,
+    sources: SortedMap<PathBuf, PathBuf>,
 }
 
 impl LocalFiles {
@@ -46,7 +46,7 @@ impl LocalFiles {
         let mut files = LocalFiles {
             working_tree,
             is_own_run: tree.is_own(&recording.record.run_id),
-            sources: BTreeMap::new(),
+            sources: SortedMap::new(),
         };
         for input in supplied {
             files.supply(input)?;
@@ -98,7 +98,7 @@ impl LocalFiles {
 
     /// Adds the repositories that the steps of the user's own run may use.
     pub fn add_repositories(&mut self, steps: &[RecordedTask]) {
-        let mut repositories = BTreeSet::new();
+        let mut repositories = SortedSet::new();
         for trace in steps.iter().flat_map(|step| &step.trace) {
             let inputs = trace.inputs.iter().map(|input| &input.path);
             let paths = inputs.chain(&trace.ignored.read);
@@ -131,7 +131,7 @@ impl LocalFiles {
     /// The credential files that the working tree has in the directories of these project files.
     pub fn credentials_beside<'p>(&self, files: impl Iterator<Item = &'p PathBuf>) -> Vec<PathBuf> {
         let parents = files.flat_map(|path| path.ancestors().skip(1));
-        let directories: BTreeSet<&Path> = parents.chain([Path::new("")]).collect();
+        let directories: SortedSet<&Path> = parents.chain([Path::new("")]).collect();
         let mut paths = Vec::new();
         for directory in directories {
             if let Ok(entries) = fs::read_dir(self.working_tree.join(directory)) {
@@ -183,7 +183,7 @@ impl LocalFiles {
     }
 
     /// The value of `FreshDirectory::local_files`.
-    pub fn to_message(&self) -> BTreeMap<String, String> {
+    pub fn to_message(&self) -> SortedMap<String, String> {
         let text = |path: &Path| path.to_str().map(str::to_owned);
         self.sources
             .iter()

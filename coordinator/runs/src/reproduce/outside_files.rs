@@ -7,9 +7,10 @@
 //! For example, if a run in `/srv/a/project` read `/srv/a/data.csv`, its reproduction from
 //! `/srv/b/project` may open either that path or `/srv/b/data.csv`.
 
-use std::collections::{BTreeMap, BTreeSet, HashSet};
+use std::collections::HashSet;
 use std::path::{Path, PathBuf};
 
+use dagmar_common::collections::{SortedMap, SortedSet};
 use dagmar_common::context::{Reproduction, RunContext};
 use dagmar_common::data::{FileContent, FileLocation, display_path};
 use dagmar_common::error::{Code, Error};
@@ -33,11 +34,11 @@ pub(super) struct OutsideFiles<'a> {
     /// The canonical path of the user's project directory.
     working_tree: PathBuf,
     /// The files that steps read and that no earlier traced step had written.
-    inputs: BTreeMap<TracedPath, FileState>,
+    inputs: SortedMap<TracedPath, FileState>,
     /// The paths that a step looked at, and that the same or a later step then wrote.
-    overwritten_inputs: BTreeSet<TracedPath>,
+    overwritten_inputs: SortedSet<TracedPath>,
     /// The files that steps wrote, with their last hashes.
-    results: BTreeMap<&'a TracedPath, Digest>,
+    results: SortedMap<&'a TracedPath, Digest>,
     /// The inputs that are data, and whose content the catalog has.
     stored: HashSet<Digest>,
     hashes: FileHashes,
@@ -61,9 +62,9 @@ impl<'a> OutsideFiles<'a> {
         let mut files = OutsideFiles {
             recording,
             working_tree,
-            inputs: BTreeMap::new(),
-            overwritten_inputs: BTreeSet::new(),
-            results: BTreeMap::new(),
+            inputs: SortedMap::new(),
+            overwritten_inputs: SortedSet::new(),
+            results: SortedMap::new(),
             stored: HashSet::new(),
             hashes: FileHashes::default(),
         };
@@ -137,7 +138,7 @@ impl<'a> OutsideFiles<'a> {
     fn add_overwritten_inputs(
         &mut self,
         trace: &Trace,
-        all_writes: &BTreeMap<&TracedPath, Digest>,
+        all_writes: &SortedMap<&TracedPath, Digest>,
         earlier_writes: &HashSet<&TracedPath>,
     ) {
         let context = &self.recording.record.context;
@@ -152,7 +153,7 @@ impl<'a> OutsideFiles<'a> {
         }
     }
 
-    fn add_results(&mut self, trace: &'a Trace, all_writes: &BTreeMap<&TracedPath, Digest>) {
+    fn add_results(&mut self, trace: &'a Trace, all_writes: &SortedMap<&TracedPath, Digest>) {
         for write in &trace.writes {
             if let Some(hash) = all_writes.get(&write.path) {
                 self.results.insert(&write.path, *hash);
@@ -211,7 +212,7 @@ impl<'a> OutsideFiles<'a> {
         };
         let run = &self.recording.record.run_id;
         let is_own_run = backend.working_tree().is_some_and(|tree| tree.is_own(run));
-        let mut restored = BTreeMap::new();
+        let mut restored = SortedMap::new();
         let mut absent = Vec::new();
         for (path, content) in self.data_inputs() {
             if self.stored.contains(&content.hash)
@@ -263,7 +264,7 @@ impl<'a> OutsideFiles<'a> {
     /// The paths below the private root that become links to the same paths below `/`. For each
     /// file, this is its highest ancestor that contains neither the project nor a restored file,
     /// nor one of the `copies` of local files.
-    fn links(&self, restored: &BTreeMap<PathBuf, FileContent>, copies: &[PathBuf]) -> Vec<String> {
+    fn links(&self, restored: &SortedMap<PathBuf, FileContent>, copies: &[PathBuf]) -> Vec<String> {
         let real_paths = restored.keys().chain(copies).chain([&self.working_tree]);
         let unlinkable: HashSet<&Path> = real_paths.flat_map(|path| path.ancestors()).collect();
         let used = self.inputs.keys().chain(self.results.keys().copied());
@@ -279,7 +280,7 @@ impl<'a> OutsideFiles<'a> {
             let text = link.strip_prefix("/").ok()?.to_str()?;
             link.exists().then(|| text.to_owned())
         });
-        Vec::from_iter(links.collect::<BTreeSet<_>>())
+        Vec::from_iter(links.collect::<SortedSet<_>>())
     }
 
     /// The inputs that are data, as the catalog would have them.
@@ -335,7 +336,7 @@ impl<'a> OutsideFiles<'a> {
 }
 
 /// The files that traced steps wrote outside the project, with their last hashes.
-fn outside_writes(tasks: &[RecordedTask]) -> BTreeMap<&TracedPath, Digest> {
+fn outside_writes(tasks: &[RecordedTask]) -> SortedMap<&TracedPath, Digest> {
     let writes = tasks
         .iter()
         .flat_map(|step| &step.trace)
@@ -380,6 +381,6 @@ fn names(paths: impl Iterator<Item = PathBuf>) -> String {
     list(
         paths
             .map(|path| display_path(&path))
-            .collect::<BTreeSet<_>>(),
+            .collect::<SortedSet<_>>(),
     )
 }

@@ -4,13 +4,14 @@
 //! snapshot, undoes what the run itself wrote, and adds the files that traced steps read, such as
 //! data that git ignores. `install` then locates each content and stores the listing.
 
-use std::collections::{BTreeMap, BTreeSet, HashSet};
+use std::collections::HashSet;
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
 use dagmar_common::artifact::PathPattern;
 use dagmar_common::cache_status::CacheStatus;
+use dagmar_common::collections::{SortedMap, SortedSet};
 use dagmar_common::context::{FreshDirectory, RunContext};
 use dagmar_common::data::{FileContent, FileLocation, display_path, is_plain_path};
 use dagmar_common::error::Error;
@@ -32,9 +33,9 @@ pub(super) struct ProjectFiles<'a> {
     blobs: &'a dyn BlobSource,
     /// Unlike a stored tree, this may have links that leave the project. Where the content of a
     /// file is may be unknown until `install`.
-    entries: BTreeMap<PathBuf, EntryKind>,
+    entries: SortedMap<PathBuf, EntryKind>,
     /// The credential files that steps have read. They are never stored.
-    credentials: BTreeSet<PathBuf>,
+    credentials: SortedSet<PathBuf>,
     /// The virtual environments in the project, which are rebuilt instead of restored.
     environments: ProjectEnvironments,
     /// With `--with-changes`: the snapshot of the working tree, which the user has asked to try.
@@ -80,7 +81,7 @@ impl<'a> ProjectFiles<'a> {
         ProjectFiles {
             blobs,
             entries: entries.collect(),
-            credentials: BTreeSet::new(),
+            credentials: SortedSet::new(),
             environments,
             current: None,
         }
@@ -138,7 +139,7 @@ impl<'a> ProjectFiles<'a> {
     ) -> Result<(), Error> {
         let mut written = HashSet::new();
         let mut found_paths = HashSet::new();
-        let mut wanted = BTreeMap::<PathBuf, EntryKind>::new();
+        let mut wanted = SortedMap::<PathBuf, EntryKind>::new();
         let mut snapshots = recording.snapshots();
         for step in recording.tasks()? {
             if let Some(trace) = &step.trace {
@@ -290,8 +291,8 @@ impl<'a> ProjectFiles<'a> {
 
         let mut directory = store_listing(backend, self.entries)?;
         if let Some(local) = local {
-            directory.local_files = local.to_message();
-            directory.python_environments = self.environments.to_message();
+            directory.local_files = local.to_message().into();
+            directory.python_environments = self.environments.to_message().into();
             let identity = context.code_identities.last();
             directory.commit = identity
                 .map(|code| code.identifier.clone())
@@ -361,7 +362,7 @@ impl<'a> ProjectFiles<'a> {
         local: Option<&LocalFiles>,
     ) -> Result<Vec<PathBuf>, Error> {
         let contents = || self.entries.values().filter_map(file_content);
-        let stored: BTreeSet<Digest> = contents().filter_map(FileContent::blob).collect();
+        let stored: SortedSet<Digest> = contents().filter_map(FileContent::blob).collect();
         let lost = blobs::missing(backend, &Vec::from_iter(stored))?;
         let is_stored = |file: &FileContent| {
             let is_empty = file.size == 0 && file.hash == Digest::of(b"");
@@ -374,7 +375,7 @@ impl<'a> ProjectFiles<'a> {
             .collect();
         let absent = blobs::missing(backend, &by_hash)?;
         by_hash.retain(|hash| !absent.contains(hash));
-        let sizes: BTreeMap<Digest, u64> = backend.blob_sizes(&by_hash)?.into_iter().collect();
+        let sizes: SortedMap<Digest, u64> = backend.blob_sizes(&by_hash)?.into_iter().collect();
         let hashes = FileHashes::default();
         let mut unavailable = Vec::new();
         for (path, kind) in &mut self.entries {
@@ -444,7 +445,7 @@ impl<'a> ProjectFiles<'a> {
 
 fn store_listing(
     backend: &impl RunBackend,
-    listing: BTreeMap<PathBuf, EntryKind>,
+    listing: SortedMap<PathBuf, EntryKind>,
 ) -> Result<FreshDirectory, Error> {
     let mut entries = Vec::new();
     let mut directory = FreshDirectory::default();

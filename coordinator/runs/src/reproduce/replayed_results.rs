@@ -4,9 +4,9 @@
 //! results are stored in one blob, with fingerprints of their inputs, so that the worker can report
 //! when a replayed step would have got other inputs.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use dagmar_common::collections::SortedMap;
 use dagmar_common::context::Reproduction;
 use dagmar_common::error::Error;
 use dagmar_common::graph::{
@@ -241,7 +241,7 @@ fn index_name(mode: &CompositeMode) -> Option<String> {
     }
 }
 
-fn fingerprints(values: &[(Arc<str>, Value)]) -> BTreeMap<Arc<str>, Digest> {
+fn fingerprints(values: &[(Arc<str>, Value)]) -> SortedMap<Arc<str>, Digest> {
     values
         .iter()
         .map(|(key, value)| (key.clone(), fingerprint(key, value)))
@@ -249,8 +249,8 @@ fn fingerprints(values: &[(Arc<str>, Value)]) -> BTreeMap<Arc<str>, Digest> {
 }
 
 /// The labels of items, by the paths of their frames.
-fn frame_labels(archive: &Archive) -> Result<BTreeMap<Arc<str>, Arc<str>>, Error> {
-    let mut labels = BTreeMap::new();
+fn frame_labels(archive: &Archive) -> Result<SortedMap<Arc<str>, Arc<str>>, Error> {
+    let mut labels = SortedMap::new();
     for entry in archive.entries() {
         unfold(entry?, &mut |entry| {
             if let RunLogEntry::Frame(frame) = entry {

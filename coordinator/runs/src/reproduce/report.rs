@@ -9,11 +9,12 @@ mod generated_names;
 mod inputs;
 mod writes;
 
-use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
+use std::collections::{HashMap, HashSet};
 use std::path::Path;
 use std::sync::Arc;
 
 use dagmar_api::RunAccess;
+use dagmar_common::collections::{SortedMap, SortedSet};
 use dagmar_common::context::Reproduction;
 use dagmar_common::data::display_path;
 use dagmar_common::error::{Code, Error};
@@ -91,10 +92,10 @@ pub(crate) fn report(
         new: &new,
         outputs: diff::outputs(runs, [&old, &new])?,
         local: local.as_ref(),
-        unequal: BTreeSet::new(),
+        unequal: SortedSet::new(),
         may_suggest: true,
         steps_with_renamed_result: HashSet::new(),
-        caveats: BTreeMap::new(),
+        caveats: SortedMap::new(),
         report: v1::GetReproductionReportResponse {
             run_id: run.to_string(),
             original_run_id: settings.original_run_id.clone(),
@@ -127,14 +128,14 @@ struct Comparison<'a> {
     /// None on a cluster.
     local: Option<&'a LocalFiles>,
     /// The patterns of the undeclared files and the stdout that are not known to be equal.
-    unequal: BTreeSet<String>,
+    unequal: SortedSet<String>,
     /// False if ignoring `unequal` would hide what the user has to see.
     may_suggest: bool,
     /// The steps that wrote an equal file under another name.
     steps_with_renamed_result: HashSet<Arc<str>>,
     /// The steps that have each caveat, by the path of their task, such as `each.*.fit`. So the
     /// items of a map share one line of the report.
-    caveats: BTreeMap<(String, Caveat), Vec<Arc<str>>>,
+    caveats: SortedMap<(String, Caveat), Vec<Arc<str>>>,
     report: v1::GetReproductionReportResponse,
 }
 
@@ -534,7 +535,7 @@ impl<'a> Comparison<'a> {
         let before = load(&original.node)?;
         let after = load(&step.node)?;
         if !before.is_empty() && !after.is_empty() {
-            let names: BTreeSet<_> = before.keys().chain(after.keys()).collect();
+            let names: SortedSet<_> = before.keys().chain(after.keys()).collect();
             let changed = names
                 .into_iter()
                 .filter(|name| before.get(*name) != after.get(*name))
@@ -611,7 +612,7 @@ impl<'a> Comparison<'a> {
     fn flag_replayed_step(
         &mut self,
         replayed: ReplayedStep<'_>,
-        changed_tasks: &BTreeSet<String>,
+        changed_tasks: &SortedSet<String>,
         changed_files: &[String],
     ) -> Result<(), Error> {
         let ReplayedStep { step, task, status } = replayed;
@@ -711,7 +712,7 @@ impl<'a> Comparison<'a> {
     }
 
     /// The tasks of which a step has an output that differs.
-    fn changed_tasks(&self) -> BTreeSet<String> {
+    fn changed_tasks(&self) -> SortedSet<String> {
         let is_different = |outputs: &Outputs| {
             outputs
                 .iter()
@@ -745,7 +746,7 @@ impl<'a> Comparison<'a> {
             .flat_map(RecordedTask::written);
         let pipelines = context.definition_files().map(Path::new);
         let ignored: HashSet<&Path> = written.chain(pipelines).collect();
-        let paths: BTreeSet<&Path> = before
+        let paths: SortedSet<&Path> = before
             .files()
             .chain(current.files())
             .map(|(path, _)| path)
@@ -788,7 +789,7 @@ impl<'a> Comparison<'a> {
             return Ok(Differences::None);
         }
         let steps = self.new.tasks()?.iter();
-        let ended: BTreeSet<String> = steps.map(|step| wildcard_path(&step.node.path)).collect();
+        let ended: SortedSet<String> = steps.map(|step| wildcard_path(&step.node.path)).collect();
         let lacking: Vec<&String> = ended.iter().filter(|task| self.lacks_input(task)).collect();
         let is_explained = |task: &String| {
             lacking
@@ -837,7 +838,7 @@ impl<'a> Comparison<'a> {
 }
 
 /// Leaves out the paths that are inside another one.
-fn outermost_paths(paths: &BTreeSet<String>) -> Vec<String> {
+fn outermost_paths(paths: &SortedSet<String>) -> Vec<String> {
     let is_inside = |path: &str| {
         path.match_indices('/')
             .any(|(end, _)| paths.contains(&path[..end]))
@@ -896,7 +897,7 @@ fn add_new_outputs(outputs: &mut Outputs, added: Outputs) {
     outputs.extend(added.into_iter().filter(|(name, _)| !names.contains(name)));
 }
 
-fn connections_of(steps: [&RecordedTask; 2]) -> BTreeSet<&String> {
+fn connections_of(steps: [&RecordedTask; 2]) -> SortedSet<&String> {
     let traces = steps.into_iter().flat_map(|step| &step.trace);
     traces.flat_map(|trace| &trace.connections).collect()
 }
@@ -932,8 +933,8 @@ impl SoftwareName {
 }
 
 /// The versions of a step's software by name, with packages sorted last.
-fn software(host: Option<HostEnvironment>, node: &NodeRecord) -> BTreeMap<SoftwareName, String> {
-    let mut versions = BTreeMap::new();
+fn software(host: Option<HostEnvironment>, node: &NodeRecord) -> SortedMap<SoftwareName, String> {
+    let mut versions = SortedMap::new();
     if let Some(image) = images::image_of(node) {
         versions.insert(SoftwareName::platform("image"), image);
     }

@@ -5,8 +5,9 @@
 //! builds whose results it has used. Records only name their sources, and there is no reverse
 //! index. So the graph is loaded for each search, from the runs that are recent enough to matter.
 
-use std::collections::{BTreeMap, HashMap, HashSet};
+use std::collections::{HashMap, HashSet};
 
+use dagmar_common::collections::SortedMap;
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::RunId;
 use dagmar_common::results::Invalidation;
@@ -23,7 +24,7 @@ pub(super) struct BuildGraph {
     by_run: HashMap<RunId, Vec<usize>>,
     loaded_files: HashSet<String>,
     /// The errors of the runs and files that could not be read, by their names.
-    pub unreadable: BTreeMap<String, Error>,
+    pub unreadable: SortedMap<String, Error>,
 }
 
 pub(super) struct Node {

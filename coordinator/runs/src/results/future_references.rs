@@ -2,9 +2,9 @@
 //! as the last 30 days of an upstream, or its own watermark. Retention keeps them, so that a window
 //! may be longer than the retention period, and a pipeline may be paused for longer.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use dagmar_common::collections::{SortedMap, SortedSet};
 use dagmar_common::error::Error;
 use dagmar_common::ids::RunId;
 use dagmar_common::partition::{Mapping, PartitionId, PartitionNo};
@@ -12,10 +12,10 @@ use dagmar_coordinator_core::deployment::{Build, DeployedPipeline};
 
 /// Returns the candidates for removal that must be kept, each with a pipeline that needs it.
 pub(super) fn needed_runs(
-    pipelines: &BTreeMap<Arc<str>, Arc<DeployedPipeline>>,
-    candidates: &BTreeSet<RunId>,
-) -> Result<BTreeMap<RunId, Arc<str>>, Error> {
-    let mut needed = BTreeMap::new();
+    pipelines: &SortedMap<Arc<str>, Arc<DeployedPipeline>>,
+    candidates: &SortedSet<RunId>,
+) -> Result<SortedMap<RunId, Arc<str>>, Error> {
+    let mut needed = SortedMap::new();
     for (name, dependant) in pipelines {
         for dependency in &dependant.settings.referenced {
             let Some(upstream) = pipelines.get(dependency.pipeline.as_str()) else {
@@ -35,7 +35,7 @@ fn needed_by(
     dependant: &DeployedPipeline,
     upstream: &DeployedPipeline,
     mapping: Mapping,
-    candidates: &BTreeSet<RunId>,
+    candidates: &SortedSet<RunId>,
 ) -> Result<Vec<RunId>, Error> {
     let calendars = dependant
         .settings

@@ -4,9 +4,9 @@
 //! which an alias or a live run refers. It does remove the latest success of a pipeline, since a
 //! user must be able to erase any run.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use dagmar_common::collections::{SortedMap, SortedSet};
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::RunId;
 
@@ -39,8 +39,8 @@ impl Protection {
 /// Takes the protected runs out of a selection, and returns them.
 pub fn spare(
     backend: &impl RunBackend,
-    selected: &mut BTreeSet<RunId>,
-) -> Result<BTreeMap<RunId, Protection>, Error> {
+    selected: &mut SortedSet<RunId>,
+) -> Result<SortedMap<RunId, Protection>, Error> {
     // The latest successes come first. A run that stops being one meanwhile may just have been
     // referred to by a new live run, which `runs_in_use` then finds.
     let latest = latest_successes(backend, selected)?;
@@ -61,15 +61,18 @@ pub fn spare(
 /// Like [`spare`], but only for the runs to which an alias or a live run refers.
 pub(crate) fn spare_used(
     backend: &impl RunBackend,
-    selected: &mut BTreeSet<RunId>,
-) -> Result<BTreeMap<RunId, Protection>, Error> {
+    selected: &mut SortedSet<RunId>,
+) -> Result<SortedMap<RunId, Protection>, Error> {
     let mut used = runs_in_use(backend)?;
     used.retain(|run, _| selected.remove(run));
     Ok(used)
 }
 
 /// Fails if an alias or a live run refers to one of the runs.
-pub(crate) fn check_unused(backend: &impl RunBackend, runs: &BTreeSet<RunId>) -> Result<(), Error> {
+pub(crate) fn check_unused(
+    backend: &impl RunBackend,
+    runs: &SortedSet<RunId>,
+) -> Result<(), Error> {
     for (run, protection) in runs_in_use(backend)? {
         if !runs.contains(&run) {
             continue;
@@ -87,7 +90,10 @@ pub(crate) fn check_unused(backend: &impl RunBackend, runs: &BTreeSet<RunId>) ->
 
 /// Warns about each run that holds a watermark: the result from which the next run of the same
 /// pipeline would continue.
-pub(crate) fn watermark_warnings(backend: &impl RunBackend, runs: &BTreeSet<RunId>) -> Vec<String> {
+pub(crate) fn watermark_warnings(
+    backend: &impl RunBackend,
+    runs: &SortedSet<RunId>,
+) -> Vec<String> {
     let mut warnings = Vec::new();
     // Errors are ignored, since it must be possible to remove a run that cannot be read.
     for run in latest_successes(backend, runs).unwrap_or_default() {
@@ -107,8 +113,8 @@ pub(crate) fn watermark_warnings(backend: &impl RunBackend, runs: &BTreeSet<RunI
     warnings
 }
 
-fn runs_in_use(backend: &impl RunBackend) -> Result<BTreeMap<RunId, Protection>, Error> {
-    let mut used = BTreeMap::new();
+fn runs_in_use(backend: &impl RunBackend) -> Result<SortedMap<RunId, Protection>, Error> {
+    let mut used = SortedMap::new();
     for reference in backend.live_references()? {
         used.insert(reference.target, Protection::LiveRun(reference.live_run));
     }
@@ -121,10 +127,10 @@ fn runs_in_use(backend: &impl RunBackend) -> Result<BTreeMap<RunId, Protection>,
 /// The latest successes of the pipelines to which these runs belong.
 fn latest_successes(
     backend: &impl RunBackend,
-    runs: &BTreeSet<RunId>,
+    runs: &SortedSet<RunId>,
 ) -> Result<Vec<RunId>, Error> {
     let index = backend.history()?.indexed()?.index;
-    let mut pipelines = BTreeSet::new();
+    let mut pipelines = SortedSet::new();
     for run in runs {
         pipelines.extend(index.get(run)?.map(|summary| summary.pipeline));
     }

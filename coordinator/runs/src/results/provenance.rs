@@ -4,11 +4,10 @@
 //! `build_graph` joins this provenance into a graph. `removed_builds` stores it on disk, where it
 //! is all that remains of a run after its removal.
 
-use std::collections::BTreeSet;
-
 use bincode::{Decode, Encode};
 use dagmar_api::RunLog;
 use dagmar_common::cache_status::CacheStatus;
+use dagmar_common::collections::SortedSet;
 use dagmar_common::error::Error;
 use dagmar_common::ids::RunId;
 use dagmar_common::record::{NodeRecord, NodeStatus, RunRecord, child_run};
@@ -74,7 +73,7 @@ impl Provenance {
         let record = &run_log.record;
         let mut sources = sources_in_context(record);
         // A large map can have a cache hit from the same run for each of its items.
-        let mut reused = BTreeSet::new();
+        let mut reused = SortedSet::new();
         for_each_step(run_log.entries, |step| {
             if let Some(source) = source_of_step(record, &step)
                 && (source.kind != SourceKind::Reuse || reused.insert(source.run.clone()))

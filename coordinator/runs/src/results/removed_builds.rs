@@ -5,8 +5,7 @@
 //! The files are immutable, and the lineage is their union. A name starts with the time at which the
 //! last of the file's runs ended, so a search can skip the files that are too old to matter.
 
-use std::collections::BTreeSet;
-
+use dagmar_common::collections::SortedSet;
 use dagmar_common::encoding;
 use dagmar_common::envelope::{self, EnvelopeKind};
 use dagmar_common::error::{Code, Error};
@@ -25,7 +24,7 @@ const BUILDS_PER_FILE: usize = 5_000;
 const RUNS_PER_CHANGE: usize = 1_000;
 
 /// Saves the lineage of runs. Call it before they are removed.
-pub fn keep_lineage(backend: &impl RunBackend, runs: &BTreeSet<RunId>) -> Result<(), Error> {
+pub fn keep_lineage(backend: &impl RunBackend, runs: &SortedSet<RunId>) -> Result<(), Error> {
     let history = backend.history()?;
     let mut builds = Vec::new();
     for run in runs {
@@ -48,7 +47,7 @@ pub fn keep_lineage(backend: &impl RunBackend, runs: &BTreeSet<RunId>) -> Result
 }
 
 /// Drops the invalidations and the stale marks of runs. Call it after they have been removed.
-pub fn forget_marks(backend: &impl RunBackend, runs: &BTreeSet<RunId>) -> Result<(), Error> {
+pub fn forget_marks(backend: &impl RunBackend, runs: &SortedSet<RunId>) -> Result<(), Error> {
     let registry = backend.registry()?;
     let is_marked = |run: &&RunId| registry.recalled_builds(run).next().is_some();
     let marked = Vec::from_iter(runs.iter().filter(is_marked).cloned());

@@ -6,8 +6,9 @@
 //! them by walking the [`BuildGraph`], in which each run points to its *sources*, the runs that it
 //! has used.
 
-use std::collections::{BTreeSet, HashSet, VecDeque};
+use std::collections::{HashSet, VecDeque};
 
+use dagmar_common::collections::SortedSet;
 use dagmar_common::error::Error;
 use dagmar_common::ids::RunId;
 use dagmar_common::time::WallTime;
@@ -28,7 +29,7 @@ pub(crate) fn add_to(
     backend: &impl RunBackend,
     is_forward: bool,
 ) -> Result<(), Error> {
-    let runs = BTreeSet::from_iter(lineage.steps.iter().map(|step| RunId::new(&step.run_id)));
+    let runs = SortedSet::from_iter(lineage.steps.iter().map(|step| RunId::new(&step.run_id)));
     let history = backend.history()?;
     let mut graph = BuildGraph::default();
     let mut walk = Walk::default();

@@ -5,7 +5,7 @@
 //! image and the declared Python packages count for both.
 
 use std::cell::OnceCell;
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::HashMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
@@ -13,6 +13,7 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use dagmar_common::cache_status::CacheStatus;
+use dagmar_common::collections::{SortedMap, SortedSet};
 use dagmar_common::context::ProjectEdit;
 use dagmar_common::data::{self, display_path};
 use dagmar_common::error::Error;
@@ -68,11 +69,11 @@ pub(crate) struct Findings {
     /// The project files that have changed, without those that the run wrote.
     pub changed_files: Vec<Difference>,
     /// The tasks that have results without a trace.
-    pub untraced: BTreeSet<String>,
+    pub untraced: SortedSet<String>,
     /// By task: an input that could not be checked.
-    pub unchecked: BTreeMap<String, TracedPath>,
+    pub unchecked: SortedMap<String, TracedPath>,
     /// The tasks whose results depend on secrets that were not looked up.
-    pub unchecked_secrets: BTreeSet<String>,
+    pub unchecked_secrets: SortedSet<String>,
 }
 
 impl Findings {
@@ -82,7 +83,7 @@ impl Findings {
         if !self.untraced.is_empty() {
             return;
         }
-        let patterns = BTreeSet::from_iter(graph.tasks.iter().flat_map(Task::ignored_paths));
+        let patterns = SortedSet::from_iter(graph.tasks.iter().flat_map(Task::ignored_paths));
         let patterns = Vec::from_iter(patterns.into_iter().take(IGNORED_PATHS_MAX).cloned());
         let ignored = IgnoredPaths::new(&patterns);
         self.changed_files
@@ -138,11 +139,11 @@ pub(crate) fn find(
         waiting_functions: waiting_functions(&run.graph),
         changed_sources: HashMap::new(),
         source_files: HashMap::new(),
-        edited_code: BTreeSet::new(),
+        edited_code: SortedSet::new(),
         changed_circumstances: HashMap::new(),
-        changed_inputs: BTreeMap::new(),
-        used_values: BTreeMap::new(),
-        earlier_snapshots: BTreeSet::from_iter(run.last_snapshot()),
+        changed_inputs: SortedMap::new(),
+        used_values: SortedMap::new(),
+        earlier_snapshots: SortedSet::from_iter(run.last_snapshot()),
         findings: Findings::default(),
     };
 
@@ -169,7 +170,7 @@ pub(crate) fn find(
 fn add_rebuilt_children(
     backend: &impl RunBackend,
     record: &RunRecord,
-    changed_inputs: &mut BTreeMap<Arc<str>, Vec<PlanReason>>,
+    changed_inputs: &mut SortedMap<Arc<str>, Vec<PlanReason>>,
 ) -> Result<(), Error> {
     let Some(deployment) = &record.context.deployment else {
         return Ok(());
@@ -194,8 +195,8 @@ fn add_rebuilt_children(
         }
     }
 
-    let mut pipelines = BTreeMap::new();
-    for name in BTreeSet::from_iter(children.iter().map(|child| &child.pipeline)) {
+    let mut pipelines = SortedMap::new();
+    for name in SortedSet::from_iter(children.iter().map(|child| &child.pipeline)) {
         pipelines.insert(name, backend.deployed_pipeline(name)?);
     }
 
@@ -226,7 +227,7 @@ struct StepReview<'a> {
     snapshot: Option<&'a Tree>,
     snapshots: Snapshots<'a>,
     /// The names of the functions that have waited for calls.
-    waiting_functions: BTreeSet<&'a str>,
+    waiting_functions: SortedSet<&'a str>,
 
     // The items of a map share their task, so these three answers are cached.
     changed_sources: HashMap<SourceKey<'a>, bool>,
@@ -235,13 +236,13 @@ struct StepReview<'a> {
     changed_circumstances: HashMap<(&'a Task, Digest), Vec<KeyPart>>,
 
     /// The source files that were edited during the run, and that an untraced step may have used.
-    edited_code: BTreeSet<&'a str>,
+    edited_code: SortedSet<&'a str>,
     /// Why each step must run again, by dot path.
-    changed_inputs: BTreeMap<Arc<str>, Vec<PlanReason>>,
+    changed_inputs: SortedMap<Arc<str>, Vec<PlanReason>>,
     /// The values that the steps of each task have read.
-    used_values: BTreeMap<String, UsedValues>,
+    used_values: SortedMap<String, UsedValues>,
     /// The snapshots with which the submission's files are compared for the user.
-    earlier_snapshots: BTreeSet<Digest>,
+    earlier_snapshots: SortedSet<Digest>,
     findings: Findings,
 }
 
@@ -297,7 +298,7 @@ impl<'a> StepReview<'a> {
         Ok(())
     }
 
-    fn add_reasons(&mut self, reasons: BTreeMap<Arc<str>, PlanReason>) {
+    fn add_reasons(&mut self, reasons: SortedMap<Arc<str>, PlanReason>) {
         for (step, reason) in reasons {
             self.changed_inputs.entry(step).or_default().push(reason);
         }
@@ -597,8 +598,8 @@ impl<'a> StepReview<'a> {
     }
 }
 
-fn waiting_functions(graph: &Graph) -> BTreeSet<&str> {
-    let mut names = BTreeSet::new();
+fn waiting_functions(graph: &Graph) -> SortedSet<&str> {
+    let mut names = SortedSet::new();
     for (number, section) in (0..).map(SectionNo).zip(&graph.sections) {
         for node in section.nodes() {
             if let NodeKind::Task(task) = section.kind(node)
@@ -629,7 +630,7 @@ pub(super) fn has_changed_parameters(record: &RunRecord, submission: &Submission
     !changed_parameters(&parameters_of(record, submission)).is_empty()
 }
 
-fn parameters_of(record: &RunRecord, submission: &Submission) -> [BTreeMap<Arc<str>, Value>; 2] {
+fn parameters_of(record: &RunRecord, submission: &Submission) -> [SortedMap<Arc<str>, Value>; 2] {
     [&record.initial_parameters, &submission.parameters]
         .map(|values| values.iter().cloned().collect())
 }
@@ -664,8 +665,8 @@ fn changed_outputs(
     written: &WriteIndex,
     files: &dyn FileView,
     is_in_place: bool,
-) -> BTreeMap<Arc<str>, PlanReason> {
-    let mut steps = BTreeMap::new();
+) -> SortedMap<Arc<str>, PlanReason> {
+    let mut steps = SortedMap::new();
     for (path, write) in written.last_writes(|write| write.has_succeeded) {
         // Other files are restored from the record, so their current state does not matter.
         let would_roll_back =
@@ -694,12 +695,12 @@ fn changed_files(
     project_dir: Option<&Path>,
 ) -> Vec<Difference> {
     let context = &record.context;
-    let pipelines: BTreeSet<_> = context
+    let pipelines: SortedSet<_> = context
         .definition_files()
         .map(|file| without_dots(Path::new(file)))
         .collect();
 
-    let mut changed = BTreeMap::new();
+    let mut changed = SortedMap::new();
     for old in earlier {
         for entry in old.entries().iter().chain(current.entries()) {
             let path = &*entry.path;
@@ -761,7 +762,7 @@ fn appeared_during_run(
 }
 
 /// The parameters that differ between two runs. Where their data is stored does not count.
-fn changed_parameters([old, new]: &[BTreeMap<Arc<str>, Value>; 2]) -> BTreeSet<Arc<str>> {
+fn changed_parameters([old, new]: &[SortedMap<Arc<str>, Value>; 2]) -> SortedSet<Arc<str>> {
     let differs =
         |name: &&Arc<str>| old.get(*name).map(data::identity) != new.get(*name).map(data::identity);
     old.keys()
@@ -776,10 +777,10 @@ fn changed_parameters([old, new]: &[BTreeMap<Arc<str>, Value>; 2]) -> BTreeSet<A
 /// brief outage does not make every item run again.
 fn item_edit(
     items: &MapItems,
-    [old, new]: &[BTreeMap<Arc<str>, Value>; 2],
+    [old, new]: &[SortedMap<Arc<str>, Value>; 2],
     backend: &impl RunBackend,
 ) -> Result<Option<ListEdit>, Error> {
-    let hashes = |values: &BTreeMap<Arc<str>, Value>| {
+    let hashes = |values: &SortedMap<Arc<str>, Value>| {
         let Some(request) = ItemsRequest::new(items, |name| values.get(name).cloned()) else {
             return Ok(None);
         };

@@ -5,10 +5,10 @@
 //! checkpoint. The context of the retry lists the outdated ones, so they are discarded if and only
 //! if the retry is accepted. Deleting them afterwards only frees their space.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use dagmar_api::RunLogEntries;
+use dagmar_common::collections::{SortedMap, SortedSet};
 use dagmar_common::error::Error;
 use dagmar_common::ids::{Digest, RunId};
 use dagmar_common::record::compare::wildcard_path;
@@ -21,7 +21,7 @@ use crate::archive::Archive;
 use crate::steps::for_each_step;
 
 /// The checkpoints of the steps that start from scratch, by dot path.
-pub struct OutdatedCheckpoints(BTreeMap<Arc<str>, CheckpointMarker>);
+pub struct OutdatedCheckpoints(SortedMap<Arc<str>, CheckpointMarker>);
 
 impl OutdatedCheckpoints {
     pub fn of_plan(
@@ -53,7 +53,7 @@ impl OutdatedCheckpoints {
         self.0.values().map(|marker| marker.slot)
     }
 
-    pub(super) fn roots(&self) -> BTreeMap<String, Digest> {
+    pub(super) fn roots(&self) -> SortedMap<String, Digest> {
         self.0
             .iter()
             .map(|(path, marker)| (path.to_string(), marker.root))
@@ -61,7 +61,7 @@ impl OutdatedCheckpoints {
     }
 
     /// Their tasks as a plan names them, such as `each[*].fit`.
-    pub(super) fn task_names(&self) -> BTreeSet<String> {
+    pub(super) fn task_names(&self) -> SortedSet<String> {
         self.0
             .keys()
             .map(|path| format_step_path(&wildcard_path(path)))
@@ -80,15 +80,15 @@ impl OutdatedCheckpoints {
 /// Finds the steps of a run's checkpoints, whose markers have only a hash of the path.
 struct StepSearch<'a> {
     run: &'a RunId,
-    remaining: BTreeMap<CheckpointSlot, CheckpointMarker>,
-    found: BTreeMap<Arc<str>, CheckpointMarker>,
+    remaining: SortedMap<CheckpointSlot, CheckpointMarker>,
+    found: SortedMap<Arc<str>, CheckpointMarker>,
 }
 
 impl<'a> StepSearch<'a> {
     fn new(backend: &impl RunBackend, run: &'a RunId) -> Result<Self, Error> {
         let names = backend.checkpoint_store()?.list_markers(MARKERS_DIR)?;
         let hash = run_hash(run);
-        let mut remaining = BTreeMap::new();
+        let mut remaining = SortedMap::new();
         // The markers of a slot come oldest first, so the newest one stays in the map.
         for marker in CheckpointMarker::parse_all(&names) {
             if marker.slot.run == hash {
@@ -98,7 +98,7 @@ impl<'a> StepSearch<'a> {
         Ok(StepSearch {
             run,
             remaining,
-            found: BTreeMap::new(),
+            found: SortedMap::new(),
         })
     }
 

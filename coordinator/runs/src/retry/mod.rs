@@ -222,7 +222,7 @@ impl<'a> NextGeneration<'a> {
         }
 
         let outdated_checkpoints = OutdatedCheckpoints::of_plan(backend, archive, &plan.steps)?;
-        submission.context.outdated_checkpoints = outdated_checkpoints.roots();
+        submission.context.outdated_checkpoints = outdated_checkpoints.roots().into();
         if let Some(deployment) = &mut submission.context.deployment {
             deployment
                 .child_partitions

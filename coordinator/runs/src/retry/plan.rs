@@ -4,12 +4,13 @@
 //! keep their results. This module feeds it the run log, checks that the blobs of kept results
 //! still exist, and turns the outcome into a response or an error for the user.
 
+use std::collections::HashMap;
 use std::collections::hash_map::Entry;
-use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 
 use dagmar_api::no_such_step;
 use dagmar_common::artifact::Artifact;
+use dagmar_common::collections::{SortedMap, SortedSet};
 use dagmar_common::error::{Code, Error, sanitize, shell_quote};
 use dagmar_common::graph::Graph;
 use dagmar_common::ids::{Digest, RunId};
@@ -241,7 +242,7 @@ pub fn check_results_exist(
         Err(error) if error.code == Code::Damaged => find()?,
         found => found?,
     };
-    let results: BTreeSet<_> = lost
+    let results: SortedSet<_> = lost
         .into_iter()
         .map(|result| (&*result.step, result_name(result)))
         .collect();
@@ -252,7 +253,7 @@ pub fn check_results_exist(
 }
 
 /// `results` has the dot path of the step and the name of each missing result.
-fn missing_results_error(run: &RunId, results: &BTreeSet<(&str, String)>) -> Error {
+fn missing_results_error(run: &RunId, results: &SortedSet<(&str, String)>) -> Error {
     let describe = |(step, name): &(&str, String)| format!("{name} of {}", format_step_path(step));
     let mut listed: Vec<String> = results
         .iter()
@@ -266,7 +267,7 @@ fn missing_results_error(run: &RunId, results: &BTreeSet<(&str, String)>) -> Err
     let top_level_steps = results
         .iter()
         .map(|(path, _)| path.split('.').next().unwrap_or(path));
-    let flags: BTreeSet<_> = top_level_steps
+    let flags: SortedSet<_> = top_level_steps
         .map(|step| format!(" --step {}", shell_quote(&format_step_path(step))))
         .collect();
     let flags: String = flags.into_iter().collect();
@@ -338,7 +339,7 @@ pub(crate) fn steps_with_lost_results(
     run: &RecordedRun<'_>,
     source: &dyn BlobSource,
     find_missing: FindMissing<'_>,
-) -> Result<BTreeMap<Arc<str>, PlanReason>, Error> {
+) -> Result<SortedMap<Arc<str>, PlanReason>, Error> {
     let mut results = Vec::new();
     run.for_each_step(|step| {
         if step.status == NodeStatus::Succeeded {

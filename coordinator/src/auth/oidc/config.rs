@@ -3,10 +3,10 @@
 //! Each *provider* is an OpenID Connect issuer, either for people or for CI jobs. Its *bindings*
 //! grant roles to the holders of ID tokens with certain claims, such as a group.
 
-use std::collections::BTreeMap;
 use std::fmt::Display;
 use std::path::{Path, PathBuf};
 
+use dagmar_common::collections::SortedMap;
 use dagmar_common::error::{Code, Error};
 use dagmar_common::member::{Role, is_name};
 use dagmar_common::namespace::NamespaceSet;
@@ -56,7 +56,7 @@ pub struct OAuthClient {
 pub struct Binding {
     pub group: Option<Pattern>,
     #[serde(default)]
-    pub claims: BTreeMap<String, Pattern>,
+    pub claims: SortedMap<String, Pattern>,
     #[serde(deserialize_with = "role")]
     pub role: Role,
     /// None for the role's default scope.
@@ -78,7 +78,7 @@ pub struct SecureUrl(Url);
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 struct File {
-    providers: BTreeMap<String, ProviderTable>,
+    providers: SortedMap<String, ProviderTable>,
 }
 
 #[derive(Deserialize)]

@@ -3,12 +3,12 @@
 //! The *outbox* is the list of undelivered alerts in the replicated state. An alert is sent first
 //! and removed afterwards, so a change of leader can repeat it but does not lose it.
 
-use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use dagmar_common::alert::AlertSubject;
+use dagmar_common::collections::SortedMap;
 use dagmar_common::context::RunContext;
 use dagmar_common::error::Error;
 use dagmar_common::ids::Term;
@@ -47,7 +47,7 @@ pub enum AlertMode {
 pub struct LocalAlerts {
     notices: crossbeam_channel::Sender<String>,
     /// The reason for each delivery whose last attempt failed.
-    failures: Arc<Mutex<BTreeMap<u64, String>>>,
+    failures: Arc<Mutex<SortedMap<u64, String>>>,
 }
 
 impl LocalAlerts {
@@ -83,7 +83,7 @@ impl LocalAlerts {
         }
     }
 
-    fn failures(&self) -> MutexGuard<'_, BTreeMap<u64, String>> {
+    fn failures(&self) -> MutexGuard<'_, SortedMap<u64, String>> {
         self.failures.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -92,7 +92,7 @@ impl LocalAlerts {
 pub struct AlertDispatcher {
     driver: DriverHandle,
     sinks: RunSinks,
-    sinks_by_namespace: BTreeMap<Namespace, RunSinks>,
+    sinks_by_namespace: SortedMap<Namespace, RunSinks>,
     /// The term in which this coordinator leads, or zero. Deliveries of other terms are obsolete.
     leading_term: Arc<AtomicU64>,
     /// The number of the last delivery that was queued in that term.
@@ -104,7 +104,7 @@ impl AlertDispatcher {
         AlertDispatcher {
             driver,
             sinks,
-            sinks_by_namespace: BTreeMap::new(),
+            sinks_by_namespace: SortedMap::new(),
             leading_term: Arc::default(),
             queued: 0,
         }

@@ -7,11 +7,11 @@
 //! A *delivery* sends an ended run to one destination: a store, a catalog or a tracker. The
 //! *ledger* lists the outstanding deliveries, each with a number, its *ticket*.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::time::{Duration, Instant};
 
 use crossbeam_channel::{Receiver, Sender, bounded, select, unbounded};
+use dagmar_common::collections::{SortedMap, SortedSet};
 use dagmar_common::delivery::{DeliveryChange, DeliveryLedger, DestinationId, OwedDelivery};
 use dagmar_common::error::{Code, Error};
 use dagmar_common::record::RunStatus;
@@ -216,9 +216,9 @@ impl Drop for Attempt {
 /// Decides which deliveries get an attempt.
 #[derive(Default)]
 struct Schedule {
-    busy: BTreeSet<DestinationId>,
+    busy: SortedSet<DestinationId>,
     /// By ticket, for the deliveries that have had an attempt.
-    backoffs: BTreeMap<u64, Backoff>,
+    backoffs: SortedMap<u64, Backoff>,
 }
 
 struct Backoff {
@@ -230,11 +230,11 @@ impl Schedule {
     /// Selects at most one delivery for each idle destination: a new one, or else the most overdue.
     fn start_due<'a>(&mut self, ledger: &'a DeliveryLedger, now: Instant) -> Vec<&'a OwedDelivery> {
         let mut pending = Vec::from_iter(ledger.iter().filter(|owed| owed.is_pending()));
-        let tickets = BTreeSet::from_iter(pending.iter().map(|owed| owed.ticket));
+        let tickets = SortedSet::from_iter(pending.iter().map(|owed| owed.ticket));
         self.backoffs.retain(|ticket, _| tickets.contains(ticket));
 
         // A destination that has just failed gets a rest, however many deliveries wait for it.
-        let mut resting = BTreeSet::new();
+        let mut resting = SortedSet::new();
         for owed in &pending {
             if let Some(backoff) = self.backoffs.get(&owed.ticket)
                 && owed.failure.is_some()

@@ -4,11 +4,12 @@
 //! Each destination has a bounded queue and a thread, so that an unresponsive one delays only
 //! itself.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use crossbeam_channel::{Receiver, Sender, unbounded};
+use dagmar_common::collections::SortedMap;
 use dagmar_common::error::Error;
 use dagmar_common::ids::RunId;
 use dagmar_daemon::panics;
@@ -98,7 +99,7 @@ impl DeliveryQueues {
     }
 
     fn serve(&self, name: &str, receiver: &Receiver<Delivery>) {
-        let mut retries = BTreeMap::<(Instant, u64), Delivery>::new();
+        let mut retries = SortedMap::<(Instant, u64), Delivery>::new();
         // The sequence number keeps apart retries that are due at the same instant.
         for sequence in 0.. {
             let received = match retries.first_key_value() {

@@ -4,9 +4,9 @@
 //! (*segment*) that it came from, its range of offsets there, and its range of *fences* (the lease
 //! numbers that identify attempts). So readers and writers can select blocks without loading them.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
+use dagmar_common::collections::{SortedMap, SortedSet};
 use dagmar_common::error::Error;
 use dagmar_common::ids::{Fence, RunId, ShortWorkerId};
 use dagmar_common::lease::LogRange;
@@ -26,9 +26,9 @@ const BLOCK_COST_BYTES_MIN: u64 = 1 << 10;
 #[derive(Default)]
 pub struct StoredOutput {
     /// By worker and log segment, and sorted by their first offset.
-    blocks: BTreeMap<(ShortWorkerId, u32), Vec<StoredBlock>>,
+    blocks: SortedMap<(ShortWorkerId, u32), Vec<StoredBlock>>,
     /// The ends of blocks that other blocks follow, and that are not in the store any more.
-    gaps: BTreeSet<(ShortWorkerId, ChunkPosition)>,
+    gaps: SortedSet<(ShortWorkerId, ChunkPosition)>,
 }
 
 pub struct StoredBlock {
@@ -53,7 +53,7 @@ impl StoredOutput {
             blocks.sort_by_key(|block| block.extent.offsets.start);
             // Each block records where the run's preceding output ended (0 if there was none). If
             // no block ends at that offset, the store has lost one.
-            let ends = BTreeSet::from_iter(blocks.iter().map(|block| block.extent.offsets.end));
+            let ends = SortedSet::from_iter(blocks.iter().map(|block| block.extent.offsets.end));
             for block in blocks {
                 let offset = block.extent.previous_end;
                 if offset > 0 && !ends.contains(&offset) {
@@ -84,14 +84,14 @@ impl StoredOutput {
 
     /// The workers whose further output for this run is dropped. The attempts of a worker share
     /// their budgets, because the index does not say how much of a block belongs to each.
-    pub fn workers_over_budget(&self) -> BTreeSet<ShortWorkerId> {
+    pub fn workers_over_budget(&self) -> SortedSet<ShortWorkerId> {
         #[derive(Default)]
         struct Usage {
             bytes: u64,
-            attempts: BTreeSet<Fence>,
+            attempts: SortedSet<Fence>,
         }
 
-        let mut by_worker = BTreeMap::<ShortWorkerId, Usage>::new();
+        let mut by_worker = SortedMap::<ShortWorkerId, Usage>::new();
         for StoredBlock { extent, .. } in self.blocks.values().flatten() {
             let usage = by_worker.entry(extent.worker).or_default();
             usage.bytes += extent.content_bytes.max(BLOCK_COST_BYTES_MIN);

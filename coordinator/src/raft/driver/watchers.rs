@@ -4,10 +4,10 @@
 //! are dropped and counted. Once there is room, it gets a `WatchItem::Reset`, which tells it to
 //! read the state again.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Weak;
 
 use crossbeam_channel::Sender;
+use dagmar_common::collections::{SortedMap, SortedSet};
 use dagmar_common::ids::RunNo;
 use dagmar_coordinator_core::effect::RunEvent;
 
@@ -16,13 +16,13 @@ use crate::raft::handle::{WATCHER_BACKLOG_MAX, WatchFilter, WatchItem};
 #[derive(Default)]
 pub struct Watchers {
     /// Watchers of one run, which cost nothing while other runs change.
-    by_run: BTreeMap<RunNo, Vec<Watcher>>,
+    by_run: SortedMap<RunNo, Vec<Watcher>>,
     /// Watchers of the starts and ends of all runs.
     lifecycle: Vec<Watcher>,
     /// Watchers of all events.
     all_events: Vec<Watcher>,
     /// The filters of the watchers that may have to be reset.
-    lagging: BTreeSet<WatchFilter>,
+    lagging: SortedSet<WatchFilter>,
     /// How many watchers may be added before we look for abandoned ones again.
     additions_until_cleanup: usize,
 }

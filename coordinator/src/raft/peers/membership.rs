@@ -5,13 +5,13 @@
 //! leadership if the leader cannot accept runs, and to finish a rolling upgrade. On every member,
 //! it also stops the driver if the log was deleted or the state has diverged.
 
-use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
 use crossbeam_channel::bounded;
 use dagmar_client::connection::Address;
+use dagmar_common::collections::SortedMap;
 use dagmar_common::ids::ReplicaId;
 use dagmar_daemon::tasks;
 use dagmar_replica::{MembershipChange, MembershipChangeError};
@@ -101,7 +101,7 @@ fn reachable_follower(members: &[MemberStatus]) -> Option<&MemberStatus> {
 
 /// Loads the members' addresses. An unreadable file counts as empty, since members also exchange
 /// their addresses.
-fn load_addresses(path: &Path) -> BTreeMap<ReplicaId, Address> {
+fn load_addresses(path: &Path) -> SortedMap<ReplicaId, Address> {
     let text = files::read_if_exists(path)
         .ok()
         .flatten()
@@ -120,7 +120,7 @@ fn parse_address_line(line: &str) -> Option<(ReplicaId, Address)> {
 
 /// Saves the addresses for the next start. After all coordinators restart, nothing else identifies
 /// a member whose disk is gone. Returns whether the file was written.
-async fn save_addresses(path: PathBuf, addresses: &BTreeMap<ReplicaId, Address>) -> bool {
+async fn save_addresses(path: PathBuf, addresses: &SortedMap<ReplicaId, Address>) -> bool {
     let text: String = addresses
         .iter()
         .map(|(replica, address)| format!("{} {address}\n", replica.0))

@@ -10,10 +10,12 @@ mod network;
 mod roster;
 mod snapshot_transfer;
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
+
+use dagmar_common::collections::SortedMap;
 
 pub use bootstrap::{JoiningMember, read_storage_id, replica_id_of, storage_id};
 use bytes::Bytes;
@@ -91,7 +93,7 @@ pub struct Peers {
     /// The directory of the log, with its snapshots.
     pub log_dir: PathBuf,
     pub cluster: ClusterId,
-    streams: BTreeMap<ReplicaId, mpsc::Sender<Bytes>>,
+    streams: SortedMap<ReplicaId, mpsc::Sender<Bytes>>,
     /// The last role and membership passed to the roster.
     published: Option<(RoleState, Membership)>,
     /// The last checksum passed to the roster.
@@ -106,7 +108,7 @@ impl Peers {
         log_dir: PathBuf,
         cluster: ClusterId,
     ) -> Peers {
-        let streams = BTreeMap::new();
+        let streams = SortedMap::new();
         Peers {
             roster,
             network,

@@ -3,12 +3,12 @@
 //! A *handshake* is the periodic status call that fills the [`Roster`]. A *lane* is one of several
 //! HTTP/2 connections to the same peer, which keep forwarded client calls from delaying handshakes.
 
-use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use dagmar_client::connection::{self, Address, MemberCertificate};
+use dagmar_common::collections::SortedMap;
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::{ClusterId, LogIndex, ReplicaId};
 use dagmar_common::rule_level::LEVEL_MIN;
@@ -49,7 +49,7 @@ enum Lane {
 pub struct PeerNetwork {
     issue_certificate: Arc<IssueCertificate>,
     runtime: Handle,
-    channels: Mutex<BTreeMap<(Address, Lane), Channel>>,
+    channels: Mutex<SortedMap<(Address, Lane), Channel>>,
     /// Counts forwarded calls.
     forwarded: AtomicUsize,
 }

@@ -4,11 +4,11 @@
 //! peer's address, clock, health and state checksums. Other threads read it without asking the
 //! driver, so it can be slightly stale. A *rule level* is a version of the state machine's rules.
 
-use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use dagmar_client::connection::Address;
+use dagmar_common::collections::SortedMap;
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::{ClusterId, LogIndex, ReplicaId};
 use dagmar_common::rule_level::LEVEL_MIN;
@@ -111,10 +111,10 @@ struct RosterState {
     /// Since when this member leads.
     leader_since: Option<Instant>,
     /// The last response or error from each coordinator address.
-    handshakes: BTreeMap<Address, Result<PeerHandshake, HandshakeError>>,
-    addresses: BTreeMap<ReplicaId, Address>,
+    handshakes: SortedMap<Address, Result<PeerHandshake, HandshakeError>>,
+    addresses: SortedMap<ReplicaId, Address>,
     /// The highest rule level that each member has reported.
-    levels: BTreeMap<ReplicaId, u32>,
+    levels: SortedMap<ReplicaId, u32>,
     /// This member's recent state checksums.
     checksums: Vec<StateHash>,
     /// Why this member cannot use the shared store.
@@ -122,7 +122,7 @@ struct RosterState {
     /// The backup that keeps this member from starting a new cluster.
     unrestored_backup: Option<Error>,
     /// The last fatal error of each member, and when it was reported.
-    failures: BTreeMap<ReplicaId, (FailureCause, Instant)>,
+    failures: SortedMap<ReplicaId, (FailureCause, Instant)>,
 }
 
 impl RosterState {
@@ -337,7 +337,7 @@ impl Roster {
     }
 
     /// The fatal errors of the members that are not back, or have only just come back.
-    pub fn recent_failures(&self) -> BTreeMap<ReplicaId, FailureCause> {
+    pub fn recent_failures(&self) -> SortedMap<ReplicaId, FailureCause> {
         self.lock()
             .failures
             .iter()
@@ -394,7 +394,7 @@ impl Roster {
     }
 
     /// The addresses of all members, as far as they are known.
-    pub fn addresses(&self) -> BTreeMap<ReplicaId, Address> {
+    pub fn addresses(&self) -> SortedMap<ReplicaId, Address> {
         let state = self.lock();
         let members = state
             .addresses

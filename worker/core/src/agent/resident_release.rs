@@ -4,8 +4,7 @@
 //! Only the leader knows whether a run has more work for a function. The agent asks until it is
 //! told to release the processes, so a lost message or a new leader needs no special handling.
 
-use std::collections::{BTreeMap, BTreeSet};
-
+use dagmar_common::collections::{SortedMap, SortedSet};
 use dagmar_common::lease::{FromWorker, ResidentFunction};
 use dagmar_common::limits::{RESIDENT_IDLE_DELAY, RESIDENT_POLL_INTERVAL};
 use dagmar_common::time::BootTime;
@@ -17,7 +16,7 @@ use crate::io::AgentOutput;
 /// The functions that may have resident processes here, each with the time of its next check.
 #[derive(Debug, Default)]
 pub(super) struct Residents {
-    check_times: BTreeMap<ResidentFunction, BootTime>,
+    check_times: SortedMap<ResidentFunction, BootTime>,
 }
 
 impl Residents {
@@ -93,7 +92,7 @@ impl Agent {
 }
 
 /// An ended trial counts until its outcome is recorded: before that, the leader sees it as work.
-fn leased_functions(fences: &FenceTable) -> BTreeSet<&ResidentFunction> {
+fn leased_functions(fences: &FenceTable) -> SortedSet<&ResidentFunction> {
     fences
         .iter()
         .filter_map(|(_, lease)| lease.resident.as_ref())

@@ -5,7 +5,6 @@
 //! This is known only in memory. The next daemon sends the remaining segments again, and readers
 //! skip what is then stored twice.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
 use std::io;
 use std::os::unix::fs::FileExt;
@@ -14,6 +13,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
+use dagmar_common::collections::{SortedMap, SortedSet};
 use dagmar_common::envelope::EnvelopeError;
 use dagmar_common::ids::Fence;
 use dagmar_common::limits::LOG_UPLOAD_BYTES_MAX;
@@ -35,11 +35,11 @@ pub struct LogBacklog {
     directory: PathBuf,
     /// Those before it were started by earlier daemons.
     pub(super) first_own_segment: u32,
-    stored_lengths: Mutex<BTreeMap<u32, u64>>,
+    stored_lengths: Mutex<SortedMap<u32, u64>>,
     /// Segments that cannot be read to their end. They are reported once, and never deleted.
-    corrupt: Mutex<BTreeSet<u32>>,
+    corrupt: Mutex<SortedSet<u32>>,
     /// Segments in which a corrupt chunk was skipped. They are reported once.
-    with_gaps: Mutex<BTreeSet<u32>>,
+    with_gaps: Mutex<SortedSet<u32>>,
     /// Held while files are read, redacted or deleted, so that a reader never sees half a change.
     files: Mutex<()>,
     is_exiting: AtomicBool,
@@ -49,10 +49,10 @@ pub struct LogBacklog {
 /// A segment of which the store has everything.
 pub struct DeletableSegment {
     length: u64,
-    attempts: BTreeSet<Fence>,
+    attempts: SortedSet<Fence>,
 }
 
-pub type DeletableSegments = BTreeMap<u32, DeletableSegment>;
+pub type DeletableSegments = SortedMap<u32, DeletableSegment>;
 
 impl LogBacklog {
     pub fn new(segments: Arc<LogStore>) -> LogBacklog {
@@ -169,7 +169,7 @@ impl LogBacklog {
     pub fn delete_stored(
         &self,
         found: &mut DeletableSegments,
-        held: &BTreeSet<Fence>,
+        held: &SortedSet<Fence>,
     ) -> io::Result<()> {
         let _files = self.lock_files();
         for (number, segment) in std::mem::take(found) {

@@ -5,7 +5,6 @@
 //! run that dies thus frees its GPUs. The registry is cooperative: any user can block it, as any
 //! user can occupy a GPU.
 
-use std::collections::BTreeMap;
 use std::fs::{self, File, Permissions};
 use std::io::{self, Read, Write};
 use std::os::fd::AsRawFd;
@@ -15,6 +14,7 @@ use std::sync::Mutex;
 use std::time::SystemTime;
 
 use crossbeam_channel::Sender;
+use dagmar_common::collections::SortedMap;
 use dagmar_common::error::sanitize;
 use dagmar_common::ids::Fence;
 use dagmar_storage::regular_file;
@@ -42,9 +42,9 @@ pub struct GpuRegistry {
     /// with its siblings, instead of waiting for the step to end.
     parent: Option<String>,
     /// The holders for which each step waits, by its dot path.
-    blockers: Mutex<BTreeMap<String, Vec<String>>>,
+    blockers: Mutex<SortedMap<String, Vec<String>>>,
     /// The names of the GPUs of this run's trials.
-    allocated: Mutex<BTreeMap<Fence, Vec<String>>>,
+    allocated: Mutex<SortedMap<Fence, Vec<String>>>,
     notices: Sender<String>,
 }
 

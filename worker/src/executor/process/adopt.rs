@@ -10,11 +10,12 @@
 //!
 //! [`Stages`] manages the files of trials, such as their workspaces and checkpoints.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::HashMap;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use dagmar_common::collections::{SortedMap, SortedSet};
 use dagmar_common::graph::{Function, Task, TaskCommand};
 use dagmar_common::ids::Fence;
 use dagmar_common::lease::StartTrial;
@@ -67,7 +68,7 @@ impl TrialRunner {
     }
 
     /// Saves the checkpoints of the trials that ended with an earlier daemon.
-    fn salvage_checkpoints(&self, starts: &BTreeMap<Fence, JournalEntry>, stages: &Stages) {
+    fn salvage_checkpoints(&self, starts: &SortedMap<Fence, JournalEntry>, stages: &Stages) {
         // `follows_crash` means that the earlier daemon died while the host stayed up. Otherwise
         // the power may have failed, and then even a checkpoint file that the step had renamed into
         // place can be incomplete.
@@ -85,7 +86,7 @@ impl TrialRunner {
 
     /// Takes the adopted trials, whose ends have not been reported yet. The cause says why a trial
     /// is being stopped, and is `Natural` if it is not.
-    pub fn take_adopted(&mut self) -> BTreeMap<Fence, ExitCause> {
+    pub fn take_adopted(&mut self) -> SortedMap<Fence, ExitCause> {
         std::mem::take(&mut self.adopted)
     }
 
@@ -158,7 +159,7 @@ fn adopt(
         attempts.resume_serving();
     }
 
-    let fences: BTreeSet<Fence> = adopted.keys().copied().collect();
+    let fences: SortedSet<Fence> = adopted.keys().copied().collect();
     resume_logs(&logs, &fences, &starts)?;
 
     // A trial that the supervisor has not listed has either exited while no daemon was there, or
@@ -191,8 +192,8 @@ fn adopt(
 /// Finds what the adopted trials have printed so far, so that their logs continue from there.
 fn resume_logs(
     logs: &LogStore,
-    fences: &BTreeSet<Fence>,
-    starts: &BTreeMap<Fence, JournalEntry>,
+    fences: &SortedSet<Fence>,
+    starts: &SortedMap<Fence, JournalEntry>,
 ) -> io::Result<()> {
     // Logs are kept in numbered files, called segments, and a journal entry names the first one
     // that its trial can have written to. If there are no entries, `u32::MAX` skips all segments.
@@ -201,7 +202,7 @@ fn resume_logs(
 }
 
 /// For each listed trial, why the supervisor is stopping it, or `Natural` if it is not.
-fn stop_causes(tasks: &[ListedTask]) -> BTreeMap<Fence, ExitCause> {
+fn stop_causes(tasks: &[ListedTask]) -> SortedMap<Fence, ExitCause> {
     tasks
         .iter()
         .map(|task| (Fence(task.fence), task.cause))
@@ -210,9 +211,9 @@ fn stop_causes(tasks: &[ListedTask]) -> BTreeMap<Fence, ExitCause> {
 
 /// The trials without an outcome, each with the cause for which it is being stopped, or `Natural`.
 fn unfinished_trials(
-    open: &BTreeMap<Fence, OpenTrial>,
-    listed: &BTreeMap<Fence, ExitCause>,
-) -> BTreeMap<Fence, ExitCause> {
+    open: &SortedMap<Fence, OpenTrial>,
+    listed: &SortedMap<Fence, ExitCause>,
+) -> SortedMap<Fence, ExitCause> {
     open.iter()
         .filter(|(_, trial)| trial.outcome.is_none())
         .map(|(fence, _)| {
@@ -223,7 +224,7 @@ fn unfinished_trials(
 }
 
 /// Returns an allocator in which the GPUs of the adopted trials are already taken.
-fn restore_gpus(config: &ExecutorConfig, starts: &BTreeMap<Fence, JournalEntry>) -> GpuAllocator {
+fn restore_gpus(config: &ExecutorConfig, starts: &SortedMap<Fence, JournalEntry>) -> GpuAllocator {
     config.gpu_claims.restore(starts.values());
     GpuAllocator::new(config.gpus.clone(), config.gpu_claims.clone())
 }
@@ -261,7 +262,7 @@ fn adopt_trial(
 
 /// Completes the trial records from the list of the supervisor, which may have started a process
 /// after the earlier daemon was gone.
-fn add_unrecorded_processes(open: &mut BTreeMap<Fence, OpenTrial>, tasks: &[ListedTask]) {
+fn add_unrecorded_processes(open: &mut SortedMap<Fence, OpenTrial>, tasks: &[ListedTask]) {
     for started in tasks.iter().filter_map(|task| task.started) {
         let fence = Fence(started.fence);
         let process = RecordedProcess {

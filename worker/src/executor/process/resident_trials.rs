@@ -4,9 +4,9 @@
 //! *process set* is a pool of interchangeable ones. `resident_assignment` makes the decisions, and
 //! this file turns them into requests to the supervisor.
 
-use std::collections::BTreeMap;
 use std::sync::{Arc, MutexGuard};
 
+use dagmar_common::collections::SortedMap;
 use dagmar_common::graph::{GPU_SHARE, GPUS, Task};
 use dagmar_common::ids::{Fence, RunNo};
 use dagmar_common::lease::StartTrial;
@@ -67,7 +67,7 @@ impl TrialRunner {
     }
 
     /// The resources that the idle resident processes hold.
-    pub fn idle_amounts(&self) -> BTreeMap<String, u64> {
+    pub fn idle_amounts(&self) -> SortedMap<String, u64> {
         self.residents().idle_amounts()
     }
 

@@ -379,7 +379,7 @@ fn output_of_removed_runs_is_deleted_and_active_output_stays() {
     write_line(2, b"other");
     let ended = [1, 2].map(|fence| segments.finish(Fence(fence), 0, false).location.unwrap());
     segments
-        .redact_attempts(&BTreeSet::from([Fence(1)]), SystemTime::UNIX_EPOCH)
+        .redact_attempts(&SortedSet::from([Fence(1)]), SystemTime::UNIX_EPOCH)
         .unwrap();
     let out = |location: &LogRange| {
         read_stored(directory.path(), location.fence, location).unwrap()[0].clone()

@@ -9,11 +9,12 @@
 //! conclusions, because those depend on the other steps too.
 
 use std::cell::OnceCell;
-use std::collections::{BTreeSet, HashMap};
+use std::collections::HashMap;
 use std::io::Read;
 use std::path::Path;
 
 use dagmar_common::artifact::{escape_wildcards, pattern_of_name};
+use dagmar_common::collections::SortedSet;
 use dagmar_common::data::{self, FileContent};
 use dagmar_common::encoding;
 use dagmar_common::graph::FieldEffect;
@@ -332,9 +333,9 @@ impl Execution<'_> {
     /// Whether the step wrote files under new names, and the last execution wrote all their contents.
     fn has_same_renamed_files(&self, last: &Trace) -> bool {
         let earlier =
-            BTreeSet::from_iter(last.writes.iter().filter_map(|write| write.state.hash()));
+            SortedSet::from_iter(last.writes.iter().filter_map(|write| write.state.hash()));
         let writes = self.trace.writes.iter();
-        let renamed: BTreeSet<Digest> = writes
+        let renamed: SortedSet<Digest> = writes
             .filter(|write| last.written_state(&write.path).is_none())
             .filter(|write| !self.may_be_side_file(&write.path))
             .filter_map(|write| write.state.hash())
@@ -359,7 +360,7 @@ impl Execution<'_> {
 
     /// Returns the `.git` directories in which the step has read other content than last time.
     fn changed_repositories(&self, last: &Trace) -> Vec<TracedPath> {
-        let mut changed = BTreeSet::new();
+        let mut changed = SortedSet::new();
         for input in &self.trace.inputs {
             if let Some(repository) = repository_of(&input.path)
                 && let Some(earlier) = input_at(last, &input.path)

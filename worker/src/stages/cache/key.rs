@@ -9,13 +9,13 @@
 //! the host. Guarantee C23 lists what a key leaves out although a step can see it.
 
 use std::borrow::Cow;
-use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 use std::sync::Arc;
 
 use dagmar_common::code_identity::{self, PINNED_IMAGE_VARIABLE};
+use dagmar_common::collections::{SortedMap, SortedSet};
 use dagmar_common::data;
 use dagmar_common::error::{Code, Error};
 use dagmar_common::graph::{
@@ -282,10 +282,10 @@ impl<'a> Trial<'a> {
         parts
     }
 
-    fn inherited_variables(&self) -> &BTreeMap<String, Digest> {
+    fn inherited_variables(&self) -> &SortedMap<String, Digest> {
         let workspaces = self.workspaces;
         workspaces.cache.variables.get_or_init(|| {
-            let mut hashes = BTreeMap::new();
+            let mut hashes = SortedMap::new();
             for (name, value) in workspaces.cache.inherited() {
                 let value = without_jobserver_address(name, value);
                 let value = workspaces.worker_paths().value_in_key(name, &value);
@@ -344,7 +344,7 @@ impl<'a> Trial<'a> {
             .env
             .iter()
             .flat_map(|(_, text)| Template(text).placeholders());
-        let mut names: BTreeSet<&str> = env.map(|placeholder| placeholder.name()).collect();
+        let mut names: SortedSet<&str> = env.map(|placeholder| placeholder.name()).collect();
         names.extend(
             observed
                 .values
@@ -375,7 +375,7 @@ impl<'a> Trial<'a> {
     /// run.
     pub fn select(&self, selector: &Selector, outputs: &[OutputValue]) -> Result<StepKey, Error> {
         let scope = &self.start.scope;
-        let mut parts = BTreeMap::new();
+        let mut parts = SortedMap::new();
         for part in &selector.0 {
             let hash = match part {
                 KeyPart::Value(name) => scope
@@ -511,7 +511,7 @@ impl<'a> Trial<'a> {
 
 /// The key parts for the fields that say what a task computes. Fields that only name its inputs are
 /// left out, because the contents of those inputs are compared instead.
-fn definition(task: &Task) -> BTreeMap<KeyPart, Digest> {
+fn definition(task: &Task) -> SortedMap<KeyPart, Digest> {
     let mut keyed = Cow::Borrowed(task);
     if returns_by_position(task) {
         for returned in &mut keyed.to_mut().returns {
@@ -519,7 +519,7 @@ fn definition(task: &Task) -> BTreeMap<KeyPart, Digest> {
         }
     }
 
-    let mut parts = BTreeMap::new();
+    let mut parts = SortedMap::new();
     for field in keyed.fields() {
         let is_ignored_variable = field.variable().is_some_and(|name| is_ignored(task, name));
         if field.effect == FieldEffect::Computation && !is_ignored_variable {
@@ -548,8 +548,8 @@ fn definition(task: &Task) -> BTreeMap<KeyPart, Digest> {
 ///
 /// They determine its thread counts: Dagmar's defaults follow from `cpus`, and a library that
 /// ignores them counts the CPUs of the host. Counts that a user sets are ordinary variables.
-fn execution_parts(task: &Task) -> BTreeMap<KeyPart, Digest> {
-    let mut parts = BTreeMap::new();
+fn execution_parts(task: &Task) -> SortedMap<KeyPart, Digest> {
+    let mut parts = SortedMap::new();
     for field in task.fields() {
         if field.effect == FieldEffect::Execution {
             let hash = Digest::of(field.value.raw_json().as_bytes());

@@ -10,12 +10,13 @@
 //! [`OwnFiles`] has the rules for the paths that a step both looked at and changed.
 
 use std::cell::{Cell, OnceCell};
-use std::collections::{BTreeSet, HashMap};
+use std::collections::HashMap;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Instant;
 
 use dagmar_common::cache_status::CacheStatus;
+use dagmar_common::collections::SortedSet;
 use dagmar_common::data::FileContent;
 use dagmar_common::error::{Code, Error};
 use dagmar_common::graph::Task;
@@ -758,7 +759,7 @@ impl Trial<'_> {
     ) -> Result<Vec<Digest>, Error> {
         let is_new = |blob: &Digest| !lock(&self.run.renewed).contains(blob);
         let log = trace.result.as_ref().and_then(|result| result.log);
-        let mut blobs: BTreeSet<Digest> = [Some(result.trace), trace.shared_inputs, log]
+        let mut blobs: SortedSet<Digest> = [Some(result.trace), trace.shared_inputs, log]
             .into_iter()
             .flatten()
             .collect();

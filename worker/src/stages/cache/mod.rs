@@ -25,11 +25,12 @@ mod tests;
 mod view;
 mod worker_paths;
 
-use std::collections::BTreeMap;
 use std::ffi::{OsStr, OsString};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
 use std::thread;
+
+use dagmar_common::collections::SortedMap;
 
 pub(super) use contents::TracedFile;
 use dagmar_common::error::Error;
@@ -73,7 +74,7 @@ pub struct CacheState {
     pub(super) memos: Arc<Memos>,
     salt: OnceLock<Salt>,
     /// The salted hashes of the inherited variables that can be part of a key.
-    variables: OnceLock<BTreeMap<String, Digest>>,
+    variables: OnceLock<SortedMap<String, Digest>>,
     hashes: OnceLock<FileHashes>,
     /// Whether the local cache existed when the first step without `cache` started.
     has_entries: OnceLock<bool>,

@@ -6,12 +6,12 @@
 //! artifacts belong in that key.
 
 use std::cell::Cell;
-use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
 use dagmar_common::cache_status::CacheStatus;
+use dagmar_common::collections::SortedSet;
 use dagmar_common::encoding;
 use dagmar_common::error::Error;
 use dagmar_common::graph::{Function, TaskCommand};
@@ -573,7 +573,7 @@ impl Recorder<'_> {
         // After an error, the files are simply sent again.
         let published = self.trial.contents_of(&outcome.outputs).unwrap_or_default();
         let uses = published.values().filter_map(BlobUse::of);
-        let sent: BTreeSet<Digest> = uses.map(BlobUse::blob).collect();
+        let sent: SortedSet<Digest> = uses.map(BlobUse::blob).collect();
 
         let mut unsent = blobs.to_vec();
         unsent.retain(|blob| !sent.contains(blob));
@@ -614,7 +614,7 @@ impl Recorder<'_> {
         Ok(failure_text("cannot write the cache entry", added))
     }
 
-    fn code(&self, inputs: &[Input], called: BTreeSet<String>) -> TracedCode {
+    fn code(&self, inputs: &[Input], called: SortedSet<String>) -> TracedCode {
         let trial = self.trial;
         let function = match &trial.start.task.function {
             Function::Process(TaskCommand::Python(function)) => function.module_and_name(),
@@ -782,7 +782,7 @@ impl Recorder<'_> {
         let project = self.trial.project;
         let mut installations = Installations::new(project);
         let has_ignored_paths = !trace.ignored.patterns.is_empty();
-        let updated: BTreeSet<TracedPath> = trace.updated_paths().cloned().collect();
+        let updated: SortedSet<TracedPath> = trace.updated_paths().cloned().collect();
         let is_shareable = |input: &mut Input| {
             // A lookup must be able to skip the content that a file had before its update.
             if updated.contains(&input.path) {

@@ -3,10 +3,10 @@
 //! A cache lookup compares the inputs of an earlier attempt with this view. In a real run it is the
 //! disk. A dry run writes nothing, so it lays `PredictedFiles` over the disk.
 
-use std::collections::BTreeMap;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
+use dagmar_common::collections::SortedMap;
 use dagmar_common::ids::Digest;
 use dagmar_storage::trace::{
     EntryName, EntryType, FileState, FileView, LiveFiles, TracedPath, Write, list_directory,
@@ -28,7 +28,7 @@ pub struct StepView<'a> {
 /// The states that project paths would have in a real run. They override what is on disk.
 #[derive(Clone, Default)]
 pub struct PredictedFiles {
-    states: BTreeMap<TracedPath, FileState>,
+    states: SortedMap<TracedPath, FileState>,
     /// The step would run in a copy that has no other files.
     pub is_copy: bool,
 }
@@ -98,7 +98,7 @@ impl FileView for StepView<'_> {
 impl PredictedFiles {
     pub fn copy_of(project: &Tree) -> Self {
         let mut files = PredictedFiles {
-            states: BTreeMap::new(),
+            states: SortedMap::new(),
             is_copy: true,
         };
         files

@@ -3,7 +3,7 @@
 //! A snapshot has the files as one listing found them. If one is replaced or rewritten before it has
 //! been read, the copy starts over, so that it never mixes the files of two epochs.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::HashMap;
 use std::fs::{self, File, Metadata};
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::io::{self, Read};
@@ -11,6 +11,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Component, Path, PathBuf};
 use std::time::SystemTime;
 
+use dagmar_common::collections::{SortedMap, SortedSet};
 use dagmar_common::data::{FileContent, FileLocation, Pack};
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::Digest;
@@ -35,7 +36,7 @@ const STRICT_PASSES: u32 = 2;
 /// The memory of an entry during a save, besides its names.
 const ENTRY_BYTES: usize = 256;
 
-type Listing = BTreeMap<PathBuf, Listed>;
+type Listing = SortedMap<PathBuf, Listed>;
 
 #[derive(Hash)]
 enum Listed {
@@ -66,7 +67,7 @@ pub struct SavedFiles {
     /// The pieces of the large files, which are not read again.
     large_files: HashMap<Stamp, Vec<FileContent>>,
     /// These are not uploaded again.
-    pub blobs: BTreeSet<Digest>,
+    pub blobs: SortedSet<Digest>,
     /// Whether this attempt has saved the checkpoint, as opposed to restoring it.
     pub is_own: bool,
 }
@@ -82,7 +83,7 @@ pub struct Snapshot<'a> {
 struct Copier<'a> {
     directory: &'a Path,
     label: Label,
-    saved_blobs: &'a BTreeSet<Digest>,
+    saved_blobs: &'a SortedSet<Digest>,
     /// Whether this is one of the [`STRICT_PASSES`].
     is_strict: bool,
     large_files: HashMap<Stamp, Vec<FileContent>>,
@@ -106,7 +107,7 @@ impl SavedFiles {
     pub fn of_restored(
         directory: &Path,
         pieces: Pieces,
-        blobs: BTreeSet<Digest>,
+        blobs: SortedSet<Digest>,
     ) -> Result<SavedFiles, Error> {
         let listing = list(directory)?;
         let mut large_files = HashMap::new();

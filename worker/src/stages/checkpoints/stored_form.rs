@@ -7,13 +7,14 @@
 //! and so on, each followed by the slot's tag. A piece depends neither on the time of the file nor on
 //! the attempt, so it is uploaded only once. The tag keeps anything else from sharing it.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::HashMap;
 use std::fs::File;
 use std::io::{self, Read};
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
+use dagmar_common::collections::SortedMap;
 use dagmar_common::data::FileContent;
 use dagmar_common::error::Error;
 use dagmar_common::ids::{Digest, Fence};
@@ -181,7 +182,7 @@ fn complete_files(
     let blobs = pieces.values().flatten().map(|piece| piece.hash);
     source.prefetch(&Vec::from_iter(blobs))?;
 
-    let mut directories = BTreeMap::new();
+    let mut directories = SortedMap::new();
     for (path, content) in files.files() {
         let path = path.strip_prefix(&top).unwrap_or(path);
         let opened = File::options().read(true).write(true).open(root.join(path));

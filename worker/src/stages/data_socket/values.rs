@@ -10,13 +10,13 @@
 //! Results are sent as open files, which the step copies. Paths would not do: nothing can be
 //! mounted into a running container, and the next daemon would not know that the step uses them.
 
-use std::collections::BTreeSet;
 use std::fs::File;
 use std::io::Read;
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 use std::time::Duration;
 
+use dagmar_common::collections::SortedSet;
 use dagmar_common::data::{DataRef, FileContent};
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::Digest;
@@ -154,7 +154,7 @@ impl Session<'_> {
     fn send_texts(&self, value: &Value) -> Result<(), Failure> {
         let texts = large_value::references_in(value);
         self.retry(|| self.workspaces.prefetch(&texts))?;
-        for text in BTreeSet::from_iter(texts) {
+        for text in SortedSet::from_iter(texts) {
             let file = self.retry(|| self.workspaces.open_blob(text))?;
             self.send(&json!({ "text": text.to_string() }), Some(&file))?;
         }

@@ -6,9 +6,9 @@
 //! Values are sent as strings that contain their JSON, so that their texts stay exactly as they
 //! are.
 
-use std::collections::BTreeMap;
 use std::io::{BufRead, BufReader, Read};
 
+use dagmar_common::collections::SortedMap;
 use dagmar_common::ids::Digest;
 use dagmar_common::lease::{
     Call, CallDelivery, CallFailure, CallKey, CallOutcome, NamedValue, StepProgress, StepRequest,
@@ -66,7 +66,7 @@ enum RequestLine {
 struct CallLine {
     key: String,
     definition: String,
-    arguments: BTreeMap<String, String>,
+    arguments: SortedMap<String, String>,
     producers: Vec<String>,
     has_explicit_key: bool,
     repeats: Option<String>,

@@ -204,7 +204,8 @@ fn alternatives(words: impl Iterator<Item = String>) -> String {
 
 #[cfg(test)]
 mod tests {
-    use std::collections::BTreeSet;
+
+    use dagmar_common::collections::SortedSet;
 
     use super::*;
 
@@ -214,10 +215,10 @@ mod tests {
 
     #[test]
     fn tables_and_their_keys_are_unique() {
-        let mut ids = BTreeSet::new();
+        let mut ids = SortedSet::new();
         for table in tables() {
             assert!(ids.insert(table.id), "two tables are named {}", table.id);
-            let mut names = BTreeSet::new();
+            let mut names = SortedSet::new();
             for name in table.names().chain(table.planned.iter().copied()) {
                 assert!(names.insert(name), "{} has `{name}` twice", table.id);
             }
@@ -236,7 +237,7 @@ mod tests {
 
     #[test]
     fn every_step_type_has_a_table() {
-        let selected: BTreeSet<_> = STEP_TABLES.iter().flat_map(|table| table.types).collect();
+        let selected: SortedSet<_> = STEP_TABLES.iter().flat_map(|table| table.types).collect();
         assert_eq!(selected, TYPES.iter().collect());
     }
 }

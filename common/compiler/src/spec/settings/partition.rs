@@ -7,8 +7,7 @@
 //!
 //! A function that finds a mistake adds an error to the `Report` and returns None.
 
-use std::collections::BTreeSet;
-
+use dagmar_common::collections::SortedSet;
 use dagmar_common::graph::{OBJECT_PARAMETER, Partitioning, SCHEDULED_TIME_PARAMETER};
 use dagmar_common::limits::PARTITION_KEYS_MAX;
 use dagmar_common::parameter;
@@ -79,7 +78,7 @@ fn read_keys(
         return None;
     }
 
-    let mut keys = BTreeSet::new();
+    let mut keys = SortedSet::new();
     for value in entry.list(report)?.iter() {
         let text = Field { value, ..entry }.text(report)?;
         let Some(key) = PartitionKey::new(text.value) else {

@@ -4,9 +4,9 @@
 //! `objects` in a bucket. Some options count in periods, such as days, and therefore need the
 //! pipeline's `partition`.
 
-use std::collections::BTreeSet;
 use std::ops::RangeInclusive;
 
+use dagmar_common::collections::SortedSet;
 use dagmar_common::graph::{Dependency, ObjectTrigger, Partitioning, ScheduleTrigger, Triggers};
 use dagmar_common::limits::MAPPING_PERIODS_MAX;
 use dagmar_common::schedule::CronExpression;
@@ -144,7 +144,7 @@ fn read_dependencies(
     owner: TriggerOwner<'_>,
     report: &mut Report<'_>,
 ) -> Vec<Dependency> {
-    let mut dependencies = BTreeSet::new();
+    let mut dependencies = SortedSet::new();
     for item in one_or_more(field, report) {
         let Some(dependency) = read_dependency(item, owner, report) else {
             continue;

@@ -102,7 +102,7 @@ async fn the_records_match_their_golden_files() {
     store.put_bytes(&claim_name(1), golden).await.unwrap();
     assert_eq!(store.read_claim(1).await, Ok(claim(1)));
 
-    let inherited = BTreeMap::from([("history/a".to_owned(), 0_u64)]);
+    let inherited = SortedMap::from([("history/a".to_owned(), 0_u64)]);
     let bytes = encode(EnvelopeKind::EpochInheritance, &inherited);
     let golden = dagmar_golden::frozen("epoch-inheritance-v1.bin", &bytes);
     store.put_bytes(&inherited_name(1), golden).await.unwrap();

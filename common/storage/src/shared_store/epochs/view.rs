@@ -6,8 +6,7 @@
 //! In the *fenced* directories, epoch 2 stores the object `history/a` as `history/a.e2`. Epoch 0
 //! adds no suffix. An epoch sees its own objects, and those that it has inherited at its takeover.
 
-use std::collections::BTreeMap;
-
+use dagmar_common::collections::SortedMap;
 use dagmar_common::namespace::NAMESPACES_DIR;
 use object_store::path::{Error as KeyError, Path as Key};
 
@@ -35,7 +34,7 @@ pub(super) struct EpochView {
     pub epoch: u64,
     /// The epoch that wrote each inherited object. The names are relative to `root`, so that a
     /// store can be copied to another location.
-    pub inherited: BTreeMap<String, u64>,
+    pub inherited: SortedMap<String, u64>,
 }
 
 pub(super) struct FencedObject {

@@ -3,11 +3,10 @@
 //! `object_store` refuses to sign `Content-Length`. So it supplies the URL with the date, the
 //! region and the access key, and this module replaces the signature by one that covers more.
 
-use std::collections::BTreeMap;
-
 use aws_lc_rs::hmac;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use dagmar_common::collections::SortedMap;
 use dagmar_common::ids::Digest;
 use http::Method;
 use object_store::aws::{AmazonS3, AmazonS3Builder, AmazonS3ConfigKey};
@@ -89,7 +88,7 @@ impl UploadSigner {
         unsigned_headers: UnsignedHeaders,
         if_exists: IfExists,
     ) -> Result<SignedRequest, object_store::Error> {
-        let mut headers = BTreeMap::new();
+        let mut headers = SortedMap::new();
         let mut add = |name: &str, value: &str| headers.insert(name.to_owned(), value.to_owned());
         add(CHECKSUM_HEADER, &checksum(content.blob));
         add(LENGTH_HEADER, &content.size.to_string());
@@ -131,7 +130,7 @@ pub(super) fn checksum(blob: Digest) -> String {
 }
 
 /// Replaces the signature of a presigned PUT by one that also covers `headers`.
-fn sign_again(mut url: Url, headers: &BTreeMap<String, String>, secret_key: &str) -> Url {
+fn sign_again(mut url: Url, headers: &SortedMap<String, String>, secret_key: &str) -> Url {
     let mut headers = headers.clone();
     headers.insert("host".to_owned(), url.authority().to_owned());
     let names = Vec::from_iter(headers.keys().map(String::as_str)).join(";");
@@ -168,7 +167,7 @@ fn sign_again(mut url: Url, headers: &BTreeMap<String, String>, secret_key: &str
 
 /// The sorted parameters of a URL, without its signature and with a new list of signed headers.
 fn canonical_query(url: &Url, header_names: &str) -> String {
-    let mut parameters = BTreeMap::from_iter(url.query_pairs());
+    let mut parameters = SortedMap::from_iter(url.query_pairs());
     parameters.remove("X-Amz-Signature");
     parameters.insert("X-Amz-SignedHeaders".into(), header_names.into());
 
@@ -210,7 +209,7 @@ mod tests {
         let signing = client.signed_url(Method::PUT, &key, URL_LIFETIME);
         let expected = crate::bucket::runtime().unwrap().block_on(signing).unwrap();
 
-        let signed = sign_again(expected.clone(), &BTreeMap::new(), "secret");
+        let signed = sign_again(expected.clone(), &SortedMap::new(), "secret");
         assert_eq!(
             parameter(&signed, "X-Amz-Signature"),
             parameter(&expected, "X-Amz-Signature")

@@ -6,9 +6,9 @@
 //! necessary because the key that identifies a call is derived from the producer, and not from the
 //! value.
 
-use std::collections::BTreeSet;
 use std::ops::Bound;
 
+use dagmar_common::collections::SortedSet;
 use dagmar_common::graph::{Composite, NodeKind, is_inside};
 use dagmar_common::ids::{NodeNo, SectionNo};
 use dagmar_common::record::NodeStatus;
@@ -90,7 +90,7 @@ impl<'a> RerunSearch<'a> {
     pub(super) fn search_calls(
         &mut self,
         section: &SectionWithCalls<'_>,
-        rerun_nodes: &BTreeSet<NodeNo>,
+        rerun_nodes: &SortedSet<NodeNo>,
         causes: Causes,
     ) -> bool {
         if rerun_nodes.contains(&section.node) {
@@ -109,7 +109,7 @@ impl<'a> RerunSearch<'a> {
         // Find the calls that run again whether or not the function does. Each is a cause to run
         // the function too, unless the function has dropped it.
         let mut has_cause = self.is_section_a_cause(section);
-        let mut repeated = BTreeSet::new();
+        let mut repeated = SortedSet::new();
         for call in &calls {
             let path = section.path_of(call);
             let runs_again = if call.status == NodeStatus::Succeeded {
@@ -195,7 +195,7 @@ impl<'a> RerunSearch<'a> {
     fn add_dependent_calls(
         &mut self,
         section: &SectionWithCalls<'_>,
-        repeated: &BTreeSet<u32>,
+        repeated: &SortedSet<u32>,
         function_runs: bool,
     ) {
         // An explicit key hides the arguments. The function can have computed them from its own
@@ -211,8 +211,8 @@ impl<'a> RerunSearch<'a> {
         // used.
         let mut calls = Vec::from_iter(section.calls);
         calls.sort_by_key(|call| (call.delivery.is_none(), call.delivery));
-        let mut kept_keys = BTreeSet::new();
-        let known_keys = BTreeSet::from_iter(calls.iter().map(|call| call.key));
+        let mut kept_keys = SortedSet::new();
+        let known_keys = SortedSet::from_iter(calls.iter().map(|call| call.key));
         for call in calls {
             let path = section.path_of(call);
             let is_dropped = self.outcomes.is_dropped(&path);

@@ -7,9 +7,8 @@
 //! `owner` and `row` are indexes of nodes in the run. `group` identifies the calls of one function,
 //! and `frame` is the number of one call. A *delivery* tells the function how a call has ended.
 
-use std::collections::BTreeMap;
-
 use dagmar_common::artifact;
+use dagmar_common::collections::SortedMap;
 use dagmar_common::graph::{Composite, NodeKind};
 use dagmar_common::lease::CallKey;
 use dagmar_common::record::{FrameRecord, NodeStatus};
@@ -282,7 +281,7 @@ fn original_delivery(record: &FrameRecord) -> u64 {
 
 /// The artifacts of some ended calls under one rank. Among those of one name, the last call wins.
 fn artifacts_of(group: &GroupRow, frames: impl IntoIterator<Item = u32>, rank: Rank) -> ValueView {
-    let mut latest = BTreeMap::new();
+    let mut latest = SortedMap::new();
     for frame in frames {
         let Some(range) = group.range_starting_at(frame) else {
             continue;

@@ -21,7 +21,7 @@ mod feed;
 mod items;
 mod start;
 
-use std::collections::BTreeSet;
+use dagmar_common::collections::SortedSet;
 
 pub(crate) use feed::StreamError;
 
@@ -44,8 +44,8 @@ impl RunRow {
 
     /// The names of the lists of items and of failures that the chain of owners before `row` writes.
     /// Empty unless that node is a stream.
-    pub fn lists_of_owners(&self, row: u32) -> BTreeSet<&str> {
-        let mut lists = BTreeSet::new();
+    pub fn lists_of_owners(&self, row: u32) -> SortedSet<&str> {
+        let mut lists = SortedSet::new();
         let mut consumer = row;
         for owner in self.stream_owners(row) {
             let allowance = self.composite_at(owner).and_then(|map| map.allowance());

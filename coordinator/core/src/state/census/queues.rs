@@ -3,8 +3,7 @@
 //! Trials are counted by scheduling class, which is a set of tasks with equal requirements. Each run
 //! has its own queue for each class, and this module sums those queues over all runs.
 
-use std::collections::{BTreeMap, BTreeSet};
-
+use dagmar_common::collections::{SortedMap, SortedSet};
 use dagmar_common::ids::Fence;
 use dagmar_common::time::WallTime;
 
@@ -15,16 +14,16 @@ use crate::state::run::RunRow;
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct QueueCensus {
     /// Only the classes that have waiting trials.
-    pub classes: BTreeMap<ClassNo, ClassQueue>,
+    pub classes: SortedMap<ClassNo, ClassQueue>,
     /// The runs that have ended and are not archived, as their end time and their slot.
-    pub ended_runs: BTreeSet<(WallTime, u32)>,
+    pub ended_runs: SortedSet<(WallTime, u32)>,
     /// The end times in `ended_runs`, by slot.
-    counted_ends: BTreeMap<u32, WallTime>,
+    counted_ends: SortedMap<u32, WallTime>,
     /// Empty queues are left out.
-    counted_queues: BTreeMap<QueueId, CountedQueue>,
+    counted_queues: SortedMap<QueueId, CountedQueue>,
     /// The queues that have to be counted again. There are none between entries.
-    changed_queues: BTreeSet<QueueId>,
-    counted_prefetches: BTreeMap<Fence, ClassNo>,
+    changed_queues: SortedSet<QueueId>,
+    counted_prefetches: SortedMap<Fence, ClassNo>,
 }
 
 /// The waiting trials of one class, in all runs.
@@ -36,7 +35,7 @@ pub(crate) struct ClassQueue {
     pub startable: u64,
     /// Trials that have a lease, and wait on their worker for a free CPU.
     pub prefetched: u64,
-    heads: BTreeSet<QueueHead>,
+    heads: SortedSet<QueueHead>,
 }
 
 /// The first startable trial in the queue of one run.

@@ -3,9 +3,9 @@
 //! A user may know only of the workers that serve one of their namespaces. Workers are therefore
 //! grouped by the namespaces that they serve, and a query combines the groups that its caller sees.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use dagmar_common::collections::{SortedMap, SortedSet};
 use dagmar_common::ids::{LogIndex, WorkerNo};
 use dagmar_common::namespace::NamespaceSet;
 
@@ -54,18 +54,18 @@ pub(crate) struct WorkerGroupKey {
 
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct WorkerGroup {
-    pub members: BTreeSet<WorkerPosition>,
+    pub members: SortedSet<WorkerPosition>,
     pub sums: WorkerSums,
 }
 
 #[derive(Debug, Default)]
 pub(crate) struct WorkerCensus {
-    counted: BTreeMap<WorkerNo, CountedWorker>,
+    counted: SortedMap<WorkerNo, CountedWorker>,
     /// No group is empty.
-    pub groups: BTreeMap<WorkerGroupKey, WorkerGroup>,
-    pub by_condition: BTreeSet<(WorkerCondition, WorkerNo)>,
+    pub groups: SortedMap<WorkerGroupKey, WorkerGroup>,
+    pub by_condition: SortedSet<(WorkerCondition, WorkerNo)>,
     /// The latest change of each worker. Loading a snapshot counts as a change of all workers.
-    pub changes: BTreeMap<ConditionChange, WorkerCondition>,
+    pub changes: SortedMap<ConditionChange, WorkerCondition>,
 }
 
 /// A worker as it was last counted.

@@ -4,8 +4,7 @@
 //! These checks compare each pipeline's lists with the run table, the records of its partitions and
 //! its backfills. A *ticket* is the number of a triggered run that the leader has yet to submit.
 
-use std::collections::BTreeSet;
-
+use dagmar_common::collections::SortedSet;
 use dagmar_common::namespace::Namespace;
 
 use super::holds;
@@ -20,7 +19,7 @@ impl State {
             pipelines.is_index_consistent(),
             "the index of deployed pipelines differs from the rows"
         );
-        let mut tickets = BTreeSet::new();
+        let mut tickets = SortedSet::new();
         for (name, pipeline) in pipelines.iter() {
             let checked = self.check_admission(name, pipeline);
             checked.map_err(|violation| format!("pipeline {name}: {violation}"))?;
@@ -88,7 +87,7 @@ impl State {
             );
         }
 
-        let mut partitions = BTreeSet::new();
+        let mut partitions = SortedSet::new();
         for partition in pipeline
             .active
             .values()

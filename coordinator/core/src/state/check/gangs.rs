@@ -3,8 +3,7 @@
 //! Such an attempt is a *gang* of processes called *ranks*. Their leases have consecutive fences, a
 //! rank that does not succeed stops the others, and on a cluster no two ranks share a worker.
 
-use std::collections::BTreeSet;
-
+use dagmar_common::collections::SortedSet;
 use dagmar_common::record::NodeStatus;
 
 use super::holds;
@@ -35,7 +34,7 @@ impl State {
                 );
             }
 
-            let workers: BTreeSet<_> = gang.ranks.iter().map(|rank| rank.worker).collect();
+            let workers: SortedSet<_> = gang.ranks.iter().map(|rank| rank.worker).collect();
             holds!(
                 self.is_local() || workers.len() == gang.ranks.len(),
                 "ranks share a worker in {gang:?}"

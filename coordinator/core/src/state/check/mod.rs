@@ -14,8 +14,7 @@ mod quotas;
 mod run;
 mod streams;
 
-use std::collections::{BTreeMap, BTreeSet};
-
+use dagmar_common::collections::{SortedMap, SortedSet};
 use dagmar_common::ids::{Fence, WorkerNo};
 use dagmar_common::record::NodeStatus;
 
@@ -115,7 +114,7 @@ impl State {
     }
 
     fn check_pools(&self) -> Result<(), String> {
-        let mut holders: BTreeMap<_, BTreeSet<Fence>> = BTreeMap::new();
+        let mut holders: SortedMap<_, SortedSet<Fence>> = SortedMap::new();
         for (fence, lease) in self.leases.iter().filter(|(_, lease)| lease.is_live) {
             let class = &self.scheduler.classes[lease.class];
             // The ranks of an attempt share one slot.
@@ -153,7 +152,7 @@ impl State {
     }
 
     fn check_runs(&self) -> Result<(), String> {
-        let mut queued = BTreeSet::new();
+        let mut queued = SortedSet::new();
         for (slot, run) in (0..).zip(self.runs.slots.iter()) {
             let Some(run) = run else {
                 holds!(
@@ -185,7 +184,7 @@ impl State {
             }
         }
 
-        let run_queue: BTreeSet<u32> = self.run_queue.iter().copied().collect();
+        let run_queue: SortedSet<u32> = self.run_queue.iter().copied().collect();
         holds!(
             run_queue == queued && run_queue.len() == self.run_queue.len(),
             "the run queue is inconsistent"
@@ -231,7 +230,7 @@ impl State {
     }
 
     fn check_leases(&self) -> Result<(), String> {
-        let mut live_by_slot: BTreeMap<u32, u32> = BTreeMap::new();
+        let mut live_by_slot: SortedMap<u32, u32> = SortedMap::new();
         for (fence, lease) in self.leases.iter() {
             holds!(
                 fence.0 <= self.leases.last_fence,

@@ -1,8 +1,7 @@
 //! The invariants of the scheduler. They are checked by scanning all classes and all workers, which
 //! the scheduler itself never does.
 
-use std::collections::{BTreeMap, BTreeSet};
-
+use dagmar_common::collections::{SortedMap, SortedSet};
 use dagmar_common::ids::WorkerNo;
 
 use super::holds;
@@ -25,9 +24,9 @@ impl State {
     }
 
     fn check_waiting_leases(&self) -> Result<(), String> {
-        let mut fences = BTreeSet::new();
-        let mut by_queue: BTreeMap<_, u32> = BTreeMap::new();
-        let mut kept: BTreeMap<_, Allocation> = BTreeMap::new();
+        let mut fences = SortedSet::new();
+        let mut by_queue: SortedMap<_, u32> = SortedMap::new();
+        let mut kept: SortedMap<_, Allocation> = SortedMap::new();
         for (fence, lease) in self.leases.iter() {
             if lease.is_live && lease.is_waiting {
                 let class = &self.scheduler.classes[lease.class];
@@ -103,8 +102,8 @@ impl State {
     }
 
     fn check_reservations(&self) -> Result<(), String> {
-        let mut by_class: BTreeMap<_, BTreeSet<_>> = BTreeMap::new();
-        let mut by_namespace: BTreeMap<_, BTreeSet<_>> = BTreeMap::new();
+        let mut by_class: SortedMap<_, SortedSet<_>> = SortedMap::new();
+        let mut by_namespace: SortedMap<_, SortedSet<_>> = SortedMap::new();
         for (worker, row) in self.workers.iter() {
             for (namespace, reservation) in &row.reserved_for {
                 holds!(
@@ -134,7 +133,7 @@ impl State {
             );
         }
 
-        let total: usize = by_namespace.values().map(BTreeSet::len).sum();
+        let total: usize = by_namespace.values().map(SortedSet::len).sum();
         let one_each = by_namespace.len();
         holds!(
             total <= self.scheduler.cluster_reservation_limit().max(one_each),

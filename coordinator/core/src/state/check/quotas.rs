@@ -3,7 +3,7 @@
 //! The scheduler keeps an *account* of the resources that each namespace has leased. These checks
 //! recompute the accounts from the leases, and the index of run quotas from the runs.
 
-use std::collections::{BTreeMap, BTreeSet};
+use dagmar_common::collections::{SortedMap, SortedSet};
 
 use super::holds;
 use crate::placement::quota::Allocation;
@@ -12,8 +12,8 @@ use crate::state::run_quota::RunQuotaStatus;
 
 impl State {
     pub(super) fn check_accounts(&self) -> Result<(), String> {
-        let mut held: BTreeMap<_, (Allocation, u64)> = BTreeMap::new();
-        let mut processes = BTreeSet::new();
+        let mut held: SortedMap<_, (Allocation, u64)> = SortedMap::new();
+        let mut processes = SortedSet::new();
         for (fence, lease) in self.leases.iter().filter(|(_, lease)| lease.is_live) {
             let class = &self.scheduler.classes[lease.class];
             let namespace = &self.runs.get(lease.slot).namespace;

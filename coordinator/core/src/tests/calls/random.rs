@@ -1,8 +1,7 @@
 //! Nested functions that call, cancel, fail and get lost at random, while the agenda lags behind.
 //! The harness checks the invariants of the state, and its snapshots, after every entry.
 
-use std::collections::{BTreeMap, BTreeSet};
-
+use dagmar_common::collections::{SortedMap, SortedSet};
 use dagmar_common::ids::Fence;
 use dagmar_common::lease::{Call, CallKey, CallOutcome, ExitReason, StepRequest, TrialStatus};
 
@@ -20,9 +19,9 @@ struct Scenario {
     harness: Harness,
     rng: Rng,
     /// The steps that have succeeded, and those that may have run and must not run twice.
-    finished: BTreeSet<String>,
+    finished: SortedSet<String>,
     /// The successes that each function has been told, in order.
-    successes: BTreeMap<String, Vec<CallKey>>,
+    successes: SortedMap<String, Vec<CallKey>>,
 }
 
 impl Scenario {
@@ -117,8 +116,8 @@ fn no_finished_step_runs_again_and_every_run_ends() {
         let mut scenario = Scenario {
             harness,
             rng: Rng(seed << 32),
-            finished: BTreeSet::new(),
-            successes: BTreeMap::new(),
+            finished: SortedSet::new(),
+            successes: SortedMap::new(),
         };
 
         for _ in 0..100 {

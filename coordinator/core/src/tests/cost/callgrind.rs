@@ -3,12 +3,13 @@
 //! A test starts a second copy of itself under Callgrind, which writes a file of counts for each
 //! call of [`measure`]. The first copy then reads those files.
 
-use std::collections::BTreeMap;
 use std::hint::black_box;
 use std::io::ErrorKind;
 use std::path::Path;
 use std::process::Command;
 use std::{env, fs, thread};
+
+use dagmar_common::collections::SortedMap;
 
 /// Set for the copy that runs under Callgrind.
 const COPY_VARIABLE: &str = "DAGMAR_UNDER_CALLGRIND";
@@ -25,7 +26,7 @@ pub struct Profile {
     pub operation: String,
     pub total: u64,
     /// For each function, how often its instruction at each address was executed.
-    pub functions: BTreeMap<String, BTreeMap<u64, u64>>,
+    pub functions: SortedMap<String, SortedMap<u64, u64>>,
 }
 
 /// Runs the body of the current test under Callgrind, and returns a profile of each operation that
@@ -96,7 +97,7 @@ fn parse(operation: &str, text: &str) -> Profile {
     let mut profile = Profile {
         operation: operation.to_owned(),
         total: 0,
-        functions: BTreeMap::new(),
+        functions: SortedMap::new(),
     };
     for block in text.split("\nfn=").skip(1) {
         let mut lines = block.lines();

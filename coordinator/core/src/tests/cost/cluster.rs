@@ -2,10 +2,10 @@
 //!
 //! Around each entry and each event, it makes the same calls as a coordinator does.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::hint::black_box;
 use std::sync::Arc;
 
+use dagmar_common::collections::{SortedMap, SortedSet};
 use dagmar_common::encoding;
 use dagmar_common::ids::{Fence, LogIndex, RequestId, StreamNo, Term, WorkerId};
 use dagmar_common::lease::{FromWorker, Heartbeat, Hello, Sequenced, StartedTrial};
@@ -26,7 +26,7 @@ pub struct Cluster {
     pub applied: ApplyOutput,
     pub measured: Coverage,
     /// The workers that send heartbeats.
-    pub connections: BTreeMap<WorkerId, Connection>,
+    pub connections: SortedMap<WorkerId, Connection>,
     /// What the leader has asked for and not yet got.
     pub proposals: Vec<Command>,
     rounds: Vec<u64>,
@@ -41,8 +41,8 @@ pub struct Cluster {
 /// The kinds of commands and events that have occurred within measured operations.
 #[derive(Default)]
 pub struct Coverage {
-    pub commands: BTreeSet<u32>,
-    pub events: BTreeSet<&'static str>,
+    pub commands: SortedSet<u32>,
+    pub events: SortedSet<&'static str>,
 }
 
 pub struct Connection {
@@ -59,7 +59,7 @@ impl Cluster {
             leader: Leader::new(Term(0), None),
             applied: ApplyOutput::default(),
             measured: Coverage::default(),
-            connections: BTreeMap::new(),
+            connections: SortedMap::new(),
             proposals: Vec::new(),
             rounds: Vec::new(),
             published_members: Arc::default(),

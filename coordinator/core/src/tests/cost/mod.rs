@@ -20,9 +20,8 @@ mod population;
 mod queries;
 mod sessions;
 
-use std::collections::BTreeSet;
-
 use bincode::error::{AllowedEnumVariants, DecodeError};
+use dagmar_common::collections::SortedSet;
 use dagmar_common::lease::TrialStatus;
 use dagmar_common::limits::RESERVE_AFTER;
 
@@ -100,8 +99,8 @@ fn a_cheap_scan_within_an_expensive_operation_is_found() {
 
 #[test]
 fn every_command_and_every_event_of_a_leader_has_a_case() {
-    let mut commands = BTreeSet::new();
-    let mut events = BTreeSet::new();
+    let mut commands = SortedSet::new();
+    let mut events = SortedSet::new();
     for cases in [BOUNDED_CASES, WHOLE_CLUSTER_CASES] {
         let mut cluster = Cluster::populated(|_| SMALL);
         run_cases(cases, &mut cluster);
@@ -115,7 +114,7 @@ fn every_command_and_every_event_of_a_leader_has_a_case() {
             "variant {variant} of `Command` (counted from 0) needs a case in cost/commands.rs"
         );
     }
-    assert_eq!(events, BTreeSet::from(sessions::EVENTS));
+    assert_eq!(events, SortedSet::from(sessions::EVENTS));
 }
 
 /// The decoder names the valid variants when it meets an invalid one.

@@ -5,10 +5,11 @@
 //! then `clean.csv` becomes wanted. The step that wrote `clean.csv` is listed next, and its inputs
 //! become wanted in turn.
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::HashMap;
 use std::path::PathBuf;
 
 use dagmar_api::artifacts::describe_layer;
+use dagmar_common::collections::SortedSet;
 use dagmar_common::error::Error;
 use dagmar_common::ids::{Digest, RunId};
 use dagmar_common::output::OutputKind;
@@ -59,7 +60,7 @@ struct Producer<'r> {
     run: &'r RunId,
     /// `RUN/STEP`
     reference: String,
-    input_hashes: BTreeSet<Digest>,
+    input_hashes: SortedSet<Digest>,
 }
 
 impl Producer<'_> {
@@ -253,7 +254,7 @@ impl Backward<'_, '_> {
         step: &NodeRecord,
         values: Vec<WantedValue>,
     ) -> Vec<v1::LineageItem> {
-        let mut names = BTreeSet::new();
+        let mut names = SortedSet::new();
         for WantedValue { input, name } in values {
             self.link(input, &producer.reference);
             names.insert(name);

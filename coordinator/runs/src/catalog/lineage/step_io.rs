@@ -4,7 +4,7 @@
 //! limits the total work. The record has the declared data: parameters and artifacts. The trace, if
 //! there is one, adds the files that the process was observed to read and write.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
+use std::collections::{HashMap, HashSet};
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
 use std::sync::Arc;
@@ -12,6 +12,7 @@ use std::sync::Arc;
 use dagmar_api::RunLog;
 use dagmar_api::artifacts::describe_layer;
 use dagmar_common::artifact::PathPattern;
+use dagmar_common::collections::{SortedMap, SortedSet};
 use dagmar_common::data::{FileContent, FileLocation, display_path};
 use dagmar_common::error::Error;
 use dagmar_common::graph::{Graph, ItemSource, is_inside};
@@ -150,7 +151,7 @@ fn provider_of(steps: &Steps, index: usize, name: &str, value: Option<&Value>) -
 fn collections_around<'a>(
     run: &'a RecordedRun<'_>,
     index: usize,
-    given: &'a BTreeMap<Arc<str>, GivenValue>,
+    given: &'a SortedMap<Arc<str>, GivenValue>,
 ) -> Result<Vec<Collection<'a>>, Error> {
     let steps = run.steps()?;
     let path: &str = &steps[index].path;
@@ -250,9 +251,9 @@ fn caller_as_input(run: &RecordedRun<'_>, steps: &Steps, step: &NodeRecord) -> O
 
 /// The values that a step may have used, by the names that they had before `with` renamed them.
 fn used_values<'a>(
-    given: &'a BTreeMap<Arc<str>, GivenValue>,
+    given: &'a SortedMap<Arc<str>, GivenValue>,
     trace: Option<&Trace>,
-) -> BTreeMap<Arc<str>, Option<&'a Value>> {
+) -> SortedMap<Arc<str>, Option<&'a Value>> {
     // Without a complete trace, assume that the step has used every value that it was given.
     let complete_trace = trace.filter(|trace| trace.is_complete());
     let is_used = |name: &str| {
@@ -624,7 +625,7 @@ impl<'a> Reader<'a> {
 
         let mut seen = HashSet::new();
         let mut items = Vec::new();
-        let mut packages = BTreeSet::new();
+        let mut packages = SortedSet::new();
         let mut system_files = 0;
         for data in data {
             // A resident process and its step can both have read a file.
@@ -660,7 +661,7 @@ impl<'a> Reader<'a> {
     fn environment_items(
         &self,
         step: &NodeRecord,
-        packages: BTreeSet<String>,
+        packages: SortedSet<String>,
         system_files: u64,
     ) -> Result<Vec<v1::LineageItem>, Error> {
         let environment = environments::of_step(self.source, step);

@@ -5,9 +5,9 @@
 //! This is one part of the [`Search`] for causes behind `dagmar diff`. Arrays of two hold the
 //! values of the left and the right run, the *sides*.
 
-use std::collections::BTreeSet;
 use std::path::Path;
 
+use dagmar_common::collections::SortedSet;
 use dagmar_common::error::Error;
 use dagmar_common::ids::Digest;
 use dagmar_common::record::compare::Difference;
@@ -42,7 +42,7 @@ impl Search<'_> {
         });
         self.examine_writers(step.index, &changes)?;
 
-        let updated = BTreeSet::from_iter(step.traces.into_iter().flat_map(Trace::updated_paths));
+        let updated = SortedSet::from_iter(step.traces.into_iter().flat_map(Trace::updated_paths));
         let snapshots = self.snapshots_of(step.steps.map(Some));
         let mut has_unknown_origin = false;
         for (number, change) in changes.iter().enumerate() {
@@ -99,7 +99,7 @@ impl Search<'_> {
 
     /// Adds the causes of the earlier steps that wrote these files for the step at index `reader`.
     fn examine_writers(&mut self, reader: usize, changes: &[FileChange]) -> Result<(), Error> {
-        let writers: BTreeSet<usize> = changes
+        let writers: SortedSet<usize> = changes
             .iter()
             .filter_map(|change| self.results.writer_before(reader, &change.path))
             .collect();

@@ -4,8 +4,7 @@
 //! logs. If the step was traced, the *key* of its trace also has a hash of each value that it
 //! depends on. Arrays of two hold the values of the left and the right run, the *sides*.
 
-use std::collections::{BTreeMap, BTreeSet};
-
+use dagmar_common::collections::{SortedMap, SortedSet};
 use dagmar_common::data::{self, DataRef, display_path};
 use dagmar_common::error::Error;
 use dagmar_common::record::NodeRecord;
@@ -28,7 +27,7 @@ impl Search<'_> {
             .sides
             .into_iter()
             .flat_map(|side| &side.record.initial_parameters);
-        let names = BTreeSet::from_iter(all.map(|(name, _)| name));
+        let names = SortedSet::from_iter(all.map(|(name, _)| name));
         for name in names {
             self.compare_initial_parameter(blame, name)?;
         }
@@ -52,7 +51,7 @@ impl Search<'_> {
         &mut self,
         blame: Blame<'_>,
         step: &TracePair<'_>,
-        differing_parts: &BTreeSet<&KeyPart>,
+        differing_parts: &SortedSet<&KeyPart>,
     ) -> Result<(), Error> {
         let differs = |name: &str| differing_parts.contains(&KeyPart::Value(name.to_owned()));
         let findings_before = self.causes.relevant_findings;
@@ -113,7 +112,7 @@ impl Search<'_> {
                 steps[side],
             )
         });
-        let all = BTreeMap::from_iter(
+        let all = SortedMap::from_iter(
             given
                 .iter()
                 .flatten()
@@ -209,7 +208,7 @@ impl Search<'_> {
         let [Some(left), Some(right)] = steps.map(|step| step.attempts.last()) else {
             return;
         };
-        let mut hashes = BTreeMap::<String, Texts>::new();
+        let mut hashes = SortedMap::<String, Texts>::new();
         for (side, attempt) in [left, right].into_iter().enumerate() {
             for artifact in artifacts_in(&attempt.parameters) {
                 let hash = Some(format!("{:.12}", artifact.hash()));

@@ -5,8 +5,7 @@
 //! This is one part of the [`Search`] for causes behind `dagmar diff`. Arrays of two hold the
 //! values of the left and the right run.
 
-use std::collections::BTreeMap;
-
+use dagmar_common::collections::SortedMap;
 use dagmar_common::error::Error;
 use dagmar_common::host_environment::HostEnvironment;
 use dagmar_common::record::NodeRecord;
@@ -165,7 +164,7 @@ impl Search<'_> {
 pub(super) fn package_versions(
     environments: &Environments,
     reads: Option<[&Reads; 2]>,
-) -> BTreeMap<String, Texts> {
+) -> SortedMap<String, Texts> {
     let listed = reads
         .map(|reads| reads.map(|side| &side.versions))
         .filter(|both| both.iter().all(|versions| !versions.is_empty()));
@@ -192,8 +191,8 @@ pub(super) fn package_versions(
 }
 
 /// The packages whose versions differ in the environments inside the project, such as `.venv`.
-fn project_package_versions([left, right]: &[HostEnvironment; 2]) -> BTreeMap<String, Texts> {
-    let mut changed = BTreeMap::new();
+fn project_package_versions([left, right]: &[HostEnvironment; 2]) -> SortedMap<String, Texts> {
+    let mut changed = SortedMap::new();
     for (path, left) in &left.project_environments {
         let Some(right) = right.project_environments.get(path) else {
             continue;

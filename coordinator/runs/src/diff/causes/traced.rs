@@ -5,8 +5,7 @@
 //! differences the step has actually seen. Arrays of two hold the values of the left and the right
 //! run.
 
-use std::collections::BTreeSet;
-
+use dagmar_common::collections::SortedSet;
 use dagmar_common::error::Error;
 use dagmar_common::graph::FieldEffect;
 use dagmar_common::host_variables::GIT_CEILING;
@@ -70,7 +69,7 @@ impl Search<'_> {
         };
         let findings_before = self.causes.relevant_findings;
         let keys = step.traces.map(|trace| &trace.key);
-        let differing_parts: BTreeSet<&KeyPart> = keys[0].differences(keys[1]).collect();
+        let differing_parts: SortedSet<&KeyPart> = keys[0].differences(keys[1]).collect();
         // A step that is given all parameters may ignore most of them, so its parameters are listed
         // after its files instead of before.
         let sees_all = keys
@@ -131,7 +130,7 @@ impl Search<'_> {
         &mut self,
         blame: Blame<'_>,
         step: &TracePair<'_>,
-        differing_parts: &BTreeSet<&KeyPart>,
+        differing_parts: &SortedSet<&KeyPart>,
         known: KnownCauses,
     ) {
         let candidate = blame.with_relevance(Relevance::Candidate);

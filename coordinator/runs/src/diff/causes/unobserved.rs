@@ -4,8 +4,7 @@
 //! The [`Search`] for causes behind `dagmar diff` adds these as candidates, after it has compared
 //! the inputs that the traces of the two runs record.
 
-use std::collections::BTreeSet;
-
+use dagmar_common::collections::SortedSet;
 use dagmar_common::record::NodeRecord;
 use dagmar_common::record::compare::{DefinitionChange, has_restored_checkpoint};
 use dagmar_common::step_path::format_step_path;
@@ -106,7 +105,7 @@ impl Search<'_> {
 
 /// Joins the first distinct names. None if there are no names.
 fn first_names(names: impl Iterator<Item = impl ToString>) -> Option<String> {
-    let distinct: BTreeSet<String> = names.map(|name| name.to_string()).collect();
+    let distinct: SortedSet<String> = names.map(|name| name.to_string()).collect();
     let first = Vec::from_iter(distinct.into_iter().take(NAMES_MAX));
     (!first.is_empty()).then(|| first.join(", "))
 }

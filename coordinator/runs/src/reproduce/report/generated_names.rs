@@ -4,14 +4,15 @@
 //! in a directory for which the user has passed `--ignore names:DIRECTORY`. Elsewhere, the pairs
 //! only serve to suggest that flag.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::path::{Path, PathBuf};
 
+use dagmar_common::collections::SortedMap;
 use dagmar_common::data::display_path;
 use dagmar_storage::trace::{FileState, TracedPath};
 
 /// The files that a step has written in one run, with their final states.
-pub(super) type WrittenFiles<'t> = BTreeMap<&'t TracedPath, &'t FileState>;
+pub(super) type WrittenFiles<'t> = SortedMap<&'t TracedPath, &'t FileState>;
 
 /// Marks a value of `--ignore` that leaves out the names in a directory, but not the contents.
 const PREFIX: &str = "names:";
@@ -47,7 +48,7 @@ pub(super) fn are_names_ignored(ignored: &[String], path: &Path) -> bool {
 /// Pairs the project files that only one run wrote. `sides` holds the files of the original, and
 /// then those of the reproduction.
 pub(super) fn renamed_files<'t>(sides: [&WrittenFiles<'t>; 2]) -> Vec<RenamedFile<'t>> {
-    let mut by_directory = BTreeMap::<&Path, [Vec<&TracedPath>; 2]>::new();
+    let mut by_directory = SortedMap::<&Path, [Vec<&TracedPath>; 2]>::new();
     for (side, other) in [(0, 1), (1, 0)] {
         for &file in sides[side].keys() {
             if file.is_in_project() && !sides[other].contains_key(file) {
@@ -76,7 +77,7 @@ fn pair_in_directory<'t>(
     };
 
     // Random names have no order, so equal files are paired first.
-    let mut candidates = BTreeMap::<_, VecDeque<_>>::new();
+    let mut candidates = SortedMap::<_, VecDeque<_>>::new();
     for new in new_files {
         candidates
             .entry((below_name(new), after[new]))

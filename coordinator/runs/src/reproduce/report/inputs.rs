@@ -7,11 +7,12 @@
 //! snapshot.
 
 use std::cell::LazyCell;
-use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
+use std::collections::{HashMap, HashSet};
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
 
+use dagmar_common::collections::{SortedMap, SortedSet};
 use dagmar_common::context::{ProjectEdit, RunContext};
 use dagmar_common::error::{Error, shell_quote};
 use dagmar_common::ids::Digest;
@@ -225,7 +226,7 @@ impl<'a> InputAudit<'a> {
         original: Option<&'a RecordedTask>,
         ignored: &IgnoredPaths,
     ) -> Result<Vec<Caveat>, Error> {
-        let mut findings = BTreeMap::<Finding, BTreeSet<TracedPath>>::new();
+        let mut findings = SortedMap::<Finding, SortedSet<TracedPath>>::new();
         for (finding, path) in self.findings(step, original)? {
             let path = path.as_path();
             // A step can need a file whose content does not matter. One that steps write themselves,
@@ -762,7 +763,7 @@ fn is_same_observation(recorded: &Observation, observed: &Observation) -> Option
 }
 
 impl Finding {
-    fn caveat(self, files: &BTreeSet<TracedPath>) -> Caveat {
+    fn caveat(self, files: &SortedSet<TracedPath>) -> Caveat {
         use CaveatKind::{Contaminated, MissingInput, NotCompared, OtherInput};
         let paths = list(files.iter().map(|file| match file.to_string() {
             name if name == "." => "the list of the project's files".to_owned(),
@@ -790,7 +791,7 @@ impl Finding {
 }
 
 /// The end of a message about missing files, with the flags that supply those in the project.
-fn input_flags(files: &BTreeSet<TracedPath>) -> String {
+fn input_flags(files: &SortedSet<TracedPath>) -> String {
     let in_project = files
         .iter()
         .take(LISTED_MAX)

@@ -3,10 +3,10 @@
 //! The traces of the two attempts list these files. Artifacts are left out here, because they are
 //! compared with the step's other declared outputs.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsStr;
 use std::path::Path;
 
+use dagmar_common::collections::{SortedMap, SortedSet};
 use dagmar_common::data::display_path;
 use dagmar_common::record::compare::{OutputComparison, Outputs};
 use dagmar_common::record::display;
@@ -40,7 +40,7 @@ pub(super) struct StepWrites<'a> {
 pub(super) struct ComparedWrites<'a> {
     pub outputs: Outputs,
     /// The files of which one run has no hash that could be compared.
-    pub unknown: BTreeSet<&'a TracedPath>,
+    pub unknown: SortedSet<&'a TracedPath>,
     /// The files of tools outside the project that only the reproduction wrote, such as a cache.
     pub added: Vec<&'a TracedPath>,
     pub suggestion: Suggestion,
@@ -49,7 +49,7 @@ pub(super) struct ComparedWrites<'a> {
 /// The values of `--ignore` with which the remaining files would be equal.
 #[derive(Default)]
 pub(super) struct Suggestion {
-    pub patterns: BTreeSet<String>,
+    pub patterns: SortedSet<String>,
     /// Whether they show a file to be equal that differs only in its name.
     pub reveals_equal_file: bool,
 }
@@ -72,7 +72,7 @@ impl<'a> StepWrites<'a> {
         for trace in self.old.into_iter().chain([self.new]) {
             compared.unknown.extend(self.unsettled_files(trace));
         }
-        let files: BTreeSet<_> = before.keys().chain(after.keys()).copied().collect();
+        let files: SortedSet<_> = before.keys().chain(after.keys()).copied().collect();
         for file in files {
             if compared.unknown.contains(file) {
                 continue;
@@ -164,7 +164,7 @@ pub(super) fn with_project_paths(
     trace: &Trace,
     in_original_project: impl Fn(&Path) -> Option<&Path>,
 ) -> Trace {
-    let taken: BTreeSet<&Path> = trace
+    let taken: SortedSet<&Path> = trace
         .writes
         .iter()
         .map(|write| write.path.as_path())
@@ -185,12 +185,12 @@ pub(super) fn with_project_paths(
 fn suggest(unequal: &[&TracedPath], sides: [&WrittenFiles<'_>; 2]) -> Suggestion {
     let [before, after] = sides;
     let pairs = renamed_files(sides);
-    let mut pair_of = BTreeMap::new();
+    let mut pair_of = SortedMap::new();
     for pair in &pairs {
         pair_of.extend([(pair.old, pair), (pair.new, pair)]);
     }
 
-    let mut with_equal_file = BTreeSet::new();
+    let mut with_equal_file = SortedSet::new();
     for (&old, state) in before {
         let new = pair_of.get(old).map_or(old, |pair| pair.new);
         let is_empty = matches!(state, FileState::Absent | FileState::File { size: 0, .. });
@@ -237,8 +237,8 @@ fn match_moved_files<'t>(before: &WrittenFiles<'t>, after: &mut WrittenFiles<'t>
 
 fn outside_files_by_name<'t>(
     files: &WrittenFiles<'t>,
-) -> BTreeMap<Option<&'t OsStr>, Vec<&'t TracedPath>> {
-    let mut by_name = BTreeMap::<_, Vec<_>>::new();
+) -> SortedMap<Option<&'t OsStr>, Vec<&'t TracedPath>> {
+    let mut by_name = SortedMap::<_, Vec<_>>::new();
     for &file in files.keys().filter(|file| !file.is_in_project()) {
         let name = file.as_path().file_name();
         by_name.entry(name).or_default().push(file);

@@ -5,8 +5,7 @@
 //! that fails writes nothing. The source changes only when a user starts a *repair*: a run of the
 //! leaf, or of an ancestor that has been built before.
 
-use std::collections::BTreeMap;
-
+use dagmar_common::collections::SortedMap;
 use dagmar_common::ids::RunId;
 use dagmar_common::lease::TrialStatus;
 use dagmar_common::namespace::Namespace;
@@ -78,8 +77,8 @@ struct World {
     rng: Rng,
     shape: &'static [Pipeline],
     source: u32,
-    data: BTreeMap<&'static str, String>,
-    live: BTreeMap<String, LiveRun>,
+    data: SortedMap<&'static str, String>,
+    live: SortedMap<String, LiveRun>,
     /// The repairs that have not reached the leaf yet. They never fail, since nothing else could
     /// tell the coordinator that the source has changed.
     pending_repairs: Vec<String>,
@@ -114,8 +113,8 @@ impl World {
             rng: Rng(seed << 32),
             shape,
             source: 0,
-            data: BTreeMap::new(),
-            live: BTreeMap::new(),
+            data: SortedMap::new(),
+            live: SortedMap::new(),
             pending_repairs: Vec::new(),
             trace: vec![format!("seed {seed}")],
         }
