@@ -10,10 +10,10 @@ use super::simulation::Simulation;
 #[should_panic(expected = "the same seed produced a different trace")]
 fn detects_nondeterminism() {
     let mut baseline = Simulation::new(7);
-    baseline.run(Span::from_secs(1));
+    baseline.run(Span::from_secs(10));
     let mut perturbed = Simulation::new(7);
     perturbed.env.random.below(2);
-    perturbed.run(Span::from_secs(1));
+    perturbed.run(Span::from_secs(10));
     assert_same_trace(&baseline, &perturbed);
 }
 

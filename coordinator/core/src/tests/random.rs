@@ -22,7 +22,7 @@ use crate::State;
 use crate::command::Command;
 use crate::ruleset::Ruleset;
 
-pub const DEFAULT_SEEDS: u64 = 6;
+pub const DEFAULT_SEEDS: u64 = 15;
 
 /// Number of seeds; `DAGMAR_TEST_SEEDS` asks for more.
 #[allow(
