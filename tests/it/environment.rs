@@ -5,22 +5,14 @@ use std::ffi::OsString;
 use std::path::PathBuf;
 use std::process::Command;
 
-/// Tests spend part of their time waiting for processes, so one for each core leaves cores idle.
-const EXTRA_THREADS: usize = 2;
-
 /// The test harness has no hook for setup, so the C runtime calls this before `main`.
 #[used]
 #[unsafe(link_section = ".init_array")]
 static BEFORE_MAIN: extern "C" fn() = prepare;
 
 extern "C" fn prepare() {
-    if env::var_os("RUST_TEST_THREADS").is_none() {
-        let cores = std::thread::available_parallelism().map_or(1, usize::from);
-        // SAFETY: No other thread exists before `main`.
-        unsafe { env::set_var("RUST_TEST_THREADS", (cores + EXTRA_THREADS).to_string()) };
-    }
     if let Some(path) = path_without_python_shim() {
-        // SAFETY: As above.
+        // SAFETY: No other thread exists before `main`.
         unsafe { env::set_var("PATH", path) };
     }
 }

@@ -107,12 +107,12 @@ fn urgent(step: Step) -> Step {
 
 #[test]
 fn fifty_urgent_steps_for_whole_workers_start_within_the_longest_small_step() {
-    let mut cluster = BusyCluster::new(1_000);
-    cluster.submit(&many(12_000, |step| step));
+    let mut cluster = BusyCluster::new(240);
+    cluster.submit(&many(2_880, |step| step));
     cluster.submit(&many(50, urgent));
     cluster.run_for(LONGEST_SMALL_STEP);
     assert_eq!(cluster.large_steps_started, 50);
-    assert_eq!(cluster.harness.state.workers.leases, 50 + 950 * 4);
+    assert_eq!(cluster.harness.state.workers.leases, 50 + 190 * 4);
 }
 
 #[test]
@@ -126,18 +126,18 @@ fn urgent_steps_of_different_classes_do_not_wait_for_each_other() {
 
 #[test]
 fn steps_that_fit_nowhere_leave_no_worker_idle() {
-    let mut cluster = BusyCluster::new(1_000);
+    let mut cluster = BusyCluster::new(100);
     let impossible = |step: Step| task(&step.name).requires("host", &step.name).priority(9);
     let run = cluster.submit(&many(1_000, impossible));
-    cluster.submit(&many(5_000, |step| step));
+    cluster.submit(&many(500, |step| step));
     cluster.run_for(Span::from_secs(2));
-    assert_eq!(cluster.harness.state.workers.leases, 4_000);
+    assert_eq!(cluster.harness.state.workers.leases, 400);
     assert!(!cluster.harness.state.has_agenda());
 
     let reasons = cluster.harness.wait_reasons(run, Some("s0"));
     assert!(matches!(
         reasons[0],
-        WaitReason::Unschedulable { omitted: 990, .. }
+        WaitReason::Unschedulable { omitted: 90, .. }
     ));
 }
 

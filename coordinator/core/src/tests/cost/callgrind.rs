@@ -16,11 +16,7 @@ const COPY_VARIABLE: &str = "DAGMAR_UNDER_CALLGRIND";
 /// Precedes the name of each operation in the output of that copy.
 const NAME_MARKER: &str = "measuring: ";
 /// A search in a sorted collection takes logarithmic time, so only the call of it is counted.
-const SEARCHES: [&str; 3] = [
-    "*::search_tree",
-    "*::find_leaf_edges_spanning_range",
-    "*::binary_search_by",
-];
+const SEARCHES: [&str; 2] = ["*SortedMap<K,V>::search", "*::binary_search_by"];
 
 pub struct Profile {
     pub operation: String,
