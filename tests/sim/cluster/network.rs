@@ -187,11 +187,11 @@ impl Network {
         now: BootTime,
         random: &mut Random,
     ) -> Option<(InFlightMessage, bool)> {
-        let first = self
-            .in_flight
-            .first_entry()
-            .filter(|first| first.key().0 <= now)?;
-        let message = first.remove();
+        let (&(arrival, _), _) = self.in_flight.first_key_value()?;
+        if arrival > now {
+            return None;
+        }
+        let (_, message) = self.in_flight.pop_first()?;
         let is_lost = random.chance(self.loss_per_mille, 1_000);
         let is_partitioned = self
             .partitioned_until(message.from, message.to, now)

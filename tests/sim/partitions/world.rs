@@ -262,11 +262,14 @@ impl World {
             .map(|generation| BuildId::new(&cause.run, generation))
             .collect();
         while let Some(source) = pending.pop() {
-            for (id, context) in contexts.extract_if(.., |_, context| has_source(context, &source))
-            {
-                found.push(BuildSummary::new(&id.run, id.generation, context));
-                pending.push(id);
-            }
+            contexts.retain(|id, context| {
+                let is_dependant = has_source(context, &source);
+                if is_dependant {
+                    found.push(BuildSummary::new(&id.run, id.generation, context));
+                    pending.push(id.clone());
+                }
+                !is_dependant
+            });
         }
         found
     }

@@ -325,7 +325,7 @@ fn a_non_idempotent_step_keeps_its_result() {
     harness.finish(harness.fence("pay"), TrialStatus::Cancelled, &[]);
     let mut next = retried(&harness, &graph, named(&["a"])).expect("a retry");
     next.run_to_end(&[], &[]);
-    assert!(!next.inputs.contains_key("pay"), "{:?}", next.inputs.keys());
+    assert!(!next.inputs.contains_key("pay"), "{:?}", next.inputs);
 
     // The map may have another list, so no result can be kept.
     let mapped = [
