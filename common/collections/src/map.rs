@@ -178,7 +178,7 @@ impl<K: Ord, V> SortedMap<K, V> {
 
     /// Returns the value that the key had before.
     pub fn insert(&mut self, key: K, value: V) -> Option<V> {
-        match self.search(&key) {
+        match self.search_for_insertion(&key) {
             Ok(position) => Some(std::mem::replace(self.value_at(position), value)),
             Err(position) => {
                 self.insert_at(position, key, value);
@@ -263,6 +263,15 @@ impl<K: Ord, V> SortedMap<K, V> {
         let entries = self.entries.as_slice();
         let compare = |slot: usize| entries[slot].0.borrow().cmp(key);
         self.order.search(entries.len(), compare)
+    }
+
+    /// Keys often arrive in ascending order, above all from a decoder or from another map.
+    fn search_for_insertion(&self, key: &K) -> Result<Position, Position> {
+        let end = self.order.end(self.len());
+        if self.is_empty() || self.at(self.order.before(end)).0.cmp(key).is_lt() {
+            return Err(end);
+        }
+        self.search(key)
     }
 
     fn slots_within<Q: Ord + ?Sized>(&self, start: Bound<&Q>, end: Bound<&Q>) -> Slots<'_>
