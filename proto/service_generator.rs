@@ -1,7 +1,7 @@
 //! Generates a client and a trait for each service, on top of `src/transport`.
 //!
-//! They have the names and the methods that tonic's own generator would give them, but no type
-//! parameters. So each message's encoder and decoder is compiled once, in this crate.
+//! They have the names and the methods that tonic's own generator would give them. But messages are
+//! encoded and decoded in functions without type parameters, which are compiled once, in this crate.
 
 use prost_build::{Method, Service};
 
@@ -131,56 +131,53 @@ fn server_module(service: &Service) -> String {
 
             pub const SERVICE_NAME: &str = {full_name:?};
 
-            #[tonic::async_trait]
             pub trait {name}: Send + Sync + 'static {{
                 {handlers}
 
                 fn into_server(self) -> transport::RpcServer where Self: Sized {{
-                    new_server(Arc::new(self))
+                    let service = Arc::new(self);
+                    transport::RpcServer::new(SERVICE_NAME, Arc::new(move |path, request| {{
+                        let service = service.clone();
+                        match path {{
+                            {arms}
+                            _ => server::unknown_method(),
+                        }}
+                    }}))
                 }}
-            }}
-
-            fn new_server(service: Arc<dyn {name}>) -> transport::RpcServer {{
-                transport::RpcServer::new(SERVICE_NAME, Arc::new(move |path, request| {{
-                    let service = service.clone();
-                    match path {{
-                        {arms}
-                        _ => server::unknown_method(),
-                    }}
-                }}))
             }}
         }}\n"
     )
 }
 
+/// Not an `async_trait`, whose bounds make the compiler prove again for each service that all the
+/// types of the coordinator are `Send`.
 fn handler_declaration(method: &Method) -> String {
     let name = &method.name;
     let comments = comments(method);
-    let mut request = method.input_type.clone();
-    if method.client_streaming {
-        request = format!("transport::Streaming<{request}>");
-    }
-    let mut response = method.output_type.clone();
-    if method.server_streaming {
-        response = format!("transport::ResponseStream<{response}>");
-    }
+    let request = handler_request(method);
+    let response = handler_response(method);
 
     format!(
         "{comments}
-        async fn {name}(
+        fn {name}(
             &self,
-            request: tonic::Request<{request}>,
-        ) -> std::result::Result<tonic::Response<{response}>, tonic::Status>;\n"
+            request: {request},
+        ) -> impl Future<Output = std::result::Result<{response}, tonic::Status>> + Send;\n"
     )
 }
 
 fn dispatch_arm(service: &Service, method: &Method) -> String {
     let name = &method.name;
     let path = path(service, method);
-    let decode = if method.client_streaming {
-        "server::decode_stream(request)"
+    let request = handler_request(method);
+    let response = handler_response(method);
+    let (receive, encoded, decode) = if method.client_streaming {
+        let decode = "Ok(server::decode_stream(request))";
+        ("request", "server::EncodedRequest", decode)
     } else {
-        "server::decode_one(server::receive_one(request).await?)?"
+        let receive = "server::receive_one(request).await?";
+        let decode = "server::decode_one(request)";
+        (receive, "tonic::Request<bytes::Bytes>", decode)
     };
     let encode = if method.server_streaming {
         "server::encode_stream"
@@ -190,10 +187,34 @@ fn dispatch_arm(service: &Service, method: &Method) -> String {
 
     format!(
         "{path:?} => Box::pin(async move {{
-            let request = {decode};
-            Ok({encode}(service.{name}(request).await?))
+            fn decode(request: {encoded}) -> std::result::Result<{request}, tonic::Status> {{
+                {decode}
+            }}
+            fn encode(response: {response}) -> tonic::Response<server::EncodedResponses> {{
+                {encode}(response)
+            }}
+            let request = decode({receive})?;
+            Ok(encode(service.{name}(request).await?))
         }}),\n"
     )
+}
+
+fn handler_request(method: &Method) -> String {
+    let message = &method.input_type;
+    if method.client_streaming {
+        format!("tonic::Request<transport::Streaming<{message}>>")
+    } else {
+        format!("tonic::Request<{message}>")
+    }
+}
+
+fn handler_response(method: &Method) -> String {
+    let message = &method.output_type;
+    if method.server_streaming {
+        format!("tonic::Response<transport::ResponseStream<{message}>>")
+    } else {
+        format!("tonic::Response<{message}>")
+    }
 }
 
 fn comments(method: &Method) -> String {

@@ -64,7 +64,6 @@ impl AccessGrpc {
     }
 }
 
-#[tonic::async_trait]
 impl AccessService for AccessGrpc {
     async fn join(
         &self,

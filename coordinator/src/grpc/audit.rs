@@ -35,7 +35,6 @@ impl AuditGrpc {
     }
 }
 
-#[tonic::async_trait]
 impl AuditService for AuditGrpc {
     async fn list_audit_records(
         &self,

@@ -61,7 +61,6 @@ fn status_with_host(error: Error) -> Status {
     to_status(&error.with_detail(format!("reported by the coordinator on {host}")))
 }
 
-#[tonic::async_trait]
 impl BlobService for BlobGrpc {
     async fn get_store(
         &self,

@@ -142,7 +142,6 @@ impl ClusterGrpc {
     }
 }
 
-#[tonic::async_trait]
 impl ClusterService for ClusterGrpc {
     async fn get_status(
         &self,

@@ -7,7 +7,6 @@ use tonic::{Request, Response, Status};
 
 use super::runs::{RunGrpc, parse_run_id};
 
-#[tonic::async_trait]
 impl DiagramService for RunGrpc {
     async fn get_timeline(
         &self,

@@ -120,7 +120,6 @@ fn start_session(members: &Members, identity: SsoIdentity) -> Result<v1::LoginSe
     })
 }
 
-#[tonic::async_trait]
 impl LoginService for LoginGrpc {
     async fn get_login_options(
         &self,

@@ -45,7 +45,6 @@ impl NamespaceGrpc {
     }
 }
 
-#[tonic::async_trait]
 impl NamespaceService for NamespaceGrpc {
     async fn create_namespace(
         &self,

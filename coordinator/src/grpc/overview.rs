@@ -20,7 +20,6 @@ impl<B: RunBackend> OverviewGrpc<B> {
     }
 }
 
-#[tonic::async_trait]
 impl<B: RunBackend> OverviewService for OverviewGrpc<B> {
     async fn list_pipeline_overviews(
         &self,

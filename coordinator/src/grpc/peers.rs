@@ -80,7 +80,6 @@ impl PeerGrpc {
     }
 }
 
-#[tonic::async_trait]
 impl PeerService for PeerGrpc {
     async fn handshake(
         &self,

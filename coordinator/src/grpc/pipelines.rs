@@ -34,7 +34,6 @@ impl PipelineGrpc {
     }
 }
 
-#[tonic::async_trait]
 impl PipelineService for PipelineGrpc {
     async fn deploy_pipeline(
         &self,

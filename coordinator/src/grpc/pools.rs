@@ -26,7 +26,6 @@ impl PoolGrpc {
     }
 }
 
-#[tonic::async_trait]
 impl PoolService for PoolGrpc {
     async fn set_pool(
         &self,

@@ -186,7 +186,6 @@ fn parse_mark(mark: v1::MarkSucceeded) -> Result<MarkSucceeded, Error> {
     })
 }
 
-#[tonic::async_trait]
 impl run_service_server::RunService for RunGrpc {
     async fn submit_run(
         &self,

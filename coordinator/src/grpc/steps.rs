@@ -6,7 +6,6 @@ use tonic::{Request, Response, Status};
 
 use super::runs::RunGrpc;
 
-#[tonic::async_trait]
 impl StepService for RunGrpc {
     async fn get_step(
         &self,

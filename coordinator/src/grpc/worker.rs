@@ -60,7 +60,6 @@ impl WorkerGrpc {
     }
 }
 
-#[tonic::async_trait]
 impl WorkerService for WorkerGrpc {
     async fn lease(
         &self,

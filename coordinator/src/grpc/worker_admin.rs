@@ -57,7 +57,6 @@ impl WorkerAdminGrpc {
     }
 }
 
-#[tonic::async_trait]
 impl WorkerAdminService for WorkerAdminGrpc {
     async fn list_workers(
         &self,

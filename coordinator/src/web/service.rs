@@ -101,7 +101,6 @@ pub(super) struct WebGrpc {
     pub signer: UrlSigner,
 }
 
-#[tonic::async_trait]
 impl WebService for WebGrpc {
     async fn get_session(
         &self,

@@ -15,7 +15,6 @@ const REQUEST_BYTES_MAX: usize = 100;
 
 struct Stub;
 
-#[tonic::async_trait]
 impl WorkerService for Stub {
     /// Responds once to each request, and then fails.
     async fn lease(
