@@ -191,9 +191,10 @@ steps:
 const DAEMON: &str = r#"
 parameters: {xs: [1, 2, 3]}
 steps:
-  other: {command: 'until test -e DIR/.looked; do sleep 0.01; done'}
+  other: {command: 'touch DIR/.other; until test -e DIR/.looked; do sleep 0.01; done'}
   starts:
     command: |
+      until test -e DIR/.other; do sleep 0.01; done
       env -i setsid sh -c 'echo >DIR/.began; until test -e DIR/.go; do sleep 0.01; done
         echo >stray; echo >DIR/.written' >/dev/null 2>&1 &
       until test -e DIR/.began; do sleep 0.01; done
