@@ -11,8 +11,14 @@ use std::process::Command;
 static BEFORE_MAIN: extern "C" fn() = prepare;
 
 extern "C" fn prepare() {
-    if let Some(path) = path_without_python_shim() {
+    // Tests of clusters wait for elections and timeouts, so one for each core leaves cores idle.
+    if env::var_os("RUST_TEST_THREADS").is_none() {
+        let cores = std::thread::available_parallelism().map_or(1, usize::from);
         // SAFETY: No other thread exists before `main`.
+        unsafe { env::set_var("RUST_TEST_THREADS", (cores + 1).to_string()) };
+    }
+    if let Some(path) = path_without_python_shim() {
+        // SAFETY: As above.
         unsafe { env::set_var("PATH", path) };
     }
 }

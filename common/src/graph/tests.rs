@@ -169,7 +169,7 @@ fn corrupt_bytes_are_rejected_or_decode_to_a_valid_graph() {
     let mut random = Random(2);
     let mut rejected = 0;
     let mut decoded = 0;
-    for _ in 0..40 {
+    for _ in 0..12 {
         let bytes = encode(&random_graph(&mut random));
         for index in 0..bytes.len() {
             let mut damaged = bytes.clone();

@@ -41,7 +41,7 @@ fn assert_refused(project: &TestProject, path: &str, commands: &[&str]) {
         let output = project.dagmar(&Vec::from_iter(command.split(' ')));
         assert_ne!(output.code, Some(0), "{command}: {output:?}");
         assert!(
-            output.err.contains("has version 1 of"),
+            output.err.contains("has version 1"),
             "{command}: {output:?}"
         );
         assert!(

@@ -56,6 +56,7 @@ pub struct Simulation {
     faults_stopped: bool,
     /// True in a deliberately broken simulation: no client gets a response.
     pub drops_responses: bool,
+    pub recovery_timeout: Span,
     /// Steps since time last moved.
     stalled_steps: u32,
 }
@@ -122,6 +123,7 @@ impl Simulation {
                 .then(|| BootTime(seed % 97 * 1_000_000)),
             faults_stopped: false,
             drops_responses: false,
+            recovery_timeout: RECOVERY_TIMEOUT,
             stalled_steps: 0,
         }
     }
@@ -142,7 +144,7 @@ impl Simulation {
         let started_at = self.env.now;
         self.run_for(span);
         self.end_faults();
-        let until = self.env.now + RECOVERY_TIMEOUT;
+        let until = self.env.now + self.recovery_timeout;
         let mut next_poll = self.env.now;
         while self.env.now < next_poll || !self.is_quiescent() {
             assert!(self.env.now < until, "{}", self.describe_pending_work());

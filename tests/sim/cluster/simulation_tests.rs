@@ -44,6 +44,7 @@ fn detects_disks_that_lose_durable_entries() {
 fn detects_a_fault_free_phase_that_never_ends() {
     let mut sim = Simulation::new(1);
     sim.drops_responses = true;
+    sim.recovery_timeout = Span::from_secs(600);
     sim.run(Span::from_secs(10));
 }
 

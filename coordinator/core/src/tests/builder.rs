@@ -1,5 +1,6 @@
 //! Builder for test graphs: steps by name, with `next`, `on_failure` and `needs`.
 
+use dagmar_common::collections::{SortedMap, SortedSet};
 use dagmar_common::graph::{
     Backoff, Branch, Composite, CompositeMode, Condition, Dimension, DimensionValues, EdgeKind,
     ExecutionGuarantees, FailureAllowance, FinalizerKind, Function, Graph, ItemSource, MapItems,
@@ -390,30 +391,33 @@ pub fn try_graph(steps: &[Step]) -> Result<Graph, VerifyError> {
 }
 
 fn section(graph: &mut Graph, section: SectionNo, steps: &[Step]) -> dagmar_common::graph::Section {
-    let mut steps = steps.to_vec();
-    let is_target = |steps: &[Step], name: &str| {
-        steps
-            .iter()
-            .any(|step| [&step.next, &step.on_failure].contains(&&Some(name.to_owned())))
-    };
+    let targets: SortedSet<&str> = steps
+        .iter()
+        .flat_map(|step| [step.next.as_deref(), step.on_failure.as_deref()])
+        .flatten()
+        .collect();
 
+    let mut steps = steps.to_vec();
     for (name, kind) in [("success", StepKind::Success), ("fail", StepKind::Fail)] {
-        if is_target(&steps, name) {
+        if targets.contains(name) {
             steps.push(step(name, kind));
         }
     }
 
     let mut builder = SectionBuilder::default();
-    for step in &steps {
+    let mut numbers = SortedMap::new();
+    for (number, step) in (0..).zip(&steps) {
+        numbers.entry(step.name.clone()).or_insert(NodeNo(number));
         let kind = node_kind(graph, step);
         let is_head =
-            step.needs.is_some() || step.finalizer().is_some() || !is_target(&steps, &step.name);
+            step.needs.is_some() || step.finalizer().is_some() || !targets.contains(&*step.name);
         builder.node(&step.name, kind, is_head);
     }
 
     let number = |name: &String| {
-        let position = steps.iter().position(|step| step.name == *name);
-        NodeNo(position.unwrap_or_else(|| panic!("no step {name}")) as u32)
+        *numbers
+            .get(name)
+            .unwrap_or_else(|| panic!("no step {name}"))
     };
     for step in &steps {
         let node = number(&step.name);
