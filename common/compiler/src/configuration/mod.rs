@@ -66,6 +66,7 @@ pub(crate) enum Executor {
 
 /// An engine that a configuration selects, with its settings.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[expect(clippy::large_enum_variant, reason = "it is kept in a box")]
 pub enum ExportTarget {
     Argo(ArgoSettings),
     StepFunctions(StepFunctionsSettings),
