@@ -13,7 +13,7 @@ pub use self::entry::{Entry, OccupiedEntry, VacantEntry};
 pub use self::iterators::{
     IntoKeys, IntoValues, Iter, IterMut, KeyRange, Keys, Range, Values, ValuesMut,
 };
-use crate::order::{Order, Position, Removal, Slots, smaller_capacity};
+use crate::order::{Order, Position, Slots, smaller_capacity};
 
 /// A map that iterates in the order of its keys.
 ///
@@ -111,7 +111,13 @@ impl<K, V> SortedMap<K, V> {
     }
 
     fn insert_at(&mut self, position: Position, key: K, value: V) -> &mut V {
-        let slot = self.order.insert(position, self.entries.len());
+        let len = self.entries.len();
+        let slot = if self.order.is_short_and_sorted(len) {
+            self.order.slot(position)
+        } else {
+            self.order.append(position, len);
+            len
+        };
         self.entries.insert(slot, (key, value));
         &mut self.entries[slot].1
     }
@@ -178,7 +184,7 @@ impl<K: Ord, V> SortedMap<K, V> {
 
     /// Returns the value that the key had before.
     pub fn insert(&mut self, key: K, value: V) -> Option<V> {
-        match self.search_for_insertion(&key) {
+        match self.search(&key) {
             Ok(position) => Some(std::mem::replace(self.value_at(position), value)),
             Err(position) => {
                 self.insert_at(position, key, value);
@@ -265,15 +271,6 @@ impl<K: Ord, V> SortedMap<K, V> {
         self.order.search(entries.len(), compare)
     }
 
-    /// Keys often arrive in ascending order, above all from a decoder or from another map.
-    fn search_for_insertion(&self, key: &K) -> Result<Position, Position> {
-        let end = self.order.end(self.len());
-        if self.is_empty() || self.at(self.order.before(end)).0.cmp(key).is_lt() {
-            return Err(end);
-        }
-        self.search(key)
-    }
-
     fn slots_within<Q: Ord + ?Sized>(&self, start: Bound<&Q>, end: Bound<&Q>) -> Slots<'_>
     where
         K: Borrow<Q>,
@@ -299,12 +296,16 @@ impl<K: Ord, V> SortedMap<K, V> {
     }
 
     fn remove_at(&mut self, position: Position) -> (K, V) {
-        let entries = self.entries.as_slice();
-        let last_key = &entries[entries.len() - 1].0;
-        let compare = |slot: usize| entries[slot].0.cmp(last_key);
-        let entry = match self.order.remove(position, entries.len(), &compare) {
-            Removal::Shift(slot) => self.entries.remove(slot),
-            Removal::SwapWithLast(slot) => self.entries.swap_remove(slot),
+        let len = self.entries.len();
+        let slot = self.order.slot(position);
+        let entry = if self.order.is_short_and_sorted(len) {
+            self.entries.remove(slot)
+        } else {
+            let Ok(last) = self.search(&self.entries[len - 1].0) else {
+                panic!("the keys of a map have no total order");
+            };
+            self.order.swap_remove(position, last, len);
+            self.entries.swap_remove(slot)
         };
         self.release_memory();
         entry

@@ -10,7 +10,7 @@ use std::cmp::Ordering;
 /// A vector with more entries gets an index when it changes.
 const UNINDEXED_LEN_MAX: usize = 32;
 /// A page with more slots is split. Pages are never merged, but an empty one is dropped.
-const PAGE_LEN_MAX: usize = 1024;
+const PAGE_LEN_MAX: usize = 256;
 
 #[derive(Clone)]
 pub(crate) struct Order {
@@ -56,8 +56,14 @@ impl Order {
     ) -> Result<Position, Position> {
         match &self.index {
             None => search_page(0, len, compare),
-            Some(index) => index.search(&compare),
+            Some(index) => index.search(compare),
         }
+    }
+
+    /// Whether the vector is sorted, and short enough to shift its entries when it changes.
+    #[inline]
+    pub fn is_short_and_sorted(&self, len: usize) -> bool {
+        self.index.is_none() && len <= UNINDEXED_LEN_MAX
     }
 
     #[inline]
@@ -107,43 +113,24 @@ impl Order {
         }
     }
 
-    /// Adds a key at `position`, and returns the slot at which the vector must insert its entry.
-    pub fn insert(&mut self, position: Position, len: usize) -> usize {
-        let position = self.index_if_long(position, len);
-        match &mut self.index {
-            None => position.offset,
-            Some(index) => {
-                index.insert(position, len);
-                len
-            }
-        }
+    /// Adds a key at `position`, whose entry is appended to the vector.
+    pub fn append(&mut self, position: Position, len: usize) {
+        let position = self.position_in_index(position, len);
+        self.index(len).insert(position, len);
     }
 
-    /// Removes the key at `position`, and says how the vector must remove its entry.
-    /// `compare_with_last` compares the key in a slot with the key in the last slot.
-    pub fn remove(
-        &mut self,
-        position: Position,
-        len: usize,
-        compare_with_last: &dyn Fn(usize) -> Ordering,
-    ) -> Removal {
-        let position = self.index_if_long(position, len);
-        let slot = self.slot(position);
+    /// Removes the key at `position`. The entry in the last slot, whose key is at `last`, takes over
+    /// its slot.
+    pub fn swap_remove(&mut self, position: Position, last: Position, len: usize) {
         if len == 1 {
             self.index = None;
+            return;
         }
-        let Some(index) = &mut self.index else {
-            return Removal::Shift(slot);
-        };
-
-        if slot != len - 1 {
-            let Ok(last) = index.search(compare_with_last) else {
-                panic!("the keys of a map have no total order");
-            };
-            index.pages[last.page][last.offset] = slot as u32;
-        }
+        let position = self.position_in_index(position, len);
+        let last = self.position_in_index(last, len);
+        let index = self.index(len);
+        index.pages[last.page][last.offset] = index.pages[position.page][position.offset];
         index.remove(position);
-        Removal::SwapWithLast(slot)
     }
 
     /// Sorts the vector by calling `swap` with pairs of slots, and drops the index.
@@ -167,24 +154,22 @@ impl Order {
         }
     }
 
-    /// Gives a long vector an index, and returns what has become of `position`.
-    fn index_if_long(&mut self, position: Position, len: usize) -> Position {
-        if self.index.is_some() || len <= UNINDEXED_LEN_MAX {
+    fn index(&mut self, len: usize) -> &mut Index {
+        self.index
+            .get_or_insert_with(|| Box::new(Index::of_sorted(len)))
+    }
+
+    /// What becomes of `position` once the vector has an index.
+    fn position_in_index(&self, position: Position, len: usize) -> Position {
+        if self.index.is_some() {
             return position;
         }
-        let index = self.index.insert(Box::new(Index::of_sorted(len)));
-        let page = (position.offset / PAGE_LEN_MAX).min(index.pages.len() - 1);
+        let page = position.offset.min(len - 1) / PAGE_LEN_MAX;
         Position {
             page,
             offset: position.offset - page * PAGE_LEN_MAX,
         }
     }
-}
-
-/// What fills the slot of a removed entry.
-pub(crate) enum Removal {
-    Shift(usize),
-    SwapWithLast(usize),
 }
 
 impl Index {
@@ -203,14 +188,35 @@ impl Index {
         }
     }
 
-    fn search(&self, compare: &dyn Fn(usize) -> Ordering) -> Result<Position, Position> {
-        // The last page also takes the keys that are higher than all others.
-        let other_pages = &self.pages[..self.pages.len() - 1];
-        let page = other_pages.partition_point(|slots| {
-            let highest = slots[slots.len() - 1];
-            compare(highest as usize).is_lt()
-        });
-        let slots = &self.pages[page];
+    #[inline]
+    fn highest_slot(&self, page: usize) -> usize {
+        let slots = self.pages[page].as_slice();
+        slots[slots.len() - 1] as usize
+    }
+
+    /// Not inlined, so that a search in a short vector stays cheap.
+    #[inline(never)]
+    fn search(&self, compare: impl Fn(usize) -> Ordering) -> Result<Position, Position> {
+        // Many large maps are queues, whose keys arrive and leave in ascending order.
+        let mut last_page = self.pages.len() - 1;
+        if compare(self.highest_slot(last_page)).is_lt() {
+            return Err(self.end_of(last_page));
+        }
+        match compare(self.pages[0][0] as usize) {
+            Ordering::Less => {}
+            Ordering::Equal => return Ok(Position::START),
+            Ordering::Greater => return Err(Position::START),
+        }
+
+        let mut page = 0;
+        while page < last_page {
+            let middle = (page + last_page) / 2;
+            match compare(self.highest_slot(middle)) {
+                Ordering::Less => page = middle + 1,
+                Ordering::Equal | Ordering::Greater => last_page = middle,
+            }
+        }
+        let slots = self.pages[page].as_slice();
         search_page(page, slots.len(), |offset| compare(slots[offset] as usize))
     }
 

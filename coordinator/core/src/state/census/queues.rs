@@ -101,6 +101,9 @@ impl QueueCensus {
             Some(class) => self.counted_prefetches.insert(fence, class),
             None => self.counted_prefetches.remove(&fence),
         };
+        if counted_class == prefetched_class {
+            return;
+        }
 
         if let Some(class) = prefetched_class {
             self.change_class(class, |queue| queue.prefetched += 1);
