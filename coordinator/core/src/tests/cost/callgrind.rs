@@ -69,17 +69,19 @@ fn run_copy(test: &str, directory: &Path) -> Option<Vec<Profile>> {
 }
 
 fn valgrind_command(test: &str) -> Command {
+    let operation = format!("{}::run_operation", module_path!());
     let mut command = Command::new("valgrind");
     command
         .env(COPY_VARIABLE, "1")
         .args(["--tool=callgrind", "--quiet", "--compress-strings=no"])
         .args(["--dump-instr=yes", "--dump-line=no", "--compress-pos=no"])
         .arg("--callgrind-out-file=counts")
+        // Counts that are taken between the operations would take long to write.
+        .arg(format!("--toggle-collect={operation}"))
         .args(SEARCHES.map(|function| format!("--toggle-collect={function}")))
-        .arg("--collect-atstart=yes")
         // Writing a file resets all counts, whereas `--zero-before` misses some in Valgrind 3.19.
-        .arg(format!("--dump-before={}::run_operation", module_path!()))
-        .arg(format!("--dump-after={}::run_operation", module_path!()));
+        .arg(format!("--dump-before={operation}"))
+        .arg(format!("--dump-after={operation}"));
     if cfg!(target_arch = "x86_64") {
         command.arg("--instr-atstart=no");
     }
