@@ -183,10 +183,6 @@ pub fn output_error(path: &Path, code: Code, error: &dyn std::fmt::Display) -> E
 }
 
 fn run_name(live_dir: &Path) -> String {
-    debug_assert!(
-        !live_dir.ends_with(LOG),
-        "the directory of a run, not of its store"
-    );
     live_dir
         .file_name()
         .unwrap_or_default()

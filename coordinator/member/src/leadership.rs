@@ -267,7 +267,6 @@ impl Leadership {
     }
 
     /// Panics if an invariant that must hold between two turns is broken.
-    #[cfg(debug_assertions)]
     pub fn check(&self) {
         self.leader.check();
     }

@@ -409,7 +409,6 @@ impl<Ticket, Reader> Member<Ticket, Reader> {
     }
 
     /// Panics if an invariant of the leader that must hold between two turns is broken.
-    #[cfg(debug_assertions)]
     pub fn check(&self) {
         if let Some(leadership) = &self.leadership {
             leadership.check();

@@ -52,7 +52,6 @@ impl Admission {
         }
     }
 
-    #[cfg(any(test, debug_assertions))]
     pub fn capacity_millis(&self) -> u32 {
         self.capacity_millis
     }
@@ -188,7 +187,6 @@ impl Admission {
         u64::from(cpu_millis.min(self.capacity_millis))
     }
 
-    #[cfg(any(test, debug_assertions))]
     pub fn check(&self, queued: &[Fence], dispatched: impl Iterator<Item = u32>) {
         let mut waiting: Vec<Fence> = self
             .waiting

@@ -676,7 +676,6 @@ impl Agent {
     }
 
     /// Asserts the invariants that hold between any two turns.
-    #[cfg(any(test, debug_assertions))]
     pub fn check(&self) {
         self.fences.check();
         let queued = self.fences.queued();

@@ -241,7 +241,6 @@ impl FenceTable {
             .find(|fence| self.get(*fence).is_some_and(Lease::is_running))
     }
 
-    #[cfg(any(test, debug_assertions))]
     pub fn check(&self) {
         for (fence, lease) in &self.leases {
             let listed = lease

@@ -131,7 +131,6 @@ impl Stream {
         }
     }
 
-    #[cfg(any(test, debug_assertions))]
     pub fn check(&self, started_checksum: u64) {
         assert_eq!(
             self.started_checksum, started_checksum,

@@ -54,7 +54,7 @@ impl RunHomes {
             }
             Ok(())
         });
-        debug_assert!(discarded.is_ok());
+        discarded.expect("errors are only logged");
 
         let homes = RunHomes {
             root,

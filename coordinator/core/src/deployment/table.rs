@@ -357,7 +357,6 @@ impl Deployments {
         Deployments { rows, index }
     }
 
-    #[cfg(any(test, debug_assertions))]
     pub(crate) fn is_index_consistent(&self) -> bool {
         self.index == Deployments::from_rows(self.rows.clone()).index
     }

@@ -88,7 +88,6 @@ impl Leader {
     }
 
     /// Panics if the index differs from what a look at every lease finds.
-    #[cfg(any(test, debug_assertions))]
     pub fn check_running(&self, state: &State) {
         if let Some(index) = &self.running.index {
             assert_eq!(*index, self.find_all_running(state), "running trials");

@@ -326,7 +326,6 @@ impl Leader {
     }
 
     /// Panics if an invariant between two turns is broken.
-    #[cfg(any(test, debug_assertions))]
     pub fn check(&self) {
         for (stream, session) in &self.sessions {
             assert!(

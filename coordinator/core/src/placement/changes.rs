@@ -213,7 +213,6 @@ impl State {
     }
 
     /// The name of an index that differs from what a restore would derive.
-    #[cfg(any(test, debug_assertions))]
     pub(crate) fn stale_placement_index(&self) -> Option<&'static str> {
         let scheduler = &self.scheduler;
         if scheduler.workers != WorkerIndex::build(self) {

@@ -155,7 +155,6 @@ impl Leases {
             .map(|((_, fence), ())| *fence)
     }
 
-    #[cfg(any(test, debug_assertions))]
     pub fn is_expired_index_consistent(&self) -> bool {
         let expired = self.iter().filter(|(_, lease)| !lease.is_live);
         let keys = expired.map(|(fence, lease)| ((lease.worker, fence), ()));
@@ -211,7 +210,6 @@ impl Leases {
             .filter_map(|(_, fence)| Some((*fence, self.get(*fence)?)))
     }
 
-    #[cfg(any(test, debug_assertions))]
     pub fn is_index_consistent(&self) -> bool {
         let expected = self.iter().map(|(fence, lease)| (lease.slot, fence));
         self.by_run == expected.collect()

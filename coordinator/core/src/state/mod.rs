@@ -9,7 +9,6 @@ pub(crate) mod archived;
 pub(crate) mod budget;
 pub(crate) mod calls;
 pub(crate) mod census;
-#[cfg(any(test, debug_assertions))]
 mod check;
 pub(crate) mod composite;
 pub(crate) mod cow_table;

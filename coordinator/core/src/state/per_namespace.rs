@@ -22,7 +22,6 @@ impl<T> PerNamespace<T> {
         self.parts.iter_mut()
     }
 
-    #[cfg(any(test, debug_assertions))]
     pub fn values(&self) -> impl Iterator<Item = &T> {
         self.parts.values()
     }

@@ -113,7 +113,6 @@ impl ReadyQueues {
         Some(index)
     }
 
-    #[cfg(any(test, debug_assertions))]
     pub fn is_reviewed(&self) -> bool {
         self.changed.is_empty() && self.filled == Self::restored(self.all.clone()).filled
     }

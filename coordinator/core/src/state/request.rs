@@ -73,7 +73,6 @@ impl Requests {
     }
 
     /// Whether the index by id matches the rows.
-    #[cfg(any(test, debug_assertions))]
     pub fn is_consistent(&self) -> bool {
         let RequestLog { rows, index_by_id } = &self.log;
         rows.len() == index_by_id.len() as u64

@@ -164,7 +164,6 @@ impl RunTable {
         lists
     }
 
-    #[cfg(any(test, debug_assertions))]
     pub fn are_lists_consistent(&self) -> bool {
         // Restoring a backup changes runs outside of an entry. The next entry updates the lists.
         !self.lists.changed.is_empty() || self.lists.namespaces == self.build_lists().namespaces

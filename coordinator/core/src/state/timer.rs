@@ -148,7 +148,6 @@ impl Timers {
             .collect();
     }
 
-    #[cfg(any(test, debug_assertions))]
     pub fn is_order_consistent(&self) -> bool {
         let mut derived = self.clone();
         derived.rebuild_indexes();
