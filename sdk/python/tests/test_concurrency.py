@@ -12,7 +12,7 @@ import pytest
 import dagmar as dg
 import test_resident
 from harness import Project, wait_until
-from test_resident import Runs, Servers, Step, call, each, is_alive
+from test_resident import GPUS, Runs, Servers, Step, call, each, is_alive
 
 anywhere = test_resident.anywhere
 local = test_resident.local
@@ -72,7 +72,7 @@ def test_items_share_a_process_but_not_their_context(anywhere: Runs) -> None:
     steps = items("Item", retry=2, resources={"cpus": 2, "gpus": 2})
     results = anywhere.run(program(code), steps, xs=list(range(6)))
 
-    assert results["y"] == [[x, x, "3,5"] for x in range(6)]
+    assert results["y"] == [[x, x, ",".join(GPUS)] for x in range(6)]
     assert anywhere.notes() == ["constructed"]
     assert anywhere.attempts() == [1, 1, 2, 1, 1, 1]
     branches = anywhere.log()["steps"]["each"]["branches"]
@@ -91,7 +91,7 @@ def test_a_full_process_gets_a_sibling(anywhere: Runs) -> None:
             return os.environ["CUDA_VISIBLE_DEVICES"]
     """
     results = anywhere.run(program(code), items(resources={"gpus": 1}), xs=list(range(8)))
-    assert sorted(results["y"]) == ["3"] * 4 + ["5"] * 4
+    assert sorted(results["y"]) == sorted(GPUS * 4)
 
 
 def test_items_that_wait_for_a_pool_start_no_process(anywhere: Runs) -> None:

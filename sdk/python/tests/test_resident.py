@@ -40,6 +40,9 @@ def pid():
     return os.getpid()
 """
 
+#: The local runs of a host compete for GPUs of the same name, so each test process has its own.
+GPUS = [f"GPU-{os.getpid()}-{name}" for name in "ab"]
+
 Step = dict[str, Any]
 
 
@@ -125,7 +128,7 @@ class Servers:
 
 @pytest.fixture(autouse=True)
 def _gpus(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "3,5")
+    monkeypatch.setenv("CUDA_VISIBLE_DEVICES", ",".join(GPUS))
 
 
 @pytest.fixture
@@ -483,8 +486,8 @@ def test_a_process_keeps_its_gpu_until_other_work_needs_it(anywhere: Runs) -> No
         "again": call("f", "", "train", args={"x": 9}, resources=one),
     }
     found = anywhere.run(code, steps, xs=list(range(8)))
-    assert sorted(gpu for _, gpu in {tuple(item) for item in found["seen"]}) == ["3", "5"]
-    assert found["all"] == "3,5"
+    assert sorted(gpu for _, gpu in {tuple(item) for item in found["seen"]}) == GPUS
+    assert found["all"] == ",".join(GPUS)
     assert anywhere.attempts("train") == [1]
 
 
