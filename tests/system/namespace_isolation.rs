@@ -143,6 +143,47 @@ fn a_step_reaches_no_file_or_process_of_another_namespace() {
 }
 
 #[test]
+fn runs_share_a_fork_server_only_while_they_share_a_home() {
+    let teams = Teams::only_default(&[], &[]);
+    let work = "import os\ndef f(): print(os.getppid(), 'forkserver' in open('/proc/self/cmdline').read())";
+    teams.0.project.write("work.py", work);
+    let server_of = |name: &str| {
+        teams.submit(name, json!({"command_type": "python", "command": "work.f"}));
+        let output = teams.finish(name);
+        assert!(output.contains("True"), "{output}");
+        output
+    };
+    assert_eq!(server_of("default/a"), server_of("default/b"));
+
+    teams.create_namespaces();
+    assert_ne!(server_of("ml/a"), server_of("ml/b"));
+}
+
+#[test]
+fn each_namespace_compiles_its_own_sdk_once() {
+    let teams = Teams::start(&[], &[]);
+    let work = "import sys\n\
+        def f():\n \
+            events = []\n \
+            sys.addaudithook(lambda event, _: events.append(event))\n \
+            import dagmar.authoring.yaml as module\n \
+            print(events.count('compile'), module.__cached__)";
+    teams.0.project.write("work.py", work);
+    let step = json!({"command_type": "python", "command": "work.f", "warm": false});
+    let [first, second, other] = ["ml/a", "ml/b", "etl/a"].map(|name| {
+        teams.submit(name, step.clone());
+        teams.finish(name)
+    });
+    assert!(!first.starts_with("0 ") && !other.starts_with("0 "));
+    let bytecode = second.trim().strip_prefix("0 ").expect(&second);
+
+    let planting = format!("touch {bytecode} 2>&- || echo refused");
+    assert_eq!(teams.shell("etl/b", &planting), "refused\n");
+    let beside_sources = format!("touch $(dirname {bytecode})/../new.py 2>&- || echo refused");
+    assert_eq!(teams.shell("ml/c", &beside_sources), "refused\n");
+}
+
+#[test]
 fn a_run_has_its_own_home_and_shares_only_the_cache_of_its_namespace() {
     let teams = Teams::start(&[], &[]);
     let script =

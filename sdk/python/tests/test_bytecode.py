@@ -95,3 +95,17 @@ def test_runs_of_one_snapshot_share_bytecode(
     assert [run(run_id) for run_id in "abc"][-1] == "1 loaded\n"
     project.write("library.py", "VALUE = 2")
     assert run("edited") == "2 compiled\n"
+
+
+@pytest.mark.parametrize("keys", [{}, {"warm": False}, {"trace": True}], ids=str)
+def test_sdk_is_compiled_once_even_if_python_writes_no_bytecode(
+    project: Project, monkeypatch: pytest.MonkeyPatch, keys: dict[str, Any]
+) -> None:
+    cache = project.root.parent / "cache"
+    monkeypatch.setenv("XDG_CACHE_HOME", str(cache))
+    monkeypatch.setenv("PYTHONDONTWRITEBYTECODE", "1")
+    project.run(json.dumps({"steps": {"step": call(**keys)}}))
+
+    (sdk,) = cache.glob("dagmar/sdk/*/dagmar")
+    assert len(list(sdk.rglob("*.pyc"))) == len(list(sdk.rglob("*.py")))
+    assert not list(project.root.glob("__pycache__"))

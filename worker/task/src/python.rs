@@ -5,24 +5,27 @@
 use std::ffi::OsString;
 use std::fs::DirBuilder;
 use std::os::unix::ffi::OsStrExt;
-use std::os::unix::fs::{DirBuilderExt, MetadataExt};
+use std::os::unix::fs::{DirBuilderExt, MetadataExt, lchown};
 use std::path::{Path, PathBuf};
 use std::sync::LazyLock;
-use std::time::SystemTime;
 use std::{fs, io};
 
+use dagmar_common::collections::SortedSet;
 use dagmar_common::graph::{Notebook, PythonFunction, ReturnKind, Task};
 use dagmar_common::ids::Digest;
 use dagmar_common::parameter_kind::ParameterKind;
 use dagmar_common::project_path;
 use dagmar_storage::files::{AtomicFile, Durability};
+use dagmar_storage::trace::BYTECODE_DIR;
 use dagmar_storage::{regular_file, unsynced};
 use dagmar_supervisor::packed::PackedStrings;
+use dagmar_worker_host::remove_dir::remove_all;
 use dagmar_worker_host::run_as;
 use dagmar_worker_python::bytecode;
 use dagmar_worker_python::virtual_environment::{
     self, ResolvedEnvironment, VIRTUAL_ENV, VirtualEnvironment,
 };
+use tracing::warn;
 
 /// Embeds files of `sdk/python/src/dagmar` as pairs of path and content.
 macro_rules! package {
@@ -115,6 +118,7 @@ const PACKAGE: &[(&str, &str)] = &package![
     "runtime/__init__.py",
     "runtime/attempt.py",
     "runtime/by_value.py",
+    "runtime/bytecode.py",
     "runtime/calls.py",
     "runtime/cancellation.py",
     "runtime/catalog.py",
@@ -263,10 +267,39 @@ fn install_library(parent: &Path) -> io::Result<PathBuf> {
     for (name, text) in TRACKING_METADATA {
         write_missing(&library.join(TRACKING_DIR).join(name), text)?;
     }
-    unsynced::once_per_boot(&bytecode::boot_marker(&library), || {
-        bytecode::discard_since(&library, SystemTime::UNIX_EPOCH)
-    })?;
+    prepare_bytecode_dirs(&library)?;
     fs::canonicalize(library)
+}
+
+/// Lets steps write the bytecode of the library, and discards what a power failure may have damaged.
+///
+/// Only their interpreters can compile it, and the worker must not run those with its own rights.
+/// Each tenant has its own library, so what a step writes there reaches no other user.
+fn prepare_bytecode_dirs(library: &Path) -> io::Result<()> {
+    let mut dirs = SortedSet::new();
+    dirs.insert(library.join(BYTECODE_DIR));
+    for (name, _) in PACKAGE {
+        let source = library.join("dagmar").join(name);
+        dirs.insert(source.with_file_name(BYTECODE_DIR));
+    }
+
+    unsynced::once_per_boot(&bytecode::boot_marker(library), || {
+        for dir in dirs.iter().filter(|dir| dir.exists()) {
+            // What a step leaves must not keep the worker from starting.
+            if let Err(error) = remove_all(dir) {
+                warn!("cannot remove {}: {error}", dir.display());
+            }
+        }
+        Ok(())
+    })?;
+
+    for dir in &dirs {
+        fs::create_dir_all(dir)?;
+        if let Some(user) = run_as::current() {
+            lchown(dir, Some(user.uid), Some(user.gid))?;
+        }
+    }
+    Ok(())
 }
 
 /// Writes a file unless it exists with the right content. A power failure may have damaged it.

@@ -9,6 +9,11 @@ if __name__ == "__main__":
     sys.path[:] = [path for path in sys.path if os.path.abspath(path or ".") != _package]
     sys.path.insert(0, os.path.dirname(os.path.dirname(_package)))
 
+    if sys.dont_write_bytecode:
+        from dagmar.runtime import bytecode
+
+        bytecode.write_once()
+
     if os.environ.get("_DAGMAR_INLINE"):
         from dagmar.runtime.proxy import main
     elif "DAGMAR_CONCURRENCY" in os.environ and "DAGMAR_RESIDENT" in os.environ:

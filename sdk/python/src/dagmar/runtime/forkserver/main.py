@@ -14,6 +14,11 @@ if __name__ == "__main__":
     sys.path[:] = [path for path in sys.path if path != _package]
     sys.path.insert(0, _package.rsplit(os.sep, 3)[0])
 
+    if sys.dont_write_bytecode:
+        from dagmar.runtime import bytecode
+
+        bytecode.write_once()
+
     from dagmar.runtime import runner  # noqa: F401
 
     # A cold start also loads these before the project is on the search path.
