@@ -383,13 +383,7 @@ impl Supervisor {
             WAKER => {
                 let _ = rustix::io::read(&*self.polling.waker, &mut [0; 8]);
             }
-            FORK_SERVER => {
-                for reason in self.fork_servers.refresh(now) {
-                    self.outgoing
-                        .push(&Event::ForkUnavailable { reason: &reason });
-                }
-                self.end_waits_for_fork_servers(now);
-            }
+            FORK_SERVER => self.refresh_fork_servers(now),
             token => {
                 let (task_index, task_fd) = split_token(token);
                 match task_fd {
@@ -405,7 +399,11 @@ impl Supervisor {
         }
     }
 
-    fn end_waits_for_fork_servers(&mut self, now: u64) {
+    fn refresh_fork_servers(&mut self, now: u64) {
+        for reason in self.fork_servers.refresh(now) {
+            self.outgoing
+                .push(&Event::ForkUnavailable { reason: &reason });
+        }
         for pending in self.fork_servers.end_waits(now) {
             self.queue_job(pending);
         }
@@ -665,7 +663,7 @@ impl Supervisor {
 
     fn fire_timers(&mut self, now: u64) {
         if self.fork_servers.due().is_some_and(|at| at <= now) {
-            self.end_waits_for_fork_servers(now);
+            self.refresh_fork_servers(now);
         }
         while let Some(task_index) = self.tasks.pop_expired(now) {
             let Some(task) = self.tasks.get_mut(task_index) else {

@@ -11,7 +11,8 @@ use crate::environment::{COLD_START_VARIABLE, Environment, FENCE_VARIABLE};
 use crate::fork_server::{ForkServer, Forks};
 use crate::limit_enforcement::unreclaimable_memory;
 use crate::limits::{
-    COLD_KEY_TTL_US, FORK_KEYS_MAX, FORK_SERVER_BYTES_MAX, FORK_SERVERS_MAX, IMPORT_WAIT_US,
+    COLD_KEY_TTL_US, FORK_KEYS_MAX, FORK_SERVER_BYTES_MAX, FORK_SERVERS_MAX, IMPORT_TIME_MAX_US,
+    IMPORT_WAIT_US,
 };
 use crate::packed::PackedStrings;
 use crate::spawn::{Job, ServerLaunch};
@@ -20,6 +21,8 @@ use crate::sync::lock;
 
 /// A placeholder for the fence in a server's initial environment. Each fork overwrites it.
 const FENCE_PLACEHOLDER: &[u8] = b"00000000000000000000";
+
+const UNFINISHED_IMPORTS: &str = "the fork server has not finished its imports";
 
 /// The properties of a fork server. Tasks with equal keys share one.
 #[derive(Clone, Debug)]
@@ -53,6 +56,8 @@ enum ServerState {
         server: Arc<ForkServer>,
         /// After this time, tasks start cold instead of waiting.
         wait_until: u64,
+        /// After this time, the imports are taken to hang.
+        stop_at: u64,
     },
     Ready(Arc<ForkServer>),
     /// The server could not fork. Another one is tried after `until`.
@@ -90,6 +95,7 @@ impl ForkServers {
             let state = ServerState::Importing {
                 server: server.into(),
                 wait_until: now + IMPORT_WAIT_US,
+                stop_at: now + IMPORT_TIME_MAX_US,
             };
             self.servers.push((key.clone(), state));
         }
@@ -113,11 +119,9 @@ impl ForkServers {
                 self.waiting.insert(fence, (key, pending));
                 return None;
             }
-            Some(ServerState::Importing { .. }) => {
-                explain_cold_start(job, "the fork server has not finished its imports");
-            }
+            Some(ServerState::Importing { .. }) => explain_cold_start(job, UNFINISHED_IMPORTS),
             Some(ServerState::Cold { reason, .. }) => explain_cold_start(job, reason),
-            None => {}
+            None => explain_cold_start(job, "no fork server was available"),
         }
         Some(pending)
     }
@@ -136,17 +140,22 @@ impl ForkServers {
         self.waiting.remove(&fence).is_some()
     }
 
-    /// When the first of the waiting jobs has waited long enough.
+    /// When a job has first waited long enough, or a server has imported for too long.
     pub fn due(&self) -> Option<u64> {
         let wait_until = |(key, _): &(ForkKey, PendingJob)| match self.state_of(key)? {
             ServerState::Importing { wait_until, .. } => Some(*wait_until),
             ServerState::Ready(_) | ServerState::Cold { .. } => None,
         };
-        self.waiting.values().filter_map(wait_until).min()
+        let stop_at = |(_, state): &(ForkKey, ServerState)| match state {
+            ServerState::Importing { stop_at, .. } => Some(*stop_at),
+            ServerState::Ready(_) | ServerState::Cold { .. } => None,
+        };
+        let waits = self.waiting.values().filter_map(wait_until);
+        waits.chain(self.servers.iter().filter_map(stop_at)).min()
     }
 
-    /// Notes which servers are ready, and forgets those that have exited. Returns the reasons of
-    /// those that could not fork.
+    /// Notes which servers are ready, stops those that hang, and forgets those that have exited.
+    /// Returns the reasons of those that could not fork.
     pub fn refresh(&mut self, now: u64) -> Vec<String> {
         let mut reasons = Vec::new();
         for (key, state) in std::mem::take(&mut self.servers) {
@@ -157,6 +166,13 @@ impl ForkServers {
                 ServerState::Importing { server, .. } if server.has_exited() => {
                     let reason = server.failure_reason();
                     reasons.push(reason.clone());
+                    let until = now + COLD_KEY_TTL_US;
+                    ServerState::Cold { reason, until }
+                }
+                // Dropping the server kills it.
+                ServerState::Importing { stop_at, .. } if now >= stop_at => {
+                    reasons.push(UNFINISHED_IMPORTS.to_owned());
+                    let reason = UNFINISHED_IMPORTS.to_owned();
                     let until = now + COLD_KEY_TTL_US;
                     ServerState::Cold { reason, until }
                 }
@@ -238,4 +254,55 @@ impl ServerState {
 fn explain_cold_start(job: &mut Job, reason: &str) {
     let variable = format!("{COLD_START_VARIABLE}={reason}");
     job.additions.push(variable.as_bytes());
+}
+
+#[cfg(test)]
+mod tests {
+    use std::path::Path;
+
+    use rustix::event::epoll;
+
+    use super::*;
+    use crate::spawn::SpawnContext;
+
+    fn packed(words: &[&str]) -> PackedStrings {
+        let mut packed = PackedStrings::new();
+        for word in words {
+            packed.push(word.as_bytes());
+        }
+        packed
+    }
+
+    #[test]
+    fn a_server_whose_imports_hang_is_stopped() {
+        let key = ForkKey {
+            environment: Arc::default(),
+            changes: PackedStrings::new(),
+            argv: packed(&["sleep", "1000"]),
+        };
+        let launch = ServerLaunch {
+            argv: key.argv.clone(),
+            environment: Environment::default(),
+            path: key.environment.path().to_vec(),
+            directory: packed(&["/"]),
+            forks: Forks::default(),
+        };
+        let epoll = epoll::create(epoll::CreateFlags::CLOEXEC).unwrap();
+        let context = SpawnContext::new(epoll.into()).unwrap();
+        let server = context.start_fork_server(launch).unwrap();
+        let process = format!("/proc/{}", server.pid);
+        let state = ServerState::Importing {
+            server: server.into(),
+            wait_until: 1,
+            stop_at: 10,
+        };
+        let mut servers = ForkServers::default();
+        servers.servers.push((key, state));
+
+        assert!(servers.refresh(9).is_empty());
+        assert_eq!(servers.due(), Some(10));
+        assert_eq!(servers.refresh(10), [UNFINISHED_IMPORTS]);
+        assert_eq!(servers.due(), None);
+        assert!(!Path::new(&process).exists());
+    }
 }

@@ -136,6 +136,9 @@ pub const POLL_TIMEOUT_MAX_US: u64 = 3_600_000_000;
 /// How long tasks wait for a fork server's imports before they start cold.
 pub const IMPORT_WAIT_US: u64 = 60_000_000;
 
+/// A fork server that has not finished its imports after this long is stopped.
+pub const IMPORT_TIME_MAX_US: u64 = 600_000_000;
+
 /// A fork key that failed gets a new server after this long.
 pub const COLD_KEY_TTL_US: u64 = 60_000_000;
 

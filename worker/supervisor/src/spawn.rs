@@ -19,7 +19,7 @@ use rustix::pipe::PipeFlags;
 use rustix::process::{Pid, PidfdFlags, Signal, WaitOptions};
 
 use crate::cgroup::{Cgroup, CgroupParents};
-use crate::environment::Environment;
+use crate::environment::{COLD_START_VARIABLE, Environment};
 use crate::event_loop::FORK_SERVER;
 use crate::file_limit::FileLimit;
 use crate::fork_server::{self, Fork, ForkServer, Forks};
@@ -291,7 +291,11 @@ impl SpawnContext {
         let Some(argv0) = job.argv.view().iter().next() else {
             return Err(libc::ENOENT);
         };
-        let environment = job.process_environment();
+        let mut environment = job.process_environment();
+        if job.server.is_some() {
+            let reason = b"its fork server has ended, as it does when installed packages change";
+            environment = environment.with_variable(COLD_START_VARIABLE, reason);
+        }
         let program = find_executable(argv0, environment.path(), directory)?;
         let cgroup_entry = cgroup.and_then(|cgroup| cgroup.entry().ok());
         let start = |program: &CStr, argv: PackedView<'_>| {
