@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import textwrap
 from typing import Any
 
 import pytest
@@ -48,6 +49,11 @@ def pipeline(**steps: Any) -> str:
 SET_MODE = "import os\nos.environ['MODE'] = 'set'\n"
 DEFINES_MODE = "import os\nMODE = os.environ.setdefault('MODE', 'set')\n"
 SHADOW = "import os\nPID, MODE = os.getpid(), 'own'\n"
+#: Looks for an optional package, as transformers does.
+PROBES = f"""{textwrap.dedent(PACKAGE)}
+import importlib.util
+MODE = importlib.util.find_spec("datasets") is not None
+"""
 
 #: The top of the step's module, the other files, and the packages that the server imports.
 PROGRAMS: dict[str, tuple[str, dict[str, str], str]] = {
@@ -100,6 +106,29 @@ PROGRAMS: dict[str, tuple[str, dict[str, str], str]] = {
         {"settings.py": "import sys\n_ = sys.path.insert(0, 'lib')", "lib/pandas.py": SHADOW},
         "",
     ),
+    "folder that a package looks for": (
+        "import pandas",
+        {"../site-packages/pandas.py": PROBES, "datasets/train.csv": ""},
+        "pandas",
+    ),
+    "folder that a package imports": (
+        "import pandas\nfrom datasets import own\nprint(pandas.datasets.own is own)",
+        {"../site-packages/pandas.py": f"{PROBES}import datasets", "datasets/own.py": ""},
+        "pandas",
+    ),
+    "module in a folder that a package imports": (
+        "import pandas",
+        {
+            "../site-packages/pandas.py": f"{PROBES}import datasets.own",
+            "datasets/own.py": "print('once')",
+        },
+        "",
+    ),
+    "project package that a package looks for": (
+        "import pandas",
+        {"../site-packages/pandas.py": PROBES, "datasets/__init__.py": ""},
+        "",
+    ),
     "shadowed": ("import scipy, pandas", {"pandas.py": SHADOW}, "scipy"),
 }
 
@@ -132,6 +161,35 @@ def test_project_module_that_a_package_imports_is_not_replaced(project: Project)
     project.run(pipeline(step=call()))
     assert project.logs("step") == "[('pandas', 'own'), ('other', 'own')]\n\n"
     assert "the project has a module `other`" in project.dagmar("why", "r/step").stdout
+
+
+def test_each_copy_has_its_own_folder_that_a_package_imports(project: Project) -> None:
+    project.write("../site-packages/pandas.py", f"{PROBES}import datasets")
+    project.write("datasets/train.csv", "")
+    check = "assert list(pandas.datasets.__path__) == [os.path.abspath('datasets')]"
+    project.write("flow.py", f"import os, pandas\n{check}{REPORT}")
+    project.run(pipeline(a=call(), b=call(needs=[]), c=call(needs=["a", "b"])), "--isolated")
+    assert {project.logs(step) for step in "abc"} == {"[('pandas', True)]\npandas\n"}
+
+
+@pytest.mark.parametrize(
+    ("change", "is_found", "reason"),
+    [
+        ("rm -r datasets", False, "the project has no folder `datasets`"),
+        ("touch datasets/__init__.py", True, "the project has a module `datasets`"),
+        ("touch ../site-packages/new.py", True, "installed packages change"),
+    ],
+)
+def test_step_starts_cold_after_a_change_of_what_packages_find(
+    project: Project, change: str, is_found: bool, reason: str
+) -> None:
+    project.write("../site-packages/pandas.py", PROBES)
+    project.write("datasets/train.csv", "")
+    project.write("flow.py", "import pandas" + REPORT)
+    edit = {"command": change, "needs": ["before"]}
+    project.run(pipeline(before=call(), edit=edit, after=call(needs=["edit"])))
+    assert project.logs("after") == f"[('pandas', {is_found})]\n\n"
+    assert reason in project.dagmar("why", "r/after").stdout
 
 
 def test_import_sees_the_parameters_of_its_step(project: Project) -> None:

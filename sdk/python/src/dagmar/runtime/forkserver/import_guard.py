@@ -29,7 +29,7 @@ class ImportGuard:
     def __init__(self, imports: Imports, preloaded: Preloaded) -> None:
         self._imports = imports
         self._preloaded = preloaded
-        self._shadowing = _Shadowing(preloaded.modules)
+        self._shadowing = _Shadowing(preloaded.modules, preloaded.folders)
         self._server = os.getpid()
         self._needs_hooks = bool(imports.earlier_packages or preloaded.warm_modules)
         self._original_import: Callable[..., ModuleType] = builtins.__import__
@@ -54,6 +54,9 @@ class ImportGuard:
     def _on_project_entered(self) -> None:
         for module in self._shadowing.provided_by(sys.path):
             self._restart_cold(f"the project has a module `{module}`, which a package imports")
+        for folder in self._preloaded.folders:
+            if PathFinder.find_spec(folder) is None:
+                self._restart_cold(f"the project has no folder `{folder}`, which a package found")
         if self._needs_hooks:
             # `os.environ` calls this before it changes.
             os.putenv = self._putenv
@@ -139,13 +142,13 @@ def _modules_being_imported() -> list[str]:
 class _Shadowing:
     """Finds the modules for which the search path leads to another file than the server's did."""
 
-    def __init__(self, modules: set[str]) -> None:
-        #: Empty for a module that was not found.
+    def __init__(self, modules: set[str], folders: set[str]) -> None:
+        #: Empty for a folder, and for a module that was not found.
         self._files = {
             name: libraries.module_file(sys.modules.get(name))
             for name in modules.difference(sys.builtin_module_names)
         }
-        self._missing = modules.difference(sys.modules)
+        self._missing = modules.difference(sys.modules, folders)
         #: The directory entries that could provide one of these modules.
         self._entries = {name + suffix for name in self._files for suffix in ["", *all_suffixes()]}
         archives = [entry for entry in sys.path if entry.endswith(".zip")]

@@ -16,6 +16,8 @@ class Imports:
         self.earlier_packages: set[str] = set()
         #: The files that were scanned. Those of the project are relative to the step's directory.
         self.sources: dict[str, bytes] = {}
+        #: The step's `sys.path`.
+        self.search_path: list[str] = []
 
     def is_current(self) -> bool:
         """Whether a scan in the working directory would read the same sources."""

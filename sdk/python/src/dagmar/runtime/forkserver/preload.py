@@ -6,6 +6,7 @@ import contextlib
 import os
 import sys
 from collections.abc import Iterator
+from importlib.machinery import ModuleSpec, PathFinder
 
 import dagmar
 from dagmar.runtime import libraries
@@ -24,6 +25,8 @@ class Preloaded:
         self.modules: set[str] = set()
         #: Those of them that only `warm` has asked for. The step may import them at any time.
         self.warm_modules: set[str] = set()
+        #: Those of them that were found as folders of the project.
+        self.folders: set[str] = set()
         self.missing_variables: set[bytes] = set()
         #: The variables that they have set, with their values before and after.
         self.changed_variables: dict[bytes, tuple[bytes | None, bytes]] = {}
@@ -32,7 +35,8 @@ class Preloaded:
 def preload(imports: Imports, warm: list[str], baseline: set[str]) -> tuple[Preloaded, str]:
     """Returns also a hazard or "". `baseline` names the modules of a cold start."""
     preloaded = Preloaded()
-    missing = _MissingModules()
+    missing = _MissingModules(imports.search_path, preloaded.folders)
+    folder_contents = _FolderContents(preloaded.folders)
 
     def new_modules() -> set[str]:
         return {name for name in set(sys.modules) - baseline if "." not in name} | missing.names
@@ -43,7 +47,7 @@ def preload(imports: Imports, warm: list[str], baseline: set[str]) -> tuple[Prel
         may_have_generators = not all(map(_is_sdk_or_standard, names))
         if may_have_generators:
             stack.enter_context(reseed.track_generators())
-        stack.enter_context(_only_libraries(missing))
+        stack.enter_context(_only_libraries(folder_contents, missing))
         stack.enter_context(_recording_variables(preloaded))
 
         hazard = _import_silently(imports.statements)
@@ -52,6 +56,7 @@ def preload(imports: Imports, warm: list[str], baseline: set[str]) -> tuple[Prel
         preloaded.modules = new_modules()
         preloaded.warm_modules = preloaded.modules - first_modules
 
+    hazard = folder_contents.hazard or hazard
     hazard = hazard or hazards.editable_modules(set(sys.modules) - baseline)
     hazard = hazard or hazards.configured_logging()
     if may_have_generators:
@@ -64,26 +69,56 @@ def _is_sdk_or_standard(module: str) -> bool:
 
 
 class _MissingModules:
-    """As the last finder on `sys.meta_path`, records the top-level modules that were not found."""
+    """As the last finder on `sys.meta_path`, records the top-level modules that are not installed.
 
-    def __init__(self) -> None:
+    Python takes any folder of that name for a namespace package, such as `datasets` when
+    transformers looks for it. The server finds it too, since that runs no code of the project. Its
+    `__path__` follows `sys.path`, so each child gets the folder in its own copy.
+    """
+
+    def __init__(self, search_path: list[str], folders: set[str]) -> None:
         self.names: set[str] = set()
+        self._search_path = search_path
+        self._folders = folders
+
+    def find_spec(self, name: str, path: object = None, target: object = None) -> ModuleSpec | None:
+        if path is not None:
+            return None
+        self.names.add(name)
+        parents = [entry for entry in self._search_path if os.path.isdir(os.path.join(entry, name))]
+        spec = PathFinder.find_spec(name, parents)
+        for parent in parents:
+            # Children must not inherit its listing.
+            sys.path_importer_cache.pop(parent, None)
+        if spec is None or spec.origin is not None:
+            return None
+        self._folders.add(name)
+        return spec
+
+
+class _FolderContents:
+    """As the first finder, refuses the modules inside the project's folders."""
+
+    def __init__(self, folders: set[str]) -> None:
+        self.hazard = ""
+        self._folders = folders
 
     def find_spec(self, name: str, path: object = None, target: object = None) -> None:
-        if path is None:
-            self.names.add(name)
+        if name.rpartition(".")[0] in self._folders:
+            self.hazard = f"a package imports `{name}` from a folder of the project"
+            raise ImportError(self.hazard)
 
 
 @contextlib.contextmanager
-def _only_libraries(missing: _MissingModules) -> Iterator[None]:
-    """Restricts the search path, so that nothing is imported from the project."""
+def _only_libraries(first: _FolderContents, last: _MissingModules) -> Iterator[None]:
+    """Restricts the search path, so that no code is imported from the project."""
     search_path = sys.path[:]
     restricted = [*libraries.library_dirs(), search_path[0]]
     sys.path[:] = restricted
-    sys.meta_path.append(missing)
+    sys.meta_path[:] = [first, *sys.meta_path, last]
     yield
     sys.path[:] = [*search_path, *(path for path in sys.path if path not in restricted)]
-    sys.meta_path[:] = [finder for finder in sys.meta_path if finder is not missing]
+    sys.meta_path[:] = [finder for finder in sys.meta_path if finder not in (first, last)]
 
 
 @contextlib.contextmanager

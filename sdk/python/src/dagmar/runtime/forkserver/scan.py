@@ -9,6 +9,7 @@ from __future__ import annotations
 import ast
 import contextlib
 import os
+import sys
 from importlib.machinery import ModuleSpec, PathFinder
 from importlib.util import find_spec, resolve_name
 
@@ -34,6 +35,7 @@ def scan(module: str, listed: tuple[str, ...], project: str) -> Imports:
         raise ModuleNotFoundError(package)
 
     scanner = _Scanner(package, listed, project)
+    scanner.found.search_path = sys.path[:]
     with contextlib.suppress(_End):
         scanner.visit_import(module, [])
     return scanner.found
