@@ -54,6 +54,72 @@ def test_annotated_paths_are_stored_from_anywhere(project: Project) -> None:
     assert project.logs("b") == "File two None\n[('a.txt', 'one')]\n"
 
 
+DIRECTORY_STEPS = """
+    import atexit, os, random, shutil
+    from pathlib import Path
+    import dagmar as dg
+
+    def describe(root):
+        return [
+            (str(path.relative_to(root)), path.is_dir() or path.read_bytes(), is_executable(path))
+            for path in sorted(Path(root).rglob("*"))
+        ]
+
+    def is_executable(path): return bool(path.stat().st_mode & 0o100)
+
+    def clean_up():
+        print(sum(len(files) for _, _, files in os.walk(dg.scratch(".dagmar/objects"))), "copies")
+        Path("out/many/0").write_text("written later")
+        shutil.rmtree("out")
+
+    def write(seed):
+        for directory in ("many", "a/empty", "large"):
+            Path("out", directory).mkdir(parents=True)
+        for index in range(200):
+            # A tenth of the files is the same in each run.
+            content = random.Random(index if index < 20 else index * seed).randbytes(1000)
+            Path(f"out/many/{index}").write_bytes(content)
+        Path("out/large/above").write_bytes(b"a" * ((512 << 10) + 1))
+        Path("out/a/no content").touch()
+        Path("out/a/script").touch(mode=0o755)
+        Path(os.fsdecode(b"out/a/\\xff")).write_text("not UTF-8")
+        Path("out/link").symlink_to("many/1")
+        Path("out/large/below").write_bytes(random.Random(seed).randbytes(512 << 10))
+        atexit.register(clean_up)
+        return dg.Dir("out"), describe("out")
+
+    def compare(directory, expected): assert describe(directory) == expected
+
+    def with_pipe():
+        os.mkdir("out")
+        os.mkfifo("out/pipe")
+        return dg.Dir("out")
+"""
+
+
+@pytest.mark.parametrize("flags", [[], ["--isolated"]])
+def test_small_files_of_a_directory_share_one_copy(project: Project, flags: list[str]) -> None:
+    project.write("steps.py", DIRECTORY_STEPS)
+    pipeline = """
+        parameters: {seed: 1}
+        steps:
+          a: {command_type: python, command: steps.write, returns: [directory, expected]}
+          b: {command_type: python, command: steps.compare, needs: [a]}
+    """
+    # The second run needs too little of the first one's pack to keep it, and reads files again.
+    for seed in (1000, 1001):
+        project.run(pipeline, "-p", f"seed={seed}", *flags, run_id=f"r{seed}")
+        # The small files, the large file, and the pickle of `expected`.
+        assert project.logs("a", f"r{seed}") == "3 copies\n"
+
+
+def test_directory_with_a_pipe_fails_its_step(project: Project) -> None:
+    project.write("steps.py", DIRECTORY_STEPS)
+    pipeline = "steps: {a: {command_type: python, command: steps.with_pipe, returns: [out]}}"
+    project.run(pipeline, expect=1)
+    assert "out/pipe is not a regular file" in project.logs("a")
+
+
 def test_missing_file_fails_its_step(project: Project) -> None:
     run(project, "missing", "read", 1)
     assert "absent.txt does not exist" in project.logs("a")

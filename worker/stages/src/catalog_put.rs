@@ -32,6 +32,7 @@ use super::EndedTrial;
 use super::cache::TracedFile;
 use super::catalog_get::parse_pattern;
 use super::matches::{Match, Matches};
+use super::small_files::SmallFiles;
 
 /// A larger notebook is not searched for secrets, and fails its step.
 const NOTEBOOK_BYTES_MAX: u64 = 512 << 20;
@@ -252,7 +253,7 @@ impl<'a> OutputWriter<'a> {
         let matches = head.into_iter().map(Ok).chain(matches);
         let StoredTree {
             reference, tree, ..
-        } = self.put_tree(base, matches, step, keep)?;
+        } = self.put_tree(base, matches, None, step, keep)?;
         let base = mask_path(step.masks, base).to_string_lossy().into();
         let artifact = ArtifactTree {
             base,
@@ -332,11 +333,12 @@ impl<'a> OutputWriter<'a> {
         writer.finish(&mut |path| untrusted_files::open(&project.join(path)))
     }
 
-    /// Stores matches as a tree whose paths are relative to `base`.
+    /// Stores matches and `small_files` as one tree, whose paths are relative to `base`.
     pub fn put_tree(
         &mut self,
         base: &Path,
         matches: impl Iterator<Item = Result<Match, Error>>,
+        mut small_files: Option<SmallFiles>,
         step: &PutSource<'_>,
         keep: Keep,
     ) -> Result<StoredTree, Error> {
@@ -349,6 +351,10 @@ impl<'a> OutputWriter<'a> {
         let mut writer = TreeWriter::new(&mut sink, PackSize::DATA);
         let previous = PreviousTree::of(store, base);
         previous.offer_for_reuse(&mut writer);
+        if let Some(small_files) = &mut small_files {
+            small_files.add_to(&mut writer, step.masks)?;
+        }
+
         // Secrets in file names are masked in the tree. Keep the real names to reopen the files.
         let mut real_names = HashMap::new();
         for found in matches {
@@ -382,6 +388,11 @@ impl<'a> OutputWriter<'a> {
         }
 
         let stored = writer.finish(&mut |name| {
+            if let Some(small_files) = &small_files
+                && let Some(file) = small_files.reopen(name)?
+            {
+                return Ok(file);
+            }
             untrusted_files::open(&root.join(real_names.get(name).map_or(name, PathBuf::as_path)))
         })?;
         if keep == Keep::Content && stored.reference.size >= REMEMBERED_BYTES_MIN {

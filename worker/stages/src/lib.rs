@@ -32,6 +32,7 @@ mod resident_files;
 mod returned_data;
 mod returned_paths;
 mod shared_inputs;
+mod small_files;
 mod spare_copies;
 mod spare_inputs;
 mod step_channel;

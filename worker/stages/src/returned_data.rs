@@ -22,7 +22,7 @@ use dagmar_common::output::{OutputKind, OutputValue};
 use dagmar_common::parameter_kind::ParameterKind;
 use dagmar_common::value::Value;
 use dagmar_storage::tree::{Found, Tree, Unsupported, Walk};
-use dagmar_worker_host::run_as;
+use dagmar_worker_host::{run_as, untrusted_files};
 use dagmar_worker_task::location::runs_directly;
 use dagmar_worker_task::secrets::mask_path;
 use serde::Deserialize;
@@ -34,6 +34,7 @@ use super::large_values;
 use super::matches::Match;
 use super::returned_paths::PathOrigin;
 use super::shared_inputs::InputGuard;
+use super::small_files::SmallFiles;
 use super::workspaces::Workspaces;
 
 /// Whether a task declares that it returns something for the store.
@@ -192,12 +193,34 @@ impl ReturnedDataWriter<'_> {
         }
         match marker {
             Marker::Path { location, kind } => {
-                self.store_path(writer, name, kind, location.as_ref())
+                let small_files = match json["small_files"].as_str() {
+                    Some(file) => Some(self.open_small_files(name, file.as_ref())?),
+                    None => None,
+                };
+                self.store_path(writer, name, kind, location.as_ref(), small_files)
             }
             Marker::Pickle { file, type_name } => {
                 self.store_object(writer, name, file.as_ref(), type_name)
             }
         }
+    }
+
+    /// Finds a file that the SDK has written, of which only the name counts.
+    fn locate_sdk_file(&self, name: &str, file: &Path) -> Result<PathBuf, Error> {
+        let Some(file) = file.file_name() else {
+            return Err(Error::new(
+                Code::BadProject,
+                format!("`{name}` is not a valid object"),
+            ));
+        };
+        self.locate(name, &self.scratch.join(OBJECTS_SUBDIR).join(file))
+    }
+
+    fn open_small_files(&self, name: &str, file: &Path) -> Result<SmallFiles, Error> {
+        let location = self.locate_sdk_file(name, file)?;
+        untrusted_files::open(&location)
+            .map(SmallFiles::new)
+            .map_err(|error| Error::storage("read", &location, &error))
     }
 
     fn store_object(
@@ -207,14 +230,7 @@ impl ReturnedDataWriter<'_> {
         file: &Path,
         type_name: String,
     ) -> Result<DataRef, Error> {
-        let Some(file) = file.file_name() else {
-            return Err(Error::new(
-                Code::BadProject,
-                format!("`{name}` is not a valid object"),
-            ));
-        };
-
-        let location = self.locate(name, &self.scratch.join(OBJECTS_SUBDIR).join(file))?;
+        let location = self.locate_sdk_file(name, file)?;
         let step = PutSource {
             disposable: self.has_ended.then_some(self.scratch),
             ..self.step
@@ -244,7 +260,7 @@ impl ReturnedDataWriter<'_> {
         let mut replacer = Replacer::new(value);
         for (range, path) in listed_strings(value.raw_json()) {
             if !is_reducer || exists(&path) {
-                let reference = self.store_path(writer, name, kind, Path::new(&path))?;
+                let reference = self.store_path(writer, name, kind, Path::new(&path), None)?;
                 replacer.replace(range, &reference.to_value());
             }
             // A reference is many times longer than a short path.
@@ -255,12 +271,14 @@ impl ReturnedDataWriter<'_> {
         Ok(replacer.finish())
     }
 
+    /// `small_files` belong to the directory at `path`, besides those that are there.
     fn store_path(
         &self,
         writer: &mut OutputWriter<'_>,
         parameter: &str,
         kind: ParameterKind,
         path: &Path,
+        small_files: Option<SmallFiles>,
     ) -> Result<DataRef, Error> {
         if path.as_os_str().is_empty() {
             return Err(invalid_path(parameter, path, "is empty"));
@@ -300,7 +318,7 @@ impl ReturnedDataWriter<'_> {
             ..self.step
         };
         if is_dir {
-            return self.store_dir(writer, name, &location, step);
+            return self.store_dir(writer, name, &location, small_files, step);
         }
         let content = match self.content_in_input(&given) {
             Some(content) => content,
@@ -328,6 +346,7 @@ impl ReturnedDataWriter<'_> {
         writer: &mut OutputWriter<'_>,
         name: PathBuf,
         location: &Path,
+        small_files: Option<SmallFiles>,
         step: PutSource<'_>,
     ) -> Result<DataRef, Error> {
         let mut walk = Walk::new(location);
@@ -353,7 +372,7 @@ impl ReturnedDataWriter<'_> {
         Ok(DataRef::Dir {
             name,
             tree: writer
-                .put_tree(base, matches, &step, Keep::Content)?
+                .put_tree(base, matches, small_files, &step, Keep::Content)?
                 .reference,
         })
     }

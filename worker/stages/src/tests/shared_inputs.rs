@@ -30,6 +30,7 @@ fn directory(fixture: &Fixture, files: usize) -> DataRef {
         .put_tree(
             Path::new("raw"),
             matches,
+            None,
             &PutSource::live(root),
             Keep::Content,
         )

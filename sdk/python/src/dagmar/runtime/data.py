@@ -56,9 +56,9 @@ class Request:
         self.value = value
 
 
-def encoder() -> values.Encoder:
+def encoder(*, is_result: bool = False) -> values.Encoder:
     """An encoder for the outputs of this step."""
-    return values.Encoder(private_directory("objects"))
+    return values.Encoder(private_directory("objects"), is_result=is_result)
 
 
 def load(name: str, is_argument: bool = False) -> Any:

@@ -59,7 +59,7 @@ def reducer_kind(name: str, result: object) -> str:
 
 def record(name: str, kind: str, value: Any, target: str) -> str:
     try:
-        line = outputs.record("return", name, encode(name, kind, value))
+        line = outputs.record("return", name, encode(name, kind, value, is_result=True))
     except ValueError as error:
         raise StepError(f"`{target}` returned a value that cannot be stored: {error}") from None
     if attempt.conversion != attempt.ALL and kind in ("value", "list"):
@@ -67,10 +67,10 @@ def record(name: str, kind: str, value: Any, target: str) -> str:
     return line
 
 
-def encode(name: str, kind: str, value: Any) -> Any:
+def encode(name: str, kind: str, value: Any, *, is_result: bool = False) -> Any:
     """The stored form of a value. A metric is also tracked. Raises `ValueError`."""
     if kind == "object":
-        return data.encoder().encode_object(value, name)
+        return data.encoder(is_result=is_result).encode_object(value, name)
     if kind in PATH_KINDS:
         return outputs.to_json(name, _absolute_paths(name, value))
     if kind == "metric":
@@ -80,8 +80,8 @@ def encode(name: str, kind: str, value: Any) -> Any:
     if kind == "json" or attempt.conversion == attempt.ALL:
         return outputs.to_json(name, value)
     if kind == "list" and _has_items(value):
-        return data.encoder().encode_items(value, name)
-    return data.encoder().encode(value, name)
+        return data.encoder(is_result=is_result).encode_items(value, name)
+    return data.encoder(is_result=is_result).encode(value, name)
 
 
 def _has_items(value: Any) -> bool:

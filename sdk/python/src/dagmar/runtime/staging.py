@@ -4,20 +4,30 @@ from __future__ import annotations
 
 import os
 import shutil
+import stat
+import struct
 import time
 from collections.abc import Iterator
 from contextlib import suppress
-from typing import Any, NamedTuple
+from typing import Any, BinaryIO, NamedTuple
 
 from dagmar.runtime import attempt
 from dagmar.runtime.values import PATH_KEY
 
 #: Two changes of a file that are closer together can leave it with the same time.
 _CLOCK_TICK_NS = 20_000_000
+#: `PACKED_FILE_BYTES_MAX` in `common/storage/src/tree/write.rs`.
+_SMALL_FILE_BYTES_MAX = 512 << 10
+#: `Header` in `worker/stages/src/small_files.rs`.
+_SMALL_FILE_HEADER = struct.Struct("<HI?")
+_BUFFER_BYTES = 256 << 10
 
 
-def stage(path: str, kind: str) -> dict[str, Any]:
-    """The marker of a file or directory, at a place where nothing else changes it."""
+def stage(path: str, kind: str, *, is_result: bool) -> dict[str, Any]:
+    """The marker of a file or directory, at a place where nothing else changes it.
+
+    If it `is_result`, only the worker has to be able to read it there.
+    """
     if "://" in path:
         raise ValueError(f"a step cannot store the URL {path}; return it as text, or download it")
     if not os.path.exists(path):
@@ -35,7 +45,9 @@ def stage(path: str, kind: str) -> dict[str, Any]:
         return {PATH_KEY: path, "kind": kind}
     if snapshots := attempt.current().snapshots:
         return snapshots.take(path, kind)
-    return {PATH_KEY: path, "kind": kind} if is_in_scratch(path) else _copy(path, kind)
+    if is_in_scratch(path):
+        return {PATH_KEY: path, "kind": kind}
+    return _copy(path, kind, joins_small_files=is_result and kind == "dir")
 
 
 class Snapshots:
@@ -83,7 +95,7 @@ def _entries(directory: str, *, follows_links: bool) -> Iterator[str]:
             yield os.path.join(parent, name)
 
 
-def _copy(path: str, kind: str) -> dict[str, Any]:
+def _copy(path: str, kind: str, *, joins_small_files: bool = False) -> dict[str, Any]:
     # A hard link would not do: it changes when the file is written again.
     directory = os.path.join(attempt.private_directory("objects"), os.urandom(12).hex())
     copy, changes = os.path.join(directory, os.path.basename(path) or kind), [0]
@@ -92,9 +104,14 @@ def _copy(path: str, kind: str) -> dict[str, Any]:
         shutil.copy(source, target)
         changes.append(os.stat(source).st_ctime_ns)
 
+    marker: dict[str, Any] = {PATH_KEY: copy, "kind": kind}
     os.makedirs(directory)
     try:
-        if kind == "dir":
+        if joins_small_files:
+            marker["small_files"] = f"{directory}.files"
+            with open(marker["small_files"], "xb", buffering=_BUFFER_BYTES) as small_files:
+                changes.append(_JoinedCopy(copy, small_files).add_all(path))
+        elif kind == "dir":
             ignore = shutil.ignore_patterns(".dagmar")
             # The worker keeps the links of a directory that it takes from the scratch itself.
             keeps_links = is_in_scratch(path)
@@ -106,7 +123,61 @@ def _copy(path: str, kind: str) -> dict[str, Any]:
     except OSError as error:
         raise ValueError(f"cannot copy {path}: {error}") from None
     times = {"began": attempt.current().began_ns, "changed": max(changes), "copied": time.time_ns()}
-    return {PATH_KEY: copy, "kind": kind, "origin": {"path": path, **times}}
+    return {**marker, "origin": {"path": path, **times}}
+
+
+class _JoinedCopy:
+    """Copies a directory, following its links. All small files go into one file.
+
+    Creating a file costs far more than writing a few kilobytes. `target` gets only the other files,
+    and the directories that are empty.
+    """
+
+    def __init__(self, target: str, small_files: BinaryIO) -> None:
+        self._target = os.fsencode(target)
+        self._small_files = small_files
+        self._buffer = memoryview(bytearray(_SMALL_FILE_BYTES_MAX))
+        self._changed_ns = 0
+
+    def add_all(self, directory: str) -> int:
+        """Returns when the last file changed."""
+        os.mkdir(self._target)
+        self._add_directory(os.fsencode(directory), b"")
+        return self._changed_ns
+
+    def _add_directory(self, source: bytes, prefix: bytes) -> None:
+        with os.scandir(source) as listing:
+            entries = [entry for entry in listing if entry.name != b".dagmar"]
+        if not entries:
+            os.makedirs(os.path.join(self._target, prefix), exist_ok=True)
+
+        # In the order of a tree, so that equal directories are stored in equal packs.
+        for entry in sorted(entries, key=lambda entry: entry.name):
+            if entry.is_dir():
+                self._add_directory(entry.path, prefix + entry.name + b"/")
+            elif entry.is_file():
+                self._add_file(entry.path, prefix + entry.name)
+            else:
+                raise OSError(f"{os.fsdecode(entry.path)} is not a regular file or a link to one")
+
+    def _add_file(self, source: bytes, name: bytes) -> None:
+        descriptor = os.open(source, os.O_RDONLY)
+        try:
+            size = os.readv(descriptor, [self._buffer])
+            status = os.fstat(descriptor)
+        finally:
+            os.close(descriptor)
+
+        if size == status.st_size:
+            is_executable = status.st_mode & stat.S_IXUSR
+            self._small_files.write(_SMALL_FILE_HEADER.pack(len(name), size, is_executable) + name)
+            self._small_files.write(self._buffer[:size])
+        else:
+            target = os.path.join(self._target, name)
+            os.makedirs(os.path.dirname(target), exist_ok=True)
+            shutil.copy(source, target)
+            status = os.stat(source)
+        self._changed_ns = max(self._changed_ns, status.st_ctime_ns)
 
 
 def _repair_outward_links(original: str, copy: str) -> None:

@@ -166,10 +166,13 @@ class Encoder:
 
     A step encodes into its private directory, for its worker. Any other encoding is a client's,
     and is the same for equal values, because it becomes a part of the graph.
+
+    `is_result` means that only the worker will read the encoding: the step never decodes it.
     """
 
-    def __init__(self, directory: str) -> None:
+    def __init__(self, directory: str, *, is_result: bool = False) -> None:
         self._directory = directory
+        self._is_result = is_result
         self._is_for_worker = directory == attempt.private_directory("objects")
         self._staged: dict[str, Any] = {}
 
@@ -190,7 +193,7 @@ class Encoder:
         if location not in self._staged:
             from dagmar.runtime import staging
 
-            self._staged[location] = staging.stage(location, kind)
+            self._staged[location] = staging.stage(location, kind, is_result=self._is_result)
         return self._staged[location]
 
     def encode_items(self, items: Any, name: str) -> list[Any]:
