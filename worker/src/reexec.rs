@@ -15,6 +15,8 @@ pub fn dispatch() -> Option<ExitCode> {
         dagmar_supervisor::ARGUMENT => Some(dagmar_supervisor::main()),
         dagmar_tracer::ARGUMENT => Some(dagmar_tracer::main(arguments)),
         dagmar_tracer::attached::ARGUMENT => Some(dagmar_tracer::main_attached(arguments)),
+        dagmar_tracer::fork::ARGUMENT => Some(dagmar_tracer::fork::main(arguments)),
+        dagmar_tracer::fork_server::ARGUMENT => Some(dagmar_tracer::fork_server::main(arguments)),
         stand_in::ARGUMENT => Some(stand_in::main(arguments)),
         cgroups::RELEASE_ARGUMENT => Some(cgroups::release()),
         dagmar_worker_container::ARGUMENT => Some(dagmar_worker_container::main(arguments)),

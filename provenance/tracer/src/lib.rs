@@ -24,18 +24,25 @@
 //! | `loaded` | a resident process has imported and constructed its function |
 //! | `own/PATH` | nothing at or below the absolute `PATH` is an input of later items |
 //! | `end` | the item has ended; its report is written before the lookup returns |
+//! | `pause`, `resume` | nothing that a fork server does in between is recorded |
+//! | `ready`, `ready/PATH` | a fork server has done its imports; each step has its own copy of `PATH` |
 //!
 //! Each stop costs two context switches. A program can avoid the stop for a lookup that it has
 //! announced, or for a file that is no input: see `UNOBSERVED` in `seccomp_filter`.
 //!
 //! A resident process serves one item after another. The report of an item has its own writes, and
 //! everything else that the process has done so far.
+//!
+//! The report of a step that was forked from a warm interpreter also has what that interpreter has
+//! read: see [`fork_server`] and [`fork`].
 
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
 pub mod attached;
 mod bytecode;
 mod concurrent_items;
+pub mod fork;
+pub mod fork_server;
 mod hard_links;
 mod network;
 mod observe;

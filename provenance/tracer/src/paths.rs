@@ -231,6 +231,11 @@ impl Paths {
             .or_insert_with(|| Access::new(Found::at(path)))
     }
 
+    /// Records what the process has done with a path before it was forked.
+    pub fn inherit(&mut self, path: PathBuf, access: Access) {
+        self.accesses.insert(path.into_os_string(), access);
+    }
+
     /// Records that the step has learned this much about what is at a path.
     pub fn see(&mut self, path: &Path, seen: Seen) {
         if seen == Seen::Content {
@@ -681,7 +686,7 @@ pub fn real_target(target: PathBuf) -> Option<PathBuf> {
 
 /// Hashes a file that the step is about to change, if it still is the one that the step first
 /// found.
-fn record_hash_before(path: &Path, access: &mut Access) {
+pub fn record_hash_before(path: &Path, access: &mut Access) {
     record_hash_before_up_to(HASHED_BEFORE_BYTES_MAX, path, access);
 }
 

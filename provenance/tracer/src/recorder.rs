@@ -19,7 +19,7 @@ use libc::c_int;
 use crate::concurrent_items::ConcurrentItems;
 use crate::network::{Address, Network, is_system_socket};
 use crate::paths::{LastLink, Paths, real_target};
-use crate::report::{Found, Report, Seen};
+use crate::report::{Access, Found, Report, Seen};
 use crate::seccomp_filter;
 use crate::sockets::Socket;
 use crate::syscalls::{self, Call, Follow, OpenFlags, PathArgument};
@@ -39,7 +39,16 @@ pub struct Recorder<'a> {
     hints: HashMap<Tracee, Hint>,
     report: Report,
     has_seen_call: bool,
+    server_phase: ServerPhase,
     translate: &'a dyn Fn(&mut Report),
+}
+
+/// What a fork server has announced last. Any other process is always observed.
+#[derive(PartialEq, Eq)]
+pub enum ServerPhase {
+    Observed,
+    Paused,
+    Ready { copy: Option<PathBuf> },
 }
 
 /// What a thread has announced about a later call.
@@ -75,8 +84,18 @@ impl<'a> Recorder<'a> {
             hints: HashMap::new(),
             report,
             has_seen_call: false,
+            server_phase: ServerPhase::Observed,
             translate,
         }
+    }
+
+    /// Starts the report with an input of the fork server.
+    pub fn inherit(&mut self, path: PathBuf, access: Access) {
+        self.paths.inherit(path, access);
+    }
+
+    pub fn server_phase(&self) -> &ServerPhase {
+        &self.server_phase
     }
 
     pub fn on_call(&mut self, thread: Tracee) {
@@ -136,6 +155,15 @@ impl<'a> Recorder<'a> {
         self.report.gap.get_or_insert(reason);
     }
 
+    /// What has been recorded so far.
+    pub fn report(&mut self) -> Report {
+        Report {
+            accesses: self.paths.accesses(),
+            connections: self.network.connections(),
+            ..self.report.clone()
+        }
+    }
+
     /// Writes the report of the command, or of its current item. The tracer runs as the step's user,
     /// so a path from the step leads nowhere that the step could not write itself.
     pub fn write_report(&mut self) {
@@ -147,11 +175,7 @@ impl<'a> Recorder<'a> {
             self.note_gap("this system does not allow seccomp filters".to_owned());
         }
 
-        let mut report = Report {
-            accesses: self.paths.accesses(),
-            connections: self.network.connections(),
-            ..self.report.clone()
-        };
+        let mut report = self.report();
         self.concurrent_items.leave(&path, &mut report.accesses);
         (self.translate)(&mut report);
         // The step's result is still valid. Without a report it is only not cached.
@@ -179,6 +203,9 @@ impl<'a> Recorder<'a> {
 
     fn record(&mut self, call: Call, stop: Stop) -> io::Result<()> {
         let Stop { thread, arguments } = stop;
+        if self.server_phase == ServerPhase::Paused {
+            return self.look_for_resume(call, stop);
+        }
         if self.take_hint(thread, Hint::IgnoreNextCall) {
             return Ok(());
         }
@@ -234,6 +261,20 @@ impl<'a> Recorder<'a> {
             Call::SendMessage => self.send_message(stop, arguments[1])?,
             Call::SendMessages => self.send_messages(stop)?,
             Call::Escape(name) => self.note_gap(format!("it has called `{name}`")),
+        }
+        Ok(())
+    }
+
+    fn look_for_resume(&mut self, call: Call, stop: Stop) -> io::Result<()> {
+        if let Call::LookUp(argument) = call {
+            let path = stop.path(argument)?;
+            let announcement = path
+                .as_os_str()
+                .as_bytes()
+                .strip_prefix(ANNOUNCEMENT_PREFIX);
+            if matches!(announcement, Some(b"resume")) {
+                self.server_phase = ServerPhase::Observed;
+            }
         }
         Ok(())
     }
@@ -318,6 +359,11 @@ impl<'a> Recorder<'a> {
                 self.concurrent_items.join(absolute_path());
             }
             b"loaded" => self.paths.end_startup(),
+            b"pause" => self.server_phase = ServerPhase::Paused,
+            b"ready" => {
+                let copy = (!rest.is_empty()).then(absolute_path);
+                self.server_phase = ServerPhase::Ready { copy };
+            }
             b"own" => self.item_paths.push(absolute_path()),
             b"end" => {
                 self.paths.note_unfinished_files(thread);

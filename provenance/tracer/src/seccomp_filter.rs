@@ -11,6 +11,7 @@ use libc::{
 };
 
 use crate::syscalls::{self, Call};
+use crate::tracee::SystemCall;
 
 /// `AUDIT_ARCH_*` of this program. Calls of another ABI have other numbers.
 #[cfg(target_arch = "x86_64")]
@@ -36,6 +37,51 @@ const UNTRACED_MAPPINGS: u32 = (libc::MAP_ANONYMOUS | libc::MAP_DENYWRITE) as u3
 /// traced calls then fail.
 pub fn install() -> io::Result<()> {
     install_program(program())
+}
+
+/// For a process that installs the filter itself: the number of `seccomp`, and the instructions.
+pub fn to_bytes() -> Vec<u8> {
+    let mut bytes = (libc::SYS_seccomp as u32).to_ne_bytes().to_vec();
+    for instruction in program() {
+        bytes.extend(instruction.code.to_ne_bytes());
+        bytes.extend([instruction.jt, instruction.jf]);
+        bytes.extend(instruction.k.to_ne_bytes());
+    }
+    bytes
+}
+
+/// Whether the filter would stop a process at this call.
+pub fn stops_at(call: &SystemCall) -> bool {
+    if call.architecture != ARCHITECTURE || call.number >= u64::from(X32_CALLS) {
+        return true;
+    }
+    let Some(known) = syscalls::by_number(call.number) else {
+        return false;
+    };
+    let argument = |index: usize| call.arguments[index] as u32;
+    match exemption_of(known) {
+        Some(Exemption::Equals(index, value)) => argument(index) != value,
+        Some(Exemption::HasAnyBit(index, bits)) => argument(index) & bits == 0,
+        None => true,
+    }
+}
+
+/// A condition on the argument with an index, under which a call is not traced.
+enum Exemption {
+    Equals(usize, u32),
+    HasAnyBit(usize, u32),
+}
+
+fn exemption_of(call: Call) -> Option<Exemption> {
+    match call {
+        // `send` is `sendto` with an address of length 0, and must cost nothing.
+        Call::Connect { length, .. } => Some(Exemption::Equals(length, 0)),
+        Call::Map { flags, .. } => Some(Exemption::HasAnyBit(flags, UNTRACED_MAPPINGS)),
+        Call::Open(path, _) | Call::LookUp(path) => {
+            Some(Exemption::Equals(path.directory?, UNOBSERVED))
+        }
+        _ => None,
+    }
 }
 
 /// Installs a second filter, which stops a process when it reads from descriptor 0.
@@ -97,15 +143,10 @@ fn program() -> Vec<sock_filter> {
         verdict(libc::SECCOMP_RET_ERRNO | libc::ENOSYS as u32),
     ];
     for (number, call) in syscalls::all() {
-        let action = match call {
-            // `send` is `sendto` with an address of length 0, and must cost nothing.
-            Call::Connect { length, .. } => trace_unless(length, BPF_JEQ, 0),
-            Call::Map { flags, .. } => trace_unless(flags, BPF_JSET, UNTRACED_MAPPINGS),
-            Call::Open(path, _) | Call::LookUp(path) => match path.directory {
-                Some(directory) => trace_unless(directory, BPF_JEQ, UNOBSERVED),
-                None => vec![trace],
-            },
-            _ => vec![trace],
+        let action = match exemption_of(call) {
+            Some(Exemption::Equals(index, value)) => trace_unless(index, BPF_JEQ, value),
+            Some(Exemption::HasAnyBit(index, bits)) => trace_unless(index, BPF_JSET, bits),
+            None => vec![trace],
         };
         program.push(skip_unless(BPF_JEQ, number as u32, action.len() as u8));
         program.extend(action);

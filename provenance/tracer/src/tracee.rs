@@ -10,8 +10,17 @@ use std::{fs, io};
 use libc::{c_int, c_long, pid_t};
 
 const GET_SYSCALL_INFO: c_long = 0x420e;
+const INTERRUPT: c_long = 0x4207;
 const LISTEN: c_long = 0x4208;
 const SEIZE: c_long = 0x4206;
+/// The `operation` of a [`SystemCall`] that has returned.
+const SYSCALL_INFO_EXIT: u8 = 2;
+/// Follows all that a process starts, and tells the stops at system calls from signals.
+const OPTIONS: c_int = libc::PTRACE_O_TRACEFORK
+    | libc::PTRACE_O_TRACEVFORK
+    | libc::PTRACE_O_TRACECLONE
+    | libc::PTRACE_O_TRACEEXEC
+    | libc::PTRACE_O_TRACESYSGOOD;
 /// Reads of memory must not cross into a page that may not be mapped.
 const PAGE_BYTES: u64 = 4096;
 /// Most paths are shorter.
@@ -33,19 +42,28 @@ pub struct SystemCall {
     filter_data: u64,
 }
 
+impl SystemCall {
+    pub fn has_returned(&self) -> bool {
+        self.operation[0] == SYSCALL_INFO_EXIT
+    }
+}
+
 impl Tracee {
     /// Attaches to a process and all that it will start. They die with the tracer, because their
     /// traced calls would fail without one.
     pub fn seize(self) -> io::Result<()> {
-        let options = libc::PTRACE_O_TRACESECCOMP
-            | libc::PTRACE_O_TRACEFORK
-            | libc::PTRACE_O_TRACEVFORK
-            | libc::PTRACE_O_TRACECLONE
-            | libc::PTRACE_O_TRACEEXEC
-            | libc::PTRACE_O_TRACESYSGOOD
-            | libc::PTRACE_O_EXITKILL;
+        let options = OPTIONS | libc::PTRACE_O_TRACESECCOMP | libc::PTRACE_O_EXITKILL;
         // SAFETY: the request takes no pointer.
         unsafe { self.request(SEIZE, 0, options as usize) }
+    }
+
+    /// Attaches to a process and stops it. It continues untraced when the tracer exits.
+    pub fn seize_without_filter(self) -> io::Result<()> {
+        // SAFETY: the requests take no pointer.
+        unsafe {
+            self.request(SEIZE, 0, OPTIONS as usize)?;
+            self.request(INTERRUPT, 0, 0)
+        }
     }
 
     /// Continues after a stop, and delivers `signal` to the thread if there is one.
@@ -55,13 +73,15 @@ impl Tracee {
         let _ = unsafe { self.request(libc::PTRACE_CONT as c_long, 0, signal as usize) };
     }
 
-    /// Lets the thread make its call, and stops it again when the call returns.
-    pub fn resume_until_return(self) {
+    /// Like [`Self::resume`], but stops the thread again when its current call returns, or else when
+    /// its next one begins.
+    pub fn resume_until_system_call(self, signal: Option<c_int>) {
+        let signal = signal.unwrap_or(0);
         // SAFETY: as in `resume`.
-        let _ = unsafe { self.request(libc::PTRACE_SYSCALL as c_long, 0, 0) };
+        let _ = unsafe { self.request(libc::PTRACE_SYSCALL as c_long, 0, signal as usize) };
     }
 
-    /// At the stop after [`Self::resume_until_return`]: the result of the call, which is the
+    /// At the stop after [`Self::resume_until_system_call`]: the result of the call, which is the
     /// negated error number if it has failed.
     pub fn return_value(self) -> io::Result<i64> {
         // The kernel's struct is a union, in which the result takes the place of the number.

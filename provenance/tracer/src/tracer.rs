@@ -27,9 +27,10 @@ use crate::tracee::Tracee;
 pub const CANNOT_EXECUTE: u8 = 126;
 const NOT_FOUND: u8 = 127;
 
-const PTRACE_EVENT_STOP: c_int = 128;
-/// Takes the place of the signal when a thread stops because its call returns.
-const RETURN_STOP: c_int = libc::SIGTRAP | 0x80;
+pub const PTRACE_EVENT_STOP: c_int = 128;
+/// Takes the place of the signal when a thread stops because its call returns, or without a filter
+/// also because it begins.
+pub const RETURN_STOP: c_int = libc::SIGTRAP | 0x80;
 /// Signals that are sent to the whole process group. The command gets them too, so the tracer only
 /// has to survive them.
 pub const GROUP_SIGNALS: [c_int; 6] = [
@@ -61,7 +62,8 @@ pub fn run(
         ..0 => return Err(io::Error::last_os_error()),
         0 => {
             drop(notify);
-            execute(attached, program, arguments, interaction.as_ref())
+            install_filters(attached, interaction.as_ref());
+            execute(command_for(program, arguments))
         }
         pid => Tracee(pid),
     };
@@ -69,11 +71,8 @@ pub fn run(
     if interaction.is_some() {
         forward_signals_to(child);
     } else {
-        for signal in GROUP_SIGNALS {
-            catch(signal);
-        }
+        survive_group_signals();
     }
-    catch(libc::SIGALRM);
 
     match child.seize() {
         Ok(()) => notify.write_all(&[1])?,
@@ -81,6 +80,22 @@ pub fn run(
     }
 
     drop(notify);
+    finish(child, recorder, interaction)
+}
+
+pub fn survive_group_signals() {
+    for signal in GROUP_SIGNALS {
+        catch(signal);
+    }
+}
+
+/// Follows a child of this process to its end, and writes the report.
+pub fn finish(
+    child: Tracee,
+    mut recorder: Recorder<'_>,
+    interaction: Option<Interaction>,
+) -> io::Result<ExitStatus> {
+    catch(libc::SIGALRM);
     let status = follow(child, &mut recorder, interaction.as_ref())?;
     if let Some(interaction) = interaction {
         interaction.finish(&mut recorder);
@@ -91,12 +106,7 @@ pub fn run(
 
 /// Runs in the child. `attached` yields a byte if the tracer has attached, and closes without one
 /// if it could not.
-fn execute(
-    mut attached: PipeReader,
-    program: &OsStr,
-    arguments: &[OsString],
-    interaction: Option<&Interaction>,
-) -> ! {
+fn install_filters(mut attached: PipeReader, interaction: Option<&Interaction>) {
     if attached.read_exact(&mut [0]).is_ok() {
         // The tracer notices a failure, since it sees no call.
         let _ = seccomp_filter::install();
@@ -104,13 +114,23 @@ fn execute(
             let _ = interaction.install_filter();
         }
     }
+}
+
+/// The command of a step, with the variables that were kept from its launchers.
+pub fn command_for(program: &OsStr, arguments: &[OsString]) -> Command {
     #[allow(
         clippy::disallowed_methods,
         reason = "the tracer already runs as the step's user"
     )]
     let mut command = Command::new(program);
     apply_deferred(&mut command);
-    let error = command.args(arguments).exec();
+    command.args(arguments);
+    command
+}
+
+/// Replaces this process, or exits like a shell that cannot start the command.
+pub fn execute(mut command: Command) -> ! {
+    let error = command.exec();
     let (code, reason) = match error.kind() {
         ErrorKind::NotFound => (
             NOT_FOUND,
@@ -122,7 +142,8 @@ fn execute(
         ),
         _ => (CANNOT_EXECUTE, error.to_string()),
     };
-    eprintln!("cannot start `{}`: {reason}", program.display());
+    let program = command.get_program().display();
+    eprintln!("cannot start `{program}`: {reason}");
     std::process::exit(code.into())
 }
 
@@ -211,7 +232,7 @@ pub fn all_tracees() -> impl Iterator<Item = Pid> {
 }
 
 /// The next thread that stops or ends, with its wait status.
-fn wait_for_any_thread() -> io::Result<(Tracee, c_int)> {
+pub fn wait_for_any_thread() -> io::Result<(Tracee, c_int)> {
     let mut status = 0;
     // SAFETY: `status` is a valid place for the result.
     match unsafe { libc::waitpid(-1, &mut status, libc::__WALL) } {
@@ -234,7 +255,7 @@ fn on_stop(
             }
             recorder.on_call(thread);
             if recorder.awaits_return(thread) {
-                return thread.resume_until_return();
+                return thread.resume_until_system_call(None);
             }
         }
         (0, RETURN_STOP) => recorder.on_return(thread),

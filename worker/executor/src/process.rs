@@ -57,7 +57,7 @@ use dagmar_worker_task::resident_functions::cpu_share;
 use dagmar_worker_task::secret_cache::SecretCaches;
 use dagmar_worker_task::secrets::TaskSecrets;
 use dagmar_worker_task::variables::{CONCURRENCY, EDITABLE_ROOT, TRACE_REPORT, TRACED};
-use dagmar_worker_task::warm_start::{ForkContext, StepKey};
+use dagmar_worker_task::warm_start::{ForkContext, ServerTracing, StepKey};
 use dagmar_worker_task::{exported_variables, outputs, ranks, secrets};
 use refusal::StartRefusal;
 pub use resident_trials::Admitted;
@@ -608,17 +608,23 @@ impl TrialRunner {
         if self.terminal.is_some() || self.is_adopted {
             return None;
         }
-        // The tracer would miss what a warm interpreter has imported.
-        if plan.tracer_report.is_some() {
-            return None;
-        }
 
         let is_resident = reservation.process_set.is_some();
         if is_resident && !self.may_fork_resident(trials, plan.start.fence) {
             return None;
         }
 
+        let tracing = plan.tracer_report.is_some().then_some(ServerTracing {
+            argument: dagmar_tracer::fork_server::ARGUMENT,
+            environments: &trials.environments,
+        });
+        // Its server would hold no packages, and save less than tracing it costs.
+        if is_resident && tracing.is_some() {
+            return None;
+        }
+
         let context = ForkContext {
+            tracing,
             is_resident,
             python: &self.python,
             environment: plan.line.virtual_env.as_ref(),

@@ -158,6 +158,10 @@ impl ForkServer {
             return Err(Errno::CHILD);
         }
 
+        // The fork of a traced task forks again at once, and the mark has to be inherited.
+        if job.limits.is_best_effort {
+            crate::procfs::mark_best_effort(raw_pid(pid));
+        }
         // A fork that cannot be moved is left to the watchdog.
         if let Some(cgroup) = cgroup {
             let _ = cgroup.add(pid);

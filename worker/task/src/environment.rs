@@ -391,7 +391,7 @@ impl Environments {
     }
 
     /// The startup modules come first, so that Python lists no other directory before they run.
-    fn traced_python_path(&self, entries: &Variables) -> Vec<u8> {
+    pub fn traced_python_path(&self, entries: &Variables) -> Vec<u8> {
         let rest = entries.get(PYTHON_PATH).unwrap_or(&self.python_path);
         let startup = self.library.join(STARTUP_DIR);
         [startup.as_os_str().as_bytes(), rest].join(&b':')

@@ -147,6 +147,7 @@ const PACKAGE: &[(&str, &str)] = &package![
     "runtime/forkserver/scan.py",
     "runtime/forkserver/server.py",
     "runtime/forkserver/start_directory.py",
+    "runtime/forkserver/traced.py",
     "runtime/forkserver/warmup.py",
     "runtime/item_local.py",
     "runtime/libraries.py",

@@ -19,10 +19,11 @@ use dagmar_worker_host::limits::COLD_STEPS_MAX;
 use dagmar_worker_host::{run_as, untrusted_files};
 use dagmar_worker_python::virtual_environment::VirtualEnvironment;
 
-use super::environment::{BASE_ID, PYTHON_PATH, with_library};
+use super::environment::{BASE_ID, Environments, PYTHON_PATH, with_library};
 use super::location::{runs_directly, task_directory};
 use super::python::PythonSdk;
 use super::thread_counts;
+use super::variables::TRACED;
 
 /// Files in which a shim in PATH looks up what `python3` is in a directory.
 const VERSION_FILES: [&str; 3] = [".python-version", ".tool-versions", "mise.toml"];
@@ -56,6 +57,14 @@ pub struct ForkContext<'a> {
     pub home_variables: &'a [(String, Vec<u8>)],
     /// What `pass_env` changes.
     pub passed: &'a Variables,
+    pub tracing: Option<ServerTracing<'a>>,
+}
+
+/// How the server of a traced trial starts.
+pub struct ServerTracing<'a> {
+    /// The first argument with which this program traces the server's imports.
+    pub argument: &'a str,
+    pub environments: &'a Environments,
 }
 
 impl ForkContext<'_> {
@@ -121,6 +130,10 @@ impl ForkContext<'_> {
         let working_dir = start.task.environment.working_dir.as_deref();
 
         let mut argv = PackedStrings::new();
+        if let Some(tracing) = &self.tracing {
+            argv.push(b"/proc/self/exe");
+            argv.push(tracing.argument.as_bytes());
+        }
         argv.push(interpreter.as_os_str().as_bytes());
         argv.push(server.as_os_str().as_bytes());
         argv.push(files_key.as_bytes());
@@ -204,7 +217,14 @@ impl ColdSteps {
         for (name, value) in context.home_variables {
             changes.set(name, value);
         }
-        changes.extend(context.passed);
+        if let Some(tracing) = &context.tracing {
+            let search_path = tracing.environments.traced_python_path(&changes);
+            changes.set(PYTHON_PATH, &search_path);
+            changes.set(TRACED, b"1");
+            changes.extend(&context.passed.deferred());
+        } else {
+            changes.extend(context.passed);
+        }
         batch.push(&Request::Fork {
             fence: start.fence.0,
             environment: BASE_ID,

@@ -10,7 +10,7 @@ from typing import Any
 from dagmar.runtime.startup import _dagmar_imports
 from dagmar.runtime.startup._dagmar_imports import announce, read
 
-#: A constant, because a traced step is never forked from a warm interpreter.
+#: A constant, because traced steps have their own fork servers.
 IS_TRACED = os.environ.get("DAGMAR_TRACED") == "1"
 
 #: A longer name could make the path of an announcement too long.

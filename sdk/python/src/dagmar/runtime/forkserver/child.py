@@ -18,7 +18,7 @@ from types import FunctionType
 from typing import TYPE_CHECKING, Any, NoReturn
 
 from dagmar.runtime import libraries, parameters, resident, runner
-from dagmar.runtime.forkserver import start_directory
+from dagmar.runtime.forkserver import start_directory, traced
 
 if TYPE_CHECKING:
     from dagmar.runtime.forkserver.import_guard import ImportGuard
@@ -66,6 +66,7 @@ class ProcessState:
 
     def __init__(self, environment: list[bytes], directory: str) -> None:
         requested = dict(entry.partition(b"=")[::2] for entry in environment)
+        self._requested = requested
         actual = dict(os.environb)
         # Variables set by a wrapper that started Python, such as a pyenv shim, take precedence.
         self._pinned = {
@@ -96,6 +97,10 @@ class ProcessState:
             if relative := self._relative_paths:
                 cwd = os.fsdecode(directory)
                 sys.path[:] = [_join(cwd, relative[p]) if p in relative else p for p in sys.path]
+
+    def cold_environment(self, environment: list[bytes]) -> dict[bytes, bytes]:
+        """The variables with which the supervisor would start a step that has these additions."""
+        return self._requested | dict(entry.partition(b"=")[::2] for entry in environment)
 
     def _publish_fence(self, fence: bytes) -> None:
         memory = posix.open(b"/proc/self/mem", os.O_RDWR)
@@ -176,6 +181,8 @@ def run(fds: list[int], state: ProcessState, guard: ImportGuard | None) -> int:
     if guard:
         guard.begin(directory, argv)
         start_directory.update()
+    if traced.tracer:
+        traced.tracer.attach()
     _, *sys.argv = b"\0".join(argv).decode(*parameters.FS_CODEC).split("\0")
     try:
         if b"DAGMAR_RESIDENT" in parameters.ENVIRONMENT:
@@ -211,7 +218,10 @@ def _set_up(fds: list[int], state: ProcessState) -> tuple[bytes, list[bytes]]:
         _INHERITED_FDS.append(os.dup2(further[0], 3))
     argc, directory, *strings = receive(socket)
     argv = strings[: int(argc)]
-    state.apply(strings[len(argv) :], directory)
+    environment = strings[len(argv) :]
+    state.apply(environment, directory)
+    if traced.tracer:
+        argv = traced.tracer.take_step(argv, state.cold_environment(environment))
     os.write(socket, os.getpid().to_bytes(4, sys.byteorder))
     # No user code may run until the supervisor confirms that it tracks this process.
     if not os.read(socket, 1):

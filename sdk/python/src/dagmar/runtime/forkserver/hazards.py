@@ -12,7 +12,7 @@ import sys
 from typing import Any
 
 from dagmar.runtime import libraries
-from dagmar.runtime.forkserver import child, start_directory
+from dagmar.runtime.forkserver import child, start_directory, traced
 
 #: Devices that children can share.
 _SHAREABLE_FILES = ("/dev/null", "/dev/urandom", "/dev/random")
@@ -71,12 +71,13 @@ def shared_resources(control_fd: int) -> str:
         pass
     else:
         return "a child process is running after the imports"
+    own_fds = [control_fd, *(traced.tracer.fds if traced.tracer else ())]
     for fd in os.listdir("/proc/self/fd"):
         try:
             file = os.readlink(f"/proc/self/fd/{fd}")
         except OSError:
             continue
-        if int(fd) != control_fd and file not in _SHAREABLE_FILES:
+        if int(fd) not in own_fds and file not in _SHAREABLE_FILES:
             return f"{file} is open after the imports"
     # This forks, so it must come first: fork-aware libraries then stop their threads.
     return _destructive_exit_handlers() or _native_threads()

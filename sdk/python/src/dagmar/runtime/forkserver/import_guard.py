@@ -19,8 +19,8 @@ from importlib.machinery import PathFinder, all_suffixes
 from types import FrameType, ModuleType
 from typing import Any, NoReturn, SupportsIndex
 
-from dagmar.runtime import libraries, parameters, runner
-from dagmar.runtime.forkserver import packages
+from dagmar.runtime import libraries, parameters, runner, tracing
+from dagmar.runtime.forkserver import packages, traced
 from dagmar.runtime.forkserver.imports import Imports
 from dagmar.runtime.forkserver.preload import Preloaded
 
@@ -112,6 +112,8 @@ class ImportGuard:
         return not self._imports.earlier_packages.isdisjoint(importing)
 
     def _restart_cold(self, reason: str) -> NoReturn:
+        if traced.tracer:
+            traced.tracer.start_cold(reason)
         os.chdir(self._directory)
         environment = dict(self._original_environment or os.environb)
         for name, (before, after) in self._preloaded.changed_variables.items():
@@ -159,14 +161,20 @@ class _Shadowing:
         for directory in directories:
             if not isinstance(directory, str) or directory in self._known_dirs:
                 continue
-            try:
-                entries = os.listdir(directory or ".")
-            except (OSError, ValueError):
-                continue
-            for entry in self._entries.intersection(entries):
+            for entry in self._entries_in(directory):
                 name = entry.partition(".")[0]
                 if self._is_shadowed(name, f"{directory}/{entry}"):
                     yield name
+
+    def _entries_in(self, directory: str) -> set[str]:
+        if tracing.IS_TRACED:
+            # With a listing, any new file would be a cache miss. These are the lookups of a new
+            # interpreter, so the step depends on the absence of the same files.
+            return {name for name in self._files if PathFinder.find_spec(name, [directory])}
+        try:
+            return self._entries.intersection(os.listdir(directory or "."))
+        except (OSError, ValueError):
+            return set()
 
     def _is_shadowed(self, name: str, candidate: str) -> bool:
         file = self._files[name]

@@ -23,7 +23,7 @@ import time
 from typing import NoReturn
 
 from dagmar.runtime import libraries, usage
-from dagmar.runtime.forkserver import child, hazards, imports, packages, reseed, warmup
+from dagmar.runtime.forkserver import child, hazards, imports, packages, reseed, traced, warmup
 from dagmar.runtime.forkserver.import_guard import ImportGuard
 from dagmar.runtime.forkserver.preload import preload
 
@@ -49,6 +49,7 @@ def main(baseline: set[str], directory: str) -> NoReturn:
     if is_copy:
         project = directory.removesuffix(os.sep + os.path.normpath(working_dir))
 
+    traced.begin(working_dir)
     _forget_own_imports(baseline)
     installed = _installed_names()
     control = socket.socket(fileno=_CONTROL_FD)
@@ -59,6 +60,8 @@ def main(baseline: set[str], directory: str) -> NoReturn:
         if modules:
             guard, hazard = _preload(modules[0], modules[1:], project, baseline)
         _discard_output()
+        if traced.tracer:
+            hazard = hazard or traced.tracer.end_imports(project if is_copy else "")
         hazard = hazard or hazards.shared_resources(_CONTROL_FD)
         if is_copy:
             hazard = hazard or hazards.captured_directory(project)
@@ -121,7 +124,8 @@ def _preload(
 
     # Like a step, the imports get no arguments.
     sys.argv = [module]
-    preloaded, hazard = preload(found, warm, baseline)
+    with traced.observed():
+        preloaded, hazard = preload(found, warm, baseline)
     if not found.is_current():
         # An import may have missed a file such as `matplotlibrc`, if the step was cancelled.
         hazard = hazard or "its code has changed during the imports of the fork server"

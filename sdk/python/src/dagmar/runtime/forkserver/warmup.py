@@ -9,7 +9,7 @@ import sys
 from importlib.machinery import PathFinder
 
 import dagmar
-from dagmar.runtime import libraries, parameters
+from dagmar.runtime import libraries, parameters, tracing
 from dagmar.runtime.forkserver import child
 
 #: The interpreter has specialized the bytecode of a function after this many calls.
@@ -24,7 +24,9 @@ _REQUEST = [str(len(_ARGV)), _DIRECTORY, *_ARGV, "DAGMAR_FENCE=0"]
 def prepare(state: child.ProcessState) -> None:
     """Prepares this process for forking."""
     _resolve_lazy_exports()
-    _run_dummy_steps(state)
+    # A traced step announces each name once in a process, so none may run before it.
+    if not tracing.IS_TRACED:
+        _run_dummy_steps(state)
     _reset_finders()
     gc.collect()
     # The server loads no module for this alone. Large packages, which leave the gaps, bring it.
