@@ -344,6 +344,8 @@ impl LargeFile {
             while waiting.remove(&next) {
                 let file = file.clone();
                 let range = chunk_range(self.size, next);
+                #[cfg(test)]
+                super::tests::count_hashed(range.end - range.start);
                 let hashed = blocking(move || hash_range(hash, &file, range)).await?;
                 hash = hashed.map_err(|error| Error::storage("read", path, &error))?;
                 next += 1;
@@ -380,6 +382,8 @@ impl LargeFile {
         };
         let file = file.clone();
         let range = list.range_of(index);
+        #[cfg(test)]
+        super::tests::count_hashed(range.end - range.start);
         let hashed = blocking(move || hash_range(FileHash::default(), &file, range)).await?;
         Ok(hashed.is_ok_and(|hash| hash.digest() == list.chunks()[index]))
     }

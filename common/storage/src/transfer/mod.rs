@@ -188,6 +188,8 @@ pub(crate) async fn blocking<T: Send + 'static>(
 }
 
 async fn hash_of(bytes: Bytes) -> Result<Digest, Error> {
+    #[cfg(test)]
+    tests::count_hashed(bytes.len() as u64);
     blocking(move || Digest::of(&bytes)).await
 }
 
@@ -197,6 +199,8 @@ struct FileHash(Sha256);
 
 impl FileHash {
     async fn add(&mut self, piece: Bytes) -> Result<(), Error> {
+        #[cfg(test)]
+        tests::count_hashed(piece.len() as u64);
         let mut hash = self.0.clone();
         let update = move || {
             hash.update(&piece);

@@ -1,5 +1,6 @@
 //! Transfers to a store in a directory, through a route that counts requests and can fail.
 
+use std::cell::Cell;
 use std::fs::{self, File};
 use std::path::PathBuf;
 use std::sync::atomic::AtomicU64;
@@ -12,6 +13,15 @@ use super::*;
 use crate::hash_memo::ChunkListMemo;
 use crate::tree::BlobSink as _;
 use crate::{BlobStore, SharedStore};
+
+thread_local! {
+    /// How many bytes the transfers that this thread drives have hashed.
+    static HASHED_BYTES: Cell<u64> = const { Cell::new(0) };
+}
+
+pub(super) fn count_hashed(bytes: u64) {
+    HASHED_BYTES.set(HASHED_BYTES.get() + bytes);
+}
 
 struct Route {
     dir: TempDir,
@@ -144,6 +154,18 @@ async fn files_of_any_size_round_trip() {
     let boundary = CHUNK_BYTES - 1..CHUNK_BYTES + 2;
     let part = route.store.read_part(Digest::of(&content), boundary).await;
     assert_eq!(part.unwrap(), b"abb");
+}
+
+#[tokio::test]
+async fn a_large_file_is_hashed_once_by_its_upload_and_once_by_its_download() {
+    for verifies_uploads in [false, true] {
+        let mut route = Route::new();
+        route.verifies_uploads = verifies_uploads;
+        let blob = route.upload(&chunks(b"abc")).await.unwrap();
+        assert_eq!(HASHED_BYTES.take(), 3 * CHUNK_BYTES);
+        assert_eq!(route.fetch(blob).await, Ok(()));
+        assert_eq!(HASHED_BYTES.take(), 3 * CHUNK_BYTES);
+    }
 }
 
 #[tokio::test]
