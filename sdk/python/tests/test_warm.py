@@ -322,3 +322,53 @@ class TestInterpreterShim:
         project.write("far/.tool-versions", "#far")
         project.run(pipeline({"last": call("a.f", working_dir="far")}, python="shim"))
         assert project.logs("last") == "#far\n"
+
+
+#: Each call returns what it has cost so far, and how it got its argument.
+COUNTING_FLOW = """
+    import os
+    import resource
+
+    import dagmar as dg
+
+    @dg.task
+    def count(number: int) -> dict:
+        faults = resource.getrusage(resource.RUSAGE_SELF).ru_minflt
+        with open("/proc/self/io") as file:
+            counters = dict(line.split(": ") for line in file)
+        calls = int(counters["syscr"]) + int(counters["syscw"])
+        return {"faults": faults, "calls": calls, "file": os.environ["DAGMAR_PARAMETERS"]}
+
+    @dg.pipeline
+    def flow() -> list:
+        return count.map(list(range(8)))
+"""
+
+
+def test_a_call_copies_few_pages_and_needs_no_file_for_its_arguments(project: Project) -> None:
+    project.write("counting.py", COUNTING_FLOW)
+    script = "import counting, json; print(json.dumps(counting.flow.run().result))"
+    costs = json.loads(project.python("-c", script).stdout)
+
+    assert min(cost["faults"] for cost in costs) < 1000
+    assert max(cost["calls"] for cost in costs) < 25
+    assert len({cost["file"] for cost in costs}) == 1
+
+
+def test_a_subprocess_of_a_call_can_read_its_arguments(project: Project) -> None:
+    flow = """
+        import subprocess, sys
+        import dagmar as dg
+
+        @dg.task
+        def ask(rate: float) -> str:
+            code = "import dagmar; print(dagmar.get_parameter('rate'), end='')"
+            return subprocess.check_output([sys.executable, "-c", code], text=True)
+
+        @dg.pipeline
+        def flow() -> list:
+            return ask.map([0.1, 0.2])
+    """
+    project.write("asking.py", flow)
+    script = "import asking; assert asking.flow.run().result == ['0.1', '0.2']"
+    project.python("-c", script)

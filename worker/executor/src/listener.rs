@@ -261,7 +261,7 @@ impl Listener {
         let usage = take_usage(&running.task, exited.usage, &mut verdict.metadata);
         self.shared
             .trials()
-            .cold_steps
+            .warm_starts
             .record_status(running.fork_step.take(), &verdict.status);
         let is_environment_recorded = running
             .attempt

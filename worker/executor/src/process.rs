@@ -559,15 +559,11 @@ impl TrialRunner {
             .line
             .variables(&start.task, &self.environment, &home_and_secrets);
 
-        let environments = &mut trials.environments;
         let pending = &mut trials.pending_requests;
-        let prepared = if is_resident {
-            environments.prepare_resident(start, &variables, pending)
-        } else {
-            environments.prepare(start, plan.line.collects_exports, &variables, pending)
-        };
-        let mut environment =
-            prepared.map_err(|error| StartRefusal::parameters_failed(start.fence, &error))?;
+        let mut environment = trials
+            .environments
+            .prepare(start, plan.line.collects_exports, &variables, pending)
+            .map_err(|error| StartRefusal::parameters_failed(start.fence, &error))?;
 
         let additions = &mut environment.additions;
         // Values from `pass_env`, such as `LD_PRELOAD`, must affect only the command, and not our
@@ -599,7 +595,7 @@ impl TrialRunner {
     /// trial's step, or None if the trial has to start as a new process.
     fn request_fork(
         &self,
-        trials: &Trials,
+        trials: &mut Trials,
         plan: &SpawnPlan<'_>,
         reservation: &Reservation,
         environment: &TrialEnvironment,
@@ -634,7 +630,7 @@ impl TrialRunner {
             passed: &environment.passed,
         };
         trials
-            .cold_steps
+            .warm_starts
             .request_fork(plan.start, &context, &environment.additions, spawns)
     }
 

@@ -27,7 +27,7 @@ use dagmar_worker_stages::{Attempt, EndedTrial, ResidentFiles, Workspace};
 use dagmar_worker_task::environment::{Environments, ScopeKey};
 use dagmar_worker_task::homes::RunHome;
 use dagmar_worker_task::outputs;
-use dagmar_worker_task::warm_start::{ColdSteps, StepKey};
+use dagmar_worker_task::warm_start::{StepKey, WarmStarts};
 
 use super::StepLimits;
 use super::backlog::Backlog;
@@ -87,7 +87,7 @@ pub(super) struct Trials {
     pub(super) workspaces: HashMap<Fence, Workspace>,
     /// Trials whose process has ended, and whose files are still to be stored.
     pub(super) ended: HashMap<Fence, EndedTrial>,
-    pub(super) cold_steps: ColdSteps,
+    pub(super) warm_starts: WarmStarts,
     /// The files of released process sets, until their processes are gone.
     pub(super) released_process_sets: HashMap<u64, Arc<ResidentFiles>>,
     /// Requests that are sent together with the next spawns.
@@ -261,7 +261,7 @@ impl Trials {
             unconfirmed: SortedSet::new(),
             workspaces: HashMap::new(),
             ended: HashMap::new(),
-            cold_steps: ColdSteps::default(),
+            warm_starts: WarmStarts::default(),
             released_process_sets: HashMap::new(),
             pending_requests: RequestBatch::default(),
             is_disconnected: false,

@@ -267,39 +267,29 @@ impl Environments {
         extra_variables: &[(String, Vec<u8>)],
         batch: &mut RequestBatch,
     ) -> io::Result<TrialEnvironment> {
-        let key = self.share(start, extra_variables, batch)?;
-        self.for_trial(start, key, collects_exports)
+        let Some(arguments) = self.inline_arguments(start)? else {
+            let key = self.share(start, extra_variables, batch)?;
+            return self.for_trial(start, key, collects_exports);
+        };
+
+        // Such a call needs neither a file nor an environment of its own.
+        let without_values = StartTrial {
+            scope: Scope::default(),
+            ..start.clone()
+        };
+        let key = self.share(&without_values, extra_variables, batch)?;
+        let mut environment = self.for_trial(start, key, collects_exports)?;
+        environment.additions.set(ARGUMENTS, &arguments);
+        Ok(environment)
     }
 
-    /// Like [`prepare`](Self::prepare), for a trial in a resident process. If its arguments fit
-    /// into a variable, it needs neither a file nor an environment of its own.
-    pub fn prepare_resident(
-        &mut self,
-        start: &StartTrial,
-        extra_variables: &[(String, Vec<u8>)],
-        batch: &mut RequestBatch,
-    ) -> io::Result<TrialEnvironment> {
-        let task = &start.task;
-        let collects_exports = false;
-        if task.arguments.is_some()
-            && !gets_variables(task)
-            && !has_placeholders(task)
-            && let Some(text) = self.inline_arguments(start)?
-        {
-            let without_values = StartTrial {
-                scope: Scope::default(),
-                ..start.clone()
-            };
-            let key = self.share(&without_values, extra_variables, batch)?;
-            let mut environment = self.for_trial(start, key, collects_exports)?;
-            environment.additions.set(ARGUMENTS, &text);
-            return Ok(environment);
-        }
-        self.prepare(start, collects_exports, extra_variables, batch)
-    }
-
-    /// The text of the parameters file, if it is short enough for a variable.
+    /// The arguments of a `@dg.task` as JSON, if they fit into a variable.
     fn inline_arguments(&self, start: &StartTrial) -> io::Result<Option<Vec<u8>>> {
+        let task = &start.task;
+        if !has_exact_arguments(task) || has_placeholders(task) || !runs_directly(task) {
+            return Ok(None);
+        }
+
         let mut text = LimitedText(Vec::new());
         let values = start.scope.flatten();
         match parameters::write_file(&values, &self.reader(start), &Value::clone, &mut text) {
@@ -956,6 +946,14 @@ pub fn gets_variables(task: &Task) -> bool {
         return true;
     };
     task.cache.is_none() && function.conversion != ValueConversion::None
+}
+
+/// Whether a task is a function that is called with exactly the arguments in its `with`.
+fn has_exact_arguments(task: &Task) -> bool {
+    let Function::Process(TaskCommand::Python(function)) = &task.function else {
+        return false;
+    };
+    task.arguments.is_some() && function.conversion == ValueConversion::None
 }
 
 /// Whether a task finds paths in its parameters. A function finds the references, and asks for

@@ -22,7 +22,7 @@ pub const TRACED: &str = "DAGMAR_TRACED";
 /// For a step in a resident process: the file for the tracer's report on this step.
 pub const TRACE_REPORT: &str = "DAGMAR_TRACE_REPORT";
 
-/// For a call in a resident process: its parameters, instead of their file.
+/// For a `@dg.task` with short arguments: its parameters, instead of their file.
 pub const ARGUMENTS: &str = "DAGMAR_ARGUMENTS";
 /// Makes a resident process run its calls at the same time. The value is their greatest number.
 pub const CONCURRENCY: &str = "DAGMAR_CONCURRENCY";

@@ -6,6 +6,7 @@
 
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use dagmar_common::collections::SortedSet;
 use dagmar_common::graph::{Function, PythonFunction, SecretSource, Task, TaskCommand};
@@ -38,9 +39,21 @@ const STARTUP_MODULES: [&str; 4] = [
     "usercustomize",
 ];
 
-/// Steps that are not forked any more, since a fork of theirs was killed or timed out.
+/// Decides which trials are forked, and from which server.
 #[derive(Default)]
-pub struct ColdSteps(SortedSet<StepKey>);
+pub struct WarmStarts {
+    /// Steps that are not forked any more, since a fork of theirs was killed or timed out.
+    cold_steps: SortedSet<StepKey>,
+    /// The items of a map find their server here, without another search for version files.
+    latest_server: Option<ChosenServer>,
+}
+
+/// The command line of the server for a task in a run.
+struct ChosenServer {
+    run: RunNo,
+    task: Arc<Task>,
+    argv: PackedStrings,
+}
 
 /// A step of a run, with all of its items and iterations.
 pub type StepKey = (RunNo, String);
@@ -185,11 +198,11 @@ impl ForkContext<'_> {
     }
 }
 
-impl ColdSteps {
+impl WarmStarts {
     /// Lets the next spawn of this trial be a fork, if its task is a function that can be one.
     /// If so, returns the key to pass to [`Self::record_status`].
     pub fn request_fork(
-        &self,
+        &mut self,
         start: &StartTrial,
         context: &ForkContext<'_>,
         additions: &Variables,
@@ -200,7 +213,7 @@ impl ColdSteps {
             return None;
         };
         let step = step_of(&start.name);
-        if function.cold_start || self.0.contains(&step) || !may_fork(start) {
+        if function.cold_start || self.cold_steps.contains(&step) || !may_fork(start) {
             return None;
         }
         if context.has_own_startup_module(task) {
@@ -211,7 +224,15 @@ impl ColdSteps {
         let mut changes = environment_changes(context.python, task);
         copy_thread_counts(additions, &mut changes);
 
-        let argv = context.server_argv(start, function, &interpreter);
+        let run = start.name.run;
+        let latest = self.latest_server.take();
+        let server = latest
+            .filter(|server| server.run == run && Arc::ptr_eq(&server.task, &start.task))
+            .unwrap_or_else(|| ChosenServer {
+                run,
+                task: start.task.clone(),
+                argv: context.server_argv(start, function, &interpreter),
+            });
 
         // Preloaded modules remember these, so runs with their own homes share no server.
         for (name, value) in context.home_variables {
@@ -229,8 +250,9 @@ impl ColdSteps {
             fence: start.fence.0,
             environment: BASE_ID,
             changes: changes.pack().view(),
-            argv: argv.view(),
+            argv: server.argv.view(),
         });
+        self.latest_server = Some(server);
         Some(step)
     }
 
@@ -239,11 +261,11 @@ impl ColdSteps {
         if let Some(step) = step
             && let TrialStatus::Failed(ExitReason::Signal(_) | ExitReason::TimeLimit) = status
         {
-            self.0.insert(step);
+            self.cold_steps.insert(step);
         }
         // Keys are ordered by run, so this forgets a step of the oldest one.
-        if self.0.len() > COLD_STEPS_MAX {
-            self.0.pop_first();
+        if self.cold_steps.len() > COLD_STEPS_MAX {
+            self.cold_steps.pop_first();
         }
     }
 }
@@ -258,7 +280,7 @@ fn module_of(function: &PythonFunction) -> Option<&str> {
 
 fn may_fork(start: &StartTrial) -> bool {
     // Retries start cold. Forking may be what broke the last attempt, and if that ran on another
-    // worker, our `ColdSteps` does not know.
+    // worker, our `WarmStarts` does not know.
     if !runs_directly(&start.task) || start.name.attempt > 1 {
         return false;
     }

@@ -18,6 +18,9 @@ from dagmar.runtime.tracing import IS_TRACED
 _PREFIXES = ("MAGNUS_PRM_", "RUNNABLE_PRM_", "DAGMAR_PRM_")
 _ENCODED_PREFIXES = tuple(map(os.fsencode, _PREFIXES))
 
+#: The parameters as JSON, instead of their file. A call gets it if its arguments are short.
+ARGUMENTS = b"DAGMAR_ARGUMENTS"
+
 #: The arguments that make `bytes.decode` equivalent to `os.fsdecode`.
 FS_CODEC = sys.getfilesystemencoding(), sys.getfilesystemencodeerrors()
 
@@ -52,7 +55,7 @@ _state = ItemLocal(_State).get
 
 
 class Inputs:
-    """The parameters that a step received, read lazily from the files that the worker wrote."""
+    """The parameters that a step received, which are read lazily."""
 
     def all(self) -> dict[str, Any]:
         """All values by name, including the lists that enclosing maps iterate over."""
@@ -106,13 +109,7 @@ class Inputs:
         key = (variable, numbers_as_text)
         if key not in state.parsed:
             if variable not in state.texts:
-                text = "{}"
-                if path := os.environ.get(variable):
-                    if IS_TRACED:
-                        tracing.ignore_next_call()
-                    with FileIO(path) as file:
-                        text = file.read().decode()
-                state.texts[variable] = text
+                state.texts[variable] = _read_text(variable)
             number = str if numbers_as_text else None
             state.parsed[key] = json.loads(
                 state.texts[variable], parse_float=number, parse_int=number
@@ -121,6 +118,19 @@ class Inputs:
 
 
 INPUTS = Inputs()
+
+
+def _read_text(variable: str) -> str:
+    """The JSON in the file that a variable names."""
+    if variable == "DAGMAR_PARAMETERS" and (arguments := environment().get(ARGUMENTS)):
+        return arguments.decode()
+    path = os.environ.get(variable)
+    if not path:
+        return "{}"
+    if IS_TRACED:
+        tracing.ignore_next_call()
+    with FileIO(path) as file:
+        return file.read().decode()
 
 
 def variables(prefixes: tuple[bytes, ...], baseline: dict[bytes, bytes]) -> dict[str, str]:

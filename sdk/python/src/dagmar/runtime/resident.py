@@ -12,7 +12,7 @@ import sys
 import time
 
 from dagmar.runtime import calls, event_loop, parameters, runner, tracing, usage
-from dagmar.runtime.parameters import ENVIRONMENT, FS_CODEC, INPUTS
+from dagmar.runtime.parameters import ARGUMENTS, ENVIRONMENT, FS_CODEC, INPUTS
 
 _SOCKET = 3
 _FINISHED, _LOADED = 0, 1
@@ -20,8 +20,6 @@ _LENGTH_BYTES = 4
 #: Most steps are shorter than this, and take a single read.
 _FIRST_READ_BYTES = 4 << 10
 
-#: The parameters as JSON, instead of their file. Other programs do not inherit this variable.
-ARGUMENTS = b"DAGMAR_ARGUMENTS"
 TRACE_REPORT = b"DAGMAR_TRACE_REPORT"
 
 #: `PYTHONUNBUFFERED`, which steps have by default, also turns off the buffers of the C library.
@@ -31,6 +29,7 @@ _IS_UNBUFFERED = getattr(sys.stdout, "write_through", False)
 def main() -> None:
     program, mode, target, aliases, *returns = sys.argv
     socket = take_socket()
+    # The C library never frees the value of a variable, so these are kept out of the environment.
     arguments = ENVIRONMENT.get(ARGUMENTS)
     parameters.unset_variable(ARGUMENTS)
     # The project may have a module of this name. A fork server has unlisted it already.

@@ -31,7 +31,7 @@ from dagmar.runtime.concurrency import isolation
 from dagmar.runtime.concurrency.connection import Connection
 from dagmar.runtime.concurrency.item import Item, ItemCancelled
 from dagmar.runtime.concurrency.loop import SharedLoop
-from dagmar.runtime.parameters import ENVIRONMENT, INPUTS
+from dagmar.runtime.parameters import ARGUMENTS, ENVIRONMENT, INPUTS
 
 #: The variables with paths that only one item uses.
 _OWN_PATHS = (b"DAGMAR_CHECKPOINT", b"DAGMAR_METRICS", b"DAGMAR_OUTPUT", b"DAGMAR_SCRATCH")
@@ -77,8 +77,8 @@ class _Process:
         # These describe the latest item. The supervisor sends only what differs for the next.
         self._words = words
         self._variables: dict[bytes, bytes] = {}
-        self._arguments = ENVIRONMENT.get(resident.ARGUMENTS)
-        parameters.unset_variable(resident.ARGUMENTS)
+        self._arguments = ENVIRONMENT.get(ARGUMENTS)
+        parameters.unset_variable(ARGUMENTS)
 
         # These describe the running items, by fence. The loop itself keeps no task alive.
         self._items: dict[int, Item] = {}
@@ -131,7 +131,7 @@ class _Process:
             self._words = resident.returns_in(command_line, self._program)
         for change in changes:
             name, is_set, value = change.partition(b"=")
-            if name == resident.ARGUMENTS:
+            if name == ARGUMENTS:
                 self._arguments = value if is_set else None
             elif is_set:
                 self._variables[name] = value

@@ -19,6 +19,14 @@ _DIRECTORY = os.path.dirname(__file__)
 _MODULE = "_warmup_step"
 _ARGV = ["", "main.py", "function", f"{_MODULE}:double", "", "text", "twice=value"]
 _REQUEST = [str(len(_ARGV)), _DIRECTORY, *_ARGV, "DAGMAR_FENCE=0"]
+#: The first would import MLflow. The others may belong to a step that started this whole run.
+_WITHHELD_VARIABLES = (
+    "MLFLOW_DAGMAR_AUTOLOG",
+    "DAGMAR_ARGUMENTS",
+    "DAGMAR_LISTS",
+    "DAGMAR_OUTPUT",
+    "DAGMAR_PARAMETERS",
+)
 
 
 def prepare(state: child.ProcessState) -> None:
@@ -61,8 +69,7 @@ def _run_dummy_steps(state: child.ProcessState) -> None:
     argv, search_path, directory = sys.argv, sys.path[:], os.getcwd()
     environment = dict(os.environb)
     gc.freeze()
-    # The first would import MLflow. The others may belong to a step that started this whole run.
-    for name in ("MLFLOW_DAGMAR_AUTOLOG", "DAGMAR_OUTPUT", "DAGMAR_PARAMETERS", "DAGMAR_LISTS"):
+    for name in _WITHHELD_VARIABLES:
         os.environ.pop(name, None)
     request = os.fsencode("\0".join([*_REQUEST, ""]))
     for _ in range(_ITERATIONS):
