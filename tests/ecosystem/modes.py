@@ -35,7 +35,7 @@ class Mode:
 PLAIN_COMMAND = Mode("plain_command", is_function=False)
 PLAIN_FUNCTION = Mode("plain_function", is_forked=True)
 TRACED_COMMAND = Mode("traced_command", is_function=False, is_traced=True)
-TRACED_FUNCTION = Mode("traced_function", is_traced=True)
+TRACED_FUNCTION = Mode("traced_function", is_forked=True, is_traced=True)
 RESIDENT = Mode("resident", is_resident=True)
 CLUSTER_COMMAND = Mode("cluster_command", is_function=False, is_on_cluster=True)
 CLUSTER_FUNCTION = Mode("cluster_function", is_forked=True, is_on_cluster=True)
@@ -56,7 +56,8 @@ ALL_MODES = [
     *MODES,
     Mode("cold_function", warm=False),
     Mode("warm_function", is_forked=True, warm=["idna"]),
+    Mode("traced_cold", warm=False, is_traced=True),
     Mode("traced_resident", is_traced=True, is_resident=True),
-    Mode("cluster_traced", is_traced=True, is_on_cluster=True),
+    Mode("cluster_traced", is_forked=True, is_traced=True, is_on_cluster=True),
     Mode("cluster_resident", is_forked=True, is_resident=True, is_on_cluster=True),
 ]
