@@ -215,3 +215,17 @@ def test_forked_step_is_stopped_with_its_processes(project: Project) -> None:
     project.dagmar("cancel", "r")
     assert run.wait() == 3
     assert not any(Path("/proc", pid, "cwd").exists() for pid in pids)
+
+
+def test_step_is_cached_although_its_server_dies_meanwhile(project: Project) -> None:
+    source = """
+        import os, pandas, signal
+        def first():
+            assert pandas.PID != os.getpid()
+            os.kill(pandas.PID, signal.SIGKILL)
+            print(open("data").read())
+    """
+    project.write("flow.py", source)
+    for run_id in ("miss", "hit"):
+        project.run(pipeline(first=call(project, "first")), run_id=run_id)
+    assert "cached output of miss/first" in project.logs("first", "hit")
