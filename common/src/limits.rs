@@ -22,7 +22,8 @@ pub const DYNAMIC_SECTIONS_MAX: usize = 10_000;
 pub const DYNAMIC_SECTIONS_BYTES_MAX: usize = 128 << 20;
 /// Graphs with more nodes in one section are rejected by the compiler and by verify.
 pub const SECTION_NODES_MAX: usize = 4_000_000;
-/// A finalizer of a stopped run ends after this time, unless it has a time limit of its own.
+/// A finalizer of a stopped run ends after this time, unless it has a time limit of its own. So
+/// do the calls with which a stopped function cleans up.
 pub const FINALIZER_TIMEOUT: Span = Span::from_secs(300);
 /// Failures that a handler or a finalizer finds in `$DAGMAR_FAILURES`.
 pub const FAILURES_REPORTED_MAX: usize = 100;
@@ -227,6 +228,8 @@ pub const NAMESPACE_CLASSES_MAX: u32 = 10_000;
 pub const LAST_LINES_MAX: usize = 20;
 /// Bytes of those lines.
 pub const LAST_LINES_BYTES_MAX: usize = 4 << 10;
+/// The description of a failed call's exception. A longer one is dropped.
+pub const EXCEPTION_BYTES_MAX: usize = 8 << 10;
 /// One outcome in the log; an attempt with larger outputs fails.
 pub const OUTCOME_BYTES_MAX: usize = 64 << 10;
 /// Larger values are stored in the catalog, with a reference in the log.

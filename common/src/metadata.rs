@@ -37,6 +37,9 @@ pub struct MetadataFields {
     pub unstored_files: Option<Arc<str>>,
     /// Why a Python step got a new interpreter, although it was meant to be forked.
     pub cold_start: Option<Arc<str>>,
+    /// What a failed step inside a call has raised, for the function that waits for it. The text is
+    /// written and read by `sdk/python/src/dagmar/runtime/exceptions.py`.
+    pub exception: Option<Arc<str>>,
     /// The paths that the step asked to store while it ran. Its worker turns them into artifacts,
     /// so they never leave the worker.
     pub requested_files: SortedSet<String>,
@@ -90,6 +93,7 @@ impl StepMetadata {
             trace: self.trace,
             environment: self.environment,
             unstored_files: self.unstored_files.clone(),
+            exception: self.exception.clone(),
             ..MetadataFields::default()
         })
     }
@@ -135,6 +139,7 @@ impl MetadataFields {
             success_mark,
             unstored_files,
             cold_start,
+            exception,
             requested_files,
         } = self;
 
@@ -149,7 +154,7 @@ impl MetadataFields {
         for blob in trace.iter().chain(environment) {
             add(blob.0.len());
         }
-        for text in unstored_files.iter().chain(cold_start) {
+        for text in unstored_files.iter().chain(cold_start).chain(exception) {
             add(text.len());
         }
         for path in requested_files {

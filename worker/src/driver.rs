@@ -802,6 +802,23 @@ impl WorkerDriver {
                     tenant.send(Request::Stop { fence, reason });
                 }
             }
+            AgentOutput::SetCleaningUp {
+                fence,
+                is_cleaning_up,
+            } => {
+                let owner = self
+                    .owners
+                    .get(&fence)
+                    .and_then(|id| self.tenants.get_mut(id));
+                if let Some(tenant) = owner {
+                    // A cleanup may take minutes without the tenant being stuck.
+                    tenant.stopping.remove(&fence);
+                    tenant.send(Request::SetCleaningUp {
+                        fence,
+                        is_cleaning_up,
+                    });
+                }
+            }
             AgentOutput::PassBarrier(notice) => {
                 self.send_to_owners(&[notice.fence], |_| Request::PassBarrier(notice));
             }

@@ -13,7 +13,6 @@ use dagmar_record::{AttemptRecord, AttemptStatus, NodeRecord, NodeStatus, RunLog
 
 use super::Screen;
 use super::map_items::Items;
-use super::step_output::EXCEPTION_FOR_CALLER;
 use super::text::{self, escaped, truncate, truncate_middle, wrapped};
 
 /// Failed steps that are listed.
@@ -306,7 +305,7 @@ fn last_lines(node: &NodeRecord, screen: &Screen) -> Vec<WrappedLine> {
     let written = last
         .last_lines
         .lines()
-        .filter(|line| !line.trim().is_empty() && !line.starts_with(EXCEPTION_FOR_CALLER));
+        .filter(|line| !line.trim().is_empty());
     let mut lines: Vec<WrappedLine> = written
         .map(|line| wrapped(&escaped(line.trim_end()), "  | ", screen.width))
         .collect();

@@ -24,9 +24,6 @@ const LINE_BYTES_MAX: usize = 64 << 10;
 const LINE: &str = "|";
 const CONTINUATION: &str = "+";
 const WARNING: &str = "!";
-/// Starts the line in which a failed call repeats its exception for the function that awaits it.
-/// See `sdk/python/src/dagmar/runtime/exceptions.py`.
-pub(super) const EXCEPTION_FOR_CALLER: &str = "dagmar: raised ";
 
 #[derive(Clone, Debug, Default)]
 pub struct OutputStyle {
@@ -220,14 +217,6 @@ impl<W: Write> OutputPrinter<W> {
 
     /// Prints the buffered line with its prefix, and empties the buffer.
     fn print_line(&mut self, name: &str, partial: &mut PartialLine) -> io::Result<()> {
-        // This line is not meant for people, so only the log of a selected step has it.
-        let is_for_caller =
-            !partial.is_continued && partial.line.starts_with(EXCEPTION_FOR_CALLER.as_bytes());
-        if is_for_caller && !name.is_empty() {
-            partial.line.clear();
-            return Ok(());
-        }
-
         let separator = if partial.is_continued {
             CONTINUATION
         } else {

@@ -52,6 +52,16 @@ impl StepRequests {
         self.requests.iter().map(StepRequest::bytes).sum()
     }
 
+    /// The `has_timed_out` of each [`StepRequest::CleanUp`].
+    pub fn timeouts_mut(&mut self) -> impl Iterator<Item = &mut bool> {
+        self.requests
+            .iter_mut()
+            .filter_map(|request| match request {
+                StepRequest::CleanUp { has_timed_out } => Some(has_timed_out),
+                _ => None,
+            })
+    }
+
     /// Whether the process is waiting after these requests. None if they include neither `Wait` nor
     /// `Resume`, so that its state is unchanged.
     pub fn leaves_waiting(&self) -> Option<bool> {
@@ -86,6 +96,12 @@ pub enum StepRequest {
     Wait,
     /// The process computes again. It does not wait for an answer.
     Resume,
+    /// The process is being stopped, and wants to make calls nevertheless, as in a `finally` block.
+    /// [`StepProgress::may_clean_up`] has the answer.
+    CleanUp {
+        /// The worker sets this. All other reasons that allow a cleanup are known to the leader.
+        has_timed_out: bool,
+    },
     /// A request that the leader cannot decode, with the reason. It fails the step.
     Invalid(String),
 }
@@ -112,6 +128,7 @@ impl StepRequest {
             }
             StepRequest::Invalid(reason) => bytes += reason.len(),
             StepRequest::Cancel(_)
+            | StepRequest::CleanUp { .. }
             | StepRequest::EndOfItems
             | StepRequest::Wait
             | StepRequest::Resume => {}
@@ -164,6 +181,8 @@ pub struct StepProgress {
     pub accepted: u64,
     /// The number of items that the attempt may have yielded before it waits for its consumers.
     pub yield_limit: u64,
+    /// Whether the attempt's calls are accepted although it is being stopped.
+    pub may_clean_up: bool,
     /// A part of the outcomes of the step's calls, in order.
     pub deliveries: Vec<CallDelivery>,
     /// The number of the outcome at which the next part starts.
@@ -189,6 +208,7 @@ pub struct ProgressQuery {
 pub struct KnownProgress {
     pub accepted: u64,
     pub yield_limit: u64,
+    pub may_clean_up: bool,
 }
 
 impl ProgressQuery {
@@ -209,6 +229,7 @@ impl ProgressQuery {
             known: Some(KnownProgress {
                 accepted: progress.accepted,
                 yield_limit: progress.yield_limit,
+                may_clean_up: progress.may_clean_up,
             }),
         }
     }
@@ -252,4 +273,6 @@ pub struct CallFailure {
     pub step: Arc<str>,
     pub reason: Arc<str>,
     pub last_lines: Arc<str>,
+    /// See [`MetadataFields::exception`](crate::metadata::MetadataFields::exception).
+    pub exception: Option<Arc<str>>,
 }

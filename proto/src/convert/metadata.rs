@@ -30,6 +30,7 @@ wire_struct! {
         success_mark,
         unstored_files,
         cold_start,
+        exception,
         ; unsent: requested_files
     }
 }

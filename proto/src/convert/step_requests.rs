@@ -82,6 +82,9 @@ fn request_to_wire(request: &StepRequest) -> v1::StepRequest {
         StepRequest::EndOfItems => Request::EndOfItems(v1::EndOfItems {}),
         StepRequest::Wait => Request::IsWaiting(true),
         StepRequest::Resume => Request::IsWaiting(false),
+        StepRequest::CleanUp { has_timed_out } => Request::CleanUp(v1::CleanUp {
+            has_timed_out: *has_timed_out,
+        }),
         // Only the receiver makes these.
         StepRequest::Invalid(_) => return v1::StepRequest::default(),
     };
@@ -102,6 +105,7 @@ fn request_from_wire(message: v1::StepRequest) -> Result<StepRequest, PayloadErr
         Request::EndOfItems(v1::EndOfItems {}) => StepRequest::EndOfItems,
         Request::IsWaiting(true) => StepRequest::Wait,
         Request::IsWaiting(false) => StepRequest::Resume,
+        Request::CleanUp(v1::CleanUp { has_timed_out }) => StepRequest::CleanUp { has_timed_out },
     })
 }
 
@@ -146,6 +150,7 @@ wire_struct! {
     KnownProgress <=> KnownProgress {
         accepted,
         yield_limit,
+        may_clean_up,
     }
 }
 
@@ -155,6 +160,7 @@ pub(super) fn answer_to_wire(answer: ProgressAnswer) -> v1::ProgressAnswer {
         query: Some(query.to_wire()),
         accepted: progress.accepted,
         yield_limit: progress.yield_limit,
+        may_clean_up: progress.may_clean_up,
         deliveries: progress
             .deliveries
             .into_iter()
@@ -174,6 +180,7 @@ pub(super) fn answer_from_wire(
         fence: query.fence,
         accepted: message.accepted,
         yield_limit: message.yield_limit,
+        may_clean_up: message.may_clean_up,
         deliveries: deliveries.collect::<Result<_, _>>()?,
         next_delivery: message.next_delivery,
         delivery_end: message.delivery_end,
@@ -221,6 +228,7 @@ fn success_from_wire(result: v1::CallValues) -> CallOutcome {
             step: Arc::default(),
             reason: error.to_string().into(),
             last_lines: Arc::default(),
+            exception: None,
         }),
     }
 }
@@ -230,6 +238,7 @@ wire_struct! {
         step,
         reason,
         last_lines,
+        exception,
     }
 }
 

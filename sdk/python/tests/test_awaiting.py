@@ -420,16 +420,14 @@ def test_the_fingerprint_of_a_function_does_not_depend_on_its_location(project: 
     "error",
     [KeyError("a"), FileNotFoundError(2, "gone", "a.txt"), json.JSONDecodeError("bad", "{", 1)],
 )
-def test_an_exception_keeps_its_class(error: Exception, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv("DAGMAR_STEP", "tune_steps[0].fit")
+def test_an_exception_keeps_its_class(error: Exception) -> None:
     restored = exceptions.restore(dg.CallFailed("failed"), exceptions.describe(error))
     assert isinstance(restored, type(error))
     assert (str(restored), restored.args) == (str(error), error.args)
 
 
 def test_a_forged_description_is_only_a_failure() -> None:
-    forged = {"classes": ["os:system", "builtins:SystemExit"], "message": "", "fields": {}}
-    for text in ("[", "1", repr(forged)):
-        restored = exceptions.restore(dg.CallFailed("failed"), f"dagmar: raised {text}")
+    for text in ("[", "1\n2\n3", "['os:system', 'builtins:SystemExit']\n''"):
+        restored = exceptions.restore(dg.CallFailed("failed"), text)
         assert isinstance(restored, dg.CallFailed)
         assert not isinstance(restored, SystemExit)

@@ -191,6 +191,7 @@ impl SimulatedWorker {
             AgentOutput::PassBarrier(_)
             | AgentOutput::Forget(_)
             | AgentOutput::Progress(_)
+            | AgentOutput::SetCleaningUp { .. }
             | AgentOutput::ReleaseResidents(_) => {}
             AgentOutput::Rejoin => {
                 let message = "a simulated worker was removed or revoked during the load test";

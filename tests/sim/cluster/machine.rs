@@ -154,6 +154,7 @@ impl ReplicaMachine {
                 | AgentOutput::Forget(_)
                 | AgentOutput::ReleaseResidents(_)
                 | AgentOutput::Progress(_)
+                | AgentOutput::SetCleaningUp { .. }
                 | AgentOutput::Rejoin => {}
             }
         }

@@ -176,6 +176,7 @@ impl WorkerMachine {
                 | AgentOutput::ExclusiveDeadline(_)
                 | AgentOutput::ReleaseResidents(_)
                 | AgentOutput::Progress(_)
+                | AgentOutput::SetCleaningUp { .. }
                 | AgentOutput::PassBarrier(_)
                 | AgentOutput::Forget(_) => {}
             }

@@ -3505,6 +3505,8 @@ export interface components {
             unstoredFiles?: string;
             /** @description Why a Python step got a new interpreter, although it was meant to be forked. */
             coldStart?: string;
+            /** @description What a failed step inside a call has raised, for the function that waits for it. */
+            exception?: string;
         };
         /** @description A top-level step of a run, or a nested map. */
         StepProgress: {

@@ -528,6 +528,8 @@ impl Agent {
 
     /// Asks for a stop once for each reason. A lost lease outweighs a cancelled run.
     fn stop(&mut self, fence: Fence, reason: StopCause, out: &mut Vec<AgentOutput>) {
+        // After a timeout the process has got TERM already, and a first cancel lets it clean up.
+        let is_spared = reason == StopCause::Cancelled && self.is_cleaning_up(fence);
         let Some(lease) = self.fences.get_mut(fence) else {
             return;
         };
@@ -541,7 +543,9 @@ impl Agent {
         if stopping.is_none_or(|current| current < reason) {
             *stopping = Some(reason);
             lease.is_evicted_rank |= lease.is_rank && matches!(reason, StopCause::Evicted { .. });
-            out.push(AgentOutput::Stop { fence, reason });
+            if !is_spared {
+                out.push(AgentOutput::Stop { fence, reason });
+            }
         }
     }
 

@@ -111,6 +111,9 @@ pub enum AgentOutput {
     /// Send TERM to the group, and KILL after the grace period. Answered by `ProcessEnded` or
     /// `ProcessStopped`.
     Stop { fence: Fence, reason: StopCause },
+    /// A process that has got TERM begins to clean up with calls, and gets the time of a finalizer
+    /// before KILL. Or that cleanup was stopped, and only the usual grace period is left.
+    SetCleaningUp { fence: Fence, is_cleaning_up: bool },
     /// Recall these trials from the supervisor if they have not started. Answered by
     /// `ProcessNotStarted`, or not at all.
     Recall(Vec<Fence>),

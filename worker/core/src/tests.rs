@@ -208,6 +208,7 @@ fn describe(output: &AgentOutput) -> String {
         AgentOutput::Progress(answer) => format!("progress {}", answer.query.fence),
         AgentOutput::ReleaseResidents(function) => format!("releases {}", function.path),
         AgentOutput::PassBarrier(notice) => format!("passes barrier {}", notice.fence),
+        AgentOutput::SetCleaningUp { is_cleaning_up, .. } => format!("cleanup {is_cleaning_up}"),
         AgentOutput::Rejoin => "rejoins".into(),
         AgentOutput::ExclusiveDeadline(at) => {
             format!("until {}.{}", at.0 / 1_000_000, at.0 / 100_000 % 10)

@@ -317,11 +317,14 @@ impl Listener {
         exit_status: TrialStatus,
         disk_fault: Option<String>,
     ) -> Verdict {
-        let mut metadata = outputs::read_identities(&running.output);
+        let mut metadata = outputs::read_after_failure(&running.output);
         running.remove_outputs();
 
         let is_reported_oom =
             take_container_report(&mut metadata, code_identity::OUT_OF_MEMORY).is_some();
+        if let Some(masks) = &running.masks {
+            secrets::mask_metadata(masks, &mut metadata);
+        }
         // A kill at the step's own memory limit may also raise the kernel's OOM counter. Claim it,
         // or the next step that dies of SIGKILL would be reported as out of memory.
         let may_be_oom = died_of_sigkill(&exit_status) || exited.cause == ExitCause::MemoryLimit;

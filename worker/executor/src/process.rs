@@ -25,7 +25,7 @@ pub use config::{ExecutorConfig, SyncRequest};
 use dagmar_common::graph::{Function, TaskCommand};
 use dagmar_common::ids::Fence;
 use dagmar_common::lease::{AddedWork, Outcome, StartTrial};
-use dagmar_common::limits::LOG_BYTES_MAX;
+use dagmar_common::limits::{FINALIZER_TIMEOUT, LOG_BYTES_MAX};
 use dagmar_common::namespace::Namespace;
 use dagmar_common::pool::PoolId;
 use dagmar_common::scope::Scope;
@@ -843,6 +843,29 @@ impl TrialRunner {
         self.send_all([Request::SetWaiting {
             fence: fence.0,
             wait,
+        }]);
+    }
+
+    /// Whether the process of a trial has been running for longer than its time limit.
+    pub fn has_timed_out(&self, fence: Fence) -> bool {
+        let trials = self.shared.trials();
+        let deadline = trials
+            .running
+            .get(&fence)
+            .and_then(|running| Some(running.started_at?.plus(running.task.time_limit?)));
+        deadline.is_some_and(|deadline| deadline <= dagmar_daemon::clock::wall())
+    }
+
+    /// Postpones the KILL of a trial that has got TERM until its cleanup is over, or ends that.
+    pub fn set_cleaning_up(&self, fence: Fence, is_cleaning_up: bool) {
+        let cleanup_us = if is_cleaning_up {
+            FINALIZER_TIMEOUT.0
+        } else {
+            0
+        };
+        self.send_all([Request::SetGrace {
+            fence: fence.0,
+            grace_us: cleanup_us + self.grace_us,
         }]);
     }
 

@@ -43,6 +43,10 @@ pub(super) enum Request {
         fence: Fence,
         reason: StopCause,
     },
+    SetCleaningUp {
+        fence: Fence,
+        is_cleaning_up: bool,
+    },
     /// Gives back those of these trials that have not started.
     Recall(Vec<Fence>),
     /// Deletes the records of trials whose ends the leader has acknowledged.

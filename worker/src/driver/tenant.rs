@@ -339,6 +339,10 @@ impl Tenant {
                     self.publish_as_cancelled(outcome)?;
                 }
             }
+            Request::SetCleaningUp {
+                fence,
+                is_cleaning_up,
+            } => self.runner.set_cleaning_up(fence, is_cleaning_up),
             Request::Progress(answer) => self.stages.deliver_progress(answer),
             Request::Recall(fences) => self.recall(&fences),
             Request::Forget(fences) => {
@@ -806,11 +810,15 @@ impl Tenant {
     }
 
     /// Passes on a message of a step that adds work to its run.
-    fn on_step_message(&mut self, input: AgentInput) {
-        if let AgentInput::Requests(requests) = &input
-            && let Some(is_waiting) = requests.leaves_waiting()
-        {
-            self.runner.set_waiting(requests.fence, is_waiting);
+    fn on_step_message(&mut self, mut input: AgentInput) {
+        if let AgentInput::Requests(requests) = &mut input {
+            let fence = requests.fence;
+            if let Some(is_waiting) = requests.leaves_waiting() {
+                self.runner.set_waiting(fence, is_waiting);
+            }
+            for has_timed_out in requests.timeouts_mut() {
+                *has_timed_out = self.runner.has_timed_out(fence);
+            }
         }
         self.inputs.push(input);
     }

@@ -147,6 +147,11 @@ pub enum Request<'a> {
     ReleaseLock {
         fence: u64,
     },
+    /// Replaces what is left of the grace of a task that has got TERM by `Stop` or its time limit.
+    SetGrace {
+        fence: u64,
+        grace_us: u64,
+    },
 }
 
 impl<'a> Request<'a> {

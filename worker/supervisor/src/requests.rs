@@ -143,6 +143,9 @@ impl Supervisor {
                 self.request_stop_by_fence(fence, StopRequest::Stop { grace_us }, now);
             }
             Request::Kill { fence } => self.request_stop_by_fence(fence, StopRequest::Kill, now),
+            Request::SetGrace { fence, grace_us } => {
+                self.move_kill(fence, now.saturating_add(grace_us))
+            }
             Request::Recall { fence } => self.recall_task(fence),
             Request::SetWaiting { fence, wait } => self.set_waiting(fence, wait, now),
             Request::GiveTurn { fence } => {
@@ -356,6 +359,17 @@ impl Supervisor {
     fn request_stop_by_fence(&mut self, fence: u64, stop_request: StopRequest, now: u64) {
         if let Some(task_index) = self.tasks.index_of(fence) {
             self.request_stop(task_index, stop_request, now);
+        }
+    }
+
+    fn move_kill(&mut self, fence: u64, kill_at: u64) {
+        if let Some(task_index) = self.tasks.index_of(fence)
+            && let Some(task) = self.tasks.get_mut(task_index)
+            && let Some(process) = &mut task.process
+            && process.move_kill(kill_at)
+        {
+            let due = task.due();
+            self.tasks.set_timer(task_index, due);
         }
     }
 

@@ -302,6 +302,18 @@ impl Process {
         }
     }
 
+    /// Moves the end of the grace. Returns false unless the task was stopped or has timed out, and
+    /// its main process still has time left.
+    pub fn move_kill(&mut self, kill_at: u64) -> bool {
+        let is_movable = matches!(self.cause, ExitCause::Stopped | ExitCause::TimeLimit)
+            && self.leader_exit.is_none()
+            && self.kill_at.is_some();
+        if is_movable {
+            self.kill_at = Some(kill_at);
+        }
+        is_movable
+    }
+
     pub fn kill(&mut self) {
         if self.leader_exit.is_none() {
             self.cause = ExitCause::Killed;

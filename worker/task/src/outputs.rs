@@ -14,7 +14,9 @@ use dagmar_common::collections::SortedMap;
 use dagmar_common::error::sanitize;
 use dagmar_common::graph::{ParameterKinds, Return};
 use dagmar_common::lease::Outcome;
-use dagmar_common::limits::{EXPORTS_BYTES_MAX, LARGE_VALUE_BYTES, VALUES_BYTES_MAX};
+use dagmar_common::limits::{
+    EXCEPTION_BYTES_MAX, EXPORTS_BYTES_MAX, LARGE_VALUE_BYTES, VALUES_BYTES_MAX,
+};
 use dagmar_common::metadata::StepMetadata;
 use dagmar_common::output::{OutputKind, OutputSource, OutputValue};
 use dagmar_common::parameter;
@@ -40,6 +42,8 @@ const CODE: &str = "\u{1e}code ";
 const PUT_FILE: &str = "\u{1e}put file=";
 /// The prefix of a line with the reason why a Python step was not forked.
 const COLD_START: &str = "\u{1e}cold start=";
+/// The prefix of a line with the exception of a Python step.
+const EXCEPTION: &str = "\u{1e}raised exception=";
 
 const EXECUTABLE_KEYS: [&str; 2] = [OBJECT_KEY, EXPRESSION_KEY];
 
@@ -232,8 +236,8 @@ pub fn append_identity(path: &Path, kind: &str, identifier: &str) -> io::Result<
     fs::File::from(file).write_all(line.as_bytes())
 }
 
-/// Reads the code identities of a failed task, of which nothing else counts.
-pub fn read_identities(path: &Path) -> StepMetadata {
+/// Reads the code identities and the exception of a failed task, of which nothing else counts.
+pub fn read_after_failure(path: &Path) -> StepMetadata {
     let Ok(Some(content)) = read(path, OutputLocation::File, VALUES_BYTES_MAX) else {
         return StepMetadata::default();
     };
@@ -246,7 +250,23 @@ pub fn read_identities(path: &Path) -> StepMetadata {
         .sum();
     let trailer = &content[content.len().saturating_sub(trailer_bytes)..];
     let results = parse(trailer, &ParameterKinds::default());
-    results.unwrap_or_default().metadata
+    let mut metadata = results.unwrap_or_default().metadata;
+    if let Some(exception) = last_exception(&content) {
+        metadata.exception = Some(exception.into());
+    }
+    metadata
+}
+
+/// None if there is none, or if it is malformed or too long.
+fn last_exception(content: &[u8]) -> Option<String> {
+    let mut lines = content.rsplit(|byte| *byte == b'\n');
+    let json = lines.find_map(|line| line.strip_prefix(EXCEPTION.as_bytes()))?;
+    if json.len() > EXCEPTION_BYTES_MAX {
+        return None;
+    }
+    Value::parse(std::str::from_utf8(json).ok()?)
+        .ok()?
+        .as_text()
 }
 
 /// Removes a task's files for outputs, even if they are directories.
@@ -315,7 +335,8 @@ pub fn parse(bytes: &[u8], kinds: &ParameterKinds) -> Result<TaskResults, BadOut
         number: 0,
     };
     while let Some(line) = lines.next()? {
-        if line.is_empty() {
+        // A step can succeed although a process that it has forked has raised an exception.
+        if line.is_empty() || line.starts_with(EXCEPTION) {
             continue;
         }
         let number = lines.number;
@@ -541,6 +562,17 @@ impl<'a> Lines<'a> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_the_last_exception_counts_and_only_if_it_is_small() {
+        let lines = format!("{EXCEPTION}\"first\"\n{EXCEPTION}\"last\"\nx=1\n");
+        assert_eq!(last_exception(lines.as_bytes()).as_deref(), Some("last"));
+        let results = parse(lines.as_bytes(), &ParameterKinds::default()).unwrap();
+        assert!(results.metadata.is_empty());
+
+        let long = format!("{lines}{EXCEPTION}\"{}\"", "x".repeat(EXCEPTION_BYTES_MAX));
+        assert_eq!(last_exception(long.as_bytes()), None);
+    }
 
     #[track_caller]
     fn check(file: &[u8], expected: &[(&str, &str)]) {

@@ -248,6 +248,9 @@ pub fn mask_metadata(masks: &Masks, metadata: &mut StepMetadata) {
     if let Some(reason) = &metadata.cold_start {
         metadata.cold_start = Some(masks.mask_str(reason).into());
     }
+    if let Some(exception) = &metadata.exception {
+        metadata.exception = Some(masks.mask_str(exception).into());
+    }
     if !metadata.code_identities.is_empty() {
         let identities = metadata.code_identities.iter();
         metadata.code_identities = identities

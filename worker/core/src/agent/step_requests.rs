@@ -11,7 +11,7 @@ use dagmar_common::ids::Fence;
 use dagmar_common::lease::{FromWorker, ProgressAnswer, ProgressQuery, StepRequests};
 
 use super::Agent;
-use crate::fence_table::Lease;
+use crate::fence_table::{Lease, LeasePhase};
 use crate::io::{AgentOutput, StopCause};
 
 /// The messages of one process that the leader has not answered. The driver limits their size.
@@ -19,10 +19,23 @@ use crate::io::{AgentOutput, StopCause};
 pub(super) struct UnansweredMessages {
     requests: VecDeque<StepRequests>,
     query: Option<ProgressQuery>,
+    /// What the leader's last answer has said.
+    may_clean_up: bool,
 }
 
 impl Agent {
-    pub(super) fn on_step_requests(&mut self, requests: StepRequests, out: &mut Vec<AgentOutput>) {
+    pub(super) fn on_step_requests(
+        &mut self,
+        mut requests: StepRequests,
+        out: &mut Vec<AgentOutput>,
+    ) {
+        // A step that this worker gives up starts again, even if its time limit passes meanwhile.
+        if self.is_giving_up(requests.fence) {
+            for has_timed_out in requests.timeouts_mut() {
+                *has_timed_out = false;
+            }
+        }
+
         let Some(unanswered) = self.unanswered_of(requests.fence) else {
             return;
         };
@@ -53,8 +66,30 @@ impl Agent {
 
         if unanswered.query == Some(answer.query) {
             unanswered.query = None;
+            if unanswered.may_clean_up != answer.progress.may_clean_up {
+                unanswered.may_clean_up = answer.progress.may_clean_up;
+                out.push(AgentOutput::SetCleaningUp {
+                    fence: answer.query.fence,
+                    is_cleaning_up: unanswered.may_clean_up,
+                });
+            }
             out.push(AgentOutput::Progress(answer));
         }
+    }
+
+    pub(super) fn is_cleaning_up(&self, fence: Fence) -> bool {
+        let unanswered = self.unanswered.get(&fence);
+        unanswered.is_some_and(|unanswered| unanswered.may_clean_up)
+    }
+
+    fn is_giving_up(&self, fence: Fence) -> bool {
+        matches!(
+            self.fences.get(fence).map(|lease| &lease.phase),
+            Some(LeasePhase::Running {
+                stopping: Some(StopCause::Evicted { .. } | StopCause::NotLeased),
+                ..
+            })
+        )
     }
 
     /// Call this when a session begins. The last stream may have lost any of these messages.

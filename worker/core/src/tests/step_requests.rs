@@ -33,6 +33,7 @@ fn answer(next_delivery: u64, accepted: u64) -> ToWorker {
         fence: FENCE,
         accepted,
         yield_limit: 0,
+        may_clean_up: false,
         deliveries: Vec::new(),
         next_delivery,
         delivery_end: next_delivery,
@@ -72,6 +73,24 @@ fn only_the_latest_query_is_answered_and_only_once() {
     harness.message_count(answer(3, 0));
     harness.message_count(answer(3, 0));
     harness.assert_actions("progress 1");
+}
+
+#[test]
+fn a_cleanup_outlasts_a_cancel_until_the_leader_stops_it() {
+    let mut harness = with_process(Harness::ready());
+    for may_clean_up in [true, false] {
+        harness.feed(query(0));
+        harness.actions.clear();
+        let mut message = answer(0, 0);
+        if let ToWorker::Progress(answer) = &mut message {
+            answer.progress.may_clean_up = may_clean_up;
+        }
+        harness.message_count(message);
+        harness.message_count(ToWorker::Cancel(vec![FENCE]));
+        let expected = format!("cleanup {may_clean_up}");
+        assert_eq!(harness.actions, [expected.as_str(), "progress 1"]);
+        harness.actions.clear();
+    }
 }
 
 #[test]

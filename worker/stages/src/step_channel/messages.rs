@@ -59,6 +59,7 @@ enum RequestLine {
     EndOfItems,
     Wait,
     Resume,
+    CleanUp,
 }
 
 #[derive(Deserialize)]
@@ -144,6 +145,9 @@ impl<'a, R: Read> RequestReader<'a, R> {
             RequestLine::EndOfItems => StepRequest::EndOfItems,
             RequestLine::Wait => StepRequest::Wait,
             RequestLine::Resume => StepRequest::Resume,
+            RequestLine::CleanUp => StepRequest::CleanUp {
+                has_timed_out: false,
+            },
         })
     }
 
@@ -197,6 +201,7 @@ pub fn progress_message(progress: &StepProgress, has_secret: bool, sign: &Sign) 
     json!({
         "accepted": progress.accepted,
         "yield_limit": progress.yield_limit,
+        "may_clean_up": progress.may_clean_up,
         "deliveries": deliveries,
         "next_delivery": progress.next_delivery,
         "delivery_end": progress.delivery_end,
@@ -232,6 +237,7 @@ fn failure_message(status: &str, failure: &CallFailure) -> Json {
         "step": format_step_path(&failure.step),
         "reason": &*failure.reason,
         "last_lines": &*failure.last_lines,
+        "exception": failure.exception.as_deref().unwrap_or_default(),
     })
 }
 

@@ -120,6 +120,10 @@ fn with_requests(check: impl FnOnce(&[Request<'_>])) {
         Request::GiveTurn { fence: 7 },
         Request::KeepLock { fence: 7 },
         Request::ReleaseLock { fence: 7 },
+        Request::SetGrace {
+            fence: 7,
+            grace_us: 5,
+        },
     ]);
 }
 

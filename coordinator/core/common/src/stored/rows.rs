@@ -272,7 +272,8 @@ encoded!(CallKey);
 fields!(CallFailure {
     step,
     reason,
-    last_lines
+    last_lines,
+    exception
 });
 fields!(NamedValue { name, value });
 

@@ -85,6 +85,9 @@ impl RunRow {
     /// Whether the step at `row` has ended, or may be about to be stopped.
     fn is_ending(&self, row: u32) -> bool {
         let node = self.nodes.get(row);
+        if self.is_cleaning_up(row) && !self.is_force_cancelled {
+            return node.status.has_ended();
+        }
         node.status.has_ended()
             || node.flags.has(NodeFlags::CANCELLING)
             || self.stop.is_some()

@@ -70,6 +70,7 @@ impl RunRow {
                 step: format!("{}.{frame}", self.composite_path(group)).into(),
                 reason: "the call did not succeed".into(),
                 last_lines: Arc::default(),
+                exception: None,
             },
         }
     }
@@ -163,15 +164,18 @@ impl RunRow {
         );
         let mut exit_reason = None;
         let mut last_lines = Arc::default();
+        let mut exception = None;
         if let Some(trial) = self.last_trial(&step.summary) {
             exit_reason = trial.reason;
             if let Some(details) = &trial.details {
                 last_lines = details.last_lines.clone();
+                exception = details.metadata.exception.clone();
             }
         } else if step.summary.end_reason == EndReason::Reused
             && let Some(mut record) = self.imported(step.section, step.node, &step.indices)
         {
             reason = record.reason.to_string();
+            exception = record.metadata.exception.clone();
             if let Some(attempt) = record.attempts.pop() {
                 exit_reason = attempt.reason;
                 last_lines = attempt.last_lines;
@@ -191,6 +195,7 @@ impl RunRow {
             step: path.into(),
             reason: reason.into(),
             last_lines,
+            exception,
         }
     }
 }

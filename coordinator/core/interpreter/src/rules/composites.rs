@@ -175,7 +175,9 @@ impl RunTurn<'_> {
 
         group_row.open += 1;
         group_row.cursor = next.cursor;
-        let is_halted = group_row.is_halted || group_row.is_frame_cancelled(item);
+        let is_cancelled = group_row.is_frame_cancelled(item);
+        let is_cleanup = group_row.is_cleaning_up() && !is_cancelled;
+        let is_halted = is_cancelled || (group_row.is_halted && !is_cleanup);
         let node = group_row.node;
         let indices: Arc<[u32]> = group_row
             .indices
@@ -194,12 +196,14 @@ impl RunTurn<'_> {
             self.run.frames.get_mut(frame).flags.set(FrameFlags::HALTED);
         }
 
-        if self.is_in_finalizer(node) {
-            self.run
-                .frames
-                .get_mut(frame)
-                .flags
-                .set(FrameFlags::IN_FINALIZER);
+        let is_in_cleanup = is_cleanup || self.is_in_cleanup(node);
+        let is_in_finalizer = is_in_cleanup || self.is_in_finalizer(node);
+        let flags = &mut self.run.frames.get_mut(frame).flags;
+        if is_in_cleanup {
+            flags.set(FrameFlags::IN_CLEANUP);
+        }
+        if is_in_finalizer {
+            flags.set(FrameFlags::IN_FINALIZER);
         }
     }
 
@@ -207,7 +211,10 @@ impl RunTurn<'_> {
     fn next_frame(&self, group: u32) -> Option<NextFrame> {
         let max_open_frames = self.max_open_frames(group);
         let row = self.run.groups.get(group);
-        if row.open >= max_open_frames || self.run.is_stream_suspended(row) {
+        if row.open >= max_open_frames
+            || self.run.is_stream_suspended(row)
+            || row.awaits_earlier_calls()
+        {
             return None;
         }
 

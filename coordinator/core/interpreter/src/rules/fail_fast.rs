@@ -88,7 +88,7 @@ impl RunTurn<'_> {
     pub(super) fn halt_group(&mut self, group: u32) {
         let node = self.run.groups.get(group).node;
         // The composite was stopped with its run, which determines how it ends.
-        if self.run.stop.is_some() && !self.is_exempt_from_stop(node) {
+        if self.run.stop.is_some() && !self.is_exempt_from_stop(node) && !self.is_in_cleanup(node) {
             return;
         }
 
@@ -187,6 +187,10 @@ impl RunTurn<'_> {
 
     /// Asks the worker of a running trial to stop it.
     pub(super) fn cancel_trial(&mut self, row: u32) {
+        if self.run.is_force_cancelled || self.run.refused_steps.contains(&row) {
+            self.stop_cleanup(row);
+        }
+
         let node = self.run.nodes.get_mut(row);
         // The request is sent only once, except that a stopped run repeats it.
         if node.flags.has(NodeFlags::CANCELLING) && self.run.stop.is_none() {

@@ -4,6 +4,7 @@
 
 use dagmar_common::graph::{EdgeKind, FinalizerKind, NodeKind, Section};
 use dagmar_common::ids::NodeNo;
+use dagmar_common::time::Span;
 use dagmar_record::NodeStatus;
 
 use crate::rules::RunTurn;
@@ -15,13 +16,20 @@ use crate::state::timer::TimerEvent;
 
 impl RunRow {
     /// Whether ready trials may be scheduled: never while paused. After a stop, only finalizers
-    /// remain, and they may start once the sweep has ended all others.
+    /// and cleanups remain, and they may start once the sweep has ended all others.
     pub fn may_start(&self) -> bool {
         let is_sweep = |item: &AgendaItem| matches!(item, AgendaItem::Sweep { .. });
         match self.stop {
             None => self.paused_by.is_none(),
-            Some(_) => !self.graph.finalizers.is_empty() && !self.agenda.iter().any(is_sweep),
+            Some(_) => !self.agenda.iter().any(is_sweep),
         }
+    }
+
+    /// Whether steps may start after a cancel, so that a second one has something to stop.
+    pub fn has_work_after_cancel(&self) -> bool {
+        let mut composites = self.graph.graph.composites.iter();
+        !self.graph.finalizers.is_empty()
+            || composites.any(|composite| composite.calls_parameter().is_some())
     }
 
     /// The kind of finalizer that the node at `row` is, if any.
@@ -165,14 +173,30 @@ impl RunTurn<'_> {
         is_inside || self.run.finalizer(row).is_some()
     }
 
+    /// Whether the node is inside a call with which a stopped function cleans up.
+    pub(super) fn is_in_cleanup(&self, row: u32) -> bool {
+        let frame = self.run.frames.get(self.run.nodes.get(row).frame);
+        frame.flags.has(FrameFlags::IN_CLEANUP)
+    }
+
+    /// The group of the node at `row`, if that has the calls of a function that is cleaning up.
+    fn group_in_cleanup(&self, row: u32) -> Option<u32> {
+        let group = self.run.started_group(row)?;
+        self.run.groups.get(group).is_cleaning_up().then_some(group)
+    }
+
     /// Whether this node runs even after a stop.
     pub(super) fn runs_after_stop(&self, row: u32) -> bool {
+        if self.group_in_cleanup(row).is_some() {
+            return !self.run.is_force_cancelled;
+        }
+
         let frame = self.run.nodes.get(row).frame;
         let frame_row = self.run.frames.get(frame);
         if frame_row.flags.has(FrameFlags::IN_FINALIZER) {
             // Time limits and `fail_fast` halt a finalizer composite like any other.
             let group = self.run.groups.get(frame_row.group);
-            return !group.is_halted
+            return (!group.is_halted || group.is_cleaning_up())
                 && !group.is_frame_cancelled(frame_row.item)
                 && self.runs_after_stop(group.node);
         }
@@ -208,14 +232,21 @@ impl RunTurn<'_> {
 
     /// Sets the time limit of a finalizer of a stopped run, including its wait for a worker.
     pub(super) fn set_finalizer_timer(&mut self, row: u32) {
-        if self.run.finalizer(row).is_none() || self.run.finalizer_timers.contains_key(&row) {
+        if self.run.finalizer(row).is_none() {
             return;
         }
         let task_limit = self
             .run
             .task_of(row)
             .and_then(|task| self.run.graph.graph.task(task).time_limit);
-        let limit = task_limit.unwrap_or(self.ruleset.finalizer_timeout);
+        self.start_finalizer_timer(row, task_limit.unwrap_or(self.ruleset.finalizer_timeout));
+    }
+
+    /// Does nothing if the node has such a timer already.
+    pub(super) fn start_finalizer_timer(&mut self, row: u32, limit: Span) {
+        if self.run.finalizer_timers.contains_key(&row) {
+            return;
+        }
         let event = TimerEvent::FinalizerTimeLimit {
             run: self.run.number,
             node: row,
@@ -228,6 +259,10 @@ impl RunTurn<'_> {
     /// running.
     pub fn on_finalizer_timeout(&mut self, row: u32) {
         self.run.finalizer_timers.remove(&row);
+        if let Some(group) = self.group_in_cleanup(row) {
+            return self.stop_cleanup(self.run.calls(group).owner);
+        }
+
         let node = self.run.nodes.get(row);
         match node.status {
             // A running composite is `Leased` too.

@@ -133,10 +133,8 @@ impl RunTurn<'_> {
             }
         }
 
-        if !self.run.graph.finalizers.is_empty() {
-            // Finalizers may be scheduled from now on.
-            self.touch();
-        }
+        // Finalizers and cleanups may be scheduled from now on.
+        self.touch();
     }
 
     /// Tells the scheduler that the run's queues or leases have changed in this entry.

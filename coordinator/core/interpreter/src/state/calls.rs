@@ -12,6 +12,7 @@ use dagmar_common::scope::ValueView;
 use dagmar_common::value::Value;
 use dagmar_core_common::cow_map::CowMap;
 
+use super::composite::GroupRow;
 use super::run::RunRow;
 
 /// How far `apply` has come in the numbered requests of a step's latest attempt.
@@ -51,6 +52,32 @@ pub struct Calls {
     pub unrepeated: u32,
     /// The first new call that an attempt made before it had repeated all known ones.
     pub first_diverging_call: Option<u32>,
+    /// Set once the function is being stopped, and was allowed to make further calls.
+    pub cleanup: Option<Cleanup>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Cleanup {
+    Running {
+        /// The calls from before the stop that are still running. New ones wait for their end.
+        earlier_calls: u32,
+    },
+    /// Its time is up, or the run was cancelled a second time.
+    Stopped,
+}
+
+impl GroupRow {
+    pub fn cleanup(&self) -> Option<Cleanup> {
+        self.calls.as_ref()?.cleanup
+    }
+
+    pub fn is_cleaning_up(&self) -> bool {
+        matches!(self.cleanup(), Some(Cleanup::Running { .. }))
+    }
+
+    pub fn awaits_earlier_calls(&self) -> bool {
+        matches!(self.cleanup(), Some(Cleanup::Running { earlier_calls }) if earlier_calls > 0)
+    }
 }
 
 #[derive(Clone, Debug)]

@@ -210,7 +210,9 @@ pub fn of_call_outcome(outcome: &CallOutcome) -> u64 {
     match outcome {
         CallOutcome::Succeeded(values) => of_named_values(values),
         CallOutcome::Failed(failure) | CallOutcome::Unknown(failure) => {
-            ENTRY + (failure.step.len() + failure.reason.len() + failure.last_lines.len()) as u64
+            let exception = failure.exception.as_deref().unwrap_or_default();
+            let texts = failure.step.len() + failure.reason.len() + failure.last_lines.len();
+            ENTRY + (texts + exception.len()) as u64
         }
         CallOutcome::Cancelled | CallOutcome::Expected => 0,
     }
@@ -227,6 +229,7 @@ pub fn of_request(request: &StepRequest) -> Option<u64> {
             Some(of_call(&call.producers) + of_named_values(&call.arguments))
         }
         StepRequest::Cancel(_)
+        | StepRequest::CleanUp { .. }
         | StepRequest::EndOfItems
         | StepRequest::Wait
         | StepRequest::Resume

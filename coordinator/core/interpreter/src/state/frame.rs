@@ -56,6 +56,8 @@ impl FrameFlags {
     pub const IN_FINALIZER: FrameFlags = FrameFlags(32);
     /// Failure was certain when the finalizers started.
     pub const FAILED_BEFORE_FINALIZERS: FrameFlags = FrameFlags(64);
+    /// Inside a call with which a stopped function cleans up. Implies `IN_FINALIZER`.
+    pub const IN_CLEANUP: FrameFlags = FrameFlags(128);
 
     #[inline]
     pub fn has(self, flag: FrameFlags) -> bool {

@@ -81,7 +81,7 @@ pub struct RunRow {
     pub waits: SortedMap<u32, ActiveWait>,
     /// Errors from evaluating a condition or compiling a section, and how waits ended, by step path.
     pub decision_errors: SortedMap<Arc<str>, Arc<str>>,
-    /// Time limits of finalizers after a stop: the timer of each node.
+    /// Time limits of finalizers after a stop, and of cleanups: the timer of each node.
     pub finalizer_timers: SortedMap<u32, u32>,
     /// The requests that steps have made to add work, by the row of each step that has not ended.
     pub accepted_requests: SortedMap<u32, AcceptedRequests>,
@@ -89,7 +89,7 @@ pub struct RunRow {
     pub refused_steps: SortedSet<u32>,
     /// Whether the submitter was demoted or removed. The name may be somebody else's by now.
     pub has_lost_submitter: bool,
-    /// Set by a second cancel, which also ends finalizers.
+    /// Set by a second cancel, which also ends finalizers and cleanups.
     pub is_force_cancelled: bool,
     /// The user who has paused the run.
     pub paused_by: Option<Arc<str>>,

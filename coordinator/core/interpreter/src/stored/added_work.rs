@@ -6,7 +6,7 @@ use dagmar_core_common::stored::{Pack, Reader, RestoreError, Writer};
 
 use crate::state::added_frames::{AddedFrame, AddedFrames, FrameInput};
 use crate::state::calls::{
-    AcceptedRequests, CallEnd, CallInputs, CallRow, Caller, Calls, UncompiledDefinition,
+    AcceptedRequests, CallEnd, CallInputs, CallRow, Caller, Calls, Cleanup, UncompiledDefinition,
 };
 
 fields!(AcceptedRequests { fence, count });
@@ -35,7 +35,8 @@ fields!(Calls {
     compiling,
     latest_caller,
     unrepeated,
-    first_diverging_call
+    first_diverging_call,
+    cleanup
 });
 fields!(UncompiledDefinition { document, calls });
 fields!(CallRow {
@@ -62,6 +63,23 @@ fields!(Caller {
     failed_attempts
 });
 fields!(CallEnd { delivery, outcome });
+
+impl Pack for Cleanup {
+    fn pack(&self, writer: &mut Writer<'_>) {
+        let earlier_calls = match self {
+            Cleanup::Running { earlier_calls } => Some(*earlier_calls),
+            Cleanup::Stopped => None,
+        };
+        earlier_calls.pack(writer);
+    }
+
+    fn unpack(reader: &mut Reader<'_>) -> Result<Self, RestoreError> {
+        Ok(match Option::<u32>::unpack(reader)? {
+            Some(earlier_calls) => Cleanup::Running { earlier_calls },
+            None => Cleanup::Stopped,
+        })
+    }
+}
 
 impl Pack for FrameInput {
     fn pack(&self, writer: &mut Writer<'_>) {

@@ -234,6 +234,9 @@ impl SchedulerState {
                 decisive.last_lines
             )
             .into();
+            if let Some(exception) = &decisive.metadata.exception {
+                combined.metadata.exception = Some(exception.clone());
+            }
         }
         Some(combined)
     }

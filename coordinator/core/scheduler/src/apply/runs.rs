@@ -25,8 +25,8 @@ impl SchedulerState {
         if !is_stopping {
             let reason = truncate_reason(reason).into();
             self.stop(run_index, StopReason::Cancelled { reason });
-        } else if !row.graph.finalizers.is_empty() && !row.is_force_cancelled {
-            // Finalizers survive the first cancel and end with the second.
+        } else if row.has_work_after_cancel() && !row.is_force_cancelled {
+            // Finalizers and cleanups survive the first cancel and end with the second.
             self.runs.get_mut(run_index).is_force_cancelled = true;
             self.sweep(run_index);
         }

@@ -15,7 +15,7 @@ use dagmar_interpreter::rules::retry_step::RestartTarget;
 use dagmar_interpreter::rules::streams::StreamError;
 use dagmar_interpreter::state::added_frames::FrameProgress;
 use dagmar_interpreter::state::budget::Threshold;
-use dagmar_interpreter::state::calls::AcceptedRequests;
+use dagmar_interpreter::state::calls::{AcceptedRequests, Cleanup};
 use dagmar_interpreter::state::footprint;
 use dagmar_interpreter::state::run::{RunRow, parent_of};
 use dagmar_record::retry::RetrySelection;
@@ -130,8 +130,14 @@ impl SchedulerState {
     ) -> Result<(), RequestError> {
         // The requests of a step that is being stopped count as accepted all the same, because its
         // worker holds back the outcome until they are.
-        let has_ended = self.runs.get(run_index).nodes.get(row).status.has_ended();
-        if has_ended || self.turn(run_index, entry, out).expects_cancellation(row) {
+        let run = self.runs.get(run_index);
+        let has_ended = run.nodes.get(row).status.has_ended();
+        let is_ignored = match run.cleanup_of(row) {
+            Some(cleanup) => cleanup == Cleanup::Stopped,
+            None if matches!(request, StepRequest::CleanUp { .. }) => false,
+            None => self.turn(run_index, entry, out).expects_cancellation(row),
+        };
+        if has_ended || is_ignored {
             return Ok(());
         }
         if let Some(bytes) = footprint::of_request(&request) {
@@ -148,6 +154,7 @@ impl SchedulerState {
             } => turn.on_define(row, definition, document)?,
             StepRequest::Call(call) => turn.on_call(row, call)?,
             StepRequest::Cancel(key) => turn.on_cancel_call(row, key)?,
+            StepRequest::CleanUp { has_timed_out } => turn.on_clean_up(row, has_timed_out)?,
             StepRequest::Yield(_) | StepRequest::EndOfItems if !turn.run.produces_items(row) => {
                 return Err(RequestError::NotAProducer);
             }

@@ -39,6 +39,7 @@ impl SchedulerState {
             accepted: run.accepted_request_count(row),
             // The protocol has no separate value for "unlimited".
             yield_limit: yield_limit.unwrap_or(u64::MAX),
+            may_clean_up: run.is_cleaning_up(row),
             deliveries: Vec::new(),
             next_delivery: from_delivery,
             delivery_end: 0,

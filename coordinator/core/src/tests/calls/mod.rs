@@ -1,6 +1,7 @@
 //! The calls of a dynamic function. Each test plays the process of the function `f`, whose calls
 //! run in the section `s`.
 
+mod cleanup;
 mod known_calls;
 mod random;
 mod rights;

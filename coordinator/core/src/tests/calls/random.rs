@@ -4,6 +4,7 @@
 use dagmar_common::collections::{SortedMap, SortedSet};
 use dagmar_common::ids::Fence;
 use dagmar_common::lease::{Call, CallKey, CallOutcome, ExitReason, StepRequest, TrialStatus};
+use dagmar_common::limits::FINALIZER_TIMEOUT;
 
 use super::{RUN, call_of, command, define, key, progress, start};
 use crate::command::Command;
@@ -70,6 +71,10 @@ impl Scenario {
             call.repeats = progress.deliveries.last().map(|delivery| delivery.key);
         }
         let mut requests = vec![define(definition), StepRequest::Call(call)];
+        if self.harness.cancels.contains(&fence) {
+            let has_timed_out = false;
+            requests.insert(0, StepRequest::CleanUp { has_timed_out });
+        }
         if self.rng.below(3) == 0 {
             requests.push(StepRequest::Cancel(key(number)));
         }
@@ -127,6 +132,16 @@ fn no_finished_step_runs_again_and_every_run_ends() {
         }
         if seed % 3 == 0 && scenario.harness.ended.is_empty() {
             scenario.harness.cancel(RUN);
+            for turn in 0..40 {
+                if let Some(fence) = scenario.random_trial() {
+                    scenario.act(fence);
+                }
+                if turn == 20 && seed % 9 == 0 && scenario.harness.ended.is_empty() {
+                    scenario.harness.cancel(RUN);
+                } else if turn == 20 && seed % 9 == 3 {
+                    scenario.harness.time += FINALIZER_TIMEOUT.0;
+                }
+            }
         }
         while let Some(fence) = scenario.random_trial() {
             scenario.end(fence, TrialStatus::Succeeded);

@@ -113,6 +113,16 @@ class CallTable:
         self._has_cancelled_calls = True
         self._announce_end(call)
 
+    def abandon(self, calls: list[Call]) -> None:
+        """Treats unfinished calls as cancelled, without telling the engine."""
+        for call in calls:
+            call.state = State.CANCELLED
+        for call in calls:
+            self._announce_end(call)
+
+    def unfinished(self) -> list[Call]:
+        return [call for call in self._by_key.values() if not call.has_ended]
+
     def end(self, delivery: Delivery) -> None:
         call = self._by_key[delivery.key]
         if call.has_ended:

@@ -128,7 +128,8 @@ class Definition:
         if step.is_finalizer and "needs" not in step.keys:
             raise PipelineError(
                 f"`dg.{step.base_name}` at {step.keys[locations.LOCATION_KEY]} cannot be used in a"
-                " function that waits for calls; write `try` with `except` or `finally`"
+                " function that waits for calls; write `try` with `except` or `finally`, which also"
+                " runs after a cancel or a timeout"
             )
         if step.optional_output:
             # The function may ask for the result after the step has started.

@@ -64,6 +64,9 @@ class DeliveryQueue:
         if delivery := self._deliveries.get(key):
             heapq.heappush(self._ready, (delivery.number, key))
 
+    def leave_original_order(self) -> None:
+        self._follows_original = False
+
     def has_next(self) -> bool:
         if not self._ready:
             return False

@@ -11,6 +11,7 @@ serves all other functions, and keeps the timers.
 from __future__ import annotations
 
 import signal
+import sys
 import threading
 import time
 from collections.abc import Callable, Iterator
@@ -21,7 +22,7 @@ from math import inf
 from typing import TYPE_CHECKING
 
 from dagmar.awaiting import loops
-from dagmar.awaiting.call_table import Call, CallTable
+from dagmar.awaiting.call_table import Call, CallTable, State
 from dagmar.awaiting.deliveries import DeliveryQueue
 from dagmar.errors import Cancelled, StepError
 from dagmar.runtime import cancellation, step_channel
@@ -44,6 +45,10 @@ class _Waiter:
 
     unfinished_calls: int
     wake: Callable[[], None]
+
+
+def _report(call: Call, problem: str) -> None:
+    print(f"dagmar: warning: `{call.steps[-1].base_name}` {problem}", file=sys.stderr, flush=True)
 
 
 class Dispatcher:
@@ -79,6 +84,12 @@ class Dispatcher:
         #: Whether holding back an end was in vain, because the function has taken another path.
         self._has_diverged = False
 
+        #: Whether the calls from before the step was stopped have been abandoned.
+        self._is_stopped = False
+        self._asking = threading.Lock()
+        #: None until the stopped function has asked.
+        self._may_clean_up: bool | None = None
+
         with self._lock:
             self._channel = step_channel.StepChannel(self._on_progress)
             self.table = CallTable(self._channel, self._deliveries)
@@ -93,6 +104,9 @@ class Dispatcher:
                 self._loop = loops.running()
             try:
                 yield self.table
+            except Cancelled:
+                # The function cannot succeed any more, but it may have to clean up.
+                raise
             except BaseException as error:
                 # Some calls may be missing from the table now, so the function must not succeed.
                 self.fail(error)
@@ -125,11 +139,54 @@ class Dispatcher:
         """Is called when a thread asks whether a call has ended, without waiting for it."""
 
     def check(self) -> None:
-        if cancellation.is_requested():
-            # A call from a `finally` block would be on record, and the next attempt would skip it.
-            raise Cancelled
         if self.error is not None:
             raise self.error
+        if cancellation.is_requested():
+            self._abandon_earlier_calls()
+
+    def ask_to_clean_up(self) -> None:
+        """Only the engine knows why the step is stopped, and whether it will start again."""
+        self.check()
+        with self._asking:
+            if self._may_clean_up is None:
+                # The answer could not arrive while this thread held the other lock.
+                self._channel.ask_to_clean_up()
+                with self._lock:
+                    self._may_clean_up = self._channel.may_clean_up
+
+    def start_cleanup_call(self, call: Call) -> None:
+        """The caller is inside `changing`, and has called `ask_to_clean_up`."""
+        if self._may_clean_up:
+            self.table.start(call)
+            if call.state is State.CANCELLED:
+                _report(call, "was not called, because it needs the result of a cancelled call")
+            return
+        self.refuse(
+            call,
+            "was not called: a function that is being stopped can call tasks only after a cancel or"
+            " a timeout, for five minutes, and until a second cancel. If its worker is stopping,"
+            " the function starts again and continues",
+        )
+
+    def refuse(self, call: Call, problem: str) -> None:
+        _report(call, problem)
+        self.table.abandon([call])
+
+    def _abandon_earlier_calls(self) -> None:
+        """The engine cancels them, unless the next attempt is to join them."""
+        with self._lock:
+            if not self._is_stopped:
+                self._is_stopped = True
+                self._has_diverged = True
+                self._deliveries.leave_original_order()
+                self.table.abandon(self.table.unfinished())
+
+    def _end_cleanup(self) -> None:
+        self._may_clean_up = False
+        calls = self.table.unfinished()
+        for call in calls:
+            _report(call, "was cancelled: a cleanup ends after five minutes, or at a second cancel")
+        self.table.abandon(calls)
 
     def watch(
         self, calls: list[Call], wake: Callable[[], None], loop: AbstractEventLoop | None
@@ -192,6 +249,8 @@ class Dispatcher:
                 self._deliveries.add(delivery)
             if self._channel.error is not None:
                 self.fail(self._channel.error)
+            elif self._may_clean_up and not self._channel.may_clean_up:
+                self._end_cleanup()
             elif deliveries:
                 self._set_alarm(self._dispatch())
 

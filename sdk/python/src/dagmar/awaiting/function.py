@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import inspect
 import os
+import sys
 import threading
 from collections.abc import Callable, Coroutine, Mapping
 from contextlib import ExitStack, suppress
@@ -15,7 +16,7 @@ from dagmar.authoring.graph import Step, has_references
 from dagmar.authoring.references import Completion, Reference, Variable, computed, hint_of, node_of
 from dagmar.awaiting import loops
 from dagmar.awaiting.builder import FunctionBuilder
-from dagmar.awaiting.call_table import Call
+from dagmar.awaiting.call_table import Call, CallTable
 from dagmar.awaiting.definition_cache import DefinitionCache
 from dagmar.awaiting.dispatcher import Dispatcher
 from dagmar.awaiting.process_state import ProcessState
@@ -24,7 +25,7 @@ from dagmar.runtime import cancellation, step_channel
 from dagmar.runtime.values import Encoder, Link
 
 if TYPE_CHECKING:
-    from asyncio import AbstractEventLoop
+    from asyncio import AbstractEventLoop, Task
 
 
 @dataclass(frozen=True)
@@ -54,6 +55,9 @@ class RunningFunction(FunctionBuilder):
         #: The event loops on which tasks were called, and whether each is about to send its steps.
         self._loops: dict[AbstractEventLoop, bool] = {}
         self._has_body_ended = False
+        #: The steps that were added in reaction to a stop, and the asyncio tasks that did so.
+        self._cleanup_steps: set[Step] = set()
+        self._cleanup_tasks: set[Task[Any]] = set()
         #: None in an inline run, whose tasks share this process.
         self._initial_state: ProcessState | None = None
 
@@ -73,7 +77,11 @@ class RunningFunction(FunctionBuilder):
                     result = asyncio.run(self._await_body(result))
             finally:
                 self._has_body_ended = True
+                if cancellation.is_requested():
+                    self._finish_cleanup()
 
+            if cancellation.is_requested():
+                raise Cancelled
             if self.has_waited or step_channel.has_earlier_calls():
                 return self._finish_calls(result)
             if not has_references(self, result):
@@ -111,7 +119,12 @@ class RunningFunction(FunctionBuilder):
             self._initial_state.check_environment(name, keys)
         if loop := loops.running():
             self._send_when_suspended(loop)
-        return super().add_bare_step(name, keys)
+        step = super().add_bare_step(name, keys)
+        if cancellation.is_cleaning_up():
+            self._cleanup_steps.add(step)
+            if loop and sys.exc_info()[1] and (task := sys.modules["asyncio"].current_task()):
+                self._cleanup_tasks.add(task)
+        return step
 
     def pipeline_result(self, result: Any, steps: list[Step]) -> Any:
         if isinstance(result, Reference) or not (loops.running() and self.is_at_top_level):
@@ -122,24 +135,40 @@ class RunningFunction(FunctionBuilder):
 
     def send(self, steps: list[Step]) -> list[Call]:
         """Starts all calls that this thread has made, and returns those of `steps`."""
+        if self._cleanup_steps:
+            self.dispatcher.ask_to_clean_up()
         with self.dispatcher.changing() as table:
             for call in self._add_calls(steps):
-                table.start(call)
+                self._start(table, call)
             return table.calls_of(steps)
+
+    def _start(self, table: CallTable, call: Call) -> None:
+        if call.has_ended:
+            return
+        if not cancellation.is_requested():
+            table.start(call)
+        elif call.steps[-1] in self._cleanup_steps:
+            self.dispatcher.start_cleanup_call(call)
+        else:
+            self.dispatcher.refuse(call, "was not called, because the function is being stopped")
 
     def cancel(self, steps: list[Step]) -> bool:
         """Cancels the calls of these steps. Returns false if they had already ended."""
         # asyncio cancels whatever is left when a function fails or is stopped. The calls must go on
         # then, so that the next attempt can join them.
-        if self._has_body_ended or cancellation.is_requested() or self.dispatcher.error:
+        if self._has_body_ended or self.dispatcher.error:
             return False
+        if cancellation.is_requested() and self._cleanup_steps.isdisjoint(steps):
+            return False
+        if self._cleanup_steps:
+            self.dispatcher.ask_to_clean_up()
         with self.dispatcher.changing() as table:
             added = self._add_calls(steps)
             unfinished = [call for call in table.calls_of(steps) if not call.has_ended]
             for call in unfinished:
                 table.cancel(call)
             for call in added:
-                table.start(call)
+                self._start(table, call)
         return bool(unfinished)
 
     def _open_dispatcher(self) -> Dispatcher:
@@ -197,7 +226,20 @@ class RunningFunction(FunctionBuilder):
         try:
             return await cancellation.cancellable(body)
         finally:
+            # `gather` raises when its first coroutine has ended, and `asyncio.run` would then
+            # interrupt the cleanup of the others.
+            asyncio = sys.modules["asyncio"]
+            if others := self._cleanup_tasks - {asyncio.current_task()}:
+                await asyncio.wait(others)
             self._has_body_ended = True
+
+    def _finish_cleanup(self) -> None:
+        """Waits for the calls since the stop. The end of the step would cancel them."""
+        if self._cleanup_steps:
+            self.send(self.unsent_steps())
+            with self.dispatcher.changing() as table:
+                calls = table.unfinished()
+            self.dispatcher.block(calls)
 
     def _finish_calls(self, result: Any) -> Any:
         """Waits for the result and for all calls that nothing has awaited."""

@@ -18,8 +18,8 @@ from dagmar.awaiting import loops
 from dagmar.awaiting.arguments import as_plain_json
 from dagmar.awaiting.call_table import Call, CallTable, State
 from dagmar.awaiting.dispatcher import Dispatcher
-from dagmar.errors import CallFailed, PipelineError
-from dagmar.runtime import exceptions, values
+from dagmar.errors import CallFailed, Cancelled, PipelineError
+from dagmar.runtime import cancellation, exceptions, values
 
 if TYPE_CHECKING:
     from asyncio import AbstractEventLoop
@@ -162,7 +162,9 @@ class CallFuture:
             import asyncio
             import concurrent.futures
 
-            raise asyncio.CancelledError if loops.running() else concurrent.futures.CancelledError
+            if loops.running():
+                raise asyncio.CancelledError
+            raise Cancelled if cancellation.is_requested() else concurrent.futures.CancelledError
         return self._outcome
 
     def _block(self) -> bool:
@@ -193,7 +195,7 @@ def raise_failure(calls: list[Call]) -> None:
             failure = CallFailed(f"`{step}` failed: {delivery.reason or delivery.status}")
             failure.step = step
             failure.is_unknown = delivery.status == "unknown"
-            raise exceptions.restore(failure, delivery.last_lines or "")
+            raise exceptions.restore(failure, delivery.exception, delivery.last_lines)
 
 
 def _awaited_value(function: Function, reference: Reference) -> _Output | _Expression:

@@ -75,6 +75,12 @@ class InlineDispatcher(Dispatcher):
                 return
             try:
                 Context().run(self._execute_outside_of_function)
+            except KeyboardInterrupt:
+                # The function gets it as in a plain call, and can still clean up with calls.
+                with self.changing() as table:
+                    for call in reversed(table.unfinished()):
+                        table.cancel(call)
+                raise
             except BaseException as interruption:
                 self.fail(interruption)
 

@@ -9,7 +9,6 @@ from functools import cached_property
 from typing import Any
 
 from dagmar.runtime import calls
-from dagmar.runtime.exceptions import without_description
 
 #: The run log has the words of Magnus.
 STATUSES = {
@@ -116,7 +115,7 @@ class Node:
     @property
     def last_lines(self) -> str:
         """The end of a failed step's output."""
-        return without_description(self.attempts[-1]["last_lines"]) if self.attempts else ""
+        return str(self.attempts[-1]["last_lines"]) if self.attempts else ""
 
     def failures(self) -> list[Node]:
         """The innermost steps because of which this has failed, the most direct cause first."""

@@ -15,6 +15,10 @@ from dagmar.errors import Cancelled
 _SIGNAL_EXIT_BASE = 128
 
 _is_requested = False
+#: Whether the step's function has got `Cancelled`, or is about to.
+_is_raised = False
+#: The threads other than the main one that existed when the signal arrived.
+_other_threads: set[int] = set()
 _has_fork_hooks = False
 #: The threads in which `_before_fork` has blocked the signal.
 _forking_threads: set[int] = set()
@@ -50,15 +54,21 @@ def is_requested() -> bool:
     return _is_requested
 
 
+def is_cleaning_up() -> bool:
+    """Whether the calling code reacts to the stop. A thread of a pool may just go on working."""
+    return _is_requested and (get_ident() not in _other_threads or sys.exc_info()[1] is not None)
+
+
 def _is_installed() -> bool:
     return _signal.getsignal(_signal.SIGTERM) is _on_signal
 
 
 def _on_signal(_number: int, frame: FrameType | None) -> None:
-    global _is_requested
+    global _is_requested, _is_raised
     # A second signal must not interrupt the cleanup. SIGKILL follows if that takes too long.
     if _is_requested:
         return
+    _other_threads.update(sys._current_frames().keys() - {get_ident()})
     _is_requested = True
     if frame is not None and frame.f_code in (_before_fork.__code__, _unblock.__code__):
         # Python ignores exceptions in the hooks of a fork.
@@ -66,12 +76,20 @@ def _on_signal(_number: int, frame: FrameType | None) -> None:
     if _task is not None:
         loop = _task.get_loop()
         running = sys.modules["asyncio"].current_task(loop)
-        if running is not _task:
-            loop.call_soon_threadsafe(_task.cancel)
+        if running is _task:
+            _is_raised = True
+        else:
+            loop.call_soon_threadsafe(_cancel_task)
         if running is None:
             # The event loop would log an exception from one of its callbacks, and continue.
             return
     raise Cancelled
+
+
+def _cancel_task() -> None:
+    # The task may have resumed in the meantime, and must not be interrupted while it cleans up.
+    if _task is not None and not _is_raised:
+        _task.cancel()
 
 
 def _terminate() -> NoReturn:
@@ -92,12 +110,11 @@ def _terminate() -> NoReturn:
 @coroutine
 def cancellable(awaitable: Awaitable[Any]) -> Generator[Any, Any, Any]:
     """Awaits the function of a step, which gets `Cancelled` where it is suspended."""
-    global _task
+    global _task, _is_raised
     _task = sys.modules["asyncio"].current_task()
     steps = awaitable.__await__()
     resume: Callable[[Any], Any] = steps.send
     sent: Any = None
-    is_delivered = False
     try:
         while True:
             awaited = resume(sent)
@@ -105,8 +122,9 @@ def cancellable(awaitable: Awaitable[Any]) -> Generator[Any, Any, Any]:
                 resume, sent = steps.send, (yield awaited)
             except BaseException as error:
                 resume, sent = steps.throw, error
-                if _is_requested and not is_delivered:
-                    sent, is_delivered = Cancelled(), True
+            if _is_requested and not _is_raised:
+                _is_raised = True
+                resume, sent = steps.throw, Cancelled()
     except StopIteration as stop:
         return stop.value
     finally:

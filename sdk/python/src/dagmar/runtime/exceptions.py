@@ -1,8 +1,8 @@
 """Carries the exception of a failed call to the dynamic function that waits for it.
 
-A failed step has no outputs, but the engine records the end of its log. The step therefore prints
-one more line, which describes the exception. That line is plain text, so secrets are masked in it,
-and reading it neither imports a module nor runs a pickle.
+The step describes it in `$DAGMAR_OUTPUT`, and the engine records that with the failure. The
+description is plain text, so secrets are masked in it, and reading it neither imports a module nor
+runs a pickle. Each line is a Python literal: the classes, the message, and then the attributes.
 """
 
 from __future__ import annotations
@@ -11,21 +11,17 @@ import ast
 import os
 import re
 import sys
-import traceback
 from contextlib import suppress
 from typing import Any
 
 from dagmar.errors import CallFailed
+from dagmar.runtime import outputs
 
-_PREFIX = "dagmar: raised "
-_DESCRIPTION = re.compile(rf"^{_PREFIX}(.*)\n?", re.MULTILINE)
 #: The path of a step inside a call, such as `tune_steps[3].fit`.
 _IN_A_CALL = re.compile(r"_steps(_\d+)?\[\d+\]\.")
-#: The engine keeps 4 KiB, which must also hold the end of the traceback.
+#: The worker drops a description of more than 8 KiB.
 _MESSAGE_BYTES_MAX = 800
 _FIELDS_BYTES_MAX = 1000
-#: The engine also keeps only 20 lines.
-_MESSAGE_LINES_MAX = 10
 #: Built-in exceptions keep these outside of their `__dict__`.
 _BUILT_IN_FIELDS = ("args", "errno", "strerror", "filename", "name")
 #: Raising one of these would silently end a loop of the function.
@@ -33,34 +29,20 @@ _NEVER_RESTORED = (StopIteration, StopAsyncIteration)
 
 
 def report(error: BaseException) -> None:
-    """Prints the description of an exception, if a function may be waiting for this step."""
-    if line := describe(error):
-        print(line, end="", file=sys.stderr, flush=True)
+    """Records an exception, if a function may be waiting for this step."""
+    if isinstance(error, Exception) and _IN_A_CALL.search(os.environ.get("DAGMAR_STEP", "")):
+        # The traceback must be printed even if the disk is full.
+        with suppress(Exception):
+            # The step may have left a line without an end.
+            outputs.append(["\n", outputs.record("raised", "exception", describe(error))])
 
 
-def describe(error: BaseException) -> str:
-    if not isinstance(error, Exception) or not _IN_A_CALL.search(os.environ.get("DAGMAR_STEP", "")):
-        return ""
+def describe(error: Exception) -> str:
     classes = [
         it for it in type(error).__mro__ if issubclass(it, Exception) and it is not Exception
     ]
     names = dict.fromkeys(f"{it.__module__}:{it.__qualname__}" for it in classes)
-    description = {"classes": list(names), "message": _message(error), "fields": _fields(error)}
-    return f"{_PREFIX}{description!r}\n{_summary(error)}"
-
-
-def _summary(error: Exception) -> str:
-    """A last line for people, unless the end of the log will have an ordinary traceback.
-
-    Without a traceback, progress and alerts quote the last line that starts with `dagmar:`.
-    """
-    text = "".join(traceback.format_exception_only(type(error), error))
-    is_short = len(text.encode(errors="replace")) <= _MESSAGE_BYTES_MAX
-    is_group = hasattr(type(error), "exceptions")
-    if is_short and text.count("\n") <= _MESSAGE_LINES_MAX and not is_group:
-        return ""
-    # `repr` gives a single line, in which a secret of several lines is still masked.
-    return f"dagmar: {type(error).__name__}: {_message(error)!r}\n"
+    return "\n".join(map(repr, [list(names), _message(error), *_fields(error).items()]))
 
 
 def _message(error: Exception) -> str:
@@ -89,23 +71,23 @@ def _fields(error: Exception) -> dict[str, Any]:
     return fields
 
 
-def without_description(last_lines: str) -> str:
-    """The end of a log as people should see it."""
-    return _DESCRIPTION.sub("", last_lines)
-
-
-def restore(failure: CallFailed, last_lines: str) -> CallFailed:
+def restore(failure: CallFailed, description: str, last_lines: str = "") -> CallFailed:
     """The exception to raise for a failure. If possible, it also has the class of the original."""
-    descriptions = _DESCRIPTION.findall(last_lines)
-    log = [f"  | {line}" for line in without_description(last_lines).splitlines()]
+    log = [f"  | {line}" for line in last_lines.splitlines()]
     failure.args = ("\n".join([str(failure), *log]),)
 
-    # The step can have printed anything.
+    # The step can have written anything.
     with suppress(Exception):
-        description = ast.literal_eval(descriptions[-1])
-        for name in [*description["classes"], "builtins:Exception"]:
+        classes, message, *attributes = description.split("\n")
+        message = str(ast.literal_eval(message))
+        fields: dict[str, Any] = {}
+        for attribute in attributes:
+            # A number in which a secret was masked is no literal.
+            with suppress(SyntaxError, ValueError):
+                fields.update([ast.literal_eval(attribute)])
+        for name in [*ast.literal_eval(classes), "builtins:Exception"]:
             with suppress(KeyError, TypeError):
-                return _instance(_loaded_class(name), description, failure)
+                return _instance(_loaded_class(name), message, fields, failure)
     return failure
 
 
@@ -120,21 +102,21 @@ def _loaded_class(name: str) -> Any:
     return found
 
 
-def _instance(original: Any, description: dict[str, Any], failure: CallFailed) -> CallFailed:
-    message = str(description["message"])
+def _instance(
+    original: Any, message: str, fields: dict[str, Any], failure: CallFailed
+) -> CallFailed:
     members = {
         "__module__": original.__module__,
         "__qualname__": original.__qualname__,
         "__str__": lambda _: message,
-        "__reduce__": lambda _: (_instance, (original, description, failure)),
+        "__reduce__": lambda _: (_instance, (original, message, fields, failure)),
     }
     bases = (CallFailed,) if issubclass(CallFailed, original) else (original, CallFailed)
     cls: Any = type(original.__name__, bases, members)
 
     # The arguments of the constructor are unknown, so it is not called.
     error: CallFailed = original.__new__(cls)
-    fields = {"args": (message,), **vars(failure), **description["fields"]}
-    for name, value in fields.items():
+    for name, value in {"args": (message,), **vars(failure), **fields}.items():
         with suppress(AttributeError):
             setattr(error, name, value)
     error.__cause__ = failure

@@ -134,11 +134,15 @@ def record_variables() -> None:
 
 
 def print_failure(error: BaseException) -> None:
-    sys.stdout.flush()
     if isinstance(error, (StepError, data.FetchError)):
+        sys.stdout.flush()
         print(f"dagmar: {error}", file=sys.stderr)
         return
 
+    from dagmar.runtime import exceptions
+
+    exceptions.report(error)
+    sys.stdout.flush()
     # The default hook prints the exception's own traceback, not its third argument.
     error.__traceback__ = _user_frames(error.__traceback__)
     print_error = sys.excepthook
@@ -146,9 +150,6 @@ def print_failure(error: BaseException) -> None:
         # The default hook takes source lines from files, which code from a cell does not have.
         from traceback import print_exception as print_error
     print_error(type(error), error, error.__traceback__)
-    from dagmar.runtime import exceptions
-
-    exceptions.report(error)
 
 
 def run_mode(

@@ -18,7 +18,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Any, NamedTuple
 
-from dagmar.errors import StepError
+from dagmar.errors import Cancelled, StepError
 from dagmar.runtime import attempt, data, step_values
 from dagmar.runtime.step_values import DeliveredValue
 
@@ -26,6 +26,8 @@ from dagmar.runtime.step_values import DeliveredValue
 _INITIAL_YIELD_LIMIT = 256
 #: A generator waits while this many of its requests are not accepted.
 _UNACCEPTED_ITEMS_MAX = 1024
+#: Without an answer, a stopped step is killed after ten seconds. It needs some of them to say so.
+_CLEANUP_ANSWER_SECONDS = 8.0
 
 
 class Delivery(NamedTuple):
@@ -41,6 +43,8 @@ class Delivery(NamedTuple):
     step: str = ""
     reason: str = ""
     last_lines: str = ""
+    #: What it has raised, as `exceptions.describe` puts it.
+    exception: str = ""
 
 
 def can_call() -> bool:
@@ -64,6 +68,8 @@ class StepChannel:
         self.error: StepError | None = None
         #: One past the number of the step's last delivery, at the time of the first answer.
         self.first_delivery_end: int | None = None
+        #: Whether calls are accepted although the step is being stopped.
+        self.may_clean_up = False
 
         self._on_progress = on_progress
         # A resident process may have the token of its next step before the thread has ended.
@@ -119,6 +125,17 @@ class StepChannel:
 
     def cancel(self, key: str) -> None:
         self._queue({"cancel": key})
+
+    def ask_to_clean_up(self) -> None:
+        """Blocks until `may_clean_up` has the answer, if there is one in time."""
+        with self._changed:
+            self._queue("clean_up")
+            # The coordinator has ignored the requests since the stop.
+            self._queue_waiting()
+            self.flush()
+            self._changed.wait_for(
+                lambda: not self._unaccepted or self.error is not None, _CLEANUP_ANSWER_SECONDS
+            )
 
     def add_item(self, text: str) -> None:
         """`text` is the JSON of an item whose data is stored."""
@@ -187,10 +204,17 @@ class StepChannel:
         """Writes as much as the socket takes. The caller holds the lock."""
         if self._connection is None or not self._unsent:
             return
-        # The channel's thread deals with a socket that is full or broken.
-        with suppress(BlockingIOError, ConnectionError):
+        try:
             sent = self._connection.send(self._unsent, _socket.MSG_DONTWAIT | _socket.MSG_NOSIGNAL)
             del self._unsent[:sent]
+        except (BlockingIOError, ConnectionError):
+            # The channel's thread deals with a socket that is full or broken.
+            pass
+        except Cancelled:
+            # How much was written is unknown, so a cleanup needs a new connection.
+            with suppress(OSError):
+                self._connection.shutdown(_socket.SHUT_RDWR)
+            raise
 
     def _wake(self) -> None:
         # This fails if the thread has ended, or has yet to read earlier wakeups.
@@ -287,6 +311,7 @@ class StepChannel:
                 self._unaccepted.popleft()
                 self._accepted += 1
             self._yield_limit = answer["yield_limit"]
+            self.may_clean_up = answer["may_clean_up"]
             self._next_delivery = answer["next_delivery"]
             if self.first_delivery_end is None:
                 self.first_delivery_end = answer["delivery_end"]
@@ -324,4 +349,5 @@ def _delivery(fields: dict[str, Any]) -> Delivery:
         fields.get("step", ""),
         fields.get("reason", ""),
         fields.get("last_lines", ""),
+        fields.get("exception", ""),
     )

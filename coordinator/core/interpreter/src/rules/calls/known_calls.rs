@@ -131,5 +131,6 @@ pub(super) fn cancelled_and_repeated(calls: &Calls, frame: u32) -> CallOutcome {
                  and call it again to get the result of the repetition"
             .into(),
         last_lines: "".into(),
+        exception: None,
     })
 }

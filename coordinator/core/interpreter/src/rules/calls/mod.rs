@@ -4,6 +4,7 @@
 //! function alone decides what the failure of a call means, so none fails the section.
 //! `docs/design/pipelines.md` gives the reasons for these rules.
 
+mod cleanup;
 mod definitions;
 mod known_calls;
 mod section;
@@ -235,8 +236,9 @@ impl RunTurn<'_> {
     /// Handles the end of a call's frame, which has been recorded.
     pub(super) fn on_call_ended(&mut self, group: u32, frame: u32, flags: FrameFlags) {
         let owner = self.run.calls(group).owner;
-        let is_owner_ending =
-            self.run.nodes.get(owner).status.has_ended() || self.expects_cancellation(owner);
+        self.count_stopped_call(group);
+        let is_owner_ending = self.run.nodes.get(owner).status.has_ended()
+            || (self.expects_cancellation(owner) && !self.run.is_cleaning_up(owner));
         // A function that is being stopped must not learn that its calls were. It could handle that
         // and return a partial result, which a retry of the run would keep.
         if is_owner_ending && flags.has(FrameFlags::CANCELLED) {
