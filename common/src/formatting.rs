@@ -40,6 +40,14 @@ pub fn format_count(count: u64, noun: &str) -> String {
     }
 }
 
+/// The first of `total` names: `load, fit and 3 more`.
+pub fn format_first_names(names: &[String], total: u64) -> String {
+    match total.saturating_sub(names.len() as u64) {
+        0 => names.join(", "),
+        more => format!("{} and {more} more", names.join(", ")),
+    }
+}
+
 /// Formats a duration for display: `8ms`, `0.2s`, `41s`, `3m12s`, `2h05m`.
 pub fn format_span_short(span: Span) -> String {
     let millis = span.0 / 1_000;

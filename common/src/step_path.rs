@@ -40,6 +40,20 @@ pub fn format_step_reference(run: impl std::fmt::Display, dot_path: &str) -> Str
     format!("{run}/{}", format_step_path(dot_path))
 }
 
+/// The flags with which `retry` reruns the steps at some dot paths: `--step each --step load`. They
+/// name top-level steps, because `--step` takes no wildcards.
+pub fn step_flags<'a>(dot_paths: impl IntoIterator<Item = &'a str>) -> String {
+    let mut flags = Vec::new();
+    for path in dot_paths {
+        let top_level = path.split('.').next().unwrap_or(path);
+        let flag = format!("--step {}", shell_quote(&format_step_path(top_level)));
+        if !flags.contains(&flag) {
+            flags.push(flag);
+        }
+    }
+    flags.join(" ")
+}
+
 /// What a frame appends to the path of its composite: `[3]` or `.left`.
 pub fn format_frame_key(key: &str) -> String {
     // The round trip keeps a branch named `01` from being taken for an index.

@@ -3,7 +3,8 @@
 //! The service makes a plan for a retry, for `--use-cached` and for `--dry-run`. The items of a map
 //! share one line, with the counts of those that are kept and those that run.
 
-use dagmar_common::formatting::format_count;
+use dagmar_common::formatting::{format_count, format_first_names};
+use dagmar_common::step_path::{step_flags, to_dot_path};
 use dagmar_proto::v1::{PlannedStep, RunPlan, StepAction};
 use serde_json::{Value as Json, json};
 
@@ -55,12 +56,26 @@ pub fn lines(plan: &RunPlan) -> Vec<String> {
 /// What the plan could not check about the results that it keeps.
 fn notes(plan: &RunPlan) -> Vec<String> {
     let mut notes = Vec::new();
+    if plan.edited_task_count > 0 {
+        let describe = |task: &PlannedStep| format!("{} ({})", task.path, task.reasons.join(", "));
+        let names = Vec::from_iter(plan.edited_tasks.iter().map(describe));
+        notes.push(escaped(&format!(
+            "note: kept although edited: {}. To rerun, retry with `{}`",
+            format_first_names(&names, plan.edited_task_count),
+            rerun_flags(plan.edited_tasks.iter().map(|task| &task.path))
+        )));
+    }
     if plan.untraced_task_count > 0 && !plan.changed_files.is_empty() {
-        notes.push(format!(
-            "note: {} without a trace may have read these files; `trace: true` detects this. To rerun \
-             a step, pass `--step NAME` to `retry`, or `run` without `--use-cached`",
-            format_count(plan.untraced_task_count, "kept step")
-        ));
+        // Only a retry has an earlier generation.
+        let advice = match plan.generation {
+            0 => "run without `--use-cached`, or retry the new run with",
+            _ => "retry with",
+        };
+        notes.push(escaped(&format!(
+            "note: kept without a trace, and may have read these files: {}. To rerun, {advice} `{}`",
+            format_first_names(&plan.untraced_tasks, plan.untraced_task_count),
+            rerun_flags(&plan.untraced_tasks)
+        )));
     }
     if let Some(path) = &plan.unchecked_input {
         notes.push(escaped(&format!(
@@ -68,6 +83,11 @@ fn notes(plan: &RunPlan) -> Vec<String> {
         )));
     }
     notes
+}
+
+fn rerun_flags<'a>(paths: impl IntoIterator<Item = &'a String>) -> String {
+    let dot_paths = Vec::from_iter(paths.into_iter().map(|path| to_dot_path(path)));
+    step_flags(dot_paths.iter().map(String::as_str))
 }
 
 fn step_json(step: &PlannedStep, plan: &RunPlan) -> Json {
@@ -99,9 +119,13 @@ pub fn json(plan: &RunPlan) -> Json {
         .iter()
         .map(|step| step_json(step, plan))
         .collect();
+    let edited = plan.edited_tasks.iter();
+    let edited =
+        Vec::from_iter(edited.map(|task| json!({ "step": task.path, "changes": task.reasons })));
     json!({
         "changed_files": changed, "steps": steps, "omitted_steps": plan.omitted_step_count,
         "untraced_steps": plan.untraced_task_count, "unchecked_input": plan.unchecked_input,
+        "kept_untraced": plan.untraced_tasks, "kept_edited": edited,
     })
 }
 

@@ -399,6 +399,8 @@ pub enum Reuse {
     /// Also the step's own result from before a retry. An earlier step has run again, which may or
     /// may not have changed the inputs.
     OwnResult,
+    /// The same for `--use-cached`: the result with this trace, which the step had in the earlier run.
+    ResultWithTrace(Digest),
     /// No result: the user has asked for this step to run, or its last attempt has failed.
     Nothing,
 }

@@ -8,11 +8,17 @@
 //! For example, if `flow.py` defines the unrelated tasks `load` and `train`, the fingerprint for
 //! `load` leaves out `train`, so editing `train` keeps the cached result of `load`. Whatever the
 //! analysis is unsure about is included.
+//!
+//! A step without a trace has no list of modules. A retry compares its [`ReachableCode`] instead.
 
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
-mod control_flow;
+mod effects;
 mod outline;
+mod project;
+mod reachable;
+#[cfg(test)]
+mod reachable_tests;
 mod references;
 mod selection;
 mod syntax;
@@ -23,10 +29,11 @@ use std::collections::HashMap;
 use std::path::Path;
 use std::sync::{Arc, LazyLock, Mutex, MutexGuard, PoisonError};
 
-pub use control_flow::ControlFlow;
 use dagmar_common::code_fingerprint::{EntryPoints, Fingerprint};
 use dagmar_common::ids::Digest;
 use outline::Outline;
+pub use project::PythonProject;
+pub use reachable::{CodeLocation, ReachableCode};
 use ruff_python_ast::Stmt;
 
 /// A larger module has no fingerprint.
@@ -92,12 +99,6 @@ pub fn fingerprints(
         memo.steps.insert(key, fingerprints.clone());
     }
     fingerprints
-}
-
-/// The hash of a top-level function or class, without formatting and without the options of a task.
-/// None unless exactly one statement binds the name.
-pub fn definition(source: &[u8], name: &str) -> Option<Digest> {
-    *Outline::of(source)?.definitions.get(name)?
 }
 
 /// The line of the last top-level `def` or `class` with this name, counting from 1.

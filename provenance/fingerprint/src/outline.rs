@@ -11,10 +11,12 @@ use ruff_python_ast::comparable::{ComparableExpr, ComparableStmt};
 use ruff_python_ast::helpers::any_over_expr;
 use ruff_python_ast::{CmpOp, Decorator, Expr, ExprCall, Stmt, StmtFunctionDef};
 
+use crate::effects::Effects;
 use crate::references::{References, bound_by, path_of};
 use crate::syntax::{self, digest};
 
-const TASK_DECORATORS: [&str; 2] = ["dagmar.task", "dagmar.dynamic"];
+const DYNAMIC_DECORATOR: &str = "dagmar.dynamic";
+const TASK_DECORATORS: [&str; 2] = ["dagmar.task", DYNAMIC_DECORATOR];
 const PIPELINE_DECORATOR: &str = "dagmar.pipeline";
 /// The methods of a pipeline at which a step stops importing the module.
 const LAUNCH_METHODS: [&str; 2] = ["run", "submit"];
@@ -72,16 +74,20 @@ const INERT_FUNCTIONS: [&str; 18] = [
 #[derive(Default)]
 pub struct Outline {
     pub parts: Vec<Part>,
-    /// The hash of each top-level function and class, without the options of a task. None for a
-    /// name that is bound in another way, or twice.
-    pub definitions: HashMap<String, Option<Digest>>,
 }
 
 /// A top-level statement, or an expression inside one that is hashed separately.
 pub struct Part {
     pub role: Role,
+    /// The name of a `def` or a `class`.
+    pub name: Option<String>,
     pub digest: Digest,
+    /// The hash without the arguments of a task decorator.
+    pub without_options: Digest,
     pub references: References,
+    /// None if there are no such arguments.
+    references_without_options: Option<References>,
+    pub effects: Effects,
     pub form: Form,
     /// The arguments of a task's decorator, without those that only schedule it.
     pub options: Vec<Part>,
@@ -116,11 +122,7 @@ pub enum Role {
     /// Code that every importer may run.
     Common,
     /// The definition of a task, which on import has no effect besides binding its name.
-    Task {
-        name: String,
-        /// The hash of the definition without the arguments of its task decorator.
-        without_options: Digest,
-    },
+    Task { name: String, is_dynamic: bool },
     /// The definition of the named pipeline, which on import also only binds its name.
     Pipeline(String),
     /// A statement that runs this pipeline at the top level, or that follows such a statement.
@@ -129,11 +131,28 @@ pub enum Role {
     MainBlock,
 }
 
+impl Role {
+    pub fn is_dynamic(&self) -> bool {
+        matches!(self, Role::Task { is_dynamic, .. } if *is_dynamic)
+    }
+}
+
 impl Part {
+    pub fn references_without_options(&self) -> &References {
+        self.references_without_options
+            .as_ref()
+            .unwrap_or(&self.references)
+    }
+
     fn of_expression(expression: &Expr) -> Part {
+        let digest = digest(&ComparableExpr::from(expression));
         Part {
             role: Role::Common,
-            digest: digest(&ComparableExpr::from(expression)),
+            name: None,
+            digest,
+            without_options: digest,
+            references_without_options: None,
+            effects: Effects::default(),
             references: References::of_expression(expression),
             form: Form::Effect,
             options: Vec::new(),
@@ -174,8 +193,9 @@ enum Binding {
 
 impl Reader {
     fn add(&mut self, statement: &Stmt) {
-        let without_options = digest(&ComparableStmt::from(&self.without_options(statement)));
-        let (role, evaluated) = self.classify(statement, without_options);
+        let bare = self.without_options(statement);
+        let without_options = digest(&ComparableStmt::from(&bare));
+        let (role, evaluated) = self.classify(statement);
         // In `def train(seed=reseed())`, the default runs on import even if the task is never
         // called. Such an expression becomes a common part of its own.
         for expression in evaluated {
@@ -189,7 +209,6 @@ impl Reader {
         if !matches!(role, Role::MainBlock) {
             self.forget_rebound(&references);
             self.learn_imports(statement);
-            self.record_definitions(statement, &references, without_options);
         }
 
         match &role {
@@ -207,8 +226,13 @@ impl Reader {
         };
         self.outline.parts.push(Part {
             role,
+            name: header(statement).map(|(name, _)| name.to_owned()),
             digest,
+            without_options,
             references,
+            references_without_options: (digest != without_options)
+                .then(|| References::of_statement(&bare)),
+            effects: Effects::of(&bare),
             form: Form::of(statement),
             options,
         });
@@ -220,24 +244,13 @@ impl Reader {
         self.outline.parts.push(part);
     }
 
-    /// Updates [`Outline::definitions`] for each name that the statement binds.
-    fn record_definitions(&mut self, statement: &Stmt, references: &References, hash: Digest) {
-        let defined_name = header(statement).map(|(name, _)| name);
-        let definitions = &mut self.outline.definitions;
-        for name in &references.bound {
-            let is_only_definition =
-                defined_name == Some(name.as_str()) && !definitions.contains_key(name);
-            definitions.insert(name.clone(), is_only_definition.then_some(hash));
-        }
-    }
-
     /// The role of a statement. For one that may be left out of a fingerprint, this also returns
     /// the expressions in it that run on import anyway, such as the defaults of parameters.
-    fn classify<'s>(&self, statement: &'s Stmt, without_options: Digest) -> (Role, Vec<&'s Expr>) {
+    fn classify<'s>(&self, statement: &'s Stmt) -> (Role, Vec<&'s Expr>) {
         if is_main_block(statement) {
             return (Role::MainBlock, Vec::new());
         }
-        if let Some(definition) = self.classify_definition(statement, without_options) {
+        if let Some(definition) = self.classify_definition(statement) {
             return definition;
         }
         // A step stops importing the module at the launch, and does not get to this statement.
@@ -249,11 +262,7 @@ impl Reader {
     }
 
     /// Recognizes the definition of a task or a pipeline that can be left out of a fingerprint.
-    fn classify_definition<'s>(
-        &self,
-        statement: &'s Stmt,
-        without_options: Digest,
-    ) -> Option<(Role, Vec<&'s Expr>)> {
+    fn classify_definition<'s>(&self, statement: &'s Stmt) -> Option<(Role, Vec<&'s Expr>)> {
         let (name, decorators) = header(statement)?;
         // Dagmar's decorator must be the only one that may have side effects. An unknown one could
         // call the function, or register it where other code finds it.
@@ -269,7 +278,7 @@ impl Reader {
             PIPELINE_DECORATOR => Role::Pipeline(name.to_owned()),
             own if TASK_DECORATORS.contains(&own) => Role::Task {
                 name: name.to_owned(),
-                without_options,
+                is_dynamic: own == DYNAMIC_DECORATOR,
             },
             _ => return None,
         };

@@ -24,14 +24,17 @@ const REFLECTIVE_GLOBALS: [&str; 7] = [
 /// Builtins that expose all globals if they are called outside of functions, without an argument.
 const SCOPE_BUILTINS: [&str; 3] = ["dir", "locals", "vars"];
 /// Functions and attributes that reach definitions without naming them, on any object.
-const REFLECTIVE_NAMES: [&str; 12] = [
+const REFLECTIVE_NAMES: [&str; 5] = [
     "__globals__",
-    "__import__",
     "__subclasses__",
-    "exec_module",
     "f_globals",
     "f_locals",
     "getmodule",
+];
+/// Functions that also import modules without an `import` statement.
+const IMPORTING_NAMES: [&str; 7] = [
+    "__import__",
+    "exec_module",
     "import_module",
     "load_module",
     "resolve_name",
@@ -62,6 +65,8 @@ pub struct References {
     /// The global names that the code may bind.
     pub bound: SortedSet<String>,
     pub reflection: Reflection,
+    /// Whether the code may import any module, as with `importlib.import_module(name)`.
+    pub has_computed_import: bool,
 }
 
 pub struct Import {
@@ -71,8 +76,14 @@ pub struct Import {
     pub name: String,
     /// Whether the name comes from a module of the same name, as in `from config import config`.
     pub is_from_namesake: bool,
-    /// The whole name: `a.b.c` in `from a.b import c`, and `.a.b` in `from ..a import b`.
-    pub origin: String,
+    /// `a.b` in `import a.b`, and in `from ..a.b import c`.
+    pub module: String,
+    /// The number of dots before the module.
+    pub level: u32,
+    /// `c` in `from a.b import c`.
+    pub member: Option<String>,
+    /// Whether the alias stands for the first package in `module`, as in `import a.b`.
+    pub binds_package: bool,
 }
 
 /// What code can see besides the definitions that it names. Each level includes those before it.
@@ -261,7 +272,7 @@ impl<'a> Collector<'a> {
             .insert(path.iter().map(|name| (*name).to_owned()).collect());
     }
 
-    fn add_import(&mut self, from: Option<&str>, alias: &'a Alias) {
+    fn add_import(&mut self, from: Option<&str>, level: u32, alias: &'a Alias) {
         let bound = bound_by(alias);
         let full_name = alias.name.as_str();
         let last = |name: &str| name.rsplit('.').next().unwrap_or(name).to_owned();
@@ -292,10 +303,10 @@ impl<'a> Collector<'a> {
             alias: bound.to_owned(),
             name,
             is_from_namesake,
-            origin: match from {
-                Some(module) => format!("{module}.{full_name}"),
-                None => full_name.to_owned(),
-            },
+            module: from.unwrap_or(full_name).trim_start_matches('.').to_owned(),
+            level,
+            member: from.map(|_| full_name.to_owned()),
+            binds_package: from.is_none() && alias.asname.is_none(),
         });
     }
 
@@ -309,7 +320,9 @@ impl<'a> Collector<'a> {
     }
 
     fn detect_reflection(&mut self, name: &str) {
-        self.mark_reflective_if(REFLECTIVE_NAMES.contains(&name));
+        let is_import = IMPORTING_NAMES.contains(&name);
+        self.found.has_computed_import |= is_import;
+        self.mark_reflective_if(is_import || REFLECTIVE_NAMES.contains(&name));
         if POSITION_NAMES.contains(&name) {
             self.found.reflection = Reflection::LineNumbers;
         }
@@ -329,14 +342,14 @@ impl<'a> Visitor<'a> for Collector<'a> {
             Stmt::ClassDef(class) => self.visit_class(class),
             Stmt::Import(import) => {
                 for alias in import.names.iter() {
-                    self.add_import(None, alias);
+                    self.add_import(None, 0, alias);
                 }
             }
             Stmt::ImportFrom(import) => {
                 let module = import.module.as_ref().map_or("", |module| module.as_str());
                 let from = format!("{}{module}", if import.level > 0 { "." } else { "" });
                 for alias in import.names.iter() {
-                    self.add_import(Some(&from), alias);
+                    self.add_import(Some(&from), import.level, alias);
                 }
             }
             Stmt::Global(global) => {

@@ -35,7 +35,7 @@ enum Reason {
     /// Code that counts refers to it.
     Reference,
     /// Its name is in a string, or is used by another task, whether or not that task counts. A
-    /// mention is enough to make a task count, but not a pipeline.
+    /// mention is enough to make a task count, but not a pipeline or a dynamic function.
     Mention,
 }
 
@@ -75,8 +75,11 @@ impl<'a> Selection<'a> {
         for part in parts(modules) {
             match &part.role {
                 Role::Common => this.follow(part),
-                Role::Task { name, .. } => {
-                    this.add_mentions(name, part);
+                Role::Task { name, is_dynamic } => {
+                    // Like a pipeline, a dynamic function names its tasks to run them as steps.
+                    if !is_dynamic {
+                        this.add_mentions(name, part);
+                    }
                     this.deferred.entry(name).or_default().push(part);
                 }
                 Role::Pipeline(name) | Role::Launch(name) => {
@@ -131,8 +134,8 @@ impl<'a> Selection<'a> {
         self.reflection = self.reflection.max(reflection);
         self.pending
             .extend(names.into_iter().map(|name| (name, Reason::Reference)));
-        // `add_mentions` has already queued the strings of every task.
-        if !matches!(part.role, Role::Task { .. }) {
+        // `add_mentions` has already queued the strings of every other task.
+        if part.role.is_dynamic() || !matches!(part.role, Role::Task { .. }) {
             let strings = part.references.strings.iter();
             self.pending
                 .extend(strings.map(|name| (name.as_str(), Reason::Mention)));
@@ -156,6 +159,10 @@ impl<'a> Selection<'a> {
         self.reflection != Reflection::Nothing
             || match &part.role {
                 Role::Common => true,
+                Role::Task {
+                    name,
+                    is_dynamic: true,
+                } => is_reached(name),
                 Role::Task { name, .. } => is_reached(name) || self.is_used_elsewhere(name),
                 Role::Pipeline(name) | Role::Launch(name) => is_reached(name),
                 Role::MainBlock => false,
@@ -174,10 +181,9 @@ impl<'a> Selection<'a> {
             // The options of the step's own task are in the step's definition already. They count
             // here only if other code names the task, and so could read them.
             let (name, hash) = match &part.role {
-                Role::Task {
-                    name,
-                    without_options,
-                } if !self.is_used_elsewhere(name) => (name, *without_options),
+                Role::Task { name, .. } if !self.is_used_elsewhere(name) => {
+                    (name, part.without_options)
+                }
                 Role::Task { name, .. } | Role::Pipeline(name) => (name, part.digest),
                 _ => {
                     if counts {

@@ -512,29 +512,14 @@ fn a_source_is_read_once_and_verified() {
 }
 
 #[test]
-fn a_definition_is_isolated_if_one_statement_binds_it() {
-    let own = |[from, to]: [&str; 2]| definition(FLOW.replace(from, to).as_bytes(), "own");
-    let original = own(COMMENT).unwrap();
-    for edit in [FIT, ["retry=3", ""], ["# OWN", ""], ["LIMIT = 10", ""]] {
-        assert_eq!(own(edit), Some(original), "{edit:?}");
+fn a_dynamic_function_ties_its_tasks_together_no_more_than_a_pipeline_does() {
+    let flow = with_end("@dg.dynamic\nasync def search(): return await fit(await own(1, 'Embed'))");
+    let flow = flow.replace("helper(train) # OWN", "'search'");
+    for edit in [FIT, CLASS, ["own(1", "own(2"]] {
+        assert_eq!(changes(&flow, edit), "", "{edit:?}");
     }
-
-    for edit in [
-        ["helper(train)", "1"],
-        ["@dg.task(cache", "@timed\n@dg.task(cache"],
-    ] {
-        assert_ne!(own(edit).unwrap(), original, "{edit:?}");
-    }
-
-    for end in [
-        "own = timed(own)",
-        "def own(): pass",
-        "from a import own",
-        "if a:\n def own(): pass",
-        "(",
-    ] {
-        assert_eq!(own(["# END", end]), None, "{end}");
-    }
+    let search = |edit| changes_for(&entry("search"), [&flow, ""], edit);
+    assert_eq!([FIT, CLASS].map(search), ["fit", "Embed"]);
 }
 
 #[test]

@@ -153,10 +153,11 @@ steps:
 fn an_untraced_step_is_kept_and_the_changed_files_are_listed() {
     let pipeline = "
 steps:
-  load: {command: 'sh load.sh > out.txt', catalog: {put: [out.txt]}}
+  load: {command: 'sh main.sh > out.txt', catalog: {put: [out.txt]}}
   last: {needs: [load], command: 'false'}
 ";
     in_each_mode(pipeline, |project, dagmar| {
+        project.write("main.sh", "sh load.sh");
         project.write("load.sh", "echo 1");
         project.write("old.txt", "");
         dagmar("run", 1);
@@ -174,13 +175,110 @@ steps:
         assert!(
             dagmar("retry r", 1)
                 .err
-                .contains("note: 1 kept step without a trace")
+                .contains("may have read these files: load. To rerun, retry with `--step load`")
         );
         assert_eq!(
             plan(dagmar, ""),
             expected,
             "the result is still that of the first version"
         );
+    });
+}
+
+#[test]
+fn an_untraced_command_reruns_if_one_of_its_words_is_an_edited_file() {
+    let pipeline = "
+steps:
+  load: {command: 'sh load.sh', catalog: {put: [load.sh]}}
+  note: {command: 'echo noted >> old.log; echo noted >> new.log'}
+";
+    in_each_mode(pipeline, |project, dagmar| {
+        project.write("load.sh", "echo 1");
+        project.write("old.log", "");
+        dagmar("run", 0);
+        project.write("load.sh", "echo 2");
+        let lines = plan(dagmar, "");
+        let expected = ["load runs: load.sh changed", "note keeps its result"];
+        assert_eq!(lines[lines.len() - 2..], expected);
+
+        let selected = dagmar("retry r --dry-run --step note", 0).out;
+        let note =
+            "kept although edited: load (load.sh changed). To rerun, retry with `--step load`";
+        assert!(selected.contains(note), "{selected}");
+    });
+}
+
+#[test]
+fn an_untraced_task_reruns_if_a_helper_that_it_names_or_is_given_changes() {
+    let flow = "
+import dagmar as dg
+from helpers import clean, scale
+
+@dg.task
+def load(): return clean(1)
+
+@dg.task
+def apply(function): return function(1)
+
+@dg.pipeline
+def main(): return load(), apply(scale)
+";
+    let helpers = "def clean(x): return x + 1\ndef scale(x): return x * 2\n";
+    on_each_backend("", |target| {
+        target.project.write("flow.py", flow);
+        target.project.write("helpers.py", helpers);
+        expect(target.dagmar(&["run", "flow.py", "--run-id", "r"]), 0);
+        for (edited, expected) in [
+            (
+                "+ 1",
+                [
+                    "runs: source of clean in helpers.py changed",
+                    "keeps its result",
+                ],
+            ),
+            (
+                "* 2",
+                [
+                    "keeps its result",
+                    "runs: source of scale in helpers.py changed",
+                ],
+            ),
+        ] {
+            target
+                .project
+                .write("helpers.py", &helpers.replace(edited, "- 5"));
+            let plan = expect(target.dagmar(&["retry", "r", "--dry-run"]), 0).out;
+            for (step, verdict) in ["load ", "apply "].into_iter().zip(expected) {
+                let is_listed = |line: &str| line.starts_with(step) && line.ends_with(verdict);
+                assert!(plan.lines().any(is_listed), "{plan}");
+            }
+        }
+    });
+}
+
+#[test]
+fn use_cached_keeps_a_traced_step_whose_predecessor_gives_the_same_output() {
+    let pipeline = "
+steps:
+  load: {command: '. ./load.sh; echo rows=$n >> $DAGMAR_OUTPUT'}
+  fit: {needs: [load], trace: true, command: 'echo $rows'}
+";
+    on_each_backend(pipeline, |target| {
+        target.project.write("load.sh", "n=1");
+        expect(target.dagmar(&["run", "--run-id", "a"]), 0);
+        for (earlier, run, script, is_kept) in [
+            ("a", "b", "n=1 # The same", true),
+            ("b", "c", "n=1 # Again", true),
+            ("c", "d", "n=2", false),
+        ] {
+            target.project.write("load.sh", script);
+            expect(
+                target.dagmar(&["run", "--run-id", run, "--use-cached", earlier]),
+                0,
+            );
+            let why = target.dagmar(&["why", "--cache", &format!("{run}/fit")]);
+            assert_eq!(why.out.contains("the result of a/fit"), is_kept, "{why:?}");
+        }
     });
 }
 

@@ -3149,6 +3149,12 @@ export interface components {
             untracedTaskCount?: number;
             /** @description An input of a reused result that could not be checked, such as a file on a worker. */
             uncheckedInput?: string;
+            /** @description The first 10 of the tasks that `untraced_task_count` counts. */
+            untracedTasks?: string[];
+            /** @description The first 10 tasks that keep results although their code or traced files have changed, because the retry names other steps or keeps all successful ones. `reasons` has the changes. */
+            editedTasks?: components["schemas"]["PlannedStep"][];
+            /** @description The number of such tasks. */
+            editedTaskCount?: number;
         };
         /** @description Everything about a run except its nodes. */
         RunRecord: {

@@ -98,7 +98,9 @@ impl Automation {
         start.reuse = match start.reuse {
             // A retry continues its own work, unless another run has built the partition since.
             Reuse::OwnResult if previous == run.run_id() => Reuse::OwnResult,
-            Reuse::OwnResult | Reuse::Cache if !caches_network => Reuse::Cache,
+            Reuse::OwnResult | Reuse::ResultWithTrace(_) | Reuse::Cache if !caches_network => {
+                Reuse::Cache
+            }
             _ => Reuse::Nothing,
         };
     }

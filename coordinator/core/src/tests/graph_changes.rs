@@ -2,14 +2,15 @@
 
 use dagmar_common::collections::SortedMap;
 use dagmar_common::graph::{Function, Graph, TaskCommand};
-use dagmar_common::ids::{RunId, RunNo};
+use dagmar_common::ids::{Digest, RunId, RunNo};
+use dagmar_common::lease::Reuse;
 use dagmar_core_common::payload::Payload;
 use dagmar_core_common::reply::Reply;
 use dagmar_interpreter::retry::{
     ExternalChanges, GraphChanges, OutputNames, PlanReason, RetryPlan, RetryPlanner,
 };
-use dagmar_record::NodeStatus;
 use dagmar_record::retry::RetrySelection;
+use dagmar_record::{NodeStatus, RunLogEntry};
 use dagmar_scheduler::command::ImportRun;
 
 use super::builder::{Step, StepKind, graph, map, stub, task, try_graph, with_residents};
@@ -213,6 +214,39 @@ fn a_changed_input_of_one_item_reruns_that_item_and_what_follows() {
     next.run_to_end(&[], &[]);
     let ran: Vec<&str> = next.inputs.keys().map(String::as_str).collect();
     assert_eq!(ran, ["each.1.ask", "each.1.keep", "show"]);
+}
+
+#[test]
+fn a_new_run_offers_its_trace_only_to_a_step_that_has_not_changed_itself() {
+    let graph = graph(&[
+        task("load"),
+        task("fit").needs(&["load"]),
+        task("plot").needs(&["load"]),
+    ]);
+    let mut harness = Harness::new(9);
+    harness.submit(&graph, &PARAMETERS);
+    harness.run_to_end(&[], &[]);
+    let trace = Digest::of(b"trace");
+    let mut steps = records(&harness, RunNo(1));
+    for step in &mut steps {
+        step.metadata.trace = Some(trace);
+    }
+
+    let changes = compare(&harness, [&graph, &graph], &["load", "plot"]);
+    let mut planner = RetryPlanner::reusing(&graph, RunId::new("run-1"), changes);
+    for step in &steps {
+        planner.push(&RunLogEntry::Node(step.clone()));
+    }
+    let mut plan = planner.finish().unwrap();
+    for step in steps {
+        plan.push(RunLogEntry::Node(step)).unwrap();
+    }
+
+    let mut next = start_run(&plan, &graph);
+    next.settle();
+    next.succeed("load", &[]);
+    let reuse = ["fit", "plot"].map(|step| next.running[&next.fence(step)].reuse);
+    assert_eq!(reuse, [Reuse::ResultWithTrace(trace), Reuse::Cache]);
 }
 
 #[test]

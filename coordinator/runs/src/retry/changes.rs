@@ -1,13 +1,13 @@
 //! Finds the steps of an archived run whose definition or inputs differ in a submission.
 //!
-//! A step with a trace is judged by it. For any other step nothing is guessed: only its definition
-//! and its values count, and the project files that have changed are listed for the user. The
-//! image and the declared Python packages count for both.
+//! A step with a trace is judged by it. Any other step is judged by its code, and the project files
+//! that have changed are listed for the user. The image and the declared Python packages count for
+//! both.
 
 use std::cell::OnceCell;
 use std::collections::HashMap;
 use std::fs;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
@@ -19,8 +19,8 @@ use dagmar_common::collections::{SortedMap, SortedSet};
 use dagmar_common::context::ProjectEdit;
 use dagmar_common::data::{self, display_path};
 use dagmar_common::error::Error;
-use dagmar_common::graph::{Graph, MapItems, NodeKind, Task};
-use dagmar_common::ids::{Digest, SectionNo};
+use dagmar_common::graph::{Function, Graph, MapItems, Task};
+use dagmar_common::ids::Digest;
 use dagmar_common::ignored_paths::IgnoredPaths;
 use dagmar_common::limits::IGNORED_PATHS_MAX;
 use dagmar_common::map_items::ItemsRequest;
@@ -38,12 +38,13 @@ use dagmar_recorded_run::images::{self, ImagesByName};
 use dagmar_recorded_run::{
     RecordedRun, Snapshots, WriteIndex, WriteOrigin, period_of, state_of, without_dots,
 };
+use dagmar_storage::package_files;
 use dagmar_storage::trace::{Doubt, FileState, KeyPart, Trace, TracedPath};
 use dagmar_storage::tree::Tree;
-use dagmar_storage::{BlobSource, package_files};
 
+use super::plan;
+use super::step_source::SourceCheck;
 use super::trace_check::{CurrentFiles, TraceCheck, TracedAttempt};
-use super::{plan, step_source};
 use crate::package_check::PackageCheck;
 use crate::retention::missing_blobs;
 use crate::{RunBackend, SecretLookups, WorkingTree};
@@ -56,11 +57,19 @@ const DOUBTS_MAX: usize = 5;
 pub(crate) enum InvalidationScope {
     /// A change of the graph or of the parameters.
     Definitions,
+    /// The same, but the steps whose source or traced files have changed are found for the user.
+    DefinitionsDespiteInputs,
     /// In addition, a change of the step's source, image or packages, or of a file in its trace.
     DefinitionsAndInputs,
     /// For `--use-cached`. In addition, other circumstances, an expired `ttl`, and the loss
     /// of the result's files. Replacing a step by a stub does not count as a change.
     NewRun,
+}
+
+impl InvalidationScope {
+    fn ignores_inputs(self) -> bool {
+        matches!(self, Self::Definitions | Self::DefinitionsDespiteInputs)
+    }
 }
 
 /// What a comparison has found besides the steps that must run.
@@ -70,6 +79,8 @@ pub(crate) struct Findings {
     pub changed_files: Vec<Difference>,
     /// The tasks that have results without a trace.
     pub untraced: SortedSet<String>,
+    /// By dot path: the changes that would have made a step run again, had they not been ignored.
+    pub ignored: SortedMap<Arc<str>, Vec<PlanReason>>,
     /// By task: an input that could not be checked.
     pub unchecked: SortedMap<String, TracedPath>,
     /// The tasks whose results depend on secrets that were not looked up.
@@ -123,12 +134,11 @@ pub(crate) fn find(
     let mut review = StepReview {
         scope,
         secrets,
-        blobs: backend,
         run,
         submission,
         working_tree: tree,
         images: match tree {
-            _ if scope == InvalidationScope::Definitions => ImagesByName::new(),
+            _ if scope.ignores_inputs() => ImagesByName::new(),
             Some(tree) => tree.images(graph),
             None => images::moved_on_client(&record.context, context),
         },
@@ -136,9 +146,13 @@ pub(crate) fn find(
         traces: TraceCheck::new(backend, &files, written, tree.and_then(|tree| tree.salt())),
         snapshot: snapshot.as_deref(),
         snapshots,
-        waiting_functions: waiting_functions(&run.graph),
-        changed_sources: HashMap::new(),
-        source_files: HashMap::new(),
+        sources: SourceCheck::new(
+            backend,
+            run,
+            written,
+            tree.map(|tree| tree.root()),
+            snapshot.clone(),
+        ),
         edited_code: SortedSet::new(),
         changed_circumstances: HashMap::new(),
         changed_inputs: SortedMap::new(),
@@ -215,7 +229,6 @@ fn add_rebuilt_children(
 struct StepReview<'a> {
     scope: InvalidationScope,
     secrets: SecretLookups,
-    blobs: &'a dyn BlobSource,
     run: &'a RecordedRun<'a>,
     submission: &'a Submission,
     /// None on a cluster.
@@ -226,13 +239,9 @@ struct StepReview<'a> {
     /// The code snapshot of the submission.
     snapshot: Option<&'a Tree>,
     snapshots: Snapshots<'a>,
-    /// The names of the functions that have waited for calls.
-    waiting_functions: SortedSet<&'a str>,
+    sources: SourceCheck<'a>,
 
-    // The items of a map share their task, so these three answers are cached.
-    changed_sources: HashMap<SourceKey<'a>, bool>,
-    source_files: HashMap<SourceKey<'a>, Vec<PathBuf>>,
-    /// By the task and the hash of its recorded circumstances.
+    /// By the task and the hash of its recorded circumstances, which the items of a map share.
     changed_circumstances: HashMap<(&'a Task, Digest), Vec<KeyPart>>,
 
     /// The source files that were edited during the run, and that an untraced step may have used.
@@ -244,13 +253,6 @@ struct StepReview<'a> {
     /// The snapshots with which the submission's files are compared for the user.
     earlier_snapshots: SortedSet<Digest>,
     findings: Findings,
-}
-
-/// A task, and the root of the snapshot with which one of its steps ran.
-#[derive(PartialEq, Eq, Hash)]
-struct SourceKey<'a> {
-    task: &'a Task,
-    root: Option<Digest>,
 }
 
 impl<'a> StepReview<'a> {
@@ -383,7 +385,8 @@ impl<'a> StepReview<'a> {
             return Ok(());
         }
 
-        if trace.is_none() && step.status == NodeStatus::Succeeded {
+        let has_process = matches!(task.function, Function::Process(_));
+        if has_process && trace.is_none() && step.status == NodeStatus::Succeeded {
             self.findings.untraced.insert(wildcard_path(&step.path));
             self.earlier_snapshots.extend(root);
             let edits = self.code_edits(step);
@@ -393,16 +396,25 @@ impl<'a> StepReview<'a> {
             return Ok(());
         }
 
-        let mut reasons = Vec::from_iter(self.changed_image(step, task));
-        reasons.extend(self.changed_packages(step, task)?);
-        match &trace {
-            Some(trace) => reasons.extend(self.check_trace(step, task, trace, root)?),
-            None => match self.changed_source(task, root)? {
-                Some(reason) => reasons.push(reason),
-                None => reasons.extend(self.unknown_source(step, task, root)?),
-            },
+        let edits = self.code_edits(step);
+        let edited = match &trace {
+            Some(trace) => self.check_trace(step, task, trace, root),
+            None => self.sources.compare(step, task, &edits),
+        };
+        if self.scope.ignores_inputs() {
+            // These only inform the user, so a damaged record must not prevent the retry.
+            if let Ok(reasons) = edited
+                && !reasons.is_empty()
+                && step.status == NodeStatus::Succeeded
+            {
+                self.findings.ignored.insert(step.path.clone(), reasons);
+            }
+            return Ok(());
         }
 
+        let mut reasons = Vec::from_iter(self.changed_image(step, task));
+        reasons.extend(self.changed_packages(step, task)?);
+        reasons.extend(edited?);
         if !reasons.is_empty() {
             self.changed_inputs.insert(step.path.clone(), reasons);
         }
@@ -455,67 +467,10 @@ impl<'a> StepReview<'a> {
         self.packages.compare(step, task)
     }
 
-    fn changed_source(
-        &mut self,
-        task: &'a Task,
-        root: Option<Digest>,
-    ) -> Result<Option<PlanReason>, Error> {
-        let Some(name) = step_source::name(task) else {
-            return Ok(None);
-        };
-        let (Some(old), Some(new)) = (self.snapshots.get(root)?, self.snapshot) else {
-            return Ok(None);
-        };
-        let compare = || {
-            let flow_in = |snapshot: &Tree| step_source::control_flow(task, snapshot, self.blobs);
-            step_source::has_changed(task, [&old, new], self.blobs)
-                || (self.waiting_functions.contains(name) && flow_in(&old) != flow_in(new))
-        };
-        let has_changed = *self
-            .changed_sources
-            .entry(SourceKey { task, root })
-            .or_insert_with(compare);
-        Ok(has_changed.then(|| PlanReason::SourceChanged(name.to_owned())))
-    }
-
     fn code_edits(&self, step: &NodeRecord) -> Vec<&'a ProjectEdit> {
         let mut edits = step.project_edits(&self.run.record.context);
         edits.retain(|edit| edit.is_code);
         edits
-    }
-
-    /// A reason to run again if the step's source was edited during the run, so that the snapshot
-    /// may not have the version that ran.
-    fn unknown_source(
-        &mut self,
-        step: &NodeRecord,
-        task: &'a Task,
-        root: Option<Digest>,
-    ) -> Result<Option<PlanReason>, Error> {
-        let edits = self.code_edits(step);
-        if edits.is_empty() {
-            return Ok(None);
-        }
-        let (Some(name), Some(snapshot)) = (step_source::name(task), self.snapshots.get(root)?)
-        else {
-            return Ok(None);
-        };
-
-        let files = self
-            .source_files
-            .entry(SourceKey { task, root })
-            .or_insert_with(|| {
-                let mut files = step_source::files(task, &snapshot);
-                if self.waiting_functions.contains(name) {
-                    let flow = step_source::control_flow(task, &snapshot, self.blobs);
-                    files.extend(flow.files.into_keys());
-                }
-                files
-            });
-        let is_edited = files
-            .iter()
-            .any(|file| edits.iter().any(|edit| edit.covers(file)));
-        Ok(is_edited.then(|| PlanReason::SourceUnknown(name.to_owned())))
     }
 
     fn check_trace(
@@ -596,20 +551,6 @@ impl<'a> StepReview<'a> {
         let reason = |part| PlanReason::NotCacheable(format!("{part} changed"));
         changed.iter().map(reason).collect()
     }
-}
-
-fn waiting_functions(graph: &Graph) -> SortedSet<&str> {
-    let mut names = SortedSet::new();
-    for (number, section) in (0..).map(SectionNo).zip(&graph.sections) {
-        for node in section.nodes() {
-            if let NodeKind::Task(task) = section.kind(node)
-                && graph.has_made_calls(number, node)
-            {
-                names.extend(step_source::name(graph.task(task)));
-            }
-        }
-    }
-    names
 }
 
 /// Whether a doubt about a trace makes its step run again.
@@ -747,18 +688,27 @@ fn appeared_during_run(
     project_dir: Option<&Path>,
     path: &Path,
 ) -> bool {
+    let ran_in_place = record.context.code_snapshot.is_none();
+    ran_in_place
+        && earlier.iter().any(|snapshot| snapshot.get(path).is_none())
+        && is_older_than_end(record, project_dir, path)
+}
+
+/// Whether a file in the working tree was last modified before the run ended.
+pub(super) fn is_older_than_end(
+    record: &RunRecord,
+    project_dir: Option<&Path>,
+    path: &Path,
+) -> bool {
     let modified =
         project_dir.and_then(|dir| fs::symlink_metadata(dir.join(path)).ok()?.modified().ok());
     let ended = record
         .ended_at
         .and_then(|at| u64::try_from(at.0).ok())
         .map(|micros| SystemTime::UNIX_EPOCH + Duration::from_micros(micros));
-    let ran_in_place = record.context.code_snapshot.is_none();
-    ran_in_place
-        && earlier.iter().any(|snapshot| snapshot.get(path).is_none())
-        && modified
-            .zip(ended)
-            .is_some_and(|(modified, ended)| modified <= ended)
+    modified
+        .zip(ended)
+        .is_some_and(|(modified, ended)| modified <= ended)
 }
 
 /// The parameters that differ between two runs. Where their data is stored does not count.

@@ -6,6 +6,7 @@
 
 pub(crate) mod changes;
 mod checkpoints;
+mod pickled_names;
 pub mod plan;
 pub(crate) mod step_source;
 mod trace_check;
@@ -330,10 +331,9 @@ fn replacing_build(
 
 fn invalidation_scope(source: &RetrySource, ignores_inputs: bool) -> InvalidationScope {
     match source {
-        RetrySource::Current(_) | RetrySource::Latest(_) if !ignores_inputs => {
-            InvalidationScope::DefinitionsAndInputs
-        }
-        _ => InvalidationScope::Definitions,
+        RetrySource::Recorded | RetrySource::Original => InvalidationScope::Definitions,
+        _ if ignores_inputs => InvalidationScope::DefinitionsDespiteInputs,
+        _ => InvalidationScope::DefinitionsAndInputs,
     }
 }
 

@@ -13,12 +13,12 @@ use dagmar_archive::Archive;
 use dagmar_common::artifact::Artifact;
 use dagmar_common::collections::{SortedMap, SortedSet};
 use dagmar_common::error::{Code, Error, sanitize, shell_quote};
-use dagmar_common::formatting::artifact_name;
+use dagmar_common::formatting::{artifact_name, format_first_names};
 use dagmar_common::graph::Graph;
 use dagmar_common::ids::{Digest, RunId};
 use dagmar_common::metadata::SuccessMark;
 use dagmar_common::output::OutputId;
-use dagmar_common::step_path::format_step_path;
+use dagmar_common::step_path::{format_step_path, step_flags, wildcard_path};
 use dagmar_daemon::{clock, user};
 use dagmar_interpreter::retry::{
     MarkError, MarkedSteps, OutdatedStep, PlanReason, RetryError, RetryPlan, RetryPlanner,
@@ -39,6 +39,8 @@ use crate::retention::missing_blobs;
 /// How many missing results an error names.
 const LISTED_RESULTS_MAX: usize = 5;
 const LISTED_FILES_MAX: usize = 10;
+/// How many kept tasks a plan names as edited, and how many as having no trace.
+const LISTED_KEPT_MAX: usize = 10;
 /// How many blobs a retry checks while its client waits. If a further blob is missing, the step
 /// that needs it reports that.
 const CHECKED_BLOBS_MAX: usize = 1_000;
@@ -168,6 +170,9 @@ pub(crate) fn describe(reuse: &ReusePlan, listing: Listing) -> v1::RunPlan {
     let planned = tasks.by_ref().take(listing.limit());
     let steps = planned.map(|task| planned_step(task, findings)).collect();
     let omitted_step_count = tasks.count() as u64;
+    let edited = edited_tasks(reuse);
+    let mut untraced = kept.clone();
+    untraced.retain(|task| findings.untraced.contains(task) && !edited.contains_key(task));
     v1::RunPlan {
         reused_count: plan.reused_count(),
         steps,
@@ -179,14 +184,43 @@ pub(crate) fn describe(reuse: &ReusePlan, listing: Listing) -> v1::RunPlan {
             .map(dagmar_diff::to_message)
             .collect(),
         omitted_file_count: files.len().saturating_sub(LISTED_FILES_MAX) as u64,
-        untraced_task_count: kept
+        untraced_task_count: untraced.len() as u64,
+        untraced_tasks: untraced
             .iter()
-            .filter(|step| findings.untraced.contains(*step))
-            .count() as u64,
+            .take(LISTED_KEPT_MAX)
+            .map(|task| format_step_path(task))
+            .collect(),
+        edited_task_count: edited.len() as u64,
+        edited_tasks: edited
+            .iter()
+            .take(LISTED_KEPT_MAX)
+            .map(edited_task)
+            .collect(),
         unchecked_input: kept
             .iter()
             .find_map(|step| findings.unchecked.get(step))
             .map(ToString::to_string),
+        ..Default::default()
+    }
+}
+
+/// The tasks that keep a result although their code or files have changed, with those changes.
+fn edited_tasks(reuse: &ReusePlan) -> SortedMap<String, &[PlanReason]> {
+    let mut tasks = SortedMap::new();
+    for (path, reasons) in &reuse.findings.ignored {
+        if !reuse.steps.discards(path) {
+            tasks.entry(wildcard_path(path)).or_insert(&reasons[..]);
+        }
+    }
+    tasks
+}
+
+fn edited_task((path, reasons): (&String, &&[PlanReason])) -> v1::PlannedStep {
+    let reasons = reasons.iter().take(LISTED_RESULTS_MAX);
+    v1::PlannedStep {
+        path: format_step_path(path),
+        action: v1::StepAction::Reuse.into(),
+        reasons: reasons.map(PlanReason::to_string).collect(),
         ..Default::default()
     }
 }
@@ -267,13 +301,7 @@ fn missing_results_error(run: &RunId, results: &SortedSet<(&str, String)>) -> Er
         listed.push(format!("{} more", results.len() - LISTED_RESULTS_MAX));
     }
 
-    let top_level_steps = results
-        .iter()
-        .map(|(path, _)| path.split('.').next().unwrap_or(path));
-    let flags: SortedSet<_> = top_level_steps
-        .map(|step| format!(" --step {}", shell_quote(&format_step_path(step))))
-        .collect();
-    let flags: String = flags.into_iter().collect();
+    let flags = step_flags(results.iter().map(|(path, _)| *path));
     let message = format!("results of {run} are missing: {}", listed.join(", "));
     Error::new(Code::FilesMissing, message)
         .with_detail("the run was imported without its files, or a corrupt file was removed")
@@ -281,7 +309,7 @@ fn missing_results_error(run: &RunId, results: &SortedSet<(&str, String)>) -> Er
             "dagmar export {run}    on the original machine, then import the file here"
         ))
         .with_help(format!(
-            "dagmar retry {run}{flags}    recreates the results"
+            "dagmar retry {run} {flags}    recreates the results"
         ))
 }
 
@@ -427,8 +455,15 @@ pub(super) fn nothing_to_run_error(record: &RunRecord, plan: &ReusePlan) -> Erro
     for file in files.iter().take(LISTED_FILES_MAX) {
         error = error.with_detail(format!("changed: {}", sanitize(&file.name)));
     }
+    let untraced = || plan.findings.untraced.iter().take(LISTED_KEPT_MAX);
+    let names = Vec::from_iter(untraced().map(|task| format_step_path(task)));
+    let names = format_first_names(&names, plan.findings.untraced.len() as u64);
+    let flags = step_flags(untraced().map(String::as_str));
     error
-        .with_detail("only steps with `trace: true` or `cache: true` rerun when their files change")
+        .with_detail(format!(
+            "kept without a trace, and may have read these files: {names}"
+        ))
+        .with_help(format!("dagmar retry {run} {flags}    reruns them"))
 }
 
 pub(super) fn retry_error(record: &RunRecord, error: RetryError) -> Error {

@@ -1,125 +1,360 @@
-//! The source of a Python function or a notebook, which is part of its step's definition. What that
-//! source imports or reads is not.
+//! Whether the code of a step without a trace has changed.
 //!
-//! A retry uses this for steps without a trace. For the function `train.fit`, only the definition
-//! of `fit` in `train.py` is compared, so editing another function does not rerun the step.
-//! A function that has waited for calls is the exception: see [`ControlFlow`].
+//! For a Python function that is its [`ReachableCode`], for a notebook its file, and for a command
+//! the files that are among its words.
 
+use std::collections::HashMap;
 use std::path::{Path, PathBuf};
+use std::rc::Rc;
 
-use dagmar_common::data::FileContent;
-use dagmar_common::graph::{Function, PythonFunction, Task, TaskCommand};
-use dagmar_fingerprint::{ControlFlow, ImportedModule, SOURCE_BYTES_MAX, definition};
-use dagmar_recorded_run::{without_dots, working_directory};
+use dagmar_common::collections::SortedSet;
+use dagmar_common::context::ProjectEdit;
+use dagmar_common::data::display_path;
+use dagmar_common::error::Error;
+use dagmar_common::graph::{Function, PYTHON_PATH_VARIABLE, PythonFunction, Task, TaskCommand};
+use dagmar_common::ids::Digest;
+use dagmar_fingerprint::{CodeLocation, PythonProject, ReachableCode, SOURCE_BYTES_MAX};
+use dagmar_interpreter::retry::{FileChange, PlanReason};
+use dagmar_record::NodeRecord;
+use dagmar_recorded_run::{RecordedRun, Snapshots, WriteIndex, without_dots, working_directory};
 use dagmar_storage::BlobSource;
-use dagmar_storage::tree::{ContentReader, Tree};
+use dagmar_storage::trace::TracedPath;
+use dagmar_storage::tree::{ContentReader, EntryKind, Tree};
 
-/// The name of a task's function or notebook, if it has one in a file.
-pub(super) fn name(task: &Task) -> Option<&str> {
-    match &task.function {
-        Function::Process(TaskCommand::Python(function)) => {
-            Some(function.path.as_str()).filter(|path| PythonFunction::is_path(path))
-        }
-        Function::Process(TaskCommand::Notebook(notebook)) => Some(&notebook.path),
-        _ => None,
-    }
+use super::changes::is_older_than_end;
+use super::pickled_names::PickledNames;
+
+/// A step names this many changes as reasons.
+const REASONS_MAX: usize = 3;
+/// How many words of a command, or directories of a search path, are looked up in a snapshot.
+const WORDS_MAX: usize = 2_000;
+/// How many entries are listed through links to directories.
+const LINKED_ENTRIES_MAX: usize = 100_000;
+
+pub(super) struct SourceCheck<'a> {
+    blobs: &'a dyn BlobSource,
+    run: &'a RecordedRun<'a>,
+    written: &'a WriteIndex,
+    /// None on a cluster.
+    project_dir: Option<&'a Path>,
+    /// The snapshot of the submission.
+    new: Option<Rc<Code<'a>>>,
+    snapshots: Snapshots<'a>,
+    /// The snapshots with which steps have run.
+    old: HashMap<Digest, Rc<Code<'a>>>,
+    pickles: PickledNames<'a>,
+    /// The items of a map share their answer.
+    answers: HashMap<Question<'a>, Vec<PlanReason>>,
 }
 
-/// Whether the source of a task differs between the old and the new snapshot of its project.
-pub(super) fn has_changed(task: &Task, snapshots: [&Tree; 2], blobs: &dyn BlobSource) -> bool {
-    let Some(name) = name(task) else { return false };
-    let directory = working_directory(task);
-    let Function::Process(TaskCommand::Python(function)) = &task.function else {
-        // The task is a notebook, which is compared as a whole.
-        let path = without_dots(&directory.join(name));
-        let [old, new] =
-            snapshots.map(|snapshot| snapshot.resolve_file(&path).map(|file| file.hash));
-        return old != new;
-    };
+/// A snapshot, and the Python modules in it.
+struct Code<'a> {
+    tree: Rc<Tree>,
+    python: PythonProject<'a>,
+}
 
-    let (module, top_level) = function.module_and_name().unwrap_or_default();
-    let definition_in = |file: &FileContent| definition(&read_source(file, blobs)?, top_level);
-    let [old_snapshot, _] = snapshots;
-    for path in module_files(old_snapshot, &directory, module) {
-        let [Some(old), Some(new)] = snapshots.map(|snapshot| snapshot.resolve_file(&path)) else {
-            return true;
+/// All that the answer for a step depends on.
+#[derive(PartialEq, Eq, Hash)]
+struct Question<'a> {
+    task: &'a Task,
+    snapshot: Digest,
+    /// The hash of the names in its pickles.
+    pickled: Digest,
+    /// The code that was edited while the step may have read it.
+    edited: Vec<&'a str>,
+}
+
+impl<'a> SourceCheck<'a> {
+    pub fn new(
+        blobs: &'a dyn BlobSource,
+        run: &'a RecordedRun<'a>,
+        written: &'a WriteIndex,
+        project_dir: Option<&'a Path>,
+        snapshot: Option<Rc<Tree>>,
+    ) -> Self {
+        SourceCheck {
+            blobs,
+            run,
+            written,
+            project_dir,
+            new: snapshot.map(|tree| Code::new(tree, blobs)),
+            snapshots: run.snapshots(),
+            old: HashMap::new(),
+            pickles: PickledNames::new(blobs),
+            answers: HashMap::new(),
+        }
+    }
+
+    /// `edits` are those of code during the step's last attempt.
+    pub fn compare(
+        &mut self,
+        step: &NodeRecord,
+        task: &'a Task,
+        edits: &[&'a ProjectEdit],
+    ) -> Result<Vec<PlanReason>, Error> {
+        let (Function::Process(command), Some(root)) = (&task.function, self.run.snapshot_of(step))
+        else {
+            return Ok(Vec::new());
         };
-        // If the definition cannot be extracted, any change to the file counts.
-        if old.hash != new.hash
-            && definition_in(old).is_none_or(|before| Some(before) != definition_in(new))
-        {
+        let (Some(tree), Some(new)) = (self.snapshots.get(Some(root))?, self.new.clone()) else {
+            return Ok(Vec::new());
+        };
+        let old = self.old.entry(root);
+        let old = old.or_insert_with(|| Code::new(tree, self.blobs)).clone();
+
+        let mut pickled = SortedSet::new();
+        if matches!(command, TaskCommand::Python(_)) {
+            if edits.is_empty() && old.python.has_files_of(&new.python) {
+                return Ok(Vec::new());
+            }
+            pickled = self.pickles.of_step(&self.run.record, step, task);
+        }
+        let pickled = Vec::from_iter(pickled);
+        let question = Question {
+            task,
+            snapshot: root,
+            pickled: Digest::of(pickled.join(" ").as_bytes()),
+            edited: edits.iter().map(|edit| edit.path.as_str()).collect(),
+        };
+        if let Some(known) = self.answers.get(&question) {
+            return Ok(known.clone());
+        }
+
+        let trees = [&*old.tree, &*new.tree];
+        let reasons = match command {
+            TaskCommand::Python(function) => {
+                compare_function(task, function, &pickled, [&*old, &*new], edits)
+            }
+            TaskCommand::Notebook(notebook) => compare_notebook(task, &notebook.path, trees, edits),
+            TaskCommand::Argv(argv) => {
+                self.compare_files(named_paths(task, argv.iter().map(String::as_str)), trees)
+            }
+            TaskCommand::Script { text, .. } => {
+                self.compare_files(named_paths(task, [text.as_str()]), trees)
+            }
+        };
+        self.answers.insert(question, reasons.clone());
+        Ok(reasons)
+    }
+
+    fn compare_files(&self, paths: Vec<PathBuf>, [old, new]: [&Tree; 2]) -> Vec<PlanReason> {
+        let mut reasons = Vec::new();
+        for path in paths {
+            // A file that did not exist yet is more likely an output of the command than its code.
+            let Some(before) = hash_of(old, &path) else {
+                continue;
+            };
+            let now = hash_of(new, &path);
+            let target = old.follow_links(&path).unwrap_or_else(|| path.clone());
+            if now == Some(before) || self.has_changed_during_run(&target, before, now) {
+                continue;
+            }
+            let change = match now {
+                Some(_) => FileChange::Modified,
+                None => FileChange::Removed,
+            };
+            let path = display_path(&path);
+            reasons.push(PlanReason::FileChanged { path, change });
+        }
+        reasons.truncate(REASONS_MAX);
+        reasons
+    }
+
+    /// Such a file may be an output of the command that names it, as in `sort raw.csv > clean.csv`.
+    fn has_changed_during_run(&self, path: &Path, before: Digest, now: Option<Digest>) -> bool {
+        // A step can `put` a file that it has not changed, such as its own script.
+        let traced = TracedPath::new(path);
+        let mut left = self
+            .written
+            .states_at(&traced)
+            .map(|(_, state)| state.hash());
+        if left.any(|hash| hash != Some(before) || hash == now) {
             return true;
         }
+
+        let record = &self.run.record;
+        let edits = record.context.project_edits.iter();
+        edits.filter(|edit| edit.covers(path)).any(|edit| {
+            // Other runs write the same data files again, but only people edit code again.
+            let is_data = !edit.is_code && !edit.path.is_empty();
+            is_data || is_older_than_end(record, self.project_dir, path)
+        })
     }
-    false
 }
 
-/// The code that decides which calls the dynamic function of a task makes.
-pub(super) fn control_flow(task: &Task, snapshot: &Tree, blobs: &dyn BlobSource) -> ControlFlow {
-    let Function::Process(TaskCommand::Python(function)) = &task.function else {
-        return ControlFlow::default();
-    };
-    let (module, name) = function.module_and_name().unwrap_or_default();
-    let own_files = module_files(snapshot, &working_directory(task), module);
+impl<'a> Code<'a> {
+    fn new(tree: Rc<Tree>, blobs: &'a dyn BlobSource) -> Rc<Self> {
+        let sources = tree.clone();
+        let read = move |path: &Path| {
+            let file = sources.resolve_file(path)?;
+            if file.size > SOURCE_BYTES_MAX {
+                return None;
+            }
+            ContentReader::new(blobs).read(file).ok()
+        };
+        let python = PythonProject::new(python_files(&tree), read);
+        Rc::new(Code { tree, python })
+    }
+}
 
-    let mut project = Vec::new();
-    for entry in snapshot.entries() {
-        let path = &*entry.path;
-        if path.extension().is_some_and(|extension| extension == "py")
-            && let Some(file) = snapshot.resolve_file(path)
+/// The `.py` files of a snapshot with their hashes, also under the names that links give them.
+fn python_files(tree: &Tree) -> Vec<(PathBuf, Digest)> {
+    let mut paths = Vec::from_iter(tree.entries().iter().map(|entry| entry.path.to_path_buf()));
+    let paths_max = paths.len() + LINKED_ENTRIES_MAX;
+    for link in tree.entries() {
+        if matches!(link.kind, EntryKind::Link(_))
+            && let Some(target) = tree.follow_links(&link.path)
         {
-            project.push(ImportedModule {
-                path,
-                hash: file.hash,
-            });
+            let inside = tree.below(&target).iter().take(paths_max - paths.len());
+            let inside = inside.filter_map(|entry| entry.path.strip_prefix(&target).ok());
+            paths.extend(
+                inside
+                    .filter(|path| is_python(path))
+                    .map(|path| link.path.join(path)),
+            );
         }
     }
-    ControlFlow::of(name, &own_files, &project, &|module| {
-        read_source(snapshot.resolve_file(module.path)?, blobs)
-    })
+
+    let with_hash = |path: PathBuf| hash_of(tree, &path).map(|hash| (path, hash));
+    paths.retain(|path| is_python(path));
+    paths.into_iter().filter_map(with_hash).collect()
 }
 
-fn read_source(file: &FileContent, blobs: &dyn BlobSource) -> Option<Vec<u8>> {
-    if file.size > SOURCE_BYTES_MAX {
-        return None;
-    }
-    ContentReader::new(blobs).read(file).ok()
+fn is_python(path: &Path) -> bool {
+    path.extension().is_some_and(|extension| extension == "py")
 }
 
-/// The files of a snapshot that may have the source of a task, with the targets of links.
-pub(super) fn files(task: &Task, snapshot: &Tree) -> Vec<PathBuf> {
-    let directory = working_directory(task);
-    let mut paths = match &task.function {
-        Function::Process(TaskCommand::Python(function)) => {
-            let (module, _) = function.module_and_name().unwrap_or_default();
-            module_files(snapshot, &directory, module)
-        }
-        Function::Process(TaskCommand::Notebook(notebook)) => {
-            vec![without_dots(&directory.join(&notebook.path))]
-        }
-        _ => Vec::new(),
+fn hash_of(tree: &Tree, path: &Path) -> Option<Digest> {
+    tree.resolve_file(path).map(|file| file.hash)
+}
+
+fn compare_function(
+    task: &Task,
+    function: &PythonFunction,
+    pickled: &[String],
+    [old, new]: [&Code<'_>; 2],
+    edits: &[&ProjectEdit],
+) -> Vec<PlanReason> {
+    let Some((module, name)) = function.module_and_name() else {
+        return Vec::new();
     };
+    let mut directories = vec![working_directory(task)];
+    directories.extend(search_path(task));
+    let reachable =
+        |code: &Code<'_>| ReachableCode::of(&code.python, &directories, (module, name), pickled);
+    let (before, now) = (reachable(old), reachable(new));
 
-    let targets: Vec<PathBuf> = paths
+    let describe = |location: &CodeLocation| match &location.name {
+        Some(changed) if changed == name => function.path.clone(),
+        Some(changed) => format!("{changed} in {}", display_path(&location.file)),
+        None => display_path(&location.file),
+    };
+    let changed = SortedSet::from_iter(now.changes_since(&before).into_iter().map(describe));
+    if !changed.is_empty() {
+        let listed = changed.into_iter().take(REASONS_MAX);
+        return listed.map(PlanReason::SourceChanged).collect();
+    }
+    if before
+        .files()
         .iter()
-        .filter_map(|path| snapshot.follow_links(path))
-        .collect();
-    paths.extend(targets);
+        .any(|file| is_edited(&old.tree, file, edits))
+    {
+        return vec![PlanReason::SourceUnknown(function.path.clone())];
+    }
+    Vec::new()
+}
+
+fn compare_notebook(
+    task: &Task,
+    name: &str,
+    [old, new]: [&Tree; 2],
+    edits: &[&ProjectEdit],
+) -> Vec<PlanReason> {
+    let path = without_dots(&working_directory(task).join(name));
+    if hash_of(old, &path) != hash_of(new, &path) {
+        vec![PlanReason::SourceChanged(name.to_owned())]
+    } else if is_edited(old, &path, edits) {
+        vec![PlanReason::SourceUnknown(name.to_owned())]
+    } else {
+        Vec::new()
+    }
+}
+
+/// Whether a file was edited during the run, so that the snapshot may not have the version that ran.
+fn is_edited(snapshot: &Tree, path: &Path, edits: &[&ProjectEdit]) -> bool {
+    let target = snapshot.follow_links(path);
+    let target = target.as_deref().unwrap_or(path);
+    edits
+        .iter()
+        .any(|edit| edit.covers(path) || edit.covers(target))
+}
+
+/// The directories in which a step looks for modules after its own, relative to the project.
+pub(crate) fn search_path(task: &Task) -> Vec<PathBuf> {
+    let directory = working_directory(task);
+    let variable = |name: &str| task.environment.env.iter().find(|(key, _)| key == name);
+    [PYTHON_PATH_VARIABLE, "PYTHONPATH"]
+        .into_iter()
+        .filter_map(variable)
+        .flat_map(|(_, directories)| directories.split(':'))
+        .take(WORDS_MAX)
+        .map(|entry| without_dots(&directory.join(entry)))
+        .collect()
+}
+
+/// The distinct words of a command, as paths in the project.
+pub(crate) fn named_paths<'a>(
+    task: &Task,
+    texts: impl IntoIterator<Item = &'a str>,
+) -> Vec<PathBuf> {
+    let is_separator = |c: char| c.is_whitespace() || ";|&<>()=`'\"".contains(c);
+    // Try each text as a whole, then word by word in case it is a script, and then what it has in
+    // quotes, in case that is a path with spaces.
+    let words = texts.into_iter().flat_map(|text| {
+        let quoted = text.split(['"', '\'']).skip(1).step_by(2);
+        std::iter::once(text)
+            .chain(text.split(is_separator))
+            .chain(quoted)
+    });
+
+    let directory = working_directory(task);
+    // A `cd` may have been undone, as at the end of `(cd sql; make)`, so both directories count.
+    let mut entered = directory.clone();
+    let mut previous = "";
+    let mut paths = Vec::new();
+    let mut seen = SortedSet::new();
+    for word in words.filter(|word| !word.is_empty()).take(WORDS_MAX) {
+        let word = word.trim_start_matches("$PWD/");
+        for path in [&directory, &entered].map(|base| without_dots(&base.join(word))) {
+            if seen.insert(path.clone()) {
+                paths.push(path);
+            }
+        }
+        if previous == "cd" {
+            entered = without_dots(&entered.join(word));
+        }
+        previous = word;
+    }
     paths
 }
 
-/// The file of a module in the step's directory. If there is none, `sys.path` decides, so every
-/// file with that name counts.
-pub(crate) fn module_files(snapshot: &Tree, directory: &Path, module: &str) -> Vec<PathBuf> {
-    let stem = module.replace('.', "/");
-    let names = [format!("{stem}/__init__.py"), format!("{stem}.py")];
-    let mut nearest = names.iter().map(|name| directory.join(name));
-    if let Some(path) = nearest.find(|path| snapshot.resolve_file(path).is_some()) {
-        return vec![path];
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_words_of_a_command_are_relative_to_its_directory() {
+        let mut task = Task::default();
+        task.environment.working_dir = Some("jobs".to_owned());
+        let paths = named_paths(&task, ["./a.sh --sql='../b.sql'<c|./a.sh"]);
+        assert_eq!(
+            paths[1..],
+            ["jobs/a.sh", "jobs/--sql", "b.sql", "jobs/c"].map(PathBuf::from)
+        );
+
+        let paths = named_paths(&task, ["sh \"my job.sh\" && cd sql && sh $PWD/d.sh"]);
+        for path in ["jobs/my job.sh", "jobs/sql/d.sh"] {
+            assert!(paths.contains(&path.into()), "{path}");
+        }
     }
-    let paths = snapshot.files().map(|(path, _)| path);
-    paths
-        .filter(|path| names.iter().any(|name| path.ends_with(name)))
-        .map(Into::into)
-        .collect()
 }

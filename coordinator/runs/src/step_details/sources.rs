@@ -9,25 +9,23 @@ use std::path::{Path, PathBuf};
 
 use dagmar_common::data::{FileContent, display_path};
 use dagmar_common::error::Error;
-use dagmar_common::graph::{Function, PYTHON_PATH_VARIABLE, Task, TaskCommand};
+use dagmar_common::graph::{Function, Task, TaskCommand};
 use dagmar_common::ids::Digest;
 use dagmar_fingerprint::definition_line;
 use dagmar_proto::v1;
 use dagmar_record::RunRecord;
 use dagmar_recorded_run::recorded_inputs::{self, CredentialPaths, if_available, tree_or_empty};
-use dagmar_recorded_run::{without_dots, working_directory};
+use dagmar_recorded_run::working_directory;
 use dagmar_storage::BlobSource;
 use dagmar_storage::credential_files::{is_credential_text, is_password_text, is_private_state};
 use dagmar_storage::trace::{Observation, Trace, TracedPath};
 use dagmar_storage::tree::{ContentReader, Tree};
 
 use super::TaskStep;
-use crate::retry::step_source::module_files;
+use crate::retry::step_source::{named_paths, search_path};
 
 const SOURCES_MAX: usize = 5;
 const SOURCE_BYTES_MAX: u64 = 256 << 10;
-/// How many words of a command, or directories of a search path, are looked up in the snapshot.
-const WORDS_MAX: usize = 2_000;
 /// How many files are opened. Binary files and credentials count, although they are not shown.
 const OPENED_FILES_MAX: usize = 20;
 
@@ -113,24 +111,18 @@ fn source_file(
     }))
 }
 
-/// The distinct words of a command, as paths in the project.
-fn named_paths<'a>(task: &Task, texts: impl IntoIterator<Item = &'a str>) -> Vec<PathBuf> {
-    let is_separator = |c: char| c.is_whitespace() || ";|&<>()=`'\"".contains(c);
-    // Try each text as a whole, in case it is a path with spaces, and then word by word, in case it
-    // is a script.
-    let words = texts
-        .into_iter()
-        .flat_map(|text| std::iter::once(text).chain(text.split(is_separator)));
-    let directory = working_directory(task);
-    let mut paths = Vec::new();
-    let mut seen = std::collections::HashSet::new();
-    for word in words.filter(|word| !word.is_empty()).take(WORDS_MAX) {
-        let path = without_dots(&directory.join(word));
-        if seen.insert(path.clone()) {
-            paths.push(path);
-        }
+/// The file of a module in the step's directory. If there is none, `sys.path` decides, so every
+/// file with that name counts.
+fn module_files(snapshot: &Tree, directory: &Path, names: &[String; 2]) -> Vec<PathBuf> {
+    let mut nearest = names.iter().map(|name| directory.join(name));
+    if let Some(path) = nearest.find(|path| snapshot.resolve_file(path).is_some()) {
+        return vec![path];
     }
+    let paths = snapshot.files().map(|(path, _)| path);
     paths
+        .filter(|path| names.iter().any(|name| path.ends_with(name)))
+        .map(Into::into)
+        .collect()
 }
 
 /// The file that Python imports for a module.
@@ -140,29 +132,19 @@ fn module_path(
     snapshot: &Tree,
     trace: Option<&Trace>,
 ) -> Option<PathBuf> {
-    let directory = working_directory(task);
-    let mut found = module_files(snapshot, &directory, module);
+    let stem = module.replace('.', "/");
+    let names = [format!("{stem}/__init__.py"), format!("{stem}.py")];
+    let mut found = module_files(snapshot, &working_directory(task), &names);
     found.retain(|path| trace.is_none_or(|trace| read_hash(trace, path).is_some()));
     if found.len() <= 1 {
         return found.pop();
     }
 
     // Several files have the module's name, so take the first on the step's search path.
-    let variable = |name: &str| task.environment.env.iter().find(|(key, _)| key == name);
-    let search_paths = [PYTHON_PATH_VARIABLE, "PYTHONPATH"]
-        .into_iter()
-        .filter_map(variable);
-    let stem = module.replace('.', "/");
-    let names = [format!("{stem}/__init__.py"), format!("{stem}.py")];
-    search_paths
-        .flat_map(|(_, dirs)| dirs.split(':'))
-        .take(WORDS_MAX)
-        .find_map(|dir| {
-            let mut paths = names
-                .iter()
-                .map(|name| without_dots(&directory.join(dir).join(name)));
-            paths.find(|path| snapshot.get(path).is_some())
-        })
+    search_path(task).into_iter().find_map(|directory| {
+        let mut paths = names.iter().map(|name| directory.join(name));
+        paths.find(|path| snapshot.get(path).is_some())
+    })
 }
 
 /// The hash of the content that a step has read at a path. A trace's inputs are sorted by path.
@@ -212,20 +194,10 @@ fn read_text(
 #[cfg(test)]
 mod tests {
     use dagmar_common::data::FileLocation;
+    use dagmar_common::graph::PYTHON_PATH_VARIABLE;
     use dagmar_storage::tree::Entry;
 
     use super::*;
-
-    #[test]
-    fn the_words_of_a_command_are_relative_to_its_directory() {
-        let mut task = Task::default();
-        task.environment.working_dir = Some("jobs".to_owned());
-        let paths = named_paths(&task, ["./a.sh --sql='../b.sql'<c|./a.sh"]);
-        assert_eq!(
-            paths[1..],
-            ["jobs/a.sh", "jobs/--sql", "b.sql", "jobs/c"].map(PathBuf::from)
-        );
-    }
 
     #[test]
     fn the_search_path_decides_between_modules_of_one_name() {

@@ -190,7 +190,7 @@ impl StartDecoder {
             start_spacing: trial.start_spacing_micros.map(Span),
             outdated_checkpoint: optional_digest(&trial.outdated_checkpoint)?,
             build_inputs: optional_digest(&trial.build_inputs)?,
-            reuse: decode_reuse(trial.reuse),
+            reuse: decode_reuse(trial.reuse, optional_digest(&trial.reusable_trace)?),
             preceding_steps: trial.preceding_steps.map(|preceding| {
                 let state = preceding.state.into();
                 let failures = preceding.failures_json.into();
@@ -229,9 +229,9 @@ fn decode_value(
     Ok((key, parse_value(&value.name, &value.json)?))
 }
 
-fn decode_reuse(mode: i32) -> Reuse {
+fn decode_reuse(mode: i32, trace: Option<Digest>) -> Reuse {
     match v1::Reuse::try_from(mode) {
-        Ok(v1::Reuse::Unspecified) => Reuse::Cache,
+        Ok(v1::Reuse::Unspecified) => trace.map_or(Reuse::Cache, Reuse::ResultWithTrace),
         Ok(v1::Reuse::OwnResult) => Reuse::OwnResult,
         // For an unknown mode, running the step is safer than reusing a result.
         Ok(v1::Reuse::Nothing) | Err(_) => Reuse::Nothing,

@@ -366,9 +366,13 @@ fn trial_to_wire(start: &StartTrial, task_number: u32, scope: v1::Scope) -> v1::
         outdated_checkpoint: optional_digest_bytes(start.outdated_checkpoint),
         build_inputs: optional_digest_bytes(start.build_inputs),
         reuse: i32::from(match start.reuse {
-            Reuse::Cache => v1::Reuse::Unspecified,
+            Reuse::Cache | Reuse::ResultWithTrace(_) => v1::Reuse::Unspecified,
             Reuse::OwnResult => v1::Reuse::OwnResult,
             Reuse::Nothing => v1::Reuse::Nothing,
+        }),
+        reusable_trace: optional_digest_bytes(match start.reuse {
+            Reuse::ResultWithTrace(trace) => Some(trace),
+            _ => None,
         }),
         in_place_snapshot: optional_digest_bytes(start.in_place_snapshot),
         preceding_steps: start

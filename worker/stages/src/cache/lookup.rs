@@ -132,7 +132,7 @@ impl Workspaces {
         start: &StartTrial,
         project: &Path,
     ) -> Result<Option<Outcome>, Error> {
-        let may_keep_own = start.reuse == Reuse::OwnResult && start.task.is_traced();
+        let may_keep_own = allows_own_result(start.reuse) && start.task.is_traced();
         if start.task.cache.is_none() && !may_keep_own {
             return Ok(None);
         }
@@ -173,7 +173,7 @@ impl Trial<'_> {
         };
         let fixed = self.fixed_key()?;
         let view = StepView::of(self, None);
-        let own = if reuse == Reuse::OwnResult {
+        let own = if allows_own_result(reuse) {
             self.own_result(&fixed, &view)?
         } else {
             None
@@ -212,18 +212,23 @@ impl Trial<'_> {
         Ok(CacheDecision::Run(miss))
     }
 
-    /// The result that the step had in this run before a retry, if its inputs are unchanged.
+    /// The result that the step had before a retry, or in the run that `--use-cached` names, if its
+    /// inputs are unchanged.
     ///
     /// This is laxer than a cache lookup, because running the step again would repeat its side
     /// effects. Use of the network, the `ttl`, and changed circumstances, such as variables and
-    /// secrets, do not invalidate the result.
+    /// secrets, do not invalidate the result. `--use-cached` has checked the last two already.
     fn own_result(&self, fixed: &FixedKey, view: &StepView<'_>) -> Result<Option<Hit>, Error> {
         let name = &self.start.name;
         let results = self
             .workspaces
             .read_entry(self.history_entry(&name.path))?
             .results;
-        let Some(result) = results.iter().find(|result| result.run == name.run_id) else {
+        let is_own = |result: &&CachedResult| match self.start.reuse {
+            Reuse::ResultWithTrace(trace) => result.trace == trace,
+            _ => result.run == name.run_id,
+        };
+        let Some(result) = results.iter().find(is_own) else {
             return Ok(None);
         };
         let Some(trace) = self
@@ -905,6 +910,10 @@ impl CatalogContents<'_> {
             contents
         })
     }
+}
+
+fn allows_own_result(reuse: Reuse) -> bool {
+    matches!(reuse, Reuse::OwnResult | Reuse::ResultWithTrace(_))
 }
 
 /// The files that `trace` has written and `other` has not.

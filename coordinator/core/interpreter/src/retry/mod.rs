@@ -488,6 +488,8 @@ impl RetryPlan {
         let has_result = matches!(node.status, NodeStatus::Succeeded | NodeStatus::Failed);
         if has_result && !runs_again {
             self.import_result(node);
+        } else if self.source.is_some() {
+            self.import_trace(node);
         } else {
             self.import_attempts(node);
         }
@@ -527,6 +529,21 @@ impl RetryPlan {
         // Approvals, waits, child runs and marks hold only for the run in which they happened.
         let is_same_run = self.source.is_none();
         is_same_run && (node.has_result_without_attempt() || node.metadata.success_mark.is_some())
+    }
+
+    /// Lets a new run keep a traced result after all, if the steps before it run again and leave its
+    /// inputs as they were. Only the worker can tell that.
+    fn import_trace(&mut self, node: NodeRecord) {
+        let changes = self.rerun.changes.as_ref();
+        if let Some(trace) = node.metadata.trace
+            && node.status == NodeStatus::Succeeded
+            && changes.is_some_and(|changes| changes.own_reasons(&node.path).is_empty())
+        {
+            let mut node = without_result(node);
+            node.attempts.clear();
+            node.metadata.trace = Some(trace);
+            self.steps.insert(node.path.clone(), encode(node));
+        }
     }
 
     /// Imports only the attempts of a step, so that their numbering continues in the same run.

@@ -180,7 +180,14 @@ fn allowed_reuse(run: &RunRow, row: u32, path: &str, is_handler: bool) -> Reuse 
         return Reuse::Nothing;
     }
     if run.earlier_attempts(row) == 0 {
-        return Reuse::Cache;
+        // `--use-cached` imports the trace of a step that runs only because an earlier one does.
+        return match run
+            .imported_at(row)
+            .and_then(|record| record.metadata.trace)
+        {
+            Some(trace) if rerun_steps.is_empty() && !is_handler => Reuse::ResultWithTrace(trace),
+            _ => Reuse::Cache,
+        };
     }
 
     // The step ran in an earlier generation, and a retry of the run starts it again.
