@@ -257,3 +257,33 @@ fn ignoring_the_effect_of_other_data_is_not_the_same() {
         NOT_VERIFIED,
     );
 }
+
+#[test]
+fn a_difference_names_the_variables_that_could_not_be_compared() {
+    let project = TestProject::with("steps: {a: {command: 'echo $AREA'}}");
+    let with_area = |project: &TestProject, arguments: &[&str], area| {
+        let output = project.command(arguments).env("AREA", area).output();
+        String::from_utf8(output.unwrap().stdout).unwrap()
+    };
+    let remark = |report: String| {
+        let mut lines = report.lines();
+        let line = lines.find(|line| line.contains("could not compare the values"));
+        line.map(str::to_owned)
+    };
+
+    with_area(&project, &["run", "--run-id", "plain"], "first");
+    let line = remark(with_area(&project, &["reproduce", "plain"], "second")).unwrap();
+    assert!(
+        line.contains("trace: true") && line.contains("AREA"),
+        "{line}"
+    );
+
+    with_area(&project, &["run", "--trace", "--run-id", "r"], "first");
+    let other = imported(&project, "r");
+    let line = remark(with_area(&other, &["reproduce", "r"], "second")).unwrap();
+    assert!(line.contains("salt") && line.contains("AREA"), "{line}");
+    assert_eq!(
+        remark(with_area(&other, &["reproduce", "r"], "first")),
+        None
+    );
+}

@@ -97,6 +97,7 @@ pub(crate) fn report(
         may_suggest: true,
         steps_with_renamed_result: HashSet::new(),
         caveats: SortedMap::new(),
+        uncompared_values: SortedMap::new(),
         report: v1::GetReproductionReportResponse {
             run_id: run.to_string(),
             original_run_id: settings.original_run_id.clone(),
@@ -137,6 +138,9 @@ struct Comparison<'a> {
     /// The steps that have each caveat, by the path of their task, such as `each.*.fit`. So the
     /// items of a map share one line of the report.
     caveats: SortedMap<(String, Caveat), Vec<Arc<str>>>,
+    /// The variables and secrets that may have had other values in the original, by the reason why
+    /// that is unknown. They are reported only if results differ.
+    uncompared_values: SortedMap<&'static str, SortedSet<String>>,
     report: v1::GetReproductionReportResponse,
 }
 
@@ -231,6 +235,7 @@ impl<'a> Comparison<'a> {
                 if compared_tasks.insert(wildcard_path(path)) {
                     self.compare_software(original, step)?;
                     self.compare_variables(original, step);
+                    self.note_uncompared_values(original, step);
                 }
             }
             for caveat in audit.check(step, original, &ignored)? {
@@ -249,6 +254,7 @@ impl<'a> Comparison<'a> {
         if audit.has_other_data && !self.settings.with_changes {
             self.check_nothing_is_hidden();
         }
+        self.flag_uncompared_values();
         self.flag_replayed(replayed)
     }
 
@@ -577,6 +583,56 @@ impl<'a> Comparison<'a> {
         self.add_list_caveat(path, parts, |names| {
             OtherInput.with(format!("had other values of {names}"))
         });
+    }
+
+    /// Collects the variables and secrets that `compare_variables` has no answer for.
+    fn note_uncompared_values(&mut self, original: &RecordedTask, step: &RecordedTask) {
+        let mut names = Vec::new();
+        if let Some(trace) = &step.trace {
+            for part in trace.key.parts.keys() {
+                if let KeyPart::Variable(name) | KeyPart::Secret(name) = part {
+                    names.push(name.clone());
+                }
+            }
+        }
+
+        let reason = match (&original.trace, &step.trace) {
+            (None, _) => "the original did not record them; add `trace: true`",
+            (_, None) => "the reproduction could not be traced",
+            (Some(before), Some(after)) if before.key.salt != after.key.salt => {
+                "the original hashed them with the salt of another project or cluster"
+            }
+            _ => {
+                let task = self.old.graph.task_at(&original.node.path);
+                let policy = task.and_then(|task| task.cache.as_ref());
+                let Some(policy) = policy.filter(|policy| !policy.ignored_variables.is_empty())
+                else {
+                    return;
+                };
+                names = policy.ignored_variables.clone();
+                "the cache ignores them, so the original did not record them"
+            }
+        };
+        let context = &self.new.record.context;
+        names.retain(|name| name != GIT_CEILING && !is_set_by_activation(context, name));
+        self.uncompared_values
+            .entry(reason)
+            .or_default()
+            .extend(names);
+    }
+
+    /// Names the values that could explain a difference, unless the user's changes do.
+    fn flag_uncompared_values(&mut self) {
+        if self.settings.with_changes || self.changed_tasks().is_empty() {
+            return;
+        }
+        for (reason, names) in std::mem::take(&mut self.uncompared_values) {
+            let mut message = format!("could not compare the values of variables ({reason})");
+            if !names.is_empty() {
+                message += &format!(": {}", list_up_to(NAMES_MAX, names));
+            }
+            self.add_caveat(WHOLE_RUN, OtherInput.with(message));
+        }
     }
 
     /// Says which of the steps that kept their results might have others if they ran.
