@@ -21,7 +21,7 @@ use crate::value::Value;
 
 const EXECUTABLE_FLAG: &str = "program";
 const NOT_STORED_FLAG: &str = "not-copied";
-const POSITION_PREFIX: &str = "at=";
+pub(crate) const POSITION_PREFIX: &str = "at=";
 /// Separates the parts of a tree's name, `BASE//HASH_OF_PATHS`. It cannot occur in the path of a
 /// file, so it also tells trees from files.
 const TREE_SEPARATOR: &str = "//";

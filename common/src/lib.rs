@@ -11,6 +11,7 @@ pub use dagmar_collections as collections;
 pub mod artifact;
 pub mod artifact_listing;
 pub mod cache_status;
+pub mod changed_files;
 pub mod code_fingerprint;
 pub mod code_identity;
 pub mod context;

@@ -11,6 +11,7 @@ use std::cmp::Ordering;
 use std::sync::Arc;
 
 use crate::artifact::{self, Artifact};
+use crate::changed_files;
 use crate::collections::SortedMap;
 use crate::output::OutputKind;
 use crate::value::Value;
@@ -134,17 +135,27 @@ impl ValueView {
         }
     }
 
-    /// The entries that are artifacts. Their names share a prefix, so they are cut out as one
-    /// range, without visiting the other entries.
+    /// The entries that are artifacts, or [`changed_files`].
     #[must_use]
     pub fn artifacts(&self) -> ValueView {
-        let (_, _, from_first) = self.split(&OutputKind::File.key(""));
-        let mut last = OutputKind::File.key("").to_string();
-        // The prefix ends with a space, and `!` is the next character. So this is the lowest key
-        // above all artifacts.
-        last.replace_range(last.len() - 1.., "!");
-        let (artifacts, _, _) = from_first.split(&last);
-        artifacts
+        self.with_prefix(&OutputKind::File.key(""))
+    }
+
+    /// The entries that are [`changed_files`].
+    #[must_use]
+    pub fn changed_files(&self) -> ValueView {
+        self.with_prefix(&OutputKind::File.key(changed_files::PREFIX))
+    }
+
+    /// Cuts out the names with a prefix as one range, without visiting the other entries.
+    fn with_prefix(&self, prefix: &str) -> ValueView {
+        let (_, _, from_first) = self.split(prefix);
+        // With its last character replaced by the next one, the prefix is above all these names.
+        let mut end = prefix.to_owned();
+        let next = end.pop().and_then(|last| (last..=char::MAX).nth(1));
+        end.extend(next);
+        let (entries, _, _) = from_first.split(&end);
+        entries
     }
 
     /// Calls `visit` with every entry, in order of names.
@@ -381,6 +392,19 @@ impl Scope {
                 return;
             }
             current = scope.base.as_deref();
+        }
+    }
+
+    /// Calls `visit` with the keys and values of the [`changed_files`] of earlier steps.
+    pub fn for_each_changed_file(&self, visit: &mut dyn FnMut(&str, &Value)) {
+        let prefix = OutputKind::File.key(changed_files::PREFIX);
+        self.overlay
+            .for_each_with_prefix(&prefix, &mut |key, value| {
+                visit(key, value);
+                true
+            });
+        if let Some(base) = &self.base {
+            base.for_each_changed_file(visit);
         }
     }
 

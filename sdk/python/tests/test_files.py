@@ -177,3 +177,55 @@ def test_scratch_works_outside_of_a_step() -> None:
     assert (scratch() / "a/b.txt").read_text() == "x"
     with pytest.raises(ValueError, match="inside of its directory"):
         scratch("../a")
+
+
+@pytest.mark.parametrize("write", ["write()", "Writer()()", "write.options(cache=True)()"])
+def test_a_step_does_not_read_a_leftover_file(project: Project, cluster: str, write: str) -> None:
+    program = f"""
+        from pathlib import Path
+        import dagmar as dg
+
+        def log():
+            with open("steps.log", "a") as file:
+                print("done", file=file)
+
+        @dg.task
+        def write():
+            Path("data.txt").write_text("new")
+
+        @dg.task
+        class Writer:
+            def __call__(self):
+                write()
+
+        @dg.task
+        def other():
+            log()
+
+        @dg.task
+        def read():
+            return Path("data.txt").read_text()
+
+        @dg.pipeline
+        def static():
+            return read.options(after=other.options(after={write})())()
+
+        @dg.dynamic
+        def waits():
+            {write}.result()
+            other().result()
+            other().result()
+            return read().result()
+
+        @dg.pipeline
+        def dynamic():
+            return waits()
+    """
+    project.write("flow.py", program)
+    project.write("data.txt", "old")
+    project.write("steps.log", "old")
+    for name in ("static", "dynamic"):
+        run = ("run", f"flow.py:{name}", "--run-id", name)
+        for command in (run, ("retry", name)):
+            stderr = project.dagmar(*command, "--on", cluster, expect=1).stderr
+            assert "did not get data.txt" in stderr

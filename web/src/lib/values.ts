@@ -15,9 +15,12 @@ const SECTION_ARGUMENT = "dagmar_section";
 
 const isHidden = ({ name = "" }: NamedValue) => name.startsWith("_") || name === SECTION_ARGUMENT;
 
+/** Tells later steps that a file of the project has changed. It is not an artifact. */
+const isChangedFile = ({ name = "" }: NamedValue) => name.startsWith("/changed/");
+
 /** Leaves out the values that a pipeline keeps for itself. */
 export function visibleValues(values: NamedValue[] = []): NamedValue[] {
-  return values.filter((value) => isFile(value) || !isHidden(value));
+  return values.filter((value) => (isFile(value) ? !isChangedFile(value) : !isHidden(value)));
 }
 
 /** The last values of the metrics, without those that a function has also returned as parameters. */

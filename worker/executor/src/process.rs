@@ -939,11 +939,14 @@ fn mark_pending_artifacts(start: &StartTrial, output: &Path) -> Result<(), Start
 
 fn may_store_files(start: &StartTrial, workspace: Option<&Workspace>) -> bool {
     let task = &start.task;
-    // The directory of a resident process is neither searched nor removed after a trial.
-    let has_own_workspace = workspace.is_some_and(|workspace| workspace.process_set().is_none());
+    // The directory of a resident process is not removed after a trial. To search it for changed
+    // files of the project would take longer than a short call, so in a map only the first item does.
+    let is_first_item = start.name.indices.iter().all(|index| *index == 0);
+    let is_searched =
+        workspace.is_some_and(|workspace| workspace.process_set().is_none() || is_first_item);
     !task.catalog.put.is_empty()
         || task.is_traced()
-        || has_own_workspace
+        || is_searched
         || workspace.is_some_and(Workspace::keeps_bytecode)
         || returns_data(task)
 }

@@ -15,6 +15,7 @@ mod bytecode;
 mod cache;
 mod catalog_get;
 mod catalog_put;
+mod changed_files;
 mod checkpoints;
 mod data_socket;
 mod environment_records;

@@ -444,7 +444,7 @@ impl<'a> ValueComparison<'a> {
                 if !self.is_same_artifact(key, value) {
                     changes.push(format!("artifact {} changed", artifact_name(&artifact)));
                 }
-            } else if !self.is_same_parameter(key, value) {
+            } else if OutputKind::Parameter.matches(key) && !self.is_same_parameter(key, value) {
                 changes.push(format!("parameter {key} changed"));
             }
         }

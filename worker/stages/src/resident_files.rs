@@ -31,7 +31,7 @@ use super::jobs::Job;
 use super::matches::{Match, Matches};
 use super::shared_inputs::InputGuard;
 use super::workspaces::{PreparedWorkspace, Workspaces};
-use super::{Stages, Workspace};
+use super::{Stages, Workspace, changed_files};
 
 /// The files of one set of resident processes. Dropping this removes the directory and releases the
 /// inputs.
@@ -76,6 +76,18 @@ impl ResidentFiles {
 
     pub(super) fn snapshot(&self) -> Option<Arc<Tree>> {
         lock(&self.contents).as_ref()?.snapshot.clone()
+    }
+
+    /// Removes the project files that steps have changed since the directory was made.
+    fn remove_outdated(&self, start: &StartTrial) -> io::Result<()> {
+        let (Some(directory), Some(snapshot)) = (&self.directory, self.snapshot()) else {
+            return Ok(());
+        };
+        let outdated = changed_files::outdated(&snapshot, start);
+        if outdated.is_empty() {
+            return Ok(());
+        }
+        run_as::impersonate(|| changed_files::remove(&outdated, directory))
     }
 
     /// If a task can start in the directory without preparation, returns its virtual environment.
@@ -150,6 +162,7 @@ impl Stages {
     pub fn ready_workspace(&self, start: &StartTrial) -> Option<Workspace> {
         let files = self.workspaces.resident_with_directory(start.fence)?;
         let python = files.ready_for(&start.task)?;
+        files.remove_outdated(start).ok()?;
         if self.needs_inputs(start) || self.workspaces.may_have_checkpoint(start) {
             return None;
         }
@@ -225,6 +238,10 @@ impl Workspaces {
 
         let task = &*start.task;
         let _moving = lock(&files.moving);
+        if let Err(error) = files.remove_outdated(start) {
+            files.abandon();
+            return Err(Error::storage("write to", directory, &error));
+        }
         // Other trials may be running there, and this one has nothing to add.
         if task.concurrency().is_some() && lock(&files.contents).is_some() {
             *workspace.python = self.virtual_environment(task, directory);

@@ -391,7 +391,6 @@ fn unstored_files_are_listed_and_inputs_are_not() {
         write(workspace.path());
         let ended = fixture.publish(&start, Some(workspace), TrialStatus::Succeeded);
         fixture.wait_for_workspaces(0);
-        assert!(ended.outputs.is_empty());
         ended.metadata.unstored_files.clone()
     };
 
@@ -409,6 +408,37 @@ fn unstored_files_are_listed_and_inputs_are_not() {
         Some(expected),
         "the largest first; a changed file counts, a cache does not"
     );
+}
+
+#[test]
+fn a_later_step_does_not_get_a_project_file_that_was_changed() {
+    let remote = MemoryStore::default();
+    let code_snapshot = Some(project(&remote));
+    // Returns whether a step on a new worker has found the file, and its outcome.
+    let run = |inputs: &[OutputValue], content: Option<&[u8]>, status| {
+        let mut worker = Fixture::isolated(&remote);
+        let start = StartTrial {
+            code_snapshot,
+            ..start(1, &[], &[], inputs)
+        };
+        worker.stages.workspaces.attempts.register(&start);
+        let workspace = worker.prepare(start.clone()).unwrap().unwrap();
+        let file = workspace.path().join("a/b.csv");
+        let has_file = file.exists();
+        if let Some(content) = content {
+            fs::write(file, content).unwrap();
+        }
+        (has_file, worker.publish(&start, Some(workspace), status))
+    };
+
+    let (_, same) = run(&[], Some(TEXT), TrialStatus::Succeeded);
+    assert!(same.outputs.is_empty());
+
+    let (_, changed) = run(&[], Some(b"1234"), TrialStatus::Succeeded);
+    let failed = TrialStatus::Failed(ExitReason::InvalidOutput);
+    let (has_file, later) = run(&changed.outputs, None, failed);
+    assert!(!has_file);
+    assert!(later.last_lines.contains("did not get a/b.csv"));
 }
 
 #[test]

@@ -44,6 +44,7 @@ use super::attempts::{Attempt, AttemptTable, PUT_LINKS_SUBDIR};
 use super::bytecode::{BytecodeKey, KeptBytecode};
 use super::cache::{CacheState, OUTCOME_RESERVE_BYTES};
 use super::catalog_put::{OutputWriter, PutSource};
+use super::changed_files::Changes;
 use super::checkpoints::Checkpoints;
 use super::environment_records::Recordings;
 use super::fetching::{Fetches, StorageSettings};
@@ -54,8 +55,8 @@ use super::returned_data::ReturnedDataWriter;
 use super::shared_inputs::{InputGuard, SharedInputs};
 use super::spare_copies::SpareCopies;
 use super::{
-    EndedTrial, RemoteStore, Workspace, catalog_put, large_values, returned_data, select_artifacts,
-    unstored_files,
+    EndedTrial, RemoteStore, Workspace, catalog_put, changed_files, large_values, returned_data,
+    select_artifacts, unstored_files,
 };
 
 /// How many projects are remembered as verified. Beyond that, all are verified again.
@@ -362,11 +363,14 @@ impl Workspaces {
                 let copy = self.copy_to(code, path)?;
                 let base_dir = &start.task.environment.base_dir;
                 let lacks_base_dir = !path.join(base_dir).is_dir();
-                if lacks_base_dir || !start.task.catalog.get.is_empty() {
+                let outdated = changed_files::outdated(&copy.snapshot, start);
+                if lacks_base_dir || !start.task.catalog.get.is_empty() || !outdated.is_empty() {
                     copy.lock_out_task_user()
+                        .and_then(|()| changed_files::remove(&outdated, path))
                         .map_err(|error| Error::storage("write to", path, &error))?;
                     code_snapshot::create_base_dir(self.store()?, path, base_dir)?;
                 }
+                drop(outdated);
                 Some(Box::new(copy))
             }
             None => {
@@ -455,12 +459,19 @@ impl Workspaces {
             catalog.put.clear();
         }
 
+        let changed = self.find_changed_files(&mut outcome, ended);
+
         // Besides the upload, checking and storing the outputs may have to fetch listings.
         let stored = self.repeat_during_outage(is_awaited, || {
             self.store_outputs(outcome.clone(), ended, &catalog, is_awaited, on_upload)
         });
         match stored {
-            Ok(outcome) => outcome,
+            Ok(mut outcome) => {
+                if let Some(changed) = changed {
+                    changed.report(&mut outcome, &ended.task);
+                }
+                outcome
+            }
             // The step's own failure is more informative.
             Err(_) if outcome.status != TrialStatus::Succeeded => outcome,
             Err(error) => {
@@ -479,6 +490,30 @@ impl Workspaces {
                 }
             }
         }
+    }
+
+    /// Finds the project files that a trial has changed, and explains a failure with those that
+    /// earlier steps have changed. This must precede `put`, which may move files away.
+    fn find_changed_files(&self, outcome: &mut Outcome, ended: &EndedTrial) -> Option<Changes> {
+        let workspace = ended.workspace.as_ref()?;
+        let attempt = self.attempts.get(outcome.fence)?;
+        let start = &attempt.start;
+        let snapshot = match workspace.snapshot() {
+            Some(snapshot) => snapshot,
+            // An earlier daemon has made the workspace.
+            None => self.project(start.code_snapshot?).ok()?,
+        };
+
+        let root = workspace.path();
+        run_as::impersonate(|| {
+            if outcome.status != TrialStatus::Succeeded {
+                let outdated = changed_files::outdated(&snapshot, start);
+                changed_files::explain_failure(outcome, &outdated, root);
+            }
+            start
+                .gives_result()
+                .then(|| Changes::in_copy(start, snapshot, root))
+        })
     }
 
     fn store_outputs(
@@ -789,7 +824,7 @@ fn total_size(store: &BlobStore, blobs: &[Digest]) -> u64 {
 }
 
 /// Whether an outcome is small enough, with what tracing will add to it.
-fn can_be_recorded(outcome: &Outcome, task: &Task) -> bool {
+pub(super) fn can_be_recorded(outcome: &Outcome, task: &Task) -> bool {
     let reserved = if task.is_traced() {
         OUTCOME_RESERVE_BYTES
     } else {

@@ -47,6 +47,7 @@ use super::miss_reason::MissReason;
 use super::view::StepView;
 use super::{add_metadata, log, side_by_side};
 use crate::RemoteStore;
+use crate::changed_files::Changes;
 use crate::workspaces::Workspaces;
 
 /// A miss names this many reasons.
@@ -723,6 +724,11 @@ impl Trial<'_> {
         }
 
         applied?;
+        let mut changed = None;
+        if let Some(code) = self.start.code_snapshot {
+            let snapshot = workspaces.project(code)?;
+            changed = Some(Changes::in_writes(self.start, snapshot, &trace.writes));
+        }
         if self.is_in_place() {
             lock(&self.run.written).extend(trace.writes.into_iter().map(|write| write.path));
         }
@@ -732,6 +738,9 @@ impl Trial<'_> {
         outcome.status = TrialStatus::Succeeded;
         outcome.outputs = traced.outputs;
         outcome.metadata = traced.metadata;
+        if let Some(changed) = changed {
+            changed.report(&mut outcome, &self.start.task);
+        }
         // A hit starts no interpreter.
         outcome.metadata.cold_start = None;
         if self.is_in_place() {

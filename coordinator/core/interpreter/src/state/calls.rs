@@ -52,6 +52,8 @@ pub struct Calls {
     pub unrepeated: u32,
     /// The first new call that an attempt made before it had repeated all known ones.
     pub first_diverging_call: Option<u32>,
+    /// The files of the project that the ended calls have changed.
+    pub changed_files: ValueView,
     /// Set once the function is being stopped, and was allowed to make further calls.
     pub cleanup: Option<Cleanup>,
 }

@@ -35,6 +35,7 @@ fields!(Calls {
     compiling,
     latest_caller,
     unrepeated,
+    changed_files,
     first_diverging_call,
     cleanup
 });

@@ -445,6 +445,28 @@ fn the_identity_of_a_call_does_not_depend_on_its_number() {
 }
 
 #[test]
+fn changed_project_files_reach_every_later_call() {
+    let path = std::path::Path::new("data.csv");
+    let changed = dagmar_common::changed_files::ChangedFiles {
+        first: path,
+        last: path,
+    };
+    let key = changed.to_output("t").key;
+    let mut harness = start(task("f"));
+    call(&mut harness, "one", &[1, 2]);
+    harness.succeed("s.0.t", &[(&key, "t")]);
+    call(&mut harness, "one", &[3]);
+
+    let sees = |path| {
+        harness.running[&harness.fence(path)]
+            .scope
+            .get(&key)
+            .is_some()
+    };
+    assert_eq!(["s.1.t", "s.2.t"].map(sees), [false, true]);
+}
+
+#[test]
 fn artifacts_reach_the_consumers_of_a_call_and_the_steps_after_the_function() {
     let artifacts = |harness: &Harness, path: &str| {
         let scope = &harness.running[&harness.fence(path)].scope;

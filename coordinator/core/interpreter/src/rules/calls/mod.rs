@@ -265,6 +265,7 @@ impl RunTurn<'_> {
             outcome => outcome,
         };
 
+        self.note_changed_files(group, frame);
         self.charge(footprint::of_call_outcome(&outcome));
         let calls = self.run.calls_mut(group);
         let reserved = calls.row_mut(frame).reserved_delivery.take();

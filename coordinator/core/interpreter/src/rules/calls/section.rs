@@ -164,7 +164,8 @@ impl RunTurn<'_> {
     pub fn inherit_artifacts(&mut self, group: u32, frame: u32) {
         let group_row = self.run.groups.get(group);
         let calls = self.run.calls(group);
-        let mut values = calls.row(frame).inputs.arguments.clone();
+        // A function also orders its calls by waiting, so these reach every later call.
+        let mut values = calls.row(frame).inputs.arguments.join(&calls.changed_files);
         for key in &calls.row(frame).inputs.producers {
             let Some(&producer) = calls.frame_by_key.get(key) else {
                 continue;
@@ -179,6 +180,18 @@ impl RunTurn<'_> {
         if let Some(added) = added.frames.get_mut(&frame) {
             added.input = FrameInput::Arguments(values);
         }
+    }
+
+    /// Remembers which files of the project an ended call has changed.
+    pub(super) fn note_changed_files(&mut self, group: u32, frame: u32) {
+        let changed = artifacts_of(self.run.groups.get(group), [frame], frame).changed_files();
+        if changed.is_empty() {
+            return;
+        }
+        let all = self.run.calls(group).changed_files.join(&changed);
+        drop(changed);
+        self.charge(footprint::of_new_view(&all));
+        self.run.calls_mut(group).changed_files = all;
     }
 
     /// Cancels the unfinished calls of a function that has ended for good.

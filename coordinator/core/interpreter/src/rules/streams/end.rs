@@ -8,6 +8,7 @@
 //! frames.
 
 use dagmar_common::artifact;
+use dagmar_common::changed_files::ChangedFiles;
 use dagmar_common::error::sanitize;
 use dagmar_common::graph::{NestedStep, NodeKind};
 use dagmar_record::NodeStatus;
@@ -238,6 +239,10 @@ impl RunRow {
         let mut first_artifact = None;
         self.nodes.get(row).view.for_each(&mut |key, rank, _| {
             if !owners.iter().any(|owner| self.has_written(*owner, rank)) {
+                return;
+            }
+            // Most such files are logs, which no item reads.
+            if ChangedFiles::from_key(key).is_some() {
                 return;
             }
             if artifact::path_in_key(key).is_some() {
