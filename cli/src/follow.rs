@@ -5,6 +5,7 @@
 //! to stdout. Both usually share a terminal, so the progress display is erased before other text is
 //! written, and drawn again below it.
 
+mod changed_globals;
 mod end_report;
 
 use std::io::Write;

@@ -73,7 +73,7 @@ fn execute(command_line: CommandLine) -> ExitCode {
     let color = arguments.color;
     let response = Response::new(arguments.response_file.clone(), arguments.response_outline);
     let result = BaseSession::new(color, arguments.namespace.clone())
-        .map(|session| session.with_response(response.clone()))
+        .map(|session| session.with_caller(response.clone(), arguments.globals_dir.clone()))
         .map_err(Failure::from)
         .and_then(|session| {
             commands::execute(&session, arguments)

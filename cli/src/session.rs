@@ -50,6 +50,8 @@ pub struct BaseSession {
     pub out: Screen,
     pub err: Screen,
     pub response: Response,
+    /// The value of `--globals-dir`.
+    pub globals_dir: Option<PathBuf>,
     /// Opened on first use, since many commands do not need it.
     local_backend: Arc<OnceLock<StandaloneBackend>>,
     stderr: Arc<Stderr>,
@@ -162,6 +164,7 @@ impl BaseSession {
             out: Screen::stdout(color),
             err: Screen::stderr(color),
             response: Response::default(),
+            globals_dir: None,
             local_backend: Arc::default(),
             stderr: Arc::new(Stderr {
                 namespace,
@@ -170,8 +173,13 @@ impl BaseSession {
         })
     }
 
-    pub fn with_response(self, response: Response) -> Self {
-        BaseSession { response, ..self }
+    /// The same session with the options of a program that calls the CLI.
+    pub fn with_caller(self, response: Response, globals_dir: Option<PathBuf>) -> Self {
+        BaseSession {
+            response,
+            globals_dir,
+            ..self
+        }
     }
 
     /// The same session, with the working directory as its project even if a directory above it is

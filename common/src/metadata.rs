@@ -37,6 +37,9 @@ pub struct MetadataFields {
     pub unstored_files: Option<Arc<str>>,
     /// Why a Python step got a new interpreter, although it was meant to be forked.
     pub cold_start: Option<Arc<str>>,
+    /// Salted hashes of the Python globals that the step's code names: a line with the salt, and a
+    /// line `HASH NAME` for each.
+    pub globals: Option<Arc<str>>,
     /// What a failed step inside a call has raised, for the function that waits for it. The text is
     /// written and read by `sdk/python/src/dagmar/runtime/exceptions.py`.
     pub exception: Option<Arc<str>>,
@@ -93,6 +96,7 @@ impl StepMetadata {
             trace: self.trace,
             environment: self.environment,
             unstored_files: self.unstored_files.clone(),
+            globals: self.globals.clone(),
             exception: self.exception.clone(),
             ..MetadataFields::default()
         })
@@ -140,6 +144,7 @@ impl MetadataFields {
             unstored_files,
             cold_start,
             exception,
+            globals,
             requested_files,
         } = self;
 
@@ -154,7 +159,12 @@ impl MetadataFields {
         for blob in trace.iter().chain(environment) {
             add(blob.0.len());
         }
-        for text in unstored_files.iter().chain(cold_start).chain(exception) {
+        for text in unstored_files
+            .iter()
+            .chain(cold_start)
+            .chain(exception)
+            .chain(globals)
+        {
             add(text.len());
         }
         for path in requested_files {

@@ -97,6 +97,9 @@ pub struct Arguments {
     /// Leave the items, calls, branches and iterations that have not failed out of a JSON run log
     #[arg(long, global = true, hide = true)]
     pub response_outline: bool,
+    /// The directory in which a Python program passes its globals, and gets warnings about them
+    #[arg(long, global = true, value_name = "DIRECTORY", hide = true)]
+    pub globals_dir: Option<PathBuf>,
 
     #[command(subcommand)]
     pub command: Option<Command>,

@@ -10,7 +10,7 @@ use dagmar_common::ids::RunId;
 use dagmar_record::{RunStatus, RunSummary};
 use dagmar_runs::python_mismatch::{self, PythonComparison};
 
-use super::{FollowOptions, Verbosity};
+use super::{FollowOptions, Verbosity, changed_globals};
 use crate::exit::Exit;
 use crate::failure::CommandResult;
 use crate::options::OutputFormat;
@@ -61,6 +61,7 @@ pub(super) fn report_end(
         session.notices().warn(warning);
     }
     warn_if_stale(session, run);
+    changed_globals::warn(session, run);
 
     if options.format == OutputFormat::Json {
         session.print_run_log(&RunTarget::run(run.clone()))?;

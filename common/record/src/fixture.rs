@@ -218,6 +218,7 @@ pub fn full_metadata() -> StepMetadata {
         })),
         unstored_files: Some("a.log (10 bytes)".into()),
         cold_start: Some("torch".into()),
+        globals: Some("00ff\n1a2b3c4d config.RATE".into()),
         exception: Some("['builtins:KeyError']".into()),
         requested_files: Default::default(),
     })

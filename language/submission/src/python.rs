@@ -36,6 +36,7 @@ pub struct PythonLoader {
     install: InstallPython,
     /// Holds the request and reply files, and the SDK if the user has no cache directory.
     dir: OnceLock<TempDir>,
+    globals: OnceLock<Json>,
 }
 
 /// How a program declares a parameter.
@@ -53,7 +54,14 @@ impl PythonLoader {
         PythonLoader {
             install,
             dir: OnceLock::new(),
+            globals: OnceLock::new(),
         }
+    }
+
+    /// The hashes, by name, of the globals that the tasks of the first loaded pipeline name. They
+    /// have no salt, so they must not be stored or sent.
+    pub fn globals(&self) -> Option<&Json> {
+        self.globals.get()
     }
 
     pub fn runtime(&self) -> Result<PythonRuntime, Error> {
@@ -80,6 +88,7 @@ impl PythonLoader {
             name,
             ..PythonPipeline::default()
         });
+        self.globals.get_or_init(|| reply["globals"].take());
         source.is_single_task = reply["is_task"] == true;
         if let Json::Object(converted) = reply["parameters"].take() {
             source.converted = converted;

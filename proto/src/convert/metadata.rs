@@ -31,6 +31,7 @@ wire_struct! {
         unstored_files,
         cold_start,
         exception,
+        globals,
         ; unsent: requested_files
     }
 }

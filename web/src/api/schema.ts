@@ -3513,6 +3513,8 @@ export interface components {
             coldStart?: string;
             /** @description What a failed step inside a call has raised, for the function that waits for it. */
             exception?: string;
+            /** @description Salted hashes of the Python globals that the step's code names: a line with the salt, and a line `HASH NAME` for each. */
+            globals?: string;
         };
         /** @description A top-level step of a run, or a nested map. */
         StepProgress: {

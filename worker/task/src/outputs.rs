@@ -42,6 +42,9 @@ const CODE: &str = "\u{1e}code ";
 const PUT_FILE: &str = "\u{1e}put file=";
 /// The prefix of a line with the reason why a Python step was not forked.
 const COLD_START: &str = "\u{1e}cold start=";
+/// The prefix of a line with the hashes of the globals of a Python step, and their longest text.
+const GLOBALS: &str = "\u{1e}global values=";
+const GLOBALS_BYTES_MAX: usize = 4 << 10;
 /// The prefix of a line with the exception of a Python step.
 const EXCEPTION: &str = "\u{1e}raised exception=";
 
@@ -236,7 +239,7 @@ pub fn append_identity(path: &Path, kind: &str, identifier: &str) -> io::Result<
     fs::File::from(file).write_all(line.as_bytes())
 }
 
-/// Reads the code identities and the exception of a failed task, of which nothing else counts.
+/// Reads the code identities, the exception and the globals of a failed task. Nothing else counts.
 pub fn read_after_failure(path: &Path) -> StepMetadata {
     let Ok(Some(content)) = read(path, OutputLocation::File, VALUES_BYTES_MAX) else {
         return StepMetadata::default();
@@ -253,6 +256,11 @@ pub fn read_after_failure(path: &Path) -> StepMetadata {
     let mut metadata = results.unwrap_or_default().metadata;
     if let Some(exception) = last_exception(&content) {
         metadata.exception = Some(exception.into());
+    }
+    let mut lines = content.split(|byte| *byte == b'\n');
+    if let Some(line) = lines.find(|line| line.starts_with(GLOBALS.as_bytes())) {
+        // A malformed line is left out.
+        let _ = add_record(&String::from_utf8_lossy(line), &mut metadata);
     }
     metadata
 }
@@ -451,8 +459,8 @@ fn to_output((name, Ranked { precedence, value }): (&str, Ranked)) -> OutputValu
 
 struct MalformedRecord;
 
-/// Adds a line with a file to store, the reason for a cold start or a code identity to the metadata.
-/// Returns false for any other line.
+/// Adds a line with a file to store, the reason for a cold start, globals or a code identity to the
+/// metadata. Returns false for any other line.
 fn add_record(line: &str, metadata: &mut StepMetadata) -> Result<bool, MalformedRecord> {
     let text = |json| {
         let value = Value::parse(json).map_err(|_| MalformedRecord)?;
@@ -462,6 +470,12 @@ fn add_record(line: &str, metadata: &mut StepMetadata) -> Result<bool, Malformed
         metadata.requested_files.insert(text(path)?);
     } else if let Some(reason) = line.strip_prefix(COLD_START) {
         metadata.cold_start = Some(text(reason)?.into());
+    } else if let Some(hashes) = line.strip_prefix(GLOBALS) {
+        let hashes = text(hashes)?;
+        if hashes.len() > GLOBALS_BYTES_MAX {
+            return Err(MalformedRecord);
+        }
+        metadata.globals = Some(hashes.into());
     } else if let Some(identity) = line.strip_prefix(CODE)
         && let Some((kind, identifier)) = identity.split_once('=')
     {

@@ -251,6 +251,9 @@ pub fn mask_metadata(masks: &Masks, metadata: &mut StepMetadata) {
     if let Some(exception) = &metadata.exception {
         metadata.exception = Some(masks.mask_str(exception).into());
     }
+    if let Some(hashes) = &metadata.globals {
+        metadata.globals = Some(masks.mask_str(hashes).into());
+    }
     if !metadata.code_identities.is_empty() {
         let identities = metadata.code_identities.iter();
         metadata.code_identities = identities

@@ -1,8 +1,8 @@
 """Refuses a task that reads a global which its script, pipeline or dynamic function changes.
 
 The task imports its module in another process, so it would silently compute with the old value.
-This reads the source, which shows who makes a change. In a dynamic function, `process_state` also
-warns about the changes that the source does not show, such as those through an alias.
+This reads the source, which shows who makes a change. The changes that it does not show, such as
+those through an alias, get a warning from the values that `runtime/global_values.py` finds.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ import ast
 import inspect
 import sys
 from collections.abc import Iterator
-from types import CodeType, FunctionType, MethodType, ModuleType
+from types import CodeType, FunctionType, MethodType
 from typing import Any, NamedTuple
 
 from dagmar.authoring import locations, syntax
@@ -43,29 +43,6 @@ class _Change(NamedTuple):
     line: str
     #: A task can make a change in a function itself, but not one in the main block of a script.
     is_in_function: bool
-
-
-class Global(NamedTuple):
-    namespace: dict[str, Any]
-    name: str
-
-
-def named_globals(definition: Any) -> dict[Place, Global]:
-    """The globals that a function or class may use. Unlike `GlobalUses`, this parses nothing."""
-    found = {}
-    pending = [definition]
-    for function in _project_functions(pending, follows_tasks=True):
-        names = set(_names(function.__code__))
-        namespaces = [function.__globals__]
-        for namespace in namespaces:
-            for name in names & namespace.keys():
-                value = namespace[name]
-                if not _is_project_module(value):
-                    found[Place(id(namespace), (name,))] = Global(namespace, name)
-                    pending.append(value)
-                elif all(vars(value) is not known for known in namespaces):
-                    namespaces.append(vars(value))
-    return found
 
 
 class GlobalUses:
@@ -127,7 +104,7 @@ class GlobalUses:
         self, access: _Access, namespace: dict[str, Any], file: str, *, is_in_function: bool
     ) -> None:
         path = access.path
-        while len(path) > 1 and _is_project_module(namespace.get(path[0])):
+        while len(path) > 1 and locations.is_project_module(namespace.get(path[0])):
             namespace = vars(namespace[path[0]])
             path = path[1:]
         name = path[0]
@@ -151,7 +128,7 @@ class GlobalUses:
         change = _Change(name, locations.line(file, access.line), is_in_function)
         if len(path) == 1 and not access.has_computed_key:
             self._changes.setdefault(variable, change)
-        elif is_data(value):
+        elif _is_data(value):
             self._changes.setdefault(part, change)
 
 
@@ -175,7 +152,7 @@ def _project_functions(pending: list[Any], *, follows_tasks: bool) -> Iterator[F
             pending.append(value.fget)
         elif follows_tasks or not issubclass(kind, TaskFunction):
             pending.append(inspect.getattr_static(value, "__wrapped__", None))
-            if kind is FunctionType and locations.is_user_code(value.__code__.co_filename):
+            if kind is FunctionType and locations.is_project_function(value):
                 yield value
 
 
@@ -219,13 +196,6 @@ def _access_from(name: ast.Name, parents: dict[ast.AST, ast.AST]) -> _Access:
     )
 
 
-def _names(code: CodeType) -> Iterator[str]:
-    yield from code.co_names
-    for constant in code.co_consts:
-        if isinstance(constant, CodeType):
-            yield from _names(constant)
-
-
 def _local_names(code: CodeType) -> Iterator[str]:
     yield from (*code.co_varnames, *code.co_cellvars, *code.co_freevars)
     if not code.co_flags & inspect.CO_OPTIMIZED:
@@ -236,7 +206,7 @@ def _local_names(code: CodeType) -> Iterator[str]:
             yield from _local_names(constant)
 
 
-def is_data(value: object) -> bool:
+def _is_data(value: object) -> bool:
     """False for the objects of libraries, such as a logger, which each process sets up itself."""
     cls: Any = value if issubclass(type(value), type) else type(value)
     is_namespace = cls.__module__ in ("argparse", "types")
@@ -244,9 +214,4 @@ def is_data(value: object) -> bool:
 
 
 def _is_in_project(cls: type) -> bool:
-    return _is_project_module(sys.modules.get(cls.__module__))
-
-
-def _is_project_module(value: object) -> bool:
-    file = vars(value).get("__file__") if type(value) is ModuleType else None
-    return file is not None and locations.is_user_code(file)
+    return locations.is_project_module(sys.modules.get(cls.__module__))

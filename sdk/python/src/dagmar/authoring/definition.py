@@ -19,3 +19,5 @@ class Definition:
     name: str
     #: For an inline run: the functions and classes that steps call, by their `command`.
     functions: dict[str, Callable[..., Any]]
+    #: The functions and classes of the tasks that the pipeline has called.
+    tasks: list[Callable[..., Any]]

@@ -22,6 +22,7 @@ from dagmar.authoring.pipelines import PipelineFunction
 from dagmar.authoring.references import Completion, Reference
 from dagmar.authoring.run_results import RunResult
 from dagmar.authoring.signatures import bind
+from dagmar.authoring.steps import Callee
 from dagmar.authoring.tasks import Arguments
 from dagmar.errors import PipelineError
 from dagmar.runtime import values
@@ -60,7 +61,8 @@ def define(
     }
     file, name = _file_of(pipeline), importable_name(pipeline)
     functions = {} if builder.functions is None else builder.functions
-    return Definition(document, encoded, file and locations.relative(file), name, functions)
+    tasks = [it.function for it in builder.callees.values() if isinstance(it, Callee)]
+    return Definition(document, encoded, file and locations.relative(file), name, functions, tasks)
 
 
 def importable_name(pipeline: PipelineFunction[..., Any]) -> str:

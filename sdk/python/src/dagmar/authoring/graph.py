@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 from functools import lru_cache
 from typing import Any
 
-from dagmar.authoring import hints, locations, project, reference_checks
+from dagmar.authoring import hints, locations, project, reference_checks, try_blocks
 from dagmar.authoring.context import BUILDER
 from dagmar.authoring.options import merge, plain
 from dagmar.authoring.references import (
@@ -206,6 +206,9 @@ class Builder:
         self.settings: Any = None
         #: Whether the body, which is that of a dynamic function, has waited for a step.
         self.has_waited = False
+        #: A handler around a step for which nothing has waited. It is reported when the body has
+        #: ended, since it would catch an error that the call raises.
+        self.ignored_handler: try_blocks.Handler | None = None
         self._items: set[str] = set()
 
     @property
@@ -237,6 +240,11 @@ class Builder:
     def check_imported_task(self, task: Any) -> None:
         """Is called for each call of a task that its step will import."""
 
+    def check_handlers(self) -> None:
+        """Is called when the body has ended."""
+        if self.ignored_handler is not None:
+            raise PipelineError(self.ignored_handler.problem)
+
     def key_entry(self, options: Mapping[str, Any]) -> dict[str, Any]:
         """The entry of a step for the option `key`. In a pipeline, its name identifies a step."""
         return {}
@@ -267,6 +275,8 @@ class Builder:
         return step
 
     def add_bare_step(self, name: str, keys: Mapping[str, Any]) -> Step:
+        if self.ignored_handler is None or not self.ignored_handler.is_in_pipeline:
+            self.ignored_handler = try_blocks.around_call() or self.ignored_handler
         base_name = _step_name(name)
         name = self.scope.names.new(base_name)
         # The compiler expects the location to be the first entry of a mapping.

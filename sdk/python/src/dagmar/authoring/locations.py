@@ -6,7 +6,7 @@ import os
 import sys
 from collections.abc import Sequence
 from functools import cache, lru_cache
-from types import ModuleType
+from types import FunctionType, ModuleType
 from typing import Any
 
 from dagmar.authoring import project
@@ -67,6 +67,46 @@ def is_sdk_code(file: str) -> bool:
 
 def is_user_code(file: str) -> bool:
     return not (is_sdk_code(file) or file.startswith("<frozen ") or _is_installed(file))
+
+
+def project_directories() -> list[str]:
+    """The root of the project, followed by other directories that have the program's own code."""
+    if "DAGMAR_FENCE" not in os.environ:
+        script_directory = loaded_from or os.path.dirname(main_script())
+        return [_root_above(os.getcwd()), os.path.abspath(script_directory)]
+    # In a step, a search for the root would make the directories above inputs of its trace.
+    start = os.environ.get("PWD") or os.getcwd()
+    paths = os.environ.get(SEARCH_PATH_VARIABLE, "").split(os.pathsep)
+    directories = [os.path.normpath(os.path.join(start, path)) for path in paths]
+    above = [directory for directory in directories if start.startswith(directory + os.sep)]
+    return [min([start, *above], key=len), *directories]
+
+
+_root_above = lru_cache(maxsize=16)(project.root)
+
+
+def is_project_code(file: str) -> bool:
+    """Unlike `is_user_code`, this is false for a library in a directory of `PYTHONPATH`."""
+    if not is_user_code(file):
+        return False
+    prefixes = tuple(os.path.join(directory, "") for directory in project_directories())
+    return os.path.abspath(file).startswith(prefixes) or os.path.realpath(file).startswith(prefixes)
+
+
+def is_project_module(value: object) -> bool:
+    if type(value) is not ModuleType:
+        return False
+    file = vars(value).get("__file__")
+    if file is None:
+        # This is built in, or a namespace package, whose modules decide for themselves.
+        return "__path__" in vars(value)
+    return is_project_code(file)
+
+
+def is_project_function(function: FunctionType) -> bool:
+    file = function.__globals__.get("__file__")
+    # The function of a notebook has no module file.
+    return is_project_code(file) if file else is_user_code(function.__code__.co_filename)
 
 
 def find_by_name(definition: Any) -> Any:

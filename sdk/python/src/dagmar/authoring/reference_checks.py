@@ -78,7 +78,7 @@ def check(body: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> None:
     if isinstance(function, FunctionType):
         keywords = {name: _describe(value) for name, value in kwargs.items()}
         arguments = _Arguments([_describe(value) for value in args], keywords)
-        _check_function(function, arguments, _Search())
+        _check_function(function, arguments, _Search(function))
 
 
 @dataclass
@@ -112,10 +112,16 @@ class _Arguments:
 
 @dataclass
 class _Search:
+    #: The function with which the check has begun.
+    body: FunctionType
     #: False while it only finds out what a function returns.
     is_reporting: bool = True
     #: What each call returns. This also ends a recursion.
     results: dict[object, _Known] = field(default_factory=dict)
+
+    def follows(self, function: FunctionType) -> bool:
+        is_beside_body = function.__globals__ is self.body.__globals__
+        return is_beside_body or locations.is_project_function(function)
 
 
 def _check_function(function: FunctionType, arguments: _Arguments, search: _Search) -> _Known:
@@ -530,7 +536,7 @@ def _call_object(callee: _Object, arguments: _Arguments, search: _Search) -> _Kn
     if isinstance(value, PipelineFunction) and isinstance(value.function, FunctionType):
         # It is checked when it is called, with the exact types of its arguments.
         return _check_function(value.function, arguments, replace(search, is_reporting=False))
-    if isinstance(value, FunctionType) and locations.is_user_code(value.__code__.co_filename):
+    if isinstance(value, FunctionType) and search.follows(value):
         return _check_function(value, arguments, search)
     if _is_one_of(callee, dagmar.approval, dagmar.failures, dagmar.format):
         return _Reference(_result_hint(value))

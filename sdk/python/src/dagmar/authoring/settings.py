@@ -56,7 +56,7 @@ def _check_command_line(name: str, checked: set[str]) -> None:
     """A step refuses `sys.argv[1]` itself, but cannot know whether `len(sys.argv)` was larger."""
     module = sys.modules.get(name)
     file = getattr(module, "__file__", None) or ""
-    if name in checked or not file.endswith(".py") or not locations.is_user_code(file):
+    if name in checked or not file.endswith(".py") or not locations.is_project_code(file):
         return
     checked.add(name)
     if (tree := syntax.parse(file, if_contains="import")) is None:

@@ -18,7 +18,7 @@ def build(builder: Builder, work: Callable[[], T], definition: str) -> T:
     """Runs `work` under a builder. Errors outside of the user's code get the line `definition`."""
     try:
         with builder.activate():
-            return work()
+            result = work()
     except Exception as error:
         # Once a function has waited, a `ValueError` is more likely that of a call than a misuse.
         if builder.has_waited and not isinstance(error, PipelineError):
@@ -29,6 +29,9 @@ def build(builder: Builder, work: Callable[[], T], definition: str) -> T:
         located = _locate(error, definition)
         if located is None:
             raise
+    else:
+        builder.check_handlers()
+        return result
     # Outside of the handler, so that the original traceback is not printed as well.
     raise located
 

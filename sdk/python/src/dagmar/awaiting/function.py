@@ -21,7 +21,7 @@ from dagmar.awaiting.definition_cache import DefinitionCache
 from dagmar.awaiting.dispatcher import Dispatcher
 from dagmar.awaiting.process_state import ProcessState
 from dagmar.errors import Cancelled, PipelineError
-from dagmar.runtime import cancellation, step_channel
+from dagmar.runtime import cancellation, results, step_channel
 from dagmar.runtime.values import Encoder, Link
 
 if TYPE_CHECKING:
@@ -112,7 +112,15 @@ class RunningFunction(FunctionBuilder):
         from dagmar.awaiting.futures import CallFuture
 
         self._check_top_level()
+        if self.ignored_handler is not None and self.ignored_handler.is_in_pipeline:
+            raise PipelineError(self.ignored_handler.problem)
+        self.ignored_handler = None
         return CallFuture(self, reference)
+
+    def check_handlers(self) -> None:
+        # After a wait, the calls have run, and `_finish_calls` has warned.
+        if not self.has_waited:
+            super().check_handlers()
 
     def add_bare_step(self, name: str, keys: Mapping[str, Any]) -> Step:
         if self._initial_state is not None and "command" in keys:
@@ -244,6 +252,11 @@ class RunningFunction(FunctionBuilder):
     def _finish_calls(self, result: Any) -> Any:
         """Waits for the result and for all calls that nothing has awaited."""
         from dagmar.awaiting.futures import raise_failure
+
+        if self.ignored_handler is not None and self.ignored_handler.is_in_pipeline:
+            raise PipelineError(self.ignored_handler.problem)
+        if self.ignored_handler is not None and not self.ignored_handler.is_cleanup:
+            results.warn(self.ignored_handler.problem)
 
         variable = self._variable_for(result)
         self.send(self.unsent_steps())

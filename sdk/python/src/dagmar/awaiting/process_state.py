@@ -8,22 +8,12 @@ setting from a cache, or from a variable that a library sets for itself. So only
 from __future__ import annotations
 
 import os
-from collections.abc import Iterator, Mapping
-from contextlib import suppress
-from functools import cached_property
-from itertools import islice
-from typing import Any, NamedTuple
+from collections.abc import Mapping
+from typing import Any
 
-from dagmar.authoring.changed_globals import Global, GlobalUses, Place, is_data, named_globals
+from dagmar.authoring.changed_globals import GlobalUses
 from dagmar.authoring.tasks import TaskFunction
-from dagmar.runtime import parameters, results
-
-#: Every call compares this many parts of a global at most, because it may be a large table.
-_PARTS_MAX = 256
-_SCALARS = (int, float, str, bytes)
-_ABSENT = object()
-
-_Path = tuple[Any, ...]
+from dagmar.runtime import global_values, parameters, results
 
 
 class ProcessState:
@@ -33,10 +23,14 @@ class ProcessState:
         self._environment = dict(parameters.environment())
         self._reported_variables: set[str] = set()
 
-        self._snapshots = {place: _Snapshot(it) for place, it in named_globals(function).items()}
+        #: By the `id` of their owner and their key. The place keeps that `id` in use.
+        self._initial_values = {
+            (id(place[0]), place[1]): (place, global_values.read(place))
+            for place in global_values.find(function).values()
+        }
         self._own_uses = GlobalUses(function, follows_tasks=False)
-        #: By the `id` of their functions.
-        self._tasks: dict[int, _CalledTask] = {}
+        #: Each function that was called, with what it names, by its `id`.
+        self._tasks: dict[int, tuple[Any, dict[str, global_values.Place]]] = {}
 
     def check_environment(self, task: str, options: Mapping[str, Any]) -> None:
         current = dict(parameters.environment())
@@ -54,83 +48,21 @@ class ProcessState:
     def check_globals(self, task: TaskFunction[..., Any]) -> None:
         if id(task.function) not in self._tasks:
             self._own_uses.check_call(task)
-            self._tasks[id(task.function)] = _CalledTask(task.function)
+            self._tasks[id(task.function)] = task.function, global_values.find(task.function)
 
-        called = self._tasks[id(task.function)]
-        for place, variable in called.globals.items():
-            snapshot = self._snapshots.get(place)
-            changes = snapshot.changes() if snapshot else ()
-            if not any(called.uses.depends_on(change) for change in changes):
-                continue
-            self._snapshots.pop(place, None)
-            results.warn(
-                f"`{task.name}` reads the global `{variable.name}`, which this function has"
-                " changed. A task runs in another process, so pass the value as an argument"
-            )
+        _, places = self._tasks[id(task.function)]
+        for name, (owner, key) in places.items():
+            initial = self._initial_values.get((id(owner), key))
+            if initial is not None and _has_changed(*initial):
+                self._initial_values.pop((id(owner), key), None)
+                results.warn(
+                    f"`{task.name}` reads the global `{name}`, which this function has changed."
+                    " A task runs in another process, so pass the value as an argument"
+                )
 
 
-class _CalledTask:
-    def __init__(self, function: Any) -> None:
-        self._function = function
-        self.globals = named_globals(function)
-
-    @cached_property
-    def uses(self) -> GlobalUses:
-        """This parses the source, which is slow, and is needed only after a change."""
-        return GlobalUses(self._function, follows_tasks=True)
-
-
-class _Snapshot:
-    """A global, with shallow copies of the containers in it."""
-
-    def __init__(self, variable: Global) -> None:
-        self._variable = variable
-        self._value = variable.namespace.get(variable.name)
-        self._containers: list[_Container] = []
-
-        parts: list[tuple[_Path, Any]] = [((), self._value)]
-        for path, value in parts:
-            if not is_data(value):
-                continue
-            entries = _entries(value)
-            if len(parts) + len(entries) <= _PARTS_MAX:
-                self._containers.append(_Container(path, value, entries))
-                parts += [((*path, key), part) for key, part in entries.items()]
-
-    def changes(self) -> Iterator[Place]:
-        namespace, name = self._variable
-        if not _is_same(namespace.get(name), self._value):
-            yield Place(id(namespace), (name,))
-        for path, value, before in self._containers:
-            now = _entries(value)
-            for key in before.keys() | now.keys():
-                if not _is_same(before.get(key, _ABSENT), now.get(key, _ABSENT)):
-                    yield Place(id(self._value), (*path, key))
-
-
-class _Container(NamedTuple):
-    path: _Path
-    value: Any
-    entries: dict[Any, Any]
-
-
-def _entries(value: Any) -> dict[Any, Any]:
-    """Copies the first items or attributes. It runs no methods of the value, which may be lazy."""
-    kind = type(value)
-    if issubclass(kind, type):
-        # Python adds entries to a class when it is first pickled or inspected.
-        return {name: it for name, it in vars(value).copy().items() if not name.startswith("__")}
-    if issubclass(kind, list):
-        return dict(enumerate(islice(list.__iter__(value), _PARTS_MAX)))
-    # An object may have no attributes, and another thread may resize a container.
-    with suppress(AttributeError, RuntimeError):
-        if issubclass(kind, set):
-            return dict.fromkeys(islice(set.__iter__(value), _PARTS_MAX))
-        entries = value if issubclass(kind, dict) else object.__getattribute__(value, "__dict__")
-        return dict(islice(dict.items(entries), _PARTS_MAX))
-    return {}
-
-
-def _is_same(left: Any, right: Any) -> bool:
-    # The `==` of other types may be slow, or return an array.
-    return left is right or (type(left) is type(right) and type(left) in _SCALARS and left == right)
+def _has_changed(place: global_values.Place, before: Any) -> bool:
+    now = global_values.read(place)
+    if now is before or not global_values.is_plain(now):
+        return False
+    return global_values.as_text(now) != global_values.as_text(before)

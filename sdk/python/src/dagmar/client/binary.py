@@ -11,7 +11,7 @@ import subprocess
 import sys
 import tempfile
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from typing import IO, Any, TextIO
 
@@ -80,6 +80,25 @@ def temporary_file(text: str = "") -> Iterator[IO[str]]:
         yield file
 
 
+@contextmanager
+def comparing_globals(hashes: Mapping[str, str] | None) -> Iterator[list[str]]:
+    """The flags with which a command compares the globals of this process with those of steps.
+
+    The warnings come back in a file, because in a notebook the command's stderr goes to stdout.
+    """
+    if not hashes:
+        yield []
+        return
+    with tempfile.TemporaryDirectory(prefix="dagmar-") as directory:
+        with open(os.path.join(directory, "globals.json"), "w", encoding="utf-8") as file:
+            json.dump(hashes, file)
+        yield ["--globals-dir", directory]
+        warnings = os.path.join(directory, "warnings.txt")
+        with suppress(FileNotFoundError), open(warnings, encoding="utf-8") as file:
+            for line in file:
+                print(f"warning: {line.rstrip()}", file=sys.stderr)
+
+
 @dataclass(frozen=True)
 class Response:
     """How a command that starts or follows a run has ended."""
@@ -121,8 +140,21 @@ class Target:
     def query_json(self, *args: str) -> Any:
         return json.loads(self.query(*args, "--output", "json"))
 
-    def follow(self, args: Sequence[str], stdin: str = "", logs: bool = False) -> Response:
-        """Runs a command and shows its progress, and with `logs` the output of steps."""
+    def follow(
+        self,
+        args: Sequence[str],
+        stdin: str = "",
+        logs: bool = False,
+        hashes: Mapping[str, str] | None = None,
+    ) -> Response:
+        """Runs a command and shows its progress, and with `logs` the output of steps.
+
+        `hashes` are for `comparing_globals`.
+        """
+        with comparing_globals(hashes) as flags:
+            return self._follow([*args, *flags], stdin, logs)
+
+    def _follow(self, args: Sequence[str], stdin: str, logs: bool) -> Response:
         with temporary_file(stdin) as input_file, tempfile.NamedTemporaryFile() as response:
             flags = ["--logs", "--response-file", response.name] if logs else []
             env, progress = environment(), sys.stderr

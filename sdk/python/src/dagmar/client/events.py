@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 import subprocess
-from collections.abc import AsyncIterator, Callable, Sequence
+from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from contextlib import closing
 from typing import Any
 
@@ -47,29 +47,33 @@ async def stream(
     stdin: str,
     on_exit: Callable[[binary.Response], object],
     with_source: bool,
+    hashes: Mapping[str, str] | None,
 ) -> AsyncIterator[Any]:
     """Runs a command and yields the events of all steps. `on_exit` gets its response."""
-    # Not an asyncio subprocess: that warns if its loop ends first, as it may after `break`.
-    with binary.temporary_file(stdin) as input_file:
-        env = binary.environment()
-        process = subprocess.Popen(command, stdin=input_file, stdout=subprocess.PIPE, env=env)
-    loop, reader = asyncio.get_running_loop(), asyncio.StreamReader(_MAX_LINE_BYTES)
-    parser, response = _Parser(), ""
-    try:
-        protocol = asyncio.StreamReaderProtocol(reader)
-        pipe, _ = await loop.connect_read_pipe(lambda: protocol, process.stdout)
-        with closing(pipe):
-            async for data in reader:
-                line = data.decode("utf-8", "replace")
-                # The run log follows the output of the steps.
-                if line == "{\n":
-                    response = line + (await reader.read()).decode()
-                elif (event := parser.feed(line)) is not None:
-                    yield event if with_source else event[1]
-    except BaseException:
-        # The consumer stopped early, which cancels the run.
-        process.terminate()
-        raise
-    finally:
-        code = await asyncio.shield(loop.run_in_executor(None, process.wait))
+    with binary.comparing_globals(hashes) as flags:
+        # Not an asyncio subprocess: that warns if its loop ends first, as it may after `break`.
+        with binary.temporary_file(stdin) as input_file:
+            env = binary.environment()
+            process = subprocess.Popen(
+                [*command, *flags], stdin=input_file, stdout=subprocess.PIPE, env=env
+            )
+        loop, reader = asyncio.get_running_loop(), asyncio.StreamReader(_MAX_LINE_BYTES)
+        parser, response = _Parser(), ""
+        try:
+            protocol = asyncio.StreamReaderProtocol(reader)
+            pipe, _ = await loop.connect_read_pipe(lambda: protocol, process.stdout)
+            with closing(pipe):
+                async for data in reader:
+                    line = data.decode("utf-8", "replace")
+                    # The run log follows the output of the steps.
+                    if line == "{\n":
+                        response = line + (await reader.read()).decode()
+                    elif (event := parser.feed(line)) is not None:
+                        yield event if with_source else event[1]
+        except BaseException:
+            # The consumer stopped early, which cancels the run.
+            process.terminate()
+            raise
+        finally:
+            code = await asyncio.shield(loop.run_in_executor(None, process.wait))
     on_exit(binary.Response.parse(code, response))

@@ -59,20 +59,23 @@ def retry(pipeline: _Pipeline, run: Run, args: Sequence[str], logs: bool) -> Res
     """Retries a run of the pipeline that `runs` has found. The engine has its arguments."""
     from dagmar.authoring.documents import importable_name
     from dagmar.client import stored, submission
+    from dagmar.runtime import global_values
     from dagmar.runtime.values import REFERENCE_KEY
 
     pipeline = _latest(pipeline)
     if importable_name(pipeline):
         # The CLI loads it from its file, which is newer than this process.
         return run._target.follow(args, logs=logs)
-    document = pipeline.define({}).document
+    definition = pipeline.define({})
+    document = definition.document
     declarations = document.get("parameters", {})
     for name, value in stored.visible(run._outline().log["parameters_at_start"]).items():
         is_data = isinstance(value, dict) and value.get(REFERENCE_KEY) in ("file", "dir")
         # The engine's type depends on the argument, which may have been None or a pickle.
         if name in declarations and not is_data:
             declarations[name]["type"] = "any"
-    return submission.retry_with(document, run._target, args, logs)
+    hashes = global_values.of_caller(definition.tasks)
+    return submission.retry_with(document, run._target, args, logs, hashes)
 
 
 def to_yaml(pipeline: _Pipeline, args: Sequence[Any], kwargs: Mapping[str, Any]) -> str:
@@ -157,6 +160,7 @@ class _Call:
 
     def _program_of(self, pipeline: _Pipeline) -> Program:
         from dagmar.client.submission import Program
+        from dagmar.runtime import global_values
 
         is_inline = self.flags.get("inline", False)
         definition = pipeline.define(self.arguments, inline=is_inline)
@@ -166,6 +170,7 @@ class _Call:
             definition.file,
             definition.name,
             definition.functions if is_inline else None,
+            None if is_inline else global_values.of_caller(definition.tasks),
         )
 
     def _check_complete(self) -> None:

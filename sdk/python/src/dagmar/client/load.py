@@ -26,6 +26,7 @@ from dagmar.authoring.pipelines import PipelineFunction
 from dagmar.client import discovery, imports, programs, single_task, text_arguments
 from dagmar.client.programs import LoadError
 from dagmar.errors import PipelineError
+from dagmar.runtime import global_values
 
 _EXIT_INTERRUPTED = 130
 
@@ -107,6 +108,7 @@ def _define(pipeline: PipelineFunction[..., Any], request: dict[str, Any]) -> di
     return {
         "document": yaml.dump_json(document, indent=0),
         "parameters": definition.parameters,
+        "globals": global_values.of_caller(definition.tasks),
         "signature": {name: text_arguments.describe(it) for name, it in declared.items()},
     }
 

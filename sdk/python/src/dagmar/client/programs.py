@@ -219,7 +219,7 @@ def _parts(value: Any) -> list[Any]:
     if isinstance(value, Decorated):
         return [value.function]
     if type(value) is FunctionType:
-        return _referenced(value) if locations.is_user_code(value.__code__.co_filename) else []
+        return _referenced(value) if locations.is_project_function(value) else []
     if type(value) in (list, tuple, dict):
         return [*(value.values() if isinstance(value, Mapping) else value)]
     is_compat = any(cls.__module__.startswith("dagmar.compat.") for cls in type(value).__mro__)

@@ -47,6 +47,8 @@ class Run:
         self._location = Target(on, local, namespace)
         self._store = Store(self._location)
         self._retry: Retry | None = None
+        #: `Program.globals`, until this process has seen the end of the run that it has submitted.
+        self._globals: Mapping[str, str] | None = None
         #: What is known about the run and cannot change, because the run has ended.
         self._final: dict[str, Any] = {}
 
@@ -186,12 +188,12 @@ class Run:
 
         After `timeout` seconds it raises `Error`, and the run continues.
         """
-        if "outline" in self._final and not logs:
+        if "outline" in self._final and not logs and not self._globals:
             if self.status != "succeeded":
                 raise RunFailed(self)
             return self
         flags = [] if timeout is None else [f"--timeout={round(timeout * 1000)}ms"]
-        return self._finish(self._target.follow(["wait", self.id, *flags], logs=logs))
+        return self._finish(self._follow(flags, logs))
 
     def retry(
         self,
@@ -282,7 +284,12 @@ class Run:
         raise RunFailed(self)
 
     def _wait_silently(self) -> None:
-        self._remember(self._target.follow(["wait", self.id, "--quiet"]).body)
+        self._remember(self._follow(["--quiet"], logs=False).body)
+
+    def _follow(self, flags: Sequence[str], logs: bool) -> Response:
+        response = self._target.follow(["wait", self.id, *flags], logs=logs, hashes=self._globals)
+        self._globals = None
+        return response
 
     def _snapshot(self) -> Snapshot:
         snapshot: Snapshot | None = self._final.get("snapshot")

@@ -75,6 +75,8 @@ class Program:
     name: str = ""
     #: For an inline run: what its steps call, by their `command`.
     functions: dict[str, Callable[..., Any]] | None = None
+    #: The hashes of the globals that its tasks name, as they are in this process.
+    globals: Mapping[str, str] | None = None
 
 
 #: Builds a program again, from the definitions that the process has by then.
@@ -89,7 +91,7 @@ def run(program: Program, options: RunOptions, redefine: Redefine | None = None)
         response = _execute_inline(target, [*args, "--jobs", "1"], program, first_line)
     else:
         stdin = first_line + _with_imports(program.document)
-        response = target.follow(args, stdin, logs=options.get("logs", False))
+        response = target.follow(args, stdin, options.get("logs", False), program.globals)
     return _run_of(target, response, program, redefine)._finish(response)
 
 
@@ -98,7 +100,9 @@ def submit(program: Program, options: RunOptions, redefine: Redefine | None = No
         raise PipelineError("`submit` does not wait for output; call `.wait(logs=True)` on its run")
     target, args = _target(program, options), [*_run_args(program, options), "--detach", "--quiet"]
     response = target.follow(args, _parameters_line(program) + _with_imports(program.document))
-    return _run_of(target, response, program, redefine)
+    submitted = _run_of(target, response, program, redefine)
+    submitted._globals = program.globals
+    return submitted
 
 
 def stream(program: Program, options: RunOptions, with_source: bool) -> AsyncIterator[Any]:
@@ -112,13 +116,17 @@ def stream(program: Program, options: RunOptions, with_source: bool) -> AsyncIte
     def finish(response: Response) -> None:
         _run_of(target, response, program, None)._finish(response)
 
-    return events.stream(command, stdin, finish, with_source)
+    return events.stream(command, stdin, finish, with_source, program.globals)
 
 
 def retry_with(
-    document: Mapping[str, Any], target: Target, args: Sequence[str], logs: bool
+    document: Mapping[str, Any],
+    target: Target,
+    args: Sequence[str],
+    logs: bool,
+    hashes: Mapping[str, str] | None,
 ) -> Response:
-    return target.follow([*args, "-"], _with_imports(document), logs=logs)
+    return target.follow([*args, "-"], _with_imports(document), logs, hashes)
 
 
 def to_yaml(document: Mapping[str, Any]) -> str:
@@ -152,7 +160,7 @@ def _run_of(target: Target, response: Response, program: Program, redefine: Rede
             for command, function in (program.functions or {}).items():
                 current.functions.setdefault(command, function)
             return _execute_inline(target, [*args, "-"], current)
-        return retry_with(current.document, target, args, logs)
+        return retry_with(current.document, target, args, logs, current.globals)
 
     # The CLI loads an importable pipeline from its file, which is newer than this process.
     is_in_process = redefine is not None and (program.functions is not None or not program.name)

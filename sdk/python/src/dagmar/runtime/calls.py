@@ -21,6 +21,7 @@ from typing import TYPE_CHECKING, Any
 
 from dagmar.errors import StepError
 from dagmar.runtime import attempt, cancellation, coercion, data, event_loop, outputs, results
+from dagmar.runtime.global_values import STEP_RECORD
 from dagmar.runtime.parameters import INPUTS
 from dagmar.runtime.values import EXPRESSION_KEY
 
@@ -64,6 +65,8 @@ def run(function: Any, target: str, returns: results.Returns) -> list[str]:
     except FileNotFoundError as error:
         _explain_missing_file(error, [*args, *kwargs.values()])
         raise
+    finally:
+        STEP_RECORD.end()
     return results.of_function(function, value, returns, target)
 
 
@@ -90,6 +93,8 @@ async def run_async(function: Any, target: str, returns: results.Returns) -> lis
     except FileNotFoundError as error:
         _explain_missing_file(error, [*args, *kwargs.values()])
         raise
+    finally:
+        STEP_RECORD.end()
     return results.of_function(function, value, returns, target)
 
 
@@ -112,6 +117,7 @@ def load(command: Any) -> Any:
     """What a step with this command calls: a function, or the method of an instance."""
     if command is by_value:
         command = _once(None, [FUNCTION], by_value)
+    STEP_RECORD.begin(command)
     is_class_task = isinstance(command, type) and _has_call_method(command)
     return construct(command).__call__ if is_class_task else command
 

@@ -1,0 +1,97 @@
+//! Warns about Python globals that have another value in a step than in the program of its run.
+//!
+//! Steps record salted hashes, which a cached or kept result still has. The hashes of the program
+//! never leave this machine. Both come from `sdk/python/src/dagmar/runtime/global_values.py`.
+
+use std::convert::Infallible;
+use std::fs;
+
+use dagmar_common::collections::SortedMap;
+use dagmar_common::error::{Error, sanitize};
+use dagmar_common::ids::{Digest, RunId};
+use dagmar_common::step_path::format_step_path;
+use dagmar_record::{RunLogEntry, unfold};
+use serde_json::{Map, Value as Json};
+
+use crate::session::Session;
+
+/// The files in `--globals-dir`.
+const GLOBALS_FILE: &str = "globals.json";
+const WARNINGS_FILE: &str = "warnings.txt";
+
+/// The hashes of the program's values, by name.
+type Hashes = Map<String, Json>;
+
+/// A failure is ignored, so that it does not hide how the run ended.
+pub fn warn(session: &Session, run: &RunId) {
+    let Some(own) = hashes_of_program(session).filter(|own| !own.is_empty()) else {
+        return;
+    };
+    let mut warnings = Vec::new();
+    for (name, step) in differences(session, run, &own).unwrap_or_default() {
+        warnings.push(format!(
+            "the global `{}` has another value in the step `{}` than in the program that started \
+             the run, because a step imports its modules anew; pass the value as an argument",
+            sanitize(&name),
+            sanitize(&step)
+        ));
+    }
+
+    if let Some(directory) = &session.globals_dir
+        && fs::write(directory.join(WARNINGS_FILE), warnings.join("\n")).is_ok()
+    {
+        return;
+    }
+    for warning in warnings {
+        session.notices().warn(warning);
+    }
+}
+
+/// The program has either started this process, or was loaded by it.
+fn hashes_of_program(session: &Session) -> Option<Hashes> {
+    let Some(directory) = &session.globals_dir else {
+        return session.python.globals()?.as_object().cloned();
+    };
+    let json = fs::read(directory.join(GLOBALS_FILE)).ok()?;
+    serde_json::from_slice(&json).ok()
+}
+
+/// Each global that differs, with the first step in which it does.
+fn differences(
+    session: &Session,
+    run: &RunId,
+    own: &Hashes,
+) -> Result<SortedMap<String, String>, Error> {
+    let mut found = SortedMap::new();
+    for entry in session.service.run_log(run)?.entries {
+        let Ok(()) = unfold::<Infallible>(entry?, &mut |entry| {
+            if let RunLogEntry::Node(step) = entry
+                && let Some(record) = &step.metadata.globals
+            {
+                for name in differing_names(record, own) {
+                    found
+                        .entry(name.to_owned())
+                        .or_insert_with(|| format_step_path(&step.path));
+                }
+            }
+            Ok(())
+        });
+    }
+    Ok(found)
+}
+
+/// The names in the record of a step for which the program has other values.
+fn differing_names<'r>(record: &'r str, own: &Hashes) -> Vec<&'r str> {
+    let mut lines = record.lines();
+    let salt = lines.next().unwrap_or_default();
+    let mut names = Vec::new();
+    for (hash, name) in lines.filter_map(|line| line.split_once(' ')) {
+        if let Some(unsalted) = own.get(name).and_then(Json::as_str) {
+            let salted = Digest::of(format!("{salt}{unsalted}").as_bytes());
+            if !salted.to_string().starts_with(hash) {
+                names.push(name);
+            }
+        }
+    }
+    names
+}
