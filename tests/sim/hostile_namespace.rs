@@ -346,8 +346,8 @@ fn await_call() -> Vec<StepRequest> {
         producers: Vec::new(),
         has_explicit_key: false,
         repeats: None,
-        is_provisional: false,
-        follows_cancellation: false,
+        ends_seen: 0,
+        is_unwinding: false,
     };
     let document = Value::text("callee");
     vec![

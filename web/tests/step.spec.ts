@@ -158,7 +158,7 @@ async def tune(start: int) -> int:
     if not os.path.exists("failed"):
         await double(99)
         os.mkdir("failed")
-        raise ValueError
+        os._exit(1)
     return await double(start)
 
 @dg.pipeline

@@ -188,6 +188,9 @@ impl Failures {
         for ((failure, output), share) in self.shown.iter().zip(&outputs).zip(shares(&outputs)) {
             lines.push(headline(failure, screen.width));
             lines.extend(tail(output, share));
+            if let Some((_, help)) = failure.node.reason.split_once(display::HELP_SEPARATOR) {
+                lines.extend(wrapped(&escaped(help), "  ", screen.width));
+            }
         }
 
         let more = self.count.saturating_sub(self.shown.len() as u64);
@@ -264,7 +267,9 @@ fn step_of(path: &str) -> String {
 /// `square[1].work (b.csv) exit 1 attempt 2, after 0.2s on here`. A long name is truncated in the
 /// middle, so that the item and the reason stay visible.
 fn headline(NamedStep { name, node, .. }: &NamedStep, width: usize) -> String {
-    let reason = escaped(&display::failure_reason(node));
+    let mut reason = escaped(&display::failure_reason(node));
+    // Advice gets lines of its own, where it is not cut off.
+    reason.truncate(reason.find(display::HELP_SEPARATOR).unwrap_or(reason.len()));
     // The indent and the gap before the reason take two columns each, and a final ellipsis one.
     let name_width = width
         .saturating_sub(text::width(&reason) + 5)

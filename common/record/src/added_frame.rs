@@ -16,8 +16,8 @@ use dagmar_common::value::Value;
 pub struct AddedFrame {
     /// Identifies the frame within its composite.
     pub key: Digest,
-    /// True if only an earlier attempt added this frame, and the step then succeeded without it. A
-    /// dropped frame is not part of the result.
+    /// True if only an earlier attempt added this frame, and the step then succeeded without it or
+    /// started afresh. A dropped frame is not part of the result.
     pub is_dropped: bool,
     pub content: FrameContent,
 }
@@ -40,8 +40,13 @@ pub struct CallRecord {
     /// Whether the function made this call again after it failed or was cancelled; see
     /// [`Call::repeats`](dagmar_common::lease::Call::repeats).
     pub is_repeated: bool,
-    /// Whether a retry of the function must pass the same arguments to get its result.
-    pub is_provisional: bool,
+    /// The function made this call after it had seen the ends of the calls with a lower `delivery`
+    /// than this.
+    pub ends_seen: u64,
+    /// See [`Call::is_unwinding`](dagmar_common::lease::Call::is_unwinding).
+    pub is_unwinding: bool,
+    /// How often the function had started afresh. It is a part of the call's idempotency keys.
+    pub fresh_starts: u32,
     /// The position of this call in the order in which the function's calls ended.
     pub delivery: Option<u64>,
 }

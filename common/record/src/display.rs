@@ -142,6 +142,9 @@ pub fn attempt_cause(attempt: &AttemptRecord) -> String {
     }
 }
 
+/// Separates the reason for the end of a step from advice on what to do next, if it has any.
+pub const HELP_SEPARATOR: &str = "; help: ";
+
 /// The cause of a failure for display: `exit 1`, `killed by SIGKILL`, `time limit`.
 pub fn exit_reason(reason: ExitReason) -> String {
     match reason {

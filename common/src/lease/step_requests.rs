@@ -88,6 +88,11 @@ pub enum StepRequest {
     /// Adds a call, or joins the one that has the same key.
     Call(Call),
     Cancel(CallKey),
+    /// The function ends with an exception, so a further attempt starts afresh.
+    Raised {
+        /// A call that it made while it handled that exception, before it raised it again.
+        unwinding_call: Option<CallKey>,
+    },
     /// The next item of the list that the attempt will return.
     Yield(Value),
     /// The attempt has yielded its whole list.
@@ -130,6 +135,7 @@ impl StepRequest {
             StepRequest::Cancel(_)
             | StepRequest::CleanUp { .. }
             | StepRequest::EndOfItems
+            | StepRequest::Raised { .. }
             | StepRequest::Wait
             | StepRequest::Resume => {}
         }
@@ -158,12 +164,11 @@ pub struct Call {
     /// An earlier, equal call that failed or was cancelled, and that this call tries again. It is
     /// set only if the two must not both take effect.
     pub repeats: Option<CallKey>,
-    /// Whether an argument may be a fallback for the result of a failed call, without the key
-    /// showing it. A retry of the function then gets the recorded result only if it passes the same
-    /// arguments.
-    pub is_provisional: bool,
-    /// Whether the function had cancelled any call before it made this one.
-    pub follows_cancellation: bool,
+    /// One past the number of the last delivery that the function had seen when it made this call.
+    pub ends_seen: u64,
+    /// Whether the function made this call while an exception was on its way out, as in a `finally`
+    /// block. Such a call may undo earlier ones.
+    pub is_unwinding: bool,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]

@@ -48,7 +48,9 @@ wire_struct! {
         producers,
         has_explicit_key,
         is_repeated,
-        is_provisional,
+        ends_seen,
+        is_unwinding,
+        fresh_starts,
         delivery => end_order,
     }
 }

@@ -78,6 +78,9 @@ fn request_to_wire(request: &StepRequest) -> v1::StepRequest {
         }),
         StepRequest::Call(call) => Request::Call(call_to_wire(call)),
         StepRequest::Cancel(CallKey(key)) => Request::Cancel(key.0.to_vec()),
+        StepRequest::Raised { unwinding_call } => Request::Raised(v1::FunctionRaised {
+            unwinding_call: unwinding_call.to_wire(),
+        }),
         StepRequest::Yield(item) => Request::Item(item.raw_json().to_owned()),
         StepRequest::EndOfItems => Request::EndOfItems(v1::EndOfItems {}),
         StepRequest::Wait => Request::IsWaiting(true),
@@ -101,6 +104,9 @@ fn request_from_wire(message: v1::StepRequest) -> Result<StepRequest, PayloadErr
         },
         Request::Call(call) => StepRequest::Call(call_from_wire(call)?),
         Request::Cancel(key) => StepRequest::Cancel(CallKey(digest(&key)?)),
+        Request::Raised(raised) => StepRequest::Raised {
+            unwinding_call: WireField::from_wire(raised.unwinding_call)?,
+        },
         Request::Item(json) => StepRequest::Yield(parse_value("item", &json)?),
         Request::EndOfItems(v1::EndOfItems {}) => StepRequest::EndOfItems,
         Request::IsWaiting(true) => StepRequest::Wait,
@@ -117,8 +123,8 @@ fn call_to_wire(call: &Call) -> v1::AddedCall {
         producers: call.producers.to_wire(),
         has_explicit_key: call.has_explicit_key,
         repeats: call.repeats.to_wire(),
-        is_provisional: call.is_provisional,
-        follows_cancellation: call.follows_cancellation,
+        ends_seen: call.ends_seen,
+        is_unwinding: call.is_unwinding,
     }
 }
 
@@ -133,8 +139,8 @@ fn call_from_wire(message: v1::AddedCall) -> Result<Call, PayloadError> {
         producers: WireField::from_wire(message.producers)?,
         has_explicit_key: message.has_explicit_key,
         repeats: WireField::from_wire(message.repeats)?,
-        is_provisional: message.is_provisional,
-        follows_cancellation: message.follows_cancellation,
+        ends_seen: message.ends_seen,
+        is_unwinding: message.is_unwinding,
     })
 }
 

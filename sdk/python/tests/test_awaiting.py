@@ -8,8 +8,9 @@ import queue
 import random
 import sys
 import threading
-from collections.abc import Callable
-from contextlib import suppress
+from collections.abc import AsyncIterator, Callable
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import asynccontextmanager, suppress
 from pathlib import Path
 from typing import Any
 from unittest.mock import Mock
@@ -48,7 +49,10 @@ class Engine:
         self.arguments: dict[str, Any] = {}
         self.running: dict[str, str] = {}
         self.cancelled: list[Any] = []
-        self.follows_cancellation: dict[str, bool] = {}
+        #: By the argument of each call.
+        self.ends_seen: dict[str, int] = {}
+        self.unwinding: list[Any] = []
+        self.has_raised = False
         self.deliveries: list[Delivery] = []
         self._random = random.Random(0)
 
@@ -75,6 +79,7 @@ class Channel:
     def __init__(self, engine: Engine, on_progress: Callable[[list[Delivery]], None]) -> None:
         self.first_delivery_end = len(engine.deliveries)
         self._engine = engine
+        self._moved: list[Delivery] = []
         self._on_progress = on_progress
         self._stays_open: queue.SimpleQueue[bool] = queue.SimpleQueue()
         self._thread = threading.Thread(target=self._serve, daemon=True)
@@ -83,13 +88,27 @@ class Channel:
     def _serve(self) -> None:
         self._on_progress(list(self._engine.deliveries))
         while self._stays_open.get():
-            self._on_progress(self._engine.end_one())
+            if self._moved:
+                deliveries = self._engine.deliveries
+                deliveries.append(self._moved.pop(0)._replace(number=len(deliveries)))
+                self._on_progress(deliveries[-1:])
+            else:
+                self._on_progress(self._engine.end_one())
 
     def define(self, definition: str, document: Any) -> None:
         self._engine.definitions[definition] = json.loads(json.dumps(document))
 
     def call(self, key: str, definition: str, arguments: dict[str, Any], *rest: Any) -> None:
-        self._engine.follows_cancellation[key] = rest[-1]
+        *_, ends_seen, is_unwinding = rest
+        self._engine.ends_seen[str(arguments["value"])] = ends_seen
+        if is_unwinding:
+            self._engine.unwinding.append(arguments["value"])
+
+        deliveries = self._engine.deliveries
+        recorded = [it for it in deliveries if it.key == key]
+        if recorded and recorded[-1].number < ends_seen:
+            self._moved.append(recorded[-1])
+            self._stays_open.put(True)
         if key not in self._engine.arguments:
             [step] = self._engine.definitions[definition]["steps"].values()
             self._engine.arguments[key] = arguments["value"]
@@ -98,6 +117,11 @@ class Channel:
 
     def cancel(self, key: str) -> None:
         self._engine.cancelled.append(self._engine.arguments[key])
+
+    def report_exception(self, unwinding_call: str | None) -> None:
+        self._engine.has_raised = True
+        if unwinding_call is not None:
+            self._engine.unwinding.append(self._engine.arguments[unwinding_call])
 
     def close(self) -> None:
         self._stays_open.put(False)
@@ -155,15 +179,111 @@ async def _await(start: Callable[[], Any]) -> None:
     await start()
 
 
-def test_the_engine_learns_that_an_unsent_call_was_cancelled(engine: Engine) -> None:
-    def body() -> None:
-        echo.options(key=1)("before").result()
-        echo("unsent").cancel()
-        echo.options(key=2)("fallback").result()
+def test_a_call_says_how_many_ends_its_function_had_seen(engine: Engine) -> None:
+    async def body() -> None:
+        await echo("first")
+        await asyncio.gather(echo("second"), echo.options(after=echo("third"))("fourth"))
+        await echo("last")
 
     engine.attempt(body)
-    assert not engine.cancelled
-    assert list(engine.follows_cancellation.values()) == [False, True]
+    assert engine.ends_seen == {"first": 0, "second": 1, "third": 1, "fourth": 1, "last": 4}
+
+
+async def _undo() -> None:
+    await echo("undo")
+
+
+@asynccontextmanager
+async def _undoing() -> AsyncIterator[None]:
+    try:
+        yield
+    finally:
+        await _undo()
+
+
+async def _in_finally() -> None:
+    try:
+        await echo("fail")
+    finally:
+        await echo("undo")
+
+
+async def _in_with() -> None:
+    async with _undoing():
+        raise ValueError
+
+
+async def _before_raise() -> None:
+    try:
+        await echo("fail")
+    except dg.CallFailed as error:
+        await asyncio.gather(_undo())
+        raise ValueError from error
+
+
+async def _before_conditional_raise() -> None:
+    try:
+        await echo("fail")
+    except dg.CallFailed as error:
+        await _undo()
+        if error.step:
+            raise
+
+
+async def _in_a_thread() -> None:
+    try:
+        raise ValueError
+    finally:
+        with ThreadPoolExecutor() as pool:
+            pool.submit(lambda: echo("undo").result())
+
+
+async def _when_cancelled() -> None:
+    async def work() -> None:
+        async with _undoing():
+            await echo("hang")
+
+    await asyncio.wait_for(work(), 0.01)
+
+
+@pytest.mark.parametrize(
+    "body",
+    [
+        _in_finally,
+        _in_with,
+        _before_raise,
+        _before_conditional_raise,
+        _in_a_thread,
+        _when_cancelled,
+    ],
+)
+def test_the_engine_learns_which_calls_unwind(engine: Engine, body: Any) -> None:
+    if body is _in_a_thread and sys.version_info < (3, 10):
+        pytest.skip("needs `sys._current_exceptions`")
+    with pytest.raises((dg.CallFailed, ValueError, asyncio.TimeoutError)):
+        engine.attempt(body)
+    assert engine.has_raised
+    assert set(engine.unwinding) == {"undo"}
+
+
+def test_a_fallback_does_not_unwind(engine: Engine) -> None:
+    async def body() -> None:
+        async with _undoing():
+            try:
+                await asyncio.wait_for(echo("hang"), 0.01)
+            except asyncio.TimeoutError:
+                await echo("fallback")
+        try:
+            await echo("fail")
+        except dg.CallFailed:
+            await echo("fail")
+
+    try:
+        raise KeyError("the caller of an inline run is handling this")
+    except KeyError:
+        with pytest.raises(dg.CallFailed):
+            engine.attempt(body)
+    assert engine.unwinding == []
 
 
 def test_calls_of_a_task_share_a_definition_and_equal_ones_stay_apart(engine: Engine) -> None:
@@ -240,7 +360,7 @@ def test_asking_whether_a_call_is_done_does_not_abandon_it(engine: Engine) -> No
         dg.dynamic(lambda: dg.task(lambda: 1 / 0)().done())()  # type: ignore[attr-defined]
 
 
-def test_a_function_that_fails_leaves_its_calls_to_the_next_attempt(engine: Engine) -> None:
+def test_a_function_that_fails_leaves_its_calls_to_the_engine(engine: Engine) -> None:
     async def body() -> None:
         await asyncio.gather(asyncio.create_task(echo("hang")), echo("fail"))
 

@@ -137,12 +137,41 @@ async def fickle() -> int:
     result = await double(1 if is_broken() else 2)
     if is_broken():
         os.remove("OUTSIDE.broken")
-        raise ValueError("broken")
+        os._exit(1)
     return result
 
 @dg.pipeline
 def diverging():
     return fickle()
+
+@dg.dynamic
+async def reserving() -> int:
+    await double(1)
+    try:
+        return await check(2)
+    except AssertionError:
+        await double(-1)
+        raise
+
+@dg.pipeline
+def compensated():
+    return reserving()
+
+@dg.pipeline
+def compensated_twice():
+    return reserving.options(retry={"max_attempts": 2, "backoff": "1ms"})()
+
+@dg.task
+def is_ready() -> bool:
+    return not is_broken()
+
+@dg.dynamic
+async def polling() -> None:
+    assert await is_ready()
+
+@dg.pipeline
+def polled():
+    polling()
 
 @dg.task
 def numbers() -> Iterator[int]:
@@ -223,6 +252,12 @@ fn a_retry_repeats_only_the_calls_whose_results_may_change() {
         scenario.dagmar("retry r --step search_steps[1]", 0);
         assert_eq!(scenario.take_notes(), "double10 check20");
 
+        // The later calls have the same arguments, but may read what the first has written.
+        scenario.dagmar("retry r --step search_steps[0]", 0);
+        assert_eq!(scenario.take_notes(), "double1 double10 check20");
+        scenario.dagmar("retry r --step search_steps[0] --keep-successful", 0);
+        assert_eq!(scenario.take_notes(), "double1");
+
         scenario.edit("return x + 1", "return x + 2");
         scenario.dagmar("retry r", 0);
         assert_eq!(scenario.take_notes(), "check20");
@@ -237,6 +272,41 @@ fn a_retry_repeats_only_the_calls_whose_results_may_change() {
         scenario.dagmar("retry r", 0);
         assert_eq!(scenario.take_notes(), "double24");
         scenario.assert_shows("r", "search_steps (3 calls)");
+    });
+}
+
+#[test]
+fn calls_that_were_undone_are_not_replayed_unasked() {
+    with_broken_program(|scenario| {
+        scenario.dagmar("run flow.py:compensated_twice", 1);
+        let attempt = "double1 check2 double-1";
+        assert_eq!(scenario.take_notes(), format!("{attempt} {attempt}"));
+
+        scenario.dagmar("run flow.py:compensated --run-id r", 1);
+        scenario.take_notes();
+        scenario.dagmar("retry r --keep-successful", 1);
+        assert_eq!(scenario.take_notes(), "check2");
+
+        scenario.repair();
+        let refused = scenario.target.dagmar(&["retry", "r"]);
+        for flag in ["--step reserving_steps", "--keep-successful"] {
+            assert!(refused.err.contains(flag), "{refused:?}");
+        }
+        scenario.dagmar("run flow.py:compensated --use-cached r", 0);
+        assert_eq!(scenario.take_notes(), "double1 check2");
+        scenario.dagmar("retry r --step reserving_steps", 0);
+        assert_eq!(scenario.take_notes(), "double1 check2");
+    });
+}
+
+#[test]
+fn a_retry_that_makes_no_new_call_says_how_to_repeat_them() {
+    with_broken_program(|scenario| {
+        scenario.dagmar("run flow.py:polled --run-id r", 1);
+        scenario.repair();
+        let retried = scenario.target.dagmar(&["retry", "r"]);
+        assert!(retried.err.contains("--step"), "{retried:?}");
+        scenario.dagmar("retry r --step polling_steps", 0);
     });
 }
 

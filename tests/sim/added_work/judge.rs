@@ -1,8 +1,8 @@
 //! Reads the log, and asserts the rules for calls and streamed items:
 //!
 //! - Only the latest attempt of a step adds work, and only through its own worker.
-//! - A call or an item that has succeeded never starts again.
-//! - All attempts of a function see its calls end in one order.
+//! - A call or an item that has succeeded never starts again, unless its function has raised.
+//! - Between two exceptions, all attempts of a function see its calls end in one order.
 //! - A stream gives the result of plain loops over the list of its producer's successful attempt.
 //!
 //! A worker stops a zombie as soon as it reconnects, so few requests of zombies would reach the log.
@@ -45,6 +45,9 @@ struct RunFacts {
     succeeded: Vec<u64>,
     /// The longest series of results that an attempt of the function has seen.
     history: Vec<u64>,
+    /// The attempt of the function that has raised. Only a first one does.
+    raised_by: Option<Fence>,
+    has_started_afresh: bool,
     /// What the producer has returned.
     list: Option<Vec<u64>>,
     grants: SortedMap<Arc<str>, u32>,
@@ -134,6 +137,7 @@ impl AddedWorkJudge {
         for request in &requests.requests {
             match request {
                 StepRequest::Yield(item) => run.requested.extend(numbers(item)),
+                StepRequest::Raised { .. } => run.raised_by = Some(fence),
                 StepRequest::Call(call) => {
                     let [history, x] = &call.arguments[..] else {
                         panic!("no program makes {call:?}");
@@ -150,11 +154,17 @@ impl AddedWorkJudge {
         let Some(start) = self.trials.remove(&outcome.fence) else {
             return;
         };
+        let run = self.runs.entry(start.name.run).or_default();
+        if matches!(outcome.status, TrialStatus::Failed(_)) && run.raised_by == Some(outcome.fence)
+        {
+            run.has_started_afresh = true;
+            run.history.clear();
+            return self.count("fresh starts");
+        }
         if outcome.status != TrialStatus::Succeeded {
             return;
         }
 
-        let run = self.runs.entry(start.name.run).or_default();
         match StepRole::of(&start) {
             Some(StepRole::Callee | StepRole::FirstStage) => {
                 run.succeeded.extend(argument(&start, "x"));
@@ -208,8 +218,9 @@ impl RunFacts {
         );
 
         let occurrences = |list: &[u64]| list.iter().filter(|other| **other == x).count();
+        let allowed = occurrences(&COMMON_ARGUMENTS).max(1) + usize::from(self.has_started_afresh);
         assert!(
-            occurrences(&self.succeeded) < occurrences(&COMMON_ARGUMENTS).max(1),
+            occurrences(&self.succeeded) < allowed,
             "{path} repeats {x}, which has succeeded"
         );
     }

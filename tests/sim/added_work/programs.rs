@@ -33,6 +33,8 @@ pub struct Program {
     channel: Channel,
     /// Only a first attempt fails by chance, so the result of a run is certain.
     may_fail: bool,
+    /// Whether the function has raised, and fails as soon as that is on record.
+    has_raised: bool,
 }
 
 #[derive(Clone, Debug)]
@@ -70,13 +72,28 @@ impl Program {
             body,
             channel,
             may_fail: start.name.attempt == 1,
+            has_raised: false,
         })
     }
 
     /// Runs for a moment.
     pub fn step(&mut self, events: &mut Vec<AgentInput>, random: &mut Random) -> ProgramStep {
-        if self.may_fail && random.chance(1, 20) {
-            return ProgramStep::Fail;
+        if self.may_fail && !self.has_raised && random.chance(1, 20) {
+            // A function that fails without an exception replays.
+            if !matches!(self.body, Body::Function(_)) || random.chance(1, 2) {
+                return ProgramStep::Fail;
+            }
+            self.has_raised = true;
+            self.channel.push(StepRequest::Raised {
+                unwinding_call: None,
+            });
+        }
+        if self.has_raised {
+            if self.channel.is_drained() {
+                return ProgramStep::Fail;
+            }
+            self.channel.flush(events);
+            return ProgramStep::Continue;
         }
 
         let result = match &mut self.body {
@@ -242,8 +259,8 @@ pub fn call(x: u64, history: &[u64]) -> StepRequest {
         producers: Vec::new(),
         has_explicit_key: true,
         repeats: None,
-        is_provisional: false,
-        follows_cancellation: false,
+        ends_seen: 0,
+        is_unwinding: false,
     })
 }
 

@@ -501,8 +501,12 @@ export interface components {
             endOrder?: number;
             /** @description Whether a later call has tried the same effect again, so that this one keeps its failure. */
             isRepeated?: boolean;
-            /** @description Whether a retry of the function must pass the same arguments to get its result. */
-            isProvisional?: boolean;
+            /** @description The function made it after it had seen the ends of the calls with a lower `end_order` than this. */
+            endsSeen?: number;
+            /** @description Whether the function made it while an exception was on its way out, so that it may undo earlier calls. */
+            isUnwinding?: boolean;
+            /** @description How often the function had started afresh. It is a part of the call's idempotency keys. */
+            freshStarts?: number;
         };
         CancelRunRequest: {
             /** @description An idempotency key: 16 random bytes, unchanged if the request is repeated. */

@@ -87,6 +87,7 @@ const PACKAGE: &[(&str, &str)] = &package![
     "awaiting/plain.py",
     "awaiting/process_state.py",
     "awaiting/signals.py",
+    "awaiting/unwinding.py",
     "client/__init__.py",
     "client/binary.py",
     "client/deployments.py",

@@ -22,7 +22,7 @@ use dagmar_common::graph::Graph;
 use dagmar_common::ids::{RequestId, RunId};
 use dagmar_common::step_path::format_step_path;
 use dagmar_integrations::mlflow;
-use dagmar_interpreter::retry::{PlanReason, RetryPlanner};
+use dagmar_interpreter::retry::{CallReuse, PlanReason, RetryPlanner};
 use dagmar_proto::v1;
 use dagmar_record::watch::WatchDetail;
 use dagmar_record::{AttemptStatus, RunLogEntry, RunRecord, RunState, Submission};
@@ -199,7 +199,10 @@ impl<'a> NextGeneration<'a> {
         }
 
         let marks = plan::marked_steps(&graph, mark, &submission)?;
-        let planner = RetryPlanner::with_changes(&graph, selection, changes).marking(marks);
+        let mut planner = RetryPlanner::with_changes(&graph, selection, changes).marking(marks);
+        if keep_successful {
+            planner = planner.reusing_calls(CallReuse::Successful);
+        }
         let steps = plan::build(archive, planner)?;
 
         // Refuse a plan that repeats a non-idempotent step, does nothing, or cannot restore its

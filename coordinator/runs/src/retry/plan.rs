@@ -488,6 +488,20 @@ pub(super) fn retry_error(record: &RunRecord, error: RetryError) -> Error {
                 ))
                 .with_help("add --keep-successful to ignore changed inputs of successful steps")
         }
+        RetryError::Unwound { function, section } => {
+            let function = format_step_path(&function);
+            let section = shell_quote(&format_step_path(&section));
+            let message =
+                format!("retrying {run} would replay calls that {function} may have undone");
+            Error::new(Code::NothingToRetry, message)
+                .with_detail(
+                    "the function made calls while it unwound, as in `finally` or `except`",
+                )
+                .with_help(format!(
+                    "add --step {section} to make all of its calls again"
+                ))
+                .with_help("add --keep-successful to keep the results of its finished calls")
+        }
         RetryError::NothingToRun if record.status == RunStatus::Succeeded => {
             let message = format!("{run} has succeeded, and nothing has changed since");
             let mut error = Error::new(Code::NothingToRetry, message);

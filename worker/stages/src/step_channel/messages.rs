@@ -55,6 +55,9 @@ enum RequestLine {
     },
     Call(CallLine),
     Cancel(String),
+    Raised {
+        unwinding_call: Option<String>,
+    },
     Yield(String),
     EndOfItems,
     Wait,
@@ -70,8 +73,8 @@ struct CallLine {
     producers: Vec<String>,
     has_explicit_key: bool,
     repeats: Option<String>,
-    is_provisional: bool,
-    follows_cancellation: bool,
+    ends_seen: u64,
+    is_unwinding: bool,
 }
 
 /// Reads and checks requests, and masks the secrets in their values.
@@ -141,6 +144,12 @@ impl<'a, R: Read> RequestReader<'a, R> {
             },
             RequestLine::Call(call) => StepRequest::Call(self.convert_call(call)?),
             RequestLine::Cancel(key) => StepRequest::Cancel(CallKey(parse_digest(&key)?)),
+            RequestLine::Raised { unwinding_call } => {
+                let key = unwinding_call.as_deref().map(parse_digest).transpose()?;
+                StepRequest::Raised {
+                    unwinding_call: key.map(CallKey),
+                }
+            }
             RequestLine::Yield(item) => StepRequest::Yield(self.parse_value(&item)?),
             RequestLine::EndOfItems => StepRequest::EndOfItems,
             RequestLine::Wait => StepRequest::Wait,
@@ -171,8 +180,8 @@ impl<'a, R: Read> RequestReader<'a, R> {
             producers: producers.collect::<Result<_, _>>()?,
             has_explicit_key: call.has_explicit_key,
             repeats: repeats.map(CallKey),
-            is_provisional: call.is_provisional,
-            follows_cancellation: call.follows_cancellation,
+            ends_seen: call.ends_seen,
+            is_unwinding: call.is_unwinding,
         })
     }
 

@@ -42,6 +42,21 @@ impl GroupRow {
                 });
             });
             let delivery = call.end.as_ref().map(|end| end.delivery);
+            let mut delivery = delivery.or(call.reserved_delivery);
+            let mut ends_seen = call.ends_seen;
+            // A call that the last attempt has not reached stays behind those that it has moved.
+            if let Some(moved) = calls.first_moved_delivery
+                && call.caller != calls.latest_caller
+            {
+                if let Some(delivery) = &mut delivery
+                    && *delivery > moved
+                {
+                    *delivery += calls.next_delivery;
+                }
+                if ends_seen > moved {
+                    ends_seen += calls.next_delivery;
+                }
+            }
             return Some(AddedFrame {
                 key: call.key.0,
                 is_dropped: call.is_abandoned,
@@ -51,8 +66,10 @@ impl GroupRow {
                     producers: call.inputs.producers.clone(),
                     has_explicit_key: call.has_explicit_key,
                     is_repeated: call.is_repeated,
-                    is_provisional: call.is_provisional,
-                    delivery: delivery.or(call.reserved_delivery),
+                    ends_seen,
+                    is_unwinding: call.is_unwinding,
+                    fresh_starts: call.fresh_starts,
+                    delivery,
                 }),
             });
         }

@@ -107,6 +107,7 @@ impl RunRow {
             EndReason::SectionError => format!("cannot run section: {}", error()),
             EndReason::BindError
             | EndReason::RequestRefused
+            | EndReason::ReplayFailed
             | EndReason::Deadlock
             | EndReason::WaitEnded => error().to_owned(),
             EndReason::ItemsError => format!("cannot list the items: {}", error()),

@@ -8,7 +8,7 @@
 //! of its steps runs again.
 
 use dagmar_common::graph::is_inside;
-use dagmar_record::{FrameRecord, NodeStatus, RunLogEntry};
+use dagmar_record::{FrameContent, FrameRecord, NodeStatus, RunLogEntry};
 
 use super::{RetryPlan, encode_frame};
 use crate::state::imported::added_frame_key;
@@ -88,14 +88,22 @@ impl RetryPlan {
         let call = frame.added.as_ref().and_then(|added| added.call());
         let has_final_status = matches!(frame.status, NodeStatus::Succeeded | NodeStatus::Failed)
             || (self.source.is_none() && call.is_some_and(|call| call.is_repeated));
-        let is_kept = has_final_status
-            && !self.rerun.contains(frame.composite())
-            && !self.rerun.is_in_rerun_path(&frame.path);
-        let frame = if is_kept {
+        let restarts =
+            self.rerun.contains(frame.composite()) || self.rerun.is_in_rerun_path(&frame.path);
+        let mut frame = if has_final_status && !restarts {
             frame.clone()
         } else {
             frame.clone().reserved()
         };
+        // A service that knew the old idempotency key would ignore a request that was undone since.
+        if restarts
+            && self.rerun.fresh_starts.contains(frame.composite())
+            && let Some(added) = &mut frame.added
+            && let FrameContent::Call(call) = &mut added.content
+        {
+            call.fresh_starts = call.fresh_starts.saturating_add(1);
+            call.is_unwinding = false;
+        }
         self.steps
             .insert(added_frame_key(&frame), encode_frame(frame.clone()));
         self.added_frames.push(frame);

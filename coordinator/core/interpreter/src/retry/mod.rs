@@ -54,6 +54,26 @@ pub enum RetryError {
     NotIdempotent {
         path: Arc<str>,
     },
+    /// A function would replay calls that it may have undone while it unwound.
+    Unwound {
+        function: String,
+        /// The section with its calls.
+        section: String,
+    },
+}
+
+/// Which recorded calls a dynamic function gets back if it runs again.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum CallReuse {
+    /// Those that do not follow a successful call that runs again. If the function has made calls
+    /// while it unwound, the retry is refused.
+    ValidOrRefuse,
+    /// The same, where nobody can be asked. A function that has unwound makes all calls again.
+    ValidOrRestart,
+    /// All that do not run again for a reason of their own, as `--keep-successful` asks.
+    Successful,
+    /// The function starts afresh, because the one that has called it does.
+    OnlyNonIdempotent,
 }
 
 /// Why a cancelled step is not retried automatically.
@@ -70,6 +90,7 @@ pub struct RetryPlanner<'a> {
     /// The run whose results a new run reuses.
     source: Option<RunId>,
     start: StartFrame,
+    call_reuse: CallReuse,
 }
 
 /// The frame within which steps may run again. Usually that is the whole run.
@@ -223,7 +244,12 @@ impl<'a> RetryPlanner<'a> {
                 section: SectionNo(0),
                 indices: Vec::new(),
             },
+            call_reuse: CallReuse::ValidOrRefuse,
         }
+    }
+
+    pub fn reusing_calls(self, call_reuse: CallReuse) -> Self {
+        RetryPlanner { call_reuse, ..self }
     }
 
     /// Plans only one frame, for a call that its function makes again.
@@ -262,6 +288,7 @@ impl<'a> RetryPlanner<'a> {
         planner.outcomes.clear_non_idempotent();
         RetryPlanner {
             source: Some(source),
+            call_reuse: CallReuse::ValidOrRestart,
             ..planner
         }
     }
@@ -293,6 +320,7 @@ impl<'a> RetryPlanner<'a> {
             &self.marks,
             &self.outcomes,
             self.changes.as_ref(),
+            self.call_reuse,
         );
         let is_empty = rerun.is_none();
         // A call that was cancelled between two steps repeats neither, but still has to continue.
@@ -315,6 +343,8 @@ impl<'a> RetryPlanner<'a> {
                 .check_mark(path, &self.outcomes)
                 .map_err(RetryError::CannotMark)?;
         }
+
+        rerun.check_unwound_functions(&self.outcomes)?;
 
         // A step with `idempotent: false` that may have run is repeated only if the user names it.
         for path in self.outcomes.executed_non_idempotent() {

@@ -4,6 +4,7 @@
 //! maps, it treats an unlisted step as succeeded, and lists only the frames (items, iterations and
 //! branches) that the search has to enter.
 
+use std::ops::Bound;
 use std::sync::Arc;
 
 use dagmar_common::collections::{SortedMap, SortedSet};
@@ -88,6 +89,8 @@ pub(super) struct RecordedCall {
     pub producers: Vec<CallKey>,
     pub has_explicit_key: bool,
     pub is_repeated: bool,
+    /// The function made it after it had seen the calls with a lower `delivery` than this.
+    pub ends_seen: u64,
     /// Its place in the order in which the function's calls have ended.
     pub delivery: Option<u64>,
     pub status: NodeStatus,
@@ -103,6 +106,8 @@ pub(super) struct StepOutcomes {
     calls: SortedMap<String, Vec<RecordedCall>>,
     /// The paths of the calls and streamed items that are no part of any result.
     dropped: SortedSet<Arc<str>>,
+    /// The sections with a call that their function made while it unwound.
+    unwound_sections: SortedSet<String>,
     /// Selected paths that have not appeared yet.
     unmatched: SortedSet<String>,
     /// Selected steps that were marked as succeeded before.
@@ -181,6 +186,9 @@ impl StepOutcomes {
             self.dropped.insert(frame.path.clone());
         }
         if let Some(call) = added.call() {
+            if call.is_unwinding && !self.is_in_dropped_frame(&frame.path) {
+                self.unwound_sections.insert(frame.composite().to_owned());
+            }
             let calls = self.calls.entry(frame.composite().to_owned()).or_default();
             calls.push(RecordedCall {
                 number,
@@ -189,6 +197,7 @@ impl StepOutcomes {
                 producers: call.producers.clone(),
                 has_explicit_key: call.has_explicit_key,
                 is_repeated: call.is_repeated,
+                ends_seen: call.ends_seen,
                 delivery: call.delivery,
                 status: frame.status,
             });
@@ -202,6 +211,17 @@ impl StepOutcomes {
 
     pub fn is_dropped(&self, frame: &str) -> bool {
         self.dropped.contains(frame)
+    }
+
+    /// Whether the frame at this path, or one around it, is dropped.
+    fn is_in_dropped_frame(&self, path: &str) -> bool {
+        let ends = path.match_indices('.').map(|(at, _)| at);
+        ends.chain([path.len()])
+            .any(|end| self.is_dropped(&path[..end]))
+    }
+
+    pub fn unwound_sections(&self) -> &SortedSet<String> {
+        &self.unwound_sections
     }
 
     fn push_node(&mut self, node: &NodeRecord) {
@@ -265,6 +285,17 @@ impl StepOutcomes {
     /// The paths for which [`Self::is_executed_non_idempotent`] holds.
     pub fn executed_non_idempotent(&self) -> impl Iterator<Item = &Arc<str>> {
         self.executed_non_idempotent.iter()
+    }
+
+    /// The part of [`Self::executed_non_idempotent`] that is inside a frame.
+    pub fn executed_non_idempotent_in(&self, frame: &str) -> Vec<Arc<str>> {
+        let prefix = format!("{frame}.");
+        let following = (Bound::Included(prefix.as_str()), Bound::Unbounded);
+        let paths = self.executed_non_idempotent.range::<str, _>(following);
+        paths
+            .take_while(|path| path.starts_with(&prefix))
+            .cloned()
+            .collect()
     }
 
     /// The keys of the listed frames of a composite: those in which something did not succeed, is

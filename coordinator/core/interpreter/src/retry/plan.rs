@@ -16,7 +16,7 @@ use super::marks::MarkedSteps;
 use super::outcomes::{StepOutcome, StepOutcomes};
 use super::owner_edges::OwnerEdges;
 use super::rerun_set::RerunSet;
-use super::{GraphChanges, StartFrame};
+use super::{CallReuse, GraphChanges, StartFrame};
 use crate::rules::failure_causes;
 
 /// Which steps are retried besides those selected by name. Cancelled steps always are.
@@ -32,7 +32,9 @@ struct RerunSearch<'a> {
     graph: &'a Graph,
     outcomes: &'a StepOutcomes,
     selected: SortedSet<&'a str>,
+    marks: &'a MarkedSteps,
     changes: Option<&'a GraphChanges>,
+    call_reuse: CallReuse,
     rerun: RerunSet,
 }
 
@@ -44,6 +46,7 @@ pub(super) fn rerun_set(
     marks: &MarkedSteps,
     outcomes: &StepOutcomes,
     changes: Option<&GraphChanges>,
+    call_reuse: CallReuse,
 ) -> Option<RerunSet> {
     let (causes, mut selected) = match selection {
         RetrySelection::Failed => (Causes::UnhandledFailures, SortedSet::new()),
@@ -60,7 +63,9 @@ pub(super) fn rerun_set(
         graph,
         outcomes,
         selected,
+        marks,
         changes,
+        call_reuse,
         rerun: RerunSet::default(),
     };
     search

@@ -35,6 +35,11 @@ pub(super) struct RerunSet {
     pub reopens_composites: bool,
     /// The dynamic functions that run again because one of their calls does.
     pub functions: SortedSet<Arc<str>>,
+    /// The functions that would replay calls which they may have undone, by the paths of the
+    /// sections with these calls.
+    pub unwound_functions: SortedMap<String, String>,
+    /// The sections whose functions start afresh, so that their calls get new idempotency keys.
+    pub fresh_starts: SortedSet<String>,
     /// Steps that rerun because the graph has changed.
     pub changes: Option<GraphChanges>,
     /// Non-idempotent steps that keep their results, although they or steps before them changed.
@@ -55,6 +60,22 @@ impl RerunSet {
         // In a frame that restarts, the path might stand for another item.
         if self.is_in_rerun_path(marks::parent(step)) || self.is_in_changed_frame(step) {
             return Err(MarkError::InRestartedFrame { path });
+        }
+        Ok(())
+    }
+
+    /// Refuses to replay calls that may have been undone. That is no concern if all calls of the
+    /// function run again anyway, for example because a step before it does.
+    pub fn check_unwound_functions(&mut self, outcomes: &StepOutcomes) -> Result<(), RetryError> {
+        for section in outcomes.unwound_sections() {
+            if self.contains(section) {
+                self.fresh_starts.insert(section.clone());
+            } else if let Some(function) = self.unwound_functions.get(section) {
+                return Err(RetryError::Unwound {
+                    function: function.clone(),
+                    section: section.clone(),
+                });
+            }
         }
         Ok(())
     }

@@ -5,10 +5,10 @@
 use dagmar_common::ids::WorkerNo;
 use dagmar_common::lease::ExitReason;
 use dagmar_common::time::Span;
-use dagmar_record::NodeStatus;
+use dagmar_record::{NodeStatus, display};
 
 use crate::rules::RunTurn;
-use crate::state::node::{EndReason, NodeFlags};
+use crate::state::node::NodeFlags;
 use crate::state::run::MemoryIncrease;
 use crate::state::timer::TimerEvent;
 
@@ -20,7 +20,8 @@ impl RunTurn<'_> {
         let attempt = self.count_failure(row);
 
         if self.is_last_attempt(row, attempt, reason) {
-            self.end_node(row, NodeStatus::Failed, EndReason::Normal);
+            let end_reason = self.reason_of_last_failure(row, &display::exit_reason(reason));
+            self.end_node(row, NodeStatus::Failed, end_reason);
         } else if self.is_stopped(row) {
             self.end_node(row, NodeStatus::Cancelled, self.stop_reason());
         } else if let Some(backoff) = backoff {

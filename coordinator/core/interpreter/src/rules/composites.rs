@@ -217,6 +217,12 @@ impl RunTurn<'_> {
         {
             return None;
         }
+        // After a fresh start, no call runs beside the one that it repeats.
+        if let Some(calls) = &row.calls
+            && !calls.stopping.is_empty()
+        {
+            return None;
+        }
 
         let is_map = self.run.composite(row).is_map();
         let list = row.items.raw_json();

@@ -137,8 +137,8 @@ impl RunTurn<'_> {
         if self.run.refused_steps.contains(&row) {
             return AfterExpiry::End(NodeStatus::Failed, EndReason::RequestRefused);
         }
-        if self.run.cleanup_of(row).is_some() {
-            return AfterExpiry::End(NodeStatus::Failed, EndReason::OutcomeUnknown);
+        if self.run.is_unwinding(row) || self.run.cleanup_of(row).is_some() {
+            return AfterExpiry::End(NodeStatus::Failed, self.refuse_replay(row, "lost"));
         }
         let node = self.run.nodes.get_mut(row);
         node.crashes = node.crashes.saturating_add(u8::from(expiry.is_crash()));

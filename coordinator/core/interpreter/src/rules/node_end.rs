@@ -14,7 +14,7 @@ use dagmar_common::ids::{Fence, NodeNo, WorkerNo};
 use dagmar_common::lease::{Outcome, TrialStatus};
 use dagmar_common::output::{OutputKind, OutputSource, OutputValue};
 use dagmar_common::scope::{Rank, ValueView};
-use dagmar_record::{AttemptStatus, NodeStatus};
+use dagmar_record::{AttemptStatus, NodeStatus, display};
 
 use crate::rules::RunTurn;
 use crate::state::footprint;
@@ -152,6 +152,13 @@ impl RunTurn<'_> {
 
         match trial_status {
             _ if is_refused => self.end_node(row, NodeStatus::Failed, EndReason::RequestRefused),
+            TrialStatus::Failed(reason)
+                if !self.is_stopped(row) && self.run.would_replay_undone_calls(row) =>
+            {
+                self.count_failure(row);
+                let end_reason = self.refuse_replay(row, &display::exit_reason(reason));
+                self.end_node(row, NodeStatus::Failed, end_reason);
+            }
             _ if is_unanswered => self.poll_again(row),
             TrialStatus::Succeeded => self.end_node(row, NodeStatus::Succeeded, EndReason::Normal),
             TrialStatus::Cancelled => self.end_node(row, NodeStatus::Cancelled, EndReason::Normal),
@@ -159,6 +166,9 @@ impl RunTurn<'_> {
                 Some(memory_increase) => self.retry_with_more_memory(row, memory_increase, worker),
                 None => self.on_attempt_failed(row, reason, worker),
             },
+        }
+        if !self.run.nodes.get(row).status.has_ended() {
+            self.start_afresh_if_raised(row);
         }
     }
 

@@ -5,7 +5,7 @@
 
 use std::sync::Arc;
 
-use dagmar_common::collections::SortedMap;
+use dagmar_common::collections::{SortedMap, SortedSet};
 use dagmar_common::ids::{Digest, Fence};
 use dagmar_common::lease::{CallKey, CallOutcome};
 use dagmar_common::scope::ValueView;
@@ -46,8 +46,20 @@ pub struct Calls {
     pub uncompiled: SortedMap<Digest, UncompiledDefinition>,
     /// The entry of `uncompiled` that the leader has been asked for.
     pub compiling: Option<Digest>,
+    /// The lowest number that a call has left for a later place among the deliveries.
+    pub first_moved_delivery: Option<u64>,
+    /// How often the function has started afresh.
+    pub fresh_starts: u32,
+    /// The calls from before the last fresh start that are still being stopped.
+    pub stopping: SortedSet<u32>,
+    /// The latest attempt that has ended with an exception.
+    pub raised_by: Option<Fence>,
+    /// Whether the function was unwinding when it made its latest call.
+    pub is_unwinding: bool,
+    /// False as long as a retry of the run has only handed out recorded results.
+    pub has_started_call: bool,
     /// The attempt that has made the latest call.
-    pub latest_caller: Caller,
+    pub latest_caller: Option<Fence>,
     /// The number of known calls that this attempt has not made yet.
     pub unrepeated: u32,
     /// The first new call that an attempt made before it had repeated all known ones.
@@ -98,15 +110,17 @@ pub struct CallRow {
     pub has_explicit_key: bool,
     /// Whether a later call has tried the same effect again. This one then never runs again.
     pub is_repeated: bool,
-    /// Whether its key can hide that an argument is a fallback for the result of a failed call.
-    pub is_provisional: bool,
-    /// Whether the function had cancelled any call before it made this one.
-    pub follows_cancellation: bool,
-    /// The latest attempt that has made the call.
-    pub caller: Caller,
+    /// The function had seen the deliveries below this number when it made the call.
+    pub ends_seen: u64,
+    /// Whether the function made it while an exception was on its way out.
+    pub is_unwinding: bool,
+    /// [`Calls::fresh_starts`] when the call was first made.
+    pub fresh_starts: u32,
+    /// The latest attempt that has made the call. None for those before a retry of the run.
+    pub caller: Option<Fence>,
     /// False once the call is cancelled, until the function makes it again.
     pub is_wanted: bool,
-    /// Whether the function has succeeded in an attempt that did not make this call.
+    /// Whether the call was retired, or the function has succeeded without making it.
     pub is_abandoned: bool,
     /// Set while the call gets back the result that it had before the run was retried. Its end will
     /// be delivered under this number, which keeps the original order.
@@ -125,18 +139,20 @@ pub struct CallInputs {
     pub producers: Vec<CallKey>,
 }
 
-/// One trial of the function's step. The default stands for those before a retry of the run.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Caller {
-    pub fence: Option<Fence>,
-    /// The failures of the step before this trial. A lost trial does not count as one.
-    pub failed_attempts: u8,
-}
-
 #[derive(Clone, Debug)]
 pub struct CallEnd {
     pub delivery: u64,
     pub outcome: CallOutcome,
+    /// Whether no attempt is told this end before it makes the call itself.
+    pub is_withheld: bool,
+}
+
+impl CallEnd {
+    /// Whether an attempt that makes the call again waits for this end to be delivered anew.
+    /// `first_delivery` is the lowest number that it accepts.
+    pub fn must_move(&self, first_delivery: u64) -> bool {
+        self.is_withheld || self.delivery < first_delivery
+    }
 }
 
 impl Calls {
@@ -152,6 +168,11 @@ impl Calls {
             Some(row) => row,
             None => unreachable!("frame {frame} is not a call"),
         }
+    }
+
+    /// Whether a function that starts again will probably make this call.
+    pub fn expects(&self, row: &CallRow) -> bool {
+        !row.is_abandoned && row.fresh_starts == self.fresh_starts
     }
 
     /// The document that the leader has been asked to compile.
@@ -174,16 +195,6 @@ impl CallRow {
             .definition
     }
 
-    /// Returns whether the outcome is withheld from `reader` until it makes this call itself. The
-    /// arguments may be fallbacks for failed calls, and those calls can succeed after a retry.
-    pub fn needs_confirmation(&self, reader: Caller) -> bool {
-        let has_retried =
-            self.caller.fence.is_none() || reader.failed_attempts != self.caller.failed_attempts;
-        // A failure outlasts the loss of the function, but a cancellation does not.
-        let is_cancellation_withdrawn = self.follows_cancellation && self.caller != reader;
-        self.is_provisional && (has_retried || is_cancellation_withdrawn)
-    }
-
     pub fn has_succeeded(&self) -> bool {
         self.end
             .as_ref()
@@ -192,16 +203,13 @@ impl CallRow {
 
     /// The outcome that `reader` is told. None if the call has not ended, or will run again when
     /// `reader` makes it.
-    pub fn outcome_for(&self, reader: Caller) -> Option<&CallOutcome> {
+    pub fn outcome_for(&self, reader: Fence) -> Option<&CallOutcome> {
         let outcome = &self.end.as_ref()?.outcome;
         let is_valid = match outcome {
-            CallOutcome::Succeeded(_) | CallOutcome::Unknown(_) => true,
-            CallOutcome::Failed(_) if self.is_repeated => true,
-            // A lost function must see the same failure again, in order to take the same path. One
-            // that has failed is retried in the hope of another outcome.
-            CallOutcome::Failed(_) => self.caller.failed_attempts == reader.failed_attempts,
+            // A function that replays must see the same failure again, to take the same path.
+            CallOutcome::Succeeded(_) | CallOutcome::Failed(_) | CallOutcome::Unknown(_) => true,
             // The reason to cancel, such as a timeout, may not arise in another attempt.
-            CallOutcome::Cancelled => self.caller == reader,
+            CallOutcome::Cancelled => self.caller == Some(reader),
             CallOutcome::Expected => false,
         };
         is_valid.then_some(outcome)
@@ -245,12 +253,8 @@ impl RunRow {
     }
 
     /// The latest trial of the step at `owner`.
-    pub fn caller(&self, owner: u32) -> Caller {
-        let node = self.nodes.get(owner);
-        Caller {
-            fence: Some(Fence(node.fence)),
-            failed_attempts: node.failed_attempts,
-        }
+    pub fn caller(&self, owner: u32) -> Fence {
+        Fence(self.nodes.get(owner).fence)
     }
 
     /// The number of requests that were accepted from the latest trial of the step at `owner`.

@@ -231,6 +231,7 @@ pub fn of_request(request: &StepRequest) -> Option<u64> {
         StepRequest::Cancel(_)
         | StepRequest::CleanUp { .. }
         | StepRequest::EndOfItems
+        | StepRequest::Raised { .. }
         | StepRequest::Wait
         | StepRequest::Resume
         | StepRequest::Invalid(_) => None,

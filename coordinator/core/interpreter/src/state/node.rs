@@ -168,6 +168,8 @@ pub enum EndReason {
     BlockedBeforeFail,
     /// The step tried to add a call or an item that the run could not accept.
     RequestRefused,
+    /// A dynamic function has failed, and replaying its calls would be wrong or was in vain.
+    ReplayFailed,
     /// A call could never start, because functions that wait for their calls hold what it needs.
     Deadlock,
 }
@@ -191,6 +193,7 @@ impl EndReason {
                 | EndReason::ItemsError
                 | EndReason::BindError
                 | EndReason::RequestRefused
+                | EndReason::ReplayFailed
                 | EndReason::Deadlock
                 | EndReason::WaitEnded
         )

@@ -6,7 +6,7 @@ use dagmar_core_common::stored::{Pack, Reader, RestoreError, Writer};
 
 use crate::state::added_frames::{AddedFrame, AddedFrames, FrameInput};
 use crate::state::calls::{
-    AcceptedRequests, CallEnd, CallInputs, CallRow, Caller, Calls, Cleanup, UncompiledDefinition,
+    AcceptedRequests, CallEnd, CallInputs, CallRow, Calls, Cleanup, UncompiledDefinition,
 };
 
 fields!(AcceptedRequests { fence, count });
@@ -33,6 +33,12 @@ fields!(Calls {
     definitions,
     uncompiled,
     compiling,
+    first_moved_delivery,
+    fresh_starts,
+    stopping,
+    raised_by,
+    is_unwinding,
+    has_started_call,
     latest_caller,
     unrepeated,
     changed_files,
@@ -46,8 +52,9 @@ fields!(CallRow {
     next_inputs,
     has_explicit_key,
     is_repeated,
-    is_provisional,
-    follows_cancellation,
+    ends_seen,
+    is_unwinding,
+    fresh_starts,
     caller,
     is_wanted,
     is_abandoned,
@@ -59,11 +66,11 @@ fields!(CallInputs {
     arguments,
     producers
 });
-fields!(Caller {
-    fence,
-    failed_attempts
+fields!(CallEnd {
+    delivery,
+    outcome,
+    is_withheld
 });
-fields!(CallEnd { delivery, outcome });
 
 impl Pack for Cleanup {
     fn pack(&self, writer: &mut Writer<'_>) {

@@ -56,6 +56,7 @@ numbered!(EndReason {
     BlockedBeforeFail = 28,
     Deadlock = 40,
     RequestRefused = 41,
+    ReplayFailed = 42,
 });
 fields!(NodeRow {
     status,

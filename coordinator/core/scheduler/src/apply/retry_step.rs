@@ -33,6 +33,12 @@ enum RetryStepError {
     NothingToRun,
     #[error("{} has `idempotent: false` and may have run", format_step_path(.path))]
     NotIdempotent { path: Arc<str> },
+    #[error(
+        "{name} made calls while it unwound, which may have undone earlier ones; `--step {name}` makes \
+         all of its calls again",
+        name = format_step_path(.function)
+    )]
+    Unwound { function: String },
     #[error(transparent)]
     Unreadable(#[from] ArchiveDecodeError),
 }
@@ -44,6 +50,7 @@ impl From<RetryError> for RetryStepError {
             RetryError::NoSuchStep { .. } => RetryStepError::NoSuchStep,
             RetryError::NothingToRun => RetryStepError::NothingToRun,
             RetryError::NotIdempotent { path } => RetryStepError::NotIdempotent { path },
+            RetryError::Unwound { function, .. } => RetryStepError::Unwound { function },
         }
     }
 }

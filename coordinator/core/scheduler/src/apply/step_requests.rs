@@ -9,7 +9,7 @@ use dagmar_common::namespace::Namespace;
 use dagmar_core_common::effect::{ApplyOutput, CallRerun, EntryContext};
 use dagmar_core_common::exceeded::LimitExceeded;
 use dagmar_core_common::reply::Reply;
-use dagmar_interpreter::retry::{RetryPlan, RetryPlanner};
+use dagmar_interpreter::retry::{CallReuse, RetryPlan, RetryPlanner};
 use dagmar_interpreter::rules::calls::CallError;
 use dagmar_interpreter::rules::retry_step::RestartTarget;
 use dagmar_interpreter::rules::streams::StreamError;
@@ -155,6 +155,7 @@ impl SchedulerState {
             StepRequest::Call(call) => turn.on_call(row, call)?,
             StepRequest::Cancel(key) => turn.on_cancel_call(row, key)?,
             StepRequest::CleanUp { has_timed_out } => turn.on_clean_up(row, has_timed_out)?,
+            StepRequest::Raised { unwinding_call } => turn.on_raised(row, unwinding_call)?,
             StepRequest::Yield(_) | StepRequest::EndOfItems if !turn.run.produces_items(row) => {
                 return Err(RequestError::NotAProducer);
             }
@@ -239,7 +240,14 @@ impl SchedulerState {
         let run = self.runs.get(run_index);
         let group_row = run.groups.get(group);
         let indices = group_row.indices.iter().copied().chain([frame]).collect();
+        // A failed call runs again only after its function has started afresh.
+        let call_reuse = if run.has_failed(group, frame) {
+            CallReuse::OnlyNonIdempotent
+        } else {
+            CallReuse::ValidOrRestart
+        };
         let mut planner = RetryPlanner::new(&run.graph.graph, RetrySelection::Failed)
+            .reusing_calls(call_reuse)
             .within(run.body(group_row, frame), indices);
 
         let entries = run.records_of(self, RestartTarget::Item { group, item: frame });

@@ -7,7 +7,7 @@
 
 use dagmar_common::ids::{Fence, WorkerNo};
 use dagmar_common::lease::{CallDelivery, CallOutcome, StepProgress};
-use dagmar_interpreter::state::calls::{Caller, Calls};
+use dagmar_interpreter::state::calls::Calls;
 use dagmar_interpreter::state::footprint;
 
 use crate::state::SchedulerState;
@@ -57,7 +57,7 @@ impl SchedulerState {
 }
 
 /// Adds the deliveries from `progress.next_delivery` on, and moves that number past them.
-fn add_deliveries(progress: &mut StepProgress, calls: &Calls, reader: Caller, max_bytes: u64) {
+fn add_deliveries(progress: &mut StepProgress, calls: &Calls, reader: Fence, max_bytes: u64) {
     progress.delivery_end = calls.next_delivery;
     let first = progress.next_delivery;
     let mut bytes = 0;
@@ -87,7 +87,7 @@ fn add_deliveries(progress: &mut StepProgress, calls: &Calls, reader: Caller, ma
 
         bytes += DELIVERY_BYTES;
         if let Some(outcome) = call.outcome_for(reader)
-            && !call.needs_confirmation(reader)
+            && call.end.as_ref().is_some_and(|end| !end.is_withheld)
         {
             bytes += footprint::of_call_outcome(outcome);
             progress.deliveries.push(CallDelivery {

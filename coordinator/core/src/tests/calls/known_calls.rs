@@ -1,27 +1,22 @@
-//! Calls that a retry must not run again although they failed, or must replace although they
-//! succeeded. Each case is tried with a second attempt of the function, and with a retry of the run.
+//! Known calls that must not run again although they failed, or must although they succeeded.
 
 use dagmar_common::lease::{Call, StepRequest};
 use dagmar_record::RunLogEntry;
+use dagmar_record::retry::RetrySelection;
 
 use super::{
-    RUN, call, call_of, confirm_cancel, define, deliveries, key, retried, return_from_function,
-    send, start,
+    RUN, call, call_of, confirm_cancel, define, deliveries, key, make, raise_in_function, retried,
+    return_from_function, send, start,
 };
 use crate::tests::builder::task;
 use crate::tests::harness::Harness;
+use crate::tests::retry::retried_with;
 
-fn make(harness: &mut Harness, call: Call) {
-    send(
-        harness,
-        vec![define("one"), define("once"), StepRequest::Call(call)],
-    );
-}
-
+/// Tries a case with a second attempt of the function, and with a retry of the run.
 fn across_retries(before: impl Fn(&mut Harness), after: impl Fn(&mut Harness)) {
     let mut harness = start(task("f").attempts(2));
     before(&mut harness);
-    harness.fail("f");
+    raise_in_function(&mut harness);
     after(&mut harness);
 
     let mut harness = start(task("f"));
@@ -46,19 +41,31 @@ fn decline_and_repeat(harness: &mut Harness) {
     make(harness, repetition());
 }
 
-fn provisional(definition: &str, number: u8, argument: u8) -> Call {
+fn keyed(definition: &str, number: u8, argument: u8) -> Call {
     Call {
         key: key(number),
-        is_provisional: true,
         ..call_of(definition, argument)
     }
+}
+
+/// Makes a call of a function that has seen this many ends.
+fn make_after(harness: &mut Harness, ends_seen: u64, call: Call) {
+    let call = StepRequest::Call(Call { ends_seen, ..call });
+    send(harness, vec![define("one"), define("once"), call]);
+}
+
+/// What the function is told after a retry that names one step.
+fn kept_by_retry_of(harness: &Harness, step: &str) -> String {
+    let graph = harness.state.graph(RUN).unwrap();
+    let selection = RetrySelection::Named([step.to_owned()].into_iter().collect());
+    deliveries(&retried_with(harness, graph, &[], selection).unwrap())
 }
 
 #[test]
 fn a_payment_does_not_run_beside_its_repetition() {
     let mut harness = start(task("f").attempts(2));
     decline_and_repeat(&mut harness);
-    harness.fail("f");
+    raise_in_function(&mut harness);
 
     call(&mut harness, "once", &[1]);
     make(&mut harness, repetition());
@@ -93,88 +100,130 @@ fn a_cancelled_payment_does_not_run_after_its_repetition() {
     };
     across_retries(before, |harness| {
         call(harness, "once", &[1]);
-        assert_eq!(deliveries(harness), "2 succeeded, 1 unknown");
+        make(harness, repetition());
+        assert_eq!(deliveries(harness), "1 unknown, 2 succeeded");
         assert_eq!(harness.running_paths(), ["f"]);
     });
 }
 
 #[test]
-fn a_provisional_call_is_replaced_if_its_inputs_differ_and_it_is_idempotent() {
-    let make_all = |harness: &mut Harness, fallback: u8| {
-        make(harness, provisional("one", 1, fallback));
-        make(harness, provisional("one", 2, 7));
-        make(harness, provisional("once", 3, fallback));
-        make(
-            harness,
-            Call {
-                producers: vec![key(1)],
-                ..provisional("one", 4, 7)
-            },
-        );
+fn a_call_runs_again_if_its_function_had_seen_a_success_that_does() {
+    let mut harness = start(task("f"));
+    call(&mut harness, "one", &[1, 2, 3]);
+    harness.fail("s.2.t");
+    harness.succeed("s.0.t", &[]);
+    make_after(&mut harness, 1, call_of("one", 4));
+    make_after(&mut harness, 2, call_of("one", 5));
+    let consumer = Call {
+        producers: vec![key(1)],
+        ..call_of("one", 6)
     };
-    let before = |harness: &mut Harness| {
-        make_all(harness, 0);
-        for path in ["s.0.t", "s.1.t", "s.2.pay", "s.3.t"] {
-            harness.succeed(path, &[]);
-        }
-        // After a loss the failures stay, so the key holds.
-        harness.lose_trial("f");
-        make_all(harness, 5);
-        assert_eq!(harness.running_paths(), ["f"]);
-    };
-    across_retries(before, |harness| {
-        assert_eq!(deliveries(harness), "");
-        make_all(harness, 9);
-        assert_eq!(deliveries(harness), "2 succeeded, 3 succeeded");
-        assert_eq!(harness.input("s.4.t", "x").as_deref(), Some("9"));
+    make_after(&mut harness, 0, consumer);
+    for path in ["s.1.t", "s.3.t", "s.4.t", "s.5.t"] {
+        harness.succeed(path, &[]);
+    }
+    harness.fail("f");
 
-        harness.succeed("s.4.t", &[]);
-        assert_eq!(harness.running_paths(), ["f", "s.5.t"]);
-        harness.succeed("s.5.t", &[]);
-        return_from_function(harness);
-        harness.fail("after");
-        assert_eq!(retried(harness).running_paths(), ["after"]);
-    });
+    let all = "1 succeeded, 2 succeeded, 4 succeeded, 5 succeeded, 6 succeeded";
+    assert_eq!(kept_by_retry_of(&harness, "s.2"), all);
+    assert_eq!(
+        kept_by_retry_of(&harness, "s.0"),
+        "2 succeeded, 4 succeeded"
+    );
+
+    // The next generation numbers the ends anew, without the failure.
+    let mut idle = retried(&harness);
+    idle.fail("f");
+    assert_eq!(kept_by_retry_of(&idle, "s.0"), "2 succeeded, 4 succeeded");
+    assert!(kept_by_retry_of(&idle, "s.1").contains("5 succeeded"));
+}
+
+#[test]
+fn a_new_first_call_keeps_the_others_in_their_order() {
+    let mut harness = start(task("f"));
+    for number in 1..=3 {
+        make(&mut harness, call_of("one", number));
+        harness.succeed(&format!("s.{}.t", number - 1), &[]);
+    }
+    harness.fail("f");
+
+    // This attempt does not get as far as the calls 2 and 3.
+    let mut harness = retried(&harness);
+    make_after(&mut harness, 0, call_of("one", 4));
+    harness.succeed("s.3.t", &[]);
+    make(&mut harness, call_of("one", 1));
+    harness.fail("f");
+
+    let before_last = "4 succeeded, 1 succeeded, 2 succeeded";
+    assert_eq!(kept_by_retry_of(&harness, "s.2"), before_last);
+    assert_eq!(kept_by_retry_of(&harness, "s.0"), "4 succeeded");
+    assert_eq!(kept_by_retry_of(&harness, "s.3"), "");
+}
+
+#[test]
+fn a_key_hides_other_arguments_only_until_the_function_learns_something_new() {
+    let make_all = |harness: &mut Harness, ends_seen: u64, fallback: u8| {
+        make_after(harness, ends_seen, keyed("one", 1, fallback));
+        make_after(harness, ends_seen, keyed("one", 2, 7));
+        make_after(harness, ends_seen, keyed("once", 3, fallback));
+    };
+    let consumer = || Call {
+        producers: vec![key(1)],
+        ..keyed("one", 4, 7)
+    };
+    let mut harness = start(task("f"));
+    call(&mut harness, "one", &[9]);
+    harness.fail("s.0.t");
+    make_all(&mut harness, 1, 0);
+    for path in ["s.1.t", "s.2.t", "s.3.pay"] {
+        harness.succeed(path, &[]);
+    }
+    make_after(&mut harness, 1, consumer());
+    harness.succeed("s.4.t", &[]);
+
+    // After a loss the failure stays, so the keys hold.
+    harness.lose_trial("f");
+    make_all(&mut harness, 1, 5);
+    assert_eq!(harness.running_paths(), ["f"]);
+
+    harness.fail("f");
+    let mut harness = retried(&harness);
+    call(&mut harness, "one", &[9]);
+    harness.succeed("s.0.t", &[]);
+    make_all(&mut harness, 5, 8);
+    assert!(deliveries(&harness).ends_with("9 succeeded, 2 succeeded, 3 succeeded"));
+    assert_eq!(harness.input("s.5.t", "x").as_deref(), Some("8"));
+
+    harness.succeed("s.5.t", &[]);
+    make_after(&mut harness, 5, consumer());
+    harness.succeed("s.6.t", &[]);
+    return_from_function(&mut harness);
+    harness.fail("after");
+    assert_eq!(retried(&harness).running_paths(), ["after"]);
 }
 
 #[test]
 fn the_fallback_for_a_cancelled_call_does_not_outlast_a_loss() {
-    let make_all = |harness: &mut Harness, argument: u8, follows_cancellation: bool| {
-        for mut call in [
-            provisional("one", 1, argument),
-            provisional("one", 2, 7),
-            provisional("once", 3, argument),
-        ] {
-            call.is_provisional = follows_cancellation;
-            call.follows_cancellation = follows_cancellation;
-            make(harness, call);
+    for ends_in_between in [false, true] {
+        let mut harness = start(task("f"));
+        call(&mut harness, "one", &[9]);
+        send(&mut harness, vec![StepRequest::Cancel(key(9))]);
+        confirm_cancel(&mut harness, "s.0.t");
+        make_after(&mut harness, 0, keyed("one", 1, 0));
+
+        harness.lose_trial("f");
+        call(&mut harness, "one", &[9]);
+        harness.succeed("s.0.t", &[]);
+        if ends_in_between {
+            harness.succeed("s.1.t", &[]);
         }
-    };
-    let mut harness = start(task("f"));
-    make_all(&mut harness, 0, true);
-    for path in ["s.0.t", "s.1.t", "s.2.pay"] {
-        harness.succeed(path, &[]);
+        make_after(&mut harness, 2, keyed("one", 1, 9));
+        if !ends_in_between {
+            harness.succeed("s.1.t", &[]);
+        }
+        assert_eq!(deliveries(&harness), "9 succeeded");
+        assert_eq!(harness.input("s.2.t", "x").as_deref(), Some("9"));
     }
-
-    harness.lose_trial("f");
-    assert_eq!(deliveries(&harness), "");
-    make_all(&mut harness, 9, false);
-    assert_eq!(deliveries(&harness), "2 succeeded, 3 succeeded");
-    assert_eq!(harness.input("s.3.t", "x").as_deref(), Some("9"));
-}
-
-#[test]
-fn a_replaced_call_that_still_runs_is_stopped_and_never_delivered() {
-    let mut harness = start(task("f").attempts(2));
-    make(&mut harness, provisional("one", 1, 0));
-    harness.fail("f");
-    make(&mut harness, provisional("one", 1, 9));
-    assert_eq!(harness.cancels, [harness.fence("s.0.t")]);
-
-    harness.succeed("s.0.t", &[]);
-    assert_eq!(deliveries(&harness), "");
-    harness.succeed("s.1.t", &[]);
-    assert_eq!(deliveries(&harness), "1 succeeded");
 }
 
 #[test]
@@ -184,8 +233,9 @@ fn a_cancelled_call_is_recorded_with_the_arguments_that_it_ran_with() {
         call(&mut harness, "one", &[1]);
         send(&mut harness, vec![StepRequest::Cancel(key(1))]);
         harness.lose_trial("f");
-        make(
+        make_after(
             &mut harness,
+            0,
             Call {
                 key: key(1),
                 ..call_of("one", 9)

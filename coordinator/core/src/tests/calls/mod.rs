@@ -3,6 +3,7 @@
 
 mod cleanup;
 mod known_calls;
+mod next_attempt;
 mod random;
 mod rights;
 
@@ -85,8 +86,8 @@ fn call_of(definition: &str, number: u8) -> Call {
         producers: Vec::new(),
         has_explicit_key: true,
         repeats: None,
-        is_provisional: false,
-        follows_cancellation: false,
+        ends_seen: 0,
+        is_unwinding: false,
     }
 }
 
@@ -128,6 +129,21 @@ fn call(harness: &mut Harness, definition: &str, numbers: &[u8]) {
 
 fn return_from_function(harness: &mut Harness) {
     harness.succeed("f", &[("document", "null"), ("result", "7")]);
+}
+
+fn raise_in_function(harness: &mut Harness) {
+    let raised = StepRequest::Raised {
+        unwinding_call: None,
+    };
+    send(harness, vec![raised]);
+    harness.fail("f");
+}
+
+/// Makes a call after the function has seen all ends so far.
+fn make(harness: &mut Harness, call: Call) {
+    let ends_seen = progress(harness, harness.fence("f")).delivery_end;
+    let call = StepRequest::Call(Call { ends_seen, ..call });
+    send(harness, vec![define("one"), define("once"), call]);
 }
 
 fn confirm_cancel(harness: &mut Harness, path: &str) {
@@ -303,20 +319,21 @@ fn the_warning_about_another_path_outlasts_the_failure_of_the_function() {
 
 #[test]
 fn a_failed_function_reruns_failed_steps_but_no_unknown_one() {
-    let mut harness = start(task("f").attempts(2));
+    let mut harness = start(task("f"));
     let requests = [calls_of("two", &[1]), calls_of("once", &[2, 3])].concat();
     send(&mut harness, requests.clone());
     harness.succeed("s.0.a", &[("y", "5")]);
     harness.fail("s.0.b");
     harness.lose_trial("s.1.pay");
     harness.fail("s.2.pay");
-    harness.fail("f");
+    raise_in_function(&mut harness);
+    let mut harness = retried(&harness);
     assert_eq!(deliveries(&harness), "2 unknown");
 
     send(&mut harness, requests);
-    assert_eq!(harness.running_paths(), ["f", "s.0.b", "s.2.pay"]);
     assert_eq!(harness.input("s.0.b", "y").as_deref(), Some("5"));
     harness.succeed("s.0.b", &[]);
+    assert_eq!(harness.running_paths(), ["f", "s.2.pay"]);
     assert_eq!(deliveries(&harness), "2 unknown, 1 succeeded");
 }
 
@@ -343,14 +360,15 @@ fn a_cancelled_call_runs_again_unless_it_may_have_had_its_effect() {
 
 #[test]
 fn only_a_call_that_runs_again_takes_a_new_definition() {
-    let mut harness = start(task("f").attempts(2));
+    let mut harness = start(task("f"));
     harness
         .sections
         .insert("patient".to_owned(), graph(&[task("t").attempts(9)]));
     call(&mut harness, "one", &[1, 2]);
     harness.succeed("s.0.t", &[]);
-    harness.fail("s.1.t");
-    harness.fail("f");
+    send(&mut harness, vec![StepRequest::Cancel(key(2))]);
+    confirm_cancel(&mut harness, "s.1.t");
+    harness.lose_trial("f");
 
     call(&mut harness, "patient", &[1, 2]);
     assert_eq!(harness.running_paths(), ["f", "s.1.t"]);

@@ -2,7 +2,7 @@
 //! The harness checks the invariants of the state, and its snapshots, after every entry.
 
 use dagmar_common::collections::{SortedMap, SortedSet};
-use dagmar_common::ids::Fence;
+use dagmar_common::ids::{Digest, Fence};
 use dagmar_common::lease::{Call, CallKey, CallOutcome, ExitReason, StepRequest, TrialStatus};
 use dagmar_common::limits::FINALIZER_TIMEOUT;
 
@@ -13,16 +13,16 @@ use crate::tests::harness::{Harness, WORKER, outcome};
 use crate::tests::random::{Rng, seeds};
 
 const DEFINITIONS: [&str; 4] = ["one", "two", "once", "nested"];
-/// The calls from this number on are provisional, so a retry delivers them anew or replaces them.
-const FIRST_PROVISIONAL: u8 = 6;
 
 struct Scenario {
     harness: Harness,
     rng: Rng,
     /// The steps that have succeeded, and those that may have run and must not run twice.
     finished: SortedSet<String>,
-    /// The successes that each function has been told, in order.
-    successes: SortedMap<String, Vec<CallKey>>,
+    /// The successes that the outermost function has been told, by their numbers.
+    successes: SortedMap<u64, CallKey>,
+    /// The identities of the payments that may have been made, whatever the numbers of their calls.
+    payments: SortedSet<Digest>,
 }
 
 impl Scenario {
@@ -37,34 +37,37 @@ impl Scenario {
             // Unless the coordinator has asked for it, this is the loss of the trial.
             2 | 3 => self.end(fence, TrialStatus::Cancelled),
             4..=7 => self.harness.settle(),
+            8 => self.raise(fence),
             _ => self.make_call(fence, path),
         }
     }
 
+    fn raise(&mut self, fence: Fence) {
+        let first = progress(&self.harness, fence).accepted;
+        let raised = StepRequest::Raised {
+            unwinding_call: None,
+        };
+        self.harness
+            .apply(vec![command(WORKER, fence, first, vec![raised])]);
+        self.end(fence, TrialStatus::Failed(ExitReason::Code(1)));
+    }
+
     fn make_call(&mut self, fence: Fence, path: String) {
         let progress = progress(&self.harness, fence);
-        let succeeded = progress
-            .deliveries
-            .iter()
-            .filter(|delivery| delivery.key < key(FIRST_PROVISIONAL))
-            .filter(|delivery| matches!(delivery.outcome, CallOutcome::Succeeded(_)));
-        let told: Vec<CallKey> = succeeded.map(|delivery| delivery.key).collect();
-        let earlier = self.successes.entry(path).or_default();
-        assert!(
-            told.iter()
-                .zip(&*earlier)
-                .all(|(now, before)| now == before)
-        );
-        if told.len() > earlier.len() {
-            *earlier = told;
+        // A nested function that runs again has its ends numbered anew.
+        for delivery in &progress.deliveries {
+            if path == "f" && matches!(delivery.outcome, CallOutcome::Succeeded(_)) {
+                let earlier = self.successes.insert(delivery.number, delivery.key);
+                assert!(earlier.is_none_or(|key| key == delivery.key));
+            }
         }
 
         let number = self.rng.below(10) as u8;
         let definition = DEFINITIONS[usize::from(number) % DEFINITIONS.len()];
         let mut call = Call {
             key: key(number),
-            is_provisional: number >= FIRST_PROVISIONAL,
-            follows_cancellation: self.rng.below(2) == 0,
+            ends_seen: self.rng.below(progress.delivery_end + 1),
+            is_unwinding: self.rng.below(16) == 0,
             ..call_of(definition, self.rng.below(2) as u8)
         };
         if self.rng.below(4) == 0 {
@@ -86,9 +89,17 @@ impl Scenario {
         let start = self.harness.running.remove(&fence).unwrap();
         let path = start.name.path.to_string();
         assert!(!self.finished.contains(&path), "{path} ran again");
-        let is_unknown = status == TrialStatus::Cancelled && start.task.guarantees.at_most_once;
+        let is_payment = start.task.guarantees.at_most_once;
+        let is_unknown = status == TrialStatus::Cancelled && is_payment;
         if status == TrialStatus::Succeeded || is_unknown {
-            self.finished.insert(path);
+            if is_payment {
+                let identity = start.name.call_identity.unwrap();
+                assert!(self.payments.insert(identity), "{path} paid again");
+            }
+            // A nested function may start afresh and keep the numbers of its calls.
+            if is_payment || path.split('.').count() <= 3 {
+                self.finished.insert(path);
+            }
         }
         let outcomes = vec![outcome(fence, status, &[("document", "null")])];
         self.harness.apply(vec![Command::Outcomes {
@@ -123,6 +134,7 @@ fn no_finished_step_runs_again_and_every_run_ends() {
             rng: Rng(seed << 32),
             finished: SortedSet::new(),
             successes: SortedMap::new(),
+            payments: SortedSet::new(),
         };
 
         for _ in 0..100 {

@@ -63,7 +63,7 @@ def dynamic(function: Any = None, /, **options: Unpack[TaskOptions]) -> Any:
     tasks that it calls become steps of the run, and return references. `await reference` and
     `reference.result()` wait for the value, and `reference.cancel()` cancels the call.
 
-    The options are those of its own step. If that starts again, it repeats no finished call.
+    The options are those of its own step. If that is lost, it repeats no finished call.
     """
     check_decorator("dynamic", function, options, TaskOptions)
     return partial(dynamic, **options) if function is None else DynamicFunction(function, options)

@@ -110,6 +110,8 @@ class Step:
     group: set[Step] = field(default_factory=set)
     #: Whether it has become a part of a call, so that it can no longer be changed.
     is_sent: bool = False
+    #: Whether the function added it while an exception was on its way out.
+    is_unwinding: bool = False
 
     def only_if(self, condition: str) -> None:
         if condition not in self.conditions:

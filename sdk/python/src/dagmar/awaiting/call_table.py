@@ -41,14 +41,14 @@ class Call:
     variables: dict[str, str]
     producers: list[Call]
     names_effect: bool
-    #: Whether its key can hide that an argument is a fallback for the result of a failed call.
-    is_provisional: bool
-    follows_cancellation: bool
+    #: One past the number of the last delivery that the function had seen when it made the call.
+    ends_seen: int
     state: State = State.WAITING_FOR_PRODUCERS
     #: How it has ended. A call that never started has the failure of its producer.
     delivery: Delivery | None = None
     #: Whether the function has waited for it, or for a call that depends on it.
     is_awaited: bool = False
+    is_sent: bool = False
     unfinished_producers: int = 0
     dependents: list[Call] = field(default_factory=list)
     on_end: list[Callable[[], None]] = field(default_factory=list)
@@ -70,9 +70,7 @@ class CallTable:
         self._by_step: dict[Step, Call] = {}
         self._unsent: dict[Call, Definition] = {}
         self._keys = CallKeys()
-        self._has_unsuccessful_calls = False
-        #: The engine cannot know this, because a call can be cancelled before it is sent.
-        self._has_cancelled_calls = False
+        self._ends_seen = 0
         self._defined: set[str] = set()
         #: The steps of successful calls that a condition has skipped.
         self._skipped: set[Step] = set()
@@ -81,15 +79,13 @@ class CallTable:
         """Gives a call its key. It is not sent before `start`."""
         identity = definition.identity(self._identify)
         producers = self.calls_of(definition.needs)
-        may_hide_fallback = definition.has_explicit_key and self._has_unsuccessful_calls
         call = Call(
             self._keys.take(identity),
             steps,
             definition.variables,
             producers,
             names_effect=definition.names_effect,
-            is_provisional=may_hide_fallback or any(it.is_provisional for it in producers),
-            follows_cancellation=self._has_cancelled_calls,
+            ends_seen=self._ends_seen,
         )
         self._by_key[call.key] = call
         self._by_step.update(dict.fromkeys(steps, call))
@@ -110,7 +106,6 @@ class CallTable:
         if call.state is State.SENT:
             self._channel.cancel(call.key)
         call.state = State.CANCELLED
-        self._has_cancelled_calls = True
         self._announce_end(call)
 
     def abandon(self, calls: list[Call]) -> None:
@@ -129,6 +124,7 @@ class CallTable:
             # The function has cancelled the call, and has already acted on that.
             return
         call.delivery = delivery
+        self._ends_seen = max(self._ends_seen, delivery.number + 1)
         if delivery.status == "succeeded":
             call.state = State.SUCCEEDED
             for step in call.steps:
@@ -137,6 +133,11 @@ class CallTable:
         else:
             call.state = State.FAILED
         self._announce_end(call)
+
+    def report_exception(self, handling_step: Step | None) -> None:
+        """Reports the exception that ends the function, and a step that was added to handle it."""
+        call = self._by_step.get(handling_step) if handling_step else None
+        self._channel.report_exception(call.key if call and call.is_sent else None)
 
     def calls_of(self, steps: Iterable[Step]) -> list[Call]:
         return list(dict.fromkeys(self._by_step[step] for step in steps))
@@ -193,11 +194,13 @@ class CallTable:
             producers,
             definition.has_explicit_key,
             call.occurrence.repeats,
-            call.is_provisional,
-            call.follows_cancellation,
+            call.ends_seen,
+            any(step.is_unwinding for step in call.steps),
         )
         call.state = State.SENT
-        self._deliveries.expect_sent(call.key)
+        call.is_sent = True
+        after_producers = [it.delivery.number + 1 for it in call.producers if it.delivery]
+        self._deliveries.expect_sent(call.key, max([call.ends_seen, *after_producers]))
 
         # The store has the arguments now. Their copies would fill the disk in a long loop.
         constants = [it.encoded for it in definition.arguments.values() if isinstance(it, Constant)]
@@ -222,10 +225,9 @@ class CallTable:
 
     def _settle_key(self, call: Call) -> None:
         """Notes what the end of a call means for the keys of later ones."""
-        was_sent = self._unsent.pop(call, None) is None
+        self._unsent.pop(call, None)
         if call.state is not State.SUCCEEDED:
-            self._has_unsuccessful_calls = True
-            if call.names_effect and not was_sent:
+            if call.names_effect and not call.is_sent:
                 self._keys.give_back(call.occurrence)
                 return
             if call.names_effect:

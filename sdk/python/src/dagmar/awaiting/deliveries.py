@@ -43,17 +43,26 @@ class DeliveryQueue:
         if delivery.status == "cancelled" and not is_expected:
             # An earlier attempt has cancelled the call. It runs again if this one makes it.
             return
-        if delivery.key in self._original_numbers:
-            delivery = delivery._replace(number=self._original_numbers[delivery.key])
-        else:
+        if delivery.key not in self._original_numbers:
             self._follows_original = False
             self._numbers.append(delivery.number)
         if is_expected and delivery.key not in self._deliveries:
-            heapq.heappush(self._ready, (delivery.number, delivery.key))
+            heapq.heappush(self._ready, (self.position(delivery), delivery.key))
         self._deliveries[delivery.key] = delivery
 
-    def expect_sent(self, key: str) -> None:
-        """Like `expect`, for a call that the engine has been asked to run."""
+    def position(self, delivery: Delivery) -> int:
+        """The number that decides when it is taken."""
+        return self._original_numbers.get(delivery.key, delivery.number)
+
+    def expect_sent(self, key: str, first_number: int) -> None:
+        """Like `expect`, for a call that the engine has been asked to run.
+
+        A recorded end below `first_number` is older than something that the function has seen. The
+        engine delivers it anew, or replaces the call if its key hides other arguments.
+        """
+        recorded = self._deliveries.get(key)
+        if recorded and recorded.number < first_number and not self._original_numbers:
+            del self._deliveries[key]
         self._sent.add(key)
         self.expect(key)
 
@@ -62,7 +71,7 @@ class DeliveryQueue:
             return
         self._expected.add(key)
         if delivery := self._deliveries.get(key):
-            heapq.heappush(self._ready, (delivery.number, key))
+            heapq.heappush(self._ready, (self.position(delivery), key))
 
     def leave_original_order(self) -> None:
         self._follows_original = False

@@ -323,7 +323,8 @@ class Dispatcher:
             self._channel.flush()
         except Exception as error:
             self.fail(error)
-        if delivery.number < recorded_end and len(self._thread_waiters) < threads_before:
+        is_recorded = self._deliveries.position(delivery) < recorded_end
+        if is_recorded and len(self._thread_waiters) < threads_before:
             # Nothing tells when a thread has finished reacting, unless it waits again.
             self._next_delivery_at = time.monotonic() + _REACTION_SECONDS
 

@@ -6,21 +6,21 @@ import inspect
 import os
 import sys
 import threading
-from collections.abc import Callable, Coroutine, Mapping
-from contextlib import ExitStack, suppress
+from collections.abc import Callable, Coroutine, Iterator, Mapping
+from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
 from dagmar.authoring.context import BUILDER
 from dagmar.authoring.graph import Step, has_references
 from dagmar.authoring.references import Completion, Reference, Variable, computed, hint_of, node_of
-from dagmar.awaiting import loops
+from dagmar.awaiting import loops, unwinding
 from dagmar.awaiting.builder import FunctionBuilder
 from dagmar.awaiting.call_table import Call, CallTable
 from dagmar.awaiting.definition_cache import DefinitionCache
 from dagmar.awaiting.dispatcher import Dispatcher
 from dagmar.awaiting.process_state import ProcessState
-from dagmar.errors import Cancelled, PipelineError
+from dagmar.errors import Cancelled, PipelineError, StepError
 from dagmar.runtime import cancellation, results, step_channel
 from dagmar.runtime.values import Encoder, Link
 
@@ -58,6 +58,7 @@ class RunningFunction(FunctionBuilder):
         #: The steps that were added in reaction to a stop, and the asyncio tasks that did so.
         self._cleanup_steps: set[Step] = set()
         self._cleanup_tasks: set[Task[Any]] = set()
+        self._handlers = unwinding.Handlers()
         #: None in an inline run, whose tasks share this process.
         self._initial_state: ProcessState | None = None
 
@@ -68,7 +69,7 @@ class RunningFunction(FunctionBuilder):
 
         # In an inline run, the threads that already exist belong to the rest of the program.
         sharing = BUILDER.sharing_with_threads(self, includes_existing=self.functions is None)
-        with self._cleanup, sharing:
+        with self._cleanup, sharing, unwinding.ignoring_caller(), self._reporting_exception():
             try:
                 result = self.trace(body, *args, **kwargs)
                 if inspect.iscoroutine(result):
@@ -88,6 +89,23 @@ class RunningFunction(FunctionBuilder):
                 return result
             self.export(result, self._output, none_if_skipped=False)
             return None
+
+    @contextmanager
+    def _reporting_exception(self) -> Iterator[None]:
+        try:
+            yield
+        except (MemoryError, KeyboardInterrupt):
+            # The function was not at fault, so it replays like one that is lost.
+            raise
+        except BaseException as error:
+            has_calls = self.has_waited or step_channel.has_earlier_calls()
+            if has_calls and os.getpid() == self._process and not cancellation.is_requested():
+                with suppress(StepError):
+                    dispatcher = self.dispatcher
+                    if dispatcher.error is None:
+                        with dispatcher.changing() as table:
+                            table.report_exception(self._handlers.step_that_handled(error))
+            raise
 
     @property
     def dispatcher(self) -> Dispatcher:
@@ -132,6 +150,8 @@ class RunningFunction(FunctionBuilder):
             self._cleanup_steps.add(step)
             if loop and sys.exc_info()[1] and (task := sys.modules["asyncio"].current_task()):
                 self._cleanup_tasks.add(task)
+        if step.scope is self.root:
+            self._handlers.note(step)
         return step
 
     def pipeline_result(self, result: Any, steps: list[Step]) -> Any:
@@ -162,8 +182,8 @@ class RunningFunction(FunctionBuilder):
 
     def cancel(self, steps: list[Step]) -> bool:
         """Cancels the calls of these steps. Returns false if they had already ended."""
-        # asyncio cancels whatever is left when a function fails or is stopped. The calls must go on
-        # then, so that the next attempt can join them.
+        # asyncio cancels whatever is left when a function fails or is stopped. The engine decides
+        # about the calls then, because the next attempt may join them.
         if self._has_body_ended or self.dispatcher.error:
             return False
         if cancellation.is_requested() and self._cleanup_steps.isdisjoint(steps):

@@ -11,6 +11,8 @@ from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any
 
+from dagmar.awaiting import unwinding
+
 if TYPE_CHECKING:
     from asyncio import AbstractEventLoop
 
@@ -96,9 +98,10 @@ class _TaskFactory:
             # A task that is cancelled before its first turn has not yet awaited the call.
             task.add_done_callback(lambda _: work.cancel() if task.cancelled() else None)
             return task
-        if self.previous is not None:
-            return self.previous(loop, work, **options)
-        return asyncio.Task(work, loop=loop, **options)
+        with unwinding.passed_to_new_tasks():
+            if self.previous is not None:
+                return self.previous(loop, work, **options)
+            return asyncio.Task(work, loop=loop, **options)
 
 
 async def _await(awaitable: Awaitable[Any]) -> Any:

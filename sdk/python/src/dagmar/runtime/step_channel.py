@@ -107,8 +107,8 @@ class StepChannel:
         producers: list[str],
         has_explicit_key: bool,
         repeats: str | None,
-        is_provisional: bool,
-        follows_cancellation: bool,
+        ends_seen: int,
+        is_unwinding: bool,
     ) -> None:
         texts = {name: step_values.for_request(value, name) for name, value in arguments.items()}
         call = {
@@ -118,8 +118,8 @@ class StepChannel:
             "producers": producers,
             "has_explicit_key": has_explicit_key,
             "repeats": repeats,
-            "is_provisional": is_provisional,
-            "follows_cancellation": follows_cancellation,
+            "ends_seen": ends_seen,
+            "is_unwinding": is_unwinding,
         }
         self._queue({"call": call})
 
@@ -136,6 +136,10 @@ class StepChannel:
             self._changed.wait_for(
                 lambda: not self._unaccepted or self.error is not None, _CLEANUP_ANSWER_SECONDS
             )
+
+    def report_exception(self, unwinding_call: str | None) -> None:
+        """Tells that the function has raised, so that a further attempt starts afresh."""
+        self._queue({"raised": {"unwinding_call": unwinding_call}})
 
     def add_item(self, text: str) -> None:
         """`text` is the JSON of an item whose data is stored."""

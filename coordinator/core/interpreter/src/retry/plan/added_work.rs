@@ -1,22 +1,22 @@
 //! Which calls of a dynamic function run again in a retry.
 //!
-//! Calls have no edges in the graph, so this part of [`RerunSearch`] follows two other kinds of
-//! dependency. A function runs again if one of its calls does, because it has seen the result. A
-//! call runs again if it was given the result of a call that does. That is necessary because the
-//! key that identifies a call is derived from the calls that produce its arguments, and not from
-//! their values.
+//! Calls have no edges in the graph, so this part of [`RerunSearch`] follows what the function has
+//! seen. A function runs again if one of its calls does. If that call had succeeded, so does each
+//! call that was made after its result was delivered, or that was given a reference to it. Equal
+//! arguments prove nothing, since they may be the name of a file or a table.
 
 use std::ops::Bound;
 
 use dagmar_common::collections::SortedSet;
 use dagmar_common::graph::{Composite, NodeKind, is_inside};
 use dagmar_common::ids::{NodeNo, SectionNo};
+use dagmar_common::lease::CallKey;
 use dagmar_record::NodeStatus;
 
 use super::{Causes, RerunSearch};
-use crate::retry::PlanReason;
 use crate::retry::outcomes::{RecordedCall, StepOutcome};
 use crate::retry::owner_edges::OwnerEdges;
+use crate::retry::{CallReuse, PlanReason};
 
 /// The section that has run the calls of one function.
 pub(super) struct SectionWithCalls<'a> {
@@ -32,6 +32,30 @@ pub(super) struct SectionWithCalls<'a> {
 impl SectionWithCalls<'_> {
     fn path_of(&self, call: &RecordedCall) -> String {
         format!("{}.{}", self.path, call.number)
+    }
+}
+
+/// Successful calls that run again.
+#[derive(Default)]
+struct ChangedResults {
+    keys: SortedSet<CallKey>,
+    first_delivery: Option<u64>,
+}
+
+impl ChangedResults {
+    /// Calls must be added in the order of their deliveries.
+    fn add(&mut self, call: &RecordedCall) {
+        self.keys.insert(call.key);
+        self.first_delivery = self.first_delivery.or(call.delivery);
+    }
+
+    fn were_passed_to(&self, call: &RecordedCall) -> bool {
+        call.producers.iter().any(|key| self.keys.contains(key))
+    }
+
+    fn were_seen_before(&self, call: &RecordedCall) -> bool {
+        self.first_delivery
+            .is_some_and(|first| first < call.ends_seen)
     }
 }
 
@@ -139,7 +163,10 @@ impl<'a> RerunSearch<'a> {
                 .functions
                 .insert(section.function_path.as_str().into());
         }
-        self.add_dependent_calls(section, &repeated, function_runs);
+        self.add_dependent_calls(section, &repeated);
+        if function_runs && !self.marks.contains(&section.function_path) {
+            self.decide_on_fresh_start(section, &repeated);
+        }
         function_runs
     }
 
@@ -190,51 +217,109 @@ impl<'a> RerunSearch<'a> {
         self.search_frame(body, &indices, causes)
     }
 
-    /// Adds the calls whose keys stay the same although their arguments may change. `repeated` has
-    /// the numbers of the calls that run again for reasons of their own.
-    fn add_dependent_calls(
-        &mut self,
-        section: &SectionWithCalls<'_>,
-        repeated: &SortedSet<u32>,
-        function_runs: bool,
-    ) {
-        // An explicit key hides the arguments. The function can have computed them from its own
-        // inputs, from constants in its code, and from the result of any earlier call.
+    /// Adds the calls whose keys stay the same although what they depend on may change. `repeated`
+    /// has the numbers of the calls that run again for reasons of their own.
+    fn add_dependent_calls(&mut self, section: &SectionWithCalls<'_>, repeated: &SortedSet<u32>) {
+        // An explicit key hides the arguments, which the function can have computed from its own
+        // inputs, and from constants in its code.
         let reasons = self
             .changes
             .map(|changes| changes.own_reasons(&section.function_path))
             .unwrap_or_default();
         let has_new_code = reasons.iter().any(PlanReason::concerns_code);
-        let mut has_new_inputs = reasons.iter().any(PlanReason::concerns_inputs);
+        let has_new_inputs = reasons.iter().any(PlanReason::concerns_inputs);
 
         // Sort by completion, so that each call comes after all calls whose results it may have
         // used.
         let mut calls = Vec::from_iter(section.calls);
         calls.sort_by_key(|call| (call.delivery.is_none(), call.delivery));
-        let mut kept_keys = SortedSet::new();
-        let known_keys = SortedSet::from_iter(calls.iter().map(|call| call.key));
+        // The function has done without its dropped calls, so these affect only each other.
+        let mut changed = ChangedResults::default();
+        let mut changed_or_dropped = ChangedResults::default();
         for call in calls {
             let path = section.path_of(call);
             let is_dropped = self.outcomes.is_dropped(&path);
-            let has_new_producer = call
-                .producers
-                .iter()
-                .any(|key| known_keys.contains(key) && !kept_keys.contains(key));
+            let earlier = if is_dropped {
+                &changed_or_dropped
+            } else {
+                &changed
+            };
+
             // A call with `idempotent: false`, such as a payment, must not be repeated merely
             // because the function's code was fixed.
             let may_hide_new_arguments = call.has_explicit_key
                 && (has_new_inputs || (has_new_code && self.is_idempotent(section, call)));
-            let is_outdated = has_new_producer || may_hide_new_arguments;
-            if is_outdated && (function_runs || is_dropped) {
-                self.restart_call(&path);
-            }
+            let follows_change =
+                self.call_reuse != CallReuse::Successful && earlier.were_seen_before(call);
+            let is_outdated =
+                may_hide_new_arguments || follows_change || earlier.were_passed_to(call);
+            let restarts = is_outdated && self.restart_unless_protected(section, call);
 
-            if is_outdated || repeated.contains(&call.number) {
-                has_new_inputs |= call.status == NodeStatus::Succeeded && !is_dropped;
-            } else {
-                kept_keys.insert(call.key);
+            if call.status == NodeStatus::Succeeded && (restarts || repeated.contains(&call.number))
+            {
+                changed_or_dropped.add(call);
+                if !is_dropped {
+                    changed.add(call);
+                }
             }
         }
+    }
+
+    /// Restarts an outdated call. Returns false if that would repeat a step with
+    /// `idempotent: false` that the user has not named.
+    fn restart_unless_protected(
+        &mut self,
+        section: &SectionWithCalls<'_>,
+        call: &RecordedCall,
+    ) -> bool {
+        if self.keeps_failure(section, call) {
+            return false;
+        }
+        let path = section.path_of(call);
+        let mut executed = self.outcomes.executed_non_idempotent_in(&path);
+        executed.retain(|step| !self.selected.iter().any(|named| is_inside(step, named)));
+        if executed.is_empty() {
+            self.restart_call(&path);
+            return true;
+        }
+        if !self.outcomes.is_dropped(&path) {
+            self.rerun.protected.extend(executed);
+        }
+        false
+    }
+
+    /// Makes a function that runs again repeat its calls, if it must not or need not replay them.
+    fn decide_on_fresh_start(&mut self, section: &SectionWithCalls<'_>, repeated: &SortedSet<u32>) {
+        let has_unwound = self.outcomes.unwound_sections().contains(&section.path);
+        let mut calls = Vec::from_iter(section.calls);
+        calls.retain(|call| !self.outcomes.is_dropped(&section.path_of(call)));
+
+        match self.call_reuse {
+            CallReuse::OnlyNonIdempotent if !has_unwound => {
+                calls.retain(|call| self.is_idempotent(section, call));
+            }
+            _ if !has_unwound => return,
+            CallReuse::Successful => return,
+            CallReuse::ValidOrRefuse => {
+                let runs_again = |call: &&RecordedCall| {
+                    self.rerun.paths.contains(&*section.path_of(call))
+                        || (call.status == NodeStatus::Succeeded && repeated.contains(&call.number))
+                };
+                let is_named = self.selected.contains(&*section.function_path);
+                if !is_named && !calls.iter().all(runs_again) {
+                    self.rerun
+                        .unwound_functions
+                        .insert(section.path.clone(), section.function_path.clone());
+                    return;
+                }
+            }
+            CallReuse::ValidOrRestart | CallReuse::OnlyNonIdempotent => {}
+        }
+
+        for call in calls {
+            self.restart_call(&section.path_of(call));
+        }
+        self.rerun.fresh_starts.insert(section.path.clone());
     }
 
     fn is_idempotent(&self, section: &SectionWithCalls<'_>, call: &RecordedCall) -> bool {

@@ -1,9 +1,12 @@
 //! Handles a call that a dynamic function has made before, usually in an earlier attempt.
 //!
 //! When `on_call` sees the key of an existing call, the function gets the recorded outcome, waits
-//! for it, or makes the call run again. The exception is a call marked as provisional, whose
-//! arguments can change under the same key. If they have, the old call is retired and a new one
-//! takes its key.
+//! for it, or makes the call run again.
+//!
+//! The deliveries always have an order in which the function can have seen them. So if it has seen
+//! a later end before it makes the call, it ignores the recorded one, which moves to the back. That
+//! is also the moment to notice other arguments behind an explicit key. The old call is then
+//! retired, and a new one takes its key.
 //!
 //! `group` identifies the calls of one function, and `frame` is the number of one call among them.
 
@@ -14,15 +17,21 @@ use dagmar_common::lease::{Call, CallFailure, CallKey, CallOutcome};
 
 use super::CallError;
 use crate::rules::RunTurn;
-use crate::state::calls::Calls;
+use crate::state::calls::{CallEnd, Calls};
 use crate::state::footprint;
 
 impl RunTurn<'_> {
-    /// Whether a provisional call has other inputs now, so that its result would be stale.
+    /// Whether the function gives a known call other inputs, because it has learned something new.
     pub(super) fn is_call_outdated(&self, group: u32, frame: u32, call: &Call) -> bool {
         let calls = self.run.calls(group);
         let row = calls.row(frame);
-        if !row.needs_confirmation(calls.latest_caller) {
+        let may_have_taken_end = match &row.end {
+            Some(end) if end.outcome == CallOutcome::Cancelled => false,
+            Some(end) => !end.must_move(first_delivery(calls, call)),
+            None => row.reserved_delivery.is_some(),
+        };
+        // A reproduction keeps no result that could be stale, and compares calls in place.
+        if may_have_taken_end || !calls.original_order.is_empty() {
             return false;
         }
 
@@ -34,12 +43,14 @@ impl RunTurn<'_> {
                     data::identity(value) == data::identity(&argument.value)
                 })
             });
+        let has_new_arguments =
+            row.has_explicit_key && call.ends_seen > row.ends_seen && !has_same_arguments;
         // A producer has a lower number than its consumer, unless it was replaced.
         let has_same_producers = call
             .producers
             .iter()
             .all(|key| calls.frame_by_key.get(key) < Some(&frame));
-        if has_same_arguments && has_same_producers {
+        if !has_new_arguments && has_same_producers {
             return false;
         }
 
@@ -59,6 +70,9 @@ impl RunTurn<'_> {
         let retired_key = CallKey(Digest::of(&bytes));
         let key = std::mem::replace(&mut row.key, retired_key);
         row.is_abandoned = true;
+        if let Some(end) = &mut row.end {
+            end.is_withheld = true;
+        }
 
         calls.frame_by_key.remove(&key);
         calls.frame_by_key.insert(retired_key, frame);
@@ -74,35 +88,29 @@ impl RunTurn<'_> {
         definition: Digest,
         call: &Call,
     ) -> Result<(), CallError> {
+        let caller = self.run.caller(self.run.calls(group).owner);
         let calls = self.run.calls_mut(group);
-        let caller = calls.latest_caller;
+        let first_delivery = first_delivery(calls, call);
         let row = calls.row_mut(frame);
-        let was_withheld = row.needs_confirmation(caller);
         let lacks_outcome = match row.outcome_for(caller) {
             Some(outcome) => *outcome == CallOutcome::Cancelled,
             None => row.end.is_some() || !row.is_wanted,
         };
-        row.caller = caller;
+        row.caller = Some(caller);
         row.is_abandoned = false;
-        if !lacks_outcome && !was_withheld {
-            return Ok(());
-        }
-
-        row.is_provisional = call.is_provisional;
-        row.follows_cancellation = call.follows_cancellation;
-        let is_repeated = row.is_repeated;
-        let end = row.end.take();
-        if let Some(end) = &end {
-            calls.deliveries.remove(&end.delivery);
-        }
-
+        row.is_unwinding = call.is_unwinding;
         if !lacks_outcome {
-            // Deliver the withheld outcome under a new number, because the function may already
-            // have read past the old one.
-            if let Some(end) = end {
-                self.deliver_call(group, frame, end.outcome);
+            row.ends_seen = row.ends_seen.max(call.ends_seen);
+            if let Some(end) = row.end.take_if(|end| end.must_move(first_delivery)) {
+                self.move_end_to_back(group, frame, end);
             }
             return Ok(());
+        }
+
+        row.ends_seen = call.ends_seen;
+        let is_repeated = row.is_repeated;
+        if let Some(end) = row.end.take() {
+            calls.deliveries.remove(&end.delivery);
         }
         if is_repeated {
             // An open frame is delivered when its steps have stopped.
@@ -120,6 +128,31 @@ impl RunTurn<'_> {
         row.next_inputs = Some(Box::new(inputs));
         self.start_call(group, frame)
     }
+
+    fn move_end_to_back(&mut self, group: u32, frame: u32, mut end: CallEnd) {
+        let calls = self.run.calls_mut(group);
+        calls.deliveries.remove(&end.delivery);
+        let first_moved = calls.first_moved_delivery.get_or_insert(end.delivery);
+        *first_moved = end.delivery.min(*first_moved);
+
+        end.delivery = calls.next_delivery;
+        end.is_withheld = false;
+        self.insert_end(group, frame, end);
+    }
+}
+
+/// The lowest number under which the function accepts the end of a call that it makes. The SDK
+/// computes the same.
+fn first_delivery(calls: &Calls, call: &Call) -> u64 {
+    // A reproduction sees the ends in the order of the original run, whatever their numbers.
+    if !calls.original_order.is_empty() {
+        return 0;
+    }
+    let after_producers = call.producers.iter().filter_map(|key| {
+        let producer = calls.row(*calls.frame_by_key.get(key)?);
+        Some(producer.end.as_ref()?.delivery + 1)
+    });
+    after_producers.fold(call.ends_seen, u64::max)
 }
 
 /// Returns the outcome of a cancelled call that another call has repeated. A later attempt would

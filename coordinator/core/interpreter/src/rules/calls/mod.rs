@@ -7,6 +7,7 @@
 mod cleanup;
 mod definitions;
 mod known_calls;
+mod next_attempt;
 mod section;
 
 use std::sync::Arc;
@@ -49,25 +50,29 @@ pub enum CallError {
 
 impl RunTurn<'_> {
     /// Adds a call of the function at `owner`, or joins the one that has the same key.
-    pub fn on_call(&mut self, owner: u32, call: Call) -> Result<(), CallError> {
+    pub fn on_call(&mut self, owner: u32, mut call: Call) -> Result<(), CallError> {
         let group = self.ensure_calls_group(owner)?;
         let definition = self.check_call(group, &call)?;
 
         // A new attempt of the function is expected to repeat all known calls first.
-        let caller = self.run.caller(owner);
+        let caller = Some(self.run.caller(owner));
         let calls = self.run.calls_mut(group);
         if calls.latest_caller != caller {
             calls.latest_caller = caller;
-            calls.unrepeated = calls.rows.len() as u32;
+            calls.unrepeated = calls.rows.values().filter(|row| calls.expects(row)).count() as u32;
+            self.units += calls.rows.len() as u32 / self.ruleset.edges_per_unit;
         }
+        calls.is_unwinding = call.is_unwinding;
+        call.ends_seen = call.ends_seen.min(calls.next_delivery);
         if let Some(key) = &call.repeats {
             let repeated = *calls.frame_by_key.get(key).ok_or(CallError::UnknownCall)?;
             calls.row_mut(repeated).is_repeated = true;
         }
 
         if let Some(frame) = calls.frame_by_key.get(&call.key).copied() {
-            if calls.row(frame).caller != caller {
-                calls.unrepeated -= 1;
+            let row = calls.row(frame);
+            if row.caller != caller && calls.expects(row) {
+                calls.unrepeated = calls.unrepeated.saturating_sub(1);
             }
             if !self.is_call_outdated(group, frame, &call) {
                 return self.join_call(group, frame, definition, &call);
@@ -77,6 +82,7 @@ impl RunTurn<'_> {
 
         let calls = self.run.calls_mut(group);
         let frame = calls.next_frame;
+        let fresh_starts = calls.fresh_starts;
         // A function that has caught up with its predecessor is expected to make new calls.
         if calls.unrepeated > 0 && calls.first_diverging_call.is_none() {
             self.report_divergence(group, frame);
@@ -87,8 +93,9 @@ impl RunTurn<'_> {
             next_inputs: None,
             has_explicit_key: call.has_explicit_key,
             is_repeated: false,
-            is_provisional: call.is_provisional,
-            follows_cancellation: call.follows_cancellation,
+            ends_seen: call.ends_seen,
+            is_unwinding: call.is_unwinding,
+            fresh_starts,
             caller,
             is_wanted: true,
             is_abandoned: false,
@@ -155,6 +162,7 @@ impl RunTurn<'_> {
 
     /// Makes a call run, unless it has to wait for its definition to be compiled.
     fn start_call(&mut self, group: u32, frame: u32) -> Result<(), CallError> {
+        self.run.calls_mut(group).has_started_call = true;
         let row = self.run.calls(group).row(frame);
         let definition = row.next_definition();
         let Some(body) = self.run.compiled_definition(group, definition) else {
@@ -235,6 +243,7 @@ impl RunTurn<'_> {
 
     /// Handles the end of a call's frame, which has been recorded.
     pub(super) fn on_call_ended(&mut self, group: u32, frame: u32, flags: FrameFlags) {
+        self.run.calls_mut(group).stopping.remove(&frame);
         let owner = self.run.calls(group).owner;
         self.count_stopped_call(group);
         let is_owner_ending = self.run.nodes.get(owner).status.has_ended()
@@ -267,13 +276,26 @@ impl RunTurn<'_> {
 
         self.note_changed_files(group, frame);
         self.charge(footprint::of_call_outcome(&outcome));
+        let caller = Some(self.run.caller(self.run.calls(group).owner));
         let calls = self.run.calls_mut(group);
-        let reserved = calls.row_mut(frame).reserved_delivery.take();
-        let delivery = reserved.unwrap_or(calls.next_delivery);
-        calls.next_delivery = calls.next_delivery.max(delivery + 1);
-        calls.deliveries.insert(delivery, frame);
-        calls.row_mut(frame).next_inputs = None;
-        calls.row_mut(frame).end = Some(CallEnd { delivery, outcome });
+        let row = calls.row_mut(frame);
+        row.next_inputs = None;
+        let reserved = row.reserved_delivery.take();
+        // No attempt has seen a new end, and this one may yet make the call with other arguments.
+        let is_withheld = row.is_abandoned || (reserved.is_none() && row.caller != caller);
+        let end = CallEnd {
+            delivery: reserved.unwrap_or(calls.next_delivery),
+            outcome,
+            is_withheld,
+        };
+        self.insert_end(group, frame, end);
+    }
+
+    fn insert_end(&mut self, group: u32, frame: u32, end: CallEnd) {
+        let calls = self.run.calls_mut(group);
+        calls.next_delivery = calls.next_delivery.max(end.delivery + 1);
+        calls.deliveries.insert(end.delivery, frame);
+        calls.row_mut(frame).end = Some(end);
 
         let owner = calls.owner;
         self.report_progress(owner);
@@ -319,7 +341,8 @@ impl RunRow {
                 break;
             };
             if let Some(calls) = &group.calls {
-                encode_into(&calls.row(frame.item).key, &mut bytes);
+                let call = calls.row(frame.item);
+                encode_into(&(call.key, call.fresh_starts), &mut bytes);
             } else {
                 // After a retry, the same index of a map can hold another item.
                 let key = self.composite(group).frame_key(frame.item, frame.section);

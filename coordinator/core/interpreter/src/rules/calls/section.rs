@@ -19,7 +19,7 @@ use crate::rules::RunTurn;
 use crate::rules::join::JoinResult;
 use crate::rules::node_end::{output_source_of, rank_of};
 use crate::state::added_frames::{FrameInput, FrameProgress};
-use crate::state::calls::{CallInputs, CallRow, Caller, Calls};
+use crate::state::calls::{CallInputs, CallRow, Calls};
 use crate::state::composite::{GroupRow, Phase};
 use crate::state::node::{EndReason, NodeFlags};
 use crate::state::run::RunRow;
@@ -95,6 +95,13 @@ impl RunTurn<'_> {
         // A kept call is opened, and its steps take their imported results. That can finish in any
         // order, so the places among the deliveries are assigned beforehand.
         kept.sort_unstable();
+        let calls = self.run.calls_mut(group);
+        for frame in records.iter().filter_map(FrameRecord::number) {
+            if let Some(row) = calls.rows.get_mut(&frame) {
+                let seen = kept.partition_point(|(delivery, _)| *delivery < row.ends_seen);
+                row.ends_seen = seen as u64;
+            }
+        }
         for (_, frame) in kept {
             let calls = self.run.calls_mut(group);
             let delivery = calls.next_delivery;
@@ -134,6 +141,7 @@ impl RunTurn<'_> {
         if calls.frame_by_key.contains_key(&key) {
             return None;
         }
+        calls.fresh_starts = calls.fresh_starts.max(call.fresh_starts);
 
         let row = CallRow {
             key,
@@ -145,11 +153,10 @@ impl RunTurn<'_> {
             next_inputs: None,
             has_explicit_key: call.has_explicit_key,
             is_repeated: call.is_repeated,
-            // A reproduction keeps no result that could be stale, and compares calls in place.
-            is_provisional: call.is_provisional && self.run.context.fields.reproduction.is_none(),
-            // The function tells this when it makes the call again.
-            follows_cancellation: false,
-            caller: Caller::default(),
+            ends_seen: call.ends_seen,
+            is_unwinding: call.is_unwinding,
+            fresh_starts: call.fresh_starts,
+            caller: None,
             is_wanted: false,
             is_abandoned: added.is_dropped,
             reserved_delivery: None,
@@ -204,7 +211,7 @@ impl RunTurn<'_> {
         let frames: Vec<u32> = calls.rows.keys().copied().collect();
         self.units += frames.len() as u32 / self.ruleset.edges_per_unit;
 
-        let last_caller = self.run.caller(owner);
+        let last_caller = Some(self.run.caller(owner));
         let function = self.run.nodes.get(owner);
         // A step that keeps its result in a retry makes no calls, and abandons none either.
         let has_returned =
