@@ -152,6 +152,12 @@ impl Executor {
         let Some(process) = self.processes.get_mut(&fence) else {
             return;
         };
+        if process.stopped.is_none()
+            && process.started_at.is_some()
+            && let Some(program) = &mut process.program
+        {
+            program.on_stop(&mut self.events);
+        }
         process.stopped = Some(reason);
         let ends_at = now + Span::from_millis(random.pick(&[1, 100, 2_500]));
         process.ends_at = process.ends_at.min(ends_at);

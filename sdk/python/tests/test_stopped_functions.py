@@ -43,6 +43,7 @@ def test_cleanup_follows_a_cancel(project: Project, function: str, cleanup: list
     run.wait(TIMEOUT_SECONDS)
     assert project.read("notes").split() == ["work", "stopped", *cleanup]
     assert "cancelled" in project.dagmar("show", f"r/{function}").stdout
+    assert "--keep-successful" in project.dagmar("retry", "r", expect=None).stderr
 
 
 @pytest.mark.parametrize("pipeline", ["timed_out", "fails_fast"])

@@ -116,7 +116,18 @@ impl Program {
         }
     }
 
+    /// A function that gets SIGTERM wants to clean up.
+    pub fn on_stop(&mut self, events: &mut Vec<AgentInput>) {
+        if matches!(self.body, Body::Function(_)) {
+            let has_timed_out = false;
+            self.channel.push(StepRequest::CleanUp { has_timed_out });
+            self.channel.flush(events);
+        }
+    }
+
     pub fn on_progress(&mut self, progress: StepProgress) {
+        // Nobody cancels these runs, so a function is stopped only in order to start again.
+        assert!(!progress.may_clean_up, "{progress:?} allows a cleanup");
         self.channel.on_progress(&progress);
         if let Body::Function(function) = &mut self.body {
             for delivery in progress.deliveries {

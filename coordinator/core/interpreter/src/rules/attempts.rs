@@ -44,12 +44,7 @@ impl RunTurn<'_> {
         // A finalizer of a stopped run has one attempt.
         let is_finalizer_after_stop =
             || self.run.stop.is_some() && self.is_exempt_from_stop(row) && !self.is_in_cleanup(row);
-        // The next attempt of a function would use what its cleanup has released.
-        let has_cleaned_up = self.run.cleanup_of(row).is_some();
-        number >= self.max_attempts(row)
-            || is_excluded_by_retry_on
-            || is_finalizer_after_stop()
-            || has_cleaned_up
+        number >= self.max_attempts(row) || is_excluded_by_retry_on || is_finalizer_after_stop()
     }
 
     /// Retries a trial that ran out of memory. The worker was not at fault, so the next trial
@@ -69,7 +64,6 @@ impl RunTurn<'_> {
     /// Whether the node's task may be retried automatically.
     pub(super) fn may_retry(&self, row: u32) -> bool {
         !self.is_stopped(row)
-            && self.run.cleanup_of(row).is_none()
             && self
                 .task(row)
                 .is_some_and(|task| !task.guarantees.at_most_once)

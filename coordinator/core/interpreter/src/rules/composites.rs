@@ -211,13 +211,11 @@ impl RunTurn<'_> {
     fn next_frame(&self, group: u32) -> Option<NextFrame> {
         let max_open_frames = self.max_open_frames(group);
         let row = self.run.groups.get(group);
-        if row.open >= max_open_frames
-            || self.run.is_stream_suspended(row)
-            || row.awaits_earlier_calls()
-        {
+        if row.open >= max_open_frames || self.run.is_stream_suspended(row) {
             return None;
         }
-        // After a fresh start, no call runs beside the one that it repeats.
+        // After a fresh start, no call runs beside the one that it repeats. Nor does a cleanup
+        // release what an earlier call still uses.
         if let Some(calls) = &row.calls
             && !calls.stopping.is_empty()
         {

@@ -137,7 +137,7 @@ impl RunTurn<'_> {
         if self.run.refused_steps.contains(&row) {
             return AfterExpiry::End(NodeStatus::Failed, EndReason::RequestRefused);
         }
-        if self.run.is_unwinding(row) || self.run.cleanup_of(row).is_some() {
+        if self.run.is_unwinding(row) {
             return AfterExpiry::End(NodeStatus::Failed, self.refuse_replay(row, "lost"));
         }
         let node = self.run.nodes.get_mut(row);

@@ -50,7 +50,7 @@ pub struct Calls {
     pub first_moved_delivery: Option<u64>,
     /// How often the function has started afresh.
     pub fresh_starts: u32,
-    /// The calls from before the last fresh start that are still being stopped.
+    /// The calls from before the last fresh start, or the cleanup, that are still being stopped.
     pub stopping: SortedSet<u32>,
     /// The latest attempt that has ended with an exception.
     pub raised_by: Option<Fence>,
@@ -72,10 +72,7 @@ pub struct Calls {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Cleanup {
-    Running {
-        /// The calls from before the stop that are still running. New ones wait for their end.
-        earlier_calls: u32,
-    },
+    Running,
     /// Its time is up, or the run was cancelled a second time.
     Stopped,
 }
@@ -86,11 +83,7 @@ impl GroupRow {
     }
 
     pub fn is_cleaning_up(&self) -> bool {
-        matches!(self.cleanup(), Some(Cleanup::Running { .. }))
-    }
-
-    pub fn awaits_earlier_calls(&self) -> bool {
-        matches!(self.cleanup(), Some(Cleanup::Running { earlier_calls }) if earlier_calls > 0)
+        self.cleanup() == Some(Cleanup::Running)
     }
 }
 

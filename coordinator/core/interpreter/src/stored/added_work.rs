@@ -74,17 +74,15 @@ fields!(CallEnd {
 
 impl Pack for Cleanup {
     fn pack(&self, writer: &mut Writer<'_>) {
-        let earlier_calls = match self {
-            Cleanup::Running { earlier_calls } => Some(*earlier_calls),
-            Cleanup::Stopped => None,
-        };
-        earlier_calls.pack(writer);
+        (*self == Cleanup::Running).pack(writer);
     }
 
     fn unpack(reader: &mut Reader<'_>) -> Result<Self, RestoreError> {
-        Ok(match Option::<u32>::unpack(reader)? {
-            Some(earlier_calls) => Cleanup::Running { earlier_calls },
-            None => Cleanup::Stopped,
+        let is_running = bool::unpack(reader)?;
+        Ok(if is_running {
+            Cleanup::Running
+        } else {
+            Cleanup::Stopped
         })
     }
 }

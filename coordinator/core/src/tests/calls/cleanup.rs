@@ -41,6 +41,10 @@ fn a_cleanup_starts_when_the_earlier_calls_have_stopped() {
     assert_eq!(deliveries(&harness), "1 cancelled, 2 succeeded");
     confirm_cancel(&mut harness, "f");
     assert!(harness.ended.contains_key(&RUN));
+
+    // The calls count as made while the function unwound, whatever its process has said.
+    let graph = harness.state.graph(RUN).unwrap();
+    assert!(retried_with(&harness, graph, &[], RetrySelection::Failed).is_err());
 }
 
 #[test]

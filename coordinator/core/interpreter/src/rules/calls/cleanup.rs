@@ -26,8 +26,11 @@ impl RunTurn<'_> {
 
         let group = self.ensure_calls_group(owner)?;
         self.cancel_all_calls(group);
-        let earlier_calls = self.run.groups.get(group).open;
-        self.run.calls_mut(group).cleanup = Some(Cleanup::Running { earlier_calls });
+        let calls = self.run.calls_mut(group);
+        calls.cleanup = Some(Cleanup::Running);
+        // This makes the attempt the last one.
+        calls.is_unwinding = true;
+        calls.raised_by = None;
         let section = self.run.groups.get(group).node;
         self.start_finalizer_timer(section, self.ruleset.finalizer_timeout);
         Ok(())
@@ -70,13 +73,9 @@ impl RunTurn<'_> {
         self.units += frames.len() as u32 / self.ruleset.edges_per_unit;
         for frame in frames {
             self.cancel_call(group, frame);
-        }
-    }
-
-    /// Counts the end of a call. No frame opens while earlier calls are left, so it is one of them.
-    pub(super) fn count_stopped_call(&mut self, group: u32) {
-        if let Some(Cleanup::Running { earlier_calls }) = &mut self.run.calls_mut(group).cleanup {
-            *earlier_calls = earlier_calls.saturating_sub(1);
+            if self.run.frame_of_item(group, frame).is_some() {
+                self.run.calls_mut(group).stopping.insert(frame);
+            }
         }
     }
 }
@@ -88,6 +87,6 @@ impl RunRow {
     }
 
     pub fn is_cleaning_up(&self, owner: u32) -> bool {
-        matches!(self.cleanup_of(owner), Some(Cleanup::Running { .. }))
+        self.cleanup_of(owner) == Some(Cleanup::Running)
     }
 }

@@ -62,6 +62,7 @@ impl RunTurn<'_> {
             calls.unrepeated = calls.rows.values().filter(|row| calls.expects(row)).count() as u32;
             self.units += calls.rows.len() as u32 / self.ruleset.edges_per_unit;
         }
+        call.is_unwinding |= calls.cleanup.is_some();
         calls.is_unwinding = call.is_unwinding;
         call.ends_seen = call.ends_seen.min(calls.next_delivery);
         if let Some(key) = &call.repeats {
@@ -245,7 +246,6 @@ impl RunTurn<'_> {
     pub(super) fn on_call_ended(&mut self, group: u32, frame: u32, flags: FrameFlags) {
         self.run.calls_mut(group).stopping.remove(&frame);
         let owner = self.run.calls(group).owner;
-        self.count_stopped_call(group);
         let is_owner_ending = self.run.nodes.get(owner).status.has_ended()
             || (self.expects_cancellation(owner) && !self.run.is_cleaning_up(owner));
         // A function that is being stopped must not learn that its calls were. It could handle that

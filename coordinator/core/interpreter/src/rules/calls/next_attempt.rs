@@ -28,6 +28,9 @@ impl RunTurn<'_> {
         };
         let caller = self.run.caller(owner);
         let calls = self.run.calls_mut(group);
+        if calls.cleanup.is_some() {
+            return Ok(());
+        }
         calls.raised_by = Some(caller);
         if let Some(key) = unwinding_call {
             let frame = *calls.frame_by_key.get(&key).ok_or(CallError::UnknownCall)?;
