@@ -414,7 +414,9 @@ impl Reader {
     /// no longer Dagmar's decorator.
     fn forget_rebound(&mut self, references: &References) {
         if references.has_star_import {
-            self.bindings = HashMap::new();
+            // Another module's `dg` can only be the same package.
+            self.bindings
+                .retain(|_, binding| matches!(binding, Binding::Import(name) if name == "dagmar"));
             self.has_star_import = true;
         }
         self.bindings.extend(

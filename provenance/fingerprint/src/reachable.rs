@@ -464,8 +464,13 @@ impl Targets {
             names.extend(changes.in_bare_calls.iter());
         }
         // Leave out the local variables of functions.
-        let paths = &resolver.project.part(at).references.paths;
-        let globals: HashSet<&String> = paths.iter().map(|path| &path[0]).collect();
+        let part = resolver.project.part(at);
+        let paths = &part.references.paths;
+        let globals: HashSet<&String> = paths
+            .iter()
+            .map(|path| &path[0])
+            .chain(&part.name)
+            .collect();
         resolver.project.spend(paths.len());
         names.retain(|name| globals.contains(&name[0]));
 

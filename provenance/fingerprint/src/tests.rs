@@ -350,7 +350,12 @@ fn only_our_decorators_are_trusted() {
         ),
         ("if LIMIT: dg = other", "@dg.task", "rest"),
         ("def swap():\n global dg; dg = other", "@dg.task", "rest"),
-        ("from other import *", "@dg.task", "rest"),
+        ("from other import *", "@dg.task", ""),
+        (
+            "from dagmar import task\nfrom other import *",
+            "@task",
+            "rest",
+        ),
         ("", "@register\n@dg.task", "rest"),
         ("", "@dg.task\n@register", "rest"),
         ("staticmethod = register", "@dg.task\n@staticmethod", "rest"),

@@ -189,7 +189,7 @@ steps:
 fn an_untraced_command_reruns_if_one_of_its_words_is_an_edited_file() {
     let pipeline = "
 steps:
-  load: {command: 'sh load.sh', catalog: {put: [load.sh]}}
+  load: {command: 'sh load.sh'}
   note: {command: 'echo noted >> old.log; echo noted >> new.log'}
 ";
     in_each_mode(pipeline, |project, dagmar| {

@@ -54,7 +54,7 @@ fn a_retry_runs_failed_and_changed_steps_and_says_why() {
         let reasons = [
             "changed: a.sh",
             "a runs: a.sh changed",
-            "b runs: depends on a",
+            "b runs: b.sh changed",
         ];
         assert_contains(&plan, &[&reasons[..], &["other keeps its result"]].concat());
         assert_eq!(

@@ -162,22 +162,23 @@ impl<'a> SourceCheck<'a> {
 
     /// Such a file may be an output of the command that names it, as in `sort raw.csv > clean.csv`.
     fn has_changed_during_run(&self, path: &Path, before: Digest, now: Option<Digest>) -> bool {
+        let record = &self.run.record;
+        let is_older = || is_older_than_end(record, self.project_dir, path);
         // A step can `put` a file that it has not changed, such as its own script.
         let traced = TracedPath::new(path);
         let mut left = self
             .written
             .states_at(&traced)
             .map(|(_, state)| state.hash());
-        if left.any(|hash| hash != Some(before) || hash == now) {
+        if left.any(|hash| hash != Some(before) || hash == now || is_older()) {
             return true;
         }
 
-        let record = &self.run.record;
         let edits = record.context.project_edits.iter();
         edits.filter(|edit| edit.covers(path)).any(|edit| {
             // Other runs write the same data files again, but only people edit code again.
             let is_data = !edit.is_code && !edit.path.is_empty();
-            is_data || is_older_than_end(record, self.project_dir, path)
+            is_data || is_older()
         })
     }
 }
