@@ -198,6 +198,7 @@ class _Executor:
         self.exceptions[step] = error
         log, summary = self._streams[1], traceback.format_exception_only(type(error), error)[0]
         log.copy("".join(traceback.format_exception(type(error), error, error.__traceback__)))
+        log.copy(exceptions.summary(error))
         exceptions.report(error)
         log.original.write(f"dagmar: `{step}` raised {summary}")
         return 1

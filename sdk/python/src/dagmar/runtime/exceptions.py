@@ -11,6 +11,7 @@ import ast
 import os
 import re
 import sys
+import traceback
 from contextlib import suppress
 from typing import Any
 
@@ -22,6 +23,8 @@ _IN_A_CALL = re.compile(r"_steps(_\d+)?\[\d+\]\.")
 #: The worker drops a description of more than 8 KiB.
 _MESSAGE_BYTES_MAX = 800
 _FIELDS_BYTES_MAX = 1000
+#: The engine keeps only the last 20 lines of a log.
+_MESSAGE_LINES_MAX = 10
 #: Built-in exceptions keep these outside of their `__dict__`.
 _BUILT_IN_FIELDS = ("args", "errno", "strerror", "filename", "name")
 #: Raising one of these would silently end a loop of the function.
@@ -30,14 +33,18 @@ _NEVER_RESTORED = (StopIteration, StopAsyncIteration)
 
 def report(error: BaseException) -> None:
     """Records an exception, if a function may be waiting for this step."""
-    if isinstance(error, Exception) and _IN_A_CALL.search(os.environ.get("DAGMAR_STEP", "")):
+    if _is_awaited(error):
         # The traceback must be printed even if the disk is full.
         with suppress(Exception):
             # The step may have left a line without an end.
             outputs.append(["\n", outputs.record("raised", "exception", describe(error))])
 
 
-def describe(error: Exception) -> str:
+def _is_awaited(error: BaseException) -> bool:
+    return isinstance(error, Exception) and bool(_IN_A_CALL.search(os.getenv("DAGMAR_STEP", "")))
+
+
+def describe(error: BaseException) -> str:
     classes = [
         it for it in type(error).__mro__ if issubclass(it, Exception) and it is not Exception
     ]
@@ -45,7 +52,23 @@ def describe(error: Exception) -> str:
     return "\n".join(map(repr, [list(names), _message(error), *_fields(error).items()]))
 
 
-def _message(error: Exception) -> str:
+def summary(error: BaseException) -> str:
+    """A last line for people, unless the end of the log will have an ordinary traceback.
+
+    Without a traceback, progress and alerts quote the last line that starts with `dagmar:`.
+    """
+    if not _is_awaited(error):
+        return ""
+    text = "".join(traceback.format_exception_only(type(error), error))
+    is_short = len(text.encode(errors="replace")) <= _MESSAGE_BYTES_MAX
+    is_group = hasattr(type(error), "exceptions")
+    if is_short and text.count("\n") <= _MESSAGE_LINES_MAX and not is_group:
+        return ""
+    # `repr` gives a single line, in which a secret of several lines is still masked.
+    return f"dagmar: {type(error).__name__}: {_message(error)!r}\n"
+
+
+def _message(error: BaseException) -> str:
     try:
         message = str(error)
     except Exception:
@@ -59,7 +82,7 @@ def _message(error: Exception) -> str:
     return "".join([*words, "…"])
 
 
-def _fields(error: Exception) -> dict[str, Any]:
+def _fields(error: BaseException) -> dict[str, Any]:
     """The attributes that are Python literals, as far as they fit."""
     fields: dict[str, Any] = {}
     for name in (*vars(error), *_BUILT_IN_FIELDS):

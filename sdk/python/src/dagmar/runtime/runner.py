@@ -150,6 +150,7 @@ def print_failure(error: BaseException) -> None:
         # The default hook takes source lines from files, which code from a cell does not have.
         from traceback import print_exception as print_error
     print_error(type(error), error, error.__traceback__)
+    print(exceptions.summary(error), end="", file=sys.stderr, flush=True)
 
 
 def run_mode(
