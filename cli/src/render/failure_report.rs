@@ -189,7 +189,10 @@ impl Failures {
             lines.push(headline(failure, screen.width));
             lines.extend(tail(output, share));
             if let Some((_, help)) = failure.node.reason.split_once(display::HELP_SEPARATOR) {
-                lines.extend(wrapped(&escaped(help), "  ", screen.width));
+                // A command that starts its own line is less likely to be broken.
+                for clause in help.split_inclusive("; ") {
+                    lines.extend(wrapped(&escaped(clause.trim_end()), "  ", screen.width));
+                }
             }
         }
 

@@ -99,15 +99,15 @@ class Channel:
         self._engine.definitions[definition] = json.loads(json.dumps(document))
 
     def call(self, key: str, definition: str, arguments: dict[str, Any], *rest: Any) -> None:
-        *_, ends_seen, is_unwinding = rest
+        producers, *_, ends_seen, is_unwinding = rest
         self._engine.ends_seen[str(arguments["value"])] = ends_seen
         if is_unwinding:
             self._engine.unwinding.append(arguments["value"])
 
-        deliveries = self._engine.deliveries
-        recorded = [it for it in deliveries if it.key == key]
-        if recorded and recorded[-1].number < ends_seen:
-            self._moved.append(recorded[-1])
+        ends = {it.key: it for it in self._engine.deliveries}
+        first_number = max([ends_seen, *(ends[it].number + 1 for it in producers)])
+        if key in ends and ends[key].number < first_number:
+            self._moved.append(ends[key])
             self._stays_open.put(True)
         if key not in self._engine.arguments:
             [step] = self._engine.definitions[definition]["steps"].values()

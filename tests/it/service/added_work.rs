@@ -305,7 +305,7 @@ fn a_retry_that_makes_no_new_call_says_how_to_repeat_them() {
         scenario.dagmar("run flow.py:polled --run-id r", 1);
         scenario.repair();
         let retried = scenario.target.dagmar(&["retry", "r"]);
-        assert!(retried.err.contains("--step"), "{retried:?}");
+        assert!(retried.err.contains("--step polling_steps"), "{retried:?}");
         scenario.dagmar("retry r --step polling_steps", 0);
     });
 }
