@@ -14,7 +14,7 @@ def seen_order(original: str, ends: str, calls_after: dict[str, str]) -> str:
     """Each letter is a call. The function starts with the calls after the empty key."""
     queue = DeliveryQueue()
     for key in calls_after[""]:
-        queue.expect_sent(key)
+        queue.expect_sent(key, first_number=0)
     for number, key in enumerate(original):
         queue.add(Delivery(number, key, "expected", {}))
 
@@ -24,7 +24,7 @@ def seen_order(original: str, ends: str, calls_after: dict[str, str]) -> str:
         while queue.has_next():
             seen += queue.take().key
             for call in calls_after.get(seen[-1], ""):
-                queue.expect_sent(call)
+                queue.expect_sent(call, first_number=0)
     return seen
 
 
@@ -40,3 +40,13 @@ def test_an_end_waits_for_a_call_that_is_made_later() -> None:
 @pytest.mark.parametrize(("original", "ends"), [("ab", "xb"), ("xbac", "bc")])
 def test_on_another_path_nothing_waits_for_an_endless_call(original: str, ends: str) -> None:
     assert seen_order(original, ends, {"": "a" + ends}) == ends
+
+
+def test_an_end_that_is_older_than_what_the_function_has_seen_is_awaited_anew() -> None:
+    queue = DeliveryQueue()
+    queue.add(Delivery(0, "old", "succeeded", {}))
+    queue.expect_sent("old", first_number=1)
+    assert not queue.has_next()
+
+    queue.add(Delivery(2, "old", "succeeded", {}))
+    assert queue.take().number == 2

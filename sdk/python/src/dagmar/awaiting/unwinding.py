@@ -18,7 +18,7 @@ from contextlib import contextmanager
 from contextvars import ContextVar
 from functools import lru_cache
 from types import FrameType
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from dagmar.errors import CallFailed
 from dagmar.runtime import cancellation
@@ -74,7 +74,8 @@ class Handlers:
         if threading.get_ident() == self._function_thread or hasattr(self._thread, "is_ordinary"):
             return None
         # Python 3.9 lacks this function, and until 3.11 its values are tuples.
-        handled = getattr(sys, "_current_exceptions", dict)().get(self._function_thread)
+        by_thread: dict[int, Any] = getattr(sys, "_current_exceptions", dict)()
+        handled = by_thread.get(self._function_thread)
         error = handled[1] if isinstance(handled, tuple) else handled
         handling = _handling(error, sys._current_frames().get(self._function_thread))
         if handling is None:
