@@ -144,7 +144,7 @@ fn the_project_is_uploaded_and_each_step_gets_its_own_copy() {
 steps:
   read: {command: ./script.sh}
   one: {needs: [read], command: 'test ! -e same; echo one > same; echo one >> data/words; cat same'}
-  two: {needs: [one], command: 'test ! -e same; echo two > same; cat same data/words'}
+  two: {needs: [one], command: 'test ! -e same; test ! -e data/words; echo two > same; cat same'}
 ",
     );
     let project = &cluster.project;
@@ -165,7 +165,7 @@ steps:
     };
     check("r/read", "first\n");
     check("r/one", "one\n");
-    check("r/two", "two\nfirst\n");
+    check("r/two", "two\n");
     assert_eq!(
         (project.read("data/words"), project.path("same").exists()),
         ("first\n".into(), false)
