@@ -106,6 +106,23 @@ fn a_function_that_has_not_raised_replays_unless_it_was_unwinding() {
 }
 
 #[test]
+fn the_loss_of_a_function_does_not_cancel_its_compensation() {
+    let mut harness = start(task("f"));
+    call(&mut harness, "one", &[1]);
+    let undo = Call {
+        is_unwinding: true,
+        ..call_of("one", 2)
+    };
+    make(&mut harness, undo);
+    harness.lose_trial("f");
+    assert_eq!(harness.cancels, [harness.fence("s.0.t")]);
+
+    confirm_cancel(&mut harness, "s.0.t");
+    harness.succeed("s.1.t", &[]);
+    assert_eq!(harness.run_result(RUN), "run ✗");
+}
+
+#[test]
 fn an_effect_that_may_have_been_undone_is_not_replayed() {
     let mut harness = start(task("f").attempts(2));
     compensate(&mut harness, "once", "s.0.pay");

@@ -12,7 +12,7 @@ use dagmar_common::collections::SortedMap;
 use dagmar_common::graph::{Composite, NodeKind};
 use dagmar_common::lease::CallKey;
 use dagmar_common::scope::{Rank, ValueView};
-use dagmar_record::{FrameRecord, NodeStatus};
+use dagmar_record::{AttemptStatus, FrameRecord, NodeStatus};
 
 use super::CallError;
 use crate::rules::RunTurn;
@@ -216,7 +216,17 @@ impl RunTurn<'_> {
         // A step that keeps its result in a retry makes no calls, and abandons none either.
         let has_returned =
             function.status == NodeStatus::Succeeded && function.end_reason != EndReason::Reused;
+        // A function that was lost while it unwound cannot replay, but its last calls can finish.
+        let was_lost_unwinding = function.end_reason == EndReason::ReplayFailed
+            && self.run.calls(group).cleanup.is_none()
+            && function
+                .last_trial()
+                .is_some_and(|trial| self.run.trials.get(trial).status == AttemptStatus::Lost);
         for frame in frames {
+            let is_open = self.run.frame_of_item(group, frame).is_some();
+            if was_lost_unwinding && is_open && self.run.calls(group).row(frame).is_unwinding {
+                continue;
+            }
             if has_returned && self.run.calls(group).row(frame).caller != last_caller {
                 self.run.calls_mut(group).row_mut(frame).is_abandoned = true;
             }
