@@ -23,6 +23,7 @@ jobs:
           - {run: simulation, minutes: 120}
           - {run: models, minutes: 60}
           - {run: cache, minutes: 60}
+          - {run: programs, minutes: 90}
           - {run: kills, minutes: 45}
           - {run: outages, minutes: 60}
           - {run: failover, minutes: 60}
