@@ -47,6 +47,8 @@ pub struct CallRecord {
     pub is_unwinding: bool,
     /// How often the function had started afresh. It is a part of the call's idempotency keys.
     pub fresh_starts: u32,
+    /// Whether the function has got other code or inputs since it last made this call.
+    pub precedes_edit: bool,
     /// The position of this call in the order in which the function's calls ended.
     pub delivery: Option<u64>,
 }

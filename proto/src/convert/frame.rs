@@ -51,6 +51,7 @@ wire_struct! {
         ends_seen,
         is_unwinding,
         fresh_starts,
+        precedes_edit,
         delivery => end_order,
     }
 }

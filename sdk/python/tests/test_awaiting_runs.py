@@ -122,3 +122,43 @@ def test_a_returned_directory_counts_as_stored(
 
 def test_a_nested_error_names_one_line(programs: Any) -> None:
     assert pipeline_of(programs.nested_error).run().result.count("awaiting.py:") == 1
+
+
+PASSES_A_PATH = """
+    from pathlib import Path
+    import dagmar as dg
+
+    @dg.task
+    def prepare(number: int) -> str:
+        Path("data").write_text(str(number))
+        return "data"
+
+    @dg.task
+    def double(path: str) -> None:
+        Path(path).write_text(str(2 * int(Path(path).read_text())))
+
+    @dg.task
+    def train(path: str) -> int:
+        return int(Path(path).read_text())
+
+    @dg.dynamic
+    async def main() -> int:
+        path = await prepare({number})
+        {between}
+        return await train(path)
+
+    @dg.pipeline
+    def flow() -> int:
+        return main()
+"""
+
+
+def test_a_retry_reruns_the_calls_after_a_new_one(project: Project) -> None:
+    project.write("flow.py", PASSES_A_PATH.format(number=1, between=""))
+    project.dagmar("run", "flow.py", "--run-id", "r")
+
+    edits = [(22, "", 22), (1, "", 1), (1, "await double(path)", 2)]
+    for number, between, result in edits:
+        project.write("flow.py", PASSES_A_PATH.format(number=number, between=between))
+        project.dagmar("retry", "r")
+        assert f"result {result}\n" in project.dagmar("show", "r").stdout

@@ -264,7 +264,7 @@ fn a_retry_repeats_only_the_calls_whose_results_may_change() {
         scenario.assert_shows("r", "result 24");
 
         scenario.dagmar("run flow.py:calls --run-id s --use-cached r -p start=2", 0);
-        assert_eq!(scenario.take_notes(), "double2");
+        assert_eq!(scenario.take_notes(), "double2 double10 check20");
         scenario.assert_shows("s", "result 26");
 
         // The pipeline gets another graph, and the function keeps its result.

@@ -507,6 +507,8 @@ export interface components {
             isUnwinding?: boolean;
             /** @description How often the function had started afresh. It is a part of the call's idempotency keys. */
             freshStarts?: number;
+            /** @description Whether the function has got other code or inputs since it last made this call. */
+            precedesEdit?: boolean;
         };
         CancelRunRequest: {
             /** @description An idempotency key: 16 random bytes, unchanged if the request is repeated. */

@@ -69,6 +69,7 @@ impl GroupRow {
                     ends_seen,
                     is_unwinding: call.is_unwinding,
                     fresh_starts: call.fresh_starts,
+                    precedes_edit: calls.kept.precede_edit && call.caller.is_none(),
                     delivery,
                 }),
             });

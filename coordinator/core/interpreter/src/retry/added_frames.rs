@@ -95,14 +95,18 @@ impl RetryPlan {
         } else {
             frame.clone().reserved()
         };
-        // A service that knew the old idempotency key would ignore a request that was undone since.
-        if restarts
-            && self.rerun.fresh_starts.contains(frame.composite())
-            && let Some(added) = &mut frame.added
+        let starts_afresh = restarts && self.rerun.fresh_starts.contains(frame.composite());
+        let is_edited = self.rerun.edited_sections.contains(frame.composite());
+        if let Some(added) = &mut frame.added
             && let FrameContent::Call(call) = &mut added.content
         {
-            call.fresh_starts = call.fresh_starts.saturating_add(1);
-            call.is_unwinding = false;
+            call.precedes_edit |= is_edited;
+            if starts_afresh {
+                // A service that knew the old idempotency key would ignore a request that was
+                // undone since.
+                call.fresh_starts = call.fresh_starts.saturating_add(1);
+                call.is_unwinding = false;
+            }
         }
         self.steps
             .insert(added_frame_key(&frame), encode_frame(frame.clone()));

@@ -40,6 +40,8 @@ pub(super) struct RerunSet {
     pub unwound_functions: SortedMap<String, String>,
     /// The sections whose functions start afresh, so that their calls get new idempotency keys.
     pub fresh_starts: SortedSet<String>,
+    /// The sections whose functions have other code or inputs, and so may make other calls.
+    pub edited_sections: SortedSet<String>,
     /// Steps that rerun because the graph has changed.
     pub changes: Option<GraphChanges>,
     /// Non-idempotent steps that keep their results, although they or steps before them changed.

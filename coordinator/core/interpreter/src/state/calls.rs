@@ -64,10 +64,22 @@ pub struct Calls {
     pub unrepeated: u32,
     /// The first new call that an attempt made before it had repeated all known ones.
     pub first_diverging_call: Option<u32>,
+    pub kept: KeptCalls,
     /// The files of the project that the ended calls have changed.
     pub changed_files: ValueView,
     /// Set once the function is being stopped, and was allowed to make further calls.
     pub cleanup: Option<Cleanup>,
+}
+
+/// What decides whether the results that a retry of the run has kept are still valid.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct KeptCalls {
+    /// Whether the function has got other code or inputs since it made them.
+    pub precede_edit: bool,
+    /// The number of the first delivery that is the result of a new call.
+    pub first_new_result: Option<u64>,
+    /// The deliveries below this number have been searched for calls that were left out.
+    pub checked_below: u64,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -192,6 +204,11 @@ impl CallRow {
         self.end
             .as_ref()
             .is_some_and(|end| matches!(end.outcome, CallOutcome::Succeeded(_)))
+    }
+
+    /// Whether it has its result from before a retry of the run, and has not been made since.
+    pub fn is_kept(&self) -> bool {
+        self.caller.is_none() && !self.is_abandoned && self.has_succeeded()
     }
 
     /// The outcome that `reader` is told. None if the call has not ended, or will run again when

@@ -6,7 +6,7 @@ use dagmar_core_common::stored::{Pack, Reader, RestoreError, Writer};
 
 use crate::state::added_frames::{AddedFrame, AddedFrames, FrameInput};
 use crate::state::calls::{
-    AcceptedRequests, CallEnd, CallInputs, CallRow, Calls, Cleanup, UncompiledDefinition,
+    AcceptedRequests, CallEnd, CallInputs, CallRow, Calls, Cleanup, KeptCalls, UncompiledDefinition,
 };
 
 fields!(AcceptedRequests { fence, count });
@@ -43,7 +43,13 @@ fields!(Calls {
     unrepeated,
     changed_files,
     first_diverging_call,
+    kept,
     cleanup
+});
+fields!(KeptCalls {
+    precede_edit,
+    first_new_result,
+    checked_below
 });
 fields!(UncompiledDefinition { document, calls });
 fields!(CallRow {

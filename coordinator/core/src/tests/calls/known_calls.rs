@@ -139,6 +139,29 @@ fn a_call_runs_again_if_its_function_had_seen_a_success_that_does() {
 }
 
 #[test]
+fn a_call_runs_again_after_a_new_one_that_replaces_what_it_had_seen() {
+    let mut harness = start(task("f"));
+    call(&mut harness, "one", &[1]);
+    harness.succeed("s.0.t", &[]);
+    make_after(&mut harness, 1, call_of("one", 2));
+    harness.succeed("s.1.t", &[]);
+    harness.fail("f");
+
+    let mut retry = retried(&harness);
+    call(&mut retry, "one", &[7]);
+    retry.succeed("s.2.t", &[]);
+    make_after(&mut retry, 3, call_of("one", 2));
+    assert_eq!(retry.running_paths(), ["f", "s.3.t"]);
+
+    // The new call may have overwritten what the one that it replaced had written.
+    retry.succeed("s.3.t", &[]);
+    retry.fail("f");
+    let mut reverted = retried(&retry);
+    call(&mut reverted, "one", &[1]);
+    assert_eq!(reverted.running_paths(), ["f", "s.4.t"]);
+}
+
+#[test]
 fn a_new_first_call_keeps_the_others_in_their_order() {
     let mut harness = start(task("f"));
     for number in 1..=3 {

@@ -228,6 +228,9 @@ impl<'a> RerunSearch<'a> {
             .unwrap_or_default();
         let has_new_code = reasons.iter().any(PlanReason::concerns_code);
         let has_new_inputs = reasons.iter().any(PlanReason::concerns_inputs);
+        if (has_new_code || has_new_inputs) && self.call_reuse != CallReuse::Successful {
+            self.rerun.edited_sections.insert(section.path.clone());
+        }
 
         // Sort by completion, so that each call comes after all calls whose results it may have
         // used.

@@ -50,12 +50,12 @@ impl RunTurn<'_> {
             .producers
             .iter()
             .all(|key| calls.frame_by_key.get(key) < Some(&frame));
-        if !has_new_arguments && has_same_producers {
-            return false;
-        }
+        (has_new_arguments || !has_same_producers) && self.may_run_again(group, frame)
+    }
 
-        // A call with `idempotent: false`, such as a payment, must run at most once for each key,
-        // even if its arguments have changed.
+    /// A call with `idempotent: false`, such as a payment, must run at most once for each key, even
+    /// if what it depends on has changed.
+    pub(super) fn may_run_again(&self, group: u32, frame: u32) -> bool {
         let body = self.run.call_body(group, frame);
         body.is_none_or(|body| self.run.graph.graph.is_idempotent(body))
     }

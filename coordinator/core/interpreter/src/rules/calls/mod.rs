@@ -6,6 +6,7 @@
 
 mod cleanup;
 mod definitions;
+mod kept_calls;
 mod known_calls;
 mod next_attempt;
 mod section;
@@ -70,6 +71,9 @@ impl RunTurn<'_> {
             calls.row_mut(repeated).is_repeated = true;
         }
 
+        self.drop_outdated_kept_calls(group, &call);
+
+        let calls = self.run.calls_mut(group);
         if let Some(frame) = calls.frame_by_key.get(&call.key).copied() {
             let row = calls.row(frame);
             if row.caller != caller && calls.expects(row) {
@@ -295,6 +299,12 @@ impl RunTurn<'_> {
         let calls = self.run.calls_mut(group);
         calls.next_delivery = calls.next_delivery.max(end.delivery + 1);
         calls.deliveries.insert(end.delivery, frame);
+        let is_new = calls
+            .first_diverging_call
+            .is_some_and(|first| frame >= first);
+        if is_new && matches!(end.outcome, CallOutcome::Succeeded(_)) {
+            calls.kept.first_new_result.get_or_insert(end.delivery);
+        }
         calls.row_mut(frame).end = Some(end);
 
         let owner = calls.owner;

@@ -142,6 +142,7 @@ impl RunTurn<'_> {
             return None;
         }
         calls.fresh_starts = calls.fresh_starts.max(call.fresh_starts);
+        calls.kept.precede_edit |= call.precedes_edit && !added.is_dropped;
 
         let row = CallRow {
             key,
