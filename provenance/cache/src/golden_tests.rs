@@ -187,7 +187,7 @@ fn a_trace_is_stable() {
     trace.ignored.patterns.push("logs/**".into());
     trace.ignored.read.push(TracedPath::new("logs/read"));
     trace.ignored.written.push(TracedPath::new("logs/written"));
-    let golden = OneBlob(frozen("trace-v4.bin", &trace.to_bytes()));
+    let golden = OneBlob(frozen("trace-v5.bin", &trace.to_bytes()));
     assert_eq!(Trace::load(&golden, digest(0)), Ok(trace));
 }
 
@@ -253,6 +253,6 @@ fn recorded_results_are_stable() {
         steps: [(Arc::from("fit"), step)].into(),
         charge: dagmar_storage::Charge::default(),
     };
-    let golden = OneBlob(frozen("recorded-results-v2.bin", &results.to_bytes()));
+    let golden = OneBlob(frozen("recorded-results-v3.bin", &results.to_bytes()));
     assert_eq!(RecordedResults::load(&golden, digest(0)), Ok(results));
 }

@@ -24,9 +24,9 @@ pub use frames::FrameReader;
 use crate::packed::PackedView;
 
 /// The version that is written.
-pub const VERSION: u8 = 2;
+pub const VERSION: u8 = 3;
 /// The oldest version that is read.
-pub const VERSION_MIN: u8 = 2;
+pub const VERSION_MIN: u8 = 3;
 
 /// A message from the daemon.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, BorrowDecode)]

@@ -234,7 +234,7 @@ fn golden_requests_decode_wherever_the_stream_is_split() {
         for request in requests.iter() {
             batch.push(request);
         }
-        let golden = dagmar_golden::frozen("supervisor-requests-v2.bin", batch.bytes());
+        let golden = dagmar_golden::frozen("supervisor-requests-v3.bin", batch.bytes());
         for chunk_size in 1..40 {
             let mut frames = FrameReader::default();
             let mut seen = 0;
@@ -258,7 +258,7 @@ fn events_match_the_golden_file() {
     }
     let mut frames = FrameReader::default();
     frames.extend(&dagmar_golden::frozen(
-        "supervisor-events-v2.bin",
+        "supervisor-events-v3.bin",
         batch.bytes(),
     ));
     for event in events() {
