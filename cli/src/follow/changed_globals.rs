@@ -1,6 +1,6 @@
 //! Warns about Python globals that have another value in a step than in the program of its run.
 //!
-//! Steps record salted hashes, which a cached or kept result still has. The hashes of the program
+//! Steps record salted hashes, which a cached result still has. The hashes of the program
 //! never leave this machine. Both come from `sdk/python/src/dagmar/runtime/global_values.py`.
 
 use std::convert::Infallible;
@@ -10,7 +10,7 @@ use dagmar_common::collections::SortedMap;
 use dagmar_common::error::{Error, sanitize};
 use dagmar_common::ids::{Digest, RunId};
 use dagmar_common::step_path::format_step_path;
-use dagmar_record::{RunLogEntry, unfold};
+use dagmar_record::{NodeRecord, RunLogEntry, RunRecord, unfold};
 use serde_json::{Map, Value as Json};
 
 use crate::session::Session;
@@ -63,10 +63,12 @@ fn differences(
     own: &Hashes,
 ) -> Result<SortedMap<String, String>, Error> {
     let mut found = SortedMap::new();
-    for entry in session.service.run_log(run)?.entries {
+    let run_log = session.service.run_log(run)?;
+    for entry in run_log.entries {
         let Ok(()) = unfold::<Infallible>(entry?, &mut |entry| {
             if let RunLogEntry::Node(step) = entry
                 && let Some(record) = &step.metadata.globals
+                && !is_kept(&step, &run_log.record)
             {
                 for name in differing_names(record, own) {
                     found
@@ -78,6 +80,13 @@ fn differences(
         });
     }
     Ok(found)
+}
+
+/// Whether a retry has kept the result of a step, which an earlier version of the program may have
+/// started.
+fn is_kept(step: &NodeRecord, run: &RunRecord) -> bool {
+    let last = step.attempts.last();
+    run.generation > 0 && last.is_none_or(|attempt| attempt.started_at < run.submitted_at)
 }
 
 /// The names in the record of a step for which the program has other values.

@@ -10,6 +10,7 @@ use dagmar_common::formatting::format_count;
 use dagmar_common::step_path::format_step_path;
 use dagmar_record::failures::{FailedStep, FailureFinder};
 use dagmar_record::{AttemptRecord, AttemptStatus, NodeRecord, NodeStatus, RunLogEntry, display};
+use dagmar_runs::retry::MAY_HAVE_RUN;
 
 use super::Screen;
 use super::map_items::Items;
@@ -133,17 +134,15 @@ impl Failures {
         (1..steps.len()).rfind(|&index| steps[..index].contains(&steps[index]))
     }
 
-    /// The first failed step, if the outcome of every listed step is unknown. Such a step may have
-    /// run and is not idempotent, so a retry repeats it only if `--step` names it.
+    /// The first listed step whose outcome is unknown. Such a step may have run and is not
+    /// idempotent, so a retry repeats it only if `--step` names it.
     pub fn first_unknown_step(&self) -> Option<String> {
-        let is_unknown = |failure: &NamedStep| {
+        let is_unknown = |failure: &&NamedStep| {
             let last = failure.node.attempts.last();
             last.is_some_and(|attempt| attempt.status == AttemptStatus::Unknown)
+                || &*failure.node.reason == MAY_HAVE_RUN
         };
-        if !self.shown.iter().all(is_unknown) {
-            return None;
-        }
-        let first = self.shown.first()?;
+        let first = self.shown.iter().find(is_unknown)?;
         Some(format_step_path(&first.node.path))
     }
 

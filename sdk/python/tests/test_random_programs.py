@@ -166,27 +166,22 @@ class History:
         flags: list[str] = []
         while True:
             code, output = self.execute(["retry", "r", *flags], event)
-            step = re.search(STEP_FLAG, output)
+            advice = re.search(f"{STEP_FLAG}.*", output)
             has_run = self.world.read("effects") or (self.world / "held").exists()
-            if code == 0 or not step or has_run or "none of its steps has changed" in output:
+            if code == 0 or not advice or has_run or "none of its steps has changed" in output:
                 return flags
 
             has_charged = any(it.startswith("charge") for it in self.done)
             assert self.may_refuse or has_charged, "the retry has no reason to refuse"
-            assert step[1] not in flags, "the flag that the error names does not help"
+            steps = re.findall(STEP_FLAG, advice[0])
+            assert steps[0] not in flags, "the flag that the error names does not help"
             may_keep = "--keep-successful" in output and not self.was_edited and not flags
             if may_keep and self.rng.random() < 0.3:
                 flags = ["--keep-successful"]
                 self.kept_successful = True
             else:
-                flags = [it for it in flags if it != "--keep-successful"] + ["--step", step[1]]
-                flags += self.flags_for_kept_edits(flags)
-
-    def flags_for_kept_edits(self, flags: list[str]) -> list[str]:
-        """`--step` keeps the other edited steps, and its plan says how to rerun them."""
-        plan = self.project.dagmar("retry", "r", "--dry-run", *flags, expect=None)
-        notes = "".join(re.findall("kept although edited.*", plan.stdout + plan.stderr))
-        return [it for step in re.findall(STEP_FLAG, notes) for it in ("--step", step)]
+                flags = [it for it in flags if it != "--keep-successful"]
+                flags += [it for step in steps for it in ("--step", step)]
 
     def execute(self, command: list[str], event: str) -> tuple[int, str]:
         """Runs a command, and lets `event` happen once a task is held."""

@@ -1,5 +1,7 @@
 //! Changed pipelines that reuse results of an earlier run.
 
+use std::sync::Arc;
+
 use dagmar_common::collections::SortedMap;
 use dagmar_common::graph::{Function, Graph, TaskCommand};
 use dagmar_common::ids::{Digest, RunId, RunNo};
@@ -247,6 +249,26 @@ fn a_new_run_offers_its_trace_only_to_a_step_that_has_not_changed_itself() {
     next.succeed("load", &[]);
     let reuse = ["fit", "plot"].map(|step| next.running[&next.fence(step)].reuse);
     assert_eq!(reuse, [Reuse::ResultWithTrace(trace), Reuse::Cache]);
+}
+
+#[test]
+fn a_refusal_also_names_the_edited_and_the_failed_steps() {
+    let graph = graph(&[
+        task("order"),
+        task("pay").needs(&["order"]).non_idempotent(),
+        task("mail").non_idempotent(),
+        task("flaky"),
+        task("other"),
+    ]);
+    let mut harness = Harness::new(9);
+    harness.submit(&graph, &PARAMETERS);
+    harness.run_to_end(&["flaky"], &[]);
+    let changes = compare(&harness, [&graph, &graph], &["order", "pay", "mail"]);
+    let planner = RetryPlanner::with_changes(&graph, RetrySelection::Failed, changes);
+    let plan = finish(&harness, planner);
+    let advice = &plan.outdated_step().unwrap().advice;
+    assert_eq!(advice.steps, ["mail", "flaky", "order", "pay"]);
+    assert_eq!(advice.repeated, ["mail", "pay"].map(Arc::<str>::from));
 }
 
 #[test]

@@ -6,7 +6,7 @@ use dagmar_common::lease::{ExitReason, TrialStatus};
 use dagmar_common::namespace::Namespace;
 use dagmar_core_common::payload::Payload;
 use dagmar_core_common::reply::{Refusal, Reply};
-use dagmar_interpreter::retry::{RetryError, RetryPlanner};
+use dagmar_interpreter::retry::{Advice, RetryError, RetryPlanner};
 use dagmar_record::retry::RetrySelection;
 use dagmar_record::{FrameFolder, NodeRecord, NodeStatus, RunLogEntry, RunStatus};
 use dagmar_scheduler::command::ImportRun;
@@ -336,6 +336,10 @@ fn a_non_idempotent_step_keeps_its_result() {
     ];
     let not_idempotent = RetryError::NotIdempotent {
         path: "m.0.pay".into(),
+        advice: Advice {
+            steps: vec!["m".to_owned()],
+            repeated: vec!["m.0.pay".into(), "m.1.pay".into(), "m.2.pay".into()],
+        },
     };
     check(&mapped, &[], named(&["a"]), Err(not_idempotent));
     check(
@@ -501,6 +505,31 @@ fn an_interrupted_non_idempotent_step_reruns_only_if_selected() {
 
     let last = retried(&next, &graph, named(&["a"])).expect("another retry");
     assert_eq!(last.running_paths(), ["a"]);
+}
+
+#[test]
+fn a_non_idempotent_step_that_a_retry_did_not_reach_reruns_only_if_that_retry_named_it() {
+    let graph = graph(&[task("a").next("pay"), task("pay").non_idempotent()]);
+    let mut harness = Harness::new(2);
+    harness.submit(&graph, PARAMETERS);
+    harness.run_to_end(&[], &[]);
+    for is_cancelled in [false, true] {
+        for names in [&["a"][..], &["a", "pay"]] {
+            let mut next = retried(&harness, &graph, named(names)).expect("a retry");
+            for _ in 0..2 {
+                if is_cancelled {
+                    next.cancel(RunNo(1));
+                    next.finish(next.fence("a"), TrialStatus::Cancelled, &[]);
+                } else {
+                    next.fail("a");
+                }
+                next = retried(&next, &graph, RetrySelection::Failed).expect("another retry");
+            }
+            next.run_to_end(&[], &[]);
+            let is_repeated = next.inputs.contains_key("pay");
+            assert_eq!(is_repeated, names.contains(&"pay"), "{is_cancelled}");
+        }
+    }
 }
 
 #[test]

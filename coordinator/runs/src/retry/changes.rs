@@ -43,7 +43,7 @@ use dagmar_storage::trace::{Doubt, FileState, KeyPart, Trace, TracedPath};
 use dagmar_storage::tree::Tree;
 
 use super::plan;
-use super::step_source::SourceCheck;
+use super::step_source::{SourceCheck, is_python, python_function};
 use super::trace_check::{CurrentFiles, TraceCheck, TracedAttempt};
 use crate::package_check::PackageCheck;
 use crate::retention::missing_blobs;
@@ -59,6 +59,9 @@ pub(crate) enum InvalidationScope {
     Definitions,
     /// The same, but the steps whose source or traced files have changed are found for the user.
     DefinitionsDespiteInputs,
+    /// The same, but such changes count for the steps that `--step` names. These run again anyway,
+    /// but an edited function keeps fewer of its calls.
+    DefinitionsAndNamedInputs,
     /// In addition, a change of the step's source, image or packages, or of a file in its trace.
     DefinitionsAndInputs,
     /// For `--use-cached`. In addition, other circumstances, an expired `ttl`, and the loss
@@ -68,7 +71,7 @@ pub(crate) enum InvalidationScope {
 
 impl InvalidationScope {
     fn ignores_inputs(self) -> bool {
-        matches!(self, Self::Definitions | Self::DefinitionsDespiteInputs)
+        !matches!(self, Self::DefinitionsAndInputs | Self::NewRun)
     }
 }
 
@@ -79,6 +82,8 @@ pub(crate) struct Findings {
     pub changed_files: Vec<Difference>,
     /// The tasks that have results without a trace.
     pub untraced: SortedSet<String>,
+    /// Those of them of which it is unknown which Python modules they use.
+    unknown_modules: SortedSet<String>,
     /// By dot path: the changes that would have made a step run again, had they not been ignored.
     pub ignored: SortedMap<Arc<str>, Vec<PlanReason>>,
     /// By task: an input that could not be checked.
@@ -88,6 +93,15 @@ pub(crate) struct Findings {
 }
 
 impl Findings {
+    /// The tasks without a trace that may have read a changed file unnoticed.
+    pub fn possible_readers(&self) -> &SortedSet<String> {
+        let files = &self.changed_files;
+        if !files.is_empty() && files.iter().all(|file| is_python(Path::new(&file.name))) {
+            return &self.unknown_modules;
+        }
+        &self.untraced
+    }
+
     /// Side files change in every run, so they are not worth listing. They stay if a step without a
     /// trace may have read them.
     fn drop_ignored_files(&mut self, graph: &Graph) {
@@ -388,6 +402,13 @@ impl<'a> StepReview<'a> {
         let has_process = matches!(task.function, Function::Process(_));
         if has_process && trace.is_none() && step.status == NodeStatus::Succeeded {
             self.findings.untraced.insert(wildcard_path(&step.path));
+            if self.scope == InvalidationScope::Definitions
+                || root.is_none()
+                || python_function(task).is_none()
+            {
+                let task = wildcard_path(&step.path);
+                self.findings.unknown_modules.insert(task);
+            }
             self.earlier_snapshots.extend(root);
             let edits = self.code_edits(step);
             self.edited_code.extend(ProjectEdit::names(edits));
@@ -402,11 +423,17 @@ impl<'a> StepReview<'a> {
             None => self.sources.compare(step, task, &edits),
         };
         if self.scope.ignores_inputs() {
-            // These only inform the user, so a damaged record must not prevent the retry.
-            if let Ok(reasons) = edited
-                && !reasons.is_empty()
-                && step.status == NodeStatus::Succeeded
+            // A damaged record must not prevent the retry that repairs it.
+            let reasons = edited.unwrap_or_default();
+            if reasons.is_empty() {
+                return Ok(());
+            }
+            let named = &self.submission.context.rerun_steps;
+            if self.scope == InvalidationScope::DefinitionsAndNamedInputs
+                && named.iter().any(|path| **path == *step.path)
             {
+                self.changed_inputs.insert(step.path.clone(), reasons);
+            } else if step.status == NodeStatus::Succeeded {
                 self.findings.ignored.insert(step.path.clone(), reasons);
             }
             return Ok(());

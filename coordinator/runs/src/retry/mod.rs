@@ -22,6 +22,7 @@ use dagmar_common::graph::Graph;
 use dagmar_common::ids::{RequestId, RunId};
 use dagmar_common::step_path::format_step_path;
 use dagmar_integrations::mlflow;
+pub use dagmar_interpreter::retry::MAY_HAVE_RUN;
 use dagmar_interpreter::retry::{CallReuse, PlanReason, RetryPlanner};
 use dagmar_proto::v1;
 use dagmar_record::watch::WatchDetail;
@@ -160,8 +161,12 @@ impl<'a> NextGeneration<'a> {
         let record = &archive.manifest.record;
         reproduce::check_not_reproduction(record)?;
 
-        let ignores_inputs = keep_successful || selection.named().is_some();
-        let scope = invalidation_scope(&source, ignores_inputs);
+        let scope = match source {
+            RetrySource::Recorded | RetrySource::Original => InvalidationScope::Definitions,
+            _ if keep_successful => InvalidationScope::DefinitionsDespiteInputs,
+            _ if selection.named().is_some() => InvalidationScope::DefinitionsAndNamedInputs,
+            _ => InvalidationScope::DefinitionsAndInputs,
+        };
         let mut submission = next_submission(backend, archive, source, run, request)?;
         submission.context.submitter = submitter;
         submission.context.rerun_steps = selection.named().into_iter().flatten().cloned().collect();
@@ -330,14 +335,6 @@ fn replacing_build(
     };
     let replacing = pipeline.replacing_build(&partition.id(), &record.run_id, &graph.settings);
     Ok(replacing.cloned())
-}
-
-fn invalidation_scope(source: &RetrySource, ignores_inputs: bool) -> InvalidationScope {
-    match source {
-        RetrySource::Recorded | RetrySource::Original => InvalidationScope::Definitions,
-        _ if ignores_inputs => InvalidationScope::DefinitionsDespiteInputs,
-        _ => InvalidationScope::DefinitionsAndInputs,
-    }
 }
 
 /// A submission of the pipeline and the code of `source`, under the id and the tag of the run.

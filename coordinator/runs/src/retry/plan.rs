@@ -21,7 +21,7 @@ use dagmar_common::output::OutputId;
 use dagmar_common::step_path::{format_step_path, step_flags, wildcard_path};
 use dagmar_daemon::{clock, user};
 use dagmar_interpreter::retry::{
-    MarkError, MarkedSteps, OutdatedStep, PlanReason, RetryError, RetryPlan, RetryPlanner,
+    Advice, MarkError, MarkedSteps, OutdatedStep, PlanReason, RetryError, RetryPlan, RetryPlanner,
     StoredResult, TaskAction, TaskPlan,
 };
 use dagmar_proto::v1;
@@ -172,7 +172,8 @@ pub(crate) fn describe(reuse: &ReusePlan, listing: Listing) -> v1::RunPlan {
     let omitted_step_count = tasks.count() as u64;
     let edited = edited_tasks(reuse);
     let mut untraced = kept.clone();
-    untraced.retain(|task| findings.untraced.contains(task) && !edited.contains_key(task));
+    let readers = findings.possible_readers();
+    untraced.retain(|task| readers.contains(task) && !edited.contains_key(task));
     v1::RunPlan {
         reused_count: plan.reused_count(),
         steps,
@@ -418,6 +419,7 @@ pub(super) fn outdated_error(run: &RunId, step: &OutdatedStep) -> Error {
         path,
         reasons,
         root_cause,
+        advice,
     } = step;
     let mut reasons = PlanReason::join(reasons);
     if let Some((step, causes)) = root_cause {
@@ -428,16 +430,37 @@ pub(super) fn outdated_error(run: &RunId, step: &OutdatedStep) -> Error {
         );
     }
 
+    second_run_error(run, path)
+        .with_detail("the step has `idempotent: false`, and has succeeded")
+        .with_detail(format!("its result is out of date: {}", sanitize(&reasons)))
+        .with_help(advice_help(advice, "rerun it anyway", Some(path)))
+        .with_help("add --keep-successful to keep its result, and those of edited steps")
+}
+
+fn second_run_error(run: &RunId, path: &str) -> Error {
     let path = format_step_path(path);
     let message = format!("retrying {run} would rerun {path}, which must not run twice");
     Error::new(Code::NothingToRetry, message)
-        .with_detail("the step has `idempotent: false`, and has succeeded")
-        .with_detail(format!("its result is out of date: {}", sanitize(&reasons)))
-        .with_help(format!(
-            "add --step {} to rerun it anyway",
-            shell_quote(&path)
-        ))
-        .with_help("add --keep-successful to keep its result")
+}
+
+/// `refused` is the step with `idempotent: false` that the error has named already.
+fn advice_help(advice: &Advice, purpose: &str, refused: Option<&str>) -> String {
+    let flag = |step: &String| format!("--step {}", shell_quote(&format_step_path(step)));
+    let flags = Vec::from_iter(advice.steps.iter().map(flag));
+    let mut help = format!("add {} to {purpose}", flags.join(" "));
+    if flags.len() > 1 {
+        help += ", along with the edited and failed steps";
+    }
+
+    let mut others = Vec::from_iter(advice.repeated.iter().map(|step| &**step));
+    others.retain(|step| Some(*step) != refused);
+    if !others.is_empty() {
+        let listed = others.iter().take(LISTED_RESULTS_MAX);
+        let names = Vec::from_iter(listed.map(|step| format_step_path(step)));
+        let names = format_first_names(&names, others.len() as u64);
+        help += &format!("; despite `idempotent: false`, that also repeats {names}");
+    }
+    help
 }
 
 /// The error for a retry in which no step would run.
@@ -455,9 +478,13 @@ pub(super) fn nothing_to_run_error(record: &RunRecord, plan: &ReusePlan) -> Erro
     for file in files.iter().take(LISTED_FILES_MAX) {
         error = error.with_detail(format!("changed: {}", sanitize(&file.name)));
     }
-    let untraced = || plan.findings.untraced.iter().take(LISTED_KEPT_MAX);
+    let readers = plan.findings.possible_readers();
+    if readers.is_empty() {
+        return error;
+    }
+    let untraced = || readers.iter().take(LISTED_KEPT_MAX);
     let names = Vec::from_iter(untraced().map(|task| format_step_path(task)));
-    let names = format_first_names(&names, plan.findings.untraced.len() as u64);
+    let names = format_first_names(&names, readers.len() as u64);
     let flags = step_flags(untraced().map(String::as_str));
     error
         .with_detail(format!(
@@ -473,34 +500,23 @@ pub(super) fn retry_error(record: &RunRecord, error: RetryError) -> Error {
     match error {
         RetryError::NoSuchStep { path } => no_such_step(run, &path),
         RetryError::CannotMark(error) => mark_error(run, &error),
-        RetryError::NotIdempotent { path } => {
-            let (outermost, _) = path.split_once('.').unwrap_or((&path, ""));
-            let path = format_step_path(&path);
-            let outermost = format_step_path(outermost);
-            let message = format!("retrying {run} would rerun {path}, which must not run twice");
-            Error::new(Code::NothingToRetry, message)
-                .with_detail(
-                    "the step has `idempotent: false`, and its enclosing step would restart",
-                )
-                .with_help(format!(
-                    "add --step {} to rerun it anyway",
-                    shell_quote(&outermost)
-                ))
-                .with_help("add --keep-successful to ignore changed inputs of successful steps")
-        }
-        RetryError::Unwound { function, section } => {
+        RetryError::NotIdempotent { path, advice } => second_run_error(run, &path)
+            .with_detail("the step has `idempotent: false`, and its enclosing step would restart")
+            .with_help(advice_help(&advice, "rerun it anyway", Some(&path)))
+            .with_help("add --keep-successful to ignore changed inputs of successful steps"),
+        RetryError::Unwound { function, advice } => {
             let function = format_step_path(&function);
-            let section = shell_quote(&format_step_path(&section));
             let message =
                 format!("retrying {run} would replay calls that {function} may have undone");
             Error::new(Code::NothingToRetry, message)
                 .with_detail(
                     "the function made calls while it unwound, as in `finally` or `except`",
                 )
-                .with_help(format!(
-                    "add --step {section} to make all of its calls again"
-                ))
-                .with_help("add --keep-successful to keep the results of its finished calls")
+                .with_help(advice_help(&advice, "make all of its calls again", None))
+                .with_help(
+                    "add --keep-successful to keep the results of its finished calls, and those \
+                     of edited steps",
+                )
         }
         RetryError::NothingToRun if record.status == RunStatus::Succeeded => {
             let message = format!("{run} has succeeded, and nothing has changed since");

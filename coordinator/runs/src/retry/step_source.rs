@@ -221,12 +221,20 @@ fn python_files(tree: &Tree) -> Vec<(PathBuf, Digest)> {
     paths.into_iter().filter_map(with_hash).collect()
 }
 
-fn is_python(path: &Path) -> bool {
+pub(super) fn is_python(path: &Path) -> bool {
     path.extension().is_some_and(|extension| extension == "py")
 }
 
 fn hash_of(tree: &Tree, path: &Path) -> Option<Digest> {
     tree.resolve_file(path).map(|file| file.hash)
+}
+
+/// The module and the name of a task's function, if [`SourceCheck`] can tell which code it reaches.
+pub(super) fn python_function(task: &Task) -> Option<(&str, &str)> {
+    match &task.function {
+        Function::Process(TaskCommand::Python(function)) => function.module_and_name(),
+        _ => None,
+    }
 }
 
 fn compare_function(

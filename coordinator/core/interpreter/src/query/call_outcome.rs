@@ -13,12 +13,11 @@ use dagmar_common::lease::{CallFailure, CallOutcome, NamedValue};
 use dagmar_record::{AttemptStatus, NodeStatus, display};
 
 use super::records::FrameLocation;
+use crate::retry::MAY_HAVE_RUN;
 use crate::state::composite::{GroupRow, ItemRange};
 use crate::state::frame::FrameFlags;
 use crate::state::node::{EndReason, NodeSummary};
 use crate::state::run::RunRow;
-
-const MAY_HAVE_RUN: &str = "may have run, and must not run twice";
 
 /// A step in a frame that has ended.
 struct EndedStep {

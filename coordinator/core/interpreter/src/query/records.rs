@@ -26,6 +26,7 @@ use dagmar_record::{
 use super::RunningTrials;
 use super::added_frame_records::label_of;
 use super::inputs::InputTracker;
+use crate::retry::NOT_YET_REPEATED;
 use crate::rules::node_end::{output_source_of, rank_of};
 use crate::rules::retry_step::RestartTarget;
 use crate::state::composite::{GroupRow, ItemRange};
@@ -578,12 +579,23 @@ impl RunRow {
             None if group.is_some() => StepMetadata::default(),
             None => self.own_metadata(&summary),
         };
-        let reason = match reused {
+        let mut reason = match reused {
             Some(reused) => reused.reason.clone(),
             None => self
                 .describe_end(cursor.location, section, node_no, &summary, &cursor.indices)
                 .into(),
         };
+        let graph = &self.graph.graph;
+        let was_to_repeat = imported
+            .as_ref()
+            .is_some_and(|record| !record.status.has_ended() && !record.attempts.is_empty());
+        if was_to_repeat
+            && matches!(summary.status, NodeStatus::Cancelled | NodeStatus::Skipped)
+            && graph.runs_once(graph.section(section).kind(node_no))
+            && summary.last_trial().is_none()
+        {
+            reason = format!("{reason}; {NOT_YET_REPEATED}").into();
+        }
         let approval = match summary.end_reason {
             EndReason::ApprovalDecided => self
                 .approval_decision(section, node_no, &cursor.indices)

@@ -95,6 +95,8 @@ pub struct GraphChanges {
     pub reasons: SortedMap<String, Vec<PlanReason>>,
     /// Steps in single items or iterations whose inputs have changed, by dot path.
     pub(super) instances: SortedMap<Arc<str>, Vec<PlanReason>>,
+    /// All steps whose inputs have changed, by dot path.
+    pub(super) edited: Vec<Arc<str>>,
     /// Composites of which only some nested steps have changed.
     partly_changed: SortedSet<String>,
     /// Streams and sections with calls whose owners run again. Only the search of the run log can
@@ -125,6 +127,7 @@ impl GraphChanges {
         };
         comparison.compare_sections("", Some(SectionNo(0)), SectionNo(0));
         let mut changes = comparison.changes;
+        changes.edited = external.changed_inputs.keys().cloned().collect();
         // The comparison has covered the paths without an item number. Keep the others separately.
         let instances = external
             .changed_inputs

@@ -5,6 +5,7 @@
 //! runs again; `RetryPlan` then collects the records to import.
 
 mod added_frames;
+mod advice;
 mod changes;
 mod discard;
 mod marks;
@@ -18,6 +19,8 @@ mod unsynced;
 
 use std::sync::Arc;
 
+pub use advice::Advice;
+use advice::Adviser;
 pub use changes::{ExternalChanges, GraphChanges, ListEdit, OutputNames, UsedValues};
 use dagmar_common::cache_status::CacheStatus;
 use dagmar_common::collections::{SortedMap, SortedSet};
@@ -32,7 +35,7 @@ use dagmar_record::archive_format::{ArchiveDecodeError, decode_entry, encode_ent
 use dagmar_record::retry::{RetrySelection, TransferredSteps};
 use dagmar_record::{FrameRecord, NodeRecord, NodeStatus, RepeatedFrames, RunLogEntry, unfold};
 pub use marks::{MarkError, MarkedSteps};
-use outcomes::{NonIdempotentSteps, StepOutcomes};
+use outcomes::{NonIdempotentSteps, StepOutcomes, has_started};
 pub use reason::{FileChange, PlanReason};
 use rerun_set::RerunSet;
 use summary::PlanSummary;
@@ -53,12 +56,12 @@ pub enum RetryError {
     /// A step that must not run twice may have run, and something around it would run again.
     NotIdempotent {
         path: Arc<str>,
+        advice: Advice,
     },
     /// A function would replay calls that it may have undone while it unwound.
     Unwound {
         function: String,
-        /// The section with its calls.
-        section: String,
+        advice: Advice,
     },
 }
 
@@ -76,8 +79,12 @@ pub enum CallReuse {
     OnlyNonIdempotent,
 }
 
-/// Why a cancelled step is not retried automatically.
-const MAY_HAVE_RUN: &str = "cancelled while running, and must not run twice";
+/// Why a step without a result is not retried automatically.
+pub const MAY_HAVE_RUN: &str = "may have run, and must not run twice";
+
+/// Ends the reason of a step with `idempotent: false` that a retry was to repeat, and has not
+/// started. Its attempts alone would not show that, since they include those of earlier generations.
+pub(crate) const NOT_YET_REPEATED: &str = "the next retry repeats it";
 
 /// The first pass over the run log of an ended run, which finds how its steps ended.
 #[derive(Debug)]
@@ -133,6 +140,7 @@ pub struct OutdatedStep {
     pub reasons: Vec<PlanReason>,
     /// The upstream step that has changed, and how, if the step itself has not.
     pub root_cause: Option<(String, Vec<PlanReason>)>,
+    pub advice: Advice,
 }
 
 /// An output that refers to the catalog.
@@ -344,17 +352,36 @@ impl<'a> RetryPlanner<'a> {
                 .map_err(RetryError::CannotMark)?;
         }
 
-        rerun.check_unwound_functions(&self.outcomes)?;
+        let advise = |rerun: &RerunSet, answer: &str| {
+            let adviser = Adviser {
+                rerun,
+                outcomes: &self.outcomes,
+                selection: &self.selection,
+                marks: &self.marks,
+            };
+            adviser.advise(answer)
+        };
+        if let Err(section) = rerun.check_unwound_functions(&self.outcomes) {
+            return Err(RetryError::Unwound {
+                function: rerun.unwound_functions[&section].clone(),
+                advice: advise(&rerun, &section),
+            });
+        }
 
         // A step with `idempotent: false` that may have run is repeated only if the user names it.
         for path in self.outcomes.executed_non_idempotent() {
             let is_chosen = self.selection.covers(path) || self.marks.contains(path);
-            if !is_chosen {
-                rerun.protect(path)?;
+            if !is_chosen && !rerun.protect(path) {
+                let outermost = path.split('.').next().unwrap_or(path);
+                return Err(RetryError::NotIdempotent {
+                    path: path.clone(),
+                    advice: advise(&rerun, outermost),
+                });
             }
         }
 
-        let outdated = rerun.first_outdated(self.graph, &self.outcomes);
+        let outdated =
+            rerun.first_outdated(self.graph, &self.outcomes, |path| advise(&rerun, path));
         Ok(RetryPlan {
             rerun,
             source: self.source,
@@ -509,9 +536,14 @@ impl RetryPlan {
             return Ok(());
         }
 
-        // A cancelled step is left out of the retry if it must not run twice. Without a result it
-        // would start again nevertheless, so import it as failed.
-        if node.status == NodeStatus::Cancelled && !node.attempts.is_empty() && !runs_again {
+        // A step that was cancelled, or skipped after it had run, is left out of the retry if it must
+        // not run twice. Without a result it would start again nevertheless, so import it as failed.
+        let may_have_run = match node.status {
+            NodeStatus::Cancelled => has_started(&node),
+            NodeStatus::Skipped => self.non_idempotent.has_executed(&node),
+            _ => false,
+        };
+        if may_have_run && !runs_again {
             node.status = NodeStatus::Failed;
             node.reason = MAY_HAVE_RUN.into();
         }

@@ -40,10 +40,15 @@ impl StepOutcome {
             NodeStatus::Skipped => StepOutcome::Skipped,
             NodeStatus::Succeeded => StepOutcome::Succeeded,
             // The run has ended, so any other step was cancelled.
-            _ if node.attempts.is_empty() => StepOutcome::Cancelled,
-            _ => StepOutcome::Interrupted,
+            _ if has_started(node) => StepOutcome::Interrupted,
+            _ => StepOutcome::Cancelled,
         }
     }
+}
+
+/// Whether a step has attempts, other than those that a retry has already decided to repeat.
+pub(super) fn has_started(node: &NodeRecord) -> bool {
+    !node.attempts.is_empty() && !node.reason.ends_with(super::NOT_YET_REPEATED)
 }
 
 /// The steps that must not run twice, by path with `*` for the numbers of frames.
@@ -70,13 +75,17 @@ impl NonIdempotentSteps {
     /// Whether the step must not run twice, and may have had its effect. A step that is known to
     /// have failed does not count, so `retry` may repeat it.
     pub fn has_executed(&self, node: &NodeRecord) -> bool {
-        !self.is_empty()
-            && !node.attempts.is_empty()
-            && self.0.contains(&wildcard_path(&node.path))
-            && matches!(
-                StepOutcome::of(node),
-                StepOutcome::Succeeded | StepOutcome::Unknown | StepOutcome::Interrupted
-            )
+        if self.is_empty() || !has_started(node) || !self.0.contains(&wildcard_path(&node.path)) {
+            return false;
+        }
+        match StepOutcome::of(node) {
+            StepOutcome::Succeeded | StepOutcome::Unknown | StepOutcome::Interrupted => true,
+            StepOutcome::Failed | StepOutcome::Cancelled => false,
+            // A retry has kept its result, but has not reached it.
+            StepOutcome::Skipped => node.attempts.last().is_some_and(|last| {
+                !matches!(last.status, AttemptStatus::Failed | AttemptStatus::Lost)
+            }),
+        }
     }
 }
 
@@ -214,7 +223,7 @@ impl StepOutcomes {
     }
 
     /// Whether the frame at this path, or one around it, is dropped.
-    fn is_in_dropped_frame(&self, path: &str) -> bool {
+    pub fn is_in_dropped_frame(&self, path: &str) -> bool {
         let ends = path.match_indices('.').map(|(at, _)| at);
         ends.chain([path.len()])
             .any(|end| self.is_dropped(&path[..end]))

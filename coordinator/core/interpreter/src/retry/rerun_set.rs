@@ -14,7 +14,7 @@ use super::changes::GraphChanges;
 use super::marks::{self, MarkError};
 use super::outcomes::{StepOutcome, StepOutcomes};
 use super::reason::PlanReason;
-use super::{OutdatedStep, RetryError};
+use super::{Advice, OutdatedStep};
 
 /// The steps that run again.
 #[derive(Debug, Default)]
@@ -67,24 +67,22 @@ impl RerunSet {
     }
 
     /// Refuses to replay calls that may have been undone. That is no concern if all calls of the
-    /// function run again anyway, for example because a step before it does.
-    pub fn check_unwound_functions(&mut self, outcomes: &StepOutcomes) -> Result<(), RetryError> {
+    /// function run again anyway, for example because a step before it does. The error is the path
+    /// of the section with these calls.
+    pub fn check_unwound_functions(&mut self, outcomes: &StepOutcomes) -> Result<(), String> {
         for section in outcomes.unwound_sections() {
             if self.contains(section) {
                 self.fresh_starts.insert(section.clone());
-            } else if let Some(function) = self.unwound_functions.get(section) {
-                return Err(RetryError::Unwound {
-                    function: function.clone(),
-                    section: section.clone(),
-                });
+            } else if self.unwound_functions.contains_key(section) {
+                return Err(section.clone());
             }
         }
         Ok(())
     }
 
-    /// Keeps the result of a non-idempotent step. This is impossible if the frame around it starts
+    /// Keeps the result of a non-idempotent step. Returns false if the frame around it starts
     /// from scratch, because the step may then stand for another item.
-    pub fn protect(&mut self, path: &Arc<str>) -> Result<(), RetryError> {
+    pub fn protect(&mut self, path: &Arc<str>) -> bool {
         let changes = self.changes.as_ref();
         let is_removed = changes.is_some_and(|changes| {
             !changes.has_step(path)
@@ -93,28 +91,33 @@ impl RerunSet {
                     .contains(&wildcard_path(path))
         });
         if is_removed {
-            return Ok(());
+            return true;
         }
         if self.is_in_rerun_path(path) {
-            return Err(RetryError::NotIdempotent { path: path.clone() });
+            return false;
         }
 
         let is_affected = changes.is_some_and(|changes| changes.is_affected(path));
         if !is_affected {
-            return Ok(());
+            return true;
         }
         if self.is_in_changed_frame(path) {
-            return Err(RetryError::NotIdempotent { path: path.clone() });
+            return false;
         }
         self.protected.insert(path.clone());
-        Ok(())
+        true
     }
 
     /// The first non-idempotent step that has succeeded, and so keeps an outdated result.
     ///
     /// A failure handler or finalizer counts only if it has changed itself. Its result reports how
     /// the steps before it ended at the time, which stays true when they run again.
-    pub fn first_outdated(&self, graph: &Graph, outcomes: &StepOutcomes) -> Option<OutdatedStep> {
+    pub fn first_outdated(
+        &self,
+        graph: &Graph,
+        outcomes: &StepOutcomes,
+        advise: impl Fn(&str) -> Advice,
+    ) -> Option<OutdatedStep> {
         let changes = self.changes.as_ref()?;
         let mut successful = self
             .protected
@@ -137,6 +140,7 @@ impl RerunSet {
                 path: path.clone(),
                 reasons,
                 root_cause,
+                advice: advise(path),
             })
         })
     }

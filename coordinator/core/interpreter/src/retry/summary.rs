@@ -8,6 +8,7 @@ use dagmar_common::step_path::wildcard_path;
 use dagmar_record::{NodeRecord, NodeStatus};
 
 use super::changes::{GraphChanges, enclosing};
+use super::outcomes::has_started;
 use super::reason::PlanReason;
 use super::rerun_set::RerunSet;
 
@@ -95,7 +96,7 @@ impl PlanSummary {
             NodeStatus::Failed => instances.add_rerun(PlanReason::FailedBefore),
             // All other steps were cancelled. One that had started and is not repeated counts as
             // a failure that stays.
-            _ if node.attempts.is_empty() => instances.add_rerun(PlanReason::NotReached),
+            _ if !has_started(node) => instances.add_rerun(PlanReason::NotReached),
             _ if runs_again => instances.add_rerun(PlanReason::CancelledBefore),
             _ => instances.failed += 1,
         }

@@ -49,7 +49,7 @@ impl From<RetryError> for RetryStepError {
             RetryError::CannotMark(error) => RetryStepError::CannotMark(error),
             RetryError::NoSuchStep { .. } => RetryStepError::NoSuchStep,
             RetryError::NothingToRun => RetryStepError::NothingToRun,
-            RetryError::NotIdempotent { path } => RetryStepError::NotIdempotent { path },
+            RetryError::NotIdempotent { path, .. } => RetryStepError::NotIdempotent { path },
             RetryError::Unwound { function, .. } => RetryStepError::Unwound { function },
         }
     }
