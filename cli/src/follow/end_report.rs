@@ -15,6 +15,7 @@ use crate::exit::Exit;
 use crate::failure::CommandResult;
 use crate::options::OutputFormat;
 use crate::render::cache_report::CacheReport;
+use crate::render::changed_files::ChangedProjectFiles;
 use crate::render::failure_report::Failures;
 use crate::render::idle_cpus::{self, IdleCpus};
 use crate::render::restored_steps::RestoredSteps;
@@ -47,6 +48,7 @@ pub(super) fn report_end(
     let printed = print_result(session, summary, options);
     if options.verbosity == Verbosity::Quiet {
         warn_about_python(session, run);
+        warn_about_changed_files(session, &completion);
     } else {
         print_advice(session, &completion, has_listed_failures)?;
     }
@@ -80,6 +82,21 @@ pub fn warn_about_python(session: &Session, run: &RunId) {
     }
     let lines = python_mismatch::warning(&*session.service, run).unwrap_or_default();
     warn_with(session, &lines);
+}
+
+/// For a quiet command, which does not read the run log for advice. As above, a failure is ignored.
+fn warn_about_changed_files(session: &Session, completion: &CompletedRun) {
+    if completion.ran_in_place {
+        return;
+    }
+    let Ok(run_log) = session.service.run_log(&completion.summary.run_id) else {
+        return;
+    };
+    let mut changed = ChangedProjectFiles::default();
+    for entry in run_log.entries.map_while(Result::ok) {
+        changed.push(&entry);
+    }
+    warn_with(session, &changed.warning());
 }
 
 fn warn_with(session: &Session, lines: &[String]) {
@@ -133,6 +150,7 @@ fn print_advice(
 
     let mut failures = Failures::default();
     let mut unstored = UnstoredFiles::default();
+    let mut changed = ChangedProjectFiles::default();
     let mut restored = RestoredSteps::default();
     let mut cache = CacheReport::of(summary);
     let mut traced = TracedSteps::default();
@@ -150,6 +168,7 @@ fn print_advice(
             let entry = entry?;
             failures.push(&entry);
             unstored.push(&entry);
+            changed.push(&entry);
             cache.push(&entry);
             traced.push(&entry);
             restored.push(&entry);
@@ -188,6 +207,7 @@ fn print_advice(
     for line in lines {
         session.hint(&line);
     }
+    warn_with(session, &changed.warning());
     if let Some(python) = python {
         warn_with(
             session,

@@ -7,6 +7,7 @@ pub mod cache_advice;
 pub mod cache_report;
 pub mod cached_command;
 pub mod catalog;
+pub mod changed_files;
 pub mod coordinators;
 pub mod deliveries;
 pub mod diff;

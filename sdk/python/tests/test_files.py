@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import copy
 import pickle
+import re
 from pathlib import Path
 
 import pytest
@@ -229,3 +230,54 @@ def test_a_step_does_not_read_a_leftover_file(project: Project, cluster: str, wr
         for command in (run, ("retry", name)):
             stderr = project.dagmar(*command, "--on", cluster, expect=1).stderr
             assert "did not get data.txt" in stderr
+
+
+CHANGING_FILES = """
+    from pathlib import Path
+    import dagmar as dg
+
+    def append(name):
+        with open(name, "a") as file:
+            file.write("new")
+
+    @dg.task
+    def write(name):
+        append(name)
+        return name
+
+    @dg.task
+    def store():
+        append("returned.txt")
+        append("out/put.txt")
+        dg.put_in_catalog("out/*.txt")
+        return dg.File("returned.txt")
+
+    @dg.dynamic
+    def waits():
+        append("own.txt")
+        return Path(write("called.txt").result()).read_text()
+
+    @dg.pipeline
+    def flow():
+        write(write("data/a.txt"))
+        store()
+        return waits()
+"""
+
+
+@pytest.mark.parametrize("flags", [(), ("--quiet",)])
+def test_a_run_warns_once_about_changed_files_that_it_has_not_stored(
+    project: Project, cluster: str, flags: tuple[str, ...]
+) -> None:
+    project.write("flow.py", CHANGING_FILES)
+    for name in ("own", "called", "data/a", "returned", "out/put"):
+        project.write(f"{name}.txt", "old")
+
+    stderr = project.dagmar("run", "flow.py:flow", "--on", cluster, *flags).stderr
+    assert stderr.count("warning: steps changed files") == 1
+    assert sorted(re.findall("`(.*)` changed (.*)", stderr)) == [
+        ("waits", "own.txt"),
+        ("waits_steps[0].write", "called.txt"),
+        ("write", "data/a.txt"),
+    ]
+    assert "steps changed files" not in project.dagmar("run", "flow.py:flow", *flags).stderr

@@ -1,0 +1,102 @@
+//! The warning about files of the project that steps have changed only in their own copies.
+//!
+//! Later steps do not get such a file. One that opens it fails, but one that lists its directory or
+//! appends to it succeeds with a wrong result. So does one whose copy was made before the change.
+
+use std::path::{Path, PathBuf};
+
+use dagmar_common::artifact::path_in_key;
+use dagmar_common::changed_files::ChangedFiles;
+use dagmar_common::data::{display_path, references_in};
+use dagmar_common::step_path::format_step_path;
+use dagmar_record::{NodeRecord, RunLogEntry};
+
+use super::text::escaped;
+use super::unstored_files::unstored_files;
+
+const FILES_MAX: usize = 10;
+
+#[derive(Debug, Default)]
+pub struct ChangedProjectFiles {
+    listed: Vec<Change>,
+    has_more: bool,
+}
+
+#[derive(Debug)]
+struct Change {
+    files: String,
+    /// The first step that has changed them.
+    step: String,
+}
+
+impl ChangedProjectFiles {
+    pub fn push(&mut self, entry: &RunLogEntry) {
+        let RunLogEntry::Node(node) = entry else {
+            return;
+        };
+        // A composite only repeats the outputs of its steps.
+        if node.frame_count > 0 || self.has_more {
+            return;
+        }
+        for (key, _) in &node.outputs {
+            let Some(ChangedFiles { first, last }) = ChangedFiles::from_key(key) else {
+                continue;
+            };
+            let mut files = display_path(first);
+            if first != last {
+                files = format!("files from {files} to {}", display_path(last));
+            }
+            let is_listed = self.listed.iter().any(|change| change.files == files);
+            if is_listed || (is_stored(node, first) && is_stored(node, last)) {
+                continue;
+            }
+            if self.listed.len() == FILES_MAX {
+                self.has_more = true;
+                return;
+            }
+            let step = escaped(&format_step_path(&node.path));
+            self.listed.push(Change { files, step });
+        }
+    }
+
+    pub fn warning(&self) -> Vec<String> {
+        if self.listed.is_empty() {
+            return Vec::new();
+        }
+        let problem = "steps changed files that are also in the snapshot of the project, but only \
+                       in their own copies";
+        let mut lines = vec![problem.to_owned()];
+        for Change { files, step } in &self.listed {
+            lines.push(format!("  `{step}` changed {files}"));
+        }
+        if self.has_more {
+            lines.push("  and more".to_owned());
+        }
+        let effect = "  later steps do not get these files; between a dynamic function and its \
+                      calls, the reader gets the old ones";
+        let fix = "  fix    pass each on as a `dg.File`, or list it under `catalog.put` there and \
+                   `catalog.get` where it is read";
+        lines.extend([effect.to_owned(), fix.to_owned()]);
+        lines
+    }
+}
+
+/// Whether a step has put or returned a file of the project, or a directory around it. Those have
+/// names relative to the step's directory, so only the ends of the paths can be compared.
+fn is_stored(node: &NodeRecord, file: &Path) -> bool {
+    let file_name = file.file_name().unwrap_or_default().to_string_lossy();
+    if unstored_files(node).contains(&*file_name) {
+        return false;
+    }
+
+    let mut names = Vec::new();
+    for (key, value) in &node.outputs {
+        names.extend(path_in_key(key).map(PathBuf::from));
+        for data in references_in(value) {
+            names.extend(data.name().map(Path::to_path_buf));
+        }
+    }
+    names
+        .iter()
+        .any(|name| file.ancestors().any(|path| path.ends_with(name)))
+}
