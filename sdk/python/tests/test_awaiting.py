@@ -230,6 +230,28 @@ async def _before_conditional_raise() -> None:
             raise
 
 
+async def _before_conditional_new_error() -> None:
+    try:
+        await echo("fail")
+    except dg.CallFailed as error:
+        await _undo()
+        if error.step:
+            raise ValueError from None
+
+
+async def _before_raise_of_gathered() -> None:
+    [result] = await asyncio.gather(echo("fail"), return_exceptions=True)
+    await _undo()
+    raise result
+
+
+async def _before_raise_from_kept() -> None:
+    failure = echo("fail").exception()
+    await _undo()
+    echo("never sent")
+    raise ValueError from failure
+
+
 async def _in_a_thread() -> None:
     try:
         raise ValueError
@@ -253,6 +275,9 @@ async def _when_cancelled() -> None:
         _in_with,
         _before_raise,
         _before_conditional_raise,
+        _before_conditional_new_error,
+        _before_raise_of_gathered,
+        _before_raise_from_kept,
         _in_a_thread,
         _when_cancelled,
     ],
@@ -283,6 +308,60 @@ def test_a_fallback_does_not_unwind(engine: Engine) -> None:
     except KeyError:
         with pytest.raises(dg.CallFailed):
             engine.attempt(body)
+    assert engine.unwinding == []
+
+
+async def _typo_in_fallback() -> None:
+    try:
+        await echo("fail")
+    except dg.CallFailed:
+        (await echo({}))["typo"]
+
+
+async def _library_error_in_fallback() -> None:
+    try:
+        await echo("fail")
+    except dg.CallFailed:
+        json.loads(await echo("no JSON"))
+
+
+async def _failure_that_is_awaited_late() -> None:
+    failing = echo("fail")
+    await asyncio.wait([failing])
+    await echo("work")
+    await failing
+
+
+async def _failure_that_frees_a_semaphore() -> None:
+    semaphore = asyncio.Semaphore()
+
+    async def work(value: str) -> None:
+        async with semaphore:
+            await echo(value)
+
+    await asyncio.gather(work("fail"), work("work"))
+
+
+def _failure_in_a_pool() -> None:
+    with ThreadPoolExecutor(1) as pool:
+        futures = [pool.submit(lambda it: echo(it).result(), it) for it in ("fail", "work")]
+    futures[0].result()
+
+
+@pytest.mark.parametrize(
+    "body",
+    [
+        _typo_in_fallback,
+        _library_error_in_fallback,
+        _failure_that_is_awaited_late,
+        _failure_that_frees_a_semaphore,
+        _failure_in_a_pool,
+    ],
+)
+def test_ordinary_work_before_an_exception_does_not_unwind(engine: Engine, body: Any) -> None:
+    with pytest.raises((dg.CallFailed, KeyError, ValueError)):
+        engine.attempt(body)
+    assert engine.has_raised
     assert engine.unwinding == []
 
 

@@ -10,6 +10,7 @@ from collections import deque
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from enum import Enum, auto
+from math import inf
 from typing import Any
 
 from dagmar.authoring.graph import Step
@@ -71,6 +72,8 @@ class CallTable:
         self._unsent: dict[Call, Definition] = {}
         self._keys = CallKeys()
         self._ends_seen = 0
+        #: An end from this number on has come after the last line of the function.
+        self._first_late_end = inf
         self._defined: set[str] = set()
         #: The steps of successful calls that a condition has skipped.
         self._skipped: set[Step] = set()
@@ -134,10 +137,18 @@ class CallTable:
             call.state = State.FAILED
         self._announce_end(call)
 
-    def report_exception(self, handling_step: Step | None) -> None:
+    def note_end_of_body(self) -> None:
+        self._first_late_end = self._ends_seen
+
+    def report_exception(self, handling_step: Step | None, after_failure: list[Step]) -> None:
         """Reports the exception that ends the function, and a step that was added to handle it."""
-        call = self._by_step.get(handling_step) if handling_step else None
-        self._channel.report_exception(call.key if call and call.is_sent else None)
+        # A call that had not ended may be from a coroutine that knew nothing of the failure.
+        later = self.calls_of(step for step in after_failure if step in self._by_step)
+        calls = [it for it in later if it.delivery and it.delivery.number < self._first_late_end]
+        if handling_step in self._by_step:
+            calls.append(self._by_step[handling_step])
+        keys = [call.key for call in calls if call.is_sent]
+        self._channel.report_exception(keys[-1] if keys else None)
 
     def calls_of(self, steps: Iterable[Step]) -> list[Call]:
         return list(dict.fromkeys(self._by_step[step] for step in steps))

@@ -58,7 +58,7 @@ class RunningFunction(FunctionBuilder):
         #: The steps that were added in reaction to a stop, and the asyncio tasks that did so.
         self._cleanup_steps: set[Step] = set()
         self._cleanup_tasks: set[Task[Any]] = set()
-        self._handlers = unwinding.Handlers()
+        self.handlers = unwinding.Handlers()
         #: None in an inline run, whose tasks share this process.
         self._initial_state: ProcessState | None = None
 
@@ -104,7 +104,10 @@ class RunningFunction(FunctionBuilder):
                     dispatcher = self.dispatcher
                     if dispatcher.error is None:
                         with dispatcher.changing() as table:
-                            table.report_exception(self._handlers.step_that_handled(error))
+                            table.report_exception(
+                                self.handlers.step_that_handled(error),
+                                self.handlers.steps_after_failure(error),
+                            )
             raise
 
     @property
@@ -151,7 +154,7 @@ class RunningFunction(FunctionBuilder):
             if loop and sys.exc_info()[1] and (task := sys.modules["asyncio"].current_task()):
                 self._cleanup_tasks.add(task)
         if step.scope is self.root:
-            self._handlers.note(step)
+            self.handlers.note(step)
         return step
 
     def pipeline_result(self, result: Any, steps: list[Step]) -> Any:
@@ -260,6 +263,8 @@ class RunningFunction(FunctionBuilder):
             if others := self._cleanup_tasks - {asyncio.current_task()}:
                 await asyncio.wait(others)
             self._has_body_ended = True
+            if self._dispatcher is not None:
+                self._dispatcher.table.note_end_of_body()
 
     def _finish_cleanup(self) -> None:
         """Waits for the calls since the stop. The end of the step would cancel them."""

@@ -25,12 +25,14 @@ if TYPE_CHECKING:
     from asyncio import AbstractEventLoop
 
     from dagmar.awaiting.signals import Signal
+    from dagmar.awaiting.unwinding import Handlers
 
 
 class Function(Protocol):
     """The running function that a reference belongs to."""
 
     root: Scope
+    handlers: Handlers
 
     @property
     def dispatcher(self) -> Dispatcher: ...
@@ -158,6 +160,8 @@ class CallFuture:
             except Exception as error:
                 # asyncio calls `exception` from callbacks, where raising would make `gather` hang.
                 self._outcome = _Outcome(error=error)
+                if isinstance(error, CallFailed):
+                    self._function.handlers.note_failure(error)
         if self._outcome is None:
             import asyncio
             import concurrent.futures

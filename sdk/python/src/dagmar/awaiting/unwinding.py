@@ -4,7 +4,8 @@ Such a call, as in `finally: await release()`, may undo earlier ones, which then
 replayed. A call in an `except` block that goes on, such as a fallback, is ordinary work.
 
 The engine must know the difference at once, since the function can be lost at any time, so the
-source of the block decides. If a block raises after all, that is reported when the function ends.
+source of the block decides. If a block raises after all, or the function raises a failure that it
+had received before further calls, that is reported when the function ends.
 """
 
 from __future__ import annotations
@@ -13,13 +14,16 @@ import ast
 import linecache
 import sys
 import threading
+import weakref
 from collections.abc import Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
 from functools import lru_cache
+from opcode import opmap
 from types import FrameType
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+from dagmar.authoring import locations
 from dagmar.errors import CallFailed
 from dagmar.runtime import cancellation
 
@@ -47,8 +51,17 @@ class Handlers:
         self._function_thread = threading.get_ident()
         self._thread = threading.local()
         self._latest: tuple[BaseException, Step] | None = None
+        #: Other threads are left out, because a pool goes on with its work after a failure.
+        self._own_steps: list[Step] = []
+        #: The failures that the function has received, each with its number of own steps by then.
+        self._failures: list[tuple[weakref.ref[CallFailed], int]] = []
+
+    def note_failure(self, failure: CallFailed) -> None:
+        self._failures.append((weakref.ref(failure), len(self._own_steps)))
 
     def note(self, step: Step) -> None:
+        if threading.get_ident() == self._function_thread:
+            self._own_steps.append(step)
         handling = _current() or self._of_function_thread()
         if handling is not None:
             step.is_unwinding = handling.is_unwinding
@@ -61,13 +74,15 @@ class Handlers:
         if self._latest is None:
             return None
         handled, step = self._latest
-        for cause in _with_contexts(error):
-            if cause is handled:
-                return step
-            if isinstance(cause, CallFailed):
-                # A fallback that has failed in its turn has undone nothing.
-                break
-        return None
+        return step if _passes_on(error, handled) else None
+
+    def steps_after_failure(self, error: BaseException) -> list[Step]:
+        """The steps since the function has received the failure that `error` is, or comes from."""
+        failure = error if isinstance(error, CallFailed) else error.__cause__
+        for received, step_count in self._failures:
+            if failure is not None and received() is failure:
+                return self._own_steps[step_count:]
+        return []
 
     def _of_function_thread(self) -> _Handling | None:
         """A thread cleans up for the function, unless it was already making calls before."""
@@ -143,6 +158,33 @@ def _with_contexts(error: BaseException | None) -> Iterator[BaseException]:
         seen.add(id(error))
         yield error
         error = error.__context__
+
+
+def _passes_on(error: BaseException, handled: BaseException) -> bool:
+    """Whether `error` is `handled`, or was raised on purpose in its place.
+
+    A fallback that has failed in its turn, in a call or because of a typo, has undone nothing.
+    """
+    is_on_purpose = False
+    for cause in _with_contexts(error):
+        if cause is handled:
+            return is_on_purpose or cause is error
+        if isinstance(cause, CallFailed):
+            break
+        is_on_purpose = is_on_purpose or isinstance(cause, SystemExit) or _is_from_raise(cause)
+    return False
+
+
+def _is_from_raise(error: BaseException) -> bool:
+    """Whether it comes from a `raise` in the user's code."""
+    entry = error.__traceback__
+    while entry is not None:
+        code = entry.tb_frame.f_code
+        is_raise = code.co_code[entry.tb_lasti] == opmap["RAISE_VARARGS"]
+        if is_raise and locations.is_user_code(code.co_filename):
+            return True
+        entry = entry.tb_next
+    return False
 
 
 def _goes_on(frame: FrameType) -> bool:
