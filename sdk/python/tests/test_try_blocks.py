@@ -64,6 +64,12 @@ def test_a_handler_around_a_task_is_refused(project: Project, body: str) -> None
         load(project, "pipeline", body).define({}, inline=True)
 
 
+def test_a_handler_for_other_code_is_told_to_use_else(project: Project) -> None:
+    body = "try:\n    import json\n    return risky()\nexcept ImportError:\n    return 0"
+    with pytest.raises(dg.PipelineError, match="move the task out of the `try`, into `else`"):
+        load(project, "pipeline", body).define({}, inline=True)
+
+
 @pytest.mark.parametrize(
     "body",
     [

@@ -21,6 +21,7 @@ _PIPELINE_CALLER = "dagmar.authoring.documents"
 _BUILD_CALLER = "dagmar.authoring.tracebacks"
 
 _TRY = (ast.Try, getattr(ast, "TryStar", ast.Try))
+_EXCEPT = "`except`"
 _FINALLY = "`finally`"
 
 
@@ -44,10 +45,13 @@ class Handler(NamedTuple):
         if not self.is_in_pipeline:
             return f"{start} the function does not wait; add `.result()` or `await` to the call"
         other = "`with dg.always():`" if self.is_cleanup else "`dg.catch`"
-        return (
+        advice = (
             f"{start} a `@dg.pipeline` is built before any step runs; move this code into a"
             f" function with `@dg.dynamic`, and wait there with `.result()`, or use {other}"
         )
+        if self.keyword != _EXCEPT:
+            return advice
+        return f"{advice}. If it is for other code, move the task out of the `try`, into `else`"
 
 
 def around_call() -> Handler | None:
@@ -75,7 +79,7 @@ def _handler_in(frame: FrameType) -> Handler | None:
             if any(_catches(item.context_expr, frame) for item in items):
                 return Handler("`with`", locations.line(file, node.lineno))
         elif _contains(node.body, frame.f_lineno) and _handles_failures(node):
-            return Handler("`except`", locations.line(file, node.handlers[0].lineno))
+            return Handler(_EXCEPT, locations.line(file, node.handlers[0].lineno))
         elif _contains(node.finalbody, frame.f_lineno):
             return Handler(_FINALLY, locations.line(file, node.finalbody[0].lineno))
     return None
