@@ -130,6 +130,13 @@ TOKEN = None
 ROOT = os.path.dirname(os.path.abspath(__file__))
 OPTIONS = {"depth": 3}
 MODEL = types.SimpleNamespace(name="small")
+LAYERS = {"count": 1, "width": 8}
+
+class Limits:
+    __slots__ = ("epochs", "unset")
+
+LIMITS = Limits()
+LIMITS.epochs = 1
 """
 
 FLOW = """
@@ -144,6 +151,8 @@ def rate():
 def fit(index):
     import late
     assert config.ROOT and not (config.TOKEN or late.IS_QUICK)
+    print(config.LAYERS["count"], dict(**config.LAYERS))
+    print(config.LIMITS.epochs, hasattr(config.LIMITS, "unset"))
     return [rate(), LR, config.OPTIONS["depth"], config.MODEL.name]
 
 @dg.pipeline(cache={cache})
@@ -156,11 +165,13 @@ import sys, config, late
 if sys.argv[1] == "changed":
     config.LR, config.UNUSED, config.TOKEN, late.IS_QUICK = 0.5, 2, "hunter2-token", True
     config.OPTIONS["depth"], config.MODEL.name = 4, "large"
+    config.LAYERS["width"], config.LIMITS.epochs = 16, 2
 from flow import flow
 {start}
 """
 
 CHANGED = [
+    *("config.LAYERS['width']", "config.LIMITS.epochs"),
     *("config.LR", "config.MODEL.name", "config.OPTIONS['depth']", "config.TOKEN"),
     *("flow.LR", "late.IS_QUICK"),
 ]

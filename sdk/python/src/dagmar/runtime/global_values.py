@@ -10,7 +10,7 @@ from __future__ import annotations
 import os
 import sys
 from contextlib import suppress
-from types import CodeType, FunctionType, MethodType, ModuleType
+from types import CodeType, FunctionType, MemberDescriptorType, MethodType, ModuleType
 from typing import Any
 
 from dagmar.authoring import locations
@@ -53,7 +53,14 @@ def read(place: Place) -> Any:
     if issubclass(kind, type):
         return next((vars(base)[key] for base in owner.__mro__ if key in vars(base)), _ABSENT)
     attributes = _attributes(owner)
-    return attributes[key] if key in attributes else read((kind, key))
+    if key in attributes:
+        return attributes[key]
+    member = read((kind, key))
+    if type(member) is MemberDescriptorType:
+        # A slot, which may be empty.
+        with suppress(AttributeError, TypeError):
+            return member.__get__(owner)
+    return member
 
 
 def is_plain(value: object) -> bool:
@@ -145,7 +152,8 @@ def _salted(hashes: dict[str, str]) -> str:
     salt = os.urandom(8).hex()
     lines = [salt]
     size = len(salt)
-    for name, digest in hashes.items():
+    # The entries of dictionaries come last, because the code may not use them all.
+    for name, digest in sorted(hashes.items(), key=lambda item: "[" in item[0]):
         line = f"{_hash(salt + digest)[:_HASH_DIGITS]} {name}"
         size += len(line.encode()) + 1
         if size > _RECORD_BYTES_MAX:
@@ -256,10 +264,9 @@ class _Search:
         self._owners.append((f"{name}[", value))
         if dict.__len__(value) > _SETTINGS_MAX:
             return
-        keys = [key for key in list(dict.keys(value)) if type(key) is str]
-        # Code that names no key uses the dictionary as a whole, as in `Model(**SETTINGS)`.
-        if self._words.keys().isdisjoint(keys):
-            for key in keys:
+        # The code may use the dictionary as a whole, as in `Model(**SETTINGS)`.
+        for key in list(dict.keys(value)):
+            if type(key) is str:
                 self._take(f"{name}[", value, key)
 
     def _visit_object(self, name: str, value: Any) -> None:
