@@ -22,6 +22,7 @@ mod reachable_tests;
 mod references;
 mod selection;
 mod syntax;
+mod targets;
 #[cfg(test)]
 mod tests;
 

@@ -14,9 +14,9 @@ use dagmar_common::ids::Digest;
 use crate::effects::ANY_ATTRIBUTE;
 use crate::outline::{Form, Outline, Part, Role};
 use crate::outline_of;
-use crate::reachable::Targets;
 use crate::references::Import;
 use crate::syntax::digest;
+use crate::targets::Targets;
 
 /// Limits the work for all steps of a project, whose sources are untrusted. A unit is one lookup,
 /// or one byte that is parsed.
@@ -51,6 +51,8 @@ pub(crate) struct Module {
     outline: Arc<Outline>,
     /// The indices of the parts that bind each name, or `*` for star imports.
     pub bindings: HashMap<String, Vec<usize>>,
+    /// The names that functions and classes may bind, as with `global`.
+    pub bound_in_functions: HashSet<String>,
 }
 
 /// A top-level statement.
@@ -196,7 +198,11 @@ impl<'a> PythonProject<'a> {
 impl Module {
     fn new(outline: Arc<Outline>) -> Module {
         let mut bindings: HashMap<String, Vec<usize>> = HashMap::new();
+        let mut bound_in_functions = HashSet::new();
         for (index, part) in imported_parts(&outline) {
+            if part.name.is_some() {
+                bound_in_functions.extend(part.references.bound.iter().cloned());
+            }
             // What a function declares `global` is bound only when it is called.
             let names = match &part.name {
                 Some(name) => vec![name],
@@ -206,7 +212,11 @@ impl Module {
                 bindings.entry(name.clone()).or_default().push(index);
             }
         }
-        Module { outline, bindings }
+        Module {
+            outline,
+            bindings,
+            bound_in_functions,
+        }
     }
 
     fn parts(&self) -> impl Iterator<Item = (usize, &Part)> {

@@ -9,23 +9,26 @@
 
 use std::collections::HashSet;
 use std::path::{Path, PathBuf};
-use std::rc::Rc;
 
 use dagmar_common::collections::{SortedMap, SortedSet};
 use dagmar_common::ids::Digest;
 
-use crate::effects::{Changes, DottedNames};
 use crate::outline::{Form, Part, Role};
-use crate::project::{Binding, Global, Meaning, PythonProject, Resolver, Statement};
+use crate::project::{Global, Meaning, PythonProject, Resolver, Statement};
 use crate::references::{References, Reflection};
 use crate::syntax::digest;
+use crate::targets::Targets;
 
 /// The attributes of a task that only add calls of it to the run.
 const CALLING_METHODS: [&str; 2] = ["map", "options"];
 
-/// The hashes of the statements that a step can reach.
+/// The statements that a step can reach.
 #[derive(Debug, Default)]
-pub struct ReachableCode(SortedMap<CodeLocation, Vec<Digest>>);
+pub struct ReachableCode {
+    hashes: SortedMap<CodeLocation, Vec<Digest>>,
+    /// The strings that may name files, by the module that has them.
+    file_names: SortedMap<PathBuf, Vec<String>>,
+}
 
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct CodeLocation {
@@ -65,17 +68,29 @@ impl ReachableCode {
     }
 
     pub fn files(&self) -> SortedSet<&Path> {
-        self.0.keys().map(|location| &*location.file).collect()
+        self.hashes.keys().map(|location| &*location.file).collect()
+    }
+
+    /// The paths that its strings may stand for: in the step's `directory`, or next to their module.
+    pub fn named_paths(&self, directory: &Path) -> Vec<PathBuf> {
+        let mut paths = Vec::new();
+        for (module, names) in self.file_names.iter() {
+            for name in names {
+                paths.extend([directory.join(name), module.with_file_name(name)]);
+            }
+        }
+        paths
     }
 
     /// What was edited. Code that only one side reaches is named only if nothing else explains that.
     pub fn changes_since<'c>(&'c self, old: &'c ReachableCode) -> Vec<&'c CodeLocation> {
-        let all = SortedSet::from_iter(self.0.keys().chain(old.0.keys()));
+        let all = SortedSet::from_iter(self.hashes.keys().chain(old.hashes.keys()));
         let mut changed = Vec::from_iter(all);
-        changed.retain(|location| self.0.get(*location) != old.0.get(*location));
+        changed.retain(|location| self.hashes.get(*location) != old.hashes.get(*location));
 
         let rank = |location: &CodeLocation| {
-            let is_in_both = self.0.contains_key(location) && old.0.contains_key(location);
+            let is_in_both =
+                self.hashes.contains_key(location) && old.hashes.contains_key(location);
             (location.name.is_none(), !is_in_both)
         };
         let best = changed.iter().map(|location| rank(location)).min();
@@ -88,17 +103,8 @@ impl ReachableCode {
             file: file.to_owned(),
             name: name.cloned(),
         };
-        self.0.entry(location).or_default().push(hash);
+        self.hashes.entry(location).or_default().push(hash);
     }
-}
-
-/// What a statement may change when its module is imported.
-#[derive(Default)]
-pub(crate) struct Targets {
-    globals: HashSet<Global>,
-    /// Whether it may change something that has no name in the project.
-    has_others: bool,
-    decorators: HashSet<Global>,
 }
 
 /// How the search has come to a statement.
@@ -132,6 +138,8 @@ struct Search<'p> {
     has_reflection: bool,
     /// The statements that were reached because of what they change.
     effects: HashSet<Statement>,
+    /// The strings in reached code that may name files, with the file that has them.
+    file_names: HashSet<(usize, String)>,
 }
 
 impl<'p> Search<'p> {
@@ -150,6 +158,7 @@ impl<'p> Search<'p> {
             unexplored: Vec::new(),
             has_reflection: false,
             effects: HashSet::new(),
+            file_names: HashSet::new(),
         }
     }
 
@@ -196,7 +205,7 @@ impl<'p> Search<'p> {
                     if part.name.is_none() {
                         self.add_imports(file, &part.references);
                     }
-                    candidates.push((statement, targets_of(self.resolver, statement)));
+                    candidates.push((statement, Targets::of(self.resolver, statement)));
                 }
                 continue;
             }
@@ -271,6 +280,10 @@ impl<'p> Search<'p> {
                 let name = std::slice::from_ref(text);
                 self.add_meaning(self.resolver.in_statement(statement, name), route);
             }
+        }
+        self.resolver.project.spend(references.file_names.len());
+        for name in &references.file_names {
+            self.file_names.insert((statement.file, name.clone()));
         }
         self.add_imports(statement.file, references);
         self.add_reflection(references);
@@ -394,6 +407,14 @@ impl<'p> Search<'p> {
             }
         }
 
+        for (file, name) in &self.file_names {
+            let module = project.files[*file].path.clone();
+            code.file_names
+                .entry(module)
+                .or_default()
+                .push(name.clone());
+        }
+
         let mut added = HashSet::new();
         for &(statement, alias, hash) in self.imports.iter() {
             if added.insert((statement.file, alias, hash)) {
@@ -422,99 +443,4 @@ impl<'p> Search<'p> {
             code.add(file, part.name.as_ref(), digest(&options));
         }
     }
-}
-
-fn targets_of(resolver: Resolver<'_>, statement: Statement) -> Rc<Targets> {
-    let known = &resolver.project.targets;
-    let key = (digest(&resolver.search_path), statement);
-    if let Some(targets) = known.borrow().get(&key) {
-        return targets.clone();
-    }
-    let targets = Rc::new(Targets::of(resolver, statement));
-    known.borrow_mut().insert(key, targets.clone());
-    targets
-}
-
-impl Targets {
-    fn of(resolver: Resolver<'_>, statement: Statement) -> Targets {
-        let part = resolver.project.part(statement);
-        let mut targets = Targets::default();
-        for name in part.effects.decorators.iter() {
-            let bindings = resolver.in_statement(statement, name).bindings;
-            let globals = bindings.into_iter().map(|binding| binding.global);
-            targets.decorators.extend(globals);
-        }
-
-        // A definition is there for its name, so only what it evidently changes counts. Any other
-        // statement is there for its effect.
-        let is_effect = part.form == Form::Effect;
-        targets.add(resolver, statement, &part.effects.on_import, is_effect);
-        for called in named_statements(resolver, statement, &part.effects.called) {
-            let changes = &resolver.project.part(called).effects.when_called;
-            targets.add(resolver, called, changes, is_effect);
-        }
-        targets.has_others |= part.references.reflection == Reflection::AllDefinitions;
-        targets.has_others &= is_effect;
-        targets
-    }
-
-    fn add(&mut self, resolver: Resolver<'_>, at: Statement, changes: &Changes, is_effect: bool) {
-        let mut names = Vec::from_iter(changes.written.iter());
-        if is_effect {
-            names.extend(changes.in_bare_calls.iter());
-        }
-        // Leave out the local variables of functions.
-        let part = resolver.project.part(at);
-        let paths = &part.references.paths;
-        let globals: HashSet<&String> = paths
-            .iter()
-            .map(|path| &path[0])
-            .chain(&part.name)
-            .collect();
-        resolver.project.spend(paths.len());
-        names.retain(|name| globals.contains(&name[0]));
-
-        let mut pending = Vec::from_iter(names.into_iter().map(|name| (at, name)));
-        while let Some((statement, name)) = pending.pop() {
-            let meaning = resolver.in_statement(statement, name);
-            self.has_others |= !meaning.is_defined() && !meaning.imports.is_empty();
-            for binding in meaning.bindings {
-                if is_plain_definition(resolver, &binding) || !self.globals.insert(binding.global) {
-                    continue;
-                }
-                for statement in binding.statements {
-                    let aliased = resolver.project.part(statement).effects.aliased.iter();
-                    pending.extend(aliased.map(|name| (statement, name)));
-                }
-            }
-        }
-    }
-}
-
-/// Whether a name stands for a function or a class. To call one or to pass it on does not change it.
-fn is_plain_definition(resolver: Resolver<'_>, binding: &Binding) -> bool {
-    let is_definition = |statement: &Statement| resolver.project.part(*statement).name.is_some();
-    binding.attribute.is_none() && binding.statements.iter().any(is_definition)
-}
-
-/// The statements that some names in `start` stand for, those that these name, and so on.
-fn named_statements(
-    resolver: Resolver<'_>,
-    start: Statement,
-    names: &DottedNames,
-) -> HashSet<Statement> {
-    let mut found = HashSet::new();
-    let mut pending = vec![(start, names)];
-    while let Some((statement, names)) = pending.pop() {
-        for name in names.iter() {
-            let bindings = resolver.in_statement(statement, name).bindings;
-            for next in bindings.into_iter().flat_map(|binding| binding.statements) {
-                if found.insert(next) {
-                    let references = resolver.project.part(next).references_without_options();
-                    pending.push((next, &references.paths));
-                }
-            }
-        }
-    }
-    found
 }

@@ -112,6 +112,65 @@ fn what_changes_a_used_object_on_import_counts() {
 }
 
 #[test]
+fn a_call_on_import_may_change_its_object_and_its_arguments() {
+    assert_counts(
+        true,
+        &[
+            "p = P()\ng = p.add_argument_group('o')\ng.add_argument('--lr', default=71)\nargs, _ = p.parse_known_args([])\ndef own(): args.lr",
+            "A = {}\nb = A.get('b')\nb['c'] = 71\ndef own(): A",
+            "A = {}\ndef table(): return A\nb = table()\nb['c'] = 71\ndef own(): A",
+            "A = {}\ndef fill():\n b = A['b']\n b['c'] = 71\nB = fill()\ndef own(): A",
+            "M = None\ndef load():\n global M\n M = Model()\nload()\nB = M.fit(71)\ndef own(): M",
+            "M = Model()\nfitted = M.fit(71)\ndef own(): M",
+            "M = Model()\nfitted = [m.fit(71) for m in [M]]\ndef own(): M",
+            "M = Model()\nt = Trainer(M)\nt.fit(71)\ndef own(): M",
+            "M = Model()\ndef fit(m): return m.fit(71)\nloss = fit(M)\ndef own(): M",
+            "rng = R()\nnoise = [rng.random() for _ in range(71)]\ndef own(): rng",
+            "class C: pass\ndef apply(c, n): c.n = n\napply(C, 71)\ndef own(): C.n",
+            "class C: pass\ndef apply(c, n): setattr(c, 'n', n)\nD = apply(C, 71)\ndef own(): C.n",
+            "import random\ndef setup(n): random.seed(n)\nSEED = setup(71)\ndef own(): pass",
+            "import os\ndef setup(n): os.chdir(n)\nD = setup('71')\ndef own(): pass",
+            "import random\nclass C:\n def __init__(self): random.seed(71)\nc = C()\ndef own(): pass",
+            "import os\nAA = os.environ.setdefault('AA', '71')\ndef own(): pass",
+        ],
+    );
+}
+
+#[test]
+fn a_call_on_import_that_changes_nothing_of_the_function_does_not_count() {
+    assert_counts(
+        false,
+        &[
+            "A = {}\nB = A.get('b', 71)\nC = max(A, 71)\ndef own(): max(A)",
+            "import json, os\nB = json.load(open(os.path.join('a', '71')))\ndef own(): json, os",
+            "import numpy as np\nN = 1\nr = np.random.default_rng(N)\nB = r.random(71)\ndef own(): N",
+            "N = 1\nr = Random(N)\nB = r.random(71)\ndef own(): N",
+            "import argparse\np = argparse.ArgumentParser()\np.add_argument('71')\ndef own(): pass",
+            "class C: pass\na = C()\nb = C()\nB = b.fit(71)\ndef own(): a",
+            "import plt\nA = {}\nclass P:\n def __init__(self, a): self.a = a\n def draw(self, x): plt.plot(x.f(71))\np = P(A)\ndef own(): A",
+            "import time\nlog = L()\ndef timed(f): time.sleep(1); log.info(f)\n@timed\ndef f(): 71\ndef own(): log",
+            "import time\n@dg.task\ndef own(): time.sleep(1)\nbig = own.options(cpus=71)",
+        ],
+    );
+}
+
+#[test]
+fn a_docstring_counts_because_it_may_be_a_prompt() {
+    assert_counts(true, &["def tool(): 'Add 71.'\ndef own(): ask(tool)"]);
+}
+
+#[test]
+fn the_strings_of_reached_code_name_files_unless_it_only_writes_them() {
+    let sources = "from p.a import A\nB = open('b')\n\
+        def own(): A, open('c'), open('d', 'w'), read('e').to_csv('f'), Path('g').write_text(A)\n\
+        --- p/a.py\nA = open('a')";
+    let mut paths = reachable(sources, &[]).named_paths(Path::new(""));
+    paths.sort();
+    paths.dedup();
+    assert_eq!(paths, ["a", "c", "e", "p/a"].map(PathBuf::from));
+}
+
+#[test]
 fn what_a_function_cannot_reach_does_not_count() {
     assert_counts(
         false,

@@ -4,10 +4,12 @@
 //! binds. It also notes strings that could be names, and reflection, such as `globals()` or
 //! `eval`, with which code can reach a definition without naming it.
 
+use std::collections::HashSet;
+
 use dagmar_common::collections::SortedSet;
 use ruff_python_ast::visitor::{self, Visitor};
 use ruff_python_ast::{
-    Alias, Comprehension, ExceptHandler, Expr, Parameters, Pattern, Stmt, StmtClassDef,
+    Alias, Comprehension, ExceptHandler, Expr, ExprCall, Parameters, Pattern, Stmt, StmtClassDef,
     StmtFunctionDef,
 };
 
@@ -51,6 +53,17 @@ const POSITION_NAMES: [&str; 7] = [
     "lineno",
     "tb_lineno",
 ];
+/// Functions that only write the file that they are given.
+const WRITING_NAMES: [&str; 6] = [
+    "save",
+    "savefig",
+    "to_csv",
+    "to_json",
+    "to_parquet",
+    "to_pickle",
+];
+/// A longer string is not taken for the name of a file.
+const FILE_NAME_BYTES_MAX: usize = 255;
 
 #[derive(Default)]
 pub struct References {
@@ -58,6 +71,8 @@ pub struct References {
     pub paths: SortedSet<Vec<String>>,
     /// The names in strings such as `"fit"` and `"flow:fit"`.
     pub strings: SortedSet<String>,
+    /// The strings that may name a file that the code reads.
+    pub file_names: Vec<String>,
     pub imports: Vec<Import>,
     /// Whether `from x import *` may bind unknown names. `from dagmar import *` does not set this,
     /// because its names are known.
@@ -117,6 +132,40 @@ pub fn path_of(mut expression: &Expr) -> Option<Vec<&str>> {
     Some(path)
 }
 
+/// The last name of what is called: `c` in `a.b().c()`.
+pub fn callee_name(call: &ExprCall) -> Option<&str> {
+    match &*call.func {
+        Expr::Name(name) => Some(name.id.as_str()),
+        Expr::Attribute(attribute) => Some(attribute.attr.as_str()),
+        _ => None,
+    }
+}
+
+/// The arguments among which is the name of a file that a call evidently only writes.
+fn output_arguments(call: &ExprCall) -> &[Expr] {
+    let arguments = &call.arguments.args[..];
+    match callee_name(call) {
+        Some("open") => {
+            let mode = arguments.get(1).and_then(Expr::as_string_literal_expr);
+            let mode = mode.map_or("r", |mode| mode.value.to_str());
+            if mode.contains(['r', '+']) {
+                &[]
+            } else {
+                arguments
+            }
+        }
+        Some("write_text" | "write_bytes") => {
+            let path = call.func.as_attribute_expr().map(|method| &*method.value);
+            match path {
+                Some(Expr::Call(path)) => &path.arguments.args[..],
+                _ => &[],
+            }
+        }
+        Some(name) if WRITING_NAMES.contains(&name) => arguments,
+        _ => &[],
+    }
+}
+
 /// The name that an import binds.
 pub fn bound_by(alias: &Alias) -> &str {
     let name = alias.asname.as_ref().unwrap_or(&alias.name).as_str();
@@ -128,6 +177,8 @@ struct Collector<'a> {
     found: References,
     /// The scopes inside the module, the innermost last.
     scopes: Vec<Scope<'a>>,
+    /// The addresses of the expressions that name outputs.
+    outputs: HashSet<*const Expr>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -377,6 +428,10 @@ impl<'a> Visitor<'a> for Collector<'a> {
             return self.add_path(path);
         }
 
+        if let Expr::Call(call) = expression {
+            let outputs = output_arguments(call).iter().map(std::ptr::from_ref);
+            self.outputs.extend(outputs);
+        }
         match expression {
             Expr::Lambda(lambda) => {
                 let parameters = lambda.parameters.as_deref();
@@ -398,7 +453,14 @@ impl<'a> Visitor<'a> for Collector<'a> {
                 return self.comprehension(&dict.generators, dict.key.as_deref(), &dict.value);
             }
             Expr::Attribute(attribute) => self.detect_reflection(attribute.attr.as_str()),
-            Expr::StringLiteral(string) => self.add_string(string.value.to_str()),
+            Expr::StringLiteral(string) => {
+                let text = string.value.to_str();
+                self.add_string(text);
+                let is_output = self.outputs.contains(&std::ptr::from_ref(expression));
+                if !is_output && text.len() <= FILE_NAME_BYTES_MAX {
+                    self.found.file_names.push(text.to_owned());
+                }
+            }
             Expr::Call(call) if call.arguments.is_empty() && self.scopes.is_empty() => {
                 let name = call.func.as_name_expr();
                 self.mark_reflective_if(

@@ -209,6 +209,60 @@ steps:
 }
 
 #[test]
+fn a_file_that_changed_during_the_run_counts_once_it_changes_again() {
+    let project = TestProject::with(
+        "
+steps:
+  train: {command: 'cat conf.yaml >> train.log'}
+  save: {needs: [train], command: 'sh save.sh'}
+",
+    );
+    project.write("conf.yaml", "1");
+    project.write("train.log", "");
+    project.write("save.sh", "echo 22 > conf.yaml; false");
+    let run = |command: &str, code: i32| dagmar(&project, command, code);
+    run("run --run-id r", 1);
+    project.write("train.log", "another run");
+    assert!(plan(&run, "").contains(&"train keeps its result".to_owned()));
+
+    project.write("conf.yaml", "333");
+    assert!(plan(&run, "").contains(&"train runs: conf.yaml changed".to_owned()));
+}
+
+#[test]
+fn an_untraced_step_reruns_if_a_file_in_its_strings_or_its_module_changes() {
+    let pipeline = "
+steps:
+  fit: {command_type: python, command: steps.fit}
+  save: {command_type: python, command: steps.save}
+  train: {command: 'python3 -m pkg.train'}
+";
+    let steps = "
+import json
+CONFIG = json.load(open('c.json'))
+OUT = 'out.txt'
+def fit(): print(CONFIG)
+def save(): open(OUT, 'w').write('saved')
+";
+    in_each_mode(pipeline, |project, dagmar| {
+        project.write("steps.py", steps);
+        project.write("c.json", "1");
+        project.write("out.txt", "");
+        std::fs::create_dir(project.path("pkg")).unwrap();
+        project.write("pkg/train.py", "print(1)");
+        dagmar("run", 0);
+        project.write("c.json", "22");
+        let has_line = |line: &str| plan(dagmar, "").contains(&line.to_owned());
+        assert!(has_line("fit runs: c.json changed"));
+        assert!(has_line("save keeps its result"));
+        assert!(has_line("train keeps its result"));
+
+        project.write("pkg/train.py", "print(22)");
+        assert!(has_line("train runs: pkg/train.py changed"));
+    });
+}
+
+#[test]
 fn an_untraced_task_reruns_if_a_helper_that_it_names_or_is_given_changes() {
     let flow = "
 import dagmar as dg

@@ -1,7 +1,7 @@
 //! Whether the code of a step without a trace has changed.
 //!
-//! For a Python function that is its [`ReachableCode`], for a notebook its file, and for a command
-//! the files that are among its words.
+//! For a Python function that is its [`ReachableCode`] and the files that the strings in it name,
+//! for a notebook its file, and for a command the files that are among its words.
 
 use std::collections::HashMap;
 use std::path::{Path, PathBuf};
@@ -28,6 +28,8 @@ use super::pickled_names::PickledNames;
 const REASONS_MAX: usize = 3;
 /// How many words of a command, or directories of a search path, are looked up in a snapshot.
 const WORDS_MAX: usize = 2_000;
+/// How many of the packages around a module are looked up.
+const PACKAGES_MAX: usize = 16;
 /// How many entries are listed through links to directories.
 const LINKED_ENTRIES_MAX: usize = 100_000;
 
@@ -51,6 +53,8 @@ pub(super) struct SourceCheck<'a> {
 struct Code<'a> {
     tree: Rc<Tree>,
     python: PythonProject<'a>,
+    /// Whether it has the same files as the snapshot of the submission.
+    is_current: bool,
 }
 
 /// All that the answer for a step depends on.
@@ -77,7 +81,7 @@ impl<'a> SourceCheck<'a> {
             run,
             written,
             project_dir,
-            new: snapshot.map(|tree| Code::new(tree, blobs)),
+            new: snapshot.map(|tree| Code::new(tree, blobs, true)),
             snapshots: run.snapshots(),
             old: HashMap::new(),
             pickles: PickledNames::new(blobs),
@@ -100,11 +104,15 @@ impl<'a> SourceCheck<'a> {
             return Ok(Vec::new());
         };
         let old = self.old.entry(root);
-        let old = old.or_insert_with(|| Code::new(tree, self.blobs)).clone();
+        let old = old.or_insert_with(|| {
+            let is_current = tree.entries() == new.tree.entries();
+            Code::new(tree, self.blobs, is_current)
+        });
+        let old = old.clone();
 
         let mut pickled = SortedSet::new();
         if matches!(command, TaskCommand::Python(_)) {
-            if edits.is_empty() && old.python.has_files_of(&new.python) {
+            if edits.is_empty() && old.is_current {
                 return Ok(Vec::new());
             }
             pickled = self.pickles.of_step(&self.run.record, step, task);
@@ -123,7 +131,7 @@ impl<'a> SourceCheck<'a> {
         let trees = [&*old.tree, &*new.tree];
         let reasons = match command {
             TaskCommand::Python(function) => {
-                compare_function(task, function, &pickled, [&*old, &*new], edits)
+                self.compare_function(task, function, &pickled, [&*old, &*new], edits)
             }
             TaskCommand::Notebook(notebook) => compare_notebook(task, &notebook.path, trees, edits),
             TaskCommand::Argv(argv) => {
@@ -135,6 +143,48 @@ impl<'a> SourceCheck<'a> {
         };
         self.answers.insert(question, reasons.clone());
         Ok(reasons)
+    }
+
+    fn compare_function(
+        &self,
+        task: &Task,
+        function: &PythonFunction,
+        pickled: &[String],
+        [old, new]: [&Code<'_>; 2],
+        edits: &[&ProjectEdit],
+    ) -> Vec<PlanReason> {
+        let Some((module, name)) = function.module_and_name() else {
+            return Vec::new();
+        };
+        let mut directories = vec![working_directory(task)];
+        directories.extend(search_path(task));
+        let reachable = |code: &Code<'_>| {
+            ReachableCode::of(&code.python, &directories, (module, name), pickled)
+        };
+        let before = reachable(old);
+
+        if !old.python.has_files_of(&new.python) {
+            let describe = |location: &CodeLocation| match &location.name {
+                Some(changed) if changed == name => function.path.clone(),
+                Some(changed) => format!("{changed} in {}", display_path(&location.file)),
+                None => display_path(&location.file),
+            };
+            let now = reachable(new);
+            let changed =
+                SortedSet::from_iter(now.changes_since(&before).into_iter().map(describe));
+            if !changed.is_empty() {
+                let listed = changed.into_iter().take(REASONS_MAX);
+                return listed.map(PlanReason::SourceChanged).collect();
+            }
+        }
+        let modules = before.files();
+        if modules.iter().any(|file| is_edited(&old.tree, file, edits)) {
+            return vec![PlanReason::SourceUnknown(function.path.clone())];
+        }
+
+        let paths = before.named_paths(&working_directory(task));
+        let paths = SortedSet::from_iter(paths.iter().map(|path| without_dots(path)));
+        self.compare_files(Vec::from_iter(paths), [&*old.tree, &*new.tree])
     }
 
     fn compare_files(&self, paths: Vec<PathBuf>, [old, new]: [&Tree; 2]) -> Vec<PlanReason> {
@@ -160,7 +210,8 @@ impl<'a> SourceCheck<'a> {
         reasons
     }
 
-    /// Such a file may be an output of the command that names it, as in `sort raw.csv > clean.csv`.
+    /// Such a file may be an output of the command that names it, as in `sort raw.csv -o clean.csv`.
+    /// False if it has changed again since.
     fn has_changed_during_run(&self, path: &Path, before: Digest, now: Option<Digest>) -> bool {
         let record = &self.run.record;
         let is_older = || is_older_than_end(record, self.project_dir, path);
@@ -174,17 +225,18 @@ impl<'a> SourceCheck<'a> {
             return true;
         }
 
+        // Without the time of a later edit, a data file is still taken for an output.
+        let is_unknown = now.is_none() || record.ended_at.is_none() || self.project_dir.is_none();
         let edits = record.context.project_edits.iter();
         edits.filter(|edit| edit.covers(path)).any(|edit| {
-            // Other runs write the same data files again, but only people edit code again.
             let is_data = !edit.is_code && !edit.path.is_empty();
-            is_data || is_older()
+            is_older() || (is_data && is_unknown)
         })
     }
 }
 
 impl<'a> Code<'a> {
-    fn new(tree: Rc<Tree>, blobs: &'a dyn BlobSource) -> Rc<Self> {
+    fn new(tree: Rc<Tree>, blobs: &'a dyn BlobSource, is_current: bool) -> Rc<Self> {
         let sources = tree.clone();
         let read = move |path: &Path| {
             let file = sources.resolve_file(path)?;
@@ -194,7 +246,11 @@ impl<'a> Code<'a> {
             ContentReader::new(blobs).read(file).ok()
         };
         let python = PythonProject::new(python_files(&tree), read);
-        Rc::new(Code { tree, python })
+        Rc::new(Code {
+            tree,
+            python,
+            is_current,
+        })
     }
 }
 
@@ -235,42 +291,6 @@ pub(super) fn python_function(task: &Task) -> Option<(&str, &str)> {
         Function::Process(TaskCommand::Python(function)) => function.module_and_name(),
         _ => None,
     }
-}
-
-fn compare_function(
-    task: &Task,
-    function: &PythonFunction,
-    pickled: &[String],
-    [old, new]: [&Code<'_>; 2],
-    edits: &[&ProjectEdit],
-) -> Vec<PlanReason> {
-    let Some((module, name)) = function.module_and_name() else {
-        return Vec::new();
-    };
-    let mut directories = vec![working_directory(task)];
-    directories.extend(search_path(task));
-    let reachable =
-        |code: &Code<'_>| ReachableCode::of(&code.python, &directories, (module, name), pickled);
-    let (before, now) = (reachable(old), reachable(new));
-
-    let describe = |location: &CodeLocation| match &location.name {
-        Some(changed) if changed == name => function.path.clone(),
-        Some(changed) => format!("{changed} in {}", display_path(&location.file)),
-        None => display_path(&location.file),
-    };
-    let changed = SortedSet::from_iter(now.changes_since(&before).into_iter().map(describe));
-    if !changed.is_empty() {
-        let listed = changed.into_iter().take(REASONS_MAX);
-        return listed.map(PlanReason::SourceChanged).collect();
-    }
-    if before
-        .files()
-        .iter()
-        .any(|file| is_edited(&old.tree, file, edits))
-    {
-        return vec![PlanReason::SourceUnknown(function.path.clone())];
-    }
-    Vec::new()
 }
 
 fn compare_notebook(
@@ -316,13 +336,12 @@ pub(crate) fn named_paths<'a>(
     task: &Task,
     texts: impl IntoIterator<Item = &'a str>,
 ) -> Vec<PathBuf> {
-    let is_separator = |c: char| c.is_whitespace() || ";|&<>()=`'\"".contains(c);
     // Try each text as a whole, then word by word in case it is a script, and then what it has in
     // quotes, in case that is a path with spaces.
     let words = texts.into_iter().flat_map(|text| {
         let quoted = text.split(['"', '\'']).skip(1).step_by(2);
         std::iter::once(text)
-            .chain(text.split(is_separator))
+            .chain(words_without_outputs(text))
             .chain(quoted)
     });
 
@@ -334,7 +353,14 @@ pub(crate) fn named_paths<'a>(
     let mut seen = SortedSet::new();
     for word in words.filter(|word| !word.is_empty()).take(WORDS_MAX) {
         let word = word.trim_start_matches("$PWD/");
-        for path in [&directory, &entered].map(|base| without_dots(&base.join(word))) {
+        let mut candidates = vec![directory.join(word), entered.join(word)];
+        if matches!(previous, "-m" | "-um") {
+            let mut bases = vec![directory.clone(), entered.clone(), entered.join("src")];
+            bases.extend(search_path(task));
+            candidates
+                .extend(module_files(&bases, word).take(WORDS_MAX.saturating_sub(paths.len())));
+        }
+        for path in candidates.iter().map(|path| without_dots(path)) {
             if seen.insert(path.clone()) {
                 paths.push(path);
             }
@@ -345,6 +371,29 @@ pub(crate) fn named_paths<'a>(
         previous = word;
     }
     paths
+}
+
+/// The words of a script, without those to which it redirects output.
+fn words_without_outputs(script: &str) -> impl Iterator<Item = &str> {
+    let is_separator = |c: char| c.is_whitespace() || ";|&<()=`'\"".contains(c);
+    script
+        .split('>')
+        .enumerate()
+        .flat_map(move |(index, text)| {
+            let words = text.trim_start().split(is_separator);
+            words.skip(usize::from(index > 0))
+        })
+}
+
+/// The files that `python -m` may run for a module, if it looks in these directories.
+fn module_files(directories: &[PathBuf], module: &str) -> impl Iterator<Item = PathBuf> {
+    let location = PathBuf::from(module.replace('.', "/"));
+    let mut files = vec![location.with_extension("py"), location.join("__main__.py")];
+    let packages = location.ancestors().filter(|it| it.file_name().is_some());
+    files.extend(packages.take(PACKAGES_MAX).map(|it| it.join("__init__.py")));
+    directories
+        .iter()
+        .flat_map(move |directory| Vec::from_iter(files.iter().map(|file| directory.join(file))))
 }
 
 #[cfg(test)]
@@ -364,6 +413,23 @@ mod tests {
         let paths = named_paths(&task, ["sh \"my job.sh\" && cd sql && sh $PWD/d.sh"]);
         for path in ["jobs/my job.sh", "jobs/sql/d.sh"] {
             assert!(paths.contains(&path.into()), "{path}");
+        }
+    }
+
+    #[test]
+    fn a_module_stands_for_its_files_and_a_redirection_for_none() {
+        let paths = named_paths(&Task::default(), ["python -m a.b >> log 2>&1 c >d"]);
+        for path in [
+            "a/b.py",
+            "a/b/__main__.py",
+            "a/__init__.py",
+            "src/a/b.py",
+            "c",
+        ] {
+            assert!(paths.contains(&path.into()), "{path}");
+        }
+        for path in ["log", "d"] {
+            assert!(!paths.contains(&path.into()), "{path}");
         }
     }
 }
