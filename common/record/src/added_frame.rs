@@ -49,6 +49,8 @@ pub struct CallRecord {
     pub fresh_starts: u32,
     /// Whether the function has got other code or inputs since it last made this call.
     pub precedes_edit: bool,
+    /// Whether a retried function has made it before calls that it had not repeated yet.
+    pub is_inserted: bool,
     /// The position of this call in the order in which the function's calls ended.
     pub delivery: Option<u64>,
 }

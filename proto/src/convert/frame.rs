@@ -52,6 +52,7 @@ wire_struct! {
         is_unwinding,
         fresh_starts,
         precedes_edit,
+        is_inserted,
         delivery => end_order,
     }
 }

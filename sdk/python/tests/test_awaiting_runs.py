@@ -162,3 +162,18 @@ def test_a_retry_reruns_the_calls_after_a_new_one(project: Project) -> None:
         project.write("flow.py", PASSES_A_PATH.format(number=number, between=between))
         project.dagmar("retry", "r")
         assert f"result {result}\n" in project.dagmar("show", "r").stdout
+
+    project.write("flow.py", PASSES_A_PATH.format(number=1, between=""))
+    assert "no longer makes call" in project.dagmar("retry", "r").stderr
+
+
+@pytest.mark.parametrize("broken", ["await double('absent')", "await double(path); assert False"])
+def test_a_new_call_counts_after_a_retry_that_has_failed(project: Project, broken: str) -> None:
+    project.write("flow.py", PASSES_A_PATH.format(number=1, between=""))
+    project.dagmar("run", "flow.py", "--run-id", "r")
+    project.write("flow.py", PASSES_A_PATH.format(number=1, between=broken))
+    project.dagmar("retry", "r", expect=1)
+
+    project.write("flow.py", PASSES_A_PATH.format(number=1, between="await double(path)"))
+    project.dagmar("retry", "r")
+    assert "result 2\n" in project.dagmar("show", "r").stdout

@@ -509,6 +509,8 @@ export interface components {
             freshStarts?: number;
             /** @description Whether the function has got other code or inputs since it last made this call. */
             precedesEdit?: boolean;
+            /** @description Whether a retried function has made it before calls that it had not repeated yet. */
+            isInserted?: boolean;
         };
         CancelRunRequest: {
             /** @description An idempotency key: 16 random bytes, unchanged if the request is repeated. */

@@ -70,6 +70,7 @@ impl GroupRow {
                     is_unwinding: call.is_unwinding,
                     fresh_starts: call.fresh_starts,
                     precedes_edit: calls.kept.precede_edit && call.caller.is_none(),
+                    is_inserted: calls.kept.is_new(number),
                     delivery,
                 }),
             });

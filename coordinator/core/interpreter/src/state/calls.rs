@@ -76,10 +76,18 @@ pub struct Calls {
 pub struct KeptCalls {
     /// Whether the function has got other code or inputs since it made them.
     pub precede_edit: bool,
+    /// The first call that the function has made ahead of them, also in an earlier retry.
+    pub first_new_call: Option<u32>,
     /// The number of the first delivery that is the result of a new call.
     pub first_new_result: Option<u64>,
     /// The deliveries below this number have been searched for calls that were left out.
     pub checked_below: u64,
+}
+
+impl KeptCalls {
+    pub fn is_new(&self, frame: u32) -> bool {
+        self.first_new_call.is_some_and(|first| frame >= first)
+    }
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

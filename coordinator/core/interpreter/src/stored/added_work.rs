@@ -48,6 +48,7 @@ fields!(Calls {
 });
 fields!(KeptCalls {
     precede_edit,
+    first_new_call,
     first_new_result,
     checked_below
 });

@@ -71,7 +71,7 @@ impl RunTurn<'_> {
             calls.row_mut(repeated).is_repeated = true;
         }
 
-        self.drop_outdated_kept_calls(group, &call);
+        self.check_kept_calls(group, &call);
 
         let calls = self.run.calls_mut(group);
         if let Some(frame) = calls.frame_by_key.get(&call.key).copied() {
@@ -89,8 +89,12 @@ impl RunTurn<'_> {
         let frame = calls.next_frame;
         let fresh_starts = calls.fresh_starts;
         // A function that has caught up with its predecessor is expected to make new calls.
-        if calls.unrepeated > 0 && calls.first_diverging_call.is_none() {
-            self.report_divergence(group, frame);
+        if calls.unrepeated > 0 {
+            calls.kept.first_new_call.get_or_insert(frame);
+            if calls.first_diverging_call.is_none() {
+                calls.first_diverging_call = Some(frame);
+                self.warn_about_calls(group, describe_divergence(frame));
+            }
         }
         let row = CallRow {
             key: call.key,
@@ -111,12 +115,11 @@ impl RunTurn<'_> {
         self.start_call(group, frame)
     }
 
-    fn report_divergence(&mut self, group: u32, frame: u32) {
-        self.run.calls_mut(group).first_diverging_call = Some(frame);
+    fn warn_about_calls(&mut self, group: u32, message: String) {
         self.out.effects.push(Effect::Event(RunEvent::Warning {
             run: self.run.number,
             path: self.run.calls(group).path.clone(),
-            message: describe_divergence(frame).into(),
+            message: message.into(),
             at: self.entry.wall,
         }));
     }
@@ -299,11 +302,9 @@ impl RunTurn<'_> {
         let calls = self.run.calls_mut(group);
         calls.next_delivery = calls.next_delivery.max(end.delivery + 1);
         calls.deliveries.insert(end.delivery, frame);
-        let is_new = calls
-            .first_diverging_call
-            .is_some_and(|first| frame >= first);
-        if is_new && matches!(end.outcome, CallOutcome::Succeeded(_)) {
-            calls.kept.first_new_result.get_or_insert(end.delivery);
+        if calls.kept.is_new(frame) && matches!(end.outcome, CallOutcome::Succeeded(_)) {
+            let first = calls.kept.first_new_result.get_or_insert(end.delivery);
+            *first = end.delivery.min(*first);
         }
         calls.row_mut(frame).end = Some(end);
 

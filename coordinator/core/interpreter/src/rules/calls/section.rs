@@ -143,6 +143,9 @@ impl RunTurn<'_> {
         }
         calls.fresh_starts = calls.fresh_starts.max(call.fresh_starts);
         calls.kept.precede_edit |= call.precedes_edit && !added.is_dropped;
+        if call.is_inserted {
+            calls.kept.first_new_call.get_or_insert(frame);
+        }
 
         let row = CallRow {
             key,
