@@ -43,6 +43,9 @@ pub struct MetadataFields {
     /// What a failed step inside a call has raised, for the function that waits for it. The text is
     /// written and read by `sdk/python/src/dagmar/runtime/exceptions.py`.
     pub exception: Option<Arc<str>>,
+    /// Whether a retry was to repeat this step, which has `idempotent: false`, and has not started
+    /// it. The step's attempts do not show that, since they include those of earlier generations.
+    pub awaits_repetition: bool,
     /// The paths that the step asked to store while it ran. Its worker turns them into artifacts,
     /// so they never leave the worker.
     pub requested_files: SortedSet<String>,
@@ -145,6 +148,7 @@ impl MetadataFields {
             cold_start,
             exception,
             globals,
+            awaits_repetition: _,
             requested_files,
         } = self;
 

@@ -220,6 +220,7 @@ pub fn full_metadata() -> StepMetadata {
         cold_start: Some("torch".into()),
         globals: Some("00ff\n1a2b3c4d config.RATE".into()),
         exception: Some("['builtins:KeyError']".into()),
+        awaits_repetition: false,
         requested_files: Default::default(),
     })
 }

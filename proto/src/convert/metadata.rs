@@ -32,7 +32,7 @@ wire_struct! {
         cold_start,
         exception,
         globals,
-        ; unsent: requested_files
+        ; unsent: awaits_repetition, requested_files
     }
 }
 

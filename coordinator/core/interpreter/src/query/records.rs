@@ -26,7 +26,6 @@ use dagmar_record::{
 use super::RunningTrials;
 use super::added_frame_records::label_of;
 use super::inputs::InputTracker;
-use crate::retry::NOT_YET_REPEATED;
 use crate::rules::node_end::{output_source_of, rank_of};
 use crate::rules::retry_step::RestartTarget;
 use crate::state::composite::{GroupRow, ItemRange};
@@ -574,7 +573,7 @@ impl RunRow {
         }
 
         let group = self.group_of(section, node_no, &summary);
-        let metadata = match reused {
+        let mut metadata = match reused {
             Some(reused) => reused.metadata.clone(),
             None if group.is_some() => StepMetadata::default(),
             None => self.own_metadata(&summary),
@@ -594,7 +593,8 @@ impl RunRow {
             && graph.runs_once(graph.section(section).kind(node_no))
             && summary.last_trial().is_none()
         {
-            reason = format!("{reason}; {NOT_YET_REPEATED}").into();
+            metadata.awaits_repetition = true;
+            reason = format!("{reason}; the next retry repeats it").into();
         }
         let approval = match summary.end_reason {
             EndReason::ApprovalDecided => self

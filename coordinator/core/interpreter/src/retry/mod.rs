@@ -82,10 +82,6 @@ pub enum CallReuse {
 /// Why a step without a result is not retried automatically.
 pub const MAY_HAVE_RUN: &str = "may have run, and must not run twice";
 
-/// Ends the reason of a step with `idempotent: false` that a retry was to repeat, and has not
-/// started. Its attempts alone would not show that, since they include those of earlier generations.
-pub(crate) const NOT_YET_REPEATED: &str = "the next retry repeats it";
-
 /// The first pass over the run log of an ended run, which finds how its steps ended.
 #[derive(Debug)]
 pub struct RetryPlanner<'a> {

@@ -48,7 +48,7 @@ impl StepOutcome {
 
 /// Whether a step has attempts, other than those that a retry has already decided to repeat.
 pub(super) fn has_started(node: &NodeRecord) -> bool {
-    !node.attempts.is_empty() && !node.reason.ends_with(super::NOT_YET_REPEATED)
+    !node.attempts.is_empty() && !node.metadata.awaits_repetition
 }
 
 /// The steps that must not run twice, by path with `*` for the numbers of frames.
