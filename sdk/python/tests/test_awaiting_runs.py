@@ -161,7 +161,7 @@ def test_a_retry_reruns_the_calls_after_a_new_one(project: Project) -> None:
     for number, between, result in edits:
         project.write("flow.py", PASSES_A_PATH.format(number=number, between=between))
         project.dagmar("retry", "r")
-        assert f"result {result}\n" in project.dagmar("show", "r").stdout
+        assert f"result      {result}\n" in project.dagmar("show", "r").stdout
 
     project.write("flow.py", PASSES_A_PATH.format(number=1, between=""))
     assert "no longer makes call" in project.dagmar("retry", "r").stderr
@@ -176,4 +176,4 @@ def test_a_new_call_counts_after_a_retry_that_has_failed(project: Project, broke
 
     project.write("flow.py", PASSES_A_PATH.format(number=1, between="await double(path)"))
     project.dagmar("retry", "r")
-    assert "result 2\n" in project.dagmar("show", "r").stdout
+    assert "result      2\n" in project.dagmar("show", "r").stdout
