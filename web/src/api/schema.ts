@@ -501,14 +501,14 @@ export interface components {
             endOrder?: number;
             /** @description Whether a later call has tried the same effect again, so that this one keeps its failure. */
             isRepeated?: boolean;
+            /** @description Whether the function has got other code or inputs since it last made this call. */
+            precedesEdit?: boolean;
             /** @description The function made it after it had seen the ends of the calls with a lower `end_order` than this. */
             endsSeen?: number;
             /** @description Whether the function made it while an exception was on its way out, so that it may undo earlier calls. */
             isUnwinding?: boolean;
             /** @description How often the function had started afresh. It is a part of the call's idempotency keys. */
             freshStarts?: number;
-            /** @description Whether the function has got other code or inputs since it last made this call. */
-            precedesEdit?: boolean;
             /** @description Whether a retried function has made it before calls that it had not repeated yet. */
             isInserted?: boolean;
         };
