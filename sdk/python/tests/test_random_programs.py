@@ -15,6 +15,7 @@ import signal
 import subprocess
 from collections import Counter
 from collections.abc import Callable
+from unittest import mock
 
 import pytest
 
@@ -105,7 +106,14 @@ class History:
 
         flags = self.run_or_retry(event)
         effects = self.world.read("effects").splitlines()
-        plain = self.plain(errors, stop="" if event == "kill" else hold)
+        stop = "" if event == "kill" else hold
+        plain = self.plain(errors, stop)
+        has_charged = any(it.startswith("charge") for it in self.done + effects)
+        if has_charged and not stop and "cannot replay" in self.world.read("output"):
+            # A further attempt would have to replay the charge, which a handler may have undone.
+            assert plain.made_calls_in_handlers, "the function has no reason to fail for good"
+            with mock.patch.dict(self.program.options, retry=1):
+                plain = self.plain(errors)
         print(f"effects: {effects}\n  plain: {plain.effects}")
 
         assert self.result() == plain.result, "the result differs"
