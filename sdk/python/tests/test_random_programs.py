@@ -238,6 +238,9 @@ class History:
 
         # All calls are kept up to the first one that had failed, differs, or reaches the edit.
         reached = REACHED_BY.get(edited or "", set())
+        if self.racing and "trial" in reached:
+            # The first call that reaches the edit may be one that is not compared.
+            return
         for old, new in zip(self.comparable(self.previous.last_attempt), expected):
             if old != new or old.endswith("failed") or old.split()[0] in reached:
                 break
