@@ -26,7 +26,8 @@ pub struct ChangedFiles<'a> {
 impl<'a> ChangedFiles<'a> {
     /// The output of the step with this name.
     pub fn to_output(self, step: &str) -> OutputValue {
-        let (first, last) = (self.first.display(), self.last.display());
+        let first = self.first.display();
+        let last = self.last.display();
         OutputValue {
             key: OutputKind::File.key(&format!("{PREFIX}{first}{SEPARATOR}{last}")),
             value: Value::text(step),

@@ -254,7 +254,7 @@ pub const EXPORTS_BYTES_MAX: usize = 16 << 20;
 /// All parameters in the environment together.
 pub const ENVIRONMENT_BYTES_MAX: usize = 1 << 20;
 
-/// The arguments of a call in a resident process that are sent with it. Larger ones get a file.
+/// The arguments of a call that are sent with it. Larger ones get a file.
 pub const INLINE_ARGUMENTS_BYTES_MAX: usize = 32 << 10;
 
 /// The functions for which a worker keeps idle resident processes. Beyond that, those of the least

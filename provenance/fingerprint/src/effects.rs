@@ -89,7 +89,8 @@ impl Effects {
         };
         Effects {
             is_class: statement.is_class_def_stmt(),
-            is_constant: value.is_some_and(|it| it.is_literal_expr() || it.is_f_string_expr()),
+            is_constant: value
+                .is_some_and(|value| value.is_literal_expr() || value.is_f_string_expr()),
             ..collector.found
         }
     }
@@ -154,7 +155,12 @@ impl Collector {
     }
 
     fn add_function(&mut self, function: &StmtFunctionDef) {
-        let mut names = Vec::from_iter(function.parameters.iter().map(|it| it.name().as_str()));
+        let mut names = Vec::from_iter(
+            function
+                .parameters
+                .iter()
+                .map(|parameter| parameter.name().as_str()),
+        );
         // A call of a method may change its arguments in any case.
         if names.first() == Some(&"self") {
             if function.name.as_str() != "__init__" {
@@ -312,7 +318,7 @@ fn origins_of(value: &Expr) -> Vec<Origin> {
         if let Expr::Call(call) = expression
             && callee_name(call).is_some_and(|name| name.starts_with(char::is_uppercase))
         {
-            pending.extend(arguments_of(call).filter(|it| !it.is_subscript_expr()));
+            pending.extend(arguments_of(call).filter(|argument| !argument.is_subscript_expr()));
         }
     }
     origins

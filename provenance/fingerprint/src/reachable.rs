@@ -185,7 +185,10 @@ impl<'p> Search<'p> {
                 let name = text.split('.').next().unwrap_or_default();
                 let meaning = resolver.in_module(module, name);
                 // A pipeline is no argument. It often has the name of its module.
-                let mut statements = meaning.bindings.iter().flat_map(|it| &it.statements);
+                let mut statements = meaning
+                    .bindings
+                    .iter()
+                    .flat_map(|binding| &binding.statements);
                 if !statements.any(is_pipeline) {
                     self.add_meaning(meaning, Route::Direct);
                 }
@@ -294,7 +297,7 @@ impl<'p> Search<'p> {
         for binding in meaning.bindings {
             let attribute = binding.attribute.as_deref();
             let is_call =
-                self.is_dynamic && attribute.is_none_or(|it| CALLING_METHODS.contains(&it));
+                self.is_dynamic && attribute.is_none_or(|name| CALLING_METHODS.contains(&name));
             for statement in binding.statements {
                 let is_task = matches!(project.part(statement).role, Role::Task { .. });
                 let route = if is_call && is_task {
@@ -358,7 +361,12 @@ impl<'p> Search<'p> {
             self.add_meaning(meaning, Route::Direct);
         }
         for (_, part) in project.statements(file) {
-            for import in part.references.imports.iter().filter(|it| it.alias == "*") {
+            for import in part
+                .references
+                .imports
+                .iter()
+                .filter(|import| import.alias == "*")
+            {
                 for imported in self.resolver.imported_files(file, import) {
                     self.expose(imported);
                 }

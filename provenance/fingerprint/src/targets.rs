@@ -218,14 +218,15 @@ impl<'p> Search<'p> {
         let parts = || binding.statements.iter().map(|at| project.part(*at));
         // No call changes a literal, or a builtin, which has no statements.
         let is_constant =
-            parts().all(|it| it.effects.is_constant) && !self.is_rebound(&binding.global);
+            parts().all(|part| part.effects.is_constant) && !self.is_rebound(&binding.global);
         if is_constant && change.usage != Use::Assign {
             return;
         }
 
         // To call a function or a class does not change it, and neither does passing on a task.
-        let is_definition = binding.attribute.is_none() && parts().any(|it| it.name.is_some());
-        let is_task = parts().any(|it| matches!(it.role, Role::Task { .. } | Role::Pipeline(_)));
+        let is_definition = binding.attribute.is_none() && parts().any(|part| part.name.is_some());
+        let is_task =
+            parts().any(|part| matches!(part.role, Role::Task { .. } | Role::Pipeline(_)));
         if is_definition && (change.usage == Use::Call || is_task) {
             return;
         }

@@ -389,8 +389,12 @@ fn words_without_outputs(script: &str) -> impl Iterator<Item = &str> {
 fn module_files(directories: &[PathBuf], module: &str) -> impl Iterator<Item = PathBuf> {
     let location = PathBuf::from(module.replace('.', "/"));
     let mut files = vec![location.with_extension("py"), location.join("__main__.py")];
-    let packages = location.ancestors().filter(|it| it.file_name().is_some());
-    files.extend(packages.take(PACKAGES_MAX).map(|it| it.join("__init__.py")));
+    let packages = location
+        .ancestors()
+        .filter(|path| path.file_name().is_some());
+    for package in packages.take(PACKAGES_MAX) {
+        files.push(package.join("__init__.py"));
+    }
     directories
         .iter()
         .flat_map(move |directory| Vec::from_iter(files.iter().map(|file| directory.join(file))))

@@ -357,10 +357,10 @@ impl<'a> RetryPlanner<'a> {
             };
             adviser.advise(answer)
         };
-        if let Err(section) = rerun.check_unwound_functions(&self.outcomes) {
+        if let Err(unwound) = rerun.check_unwound_functions(&self.outcomes) {
             return Err(RetryError::Unwound {
-                function: rerun.unwound_functions[&section].clone(),
-                advice: advise(&rerun, &section),
+                function: unwound.function,
+                advice: advise(&rerun, &unwound.section),
             });
         }
 

@@ -48,6 +48,13 @@ pub(super) struct RerunSet {
     pub protected: SortedSet<Arc<str>>,
 }
 
+/// A function that would replay calls which it may have undone.
+pub(super) struct UnwoundFunction {
+    pub function: String,
+    /// The section with its calls.
+    pub section: String,
+}
+
 impl RerunSet {
     pub fn check_mark(&self, step: &str, outcomes: &StepOutcomes) -> Result<(), MarkError> {
         let path = step.to_owned();
@@ -67,14 +74,19 @@ impl RerunSet {
     }
 
     /// Refuses to replay calls that may have been undone. That is no concern if all calls of the
-    /// function run again anyway, for example because a step before it does. The error is the path
-    /// of the section with these calls.
-    pub fn check_unwound_functions(&mut self, outcomes: &StepOutcomes) -> Result<(), String> {
+    /// function run again anyway, for example because a step before it does.
+    pub fn check_unwound_functions(
+        &mut self,
+        outcomes: &StepOutcomes,
+    ) -> Result<(), UnwoundFunction> {
         for section in outcomes.unwound_sections() {
             if self.contains(section) {
                 self.fresh_starts.insert(section.clone());
-            } else if self.unwound_functions.contains_key(section) {
-                return Err(section.clone());
+            } else if let Some(function) = self.unwound_functions.get(section) {
+                return Err(UnwoundFunction {
+                    function: function.clone(),
+                    section: section.clone(),
+                });
             }
         }
         Ok(())
