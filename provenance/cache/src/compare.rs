@@ -7,6 +7,7 @@
 use std::cell::OnceCell;
 use std::fmt;
 
+use dagmar_common::collections::SortedSet;
 use dagmar_common::ids::Digest;
 use dagmar_storage::trace::{
     EntryName, FileState, Input, Listing, Observation, Salt, TracedCode, TracedPath,
@@ -26,7 +27,7 @@ pub trait FileView {
     /// The sorted entries of a directory.
     fn list(&self, path: &TracedPath) -> Option<Vec<EntryName>>;
 
-    /// The content of a module, preferably the one with this hash. It need not be verified.
+    /// The content of a small file, such as a module, preferably the one with this hash. It need not be verified.
     fn source(&self, _path: &TracedPath, _hash: Digest) -> Option<Vec<u8>> {
         None
     }
@@ -151,10 +152,21 @@ fn listing_changes(
         _ => return Some(vec![Change::Modified(path.clone())]),
     };
 
-    let mut changes: Vec<Change> = only_in(listing, &current, &listing.names)
+    let added = only_in(&current, &listing.names).filter(|name| {
+        listing.counts(name)
+            || listing
+                .entry_point_groups(name)
+                .is_some_and(|groups| may_have_entry_points(&path.join(name), groups, view))
+    });
+    // A package may have hidden the entry points of another one with its name.
+    let removed = only_in(&listing.names, &current)
+        .filter(|name| listing.counts(name) || listing.entry_point_groups(name).is_some());
+
+    let mut changes: Vec<Change> = added
+        .take(CHANGES_MAX)
         .map(|name| Change::Added(path.join(name)))
         .collect();
-    for name in only_in(listing, &listing.names, &current) {
+    for name in removed.take(CHANGES_MAX) {
         let entry = path.join(name);
         match changes.iter().position(|added| *added.path() == entry) {
             // The name is still there, with another type.
@@ -165,17 +177,34 @@ fn listing_changes(
     Some(changes)
 }
 
-/// Up to `CHANGES_MAX` of the `names` that are missing from `others`, which must be sorted.
-/// Names that cannot affect the step are skipped.
+/// The `names` that are missing from `others`, which must be sorted.
 fn only_in<'a>(
-    listing: &Listing,
     names: &'a [EntryName],
     others: &[EntryName],
 ) -> impl Iterator<Item = &'a EntryName> {
     names
         .iter()
-        .filter(|name| listing.counts(name) && others.binary_search(name).is_err())
-        .take(CHANGES_MAX)
+        .filter(|name| others.binary_search(name).is_err())
+}
+
+/// False if the metadata of a package certainly has no entry point in one of these groups.
+fn may_have_entry_points(
+    metadata: &TracedPath,
+    groups: &SortedSet<String>,
+    view: &dyn FileView,
+) -> bool {
+    let path = TracedPath::new(metadata.as_path().join("entry_points.txt"));
+    let content = match view.state(&path) {
+        Some(FileState::Absent) => return false,
+        Some(FileState::File { hash, .. }) => view.source(&path, hash),
+        _ => None,
+    };
+    let Some(text) = content.and_then(|bytes| String::from_utf8(bytes).ok()) else {
+        return true;
+    };
+    groups
+        .iter()
+        .any(|group| text.contains(&format!("[{group}]")))
 }
 
 impl Change {

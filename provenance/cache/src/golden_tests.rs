@@ -77,6 +77,13 @@ fn inputs() -> Vec<Input> {
             ignored,
             filter,
             may_be_absent: true,
+            packages: (filter == ListingFilter::PackageMetadata).then(|| {
+                Box::new(PackageQuery {
+                    has_all: false,
+                    names: ["six".to_owned()].into(),
+                    groups: ["plugins".to_owned()].into(),
+                })
+            }),
         })
     };
 

@@ -94,7 +94,7 @@ impl<'a> OwnFiles<'a> {
         view: &dyn FileView,
     ) -> Result<(), Conflict> {
         for path in restored {
-            check_replaces_no_link(path, trace, view)?;
+            check_would_replace(path, trace, view)?;
         }
 
         let has_own_file = !self.updated.is_empty() || self.has_tested_file;
@@ -126,19 +126,21 @@ fn state_at(path: &TracedPath, view: &dyn FileView) -> Result<FileState, Conflic
 }
 
 /// Users replace an output by a link, for example to a larger disk. The step would write through
-/// the link, whereas a hit would remove it.
-fn check_replaces_no_link(
+/// the link, whereas a hit would remove it. And `mkdir -p` fails where a file is in its way.
+fn check_would_replace(
     path: &TracedPath,
     trace: &Trace,
     view: &dyn FileView,
 ) -> Result<(), Conflict> {
-    let is_link = matches!(state_at(path, view)?, FileState::Link(_));
-    match trace.written_state(path) {
-        Some(FileState::File { .. } | FileState::Directory) if is_link => {
-            Err(Conflict::NotAsLeft(path.clone()))
-        }
-        _ => Ok(()),
+    let is_in_the_way = match (trace.written_state(path), state_at(path, view)?) {
+        (Some(FileState::File { .. } | FileState::Directory), FileState::Link(_)) => true,
+        (Some(FileState::Directory), FileState::File { .. }) => trace.prior(path).is_none(),
+        _ => false,
+    };
+    if is_in_the_way {
+        return Err(Conflict::NotAsLeft(path.clone()));
     }
+    Ok(())
 }
 
 fn check_has_only_own_entries(

@@ -90,7 +90,9 @@ impl Fork {
     /// Lets the step begin once the pipe is closed, or returns why it must not.
     fn attach(&mut self, recorder: &mut Recorder<'_>) -> Result<(), String> {
         let untraceable = |error: io::Error| format!("the fork cannot be traced: {error}");
-        for (path, access) in self.read_inputs().map_err(untraceable)?.accesses {
+        let inputs = self.read_inputs().map_err(untraceable)?;
+        recorder.inherit_packages(inputs.packages);
+        for (path, access) in inputs.accesses {
             let path: PathBuf = self.project.join(path.as_path()).components().collect();
             let Some(access) = if_unchanged(&path, access) else {
                 self.stop_server();

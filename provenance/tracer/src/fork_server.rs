@@ -198,6 +198,7 @@ impl Startup {
         }
         Ok(Report {
             accesses: inputs,
+            packages: report.packages,
             ..Report::default()
         })
     }

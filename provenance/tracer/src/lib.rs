@@ -11,7 +11,9 @@
 //! | path | meaning |
 //! |---|---|
 //! | `ignore` | the thread's next traced call is not an input |
-//! | `packages` | the thread's next listing only looks for package metadata |
+//! | `directory/PATH` | the thread will make the absolute `PATH` and its parents, and not mind if they exist |
+//! | `packages` | the thread's next listing only looks for the metadata of the packages that the step asks for |
+//! | `package/NAME`, `entry-points/GROUP`, `all-packages` | the step asks for these packages |
 //! | `path-files` | the thread's next listing only looks for Python's `.pth` files |
 //! | `search/NAME/…//PATH` | the thread will look up these names in the absolute `PATH`, until one exists |
 //! | `value/NAME` | the step has looked up this parameter |
@@ -44,6 +46,7 @@ mod concurrent_items;
 pub mod fork;
 pub mod fork_server;
 mod hard_links;
+mod mkdir;
 mod network;
 mod observe;
 mod other_writers;

@@ -15,7 +15,7 @@ use dagmar_common::time::WallTime;
 use dagmar_storage::hash_memo::FileStamp;
 use dagmar_storage::trace::{
     Doubt, EntryName, FileHashes, FileState, Input, Listing, ListingFilter, Observation,
-    Precondition, Prior, TracedPath, Write, list_directory,
+    PackageQuery, Precondition, Prior, TracedPath, Write, list_directory,
 };
 use dagmar_storage::{BlobSource, Charge};
 
@@ -114,6 +114,7 @@ pub fn observe(
     let mut observer = Observer {
         layout,
         accesses: &accesses,
+        packages: &report.packages,
         must_start_empty: SortedSet::new(),
         observed,
     };
@@ -246,6 +247,7 @@ struct Observer<'a> {
     layout: &'a Layout,
     /// By absolute path.
     accesses: &'a SortedMap<TracedPath, Access>,
+    packages: &'a PackageQuery,
     /// New directories that the step might have emptied, had they existed. Its result holds only
     /// while they contain nothing but its own files.
     must_start_empty: SortedSet<&'a Path>,
@@ -478,6 +480,9 @@ impl<'a> Observer<'a> {
             may_be_absent: access.is_replaced,
             ..Listing::default()
         };
+        if filter == ListingFilter::PackageMetadata {
+            listing.packages = Some(Box::new(self.packages.clone()));
+        }
         let mut is_changed_by_others = false;
 
         let all_names: SortedSet<&EntryName> = listed.iter().chain(&present).collect();

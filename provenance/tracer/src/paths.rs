@@ -196,10 +196,7 @@ impl Paths {
     /// absent, since other content may appear in `parent` without affecting the step. If `rest`
     /// contains `..`, the whole path has no normal form, and `parent` is recorded instead.
     fn see_absent_below(&mut self, mut parent: PathBuf, rest: &Path) {
-        if rest
-            .components()
-            .all(|component| matches!(component, Component::Normal(_)))
-        {
+        if is_plain(rest) {
             parent.extend(rest);
         }
         self.see(&parent, Seen::Metadata);
@@ -244,7 +241,7 @@ impl Paths {
         }
         let access = self.access(path);
         if access.is_owned() {
-            access.is_read_back |= seen == Seen::Content || access.before == Found::Directory;
+            access.is_read_back |= seen == Seen::Content;
         } else {
             access.seen = access.seen.max(seen);
         }
@@ -428,8 +425,42 @@ impl Paths {
     /// `preconditions` decides whether its earlier existence matters.
     pub fn make_directory(&mut self, thread: Tracee, path: &Path) {
         match self.found(path) {
+            Found::Absent | Found::Directory if self.access(path).is_ensured => {}
             Found::Absent | Found::Directory => self.replace(thread, path),
             _ => self.see(path, Seen::Metadata),
+        }
+    }
+
+    /// Records that a thread is about to make the absolute `path` and its missing parents, and will
+    /// not act on which of them exist. The step owns them from now on, so the calls that follow tell
+    /// it nothing.
+    pub fn ensure_directory(&mut self, thread: Tracee, path: &Path) {
+        let mut directory = PathBuf::from("/");
+        let mut components = path.components();
+        while let Some(component) = components.next() {
+            let name = Path::new(component.as_os_str());
+            let Some(next) = self.resolve(thread, &directory, name, LastLink::Follow) else {
+                return;
+            };
+            directory = next;
+            match self.found(&directory) {
+                Found::Directory => {}
+                Found::Absent if is_plain(components.as_path()) => break,
+                _ => return,
+            }
+        }
+
+        self.mark_ensured(thread, &directory);
+        for missing in components {
+            directory.push(missing);
+            self.mark_ensured(thread, &directory);
+        }
+    }
+
+    fn mark_ensured(&mut self, thread: Tracee, directory: &Path) {
+        if !self.access(directory).is_mutated() {
+            self.replace(thread, directory);
+            self.access(directory).is_ensured = true;
         }
     }
 
@@ -501,6 +532,7 @@ impl Paths {
         if !access.is_owned() && access.seen > Seen::Nothing {
             record_hash_before(path, access);
         }
+        access.is_ensured = false;
         access
     }
 
@@ -615,6 +647,12 @@ fn may_have_other_writer(access: &Access, after: &Found, is_unshared: bool) -> b
         // Renaming another file to this path needs no opening.
         is_written_by_others || !old.is_same_file(new)
     }
+}
+
+/// Whether a path has nothing but names, and so no `..`.
+fn is_plain(path: &Path) -> bool {
+    path.components()
+        .all(|component| matches!(component, Component::Normal(_)))
 }
 
 /// Appends `name` as `thread` means it: read by the tracer, `/proc/self` would name the tracer.

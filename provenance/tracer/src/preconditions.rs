@@ -42,7 +42,7 @@ impl ChangedPath<'_> {
             // root needs a precondition.
             FileState::Absent => !self.parent().is_some_and(is_temporary),
             // `mkdir` would have failed otherwise.
-            FileState::Directory => true,
+            FileState::Directory if !self.access.is_ensured => true,
             // The step could have read the file between opening and truncating it.
             _ if self.access.is_updated && self.access.is_owned() => true,
             _ => self.access.seen > Seen::Nothing || self.was_in_listing() == Some(false),
@@ -53,17 +53,9 @@ impl ChangedPath<'_> {
     fn has_found_present(&self) -> bool {
         // The removal would have failed otherwise.
         let is_deleted = *self.left == FileState::Absent;
-        let has_failed_to_create = self.access.before == Found::Directory && !self.is_mkdir_p();
+        let has_failed_to_create =
+            self.access.before == Found::Directory && !self.access.is_ensured;
         is_deleted || has_failed_to_create || self.was_in_listing() == Some(true)
-    }
-
-    /// Whether the step only made sure that it has a directory to write to, as `mkdir -p` does:
-    /// after `mkdir` failed, it checked the directory, and changed something in it.
-    fn is_mkdir_p(&self) -> bool {
-        let following = self.accesses.range(self.path..).skip(1);
-        let mut below =
-            following.take_while(|(other, _)| other.as_path().starts_with(self.path.as_path()));
-        self.access.is_read_back && below.any(|(_, access)| access.is_mutated())
     }
 
     /// Whether the step saw the path when it listed its directory. None if there was no full

@@ -13,10 +13,11 @@ use std::time::UNIX_EPOCH;
 
 use dagmar_common::ids::Digest;
 use dagmar_common::time::WallTime;
-use dagmar_storage::trace::{ListingFilter, TracedPath};
+use dagmar_storage::trace::{ListingFilter, PackageQuery, TracedPath};
 use libc::c_int;
 
 use crate::concurrent_items::ConcurrentItems;
+use crate::mkdir;
 use crate::network::{Address, Network, is_system_socket};
 use crate::paths::{LastLink, Paths, real_target};
 use crate::report::{Access, Found, Report, Seen};
@@ -89,6 +90,11 @@ impl<'a> Recorder<'a> {
         }
     }
 
+    /// Starts the report with the packages that the fork server has asked for.
+    pub fn inherit_packages(&mut self, packages: PackageQuery) {
+        self.report.packages = packages;
+    }
+
     /// Starts the report with an input of the fork server.
     pub fn inherit(&mut self, path: PathBuf, access: Access) {
         self.paths.inherit(path, access);
@@ -144,6 +150,10 @@ impl<'a> Recorder<'a> {
                 }
             }
             Err(error) => self.note_error(&error),
+        }
+        // After an error, the calls of `mkdir` count as tests.
+        for directory in mkdir::ensured_directories(thread).unwrap_or_default() {
+            self.paths.ensure_directory(thread, &directory);
         }
     }
 
@@ -338,7 +348,13 @@ impl<'a> Recorder<'a> {
         };
         match subject {
             b"ignore" => hint(Hint::IgnoreNextCall),
+            b"directory" => self.paths.ensure_directory(thread, &absolute_path()),
             b"packages" => hint(Hint::FilterNextListing(ListingFilter::PackageMetadata)),
+            b"package" => self.report.packages.add_name(&text()),
+            b"entry-points" => {
+                self.report.packages.groups.insert(text());
+            }
+            b"all-packages" => self.report.packages.has_all = true,
             b"path-files" => hint(Hint::FilterNextListing(ListingFilter::PathFiles)),
             b"value" => {
                 self.report.values.insert(text());

@@ -16,7 +16,7 @@ use dagmar_common::ids::Digest;
 use dagmar_common::time::WallTime;
 use dagmar_storage::hash_memo::FileStamp;
 use dagmar_storage::metered::{self, MeteredRecord, RecordError};
-use dagmar_storage::trace::{EntryName, ListingFilter, TracedPath};
+use dagmar_storage::trace::{EntryName, ListingFilter, PackageQuery, TracedPath};
 use dagmar_storage::{BlobSource, Charge, regular_file};
 use rustix::fs::{FileType, lstat};
 
@@ -35,6 +35,8 @@ pub struct Report {
     pub saw_all_values: bool,
     pub artifacts: SortedSet<String>,
     pub called: SortedSet<String>,
+    /// Which entries count in the listings that look for package metadata.
+    pub packages: PackageQuery,
     /// Why some calls were not observed.
     pub gap: Option<String>,
     /// The memory that is reserved for a report that was read.
@@ -55,7 +57,9 @@ pub struct Access {
     /// The step has created the path, or discarded its content.
     pub is_replaced: bool,
     pub is_removed: bool,
-    /// The step has read what it had written itself, or looked at a directory after `mkdir`.
+    /// Its only change was to make sure that a directory is there, as `mkdir -p` does.
+    pub is_ensured: bool,
+    /// The step has read what it had written itself.
     pub is_read_back: bool,
     /// What the step left, if it may have changed the path.
     pub after: Option<Found>,
@@ -123,6 +127,7 @@ impl Access {
             is_updated: false,
             is_replaced: false,
             is_removed: false,
+            is_ensured: false,
             is_read_back: false,
             after: None,
             listing: None,
@@ -235,6 +240,10 @@ mod tests {
             saw_all_values: true,
             artifacts: ["*.csv".to_owned()].into(),
             called: ["train".to_owned()].into(),
+            packages: PackageQuery {
+                groups: ["plugins".to_owned()].into(),
+                ..PackageQuery::default()
+            },
             gap: Some("no permission".to_owned()),
             charge: Charge::default(),
         };

@@ -423,7 +423,7 @@ const CALLS: &[(&str, &str, &str, &str)] = &[
     (
         "listed_with_and_without_a_filter",
         "touch a",
-        "announce('packages'); os.listdir(); os.listdir()",
+        "announce('all-packages'); announce('packages'); os.listdir(); os.listdir()",
         ".: [a]",
     ),
     (
@@ -482,8 +482,13 @@ const PRECONDITIONS: &[(&str, &str, &str)] = &[
     ("", "mkdir d; : >d/a", "d: absent"),
     ("", "mkdir d; : >d/a; rm -r d", "d: absent"),
     ("mkdir d", "mkdir d || : >d/a", "d: present"),
-    ("mkdir d", "mkdir -p d; : >e", "d: present"),
-    ("mkdir d", "mkdir -p d; : >d/a", ""),
+    ("mkdir d", "mkdir d || test -d d; : >d/a", "d: present"),
+    ("mkdir d", "mkdir -p d; : >e", ""),
+    ("", "mkdir -p d/e f; : >d/e/a", ""),
+    ("", "mkdir -p -v d", "d: absent"),
+    ("", "test -d d || mkdir -p d", "d: absent"),
+    ("", "echo *; mkdir -p d", "d: absent"),
+    ("mkdir d", "mkdir -p d; rmdir d; mkdir -p d", "d: present"),
     (
         "mkdir d; touch d/a",
         "rm -r d; mkdir d",

@@ -98,7 +98,7 @@ def test_the_finder_agrees_with_pythons_own(project: Project) -> None:
 def test_searches_for_package_metadata_are_announced(project: Project) -> None:
     project.write("demo-1.5.dist-info/METADATA", "Name: demo\nVersion: 1.5\n")
     script = "import importlib.metadata as it; print(it.version('demo'))"
-    assert python(project, "-c", script) == ("1.5\n", ["packages", "list ."])
+    assert python(project, "-c", script) == ("1.5\n", ["package/demo", "packages", "list ."])
 
 
 def test_searches_for_path_files_are_announced(project: Project) -> None:

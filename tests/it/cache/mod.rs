@@ -2,7 +2,8 @@
 
 pub mod artifacts;
 pub mod command;
-pub mod display;
+pub mod daily_loop;
+mod display;
 pub mod force;
 pub mod hits;
 pub mod inputs;

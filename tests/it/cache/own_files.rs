@@ -274,7 +274,7 @@ fn a_deleted_output_comes_back_unless_the_step_might_skip_it() {
 #[test]
 fn a_miss_after_an_undone_edit_names_the_file_in_the_way() {
     let edits = ["echo 1 > in", "echo 2 > in", "echo 1 > in"].map(|edit| (edit, "s", ""));
-    let project = check("mkdir -p out; cat in > out/a", &edits);
+    let project = check("test -d out || mkdir out; cat in > out/a", &edits);
     let why = project.dagmar(&["why", "--cache", "r3/s"]).out;
     assert!(why.contains("r1/s had the same inputs, but out/a"), "{why}");
     project.check(&[("echo 2 > in", "", ""), ("echo 1 > in", "", "")]);

@@ -5,6 +5,7 @@
 
 mod file_hashes;
 mod key;
+mod packages;
 mod path;
 mod preconditions;
 mod side_files;
@@ -16,6 +17,7 @@ use std::path::Path;
 
 use bincode::{Decode, Encode};
 use dagmar_common::code_fingerprint::{EntryPoints, Fingerprint};
+use dagmar_common::collections::SortedSet;
 use dagmar_common::envelope::EnvelopeKind;
 use dagmar_common::error::Error;
 use dagmar_common::ids::Digest;
@@ -23,6 +25,8 @@ use dagmar_common::metadata::StepMetadata;
 use dagmar_common::output::OutputValue;
 pub use file_hashes::{FileHashes, HashRecorder, list_directory};
 pub use key::{KeyPart, Salt, StepKey};
+pub use packages::PackageQuery;
+use packages::is_package_metadata;
 pub use path::{EntryName, EntryType, TracedPath};
 pub use preconditions::{Precondition, Prior};
 pub use side_files::{ChangedFile, ChangedVariable, Clues, FileOrigin, IgnoredFiles, VaryingEntry};
@@ -137,6 +141,8 @@ pub struct Listing {
     pub filter: ListingFilter,
     /// The step creates the directory if it is missing.
     pub may_be_absent: bool,
+    /// Present with [`ListingFilter::PackageMetadata`].
+    pub packages: Option<Box<PackageQuery>>,
 }
 
 /// Each filter selects a subset of the one before it.
@@ -299,12 +305,16 @@ impl Listing {
         listing
     }
 
-    /// Whether adding or removing an entry with this name can affect the step.
+    /// Whether adding or removing an entry can affect the step, as far as its name tells. See also
+    /// [`Self::entry_point_groups`].
     pub fn counts(&self, name: &EntryName) -> bool {
         let is_path_file = name.as_bytes().ends_with(b".pth");
         let is_selected = match self.filter {
             ListingFilter::All => name.as_bytes() != BYTECODE_DIR.as_bytes(),
-            ListingFilter::PackageMetadata => is_path_file || is_package_metadata(name),
+            ListingFilter::PackageMetadata => {
+                let query = self.packages.as_ref();
+                is_path_file || query.is_some_and(|query| query.selects(name))
+            }
             ListingFilter::PathFiles => is_path_file,
         };
         is_selected && self.ignored.binary_search(name).is_err()
@@ -313,13 +323,16 @@ impl Listing {
     /// Whether an entry belongs in `names`. The metadata directory of a package is recorded even
     /// where it does not count, because its name has the package's version.
     pub fn records(&self, name: &EntryName) -> bool {
-        self.counts(name) || (self.filter == ListingFilter::PathFiles && is_package_metadata(name))
+        self.counts(name) || (self.filter != ListingFilter::All && is_package_metadata(name))
     }
-}
 
-fn is_package_metadata(name: &EntryName) -> bool {
-    // Both `*.dist-info` and `*.egg-info`, which Python finds in any case.
-    name.as_bytes().to_ascii_lowercase().ends_with(b"-info")
+    /// The groups of entry points for which the step has searched the metadata with this name, or
+    /// would have. None if there are none.
+    pub fn entry_point_groups(&self, name: &EntryName) -> Option<&SortedSet<String>> {
+        let groups = &self.packages.as_ref()?.groups;
+        let is_searched = is_package_metadata(name) && self.ignored.binary_search(name).is_err();
+        (is_searched && !groups.is_empty()).then_some(groups)
+    }
 }
 
 impl FileState {

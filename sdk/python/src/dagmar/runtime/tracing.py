@@ -54,6 +54,7 @@ def listing_of_packages(directory: str) -> None:
     """The next listing is of this directory, and only looks for package metadata."""
     # After a failed listing the announcement would apply to another one.
     if IS_TRACED and os.path.isdir(directory) and os.access(directory, os.R_OK):
+        announce(b"all-packages")
         announce(b"packages")
 
 

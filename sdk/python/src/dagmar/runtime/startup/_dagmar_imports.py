@@ -1,4 +1,4 @@
-"""Makes the system calls of an import show what it depends on, and nothing else.
+"""Makes the system calls of Python's own library show what it depends on, and nothing else.
 
 `provenance/tracer/src/lib.rs` lists the announcements. `docs/guides/python-steps.md` lists what
 this changes in the interpreter.
@@ -55,8 +55,10 @@ def announce(message: bytes) -> None:
 
 
 def install() -> None:
-    """Adapts the import system of this process, once."""
+    """Adapts this process, once. The first call may come before `os` is imported."""
     global _is_installed
+    if "os" in sys.modules:
+        _wrap_makedirs(sys.modules["os"])
     if _is_installed:
         return
     _is_installed = True
@@ -112,6 +114,12 @@ class FileFinder(machinery.FileFinder):  # type: ignore[misc]
                 return self._get_spec(modules[entry], fullname, path, None, target)
         return namespace
 
+    def _get_spec(self, loader_class: "Any", fullname: str, *arguments: "Any") -> "Any":
+        spec = super()._get_spec(loader_class, fullname, *arguments)
+        if _is_metadata_module(fullname):
+            _wrap_after_import(spec.loader)
+        return spec
+
     def _find_package(self, fullname: str, directory: str, target: "Any") -> "Any":
         modules = {"__init__" + suffix: loader for suffix, loader in self._loaders}
         for entry, kind in _existing(directory, list(modules)):
@@ -163,28 +171,32 @@ def _absolute(path: str) -> str:
     return path if path.startswith("/") else f"{posix.getcwd()}/{path}"
 
 
-# Directory listings
+# Directories
 
 
 def _audit(event: str, arguments: "tuple[Any, ...]") -> None:
-    if event == "os.listdir":
-        try:
+    try:
+        if event == "os.listdir":
             _announce_listing(sys._getframe(1), arguments[0])
-        except Exception:
-            # An error would fail the listing. Without an announcement, all of it is an input.
-            pass
+        elif event == "os.mkdir":
+            _announce_mkdir(sys._getframe(1), arguments[0])
+    except Exception:
+        # An error would fail the call. Without an announcement, the step only has more inputs.
+        pass
 
 
 def _announce_listing(caller: "FrameType", directory: "Any") -> None:
     """Tells the tracer if Python looks only for path files or for package metadata."""
     module = caller.f_globals["__name__"]
     function = caller.f_code.co_name
-    # Packages such as setuptools have their own copy of the backport.
-    is_metadata = module == "importlib.metadata" or module.endswith("importlib_metadata")
     if module == "site" and function == "addsitedir":
         subject = b"path-files"
-    # In an egg, the metadata has another name.
-    elif is_metadata and function == "children" and not str(directory).lower().endswith(".egg"):
+    elif _is_metadata_module(module) and function == "children":
+        # In an egg, the metadata has another name.
+        if str(directory).lower().endswith(".egg"):
+            return
+        if not _is_inside("search_packages"):
+            announce(b"all-packages")
         subject = b"packages"
     else:
         return
@@ -192,6 +204,138 @@ def _announce_listing(caller: "FrameType", directory: "Any") -> None:
     # After a failed listing the announcement would apply to another one.
     if posix.access(f"{directory}/.", posix.R_OK):
         announce(subject)
+
+
+def _announce_mkdir(caller: "FrameType", path: "Any") -> None:
+    """Tells the tracer if `Path.mkdir` does not mind an existing directory."""
+    is_pathlib = caller.f_globals["__name__"].partition(".")[0] == "pathlib"
+    if is_pathlib and caller.f_code.co_name == "mkdir" and caller.f_locals["exist_ok"]:
+        if not caller.f_locals["parents"]:
+            # If this fails, so does the call, and the step can notice that.
+            parent = _absolute(posix.fspath(path)).rpartition("/")[0]
+            posix.stat(f"{parent}/", dir_fd=_UNOBSERVED)
+        _announce_directory(path)
+
+
+def _wrap_makedirs(os: "Any") -> None:
+    """`makedirs` tests the parent before its first audit event, so the hook would be too late."""
+    original = os.makedirs
+    if hasattr(original, "__wrapped__"):
+        return
+
+    def makedirs(name: "Any", mode: int = 0o777, exist_ok: bool = False) -> "Any":
+        if exist_ok:
+            _announce_directory(name)
+        return original(name, mode, exist_ok)
+
+    os.makedirs = _disguise(makedirs, original)
+
+
+def _announce_directory(path: "Any") -> None:
+    try:
+        name = sys.modules["os"].fsdecode(path)
+        if name:
+            posix.access(f"/dev/null/dagmar/directory{_absolute(name)}", posix.F_OK)
+    except (OSError, TypeError, ValueError):
+        # The call itself reports what is wrong with the path.
+        pass
+
+
+def _disguise(wrapper: "Any", original: "Any") -> "Any":
+    """Like `functools.wraps`, which is not built in."""
+    for attribute in ("__module__", "__name__", "__qualname__", "__doc__"):
+        setattr(wrapper, attribute, getattr(original, attribute))
+    wrapper.__wrapped__ = original
+    return wrapper
+
+
+# Package metadata
+
+
+def _is_metadata_module(name: str) -> bool:
+    # Packages such as setuptools have their own copy of the backport.
+    return name == "importlib.metadata" or name.rpartition(".")[2] == "importlib_metadata"
+
+
+def _is_inside(function: str) -> bool:
+    """Whether this thread is in a call of one of the wrappers below."""
+    frame: FrameType | None = sys._getframe(1)
+    while frame and not (frame.f_code.co_name == function and frame.f_globals is globals()):
+        frame = frame.f_back
+    return frame is not None
+
+
+def _wrap_after_import(loader: "Any") -> None:
+    def exec_module(module: "Any") -> None:
+        type(loader).exec_module(loader, module)
+        # In a module of another design, each listing counts with all packages.
+        if hasattr(getattr(module, "FastPath", None), "search") and hasattr(module, "EntryPoints"):
+            _wrap_metadata(module)
+
+    loader.exec_module = exec_module
+
+
+def _wrap_metadata(module: "Any") -> None:
+    """Announces what a search is for. The module lists a directory once for all of its searches."""
+    search, entry_points = module.FastPath.search, module.entry_points
+
+    def search_packages(directory: "Any", prepared: "Any") -> "Any":
+        name = getattr(prepared, "name", None)
+        if name:
+            _announce_query("package", name)
+        elif not _is_inside("collect_entry_points"):
+            announce(b"all-packages")
+        return search(directory, prepared)
+
+    def collect_entry_points(**selection: "Any") -> "Any":
+        found = entry_points(**selection)
+        return _announce_selection(found, selection) if selection else _AllEntryPoints(found)
+
+    module.FastPath.search = _disguise(search_packages, search)
+    module.entry_points = _disguise(collect_entry_points, entry_points)
+
+
+def _announce_selection(selected: "Any", selection: "dict[str, Any]") -> "Any":
+    _announce_query("entry-points", selection.get("group"))
+    if "group" in selection:
+        for entry_point in selected:
+            # A new package with the same name would hide this one.
+            _announce_query("package", getattr(entry_point.dist, "_normalized_name", None))
+    return selected
+
+
+def _announce_query(subject: str, name: object) -> None:
+    if isinstance(name, str) and name.isprintable() and len(name) < _PATH_CHARS_MAX:
+        announce(f"{subject}/{name}".encode())
+    else:
+        announce(b"all-packages")
+
+
+class _AllEntryPoints:
+    """Stands for the result of `entry_points()`, of which most callers select one group.
+
+    Any other use depends on all packages. In a subclass, C code could make that use unnoticed.
+    """
+
+    def __init__(self, found: "Any") -> None:
+        self.found = found
+
+    def __getattribute__(self, name: str) -> "Any":
+        found = object.__getattribute__(self, "found")
+        if name == "select":
+            return lambda **selection: _announce_selection(found.select(**selection), selection)
+        if name != "__class__":
+            announce(b"all-packages")
+        return getattr(found, name)
+
+
+def _forward(method: str) -> "Any":
+    """Operators bypass `__getattribute__`."""
+    return lambda self, *arguments: getattr(self, method)(*arguments)
+
+
+for _name in "add contains delitem eq getitem hash iter len or repr ror setitem".split():
+    setattr(_AllEntryPoints, f"__{_name}__", _forward(f"__{_name}__"))
 
 
 # Bytecode
