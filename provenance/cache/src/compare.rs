@@ -10,7 +10,7 @@ use std::fmt;
 use dagmar_common::collections::SortedSet;
 use dagmar_common::ids::Digest;
 use dagmar_storage::trace::{
-    EntryName, FileState, Input, Listing, Observation, Salt, TracedCode, TracedPath,
+    EntryName, FileState, Input, Listing, Observation, Salt, Trace, TracedCode, TracedPath,
 };
 
 use crate::code::{current_fingerprints, relevant_changes};
@@ -109,6 +109,13 @@ impl Comparison {
             }
         }
     }
+}
+
+/// Whether the step has only tested that an input is a file, and it still is one. Such an input needs
+/// no [`Comparison`].
+pub fn passes_test(trace: &Trace, input: &Input, view: &dyn FileView) -> bool {
+    trace.tested_files.contains(&input.path)
+        && matches!(view.state(&input.path), Some(FileState::File { .. }))
 }
 
 /// None if the view cannot tell.

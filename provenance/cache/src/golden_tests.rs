@@ -180,6 +180,7 @@ fn a_trace_is_stable() {
         Prior::Present,
         Prior::Unknown,
         Prior::Content,
+        Prior::File,
     ] {
         let path = TracedPath::new("out");
         trace.preconditions.push(Precondition { path, found });
@@ -191,6 +192,7 @@ fn a_trace_is_stable() {
     ] {
         trace.key.parts.insert(part, digest(10));
     }
+    trace.tested_files.insert(TracedPath::new("in"));
     trace.ignored.patterns.push("logs/**".into());
     trace.ignored.read.push(TracedPath::new("logs/read"));
     trace.ignored.written.push(TracedPath::new("logs/written"));

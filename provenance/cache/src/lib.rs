@@ -19,7 +19,7 @@ mod tests;
 mod views;
 
 pub use code::{stored_source, traced_code};
-pub use compare::{Change, Comparison, FileView};
+pub use compare::{Change, Comparison, FileView, passes_test};
 pub use restore::{Conflict, Restoration};
 pub use result_cache::{CacheEntry, CachedResult, ResultCache, Selector};
 pub use reuse::{OwnFiles, ReuseSite};

@@ -11,6 +11,7 @@
 //! | path | meaning |
 //! |---|---|
 //! | `ignore` | the thread's next traced call is not an input |
+//! | `type/PATH` | if the thread's next lookup is of this `PATH`, it only asks what kind of file that is |
 //! | `directory/PATH` | the thread will make the absolute `PATH` and its parents, and not mind if they exist |
 //! | `packages` | the thread's next listing only looks for the metadata of the packages that the step asks for |
 //! | `package/NAME`, `entry-points/GROUP`, `all-packages` | the step asks for these packages |

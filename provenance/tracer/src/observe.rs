@@ -21,11 +21,12 @@ use dagmar_storage::{BlobSource, Charge};
 
 use crate::bytecode;
 use crate::hard_links;
-use crate::paths::HASHED_BEFORE_BYTES_MAX;
+use crate::paths::{HASHED_BEFORE_BYTES_MAX, LastLink, Paths};
 use crate::preconditions::ChangedPath;
 use crate::report::{Access, Found, Report, Seen};
 use crate::runtime_files::{is_java_process_file, is_sqlite_index};
 use crate::side_files::{IgnoreRules, SideFiles};
+use crate::tracee::Tracee;
 
 /// The directories around a step. All paths are canonical.
 #[derive(Clone, Debug, Default)]
@@ -46,12 +47,17 @@ pub struct Layout {
     /// When the run started, if its steps share the project instead of having a copy each.
     pub in_place_since: Option<WallTime>,
     pub ignore: IgnoreRules,
+    /// The files and directories that the worker will read, because the step has returned their
+    /// paths. They are absolute, but need not be canonical.
+    pub returned: Vec<PathBuf>,
 }
 
 #[derive(Clone, Debug, Default)]
 pub struct Observed {
     /// Sorted by path. The caller still has to salt the hashes of credential files.
     pub inputs: Vec<Input>,
+    /// The project files among the inputs of which the step has only learned that they are files.
+    pub tested_files: SortedSet<TracedPath>,
     /// Sorted by path.
     pub writes: Vec<Write>,
     /// Sorted by path.
@@ -87,6 +93,7 @@ pub fn observe(
         gap: Some(format!("cannot read the tracer's report: {error}")),
         ..Report::default()
     });
+    add_returned(&mut report.accesses, layout);
     let sockets = report
         .sockets
         .iter()
@@ -133,6 +140,31 @@ pub fn observe(
     observed.writes.sort_by(|a, b| a.path.cmp(&b.path));
     observed.preconditions.sort_by(|a, b| a.path.cmp(&b.path));
     observed
+}
+
+/// Adds what the step has returned, as if it had read that before it ended.
+fn add_returned(accesses: &mut SortedMap<TracedPath, Access>, layout: &Layout) {
+    let worker = Tracee(std::process::id() as i32);
+    let mut reads = Paths::default();
+    for path in &layout.returned {
+        if let Some(root) = reads.resolve(worker, "/".as_ref(), path, LastLink::Follow)
+            && !layout.is_private(&root)
+        {
+            reads.read_tree(&root);
+        }
+    }
+
+    for (path, read) in reads.accesses() {
+        let access = accesses
+            .entry(path)
+            .or_insert_with(|| Access::new(read.before));
+        if !access.is_mutated() {
+            access.seen = access.seen.max(read.seen);
+        }
+        if !matches!(access.listing, Some((ListingFilter::All, _))) {
+            access.listing = read.listing.or(access.listing.take());
+        }
+    }
 }
 
 impl Observed {
@@ -293,6 +325,11 @@ impl<'a> Observer<'a> {
         }
 
         if current.matches(&access.before) || current.is_only_relinked(access) {
+            let relative = self.relative(path);
+            let is_project_file = relative.is_in_project() && current.state.hash().is_some();
+            if is_project_file && access.seen == Seen::Type {
+                self.observed.tested_files.insert(relative);
+            }
             self.add_input(path, Observation::State(current.state));
         } else {
             self.add_doubt(Doubt::ChangedWhileRunning, path);
@@ -306,7 +343,8 @@ impl<'a> Observer<'a> {
         let was_written = access.is_replaced || access.is_updated;
         let is_gone = current.state == FileState::Absent;
         // The step has looked for the path, and later only removed it: a flag file, for example.
-        let was_consumed = access.seen == Seen::Metadata && !was_written && is_gone;
+        let was_looked_up = matches!(access.seen, Seen::Type | Seen::Metadata);
+        let was_consumed = was_looked_up && !was_written && is_gone;
 
         let mut is_update = false;
         match &access.before {

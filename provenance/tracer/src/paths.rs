@@ -488,6 +488,11 @@ impl Paths {
         }
     }
 
+    /// Records everything at and below a path as read.
+    pub fn read_tree(&mut self, root: &Path) {
+        self.read_moved_tree(root, root);
+    }
+
     /// Records everything at and below `from` as read, since it becomes the content of `to`, and
     /// pairs each path with its new one.
     fn read_moved_tree(&mut self, from: &Path, to: &Path) -> Vec<Move> {

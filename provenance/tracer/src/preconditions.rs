@@ -29,6 +29,9 @@ impl ChangedPath<'_> {
                 .has_found_absent()
                 .then_some(Prior::State(FileState::Absent));
         }
+        if self.access.seen == Seen::Type && matches!(self.access.before, Found::File { .. }) {
+            return Some(Prior::File);
+        }
         if self.access.seen > Seen::Nothing {
             return Some(self.state_before().map_or(Prior::Unknown, Prior::State));
         }

@@ -38,6 +38,8 @@ pub struct Recorder<'a> {
     paths: Paths,
     network: Network,
     hints: HashMap<Tracee, Hint>,
+    /// The path of which each thread has announced that it will only test the type.
+    type_tests: HashMap<Tracee, PathBuf>,
     report: Report,
     has_seen_call: bool,
     server_phase: ServerPhase,
@@ -83,6 +85,7 @@ impl<'a> Recorder<'a> {
             paths: Paths::default(),
             network: Network::default(),
             hints: HashMap::new(),
+            type_tests: HashMap::new(),
             report,
             has_seen_call: false,
             server_phase: ServerPhase::Observed,
@@ -141,7 +144,7 @@ impl<'a> Recorder<'a> {
     }
 
     pub fn on_exec(&mut self, thread: Tracee) {
-        self.hints.remove(&thread);
+        self.forget_hints(thread);
         // The kernel maps the program and its dynamic loader without an `open` that we could see.
         match thread.mapped_files() {
             Ok(files) => {
@@ -158,7 +161,12 @@ impl<'a> Recorder<'a> {
     }
 
     pub fn on_exit(&mut self, thread: Tracee) {
+        self.forget_hints(thread);
+    }
+
+    fn forget_hints(&mut self, thread: Tracee) {
         self.hints.remove(&thread);
+        self.type_tests.remove(&thread);
     }
 
     pub fn note_gap(&mut self, reason: String) {
@@ -312,8 +320,12 @@ impl<'a> Recorder<'a> {
         if bytes.is_empty() {
             return Ok(());
         }
+        let seen = match self.type_tests.remove(&stop.thread) {
+            Some(tested) if tested == path => Seen::Type,
+            _ => Seen::Metadata,
+        };
         if let Some(path) = self.resolve(stop, argument, &path)? {
-            self.paths.see(&path, Seen::Metadata);
+            self.paths.see(&path, seen);
         }
         Ok(())
     }
@@ -348,6 +360,10 @@ impl<'a> Recorder<'a> {
         };
         match subject {
             b"ignore" => hint(Hint::IgnoreNextCall),
+            b"type" => {
+                let path = OsStr::from_bytes(argument).into();
+                self.type_tests.insert(thread, path);
+            }
             b"directory" => self.paths.ensure_directory(thread, &absolute_path()),
             b"packages" => hint(Hint::FilterNextListing(ListingFilter::PackageMetadata)),
             b"package" => self.report.packages.add_name(&text()),

@@ -73,6 +73,9 @@ pub struct Access {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
 pub enum Seen {
     Nothing,
+    /// Whether it exists, and whether it is a file, a directory or a link.
+    Type,
+    /// This includes the size, for which the content stands.
     Metadata,
     Content,
 }

@@ -20,7 +20,8 @@ RECORDER = """
 
     def access(path, mode, access=posix.access):
         if isinstance(path, bytes) and path.startswith(b"/dev/null/dagmar/"):
-            CALLS.append(path[17:].decode())
+            if not path[17:].startswith((b"type/", b"directory/")):
+                CALLS.append(path[17:].decode())
         return access(path, mode)
 
     def audit(event, args):

@@ -1,4 +1,5 @@
-//! Going back to an earlier configuration and installing a package run only the steps that notice.
+//! Going back to an earlier configuration, editing a file and installing a package run only the
+//! steps that can notice it.
 
 use crate::support::cache::{EditedProject, cached_script};
 
@@ -44,6 +45,60 @@ fn a_step_that_can_notice_its_directory_runs_again() {
 except OSError: os.makedirs('out/new', exist_ok=True)",
     ] {
         check_return(&python(program), "s");
+    }
+}
+
+#[test]
+fn a_test_of_a_file_does_not_depend_on_its_content() {
+    for test in ["os.path.isfile('a')", "pathlib.Path('a').is_file()"] {
+        let script = python(&format!("print({test})"));
+        EditedProject::new(&cached_script(&script)).check(&[
+            ("echo 1 > a", "s", "True"),
+            ("echo 22 > a", "", "True"),
+            ("rm a; mkdir a", "s", "False"),
+        ]);
+    }
+
+    let script = python("print(os.path.isfile('a') and os.path.getsize('a'))");
+    EditedProject::new(&cached_script(&script))
+        .check(&[("echo 1 > a", "s", "2"), ("echo 22 > a", "s", "3")]);
+}
+
+#[test]
+fn an_output_that_is_tested_first_may_have_any_content() {
+    let script = python("print(os.path.exists('out'))") + "; cat in > out";
+    let project = EditedProject::new(&cached_script(&script));
+    project.check(&[
+        ("touch out; echo A > in", "s", "True"),
+        ("echo B > in", "s", "True"),
+        ("echo A > in", "", "True"),
+    ]);
+    assert_eq!(project.project.read("out"), "A\n");
+    project.check(&[("rm out", "s", "False")]);
+}
+
+#[test]
+fn a_file_that_the_worker_stores_counts_by_its_content() {
+    for (keys, script) in [
+        ("catalog: {put: [d/a]}", "true"),
+        ("returns: [{name: data, type: file}]", "data=d/a"),
+        ("returns: [{name: data, type: dir}]", "data=d"),
+    ] {
+        let pipeline = format!(
+            "steps:
+  s:
+    cache: true
+    {keys}
+    command: python3 -c \"import os; os.path.exists('d/a')\"; {script}"
+        );
+        let project = EditedProject::new(&pipeline);
+        project.check(&[
+            ("mkdir d; echo 1 > d/a", "s", ""),
+            ("", "", ""),
+            ("echo 2 > d/a", "s", ""),
+        ]);
+        let executed = if script == "data=d" { "s" } else { "" };
+        project.check(&[("touch d/b", executed, "")]);
     }
 }
 

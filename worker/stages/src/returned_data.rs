@@ -88,6 +88,22 @@ pub fn restore_references(
     }
 }
 
+/// The paths that outputs with a declared type name. The files of markers are not among them,
+/// because the step itself has copied those.
+pub fn paths_in(task: &Task, kinds: &ParameterKinds, outputs: &[OutputValue]) -> Vec<String> {
+    let mut paths = Vec::new();
+    for OutputValue { key, value, .. } in outputs {
+        let name = OutputKind::Parameter.name_in(key);
+        let is_data = name.is_some_and(|name| declared_kind(task, kinds, name).is_data());
+        if is_data && is_text_or_list(value) && !has_markers(value) {
+            for (_, path) in listed_strings(value.raw_json()) {
+                paths.push(path);
+            }
+        }
+    }
+    paths
+}
+
 fn is_text_or_list(value: &Value) -> bool {
     value.raw_json().starts_with(['"', '['])
 }

@@ -76,6 +76,9 @@ pub struct Trace {
     /// What `cache: {ignore: [...]}` has kept out of the other fields.
     pub ignored: IgnoredFiles,
     pub clues: Clues,
+    /// The project files among the inputs of which the step has only learned that they are files.
+    /// Their content does not count, but `reproduce` needs it to put them there.
+    pub tested_files: SortedSet<TracedPath>,
     /// Reserves the memory of a loaded record. It is not stored.
     pub charge: Charge,
 }

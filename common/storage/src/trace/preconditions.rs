@@ -22,6 +22,8 @@ pub enum Prior {
     /// The step updated the file. The trace has the content before as an input, and the content
     /// after as a write.
     Content,
+    /// The step only learned that a regular file is there.
+    File,
 }
 
 impl Prior {
@@ -33,6 +35,7 @@ impl Prior {
         match self {
             Prior::State(state) => state.matches(current, salt) == Some(true),
             Prior::Present => *current != FileState::Absent,
+            Prior::File => current.hash().is_some(),
             Prior::Unknown | Prior::Content => false,
         }
     }

@@ -9,7 +9,9 @@ use std::collections::HashMap;
 use std::collections::hash_map::Entry::{Occupied, Vacant};
 use std::path::Path;
 
-use dagmar_cache::{Change, Comparison, FileView, LiveFiles, stored_source, without_ignored};
+use dagmar_cache::{
+    Change, Comparison, FileView, LiveFiles, passes_test, stored_source, without_ignored,
+};
 use dagmar_common::error::Error;
 use dagmar_common::ids::Digest;
 use dagmar_common::time::WallTime;
@@ -214,8 +216,9 @@ impl<'a> TraceCheck<'a> {
                     .is_ok()
         };
 
-        let mut comparison =
-            check.compare_all(trace.inputs.iter().filter(|input| !is_overwritten(input)));
+        let counts =
+            |input: &&Input| !is_overwritten(input) && !passes_test(trace, input, check.visible);
+        let mut comparison = check.compare_all(trace.inputs.iter().filter(counts));
         comparison.merge(Comparison {
             changes: check.changed_own_paths(trace),
             unknown: None,

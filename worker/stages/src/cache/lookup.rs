@@ -14,11 +14,11 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Instant;
 
-use dagmar_cache::without_ignored;
 use dagmar_cache::{
     CachedResult, Change, Comparison, Conflict, FileView, OwnFiles, Restoration, ReuseSite,
     Selector,
 };
+use dagmar_cache::{passes_test, without_ignored};
 use dagmar_common::cache_status::CacheStatus;
 use dagmar_common::collections::SortedSet;
 use dagmar_common::data::FileContent;
@@ -603,7 +603,8 @@ impl Trial<'_> {
     fn check_inputs_unchanged(&self, trace: &Trace, view: &StepView<'_>) -> Result<(), Reasons> {
         // In place, the content before an update is gone. `OwnFiles` checks the content after it.
         let is_updated = |input: &Input| self.is_in_place() && trace.has_updated(&input.path);
-        let inputs = trace.inputs.iter().filter(|input| !is_updated(input));
+        let counts = |input: &&Input| !is_updated(input) && !passes_test(trace, input, view);
+        let inputs = trace.inputs.iter().filter(counts);
         let mut comparison = Comparison::with_code(
             inputs,
             &trace.code,

@@ -11,6 +11,7 @@ use dagmar_cache::{Change, FileView};
 use dagmar_common::artifact::PathPattern;
 use dagmar_storage::trace::{FileState, Input, Observation, TracedPath, Write};
 use dagmar_storage::tree::Found;
+use dagmar_tracer::Observed;
 use dagmar_worker_host::run_as;
 use dagmar_worker_task::location::task_directory;
 
@@ -20,24 +21,26 @@ use super::view::StepView;
 use crate::matches::{Match, Matches};
 
 impl Trial<'_> {
-    /// The matches of `patterns` that are neither written nor read yet, as inputs.
-    pub fn put_inputs<'p>(
+    /// Adds the matches of `patterns` that are neither written nor read yet, as inputs.
+    pub fn add_put_inputs<'p>(
         &self,
-        patterns: impl Iterator<Item = &'p str>,
-        inputs: &[Input],
-        writes: &[Write],
-    ) -> Vec<Input> {
+        patterns: impl Iterator<Item = &'p str> + Clone,
+        observed: &mut Observed,
+    ) {
         let view = StepView::of(self, None);
-        let mut put = Vec::new();
-        for path in self.unknown_matches(patterns, &view, &[inputs], writes) {
+        if !observed.tested_files.is_empty() {
+            for path in self.unknown_matches(patterns.clone(), &view, &[], &observed.writes) {
+                observed.tested_files.remove(&path);
+            }
+        }
+        for path in self.unknown_matches(patterns, &view, &[&observed.inputs], &observed.writes) {
             if let Some(state) = view.state(&path) {
-                put.push(Input {
+                observed.inputs.push(Input {
                     path,
                     observed: Observation::State(state),
                 });
             }
         }
-        put
     }
 
     /// The files that the step would put now, and that a trace does not have.

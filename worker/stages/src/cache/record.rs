@@ -50,7 +50,7 @@ use super::view::StepView;
 use super::{add_metadata, canonical, log, side_by_side};
 use crate::catalog_put::OutputWriter;
 use crate::workspaces::Workspaces;
-use crate::{Attempt, EndedTrial, Workspace};
+use crate::{Attempt, EndedTrial, Workspace, returned_data};
 
 /// A longer reason is cut off.
 const REASON_CHARS_MAX: usize = 300;
@@ -179,7 +179,9 @@ impl Trial<'_> {
         } else if task.environment.executor.is_some() {
             not_traced("an executor plugin started it")
         } else {
-            let layout = self.layout(self.ignore_rules(&patterns, outcome));
+            let returned = returned_data::paths_in(task, &self.start.kinds, &outcome.outputs);
+            let returned = returned.iter().map(|path| ended.directory.join(path));
+            let layout = self.layout(self.ignore_rules(&patterns, outcome), returned.collect());
             let report = report_path(&ended.output);
             let hashes = workspaces.file_hashes();
             run_as::impersonate(|| dagmar_tracer::observe(&report, &layout, hashes, workspaces))
@@ -194,8 +196,7 @@ impl Trial<'_> {
             .iter()
             .any(|doubt| matches!(doubt, Doubt::NotTraced(_)))
         {
-            let put = self.put_inputs(patterns, &observed.inputs, &observed.writes);
-            observed.inputs.extend(put);
+            self.add_put_inputs(patterns, &mut observed);
         }
         observed.inputs.sort_unstable();
         observed
@@ -224,7 +225,7 @@ impl Trial<'_> {
     }
 
     /// The directories by which the paths in the tracer's report are classified.
-    fn layout(&self, ignore: IgnoreRules) -> Layout {
+    fn layout(&self, ignore: IgnoreRules, returned: Vec<PathBuf>) -> Layout {
         let workspaces = self.workspaces;
         let state = workspaces.blobs.parent().map(canonical);
         let mut private = workspaces.private_dirs();
@@ -253,6 +254,7 @@ impl Trial<'_> {
                 .cloned(),
             private,
             ignore,
+            returned,
             state: state.filter(|state| state.starts_with(self.project)),
         }
     }
@@ -361,6 +363,7 @@ impl Recorder<'_> {
         let mut trace = Trace {
             key,
             inputs: observed.inputs,
+            tested_files: observed.tested_files,
             writes: observed.writes,
             preconditions: observed.preconditions,
             connections: observed.connections,
@@ -683,6 +686,7 @@ impl Recorder<'_> {
         };
         if trace.writes.iter().any(reveals) {
             trace.inputs.clear();
+            trace.tested_files.clear();
             trace.writes.clear();
             trace.preconditions.clear();
             trace.doubts = not_traced("the name of a file that it wrote has a secret").doubts;

@@ -57,8 +57,9 @@ def announce(message: bytes) -> None:
 def install() -> None:
     """Adapts this process, once. The first call may come before `os` is imported."""
     global _is_installed
-    if "os" in sys.modules:
-        _wrap_makedirs(sys.modules["os"])
+    os = sys.modules.get("os")
+    if os and not hasattr(os.makedirs, "__wrapped__"):
+        _wrap_os(os)
     if _is_installed:
         return
     _is_installed = True
@@ -116,8 +117,13 @@ class FileFinder(machinery.FileFinder):  # type: ignore[misc]
 
     def _get_spec(self, loader_class: "Any", fullname: str, *arguments: "Any") -> "Any":
         spec = super()._get_spec(loader_class, fullname, *arguments)
+        # The project may have a module of its own with one of these names.
+        if not is_library(spec.origin):
+            return spec
         if _is_metadata_module(fullname):
-            _wrap_after_import(spec.loader)
+            _wrap_after_import(spec.loader, _wrap_metadata)
+        elif fullname == "pathlib":
+            _wrap_after_import(spec.loader, _wrap_pathlib)
         return spec
 
     def _find_package(self, fullname: str, directory: str, target: "Any") -> "Any":
@@ -171,7 +177,7 @@ def _absolute(path: str) -> str:
     return path if path.startswith("/") else f"{posix.getcwd()}/{path}"
 
 
-# Directories
+# Audit events
 
 
 def _audit(event: str, arguments: "tuple[Any, ...]") -> None:
@@ -217,26 +223,65 @@ def _announce_mkdir(caller: "FrameType", path: "Any") -> None:
         _announce_directory(path)
 
 
-def _wrap_makedirs(os: "Any") -> None:
-    """`makedirs` tests the parent before its first audit event, so the hook would be too late."""
-    original = os.makedirs
-    if hasattr(original, "__wrapped__"):
-        return
+# Wrappers, for calls without audit events
 
+
+def _wrap_after_import(loader: "Any", wrap: "Callable[[Any], None]") -> None:
+    def exec_module(module: "Any") -> None:
+        type(loader).exec_module(loader, module)
+        wrap(module)
+
+    loader.exec_module = exec_module
+
+
+def _wrap_os(os: "Any") -> None:
+    original = os.makedirs
+
+    # It tests the parent before its first `mkdir`, so the audit hook would be too late.
     def makedirs(name: "Any", mode: int = 0o777, exist_ok: bool = False) -> "Any":
         if exist_ok:
             _announce_directory(name)
         return original(name, mode, exist_ok)
 
     os.makedirs = _disguise(makedirs, original)
+    for name in ("exists", "lexists", "isfile", "isdir", "islink"):
+        test = _wrap_type_test(os.path, name)
+        # `pickle` looks for a function in the module that has defined it.
+        setattr(sys.modules[test.__module__], name, test)
+
+
+def _wrap_pathlib(pathlib: "Any") -> None:
+    for name in ("exists", "is_file", "is_dir", "is_symlink"):
+        _wrap_type_test(pathlib.Path, name)
+
+
+def _wrap_type_test(owner: "Any", name: str) -> "Any":
+    """Such a function calls `stat`, which would also tell the size of a file."""
+    original = getattr(owner, name)
+
+    def test(*arguments: "Any", **options: "Any") -> "Any":
+        try:
+            announce(b"type/" + _encode(arguments[0]))
+        except Exception:
+            # The call itself deals with an argument that is no path.
+            pass
+        return original(*arguments, **options)
+
+    setattr(owner, name, _disguise(test, original))
+    return test
+
+
+def _encode(path: "Any") -> bytes:
+    encoded: bytes = sys.modules["os"].fsencode(path)
+    return encoded
 
 
 def _announce_directory(path: "Any") -> None:
     try:
         name = sys.modules["os"].fsdecode(path)
         if name:
-            posix.access(f"/dev/null/dagmar/directory{_absolute(name)}", posix.F_OK)
-    except (OSError, TypeError, ValueError):
+            announce(b"directory" + _encode(_absolute(name)))
+    except Exception:
         # The call itself reports what is wrong with the path.
         pass
 
@@ -265,18 +310,11 @@ def _is_inside(function: str) -> bool:
     return frame is not None
 
 
-def _wrap_after_import(loader: "Any") -> None:
-    def exec_module(module: "Any") -> None:
-        type(loader).exec_module(loader, module)
-        # In a module of another design, each listing counts with all packages.
-        if hasattr(getattr(module, "FastPath", None), "search") and hasattr(module, "EntryPoints"):
-            _wrap_metadata(module)
-
-    loader.exec_module = exec_module
-
-
 def _wrap_metadata(module: "Any") -> None:
     """Announces what a search is for. The module lists a directory once for all of its searches."""
+    # In a module of another design, each listing counts with all packages.
+    if not (hasattr(getattr(module, "FastPath", None), "search") and hasattr(module, "EntryPoints")):
+        return
     search, entry_points = module.FastPath.search, module.entry_points
 
     def search_packages(directory: "Any", prepared: "Any") -> "Any":
