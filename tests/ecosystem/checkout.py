@@ -11,11 +11,7 @@ from typing import Any
 from harness import Project, User
 from modes import PLAIN_COMMAND, Mode
 
-_COMMIT = """
-git init --quiet
-git add --all
-git -c user.name=Test -c user.email=test@example.com commit --quiet --message first
-"""
+_GIT = ["git", "-c", "user.name=Test", "-c", "user.email=test@example.com"]
 
 
 @dataclass(frozen=True)
@@ -62,9 +58,12 @@ class Checkout(Project):
         self._mode = mode
         self._cache_lines = {f"step{index}": "cache: true" for index in range(step_count)}
         self._write_pipeline()
+        (self.root / "README.md").write_text("# Example\n")
         self.user.own(self.root)
         self.download()
-        self.user.run(["bash", "-ec", _COMMIT], self.root, {})
+        self.git("init", "--initial-branch=main")
+        self.git("add", "--all")
+        self.git("commit", "--message=first")
 
     def _write_pipeline(self) -> None:
         lines = ["steps:"]
@@ -82,6 +81,9 @@ class Checkout(Project):
         self._cache_lines |= lines
         self._write_pipeline()
 
+    def git(self, *arguments: str) -> None:
+        self.user.run([*_GIT, *arguments], self.root, {})
+
     def dagmar(self, *arguments: str) -> str:
         return self.user.run(["dagmar", *arguments], self.root, {})
 
@@ -96,8 +98,7 @@ class Checkout(Project):
 
     def delete_outputs(self) -> None:
         # The second --force also deletes repositories that the program has created.
-        clean = ["git", "clean", "-dx", "--force", "--force", "--exclude=.dagmar"]
-        self.user.run(clean, self.root, {})
+        self.git("clean", "-dx", "--force", "--force", "--exclude=.dagmar")
 
     def files(self) -> dict[str, str]:
         """Describes each path, except for Dagmar's files, the repository and Python's bytecode."""

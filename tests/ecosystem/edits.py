@@ -41,6 +41,7 @@ DATA_EDITS = {
     "pyarrow_dataset": _SALES,
     "sqlite_wal": _SALES,
     "torch_training": Edit("params.json", "0.1", "0.05"),
+    "training_script": Edit("params.json", "0.1", "0.05"),
 }
 
 #: Where a tool loads or compiles code by its own means, the edit is in that code.
@@ -60,6 +61,9 @@ _CODE_EDITS = {
     "uv_project": Edit("main.sh", "print(", 'print("edited", '),
 }
 _PRINT_MORE = Edit("main.py", "def main():\n", 'def main():\n    print("edited")\n')
+
+#: Unlike the others, this edit has no effect.
+README_EDIT = Edit("README.md", "# Example", "# An example")
 
 
 def edits_of(program: Path) -> list[Edit]:

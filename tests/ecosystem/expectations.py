@@ -15,6 +15,9 @@ USES_NETWORK = {
 #: These also miss until they get the suggested line, but they lower the hit rate.
 EXPECTED_MISSES: dict[str, str] = {}
 
+#: The parts of the daily loop after which these run again, although their result is the same.
+EXPECTED_RERUNS: dict[str, dict[str, str]] = {}
+
 #: By hand, these give a new result in each run. A hit repeats the random choices of the earlier
 #: run, as C23 states, so an unchanged run counts as if it were up to date.
 GROWS_BY_RANDOM_NAMES = {

@@ -7,6 +7,7 @@ import shlex
 import shutil
 import subprocess
 import sys
+import sysconfig
 import tempfile
 import uuid
 from pathlib import Path
@@ -31,6 +32,13 @@ def main():
     subprocess.run(["bash", "-e", "main.sh"], check=True)
 """
 
+_UNRELATED_PACKAGE = {
+    "unrelated/__init__.py": "def main(): pass\n",
+    "unrelated-1.0.dist-info/METADATA": "Metadata-Version: 2.1\nName: unrelated\nVersion: 1.0\n",
+    "unrelated-1.0.dist-info/RECORD": "unrelated/__init__.py,,\n",
+    "unrelated-1.0.dist-info/entry_points.txt": "[console_scripts]\nunrelated = unrelated:main\n",
+}
+
 
 def _programs(directory: str, *marks: pytest.MarkDecorator) -> list[Any]:
     paths = sorted((SUITE / "programs" / directory).glob("[a-z]*"))
@@ -47,7 +55,12 @@ class User:
     def __init__(self, home: Path) -> None:
         self.home = home
         self._account = pwd.getpwnam("nobody") if os.geteuid() == 0 else None
-        search_path = [str(home / "bin"), os.path.dirname(sys.executable), os.environ["PATH"]]
+        search_path = [
+            str(home / "bin"),
+            str(home / "venv/bin"),
+            os.path.dirname(sys.executable),
+            os.environ["PATH"],
+        ]
         self._variables = {
             "HOME": str(home),
             "LANG": "C.UTF-8",
@@ -63,6 +76,23 @@ class User:
         user = User(Path(tempfile.mkdtemp(prefix="home-", dir=self.home)))
         (user.home / "bin/dagmar").symlink_to(self.home / "bin/dagmar")
         return user
+
+    def create_environment(self) -> None:
+        """Gives the user a `python` that has all our packages, and a directory for further ones."""
+        self.run([sys.executable, "-m", "venv", "--without-pip", "venv"], self.home, {})
+        line = f"import site; site.addsitedir({sysconfig.get_path('purelib')!r})\n"
+        (self._site_packages() / "shared.pth").write_text(line)
+
+    def install_package(self) -> None:
+        """Adds what pip leaves of a small package with a command, which no program uses."""
+        for name, text in _UNRELATED_PACKAGE.items():
+            path = self._site_packages() / name
+            path.parent.mkdir(exist_ok=True)
+            path.write_text(text)
+        self.own(self._site_packages())
+
+    def _site_packages(self) -> Path:
+        return next(self.home.glob("venv/lib/*/site-packages"))
 
     def own(self, directory: Path) -> None:
         if self._account:

@@ -9,9 +9,10 @@ import pytest
 
 import rates
 from checkout import Checkout, Run
-from edits import Edit, edits_of
+from edits import README_EDIT, Edit, edits_of
 from expectations import (
     EXPECTED_MISSES,
+    EXPECTED_RERUNS,
     GROWS_BY_RANDOM_NAMES,
     SHARES_SIDE_FILES,
     USES_NETWORK,
@@ -36,6 +37,19 @@ class Comparison:
     def edit(self, edit: Edit) -> None:
         edit.apply(self.cached.root)
         edit.apply(self._oracle.root)
+
+    def git(self, *arguments: str) -> None:
+        self.cached.git(*arguments)
+        self._oracle.git(*arguments)
+
+    def create_environments(self) -> None:
+        self.cached.user.create_environment()
+        self._oracle.user.create_environment()
+
+    def install_package(self) -> None:
+        self.cached.user.install_package()
+        self._oracle.user.install_package()
+        self._printed_for_files.clear()
 
     def delete_outputs(self) -> None:
         self.cached.delete_outputs()
@@ -131,6 +145,53 @@ def test_cached_function(user, program):
     """The modules of a function count by their code, so Dagmar finds their edits by other means."""
     comparison = Comparison(user, program, TRACED_FUNCTION)
     follow_edits(comparison, program, comparison.run())
+
+
+def daily_loop(comparison: Comparison, program: Path) -> dict[str, Run]:
+    """Returns the runs that need no work, by what came before them."""
+    code_edit, *data_edits = edits_of(program)
+    comparison.run()
+    # A program that adds to a log or a database has work to do whenever its inputs change.
+    updates_files = comparison.run_unchanged().is_up_to_date
+    runs = {}
+
+    comparison.git("switch", "--create", "experiment")
+    comparison.edit(code_edit)
+    comparison.git("commit", "--all", "--message=second")
+    comparison.run()
+    comparison.git("switch", "main")
+    runs["branch"] = comparison.run()
+
+    for edit in data_edits:
+        comparison.edit(edit)
+        comparison.run()
+        comparison.edit(edit.reverse())
+        runs["parameter"] = comparison.run()
+    if updates_files or program.stem in GROWS_BY_RANDOM_NAMES:
+        runs.clear()
+
+    comparison.install_package()
+    runs["package"] = comparison.run_unchanged()
+    comparison.edit(README_EDIT)
+    runs["readme"] = comparison.run_unchanged()
+    return runs
+
+
+@pytest.mark.parametrize(
+    "program", [program for program in PROGRAMS if program.id not in USES_NETWORK]
+)
+def test_daily_loop(user, program, record_property):
+    comparison = Comparison(user, program, PLAIN_COMMAND)
+    comparison.create_environments()
+    runs = daily_loop(comparison, program)
+    for run in runs.values():
+        record_property(rates.NEEDLESS_RERUN, not run.is_hit)
+
+    expected = EXPECTED_RERUNS.get(program.stem, {})
+    reruns = {name: run for name, run in runs.items() if not run.is_hit}
+    assert reruns.keys() <= expected.keys(), "\n".join(
+        f"{name}: {run}" for name, run in reruns.items()
+    )
 
 
 @pytest.mark.parametrize(
