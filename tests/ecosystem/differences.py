@@ -38,6 +38,11 @@ _TRACED = [
     "module _dagmar_imports",
     "directory finder",
     "function _frozen_importlib_external.SourceFileLoader.get_code",
+    "function os.makedirs",
+    *(f"function posixpath.{name}" for name in "exists lexists isfile isdir islink".split()),
+    *(f"function pathlib.Path.{name}" for name in "exists is_file is_dir is_symlink".split()),
+    "function importlib.metadata.entry_points",
+    "function importlib.metadata.FastPath.search",
 ]
 _TRACED_FUNCTION = ["function warnings.formatwarning"]
 
