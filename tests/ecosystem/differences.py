@@ -39,8 +39,8 @@ _TRACED = [
     "directory finder",
     "function _frozen_importlib_external.SourceFileLoader.get_code",
     "function os.makedirs",
-    *(f"function posixpath.{name}" for name in "exists lexists isfile isdir islink".split()),
-    *(f"function pathlib.Path.{name}" for name in "exists is_file is_dir is_symlink".split()),
+    *(f"function posixpath.{name}" for name in ("exists", "lexists", "isfile", "isdir", "islink")),
+    *(f"function pathlib.Path.{name}" for name in ("exists", "is_file", "is_dir", "is_symlink")),
     "function importlib.metadata.entry_points",
     "function importlib.metadata.FastPath.search",
 ]

@@ -252,7 +252,8 @@ def _wrap_os(os: "Any") -> None:
 
 def _wrap_pathlib(pathlib: "Any") -> None:
     for name in ("exists", "is_file", "is_dir", "is_symlink"):
-        _wrap_type_test(pathlib.Path, name)
+        owner = next(base for base in pathlib.Path.__mro__ if name in vars(base))
+        _wrap_type_test(owner, name)
 
 
 def _wrap_type_test(owner: "Any", name: str) -> "Any":
@@ -312,10 +313,11 @@ def _is_inside(function: str) -> bool:
 
 def _wrap_metadata(module: "Any") -> None:
     """Announces what a search is for. The module lists a directory once for all of its searches."""
-    # In a module of another design, each listing counts with all packages.
-    if not (hasattr(getattr(module, "FastPath", None), "search") and hasattr(module, "EntryPoints")):
+    search = getattr(getattr(module, "FastPath", None), "search", None)
+    if search is None or not hasattr(module, "EntryPoints"):
+        # In a module of another design, each listing counts with all packages.
         return
-    search, entry_points = module.FastPath.search, module.entry_points
+    entry_points = module.entry_points
 
     def search_packages(directory: "Any", prepared: "Any") -> "Any":
         name = getattr(prepared, "name", None)
@@ -349,6 +351,10 @@ def _announce_query(subject: str, name: object) -> None:
         announce(b"all-packages")
 
 
+def _forward(method: str) -> "Any":
+    return lambda self, *arguments: getattr(self, method)(*arguments)
+
+
 class _AllEntryPoints:
     """Stands for the result of `entry_points()`, of which most callers select one group.
 
@@ -366,14 +372,19 @@ class _AllEntryPoints:
             announce(b"all-packages")
         return getattr(found, name)
 
-
-def _forward(method: str) -> "Any":
-    """Operators bypass `__getattribute__`."""
-    return lambda self, *arguments: getattr(self, method)(*arguments)
-
-
-for _name in "add contains delitem eq getitem hash iter len or repr ror setitem".split():
-    setattr(_AllEntryPoints, f"__{_name}__", _forward(f"__{_name}__"))
+    # Operators bypass `__getattribute__`.
+    __add__ = _forward("__add__")
+    __contains__ = _forward("__contains__")
+    __delitem__ = _forward("__delitem__")
+    __eq__ = _forward("__eq__")
+    __getitem__ = _forward("__getitem__")
+    __hash__ = _forward("__hash__")
+    __iter__ = _forward("__iter__")
+    __len__ = _forward("__len__")
+    __or__ = _forward("__or__")
+    __repr__ = _forward("__repr__")
+    __ror__ = _forward("__ror__")
+    __setitem__ = _forward("__setitem__")
 
 
 # Bytecode
