@@ -47,6 +47,7 @@ pub mod pool;
 pub mod project_environment;
 pub mod project_path;
 pub mod python_objects;
+pub mod race;
 pub mod redraw;
 pub mod reference;
 pub mod role;

@@ -12,6 +12,7 @@ use crate::cache_status::{CacheStatus, ReplayStatus};
 use crate::code_identity;
 use crate::collections::{SortedMap, SortedSet};
 use crate::ids::{Digest, RunId};
+use crate::race::Race;
 use crate::step_metrics::MetricSummary;
 use crate::time::WallTime;
 
@@ -43,6 +44,8 @@ pub struct MetadataFields {
     /// What a failed step inside a call has raised, for the function that waits for it. The text is
     /// written and read by `sdk/python/src/dagmar/runtime/exceptions.py`.
     pub exception: Option<Arc<str>>,
+    /// The races with steps that had ended before this one, errors first.
+    pub races: Vec<Race>,
     /// Whether a retry was to repeat this step, which has `idempotent: false`, and has not started
     /// it. The step's attempts do not show that, since they include those of earlier generations.
     pub awaits_repetition: bool,
@@ -101,6 +104,16 @@ impl StepMetadata {
             unstored_files: self.unstored_files.clone(),
             globals: self.globals.clone(),
             exception: self.exception.clone(),
+            races: self.races.clone(),
+            ..MetadataFields::default()
+        })
+    }
+
+    /// The part that the record of a cancelled step keeps.
+    #[must_use]
+    pub fn after_cancellation(&self) -> StepMetadata {
+        StepMetadata::from(MetadataFields {
+            races: self.races.clone(),
             ..MetadataFields::default()
         })
     }
@@ -148,6 +161,7 @@ impl MetadataFields {
             cold_start,
             exception,
             globals,
+            races,
             awaits_repetition: _,
             requested_files,
         } = self;
@@ -170,6 +184,11 @@ impl MetadataFields {
             .chain(globals)
         {
             add(text.len());
+        }
+        for race in races {
+            for text in [&*race.path, &race.step, &race.other] {
+                add(text.len());
+            }
         }
         for path in requested_files {
             add(path.len());

@@ -5,8 +5,8 @@
 //! finish the job.
 
 use std::fs;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
 
 use dagmar_api::{CompletedRun, RunLog, RunLogEntries};
 use dagmar_archive::{Archive, ArchiveExtras};
@@ -18,6 +18,7 @@ use dagmar_storage::files;
 
 use crate::live_directory::{self, LiveRun, RunPresence};
 use crate::power_loss::ended_runs;
+use crate::races::RaceSummary;
 use crate::run_sinks::LocalSinks;
 use crate::stamp::Stamp;
 use crate::{Project, logs, recorded_code, result_registry};
@@ -38,11 +39,13 @@ pub fn archive(
     let ran_in_place = run_log.record.context.code_snapshot.is_none();
     let graph = run_log.decode_graph()?;
 
-    // The entries are a lazy stream. These two values are set while `dagmar_archive::write` consumes it.
+    // The entries are a lazy stream. These values are set while `dagmar_archive::write` consumes it.
     let lost_logs = Arc::new(AtomicU64::new(0));
     let has_notes = Arc::new(AtomicBool::new(false));
+    let races = Arc::new(Mutex::new(RaceSummary::default()));
     run_log.entries = logs::with_locations(run_log.entries, live.logs(), lost_logs.clone());
     run_log.entries = detect_notes(run_log.entries, has_notes.clone());
+    run_log.entries = collect_races(run_log.entries, races.clone());
 
     // Before the archive, so that no crash leaves an archived run whose deliveries are forgotten.
     if let Some(owed) = OwedRun::of(&run_log.record) {
@@ -64,7 +67,8 @@ pub fn archive(
     history.add_to_index(&manifest)?;
     ended_runs::start_last_sync(project, &manifest.record);
 
-    let mut warnings = Vec::new();
+    let races = races.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut warnings = races.warnings(manifest.record.status);
     let lost_output = lost_output.or_else(|| lost_logs_reason(lost_logs.load(Ordering::Relaxed)));
     if let Some(reason) = lost_output {
         warnings.push(format!("some step logs were lost: {reason}"));
@@ -89,6 +93,19 @@ fn detect_notes(entries: RunLogEntries, has_notes: Arc<AtomicBool>) -> RunLogEnt
             && (step.has_warning() || step.metadata.has_restored_checkpoint())
         {
             has_notes.store(true, Ordering::Relaxed);
+        }
+    }))
+}
+
+fn collect_races(entries: RunLogEntries, races: Arc<Mutex<RaceSummary>>) -> RunLogEntries {
+    Box::new(entries.inspect(move |entry| {
+        if let Ok(RunLogEntry::Node(step)) = entry {
+            for race in &step.metadata.races {
+                races
+                    .lock()
+                    .unwrap_or_else(PoisonError::into_inner)
+                    .add(race);
+            }
         }
     }))
 }

@@ -50,6 +50,7 @@ use super::corruption;
 use super::live_directory::{self, LOG};
 use crate::exported::ExportStore;
 use crate::project::{CATALOG, MUTEXES, lock_directories};
+use crate::races::CoordinatorSteps;
 use crate::{interrupted, python_path};
 
 /// How long the end of a run waits for a notifier that does not respond.
@@ -204,6 +205,10 @@ impl EmbeddedCluster {
             executor.sync_requests = Some(sync_sender);
         }
         let stages = stages(settings, blockers.clone())?;
+        stages.detect_races(Box::new(CoordinatorSteps {
+            coordinator: handle.clone(),
+            is_resumed: mode != OpenMode::New,
+        }));
         let blobs = stages.blob_source();
         let driver = start_worker(settings, identity.clone(), executor, stages, handle.clone())?;
         let segments = driver.logs().clone();

@@ -36,6 +36,7 @@ mod private_files;
 mod project;
 mod python_environments;
 mod python_path;
+mod races;
 mod recorded_code;
 mod rehearsal;
 mod result_registry;

@@ -16,6 +16,7 @@ use anstyle::{AnsiColor, Style};
 use dagmar_common::formatting::{format_count, format_span_short};
 use dagmar_common::namespace::Namespace;
 use dagmar_common::time::{Span, WallTime};
+use dagmar_record::display;
 use dagmar_record::eta::Eta;
 use dagmar_record::watch::{RunProgress, StepProgress, select_steps};
 use dagmar_record::{NodeStatus, RunState, RunStatus, RunSummary};
@@ -489,7 +490,7 @@ pub fn end_line(summary: &RunSummary, screen: &Screen) -> String {
     let reason = match summary.reason.as_str() {
         "" => String::new(),
         same if same == mark.label => String::new(),
-        reason => format!(": {}", escaped(reason)),
+        reason => format!(": {}", escaped(reason)).replace(display::HELP_SEPARATOR, "\n  help: "),
     };
 
     let symbol = screen.symbol(mark);

@@ -8,6 +8,7 @@ use dagmar_common::formatting::{format_bytes, format_data, format_span_short, fo
 use dagmar_common::ids::Digest;
 use dagmar_common::lease::ExitReason;
 use dagmar_common::python_objects;
+use dagmar_common::race::Race;
 use dagmar_common::reference;
 use dagmar_common::step_path::format_step_path;
 use dagmar_common::time::{Span, WallTime};
@@ -144,6 +145,11 @@ pub fn attempt_cause(attempt: &AttemptRecord) -> String {
 
 /// Separates the reason for the end of a step from advice on what to do next, if it has any.
 pub const HELP_SEPARATOR: &str = "; help: ";
+
+/// A race with its advice, in one line.
+pub fn race(race: &Race) -> String {
+    format!("{race}{HELP_SEPARATOR}{}", race.help())
+}
 
 /// The cause of a failure for display: `exit 1`, `killed by SIGKILL`, `time limit`.
 pub fn exit_reason(reason: ExitReason) -> String {

@@ -7,6 +7,7 @@ use dagmar_common::context::{CodeIdentity, ExecutorConfig, RunContext, Submitter
 use dagmar_common::ids::{Digest, Fence, LogIndex, RunId};
 use dagmar_common::lease::{ExitReason, LogRange};
 use dagmar_common::metadata::{MetadataFields, StepMetadata, SuccessMark};
+use dagmar_common::race::Race;
 use dagmar_common::step_metrics::{LastValue, MetricSummary};
 use dagmar_common::time::{Span, WallTime};
 use dagmar_common::usage::ResourceUsage;
@@ -220,6 +221,13 @@ pub fn full_metadata() -> StepMetadata {
         cold_start: Some("torch".into()),
         globals: Some("00ff\n1a2b3c4d config.RATE".into()),
         exception: Some("['builtins:KeyError']".into()),
+        races: vec![Race {
+            path: "best.pt".into(),
+            step: "each.0.fit".into(),
+            other: "each.1.fit".into(),
+            is_written_by_both: true,
+            is_error: false,
+        }],
         awaits_repetition: false,
         requested_files: Default::default(),
     })

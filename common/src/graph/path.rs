@@ -226,11 +226,8 @@ impl Graph {
             return false;
         };
 
-        // Two nodes of one frame are ordered by edges, but a finalizer can wait without any.
         if earlier.node != later.node {
-            let waits_as_finalizer = self.ends_section(later.section, later.node)
-                && !self.ends_section(earlier.section, earlier.node);
-            return waits_as_finalizer || self.leads_to(earlier, later.node);
+            return self.node_precedes(earlier.section, earlier.node, later.node);
         }
 
         // Two frames of one composite.
@@ -242,6 +239,14 @@ impl Graph {
             }
             _ => false,
         }
+    }
+
+    /// Like [`Self::precedes`], for two nodes of one frame.
+    pub fn node_precedes(&self, section: SectionNo, earlier: NodeNo, later: NodeNo) -> bool {
+        // A finalizer can wait without any edge.
+        let waits_as_finalizer =
+            self.ends_section(section, later) && !self.ends_section(section, earlier);
+        waits_as_finalizer || self.leads_to(section, earlier, later)
     }
 
     /// The frame of the composite at `path` that contains the step at `inner`, if any.
@@ -336,10 +341,10 @@ impl Graph {
             .any(|component| self.is_finalizer(component.section, component.node))
     }
 
-    fn leads_to(&self, from: &PathComponent, to: NodeNo) -> bool {
-        let section = self.section(from.section);
+    fn leads_to(&self, section: SectionNo, from: NodeNo, to: NodeNo) -> bool {
+        let section = self.section(section);
         let mut seen = vec![false; section.len() as usize];
-        let mut stack = vec![from.node];
+        let mut stack = vec![from];
         while let Some(node) = stack.pop() {
             for target in section.edges(node).targets {
                 if *target == to {

@@ -183,6 +183,7 @@ fn explain_node(node: &NodeRecord, item: Option<&FrameRecord>) -> Explanation {
     if let Some(reason) = &node.metadata.cold_start {
         details.push(display::cold_start(reason));
     }
+    details.extend(node.metadata.races.iter().map(display::race));
     if let Some(cache) = node.metadata.cache.as_deref() {
         let (summary, reasons) = cache.explain();
         details.push(summary);

@@ -2,10 +2,11 @@
 
 use dagmar_common::cache_status::{CacheStatus, ReplayStatus};
 use dagmar_common::metadata::{MetadataFields, StepMetadata, SuccessMark};
+use dagmar_common::race::Race;
 use dagmar_common::step_metrics::{LastValue, MetricSummary};
 
 use super::MalformedMessage;
-use super::fields::{or_default, required_field, wire_field, wire_struct};
+use super::fields::{or_default, required_field, step_path, wire_field, wire_struct};
 use super::scalars::required;
 use crate::v1;
 use crate::v1::cache_status::Status;
@@ -32,7 +33,18 @@ wire_struct! {
         cold_start,
         exception,
         globals,
+        races,
         ; unsent: awaits_repetition, requested_files
+    }
+}
+
+wire_struct! {
+    Race <=> Race {
+        path,
+        step with step_path,
+        other with step_path,
+        is_written_by_both,
+        is_error,
     }
 }
 

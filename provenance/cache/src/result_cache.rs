@@ -184,6 +184,17 @@ impl ResultCache {
         }
     }
 
+    /// Takes the result with a trace out of some entries.
+    pub fn withdraw(&self, keys: &[Digest], trace: Digest) -> Result<(), Error> {
+        let _lock = self.lock()?;
+        for &key in keys {
+            let mut entry = self.read(key)?;
+            entry.results.retain(|result| result.trace != trace);
+            self.write(key, &entry)?;
+        }
+        Ok(())
+    }
+
     pub fn remove(&self, key: Digest) -> Result<(), Error> {
         files::remove_if_exists(&self.path(key))
     }

@@ -44,6 +44,7 @@
 pub mod attached;
 mod bytecode;
 mod concurrent_items;
+mod content_use;
 pub mod fork;
 pub mod fork_server;
 mod hard_links;
@@ -70,7 +71,7 @@ use std::ffi::OsString;
 use std::process::ExitCode;
 
 use attached::Interaction;
-pub use observe::{Layout, Observed, observe};
+pub use observe::{Layout, Observed, observe, observe_uses};
 use recorder::Recorder;
 use report::Report;
 pub use side_files::{FileUpdate, IgnoreRules, SideFiles};

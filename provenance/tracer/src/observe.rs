@@ -14,12 +14,13 @@ use dagmar_common::collections::{SortedMap, SortedSet};
 use dagmar_common::time::WallTime;
 use dagmar_storage::hash_memo::FileStamp;
 use dagmar_storage::trace::{
-    Doubt, EntryName, FileHashes, FileState, Input, Listing, ListingFilter, Observation,
-    PackageQuery, Precondition, Prior, TracedPath, Write, list_directory,
+    Doubt, EntryName, FileHashes, FileState, FileUse, Input, Listing, ListingFilter, Observation,
+    PackageQuery, Precondition, Prior, TracedPath, UseTiming, Write, list_directory,
 };
 use dagmar_storage::{BlobSource, Charge};
 
 use crate::bytecode;
+use crate::content_use::file_use;
 use crate::hard_links;
 use crate::paths::{HASHED_BEFORE_BYTES_MAX, LastLink, Paths};
 use crate::preconditions::ChangedPath;
@@ -62,6 +63,8 @@ pub struct Observed {
     pub writes: Vec<Write>,
     /// Sorted by path.
     pub preconditions: Vec<Precondition>,
+    /// The caller still has to salt their hashes, and to mark artifacts.
+    pub uses: Vec<(FileUse, UseTiming)>,
     pub connections: Vec<String>,
     pub doubts: Vec<Doubt>,
     /// The parameters that the step has announced.
@@ -129,7 +132,17 @@ pub fn observe(
         if is_sqlite_index(path, &accesses) {
             continue;
         }
-        match hashes.state(path.as_path()) {
+        let state = hashes.state(path.as_path());
+        let hash = state.as_ref().ok().and_then(|(state, _)| state.hash());
+        let used = file_use(
+            &layout.project,
+            path.as_path(),
+            access,
+            hash,
+            report.ended_at,
+        );
+        observer.observed.uses.extend(used);
+        match state {
             Ok((state, metadata)) => observer.add(path, access, Current { state, metadata }),
             Err(_) => observer.add_doubt(Doubt::ChangedWhileRunning, path),
         }
@@ -160,11 +173,36 @@ fn add_returned(accesses: &mut SortedMap<TracedPath, Access>, layout: &Layout) {
             .or_insert_with(|| Access::new(read.before));
         if !access.is_mutated() {
             access.seen = access.seen.max(read.seen);
+            access.content_use = access.content_use.take().or(read.content_use);
         }
         if !matches!(access.listing, Some((ListingFilter::All, _))) {
             access.listing = read.listing.or(access.listing.take());
         }
     }
+}
+
+/// Like [`observe`], but finds only [`Observed::uses`]. It hashes nothing, so it does not delay a
+/// cancellation.
+pub fn observe_uses(
+    report: &Path,
+    layout: &Layout,
+    source: &dyn BlobSource,
+) -> Vec<(FileUse, UseTiming)> {
+    let mut report = Report::read(report, source).unwrap_or_default();
+    SideFiles::extract(&mut report.accesses, layout);
+    let accesses = Observed::default().select_accesses(report.accesses, layout);
+    let mut uses = Vec::new();
+    for (path, access) in &accesses {
+        let path = path.as_path();
+        uses.extend(file_use(
+            &layout.project,
+            path,
+            access,
+            None,
+            report.ended_at,
+        ));
+    }
+    uses
 }
 
 impl Observed {

@@ -21,8 +21,9 @@ use dagmar_storage::tree::LINKS_MAX;
 use dagmar_storage::{hash, regular_file};
 use libc::c_int;
 
+use crate::content_use::{ContentChange, ContentUse, have_same_content, version_at};
 use crate::other_writers::OtherWriters;
-use crate::report::{Access, Found, Seen};
+use crate::report::{Access, Found, Seen, now};
 use crate::startup_files::StartupFiles;
 use crate::tracee::Tracee;
 
@@ -229,7 +230,8 @@ impl Paths {
     }
 
     /// Records what the process has done with a path before it was forked.
-    pub fn inherit(&mut self, path: PathBuf, access: Access) {
+    pub fn inherit(&mut self, path: PathBuf, mut access: Access) {
+        access.content_use = None;
         self.accesses.insert(path.into_os_string(), access);
     }
 
@@ -238,6 +240,7 @@ impl Paths {
         if seen == Seen::Content {
             // This read must not be taken back together with an earlier, assumed one.
             self.assumed_reads.remove(path.as_os_str());
+            self.note_read(path);
         }
         let access = self.access(path);
         if access.is_owned() {
@@ -247,7 +250,18 @@ impl Paths {
         }
     }
 
+    fn note_read(&mut self, path: &Path) {
+        if let Some(version) = version_at(path) {
+            ContentUse::of(self.access(path)).note_read(version);
+        }
+    }
+
+    fn note_change(&mut self, path: &Path, change: ContentChange) {
+        ContentUse::of(self.access(path)).last_change = Some(change);
+    }
+
     pub fn import(&mut self, path: &Path, source: Option<Digest>) {
+        self.note_read(path);
         let access = self.access(path);
         if access.is_owned() {
             access.is_read_back = true;
@@ -283,6 +297,7 @@ impl Paths {
             Found::Absent if self.access(path).is_removed => self.replace(thread, path),
             Found::Absent => {
                 self.update(path);
+                self.note_change(path, ContentChange::InPlace);
                 let creation = Creation {
                     path: path.to_owned(),
                     is_for_writing: mode != libc::O_RDONLY,
@@ -305,6 +320,7 @@ impl Paths {
                     self.other_writers.watch(path);
                 }
                 self.update(path);
+                self.note_change(path, ContentChange::InPlace);
                 if mode != libc::O_WRONLY {
                     self.assume_read(thread, path);
                 }
@@ -411,6 +427,7 @@ impl Paths {
     /// Records a change that keeps nothing of the old content.
     pub fn replace(&mut self, thread: Tracee, path: &Path) {
         self.discard(thread, path).is_replaced = true;
+        self.note_change(path, ContentChange::InPlace);
     }
 
     /// Like [`Self::replace`], for a call that fails if the path exists.
@@ -466,6 +483,9 @@ impl Paths {
 
     pub fn remove(&mut self, thread: Tracee, path: &Path) {
         self.discard(thread, path).is_removed = true;
+        if version_at(path).is_some() {
+            self.note_change(path, ContentChange::Removed(now()));
+        }
     }
 
     /// Records that `from` moves to `to`, with everything below it.
@@ -483,8 +503,13 @@ impl Paths {
 
     fn record_moves(&mut self, thread: Tracee, moves: Vec<Move>) {
         for Move { from, to } in moves {
+            // Steps that fill a shared cache in this way do not disturb each other.
+            let keeps_content = !self.access(&to).is_mutated() && have_same_content(&from, &to);
             self.remove(thread, &from);
-            self.replace(thread, &to);
+            self.discard(thread, &to).is_replaced = true;
+            if !keeps_content {
+                self.note_change(&to, ContentChange::Renamed(now()));
+            }
         }
     }
 
@@ -534,6 +559,9 @@ impl Paths {
         }
 
         let access = self.access(path);
+        if !access.is_mutated() {
+            ContentUse::of(access).note_discard(path);
+        }
         if !access.is_owned() && access.seen > Seen::Nothing {
             record_hash_before(path, access);
         }
@@ -599,6 +627,7 @@ impl Paths {
 
         let open_files = LazyCell::new(|| thread.files_open_for_writing());
         for (path, access) in &mut self.accesses {
+            access.content_use = None;
             if access.is_mutated() {
                 let path = Path::new(path);
                 *access = inherit(access, Found::at(path), || open_files.contains(path));

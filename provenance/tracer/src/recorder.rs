@@ -9,10 +9,8 @@ use std::ffi::OsStr;
 use std::io;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
-use std::time::UNIX_EPOCH;
 
 use dagmar_common::ids::Digest;
-use dagmar_common::time::WallTime;
 use dagmar_storage::trace::{ListingFilter, PackageQuery, TracedPath};
 use libc::c_int;
 
@@ -20,7 +18,7 @@ use crate::concurrent_items::ConcurrentItems;
 use crate::mkdir;
 use crate::network::{Address, Network, is_system_socket};
 use crate::paths::{LastLink, Paths, real_target};
-use crate::report::{Access, Found, Report, Seen};
+use crate::report::{Access, Found, Report, Seen, now};
 use crate::seccomp_filter;
 use crate::sockets::Socket;
 use crate::syscalls::{self, Call, Follow, OpenFlags, PathArgument};
@@ -70,12 +68,8 @@ struct Stop {
 
 impl<'a> Recorder<'a> {
     pub fn new(report_path: PathBuf, translate: &'a dyn Fn(&mut Report)) -> Self {
-        let micros = UNIX_EPOCH
-            .elapsed()
-            .ok()
-            .and_then(|elapsed| elapsed.as_micros().try_into().ok());
         let report = Report {
-            started_at: micros.map(WallTime),
+            started_at: Some(now()),
             ..Report::default()
         };
         Recorder {
@@ -177,6 +171,7 @@ impl<'a> Recorder<'a> {
     pub fn report(&mut self) -> Report {
         Report {
             accesses: self.paths.accesses(),
+            ended_at: now(),
             connections: self.network.connections(),
             ..self.report.clone()
         }

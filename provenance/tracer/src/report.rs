@@ -8,6 +8,7 @@ use std::fs;
 use std::io::{self, ErrorKind};
 use std::os::unix::ffi::OsStringExt;
 use std::path::Path;
+use std::time::UNIX_EPOCH;
 
 use bincode::{Decode, Encode};
 use dagmar_common::collections::{SortedMap, SortedSet};
@@ -20,10 +21,14 @@ use dagmar_storage::trace::{EntryName, ListingFilter, PackageQuery, TracedPath};
 use dagmar_storage::{BlobSource, Charge, regular_file};
 use rustix::fs::{FileType, lstat};
 
+use crate::content_use::ContentUse;
+
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct Report {
     /// When the process started.
     pub started_at: Option<WallTime>,
+    /// When the command or its item ended.
+    pub ended_at: WallTime,
     /// With absolute paths.
     pub accesses: SortedMap<TracedPath, Access>,
     pub connections: SortedSet<String>,
@@ -67,6 +72,8 @@ pub struct Access {
     pub listing: Option<(ListingFilter, Vec<EntryName>)>,
     /// The hash of the source, if the step has imported the file as a Python module.
     pub module: Option<Digest>,
+    /// Set once this step or item has read or changed the content of a file.
+    pub content_use: Option<Box<ContentUse>>,
 }
 
 /// How much a step has learned about a path, in increasing order.
@@ -121,6 +128,11 @@ impl Report {
     }
 }
 
+pub(crate) fn now() -> WallTime {
+    let elapsed = UNIX_EPOCH.elapsed().unwrap_or_default();
+    WallTime(elapsed.as_micros().try_into().unwrap_or(i64::MAX))
+}
+
 impl Access {
     pub fn new(before: Found) -> Access {
         Access {
@@ -135,6 +147,7 @@ impl Access {
             after: None,
             listing: None,
             module: None,
+            content_use: None,
         }
     }
 
@@ -190,6 +203,7 @@ mod tests {
     use dagmar_storage::trace::EntryType;
 
     use super::*;
+    use crate::content_use::ContentChange;
 
     /// A step that runs across an upgrade reports to a newer worker.
     #[test]
@@ -211,6 +225,13 @@ mod tests {
                 seen: Seen::Content,
                 is_updated: true,
                 module: Some(Digest([2; 32])),
+                content_use: Some(Box::new(ContentUse {
+                    since: WallTime(4),
+                    last_read: Some(stamp),
+                    has_read_several_versions: false,
+                    has_lost_update: true,
+                    last_change: Some(ContentChange::Renamed(WallTime(5))),
+                })),
                 ..Access::new(Found::File {
                     stamp,
                     is_executable: true,
@@ -232,6 +253,7 @@ mod tests {
         ];
         let report = Report {
             started_at: Some(WallTime(3)),
+            ended_at: WallTime(6),
             accesses: ["a", "b", "c", "d", "in"]
                 .map(TracedPath::new)
                 .into_iter()

@@ -270,12 +270,13 @@ impl Listener {
         let outcome = self.conclude(&running, exited, verdict, usage);
 
         // The publishing stage also records the environment, if that is still missing. A cancelled
-        // trial goes through the stage only for its checkpoint.
+        // trial goes through the stage only for its checkpoint, and for the race detector.
         let is_incomplete = !is_environment_recorded
             || running.has_inputs()
             || has_data_to_store(&running, &outcome);
         let is_cancelled = outcome.status == TrialStatus::Cancelled;
-        if running.has_checkpoint() || (is_incomplete && !is_cancelled) {
+        let may_race = running.task.is_traced() && running.workspace.is_none();
+        if running.has_checkpoint() || may_race || (is_incomplete && !is_cancelled) {
             self.request_publishing(running, outcome);
             return;
         }

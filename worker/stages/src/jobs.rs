@@ -221,7 +221,9 @@ fn publish(
     };
 
     let process_succeeded = outcome.status == TrialStatus::Succeeded;
-    if outcome.status != TrialStatus::Cancelled {
+    if outcome.status == TrialStatus::Cancelled {
+        workspaces.check_races_of_cancelled(&mut outcome, &ended);
+    } else {
         // Observe first, because publishing may move or rewrite the step's files.
         let recording = workspaces.observe(&outcome, &ended, is_awaited);
         outcome = workspaces.publish(outcome, &ended, is_awaited, &on_upload);

@@ -51,7 +51,7 @@ use std::{fs, io};
 
 pub use attempts::{Attempt, Attempts};
 use bytecode::BytecodeKey;
-pub use cache::{CacheForecaster, CachePrediction, ExecutorLink};
+pub use cache::{CacheForecaster, CachePrediction, ExecutorLink, RunSteps};
 pub use catalog_get::select_artifacts;
 use crossbeam_channel::{Receiver, Sender, unbounded};
 use dagmar_common::error::Error;

@@ -10,6 +10,7 @@ use dagmar_common::context::CodeIdentity;
 use dagmar_common::graph::{Function, NodeKind};
 use dagmar_common::host_environment::HostEnvironment;
 use dagmar_common::output::OutputKind;
+use dagmar_common::race::Race;
 use dagmar_common::step_path::format_step_path;
 use dagmar_common::value::Value;
 use serde::Serialize;
@@ -86,6 +87,8 @@ pub(super) struct StepTail<'a> {
     left_behind: Option<&'a str>,
     #[serde(skip_serializing_if = "Option::is_none")]
     cache: Option<serde_json::Value>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    races: Vec<FileRace<'a>>,
     #[serde(skip_serializing_if = "Option::is_none")]
     trace: Option<String>,
     /// A key in the `environments` of the run.
@@ -97,6 +100,27 @@ pub(super) struct StepTail<'a> {
     marked_succeeded: Option<Mark<'a>>,
     outputs: Values<'a>,
     ended_index: Option<u64>,
+}
+
+#[derive(Serialize)]
+struct FileRace<'a> {
+    path: &'a str,
+    step: String,
+    other: String,
+    is_error: bool,
+    message: String,
+}
+
+impl<'a> FileRace<'a> {
+    fn of(race: &'a Race) -> Self {
+        FileRace {
+            path: &race.path,
+            step: format_step_path(&race.step),
+            other: format_step_path(&race.other),
+            is_error: race.is_error,
+            message: display::race(race),
+        }
+    }
 }
 
 #[derive(Serialize)]
@@ -120,6 +144,7 @@ impl<'a> StepTail<'a> {
         StepTail {
             left_behind: metadata.unstored_files.as_deref(),
             cache: metadata.cache.as_deref().map(CacheStatus::to_json),
+            races: metadata.races.iter().map(FileRace::of).collect(),
             trace: metadata.trace.map(|blob| blob.to_string()),
             environment: metadata.environment.map(HostEnvironment::run_log_key),
             approval: node.approval.as_ref().map(|decision| Approval {

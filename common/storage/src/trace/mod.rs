@@ -4,6 +4,7 @@
 //! `dagmar-cache` decides whether it still holds.
 
 mod file_hashes;
+mod file_use;
 mod key;
 mod packages;
 mod path;
@@ -24,6 +25,7 @@ use dagmar_common::ids::Digest;
 use dagmar_common::metadata::StepMetadata;
 use dagmar_common::output::OutputValue;
 pub use file_hashes::{FileHashes, HashRecorder, list_directory};
+pub use file_use::{Content, FileUse, UseKind, UseTiming};
 pub use key::{KeyPart, Salt, StepKey};
 pub use packages::PackageQuery;
 use packages::is_package_metadata;
@@ -79,6 +81,8 @@ pub struct Trace {
     /// The project files among the inputs of which the step has only learned that they are files.
     /// Their content does not count, but `reproduce` needs it to put them there.
     pub tested_files: SortedSet<TracedPath>,
+    /// What a cache hit tells the race detector. Empty unless the step ran in place.
+    pub uses: Vec<FileUse>,
     /// Reserves the memory of a loaded record. It is not stored.
     pub charge: Charge,
 }

@@ -179,6 +179,7 @@ fn result_of(node: &NodeRecord) -> Option<RecordedStep> {
         cache: None,
         replay: None,
         cold_start: None,
+        races: Vec::new(),
         ..MetadataFields::clone(&node.metadata)
     };
     Some(RecordedStep {

@@ -172,12 +172,14 @@ pub(crate) fn find(
         changed_inputs: SortedMap::new(),
         used_values: SortedMap::new(),
         earlier_snapshots: SortedSet::from_iter(run.last_snapshot()),
+        raced_tasks: SortedMap::new(),
         findings: Findings::default(),
     };
 
     let tasks = run.task_index(graph)?;
     review.add_steps(&tasks)?;
     review.add_unsynced_steps(&tasks)?;
+    review.add_raced_steps(&tasks)?;
     // `--use-cached` recomputes a result whose blobs or output files are gone.
     if scope == InvalidationScope::NewRun {
         review.add_lost_results(backend)?;
@@ -266,6 +268,8 @@ struct StepReview<'a> {
     used_values: SortedMap<String, UsedValues>,
     /// The snapshots with which the submission's files are compared for the user.
     earlier_snapshots: SortedSet<Digest>,
+    /// The file of a race that has failed the run, by the task whose result it affects.
+    raced_tasks: SortedMap<String, String>,
     findings: Findings,
 }
 
@@ -279,6 +283,11 @@ impl<'a> StepReview<'a> {
                 .is_some_and(|(section, node)| run.graph.calls_section(section, node).is_some())
         };
         run.for_each_step(|step| {
+            for race in step.metadata.races.iter().filter(|race| race.is_error) {
+                self.raced_tasks
+                    .insert(wildcard_path(&race.step), race.path.clone());
+            }
+
             let has_result = matches!(step.status, NodeStatus::Succeeded | NodeStatus::Failed);
             // A cancelled function has no result, but it has chosen the arguments of calls that do.
             let is_cancelled_function = step.status == NodeStatus::Cancelled
@@ -305,6 +314,24 @@ impl<'a> StepReview<'a> {
             }
         }
         Ok(())
+    }
+
+    /// So is one that a race has affected. A race names one item of a map, which stands for all.
+    fn add_raced_steps(&mut self, tasks: &TaskIndex<'a>) -> Result<(), Error> {
+        if self.raced_tasks.is_empty() {
+            return Ok(());
+        }
+        let run = self.run;
+        run.for_each_step(|step| {
+            if let Some(file) = self.raced_tasks.get(&wildcard_path(&step.path))
+                && step.status == NodeStatus::Succeeded
+                && tasks.get(&step.path).is_some()
+            {
+                let reasons = self.changed_inputs.entry(step.path.clone()).or_default();
+                reasons.push(PlanReason::Race(file.clone()));
+            }
+            Ok(())
+        })
     }
 
     fn add_lost_results(&mut self, backend: &impl RunBackend) -> Result<(), Error> {

@@ -30,6 +30,7 @@ use dagmar_common::large_value;
 use dagmar_common::lease::{AddedWork, Outcome, Reuse, StartTrial, TrialStatus};
 use dagmar_common::output::{OutputKind, OutputValue};
 use dagmar_common::step_path::wildcard_path;
+use dagmar_common::time::WallTime;
 use dagmar_daemon::clock;
 use dagmar_storage::BlobSource;
 use dagmar_storage::references::{BlobUse, References};
@@ -164,6 +165,7 @@ impl Workspaces {
 
 impl Trial<'_> {
     fn hit_or_miss(&self) -> Result<CacheDecision, Error> {
+        let started_at = clock::wall();
         let task = &self.start.task;
         let reuse = match self.start.added_work {
             // A stored result would generate a section, which cannot follow calls.
@@ -196,7 +198,7 @@ impl Trial<'_> {
             Lookup::Miss(miss) => miss,
             Lookup::Hit(hit) => {
                 let since = Some(hit.result.clone());
-                let reason = match self.restore_hit(*hit) {
+                let reason = match self.restore_hit(*hit, started_at) {
                     Ok(outcome) => return Ok(CacheDecision::Reuse(outcome)),
                     Err(error) if self.workspaces.must_await_store(&error) => return Err(error),
                     Err(error) => MissReason::failed(NOT_RESTORED, &error),
@@ -692,8 +694,8 @@ impl Trial<'_> {
         Ok(())
     }
 
-    /// Restores the files and the log of a result.
-    fn restore_hit(&self, hit: Hit) -> Result<Outcome, Error> {
+    /// Restores the files and the log of a result, whose lookup has begun at `started_at`.
+    fn restore_hit(&self, hit: Hit, started_at: WallTime) -> Result<Outcome, Error> {
         let workspaces = self.workspaces;
         // First make sure that all blobs still exist, before any file of the project is changed.
         match &workspaces.remote {
@@ -714,8 +716,9 @@ impl Trial<'_> {
             .log
             .map(|blob| log::load(workspaces, blob))
             .transpose()?;
-        let changes_shared_input = restoration
-            .paths()
+        let restored = SortedSet::from_iter(restoration.paths().cloned());
+        let changes_shared_input = restored
+            .iter()
             .any(|path| lock(&self.run.shared_paths).contains(path));
         let applied = restoration.apply(workspaces, self.project);
         // Invalidate the verdicts on shared inputs even after an error, since some of the files may
@@ -760,6 +763,7 @@ impl Trial<'_> {
         if let Some((logs, log)) = workspaces.logs().zip(log) {
             outcome.log = log::replay(logs, &self.start.name.namespace, outcome.fence, &log)?;
         }
+        self.check_races_of_hit(trace.uses, started_at, &restored, &mut outcome);
         Ok(outcome)
     }
 

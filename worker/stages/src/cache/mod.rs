@@ -20,6 +20,7 @@ mod memo;
 mod miss_reason;
 mod other_steps;
 mod put_inputs;
+mod races;
 mod record;
 mod session_variables;
 #[cfg(test)]
@@ -49,6 +50,8 @@ use dagmar_worker_task::pass_env::PassEnvRules;
 pub use forecast::{CacheForecaster, CachePrediction};
 pub(super) use lookup::Miss;
 use memo::Memos;
+use races::Races;
+pub use races::RunSteps;
 use tracing::Span;
 use worker_paths::WorkerPaths;
 
@@ -76,6 +79,7 @@ pub struct ExecutorLink {
 pub struct CacheState {
     pub(super) executor: OnceLock<ExecutorLink>,
     pub(super) memos: Arc<Memos>,
+    races: Races,
     salt: OnceLock<Salt>,
     /// The salted hashes of the inherited variables that can be part of a key.
     variables: OnceLock<SortedMap<String, Digest>>,

@@ -46,6 +46,7 @@ use super::contents::{Installations, SecretFiles};
 use super::key::{FixedKey, Trial};
 use super::lookup::{Miss, not_cacheable};
 use super::miss_reason::MissReason;
+use super::races::StoredResult;
 use super::view::StepView;
 use super::{add_metadata, canonical, log, side_by_side};
 use crate::catalog_put::OutputWriter;
@@ -104,9 +105,41 @@ impl Workspaces {
         })
     }
 
-    /// Adds its trace and its cache status to the outcome of a published attempt. A failure to
-    /// store them does not fail the step.
+    /// A cancelled attempt leaves no trace, but may have changed a file that another step has used.
+    pub fn check_races_of_cancelled(&self, outcome: &mut Outcome, ended: &EndedTrial) {
+        let project = canonical(&self.root);
+        if let Some(attempt) = self.attempts.get(outcome.fence)
+            && ended.task.is_traced()
+            && self.is_in_place(&attempt.start)
+            && let Ok(trial) = Trial::new(self, &attempt.start, &project)
+        {
+            let ignore = trial.ignore_rules(&trial.resolved_ignore_patterns(), outcome);
+            let report = report_path(&ended.output);
+            let uses = dagmar_tracer::observe_uses(&report, &trial.layout(ignore), self);
+            let uses = trial.comparable_uses(uses, outcome, ended.masks.as_deref());
+            trial.check_races(uses, outcome);
+        }
+    }
+
+    /// Adds its trace, its cache status and its races to the outcome of a published attempt. A
+    /// failure to store the trace does not fail the step.
     pub fn record(
+        &self,
+        recording: Recording,
+        outcome: &mut Outcome,
+        ended: &EndedTrial,
+        is_awaited: &AtomicBool,
+    ) {
+        let attempt = recording.attempt.clone();
+        let project = recording.project.clone();
+        let uses = recording.observed.uses.clone();
+        self.store_trace(recording, outcome, ended, is_awaited);
+        if let Ok(trial) = Trial::new(self, &attempt.start, &project) {
+            trial.check_races(uses, outcome);
+        }
+    }
+
+    fn store_trace(
         &self,
         recording: Recording,
         outcome: &mut Outcome,
@@ -188,6 +221,7 @@ impl Trial<'_> {
         };
         observed.side_files.ignored.declared = task.ignored_paths().to_vec();
         observed.side_files.ignored.patterns = patterns;
+        observed.uses = self.comparable_uses(observed.uses, outcome, ended.masks.as_deref());
 
         let requested = outcome.metadata.requested_files.iter().map(String::as_str);
         let patterns = task.catalog.put.iter().map(String::as_str).chain(requested);
@@ -338,6 +372,10 @@ impl Recorder<'_> {
             }
         }
 
+        trial.note_stored(StoredResult {
+            trace: blob,
+            entries: entries.iter().map(|(key, _)| *key).collect(),
+        });
         let not_added = self.publish(&self.unsent(&blobs, outcome), entries)?;
         add_metadata(outcome, |metadata| metadata.trace = Some(blob));
         trial.end_execution(&trace, latest_update)?;
@@ -366,6 +404,7 @@ impl Recorder<'_> {
             tested_files: observed.tested_files,
             writes: observed.writes,
             preconditions: observed.preconditions,
+            uses: observed.uses.into_iter().map(|(used, _)| used).collect(),
             connections: observed.connections,
             doubts: observed.doubts,
             charge: observed.charge,

@@ -157,11 +157,7 @@ fn section_has_failed(run: &RunRow, node: u32) -> bool {
     frame.flags.has(FrameFlags::FAILED_BEFORE_FINALIZERS)
         || matches!(
             run.stop,
-            Some(
-                StopReason::TimeLimit
-                    | StopReason::StateLimit { .. }
-                    | StopReason::UnresolvedReference { .. }
-            )
+            Some(StopReason::TimeLimit | StopReason::StateLimit { .. } | StopReason::Error { .. })
         )
 }
 

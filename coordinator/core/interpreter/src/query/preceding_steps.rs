@@ -86,9 +86,7 @@ impl RunRow {
         let state = match &self.stop {
             Some(StopReason::Cancelled { .. }) => "cancelled",
             Some(
-                StopReason::TimeLimit
-                | StopReason::StateLimit { .. }
-                | StopReason::UnresolvedReference { .. },
+                StopReason::TimeLimit | StopReason::StateLimit { .. } | StopReason::Error { .. },
             ) => "failed",
             None if has_failed => "failed",
             None => "succeeded",

@@ -647,6 +647,7 @@ impl RunRow {
         ) {
             (NodeStatus::Succeeded, Some(details)) => details.metadata.clone(),
             (NodeStatus::Failed, Some(details)) => details.metadata.after_failure(),
+            (NodeStatus::Cancelled, Some(details)) => details.metadata.after_cancellation(),
             _ => StepMetadata::default(),
         }
     }

@@ -55,7 +55,7 @@ impl ImportedSteps {
         first
     }
 
-    fn for_each_step(&self, mut visit: impl FnMut(NodeRecord)) {
+    pub fn for_each_step(&self, mut visit: impl FnMut(NodeRecord)) {
         let mut visit_entry = |entry| -> Result<(), ArchiveDecodeError> {
             if let RunLogEntry::Node(step) = entry {
                 visit(step);

@@ -563,6 +563,10 @@ impl RetryPlan {
         self.reused_count += u64::from(node.status == NodeStatus::Succeeded);
         self.stored_results.extend(StoredResult::of_step(&node));
         self.traces.extend(node.metadata.trace);
+        // The steps that a race has affected run again, and then find their own races.
+        if !node.metadata.races.is_empty() {
+            node.metadata.races.clear();
+        }
 
         // A new run inherits no attempts. It sees a reused result as a cache hit from `source`.
         if let Some(source) = &self.source {

@@ -31,6 +31,8 @@ pub enum PlanReason {
     OutputChanged(String),
     /// The machine rebooted before the step's files were known to be on disk.
     NotSynced,
+    /// Another step has changed this file while or after the step used it.
+    Race(String),
     /// Several steps write the value with this name, and their order, which decides, has changed.
     WritersReordered(Arc<str>),
     /// An upstream partition or an object has changed, or the period of the run has ended since.
@@ -84,6 +86,7 @@ impl PlanReason {
             Self::ParameterChanged(_)
             | Self::VariableChanged(_)
             | Self::FieldChanged(_)
+            | Self::Race(_)
             | Self::DefinitionChanged(_) => true,
             Self::FileChanged { path, .. } => path.strip_suffix(".py").is_none(),
             _ => false,
@@ -129,6 +132,7 @@ impl fmt::Display for PlanReason {
             Self::WritersReordered(value) => {
                 write!(f, "order of the steps that write {value} changed")
             }
+            Self::Race(path) => write!(f, "race on {path}"),
             Self::NotSynced => f.write_str("files not synced before a reboot"),
             Self::PartitionRebuilt(run) => write!(f, "{run} has run for this partition since"),
             Self::ChildRebuilt(run) => write!(f, "{run} has rebuilt the partition of its child"),

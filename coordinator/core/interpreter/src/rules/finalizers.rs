@@ -207,9 +207,7 @@ impl RunTurn<'_> {
         let runs_for_this_stop = match self.run.stop {
             Some(StopReason::Cancelled { .. }) => finalizer == FinalizerKind::Always,
             Some(
-                StopReason::TimeLimit
-                | StopReason::StateLimit { .. }
-                | StopReason::UnresolvedReference { .. },
+                StopReason::TimeLimit | StopReason::StateLimit { .. } | StopReason::Error { .. },
             )
             | None => true,
         };

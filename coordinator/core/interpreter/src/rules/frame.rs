@@ -130,9 +130,7 @@ impl RunTurn<'_> {
         let status = match &self.run.stop {
             Some(StopReason::Cancelled { .. }) => RunStatus::Cancelled,
             Some(
-                StopReason::TimeLimit
-                | StopReason::StateLimit { .. }
-                | StopReason::UnresolvedReference { .. },
+                StopReason::TimeLimit | StopReason::StateLimit { .. } | StopReason::Error { .. },
             ) => RunStatus::Failed,
             None if is_failed => RunStatus::Failed,
             None => RunStatus::Succeeded,

@@ -201,8 +201,9 @@ pub enum StopReason {
     StateLimit {
         limit: u64,
     },
-    /// A parameter refers to a result that cannot be used.
-    UnresolvedReference {
+    /// A fault that no step can handle: a parameter refers to a result that cannot be used, or two
+    /// steps have raced on a file.
+    Error {
         reason: Arc<str>,
     },
 }
@@ -274,7 +275,7 @@ impl StoredContext {
 impl fmt::Display for StopReason {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            StopReason::Cancelled { reason } | StopReason::UnresolvedReference { reason } => {
+            StopReason::Cancelled { reason } | StopReason::Error { reason } => {
                 formatter.write_str(reason)
             }
             StopReason::TimeLimit => formatter.write_str("time limit"),

@@ -431,7 +431,7 @@ impl Pack for StopReason {
         match self {
             StopReason::TimeLimit => writer.varint(0),
             StopReason::StateLimit { limit } => (2_u8, *limit).pack(writer),
-            StopReason::UnresolvedReference { reason } => {
+            StopReason::Error { reason } => {
                 writer.varint(3);
                 reason.pack(writer);
             }
@@ -451,7 +451,7 @@ impl Pack for StopReason {
             2 => Ok(StopReason::StateLimit {
                 limit: Pack::unpack(reader)?,
             }),
-            3 => Ok(StopReason::UnresolvedReference {
+            3 => Ok(StopReason::Error {
                 reason: Pack::unpack(reader)?,
             }),
             _ => Err(RestoreError::Malformed("an unknown stop reason")),

@@ -5,12 +5,13 @@
 
 use dagmar_common::graph::{MEMORY, amount_of};
 use dagmar_common::ids::{Fence, WorkerId, WorkerNo};
-use dagmar_common::lease::{ExitReason, Outcome, TrialStatus};
+use dagmar_common::lease::{ExitReason, Outcome, TrialStatus, truncate_reason};
 use dagmar_core_common::effect::{ApplyOutput, Effect, EntryContext};
 use dagmar_core_common::reply::Reply;
 use dagmar_interpreter::rules::lease_expiry::LeaseExpiry;
 use dagmar_interpreter::state::lease::LeaseRow;
-use dagmar_interpreter::state::run::MemoryIncrease;
+use dagmar_interpreter::state::run::{MemoryIncrease, StopReason};
+use dagmar_record::display;
 
 use crate::event::SchedulerEvent;
 use crate::placement::resident_affinity::record_resident;
@@ -129,6 +130,10 @@ impl SchedulerState {
                 started_at: entry.wall.minus(outcome.duration),
             });
         }
+        let race = outcome.metadata.races.iter().find(|race| race.is_error);
+        let stop = race.map(|race| StopReason::Error {
+            reason: truncate_reason(&display::race(race)).into(),
+        });
         self.record_outputs(worker, &outcome.outputs);
         record_resident(self.runs.get_mut(lease.run_index), lease.node, worker);
         self.turn(lease.run_index, entry, out).record_outcome(
@@ -137,6 +142,10 @@ impl SchedulerState {
             outcome,
             memory_increase,
         );
+        // The step with the wrong result may have succeeded long ago, so only the run can fail.
+        if let Some(stop) = stop {
+            self.stop_unless_stopping(lease.run_index, stop);
+        }
         self.enqueue_run(lease.run_index);
     }
 

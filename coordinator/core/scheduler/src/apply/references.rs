@@ -55,7 +55,7 @@ impl SchedulerState {
             Ok(payload) => payload,
             Err(reason) => {
                 let reason = truncate_reason(&reason).into();
-                self.stop(run_index, StopReason::UnresolvedReference { reason });
+                self.stop(run_index, StopReason::Error { reason });
                 return Ok(None);
             }
         };

@@ -82,15 +82,18 @@ impl SchedulerState {
         self.sweep(run_index);
     }
 
+    pub(super) fn stop_unless_stopping(&mut self, run_index: u32, stop: StopReason) {
+        let run = self.runs.get(run_index);
+        if run.is_live() && run.stop.is_none() {
+            self.stop(run_index, stop);
+        }
+    }
+
     /// Cancels a run on behalf of the state machine, unless it is stopping already.
     pub(crate) fn cancel_unless_stopping(&mut self, run: RunNo, reason: &str) {
-        let Some(run_index) = self.runs.index_of(run) else {
-            return;
-        };
-        let row = self.runs.get(run_index);
-        if row.is_live() && row.stop.is_none() {
+        if let Some(run_index) = self.runs.index_of(run) {
             let reason = reason.into();
-            self.stop(run_index, StopReason::Cancelled { reason });
+            self.stop_unless_stopping(run_index, StopReason::Cancelled { reason });
         }
     }
 

@@ -1,0 +1,225 @@
+//! Passes the files that each traced step in place has used to the race detector, and acts on what
+//! it finds: the races go into the step's outcome, and the affected results leave the cache.
+
+use std::cmp::Reverse;
+use std::collections::HashMap;
+use std::sync::{Arc, Mutex, OnceLock};
+
+use dagmar_cache::ResultCache;
+use dagmar_common::artifact::PathPattern;
+use dagmar_common::cache_status::CacheStatus;
+use dagmar_common::collections::SortedSet;
+use dagmar_common::ids::{Digest, Fence};
+use dagmar_common::lease::{Outcome, TrialStatus};
+use dagmar_common::race::Race;
+use dagmar_common::time::WallTime;
+use dagmar_daemon::clock;
+use dagmar_races::{Conflict, RaceDetector, Severity};
+use dagmar_storage::trace::{Content, FileUse, Trace, TracedPath, UseKind, UseTiming};
+use dagmar_supervisor::masks::Masks;
+use dagmar_supervisor::sync::lock;
+use dagmar_worker_host::error_text::error_text;
+use tracing::warn;
+
+use super::add_metadata;
+use super::contents::Installations;
+use super::key::Trial;
+use crate::Stages;
+use crate::workspaces::Workspaces;
+
+/// An outcome has at most this many races.
+const RACES_MAX: usize = 64;
+
+/// What the coordinator of a local run knows about its steps. The methods may block.
+pub trait RunSteps: Send + Sync {
+    /// Those of the steps at some dot paths that neither precede nor follow a running trial.
+    fn unordered_with(&self, fence: Fence, steps: SortedSet<Arc<str>>) -> SortedSet<Arc<str>>;
+
+    /// The steps that have results from before a retry or a resumption, with their traces.
+    fn earlier_traces(&self) -> Vec<(Arc<str>, Digest)>;
+}
+
+#[derive(Default)]
+pub(super) struct Races {
+    steps: OnceLock<Box<dyn RunSteps>>,
+    detector: OnceLock<Mutex<RaceDetector>>,
+    /// By the dot path of the step.
+    stored: Mutex<HashMap<Arc<str>, StoredResult>>,
+}
+
+/// Where an attempt of this run has entered its result in the cache.
+pub(super) struct StoredResult {
+    pub trace: Digest,
+    pub entries: Vec<Digest>,
+}
+
+impl Stages {
+    /// Turns on the race detector. Only the first call has an effect.
+    pub fn detect_races(&self, steps: Box<dyn RunSteps>) {
+        self.workspaces.cache.races.steps.get_or_init(|| steps);
+    }
+}
+
+impl Workspaces {
+    fn race_detector(&self, steps: &dyn RunSteps) -> &Mutex<RaceDetector> {
+        self.cache.races.detector.get_or_init(|| {
+            let mut detector = RaceDetector::default();
+            for (step, blob) in steps.earlier_traces() {
+                // A run can be retried without its traces, as after an import.
+                if let Ok(trace) = Trace::load(self, blob) {
+                    let uses =
+                        repeated_uses(trace.uses, WallTime(0), WallTime(0), &SortedSet::new());
+                    detector.add(step, true, uses);
+                }
+            }
+            Mutex::new(detector)
+        })
+    }
+
+    fn withdraw_result(&self, step: &str) {
+        let Some(StoredResult { trace, entries }) = lock(&self.cache.races.stored).remove(step)
+        else {
+            return;
+        };
+        if let Err(error) = ResultCache::next_to(&self.blobs).withdraw(&entries, trace) {
+            warn!("{}", error_text("cannot write to the cache", &error));
+        }
+    }
+}
+
+impl Trial<'_> {
+    /// Prepares what the tracer has observed for the step's trace and the race detector.
+    pub(super) fn comparable_uses(
+        &self,
+        mut uses: Vec<(FileUse, UseTiming)>,
+        outcome: &Outcome,
+        masks: Option<&Masks>,
+    ) -> Vec<(FileUse, UseTiming)> {
+        // With `concurrency`, the tracer cannot tell which item has used a file.
+        if !self.is_in_place() || self.start.task.concurrency().is_some() {
+            return Vec::new();
+        }
+        let mut installations = Installations::new(self.project);
+        uses.retain(|(used, _)| {
+            let name = used.path.as_path().as_os_str().as_encoded_bytes();
+            let has_secret = masks.is_some_and(|masks| masks.mask_bytes(name) != name);
+            !has_secret && !installations.contains(&used.path)
+        });
+
+        let catalog = &self.start.task.catalog;
+        let declared = catalog.get.iter().chain(&catalog.put);
+        let names = declared.chain(&outcome.metadata.requested_files);
+        let artifacts = Vec::from_iter(names.flat_map(|name| PathPattern::new(name)));
+        let directory = self.traced_directory();
+        for (used, _) in &mut uses {
+            if let Ok(name) = used.path.as_path().strip_prefix(directory.as_path()) {
+                used.is_artifact = artifacts.iter().any(|pattern| pattern.matches(name));
+            }
+            if let Content::Hash(hash) = &mut used.content {
+                *hash = self.salt.hash(&hash.0);
+            }
+        }
+        uses
+    }
+
+    /// Call it before [`Self::check_races`], which may withdraw the result.
+    pub(super) fn note_stored(&self, stored: StoredResult) {
+        if self.is_in_place() {
+            let step = self.start.name.path.clone();
+            lock(&self.workspaces.cache.races.stored).insert(step, stored);
+        }
+    }
+
+    /// Like [`Self::check_races`], for a hit that was looked up `since` then.
+    pub(super) fn check_races_of_hit(
+        &self,
+        uses: Vec<FileUse>,
+        since: WallTime,
+        restored: &SortedSet<TracedPath>,
+        outcome: &mut Outcome,
+    ) {
+        self.check_races(repeated_uses(uses, since, clock::wall(), restored), outcome);
+    }
+
+    /// Compares an ended attempt with the other steps of its run.
+    pub(super) fn check_races(&self, uses: Vec<(FileUse, UseTiming)>, outcome: &mut Outcome) {
+        let Some(steps) = self.workspaces.cache.races.steps.get() else {
+            return;
+        };
+        if uses.is_empty() {
+            return;
+        }
+        let own = &self.start.name.path;
+        let has_succeeded = outcome.status == TrialStatus::Succeeded;
+        let detector = self.workspaces.race_detector(&**steps);
+        let mut conflicts = lock(detector).add(own.clone(), has_succeeded, uses);
+        if conflicts.is_empty() {
+            return;
+        }
+
+        let partner = |Conflict { race, .. }: &Conflict| {
+            if race.step == *own {
+                race.other.clone()
+            } else {
+                race.step.clone()
+            }
+        };
+        let unordered =
+            steps.unordered_with(outcome.fence, conflicts.iter().map(partner).collect());
+        conflicts.retain(|conflict| unordered.contains(&partner(conflict)));
+
+        for Conflict { race, severity } in &conflicts {
+            if *severity >= Severity::Uncacheable {
+                self.workspaces.withdraw_result(&race.step);
+                if race.step == *own {
+                    explain_withdrawal(outcome, race);
+                }
+            }
+        }
+        report(conflicts, outcome);
+    }
+}
+
+/// The uses of a step that has not run, and so has changed only the `restored` files.
+fn repeated_uses(
+    uses: Vec<FileUse>,
+    since: WallTime,
+    restored_at: WallTime,
+    restored: &SortedSet<TracedPath>,
+) -> Vec<(FileUse, UseTiming)> {
+    let with_timing = |used: FileUse| {
+        let timing = UseTiming {
+            since,
+            // It keeps no file open and records none, so no other writer can disturb it.
+            until: WallTime(0),
+            changed_until: restored.contains(&used.path).then_some(restored_at),
+            needs_exclusive_use: false,
+        };
+        (used, timing)
+    };
+    uses.into_iter().map(with_timing).collect()
+}
+
+fn explain_withdrawal(outcome: &mut Outcome, race: &Race) {
+    add_metadata(outcome, |metadata| {
+        if let Some(CacheStatus::Miss { not_stored, .. }) = metadata.cache.as_deref_mut() {
+            not_stored.get_or_insert_with(|| race.to_string());
+        }
+    });
+}
+
+/// Adds the worst race of each pair of tasks to an outcome, errors first.
+fn report(mut conflicts: Vec<Conflict>, outcome: &mut Outcome) {
+    conflicts.sort_by_key(|conflict| Reverse(conflict.severity));
+    let mut reported = SortedSet::new();
+    conflicts.retain(|conflict| reported.insert(conflict.race.tasks()));
+
+    for Conflict { race, .. } in conflicts.into_iter().take(RACES_MAX) {
+        let fits = add_metadata(outcome, |metadata| metadata.races.push(race.clone()));
+        // The run must fail, even if the step's outputs leave no room for the reason.
+        if !fits && race.is_error && outcome.metadata.races.is_empty() {
+            *outcome = outcome.clone().with_invalid_outputs(&race.to_string());
+            outcome.metadata.races.push(race);
+        }
+    }
+}
