@@ -185,6 +185,20 @@ fn a_trace_is_stable() {
         let path = TracedPath::new("out");
         trace.preconditions.push(Precondition { path, found });
     }
+    for (kind, content) in [
+        (UseKind::Read, Content::Unknown),
+        (UseKind::Query, Content::Empty),
+        (UseKind::Update, Content::Hash(digest(11))),
+        (UseKind::Append, Content::Unknown),
+        (UseKind::Write, Content::Empty),
+    ] {
+        trace.uses.push(FileUse {
+            path: TracedPath::new("out"),
+            kind,
+            content,
+            is_artifact: kind == UseKind::Write,
+        });
+    }
     for part in [
         KeyPart::Directory,
         KeyPart::HostCpus,
