@@ -15,7 +15,7 @@ use dagmar_common::race::Race;
 use dagmar_common::time::WallTime;
 use dagmar_daemon::clock;
 use dagmar_races::{Conflict, RaceDetector, Severity};
-use dagmar_storage::trace::{Content, FileUse, Trace, TracedPath, UseKind, UseTiming};
+use dagmar_storage::trace::{Content, FileUse, Trace, TracedPath, UseTiming};
 use dagmar_supervisor::masks::Masks;
 use dagmar_supervisor::sync::lock;
 use dagmar_worker_host::error_text::error_text;

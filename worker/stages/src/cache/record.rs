@@ -115,7 +115,8 @@ impl Workspaces {
         {
             let ignore = trial.ignore_rules(&trial.resolved_ignore_patterns(), outcome);
             let report = report_path(&ended.output);
-            let uses = dagmar_tracer::observe_uses(&report, &trial.layout(ignore), self);
+            let uses =
+                dagmar_tracer::observe_uses(&report, &trial.layout(ignore, Vec::new()), self);
             let uses = trial.comparable_uses(uses, outcome, ended.masks.as_deref());
             trial.check_races(uses, outcome);
         }
