@@ -108,7 +108,7 @@ pub enum Found {
 
 impl MeteredRecord for Report {
     const KIND: EnvelopeKind = EnvelopeKind::TracerReport;
-    const VERSION: u16 = 1;
+    const VERSION: u16 = 2;
     const FILE_BYTES_MAX: u64 = 256 << 20;
     const FIELD_BYTES: usize = 48;
 
@@ -272,7 +272,7 @@ mod tests {
             gap: Some("no permission".to_owned()),
             charge: Charge::default(),
         };
-        let golden = dagmar_golden::frozen("tracer-report-paths-v1.bin", &metered::seal(&report));
+        let golden = dagmar_golden::frozen("tracer-report-paths-v2.bin", &metered::seal(&report));
         assert_eq!(read(&golden), report);
     }
 
