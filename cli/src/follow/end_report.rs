@@ -7,7 +7,7 @@ use dagmar_api::CompletedRun;
 use dagmar_cache_advice::TracedSteps;
 use dagmar_common::error::{Error, shell_quote};
 use dagmar_common::ids::RunId;
-use dagmar_record::{RunStatus, RunSummary};
+use dagmar_record::{RunStatus, RunSummary, display};
 use dagmar_runs::python_mismatch::{self, PythonComparison};
 
 use super::{FollowOptions, Verbosity, changed_globals};
@@ -46,6 +46,9 @@ pub(super) fn report_end(
 
     // A write error is handled last, so that a closed stdout cannot hide that the run has failed.
     let printed = print_result(session, summary, options);
+    if let (_, Some(help)) = display::split_help(&summary.reason) {
+        session.hint(&format!("  help: {help}"));
+    }
     if options.verbosity == Verbosity::Quiet {
         warn_about_python(session, run);
         warn_about_changed_files(session, &completion);

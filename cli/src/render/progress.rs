@@ -487,10 +487,10 @@ pub fn end_line(summary: &RunSummary, screen: &Screen) -> String {
             format_span_short(ended.since(summary.submitted_at))
         )
     });
-    let reason = match summary.reason.as_str() {
+    let reason = match display::split_help(&summary.reason).0 {
         "" => String::new(),
         same if same == mark.label => String::new(),
-        reason => format!(": {}", escaped(reason)).replace(display::HELP_SEPARATOR, "\n  help: "),
+        reason => format!(": {}", escaped(reason)),
     };
 
     let symbol = screen.symbol(mark);

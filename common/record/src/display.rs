@@ -146,6 +146,14 @@ pub fn attempt_cause(attempt: &AttemptRecord) -> String {
 /// Separates the reason for the end of a step from advice on what to do next, if it has any.
 pub const HELP_SEPARATOR: &str = "; help: ";
 
+/// Splits a reason at its [`HELP_SEPARATOR`], if it has one.
+pub fn split_help(reason: &str) -> (&str, Option<&str>) {
+    match reason.split_once(HELP_SEPARATOR) {
+        Some((cause, help)) => (cause, Some(help)),
+        None => (reason, None),
+    }
+}
+
 /// A race with its advice, in one line.
 pub fn race(race: &Race) -> String {
     format!("{race}{HELP_SEPARATOR}{}", race.help())

@@ -29,7 +29,8 @@ fn assert_no_race(output: &CommandOutput) {
 #[track_caller]
 fn assert_race_fails(output: &CommandOutput, message: &str) {
     assert_eq!(output.code, Some(1), "{output:?}");
-    assert!(output.out.contains(message), "{output:?}");
+    let printed = format!("{}{}", output.out, output.err);
+    assert!(printed.contains(message), "{printed}");
 }
 
 /// `first` saves `best.pt`, and loads it after `second` has overwritten it.
