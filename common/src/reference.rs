@@ -7,6 +7,7 @@
 use std::fmt;
 use std::sync::Arc;
 
+use bincode::{Decode, Encode};
 use serde_json::{Value as Json, json};
 
 use crate::context::{ReferenceTarget, RunContext, RunReference};
@@ -40,7 +41,7 @@ pub struct ResultReference {
 }
 
 /// Which runs a reference means.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
 pub enum ReferenceSource {
     /// `orders`: the partitions of that pipeline that overlap the run's own. Without partitions, it
     /// is the run whose success has triggered this one, or else the latest success.

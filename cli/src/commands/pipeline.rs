@@ -160,6 +160,7 @@ fn show(
         name: name.to_owned(),
         partitions: partitions.unwrap_or_default().to_owned(),
         dimension_keys: keys.to_vec(),
+        include_spans: false,
     })?;
 
     let lines = render::details(&found, &session.out);

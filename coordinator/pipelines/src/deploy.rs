@@ -15,7 +15,8 @@ use dagmar_common::context::Submitter;
 use dagmar_common::error::{Code, Error, sanitize};
 use dagmar_common::graph::{Graph, OBJECT_PARAMETER};
 use dagmar_common::ids::{PIPELINE_NAME_RULE, is_pipeline_name};
-use dagmar_common::reference::{ReferenceSource, ResultReference};
+use dagmar_common::limits::REFERENCES_MAX;
+use dagmar_common::reference::{self, ReferenceSource, ResultReference};
 use dagmar_common::value::Value;
 use dagmar_compiler::ParameterSources;
 use dagmar_coordinator_consensus::refusals::pipeline_error;
@@ -147,6 +148,7 @@ impl Pipelines {
         let version = PipelineVersion {
             parameters: parameters_digest(&graph.settings, &new.parameters),
             open_parameters: open_parameters(&graph, &new.parameters),
+            references: reference_sources(&new),
             ..describe_version(&new)
         };
         warnings.extend(open_parameter_warnings(&name, &graph, &version));
@@ -243,6 +245,19 @@ impl Pipelines {
             .map(|name| format!("pipeline {name} is not deployed yet"))
             .collect())
     }
+}
+
+fn reference_sources(template: &Submission) -> Vec<ReferenceSource> {
+    let mut sources = SortedSet::new();
+    for (_, value) in &template.parameters {
+        if reference::is_reference(value)
+            && let Ok(reference) = ResultReference::from_value(value)
+        {
+            sources.insert(reference.source);
+        }
+    }
+    // No run could start with more, and they would take room in the replicated state.
+    sources.into_iter().take(REFERENCES_MAX).collect()
 }
 
 /// The pipeline as it would be after the deployment, for a dry run.

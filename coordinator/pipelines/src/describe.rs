@@ -12,6 +12,7 @@ use dagmar_common::error::Error;
 use dagmar_common::graph::PipelineSettings;
 use dagmar_common::ids::{RequestId, RunId};
 use dagmar_common::parameter;
+use dagmar_common::reference::ReferenceSource;
 use dagmar_common::time::WallTime;
 use dagmar_coordinator_consensus::refusals::pipeline_error;
 use dagmar_coordinator_core::query::NamespaceView;
@@ -95,6 +96,7 @@ impl Pipelines {
             partitions: page.partitions,
             older_partitions: page.older,
             newer_partitions: page.newer,
+            spans: page.spans,
             backfills: self.list_backfills(name)?,
             active_runs: pipeline.active_runs().map(RunId::to_string).collect(),
             downstream: self.downstream(name)?,
@@ -194,6 +196,7 @@ impl Pipelines {
             ..Default::default()
         };
         add_partitioning(settings, &mut summary);
+        add_references(pipeline.current_version(), &mut summary);
         summary
     }
 
@@ -272,6 +275,22 @@ fn add_partitioning(settings: &PipelineSettings, summary: &mut v1::PipelineSumma
         summary.dimension_name = dimension.name.clone();
         summary.dimension_keys = dimension.keys.iter().map(ToString::to_string).collect();
     }
+}
+
+fn add_references(version: &PipelineVersion, summary: &mut v1::PipelineSummary) {
+    let mut pipelines = SortedSet::new();
+    for source in &version.references {
+        match source {
+            ReferenceSource::Alias(alias) => summary.referenced_aliases.push(alias.clone()),
+            // This one is a dependency, and does not mean the latest success.
+            ReferenceSource::Upstream(name) if summary.upstream.contains(name) => {}
+            ReferenceSource::Upstream(name) | ReferenceSource::LatestSuccess(name) => {
+                pipelines.insert(name.clone());
+            }
+        }
+    }
+    pipelines.remove(&summary.name);
+    summary.referenced_pipelines = pipelines.into_iter().collect();
 }
 
 fn add_status(reconciler: &Reconciler, summary: &mut v1::PipelineSummary) {

@@ -18,6 +18,8 @@ use dagmar_record::RunStatus;
 const RECENT_PERIODS: usize = 31;
 /// A pipeline with many keys shows fewer recent periods, so as to stay within this many partitions.
 const RECENT_PARTITIONS_MAX: usize = 3_100;
+/// So few that each is visible on a phone.
+const SPANS_MAX: u32 = 200;
 
 /// One page of partitions. `older` and `newer` are the ranges that a client requests to get the
 /// adjacent pages, and are empty if there is no such page.
@@ -26,6 +28,7 @@ pub(crate) struct PartitionPage {
     pub partitions: Vec<v1::PartitionStatus>,
     pub older: String,
     pub newer: String,
+    pub spans: Vec<v1::PartitionSpan>,
 }
 
 /// Lists the requested range of partitions. Without a range, lists the recent periods, preceded by
@@ -41,9 +44,9 @@ pub(crate) fn page(
     let oldest = calendar.partitioning().first;
     let newest = calendar.last_complete(reconciler.now());
 
+    let count = (RECENT_PARTITIONS_MAX / keys.len()).clamp(1, RECENT_PERIODS);
     let mut listed = Vec::new();
     let periods = if request.partitions.is_empty() {
-        let count = (RECENT_PARTITIONS_MAX / keys.len()).clamp(1, RECENT_PERIODS);
         let first = PartitionNo::each(oldest..=newest)
             .nth_back(count - 1)
             .unwrap_or(oldest);
@@ -62,7 +65,23 @@ pub(crate) fn page(
     let clamped_range = |from: PartitionNo, to: PartitionNo| {
         format_range(&rules, &(from.max(oldest)..=to.min(newest)))
     };
+
+    let mut spans = Vec::new();
+    if request.include_spans {
+        let count = count as i32;
+        for span in reconciler.spans(&rules, SPANS_MAX) {
+            let page_start = span.worst.plus(-count / 2).min(newest.plus(1 - count));
+            let page_start = page_start.max(oldest);
+            spans.push(v1::PartitionSpan {
+                partitions: format_range(&rules, &span.periods),
+                counts: Some(counts_to_wire(span.counts)),
+                page: clamped_range(page_start, page_start.plus(count - 1)),
+            });
+        }
+    }
+
     Ok(PartitionPage {
+        spans,
         partitions: listed.iter().map(|id| describe(name, &rules, id)).collect(),
         older: clamped_range(first.plus(-length), first.previous()),
         newer: clamped_range(last.next(), last.plus(length)),

@@ -454,6 +454,7 @@ impl Planner<'_> {
                 preview.add_pipeline(rules, partitions);
             }
         }
+        preview.warn_of_blocked(pipelines);
         preview
     }
 
@@ -538,7 +539,6 @@ impl BackfillPreview {
             }
         }
 
-        self.warn(rules, "cannot be built", &blocked);
         self.warn(rules, "will be stale", &stale);
         self.warn(
             rules,
@@ -555,6 +555,20 @@ impl BackfillPreview {
             name: name.clone(),
             targets: targets.into(),
         });
+    }
+
+    /// One missing input blocks partitions in every pipeline downstream, so they share a warning.
+    fn warn_of_blocked(&mut self, pipelines: &[Rules<'_>]) {
+        let first = pipelines.iter().find_map(|rules| {
+            let (id, reason) = self.blocked.get(rules.name)?.first_key_value()?;
+            Some((rules.name_input(rules.name, Some(id)), reason))
+        });
+        if let Some((name, reason)) = first {
+            let count: usize = self.blocked.values().map(SortedMap::len).sum();
+            let count = format_count(count as u64, "partition");
+            self.warnings
+                .push(format!("{count} cannot be built: {name} {reason}"));
+        }
     }
 
     /// Says how many partitions have a problem, and gives the reason of the first one.

@@ -26,4 +26,4 @@ pub use partition_status::{
 pub use reconciler::Reconciler;
 pub use rules::Rules;
 pub use selection::{SelectedKeys, partitions_in};
-pub use summary::PartitionCounts;
+pub use summary::{PartitionCounts, PartitionSpan};

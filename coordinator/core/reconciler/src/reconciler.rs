@@ -18,7 +18,7 @@ use dagmar_common::time::WallTime;
 use super::facts::{Difference, Facts};
 use super::rules::Rules;
 use super::staleness::{Periods, Staleness};
-use super::summary::{PartitionCounts, Summary};
+use super::summary::{PartitionCounts, PartitionSpan, Summary};
 
 #[derive(Debug, Default)]
 pub struct Reconciler {
@@ -159,6 +159,14 @@ impl Reconciler {
             .flat_map(|summary| summary.periods_before(end))
             .take(count)
             .collect()
+    }
+
+    /// All periods of a pipeline that have ended, in at most `limit` spans, oldest first.
+    pub fn spans(&self, rules: &Rules<'_>, limit: u32) -> Vec<PartitionSpan> {
+        match self.summaries.get(rules.name) {
+            Some(summary) => summary.spans(rules, limit),
+            None => Vec::new(),
+        }
     }
 
     pub fn counts(&self, name: &str) -> PartitionCounts {

@@ -4,6 +4,8 @@
 //! The unit is a period with all its keys. No status is kept, so the memory does not grow with the
 //! number of keys, and whoever needs a status gets it from the rules.
 
+use std::ops::RangeInclusive;
+
 use dagmar_automation::deployment::{DeployedPipeline, ON_TIME, Observations};
 use dagmar_common::collections::{SortedMap, SortedSet};
 use dagmar_common::partition::{PartitionId, PartitionNo};
@@ -62,6 +64,28 @@ impl PartitionCounts {
     pub fn unfinished(self) -> u32 {
         self.stale + self.running + self.failed + self.waiting + self.missing
     }
+
+    /// Greater for counts that need attention more urgently.
+    fn urgency(self) -> impl Ord {
+        let worst_first = [
+            self.failed,
+            self.missing,
+            self.late,
+            self.stale,
+            self.running,
+            self.waiting,
+        ];
+        worst_first.map(|count| count > 0)
+    }
+}
+
+/// Consecutive periods of one pipeline, with all their keys.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct PartitionSpan {
+    pub periods: RangeInclusive<PartitionNo>,
+    pub counts: PartitionCounts,
+    /// The latest of the periods that need attention most, or else the one in the middle.
+    pub worst: PartitionNo,
 }
 
 #[derive(Debug)]
@@ -140,6 +164,45 @@ impl Summary {
     pub fn periods_before(&self, end: PartitionNo) -> impl Iterator<Item = PartitionNo> {
         let unfinished = self.unfinished.range(..end).rev().map(|(number, _)| number);
         unfinished.chain(self.finished.range(..end).rev()).copied()
+    }
+
+    /// Divides the periods that have ended into at most `limit` spans. This evaluates no partition,
+    /// and skips the historical periods, of which there can be millions.
+    pub fn spans(&self, rules: &Rules<'_>, limit: u32) -> Vec<PartitionSpan> {
+        let mut first = rules.calendar.partitioning().first;
+        let length = self.current.0.abs_diff(first.0).div_ceil(limit) as i32;
+        let mut spans = Vec::new();
+        while first < self.current {
+            let end = first.plus(length).min(self.current);
+            spans.push(self.span(rules, first..=end.previous()));
+            first = end;
+        }
+        spans
+    }
+
+    fn span(&self, rules: &Rules<'_>, periods: RangeInclusive<PartitionNo>) -> PartitionSpan {
+        let key_count = rules.calendar.partitioning().keys().len() as u32;
+        let mut counts = PartitionCounts {
+            done: self.finished.range(periods.clone()).count() as u32 * key_count,
+            ..PartitionCounts::default()
+        };
+        for (_, period) in self.unfinished.range(periods.clone()) {
+            counts = counts.combine(period.counts, u32::saturating_add);
+        }
+        let length = periods.end().0 - periods.start().0 + 1;
+        let total = (length as u32).saturating_mul(key_count);
+        counts.history = total.saturating_sub(counts.done + counts.unfinished());
+
+        let unfinished = self.unfinished.range(periods.clone());
+        let worst = match unfinished.max_by_key(|(_, period)| period.counts.urgency()) {
+            Some((number, _)) => *number,
+            None => periods.start().plus(length / 2),
+        };
+        PartitionSpan {
+            periods,
+            counts,
+            worst,
+        }
     }
 
     /// Evaluates these periods again, and those whose time has come.

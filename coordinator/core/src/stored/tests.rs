@@ -26,6 +26,7 @@ use dagmar_common::member::{Grants, MemberId, MemberName, TokenId};
 use dagmar_common::namespace::{Namespace, NamespaceSet};
 use dagmar_common::output::{OutputSource, OutputValue};
 use dagmar_common::partition::{Dependency, PartitionId, PartitionNo, Partitioning, Period};
+use dagmar_common::reference::ReferenceSource;
 use dagmar_common::role::Role;
 use dagmar_common::rule_level::{LEVEL, LEVEL_MIN, TEST_LEVEL};
 use dagmar_common::time::{LogTime, Span, WallTime};
@@ -524,6 +525,7 @@ fn pipeline_changes() -> Vec<PipelineChange> {
             template: Digest([6; 32]),
             parameters: Digest([7; 32]),
             open_parameters: vec!["order".into()],
+            references: vec![ReferenceSource::Alias("churn@prod".into())],
             created: WALL,
             author: ("anna".into(), "admin".into()),
             commit: "c0ffee".into(),

@@ -12,6 +12,7 @@ use dagmar_common::collections::{SortedMap, SortedSet};
 use dagmar_common::graph::PipelineSettings;
 use dagmar_common::ids::{Digest, RunId, RunNo};
 use dagmar_common::partition::PartitionId;
+use dagmar_common::reference::ReferenceSource;
 use dagmar_common::time::{Span, WallTime};
 use dagmar_interpreter::state::footprint;
 use dagmar_record::RunStatus;
@@ -94,6 +95,8 @@ pub struct PipelineVersion {
     pub parameters: Digest,
     /// The parameters that were deployed without a value, so that every run has to give its own.
     pub open_parameters: Vec<String>,
+    /// What the deployed values refer to. Sorted, without duplicates.
+    pub references: Vec<ReferenceSource>,
     pub created: WallTime,
     /// A name and a role.
     pub author: (String, String),

@@ -6,7 +6,7 @@ use dagmar_common::namespace::Namespace;
 use dagmar_common::partition::{Dependency, Mapping};
 use dagmar_common::time::Span;
 use dagmar_core_common::reply::Reply;
-use dagmar_reconciler::{PartitionCounts, Reconciler};
+use dagmar_reconciler::{PartitionCounts, PartitionSpan, Reconciler};
 use dagmar_record::alert::{AlertSubject, PartitionAlert, PartitionProblem};
 
 use super::{Cluster, NOTHING, Settings, daily, day, plain, utc};
@@ -200,4 +200,36 @@ fn refresh_rebuilds_a_chain_once_in_order_and_only_within_its_window() {
     assert_eq!(cluster.launch(), NOTHING);
     cluster.change("load", PipelineChange::Remove);
     assert_eq!(counts(&mut reconciler, &cluster, "total").stale, 4);
+}
+
+#[test]
+fn spans_cover_every_period_and_point_to_the_worst_one() {
+    let mut cluster = Cluster::with(&[("load", daily())]);
+    cluster.run_and_fail("load", Some(day(1)));
+    cluster.run("load", Some(day(2)));
+    cluster.start("load", Some(day(4)));
+    let reconciler = cluster.reconciler();
+    let rules = reconciler.require_rules("load").unwrap();
+
+    let first = PartitionSpan {
+        periods: day(1)..=day(5),
+        counts: PartitionCounts {
+            failed: 1,
+            done: 1,
+            running: 1,
+            history: 2,
+            ..PartitionCounts::default()
+        },
+        worst: day(1),
+    };
+    let second = PartitionSpan {
+        periods: day(6)..=day(9),
+        counts: PartitionCounts {
+            history: 4,
+            ..PartitionCounts::default()
+        },
+        worst: day(8),
+    };
+    assert_eq!(reconciler.spans(&rules, 2), [first, second]);
+    assert_eq!(reconciler.spans(&rules, 200).len(), 9);
 }
