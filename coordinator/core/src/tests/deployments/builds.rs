@@ -35,7 +35,7 @@ impl Cluster {
     }
 
     /// Retries the failed steps of a run, and leaves it in the queue until its inputs are planned.
-    fn queue_retry(&mut self, run: &str) {
+    pub(super) fn queue_retry(&mut self, run: &str) {
         let state = self.harness.state.within_default();
         let view = state.find_run(&RunId::new(run)).expect("it exists");
         let number = view.number();

@@ -8,6 +8,7 @@ use dagmar_common::graph::Wait;
 use dagmar_common::ids::{RunId, WorkerId};
 use dagmar_common::lease::{ExitReason, TrialStatus};
 use dagmar_common::namespace::Namespace;
+use dagmar_common::time::Span;
 use dagmar_core_common::reply::Reply;
 use dagmar_interpreter::query::{ChildRequest, DecisionKind};
 use dagmar_reconciler::{PartitionState, Reconciler};
@@ -295,4 +296,105 @@ fn the_repetition_of_a_child_does_not_replace_a_forced_backfill() {
     assert_eq!(repairs.len(), 1);
     cluster.succeed(&repairs[0]);
     assert_stale(&cluster, "one");
+}
+
+#[test]
+fn a_grandparent_whose_retry_repairs_a_leaf_under_a_kept_step_is_stale() {
+    let mut cluster = Cluster::with_family(&[
+        LEAF,
+        parent("left", &["leaf"]),
+        parent("right", &["leaf"]),
+        parent("top", &["left", "right"]),
+    ]);
+    let first = cluster.start("top", Some(day(1)));
+    cluster.succeed_with_children(&first);
+
+    let top = cluster.start("top", Some(day(1)));
+    let left = cluster.start_child_of(&top);
+    cluster.succeed_with_children(&left);
+    let right = cluster.start_child_of(&top);
+    let leaf = cluster.start_child_of(&right);
+    cluster.succeed(&leaf);
+    cluster.end(&right, FAILED);
+
+    cluster.queue_retry(&top);
+    cluster.succeed_with_children(&top);
+    assert_stale(&cluster, "left");
+    assert_stale(&cluster, "top");
+}
+
+#[test]
+fn a_retry_that_keeps_no_step_does_not_depend_on_its_earlier_children() {
+    let mut cluster = Cluster::with_family(&[LEAF, parent("raw", &[])]);
+    let steps = [
+        task("choose").next("load").on_failure("write"),
+        run_step("load", "leaf").next("write"),
+        task("write").next("success"),
+    ];
+    cluster.deploy_graph("top", daily().after(&["raw"]), graph(&steps));
+    cluster.run("raw", Some(day(1)));
+    let top = cluster.start("top", Some(day(1)));
+    cluster.succeed(&top);
+    let leaf = cluster.start_child_of(&top);
+    cluster.succeed(&leaf);
+    cluster.end(&top, FAILED);
+
+    // The retry has planned to keep its child, but gets another input, and takes the other branch.
+    cluster.queue_retry(&top);
+    cluster.run("raw", Some(day(1)));
+    cluster.plan_inputs();
+    cluster.end(&top, FAILED);
+    cluster.succeed(&top);
+
+    cluster.run("leaf", Some(day(1)));
+    assert_done(&cluster, "top");
+}
+
+/// `top` runs `leaf` and needs `clean`, which needs `leaf`. Both refresh, and `leaf` is built.
+fn with_refreshed_triangle() -> Cluster {
+    let mut cluster = Cluster::with_family(&[LEAF]);
+    let refreshed = |input| {
+        let mut settings = daily().after(&[input]);
+        settings.0.refresh = Some(Span::from_secs(30 * 86_400));
+        settings
+    };
+    cluster.deploy("clean", refreshed("leaf"));
+    let steps = [run_step("load", "leaf").next("write"), task("write")];
+    cluster.deploy_graph("top", refreshed("clean"), graph(&steps));
+    cluster.run("leaf", Some(day(1)));
+    cluster
+}
+
+#[track_caller]
+fn assert_comes_to_rest(cluster: &mut Cluster) {
+    for _ in 0..10 {
+        for run in cluster.launch() {
+            cluster.succeed_with_children(&run);
+        }
+    }
+    assert!(cluster.launches().is_empty(), "the refreshes do not end");
+    for name in ["leaf", "clean", "top"] {
+        assert_done(cluster, name);
+    }
+}
+
+#[test]
+fn refresh_ends_if_a_parent_needs_a_dependant_of_its_child() {
+    let mut cluster = with_refreshed_triangle();
+    assert_comes_to_rest(&mut cluster);
+    cluster.run("leaf", Some(day(1)));
+    assert_comes_to_rest(&mut cluster);
+}
+
+#[test]
+fn a_build_is_stale_if_a_child_repeats_its_input_while_it_runs() {
+    let mut cluster = with_refreshed_triangle();
+    let steps = [run_step("load", "leaf").next("write"), task("write")];
+    cluster.deploy_graph("other", daily(), graph(&steps));
+    let clean = cluster.start("clean", Some(day(1)));
+    let other = cluster.start("other", Some(day(1)));
+    cluster.succeed_with_children(&other);
+    cluster.succeed(&clean);
+    assert_stale(&cluster, "clean");
+    assert_comes_to_rest(&mut cluster);
 }
