@@ -21,10 +21,11 @@ pub(crate) struct CoordinatorSteps {
 
 impl RunSteps for CoordinatorSteps {
     fn unordered_with(&self, fence: Fence, steps: SortedSet<Arc<str>>) -> SortedSet<Arc<str>> {
+        let all = steps.clone();
         let unordered = self
             .coordinator
             .read(move |state| state.steps_unordered_with(fence, steps));
-        unordered.unwrap_or_default()
+        unordered.unwrap_or(all)
     }
 
     fn earlier_traces(&self) -> Vec<(Arc<str>, Digest)> {

@@ -235,16 +235,16 @@ impl Listener {
             status_of(exited)
         };
 
-        // A killed or cancelled trial skips publishing, which would remove the tracer's report.
-        if matches!(exit_status, None | Some(TrialStatus::Cancelled)) && running.task.is_traced() {
-            outputs::remove_report(&running.output);
-        }
         let Some(exit_status) = exit_status else {
             let with_last_lines = false;
             self.shared
                 .logs
                 .finish(fence, exited.omitted, with_last_lines);
             running.remove_outputs();
+            // A killed trial skips publishing, which would remove the tracer's report.
+            if running.task.is_traced() {
+                outputs::remove_report(&running.output);
+            }
             self.reports.push(TrialReport::Returned {
                 fence,
                 started: true,
@@ -275,8 +275,8 @@ impl Listener {
             || running.has_inputs()
             || has_data_to_store(&running, &outcome);
         let is_cancelled = outcome.status == TrialStatus::Cancelled;
-        let may_race = running.task.is_traced() && running.workspace.is_none();
-        if running.has_checkpoint() || may_race || (is_incomplete && !is_cancelled) {
+        if running.has_checkpoint() || running.task.is_traced() || (is_incomplete && !is_cancelled)
+        {
             self.request_publishing(running, outcome);
             return;
         }

@@ -46,7 +46,7 @@ use super::key::{FixedKey, Trial, returns_by_position};
 use super::memo::{Fresh, Verdict};
 use super::miss_reason::MissReason;
 use super::view::StepView;
-use super::{add_metadata, log, side_by_side};
+use super::{add_metadata, log, races, side_by_side};
 use crate::RemoteStore;
 use crate::changed_files::Changes;
 use crate::workspaces::Workspaces;
@@ -763,7 +763,10 @@ impl Trial<'_> {
         if let Some((logs, log)) = workspaces.logs().zip(log) {
             outcome.log = log::replay(logs, &self.start.name.namespace, outcome.fence, &log)?;
         }
-        self.check_races_of_hit(trace.uses, started_at, &restored, &mut outcome);
+        if self.is_in_place() {
+            let races = self.find_races_of_hit(trace.uses, started_at, &restored, &outcome);
+            races::add_to_outcome(races, &mut outcome);
+        }
         Ok(outcome)
     }
 

@@ -5,10 +5,10 @@ use std::cmp::Reverse;
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, OnceLock};
 
-use dagmar_cache::ResultCache;
+use dagmar_cache::{CacheEntry, ResultCache};
 use dagmar_common::artifact::PathPattern;
-use dagmar_common::cache_status::CacheStatus;
 use dagmar_common::collections::SortedSet;
+use dagmar_common::error::Error;
 use dagmar_common::ids::{Digest, Fence};
 use dagmar_common::lease::{Outcome, TrialStatus};
 use dagmar_common::race::Race;
@@ -32,7 +32,8 @@ const RACES_MAX: usize = 64;
 
 /// What the coordinator of a local run knows about its steps. The methods may block.
 pub trait RunSteps: Send + Sync {
-    /// Those of the steps at some dot paths that neither precede nor follow a running trial.
+    /// Those of the steps at some dot paths that neither precede nor follow a running trial. All of
+    /// them if it was abandoned, since a needless run is better than a wrong hit.
     fn unordered_with(&self, fence: Fence, steps: SortedSet<Arc<str>>) -> SortedSet<Arc<str>>;
 
     /// The steps that have results from before a retry or a resumption, with their traces.
@@ -44,13 +45,13 @@ pub(super) struct Races {
     steps: OnceLock<Box<dyn RunSteps>>,
     detector: OnceLock<Mutex<RaceDetector>>,
     /// By the dot path of the step.
-    stored: Mutex<HashMap<Arc<str>, StoredResult>>,
+    results: Mutex<HashMap<Arc<str>, ResultState>>,
 }
 
-/// Where an attempt of this run has entered its result in the cache.
-pub(super) struct StoredResult {
-    pub trace: Digest,
-    pub entries: Vec<Digest>,
+/// What has become of the result of a step's latest attempt.
+enum ResultState {
+    Cached { trace: Digest, entries: Vec<Digest> },
+    Withdrawn(Race),
 }
 
 impl Stages {
@@ -76,12 +77,14 @@ impl Workspaces {
         })
     }
 
-    fn withdraw_result(&self, step: &str) {
-        let Some(StoredResult { trace, entries }) = lock(&self.cache.races.stored).remove(step)
-        else {
-            return;
-        };
-        if let Err(error) = ResultCache::next_to(&self.blobs).withdraw(&entries, trace) {
+    /// Takes the result that a race has affected out of the cache, or keeps it from getting there.
+    fn withdraw_result(&self, race: &Race) {
+        let mut results = lock(&self.cache.races.results);
+        let withdrawn = ResultState::Withdrawn(race.clone());
+        if let Some(ResultState::Cached { trace, entries }) =
+            results.insert(race.step.clone(), withdrawn)
+            && let Err(error) = ResultCache::next_to(&self.blobs).withdraw(&entries, trace)
+        {
             warn!("{}", error_text("cannot write to the cache", &error));
         }
     }
@@ -122,39 +125,57 @@ impl Trial<'_> {
         uses
     }
 
-    /// Call it before [`Self::check_races`], which may withdraw the result.
-    pub(super) fn note_stored(&self, stored: StoredResult) {
-        if self.is_in_place() {
-            let step = self.start.name.path.clone();
-            lock(&self.workspaces.cache.races.stored).insert(step, stored);
+    /// Adds the entries for a trace to the local cache. Returns the race that forbids that, if any.
+    pub(super) fn cache_unless_raced(
+        &self,
+        trace: Digest,
+        entries: Vec<(Digest, CacheEntry)>,
+    ) -> Result<Option<Race>, Error> {
+        let step = &self.start.name.path;
+        // The lock is held to the end, so that no result is entered after it was withdrawn.
+        let mut results = lock(&self.workspaces.cache.races.results);
+        if let Some(ResultState::Withdrawn(race)) = results.get(step) {
+            return Ok(Some(race.clone()));
         }
+        let cached = ResultState::Cached {
+            trace,
+            entries: entries.iter().map(|(key, _)| *key).collect(),
+        };
+        results.insert(step.clone(), cached);
+        ResultCache::next_to(&self.workspaces.blobs).add(entries)?;
+        Ok(None)
     }
 
-    /// Like [`Self::check_races`], for a hit that was looked up `since` then.
-    pub(super) fn check_races_of_hit(
+    /// Like [`Self::find_races`], for a hit that was looked up `since` then.
+    pub(super) fn find_races_of_hit(
         &self,
         uses: Vec<FileUse>,
         since: WallTime,
         restored: &SortedSet<TracedPath>,
-        outcome: &mut Outcome,
-    ) {
-        self.check_races(repeated_uses(uses, since, clock::wall(), restored), outcome);
+        outcome: &Outcome,
+    ) -> Vec<Race> {
+        self.find_races(repeated_uses(uses, since, clock::wall(), restored), outcome)
     }
 
-    /// Compares an ended attempt with the other steps of its run.
-    pub(super) fn check_races(&self, uses: Vec<(FileUse, UseTiming)>, outcome: &mut Outcome) {
-        let Some(steps) = self.workspaces.cache.races.steps.get() else {
-            return;
+    /// Compares an ended attempt with the other steps of its run. Returns the worst race of each
+    /// pair of tasks, errors first.
+    pub(super) fn find_races(
+        &self,
+        uses: Vec<(FileUse, UseTiming)>,
+        outcome: &Outcome,
+    ) -> Vec<Race> {
+        let races = &self.workspaces.cache.races;
+        let Some(steps) = races.steps.get() else {
+            return Vec::new();
         };
-        if uses.is_empty() {
-            return;
-        }
         let own = &self.start.name.path;
+        lock(&races.results).remove(own);
+
         let has_succeeded = outcome.status == TrialStatus::Succeeded;
         let detector = self.workspaces.race_detector(&**steps);
         let mut conflicts = lock(detector).add(own.clone(), has_succeeded, uses);
         if conflicts.is_empty() {
-            return;
+            return Vec::new();
         }
 
         let partner = |Conflict { race, .. }: &Conflict| {
@@ -170,13 +191,17 @@ impl Trial<'_> {
 
         for Conflict { race, severity } in &conflicts {
             if *severity >= Severity::Uncacheable {
-                self.workspaces.withdraw_result(&race.step);
-                if race.step == *own {
-                    explain_withdrawal(outcome, race);
-                }
+                self.workspaces.withdraw_result(race);
             }
         }
-        report(conflicts, outcome);
+
+        conflicts.sort_by_key(|conflict| Reverse(conflict.severity));
+        let mut reported = SortedSet::new();
+        conflicts.retain(|conflict| reported.insert(conflict.race.tasks()));
+        conflicts
+            .into_iter()
+            .map(|conflict| conflict.race)
+            .collect()
     }
 }
 
@@ -200,21 +225,8 @@ fn repeated_uses(
     uses.into_iter().map(with_timing).collect()
 }
 
-fn explain_withdrawal(outcome: &mut Outcome, race: &Race) {
-    add_metadata(outcome, |metadata| {
-        if let Some(CacheStatus::Miss { not_stored, .. }) = metadata.cache.as_deref_mut() {
-            not_stored.get_or_insert_with(|| race.to_string());
-        }
-    });
-}
-
-/// Adds the worst race of each pair of tasks to an outcome, errors first.
-fn report(mut conflicts: Vec<Conflict>, outcome: &mut Outcome) {
-    conflicts.sort_by_key(|conflict| Reverse(conflict.severity));
-    let mut reported = SortedSet::new();
-    conflicts.retain(|conflict| reported.insert(conflict.race.tasks()));
-
-    for Conflict { race, .. } in conflicts.into_iter().take(RACES_MAX) {
+pub(super) fn add_to_outcome(races: Vec<Race>, outcome: &mut Outcome) {
+    for race in races.into_iter().take(RACES_MAX) {
         let fits = add_metadata(outcome, |metadata| metadata.races.push(race.clone()));
         // The run must fail, even if the step's outputs leave no room for the reason.
         if !fits && race.is_error && outcome.metadata.races.is_empty() {

@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
-use dagmar_cache::{CacheEntry, CachedResult, FileView, ResultCache, Selector, traced_code};
+use dagmar_cache::{CacheEntry, CachedResult, FileView, Selector, traced_code};
 use dagmar_common::cache_status::CacheStatus;
 use dagmar_common::code_fingerprint::EntryPoints;
 use dagmar_common::collections::SortedSet;
@@ -46,9 +46,8 @@ use super::contents::{Installations, SecretFiles};
 use super::key::{FixedKey, Trial};
 use super::lookup::{Miss, not_cacheable};
 use super::miss_reason::MissReason;
-use super::races::StoredResult;
 use super::view::StepView;
-use super::{add_metadata, canonical, log, side_by_side};
+use super::{add_metadata, canonical, log, races, side_by_side};
 use crate::catalog_put::OutputWriter;
 use crate::workspaces::Workspaces;
 use crate::{Attempt, EndedTrial, Workspace, returned_data};
@@ -118,7 +117,7 @@ impl Workspaces {
             let uses =
                 dagmar_tracer::observe_uses(&report, &trial.layout(ignore, Vec::new()), self);
             let uses = trial.comparable_uses(uses, outcome, ended.masks.as_deref());
-            trial.check_races(uses, outcome);
+            races::add_to_outcome(trial.find_races(uses, outcome), outcome);
         }
     }
 
@@ -131,13 +130,15 @@ impl Workspaces {
         ended: &EndedTrial,
         is_awaited: &AtomicBool,
     ) {
-        let attempt = recording.attempt.clone();
-        let project = recording.project.clone();
-        let uses = recording.observed.uses.clone();
-        self.store_trace(recording, outcome, ended, is_awaited);
-        if let Ok(trial) = Trial::new(self, &attempt.start, &project) {
-            trial.check_races(uses, outcome);
+        let mut races = Vec::new();
+        if self.is_in_place(&recording.attempt.start)
+            && let Ok(trial) = Trial::new(self, &recording.attempt.start, &recording.project)
+        {
+            races = trial.find_races(recording.observed.uses.clone(), outcome);
         }
+        self.store_trace(recording, outcome, ended, is_awaited);
+        // Only now, because a cache hit repeats the metadata in the trace.
+        races::add_to_outcome(races, outcome);
     }
 
     fn store_trace(
@@ -373,11 +374,7 @@ impl Recorder<'_> {
             }
         }
 
-        trial.note_stored(StoredResult {
-            trace: blob,
-            entries: entries.iter().map(|(key, _)| *key).collect(),
-        });
-        let not_added = self.publish(&self.unsent(&blobs, outcome), entries)?;
+        let not_added = self.publish(blob, &self.unsent(&blobs, outcome), entries)?;
         add_metadata(outcome, |metadata| metadata.trace = Some(blob));
         trial.end_execution(&trace, latest_update)?;
         if !has_succeeded {
@@ -628,6 +625,7 @@ impl Recorder<'_> {
     /// returns the reason.
     fn publish(
         &self,
+        trace: Digest,
         blobs: &[Digest],
         entries: Vec<(Digest, CacheEntry)>,
     ) -> Result<Option<String>, Error> {
@@ -650,7 +648,11 @@ impl Recorder<'_> {
                 _ => self.retry_during_outage(add),
             }
         } else {
-            ResultCache::next_to(&workspaces.blobs).add(entries)
+            match self.trial.cache_unless_raced(trace, entries) {
+                Ok(Some(race)) => return Ok(Some(race.to_string())),
+                Ok(None) => Ok(()),
+                Err(error) => Err(error),
+            }
         };
 
         // The next item must see a new selector.

@@ -10,14 +10,15 @@ use super::RunView;
 use crate::state::SchedulerState;
 
 impl SchedulerState {
-    /// Those of the steps at some dot paths that neither precede nor follow a leased trial.
+    /// Those of the steps at some dot paths that neither precede nor follow a leased trial. All of
+    /// them if the lease has ended.
     pub fn steps_unordered_with(
         &self,
         fence: Fence,
         mut steps: SortedSet<Arc<str>>,
     ) -> SortedSet<Arc<str>> {
         let Some(lease) = self.leases.get(fence) else {
-            return SortedSet::new();
+            return steps;
         };
         let run = self.runs.get(lease.run_index);
         steps.retain(|step| run.is_unordered_with(lease.node, step));
