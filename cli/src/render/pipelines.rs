@@ -117,7 +117,11 @@ fn fields(
         )
     });
     let dimension = non_empty(&pipeline.dimension_name).map(|name| {
-        let keys = pipeline.dimension_keys.join(", ");
+        let describe = |key: &String| match pipeline.dimension_key_starts.get(key) {
+            Some(start) => format!("{key} (from {start})"),
+            None => key.clone(),
+        };
+        let keys = Vec::from_iter(pipeline.dimension_keys.iter().map(describe)).join(", ");
         format!("{name}: {}", truncate(&keys, VALUE_WIDTH_MAX))
     });
     let refresh = pipeline
@@ -342,8 +346,13 @@ fn run_cell(run: &v1::PipelineRun) -> Cell {
 pub fn summary_json(pipeline: &v1::PipelineSummary) -> Json {
     let partition = non_empty(&pipeline.partition_name)
         .map(|name| json!({ "name": name, "every": pipeline.partition_period }));
-    let dimension = non_empty(&pipeline.dimension_name)
-        .map(|name| json!({ "name": name, "keys": pipeline.dimension_keys }));
+    let dimension = non_empty(&pipeline.dimension_name).map(|name| {
+        json!({
+            "name": name,
+            "keys": pipeline.dimension_keys,
+            "starts": pipeline.dimension_key_starts,
+        })
+    });
     let result_state = match pipeline.result_state() {
         v1::PartitionState::Unspecified => None,
         state => Some(enum_word(state.as_str_name())),

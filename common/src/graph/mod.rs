@@ -96,6 +96,7 @@ pub use task_fields::{FieldEffect, TaskField};
 pub use wait::{Approvers, InvalidTime, PollPolicy, Wait, decode_waits};
 
 use crate::ids::{CompositeNo, SectionNo, TaskNo, WaitNo};
+use crate::partition::PartitionKey;
 
 /// A checked, immutable pipeline. Section 0 is the root; every other section has one parent.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -122,6 +123,24 @@ pub struct Graph {
 }
 
 impl Graph {
+    /// Lets a run be for one of these keys, even if the pipeline no longer lists it. This is for
+    /// checking the parameters of a repair; the run itself gets the graph as it was deployed.
+    pub fn accept_keys(&mut self, keys: impl IntoIterator<Item = PartitionKey>) {
+        let partitioning = self.settings.partition.as_mut();
+        let Some(dimension) = partitioning.and_then(|partitioning| partitioning.dimension.as_mut())
+        else {
+            return;
+        };
+        dimension.keys.extend(keys);
+        dimension.keys.sort();
+        dimension.keys.dedup();
+        for parameter in &mut self.parameters {
+            if parameter.name == dimension.name {
+                parameter.choices = dimension.choices();
+            }
+        }
+    }
+
     pub fn root(&self) -> &Section {
         &self.sections[0]
     }

@@ -8,6 +8,7 @@ use bincode::{Decode, Encode};
 
 use super::decode_error::{DecodeError, malformed};
 use super::wire;
+use crate::collections::SortedMap;
 use crate::error::{Code, Error, sanitize};
 use crate::ids::{PIPELINE_NAME_RULE, is_pipeline_name};
 use crate::limits::{PARTITION_KEYS_MAX, TIME_LIMIT_MAX};
@@ -114,6 +115,16 @@ impl Triggers {
 }
 
 impl PipelineSettings {
+    /// Whether the URL of `on.objects` has a placeholder for the key of a partition.
+    pub fn has_objects_by_key(&self) -> bool {
+        let key = self
+            .partition
+            .as_ref()
+            .and_then(Partitioning::key_parameter);
+        key.zip(self.triggers.objects.as_ref())
+            .is_some_and(|(key, objects)| objects.url.contains(&format!("${{{key}}}")))
+    }
+
     pub fn is_empty(&self) -> bool {
         *self == PipelineSettings::default()
     }
@@ -328,6 +339,14 @@ fn partitioning_to_wire(partitioning: &Partitioning) -> wire::Partitioning {
         dimension: dimension.map(|dimension| wire::KeyDimension {
             name: dimension.name.clone(),
             keys: dimension.keys.iter().map(ToString::to_string).collect(),
+            starts: dimension
+                .starts
+                .iter()
+                .map(|(key, start)| wire::KeyStart {
+                    key: key.to_string(),
+                    first: start.0,
+                })
+                .collect(),
         }),
     }
 }
@@ -365,7 +384,8 @@ fn dimension_from_wire(message: wire::KeyDimension) -> Result<KeyDimension, Deco
     if !(1..=PARTITION_KEYS_MAX).contains(&message.keys.len()) {
         return Err(malformed("the number of partition keys is out of range"));
     }
-    if !is_sorted_set(&message.keys) {
+    let dated_keys = Vec::from_iter(message.starts.iter().map(|start| &start.key));
+    if !is_sorted_set(&message.keys) || !is_sorted_set(&dated_keys) {
         return Err(DecodeError::NotCanonical);
     }
     let keys: Option<Vec<_>> = message
@@ -373,9 +393,20 @@ fn dimension_from_wire(message: wire::KeyDimension) -> Result<KeyDimension, Deco
         .iter()
         .map(|key| PartitionKey::new(key))
         .collect();
+    let keys = keys.ok_or_else(|| malformed("invalid partition key"))?;
+
+    let mut starts = SortedMap::new();
+    for start in &message.starts {
+        let index = message
+            .keys
+            .binary_search(&start.key)
+            .map_err(|_| malformed("a start for a key that is not listed"))?;
+        starts.insert(keys[index].clone(), PartitionNo(start.first));
+    }
     Ok(KeyDimension {
         name: message.name,
-        keys: keys.ok_or_else(|| malformed("invalid partition key"))?,
+        keys,
+        starts,
     })
 }
 

@@ -7,7 +7,9 @@
 use bincode::{Decode, Encode};
 
 use super::{PartitionId, PartitionKey, PartitionNo, Period};
+use crate::collections::SortedMap;
 use crate::error::{Code, Error, sanitize};
+use crate::value::Value;
 
 /// How many keys an error message lists.
 const LISTED_KEYS_MAX: usize = 10;
@@ -31,6 +33,8 @@ pub struct KeyDimension {
     pub name: String,
     /// Sorted, without duplicates, and not empty.
     pub keys: Vec<PartitionKey>,
+    /// The first period of each key that has a `from` of its own.
+    pub starts: SortedMap<PartitionKey, PartitionNo>,
 }
 
 impl Partitioning {
@@ -80,27 +84,37 @@ impl Partitioning {
         self.first <= id.number && self.has_key(id.key.as_ref())
     }
 
-    /// The keys of this pipeline that a dependant's partition with `key` needs.
-    ///
-    /// The result can be a key that this pipeline does not list. Leaving it out would let the
-    /// dependant run without its input.
-    pub fn keys_needed_by(&self, key: Option<&PartitionKey>) -> Vec<Option<PartitionKey>> {
-        if self.dimension.is_some() && key.is_some() {
-            vec![key.cloned()]
-        } else {
-            self.keys()
-        }
+    /// The period from which a key is required, if the pipeline gives one.
+    pub fn given_start(&self, key: Option<&PartitionKey>) -> Option<PartitionNo> {
+        self.dimension.as_ref()?.starts.get(key?).copied()
     }
 
-    /// The keys of this pipeline that need an upstream partition with `key`.
-    pub fn keys_that_need(&self, key: Option<&PartitionKey>) -> Vec<Option<PartitionKey>> {
-        let mut keys = self.keys_needed_by(key);
-        keys.retain(|key| self.has_key(key.as_ref()));
-        keys
+    /// The placeholders by which the URL of `on.objects` names a period in parts, as in
+    /// `year=${year}/month=${month}/day=${day}`. Empty if it does not, since `${day}` is then
+    /// commonly the whole label.
+    pub fn date_placeholders(&self, url: &str) -> &'static [&'static str] {
+        const PARTS: &[&str] = &["year", "month", "day", "hour", "minute"];
+        let parts = match self.period {
+            Period::Month => &PARTS[..2],
+            Period::Week | Period::Day => &PARTS[..3],
+            Period::Hour | Period::Hours(_) => &PARTS[..4],
+            Period::Minutes(_) => PARTS,
+        };
+        if url.contains("${year}") && !self.determines("year") {
+            parts
+        } else {
+            &[]
+        }
     }
 }
 
 impl KeyDimension {
+    /// The values that the parameter with the key can have.
+    pub fn choices(&self) -> Vec<Value> {
+        let keys = self.keys.iter();
+        keys.map(|key| Value::text(key.as_str())).collect()
+    }
+
     /// Finds the key that a user has named.
     pub fn parse(&self, text: &str) -> Result<PartitionKey, Error> {
         let found = self.keys.iter().find(|key| key.as_str() == text);

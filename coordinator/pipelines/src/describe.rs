@@ -195,7 +195,7 @@ impl Pipelines {
             errors: self.current_errors(name, settings),
             ..Default::default()
         };
-        add_partitioning(settings, &mut summary);
+        add_partitioning(pipeline, &mut summary);
         add_references(pipeline.current_version(), &mut summary);
         summary
     }
@@ -260,7 +260,8 @@ impl DeployedPipelines for Pipelines {
     }
 }
 
-fn add_partitioning(settings: &PipelineSettings, summary: &mut v1::PipelineSummary) {
+fn add_partitioning(pipeline: &DeployedPipeline, summary: &mut v1::PipelineSummary) {
+    let settings = &pipeline.settings;
     let Some(partitioning) = &settings.partition else {
         return;
     };
@@ -269,7 +270,16 @@ fn add_partitioning(settings: &PipelineSettings, summary: &mut v1::PipelineSumma
     summary.partition_time_zone = partitioning.time_zone.clone();
 
     if let Ok(Some(calendar)) = settings.calendar() {
-        summary.first_partition = calendar.label(calendar.partitioning().first);
+        summary.first_partition = calendar.label(partitioning.first);
+        for key in partitioning.keys() {
+            if let Some(start) = pipeline.key_start(&key)
+                && start > partitioning.first
+                && let Some(key) = key
+            {
+                let starts = &mut summary.dimension_key_starts;
+                starts.insert(key.to_string(), calendar.label(start));
+            }
+        }
     }
     if let Some(dimension) = &partitioning.dimension {
         summary.dimension_name = dimension.name.clone();

@@ -44,7 +44,7 @@ pub(crate) fn page(
     let oldest = calendar.partitioning().first;
     let newest = calendar.last_complete(reconciler.now());
 
-    let count = (RECENT_PARTITIONS_MAX / keys.len()).clamp(1, RECENT_PERIODS);
+    let count = (RECENT_PARTITIONS_MAX / keys.count()).clamp(1, RECENT_PERIODS);
     let mut listed = Vec::new();
     let periods = if request.partitions.is_empty() {
         let first = PartitionNo::each(oldest..=newest)

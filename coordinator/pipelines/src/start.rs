@@ -7,7 +7,7 @@
 use std::sync::Arc;
 
 use dagmar_api::new_request_id;
-use dagmar_automation::deployment::is_compared_parameter;
+use dagmar_automation::deployment::{DeployedPipeline, is_compared_parameter};
 use dagmar_common::collections::SortedMap;
 use dagmar_common::context::{Partition, RunContext, RunDeployment, Submitter, TriggerKind};
 use dagmar_common::error::{Code, Error, sanitize};
@@ -106,7 +106,8 @@ impl Pipelines {
         let pipeline = self.find(&deployment.pipeline)?;
         let version = pipeline.current_version();
         let mut submission = template::load(&self.blobs, version.template, &name, request)?;
-        let graph = submission.decode_graph()?;
+        let mut graph = submission.decode_graph()?;
+        graph.accept_keys(pipeline.known_keys().into_iter().flatten());
         let Submission {
             parameters,
             context,
@@ -144,6 +145,7 @@ impl Pipelines {
         context.deployment = Some(deployment);
         logical_time::bind(&graph, parameters, context, clock::wall())?;
         check_all_set(&graph, parameters)?;
+        check_can_build(&name, &pipeline, context)?;
         if let Some(calendar) = graph.settings.calendar()?
             && let Some(partition) = &context.partition
         {
@@ -239,6 +241,25 @@ impl ChildStarter for Pipelines {
         submission.context.other_initiators = initiators;
         Ok(self.runs.submit(submission.into())?.run)
     }
+}
+
+/// Refuses a partition of a removed key, unless the run repairs its history.
+pub(crate) fn check_can_build(
+    name: &str,
+    pipeline: &DeployedPipeline,
+    context: &RunContext,
+) -> Result<(), Error> {
+    let Some(partition) = &context.partition else {
+        return Ok(());
+    };
+    if pipeline.can_build(&partition.id()) {
+        return Ok(());
+    }
+    let message = format!(
+        "{name} has no partition {}, because its key was removed",
+        partition.name()
+    );
+    Err(Error::new(Code::Usage, message).with_help("deploy the pipeline with that key"))
 }
 
 /// Adds the parameters that select `partition`. They go first, so that explicit values override them:

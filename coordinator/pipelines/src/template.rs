@@ -160,7 +160,8 @@ pub fn latest_for(
         &deployment.pipeline,
         RequestId::default(),
     )?;
-    let graph = submission.decode_graph()?;
+    let mut graph = submission.decode_graph()?;
+    graph.accept_keys(pipeline.known_keys().into_iter().flatten());
     let mut own = record.own_parameters(&graph);
     let mut deployment = deployment.clone();
     // The run of a backfill must count as a build, so it gives up its arguments for the deployed
@@ -204,6 +205,7 @@ pub fn latest_for(
         )));
     }
     crate::start::check_all_set(&graph, parameters)?;
+    crate::start::check_can_build(&deployment.pipeline, &pipeline, context)?;
     Ok(submission)
 }
 

@@ -179,6 +179,10 @@ fn settings(settings: &PipelineSettings) -> SortedMap<String, String> {
     if let Ok(Some(calendar)) = settings.calendar() {
         let first = calendar.label(calendar.partitioning().first);
         set("partition.from", first);
+        let dimension = calendar.partitioning().dimension.iter();
+        for (key, start) in dimension.flat_map(|dimension| &dimension.starts) {
+            set(&format!("start of key {key}"), calendar.label(*start));
+        }
     }
 
     if let Some(schedule) = &triggers.schedule {

@@ -4,6 +4,7 @@ mod backfills;
 mod builds;
 mod child_partitions;
 mod data_team;
+mod keys;
 mod rebuilds;
 mod recall;
 mod references;

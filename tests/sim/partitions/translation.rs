@@ -59,6 +59,7 @@ fn partitioning(definition: &Definition) -> Option<Partitioning> {
     let dimension = (!definition.keys.is_empty()).then(|| KeyDimension {
         name: KEY_PARAMETER.into(),
         keys: definition.keys.iter().copied().map(key).collect(),
+        starts: Default::default(),
     });
     let mut partitioning = Partitioning {
         name: PERIOD_PARAMETER.into(),

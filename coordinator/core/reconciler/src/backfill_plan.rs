@@ -9,7 +9,7 @@ use std::ops::RangeInclusive;
 use std::sync::Arc;
 
 use dagmar_automation::deployment::{
-    BackfillFilter, BackfillPlan, BackfillRequest, BackfillScope, BackfillTarget, ChildBuild,
+    BackfillFilter, BackfillPlan, BackfillRequest, BackfillScope, BackfillTarget, InputKeys,
     InputPartitions, PipelineTargets,
 };
 use dagmar_common::collections::{SortedMap, SortedSet};
@@ -181,7 +181,14 @@ impl Planner<'_> {
             });
             return self.add_matching(&rules, stale, request.filter);
         }
-        let named = partitions_in(periods.ok_or_else(incomplete_request_error)?, &keys)?;
+        let periods = periods.ok_or_else(incomplete_request_error)?;
+        if let Some((key, start)) = keys.first_left_out(&periods) {
+            let start = rules.calendar.label(start);
+            self.warnings.push(format!(
+                "{key} starts at {start}; to build its earlier partitions, pass `--key {key}`"
+            ));
+        }
+        let named = partitions_in(periods, &keys)?;
         self.add_matching(&rules, named.iter(), request.filter)
     }
 
@@ -299,8 +306,8 @@ impl Planner<'_> {
         let periods = upstream
             .mapping
             .dependant_periods(&rules.calendar, calendar, input.number);
-        let partitioning = rules.calendar.partitioning();
-        for key in partitioning.keys_that_need(input.key.as_ref()) {
+        let keys = InputKeys::matching(rules.calendar.partitioning(), input.key.as_ref());
+        for key in pipeline.keys_of(&keys) {
             for number in PartitionNo::each(periods.clone()) {
                 self.count_dependency()?;
                 let id = PartitionId {
@@ -310,9 +317,12 @@ impl Planner<'_> {
                 // If each day depends on the one before, the repair of an old day must not go on to
                 // build all the days from before the first deploy that nobody has asked for.
                 let is_own_history = upstream.name == *rules.name
-                    && !pipeline.expectations.includes(&id)
+                    && !pipeline.is_expected(&id)
                     && pipeline.partitions.build(&id).is_none();
-                if !is_own_history {
+                // Only data of its own key extends a key into the past.
+                let exists =
+                    pipeline.has_partition(&id) || (input.key.is_some() && pipeline.can_build(&id));
+                if exists && !is_own_history {
                     found.insert(id);
                 }
             }
@@ -332,21 +342,21 @@ impl Planner<'_> {
     fn add_stale_inputs_of(&mut self, rules: &Rules<'_>) -> Result<(), Error> {
         let mut remaining = self.partitions_of(rules.name);
         while let Some(id) = remaining.pop() {
-            let mut inputs = rules.inputs(&id)?;
-            inputs.extend(rules.children(&id).iter().map(ChildBuild::to_input));
-            for input in inputs {
-                let name = &input.pipeline;
-                for needed in input.partitions.iter().flat_map(InputPartitions::ids) {
-                    self.count_dependency()?;
-                    if !self.reconciler.is_stale(name, &needed) || self.get(name, &needed).is_some()
-                    {
-                        continue;
-                    }
-                    if name == rules.name {
-                        remaining.push(needed.clone());
-                    }
-                    self.add(name, needed)?;
+            let inputs = rules.upstreams.iter().flat_map(|upstream| {
+                let needed = rules.needed(&id, upstream);
+                needed.map(move |input| (&upstream.name, input))
+            });
+            let children = rules.children(&id).iter();
+            let children = children.map(|child| (&child.pipeline, child.partition.clone()));
+            for (name, needed) in inputs.chain(children) {
+                self.count_dependency()?;
+                if !self.reconciler.is_stale(name, &needed) || self.get(name, &needed).is_some() {
+                    continue;
                 }
+                if name == rules.name {
+                    remaining.push(needed.clone());
+                }
+                self.add(name, needed)?;
             }
         }
         Ok(())
@@ -371,10 +381,10 @@ impl Planner<'_> {
 
     fn forecast(&self, rules: &Rules<'_>, id: &PartitionId) -> Result<Forecast, Error> {
         let mut forecast = Forecast::Current;
-        for input in rules.inputs(id)? {
-            for needed in input.partitions.iter().flat_map(InputPartitions::ids) {
+        for upstream in &rules.upstreams {
+            for needed in rules.needed(id, upstream) {
                 self.count_dependency()?;
-                match self.forecast_from(rules, &input.pipeline, needed) {
+                match self.forecast_from(rules, &upstream.name, needed) {
                     Forecast::Current => {}
                     stale @ Forecast::Stale(_) => forecast = stale,
                     blocked @ Forecast::Blocked(_) => return Ok(blocked),

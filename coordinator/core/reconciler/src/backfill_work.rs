@@ -111,13 +111,14 @@ impl Reconciler {
         let Ok(Some(rules)) = self.rules(name) else {
             return false;
         };
+        let keys = pipeline.keys_of(&partitions.keys);
         periods
             .flat_map(|&number| {
-                partitions
-                    .id_keys()
+                keys.iter()
+                    .cloned()
                     .map(move |key| PartitionId { number, key })
             })
-            .any(|id| rules.status(&id).start.is_some())
+            .any(|id| pipeline.can_build(&id) && rules.status(&id).start.is_some())
     }
 
     /// Whether the obstacle is a pipeline without partitions whose next result is on its way.
@@ -190,7 +191,7 @@ impl Round<'_> {
             return Decision::Wait;
         }
         // A later deploy has removed its key, or has moved `from` past it.
-        if !rules.calendar.partitioning().contains(id) {
+        if !rules.pipeline.can_build(id) {
             return Decision::Close(TargetOutcome::Skipped);
         }
         // The clock was set back. A run that started now would not count.

@@ -7,7 +7,7 @@ use dagmar_automation::command::AutomationCommand;
 use dagmar_automation::deployment::{Finding, ON_TIME, Observation, PipelineChange};
 use dagmar_common::collections::{SortedMap, SortedSet};
 use dagmar_common::namespace::Namespace;
-use dagmar_common::partition::{Calendar, PartitionId, PartitionNo};
+use dagmar_common::partition::{Calendar, PartitionId};
 use dagmar_record::alert::{PartitionAlert, PartitionProblem, truncated};
 
 use super::launches::busy_partitions;
@@ -138,7 +138,7 @@ impl Rules<'_> {
             };
             let mut bounds = SortedSet::new();
             for id in partitions {
-                bounds.extend(self.bounds_of_history(id, upstream, calendar));
+                bounds.extend(self.bounds_of_history(id, upstream));
             }
             commands.extend(backfill_command(&upstream.name, calendar, &bounds));
         }
@@ -146,39 +146,32 @@ impl Rules<'_> {
     }
 
     /// For each key, the first and the last unbuilt historical partition that `id` needs.
-    fn bounds_of_history(
-        &self,
-        id: &PartitionId,
-        upstream: &Upstream<'_>,
-        calendar: &Calendar<'_>,
-    ) -> Vec<PartitionId> {
+    fn bounds_of_history(&self, id: &PartitionId, upstream: &Upstream<'_>) -> Vec<PartitionId> {
         let Some(pipeline) = upstream.pipeline else {
             return Vec::new();
         };
-        let needed = upstream
-            .mapping
-            .upstream_periods(&self.calendar, calendar, id.number);
         let mut dependencies = pipeline.settings.dependencies();
         let depends_on_itself = dependencies.any(|other| *other.pipeline == *upstream.name);
 
-        let mut bounds = Vec::new();
-        for key in calendar.partitioning().keys_needed_by(id.key.as_ref()) {
-            let mut history = PartitionNo::each(needed.clone())
-                .map(|number| PartitionId {
-                    number,
-                    key: key.clone(),
-                })
-                .filter(|input| usable_build(pipeline, input) == Err(UpstreamState::History));
-            let Some(oldest) = history.next() else {
-                continue;
-            };
-            bounds.push(oldest);
-            bounds.extend(history.next_back());
-            // Each of its partitions needs an earlier one, so a backfill must start at the first.
-            if depends_on_itself {
-                let number = calendar.partitioning().first;
-                bounds.push(PartitionId { number, key });
+        let mut by_key = SortedMap::new();
+        for input in self.needed(id, upstream) {
+            if usable_build(pipeline, &input) == Err(UpstreamState::History) {
+                let number = input.number;
+                let (_, last) = by_key.entry(input.key).or_insert((number, number));
+                *last = number;
             }
+        }
+
+        let mut bounds = Vec::new();
+        for (key, (mut first, last)) in by_key {
+            // Each of its partitions needs an earlier one, so a backfill must start at the first.
+            if depends_on_itself && let Some(start) = pipeline.key_start(&key) {
+                first = first.min(start);
+            }
+            bounds.extend([first, last].map(|number| PartitionId {
+                number,
+                key: key.clone(),
+            }));
         }
         bounds
     }

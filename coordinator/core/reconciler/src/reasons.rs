@@ -24,6 +24,9 @@ impl Rules<'_> {
             PartitionState::Missing(_) if self.facts.backfills.will_build(self.name, id) => {
                 "waits for its turn in a backfill".to_owned()
             }
+            PartitionState::Missing(MissingReason::History) if !self.pipeline.is_required(id) => {
+                "is not needed, because its key starts later or was removed".to_owned()
+            }
             PartitionState::Missing(reason) => describe_missing(*reason).to_owned(),
             PartitionState::Running | PartitionState::Failed => self
                 .pipeline

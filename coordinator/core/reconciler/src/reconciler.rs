@@ -187,13 +187,12 @@ impl Reconciler {
         self.staleness.contains(name, id)
     }
 
-    /// The stale partitions that the current version of a pipeline has, oldest first.
+    /// The stale partitions of a pipeline, oldest first.
     pub fn stale(&self, name: &str) -> impl Iterator<Item = &PartitionId> + use<'_> {
         let pipeline = self.facts.get(name);
-        let partitioning = pipeline.and_then(|pipeline| pipeline.settings.partition.as_ref());
         self.staleness
             .of_pipeline(name)
-            .filter(move |id| partitioning.is_some_and(|partitioning| partitioning.contains(id)))
+            .filter(move |id| pipeline.is_some_and(|pipeline| pipeline.has_partition(id)))
     }
 
     /// The pipelines that depend on `name` now, or have builds that were made from it.

@@ -12,7 +12,8 @@ use std::cell::Cell;
 use std::sync::Arc;
 
 use dagmar_automation::deployment::{
-    Build, ChildBuild, DeployedPipeline, Input, ON_TIME, PartitionRow, Stamp, has_conditions,
+    Build, ChildBuild, DeployedPipeline, Input, InputKeys, InputPartitions, ON_TIME, PartitionRow,
+    Stamp, has_conditions,
 };
 use dagmar_common::collections::{SortedMap, SortedSet};
 use dagmar_common::context::TriggerKind;
@@ -138,7 +139,7 @@ impl<'a> Rules<'a> {
         // A deadline is about the first delivery, so a later repair does not make a partition late.
         if let Some(limit) = self.pipeline.settings.deadline
             && row.is_none_or(|row| row.first_success.is_none())
-            && self.pipeline.expectations.includes(id)
+            && self.pipeline.is_expected(id)
         {
             let deadline = self.due(id.number).plus(limit);
             status.is_late = self.now >= deadline;
@@ -272,7 +273,7 @@ impl<'a> Rules<'a> {
         }
 
         let inputs = self.check_inputs(id);
-        let is_expected = self.pipeline.expectations.includes(id);
+        let is_expected = self.pipeline.is_expected(id);
         let recorded_time = observations.ready_since(id);
         if !is_expected && !self.has_new_data(id, row, &inputs) {
             return missing(MissingReason::History);
@@ -333,19 +334,31 @@ impl<'a> Rules<'a> {
         row: Option<&PartitionRow>,
         inputs: &InputCheck,
     ) -> bool {
-        let Some(expected) = self.pipeline.expectations.get(id) else {
+        let Some(expected) = self.pipeline.expectations.of_key(&id.key) else {
             return false;
         };
-        let object_arrival = row.and_then(|row| row.objects_changed);
+        // Data that all keys share is no sign that a key has existed before its start.
+        let is_required = self.pipeline.is_required(id);
+        let mut object_arrival = None;
+        if is_required || self.pipeline.settings.has_objects_by_key() {
+            object_arrival = row.and_then(|row| row.objects_changed);
+        }
         // A backfill for this week's window also fills a part of each older window. The partitions
         // with those windows stay historical, because they would wait for the other part for ever.
         let upstream_arrival = inputs
             .arrivals
             .iter()
             .filter(|(pipeline, _)| !inputs.incomplete.contains(*pipeline))
+            .filter(|(pipeline, _)| is_required || self.has_keys(pipeline))
             .map(|(_, stamp)| *stamp)
             .max();
         upstream_arrival.max(object_arrival) > Some(expected.since)
+    }
+
+    fn has_keys(&self, name: &str) -> bool {
+        let pipeline = self.facts.get(name);
+        let partitioning = pipeline.and_then(|pipeline| pipeline.settings.partition.as_ref());
+        partitioning.is_some_and(|partitioning| partitioning.dimension.is_some())
     }
 
     fn last_condition(
@@ -376,8 +389,8 @@ impl<'a> Rules<'a> {
             match (upstream.pipeline, &upstream.calendar) {
                 (None, _) => check.add_obstacle(upstream, None, UpstreamState::NotDeployed),
                 (Some(pipeline), None) => self.check_latest_run(id, upstream, pipeline, &mut check),
-                (Some(pipeline), Some(calendar)) => {
-                    self.check_partitions(id, upstream, pipeline, calendar, &mut check);
+                (Some(pipeline), Some(_)) => {
+                    self.check_partitions(id, upstream, pipeline, &mut check)
                 }
             }
         }
@@ -409,36 +422,63 @@ impl<'a> Rules<'a> {
         id: &PartitionId,
         upstream: &Upstream<'_>,
         pipeline: &DeployedPipeline,
-        calendar: &Calendar<'_>,
         check: &mut InputCheck,
     ) {
-        let numbers = upstream
-            .mapping
-            .upstream_periods(&self.calendar, calendar, id.number);
-        let keys = calendar.partitioning().keys_needed_by(id.key.as_ref());
         let limit = check.obstacles.len() + OBSTACLES_MAX;
-        for number in PartitionNo::each(numbers) {
-            for key in &keys {
-                let input = PartitionId {
-                    number,
-                    key: key.clone(),
-                };
-                match usable_build(pipeline, &input) {
-                    Ok(build) => {
-                        check.add_success(build, self.staleness.contains(&upstream.name, &input));
-                        // Otherwise one run of an old partition would start all those after it.
-                        if upstream.name != *self.name {
-                            let latest = check.arrivals.entry(upstream.name.clone()).or_default();
-                            *latest = build.last_change().max(*latest);
-                        }
+        for input in self.needed(id, upstream) {
+            match usable_build(pipeline, &input) {
+                Ok(build) => {
+                    check.add_success(build, self.staleness.contains(&upstream.name, &input));
+                    // Otherwise one run of an old partition would start all those after it.
+                    if upstream.name != *self.name {
+                        let latest = check.arrivals.entry(upstream.name.clone()).or_default();
+                        *latest = build.last_change().max(*latest);
                     }
-                    Err(state) => check.add_obstacle(upstream, Some(input), state),
                 }
+                Err(state) => check.add_obstacle(upstream, Some(input), state),
             }
             if check.obstacles.len() >= limit {
                 return;
             }
         }
+    }
+
+    /// The partitions of one dependency that a new build of `id` needs.
+    pub(super) fn needed<'u>(
+        &self,
+        id: &PartitionId,
+        upstream: &Upstream<'u>,
+    ) -> Box<dyn Iterator<Item = PartitionId> + 'u> {
+        let (Some(pipeline), Some(calendar)) = (upstream.pipeline, &upstream.calendar) else {
+            return Box::new(std::iter::empty());
+        };
+        let numbers = upstream
+            .mapping
+            .upstream_periods(&self.calendar, calendar, id.number);
+        let keys = InputKeys::matching(calendar.partitioning(), id.key.as_ref());
+        let input = InputPartitions::new(numbers, keys);
+        let existing = pipeline.partitions_in(&input);
+
+        let InputKeys::One(key @ Some(_)) = &input.keys else {
+            return Box::new(existing);
+        };
+        let is_regular = self.pipeline.is_required(id) && pipeline.key_start(key).is_some();
+        if is_regular || self.pipeline.partitions.build(id).is_some() {
+            return Box::new(existing);
+        }
+
+        // A first build before the start of its key says that the key has existed in that period. It
+        // must not run without its input, or as soon as a backfill has built the first hour of it.
+        let own = calendar.overlapping(&self.calendar, id.number..=id.number);
+        let own = input.first.max(*own.start())..=input.last.min(*own.end());
+        let key = key.clone();
+        let absent = PartitionNo::each(own)
+            .map(move |number| PartitionId {
+                number,
+                key: key.clone(),
+            })
+            .filter(move |input| !pipeline.has_partition(input));
+        Box::new(existing.chain(absent))
     }
 }
 
@@ -471,15 +511,15 @@ pub(super) fn usable_build<'a>(
     pipeline: &'a DeployedPipeline,
     id: &PartitionId,
 ) -> Result<&'a Build, UpstreamState> {
-    let Some(expected) = pipeline.expectations.get(id) else {
+    if !pipeline.can_build(id) {
         return Err(UpstreamState::NotDeployed);
-    };
+    }
     match pipeline.partitions.build(id) {
         Some(build) if build.has_succeeded() => Ok(build),
         Some(build) if build.status == RunStatus::Running => Err(UpstreamState::Running),
         Some(_) => Err(UpstreamState::Failed),
         None if pipeline.rollout.is_withdrawn() => Err(UpstreamState::NotDeployed),
-        None if id.number < expected.first => Err(UpstreamState::History),
+        None if !pipeline.is_expected(id) => Err(UpstreamState::History),
         None => Err(UpstreamState::NotBuilt),
     }
 }

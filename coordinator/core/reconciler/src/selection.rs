@@ -2,6 +2,7 @@
 
 use std::ops::RangeInclusive;
 
+use dagmar_automation::deployment::DeployedPipeline;
 use dagmar_common::collections::SortedSet;
 use dagmar_common::error::{Code, Error, sanitize};
 use dagmar_common::limits::BACKFILL_PARTITIONS_MAX;
@@ -13,8 +14,53 @@ use super::rules::Rules;
 /// How many keys an error message lists.
 const LISTED_KEYS_MAX: usize = 10;
 
-/// Keys as a [`PartitionId`] has them: a single None for a pipeline without keys.
-pub type SelectedKeys = SortedSet<Option<PartitionKey>>;
+pub struct SelectedKeys<'a> {
+    pipeline: &'a DeployedPipeline,
+    /// As a [`PartitionId`] has them: a single None for a pipeline without keys.
+    keys: SortedSet<Option<PartitionKey>>,
+    /// Only a key that the user has named is selected before its start.
+    are_named: bool,
+}
+
+impl SelectedKeys<'_> {
+    pub fn count(&self) -> usize {
+        self.keys.len()
+    }
+
+    pub fn contains(&self, key: &Option<PartitionKey>) -> bool {
+        self.keys.contains(key)
+    }
+
+    /// A listed key that is not selected in some of these periods, with its start.
+    pub fn first_left_out(
+        &self,
+        periods: &RangeInclusive<PartitionNo>,
+    ) -> Option<(&PartitionKey, PartitionNo)> {
+        self.keys.iter().find_map(|key| {
+            let start = self.pipeline.key_start(key)?;
+            let earlier = *periods.start()..=start.previous().min(*periods.end());
+            let selected = self.partitions(key, earlier.clone()).map(|id| id.number);
+            let is_left_out = selected.ne(PartitionNo::each(earlier));
+            is_left_out.then_some((key.as_ref()?, start))
+        })
+    }
+
+    fn partitions<'s>(
+        &'s self,
+        key: &'s Option<PartitionKey>,
+        periods: RangeInclusive<PartitionNo>,
+    ) -> Box<dyn Iterator<Item = PartitionId> + 's> {
+        let is_listed = self.pipeline.key_start(key).is_some();
+        if self.are_named && is_listed {
+            Box::new(PartitionNo::each(periods).map(move |number| PartitionId {
+                number,
+                key: key.clone(),
+            }))
+        } else {
+            Box::new(self.pipeline.partitions_of_key(key.clone(), periods))
+        }
+    }
+}
 
 impl Reconciler {
     /// The rules of a pipeline that a user has named. Fails unless it has partitions.
@@ -26,22 +72,28 @@ impl Reconciler {
     }
 }
 
-impl Rules<'_> {
+impl<'a> Rules<'a> {
     /// The named keys, or all keys if none is named.
-    pub fn select_keys(&self, named: &[String]) -> Result<SelectedKeys, Error> {
+    pub fn select_keys(&self, named: &[String]) -> Result<SelectedKeys<'a>, Error> {
         let partitioning = self.calendar.partitioning();
+        let known = self.pipeline.known_keys();
+        let selection = |keys| SelectedKeys {
+            pipeline: self.pipeline,
+            keys,
+            are_named: !named.is_empty(),
+        };
         if named.is_empty() {
-            return Ok(partitioning.keys().into_iter().collect());
+            return Ok(selection(known));
         }
         let Some(dimension) = &partitioning.dimension else {
             let message = format!("the partitions of {} have no keys", self.name);
             return Err(Error::new(Code::Usage, message).with_help("remove --key"));
         };
 
-        let mut keys = SelectedKeys::new();
+        let mut keys = SortedSet::new();
         for text in named {
             let key = PartitionKey::new(text);
-            if !partitioning.has_key(key.as_ref()) {
+            if !known.contains(&key) {
                 let listed = dimension.keys.iter().take(LISTED_KEYS_MAX);
                 let examples: Vec<&str> = listed.map(PartitionKey::as_str).collect();
                 let message = format!(
@@ -55,26 +107,23 @@ impl Rules<'_> {
             }
             keys.insert(key);
         }
-        Ok(keys)
+        Ok(selection(keys))
     }
 }
 
-/// Each of these periods with each of the keys, oldest first. Fails if they are too many.
+/// The partitions of the keys in these periods, oldest first. Fails if they are too many.
 pub fn partitions_in(
     periods: RangeInclusive<PartitionNo>,
-    keys: &SelectedKeys,
+    keys: &SelectedKeys<'_>,
 ) -> Result<Vec<PartitionId>, Error> {
-    let period_count = i64::from(periods.end().0) - i64::from(periods.start().0) + 1;
-    let count = usize::try_from(period_count).unwrap_or(0) * keys.len();
-    if count > BACKFILL_PARTITIONS_MAX as usize {
-        let message =
-            format!("the range has {count} partitions; the limit is {BACKFILL_PARTITIONS_MAX}");
+    let limit = BACKFILL_PARTITIONS_MAX as usize;
+    let all = keys.keys.iter();
+    let all = all.flat_map(|key| keys.partitions(key, periods.clone()));
+    let mut partitions: Vec<PartitionId> = all.take(limit + 1).collect();
+    if partitions.len() > limit {
+        let message = format!("the range has too many partitions; the limit is {limit}");
         return Err(Error::new(Code::Usage, message).with_help("split it into shorter ranges"));
     }
-
-    let mut partitions = Vec::new();
-    for number in PartitionNo::each(periods) {
-        partitions.extend(keys.iter().cloned().map(|key| PartitionId { number, key }));
-    }
+    partitions.sort_unstable();
     Ok(partitions)
 }

@@ -130,8 +130,8 @@ impl Staleness {
             if upstream.reset > started {
                 continue;
             }
-            for partition in partitions.ids() {
-                let latest = upstream.partitions.build(&partition);
+            for (partition, row) in upstream.partitions.of_input(partitions) {
+                let latest = row.build.as_ref();
                 if latest.is_some_and(|latest| latest.last_change() > started) {
                     let pipeline = input.pipeline.clone();
                     return Some(StaleReason::InputChanged {

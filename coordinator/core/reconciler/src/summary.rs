@@ -93,9 +93,12 @@ pub(super) struct Summary {
     /// The first period that had not ended at the last evaluation. Nothing from there on can start.
     current: PartitionNo,
     current_end: WallTime,
-    /// The periods in which every key is done. They are the majority, and need no more than this.
-    finished: SortedSet<PartitionNo>,
+    /// The periods in which every key is done. They are the majority, and need only their count.
+    finished: SortedMap<PartitionNo, u32>,
     unfinished: SortedMap<PartitionNo, PeriodSummary>,
+    /// How many counted partitions of a period are not required, such as those of removed keys.
+    not_required: SortedMap<PartitionNo, u32>,
+    not_required_total: u32,
     timers: SortedSet<(WallTime, PartitionNo)>,
     pub counts: PartitionCounts,
     /// The periods with a partition that should be built.
@@ -126,8 +129,10 @@ impl Summary {
         let mut summary = Summary {
             current: first,
             current_end: rules.end(first),
-            finished: SortedSet::new(),
+            finished: SortedMap::new(),
             unfinished: SortedMap::new(),
+            not_required: SortedMap::new(),
+            not_required_total: 0,
             timers: SortedSet::new(),
             counts: PartitionCounts::default(),
             to_start: SortedSet::new(),
@@ -163,7 +168,8 @@ impl Summary {
     /// The unfinished periods before `end`, and then the finished ones, each with the latest first.
     pub fn periods_before(&self, end: PartitionNo) -> impl Iterator<Item = PartitionNo> {
         let unfinished = self.unfinished.range(..end).rev().map(|(number, _)| number);
-        unfinished.chain(self.finished.range(..end).rev()).copied()
+        let finished = self.finished.range(..end).rev().map(|(number, _)| number);
+        unfinished.chain(finished).copied()
     }
 
     /// Divides the periods that have ended into at most `limit` spans. This evaluates no partition,
@@ -181,16 +187,19 @@ impl Summary {
     }
 
     fn span(&self, rules: &Rules<'_>, periods: RangeInclusive<PartitionNo>) -> PartitionSpan {
-        let key_count = rules.calendar.partitioning().keys().len() as u32;
+        let sum = |counts: &SortedMap<PartitionNo, u32>| -> u32 {
+            counts.range(periods.clone()).map(|(_, count)| count).sum()
+        };
         let mut counts = PartitionCounts {
-            done: self.finished.range(periods.clone()).count() as u32 * key_count,
+            done: sum(&self.finished),
             ..PartitionCounts::default()
         };
         for (_, period) in self.unfinished.range(periods.clone()) {
             counts = counts.combine(period.counts, u32::saturating_add);
         }
         let length = periods.end().0 - periods.start().0 + 1;
-        let total = (length as u32).saturating_mul(key_count);
+        let required = rules.pipeline.required_count(&periods);
+        let total = required.saturating_add(sum(&self.not_required));
         counts.history = total.saturating_sub(counts.done + counts.unfinished());
 
         let unfinished = self.unfinished.range(periods.clone());
@@ -222,22 +231,20 @@ impl Summary {
         let is_premature = rules.pipeline.observations.last_period() >= Some(unended);
         self.to_retract = is_premature.then_some(unended);
 
-        let partitioning = rules.calendar.partitioning();
-        let key_count = partitioning.keys().len() as u32;
-        let first = partitioning.first.min(current);
+        let first = rules.calendar.partitioning().first.min(current);
         for number in numbers.range(first..current) {
-            self.remove(*number, key_count);
-            self.add(rules, *number, key_count);
+            self.remove(*number);
+            self.add(rules, *number);
         }
 
-        let total = current.0.abs_diff(first.0).saturating_mul(key_count);
+        let required = rules.pipeline.required_count(&(first..=current.previous()));
+        let total = required.saturating_add(self.not_required_total);
         self.counts.history = total.saturating_sub(self.counts.done + self.counts.unfinished());
     }
 
-    fn remove(&mut self, number: PartitionNo, key_count: u32) {
-        if self.finished.remove(&number) {
-            self.counts.done -= key_count;
-        }
+    fn remove(&mut self, number: PartitionNo) {
+        self.counts.done -= self.finished.remove(&number).unwrap_or(0);
+        self.not_required_total -= self.not_required.remove(&number).unwrap_or(0);
         if let Some(period) = self.unfinished.remove(&number) {
             self.counts = self.counts.combine(period.counts, u32::saturating_sub);
             if let Some(time) = period.expires {
@@ -249,9 +256,18 @@ impl Summary {
         self.to_alert.remove(&number);
     }
 
-    fn add(&mut self, rules: &Rules<'_>, number: PartitionNo, key_count: u32) {
+    fn add(&mut self, rules: &Rules<'_>, number: PartitionNo) {
         let mut period = PeriodSummary::default();
+        let mut is_finished = true;
         for (id, status) in rules.statuses_of(number) {
+            if !rules.pipeline.is_required(&id) {
+                if status.state == PartitionState::Missing(MissingReason::History) {
+                    continue;
+                }
+                *self.not_required.entry(number).or_default() += 1;
+                self.not_required_total += 1;
+            }
+            is_finished &= status.state == PartitionState::Done;
             period.counts.count(&status);
             period.expires = period.expires.into_iter().chain(status.expires).min();
             if status.start.is_some() {
@@ -266,9 +282,12 @@ impl Summary {
         }
 
         self.counts = self.counts.combine(period.counts, u32::saturating_add);
-        if period.counts.done == key_count {
-            self.finished.insert(number);
-        } else if period.counts != PartitionCounts::default() {
+        if period.counts == PartitionCounts::default() {
+            return;
+        }
+        if is_finished {
+            self.finished.insert(number, period.counts.done);
+        } else {
             self.timers
                 .extend(period.expires.map(|time| (time, number)));
             self.unfinished.insert(number, period);
@@ -290,9 +309,9 @@ impl Rules<'_> {
         &self,
         number: PartitionNo,
     ) -> impl Iterator<Item = (PartitionId, PartitionStatus)> {
-        let keys = self.calendar.partitioning().keys();
-        keys.into_iter().map(move |key| {
-            let id = PartitionId { number, key };
+        let keys = self.pipeline.known_keys().into_iter();
+        let ids = keys.map(move |key| PartitionId { number, key });
+        ids.filter(|id| self.pipeline.can_build(id)).map(move |id| {
             let status = self.status(&id);
             (id, status)
         })

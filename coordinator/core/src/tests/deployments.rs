@@ -3,6 +3,7 @@
 mod backfills;
 mod builds;
 mod child_builds;
+mod keys;
 mod size_limits;
 mod status;
 

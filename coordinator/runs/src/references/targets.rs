@@ -9,7 +9,7 @@ use std::sync::Arc;
 use dagmar_api::RunLog;
 use dagmar_archive::Archive;
 use dagmar_archive::history::query_index;
-use dagmar_automation::deployment::{Build, DeployedPipeline};
+use dagmar_automation::deployment::{Build, DeployedPipeline, InputKeys, InputPartitions};
 use dagmar_common::collections::SortedMap;
 use dagmar_common::error::{Code, Error};
 use dagmar_common::graph::PipelineSettings;
@@ -239,41 +239,78 @@ impl<B: RunBackend> TargetFinder<'_, B> {
         let calendar = Calendar::new(&partitioning)?;
         let mapping = dependency.mapping;
         let periods = mapping.upstream_periods(&own_calendar, &calendar, own.number);
-        let keys = partitioning.keys_needed_by(own.key.as_ref());
-        if PartitionNo::each(periods.clone()).count() * keys.len() > REFERENCE_TARGETS_MAX {
-            return Err(too_many_error());
+        let keys = InputKeys::matching(&partitioning, own.key.as_ref());
+        let input = InputPartitions::new(periods, keys);
+        let mut by_key: SortedMap<_, Vec<Selection>> = SortedMap::new();
+        for id in self.partitions_of(&upstream, &calendar, &input)? {
+            let target = self.build_of(&upstream, &calendar, &id)?;
+            by_key
+                .entry(id.key)
+                .or_default()
+                .push(Selection::One(target));
         }
 
         // The shape follows from the definitions alone, so that it is the same for every partition.
         let is_list = reference.window.is_some()
             || !is_always_within(own_calendar.partitioning(), &partitioning);
-        if periods.is_empty() && (!is_list || reference.default.is_some()) {
-            let first = calendar.label(partitioning.first);
-            let reason = format!("{} has no partitions before {first}", upstream.name);
+        if by_key.is_empty() && (!is_list || reference.default.is_some()) {
+            let first = calendar.label(input.last.next().max(partitioning.first));
+            let mut reason = format!("{} has no partitions before {first}", upstream.name);
+            if let InputKeys::One(Some(key)) = &input.keys {
+                reason = format!("{reason} for {key}");
+            }
             return Ok(Selection::Nothing(reason));
         }
 
-        let mut by_key = SortedMap::new();
-        for key in keys {
-            let mut found = Vec::new();
-            for number in PartitionNo::each(periods.clone()) {
-                let key = key.clone();
-                let id = PartitionId { number, key };
-                found.push(Selection::One(self.build_of(&upstream, &calendar, &id)?));
-            }
-            let selection = if !is_list && found.len() == 1 {
+        let shaped = |mut found: Vec<Selection>| {
+            if !is_list && found.len() == 1 {
                 found.remove(0)
             } else {
                 Selection::Periods(found)
-            };
+            }
+        };
+        Ok(match input.keys {
+            InputKeys::One(key) => shaped(by_key.remove(&key).unwrap_or_default()),
+            InputKeys::All => {
+                let entries = by_key.into_iter();
+                let entries =
+                    entries.filter_map(|(key, found)| Some((key?.to_string(), shaped(found))));
+                Selection::Keys(entries.collect())
+            }
+        })
+    }
 
-            match key {
-                // Only a run without a key of its own needs more than one key.
-                Some(key) if own.key.is_none() => by_key.insert(key.to_string(), selection),
-                _ => return Ok(selection),
-            };
+    /// The partitions that the upstream pipeline has in `input`, with the oldest of each key first.
+    fn partitions_of(
+        &self,
+        upstream: &Upstream<'_>,
+        calendar: &Calendar<'_>,
+        input: &InputPartitions,
+    ) -> Result<Vec<PartitionId>, Error> {
+        if let Some(deployed) = &upstream.deployed {
+            return collect_targets(deployed.partitions_in(input));
         }
-        Ok(Selection::Keys(by_key))
+
+        let partitioning = calendar.partitioning();
+        let keys = match &input.keys {
+            InputKeys::One(key) => vec![key.clone()],
+            InputKeys::All => partitioning.keys(),
+        };
+        let all = PartitionNo::each(input.numbers()).flat_map(|number| {
+            keys.iter()
+                .cloned()
+                .map(move |key| PartitionId { number, key })
+        });
+        let mut partitions = Vec::new();
+        for id in collect_targets(all)? {
+            let start = partitioning.given_start(id.key.as_ref());
+            if start.is_none_or(|start| start <= id.number)
+                || self.latest_run_of(upstream.name, calendar, &id)?.is_some()
+            {
+                partitions.push(id);
+            }
+        }
+        Ok(partitions)
     }
 
     fn partitioning_of(&self, upstream: &Upstream<'_>) -> Result<Option<Partitioning>, Error> {
@@ -311,18 +348,36 @@ impl<B: RunBackend> TargetFinder<'_, B> {
                 .ok_or_else(|| not_built().with_help(help));
         }
 
-        let query = ListRunsQuery {
-            search: name.clone(),
-            ..runs_of(pipeline)
-        };
-        let partition = calendar.partition(id);
-        let found = find_run(self.backend, query, |record| {
-            record.context.partition == partition && Some(&record.run_id) != self.own_run()
-        })?;
-        found
+        self.latest_run_of(pipeline, calendar, id)?
             .map(|run_log| Target::of_record(&run_log.record))
             .ok_or_else(|| not_built().with_help("run that partition first"))
     }
+
+    /// The latest run for a partition of a pipeline that is not deployed.
+    fn latest_run_of(
+        &self,
+        pipeline: &str,
+        calendar: &Calendar<'_>,
+        id: &PartitionId,
+    ) -> Result<Option<RunLog>, Error> {
+        let query = ListRunsQuery {
+            search: calendar.name(id),
+            ..runs_of(pipeline)
+        };
+        let partition = calendar.partition(id);
+        find_run(self.backend, query, |record| {
+            record.context.partition == partition && Some(&record.run_id) != self.own_run()
+        })
+    }
+}
+
+/// Fails if the partitions are more than a run can refer to.
+fn collect_targets(ids: impl Iterator<Item = PartitionId>) -> Result<Vec<PartitionId>, Error> {
+    let partitions: Vec<PartitionId> = ids.take(REFERENCE_TARGETS_MAX + 1).collect();
+    if partitions.len() > REFERENCE_TARGETS_MAX {
+        return Err(too_many_error());
+    }
+    Ok(partitions)
 }
 
 /// Whether each period of `dependant` lies within a single period of `upstream`.

@@ -4,7 +4,7 @@
 
 use std::sync::Arc;
 
-use dagmar_automation::deployment::{Build, DeployedPipeline};
+use dagmar_automation::deployment::{Build, DeployedPipeline, InputKeys};
 use dagmar_common::collections::{SortedMap, SortedSet};
 use dagmar_common::error::Error;
 use dagmar_common::ids::RunId;
@@ -48,6 +48,7 @@ fn needed_by(
     let first = dependant.partitions.iter().map(|(id, _)| id.number).min();
     let is_to_be_built = |id: &PartitionId| {
         first.is_none_or(|first| id.number >= first)
+            && dependant.has_partition(id)
             && !dependant
                 .partitions
                 .build(id)
@@ -64,7 +65,8 @@ fn needed_by(
             continue;
         };
         let periods = mapping.dependant_periods(&calendar, &upstream_calendar, id.number);
-        let keys = calendar.partitioning().keys_that_need(id.key.as_ref());
+        let keys = InputKeys::matching(calendar.partitioning(), id.key.as_ref());
+        let keys = dependant.keys_of(&keys);
         let mut users = PartitionNo::each(periods).flat_map(|number| {
             keys.iter()
                 .cloned()

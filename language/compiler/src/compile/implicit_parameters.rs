@@ -86,8 +86,7 @@ fn restrict_to_keys(parameters: &mut [Parameter], dimension: &KeyDimension) {
         if parameter.name == dimension.name {
             // A key such as `007` must not be read as a number.
             parameter.kind = ParameterKind::Text;
-            let keys = dimension.keys.iter();
-            parameter.choices = keys.map(|key| Value::text(key.as_str())).collect();
+            parameter.choices = dimension.choices();
         }
     }
 }

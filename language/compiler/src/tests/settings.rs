@@ -190,6 +190,11 @@ fn invalid_settings_cause_one_error_each() {
     }
     for (keys, expected) in [
         ("on: {objects: 's3://a/${day}/${day}'}", "only once"),
+        ("on: {objects: 's3://a/${year}/${day}'}", "needs `${month}`"),
+        (
+            "on: {objects: 's3://a/${year}/${month}/${day}/${hour}'}",
+            "can only contain",
+        ),
         (
             "on: {objects: 's3://a/${day_end}'}",
             "only contain `${day}`",
@@ -304,6 +309,8 @@ fn invalid_keys_cause_one_error_each() {
         ("customer: []", "from 1 to 1000 keys"),
         ("customer: [../a]", "invalid key"),
         ("customer: a", "must be a list"),
+        ("customer: [{key: a, from: soon}]", "must be a date"),
+        ("customer: [a, {key: a, from: 2021-01-01}]", "listed twice"),
         ("day_end: [a]", "cannot be the name"),
         ("a: [x], b: [y]", "only one list"),
     ] {
@@ -316,7 +323,7 @@ fn invalid_keys_cause_one_error_each() {
 fn windows_count_the_periods_of_the_dependant_and_survive_encoding() {
     let graph = graph(&with_steps(
         "name: own
-partition: {customer: [b, a], slot: {every: 4h, from: 2020-01-01}}
+partition: {customer: [b, {key: a, from: 2021-01-01}], slot: {every: 4h, from: 2020-01-01}}
 refresh: 7d
 on:
   catch_up: 2d

@@ -242,7 +242,7 @@ impl AutomationTurn<'_> {
         let row = pipeline.partitions.get(&id);
         context.is_triggered()
             && deployment.backfill.is_none()
-            && pipeline.expectations.includes(&id)
+            && pipeline.is_expected(&id)
             && row.is_none_or(|row| row.first_success.is_none())
     }
 

@@ -294,9 +294,9 @@ fn check_counts_as_build(
     if !pipeline.has_periods_of(&run.graph().settings) {
         return Err(NotCounted::UnknownPartition);
     }
-    if let Some(partitioning) = &pipeline.settings.partition {
+    if pipeline.settings.partition.is_some() {
         let partition = context.partition.as_ref();
-        if !partition.is_some_and(|partition| partitioning.contains(&partition.id())) {
+        if !partition.is_some_and(|partition| pipeline.can_build(&partition.id())) {
             return Err(NotCounted::UnknownPartition);
         }
         if now < period_end(run) {

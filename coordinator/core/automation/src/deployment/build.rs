@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use bincode::{Decode, Encode};
 use dagmar_common::ids::RunId;
-use dagmar_common::partition::{PartitionId, PartitionKey, PartitionNo};
+use dagmar_common::partition::{PartitionId, PartitionKey, PartitionNo, Partitioning};
 use dagmar_common::time::WallTime;
 use dagmar_record::RunStatus;
 
@@ -63,13 +63,20 @@ pub struct Input {
     pub partitions: Option<InputPartitions>,
 }
 
-/// Each of the periods from `first` to `last`, with each of the keys.
+/// The partitions that a pipeline has in the periods from `first` to `last`, for some keys.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct InputPartitions {
     pub first: PartitionNo,
     pub last: PartitionNo,
-    /// Empty if the pipeline has no keys.
-    pub keys: Box<[PartitionKey]>,
+    pub keys: InputKeys,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub enum InputKeys {
+    /// None if the pipeline has no keys.
+    One(Option<PartitionKey>),
+    /// This includes keys that are added later, so their first builds make the reader stale.
+    All,
 }
 
 /// A reason why a build is stale that the present records of its inputs need not show.
@@ -138,12 +145,28 @@ impl ChildBuild {
     }
 }
 
+impl InputKeys {
+    /// The keys of a pipeline that go with the `key` of a partition upstream or downstream of it.
+    pub fn matching(partitioning: &Partitioning, key: Option<&PartitionKey>) -> Self {
+        match (&partitioning.dimension, key) {
+            (None, _) => InputKeys::One(None),
+            (Some(_), Some(key)) => InputKeys::One(Some(key.clone())),
+            (Some(_), None) => InputKeys::All,
+        }
+    }
+}
+
 impl InputPartitions {
+    pub fn new(numbers: RangeInclusive<PartitionNo>, keys: InputKeys) -> Self {
+        let (first, last) = numbers.into_inner();
+        InputPartitions { first, last, keys }
+    }
+
     pub fn single(partition: PartitionId) -> Self {
         InputPartitions {
             first: partition.number,
             last: partition.number,
-            keys: partition.key.into_iter().collect(),
+            keys: InputKeys::One(partition.key),
         }
     }
 
@@ -151,22 +174,21 @@ impl InputPartitions {
         self.first..=self.last
     }
 
-    /// The keys as a [`PartitionId`] has them: a single None for a pipeline without keys.
-    pub fn id_keys(&self) -> impl Iterator<Item = Option<PartitionKey>> {
-        let no_key = self.keys.is_empty().then_some(None);
-        self.keys.iter().cloned().map(Some).chain(no_key)
-    }
-
-    /// All partitions, oldest period first.
-    pub fn ids(&self) -> impl Iterator<Item = PartitionId> {
-        let numbers = PartitionNo::each(self.numbers());
-        numbers.flat_map(|number| self.id_keys().map(move |key| PartitionId { number, key }))
+    /// The inverse of [`Self::single`].
+    pub fn to_single(&self) -> Option<PartitionId> {
+        match &self.keys {
+            InputKeys::One(key) if self.first == self.last => Some(PartitionId {
+                number: self.first,
+                key: key.clone(),
+            }),
+            _ => None,
+        }
     }
 
     pub fn contains(&self, id: &PartitionId) -> bool {
-        let has_key = match &id.key {
-            Some(key) => self.keys.contains(key),
-            None => self.keys.is_empty(),
+        let has_key = match &self.keys {
+            InputKeys::One(key) => *key == id.key,
+            InputKeys::All => id.key.is_some(),
         };
         has_key && self.numbers().contains(&id.number)
     }

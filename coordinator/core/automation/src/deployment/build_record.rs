@@ -19,7 +19,7 @@ use dagmar_common::value::Value;
 use dagmar_record::RunRecord;
 
 use super::build::{
-    Build, ChildBuild, Input, InputFlaw, InputPartitions, InputPlan, Moment, Stamp,
+    Build, ChildBuild, Input, InputFlaw, InputKeys, InputPartitions, InputPlan, Moment, Stamp,
 };
 
 impl Build {
@@ -46,7 +46,10 @@ impl Build {
         });
         let unready_input = build.unready_input.as_ref().map(Input::from_message);
         let flaw = unready_input.map(|input| InputFlaw::NotReady {
-            partition: input.partitions.as_ref().and_then(|one| one.ids().next()),
+            partition: input
+                .partitions
+                .as_ref()
+                .and_then(InputPartitions::to_single),
             pipeline: input.pipeline,
         });
 
@@ -71,13 +74,17 @@ impl Build {
 impl Input {
     pub fn from_message(message: &BuildInput) -> Input {
         let periods = message.first.zip(message.last);
-        let keys = message.keys.iter().filter_map(|key| PartitionKey::new(key));
+        let keys = if message.has_all_keys {
+            InputKeys::All
+        } else {
+            InputKeys::One(PartitionKey::new(&message.key))
+        };
         Input {
             pipeline: message.pipeline.as_str().into(),
             partitions: periods.map(|(first, last)| InputPartitions {
                 first: PartitionNo(first),
                 last: PartitionNo(last),
-                keys: keys.collect(),
+                keys,
             }),
         }
     }
@@ -90,7 +97,11 @@ impl Input {
         if let Some(partitions) = &self.partitions {
             message.first = Some(partitions.first.0);
             message.last = Some(partitions.last.0);
-            message.keys = partitions.keys.iter().map(ToString::to_string).collect();
+            match &partitions.keys {
+                InputKeys::One(None) => {}
+                InputKeys::One(Some(key)) => message.key = key.to_string(),
+                InputKeys::All => message.has_all_keys = true,
+            }
         }
         message
     }

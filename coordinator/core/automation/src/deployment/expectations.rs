@@ -11,7 +11,7 @@ use dagmar_common::collections::SortedMap;
 use dagmar_common::error::Error;
 use dagmar_common::graph::PipelineSettings;
 use dagmar_common::limits::PARTITION_KEYS_MAX;
-use dagmar_common::partition::{PartitionId, PartitionKey, PartitionNo, Partitioning};
+use dagmar_common::partition::{PartitionKey, PartitionNo, Partitioning};
 use dagmar_common::time::WallTime;
 
 use super::build::{Moment, Stamp};
@@ -34,6 +34,8 @@ pub struct Expectation {
     pub first: PartitionNo,
     /// The deploy that set this boundary.
     pub since: Stamp,
+    /// The first period that was not yet due when a deploy added the key. None for the first keys.
+    pub(super) added: Option<PartitionNo>,
 }
 
 /// The first period that is not yet due at `now`, or None for a pipeline without partitions. This
@@ -67,14 +69,9 @@ fn has_same_conditions(old: &PipelineSettings, new: &PipelineSettings) -> bool {
 }
 
 impl Expectations {
-    /// None if the pipeline does not have the key of this partition.
-    pub fn get(&self, id: &PartitionId) -> Option<Expectation> {
-        self.by_key.get(&id.key).copied()
-    }
-
-    pub fn includes(&self, id: &PartitionId) -> bool {
-        self.get(id)
-            .is_some_and(|expected| expected.first <= id.number)
+    /// None unless the current version lists the key.
+    pub fn of_key(&self, key: &Option<PartitionKey>) -> Option<Expectation> {
+        self.by_key.get(key).copied()
     }
 
     /// The first period that is expected for any key.
@@ -98,18 +95,26 @@ impl Expectations {
             self.conditions_changed = deploy.time;
         }
 
-        // A pipeline that was run by hand for a year must not fill its gaps when it gets a schedule.
-        if has_conditions(new) && !self.has_had_conditions {
-            self.has_had_conditions = true;
-            self.by_key = Arc::default();
-            self.removed_keys = Arc::default();
-        }
-        self.move_known_keys(partitioning);
-
+        let had_keys = self.by_key.keys().any(Option::is_some);
+        let is_addition = had_keys && partitioning.dimension.is_some();
         let from_now = Expectation {
             first: upcoming.max(partitioning.first),
             since: deploy.stamp,
+            added: is_addition.then_some(upcoming),
         };
+
+        self.move_known_keys(partitioning);
+
+        // A pipeline that was run by hand for a year must not fill its gaps when it gets a schedule.
+        if has_conditions(new) && !self.has_had_conditions {
+            self.has_had_conditions = true;
+            self.removed_keys = Arc::default();
+            for expected in Arc::make_mut(&mut self.by_key).values_mut() {
+                expected.first = from_now.first;
+                expected.since = from_now.since;
+            }
+        }
+
         let old_first = old.partition.as_ref().map(|previous| previous.first);
         let starts_earlier = old_first.is_some_and(|first| partitioning.first < first);
         let by_key = Arc::make_mut(&mut self.by_key);

@@ -15,7 +15,7 @@ use dagmar_common::namespace::Namespace;
 use dagmar_common::partition::PartitionId;
 use dagmar_common::time::WallTime;
 
-use super::build::{Input, InputPartitions, InputPlan, Stamp};
+use super::build::{Input, InputKeys, InputPartitions, InputPlan, Stamp};
 use super::change::PipelineChange;
 use super::pipeline::{DeployedPipeline, upstream_pipelines};
 use super::table::Deployments;
@@ -68,14 +68,8 @@ pub fn inputs_of<'a>(
             if periods.is_empty() {
                 continue;
             }
-            let keys = upstream
-                .partitioning()
-                .keys_needed_by(partition.key.as_ref());
-            partitions = Some(InputPartitions {
-                first: *periods.start(),
-                last: *periods.end(),
-                keys: keys.into_iter().flatten().collect(),
-            });
+            let keys = InputKeys::matching(upstream.partitioning(), partition.key.as_ref());
+            partitions = Some(InputPartitions::new(periods, keys));
         }
         inputs.push(Input {
             pipeline: dependency.pipeline.as_str().into(),

@@ -75,7 +75,8 @@ impl Deployments {
         match &input.partitions {
             Some(partitions) => {
                 let rows = upstream.partitions.of_input(partitions);
-                Box::new(rows.filter_map(|(_, row)| row.build.as_ref()))
+                let needed = rows.filter(|(id, _)| upstream.has_partition(id));
+                Box::new(needed.filter_map(|(_, row)| row.build.as_ref()))
             }
             None => Box::new(upstream.last_build.iter()),
         }
@@ -85,13 +86,15 @@ impl Deployments {
     /// `period_end`. It is a single partition, or a pipeline that has none.
     pub(crate) fn first_unready(&self, inputs: &[Input], period_end: WallTime) -> Option<Input> {
         inputs.iter().find_map(|input| {
-            let upstream = self.get(&input.pipeline);
+            let Some(upstream) = self.get(&input.pipeline) else {
+                return Some(input.clone());
+            };
             let Some(partitions) = &input.partitions else {
-                let success = upstream.and_then(|upstream| upstream.success_since(period_end));
+                let success = upstream.success_since(period_end);
                 return success.is_none().then(|| input.clone());
             };
-            let unready = partitions.ids().find(|id| {
-                let build = upstream.and_then(|upstream| upstream.partitions.build(id));
+            let unready = upstream.partitions_in(partitions).find(|id| {
+                let build = upstream.partitions.build(id);
                 !build.is_some_and(Build::has_succeeded)
             })?;
             Some(Input {

@@ -4,6 +4,7 @@
 //! store. The submission says which event or which records called for it, so that `apply` can refuse
 //! one that comes twice or too late.
 
+use std::borrow::Cow;
 use std::sync::Arc;
 
 use dagmar_common::context::{RunDeployment, TriggerKind};
@@ -93,8 +94,16 @@ impl Launch {
             LaunchTarget::Partition(start) => self.prepare_partition(start, submission, graph)?,
         };
         submission.context.deployment = Some(deployment);
+
+        let mut graph = Cow::Borrowed(graph);
+        if let Some(key) = self.partition().and_then(|id| id.key.as_ref())
+            && let Some(partitioning) = &graph.settings.partition
+            && !partitioning.has_key(Some(key))
+        {
+            graph.to_mut().accept_keys([key.clone()]);
+        }
         logical_time::bind(
-            graph,
+            &graph,
             &mut submission.parameters,
             &mut submission.context,
             now,

@@ -18,6 +18,7 @@ mod expectations;
 mod forgotten_inputs;
 mod input_planner;
 mod inputs;
+mod keys;
 mod launch;
 mod object_pattern;
 mod object_watch;
@@ -37,7 +38,9 @@ pub use backfill::{
     BackfillState, BackfillTarget, Backfills, ClosedTarget, PipelineProgress, PipelineTargets,
     TargetOutcome,
 };
-pub use build::{Build, ChildBuild, Input, InputFlaw, InputPartitions, InputPlan, Moment, Stamp};
+pub use build::{
+    Build, ChildBuild, Input, InputFlaw, InputKeys, InputPartitions, InputPlan, Moment, Stamp,
+};
 pub use build_record::{is_compared_parameter, open_parameters, parameters_digest};
 pub use change::{
     Activation, BackfillChange, MissedTimes, NewVersion, PipelineChange, PipelineUpdate,

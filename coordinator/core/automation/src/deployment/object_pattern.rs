@@ -37,6 +37,8 @@ pub struct ObjectPattern<'a> {
 enum Piece<'a> {
     Text(&'a str),
     Period,
+    /// One number of the period's start, by its position in [`PathMatch::date`].
+    DatePart(usize),
     Key,
 }
 
@@ -44,7 +46,21 @@ enum Piece<'a> {
 #[derive(Default)]
 struct PathMatch {
     number: Option<PartitionNo>,
+    /// The year, month, day, hour and minute.
+    date: [Option<u16>; 5],
     key: Option<PartitionKey>,
+}
+
+impl PathMatch {
+    /// The start of the period, if the path names it in parts.
+    fn date_text(&self) -> Option<String> {
+        let [year, month, day, hour, minute] = self.date;
+        let date = format!("{:04}-{:02}-{:02}", year?, month?, day.unwrap_or(1));
+        Some(match hour {
+            Some(hour) => format!("{date}T{hour:02}:{:02}", minute.unwrap_or(0)),
+            None => date,
+        })
+    }
 }
 
 impl<'a> ObjectPattern<'a> {
@@ -55,10 +71,13 @@ impl<'a> ObjectPattern<'a> {
         };
         let mut pieces = vec![Piece::Text(url)];
         if let Some(partitioning) = &settings.partition {
-            split_at_placeholder(&mut pieces, &partitioning.name, Piece::Period);
+            for (position, name) in partitioning.date_placeholders(url).iter().enumerate() {
+                split_at_placeholder(&mut pieces, name, Piece::DatePart(position));
+            }
             if let Some(name) = partitioning.key_parameter() {
                 split_at_placeholder(&mut pieces, name, Piece::Key);
             }
+            split_at_placeholder(&mut pieces, &partitioning.name, Piece::Period);
         }
 
         let directory_length = match pieces[..] {
@@ -90,14 +109,18 @@ impl<'a> ObjectPattern<'a> {
     pub fn select(&self, path: &str, id: ObjectId) -> Option<NewObject> {
         let mut partition = None;
         if let Some(calendar) = &self.calendar {
-            let PathMatch { number, key } = match_path(calendar, &self.pieces, path)?;
-            // An object with a key that is not listed is reported too, but for no partition. It is
-            // then known to be old if a later deploy adds that key.
-            if key.is_none() || calendar.partitioning().has_key(key.as_ref()) {
+            let found = match_path(calendar, &self.pieces, path)?;
+            let number = match found.date_text() {
+                Some(text) => Some(calendar.parse(&text).ok()?),
+                None => found.number,
+            };
+            // An object with a key that is not listed is reported too. It is then known to be old
+            // if a later deploy adds that key.
+            partition = Some(PartitionId {
                 // If the path names no period, the modification time decides.
-                let number = number.unwrap_or_else(|| calendar.last_complete(id.modified()));
-                partition = Some(PartitionId { number, key });
-            }
+                number: number.unwrap_or_else(|| calendar.last_complete(id.modified())),
+                key: found.key,
+            });
         }
 
         let separator = if self.directory.ends_with('/') {
@@ -177,6 +200,7 @@ fn match_path(calendar: &Calendar<'_>, pieces: &[Piece<'_>], path: &str) -> Opti
         None => Some(PathMatch::default()),
         Some((Piece::Text(text), rest)) => match_path(calendar, rest, path.strip_prefix(text)?),
         Some((Piece::Period, rest)) => match_period(calendar, rest, path),
+        Some((Piece::DatePart(position), rest)) => match_date_part(calendar, *position, rest, path),
         Some((Piece::Key, rest)) => match_key(calendar, rest, path),
     }
 }
@@ -206,6 +230,24 @@ fn match_period(calendar: &Calendar<'_>, rest: &[Piece<'_>], path: &str) -> Opti
         found.number = Some(calendar.parse(label).ok()?);
         Some(found)
     })
+}
+
+/// Matches a path that starts with a number, and continues with the pieces in `rest`. Spark writes
+/// `month=3` for a column of integers, and `month=03` for one of texts.
+fn match_date_part(
+    calendar: &Calendar<'_>,
+    position: usize,
+    rest: &[Piece<'_>],
+    path: &str,
+) -> Option<PathMatch> {
+    let digits_max = if position == 0 { 4 } else { 2 };
+    let digits = path.bytes().take(digits_max).take_while(u8::is_ascii_digit);
+    let (number, remainder) = path.split_at(digits.count());
+    let number = number.parse().ok()?;
+
+    let mut found = match_path(calendar, rest, remainder)?;
+    found.date[position] = Some(number);
+    Some(found)
 }
 
 /// Matches a path that starts with a key, and continues with the pieces in `rest`. The longest
@@ -262,6 +304,7 @@ mod tests {
                 keys: ["a", "a-b"]
                     .map(|key| PartitionKey::new(key).unwrap())
                     .into(),
+                starts: Default::default(),
             }),
         });
         let mut settings = PipelineSettings {
@@ -477,9 +520,46 @@ mod tests {
             assert_eq!(pattern.directory(), "s3://b/in/");
             let object = pattern.select(path, ObjectId::new(path, "", day(0)));
             let calendar = settings.calendar().unwrap().unwrap();
-            let key = object.and_then(|object| Some(calendar.name(&object.partition?)));
+            let partition = object.and_then(|object| object.partition);
+            let listed = partition.filter(|id| calendar.partitioning().contains(id));
+            let key = listed.map(|id| calendar.name(&id));
             assert_eq!(key.as_deref(), expected, "{url} {path}");
         }
+    }
+
+    #[test]
+    fn a_path_can_name_the_period_in_parts_with_or_without_zeros() {
+        let named = |parts: &str, period, path: &str| {
+            let settings = settings(&format!("s3://b/in/{parts}"), Some(period));
+            let pattern = ObjectPattern::of(&settings).unwrap().unwrap();
+            assert_eq!(pattern.directory(), "s3://b/in/");
+            let object = pattern.select(path, ObjectId::new(path, "", day(0)))?;
+            let calendar = settings.calendar().unwrap().unwrap();
+            Some(calendar.name(&object.partition?))
+        };
+
+        let days = "year=${year}/month=${month}/day=${day}/";
+        for (path, expected) in [
+            ("year=2026/month=03/day=07/a", Some("2026-03-07")),
+            ("year=2026/month=3/day=7/hour=1/a", Some("2026-03-07")),
+            ("year=2026/month=12/day=31/a", Some("2026-12-31")),
+            ("year=2026/month=2/day=30/a", None),
+            ("year=2026/month=3/day=007/a", None),
+            ("year=2026/month=3/day=__HIVE_DEFAULT_PARTITION__/a", None),
+            ("year=2026/month=3/_SUCCESS", None),
+        ] {
+            assert_eq!(
+                named(days, Period::Day, path).as_deref(),
+                expected,
+                "{path}"
+            );
+        }
+
+        let hours = format!("${{shop}}/{days}hour=${{hour}}/");
+        let hour = named(&hours, Period::Hour, "a/year=2026/month=3/day=7/hour=0/x");
+        assert_eq!(hour.unwrap(), "2026-03-07T00:00:00+00:00/a");
+        let month = named("${year}${month}", Period::Month, "202603.csv");
+        assert_eq!(month.unwrap(), "2026-03-01");
     }
 
     #[test]

@@ -11,7 +11,7 @@ use dagmar_common::graph::PipelineSettings;
 use dagmar_common::partition::{PartitionId, Partitioning};
 use dagmar_common::time::WallTime;
 
-use super::build::Moment;
+use super::build::{InputKeys, Moment};
 use super::due_runs::DueEvent;
 use super::object_watch::{ObjectId, ObjectWatch, UrlHash};
 use super::partition_rows::PartitionObjects;
@@ -130,9 +130,11 @@ impl DeployedPipeline {
             return Vec::new();
         };
         let number = named.number;
-        let keys = partitioning.keys_that_need(named.key.as_ref());
-        keys.into_iter()
+        let keys = InputKeys::matching(partitioning, named.key.as_ref());
+        self.keys_of(&keys)
+            .into_iter()
             .map(|key| PartitionId { number, key })
+            .filter(|id| self.can_build(id))
             .collect()
     }
 

@@ -12,7 +12,7 @@ use dagmar_common::ids::RunId;
 use dagmar_common::partition::{PartitionId, PartitionKey, PartitionNo};
 use dagmar_common::time::WallTime;
 
-use super::build::{Build, InputPartitions, Moment, Stamp};
+use super::build::{Build, InputKeys, InputPartitions, Moment, Stamp};
 use super::object_watch::{ObjectId, UrlHash};
 
 /// The consecutive periods of one key that share a page.
@@ -132,12 +132,20 @@ impl PartitionRows {
         &'a self,
         input: &'a InputPartitions,
     ) -> impl Iterator<Item = (PartitionId, &'a PartitionRow)> {
-        input
-            .id_keys()
+        let keys = match &input.keys {
+            InputKeys::One(key) => vec![key.clone()],
+            InputKeys::All => self.keys().cloned().map(Some).collect(),
+        };
+        keys.into_iter()
             .flat_map(|key| self.of_key(key, input.numbers()))
     }
 
-    fn of_key(
+    /// The keys that have rows.
+    pub(super) fn keys(&self) -> impl Iterator<Item = &PartitionKey> {
+        self.pages.keys().flatten()
+    }
+
+    pub(super) fn of_key(
         &self,
         key: Option<PartitionKey>,
         numbers: RangeInclusive<PartitionNo>,

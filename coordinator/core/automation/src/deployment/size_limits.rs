@@ -84,9 +84,9 @@ pub fn check_initial_size(settings: &PipelineSettings, now: WallTime) -> Result<
     }
 
     // The first listing records every existing object, and one without a key once for each key.
-    if let Some(objects) = &settings.triggers.objects
-        && let Some(key) = partitioning.key_parameter()
-        && !objects.url.contains(&format!("${{{key}}}"))
+    if settings.triggers.objects.is_some()
+        && partitioning.dimension.is_some()
+        && !settings.has_objects_by_key()
     {
         let current = calendar.containing(now).max(partitioning.first);
         let count = u64::from(current.0.abs_diff(partitioning.first.0)) * key_count(partitioning);

@@ -80,7 +80,7 @@ impl Cluster {
     }
 
     /// Lets all runs succeed until the leader has nothing left to do. Returns them in order.
-    fn drain(&mut self) -> Vec<String> {
+    pub(super) fn drain(&mut self) -> Vec<String> {
         let mut ended = Vec::new();
         loop {
             let commands = self.reconciler().commands(&Namespace::DEFAULT);

@@ -21,6 +21,7 @@ fn with_1000_keys(period: Period) -> Settings {
     settings.0.partition.as_mut().unwrap().dimension = Some(KeyDimension {
         name: "customer".into(),
         keys: keys.collect(),
+        starts: Default::default(),
     });
     settings
 }

@@ -26,8 +26,23 @@ pub const STEP_TABLES: &[Keys] = &[
 
 /// The tables of the mappings that are values of other keys.
 pub const NESTED_TABLES: &[Keys] = &[
-    SECTION, PARAMETER, PARTITION, TRIGGERS, SCHEDULE, DEPENDENCY, OBJECTS, ALERT_RULE, SECRETS,
-    RETRY, BACKOFF, RESOURCES, CACHE, CATALOG, RETURN, PYTHON,
+    SECTION,
+    PARAMETER,
+    PARTITION,
+    PARTITION_KEY,
+    TRIGGERS,
+    SCHEDULE,
+    DEPENDENCY,
+    OBJECTS,
+    ALERT_RULE,
+    SECRETS,
+    RETRY,
+    BACKOFF,
+    RESOURCES,
+    CACHE,
+    CATALOG,
+    RETURN,
+    PYTHON,
 ];
 
 /// All tables of pipeline files, in the order of the reference.
@@ -105,7 +120,7 @@ pub const PIPELINE: Keys = Keys {
         .guide("guides/parameters"),
         key(
             "partition",
-            Named(&Either(&[Mapping(&PARTITION), List(&Text)])),
+            Named(&Either(&[Mapping(&PARTITION), List(&Either(&[Text, Mapping(&PARTITION_KEY)]))])),
             "Makes each run be for one period of time. An entry such as `day: {every: day, …}` \
              declares the parameters `day`, `day_start` and `day_end`. A second entry can list \
              keys, as in `customer: [acme, globex]`; each run is then also for one key.",
@@ -1171,6 +1186,25 @@ pub const PARTITION: Keys = Keys {
     )
 };
 
+pub const PARTITION_KEY: Keys = Keys {
+    guide: Some("guides/partitions"),
+    own: &[
+        key("key", Text, "The key, such as the name of a customer.").required(),
+        key(
+            "from",
+            Text,
+            "The start of the first partition that dependants need. Without it, a key that a later \
+             deploy adds starts at that deploy.",
+        )
+        .required(),
+    ],
+    ..Keys::new(
+        "partition_key",
+        "Partition key",
+        "The long form of an entry in the list of keys of `partition`.",
+    )
+};
+
 pub const TRIGGERS: Keys = Keys {
     guide: Some("guides/triggers"),
     own: &[
@@ -1250,7 +1284,8 @@ pub const OBJECTS: Keys = Keys {
             "prefix",
             Text,
             "An `s3://`, `gs://`, `az://` or `file://` URL. It can contain the names of the \
-             partition's period and key, once each, as in `s3://bucket/in/${day}/`.",
+             partition's period and key, once each, as in `s3://bucket/in/${day}/`. With \
+             `${year}`, it names the period in parts: `year=${year}/month=${month}/day=${day}/`.",
         )
         .required(),
         key(

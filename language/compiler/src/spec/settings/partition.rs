@@ -7,7 +7,7 @@
 //!
 //! A function that finds a mistake adds an error to the `Report` and returns None.
 
-use dagmar_common::collections::SortedSet;
+use dagmar_common::collections::SortedMap;
 use dagmar_common::graph::{OBJECT_PARAMETER, SCHEDULED_TIME_PARAMETER};
 use dagmar_common::limits::PARTITION_KEYS_MAX;
 use dagmar_common::parameter;
@@ -78,17 +78,16 @@ fn read_keys(
         return None;
     }
 
-    let mut keys = SortedSet::new();
+    let mut keys = SortedMap::new();
     for value in entry.list(report)?.iter() {
-        let text = Field { value, ..entry }.text(report)?;
-        let Some(key) = PartitionKey::new(text.value) else {
-            let message = format!("invalid key `{}`", sanitize(text.value));
-            report
-                .error(DiagnosticCode::Partition, text.span, message)
-                .help(PARTITION_KEY_RULE);
+        let item = Field { value, ..entry };
+        let (key, start) = read_key(item, periods, report)?;
+        if keys.get(&key).is_some_and(|other| *other != start) {
+            let message = format!("`{key}` is listed twice, with different starts");
+            report.error(DiagnosticCode::Partition, item.span(), message);
             return None;
-        };
-        keys.insert(key);
+        }
+        keys.insert(key, start);
     }
 
     if !(1..=PARTITION_KEYS_MAX).contains(&keys.len()) {
@@ -98,8 +97,46 @@ fn read_keys(
     }
     Some(KeyDimension {
         name: name.to_owned(),
-        keys: keys.into_iter().collect(),
+        keys: keys.keys().cloned().collect(),
+        starts: keys
+            .into_iter()
+            .filter_map(|(key, start)| Some((key, start?)))
+            .collect(),
     })
+}
+
+/// Reads `acme`, or `{key: acme, from: 2026-11-01}`.
+fn read_key(
+    mut item: Field<'_>,
+    periods: &Partitioning,
+    report: &mut Report<'_>,
+) -> Option<(PartitionKey, Option<PartitionNo>)> {
+    const EXAMPLE: &str = "for example, `customer: [acme, {key: globex, from: 2026-11-01}]`";
+    let mut start = None;
+    if let Some(map) = item.value.as_map() {
+        let fields = Fields::read(map, key_tables::PARTITION_KEY, "a partition key", report);
+        let key = required(item, &fields, "key", EXAMPLE, report)?;
+        let from = required(item, &fields, "from", EXAMPLE, report)?.text(report)?;
+
+        // The date stays valid if the `from` of the periods moves past it.
+        let all_periods = Partitioning {
+            first: PartitionNo(0),
+            ..periods.clone()
+        };
+        let calendar = Calendar::new(&all_periods).ok()?;
+        start = Some(read_first_partition(&calendar, from, report)?);
+        item = key;
+    }
+
+    let text = item.text(report)?;
+    let Some(key) = PartitionKey::new(text.value) else {
+        let message = format!("invalid key `{}`", sanitize(text.value));
+        report
+            .error(DiagnosticCode::Partition, text.span, message)
+            .help(PARTITION_KEY_RULE);
+        return None;
+    };
+    Some((key, start))
 }
 
 fn read_periods(entry: Field<'_>, report: &mut Report<'_>) -> Option<Partitioning> {

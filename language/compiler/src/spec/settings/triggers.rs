@@ -289,13 +289,24 @@ fn check_placeholders(
         return false;
     };
 
+    let date_parts = partitioning.date_placeholders(url.value);
+    let mut names = date_parts.to_vec();
+    if names.is_empty() {
+        names.push(&partitioning.name);
+    }
+    names.extend(partitioning.key_parameter());
+    let allowed: Vec<String> = names.iter().map(|name| format!("${{{name}}}")).collect();
+
+    let parts = &allowed[..date_parts.len()];
+    if let Some(missing) = parts.iter().find(|part| !url.value.contains(*part)) {
+        let period = partitioning.period.noun();
+        let message =
+            format!("the prefix needs `{missing}` to tell which {period} an object is for");
+        report.error(DiagnosticCode::Trigger, url.span, message);
+        return false;
+    }
+
     // Remove each allowed placeholder once. Any that remains is an error.
-    let mut allowed = vec![format!("${{{}}}", partitioning.name)];
-    allowed.extend(
-        partitioning
-            .key_parameter()
-            .map(|name| format!("${{{name}}}")),
-    );
     let mut rest = url.value.to_owned();
     for placeholder in &allowed {
         rest = rest.replacen(placeholder, "", 1);

@@ -20,6 +20,7 @@ if TYPE_CHECKING:
     Partition = TypedDict(
         "Partition", {"every": Period, "from": Union[str, date], "time_zone": str}, total=False
     )
+    PartitionKey = TypedDict("PartitionKey", {"key": str, "from": Union[str, date]})
 
     class Schedule(TypedDict, total=False):
         cron: str
@@ -78,7 +79,7 @@ class CallOptions(TaskOptions, total=False):
 class PipelineOptions(TaskOptions, total=False):
     """Options of `@pipeline`."""
 
-    partition: Mapping[str, Partition | Sequence[str]]
+    partition: Mapping[str, Partition | Sequence[str | PartitionKey]]
     on: Triggers
     refresh: str | timedelta
     max_runs: int

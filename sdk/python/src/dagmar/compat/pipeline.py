@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
     from typing_extensions import Unpack
 
-    from dagmar.authoring.options import AlertRule, Partition, Triggers
+    from dagmar.authoring.options import AlertRule, Partition, PartitionKey, Triggers
     from dagmar.client.runs import Run
     from dagmar.client.submission import Program, RunOptions
     from dagmar.compat.steps import Body, Duration, Function, Names, Target
@@ -60,7 +60,7 @@ class Pipeline(locations.Located):
         start_at: Target | None = None,
         parameters: Mapping[str, Any] | None = None,
         time_limit: Duration | None = None,
-        partition: Mapping[str, Partition | Sequence[str]] | None = None,
+        partition: Mapping[str, Partition | Sequence[str | PartitionKey]] | None = None,
         on: Triggers | None = None,
         refresh: Duration | None = None,
         max_runs: int | None = None,
