@@ -104,7 +104,7 @@ fn a_file_that_the_worker_stores_counts_by_its_content() {
 
 /// A project whose step prints an expression, with the packages in `site` and `later`.
 fn printing(expression: &str) -> EditedProject<'static> {
-    let project = EditedProject::new(&cached_script("python3 -S main.py"));
+    let project = EditedProject::new(&cached_script("python3 -S -W ignore main.py"));
     let program = format!(
         "import sys; sys.path += ['site', 'later']
 from importlib.metadata import *

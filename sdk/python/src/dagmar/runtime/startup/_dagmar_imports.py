@@ -352,7 +352,8 @@ def _announce_query(subject: str, name: object) -> None:
 
 
 def _forward(method: str) -> "Any":
-    return lambda self, *arguments: getattr(self, method)(*arguments)
+    """Unlike a function, a property adds no frame between a warning and its caller."""
+    return property(lambda self: getattr(self, method))
 
 
 class _AllEntryPoints:
@@ -383,6 +384,7 @@ class _AllEntryPoints:
     __len__ = _forward("__len__")
     __or__ = _forward("__or__")
     __repr__ = _forward("__repr__")
+    __reversed__ = _forward("__reversed__")
     __ror__ = _forward("__ror__")
     __setitem__ = _forward("__setitem__")
 
