@@ -16,7 +16,24 @@ USES_NETWORK = {
 EXPECTED_MISSES: dict[str, str] = {}
 
 #: The parts of the daily loop after which these run again, although their result is the same.
-EXPECTED_RERUNS: dict[str, dict[str, str]] = {}
+EXPECTED_RERUNS = {
+    "jax_gradient": {"package": "jax goes through all packages"},
+    "joblib_memory": {"branch": "it reads its own cache, which the branch has replaced"},
+    "kedro_pipeline": {
+        "package": "Kedro goes through all packages",
+        "readme": "Kedro calls `git status`",
+    },
+    "make_c": {"branch": "make looks at its targets, which the branch has replaced"},
+    "matplotlib_plot": {"parameter": "Pillow tests for the image, which was missing at first"},
+    "numba_parallel": {"branch": "it reads its own cache, which the branch has replaced"},
+    "polars_lazy": {"parameter": "Polars looks at its output, which was missing at first"},
+    "pytest_coverage": {"branch": "pytest reads its own cache, which was missing at first"},
+    "pytest_session": {
+        "branch": "pytest reads its own cache, which was missing at first",
+        "package": "pytest goes through all packages",
+    },
+    "uv_project": {"branch": "it tests for its project, which was missing at first"},
+}
 
 #: By hand, these give a new result in each run. A hit repeats the random choices of the earlier
 #: run, as C23 states, so an unchanged run counts as if it were up to date.

@@ -75,6 +75,10 @@ class Comparison:
         self._compare(run)
         return run
 
+    def result_by_hand(self) -> tuple[str, list[str]]:
+        """What the latest run by hand has printed, and the names of the files after it."""
+        return self._printed_by_hand, sorted(self._oracle.files())
+
     def _run_by_hand(self) -> None:
         # To save time, a run that changed no file is not repeated with the same files.
         change_times = self._oracle.change_times()
@@ -151,24 +155,28 @@ def daily_loop(comparison: Comparison, program: Path) -> dict[str, Run]:
     """Returns the runs that need no work, by what came before them."""
     code_edit, *data_edits = edits_of(program)
     comparison.run()
-    # A program that adds to a log or a database has work to do whenever its inputs change.
     updates_files = comparison.run_unchanged().is_up_to_date
+    first = comparison.result_by_hand()
     runs = {}
+
+    def come_back(name: str) -> None:
+        run = comparison.run()
+        # There is work to do if the program adds to a log, or does not repeat its first result.
+        if not updates_files and comparison.result_by_hand() == first:
+            runs[name] = run
 
     comparison.git("switch", "--create", "experiment")
     comparison.edit(code_edit)
     comparison.git("commit", "--all", "--message=second")
     comparison.run()
     comparison.git("switch", "main")
-    runs["branch"] = comparison.run()
+    come_back("branch")
 
     for edit in data_edits:
         comparison.edit(edit)
         comparison.run()
         comparison.edit(edit.reverse())
-        runs["parameter"] = comparison.run()
-    if updates_files or program.stem in GROWS_BY_RANDOM_NAMES:
-        runs.clear()
+        come_back("parameter")
 
     comparison.install_package()
     runs["package"] = comparison.run_unchanged()
