@@ -170,6 +170,8 @@ fn judge(user: &Access, writer: &Access) -> Option<Severity> {
 
     let is_same = user.content.is_known_to_equal(writer.content);
     match user.kind {
+        // The reader has got all of an earlier writer's file, and that race is judged on its own.
+        UseKind::Read if writer.timing.is_duplicate => Some(Severity::Warning),
         UseKind::Read if has_changed_since && !is_same => Some(Severity::Error),
         // A database is made for concurrent updates, but not for being written anew.
         UseKind::Query | UseKind::Update if writer.replaces_after(user) && !is_same => {

@@ -26,6 +26,7 @@ fn using(kind: UseKind, content: &str, period: Range<i64>) -> Use {
         until: WallTime(period.end),
         changed_until: (!matches!(kind, Read | Query)).then_some(WallTime(period.end)),
         needs_exclusive_use: false,
+        is_duplicate: false,
     };
     (used, timing)
 }
@@ -84,6 +85,15 @@ fn a_write_fails_only_if_it_is_read_back_while_another_step_writes() {
         assert_eq!(severity(save_and_load(), serial("other")), Some(Warning));
         assert_eq!(severity(save_and_load(), serial("last")), None);
     }
+}
+
+#[test]
+fn filling_an_entry_of_a_cache_twice_does_not_fail_its_reader() {
+    let mut duplicate = using(Write, "second", 3..3);
+    duplicate.1.is_duplicate = true;
+    let read = || using(Read, "?", 2..5);
+    assert_eq!(severity(read(), duplicate.clone()), Some(Warning));
+    assert_eq!(severity(exclusive(read()), duplicate), Some(Error));
 }
 
 #[test]

@@ -5,6 +5,7 @@
 //! [`FileUse`].
 
 use std::io::{BufRead, BufReader};
+use std::ops::Range;
 use std::path::Path;
 
 use bincode::{Decode, Encode};
@@ -23,6 +24,7 @@ pub struct ContentUse {
     /// The version that the step has last opened for reading.
     pub last_read: Option<FileStamp>,
     pub has_read_several_versions: bool,
+    pub has_read_since_change: bool,
     /// The step has replaced the file after reading it, and somebody had changed it in between.
     pub has_lost_update: bool,
     pub last_change: Option<ContentChange>,
@@ -32,7 +34,11 @@ pub struct ContentUse {
 pub enum ContentChange {
     /// The step has opened the file for writing, and may write until it ends.
     InPlace,
-    Renamed(WallTime),
+    Renamed {
+        at: WallTime,
+        /// The file that it has replaced, unless the step had changed that.
+        replaced: Option<FileStamp>,
+    },
     Removed(WallTime),
 }
 
@@ -44,6 +50,7 @@ impl ContentUse {
                 since: now(),
                 last_read: None,
                 has_read_several_versions: false,
+                has_read_since_change: false,
                 has_lost_update: false,
                 last_change: None,
             })
@@ -51,9 +58,15 @@ impl ContentUse {
     }
 
     pub(crate) fn note_read(&mut self, version: FileStamp) {
+        self.has_read_since_change = true;
         let earlier = self.last_read.replace(version);
         self.has_read_several_versions |=
             earlier.is_some_and(|earlier| !earlier.equals_except_ctime(version));
+    }
+
+    pub(crate) fn note_change(&mut self, change: ContentChange) {
+        self.last_change = Some(change);
+        self.has_read_since_change = false;
     }
 
     /// Call it before the step first changes a file, if it discards the content.
@@ -69,7 +82,7 @@ pub(crate) fn file_use(
     path: &Path,
     access: &Access,
     hash: Option<Digest>,
-    ended_at: WallTime,
+    lifetime: &Range<WallTime>,
 ) -> Option<(FileUse, UseTiming)> {
     let content_use = access.content_use.as_deref()?;
     let relative = path.strip_prefix(project).ok()?;
@@ -85,16 +98,19 @@ pub(crate) fn file_use(
     let timing = UseTiming {
         since: content_use.since,
         until: match last_change {
-            Some(ContentChange::Removed(time)) => time,
-            _ => ended_at,
+            Some(ContentChange::Removed(at)) => at,
+            _ => lifetime.end,
         },
         changed_until: last_change.map(|change| match change {
-            ContentChange::InPlace => ended_at,
-            ContentChange::Renamed(time) | ContentChange::Removed(time) => time,
+            ContentChange::InPlace => lifetime.end,
+            ContentChange::Renamed { at, .. } | ContentChange::Removed(at) => at,
         }),
-        needs_exclusive_use: match kind {
-            UseKind::Write => access.is_read_back && content_use.last_read.is_some(),
-            _ => content_use.has_lost_update,
+        needs_exclusive_use: needs_exclusive_use(kind, access, content_use),
+        is_duplicate: match last_change {
+            Some(ContentChange::Renamed { replaced, .. }) => {
+                replaced.is_some_and(|file| file.is_changed_since(lifetime.start))
+            }
+            _ => false,
         },
     };
     let used = FileUse {
@@ -104,6 +120,18 @@ pub(crate) fn file_use(
         is_artifact: false,
     };
     Some((used, timing))
+}
+
+fn needs_exclusive_use(kind: UseKind, access: &Access, content_use: &ContentUse) -> bool {
+    match kind {
+        UseKind::Read => content_use.has_read_several_versions,
+        UseKind::Write => access.is_read_back && content_use.last_read.is_some(),
+        // A read that leads to a further update may have happened under a lock.
+        UseKind::Update => {
+            content_use.has_lost_update || (access.is_owned() && content_use.has_read_since_change)
+        }
+        UseKind::Query | UseKind::Append => false,
+    }
 }
 
 /// Git, Python and databases keep such files beside the user's, and coordinate their use.

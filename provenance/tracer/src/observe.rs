@@ -97,6 +97,7 @@ pub fn observe(
         ..Report::default()
     });
     add_returned(&mut report.accesses, layout);
+    let lifetime = report.lifetime();
     let sockets = report
         .sockets
         .iter()
@@ -134,13 +135,7 @@ pub fn observe(
         }
         let state = hashes.state(path.as_path());
         let hash = state.as_ref().ok().and_then(|(state, _)| state.hash());
-        let used = file_use(
-            &layout.project,
-            path.as_path(),
-            access,
-            hash,
-            report.ended_at,
-        );
+        let used = file_use(&layout.project, path.as_path(), access, hash, &lifetime);
         observer.observed.uses.extend(used);
         match state {
             Ok((state, metadata)) => observer.add(path, access, Current { state, metadata }),
@@ -189,18 +184,13 @@ pub fn observe_uses(
     source: &dyn BlobSource,
 ) -> Vec<(FileUse, UseTiming)> {
     let mut report = Report::read(report, source).unwrap_or_default();
+    let lifetime = report.lifetime();
     SideFiles::extract(&mut report.accesses, layout);
     let accesses = Observed::default().select_accesses(report.accesses, layout);
     let mut uses = Vec::new();
     for (path, access) in &accesses {
         let path = path.as_path();
-        uses.extend(file_use(
-            &layout.project,
-            path,
-            access,
-            None,
-            report.ended_at,
-        ));
+        uses.extend(file_use(&layout.project, path, access, None, &lifetime));
     }
     uses
 }

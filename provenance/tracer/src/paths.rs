@@ -257,7 +257,7 @@ impl Paths {
     }
 
     fn note_change(&mut self, path: &Path, change: ContentChange) {
-        ContentUse::of(self.access(path)).last_change = Some(change);
+        ContentUse::of(self.access(path)).note_change(change);
     }
 
     pub fn import(&mut self, path: &Path, source: Option<Digest>) {
@@ -503,12 +503,19 @@ impl Paths {
 
     fn record_moves(&mut self, thread: Tracee, moves: Vec<Move>) {
         for Move { from, to } in moves {
+            let is_first_change = !self.access(&to).is_mutated();
+            let replaced = if is_first_change {
+                version_at(&to)
+            } else {
+                None
+            };
             // Steps that fill a shared cache in this way do not disturb each other.
-            let keeps_content = !self.access(&to).is_mutated() && have_same_content(&from, &to);
+            let keeps_content = replaced.is_some() && have_same_content(&from, &to);
             self.remove(thread, &from);
             self.discard(thread, &to).is_replaced = true;
             if !keeps_content {
-                self.note_change(&to, ContentChange::Renamed(now()));
+                let at = now();
+                self.note_change(&to, ContentChange::Renamed { at, replaced });
             }
         }
     }

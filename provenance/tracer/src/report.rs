@@ -6,6 +6,7 @@
 
 use std::fs;
 use std::io::{self, ErrorKind};
+use std::ops::Range;
 use std::os::unix::ffi::OsStringExt;
 use std::path::Path;
 use std::time::UNIX_EPOCH;
@@ -118,6 +119,10 @@ impl MeteredRecord for Report {
 }
 
 impl Report {
+    pub fn lifetime(&self) -> Range<WallTime> {
+        self.started_at.unwrap_or(self.ended_at)..self.ended_at
+    }
+
     pub fn write(&self, path: &Path) -> io::Result<()> {
         fs::write(path, metered::seal(self))
     }
@@ -229,8 +234,12 @@ mod tests {
                     since: WallTime(4),
                     last_read: Some(stamp),
                     has_read_several_versions: false,
+                    has_read_since_change: false,
                     has_lost_update: true,
-                    last_change: Some(ContentChange::Renamed(WallTime(5))),
+                    last_change: Some(ContentChange::Renamed {
+                        at: WallTime(5),
+                        replaced: None,
+                    }),
                 })),
                 ..Access::new(Found::File {
                     stamp,

@@ -96,7 +96,8 @@ class Pipeline:
             if name == "d" and not pipeline.is_python and rng.random() < 0.4:
                 kind, needs = "finalizer", list(pipeline.nodes)
             elif pipeline.is_python:
-                # A function cannot forget a result that it has awaited.
+                # While a function waits for one result, it may receive any other, for good.
+                needs = list(pipeline.nodes) if needs else []
                 needs += [other for node in pipeline.nodes.values() for other in node.needs]
                 kind = kind.replace("loop", "task")
             is_repeated = kind in ("map", "loop")

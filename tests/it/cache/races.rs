@@ -137,6 +137,14 @@ steps:
 }
 
 #[test]
+fn a_step_that_resumes_from_a_file_must_still_load_what_it_has_saved() {
+    let project = project(&SAVE_AND_LOAD.replace("echo 1 >", "cat best.pt; echo 1 >"));
+    project.write("best.pt", "0");
+    project.write("end.flag", "");
+    assert_race_fails(&run(&project, "r", &[]), "second changed it while first");
+}
+
+#[test]
 fn ordered_steps_logs_and_artifacts_have_no_races() {
     let project = project(
         "
@@ -186,6 +194,19 @@ fn steps_may_fill_a_shared_cache_by_renaming() {
         Json::from(fill("b", "sh await a;")),
     ));
     assert_no_race(&run(&project, "r", &[]));
+}
+
+#[test]
+fn a_step_may_replace_the_entry_that_another_one_has_made_meanwhile() {
+    let project = project(
+        "
+steps:
+  fast: {command: sh await started; sleep 0.02; echo 1 > a; mv a entry; touch filled.flag}
+  reader: {command: sh await filled; cat entry; touch read.flag}
+  slow: {command: touch started.flag; sh await read; echo 2 > b; mv b entry}
+",
+    );
+    assert_exit(run(&project, "r", &[]), 0, &["warning: race on entry"]);
 }
 
 const CALLS: &str = "

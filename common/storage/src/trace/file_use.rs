@@ -50,9 +50,12 @@ pub struct UseTiming {
     pub until: WallTime,
     /// When its last change was complete at the latest. None if it has changed nothing.
     pub changed_until: Option<WallTime>,
-    /// The step has read the file after writing it, or has overwritten a version that it had not
-    /// read. Its result is then wrong if another step wrote in between.
+    /// The step relies on the file staying as it has read or written it: it has read it again, or
+    /// has overwritten a version that it had not read.
     pub needs_exclusive_use: bool,
+    /// With a single rename, the step has replaced a file that somebody wrote while it ran. Steps
+    /// do that when both have missed the same entry of a cache.
+    pub is_duplicate: bool,
 }
 
 impl Content {

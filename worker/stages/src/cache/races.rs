@@ -197,7 +197,14 @@ impl Trial<'_> {
 
         conflicts.sort_by_key(|conflict| Reverse(conflict.severity));
         let mut reported = SortedSet::new();
-        conflicts.retain(|conflict| reported.insert(conflict.race.tasks()));
+        conflicts.retain(|Conflict { race, .. }| {
+            let mut tasks = race.tasks();
+            // A retry must know each affected task, whereas a warning serves for both.
+            if !race.is_error {
+                tasks.sort();
+            }
+            reported.insert(tasks)
+        });
         conflicts
             .into_iter()
             .map(|conflict| conflict.race)
@@ -219,6 +226,7 @@ fn repeated_uses(
             until: WallTime(0),
             changed_until: restored.contains(&used.path).then_some(restored_at),
             needs_exclusive_use: false,
+            is_duplicate: false,
         };
         (used, timing)
     };
