@@ -31,7 +31,7 @@ pub struct BackfillArguments {
     #[arg(required_unless_present = "stale", add = names())]
     pub name: Option<String>,
     /// Partitions to run, including both ends, such as 2026-11-01..2026-11-30
-    #[arg(required_unless_present = "stale", value_name = "FROM..TO")]
+    #[arg(required_unless_present_any = ["stale", "version"], value_name = "FROM..TO")]
     pub partitions: Option<String>,
     /// Maximum number of runs at once
     #[arg(long, value_name = "N", default_value_t = 3)]
@@ -47,6 +47,9 @@ pub struct BackfillArguments {
     /// are then optional
     #[arg(long, group = "filter", conflicts_with = "step")]
     pub stale: bool,
+    /// Only partitions whose latest build has this version. The range is then optional
+    #[arg(long, value_name = "N", requires = "name", conflicts_with = "missing")]
+    pub version: Option<u32>,
     /// Also rebuild everything that depends on these partitions, in any pipeline
     #[arg(long)]
     pub downstream: bool,
@@ -139,11 +142,12 @@ fn create(
     };
 
     let request = v1::CreateBackfillRequest {
-        // Only `--stale` can leave these out, and then selects everything.
+        // Only `--stale` and `--version` can leave these out, and then select everything.
         pipeline: arguments.name.clone().unwrap_or_default(),
         partitions: arguments.partitions.clone().unwrap_or_default(),
         max_runs: arguments.max,
         filter: filter.into(),
+        version: arguments.version,
         steps: arguments.step.clone(),
         dimension_keys: arguments.key.clone(),
         downstream: arguments.downstream,

@@ -14,8 +14,8 @@ use crate::exit::Exit;
 use crate::failure::CommandResult;
 use crate::options::OutputFormat;
 use crate::render::pipelines as render;
-use crate::render::releases;
 use crate::render::text::escaped;
+use crate::render::{releases, rolled_back_builds};
 use crate::session::{Session, print_json, print_lines};
 
 #[derive(Clone, Debug, Args)]
@@ -66,8 +66,11 @@ pub enum PipelineAction {
         #[arg(add = names())]
         name: String,
     },
-    /// Return a pipeline, or all pipelines of a release, to the version that was active before
+    /// Return a pipeline, or all pipelines of a release, to the version that was active before.
+    /// What the later versions have built becomes stale
     Rollback(RollbackArguments),
+    /// Say that the builds of a rolled-back version are good, so that they are no longer stale
+    Vouch(VouchArguments),
     /// List the releases that `dagmar deploy DIR` has made
     Releases,
     /// Remove a pipeline with its versions and the records of its partitions. Its runs are kept
@@ -98,6 +101,22 @@ pub struct RollbackArguments {
     /// Allow another period or time zone. The pipeline then forgets which partitions are built
     #[arg(long)]
     reset: bool,
+    /// Say that the builds of the versions that you roll back are good, so that they stay done
+    #[arg(long)]
+    vouch: bool,
+}
+
+#[derive(Clone, Debug, Args)]
+#[command(group = ArgGroup::new("subject").args(["name", "release"]).required(true))]
+pub struct VouchArguments {
+    /// Pipeline name
+    #[arg(add = names(), requires = "version")]
+    name: Option<String>,
+    /// Version that was rolled back
+    version: Option<u32>,
+    /// Vouch for all versions of a release that was rolled back instead
+    #[arg(long, value_name = "N")]
+    release: Option<u32>,
 }
 
 /// The result of an action, in both output formats.
@@ -129,9 +148,10 @@ pub fn execute(session: &Session, arguments: &PipelineArguments) -> CommandResul
         PipelineAction::Pause { name } => pause(session, service, name)?,
         PipelineAction::Resume { name } => resume(service, name)?,
         PipelineAction::Rollback(rollback) => match &rollback.name {
-            Some(name) => roll_back(service, name, rollback)?,
+            Some(name) => roll_back(session, service, name, rollback)?,
             None => roll_back_release(session, service, rollback)?,
         },
+        PipelineAction::Vouch(subject) => vouch(service, subject)?,
         PipelineAction::Releases => {
             let all = service.list_releases()?;
             Report {
@@ -222,26 +242,56 @@ fn resume(service: &dyn PipelineService, name: &str) -> Result<Report, Error> {
 }
 
 fn roll_back(
+    session: &Session,
     service: &dyn PipelineService,
     name: &str,
     arguments: &RollbackArguments,
 ) -> Result<Report, Error> {
-    let v1::RollBackPipelineResponse { pipeline, changes } =
-        service.roll_back(v1::RollBackPipelineRequest {
-            name: name.to_owned(),
-            // 0 selects the version that was active before.
-            version: arguments.to.unwrap_or_default(),
-            reset: arguments.reset,
-            // The client generates the id.
-            request_id: Vec::new(),
-        })?;
+    let v1::RollBackPipelineResponse {
+        pipeline,
+        changes,
+        builds,
+    } = service.roll_back(v1::RollBackPipelineRequest {
+        name: name.to_owned(),
+        // 0 selects the version that was active before.
+        version: arguments.to.unwrap_or_default(),
+        reset: arguments.reset,
+        vouch: arguments.vouch,
+        // The client generates the id.
+        request_id: Vec::new(),
+    })?;
 
     let pipeline = pipeline.unwrap_or_default();
     let version = render::version_number(&pipeline);
     let headline = format!("rolled {} back to version {version}", escaped(name));
+    let mut lines = render::report(headline, &changes, &pipeline);
+    for line in rolled_back_builds::lines(&builds, None) {
+        lines.push(session.suggesting(&line));
+    }
     Ok(Report {
-        json: json!({ "pipeline": render::summary_json(&pipeline), "changes": changes }),
-        lines: render::report(headline, &changes, &pipeline),
+        json: json!({
+            "pipeline": render::summary_json(&pipeline),
+            "changes": changes,
+            "builds": rolled_back_builds::json(&builds),
+        }),
+        lines,
+    })
+}
+
+fn vouch(service: &dyn PipelineService, arguments: &VouchArguments) -> Result<Report, Error> {
+    let response = service.vouch(v1::VouchForBuildsRequest {
+        name: arguments.name.clone().unwrap_or_default(),
+        version: arguments.version.unwrap_or_default(),
+        release: arguments.release,
+    })?;
+
+    let mut lines = rolled_back_builds::lines(&response.builds, arguments.release);
+    if lines.is_empty() {
+        lines.push("vouched, although all of these builds have been replaced".to_owned());
+    }
+    Ok(Report {
+        json: json!({ "builds": rolled_back_builds::json(&response.builds) }),
+        lines,
     })
 }
 
@@ -253,6 +303,7 @@ fn roll_back_release(
     let response = service.roll_back_release(v1::RollBackReleaseRequest {
         number: arguments.release.flatten(),
         reset: arguments.reset,
+        vouch: arguments.vouch,
         // The client generates the id.
         request_id: Vec::new(),
     })?;

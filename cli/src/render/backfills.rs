@@ -128,6 +128,11 @@ fn filter(backfill: &v1::Backfill) -> Option<String> {
 fn options(backfill: &v1::Backfill) -> String {
     let mut words = vec![format!("--max {}", backfill.max_runs)];
     words.extend(filter(backfill).map(|filter| format!("--{filter}")));
+    words.extend(
+        backfill
+            .version
+            .map(|version| format!("--version {version}")),
+    );
     words.extend(backfill.steps.iter().map(|step| format!("--step {step}")));
     words.extend(scope_options(backfill));
     escaped(&words.join(" "))
@@ -191,6 +196,7 @@ pub fn json(backfill: &v1::Backfill) -> Json {
         "downstream": backfill.downstream,
         "state": state(backfill),
         "filter": filter(backfill),
+        "version": backfill.version,
         "steps": backfill.steps,
         "max_runs": backfill.max_runs,
         "total": backfill.total,

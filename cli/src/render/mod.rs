@@ -38,6 +38,7 @@ pub mod releases;
 pub mod reproduction;
 pub mod restored_steps;
 pub mod results;
+pub mod rolled_back_builds;
 pub mod runs;
 pub mod schedules;
 pub mod screen;

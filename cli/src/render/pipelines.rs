@@ -193,14 +193,16 @@ fn version_table(
             continue;
         }
 
+        let note = match non_empty(&version.vouched_by) {
+            Some(user) => format!(" (rolled back; {user} has vouched)"),
+            None if version.is_rolled_back => " (rolled back)".to_owned(),
+            None if is_current => " (current)".to_owned(),
+            None => String::new(),
+        };
         let is_dirty = version.is_dirty && !version.commit.is_empty();
         let changes = if is_dirty { " with changes" } else { "" };
         table.row(vec![
-            plain(&format!(
-                "{}{}",
-                version.number,
-                if is_current { " (current)" } else { "" }
-            )),
+            plain(&format!("{}{note}", version.number)),
             plain(&due_time(
                 version.create_time.as_ref().map(wall_time),
                 LOCAL_TIME_ZONE,
@@ -412,6 +414,8 @@ fn version_json(version: &v1::PipelineVersion) -> Json {
         "is_dirty": version.is_dirty,
         "project": version.project,
         "file": version.file,
+        "is_rolled_back": version.is_rolled_back,
+        "vouched_by": non_empty(&version.vouched_by),
     })
 }
 

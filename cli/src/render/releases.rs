@@ -7,6 +7,7 @@ use serde_json::{Value as Json, json};
 
 use super::Screen;
 use super::fields::{non_empty, time_json};
+use super::rolled_back_builds;
 use super::schedules::{LOCAL_TIME_ZONE, due_time};
 use super::table::{Cell, Table};
 use super::text::escaped;
@@ -26,7 +27,12 @@ pub fn deployment(response: &v1::DeployReleaseResponse, is_dry_run: bool) -> Vec
 
 pub fn rollback(response: &v1::RollBackReleaseResponse) -> Vec<String> {
     let headline = format!("rolled back release {}", response.number);
-    report(headline, &response.pipelines)
+    let mut lines = report(headline, &response.pipelines);
+    lines.extend(rolled_back_builds::lines(
+        &response.builds,
+        Some(response.number),
+    ));
+    lines
 }
 
 fn report(headline: String, pipelines: &[v1::ReleasedPipeline]) -> Vec<String> {
@@ -136,6 +142,7 @@ pub fn deployment_json(response: &v1::DeployReleaseResponse) -> Json {
 pub fn rollback_json(response: &v1::RollBackReleaseResponse) -> Json {
     json!({
         "release": response.number,
+        "builds": rolled_back_builds::json(&response.builds),
         "pipelines": response.pipelines.iter().map(pipeline_json).collect::<Json>(),
         "warnings": response.warnings,
     })

@@ -45,6 +45,11 @@ pub trait PipelineService: Send + Sync {
         request: v1::RollBackReleaseRequest,
     ) -> Result<v1::RollBackReleaseResponse, Error>;
 
+    fn vouch(
+        &self,
+        request: v1::VouchForBuildsRequest,
+    ) -> Result<v1::VouchForBuildsResponse, Error>;
+
     /// Returns the latest releases, newest first.
     fn list_releases(&self) -> Result<Vec<v1::Release>, Error>;
 

@@ -70,7 +70,7 @@ pub struct PartitionAlert {
     pub due: WallTime,
     /// Why the oldest is not done.
     pub reason: String,
-    /// The backfills that solve the problem, as command lines without a namespace.
+    /// The commands that solve the problem, without a namespace.
     pub commands: Vec<String>,
 }
 
@@ -82,16 +82,32 @@ pub enum PartitionProblem {
     Missed,
     /// It is due, and waits for upstream data that nothing will build by itself.
     Stuck,
+    /// It is stale, and nothing is going to rebuild it.
+    Stale,
+    /// It is stale, and `refresh` would rebuild it but cannot.
+    RefreshBlocked,
 }
 
 impl PartitionProblem {
-    pub const ALL: [PartitionProblem; 3] = [Self::Late, Self::Missed, Self::Stuck];
+    pub const ALL: [PartitionProblem; 5] = [
+        Self::Late,
+        Self::Missed,
+        Self::Stuck,
+        Self::Stale,
+        Self::RefreshBlocked,
+    ];
+
+    /// Whether it is one of the two forms in which a stale partition is alerted.
+    pub fn is_staleness(self) -> bool {
+        self.event() == AlertEvent::Stale
+    }
 
     /// The event under `notify` that asks for such alerts.
     pub fn event(self) -> AlertEvent {
         match self {
             PartitionProblem::Late => AlertEvent::Late,
             PartitionProblem::Missed | PartitionProblem::Stuck => AlertEvent::Missed,
+            PartitionProblem::Stale | PartitionProblem::RefreshBlocked => AlertEvent::Stale,
         }
     }
 }

@@ -30,6 +30,11 @@ impl RunDeployment {
         self.ticket.is_some() || self.plan.is_some()
     }
 
+    /// The versions that have run its steps.
+    pub fn versions(&self) -> impl Iterator<Item = u32> {
+        std::iter::once(self.version).chain(self.kept_versions.iter().copied())
+    }
+
     /// The partitions of child runs on which the present results of the run rest.
     pub fn used_child_partitions(&self) -> impl Iterator<Item = &ChildPartition> {
         self.child_partitions

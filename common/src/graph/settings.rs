@@ -83,16 +83,18 @@ pub enum AlertEvent {
     Missed = 4,
     Approval = 5,
     Success = 6,
+    Stale = 7,
 }
 
 impl AlertEvent {
-    pub const ALL: [AlertEvent; 6] = [
+    pub const ALL: [AlertEvent; 7] = [
         Self::Failure,
         Self::Recovery,
         Self::Late,
         Self::Missed,
         Self::Approval,
         Self::Success,
+        Self::Stale,
     ];
 
     /// The keyword in pipeline files.
@@ -104,6 +106,7 @@ impl AlertEvent {
             AlertEvent::Missed => "missed",
             AlertEvent::Approval => "approval",
             AlertEvent::Success => "success",
+            AlertEvent::Stale => "stale",
         }
     }
 }

@@ -303,6 +303,11 @@ pub fn pipeline_error(refusal: PipelineRefusal) -> Error {
         PipelineRefusal::BackfillEnded(id) => {
             Error::new(Code::RunEnded, format!("backfill {id} has ended"))
         }
+        PipelineRefusal::RolledBack(refused) => refused.error(),
+        PipelineRefusal::NotRolledBack(number) => {
+            Error::new(Code::Usage, format!("version {number} is not rolled back"))
+                .with_help("dagmar pipeline show NAME    lists the versions")
+        }
         PipelineRefusal::NotDue => Error::new(Code::Busy, "the run is not due now"),
     }
 }

@@ -83,6 +83,7 @@ impl Pipelines {
             periods: non_empty(&request.partitions),
             keys: request.dimension_keys.clone(),
             filter,
+            version: request.version,
             scope,
             steps,
             max_runs: max_runs_or_default(request.max_runs)?,
@@ -320,6 +321,7 @@ fn describe(reconciler: &Reconciler, backfill: &Backfill) -> v1::Backfill {
         downstream: request.scope != BackfillScope::Selected,
         state: state.into(),
         filter: filter.into(),
+        version: request.version,
         steps: request
             .steps
             .iter()

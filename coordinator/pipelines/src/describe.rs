@@ -89,7 +89,7 @@ impl Pipelines {
                 .versions
                 .values()
                 .rev()
-                .map(|version| version_to_wire(version))
+                .map(|version| version_to_wire(&pipeline, version))
                 .collect(),
             parameters,
             declared_parameters,
@@ -170,7 +170,7 @@ impl Pipelines {
         let mut summary = v1::PipelineSummary {
             name: name.to_owned(),
             description: pipeline.description.clone(),
-            version: Some(version_to_wire(pipeline.current_version())),
+            version: Some(version_to_wire(pipeline, pipeline.current_version())),
             paused_by: pipeline.paused_by.clone().unwrap_or_default(),
             cron: triggers
                 .schedule
@@ -387,7 +387,7 @@ fn run_to_wire(run: &PipelineRun) -> v1::PipelineRun {
     }
 }
 
-fn version_to_wire(version: &PipelineVersion) -> v1::PipelineVersion {
+fn version_to_wire(pipeline: &DeployedPipeline, version: &PipelineVersion) -> v1::PipelineVersion {
     let PipelineVersion {
         number,
         created,
@@ -400,8 +400,11 @@ fn version_to_wire(version: &PipelineVersion) -> v1::PipelineVersion {
     } = version.clone();
     let create_time = Some(timestamp(created));
     let author = Some(Submitter { name, role });
+    let vouched_by = pipeline.rolled_back.vouched_by(number);
     v1::PipelineVersion {
         number,
+        is_rolled_back: pipeline.rolled_back.contains(number),
+        vouched_by: vouched_by.unwrap_or_default().to_owned(),
         create_time,
         author,
         commit,

@@ -15,6 +15,7 @@ pub mod object_poller;
 mod partitions;
 mod release;
 mod rollback;
+mod rolled_back_builds;
 mod start;
 mod status;
 pub mod template;

@@ -7,6 +7,7 @@ use dagmar_automation::deployment::{
     Activation, DeployedPipeline, NewVersion, PipelineChange, PipelineUpdate, Release,
     ReleaseAction, Releases, Transition,
 };
+use dagmar_common::context::Submitter;
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::RequestId;
 use dagmar_coordinator_consensus::refusals::pipeline_error;
@@ -24,22 +25,25 @@ struct Rollback {
 }
 
 #[derive(Clone, Copy)]
-struct RollbackOptions {
+struct RollbackOptions<'a> {
     request: RequestId,
     /// Allows a change of period or time zone, which discards the records of the partitions.
     reset: bool,
+    vouched_by: Option<&'a str>,
 }
 
 impl Pipelines {
     pub fn roll_back(
         &self,
         request: &v1::RollBackPipelineRequest,
+        caller: &Submitter,
     ) -> Result<v1::RollBackPipelineResponse, Error> {
         let name = &request.name;
         let pipeline = self.find(name)?;
         let options = RollbackOptions {
             request: optional_request_id(&request.request_id)?,
             reset: request.reset,
+            vouched_by: request.vouch.then_some(caller.name.as_str()),
         };
 
         // A repeated request must not go back twice, or fail because it has reached the first version.
@@ -53,20 +57,29 @@ impl Pipelines {
             self.change(name, PipelineChange::Activate(rollback.activation))?;
             changes = rollback.changes;
         }
-        let pipeline = Some(self.summary(name, &*self.find(name)?));
-        Ok(v1::RollBackPipelineResponse { pipeline, changes })
+        let pipeline = self.find(name)?;
+        Ok(v1::RollBackPipelineResponse {
+            pipeline: Some(self.summary(name, &pipeline)),
+            changes,
+            builds: self.rolled_back_builds(name, pipeline.current..=u32::MAX)?,
+        })
     }
 
     pub fn roll_back_release(
         &self,
         request: &v1::RollBackReleaseRequest,
+        caller: &Submitter,
     ) -> Result<v1::RollBackReleaseResponse, Error> {
         let options = RollbackOptions {
             request: optional_request_id(&request.request_id)?,
             reset: request.reset,
+            vouched_by: request.vouch.then_some(caller.name.as_str()),
         };
         if let Some(release) = self.release_of_request(options.request)? {
-            return Ok(repeated_response(&release));
+            return Ok(v1::RollBackReleaseResponse {
+                builds: self.builds_of_release(&release)?,
+                ..repeated_response(&release)
+            });
         }
 
         let releases = self.releases()?;
@@ -79,7 +92,10 @@ impl Pipelines {
             self.undo_transition(&mut plan, name, *transition, options)?;
         }
 
-        let action = ReleaseAction::RollBack(release.number);
+        let action = ReleaseAction::RollBack {
+            number: release.number,
+            vouched_by: options.vouched_by.map(str::to_owned),
+        };
         let change =
             self.checked_change(&mut plan, options.request, releases.next_number(), action)?;
         self.propose(&change.into_command(self.driver.namespace().clone()).into())?;
@@ -87,6 +103,7 @@ impl Pipelines {
             number: release.number,
             pipelines: plan.reports,
             warnings: plan.warnings,
+            builds: self.builds_of_release(release)?,
         })
     }
 
@@ -96,7 +113,7 @@ impl Pipelines {
         plan: &mut ReleasePlan,
         name: &str,
         transition: Transition,
-        options: RollbackOptions,
+        options: RollbackOptions<'_>,
     ) -> Result<(), Error> {
         let pipeline = self.find(name)?;
         let target = transition.undone();
@@ -128,7 +145,7 @@ impl Pipelines {
         name: &str,
         pipeline: &DeployedPipeline,
         number: u32,
-        options: RollbackOptions,
+        options: RollbackOptions<'_>,
     ) -> Result<Rollback, Error> {
         let Some(version) = pipeline.versions.get(&number) else {
             return Err(pipeline_error(PipelineRefusal::NoSuchVersion(number)));
@@ -143,7 +160,10 @@ impl Pipelines {
             Some(pipeline),
             &new.decode_graph()?,
             options.request,
-            NewVersion::RolledBack(number),
+            NewVersion::RolledBack {
+                number,
+                vouched_by: options.vouched_by.map(str::to_owned),
+            },
             options.reset,
         )?;
         Ok(Rollback {
@@ -183,15 +203,18 @@ fn latest_release(releases: &Releases) -> Result<&Release, Error> {
     Ok(latest)
 }
 
+pub(crate) fn find_release(releases: &Releases, number: u32) -> Result<&Release, Error> {
+    let release = releases.get(number).ok_or_else(|| {
+        Error::new(Code::NotFound, format!("release {number} not found"))
+            .with_help("dagmar pipeline releases")
+    })?;
+    Ok(release)
+}
+
 /// Finds a release, and checks that it is still in effect and that no later one has changed its
 /// pipelines.
 fn numbered_release(releases: &Releases, number: u32) -> Result<&Release, Error> {
-    let Some(release) = releases.get(number) else {
-        return Err(
-            Error::new(Code::NotFound, format!("release {number} not found"))
-                .with_help("dagmar pipeline releases"),
-        );
-    };
+    let release = find_release(releases, number)?;
     if release.is_rolled_back {
         let message = format!("release {number} has been rolled back already");
         return Err(Error::new(Code::Usage, message).with_help("dagmar pipeline releases"));
@@ -230,6 +253,6 @@ fn repeated_response(release: &Release) -> v1::RollBackReleaseResponse {
     v1::RollBackReleaseResponse {
         number: release.number,
         pipelines: pipelines.collect(),
-        warnings: Vec::new(),
+        ..Default::default()
     }
 }

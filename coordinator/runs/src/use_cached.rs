@@ -13,7 +13,7 @@ use dagmar_results::BuildId;
 
 use crate::retry::changes::{self, InvalidationScope};
 use crate::retry::plan::{self, Listing, ReusePlan};
-use crate::retry::{keep_definitions, not_ended_error};
+use crate::retry::{keep_definitions, not_ended_error, versions};
 use crate::{ImportedSteps, RunBackend, RunLaunch, SecretLookups, references};
 
 pub(crate) fn submit(
@@ -83,6 +83,9 @@ pub(crate) fn plan<'a>(
     }
     if let Some(cause) = registry.cause_of(&BuildId::new(source, generation)) {
         changes.rerun_all(PlanReason::Invalidated(cause.run.to_string()));
+    }
+    if let Some(reason) = versions::rollback_reason(backend, earlier)? {
+        changes.rerun_all(reason);
     }
     let steps = plan::build(
         &archive,

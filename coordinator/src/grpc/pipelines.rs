@@ -97,8 +97,8 @@ impl PipelineService for PipelineGrpc {
         &self,
         request: Request<v1::RollBackPipelineRequest>,
     ) -> Result<Response<v1::RollBackPipelineResponse>, Status> {
-        self.call(request, |pipelines, request, _| {
-            pipelines.roll_back(&request)
+        self.call(request, |pipelines, request, caller| {
+            pipelines.roll_back(&request, &caller)
         })
         .await
     }
@@ -118,8 +118,18 @@ impl PipelineService for PipelineGrpc {
         &self,
         request: Request<v1::RollBackReleaseRequest>,
     ) -> Result<Response<v1::RollBackReleaseResponse>, Status> {
-        self.call(request, |pipelines, request, _| {
-            pipelines.roll_back_release(&request)
+        self.call(request, |pipelines, request, caller| {
+            pipelines.roll_back_release(&request, &caller)
+        })
+        .await
+    }
+
+    async fn vouch_for_builds(
+        &self,
+        request: Request<v1::VouchForBuildsRequest>,
+    ) -> Result<Response<v1::VouchForBuildsResponse>, Status> {
+        self.call(request, |pipelines, request, caller| {
+            pipelines.vouch(&request, &caller)
         })
         .await
     }

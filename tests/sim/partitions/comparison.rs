@@ -183,13 +183,23 @@ impl Comparison<'_> {
             Finding::Problem { partitions, alert } => {
                 for id in partitions {
                     let partition = translation::partition(definition, &id);
+                    let Some(kind) = translation::alert(alert.problem) else {
+                        assert_eq!(self.verdicts[&partition].status, Status::Stale);
+                        continue;
+                    };
                     let expected =
                         self.model
                             .alerts(partition, self.verdicts[&partition], self.now);
                     assert!(
-                        expected.contains(&translation::alert(alert.problem)),
+                        expected.contains(&kind),
                         "a false alarm for {partition:?}: {alert:?}"
                     );
+                }
+            }
+            Finding::NoLongerStale(partitions) => {
+                for id in partitions {
+                    let partition = translation::partition(definition, &id);
+                    assert_eq!(self.verdicts[&partition].status, Status::Done);
                 }
             }
             Finding::Premature(number) => {

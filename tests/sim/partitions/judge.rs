@@ -257,7 +257,9 @@ impl Judge {
                 }
             }
             Finding::Problem { partitions, alert } => {
-                let alert = translation::alert(alert.problem);
+                let Some(alert) = translation::alert(alert.problem) else {
+                    return;
+                };
                 for id in partitions {
                     let partition = translation::partition(definition, id);
                     assert!(
@@ -268,6 +270,7 @@ impl Judge {
                     self.cover("alerts");
                 }
             }
+            Finding::NoLongerStale(_) => {}
             Finding::Premature(number) => {
                 let first = translation::partition(definition, &(*number).into());
                 self.model.retract(definition.name, first.period.start);

@@ -149,10 +149,11 @@ pub fn verdict(status: &PartitionStatus) -> Verdict {
     }
 }
 
-pub fn alert(problem: PartitionProblem) -> Alert {
+pub fn alert(problem: PartitionProblem) -> Option<Alert> {
     match problem {
-        PartitionProblem::Late => Alert::Late,
-        PartitionProblem::Missed => Alert::Missing,
-        PartitionProblem::Stuck => Alert::WaitsForHistory,
+        PartitionProblem::Late => Some(Alert::Late),
+        PartitionProblem::Missed => Some(Alert::Missing),
+        PartitionProblem::Stuck => Some(Alert::WaitsForHistory),
+        PartitionProblem::Stale | PartitionProblem::RefreshBlocked => None,
     }
 }

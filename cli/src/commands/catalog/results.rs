@@ -5,6 +5,7 @@ use clap::Args;
 use dagmar_common::ids::{RunId, check_run_id};
 use dagmar_daemon::user;
 use dagmar_proto::v1;
+use dagmar_record::RunRecord;
 use serde_json::Value as Json;
 
 use crate::failure::Failure;
@@ -123,17 +124,52 @@ pub fn invalidate(
     }
     let mut lines = render::invalidation_lines(&run, &response, arguments.dry_run, &session.out);
     // A removed run can be invalidated, but not retried.
-    if !arguments.dry_run && session.service.summary(&run).is_ok() {
-        let has_partitions = response
-            .stale_runs
-            .iter()
-            .any(|stale| !stale.partition.is_empty());
-        let can_rebuild = has_partitions && !session.service.shares_working_tree();
-        let flag = if can_rebuild { " --downstream" } else { "" };
+    if !arguments.dry_run
+        && let Ok(run_log) = session.service.run_log(&run)
+    {
         lines.push(String::new());
-        lines.push(session.suggesting(&format!("  next   dagmar retry {run}{flag}")));
+        for command in repair_commands(session, &run_log.record, &response) {
+            lines.push(session.suggesting(&format!("  next   {command}")));
+        }
     }
     Ok(print_lines(lines)?)
+}
+
+fn repair_commands(
+    session: &Session,
+    record: &RunRecord,
+    response: &v1::InvalidateRunResponse,
+) -> Vec<String> {
+    let retry = format!("dagmar retry {}", record.run_id);
+    let Ok(service) = session.pipelines("dagmar backfill") else {
+        return vec![retry];
+    };
+    let is_deployed = record
+        .context
+        .deployment
+        .as_ref()
+        .is_some_and(|deployment| {
+            let request = v1::GetPipelineRequest {
+                name: deployment.pipeline.clone(),
+                ..Default::default()
+            };
+            service.pipeline(request).is_ok()
+        });
+    // The recorded version may be the cause, and be fixed or rolled back before the retry.
+    let retry = if is_deployed {
+        format!("{retry} --latest")
+    } else {
+        retry
+    };
+
+    let mut stale = response.stale_runs.iter();
+    if stale.all(|run| run.partition.is_empty()) {
+        vec![retry]
+    } else if is_deployed && record.context.partition.is_some() {
+        vec![format!("{retry} --downstream")]
+    } else {
+        vec![retry, "dagmar backfill --stale".to_owned()]
+    }
 }
 
 /// Unlike other commands, this takes no prefix. The id of a removed run is a valid argument, and may

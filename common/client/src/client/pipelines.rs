@@ -158,6 +158,17 @@ impl PipelineService for Client {
         )
     }
 
+    fn vouch(
+        &self,
+        request: v1::VouchForBuildsRequest,
+    ) -> Result<v1::VouchForBuildsResponse, Error> {
+        self.call_pipelines(
+            SUBMIT_TIMEOUT,
+            request,
+            PipelineServiceClient::vouch_for_builds,
+        )
+    }
+
     fn list_releases(&self) -> Result<Vec<v1::Release>, Error> {
         let request = v1::ListReleasesRequest {};
         let response =

@@ -280,6 +280,8 @@ fn partitions_text(alert: &Alert, partitions: &PartitionAlert) -> String {
         PartitionProblem::Late => "late",
         PartitionProblem::Missed => "missing",
         PartitionProblem::Stuck => "stuck",
+        PartitionProblem::Stale => "stale",
+        PartitionProblem::RefreshBlocked => "stale, and refresh cannot proceed",
     };
     let text = format!(
         "{} {subject} {problem}: {}",

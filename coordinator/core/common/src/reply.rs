@@ -4,6 +4,7 @@
 //! a stored format, and one type for all parts of the state machine.
 
 use bincode::{Decode, Encode};
+use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::{RunId, RunNo};
 use dagmar_common::namespace::Namespace;
 use dagmar_record::RunStatus;
@@ -165,4 +166,41 @@ pub enum PipelineRefusal {
         pipeline: String,
         size: ExcessiveSize,
     },
+    RolledBack(RolledBackVersion),
+    /// Nobody needs to vouch for the builds of this version.
+    NotRolledBack(u32),
+}
+
+/// A run would use a version that was rolled back.
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub struct RolledBackVersion {
+    pub pipeline: String,
+    pub version: u32,
+    /// The version is still the current one, because the rollback has withdrawn its pipeline.
+    pub is_withdrawn: bool,
+    pub retried: Option<RunId>,
+}
+
+impl RolledBackVersion {
+    pub fn error(&self) -> Error {
+        let Self {
+            pipeline, version, ..
+        } = self;
+        let message = format!("version {version} of {pipeline} was rolled back");
+        let mut error = Error::new(Code::Usage, message);
+        if self.is_withdrawn {
+            error = error
+                .with_detail("the rollback has withdrawn the pipeline")
+                .with_help("dagmar deploy FILE    deploys a new version")
+                .with_help(format!(
+                    "dagmar pipeline resume {pipeline}    returns to this one"
+                ));
+        }
+        match &self.retried {
+            Some(run) => error.with_help(format!(
+                "dagmar retry {run} --latest    uses the current version, once the run has ended"
+            )),
+            None => error,
+        }
+    }
 }

@@ -146,12 +146,14 @@ impl Planner<'_> {
         let reconciler = self.reconciler;
         let wants_stale = request.filter == BackfillFilter::Stale;
         let Some(name) = &request.pipeline else {
-            if !wants_stale || request.periods.is_some() || !request.keys.is_empty() {
+            let is_narrowed =
+                request.periods.is_some() || !request.keys.is_empty() || request.version.is_some();
+            if !wants_stale || is_narrowed {
                 return Err(incomplete_request_error());
             }
             for rules in pipelines {
                 if !rules.pipeline.rollout.is_withdrawn() {
-                    self.add_matching(rules, reconciler.stale(rules.name), request.filter)?;
+                    self.add_matching(rules, reconciler.stale(rules.name), request)?;
                 }
             }
             return Ok(());
@@ -172,14 +174,23 @@ impl Planner<'_> {
             periods = Some(range);
         }
 
+        let is_named = |id: &PartitionId| {
+            keys.contains(&id.key)
+                && periods
+                    .as_ref()
+                    .is_none_or(|range| range.contains(&id.number))
+        };
         if wants_stale {
-            let stale = reconciler.stale(name).filter(|id| {
-                keys.contains(&id.key)
-                    && periods
-                        .as_ref()
-                        .is_none_or(|range| range.contains(&id.number))
-            });
-            return self.add_matching(&rules, stale, request.filter);
+            let stale = reconciler.stale(name).filter(|id| is_named(id));
+            return self.add_matching(&rules, stale, request);
+        }
+        if request.version.is_some() {
+            let partitioning = rules.calendar.partitioning();
+            let recorded = rules.pipeline.partitions.iter().map(|(id, _)| id);
+            let named: Vec<PartitionId> = recorded
+                .filter(|id| is_named(id) && partitioning.contains(id))
+                .collect();
+            return self.add_matching(&rules, named.iter(), request);
         }
         let periods = periods.ok_or_else(incomplete_request_error)?;
         if let Some((key, start)) = keys.first_left_out(&periods) {
@@ -189,7 +200,7 @@ impl Planner<'_> {
             ));
         }
         let named = partitions_in(periods, &keys)?;
-        self.add_matching(&rules, named.iter(), request.filter)
+        self.add_matching(&rules, named.iter(), request)
     }
 
     /// The periods of a range that have ended. A run for any other would not count as a build.
@@ -224,11 +235,15 @@ impl Planner<'_> {
         &mut self,
         rules: &Rules<'_>,
         ids: impl Iterator<Item = &'i PartitionId>,
-        filter: BackfillFilter,
+        request: &BackfillRequest,
     ) -> Result<(), Error> {
         for id in ids {
-            let is_built = rules.pipeline.partitions.build(id).is_some();
-            let is_match = match filter {
+            let build = rules.pipeline.partitions.build(id);
+            if request.version.is_some() && build.map(|build| build.version) != request.version {
+                continue;
+            }
+            let is_built = build.is_some();
+            let is_match = match request.filter {
                 BackfillFilter::All => true,
                 BackfillFilter::Missing => !is_built,
                 BackfillFilter::Failed => {

@@ -8,7 +8,7 @@
 
 use std::sync::Arc;
 
-use dagmar_automation::deployment::{Backfills, DeployedPipeline, DeploymentChanges, Stamp};
+use dagmar_automation::deployment::{Backfills, Build, DeployedPipeline, DeploymentChanges, Stamp};
 use dagmar_common::collections::{SortedMap, SortedSet};
 use dagmar_common::partition::PartitionNo;
 
@@ -28,7 +28,7 @@ pub(super) struct Difference {
     pub name: Arc<str>,
     /// Whether it was added, removed or reset, so that none of its earlier records is left.
     pub is_replaced: bool,
-    /// Whether it was replaced, has other settings, or was withdrawn or reinstated by a release.
+    /// Whether it was replaced, has other settings, or was paused, resumed, withdrawn or reinstated.
     pub is_redefined: bool,
     /// Whether it has no partitions, and the record of its latest build has changed.
     pub has_new_result: bool,
@@ -60,14 +60,26 @@ impl Difference {
         let mut observed_periods = new.observations.added_since(&old.observations);
         observed_periods.extend(old.observations.added_since(&new.observations));
         let changed_rows = new.partitions.changed_since(old.changed);
+        let mut changed_periods: SortedSet<_> = changed_rows.map(|(id, _)| id.number).collect();
+
+        let has_other_rollbacks = old.rolled_back != new.rolled_back;
+        if has_other_rollbacks {
+            let is_affected = |version| old.is_rolled_back(version) != new.is_rolled_back(version);
+            for (id, row) in new.partitions.iter() {
+                if row.build.iter().flat_map(Build::versions).any(is_affected) {
+                    changed_periods.insert(id.number);
+                }
+            }
+        }
         Difference {
             name,
             is_replaced: false,
             is_redefined: old.settings != new.settings
                 || old.expectations != new.expectations
+                || old.paused_by != new.paused_by
                 || old.rollout.is_withdrawn() != new.rollout.is_withdrawn(),
-            has_new_result: old.last_build != new.last_build,
-            changed_periods: changed_rows.map(|(id, _)| id.number).collect(),
+            has_new_result: old.last_build != new.last_build || has_other_rollbacks,
+            changed_periods,
             observed_periods,
         }
     }

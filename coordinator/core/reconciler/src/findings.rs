@@ -1,7 +1,8 @@
 //! The commands by which the leader raises alerts about partitions, and records when they were ready.
 //!
 //! Partitions of one pipeline that get the same problem at the same time share an alert, so that a
-//! long outage does not end in a flood of messages.
+//! long outage does not end in a flood of messages. A repair makes partitions stale one by one, so
+//! these are alerted when it has ended.
 
 use dagmar_automation::command::AutomationCommand;
 use dagmar_automation::deployment::{Finding, ON_TIME, Observation, PipelineChange};
@@ -11,7 +12,7 @@ use dagmar_common::partition::{Calendar, PartitionId};
 use dagmar_record::alert::{PartitionAlert, PartitionProblem, truncated};
 
 use super::launches::busy_partitions;
-use super::partition_status::UpstreamState;
+use super::partition_status::{RefreshDelay, UpstreamState};
 use super::reconciler::Reconciler;
 use super::rules::{Rules, Upstream, usable_build};
 use super::summary::Summary;
@@ -28,7 +29,11 @@ impl Reconciler {
     pub fn commands(&self, namespace: &Namespace) -> Vec<AutomationCommand> {
         let mut commands = Vec::new();
         for (name, summary) in &self.summaries {
-            if summary.to_alert.is_empty()
+            let alerts_staleness =
+                !summary.to_alert_as_stale.is_empty() && !self.is_under_repair(name);
+            if !alerts_staleness
+                && summary.to_alert.is_empty()
+                && summary.no_longer_stale.is_empty()
                 && summary.to_record.is_empty()
                 && summary.to_retract.is_none()
             {
@@ -42,7 +47,12 @@ impl Reconciler {
                 continue;
             }
 
-            let mut findings = rules.problems(summary);
+            let mut findings = rules.problems(&summary.to_alert, |problem| !problem.is_staleness());
+            if alerts_staleness {
+                let periods = &summary.to_alert_as_stale;
+                findings.extend(rules.problems(periods, PartitionProblem::is_staleness));
+            }
+            findings.extend(rules.no_longer_stale(summary));
             findings.extend(rules.ready_times(summary, self.room(name)));
             findings.extend(summary.to_retract.map(Finding::Premature));
             for finding in findings {
@@ -84,14 +94,28 @@ impl Rules<'_> {
         (!times.is_empty()).then_some(Finding::Ready(times))
     }
 
-    fn problems(&self, summary: &Summary) -> Vec<Finding> {
-        let mut affected: SortedMap<PartitionProblem, Vec<PartitionId>> = SortedMap::new();
-        for (id, status) in summary
-            .to_alert
-            .iter()
+    fn no_longer_stale(&self, summary: &Summary) -> Option<Finding> {
+        let periods = summary.no_longer_stale.iter();
+        let partitions: Vec<PartitionId> = periods
             .flat_map(|number| self.statuses_of(*number))
-        {
-            for problem in self.new_problems(&id, &status) {
+            .filter(|(id, status)| self.is_no_longer_stale(id, status))
+            .map(|(id, _)| id)
+            .take(PARTITIONS_MAX)
+            .collect();
+        (!partitions.is_empty()).then_some(Finding::NoLongerStale(partitions))
+    }
+
+    fn problems(
+        &self,
+        periods: &SortedSet<PartitionNo>,
+        is_wanted: fn(PartitionProblem) -> bool,
+    ) -> Vec<Finding> {
+        let mut affected: SortedMap<PartitionProblem, Vec<PartitionId>> = SortedMap::new();
+        for (id, status) in periods.iter().flat_map(|number| self.statuses_of(*number)) {
+            for problem in self
+                .new_problems(&id, &status)
+                .filter(|problem| is_wanted(*problem))
+            {
                 affected.entry(problem).or_default().push(id.clone());
             }
             if affected.values().any(|ids| ids.len() == PARTITIONS_MAX) {
@@ -110,6 +134,13 @@ impl Rules<'_> {
     /// `partitions` is in order, and not empty.
     fn alert(&self, problem: PartitionProblem, partitions: &[PartitionId]) -> PartitionAlert {
         let first = &partitions[0];
+        let status = self.status(first);
+        let reason = match &status.refresh_delay {
+            Some(delay) if problem == PartitionProblem::RefreshBlocked => {
+                self.describe_refresh_delay(delay)
+            }
+            _ => self.reason(first, &status),
+        };
         let commands = match problem {
             PartitionProblem::Late => Vec::new(),
             PartitionProblem::Missed => {
@@ -117,6 +148,9 @@ impl Rules<'_> {
                 Vec::from_iter(backfill_command(self.name, &self.calendar, &missed))
             }
             PartitionProblem::Stuck => self.backfills_of_history(partitions),
+            PartitionProblem::Stale | PartitionProblem::RefreshBlocked => {
+                Vec::from_iter(self.repair_command(status.refresh_delay.as_ref()))
+            }
         };
         let named = partitions.iter().take(NAMES_MAX);
         PartitionAlert {
@@ -124,8 +158,18 @@ impl Rules<'_> {
             names: named.map(|id| self.calendar.name(id)).collect(),
             count: partitions.len() as u32,
             due: self.due(first.number),
-            reason: truncated(&self.reason(first, &self.status(first))),
+            reason: truncated(&reason),
             commands,
+        }
+    }
+
+    fn repair_command(&self, delay: Option<&RefreshDelay>) -> Option<String> {
+        let name = self.name;
+        match delay {
+            // A backfill would be blocked by the same input.
+            Some(RefreshDelay::Obstacle(_)) => None,
+            Some(RefreshDelay::Paused) => Some(format!("dagmar pipeline resume {name}")),
+            _ => Some(format!("dagmar backfill {name} --stale")),
         }
     }
 

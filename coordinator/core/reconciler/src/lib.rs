@@ -13,6 +13,7 @@ mod launches;
 mod partition_status;
 mod reasons;
 mod reconciler;
+mod repairs;
 mod rules;
 mod selection;
 mod staleness;
@@ -21,7 +22,8 @@ mod summary;
 pub use backfill_plan::BackfillPreview;
 
 pub use partition_status::{
-    MissingReason, Obstacle, PartitionState, PartitionStatus, StaleReason, UpstreamState,
+    MissingReason, Obstacle, PartitionState, PartitionStatus, RefreshDelay, StaleReason,
+    UpstreamState,
 };
 pub use reconciler::Reconciler;
 pub use rules::Rules;

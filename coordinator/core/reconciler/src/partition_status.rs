@@ -17,6 +17,8 @@ pub struct PartitionStatus {
     pub is_late: bool,
     /// Whether it is due, and needs upstream data that nothing will build by itself.
     pub is_stuck: bool,
+    /// Why `refresh` does not rebuild it now, although one of its inputs has changed.
+    pub refresh_delay: Option<RefreshDelay>,
     /// Present if a build should start as soon as the pipeline can take a run.
     pub start: Option<TriggerKind>,
     /// The next time at which this status may change although no record has changed.
@@ -50,6 +52,18 @@ pub enum MissingReason {
     NoTrigger,
 }
 
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum RefreshDelay {
+    /// An input is being built. That is the only delay that ends by itself.
+    InputRunning,
+    /// This input has failed, or has no build.
+    Obstacle(Obstacle),
+    StaleInput,
+    /// The rebuild would run a child over a partition that a rolled-back version has built.
+    RolledBackChild,
+    Paused,
+}
+
 /// A condition that does not hold.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Obstacle {
@@ -76,6 +90,10 @@ pub enum UpstreamState {
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum StaleReason {
+    /// This version has run steps of its own build, and was rolled back.
+    RolledBack {
+        version: u32,
+    },
     /// A build of this input has started, ended or been invalidated since.
     InputChanged {
         pipeline: Arc<str>,
@@ -100,6 +118,7 @@ impl PartitionStatus {
             state,
             is_late: false,
             is_stuck: false,
+            refresh_delay: None,
             start: None,
             expires: None,
         }
@@ -116,6 +135,22 @@ impl PartitionStatus {
                 self.state == PartitionState::Missing(MissingReason::CatchUp)
             }
             PartitionProblem::Stuck => self.is_stuck,
+            PartitionProblem::Stale | PartitionProblem::RefreshBlocked => {
+                self.staleness_problem() == Some(problem)
+            }
+        }
+    }
+
+    /// None unless it is stale, and stays so until somebody acts.
+    fn staleness_problem(&self) -> Option<PartitionProblem> {
+        if !matches!(self.state, PartitionState::Stale(_)) {
+            return None;
+        }
+        match self.refresh_delay {
+            Some(RefreshDelay::InputRunning) => None,
+            Some(_) => Some(PartitionProblem::RefreshBlocked),
+            None if self.start.is_some() => None,
+            None => Some(PartitionProblem::Stale),
         }
     }
 
@@ -128,6 +163,16 @@ impl PartitionStatus {
 }
 
 impl Obstacle {
+    pub(super) fn is_running(&self) -> bool {
+        matches!(
+            self,
+            Obstacle::Upstream {
+                state: UpstreamState::Running,
+                ..
+            }
+        )
+    }
+
     /// Whether it stays until somebody deploys or backfills the upstream pipeline.
     pub(super) fn needs_user(&self) -> bool {
         matches!(

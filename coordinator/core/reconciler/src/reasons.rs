@@ -5,7 +5,8 @@ use dagmar_common::partition::PartitionId;
 use dagmar_record::RunStatus;
 
 use super::partition_status::{
-    MissingReason, Obstacle, PartitionState, PartitionStatus, StaleReason, UpstreamState,
+    MissingReason, Obstacle, PartitionState, PartitionStatus, RefreshDelay, StaleReason,
+    UpstreamState,
 };
 use super::rules::{OBSTACLES_MAX, Rules};
 
@@ -66,6 +67,21 @@ impl Rules<'_> {
         }
     }
 
+    /// What `refresh` waits for.
+    pub(super) fn describe_refresh_delay(&self, delay: &RefreshDelay) -> String {
+        match delay {
+            RefreshDelay::InputRunning => "an input is being built".to_owned(),
+            RefreshDelay::Obstacle(obstacle) => {
+                format!("waits for {}", self.describe_obstacle(obstacle))
+            }
+            RefreshDelay::StaleInput => "one of its inputs is stale".to_owned(),
+            RefreshDelay::RolledBackChild => {
+                "one of its children was built by a version that was rolled back".to_owned()
+            }
+            RefreshDelay::Paused => "the pipeline is paused".to_owned(),
+        }
+    }
+
     fn list_obstacles(&self, obstacles: &[Obstacle]) -> String {
         // What the reader has to act on must not be among the obstacles that are left out.
         let mut named: Vec<&Obstacle> = obstacles.iter().collect();
@@ -107,6 +123,9 @@ impl Rules<'_> {
 
     fn describe_staleness(&self, reason: &StaleReason) -> String {
         match reason {
+            StaleReason::RolledBack { version } => {
+                format!("built by version {version}, which was rolled back")
+            }
             StaleReason::InputChanged {
                 pipeline,
                 partition,

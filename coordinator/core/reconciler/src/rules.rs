@@ -26,7 +26,8 @@ use dagmar_record::alert::PartitionProblem;
 
 use super::facts::Facts;
 use super::partition_status::{
-    MissingReason, Obstacle, PartitionState, PartitionStatus, StaleReason, UpstreamState,
+    MissingReason, Obstacle, PartitionState, PartitionStatus, RefreshDelay, StaleReason,
+    UpstreamState,
 };
 use super::staleness::Staleness;
 
@@ -194,7 +195,7 @@ impl<'a> Rules<'a> {
         if build.status == RunStatus::Running {
             return PartitionStatus::of(PartitionState::Running);
         }
-        let reason = self.staleness.reason(self.facts, row);
+        let reason = self.staleness.reason(self.facts, self.name, row);
         let change = reason
             .as_ref()
             .and_then(|reason| self.changed_input(build, reason));
@@ -213,13 +214,45 @@ impl<'a> Rules<'a> {
             // The clock was set back. A run that started now would not count.
             status.expire_by(end);
         } else if self.now <= end.plus(window) {
-            let inputs = self.check_inputs(id);
-            if inputs.obstacles.is_empty() && !inputs.has_stale_input {
+            status.expire_by(just_after(end.plus(window)));
+            status.refresh_delay = self.refresh_delay(id);
+            // As for a first build, a pause holds back the launch rather than the decision.
+            if matches!(status.refresh_delay, None | Some(RefreshDelay::Paused)) {
                 status.start = Some(trigger);
-                status.expire_by(just_after(end.plus(window)));
             }
         }
         status
+    }
+
+    fn refresh_delay(&self, id: &PartitionId) -> Option<RefreshDelay> {
+        let inputs = self.check_inputs(id);
+        let mut children = self.children(id).iter();
+        if let Some(obstacle) = inputs
+            .obstacles
+            .iter()
+            .find(|obstacle| !obstacle.is_running())
+        {
+            Some(RefreshDelay::Obstacle(obstacle.clone()))
+        } else if inputs.has_stale_input {
+            Some(RefreshDelay::StaleInput)
+        } else if children.any(|child| self.is_child_rolled_back(child)) {
+            Some(RefreshDelay::RolledBackChild)
+        } else if !inputs.obstacles.is_empty() {
+            Some(RefreshDelay::InputRunning)
+        } else if self.pipeline.paused_by.is_some() {
+            Some(RefreshDelay::Paused)
+        } else {
+            None
+        }
+    }
+
+    fn is_child_rolled_back(&self, child: &ChildBuild) -> bool {
+        self.facts.get(&child.pipeline).is_some_and(|pipeline| {
+            let latest = pipeline
+                .row_of_child(child)
+                .and_then(|row| row.build.as_ref());
+            latest.is_some_and(|build| pipeline.first_rolled_back(build.versions()).is_some())
+        })
     }
 
     /// Which kind of direct input differs from what a build has read, if any does.
@@ -228,6 +261,8 @@ impl<'a> Rules<'a> {
             StaleReason::ObjectChanged => Some(TriggerKind::Object),
             StaleReason::InputChanged { .. } => Some(TriggerKind::Success),
             StaleReason::InputStale { .. } => None,
+            // A user may still vouch for the build, or deploy a fix first.
+            StaleReason::RolledBack { .. } => None,
             // A rebuild would run the child again, over the repair. That is for a user to decide.
             StaleReason::ChildChanged { .. } => None,
             // A newer success of a pipeline without partitions usually changes nothing. It does if
@@ -406,7 +441,8 @@ impl<'a> Rules<'a> {
         check: &mut InputCheck,
     ) {
         if let Some(build) = pipeline.success_since(self.end(id.number)) {
-            check.add_success(build, build.flaw.is_some());
+            let is_rolled_back = pipeline.first_rolled_back(build.versions()).is_some();
+            check.add_success(build, is_rolled_back || build.flaw.is_some());
             return;
         }
         let state = match &pipeline.last_build {

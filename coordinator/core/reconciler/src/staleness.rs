@@ -21,8 +21,8 @@ pub(super) type Periods = SortedMap<Arc<str>, SortedSet<PartitionNo>>;
 pub(super) struct Staleness {
     /// For each pipeline, the partitions whose latest build has succeeded and is stale.
     stale: SortedMap<Arc<str>, SortedSet<PartitionId>>,
-    /// Those whose latest build has outdated inputs, whatever its outcome. A parent inherits only
-    /// this, because it has recorded the children of its children itself.
+    /// Those whose latest build has outdated inputs or was rolled back, whatever its outcome. A parent
+    /// inherits only this, because it has recorded the children of its children itself.
     with_outdated_inputs: SortedMap<Arc<str>, SortedSet<PartitionId>>,
     /// By the pipeline that was read, and then by the pipeline whose builds have read it.
     reads: SortedMap<Arc<str>, SortedMap<Arc<str>, Reads>>,
@@ -79,9 +79,11 @@ impl Staleness {
     }
 
     /// Why the latest build in a row is out of date, whatever its outcome. A change of a direct
-    /// input is named in preference to other reasons, because it is what allows a rebuild.
-    pub fn reason(&self, facts: &Facts, row: &PartitionRow) -> Option<StaleReason> {
-        self.input_reason(facts, row)
+    /// input is named in preference to other reasons, because it is what allows a rebuild. Only a
+    /// rollback comes before it, because that forbids one.
+    pub fn reason(&self, facts: &Facts, name: &str, row: &PartitionRow) -> Option<StaleReason> {
+        rollback_reason(facts, name, row)
+            .or_else(|| self.input_reason(facts, row))
             .or_else(|| self.children_reason(facts, row))
     }
 
@@ -241,7 +243,8 @@ impl Staleness {
         let mut has_changed = false;
         for (id, row) in rows_of(facts, name, number) {
             let has_succeeded = row.build.as_ref().is_some_and(Build::has_succeeded);
-            let has_outdated_inputs = self.input_reason(facts, row).is_some();
+            let has_outdated_inputs = rollback_reason(facts, name, row).is_some()
+                || self.input_reason(facts, row).is_some();
             let is_outdated = has_outdated_inputs || self.children_reason(facts, row).is_some();
 
             has_changed |= set_membership(&mut self.stale, name, &id, has_succeeded && is_outdated);
@@ -254,6 +257,12 @@ impl Staleness {
         }
         has_changed
     }
+}
+
+fn rollback_reason(facts: &Facts, name: &str, row: &PartitionRow) -> Option<StaleReason> {
+    let versions = row.build.as_ref()?.versions();
+    let version = facts.get(name)?.first_rolled_back(versions)?;
+    Some(StaleReason::RolledBack { version })
 }
 
 /// Returns whether that has changed the set of the pipeline `name`.

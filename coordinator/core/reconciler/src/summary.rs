@@ -105,8 +105,14 @@ pub(super) struct Summary {
     pub to_start: SortedSet<PartitionNo>,
     /// The periods with a partition that is ready, and for which the state does not say since when.
     pub to_record: SortedSet<PartitionNo>,
-    /// The periods with a problem that has not been alerted.
+    /// Those of `to_start` with a partition that has been built before.
+    pub to_refresh: SortedSet<PartitionNo>,
+    /// The periods with a problem other than staleness that has not been alerted.
     pub to_alert: SortedSet<PartitionNo>,
+    /// The periods with a stale partition that has not been alerted. These can wait for long.
+    pub to_alert_as_stale: SortedSet<PartitionNo>,
+    /// The periods with a partition that is done, and still recorded as alerted for being stale.
+    pub no_longer_stale: SortedSet<PartitionNo>,
     /// The first period that has not ended, if the state has observations from there on.
     pub to_retract: Option<PartitionNo>,
 }
@@ -137,7 +143,10 @@ impl Summary {
             counts: PartitionCounts::default(),
             to_start: SortedSet::new(),
             to_record: SortedSet::new(),
+            to_refresh: SortedSet::new(),
             to_alert: SortedSet::new(),
+            to_alert_as_stale: SortedSet::new(),
+            no_longer_stale: SortedSet::new(),
             to_retract: None,
         };
 
@@ -253,7 +262,10 @@ impl Summary {
         }
         self.to_start.remove(&number);
         self.to_record.remove(&number);
+        self.to_refresh.remove(&number);
         self.to_alert.remove(&number);
+        self.to_alert_as_stale.remove(&number);
+        self.no_longer_stale.remove(&number);
     }
 
     fn add(&mut self, rules: &Rules<'_>, number: PartitionNo) {
@@ -272,12 +284,22 @@ impl Summary {
             period.expires = period.expires.into_iter().chain(status.expires).min();
             if status.start.is_some() {
                 self.to_start.insert(number);
+                if rules.pipeline.partitions.build(&id).is_some() {
+                    self.to_refresh.insert(number);
+                }
             }
             if rules.unrecorded_ready_time(&id, &status).is_some() {
                 self.to_record.insert(number);
             }
-            if rules.new_problems(&id, &status).next().is_some() {
-                self.to_alert.insert(number);
+            for problem in rules.new_problems(&id, &status) {
+                if problem.is_staleness() {
+                    self.to_alert_as_stale.insert(number);
+                } else {
+                    self.to_alert.insert(number);
+                }
+            }
+            if rules.is_no_longer_stale(&id, &status) {
+                self.no_longer_stale.insert(number);
             }
         }
 
@@ -350,6 +372,12 @@ impl Rules<'_> {
             PartitionState::Ready { since } if !is_recorded => Some(since),
             _ => None,
         }
+    }
+
+    pub(super) fn is_no_longer_stale(&self, id: &PartitionId, status: &PartitionStatus) -> bool {
+        let observations = &self.pipeline.observations;
+        status.state == PartitionState::Done
+            && observations.was_alerted(PartitionProblem::Stale, id)
     }
 
     /// The problems of a partition that have not been alerted.

@@ -168,7 +168,15 @@ impl State {
             Command::Pause {
                 namespace, run, by, ..
             } => scheduler.on_pause(&namespace, &run, by, out),
-            Command::RetryStep(retry) => scheduler.on_retry_step(entry, &retry, units, out),
+            Command::RetryStep(retry) => {
+                let allowed = self
+                    .automation_turn()
+                    .check_step_retry(&retry.namespace, &retry.run);
+                match allowed {
+                    Ok(()) => self.scheduler.on_retry_step(entry, &retry, units, out),
+                    Err(refusal) => Reply::Refused(refusal),
+                }
+            }
             Command::Decided {
                 run,
                 node,

@@ -188,7 +188,14 @@ fn release_commands() -> [Command; 2] {
         activation: None,
         membership: Membership::Withdrawn,
     };
-    [ReleaseAction::Deploy(origin), ReleaseAction::RollBack(3)].map(|action| {
+    [
+        ReleaseAction::Deploy(origin),
+        ReleaseAction::RollBack {
+            number: 3,
+            vouched_by: Some("anna".into()),
+        },
+    ]
+    .map(|action| {
         let change = ReleaseChange {
             request: RequestId(6),
             action,
@@ -534,7 +541,14 @@ fn pipeline_changes() -> Vec<PipelineChange> {
             project: "elt".into(),
             file: "nightly.yaml".into(),
         })),
-        activate(NewVersion::RolledBack(1)),
+        activate(NewVersion::RolledBack {
+            number: 1,
+            vouched_by: None,
+        }),
+        PipelineChange::Vouch {
+            version: 2,
+            by: "anna".into(),
+        },
         PipelineChange::Pause {
             by: Some("anna".into()),
         },
@@ -587,6 +601,7 @@ fn backfill_commands() -> Vec<Command> {
             periods: Some("a..b".into()),
             keys: vec!["acme".into()],
             filter,
+            version: Some(2),
             scope,
             steps: vec!["load".into()],
             max_runs: 3,

@@ -70,7 +70,10 @@ impl Cluster {
     fn roll_back(&mut self, name: &str) -> Reply {
         let previous = self.pipeline(name).rollout.previous().unwrap();
         let mut activation = self.activation(name);
-        activation.version = NewVersion::RolledBack(previous);
+        activation.version = NewVersion::RolledBack {
+            number: previous,
+            vouched_by: None,
+        };
         self.change(name, PipelineChange::Activate(activation))
     }
 

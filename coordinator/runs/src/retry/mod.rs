@@ -10,6 +10,7 @@ mod pickled_names;
 pub mod plan;
 pub(crate) mod step_source;
 mod trace_check;
+pub(crate) mod versions;
 
 use changes::InvalidationScope;
 pub use checkpoints::OutdatedCheckpoints;
@@ -168,6 +169,7 @@ impl<'a> NextGeneration<'a> {
             _ => InvalidationScope::DefinitionsAndInputs,
         };
         let mut submission = next_submission(backend, archive, source, run, request)?;
+        versions::check_may_run(backend, &submission)?;
         submission.context.submitter = submitter;
         submission.context.rerun_steps = selection.named().into_iter().flatten().cloned().collect();
         check_same_partition(&submission.context, record)?;
@@ -202,6 +204,10 @@ impl<'a> NextGeneration<'a> {
         if let Some(cause) = &recall {
             changes.rerun_all(PlanReason::Invalidated(cause.run.to_string()));
         }
+        let rollback = versions::rollback_reason(backend, &record.context)?;
+        if let Some(reason) = &rollback {
+            changes.rerun_all(reason.clone());
+        }
 
         let marks = plan::marked_steps(&graph, mark, &submission)?;
         let mut planner = RetryPlanner::with_changes(&graph, selection, changes).marking(marks);
@@ -229,6 +235,10 @@ impl<'a> NextGeneration<'a> {
         if !is_fresh && let Some(tree) = backend.working_tree() {
             tree.check_restore(&recorded, &submission, &plan.steps)?;
         }
+
+        // Even after a rollback, `--keep-successful` keeps the steps that must not run twice.
+        let starts_afresh = rollback.is_some() && plan.steps.outdated_step().is_none();
+        versions::record_kept(&mut submission.context, &record.context, starts_afresh);
 
         let outdated_checkpoints = OutdatedCheckpoints::of_plan(backend, archive, &plan.steps)?;
         submission.context.outdated_checkpoints = outdated_checkpoints.roots().into();

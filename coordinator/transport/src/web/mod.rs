@@ -53,6 +53,7 @@ const UI_METHODS: &[&str] = &[
     "PipelineService/RollBackRelease",
     "PipelineService/StartPipeline",
     "PipelineService/UpdateBackfill",
+    "PipelineService/VouchForBuilds",
     "PoolService/ListPools",
     "RunService/ApproveStep",
     "RunService/CancelRun",

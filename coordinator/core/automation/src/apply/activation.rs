@@ -32,9 +32,13 @@ impl AutomationTurn<'_> {
     ) -> Result<Reply, PipelineRefusal> {
         self.deployments[namespace].check_activation(name, &activation)?;
         let is_deploy = matches!(activation.version, NewVersion::Deployed(_));
+        if let NewVersion::RolledBack { number, vouched_by } = &activation.version {
+            self.mark_rolled_back(namespace, name, Some(*number), vouched_by.as_deref());
+        }
         self.apply_activation(entry, namespace, name, activation);
 
         let number = self.deployments[namespace].change(name, |pipeline, _| {
+            pipeline.trust_current_version();
             // Whoever deploys a withdrawn pipeline by itself wants it to run again.
             if is_deploy && pipeline.rollout.is_withdrawn() {
                 pipeline.reinstate(Membership::Independent, entry.wall);
@@ -69,8 +73,11 @@ impl AutomationTurn<'_> {
         let next_number = self.deployments[namespace].releases().next_number();
         let cause = match change.action {
             ReleaseAction::Deploy(_) => format!("release {next_number}"),
-            ReleaseAction::RollBack(number) => format!("the rollback of release {number}"),
+            ReleaseAction::RollBack { number, .. } => format!("the rollback of release {number}"),
         };
+        if let ReleaseAction::RollBack { number, vouched_by } = &change.action {
+            self.mark_versions_of_release(namespace, *number, vouched_by.as_deref());
+        }
 
         let mut transitions = SortedMap::new();
         for (name, update) in change.updates {
@@ -106,11 +113,63 @@ impl AutomationTurn<'_> {
                 releases.add(release, self.runs.ruleset.pipeline_history as usize);
                 next_number
             }
-            ReleaseAction::RollBack(number) => {
+            ReleaseAction::RollBack { number, .. } => {
                 releases.mark_rolled_back(number);
                 number
             }
         }
+    }
+
+    fn mark_versions_of_release(
+        &mut self,
+        namespace: &Namespace,
+        number: u32,
+        vouched_by: Option<&str>,
+    ) {
+        let Some(release) = self.deployments[namespace].releases().get(number).cloned() else {
+            return;
+        };
+        for (name, transition) in &release.transitions {
+            let target = transition.before.map(|before| before.version);
+            self.mark_rolled_back(namespace, name, target, vouched_by);
+        }
+    }
+
+    /// Marks the versions that a return to `target` abandons. Without a target, that is all of them.
+    ///
+    /// Call it before any activation, because a reset writes down what is stale at that moment.
+    fn mark_rolled_back(
+        &mut self,
+        namespace: &Namespace,
+        name: &str,
+        target: Option<u32>,
+        vouched_by: Option<&str>,
+    ) {
+        self.deployments[namespace].change(name, |pipeline, _| {
+            for version in target.unwrap_or(0) + 1..=pipeline.current {
+                pipeline.rolled_back.add(version, vouched_by);
+            }
+            pipeline.measure_definition();
+        });
+    }
+
+    pub(super) fn vouch(
+        &mut self,
+        namespace: &Namespace,
+        name: &str,
+        version: u32,
+        by: &str,
+    ) -> Result<Reply, PipelineRefusal> {
+        let deployments = &mut self.deployments[namespace];
+        let pipeline = deployments.get(name).ok_or(PipelineRefusal::NotFound)?;
+        if !pipeline.rolled_back.contains(version) {
+            return Err(PipelineRefusal::NotRolledBack(version));
+        }
+        deployments.change(name, |pipeline, _| {
+            pipeline.rolled_back.vouch(version, by);
+            pipeline.measure_definition();
+        });
+        Ok(Reply::Done)
     }
 
     /// Makes a checked version current. The first one creates the pipeline.
@@ -156,6 +215,7 @@ impl DeployedPipeline {
         self.rollout.is_paused_by_withdrawal = false;
         if by.is_none() && self.rollout.is_withdrawn() {
             self.rollout.membership = Membership::Independent;
+            self.trust_current_version();
         }
         self.set_paused(by, now);
     }
@@ -171,6 +231,7 @@ impl DeployedPipeline {
     /// Sets a membership other than `Withdrawn`, and ends the pause of a withdrawal.
     fn reinstate(&mut self, membership: Membership, now: WallTime) {
         self.rollout.membership = membership;
+        self.trust_current_version();
         if self.rollout.is_paused_by_withdrawal {
             self.rollout.is_paused_by_withdrawal = false;
             self.set_paused(None, now);
@@ -187,7 +248,7 @@ impl DeployedPipeline {
 
 fn switch_version(pipeline: &mut DeployedPipeline, activation: &Activation, now: WallTime) {
     pipeline.current = match &activation.version {
-        NewVersion::RolledBack(number) => *number,
+        NewVersion::RolledBack { number, .. } => *number,
         NewVersion::Deployed(version) => {
             let number = pipeline.next_version();
             let version = PipelineVersion {

@@ -9,7 +9,7 @@
 use std::sync::Arc;
 
 use dagmar_common::context::{Partition, RunContext, RunDeployment, TriggerKind};
-use dagmar_common::ids::RunNo;
+use dagmar_common::ids::{RunId, RunNo};
 use dagmar_common::namespace::Namespace;
 use dagmar_common::time::WallTime;
 use dagmar_core_common::effect::EntryContext;
@@ -39,7 +39,33 @@ impl AutomationTurn<'_> {
             self.check_idempotency_key(namespace, context)?;
         }
         self.check_ticket(namespace, &submission.submit, context)?;
-        self.check_plan(namespace, context, now)
+        self.check_plan(namespace, context, now)?;
+        let retried = (submission.generation > 0).then_some(&submission.submit.run);
+        self.check_version(namespace, context, retried)
+    }
+
+    /// Refuses to retry a step of a live run whose version was rolled back.
+    pub fn check_step_retry(&self, namespace: &Namespace, run: &RunId) -> Result<(), Refusal> {
+        match self.runs.runs_in(namespace).find_run(run) {
+            Some(live) => self.check_version(namespace, live.context(), Some(run)),
+            None => Ok(()),
+        }
+    }
+
+    fn check_version(
+        &self,
+        namespace: &Namespace,
+        context: &RunContext,
+        retried: Option<&RunId>,
+    ) -> Result<(), Refusal> {
+        if let Some(deployment) = &context.deployment
+            && let Some(pipeline) = self.deployments[namespace].get(&deployment.pipeline)
+        {
+            pipeline
+                .check_may_run(&deployment.pipeline, deployment.version, retried)
+                .map_err(|refused| Refusal::Pipeline(PipelineRefusal::RolledBack(refused)))?;
+        }
+        Ok(())
     }
 
     /// Refuses a submission for a due run unless that one may start now. If it turns out to have

@@ -45,6 +45,8 @@ enum Verdict {
     Replan,
     /// The leader would not start it now.
     Superseded,
+    /// Its version was rolled back while it was queued.
+    RolledBack,
 }
 
 /// What a run records when it starts.
@@ -55,6 +57,7 @@ struct Start {
     inputs_digest: Option<Digest>,
     /// The digest that a retry would have if it were planned now.
     retry_digest: Option<Digest>,
+    rollback_digest: Option<Digest>,
     upstream_runs: Vec<String>,
     object: Option<String>,
 }
@@ -114,6 +117,14 @@ impl AutomationTurn<'_> {
                 self.cancel_unless_stopping(run.number(), SUPERSEDED);
                 self.detach_from_backfill(number);
             }
+            Verdict::RolledBack => {
+                let reason = format!(
+                    "version {} was rolled back while it was queued; retry it with --latest",
+                    deployment.version
+                );
+                self.cancel_unless_stopping(number, &reason);
+                self.detach_from_backfill(number);
+            }
             Verdict::Start(start) => {
                 // A retry was planned for the facts of that time, and may have queued for long.
                 if !start.may_keep_steps(deployment.inputs_digest) {
@@ -152,6 +163,7 @@ impl AutomationTurn<'_> {
         self.update_deployment(number, |deployment| {
             deployment.build = Some(start.build);
             deployment.inputs_digest = start.inputs_digest;
+            deployment.rollback_digest = start.rollback_digest;
             if let Some(plan) = &mut deployment.plan {
                 plan.inputs.clear();
             }
@@ -220,6 +232,15 @@ fn decide_start(
         start.build.reason = NotCounted::PipelineRemoved.to_string();
         return Verdict::Start(start);
     };
+
+    // The leader starts its own run of a partition again, so that one is merely superseded.
+    if pipeline.rolled_back.contains(deployment.version) {
+        return match deployment.plan {
+            Some(_) => Verdict::Superseded,
+            None => Verdict::RolledBack,
+        };
+    }
+    start.rollback_digest = pipeline.rolled_back.digest();
 
     match check_counts_as_build(pipeline, run, deployment, now) {
         Ok(()) => start.build.counts = true,

@@ -32,6 +32,13 @@ impl AutomationTurn<'_> {
                     pipeline.observations.forget_from(number);
                 });
             }
+            Finding::NoLongerStale(partitions) => {
+                self.deployments[namespace].change(name, |pipeline, _| {
+                    for id in &partitions {
+                        pipeline.observations.forget_staleness(id);
+                    }
+                });
+            }
             Finding::Ready(times) => {
                 self.deployments[namespace].change(name, |pipeline, _| {
                     for (id, time) in times {
@@ -77,6 +84,9 @@ fn is_outdated(observation: &Observation, pipeline: &DeployedPipeline) -> bool {
         let is_solved = row.is_some_and(|row| match alert.problem {
             PartitionProblem::Late => row.first_success.is_some(),
             PartitionProblem::Missed | PartitionProblem::Stuck => row.build.is_some(),
+            PartitionProblem::Stale | PartitionProblem::RefreshBlocked => {
+                row.changed > observation.seen
+            }
         });
         is_solved || pipeline.observations.was_alerted(alert.problem, id)
     })

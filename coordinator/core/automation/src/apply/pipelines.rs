@@ -50,6 +50,7 @@ impl AutomationTurn<'_> {
             PipelineChange::Observe(observation) => {
                 Ok(self.on_observation(entry, namespace, name, observation))
             }
+            PipelineChange::Vouch { version, by } => self.vouch(namespace, name, version, &by),
             PipelineChange::Remove => self.remove_pipeline(namespace, name),
             PipelineChange::Pause { by } => self.update_pipeline(namespace, name, |pipeline, _| {
                 pipeline.on_pause_request(by, entry.wall);

@@ -20,11 +20,13 @@ use super::build::{InputPartitions, Stamp};
 pub struct BackfillRequest {
     /// None for the stale partitions of all pipelines.
     pub pipeline: Option<String>,
-    /// `FROM..TO`, or one period. None for all stale partitions.
+    /// `FROM..TO`, or one period. None for all stale partitions, or all of `version`.
     pub periods: Option<String>,
     /// Empty for all keys.
     pub keys: Vec<String>,
     pub filter: BackfillFilter,
+    /// Selects only the partitions whose latest build has this version.
+    pub version: Option<u32>,
     pub scope: BackfillScope,
     /// Dot paths to retry in the latest build of each selected partition; empty for whole runs.
     pub steps: Vec<String>,

@@ -33,6 +33,8 @@ pub struct Build {
     pub uid: Arc<str>,
     pub generation: u32,
     pub version: u32,
+    /// The other versions from whose generations it keeps steps.
+    pub kept_versions: Box<[u32]>,
     pub status: RunStatus,
     /// When it left the queue.
     pub started: Moment,
@@ -102,6 +104,11 @@ pub struct InputPlan {
 }
 
 impl Build {
+    /// The versions that have run its steps.
+    pub fn versions(&self) -> impl Iterator<Item = u32> {
+        std::iter::once(self.version).chain(self.kept_versions.iter().copied())
+    }
+
     /// Whether others may build on it. It may still be stale.
     pub fn has_succeeded(&self) -> bool {
         self.status == RunStatus::Succeeded && self.invalidated.is_none()

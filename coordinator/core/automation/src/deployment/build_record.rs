@@ -59,6 +59,7 @@ impl Build {
             uid: record.uid().into(),
             generation: record.generation,
             version: deployment.version,
+            kept_versions: deployment.kept_versions.as_slice().into(),
             status: record.status,
             started,
             ended,

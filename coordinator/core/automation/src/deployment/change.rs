@@ -40,6 +40,11 @@ pub enum PipelineChange {
     },
     Objects(ObjectBatch),
     Observe(Observation),
+    /// The user `by` says that the builds of this rolled-back version are good.
+    Vouch {
+        version: u32,
+        by: String,
+    },
 }
 
 /// Makes a new or an earlier version of a pipeline the current one.
@@ -68,7 +73,12 @@ pub struct Activation {
 pub enum NewVersion {
     /// `apply` sets its number and its time.
     Deployed(PipelineVersion),
-    RolledBack(u32),
+    /// Returns to the version `number`, and marks the later ones as rolled back.
+    RolledBack {
+        number: u32,
+        /// The user who says that their builds are good.
+        vouched_by: Option<String>,
+    },
 }
 
 /// A change to one backfill. Variants are stored by their position, so new ones go at the end.
@@ -100,7 +110,11 @@ pub struct ReleaseChange {
 pub enum ReleaseAction {
     Deploy(ReleaseOrigin),
     /// Undoes the release with this number.
-    RollBack(u32),
+    RollBack {
+        number: u32,
+        /// The user who says that the builds of its versions are good.
+        vouched_by: Option<String>,
+    },
 }
 
 /// What a release or its rollback does to one pipeline.

@@ -52,11 +52,14 @@ impl Deployments {
         version: u32,
         inputs: &[Input],
     ) -> Option<Stamp> {
-        let row = self.get(name)?.partitions.get(partition)?;
+        let pipeline = self.get(name)?;
+        let row = pipeline.partitions.get(partition)?;
         let latest = row.build.as_ref()?;
         let started = latest.started.stamp;
 
-        let is_good = latest.has_succeeded() && latest.flaw.is_none();
+        let is_good = latest.has_succeeded()
+            && latest.flaw.is_none()
+            && pipeline.first_rolled_back(latest.versions()).is_none();
         let is_alike = latest.version == version && *latest.inputs == *inputs;
         let mut sources = inputs.iter().flat_map(|input| self.builds_of(input));
         let has_new_data = row.objects_changed > Some(started)

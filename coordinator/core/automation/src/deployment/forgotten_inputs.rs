@@ -130,7 +130,12 @@ impl<'a> StalenessSearch<'a> {
         let own = self.sources(built.build);
         let has_newer_source = own.iter().any(|source| source.is_newer_than(built.build));
         sources.extend(own);
-        has_newer_source || built.has_flaw_or_new_object()
+        let is_rolled_back = self
+            .deployments
+            .get(built.pipeline)
+            .and_then(|pipeline| pipeline.first_rolled_back(built.build.versions()))
+            .is_some();
+        has_newer_source || is_rolled_back || built.has_flaw_or_new_object()
     }
 
     /// Looks at the child's partition and at its direct inputs, which it adds to `sources`.

@@ -30,6 +30,7 @@ mod planner;
 mod release;
 mod release_check;
 mod restore;
+mod rolled_back;
 mod size_limits;
 mod table;
 
@@ -66,6 +67,7 @@ pub use release::{
     Membership, Release, ReleaseOrigin, Releases, Rollout, RolloutState, Transition,
 };
 pub use restore::HandledEvent;
+pub use rolled_back::RolledBackVersions;
 pub use size_limits::check_initial_size;
 pub(crate) use table::DeploymentRows;
 pub use table::{Deployments, Templates};

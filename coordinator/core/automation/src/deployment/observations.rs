@@ -2,8 +2,8 @@
 //! of leader.
 //!
 //! Two things cannot be derived from the records of builds: which alerts were raised, and when the
-//! conditions of a partition first held. Both concern partitions without a run, of which there are
-//! more with every period. So alerts are stored as ranges, and the number of times is limited.
+//! conditions of a partition first held. Both can concern partitions without a run, of which there
+//! are more with every period. So alerts are stored as ranges, and the number of times is limited.
 
 use std::sync::Arc;
 
@@ -46,6 +46,8 @@ pub enum Finding {
     /// This period has not ended. What is recorded about it and later ones comes from a clock that
     /// was ahead, and would keep them from being built or alerted when their time really comes.
     Premature(PartitionNo),
+    /// These were alerted as stale, and are done again without a rebuild.
+    NoLongerStale(Vec<PartitionId>),
 }
 
 /// A set of periods, stored as a map from the first to the last period of each range. No two ranges
@@ -70,6 +72,22 @@ impl PeriodSet {
             _ => number,
         };
         self.0.insert(first, last);
+    }
+
+    fn remove(&mut self, number: PartitionNo) {
+        let Some((&first, &last)) = self.0.range(..=number).next_back() else {
+            return;
+        };
+        if last < number {
+            return;
+        }
+        self.0.remove(&first);
+        if first < number {
+            self.0.insert(first, number.previous());
+        }
+        if number < last {
+            self.0.insert(number.next(), last);
+        }
     }
 
     fn last(&self) -> Option<PartitionNo> {
@@ -100,6 +118,18 @@ impl PeriodSet {
     }
 }
 
+/// A stale partition gets one alert, whichever of the two forms it has at that time.
+fn subject(
+    problem: PartitionProblem,
+    id: &PartitionId,
+) -> (PartitionProblem, Option<PartitionKey>) {
+    if problem.is_staleness() {
+        (PartitionProblem::Stale, id.key.clone())
+    } else {
+        (problem, id.key.clone())
+    }
+}
+
 impl Observations {
     pub(crate) fn len(&self) -> usize {
         self.ready.len() + self.alerted.len()
@@ -110,7 +140,7 @@ impl Observations {
     }
 
     pub fn was_alerted(&self, problem: PartitionProblem, id: &PartitionId) -> bool {
-        let periods = self.alerted.get(&(problem, id.key.clone()));
+        let periods = self.alerted.get(&subject(problem, id));
         periods.is_some_and(|periods| periods.end_of_range(id.number).is_some())
     }
 
@@ -169,10 +199,19 @@ impl Observations {
     }
 
     pub(crate) fn record_alert(&mut self, problem: PartitionProblem, id: &PartitionId) {
-        let periods = Arc::make_mut(&mut self.alerted).entry((problem, id.key.clone()));
+        let periods = Arc::make_mut(&mut self.alerted).entry(subject(problem, id));
         periods.or_default().insert(id.number);
         if problem == PartitionProblem::Missed {
             self.forget_ready(id);
+        }
+    }
+
+    /// Lets a partition be alerted again when it next becomes stale.
+    pub(crate) fn forget_staleness(&mut self, id: &PartitionId) {
+        if self.was_alerted(PartitionProblem::Stale, id) {
+            let periods =
+                Arc::make_mut(&mut self.alerted).entry(subject(PartitionProblem::Stale, id));
+            periods.or_default().remove(id.number);
         }
     }
 
@@ -203,5 +242,14 @@ mod tests {
             periods.without(&set(&[3, 4, 6, 7])),
             [2, 5, 9].map(PartitionNo)
         );
+    }
+
+    #[test]
+    fn a_removal_shortens_or_splits_a_range() {
+        let mut periods = set(&[1, 2, 3, 4, 5, 6, 9]);
+        for number in [0, 1, 4, 6, 8, 9] {
+            periods.remove(PartitionNo(number));
+        }
+        assert_eq!(periods, set(&[2, 3, 5]));
     }
 }

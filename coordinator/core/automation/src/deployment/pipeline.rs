@@ -24,6 +24,7 @@ use super::object_watch::ObjectWatch;
 use super::observations::Observations;
 use super::partition_rows::{PartitionRow, PartitionRows};
 use super::release::Rollout;
+use super::rolled_back::RolledBackVersions;
 use crate::alerts::OpenFailures;
 
 /// A deployed pipeline without its definition, and its entries in indexes and releases.
@@ -51,6 +52,7 @@ pub struct DeployedPipeline {
     /// The memory of what only a deploy or a rollback changes.
     pub(crate) definition_footprint: u64,
     pub rollout: Rollout,
+    pub rolled_back: RolledBackVersions,
     pub paused_by: Option<String>,
     /// Times before this one were not missed, but skipped by a pause.
     pub resumed_at: WallTime,
@@ -171,7 +173,12 @@ impl DeployedPipeline {
     /// Call this after a deploy or a rollback.
     pub(crate) fn measure_definition(&mut self) {
         let current = (&self.description, &self.settings, &self.children);
-        let definition = (current, &self.versions, &self.expectations);
+        let definition = (
+            current,
+            &self.versions,
+            &self.rolled_back,
+            &self.expectations,
+        );
         self.definition_footprint =
             PIPELINE_FOOTPRINT + dagmar_common::footprint::of_stored(&definition);
     }
@@ -451,6 +458,7 @@ impl DeployedPipeline {
             }
 
             self.observations.forget_ready(partition);
+            self.observations.forget_staleness(partition);
             let row = self.row_mut(partition);
             if has_succeeded && row.first_success.is_none() {
                 row.first_success = build.ended.map(|ended| ended.time);

@@ -45,6 +45,8 @@ pub enum PlanReason {
     ReferenceMoved(String),
     /// This run was invalidated. It is the earlier run, or one that the earlier run was built from.
     Invalidated(String),
+    /// This version of the deployed pipeline has run steps of the earlier run, and was rolled back.
+    RolledBack(u32),
     NewStep,
     NewItem,
     GeneratedSection,
@@ -139,6 +141,7 @@ impl fmt::Display for PlanReason {
             Self::BuildInputsChanged => f.write_str("inputs of the partition changed"),
             Self::Invalidated(run) => write!(f, "{run} was invalidated"),
             Self::ReferenceMoved(reference) => write!(f, "{reference} has another result"),
+            Self::RolledBack(version) => write!(f, "version {version} was rolled back"),
             Self::NewStep => f.write_str("new step"),
             Self::NewItem => f.write_str("new item"),
             Self::GeneratedSection => f.write_str("section is generated at run time"),

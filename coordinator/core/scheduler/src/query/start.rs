@@ -106,16 +106,23 @@ impl SchedulerState {
 ///
 /// A reference can keep its value, such as the name of a table, while the data behind that value
 /// changes. So if a step is cached although it uses the network, the targets of references count.
+///
+/// After a rollback, that data may also be what an earlier step of the bad version has written.
 fn untraced_inputs(context: &RunContext, task: &Task) -> Option<Digest> {
     let caches_network_use = task.cache.as_ref().is_some_and(CachePolicy::allows_network);
-    if !caches_network_use || context.references.is_empty() {
+    let counts_references = caches_network_use && !context.references.is_empty();
+    let deployment = context.deployment.as_ref();
+    let rollbacks = deployment.and_then(|deployment| deployment.rollback_digest);
+    if !counts_references && rollbacks.is_none() {
         return context.inputs_digest();
     }
 
     let mut bytes = Vec::new();
-    encoding::encode_into(&context.inputs_digest(), &mut bytes);
-    for target in context.reference_targets() {
-        encoding::encode_into(&(&target.uid, target.generation), &mut bytes);
+    encoding::encode_into(&(context.inputs_digest(), rollbacks), &mut bytes);
+    if counts_references {
+        for target in context.reference_targets() {
+            encoding::encode_into(&(&target.uid, target.generation), &mut bytes);
+        }
     }
     Some(Digest::of(&bytes))
 }

@@ -1303,7 +1303,7 @@ pub const OBJECTS: Keys = Keys {
 };
 
 const ALERT_EVENT: ValueType = OneOf(&[
-    "failure", "recovery", "late", "missed", "approval", "success",
+    "failure", "recovery", "late", "missed", "approval", "success", "stale",
 ]);
 
 pub const ALERT_RULE: Keys = Keys {

@@ -14,7 +14,7 @@ if TYPE_CHECKING:
     from typing import Literal, Union
 
     Duration = Union[int, float, str, timedelta]
-    Event = Literal["failure", "recovery", "late", "missed", "approval", "success"]
+    Event = Literal["failure", "recovery", "late", "missed", "approval", "success", "stale"]
     #: `hour`, `day`, `week`, `month`, or a part of a day such as `4h`.
     Period = Union[str, timedelta]
     Partition = TypedDict(

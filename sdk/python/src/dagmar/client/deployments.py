@@ -241,6 +241,7 @@ def backfill(
     keys: Sequence[str] = (),
     max_runs: int = 3,
     only: Literal["missing", "failed", "stale"] | None = None,
+    version: int | None = None,
     downstream: bool = False,
     steps: Sequence[str] = (),
     dry_run: bool = False,
@@ -251,14 +252,15 @@ def backfill(
 
     It returns immediately, and the coordinator starts up to `max_runs` runs at a time. `keys`
     selects keys of the second dimension, and `downstream` adds all that depends on the partitions.
-    With `only="stale"`, the range and the pipeline are optional. With `steps`, it reruns only these
+    With `only="stale"`, the range and the pipeline are optional. `version` selects the partitions
+    that this version has built, and makes the range optional. With `steps`, it reruns only these
     and their dependents in the latest run of each partition.
     """
     stop_if_imported()
     if only not in (None, "missing", "failed", "stale"):
         raise PipelineError(f'`only` takes "missing", "failed" or "stale", not {only!r}')
     selected = _range(first, last)
-    if not selected and only != "stale":
+    if not selected and only != "stale" and version is None:
         raise PipelineError('`backfill` needs a pipeline and a partition, or `only="stale"`')
     if selected and pipeline is None:
         raise PipelineError("a range of partitions needs a `pipeline`")
@@ -266,6 +268,7 @@ def backfill(
     args = [] if pipeline is None else [_name(pipeline)]
     args += [selected] if selected else []
     args += [f"--{only}"] if only else []
+    args += [] if version is None else [f"--version={version}"]
     args += _flags({"key": keys, "downstream": downstream, "step": steps})
     args += _flags({"max": str(max_runs), "dry-run": dry_run})
     target = Target(on, namespace=namespace)

@@ -1,0 +1,97 @@
+//! The versions of a pipeline that were rolled back.
+//!
+//! A rollback says that a version was bad. No run starts with it any more, and what it has built is
+//! stale unless a user vouches for that. The mark is on the version rather than on its builds, so
+//! setting or lifting it is one small change, and it also covers the builds that are still running.
+
+use std::sync::Arc;
+
+use bincode::{Decode, Encode};
+use dagmar_common::collections::SortedMap;
+use dagmar_common::encoding;
+use dagmar_common::ids::{Digest, RunId};
+use dagmar_core_common::reply::RolledBackVersion;
+
+use super::pipeline::DeployedPipeline;
+
+/// Each version with the user who has vouched for its builds, if any. An entry outlives the record
+/// of its version, because builds do. The map is shared, since most changes copy the pipeline.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
+pub struct RolledBackVersions(Arc<SortedMap<u32, Option<String>>>);
+
+impl RolledBackVersions {
+    /// Whether the version was rolled back, also if somebody has vouched for its builds.
+    pub fn contains(&self, version: u32) -> bool {
+        self.0.contains_key(&version)
+    }
+
+    pub fn vouched_by(&self, version: u32) -> Option<&str> {
+        self.0.get(&version)?.as_deref()
+    }
+
+    /// A version that was rolled back before stays as it is.
+    pub(crate) fn add(&mut self, version: u32, vouched_by: Option<&str>) {
+        let entry = Arc::make_mut(&mut self.0).entry(version);
+        entry.or_insert_with(|| vouched_by.map(str::to_owned));
+    }
+
+    pub(crate) fn vouch(&mut self, version: u32, by: &str) {
+        if let Some(vouched_by) = Arc::make_mut(&mut self.0).get_mut(&version) {
+            vouched_by.get_or_insert_with(|| by.to_owned());
+        }
+    }
+
+    /// Identifies the versions whose builds are stale. None if there is none.
+    ///
+    /// It is part of the keys of cached results and checkpoints. None of these versions can start a
+    /// run, so nothing that they have stored has the same key.
+    pub(crate) fn digest(&self) -> Option<Digest> {
+        let mut bytes = Vec::new();
+        for (version, vouched_by) in self.0.iter() {
+            if vouched_by.is_none() {
+                encoding::encode_into(version, &mut bytes);
+            }
+        }
+        (!bytes.is_empty()).then(|| Digest::of(&bytes))
+    }
+}
+
+impl DeployedPipeline {
+    /// Whether what a version has built is stale: it was rolled back, nobody has returned to it, and
+    /// nobody has vouched for its builds.
+    pub fn is_rolled_back(&self, version: u32) -> bool {
+        self.rolled_back.0.get(&version) == Some(&None)
+    }
+
+    /// The first of these versions whose builds are stale.
+    pub fn first_rolled_back(&self, mut versions: impl Iterator<Item = u32>) -> Option<u32> {
+        versions.find(|version| self.is_rolled_back(*version))
+    }
+
+    /// Refuses a new run, or a retry of `retried`, with a version that was rolled back. Vouching does
+    /// not change that, because it is about the builds that exist.
+    pub fn check_may_run(
+        &self,
+        name: &str,
+        version: u32,
+        retried: Option<&RunId>,
+    ) -> Result<(), RolledBackVersion> {
+        if !self.rolled_back.contains(version) {
+            return Ok(());
+        }
+        Err(RolledBackVersion {
+            pipeline: name.to_owned(),
+            version,
+            is_withdrawn: version == self.current,
+            retried: retried.cloned(),
+        })
+    }
+
+    /// Lifts the mark of the current version, to which a user has returned.
+    pub(crate) fn trust_current_version(&mut self) {
+        if self.rolled_back.contains(self.current) {
+            Arc::make_mut(&mut self.rolled_back.0).remove(&self.current);
+            self.measure_definition();
+        }
+    }
+}

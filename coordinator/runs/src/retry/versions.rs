@@ -1,0 +1,51 @@
+//! Keeps a retry from running a rolled-back version of a deployed pipeline, or keeping its steps.
+//!
+//! `retry --latest` moves a run to another version, so its results can come from several. The run
+//! records all of them, because any one may be rolled back later.
+
+use dagmar_common::context::RunContext;
+use dagmar_common::error::Error;
+use dagmar_interpreter::retry::PlanReason;
+use dagmar_record::Submission;
+
+use crate::RunBackend;
+
+/// The state machine checks this too, but only after a paused run has been ended, and not in a dry
+/// run.
+pub(super) fn check_may_run(backend: &impl RunBackend, next: &Submission) -> Result<(), Error> {
+    if let Some(deployment) = &next.context.deployment
+        && let Some(pipeline) = backend.deployed_pipeline(&deployment.pipeline)?
+    {
+        pipeline
+            .check_may_run(&deployment.pipeline, deployment.version, Some(&next.run))
+            .map_err(|refused| refused.error())?;
+    }
+    Ok(())
+}
+
+/// A reason to keep none of the steps of `earlier`. Even a step that a good version has run may have
+/// been followed by a bad one that overwrote its data.
+pub(crate) fn rollback_reason(
+    backend: &impl RunBackend,
+    earlier: &RunContext,
+) -> Result<Option<PlanReason>, Error> {
+    let Some(deployment) = &earlier.deployment else {
+        return Ok(None);
+    };
+    let pipeline = backend.deployed_pipeline(&deployment.pipeline)?;
+    let version = pipeline.and_then(|pipeline| pipeline.first_rolled_back(deployment.versions()));
+    Ok(version.map(PlanReason::RolledBack))
+}
+
+/// Records in `next` the versions of `earlier`, unless it `starts_afresh`.
+pub(super) fn record_kept(next: &mut RunContext, earlier: &RunContext, starts_afresh: bool) {
+    let (Some(next), Some(earlier)) = (&mut next.deployment, &earlier.deployment) else {
+        return;
+    };
+    next.kept_versions.clear();
+    if !starts_afresh {
+        let version = next.version;
+        let others = earlier.versions().filter(|other| *other != version);
+        next.kept_versions.extend(others);
+    }
+}
