@@ -9,6 +9,7 @@ mod rebuilds;
 mod recall;
 mod references;
 mod releases;
+mod rollbacks;
 mod triggers;
 mod versions;
 

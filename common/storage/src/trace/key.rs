@@ -136,7 +136,7 @@ impl fmt::Display for KeyPart {
             KeyPart::Variable(name) => write!(f, "variable {name}"),
             KeyPart::Secret(name) => write!(f, "secret {name}"),
             KeyPart::Directory => f.write_str("the project's directory"),
-            KeyPart::BuildInputs => f.write_str("an upstream run or object"),
+            KeyPart::BuildInputs => f.write_str("an upstream run, an object or a rollback"),
             KeyPart::HostCpus => f.write_str("the number of CPUs of the machine"),
         }
     }

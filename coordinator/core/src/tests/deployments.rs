@@ -4,6 +4,7 @@ mod backfills;
 mod builds;
 mod child_builds;
 mod keys;
+mod rollbacks;
 mod size_limits;
 mod status;
 

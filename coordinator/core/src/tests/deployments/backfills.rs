@@ -41,7 +41,7 @@ fn daily_from(upstream: &str, mapping: Mapping) -> Settings {
 }
 
 impl Cluster {
-    fn plan_backfill(&self, request: BackfillRequest) -> BackfillPlan {
+    pub(super) fn plan_backfill(&self, request: BackfillRequest) -> BackfillPlan {
         self.reconciler()
             .plan_backfill(request)
             .expect("it is valid")

@@ -50,7 +50,7 @@ const fn dependant(name: &'static str, inputs: &'static [&'static str]) -> Pipel
     }
 }
 
-fn run_step(name: &str, pipeline: &str) -> Step {
+pub(super) fn run_step(name: &str, pipeline: &str) -> Step {
     let child = Wait::Run {
         output: None,
         pipeline: pipeline.to_owned(),
@@ -100,7 +100,7 @@ impl Cluster {
     }
 
     /// Lets a run succeed, with all the children that it has yet to start.
-    fn succeed_with_children(&mut self, run: &str) {
+    pub(super) fn succeed_with_children(&mut self, run: &str) {
         while self.requested_child(run).is_some() {
             let child = self.start_child_of(run);
             self.succeed_with_children(&child);

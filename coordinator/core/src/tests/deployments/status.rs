@@ -16,7 +16,7 @@ fn with_deadline(mut settings: Settings) -> Settings {
     settings
 }
 
-fn with_refresh(mut settings: Settings) -> Settings {
+pub(super) fn with_refresh(mut settings: Settings) -> Settings {
     settings.0.refresh = Span::parse("7d");
     settings
 }
@@ -30,13 +30,13 @@ fn cumulative(mut settings: Settings) -> Settings {
     settings
 }
 
-fn set_paused(cluster: &mut Cluster, name: &str, is_paused: bool) {
+pub(super) fn set_paused(cluster: &mut Cluster, name: &str, is_paused: bool) {
     let by = is_paused.then(|| "anna".to_owned());
     cluster.change(name, PipelineChange::Pause { by });
 }
 
 /// Proposes everything twice, as an old and a new leader might, and returns the new alerts.
-fn raise_alerts(cluster: &mut Cluster) -> Vec<PartitionAlert> {
+pub(super) fn raise_alerts(cluster: &mut Cluster) -> Vec<PartitionAlert> {
     let before = cluster.harness.state.alerts().last_number();
     for command in cluster.reconciler().commands(&Namespace::DEFAULT) {
         assert_eq!(cluster.apply(command.clone().into()), Reply::Done);
@@ -61,7 +61,11 @@ fn raise_alerts(cluster: &mut Cluster) -> Vec<PartitionAlert> {
 
 /// Updates a reconciler, and checks that it agrees with a new one.
 #[track_caller]
-fn counts(reconciler: &mut Reconciler, cluster: &Cluster, name: &str) -> PartitionCounts {
+pub(super) fn counts(
+    reconciler: &mut Reconciler,
+    cluster: &Cluster,
+    name: &str,
+) -> PartitionCounts {
     let changes = cluster
         .harness
         .state

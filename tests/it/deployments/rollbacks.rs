@@ -1,0 +1,99 @@
+//! A rollback makes what its version has built stale, and that version runs no more.
+
+use serde_json::{Value as Json, json};
+
+use super::{DAILY, Deployer, of_partitions};
+use crate::support::assertions::{assert_exit, assert_success};
+
+const DAY: &str = "2026-01-02";
+
+/// Only `publish` differs between the versions, and it alone would run again after an edit.
+fn deploy_sales(deployer: &Deployer, word: &str) {
+    let steps = format!(
+        "steps:\n  extract: {{command: echo extract >> DIR/log}}\n  \
+         publish: {{needs: [extract], command: echo {word} >> DIR/log}}"
+    );
+    deployer.deploy("sales", &format!("{DAILY}{steps}"), &[]);
+}
+
+fn status(deployer: &Deployer, name: &str) -> Json {
+    deployer.json(&format!("pipeline show {name} --partitions {DAY}"))["partitions"][0].clone()
+}
+
+#[test]
+fn a_rolled_back_version_is_not_retried_and_a_repair_keeps_none_of_its_steps() {
+    let deployer = Deployer::new();
+    deploy_sales(&deployer, "good");
+    deploy_sales(&deployer, "bad");
+    let report = format!("{DAILY}on: {{success: [sales]}}\nsteps: {{mail: {{command: 'true'}}}}");
+    deployer.deploy("report", &report, &[]);
+    assert_success(deployer.dagmar(&format!("backfill sales {DAY} --downstream --wait")));
+    assert_eq!(deployer.take_log(), ["extract", "bad"]);
+
+    let rollback = deployer.dagmar("pipeline rollback sales");
+    let expected = [
+        "now stale: 1 build of version 2 of sales",
+        "dagmar backfill --stale",
+        "dagmar pipeline vouch sales 2",
+    ];
+    assert_exit(rollback, 0, &expected);
+    let stale = deployer.json("backfill --stale --dry-run");
+    assert_eq!(of_partitions(&stale, "pipeline"), ["sales", "report"]);
+    let selected = deployer.json("backfill sales --version 2 --dry-run");
+    assert_eq!(of_partitions(&selected, "key"), [DAY]);
+
+    let run = format!("sales-{DAY}");
+    for flags in ["--step publish", "--downstream", "--original", "--dry-run"] {
+        let refused = deployer.dagmar(&format!("retry {run} {flags}"));
+        assert_exit(refused, 2, &["was rolled back", "--latest"]);
+    }
+    assert_success(deployer.dagmar(&format!("backfill sales {DAY} --step publish --wait")));
+    assert_eq!(deployer.take_log(), ["extract", "good"]);
+    assert_eq!(status(&deployer, "sales")["state"], "succeeded");
+
+    let repair = format!("retry {run} --latest --downstream");
+    let invalidated = deployer.dagmar(&format!("catalog invalidate {run} -m wrong"));
+    assert_exit(invalidated, 0, &[&format!("dagmar retry {run} --latest")]);
+    assert_success(deployer.dagmar(&repair));
+    assert_eq!(status(&deployer, "report")["state"], "succeeded");
+}
+
+#[test]
+fn a_build_is_stale_if_it_keeps_steps_of_a_rolled_back_version() {
+    let deployer = Deployer::new();
+    deploy_sales(&deployer, "first");
+    deploy_sales(&deployer, "second");
+    assert_success(deployer.dagmar(&format!("backfill sales {DAY} --wait")));
+    deploy_sales(&deployer, "third");
+    assert_success(deployer.dagmar(&format!("retry sales-{DAY} --latest")));
+    assert_eq!(deployer.take_log(), ["extract", "second", "third"]);
+
+    deployer.json("pipeline rollback sales --to 1");
+    deployer.json("pipeline rollback sales --to 3");
+    let reason = "built by version 2, which was rolled back";
+    assert_eq!(status(&deployer, "sales")["reason"], reason);
+    assert_success(deployer.dagmar(&format!("retry sales-{DAY} --latest")));
+    assert_eq!(deployer.take_log(), ["extract", "third"]);
+    assert_eq!(status(&deployer, "sales")["state"], "succeeded");
+}
+
+#[test]
+fn the_rollback_of_a_release_marks_the_pipelines_that_it_withdraws() {
+    let deployer = Deployer::new();
+    let text = format!("{DAILY}steps: {{work: {{command: 'true'}}}}");
+    deployer.checkout.write("fresh.yaml", &text);
+    assert_success(deployer.in_checkout(&["deploy", "."]));
+    assert_success(deployer.dagmar(&format!("backfill fresh {DAY} --wait")));
+
+    let rollback = deployer.json("pipeline rollback --release");
+    assert_eq!(rollback["builds"][0]["succeeded"], 1);
+    assert_eq!(status(&deployer, "fresh")["state"], "stale");
+
+    let vouched = deployer.json("pipeline vouch --release 1");
+    assert_ne!(vouched["builds"][0]["vouched_by"], json!(null));
+    assert_eq!(status(&deployer, "fresh")["state"], "succeeded");
+    let run = format!("run fresh -p day={DAY}");
+    assert_exit(deployer.dagmar(&run), 2, &["dagmar pipeline resume fresh"]);
+    deployer.json("pipeline resume fresh");
+    assert_success(deployer.dagmar(&run));
+}
