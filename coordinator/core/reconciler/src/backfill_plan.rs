@@ -185,10 +185,9 @@ impl Planner<'_> {
             return self.add_matching(&rules, stale, request);
         }
         if request.version.is_some() {
-            let partitioning = rules.calendar.partitioning();
             let recorded = rules.pipeline.partitions.iter().map(|(id, _)| id);
             let named: Vec<PartitionId> = recorded
-                .filter(|id| is_named(id) && partitioning.contains(id))
+                .filter(|id| is_named(id) && rules.pipeline.has_partition(id))
                 .collect();
             return self.add_matching(&rules, named.iter(), request);
         }

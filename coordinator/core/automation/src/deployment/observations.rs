@@ -218,7 +218,10 @@ impl Observations {
     /// Forgets the keys and the partitions that a new version no longer has.
     pub(crate) fn restrict_to(&mut self, partitioning: &Partitioning) {
         Arc::make_mut(&mut self.ready).retain(|id, _| partitioning.contains(id));
-        Arc::make_mut(&mut self.alerted).retain(|(_, key), _| partitioning.has_key(key.as_ref()));
+        // A removed key keeps its builds, and a deploy must not alert the stale ones again.
+        Arc::make_mut(&mut self.alerted).retain(|(problem, key), _| {
+            problem.is_staleness() || partitioning.has_key(key.as_ref())
+        });
     }
 }
 
