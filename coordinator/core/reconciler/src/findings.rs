@@ -8,7 +8,7 @@ use dagmar_automation::command::AutomationCommand;
 use dagmar_automation::deployment::{Finding, ON_TIME, Observation, PipelineChange};
 use dagmar_common::collections::{SortedMap, SortedSet};
 use dagmar_common::namespace::Namespace;
-use dagmar_common::partition::{Calendar, PartitionId};
+use dagmar_common::partition::{Calendar, PartitionId, PartitionNo};
 use dagmar_record::alert::{PartitionAlert, PartitionProblem, truncated};
 
 use super::launches::busy_partitions;
