@@ -116,6 +116,8 @@ pub(crate) fn describe(name: &str, rules: &Rules<'_>, id: &PartitionId) -> v1::P
         PartitionState::Stale(_) => v1::PartitionState::Stale,
     };
 
+    let is_history = status.state == PartitionState::Missing(MissingReason::History);
+
     // Many partitions of one upstream pipeline can be in the way. They are listed together.
     let mut waiting_for: Vec<String> = status.obstacles().iter().map(condition_name).collect();
     waiting_for.dedup();
@@ -127,7 +129,8 @@ pub(crate) fn describe(name: &str, rules: &Rules<'_>, id: &PartitionId) -> v1::P
         state: state.into(),
         reason: rules.reason(id, &status),
         is_late: status.is_late,
-        is_history: status.state == PartitionState::Missing(MissingReason::History),
+        is_history,
+        is_unneeded: is_history && !rules.pipeline().is_required(id),
         due_time: Some(timestamp(rules.due(id.number))),
         run: build.map(build_to_wire),
         waiting_for,
