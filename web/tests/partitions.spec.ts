@@ -54,3 +54,57 @@ steps: {publish: {command: "true"}}`,
   await page.goto(server.url(`/pipeline/report?partitions=${DAYS}`));
   await expect(page.getByRole("link", { name: /^publish: done/ })).toHaveCount(2);
 });
+
+test("the strip leads to one failed hour among years, and a blocked plan cannot start", async ({
+  page,
+  project,
+}) => {
+  const partition = "{hour: {every: hour, from: 2025-01-01}, customer: [acme, globex]}";
+  project.write(
+    "events.yaml",
+    `name: events
+partition: ${partition}
+steps: {load: {command: 'case $customer/$hour in globex/*T05*) exit 1; esac'}}`,
+  );
+  project.write(
+    "clicks.yaml",
+    `name: clicks
+partition: ${partition}
+on: {success: events}
+steps: {count: {command: "true"}}`,
+  );
+  const [server] = await project.cluster();
+  await project.dagmar("deploy", "events.yaml");
+  await project.exec("backfill", "events", "2025-03-10T04:00..2025-03-10T06:00", "--wait");
+  await page.goto(server.url("/pipeline/events?partitions=2025-12-01"));
+
+  const strip = page.getByRole("toolbar", { name: "All partitions" });
+  const failed = strip.getByRole("link", { name: /1 failed, [\d,]+ never built, 5 done/ });
+  const failedCell = page.getByRole("link", { name: /Mar 10, 05:00, globex: failed/ });
+  await expect(failed).toHaveAttribute("data-state", "failed");
+  await expect(failedCell).toHaveCount(0);
+  await expectAccessible(page);
+  await failed.click();
+  await expect(failedCell).toBeInViewport();
+  await expect(failed).toHaveAttribute("aria-current");
+
+  await page.keyboard.press("Home");
+  await page.keyboard.press("Enter");
+  await expect(strip.getByRole("link").first()).toHaveAttribute("aria-current");
+  await expect(failedCell).toHaveCount(0);
+  await expect(strip.locator("[tabindex='0']")).toBeFocused();
+
+  await project.dagmar("deploy", "clicks.yaml");
+  await page.goto(server.url("/pipeline/clicks"));
+  await page.getByRole("button", { name: "Backfill", exact: true }).click();
+  const dialog = page.getByRole("dialog");
+  await dialog.getByLabel("From").fill("2025-03-10T05:00");
+  await dialog.getByLabel("To", { exact: true }).fill("2025-03-10T05:00");
+  await expect(dialog.getByRole("list", { name: "Plan" })).toHaveText(
+    "clicks: 2025-03-10 05:00/acme",
+  );
+  await dialog.getByLabel("customer").selectOption("globex");
+  await expect(dialog).toContainText("Nothing can run yet.");
+  await expect(dialog.getByText("which has failed")).toHaveCount(1);
+  await expect(dialog.getByRole("button", { name: "Start backfill" })).toBeDisabled();
+});

@@ -1227,6 +1227,8 @@ export interface components {
             partitions?: string;
             /** @description Only the partitions with these keys of the second dimension. Defaults to all keys. */
             dimensionKeys?: string[];
+            /** @description Also returns `spans`. */
+            includeSpans?: boolean;
         };
         GetPipelineResponse: {
             pipeline?: components["schemas"]["PipelineSummary"];
@@ -1250,6 +1252,8 @@ export interface components {
             olderPartitions?: string;
             /** @description The same after `partitions`. */
             newerPartitions?: string;
+            /** @description All partitions whose periods have ended, of all keys, in at most 200 spans, oldest first. All but the last have the same number of periods. */
+            spans?: components["schemas"]["PartitionSpan"][];
         };
         GetProgressRequest: {
             runId?: string;
@@ -2133,6 +2137,14 @@ export interface components {
             /** @description From before the first deploy, and never built. These need no attention. */
             history?: number;
         };
+        /** @description Consecutive periods of a pipeline, with all their keys. */
+        PartitionSpan: {
+            /** @description Its periods, as `FROM..TO`. */
+            partitions?: string;
+            counts?: components["schemas"]["PartitionCounts"];
+            /** @description The range to request in order to see its worst partition: up to 31 periods around that one. */
+            page?: string;
+        };
         /** @enum {string} */
         PartitionState: "PARTITION_STATE_UNSPECIFIED" | "PARTITION_STATE_MISSING" | "PARTITION_STATE_WAITING" | "PARTITION_STATE_QUEUED" | "PARTITION_STATE_RUNNING" | "PARTITION_STATE_SUCCEEDED" | "PARTITION_STATE_FAILED" | "PARTITION_STATE_CANCELLED" | "PARTITION_STATE_STALE";
         /** @description The latest state of one partition. */
@@ -2270,6 +2282,10 @@ export interface components {
             refresh?: string;
             /** @description Without partitions: whether the result of its latest ended build is good, failed or stale. Unlike `last_run`, it ignores runs that do not count. Unspecified if there is no such build. */
             resultState?: components["schemas"]["PartitionState"];
+            /** @description The other pipelines whose latest success its parameters refer to, as with `train@latest`. */
+            referencedPipelines?: string[];
+            /** @description The aliases that its parameters refer to, such as `churn@prod`. */
+            referencedAliases?: string[];
         };
         /** @description An immutable version of a deployed pipeline. */
         PipelineVersion: {
@@ -2432,6 +2448,19 @@ export interface components {
         QuotaLimit: {
             /** @description Absent for no limit. */
             limit?: number;
+        };
+        /** @description Two traced steps that use the same file in one directory, although nothing orders them. */
+        Race: {
+            /** @description The file, from the root of the project. */
+            path?: string;
+            /** @description The path of the step whose result depends on the order. */
+            step?: string;
+            /** @description The path of the step that writes the file. */
+            other?: string;
+            /** @description Whether `step` writes the file too. */
+            isWrittenByBoth?: boolean;
+            /** @description Whether `other` has changed content that `step` used, which fails the run. */
+            isError?: boolean;
         };
         /** @description One process of an attempt of a step with `nodes`. */
         RankRecord: {
@@ -3523,6 +3552,8 @@ export interface components {
             exception?: string;
             /** @description Salted hashes of the Python globals that the step's code names: a line with the salt, and a line `HASH NAME` for each. */
             globals?: string;
+            /** @description The races with steps that had ended before this one, errors first. */
+            races?: components["schemas"]["Race"][];
         };
         /** @description A top-level step of a run, or a nested map. */
         StepProgress: {
@@ -4041,6 +4072,7 @@ export type ParameterKind = components['schemas']['ParameterKind'];
 export type ParentRun = components['schemas']['ParentRun'];
 export type Partition = components['schemas']['Partition'];
 export type PartitionCounts = components['schemas']['PartitionCounts'];
+export type PartitionSpan = components['schemas']['PartitionSpan'];
 export type PartitionState = components['schemas']['PartitionState'];
 export type PartitionStatus = components['schemas']['PartitionStatus'];
 export type PausePipelineRequest = components['schemas']['PausePipelineRequest'];
@@ -4074,6 +4106,7 @@ export type PutCheckpointResponse = components['schemas']['PutCheckpointResponse
 export type PythonPipeline = components['schemas']['PythonPipeline'];
 export type QueuedSteps = components['schemas']['QueuedSteps'];
 export type QuotaLimit = components['schemas']['QuotaLimit'];
+export type Race = components['schemas']['Race'];
 export type RankRecord = components['schemas']['RankRecord'];
 export type ReadArtifactRequest = components['schemas']['ReadArtifactRequest'];
 export type ReadArtifactResponse = components['schemas']['ReadArtifactResponse'];

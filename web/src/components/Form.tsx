@@ -22,6 +22,31 @@ export function Field({ label, hint, children }: FieldProps) {
   );
 }
 
+interface TextFieldProps {
+  label: string;
+  hint?: string;
+  required?: boolean;
+  /** The id of a `datalist` with suggestions. */
+  list?: string;
+  value: string;
+  onChange: (value: string) => void;
+}
+
+export function TextField({ label, hint, onChange, ...input }: TextFieldProps) {
+  return (
+    <Field label={label} hint={hint}>
+      {(attributes) => (
+        <input
+          {...attributes}
+          {...input}
+          type="text"
+          onInput={(event) => onChange(event.currentTarget.value)}
+        />
+      )}
+    </Field>
+  );
+}
+
 const SEARCH_DELAY_MS = 200;
 
 interface SearchInputProps {

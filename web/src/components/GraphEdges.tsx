@@ -8,7 +8,15 @@ export function GraphEdges({ width, height, edges }: Layout<unknown>) {
   const arrow = useId();
   return (
     <svg class={styles.edges} width={width} height={height} aria-hidden="true">
-      <marker id={arrow} viewBox="0 0 8 8" refX="8" refY="4" markerWidth="4.5" markerHeight="4.5">
+      <marker
+        id={arrow}
+        viewBox="0 0 8 8"
+        refX="8"
+        refY="4"
+        markerWidth="4.5"
+        markerHeight="4.5"
+        orient="auto"
+      >
         <path d="M0,0 L8,4 L0,8 Z" fill="currentcolor" stroke="none" />
       </marker>
       {edges.map(({ from, to, isDashed, path }) => (

@@ -35,9 +35,10 @@ function curveThrough(points: Point[]): string {
   return segments.join("");
 }
 
-const sidesOf = ({ x, y }: Point): [Point, Point] => [
-  { x: x - NODE_WIDTH / 2, y },
-  { x: x + NODE_WIDTH / 2, y },
+/** Where an edge enters and leaves a column of nodes. `direction` is 1 for right and -1 for left. */
+const sidesOf = ({ x, y }: Point, direction: number): [Point, Point] => [
+  { x: x - (direction * NODE_WIDTH) / 2, y },
+  { x: x + (direction * NODE_WIDTH) / 2, y },
 ];
 
 /** Places the nodes from left to right. */
@@ -61,8 +62,11 @@ export function layOut<Node extends { id: string }>(
     const to = keyOf(edge.to);
     // Between its ends, an edge has points that alternate between gaps and columns of nodes.
     const inner: Point[] = graph.edge(from, to).points.slice(1, -1);
-    const crossings = inner.filter((_, index) => index % 2 === 1).flatMap(sidesOf);
-    const [start, end] = [sidesOf(graph.node(from))[1], sidesOf(graph.node(to))[0]];
+    // The edge that closes a cycle points to the left.
+    const direction = Math.sign(graph.node(to).x - graph.node(from).x);
+    const sides = (centre: Point) => sidesOf(centre, direction);
+    const crossings = inner.filter((_, index) => index % 2 === 1).flatMap(sides);
+    const [start, end] = [sides(graph.node(from))[1], sides(graph.node(to))[0]];
     return { edge, points: [start, ...crossings, end] };
   });
   // The bounds of the layout leave out the edges that pass above or below all nodes.

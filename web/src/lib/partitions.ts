@@ -28,9 +28,12 @@ export function listNotDone(counts: PartitionCounts): { state: State; text: stri
   return [...notDone, { state: "unbuilt", text: `${formatCount(counts.history)} never built` }];
 }
 
+export const worstState = (counts: PartitionCounts): State =>
+  listNotDone(counts)[0]?.state ?? (counts.done ? "done" : "unbuilt");
+
 /** The worst state among the partitions of a pipeline, or else the state of its latest build. */
 export function pipelineState({ partitionCounts, resultState, errors }: PipelineSummary): State {
   if (errors?.length) return "failed";
   if (!partitionCounts) return resultState ? stateOf(resultState) : "unbuilt";
-  return listNotDone(partitionCounts)[0]?.state ?? (partitionCounts.done ? "done" : "unbuilt");
+  return worstState(partitionCounts);
 }

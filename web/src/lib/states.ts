@@ -18,6 +18,7 @@ export type Tone = "neutral" | "accent" | "success" | "danger" | "warning" | "in
 export const STATES = {
   waiting: { label: "waiting", tone: "neutral" },
   unbuilt: { label: "no run", tone: "neutral" },
+  unneeded: { label: "not needed", tone: "neutral" },
   missing: { label: "missing", tone: "danger" },
   late: { label: "late", tone: "warning" },
   stale: { label: "stale", tone: "warning" },
@@ -27,6 +28,7 @@ export const STATES = {
   paused: { label: "paused", tone: "warning" },
   interrupted: { label: "interrupted", tone: "warning" },
   done: { label: "done", tone: "success" },
+  adopted: { label: "adopted", tone: "success" },
   cached: { label: "cached", tone: "cached" },
   failed: { label: "failed", tone: "danger" },
   lost: { label: "worker lost", tone: "danger" },

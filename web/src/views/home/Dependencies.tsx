@@ -30,13 +30,20 @@ export function Dependencies({ page: { pipelines: listed = [], totalSize = 0 }, 
   const pipelines = needsOtherPages
     ? (all.data?.pipelines ?? [])
     : listed.flatMap(({ deployment }) => deployment ?? []);
-  if (!pipelines.some(({ upstream }) => upstream?.length)) return null;
+  const hasReferences = pipelines.some(
+    ({ referencedPipelines, referencedAliases }) => referencedPipelines || referencedAliases,
+  );
+  if (!hasReferences && !pipelines.some(({ upstream }) => upstream?.length)) return null;
 
   const hasStale = pipelines.some(({ partitionCounts }) => partitionCounts?.stale);
+  const notes = [
+    isPartial && "of the pipelines listed below",
+    hasReferences && "dashed arrows are references to an alias or to the latest success",
+  ];
   return (
     <Card
       title="Dependencies"
-      note={isPartial && "of the pipelines listed below"}
+      note={notes.filter(Boolean).join("; ")}
       actions={hasStale && <RebuildButton small />}
       flush
     >

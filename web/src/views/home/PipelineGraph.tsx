@@ -1,14 +1,19 @@
 import { useMemo } from "preact/hooks";
-import type { PipelineSummary } from "@/api/schema";
+import { call } from "@/api/client";
+import { useCall } from "@/api/queries";
+import type { Alias, PipelineSummary } from "@/api/schema";
 import { GraphEdges } from "@/components/GraphEdges";
 import { PanZoom } from "@/components/PanZoom";
 import { StatusIcon } from "@/components/Status";
+import { formatTarget } from "@/lib/aliases";
 import { capitalize } from "@/lib/format";
 import { type Edge, layOut } from "@/lib/graph-layout";
 import { listNotDone, pipelineState } from "@/lib/partitions";
 import { urls } from "@/lib/router";
-import { STATES } from "@/lib/states";
+import { STATES, type State } from "@/lib/states";
+import { formatList } from "@/lib/triggers";
 import type { Rect } from "@/lib/viewport";
+import { useEachRun } from "@/views/pipeline/queries";
 import styles from "./PipelineGraph.module.css";
 
 const NODE_HEIGHT = 56;
@@ -25,19 +30,63 @@ export interface PipelineGraphProps {
   isPartial: boolean;
 }
 
-/** Pipelines with their status, and an arrow to each from those that it depends on. */
-export function PipelineGraph({ pipelines, isPartial }: PipelineGraphProps) {
-  const edges = pipelines.flatMap(({ name = "", upstream = [] }) =>
-    upstream.map((from) => ({ from, to: name })),
+/** The aliases that the pipelines refer to, and for each the pipeline of the run that it points to. */
+function useAliases(pipelines: PipelineSummary[]) {
+  const names = new Set(pipelines.flatMap(({ referencedAliases = [] }) => referencedAliases));
+  const listed = useCall("RunService/ListAliases", {}, { enabled: names.size > 0, poll: true });
+  const aliases = listed.data?.aliases?.filter(({ name = "" }) => names.has(name)) ?? [];
+  const runs = useEachRun("progress", aliases, (runId, signal) =>
+    call("RunService/GetProgress", { runId, maxSteps: 1 }, signal),
   );
+  const sourceOf = ({ runId = "" }: Alias) => runs.data?.get(runId)?.summary?.pipeline;
+  return { names, aliases, sourceOf };
+}
+
+function edgesTo(pipeline: PipelineSummary): Edge[] {
+  const {
+    name: to = "",
+    upstream = [],
+    referencedPipelines = [],
+    referencedAliases = [],
+  } = pipeline;
+  const referenced = [...referencedPipelines, ...referencedAliases];
+  return [
+    ...upstream.map((from) => ({ from, to })),
+    ...referenced
+      .filter((from) => !upstream.includes(from))
+      .map((from) => ({ from, to, isDashed: true })),
+  ];
+}
+
+/** Pipelines and aliases with their status, and an arrow to each from what it is built from. */
+export function PipelineGraph({ pipelines, isPartial }: PipelineGraphProps) {
+  const { names, aliases, sourceOf } = useAliases(pipelines);
+  const edges = pipelines.flatMap(edgesTo);
+  for (const alias of aliases) {
+    const from = sourceOf(alias);
+    if (from) edges.push({ from, to: alias.name ?? "", isDashed: true });
+  }
   // biome-ignore lint/correctness/useExhaustiveDependencies: a change of status moves nothing
   const layout = useMemo(() => layOutPipelines(edges), [JSON.stringify(edges)]);
-  const byName = new Map(pipelines.map((pipeline) => [pipeline.name, pipeline]));
+  const describe = (id: string) =>
+    names.has(id)
+      ? describeAlias(aliases.find(({ name }) => name === id))
+      : describePipeline(
+          id,
+          pipelines.find(({ name }) => name === id),
+          isPartial,
+        );
   return (
     <PanZoom label="Graph of pipelines" width={layout.width} height={layout.height}>
       <GraphEdges {...layout} />
       {layout.nodes.map(({ node: { id }, box }) => (
-        <Node key={id} name={id} pipeline={byName.get(id)} isPartial={isPartial} box={box} />
+        <Node
+          key={id}
+          name={id}
+          sources={edges.filter(({ to }) => to === id).map(({ from }) => from)}
+          box={box}
+          {...describe(id)}
+        />
       ))}
     </PanZoom>
   );
@@ -53,24 +102,50 @@ function describeData(pipeline: PipelineSummary): string {
   return partitionCounts ? "current" : `latest build ${STATES[state].label}`;
 }
 
-interface NodeProps {
+interface Description {
+  /** Absent for something that does not exist, or is not listed. */
+  state?: State;
+  detail: string;
+  href?: string;
+}
+
+function describePipeline(
+  name: string,
+  pipeline: PipelineSummary | undefined,
+  isPartial: boolean,
+): Description {
+  const href = urls.pipeline(name);
+  if (!pipeline) return { detail: isPartial ? "Not listed here" : "Not deployed", href };
+  const data = describeData(pipeline);
+  const detail = capitalize(pipeline.pausedBy ? `paused, ${data}` : data);
+  return { state: pipelineState(pipeline), detail, href };
+}
+
+function describeAlias(alias?: Alias): Description {
+  if (!alias) return { detail: "Not set" };
+  const { recall, runId, step } = alias;
+  const href = urls.step(runId, step);
+  const target = formatTarget(alias);
+  if (!recall) return { state: "done", detail: target, href };
+  const cause = recall.cause ?? `${recall.invalidatedRunId} was invalidated`;
+  if (recall.stale) return { state: "stale", detail: `Stale: ${cause}`, href };
+  return { state: "failed", detail: `Invalidated: ${target}`, href };
+}
+
+interface NodeProps extends Description {
   name: string;
-  /** Absent for an upstream pipeline that is not deployed, or not among those listed. */
-  pipeline?: PipelineSummary;
-  isPartial: boolean;
+  /** Where its arrows come from, for those who cannot see them. */
+  sources: string[];
   box: Rect;
 }
 
-function Node({ name, pipeline, isPartial, box: { x, y, width, height } }: NodeProps) {
-  const state = pipeline && pipelineState(pipeline);
-  const absence = isPartial ? "not listed here" : "not deployed";
-  const data = pipeline ? describeData(pipeline) : absence;
-  const detail = capitalize(pipeline?.pausedBy ? `paused, ${data}` : data);
+function Node({ name, state, detail, href, sources, box: { x, y, width, height } }: NodeProps) {
+  const lines = [name, detail, sources.length > 0 && `From ${formatList(sources)}`];
   return (
     <a
       class={styles.node}
-      href={urls.pipeline(name)}
-      title={`${name}\n${detail}`}
+      href={href}
+      title={lines.filter(Boolean).join("\n")}
       data-tone={state && STATES[state].tone}
       style={{ left: `${x}px`, top: `${y}px`, width: `${width}px`, height: `${height}px` }}
     >

@@ -5,6 +5,7 @@ import { Facts } from "@/components/Page";
 import { StatusIcon } from "@/components/Status";
 import { Tooltip } from "@/components/Tooltip";
 import { classes } from "@/lib/classes";
+import { moveAmongLinks } from "@/lib/keyboard";
 import { urls } from "@/lib/router";
 import { hasEnded, STATES, stateOf } from "@/lib/states";
 import styles from "./ResultStrip.module.css";
@@ -23,25 +24,13 @@ export function ResultStrip({ pipeline, runs }: { pipeline: string; runs: RunSum
   const described = target && runs.find(({ runId }) => runId === target.runId);
   const hideTooltip = () => setTarget(undefined);
 
-  const onKeyDown = (event: KeyboardEvent & { currentTarget: HTMLElement }) => {
-    if (event.altKey || event.metaKey) return;
-    const links = [...event.currentTarget.querySelectorAll("a")];
-    const index = links.findIndex((link) => link.matches(":focus"));
-    const next = { ArrowLeft: index - 1, ArrowRight: index + 1, Home: 0, End: links.length - 1 }[
-      event.key
-    ];
-    if (next === undefined) return;
-    event.preventDefault();
-    links[next]?.focus();
-  };
-
   return (
     <>
       <div
         class={styles.strip}
         role="toolbar"
         aria-label={`Latest runs of ${pipeline}`}
-        onKeyDown={onKeyDown}
+        onKeyDown={moveAmongLinks}
         onMouseLeave={hideTooltip}
       >
         {Array.from({ length: SLOT_COUNT - runs.length }, (_, slot) => (

@@ -1,13 +1,25 @@
 import { useState } from "preact/hooks";
 import { newRequestId } from "@/api/client";
 import { useCall } from "@/api/queries";
-import type { BackfillFilter, CreateBackfillRequest, PipelineSummary } from "@/api/schema";
+import type {
+  BackfillFilter,
+  CreateBackfillRequest,
+  PipelineSummary,
+  PipelineVersion,
+} from "@/api/schema";
 import { Dialog } from "@/components/Dialog";
 import { Field, Segmented } from "@/components/Form";
 import { useDebounced } from "@/lib/hooks";
 import { isShorterThanDay } from "@/lib/partitions";
 import { useRoute } from "@/lib/router";
-import { BackfillPlan, canStart, DownstreamChoice, useCreateBackfill } from "./BackfillPlan";
+import {
+  BackfillPlan,
+  canStart,
+  DownstreamChoice,
+  InputsChoice,
+  useCreateBackfill,
+} from "./BackfillPlan";
+import { Checkbox } from "./Checkbox";
 import { stepNames } from "./columns";
 import styles from "./Forms.module.css";
 import { KeySelect } from "./KeySelect";
@@ -20,15 +32,17 @@ const FILTERS = [
   ["BACKFILL_FILTER_MISSING", "Only missing"],
   ["BACKFILL_FILTER_FAILED", "Only failed"],
   ["BACKFILL_FILTER_STALE", "Only stale"],
+  ["BACKFILL_FILTER_MOVED", "Reference moved"],
 ] as const;
 
 interface Props {
   pipeline: PipelineSummary;
+  versions: PipelineVersion[];
   range: Range;
   onClose: () => void;
 }
 
-export function BackfillDialog({ pipeline, range, onClose }: Props) {
+export function BackfillDialog({ pipeline, versions, range, onClose }: Props) {
   const [first, setFirst] = useState(range[0]);
   const [last, setLast] = useState(range[1]);
   const [filter, setFilter] = useState<BackfillFilter>("BACKFILL_FILTER_UNSPECIFIED");
@@ -36,6 +50,8 @@ export function BackfillDialog({ pipeline, range, onClose }: Props) {
   const [maxRuns, setMaxRuns] = useState(DEFAULT_MAX_RUNS);
   const [key, setKey] = useState(useRoute().query.key);
   const [downstream, setDownstream] = useState(false);
+  const [rebuildInputs, setRebuildInputs] = useState(false);
+  const [version, setVersion] = useState<number>();
   const create = useCreateBackfill(onClose);
 
   const partitions = formatRange([first, last]);
@@ -45,7 +61,9 @@ export function BackfillDialog({ pipeline, range, onClose }: Props) {
     dimensionKeys: key ? [key] : [],
     filter,
     steps,
+    version,
     downstream,
+    rebuildInputs,
   };
   const isComplete = first !== "" && last !== "";
   const settled = useDebounced(partitions);
@@ -84,6 +102,24 @@ export function BackfillDialog({ pipeline, range, onClose }: Props) {
             {({ id }) => <KeySelect id={id} pipeline={pipeline} value={key} onChange={setKey} />}
           </Field>
         )}
+        {versions.length > 1 && (
+          <Field label="Built by">
+            {({ id }) => (
+              <select
+                id={id}
+                value={version ?? ""}
+                onChange={(event) => setVersion(Number(event.currentTarget.value) || undefined)}
+              >
+                <option value="">Any version</option>
+                {versions.map(({ number }) => (
+                  <option key={number} value={number}>
+                    Version {number}
+                  </option>
+                ))}
+              </select>
+            )}
+          </Field>
+        )}
         <Field label="Runs at once">
           {(attributes) => (
             <input
@@ -99,6 +135,7 @@ export function BackfillDialog({ pipeline, range, onClose }: Props) {
       </div>
       <StepChoice pipeline={pipeline} steps={steps} onChange={setSteps} />
       <DownstreamChoice checked={downstream} onChange={setDownstream} />
+      <InputsChoice dryRun={dryRun} checked={rebuildInputs} onChange={setRebuildInputs} />
       <div role="status">{isComplete && <BackfillPlan dryRun={dryRun} />}</div>
     </Dialog>
   );
@@ -155,10 +192,9 @@ function StepChoice({ pipeline: { lastRun }, steps, onChange }: StepChoiceProps)
       </p>
       <div>
         {names.map((name) => (
-          <label key={name} class={styles.checkbox}>
-            <input type="checkbox" checked={steps.includes(name)} onChange={() => toggle(name)} />
+          <Checkbox key={name} checked={steps.includes(name)} onChange={() => toggle(name)}>
             {name}
-          </label>
+          </Checkbox>
         ))}
       </div>
     </details>

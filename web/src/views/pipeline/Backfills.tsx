@@ -37,6 +37,9 @@ function describeScope(backfill: Backfill): string {
     filter === "BACKFILL_FILTER_MISSING" && "only missing",
     filter === "BACKFILL_FILTER_FAILED" && "only failed",
     filter === "BACKFILL_FILTER_STALE" && "only stale",
+    filter === "BACKFILL_FILTER_MOVED" && "only with moved references",
+    backfill.version && `built by version ${backfill.version}`,
+    backfill.rebuildInputs && "with missing results",
     dimensionKeys.length > 0 && `for ${dimensionKeys.join(", ")}`,
     pipelines.length > 1 && `in ${pipelines.length} pipelines`,
     steps.length > 0 && `from ${steps.join(", ")}`,
@@ -124,7 +127,7 @@ const MAX_LINKED_PARTITIONS = 100;
 
 function PartitionsLink({ backfill }: { backfill: Backfill }) {
   const { pipeline, first = "", last = "", total = 0 } = backfill;
-  if (!first) return <span>All stale partitions</span>;
+  if (!first) return <span>Any date</span>;
   const text = describeRange([first, last]);
   if (total > MAX_LINKED_PARTITIONS) return <span>{text}</span>;
   return <a href={urls.pipeline(pipeline, { partitions: formatRange([first, last]) })}>{text}</a>;

@@ -16,6 +16,7 @@ import styles from "./Grid.module.css";
 import { KeySelect } from "./KeySelect";
 import { NoRuns } from "./NoRuns";
 import { Paging, usePagedRuns } from "./Paging";
+import { PartitionStrip } from "./PartitionStrip";
 import { useDeployment } from "./queries";
 import { Reasons } from "./Reasons";
 import { describeRange, type Range } from "./ranges";
@@ -91,13 +92,14 @@ function PartitionGrid({ pipeline, controls, onBackfill }: PartitionGridProps) {
   const { name = "", partitionPeriod: period, partitionTimeZone } = pipeline;
   const { query } = useRoute();
   const page = useDeployment(name, query.partitions, query.key);
-  const { partitions = [], olderPartitions, newerPartitions } = page.data ?? {};
+  const { partitions = [], spans = [], olderPartitions, newerPartitions } = page.data ?? {};
   const cells = partitions.map((partition) => partitionColumn(partition, period));
   // The response decides, because the previous one stays on display while another key loads.
   const keys = [...new Set(partitions.flatMap(({ dimensionKey }) => dimensionKey ?? []))].sort();
   const isByKey = keys.length > 1;
   const columns = isByKey ? periodColumns(partitions, period) : cells;
-  const selection = useSelection(columns.map(({ id }) => id));
+  const periods = columns.map(({ id }) => id);
+  const selection = useSelection(periods);
   const canBackfill = useCan("PipelineService/CreateBackfill");
   const link = (range?: string) => range && withQuery({ partitions: range, selected: undefined });
   const count = plural(columns.length, periodNoun(period));
@@ -130,6 +132,9 @@ function PartitionGrid({ pipeline, controls, onBackfill }: PartitionGridProps) {
             </EmptyState>
           ) : (
             <>
+              {(olderPartitions || newerPartitions) && (
+                <PartitionStrip spans={spans} shown={periods} />
+              )}
               <Grid
                 columns={columns}
                 period={period}

@@ -1,4 +1,5 @@
 import type { PipelineSummary } from "@/api/schema";
+import { formatKey } from "./ranges";
 
 interface Props {
   pipeline: PipelineSummary;
@@ -10,7 +11,8 @@ interface Props {
 
 /** Chooses one key of a pipeline's partitions, such as a customer, or all of them. */
 export function KeySelect({ pipeline, id, value = "", onChange }: Props) {
-  const { dimensionName, dimensionKeys = [] } = pipeline;
+  const { dimensionName, dimensionKeys = [], dimensionKeyStarts } = pipeline;
+  const starts = new Map(Object.entries(dimensionKeyStarts ?? {}));
   return (
     <select
       id={id}
@@ -20,7 +22,10 @@ export function KeySelect({ pipeline, id, value = "", onChange }: Props) {
     >
       <option value="">Every {dimensionName}</option>
       {dimensionKeys.map((key) => (
-        <option key={key}>{key}</option>
+        <option key={key} value={key}>
+          {key}
+          {starts.has(key) && ` (from ${formatKey(starts.get(key) ?? "")})`}
+        </option>
       ))}
     </select>
   );

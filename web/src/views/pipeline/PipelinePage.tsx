@@ -81,6 +81,7 @@ export function PipelinePage({ name }: { name: string }) {
       {pipeline && backfillRange && (
         <BackfillDialog
           pipeline={pipeline}
+          versions={deployment.data?.versions ?? []}
           range={backfillRange}
           onClose={() => setBackfillRange(undefined)}
         />

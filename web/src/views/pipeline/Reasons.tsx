@@ -11,15 +11,17 @@ import styles from "./Grid.module.css";
 const MAX_NAMED_PARTITIONS = 2;
 const FOLDED_COUNT = 5;
 
-/** Says why partitions are not done, also to those who cannot hover over their cells. */
+/** Says why partitions are in their states, also to those who cannot hover over their cells. */
 export function Reasons({ partitions }: { partitions: Column[] }) {
   const [isUnfolded, setUnfolded] = useState(false);
-  const explained = partitions.filter(({ state, reason }) => reason && state !== "unbuilt");
+  const explained = partitions.filter(
+    ({ state, reason }) => reason && state !== "unbuilt" && state !== "unneeded",
+  );
   const groups = [...groupBy(worstFirst(explained), ({ state, reason }) => `${state} ${reason}`)];
   if (groups.length === 0) return null;
   const shown = isUnfolded ? groups : groups.slice(0, FOLDED_COUNT);
   return (
-    <ul class={styles.reasons} aria-label="Partitions that are not done">
+    <ul class={styles.reasons} aria-label="Reasons">
       {shown.map(([id, group]) => (
         <li key={id}>
           <StatusBadge state={group[0].state} />

@@ -5,7 +5,13 @@ import { useCall, useCan } from "@/api/queries";
 import type { CreateBackfillRequest } from "@/api/schema";
 import { Button } from "@/components/Button";
 import { Dialog } from "@/components/Dialog";
-import { BackfillPlan, canStart, DownstreamChoice, useCreateBackfill } from "./BackfillPlan";
+import {
+  BackfillPlan,
+  canStart,
+  DownstreamChoice,
+  InputsChoice,
+  useCreateBackfill,
+} from "./BackfillPlan";
 
 /** Rebuilds the stale partitions of one pipeline, or else of all, after showing the plan. */
 export function RebuildButton({ pipeline, small }: { pipeline?: string; small?: boolean }) {
@@ -24,7 +30,13 @@ export function RebuildButton({ pipeline, small }: { pipeline?: string; small?: 
 function RebuildDialog({ pipeline, onClose }: { pipeline?: string; onClose: () => void }) {
   // Without a pipeline, the stale partitions downstream are included anyway.
   const [downstream, setDownstream] = useState(pipeline !== undefined);
-  const request: CreateBackfillRequest = { pipeline, filter: "BACKFILL_FILTER_STALE", downstream };
+  const [rebuildInputs, setRebuildInputs] = useState(false);
+  const request: CreateBackfillRequest = {
+    pipeline,
+    filter: "BACKFILL_FILTER_STALE",
+    downstream,
+    rebuildInputs,
+  };
   const dryRun = useCall(
     "PipelineService/CreateBackfill",
     { ...request, dryRun: true },
@@ -41,6 +53,7 @@ function RebuildDialog({ pipeline, onClose }: { pipeline?: string; onClose: () =
       onClose={onClose}
     >
       {pipeline && <DownstreamChoice checked={downstream} onChange={setDownstream} />}
+      <InputsChoice dryRun={dryRun} checked={rebuildInputs} onChange={setRebuildInputs} />
       <div role="status">
         <BackfillPlan dryRun={dryRun} />
       </div>

@@ -13,6 +13,7 @@ import { ReleaseCard } from "./ReleaseCard";
 import { RollBackButton } from "./RollBackButton";
 import { useVersionDiff, VersionChanges } from "./VersionChanges";
 import styles from "./Versions.module.css";
+import { VouchButton } from "./Vouching";
 
 const BASES = [
   ["previous", "Previous"],
@@ -45,12 +46,26 @@ export function VersionsTab({ deployment }: { deployment: GetPipelineResponse })
       <div class="stack">
         <Card
           title={`Version ${number}`}
-          actions={!isCurrent && <RollBackButton name={name} version={number} current={current} />}
+          actions={
+            !isCurrent && (
+              <>
+                {shown.isRolledBack && !shown.vouchedBy && (
+                  <VouchButton name={name} version={number} />
+                )}
+                <RollBackButton name={name} version={number} current={current} />
+              </>
+            )
+          }
         >
           <Facts
             facts={[
               ["Project", shown.project],
               ["File", shown.file],
+              [
+                "Its builds",
+                shown.isRolledBack &&
+                  (shown.vouchedBy ? `Vouched for by ${shown.vouchedBy}` : "Stale"),
+              ],
             ]}
           />
         </Card>
@@ -93,6 +108,7 @@ function VersionItem({ version, isCurrent, isShown }: VersionItemProps) {
           Version {number}
         </a>
         {isCurrent && <Tag tone="accent">current</Tag>}
+        {version.isRolledBack && <Tag tone="warning">rolled back</Tag>}
       </span>
       <span class={styles.commit}>
         <Commit commit={commit} dirty={isDirty} repository={project} />

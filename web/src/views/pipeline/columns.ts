@@ -42,14 +42,25 @@ const formatMinute = dateFormat({ hour: "2-digit", minute: "2-digit", hourCycle:
 /** A key is a date in the pipeline's time zone, which must not be shifted to the browser's. */
 const timeOfKey = (key: string) => Date.parse(`${key.slice(0, 10)}T12:00`);
 
-function partitionState({ state, isHistory, isLate }: PartitionStatus): State {
+function partitionState({
+  state,
+  isHistory,
+  isLate,
+  isAdopted,
+  isUnneeded,
+}: PartitionStatus): State {
+  if (isUnneeded) return "unneeded";
   const own = stateOf(state);
+  if (own === "done" && isAdopted) return "adopted";
   if (own === "missing" && isHistory) return "unbuilt";
   return own === "waiting" && isLate ? "late" : own;
 }
 
 export function partitionColumn(partition: PartitionStatus, period?: string): Column {
-  const { key = "", dimensionKey, run, reason, isLate } = partition;
+  const { key = "", dimensionKey, isRunRemoved, isLate, movedReferences = [] } = partition;
+  const run = isRunRemoved ? undefined : partition.run;
+  const reasons = [partition.reason, ...movedReferences, isRunRemoved && "its run was removed"];
+  const reason = reasons.filter(Boolean).join("; ");
   const time = timeOfKey(key);
   const clock = key.slice(11, 16);
   const day = period === "month" ? formatMonthAndYear(time) : formatDay(time);
@@ -65,7 +76,9 @@ const WORST_FIRST: State[] = [
   "queued",
   "waiting",
   "unbuilt",
+  "adopted",
   "done",
+  "unneeded",
 ];
 
 export const worstFirst = (columns: Column[]) =>

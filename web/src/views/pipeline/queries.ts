@@ -19,7 +19,7 @@ function nullIfNotFound(error: unknown) {
 
 /** A deployed pipeline with a range of its partitions, of one key or all; null if it is not deployed. */
 export function useDeployment(name: string, partitions?: string, key?: string) {
-  const request = { name, partitions, dimensionKeys: key ? [key] : undefined };
+  const request = { name, partitions, dimensionKeys: key ? [key] : undefined, includeSpans: true };
   const isOffered = useCan("PipelineService/GetPipeline");
   const load = async (signal: AbortSignal) =>
     isOffered ? call("PipelineService/GetPipeline", request, signal).catch(nullIfNotFound) : null;

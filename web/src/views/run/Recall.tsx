@@ -1,42 +1,49 @@
 import { useLiveRun } from "@/api/live-run";
 import { useCall, useCan } from "@/api/queries";
-import type { GetRecallResponse } from "@/api/schema";
+import type { GetRecallResponse, Recall as RecallMessage } from "@/api/schema";
 import { Notice } from "@/components/Feedback";
 import { urls } from "@/lib/router";
 
-const MAX_STALE_RUNS = 10;
+const MAX_STALE_RUNS = 30;
+
+export function useRecall(): GetRecallResponse {
+  const { runId } = useLiveRun();
+  const method = "RunService/GetRecall";
+  return useCall(method, { runId }, { enabled: useCan(method), poll: true }).data ?? {};
+}
 
 /** Whether the results of the run on display are bad, and which aliases point to them. */
 export function Recall() {
-  const { runId } = useLiveRun();
-  const method = "RunService/GetRecall";
-  const response = useCall(method, { runId }, { enabled: useCan(method), poll: true }).data ?? {};
+  const response = useRecall();
   const { recall, aliases = [] } = response;
   const aliasLine = aliases.length > 0 && (
     <p>Aliases of this run: {aliases.map(({ name }) => name).join(", ")}</p>
   );
   if (!recall) return aliasLine ? <Notice>{aliasLine}</Notice> : null;
 
-  // The reason is gone once the invalidated run has been removed.
-  const cause = recall.reason ? ` by ${recall.user}: ${recall.reason}` : ".";
   return (
     <Notice tone={recall.stale ? "warning" : "danger"}>
-      {recall.stale ? (
-        <p>
-          This run is stale. It was built from{" "}
-          <a href={urls.run(recall.invalidatedRunId)}>{recall.invalidatedRunId}</a>, which was
-          invalidated{cause}
-        </p>
-      ) : (
-        <p>The results of this run were invalidated{cause}</p>
-      )}
+      <Cause {...recall} />
       <StaleRuns {...response} />
       {aliasLine}
     </Notice>
   );
 }
 
-function StaleRuns({ staleRuns = [], staleRunCount }: GetRecallResponse) {
+export function Cause({ stale, cause, invalidatedRunId, user, reason }: RecallMessage) {
+  // The reason is gone once the invalidated run has been removed.
+  const ending = reason ? ` by ${user}: ${reason}` : ".";
+  if (!stale) return <p>The results of this run were invalidated{ending}</p>;
+  if (cause) return <p>This run is stale: {cause}.</p>;
+  return (
+    <p>
+      This run is stale. It was built from{" "}
+      <a href={urls.run(invalidatedRunId)}>{invalidatedRunId}</a>, which was invalidated{ending}
+    </p>
+  );
+}
+
+export function StaleRuns({ staleRuns = [], staleRunCount }: GetRecallResponse) {
   const shown = staleRuns.slice(0, MAX_STALE_RUNS);
   if (shown.length === 0) return null;
 

@@ -6,10 +6,12 @@ import { useLiveRun } from "@/api/live-run";
 import { useCan } from "@/api/queries";
 import { Button } from "@/components/Button";
 import { Dialog } from "@/components/Dialog";
-import { Field } from "@/components/Form";
+import { TextField } from "@/components/Form";
 import { toast } from "@/components/Toasts";
 import { urls } from "@/lib/router";
 import { hasEnded, isInterrupted } from "@/lib/states";
+import { PromoteButton } from "./PromoteButton";
+import { RecallButton } from "./RecallButton";
 import { RetryButton } from "./RetryButton";
 
 export function RunActions() {
@@ -23,7 +25,11 @@ export function RunActions() {
         </Button>
       )}
       {hasEnded(summary) ? (
-        <RetryButton />
+        <>
+          {summary.status === "RUN_STATUS_SUCCEEDED" && <PromoteButton />}
+          <RecallButton />
+          <RetryButton />
+        </>
       ) : (
         <>
           <PauseButton />
@@ -88,15 +94,12 @@ function CancelDialog({ onClose }: { onClose: () => void }) {
       onClose={onClose}
     >
       <p>Running steps are stopped. Finished steps keep their results for a retry.</p>
-      <Field label="Reason" hint="Optional. It is recorded with the run.">
-        {(attributes) => (
-          <input
-            {...attributes}
-            value={comment}
-            onInput={(event) => setComment(event.currentTarget.value)}
-          />
-        )}
-      </Field>
+      <TextField
+        label="Reason"
+        hint="Optional. It is recorded with the run."
+        value={comment}
+        onChange={setComment}
+      />
     </Dialog>
   );
 }

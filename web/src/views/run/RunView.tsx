@@ -15,7 +15,7 @@ import { Metrics } from "@/views/metrics/Metrics";
 import { Deliveries } from "./Deliveries";
 import { Explanations } from "./Explanations";
 import { Failures } from "./Failures";
-import { Recall } from "./Recall";
+import { Recall, useRecall } from "./Recall";
 import { RunActions } from "./RunActions";
 import { RunDetails } from "./RunDetails";
 import { RunMeta } from "./RunMeta";
@@ -104,6 +104,7 @@ function LateBadge({ runId }: { runId?: string }) {
 
 /** Why a run has stopped, if that is not up to its steps. */
 function StopNotice({ run }: { run: RunSummary }) {
+  const { recall } = useRecall();
   if (isInterrupted(run)) {
     return (
       <Notice tone="warning">
@@ -111,7 +112,9 @@ function StopNotice({ run }: { run: RunSummary }) {
       </Notice>
     );
   }
-  if (!hasEnded(run) || !run.reason) return null;
+  // `Recall` gives this reason, with links.
+  const isRecall = recall && (!recall.stale || run.status === "RUN_STATUS_SUCCEEDED");
+  if (!hasEnded(run) || !run.reason || isRecall) return null;
   return (
     <Notice tone={run.status === "RUN_STATUS_FAILED" ? "danger" : "info"}>
       <Message text={capitalize(run.reason)} />

@@ -10,7 +10,8 @@ import {
   ZapOff,
 } from "lucide-preact";
 import type { ComponentChildren } from "preact";
-import type { ApprovalDecision, CacheLookup } from "@/api/schema";
+import { useLiveRun } from "@/api/live-run";
+import type { ApprovalDecision, CacheLookup, Race } from "@/api/schema";
 import { Message } from "@/components/Feedback";
 import { fansOut } from "@/components/step-kinds";
 import { Time } from "@/components/Time";
@@ -21,6 +22,7 @@ import styles from "./Step.module.css";
 import type { Step } from "./step";
 
 const MAX_REASONS = 3;
+const MAX_RACES = 2;
 
 export function Remarks({ step }: { step: Step }) {
   const { approval, cache, childRunId, kind, row = {} } = step;
@@ -41,6 +43,9 @@ export function Remarks({ step }: { step: Step }) {
           <Message text={capitalize(row.reason)} />
         </Remark>
       )}
+      {row.metadata?.races?.slice(0, MAX_RACES).map((race) => (
+        <RaceRemark key={`${race.path} ${race.step} ${race.other}`} {...race} />
+      ))}
       {childRunId && (
         <Remark icon={Workflow} tone="accent">
           This step has started the run <a href={urls.run(childRunId)}>{childRunId}</a>.
@@ -77,6 +82,17 @@ const Decision = ({ approved, user, comment, decideTime }: ApprovalDecision) => 
     )}
   </Remark>
 );
+
+function RaceRemark({ path, step, other, isWrittenByBoth, isError }: Race) {
+  const { runId } = useLiveRun();
+  const link = (name?: string) => <a href={urls.step(runId, name)}>{name}</a>;
+  return (
+    <Remark icon={TriangleAlert} tone={isError ? "danger" : "warning"}>
+      <strong>Race on {path}</strong>: {link(other)} writes it, and {link(step)}{" "}
+      {isWrittenByBoth ? "does too" : "reads it"}. Order them with <code>needs</code>.
+    </Remark>
+  );
+}
 
 const CacheHit = ({ runId, step, upToDateFiles = [] }: CacheLookup) => (
   <Remark icon={Zap} tone="cached">

@@ -16,6 +16,7 @@ import { LogViewer } from "@/views/logs/LogViewer";
 import { Metrics } from "@/views/metrics/Metrics";
 import { Explanations } from "@/views/run/Explanations";
 import { Items } from "@/views/run/Items";
+import { PromoteButton } from "@/views/run/PromoteButton";
 import { RetryButton } from "@/views/run/RetryButton";
 import { Timeline } from "@/views/run/Timeline";
 import { useExplanations } from "@/views/run/use-explanations";
@@ -109,6 +110,7 @@ function StepPage({ path, step }: { path: string; step: Step }) {
   const actions = (
     <>
       <StepSwitcher path={path} />
+      {row.status === "NODE_STATUS_SUCCEEDED" && <PromoteButton step={path} />}
       <RetryButton step={path} hasFailed={state === "failed"} />
     </>
   );

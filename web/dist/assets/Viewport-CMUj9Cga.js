@@ -1,1 +1,0 @@
-import{Fr as e,Qt as t,R as n,Ur as r,gn as i,mn as a}from"./index-BRphjoQD.js";function o({artifact:t,isTruncated:o,grows:c,children:l}){return e(r,{children:[e(a,{label:`Preview of ${t.path}`,class:i(n.viewport,c&&n.grows),children:l}),o&&e(s,{})]})}var s=()=>e(t,{children:`Only the start of this file is shown. Download it to see the rest.`});export{o as n,s as t};
