@@ -4,16 +4,17 @@ use std::error::Error;
 use std::path::PathBuf;
 use std::{env, fs};
 
+const STORED: &str = "#[derive(bincode::Encode, bincode::Decode)]";
+
 fn main() -> Result<(), Box<dyn Error>> {
     generate("graph", &mut prost_build::Config::new())?;
     generate(
         "context",
         prost_build::Config::new()
             .btree_map(["."])
-            .enum_attribute(
-                ".dagmar.v1.TriggerKind",
-                "#[derive(bincode::Encode, bincode::Decode)]",
-            )
+            .enum_attribute(".dagmar.v1.TriggerKind", STORED)
+            .message_attribute(".dagmar.v1.InheritedSource", STORED)
+            .message_attribute(".dagmar.v1.BuildInput", STORED)
             .extern_path(".dagmar.v1.CodeIdentity", "crate::context::CodeIdentity")
             .extern_path(".dagmar.v1.Digest", "crate::ids::Digest")
             .extern_path(".google.protobuf.Timestamp", "crate::time::WallTime"),

@@ -148,10 +148,12 @@ fn use_shared_types(config: &mut Config, descriptors: &FileDescriptorSet) {
         );
     }
 
-    config.extern_path(
-        ".dagmar.v1.TriggerKind",
-        "::dagmar_common::context::TriggerKind",
-    );
+    for name in ["TriggerKind", "InheritedSourceKind"] {
+        config.extern_path(
+            format!(".dagmar.v1.{name}"),
+            format!("::dagmar_common::context::{name}"),
+        );
+    }
 }
 
 /// The source of `rules::METHODS`. Fails for a method that does not say who may call it.

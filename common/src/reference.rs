@@ -24,7 +24,7 @@ pub const KEY: &str = "dagmar_ref";
 pub const ARGUMENT_PREFIX: &str = "ref:";
 pub const ALIAS_NAME_BYTES_MAX: usize = 128;
 const VALUE_PREFIX: &str = "{\"dagmar_ref\": ";
-const LATEST_SUFFIX: &str = "@latest";
+pub const LATEST_SUFFIX: &str = "@latest";
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ResultReference {
@@ -204,14 +204,18 @@ impl ReferenceSource {
     }
 }
 
+impl fmt::Display for ReferenceSource {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Upstream(name) | Self::Alias(name) => formatter.write_str(name),
+            Self::LatestSuccess(name) => write!(formatter, "{name}{LATEST_SUFFIX}"),
+        }
+    }
+}
+
 impl fmt::Display for ResultReference {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match &self.source {
-            ReferenceSource::Upstream(name) | ReferenceSource::Alias(name) => {
-                formatter.write_str(name)?;
-            }
-            ReferenceSource::LatestSuccess(name) => write!(formatter, "{name}{LATEST_SUFFIX}")?,
-        }
+        write!(formatter, "{}", self.source)?;
         if let Some(step) = &self.step {
             write!(formatter, "/{}", sanitize(&format_step_path(step)))?;
         }

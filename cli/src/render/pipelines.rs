@@ -135,7 +135,7 @@ fn fields(
         .map(|deadline| format_span_short(span(deadline)));
     let parameters = response.parameters.iter().map(assignment).collect();
     let is_stale = pipeline.result_state() == v1::PartitionState::Stale;
-    let staleness = is_stale.then(|| "stale: built from a run that was invalidated".to_owned());
+    let staleness = is_stale.then(|| "stale; `dagmar show RUN` says why".to_owned());
     let runs = vec![activity(pipeline), response.active_runs.join(", ")];
     let last_run = pipeline
         .last_run

@@ -47,7 +47,9 @@ pub fn recall_text(recall: &v1::Recall) -> String {
         Some(reason) => escaped(&format!("invalidated by {user}: {reason}")),
         None => "invalidated".to_owned(),
     };
-    if recall.stale {
+    if !recall.cause.is_empty() {
+        escaped(&format!("stale: {}", recall.cause))
+    } else if recall.stale {
         format!("stale: built from {invalidated_run_id}, which was {invalidation}")
     } else {
         invalidation

@@ -27,6 +27,7 @@ use dagmar_coordinator_consensus::backup_files::BackupFiles;
 use dagmar_coordinator_engine::live_runs::LiveRuns;
 use dagmar_coordinator_engine::live_runs::worker_list::Audience;
 use dagmar_coordinator_limits::free_space;
+use dagmar_coordinator_pipelines::SharedReconciler;
 use dagmar_coordinator_pipelines::template;
 use dagmar_coordinator_stores::blobs::{ClusterBlobs, PinGuard};
 use dagmar_coordinator_stores::history::ClusterHistory;
@@ -61,6 +62,8 @@ pub struct ClusterBackend {
     /// Runs share this lock while they start.
     submissions: Arc<RwLock<()>>,
     registry_access: Arc<results::RegistryAccess>,
+    /// Says which results are stale.
+    status: Arc<SharedReconciler>,
 }
 
 impl ClusterBackend {
@@ -83,7 +86,13 @@ impl ClusterBackend {
             destinations,
             submissions: Arc::default(),
             registry_access: Arc::default(),
+            status: Arc::new(SharedReconciler::new(None)),
         }
+    }
+
+    /// Shares the reconciler of the namespace's pipelines, so that nothing is derived twice.
+    pub(crate) fn with_status(self, status: Arc<SharedReconciler>) -> Self {
+        ClusterBackend { status, ..self }
     }
 
     /// Waits for the runs that are starting, and lets no others start while the guard exists.

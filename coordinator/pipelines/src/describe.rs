@@ -307,6 +307,8 @@ fn add_status(reconciler: &Reconciler, summary: &mut v1::PipelineSummary) {
     if !summary.partition_name.is_empty() {
         summary.partition_counts =
             Some(partitions::counts_to_wire(reconciler.counts(&summary.name)));
+    } else if reconciler.why_result_is_stale(&summary.name).is_some() {
+        summary.set_result_state(v1::PartitionState::Stale);
     }
 }
 

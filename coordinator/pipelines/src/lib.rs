@@ -52,7 +52,7 @@ pub struct Pipelines {
     /// Makes the launcher look for due runs.
     pub wake: Sender<()>,
     pub launch_errors: LaunchErrors,
-    pub status: SharedReconciler,
+    pub status: Arc<SharedReconciler>,
 }
 
 impl Pipelines {

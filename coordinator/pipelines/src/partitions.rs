@@ -134,16 +134,16 @@ pub(crate) fn describe(name: &str, rules: &Rules<'_>, id: &PartitionId) -> v1::P
         due_time: Some(timestamp(rules.due(id.number))),
         run: build.map(build_to_wire),
         waiting_for,
+        moved_references: rules.moved_references(id),
     }
 }
 
-/// The state of a pipeline without partitions, judged by its last build.
+/// The state of a pipeline without partitions, judged by the outcome of its last build.
 pub(crate) fn result_state(last_build: Option<&Build>) -> v1::PartitionState {
     match last_build {
         None => v1::PartitionState::Unspecified,
         Some(build) if build.status == RunStatus::Cancelled => v1::PartitionState::Cancelled,
         Some(build) if !build.has_succeeded() => v1::PartitionState::Failed,
-        Some(build) if build.flaw.is_some() => v1::PartitionState::Stale,
         Some(_) => v1::PartitionState::Succeeded,
     }
 }

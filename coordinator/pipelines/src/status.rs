@@ -11,6 +11,7 @@ use dagmar_automation::deployment::ON_TIME;
 use dagmar_common::collections::SortedMap;
 use dagmar_common::error::Error;
 use dagmar_common::time::WallTime;
+use dagmar_coordinator_consensus::handle::NamespaceHandle;
 use dagmar_coordinator_consensus::peers::Roster;
 use dagmar_daemon::clock;
 use dagmar_reconciler::{PartitionCounts, Reconciler};
@@ -40,6 +41,29 @@ impl SharedReconciler {
     pub(crate) fn now(&self) -> WallTime {
         let agreed = self.roster.as_ref().and_then(|roster| roster.quorum_time());
         trusted_time(clock::wall(), agreed)
+    }
+
+    /// See [`Pipelines::with_local_status`].
+    pub fn read<T>(
+        &self,
+        driver: &NamespaceHandle,
+        read: impl FnOnce(&Reconciler) -> T,
+    ) -> Result<T, Error> {
+        let mut reconciler = self.lock();
+        let seen = reconciler.seen();
+        let changes = driver
+            .monotonic()
+            .read(move |state| state.automation().changes_since(seen))?;
+
+        // If the time goes back, the reconciler evaluates all partitions again. Avoid that for a
+        // small correction of the clock.
+        let mut now = self.now();
+        if reconciler.now().since(now) <= ON_TIME {
+            now = now.max(reconciler.now());
+        }
+        reconciler.update(changes, now);
+        *self.unfinished() = unfinished_counts(&reconciler);
+        Ok(read(&reconciler))
     }
 
     /// Frees the memory. The next reader derives everything again.
@@ -76,22 +100,7 @@ impl Pipelines {
 
     /// Like [`Self::with_status`], for the state as far as this coordinator has applied it.
     pub fn with_local_status<T>(&self, read: impl FnOnce(&Reconciler) -> T) -> Result<T, Error> {
-        let mut reconciler = self.status.lock();
-        let seen = reconciler.seen();
-        let changes = self
-            .driver
-            .monotonic()
-            .read(move |state| state.automation().changes_since(seen))?;
-
-        // If the time goes back, the reconciler evaluates all partitions again. Avoid that for a
-        // small correction of the clock.
-        let mut now = self.status.now();
-        if reconciler.now().since(now) <= ON_TIME {
-            now = now.max(reconciler.now());
-        }
-        reconciler.update(changes, now);
-        *self.status.unfinished() = unfinished_counts(&reconciler);
-        Ok(read(&reconciler))
+        self.status.read(&self.driver, read)
     }
 
     /// The pipelines whose partitions were not all current at the last update, which the launcher

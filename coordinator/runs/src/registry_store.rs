@@ -7,7 +7,7 @@
 use std::sync::Arc;
 
 use dagmar_archive::history::LineageFiles;
-use dagmar_automation::deployment::DeployedPipeline;
+use dagmar_automation::deployment::{BuildSource, DeployedPipeline};
 use dagmar_cache::CachedResult;
 use dagmar_common::collections::SortedMap;
 use dagmar_common::error::Error;
@@ -32,6 +32,12 @@ pub trait RegistryStore {
     /// All deployed pipelines by name. A directory has none.
     fn deployed_pipelines(&self) -> Result<SortedMap<Arc<str>, Arc<DeployedPipeline>>, Error> {
         Ok(SortedMap::new())
+    }
+
+    /// For each result with these sources, why it is stale. Sources are in deployed pipelines, so in a
+    /// directory only an invalidation makes anything stale.
+    fn why_stale(&self, results: Vec<Vec<BuildSource>>) -> Result<Vec<Option<String>>, Error> {
+        Ok(vec![None; results.len()])
     }
 
     fn lineage_files(&self) -> &dyn LineageFiles;

@@ -206,7 +206,7 @@ impl<B: RunBackend> RunService for Runs<B> {
 impl<B: RunBackend> RunAccess for Runs<B> {
     fn run_log(&self, run: &RunId) -> Result<RunLog, Error> {
         let mut run_log = self.0.with_run(run, |access| access.run_log(run))?;
-        marks::show_in_record(&*self.0.registry()?, &mut run_log.record);
+        marks::show_in_record(&self.0, &mut run_log.record)?;
         self.0.annotate(run_log)
     }
 

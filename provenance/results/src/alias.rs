@@ -2,6 +2,7 @@
 //! the alias changes what later runs get.
 
 use bincode::{Decode, Encode};
+use dagmar_common::context::InheritedSource;
 use dagmar_common::error::{Code, Error, sanitize};
 use dagmar_common::reference::{ALIAS_NAME_BYTES_MAX, is_alias_name};
 use dagmar_common::time::WallTime;
@@ -29,6 +30,9 @@ pub struct AliasVersion {
     pub user: String,
     pub comment: String,
     pub at: WallTime,
+    /// What the target was made from, which says whether it is stale. Only the current version
+    /// keeps them.
+    pub sources: Vec<InheritedSource>,
 }
 
 pub fn check_alias_name(text: &str) -> Result<(), Error> {

@@ -17,6 +17,7 @@ use bincode::{Decode, Encode};
 pub use self::alias::{AliasTarget, AliasVersion, check_alias_name};
 pub use self::recall::{BuildId, BuildSummary, Invalidation, StaleBuild};
 use dagmar_common::collections::{SortedMap, SortedSet};
+use dagmar_common::context::InheritedSource;
 use dagmar_common::encoding;
 use dagmar_common::envelope::{self, EnvelopeError, EnvelopeKind};
 use dagmar_common::error::{Code, Error};
@@ -29,6 +30,8 @@ pub const VERSIONS_PER_ALIAS_MAX: usize = 100;
 pub const ALIASES_MAX: usize = 2_000;
 /// The versions of all aliases together. Beyond this, the oldest that is not in use is dropped.
 pub const ALIAS_VERSIONS_MAX: usize = 10_000;
+/// The sources of the targets of all aliases together. Most aliases need a few hundred bytes.
+const ALIAS_SOURCES_BYTES_MAX: usize = 16 << 20;
 pub const INVALIDATIONS_MAX: usize = 10_000;
 pub const STALE_BUILDS_MAX: usize = 100_000;
 
@@ -41,6 +44,8 @@ pub struct ResultRegistry {
     revision: u64,
     /// The versions of each alias, oldest first. No list is empty.
     aliases: SortedMap<String, Vec<AliasVersion>>,
+    /// The encoded size of the sources in all of those versions.
+    alias_sources_bytes: usize,
     invalidations: SortedMap<BuildId, Invalidation>,
     /// The invalidations for which the history may have stale builds that are not marked yet.
     pending_searches: SortedSet<BuildId>,
@@ -75,6 +80,7 @@ pub enum RegistryRefusal {
     TooManyStaleBuilds,
     /// An alias cannot be moved to a run that is invalidated.
     Invalidated(Box<Invalidation>),
+    TooManyAliasSources,
 }
 
 impl ResultRegistry {
@@ -97,6 +103,25 @@ impl ResultRegistry {
         self.aliases
             .iter()
             .filter_map(|(name, versions)| Some((name.as_str(), versions.last()?.target.as_ref()?)))
+    }
+
+    /// The current versions of the aliases that point to a run, in the order of their names.
+    pub fn current_versions(&self) -> impl Iterator<Item = (&str, &AliasVersion)> {
+        self.aliases
+            .iter()
+            .filter_map(|(name, versions)| Some((name.as_str(), versions.last()?)))
+            .filter(|(_, version)| version.target.is_some())
+    }
+
+    /// Replaces the sources of the current version of an alias.
+    pub fn replace_sources(&mut self, name: &str, sources: Vec<InheritedSource>) {
+        let versions = self.aliases.get_mut(name);
+        if let Some(current) = versions.and_then(|versions| versions.last_mut()) {
+            self.alias_sources_bytes -= size_of_sources(&current.sources);
+            self.alias_sources_bytes += size_of_sources(&sources);
+            current.sources = sources;
+            self.revision += 1;
+        }
     }
 
     /// Whether any run is invalidated or stale.
@@ -187,9 +212,17 @@ impl ResultRegistry {
         if current.is_none() && self.aliases().count() >= ALIASES_MAX {
             return Err(RegistryRefusal::TooManyAliases);
         }
+        let added_bytes = size_of_sources(&version.sources);
+        if added_bytes > 0 && self.alias_sources_bytes + added_bytes > ALIAS_SOURCES_BYTES_MAX {
+            return Err(RegistryRefusal::TooManyAliasSources);
+        }
 
         self.revision += 1;
+        self.alias_sources_bytes += added_bytes;
         let versions = self.aliases.entry(name).or_default();
+        if let Some(previous) = versions.last_mut() {
+            self.alias_sources_bytes -= size_of_sources(&std::mem::take(&mut previous.sources));
+        }
         versions.push(version);
         if versions.len() > VERSIONS_PER_ALIAS_MAX {
             versions.remove(0);
@@ -288,6 +321,14 @@ impl ResultRegistry {
     }
 }
 
+fn size_of_sources(sources: &[InheritedSource]) -> usize {
+    let mut bytes = Vec::new();
+    for source in sources {
+        encoding::encode_into(source, &mut bytes);
+    }
+    bytes.len()
+}
+
 impl RegistryChange {
     pub fn encoded_size(&self) -> usize {
         let mut bytes = Vec::new();
@@ -307,6 +348,11 @@ impl From<RegistryRefusal> for Error {
             RegistryRefusal::TooManyAliases => {
                 full(ALIASES_MAX, "aliases").with_help("dagmar catalog alias NAME --delete")
             }
+            RegistryRefusal::TooManyAliasSources => full(
+                ALIAS_SOURCES_BYTES_MAX,
+                "bytes for what the targets of aliases were built from",
+            )
+            .with_help("dagmar catalog alias NAME --delete"),
             RegistryRefusal::TooManyInvalidations => {
                 full(INVALIDATIONS_MAX, "invalidated runs").with_help(remove_runs)
             }

@@ -19,6 +19,7 @@ fn set_alias(name: &str, run: Option<&str>) -> RegistryChange {
         user: "ada".to_owned(),
         comment: String::new(),
         at: WallTime(1),
+        sources: Vec::new(),
     };
     let name = name.to_owned();
     RegistryChange::SetAlias { name, version }

@@ -156,6 +156,7 @@ fn context_for_run(template: RunContext, bound: RunContext) -> RunContext {
         deployment: None,
         references: Vec::new(),
         awaits_references: false,
+        inherited_sources: Vec::new(),
 
         // Only for runs on the user's machine.
         jobs: None,

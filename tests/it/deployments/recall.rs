@@ -73,6 +73,51 @@ fn a_recall_crosses_partitions_and_aliases_until_they_are_rebuilt() {
 }
 
 #[test]
+fn a_repair_makes_an_alias_and_its_readers_stale_and_a_move_does_not() {
+    let deployer = Deployer::new();
+    build_chain(&deployer);
+    let model = run_of(&deployer, "train");
+    let alias = || deployer.json("catalog alias churn@prod");
+    assert_eq!(alias()[0]["status"], "ok");
+
+    assert_success(deployer.dagmar(&format!("backfill raw {DAY} --downstream --wait")));
+    let cause = format!("raw {DAY} has been rebuilt");
+    assert_eq!(states(&deployer), ["succeeded", "succeeded", "stale"]);
+    assert_eq!(alias()[0]["reason"], format!("stale: {cause}"));
+    assert!(
+        deployer
+            .dagmar(&format!("show {model}"))
+            .out
+            .contains(&cause)
+    );
+    let scores = deployer.json(&format!("show {}", run_of(&deployer, "score")));
+    let reason = format!("stale: used a stale result of churn@prod: {cause}");
+    assert_eq!(scores["reason"], reason);
+    let plan = deployer.dagmar("backfill --stale --dry-run");
+    assert_exit(plan, 0, &["reads churn@prod, which is stale"]);
+
+    let promote = || {
+        let model = run_of(&deployer, "train");
+        deployer.json(&format!("catalog alias churn@prod {model}"));
+    };
+    promote();
+    assert_eq!(
+        [&alias()[0]["status"], &alias()[1]["status"]],
+        ["ok", "stale"]
+    );
+    assert_success(deployer.dagmar("backfill --stale --wait"));
+    assert_eq!(states(&deployer), ["succeeded"; 3]);
+
+    let moved = || partition(&deployer, "score", DAY)["moved_references"].clone();
+    assert_success(deployer.dagmar(&format!("backfill train {DAY} --wait")));
+    promote();
+    assert_eq!(states(&deployer), ["succeeded"; 3]);
+    assert!(moved()[0].is_string());
+    assert_success(deployer.dagmar("backfill score --moved --wait"));
+    assert!(moved()[0].is_null());
+}
+
+#[test]
 fn a_bad_child_makes_its_parent_and_only_later_children_stale() {
     let deployer = Deployer::new();
     for name in ["one", "two", "three"] {

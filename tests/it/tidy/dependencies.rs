@@ -55,7 +55,7 @@ const LAYERS: &[(&str, &str)] = &[
     ),
     (
         "coordinator/core/reconciler",
-        "common common/record coordinator/core/automation",
+        "common common/record provenance/results coordinator/core/automation",
     ),
     (
         "coordinator/core",

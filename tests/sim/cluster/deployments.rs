@@ -294,6 +294,7 @@ impl DeployedWorkload {
                     ticket: 0,
                     trigger: TriggerKind::Manual,
                     event: DueEvent::Successes(Vec::new()),
+                    inputs: Vec::new(),
                 };
                 let launch = Launch {
                     name: name.clone(),

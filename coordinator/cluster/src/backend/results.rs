@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use dagmar_archive::history::LineageFiles;
 use dagmar_automation::command::AutomationCommand;
-use dagmar_automation::deployment::DeployedPipeline;
+use dagmar_automation::deployment::{BuildSource, DeployedPipeline};
 use dagmar_cache::CachedResult;
 use dagmar_common::collections::SortedMap;
 use dagmar_common::error::Error;
@@ -107,6 +107,18 @@ impl RegistryStore for ClusterBackend {
                 .map(|(name, pipeline)| (name.clone(), pipeline.clone()))
                 .collect()
         })?)
+    }
+
+    fn why_stale(&self, results: Vec<Vec<BuildSource>>) -> Result<Vec<Option<String>>, Error> {
+        if results.iter().all(Vec::is_empty) {
+            return Ok(vec![None; results.len()]);
+        }
+        self.status.read(&self.live.scoped(), |reconciler| {
+            let reasons = results
+                .into_iter()
+                .map(|sources| reconciler.why_stale(sources));
+            reasons.collect()
+        })
     }
 
     fn lineage_files(&self) -> &dyn LineageFiles {

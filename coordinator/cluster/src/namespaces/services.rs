@@ -96,6 +96,7 @@ impl ClusterResources {
             .for_namespace(namespace)
             .with_blobs(Arc::new(blobs.clone()));
         let destinations = run_sinks.destinations().clone();
+        let status = Arc::new(SharedReconciler::new(self.roster.clone()));
         let backend = ClusterBackend::new(
             live.clone(),
             history.clone(),
@@ -104,7 +105,8 @@ impl ClusterResources {
             self.backups.clone(),
             self.backup_files.clone(),
             destinations.clone(),
-        );
+        )
+        .with_status(status.clone());
         let runs: Arc<dyn RunService> = Arc::new(dagmar_runs::Runs(backend.clone()));
 
         let objects = ObjectPoller::start(
@@ -121,7 +123,7 @@ impl ClusterResources {
             objects,
             wake,
             launch_errors: Default::default(),
-            status: SharedReconciler::new(self.roster.clone()),
+            status,
         });
         let _launcher = Launcher::start(
             pipelines.clone(),

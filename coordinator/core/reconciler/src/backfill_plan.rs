@@ -184,7 +184,7 @@ impl Planner<'_> {
             let stale = reconciler.stale(name).filter(|id| is_named(id));
             return self.add_matching(&rules, stale, request);
         }
-        if request.version.is_some() {
+        if request.version.is_some() || request.filter == BackfillFilter::Moved {
             let recorded = rules.pipeline.partitions.iter().map(|(id, _)| id);
             let named: Vec<PartitionId> = recorded
                 .filter(|id| is_named(id) && rules.pipeline.has_partition(id))
@@ -249,6 +249,7 @@ impl Planner<'_> {
                     is_built && rules.status(id).state == PartitionState::Failed
                 }
                 BackfillFilter::Stale => matches!(rules.status(id).state, PartitionState::Stale(_)),
+                BackfillFilter::Moved => !rules.moved_references(id).is_empty(),
             };
             if is_match {
                 self.add(rules.name, id.clone())?.is_selected = true;
@@ -355,14 +356,26 @@ impl Planner<'_> {
     /// Adds the stale inputs of one pipeline's partitions. Without them, those would be stale again.
     fn add_stale_inputs_of(&mut self, rules: &Rules<'_>) -> Result<(), Error> {
         let mut remaining = self.partitions_of(rules.name);
+        // Many partitions read the same result, which can rest on years of another pipeline.
+        let mut checked = SortedSet::new();
         while let Some(id) = remaining.pop() {
             let inputs = rules.upstreams.iter().flat_map(|upstream| {
                 let needed = rules.needed(&id, upstream);
                 needed.map(move |input| (&upstream.name, input))
             });
-            let children = rules.children(&id).iter();
-            let children = children.map(|child| (&child.pipeline, child.partition.clone()));
-            for (name, needed) in inputs.chain(children) {
+            let mut indirect = rules.indirect_inputs(&id);
+            indirect.retain(|input| checked.insert(input.clone()));
+            let indirect = indirect.iter().flat_map(|input| {
+                let upstream = rules
+                    .facts
+                    .get(&input.pipeline)
+                    .zip(input.partitions.as_ref());
+                upstream
+                    .into_iter()
+                    .flat_map(|(upstream, partitions)| upstream.partitions.of_input(partitions))
+                    .map(move |(id, _)| (&input.pipeline, id))
+            });
+            for (name, needed) in inputs.chain(indirect) {
                 self.count_dependency()?;
                 if !self.reconciler.is_stale(name, &needed) || self.get(name, &needed).is_some() {
                     continue;
@@ -419,7 +432,50 @@ impl Planner<'_> {
                 return Ok(Forecast::Blocked(describe_need(rules, &obstacle)));
             }
         }
+        if let Forecast::Current = forecast
+            && let Some(reason) = self.stale_exact_result(rules, id)
+        {
+            return Ok(Forecast::Stale(reason));
+        }
         Ok(forecast)
+    }
+
+    /// Says which stale result a build would read, because the plan does not replace it.
+    fn stale_exact_result(&self, rules: &Rules<'_>, id: &PartitionId) -> Option<String> {
+        let facts = rules.facts;
+        for used in rules.references(id) {
+            let sources = used.current_sources(&facts.pipelines, &facts.results);
+            if used
+                .pipeline()
+                .is_none_or(|name| !self.replaces_latest(name))
+                && let Some(cause) = self.reconciler.why_stale(sources)
+            {
+                return Some(format!("reads {}, which is stale: {cause}", used.name));
+            }
+        }
+        for Upstream { name, .. } in &rules.upstreams {
+            if let Some(cause) = self.reconciler.why_result_is_stale(name)
+                && !self.replaces_latest(name)
+            {
+                return Some(format!("needs {name}, which is stale: {cause}"));
+            }
+        }
+        None
+    }
+
+    /// Whether the plan builds the latest result of a pipeline again, or triggers a new one.
+    fn replaces_latest(&self, name: &str) -> bool {
+        let Some(pipeline) = self.reconciler.facts.get(name) else {
+            return false;
+        };
+        match pipeline.latest_result() {
+            Some((Some(partition), _)) => self.get(name, &partition).is_some(),
+            _ => {
+                let mut triggers = pipeline.settings.dependencies().peekable();
+                triggers.peek().is_some()
+                    && triggers.all(|trigger| self.planned.contains_key(trigger.pipeline.as_str()))
+            }
+        }
     }
 
     /// The forecast for a partition whose only input is the partition `needed` of the pipeline `name`.

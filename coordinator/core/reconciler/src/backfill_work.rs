@@ -7,8 +7,8 @@
 use std::sync::Arc;
 
 use dagmar_automation::deployment::{
-    Backfill, BackfillChange, BackfillFilter, BackfillStart, BackfillTarget, Build, ChildBuild,
-    ClosedTarget, Input, InputPartitions, Launch, PipelineProgress, StepRetry, TargetOutcome,
+    Backfill, BackfillChange, BackfillFilter, BackfillStart, BackfillTarget, Build, ClosedTarget,
+    Input, InputPartitions, Launch, PipelineProgress, StepRetry, TargetOutcome,
 };
 use dagmar_common::collections::SortedMap;
 use dagmar_common::context::TriggerKind;
@@ -204,8 +204,23 @@ impl Round<'_> {
         if inputs.iter().any(|input| self.will_change(input)) {
             return Decision::Wait;
         }
-        let mut children = rules.children(id).iter();
-        if children.any(|child| self.awaits_child(backfill, rules.name, child)) {
+        let mut indirect = rules.indirect_inputs(id).into_iter();
+        if indirect.any(|input| self.awaits_indirect(backfill, rules.name, &input)) {
+            return Decision::Wait;
+        }
+        let whole = rules
+            .upstreams
+            .iter()
+            .filter(|upstream| upstream.calendar.is_none());
+        let upstream = whole.map(|upstream| &*upstream.name);
+        let referenced = rules
+            .references(id)
+            .iter()
+            .filter_map(|used| used.pipeline());
+        if upstream
+            .chain(referenced)
+            .any(|name| self.awaits_result(backfill, rules, name))
+        {
             return Decision::Wait;
         }
 
@@ -243,16 +258,33 @@ impl Round<'_> {
         is_open || self.reconciler.is_being_built(&input.pipeline, partitions)
     }
 
-    /// Whether the partition of a child gets a new build before the pipeline `parent` does. A
-    /// pipeline that comes later in the backfill does not count, since it may wait for the parent.
-    fn awaits_child(&self, backfill: &Backfill, parent: &str, child: &ChildBuild) -> bool {
-        let is_earlier_target = backfill
-            .pipelines
-            .iter()
-            .take_while(|progress| *progress.name != *parent)
-            .any(|progress| progress.name == child.pipeline && progress.is_open(&child.partition));
-        let partition = InputPartitions::single(child.partition.clone());
-        is_earlier_target || self.reconciler.is_being_built(&child.pipeline, &partition)
+    /// Whether an indirect input gets a new build before the pipeline `reader` does.
+    fn awaits_indirect(&self, backfill: &Backfill, reader: &str, input: &Input) -> bool {
+        let Some(partitions) = &input.partitions else {
+            return false;
+        };
+        let is_earlier_target = progress_before(backfill, reader, &input.pipeline)
+            .into_iter()
+            .flat_map(|progress| progress.among(partitions))
+            .any(|(_, outcome)| outcome.is_none());
+        is_earlier_target || self.reconciler.is_being_built(&input.pipeline, partitions)
+    }
+
+    /// Whether the latest result of a pipeline is about to be replaced.
+    fn awaits_result(&self, backfill: &Backfill, rules: &Rules<'_>, name: &str) -> bool {
+        let Some(pipeline) = self.reconciler.facts.get(name) else {
+            return false;
+        };
+        if pipeline.settings.partition.is_some() {
+            let progress = progress_before(backfill, rules.name, name);
+            return progress.is_some_and(|progress| progress.open_targets().next().is_some());
+        }
+        // Only one result is awaited, since the next ones may be stale too.
+        let is_due = !pipeline.due.is_empty() && pipeline.paused_by.is_none();
+        let last = pipeline.last_build.as_ref();
+        (is_due || pipeline.live_runs().next().is_some())
+            && last.is_some_and(|build| build.started.stamp <= backfill.since)
+            && self.reconciler.why_result_is_stale(name).is_some()
     }
 
     /// A partition of the input that this backfill could not rebuild, and that is still stale. Its
@@ -308,6 +340,19 @@ impl Round<'_> {
     }
 }
 
+/// The progress of the pipeline `name`, unless that comes after `reader`, and so may wait for it.
+fn progress_before<'a>(
+    backfill: &'a Backfill,
+    reader: &str,
+    name: &str,
+) -> Option<&'a PipelineProgress> {
+    let mut earlier = backfill
+        .pipelines
+        .iter()
+        .take_while(|progress| *progress.name != *reader);
+    earlier.find(|progress| *progress.name == *name)
+}
+
 /// The outcome of a target that is current, or that somebody else has just built from the same inputs.
 fn outcome_without_run(
     backfill: &Backfill,
@@ -323,8 +368,11 @@ fn outcome_without_run(
     let is_forced = target.is_selected && backfill.request.filter == BackfillFilter::All;
     let is_equivalent = is_new && build.generation == 0 && build.version == rules.pipeline.current;
     let is_repair = is_equivalent && build.revision > backfill.since;
+    let has_moved = backfill.request.filter == BackfillFilter::Moved
+        && !rules.moved_references(&target.partition).is_empty();
     match rules.status(&target.partition).state {
         _ if is_forced && !is_repair => None,
+        _ if has_moved && !is_new => None,
         PartitionState::Done if is_new => Some(TargetOutcome::Succeeded),
         PartitionState::Done => Some(TargetOutcome::Skipped),
         _ if !is_equivalent || has_newer_input(rules, build) => None,

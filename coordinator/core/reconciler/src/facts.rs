@@ -8,9 +8,10 @@
 
 use std::sync::Arc;
 
-use dagmar_automation::deployment::{Backfills, Build, DeployedPipeline, DeploymentChanges, Stamp};
+use dagmar_automation::deployment::{Backfills, DeployedPipeline, DeploymentChanges, Stamp};
 use dagmar_common::collections::{SortedMap, SortedSet};
 use dagmar_common::partition::PartitionNo;
+use dagmar_results::ResultRegistry;
 
 #[derive(Debug, Default)]
 pub(super) struct Facts {
@@ -18,6 +19,8 @@ pub(super) struct Facts {
     pub seen: Stamp,
     pub is_in_maintenance: bool,
     pub backfills: Backfills,
+    /// For the targets of aliases. No status depends on them.
+    pub results: Arc<ResultRegistry>,
     pub pipelines: SortedMap<Arc<str>, Arc<DeployedPipeline>>,
     /// For each pipeline, which need not be deployed, those whose settings depend on it.
     dependants: SortedMap<Arc<str>, SortedSet<Arc<str>>>,
@@ -54,23 +57,13 @@ impl Difference {
         let Some(old) = old.filter(|old| old.reset == new.reset) else {
             return Difference {
                 changed_periods: new.partitions.iter().map(|(id, _)| id.number).collect(),
+                has_new_result: new.last_build.is_some(),
                 ..Difference::of_removal(name)
             };
         };
         let mut observed_periods = new.observations.added_since(&old.observations);
         observed_periods.extend(old.observations.added_since(&new.observations));
         let changed_rows = new.partitions.changed_since(old.changed);
-        let mut changed_periods: SortedSet<_> = changed_rows.map(|(id, _)| id.number).collect();
-
-        let has_other_rollbacks = old.rolled_back != new.rolled_back;
-        if has_other_rollbacks {
-            let is_affected = |version| old.is_rolled_back(version) != new.is_rolled_back(version);
-            for (id, row) in new.partitions.iter() {
-                if row.build.iter().flat_map(Build::versions).any(is_affected) {
-                    changed_periods.insert(id.number);
-                }
-            }
-        }
         Difference {
             name,
             is_replaced: false,
@@ -78,8 +71,8 @@ impl Difference {
                 || old.expectations != new.expectations
                 || old.paused_by != new.paused_by
                 || old.rollout.is_withdrawn() != new.rollout.is_withdrawn(),
-            has_new_result: old.last_build != new.last_build || has_other_rollbacks,
-            changed_periods,
+            has_new_result: old.last_build != new.last_build,
+            changed_periods: changed_rows.map(|(id, _)| id.number).collect(),
             observed_periods,
         }
     }
@@ -99,6 +92,7 @@ impl Facts {
         self.seen = changes.stamp;
         self.is_in_maintenance = changes.is_in_maintenance;
         self.backfills = changes.backfills;
+        self.results = changes.results;
 
         let mut differences = Vec::new();
         if let Some(remaining) = changes.remaining {

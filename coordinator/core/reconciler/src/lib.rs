@@ -13,6 +13,7 @@ mod launches;
 mod partition_status;
 mod reasons;
 mod reconciler;
+mod references;
 mod repairs;
 mod rules;
 mod selection;

@@ -4,7 +4,7 @@
 
 use std::sync::Arc;
 
-use dagmar_automation::deployment::InputFlaw;
+pub use dagmar_automation::deployment::StaleReason;
 use dagmar_common::context::TriggerKind;
 use dagmar_common::partition::PartitionId;
 use dagmar_common::time::WallTime;
@@ -86,30 +86,6 @@ pub enum UpstreamState {
     NotBuilt,
     Running,
     Failed,
-}
-
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum StaleReason {
-    /// This version has run steps of its own build, and was rolled back.
-    RolledBack {
-        version: u32,
-    },
-    /// A build of this input has started, ended or been invalidated since.
-    InputChanged {
-        pipeline: Arc<str>,
-        partition: PartitionId,
-    },
-    InputStale {
-        pipeline: Arc<str>,
-        partition: PartitionId,
-    },
-    ObjectChanged,
-    Flaw(InputFlaw),
-    /// A partition that a child run has built has another revision now.
-    ChildChanged {
-        pipeline: Arc<str>,
-        partition: PartitionId,
-    },
 }
 
 impl PartitionStatus {

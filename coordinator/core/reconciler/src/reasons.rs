@@ -4,6 +4,7 @@ use dagmar_automation::deployment::{Build, InputFlaw};
 use dagmar_common::partition::PartitionId;
 use dagmar_record::RunStatus;
 
+use super::facts::Facts;
 use super::partition_status::{
     MissingReason, Obstacle, PartitionState, PartitionStatus, RefreshDelay, StaleReason,
     UpstreamState,
@@ -35,7 +36,7 @@ impl Rules<'_> {
                 .build(id)
                 .map(describe_build)
                 .unwrap_or_default(),
-            PartitionState::Stale(reason) => self.describe_staleness(reason),
+            PartitionState::Stale(reason) => self.facts.describe_staleness(reason),
         }
     }
 
@@ -121,10 +122,32 @@ impl Rules<'_> {
         }
     }
 
-    fn describe_staleness(&self, reason: &StaleReason) -> String {
+    pub(super) fn name_input(&self, pipeline: &str, partition: Option<&PartitionId>) -> String {
+        self.facts.name_input(pipeline, partition)
+    }
+}
+
+impl Facts {
+    pub(super) fn describe_staleness(&self, reason: &StaleReason) -> String {
         match reason {
             StaleReason::RolledBack { version } => {
                 format!("built by version {version}, which was rolled back")
+            }
+            StaleReason::Inherited {
+                through,
+                pipeline,
+                cause,
+            } => {
+                let cause = match &**cause {
+                    StaleReason::RolledBack { version } => {
+                        format!("version {version} of {pipeline} was rolled back")
+                    }
+                    StaleReason::ObjectChanged => {
+                        format!("an object of {pipeline} has arrived or been replaced")
+                    }
+                    other => self.describe_staleness(other),
+                };
+                format!("used a stale result of {through}: {cause}")
             }
             StaleReason::InputChanged {
                 pipeline,
@@ -135,7 +158,7 @@ impl Rules<'_> {
                 partition,
             } => {
                 let input = self.name_input(pipeline, Some(partition));
-                let upstream = self.facts.get(pipeline);
+                let upstream = self.get(pipeline);
                 match upstream.and_then(|upstream| upstream.partitions.build(partition)) {
                     Some(build) if !build.has_succeeded() => {
                         format!("{input} has changed: {}", describe_build(build))
@@ -171,9 +194,9 @@ impl Rules<'_> {
     }
 
     /// Writes `orders 2026-12-01`, or only the pipeline if it has no partitions now.
-    pub(super) fn name_input(&self, pipeline: &str, partition: Option<&PartitionId>) -> String {
+    fn name_input(&self, pipeline: &str, partition: Option<&PartitionId>) -> String {
         if let Some(partition) = partition
-            && let Some(upstream) = self.facts.get(pipeline)
+            && let Some(upstream) = self.get(pipeline)
             && let Ok(Some(calendar)) = upstream.settings.calendar()
         {
             return format!("{pipeline} {}", calendar.name(partition));

@@ -9,7 +9,9 @@
 
 use std::sync::Arc;
 
-use dagmar_automation::deployment::{Backfills, DeployedPipeline, DeploymentChanges, Stamp};
+use dagmar_automation::deployment::{
+    Backfills, Build, BuildSource, DeployedPipeline, DeploymentChanges, Stamp,
+};
 use dagmar_common::collections::{SortedMap, SortedSet};
 use dagmar_common::error::Error;
 use dagmar_common::partition::{PartitionId, PartitionNo};
@@ -58,8 +60,14 @@ impl Reconciler {
         }
         for (name, numbers) in &changed {
             outdated.entry(name.clone()).or_default().extend(numbers);
+            // One run of a pipeline without partitions can be the input of any period.
+            let pipeline = self.facts.get(name);
+            let is_whole = pipeline.is_some_and(|pipeline| pipeline.settings.partition.is_none());
             for dependant in self.facts.dependants(name) {
-                outdated.entry(dependant.clone()).or_default();
+                let numbers = outdated.entry(dependant.clone()).or_default();
+                if is_whole && let Some(summary) = self.summaries.get(dependant) {
+                    numbers.extend(summary.unfinished_periods());
+                }
             }
         }
         for (name, summary) in &self.summaries {
@@ -83,15 +91,6 @@ impl Reconciler {
                 self.summaries.remove(affected);
                 self.errors.remove(affected);
                 outdated.entry(affected.clone()).or_default();
-            }
-        }
-        if difference.has_new_result {
-            // One run of a pipeline without partitions can be the input of any period.
-            for dependant in self.facts.dependants(name) {
-                if let Some(summary) = self.summaries.get(dependant) {
-                    let numbers = outdated.entry(dependant.clone()).or_default();
-                    numbers.extend(summary.unfinished_periods());
-                }
             }
         }
         if !difference.observed_periods.is_empty() {
@@ -183,16 +182,38 @@ impl Reconciler {
             .map(|(name, summary)| (name, summary.counts))
     }
 
+    /// Whether the latest build of a partition has succeeded, and is out of date.
     pub fn is_stale(&self, name: &str, id: &PartitionId) -> bool {
-        self.staleness.contains(name, id)
+        let pipeline = self.facts.get(name);
+        let build = pipeline.and_then(|pipeline| pipeline.partitions.build(id));
+        build.is_some_and(Build::has_succeeded) && self.staleness.contains(name, id)
+    }
+
+    /// Why a result with these sources is stale, in words.
+    pub fn why_stale(&self, sources: Vec<BuildSource>) -> Option<String> {
+        let reason = self.staleness.reason(&self.facts, sources)?;
+        Some(self.facts.describe_staleness(&reason))
+    }
+
+    /// Why the latest build of a pipeline without partitions is stale, if it has succeeded.
+    pub fn why_result_is_stale(&self, name: &str) -> Option<String> {
+        let (name, pipeline) = self.facts.pipelines.get_key_value(name)?;
+        let build = pipeline
+            .last_build
+            .as_ref()
+            .filter(|last| last.has_succeeded())?;
+        self.why_stale(build.sources(name, None))
     }
 
     /// The stale partitions of a pipeline, oldest first.
     pub fn stale(&self, name: &str) -> impl Iterator<Item = &PartitionId> + use<'_> {
         let pipeline = self.facts.get(name);
-        self.staleness
-            .of_pipeline(name)
-            .filter(move |id| pipeline.is_some_and(|pipeline| pipeline.has_partition(id)))
+        self.staleness.of_pipeline(name).filter(move |id| {
+            pipeline.is_some_and(|pipeline| {
+                let build = pipeline.partitions.build(id);
+                pipeline.has_partition(id) && build.is_some_and(Build::has_succeeded)
+            })
+        })
     }
 
     /// The pipelines that depend on `name` now, or have builds that were made from it.

@@ -129,10 +129,8 @@ impl<'a> Rules<'a> {
 
     pub fn status(&self, id: &PartitionId) -> PartitionStatus {
         let row = self.pipeline.partitions.get(id);
-        let mut status = if let Some(row) = row
-            && let Some(build) = &row.build
-        {
-            self.status_with_build(id, row, build)
+        let mut status = if let Some(build) = row.and_then(|row| row.build.as_ref()) {
+            self.status_with_build(id, build)
         } else {
             self.status_without_build(id, row)
         };
@@ -186,16 +184,12 @@ impl<'a> Rules<'a> {
         self.calendar.end_time(number).unwrap_or(END_OF_TIME)
     }
 
-    fn status_with_build(
-        &self,
-        id: &PartitionId,
-        row: &PartitionRow,
-        build: &Build,
-    ) -> PartitionStatus {
+    fn status_with_build(&self, id: &PartitionId, build: &Build) -> PartitionStatus {
         if build.status == RunStatus::Running {
             return PartitionStatus::of(PartitionState::Running);
         }
-        let reason = self.staleness.reason(self.facts, self.name, row);
+        let sources = build.sources(self.name, Some(id));
+        let reason = self.staleness.reason(self.facts, sources);
         let change = reason
             .as_ref()
             .and_then(|reason| self.changed_input(build, reason));
@@ -248,9 +242,7 @@ impl<'a> Rules<'a> {
 
     fn is_child_rolled_back(&self, child: &ChildBuild) -> bool {
         self.facts.get(&child.pipeline).is_some_and(|pipeline| {
-            let latest = pipeline
-                .row_of_child(child)
-                .and_then(|row| row.build.as_ref());
+            let latest = pipeline.build_of_child(child);
             latest.is_some_and(|build| pipeline.first_rolled_back(build.versions()).is_some())
         })
     }
@@ -267,7 +259,7 @@ impl<'a> Rules<'a> {
             StaleReason::ChildChanged { .. } => None,
             // A newer success of a pipeline without partitions usually changes nothing. It does if
             // the build had no good one to read.
-            StaleReason::Flaw(_) => {
+            StaleReason::Flaw(_) | StaleReason::Inherited { .. } => {
                 let is_newer = |input| self.has_newer_result(input, build.started.stamp);
                 build
                     .inputs
@@ -441,8 +433,8 @@ impl<'a> Rules<'a> {
         check: &mut InputCheck,
     ) {
         if let Some(build) = pipeline.success_since(self.end(id.number)) {
-            let is_rolled_back = pipeline.first_rolled_back(build.versions()).is_some();
-            check.add_success(build, is_rolled_back || build.flaw.is_some());
+            let sources = build.sources(&upstream.name, None);
+            check.add_success(build, self.staleness.reason(self.facts, sources).is_some());
             return;
         }
         let state = match &pipeline.last_build {

@@ -1,31 +1,41 @@
-//! Which partitions are stale: built from something that has changed since, or is stale itself.
+//! Which partitions are stale, by the rule in [`stale_reason`].
 //!
-//! Only the inputs that were recorded with each build matter here. Neither the current settings nor
+//! Only the sources that were recorded with each build matter here. Neither the current settings nor
 //! the time do. The rule is recursive, and a chain of builds can be thousands long, so the results
 //! are kept in a set and spread with a work list. That ends, because staleness passes only from a
-//! build to one that started later, and from the inputs of a child to the runs above it.
+//! build to one that ended later, and from a child to the runs above it.
 
 use std::sync::Arc;
 
-use dagmar_automation::deployment::{Build, ChildBuild, Input, PartitionRow};
+use dagmar_automation::deployment::{
+    Build, BuildSource, InputPartitions, PartitionUse, SourcePart, StaleReason, stale_reason,
+};
 use dagmar_common::collections::{SortedMap, SortedSet};
 use dagmar_common::partition::{PartitionId, PartitionNo};
 
 use super::facts::{Difference, Facts};
-use super::partition_status::StaleReason;
 
 /// Some periods of some pipelines.
 pub(super) type Periods = SortedMap<Arc<str>, SortedSet<PartitionNo>>;
 
+/// Stands for the latest build of a pipeline without partitions, among [`Periods`].
+const ONLY_PERIOD: PartitionNo = PartitionNo(0);
+
 #[derive(Debug, Default)]
 pub(super) struct Staleness {
-    /// For each pipeline, the partitions whose latest build has succeeded and is stale.
-    stale: SortedMap<Arc<str>, SortedSet<PartitionId>>,
-    /// Those whose latest build has outdated inputs or was rolled back, whatever its outcome. A parent
-    /// inherits only this, because it has recorded the children of its children itself.
-    with_outdated_inputs: SortedMap<Arc<str>, SortedSet<PartitionId>>,
+    /// For each pipeline, the partitions whose latest build is out of date, whatever its outcome.
+    outdated: SortedMap<Arc<str>, SortedSet<PartitionId>>,
     /// By the pipeline that was read, and then by the pipeline whose builds have read it.
     reads: SortedMap<Arc<str>, SortedMap<Arc<str>, Reads>>,
+    /// By pipeline, and then by the number of the version.
+    versions: SortedMap<Arc<str>, SortedMap<u32, VersionUsers>>,
+}
+
+/// The periods that have a version among their sources.
+#[derive(Debug, Default)]
+struct VersionUsers {
+    was_rolled_back: bool,
+    periods: Periods,
 }
 
 /// Finds the periods of one pipeline whose builds have read a given period of another. Entries of
@@ -65,12 +75,13 @@ impl Reads {
 }
 
 impl Staleness {
+    /// Whether the latest build of a partition is out of date, whatever its outcome.
     pub fn contains(&self, name: &str, id: &PartitionId) -> bool {
-        self.stale.get(name).is_some_and(|ids| ids.contains(id))
+        self.outdated.get(name).is_some_and(|ids| ids.contains(id))
     }
 
     pub fn of_pipeline(&self, name: &str) -> impl Iterator<Item = &PartitionId> + use<'_> {
-        self.stale.get(name).into_iter().flatten()
+        self.outdated.get(name).into_iter().flatten()
     }
 
     /// The pipelines with builds that have read partitions of `name`.
@@ -78,95 +89,38 @@ impl Staleness {
         self.reads.get(name).into_iter().flat_map(SortedMap::keys)
     }
 
-    /// Why the latest build in a row is out of date, whatever its outcome. A change of a direct
-    /// input is named in preference to other reasons, because it is what allows a rebuild. Only a
-    /// rollback comes before it, because that forbids one.
-    pub fn reason(&self, facts: &Facts, name: &str, row: &PartitionRow) -> Option<StaleReason> {
-        rollback_reason(facts, name, row)
-            .or_else(|| self.input_reason(facts, row))
-            .or_else(|| self.children_reason(facts, row))
-    }
-
-    fn children_reason(&self, facts: &Facts, row: &PartitionRow) -> Option<StaleReason> {
-        let mut children = row.build.as_ref()?.children.iter();
-        children.find_map(|child| self.child_reason(facts, child))
-    }
-
-    fn child_reason(&self, facts: &Facts, child: &ChildBuild) -> Option<StaleReason> {
-        let deployed = facts.get(&child.pipeline)?;
-        let pipeline = child.pipeline.clone();
-        let partition = child.partition.clone();
-        if deployed.build_replacing_child(child).is_some() {
-            return Some(StaleReason::ChildChanged {
-                pipeline,
-                partition,
-            });
-        }
-
-        let is_outdated = deployed.row_of_child(child).is_some()
-            && self
-                .with_outdated_inputs
-                .get(&pipeline)?
-                .contains(&partition);
-        is_outdated.then_some(StaleReason::InputStale {
-            pipeline,
-            partition,
+    pub fn reason(&self, facts: &Facts, sources: Vec<BuildSource>) -> Option<StaleReason> {
+        stale_reason(sources, &facts.pipelines, &mut |name, partitions| {
+            self.first_among(name, partitions)
         })
     }
 
-    fn input_reason(&self, facts: &Facts, row: &PartitionRow) -> Option<StaleReason> {
-        let build = row.build.as_ref()?;
-        let started = build.started.stamp;
-        if row.objects_changed > Some(started) {
-            return Some(StaleReason::ObjectChanged);
-        }
-
-        let mut reason = build.flaw.as_deref().cloned().map(StaleReason::Flaw);
-        for input in &build.inputs {
-            let (Some(upstream), Some(partitions)) =
-                (facts.get(&input.pipeline), &input.partitions)
-            else {
-                continue;
-            };
-            // After a reset, the same numbers stand for partitions that this build has not read.
-            if upstream.reset > started {
-                continue;
-            }
-            for (partition, row) in upstream.partitions.of_input(partitions) {
-                let latest = row.build.as_ref();
-                if latest.is_some_and(|latest| latest.last_change() > started) {
-                    let pipeline = input.pipeline.clone();
-                    return Some(StaleReason::InputChanged {
-                        pipeline,
-                        partition,
-                    });
-                }
-                if reason.is_none() && self.contains(&input.pipeline, &partition) {
-                    let pipeline = input.pipeline.clone();
-                    reason = Some(StaleReason::InputStale {
-                        pipeline,
-                        partition,
-                    });
-                }
-            }
-        }
-        reason
+    fn first_among(&self, name: &str, partitions: &InputPartitions) -> Option<PartitionId> {
+        let outdated = self.outdated.get(name)?;
+        outdated
+            .range(PartitionId::from(partitions.first)..)
+            .take_while(|id| id.number <= partitions.last)
+            .find(|id| partitions.contains(id))
+            .cloned()
     }
 
-    /// Catches up with the facts. Returns the periods whose records or inputs have changed.
+    /// Catches up with the facts. Returns the periods whose records or sources have changed.
     pub fn update(&mut self, facts: &Facts, differences: &[Difference]) -> Periods {
         let mut pending = Periods::new();
         self.forget_replaced(differences, &mut pending);
-        for Difference {
-            name,
-            changed_periods,
-            ..
-        } in differences
-        {
-            for number in changed_periods {
-                self.index_inputs(facts, name, *number);
+        for difference in differences {
+            self.add_users_of_changed_versions(facts, &difference.name, &mut pending);
+        }
+        for difference in differences {
+            let name = &difference.name;
+            for number in &difference.changed_periods {
+                self.index_sources(facts, name, *number);
                 pending.entry(name.clone()).or_default().insert(*number);
                 self.add_readers(name, *number, &mut pending);
+            }
+            if difference.has_new_result {
+                self.index_result(facts, name);
+                pending.entry(name.clone()).or_default().insert(ONLY_PERIOD);
             }
         }
 
@@ -198,35 +152,88 @@ impl Staleness {
             readers.retain(|reader, _| !replaced.contains(reader));
         }
         for name in replaced {
-            self.stale.remove(name);
-            self.with_outdated_inputs.remove(name);
+            self.outdated.remove(name);
             for (reader, reads) in self.reads.remove(name).unwrap_or_default() {
                 let numbers = reads.ranges.iter().map(|read| read.reader);
                 pending.entry(reader).or_default().extend(numbers);
             }
-        }
-    }
-
-    fn index_inputs(&mut self, facts: &Facts, name: &Arc<str>, number: PartitionNo) {
-        let builds = rows_of(facts, name, number).filter_map(|(_, row)| row.build.as_ref());
-        for build in builds {
-            for input in &build.inputs {
-                self.index_input(name, number, input);
-            }
-            for child in &build.children {
-                self.index_input(name, number, &child.to_input());
+            // A reset keeps the versions, so their users stay in the index.
+            for (_, users) in self.versions.get(name).into_iter().flatten() {
+                add_periods(pending, &users.periods);
             }
         }
     }
 
-    fn index_input(&mut self, name: &Arc<str>, number: PartitionNo, input: &Input) {
-        if let Some(partitions) = &input.partitions {
-            let readers = self.reads.entry(input.pipeline.clone()).or_default();
-            readers.entry(name.clone()).or_default().insert(Read {
-                first: partitions.first,
-                last: partitions.last,
-                reader: number,
-            });
+    fn add_users_of_changed_versions(&mut self, facts: &Facts, name: &str, pending: &mut Periods) {
+        let Some(pipeline) = facts.get(name) else {
+            self.versions.remove(name);
+            return;
+        };
+        let Some(versions) = self.versions.get_mut(name) else {
+            return;
+        };
+        for (version, users) in versions.iter_mut() {
+            let is_rolled_back = pipeline.is_rolled_back(*version);
+            if is_rolled_back != users.was_rolled_back {
+                users.was_rolled_back = is_rolled_back;
+                add_periods(pending, &users.periods);
+            }
+        }
+    }
+
+    fn index_sources(&mut self, facts: &Facts, name: &Arc<str>, number: PartitionNo) {
+        for (id, build) in builds_of(facts, name, number) {
+            for source in build.sources(name, Some(&id)) {
+                self.index_source(facts, name, number, &source);
+            }
+        }
+    }
+
+    /// Indexes the latest build of a pipeline without partitions, in place of the one before.
+    fn index_result(&mut self, facts: &Facts, name: &Arc<str>) {
+        let Some(pipeline) = facts.get(name) else {
+            return;
+        };
+        for source in &pipeline.built_from {
+            if let Some(readers) = self.reads.get_mut(source) {
+                readers.remove(name);
+            }
+        }
+        if let Some(build) = &pipeline.last_build {
+            for source in build.sources(name, None) {
+                self.index_source(facts, name, ONLY_PERIOD, &source);
+            }
+        }
+    }
+
+    fn index_source(
+        &mut self,
+        facts: &Facts,
+        reader: &Arc<str>,
+        number: PartitionNo,
+        source: &BuildSource,
+    ) {
+        let name = &source.pipeline;
+        match &source.part {
+            SourcePart::Version(version) => {
+                let versions = self.versions.entry(name.clone()).or_default();
+                let users = versions.entry(*version).or_default();
+                let pipeline = facts.get(name);
+                users.was_rolled_back = pipeline.is_some_and(|own| own.is_rolled_back(*version));
+                let periods = users.periods.entry(reader.clone()).or_default();
+                periods.insert(number);
+            }
+            // A period is checked anyway when its own objects change.
+            SourcePart::Partitions(PartitionUse::Objects, _) if source.through.is_none() => {}
+            SourcePart::Partitions(_, partitions) => {
+                let readers = self.reads.entry(name.clone()).or_default();
+                readers.entry(reader.clone()).or_default().insert(Read {
+                    first: partitions.first,
+                    last: partitions.last,
+                    reader: number,
+                });
+            }
+            SourcePart::Flaw(_) => {}
         }
     }
 
@@ -238,52 +245,33 @@ impl Staleness {
         }
     }
 
-    /// Returns whether a partition of this period has become stale, or has ceased to be.
+    /// Returns whether a partition of this period has become out of date, or has ceased to be.
     fn check_period(&mut self, facts: &Facts, name: &Arc<str>, number: PartitionNo) -> bool {
         let mut has_changed = false;
-        for (id, row) in rows_of(facts, name, number) {
-            let has_succeeded = row.build.as_ref().is_some_and(Build::has_succeeded);
-            let has_outdated_inputs = rollback_reason(facts, name, row).is_some()
-                || self.input_reason(facts, row).is_some();
-            let is_outdated = has_outdated_inputs || self.children_reason(facts, row).is_some();
-
-            has_changed |= set_membership(&mut self.stale, name, &id, has_succeeded && is_outdated);
-            has_changed |= set_membership(
-                &mut self.with_outdated_inputs,
-                name,
-                &id,
-                has_outdated_inputs,
-            );
+        for (id, build) in builds_of(facts, name, number) {
+            has_changed |= if self.reason(facts, build.sources(name, Some(&id))).is_some() {
+                self.outdated.entry(name.clone()).or_default().insert(id)
+            } else {
+                let outdated = self.outdated.get_mut(name);
+                outdated.is_some_and(|ids| ids.remove(&id))
+            };
         }
         has_changed
     }
 }
 
-fn rollback_reason(facts: &Facts, name: &str, row: &PartitionRow) -> Option<StaleReason> {
-    let versions = row.build.as_ref()?.versions();
-    let version = facts.get(name)?.first_rolled_back(versions)?;
-    Some(StaleReason::RolledBack { version })
-}
-
-/// Returns whether that has changed the set of the pipeline `name`.
-fn set_membership(
-    sets: &mut SortedMap<Arc<str>, SortedSet<PartitionId>>,
-    name: &Arc<str>,
-    id: &PartitionId,
-    is_member: bool,
-) -> bool {
-    if is_member {
-        sets.entry(name.clone()).or_default().insert(id.clone())
-    } else {
-        sets.get_mut(name).is_some_and(|set| set.remove(id))
+fn add_periods(periods: &mut Periods, added: &Periods) {
+    for (name, numbers) in added {
+        periods.entry(name.clone()).or_default().extend(numbers);
     }
 }
 
-fn rows_of<'a>(
+fn builds_of<'a>(
     facts: &'a Facts,
     name: &str,
     number: PartitionNo,
-) -> impl Iterator<Item = (PartitionId, &'a PartitionRow)> {
+) -> impl Iterator<Item = (PartitionId, &'a Build)> + use<'a> {
     let pipeline = facts.get(name).into_iter();
-    pipeline.flat_map(move |pipeline| pipeline.partitions.in_periods(number..=number))
+    let rows = pipeline.flat_map(move |pipeline| pipeline.partitions.in_periods(number..=number));
+    rows.filter_map(|(id, row)| Some((id, row.build.as_ref()?)))
 }

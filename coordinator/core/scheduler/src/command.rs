@@ -70,7 +70,7 @@ pub struct RetryStep {
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct ResolvedReferences {
     pub values: Vec<(Arc<str>, Value)>,
-    /// Only its `references` are set.
+    /// Only its `references` and `inherited_sources` are set.
     pub context: RunContext,
 }
 

@@ -80,8 +80,10 @@ impl State {
         {
             return Reply::RetryLater;
         }
-        self.scheduler.store_references(entry, supplied, out);
-        self.automation_turn().on_references_stored(run);
+        let sources = supplied.resolved.context.inherited_sources.clone();
+        let has_moved = self.scheduler.store_references(entry, supplied, out);
+        self.automation_turn()
+            .on_references_stored(run, has_moved, &sources);
         Reply::Done
     }
 }

@@ -6,6 +6,7 @@ mod child_builds;
 mod keys;
 mod rollbacks;
 mod size_limits;
+mod sources;
 mod status;
 
 use std::sync::Arc;

@@ -101,7 +101,8 @@ impl<B: RunBackend> ResultSupplier<B> {
             ..Submission::from_record(run_log.record, run_log.graph, RequestId::default())
         };
         let resolved = references::resolve(&self.backend, &mut submission);
-        resolved.map_err(|error| make_permanent_for_child(error, &submission.context))?;
+        let inherited_sources =
+            resolved.map_err(|error| make_permanent_for_child(error, &submission.context))?;
 
         let mut values = submission.parameters;
         values.retain(|(name, _)| submission.context.reference_in(name).is_some());
@@ -109,6 +110,7 @@ impl<B: RunBackend> ResultSupplier<B> {
 
         let context = RunContext {
             references: submission.context.references,
+            inherited_sources,
             ..RunContext::default()
         };
         let mut bytes = Vec::new();

@@ -21,7 +21,7 @@ use dagmar_record::run_filter::ListRunsQuery;
 use dagmar_record::timeline::TimelineQuery;
 use dagmar_record::watch::Explanation;
 use dagmar_record::{RunState, RunStatus, RunSummary};
-use dagmar_results::BuildId;
+use dagmar_results::{BuildId, ResultRegistry};
 
 use super::Overview;
 use crate::live_list::LiveList;
@@ -128,15 +128,16 @@ impl<B: RunBackend> Overview<B> {
         let registry = self.backend.registry()?;
         let index = self.index()?;
         let mut items = Vec::new();
-        for (alias, target) in registry.aliases() {
-            if let Some(cause) = registry.cause_of(&target.build)
-                && let Some(mut run) = index.get(&target.build.run)?
+        for alias in marks::current_aliases(&self.backend, &registry, |_| true)? {
+            if let Some(recall) = alias.recall
+                && let Some(mut run) = index.get(&RunId::new(&alias.run_id))?
             {
                 marks::show_in_summary(&registry, &mut run);
-                let message = format!(
-                    "the alias {alias} points to it, but {} was invalidated",
-                    cause.run
-                );
+                let problem = match recall.invalidated_run_id.as_str() {
+                    "" => format!("it is stale: {}", recall.cause),
+                    cause => format!("{cause} was invalidated"),
+                };
+                let message = format!("the alias {} points to it, but {problem}", alias.name);
                 items.push(item(AttentionKind::NotCurrent, &run, message));
             }
         }
@@ -159,6 +160,37 @@ impl<B: RunBackend> Overview<B> {
             {
                 marks::show_in_summary(&registry, &mut run);
                 let message = format!("the latest result of {pipeline} is {}", run.reason);
+                items.push(item(AttentionKind::NotCurrent, &run, message));
+            }
+        }
+        items.extend(self.stale_latest_items(&registry)?);
+        Ok(items)
+    }
+
+    /// The deployed pipelines without partitions whose latest result is stale, although it has no mark.
+    fn stale_latest_items(&self, registry: &ResultRegistry) -> Result<Vec<AttentionItem>, Error> {
+        let deployed = self.backend.deployed_pipelines()?;
+        let mut latest = Vec::new();
+        for (name, pipeline) in &deployed {
+            if let Some(build) = &pipeline.last_success
+                && !pipeline.rollout.is_withdrawn()
+                && registry
+                    .cause_of(&BuildId::new(&build.run, build.generation))
+                    .is_none()
+            {
+                latest.push((name, build));
+            }
+        }
+        let sources = latest.iter().map(|(name, build)| build.sources(name, None));
+        let causes = self.backend.why_stale(sources.collect())?;
+
+        let index = self.index()?;
+        let mut items = Vec::new();
+        for ((name, build), cause) in latest.into_iter().zip(causes) {
+            if let Some(cause) = cause
+                && let Some(run) = index.get(&build.run)?
+            {
+                let message = format!("the latest result of {name} is stale: {cause}");
                 items.push(item(AttentionKind::NotCurrent, &run, message));
             }
         }

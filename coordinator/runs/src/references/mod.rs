@@ -16,8 +16,9 @@ mod expressions;
 mod targets;
 mod values;
 
-use dagmar_common::collections::SortedMap;
-use dagmar_common::context::{ReferenceTarget, RunContext, RunReference};
+use dagmar_automation::deployment::BuildSource;
+use dagmar_common::collections::{SortedMap, SortedSet};
+use dagmar_common::context::{InheritedSource, ReferenceTarget, RunContext, RunReference};
 use dagmar_common::error::{Code, Error, sanitize};
 use dagmar_common::graph::{Graph, Parameter};
 use dagmar_common::ids::{RunId, RunNo};
@@ -32,6 +33,7 @@ pub use self::targets::latest_success;
 use self::targets::{Selection, Target, TargetFinder};
 pub use self::values::value_of;
 use crate::RunBackend;
+use crate::results::marks;
 
 /// Prepares the references of a new run.
 pub(crate) fn prepare(backend: &impl RunBackend, submission: &mut Submission) -> Result<(), Error> {
@@ -87,6 +89,10 @@ pub(crate) fn prepare_reproduction(
     }
     resolve(backend, submission)?;
     submission.context.references.extend(kept);
+    submission
+        .context
+        .inherited_sources
+        .clone_from(&original.context.inherited_sources);
     Ok(())
 }
 
@@ -162,6 +168,7 @@ fn reset(submission: &mut Submission) -> Result<(), Error> {
     check_count(context.references.len())?;
     submission.parameters = context.with_references(&submission.parameters);
     context.references.clear();
+    context.inherited_sources.clear();
     context.awaits_references = false;
 
     for (name, value) in &submission.parameters {
@@ -187,14 +194,19 @@ fn check_count(references: usize) -> Result<(), Error> {
 }
 
 /// Sets the value and the targets of each reference that the context of the submission lists.
-pub fn resolve(backend: &impl RunBackend, submission: &mut Submission) -> Result<(), Error> {
+/// Returns the sources of those targets.
+pub fn resolve(
+    backend: &impl RunBackend,
+    submission: &mut Submission,
+) -> Result<Vec<InheritedSource>, Error> {
     if submission.context.references.is_empty() {
-        return Ok(());
+        return Ok(Vec::new());
     }
     let graph = submission.decode_graph()?;
     let mut reader = ResultReader {
         backend,
         targets: Vec::new(),
+        sources: SortedSet::new(),
         total_targets: 0,
         total_bytes: 0,
     };
@@ -210,7 +222,8 @@ pub fn resolve(backend: &impl RunBackend, submission: &mut Submission) -> Result
         recorded.targets = std::mem::take(&mut reader.targets);
     }
     submission.context.references = references;
-    Ok(submission.context.validate()?)
+    submission.context.validate()?;
+    Ok(reader.sources.iter().map(BuildSource::to_message).collect())
 }
 
 /// The result that a child run hands to the step that has started it. It is null if the child's
@@ -258,6 +271,8 @@ struct ResultReader<'a, B> {
     backend: &'a B,
     /// The runs that have been read for the current reference.
     targets: Vec<ReferenceTarget>,
+    /// Of all runs that have been read.
+    sources: SortedSet<BuildSource>,
     total_targets: usize,
     total_bytes: usize,
 }
@@ -341,6 +356,17 @@ impl<B: RunBackend> ResultReader<'_, B> {
             partition: partition.map(|found| found.name()).unwrap_or_default(),
             step: step.unwrap_or_default().to_owned(),
         });
+
+        let sources = match &target.sources {
+            Some(sources) => sources.clone(),
+            None => marks::sources_of(self.backend, record)?,
+        };
+        let through = reference.source.to_string();
+        self.sources.extend(
+            sources
+                .into_iter()
+                .map(|source| source.inherited_through(&through)),
+        );
 
         let value = values::select(run_log, step, output)?;
         self.total_bytes += value.raw_json().len();

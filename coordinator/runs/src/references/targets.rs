@@ -9,7 +9,9 @@ use std::sync::Arc;
 use dagmar_api::RunLog;
 use dagmar_archive::Archive;
 use dagmar_archive::history::query_index;
-use dagmar_automation::deployment::{Build, DeployedPipeline, InputKeys, InputPartitions};
+use dagmar_automation::deployment::{
+    Build, BuildSource, DeployedPipeline, Input, InputKeys, InputPartitions,
+};
 use dagmar_common::collections::SortedMap;
 use dagmar_common::error::{Code, Error};
 use dagmar_common::graph::PipelineSettings;
@@ -47,6 +49,8 @@ pub(super) struct Target {
     pub step: Option<String>,
     /// The output that an alias names.
     pub output: Option<String>,
+    /// What the reader inherits, unless that is the sources of the run.
+    pub sources: Option<Vec<BuildSource>>,
 }
 
 impl Target {
@@ -57,6 +61,7 @@ impl Target {
             uid: record.uid(),
             step: None,
             output: None,
+            sources: None,
         }
     }
 
@@ -67,6 +72,7 @@ impl Target {
             uid: build.uid.to_string(),
             step: None,
             output: None,
+            sources: None,
         }
     }
 
@@ -145,6 +151,7 @@ impl<B: RunBackend> TargetFinder<'_, B> {
             uid: alias.uid.clone(),
             step: alias.step.clone(),
             output: alias.output.clone(),
+            sources: None,
         }))
     }
 
@@ -343,9 +350,11 @@ impl<B: RunBackend> TargetFinder<'_, B> {
         if let Some(deployed) = &upstream.deployed {
             let help = format!("dagmar backfill {pipeline} {}", calendar.label(id.number));
             let build = deployed.partitions.build(id);
-            return build
-                .map(Target::of_build)
-                .ok_or_else(|| not_built().with_help(help));
+            let build = build.ok_or_else(|| not_built().with_help(help))?;
+            return Ok(Target {
+                sources: Some(self.sources_from(pipeline, id, build)),
+                ..Target::of_build(build)
+            });
         }
 
         self.latest_run_of(pipeline, calendar, id)?
@@ -378,6 +387,22 @@ fn collect_targets(ids: impl Iterator<Item = PartitionId>) -> Result<Vec<Partiti
         return Err(too_many_error());
     }
     Ok(partitions)
+}
+
+impl<B> TargetFinder<'_, B> {
+    /// What a run inherits from an upstream partition: nothing if that is among its inputs anyway.
+    fn sources_from(&self, pipeline: &str, id: &PartitionId, build: &Build) -> Vec<BuildSource> {
+        let mut declared = self.settings.dependencies();
+        let is_deployed = self.submission.context.deployment.is_some();
+        if is_deployed && declared.any(|dependency| dependency.pipeline == pipeline) {
+            return Vec::new();
+        }
+        let input = Input {
+            pipeline: pipeline.into(),
+            partitions: Some(InputPartitions::single(id.clone())),
+        };
+        Vec::from_iter(input.to_source(build.last_change()))
+    }
 }
 
 /// Whether each period of `dependant` lies within a single period of `upstream`.

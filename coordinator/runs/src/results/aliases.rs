@@ -3,6 +3,8 @@
 //! An alias has a history: setting or deleting it adds a version to the backend's registry. The run
 //! that it currently points to is protected from removal (see `protection`).
 
+use dagmar_automation::deployment::BuildSource;
+use dagmar_common::context::InheritedSource;
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::check_run_id;
 use dagmar_common::step_path::parse_step_path;
@@ -40,11 +42,14 @@ pub(crate) fn set(
             None
         };
         let previous = match before.alias(name) {
-            Some(old) if Some(old) != target.as_ref() => marks::current_alias(&before, name),
+            Some(old) if Some(old) != target.as_ref() => {
+                marks::current_alias(backend, &before, name)?
+            }
             _ => None,
         };
 
         let version = AliasVersion {
+            sources: sources_of(backend, target.as_ref())?,
             target,
             user: user.to_owned(),
             comment: request.comment,
@@ -54,7 +59,7 @@ pub(crate) fn set(
             name: name.clone(),
             version,
         })?;
-        let alias = marks::current_alias(&*backend.registry()?, name);
+        let alias = marks::current_alias(backend, &*backend.registry()?, name)?;
         Ok(v1::SetAliasResponse { alias, previous })
     })
 }
@@ -85,12 +90,32 @@ fn find_target(
     })
 }
 
+/// Reads the sources of a target from its archive. A run that has been removed has none.
+fn sources_of(
+    backend: &impl RunBackend,
+    target: Option<&AliasTarget>,
+) -> Result<Vec<InheritedSource>, Error> {
+    let Some(AliasTarget { build, uid, .. }) = target else {
+        return Ok(Vec::new());
+    };
+    let history = backend.history()?;
+    if !history.generations(&build.run)?.contains(&build.generation) {
+        return Ok(Vec::new());
+    }
+    let record = history.open(&build.run, build.generation)?.manifest.record;
+    if record.uid() != *uid {
+        return Ok(Vec::new());
+    }
+    let sources = marks::sources_of(backend, &record)?;
+    Ok(sources.iter().map(BuildSource::to_message).collect())
+}
+
 /// The versions of one alias, newest first. Without a name, the current version of each alias.
 pub(crate) fn list(backend: &impl RunBackend, name: &str) -> Result<Vec<v1::Alias>, Error> {
     recall::finish_local_searches(backend)?;
     let registry = backend.registry()?;
     if name.is_empty() {
-        return Ok(marks::current_aliases(&registry, |_| true));
+        return marks::current_aliases(backend, &registry, |_| true);
     }
 
     check_alias_name(name)?;
@@ -98,10 +123,12 @@ pub(crate) fn list(backend: &impl RunBackend, name: &str) -> Result<Vec<v1::Alia
     if versions.is_empty() {
         return Err(not_found_error(name));
     }
-    let newest_first = versions.iter().rev();
-    Ok(newest_first
-        .map(|version| marks::describe_alias(&registry, name, version))
-        .collect())
+    let mut newest_first = Vec::from_iter(versions.iter().rev().cloned());
+    for earlier in &mut newest_first[1..] {
+        earlier.sources = sources_of(backend, earlier.target.as_ref())?;
+    }
+    let named = Vec::from_iter(newest_first.iter().map(|version| (name, version)));
+    marks::describe_aliases(backend, &registry, &named)
 }
 
 fn not_found_error(name: &str) -> Error {

@@ -3,9 +3,14 @@
 //! Archives never change, so the registry says which runs these are, and is consulted whenever a
 //! run is read. An invalidated run appears as failed. A stale run keeps its status, and gets a
 //! reason that names the cause.
+//!
+//! A run can also be stale because a deployed pipeline has changed. That needs no mark, since it is
+//! derived from the sources in the run's record.
 
 use crossbeam_channel::{Receiver, bounded};
 use dagmar_archive::history::index::RunIndex;
+use dagmar_automation::deployment::BuildSource;
+use dagmar_common::context::Partition;
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::RunId;
 use dagmar_common::step_path::format_step_path;
@@ -33,9 +38,67 @@ pub(crate) fn show_in_summary(registry: &ResultRegistry, run: &mut RunSummary) {
     show(registry, &build, &mut run.status, &mut run.reason);
 }
 
-pub(crate) fn show_in_record(registry: &ResultRegistry, run: &mut RunRecord) {
+pub(crate) fn show_in_record(backend: &impl RunBackend, run: &mut RunRecord) -> Result<(), Error> {
     let build = BuildId::new(&run.run_id, run.generation);
-    show(registry, &build, &mut run.status, &mut run.reason);
+    show(
+        &*backend.registry()?,
+        &build,
+        &mut run.status,
+        &mut run.reason,
+    );
+    if run.reason.is_empty()
+        && let Some(cause) = why_run_is_stale(backend, run)?
+    {
+        run.reason = format!("stale: {cause}");
+    }
+    Ok(())
+}
+
+/// What a generation of a run was made from.
+pub(crate) fn sources_of(
+    backend: &impl RunBackend,
+    run: &RunRecord,
+) -> Result<Vec<BuildSource>, Error> {
+    let sources = BuildSource::of_record(run);
+    if sources.is_empty() {
+        return Ok(sources);
+    }
+
+    // The copies in the state also say what was stale when a pipeline was removed or reset.
+    let name = run.context.pipeline();
+    let partition = run.context.partition.as_ref().map(Partition::id);
+    if let Some(pipeline) = backend.deployed_pipeline(name)?
+        && let Some(build) = pipeline
+            .builds_of(partition.as_ref())
+            .find(|build| *build.uid == *run.uid() && build.generation == run.generation)
+    {
+        return Ok(build.sources(&name.into(), partition.as_ref()));
+    }
+    let id = BuildId::new(&run.run_id, run.generation);
+    for (_, version) in backend.registry()?.current_versions() {
+        if version
+            .target
+            .as_ref()
+            .is_some_and(|target| target.build == id)
+        {
+            return Ok(BuildSource::from_messages(&version.sources));
+        }
+    }
+    Ok(sources)
+}
+
+pub(crate) fn why_stale(
+    backend: &impl RunBackend,
+    sources: Vec<BuildSource>,
+) -> Result<Option<String>, Error> {
+    Ok(backend.why_stale(vec![sources])?.pop().flatten())
+}
+
+fn why_run_is_stale(backend: &impl RunBackend, run: &RunRecord) -> Result<Option<String>, Error> {
+    if run.status != RunStatus::Succeeded {
+        return Ok(None);
+    }
+    why_stale(backend, sources_of(backend, run)?)
 }
 
 fn show(registry: &ResultRegistry, build: &BuildId, status: &mut RunStatus, reason: &mut String) {
@@ -122,7 +185,26 @@ pub(crate) fn invalidated_runs(
     Ok(runs)
 }
 
-pub(super) fn recall_of(registry: &ResultRegistry, build: &BuildId) -> Option<v1::Recall> {
+pub(super) fn recall_of_run(
+    backend: &impl RunBackend,
+    registry: &ResultRegistry,
+    run: &RunRecord,
+) -> Result<Option<v1::Recall>, Error> {
+    match recall_of(registry, &BuildId::new(&run.run_id, run.generation)) {
+        None => Ok(why_run_is_stale(backend, run)?.map(stale_recall)),
+        marked => Ok(marked),
+    }
+}
+
+fn stale_recall(cause: String) -> v1::Recall {
+    v1::Recall {
+        stale: true,
+        cause,
+        ..Default::default()
+    }
+}
+
+fn recall_of(registry: &ResultRegistry, build: &BuildId) -> Option<v1::Recall> {
     let cause = registry.cause_of(build)?;
     let mut recall = v1::Recall {
         stale: registry
@@ -140,30 +222,49 @@ pub(super) fn recall_of(registry: &ResultRegistry, build: &BuildId) -> Option<v1
 }
 
 /// The aliases that point to a build which `is_selected` accepts.
-pub(super) fn current_aliases(
+pub(crate) fn current_aliases(
+    backend: &impl RunBackend,
     registry: &ResultRegistry,
     is_selected: impl Fn(&BuildId) -> bool,
-) -> Vec<v1::Alias> {
-    registry
-        .aliases()
-        .filter(|(_, target)| is_selected(&target.build))
-        .filter_map(|(name, _)| current_alias(registry, name))
-        .collect()
+) -> Result<Vec<v1::Alias>, Error> {
+    let selected = registry.current_versions().filter(|(_, version)| {
+        version
+            .target
+            .as_ref()
+            .is_some_and(|target| is_selected(&target.build))
+    });
+    describe_aliases(backend, registry, &Vec::from_iter(selected))
 }
 
-pub(super) fn current_alias(registry: &ResultRegistry, name: &str) -> Option<v1::Alias> {
-    Some(describe_alias(
-        registry,
-        name,
-        registry.alias_history(name).last()?,
-    ))
-}
-
-pub(super) fn describe_alias(
+pub(super) fn current_alias(
+    backend: &impl RunBackend,
     registry: &ResultRegistry,
     name: &str,
-    version: &AliasVersion,
-) -> v1::Alias {
+) -> Result<Option<v1::Alias>, Error> {
+    let current = registry.alias_history(name).last().map(|last| (name, last));
+    Ok(describe_aliases(backend, registry, current.as_slice())?.pop())
+}
+
+/// Describes versions of aliases, each of which comes with its name and has its sources.
+pub(super) fn describe_aliases(
+    backend: &impl RunBackend,
+    registry: &ResultRegistry,
+    versions: &[(&str, &AliasVersion)],
+) -> Result<Vec<v1::Alias>, Error> {
+    let sources = versions
+        .iter()
+        .map(|(_, version)| BuildSource::from_messages(&version.sources));
+    let causes = backend.why_stale(sources.collect())?;
+    let mut aliases = Vec::new();
+    for ((name, version), cause) in versions.iter().zip(causes) {
+        let mut alias = describe_alias(registry, name, version);
+        alias.recall = alias.recall.or(cause.map(stale_recall));
+        aliases.push(alias);
+    }
+    Ok(aliases)
+}
+
+fn describe_alias(registry: &ResultRegistry, name: &str, version: &AliasVersion) -> v1::Alias {
     let mut alias = v1::Alias {
         name: name.to_owned(),
         user: version.user.clone(),

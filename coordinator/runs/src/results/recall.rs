@@ -72,7 +72,7 @@ pub(crate) fn invalidate(
                 .with_help("repeat the command")
         })?;
     }
-    Ok(report(&*backend.registry()?, &invalidation, &graph))
+    report(backend, &invalidation, &graph)
 }
 
 struct FoundRun {
@@ -240,10 +240,10 @@ pub fn changes_for_ended_run(
 }
 
 fn report(
-    registry: &ResultRegistry,
+    backend: &impl RunBackend,
     invalidation: &Invalidation,
     graph: &BuildGraph,
-) -> v1::InvalidateRunResponse {
+) -> Result<v1::InvalidateRunResponse, Error> {
     let stale = graph.built_from(invalidation);
     let existing = stale.iter().filter(|node| !node.is_removed);
     let stale_ids = HashSet::<&BuildId>::from_iter(existing.map(|node| &node.provenance.build.id));
@@ -252,16 +252,16 @@ fn report(
 
     let listed = stale.iter().take(LISTED_RUNS_MAX);
     let unreadable = graph.unreadable.iter().take(DESCRIBED_RUNS_MAX);
-    v1::InvalidateRunResponse {
+    Ok(v1::InvalidateRunResponse {
         stale_runs: listed
             .map(|node| stale_run(&node.provenance.build))
             .collect(),
         stale_run_count: stale.len() as u64,
-        aliases: marks::current_aliases(registry, is_affected),
+        aliases: marks::current_aliases(backend, &*backend.registry()?, is_affected)?,
         warnings: unreadable
             .map(|(name, error)| format!("{name} may be stale too: {}", error.message))
             .collect(),
-    }
+    })
 }
 
 pub(crate) fn describe(
@@ -270,9 +270,7 @@ pub(crate) fn describe(
 ) -> Result<v1::GetRecallResponse, Error> {
     finish_local_searches(backend)?;
     let registry = backend.registry()?;
-    let generation = backend
-        .with_run(run, |access| access.summary(run))?
-        .generation;
+    let record = backend.with_run(run, |access| access.run_log(run))?.record;
     let stale = Vec::from_iter(
         registry
             .stale_builds()
@@ -280,10 +278,10 @@ pub(crate) fn describe(
     );
     let listed = stale.iter().take(DESCRIBED_RUNS_MAX);
     Ok(v1::GetRecallResponse {
-        recall: marks::recall_of(&registry, &BuildId::new(run, generation)),
+        recall: marks::recall_of_run(backend, &registry, &record)?,
         stale_runs: listed.map(|stale| stale_run(&stale.build)).collect(),
         stale_run_count: stale.len() as u64,
-        aliases: marks::current_aliases(&registry, |build| build.run == *run),
+        aliases: marks::current_aliases(backend, &registry, |build| build.run == *run)?,
     })
 }
 

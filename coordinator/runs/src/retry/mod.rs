@@ -16,7 +16,7 @@ use changes::InvalidationScope;
 pub use checkpoints::OutdatedCheckpoints;
 use dagmar_api::{Cancellation, RetryRequest, RetrySource, StartMode, StartedRun, new_request_id};
 use dagmar_archive::Archive;
-use dagmar_automation::deployment::{Build, retry_digest};
+use dagmar_automation::deployment::{Build, BuildSource, retry_digest};
 use dagmar_common::context::{RunContext, RunDeployment};
 use dagmar_common::error::{Code, Error};
 use dagmar_common::graph::Graph;
@@ -27,11 +27,12 @@ pub use dagmar_interpreter::retry::MAY_HAVE_RUN;
 use dagmar_interpreter::retry::{CallReuse, PlanReason, RetryPlanner};
 use dagmar_proto::v1;
 use dagmar_record::watch::WatchDetail;
-use dagmar_record::{AttemptStatus, RunLogEntry, RunRecord, RunState, Submission};
+use dagmar_record::{AttemptStatus, RunLogEntry, RunRecord, RunState, RunStatus, Submission};
 use dagmar_recorded_run::RecordedRun;
 use dagmar_results::{BuildId, BuildSummary, RegistryChange};
 use plan::{Listing, ReusePlan};
 
+use crate::results::marks;
 use crate::{
     ImportedSteps, RunBackend, RunLaunch, SecretLookups, code_snapshots, references, reproduce,
 };
@@ -209,6 +210,14 @@ impl<'a> NextGeneration<'a> {
             changes.rerun_all(reason.clone());
         }
 
+        // A retry of a stale success is a repair. One of a failure keeps its progress, and stays stale.
+        let kept_sources = BuildSource::of_kept_steps(record);
+        let is_repair = record.status == RunStatus::Succeeded
+            && marks::why_stale(backend, kept_sources.clone())?.is_some();
+        if is_repair {
+            changes.rerun_all(PlanReason::StaleResultUsed);
+        }
+
         let marks = plan::marked_steps(&graph, mark, &submission)?;
         let mut planner = RetryPlanner::with_changes(&graph, selection, changes).marking(marks);
         if keep_successful {
@@ -242,6 +251,10 @@ impl<'a> NextGeneration<'a> {
 
         let outdated_checkpoints = OutdatedCheckpoints::of_plan(backend, archive, &plan.steps)?;
         submission.context.outdated_checkpoints = outdated_checkpoints.roots().into();
+        if plan.steps.reused_count() > 0 && !is_repair && recall.is_none() {
+            let messages = kept_sources.iter().map(BuildSource::to_message);
+            submission.context.inherited_sources = messages.collect();
+        }
         if let Some(deployment) = &mut submission.context.deployment {
             deployment
                 .child_partitions

@@ -17,8 +17,8 @@ use dagmar_core_common::reply::{PipelineRefusal, Refusal, Reply};
 
 use super::AutomationTurn;
 use crate::deployment::{
-    Activation, DeployedPipeline, Membership, Moment, NewVersion, PipelineVersion, Release,
-    ReleaseAction, ReleaseChange, Transition,
+    Activation, DeployedPipeline, Membership, Moment, NewVersion, PipelineVersion, RecordLoss,
+    Release, ReleaseAction, ReleaseChange, Transition,
 };
 
 impl AutomationTurn<'_> {
@@ -194,7 +194,8 @@ impl AutomationTurn<'_> {
             .get(name)
             .is_some_and(|pipeline| pipeline.needs_reset(&activation.settings));
         if is_reset {
-            deployments.preserve_staleness_from(name);
+            let registry = &mut self.results[namespace];
+            deployments.preserve_staleness_from(name, RecordLoss::Reset, registry);
             deployments.rows.backfills.forget_pipeline(name);
         }
 

@@ -292,9 +292,11 @@ impl AutomationTurn<'_> {
         let name = run.context().pipeline();
         let deployments = &mut self.deployments[run.namespace()];
         let triggered: Vec<Arc<str>> = deployments.triggered_by(name).cloned().collect();
+        let partition = run.context().partition.as_ref().map(Partition::id);
         for downstream in triggered {
             deployments.change(&downstream, |pipeline, last_ticket| {
-                pipeline.on_upstream_success(name, run.run_id().clone(), last_ticket);
+                let id = run.run_id().clone();
+                pipeline.on_upstream_success(name, id, partition.clone(), last_ticket);
             });
         }
     }

@@ -129,6 +129,7 @@ impl AutomationTurn<'_> {
                 // A retry was planned for the facts of that time, and may have queued for long.
                 if !start.may_keep_steps(deployment.inputs_digest) {
                     self.runs.send(number, RunCommand::DiscardKeptSteps);
+                    self.forget_kept_steps(number);
                 }
                 if !self.runs.get(number).is_stopping() {
                     self.record_start(number, *start, entry.wall);
@@ -174,22 +175,33 @@ impl AutomationTurn<'_> {
             }
         });
         self.copy_build_to_pipeline(number, start.partition.as_ref());
+        self.inherit_from_upstream(number);
     }
 
     /// Records the outcome of a run in its pipeline. Returns false if the run is no build.
     pub(super) fn end_build(&mut self, number: RunNo, partition: Option<&PartitionId>) -> bool {
-        let namespace = self.runs.get(number).namespace();
-        let stamp = self.deployments[namespace].next_stamp();
+        let run = self.runs.get(number);
+        let deployments = &mut self.deployments[run.namespace()];
+        let stamp = deployments.next_stamp();
+        let started = Build::from_record(&run.record());
+        let repeated = started.and_then(|build| deployments.input_repeated_during(&build));
         self.update_deployment(number, |deployment| {
             if let Some(build) = &mut deployment.build {
                 build.end_stamp = Some(stamp.0);
+                if build.unready_input.is_none() {
+                    build.unready_input = repeated.as_ref().map(Input::to_message);
+                }
             }
         });
         self.copy_build_to_pipeline(number, partition)
     }
 
     /// Returns false if the run is no build.
-    fn copy_build_to_pipeline(&mut self, number: RunNo, partition: Option<&PartitionId>) -> bool {
+    pub(super) fn copy_build_to_pipeline(
+        &mut self,
+        number: RunNo,
+        partition: Option<&PartitionId>,
+    ) -> bool {
         let run = self.runs.get(number);
         let Some(build) = Build::from_record(&run.record()) else {
             return false;
@@ -247,6 +259,10 @@ fn decide_start(
         Err(reason) => start.build.reason = reason.to_string(),
     }
     let Some(partition) = &admitted.partition else {
+        let inputs = Vec::from_iter(deployment.trigger_inputs.iter().map(Input::from_message));
+        let unready = deployments.first_unready(&inputs, now);
+        start.build.inputs.clone_from(&deployment.trigger_inputs);
+        start.build.unready_input = unready.as_ref().map(Input::to_message);
         return Verdict::Start(start);
     };
 

@@ -11,13 +11,13 @@ use crate::deployment::{BackfillFilter, ChildBuild, HandledEvent, Input, Stamp};
 
 /// Bounds the record of a build, and the work of encoding a parent's context for each new child.
 const CHILD_PARTITIONS_MAX: usize = 2_000;
-/// Keeps the context of a parent below the size that readers accept.
-const PARENT_CONTEXT_BYTES_MAX: usize = 960 << 10;
+/// Keeps the context of a run below the size that readers accept.
+pub(super) const CONTEXT_BYTES_MAX: usize = 960 << 10;
 const TOO_MANY_CHILDREN: &str =
     "its children build too many partitions to keep track of; use a backfill for them";
 
 /// A run above a child, and the dot path of its step that leads there.
-struct Ancestor {
+pub(super) struct Ancestor {
     number: RunNo,
     step: String,
 }
@@ -53,6 +53,21 @@ impl AutomationTurn<'_> {
             });
         }
 
+        if let Some(parent) = self.runs.get(number).parent()
+            && let Some(build) = archived
+                .build
+                .as_ref()
+                .filter(|build| build.has_succeeded())
+        {
+            let name = archived.deployment.pipeline.as_str();
+            let sources = match archived.partition {
+                Some(_) => build.inherited.to_vec(),
+                None => build.sources(&name.into(), None),
+            };
+            let sources = sources.into_iter().map(|own| own.inherited_through(name));
+            self.inherit(parent.number(), sources.collect());
+        }
+
         self.discard_earlier_children(number);
         for ancestor in self.recording_ancestors(number) {
             for child in &children {
@@ -82,8 +97,9 @@ impl AutomationTurn<'_> {
         };
         let inputs = Vec::from_iter(build.inputs.iter().map(Input::from_message));
         let deployments = &self.deployments[run.namespace()];
+        let registry = &self.results[run.namespace()];
         let repeatable =
-            deployments.repeatable_revision(name, partition, deployment.version, &inputs);
+            deployments.repeatable_revision(name, partition, deployment.version, &inputs, registry);
         if let Some(revision) = repeatable {
             let repeated = ChildBuild {
                 revision,
@@ -95,13 +111,13 @@ impl AutomationTurn<'_> {
             }
         }
 
-        // A run that repeats its own child, or makes up for a failed one, does not make itself stale.
+        // A run that makes up for a failed child does not make itself stale.
         // A failed repetition does not count, since steps may have used the data of its revision.
         let failed = deployments
             .get(name)
             .and_then(|pipeline| pipeline.partitions.build(partition))
             .filter(|latest| latest.status != RunStatus::Succeeded && !latest.is_repetition());
-        let superseded = repeatable.or(failed.map(|latest| latest.revision));
+        let superseded = failed.map(|latest| latest.revision);
         for ancestor in self.recording_ancestors(number) {
             self.record_child(&ancestor, &child, superseded);
         }
@@ -109,7 +125,7 @@ impl AutomationTurn<'_> {
 
     /// The ancestors up to the highest one with a deployed partition, since only those become
     /// stale. The runs in between keep records too, from which a restore can recover them.
-    fn recording_ancestors(&self, number: RunNo) -> Vec<Ancestor> {
+    pub(super) fn recording_ancestors(&self, number: RunNo) -> Vec<Ancestor> {
         let mut ancestors = ancestors_of(self.runs.get(number));
         let highest = ancestors.iter().rposition(|ancestor| {
             let context = self.runs.get(ancestor.number).context();
@@ -168,7 +184,7 @@ impl AutomationTurn<'_> {
             return;
         }
         if deployment.used_child_partitions().count() > CHILD_PARTITIONS_MAX
-            || run.context_bytes() + ancestor.step.len() > PARENT_CONTEXT_BYTES_MAX
+            || run.context_bytes() + ancestor.step.len() > CONTEXT_BYTES_MAX
         {
             self.cancel_unless_stopping(run.number(), TOO_MANY_CHILDREN);
             return;

@@ -21,6 +21,7 @@ mod observations;
 mod pipelines;
 pub(crate) mod restore;
 mod results;
+mod sources;
 
 use std::sync::Arc;
 
@@ -102,6 +103,12 @@ impl AutomationTurn<'_> {
 
     /// Reacts to what has happened to runs in this entry, and to the deadlines that have passed.
     pub fn on_effects(&mut self, entry: EntryContext, out: &ApplyOutput) {
+        // A parent can end in the same entry as its child, and then needs its sources first.
+        for run in out.ended_runs() {
+            if self.runs.run(run).is_some() {
+                self.pass_on_sources(run, out);
+            }
+        }
         for run in out.ended_runs() {
             if self.runs.run(run).is_some() {
                 self.release_from_pipeline(run);

@@ -12,7 +12,9 @@ use dagmar_core_common::effect::EntryContext;
 use dagmar_core_common::reply::{PipelineRefusal, Refusal, Reply};
 
 use super::AutomationTurn;
-use crate::deployment::{DeployedPipeline, DueEvent, ObjectBatch, PipelineChange, ScheduleTick};
+use crate::deployment::{
+    DeployedPipeline, DueEvent, ObjectBatch, PipelineChange, RecordLoss, ScheduleTick,
+};
 
 impl AutomationTurn<'_> {
     pub(super) fn on_pipeline_change(
@@ -105,7 +107,8 @@ impl AutomationTurn<'_> {
         namespace: &Namespace,
         name: &str,
     ) -> Result<Reply, PipelineRefusal> {
-        self.deployments[namespace].preserve_staleness_from(name);
+        let registry = &mut self.results[namespace];
+        self.deployments[namespace].preserve_staleness_from(name, RecordLoss::Removal, registry);
         self.deployments[namespace]
             .rows
             .backfills

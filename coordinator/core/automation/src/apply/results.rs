@@ -10,7 +10,7 @@
 use std::sync::Arc;
 
 use dagmar_common::collections::SortedMap;
-use dagmar_common::context::RunDeployment;
+use dagmar_common::context::{InheritedSource, RunDeployment};
 use dagmar_common::ids::{RunId, RunNo};
 use dagmar_common::namespace::Namespace;
 use dagmar_common::time::WallTime;
@@ -21,7 +21,7 @@ use dagmar_scheduler::command::ResolvedReferences;
 use dagmar_scheduler::query::RunView;
 
 use super::AutomationTurn;
-use crate::deployment::{Build, InputFlaw};
+use crate::deployment::{Build, BuildSource, InputFlaw};
 
 /// Why a run is cancelled that could otherwise succeed with bad results and no mark.
 const NO_ROOM_FOR_MARK: &str =
@@ -73,13 +73,8 @@ impl AutomationTurn<'_> {
         let Some(pipeline) = self.deployments[namespace].get(&build.pipeline) else {
             return Vec::new();
         };
-        let records = match &build.partition {
-            Some(partition) => [pipeline.partitions.build(partition), None],
-            None => [pipeline.last_build.as_ref(), pipeline.last_success.as_ref()],
-        };
-        records
-            .into_iter()
-            .flatten()
+        pipeline
+            .builds_of(build.partition.as_ref())
             .filter(|record| record.run == build.id.run)
             .cloned()
             .collect()
@@ -138,10 +133,22 @@ impl AutomationTurn<'_> {
         })
     }
 
-    pub fn on_references_stored(&mut self, number: RunNo) {
-        if !self.runs.get(number).is_stopping() {
-            self.inherit_recall(number);
+    /// `has_moved` says whether the targets differ from those with which the run was submitted.
+    pub fn on_references_stored(
+        &mut self,
+        number: RunNo,
+        has_moved: bool,
+        sources: &[InheritedSource],
+    ) {
+        if self.runs.get(number).is_stopping() {
+            return;
         }
+        if has_moved && self.runs.get(number).generation() > 0 {
+            self.forget_kept_steps(number);
+            self.inherit_from_upstream(number);
+        }
+        self.inherit(number, BuildSource::from_messages(sources));
+        self.inherit_recall(number);
     }
 
     /// Marks a run as stale if one of its inputs, its references or its parent is marked. Call it

@@ -14,6 +14,9 @@ use dagmar_common::partition::{PartitionId, PartitionKey, PartitionNo, Partition
 use dagmar_common::time::WallTime;
 use dagmar_record::RunStatus;
 
+use super::moved_references::UsedReference;
+use super::sources::{BuildSource, PartitionUse, SourcePart};
+
 /// The number of a change to the pipelines of a namespace. Stamps order events without a clock.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
 pub struct Stamp(pub u64);
@@ -47,6 +50,9 @@ pub struct Build {
     /// is a child that only repeats the build before it.
     pub revision: Stamp,
     pub children: Box<[ChildBuild]>,
+    /// The sources of the exact results that it has read.
+    pub inherited: Box<[BuildSource]>,
+    pub references: Box<[UsedReference]>,
 }
 
 /// A partition that a build has had built by a child run, directly or not.
@@ -58,7 +64,7 @@ pub struct ChildBuild {
 }
 
 /// What a build reads from one pipeline, which may be its own.
-#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
 pub struct Input {
     pub pipeline: Arc<str>,
     /// None if that pipeline has no partitions, or is not deployed.
@@ -66,14 +72,15 @@ pub struct Input {
 }
 
 /// The partitions that a pipeline has in the periods from `first` to `last`, for some keys.
-#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
 pub struct InputPartitions {
+    /// These come first, so that sorting brings together the ranges that can be joined.
+    pub keys: InputKeys,
     pub first: PartitionNo,
     pub last: PartitionNo,
-    pub keys: InputKeys,
 }
 
-#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
 pub enum InputKeys {
     /// None if the pipeline has no keys.
     One(Option<PartitionKey>),
@@ -82,9 +89,10 @@ pub enum InputKeys {
 }
 
 /// A reason why a build is stale that the present records of its inputs need not show.
-#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
 pub enum InputFlaw {
-    /// Somebody started the build although this input was not built, was running or had failed.
+    /// Somebody started the build although this input was not built, was running or had failed. Or a
+    /// child run has repeated the input while the build was running.
     NotReady {
         pipeline: Arc<str>,
         partition: Option<PartitionId>,
@@ -130,6 +138,8 @@ impl Build {
                 known.status = self.status;
                 known.ended = self.ended;
                 known.children = self.children;
+                known.inherited = self.inherited;
+                known.references = self.references;
                 known.invalidated = known.invalidated.or(self.invalidated);
                 known.flaw = known.flaw.take().or(self.flaw);
             }
@@ -139,16 +149,17 @@ impl Build {
 }
 
 impl ChildBuild {
-    /// The builds of one revision have the same data, so invalidating the latest affects them all.
-    pub(super) fn is_outdated_by(&self, latest: &Build) -> bool {
-        latest.revision != self.revision || latest.invalidated.is_some()
-    }
-
     pub fn to_input(&self) -> Input {
         Input {
             pipeline: self.pipeline.clone(),
             partitions: Some(InputPartitions::single(self.partition.clone())),
         }
+    }
+
+    pub(crate) fn to_source(&self) -> BuildSource {
+        let partitions = InputPartitions::single(self.partition.clone());
+        let part = SourcePart::Partitions(PartitionUse::Child, partitions);
+        BuildSource::new(&self.pipeline, part, self.revision)
     }
 }
 

@@ -9,10 +9,12 @@
 use std::sync::Arc;
 
 use dagmar_common::collections::SortedMap;
-use dagmar_common::context::{BuildInput, BuildPlan, ChildPartition};
+use dagmar_common::context::{
+    BuildInput, BuildPlan, ChildPartition, InheritedSource, InheritedSourceKind, Partition,
+};
 use dagmar_common::encoding;
 use dagmar_common::graph::{Graph, OBJECT_PARAMETER, PipelineSettings};
-use dagmar_common::ids::Digest;
+use dagmar_common::ids::{Digest, RunId};
 use dagmar_common::parameter;
 use dagmar_common::partition::{PartitionId, PartitionKey, PartitionNo};
 use dagmar_common::value::Value;
@@ -21,12 +23,21 @@ use dagmar_record::RunRecord;
 use super::build::{
     Build, ChildBuild, Input, InputFlaw, InputKeys, InputPartitions, InputPlan, Moment, Stamp,
 };
+use super::moved_references::UsedReference;
+use super::sources::{BuildSource, PartitionUse, SourcePart};
 
 impl Build {
     /// None unless this generation of the run has left the queue, and counts.
     pub fn from_record(record: &RunRecord) -> Option<Build> {
+        if !record.context.counts() {
+            return None;
+        }
+        Build::from_started_run(record)
+    }
+
+    fn from_started_run(record: &RunRecord) -> Option<Build> {
         let deployment = record.context.deployment.as_ref()?;
-        let build = deployment.build.as_ref().filter(|build| build.counts)?;
+        let build = deployment.build.as_ref()?;
 
         // A retry without a partition keeps steps however old they are, so its data is only as
         // recent as its first generation.
@@ -45,13 +56,7 @@ impl Build {
             time: record.ended_at.unwrap_or(start_time),
         });
         let unready_input = build.unready_input.as_ref().map(Input::from_message);
-        let flaw = unready_input.map(|input| InputFlaw::NotReady {
-            partition: input
-                .partitions
-                .as_ref()
-                .and_then(InputPartitions::to_single),
-            pipeline: input.pipeline,
-        });
+        let flaw = unready_input.map(InputFlaw::not_ready);
 
         let children = deployment.used_child_partitions();
         Some(Build {
@@ -68,7 +73,115 @@ impl Build {
             flaw: flaw.map(Box::new),
             revision: build.revision_stamp.map_or(started.stamp, Stamp),
             children: children.map(ChildBuild::from_message).collect(),
+            inherited: BuildSource::from_messages(&record.context.inherited_sources).into(),
+            references: UsedReference::all_of(&record.context),
         })
+    }
+}
+
+impl InputFlaw {
+    fn not_ready(input: Input) -> InputFlaw {
+        InputFlaw::NotReady {
+            partition: input
+                .partitions
+                .as_ref()
+                .and_then(InputPartitions::to_single),
+            pipeline: input.pipeline,
+        }
+    }
+}
+
+impl BuildSource {
+    /// The sources of any run. One that is not of a deployed pipeline has only inherited ones.
+    pub fn of_record(record: &RunRecord) -> Vec<BuildSource> {
+        let context = &record.context;
+        let Some(build) = Build::from_started_run(record) else {
+            return BuildSource::from_messages(&context.inherited_sources);
+        };
+        let partition = context.partition.as_ref().map(Partition::id);
+        build.sources(&context.pipeline().into(), partition.as_ref())
+    }
+
+    /// The sources that a retry of a run inherits if it keeps any of its steps. With a partition, it
+    /// keeps steps only if its inputs are unchanged.
+    pub fn of_kept_steps(record: &RunRecord) -> Vec<BuildSource> {
+        let context = &record.context;
+        let mut sources = BuildSource::from_messages(&context.inherited_sources);
+        if let (None, Some(build)) = (&context.partition, Build::from_started_run(record)) {
+            for input in &build.inputs {
+                let source = input.to_source(build.started.stamp);
+                sources.extend(source.map(|own| own.inherited_through(context.pipeline())));
+            }
+        }
+        sources
+    }
+
+    pub fn from_messages(messages: &[InheritedSource]) -> Vec<BuildSource> {
+        messages.iter().filter_map(Self::from_message).collect()
+    }
+
+    fn from_message(message: &InheritedSource) -> Option<BuildSource> {
+        let input = Input::from_message(message.input.as_ref()?);
+        let pipeline = input.pipeline.clone();
+        let partitions = |usage| Some(SourcePart::Partitions(usage, input.partitions.clone()?));
+        let part = match message.kind() {
+            InheritedSourceKind::Unspecified => return None,
+            InheritedSourceKind::Version => SourcePart::Version(message.version),
+            InheritedSourceKind::Input => partitions(PartitionUse::Input)?,
+            InheritedSourceKind::Child => partitions(PartitionUse::Child)?,
+            InheritedSourceKind::Objects => partitions(PartitionUse::Objects)?,
+            InheritedSourceKind::UnreadyInput => SourcePart::Flaw(InputFlaw::not_ready(input)),
+            InheritedSourceKind::Forgotten => SourcePart::Flaw(InputFlaw::Forgotten {
+                pipeline: pipeline.clone(),
+            }),
+            InheritedSourceKind::InvalidatedRun => SourcePart::Flaw(InputFlaw::Recalled {
+                run: RunId::new(&message.run_id),
+            }),
+        };
+        Some(BuildSource {
+            through: message.through.as_deref().map(Arc::from),
+            pipeline,
+            part,
+            seen: Stamp(message.seen_stamp),
+        })
+    }
+
+    pub fn to_message(&self) -> InheritedSource {
+        let mut message = InheritedSource {
+            seen_stamp: self.seen.0,
+            through: self.through.as_deref().map(str::to_owned),
+            ..InheritedSource::default()
+        };
+        let mut input = Input {
+            pipeline: self.pipeline.clone(),
+            partitions: None,
+        };
+        let kind = match &self.part {
+            SourcePart::Version(version) => {
+                message.version = *version;
+                InheritedSourceKind::Version
+            }
+            SourcePart::Partitions(usage, partitions) => {
+                input.partitions = Some(partitions.clone());
+                match usage {
+                    PartitionUse::Input => InheritedSourceKind::Input,
+                    PartitionUse::Child => InheritedSourceKind::Child,
+                    PartitionUse::Objects => InheritedSourceKind::Objects,
+                }
+            }
+            SourcePart::Flaw(InputFlaw::NotReady { partition, .. }) => {
+                input.partitions = partition.clone().map(InputPartitions::single);
+                InheritedSourceKind::UnreadyInput
+            }
+            SourcePart::Flaw(InputFlaw::Forgotten { .. }) => InheritedSourceKind::Forgotten,
+            SourcePart::Flaw(InputFlaw::Recalled { run }) => {
+                message.run_id = run.to_string();
+                InheritedSourceKind::InvalidatedRun
+            }
+        };
+        message.set_kind(kind);
+        message.input = Some(input.to_message());
+        message
     }
 }
 

@@ -2,6 +2,8 @@
 
 use std::sync::Arc;
 
+use dagmar_results::ResultRegistry;
+
 use super::backfill::Backfills;
 use super::build::Stamp;
 use super::pipeline::DeployedPipeline;
@@ -13,6 +15,7 @@ pub struct DeploymentChanges {
     pub stamp: Stamp,
     pub is_in_maintenance: bool,
     pub backfills: Backfills,
+    pub results: Arc<ResultRegistry>,
     pub changed: Vec<(Arc<str>, Arc<DeployedPipeline>)>,
     /// The names of all pipelines, in order. They are listed only after a removal.
     pub remaining: Option<Vec<Arc<str>>>,
@@ -28,6 +31,7 @@ impl AutomationView<'_> {
             stamp: all.stamp(),
             is_in_maintenance: self.is_in_maintenance(),
             backfills: all.backfills().clone(),
+            results: self.results().clone(),
             changed: changed
                 .map(|(name, pipeline)| (name.clone(), pipeline.clone()))
                 .collect(),

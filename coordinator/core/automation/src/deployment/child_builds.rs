@@ -1,41 +1,49 @@
-//! Whether a partition still has the data that a child run has built for its parent.
+//! Whether a partition still has the data that others have used, although a child run has built it
+//! again.
 //!
 //! Each build of a parent builds its children again. If that always changed their partitions, two
-//! parents with a common child would make each other stale for ever. So parents compare revision
-//! numbers, and a child that only repeats the build before it keeps the revision.
+//! parents with a common child would make each other stale for ever, and so would a parent and an
+//! input that needs its child. So a child that only repeats the build before it keeps the revision,
+//! and is no change.
 
 use dagmar_common::partition::PartitionId;
+use dagmar_results::ResultRegistry;
 
-use super::build::{Build, ChildBuild, Input, Stamp};
-use super::partition_rows::PartitionRow;
+use super::build::{Build, ChildBuild, Input, InputPartitions, Stamp};
 use super::pipeline::DeployedPipeline;
 use super::table::Deployments;
 
 impl DeployedPipeline {
-    /// None after a reset, since the number of the child's partition then has another meaning.
-    pub fn row_of_child(&self, child: &ChildBuild) -> Option<&PartitionRow> {
+    /// The latest build of a child's partition. None after a reset, since the number of that
+    /// partition then has another meaning.
+    pub fn build_of_child(&self, child: &ChildBuild) -> Option<&Build> {
         if self.reset > child.revision {
             return None;
         }
-        self.partitions.get(&child.partition)
+        self.partitions.build(&child.partition)
     }
 
     /// The latest build of a child's partition, unless that still has the child's data.
     pub fn build_replacing_child(&self, child: &ChildBuild) -> Option<&Build> {
-        let latest = self.row_of_child(child)?.build.as_ref()?;
-        child.is_outdated_by(latest).then_some(latest)
+        let latest = self.build_of_child(child)?;
+        latest.replaces_revision(child.revision).then_some(latest)
     }
 }
 
 impl Build {
-    /// Whether its partition has changed after `stamp`, other than by a repetition. A build with
-    /// children keeps its revision whatever their data is, so it always counts as a change.
-    fn has_new_data_since(&self, stamp: Stamp) -> bool {
+    /// Whether its partition has changed after `stamp`, other than by a successful repetition.
+    pub(super) fn has_new_data_since(&self, stamp: Stamp) -> bool {
         let repeats_older_data = self.is_repetition()
             && self.has_succeeded()
             && self.revision < stamp
-            && self.children.is_empty();
+            && self.children.iter().all(|child| child.revision < stamp);
         self.last_change() > stamp && !repeats_older_data
+    }
+
+    /// Whether its partition no longer has the revision that it had at `stamp`. The builds of one
+    /// revision have the same data, so invalidating the latest affects them all.
+    pub(super) fn replaces_revision(&self, stamp: Stamp) -> bool {
+        self.revision > stamp || self.invalidated.is_some()
     }
 
     pub(crate) fn is_repetition(&self) -> bool {
@@ -44,26 +52,54 @@ impl Build {
 }
 
 impl Deployments {
-    /// The revision of a partition, if it was built well from this version and these very inputs.
+    /// The revision of a partition, if it was built well from what a new build would get: this
+    /// version, these inputs, and the same children and references.
     pub(crate) fn repeatable_revision(
         &self,
         name: &str,
         partition: &PartitionId,
         version: u32,
         inputs: &[Input],
+        registry: &ResultRegistry,
     ) -> Option<Stamp> {
-        let pipeline = self.get(name)?;
-        let row = pipeline.partitions.get(partition)?;
-        let latest = row.build.as_ref()?;
-        let started = latest.started.stamp;
+        let pipelines = &self.rows.pipelines;
+        let (name, pipeline) = pipelines.get_key_value(name)?;
+        let latest = pipeline.partitions.build(partition)?;
+        if !latest.has_succeeded() || latest.version != version || *latest.inputs != *inputs {
+            return None;
+        }
 
-        let is_good = latest.has_succeeded()
-            && latest.flaw.is_none()
-            && pipeline.first_rolled_back(latest.versions()).is_none();
-        let is_alike = latest.version == version && *latest.inputs == *inputs;
-        let mut sources = inputs.iter().flat_map(|input| self.builds_of(input));
-        let has_new_data = row.objects_changed > Some(started)
-            || sources.any(|source| source.has_new_data_since(started));
-        (is_good && is_alike && !has_new_data).then_some(latest.revision)
+        let mut sources = latest.sources(name, Some(partition)).into_iter();
+        let mut references = latest.references.iter();
+        let whole_inputs = inputs.iter().filter(|input| input.partitions.is_none());
+        let mut whole_builds = whole_inputs.flat_map(|input| self.builds_of(input));
+        let has_new_data = sources.any(|source| source.change(pipelines).is_some())
+            || references.any(|used| used.moved_to(pipelines, registry).is_some())
+            || whole_builds.any(|build| build.has_new_data_since(latest.started.stamp));
+        (!has_new_data).then_some(latest.revision)
+    }
+
+    /// An input that the child of another run has repeated while `build` was running. The revision
+    /// does not show it, but `build` may have read data that was only half written.
+    pub(crate) fn input_repeated_during(&self, build: &Build) -> Option<Input> {
+        build.inputs.iter().find_map(|input| {
+            let is_own_child = |id: &PartitionId| {
+                let mut children = build.children.iter();
+                children.any(|child| child.pipeline == input.pipeline && child.partition == *id)
+            };
+            let rows = &self.get(&input.pipeline)?.partitions;
+            let mut changed = rows.changed_among(input.partitions.as_ref()?, build.started.stamp);
+            let (repeated, _) = changed.find(|(id, row)| {
+                row.build.as_ref().is_some_and(|latest| {
+                    latest.is_repetition()
+                        && latest.last_change() > build.started.stamp
+                        && !is_own_child(id)
+                })
+            })?;
+            Some(Input {
+                pipeline: input.pipeline.clone(),
+                partitions: Some(InputPartitions::single(repeated)),
+            })
+        })
     }
 }

@@ -9,6 +9,7 @@ use dagmar_common::context::TriggerKind;
 use dagmar_common::ids::RunId;
 use dagmar_common::time::WallTime;
 
+use super::build::Input;
 use super::object_watch::ObjectId;
 
 /// A run that the leader has yet to submit.
@@ -17,6 +18,8 @@ pub struct DueRun {
     pub ticket: u64,
     pub trigger: TriggerKind,
     pub event: DueEvent,
+    /// The partitions that the runs of `DueEvent::Successes` have built.
+    pub inputs: Vec<Input>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
@@ -41,6 +44,7 @@ impl DueRun {
             ticket,
             trigger,
             event,
+            inputs: Vec::new(),
         }
     }
 

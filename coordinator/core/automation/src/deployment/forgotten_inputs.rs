@@ -1,202 +1,167 @@
-//! Keeps stale builds stale when the pipeline from which they were built is removed or reset.
+//! Keeps stale results stale when the pipeline from which they were built is removed or reset.
 //!
-//! Staleness is derived by comparing a build with the records of its inputs. Without those records
-//! the build would look current again. So this is the one case in which staleness is written down.
+//! Staleness is derived by comparing a result with the records of its sources. Without those records
+//! the result would look current again. So this is the one case in which staleness is written down.
 
 use std::sync::Arc;
 
 use dagmar_common::collections::{SortedMap, SortedSet};
 use dagmar_common::partition::PartitionId;
+use dagmar_results::ResultRegistry;
 
-use super::build::{Build, ChildBuild, Input, InputFlaw};
-use super::partition_rows::PartitionRow;
-use super::table::Deployments;
+use super::build::{InputFlaw, InputPartitions};
+use super::sources::{BuildSource, SourcePart, stale_reason};
+use super::table::{Deployments, PipelinesByName};
 
-/// A partition with its latest build.
-#[derive(Clone)]
-struct BuiltPartition<'a> {
-    pipeline: &'a str,
-    partition: PartitionId,
-    row: &'a PartitionRow,
-    build: &'a Build,
+/// Why a pipeline loses its records.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum RecordLoss {
+    /// It keeps its versions.
+    Reset,
+    Removal,
 }
 
-/// Follows inputs upstream, and remembers which partitions it has found to be stale or current.
+/// A pipeline and one of its partitions.
+type Partition = (Arc<str>, PartitionId);
+
+/// Follows sources upstream, and remembers which partitions it has found to be stale or current.
 struct StalenessSearch<'a> {
-    deployments: &'a Deployments,
-    is_stale: SortedMap<(&'a str, PartitionId), bool>,
+    pipelines: &'a PipelinesByName,
+    is_stale: SortedMap<Partition, bool>,
 }
 
 impl Deployments {
-    /// Marks the builds that are stale because of the pipeline `name`. Call this just before its
-    /// records are discarded.
-    pub(crate) fn preserve_staleness_from(&mut self, name: &str) {
-        let flaw = InputFlaw::Forgotten {
-            pipeline: name.into(),
-        };
-        for (dependant, stale) in self.stale_because_of(name) {
-            self.change(&dependant, |pipeline, _| {
-                pipeline.built_from.remove(name);
-                for partition in stale {
-                    if let Some(build) = &mut pipeline.row_mut(&partition).build {
-                        build.flaw.get_or_insert_with(|| Box::new(flaw.clone()));
-                    }
-                }
-            });
-        }
-    }
-
-    /// The pipelines that were built from `name`, each with the partitions that it makes stale.
-    fn stale_because_of(&self, name: &str) -> SortedMap<Arc<str>, Vec<PartitionId>> {
+    /// Marks the builds and aliases that are stale because of the pipeline `name`. Call this just
+    /// before its records are discarded.
+    pub(crate) fn preserve_staleness_from(
+        &mut self,
+        name: &str,
+        loss: RecordLoss,
+        registry: &mut Arc<ResultRegistry>,
+    ) {
         let mut search = StalenessSearch {
-            deployments: self,
+            pipelines: &self.rows.pipelines,
             is_stale: SortedMap::new(),
         };
-        let mut found = SortedMap::new();
+        let mut is_affected = |mut sources: Vec<BuildSource>| {
+            sources.retain(|source| source.is_lost_with(name, loss));
+            search.has_stale_source(sources)
+        };
+
+        let mut dependants = Vec::new();
         for (dependant, pipeline) in self.built_from(name) {
             if **dependant == *name {
                 continue;
             }
             let mut stale = Vec::new();
-            for (partition, row) in pipeline.partitions.iter() {
-                if let Some(build) = &row.build
-                    && search.is_stale_through(build, name)
-                {
-                    stale.push(partition);
+            for (partition, build) in pipeline.builds() {
+                if is_affected(build.sources(dependant, partition.as_ref())) {
+                    stale.push((partition, build.run.clone(), build.generation));
                 }
             }
-            found.insert(dependant.clone(), stale);
+            dependants.push((dependant.clone(), stale));
         }
-        found
+        let mut aliases = Vec::new();
+        for (alias, version) in registry.current_versions() {
+            if is_affected(BuildSource::from_messages(&version.sources)) {
+                aliases.push(alias.to_owned());
+            }
+        }
+
+        let flaw = InputFlaw::Forgotten {
+            pipeline: name.into(),
+        };
+        for (dependant, stale) in dependants {
+            self.change(&dependant, |pipeline, _| {
+                // After a reset, its versions can still make these builds stale.
+                if loss == RecordLoss::Removal {
+                    pipeline.built_from.remove(name);
+                }
+                for (partition, run, generation) in stale {
+                    pipeline.amend_build(partition.as_ref(), &run, generation, |build| {
+                        build.flaw.get_or_insert_with(|| Box::new(flaw.clone()));
+                    });
+                }
+            });
+        }
+        let source = BuildSource::new(&name.into(), SourcePart::Flaw(flaw), self.stamp());
+        for alias in aliases {
+            Arc::make_mut(registry).replace_sources(&alias, vec![source.to_message()]);
+        }
     }
 }
 
-impl<'a> StalenessSearch<'a> {
-    fn is_stale_through(&mut self, build: &'a Build, upstream: &str) -> bool {
-        let mut children = build.children.iter();
-        if children.any(|child| *child.pipeline == *upstream && self.is_child_outdated(child)) {
-            return true;
-        }
-        self.sources(build)
-            .iter()
-            .filter(|source| source.pipeline == upstream)
-            .any(|source| source.is_newer_than(build) || self.search(source))
+impl BuildSource {
+    fn is_lost_with(&self, name: &str, loss: RecordLoss) -> bool {
+        let is_lost = match self.part {
+            SourcePart::Version(_) => loss == RecordLoss::Removal,
+            SourcePart::Partitions(..) => true,
+            SourcePart::Flaw(_) => false,
+        };
+        is_lost && *self.pipeline == *name
     }
+}
 
-    fn is_child_outdated(&mut self, child: &'a ChildBuild) -> bool {
-        let mut sources = Vec::new();
-        self.has_child_changed(child, &mut sources)
-            || sources.iter().any(|source| self.search(source))
+impl StalenessSearch<'_> {
+    fn has_stale_source(&mut self, sources: Vec<BuildSource>) -> bool {
+        let pipelines = self.pipelines;
+        let reason = stale_reason(sources, pipelines, &mut |name, partitions| {
+            let mut built = built_among(pipelines, name, partitions).into_iter();
+            built.find(|id| self.search((name.clone(), id.clone())))
+        });
+        reason.is_some()
     }
 
     /// Whether a partition is stale. This keeps its own stack, because a pipeline that depends on
     /// its previous partition forms a chain of any length.
-    fn search(&mut self, start: &BuiltPartition<'a>) -> bool {
+    fn search(&mut self, start: Partition) -> bool {
         let mut stack = vec![start.clone()];
         let mut visited = SortedSet::new();
-        while let Some(built) = stack.pop() {
-            if self.known(&built).is_some() {
+        while let Some(partition) = stack.pop() {
+            if self.is_stale.contains_key(&partition) {
                 continue;
             }
-
-            let mut sources = Vec::new();
-            let mut children = built.build.children.iter();
-            let is_stale = self.has_input_changed(&built, &mut sources)
-                || children.any(|child| self.has_child_changed(child, &mut sources))
-                || sources
-                    .iter()
-                    .any(|source| self.known(source) == Some(true));
-
-            let is_first_visit = visited.insert((built.pipeline, built.partition.clone()));
-            if is_first_visit && !is_stale {
+            let mut unknown = Vec::new();
+            let is_stale = self.is_known_to_be_stale(&partition, &mut unknown);
+            if visited.insert(partition.clone()) && !is_stale && !unknown.is_empty() {
                 // Come back to this partition once the answers for its sources are known.
-                sources.retain(|source| self.known(source).is_none());
-                stack.push(built);
-                stack.extend(sources);
+                stack.push(partition);
+                stack.extend(unknown);
             } else {
-                self.is_stale
-                    .insert((built.pipeline, built.partition), is_stale);
+                self.is_stale.insert(partition, is_stale);
             }
         }
-        self.known(start) == Some(true)
+        self.is_stale.get(&start) == Some(&true)
     }
 
-    /// Looks only at direct inputs, and adds them to `sources`.
-    fn has_input_changed(
-        &self,
-        built: &BuiltPartition<'a>,
-        sources: &mut Vec<BuiltPartition<'a>>,
-    ) -> bool {
-        let own = self.sources(built.build);
-        let has_newer_source = own.iter().any(|source| source.is_newer_than(built.build));
-        sources.extend(own);
-        let is_rolled_back = self
-            .deployments
-            .get(built.pipeline)
-            .and_then(|pipeline| pipeline.first_rolled_back(built.build.versions()))
-            .is_some();
-        has_newer_source || is_rolled_back || built.has_flaw_or_new_object()
-    }
-
-    /// Looks at the child's partition and at its direct inputs, which it adds to `sources`.
-    fn has_child_changed(
-        &self,
-        child: &'a ChildBuild,
-        sources: &mut Vec<BuiltPartition<'a>>,
-    ) -> bool {
-        self.partition_of(child).is_some_and(|built| {
-            child.is_outdated_by(built.build) || self.has_input_changed(&built, sources)
-        })
-    }
-
-    fn partition_of(&self, child: &'a ChildBuild) -> Option<BuiltPartition<'a>> {
-        let row = self.deployments.get(&child.pipeline)?.row_of_child(child)?;
-        Some(BuiltPartition {
-            pipeline: &child.pipeline,
-            partition: child.partition.clone(),
-            row,
-            build: row.build.as_ref()?,
-        })
-    }
-
-    fn known(&self, built: &BuiltPartition<'a>) -> Option<bool> {
-        let key = (built.pipeline, built.partition.clone());
-        self.is_stale.get(&key).copied()
-    }
-
-    /// The partitions that `build` has read, with the builds that they have now.
-    fn sources(&self, build: &'a Build) -> Vec<BuiltPartition<'a>> {
-        let mut sources = Vec::new();
-        for Input {
-            pipeline,
-            partitions,
-        } in &build.inputs
-        {
-            if let Some(partitions) = partitions
-                && let Some(upstream) = self.deployments.get(pipeline)
-                && upstream.reset <= build.started.stamp
-            {
-                let rows = upstream.partitions.of_input(partitions);
-                sources.extend(rows.filter_map(|(partition, row)| {
-                    Some(BuiltPartition {
-                        pipeline,
-                        partition,
-                        row,
-                        build: row.build.as_ref()?,
-                    })
-                }));
+    /// Adds the sources for which there is no answer yet to `unknown`.
+    fn is_known_to_be_stale(&self, (name, id): &Partition, unknown: &mut Vec<Partition>) -> bool {
+        let pipeline = self.pipelines.get(name);
+        let Some(build) = pipeline.and_then(|pipeline| pipeline.partitions.build(id)) else {
+            return false;
+        };
+        let sources = build.sources(name, Some(id));
+        let reason = stale_reason(sources, self.pipelines, &mut |name, partitions| {
+            for id in built_among(self.pipelines, name, partitions) {
+                let source = (name.clone(), id);
+                match self.is_stale.get(&source) {
+                    Some(true) => return Some(source.1),
+                    Some(false) => {}
+                    None => unknown.push(source),
+                }
             }
-        }
-        sources
+            None
+        });
+        reason.is_some()
     }
 }
 
-impl BuiltPartition<'_> {
-    fn has_flaw_or_new_object(&self) -> bool {
-        self.build.flaw.is_some() || self.row.objects_changed > Some(self.build.started.stamp)
-    }
-
-    fn is_newer_than(&self, dependant: &Build) -> bool {
-        self.build.last_change() > dependant.started.stamp
-    }
+fn built_among(
+    pipelines: &PipelinesByName,
+    name: &str,
+    partitions: &InputPartitions,
+) -> Vec<PartitionId> {
+    let pipeline = pipelines.get(name).into_iter();
+    let rows = pipeline.flat_map(|pipeline| pipeline.partitions.of_input(partitions));
+    rows.map(|(id, _)| id).collect()
 }

@@ -104,7 +104,7 @@ impl DeployedPipeline {
         let start = self.key_start(&key).unwrap_or(last.next());
 
         let earlier = first..=last.min(start.previous());
-        let rows = self.partitions.of_key(key.clone(), earlier);
+        let rows = self.partitions.of_key(key.clone(), earlier, None);
         let built = rows.map(|(id, _)| id).filter(|id| self.has_partition(id));
         let required = PartitionNo::each(first.max(start)..=last).map(move |number| PartitionId {
             number,

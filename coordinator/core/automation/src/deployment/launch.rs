@@ -127,6 +127,8 @@ impl Launch {
             }
             DueEvent::Successes(runs) => {
                 deployment.upstream_runs = runs.iter().map(RunId::to_string).collect();
+                deployment.trigger_inputs =
+                    due.inputs.iter().map(|input| input.to_message()).collect();
             }
             DueEvent::Object { url, id } => {
                 set_parameter(submission, OBJECT_PARAMETER, url);

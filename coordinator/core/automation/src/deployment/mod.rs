@@ -20,6 +20,7 @@ mod input_planner;
 mod inputs;
 mod keys;
 mod launch;
+mod moved_references;
 mod object_pattern;
 mod object_watch;
 mod objects;
@@ -32,6 +33,7 @@ mod release_check;
 mod restore;
 mod rolled_back;
 mod size_limits;
+mod sources;
 mod table;
 
 pub use backfill::{
@@ -50,9 +52,11 @@ pub use change::{
 pub use changes_since::DeploymentChanges;
 pub use due_runs::{DueEvent, DueRun};
 pub use expectations::{Expectation, Expectations, first_expected, has_conditions};
+pub(crate) use forgotten_inputs::RecordLoss;
 pub use input_planner::{InputWork, inputs_of};
 pub use inputs::{SOURCES_MAX, retry_digest};
 pub use launch::{BackfillStart, LAUNCHES_MAX, Launch, LaunchTarget, PartitionStart, StepRetry};
+pub use moved_references::UsedReference;
 pub use object_pattern::ObjectPattern;
 pub use object_watch::{ObjectId, ObjectWatch};
 pub use objects::{NewObject, ObjectBatch};
@@ -69,5 +73,6 @@ pub use release::{
 pub use restore::HandledEvent;
 pub use rolled_back::RolledBackVersions;
 pub use size_limits::check_initial_size;
+pub use sources::{BuildSource, FindStale, PartitionUse, SourcePart, StaleReason, stale_reason};
 pub(crate) use table::DeploymentRows;
-pub use table::{Deployments, Templates};
+pub use table::{Deployments, PipelinesByName, Templates};

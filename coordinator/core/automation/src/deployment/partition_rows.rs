@@ -11,6 +11,7 @@ use dagmar_common::collections::SortedMap;
 use dagmar_common::ids::RunId;
 use dagmar_common::partition::{PartitionId, PartitionKey, PartitionNo};
 use dagmar_common::time::WallTime;
+use dagmar_record::RunStatus;
 
 use super::build::{Build, InputKeys, InputPartitions, Moment, Stamp};
 use super::object_watch::{ObjectId, UrlHash};
@@ -124,7 +125,7 @@ impl PartitionRows {
     ) -> impl Iterator<Item = (PartitionId, &PartitionRow)> {
         self.pages
             .keys()
-            .flat_map(move |key| self.of_key(key.clone(), numbers.clone()))
+            .flat_map(move |key| self.of_key(key.clone(), numbers.clone(), None))
     }
 
     /// The rows that exist for the partitions of an input, ordered by key and then by period.
@@ -132,12 +133,39 @@ impl PartitionRows {
         &'a self,
         input: &'a InputPartitions,
     ) -> impl Iterator<Item = (PartitionId, &'a PartitionRow)> {
+        self.among(input, None)
+    }
+
+    /// Like [`Self::of_input`], but leaves out the pages that have not changed after `stamp`.
+    pub(super) fn changed_among<'a>(
+        &'a self,
+        input: &'a InputPartitions,
+        stamp: Stamp,
+    ) -> impl Iterator<Item = (PartitionId, &'a PartitionRow)> {
+        self.among(input, Some(stamp))
+    }
+
+    fn among<'a>(
+        &'a self,
+        input: &'a InputPartitions,
+        changed_after: Option<Stamp>,
+    ) -> impl Iterator<Item = (PartitionId, &'a PartitionRow)> {
         let keys = match &input.keys {
             InputKeys::One(key) => vec![key.clone()],
             InputKeys::All => self.keys().cloned().map(Some).collect(),
         };
         keys.into_iter()
-            .flat_map(|key| self.of_key(key, input.numbers()))
+            .flat_map(move |key| self.of_key(key, input.numbers(), changed_after))
+    }
+
+    /// For each key, the newest period whose latest build has ended in success.
+    pub(super) fn newest_successes(&self) -> impl Iterator<Item = (PartitionId, &Build)> {
+        self.pages.iter().filter_map(|(key, pages)| {
+            let rows = pages.values().flat_map(move |page| page.iter(key.as_ref()));
+            rows.rev()
+                .filter_map(|(id, row)| Some((id, row.build.as_ref()?)))
+                .find(|(_, build)| build.status == RunStatus::Succeeded)
+        })
     }
 
     /// The keys that have rows.
@@ -149,14 +177,17 @@ impl PartitionRows {
         &self,
         key: Option<PartitionKey>,
         numbers: RangeInclusive<PartitionNo>,
+        changed_after: Option<Stamp>,
     ) -> impl Iterator<Item = (PartitionId, &PartitionRow)> {
         let first = page_of(*numbers.start());
         // `range` would panic if the periods ended before their start.
         let last = page_of(*numbers.end()).max(first);
         let pages = self.pages.get_key_value(&key).into_iter();
         let rows = pages.flat_map(move |(key, pages)| {
-            let pages = pages.range(first..=last);
-            pages.flat_map(move |(_, page)| page.iter(key.as_ref()))
+            pages
+                .range(first..=last)
+                .filter(move |(_, page)| Some(page.changed) > changed_after)
+                .flat_map(move |(_, page)| page.iter(key.as_ref()))
         });
         rows.filter(move |(id, _)| numbers.contains(&id.number))
     }

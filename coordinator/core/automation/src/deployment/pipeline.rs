@@ -17,7 +17,7 @@ use dagmar_common::time::{Span, WallTime};
 use dagmar_interpreter::state::footprint;
 use dagmar_record::RunStatus;
 
-use super::build::{Build, InputPlan, Stamp};
+use super::build::{Build, Input, InputPartitions, InputPlan, Stamp};
 use super::due_runs::{DueEvent, DueRun};
 use super::expectations::Expectations;
 use super::object_watch::ObjectWatch;
@@ -37,6 +37,8 @@ pub struct DeployedPipeline {
     pub created: WallTime,
     /// The latest change to anything here. During a change, it is the stamp of that change.
     pub changed: Stamp,
+    /// When the first version became current. An earlier pipeline of this name had other versions.
+    pub first_activated: Stamp,
     /// When the current version became current.
     pub activated: Stamp,
     /// When the records of builds were last empty: at the first deploy, or at a reset. A build that
@@ -65,7 +67,7 @@ pub struct DeployedPipeline {
     pub partitions: PartitionRows,
     pub expectations: Expectations,
     pub observations: Observations,
-    /// The pipelines whose partitions have been inputs of its builds, under any version.
+    /// The pipelines in which its builds have had sources, under any version.
     pub built_from: SortedSet<Arc<str>>,
     /// Without partitions: of the builds that have ended, the one that started last.
     pub last_build: Option<Build>,
@@ -73,6 +75,8 @@ pub struct DeployedPipeline {
     pub last_success: Option<Build>,
     /// Without partitions: the upstream runs that have succeeded since the last trigger.
     pub successes: SortedMap<String, RunId>,
+    /// The partitions of those runs, by pipeline.
+    pub(crate) success_partitions: SortedMap<String, PartitionId>,
     /// Present if the current version has `on.objects`.
     pub objects: Option<ObjectWatch>,
     /// Without partitions: the runs that events have called for, oldest first.
@@ -230,6 +234,9 @@ impl DeployedPipeline {
         now: WallTime,
     ) {
         let is_first_deploy = self.activated == Stamp::default();
+        if is_first_deploy {
+            self.first_activated = self.changed;
+        }
         if is_first_deploy || !self.has_periods_of(&settings) {
             self.reset = self.changed;
             self.partitions = PartitionRows::default();
@@ -316,15 +323,34 @@ impl DeployedPipeline {
         &mut self,
         upstream: &str,
         run: RunId,
+        partition: Option<PartitionId>,
         last_ticket: &mut u64,
     ) {
         self.successes.insert(upstream.to_owned(), run);
+        match partition {
+            Some(partition) => self
+                .success_partitions
+                .insert(upstream.to_owned(), partition),
+            None => self.success_partitions.remove(upstream),
+        };
         let is_complete =
             triggering_pipelines(&self.settings).all(|name| self.successes.contains_key(name));
-        if is_complete {
-            let runs = std::mem::take(&mut self.successes).into_values().collect();
-            self.on_event(DueEvent::Successes(runs), last_ticket);
+        if !is_complete {
+            return;
         }
+
+        let mut partitions = std::mem::take(&mut self.success_partitions);
+        partitions.retain(|name, _| self.successes.contains_key(name));
+        let inputs = partitions.into_iter().map(|(name, partition)| Input {
+            pipeline: name.into(),
+            partitions: Some(InputPartitions::single(partition)),
+        });
+        let runs = std::mem::take(&mut self.successes).into_values().collect();
+        *last_ticket += 1;
+        self.due.push_back(DueRun {
+            inputs: inputs.collect(),
+            ..DueRun::new(*last_ticket, DueEvent::Successes(runs))
+        });
     }
 
     /// The due runs that may start now, in order.
@@ -426,37 +452,66 @@ impl DeployedPipeline {
     /// The build that `NAME@latest` means. With partitions, the newest period wins, so that the
     /// repair of an old day does not replace today's result.
     pub fn latest_success(&self) -> Option<&Build> {
+        self.latest_result().map(|(_, build)| build)
+    }
+
+    /// The [latest success](Self::latest_success), with its partition.
+    pub fn latest_result(&self) -> Option<(Option<PartitionId>, &Build)> {
         if self.settings.partition.is_none() {
-            return self.last_success.as_ref();
+            return Some((None, self.last_success.as_ref()?));
         }
         self.partitions
-            .iter()
-            .filter_map(|(id, row)| Some((id.number, row.build.as_ref()?)))
-            .filter(|(_, build)| build.status == RunStatus::Succeeded)
-            .max_by_key(|(period, build)| (*period, build.started.stamp))
-            .map(|(_, build)| build)
+            .newest_successes()
+            .max_by_key(|(id, build)| (id.number, build.started.stamp))
+            .map(|(id, build)| (Some(id), build))
+    }
+
+    /// All builds of which it has a record, each with its partition.
+    pub(super) fn builds(&self) -> impl Iterator<Item = (Option<PartitionId>, &Build)> {
+        let rows = self.partitions.iter();
+        let whole = self.last_build.iter().chain(&self.last_success);
+        rows.filter_map(|(id, row)| Some((Some(id), row.build.as_ref()?)))
+            .chain(whole.map(|build| (None, build)))
+    }
+
+    /// The records that it has of the latest builds of a partition, or of the whole pipeline.
+    pub fn builds_of(
+        &self,
+        partition: Option<&PartitionId>,
+    ) -> impl Iterator<Item = &Build> + use<'_> {
+        let records = match partition {
+            Some(partition) => [self.partitions.build(partition), None],
+            None => [self.last_build.as_ref(), self.last_success.as_ref()],
+        };
+        records.into_iter().flatten()
     }
 
     /// Records the start or the end of a build, unless a later build is recorded already.
     pub(crate) fn record_build(&mut self, partition: Option<&PartitionId>, mut build: Build) {
+        let inputs = build
+            .inputs
+            .iter_mut()
+            .filter(|input| input.partitions.is_some());
+        let names = inputs
+            .map(|input| &mut input.pipeline)
+            .chain(build.children.iter_mut().map(|child| &mut child.pipeline))
+            .chain(
+                build
+                    .inherited
+                    .iter_mut()
+                    .map(|source| &mut source.pipeline),
+            );
+        for name in names {
+            if let Some(known) = self.built_from.get(&*name) {
+                // Thousands of records can share one copy of the name.
+                *name = known.clone();
+            } else {
+                self.built_from.insert(name.clone());
+            }
+        }
+
         let has_succeeded = build.status == RunStatus::Succeeded;
         if let Some(partition) = partition {
-            for input in &mut build.inputs {
-                if let Some(name) = self.built_from.get(&input.pipeline) {
-                    // Thousands of records can share one copy of the name.
-                    input.pipeline = name.clone();
-                } else if input.partitions.is_some() {
-                    self.built_from.insert(input.pipeline.clone());
-                }
-            }
-            for child in &mut build.children {
-                if let Some(name) = self.built_from.get(&child.pipeline) {
-                    child.pipeline = name.clone();
-                } else {
-                    self.built_from.insert(child.pipeline.clone());
-                }
-            }
-
             self.observations.forget_ready(partition);
             self.observations.forget_staleness(partition);
             let row = self.row_mut(partition);

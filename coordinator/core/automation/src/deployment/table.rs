@@ -22,6 +22,8 @@ use super::release::Releases;
 /// The blobs from which the runs of deployed pipelines start, in each namespace.
 pub type Templates = SortedMap<Namespace, SortedSet<Digest>>;
 
+pub type PipelinesByName = SortedMap<Arc<str>, Arc<DeployedPipeline>>;
+
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Deployments {
     pub(crate) rows: DeploymentRows,
@@ -32,7 +34,7 @@ pub struct Deployments {
 /// [`Deployments::freeze`] need not copy it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub(crate) struct DeploymentRows {
-    pub pipelines: SortedMap<Arc<str>, Arc<DeployedPipeline>>,
+    pub pipelines: PipelinesByName,
     /// The latest change to any pipeline.
     pub stamp: Stamp,
     /// When a pipeline was last removed.

@@ -47,6 +47,8 @@ pub enum PlanReason {
     Invalidated(String),
     /// This version of the deployed pipeline has run steps of the earlier run, and was rolled back.
     RolledBack(u32),
+    /// The run has read a result of another run that is stale.
+    StaleResultUsed,
     NewStep,
     NewItem,
     GeneratedSection,
@@ -142,6 +144,7 @@ impl fmt::Display for PlanReason {
             Self::Invalidated(run) => write!(f, "{run} was invalidated"),
             Self::ReferenceMoved(reference) => write!(f, "{reference} has another result"),
             Self::RolledBack(version) => write!(f, "version {version} was rolled back"),
+            Self::StaleResultUsed => f.write_str("used a stale result"),
             Self::NewStep => f.write_str("new step"),
             Self::NewItem => f.write_str("new item"),
             Self::GeneratedSection => f.write_str("section is generated at run time"),

@@ -72,6 +72,7 @@ impl SchedulerState {
     }
 
     /// Records the resolved targets in the run's context, and adds their values to its parameters.
+    /// Returns whether they differ from those with which the run was submitted.
     pub fn store_references(
         &mut self,
         entry: EntryContext,
@@ -80,16 +81,17 @@ impl SchedulerState {
             resolved,
         }: SuppliedReferences,
         out: &mut ApplyOutput,
-    ) {
+    ) -> bool {
         let references = resolved.context.references;
         // A retry has chosen the steps that it keeps for the targets that it saw before it was queued.
-        if self.runs.get(run_index).context.fields.references != references {
+        let has_moved = self.runs.get(run_index).context.fields.references != references;
+        if has_moved {
             self.discard_kept_steps(run_index);
         }
         let run = self.runs.get(run_index);
         if run.stop.is_some() {
             // The run was cancelled, because a step that must not run twice would have had to.
-            return;
+            return has_moved;
         }
         let context = RunContext {
             references,
@@ -116,5 +118,6 @@ impl SchedulerState {
         turn.run.initial_scope = Arc::new(scope);
 
         self.enqueue_run(run_index);
+        has_moved
     }
 }

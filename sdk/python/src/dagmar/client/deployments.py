@@ -46,7 +46,8 @@ class PartitionStatus:
     `key` is its period, such as `2026-10-01`, and `dimension_key` its key in the second dimension,
     such as a customer. `state` is `waiting`, `queued`, `running`, `succeeded`, `stale`, `failed`,
     `cancelled` or `missing`, and `reason` says why. `is_late` is true once it has missed its
-    deadline. `run_id` names the run of its latest build.
+    deadline. `run_id` names the run of its latest build. `moved_references` says which aliases and
+    `@latest` mean another result than that run has read.
     """
 
     pipeline: str
@@ -56,6 +57,7 @@ class PartitionStatus:
     reason: str | None
     is_late: bool
     run_id: str | None
+    moved_references: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True)
@@ -240,7 +242,7 @@ def backfill(
     *,
     keys: Sequence[str] = (),
     max_runs: int = 3,
-    only: Literal["missing", "failed", "stale"] | None = None,
+    only: Literal["missing", "failed", "stale", "moved"] | None = None,
     version: int | None = None,
     downstream: bool = False,
     steps: Sequence[str] = (),
@@ -253,14 +255,14 @@ def backfill(
     It returns immediately, and the coordinator starts up to `max_runs` runs at a time. `keys`
     selects keys of the second dimension, and `downstream` adds all that depends on the partitions.
     With `only="stale"`, the range and the pipeline are optional. `version` selects the partitions
-    that this version has built, and makes the range optional. With `steps`, it reruns only these
-    and their dependents in the latest run of each partition.
+    that this version has built. It makes the range optional, as `only="moved"` does. With `steps`,
+    it reruns only these and their dependents in the latest run of each partition.
     """
     stop_if_imported()
-    if only not in (None, "missing", "failed", "stale"):
-        raise PipelineError(f'`only` takes "missing", "failed" or "stale", not {only!r}')
+    if only not in (None, "missing", "failed", "stale", "moved"):
+        raise PipelineError(f'`only` takes "missing", "failed", "stale" or "moved", not {only!r}')
     selected = _range(first, last)
-    if not selected and only != "stale" and version is None:
+    if not selected and only not in ("stale", "moved") and version is None:
         raise PipelineError('`backfill` needs a pipeline and a partition, or `only="stale"`')
     if selected and pipeline is None:
         raise PipelineError("a range of partitions needs a `pipeline`")
@@ -294,22 +296,6 @@ def partition_status(
     return _statuses(target.query_json("pipeline", "show", _name(pipeline), *flags))
 
 
-def is_outdated_build(target: Target, log: Mapping[str, Any]) -> bool:
-    """Whether the run of `log` has built a partition that is now stale, or has another build."""
-    deployment = log.get("deployment")
-    partition = log.get("partition")
-    if not deployment or not partition or not deployment.get("counts"):
-        return False
-
-    name = deployment["pipeline"]
-    if all(pipeline["name"] != name for pipeline in target.query_json("pipeline", "ls")):
-        return False
-
-    flags = _flags({"partitions": partition["key"], "key": partition.get("dimension_key", "")})
-    statuses = _statuses(target.query_json("pipeline", "show", name, *flags))
-    return any(status.state == "stale" or status.run_id != log["run_id"] for status in statuses)
-
-
 def _range(first: date | str | None, last: date | str | None) -> str:
     if first is None:
         if last is not None:
@@ -328,6 +314,7 @@ def _statuses(response: Mapping[str, Any]) -> list[PartitionStatus]:
             reason=partition["reason"],
             is_late=partition["is_late"],
             run_id=partition["run"]["run_id"] if partition["run"] else None,
+            moved_references=tuple(partition["moved_references"]),
         )
         for partition in response["partitions"]
     ]

@@ -81,16 +81,11 @@ class Run:
     def is_stale(self) -> bool:
         """Whether the run has succeeded, but its results are out of date.
 
-        That is so if it was built from an invalidated run, or if its partition is stale or has
-        been built again. Each use asks anew.
+        That is so if something that it was built from has been rebuilt, rolled back or invalidated,
+        or is stale itself. Each use asks anew.
         """
-        from dagmar.client.deployments import is_outdated_build
-
         log = self._target.query_json("show", self.id, OUTLINE_FLAG)
-        if log["state"] != "succeeded":
-            return False
-        is_recalled = bool(log["reason"])
-        return is_recalled or is_outdated_build(self._target, log)
+        return log["state"] == "succeeded" and bool(log["reason"])
 
     @property
     def tag(self) -> str:

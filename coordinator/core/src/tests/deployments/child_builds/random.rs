@@ -59,6 +59,15 @@ const SHAPES: &[&[Pipeline]] = &[
         parent("one", &["leaf", "clean"]),
         parent("other", &["leaf", "clean"]),
     ],
+    &[
+        LEAF,
+        CLEAN,
+        Pipeline {
+            name: "top",
+            inputs: &["clean"],
+            children: &["leaf"],
+        },
+    ],
 ];
 
 struct LiveRun {
@@ -376,7 +385,7 @@ impl World {
             }
         }
 
-        // A parent builds its child again, which leaves the child's dependants to another backfill.
+        // A parent can give its child new data, which leaves the child's dependants to another backfill.
         for _ in self.shape {
             self.backfill_stale();
             self.come_to_rest();

@@ -1,0 +1,89 @@
+//! Whether an alias or `@latest` still means the result that a build has read.
+//!
+//! A reference that has moved makes nothing stale: last week's scores are not wrong because there is
+//! a newer model. Users can see it, and rebuild those partitions if they want to.
+
+use std::sync::Arc;
+
+use bincode::{Decode, Encode};
+use dagmar_common::context::RunContext;
+use dagmar_common::ids::RunId;
+use dagmar_common::reference::{LATEST_SUFFIX, ReferenceSource, ResultReference};
+use dagmar_results::{BuildId, ResultRegistry};
+
+use super::sources::BuildSource;
+use super::table::PipelinesByName;
+
+/// An alias or `PIPELINE@latest` that a build has used.
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub struct UsedReference {
+    pub name: Arc<str>,
+    /// None if the build has used the default.
+    target: Option<BuildId>,
+}
+
+impl UsedReference {
+    /// Leaves out the `@latest` of the run's own pipeline, which the run itself moves.
+    pub(super) fn all_of(context: &RunContext) -> Box<[UsedReference]> {
+        let mut used = Vec::new();
+        for reference in &context.references {
+            let given = reference.given_value();
+            let parsed = given.and_then(|value| ResultReference::from_value(&value).ok());
+            let name = match parsed.map(|parsed| parsed.source) {
+                Some(ReferenceSource::Alias(name)) => name,
+                Some(ReferenceSource::LatestSuccess(name)) if name != context.pipeline() => {
+                    format!("{name}{LATEST_SUFFIX}")
+                }
+                _ => continue,
+            };
+            let target = reference.targets.first();
+            let reference = UsedReference {
+                name: name.into(),
+                target: target.map(|read| BuildId::new(&RunId::new(&read.run_id), read.generation)),
+            };
+            if !used.contains(&reference) {
+                used.push(reference);
+            }
+        }
+        used.into()
+    }
+
+    /// None for an alias.
+    pub fn pipeline(&self) -> Option<&str> {
+        self.name.strip_suffix(LATEST_SUFFIX)
+    }
+
+    /// The result that it means now, if that is another one.
+    pub fn moved_to(
+        &self,
+        pipelines: &PipelinesByName,
+        registry: &ResultRegistry,
+    ) -> Option<BuildId> {
+        let current = match self.pipeline() {
+            Some(name) => {
+                let latest = pipelines.get(name)?.latest_success()?;
+                BuildId::new(&latest.run, latest.generation)
+            }
+            None => registry.alias(&self.name)?.build.clone(),
+        };
+        (self.target.as_ref() != Some(&current)).then_some(current)
+    }
+
+    /// The sources of the result that it means now.
+    pub fn current_sources(
+        &self,
+        pipelines: &PipelinesByName,
+        registry: &ResultRegistry,
+    ) -> Vec<BuildSource> {
+        let Some(name) = self.pipeline() else {
+            let current = registry.alias_history(&self.name).last();
+            let sources = current.map(|version| BuildSource::from_messages(&version.sources));
+            return sources.unwrap_or_default();
+        };
+        let latest = pipelines
+            .get(name)
+            .and_then(|pipeline| pipeline.latest_result());
+        let sources = latest.map(|(id, build)| build.sources(&name.into(), id.as_ref()));
+        sources.unwrap_or_default()
+    }
+}

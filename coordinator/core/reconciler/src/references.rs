@@ -1,0 +1,53 @@
+//! What the references of a partition mean now, and what a rebuild would get through them.
+//!
+//! The settings of a pipeline do not list its aliases, so this goes by those of the latest build.
+
+use dagmar_automation::deployment::{BuildSource, ChildBuild, Input, UsedReference};
+use dagmar_common::partition::PartitionId;
+
+use super::rules::Rules;
+
+impl<'a> Rules<'a> {
+    /// The aliases and `@latest` that mean another result than the partition's successful build has
+    /// read, in words.
+    pub fn moved_references(&self, id: &PartitionId) -> Vec<String> {
+        let mut moved = Vec::new();
+        if let Some(build) = self.pipeline.partitions.build(id)
+            && build.has_succeeded()
+        {
+            for used in &build.references {
+                if let Some(current) = used.moved_to(&self.facts.pipelines, &self.facts.results) {
+                    moved.push(format!("{} has moved to {}", used.name, current.run));
+                }
+            }
+        }
+        moved
+    }
+
+    pub(super) fn references(&self, id: &PartitionId) -> &'a [UsedReference] {
+        match self.pipeline.partitions.build(id) {
+            Some(build) => &build.references,
+            None => &[],
+        }
+    }
+
+    /// The partitions of other pipelines whose repair a rebuild would benefit from, although they are
+    /// not its inputs: those of its children, and those behind the exact results that it reads. An
+    /// alias does not follow a repair.
+    pub(super) fn indirect_inputs(&self, id: &PartitionId) -> Vec<Input> {
+        let Some(build) = self.pipeline.partitions.build(id) else {
+            return Vec::new();
+        };
+        let mut sources = build.inherited.to_vec();
+        for used in &build.references {
+            sources.retain(|source| source.through.as_ref() != Some(&used.name));
+            if used.pipeline().is_some() {
+                sources.extend(used.current_sources(&self.facts.pipelines, &self.facts.results));
+            }
+        }
+        let mut inputs = Vec::from_iter(build.children.iter().map(ChildBuild::to_input));
+        inputs.extend(sources.iter().filter_map(BuildSource::to_input));
+        inputs.retain(|input| input.pipeline != *self.name);
+        inputs
+    }
+}
