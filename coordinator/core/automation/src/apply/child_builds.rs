@@ -1,5 +1,6 @@
 //! Records a partition that a child run builds in the runs above it, which then depend on it.
 
+use dagmar_common::collections::SortedSet;
 use dagmar_common::context::{ChildPartition, RunBuild, RunDeployment};
 use dagmar_common::ids::RunNo;
 use dagmar_common::partition::PartitionId;
@@ -34,11 +35,35 @@ impl AutomationTurn<'_> {
             let mut used = deployment.used_child_partitions();
             used.any(|known| known.step == parent.step)
         });
-        if has_earlier && run.is_live() {
-            self.update_deployment(parent.number, |deployment| {
-                deployment.discard_child_partitions(|step| step == parent.step);
-            });
+        if !has_earlier || !run.is_live() {
+            return;
         }
+        self.update_deployment(parent.number, |deployment| {
+            deployment.discard_child_partitions(|step| step == parent.step);
+        });
+        for (below, ancestor) in ancestors.iter().zip(&ancestors[1..]) {
+            self.discard_unused_children(ancestor, below.number);
+        }
+    }
+
+    /// Discards what an ancestor has recorded for the run `below` it, and that run no longer uses.
+    fn discard_unused_children(&mut self, ancestor: &Ancestor, below: RunNo) {
+        let Some(below) = &self.runs.get(below).context().deployment else {
+            return;
+        };
+        if !self.runs.get(ancestor.number).is_live() {
+            return;
+        }
+        let pipeline = below.pipeline.clone();
+        let used =
+            SortedSet::from_iter(below.used_child_partitions().map(ChildBuild::from_message));
+        self.update_deployment(ancestor.number, |deployment| {
+            for known in &mut deployment.child_partitions {
+                if known.step == ancestor.step && known.pipeline != pipeline {
+                    known.is_discarded |= !used.contains(&ChildBuild::from_message(known));
+                }
+            }
+        });
     }
 
     /// Records what a child and its children have built after a backup, which only the history knows.

@@ -56,7 +56,7 @@ pub struct Build {
 }
 
 /// A partition that a build has had built by a child run, directly or not.
-#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
 pub struct ChildBuild {
     pub pipeline: Arc<str>,
     pub partition: PartitionId,

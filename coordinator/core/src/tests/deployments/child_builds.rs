@@ -108,6 +108,17 @@ impl Cluster {
         self.succeed(run);
     }
 
+    fn retry_step(&mut self, run: &str, path: &str) {
+        let retry = RetryStep {
+            namespace: Namespace::DEFAULT,
+            request: self.request(),
+            run: RunId::new(run),
+            path: path.to_owned(),
+            by: None,
+        };
+        assert_eq!(self.apply(Command::RetryStep(retry)), Reply::Done);
+    }
+
     fn cancellation_of(&mut self, run: &str) -> Command {
         Command::Cancel {
             namespace: Namespace::DEFAULT,
@@ -184,14 +195,7 @@ fn a_retry_of_the_step_of_a_failed_child_leaves_all_runs_above_it_done() {
     let first = cluster.start_child_of(&middle);
     cluster.end(&first, FAILED);
 
-    let retry = RetryStep {
-        namespace: Namespace::DEFAULT,
-        request: cluster.request(),
-        run: RunId::new(&middle),
-        path: "load".to_owned(),
-        by: None,
-    };
-    assert_eq!(cluster.apply(Command::RetryStep(retry)), Reply::Done);
+    cluster.retry_step(&middle, "load");
     cluster.succeed_with_children(&middle);
     cluster.succeed(&top);
     assert_done(&cluster, "middle");
@@ -397,4 +401,25 @@ fn a_build_is_stale_if_a_child_repeats_its_input_while_it_runs() {
     cluster.succeed(&clean);
     assert_stale(&cluster, "clean");
     assert_comes_to_rest(&mut cluster);
+}
+
+#[test]
+fn a_grandparent_does_not_depend_on_the_children_of_a_step_that_was_retried() {
+    let mut cluster =
+        Cluster::with_family(&[LEAF, parent("low", &["leaf"]), parent("top", &["middle"])]);
+    // The task keeps the run alive after the other step has failed.
+    let steps = [run_step("load", "low"), task("write")];
+    cluster.deploy_graph("middle", daily(), graph(&steps));
+    let top = cluster.start("top", Some(day(1)));
+    let middle = cluster.start_child_of(&top);
+    let low = cluster.start_child_of(&middle);
+    let leaf = cluster.start_child_of(&low);
+    cluster.succeed(&leaf);
+    cluster.end(&low, FAILED);
+
+    cluster.run("leaf", Some(day(1)));
+    cluster.retry_step(&middle, "load");
+    cluster.succeed_with_children(&middle);
+    cluster.succeed(&top);
+    assert_done(&cluster, "top");
 }
