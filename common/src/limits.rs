@@ -403,6 +403,8 @@ pub const BACKFILL_DEPENDENCIES_MAX: usize = 2_000_000;
 pub const NAMESPACE_BACKFILLS_MAX: u32 = 1_000;
 /// The partitions of all unfinished backfills of a namespace.
 pub const NAMESPACE_BACKFILL_PARTITIONS_MAX: u32 = 500_000;
+/// The adopted ranges of one pipeline. A range counts once for each of its keys.
+pub const ADOPTED_RANGES_MAX: usize = 10_000;
 /// The idempotency keys that a deployed pipeline remembers.
 pub const IDEMPOTENCY_KEYS_MAX: u32 = 10_000;
 

@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
-use dagmar_api::PipelineService;
+use dagmar_api::{PipelineService, check_results_exist};
 use dagmar_common::error::{Code, Error};
 use dagmar_common::formatting::format_count;
 use dagmar_proto::v1::{self, BackfillFilter, BackfillState};
@@ -57,6 +57,10 @@ pub struct BackfillArguments {
     /// Also rebuild everything that depends on these partitions, in any pipeline
     #[arg(long)]
     pub downstream: bool,
+    /// Also build the partitions whose results these refer to, if they are adopted or their runs
+    /// were removed
+    #[arg(long)]
+    pub rebuild_inputs: bool,
     /// Only the partitions with this key, such as one customer. Can be repeated
     #[arg(long, value_name = "KEY", requires = "name")]
     pub key: Vec<String>,
@@ -158,6 +162,7 @@ fn create(
         dimension_keys: arguments.key.clone(),
         downstream: arguments.downstream,
         downstream_only: false,
+        rebuild_inputs: arguments.rebuild_inputs,
         dry_run: arguments.dry_run,
         // The client generates the id.
         request_id: Vec::new(),
@@ -207,6 +212,7 @@ fn warn_if_still_stale(
     let remaining = service.create_backfill(v1::CreateBackfillRequest {
         dry_run: true,
         downstream: false,
+        rebuild_inputs: false,
         ..request
     })?;
     if !remaining.partitions.is_empty() {
@@ -238,9 +244,21 @@ fn print_plan(
         None if partitions.is_empty() => print_line("no partition matches; nothing to run"),
         None => {
             print_lines(render::full_plan(response, &session.out))?;
-            print_line(format!("would run {extent}"))
+            match check_results_exist(response) {
+                Ok(()) => print_line(format!("would run {extent}")),
+                Err(refusal) => print_refusal(&refusal),
+            }
         }
     }
+}
+
+/// Says in a dry run why the real one would be refused.
+pub(super) fn print_refusal(refusal: &Error) -> std::io::Result<()> {
+    print_line(format!("would be refused: {}", escaped(&refusal.message)))?;
+    for line in refusal.details.iter().chain(&refusal.help) {
+        print_line(format!("  {}", escaped(line)))?;
+    }
+    Ok(())
 }
 
 fn print(backfill: &v1::Backfill, output: OutputFormat) -> std::io::Result<()> {

@@ -13,6 +13,7 @@ use crate::completion::pipelines as names;
 use crate::exit::Exit;
 use crate::failure::CommandResult;
 use crate::options::OutputFormat;
+use crate::render::adoptions;
 use crate::render::pipelines as render;
 use crate::render::text::escaped;
 use crate::render::{releases, rolled_back_builds};
@@ -71,6 +72,8 @@ pub enum PipelineAction {
     Rollback(RollbackArguments),
     /// Say that the builds of a rolled-back version are good, so that they are no longer stale
     Vouch(VouchArguments),
+    /// Mark past partitions as built without running them, such as those that another tool has built
+    Adopt(AdoptArguments),
     /// List the releases that `dagmar deploy DIR` has made
     Releases,
     /// Remove a pipeline with its versions and the records of its partitions. Its runs are kept
@@ -119,6 +122,28 @@ pub struct VouchArguments {
     release: Option<u32>,
 }
 
+#[derive(Clone, Debug, Args)]
+pub struct AdoptArguments {
+    /// Pipeline name
+    #[arg(add = names())]
+    name: String,
+    /// Partitions to adopt, including both ends, such as 2021-01-01..2026-10-31
+    #[arg(value_name = "FROM..TO")]
+    partitions: String,
+    /// Where the data comes from
+    #[arg(short, long, value_name = "TEXT", required_unless_present_any = ["undo", "dry_run"])]
+    message: Option<String>,
+    /// Only the partitions with this key, such as one customer. Can be repeated
+    #[arg(long, value_name = "KEY")]
+    key: Vec<String>,
+    /// Make adopted partitions unbuilt again. What was built on them becomes stale
+    #[arg(long)]
+    undo: bool,
+    /// Count the partitions, without changing them
+    #[arg(long)]
+    dry_run: bool,
+}
+
 /// The result of an action, in both output formats.
 struct Report {
     json: Json,
@@ -152,6 +177,7 @@ pub fn execute(session: &Session, arguments: &PipelineArguments) -> CommandResul
             None => roll_back_release(session, service, rollback)?,
         },
         PipelineAction::Vouch(subject) => vouch(service, subject)?,
+        PipelineAction::Adopt(arguments) => adopt(session, service, arguments)?,
         PipelineAction::Releases => {
             let all = service.list_releases()?;
             Report {
@@ -314,6 +340,31 @@ fn roll_back_release(
     let lines = releases::rollback(&response);
     Ok(Report {
         json: releases::rollback_json(&response),
+        lines: lines.iter().map(|line| session.suggesting(line)).collect(),
+    })
+}
+
+fn adopt(
+    session: &Session,
+    service: &dyn PipelineService,
+    arguments: &AdoptArguments,
+) -> Result<Report, Error> {
+    let request = v1::AdoptPartitionsRequest {
+        pipeline: arguments.name.clone(),
+        partitions: arguments.partitions.clone(),
+        dimension_keys: arguments.key.clone(),
+        reason: arguments.message.clone().unwrap_or_default(),
+        undo: arguments.undo,
+        dry_run: arguments.dry_run,
+    };
+    let response = service.adopt_partitions(request.clone())?;
+    for warning in &response.warnings {
+        session.notices().warn(warning);
+    }
+
+    let lines = adoptions::report(&request, &response);
+    Ok(Report {
+        json: adoptions::report_json(&response),
         lines: lines.iter().map(|line| session.suggesting(line)).collect(),
     })
 }

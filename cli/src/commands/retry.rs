@@ -69,6 +69,10 @@ pub struct RetryArguments {
     /// Then rebuild everything that depends on the run's partition, in any deployed pipeline
     #[arg(long)]
     pub downstream: bool,
+    /// With --downstream, also build the partitions whose results the rebuild refers to, if they are
+    /// adopted or their runs were removed
+    #[arg(long, requires = "downstream")]
+    pub rebuild_inputs: bool,
     /// Show which steps would run and why, without running them
     #[arg(long)]
     pub dry_run: bool,
@@ -125,7 +129,7 @@ pub fn execute(session: &Session, arguments: &RetryArguments) -> CommandResult {
 
     // Plan this first, so that nothing is retried if the rest cannot follow.
     let downstream = if arguments.downstream {
-        Some(DownstreamRebuild::plan(session, &record)?)
+        Some(DownstreamRebuild::plan(session, &record, arguments)?)
     } else {
         None
     };

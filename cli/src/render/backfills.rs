@@ -14,13 +14,30 @@ use super::{Screen, partitions};
 
 /// Every partition of a plan, for a dry run.
 pub fn full_plan(plan: &v1::CreateBackfillResponse, screen: &Screen) -> Vec<String> {
-    partitions::table_with_pipelines(&plan.partitions, screen)
+    let mut lines = partitions::table_with_pipelines(&plan.partitions, screen);
+    if !plan.outdated.is_empty() {
+        lines.push("the rebuilt inputs would make these stale:".to_owned());
+        lines.extend(partitions::table_with_pipelines(&plan.outdated, screen));
+    }
+    lines
 }
 
 /// One line for each pipeline of a plan, upstream first.
 pub fn short_plan(plan: &v1::CreateBackfillResponse, screen: &Screen) -> Vec<String> {
-    let mut table = Table::new(&["PIPELINE", "RANGE", "TO BUILD"]);
-    for group in plan.partitions.chunk_by(|a, b| a.pipeline == b.pipeline) {
+    let mut lines = ranges(&plan.partitions, "TO BUILD", screen);
+    if !plan.outdated.is_empty() {
+        lines.extend(ranges(&plan.outdated, "LEFT STALE", screen));
+    }
+    lines
+}
+
+fn ranges(
+    partitions: &[v1::PartitionStatus],
+    heading: &'static str,
+    screen: &Screen,
+) -> Vec<String> {
+    let mut table = Table::new(&["PIPELINE", "RANGE", heading]);
+    for group in partitions.chunk_by(|a, b| a.pipeline == b.pipeline) {
         let first = &group[0];
         let last = &group[group.len() - 1];
         table.row(vec![
@@ -145,6 +162,9 @@ fn scope_options(backfill: &v1::Backfill) -> Vec<String> {
     if backfill.downstream {
         words.push("--downstream".to_owned());
     }
+    if backfill.rebuild_inputs {
+        words.push("--rebuild-inputs".to_owned());
+    }
     words
 }
 
@@ -176,7 +196,18 @@ pub fn plan_json(plan: &v1::CreateBackfillResponse) -> Json {
         "backfill": plan.backfill.as_ref().map(json),
         "partitions": partitions::json(&plan.partitions),
         "blocked": partitions::json(&plan.blocked),
+        "missing_results": Json::from_iter(plan.missing_results.iter().map(missing_json)),
+        "outdated": partitions::json(&plan.outdated),
         "warnings": plan.warnings,
+    })
+}
+
+fn missing_json(missing: &v1::MissingResults) -> Json {
+    json!({
+        "pipeline": missing.pipeline,
+        "partitions": non_empty(&missing.partitions),
+        "count": missing.count,
+        "is_adopted": missing.is_adopted,
     })
 }
 
@@ -194,6 +225,7 @@ pub fn json(backfill: &v1::Backfill) -> Json {
         "last": non_empty(&backfill.last),
         "dimension_keys": backfill.dimension_keys,
         "downstream": backfill.downstream,
+        "rebuild_inputs": backfill.rebuild_inputs,
         "state": state(backfill),
         "filter": filter(backfill),
         "version": backfill.version,

@@ -1,5 +1,6 @@
 //! Rendering of progress, events, failures, tables and errors as text. No I/O of its own.
 
+pub mod adoptions;
 mod artifacts;
 pub mod audit;
 pub mod backfills;

@@ -119,6 +119,8 @@ fn partition_json(partition: &v1::PartitionStatus) -> Json {
         "state": enum_word(partition.state().as_str_name()),
         "reason": non_empty(&partition.reason),
         "is_late": partition.is_late,
+        "is_adopted": partition.is_adopted,
+        "is_run_removed": partition.is_run_removed,
         "due_at": time_json(partition.due_time.as_ref().map(wall_time)),
         "run": partition.run.as_ref().map(run_json),
         "waiting_for": partition.waiting_for,

@@ -16,7 +16,7 @@ use super::schedules::{LOCAL_TIME_ZONE, due_time};
 use super::screen::mark_of_run;
 use super::table::{Cell, Table};
 use super::text::{escaped, padded, truncate};
-use super::{Screen, backfills, partitions};
+use super::{Screen, adoptions, backfills, partitions};
 
 /// The most versions and backfills that `pipeline show` lists as text.
 const HISTORY_MAX: usize = 10;
@@ -79,6 +79,7 @@ pub fn details(response: &v1::GetPipelineResponse, screen: &Screen) -> Vec<Strin
     let latest_backfills = &response.backfills[..response.backfills.len().min(HISTORY_MAX)];
     let tables = [
         version_table(pipeline, &response.versions, screen),
+        adoptions::table(&response.adoptions, screen),
         partitions::table(&response.partitions, screen),
         backfills::table(latest_backfills, screen),
     ];
@@ -388,6 +389,7 @@ pub fn details_json(response: &v1::GetPipelineResponse) -> Json {
     json["parameters"] = values_json(&response.parameters);
     json["versions"] = response.versions.iter().map(version_json).collect();
     json["partitions"] = partitions::json(&response.partitions);
+    json["adoptions"] = response.adoptions.iter().map(adoptions::json).collect();
     json["backfills"] = response.backfills.iter().map(backfills::json).collect();
     json["active_runs"] = json!(response.active_runs);
     json["downstream"] = json!(response.downstream);

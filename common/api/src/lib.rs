@@ -43,7 +43,7 @@ use dagmar_storage::upload::{OnProgress, WriteBlobs};
 pub use local_worker::LocalWorker;
 pub use metrics::{MetricPages, collect_metrics};
 pub use notices::{DataProgress, NoticeLevel, Notices};
-pub use pipelines::PipelineService;
+pub use pipelines::{PipelineService, check_results_exist};
 pub use pools::PoolService;
 pub use retry::{
     DueTicket, ReproduceRequest, ReproducedCode, RetryRequest, RetrySource, SuppliedInput,

@@ -2,8 +2,12 @@
 //!
 //! It covers their versions, releases and backfills.
 
-use dagmar_common::error::Error;
+use dagmar_common::error::{Code, Error};
+use dagmar_common::formatting::format_count;
 use dagmar_proto::v1;
+
+/// How many ranges of missing results an error lists.
+const LISTED_RANGES_MAX: usize = 20;
 
 /// The pipelines that are deployed on a cluster. `proto/dagmar/v1/pipeline.proto` describes each
 /// method.
@@ -55,6 +59,11 @@ pub trait PipelineService: Send + Sync {
 
     fn remove_pipeline(&self, name: &str) -> Result<v1::RemovePipelineResponse, Error>;
 
+    fn adopt_partitions(
+        &self,
+        request: v1::AdoptPartitionsRequest,
+    ) -> Result<v1::AdoptPartitionsResponse, Error>;
+
     fn create_backfill(
         &self,
         request: v1::CreateBackfillRequest,
@@ -64,4 +73,45 @@ pub trait PipelineService: Send + Sync {
     fn list_backfills(&self, pipeline: Option<&str>) -> Result<Vec<v1::Backfill>, Error>;
 
     fn update_backfill(&self, id: u64, state: v1::BackfillState) -> Result<v1::Backfill, Error>;
+}
+
+/// Refuses the plan of a backfill that refers to results which do not exist.
+pub fn check_results_exist(plan: &v1::CreateBackfillResponse) -> Result<(), Error> {
+    let missing = &plan.missing_results;
+    if missing.is_empty() {
+        return Ok(());
+    }
+
+    let total = missing.iter().map(|range| u64::from(range.count)).sum();
+    let message = format!(
+        "the rebuild refers to {}",
+        format_count(total, "missing result")
+    );
+    let mut error = Error::new(Code::Usage, message);
+    for range in missing.iter().take(LISTED_RANGES_MAX) {
+        let name = &range.pipeline;
+        if range.partitions.is_empty() {
+            error = error
+                .with_detail(format!("{name}: its latest run was removed"))
+                .with_help(format!("dagmar run {name}"));
+        } else {
+            let cause = if range.is_adopted {
+                "adopted"
+            } else {
+                "removed"
+            };
+            let (partitions, count) = (&range.partitions, range.count);
+            error = error.with_detail(format!("{name} {partitions}: {count} {cause}"));
+        }
+    }
+    if missing.len() > LISTED_RANGES_MAX {
+        let others = (missing.len() - LISTED_RANGES_MAX) as u64;
+        error = error.with_detail(format!("and {}", format_count(others, "other range")));
+    }
+    if missing.iter().any(|range| !range.partitions.is_empty()) {
+        error = error.with_help(
+            "add --rebuild-inputs to build these first, and --dry-run to see what that outdates",
+        );
+    }
+    Err(error)
 }

@@ -119,6 +119,9 @@ impl RestoredCluster {
         }
         // This comes after the runs have ended, because their successes are events too.
         let lost_runs = skip_handled_events(&mut state, &evidence);
+        for (namespace, removed_at) in &evidence.removals {
+            state.mark_removed_runs(namespace, removed_at);
+        }
         if let Some(later) = &evidence.later_state {
             state.restrict_members(later.members());
         }

@@ -296,6 +296,11 @@ pub fn pipeline_error(refusal: PipelineRefusal) -> Error {
             "the unfinished backfills of this namespace leave no room for another",
         )
         .with_help("dagmar backfill ls    lists those to wait for, or to cancel"),
+        PipelineRefusal::TooManyAdoptions => Error::new(
+            Code::Usage,
+            "the adopted history of the pipeline would have too many separate ranges",
+        )
+        .with_help("undo adjacent ranges together, and adopt them as one"),
         PipelineRefusal::NoSuchBackfill(id) => {
             Error::new(Code::NotFound, format!("backfill {id} not found"))
                 .with_help("dagmar backfill ls")

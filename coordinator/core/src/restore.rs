@@ -117,6 +117,16 @@ impl State {
         self.automation_turn().doubt_deliveries(namespace, ended_at);
     }
 
+    /// Records which builds have lost their runs. Call this after the builds have been restored.
+    pub fn mark_removed_runs(
+        &mut self,
+        namespace: &Namespace,
+        removed_at: &SortedMap<RunId, WallTime>,
+    ) {
+        self.automation_turn()
+            .mark_removed_runs(namespace, removed_at);
+    }
+
     /// Records that a run was removed after the backup.
     pub fn dismiss_deliveries(&mut self, namespace: &Namespace, run: &RunId) {
         self.automation_turn().dismiss_deliveries(namespace, run);

@@ -4,6 +4,8 @@
 //! all that depends on them, a few at a time. This file validates the request, has the reconciler
 //! plan it, and proposes the plan. The launcher then starts the runs.
 
+use std::sync::PoisonError;
+
 use dagmar_automation::deployment::{
     Backfill, BackfillChange, BackfillFilter, BackfillRequest, BackfillScope, BackfillState,
     ClosedTarget, Launch, TargetOutcome,
@@ -17,7 +19,7 @@ use dagmar_coordinator_consensus::refusals::pipeline_error;
 use dagmar_core_common::reply::PipelineRefusal;
 use dagmar_proto::convert::timestamp;
 use dagmar_proto::v1;
-use dagmar_reconciler::{BackfillPreview, Reconciler};
+use dagmar_reconciler::{BackfillPreview, MissingResult, Reconciler};
 
 use crate::{Pipelines, optional_request_id, partitions, start, template};
 
@@ -33,6 +35,10 @@ impl Pipelines {
     ) -> Result<v1::CreateBackfillResponse, Error> {
         let request_id = optional_request_id(&request.request_id)?;
         let parsed = self.parse_backfill_request(request, author)?;
+        // Retention spares what a backfill refers to, but learns of it only once it is created.
+        let lock = &self.removal_lock;
+        let _no_removals =
+            (!request.dry_run).then(|| lock.lock().unwrap_or_else(PoisonError::into_inner));
         let (plan, mut response) = self.with_status(|reconciler| {
             let preview = reconciler.plan_backfill(parsed)?;
             let response = describe_plan(reconciler, &preview)?;
@@ -41,8 +47,11 @@ impl Pipelines {
 
         // A repeated request may select nothing because its first attempt has started the runs.
         // Propose it anyway, so that the client gets the backfill that was created.
-        let is_needed = !plan.pipelines.is_empty() || self.earlier_result(request_id)?.is_some();
-        if is_needed && !request.dry_run {
+        let is_repeated = self.earlier_result(request_id)?.is_some();
+        if (is_repeated || !plan.pipelines.is_empty()) && !request.dry_run {
+            if !is_repeated {
+                dagmar_api::check_results_exist(&response)?;
+            }
             let id = self.change_backfill(BackfillChange::Create {
                 request: request_id,
                 plan: Box::new(plan),
@@ -85,6 +94,7 @@ impl Pipelines {
             filter,
             version: request.version,
             scope,
+            rebuilds_inputs: request.rebuild_inputs,
             steps,
             max_runs: max_runs_or_default(request.max_runs)?,
             author: author.name,
@@ -271,7 +281,44 @@ fn describe_plan(
             response.partitions.push(status);
         }
     }
+    for (name, ids) in &preview.outdated {
+        let rules = reconciler.require_rules(name)?;
+        let statuses = ids.iter().map(|id| partitions::describe(name, &rules, id));
+        response.outdated.extend(statuses);
+    }
+    let missing = Vec::from_iter(&preview.missing_results);
+    for group in missing.chunk_by(|earlier, later| is_same_range(earlier, later)) {
+        response
+            .missing_results
+            .push(describe_missing(reconciler, group)?);
+    }
     Ok(response)
+}
+
+fn is_same_range(earlier: &MissingResult, later: &MissingResult) -> bool {
+    let periods = earlier.partition.as_ref().zip(later.partition.as_ref());
+    earlier.pipeline == later.pipeline
+        && earlier.is_adopted == later.is_adopted
+        && periods.is_some_and(|(earlier, later)| later.number <= earlier.number.next())
+}
+
+/// `group` is in order, and not empty.
+fn describe_missing(
+    reconciler: &Reconciler,
+    group: &[&MissingResult],
+) -> Result<v1::MissingResults, Error> {
+    let (first, last) = (group[0], group[group.len() - 1]);
+    let mut range = String::new();
+    if let (Some(from), Some(to)) = (&first.partition, &last.partition) {
+        let rules = reconciler.require_rules(&first.pipeline)?;
+        range = partitions::format_range(&rules, &(from.number..=to.number));
+    }
+    Ok(v1::MissingResults {
+        pipeline: first.pipeline.to_string(),
+        partitions: range,
+        count: group.len() as u32,
+        is_adopted: first.is_adopted,
+    })
 }
 
 fn describe_failures(reconciler: &Reconciler, backfill: &Backfill) -> Vec<v1::BackfillFailures> {
@@ -321,6 +368,7 @@ fn describe(reconciler: &Reconciler, backfill: &Backfill) -> v1::Backfill {
         last: last.to_owned(),
         dimension_keys: request.keys.clone(),
         downstream: request.scope != BackfillScope::Selected,
+        rebuild_inputs: request.rebuilds_inputs,
         state: state.into(),
         filter: filter.into(),
         version: request.version,

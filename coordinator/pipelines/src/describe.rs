@@ -26,7 +26,7 @@ use dagmar_runs::overview::DeployedPipelines;
 use prost::Message as _;
 
 use crate::partitions::{self, PartitionPage};
-use crate::{Pipelines, template, version_diff};
+use crate::{Pipelines, adoptions, template, version_diff};
 
 const PAGE_SIZE_MAX: usize = 1_000;
 
@@ -98,6 +98,7 @@ impl Pipelines {
             newer_partitions: page.newer,
             spans: page.spans,
             backfills: self.list_backfills(name)?,
+            adoptions: adoptions::describe(&pipeline)?,
             active_runs: pipeline.active_runs().map(RunId::to_string).collect(),
             downstream: self.downstream(name)?,
             waiting_for: awaited_upstream(&pipeline),

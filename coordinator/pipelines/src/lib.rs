@@ -6,6 +6,7 @@
 //! Start reading at [`Pipelines`] for the operations, and at [`Launcher`] for how runs start.
 
 mod activation;
+mod adoptions;
 mod backfills;
 mod deploy;
 mod describe;
@@ -21,7 +22,7 @@ mod status;
 pub mod template;
 mod version_diff;
 
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 
 use crossbeam_channel::Sender;
 use dagmar_api::{RunService, new_request_id};
@@ -51,6 +52,8 @@ pub struct Pipelines {
     pub objects: ObjectPoller,
     /// Makes the launcher look for due runs.
     pub wake: Sender<()>,
+    /// While it is held, no run is removed.
+    pub removal_lock: Arc<Mutex<()>>,
     pub launch_errors: LaunchErrors,
     pub status: Arc<SharedReconciler>,
 }

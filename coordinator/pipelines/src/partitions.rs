@@ -133,6 +133,8 @@ pub(crate) fn describe(name: &str, rules: &Rules<'_>, id: &PartitionId) -> v1::P
         is_unneeded: is_history && !rules.pipeline().is_required(id),
         due_time: Some(timestamp(rules.due(id.number))),
         run: build.map(build_to_wire),
+        is_adopted: rules.pipeline().adoption(id).is_some(),
+        is_run_removed: build.is_some_and(|build| build.is_removed),
         waiting_for,
         moved_references: rules.moved_references(id),
     }

@@ -7,7 +7,7 @@
 use std::sync::Arc;
 
 use dagmar_archive::history::LineageFiles;
-use dagmar_automation::deployment::{BuildSource, DeployedPipeline};
+use dagmar_automation::deployment::{Backfills, BuildSource, DeployedPipeline, RemovedBuild};
 use dagmar_cache::CachedResult;
 use dagmar_common::collections::SortedMap;
 use dagmar_common::error::Error;
@@ -20,8 +20,8 @@ pub trait RegistryStore {
     /// Applies a change, and returns once it is durable.
     fn change_registry(&self, change: RegistryChange) -> Result<(), Error>;
 
-    /// Runs `work` while no other such work runs. Removals and changes of aliases use this, so that
-    /// no alias is moved to a run that is about to be removed.
+    /// Runs `work` while no other such work runs. Removals, changes of aliases and new backfills use
+    /// this, so that nothing comes to rely on a run that is about to be removed.
     fn with_removal_lock<T>(&self, work: impl FnOnce() -> Result<T, Error>) -> Result<T, Error>;
 
     fn drop_cached_results(&self, is_bad: &dyn Fn(&CachedResult) -> bool) -> Result<(), Error>;
@@ -38,6 +38,15 @@ pub trait RegistryStore {
     /// directory only an invalidation makes anything stale.
     fn why_stale(&self, results: Vec<Vec<BuildSource>>) -> Result<Vec<Option<String>>, Error> {
         Ok(vec![None; results.len()])
+    }
+
+    fn backfills(&self) -> Result<Backfills, Error> {
+        Ok(Backfills::default())
+    }
+
+    /// Tells a deployed pipeline that the runs of these builds are about to be removed.
+    fn mark_removed(&self, _pipeline: Arc<str>, _builds: Vec<RemovedBuild>) -> Result<(), Error> {
+        Ok(())
     }
 
     fn lineage_files(&self) -> &dyn LineageFiles;

@@ -94,6 +94,7 @@ fn select_and_remove(
     let withdrawn = deliveries::withdraw(backend.ledger_store(), &runs)?;
     response.warnings.extend(withdrawn);
     backend.begin_removal(&runs, &mut footprint)?;
+    removed_builds::mark_in_pipelines(backend, &runs)?;
 
     // Delete the blobs first, and then the archives.
     let mut garbage = Garbage::default();

@@ -152,6 +152,16 @@ impl PipelineService for PipelineGrpc {
         .await
     }
 
+    async fn adopt_partitions(
+        &self,
+        request: Request<v1::AdoptPartitionsRequest>,
+    ) -> Result<Response<v1::AdoptPartitionsResponse>, Status> {
+        self.call(request, |pipelines, request, caller| {
+            pipelines.adopt(request, caller)
+        })
+        .await
+    }
+
     async fn create_backfill(
         &self,
         request: Request<v1::CreateBackfillRequest>,

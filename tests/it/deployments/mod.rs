@@ -5,6 +5,7 @@ mod builds;
 mod child_partitions;
 mod data_team;
 mod keys;
+mod missing_results;
 mod rebuilds;
 mod recall;
 mod references;

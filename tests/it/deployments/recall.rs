@@ -180,7 +180,7 @@ fn retention_keeps_the_watermark_for_the_next_partition() {
     assert_exit(
         deployer.dagmar("rm --before 0s"),
         0,
-        &["an unbuilt partition of load"],
+        &["load needs it for a partition"],
     );
     deployer.json("run load -p day=2026-01-04");
 }

@@ -3,11 +3,12 @@
 //! The rebuild is a backfill. It is created as soon as the retry has started, and waits for it in
 //! the coordinator, so it continues if this command is interrupted.
 
-use dagmar_api::{PipelineService, StartedRun};
+use dagmar_api::{PipelineService, StartedRun, check_results_exist};
 use dagmar_common::error::{Code, Error};
 use dagmar_proto::v1;
 use dagmar_record::{RunRecord, RunStatus};
 
+use super::RetryArguments;
 use crate::commands::backfill;
 use crate::exit::Exit;
 use crate::failure::CommandResult;
@@ -27,7 +28,11 @@ pub struct DownstreamRebuild<'a> {
 }
 
 impl<'a> DownstreamRebuild<'a> {
-    pub fn plan(session: &'a Session, record: &'a RunRecord) -> Result<Self, Error> {
+    pub fn plan(
+        session: &'a Session,
+        record: &'a RunRecord,
+        arguments: &RetryArguments,
+    ) -> Result<Self, Error> {
         let service = session.pipelines("--downstream")?;
         let context = &record.context;
         let (Some(deployment), Some(partition)) = (&context.deployment, &context.partition) else {
@@ -43,12 +48,16 @@ impl<'a> DownstreamRebuild<'a> {
             partitions: partition.key.clone(),
             dimension_keys: partition.dimension_key.iter().cloned().collect(),
             downstream_only: true,
+            rebuild_inputs: arguments.rebuild_inputs,
             ..Default::default()
         };
         let preview = service.create_backfill(v1::CreateBackfillRequest {
             dry_run: true,
             ..request.clone()
         })?;
+        if !arguments.dry_run {
+            check_results_exist(&preview)?;
+        }
         // Only warn, because the retry may count as a build even if the original run did not.
         if let Some(reason) = context.reason_not_counted() {
             session.notices().warn(format!(
@@ -82,6 +91,9 @@ impl<'a> DownstreamRebuild<'a> {
         } else {
             print_line("would then rebuild:")?;
             print_lines(backfills::full_plan(&self.preview, &self.session.out))?;
+        }
+        if let Err(refusal) = check_results_exist(&self.preview) {
+            backfill::print_refusal(&refusal)?;
         }
         Ok(Exit::Success)
     }

@@ -185,6 +185,17 @@ impl PipelineService for Client {
         self.wait_for(rpc.remove_pipeline(request))
     }
 
+    fn adopt_partitions(
+        &self,
+        request: v1::AdoptPartitionsRequest,
+    ) -> Result<v1::AdoptPartitionsResponse, Error> {
+        self.call_pipelines(
+            SUBMIT_TIMEOUT,
+            request,
+            PipelineServiceClient::adopt_partitions,
+        )
+    }
+
     fn create_backfill(
         &self,
         mut request: v1::CreateBackfillRequest,

@@ -304,6 +304,7 @@ impl ClusterBackend {
         }
         self.blobs.forget_unlogged_trees(&runs)?;
         self.blobs.forget_submission_blobs(&runs)?;
+        removed_builds::mark_in_pipelines(self, &runs)?;
         let no_tombstone = &[];
         self.history.remove(&runs, no_tombstone)?;
         removed_builds::forget_marks(self, &runs)?;

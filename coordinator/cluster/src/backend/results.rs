@@ -8,7 +8,9 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use dagmar_archive::history::LineageFiles;
 use dagmar_automation::command::AutomationCommand;
-use dagmar_automation::deployment::{BuildSource, DeployedPipeline};
+use dagmar_automation::deployment::{
+    Backfills, BuildSource, DeployedPipeline, PipelineChange, RemovedBuild,
+};
 use dagmar_cache::CachedResult;
 use dagmar_common::collections::SortedMap;
 use dagmar_common::error::Error;
@@ -23,13 +25,17 @@ use super::ClusterBackend;
 /// The state of this module, which all clones of a [`ClusterBackend`] share.
 #[derive(Default)]
 pub(super) struct RegistryAccess {
-    /// Keeps a run from being removed while an alias is moved to it.
-    removal_lock: Mutex<()>,
+    /// Keeps a run from being removed while an alias is moved to it, or a backfill is planned.
+    removal_lock: Arc<Mutex<()>>,
     /// The latest revision that this coordinator has copied to the store.
     saved_revision: AtomicU64,
 }
 
 impl ClusterBackend {
+    pub(crate) fn removal_lock(&self) -> Arc<Mutex<()>> {
+        self.registry_access.removal_lock.clone()
+    }
+
     /// Copies the registry to the store, and finishes the searches for runs that depend on an
     /// invalidated one. A failed call or an earlier leader may have left either undone. Does
     /// nothing on a follower.
@@ -98,6 +104,19 @@ impl RegistryStore for ClusterBackend {
             }
             references
         })?)
+    }
+
+    fn backfills(&self) -> Result<Backfills, Error> {
+        let live = self.live.scoped();
+        Ok(live.read(|state| state.deployments().backfills().clone())?)
+    }
+
+    fn mark_removed(&self, pipeline: Arc<str>, builds: Vec<RemovedBuild>) -> Result<(), Error> {
+        let command =
+            PipelineChange::RemoveRuns(builds).into_command(self.live.namespace.clone(), pipeline);
+        let cluster = self.history.driver().cluster();
+        cluster.propose_durably(&command.into())?;
+        Ok(())
     }
 
     fn deployed_pipelines(&self) -> Result<SortedMap<Arc<str>, Arc<DeployedPipeline>>, Error> {

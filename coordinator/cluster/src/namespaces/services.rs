@@ -122,6 +122,7 @@ impl ClusterResources {
             destinations,
             objects,
             wake,
+            removal_lock: backend.removal_lock(),
             launch_errors: Default::default(),
             status,
         });

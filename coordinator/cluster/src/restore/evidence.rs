@@ -34,6 +34,8 @@ const CLOCK_MARGIN: Span = Span::from_secs(24 * 3_600);
 #[derive(Default)]
 pub struct Evidence {
     pub(super) finished_runs: Vec<FinishedRun>,
+    /// When each run id was last removed.
+    pub(super) removals: SortedMap<Namespace, SortedMap<RunId, WallTime>>,
     /// The newest backup in the store, if it is newer than the restored state or from another
     /// cluster.
     pub(super) later_state: Option<State>,
@@ -165,6 +167,11 @@ impl Evidence {
         let read = history.sequential_reader(segment);
         let entries = self.unless_damaged(history.contents(segment))?;
         for entry in entries.unwrap_or_default() {
+            if let EntryKind::Removal(time) = entry.kind {
+                let removals = self.removals.entry(state.name().clone()).or_default();
+                let latest = removals.entry(entry.run.clone()).or_default();
+                *latest = time.max(*latest);
+            }
             let Some(mut finished) = FinishedRun::unless_known(state, &entry) else {
                 continue;
             };

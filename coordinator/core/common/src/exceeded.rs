@@ -32,7 +32,7 @@ pub enum NamespaceLimit {
     DueRuns(u32),
     /// Distinct requirements of steps, each of which is a scheduling class.
     Requirements(u32),
-    /// Partitions with the record of a build or an object.
+    /// Partitions with the record of a build or an object, and adopted ones.
     Partitions(u64),
 }
 

@@ -169,6 +169,8 @@ pub enum PipelineRefusal {
     RolledBack(RolledBackVersion),
     /// Nobody needs to vouch for the builds of this version.
     NotRolledBack(u32),
+    /// The adopted history of the pipeline would consist of too many ranges.
+    TooManyAdoptions,
 }
 
 /// A run would use a version that was rolled back.

@@ -3,9 +3,11 @@
 //! The planner selects partitions, adds those that depend on them and, for `--stale`, the stale ones
 //! that they depend on. It then predicts which of them cannot become current, so that the user
 //! learns of that before anything runs.
+//!
+//! A partition that is adopted, or whose run was removed, has no result. If the plan refers to one,
+//! the planner reports it as missing or, with `rebuilds_inputs`, adds that partition too.
 
 use std::cell::Cell;
-use std::ops::RangeInclusive;
 use std::sync::Arc;
 
 use dagmar_automation::deployment::{
@@ -19,7 +21,7 @@ use dagmar_common::limits::{BACKFILL_DEPENDENCIES_MAX, BACKFILL_PARTITIONS_MAX};
 use dagmar_common::partition::{PartitionId, PartitionNo};
 
 use super::backfill_work::{describe_blocked_input, describe_need};
-use super::partition_status::{Obstacle, PartitionState};
+use super::partition_status::{MissingResult, Obstacle, PartitionState};
 use super::reconciler::Reconciler;
 use super::rules::{Rules, Upstream, usable_build};
 use super::selection::partitions_in;
@@ -30,8 +32,15 @@ pub struct BackfillPreview {
     pub plan: BackfillPlan,
     /// The partitions that lack an input, each with the reason, by pipeline.
     pub blocked: SortedMap<Arc<str>, SortedMap<PartitionId, String>>,
+    /// The results that the plan refers to, and that will not exist. It must then be refused.
+    pub missing_results: SortedSet<MissingResult>,
+    /// The partitions outside the plan that the inputs which it rebuilds will make stale.
+    pub outdated: Partitions,
     pub warnings: Vec<String>,
 }
+
+/// Some partitions of some pipelines.
+type Partitions = SortedMap<Arc<str>, SortedSet<PartitionId>>;
 
 /// What will become of a partition if every build of the plan succeeds. The texts give the reason.
 enum Forecast {
@@ -57,13 +66,7 @@ struct Planner<'a> {
 
 impl Reconciler {
     pub fn plan_backfill(&self, mut request: BackfillRequest) -> Result<BackfillPreview, Error> {
-        let mut planner = Planner {
-            reconciler: self,
-            planned: SortedMap::new(),
-            partition_count: 0,
-            followed: Cell::new(0),
-            warnings: Vec::new(),
-        };
+        let mut planner = Planner::new(self);
         let pipelines = self.rules_in_dependency_order();
 
         planner.select(&mut request, &pipelines)?;
@@ -77,10 +80,20 @@ impl Reconciler {
                 planner.add_stale_inputs_of(rules)?;
             }
         }
+        let mut outdated = Partitions::new();
+        if request.rebuilds_inputs {
+            outdated = planner.add_inputs_without_results(&pipelines, request.scope)?;
+        }
+        let mut missing_results = SortedSet::new();
         for rules in &pipelines {
             planner.forecast_all(rules, request.scope)?;
+            missing_results.extend(planner.missing_results_of(rules, request.scope));
         }
-        Ok(planner.finish(request, &pipelines))
+        Ok(BackfillPreview {
+            missing_results,
+            outdated,
+            ..planner.finish(request, &pipelines)
+        })
     }
 
     /// The pipelines with partitions, each after those that it depends on.
@@ -136,7 +149,17 @@ impl Reconciler {
     }
 }
 
-impl Planner<'_> {
+impl<'a> Planner<'a> {
+    fn new(reconciler: &'a Reconciler) -> Self {
+        Planner {
+            reconciler,
+            planned: SortedMap::new(),
+            partition_count: 0,
+            followed: Cell::new(0),
+            warnings: Vec::new(),
+        }
+    }
+
     /// Adds what the request names, and rewrites its periods and keys in their usual form.
     fn select(
         &mut self,
@@ -165,7 +188,7 @@ impl Planner<'_> {
         request.keys.dedup();
         let mut periods = None;
         if let Some(text) = &mut request.periods {
-            let range = self.ended_periods(&rules, text)?;
+            let range = rules.ended_periods(text, "backfill", &mut self.warnings)?;
             *text = format!(
                 "{}..{}",
                 rules.calendar.label(*range.start()),
@@ -202,34 +225,6 @@ impl Planner<'_> {
         self.add_matching(&rules, named.iter(), request)
     }
 
-    /// The periods of a range that have ended. A run for any other would not count as a build.
-    fn ended_periods(
-        &mut self,
-        rules: &Rules<'_>,
-        text: &str,
-    ) -> Result<RangeInclusive<PartitionNo>, Error> {
-        let calendar = &rules.calendar;
-        let (first, last) = calendar.parse_range(text)?.into_inner();
-        let complete = calendar.last_complete(rules.now);
-        if first > complete {
-            return Err(Error::new(
-                Code::Usage,
-                format!("{} has not ended yet", calendar.label(first)),
-            )
-            .with_detail(format!(
-                "the last complete partition is {}",
-                calendar.label(complete)
-            )));
-        }
-        if last > complete {
-            let current = calendar.label(complete.next());
-            self.warnings.push(format!(
-                "{current} has not ended yet, so the backfill stops before it"
-            ));
-        }
-        Ok(first..=last.min(complete))
-    }
-
     fn add_matching<'i>(
         &mut self,
         rules: &Rules<'_>,
@@ -241,7 +236,7 @@ impl Planner<'_> {
             if request.version.is_some() && build.map(|build| build.version) != request.version {
                 continue;
             }
-            let is_built = build.is_some();
+            let is_built = rules.pipeline.is_built(id);
             let is_match = match request.filter {
                 BackfillFilter::All => true,
                 BackfillFilter::Missing => !is_built,
@@ -273,7 +268,7 @@ impl Planner<'_> {
 
         // Oldest first, because a partition can depend on earlier ones of its own pipeline.
         while let Some(id) = candidates.pop_first() {
-            let is_built = rules.pipeline.partitions.build(&id).is_some();
+            let is_built = rules.pipeline.is_built(&id);
             if self.get(rules.name, &id).is_some()
                 || !(is_built || self.can_get_first_build(rules, &id)?)
             {
@@ -333,7 +328,7 @@ impl Planner<'_> {
                 // build all the days from before the first deploy that nobody has asked for.
                 let is_own_history = upstream.name == *rules.name
                     && !pipeline.is_expected(&id)
-                    && pipeline.partitions.build(&id).is_none();
+                    && !pipeline.is_built(&id);
                 // Only data of its own key extends a key into the past.
                 let exists =
                     pipeline.has_partition(&id) || (input.key.is_some() && pipeline.can_build(&id));
@@ -350,7 +345,96 @@ impl Planner<'_> {
         if rules.due(id.number) > rules.now || lacks_object(rules, id) {
             return Ok(false);
         }
-        Ok(!matches!(self.forecast(rules, id)?, Forecast::Blocked(_)))
+        let is_blocked = matches!(self.forecast(rules, id)?, Forecast::Blocked(_));
+        Ok(!is_blocked && self.unplanned_results(rules, id).is_empty())
+    }
+
+    /// The results to which a partition refers, and that neither exist nor are in the plan.
+    fn unplanned_results(&self, rules: &Rules<'_>, id: &PartitionId) -> Vec<MissingResult> {
+        let mut missing = rules.missing_results(id);
+        missing.retain(|result| {
+            let partition = result.partition.as_ref();
+            partition.is_none_or(|partition| self.get(&result.pipeline, partition).is_none())
+        });
+        missing
+    }
+
+    fn missing_results_of(
+        &self,
+        rules: &Rules<'_>,
+        scope: BackfillScope,
+    ) -> SortedSet<MissingResult> {
+        let targets = self.targets_of(rules.name, scope);
+        let missing = targets
+            .iter()
+            .flat_map(|id| self.unplanned_results(rules, id));
+        missing.collect()
+    }
+
+    /// Adds the inputs that have no result, and those that these need in turn. Returns the
+    /// partitions that this makes stale, apart from those that the plan reads, which are added too.
+    fn add_inputs_without_results(
+        &mut self,
+        pipelines: &[Rules<'_>],
+        scope: BackfillScope,
+    ) -> Result<Partitions, Error> {
+        // The added inputs, and all that depends on them.
+        let mut affected = Planner::new(self.reconciler);
+        loop {
+            let count_before = self.partition_count;
+            for rules in pipelines.iter().rev() {
+                self.add_inputs_of(rules, scope, &mut affected)?;
+            }
+            if self.partition_count == count_before {
+                break;
+            }
+            for rules in pipelines {
+                affected.add_dependants_in(rules)?;
+            }
+        }
+
+        let mut outdated = Partitions::new();
+        for rules in pipelines {
+            let mut ids = SortedSet::from_iter(affected.partitions_of(rules.name));
+            ids.retain(|id| rules.pipeline.has_data(id) && self.get(rules.name, id).is_none());
+            if !ids.is_empty() {
+                outdated.insert(rules.name.clone(), ids);
+            }
+        }
+        Ok(outdated)
+    }
+
+    /// Adds the inputs of one pipeline's targets that have no result, or are `affected`.
+    fn add_inputs_of(
+        &mut self,
+        rules: &Rules<'_>,
+        scope: BackfillScope,
+        affected: &mut Planner<'_>,
+    ) -> Result<(), Error> {
+        let mut remaining = self.targets_of(rules.name, scope);
+        while let Some(id) = remaining.pop() {
+            for missing in self.unplanned_results(rules, &id) {
+                if let Some(partition) = missing.partition
+                    && affected.get(&missing.pipeline, &partition).is_none()
+                {
+                    affected.add(&missing.pipeline, partition)?;
+                }
+            }
+            for upstream in &rules.upstreams {
+                let name = &upstream.name;
+                for needed in rules.needed(&id, upstream) {
+                    self.count_dependency()?;
+                    if affected.get(name, &needed).is_none() || self.get(name, &needed).is_some() {
+                        continue;
+                    }
+                    if name == rules.name {
+                        remaining.push(needed.clone());
+                    }
+                    self.add(name, needed)?;
+                }
+            }
+        }
+        Ok(())
     }
 
     /// Adds the stale inputs of one pipeline's partitions. Without them, those would be stale again.
@@ -525,6 +609,8 @@ impl Planner<'_> {
                 pipelines: Vec::new(),
             },
             blocked: SortedMap::new(),
+            missing_results: SortedSet::new(),
+            outdated: Partitions::new(),
             warnings: self.warnings,
         };
         for rules in pipelines {
@@ -548,6 +634,15 @@ impl Planner<'_> {
             .into_iter()
             .flat_map(SortedMap::keys)
             .cloned()
+            .collect()
+    }
+
+    /// The partitions of one pipeline that the backfill builds.
+    fn targets_of(&self, name: &str, scope: BackfillScope) -> Vec<PartitionId> {
+        let planned = self.planned.get(name).into_iter().flatten();
+        planned
+            .filter(|(_, planned)| planned.is_target(scope))
+            .map(|(id, _)| id.clone())
             .collect()
     }
 

@@ -234,6 +234,12 @@ impl Round<'_> {
         {
             return Decision::Block(describe_need(rules, obstacle));
         }
+        // Its run would fail at once, and turn a partition that was built into a failed one.
+        if obstacles.is_empty()
+            && let Some(missing) = rules.missing_results(id).first()
+        {
+            return Decision::Block(rules.describe_missing_result(missing));
+        }
         for input in &inputs {
             if let Some(unbuilt) = self.left_stale(backfill, input) {
                 return Decision::Block(describe_blocked_input(rules, &input.pipeline, unbuilt));
@@ -359,7 +365,17 @@ fn outcome_without_run(
     rules: &Rules<'_>,
     target: &BackfillTarget,
 ) -> Option<TargetOutcome> {
-    let build = rules.pipeline.partitions.build(&target.partition)?;
+    let id = &target.partition;
+    let build = rules.pipeline.partitions.build(id);
+    if backfill.request.rebuilds_inputs && build.is_none_or(|build| build.is_removed) {
+        return None;
+    }
+    let Some(build) = build else {
+        // Only an adopted partition is done without a build.
+        let is_forced = target.is_selected && backfill.request.filter == BackfillFilter::All;
+        let is_done = rules.status(id).state == PartitionState::Done;
+        return (is_done && !is_forced).then_some(TargetOutcome::Skipped);
+    };
     let is_new = build.started.stamp > backfill.since;
 
     // Without a filter, the user wants the work to be done again. A retry may have kept the very

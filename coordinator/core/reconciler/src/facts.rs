@@ -31,11 +31,14 @@ pub(super) struct Difference {
     pub name: Arc<str>,
     /// Whether it was added, removed or reset, so that none of its earlier records is left.
     pub is_replaced: bool,
-    /// Whether it was replaced, has other settings, or was paused, resumed, withdrawn or reinstated.
+    /// Whether it was replaced, or has other settings or adoptions, or was paused, resumed, withdrawn
+    /// or reinstated.
     pub is_redefined: bool,
     /// Whether it has no partitions, and the record of its latest build has changed.
     pub has_new_result: bool,
-    /// The periods whose builds or objects have changed.
+    /// Whether its `partition` has changed, and with it what the dependencies on it stand for.
+    pub is_repartitioned: bool,
+    /// The periods whose builds, adoptions or objects have changed.
     pub changed_periods: SortedSet<PartitionNo>,
     /// The periods for which a leader has recorded or taken back an alert or a time.
     pub observed_periods: SortedSet<PartitionNo>,
@@ -48,6 +51,7 @@ impl Difference {
             is_replaced: true,
             is_redefined: true,
             has_new_result: false,
+            is_repartitioned: false,
             changed_periods: SortedSet::new(),
             observed_periods: SortedSet::new(),
         }
@@ -55,8 +59,9 @@ impl Difference {
 
     fn between(name: Arc<str>, old: Option<&DeployedPipeline>, new: &DeployedPipeline) -> Self {
         let Some(old) = old.filter(|old| old.reset == new.reset) else {
+            let recorded = new.partitions.iter().map(|(id, _)| id.number);
             return Difference {
-                changed_periods: new.partitions.iter().map(|(id, _)| id.number).collect(),
+                changed_periods: recorded.chain(new.adoptions.periods()).collect(),
                 has_new_result: new.last_build.is_some(),
                 ..Difference::of_removal(name)
             };
@@ -64,15 +69,21 @@ impl Difference {
         let mut observed_periods = new.observations.added_since(&old.observations);
         observed_periods.extend(old.observations.added_since(&new.observations));
         let changed_rows = new.partitions.changed_since(old.changed);
+        let mut changed_periods = SortedSet::from_iter(changed_rows.map(|(id, _)| id.number));
+        if old.adoptions.changed != new.adoptions.changed {
+            changed_periods.extend(new.adoptions.periods_changed_since(old.adoptions.changed));
+        }
         Difference {
             name,
             is_replaced: false,
             is_redefined: old.settings != new.settings
                 || old.expectations != new.expectations
                 || old.paused_by != new.paused_by
+                || old.adoptions.changed != new.adoptions.changed
                 || old.rollout.is_withdrawn() != new.rollout.is_withdrawn(),
             has_new_result: old.last_build != new.last_build,
-            changed_periods: changed_rows.map(|(id, _)| id.number).collect(),
+            is_repartitioned: old.settings.partition != new.settings.partition,
+            changed_periods,
             observed_periods,
         }
     }

@@ -168,6 +168,9 @@ impl Rules<'_> {
         match delay {
             // A backfill would be blocked by the same input.
             Some(RefreshDelay::Obstacle(_)) => None,
+            Some(RefreshDelay::MissingResult(_)) => {
+                Some(format!("dagmar backfill {name} --stale --rebuild-inputs"))
+            }
             Some(RefreshDelay::Paused) => Some(format!("dagmar pipeline resume {name}")),
             _ => Some(format!("dagmar backfill {name} --stale")),
         }

@@ -5,6 +5,8 @@
 //! with `rules`, the pure function for one partition. The [`Reconciler`] evaluates it wherever
 //! something has changed. `launches` and `findings` turn the results into runs and alerts.
 
+mod adopted_sources;
+mod adoption_plan;
 mod backfill_plan;
 mod backfill_work;
 mod facts;
@@ -20,11 +22,12 @@ mod selection;
 mod staleness;
 mod summary;
 
+pub use adoption_plan::AdoptionPreview;
 pub use backfill_plan::BackfillPreview;
 
 pub use partition_status::{
-    MissingReason, Obstacle, PartitionState, PartitionStatus, RefreshDelay, StaleReason,
-    UpstreamState,
+    MissingReason, MissingResult, Obstacle, PartitionState, PartitionStatus, RefreshDelay,
+    StaleReason, UpstreamState,
 };
 pub use reconciler::Reconciler;
 pub use rules::Rules;

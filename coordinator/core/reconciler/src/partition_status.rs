@@ -36,6 +36,7 @@ pub enum PartitionState {
     /// It has no build, and will not get one unless somebody starts it.
     Missing(MissingReason),
     Running,
+    /// Its latest build has succeeded, or it is adopted.
     Done,
     /// Its latest build has failed, or was cancelled or invalidated.
     Failed,
@@ -59,6 +60,8 @@ pub enum RefreshDelay {
     /// This input has failed, or has no build.
     Obstacle(Obstacle),
     StaleInput,
+    /// The rebuild would fail at once, because it refers to this input.
+    MissingResult(MissingResult),
     /// The rebuild would run a child over a partition that a rolled-back version has built.
     RolledBackChild,
     Paused,
@@ -75,6 +78,15 @@ pub enum Obstacle {
         partition: Option<PartitionId>,
         state: UpstreamState,
     },
+}
+
+/// An input to whose result a build would refer, but that is adopted, or whose run was removed.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct MissingResult {
+    pub pipeline: Arc<str>,
+    /// None if that pipeline has no partitions.
+    pub partition: Option<PartitionId>,
+    pub is_adopted: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

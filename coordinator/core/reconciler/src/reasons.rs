@@ -6,8 +6,8 @@ use dagmar_record::RunStatus;
 
 use super::facts::Facts;
 use super::partition_status::{
-    MissingReason, Obstacle, PartitionState, PartitionStatus, RefreshDelay, StaleReason,
-    UpstreamState,
+    MissingReason, MissingResult, Obstacle, PartitionState, PartitionStatus, RefreshDelay,
+    StaleReason, UpstreamState,
 };
 use super::rules::{OBSTACLES_MAX, Rules};
 
@@ -15,10 +15,13 @@ use super::rules::{OBSTACLES_MAX, Rules};
 const NAMED_OBSTACLES_MAX: usize = 3;
 
 impl Rules<'_> {
-    /// Why a partition has this status. The text is empty if it is done.
+    /// Why a partition has this status. The text is empty if a build has made it done.
     pub fn reason(&self, id: &PartitionId, status: &PartitionStatus) -> String {
         match &status.state {
-            PartitionState::Done => String::new(),
+            PartitionState::Done => match self.pipeline.adoption(id) {
+                Some(adoption) => format!("adopted by {}: {}", adoption.author, adoption.reason),
+                None => String::new(),
+            },
             PartitionState::Waiting(obstacles) => {
                 format!("waits for {}", self.list_obstacles(obstacles))
             }
@@ -36,7 +39,28 @@ impl Rules<'_> {
                 .build(id)
                 .map(describe_build)
                 .unwrap_or_default(),
-            PartitionState::Stale(reason) => self.facts.describe_staleness(reason),
+            PartitionState::Stale(reason) => {
+                let cause = self.facts.describe_staleness(reason);
+                match self.missing_results(id).first() {
+                    Some(missing) => {
+                        format!(
+                            "{cause}; a rebuild {}",
+                            self.describe_missing_result(missing)
+                        )
+                    }
+                    None => cause,
+                }
+            }
+        }
+    }
+
+    /// Words that can follow the name of the partition that needs this result.
+    pub(super) fn describe_missing_result(&self, missing: &MissingResult) -> String {
+        let input = self.name_input(&missing.pipeline, missing.partition.as_ref());
+        if missing.is_adopted {
+            format!("needs a result of {input}, which was adopted without one")
+        } else {
+            format!("needs the result of {input}, whose run was removed")
         }
     }
 
@@ -76,6 +100,7 @@ impl Rules<'_> {
                 format!("waits for {}", self.describe_obstacle(obstacle))
             }
             RefreshDelay::StaleInput => "one of its inputs is stale".to_owned(),
+            RefreshDelay::MissingResult(missing) => self.describe_missing_result(missing),
             RefreshDelay::RolledBackChild => {
                 "one of its children was built by a version that was rolled back".to_owned()
             }

@@ -10,7 +10,7 @@
 use std::sync::Arc;
 
 use dagmar_automation::deployment::{
-    Backfills, Build, BuildSource, DeployedPipeline, DeploymentChanges, Stamp,
+    Backfills, BuildSource, DeployedPipeline, DeploymentChanges, Stamp,
 };
 use dagmar_common::collections::{SortedMap, SortedSet};
 use dagmar_common::error::Error;
@@ -182,11 +182,10 @@ impl Reconciler {
             .map(|(name, summary)| (name, summary.counts))
     }
 
-    /// Whether the latest build of a partition has succeeded, and is out of date.
+    /// Whether a partition is adopted or its latest build has succeeded, and it is out of date.
     pub fn is_stale(&self, name: &str, id: &PartitionId) -> bool {
         let pipeline = self.facts.get(name);
-        let build = pipeline.and_then(|pipeline| pipeline.partitions.build(id));
-        build.is_some_and(Build::has_succeeded) && self.staleness.contains(name, id)
+        pipeline.is_some_and(|pipeline| pipeline.has_data(id)) && self.staleness.contains(name, id)
     }
 
     /// Why a result with these sources is stale, in words.
@@ -209,10 +208,7 @@ impl Reconciler {
     pub fn stale(&self, name: &str) -> impl Iterator<Item = &PartitionId> + use<'_> {
         let pipeline = self.facts.get(name);
         self.staleness.of_pipeline(name).filter(move |id| {
-            pipeline.is_some_and(|pipeline| {
-                let build = pipeline.partitions.build(id);
-                pipeline.has_partition(id) && build.is_some_and(Build::has_succeeded)
-            })
+            pipeline.is_some_and(|pipeline| pipeline.has_partition(id) && pipeline.has_data(id))
         })
     }
 

@@ -12,8 +12,8 @@ use std::cell::Cell;
 use std::sync::Arc;
 
 use dagmar_automation::deployment::{
-    Build, ChildBuild, DeployedPipeline, Input, InputKeys, InputPartitions, ON_TIME, PartitionRow,
-    Stamp, has_conditions,
+    Adoption, Build, ChildBuild, DeployedPipeline, Input, InputKeys, InputPartitions, ON_TIME,
+    PartitionRow, Stamp, has_conditions,
 };
 use dagmar_common::collections::{SortedMap, SortedSet};
 use dagmar_common::context::TriggerKind;
@@ -24,10 +24,11 @@ use dagmar_common::time::{Span, WallTime};
 use dagmar_record::RunStatus;
 use dagmar_record::alert::PartitionProblem;
 
+use super::adopted_sources::AdoptedSources;
 use super::facts::Facts;
 use super::partition_status::{
-    MissingReason, Obstacle, PartitionState, PartitionStatus, RefreshDelay, StaleReason,
-    UpstreamState,
+    MissingReason, MissingResult, Obstacle, PartitionState, PartitionStatus, RefreshDelay,
+    StaleReason, UpstreamState,
 };
 use super::staleness::Staleness;
 
@@ -55,6 +56,8 @@ pub struct Rules<'a> {
 pub(super) struct Upstream<'a> {
     pub name: Arc<str>,
     pub mapping: Mapping,
+    /// Whether a build takes its results, and does not only wait for it.
+    pub is_referenced: bool,
     /// None if it is not deployed.
     pub pipeline: Option<&'a DeployedPipeline>,
     /// None unless it has partitions.
@@ -71,6 +74,15 @@ struct InputCheck {
     arrivals: SortedMap<Arc<str>, Stamp>,
     /// The pipelines from which something is needed that will not be built by itself.
     incomplete: SortedSet<Arc<str>>,
+    latest_adoption: Stamp,
+    missing_results: Vec<MissingResult>,
+}
+
+/// What has made a partition on which others may build.
+#[derive(PartialEq, Eq)]
+pub(super) enum Origin<'a> {
+    Build(&'a Build),
+    Adoption(&'a Adoption),
 }
 
 /// The condition that was the last to hold.
@@ -102,6 +114,7 @@ impl<'a> Rules<'a> {
             upstreams.push(Upstream {
                 name: dependency.pipeline.as_str().into(),
                 mapping: dependency.mapping,
+                is_referenced: pipeline.settings.referenced.contains(dependency),
                 pipeline: upstream,
                 calendar: partitioning.map(Calendar::new).transpose()?,
             });
@@ -131,6 +144,8 @@ impl<'a> Rules<'a> {
         let row = self.pipeline.partitions.get(id);
         let mut status = if let Some(build) = row.and_then(|row| row.build.as_ref()) {
             self.status_with_build(id, build)
+        } else if let Some(adoption) = self.pipeline.adoption(id) {
+            return self.status_when_adopted(id, adoption);
         } else {
             self.status_without_build(id, row)
         };
@@ -172,6 +187,14 @@ impl<'a> Rules<'a> {
         self.check_inputs(id).obstacles
     }
 
+    /// The results to which a new build of this partition would refer in vain.
+    pub(super) fn missing_results(&self, id: &PartitionId) -> Vec<MissingResult> {
+        if self.pipeline.settings.referenced.is_empty() {
+            return Vec::new();
+        }
+        self.check_inputs(id).missing_results
+    }
+
     /// What the latest build of a partition has had built by child runs.
     pub(super) fn children(&self, id: &PartitionId) -> &'a [ChildBuild] {
         match self.pipeline.partitions.build(id) {
@@ -193,12 +216,37 @@ impl<'a> Rules<'a> {
         let change = reason
             .as_ref()
             .and_then(|reason| self.changed_input(build, reason));
-        let mut status = PartitionStatus::of(match reason {
+        let status = PartitionStatus::of(match reason {
             _ if !build.has_succeeded() => PartitionState::Failed,
             Some(reason) => PartitionState::Stale(reason),
             None => PartitionState::Done,
         });
+        self.with_refresh(id, status, change)
+    }
 
+    fn status_when_adopted(&self, id: &PartitionId, adoption: &'a Adoption) -> PartitionStatus {
+        let mut reason = None;
+        // Almost all are done, and finding their sources takes calendars.
+        if self.staleness.contains(self.name, id) {
+            let sources = AdoptedSources::new(self.facts, self.name, id.number).of(id, adoption);
+            reason = self.staleness.reason(self.facts, sources);
+        }
+        let change = match &reason {
+            Some(StaleReason::ObjectChanged) => Some(TriggerKind::Object),
+            Some(StaleReason::InputChanged { .. }) => Some(TriggerKind::Success),
+            _ => None,
+        };
+        let state = reason.map_or(PartitionState::Done, PartitionState::Stale);
+        self.with_refresh(id, PartitionStatus::of(state), change)
+    }
+
+    /// Adds whether `refresh` rebuilds a partition of which this kind of input has changed.
+    fn with_refresh(
+        &self,
+        id: &PartitionId,
+        mut status: PartitionStatus,
+        change: Option<TriggerKind>,
+    ) -> PartitionStatus {
         // With the same inputs, a rebuild would fail or be stale again, and be repeated for ever.
         let (Some(window), Some(trigger)) = (self.pipeline.settings.refresh, change) else {
             return status;
@@ -229,6 +277,8 @@ impl<'a> Rules<'a> {
             Some(RefreshDelay::Obstacle(obstacle.clone()))
         } else if inputs.has_stale_input {
             Some(RefreshDelay::StaleInput)
+        } else if let Some(missing) = inputs.missing_results.first() {
+            Some(RefreshDelay::MissingResult(missing.clone()))
         } else if children.any(|child| self.is_child_rolled_back(child)) {
             Some(RefreshDelay::RolledBackChild)
         } else if !inputs.obstacles.is_empty() {
@@ -379,7 +429,8 @@ impl<'a> Rules<'a> {
             .filter(|(pipeline, _)| is_required || self.has_keys(pipeline))
             .map(|(_, stamp)| *stamp)
             .max();
-        upstream_arrival.max(object_arrival) > Some(expected.since)
+        // An adoption must not start the partitions to which it adds the last input.
+        upstream_arrival.max(object_arrival) > Some(expected.since.max(inputs.latest_adoption))
     }
 
     fn has_keys(&self, name: &str) -> bool {
@@ -435,6 +486,9 @@ impl<'a> Rules<'a> {
         if let Some(build) = pipeline.success_since(self.end(id.number)) {
             let sources = build.sources(&upstream.name, None);
             check.add_success(build, self.staleness.reason(self.facts, sources).is_some());
+            if upstream.is_referenced && build.is_removed {
+                check.add_missing_result(upstream, None, false);
+            }
             return;
         }
         let state = match &pipeline.last_build {
@@ -454,9 +508,19 @@ impl<'a> Rules<'a> {
     ) {
         let limit = check.obstacles.len() + OBSTACLES_MAX;
         for input in self.needed(id, upstream) {
+            let is_stale = self.staleness.contains(&upstream.name, &input);
             match usable_build(pipeline, &input) {
-                Ok(build) => {
-                    check.add_success(build, self.staleness.contains(&upstream.name, &input));
+                Ok(Origin::Adoption(adoption)) => {
+                    check.add_adoption(adoption, is_stale);
+                    if upstream.is_referenced {
+                        check.add_missing_result(upstream, Some(input), true);
+                    }
+                }
+                Ok(Origin::Build(build)) => {
+                    check.add_success(build, is_stale);
+                    if upstream.is_referenced && build.is_removed {
+                        check.add_missing_result(upstream, Some(input), false);
+                    }
                     // Otherwise one run of an old partition would start all those after it.
                     if upstream.name != *self.name {
                         let latest = check.arrivals.entry(upstream.name.clone()).or_default();
@@ -491,7 +555,7 @@ impl<'a> Rules<'a> {
             return Box::new(existing);
         };
         let is_regular = self.pipeline.is_required(id) && pipeline.key_start(key).is_some();
-        if is_regular || self.pipeline.partitions.build(id).is_some() {
+        if is_regular || self.pipeline.is_built(id) {
             return Box::new(existing);
         }
 
@@ -516,6 +580,26 @@ impl InputCheck {
         self.latest_success = self.latest_success.max(build.ended.map(|ended| ended.time));
     }
 
+    fn add_adoption(&mut self, adoption: &Adoption, is_stale: bool) {
+        self.has_stale_input |= is_stale;
+        self.latest_success = self.latest_success.max(Some(adoption.moment.time));
+        self.latest_adoption = self.latest_adoption.max(adoption.moment.stamp);
+    }
+
+    fn add_missing_result(
+        &mut self,
+        upstream: &Upstream<'_>,
+        partition: Option<PartitionId>,
+        is_adopted: bool,
+    ) {
+        self.incomplete.insert(upstream.name.clone());
+        self.missing_results.push(MissingResult {
+            pipeline: upstream.name.clone(),
+            partition,
+            is_adopted,
+        });
+    }
+
     fn add_obstacle(
         &mut self,
         upstream: &Upstream<'_>,
@@ -534,16 +618,19 @@ impl InputCheck {
     }
 }
 
-/// The latest build of an upstream partition if it has succeeded, or else what is in the way.
+/// The successful latest build or the adoption of an upstream partition, or else what is in the way.
 pub(super) fn usable_build<'a>(
     pipeline: &'a DeployedPipeline,
     id: &PartitionId,
-) -> Result<&'a Build, UpstreamState> {
+) -> Result<Origin<'a>, UpstreamState> {
+    if let Some(adoption) = pipeline.adoption(id) {
+        return Ok(Origin::Adoption(adoption));
+    }
     if !pipeline.can_build(id) {
         return Err(UpstreamState::NotDeployed);
     }
     match pipeline.partitions.build(id) {
-        Some(build) if build.has_succeeded() => Ok(build),
+        Some(build) if build.has_succeeded() => Ok(Origin::Build(build)),
         Some(build) if build.status == RunStatus::Running => Err(UpstreamState::Running),
         Some(_) => Err(UpstreamState::Failed),
         None if pipeline.rollout.is_withdrawn() => Err(UpstreamState::NotDeployed),

@@ -31,6 +31,10 @@ impl SelectedKeys<'_> {
         self.keys.contains(key)
     }
 
+    pub(super) fn iter(&self) -> impl Iterator<Item = &Option<PartitionKey>> {
+        self.keys.iter()
+    }
+
     /// A listed key that is not selected in some of these periods, with its start.
     pub fn first_left_out(
         &self,
@@ -73,6 +77,35 @@ impl Reconciler {
 }
 
 impl<'a> Rules<'a> {
+    /// The periods of a range that have ended. No other can count as built.
+    pub(super) fn ended_periods(
+        &self,
+        text: &str,
+        operation: &str,
+        warnings: &mut Vec<String>,
+    ) -> Result<RangeInclusive<PartitionNo>, Error> {
+        let calendar = &self.calendar;
+        let (first, last) = calendar.parse_range(text)?.into_inner();
+        let complete = calendar.last_complete(self.now);
+        if first > complete {
+            return Err(Error::new(
+                Code::Usage,
+                format!("{} has not ended yet", calendar.label(first)),
+            )
+            .with_detail(format!(
+                "the last complete partition is {}",
+                calendar.label(complete)
+            )));
+        }
+        if last > complete {
+            let current = calendar.label(complete.next());
+            warnings.push(format!(
+                "{current} has not ended yet, so the {operation} stops before it"
+            ));
+        }
+        Ok(first..=last.min(complete))
+    }
+
     /// The named keys, or all keys if none is named.
     pub fn select_keys(&self, named: &[String]) -> Result<SelectedKeys<'a>, Error> {
         let partitioning = self.calendar.partitioning();

@@ -8,11 +8,12 @@
 use std::sync::Arc;
 
 use dagmar_automation::deployment::{
-    Build, BuildSource, InputPartitions, PartitionUse, SourcePart, StaleReason, stale_reason,
+    BuildSource, InputPartitions, PartitionUse, SourcePart, StaleReason, stale_reason,
 };
 use dagmar_common::collections::{SortedMap, SortedSet};
 use dagmar_common::partition::{PartitionId, PartitionNo};
 
+use super::adopted_sources::AdoptedSources;
 use super::facts::{Difference, Facts};
 
 /// Some periods of some pipelines.
@@ -118,6 +119,9 @@ impl Staleness {
                 pending.entry(name.clone()).or_default().insert(*number);
                 self.add_readers(name, *number, &mut pending);
             }
+            if difference.is_repartitioned {
+                self.remap_adopted_readers(facts, name, &mut pending);
+            }
             if difference.has_new_result {
                 self.index_result(facts, name);
                 pending.entry(name.clone()).or_default().insert(ONLY_PERIOD);
@@ -181,9 +185,23 @@ impl Staleness {
         }
     }
 
+    /// Unlike the inputs of a build, those of an adopted partition follow from calendars.
+    fn remap_adopted_readers(&mut self, facts: &Facts, upstream: &str, pending: &mut Periods) {
+        for (name, pipeline) in &facts.pipelines {
+            let adoptions = pipeline.adoptions.iter();
+            let mut dependencies = adoptions.flat_map(|adoption| &adoption.dependencies);
+            if dependencies.any(|dependency| dependency.pipeline == upstream) {
+                for number in pipeline.adoptions.periods() {
+                    self.index_sources(facts, name, number);
+                    pending.entry(name.clone()).or_default().insert(number);
+                }
+            }
+        }
+    }
+
     fn index_sources(&mut self, facts: &Facts, name: &Arc<str>, number: PartitionNo) {
-        for (id, build) in builds_of(facts, name, number) {
-            for source in build.sources(name, Some(&id)) {
+        for (_, sources) in sources_in(facts, name, number) {
+            for source in sources {
                 self.index_source(facts, name, number, &source);
             }
         }
@@ -245,11 +263,28 @@ impl Staleness {
         }
     }
 
+    /// Drops the partitions of a period whose adoption was undone, and returns whether there were any.
+    fn forget_unbuilt(&mut self, facts: &Facts, name: &str, number: PartitionNo) -> bool {
+        let (Some(pipeline), Some(outdated)) = (facts.get(name), self.outdated.get_mut(name))
+        else {
+            return false;
+        };
+        let unbuilt: Vec<PartitionId> = outdated
+            .range(PartitionId::from(number)..PartitionId::from(number.next()))
+            .filter(|id| !pipeline.is_built(id))
+            .cloned()
+            .collect();
+        for id in &unbuilt {
+            outdated.remove(id);
+        }
+        !unbuilt.is_empty()
+    }
+
     /// Returns whether a partition of this period has become out of date, or has ceased to be.
     fn check_period(&mut self, facts: &Facts, name: &Arc<str>, number: PartitionNo) -> bool {
-        let mut has_changed = false;
-        for (id, build) in builds_of(facts, name, number) {
-            has_changed |= if self.reason(facts, build.sources(name, Some(&id))).is_some() {
+        let mut has_changed = self.forget_unbuilt(facts, name, number);
+        for (id, sources) in sources_in(facts, name, number) {
+            has_changed |= if self.reason(facts, sources).is_some() {
                 self.outdated.entry(name.clone()).or_default().insert(id)
             } else {
                 let outdated = self.outdated.get_mut(name);
@@ -266,12 +301,33 @@ fn add_periods(periods: &mut Periods, added: &Periods) {
     }
 }
 
-fn builds_of<'a>(
-    facts: &'a Facts,
-    name: &str,
+/// The sources of each partition of one period that is built or adopted.
+fn sources_in(
+    facts: &Facts,
+    name: &Arc<str>,
     number: PartitionNo,
-) -> impl Iterator<Item = (PartitionId, &'a Build)> + use<'a> {
-    let pipeline = facts.get(name).into_iter();
-    let rows = pipeline.flat_map(move |pipeline| pipeline.partitions.in_periods(number..=number));
-    rows.filter_map(|(id, row)| Some((id, row.build.as_ref()?)))
+) -> Vec<(PartitionId, Vec<BuildSource>)> {
+    let mut found = Vec::new();
+    let Some(pipeline) = facts.get(name) else {
+        return found;
+    };
+    for (id, row) in pipeline.partitions.in_periods(number..=number) {
+        if let Some(build) = &row.build {
+            let sources = build.sources(name, Some(&id));
+            found.push((id, sources));
+        }
+    }
+    if pipeline.adoptions.is_empty() {
+        return found;
+    }
+
+    let mut adopted = AdoptedSources::new(facts, name, number);
+    for key in pipeline.known_keys() {
+        let id = PartitionId { number, key };
+        if let Some(adoption) = pipeline.adoption(&id) {
+            let sources = adopted.of(&id, adoption);
+            found.push((id, sources));
+        }
+    }
+    found
 }

@@ -155,6 +155,7 @@ impl Summary {
             .observations
             .added_since(&Observations::default());
         touched.extend(recorded_periods(rules.pipeline));
+        touched.extend(rules.pipeline.adoptions.periods());
         for upstream in &rules.upstreams {
             if let Some(pipeline) = upstream.pipeline {
                 touched.extend(rules.periods_that_need(upstream, &recorded_periods(pipeline)));
@@ -284,7 +285,7 @@ impl Summary {
             period.expires = period.expires.into_iter().chain(status.expires).min();
             if status.start.is_some() {
                 self.to_start.insert(number);
-                if rules.pipeline.partitions.build(&id).is_some() {
+                if rules.pipeline.is_built(&id) {
                     self.to_refresh.insert(number);
                 }
             }

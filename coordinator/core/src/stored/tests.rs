@@ -3,11 +3,12 @@
 use bincode::error::DecodeError;
 use dagmar_automation::command::AutomationCommand;
 use dagmar_automation::deployment::{
-    Activation, BackfillChange, BackfillFilter, BackfillPlan, BackfillRequest, BackfillScope,
-    BackfillState, BackfillTarget, ClosedTarget, Finding, Input, InputPartitions, InputPlan,
-    Membership, MissedTimes, NewVersion, ObjectBatch, ObjectWatch, Observation, PipelineChange,
-    PipelineTargets, PipelineUpdate, PipelineVersion, ReleaseAction, ReleaseChange, ReleaseOrigin,
-    RolloutState, ScheduleTick, Stamp, TargetOutcome,
+    Activation, AdoptionAction, AdoptionChange, BackfillChange, BackfillFilter, BackfillPlan,
+    BackfillRequest, BackfillScope, BackfillState, BackfillTarget, ClosedTarget, Finding, Input,
+    InputPartitions, InputPlan, KeyPeriods, Membership, MissedTimes, NewVersion, ObjectBatch,
+    ObjectWatch, Observation, PipelineChange, PipelineTargets, PipelineUpdate, PipelineVersion,
+    ReleaseAction, ReleaseChange, ReleaseOrigin, RemovedBuild, RolloutState, ScheduleTick, Stamp,
+    TargetOutcome,
 };
 use dagmar_common::collections::SortedSet;
 use dagmar_common::envelope::{self, EnvelopeError, EnvelopeKind, VersionMismatch, seal};
@@ -553,6 +554,23 @@ fn pipeline_changes() -> Vec<PipelineChange> {
             by: Some("anna".into()),
         },
         PipelineChange::Remove,
+        PipelineChange::Adopt(AdoptionChange {
+            seen: Stamp(8),
+            ranges: vec![KeyPeriods {
+                key: None,
+                first: partition,
+                last: partition,
+            }],
+            action: AdoptionAction::Adopt {
+                author: "anna".into(),
+                reason: "from Airflow".into(),
+            },
+        }),
+        PipelineChange::RemoveRuns(vec![RemovedBuild {
+            partition: Some(partition.into()),
+            run: RunId::new("daily"),
+            generation: 1,
+        }]),
         PipelineChange::Observe(Observation {
             seen: Stamp(8),
             finding: Finding::Ready([(partition.into(), WALL)].into()),
@@ -603,6 +621,7 @@ fn backfill_commands() -> Vec<Command> {
             filter,
             version: Some(2),
             scope,
+            rebuilds_inputs: true,
             steps: vec!["load".into()],
             max_runs: 3,
             author: "anna".into(),

@@ -1,9 +1,11 @@
 //! Deployed pipelines: which events start runs, and when those runs are admitted.
 
+mod adoptions;
 mod backfills;
 mod builds;
 mod child_builds;
 mod keys;
+mod missing_results;
 mod rollbacks;
 mod size_limits;
 mod sources;

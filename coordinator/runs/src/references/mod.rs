@@ -45,7 +45,23 @@ pub(crate) fn prepare(backend: &impl RunBackend, submission: &mut Submission) ->
     // run fails and raises an alert, whereas nobody would see the refusal of an automatic start.
     reset(submission)?;
     submission.context.awaits_references = !submission.context.references.is_empty();
+    if submission.context.awaits_references && would_replace_data(backend, &submission.context)? {
+        resolve(backend, &mut submission.clone())?;
+    }
     Ok(())
+}
+
+/// Whether somebody asks for a run of a partition that has data, which its failure would turn into
+/// a failed one. The reconciler checks the runs that the leader starts.
+fn would_replace_data(backend: &impl RunBackend, context: &RunContext) -> Result<bool, Error> {
+    let Some(partition) = &context.partition else {
+        return Ok(false);
+    };
+    if context.is_triggered() {
+        return Ok(false);
+    }
+    let pipeline = backend.deployed_pipeline(context.pipeline())?;
+    Ok(pipeline.is_some_and(|pipeline| pipeline.has_data(&partition.id())))
 }
 
 /// Like [`prepare`], but fails unless the references can be resolved now. A retry needs their values

@@ -166,6 +166,12 @@ impl<B: RunBackend> TargetFinder<'_, B> {
             return Err(Error::new(Code::NotFound, message)
                 .with_help("let a run of it succeed, or pass a value with `-p`"));
         }
+        let deployed = self.backend.deployed_pipeline(pipeline)?;
+        if deployed.is_some_and(|deployed| !deployed.adoptions.is_empty()) {
+            let message = format!("{pipeline} has only adopted partitions, which have no results");
+            return Err(Error::new(Code::NotFound, message)
+                .with_help("backfill its latest partition, or pass a value with `-p`"));
+        }
         Ok(Selection::Nothing(format!(
             "{pipeline} has no successful run"
         )))
@@ -336,6 +342,20 @@ impl<B: RunBackend> TargetFinder<'_, B> {
         Ok(newest.decode_graph()?.settings.partition)
     }
 
+    /// A window may lack many results, and a backfill of the run's own partition finds them all.
+    fn rebuild_help(&self, for_one_input: String) -> String {
+        let context = &self.submission.context;
+        let (Some(deployment), Some(own)) = (&context.deployment, &context.partition) else {
+            return for_one_input;
+        };
+        let key = own.dimension_key.as_ref();
+        let key_flag = key.map(|key| format!(" --key {key}")).unwrap_or_default();
+        format!(
+            "dagmar backfill {} {}{key_flag} --rebuild-inputs    builds the missing results first",
+            deployment.pipeline, own.key
+        )
+    }
+
     /// The latest build of a partition, whatever its outcome.
     fn build_of(
         &self,
@@ -349,12 +369,20 @@ impl<B: RunBackend> TargetFinder<'_, B> {
 
         if let Some(deployed) = &upstream.deployed {
             let help = format!("dagmar backfill {pipeline} {}", calendar.label(id.number));
-            let build = deployed.partitions.build(id);
-            let build = build.ok_or_else(|| not_built().with_help(help))?;
-            return Ok(Target {
-                sources: Some(self.sources_from(pipeline, id, build)),
-                ..Target::of_build(build)
-            });
+            let problem = match deployed.partitions.build(id) {
+                Some(build) if !build.is_removed => {
+                    return Ok(Target {
+                        sources: Some(self.sources_from(pipeline, id, build)),
+                        ..Target::of_build(build)
+                    });
+                }
+                Some(build) => format!("{} has been removed", build.run),
+                None if deployed.adoption(id).is_some() => {
+                    format!("{pipeline} {name} was adopted, and so has no result")
+                }
+                None => return Err(not_built().with_help(help)),
+            };
+            return Err(Error::new(Code::NotFound, problem).with_help(self.rebuild_help(help)));
         }
 
         self.latest_run_of(pipeline, calendar, id)?

@@ -1,10 +1,10 @@
 //! The runs whose results a deployed pipeline will refer to when it builds further partitions, such
 //! as the last 30 days of an upstream, or its own watermark. Retention keeps them, so that a window
-//! may be longer than the retention period, and a pipeline may be paused for longer.
+//! may be longer than the retention period, and a pipeline or a backfill may be paused for longer.
 
 use std::sync::Arc;
 
-use dagmar_automation::deployment::{Build, DeployedPipeline, InputKeys};
+use dagmar_automation::deployment::{Backfills, DeployedPipeline, InputKeys};
 use dagmar_common::collections::{SortedMap, SortedSet};
 use dagmar_common::error::Error;
 use dagmar_common::ids::RunId;
@@ -13,15 +13,26 @@ use dagmar_common::partition::{Mapping, PartitionId, PartitionNo};
 /// Returns the candidates for removal that must be kept, each with a pipeline that needs it.
 pub(super) fn needed_runs(
     pipelines: &SortedMap<Arc<str>, Arc<DeployedPipeline>>,
+    backfills: &Backfills,
     candidates: &SortedSet<RunId>,
 ) -> Result<SortedMap<RunId, Arc<str>>, Error> {
     let mut needed = SortedMap::new();
     for (name, dependant) in pipelines {
+        if dependant.settings.referenced.is_empty() {
+            continue;
+        }
+        let requested = requested_partitions(name, dependant, backfills);
         for dependency in &dependant.settings.referenced {
             let Some(upstream) = pipelines.get(dependency.pipeline.as_str()) else {
                 continue;
             };
-            for run in needed_by(dependant, upstream, dependency.mapping, candidates)? {
+            for run in needed_by(
+                dependant,
+                &requested,
+                upstream,
+                dependency.mapping,
+                candidates,
+            )? {
                 needed.insert(run, name.clone());
             }
         }
@@ -29,10 +40,29 @@ pub(super) fn needed_runs(
     Ok(needed)
 }
 
-/// Returns the candidates that have built a partition of `upstream` which an unbuilt partition of
-/// `dependant` will read.
+/// The partitions that a backfill or a queued run is going to build, even if they are done.
+fn requested_partitions<'a>(
+    name: &str,
+    pipeline: &'a DeployedPipeline,
+    backfills: &'a Backfills,
+) -> SortedSet<&'a PartitionId> {
+    let live = pipeline
+        .live_runs()
+        .filter_map(|run| run.partition.as_ref());
+    let mut requested = SortedSet::from_iter(live);
+    for backfill in backfills.unfinished() {
+        if let Some(progress) = backfill.progress_in(name) {
+            requested.extend(progress.open_targets().map(|target| &target.partition));
+        }
+    }
+    requested
+}
+
+/// Returns the candidates that have built a partition of `upstream` which an unbuilt or a
+/// `requested` partition of `dependant` will read.
 fn needed_by(
     dependant: &DeployedPipeline,
+    requested: &SortedSet<&PartitionId>,
     upstream: &DeployedPipeline,
     mapping: Mapping,
     candidates: &SortedSet<RunId>,
@@ -47,12 +77,10 @@ fn needed_by(
     // Nobody has asked for the periods before the dependant's first one, so they hold nothing back.
     let first = dependant.partitions.iter().map(|(id, _)| id.number).min();
     let is_to_be_built = |id: &PartitionId| {
-        first.is_none_or(|first| id.number >= first)
+        let is_unbuilt = first.is_none_or(|first| id.number >= first)
             && dependant.has_partition(id)
-            && !dependant
-                .partitions
-                .build(id)
-                .is_some_and(Build::has_succeeded)
+            && !dependant.has_data(id);
+        is_unbuilt || requested.contains(id)
     };
 
     let mut needed = Vec::new();

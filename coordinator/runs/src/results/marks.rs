@@ -24,8 +24,8 @@ use crate::RunBackend;
 
 const NOTE_BYTES_MAX: usize = 500;
 
-/// Checks the reason of an invalidation or the comment of an alias, which are shown in tables.
-pub(super) fn check_note(noun: &str, text: &str) -> Result<(), Error> {
+/// Checks a reason or a comment that is shown in tables.
+pub fn check_note(noun: &str, text: &str) -> Result<(), Error> {
     if text.len() <= NOTE_BYTES_MAX && !text.contains(char::is_control) {
         return Ok(());
     }

@@ -15,4 +15,5 @@ pub mod recall;
 pub mod removed_builds;
 pub(crate) mod run_links;
 
+pub use self::marks::check_note;
 pub use crate::registry_store::{LiveReference, RegistryStore};

@@ -30,7 +30,7 @@ impl Protection {
             Protection::LiveRun(user) => format!("the live run {user} refers to it"),
             Protection::LatestSuccess => "it is the latest success of its pipeline".to_owned(),
             Protection::FuturePartition(name) => {
-                format!("an unbuilt partition of {name} refers to it")
+                format!("{name} needs it for a partition that is still to be built")
             }
         }
     }
@@ -48,8 +48,10 @@ pub fn spare(
     for run in latest {
         protected.entry(run).or_insert(Protection::LatestSuccess);
     }
-    for (run, pipeline) in future_references::needed_runs(&backend.deployed_pipelines()?, selected)?
-    {
+    // The backfills come first, so that a target which is closed meanwhile is not overlooked.
+    let backfills = backend.backfills()?;
+    let pipelines = backend.deployed_pipelines()?;
+    for (run, pipeline) in future_references::needed_runs(&pipelines, &backfills, selected)? {
         protected
             .entry(run)
             .or_insert(Protection::FuturePartition(pipeline));

@@ -46,6 +46,18 @@ pub fn keep_lineage(backend: &impl RunBackend, runs: &SortedSet<RunId>) -> Resul
     append(backend.lineage_files(), builds)
 }
 
+/// Tells deployed pipelines which of their builds lose their results. Call it just before the runs
+/// are removed: after an interruption, a repair is then refused needlessly rather than started in vain.
+pub fn mark_in_pipelines(backend: &impl RunBackend, runs: &SortedSet<RunId>) -> Result<(), Error> {
+    for (name, pipeline) in backend.deployed_pipelines()? {
+        let builds = pipeline.builds_to_remove(&|build| runs.contains(&build.run));
+        for chunk in builds.chunks(RUNS_PER_CHANGE) {
+            backend.mark_removed(name.clone(), chunk.to_vec())?;
+        }
+    }
+    Ok(())
+}
+
 /// Drops the invalidations and the stale marks of runs. Call it after they have been removed.
 pub fn forget_marks(backend: &impl RunBackend, runs: &SortedSet<RunId>) -> Result<(), Error> {
     let registry = backend.registry()?;

@@ -11,6 +11,7 @@
 
 mod activation;
 mod admission;
+mod adoptions;
 mod alerts;
 mod backfills;
 mod budget;

@@ -45,7 +45,7 @@ impl AutomationTurn<'_> {
                         let is_missed = pipeline
                             .observations
                             .was_alerted(PartitionProblem::Missed, &id);
-                        if pipeline.partitions.build(&id).is_none() && !is_missed {
+                        if !pipeline.is_built(&id) && !is_missed {
                             pipeline.observations.record_ready(id, time);
                         }
                     }
@@ -71,9 +71,9 @@ impl AutomationTurn<'_> {
     }
 }
 
-/// Returns whether a deploy, a build or an earlier alert has made the observation obsolete.
+/// Returns whether a deploy, an adoption, a build or an alert has made the observation obsolete.
 fn is_outdated(observation: &Observation, pipeline: &DeployedPipeline) -> bool {
-    if pipeline.activated > observation.seen {
+    if pipeline.activated.max(pipeline.adoptions.changed) > observation.seen {
         return true;
     }
     let Finding::Problem { partitions, alert } = &observation.finding else {

@@ -53,6 +53,12 @@ impl AutomationTurn<'_> {
                 Ok(self.on_observation(entry, namespace, name, observation))
             }
             PipelineChange::Vouch { version, by } => self.vouch(namespace, name, version, &by),
+            PipelineChange::Adopt(change) => self.on_adoption(entry, namespace, name, change),
+            PipelineChange::RemoveRuns(builds) => {
+                self.deployments[namespace]
+                    .change(name, |pipeline, _| pipeline.mark_removed(&builds));
+                Ok(Reply::Done)
+            }
             PipelineChange::Remove => self.remove_pipeline(namespace, name),
             PipelineChange::Pause { by } => self.update_pipeline(namespace, name, |pipeline, _| {
                 pipeline.on_pause_request(by, entry.wall);

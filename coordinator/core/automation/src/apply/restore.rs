@@ -139,6 +139,23 @@ impl AutomationTurn<'_> {
         self.deliveries[namespace].add_unlisted(ended_at);
     }
 
+    /// Records which builds have lost their runs after the backup. `removed_at` has the latest
+    /// removal of each id, which a later run may have got again.
+    pub fn mark_removed_runs(
+        &mut self,
+        namespace: &Namespace,
+        removed_at: &SortedMap<RunId, WallTime>,
+    ) {
+        let is_removed = |build: &Build| removed_at.get(&build.run) >= Some(&build.started.time);
+        let deployments = &mut self.deployments[namespace];
+        for name in Vec::from_iter(deployments.iter().map(|(name, _)| name.clone())) {
+            deployments.change(&name, |pipeline, _| {
+                let builds = pipeline.builds_to_remove(&is_removed);
+                pipeline.mark_removed(&builds);
+            });
+        }
+    }
+
     /// Records that a run was removed after the backup.
     pub fn dismiss_deliveries(&mut self, namespace: &Namespace, run: &RunId) {
         self.deliveries[namespace].dismiss(run);

@@ -28,6 +28,8 @@ pub struct BackfillRequest {
     /// Selects only the partitions whose latest build has this version.
     pub version: Option<u32>,
     pub scope: BackfillScope,
+    /// Whether it also builds the partitions whose results it needs, but that have none.
+    pub rebuilds_inputs: bool,
     /// Dot paths to retry in the latest build of each selected partition; empty for whole runs.
     pub steps: Vec<String>,
     pub max_runs: u32,

@@ -44,6 +44,8 @@ pub struct Build {
     pub ended: Option<Moment>,
     /// When a user marked its results as bad.
     pub invalidated: Option<Stamp>,
+    /// Whether its run has been removed, and with it its result.
+    pub is_removed: bool,
     pub inputs: Box<[Input]>,
     pub flaw: Option<Box<InputFlaw>>,
     /// Identifies its data for the parents of the partition. It is the stamp of its start, unless it
@@ -141,6 +143,7 @@ impl Build {
                 known.inherited = self.inherited;
                 known.references = self.references;
                 known.invalidated = known.invalidated.or(self.invalidated);
+                known.is_removed |= self.is_removed;
                 known.flaw = known.flaw.take().or(self.flaw);
             }
             _ => *latest = Some(self),

@@ -69,6 +69,7 @@ impl Build {
             started,
             ended,
             invalidated: None,
+            is_removed: false,
             inputs: build.inputs.iter().map(Input::from_message).collect(),
             flaw: flaw.map(Box::new),
             revision: build.revision_stamp.map_or(started.stamp, Stamp),

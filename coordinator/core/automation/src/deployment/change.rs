@@ -15,9 +15,11 @@ use dagmar_common::namespace::Namespace;
 use dagmar_common::partition::PartitionNo;
 use dagmar_common::time::WallTime;
 
+use super::adoptions::AdoptionChange;
 use super::build::InputPlan;
 use super::observations::Observation;
 use super::release::{Membership, ReleaseOrigin, RolloutState};
+use super::removed_runs::RemovedBuild;
 use super::{BackfillPlan, BackfillState, ClosedTarget, ObjectBatch, ObjectWatch, PipelineVersion};
 use crate::command::AutomationCommand;
 
@@ -45,6 +47,9 @@ pub enum PipelineChange {
         version: u32,
         by: String,
     },
+    Adopt(AdoptionChange),
+    /// The runs of these builds are about to be removed.
+    RemoveRuns(Vec<RemovedBuild>),
 }
 
 /// Makes a new or an earlier version of a pipeline the current one.

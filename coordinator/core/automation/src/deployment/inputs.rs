@@ -52,6 +52,7 @@ impl Deployments {
     ) -> bool {
         let own = pipeline.partitions.build(partition);
         self.has_definitions_of(pipeline, plan)
+            && pipeline.adoptions.changed <= plan.seen
             && own.is_none_or(|build| build.last_change() <= plan.seen)
             && !plan
                 .inputs
@@ -60,8 +61,11 @@ impl Deployments {
     }
 
     fn has_changed_since(&self, input: &Input, stamp: Stamp) -> bool {
-        self.builds_of(input)
-            .any(|build| build.last_change() > stamp)
+        let upstream = self.get(&input.pipeline);
+        upstream.is_some_and(|upstream| upstream.adoptions.changed > stamp)
+            || self
+                .builds_of(input)
+                .any(|build| build.last_change() > stamp)
     }
 
     /// The latest builds of an input, whatever their outcomes.
@@ -93,10 +97,9 @@ impl Deployments {
                 let success = upstream.success_since(period_end);
                 return success.is_none().then(|| input.clone());
             };
-            let unready = upstream.partitions_in(partitions).find(|id| {
-                let build = upstream.partitions.build(id);
-                !build.is_some_and(Build::has_succeeded)
-            })?;
+            let unready = upstream
+                .partitions_in(partitions)
+                .find(|id| !upstream.has_data(id))?;
             Some(Input {
                 pipeline: input.pipeline.clone(),
                 partitions: Some(InputPartitions::single(unready)),
@@ -153,6 +156,18 @@ impl Deployments {
         for build in inputs.iter().flat_map(|input| self.builds_of(input)) {
             encoding::encode_into(&(&build.run, &build.uid, build.generation), &mut bytes);
             encoding::encode_into(&(build.status, build.has_succeeded()), &mut bytes);
+        }
+        // Between an undo and another adoption, somebody may have replaced the data.
+        for input in inputs {
+            if let Some(upstream) = self.get(&input.pipeline)
+                && let Some(partitions) = &input.partitions
+                && !upstream.adoptions.is_empty()
+            {
+                let ids = upstream.partitions_in(partitions);
+                for adoption in ids.filter_map(|id| upstream.adoption(&id)) {
+                    encoding::encode_into(&adoption.moment.time, &mut bytes);
+                }
+            }
         }
         Some(Digest::of(&bytes))
     }

@@ -1,6 +1,6 @@
 //! Which partitions a pipeline has, given that deploys add and remove its keys.
 //!
-//! It has those of each listed key from the start of that key, and any other that has been built.
+//! It has those of each listed key from the start of that key, and any other that is built or adopted.
 //! Dependants need exactly these. A removed key has no stored end, but ends with its last build:
 //! nothing would start the partitions that it lacks, so a total would wait for them for ever.
 
@@ -39,6 +39,12 @@ impl DeployedPipeline {
         if self.is_required(id) {
             return true;
         }
+        if let Some(partitioning) = &self.settings.partition
+            && self.adoption(id).is_some()
+        {
+            return partitioning.first <= id.number
+                && partitioning.dimension.is_some() == id.key.is_some();
+        }
         let (Some(partitioning), Some(row)) = (&self.settings.partition, self.partitions.get(id))
         else {
             return false;
@@ -72,6 +78,7 @@ impl DeployedPipeline {
         let mut keys = SortedSet::from_iter(partitioning.keys());
         if partitioning.dimension.is_some() {
             keys.extend(self.partitions.keys().cloned().map(Some));
+            keys.extend(self.adoptions.keys().cloned().map(Some));
         }
         keys
     }
@@ -104,8 +111,10 @@ impl DeployedPipeline {
         let start = self.key_start(&key).unwrap_or(last.next());
 
         let earlier = first..=last.min(start.previous());
-        let rows = self.partitions.of_key(key.clone(), earlier, None);
-        let built = rows.map(|(id, _)| id).filter(|id| self.has_partition(id));
+        let rows = self.partitions.of_key(key.clone(), earlier.clone(), None);
+        let mut recorded = SortedSet::from_iter(rows.map(|(id, _)| id));
+        recorded.extend(self.adoptions.partitions_of_key(&key, earlier));
+        let built = recorded.into_iter().filter(|id| self.has_partition(id));
         let required = PartitionNo::each(first.max(start)..=last).map(move |number| PartitionId {
             number,
             key: key.clone(),

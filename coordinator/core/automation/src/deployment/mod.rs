@@ -7,6 +7,7 @@
 //!
 //! `apply` has no calendar. Whatever needs one here is called by the leader, or by a restore.
 
+mod adoptions;
 mod backfill;
 mod build;
 mod build_record;
@@ -30,12 +31,15 @@ mod pipeline;
 mod planner;
 mod release;
 mod release_check;
+mod removed_runs;
 mod restore;
 mod rolled_back;
 mod size_limits;
 mod sources;
+mod stamped_ranges;
 mod table;
 
+pub use adoptions::{Adoption, AdoptionAction, AdoptionChange, Adoptions, ListedAdoption};
 pub use backfill::{
     Backfill, BackfillCounts, BackfillFilter, BackfillPlan, BackfillRequest, BackfillScope,
     BackfillState, BackfillTarget, Backfills, ClosedTarget, PipelineProgress, PipelineTargets,
@@ -70,9 +74,11 @@ pub use planner::{ON_TIME, TriggerWork};
 pub use release::{
     Membership, Release, ReleaseOrigin, Releases, Rollout, RolloutState, Transition,
 };
+pub use removed_runs::RemovedBuild;
 pub use restore::HandledEvent;
 pub use rolled_back::RolledBackVersions;
 pub use size_limits::check_initial_size;
 pub use sources::{BuildSource, FindStale, PartitionUse, SourcePart, StaleReason, stale_reason};
+pub use stamped_ranges::KeyPeriods;
 pub(crate) use table::DeploymentRows;
 pub use table::{Deployments, PipelinesByName, Templates};

@@ -27,7 +27,7 @@ pub struct PartitionRow {
     pub build: Option<Build>,
     /// The run of the build before that one. After a retry, it is the same run.
     pub previous_run: Option<RunId>,
-    /// When a build of the partition first succeeded.
+    /// When a build of the partition first succeeded, or else when it was adopted before its builds.
     pub first_success: Option<WallTime>,
     /// The objects that have been seen below the URL that the pipeline watches now.
     pub objects: Option<Box<PartitionObjects>>,

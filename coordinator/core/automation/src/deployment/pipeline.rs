@@ -17,6 +17,7 @@ use dagmar_common::time::{Span, WallTime};
 use dagmar_interpreter::state::footprint;
 use dagmar_record::RunStatus;
 
+use super::adoptions::Adoptions;
 use super::build::{Build, Input, InputPartitions, InputPlan, Stamp};
 use super::due_runs::{DueEvent, DueRun};
 use super::expectations::Expectations;
@@ -65,6 +66,7 @@ pub struct DeployedPipeline {
     /// delayed rather than missed.
     pub handled_until: WallTime,
     pub partitions: PartitionRows,
+    pub adoptions: Adoptions,
     pub expectations: Expectations,
     pub observations: Observations,
     /// The pipelines in which its builds have had sources, under any version.
@@ -170,6 +172,7 @@ impl DeployedPipeline {
         let entries = self.keyed_runs.len() + self.observations.len() + self.failures.len();
         let objects = self.objects.as_ref().map_or(0, |watch| watch.seen.len());
         self.definition_footprint
+            + self.adoptions.footprint()
             + footprint::ENTRY * entries as u64
             + OBJECT_FOOTPRINT * objects as u64
     }
@@ -240,6 +243,7 @@ impl DeployedPipeline {
         if is_first_deploy || !self.has_periods_of(&settings) {
             self.reset = self.changed;
             self.partitions = PartitionRows::default();
+            self.adoptions = Adoptions::default();
             self.expectations = Expectations::default();
             self.observations = Observations::default();
             self.built_from.clear();
@@ -514,7 +518,11 @@ impl DeployedPipeline {
         if let Some(partition) = partition {
             self.observations.forget_ready(partition);
             self.observations.forget_staleness(partition);
+            let adopted_at = self
+                .adoption(partition)
+                .map(|adoption| adoption.moment.time);
             let row = self.row_mut(partition);
+            row.first_success = row.first_success.or(adopted_at);
             if has_succeeded && row.first_success.is_none() {
                 row.first_success = build.ended.map(|ended| ended.time);
             }

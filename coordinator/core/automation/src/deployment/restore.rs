@@ -137,6 +137,9 @@ impl DeployedPipeline {
         if later.created != self.created || later.reset != self.reset {
             return;
         }
+        if later.adoptions.changed > self.adoptions.changed {
+            self.adoptions = later.adoptions.clone();
+        }
         for build in later.last_success.iter().chain(&later.last_build) {
             self.record_build(None, build.clone());
         }
@@ -153,7 +156,9 @@ impl DeployedPipeline {
         if build.ended.is_none() {
             // Either the history has told how it ended, or it was a first build, which starts anew.
             let own = self.partitions.build(partition);
-            if own.is_none_or(|own| own.started.stamp >= build.started.stamp) {
+            if !self.is_built(partition)
+                || own.is_some_and(|own| own.started.stamp >= build.started.stamp)
+            {
                 return;
             }
             // A lost rebuild may have overwritten a part of the data, so that is no longer done.

@@ -167,8 +167,10 @@ impl BuildSource {
                 is_rolled_back.then_some(StaleReason::RolledBack { version: *version })
             }
             SourcePart::Partitions(usage, partitions) => {
-                let mut rows = deployed?.partitions.changed_among(partitions, self.seen);
+                let deployed = deployed?;
+                let mut rows = deployed.partitions.changed_among(partitions, self.seen);
                 rows.find_map(|(partition, row)| self.change_of_row(*usage, partition, row))
+                    .or_else(|| self.undone_input(deployed))
             }
             SourcePart::Flaw(flaw) => {
                 // An input that was not ready allows a rebuild once anything has happened to it.
@@ -187,6 +189,19 @@ impl BuildSource {
                 Some(StaleReason::Flaw(flaw.clone()))
             }
         }
+    }
+
+    /// What was built on an adoption that is undone is as if it had been built without that input.
+    fn undone_input(&self, deployed: &DeployedPipeline) -> Option<StaleReason> {
+        let SourcePart::Partitions(PartitionUse::Input, partitions) = &self.part else {
+            return None;
+        };
+        let adoptions = &deployed.adoptions;
+        let undone = adoptions.first_undone(partitions, &deployed.partitions, self.seen)?;
+        Some(StaleReason::Flaw(InputFlaw::NotReady {
+            pipeline: self.pipeline.clone(),
+            partition: Some(undone),
+        }))
     }
 
     fn change_of_row(

@@ -88,7 +88,7 @@ impl DeploymentIndex {
 
         self.due += pipeline.due.len();
         self.queued += pipeline.queued.len();
-        self.partition_rows += pipeline.partitions.len();
+        self.partition_rows += pipeline.partitions.len() + pipeline.adoptions.partition_count();
         self.footprint += pipeline.footprint();
         for source in &pipeline.built_from {
             self.built_from.insert((source.clone(), name.clone()));
@@ -110,7 +110,7 @@ impl DeploymentIndex {
         self.with_runs.remove(name);
         self.due -= pipeline.due.len();
         self.queued -= pipeline.queued.len();
-        self.partition_rows -= pipeline.partitions.len();
+        self.partition_rows -= pipeline.partitions.len() + pipeline.adoptions.partition_count();
         self.footprint -= pipeline.footprint();
         for source in &pipeline.built_from {
             self.built_from.remove(&(source.clone(), name.clone()));
@@ -244,7 +244,7 @@ impl Deployments {
         self.index.queued
     }
 
-    /// How many partitions of all pipelines have a record.
+    /// How many partitions of all pipelines have a record, or are adopted.
     pub(crate) fn partition_rows(&self) -> usize {
         self.index.partition_rows
     }

@@ -18,7 +18,7 @@ use super::{Cluster, NOT_DUE, NOTHING, Settings, daily, day, plain, refused, utc
 const FIRST_DAY: &str = "2024-01-01";
 const THREE_DAYS: &str = "2024-01-01..2024-01-03";
 
-fn request(name: &str, periods: &str) -> BackfillRequest {
+pub(super) fn request(name: &str, periods: &str) -> BackfillRequest {
     BackfillRequest {
         pipeline: Some(name.to_owned()),
         periods: Some(periods.to_owned()),
@@ -27,14 +27,14 @@ fn request(name: &str, periods: &str) -> BackfillRequest {
     }
 }
 
-fn with_downstream(name: &str, periods: &str) -> BackfillRequest {
+pub(super) fn with_downstream(name: &str, periods: &str) -> BackfillRequest {
     BackfillRequest {
         scope: BackfillScope::WithDownstream,
         ..request(name, periods)
     }
 }
 
-fn daily_from(upstream: &str, mapping: Mapping) -> Settings {
+pub(super) fn daily_from(upstream: &str, mapping: Mapping) -> Settings {
     let mut settings = daily().after(&[upstream]);
     settings.0.triggers.success[0].mapping = mapping;
     settings
@@ -71,7 +71,7 @@ impl Cluster {
         )
     }
 
-    fn backfill(&self, id: u64) -> Backfill {
+    pub(super) fn backfill(&self, id: u64) -> Backfill {
         self.reconciler()
             .backfills()
             .get(id)

@@ -25,7 +25,7 @@ impl Cluster {
         self.pipeline(name).partitions.build(&day(number).into())
     }
 
-    fn is_stale(&self, name: &str, number: i32) -> bool {
+    pub(super) fn is_stale(&self, name: &str, number: i32) -> bool {
         self.reconciler().is_stale(name, &day(number).into())
     }
 

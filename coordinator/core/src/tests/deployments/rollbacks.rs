@@ -37,7 +37,7 @@ impl Cluster {
         self.change(name, PipelineChange::Vouch { version, by })
     }
 
-    fn state_of_day(&self, name: &str, number: i32) -> PartitionState {
+    pub(super) fn state_of_day(&self, name: &str, number: i32) -> PartitionState {
         let reconciler = self.reconciler();
         let rules = reconciler.rules(name).unwrap().expect("it has partitions");
         rules.status(&day(number).into()).state

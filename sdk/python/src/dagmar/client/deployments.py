@@ -78,6 +78,8 @@ class Backfill:
 
     `plan` lists the partitions that it builds, in dependency order. `partitions` has their keys.
     `id` is None after a dry run, and if no partition matches. There is then nothing to wait for.
+    After a dry run, `missing_results` has the ranges for which the backfill would be refused.
+    `outdated` lists the partitions that `rebuild_inputs` leaves stale.
     """
 
     def __init__(self, target: Target, response: Mapping[str, Any]) -> None:
@@ -85,6 +87,8 @@ class Backfill:
         self.id: int | None = response["backfill"] and response["backfill"]["id"]
         self.plan: list[PartitionStatus] = _statuses(response)
         self.partitions: list[str] = [partition.key for partition in self.plan]
+        self.missing_results: list[dict[str, Any]] = response["missing_results"]
+        self.outdated: list[PartitionStatus] = _statuses(response, "outdated")
 
     @property
     def status(self) -> str:
@@ -245,6 +249,7 @@ def backfill(
     only: Literal["missing", "failed", "stale", "moved"] | None = None,
     version: int | None = None,
     downstream: bool = False,
+    rebuild_inputs: bool = False,
     steps: Sequence[str] = (),
     dry_run: bool = False,
     on: str = "",
@@ -257,6 +262,8 @@ def backfill(
     With `only="stale"`, the range and the pipeline are optional. `version` selects the partitions
     that this version has built. It makes the range optional, as `only="moved"` does. With `steps`,
     it reruns only these and their dependents in the latest run of each partition.
+    `rebuild_inputs` adds the partitions whose results it refers to, if they are adopted or their
+    runs were removed.
     """
     stop_if_imported()
     if only not in (None, "missing", "failed", "stale", "moved"):
@@ -272,7 +279,7 @@ def backfill(
     args += [f"--{only}"] if only else []
     args += [] if version is None else [f"--version={version}"]
     args += _flags({"key": keys, "downstream": downstream, "step": steps})
-    args += _flags({"max": str(max_runs), "dry-run": dry_run})
+    args += _flags({"max": str(max_runs), "rebuild-inputs": rebuild_inputs, "dry-run": dry_run})
     target = Target(on, namespace=namespace)
     return Backfill(target, _warn(target.query_json("backfill", *args)))
 
@@ -304,7 +311,7 @@ def _range(first: date | str | None, last: date | str | None) -> str:
     return f"{to_text(first)}" if last is None else f"{to_text(first)}..{to_text(last)}"
 
 
-def _statuses(response: Mapping[str, Any]) -> list[PartitionStatus]:
+def _statuses(response: Mapping[str, Any], field: str = "partitions") -> list[PartitionStatus]:
     return [
         PartitionStatus(
             pipeline=partition["pipeline"],
@@ -316,7 +323,7 @@ def _statuses(response: Mapping[str, Any]) -> list[PartitionStatus]:
             run_id=partition["run"]["run_id"] if partition["run"] else None,
             moved_references=tuple(partition["moved_references"]),
         )
-        for partition in response["partitions"]
+        for partition in response[field]
     ]
 
 

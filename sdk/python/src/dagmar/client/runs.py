@@ -195,6 +195,7 @@ class Run:
         *steps: str,
         keep_successful: bool = False,
         downstream: bool = False,
+        rebuild_inputs: bool = False,
         logs: bool = True,
     ) -> Run:
         """Retries the failed and the changed steps, or the named ones, and everything downstream.
@@ -203,12 +204,15 @@ class Run:
         notebook that was found by a name or an ID uses its recorded cells, and says so. With
         `keep_successful`, changed inputs do not make a successful step run again. `downstream`
         then rebuilds all that depends on the run's partition in deployed pipelines, and waits.
+        `rebuild_inputs` adds to that as in `backfill`.
         """
         args = ["retry", self.id, *(f"--step={step}" for step in steps)]
         if keep_successful:
             args.append("--keep-successful")
         if downstream:
             args.append("--downstream")
+        if rebuild_inputs:
+            args.append("--rebuild-inputs")
         try:
             if self._retry is None:
                 response = self._target.follow(args, logs=logs)

@@ -1,0 +1,76 @@
+//! Adopted history, as text and as JSON: the ranges of partitions that users have marked as built.
+
+use dagmar_common::formatting::format_count;
+use dagmar_proto::convert::wall_time;
+use dagmar_proto::v1;
+use serde_json::{Value as Json, json};
+
+use super::Screen;
+use super::fields::time_json;
+use super::table::Table;
+use super::text::{escaped, truncate};
+
+const KEYS_WIDTH_MAX: usize = 40;
+
+pub fn table(adoptions: &[v1::Adoption], screen: &Screen) -> Vec<String> {
+    let mut table = Table::new(&["ADOPTED", "BY", "REASON"]);
+    for adoption in adoptions {
+        let keys = truncate(&adoption.dimension_keys.join(", "), KEYS_WIDTH_MAX);
+        let range = format!("{} {keys}", adoption.partitions);
+        table.plain_row(&[
+            escaped(range.trim_end()),
+            escaped(&adoption.author),
+            escaped(&adoption.reason),
+        ]);
+    }
+    table.full_lines(screen)
+}
+
+pub fn report(
+    request: &v1::AdoptPartitionsRequest,
+    response: &v1::AdoptPartitionsResponse,
+) -> Vec<String> {
+    let verb = match (request.undo, request.dry_run) {
+        (false, false) => "adopted",
+        (false, true) => "would adopt",
+        (true, false) => "undid the adoption of",
+        (true, true) => "would undo the adoption of",
+    };
+    let mut lines = vec![format!(
+        "{verb} {} of {} in {}",
+        format_count(response.changed_count, "partition"),
+        escaped(&request.pipeline),
+        escaped(&response.partitions)
+    )];
+    if response.built_count > 0 {
+        let count = format_count(response.built_count, "partition");
+        lines.push(format!("  unchanged  {count} with a build"));
+    }
+    if response.stale_count > 0 {
+        let count = format_count(response.stale_count, "partition");
+        lines.push(format!(
+            "  stale      {count} built on them; see dagmar backfill --stale --dry-run"
+        ));
+    }
+    lines
+}
+
+pub fn report_json(response: &v1::AdoptPartitionsResponse) -> Json {
+    json!({
+        "partitions": response.partitions,
+        "changed_count": response.changed_count,
+        "built_count": response.built_count,
+        "stale_count": response.stale_count,
+        "warnings": response.warnings,
+    })
+}
+
+pub fn json(adoption: &v1::Adoption) -> Json {
+    json!({
+        "partitions": adoption.partitions,
+        "dimension_keys": adoption.dimension_keys,
+        "author": adoption.author,
+        "reason": adoption.reason,
+        "created_at": time_json(adoption.create_time.as_ref().map(wall_time)),
+    })
+}

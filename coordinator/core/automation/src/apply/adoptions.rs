@@ -1,0 +1,75 @@
+//! The command that marks a range of partitions as built, or takes that back.
+
+use dagmar_common::limits::ADOPTED_RANGES_MAX;
+use dagmar_common::namespace::Namespace;
+use dagmar_core_common::effect::EntryContext;
+use dagmar_core_common::exceeded::LimitExceeded;
+use dagmar_core_common::reply::{PipelineRefusal, Reply};
+use dagmar_interpreter::state::budget::Threshold;
+
+use super::AutomationTurn;
+use crate::deployment::{Adoption, AdoptionAction, AdoptionChange, Adoptions, Moment};
+
+impl AutomationTurn<'_> {
+    pub(super) fn on_adoption(
+        &mut self,
+        entry: EntryContext,
+        namespace: &Namespace,
+        name: &str,
+        change: AdoptionChange,
+    ) -> Result<Reply, PipelineRefusal> {
+        let stamp = self.deployments[namespace].next_stamp();
+        let pipeline = self.deployments[namespace]
+            .get(name)
+            .ok_or(PipelineRefusal::NotFound)?;
+        // The change holds partition numbers, which mean other times after a reset.
+        if pipeline.reset > change.seen {
+            return Err(PipelineRefusal::ConcurrentChange);
+        }
+
+        let before = &pipeline.adoptions;
+        let after = match change.action {
+            AdoptionAction::Undo => before.without(&change.ranges, stamp),
+            AdoptionAction::Adopt { author, reason } => {
+                let time = entry.wall;
+                let adoption = Adoption {
+                    author,
+                    reason,
+                    moment: Moment { stamp, time },
+                    dependencies: pipeline.settings.dependencies().cloned().collect(),
+                };
+                before.with(&change.ranges, adoption)
+            }
+        };
+        // A repeated proposal changes nothing.
+        if after.partition_count() == before.partition_count() {
+            return Ok(Reply::Done);
+        }
+        if after.range_count() > ADOPTED_RANGES_MAX {
+            return Err(PipelineRefusal::TooManyAdoptions);
+        }
+        if let Err(exceeded) = self.check_room_for_adoptions(namespace, before, &after) {
+            return Ok(Reply::Refused(exceeded.into()));
+        }
+
+        self.deployments[namespace].change(name, |pipeline, _| pipeline.adoptions = after);
+        Ok(Reply::Done)
+    }
+
+    /// Adopted partitions take no room, but count like built ones: the leader evaluates each.
+    fn check_room_for_adoptions(
+        &self,
+        namespace: &Namespace,
+        before: &Adoptions,
+        after: &Adoptions,
+    ) -> Result<(), LimitExceeded> {
+        let added = after
+            .partition_count()
+            .saturating_sub(before.partition_count());
+        self.check_room_for_rows(namespace, added)?;
+        match after.footprint().saturating_sub(before.footprint()) {
+            0 => Ok(()),
+            bytes => self.runs.check_room(namespace, bytes, Threshold::RefuseAll),
+        }
+    }
+}

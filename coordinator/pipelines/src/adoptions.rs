@@ -1,0 +1,79 @@
+//! Adopting history: marking partitions as built that were built outside Dagmar.
+
+use dagmar_automation::deployment::{
+    AdoptionAction, DeployedPipeline, ListedAdoption, PipelineChange,
+};
+use dagmar_common::context::Submitter;
+use dagmar_common::error::{Code, Error};
+use dagmar_proto::convert::timestamp;
+use dagmar_proto::v1;
+use dagmar_runs::results::check_note;
+
+use crate::{Pipelines, partitions};
+
+impl Pipelines {
+    pub fn adopt(
+        &self,
+        request: v1::AdoptPartitionsRequest,
+        author: Submitter,
+    ) -> Result<v1::AdoptPartitionsResponse, Error> {
+        check_note("reason", &request.reason)?;
+        let action = if request.undo {
+            AdoptionAction::Undo
+        } else if request.reason.trim().is_empty() && !request.dry_run {
+            return Err(Error::new(Code::Usage, "an adoption needs a reason")
+                .with_help("-m TEXT    says where the data comes from"));
+        } else {
+            AdoptionAction::Adopt {
+                author: author.name,
+                reason: request.reason,
+            }
+        };
+
+        let name = &request.pipeline;
+        self.find(name)?;
+        let (preview, range) = self.with_status(|reconciler| {
+            let keys = &request.dimension_keys;
+            let preview = reconciler.plan_adoption(name, &request.partitions, keys, action)?;
+            let range =
+                partitions::format_range(&reconciler.require_rules(name)?, &preview.periods);
+            Ok::<_, Error>((preview, range))
+        })??;
+
+        // An undo also drops a range in which every partition has been built since.
+        if !request.dry_run && (request.undo || preview.changed > 0) {
+            self.change(name, PipelineChange::Adopt(preview.change))?;
+        }
+        Ok(v1::AdoptPartitionsResponse {
+            partitions: range,
+            changed_count: preview.changed as u64,
+            built_count: preview.built as u64,
+            stale_count: preview.stale as u64,
+            warnings: preview.warnings,
+        })
+    }
+}
+
+pub(crate) fn describe(pipeline: &DeployedPipeline) -> Result<Vec<v1::Adoption>, Error> {
+    let mut described = Vec::new();
+    let Some(calendar) = pipeline.settings.calendar()? else {
+        return Ok(described);
+    };
+    for ListedAdoption {
+        periods,
+        keys,
+        adoption,
+    } in pipeline.adoptions.list()
+    {
+        let first = calendar.label(*periods.start());
+        let last = calendar.label(*periods.end());
+        described.push(v1::Adoption {
+            partitions: format!("{first}..{last}"),
+            dimension_keys: keys.iter().map(ToString::to_string).collect(),
+            author: adoption.author.clone(),
+            reason: adoption.reason.clone(),
+            create_time: Some(timestamp(adoption.moment.time)),
+        });
+    }
+    Ok(described)
+}
