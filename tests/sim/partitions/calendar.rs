@@ -92,6 +92,12 @@ impl Periods {
     }
 }
 
+impl Interval {
+    pub fn overlaps(self, other: Interval) -> bool {
+        self.start < other.end && other.start < self.end
+    }
+}
+
 impl Cron {
     pub fn first_at_or_after(self, time: Time) -> Time {
         let mut candidate = time + (self.time_of_day - time).rem_euclid(HOUR);

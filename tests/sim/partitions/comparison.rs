@@ -12,7 +12,7 @@ use dagmar_reconciler::{PartitionCounts, Reconciler};
 use super::calendar::Time;
 use super::definition::{Definition, Name, Partition};
 use super::judge::Judge;
-use super::model::{Model, Status, Verdict};
+use super::model::{Alert, Answer, FromScratch, Model, Status, Verdict};
 use super::translation::{self, model_time, partition_id};
 
 struct Comparison<'a> {
@@ -26,7 +26,7 @@ impl Judge {
     /// Asserts that every status is right, and that all that the leader would propose is called for.
     pub fn compare(&mut self, reconciler: &Reconciler) {
         let now = model_time(reconciler.now());
-        let comparison = Comparison {
+        let mut comparison = Comparison {
             model: &self.model,
             reconciler,
             verdicts: self.model.verdicts(now),
@@ -39,6 +39,7 @@ impl Judge {
 
         for verdict in comparison.verdicts.into_values() {
             match verdict.status {
+                Status::Done => self.cover("done partitions"),
                 Status::Stale => self.cover("stale partitions"),
                 Status::Missing => self.cover("missing partitions"),
                 _ => {}
@@ -49,11 +50,15 @@ impl Judge {
     /// Asserts that a leader with nothing to propose has left no build or alert out.
     pub fn check_at_rest(&self, reconciler: &Reconciler) {
         let now = model_time(reconciler.now());
+        let mut backfills = reconciler.backfills().iter();
+        let may_be_repairing =
+            self.has_runs() || backfills.any(|backfill| !backfill.state.has_ended());
         for (partition, verdict) in self.model.verdicts(now) {
-            if verdict.should_start && !self.is_held_back(partition) {
+            if verdict.should_start == Answer::Yes && !self.is_held_back(partition) {
                 assert!(
                     is_left_to_backfill(reconciler, partition),
-                    "{partition:?} does not start: {verdict:?}"
+                    "{partition:?} does not start: {verdict:?}\n{}",
+                    self.model.describe(partition)
                 );
             } else if let Status::Ready(_) = verdict.status {
                 assert!(
@@ -62,6 +67,9 @@ impl Judge {
                 );
             }
             for alert in self.model.alerts(partition, verdict, now) {
+                if alert == Alert::Stale && may_be_repairing {
+                    continue;
+                }
                 assert!(
                     self.model.was_alerted(partition, alert),
                     "{partition:?} is not alerted as {alert:?}"
@@ -94,24 +102,49 @@ impl Comparison<'_> {
         self.model.definition(name).expect("it is deployed")
     }
 
-    fn check_statuses(&self) {
+    /// Where the model leaves the choice to the engine, this puts that choice into the verdict.
+    fn check_statuses(&mut self) {
+        let model = self.model;
+        let reconciler = self.reconciler;
+        let mut from_scratch = FromScratch::new(model);
         let mut all_rules = SortedMap::new();
-        for (partition, expected) in &self.verdicts {
+        for (partition, expected) in self.verdicts.iter_mut() {
             let rules = all_rules.entry(partition.pipeline).or_insert_with(|| {
-                let rules = self
-                    .reconciler
+                let rules = reconciler
                     .rules(partition.pipeline)
                     .expect("the zones exist");
                 rules.expect("it has partitions")
             });
             let id = partition_id(rules.calendar(), *partition);
             let status = rules.status(&id);
+            let shown = translation::verdict(&status);
+            let explain = || {
+                format!(
+                    "{partition:?}: {status:?}\n{:?}\n{:?}\n{}",
+                    model.definition(partition.pipeline),
+                    rules.pipeline().partitions.get(&id),
+                    model.describe(*partition),
+                )
+            };
+            assert!(
+                shown.status != Status::Done || from_scratch.equals_warehouse(*partition),
+                "a build from scratch would give other data to {}",
+                explain()
+            );
+
+            if expected.status == Status::DoneOrStale
+                && matches!(shown.status, Status::Done | Status::Stale)
+            {
+                expected.status = shown.status;
+            }
+            if expected.should_start == Answer::Either {
+                expected.should_start = shown.should_start;
+            }
             assert_eq!(
-                translation::verdict(&status),
+                shown,
                 *expected,
-                "the engine (left) and the model differ on {partition:?}: {status:?}\n{:?}\n{:?}",
-                self.definition(partition.pipeline),
-                rules.pipeline().partitions.get(&id),
+                "the engine (left) and the model differ on {}",
+                explain()
             );
             if !matches!(expected.status, Status::Done | Status::Running) {
                 assert!(
@@ -127,7 +160,9 @@ impl Comparison<'_> {
         let mut expected: SortedMap<Name, PartitionCounts> = SortedMap::new();
         for (partition, verdict) in &self.verdicts {
             let counts = expected.entry(partition.pipeline).or_default();
-            if self.now < partition.period.end {
+            let is_before_key =
+                verdict.status == Status::History && !self.model.is_required(*partition);
+            if self.now < partition.period.end || is_before_key {
                 continue;
             }
             counts.late += u32::from(verdict.is_late);
@@ -136,6 +171,7 @@ impl Comparison<'_> {
                 Status::Running => counts.running += 1,
                 Status::Done => counts.done += 1,
                 Status::Stale => counts.stale += 1,
+                Status::DoneOrStale => unreachable!("the engine has chosen"),
                 Status::Failed => counts.failed += 1,
                 Status::History => counts.history += 1,
                 Status::Missing | Status::Manual => counts.missing += 1,
@@ -148,11 +184,15 @@ impl Comparison<'_> {
 
     fn check_launches(&self) {
         for launch in self.reconciler.launches() {
+            let id = launch.partition().expect("it has partitions");
+            let partition = translation::partition(self.definition(&launch.name), id);
+            assert!(
+                !self.model.is_built(partition) || self.model.without_results(partition).is_empty(),
+                "the repair of {partition:?} would fail for lack of a result"
+            );
             if launch.backfill().is_none() {
-                let id = launch.partition().expect("it has partitions");
-                let partition = translation::partition(self.definition(&launch.name), id);
                 assert!(
-                    self.verdicts[&partition].should_start,
+                    self.verdicts[&partition].should_start == Answer::Yes,
                     "{partition:?} is launched for no reason"
                 );
             }
@@ -183,15 +223,11 @@ impl Comparison<'_> {
             Finding::Problem { partitions, alert } => {
                 for id in partitions {
                     let partition = translation::partition(definition, &id);
-                    let Some(kind) = translation::alert(alert.problem) else {
-                        assert_eq!(self.verdicts[&partition].status, Status::Stale);
-                        continue;
-                    };
                     let expected =
                         self.model
                             .alerts(partition, self.verdicts[&partition], self.now);
                     assert!(
-                        expected.contains(&kind),
+                        expected.contains(&translation::alert(alert.problem)),
                         "a false alarm for {partition:?}: {alert:?}"
                     );
                 }

@@ -13,8 +13,15 @@ pub struct Definition {
     /// A time in the first partition.
     pub from: Time,
     pub keys: Vec<Name>,
+    /// A key with a `from` of its own, and a time in its first partition.
+    pub key_from: Option<(Name, Time)>,
     pub schedule: Option<Cron>,
     pub upstream: Vec<Upstream>,
+    /// Whether its steps also take the results of its upstream pipelines, as `{ref: NAME}` does.
+    pub reads_upstream_results: bool,
+    pub reference: Option<Reference>,
+    /// The pipelines that it runs, one after the other, before it writes its own data.
+    pub children: Vec<Name>,
     pub needs_object: bool,
     pub catch_up: Option<Time>,
     pub refresh: Option<Time>,
@@ -32,6 +39,13 @@ pub struct Upstream {
     pub window: i32,
 }
 
+/// A reference to one result, for which nothing waits. It has a default.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Reference {
+    Alias(Name),
+    Latest(Name),
+}
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Partition {
     pub pipeline: Name,
@@ -46,8 +60,12 @@ impl Definition {
             periods: None,
             from: THURSDAY,
             keys: Vec::new(),
+            key_from: None,
             schedule: None,
             upstream: Vec::new(),
+            reads_upstream_results: false,
+            reference: None,
+            children: Vec::new(),
             needs_object: false,
             catch_up: None,
             refresh: None,
@@ -80,14 +98,18 @@ impl Definition {
         self.keys.iter().copied().map(Some).collect()
     }
 
-    /// Its partitions that share some time with `start..end`, oldest first.
-    pub fn partitions_in(&self, start: Time, end: Time) -> Vec<Partition> {
+    /// Its periods that share some time with `start..end`, oldest first.
+    pub fn periods_in(&self, start: Time, end: Time) -> Vec<Interval> {
         let Some(periods) = self.periods else {
             return Vec::new();
         };
-        let mut partitions = Vec::new();
         let later = periods.starting_with(start.max(self.from));
-        for period in later.take_while(|period| period.start < end) {
+        later.take_while(|period| period.start < end).collect()
+    }
+
+    pub fn partitions_in(&self, start: Time, end: Time) -> Vec<Partition> {
+        let mut partitions = Vec::new();
+        for period in self.periods_in(start, end) {
             for key in self.partition_keys() {
                 let pipeline = self.name;
                 partitions.push(Partition {
@@ -100,9 +122,12 @@ impl Definition {
         partitions
     }
 
-    pub fn has(&self, partition: Partition) -> bool {
-        let Interval { start, end } = partition.period;
-        self.partitions_in(start, end).contains(&partition)
+    pub fn lists(&self, key: Option<Name>) -> bool {
+        key.map_or(self.keys.is_empty(), |key| self.keys.contains(&key))
+    }
+
+    pub fn has_period(&self, period: Interval) -> bool {
+        self.periods_in(period.start, period.end) == [period]
     }
 
     pub fn due_time(&self, period: Interval) -> Time {

@@ -7,21 +7,22 @@ use std::collections::VecDeque;
 
 use dagmar_automation::command::AutomationCommand;
 use dagmar_automation::deployment::{
-    BackfillChange, Finding, NewVersion, ObjectBatch, ObjectId, PipelineChange,
+    Activation, AdoptionAction, AdoptionChange, BackfillChange, Finding, Membership, NewVersion,
+    ObjectBatch, ObjectId, PipelineChange, ReleaseAction, ReleaseChange,
 };
 use dagmar_common::collections::{SortedMap, SortedSet};
 use dagmar_common::context::RunDeployment;
-use dagmar_common::ids::{Digest, RunId, RunNo};
+use dagmar_common::ids::{RequestId, RunId, RunNo};
 use dagmar_coordinator_core::State;
 use dagmar_coordinator_core::command::{Command, CommandBatch};
 use dagmar_core_common::reply::{Refusal, Reply};
 use dagmar_record::RunStatus;
-use dagmar_results::RegistryChange;
+use dagmar_results::{BuildId, RegistryChange};
 
 use super::calendar::Time;
 use super::definition::{Definition, Name, Partition};
 use super::model::{BuildNo, Data, Model};
-use super::requests::Requests;
+use super::requests::{Requests, RunRequest};
 use super::translation::{self, model_time};
 use crate::seeds::Coverage;
 
@@ -29,9 +30,11 @@ use crate::seeds::Coverage;
 #[derive(Debug)]
 struct Run {
     id: RunId,
+    generation: u32,
     data: Data,
     backfill: Option<u64>,
     has_started: bool,
+    has_references: bool,
     /// Whether its pipeline was removed, so that the run has nothing to do with a new one.
     is_orphan: bool,
     build: Option<BuildNo>,
@@ -52,14 +55,18 @@ pub struct Judge {
     pub coverage: Coverage,
     /// The partitions that have started by themselves, in order.
     pub automatic_starts: Vec<Partition>,
+    /// For each child that has started, the run that waited for it.
+    pub parents: SortedMap<BuildId, BuildId>,
     live: SortedMap<RunNo, Run>,
-    builds_of_run: SortedMap<RunId, Vec<BuildNo>>,
+    builds: SortedMap<BuildId, BuildNo>,
     paused: SortedSet<Name>,
+    /// The number of the release that has created a pipeline, if one has.
+    first_releases: SortedMap<Name, u64>,
     backfill_limits: SortedMap<u64, u32>,
     backfilled: SortedSet<(u64, Partition)>,
     /// A repeated command gets the reply of the first. These three fields recognise repetitions.
     last_run: Option<RunNo>,
-    deploys: SortedSet<Digest>,
+    activations: SortedSet<RequestId>,
     objects: SortedMap<Name, SortedSet<ObjectId>>,
 }
 
@@ -77,6 +84,10 @@ impl Judge {
                     self.on_change(name, change, now);
                 }
                 (
+                    Command::Automation(AutomationCommand::Release { change, .. }),
+                    Reply::Created(number),
+                ) => self.on_release(change, *number, now),
+                (
                     Command::Automation(AutomationCommand::Backfill {
                         change: BackfillChange::Create { plan, .. },
                         ..
@@ -88,12 +99,13 @@ impl Judge {
                 (Command::Automation(AutomationCommand::Results { change, .. }), Reply::Done) => {
                     self.on_recall(change)
                 }
+                (Command::SupplyReferences { run, .. }, _) => self.on_references(*run, state),
                 (Command::Submit(_), Reply::Refused(Refusal::Pipeline(_))) => {
                     self.cover("refused launches")
                 }
                 (_, Reply::Submitted { run, number }) if self.is_new(run, *number) => {
                     let deployment = deployment_of(state, *number);
-                    self.on_submitted(run, *number, deployment);
+                    self.on_submitted(*number, state);
                     // The leader's run starts before the next command, and others after the last.
                     let is_next = events
                         .front()
@@ -123,11 +135,19 @@ impl Judge {
     /// Whether a pause, `max_runs` or another run keeps a partition from starting.
     pub fn is_held_back(&self, partition: Partition) -> bool {
         let name = partition.pipeline;
-        self.paused.contains(name)
+        self.is_paused(name)
             || self.runs_of(name).count() >= self.max_runs(name)
             || self
                 .runs_of(name)
                 .any(|run| run.data == Data::Partition(partition))
+    }
+
+    pub fn has_runs(&self) -> bool {
+        !self.live.is_empty()
+    }
+
+    fn is_paused(&self, name: Name) -> bool {
+        self.paused.contains(name) || self.model.is_withdrawn(name)
     }
 
     fn max_runs(&self, name: Name) -> usize {
@@ -180,10 +200,19 @@ impl Judge {
     }
 
     fn on_change(&mut self, name: &str, change: &PipelineChange, now: Time) {
-        if let PipelineChange::Activate(activation) = change
-            && let NewVersion::Deployed(version) = &activation.version
-        {
-            return self.on_deploy(version.template, now);
+        if let PipelineChange::Activate(activation) = change {
+            if self.activations.insert(activation.request) {
+                if let NewVersion::RolledBack { number, vouched_by } = &activation.version {
+                    self.model
+                        .roll_back(self.name(name), *number, vouched_by.is_some());
+                }
+                let name = self.on_activation(name, activation, now);
+                match activation.version {
+                    NewVersion::Deployed(_) => self.model.set_withdrawn(name, false),
+                    NewVersion::RolledBack { .. } => self.model.trust_current_version(name),
+                }
+            }
+            return;
         }
         let Some(definition) = self.model.definition(name).cloned() else {
             return;
@@ -194,6 +223,18 @@ impl Judge {
             }
             PipelineChange::Pause { by: None } => {
                 self.paused.remove(name);
+                self.model.set_withdrawn(definition.name, false);
+            }
+            PipelineChange::Vouch { version, .. } => {
+                self.model.vouch(definition.name, *version);
+                self.cover("vouched versions");
+            }
+            PipelineChange::Adopt(adoption) => self.on_adoption(adoption, now),
+            PipelineChange::RemoveRuns(removed) => {
+                for build in removed {
+                    let id = BuildId::new(&build.run, build.generation);
+                    self.model.remove_run(self.builds[&id]);
+                }
             }
             PipelineChange::Remove => self.on_remove(definition.name),
             PipelineChange::Objects(batch) => self.on_objects(&definition, batch, now),
@@ -204,27 +245,84 @@ impl Judge {
         }
     }
 
-    fn on_deploy(&mut self, template: Digest, now: Time) {
-        if !self.deploys.insert(template) {
+    fn name(&self, name: &str) -> Name {
+        self.model.definition(name).expect("it is deployed").name
+    }
+
+    fn on_adoption(&mut self, change: &AdoptionChange, now: Time) {
+        let mut known = self.requests.adoptions.iter();
+        let (_, partitions) = known
+            .find(|(other, _)| other == change)
+            .expect("it was requested");
+        for partition in partitions.clone() {
+            if change.action == AdoptionAction::Undo {
+                if self.model.undo_adoption(partition) {
+                    self.cover("undone adoptions");
+                }
+            } else if self.model.adopt(partition, now) {
+                self.cover("adoptions");
+            }
+        }
+    }
+
+    fn on_release(&mut self, release: &ReleaseChange, number: u64, now: Time) {
+        if !self.activations.insert(release.request) {
             return;
         }
-        let deploy = self.requests.deploys[&template].clone();
-        let new = &deploy.definition;
-        let is_reset = self
-            .model
-            .definition(new.name)
-            .is_some_and(|old| old.periods != new.periods);
-        if is_reset {
-            self.model.forget(new.name);
+        if let ReleaseAction::RollBack { vouched_by, .. } = &release.action {
+            for (name, update) in &release.updates {
+                let name = self.name(name);
+                let version = update
+                    .activation
+                    .as_ref()
+                    .map(|activation| &activation.version);
+                if let Some(NewVersion::RolledBack { number, .. }) = version {
+                    self.model.roll_back(name, *number, vouched_by.is_some());
+                } else if self.first_releases.get(name) == Some(&number) {
+                    self.model.roll_back(name, 0, vouched_by.is_some());
+                }
+            }
         }
-        if is_reset || !new.needs_object {
-            self.objects.remove(new.name);
+
+        for (name, update) in &release.updates {
+            if let Some(activation) = &update.activation {
+                self.on_activation(name, activation, now);
+            }
+            let name = self.name(name);
+            if update.before.is_none() {
+                self.first_releases.insert(name, number);
+            }
+            self.model
+                .set_withdrawn(name, update.membership == Membership::Withdrawn);
         }
-        self.model.deploy(new.clone(), deploy.requested, now);
+        self.cover("releases");
+    }
+
+    fn on_activation(&mut self, name: &str, activation: &Activation, now: Time) -> Name {
+        let old = self.model.definition(name).cloned();
+        let requested = self.requests.times[&activation.request];
+        match &activation.version {
+            NewVersion::Deployed(version) => {
+                let definition = self.requests.deploys[&version.template].definition.clone();
+                self.model.deploy(definition, requested, now);
+            }
+            NewVersion::RolledBack { number, .. } => {
+                self.model
+                    .return_to(self.name(name), *number, requested, now);
+                self.cover("rollbacks");
+            }
+        }
+
+        let new = self.model.definition(name).expect("it is deployed");
+        if !new.needs_object || old.is_some_and(|old| old.periods != new.periods) {
+            self.objects.remove(name);
+        }
+        new.name
     }
 
     fn on_remove(&mut self, name: Name) {
-        self.model.forget(name);
+        self.model.remove(name);
+        self.first_releases.remove(name);
         self.objects.remove(name);
         self.paused.remove(name);
         for run in self.live.values_mut() {
@@ -257,9 +355,7 @@ impl Judge {
                 }
             }
             Finding::Problem { partitions, alert } => {
-                let Some(alert) = translation::alert(alert.problem) else {
-                    return;
-                };
+                let alert = translation::alert(alert.problem);
                 for id in partitions {
                     let partition = translation::partition(definition, id);
                     assert!(
@@ -270,7 +366,12 @@ impl Judge {
                     self.cover("alerts");
                 }
             }
-            Finding::NoLongerStale(_) => {}
+            Finding::NoLongerStale(partitions) => {
+                for id in partitions {
+                    self.model
+                        .retract_stale_alert(translation::partition(definition, id));
+                }
+            }
             Finding::Premature(number) => {
                 let first = translation::partition(definition, &(*number).into());
                 self.model.retract(definition.name, first.period.start);
@@ -280,28 +381,43 @@ impl Judge {
 
     fn on_recall(&mut self, change: &RegistryChange) {
         if let RegistryChange::Invalidate(invalidation) = change {
-            for build in self
-                .builds_of_run
-                .get(&invalidation.build.id.run)
-                .into_iter()
-                .flatten()
-            {
-                self.model.invalidate(*build);
+            for (id, build) in &self.builds {
+                if id.run == invalidation.build.id.run {
+                    self.model.invalidate(*build);
+                }
             }
             self.cover("invalidations");
         }
     }
 
-    fn on_submitted(&mut self, id: &RunId, number: RunNo, deployment: &RunDeployment) {
+    fn on_references(&mut self, number: RunNo, state: &State) {
+        let (Some(run), Some(view)) = (self.live.get_mut(&number), state.run(number)) else {
+            return;
+        };
+        if run.has_references || view.context().awaits_references {
+            return;
+        }
+        run.has_references = true;
+        let Some(reader) = run.build else {
+            return;
+        };
+        for target in view.context().reference_targets() {
+            let id = BuildId::new(&RunId::new(&target.run_id), target.generation);
+            self.model.read_result(reader, self.builds[&id]);
+            self.cover("references");
+        }
+    }
+
+    fn on_submitted(&mut self, number: RunNo, state: &State) {
+        let view = state.run(number).expect("it is not archived yet");
+        let id = view.run_id();
+        let deployment = deployment_of(state, number);
         let data = self.requests.runs[id].data;
         let name = data.pipeline();
         if deployment.plan.is_some() {
             let active = self.runs_of(name).filter(|run| run.has_started).count();
             assert!(active < self.max_runs(name), "{id} exceeds max_runs");
-            assert!(
-                !self.paused.contains(name),
-                "{id} is launched during a pause"
-            );
+            assert!(!self.is_paused(name), "{id} is launched during a pause");
         }
         if let Some(backfill) = deployment.backfill {
             let active = self
@@ -317,9 +433,11 @@ impl Judge {
 
         let run = Run {
             id: id.clone(),
+            generation: view.generation(),
             data,
             backfill: deployment.backfill,
             has_started: false,
+            has_references: false,
             is_orphan: self.model.definition(name).is_none(),
             build: None,
         };
@@ -335,9 +453,30 @@ impl Judge {
             {
                 self.check_launch(&run, partition);
             }
-            run.build = self
-                .model
-                .start(run.data, self.requests.runs[&run.id].target, now);
+            assert!(
+                self.model.may_run(run.data.pipeline(), deployment.version),
+                "{} starts with a version that was rolled back",
+                run.id
+            );
+            let RunRequest { target, deploy, .. } = &self.requests.runs[&run.id];
+            run.build = self.model.start(
+                run.data,
+                deployment.version,
+                &deploy.definition,
+                target,
+                now,
+            );
+        }
+        if let Some(link) = &deployment.parent {
+            let parent = self.live.get(&RunNo(link.run_number));
+            self.model
+                .link(parent.and_then(|parent| parent.build), run.build);
+            if let Some(parent) = parent {
+                let child = BuildId::new(&run.id, run.generation);
+                self.parents
+                    .insert(child, BuildId::new(&parent.id, parent.generation));
+            }
+            self.cover("children");
         }
 
         let id = &run.id;
@@ -364,10 +503,9 @@ impl Judge {
             self.cover("runs that do not count");
         }
 
-        self.builds_of_run
-            .entry(id.clone())
-            .or_default()
-            .extend(run.build);
+        if let Some(build) = run.build {
+            self.builds.insert(BuildId::new(id, run.generation), build);
+        }
         run.has_started = true;
         self.live.insert(number, run);
     }
@@ -391,6 +529,10 @@ impl Judge {
         assert!(
             !self.model.would_repeat(partition),
             "{id} builds {partition:?} again from the same inputs"
+        );
+        assert!(
+            !self.model.is_built_by_rolled_back_version(partition),
+            "{id} refreshes {partition:?}, which a rolled-back version has built"
         );
         if self.automatic_starts.contains(&partition) {
             self.cover("automatic rebuilds");

@@ -10,6 +10,7 @@ mod definition;
 pub mod judge;
 mod model;
 mod random_histories;
+mod references;
 mod requests;
 mod scenarios;
 pub mod translation;

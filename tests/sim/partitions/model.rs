@@ -1,11 +1,21 @@
-//! The rules for partitions, written as plainly as possible. This file is their specification.
+//! The rules for partitions, written as plainly as possible. This module is their specification.
 //!
 //! The model keeps every build that there has ever been, each with the explicit list of what it has
 //! read. It answers every question by going through that history again. It imports nothing from the
 //! engine, which keeps only the latest builds, and updates its answers as they change.
 
+mod inputs;
+mod staleness;
+mod versions;
+mod warehouse;
+
 use dagmar_common::collections::{SortedMap, SortedSet};
 
+use self::inputs::Inputs;
+pub use self::staleness::Answer;
+use self::versions::Versions;
+pub use self::warehouse::FromScratch;
+use self::warehouse::Value;
 use super::calendar::{DAY, Time};
 use super::definition::{Definition, Name, Partition};
 
@@ -22,6 +32,8 @@ pub enum Status {
     Running,
     Done,
     Stale,
+    /// The engine may choose.
+    DoneOrStale,
     Failed,
     /// It was due before the pipeline or its key was deployed, so nobody expects it.
     History,
@@ -36,7 +48,7 @@ pub struct Verdict {
     pub status: Status,
     pub is_late: bool,
     /// Whether it starts by itself, once its pipeline is not paused and `max_runs` allows it.
-    pub should_start: bool,
+    pub should_start: Answer,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -44,6 +56,7 @@ pub enum Alert {
     Late,
     Missing,
     WaitsForHistory,
+    Stale,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -71,13 +84,6 @@ struct Version {
     outcome: Outcome,
 }
 
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Inputs {
-    upstream: SortedMap<Data, Option<Version>>,
-    /// How often an object of the partition had arrived or been replaced.
-    arrivals: usize,
-}
-
 /// Clocks can go back, so events also have an order of their own.
 #[derive(Clone, Copy, Debug)]
 struct Moment {
@@ -91,12 +97,28 @@ struct Build {
     succeeded: Option<Moment>,
     outcome: Outcome,
     data: Data,
+    /// None for the adoption of a partition, which counts as given.
+    version: Option<u32>,
+    /// False after retention has removed its run, and for an adoption.
+    has_run: bool,
+    /// Stands for what it reads from the outside world, which differs for every build. Only a child
+    /// finds the same as the build before it.
+    extract: usize,
     inputs: Inputs,
-    /// The builds that it was made from, directly or not.
-    ancestors: SortedSet<BuildNo>,
-    /// It lacked an input at its start, has an invalidated ancestor, or was stale because of a
-    /// pipeline that is now forgotten.
-    is_flawed: bool,
+    lacked_input: bool,
+    /// The builds whose exact results it has read: through references, or from upstream pipelines
+    /// without partitions.
+    results: Vec<BuildNo>,
+    children: Vec<BuildNo>,
+    is_child: bool,
+    parent: Option<BuildNo>,
+    /// Its sources in pipelines that have been removed or reset.
+    forgotten: Vec<BuildNo>,
+    is_forgotten: bool,
+    /// It lacked an input at its start, or was stale because of a pipeline that is now forgotten.
+    is_flawed: Answer,
+    /// What it has written, once it has succeeded.
+    value: Option<Value>,
 }
 
 /// Since when the partitions with one key are expected.
@@ -110,10 +132,15 @@ struct Expectation {
 struct Pipeline {
     definition: Definition,
     expected: SortedMap<Option<Name>, Expectation>,
+    known_keys: SortedSet<Option<Name>>,
+    /// From when each key is required, unless the pipeline says otherwise.
+    key_starts: SortedMap<Option<Name>, Time>,
     created: Moment,
     has_had_conditions: bool,
     conditions_changed: Time,
     builds: SortedMap<Data, Vec<BuildNo>>,
+    /// Those that were adopted before their first build, if they have one.
+    adopted: SortedMap<Partition, BuildNo>,
     arrivals: SortedMap<Partition, Vec<Moment>>,
     /// When the first object appeared below the URL that is watched now.
     first_object: SortedMap<Partition, Time>,
@@ -125,6 +152,9 @@ struct Pipeline {
 #[derive(Debug, Default)]
 pub struct Model {
     pipelines: SortedMap<Name, Pipeline>,
+    versions: SortedMap<Name, Versions>,
+    /// The pipelines that a release no longer contains.
+    withdrawn: SortedSet<Name>,
     builds: Vec<Build>,
     events: u64,
 }
@@ -142,14 +172,59 @@ impl Data {
 impl Model {
     /// A deploy takes effect `now`. What was due when it was `requested` is history.
     pub fn deploy(&mut self, new: Definition, requested: Time, now: Time) {
+        self.versions.entry(new.name).or_default().add(new.clone());
+        self.activate(new, requested, now);
+    }
+
+    /// Declares the versions after `target` bad. [`Self::return_to`] usually follows.
+    pub fn roll_back(&mut self, name: Name, target: u32, is_vouched_for: bool) {
+        self.versions_mut(name).roll_back(target, is_vouched_for);
+    }
+
+    pub fn return_to(&mut self, name: Name, version: u32, requested: Time, now: Time) {
+        let definition = self.versions_mut(name).select(version);
+        self.activate(definition, requested, now);
+    }
+
+    pub fn vouch(&mut self, name: Name, version: u32) {
+        self.versions_mut(name).vouch(version);
+    }
+
+    pub fn trust_current_version(&mut self, name: Name) {
+        self.versions_mut(name).trust_current();
+    }
+
+    pub fn set_withdrawn(&mut self, name: Name, is_withdrawn: bool) {
+        if is_withdrawn {
+            self.withdrawn.insert(name);
+        } else {
+            self.withdrawn.remove(name);
+            self.trust_current_version(name);
+        }
+    }
+
+    pub fn remove(&mut self, name: Name) {
+        self.forget(name);
+        self.versions.remove(name);
+        self.withdrawn.remove(name);
+    }
+
+    fn activate(&mut self, new: Definition, requested: Time, now: Time) {
+        let old = self.definition(new.name);
+        if old.is_some_and(|old| old.periods != new.periods) {
+            self.forget(new.name);
+        }
         let deployed = self.moment(now);
         let pipeline = self.pipelines.entry(new.name).or_insert_with(|| Pipeline {
             definition: new.clone(),
             expected: SortedMap::new(),
+            known_keys: SortedSet::new(),
+            key_starts: SortedMap::new(),
             created: deployed,
             has_had_conditions: false,
             conditions_changed: now,
             builds: SortedMap::new(),
+            adopted: SortedMap::new(),
             arrivals: SortedMap::new(),
             first_object: SortedMap::new(),
             ready: SortedMap::new(),
@@ -157,6 +232,8 @@ impl Model {
         });
 
         let old = &pipeline.definition;
+        let adds_to_keys =
+            !pipeline.known_keys.is_empty() && !old.keys.is_empty() && !new.keys.is_empty();
         if old.schedule != new.schedule
             || old.upstream != new.upstream
             || old.needs_object != new.needs_object
@@ -166,6 +243,7 @@ impl Model {
         if new.has_conditions() && !pipeline.has_had_conditions {
             pipeline.has_had_conditions = true;
             pipeline.expected.clear();
+            pipeline.key_starts.retain(|key, _| new.lists(*key));
         }
         if !new.needs_object {
             pipeline.first_object.clear();
@@ -177,12 +255,15 @@ impl Model {
             .retain(|partition, _| keys.contains(&partition.key));
         pipeline
             .alerted
-            .retain(|(partition, _)| keys.contains(&partition.key));
+            .retain(|(partition, alert)| keys.contains(&partition.key) || *alert == Alert::Stale);
         if let Some(periods) = new.periods {
             let mut all = periods.starting_with(new.from);
             let first = all.find(|period| new.due_time(*period) > requested);
             let first_start = first.expect("periods never end").start;
+            let key_start = if adds_to_keys { first_start } else { Time::MIN };
             for key in keys {
+                pipeline.known_keys.insert(key);
+                pipeline.key_starts.entry(key).or_insert(key_start);
                 let expectation = Expectation {
                     deployed,
                     first_start,
@@ -193,20 +274,37 @@ impl Model {
         pipeline.definition = new;
     }
 
-    /// Removes a pipeline, or resets it before a deploy. What was built from it keeps its status.
-    pub fn forget(&mut self, name: Name) {
-        let stale = self.stale_builds();
+    /// Discards the records of a pipeline. What was built from it keeps its status.
+    fn forget(&mut self, name: Name) {
+        let stale = self.staleness();
         for number in 0..self.builds.len() {
-            for (data, read) in self.builds[number].inputs.upstream.clone() {
-                if let Data::Partition(input) = data
-                    && input.pipeline == name
-                {
-                    let is_outdated = self.latest(input) != read
-                        || read.is_some_and(|read| stale.contains(&read.build));
-                    self.builds[number].is_flawed |= is_outdated;
-                    self.builds[number].inputs.upstream.remove(&data);
+            let build = &self.builds[number];
+            let is_lost = |source: &BuildNo| self.builds[*source].data.pipeline() == name;
+            let lost = Vec::from_iter(build.sources().filter(is_lost));
+
+            let mut is_flawed = build.is_flawed;
+            for source in &lost {
+                is_flawed = is_flawed.or(self.is_bad(*source, &stale));
+                if build.children.contains(source) {
+                    is_flawed = is_flawed.or(self.is_replaced(*source));
                 }
             }
+            for (input, read) in self.needed_by(build) {
+                if input.pipeline == name {
+                    is_flawed = is_flawed.or(self.has_changed(input, read));
+                }
+            }
+
+            let build = &mut self.builds[number];
+            if build.data.pipeline() == name {
+                build.is_forgotten = true;
+                is_flawed = stale[number];
+            }
+            build.is_flawed = is_flawed;
+            build.inputs.forget(name);
+            build.results.retain(|result| !lost.contains(result));
+            build.children.retain(|child| !lost.contains(child));
+            build.forgotten.extend(lost);
         }
         self.pipelines.remove(name);
     }
@@ -218,8 +316,16 @@ impl Model {
         pipeline.arrivals.entry(partition).or_default().push(moment);
     }
 
-    /// A run with the parameter `target` leaves the queue. None if it does not count.
-    pub fn start(&mut self, data: Data, target: Name, now: Time) -> Option<BuildNo> {
+    /// A run of the version `code` with the parameter `target` leaves the queue. None if it does not
+    /// count.
+    pub fn start(
+        &mut self,
+        data: Data,
+        version: u32,
+        code: &Definition,
+        target: Name,
+        now: Time,
+    ) -> Option<BuildNo> {
         let definition = self.definition(data.pipeline())?;
         if target != definition.target {
             return None;
@@ -227,21 +333,45 @@ impl Model {
         let inputs = match data {
             Data::Whole(_) => Inputs::default(),
             Data::Partition(partition)
-                if definition.has(partition) && now >= partition.period.end =>
+                if definition.has_period(partition.period)
+                    && self.can_be_built(partition)
+                    && now >= partition.period.end =>
             {
                 self.inputs(partition)
             }
             Data::Partition(_) => return None,
         };
 
-        let mut ancestors = SortedSet::new();
-        for version in inputs.upstream.values().flatten() {
-            ancestors.insert(version.build);
-            ancestors.extend(&self.builds[version.build].ancestors);
+        // Its inputs are those of the current version, which the code of another need not read.
+        let has_other_inputs = code.upstream != definition.upstream;
+        let mut results = Vec::new();
+        for (input, read) in &inputs.upstream {
+            if let (Data::Whole(name), Some(read)) = (input, read)
+                && code.upstream.iter().any(|entry| entry.pipeline == *name)
+            {
+                results.push(read.build);
+            }
         }
-        let is_invalidated = |other: &BuildNo| self.builds[*other].outcome == Outcome::Invalidated;
-        let is_flawed = !inputs.have_succeeded() || ancestors.iter().any(is_invalidated);
+        let lacked_input = !inputs.have_succeeded();
 
+        let number = self.add_build(data, now);
+        let build = &mut self.builds[number];
+        build.version = Some(version);
+        build.has_run = true;
+        build.inputs = inputs;
+        build.results = results;
+        build.lacked_input = lacked_input;
+        build.is_flawed = Answer::Either.and(has_other_inputs).or(lacked_input);
+
+        let pipeline = self.pipeline_mut(data.pipeline());
+        pipeline.builds.entry(data).or_default().push(number);
+        if let Data::Partition(partition) = data {
+            self.retract_stale_alert(partition);
+        }
+        Some(number)
+    }
+
+    fn add_build(&mut self, data: Data, now: Time) -> BuildNo {
         let started = self.moment(now);
         let number = self.builds.len();
         self.builds.push(Build {
@@ -249,16 +379,89 @@ impl Model {
             succeeded: None,
             outcome: Outcome::Running,
             data,
-            is_flawed,
-            inputs,
-            ancestors,
+            version: None,
+            has_run: false,
+            extract: number,
+            inputs: Inputs::default(),
+            lacked_input: false,
+            results: Vec::new(),
+            children: Vec::new(),
+            is_child: false,
+            parent: None,
+            forgotten: Vec::new(),
+            is_forgotten: false,
+            is_flawed: Answer::No,
+            value: None,
         });
-        let builds = &mut self.pipeline_mut(data.pipeline()).builds;
-        builds.entry(data).or_default().push(number);
-        Some(number)
+        number
+    }
+
+    /// Returns false if the partition is built or adopted already, and so stays as it is.
+    pub fn adopt(&mut self, partition: Partition, now: Time) -> bool {
+        if self.latest(partition).is_some() {
+            return false;
+        }
+        let number = self.add_build(Data::Partition(partition), now);
+        self.succeed(number, now);
+        self.pipeline_mut(partition.pipeline)
+            .adopted
+            .insert(partition, number);
+        true
+    }
+
+    /// Returns false if the partition is not adopted, or has been built since.
+    pub fn undo_adoption(&mut self, partition: Partition) -> bool {
+        if !self.builds_of(Data::Partition(partition)).is_empty() {
+            return false;
+        }
+        let Some(adoption) = self
+            .pipeline_mut(partition.pipeline)
+            .adopted
+            .remove(&partition)
+        else {
+            return false;
+        };
+        self.builds[adoption].outcome = Outcome::Invalidated;
+        true
+    }
+
+    pub fn remove_run(&mut self, build: BuildNo) {
+        self.builds[build].has_run = false;
+    }
+
+    /// A run that has just started is the child of another. None stands for a run that does not
+    /// count, of which the model knows nothing.
+    pub fn link(&mut self, parent: Option<BuildNo>, child: Option<BuildNo>) {
+        if let Some(child) = child {
+            let data = self.builds[child].data;
+            if let [.., previous, _] = self.builds_of(data) {
+                let extract = self.builds[*previous].extract;
+                self.builds[child].extract = extract;
+            }
+            self.builds[child].is_child = true;
+            self.builds[child].parent = parent;
+        }
+        match (parent, child) {
+            (Some(parent), Some(child)) => self.builds[parent].children.push(child),
+            (Some(only), None) | (None, Some(only)) => {
+                let build = &mut self.builds[only];
+                build.is_flawed = build.is_flawed.or(Answer::Either);
+            }
+            (None, None) => {}
+        }
+    }
+
+    /// A reference of a build is resolved.
+    pub fn read_result(&mut self, reader: BuildNo, result: BuildNo) {
+        if self.builds[result].is_forgotten {
+            self.builds[reader].forgotten.push(result);
+        } else {
+            self.builds[reader].results.push(result);
+        }
     }
 
     pub fn succeed(&mut self, build: BuildNo, now: Time) {
+        self.builds[build].value = Some(self.value_of(&self.builds[build]));
         self.builds[build].succeeded = Some(self.moment(now));
         self.builds[build].outcome = Outcome::Succeeded;
     }
@@ -270,12 +473,6 @@ impl Model {
 
     pub fn invalidate(&mut self, build: BuildNo) {
         self.builds[build].outcome = Outcome::Invalidated;
-        for other in &mut self.builds {
-            // One that a user has invalidated already was bad for a reason of its own.
-            if other.ancestors.contains(&build) && other.outcome != Outcome::Invalidated {
-                other.is_flawed = true;
-            }
-        }
     }
 
     /// A leader has seen a partition ready. Its `catch_up` never starts again.
@@ -290,6 +487,12 @@ impl Model {
         self.pipeline_mut(partition.pipeline)
             .alerted
             .insert((partition, alert));
+    }
+
+    /// The partition is alerted again when it next becomes stale.
+    pub fn retract_stale_alert(&mut self, partition: Partition) {
+        let pipeline = self.pipeline_mut(partition.pipeline);
+        pipeline.alerted.remove(&(partition, Alert::Stale));
     }
 
     /// Takes back what a clock that was ahead has noticed about the periods from `start` on.
@@ -314,6 +517,10 @@ impl Model {
     fn pipeline_mut(&mut self, name: Name) -> &mut Pipeline {
         self.pipelines.get_mut(name).expect("it is deployed")
     }
+
+    fn versions_mut(&mut self, name: Name) -> &mut Versions {
+        self.versions.get_mut(name).expect("it is deployed")
+    }
 }
 
 /// What follows from it.
@@ -322,23 +529,66 @@ impl Model {
         Some(&self.pipelines.get(name)?.definition)
     }
 
+    pub fn is_withdrawn(&self, name: Name) -> bool {
+        self.withdrawn.contains(name)
+    }
+
+    pub fn may_run(&self, name: Name, version: u32) -> bool {
+        self.versions
+            .get(name)
+            .is_none_or(|versions| versions.may_run(version))
+    }
+
+    pub fn is_built(&self, partition: Partition) -> bool {
+        self.latest(partition).is_some()
+    }
+
+    pub fn is_built_by_rolled_back_version(&self, partition: Partition) -> bool {
+        let latest = self.latest(partition);
+        latest.is_some_and(|latest| self.is_rolled_back(&self.builds[latest.build]))
+    }
+
+    /// The latest build of a partition with all that it rests on, to explain a failure.
+    pub fn describe(&self, partition: Partition) -> String {
+        let stale = self.staleness();
+        let mut pending = Vec::from_iter(self.latest(partition).map(|latest| latest.build));
+        let mut lines = SortedMap::new();
+        while let Some(number) = pending.pop() {
+            let build = &self.builds[number];
+            let line = format!(
+                "build {number}, stale: {:?}, rolled back: {}, {build:?}\n",
+                stale[number],
+                self.is_rolled_back(build)
+            );
+            if lines.insert(number, line).is_none() {
+                pending.extend(build.sources());
+                pending.extend(self.builds_of(build.data).last());
+            }
+        }
+        lines.into_values().collect()
+    }
+
     /// The verdicts on all partitions that have begun.
     pub fn verdicts(&self, now: Time) -> SortedMap<Partition, Verdict> {
-        let stale = self.stale_builds();
+        let stale = self.staleness();
         let mut verdicts = SortedMap::new();
         for Pipeline { definition, .. } in self.pipelines.values() {
-            for partition in definition.partitions_in(definition.from, now + 1) {
-                verdicts.insert(partition, self.verdict(partition, &stale, now));
+            for period in definition.periods_in(definition.from, now + 1) {
+                for partition in self.with_each_key(definition.name, period) {
+                    if self.can_be_built(partition) {
+                        verdicts.insert(partition, self.verdict(partition, &stale, now));
+                    }
+                }
             }
         }
         verdicts
     }
 
-    fn verdict(&self, partition: Partition, stale: &SortedSet<BuildNo>, now: Time) -> Verdict {
+    fn verdict(&self, partition: Partition, stale: &[Answer], now: Time) -> Verdict {
         let is_late = self.is_late(partition, now);
         let Some(latest) = self.latest(partition) else {
             let status = self.status_without_build(partition, now);
-            let should_start = matches!(status, Status::Ready(_));
+            let should_start = matches!(status, Status::Ready(_)).into();
             return Verdict {
                 status,
                 is_late,
@@ -349,17 +599,19 @@ impl Model {
         let status = match latest.outcome {
             Outcome::Running => Status::Running,
             Outcome::Failed | Outcome::Invalidated | Outcome::TooEarly => Status::Failed,
-            Outcome::Succeeded if stale.contains(&latest.build) => Status::Stale,
-            Outcome::Succeeded => Status::Done,
+            Outcome::Succeeded => match stale[latest.build] {
+                Answer::No => Status::Done,
+                Answer::Either => Status::DoneOrStale,
+                Answer::Yes => Status::Stale,
+            },
         };
         let refresh = self.pipelines[partition.pipeline].definition.refresh;
         let end = partition.period.end;
-        let build = &self.builds[latest.build];
-        let should_start = refresh.is_some_and(|window| (end..=end + window).contains(&now))
-            && status != Status::Running
-            && (self.has_differing_input(build) || self.has_replacement_input(build))
-            && self.inputs(partition).have_succeeded()
-            && !self.has_stale_input(&self.inputs(partition), stale);
+        let should_start = if refresh.is_some_and(|window| (end..=end + window).contains(&now)) {
+            self.is_refreshed(partition, latest.build, stale)
+        } else {
+            Answer::No
+        };
         Verdict {
             status,
             is_late,
@@ -384,7 +636,7 @@ impl Model {
         }
         let lacks_object =
             definition.needs_object && !pipeline.first_object.contains_key(&partition);
-        if lacks_object || !self.inputs(partition).have_succeeded() {
+        if lacks_object || !self.awaited_inputs(partition).have_succeeded() {
             return Status::Waiting;
         }
 
@@ -431,30 +683,52 @@ impl Model {
         let expectation = self.pipelines[partition.pipeline]
             .expected
             .get(&partition.key);
-        expectation.is_some_and(|expectation| partition.period.start >= expectation.first_start)
+        self.is_required(partition)
+            && expectation
+                .is_some_and(|expectation| partition.period.start >= expectation.first_start)
     }
 
     /// New data for an old period flows downstream, although a deploy starts no history. A success
     /// of a pipeline without partitions is not such data: it would start all of the history. Nor is
-    /// a part of a window whose other part never comes.
+    /// a part of a window whose other part never comes, or is adopted later. Before the start of a
+    /// key, only data of that key counts.
     fn has_input_since_deploy(&self, partition: Partition) -> bool {
         let pipeline = &self.pipelines[partition.pipeline];
-        let mut moments = self.arrivals(partition).to_vec();
-        let inputs = self.inputs(partition).upstream;
-        let absent = inputs.keys().filter(|data| self.never_comes(**data));
-        let incomplete: SortedSet<Name> = absent.map(|data| data.pipeline()).collect();
-        for (data, version) in inputs {
-            if let Data::Partition(input) = data
-                && input.pipeline != partition.pipeline
+        let is_required = self.is_required(partition);
+        let mut moments = Vec::new();
+        if is_required {
+            moments.extend_from_slice(self.arrivals(partition));
+        }
+        let inputs = self.awaited_inputs(partition);
+        let mut incomplete = self.never_complete(&inputs);
+        incomplete.extend(self.without_results(partition));
+
+        let mut since = pipeline.expected[&partition.key].deployed.order;
+        for (input, version) in inputs.partitions() {
+            let Some(version) = version.filter(|version| version.outcome == Outcome::Succeeded)
+            else {
+                continue;
+            };
+            let build = &self.builds[version.build];
+            if build.is_adoption() {
+                since = since.max(build.started.order);
+            } else if input.pipeline != partition.pipeline
                 && !incomplete.contains(input.pipeline)
-                && let Some(version) = version
-                && version.outcome == Outcome::Succeeded
+                && (is_required || input.key.is_some())
             {
-                moments.extend(self.builds[version.build].succeeded);
+                moments.extend(build.succeeded);
             }
         }
-        let deployed = pipeline.expected[&partition.key].deployed;
-        moments.iter().any(|moment| moment.order > deployed.order)
+        moments.iter().any(|moment| moment.order > since)
+    }
+
+    /// Whether it has ever had data.
+    fn was_delivered(&self, partition: Partition) -> bool {
+        let mut builds = self.builds_of(Data::Partition(partition)).iter();
+        builds.any(|build| self.builds[*build].succeeded.is_some())
+            || self.pipelines[partition.pipeline]
+                .adopted
+                .contains_key(&partition)
     }
 
     fn is_late(&self, partition: Partition, now: Time) -> bool {
@@ -462,12 +736,9 @@ impl Model {
         let Some(deadline) = definition.deadline else {
             return false;
         };
-        let builds = self.builds_of(Data::Partition(partition));
         self.is_expected(partition)
             && now >= definition.due_time(partition.period) + deadline
-            && builds
-                .iter()
-                .all(|build| self.builds[*build].succeeded.is_none())
+            && !self.was_delivered(partition)
     }
 
     /// What somebody must have been told about a partition.
@@ -483,113 +754,16 @@ impl Model {
         if verdict.status == Status::Waiting
             && self.is_expected(partition)
             && now >= definition.due_time(partition.period)
-            && self
-                .inputs(partition)
-                .upstream
-                .into_keys()
-                .any(|input| self.never_comes(input))
+            && !self
+                .never_complete(&self.awaited_inputs(partition))
+                .is_empty()
         {
             alerts.push(Alert::WaitsForHistory);
         }
+        if verdict.status == Status::Stale && now >= partition.period.end {
+            alerts.push(Alert::Stale);
+        }
         alerts
-    }
-
-    fn never_comes(&self, input: Data) -> bool {
-        match input {
-            Data::Whole(name) => !self.pipelines.contains_key(name),
-            Data::Partition(partition) => {
-                self.latest(partition).is_none() && !self.is_expected(partition)
-            }
-        }
-    }
-
-    /// What a build of this partition would read if it started now.
-    pub fn inputs(&self, partition: Partition) -> Inputs {
-        let definition = &self.pipelines[partition.pipeline].definition;
-        let periods = definition.periods.expect("it has partitions");
-        let mut upstream = SortedMap::new();
-        for entry in &definition.upstream {
-            let other = self.definition(entry.pipeline);
-            let Some(other) = other.filter(|other| other.periods.is_some()) else {
-                let version = self.latest_result(entry.pipeline, partition.period.end);
-                upstream.insert(Data::Whole(entry.pipeline), version);
-                continue;
-            };
-
-            let last = periods.shift(partition.period, entry.offset);
-            let first = periods.shift(last, 1 - entry.window);
-            for input in other.partitions_in(first.start, last.end) {
-                if input.key == partition.key || input.key.is_none() || partition.key.is_none() {
-                    upstream.insert(Data::Partition(input), self.latest(input));
-                }
-            }
-        }
-        let arrivals = self.arrivals(partition).len();
-        Inputs { upstream, arrivals }
-    }
-
-    /// Whether a build of this partition would read exactly what its latest build has read.
-    pub fn would_repeat(&self, partition: Partition) -> bool {
-        let build = self
-            .latest(partition)
-            .map(|latest| &self.builds[latest.build]);
-        build.is_some_and(|build| build.inputs == self.inputs(partition))
-    }
-
-    /// A build reads only builds that have started before it, so one pass finds all stale ones.
-    fn stale_builds(&self) -> SortedSet<BuildNo> {
-        let mut stale = SortedSet::new();
-        for (number, build) in self.builds.iter().enumerate() {
-            if build.is_flawed
-                || self.has_differing_input(build)
-                || self.has_stale_input(&build.inputs, &stale)
-            {
-                stale.insert(number);
-            }
-        }
-        stale
-    }
-
-    fn has_stale_input(&self, inputs: &Inputs, stale: &SortedSet<BuildNo>) -> bool {
-        inputs
-            .upstream
-            .values()
-            .flatten()
-            .any(|version| stale.contains(&version.build))
-    }
-
-    fn has_differing_input(&self, build: &Build) -> bool {
-        let Data::Partition(partition) = build.data else {
-            return false;
-        };
-        let mut upstream = build.inputs.upstream.iter();
-        let has_other_version = upstream.any(|(data, read)| match data {
-            Data::Partition(input) => self.latest(*input) != *read,
-            Data::Whole(_) => false,
-        });
-        has_other_version || self.arrivals(partition).len() != build.inputs.arrivals
-    }
-
-    /// A newer success of a pipeline without partitions matters only to a build that is flawed.
-    /// So does the deploy of an upstream pipeline that did not exist.
-    fn has_replacement_input(&self, build: &Build) -> bool {
-        let is_newer = |name: Name| {
-            let result = self.latest_result(name, Time::MIN);
-            let success = result.and_then(|result| self.builds[result.build].succeeded);
-            let created = self.pipelines.get(name).map(|pipeline| pipeline.created);
-            success
-                .or(created)
-                .is_some_and(|moment| moment.order > build.started.order)
-        };
-        let entries = &self.pipelines[build.data.pipeline()].definition.upstream;
-        build.is_flawed
-            && entries.iter().any(|entry| {
-                build
-                    .inputs
-                    .upstream
-                    .contains_key(&Data::Whole(entry.pipeline))
-                    && is_newer(entry.pipeline)
-            })
     }
 
     /// What a pipeline without partitions has for a reader whose period ends at `end`.
@@ -604,7 +778,15 @@ impl Model {
     }
 
     fn latest(&self, partition: Partition) -> Option<Version> {
-        let build = self.builds_of(Data::Partition(partition)).last()?;
+        let adoption = self
+            .pipelines
+            .get(partition.pipeline)?
+            .adopted
+            .get(&partition);
+        let build = self
+            .builds_of(Data::Partition(partition))
+            .last()
+            .or(adoption)?;
         Some(self.version(*build))
     }
 
@@ -626,11 +808,19 @@ impl Model {
     }
 }
 
-impl Inputs {
-    pub fn have_succeeded(&self) -> bool {
-        let is_success = |version: Version| version.outcome == Outcome::Succeeded;
-        self.upstream
-            .values()
-            .all(|version| version.is_some_and(is_success))
+impl Build {
+    fn is_adoption(&self) -> bool {
+        self.version.is_none()
     }
+
+    /// The builds that it has read.
+    fn sources(&self) -> impl Iterator<Item = BuildNo> {
+        let upstream = self.inputs.partitions().filter_map(|(_, read)| read);
+        let others = self.results.iter().chain(&self.children).copied();
+        upstream.map(|read| read.build).chain(others)
+    }
+}
+
+fn is_success(version: Option<Version>) -> bool {
+    version.is_some_and(|version| version.outcome == Outcome::Succeeded)
 }

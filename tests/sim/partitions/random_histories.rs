@@ -39,7 +39,7 @@ struct History {
 impl History {
     fn step(&mut self) {
         let world = &mut self.world;
-        match self.random.below(100) {
+        match self.random.below(102) {
             0..32 => self.user_acts(),
             32..45 => world.lead(),
             45..52 => self.overtake_leader(),
@@ -62,7 +62,12 @@ impl History {
                     self.world.invalidate(build);
                 }
             }
-            _ => self.change_quota(),
+            99 => self.change_quota(),
+            _ => {
+                if let Some(build) = self.draw_archived_run() {
+                    self.world.expire(&build.run);
+                }
+            }
         }
     }
 
@@ -105,6 +110,7 @@ impl History {
     fn retry(&mut self) {
         if let Some(build) = self.draw_archived_run()
             && self.world.history[&build].partition.is_some()
+            && !self.world.judge.requests.removed.contains(&build.run)
         {
             let world = &mut self.world;
             let command =
@@ -157,14 +163,21 @@ impl History {
 #[test]
 fn random_histories_agree_with_the_model() {
     let cases = [
+        "adoptions",
         "alerts",
         "automatic builds",
         "automatic rebuilds",
         "backfilled builds",
+        "children",
+        "done partitions",
         "invalidations",
         "missing partitions",
+        "references",
         "refused launches",
+        "releases",
+        "removed runs",
         "retries",
+        "rollbacks",
         "runs that do not count",
         "stale partitions",
     ];

@@ -6,11 +6,13 @@
 use std::sync::Arc;
 
 use dagmar_automation::deployment::{
-    Activation, BackfillChange, BackfillRequest, Launch, NewObject, NewVersion, ObjectBatch,
-    ObjectId, PipelineChange, PipelineVersion, first_expected, parameters_digest,
+    Activation, AdoptionAction, AdoptionChange, BackfillChange, BackfillRequest, Launch,
+    Membership, NewObject, NewVersion, ObjectBatch, ObjectId, PipelineChange, PipelineUpdate,
+    PipelineVersion, ReleaseAction, ReleaseChange, ReleaseOrigin, first_expected,
+    parameters_digest,
 };
-use dagmar_common::collections::SortedMap;
-use dagmar_common::context::{RunContext, RunDeployment, TriggerKind};
+use dagmar_common::collections::{SortedMap, SortedSet};
+use dagmar_common::context::{ParentRun, RunContext, RunDeployment, TriggerKind};
 use dagmar_common::graph::{self, Graph};
 use dagmar_common::ids::{Digest, RequestId, RunId};
 use dagmar_common::logical_time;
@@ -20,7 +22,9 @@ use dagmar_common::value::Value;
 use dagmar_coordinator_core::State;
 use dagmar_coordinator_core::command::Command;
 use dagmar_core_common::payload::{Payload, encode_parameters};
+use dagmar_interpreter::query::{DecisionKind, DecisionRequest};
 use dagmar_interpreter::retry;
+use dagmar_interpreter::rules::NodeDecision;
 use dagmar_reconciler::Reconciler;
 use dagmar_record::Submission;
 use dagmar_scheduler::command::{HistoryLookup, ImportRun, SubmitRun};
@@ -28,11 +32,13 @@ use dagmar_scheduler::command::{HistoryLookup, ImportRun, SubmitRun};
 use super::calendar::{DAY, Time};
 use super::definition::{Definition, Name, Partition};
 use super::model::Data;
+use super::references;
 use super::translation::{
     self, KEY_PARAMETER, OBJECTS_URL, PERIOD_PARAMETER, partition_id, wall_time,
 };
 
-const PIPELINE: &str = "steps: {work: {command: [work]}}";
+/// No pipeline here has more steps.
+const STEPS_MAX: u32 = 8;
 /// Above the request ids of the simulator's other clients.
 const FIRST_REQUEST: u128 = 1 << 101;
 /// Later than every deploy, so that all objects are new.
@@ -41,7 +47,6 @@ const OBJECT_TIME: Time = 1_000 * DAY;
 #[derive(Debug)]
 pub struct Deploy {
     pub definition: Definition,
-    pub requested: Time,
     graph: Graph,
 }
 
@@ -49,6 +54,7 @@ pub struct Deploy {
 pub struct RunRequest {
     pub data: Data,
     pub target: Name,
+    pub deploy: Arc<Deploy>,
     submit: SubmitRun,
 }
 
@@ -57,7 +63,12 @@ pub struct Requests {
     count: u128,
     /// By the digest of the version's template.
     pub deploys: SortedMap<Digest, Arc<Deploy>>,
+    /// When each deploy or rollback was requested.
+    pub times: SortedMap<RequestId, Time>,
     pub runs: SortedMap<RunId, RunRequest>,
+    pub adoptions: Vec<(AdoptionChange, Vec<Partition>)>,
+    /// The runs that retention has removed.
+    pub removed: SortedSet<RunId>,
 }
 
 impl Deploy {
@@ -88,39 +99,146 @@ impl Requests {
 
     pub fn deploy(&mut self, state: &State, definition: Definition, now: Time) -> Command {
         let name = definition.name;
-        let settings = translation::settings(&definition);
-        let mut graph = dagmar_compiler::compile("pipeline.yaml", PIPELINE)
+        let request = self.request_at(now);
+        let activation = self.new_version(state, definition, request);
+        change(name, PipelineChange::Activate(activation))
+    }
+
+    pub fn roll_back(
+        &mut self,
+        state: &State,
+        name: Name,
+        version: u32,
+        vouched_by: Option<String>,
+        now: Time,
+    ) -> Command {
+        let request = self.request_at(now);
+        let activation = self.old_version(state, name, version, vouched_by, request);
+        change(name, PipelineChange::Activate(activation))
+    }
+
+    /// Deploys a directory with these pipelines, and withdraws the others of earlier releases.
+    pub fn release(&mut self, state: &State, definitions: Vec<Definition>, now: Time) -> Command {
+        let request = self.request_at(now);
+        let mut updates = SortedMap::new();
+        for (name, pipeline) in state.within_default().deployments().iter() {
+            if pipeline.rollout.membership == Membership::Released {
+                updates.insert(
+                    name.clone(),
+                    update(state, name, None, Membership::Withdrawn),
+                );
+            }
+        }
+        for definition in definitions {
+            let name = definition.name;
+            let current = self.current(state, name);
+            let is_changed = current.is_none_or(|current| current.definition != definition);
+            let activation = is_changed.then(|| self.new_version(state, definition, request));
+            updates.insert(
+                name.into(),
+                update(state, name, activation, Membership::Released),
+            );
+        }
+        let action = ReleaseAction::Deploy(ReleaseOrigin::default());
+        release(state, request, action, updates)
+    }
+
+    /// None if there is no release, or one of its pipelines has changed since.
+    pub fn roll_back_release(
+        &mut self,
+        state: &State,
+        vouched_by: Option<String>,
+        now: Time,
+    ) -> Option<Command> {
+        let request = self.request_at(now);
+        let deployments = state.within_default().deployments();
+        let latest = deployments.releases().in_effect().next()?;
+        let mut updates = SortedMap::new();
+        for (name, transition) in &latest.transitions {
+            let current = current_number(state, name)?;
+            if current != transition.after.version {
+                return None;
+            }
+            let target = transition.undone();
+            let activation = (current != target.version).then(|| {
+                self.old_version(state, name, target.version, vouched_by.clone(), request)
+            });
+            updates.insert(
+                name.clone(),
+                update(state, name, activation, target.membership),
+            );
+        }
+        let action = ReleaseAction::RollBack {
+            number: latest.number,
+            vouched_by,
+        };
+        Some(release(state, request, action, updates))
+    }
+
+    fn request_at(&mut self, now: Time) -> RequestId {
+        let request = self.next_id();
+        self.times.insert(request, now);
+        request
+    }
+
+    fn new_version(
+        &mut self,
+        state: &State,
+        definition: Definition,
+        request: RequestId,
+    ) -> Activation {
+        let mut graph = dagmar_compiler::compile("pipeline.yaml", &source(&definition))
             .graph
             .expect("it is valid");
-        graph.settings = settings.clone();
-
-        let request = self.next_id();
-        let template = Digest::of(&request.0.to_le_bytes());
+        graph.settings = translation::settings(&definition);
+        let template = Digest::of(&self.next_id().0.to_le_bytes());
         let version = PipelineVersion {
             template,
-            parameters: parameters_digest(&settings, &parameters(definition.target)),
+            parameters: parameters_digest(&graph.settings, &parameters(definition.target)),
             ..PipelineVersion::default()
         };
-        let activation = Activation {
+
+        let deploy = Arc::new(Deploy { definition, graph });
+        self.deploys.insert(template, deploy.clone());
+        self.activation(state, &deploy, NewVersion::Deployed(version), request)
+    }
+
+    fn old_version(
+        &self,
+        state: &State,
+        name: &str,
+        number: u32,
+        vouched_by: Option<String>,
+        request: RequestId,
+    ) -> Activation {
+        let pipeline = state.within_default().deployments().get(name);
+        let template = pipeline.expect("it is deployed").versions[&number].template;
+        let version = NewVersion::RolledBack { number, vouched_by };
+        self.activation(state, &self.deploys[&template], version, request)
+    }
+
+    fn activation(
+        &self,
+        state: &State,
+        deploy: &Deploy,
+        version: NewVersion,
+        request: RequestId,
+    ) -> Activation {
+        let settings = deploy.graph.settings.clone();
+        let now = wall_time(self.times[&request]);
+        Activation {
             request,
-            replaces: current_number(state, name),
-            version: NewVersion::Deployed(version),
+            replaces: current_number(state, deploy.definition.name),
+            version,
             description: String::new(),
-            first_expected: first_expected(&settings, wall_time(now)).expect("the zone exists"),
+            first_expected: first_expected(&settings, now).expect("the zone exists"),
             settings,
+            // As if a step had generated them, so that no deploy is refused for a cycle of children.
             children: Vec::new(),
             next_time: None,
             objects: None,
             reset: true,
-        };
-
-        let deploy = Deploy {
-            definition,
-            requested: now,
-            graph,
-        };
-        self.deploys.insert(template, Arc::new(deploy));
-        change(name, PipelineChange::Activate(activation))
+        }
     }
 
     /// Reports a new or replaced object.
@@ -146,6 +264,17 @@ impl Requests {
 
     /// `dagmar run NAME -p target=…`
     pub fn manual_run(&mut self, state: &State, data: Data, target: Name, now: Time) -> Command {
+        self.run(state, data, target, None, now)
+    }
+
+    fn run(
+        &mut self,
+        state: &State,
+        data: Data,
+        target: Name,
+        parent: Option<ParentRun>,
+        now: Time,
+    ) -> Command {
         let name = data.pipeline();
         let deploy = self.current(state, name).expect("it is deployed");
         let mut submission = self.template(target);
@@ -165,19 +294,25 @@ impl Requests {
                     .map(|key| (KEY_PARAMETER.into(), Value::text(key))),
             );
         }
+        let trigger = match parent {
+            Some(_) => TriggerKind::Parent,
+            None => TriggerKind::Manual,
+        };
         context.deployment = Some(RunDeployment {
             pipeline: name.into(),
             version: current_number(state, name).expect("it is deployed"),
-            trigger: TriggerKind::Manual.into(),
+            trigger: trigger.into(),
+            parent,
             ..RunDeployment::default()
         });
         logical_time::bind(&deploy.graph, parameters, context, wall_time(now))
             .expect("the partition exists");
 
-        let submit = encode(state, &deploy, &submission);
+        let submit = encode(state, &deploy, submission);
         self.remember(RunRequest {
             data,
             target,
+            deploy,
             submit,
         })
     }
@@ -193,6 +328,7 @@ impl Requests {
         deployment.trigger = TriggerKind::Manual.into();
         deployment.plan = None;
         deployment.backfill = None;
+        deployment.parent = None;
 
         submit.context = context.to_bytes().to_vec();
         submit.request = self.next_id();
@@ -211,8 +347,9 @@ impl Requests {
         reconciler: &Reconciler,
         request: BackfillRequest,
     ) -> Option<Command> {
-        let plan = Box::new(reconciler.plan_backfill(request).ok()?.plan);
-        if plan.target_count() == 0 {
+        let preview = reconciler.plan_backfill(request).ok()?;
+        let plan = Box::new(preview.plan);
+        if plan.target_count() == 0 || !preview.missing_results.is_empty() {
             return None;
         }
         let request = self.next_id();
@@ -221,6 +358,35 @@ impl Requests {
                 .into_command(Namespace::DEFAULT)
                 .into(),
         )
+    }
+
+    /// Adopts consecutive partitions of one key, or undoes that. The reconciler must be up to date.
+    pub fn adoption(
+        &mut self,
+        state: &State,
+        reconciler: &Reconciler,
+        mut partitions: Vec<Partition>,
+        action: AdoptionAction,
+    ) -> Option<Command> {
+        let first = *partitions.first()?;
+        let deploy = self.current(state, first.pipeline)?;
+        let range = format!(
+            "{}..{}",
+            deploy.label(first),
+            deploy.label(*partitions.last()?)
+        );
+        let keys = Vec::from_iter(first.key.map(str::to_owned));
+        let preview = reconciler.plan_adoption(first.pipeline, &range, &keys, action);
+        let adoption = preview.expect("the partitions exist").change;
+        if adoption.action != AdoptionAction::Undo {
+            // Partitions before the start of their key are left out.
+            let pipeline = state.within_default().deployments().get(first.pipeline)?;
+            let calendar = deploy.calendar();
+            partitions
+                .retain(|partition| pipeline.is_required(&partition_id(&calendar, *partition)));
+        }
+        self.adoptions.push((adoption.clone(), partitions));
+        Some(change(first.pipeline, PipelineChange::Adopt(adoption)))
     }
 
     /// All that a leader proposes in one round, after it has updated its reconciler.
@@ -233,7 +399,40 @@ impl Requests {
         for launch in reconciler.launches() {
             commands.push(self.launch(state, reconciler, &launch));
         }
+        for run in state.runs() {
+            if !self.runs.contains_key(run.run_id()) {
+                continue;
+            }
+            let number = run.number();
+            if state.run_awaiting_references(number).is_some() {
+                commands.push(references::resolve(self, state, number));
+            }
+            for request in (0..STEPS_MAX).filter_map(|row| state.decision_request(number, row)) {
+                commands.push(self.start_child(state, request));
+            }
+        }
         commands
+    }
+
+    fn start_child(&mut self, state: &State, request: DecisionRequest) -> Command {
+        let DecisionKind::Child(child) = request.kind else {
+            panic!("{request:?} asks for no child");
+        };
+        let Data::Partition(parent) = self.runs[&RunId::new(&child.parent.run_id)].data else {
+            panic!("only partitions have children");
+        };
+        if let Some(deploy) = self.current(state, &child.pipeline)
+            && let Some(data) = child_data(parent, &deploy.definition)
+        {
+            let target = deploy.definition.target;
+            return self.run(state, data, target, Some(child.parent), parent.period.end);
+        }
+        Command::Decided {
+            run: request.run,
+            node: request.node,
+            ticket: request.ticket,
+            decision: NodeDecision::Error("the child does not exist".into()),
+        }
     }
 
     fn launch(&mut self, state: &State, reconciler: &Reconciler, launch: &Launch) -> Command {
@@ -246,10 +445,11 @@ impl Requests {
         launch
             .prepare(&mut submission, &deploy.graph, reconciler.now())
             .expect("the launch is valid");
-        let submit = encode(state, &deploy, &submission);
+        let submit = encode(state, &deploy, submission);
         self.remember(RunRequest {
             data,
             target,
+            deploy,
             submit,
         })
     }
@@ -282,7 +482,65 @@ pub fn set_paused(name: Name, is_paused: bool) -> Command {
     change(name, PipelineChange::Pause { by })
 }
 
-fn current_number(state: &State, name: Name) -> Option<u32> {
+fn update(
+    state: &State,
+    name: &str,
+    activation: Option<Activation>,
+    membership: Membership,
+) -> PipelineUpdate {
+    let pipeline = state.within_default().deployments().get(name);
+    PipelineUpdate {
+        before: pipeline.map(|pipeline| pipeline.rollout_state()),
+        activation,
+        membership,
+    }
+}
+
+fn release(
+    state: &State,
+    request: RequestId,
+    action: ReleaseAction,
+    updates: SortedMap<Arc<str>, PipelineUpdate>,
+) -> Command {
+    let release = ReleaseChange {
+        request,
+        action,
+        next_number: state
+            .within_default()
+            .deployments()
+            .releases()
+            .next_number(),
+        updates,
+    };
+    release.into_command(Namespace::DEFAULT).into()
+}
+
+fn source(definition: &Definition) -> String {
+    let mut text = "steps:\n".to_owned();
+    let mut needs = String::new();
+    for (index, child) in definition.children.iter().enumerate() {
+        text += &format!("  child{index}: {{type: run, pipeline: {child}, needs: [{needs}]}}\n");
+        needs = format!("child{index}");
+    }
+    text + &format!("  work: {{command: [work], needs: [{needs}]}}\n")
+}
+
+/// What a parent asks its child for: the last period that has ended with its own, and its own key if
+/// the child has that.
+fn child_data(parent: Partition, child: &Definition) -> Option<Data> {
+    if child.periods.is_none() {
+        return Some(Data::Whole(child.name));
+    }
+    let end = parent.period.end;
+    let mut partitions = child.partitions_in(end - 2 * DAY, end);
+    partitions.retain(|partition| partition.period.end <= end);
+    let best = partitions
+        .into_iter()
+        .max_by_key(|partition| (partition.period, partition.key == parent.key));
+    best.map(Data::Partition)
+}
+
+fn current_number(state: &State, name: &str) -> Option<u32> {
     Some(state.within_default().deployments().get(name)?.current)
 }
 
@@ -291,7 +549,8 @@ fn parameters(target: Name) -> Vec<(Arc<str>, Value)> {
 }
 
 /// Every submission gets a run id of its own, so a clash of ids cannot hide a doubled build.
-fn encode(state: &State, deploy: &Deploy, submission: &Submission) -> SubmitRun {
+fn encode(state: &State, deploy: &Deploy, mut submission: Submission) -> SubmitRun {
+    references::declare(&deploy.definition, &mut submission.context);
     let number = submission.request.0 - FIRST_REQUEST;
     SubmitRun {
         request: submission.request,

@@ -11,9 +11,11 @@ use super::calendar::{
     Cron, DAY, FRIDAY, HOUR, MINUTE, MONDAY, Periods, SATURDAY, SUNDAY, THURSDAY, TUESDAY, Time,
     Zone,
 };
-use super::definition::{Definition, Name, Partition, Upstream};
+use super::definition::{Definition, Name, Partition, Reference, Upstream};
 use super::model::{Alert, Data, Status};
+use super::references::set_alias;
 use super::requests::{change, set_paused};
+use super::translation::partition_id;
 use super::world::{FAILURE, World};
 
 const NOON: Time = 12 * HOUR;
@@ -65,6 +67,25 @@ impl World {
             .deploy(&self.state, definition, self.now);
         let reply = self.apply(command);
         assert!(matches!(reply, Reply::Created(_)), "{reply:?}");
+    }
+
+    fn roll_back(&mut self, name: Name, version: u32) {
+        let requests = &mut self.judge.requests;
+        let command = requests.roll_back(&self.state, name, version, None, self.now);
+        self.apply(command);
+        self.settle();
+    }
+
+    fn promote(&mut self, alias: Name, name: Name, time: Time) {
+        let rules = self.reconciler.rules(name).unwrap().unwrap();
+        let id = partition_id(rules.calendar(), self.partition(name, time));
+        let command = set_alias(
+            alias,
+            name,
+            Some(&id),
+            rules.pipeline().partitions.build(&id).unwrap(),
+        );
+        assert_eq!(self.apply(command), Reply::Done);
     }
 
     fn settle_at(&mut self, time: Time) {
@@ -393,4 +414,70 @@ fn a_key_that_comes_back_loses_no_day() {
     world.settle();
     assert!(world.was_alerted("load", THURSDAY, Alert::Missing));
     assert_eq!(world.status("load", FRIDAY), Status::Done);
+}
+
+#[test]
+fn what_a_rolled_back_version_has_built_waits_for_a_backfill() {
+    let revenue = refreshed(after("load", "revenue"));
+    let report = refreshed(after("revenue", "report"));
+    let mut world = World::with([load(), revenue.clone(), report]);
+    world.deploy(revenue);
+    world.settle_at(FRIDAY + NOON);
+
+    world.roll_back("revenue", 1);
+    world.run("load", THURSDAY);
+    assert_eq!(world.built("revenue"), [THURSDAY]);
+    assert_eq!(world.status("report", THURSDAY), Status::Stale);
+    assert!(world.was_alerted("report", THURSDAY, Alert::Stale));
+
+    world.rebuild_stale();
+    assert_eq!(world.status("report", THURSDAY), Status::Done);
+}
+
+#[test]
+fn a_score_is_stale_with_its_model_but_not_after_a_promotion() {
+    let score = Definition {
+        name: "score",
+        reference: Some(Reference::Alias("churn@prod")),
+        ..load()
+    };
+    let mut world = World::with([load(), after("load", "train"), score]);
+    world.settle_at(SATURDAY + NOON);
+    world.promote("churn@prod", "train", THURSDAY);
+    world.run("score", FRIDAY);
+    world.promote("churn@prod", "train", FRIDAY);
+    assert_eq!(world.status("score", FRIDAY), Status::Done);
+
+    world.run("load", THURSDAY);
+    assert_eq!(world.status("score", FRIDAY), Status::Stale);
+    world.run("train", THURSDAY);
+    assert_eq!(world.status("score", FRIDAY), Status::Stale);
+}
+
+#[test]
+fn a_total_needs_a_new_key_only_where_it_is_backfilled() {
+    let with_keys = |keys: &[Name]| Definition {
+        keys: keys.to_vec(),
+        ..load()
+    };
+    let mut world = World::with([with_keys(&["bolt"]), after("load", "total")]);
+    world.settle_at(SATURDAY + NOON);
+    world.deploy(with_keys(&["acme", "bolt"]));
+    world.run("load", THURSDAY);
+    assert_eq!(world.status("total", THURSDAY), Status::Stale);
+
+    world.run("total", FRIDAY);
+    assert_eq!(world.status("total", FRIDAY), Status::Done);
+}
+
+#[test]
+fn refresh_ends_although_a_parent_needs_a_dependant_of_its_child() {
+    let parent = Definition {
+        children: vec!["load"],
+        ..refreshed(after("clean", "parent"))
+    };
+    let mut world = World::with([load(), refreshed(after("load", "clean")), parent]);
+    world.settle_at(FRIDAY + NOON);
+    world.run("load", THURSDAY);
+    assert!(world.built("parent").len() <= 3);
 }

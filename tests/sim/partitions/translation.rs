@@ -1,5 +1,6 @@
 //! Translates between the terms of the model and those of the engine. It contains no rules.
 
+use dagmar_common::collections::SortedMap;
 use dagmar_common::graph::{ObjectTrigger, PipelineSettings, ScheduleTrigger, Triggers};
 use dagmar_common::partition::{
     Calendar, Dependency, KeyDimension, Mapping, PartitionId, PartitionKey, PartitionNo,
@@ -17,6 +18,7 @@ use super::model::{Alert, Status, Verdict};
 const ORIGIN: WallTime = WallTime(20_020 * DAY);
 pub const PERIOD_PARAMETER: &str = "period";
 pub const KEY_PARAMETER: &str = "customer";
+pub const KEYS: [Name; 2] = ["acme", "bolt"];
 pub const OBJECTS_URL: &str = "s3://inbox/";
 
 pub fn wall_time(time: Time) -> WallTime {
@@ -31,6 +33,11 @@ pub fn settings(definition: &Definition) -> PipelineSettings {
     let span = |length: Time| Span(length.unsigned_abs());
     let mut success: Vec<_> = definition.upstream.iter().map(dependency).collect();
     success.sort();
+    let referenced = if definition.reads_upstream_results {
+        success.clone()
+    } else {
+        Vec::new()
+    };
     let objects = definition.needs_object.then(|| ObjectTrigger {
         url: OBJECTS_URL.into(),
         poll_interval: span(MINUTE),
@@ -46,6 +53,7 @@ pub fn settings(definition: &Definition) -> PipelineSettings {
         max_runs: definition.max_runs,
         deadline: definition.deadline.map(span),
         refresh: definition.refresh.map(span),
+        referenced,
         ..PipelineSettings::default()
     }
 }
@@ -59,7 +67,7 @@ fn partitioning(definition: &Definition) -> Option<Partitioning> {
     let dimension = (!definition.keys.is_empty()).then(|| KeyDimension {
         name: KEY_PARAMETER.into(),
         keys: definition.keys.iter().copied().map(key).collect(),
-        starts: Default::default(),
+        starts: SortedMap::new(),
     });
     let mut partitioning = Partitioning {
         name: PERIOD_PARAMETER.into(),
@@ -69,7 +77,14 @@ fn partitioning(definition: &Definition) -> Option<Partitioning> {
         dimension,
     };
     let calendar = Calendar::new(&partitioning).expect("the zone exists");
-    partitioning.first = calendar.containing(wall_time(definition.from));
+    let first = calendar.containing(wall_time(definition.from));
+    let start = definition
+        .key_from
+        .map(|(name, from)| (key(name), calendar.containing(wall_time(from))));
+    partitioning.first = first;
+    if let Some(dimension) = &mut partitioning.dimension {
+        dimension.starts.extend(start);
+    }
     Some(partitioning)
 }
 
@@ -123,11 +138,7 @@ pub fn partition(definition: &Definition, id: &PartitionId) -> Partition {
             start: start_of(id.number),
             end: start_of(id.number.next()),
         },
-        key: definition
-            .keys
-            .iter()
-            .copied()
-            .find(|name| Some(key(name)) == id.key),
+        key: KEYS.into_iter().find(|name| Some(key(name)) == id.key),
     }
 }
 
@@ -145,15 +156,15 @@ pub fn verdict(status: &PartitionStatus) -> Verdict {
             PartitionState::Stale(_) => Status::Stale,
         },
         is_late: status.is_late,
-        should_start: status.start.is_some(),
+        should_start: status.start.is_some().into(),
     }
 }
 
-pub fn alert(problem: PartitionProblem) -> Option<Alert> {
+pub fn alert(problem: PartitionProblem) -> Alert {
     match problem {
-        PartitionProblem::Late => Some(Alert::Late),
-        PartitionProblem::Missed => Some(Alert::Missing),
-        PartitionProblem::Stuck => Some(Alert::WaitsForHistory),
-        PartitionProblem::Stale | PartitionProblem::RefreshBlocked => None,
+        PartitionProblem::Late => Alert::Late,
+        PartitionProblem::Missed => Alert::Missing,
+        PartitionProblem::Stuck => Alert::WaitsForHistory,
+        PartitionProblem::Stale | PartitionProblem::RefreshBlocked => Alert::Stale,
     }
 }

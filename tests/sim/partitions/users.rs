@@ -1,7 +1,9 @@
-//! What a data team does, at random: deploys, pauses, manual runs, repairs, late files and backfills.
+//! What a data team does, at random: deploys, releases, rollbacks, pauses, manual runs, repairs, late
+//! files, promotions, adoptions and backfills.
 
 use dagmar_automation::deployment::{
-    BackfillChange, BackfillFilter, BackfillRequest, BackfillScope, BackfillState, PipelineChange,
+    AdoptionAction, BackfillChange, BackfillFilter, BackfillRequest, BackfillScope, BackfillState,
+    PipelineChange,
 };
 use dagmar_common::namespace::Namespace;
 use dagmar_coordinator_core::State;
@@ -9,15 +11,18 @@ use dagmar_coordinator_core::command::Command;
 use dagmar_reconciler::Reconciler;
 
 use super::calendar::{Cron, DAY, HOUR, MINUTE, Periods, THURSDAY, Time, UNTIL_SPRING, Zone};
-use super::definition::{Definition, Name, Partition, Upstream};
+use super::definition::{Definition, Name, Partition, Reference, Upstream};
 use super::model::Data;
+use super::references::{set_alias, successes};
 use super::requests::{Deploy, Requests, change, set_paused};
+use super::translation::{KEYS, model_time};
 use crate::random::Random;
 
 /// The only pipeline without partitions.
 const RATES: Name = "rates";
-/// Each pipeline may depend on those before it, and on itself.
+/// Each pipeline may run those before it, depend on them and on itself, and refer to any.
 const PIPELINES: [Name; 5] = [RATES, "load", "clean", "sum", "report"];
+const ALIAS: Name = "model@prod";
 const ZONES: [Zone; 2] = [Zone::Utc, Zone::Oslo];
 
 #[derive(Clone, Copy)]
@@ -26,6 +31,8 @@ enum Setting {
     Keys,
     Schedule,
     Upstream,
+    References,
+    Children,
     Objects,
     CatchUp,
     Refresh,
@@ -34,11 +41,13 @@ enum Setting {
     Target,
 }
 
-const SETTINGS: [Setting; 10] = [
+const SETTINGS: [Setting; 12] = [
     Setting::Periods,
     Setting::Keys,
     Setting::Schedule,
     Setting::Upstream,
+    Setting::References,
+    Setting::Children,
     Setting::Objects,
     Setting::CatchUp,
     Setting::Refresh,
@@ -54,6 +63,12 @@ pub struct Users {
     /// With random settings, most partitions wait for something. A careful team has no history, and
     /// rarely changes a pipeline, so that its data flows all the way and is rebuilt often.
     is_careful: bool,
+    /// A team that used every feature would have hardly any partition that is done.
+    uses_references: bool,
+    uses_children: bool,
+    uses_releases: bool,
+    rolls_back: bool,
+    adopts: bool,
 }
 
 impl Users {
@@ -61,9 +76,14 @@ impl Users {
         let mut random = Random::new(seed.rotate_left(24) ^ 3);
         let start = THURSDAY + random.pick(&[0, UNTIL_SPRING]);
         Users {
-            random,
             start,
             is_careful: seed.is_multiple_of(2),
+            uses_references: random.chance(1, 2),
+            uses_children: random.chance(1, 2),
+            uses_releases: random.chance(1, 3),
+            rolls_back: random.chance(2, 3),
+            adopts: random.chance(1, 2),
+            random,
         }
     }
 
@@ -77,11 +97,25 @@ impl Users {
     ) -> Option<Command> {
         let name = self.random.pick(&PIPELINES);
         let Some(deploy) = requests.current(state, name) else {
-            return Some(requests.deploy(state, self.draw_definition(name), now));
+            let definition = self.draw_definition(name);
+            return Some(self.deploy(requests, state, definition, now));
         };
         let definition = &deploy.definition;
 
-        match self.random.below(100) {
+        match self.random.below(140) {
+            100..108 => {
+                // The settings stay, and only the code changes.
+                Some(requests.deploy(state, definition.clone(), now))
+            }
+            108..118 if self.rolls_back => self.roll_back(requests, state, name, now),
+            118..126 if self.uses_references => self.promote(state, name),
+            126..128 if self.uses_releases => Some(self.release(requests, state, name, now)),
+            128..134 if self.adopts => self.adopt(requests, state, reconciler, definition),
+            134.. if !definition.keys.is_empty() => {
+                let mut edited = definition.clone();
+                self.edit(&mut edited, Setting::Keys);
+                Some(self.deploy(requests, state, edited, now))
+            }
             0..34 if self.is_careful && self.random.chance(4, 5) => None,
             0 => Some(change(name, PipelineChange::Remove)),
             1..6 => self.cancel(requests, state),
@@ -92,7 +126,7 @@ impl Users {
                 let mut edited = definition.clone();
                 let setting = self.random.pick(&SETTINGS);
                 self.edit(&mut edited, setting);
-                Some(requests.deploy(state, edited, now))
+                Some(self.deploy(requests, state, edited, now))
             }
             22..34 => Some(set_paused(name, self.random.chance(1, 4))),
             34..44 => requests.backfill(reconciler, self.draw_backfill(&deploy, now)?),
@@ -105,6 +139,100 @@ impl Users {
                 Some(requests.manual_run(state, data, self.draw_target(), now))
             }
         }
+    }
+
+    fn deploy(
+        &mut self,
+        requests: &mut Requests,
+        state: &State,
+        definition: Definition,
+        now: Time,
+    ) -> Command {
+        if !self.uses_releases || self.random.chance(1, 2) {
+            return requests.deploy(state, definition, now);
+        }
+        let mut definitions = deployed_except(requests, state, definition.name);
+        definitions.push(definition);
+        requests.release(state, definitions, now)
+    }
+
+    /// Changes several pipelines at once, and deletes the file of one.
+    fn release(
+        &mut self,
+        requests: &mut Requests,
+        state: &State,
+        deleted: Name,
+        now: Time,
+    ) -> Command {
+        let mut definitions = deployed_except(requests, state, deleted);
+        for definition in &mut definitions {
+            if definition.name != RATES && self.random.chance(1, 2) {
+                self.edit(definition, Setting::MaxRuns);
+            }
+        }
+        requests.release(state, definitions, now)
+    }
+
+    fn roll_back(
+        &mut self,
+        requests: &mut Requests,
+        state: &State,
+        name: Name,
+        now: Time,
+    ) -> Option<Command> {
+        let pipeline = state.within_default().deployments().get(name)?;
+        let any_version = 1 + self.random.below(pipeline.versions.len()) as u32;
+        let vouched_by = self.random.chance(1, 6).then(|| "anna".to_owned());
+        match self.random.below(7) {
+            0..2 if self.uses_releases => requests.roll_back_release(state, vouched_by, now),
+            2 => Some(requests.roll_back(state, name, any_version, vouched_by, now)),
+            3 => {
+                let vouch = PipelineChange::Vouch {
+                    version: any_version,
+                    by: "anna".into(),
+                };
+                Some(change(name, vouch))
+            }
+            _ => {
+                let previous = pipeline.rollout.previous()?;
+                Some(requests.roll_back(state, name, previous, vouched_by, now))
+            }
+        }
+    }
+
+    fn adopt(
+        &mut self,
+        requests: &mut Requests,
+        state: &State,
+        reconciler: &Reconciler,
+        definition: &Definition,
+    ) -> Option<Command> {
+        if reconciler.seen() != state.within_default().deployments().stamp() {
+            return None;
+        }
+        let now = model_time(reconciler.now());
+        let last = self.draw_partition(definition, now)?;
+        let length = self.random.pick(&[DAY, 3 * DAY, 100 * DAY]);
+        let mut partitions = definition.partitions_in(last.period.end - length, last.period.end);
+        partitions.retain(|partition| partition.key == last.key && partition.period.end <= now);
+
+        let action = if self.random.chance(1, 3) {
+            AdoptionAction::Undo
+        } else {
+            AdoptionAction::Adopt {
+                author: "anna".into(),
+                reason: "built by Airflow".into(),
+            }
+        };
+        requests.adoption(state, reconciler, partitions, action)
+    }
+
+    /// Points the alias to a successful build of this pipeline.
+    fn promote(&mut self, state: &State, name: Name) -> Option<Command> {
+        let pipeline = state.within_default().deployments().get(name)?;
+        let builds = successes(pipeline);
+        let (partition, build) = builds.get(self.random.below(builds.len()))?;
+        Some(set_alias(ALIAS, name, partition.as_ref(), build))
     }
 
     fn cancel(&mut self, requests: &mut Requests, state: &State) -> Option<Command> {
@@ -135,7 +263,13 @@ impl Users {
                 deploy.label(one.min(other)),
                 deploy.label(one.max(other))
             )),
+            keys: Vec::from_iter(
+                one.key
+                    .filter(|_| self.random.chance(1, 2))
+                    .map(str::to_owned),
+            ),
             filter: self.random.pick(&filters),
+            rebuilds_inputs: self.random.chance(1, 2),
             scope: self
                 .random
                 .pick(&[BackfillScope::Selected, BackfillScope::WithDownstream]),
@@ -176,7 +310,9 @@ impl Users {
 
     fn draw_definition(&mut self, name: Name) -> Definition {
         let mut definition = Definition::unpartitioned(name);
-        if name != RATES {
+        if name == RATES {
+            self.edit(&mut definition, Setting::References);
+        } else {
             definition.from = self.start + self.random.pick(&[-3 * DAY, -DAY, 0, DAY]);
             for setting in SETTINGS {
                 self.edit(&mut definition, setting);
@@ -205,8 +341,13 @@ impl Users {
                 });
             }
             Setting::Keys => {
-                let count = random.pick(&[0, 0, 0, 1, 2]);
-                definition.keys = ["acme", "bolt"][..count].to_vec();
+                let choices: [&[Name]; 6] = [&[], &[], &[], &KEYS[..1], &KEYS[1..], &KEYS];
+                // A pipeline with keys usually keeps some.
+                let first = if definition.keys.is_empty() { 0 } else { 2 };
+                definition.keys = random.pick(&choices[first..]).to_vec();
+                let from = self.start + random.pick(&[2 * DAY, 4 * DAY]);
+                let last = definition.keys.last().copied();
+                definition.key_from = last.zip(random.chance(1, 5).then_some(from));
             }
             Setting::Schedule => {
                 let cron = Cron {
@@ -222,6 +363,19 @@ impl Users {
                 definition.schedule = random.chance(1, 2).then_some(cron);
             }
             Setting::Upstream => definition.upstream = self.draw_upstream(definition.name),
+            Setting::References if self.uses_references => {
+                let latest = Reference::Latest(random.pick(&PIPELINES));
+                let choices = [None, None, Some(Reference::Alias(ALIAS)), Some(latest)];
+                definition.reference = random.pick(&choices);
+                definition.reads_upstream_results = random.chance(1, 3);
+            }
+            Setting::Children if self.uses_children => {
+                let earlier = PIPELINES
+                    .into_iter()
+                    .take_while(|other| *other != definition.name);
+                definition.children = earlier.filter(|_| random.chance(1, 4)).collect();
+            }
+            Setting::References | Setting::Children => {}
             Setting::Objects => definition.needs_object = random.chance(1, 5),
             Setting::CatchUp => {
                 definition.catch_up = random.pick(&[None, Some(2 * HOUR), Some(DAY)])
@@ -256,6 +410,12 @@ impl Users {
         }
         entries
     }
+}
+
+fn deployed_except(requests: &Requests, state: &State, except: Name) -> Vec<Definition> {
+    let others = PIPELINES.into_iter().filter(|name| *name != except);
+    let deploys = others.filter_map(|name| requests.current(state, name));
+    deploys.map(|deploy| deploy.definition.clone()).collect()
 }
 
 /// The commands that end all pauses, of pipelines and of backfills.

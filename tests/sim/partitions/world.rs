@@ -2,8 +2,7 @@
 //!
 //! There is no network and no consensus here, so weeks pass in a fraction of a second.
 
-use dagmar_automation::command::AutomationCommand;
-use dagmar_automation::deployment::{BackfillFilter, BackfillRequest};
+use dagmar_automation::deployment::{BackfillFilter, BackfillRequest, PipelineChange};
 use dagmar_common::collections::{SortedMap, SortedSet};
 use dagmar_common::context::RunContext;
 use dagmar_common::ids::{Fence, LogIndex, RunId, Term, WorkerId};
@@ -21,6 +20,8 @@ use super::calendar::Time;
 use super::definition::Partition;
 use super::judge::Judge;
 use super::model::Status;
+use super::references::registry_change;
+use super::requests::change;
 use super::translation::wall_time;
 use crate::executor::outcome;
 use crate::scenario::state_fixture::StateFixture;
@@ -163,6 +164,7 @@ impl World {
     pub fn rebuild_stale(&mut self) {
         let request = BackfillRequest {
             filter: BackfillFilter::Stale,
+            rebuilds_inputs: true,
             max_runs: 8,
             ..BackfillRequest::default()
         };
@@ -183,10 +185,13 @@ impl World {
         }
 
         // A rebuild can start a first build downstream, which may have other inputs that are stale.
-        let stale = self.stale_partitions().intersection(&before).count();
+        let mut stale = self.stale_partitions();
+        stale.retain(|partition| {
+            before.contains(partition) && !self.judge.model.has_lasting_reason(*partition)
+        });
         assert!(
-            stale <= blocked as usize,
-            "{stale} partitions stay stale, but only {blocked} were blocked"
+            stale.len() <= blocked as usize,
+            "only {blocked} were blocked, but these stay stale: {stale:?}"
         );
     }
 
@@ -234,16 +239,34 @@ impl World {
             at: wall_time(self.now),
         };
         let builds = self.built_from(&cause);
-        for change in [
+        for recall in [
             RegistryChange::Invalidate(invalidation),
             RegistryChange::MarkStale { cause, builds },
         ] {
-            let reply = self.apply(Command::Automation(AutomationCommand::Results {
-                namespace: Namespace::DEFAULT,
-                change: Box::new(change),
-            }));
-            assert_eq!(reply, Reply::Done);
+            assert_eq!(self.apply(registry_change(recall)), Reply::Done);
         }
+    }
+
+    /// Removes an archived run as retention does, unless an alias or `@latest` points to it.
+    pub fn expire(&mut self, run: &RunId) {
+        let view = self.state.within_default();
+        let name = self.judge.requests.runs[run].data.pipeline();
+        let pipeline = view.deployments().get(name);
+        let latest = pipeline.and_then(|pipeline| pipeline.latest_success());
+        let has_alias = view
+            .results()
+            .aliases()
+            .any(|(_, target)| target.build.run == *run);
+        if has_alias || latest.is_some_and(|latest| latest.run == *run) {
+            return;
+        }
+        if let Some(pipeline) = pipeline {
+            let builds = pipeline.builds_to_remove(&|build| build.run == *run);
+            self.apply(change(name, PipelineChange::RemoveRuns(builds)));
+        }
+        self.judge.requests.removed.insert(run.clone());
+        self.apply(registry_change(RegistryChange::Forget(vec![run.clone()])));
+        self.judge.cover("removed runs");
     }
 
     /// Follows the lineage that the engine has written into the contexts of runs.
@@ -266,7 +289,7 @@ impl World {
             .collect();
         while let Some(source) = pending.pop() {
             contexts.retain(|id, context| {
-                let is_dependant = has_source(context, &source);
+                let is_dependant = has_source(context, &source) || self.are_family(id, &source);
                 if is_dependant {
                     found.push(BuildSummary::new(&id.run, id.generation, context));
                     pending.push(id.clone());
@@ -276,6 +299,11 @@ impl World {
         }
         found
     }
+
+    fn are_family(&self, one: &BuildId, other: &BuildId) -> bool {
+        let parents = &self.judge.parents;
+        parents.get(one) == Some(other) || parents.get(other) == Some(one)
+    }
 }
 
 fn has_source(context: &RunContext, wanted: &BuildId) -> bool {
@@ -283,6 +311,9 @@ fn has_source(context: &RunContext, wanted: &BuildId) -> bool {
         .deployment
         .iter()
         .flat_map(|deployment| &deployment.build);
+    let is_wanted = |run: &str, generation| BuildId::new(&RunId::new(run), generation) == *wanted;
     let mut sources = builds.flat_map(|build| &build.sources);
-    sources.any(|source| BuildId::new(&RunId::new(&source.run_id), source.generation) == *wanted)
+    let mut targets = context.reference_targets();
+    sources.any(|source| is_wanted(&source.run_id, source.generation))
+        || targets.any(|target| is_wanted(&target.run_id, target.generation))
 }
