@@ -185,18 +185,22 @@ fn a_trace_is_stable() {
         let path = TracedPath::new("out");
         trace.preconditions.push(Precondition { path, found });
     }
-    for (kind, content) in [
-        (UseKind::Read, Content::Unknown),
-        (UseKind::Query, Content::Empty),
-        (UseKind::Update, Content::Hash(digest(11))),
-        (UseKind::Append, Content::Unknown),
-        (UseKind::Write, Content::Empty),
+    for (kind, content, role) in [
+        (UseKind::Read, Content::Unknown, FileRole::Project),
+        (UseKind::Query, Content::Empty, FileRole::Project),
+        (
+            UseKind::Update,
+            Content::Hash(digest(11)),
+            FileRole::Project,
+        ),
+        (UseKind::Append, Content::Unknown, FileRole::Shared),
+        (UseKind::Write, Content::Empty, FileRole::Artifact),
     ] {
         trace.uses.push(FileUse {
             path: TracedPath::new("out"),
             kind,
             content,
-            is_artifact: kind == UseKind::Write,
+            role,
         });
     }
     for part in [

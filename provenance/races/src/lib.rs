@@ -15,7 +15,7 @@ use std::sync::Arc;
 use dagmar_common::collections::SortedMap;
 use dagmar_common::race::Race;
 use dagmar_common::step_path::wildcard_path;
-use dagmar_storage::trace::{Content, FileUse, TracedPath, UseKind, UseTiming};
+use dagmar_storage::trace::{Content, FileRole, FileUse, TracedPath, UseKind, UseTiming};
 
 /// Further files are not compared.
 const FILES_MAX: usize = 1_000_000;
@@ -62,7 +62,7 @@ struct Access {
     attempt: Arc<Attempt>,
     kind: UseKind,
     content: Content,
-    is_artifact: bool,
+    role: FileRole,
     timing: UseTiming,
 }
 
@@ -89,7 +89,7 @@ impl RaceDetector {
                 attempt: attempt.clone(),
                 kind: used.kind,
                 content: used.content,
-                is_artifact: used.is_artifact,
+                role: used.role,
                 timing,
             };
             let earlier = self.files.entry(used.path.clone()).or_default();
@@ -128,7 +128,7 @@ struct WorstConflicts {
 
 impl WorstConflicts {
     fn compare(&mut self, path: &TracedPath, user: &Access, writer: &Access) {
-        if !writer.is_write() || user.is_artifact || user.attempt.step == writer.attempt.step {
+        if !writer.is_write() || user.attempt.step == writer.attempt.step {
             return;
         }
         let Some(mut severity) = judge(user, writer) else {
@@ -157,9 +157,21 @@ impl WorstConflicts {
 
 /// What `writer` means for `user`, if nothing orders them.
 fn judge(user: &Access, writer: &Access) -> Option<Severity> {
-    let changed_until = writer.timing.changed_until;
-    let has_changed_since = changed_until.is_some_and(|until| until > user.timing.since);
-    let has_changed_during = has_changed_since && writer.timing.since < user.timing.until;
+    let severity = judge_project_file(user, writer)?;
+    match user.role {
+        FileRole::Project => Some(severity),
+        // Steps may use these one after the other.
+        _ if !writer.changes_during(user) => None,
+        // `put` reads the file when the step has ended.
+        FileRole::Artifact if severity == Severity::Uncacheable => Some(Severity::Error),
+        FileRole::Artifact => Some(severity),
+        FileRole::Shared if severity == Severity::Warning => None,
+        FileRole::Shared => Some(Severity::Uncacheable),
+    }
+}
+
+fn judge_project_file(user: &Access, writer: &Access) -> Option<Severity> {
+    let has_changed_during = writer.changes_during(user);
     if has_changed_during && user.timing.needs_exclusive_use {
         return Some(Severity::Error);
     }
@@ -172,7 +184,7 @@ fn judge(user: &Access, writer: &Access) -> Option<Severity> {
     match user.kind {
         // The reader has got all of an earlier writer's file, and that race is judged on its own.
         UseKind::Read if writer.timing.is_duplicate => Some(Severity::Warning),
-        UseKind::Read if has_changed_since && !is_same => Some(Severity::Error),
+        UseKind::Read if writer.changes_after_start_of(user) && !is_same => Some(Severity::Error),
         // A database is made for concurrent updates, but not for being written anew.
         UseKind::Query | UseKind::Update if writer.replaces_after(user) && !is_same => {
             Some(Severity::Error)
@@ -188,6 +200,15 @@ fn judge(user: &Access, writer: &Access) -> Option<Severity> {
 impl Access {
     fn is_write(&self) -> bool {
         !matches!(self.kind, UseKind::Read | UseKind::Query)
+    }
+
+    fn changes_after_start_of(&self, other: &Access) -> bool {
+        let changed_until = self.timing.changed_until;
+        changed_until.is_some_and(|until| until > other.timing.since)
+    }
+
+    fn changes_during(&self, other: &Access) -> bool {
+        self.changes_after_start_of(other) && self.timing.since < other.timing.until
     }
 
     fn replaces_after(&self, other: &Access) -> bool {

@@ -19,7 +19,7 @@ fn using(kind: UseKind, content: &str, period: Range<i64>) -> Use {
             "" => Content::Empty,
             _ => Content::Hash(Digest::of(content.as_bytes())),
         },
-        is_artifact: false,
+        role: FileRole::Project,
     };
     let timing = UseTiming {
         since: WallTime(period.start),
@@ -112,12 +112,26 @@ fn logs_databases_and_locks_can_be_shared() {
 }
 
 #[test]
-fn artifacts_and_failed_attempts_cause_no_errors() {
+fn artifacts_and_shared_files_count_only_while_both_steps_run() {
     let write = || using(Write, "new", 3..6);
-    let mut get = using(Read, "old", 1..2);
-    get.0.is_artifact = true;
-    assert_eq!(severity(get, write()), None);
+    let with_role = |role, (mut used, timing): Use| {
+        used.role = role;
+        severity((used, timing), write())
+    };
+    let read_earlier = using(Read, "old", 1..2);
+    assert_eq!(with_role(FileRole::Artifact, read_earlier), None);
+    assert_eq!(with_role(FileRole::Artifact, using(Write, "a", 1..2)), None);
+    assert_eq!(with_role(FileRole::Artifact, write()), Some(Error));
+    assert_eq!(with_role(FileRole::Shared, using(Update, "?", 3..6)), None);
+    assert_eq!(
+        with_role(FileRole::Shared, exclusive(write())),
+        Some(Uncacheable)
+    );
+}
 
+#[test]
+fn a_failed_attempt_gets_only_a_warning() {
+    let write = || using(Write, "new", 3..6);
     let mut detector = RaceDetector::default();
     detector.add("failed".into(), false, vec![using(Read, "old", 1..2)]);
     let conflicts = detector.add("writer".into(), true, vec![write()]);

@@ -14,7 +14,9 @@ use dagmar_common::ignored_paths::database_of_journal;
 use dagmar_common::time::WallTime;
 use dagmar_storage::hash_memo::FileStamp;
 use dagmar_storage::regular_file;
-use dagmar_storage::trace::{BYTECODE_DIR, Content, FileUse, TracedPath, UseKind, UseTiming};
+use dagmar_storage::trace::{
+    BYTECODE_DIR, Content, FileRole, FileUse, TracedPath, UseKind, UseTiming,
+};
 
 use crate::report::{Access, Found, now};
 
@@ -76,7 +78,8 @@ impl ContentUse {
 }
 
 /// Describes the use of a path after the step has ended. `hash` is that of the present file, if it
-/// is known. None unless the step has used the content of a regular file in the project.
+/// is known. None unless the step has used the content of a regular file. Outside
+/// the project, only its changes count.
 pub(crate) fn file_use(
     project: &Path,
     path: &Path,
@@ -85,8 +88,11 @@ pub(crate) fn file_use(
     lifetime: &Range<WallTime>,
 ) -> Option<(FileUse, UseTiming)> {
     let content_use = access.content_use.as_deref()?;
-    let relative = path.strip_prefix(project).ok()?;
-    if is_bookkeeping(relative) || !is_regular_file(access) {
+    if !path.starts_with(project) && !access.is_mutated() {
+        return None;
+    }
+    let traced = TracedPath::within(project, path);
+    if is_bookkeeping(traced.as_path()) || !is_regular_file(access) {
         return None;
     }
 
@@ -113,11 +119,16 @@ pub(crate) fn file_use(
             _ => false,
         },
     };
+    let is_shared = !traced.is_in_project() || (access.is_mutated() && is_in_cache(project, path));
     let used = FileUse {
-        path: TracedPath::new(relative),
+        path: traced,
         kind,
         content: content_of(path, access, content_use, hash),
-        is_artifact: false,
+        role: if is_shared {
+            FileRole::Shared
+        } else {
+            FileRole::Project
+        },
     };
     Some((used, timing))
 }
@@ -138,6 +149,14 @@ fn needs_exclusive_use(kind: UseKind, access: &Access, content_use: &ContentUse)
 fn is_bookkeeping(path: &Path) -> bool {
     let is_internal = |name| name == ".git" || name == BYTECODE_DIR;
     path.iter().any(is_internal) || database_of_journal(path).is_some()
+}
+
+/// Many tools mark their caches as <https://bford.info/cachedir> proposes.
+fn is_in_cache(project: &Path, file: &Path) -> bool {
+    let directories = file.ancestors().skip(1);
+    directories
+        .take_while(|directory| *directory != project)
+        .any(|directory| version_at(&directory.join("CACHEDIR.TAG")).is_some())
 }
 
 fn is_regular_file(access: &Access) -> bool {

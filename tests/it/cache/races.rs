@@ -145,6 +145,32 @@ fn a_step_that_resumes_from_a_file_must_still_load_what_it_has_saved() {
 }
 
 #[test]
+fn a_file_under_put_is_compared_while_both_steps_run() {
+    let put = "catalog: {put: [best.pt]}";
+    let project = project(
+        &SAVE_AND_LOAD
+            .replace("retry: 2", put)
+            .replace("; cat best.pt", ""),
+    );
+    project.write("end.flag", "");
+    assert_race_fails(&run(&project, "r", &[]), "race on best.pt");
+}
+
+#[test]
+fn a_race_outside_the_project_or_in_a_cache_only_keeps_the_result_out_of_the_cache() {
+    let outside = TestProject::new();
+    let outside = outside.path("best.pt").display().to_string();
+    for path in [&outside, "tool/best.pt"] {
+        let project = project(&SAVE_AND_LOAD.replace("best.pt", path));
+        project.write("tool/CACHEDIR.TAG", "");
+        project.write("end.flag", "");
+        assert_exit(run(&project, "r", &[]), 0, &["warning: race on"]);
+        assert_no_race(&run(&project, "alone", &["--step", "first"]));
+        assert_eq!(last_line(&project, "alone/first"), "1");
+    }
+}
+
+#[test]
 fn ordered_steps_logs_and_artifacts_have_no_races() {
     let project = project(
         "
@@ -163,6 +189,7 @@ steps:
     type: map
     iterate_on: items
     iterate_as: item
+    max_parallel: 1
     branch:
       steps:
         save: {command: 'echo $item >> log; echo $item $(cat state) > out', catalog: {put: [out]}}

@@ -1,4 +1,4 @@
-//! What an attempt did with the content of a file in the project, for finding races between steps.
+//! What an attempt did with the content of a file, for finding races between steps.
 
 use bincode::{Decode, Encode};
 use dagmar_common::ids::Digest;
@@ -14,8 +14,18 @@ pub struct FileUse {
     pub kind: UseKind,
     /// What a reader has found, or a writer has left.
     pub content: Content,
-    /// The step has the file under `get` or `put`, so the engine supplies and locks it.
-    pub is_artifact: bool,
+    pub role: FileRole,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
+pub enum FileRole {
+    /// An ordinary file of the project.
+    Project,
+    /// The step has it under `get` or `put`, so the catalog passes it on.
+    Artifact,
+    /// The step has changed it outside the project, or in a directory with a `CACHEDIR.TAG`. Such
+    /// files are often shared on purpose.
+    Shared,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]

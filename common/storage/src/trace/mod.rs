@@ -25,7 +25,7 @@ use dagmar_common::ids::Digest;
 use dagmar_common::metadata::StepMetadata;
 use dagmar_common::output::OutputValue;
 pub use file_hashes::{FileHashes, HashRecorder, list_directory};
-pub use file_use::{Content, FileUse, UseKind, UseTiming};
+pub use file_use::{Content, FileRole, FileUse, UseKind, UseTiming};
 pub use key::{KeyPart, Salt, StepKey};
 pub use packages::PackageQuery;
 use packages::is_package_metadata;

@@ -15,7 +15,7 @@ use dagmar_common::race::Race;
 use dagmar_common::time::WallTime;
 use dagmar_daemon::clock;
 use dagmar_races::{Conflict, RaceDetector, Severity};
-use dagmar_storage::trace::{Content, FileUse, Trace, TracedPath, UseTiming};
+use dagmar_storage::trace::{Content, FileRole, FileUse, Trace, TracedPath, UseTiming};
 use dagmar_supervisor::masks::Masks;
 use dagmar_supervisor::sync::lock;
 use dagmar_worker_host::error_text::error_text;
@@ -115,8 +115,11 @@ impl Trial<'_> {
         let artifacts = Vec::from_iter(names.flat_map(|name| PathPattern::new(name)));
         let directory = self.traced_directory();
         for (used, _) in &mut uses {
-            if let Ok(name) = used.path.as_path().strip_prefix(directory.as_path()) {
-                used.is_artifact = artifacts.iter().any(|pattern| pattern.matches(name));
+            if used.path.is_in_project()
+                && let Ok(name) = used.path.as_path().strip_prefix(directory.as_path())
+                && artifacts.iter().any(|pattern| pattern.matches(name))
+            {
+                used.role = FileRole::Artifact;
             }
             if let Content::Hash(hash) = &mut used.content {
                 *hash = self.salt.hash(&hash.0);
