@@ -93,11 +93,11 @@ steps:
 fn a_hit_on_a_file_that_another_step_rewrites_fails_the_run() {
     let project = project(MISSING_NEEDS);
     for name in ["data.txt", "features.txt", "unrelated.txt"] {
-        project.write(name, "old");
+        project.write(name, "old\n");
     }
     assert_no_race(&run(&project, "alone", &["--step", "train"]));
 
-    project.write("data.txt", "new");
+    project.write("data.txt", "new\n");
     let output = project.dagmar(&["run", "--jobs", "1", "--run-id", "raced"]);
     assert_race_fails(&output, "help: add prepare to the `needs` of train");
     let train = &project.run_log("raced").unwrap()["steps"]["train"];
@@ -112,8 +112,8 @@ fn a_hit_on_a_file_that_another_step_rewrites_fails_the_run() {
 #[test]
 fn a_retry_compares_the_steps_that_it_keeps() {
     let project = project(MISSING_NEEDS);
-    project.write("features.txt", "old");
-    project.write("data.txt", "new");
+    project.write("features.txt", "old\n");
+    project.write("data.txt", "new\n");
     project.write("broken.flag", "");
     assert_eq!(run(&project, "r", &[]).code, Some(1));
 
@@ -203,8 +203,8 @@ steps:
 #[test]
 fn steps_in_copies_of_the_project_have_no_races() {
     let project = project(&MISSING_NEEDS.replace("sh await trained; ", ""));
-    project.write("features.txt", "old");
-    project.write("data.txt", "new");
+    project.write("features.txt", "old\n");
+    project.write("data.txt", "new\n");
     assert_no_race(&run(&project, "r", &["--isolated"]));
 }
 
