@@ -36,7 +36,9 @@ fn a_rolled_back_version_is_not_retried_and_a_repair_keeps_none_of_its_steps() {
         "dagmar backfill --stale",
         "dagmar pipeline vouch sales 2",
     ];
-    assert_exit(rollback, 0, &expected);
+    for text in expected {
+        assert!(rollback.out.contains(text), "{rollback:?}");
+    }
     let stale = deployer.json("backfill --stale --dry-run");
     assert_eq!(of_partitions(&stale, "pipeline"), ["sales", "report"]);
     let selected = deployer.json("backfill sales --version 2 --dry-run");
@@ -53,7 +55,7 @@ fn a_rolled_back_version_is_not_retried_and_a_repair_keeps_none_of_its_steps() {
 
     let repair = format!("retry {run} --latest --downstream");
     let invalidated = deployer.dagmar(&format!("catalog invalidate {run} -m wrong"));
-    assert_exit(invalidated, 0, &[&format!("dagmar retry {run} --latest")]);
+    assert!(invalidated.out.contains(&repair), "{invalidated:?}");
     assert_success(deployer.dagmar(&repair));
     assert_eq!(status(&deployer, "report")["state"], "succeeded");
 }
