@@ -274,6 +274,9 @@ fn describe_plan(
         let blocked = preview.blocked.get(&planned.name);
         for target in planned.targets.iter() {
             let mut status = partitions::describe(&planned.name, &rules, &target.partition);
+            if status.is_run_removed && status.reason.is_empty() {
+                status.reason = "its run was removed".to_owned();
+            }
             if let Some(reason) = blocked.and_then(|blocked| blocked.get(&target.partition)) {
                 status.reason.clone_from(reason);
                 response.blocked.push(status.clone());

@@ -2,8 +2,8 @@
 
 use dagmar_automation::command::AutomationCommand;
 use dagmar_automation::deployment::{
-    BackfillChange, BackfillRequest, BackfillState, Membership, PipelineChange, PipelineUpdate,
-    ReleaseAction, ReleaseChange, ReleaseOrigin, ScheduleTick,
+    AdoptionAction, BackfillChange, BackfillRequest, BackfillState, Membership, PipelineChange,
+    PipelineUpdate, ReleaseAction, ReleaseChange, ReleaseOrigin, ScheduleTick,
 };
 use dagmar_common::context::RunContext;
 use dagmar_common::graph;
@@ -336,6 +336,21 @@ fn backfill(cluster: &mut Cluster) {
         state: BackfillState::Cancelled,
     };
     cluster.measure_command("cancelling a backfill", cancel.into_command(DEFAULT).into());
+
+    let action = AdoptionAction::Adopt {
+        author: "ada".to_owned(),
+        reason: "from Airflow".to_owned(),
+    };
+    let adoption = reconciler.plan_adoption("daily", "2023-01", &[], action);
+    for (name, change) in [
+        (
+            "an adoption",
+            PipelineChange::Adopt(adoption.unwrap().change),
+        ),
+        ("removed runs", PipelineChange::RemoveRuns(Vec::new())),
+    ] {
+        cluster.measure_command(name, change.into_command(DEFAULT, "daily").into());
+    }
 }
 
 fn namespaces(cluster: &mut Cluster) {
