@@ -108,3 +108,40 @@ steps: {count: {command: "true"}}`,
   await expect(dialog.getByText("which has failed")).toHaveCount(1);
   await expect(dialog.getByRole("button", { name: "Start backfill" })).toBeDisabled();
 });
+
+test("a backfill that needs adopted results offers to build them", async ({ page, project }) => {
+  project.write(
+    "sales.yaml",
+    `name: sales
+partition: {day: {every: day, from: 2025-01-01}}
+steps: {sum: {command: 'echo total=1 >> "$DAGMAR_OUTPUT"', returns: [total]}}
+result: $total`,
+  );
+  project.write(
+    "trend.yaml",
+    `name: trend
+partition: {day: {every: day, from: 2025-01-01}}
+parameters: {total: {ref: sales}}
+steps: {fit: {command: "true"}}`,
+  );
+  const [server] = await project.cluster();
+  await project.dagmar("deploy", "sales.yaml");
+  await project.dagmar("deploy", "trend.yaml");
+  await project.dagmar("pipeline", "adopt", "sales", DAYS, "-m", "loaded by Airflow");
+
+  await page.goto(server.url(`/pipeline/sales?partitions=${DAYS}`));
+  await expect(page.getByRole("img", { name: /Jan 2: adopted.*by Airflow/ })).toBeVisible();
+
+  await page.goto(server.url(`/pipeline/trend?selected=${DAYS}`));
+  await expect(page.getByRole("heading", { name: "trend" })).toBeVisible();
+  await page.getByRole("button", { name: "Backfill", exact: true }).click();
+  const start = page.getByRole("button", { name: "Start backfill" });
+  await expect(page.getByRole("list", { name: "Missing results" })).toHaveText(
+    "sales 2025-01-01 to 2025-01-02: adopted",
+  );
+  await expect(start).toBeDisabled();
+  await page.getByLabel("Also build the missing results").check();
+  await expect(page.getByText("4 partitions will run")).toBeVisible();
+  await start.click();
+  await expect(page.getByText("Started backfill 1")).toBeVisible();
+});

@@ -183,3 +183,20 @@ def flow(start: int = 21):
   await expect(card(page, "Outputs")).toContainText(/result\s*42/);
   await expect(card(page, "Inputs")).not.toContainText("null");
 });
+
+test("a step names the step with which it races on a file", async ({ page, project }) => {
+  project.write(
+    "pipeline.yaml",
+    `
+trace: true
+steps:
+  prepare: {needs: [], command: echo rows > features.txt}
+  train: {needs: [], command: cat features.txt}
+`,
+  );
+  await project.exec("run", "--run-id", "one", "--jobs", "1");
+  await page.goto((await project.ui()).url("/run/one/train"));
+  await expect(
+    page.getByText("Race on features.txt: prepare writes it, and train reads it."),
+  ).toBeVisible();
+});

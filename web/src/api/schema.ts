@@ -41,8 +41,10 @@ export interface UnaryMethods {
     "PipelineService/RollBackPipeline": { request: RollBackPipelineRequest; response: RollBackPipelineResponse };
     "PipelineService/DeployRelease": { request: DeployReleaseRequest; response: DeployReleaseResponse };
     "PipelineService/RollBackRelease": { request: RollBackReleaseRequest; response: RollBackReleaseResponse };
+    "PipelineService/VouchForBuilds": { request: VouchForBuildsRequest; response: VouchForBuildsResponse };
     "PipelineService/ListReleases": { request: ListReleasesRequest; response: ListReleasesResponse };
     "PipelineService/RemovePipeline": { request: RemovePipelineRequest; response: RemovePipelineResponse };
+    "PipelineService/AdoptPartitions": { request: AdoptPartitionsRequest; response: AdoptPartitionsResponse };
     "PipelineService/CreateBackfill": { request: CreateBackfillRequest; response: CreateBackfillResponse };
     "PipelineService/ListBackfills": { request: ListBackfillsRequest; response: ListBackfillsResponse };
     "PipelineService/UpdateBackfill": { request: UpdateBackfillRequest; response: UpdateBackfillResponse };
@@ -134,6 +136,42 @@ export interface components {
             isDropped?: boolean;
             call?: components["schemas"]["CallRecord"];
             item?: components["schemas"]["ItemRecord"];
+        };
+        AdoptPartitionsRequest: {
+            pipeline?: string;
+            /** @description `FROM..TO`, both included, or one partition. Periods that have not ended are left out. */
+            partitions?: string;
+            /** @description Only the partitions with these keys of the second dimension. Defaults to all keys. */
+            dimensionKeys?: string[];
+            /** @description Where the data comes from, in at most 500 bytes. Required unless `undo` or `dry_run` is set. */
+            reason?: string;
+            /** @description Makes the adopted partitions of the range unbuilt again, and what was built on them stale. */
+            undo?: boolean;
+            /** @description Only counts the partitions. */
+            dryRun?: boolean;
+        };
+        AdoptPartitionsResponse: {
+            /** @description The periods of the range that have ended, as `FROM..TO`. */
+            partitions?: string;
+            /** @description The partitions that this call has adopted or, with `undo`, made unbuilt. */
+            changedCount?: number;
+            /** @description The partitions of the range that have a build, and stay as they are. */
+            builtCount?: number;
+            /** @description With `undo`: the builds that have read one of the changed partitions, and are now stale. */
+            staleCount?: number;
+            /** @description For example, that a part of the range has not ended. */
+            warnings?: string[];
+        };
+        /** @description A range of partitions that a user has marked as built. A build of a partition takes precedence. */
+        Adoption: {
+            /** @description `FROM..TO`, both included. */
+            partitions?: string;
+            /** @description Empty if the pipeline has no second dimension. */
+            dimensionKeys?: string[];
+            author?: string;
+            reason?: string;
+            /** Format: date-time */
+            createTime?: string;
         };
         /** @description One version of an alias. */
         Alias: {
@@ -406,6 +444,10 @@ export interface components {
             failures?: components["schemas"]["BackfillFailures"][];
             /** @description Names the first blocked partition and the input that it lacked. */
             blockedReason?: string;
+            /** @description The version whose partitions the request has selected. */
+            version?: number;
+            /** @description Whether it includes the inputs that had no result. */
+            rebuildInputs?: boolean;
         };
         /** @description Where the failed builds of a backfill are in one pipeline. */
         BackfillFailures: {
@@ -417,7 +459,7 @@ export interface components {
          * @description Which partitions of its range a backfill runs.
          * @enum {string}
          */
-        BackfillFilter: "BACKFILL_FILTER_UNSPECIFIED" | "BACKFILL_FILTER_MISSING" | "BACKFILL_FILTER_FAILED" | "BACKFILL_FILTER_STALE";
+        BackfillFilter: "BACKFILL_FILTER_UNSPECIFIED" | "BACKFILL_FILTER_MISSING" | "BACKFILL_FILTER_FAILED" | "BACKFILL_FILTER_STALE" | "BACKFILL_FILTER_MOVED";
         /** @enum {string} */
         BackfillState: "BACKFILL_STATE_UNSPECIFIED" | "BACKFILL_STATE_RUNNING" | "BACKFILL_STATE_PAUSED" | "BACKFILL_STATE_CANCELLED" | "BACKFILL_STATE_FINISHED";
         /** @description A part of a blob. The chunks of one blob are consecutive. */
@@ -443,8 +485,10 @@ export interface components {
             first?: number;
             /** @description The number of the last period. */
             last?: number;
-            /** @description Empty if the pipeline has no keys. */
-            keys?: string[];
+            /** @description Empty if the pipeline has no keys, or with `has_all_keys`. */
+            key?: string;
+            /** @description Whether it reads every key that the pipeline has in these periods. */
+            hasAllKeys?: boolean;
         };
         /** @description Internal: what the coordinator saw when it decided to build a partition. */
         BuildPlan: {
@@ -671,6 +715,10 @@ export interface components {
             downstream?: boolean;
             /** @description Builds what depends on the selected partitions, but not these themselves. Set it after you have started a run or a retry of them: the backfill waits for that run. */
             downstreamOnly?: boolean;
+            /** @description Only the partitions whose latest build has this version. `partitions` may then be empty. */
+            version?: number;
+            /** @description Also builds the partitions whose results the plan refers to, but that are adopted or whose runs were removed. Without it, such a plan is refused. */
+            rebuildInputs?: boolean;
         };
         CreateBackfillResponse: {
             /** @description Absent after a dry run, and if no partition matches. */
@@ -681,6 +729,10 @@ export interface components {
             warnings?: string[];
             /** @description The partitions of the plan that cannot be built as things stand. `reason` names the input that each of them lacks. */
             blocked?: components["schemas"]["PartitionStatus"][];
+            /** @description The results that the plan refers to, and that do not exist. Only a dry run returns any: the backfill itself is refused. */
+            missingResults?: components["schemas"]["MissingResults"][];
+            /** @description With `rebuild_inputs`: the partitions outside the plan that the rebuilt inputs make stale. */
+            outdated?: components["schemas"]["PartitionStatus"][];
         };
         CreateNamespaceRequest: {
             /** @description Up to 32 lowercase letters, digits and `-`, starting with a letter. */
@@ -1254,6 +1306,8 @@ export interface components {
             newerPartitions?: string;
             /** @description All partitions whose periods have ended, of all keys, in at most 200 spans, oldest first. All but the last have the same number of periods. */
             spans?: components["schemas"]["PartitionSpan"][];
+            /** @description The ranges that users have marked as built, oldest first. */
+            adoptions?: components["schemas"]["Adoption"][];
         };
         GetProgressRequest: {
             runId?: string;
@@ -1503,6 +1557,25 @@ export interface components {
         ImageDigests: {
             digests?: string[];
         };
+        /** @description Internal: something that a result was made from. */
+        InheritedSource: {
+            kind?: components["schemas"]["InheritedSourceKind"];
+            /** @description The pipeline, and the partitions if the kind has any. */
+            input?: components["schemas"]["BuildInput"];
+            /** @description The number of the latest change to the pipelines of the namespace that the result has seen. */
+            seenStamp?: number;
+            /** @description The reference or the pipeline whose result had this source. */
+            through?: string;
+            /** @description For `VERSION`. */
+            version?: number;
+            /** @description For `INVALIDATED_RUN`. */
+            runId?: string;
+        };
+        /**
+         * @description Internal: how a result has used a pipeline.
+         * @enum {string}
+         */
+        InheritedSourceKind: "INHERITED_SOURCE_KIND_UNSPECIFIED" | "INHERITED_SOURCE_KIND_VERSION" | "INHERITED_SOURCE_KIND_INPUT" | "INHERITED_SOURCE_KIND_CHILD" | "INHERITED_SOURCE_KIND_OBJECTS" | "INHERITED_SOURCE_KIND_UNREADY_INPUT" | "INHERITED_SOURCE_KIND_FORGOTTEN" | "INHERITED_SOURCE_KIND_INVALIDATED_RUN";
         InvalidateRunRequest: {
             /** @description An ended run. It may have been removed since. */
             runId?: string;
@@ -1953,6 +2026,16 @@ export interface components {
             /** @description Whether metrics are missing here. */
             isPartial?: boolean;
         };
+        /** @description Partitions of one pipeline, in consecutive periods, that have no result. */
+        MissingResults: {
+            pipeline?: string;
+            /** @description `FROM..TO`, both included. Empty for a pipeline without partitions, which has to be run again. */
+            partitions?: string;
+            /** @description The number of partitions. With a second dimension, a period need not lack all of its keys. */
+            count?: number;
+            /** @description False if their runs were removed. */
+            isAdopted?: boolean;
+        };
         /** @description A parameter or an artifact. Values of different kinds may have the same name. */
         NamedValue: {
             name?: string;
@@ -2171,6 +2254,14 @@ export interface components {
             pipeline?: string;
             /** @description Whether it is missing only because it is from before the first deploy, or before its key was added. It then needs no attention, and is not in `PartitionCounts.missing`. */
             isHistory?: boolean;
+            /** @description The aliases and `@latest` references that mean another result than its build has read, such as `churn@prod has moved to train-7`. They do not make it stale. */
+            movedReferences?: string[];
+            /** @description Whether a user has marked it as built. It then has no run and no result. */
+            isAdopted?: boolean;
+            /** @description Whether `run` has been removed, and with it the result. */
+            isRunRemoved?: boolean;
+            /** @description Whether it has no build and needs none, because its key starts later or was removed. */
+            isUnneeded?: boolean;
         };
         PausePipelineRequest: {
             name?: string;
@@ -2286,6 +2377,10 @@ export interface components {
             referencedPipelines?: string[];
             /** @description The aliases that its parameters refer to, such as `churn@prod`. */
             referencedAliases?: string[];
+            /** @description The first period of each of `dimension_keys` that starts after `first_partition`. */
+            dimensionKeyStarts?: {
+                [key: string]: string;
+            };
         };
         /** @description An immutable version of a deployed pipeline. */
         PipelineVersion: {
@@ -2302,6 +2397,10 @@ export interface components {
             project?: string;
             /** @description The pipeline file within the project. */
             file?: string;
+            /** @description No run starts with it. What it has built is stale, unless somebody has vouched for that. */
+            isRolledBack?: boolean;
+            /** @description The user who has vouched for its builds; empty if nobody has. */
+            vouchedBy?: string;
         };
         PlanRunRequest: {
             /** @description The submission to plan. Its `transferred` field is ignored. */
@@ -2539,9 +2638,9 @@ export interface components {
         };
         /** @description Why the results of a run should not be used. */
         Recall: {
-            /** @description False if the run itself was invalidated, and true if it was built from such a run. */
+            /** @description False if the run itself was invalidated, and true if something that it was built from is out of date. */
             stale?: boolean;
-            /** @description The run that was invalidated. The other fields are empty once that run has been removed. */
+            /** @description The run that was invalidated; empty if there is a `cause` instead. The next three fields are empty once that run has been removed. */
             invalidatedRunId?: string;
             /** @description Who has invalidated it. */
             user?: string;
@@ -2552,6 +2651,8 @@ export interface components {
              * @description When it was invalidated.
              */
             invalidateTime?: string;
+            /** @description Why it is stale, if no run was invalidated, such as `orders 2026-10-01 has been rebuilt`. */
+            cause?: string;
         };
         /** @description The generation of a run from which a reference has taken a result. */
         ReferenceTarget: {
@@ -2914,11 +3015,15 @@ export interface components {
             requestId?: string;
             /** @description As for `DeployPipeline`. */
             reset?: boolean;
+            /** @description Says that the builds of the versions that are rolled back are good, so that they stay done. */
+            vouch?: boolean;
         };
         RollBackPipelineResponse: {
             pipeline?: components["schemas"]["PipelineSummary"];
             /** @description The differences from the version that was current, one line each. */
             changes?: string[];
+            /** @description The rolled-back versions that still have builds or runs, from the current one on. */
+            builds?: components["schemas"]["RolledBackBuilds"][];
         };
         RollBackReleaseRequest: {
             /** @description The release to undo. Defaults to the latest that has not been rolled back, unless the namespace has releases of several projects. */
@@ -2927,6 +3032,8 @@ export interface components {
             reset?: boolean;
             /** @description Optional. 16 random bytes, the same in all retries of this call. */
             requestId?: string;
+            /** @description As for `RollBackPipeline`. */
+            vouch?: boolean;
         };
         RollBackReleaseResponse: {
             /** @description The release that was undone. */
@@ -2935,6 +3042,24 @@ export interface components {
             pipelines?: components["schemas"]["ReleasedPipeline"][];
             /** @description For example, that another pipeline waits for a withdrawn one. */
             warnings?: string[];
+            /** @description As for `RollBackPipeline`. */
+            builds?: components["schemas"]["RolledBackBuilds"][];
+        };
+        /** @description What one version of a pipeline that was rolled back has built. */
+        RolledBackBuilds: {
+            /** @description The name of the pipeline. */
+            pipeline?: string;
+            version?: number;
+            /** @description The partitions whose latest build has succeeded with it. Without partitions, 1 if the latest success of the pipeline has. */
+            succeeded?: number;
+            /** @description Its builds that have not ended. */
+            running?: number;
+            /** @description Its runs that have not started. They are cancelled when their turn comes. */
+            queued?: number;
+            /** @description The user who has vouched for these builds. If it is empty, they are stale. */
+            vouchedBy?: string;
+            /** @description Whether the pipeline has partitions. */
+            hasPartitions?: boolean;
         };
         /** @description Whether one generation of a run counts as the data of its pipeline, and what it is built from. */
         RunBuild: {
@@ -3093,6 +3218,8 @@ export interface components {
             awaitsReferences?: boolean;
             /** @description Whether the run has only one step of its pipeline, so that it is not that pipeline's result. */
             isSingleStep?: boolean;
+            /** @description Internal: what the results that it has read were made from. They can make this run stale. */
+            inheritedSources?: components["schemas"]["InheritedSource"][];
         };
         /** @description The deployed pipeline to which a run belongs, and what triggered the run. */
         RunDeployment: {
@@ -3129,6 +3256,12 @@ export interface components {
             matchingVersion?: number;
             /** @description Internal: the partitions that its children and their children have built, in any generation. */
             childPartitions?: components["schemas"]["ChildPartition"][];
+            /** @description The other versions from whose generations this one may keep steps. */
+            keptVersions?: number[];
+            /** @description Internal: identifies the versions that were rolled back when this generation left the queue. Cached results and checkpoints are used only by runs with the same digest. */
+            rollbackDigest?: components["schemas"]["Digest"];
+            /** @description Internal: for a run without a partition, the partitions whose success has triggered it. */
+            triggerInputs?: components["schemas"]["BuildInput"][];
         };
         /** @description The run has ended. This is the last message. */
         RunEnded: {
@@ -3769,6 +3902,18 @@ export interface components {
             settings?: components["schemas"]["NamespaceChanges"];
         };
         UpdateNamespaceResponse: Record<string, never>;
+        VouchForBuildsRequest: {
+            /** @description The name of the pipeline. Empty if `release` is set. */
+            name?: string;
+            /** @description A version of it that was rolled back. */
+            version?: number;
+            /** @description Instead, the versions of this release, which was rolled back. */
+            release?: number;
+        };
+        VouchForBuildsResponse: {
+            /** @description Those of the versions that still have builds or runs. */
+            builds?: components["schemas"]["RolledBackBuilds"][];
+        };
         WatchRunRequest: {
             runId?: string;
             /** @description Sends every change of every node. By default only the ends of steps are sent, and within maps only those that did not succeed. */
@@ -3848,6 +3993,9 @@ export interface components {
 export type AddLearnerRequest = components['schemas']['AddLearnerRequest'];
 export type AddLearnerResponse = components['schemas']['AddLearnerResponse'];
 export type AddedFrame = components['schemas']['AddedFrame'];
+export type AdoptPartitionsRequest = components['schemas']['AdoptPartitionsRequest'];
+export type AdoptPartitionsResponse = components['schemas']['AdoptPartitionsResponse'];
+export type Adoption = components['schemas']['Adoption'];
 export type Alias = components['schemas']['Alias'];
 export type AllowedLabels = components['schemas']['AllowedLabels'];
 export type AppendAuditRecordsRequest = components['schemas']['AppendAuditRecordsRequest'];
@@ -3997,6 +4145,8 @@ export type HealthCheck = components['schemas']['HealthCheck'];
 export type HoldPinsRequest = components['schemas']['HoldPinsRequest'];
 export type HoldPinsResponse = components['schemas']['HoldPinsResponse'];
 export type ImageDigests = components['schemas']['ImageDigests'];
+export type InheritedSource = components['schemas']['InheritedSource'];
+export type InheritedSourceKind = components['schemas']['InheritedSourceKind'];
 export type InvalidateRunRequest = components['schemas']['InvalidateRunRequest'];
 export type InvalidateRunResponse = components['schemas']['InvalidateRunResponse'];
 export type Item = components['schemas']['Item'];
@@ -4055,6 +4205,7 @@ export type MemberSummary = components['schemas']['MemberSummary'];
 export type Metric = components['schemas']['Metric'];
 export type MetricPoint = components['schemas']['MetricPoint'];
 export type MetricSummary = components['schemas']['MetricSummary'];
+export type MissingResults = components['schemas']['MissingResults'];
 export type NamedValue = components['schemas']['NamedValue'];
 export type NamespaceChanges = components['schemas']['NamespaceChanges'];
 export type NamespaceQuota = components['schemas']['NamespaceQuota'];
@@ -4168,6 +4319,7 @@ export type RollBackPipelineRequest = components['schemas']['RollBackPipelineReq
 export type RollBackPipelineResponse = components['schemas']['RollBackPipelineResponse'];
 export type RollBackReleaseRequest = components['schemas']['RollBackReleaseRequest'];
 export type RollBackReleaseResponse = components['schemas']['RollBackReleaseResponse'];
+export type RolledBackBuilds = components['schemas']['RolledBackBuilds'];
 export type RunBuild = components['schemas']['RunBuild'];
 export type RunContext = components['schemas']['RunContext'];
 export type RunDeployment = components['schemas']['RunDeployment'];
@@ -4239,6 +4391,8 @@ export type UpdateBackfillRequest = components['schemas']['UpdateBackfillRequest
 export type UpdateBackfillResponse = components['schemas']['UpdateBackfillResponse'];
 export type UpdateNamespaceRequest = components['schemas']['UpdateNamespaceRequest'];
 export type UpdateNamespaceResponse = components['schemas']['UpdateNamespaceResponse'];
+export type VouchForBuildsRequest = components['schemas']['VouchForBuildsRequest'];
+export type VouchForBuildsResponse = components['schemas']['VouchForBuildsResponse'];
 export type WatchRunRequest = components['schemas']['WatchRunRequest'];
 export type WatchRunResponse = components['schemas']['WatchRunResponse'];
 export type WorkerStatus = components['schemas']['WorkerStatus'];

@@ -53,7 +53,7 @@ function listNames(partitions: PartitionStatus[]): string {
 export function BackfillPlan({ dryRun }: { dryRun: DryRun }) {
   if (dryRun.error) return <ErrorNotice error={dryRun.error} />;
   if (!dryRun.data) return <Loading />;
-  const { partitions = [], warnings = [], missingResults } = dryRun.data;
+  const { partitions = [], warnings = [], outdated, missingResults } = dryRun.data;
   if (missingResults) return <MissingList missing={missingResults} />;
   const buildable = listBuildable(dryRun.data);
   const byPipeline = [...groupBy(buildable, ({ pipeline = "" }) => pipeline)];
@@ -71,6 +71,11 @@ export function BackfillPlan({ dryRun }: { dryRun: DryRun }) {
           </li>
         ))}
       </ol>
+      {outdated && (
+        <p>
+          Building the missing results leaves {plural(outdated.length, "other partition")} stale.
+        </p>
+      )}
       {warnings.map((warning) => (
         <p key={warning}>
           <Message text={capitalize(warning)} />

@@ -13,7 +13,10 @@ import { Checkbox } from "./Checkbox";
 export function VouchChoice(props: { checked: boolean; onChange: (checked: boolean) => void }) {
   return (
     <>
-      <p>What was built since, or is being built, becomes stale. So does what was built on it.</p>
+      <p>
+        The builds of each version that is rolled back become stale, and so does whatever was built
+        from them.
+      </p>
       <Checkbox {...props}>These builds are good: keep them done</Checkbox>
     </>
   );
