@@ -170,8 +170,11 @@ pub fn invalidation_json(run: &RunId, response: &v1::InvalidateRunResponse) -> J
 /// The paragraphs of `dagmar show` about a run's aliases and its recall.
 pub fn run_lines(response: &v1::GetRecallResponse, screen: &Screen) -> Vec<String> {
     let mut lines = Vec::new();
-    // The header has the reason of the run's own invalidation already.
-    if let Some(recall) = response.recall.as_ref().filter(|recall| recall.stale) {
+    // The header has the reason of the run's own invalidation already, and any `cause`.
+    if let Some(recall) = &response.recall
+        && recall.stale
+        && recall.cause.is_empty()
+    {
         lines.extend([String::new(), recall_text(recall)]);
     }
     if !response.aliases.is_empty() {

@@ -344,8 +344,9 @@ fn a_retry_that_keeps_no_step_does_not_depend_on_its_earlier_children() {
     cluster.end(&top, FAILED);
 
     // The retry has planned to keep its child, but gets another input, and takes the other branch.
+    let raw = cluster.start("raw", Some(day(1)));
     cluster.queue_retry(&top);
-    cluster.run("raw", Some(day(1)));
+    cluster.succeed(&raw);
     cluster.plan_inputs();
     cluster.end(&top, FAILED);
     cluster.succeed(&top);
