@@ -240,7 +240,7 @@ fn a_search_for_references_stops_at_another_version() {
 #[test]
 fn shared_inputs_are_stable() {
     let shared = SharedInputs::new(inputs());
-    let golden = OneBlob(frozen("shared-inputs-v1.bin", &shared.to_bytes()));
+    let golden = OneBlob(frozen("shared-inputs-v2.bin", &shared.to_bytes()));
     assert_eq!(SharedInputs::load(&golden, digest(0)), Ok(shared));
 }
 

@@ -271,7 +271,7 @@ impl Trace {
 
 impl MeteredRecord for SharedInputs {
     const KIND: EnvelopeKind = EnvelopeKind::SharedInputs;
-    const VERSION: u16 = 1;
+    const VERSION: u16 = 2;
     const FILE_BYTES_MAX: u64 = Trace::FILE_BYTES_MAX;
     const FIELD_BYTES: usize = Trace::FIELD_BYTES;
 

@@ -169,6 +169,7 @@ constants! {
     /// The partitions with a record that a namespace may have for each GB of its state limit.
     50 partition_rows_per_gb: u32 = 2_000_000, baseline 2_000_000;
     51 batch_bytes: u32 = limits::MAP_BATCH_BYTES_MAX as u32, baseline 1 << 20;
+    52 adopted_ranges: u32 = limits::ADOPTED_RANGES_MAX as u32, baseline 10_000;
 }
 
 impl Ruleset {

@@ -18,7 +18,7 @@ use dagmar_results::RegistryChange;
 use super::provenance::Provenance;
 use crate::RunBackend;
 
-const FORMAT_VERSION: u16 = 1;
+const FORMAT_VERSION: u16 = 2;
 /// A file with fewer builds is merged with the next removal, so that the files stay few.
 const BUILDS_PER_FILE: usize = 5_000;
 const RUNS_PER_CHANGE: usize = 1_000;
@@ -184,7 +184,7 @@ mod tests {
             sources: sources.to_vec(),
             unlisted_inputs: Vec::new(),
         }];
-        let golden = dagmar_golden::frozen("removed-builds-v1.bin", &encode(&builds));
+        let golden = dagmar_golden::frozen("removed-builds-v2.bin", &encode(&builds));
         assert_eq!(decode(&golden, ""), Ok(builds));
     }
 }

@@ -1,6 +1,5 @@
 //! The command that marks a range of partitions as built, or takes that back.
 
-use dagmar_common::limits::ADOPTED_RANGES_MAX;
 use dagmar_common::namespace::Namespace;
 use dagmar_core_common::effect::EntryContext;
 use dagmar_core_common::exceeded::LimitExceeded;
@@ -45,7 +44,7 @@ impl AutomationTurn<'_> {
         if after.partition_count() == before.partition_count() {
             return Ok(Reply::Done);
         }
-        if after.range_count() > ADOPTED_RANGES_MAX {
+        if after.range_count() > self.runs.ruleset.adopted_ranges as usize {
             return Err(PipelineRefusal::TooManyAdoptions);
         }
         if let Err(exceeded) = self.check_room_for_adoptions(namespace, before, &after) {

@@ -146,6 +146,7 @@ fn one_lease(cluster: &mut Cluster) {
         state.run_leased_to(worker, fence);
         state.run_of_lease(fence);
         state.step_of_lease(fence);
+        state.steps_unordered_with(fence, [Arc::from("a")].into());
         state.can_reacquire(worker, fence);
         state.has_lease_in(worker, &team);
         state.may_call(&function);
