@@ -346,7 +346,8 @@ impl ReplicaProcess {
                 let duration = Span::from_millis(env.random.pick(&[1, 5, 50, 2_000]));
                 self.archiving.push((env.now + duration, run));
             }
-            MemberOutput::ResolveReferences { .. } => unreachable!("no workload has references"),
+            // The workload with partitions finds these requests in the state.
+            MemberOutput::ResolveReferences { .. } => {}
             MemberOutput::Decide(question) => {
                 // No simulated step writes large values or directories.
                 let response = condition_evaluator::evaluate(

@@ -54,6 +54,9 @@ impl Judge {
         let may_be_repairing =
             self.has_runs() || backfills.any(|backfill| !backfill.state.has_ended());
         for (partition, verdict) in self.model.verdicts(now) {
+            if self.model.is_withdrawn(partition.pipeline) {
+                continue;
+            }
             if verdict.should_start == Answer::Yes && !self.is_held_back(partition) {
                 assert!(
                     is_left_to_backfill(reconciler, partition),

@@ -290,7 +290,7 @@ impl Model {
                 }
             }
             for (input, read) in self.needed_by(build) {
-                if input.pipeline == name {
+                if input.pipeline == name && !build.is_adoption() {
                     is_flawed = is_flawed.or(self.has_changed(input, read));
                 }
             }
@@ -401,7 +401,13 @@ impl Model {
         if self.latest(partition).is_some() {
             return false;
         }
+        let inputs = self.inputs(partition);
+        let has_upstream = !self.pipelines[partition.pipeline].definition.upstream.is_empty();
         let number = self.add_build(Data::Partition(partition), now);
+        // It is stale once an input is rebuilt. Nobody knows what it was made from, so it may also be
+        // stale with an input that it has never read.
+        self.builds[number].inputs = inputs;
+        self.builds[number].is_flawed = Answer::Either.and(has_upstream);
         self.succeed(number, now);
         self.pipeline_mut(partition.pipeline)
             .adopted
@@ -815,7 +821,8 @@ impl Build {
 
     /// The builds that it has read.
     fn sources(&self) -> impl Iterator<Item = BuildNo> {
-        let upstream = self.inputs.partitions().filter_map(|(_, read)| read);
+        let is_adoption = self.is_adoption();
+        let upstream = self.inputs.partitions().filter_map(move |(_, read)| if is_adoption { None } else { read });
         let others = self.results.iter().chain(&self.children).copied();
         upstream.map(|read| read.build).chain(others)
     }

@@ -77,14 +77,11 @@ impl World {
     }
 
     fn promote(&mut self, alias: Name, name: Name, time: Time) {
-        let rules = self.reconciler.rules(name).unwrap().unwrap();
+        let rules = self.reconciler.rules(name).expect("the zones exist");
+        let rules = rules.expect("it has partitions");
         let id = partition_id(rules.calendar(), self.partition(name, time));
-        let command = set_alias(
-            alias,
-            name,
-            Some(&id),
-            rules.pipeline().partitions.build(&id).unwrap(),
-        );
+        let build = rules.pipeline().partitions.build(&id).expect("it is built");
+        let command = set_alias(alias, name, Some(&id), build);
         assert_eq!(self.apply(command), Reply::Done);
     }
 

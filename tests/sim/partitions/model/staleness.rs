@@ -103,10 +103,10 @@ impl Model {
         let Data::Partition(partition) = build.data else {
             return Answer::No;
         };
-        if build.is_adoption() {
-            return Answer::No;
-        }
         let mut answer = Answer::from(self.arrivals(partition).len() != build.inputs.arrivals);
+        if build.is_adoption() {
+            answer = answer.or(build.is_flawed.and(Answer::Either));
+        }
         for (input, read) in self.needed_by(build) {
             answer = answer.or(self.has_changed(input, read));
         }
