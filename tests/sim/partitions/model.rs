@@ -102,7 +102,7 @@ struct Build {
     /// False after retention has removed its run, and for an adoption.
     has_run: bool,
     /// Stands for what it reads from the outside world, which differs for every build. Only a child
-    /// finds the same as the build before it.
+    /// finds the same as the build before it, or without partitions as every other child.
     extract: usize,
     inputs: Inputs,
     lacked_input: bool,
@@ -402,7 +402,10 @@ impl Model {
             return false;
         }
         let inputs = self.inputs(partition);
-        let has_upstream = !self.pipelines[partition.pipeline].definition.upstream.is_empty();
+        let has_upstream = !self.pipelines[partition.pipeline]
+            .definition
+            .upstream
+            .is_empty();
         let number = self.add_build(Data::Partition(partition), now);
         // It is stale once an input is rebuilt. Nobody knows what it was made from, so it may also be
         // stale with an input that it has never read.
@@ -440,10 +443,11 @@ impl Model {
     pub fn link(&mut self, parent: Option<BuildNo>, child: Option<BuildNo>) {
         if let Some(child) = child {
             let data = self.builds[child].data;
-            if let [.., previous, _] = self.builds_of(data) {
-                let extract = self.builds[*previous].extract;
-                self.builds[child].extract = extract;
-            }
+            self.builds[child].extract = match (data, self.builds_of(data)) {
+                (Data::Whole(_), _) => usize::MAX,
+                (_, [.., previous, _]) => self.builds[*previous].extract,
+                _ => child,
+            };
             self.builds[child].is_child = true;
             self.builds[child].parent = parent;
         }
@@ -822,7 +826,10 @@ impl Build {
     /// The builds that it has read.
     fn sources(&self) -> impl Iterator<Item = BuildNo> {
         let is_adoption = self.is_adoption();
-        let upstream = self.inputs.partitions().filter_map(move |(_, read)| if is_adoption { None } else { read });
+        let upstream = self
+            .inputs
+            .partitions()
+            .filter_map(move |(_, read)| if is_adoption { None } else { read });
         let others = self.results.iter().chain(&self.children).copied();
         upstream.map(|read| read.build).chain(others)
     }

@@ -67,6 +67,8 @@ pub struct Requests {
     pub times: SortedMap<RequestId, Time>,
     pub runs: SortedMap<RunId, RunRequest>,
     pub adoptions: Vec<(AdoptionChange, Vec<Partition>)>,
+    /// Whether steps generate their children, so that no deploy sees a cycle through them.
+    pub hides_children: bool,
     /// The runs that retention has removed.
     pub removed: SortedSet<RunId>,
 }
@@ -226,6 +228,11 @@ impl Requests {
     ) -> Activation {
         let settings = deploy.graph.settings.clone();
         let now = wall_time(self.times[&request]);
+        let children = if self.hides_children {
+            Vec::new()
+        } else {
+            deploy.graph.child_pipelines()
+        };
         Activation {
             request,
             replaces: current_number(state, deploy.definition.name),
@@ -233,8 +240,7 @@ impl Requests {
             description: String::new(),
             first_expected: first_expected(&settings, now).expect("the zone exists"),
             settings,
-            // As if a step had generated them, so that no deploy is refused for a cycle of children.
-            children: Vec::new(),
+            children,
             next_time: None,
             objects: None,
             reset: true,

@@ -473,8 +473,29 @@ fn refresh_ends_although_a_parent_needs_a_dependant_of_its_child() {
         children: vec!["load"],
         ..refreshed(after("clean", "parent"))
     };
-    let mut world = World::with([load(), refreshed(after("load", "clean")), parent]);
+    let mut world = World::with([load(), refreshed(after("load", "clean"))]);
+    world.judge.requests.hides_children = true;
+    world.deploy(parent);
     world.settle_at(FRIDAY + NOON);
     world.run("load", THURSDAY);
     assert!(world.built("parent").len() <= 3);
+}
+
+#[test]
+fn a_child_is_no_repetition_if_its_own_child_has_new_code() {
+    let with_child = |name, child| Definition {
+        children: vec![child],
+        ..Definition::daily(name)
+    };
+    let mut world = World::with([
+        Definition::unpartitioned("rates"),
+        with_child("load", "rates"),
+        with_child("one", "load"),
+        with_child("other", "load"),
+    ]);
+    world.now = FRIDAY + NOON;
+    world.run("one", THURSDAY);
+    world.deploy(Definition::unpartitioned("rates"));
+    world.run("other", THURSDAY);
+    assert_eq!(world.status("one", THURSDAY), Status::Stale);
 }

@@ -182,7 +182,8 @@ impl Model {
         };
         let build = &self.builds[latest.build];
         let inputs = self.inputs(partition);
-        !build.is_adoption() && build.inputs.upstream == inputs.upstream
+        !build.is_adoption()
+            && build.inputs.upstream == inputs.upstream
             && build.inputs.arrivals == inputs.arrivals
             && self.not_read_by(build).is_empty()
     }
