@@ -11,6 +11,7 @@ use dagmar_results::ResultRegistry;
 
 use super::build::{Build, ChildBuild, Input, InputPartitions, Stamp};
 use super::pipeline::DeployedPipeline;
+use super::sources::SourcePart;
 use super::table::Deployments;
 
 impl DeployedPipeline {
@@ -75,8 +76,29 @@ impl Deployments {
         let mut whole_builds = whole_inputs.flat_map(|input| self.builds_of(input));
         let has_new_data = sources.any(|source| source.change(pipelines).is_some())
             || references.any(|used| used.moved_to(pipelines, registry).is_some())
+            || self.has_redeployed_child(latest)
             || whole_builds.any(|build| build.has_new_data_since(latest.started.stamp));
         (!has_new_data).then_some(latest.revision)
+    }
+
+    /// Whether a child without partitions would run with another version than it did for `build`.
+    /// It has no revision that would show that.
+    fn has_redeployed_child(&self, build: &Build) -> bool {
+        let is_input = |name: &str| build.inputs.iter().any(|input| *input.pipeline == *name);
+        let has_used = |name: &str, version| {
+            let mut sources = build.inherited.iter();
+            sources.any(|source| {
+                *source.pipeline == *name && source.part == SourcePart::Version(version)
+            })
+        };
+        build.inherited.iter().any(|source| {
+            let name = &*source.pipeline;
+            let is_child = source.through.as_deref() == Some(name) && !is_input(name);
+            is_child
+                && self.get(name).is_some_and(|child| {
+                    child.settings.partition.is_none() && !has_used(name, child.current)
+                })
+        })
     }
 
     /// An input that the child of another run has repeated while `build` was running. The revision
