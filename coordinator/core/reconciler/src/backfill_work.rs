@@ -118,7 +118,9 @@ impl Reconciler {
                     .cloned()
                     .map(move |key| PartitionId { number, key })
             })
-            .any(|id| pipeline.can_build(&id) && rules.status(&id).start.is_some())
+            // A backfill that waited for one of its own later targets would never end.
+            .filter(|id| pipeline.can_build(id) && !rules.is_left_to_backfill(id))
+            .any(|id| rules.status(&id).start.is_some())
     }
 
     /// Whether the obstacle is a pipeline without partitions whose next result is on its way.

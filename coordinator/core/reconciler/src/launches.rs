@@ -93,7 +93,7 @@ impl Rules<'_> {
     ///
     /// A backfill rebuilds a partition once, after all its inputs, whereas `refresh` would do so
     /// after each of them. A first build is never skipped, because its deadline may be near.
-    fn is_left_to_backfill(&self, id: &PartitionId) -> bool {
+    pub(super) fn is_left_to_backfill(&self, id: &PartitionId) -> bool {
         self.pipeline.is_built(id) && self.facts.backfills.will_build(self.name, id)
     }
 
