@@ -309,12 +309,19 @@ impl<'a> Rules<'a> {
             StaleReason::ChildChanged { .. } => None,
             // A newer success of a pipeline without partitions usually changes nothing. It does if
             // the build had no good one to read.
-            StaleReason::Flaw(_) | StaleReason::Inherited { .. } => {
+            StaleReason::Flaw(_) => {
                 let is_newer = |input| self.has_newer_result(input, build.started.stamp);
                 build
                     .inputs
                     .iter()
                     .any(is_newer)
+                    .then_some(TriggerKind::Success)
+            }
+            // A newer success of one pipeline does not replace a stale result of another.
+            StaleReason::Inherited { through, .. } => {
+                let mut inputs = build.inputs.iter();
+                let input = inputs.find(|input| input.pipeline == *through)?;
+                self.has_newer_result(input, build.started.stamp)
                     .then_some(TriggerKind::Success)
             }
         }
