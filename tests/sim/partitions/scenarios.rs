@@ -43,6 +43,13 @@ fn after(upstream: Name, name: Name) -> Definition {
     }
 }
 
+fn parent_of(child: Name, name: Name) -> Definition {
+    Definition {
+        children: vec![child],
+        ..Definition::daily(name)
+    }
+}
+
 fn refreshed(definition: Definition) -> Definition {
     Definition {
         refresh: Some(7 * DAY),
@@ -483,19 +490,29 @@ fn refresh_ends_although_a_parent_needs_a_dependant_of_its_child() {
 
 #[test]
 fn a_child_is_no_repetition_if_its_own_child_has_new_code() {
-    let with_child = |name, child| Definition {
-        children: vec![child],
-        ..Definition::daily(name)
-    };
     let mut world = World::with([
         Definition::unpartitioned("rates"),
-        with_child("load", "rates"),
-        with_child("one", "load"),
-        with_child("other", "load"),
+        parent_of("rates", "load"),
+        parent_of("load", "one"),
+        parent_of("load", "other"),
     ]);
     world.now = FRIDAY + NOON;
     world.run("one", THURSDAY);
     world.deploy(Definition::unpartitioned("rates"));
+    world.run("other", THURSDAY);
+    assert_eq!(world.status("one", THURSDAY), Status::Stale);
+}
+
+#[test]
+fn a_child_is_no_repetition_if_its_watermark_has_moved() {
+    let load = Definition {
+        reference: Some(Reference::Latest("load")),
+        ..Definition::daily("load")
+    };
+    let mut world = World::with([load, parent_of("load", "one"), parent_of("load", "other")]);
+    world.now = SATURDAY + NOON;
+    world.run("one", THURSDAY);
+    world.run("load", FRIDAY);
     world.run("other", THURSDAY);
     assert_eq!(world.status("one", THURSDAY), Status::Stale);
 }

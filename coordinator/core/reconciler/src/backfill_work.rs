@@ -217,7 +217,7 @@ impl Round<'_> {
         let upstream = whole.map(|upstream| &*upstream.name);
         let referenced = rules
             .references(id)
-            .iter()
+            .into_iter()
             .filter_map(|used| used.pipeline());
         if upstream
             .chain(referenced)

@@ -15,7 +15,7 @@ impl<'a> Rules<'a> {
         if let Some(build) = self.pipeline.partitions.build(id)
             && build.has_succeeded()
         {
-            for used in &build.references {
+            for used in self.references(id) {
                 if let Some(current) = used.moved_to(&self.facts.pipelines, &self.facts.results) {
                     moved.push(format!("{} has moved to {}", used.name, current.run));
                 }
@@ -24,11 +24,12 @@ impl<'a> Rules<'a> {
         moved
     }
 
-    pub(super) fn references(&self, id: &PartitionId) -> &'a [UsedReference] {
-        match self.pipeline.partitions.build(id) {
-            Some(build) => &build.references,
-            None => &[],
-        }
+    /// Leaves out the `@latest` of the pipeline itself, which each of its builds moves.
+    pub(super) fn references(&self, id: &PartitionId) -> Vec<&'a UsedReference> {
+        let build = self.pipeline.partitions.build(id);
+        let all = build.into_iter().flat_map(|build| &build.references);
+        all.filter(|used| used.pipeline() != Some(&**self.name))
+            .collect()
     }
 
     /// The partitions of other pipelines whose repair a rebuild would benefit from, although they are
@@ -39,7 +40,7 @@ impl<'a> Rules<'a> {
             return Vec::new();
         };
         let mut sources = build.inherited.to_vec();
-        for used in &build.references {
+        for used in self.references(id) {
             sources.retain(|source| source.through.as_ref() != Some(&used.name));
             if used.pipeline().is_some() {
                 sources.extend(used.current_sources(&self.facts.pipelines, &self.facts.results));

@@ -23,7 +23,6 @@ pub struct UsedReference {
 }
 
 impl UsedReference {
-    /// Leaves out the `@latest` of the run's own pipeline, which the run itself moves.
     pub(super) fn all_of(context: &RunContext) -> Box<[UsedReference]> {
         let mut used = Vec::new();
         for reference in &context.references {
@@ -31,7 +30,7 @@ impl UsedReference {
             let parsed = given.and_then(|value| ResultReference::from_value(&value).ok());
             let name = match parsed.map(|parsed| parsed.source) {
                 Some(ReferenceSource::Alias(name)) => name,
-                Some(ReferenceSource::LatestSuccess(name)) if name != context.pipeline() => {
+                Some(ReferenceSource::LatestSuccess(name)) => {
                     format!("{name}{LATEST_SUFFIX}")
                 }
                 _ => continue,
