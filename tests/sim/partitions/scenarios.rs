@@ -516,3 +516,20 @@ fn a_child_is_no_repetition_if_its_watermark_has_moved() {
     world.run("other", THURSDAY);
     assert_eq!(world.status("one", THURSDAY), Status::Stale);
 }
+
+#[test]
+fn a_running_parent_stays_stale_when_the_pipeline_of_its_child_is_removed() {
+    let mut world = World::with([Definition::daily("load"), parent_of("load", "parent")]);
+    world.deploy(Definition::daily("load"));
+    world.now = FRIDAY + NOON;
+    world.start("parent", THURSDAY);
+    world.lead();
+    world.end_steps(&TrialStatus::Succeeded);
+
+    let requests = &mut world.judge.requests;
+    let rollback = requests.roll_back(&world.state, "load", 1, None, world.now);
+    world.apply(rollback);
+    world.apply(change("load", PipelineChange::Remove));
+    world.settle();
+    assert_eq!(world.status("parent", THURSDAY), Status::Stale);
+}

@@ -221,6 +221,7 @@ impl AutomationTurn<'_> {
                 superseded,
             );
         });
+        self.copy_running_build(ancestor.number);
     }
 }
 

@@ -107,16 +107,20 @@ impl AutomationTurn<'_> {
             self.cancel_unless_stopping(number, TOO_MANY_SOURCES);
             return;
         }
-        let pipeline = deployments.get(run.context().pipeline());
-        let admitted = pipeline.and_then(|pipeline| pipeline.active.get(&number));
-        let partition = admitted.and_then(|admitted| admitted.partition.clone());
-        let is_live = run.is_live();
-
         let mut context = Box::new(run.context().clone());
         context.inherited_sources = all.iter().map(BuildSource::to_message).collect();
         self.runs.send(number, RunCommand::SetContext(context));
-        // The removal of a source's pipeline looks only at the records of builds.
-        if is_live && partition.is_some() {
+        self.copy_running_build(number);
+    }
+
+    /// Call it when a run has got another source: the removal of that source's pipeline looks only
+    /// at the records of builds.
+    pub(super) fn copy_running_build(&mut self, number: RunNo) {
+        let run = self.runs.get(number);
+        let pipeline = self.deployments[run.namespace()].get(run.context().pipeline());
+        let admitted = pipeline.and_then(|pipeline| pipeline.active.get(&number));
+        let partition = admitted.and_then(|admitted| admitted.partition.clone());
+        if run.is_live() && partition.is_some() {
             self.copy_build_to_pipeline(number, partition.as_ref());
         }
     }
