@@ -204,7 +204,7 @@ fn create(
 
 /// A backfill moves no alias and runs no pipeline without partitions. A partition that reads a stale
 /// result from one of those is therefore stale again after its rebuild.
-fn warn_if_still_stale(
+pub fn warn_if_still_stale(
     session: &Session,
     service: &dyn PipelineService,
     request: v1::CreateBackfillRequest,
@@ -218,8 +218,8 @@ fn warn_if_still_stale(
     if !remaining.partitions.is_empty() {
         let count = format_count(remaining.partitions.len() as u64, "partition");
         session.notices().warn(format!(
-            "still stale: {count}; add --dry-run to see why. A backfill moves no alias, and \
-             rebuilds no pipeline without partitions"
+            "still stale: {count}; `dagmar backfill --stale --dry-run` says why. A backfill moves \
+             no alias, and rebuilds no pipeline without partitions"
         ));
     }
     Ok(())

@@ -287,11 +287,13 @@ fn roll_back(
         request_id: Vec::new(),
     })?;
 
+    warn_of_stale_aliases(session);
+
     let pipeline = pipeline.unwrap_or_default();
     let version = render::version_number(&pipeline);
     let headline = format!("rolled {} back to version {version}", escaped(name));
     let mut lines = render::report(headline, &changes, &pipeline);
-    for line in rolled_back_builds::lines(&builds, None) {
+    for line in rolled_back_builds::lines(&builds, None, &[]) {
         lines.push(session.suggesting(&line));
     }
     Ok(Report {
@@ -304,6 +306,25 @@ fn roll_back(
     })
 }
 
+/// No backfill moves an alias, so the commands that a rollback suggests do not repair these.
+fn warn_of_stale_aliases(session: &Session) {
+    // The rollback has happened, and must be reported even if this fails.
+    let Ok(aliases) = session.service.aliases(v1::ListAliasesRequest::default()) else {
+        return;
+    };
+    let names: Vec<&str> = aliases
+        .iter()
+        .filter(|alias| alias.recall.as_ref().is_some_and(|recall| recall.stale))
+        .map(|alias| alias.name.as_str())
+        .collect();
+    if !names.is_empty() {
+        session.notices().warn(format!(
+            "stale aliases: {}; move each with `dagmar catalog alias NAME RUN` before you rebuild its readers",
+            names.join(", ")
+        ));
+    }
+}
+
 fn vouch(service: &dyn PipelineService, arguments: &VouchArguments) -> Result<Report, Error> {
     let response = service.vouch(v1::VouchForBuildsRequest {
         name: arguments.name.clone().unwrap_or_default(),
@@ -311,7 +332,7 @@ fn vouch(service: &dyn PipelineService, arguments: &VouchArguments) -> Result<Re
         release: arguments.release,
     })?;
 
-    let mut lines = rolled_back_builds::lines(&response.builds, arguments.release);
+    let mut lines = rolled_back_builds::lines(&response.builds, arguments.release, &[]);
     if lines.is_empty() {
         lines.push("vouched, although all of these builds have been replaced".to_owned());
     }
@@ -336,6 +357,7 @@ fn roll_back_release(
     for warning in &response.warnings {
         session.notices().warn(warning);
     }
+    warn_of_stale_aliases(session);
 
     let lines = releases::rollback(&response);
     Ok(Report {

@@ -28,9 +28,16 @@ pub fn deployment(response: &v1::DeployReleaseResponse, is_dry_run: bool) -> Vec
 pub fn rollback(response: &v1::RollBackReleaseResponse) -> Vec<String> {
     let headline = format!("rolled back release {}", response.number);
     let mut lines = report(headline, &response.pipelines);
+    let withdrawn: Vec<&str> = response
+        .pipelines
+        .iter()
+        .filter(|pipeline| pipeline.is_withdrawn)
+        .map(|pipeline| pipeline.name.as_str())
+        .collect();
     lines.extend(rolled_back_builds::lines(
         &response.builds,
         Some(response.number),
+        &withdrawn,
     ));
     lines
 }

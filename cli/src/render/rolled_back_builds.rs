@@ -8,8 +8,13 @@ use serde_json::{Value as Json, json};
 use super::fields::non_empty;
 use super::text::escaped;
 
-/// `release` is the number of the release to which the versions belong.
-pub fn lines(versions: &[RolledBackBuilds], release: Option<u32>) -> Vec<String> {
+/// `release` is the number of the release to which the versions belong, and `withdrawn` names the
+/// pipelines that its rollback has withdrawn.
+pub fn lines(
+    versions: &[RolledBackBuilds],
+    release: Option<u32>,
+    withdrawn: &[&str],
+) -> Vec<String> {
     let mut lines = Vec::new();
     for builds in versions {
         lines.extend(outcome(builds));
@@ -20,7 +25,7 @@ pub fn lines(versions: &[RolledBackBuilds], release: Option<u32>) -> Vec<String>
         .filter(|builds| builds.vouched_by.is_empty() && builds.succeeded + builds.running > 0)
         .collect();
     if !stale.is_empty() {
-        lines.extend(repair_commands(&stale));
+        lines.extend(repair_commands(&stale, withdrawn));
         match release {
             Some(number) => lines.push(vouch_command(&format!("--release {number}"))),
             None => {
@@ -58,14 +63,22 @@ fn outcome(builds: &RolledBackBuilds) -> Vec<String> {
     lines
 }
 
-fn repair_commands(stale: &[&RolledBackBuilds]) -> Vec<String> {
+fn repair_commands(stale: &[&RolledBackBuilds], withdrawn: &[&str]) -> Vec<String> {
+    let mut lines = Vec::new();
+    for name in withdrawn {
+        if stale.iter().any(|builds| builds.pipeline == *name) {
+            lines.push(format!(
+                "  to rebuild   dagmar deploy FILE    first, with a good version of {name}"
+            ));
+        }
+    }
+
     // A backfill runs no pipeline without partitions, but may need its result.
     let unpartitioned: SortedSet<&str> = stale
         .iter()
         .filter(|builds| !builds.has_partitions)
         .map(|builds| builds.pipeline.as_str())
         .collect();
-    let mut lines = Vec::new();
     for name in unpartitioned {
         lines.push(format!("  to rebuild   dagmar run {name}"));
     }

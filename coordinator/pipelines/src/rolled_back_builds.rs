@@ -15,6 +15,7 @@ use crate::rollback::find_release;
 /// A run of a pipeline that has not ended.
 struct LiveRun {
     version: u32,
+    kept_versions: Vec<u32>,
     is_queued: bool,
     counts: bool,
 }
@@ -108,14 +109,18 @@ impl Pipelines {
         let latest = rows.filter_map(|(_, row)| row.build.as_ref());
         for build in latest.chain(&pipeline.last_success) {
             if build.has_succeeded() {
-                counts.entry(build.version).or_default().succeeded += 1;
+                for version in build.versions() {
+                    counts.entry(version).or_default().succeeded += 1;
+                }
             }
         }
         for run in live {
             if run.is_queued {
                 counts.entry(run.version).or_default().queued += 1;
             } else if run.counts {
-                counts.entry(run.version).or_default().running += 1;
+                for version in std::iter::once(run.version).chain(run.kept_versions) {
+                    counts.entry(version).or_default().running += 1;
+                }
             }
         }
 
@@ -144,6 +149,7 @@ fn live_runs(state: NamespaceView<'_>, pipeline: &DeployedPipeline) -> Vec<LiveR
         {
             runs.push(LiveRun {
                 version: deployment.version,
+                kept_versions: deployment.kept_versions.to_vec(),
                 is_queued: deployment.build.is_none(),
                 counts: run.context().counts(),
             });

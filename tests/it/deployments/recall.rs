@@ -58,7 +58,8 @@ fn a_recall_crosses_partitions_and_aliases_until_they_are_rebuilt() {
         "stale"
     );
 
-    assert_success(deployer.dagmar(&format!("retry {raw} --downstream")));
+    let repair = deployer.dagmar(&format!("retry {raw} --downstream"));
+    assert_exit(repair, 0, &["still stale: 2 partitions"]);
     wait_until("the dependant is rebuilt", || {
         (states(&deployer) == ["succeeded", "succeeded", "stale"]).then_some(())
     });

@@ -70,7 +70,11 @@ fn a_build_is_stale_if_it_keeps_steps_of_a_rolled_back_version() {
     assert_success(deployer.dagmar(&format!("retry sales-{DAY} --latest")));
     assert_eq!(deployer.take_log(), ["extract", "second", "third"]);
 
-    deployer.json("pipeline rollback sales --to 1");
+    let selected = deployer.json("backfill sales --version 2 --dry-run");
+    assert_eq!(of_partitions(&selected, "key"), [DAY]);
+    let rollback = deployer.json("pipeline rollback sales --to 1");
+    assert_eq!(rollback["builds"][0]["version"], 2);
+    assert_eq!(rollback["builds"][0]["succeeded"], 1);
     deployer.json("pipeline rollback sales --to 3");
     let reason = "built by version 2, which was rolled back";
     assert_eq!(status(&deployer, "sales")["reason"], reason);
@@ -91,6 +95,10 @@ fn the_rollback_of_a_release_marks_the_pipelines_that_it_withdraws() {
     assert_eq!(rollback["builds"][0]["succeeded"], 1);
     assert_eq!(status(&deployer, "fresh")["state"], "stale");
 
+    let advice = ["dagmar deploy", "dagmar pipeline vouch fresh 1"];
+    assert_exit(deployer.dagmar("pipeline resume fresh"), 2, &advice);
+    assert_eq!(status(&deployer, "fresh")["state"], "stale");
+
     let vouched = deployer.json("pipeline vouch --release 1");
     assert_ne!(vouched["builds"][0]["vouched_by"], json!(null));
     assert_eq!(status(&deployer, "fresh")["state"], "succeeded");
@@ -98,4 +106,22 @@ fn the_rollback_of_a_release_marks_the_pipelines_that_it_withdraws() {
     assert_exit(deployer.dagmar(&run), 2, &["dagmar pipeline resume fresh"]);
     deployer.json("pipeline resume fresh");
     assert_success(deployer.dagmar(&run));
+}
+
+#[test]
+fn a_withdrawn_pipeline_is_repaired_as_its_rollback_advises() {
+    let deployer = Deployer::new();
+    let text = format!("{DAILY}steps: {{work: {{command: 'true'}}}}");
+    deployer.checkout.write("sales.yaml", &text);
+    assert_success(deployer.in_checkout(&["deploy", "."]));
+    assert_success(deployer.dagmar(&format!("backfill sales {DAY} --wait")));
+
+    let rollback = deployer.dagmar("pipeline rollback --release");
+    assert!(
+        rollback.out.contains("a good version of sales"),
+        "{rollback:?}"
+    );
+    deploy_sales(&deployer, "good");
+    assert_success(deployer.dagmar("backfill --stale --wait"));
+    assert_eq!(deployer.take_log(), ["extract", "good"]);
 }

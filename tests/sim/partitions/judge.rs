@@ -222,6 +222,10 @@ impl Judge {
                 self.paused.insert(definition.name);
             }
             PipelineChange::Pause { by: None } => {
+                assert!(
+                    self.model.may_resume(definition.name),
+                    "resuming {name} hides its bad builds"
+                );
                 self.paused.remove(name);
                 self.model.set_withdrawn(definition.name, false);
             }

@@ -549,6 +549,10 @@ impl Model {
             .is_none_or(|versions| versions.may_run(version))
     }
 
+    pub fn may_resume(&self, name: Name) -> bool {
+        !self.versions[name].is_current_bad()
+    }
+
     pub fn is_built(&self, partition: Partition) -> bool {
         self.latest(partition).is_some()
     }

@@ -423,10 +423,14 @@ pub fn resume_all(state: &State) -> Vec<Command> {
     let deployments = state.within_default().deployments();
     let mut commands = Vec::new();
     for name in PIPELINES {
-        if deployments
-            .get(name)
-            .is_some_and(|pipeline| pipeline.paused_by.is_some())
+        if let Some(pipeline) = deployments.get(name)
+            && pipeline.paused_by.is_some()
         {
+            let version = pipeline.current;
+            if pipeline.is_rolled_back(version) {
+                let by = "anna".to_owned();
+                commands.push(change(name, PipelineChange::Vouch { version, by }));
+            }
             commands.push(set_paused(name, false));
         }
     }

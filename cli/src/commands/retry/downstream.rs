@@ -106,6 +106,29 @@ impl<'a> DownstreamRebuild<'a> {
     ) -> CommandResult {
         let session = self.session;
         let retry = retry.map_err(|error| self.suggest_new_run(error))?;
+        let exit = self.rebuild_after(retry, follow)?;
+        if exit == Exit::Success {
+            // The readers of an alias are not among the dependants, so look at all pipelines.
+            let request = v1::CreateBackfillRequest {
+                filter: v1::BackfillFilter::Stale.into(),
+                ..Default::default()
+            };
+            // The repair has succeeded, even if too much is stale for one plan.
+            if let Err(error) = backfill::warn_if_still_stale(session, self.service, request) {
+                session
+                    .notices()
+                    .warn(format!("cannot tell what is still stale: {error}"));
+            }
+        }
+        Ok(exit)
+    }
+
+    fn rebuild_after(
+        &self,
+        retry: StartedRun,
+        follow: impl FnOnce(StartedRun) -> CommandResult,
+    ) -> CommandResult {
+        let session = self.session;
         let Some(started) = self.start()? else {
             return follow(retry);
         };

@@ -195,7 +195,10 @@ impl RolledBackVersion {
                 .with_detail("the rollback has withdrawn the pipeline")
                 .with_help("dagmar deploy FILE    deploys a new version")
                 .with_help(format!(
-                    "dagmar pipeline resume {pipeline}    returns to this one"
+                    "dagmar pipeline vouch {pipeline} {version}    keeps what this one has built"
+                ))
+                .with_help(format!(
+                    "dagmar pipeline resume {pipeline}    returns to it, once you have vouched"
                 ));
         }
         match &self.retried {

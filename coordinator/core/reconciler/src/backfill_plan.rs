@@ -233,7 +233,9 @@ impl<'a> Planner<'a> {
     ) -> Result<(), Error> {
         for id in ids {
             let build = rules.pipeline.partitions.build(id);
-            if request.version.is_some() && build.map(|build| build.version) != request.version {
+            if let Some(wanted) = request.version
+                && !build.is_some_and(|build| build.versions().any(|version| version == wanted))
+            {
                 continue;
             }
             let is_built = rules.pipeline.is_built(id);

@@ -64,6 +64,8 @@ pub enum RefreshDelay {
     MissingResult(MissingResult),
     /// The rebuild would run a child over a partition that a rolled-back version has built.
     RolledBackChild,
+    /// The build has used a result that a rolled-back version has made, or has contributed to.
+    RolledBackResult,
     Paused,
 }
 

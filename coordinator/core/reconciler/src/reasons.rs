@@ -104,6 +104,9 @@ impl Rules<'_> {
             RefreshDelay::RolledBackChild => {
                 "one of its children was built by a version that was rolled back".to_owned()
             }
+            RefreshDelay::RolledBackResult => {
+                "it has used a result of a version that was rolled back".to_owned()
+            }
             RefreshDelay::Paused => "the pipeline is paused".to_owned(),
         }
     }

@@ -281,6 +281,8 @@ impl<'a> Rules<'a> {
             Some(RefreshDelay::MissingResult(missing.clone()))
         } else if children.any(|child| self.is_child_rolled_back(child)) {
             Some(RefreshDelay::RolledBackChild)
+        } else if let Some(delay) = self.delay_by_used_results(id) {
+            Some(delay)
         } else if !inputs.obstacles.is_empty() {
             Some(RefreshDelay::InputRunning)
         } else if self.pipeline.paused_by.is_some() {
@@ -288,6 +290,36 @@ impl<'a> Rules<'a> {
         } else {
             None
         }
+    }
+
+    /// A rollback also reaches a build through the exact results that it has used, such as the target
+    /// of an alias: by their versions, or by a stale partition behind them.
+    fn delay_by_used_results(&self, id: &PartitionId) -> Option<RefreshDelay> {
+        let build = self.pipeline.partitions.build(id)?;
+        for source in build.inherited.iter() {
+            // For a dependency, `check_inputs` knows what a rebuild would read instead.
+            let through = source.through.as_ref();
+            if self
+                .upstreams
+                .iter()
+                .any(|upstream| Some(&upstream.name) == through)
+            {
+                continue;
+            }
+            let reason = self.staleness.reason(self.facts, vec![source.clone()]);
+            let Some(StaleReason::Inherited { cause, .. }) = reason else {
+                continue;
+            };
+            match *cause {
+                StaleReason::RolledBack { .. } => return Some(RefreshDelay::RolledBackResult),
+                // A partition must not wait for itself.
+                StaleReason::InputStale { .. } if source.pipeline != *self.name => {
+                    return Some(RefreshDelay::StaleInput);
+                }
+                _ => {}
+            }
+        }
+        None
     }
 
     fn is_child_rolled_back(&self, child: &ChildBuild) -> bool {

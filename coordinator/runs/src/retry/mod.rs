@@ -329,6 +329,9 @@ fn update_inputs_digest(
     graph: &Graph,
     replacing: Option<&Build>,
 ) -> Result<bool, Error> {
+    if context.partition.is_none() {
+        return Ok(false);
+    }
     let current = backend.current_inputs_digest(context, &graph.settings)?;
     let Some(deployment) = &mut context.deployment else {
         return Ok(false);

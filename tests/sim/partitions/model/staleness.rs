@@ -166,7 +166,11 @@ impl Model {
                     Data::Partition(child) => self.is_built_by_rolled_back_version(child),
                     Data::Whole(_) => false,
                 });
-        if build.outcome == Outcome::Running || self.is_rolled_back(build) || overwrites_bad_child {
+        if build.outcome == Outcome::Running
+            || self.is_rolled_back(build)
+            || overwrites_bad_child
+            || self.has_referred_to_rolled_back(build)
+        {
             return Answer::No;
         }
         let has_new_input = self
@@ -187,6 +191,16 @@ impl Model {
             .and(self.without_results(partition).is_empty())
             .and(!has_stale_input(&inputs, stale))
             .and(!has_bad_result.and(Answer::Either))
+    }
+
+    /// Whether a build has read a result of a rolled-back version, other than from a dependency.
+    fn has_referred_to_rolled_back(&self, build: &Build) -> bool {
+        let upstream = &self.pipelines[build.data.pipeline()].definition.upstream;
+        let mut results = build.results.iter().map(|result| &self.builds[*result]);
+        results.any(|result| {
+            let name = result.data.pipeline();
+            self.is_rolled_back(result) && upstream.iter().all(|entry| entry.pipeline != name)
+        })
     }
 
     /// A newer success of a pipeline without partitions matters to a build that had no good one to

@@ -44,6 +44,10 @@ impl Versions {
         !self.rolled_back.contains_key(&number)
     }
 
+    pub fn is_current_bad(&self) -> bool {
+        self.has_bad_builds(self.current)
+    }
+
     pub fn has_bad_builds(&self, number: u32) -> bool {
         self.rolled_back.get(&number) == Some(&false)
     }

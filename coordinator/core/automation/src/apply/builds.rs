@@ -127,7 +127,8 @@ impl AutomationTurn<'_> {
             }
             Verdict::Start(start) => {
                 // A retry was planned for the facts of that time, and may have queued for long.
-                if !start.may_keep_steps(deployment.inputs_digest) {
+                let has_partition = run.context().partition.is_some();
+                if has_partition && !start.may_keep_steps(deployment.inputs_digest) {
                     self.runs.send(number, RunCommand::DiscardKeptSteps);
                     self.forget_kept_steps(number);
                 }
@@ -261,6 +262,9 @@ fn decide_start(
     let Some(partition) = &admitted.partition else {
         let inputs = Vec::from_iter(deployment.trigger_inputs.iter().map(Input::from_message));
         let unready = deployments.first_unready(&inputs, now);
+        if run.context().partition.is_none() {
+            start.inputs_digest = deployments.latest_successes_digest(&run.graph().settings);
+        }
         start.build.inputs.clone_from(&deployment.trigger_inputs);
         start.build.unready_input = unready.as_ref().map(Input::to_message);
         return Verdict::Start(start);

@@ -60,9 +60,18 @@ impl AutomationTurn<'_> {
                 Ok(Reply::Done)
             }
             PipelineChange::Remove => self.remove_pipeline(namespace, name),
-            PipelineChange::Pause { by } => self.update_pipeline(namespace, name, |pipeline, _| {
-                pipeline.on_pause_request(by, entry.wall);
-            }),
+            PipelineChange::Pause { by } => {
+                if by.is_none()
+                    && let Some(pipeline) = self.deployments[namespace].get(name)
+                {
+                    pipeline
+                        .check_may_resume(name)
+                        .map_err(PipelineRefusal::RolledBack)?;
+                }
+                self.update_pipeline(namespace, name, |pipeline, _| {
+                    pipeline.on_pause_request(by, entry.wall);
+                })
+            }
             PipelineChange::PlanInputs { run, plan } => {
                 Ok(self.on_input_plan(namespace, name, run, plan))
             }

@@ -6,6 +6,7 @@
 
 use dagmar_common::context::SourceBuild;
 use dagmar_common::encoding;
+use dagmar_common::graph::PipelineSettings;
 use dagmar_common::ids::Digest;
 use dagmar_common::partition::PartitionId;
 use dagmar_common::time::WallTime;
@@ -135,6 +136,19 @@ impl Deployments {
             Some(newest.run.to_string())
         };
         inputs.iter().filter_map(newest_of).collect()
+    }
+
+    /// Identifies the data that a run without a partition would read now. None if it has no upstream.
+    ///
+    /// Such a run may read any partition, whatever has started it. So every upstream success counts.
+    pub(crate) fn latest_successes_digest(&self, settings: &PipelineSettings) -> Option<Digest> {
+        let mut bytes = Vec::new();
+        for dependency in settings.dependencies() {
+            let upstream = self.get(&dependency.pipeline);
+            let success = upstream.and_then(|upstream| upstream.results.success);
+            encoding::encode_into(&success.map(|success| success.ended), &mut bytes);
+        }
+        (!bytes.is_empty()).then(|| Digest::of(&bytes))
     }
 
     /// Identifies the data that a run of a partition would read now. None if the partition has

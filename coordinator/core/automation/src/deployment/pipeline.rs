@@ -124,7 +124,7 @@ pub struct PipelineRun {
     pub submitted: WallTime,
 }
 
-/// When builds of a pipeline last succeeded and failed, for metrics.
+/// When builds of a pipeline last succeeded and failed.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct LatestResults {
     pub success: Option<LatestSuccess>,

@@ -87,6 +87,15 @@ impl DeployedPipeline {
         })
     }
 
+    /// Resuming a withdrawn pipeline returns to its version. That must not turn stale builds into
+    /// done ones, because the user may only have wanted a backfill to start.
+    pub(crate) fn check_may_resume(&self, name: &str) -> Result<(), RolledBackVersion> {
+        if !self.is_rolled_back(self.current) {
+            return Ok(());
+        }
+        self.check_may_run(name, self.current, None)
+    }
+
     /// Lifts the mark of the current version, to which a user has returned.
     pub(crate) fn trust_current_version(&mut self) {
         if self.rolled_back.contains(self.current) {

@@ -106,6 +106,8 @@ impl SchedulerState {
 ///
 /// A reference can keep its value, such as the name of a table, while the data behind that value
 /// changes. So if a step is cached although it uses the network, the targets of references count.
+/// Without a partition, the upstream builds too count only for such a step: each of them starts a
+/// run, so no other step could ever be restored.
 ///
 /// After a rollback, that data may also be what an earlier step of the bad version has written.
 fn untraced_inputs(context: &RunContext, task: &Task) -> Option<Digest> {
@@ -113,12 +115,17 @@ fn untraced_inputs(context: &RunContext, task: &Task) -> Option<Digest> {
     let counts_references = caches_network_use && !context.references.is_empty();
     let deployment = context.deployment.as_ref();
     let rollbacks = deployment.and_then(|deployment| deployment.rollback_digest);
+    let inputs = if caches_network_use || context.partition.is_some() {
+        context.inputs_digest()
+    } else {
+        None
+    };
     if !counts_references && rollbacks.is_none() {
-        return context.inputs_digest();
+        return inputs;
     }
 
     let mut bytes = Vec::new();
-    encoding::encode_into(&(context.inputs_digest(), rollbacks), &mut bytes);
+    encoding::encode_into(&(inputs, rollbacks), &mut bytes);
     if counts_references {
         for target in context.reference_targets() {
             encoding::encode_into(&(&target.uid, target.generation), &mut bytes);

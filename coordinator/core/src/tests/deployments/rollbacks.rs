@@ -1,6 +1,7 @@
 //! What a rolled-back version has built is stale, and stale partitions are alerted.
 
 use dagmar_automation::deployment::{BackfillFilter, BackfillRequest, NewVersion, PipelineChange};
+use dagmar_common::graph::CachePolicy;
 use dagmar_common::ids::RunId;
 use dagmar_common::namespace::Namespace;
 use dagmar_core_common::reply::{PipelineRefusal, Reply, RolledBackVersion};
@@ -176,6 +177,30 @@ fn later_runs_share_no_cached_result_with_a_rolled_back_version() {
     assert_eq!(good, bad);
     cluster.return_to("p", 1, None);
     assert_ne!(build_inputs_of_a_run(&mut cluster), bad);
+}
+
+#[test]
+fn without_a_partition_only_cached_queries_run_again_after_an_upstream_repair() {
+    for ignores_network in [true, false] {
+        let mut steps = graph(&[task("query")]);
+        steps.tasks[0].cache = Some(CachePolicy {
+            ignores_network,
+            ..CachePolicy::default()
+        });
+        let mut cluster = Cluster::with(&[("load", daily())]);
+        cluster.deploy_graph("train", plain().after(&["load"]), steps);
+
+        let [before, after] = [1, 2].map(|hour| {
+            cluster.set_time(utc(11, hour, 0));
+            cluster.run("load", Some(day(9)));
+            let run = cluster.launch().remove(0);
+            let trial = cluster.harness.running.values().next().unwrap();
+            let inputs = trial.build_inputs;
+            cluster.succeed(&run);
+            inputs
+        });
+        assert_eq!(before != after, ignores_network);
+    }
 }
 
 #[test]

@@ -17,7 +17,8 @@ use dagmar_results::{AliasTarget, AliasVersion, BuildId, RegistryChange};
 use dagmar_scheduler::command::ResolvedReferences;
 
 use super::child_builds::run_step;
-use super::{Cluster, Settings, daily, day, plain};
+use super::status::with_refresh;
+use super::{Cluster, NOTHING, Settings, daily, day, plain};
 use crate::command::Command;
 use crate::tests::builder::{graph, task};
 
@@ -315,4 +316,30 @@ fn a_restore_recovers_the_sources_of_later_builds() {
     assert!(!cluster.reconciler().is_stale("score", &day(2).into()));
     cluster.start("raw", Some(day(1)));
     assert!(cluster.reconciler().is_stale("score", &day(2).into()));
+}
+
+#[test]
+fn refresh_leaves_the_reader_of_a_rolled_back_result_to_a_backfill() {
+    for bad in ["train", "features"] {
+        let mut cluster = Cluster::with(&[
+            ("raw", daily()),
+            ("features", daily()),
+            ("train", daily().after(&["features"])),
+            ("score", with_refresh(daily().after(&["raw"]))),
+        ]);
+        let settings = Settings(cluster.pipeline(bad).settings.clone());
+        cluster.deploy(bad, Settings(settings.0.clone()));
+        cluster.run("raw", Some(day(9)));
+        cluster.run("features", Some(day(9)));
+        let model = cluster.finished_run("train", Some(day(9)));
+        cluster.point_alias_at(&model);
+        cluster.run_reading("score", Some(day(9)), ALIAS, &model);
+
+        cluster.return_to_version(bad, 1, settings);
+        cluster.run("raw", Some(day(9)));
+        assert_eq!(cluster.launch(), NOTHING, "{bad}");
+        let by = "anna".to_owned();
+        cluster.change(bad, PipelineChange::Vouch { version: 2, by });
+        assert_eq!(cluster.launch().len(), 1, "{bad}");
+    }
 }
