@@ -213,6 +213,13 @@ impl Model {
         let old = self.definition(new.name);
         if old.is_some_and(|old| old.periods != new.periods) {
             self.forget(new.name);
+        } else if old.is_some_and(|old| old.keys.is_empty() != new.keys.is_empty()) {
+            // An adoption has recorded no inputs, so it depends on the new kind of partitions now.
+            for build in &mut self.builds {
+                if build.is_adoption() {
+                    build.inputs.forget(new.name);
+                }
+            }
         }
         let deployed = self.moment(now);
         let pipeline = self.pipelines.entry(new.name).or_insert_with(|| Pipeline {
