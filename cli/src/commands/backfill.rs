@@ -203,7 +203,8 @@ fn create(
 }
 
 /// A backfill moves no alias and runs no pipeline without partitions. A partition that reads a stale
-/// result from one of those is therefore stale again after its rebuild.
+/// result from one of those is therefore stale again after its rebuild. Rebuilt inputs can also
+/// outdate further partitions.
 pub fn warn_if_still_stale(
     session: &Session,
     service: &dyn PipelineService,
@@ -218,8 +219,8 @@ pub fn warn_if_still_stale(
     if !remaining.partitions.is_empty() {
         let count = format_count(remaining.partitions.len() as u64, "partition");
         session.notices().warn(format!(
-            "still stale: {count}; `dagmar backfill --stale --dry-run` says why. A backfill moves \
-             no alias, and rebuilds no pipeline without partitions"
+            "still stale: {count}; `dagmar backfill --stale --dry-run` says why. If their data is \
+             right, `dagmar pipeline adopt --replace` accepts it"
         ));
     }
     Ok(())

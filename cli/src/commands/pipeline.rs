@@ -136,6 +136,9 @@ pub struct AdoptArguments {
     /// Only the partitions with this key, such as one customer. Can be repeated
     #[arg(long, value_name = "KEY")]
     key: Vec<String>,
+    /// Also adopt failed and stale partitions, with the data that they have now
+    #[arg(long, conflicts_with = "undo")]
+    replace: bool,
     /// Make adopted partitions unbuilt again. What was built on them becomes stale
     #[arg(long)]
     undo: bool,
@@ -376,6 +379,7 @@ fn adopt(
         partitions: arguments.partitions.clone(),
         dimension_keys: arguments.key.clone(),
         reason: arguments.message.clone().unwrap_or_default(),
+        replace: arguments.replace,
         undo: arguments.undo,
         dry_run: arguments.dry_run,
     };

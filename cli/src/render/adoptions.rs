@@ -44,12 +44,17 @@ pub fn report(
     )];
     if response.built_count > 0 {
         let count = format_count(response.built_count, "partition");
-        lines.push(format!("  unchanged  {count} with a build"));
+        let hint = if request.undo || request.replace {
+            ""
+        } else {
+            "; --replace adopts failed and stale ones"
+        };
+        lines.push(format!("  unchanged  {count} with a build{hint}"));
     }
     if response.stale_count > 0 {
         let count = format_count(response.stale_count, "partition");
         lines.push(format!(
-            "  stale      {count} built on them; see dagmar backfill --stale --dry-run"
+            "  stale      {count} downstream; see dagmar backfill --stale --dry-run"
         ));
     }
     lines

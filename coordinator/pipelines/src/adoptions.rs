@@ -18,6 +18,9 @@ impl Pipelines {
         author: Submitter,
     ) -> Result<v1::AdoptPartitionsResponse, Error> {
         check_note("reason", &request.reason)?;
+        if request.undo && request.replace {
+            return Err(Error::new(Code::Usage, "an undo cannot replace partitions"));
+        }
         let action = if request.undo {
             AdoptionAction::Undo
         } else if request.reason.trim().is_empty() && !request.dry_run {
@@ -34,7 +37,10 @@ impl Pipelines {
         self.find(name)?;
         let (preview, range) = self.with_status(|reconciler| {
             let keys = &request.dimension_keys;
-            let preview = reconciler.plan_adoption(name, &request.partitions, keys, action)?;
+            let mut preview = reconciler.plan_adoption(name, &request.partitions, keys, action)?;
+            if request.replace {
+                reconciler.plan_replacement(name, keys, &mut preview)?;
+            }
             let range =
                 partitions::format_range(&reconciler.require_rules(name)?, &preview.periods);
             Ok::<_, Error>((preview, range))

@@ -471,6 +471,9 @@ impl Judge {
                 now,
             );
         }
+        if let (Some(build), Some(_)) = (run.build, deployment.backfill) {
+            self.model.start_in_backfill(build);
+        }
         if let Some(link) = &deployment.parent {
             let parent = self.live.get(&RunNo(link.run_number));
             self.model

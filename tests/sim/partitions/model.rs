@@ -141,6 +141,8 @@ struct Pipeline {
     builds: SortedMap<Data, Vec<BuildNo>>,
     /// Those that were adopted before their first build, if they have one.
     adopted: SortedMap<Partition, BuildNo>,
+    /// When each partition was last adopted, even if that has been undone.
+    adopted_at: SortedMap<Partition, Moment>,
     arrivals: SortedMap<Partition, Vec<Moment>>,
     /// When the first object appeared below the URL that is watched now.
     first_object: SortedMap<Partition, Time>,
@@ -232,6 +234,7 @@ impl Model {
             conditions_changed: now,
             builds: SortedMap::new(),
             adopted: SortedMap::new(),
+            adopted_at: SortedMap::new(),
             arrivals: SortedMap::new(),
             first_object: SortedMap::new(),
             ready: SortedMap::new(),
@@ -301,6 +304,9 @@ impl Model {
                     is_flawed = is_flawed.or(self.has_changed(input, read));
                 }
             }
+
+            let adopted = self.adopted_after(build);
+            is_flawed = is_flawed.or(adopted.iter().any(|input| input.pipeline == name));
 
             let build = &mut self.builds[number];
             if build.data.pipeline() == name {
@@ -419,9 +425,10 @@ impl Model {
         self.builds[number].inputs = inputs;
         self.builds[number].is_flawed = Answer::Either.and(has_upstream);
         self.succeed(number, now);
-        self.pipeline_mut(partition.pipeline)
-            .adopted
-            .insert(partition, number);
+        let moment = self.builds[number].started;
+        let pipeline = self.pipeline_mut(partition.pipeline);
+        pipeline.adopted.insert(partition, number);
+        pipeline.adopted_at.insert(partition, moment);
         true
     }
 
@@ -443,6 +450,16 @@ impl Model {
 
     pub fn remove_run(&mut self, build: BuildNo) {
         self.builds[build].has_run = false;
+    }
+
+    /// A backfill has just started this build. If the run before it was removed, it may only be
+    /// recovering that result, and then finds the same in the outside world.
+    pub fn start_in_backfill(&mut self, build: BuildNo) {
+        if let [.., previous, _] = *self.builds_of(self.builds[build].data)
+            && !self.builds[previous].has_run
+        {
+            self.builds[build].extract = self.builds[previous].extract;
+        }
     }
 
     /// A run that has just started is the child of another. None stands for a run that does not

@@ -48,7 +48,7 @@ impl<'a> AdoptedSources<'a> {
             if let Some(upstream) = self.periods_of(dependency) {
                 let keys = InputKeys::matching(upstream.partitioning, id.key.as_ref());
                 let partitions = InputPartitions::new(upstream.numbers, keys);
-                let input = SourcePart::Partitions(PartitionUse::Input, partitions);
+                let input = SourcePart::Partitions(PartitionUse::AssumedInput, partitions);
                 sources.push(BuildSource::new(upstream.name, input, seen));
             }
         }

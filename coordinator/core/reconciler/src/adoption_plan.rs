@@ -2,10 +2,13 @@
 
 use std::ops::RangeInclusive;
 
-use dagmar_automation::deployment::{AdoptionAction, AdoptionChange, Input, KeyPeriods, Stamp};
+use dagmar_automation::deployment::{
+    Adoption, AdoptionAction, AdoptionChange, Input, InputPartitions, KeyPeriods, Stamp,
+};
 use dagmar_common::error::Error;
 use dagmar_common::partition::PartitionNo;
 
+use super::partition_status::PartitionState;
 use super::reconciler::Reconciler;
 use super::rules::Rules;
 
@@ -19,7 +22,7 @@ pub struct AdoptionPreview {
     pub changed: usize,
     /// The partitions of the range that have a build, and stay as they are.
     pub built: usize,
-    /// The builds that have read a partition which an undo makes unbuilt.
+    /// The builds whose inputs include a partition that is newly adopted, or whose adoption is undone.
     pub stale: usize,
     pub warnings: Vec<String>,
 }
@@ -66,7 +69,7 @@ impl Reconciler {
             );
         }
 
-        let (mut built, mut changed, mut stale) = (0, 0, 0);
+        let (mut built, mut changed) = (0, 0);
         for range in &ranges {
             let (with_build, adopted) = pipeline.count_built_and_adopted(range);
             built += with_build;
@@ -76,13 +79,12 @@ impl Reconciler {
                 range.count() - with_build - adopted
             };
         }
-        if is_undo {
-            stale = self.count_readers_of_undone(&rules, &ranges);
-        }
+        let stale = self.count_outdated_readers(&rules, &ranges, is_undo);
         Ok(AdoptionPreview {
             change: AdoptionChange {
                 seen: self.seen(),
                 ranges,
+                replaced: Vec::new(),
                 action,
             },
             periods: first..=last,
@@ -93,18 +95,69 @@ impl Reconciler {
         })
     }
 
-    /// The builds that have read a partition which an undo of these ranges would make unbuilt.
-    fn count_readers_of_undone(&self, rules: &Rules<'_>, ranges: &[KeyPeriods]) -> usize {
+    /// Extends the plan of an adoption to the failed and stale partitions of its range. These may
+    /// have a key that was removed, or that starts later.
+    pub fn plan_replacement(
+        &self,
+        name: &str,
+        keys: &[String],
+        preview: &mut AdoptionPreview,
+    ) -> Result<(), Error> {
+        let rules = self.require_rules(name)?;
+        let pipeline = rules.pipeline;
+        let replaced = &mut preview.change.replaced;
+        for key in rules.select_keys(keys)?.iter() {
+            for id in pipeline.partitions_of_key(key.clone(), preview.periods.clone()) {
+                let is_replaced = pipeline.is_built(&id)
+                    && matches!(
+                        rules.status(&id).state,
+                        PartitionState::Failed | PartitionState::Stale(_)
+                    );
+                if !is_replaced {
+                    continue;
+                }
+                preview.changed += 1;
+                if pipeline.is_required(&id) && pipeline.partitions.build(&id).is_some() {
+                    preview.built -= 1;
+                }
+                match replaced.last_mut() {
+                    Some(range) if range.key == id.key && range.last.next() == id.number => {
+                        range.last = id.number;
+                    }
+                    _ => replaced.push(KeyPeriods {
+                        key: id.key,
+                        first: id.number,
+                        last: id.number,
+                    }),
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// The builds that become stale if these ranges are adopted, or if that is undone.
+    fn count_outdated_readers(
+        &self,
+        rules: &Rules<'_>,
+        ranges: &[KeyPeriods],
+        is_undo: bool,
+    ) -> usize {
         let seen = self.seen();
         let upstream = rules.pipeline;
-        let remaining = upstream.adoptions.without(ranges, Stamp(seen.0 + 1));
-        let is_undone = |input: &Input| {
-            input.pipeline == *rules.name
-                && input.partitions.as_ref().is_some_and(|partitions| {
-                    remaining
-                        .first_undone(partitions, &upstream.partitions, seen)
-                        .is_some()
-                })
+        let mut adoption = Adoption::default();
+        adoption.moment.stamp = Stamp(seen.0 + 1);
+        let after = if is_undo {
+            upstream.adoptions.without(ranges, adoption.moment.stamp)
+        } else {
+            upstream.adoptions.with(ranges, &[], adoption)
+        };
+        let has_change = |partitions: &InputPartitions| {
+            let rows = &upstream.partitions;
+            after.first_undone(partitions, rows, seen).is_some()
+                || after.first_adopted(partitions, rows, seen).is_some()
+        };
+        let is_changed = |input: &Input| {
+            input.pipeline == *rules.name && input.partitions.as_ref().is_some_and(has_change)
         };
 
         let mut count = 0;
@@ -115,7 +168,7 @@ impl Reconciler {
                     .iter()
                     .filter_map(|(_, row)| row.build.as_ref());
                 count += builds
-                    .filter(|build| build.inputs.iter().any(is_undone))
+                    .filter(|build| build.inputs.iter().any(is_changed))
                     .count();
             }
         }

@@ -12,7 +12,7 @@ use std::sync::Arc;
 
 use dagmar_automation::deployment::{
     BackfillFilter, BackfillPlan, BackfillRequest, BackfillScope, BackfillTarget, InputKeys,
-    InputPartitions, PipelineTargets,
+    InputPartitions, PipelineTargets, repeatable_revision,
 };
 use dagmar_common::collections::{SortedMap, SortedSet};
 use dagmar_common::error::{Code, Error};
@@ -83,6 +83,13 @@ impl Reconciler {
         let mut outdated = Partitions::new();
         if request.rebuilds_inputs {
             outdated = planner.add_inputs_without_results(&pipelines, request.scope)?;
+        }
+        if !outdated.is_empty() {
+            planner.warnings.push(
+                "the rebuilt inputs leave other partitions stale; if their data is still right, \
+                 `dagmar pipeline adopt --replace` accepts it"
+                    .to_owned(),
+            );
         }
         let mut missing_results = SortedSet::new();
         for rules in &pipelines {
@@ -380,7 +387,7 @@ impl<'a> Planner<'a> {
         pipelines: &[Rules<'_>],
         scope: BackfillScope,
     ) -> Result<Partitions, Error> {
-        // The added inputs, and all that depends on them.
+        // The added inputs that get new data, and all that depends on them.
         let mut affected = Planner::new(self.reconciler);
         loop {
             let count_before = self.partition_count;
@@ -416,11 +423,20 @@ impl<'a> Planner<'a> {
         let mut remaining = self.targets_of(rules.name, scope);
         while let Some(id) = remaining.pop() {
             for missing in self.unplanned_results(rules, &id) {
-                if let Some(partition) = missing.partition
-                    && affected.get(&missing.pipeline, &partition).is_none()
-                {
-                    affected.add(&missing.pipeline, partition)?;
+                let name = &missing.pipeline;
+                let Some(input) = missing
+                    .partition
+                    .filter(|input| self.get(name, input).is_none())
+                else {
+                    continue;
+                };
+                if affected.get(name, &input).is_none() && !self.only_repeats(name, &input)? {
+                    affected.add(name, input.clone())?;
                 }
+                if name == rules.name {
+                    remaining.push(input.clone());
+                }
+                self.add(name, input)?;
             }
             for upstream in &rules.upstreams {
                 let name = &upstream.name;
@@ -437,6 +453,26 @@ impl<'a> Planner<'a> {
             }
         }
         Ok(())
+    }
+
+    /// Whether the rebuild of an input will only recover its result, unless the other added inputs
+    /// change what it reads.
+    fn only_repeats(&self, name: &str, id: &PartitionId) -> Result<bool, Error> {
+        let rules = self.reconciler.require_rules(name)?;
+        for upstream in &rules.upstreams {
+            for needed in rules.needed(id, upstream) {
+                self.count_dependency()?;
+                let planned = self.get(&upstream.name, &needed);
+                if planned.is_some_and(|planned| planned.is_selected) {
+                    return Ok(false);
+                }
+            }
+        }
+        let (pipelines, registry) = (&rules.facts.pipelines, &rules.facts.results);
+        let version = rules.pipeline.current;
+        let inputs = rules.inputs(id)?;
+        let revision = repeatable_revision(pipelines, name, id, version, &inputs, registry);
+        Ok(revision.is_some() && !self.reconciler.is_stale(name, id))
     }
 
     /// Adds the stale inputs of one pipeline's partitions. Without them, those would be stale again.

@@ -244,7 +244,10 @@ impl Round<'_> {
         }
         for input in &inputs {
             if let Some(unbuilt) = self.left_stale(backfill, input) {
-                return Decision::Block(describe_blocked_input(rules, &input.pipeline, unbuilt));
+                let need = describe_blocked_input(rules, &input.pipeline, unbuilt);
+                return Decision::Block(format!(
+                    "{need}; `dagmar pipeline adopt --replace` accepts its stale data"
+                ));
             }
         }
         if obstacles.is_empty() {
@@ -441,7 +444,9 @@ pub(super) fn describe_need(rules: &Rules<'_>, obstacle: &Obstacle) -> String {
     };
     let problem = match state {
         UpstreamState::NotDeployed => "is not deployed",
-        UpstreamState::Failed => "has failed",
+        UpstreamState::Failed => {
+            "has failed; rebuild it, or accept its data with `dagmar pipeline adopt --replace`"
+        }
         UpstreamState::History | UpstreamState::NotBuilt | UpstreamState::Running => {
             "has not been built"
         }

@@ -194,6 +194,13 @@ impl Facts {
                     _ => format!("{input} has been rebuilt"),
                 }
             }
+            StaleReason::InputAdopted {
+                pipeline,
+                partition,
+            } => {
+                let input = self.name_input(pipeline, Some(partition));
+                format!("built before {input} was adopted")
+            }
             StaleReason::InputStale {
                 pipeline,
                 partition,

@@ -335,6 +335,8 @@ impl<'a> Rules<'a> {
             StaleReason::ObjectChanged => Some(TriggerKind::Object),
             StaleReason::InputChanged { .. } => Some(TriggerKind::Success),
             StaleReason::InputStale { .. } => None,
+            // One adoption can outdate years, and must not start them by surprise.
+            StaleReason::InputAdopted { .. } => None,
             // A user may still vouch for the build, or deploy a fix first.
             StaleReason::RolledBack { .. } => None,
             // A rebuild would run the child again, over the repair. That is for a user to decide.

@@ -561,6 +561,7 @@ fn pipeline_changes() -> Vec<PipelineChange> {
                 first: partition,
                 last: partition,
             }],
+            replaced: Vec::new(),
             action: AdoptionAction::Adopt {
                 author: "anna".into(),
                 reason: "from Airflow".into(),

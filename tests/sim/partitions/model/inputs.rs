@@ -159,6 +159,20 @@ impl Model {
         needed
     }
 
+    /// The partitions that a real build depends on, and that were adopted after its start.
+    pub(super) fn adopted_after(&self, build: &Build) -> Vec<Partition> {
+        if build.is_adoption() {
+            return Vec::new();
+        }
+        let selections = build.inputs.selections.iter();
+        let mut inputs = Vec::from_iter(selections.flat_map(|selection| self.selected(*selection)));
+        inputs.retain(|input| {
+            let adopted = self.pipelines[input.pipeline].adopted_at.get(input);
+            adopted.is_some_and(|moment| moment.order > build.started.order)
+        });
+        inputs
+    }
+
     /// The builds of partitions that a build depends on, but that did not exist at its start.
     pub(super) fn not_read_by(&self, build: &Build) -> Vec<(Partition, &Build)> {
         let mut found = Vec::new();

@@ -1,8 +1,8 @@
 //! When a build is stale, and when `refresh` may replace it.
 //!
-//! A build is stale if an upstream partition was rebuilt, or if its version or a result that it has
+//! A build is stale if an upstream partition was rebuilt or adopted, or if its version or a result that it has
 //! read was rolled back, was invalidated or is stale. Nothing else makes it stale: neither a deploy,
-//! nor a moved alias, nor an adoption, nor the removal of a run.
+//! nor a moved alias, nor the removal of a run.
 
 use std::ops::Not;
 
@@ -74,6 +74,7 @@ impl Model {
             .is_flawed
             .or(self.is_rolled_back(build))
             .or(self.has_differing_input(build))
+            .or(!self.adopted_after(build).is_empty())
             .or(has_replaced_child)
     }
 

@@ -22,7 +22,10 @@ impl AutomationTurn<'_> {
             .get(name)
             .ok_or(PipelineRefusal::NotFound)?;
         // The change holds partition numbers, which mean other times after a reset.
-        if pipeline.reset > change.seen {
+        let mut replaced = change.replaced.iter();
+        if pipeline.reset > change.seen
+            || !replaced.all(|periods| pipeline.may_replace(periods, change.seen))
+        {
             return Err(PipelineRefusal::ConcurrentChange);
         }
 
@@ -37,11 +40,11 @@ impl AutomationTurn<'_> {
                     moment: Moment { stamp, time },
                     dependencies: pipeline.settings.dependencies().cloned().collect(),
                 };
-                before.with(&change.ranges, adoption)
+                before.with(&change.ranges, &change.replaced, adoption)
             }
         };
         // A repeated proposal changes nothing.
-        if after.partition_count() == before.partition_count() {
+        if after.partition_count() == before.partition_count() && change.replaced.is_empty() {
             return Ok(Reply::Done);
         }
         if after.range_count() > self.runs.ruleset.adopted_ranges as usize {
@@ -51,7 +54,7 @@ impl AutomationTurn<'_> {
             return Ok(Reply::Refused(exceeded.into()));
         }
 
-        self.deployments[namespace].change(name, |pipeline, _| pipeline.adoptions = after);
+        self.deployments[namespace].change(name, |pipeline, _| pipeline.set_adoptions(after));
         Ok(Reply::Done)
     }
 

@@ -159,6 +159,7 @@ impl AutomationTurn<'_> {
         if let Some(partition) = &start.partition
             && start.build.counts
         {
+            self.start_recovery(number, partition, &mut start.build);
             self.start_child_build(number, partition, &mut start.build);
         }
 
@@ -177,6 +178,20 @@ impl AutomationTurn<'_> {
         });
         self.copy_build_to_pipeline(number, start.partition.as_ref());
         self.inherit_from_upstream(number);
+    }
+
+    /// A build that only recovers a removed result keeps the revision, and so outdates nothing.
+    fn start_recovery(&self, number: RunNo, partition: &PartitionId, build: &mut RunBuild) {
+        let run = self.runs.get(number);
+        let deployments = &self.deployments[run.namespace()];
+        if let Some(deployment) = &run.context().deployment
+            && run.parent().is_none()
+            && deployments.recovers_result(deployment, partition)
+        {
+            let registry = &self.results[run.namespace()];
+            let revision = deployments.revision_to_repeat(deployment, partition, build, registry);
+            build.revision_stamp = revision.map(|stamp| stamp.0);
+        }
     }
 
     /// Records the outcome of a run in its pipeline. Returns false if the run is no build.

@@ -8,7 +8,7 @@ use dagmar_record::RunStatus;
 use dagmar_scheduler::query::RunView;
 
 use super::AutomationTurn;
-use crate::deployment::{BackfillFilter, ChildBuild, HandledEvent, Input, Stamp};
+use crate::deployment::{BackfillFilter, ChildBuild, HandledEvent, Stamp};
 
 /// Bounds the record of a build, and the work of encoding a parent's context for each new child.
 const CHILD_PARTITIONS_MAX: usize = 2_000;
@@ -120,11 +120,9 @@ impl AutomationTurn<'_> {
             partition: partition.clone(),
             revision: Stamp(build.start_stamp),
         };
-        let inputs = Vec::from_iter(build.inputs.iter().map(Input::from_message));
         let deployments = &self.deployments[run.namespace()];
         let registry = &self.results[run.namespace()];
-        let repeatable =
-            deployments.repeatable_revision(name, partition, deployment.version, &inputs, registry);
+        let repeatable = deployments.revision_to_repeat(deployment, partition, build, registry);
         if let Some(revision) = repeatable {
             let repeated = ChildBuild {
                 revision,
@@ -183,7 +181,9 @@ impl AutomationTurn<'_> {
             let request = &backfill.request;
             let is_forced =
                 request.filter == BackfillFilter::All && request.pipeline.as_deref() == Some(name);
-            return is_forced && current.revision <= backfill.since;
+            return is_forced
+                && build.revision_stamp.is_none()
+                && current.revision <= backfill.since;
         }
 
         let is_refresh = deployment.plan.is_some();

@@ -1,7 +1,8 @@
 //! History that was built outside Dagmar, and that a user has marked as built.
 //!
 //! An adoption is no build: it has no run and no result, and the build of a partition always takes
-//! precedence. It is stored as a range for each key, because it can span years of hours.
+//! precedence, so an adoption that replaces a build discards it. It is stored as a range for each
+//! key, because it can span years of hours.
 
 use std::ops::RangeInclusive;
 use std::sync::Arc;
@@ -10,7 +11,7 @@ use bincode::{Decode, Encode};
 use dagmar_common::collections::SortedMap;
 use dagmar_common::partition::{Dependency, PartitionId, PartitionKey, PartitionNo};
 
-use super::build::{InputKeys, InputPartitions, Moment, Stamp};
+use super::build::{Build, InputKeys, InputPartitions, Moment, Stamp};
 use super::partition_rows::PartitionRows;
 use super::pipeline::DeployedPipeline;
 use super::stamped_ranges::{KeyPeriods, StampedRange, StampedRanges};
@@ -22,6 +23,8 @@ pub struct AdoptionChange {
     pub seen: Stamp,
     /// At most one for each key.
     pub ranges: Vec<KeyPeriods>,
+    /// Partitions that lose their build or their earlier adoption, and are adopted anew.
+    pub replaced: Vec<KeyPeriods>,
     pub action: AdoptionAction,
 }
 
@@ -35,7 +38,7 @@ pub enum AdoptionAction {
     Undo,
 }
 
-#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct Adoption {
     pub author: String,
     pub reason: String,
@@ -58,6 +61,8 @@ pub struct Adoptions {
     adopted: StampedRanges,
     /// The latest undo of each partition. What has read one before that is stale.
     undone: StampedRanges,
+    /// The latest replacement of each partition. What has used one before that is stale.
+    replaced: StampedRanges,
     by_stamp: Arc<SortedMap<Stamp, Adoption>>,
     /// The partitions in `adopted`.
     partition_count: usize,
@@ -111,16 +116,52 @@ impl Adoptions {
         rows: &PartitionRows,
         stamp: Stamp,
     ) -> Option<PartitionId> {
+        self.first_unbuilt(&self.undone, partitions, rows, stamp)
+    }
+
+    /// One of these partitions that was adopted after `stamp`, and has no build in `rows`.
+    pub fn first_adopted(
+        &self,
+        partitions: &InputPartitions,
+        rows: &PartitionRows,
+        stamp: Stamp,
+    ) -> Option<PartitionId> {
+        self.first_unbuilt(&self.adopted, partitions, rows, stamp)
+    }
+
+    /// One of these partitions that was replaced after `stamp`, and has no build in `rows`.
+    pub(super) fn first_replaced(
+        &self,
+        partitions: &InputPartitions,
+        rows: &PartitionRows,
+        stamp: Stamp,
+    ) -> Option<PartitionId> {
+        self.first_unbuilt(&self.replaced, partitions, rows, stamp)
+    }
+
+    /// Whether an adoption has replaced this build of a partition, or a later one.
+    pub(super) fn has_replaced(&self, id: &PartitionId, build: &Build) -> bool {
+        let mut ranges = self.replaced.within(id.key.clone(), id.number..=id.number);
+        ranges.any(|range| range.stamp > build.started.stamp)
+    }
+
+    fn first_unbuilt(
+        &self,
+        ranges: &StampedRanges,
+        partitions: &InputPartitions,
+        rows: &PartitionRows,
+        stamp: Stamp,
+    ) -> Option<PartitionId> {
         if self.changed <= stamp {
             return None;
         }
         let keys = match &partitions.keys {
             InputKeys::One(key) => vec![key.clone()],
-            InputKeys::All => self.undone.keys().cloned().map(Some).collect(),
+            InputKeys::All => ranges.keys().cloned().map(Some).collect(),
         };
         keys.into_iter().find_map(|key| {
-            let ranges = self.undone.within(key.clone(), partitions.numbers());
             ranges
+                .within(key.clone(), partitions.numbers())
                 .filter(|range| range.stamp > stamp)
                 .flat_map(|range| range.partitions(&key))
                 .find(|id| rows.build(id).is_none())
@@ -144,13 +185,24 @@ impl Adoptions {
         remaining
     }
 
-    /// These adoptions, with the gaps among the `added` partitions filled by a new one.
-    pub(crate) fn with(&self, added: &[KeyPeriods], adoption: Adoption) -> Adoptions {
+    /// These adoptions, with a new one for the `replaced` partitions and the gaps among the `added`.
+    pub fn with(
+        &self,
+        added: &[KeyPeriods],
+        replaced: &[KeyPeriods],
+        adoption: Adoption,
+    ) -> Adoptions {
         let stamp = adoption.moment.stamp;
         let mut extended = self.clone();
+        for periods in replaced {
+            for ranges in [&mut extended.adopted, &mut extended.replaced] {
+                ranges.remove(&periods.key, periods.numbers());
+                ranges.insert(&periods.key, periods.numbers(), stamp);
+            }
+        }
         for KeyPeriods { key, first, last } in added {
             let mut end_of_gap = *last;
-            for range in self.adopted.within(key.clone(), *first..=*last) {
+            for range in Vec::from_iter(extended.adopted.within(key.clone(), *first..=*last)) {
                 let gap = range.last.next()..=end_of_gap;
                 extended.adopted.insert(key, gap, stamp);
                 end_of_gap = range.first.previous();
@@ -183,7 +235,7 @@ impl Adoptions {
     }
 
     pub(crate) fn range_count(&self) -> usize {
-        self.adopted.iter().count() + self.undone.iter().count()
+        self.adopted.iter().count() + self.undone.iter().count() + self.replaced.iter().count()
     }
 
     pub(crate) fn footprint(&self) -> u64 {
@@ -209,7 +261,7 @@ impl Adoptions {
         }
         self.by_stamp = Arc::new(used);
         self.changed = stamp;
-        let stored = (&self.adopted, &self.undone, &self.by_stamp);
+        let stored = (&self.adopted, &self.undone, &self.replaced, &self.by_stamp);
         self.footprint = dagmar_common::footprint::of_stored(&stored);
     }
 }
@@ -232,6 +284,40 @@ impl DeployedPipeline {
             Some(build) => build.has_succeeded(),
             None => self.adoptions.covering(id).is_some(),
         }
+    }
+
+    /// Whether these partitions are as they were at `seen`, and none of them is being built.
+    pub(crate) fn may_replace(&self, periods: &KeyPeriods, seen: Stamp) -> bool {
+        let rows = self
+            .partitions
+            .of_key(periods.key.clone(), periods.numbers(), None);
+        let mut builds = rows.filter_map(|(_, row)| row.build.as_ref());
+        self.adoptions.changed <= seen
+            && builds.all(|build| build.ended.is_some() && build.last_change() <= seen)
+    }
+
+    /// Takes other adoptions, and discards the builds that those have replaced since.
+    pub(crate) fn set_adoptions(&mut self, adoptions: Adoptions) {
+        let mut discarded = Vec::new();
+        for (key, range) in adoptions.replaced.after(self.adoptions.changed).iter() {
+            for (id, row) in self
+                .partitions
+                .of_key(key.clone(), range.first..=range.last, None)
+            {
+                // Only a restore finds a running one. It will be the last to write the data.
+                if let Some(build) = &row.build
+                    && build.ended.is_some()
+                    && build.started.stamp < range.stamp
+                {
+                    discarded.push(id);
+                }
+            }
+        }
+        for id in discarded {
+            let row = self.row_mut(&id);
+            row.previous_run = row.build.take().map(|build| build.run);
+        }
+        self.adoptions = adoptions;
     }
 
     /// How many of these partitions have a build, and how many others are adopted.

@@ -161,6 +161,10 @@ impl PipelineProgress {
             .map(|(target, _)| target)
     }
 
+    pub(super) fn open_target(&self, partition: &PartitionId) -> Option<&BackfillTarget> {
+        Some(&self.targets[self.open_index(partition)?])
+    }
+
     pub fn is_open(&self, partition: &PartitionId) -> bool {
         self.open_index(partition).is_some()
     }

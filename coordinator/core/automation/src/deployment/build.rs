@@ -49,7 +49,7 @@ pub struct Build {
     pub inputs: Box<[Input]>,
     pub flaw: Option<Box<InputFlaw>>,
     /// Identifies its data for the parents of the partition. It is the stamp of its start, unless it
-    /// is a child that only repeats the build before it.
+    /// only repeats the build before it, as a child or to recover a result.
     pub revision: Stamp,
     pub children: Box<[ChildBuild]>,
     /// The sources of the exact results that it has read.

@@ -165,7 +165,7 @@ impl BuildSource {
             SourcePart::Partitions(usage, partitions) => {
                 input.partitions = Some(partitions.clone());
                 match usage {
-                    PartitionUse::Input => InheritedSourceKind::Input,
+                    PartitionUse::Input | PartitionUse::AssumedInput => InheritedSourceKind::Input,
                     PartitionUse::Child => InheritedSourceKind::Child,
                     PartitionUse::Objects => InheritedSourceKind::Objects,
                 }

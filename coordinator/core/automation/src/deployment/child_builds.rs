@@ -4,15 +4,16 @@
 //! Each build of a parent builds its children again. If that always changed their partitions, two
 //! parents with a common child would make each other stale for ever, and so would a parent and an
 //! input that needs its child. So a child that only repeats the build before it keeps the revision,
-//! and is no change.
+//! and is no change. The same goes for a backfill that only recovers the result of a removed run.
 
+use dagmar_common::context::{RunBuild, RunDeployment};
 use dagmar_common::partition::PartitionId;
 use dagmar_results::ResultRegistry;
 
 use super::build::{Build, ChildBuild, Input, InputPartitions, Stamp};
 use super::pipeline::DeployedPipeline;
 use super::sources::SourcePart;
-use super::table::Deployments;
+use super::table::{Deployments, PipelinesByName};
 
 impl DeployedPipeline {
     /// The latest build of a child's partition. None after a reset, since the number of that
@@ -52,56 +53,93 @@ impl Build {
     }
 }
 
+/// The revision of a partition, if it was built well from what a new build would get: this
+/// version, these inputs, and the same children and references.
+pub fn repeatable_revision(
+    pipelines: &PipelinesByName,
+    name: &str,
+    partition: &PartitionId,
+    version: u32,
+    inputs: &[Input],
+    registry: &ResultRegistry,
+) -> Option<Stamp> {
+    let (name, pipeline) = pipelines.get_key_value(name)?;
+    let latest = pipeline.partitions.build(partition)?;
+    if !latest.has_succeeded() || latest.version != version || *latest.inputs != *inputs {
+        return None;
+    }
+
+    let mut sources = latest.sources(name, Some(partition)).into_iter();
+    let mut references = latest.references.iter();
+    let whole_inputs = inputs.iter().filter(|input| input.partitions.is_none());
+    let mut whole_builds =
+        whole_inputs.filter_map(|input| pipelines.get(&input.pipeline)?.last_build.as_ref());
+    let has_new_data = sources.any(|source| source.change(pipelines).is_some())
+        || references.any(|used| used.moved_to(pipelines, registry).is_some())
+        || has_redeployed_child(pipelines, latest)
+        || whole_builds.any(|build| build.has_new_data_since(latest.started.stamp));
+    (!has_new_data).then_some(latest.revision)
+}
+
+/// Whether a child without partitions would run with another version than it did for `build`.
+/// It has no revision that would show that.
+fn has_redeployed_child(pipelines: &PipelinesByName, build: &Build) -> bool {
+    let is_input = |name: &str| build.inputs.iter().any(|input| *input.pipeline == *name);
+    let has_used = |name: &str, version| {
+        let mut sources = build.inherited.iter();
+        sources
+            .any(|source| *source.pipeline == *name && source.part == SourcePart::Version(version))
+    };
+    build.inherited.iter().any(|source| {
+        let name = &*source.pipeline;
+        let is_child = source.through.as_deref() == Some(name) && !is_input(name);
+        is_child
+            && pipelines.get(name).is_some_and(|child| {
+                child.settings.partition.is_none() && !has_used(name, child.current)
+            })
+    })
+}
+
 impl Deployments {
-    /// The revision of a partition, if it was built well from what a new build would get: this
-    /// version, these inputs, and the same children and references.
-    pub(crate) fn repeatable_revision(
+    /// The revision that a run of this partition keeps if it only repeats the latest build.
+    pub(crate) fn revision_to_repeat(
         &self,
-        name: &str,
+        deployment: &RunDeployment,
         partition: &PartitionId,
-        version: u32,
-        inputs: &[Input],
+        build: &RunBuild,
         registry: &ResultRegistry,
     ) -> Option<Stamp> {
-        let pipelines = &self.rows.pipelines;
-        let (name, pipeline) = pipelines.get_key_value(name)?;
-        let latest = pipeline.partitions.build(partition)?;
-        if !latest.has_succeeded() || latest.version != version || *latest.inputs != *inputs {
-            return None;
-        }
-
-        let mut sources = latest.sources(name, Some(partition)).into_iter();
-        let mut references = latest.references.iter();
-        let whole_inputs = inputs.iter().filter(|input| input.partitions.is_none());
-        let mut whole_builds = whole_inputs.flat_map(|input| self.builds_of(input));
-        let has_new_data = sources.any(|source| source.change(pipelines).is_some())
-            || references.any(|used| used.moved_to(pipelines, registry).is_some())
-            || self.has_redeployed_child(latest)
-            || whole_builds.any(|build| build.has_new_data_since(latest.started.stamp));
-        (!has_new_data).then_some(latest.revision)
+        let (name, version) = (&deployment.pipeline, deployment.version);
+        let inputs = Vec::from_iter(build.inputs.iter().map(Input::from_message));
+        repeatable_revision(
+            &self.rows.pipelines,
+            name,
+            partition,
+            version,
+            &inputs,
+            registry,
+        )
     }
 
-    /// Whether a child without partitions would run with another version than it did for `build`.
-    /// It has no revision that would show that.
-    fn has_redeployed_child(&self, build: &Build) -> bool {
-        let is_input = |name: &str| build.inputs.iter().any(|input| *input.pipeline == *name);
-        let has_used = |name: &str, version| {
-            let mut sources = build.inherited.iter();
-            sources.any(|source| {
-                *source.pipeline == *name && source.part == SourcePart::Version(version)
-            })
-        };
-        build.inherited.iter().any(|source| {
-            let name = &*source.pipeline;
-            let is_child = source.through.as_deref() == Some(name) && !is_input(name);
-            is_child
-                && self.get(name).is_some_and(|child| {
-                    child.settings.partition.is_none() && !has_used(name, child.current)
-                })
-        })
+    /// Whether a backfill runs this partition although nobody has selected it, and its run is removed.
+    pub(crate) fn recovers_result(
+        &self,
+        deployment: &RunDeployment,
+        partition: &PartitionId,
+    ) -> bool {
+        let name = deployment.pipeline.as_str();
+        let latest = self
+            .get(name)
+            .and_then(|pipeline| pipeline.partitions.build(partition));
+        let backfill = deployment.backfill.and_then(|id| self.backfills().get(id));
+        let target = backfill
+            .filter(|backfill| backfill.request.rebuilds_inputs)
+            .and_then(|backfill| backfill.progress_in(name)?.open_target(partition));
+        latest.is_some_and(|build| build.is_removed)
+            && target.is_some_and(|target| !target.is_selected)
     }
 
-    /// An input that the child of another run has repeated while `build` was running. The revision
+    /// An input that another run has repeated while `build` was running. The revision
     /// does not show it, but `build` may have read data that was only half written.
     pub(crate) fn input_repeated_during(&self, build: &Build) -> Option<Input> {
         build.inputs.iter().find_map(|input| {

@@ -54,6 +54,7 @@ pub use change::{
     ReleaseAction, ReleaseChange, ScheduleTick,
 };
 pub use changes_since::DeploymentChanges;
+pub use child_builds::repeatable_revision;
 pub use due_runs::{DueEvent, DueRun};
 pub use expectations::{Expectation, Expectations, first_expected, has_conditions};
 pub(crate) use forgotten_inputs::RecordLoss;

@@ -128,7 +128,9 @@ impl DeployedPipeline {
         // A build that is still running here will be the last to write the data of its partition.
         let own = partition.and_then(|partition| self.partitions.build(partition));
         let is_running = own.is_some_and(|own| own.ended.is_none());
-        build.started.stamp >= self.reset && !is_running
+        let is_replaced =
+            partition.is_some_and(|partition| self.adoptions.has_replaced(partition, build));
+        build.started.stamp >= self.reset && !is_running && !is_replaced
     }
 
     /// Adopts the builds in a later state of this pipeline. This also covers runs that have left
@@ -138,7 +140,7 @@ impl DeployedPipeline {
             return;
         }
         if later.adoptions.changed > self.adoptions.changed {
-            self.adoptions = later.adoptions.clone();
+            self.set_adoptions(later.adoptions.clone());
         }
         for build in later.last_success.iter().chain(&later.last_build) {
             self.record_build(None, build.clone());

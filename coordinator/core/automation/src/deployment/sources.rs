@@ -41,6 +41,8 @@ pub enum SourcePart {
 pub enum PartitionUse {
     /// It has read their data.
     Input,
+    /// It is adopted, and counts as having read them, including those that are adopted later.
+    AssumedInput,
     /// Its child runs have built them.
     Child,
     /// It has read their objects in a bucket.
@@ -55,6 +57,11 @@ pub enum StaleReason {
     },
     /// A build of this input has started, ended or been invalidated since.
     InputChanged {
+        pipeline: Arc<str>,
+        partition: PartitionId,
+    },
+    /// It was made without this partition's data, which has been adopted since.
+    InputAdopted {
         pipeline: Arc<str>,
         partition: PartitionId,
     },
@@ -170,7 +177,7 @@ impl BuildSource {
                 let deployed = deployed?;
                 let mut rows = deployed.partitions.changed_among(partitions, self.seen);
                 rows.find_map(|(partition, row)| self.change_of_row(*usage, partition, row))
-                    .or_else(|| self.undone_input(deployed))
+                    .or_else(|| self.change_of_adoptions(*usage, partitions, deployed))
             }
             SourcePart::Flaw(flaw) => {
                 // An input that was not ready allows a rebuild once anything has happened to it.
@@ -191,13 +198,29 @@ impl BuildSource {
         }
     }
 
-    /// What was built on an adoption that is undone is as if it had been built without that input.
-    fn undone_input(&self, deployed: &DeployedPipeline) -> Option<StaleReason> {
-        let SourcePart::Partitions(PartitionUse::Input, partitions) = &self.part else {
-            return None;
+    fn change_of_adoptions(
+        &self,
+        usage: PartitionUse,
+        partitions: &InputPartitions,
+        deployed: &DeployedPipeline,
+    ) -> Option<StaleReason> {
+        let (adoptions, rows) = (&deployed.adoptions, &deployed.partitions);
+        let adopted = match usage {
+            PartitionUse::Input | PartitionUse::Child => {
+                adoptions.first_adopted(partitions, rows, self.seen)
+            }
+            PartitionUse::AssumedInput => adoptions.first_replaced(partitions, rows, self.seen),
+            PartitionUse::Objects => return None,
         };
-        let adoptions = &deployed.adoptions;
-        let undone = adoptions.first_undone(partitions, &deployed.partitions, self.seen)?;
+        if let Some(partition) = adopted {
+            return Some(StaleReason::InputAdopted {
+                pipeline: self.pipeline.clone(),
+                partition,
+            });
+        }
+
+        // What was built on an adoption that is undone is as if it had been built without that input.
+        let undone = adoptions.first_undone(partitions, rows, self.seen)?;
         Some(StaleReason::Flaw(InputFlaw::NotReady {
             pipeline: self.pipeline.clone(),
             partition: Some(undone),
@@ -212,7 +235,7 @@ impl BuildSource {
     ) -> Option<StaleReason> {
         let pipeline = self.pipeline.clone();
         match usage {
-            PartitionUse::Input => {
+            PartitionUse::Input | PartitionUse::AssumedInput => {
                 let has_changed = row.build.as_ref()?.has_new_data_since(self.seen);
                 has_changed.then_some(StaleReason::InputChanged {
                     pipeline,
@@ -237,11 +260,12 @@ impl BuildSource {
         pipelines: &PipelinesByName,
         find_stale: FindStale<'_>,
     ) -> Option<StaleReason> {
-        let SourcePart::Partitions(PartitionUse::Input | PartitionUse::Child, partitions) =
-            &self.part
-        else {
+        let SourcePart::Partitions(usage, partitions) = &self.part else {
             return None;
         };
+        if *usage == PartitionUse::Objects {
+            return None;
+        }
         self.pipeline_in(pipelines)?;
         Some(StaleReason::InputStale {
             partition: find_stale(&self.pipeline, partitions)?,

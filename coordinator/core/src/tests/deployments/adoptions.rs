@@ -42,6 +42,22 @@ impl Cluster {
         self.change_adoption(name, periods, adoption())
     }
 
+    fn plan_replacement(&self, name: &str) -> AdoptionPreview {
+        let mut preview = self.plan_adoption(name, "2024-01-01..2024-01-10", adoption());
+        let reconciler = self.reconciler();
+        reconciler
+            .plan_replacement(name, &[], &mut preview)
+            .unwrap();
+        preview
+    }
+
+    fn replace(&mut self, name: &str) -> usize {
+        let preview = self.plan_replacement(name);
+        let reply = self.change(name, PipelineChange::Adopt(preview.change));
+        assert_eq!(reply, Reply::Done);
+        preview.changed
+    }
+
     fn undo_adoption(&mut self, name: &str, periods: &str) -> usize {
         self.change_adoption(name, periods, AdoptionAction::Undo)
     }
@@ -138,6 +154,37 @@ fn an_adopted_partition_is_stale_once_an_input_is_rebuilt() {
     });
     assert_eq!(cluster.drain(), ["sum-2024-01-08", "report-2024-01-08"]);
     assert_eq!(stale_counts(&cluster), [1, 0]);
+}
+
+#[test]
+fn a_replacement_frees_a_failed_partition_and_leaves_its_readers_stale() {
+    let mut cluster = window_on_adopted_history();
+    cluster.adopt("sum", HISTORY);
+    cluster.drain();
+    cluster.run_and_fail("a", Some(day(9)));
+    let backup = cluster.backup();
+
+    assert_eq!(cluster.replace("a"), 1);
+    assert_eq!(cluster.state_of_day("a", 9), PartitionState::Done);
+    assert!(cluster.is_stale("sum", 9) && cluster.is_stale("sum", 10));
+    assert_eq!(cluster.replace("sum"), 2);
+    assert_eq!(cluster.reconciler().counts("sum").done, 10);
+
+    let later = cluster.backup();
+    cluster.restore(backup);
+    cluster.harness.state.adopt_handled(&later, |_, _| false);
+    assert_eq!(cluster.state_of_day("a", 9), PartitionState::Done);
+    assert_eq!(cluster.reconciler().counts("sum").done, 10);
+}
+
+#[test]
+fn a_replacement_is_refused_if_the_partition_was_built_meanwhile() {
+    let mut cluster = window_on_adopted_history();
+    cluster.run_and_fail("a", Some(day(9)));
+    let preview = cluster.plan_replacement("a");
+    cluster.run("a", Some(day(9)));
+    let reply = cluster.change("a", PipelineChange::Adopt(preview.change));
+    assert_ne!(reply, Reply::Done);
 }
 
 #[test]

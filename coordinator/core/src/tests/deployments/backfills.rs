@@ -182,7 +182,10 @@ fn a_failure_blocks_the_rest_of_a_chain_whether_it_was_built_or_not() {
     assert_eq!(backfill.counts.blocked, 365);
     assert_eq!(
         backfill.blocked_reason.as_deref(),
-        Some("a 2024-01-02 needs a 2024-01-01, which has failed")
+        Some(
+            "a 2024-01-02 needs a 2024-01-01, which has failed; rebuild it, or accept its data with \
+             `dagmar pipeline adopt --replace`"
+        )
     );
 }
 

@@ -97,6 +97,24 @@ impl Cluster {
 }
 
 #[test]
+fn adopting_the_history_of_a_new_key_outdates_built_totals_and_starts_none() {
+    let mut cluster = cluster_with(&["a"]);
+    let mut total = daily().after(&["usage"]);
+    total.0.refresh = dagmar_common::time::Span::parse("30d");
+    cluster.deploy("total", total);
+    cluster.adopt("total", "2024-01-09");
+
+    cluster.deploy("usage", usage(&["a", "b"]).key_from("b", 9));
+    cluster.adopt("usage", "2024-01-09..2024-01-10");
+    assert_eq!(
+        cluster.reason("total", 10),
+        "built before usage 2024-01-10/b was adopted"
+    );
+    assert!(!cluster.is_stale("total", 9));
+    assert_eq!(cluster.launch(), NOTHING);
+}
+
+#[test]
 fn an_added_key_is_needed_from_its_deploy_and_the_first_keys_from_the_start() {
     let mut cluster = cluster_with(&["a"]);
     cluster.deploy("usage", usage(&["a", "b"]));

@@ -73,6 +73,10 @@ fn rebuilt_inputs_leave_the_repair_done_and_outdate_what_the_plan_shows() {
     report.0.triggers.success = daily_from("clean", THREE_DAYS).0.triggers.success;
     let clean = daily().after(&["a"]);
     let mut cluster = after_retention(&[("clean", clean), ("report", report)]);
+    // Another version may build other data.
+    let mut changed = daily();
+    changed.0.max_runs = Some(9);
+    cluster.deploy("a", changed);
 
     let repair = with_inputs(request("report", "2024-01-03"));
     let preview = cluster.preview(repair.clone());
@@ -85,6 +89,20 @@ fn rebuilt_inputs_leave_the_repair_done_and_outdate_what_the_plan_shows() {
     let reconciler = cluster.reconciler();
     assert!(reconciler.stale("report").eq(&preview.outdated["report"]));
     assert_eq!(reconciler.counts("clean").stale, 0);
+}
+
+#[test]
+fn recovering_a_removed_result_outdates_nothing() {
+    let mut cluster = Cluster::with(&[("a", daily()), ("sum", referring_to("a", THREE_DAYS))]);
+    cluster.create_backfill(with_downstream("a", HISTORY));
+    cluster.drain();
+    cluster.remove_runs("a");
+
+    let repair = with_inputs(with_downstream("a", "2024-01-05"));
+    assert!(cluster.preview(repair.clone()).outdated.is_empty());
+    cluster.create_backfill(repair);
+    assert_eq!(cluster.drain().len(), 5 + 3);
+    assert_eq!(cluster.reconciler().counts("sum").done, 9);
 }
 
 #[test]
