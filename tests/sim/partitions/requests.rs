@@ -427,7 +427,9 @@ impl Requests {
         let Data::Partition(parent) = self.runs[&RunId::new(&child.parent.run_id)].data else {
             panic!("only partitions have children");
         };
-        if let Some(deploy) = self.current(state, &child.pipeline)
+        let pipeline = state.within_default().deployments().get(&child.pipeline);
+        if pipeline.is_some_and(|pipeline| !pipeline.rolled_back.contains(pipeline.current))
+            && let Some(deploy) = self.current(state, &child.pipeline)
             && let Some(data) = child_data(parent, &deploy.definition)
         {
             let target = deploy.definition.target;
@@ -437,7 +439,7 @@ impl Requests {
             run: request.run,
             node: request.node,
             ticket: request.ticket,
-            decision: NodeDecision::Error("the child does not exist".into()),
+            decision: NodeDecision::Error("the child cannot start".into()),
         }
     }
 
