@@ -64,7 +64,9 @@ fn a_repair_that_needs_removed_results_is_refused_before_it_changes_anything() {
     }
 
     let plan = deployer.json("backfill sales 2026-01-03 --downstream --rebuild-inputs --wait");
-    assert_eq!(plan["outdated"].as_array().unwrap().len(), 2);
+    assert_eq!(plan["outdated"], json!([]));
+    let stale = deployer.json("backfill --stale --dry-run");
+    assert_eq!(stale["partitions"], json!([]));
     assert_third_day(&deployer, "report", "succeeded");
 }
 
