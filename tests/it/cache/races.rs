@@ -162,6 +162,7 @@ fn a_race_outside_the_project_or_in_a_cache_only_keeps_the_result_out_of_the_cac
     let outside = outside.path("best.pt").display().to_string();
     for path in [&outside, "tool/best.pt"] {
         let project = project(&SAVE_AND_LOAD.replace("best.pt", path));
+        std::fs::create_dir(project.path("tool")).unwrap();
         project.write("tool/CACHEDIR.TAG", "");
         project.write("end.flag", "");
         assert_exit(run(&project, "r", &[]), 0, &["warning: race on"]);
