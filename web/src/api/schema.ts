@@ -149,6 +149,8 @@ export interface components {
             undo?: boolean;
             /** @description Only counts the partitions. */
             dryRun?: boolean;
+            /** @description Also adopts the failed and stale partitions of the range. What was built on them stays stale. */
+            replace?: boolean;
         };
         AdoptPartitionsResponse: {
             /** @description The periods of the range that have ended, as `FROM..TO`. */
@@ -157,7 +159,7 @@ export interface components {
             changedCount?: number;
             /** @description The partitions of the range that have a build, and stay as they are. */
             builtCount?: number;
-            /** @description With `undo`: the builds that have read one of the changed partitions, and are now stale. */
+            /** @description The builds that are now stale, because their inputs include a new or an undone adoption. */
             staleCount?: number;
             /** @description For example, that a part of the range has not ended. */
             warnings?: string[];
