@@ -29,7 +29,13 @@ PROBE = """
 """
 
 
-@pytest.mark.parametrize(("trace", "expected"), [(False, ""), (True, "formatwarning get_code")])
+REPLACED_WITH_TRACE = (
+    "entry_points exists formatwarning get_code is_dir is_file is_symlink isdir isfile islink "
+    "lexists makedirs search"
+)
+
+
+@pytest.mark.parametrize(("trace", "expected"), [(False, ""), (True, REPLACED_WITH_TRACE)])
 def test_only_documented_functions_are_replaced(
     project: Project, trace: bool, expected: str
 ) -> None:
