@@ -100,7 +100,8 @@ pub fn check_results_exist(plan: &v1::CreateBackfillResponse) -> Result<(), Erro
             } else {
                 "removed"
             };
-            let (partitions, count) = (&range.partitions, range.count);
+            let partitions = &range.partitions;
+            let count = range.count;
             error = error.with_detail(format!("{name} {partitions}: {count} {cause}"));
         }
     }

@@ -310,7 +310,8 @@ fn describe_missing(
     reconciler: &Reconciler,
     group: &[&MissingResult],
 ) -> Result<v1::MissingResults, Error> {
-    let (first, last) = (group[0], group[group.len() - 1]);
+    let first = group[0];
+    let last = group[group.len() - 1];
     let mut range = String::new();
     if let (Some(from), Some(to)) = (&first.partition, &last.partition) {
         let rules = reconciler.require_rules(&first.pipeline)?;

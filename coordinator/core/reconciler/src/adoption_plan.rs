@@ -69,7 +69,8 @@ impl Reconciler {
             );
         }
 
-        let (mut built, mut changed) = (0, 0);
+        let mut built = 0;
+        let mut changed = 0;
         for range in &ranges {
             let (with_build, adopted) = pipeline.count_built_and_adopted(range);
             built += with_build;

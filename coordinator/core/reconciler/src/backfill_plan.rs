@@ -468,7 +468,8 @@ impl<'a> Planner<'a> {
                 }
             }
         }
-        let (pipelines, registry) = (&rules.facts.pipelines, &rules.facts.results);
+        let pipelines = &rules.facts.pipelines;
+        let registry = &rules.facts.results;
         let version = rules.pipeline.current;
         let inputs = rules.inputs(id)?;
         let revision = repeatable_revision(pipelines, name, id, version, &inputs, registry);

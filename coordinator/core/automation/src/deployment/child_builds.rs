@@ -109,13 +109,12 @@ impl Deployments {
         build: &RunBuild,
         registry: &ResultRegistry,
     ) -> Option<Stamp> {
-        let (name, version) = (&deployment.pipeline, deployment.version);
         let inputs = Vec::from_iter(build.inputs.iter().map(Input::from_message));
         repeatable_revision(
             &self.rows.pipelines,
-            name,
+            &deployment.pipeline,
             partition,
-            version,
+            deployment.version,
             &inputs,
             registry,
         )

@@ -204,7 +204,8 @@ impl BuildSource {
         partitions: &InputPartitions,
         deployed: &DeployedPipeline,
     ) -> Option<StaleReason> {
-        let (adoptions, rows) = (&deployed.adoptions, &deployed.partitions);
+        let adoptions = &deployed.adoptions;
+        let rows = &deployed.partitions;
         let adopted = match usage {
             PartitionUse::Input | PartitionUse::Child => {
                 adoptions.first_adopted(partitions, rows, self.seen)
