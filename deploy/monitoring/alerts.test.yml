@@ -735,4 +735,4 @@ tests:
           - exp_labels: {severity: critical, daemon: coordinator, check: consistency, instance: c1}
             exp_annotations:
               summary: The state of coordinator c1 differs from that of the others
-              runbook: docs/operations/runbook.md#dagmarstatediverged
+              runbook: docs/reference/runbook.md#dagmarstatediverged

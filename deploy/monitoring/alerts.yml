@@ -1,4 +1,4 @@
-# Prometheus alerting rules for Dagmar. docs/operations/runbook.md has an entry for each alert.
+# Prometheus alerting rules for Dagmar. docs/reference/runbook.md has an entry for each alert.
 #
 # The names of the scrape jobs must contain "dagmar", and that of the workers "worker" after it. To
 # monitor several clusters with one Prometheus, give their targets a label `cluster`.
@@ -13,7 +13,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "No coordinator can be scraped"
-          runbook: docs/operations/runbook.md#dagmarclusterdown
+          runbook: docs/reference/runbook.md#dagmarclusterdown
 
       - alert: DagmarCoordinatorDown
         expr: up{job=~".*dagmar.*", job!~".*worker.*"} == 0
@@ -21,7 +21,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Coordinator {{ $labels.instance }} is down"
-          runbook: docs/operations/runbook.md#dagmarcoordinatordown
+          runbook: docs/reference/runbook.md#dagmarcoordinatordown
 
       - alert: DagmarQuorumLost
         expr: max by (cluster) (dagmar_raft_voters_reachable / dagmar_raft_voters) <= 0.5
@@ -29,7 +29,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "No coordinator reaches a majority of the coordinators"
-          runbook: docs/operations/runbook.md#dagmarquorumlost
+          runbook: docs/reference/runbook.md#dagmarquorumlost
 
       - alert: DagmarNoLeader
         expr: max by (cluster) (dagmar_healthy{daemon="coordinator", check="leader"}) == 0
@@ -37,7 +37,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "The cluster has no working leader"
-          runbook: docs/operations/runbook.md#dagmarnoleader
+          runbook: docs/reference/runbook.md#dagmarnoleader
 
       - alert: DagmarRestoreNeeded
         expr: min by (cluster) (dagmar_healthy{daemon="coordinator", check="restore"}) == 0
@@ -45,7 +45,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "All coordinators have lost their data, and the store has a backup"
-          runbook: docs/operations/runbook.md#dagmarrestoreneeded
+          runbook: docs/reference/runbook.md#dagmarrestoreneeded
 
       - alert: DagmarCoordinatorIsolated
         expr: |
@@ -55,7 +55,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Coordinator {{ $labels.instance }} is cut off from the leader"
-          runbook: docs/operations/runbook.md#dagmarcoordinatorisolated
+          runbook: docs/reference/runbook.md#dagmarcoordinatorisolated
 
       - alert: DagmarPeerUnreachable
         expr: dagmar_raft_peer_reachable == 0
@@ -63,21 +63,21 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Coordinator {{ $labels.instance }} cannot reach {{ $labels.peer }}"
-          runbook: docs/operations/runbook.md#dagmarpeerunreachable
+          runbook: docs/reference/runbook.md#dagmarpeerunreachable
 
       - alert: DagmarFrequentElections
         expr: max by (cluster) (increase(dagmar_raft_leader_changes_total[10m])) > 4
         labels: {severity: warning}
         annotations:
           summary: "The leader has changed more than four times in 10 minutes"
-          runbook: docs/operations/runbook.md#dagmarfrequentelections
+          runbook: docs/reference/runbook.md#dagmarfrequentelections
 
       - alert: DagmarCoordinatorRestarting
         expr: changes(process_start_time_seconds{job=~".*dagmar.*", job!~".*worker.*"}[10m]) >= 3
         labels: {severity: warning}
         annotations:
           summary: "Coordinator {{ $labels.instance }} keeps restarting"
-          runbook: docs/operations/runbook.md#dagmarcoordinatorrestarting
+          runbook: docs/reference/runbook.md#dagmarcoordinatorrestarting
 
       - alert: DagmarCoordinatorNotVoting
         expr: dagmar_healthy{daemon="coordinator", check="membership"} == 0
@@ -85,14 +85,14 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Coordinator {{ $labels.instance }} is not a voter"
-          runbook: docs/operations/runbook.md#dagmarcoordinatornotvoting
+          runbook: docs/reference/runbook.md#dagmarcoordinatornotvoting
 
       - alert: DagmarCoordinatorLogDamaged
         expr: max by (cluster, peer) (dagmar_raft_peer_failed{cause="damaged_log"})
         labels: {severity: critical}
         annotations:
           summary: "The Raft log of coordinator {{ $labels.peer }} is corrupt or stale"
-          runbook: docs/operations/runbook.md#dagmarcoordinatorlogdamaged
+          runbook: docs/reference/runbook.md#dagmarcoordinatorlogdamaged
 
       - alert: DagmarStateDiverged
         expr: |
@@ -101,14 +101,14 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "The state of coordinator {{ or $labels.peer $labels.instance }} differs from that of the others"
-          runbook: docs/operations/runbook.md#dagmarstatediverged
+          runbook: docs/reference/runbook.md#dagmarstatediverged
 
       - alert: DagmarCoordinatorTooOld
         expr: max by (cluster, peer) (dagmar_raft_peer_failed{cause="unreadable_log"})
         labels: {severity: critical}
         annotations:
           summary: "Coordinator {{ $labels.peer }} cannot read the Raft log"
-          runbook: docs/operations/runbook.md#dagmarcoordinatortooold
+          runbook: docs/reference/runbook.md#dagmarcoordinatortooold
 
       - alert: DagmarVersionMismatch
         expr: |
@@ -117,7 +117,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "The coordinators run different versions"
-          runbook: docs/operations/runbook.md#dagmarversionmismatch
+          runbook: docs/reference/runbook.md#dagmarversionmismatch
 
   - name: dagmar-disks-and-hosts
     rules:
@@ -126,7 +126,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "The disk of coordinator {{ $labels.peer }} has failed"
-          runbook: docs/operations/runbook.md#dagmarcoordinatordiskfailed
+          runbook: docs/reference/runbook.md#dagmarcoordinatordiskfailed
 
       - alert: DagmarCoordinatorDiskFull
         expr: dagmar_healthy{daemon="coordinator", check="disk"} == 0
@@ -134,7 +134,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "The disk of coordinator {{ $labels.instance }} is nearly full"
-          runbook: docs/operations/runbook.md#dagmarcoordinatordiskfull
+          runbook: docs/reference/runbook.md#dagmarcoordinatordiskfull
 
       - alert: DagmarDiskFillingUp
         expr: dagmar_disk_free_bytes / dagmar_disk_bytes < 0.15
@@ -142,7 +142,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Less than 15% of the disk of {{ $labels.daemon }} {{ $labels.instance }} is free"
-          runbook: docs/operations/runbook.md#dagmardiskfillingup
+          runbook: docs/reference/runbook.md#dagmardiskfillingup
 
       - alert: DagmarSlowDisk
         expr: histogram_quantile(0.9, rate(dagmar_raft_write_duration_seconds_bucket[2m])) > 0.25
@@ -150,7 +150,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "The disk of coordinator {{ $labels.instance }} is slow"
-          runbook: docs/operations/runbook.md#dagmarslowdisk
+          runbook: docs/reference/runbook.md#dagmarslowdisk
 
       - alert: DagmarClockSkew
         expr: abs(dagmar_time_seconds - timestamp(dagmar_time_seconds)) > 30
@@ -158,7 +158,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "The clock of {{ $labels.instance }} is wrong"
-          runbook: docs/operations/runbook.md#dagmarclockskew
+          runbook: docs/reference/runbook.md#dagmarclockskew
 
       - alert: DagmarDaemonStuck
         expr: dagmar_healthy{check="responsive"} == 0
@@ -166,7 +166,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "The {{ $labels.daemon }} {{ $labels.instance }} is stuck"
-          runbook: docs/operations/runbook.md#dagmardaemonstuck
+          runbook: docs/reference/runbook.md#dagmardaemonstuck
 
       - alert: DagmarFileDescriptorsLow
         expr: process_open_fds{job=~".*dagmar.*"} / process_max_fds > 0.8
@@ -174,7 +174,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} is running out of file descriptors"
-          runbook: docs/operations/runbook.md#dagmarfiledescriptorslow
+          runbook: docs/reference/runbook.md#dagmarfiledescriptorslow
 
       - alert: DagmarConnectionsLow
         expr: dagmar_connections / dagmar_connections_limit > 0.9
@@ -182,7 +182,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} is running out of {{ $labels.kind }} connections"
-          runbook: docs/operations/runbook.md#dagmarconnectionslow
+          runbook: docs/reference/runbook.md#dagmarconnectionslow
 
   - name: dagmar-store-and-backups
     rules:
@@ -192,7 +192,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "Coordinator {{ $labels.instance }} cannot use the object store"
-          runbook: docs/operations/runbook.md#dagmarstoreunavailable
+          runbook: docs/reference/runbook.md#dagmarstoreunavailable
 
       - alert: DagmarStoreErrors
         expr: |
@@ -203,7 +203,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "The object store keeps failing for {{ $labels.instance }} ({{ $labels.operation }}: {{ $labels.reason }})"
-          runbook: docs/operations/runbook.md#dagmarstoreerrors
+          runbook: docs/reference/runbook.md#dagmarstoreerrors
 
       - alert: DagmarStoreCorruption
         expr: |
@@ -211,7 +211,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} has read corrupt data from the object store"
-          runbook: docs/operations/runbook.md#dagmarstorecorruption
+          runbook: docs/reference/runbook.md#dagmarstorecorruption
 
       - alert: DagmarBackupStale
         expr: |
@@ -219,7 +219,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "Backups are late or failing"
-          runbook: docs/operations/runbook.md#dagmarbackupstale
+          runbook: docs/reference/runbook.md#dagmarbackupstale
 
       - alert: DagmarPipelineCodeMissing
         expr: min by (cluster) (dagmar_healthy{daemon="coordinator", check="pipelines"}) == 0
@@ -227,7 +227,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "The code of a deployed pipeline is missing"
-          runbook: docs/operations/runbook.md#dagmarpipelinecodemissing
+          runbook: docs/reference/runbook.md#dagmarpipelinecodemissing
 
       - alert: DagmarArchiveBacklog
         expr: min by (cluster) (dagmar_healthy{daemon="coordinator", check="archive"}) == 0
@@ -235,7 +235,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Finished runs or step logs are not being archived fast enough"
-          runbook: docs/operations/runbook.md#dagmararchivebacklog
+          runbook: docs/reference/runbook.md#dagmararchivebacklog
 
       - alert: DagmarHistoryIncomplete
         expr: dagmar_healthy{daemon="coordinator", check="history"} == 0
@@ -243,7 +243,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Coordinator {{ $labels.instance }} cannot read some finished runs"
-          runbook: docs/operations/runbook.md#dagmarhistoryincomplete
+          runbook: docs/reference/runbook.md#dagmarhistoryincomplete
 
   - name: dagmar-load
     rules:
@@ -256,7 +256,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Commits to the Raft log are slow"
-          runbook: docs/operations/runbook.md#dagmarslowcommits
+          runbook: docs/reference/runbook.md#dagmarslowcommits
 
       - alert: DagmarSlowApi
         expr: |
@@ -267,7 +267,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Calls of {{ $labels.method }} are slow"
-          runbook: docs/operations/runbook.md#dagmarslowapi
+          runbook: docs/reference/runbook.md#dagmarslowapi
 
       - alert: DagmarApiErrors
         expr: |
@@ -277,7 +277,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Calls of {{ $labels.method }} fail with {{ $labels.code }}"
-          runbook: docs/operations/runbook.md#dagmarapierrors
+          runbook: docs/reference/runbook.md#dagmarapierrors
 
       - alert: DagmarNoWorkers
         expr: |
@@ -287,14 +287,14 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "Steps are waiting, and no worker is available"
-          runbook: docs/operations/runbook.md#dagmarnoworkers
+          runbook: docs/reference/runbook.md#dagmarnoworkers
 
       - alert: DagmarStepsWaiting
         expr: max by (cluster) (dagmar_queue_oldest_age_seconds) > 900
         labels: {severity: warning}
         annotations:
           summary: "A step has waited more than 15 minutes for a worker"
-          runbook: docs/operations/runbook.md#dagmarstepswaiting
+          runbook: docs/reference/runbook.md#dagmarstepswaiting
 
   - name: dagmar-workers
     rules:
@@ -304,7 +304,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Worker {{ $labels.instance }} is down"
-          runbook: docs/operations/runbook.md#dagmarworkerdown
+          runbook: docs/reference/runbook.md#dagmarworkerdown
 
       - alert: DagmarWorkerDisconnected
         expr: max by (cluster, worker) (dagmar_worker_unavailable{state="disconnected"})
@@ -312,14 +312,14 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "The cluster has no contact with worker {{ $labels.worker }}"
-          runbook: docs/operations/runbook.md#dagmarworkerdisconnected
+          runbook: docs/reference/runbook.md#dagmarworkerdisconnected
 
       - alert: DagmarWorkerLost
         expr: max by (cluster, worker) (dagmar_worker_unavailable{state="lost"})
         labels: {severity: warning}
         annotations:
           summary: "Worker {{ $labels.worker }} is lost"
-          runbook: docs/operations/runbook.md#dagmarworkerlost
+          runbook: docs/reference/runbook.md#dagmarworkerlost
 
       - alert: DagmarWorkerCannotConnect
         expr: dagmar_healthy{daemon="worker", check="coordinator"} == 0
@@ -327,14 +327,14 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Worker {{ $labels.instance }} cannot connect to the cluster"
-          runbook: docs/operations/runbook.md#dagmarworkercannotconnect
+          runbook: docs/reference/runbook.md#dagmarworkercannotconnect
 
       - alert: DagmarWorkerRestarting
         expr: changes(process_start_time_seconds{job=~".*dagmar.*worker.*"}[10m]) >= 3
         labels: {severity: warning}
         annotations:
           summary: "Worker {{ $labels.instance }} keeps restarting"
-          runbook: docs/operations/runbook.md#dagmarworkerrestarting
+          runbook: docs/reference/runbook.md#dagmarworkerrestarting
 
       - alert: DagmarWorkerUnhealthy
         expr: max by (cluster, worker) (dagmar_worker_unavailable{state="unhealthy"})
@@ -342,7 +342,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Worker {{ $labels.worker }} is unhealthy and takes no steps"
-          runbook: docs/operations/runbook.md#dagmarworkerunhealthy
+          runbook: docs/reference/runbook.md#dagmarworkerunhealthy
 
       - alert: DagmarWorkerDiskFull
         expr: dagmar_healthy{daemon="worker", check="disk"} == 0
@@ -350,7 +350,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "The disk of worker {{ $labels.instance }} is full or read-only"
-          runbook: docs/operations/runbook.md#dagmarworkerdiskfull
+          runbook: docs/reference/runbook.md#dagmarworkerdiskfull
 
       - alert: DagmarWorkerCannotStartSteps
         expr: dagmar_healthy{daemon="worker", check="processes"} == 0
@@ -358,14 +358,14 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Worker {{ $labels.instance }} cannot start processes"
-          runbook: docs/operations/runbook.md#dagmarworkercannotstartsteps
+          runbook: docs/reference/runbook.md#dagmarworkercannotstartsteps
 
       - alert: DagmarWorkerCannotStageSteps
         expr: increase(dagmar_worker_staging_failures_total[5m]) > 2
         labels: {severity: warning}
         annotations:
           summary: "Worker {{ $labels.instance }} cannot prepare the files of steps"
-          runbook: docs/operations/runbook.md#dagmarworkercannotstagesteps
+          runbook: docs/reference/runbook.md#dagmarworkercannotstagesteps
 
       - alert: DagmarWorkerUploadsStalled
         expr: dagmar_healthy{daemon="worker", check="uploads"} == 0
@@ -373,21 +373,21 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Worker {{ $labels.instance }} has steps that wait for the store"
-          runbook: docs/operations/runbook.md#dagmarworkeruploadsstalled
+          runbook: docs/reference/runbook.md#dagmarworkeruploadsstalled
 
       - alert: DagmarSupervisorCrashing
         expr: increase(dagmar_worker_supervisor_crashes_total[10m]) > 1.5
         labels: {severity: warning}
         annotations:
           summary: "The supervisor of worker {{ $labels.instance }} keeps dying"
-          runbook: docs/operations/runbook.md#dagmarsupervisorcrashing
+          runbook: docs/reference/runbook.md#dagmarsupervisorcrashing
 
       - alert: DagmarSecretsUnavailable
         expr: increase(dagmar_worker_secret_failures_total[5m]) > 0
         labels: {severity: warning}
         annotations:
           summary: "Worker {{ $labels.instance }} cannot fetch secrets"
-          runbook: docs/operations/runbook.md#dagmarsecretsunavailable
+          runbook: docs/reference/runbook.md#dagmarsecretsunavailable
 
   - name: dagmar-pipelines
     rules:
@@ -397,7 +397,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Runs of pipeline {{ $labels.pipeline }} cannot start"
-          runbook: docs/operations/runbook.md#dagmarpipelineblocked
+          runbook: docs/reference/runbook.md#dagmarpipelineblocked
 
       - alert: DagmarPipelineFailing
         expr: |
@@ -409,7 +409,7 @@ groups:
         labels: {severity: info}
         annotations:
           summary: "Pipeline {{ $labels.pipeline }} has failed since its last success"
-          runbook: docs/operations/runbook.md#dagmarpipelinefailing
+          runbook: docs/reference/runbook.md#dagmarpipelinefailing
 
       - alert: DagmarPartitionsNotCurrent
         expr: max by (cluster, dagmar_namespace, pipeline, state) (dagmar_pipeline_partitions{state=~"missing|late|stale"})
@@ -417,7 +417,7 @@ groups:
         labels: {severity: info}
         annotations:
           summary: "Pipeline {{ $labels.pipeline }} has {{ $labels.state }} partitions"
-          runbook: docs/operations/runbook.md#dagmarpartitionsnotcurrent
+          runbook: docs/reference/runbook.md#dagmarpartitionsnotcurrent
 
       - alert: DagmarNotificationsStuck
         expr: max by (cluster) (dagmar_notifications_pending) > 0
@@ -425,4 +425,4 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Notifications about runs are not being delivered"
-          runbook: docs/operations/runbook.md#dagmarnotificationsstuck
+          runbook: docs/reference/runbook.md#dagmarnotificationsstuck

@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Measures the limits in docs/operations/tested-limits.md, with the program in load_test/.
+"""Measures the limits in docs/reference/tested-limits.md, with the program in load_test/.
 
 Each measurement starts three coordinators with their default settings, and prints one line of JSON.
 A case then compares its figures with their targets. The exit code is 1 if one was missed.

@@ -46,7 +46,7 @@ def test_same_exit(user, by_hand, engine, probe):
 
 
 def test_the_allowed_differences_are_those_of_the_guarantee():
-    page = (REPOSITORY / "docs/concepts/guarantees.md").read_text()
+    page = (REPOSITORY / "docs/reference/guarantees.md").read_text()
     section = page.partition("\n## C28. ")[2].partition("\n## ")[0]
     documented = re.findall(r"^- \*\*(.+?)\.\*\*", section, re.MULTILINE)
     assert documented == list(differences.allowed(PLAIN_COMMAND))

@@ -1,6 +1,6 @@
 //! The messages of the lease protocol between a leader's session and a worker's agent.
 //!
-//! A lease is the right of one worker to run one attempt of a task. `docs/concepts/leases.md`
+//! A lease is the right of one worker to run one attempt of a task. `docs/reference/leases.md`
 //! describes the protocol.
 
 mod message;

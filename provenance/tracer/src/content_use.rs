@@ -8,7 +8,6 @@ use std::io::{BufRead, BufReader};
 use std::ops::Range;
 use std::path::Path;
 
-use bincode::{Decode, Encode};
 use dagmar_common::ids::Digest;
 use dagmar_common::ignored_paths::database_of_journal;
 use dagmar_common::time::WallTime;
@@ -18,31 +17,7 @@ use dagmar_storage::trace::{
     BYTECODE_DIR, Content, FileRole, FileUse, TracedPath, UseKind, UseTiming,
 };
 
-use crate::report::{Access, Found, now};
-
-#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
-pub struct ContentUse {
-    pub since: WallTime,
-    /// The version that the step has last opened for reading.
-    pub last_read: Option<FileStamp>,
-    pub has_read_several_versions: bool,
-    pub has_read_since_change: bool,
-    /// The step has replaced the file after reading it, and somebody had changed it in between.
-    pub has_lost_update: bool,
-    pub last_change: Option<ContentChange>,
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
-pub enum ContentChange {
-    /// The step has opened the file for writing, and may write until it ends.
-    InPlace,
-    Renamed {
-        at: WallTime,
-        /// The file that it has replaced, unless the step had changed that.
-        replaced: Option<FileStamp>,
-    },
-    Removed(WallTime),
-}
+use crate::report::{Access, ContentChange, ContentUse, Found, now};
 
 impl ContentUse {
     /// The record of an access, which starts now if it has none.

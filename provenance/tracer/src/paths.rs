@@ -21,9 +21,9 @@ use dagmar_storage::tree::LINKS_MAX;
 use dagmar_storage::{hash, regular_file};
 use libc::c_int;
 
-use crate::content_use::{ContentChange, ContentUse, have_same_content, version_at};
+use crate::content_use::{have_same_content, version_at};
 use crate::other_writers::OtherWriters;
-use crate::report::{Access, Found, Seen, now};
+use crate::report::{Access, ContentChange, ContentUse, Found, Seen, now};
 use crate::startup_files::StartupFiles;
 use crate::tracee::Tracee;
 

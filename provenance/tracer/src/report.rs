@@ -22,8 +22,6 @@ use dagmar_storage::trace::{EntryName, ListingFilter, PackageQuery, TracedPath};
 use dagmar_storage::{BlobSource, Charge, regular_file};
 use rustix::fs::{FileType, lstat};
 
-use crate::content_use::ContentUse;
-
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct Report {
     /// When the process started.
@@ -75,6 +73,31 @@ pub struct Access {
     pub module: Option<Digest>,
     /// Set once this step or item has read or changed the content of a file.
     pub content_use: Option<Box<ContentUse>>,
+}
+
+/// When a step has read and changed the content of a file.
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub struct ContentUse {
+    pub since: WallTime,
+    /// The version that the step has last opened for reading.
+    pub last_read: Option<FileStamp>,
+    pub has_read_several_versions: bool,
+    pub has_read_since_change: bool,
+    /// The step has replaced the file after reading it, and somebody had changed it in between.
+    pub has_lost_update: bool,
+    pub last_change: Option<ContentChange>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
+pub enum ContentChange {
+    /// The step has opened the file for writing, and may write until it ends.
+    InPlace,
+    Renamed {
+        at: WallTime,
+        /// The file that it has replaced, unless the step had changed that.
+        replaced: Option<FileStamp>,
+    },
+    Removed(WallTime),
 }
 
 /// How much a step has learned about a path, in increasing order.
@@ -208,7 +231,6 @@ mod tests {
     use dagmar_storage::trace::EntryType;
 
     use super::*;
-    use crate::content_use::ContentChange;
 
     /// A step that runs across an upgrade reports to a newer worker.
     #[test]

@@ -44,7 +44,7 @@ fn the_docs_the_rules_and_the_dashboard_use_the_metrics_that_exist() {
         .lines()
         .filter_map(|line| line.strip_prefix("# TYPE "));
     let exported: SortedSet<&str> = types.flat_map(metric_names).collect();
-    let page = repository::text("docs/operations/monitoring.md");
+    let page = repository::text("docs/reference/cluster-metrics.md");
     let first_cells = page
         .lines()
         .filter_map(|row| row.strip_prefix("| ")?.split(" | ").next());

@@ -17,7 +17,7 @@ steps:
     retry: 2
 ";
 
-/// Queries on the tables of docs/guides/integrations.md, and their results (`|` separates columns).
+/// Queries on the tables of docs/reference/sinks.md, and their results (`|` separates columns).
 pub const QUERIES: [(&str, &str); 7] = [
     (
         "SELECT run, pipeline, status, ended >= started FROM runs",

@@ -4,7 +4,7 @@ use super::assert_none;
 use crate::support::monitoring::{alert_rules, dashboard_panels};
 use crate::support::repository;
 
-const RUNBOOK: &str = "docs/operations/runbook.md";
+const RUNBOOK: &str = "dorunbook.md";
 
 fn alert_names() -> Vec<String> {
     let rules = alert_rules();
@@ -52,9 +52,9 @@ fn each_alert_fires_in_a_test() {
 
 #[test]
 fn each_fault_names_its_alerts_or_needs_no_operator() {
-    let link = |name: String| format!("[{name}](../operations/runbook.md#{})", name.to_lowercase());
+    let link = |name: String| format!("[{name}](runbook.md#{})", name.to_lowercase());
     let links: Vec<String> = alert_names().into_iter().map(link).collect();
-    let rows = repository::text("docs/concepts/faults.md")
+    let rows = repository::text("docs/reference/faults.md")
         .lines()
         .filter(|line| line.starts_with("| "));
     let rows: Vec<&str> = rows.filter(|row| !row.starts_with("| Fault |")).collect();
@@ -65,6 +65,6 @@ fn each_fault_names_its_alerts_or_needs_no_operator() {
             || alerts
                 .split(", ")
                 .all(|alert| links.iter().any(|link| link == alert));
-        (!is_valid).then(|| format!("docs/concepts/faults.md: no link to an alert in {row}"))
+        (!is_valid).then(|| format!("docs/reference/faults.md: no link to an alert in {row}"))
     }));
 }

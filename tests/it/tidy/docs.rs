@@ -69,8 +69,8 @@ fn broken_citations_are_found() {
 #[test]
 fn every_guarantee_cites_a_test() {
     for (page, letter, count) in [
-        ("docs/concepts/guarantees.md", 'C', 29),
-        ("docs/concepts/leases.md", 'L', 24),
+        ("docs/reference/guarantees.md", 'C', 29),
+        ("docs/reference/leases.md", 'L', 24),
     ] {
         assert_none((1..=count).filter_map(|number| {
             let heading = format!("{letter}{number}. ");

@@ -3252,7 +3252,7 @@ export interface components {
             plan?: components["schemas"]["BuildPlan"];
             /** @description Absent until this generation leaves the queue. */
             build?: components["schemas"]["RunBuild"];
-            /** @description Internal: identifies the upstream builds and the objects from which the results of the steps are made. No step is kept or restored from a build with another digest. */
+            /** @description Internal: identifies the upstream builds and the objects from which the results of the steps are made. A run with a partition keeps or restores no step of a build with another digest. */
             inputsDigest?: components["schemas"]["Digest"];
             /** @description Internal: the version with which `arguments` were compared, if they change none of its values. */
             matchingVersion?: number;

@@ -3,7 +3,7 @@
 //! The leader grants a lease for each trial, named by its fence. The agent queues the trial, has
 //! the daemon run it, and keeps the outcome until the leader answers. It does not retransmit after
 //! a timeout: after any fault it reconnects, and its hello lists every fence that it holds. The
-//! numbered lease rules are in `docs/concepts/leases.md`.
+//! numbered lease rules are in `docs/reference/leases.md`.
 
 mod barriers;
 mod hello;

@@ -28,7 +28,7 @@ use crate::sql::{self, Database, Row, RowSink, SqlError, SqlTransaction, Table};
 const ATTEMPT_KEY: &str = "COALESCE(CAST(attempt AS TEXT) || ' ' || step, '')";
 const KEYS_PER_STATEMENT: usize = 5_000;
 
-/// The tables that docs/guides/integrations.md describes. The last column of each is `run_uid`.
+/// The tables that docs/reference/sinks.md describes. The last column of each is `run_uid`.
 const TABLES: [Table; 6] = [
     Table {
         name: "runs",

@@ -201,7 +201,7 @@ impl PeerNetwork {
         if response.rule_level < LEVEL_MIN {
             let message = format!("{peer} runs a version that is too old to share a cluster with");
             return Err(Error::new(Code::Older, message)
-                .with_help("upgrade all coordinators, as docs/operations/upgrades.md describes"));
+                .with_help("upgrade all coordinators, as `dagmar help upgrade` describes"));
         }
         decode_handshake(response)
             .ok_or_else(|| Error::new(Code::Newer, format!("invalid response from {peer}")))

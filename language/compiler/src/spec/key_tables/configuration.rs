@@ -276,7 +276,7 @@ const DELIVERY_TIMEOUT: Key = key(
 .default("`5m`");
 
 pub const ARGO: Keys = Keys {
-    guide: Some("guides/argo"),
+    guide: Some("guides/exports"),
     types: &["argo"],
     own: &[
         TYPE,
@@ -367,7 +367,7 @@ pub const ARGO: Keys = Keys {
 };
 
 pub const ARGO_OVERRIDE: Keys = Keys {
-    guide: Some("guides/argo"),
+    guide: Some("guides/exports"),
     own: &[
         key(
             "image",
@@ -389,7 +389,7 @@ pub const ARGO_OVERRIDE: Keys = Keys {
 
 /// The parser reads these keys in order.
 pub const ARGO_SECRET: Keys = Keys {
-    guide: Some("guides/argo"),
+    guide: Some("guides/exports"),
     own: &[
         key(
             "environment_variable",
@@ -409,7 +409,7 @@ pub const ARGO_SECRET: Keys = Keys {
 
 /// The parser reads these keys in order.
 pub const ARGO_VOLUME: Keys = Keys {
-    guide: Some("guides/argo"),
+    guide: Some("guides/exports"),
     own: &[
         key("name", Text, "The name of the persistent volume claim.").required(),
         key(
@@ -427,7 +427,7 @@ pub const ARGO_VOLUME: Keys = Keys {
 };
 
 pub const STEP_FUNCTIONS: Keys = Keys {
-    guide: Some("guides/step-functions"),
+    guide: Some("guides/exports"),
     types: &["step-functions"],
     own: &[
         TYPE,

@@ -217,7 +217,7 @@ pub const PIPELINE: Keys = Keys {
             .guide("guides/containers"),
         key("registry_credentials", Either(&[Text, Null]), "The default of `registry_credentials` for all tasks.")
             .guide("guides/containers"),
-        key("pool", Text, "The default pool of all tasks that have no `mutex`.").guide("guides/pools"),
+        key("pool", Text, "The default pool of all tasks that have no `mutex`.").guide("guides/concurrency"),
         key("shell", SHELL, "The default shell of all tasks.").default("`sh`"),
         key(
             "python",
@@ -535,7 +535,7 @@ pub const TASK: Keys = Keys {
             "Run the step on this many workers at once, for distributed training. Each process \
              gets the step's `resources`, and the variables that torchrun expects.",
         )
-        .guide("guides/multi-node"),
+        .guide("guides/resources"),
         key(
             "priority",
             Integer,
@@ -550,14 +550,14 @@ pub const TASK: Keys = Keys {
             "The name of a lock. Only one step with this name runs at a time, across all runs of \
              a directory or namespace. Implies `exclusive`.",
         )
-        .guide("guides/pools"),
+        .guide("guides/concurrency"),
         key(
             "pool",
             Text,
             "The pool in which the step holds a slot while it runs. `dagmar pool set` sets the \
              number of slots, which all runs of a directory or namespace share.",
         )
-        .guide("guides/pools"),
+        .guide("guides/concurrency"),
         key(
             "python",
             Either(&[Text, Mapping(&PYTHON)]),
@@ -701,14 +701,14 @@ pub const MAP: Keys = Keys {
              generator, or another map. Items then run before that step has succeeded.",
         )
         .default("`false`")
-        .guide("guides/streams"),
+        .guide("guides/maps"),
         key(
             "fill",
             Any,
             "With `stream`, over the results of a map with `allow_failures`: the item that takes \
              the place of each failed one. A literal, or a parameter such as `$fallback`.",
         )
-        .guide("guides/streams"),
+        .guide("guides/maps"),
         key(
             "index_as",
             Text,
@@ -896,7 +896,7 @@ pub const FILE: Keys = Keys {
 };
 
 pub const APPROVAL: Keys = Keys {
-    guide: Some("guides/approvals"),
+    guide: Some("guides/waiting"),
     types: &["approval"],
     base: Some(&STEP),
     own: &[
@@ -1213,7 +1213,7 @@ pub const TRIGGERS: Keys = Keys {
             Either(&[Text, Mapping(&SCHEDULE)]),
             "A cron expression, such as `0 6 * * MON-FRI`. `dagmar deploy` activates it.",
         )
-        .guide("guides/schedules"),
+        .guide("guides/triggers"),
         key(
             "success",
             Either(&[
@@ -1326,7 +1326,7 @@ pub const ALERT_RULE: Keys = Keys {
 };
 
 pub const SCHEDULE: Keys = Keys {
-    guide: Some("guides/schedules"),
+    guide: Some("guides/triggers"),
     own: &[
         key(
             "cron",
