@@ -34,13 +34,15 @@ fn common_terms_lead_to_their_guide() {
     let project = TestProject::new();
     for (term, page) in [
         ("artifact", "guides/artifacts.md"),
-        ("checkpoint", "guides/checkpoints.md"),
-        ("retention", "operations/retention.md"),
+        ("checkpoint", "guides/retries.md"),
+        ("retention", "operations/storage.md"),
         ("trigger", "guides/triggers.md"),
         ("backfill", "guides/backfills.md"),
         ("concurrency", "guides/concurrency.md"),
         ("alert", "guides/alerts.md"),
         ("high availability", "operations/high-availability.md"),
+        ("upgrade", "operations/high-availability.md"),
+        ("sso", "operations/access.md"),
         ("RBAC", "operations/security.md"),
         ("web UI", "guides/web-ui.md"),
         ("fan-out", "guides/maps.md"),

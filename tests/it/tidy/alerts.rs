@@ -4,7 +4,7 @@ use super::assert_none;
 use crate::support::monitoring::{alert_rules, dashboard_panels};
 use crate::support::repository;
 
-const RUNBOOK: &str = "dorunbook.md";
+const RUNBOOK: &str = "docs/reference/runbook.md";
 
 fn alert_names() -> Vec<String> {
     let rules = alert_rules();

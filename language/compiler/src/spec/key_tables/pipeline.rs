@@ -581,7 +581,7 @@ pub const TASK: Keys = Keys {
              what it loads stays in memory. Cannot be combined with `exclusive` or `mutex`.",
         )
         .default("`false`")
-        .guide("guides/python-steps"),
+        .guide("guides/concurrency"),
         key(
             "concurrency",
             Integer,
@@ -1458,7 +1458,7 @@ pub const RESOURCES: Keys = Keys {
             "memory",
             Size,
             "The memory to reserve, such as `4GB`. It is used for scheduling, and enforced as a \
-             limit in containers.",
+             limit on a cluster and in containers.",
         ),
         key(
             "gpus",

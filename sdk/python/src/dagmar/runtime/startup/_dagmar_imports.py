@@ -1,7 +1,7 @@
 """Makes the system calls of Python's own library show what it depends on, and nothing else.
 
-`provenance/tracer/src/lib.rs` lists the announcements. `docs/guides/python-steps.md` lists what
-this changes in the interpreter.
+`provenance/tracer/src/lib.rs` lists the announcements. `docs/reference/python-runtime.md` lists
+what this changes in the interpreter.
 """
 
 import _imp
