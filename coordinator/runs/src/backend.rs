@@ -222,3 +222,9 @@ pub enum RecoveryAction {
         reason: Cancellation,
     },
 }
+
+/// The error of an operation that needs an archived run.
+pub fn not_ended_error(run: &RunId) -> Error {
+    Error::new(Code::StillRunning, format!("{run} has not ended yet"))
+        .with_help(format!("dagmar wait {run}"))
+}

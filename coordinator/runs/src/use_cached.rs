@@ -11,9 +11,10 @@ use dagmar_record::Submission;
 use dagmar_recorded_run::RecordedRun;
 use dagmar_results::BuildId;
 
+use crate::backend::not_ended_error;
 use crate::retry::changes::{self, InvalidationScope};
 use crate::retry::plan::{self, Listing, ReusePlan};
-use crate::retry::{keep_definitions, not_ended_error, versions};
+use crate::retry::{keep_definitions, versions};
 use crate::{ImportedSteps, RunBackend, RunLaunch, SecretLookups, references};
 
 pub(crate) fn submit(

@@ -42,8 +42,8 @@ use outside_files::OutsideFiles;
 use project_files::ProjectFiles;
 pub(crate) use report::report;
 
+use crate::backend::not_ended_error;
 use crate::package_check::PackageCheck;
-use crate::retry::not_ended_error;
 use crate::{RunBackend, RunLaunch, code_snapshots};
 
 /// How many names a message lists.

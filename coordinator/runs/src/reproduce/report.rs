@@ -43,7 +43,7 @@ use super::local_files::LocalFiles;
 use super::outside_files::is_data;
 use super::project_files::is_same;
 use super::{check_ignored, is_derived, list, list_up_to, load_snapshot};
-use crate::retry::not_ended_error;
+use crate::backend::not_ended_error;
 use crate::{RunBackend, Runs};
 
 /// The limit of each list in a report.

@@ -14,7 +14,7 @@ use dagmar_record::RunStatus;
 use dagmar_results::{AliasTarget, AliasVersion, BuildId, RegistryChange, check_alias_name};
 
 use super::{marks, recall};
-use crate::retry::not_ended_error;
+use crate::backend::not_ended_error;
 use crate::{RunBackend, references};
 
 /// Points an alias at a result of an ended run, or deletes the alias.

@@ -32,6 +32,7 @@ use dagmar_recorded_run::RecordedRun;
 use dagmar_results::{BuildId, BuildSummary, RegistryChange};
 use plan::{Listing, ReusePlan};
 
+use crate::backend::not_ended_error;
 use crate::results::marks;
 use crate::{
     ImportedSteps, RunBackend, RunLaunch, SecretLookups, code_snapshots, references, reproduce,
@@ -586,9 +587,4 @@ fn draft_of_paused(backend: &impl RunBackend, run: &RunId) -> Result<Archive, Er
         }
     }
     Ok(draft)
-}
-
-pub fn not_ended_error(run: &RunId) -> Error {
-    Error::new(Code::StillRunning, format!("{run} has not ended yet"))
-        .with_help(format!("dagmar wait {run}"))
 }
