@@ -38,7 +38,7 @@ impl Race {
             format!("let {step} start after {other} has ended, or give each its own file")
         };
         let path = &self.path;
-        format!("{fix}; if the file does not matter, set `cache: {{ignore: [{path:?}]}}`")
+        format!("{fix}; if the file does not matter, add {path:?} to the `ignore` list of `cache`")
     }
 
     fn names(&self) -> [String; 2] {

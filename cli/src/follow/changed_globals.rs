@@ -1,4 +1,5 @@
-//! Warns about Python globals that have another value in a step than in the program of its run.
+//! Warns about Python globals and environment variables that differ between a step and the program
+//! of its run.
 //!
 //! Steps record salted hashes, which a cached result still has. The hashes of the program
 //! never leave this machine. Both come from `sdk/python/src/dagmar/runtime/global_values.py`.
@@ -29,12 +30,7 @@ pub fn warn(session: &Session, run: &RunId) {
     };
     let mut warnings = Vec::new();
     for (name, step) in differences(session, run, &own).unwrap_or_default() {
-        warnings.push(format!(
-            "the global `{}` has another value in the step `{}` than in the program that started \
-             the run, because a step imports its modules anew; pass the value as an argument",
-            sanitize(&name),
-            sanitize(&step)
-        ));
+        warnings.push(warning(&sanitize(&name), &sanitize(&step)));
     }
 
     if let Some(directory) = &session.globals_dir
@@ -44,6 +40,21 @@ pub fn warn(session: &Session, run: &RunId) {
     }
     for warning in warnings {
         session.notices().warn(warning);
+    }
+}
+
+/// `name` is that of a global, or `$NAME` for an environment variable.
+fn warning(name: &str, step: &str) -> String {
+    match name.strip_prefix('$') {
+        Some(variable) => format!(
+            "the variable {variable} is set here, but not in the step `{step}`; write \
+             `@dg.pipeline(pass_env=[\"{variable}\"])`, or `secrets=[\"{variable}\"]` for a credential"
+        ),
+        None => format!(
+            "the global `{name}` has another value in the step `{step}` than in the program that \
+             started the run, because a step imports its modules anew; pass the value as an \
+             argument, or list the environment variable that it comes from in `pass_env`"
+        ),
     }
 }
 

@@ -11,6 +11,9 @@ use super::text::escaped;
 /// Steps that are listed; `dagmar show` has the others.
 const STEPS_MAX: usize = 3;
 
+const HINT: &str =
+    "  fix    return dg.File(PATH) from the task, or in YAML add catalog: {put: [PATH]}";
+
 #[derive(Debug, Default)]
 pub struct UnstoredFiles {
     steps: Vec<String>,
@@ -48,8 +51,7 @@ impl UnstoredFiles {
         if self.omitted > 0 {
             lines.push(format!("not stored: files of {} more steps", self.omitted));
         }
-        let hint = "  fix    catalog: {put: [FILE]}    in the step that writes the file".to_owned();
-        lines.push(hint);
+        lines.push(HINT.to_owned());
         lines
     }
 }

@@ -47,7 +47,7 @@ steps:
         first.stderr
     );
 
-    for expected in ["default was not cached: ", "cache: {network: ignore}"] {
+    for expected in ["default was not cached: ", "set its `network` to `ignore`"] {
         assert!(first.stderr.contains(expected), "{}", first.stderr);
     }
     assert_eq!(project.run().executed(), ["default"]);

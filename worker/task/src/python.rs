@@ -118,6 +118,7 @@ const PACKAGE: &[(&str, &str)] = &package![
     "mypy_plugin.py",
     "names.py",
     "runtime/__init__.py",
+    "runtime/advice.py",
     "runtime/attempt.py",
     "runtime/by_value.py",
     "runtime/bytecode.py",

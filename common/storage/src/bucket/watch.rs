@@ -123,14 +123,20 @@ impl WatchedPrefix {
     }
 
     fn directory_error(&self, errno: Errno) -> Error {
-        let code = if errno == Errno::NOENT {
-            Code::NotFound
+        let (code, help) = if errno == Errno::NOENT {
+            (
+                Code::NotFound,
+                "create the directory, where every coordinator can read it",
+            )
         } else {
-            Code::Storage
+            (
+                Code::Storage,
+                "use a directory, not a symbolic link, that every coordinator can read",
+            )
         };
         Error::new(code, format!("the coordinator cannot list {self}"))
             .with_detail(describe_io_error(&io::Error::from(errno)))
-            .with_help("use a directory, not a symbolic link, that every coordinator can read")
+            .with_help(help)
     }
 }
 

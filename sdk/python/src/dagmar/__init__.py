@@ -226,6 +226,20 @@ __all__ = [
 ]
 
 
+#: What to write instead of the names that users of other engines try.
+_INSTEAD = {
+    "FlowSpec": "write each step as a function with `@dg.task`, and call them in a `@dg.pipeline`",
+    "Parameter": "the arguments of a `@dg.pipeline` are its parameters",
+    "flow": "write `@dg.pipeline`",
+    "get": "in a `@dg.pipeline`, return the references or pass them to a task; in a function with"
+    " `@dg.dynamic`, write `[call.result() for call in calls]`",
+    "init": "remove the call, since a run needs no setup",
+    "put": "pass the value to the task, or return it from another task",
+    "remote": "write `@dg.task`",
+    "step": "write `@dg.task`",
+}
+
+
 def __getattr__(name: str) -> object:
     for module, names in _LAZY_EXPORTS.items():
         if name in names:
@@ -234,7 +248,8 @@ def __getattr__(name: str) -> object:
             value = getattr(import_module(f"dagmar.{module}"), name)
             globals()[name] = value
             return value
-    raise AttributeError(f"module `dagmar` has no attribute `{name}`")
+    advice = f"; {_INSTEAD[name]}" if name in _INSTEAD else ""
+    raise AttributeError(f"module `dagmar` has no attribute `{name}`{advice}")
 
 
 def __dir__() -> list[str]:

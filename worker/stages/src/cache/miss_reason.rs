@@ -51,8 +51,8 @@ impl fmt::Display for MissReason {
             Self::Doubt(doubt) => doubt.fmt(f),
             Self::Network(address) => write!(
                 f,
-                "the step used the network ({address}); set `cache: {{network: ignore}}` or a \
-                 `ttl` to cache it anyway"
+                "the step used the network ({address}); to cache it anyway, give `cache` a `ttl`, \
+                 or set its `network` to `ignore`"
             ),
             Self::Mounts => f.write_str("the step has `mounts`"),
             Self::NotCached(Some(cause)) => write!(f, "the last result was not cached: {cause}"),

@@ -1,7 +1,8 @@
 """Refuses the tests of a reference that no method can intercept, such as `is` and `isinstance`.
 
-They would answer for the reference instead of its value, and so choose a wrong branch. This module
-follows references through the source of a body, and of the user's functions that it calls.
+They would answer for the reference instead of its value, and so choose a wrong branch. So would a
+`dg.cond` or a `dg.when` that is written like an `if`. This module follows references through the
+source of a body, and of the user's functions that it calls.
 """
 
 from __future__ import annotations
@@ -22,7 +23,7 @@ from typing import Any, Union
 import dagmar
 from dagmar.authoring import hints, locations, syntax
 from dagmar.authoring.pipelines import PipelineFunction
-from dagmar.authoring.references import FUTURE_METHODS, Reference, Variable
+from dagmar.authoring.references import CONDITIONAL, FUTURE_METHODS, Reference, Variable
 from dagmar.authoring.signatures import signature_of
 from dagmar.authoring.tasks import TaskFunction, class_of_task
 from dagmar.errors import PipelineError
@@ -168,8 +169,11 @@ class _Checker:
     # Statements
 
     def _block(self, nodes: Iterable[ast.AST], names: _Names) -> None:
-        for node in nodes:
+        statements = list(nodes)
+        for node in statements:
             self._statement(node, names)
+        for node in statements[:-1]:
+            self._check_early_return(node, names)
 
     def _statement(self, node: ast.AST, names: _Names) -> None:
         """Checks a statement or a part of one, and updates `names`."""
@@ -359,6 +363,7 @@ class _Checker:
             return None
         if _is_one_of(callee, dagmar.cond, dagmar.catch):
             self._check_branches(arguments, names)
+            self._check_eager_branches(node, names)
         return _call_object(callee, arguments, self._search)
 
     def _check_branches(self, arguments: _Arguments, names: _Names) -> None:
@@ -410,6 +415,32 @@ class _Checker:
             if isinstance(known, _Derived) and syntax.has_boolean_pattern(node):
                 self._refuse_derived(node, subject, f"{ast.unparse(subject)} == ...")
 
+    def _check_eager_branches(self, node: ast.Call, names: _Names) -> None:
+        """Python evaluates an argument first, so its steps would be outside of the branch."""
+        named = [it.value for it in node.keywords if it.arg not in ("condition", "attempt")]
+        for branch in (*node.args[1:], *named):
+            calls = [it for it in syntax.walk([branch]) if isinstance(it, ast.Call)]
+            if any(_adds_steps(self._expression(call.func, names)) for call in calls):
+                problem = (
+                    f"would run whichever branch `{ast.unparse(node.func)}` takes;"
+                    f" write `lambda: {ast.unparse(branch)}`"
+                )
+                self._raise(branch, branch, problem)
+
+    def _check_early_return(self, node: ast.AST, names: _Names) -> None:
+        """Python runs the block of `dg.when` in any case, and so never gets to what follows."""
+        if not (isinstance(node, ast.With) and isinstance(node.body[-1], ast.Return)):
+            return
+        for item in node.items:
+            call = item.context_expr
+            callee = self._expression(call.func, names) if isinstance(call, ast.Call) else None
+            if _is_one_of(callee, dagmar.when):
+                problem = (
+                    "ends the function even if the condition of `dg.when` is false; write"
+                    f" `return {CONDITIONAL}`, or use `if` in a function with `@dg.dynamic`"
+                )
+                self._raise(node.body[-1], call, problem)
+
     def _refuse(self, test: ast.AST, reference: ast.expr, advice: str) -> None:
         reason = f"`{ast.unparse(reference)}` has no value until the pipeline runs"
         self._raise(test, reference, f"tests a reference, because {reason}; {advice}")
@@ -452,7 +483,8 @@ def _is_tested_value(other: _Known) -> bool:
 
 
 def _branch_advice(test: str, reference: _Reference) -> str:
-    advice = f"write `dg.cond({test}, then, otherwise)` or `with dg.when({test}):`, or {_IN_A_TASK}"
+    conditional = f"dg.cond({test}, lambda: ..., lambda: ...)"
+    advice = f"write `{conditional}` or `with dg.when({test}):`, or {_IN_A_TASK}"
     if reference.is_argument and reference.hint is Any and reference.default_type is None:
         advice += ". If its type rules that value out, annotate the type where it comes from"
     return advice

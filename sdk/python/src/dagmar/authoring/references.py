@@ -38,6 +38,7 @@ _FOR_EACH = (
     "to run a task for each item, write `task.map(items)`; to compute with the items, pass them to"
     " a task; to build steps from their values, use `@dg.dynamic`"
 )
+CONDITIONAL = "dg.cond(condition, lambda: ..., lambda: ...)"
 AS_TEXT = 'to build text from it, write `dg.format("model-{}.bin", value)`'
 
 
@@ -281,8 +282,9 @@ class Reference(Link, FutureLike):
 
     __bool__ = _refusal(
         "branch on",
-        "write `with dg.when(condition):` or `dg.cond(condition, then, otherwise)` for `if`,"
-        " `dg.loop(...)` for `while`, and `&`, `|`, `~` for `and`, `or`, `not`",
+        f"write `with dg.when(condition):` or `{CONDITIONAL}` for `if`, `dg.loop(...)` for `while`,"
+        " and `&`, `|`, `~` for `and`, `or`, `not`. Or move this code into a function with"
+        " `@dg.dynamic`, where `.result()` gives the value",
     )
     __index__ = _refusal(
         "count or index with",

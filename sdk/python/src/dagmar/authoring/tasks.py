@@ -174,15 +174,17 @@ class TaskFunction(Decorated, Generic[P, R]):
             state = vars(self)
             if name in ("run", "submit", "remote", "delay", "expand"):
                 raise AttributeError(
-                    f"a task has no `{name}`; call it or its `map` in a `@dg.pipeline`, and start"
-                    " that with `.run()`"
+                    f"`{self.name}` has no `{name}`; call it or its `map` in a function with"
+                    " `@dg.pipeline`, and start that with `.run()`"
                 )
             if name.startswith("_") or "function" not in state:
                 raise AttributeError(name)
             if state["_constructor"] is not None:
                 raise AttributeError(
-                    f"`{self.name}` is constructed only when its step runs, so a pipeline cannot"
-                    f" use `.{name}`; the task is its method `__call__`"
+                    f"cannot use `.{name}`, because a class task is not an actor: `{self.name}` is"
+                    " constructed anew in each process, and only its `__call__` runs as a step. To"
+                    " keep state between calls, remove `@dg.task` from the class, create the object"
+                    " in a function with `@dg.dynamic`, and pass its values to tasks"
                 )
             return getattr(state["function"], name)
 

@@ -2,7 +2,8 @@
 
 A step imports its module anew, so it misses what the program that started its run has assigned.
 The step records salted hashes of its values, and `cli/src/follow/changed_globals.rs` compares them
-with those of the program. Steps run this, so it reads no source and imports little.
+with those of the program. The same record says which of the environment variables that the code
+names are set. Steps run this, so it reads no source and imports little.
 """
 
 from __future__ import annotations
@@ -14,7 +15,7 @@ from types import CodeType, FunctionType, MemberDescriptorType, MethodType, Modu
 from typing import Any
 
 from dagmar.authoring import locations
-from dagmar.runtime import attempt, outputs, tracing
+from dagmar.runtime import attempt, outputs, parameters, tracing
 
 # `hashlib` loads OpenSSL, which takes longer than a short call.
 try:
@@ -34,6 +35,8 @@ _SETTINGS_MAX = 64
 
 _MAIN = "__main__"
 _ABSENT = object()
+#: Starts the name under which an environment variable is recorded.
+_VARIABLE_PREFIX = "$"
 
 #: A dictionary, a class or an instance, and one of its keys or attributes.
 Place = tuple[Any, str]
@@ -93,6 +96,9 @@ def of_caller(definitions: list[Any]) -> dict[str, str]:
     hashes = {}
     for definition in definitions:
         for name, digest in _hashes(definition).items():
+            # A step may well have a variable that the program lacks.
+            if name.startswith(_VARIABLE_PREFIX) and not _is_set(name[1:]):
+                continue
             module, _, rest = name.partition(".")
             hashes[f"{script}.{rest}" if module == _MAIN else name] = digest
     # The globals of a notebook travel with its functions.
@@ -140,7 +146,27 @@ def _should_report() -> bool:
 
 
 def _hashes(definition: Any) -> dict[str, str]:
-    return {name: _hash(as_text(read(place))) for name, place in find(definition).items()}
+    search = _Search(definition)
+    hashes = {name: _hash(as_text(read(place))) for name, place in search.run().items()}
+    # The tasks that a dynamic function calls run in other steps, with their own variables.
+    is_dynamic = type(definition).__module__ == "dagmar.authoring.sections"
+    for function in search.functions[:1] if is_dynamic else search.functions:
+        for variable in _variables(function):
+            hashes[_VARIABLE_PREFIX + variable] = _hash(as_text(_is_set(variable)))
+    return hashes
+
+
+def _variables(function: FunctionType) -> list[str]:
+    """The upper-case names among the strings of code that uses the environment."""
+    texts = []
+    for code in _nested_code(function.__code__):
+        if "environ" in code.co_names or "getenv" in code.co_names:
+            texts += [constant for constant in code.co_consts if type(constant) is str]
+    return [text for text in texts if text.isidentifier() and text.isupper()]
+
+
+def _is_set(variable: str) -> bool:
+    return os.fsencode(variable) in parameters.environment()
 
 
 def _hash(text: str) -> str:
@@ -177,6 +203,8 @@ class _Search:
         self._words: dict[str, None] = {}
         #: What may have these words, each with the start of the names of its entries.
         self._owners: list[tuple[str, Any]] = []
+        #: The functions of the project that it has visited.
+        self.functions: list[FunctionType] = []
 
     def run(self) -> dict[str, Place]:
         searched: dict[int, int] = {}
@@ -232,6 +260,7 @@ class _Search:
         self._pending.append(("", vars(function).get("__wrapped__")))
         if not locations.is_project_function(function):
             return
+        self.functions.append(function)
         # A decorator keeps the function that it wraps in a closure.
         for cell in function.__closure__ or ():
             with suppress(ValueError):

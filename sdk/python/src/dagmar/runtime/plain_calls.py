@@ -22,6 +22,10 @@ class PlainCall:
         latest = _LATEST.get()
         return latest._name if latest else "program"
 
+    @staticmethod
+    def has_happened() -> bool:
+        return _LATEST.get() is not None
+
     def __enter__(self) -> None:
         latest = _LATEST.get()
         if latest is None or not latest._is_running:

@@ -139,7 +139,7 @@ def print_failure(error: BaseException) -> None:
         print(f"dagmar: {error}", file=sys.stderr)
         return
 
-    from dagmar.runtime import exceptions
+    from dagmar.runtime import advice, exceptions
 
     exceptions.report(error)
     sys.stdout.flush()
@@ -150,6 +150,8 @@ def print_failure(error: BaseException) -> None:
         # The default hook takes source lines from files, which code from a cell does not have.
         from traceback import print_exception as print_error
     print_error(type(error), error, error.__traceback__)
+    if help_text := advice.for_failure(error):
+        print(f"help: {help_text}", file=sys.stderr)
     print(exceptions.summary(error), end="", file=sys.stderr, flush=True)
 
 
