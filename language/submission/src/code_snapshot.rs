@@ -18,6 +18,7 @@ use dagmar_daemon::clock;
 use dagmar_storage::code_snapshot::check_size;
 use dagmar_storage::credential_files::has_credential_name;
 use dagmar_storage::regular_file;
+use dagmar_storage::trace::BYTECODE_DIR;
 use dagmar_storage::tree::{
     BlobSink, Entry, EntryKind, PackSize, StoredTree, Tree, TreeWriter, stays_inside,
 };
@@ -183,9 +184,14 @@ impl CodeSnapshot {
         writer.finish(&mut |path| open(path))
     }
 
-    /// One line about the excluded files other than credentials; None if there are none.
+    /// Names the excluded files other than credentials and bytecode; None if there are none.
     pub fn exclusion_notice(&self) -> Option<String> {
-        list_paths(&self.excluded).map(|names| format!("excluded from the code snapshot: {names}"))
+        let is_bytecode = |path: &&PathBuf| path.ends_with(BYTECODE_DIR);
+        let names = list_paths(self.excluded.iter().filter(|path| !is_bytecode(path)))?;
+        Some(format!(
+            "excluded from the code snapshot: {names}\n  if a step reads one of these, pass it as \
+             a parameter of the type `file` or `dir` (`dg.File` or `dg.Dir` in Python)"
+        ))
     }
 
     /// Warnings about the excluded files that steps may miss.
@@ -483,8 +489,9 @@ mod tests {
         assert_eq!(paths, files);
 
         let notice = code.exclusion_notice().unwrap_or_default();
+        let first_line = notice.lines().next().unwrap_or_default();
         assert_eq!(
-            notice.strip_prefix("excluded from the code snapshot: "),
+            first_line.strip_prefix("excluded from the code snapshot: "),
             Some(excluded)
         );
     }

@@ -44,6 +44,8 @@ def define(directory: Path, body: str) -> None:
         ("dg.cond(score > 0.8, 1, otherwise=deploy() + 1)", "write `lambda: deploy() + 1`"),
         ("dg.catch(lambda: deploy(1), deploy.map([2]))", "write `lambda: deploy.map([2])`"),
         ("with dg.when(score > 0.8):\n return deploy(1)\nreturn 2", "write `return dg.cond("),
+        ("dg.task(catch=True)", "write `dg.catch(lambda:"),
+        ("dg.wait([earlier], num_returns=1)", "asyncio.as_completed(calls)"),
         ("Counter().add()", "not an actor"),
         ("dg.get([earlier])", "call.result() for call in calls"),
     ],
@@ -63,6 +65,12 @@ def test_a_pipeline_is_refused_with_advice(tmp_path: Path, body: str, advice: st
 )
 def test_a_branch_that_runs_only_if_it_is_taken_is_accepted(tmp_path: Path, body: str) -> None:
     define(tmp_path, body)
+
+
+@pytest.mark.parametrize("decorator", ["@dg.catch", "@dg.catch(var='error')"])
+def test_catch_is_refused_as_a_decorator(decorator: str) -> None:
+    with pytest.raises(dg.PipelineError, match="is not a decorator"):
+        exec(f"{decorator}\ndef fetch(): ...")
 
 
 def test_a_task_that_asks_for_the_result_of_a_task_is_told_about_dynamic(project: Project) -> None:

@@ -229,14 +229,19 @@ __all__ = [
 #: What to write instead of the names that users of other engines try.
 _INSTEAD = {
     "FlowSpec": "write each step as a function with `@dg.task`, and call them in a `@dg.pipeline`",
+    "IncludeFile": "give the `@dg.pipeline` an argument of the type `dg.File`",
     "Parameter": "the arguments of a `@dg.pipeline` are its parameters",
+    "current": "use `dg.get_run_id()`, or the variable `DAGMAR_ATTEMPT`, which starts at 1",
     "flow": "write `@dg.pipeline`",
     "get": "in a `@dg.pipeline`, return the references or pass them to a task; in a function with"
     " `@dg.dynamic`, write `[call.result() for call in calls]`",
     "init": "remove the call, since a run needs no setup",
     "put": "pass the value to the task, or return it from another task",
     "remote": "write `@dg.task`",
+    "resources": 'write `@dg.task(cpus=4, memory="8GB")`',
+    "retry": "write `@dg.task(retry=3)`",
     "step": "write `@dg.task`",
+    "timeout": 'write `@dg.task(timeout="10m")`',
 }
 
 

@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager
+from functools import wraps
 from typing import TYPE_CHECKING, Any, Literal, TypeVar, cast, overload
 
 from dagmar.authoring import hints
 from dagmar.authoring.context import BUILDER, one_call, required_builder
 from dagmar.authoring.graph import Builder, Scope, Step, constant_options
-from dagmar.authoring.options import merge
+from dagmar.authoring.options import CATCH_ADVICE, merge
 from dagmar.authoring.references import (
     Completion,
     Reference,
@@ -24,6 +26,7 @@ if TYPE_CHECKING:
     from dagmar.authoring.options import Duration
 
 T = TypeVar("T")
+F = TypeVar("F", bound=Callable[..., Any])
 
 
 @contextmanager
@@ -76,6 +79,19 @@ def cond(condition: object, then: Any, otherwise: Any = None) -> Any:
     return result(step)
 
 
+def _not_a_decorator(form: F) -> F:
+    """Metaflow's `@catch` is one. Ours would call the task, and replace it with its result."""
+
+    @wraps(form)
+    def call(*args: Any, **kwargs: Any) -> Any:
+        if sys._getframe(1).f_code.co_name == "<module>" and len(args) < 2:
+            raise PipelineError(f"`dg.catch` is not a decorator; {CATCH_ADVICE}")
+        return form(*args, **kwargs)
+
+    return cast("F", call)
+
+
+@_not_a_decorator
 @one_call
 def catch(attempt: Callable[[], T], fallback: Callable[[], T] | T | None = None) -> T:
     """The result of `attempt`, or that of `fallback` if one of its steps fails.

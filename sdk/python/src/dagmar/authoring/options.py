@@ -162,6 +162,11 @@ _SYNONYMS = {
     "return_exceptions": ["allow_failures"],
 }
 
+CATCH_ADVICE = (
+    "to continue after a failure, write `dg.catch(lambda: fetch(url), fallback)` or"
+    " `fetch.map(urls, allow_failures=True, fill=None)` in the pipeline"
+)
+
 _RESOURCES = ("cpus", "memory", "gpus")
 #: Options whose entries add to those of the defaults.
 _MERGED = ("env", "resources", "requires")
@@ -186,6 +191,8 @@ def suggestion(name: str, known: Iterable[str]) -> str:
 def check_options(owner: str, given: Mapping[str, Any], options: type) -> None:
     """Raises `PipelineError` for an option that the `TypedDict` does not list."""
     known = option_names(options)
+    if "catch" in given:
+        raise PipelineError(f"{owner} has no option `catch`; {CATCH_ADVICE}")
     for option in given:
         if option not in known:
             raise PipelineError(f"{owner} has no option `{option}`{suggestion(option, known)}")

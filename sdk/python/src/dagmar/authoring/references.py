@@ -141,7 +141,8 @@ class FutureLike:
         if caller.f_globals.get("__package__") != "asyncio":
             raise PipelineError(
                 "a reference cannot be a key of a dictionary or an element of a set; get its value"
-                " with `await` or `.result()`, or keep `asyncio.create_task(reference)` there"
+                " with `await` or `.result()`. In an `async def`, you can keep"
+                " `asyncio.create_task(reference)` there"
             )
         if not hasattr(self, "_hash"):
             self._hash = next(_HASHES)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from datetime import datetime
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, cast
 
 from dagmar.authoring import hints
 from dagmar.authoring.context import one_call, required_builder
@@ -48,6 +48,12 @@ def wait(
     variables. Pass the result to the `after` of the steps that must wait.
     """
     builder = required_builder("dg.wait")
+    if isinstance(cast("object", duration), (list, tuple, set)):
+        raise PipelineError(
+            "`dg.wait` waits for a time or a condition, not for calls. To take calls as they end,"
+            " write `for call in asyncio.as_completed(calls): value = await call` in an `async def`"
+            " with `@dg.dynamic`"
+        )
     if sum(condition is not None for condition in (duration, at, until)) != 1:
         raise PipelineError("`dg.wait` takes exactly one of a duration, `at` and `until`")
     if inputs and until is None:
