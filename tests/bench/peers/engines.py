@@ -46,7 +46,7 @@ ENGINES = {
         cases=[*DAGMAR_CASES, *cases("files/shared", "files-many/shared")],
     ),
     "dagmar-cluster": Engine(
-        title="Dagmar, 3 coordinators",
+        title="Dagmar, cluster",
         program="dagmar",
         cases=[
             *DAGMAR_CASES,

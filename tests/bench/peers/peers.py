@@ -171,7 +171,7 @@ def parse_arguments() -> argparse.Namespace:
     add("--output", type=Path, metavar="FILE", help="write the results as JSON")
     add("--keep", action="store_true", help="keep the project directories and logs")
 
-    command = commands.add_parser("report", help="update the tables in the docs and the README")
+    command = commands.add_parser("report", help="update the docs and the chart of the README")
     command.set_defaults(handler=render)
     command.add_argument("results", nargs="?", type=Path, default=PUBLISHED_RESULTS)
     return parser.parse_args()

@@ -4,9 +4,10 @@ import itertools
 import re
 import textwrap
 from collections.abc import Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
+import chart
 from engines import ENGINES
 from install import REPOSITORY
 from results import Results, Row, Status, Time
@@ -17,6 +18,7 @@ LEGEND = (
     " parentheses for `reuse=True`.\n`~` is extrapolated from a smaller size, and `n/a` is not"
     " implemented for that engine."
 )
+CHART = "docs/assets/benchmarks.svg"
 TERMINAL_COLUMNS = ["startup", "wall", "CPU", "total wall", "total CPU", "full size"]
 DAGMAR = [name for name, engine in ENGINES.items() if engine.program == "dagmar"]
 PEERS = [name for name in ENGINES if name not in (*DAGMAR, "floor")]
@@ -62,16 +64,16 @@ PAGE_LINES = [
     Line("long-stream", "`long-stream`, MB in the largest process", "largest_process_mb"),
 ]
 
-README_LINES = [
-    Line("hello", "3 steps, with client startup"),
-    Line("fan", "Map over 2,000 items"),
-    Line("ml-map", "100 items with pandas and scikit-learn"),
-    Line("ml-map", "The same, with client startup", time=Time.TOTAL_WALL),
-    Line("runs", "One-step run on a server (ms)", "p50_ms"),
+# The README's chart shows five of these, and Dagmar's worst result.
+CHART_LINES = [
+    Line("hello", "Three steps, with startup"),
+    Line("ml-map", "100 scikit-learn fits, with startup", time=Time.TOTAL_WALL),
     Line("model", "200 items that need a model"),
-    Line("files-map", "Map over 400 files"),
-    Line("files-many", "20,000 files to the next step"),
+    Line("fan", "A map over 2,000 tiny functions"),
     Line("frame", "A 400 MB array to four steps"),
+    Line("files-map", "A map over 400 files"),
+    Line("chain", "200 tiny functions in sequence"),
+    Line("awaits", "200 awaited tiny functions"),
 ]
 
 
@@ -87,33 +89,47 @@ class Comparison:
 
 def update_documents(results: Results) -> None:
     page = REPOSITORY / "docs/concepts/benchmarks.md"
-    page_table = markdown_table(results, measured(results, PAGE_LINES), list(ENGINES))
-
-    replace_block(page, "benchmark table", page_table)
+    replace_block(page, "benchmark table", markdown_table(results))
     replace_block(page, "benchmark setup", setup_list(results))
-    replace_block(REPOSITORY / "README.md", "benchmark table", readme_table(results))
 
-
-def measured(results: Results, lines: list[Line]) -> list[Line]:
-    """Leaves out the workloads that are newer than the results."""
-    workloads = {row.workload for row in results.rows}
-    return [line for line in lines if line.workload in workloads]
-
-
-def readme_table(results: Results) -> str:
-    """A selection of the workloads, which always includes Dagmar's worst."""
     worst = max(comparisons(results), key=lambda comparison: comparison.ratio)
-    lines = measured(results, README_LINES)
-    same = (it for it in lines if (it.workload, it.time) == (worst.line.workload, worst.line.time))
-    worst_line = next(same, worst.line)
-    if worst_line not in lines:
-        lines.append(worst_line)
-    table = markdown_table(results, lines, [*DAGMAR, *PEERS])
-    return (
-        f'{table}\nThe worst result of all measured workloads is "{worst_line.label}":'
-        f" {format_number(worst.ratio)} times as long as on {ENGINES[worst.peer].title}"
-        f" ({ENGINES[worst.dagmar].title})."
+    description = (
+        "Seconds for six workloads on each engine. In its worst one, Dagmar takes"
+        f" {format_number(worst.ratio)} times as long as {ENGINES[worst.peer].title}."
     )
+    (REPOSITORY / CHART).write_text(chart.draw(description, chart_panels(results, worst)))
+    caption = "Seconds with default options, on a log scale; lower is better. `~` is extrapolated."
+    figure = f"![{description}]({CHART})\n\n{caption}\n{provenance(results)}"
+    replace_block(REPOSITORY / "README.md", "benchmark chart", figure)
+
+
+def chart_panels(results: Results, worst: Comparison) -> list[chart.Panel]:
+    """A selection of the workloads, which ends with Dagmar's worst."""
+    same = (it for it in CHART_LINES if replace(it, label=worst.line.label) == worst.line)
+    worst_line = next(same, worst.line)
+    others = [line for line in CHART_LINES if line != worst_line]
+
+    panels = [chart.Panel(line.label, "", chart_dots(results, line)) for line in others[:5]]
+    subtitle = (
+        f"Dagmar's worst result: {format_number(worst.ratio)} times {ENGINES[worst.peer].title}"
+    )
+    return [*panels, chart.Panel(worst_line.label, subtitle, chart_dots(results, worst_line))]
+
+
+def chart_dots(results: Results, line: Line) -> list[chart.Dot]:
+    dots = []
+    for engine in [*DAGMAR, *PEERS]:
+        row = results.find(engine, line.workload)
+        if row is None or row.status != Status.OK:
+            continue
+        dot = chart.Dot(
+            engine=ENGINES[engine].title,
+            seconds=results.full_size_s(row, line.time),
+            label=format_time(results, row, line.time),
+            is_highlighted=engine in DAGMAR,
+        )
+        dots.append(dot)
+    return dots
 
 
 def comparisons(results: Results) -> Iterator[Comparison]:
@@ -152,15 +168,13 @@ def replace_block(path: Path, name: str, content: str) -> None:
     path.write_text(f"{before}{start}\n{content}\n{end}{after}")
 
 
-def markdown_table(results: Results, lines: list[Line], engines: list[str]) -> str:
-    """The longer of the two lists runs down the page, so that the table stays narrow."""
+def markdown_table(results: Results) -> str:
     rows = [
-        ["", *(ENGINES[engine].title for engine in engines)],
-        *([line.label, *(cell(results, line, engine) for engine in engines)] for line in lines),
+        ["", *(engine.title for engine in ENGINES.values())],
+        ["---", *("--:" for _ in ENGINES)],
     ]
-    if len(engines) >= len(lines):
-        rows = [list(column) for column in zip(*rows, strict=True)]
-    rows.insert(1, ["---", *("--:" for _ in rows[0][1:])])
+    for line in PAGE_LINES:
+        rows.append([line.label, *(cell(results, line, engine) for engine in ENGINES)])
     return "\n".join([*(f"| {' | '.join(row)} |" for row in rows), "", LEGEND, provenance(results)])
 
 
