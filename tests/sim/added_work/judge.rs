@@ -3,6 +3,7 @@
 //! - Only the latest attempt of a step adds work, and only through its own worker.
 //! - A call or an item that has succeeded never starts again, unless its function has raised.
 //! - Between two exceptions, all attempts of a function see its calls end in one order.
+//! - A function cleans up only if its run was cancelled, and not if it will start again.
 //! - A stream gives the result of plain loops over the list of its producer's successful attempt.
 //!
 //! A worker stops a zombie as soon as it reconnects, so few requests of zombies would reach the log.
@@ -11,7 +12,7 @@
 use std::sync::Arc;
 
 use dagmar_common::collections::{SortedMap, SortedSet};
-use dagmar_common::ids::{Fence, RunNo, WorkerId, WorkerNo};
+use dagmar_common::ids::{Fence, RunId, RunNo, WorkerId, WorkerNo};
 use dagmar_common::lease::{Outcome, StartTrial, StepRequest, StepRequests, TrialStatus};
 use dagmar_common::limits::CRASH_LIMIT;
 use dagmar_coordinator_core::State;
@@ -30,6 +31,7 @@ pub struct AddedWorkJudge {
     /// The trials that have no recorded outcome.
     trials: SortedMap<Fence, StartTrial>,
     runs: SortedMap<RunNo, RunFacts>,
+    cancelled_runs: SortedSet<RunId>,
     /// Requests that the simulation should propose.
     pub forgeries: Vec<Command>,
     pub coverage: Coverage,
@@ -64,6 +66,9 @@ impl AddedWorkJudge {
         for command in &batch.commands {
             match command {
                 Command::StepRequests { worker, requests } => self.on_requests(*worker, requests),
+                Command::Cancel { run, .. } => {
+                    self.cancelled_runs.insert(run.clone());
+                }
                 Command::Outcomes { worker, outcomes } => {
                     for outcome in outcomes {
                         if is_recorded(state.worker_no(*worker), outcome.fence, effects) {
@@ -80,7 +85,22 @@ impl AddedWorkJudge {
             {
                 self.on_grant(state.worker(worker).expect("it has a lease").id, &start);
             }
+            if let Effect::Progress { worker, fence } = *effect
+                && let Some(progress) = state.step_progress(worker, fence, 0, 0)
+                && progress.may_clean_up
+            {
+                self.on_cleanup(fence);
+            }
         }
+    }
+
+    fn on_cleanup(&mut self, fence: Fence) {
+        let run = &self.trials[&fence].name.run_id;
+        assert!(
+            self.cancelled_runs.contains(run),
+            "{fence:?} may clean up, although nobody has cancelled {run}"
+        );
+        self.count("cleanups");
     }
 
     pub fn adds_work(&self, fence: Fence) -> bool {

@@ -126,8 +126,6 @@ impl Program {
     }
 
     pub fn on_progress(&mut self, progress: StepProgress) {
-        // Nobody cancels these runs, so a function is stopped only in order to start again.
-        assert!(!progress.may_clean_up, "{progress:?} allows a cleanup");
         self.channel.on_progress(&progress);
         if let Body::Function(function) = &mut self.body {
             for delivery in progress.deliveries {
