@@ -6,6 +6,7 @@
 //! input that needs its child. So a child that only repeats the build before it keeps the revision,
 //! and is no change. The same goes for a backfill that only recovers the result of a removed run.
 
+use dagmar_common::collections::SortedSet;
 use dagmar_common::context::{RunBuild, RunDeployment};
 use dagmar_common::partition::PartitionId;
 use dagmar_results::ResultRegistry;
@@ -51,6 +52,22 @@ impl Build {
     pub(crate) fn is_repetition(&self) -> bool {
         self.revision != self.started.stamp
     }
+
+    /// The pipelines of the children whose own sources it has inherited, with duplicates.
+    fn inherited_children(&self) -> impl Iterator<Item = &str> {
+        let is_input = |name: &str| self.inputs.iter().any(|input| *input.pipeline == *name);
+        self.inherited
+            .iter()
+            .filter(|source| source.through.as_ref() == Some(&source.pipeline))
+            .map(|source| &*source.pipeline)
+            .filter(move |name| !is_input(name))
+    }
+
+    fn has_inherited_version(&self, name: &str, version: u32) -> bool {
+        let mut sources = self.inherited.iter();
+        sources
+            .any(|source| *source.pipeline == *name && source.part == SourcePart::Version(version))
+    }
 }
 
 /// The revision of a partition, if it was built well from what a new build would get: this
@@ -76,28 +93,58 @@ pub fn repeatable_revision(
         whole_inputs.filter_map(|input| pipelines.get(&input.pipeline)?.last_build.as_ref());
     let has_new_data = sources.any(|source| source.change(pipelines).is_some())
         || references.any(|used| used.moved_to(pipelines, registry).is_some())
-        || has_redeployed_child(pipelines, latest)
+        || has_changed_child(pipelines, registry, latest)
         || whole_builds.any(|build| build.has_new_data_since(latest.started.stamp));
     (!has_new_data).then_some(latest.revision)
 }
 
-/// Whether a child without partitions would run with another version than it did for `build`.
-/// It has no revision that would show that.
-fn has_redeployed_child(pipelines: &PipelinesByName, build: &Build) -> bool {
-    let is_input = |name: &str| build.inputs.iter().any(|input| *input.pipeline == *name);
-    let has_used = |name: &str, version| {
-        let mut sources = build.inherited.iter();
-        sources
-            .any(|source| *source.pipeline == *name && source.part == SourcePart::Version(version))
-    };
-    build.inherited.iter().any(|source| {
-        let name = &*source.pipeline;
-        let is_child = source.through.as_deref() == Some(name) && !is_input(name);
-        is_child
-            && pipelines.get(name).is_some_and(|child| {
-                child.settings.partition.is_none() && !has_used(name, child.current)
-            })
-    })
+/// Whether a child without partitions, or such a child of that one, would have other code or read
+/// other results than it did for `build`. It has no revision that would show that.
+fn has_changed_child(
+    pipelines: &PipelinesByName,
+    registry: &ResultRegistry,
+    build: &Build,
+) -> bool {
+    let mut pending = Vec::from_iter(build.inherited_children());
+    let mut visited = SortedSet::new();
+    while let Some(name) = pending.pop() {
+        let Some(child) = pipelines.get(name) else {
+            continue;
+        };
+        if child.settings.partition.is_some() || !visited.insert(name) {
+            continue;
+        }
+        if !build.has_inherited_version(name, child.current) {
+            return true;
+        }
+
+        // Nothing is recorded of the child's own run, but its latest success reads the same names.
+        let Some(success) = &child.last_success else {
+            continue;
+        };
+        let mut references = success.references.iter();
+        if references.any(|used| used.may_have_moved_since(build.started, pipelines, registry))
+            || has_new_upstream_result(pipelines, child, build.started.stamp)
+        {
+            return true;
+        }
+        pending.extend(success.inherited_children());
+    }
+    false
+}
+
+/// Whether a pipeline without partitions that `reader` depends on has succeeded after `stamp`.
+fn has_new_upstream_result(
+    pipelines: &PipelinesByName,
+    reader: &DeployedPipeline,
+    stamp: Stamp,
+) -> bool {
+    reader
+        .settings
+        .dependencies()
+        .filter_map(|dependency| pipelines.get(dependency.pipeline.as_str()))
+        .filter_map(|upstream| upstream.last_success.as_ref())
+        .any(|success| success.has_new_data_since(stamp))
 }
 
 impl Deployments {

@@ -11,6 +11,7 @@ use dagmar_common::ids::RunId;
 use dagmar_common::reference::{LATEST_SUFFIX, ReferenceSource, ResultReference};
 use dagmar_results::{BuildId, ResultRegistry};
 
+use super::build::Moment;
 use super::sources::BuildSource;
 use super::table::PipelinesByName;
 
@@ -66,6 +67,26 @@ impl UsedReference {
             None => registry.alias(&self.name)?.build.clone(),
         };
         (self.target.as_ref() != Some(&current)).then_some(current)
+    }
+
+    /// Whether another run, which has read the same name at some time after `start`, may have got
+    /// another result than it means now.
+    pub(super) fn may_have_moved_since(
+        &self,
+        start: Moment,
+        pipelines: &PipelinesByName,
+        registry: &ResultRegistry,
+    ) -> bool {
+        if self.moved_to(pipelines, registry).is_some() {
+            return true;
+        }
+        let Some(name) = self.pipeline() else {
+            // The versions of an alias have no stamps.
+            let current = registry.alias_history(&self.name).last();
+            return current.is_some_and(|version| version.at >= start.time);
+        };
+        let latest = pipelines.get(name).and_then(|own| own.latest_success());
+        latest.is_some_and(|build| build.last_change() > start.stamp)
     }
 
     /// The sources of the result that it means now.
