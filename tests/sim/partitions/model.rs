@@ -117,6 +117,8 @@ struct Build {
     is_forgotten: bool,
     /// It lacked an input at its start, or was stale because of a pipeline that is now forgotten.
     is_flawed: Answer,
+    /// The rolled-back versions behind its forgotten results. It is stale until they are trusted.
+    bad_versions: SortedSet<(Name, u32)>,
     /// What it has written, once it has succeeded.
     value: Option<Value>,
 }
@@ -207,6 +209,14 @@ impl Model {
 
     pub fn remove(&mut self, name: Name) {
         self.forget(name);
+        // Nobody can vouch for its versions any more.
+        for number in 0..self.builds.len() {
+            let mut versions = self.builds[number].bad_versions.iter();
+            let is_lasting = versions.any(|own| own.0 == name && self.is_bad_version(*own));
+            let build = &mut self.builds[number];
+            build.is_flawed = build.is_flawed.or(is_lasting);
+            build.bad_versions.retain(|(pipeline, _)| *pipeline != name);
+        }
         self.versions.remove(name);
         self.withdrawn.remove(name);
     }
@@ -287,14 +297,28 @@ impl Model {
     /// Discards the records of a pipeline. What was built from it keeps its status.
     fn forget(&mut self, name: Name) {
         let stale = self.staleness();
+        let stale_after_vouching = self.staleness_after_vouching();
+        let numbers = 0..self.builds.len();
+        let bad_versions = Vec::from_iter(numbers.map(|build| self.bad_versions_behind(build)));
         for number in 0..self.builds.len() {
             let build = &self.builds[number];
             let is_lost = |source: &BuildNo| self.builds[*source].data.pipeline() == name;
             let lost = Vec::from_iter(build.sources().filter(is_lost));
 
             let mut is_flawed = build.is_flawed;
+            let mut inherited_versions: Vec<(Name, u32)> = Vec::new();
             for source in &lost {
-                is_flawed = is_flawed.or(self.is_bad(*source, &stale));
+                let is_bad = self.is_bad(*source, &stale);
+                let is_whole = matches!(self.builds[*source].data, Data::Whole(_));
+                if is_whole || build.results.contains(source) {
+                    // The reader of an exact result knows its versions, so vouching may still help.
+                    is_flawed = is_flawed
+                        .or(is_bad.and(Answer::Either))
+                        .or(self.is_bad(*source, &stale_after_vouching));
+                    inherited_versions.extend(&bad_versions[*source]);
+                } else {
+                    is_flawed = is_flawed.or(is_bad);
+                }
                 if build.children.contains(source) {
                     is_flawed = is_flawed.or(self.is_replaced(*source));
                 }
@@ -314,6 +338,7 @@ impl Model {
                 is_flawed = stale[number];
             }
             build.is_flawed = is_flawed;
+            build.bad_versions.extend(inherited_versions);
             build.inputs.forget(name);
             build.results.retain(|result| !lost.contains(result));
             build.children.retain(|child| !lost.contains(child));
@@ -404,6 +429,7 @@ impl Model {
             forgotten: Vec::new(),
             is_forgotten: false,
             is_flawed: Answer::No,
+            bad_versions: SortedSet::new(),
             value: None,
         });
         number

@@ -13,6 +13,7 @@ use dagmar_core_common::payload::Payload;
 use dagmar_results::{AliasTarget, AliasVersion, BuildId, RegistryChange};
 use dagmar_scheduler::command::ResolvedReferences;
 
+use super::calendar::Time;
 use super::definition::{Definition, Name, Reference};
 use super::requests::Requests;
 use super::translation::wall_time;
@@ -193,6 +194,7 @@ pub fn set_alias(
     pipeline: Name,
     partition: Option<&PartitionId>,
     build: &Build,
+    now: Time,
 ) -> Command {
     let sources = build.sources(&pipeline.into(), partition);
     let target = AliasTarget {
@@ -207,7 +209,7 @@ pub fn set_alias(
             target: Some(target),
             user: "anna".into(),
             comment: String::new(),
-            at: wall_time(0),
+            at: wall_time(now),
             sources: sources.iter().map(BuildSource::to_message).collect(),
         },
     })

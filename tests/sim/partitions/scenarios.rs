@@ -88,7 +88,7 @@ impl World {
         let rules = rules.expect("it has partitions");
         let id = partition_id(rules.calendar(), self.partition(name, time));
         let build = rules.pipeline().partitions.build(&id).expect("it is built");
-        let command = set_alias(alias, name, Some(&id), build);
+        let command = set_alias(alias, name, Some(&id), build, self.now);
         assert_eq!(self.apply(command), Reply::Done);
     }
 
@@ -515,6 +515,101 @@ fn a_child_is_no_repetition_if_its_watermark_has_moved() {
     world.run("load", FRIDAY);
     world.run("other", THURSDAY);
     assert_eq!(world.status("one", THURSDAY), Status::Stale);
+}
+
+/// Two parents share the partitions of `load`, whose own child `rates` has this reference.
+fn with_grandchild_that_reads(reference: Reference) -> World {
+    let rates = Definition {
+        reference: Some(reference),
+        ..Definition::unpartitioned("rates")
+    };
+    let mut world = World::with([
+        Definition::daily("train"),
+        rates,
+        parent_of("rates", "load"),
+        parent_of("load", "one"),
+        parent_of("load", "other"),
+    ]);
+    world.now = SATURDAY + NOON;
+    world
+}
+
+#[test]
+fn a_child_is_no_repetition_if_its_own_child_has_a_watermark() {
+    let mut world = with_grandchild_that_reads(Reference::Latest("rates"));
+    world.run("one", THURSDAY);
+    world.run("other", THURSDAY);
+    assert_eq!(world.status("one", THURSDAY), Status::Stale);
+}
+
+#[test]
+fn a_child_is_a_repetition_until_the_alias_of_its_own_child_moves() {
+    let mut world = with_grandchild_that_reads(Reference::Alias("churn@prod"));
+    world.run("train", THURSDAY);
+    world.run("train", FRIDAY);
+    world.promote("churn@prod", "train", THURSDAY);
+    world.now += HOUR;
+    world.run("one", THURSDAY);
+    world.run("other", THURSDAY);
+    assert_eq!(world.reconciler.counts("one").stale, 0);
+
+    // After this run, the record of `rates` no longer shows that the alias has moved.
+    world.now += HOUR;
+    world.promote("churn@prod", "train", FRIDAY);
+    world.run("load", FRIDAY);
+    world.deploy(parent_of("load", "third"));
+    world.run("third", THURSDAY);
+    assert_eq!(world.status("one", THURSDAY), Status::Stale);
+}
+
+#[test]
+fn a_child_is_no_repetition_if_its_own_child_has_a_newer_upstream() {
+    let rates = Definition {
+        upstream: vec![Upstream::on("quotes")],
+        ..Definition::unpartitioned("rates")
+    };
+    let mut world = World::with([
+        Definition::unpartitioned("quotes"),
+        rates,
+        parent_of("rates", "load"),
+        parent_of("load", "one"),
+        parent_of("load", "other"),
+    ]);
+    world.now = FRIDAY + NOON;
+    world.run("one", THURSDAY);
+    world.submit(Data::Whole("quotes"), "prod");
+    world.settle();
+    world.run("other", THURSDAY);
+    assert_eq!(world.reconciler.counts("one").stale, 1);
+}
+
+#[test]
+fn vouching_still_helps_the_reader_of_a_result_after_a_reset() {
+    let score = Definition {
+        reference: Some(Reference::Alias("churn@prod")),
+        ..Definition::daily("score")
+    };
+    let mut world = World::with([Definition::daily("train"), score]);
+    world.deploy(Definition::daily("train"));
+    world.now = FRIDAY + NOON;
+    world.run("train", THURSDAY);
+    world.promote("churn@prod", "train", THURSDAY);
+    world.run("score", THURSDAY);
+
+    world.roll_back("train", 1);
+    world.deploy(Definition {
+        periods: Some(Periods {
+            length: HOUR,
+            zone: Zone::Utc,
+        }),
+        ..Definition::daily("train")
+    });
+    assert_eq!(world.status("score", THURSDAY), Status::Stale);
+
+    let by = "anna".to_owned();
+    world.apply(change("train", PipelineChange::Vouch { version: 2, by }));
+    world.settle();
+    assert_eq!(world.reconciler.counts("score").stale, 0);
 }
 
 #[test]

@@ -108,7 +108,7 @@ impl Users {
                 Some(requests.deploy(state, definition.clone(), now))
             }
             108..118 if self.rolls_back => self.roll_back(requests, state, name, now),
-            118..126 if self.uses_references => self.promote(state, name),
+            118..126 if self.uses_references => self.promote(state, name, now),
             126..128 if self.uses_releases => Some(self.release(requests, state, name, now)),
             128..134 if self.adopts => self.adopt(requests, state, reconciler, definition),
             134.. if !definition.keys.is_empty() => {
@@ -228,11 +228,11 @@ impl Users {
     }
 
     /// Points the alias to a successful build of this pipeline.
-    fn promote(&mut self, state: &State, name: Name) -> Option<Command> {
+    fn promote(&mut self, state: &State, name: Name, now: Time) -> Option<Command> {
         let pipeline = state.within_default().deployments().get(name)?;
         let builds = successes(pipeline);
         let (partition, build) = builds.get(self.random.below(builds.len()))?;
-        Some(set_alias(ALIAS, name, partition.as_ref(), build))
+        Some(set_alias(ALIAS, name, partition.as_ref(), build, now))
     }
 
     fn cancel(&mut self, requests: &mut Requests, state: &State) -> Option<Command> {

@@ -6,6 +6,8 @@
 
 use std::ops::Not;
 
+use dagmar_common::collections::SortedSet;
+
 use super::{Build, BuildNo, Data, Inputs, Model, Outcome, Version, is_success};
 use crate::partitions::calendar::Time;
 use crate::partitions::definition::{Name, Partition};
@@ -54,7 +56,18 @@ impl Not for Answer {
 impl Model {
     /// Whether each build of the history is stale.
     pub(super) fn staleness(&self) -> Vec<Answer> {
-        let mut stale = Vec::from_iter(self.builds.iter().map(|build| self.is_outdated(build)));
+        let builds = self.builds.iter();
+        let own = builds.map(|build| self.is_outdated(build).or(self.has_bad_code(build)));
+        self.spread_to_readers(own.collect())
+    }
+
+    /// The same, if somebody vouched for every version that is rolled back.
+    pub(super) fn staleness_after_vouching(&self) -> Vec<Answer> {
+        let own = self.builds.iter().map(|build| self.is_outdated(build));
+        self.spread_to_readers(own.collect())
+    }
+
+    fn spread_to_readers(&self, mut stale: Vec<Answer>) -> Vec<Answer> {
         loop {
             let before = stale.clone();
             for (number, build) in self.builds.iter().enumerate() {
@@ -66,13 +79,12 @@ impl Model {
         }
     }
 
-    /// The reasons that do not depend on whether another build is stale.
+    /// The reasons that depend neither on a rollback nor on whether another build is stale.
     fn is_outdated(&self, build: &Build) -> Answer {
         let children = build.children.iter();
         let has_replaced_child = Answer::any(children.map(|child| self.is_replaced(*child)));
         build
             .is_flawed
-            .or(self.is_rolled_back(build))
             .or(self.has_differing_input(build))
             .or(!self.adopted_after(build).is_empty())
             .or(has_replaced_child)
@@ -94,10 +106,37 @@ impl Model {
     }
 
     pub(super) fn is_rolled_back(&self, build: &Build) -> bool {
-        let versions = self.versions.get(build.data.pipeline());
+        let name = build.data.pipeline();
+        build
+            .version
+            .is_some_and(|number| self.is_bad_version((name, number)))
+    }
+
+    pub(super) fn is_bad_version(&self, (name, number): (Name, u32)) -> bool {
+        let versions = self.versions.get(name);
+        versions.is_some_and(|versions| versions.has_bad_builds(number))
+    }
+
+    fn has_bad_code(&self, build: &Build) -> bool {
+        let mut inherited = build.bad_versions.iter();
+        self.is_rolled_back(build) || inherited.any(|version| self.is_bad_version(*version))
+    }
+
+    /// The rolled-back versions that make a build stale, directly or through its sources.
+    pub(super) fn bad_versions_behind(&self, number: BuildNo) -> SortedSet<(Name, u32)> {
+        let mut versions = SortedSet::new();
+        let mut visited = SortedSet::new();
+        let mut pending = vec![number];
+        while let Some(number) = pending.pop() {
+            if visited.insert(number) {
+                let build = &self.builds[number];
+                versions.extend(build.version.map(|own| (build.data.pipeline(), own)));
+                versions.extend(build.bad_versions.iter().copied());
+                pending.extend(build.sources());
+            }
+        }
+        versions.retain(|version| self.is_bad_version(*version));
         versions
-            .zip(build.version)
-            .is_some_and(|(versions, number)| versions.has_bad_builds(number))
     }
 
     fn has_differing_input(&self, build: &Build) -> Answer {
