@@ -439,6 +439,24 @@ fn what_a_rolled_back_version_has_built_waits_for_a_backfill() {
 }
 
 #[test]
+fn refresh_does_not_wait_for_a_rolled_back_input_that_is_no_longer_needed() {
+    let report = Definition {
+        reads_upstream_results: true,
+        ..refreshed(after("load", "report"))
+    };
+    let mut with_sum = report.clone();
+    with_sum.upstream.push(Upstream::on("sum"));
+    let mut world = World::with([load(), after("load", "sum"), with_sum]);
+    world.deploy(after("load", "sum"));
+    world.settle_at(FRIDAY + NOON);
+
+    world.roll_back("sum", 1);
+    world.deploy(report);
+    world.run("load", THURSDAY);
+    assert_eq!(world.status("report", THURSDAY), Status::Done);
+}
+
+#[test]
 fn a_score_is_stale_with_its_model_but_not_after_a_promotion() {
     let score = Definition {
         name: "score",

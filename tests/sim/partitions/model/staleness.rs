@@ -239,7 +239,11 @@ impl Model {
         let mut results = build.results.iter().map(|result| &self.builds[*result]);
         results.any(|result| {
             let name = result.data.pipeline();
-            self.is_rolled_back(result) && upstream.iter().all(|entry| entry.pipeline != name)
+            let is_dependency = upstream.iter().any(|entry| entry.pipeline == name);
+            // A deploy may have dropped the dependency. Its partitions were inputs all the same.
+            let was_input = matches!(result.data, Data::Partition(_))
+                && build.inputs.upstream.contains_key(&result.data);
+            self.is_rolled_back(result) && !is_dependency && !was_input
         })
     }
 
