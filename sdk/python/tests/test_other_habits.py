@@ -73,6 +73,27 @@ def test_catch_is_refused_as_a_decorator(decorator: str) -> None:
         exec(f"{decorator}\ndef fetch(): ...")
 
 
+def test_the_advice_for_ray_wait_works(project: Project) -> None:
+    program = """
+        import asyncio, dagmar as dg
+
+        @dg.task
+        def double(number): return 2 * number
+
+        @dg.dynamic
+        async def total():
+            calls = [double(number) for number in (1, 2, 3)]
+            return sorted([await call for call in asyncio.as_completed(calls)])
+
+        @dg.pipeline
+        def flow(): return total()
+
+        print(flow.run().result)
+    """
+    project.write("flow.py", program)
+    assert project.python("flow.py").stdout == "[2, 4, 6]\n"
+
+
 def test_a_task_that_asks_for_the_result_of_a_task_is_told_about_dynamic(project: Project) -> None:
     program = """
         import dagmar as dg
@@ -109,7 +130,9 @@ def test_a_step_that_misses_a_file_is_told_what_travels(project: Project, cluste
     project.write("flow.py", program)
     project.write("data.csv", "1,2")
     project.write(".gitignore", "data.csv")
-    assert "return dg.File(path)" in project.python("flow.py", check=False).stderr
+    stderr = project.python("flow.py", check=False).stderr
+    assert "data.csv\n  if a step reads one of these, pass it as a parameter" in stderr
+    assert "return dg.File(path)" in stderr
 
 
 def test_a_variable_that_stays_behind_is_named(project: Project, cluster: str) -> None:

@@ -422,7 +422,7 @@ class _Checker:
             calls = [it for it in syntax.walk([branch]) if isinstance(it, ast.Call)]
             if any(_adds_steps(self._expression(call.func, names)) for call in calls):
                 problem = (
-                    f"would run whichever branch `{ast.unparse(node.func)}` takes;"
+                    f"would run even if `{ast.unparse(node.func)}` takes the other branch;"
                     f" write `lambda: {ast.unparse(branch)}`"
                 )
                 self._raise(branch, branch, problem)
