@@ -136,6 +136,9 @@ impl Drop for Engine {
     fn drop(&mut self) {
         signal(self.daemon.id(), Signal::TERM);
         let _ = self.daemon.wait();
+        // The daemon leaves this mount behind, which would keep the directory from being deleted.
+        let network = self.project.path("run/netns/default");
+        let _ = Command::new("umount").arg(network).output();
     }
 }
 
