@@ -296,7 +296,7 @@ impl Model {
 
     /// Discards the records of a pipeline. What was built from it keeps its status.
     fn forget(&mut self, name: Name) {
-        let stale = self.staleness();
+        let stale = self.recorded_staleness();
         let stale_after_vouching = self.staleness_after_vouching();
         let numbers = 0..self.builds.len();
         let bad_versions = Vec::from_iter(numbers.map(|build| self.bad_versions_behind(build)));

@@ -3,7 +3,7 @@
 //! Random histories show that the engine and the model agree. These show that both are right: they
 //! state what a user expects, while the judge compares the two as always.
 
-use dagmar_automation::deployment::PipelineChange;
+use dagmar_automation::deployment::{AdoptionAction, PipelineChange};
 use dagmar_common::lease::TrialStatus;
 use dagmar_core_common::reply::Reply;
 
@@ -90,6 +90,18 @@ impl World {
         let build = rules.pipeline().partitions.build(&id).expect("it is built");
         let command = set_alias(alias, name, Some(&id), build, self.now);
         assert_eq!(self.apply(command), Reply::Done);
+    }
+
+    fn adopt(&mut self, name: Name, time: Time) {
+        self.reconcile();
+        let partitions = vec![self.partition(name, time)];
+        let action = AdoptionAction::Adopt {
+            author: "anna".to_owned(),
+            reason: "built by Airflow".to_owned(),
+        };
+        let requests = &mut self.judge.requests;
+        let command = requests.adoption(&self.state, &self.reconciler, partitions, action);
+        assert_eq!(self.apply(command.expect("it is deployed")), Reply::Done);
     }
 
     fn settle_at(&mut self, time: Time) {
@@ -645,4 +657,22 @@ fn a_running_parent_stays_stale_when_the_pipeline_of_its_child_is_removed() {
     world.apply(change("load", PipelineChange::Remove));
     world.settle();
     assert_eq!(world.status("parent", THURSDAY), Status::Stale);
+}
+
+#[test]
+fn the_reader_of_a_stale_adoption_stays_stale_when_its_pipeline_is_removed() {
+    let mut world = World::new(SATURDAY + NOON);
+    world.deploy(Definition::daily("load"));
+    world.deploy(after("load", "sum"));
+    world.deploy(after("sum", "report"));
+    for day in [THURSDAY, FRIDAY] {
+        world.adopt("sum", day);
+        world.run("report", day);
+    }
+    world.run("load", THURSDAY);
+    assert_eq!(world.status("report", THURSDAY), Status::Stale);
+
+    world.apply(change("sum", PipelineChange::Remove));
+    assert_eq!(world.status("report", THURSDAY), Status::Stale);
+    assert_eq!(world.reconciler.counts("report").stale, 1);
 }

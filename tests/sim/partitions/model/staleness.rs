@@ -8,7 +8,7 @@ use std::ops::Not;
 
 use dagmar_common::collections::SortedSet;
 
-use super::{Build, BuildNo, Data, Inputs, Model, Outcome, Version, is_success};
+use super::{Alert, Build, BuildNo, Data, Inputs, Model, Outcome, Version, is_success};
 use crate::partitions::calendar::Time;
 use crate::partitions::definition::{Name, Partition};
 
@@ -61,10 +61,33 @@ impl Model {
         self.spread_to_readers(own.collect())
     }
 
-    /// The same, if somebody vouched for every version that is rolled back.
-    pub(super) fn staleness_after_vouching(&self) -> Vec<Answer> {
-        let own = self.builds.iter().map(|build| self.is_outdated(build));
+    /// The same, as far as the log shows it.
+    pub(super) fn recorded_staleness(&self) -> Vec<Answer> {
+        let builds = self.builds.iter();
+        let own = builds.map(|build| self.is_known_outdated(build).or(self.has_bad_code(build)));
         self.spread_to_readers(own.collect())
+    }
+
+    /// What would remain of that if somebody vouched for every version that is rolled back.
+    pub(super) fn staleness_after_vouching(&self) -> Vec<Answer> {
+        let builds = self.builds.iter();
+        let own = builds.map(|build| self.is_known_outdated(build));
+        self.spread_to_readers(own.collect())
+    }
+
+    /// Only the leader can judge an adoption. The log has its alert, which may lag behind.
+    fn is_known_outdated(&self, build: &Build) -> Answer {
+        let is_outdated = self.is_outdated(build);
+        let Data::Partition(partition) = build.data else {
+            return is_outdated;
+        };
+        if !build.is_adoption() || build.is_forgotten {
+            is_outdated
+        } else if self.was_alerted(partition, Alert::Stale) {
+            is_outdated.or(Answer::Either)
+        } else {
+            is_outdated.and(Answer::Either)
+        }
     }
 
     fn spread_to_readers(&self, mut stale: Vec<Answer>) -> Vec<Answer> {

@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use dagmar_common::collections::{SortedMap, SortedSet};
 use dagmar_common::partition::PartitionId;
+use dagmar_record::alert::PartitionProblem;
 use dagmar_results::ResultRegistry;
 
 use super::build::{InputFlaw, InputPartitions};
@@ -136,9 +137,14 @@ impl StalenessSearch<'_> {
 
     /// Adds the sources for which there is no answer yet to `unknown`.
     fn is_known_to_be_stale(&self, (name, id): &Partition, unknown: &mut Vec<Partition>) -> bool {
-        let pipeline = self.pipelines.get(name);
-        let Some(build) = pipeline.and_then(|pipeline| pipeline.partitions.build(id)) else {
+        let Some(pipeline) = self.pipelines.get(name) else {
             return false;
+        };
+        let Some(build) = pipeline.partitions.build(id) else {
+            // The sources of an adoption follow from calendars, so only the leader can check them.
+            let observations = &pipeline.observations;
+            return pipeline.adoption(id).is_some()
+                && observations.was_alerted(PartitionProblem::Stale, id);
         };
         let sources = build.sources(name, Some(id));
         let reason = stale_reason(sources, self.pipelines, &mut |name, partitions| {
@@ -156,12 +162,20 @@ impl StalenessSearch<'_> {
     }
 }
 
+/// Those of some partitions that have a row or are adopted.
 fn built_among(
     pipelines: &PipelinesByName,
     name: &str,
     partitions: &InputPartitions,
 ) -> Vec<PartitionId> {
-    let pipeline = pipelines.get(name).into_iter();
-    let rows = pipeline.flat_map(|pipeline| pipeline.partitions.of_input(partitions));
-    rows.map(|(id, _)| id).collect()
+    let Some(pipeline) = pipelines.get(name) else {
+        return Vec::new();
+    };
+    let rows = pipeline.partitions.of_input(partitions);
+    let mut built = Vec::from_iter(rows.map(|(id, _)| id));
+    for key in pipeline.keys_of(&partitions.keys) {
+        let adoptions = &pipeline.adoptions;
+        built.extend(adoptions.partitions_of_key(&key, partitions.numbers()));
+    }
+    built
 }
