@@ -17,6 +17,7 @@ EXPECTED_MISSES: dict[str, str] = {}
 
 #: The parts of the daily loop after which these run again, although their result is the same.
 EXPECTED_RERUNS = {
+    "file_operations": {"branch": "it finds its own files, beside an archive with other times"},
     "jax_gradient": {"package": "jax goes through all packages"},
     "joblib_memory": {"branch": "it reads its own cache, which the branch has replaced"},
     "kedro_pipeline": {
