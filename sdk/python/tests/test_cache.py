@@ -67,7 +67,11 @@ def test_wiring_and_other_tasks_rerun_nothing(project: Project) -> None:
     ("definition", "call"),
     [
         ('def other(_=0): return "old"', "given()"),
-        ('def other(_=0): return "old"', "multiprocessing.Pool(1).map(given, [1])"),
+        # A child that starts anew, as by default since Python 3.14, reads the whole file.
+        (
+            'def other(_=0): return "old"',
+            'multiprocessing.get_context("fork").Pool(1).map(given, [1])',
+        ),
         ('class other:\n    def __call__(self): return "old"', "given()()"),
     ],
 )
