@@ -3,7 +3,7 @@
 
 mod random;
 
-use dagmar_automation::deployment::BackfillRequest;
+use dagmar_automation::deployment::{BackfillRequest, PipelineChange};
 use dagmar_common::graph::Wait;
 use dagmar_common::ids::{RunId, WorkerId};
 use dagmar_common::lease::{ExitReason, TrialStatus};
@@ -258,6 +258,10 @@ fn a_restored_parent_depends_on_what_its_child_built_after_the_backup() {
     cluster.harness.restart_worker(64);
     cluster.apply(Command::Hello(hello(WorkerId(8), 1, 64)));
     cluster.succeed(&top);
+    assert_done(&cluster, "top");
+
+    // Otherwise `top` would be stale anyway, because `middle` is.
+    cluster.change("middle", PipelineChange::Remove);
     assert_done(&cluster, "top");
     cluster.run("leaf", Some(day(1)));
     assert_stale(&cluster, "top");
