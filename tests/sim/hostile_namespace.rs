@@ -38,9 +38,6 @@ const WORKER_MEMORY: u64 = 8_000_000_000;
 const ATTACK_SECONDS: u64 = 600;
 const STEP_SECONDS: u64 = 10;
 const SLOW_STEP_SECONDS: u64 = 47;
-/// A resumer outlasts the attack, but ends. Nothing is preempted, so steps within their fair share
-/// could otherwise hold the CPUs of one worker and the memory of the other forever.
-const RESUMER_SECONDS: u64 = 2 * ATTACK_SECONDS;
 /// Claims beyond the fair share hold for a quarter of the time, and the first windows are longer.
 const FAIR_SHARE_PERCENT_MIN: u64 = 70;
 
@@ -275,7 +272,7 @@ impl World {
         match (process.step.as_str(), process.age) {
             ("resumer", 1) => Action::Send(vec![StepRequest::Wait]),
             ("resumer", 120) => Action::Send(vec![StepRequest::Resume]),
-            ("resumer", ..RESUMER_SECONDS) | ("endless", _) => Action::Continue,
+            ("resumer" | "endless", _) => Action::Continue,
             ("caller", 1) | ("late_caller", 40) => Action::Send(await_call()),
             ("caller" | "late_caller", _) => self.exit_after_call(fence),
             ("slow", ..SLOW_STEP_SECONDS) => Action::Continue,
