@@ -505,28 +505,6 @@ fn a_resumed_function_within_its_fair_share_does_not_starve_its_namespace() {
 }
 
 #[test]
-fn a_resumed_function_within_its_fair_share_fills_its_worker_for_all_namespaces() {
-    let mut harness = cluster(2, 0);
-    add_worker(&mut harness, WorkerId(99), 8, 0);
-    harness.submit(&function_graph(task("f").cpus(2_000)), &[]);
-    send(&mut harness, FIRST, vec![StepRequest::Wait]);
-    harness.submit(&graph(&[task("own")]), &[]);
-    send(&mut harness, FIRST, vec![StepRequest::Resume]);
-
-    harness.submit_to("other", &[task("a")]);
-    let worker_of = |step| {
-        harness
-            .state
-            .leases
-            .live(harness.fence(step))
-            .unwrap()
-            .worker
-    };
-    assert_eq!(worker_of("own"), WorkerNo(0));
-    assert_eq!(worker_of("a"), WorkerNo(1));
-}
-
-#[test]
 fn waiting_functions_leave_some_leases_of_a_worker_to_other_namespaces() {
     let ruleset = Ruleset {
         worker_leases: 4,

@@ -102,10 +102,6 @@ impl SchedulerState {
             account.used = account.used.plus(cpus);
             self.count_waiting(fence, &lease, WaitChange::Ended);
         }
-        if lease.is_overcommitted {
-            // The next round decides whether the namespace may keep these CPUs.
-            self.placer.candidates.insert(lease.worker);
-        }
     }
 
     /// Lets the namespaces that are entitled to all that they use keep the CPUs that they have
