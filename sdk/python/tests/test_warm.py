@@ -6,6 +6,7 @@ import json
 import os
 import signal
 import subprocess
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -227,6 +228,36 @@ def test_forks_survive_their_server_and_later_steps_get_a_new_one(project: Proje
     assert run.wait(TIMEOUT_SECONDS) == 0, project.read("log")
     assert project.logs("after") == "false true\n"
     project.wait_until_idle()
+
+
+def process_status(pid: int, field: str) -> str:
+    lines = Path(f"/proc/{pid}/status").read_text().splitlines()
+    return next(line.split()[1] for line in lines if line.startswith(f"{field}:"))
+
+
+def wait_for_state(pid: int, state: str) -> None:
+    wait_until(f"{pid} has the state {state}", lambda: process_status(pid, "State") == state)
+
+
+def test_a_signal_to_the_supervisor_does_not_lose_an_exit_status(project: Project) -> None:
+    run, server = start_waiting(project, {})
+    step = int(project.read("step"))
+    supervisor = int(process_status(server, "PPid"))
+
+    # The supervisor asks for the exit status, and waits for the stopped server.
+    os.kill(server, signal.SIGSTOP)
+    wait_for_state(server, "T")
+    project.write("go")
+    wait_for_state(step, "Z")
+    wait_for_state(supervisor, "S")
+
+    # Its read is interrupted. Meanwhile, the server answers and reaps the step.
+    os.kill(supervisor, signal.SIGSTOP)
+    wait_for_state(supervisor, "T")
+    os.kill(server, signal.SIGCONT)
+    wait_until("the step is reaped", lambda: not os.path.exists(f"/proc/{step}"))
+    os.kill(supervisor, signal.SIGCONT)
+    assert run.wait(TIMEOUT_SECONDS) == 0, project.read("log")
 
 
 def test_cancelled_fork_leaves_no_processes(project: Project) -> None:

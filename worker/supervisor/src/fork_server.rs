@@ -17,7 +17,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
-use rustix::io::Errno;
+use rustix::io::{Errno, retry_on_intr};
 use rustix::net::sockopt::{Timeout, set_socket_timeout};
 use rustix::net::{
     AddressFamily, RecvFlags, SendAncillaryBuffer, SendAncillaryMessage, SendFlags, SocketFlags,
@@ -166,7 +166,7 @@ impl ForkServer {
         if let Some(cgroup) = cgroup {
             let _ = cgroup.add(pid);
         }
-        send(channel, &[RELEASE], SendFlags::NOSIGNAL)?;
+        send_all(channel, &[RELEASE])?;
         Ok(fork)
     }
 
@@ -189,12 +189,8 @@ impl ForkServer {
         let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(4))];
         let mut rights = SendAncillaryBuffer::new(&mut space);
         rights.push(SendAncillaryMessage::ScmRights(&passed));
-        sendmsg(
-            &self.control,
-            &[IoSlice::new(&FORK_REQUEST)],
-            &mut rights,
-            SendFlags::NOSIGNAL,
-        )?;
+        let request = [IoSlice::new(&FORK_REQUEST)];
+        retry_on_intr(|| sendmsg(&self.control, &request, &mut rights, SendFlags::NOSIGNAL))?;
 
         // Close our copy, or the read below would not see end-of-file if the fork dies.
         drop(child_end);
@@ -243,7 +239,7 @@ impl ForkServer {
     fn exit_status(&self, pid: Pid) -> Result<sys::Reaped, Errno> {
         let _request = lock(&self.request_lock);
         let pid = pid.as_raw_nonzero().get();
-        send(&self.control, &pid.to_ne_bytes(), SendFlags::NOSIGNAL)?;
+        send_all(&self.control, &pid.to_ne_bytes())?;
         let [has_exit_code, status] = receive::<2>(&self.control)?;
         let exit = if has_exit_code == 1 {
             ProcessExit::Code(status)
@@ -309,6 +305,9 @@ pub fn socket_pair() -> Result<(OwnedFd, OwnedFd), Errno> {
 }
 
 /// Keeps an unresponsive peer, such as one stopped by a signal, from blocking the supervisor.
+///
+/// The kernel never restarts a call on a socket with a timeout, so callers have to. Even a process
+/// without handlers is interrupted: by a stop, or by a SIGCHLD for a thread that is spawning.
 fn set_timeouts(socket: &OwnedFd) -> Result<(), Errno> {
     let limit = Some(Duration::from_micros(FORK_SERVER_TIMEOUT_US));
     set_socket_timeout(socket, Timeout::Recv, limit)?;
@@ -320,17 +319,25 @@ fn send_strings(socket: &OwnedFd, strings: &[u8]) -> Result<(), Errno> {
     let mut message = Vec::with_capacity(4 + strings.len());
     message.extend(length.to_ne_bytes());
     message.extend_from_slice(strings);
-    let mut rest = &message[..];
-    while !rest.is_empty() {
-        rest = &rest[send(socket, rest, SendFlags::NOSIGNAL)?..];
+    send_all(socket, &message)
+}
+
+fn send_all(socket: &OwnedFd, mut bytes: &[u8]) -> Result<(), Errno> {
+    while !bytes.is_empty() {
+        let sent = retry_on_intr(|| send(socket, bytes, SendFlags::NOSIGNAL))?;
+        bytes = &bytes[sent..];
     }
     Ok(())
 }
 
 fn receive<const N: usize>(socket: &OwnedFd) -> Result<[u8; N], Errno> {
     let mut response = [0; N];
-    match recv(socket, &mut response, RecvFlags::WAITALL)? {
-        (length, _) if length == N => Ok(response),
-        _ => Err(Errno::PIPE),
+    let mut filled = 0;
+    while filled < N {
+        match retry_on_intr(|| recv(socket, &mut response[filled..], RecvFlags::empty()))? {
+            (0, _) => return Err(Errno::PIPE),
+            (length, _) => filled += length,
+        }
     }
+    Ok(response)
 }
