@@ -505,6 +505,22 @@ fn a_resumed_function_within_its_fair_share_does_not_starve_its_namespace() {
 }
 
 #[test]
+fn a_step_does_not_reserve_the_cpus_that_its_namespace_has_overcommitted() {
+    let mut harness = cluster(2, 0);
+    harness.submit(&function_graph(task("f").cpus(2_000)), &[]);
+    send(&mut harness, FIRST, vec![StepRequest::Wait]);
+    harness.submit(&graph(&[task("beside_f")]), &[]);
+    send(&mut harness, FIRST, vec![StepRequest::Resume]);
+    add_worker(&mut harness, WorkerId(99), 2, 0);
+    harness.submit(&graph(&[task("elsewhere")]), &[]);
+
+    let urgent = task("urgent").cpus(2_000).priority(1);
+    harness.submit(&graph(&[urgent, task("small").non_idempotent()]), &[]);
+    harness.succeed("elsewhere", &[]);
+    assert_eq!(harness.running_paths(), ["f", "beside_f", "urgent"]);
+}
+
+#[test]
 fn waiting_functions_leave_some_leases_of_a_worker_to_other_namespaces() {
     let ruleset = Ruleset {
         worker_leases: 4,

@@ -97,7 +97,7 @@ impl SchedulerState {
         let rank = |load: &WorkerLoad| {
             let is_suitable =
                 load.total.covers(&need) && !load.is_reserved_against(&class.namespace, priority);
-            is_suitable.then_some(load.idlest_first())
+            is_suitable.then_some(load.idlest_first(&class.namespace))
         };
         let accept = |worker| self.waits_for(class_no, worker);
 

@@ -132,12 +132,13 @@ impl SchedulerState {
     /// The workers that will have room for a rank if nothing more starts on them. Those that have it
     /// already come first, and then the idlest.
     fn reservable_workers(&self, class: ClassNo) -> impl Iterator<Item = WorkerNo> {
+        let namespace = &self.placer.classes[class].namespace;
         let need = self.need_of(class);
         let rank = move |load: &WorkerLoad| {
             let is_busy = !load.free.covers(&need);
             load.total
                 .covers(&need)
-                .then(|| (is_busy, load.idlest_first()))
+                .then(|| (is_busy, load.idlest_first(namespace)))
         };
         let workers = &self.placer.workers.by_load;
         workers.ranked(rank, move |worker| self.is_reservable(class, worker))

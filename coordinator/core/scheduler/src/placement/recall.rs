@@ -160,7 +160,8 @@ impl SchedulerState {
     /// recalled trials could not go there and would only be prefetched again.
     fn idlest_worker(&self) -> Option<WorkerNo> {
         let rank = |load: &WorkerLoad| {
-            (load.is_unreserved && load.free.cpu_millis > 0).then_some(load.idlest_first())
+            let free = load.free.cpu_millis;
+            (load.is_unreserved && free > 0).then_some(Reverse(free))
         };
         let is_unclaimed = |worker| {
             self.placer

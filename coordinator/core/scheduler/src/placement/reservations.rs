@@ -278,7 +278,7 @@ impl SchedulerState {
         let rank = |load: &WorkerLoad| {
             let is_suitable =
                 load.total.covers(&need) && !load.is_reserved_against(namespace, up_to);
-            is_suitable.then(|| (load.is_reserved_by(namespace), load.idlest_first()))
+            is_suitable.then(|| (load.is_reserved_by(namespace), load.idlest_first(namespace)))
         };
 
         let workers = &self.placer.workers.by_load;

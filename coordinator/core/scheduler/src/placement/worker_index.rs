@@ -75,6 +75,8 @@ pub(super) struct WorkerLoad {
     pub total: Room,
     /// The room for trials that start at once.
     pub free: Room,
+    /// The part of the free CPUs that is not free for a namespace; the lowest among several.
+    overcommitted_millis: SortedMap<Namespace, u64>,
     /// An entry for each namespace that has reserved every one of the workers.
     reserved: Vec<ReservedRoom>,
     pub is_unreserved: bool,
@@ -157,9 +159,10 @@ impl WorkerLoad {
         }
     }
 
-    /// Ranks the worker with the most free CPUs first.
-    pub fn idlest_first(&self) -> Reverse<u64> {
-        Reverse(self.free.cpu_millis)
+    /// Ranks first the worker with the most CPUs that are free for the namespace.
+    pub fn idlest_first(&self, namespace: &Namespace) -> Reverse<u64> {
+        let own = self.overcommitted_millis.get(namespace).copied();
+        Reverse(self.free.cpu_millis.saturating_sub(own.unwrap_or(0)))
     }
 }
 
@@ -175,6 +178,11 @@ impl Summary for WorkerLoad {
     fn merge(&mut self, other: &Self) {
         self.total.widen(&other.total);
         self.free.widen(&other.free);
+        self.overcommitted_millis.retain(|namespace, millis| {
+            let theirs = other.overcommitted_millis.get(namespace).copied();
+            *millis = theirs.unwrap_or(0).min(*millis);
+            *millis > 0
+        });
         self.reserved.retain_mut(|room| {
             let Some(theirs) = other.reserved_by(&room.namespace) else {
                 return false;
@@ -357,6 +365,7 @@ impl SchedulerState {
                 Room::default()
             },
             free,
+            overcommitted_millis: worker.overcommitted_millis.clone(),
             reserved: reserved.collect(),
             is_unreserved: worker.reserved_for.is_empty(),
             prefetched,
