@@ -37,7 +37,9 @@ def test_the_tests_in_the_guide_pass(project: Project) -> None:
     guide = (REPOSITORY / "docs/guides/python-runs.md").read_text("utf-8")
     for name, text in re.findall(r'```python title="(.*?)"\n(.*?)```', guide, re.DOTALL):
         project.write(name, text)
-    assert "2 passed" in project.python("-m", "pytest", "test_sweep.py").stdout
+    # In its default directory, pytest would also delete the files of earlier sessions.
+    result = project.python("-m", "pytest", "--basetemp", project / "temporary", "test_sweep.py")
+    assert "2 passed" in result.stdout
 
 
 def test_package_has_the_version_of_the_binary(project: Project) -> None:
