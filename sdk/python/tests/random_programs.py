@@ -177,6 +177,7 @@ class PlainRun:
         self.last_attempt: list[str] = []
         self.made_calls_in_handlers = False
         self.gave_up = False
+        self.main_has_returned = False
         self.result = None
 
         modules: dict[str, Any] = {"dagmar": self, "world": self}
@@ -224,6 +225,7 @@ class PlainRun:
 
         def call(*arguments: Any) -> Any:
             self.made_calls_in_handlers |= sys.exc_info()[0] is not None
+            self.main_has_returned |= function.__name__ == "report"
             if function.__name__ in ("load", "main", "report"):
                 return asyncio.run(run(*arguments))
             return run(*arguments)

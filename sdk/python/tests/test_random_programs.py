@@ -137,9 +137,9 @@ class History:
 
     def choose_faults(self, has_faults: bool) -> tuple[dict[str, int], str, str]:
         errors = {}
-        if self.previous and self.previous.result:
-            # A successful run need not repeat the failures that it has handled, so they persist.
-            attempt = self.previous.last_attempt
+        if self.previous and self.previous.main_has_returned:
+            # A retry may keep the function with the failures that it has handled, so they persist.
+            *attempt, _report = self.previous.last_attempt
             failed = [it.removesuffix(" failed") for it in attempt if it.endswith("failed")]
             errors = {it: ALWAYS for it in failed if it not in attempt}
         if not has_faults:
