@@ -133,12 +133,13 @@ class History:
         print(f"{self.files()}\n$ dagmar {' '.join(command)}")
         result = self.project.dagmar(*command, "-o", "json", expect=None)
         print(result.stderr)
+        output = json.loads(result.stdout)
         report = Report()
-        if command[0] == "retry" and not result.stdout:
+        if command[0] == "retry" and output.get("reason") == "FILES_MISSING":
             # It refuses to restore a file that another step has changed.
             return report
 
-        for step in steps_of(json.loads(result.stdout)):
+        for step in steps_of(output):
             report.races += step.get("races", [])
             if step["step_type"] == "task" and step["status"] == "SUCCESS":
                 for value in filter(None, step.get("outputs", {}).values()):
