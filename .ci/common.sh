@@ -11,6 +11,8 @@ trap 'rm -rf "$scratch"' EXIT
 chmod 755 "$scratch"
 # A single build gains nothing from incremental compilation.
 if [ -n "${CI:-}" ]; then export CARGO_INCREMENTAL=0; fi
+# Long unit tests try only a few of their cases without this.
+export DAGMAR_TEST_SIZE=full
 
 ZENSICAL=zensical==0.1.6
 

@@ -119,6 +119,7 @@ impl Test {
             },
         );
         command.env("DAGMAR_TEST_SEEDS", MODEL_SEEDS);
+        command.env("DAGMAR_TEST_SIZE", "full");
         if let Some(mutant) = mutant {
             command.env("DAGMAR_MUTANT", mutant.number.to_string());
             command.env("DAGMAR_FIRST_SEED", mutant.seed.to_string());

@@ -1,4 +1,5 @@
-//! Seeds that once found a bug; `.ci/extended simulation` runs all of them, and `cargo test` the last.
+//! Seeds that once found a bug. `.ci/extended simulation` runs all of them, `.ci/run` the last, and
+//! a quick `cargo test` the first.
 
 /// Regression seeds for the cluster simulation, each with the bug that it found. Each bug also has
 /// a small test next to its fix, or an assertion in the simulator, since any change to the

@@ -4,6 +4,7 @@ use std::panic::{self, RefUnwindSafe};
 use std::thread;
 
 use dagmar_common::collections::SortedMap;
+use dagmar_test_size::{is_full, quick_or_full};
 
 /// A simulation is about ten times slower without optimisation, so only `.ci/extended` runs more.
 pub const DEFAULT_SEEDS: u64 = 1;
@@ -21,7 +22,12 @@ pub fn seed_count() -> u64 {
     env_number("DAGMAR_SEEDS").unwrap_or(DEFAULT_SEEDS)
 }
 
-/// Simulates `count` seeds, and asserts that each of the `cases` occurs in some of them. The second
+/// The number of seeds for a simulated cluster with a special workload, which takes longer.
+pub fn workload_seed_count() -> u64 {
+    (seed_count() / 3).max(quick_or_full(1, 2))
+}
+
+/// Simulates `count` seeds. At full size, each of the `cases` must occur in some of them. The second
 /// argument of `simulate` asks it to print its trace.
 pub fn check_seeds(
     count: u64,
@@ -56,7 +62,9 @@ pub fn check_seeds(
 
     println!("{total:?}");
     assert!(failed.is_empty(), "the seeds {failed:?} fail");
-    for case in cases {
-        assert!(total.contains_key(case), "there were no {case}");
+    if is_full() {
+        for case in cases {
+            assert!(total.contains_key(case), "there were no {case}");
+        }
     }
 }

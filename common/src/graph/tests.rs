@@ -1,5 +1,7 @@
 //! Tests of the graph's bytes: round trips, paths, every rule of verify, and damage.
 
+use dagmar_test_size::{is_full, quick_or_full};
+
 use super::*;
 use crate::ids::{Digest, NodeNo};
 use crate::parameter_kind::ParameterKind;
@@ -170,7 +172,7 @@ fn corrupt_bytes_are_rejected_or_decode_to_a_valid_graph() {
     let mut random = Random(2);
     let mut rejected = 0;
     let mut decoded = 0;
-    for _ in 0..12 {
+    for _ in 0..quick_or_full(2, 12) {
         let bytes = encode(&random_graph(&mut random));
         for index in 0..bytes.len() {
             let mut damaged = bytes.clone();
@@ -193,10 +195,12 @@ fn corrupt_bytes_are_rejected_or_decode_to_a_valid_graph() {
         }
     }
 
-    assert!(
-        rejected > 1_000 && decoded > 100,
-        "{rejected} rejected, {decoded} decoded"
-    );
+    if is_full() {
+        assert!(
+            rejected > 1_000 && decoded > 100,
+            "{rejected} rejected, {decoded} decoded"
+        );
+    }
 }
 
 /// Decodes `bytes` in chunks of random length, and checks in steps of random size.

@@ -27,6 +27,7 @@ use dagmar_core_common::payload::{Payload, encode_parameters};
 use dagmar_core_common::reply::Reply;
 use dagmar_member::StreamEvent;
 use dagmar_scheduler::command::SubmitRun;
+use dagmar_test_size::quick_or_full;
 use tokio::runtime::Runtime;
 
 struct CountingAllocator;
@@ -163,8 +164,9 @@ fn the_cost_of_a_run_does_not_depend_on_other_runs() -> anyhow::Result<()> {
     // The threads of a history may outlive their coordinator by a moment.
     let runtime = Box::leak(Box::new(Runtime::new()?));
     let baseline = allocated_per_run(runtime, 0, 0)?;
-    let after_many = allocated_per_run(runtime, 3_000, 0)?;
-    let with_many = allocated_per_run(runtime, 0, 3_000)?;
+    let many = quick_or_full(300, 3_000);
+    let after_many = allocated_per_run(runtime, many, 0)?;
+    let with_many = allocated_per_run(runtime, 0, many)?;
     println!("{baseline} bytes alone, {after_many} after many runs, {with_many} beside many");
     assert!(after_many.max(with_many) < baseline * 3 / 2);
     Ok(())

@@ -8,7 +8,7 @@ use super::simulation::Simulation;
 use crate::added_work::judge::AddedWorkJudge;
 use crate::added_work::pipelines;
 use crate::pipelines::GraphPool;
-use crate::seeds::{check_seeds, seed_count};
+use crate::seeds::{check_seeds, workload_seed_count};
 
 /// Lets a leader propose the requests that the judge has made up for zombies.
 pub fn propose_forgeries(nodes: &mut [Node], env: &mut SimEnvironment) {
@@ -35,7 +35,7 @@ fn calls_and_streams_agree_with_plain_code_under_faults() {
         "requests of zombies",
         "restarted functions",
     ];
-    check_seeds((seed_count() / 3).max(2), &cases, |seed, is_verbose| {
+    check_seeds(workload_seed_count(), &cases, |seed, is_verbose| {
         let sim = Simulation::new(seed);
         let mut sim = if is_verbose { sim.verbose() } else { sim };
         sim.graphs = GraphPool::of(pipelines::graphs());

@@ -26,7 +26,7 @@ use super::deliveries::DestinationModel;
 use super::node::Node;
 use super::simulation::Simulation;
 use crate::random::Random;
-use crate::seeds::{check_seeds, seed_count};
+use crate::seeds::{check_seeds, workload_seed_count};
 
 const POLL_INTERVAL: Span = Span::from_millis(500);
 const PROPOSAL_DELAYS_MILLIS: [u64; 6] = [0, 0, 0, 20, 700, 5_000];
@@ -415,7 +415,7 @@ fn each_event_starts_one_run() {
         "stale launches",
         "stale ticks",
     ];
-    check_seeds((seed_count() / 3).max(2), &cases, |seed, is_verbose| {
+    check_seeds(workload_seed_count(), &cases, |seed, is_verbose| {
         let sim = Simulation::new(seed);
         let mut sim = if is_verbose { sim.verbose() } else { sim };
         sim.deployed = Some(DeployedWorkload::new(seed));

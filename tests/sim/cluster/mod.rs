@@ -33,6 +33,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::{panic, thread};
 
 use dagmar_common::time::Span;
+use dagmar_test_size::is_full;
 use rustix::time::{ClockId, clock_gettime};
 
 use self::crash_points::CRASH_POINTS;
@@ -338,11 +339,11 @@ fn thread_cpu_seconds() -> f64 {
 
 #[test]
 fn regression_seeds_pass() {
-    for (seed, _) in regression_seeds::CLUSTER
-        .into_iter()
-        .rev()
-        .take(seed_count() as usize)
-    {
+    let mut seeds = regression_seeds::CLUSTER.map(|(seed, _)| seed);
+    if is_full() {
+        seeds.reverse();
+    }
+    for seed in seeds.into_iter().take(seed_count() as usize) {
         simulate_seed(seed).unwrap_or_else(|payload| panic::resume_unwind(payload));
     }
 }

@@ -19,7 +19,7 @@ use crate::partitions::judge::Judge;
 use crate::partitions::translation::{model_time, wall_time};
 use crate::partitions::users::{Users, resume_all};
 use crate::random::Random;
-use crate::seeds::{check_seeds, seed_count};
+use crate::seeds::{check_seeds, workload_seed_count};
 
 const POLL_INTERVAL: Span = Span::from_millis(500);
 const CLOCK_STEP: Time = 40 * MINUTE;
@@ -176,7 +176,7 @@ fn partitions_agree_with_the_model_under_faults() {
         "refused launches",
         "stale partitions",
     ];
-    check_seeds((seed_count() / 3).max(2), &cases, |seed, is_verbose| {
+    check_seeds(workload_seed_count(), &cases, |seed, is_verbose| {
         let sim = Simulation::new(seed);
         let mut sim = if is_verbose { sim.verbose() } else { sim };
         sim.partitioned = Some(PartitionWorkload::new(seed));

@@ -5,6 +5,7 @@ use dagmar_common::namespace::Namespace;
 use dagmar_coordinator_core::command::Command;
 use dagmar_results::BuildId;
 use dagmar_scheduler::namespaces::{NamespaceChange, NamespaceSetting};
+use dagmar_test_size::quick_or_full;
 
 use super::calendar::{DAY, HOUR, MINUTE, Time};
 use super::comparison::assert_backfills_have_ended;
@@ -181,7 +182,8 @@ fn random_histories_agree_with_the_model() {
         "runs that do not count",
         "stale partitions",
     ];
-    check_seeds(seed_count().max(8), &cases, |seed, is_verbose| {
+    let seeds = seed_count().max(quick_or_full(2, 8));
+    check_seeds(seeds, &cases, |seed, is_verbose| {
         let users = Users::new(seed);
         let mut history = History {
             world: World::new(users.start),

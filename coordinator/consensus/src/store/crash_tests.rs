@@ -7,6 +7,7 @@ use std::path::Path;
 use dagmar_common::ids::{ClusterId, LogIndex, ReplicaId, StorageId, Term};
 use dagmar_replica::durable::EntryKind;
 use dagmar_replica::{HardState, LogEntry, PersistRequest, RecoveredLog, SnapshotMeta, WriteToken};
+use dagmar_test_size::{is_full, quick_or_full};
 use tempfile::TempDir;
 
 use super::file::FileOperation;
@@ -226,7 +227,13 @@ fn check(name: &str, action: impl FnOnce(&mut LocalLogStore)) {
     );
 
     let mut counts = [0; 2];
+    let stride = quick_or_full(10, 1);
+    let mut images = 0_u32;
     for_each_crash_image(&image, &operations, &mut |image, description| {
+        images += 1;
+        if !images.is_multiple_of(stride) {
+            return;
+        }
         fs::write(probe.join("log.redb"), &image.0).unwrap();
         match contents(&probe) {
             Ok(recovered) if recovered == old => counts[0] += 1,
@@ -237,7 +244,9 @@ fn check(name: &str, action: impl FnOnce(&mut LocalLogStore)) {
             Err(error) => panic!("{name}, {description}: {error}"),
         }
     });
-    assert!(counts[0] > 20 && counts[1] > 0, "{name}: {counts:?}");
+    if is_full() {
+        assert!(counts[0] > 20 && counts[1] > 0, "{name}: {counts:?}");
+    }
 }
 
 #[test]

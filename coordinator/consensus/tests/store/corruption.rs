@@ -5,6 +5,7 @@ use std::path::PathBuf;
 
 use dagmar_common::ids::LogIndex;
 use dagmar_coordinator_consensus::store::{RaftLogStore, SnapshotStore};
+use dagmar_test_size::{is_full, quick_or_full};
 use tempfile::TempDir;
 
 use crate::builders::{TestReplica, contents, copy, dir_in_memory};
@@ -97,14 +98,18 @@ fn count_detected(
         }
     };
 
-    let flips = positions(&bytes).into_iter().filter(|(offset, bit)| {
-        is_detected(&flipped(&bytes, *offset, *bit), &|| {
-            format!("bit {bit} of byte {offset}")
-        })
-    });
+    let stride = quick_or_full(10, 1);
+    let flips = positions(&bytes)
+        .into_iter()
+        .step_by(stride)
+        .filter(|(offset, bit)| {
+            is_detected(&flipped(&bytes, *offset, *bit), &|| {
+                format!("bit {bit} of byte {offset}")
+            })
+        });
     let flips = flips.count();
     let truncations = (0..bytes.len())
-        .step_by(truncation_stride)
+        .step_by(truncation_stride * stride)
         .filter(|length| is_detected(&bytes[..*length], &|| format!("cut at {length}")));
     (flips, truncations.count())
 }
@@ -158,8 +163,10 @@ fn a_flipped_bit_or_truncation_in_the_log_is_detected_or_harmless() {
         TRUNCATION_STRIDE
     };
     let (flips, truncations) = count_detected(&temp, "log.redb", log_bit_positions, stride);
-    assert!(flips > 100, "only {flips} were detected");
-    assert!(truncations > 50, "only {truncations} were detected");
+    if is_full() {
+        assert!(flips > 100, "only {flips} were detected");
+        assert!(truncations > 50, "only {truncations} were detected");
+    }
 }
 
 /// The watermark is synced only periodically, so a power loss can leave it older than the log.
@@ -205,8 +212,9 @@ fn all_bit_positions(bytes: &[u8]) -> Vec<(usize, usize)> {
 fn a_flipped_bit_or_truncation_in_a_snapshot_is_detected() {
     let temp = dir_in_memory();
     let (flips, truncations) = count_detected(&temp, "snapshot", all_bit_positions, 1);
+    let detected_min = quick_or_full(120, 1_200);
     assert!(
-        flips > 1_200 && truncations > 1_200,
+        flips > detected_min && truncations > detected_min,
         "{flips} flips and {truncations} cuts were detected"
     );
 }
@@ -216,7 +224,10 @@ fn a_flipped_bit_or_truncation_in_the_watermark_hides_nothing() {
     let temp = dir_in_memory();
     let (flips, truncations) = count_detected(&temp, "highest_durable", all_bit_positions, 1);
     // One intact copy is enough to know the log's furthest position.
-    assert_eq!((flips, truncations), (0, WATERMARK_BYTES));
+    assert_eq!(flips, 0);
+    if is_full() {
+        assert_eq!(truncations, WATERMARK_BYTES);
+    }
     let killed = temp.path().join("killed");
     let probe = temp.path().join("probe");
     copy(&killed, &probe);

@@ -8,6 +8,7 @@ use dagmar_core_common::effect::Effect;
 use dagmar_record::{AttemptStatus, RunLogEntry, RunStatus};
 use dagmar_scheduler::command::WorkerHello;
 use dagmar_scheduler::query::{UnschedulableReason, WaitReason};
+use dagmar_test_size::quick_or_full;
 
 use super::builder::{Step, graph, task};
 use super::exclusive::advance;
@@ -132,7 +133,7 @@ fn five_staging_failures_cost_no_attempt() {
 fn a_step_can_be_returned_unstarted_for_as_long_as_an_outage_lasts() {
     for step in [task("a"), task("a").non_idempotent(), task("a").exclusive()] {
         let (mut harness, run) = setup(&[WORKER], &[step]);
-        for _ in 0..300 {
+        for _ in 0..quick_or_full(30, 300) {
             let fence = harness.fence("a");
             harness.running.remove(&fence);
             let has_started = false;

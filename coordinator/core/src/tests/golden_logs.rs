@@ -15,6 +15,7 @@ use bincode::{Decode, Encode};
 use dagmar_common::collections::SortedMap;
 use dagmar_common::encoding;
 use dagmar_common::ids::{Digest, LogIndex};
+use dagmar_test_size::quick_or_full;
 
 use crate::command::LogPosition;
 use crate::{State, stored};
@@ -113,6 +114,7 @@ fn record_logs() -> Vec<u8> {
     ]);
     tests
         .env(LOGS_VARIABLE, &directory)
+        .env(dagmar_test_size::VARIABLE, "full")
         .env("DAGMAR_TEST_SEEDS", "12");
     assert!(tests.status().unwrap().success());
 
@@ -139,7 +141,8 @@ fn the_logs_of_level_7_give_the_recorded_states() {
         encoding::decode(&dagmar_golden::recorded("logs-level-7.bin", record_logs)).unwrap();
     assert!(logs.len() > 300, "only {} logs are recorded", logs.len());
 
-    for RecordedLog { test, entries } in logs {
+    let stride = quick_or_full(10, 1);
+    for RecordedLog { test, entries } in logs.into_iter().step_by(stride) {
         let mut state = State::new();
         for (index, (entry, expected)) in (1..).zip(entries) {
             assert!(

@@ -30,7 +30,7 @@ use dagmar_scheduler::command::{HistoryLookup, RetryStep, SubmitRun, WorkerHello
 use dagmar_scheduler::query::WaitReason;
 
 use super::golden_logs::Recorder;
-use super::random::{DEFAULT_SEEDS, seeds};
+use super::random::{FULL_SIZE_SEEDS, seeds};
 use crate::command::{Command, CommandBatch, LogPosition};
 use crate::query::wait_reasons;
 use crate::{State, stored};
@@ -175,7 +175,7 @@ impl Harness {
     /// The average number of entries between two restores. A restore costs far more than an entry,
     /// so long logs get fewer, unless more seeds are asked for.
     fn restore_interval(&self) -> u64 {
-        if self.entries <= 32 || seeds() > DEFAULT_SEEDS {
+        if self.entries <= 32 || seeds() > FULL_SIZE_SEEDS {
             4
         } else {
             16

@@ -13,6 +13,7 @@ use dagmar_common::time::Span;
 use dagmar_common::value::Value;
 use dagmar_core_common::ruleset::Ruleset;
 use dagmar_record::{NodeRecord, RunStatus};
+use dagmar_test_size::{is_full, quick_or_full};
 
 use super::builder::{Mode, Step, composite, graph, map, stub, task};
 use super::harness::{Harness, snapshot};
@@ -20,7 +21,7 @@ use super::model::{Model, Values};
 use crate::State;
 use crate::command::Command;
 
-pub const DEFAULT_SEEDS: u64 = 15;
+pub const FULL_SIZE_SEEDS: u64 = 15;
 
 /// Number of seeds; `DAGMAR_TEST_SEEDS` asks for more.
 #[allow(
@@ -31,7 +32,7 @@ pub fn seeds() -> u64 {
     std::env::var("DAGMAR_TEST_SEEDS")
         .ok()
         .and_then(|text| text.parse().ok())
-        .unwrap_or(DEFAULT_SEEDS)
+        .unwrap_or(quick_or_full(4, FULL_SIZE_SEEDS))
 }
 
 pub struct Rng(pub u64);
@@ -553,7 +554,9 @@ fn a_run_ends_wherever_it_meets_the_state_limit() {
         }
         check_same_run_log(&mut harness, run, seed);
     }
-    assert!(stopped > seeds() / 3, "only {stopped} runs met the limit");
+    if is_full() {
+        assert!(stopped > seeds() / 3, "only {stopped} runs met the limit");
+    }
 }
 
 /// Checks that the state and one restored from its snapshot give the same run log.

@@ -8,6 +8,7 @@ use dagmar_core_common::reply::Reply;
 use dagmar_record::retry::RetrySelection;
 use dagmar_record::{NodeRecord, NodeStatus, RunStatus};
 use dagmar_scheduler::command::RetryStep;
+use dagmar_test_size::is_full;
 
 use super::builder::{Mode, Step, composite, graph, map, stub, task};
 use super::harness::Harness;
@@ -358,8 +359,10 @@ fn failures_that_are_retried_at_once_leave_no_trace() {
         });
     }
 
-    assert!(
-        retried > seeds() / 4 && refused > 0,
-        "{retried} steps ran again, {refused} did not"
-    );
+    if is_full() {
+        assert!(
+            retried > seeds() / 4 && refused > 0,
+            "{retried} steps ran again, {refused} did not"
+        );
+    }
 }

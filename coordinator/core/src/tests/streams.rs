@@ -8,6 +8,7 @@ use dagmar_common::value::Value;
 use dagmar_core_common::ruleset::Ruleset;
 use dagmar_record::NodeStatus;
 use dagmar_record::retry::RetrySelection;
+use dagmar_test_size::quick_or_full;
 
 use super::builder::{Step, StepKind, graph, map, task};
 use super::harness::{Harness, WORKER};
@@ -424,7 +425,7 @@ impl RandomRun {
 
 #[test]
 fn random_streams_give_the_results_of_ordinary_maps() {
-    for seed in 0..200 {
+    for seed in 0..quick_or_full(20, 200) {
         let steps = random_pipeline(&mut Rng(seed << 32));
         let plain: Vec<Step> = steps
             .iter()
@@ -447,7 +448,7 @@ fn random_streams_give_the_results_of_ordinary_maps() {
 
 #[test]
 fn random_streams_end_when_their_run_is_cancelled() {
-    for seed in 0..60 {
+    for seed in 0..quick_or_full(10, 60) {
         let harness = RandomRun::finish(&random_pipeline(&mut Rng(seed << 32)), seed, true);
         assert!(harness.running.is_empty(), "seed {seed}");
     }

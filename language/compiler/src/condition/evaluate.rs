@@ -367,8 +367,11 @@ mod tests {
             Ok(true)
         );
 
-        let nested = "params.xs.all(x, params.xs.all(y, x + y >= 0))";
-        assert!(conditions.evaluate(nested, &bindings).is_err());
+        // Using up the budget takes ten seconds without optimisation.
+        if dagmar_test_size::is_full() {
+            let nested = "params.xs.all(x, params.xs.all(y, x + y >= 0))";
+            assert!(conditions.evaluate(nested, &bindings).is_err());
+        }
         let mapped = "size(params.xs.map(x, x + 1).filter(x, x > 0)) == 2000";
         assert_eq!(conditions.evaluate(mapped, &bindings), Ok(true));
     }

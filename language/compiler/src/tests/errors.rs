@@ -1,5 +1,7 @@
 //! Tests of errors: every kind of error, with its position and message.
 
+use dagmar_test_size::quick_or_full;
+
 use super::{check, graph, messages};
 
 #[test]
@@ -435,14 +437,15 @@ fn errors_inside_a_step_with_errors_are_reported_too() {
 #[test]
 fn a_thousand_diagnostics_are_kept_and_all_are_counted() {
     let mut text = "steps:\n".to_owned();
-    for step in 0..3_000 {
+    let errors = quick_or_full(1_100, 3_000);
+    for step in 0..errors {
         text.push_str(&format!("  s{step}: {{type: stub, needs: [t{step}]}}\n"));
     }
     let found = crate::compile("p.yaml", &text).diagnostics;
-    assert_eq!(found.count(crate::Severity::Error), 3_000);
+    assert_eq!(found.count(crate::Severity::Error), errors);
     assert_eq!(found.iter().count(), crate::DIAGNOSTICS_MAX);
-    let summary = "Found 3000 errors (50 shown).";
-    assert_eq!(found.summary().as_deref(), Some(summary));
+    let summary = format!("Found {errors} errors (50 shown).");
+    assert_eq!(found.summary(), Some(summary));
     assert_eq!(messages("steps: {a: {type: stub}}\n"), [""; 0]);
 }
 

@@ -1,5 +1,7 @@
 //! Tests with random files: nothing panics, and every compiled graph is valid.
 
+use dagmar_test_size::{is_full, quick_or_full};
+
 use crate::compile;
 
 struct Random(u64);
@@ -40,7 +42,7 @@ fn random_links_compile_to_valid_graphs_or_are_rejected() {
     let mut random = Random(11);
     let names = ["a", "b", "c", "d", "e", "f", "success", "fail"];
     let mut compiled = 0;
-    for _ in 0..4_000 {
+    for _ in 0..quick_or_full(400, 4_000) {
         let mut text = String::new();
         if random.one_in(3) {
             text.push_str(&format!("start_at: {}\n", names[random.below(3)]));
@@ -64,7 +66,9 @@ fn random_links_compile_to_valid_graphs_or_are_rejected() {
         }
         compiled += usize::from(compiles(&text));
     }
-    assert!(compiled > 200, "{compiled} of 4000 compiled");
+    if is_full() {
+        assert!(compiled > 200, "{compiled} of 4000 compiled");
+    }
 }
 
 #[test]
@@ -84,7 +88,7 @@ steps:
 
     let mut rejected = 0;
     let mut compiled = 0;
-    for _ in 0..1_500 {
+    for _ in 0..quick_or_full(150, 1_500) {
         let mut bytes = original.as_bytes().to_vec();
         for _ in 0..=random.below(3) {
             let index = random.below(bytes.len());
@@ -102,8 +106,10 @@ steps:
         }
     }
 
-    assert!(
-        rejected > 200 && compiled > 50,
-        "{rejected} rejected, {compiled} compiled"
-    );
+    if is_full() {
+        assert!(
+            rejected > 200 && compiled > 50,
+            "{rejected} rejected, {compiled} compiled"
+        );
+    }
 }

@@ -4,12 +4,12 @@
 //! call of [`measure`]. The first copy then reads those files.
 
 use std::hint::black_box;
-use std::io::ErrorKind;
 use std::path::Path;
 use std::process::Command;
 use std::{env, fs, thread};
 
 use dagmar_common::collections::SortedMap;
+use dagmar_test_size::is_full;
 
 /// Set for the copy that runs under Callgrind.
 const COPY_VARIABLE: &str = "DAGMAR_UNDER_CALLGRIND";
@@ -26,9 +26,10 @@ pub struct Profile {
 }
 
 /// Runs the body of the current test under Callgrind, and returns a profile of each operation that
-/// it measures. None in the copy of the test that runs the body, and if nothing can be counted.
+/// it measures. None in the copy of the test that runs the body, and in a quick run, which runs the
+/// body without counting.
 pub fn profile(body: impl FnOnce()) -> Option<Vec<Profile>> {
-    if env::var_os(COPY_VARIABLE).is_some() {
+    if env::var_os(COPY_VARIABLE).is_some() || !is_full() {
         body();
         return None;
     }
@@ -38,18 +39,12 @@ pub fn profile(body: impl FnOnce()) -> Option<Vec<Profile>> {
     fs::create_dir(&directory).unwrap();
     let profiles = run_copy(&test, &directory);
     fs::remove_dir_all(&directory).unwrap();
-    profiles
+    Some(profiles)
 }
 
-fn run_copy(test: &str, directory: &Path) -> Option<Vec<Profile>> {
-    let output = match valgrind_command(test).current_dir(directory).output() {
-        // `cargo test` needs no tools besides the compilers, but CI must never skip the counts.
-        Err(error) if error.kind() == ErrorKind::NotFound && env::var_os("CI").is_none() => {
-            eprintln!("nothing was counted, because valgrind is not installed");
-            return None;
-        }
-        result => result.expect("valgrind is installed"),
-    };
+fn run_copy(test: &str, directory: &Path) -> Vec<Profile> {
+    let output = valgrind_command(test).current_dir(directory).output();
+    let output = output.expect("valgrind is installed");
     assert!(
         output.status.success(),
         "{}",
@@ -65,7 +60,7 @@ fn run_copy(test: &str, directory: &Path) -> Option<Vec<Profile>> {
         }
     }
     assert!(!profiles.is_empty(), "{test} has measured nothing");
-    Some(profiles)
+    profiles
 }
 
 fn valgrind_command(test: &str) -> Command {
