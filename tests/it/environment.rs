@@ -1,9 +1,17 @@
 //! Prepares the environment that all tests, and the processes that they start, inherit.
 
-use std::env;
 use std::ffi::OsString;
+use std::fs::Permissions;
+use std::os::unix::fs::PermissionsExt;
 use std::path::PathBuf;
 use std::process::Command;
+use std::sync::OnceLock;
+use std::{env, fs};
+
+use tempfile::TempDir;
+
+/// Holds the temporary files, tokens and caches of all processes, also of those that are killed.
+static ROOT: OnceLock<PathBuf> = OnceLock::new();
 
 /// The test harness has no hook for setup, so the C runtime calls this before `main`.
 #[used]
@@ -20,6 +28,26 @@ extern "C" fn prepare() {
     if let Some(path) = path_without_python_shim() {
         // SAFETY: As above.
         unsafe { env::set_var("PATH", path) };
+    }
+
+    let root = ROOT.get_or_init(|| TempDir::new().expect("a temporary directory").keep());
+    // Workers that run as root start steps as another user.
+    fs::set_permissions(root, Permissions::from_mode(0o1777)).expect("it is ours");
+    // SAFETY: As above.
+    unsafe { env::set_var("TMPDIR", root) };
+    for (variable, name) in [("XDG_RUNTIME_DIR", "run"), ("XDG_CACHE_HOME", "cache")] {
+        let directory = root.join(name);
+        fs::create_dir(&directory).expect("the directory is writable");
+        // SAFETY: As above.
+        unsafe { env::set_var(variable, directory) };
+    }
+    // SAFETY: The function does not unwind.
+    unsafe { libc::atexit(remove_root) };
+}
+
+extern "C" fn remove_root() {
+    if let Some(root) = ROOT.get() {
+        let _ = fs::remove_dir_all(root);
     }
 }
 

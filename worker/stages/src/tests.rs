@@ -283,6 +283,9 @@ fn workspaces_of_an_earlier_daemon_are_kept_only_for_running_trials() {
     }
     assert!(stages.adopt_workspace(Fence(1)).is_none() && kept.path().exists());
     assert!(workspaces.join("../scratch/2").exists());
+    while !workspaces.join("3").exists() {
+        std::thread::yield_now();
+    }
 
     // A daemon that stops for a moment leaves all of them to the next one.
     stages.detach();

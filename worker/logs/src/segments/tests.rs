@@ -101,32 +101,34 @@ fn write_many(segments: &LogStore) -> Vec<(Fence, Written, LogRange)> {
 
 #[test]
 fn interleaved_attempts_read_back_their_own_output() {
-    let directory = TempDir::new().unwrap();
-    let segments = LogStore::open(directory.path()).unwrap();
+    let temp = TempDir::new().unwrap();
+    let directory = temp.path().join("logs");
+    let segments = LogStore::open(&directory).unwrap();
     for (fence, written, location) in write_many(&segments) {
         assert_eq!(
-            read_stored(directory.path(), fence, &location).unwrap(),
+            read_stored(&directory, fence, &location).unwrap(),
             written,
             "{fence}"
         );
 
         let mut found = Written::default();
-        search(directory.path(), fence, &mut |text| {
+        search(&directory, fence, &mut |text| {
             found[text.stream as usize].extend_from_slice(text.bytes);
         })
         .unwrap();
         assert_eq!(found, written, "{fence}");
 
-        let located = locate(directory.path(), fence).unwrap();
+        let located = locate(&directory, fence).unwrap();
         assert_eq!(located, Some(location), "{fence}");
     }
-    assert_eq!(locate(directory.path(), Fence(99)).unwrap(), None);
+    assert_eq!(locate(&directory, Fence(99)).unwrap(), None);
 }
 
 #[test]
 fn short_output_is_one_chunk_and_no_output_is_none() {
-    let directory = TempDir::new().unwrap();
-    let segments = LogStore::open(directory.path()).unwrap();
+    let temp = TempDir::new().unwrap();
+    let directory = temp.path().join("logs");
+    let segments = LogStore::open(&directory).unwrap();
     segments.start(&Namespace::DEFAULT, Fence(1));
     segments.start(&Namespace::DEFAULT, Fence(2));
     segments.append(Fence(1), text(LogStream::Stdout, b"hello\n"));
@@ -146,13 +148,11 @@ fn short_output_is_one_chunk_and_no_output_is_none() {
     );
 
     segments.flush_sealed();
-    let length = fs::metadata(segment_path(directory.path(), 1))
-        .unwrap()
-        .len();
+    let length = fs::metadata(segment_path(&directory, 1)).unwrap().len();
     assert_eq!(length, location.length);
 
     // The next worker in the same directory starts a new segment.
-    let next = LogStore::open(directory.path()).unwrap();
+    let next = LogStore::open(&directory).unwrap();
     next.start(&Namespace::DEFAULT, Fence(3));
     next.append(Fence(3), text(LogStream::Stderr, b"x"));
     assert_eq!(next.finish(Fence(3), 0, false).location.unwrap().segment, 2);
@@ -160,8 +160,9 @@ fn short_output_is_one_chunk_and_no_output_is_none() {
 
 #[test]
 fn a_follower_sees_each_byte_once_and_detects_the_end() {
-    let directory = TempDir::new().unwrap();
-    let segments = LogStore::open(directory.path()).unwrap();
+    let temp = TempDir::new().unwrap();
+    let directory = temp.path().join("logs");
+    let segments = LogStore::open(&directory).unwrap();
     segments.start(&Namespace::DEFAULT, Fence(1));
     let mut from = 0;
     let mut seen = Vec::new();
@@ -194,8 +195,9 @@ fn a_follower_sees_each_byte_once_and_detects_the_end() {
 
 #[test]
 fn last_lines_span_the_last_chunk_boundary() {
-    let directory = TempDir::new().unwrap();
-    let segments = LogStore::open(directory.path()).unwrap();
+    let temp = TempDir::new().unwrap();
+    let directory = temp.path().join("logs");
+    let segments = LogStore::open(&directory).unwrap();
     segments.start(&Namespace::DEFAULT, Fence(1));
     let lines: Vec<String> = (0..20_000)
         .map(|number| format!("line {number}\n"))
@@ -209,20 +211,19 @@ fn last_lines_span_the_last_chunk_boundary() {
 
 #[test]
 fn corruption_is_an_error_and_a_torn_tail_is_not_served() {
-    let directory = TempDir::new().unwrap();
-    let segments = LogStore::open(directory.path()).unwrap();
+    let temp = TempDir::new().unwrap();
+    let directory = temp.path().join("logs");
+    let segments = LogStore::open(&directory).unwrap();
     let finished = write_many(&segments);
-    let path = segment_path(directory.path(), 1);
+    let path = segment_path(&directory, 1);
     let intact = fs::read(&path).unwrap();
     let (fence, written, location) = &finished[0];
     let mut damaged = intact.clone();
     damaged[location.offset as usize + 40] ^= 1;
     fs::write(&path, &damaged).unwrap();
-    let error = read_stored(directory.path(), *fence, location)
-        .err()
-        .unwrap();
+    let error = read_stored(&directory, *fence, location).err().unwrap();
     assert!(matches!(error, LogSegmentError::Damaged(1, _)));
-    assert_eq!(error.path(directory.path()), path);
+    assert_eq!(error.path(&directory), path);
 
     fs::write(
         &path,
@@ -230,20 +231,17 @@ fn corruption_is_an_error_and_a_torn_tail_is_not_served() {
     )
     .unwrap();
     assert!(matches!(
-        read_stored(directory.path(), *fence, location),
+        read_stored(&directory, *fence, location),
         Err(LogSegmentError::Damaged(1, _))
     ));
 
     let mut found = 0;
-    search(directory.path(), *fence, &mut |text| {
-        found += text.bytes.len()
-    })
-    .unwrap();
+    search(&directory, *fence, &mut |text| found += text.bytes.len()).unwrap();
     assert!(found < written.concat().len());
 
     fs::remove_file(&path).unwrap();
     assert!(matches!(
-        read_stored(directory.path(), *fence, location),
+        read_stored(&directory, *fence, location),
         Err(LogSegmentError::Missing(1))
     ));
 }
@@ -252,8 +250,9 @@ fn corruption_is_an_error_and_a_torn_tail_is_not_served() {
 /// search for an interrupted attempt accepts a truncation, as a torn tail.
 #[test]
 fn every_bit_flip_and_truncation_is_detected() {
-    let directory = TempDir::new().unwrap();
-    let segments = LogStore::open(directory.path()).unwrap();
+    let temp = TempDir::new().unwrap();
+    let directory = temp.path().join("logs");
+    let segments = LogStore::open(&directory).unwrap();
     let texts: [&[u8]; 3] = [b"one\n", b"DAGM is how a chunk begins\n", b"three\n"];
     let mut locations = Vec::new();
     for (fence, line) in (1..).map(Fence).zip(texts) {
@@ -267,12 +266,12 @@ fn every_bit_flip_and_truncation_is_detected() {
     }
 
     segments.flush_sealed();
-    let path = segment_path(directory.path(), 1);
+    let path = segment_path(&directory, 1);
     let intact = fs::read(&path).unwrap();
     let searched = |fence: Fence| {
         let mut found = Vec::new();
         let append = &mut |text: LogText<&[u8]>| found.extend_from_slice(text.bytes);
-        search(directory.path(), fence, append).map(|()| found)
+        search(&directory, fence, append).map(|()| found)
     };
 
     for bit in 0..intact.len() * 8 {
@@ -281,7 +280,7 @@ fn every_bit_flip_and_truncation_is_detected() {
         fs::write(&path, &damaged).unwrap();
         for (fence, text, location) in &locations {
             let range = location.offset..location.offset + location.length;
-            match read_stored(directory.path(), *fence, location) {
+            match read_stored(&directory, *fence, location) {
                 Ok(written) => assert_eq!(written[LogStream::Stdout as usize], *text, "bit {bit}"),
                 Err(error) => {
                     assert!(range.contains(&(bit as u64 / 8)), "bit {bit}: {error}");
@@ -295,7 +294,7 @@ fn every_bit_flip_and_truncation_is_detected() {
         fs::write(&path, &intact[..length]).unwrap();
         for (fence, text, location) in &locations {
             let is_complete = location.offset + location.length <= length as u64;
-            match read_stored(directory.path(), *fence, location) {
+            match read_stored(&directory, *fence, location) {
                 Ok(written) => {
                     assert!(
                         is_complete,
@@ -318,10 +317,11 @@ fn every_bit_flip_and_truncation_is_detected() {
 /// The next daemon finds what the dead one wrote, and gets the last output again.
 #[test]
 fn an_attempt_resumes_where_its_daemon_died() {
-    let directory = TempDir::new().unwrap();
+    let temp = TempDir::new().unwrap();
+    let directory = temp.path().join("logs");
     let fence = Fence(1);
     let other = Fence(2);
-    let segments = LogStore::open(directory.path()).unwrap();
+    let segments = LogStore::open(&directory).unwrap();
     let first = segments.current();
     segments.start(&Namespace::DEFAULT, fence);
     segments.start(&Namespace::DEFAULT, other);
@@ -330,11 +330,11 @@ fn an_attempt_resumes_where_its_daemon_died() {
     segments.flush();
     segments.append_at(fence, 4, text(LogStream::Stdout, b"never written"));
     drop(segments);
-    let path = segment_path(directory.path(), first);
+    let path = segment_path(&directory, first);
     let intact = fs::read(&path).unwrap();
     fs::write(&path, [&intact[..], &intact[..20]].concat()).unwrap();
 
-    let segments = LogStore::open(directory.path()).unwrap();
+    let segments = LogStore::open(&directory).unwrap();
     segments
         .resume(&Namespace::DEFAULT, &[fence].into(), first)
         .unwrap();
@@ -363,15 +363,16 @@ fn an_attempt_resumes_where_its_daemon_died() {
         "all output of an attempt lies in one segment"
     );
     assert_eq!(
-        read_stored(directory.path(), fence, &location).unwrap()[0],
+        read_stored(&directory, fence, &location).unwrap()[0],
         b"one two three four"
     );
 }
 
 #[test]
 fn output_of_removed_runs_is_deleted_and_active_output_stays() {
-    let directory = TempDir::new().unwrap();
-    let segments = LogStore::open(directory.path()).unwrap();
+    let temp = TempDir::new().unwrap();
+    let directory = temp.path().join("logs");
+    let segments = LogStore::open(&directory).unwrap();
     let write_line = |fence, bytes: &[u8]| {
         segments.start(&Namespace::DEFAULT, Fence(fence));
         segments.append(Fence(fence), text(LogStream::Stdout, bytes));
@@ -388,28 +389,27 @@ fn output_of_removed_runs_is_deleted_and_active_output_stays() {
     };
     redact(&Namespace::DEFAULT, 1);
     redact(&"stranger".parse().unwrap(), 2);
-    let out = |location: &LogRange| {
-        read_stored(directory.path(), location.fence, location).unwrap()[0].clone()
-    };
+    let out =
+        |location: &LogRange| read_stored(&directory, location.fence, location).unwrap()[0].clone();
     assert_eq!(ended.each_ref().map(out), [b"".to_vec(), b"other".to_vec()]);
 
     write_line(3, b"goes on");
     segments.remove_if_unchanged(1, u64::MAX).unwrap();
     assert_eq!(
-        segments_in(directory.path()).unwrap(),
+        segments_in(&directory).unwrap(),
         [1],
         "an attempt writes there"
     );
 
     segments.finish(Fence(3), 0, false);
     segments.remove_if_unchanged(1, 0).unwrap();
-    assert_eq!(segments_in(directory.path()).unwrap(), [1], "it has grown");
+    assert_eq!(segments_in(&directory).unwrap(), [1], "it has grown");
     segments.remove_if_unchanged(1, u64::MAX).unwrap();
-    assert!(segments_in(directory.path()).unwrap().is_empty());
+    assert!(segments_in(&directory).unwrap().is_empty());
 
     write_line(4, b"new");
     assert_eq!(
-        segments_in(directory.path()).unwrap(),
+        segments_in(&directory).unwrap(),
         [2],
         "segment numbers are never reused"
     );
@@ -417,8 +417,9 @@ fn output_of_removed_runs_is_deleted_and_active_output_stays() {
 
 #[test]
 fn metrics_are_not_output() {
-    let directory = TempDir::new().unwrap();
-    let segments = LogStore::open(directory.path()).unwrap();
+    let temp = TempDir::new().unwrap();
+    let directory = temp.path().join("logs");
+    let segments = LogStore::open(&directory).unwrap();
     let fence = Fence(1);
     let metrics = vec![b'm'; 3 * CHUNK_BYTES];
     segments.start(&Namespace::DEFAULT, fence);
@@ -441,14 +442,15 @@ fn metrics_are_not_output() {
 
 #[test]
 fn the_next_daemon_does_not_reuse_the_numbers_of_removed_segments() {
-    let directory = TempDir::new().unwrap();
+    let temp = TempDir::new().unwrap();
+    let directory = temp.path().join("logs");
     for number in 1..=3 {
-        let segments = LogStore::open(directory.path()).unwrap();
+        let segments = LogStore::open(&directory).unwrap();
         segments.start(&Namespace::DEFAULT, Fence(1));
         segments.append(Fence(1), text(LogStream::Stdout, b"line"));
         segments.finish(Fence(1), 0, false);
         segments.flush();
-        assert_eq!(segments_in(directory.path()).unwrap(), [number]);
+        assert_eq!(segments_in(&directory).unwrap(), [number]);
         segments.remove_if_unchanged(number, u64::MAX).unwrap();
     }
 }

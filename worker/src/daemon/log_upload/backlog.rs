@@ -243,8 +243,9 @@ mod tests {
 
     #[test]
     fn a_segment_is_deleted_only_when_it_is_stored_and_its_attempts_are_reported() {
-        let directory = tempfile::tempdir().unwrap();
-        let open = || LogStore::open(directory.path()).unwrap();
+        let temp = tempfile::tempdir().unwrap();
+        let directory = temp.path().join("logs");
+        let open = || LogStore::open(&directory).unwrap();
         let earlier = open();
         let text = LogText {
             stream: LogStream::Stdout,
@@ -263,7 +264,7 @@ mod tests {
             backlog.find_stored(&mut found).unwrap();
             let held = held.iter().copied().collect();
             backlog.delete_stored(&mut found, &held).unwrap();
-            !segment_path(directory.path(), location.segment).exists()
+            !segment_path(&directory, location.segment).exists()
         };
         assert!(!backlog.prepare_exit());
         assert!(!is_deleted_with(&[]));

@@ -376,7 +376,7 @@ fn a_dry_run_sees_the_writes_of_predicted_hits() {
 #[test]
 fn a_long_log_is_replayed_without_its_middle() {
     let dir = TempDir::new().unwrap();
-    let logs = LogStore::open(dir.path()).unwrap();
+    let logs = LogStore::open(&dir.path().join("logs")).unwrap();
     let text = [&b"first"[..], &vec![b'x'; 6 << 20], b"last"].concat();
     logs.start(&Namespace::DEFAULT, Fence(1));
     logs.append(
@@ -403,7 +403,7 @@ fn a_long_log_is_replayed_without_its_middle() {
         omitted += text.omitted_bytes as usize;
     };
 
-    log_segments::read(dir.path(), Fence(2), &range, &mut visit).unwrap();
+    log_segments::read(&logs.directory(), Fence(2), &range, &mut visit).unwrap();
     assert!(replayed.starts_with(b"first") && replayed.ends_with(b"last") && omitted > 0);
     assert_eq!(replayed.len() + omitted, text.len());
 }
@@ -411,7 +411,7 @@ fn a_long_log_is_replayed_without_its_middle() {
 #[test]
 fn a_log_with_dropped_bytes_is_not_whole() {
     let dir = TempDir::new().unwrap();
-    let logs = LogStore::open(dir.path()).unwrap();
+    let logs = LogStore::open(&dir.path().join("logs")).unwrap();
     logs.start(&Namespace::DEFAULT, Fence(1));
     logs.append(
         Fence(1),
