@@ -10,11 +10,11 @@ default:
 run *args:
     cargo run --quiet -- "$@"
 
-# Run the fast tests whose names contain the filter
+# Run the quick tests whose names contain the filter
 test *filter:
     cargo test --workspace {{ filter }}
 
-# Run integration tests only: just it retry::
+# Run the other tests of the whole program: just it retry::
 it *filter:
     cargo test --workspace --test it {{ filter }}
 

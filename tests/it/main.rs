@@ -1,4 +1,6 @@
-//! Integration tests that run the whole program, and the repository's own checks.
+//! Tests of the whole program, by feature, beyond the main paths that `tests/tour` takes.
+//!
+//! `cargo test --workspace` leaves them out. `.ci/run` runs `cargo test --workspace --test it`.
 
 #![allow(clippy::unwrap_used)]
 
@@ -12,6 +14,7 @@ mod diff;
 mod docs;
 mod environment;
 mod export;
+mod harness;
 mod integrations;
 mod pipelines;
 mod recovery;
@@ -22,6 +25,5 @@ mod security;
 mod service;
 mod support;
 mod teams;
-mod tidy;
 mod ui;
 mod worker;

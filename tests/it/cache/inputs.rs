@@ -2,7 +2,7 @@
 
 use std::fs::{self, File};
 
-use super::hits::{TOKEN, executes};
+use crate::support::cache::{TOKEN, executes};
 use crate::support::project::{TestProject, wait_until};
 
 const SORT: &str = "sort data/raw.csv > data/clean.csv";

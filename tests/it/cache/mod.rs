@@ -5,7 +5,6 @@ pub mod command;
 pub mod daily_loop;
 mod display;
 pub mod force;
-pub mod hits;
 pub mod inputs;
 pub mod keys;
 pub mod ordinary_projects;

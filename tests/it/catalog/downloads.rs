@@ -11,8 +11,8 @@ use std::path::Path;
 use dagmar_common::ids::Digest;
 use serde_json::Value as Json;
 
-use crate::service::{Target, on_each_backend};
 use crate::support::cluster::Cluster;
+use crate::support::service::{Target, on_each_backend};
 use crate::support::ui::start_ui;
 
 /// `patch` is declared first, and still has the higher rank.

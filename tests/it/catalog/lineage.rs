@@ -3,7 +3,7 @@
 use dagmar_common::ids::Digest;
 use serde_json::{Value as Json, json};
 
-use crate::service::{Target, on_each_backend};
+use crate::support::service::{Target, on_each_backend};
 
 const PIPELINE: &str = "
 parameters: {rate: 2}

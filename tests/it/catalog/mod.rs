@@ -1,9 +1,7 @@
 //! Artifacts and the stores that hold them.
 
-pub mod artifacts;
 pub mod directories;
 pub mod downloads;
 pub mod lineage;
 pub mod lost_blobs;
-pub mod returned_data;
 pub mod stores;

@@ -4,7 +4,6 @@ pub mod compiled_graphs;
 pub mod diagrams;
 pub mod inspection;
 pub mod live_runs;
-pub mod local_runs;
 pub mod output;
 pub mod pause;
 pub mod progress;

@@ -1,7 +1,6 @@
 //! Coordinators: replication, backups and the API.
 
 pub mod backups;
-pub mod basics;
 mod connections;
 pub mod daemon_config;
 pub mod errors;

@@ -2,8 +2,8 @@
 
 use serde_json::Value as Json;
 
-use super::{DAILY, Deployer};
 use crate::support::assertions::{assert_exit, assert_success};
+use crate::support::deployer::{DAILY, Deployer};
 
 const DAY: &str = "2026-01-02";
 

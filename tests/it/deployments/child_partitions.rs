@@ -1,7 +1,7 @@
 //! A partition depends on the partitions that its child runs have built.
 
-use super::{DAILY, Deployer};
 use crate::support::assertions::assert_success;
+use crate::support::deployer::{DAILY, Deployer};
 
 const DAY: &str = "2026-01-02";
 const STUB: &str = "steps: {work: {type: stub}}";

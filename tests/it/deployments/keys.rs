@@ -1,6 +1,6 @@
 //! Keys that deploys add and remove, as seen by the reference of a total.
 
-use super::{Deployer, of_partitions};
+use crate::support::deployer::{Deployer, of_partitions};
 
 const TOTAL: &str = "partition: {day: {every: day, from: 2026-01-01}}
 parameters: {usage: {ref: usage}}

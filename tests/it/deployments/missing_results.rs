@@ -2,8 +2,8 @@
 
 use serde_json::json;
 
-use super::{DAILY, Deployer, of_partitions};
 use crate::support::assertions::{assert_exit, assert_success};
+use crate::support::deployer::{DAILY, Deployer, of_partitions};
 
 const SALES: &str = "steps: {load: {command: 'true'}}\nresult: $day";
 const REPORT: &str =

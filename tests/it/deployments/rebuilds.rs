@@ -2,8 +2,8 @@
 
 use serde_json::{Value as Json, json};
 
-use super::{DAILY, Deployer, of_partitions};
 use crate::support::assertions::{assert_exit, assert_success};
+use crate::support::deployer::{DAILY, Deployer, of_partitions};
 
 const DAY: &str = "2026-01-02";
 

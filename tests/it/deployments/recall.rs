@@ -2,9 +2,9 @@
 
 use serde_json::Value as Json;
 
-use super::{DAILY, Deployer};
 use crate::support::assertions::{assert_exit, assert_success};
 use crate::support::cluster::{Cluster, ClusterSettings, copy_authority};
+use crate::support::deployer::{DAILY, Deployer};
 use crate::support::project::{TestProject, wait_until};
 
 const DAY: &str = "2026-01-02";

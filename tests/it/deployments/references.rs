@@ -2,8 +2,8 @@
 
 use serde_json::json;
 
-use super::{DAILY, Deployer, parse};
 use crate::support::assertions::{assert_exit, assert_success};
+use crate::support::deployer::{DAILY, Deployer, parse};
 use crate::support::project::{CommandOutput, TestProject, wait_until};
 
 const TRAIN: &str = r#"

@@ -2,16 +2,11 @@
 
 use serde_json::json;
 
-use super::{DAILY, Deployer, parse};
+use crate::support::deployer::{DAILY, Deployer, parse};
 
 const STUB: &str = "steps: {a: {type: stub}}\n";
 
 impl Deployer {
-    #[track_caller]
-    pub(super) fn release(&self, flags: &[&str]) -> serde_json::Value {
-        parse(self.in_checkout(&[&["deploy", ".", "-o", "json"], flags].concat()))
-    }
-
     /// Checks that a release is refused with this text, and changes no pipeline.
     #[track_caller]
     fn assert_release_refused(&self, flags: &[&str], text: &str) {

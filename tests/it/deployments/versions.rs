@@ -2,9 +2,9 @@
 
 use serde_json::json;
 
-use super::{DAILY, Deployer, parse};
 use crate::cluster::stalled_clients::post;
 use crate::support::assertions::{assert_exit, assert_success};
+use crate::support::deployer::{DAILY, Deployer, parse};
 use crate::support::project::TestProject;
 
 const ETL: &str = "

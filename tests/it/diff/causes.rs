@@ -5,8 +5,8 @@ use std::os::unix::fs::PermissionsExt;
 
 use serde_json::{Value as Json, json};
 
-use crate::service::on_each_backend;
 use crate::support::project::{RunningCommand, TestProject};
+use crate::support::service::on_each_backend;
 
 enum Change {
     Write(&'static str, &'static str),

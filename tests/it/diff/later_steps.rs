@@ -2,8 +2,8 @@
 
 use serde_json::Value as Json;
 
-use crate::service::on_each_backend;
 use crate::support::project::TestProject;
+use crate::support::service::on_each_backend;
 
 #[test]
 fn a_timestamp_in_an_early_step_does_not_hide_an_edited_input() {

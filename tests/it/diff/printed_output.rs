@@ -1,8 +1,8 @@
 //! What a step prints is one of its results.
 
 use super::{assert_diff, diff_with};
-use crate::service::on_each_backend;
 use crate::support::project::TestProject;
+use crate::support::service::on_each_backend;
 
 #[test]
 fn stdout_is_compared_even_for_a_result_of_an_earlier_run() {

@@ -8,42 +8,9 @@ mod steps;
 use crate::support::argo_controller::{FakeArgoController, Phase};
 use crate::support::export::{
     COMPOSITES, HANDLED_FAILURE, STREAM_WITH_FILL, UNHANDLED_FAILURE, UNUSUAL_NAMES,
-    VALUES_AND_FILES, argo_project, compare_run_logs, export, run_locally,
+    VALUES_AND_FILES, argo_project, assert_same_as_local, compare_run_logs, export, run_locally,
 };
 use crate::support::project::TestProject;
-
-/// Runs a pipeline locally and as an Argo workflow, and compares the run logs.
-fn assert_same_as_local(pipeline: &str, parameters: &[(&str, &str)]) -> Phase {
-    let project = argo_project(pipeline);
-    export(&project);
-    let local = run_locally(&project, parameters);
-    let mut controller = FakeArgoController::submit(&project, "workflow.yaml", "there", parameters);
-    let phase = controller.run();
-    let pods = &controller.pods;
-    assert_eq!(
-        phase == Phase::Succeeded,
-        local.code == Some(0),
-        "{pods:#?}\n{}",
-        local.err
-    );
-
-    project.dagmar(&["import", "-c", "argo.yaml"]);
-    compare_run_logs(&project, &format!("{pods:#?}"));
-    phase
-}
-
-#[test]
-fn argo_steps_pass_values_and_files() {
-    assert_eq!(
-        assert_same_as_local(VALUES_AND_FILES, &[("day", "friday")]),
-        Phase::Succeeded
-    );
-}
-
-#[test]
-fn composites_run_the_frames_that_a_local_run_has() {
-    assert_eq!(assert_same_as_local(COMPOSITES, &[]), Phase::Succeeded);
-}
 
 #[test]
 fn maps_over_files_and_a_matrix_with_allowed_failures_give_the_same_results() {
@@ -84,12 +51,6 @@ fn a_stream_runs_as_a_list() {
     assert_eq!(run_locally(&project, &[]).code, Some(0));
     let mut controller = FakeArgoController::submit(&project, "workflow.yaml", "there", &[]);
     assert_eq!(controller.run(), Phase::Succeeded, "{:#?}", controller.pods);
-}
-
-#[test]
-fn failures_lead_to_handlers_and_closing_steps() {
-    assert_eq!(assert_same_as_local(HANDLED_FAILURE, &[]), Phase::Succeeded);
-    assert_eq!(assert_same_as_local(UNHANDLED_FAILURE, &[]), Phase::Failed);
 }
 
 #[test]

@@ -1,8 +1,8 @@
 //! Sections that steps generate: large ones, one for each item, and nested ones.
 
-use crate::service::on_each_backend;
 use crate::support::assertions::{assert_exit, assert_success};
 use crate::support::project::TestProject;
+use crate::support::service::on_each_backend;
 
 const PIPELINE: &str = "
 steps:

@@ -1,11 +1,9 @@
 //! The pipeline language, from YAML to a finished run.
 
-pub mod approvals;
 pub mod arguments;
 pub mod checkpoints;
 pub mod configuration;
 pub mod deep_conditions;
-pub mod dialects;
 pub mod environment;
 pub mod evaluation_limits;
 pub mod generated_sections;

@@ -2,19 +2,7 @@
 
 use rustix::process::Signal;
 
-use crate::support::project::{TestProject, wait_until};
-
-/// The step logs its start and its end, and ends when there is a file `go-RUN`.
-pub const HOLDER: &str = r#"
-steps:
-  load:
-    mutex: db
-    command: |
-      cd "${dir:-.}"
-      echo "$DAGMAR_RUN begins" >> told
-      until [ -e "go-$DAGMAR_RUN" ]; do sleep 0.01; done
-      echo "$DAGMAR_RUN ends" >> told
-"#;
+use crate::support::project::{HOLDER, TestProject, wait_until};
 
 /// A project in which run `one` holds the mutex and run `two` waits for it.
 fn contended() -> (TestProject, [crate::support::project::RunningCommand; 2]) {

@@ -2,9 +2,8 @@
 
 use serde_json::{Value as Json, json};
 
-use super::mutexes::HOLDER;
 use crate::support::cluster::Cluster;
-use crate::support::project::{CommandOutput, TestProject, wait_until};
+use crate::support::project::{CommandOutput, HOLDER, TestProject, wait_until};
 
 fn pooled() -> String {
     HOLDER.replace("mutex: db", "pool: db")

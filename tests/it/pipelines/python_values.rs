@@ -6,9 +6,9 @@ use dagmar_common::value::Value;
 use dagmar_record::Submission;
 use serde_json::json;
 
-use crate::service::on_each_backend;
 use crate::support::assertions::{assert_exit, assert_success};
 use crate::support::project::TestProject;
+use crate::support::service::on_each_backend;
 
 const STEPS: &str = r#"
 import datetime, enum, os

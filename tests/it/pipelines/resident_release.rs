@@ -1,7 +1,7 @@
 //! A resident process lives as long as its run has work for it.
 
-use crate::service::on_each_backend;
 use crate::support::assertions::assert_success;
+use crate::support::service::on_each_backend;
 
 #[test]
 fn a_resident_waits_for_its_next_call_and_exits_before_the_run_ends() {

@@ -2,8 +2,8 @@
 
 use std::os::unix::fs::symlink;
 
-use super::{DIFFERENT, NOT_VERIFIED, SAME, assert_report, dagmar, imported};
 use crate::support::project::{RunningCommand, TestProject};
+use crate::support::reproduce::{DIFFERENT, NOT_VERIFIED, SAME, assert_report, dagmar, imported};
 
 const SCRIPT: &str = "steps: {a: {command: sh a.sh}}";
 

@@ -3,8 +3,8 @@
 use std::fs;
 use std::net::TcpListener;
 
-use super::{DIFFERENT, NOT_VERIFIED, SAME, assert_report, dagmar, imported};
 use crate::support::project::TestProject;
+use crate::support::reproduce::{DIFFERENT, NOT_VERIFIED, SAME, assert_report, dagmar, imported};
 
 const CACHED_SCRIPT: &str = "steps: {a: {cache: true, command: sh a.sh}}";
 /// The tracer gives up on a process that tries to change its root.

@@ -4,8 +4,8 @@ use std::os::unix::fs::symlink;
 
 use rustix::process::Signal;
 
-use super::{DIFFERENT, NOT_VERIFIED, SAME, assert_report, dagmar, imported};
 use crate::support::project::{TestProject, wait_until};
+use crate::support::reproduce::{DIFFERENT, NOT_VERIFIED, SAME, assert_report, dagmar, imported};
 
 const SCRIPT: &str = "steps: {a: {command: sh a.sh}}";
 const TWO_SCRIPTS: &str = "steps: {a: {command: sh a.sh}, b: {needs: [a], command: sh b.sh}}";

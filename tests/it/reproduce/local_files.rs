@@ -2,8 +2,8 @@
 
 use std::fs;
 
-use super::{DIFFERENT, NOT_VERIFIED, SAME, assert_report, dagmar, imported};
 use crate::support::project::TestProject;
+use crate::support::reproduce::{DIFFERENT, NOT_VERIFIED, SAME, assert_report, dagmar, imported};
 
 fn traced(command: &str) -> TestProject {
     TestProject::with(&format!(

@@ -1,7 +1,7 @@
 //! Retries with the recorded code of a run that ran in place.
 
-use super::{dagmar, imported};
 use crate::support::project::TestProject;
+use crate::support::reproduce::{dagmar, imported};
 
 #[test]
 fn the_recorded_code_runs_in_a_fresh_directory_with_the_files_of_kept_steps() {

@@ -1,7 +1,7 @@
 //! Inputs and results outside the project.
 
-use super::{DIFFERENT, NOT_VERIFIED, SAME, assert_report, dagmar};
 use crate::support::project::TestProject;
+use crate::support::reproduce::{DIFFERENT, NOT_VERIFIED, SAME, assert_report, dagmar};
 
 /// A project whose step returns the content of a file.
 fn reading(file: &str) -> TestProject {

@@ -1,7 +1,7 @@
 //! Recorded code neither reads nor replaces the user's files unasked.
 
-use super::{NOT_VERIFIED, assert_report, dagmar, imported};
 use crate::support::project::TestProject;
+use crate::support::reproduce::{NOT_VERIFIED, assert_report, dagmar, imported};
 
 #[test]
 fn changed_code_does_not_overwrite_an_outside_result() {

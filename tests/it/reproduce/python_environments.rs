@@ -6,8 +6,8 @@ use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::process::Command;
 
-use super::{NOT_VERIFIED, SAME, assert_report, dagmar, imported};
 use crate::support::project::{CommandOutput, RunningCommand, TestProject};
+use crate::support::reproduce::{NOT_VERIFIED, SAME, assert_report, dagmar, imported};
 
 /// Installs `NAME==VERSION` as a module that knows its version, with a console script.
 const UV: &str = r##"#!/bin/sh -e

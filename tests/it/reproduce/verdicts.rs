@@ -2,9 +2,9 @@
 
 use serde_json::Value as Json;
 
-use super::{DIFFERENT, NOT_VERIFIED, SAME, assert_report, dagmar, imported};
-use crate::service::on_each_backend;
 use crate::support::project::TestProject;
+use crate::support::reproduce::{DIFFERENT, NOT_VERIFIED, SAME, assert_report, dagmar, imported};
+use crate::support::service::on_each_backend;
 
 const RANDOM: &str = "od -An -N16 -tx1 /dev/urandom";
 

@@ -2,9 +2,9 @@
 
 use serde_json::Value as Json;
 
-use super::{DIFFERENT, NOT_VERIFIED, SAME, assert_report, dagmar};
-use crate::service::on_each_backend;
 use crate::support::project::TestProject;
+use crate::support::reproduce::{DIFFERENT, NOT_VERIFIED, SAME, assert_report, dagmar};
+use crate::support::service::on_each_backend;
 
 /// `draw` has another result whenever it runs.
 const STEPS: &str = "

@@ -2,9 +2,9 @@
 
 use std::os::unix::fs::symlink;
 
-use crate::service::on_each_backend;
 use crate::support::cluster::Cluster;
 use crate::support::project::{CommandOutput, TestProject};
+use crate::support::service::on_each_backend;
 
 type Dagmar<'a> = &'a dyn Fn(&str, i32) -> CommandOutput;
 

@@ -2,6 +2,3 @@
 
 mod edits;
 mod programs;
-mod python;
-mod resident;
-mod rust;

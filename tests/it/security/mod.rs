@@ -7,5 +7,4 @@ pub mod project_safety;
 pub mod races;
 pub mod records;
 pub mod revocation;
-pub mod secrets;
 pub mod users;

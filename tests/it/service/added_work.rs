@@ -2,8 +2,8 @@
 
 use dagmar_common::ids::RunId;
 
-use super::{Target, on_each_backend};
 use crate::support::project::{TestProject, wait_until};
+use crate::support::service::{Target, on_each_backend};
 
 /// Tasks note their executions in a file outside the project, beside the files that make them fail.
 const PROGRAM: &str = r#"

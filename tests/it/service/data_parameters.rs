@@ -7,8 +7,8 @@ use dagmar_common::ids::{Digest, RunId};
 use dagmar_common::value::Value;
 use dagmar_record::{RunStatus, Submission};
 
-use super::{Target, on_each_backend};
 use crate::support::assertions::assert_exit;
+use crate::support::service::{Target, on_each_backend};
 
 const PIPELINE: &str = r#"
 parameters:

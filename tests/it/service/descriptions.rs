@@ -2,8 +2,8 @@
 
 use serde_json::Value as Json;
 
-use super::on_each_backend;
 use crate::support::assertions::assert_success;
+use crate::support::service::on_each_backend;
 
 #[test]
 fn descriptions_are_shown_escaped() {

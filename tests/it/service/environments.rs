@@ -5,9 +5,9 @@ use std::process::Command;
 
 use serde_json::{Value as Json, json};
 
-use super::{Target, on_each_backend};
 use crate::support::assertions::{assert_exit, assert_success, stdout_of};
 use crate::support::project::{CommandOutput, TestProject};
+use crate::support::service::{Target, on_each_backend};
 
 /// Steps that use the virtual environment at `VENV`, and change it as `pip install` would.
 const PIPELINE: &str = "

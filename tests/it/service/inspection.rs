@@ -7,7 +7,7 @@ use dagmar_proto::v1;
 use dagmar_storage::BlobStore;
 use serde_json::{Value as Json, json};
 
-use super::{Target, on_each_backend};
+use crate::support::service::{Target, on_each_backend};
 
 const PIPELINE: &str = "
 name: training

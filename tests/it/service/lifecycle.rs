@@ -7,8 +7,8 @@ use dagmar_record::RunStatus;
 use dagmar_record::run_filter::ListRunsQuery;
 use dagmar_record::watch::{LogQuery, RunChange, WatchDetail};
 
-use super::{Target, on_each_backend};
 use crate::support::project::wait_until;
+use crate::support::service::{Target, on_each_backend};
 
 const EXITS: &str = "parameters: {code: 0}\nsteps:\n  a: {command: 'echo hello; exit $code'}";
 const NEEDS_APPROVAL: &str =

@@ -3,8 +3,8 @@
 use dagmar_record::run_filter::ListRunsQuery;
 use dagmar_record::{RunState, RunSummary};
 
-use super::{Target, on_each_backend};
 use crate::support::project::wait_until;
+use crate::support::service::{Target, on_each_backend};
 
 const PIPELINE: &str = "
 parameters: {seconds: 600}

@@ -5,9 +5,9 @@ use dagmar_common::error::Code;
 use dagmar_proto::v1;
 use serde_json::{Value as Json, json};
 
-use super::on_each_backend;
 use crate::support::cluster::Cluster;
 use crate::support::project::{CommandOutput, TestProject, wait_until};
+use crate::support::service::on_each_backend;
 
 const FUNCTIONS: &str = r#"
 import os, signal

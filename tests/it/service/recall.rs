@@ -2,9 +2,9 @@
 
 use serde_json::{Value as Json, json};
 
-use super::{Target, on_each_backend};
 use crate::support::assertions::{assert_exit, assert_success};
 use crate::support::project::{CommandOutput, wait_until};
+use crate::support::service::{Target, on_each_backend};
 
 /// Adds a mark to its input, so that a result shows the runs that it has passed through.
 const PIPELINE: &str = r#"

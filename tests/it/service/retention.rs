@@ -6,7 +6,7 @@ use dagmar_common::time::Span;
 use dagmar_proto::convert::duration;
 use dagmar_proto::v1::{CollectGarbageRequest, RemoveRunsRequest, RetentionPolicy, RunStatus};
 
-use super::{Target, on_each_backend};
+use crate::support::service::{Target, on_each_backend};
 
 const PIPELINE: &str = "
 parameters: {code: 0, pause: 0}

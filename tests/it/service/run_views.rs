@@ -4,8 +4,8 @@ use dagmar_common::error::Code;
 use dagmar_proto::v1;
 use dagmar_record::timeline::TimelineQuery;
 
-use super::on_each_backend;
 use crate::support::project::wait_until;
+use crate::support::service::on_each_backend;
 
 const SWEEP: &str = r#"
 parameters: {sizes: [9, 10, 2, 7]}

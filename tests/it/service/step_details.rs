@@ -3,9 +3,9 @@
 use dagmar_common::error::{Code, Error};
 use dagmar_proto::v1::{self, NodeStatus, StepKind};
 
-use super::{Target, on_each_backend};
 use crate::support::assertions::assert_success;
 use crate::support::project::wait_until;
+use crate::support::service::{Target, on_each_backend};
 
 fn get(target: &Target<'_>, run: &str, path: &str) -> Result<v1::GetStepResponse, Error> {
     target.service.step(v1::GetStepRequest {

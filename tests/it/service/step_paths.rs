@@ -4,8 +4,8 @@ use dagmar_common::error::Code;
 use dagmar_proto::v1;
 use serde_json::Value as Json;
 
-use super::on_each_backend;
 use crate::support::assertions::assert_exit;
+use crate::support::service::on_each_backend;
 
 /// A loop in a map in a branch, in which the second item fails.
 const NESTED: &str = "

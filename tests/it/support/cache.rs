@@ -1,12 +1,36 @@
 //! Projects that are edited with shell scripts, and the steps that run after each edit.
 
 use std::cell::Cell;
+use std::collections::HashSet;
 use std::process::Command;
 
 use serde_json::Value as Json;
 
 use super::cluster::Cluster;
 use super::project::{CommandOutput, RunningCommand, TestProject};
+
+/// Returns a value that differs each time the step really runs. The cache does not see `/proc`.
+pub const TOKEN: &str = "echo token=t$(cat /proc/sys/kernel/random/uuid) >> $DAGMAR_OUTPUT";
+
+/// A function that runs the pipeline, and returns whether the step with [`TOKEN`] was executed.
+/// The runs are named `r1`, `r2` and so on.
+pub fn executes(project: &TestProject) -> impl FnMut(&[&str]) -> bool {
+    let mut tokens = HashSet::new();
+    let mut count = 0;
+    move |flags| {
+        count += 1;
+        let name = format!("r{count}");
+        let run = project.dagmar(&[&["run", "--run-id", &name][..], flags].concat());
+        assert_eq!(run.code, Some(0), "{}", run.err);
+        let record = project.run_log(&name).expect("the run has a log");
+        tokens.insert(
+            record["parameters"]["token"]
+                .as_str()
+                .expect("it has a token")
+                .to_owned(),
+        )
+    }
+}
 
 /// A script that edits the project, the steps that must run after it, and what the step `s` prints.
 pub type Edit<'a> = (&'a str, &'a str, &'a str);

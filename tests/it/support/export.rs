@@ -2,6 +2,7 @@
 
 use serde_json::Value as Json;
 
+use crate::support::argo_controller::{FakeArgoController, Phase};
 use crate::support::project::{CommandOutput, TestProject};
 
 /// A project with a pipeline, and an Argo configuration whose store is a directory.
@@ -27,6 +28,26 @@ pub fn export(project: &TestProject) {
         "workflow.yaml",
     ]);
     assert_eq!(output.code, Some(0), "{}", output.err);
+}
+
+/// Runs a pipeline locally and as an Argo workflow, and compares the run logs.
+pub fn assert_same_as_local(pipeline: &str, parameters: &[(&str, &str)]) -> Phase {
+    let project = argo_project(pipeline);
+    export(&project);
+    let local = run_locally(&project, parameters);
+    let mut controller = FakeArgoController::submit(&project, "workflow.yaml", "there", parameters);
+    let phase = controller.run();
+    let pods = &controller.pods;
+    assert_eq!(
+        phase == Phase::Succeeded,
+        local.code == Some(0),
+        "{pods:#?}\n{}",
+        local.err
+    );
+
+    project.dagmar(&["import", "-c", "argo.yaml"]);
+    compare_run_logs(&project, &format!("{pods:#?}"));
+    phase
 }
 
 /// A run log without the names, times and locations that differ from run to run.

@@ -9,14 +9,15 @@ use std::time::{Duration, Instant};
 
 use dagmar_supervisor::procfs;
 use dagmar_tests::project_mark::{PROJECT_PREFIX, ProjectMark};
-use rustix::process::{Pid, Signal};
+use rustix::io::retry_on_intr;
+use rustix::process::{Pid, Signal, WaitOptions, waitpid};
 use serde_json::Value as Json;
 use tempfile::TempDir;
 
 use super::python;
 
 /// The timeout of every wait; far longer than any should take.
-const TIMEOUT: Duration = Duration::from_secs(60);
+pub const TIMEOUT: Duration = Duration::from_secs(60);
 
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 const POLL_INTERVAL_MAX: Duration = Duration::from_millis(150);
@@ -27,6 +28,18 @@ steps:
   one: {command: 'echo value=first >> $DAGMAR_OUTPUT; echo said by one'}
   two: {needs: [one], command: 'echo two >> ran; until [ -e go ]; do sleep 0.01; done'}
 ";
+
+/// The step logs its start and its end, and ends when there is a file `go-RUN`.
+pub const HOLDER: &str = r#"
+steps:
+  load:
+    mutex: db
+    command: |
+      cd "${dir:-.}"
+      echo "$DAGMAR_RUN begins" >> told
+      until [ -e "go-$DAGMAR_RUN" ]; do sleep 0.01; done
+      echo "$DAGMAR_RUN ends" >> told
+"#;
 
 /// The directory; dropping it removes all files and ends all processes in it.
 pub struct TestProject {
@@ -284,6 +297,16 @@ impl RunningCommand {
             code: status.code(),
             out,
             err,
+        }
+    }
+}
+
+impl Drop for RunningCommand {
+    /// The process lives on until its project is dropped, and must not stay as a zombie then.
+    fn drop(&mut self) {
+        if !self.has_exited() {
+            let pid = Pid::from_child(&self.child);
+            std::thread::spawn(move || retry_on_intr(|| waitpid(Some(pid), WaitOptions::empty())));
         }
     }
 }

@@ -7,7 +7,6 @@ mod listing;
 pub mod long_values;
 pub mod lost_after;
 pub mod placement;
-pub mod restarts;
 pub mod scaling;
 mod step_requests;
 pub mod store_outages;

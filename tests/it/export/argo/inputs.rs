@@ -1,8 +1,7 @@
 //! What an exported run takes from its export, and from the parameters of its workflow.
 
-use super::assert_same_as_local;
 use crate::support::argo_controller::{FakeArgoController, Phase};
-use crate::support::export::{argo_project, export, large_values};
+use crate::support::export::{argo_project, assert_same_as_local, export, large_values};
 
 const PIPELINE: &str = "
 parameters: {day: monday, count: {type: int, default: 1}}

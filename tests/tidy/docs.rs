@@ -49,7 +49,7 @@ fn cited_paths_and_tests_exist() {
 
 #[test]
 fn broken_citations_are_found() {
-    let this_test = "tests/it/tidy/docs.rs::broken_citations_are_found";
+    let this_test = "tests/tidy/docs.rs::broken_citations_are_found";
     for span in [
         "tests/it",
         "tests/it/",

@@ -6,9 +6,9 @@ use crate::support::project::{RunningCommand, TestProject};
 use crate::support::repository;
 
 fn project() -> TestProject {
-    let project = TestProject::with(include_str!("fixtures/pipeline.yaml"));
-    project.write("steps.py", include_str!("fixtures/steps.py"));
-    project.write("program.py", include_str!("fixtures/program.py"));
+    let project = TestProject::with(include_str!("python/pipeline.yaml"));
+    project.write("steps.py", include_str!("python/steps.py"));
+    project.write("program.py", include_str!("python/program.py"));
     project
 }
 

@@ -3,10 +3,9 @@
 use std::fs::{self, Permissions};
 use std::os::unix::fs::{PermissionsExt, symlink};
 
-use crate::pipelines::mutexes::HOLDER;
 use crate::support::assertions::assert_success;
 use crate::support::cluster::{Cluster, WAITING_PIPELINE};
-use crate::support::project::{TWO_STEPS, TestProject, wait_until};
+use crate::support::project::{HOLDER, TWO_STEPS, TestProject, wait_until};
 
 #[test]
 fn a_cluster_run_looks_like_a_local_run() {

@@ -1,32 +1,8 @@
 //! Step caching with `cache: true`: entries, retries, clusters and dry runs.
 
-use std::collections::HashSet;
-
+use crate::support::cache::{TOKEN, executes};
 use crate::support::cluster::{Cluster, ClusterSettings};
 use crate::support::project::TestProject;
-
-/// Returns a value that differs each time the step really runs. The cache does not see `/proc`.
-pub const TOKEN: &str = "echo token=t$(cat /proc/sys/kernel/random/uuid) >> $DAGMAR_OUTPUT";
-
-/// A function that runs the pipeline, and returns whether the step with [`TOKEN`] was executed.
-/// The runs are named `r1`, `r2` and so on.
-pub fn executes(project: &TestProject) -> impl FnMut(&[&str]) -> bool {
-    let mut tokens = HashSet::new();
-    let mut count = 0;
-    move |flags| {
-        count += 1;
-        let name = format!("r{count}");
-        let run = project.dagmar(&[&["run", "--run-id", &name][..], flags].concat());
-        assert_eq!(run.code, Some(0), "{}", run.err);
-        let record = project.run_log(&name).expect("the run has a log");
-        tokens.insert(
-            record["parameters"]["token"]
-                .as_str()
-                .expect("it has a token")
-                .to_owned(),
-        )
-    }
-}
 
 fn steps() -> String {
     format!(

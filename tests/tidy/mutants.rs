@@ -1,6 +1,6 @@
 //! Every row of the mutant tables still matches the code and names an existing test.
 
-#[path = "../../mutants/table.rs"]
+#[path = "../mutants/table.rs"]
 #[expect(dead_code, reason = "the mutation runner uses the rest")]
 mod table;
 

@@ -2,9 +2,9 @@
 
 use serde_json::{Value as Json, json};
 
-use super::{DAILY, Deployer, of_partitions};
 use crate::support::assertions::{assert_exit, assert_success};
 use crate::support::cluster::Cluster;
+use crate::support::deployer::{DAILY, Deployer, of_partitions};
 use crate::support::monitoring::Endpoint;
 
 const NO_OP: &str = "steps: {a: {command: 'true'}}\n";

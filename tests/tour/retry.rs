@@ -6,9 +6,9 @@ use dagmar_common::ids::RunId;
 use dagmar_proto::v1::StepAction;
 use dagmar_record::retry::RetrySelection;
 
-use super::{Target, on_each_backend};
 use crate::support::cluster::Cluster;
 use crate::support::project::{CommandOutput, TestProject};
+use crate::support::service::{Target, on_each_backend};
 
 const SCRIPTS: &str = "
 parameters: {n: 1}

@@ -1,5 +1,11 @@
 //! Checks of the repository that rustfmt and clippy cannot make.
 
+#![allow(clippy::unwrap_used)]
+
+#[path = "../it/support/mod.rs"]
+#[expect(dead_code, reason = "tests/it uses the rest of the harness")]
+mod support;
+
 mod alerts;
 mod cores;
 mod dependencies;

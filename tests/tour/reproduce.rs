@@ -4,9 +4,9 @@ use dagmar_common::ids::Digest;
 use dagmar_storage::BlobStore;
 use rustix::process::Signal;
 
-use super::{DIFFERENT, NOT_VERIFIED, SAME, assert_report, dagmar, imported};
-use crate::service::on_each_backend;
 use crate::support::project::{TestProject, wait_until};
+use crate::support::reproduce::{DIFFERENT, NOT_VERIFIED, SAME, assert_report, dagmar, imported};
+use crate::support::service::on_each_backend;
 
 const STEPS: &str = "
 steps:

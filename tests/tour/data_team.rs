@@ -1,6 +1,6 @@
 //! The daily work of a data team, on one repository. Each task is one command or one line of YAML.
 
-use super::{Deployer, of_partitions};
+use crate::support::deployer::{Deployer, of_partitions};
 
 /// The first day is a Monday.
 const DAYS: &str = "day: {every: day, from: 2026-01-05}";
