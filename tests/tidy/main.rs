@@ -11,6 +11,7 @@ mod cores;
 mod dependencies;
 mod docs;
 mod formats;
+mod line_budgets;
 mod mutants;
 mod paths;
 mod workflows;
