@@ -7,8 +7,7 @@ mod steps;
 
 use crate::support::argo_controller::{FakeArgoController, Phase};
 use crate::support::export::{
-    COMPOSITES, HANDLED_FAILURE, STREAM_WITH_FILL, UNHANDLED_FAILURE, UNUSUAL_NAMES,
-    VALUES_AND_FILES, argo_project, assert_same_as_local, compare_run_logs, export, run_locally,
+    STREAM_WITH_FILL, UNUSUAL_NAMES, argo_project, assert_same_as_local, export, run_locally,
 };
 use crate::support::project::TestProject;
 

@@ -15,7 +15,7 @@ use crate::support::project::{CommandOutput, TestProject, wait_until};
 pub struct Target<'a> {
     pub project: &'a TestProject,
     pub service: Arc<dyn RunService>,
-    address: Option<&'a str>,
+    pub address: Option<&'a str>,
 }
 
 /// Runs a test twice, each time in a new project with this `pipeline.yaml`.
