@@ -1,6 +1,9 @@
-//! The paths and tests that the documentation cites exist.
+//! The paths and tests that the documentation cites exist, and its named blocks are tested.
+
+use dagmar_common::collections::SortedSet;
 
 use super::assert_none;
+use crate::support::docs::{Block, block, blocks, pages};
 use crate::support::repository;
 
 /// A code span that starts with one of these is a path in the repository.
@@ -82,5 +85,34 @@ fn every_guarantee_cites_a_test() {
             let cites_test = code_spans(tests).any(|span| as_test(span).is_some());
             (!cites_test).then(|| format!("{page}: {letter}{number} is missing or cites no test"))
         }));
+    }
+}
+
+#[test]
+fn every_named_block_is_used_by_a_test() {
+    let tests = ["tests/", "sdk/rust/"]
+        .into_iter()
+        .flat_map(repository::files);
+    let words = tests.flat_map(|(_, text)| text.split([' ', '\n', '"', '`', ';', ')']));
+    let words: SortedSet<&str> = words.collect();
+    let blocks = pages().flat_map(|page| blocks(page, repository::text(page)));
+    let is_unused = |block: &Block| block.name().is_some_and(|name| !words.contains(name));
+    let unused: Vec<String> = blocks
+        .filter(is_unused)
+        .map(|block| block.location)
+        .collect();
+    assert!(
+        unused.is_empty(),
+        "no test asks for these blocks: {unused:#?}"
+    );
+}
+
+#[test]
+fn ci_runs_the_two_commands_of_the_readme() {
+    let script = repository::text(".ci/run").replace(" --locked", "");
+    for name in ["first-command", "test-command"] {
+        let command = block(name);
+        let mut lines = script.split_inclusive('\n');
+        assert!(lines.any(|line| line.starts_with("  step ") && line.ends_with(&command)));
     }
 }

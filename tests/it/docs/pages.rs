@@ -2,8 +2,7 @@
 //! describes the comments that change how a block is tested.
 
 use crate::support::docs::{
-    Block, Terminal, blocks, match_lines, matches_pattern, normalize_line, normalize_word, pages,
-    run_in_parallel,
+    Terminal, match_lines, matches_pattern, normalize_line, normalize_word, pages, run_in_parallel,
 };
 use crate::support::repository;
 
@@ -20,35 +19,6 @@ fn every_page_works_as_written() {
     run_in_parallel(&selected_pages(), |page| {
         Terminal::new().run_page(page, repository::text(page));
     });
-}
-
-#[test]
-fn every_named_block_is_used_by_a_test() {
-    let tests = ["tests/", "sdk/rust/"]
-        .into_iter()
-        .flat_map(repository::files);
-    let words = tests.flat_map(|(_, text)| text.split([' ', '\n', '"', '`', ';', ')']));
-    let words: dagmar_common::collections::SortedSet<&str> = words.collect();
-    let blocks = pages().flat_map(|page| blocks(page, repository::text(page)));
-    let is_unused = |block: &Block| block.name().is_some_and(|name| !words.contains(name));
-    let unused: Vec<String> = blocks
-        .filter(is_unused)
-        .map(|block| block.location)
-        .collect();
-    assert!(
-        unused.is_empty(),
-        "no test asks for these blocks: {unused:#?}"
-    );
-}
-
-#[test]
-fn ci_runs_the_two_commands_of_the_readme() {
-    let script = repository::text(".ci/run").replace(" --locked", "");
-    for name in ["first-command", "test-command"] {
-        let command = crate::support::docs::block(name);
-        let mut lines = script.split_inclusive('\n');
-        assert!(lines.any(|line| line.starts_with("  step ") && line.ends_with(&command)));
-    }
 }
 
 #[test]

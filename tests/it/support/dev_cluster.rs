@@ -66,6 +66,7 @@ impl DevCluster {
         self.project.dagmar(&DevCluster::arguments(arguments, on))
     }
 
+    #[allow(dead_code, reason = "the tour uses it")]
     pub fn start(&self, arguments: &[&str], on: &str) -> RunningCommand {
         self.project.start(&DevCluster::arguments(arguments, on))
     }

@@ -131,6 +131,7 @@ pub fn diff_lines(exported: &str, local: &str) -> String {
 }
 
 /// Every kind of composite step.
+#[allow(dead_code, reason = "the tour uses it")]
 pub const COMPOSITES: &str = "
 parameters: {cities: [oslo, rome, lima], size: small}
 steps:
@@ -168,6 +169,7 @@ steps:
     branch: {steps: {a: {command: 'test $n = 2 && echo enough=true >> $DAGMAR_OUTPUT || true'}}}
 ";
 
+#[allow(dead_code, reason = "the tour uses it")]
 pub const VALUES_AND_FILES: &str = "
 parameters: {day: monday}
 steps:
@@ -178,6 +180,7 @@ steps:
     catalog: {get: [day.txt]}
 ";
 
+#[allow(dead_code, reason = "the tour uses it")]
 pub const HANDLED_FAILURE: &str = "
 start_at: a
 steps:
@@ -188,6 +191,7 @@ steps:
   tell: {command: 'echo never', when: failure()}
 ";
 
+#[allow(dead_code, reason = "the tour uses it")]
 pub const UNHANDLED_FAILURE: &str = "
 steps:
   a: {command: 'echo oh no >&2; exit 3'}

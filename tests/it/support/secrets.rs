@@ -7,6 +7,7 @@ use walkdir::WalkDir;
 
 use crate::support::project::{RunningCommand, TestProject};
 
+#[allow(dead_code, reason = "the tour uses it")]
 pub const KEY: &str = "second canary value";
 
 pub fn assert_not_stored(dir: &Path, forms: &[&str]) {
@@ -32,6 +33,7 @@ pub fn pipeline_with_secret(source: &str, secret: &str) -> String {
 }
 
 #[track_caller]
+#[allow(dead_code, reason = "the tour uses it")]
 pub fn assert_secret_is_passed(project: &TestProject, variables: &[(&str, &str)]) {
     let mut run = project.command(&["run", "--run-id", "r"]);
     run.envs(variables.iter().copied());
