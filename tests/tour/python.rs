@@ -2,13 +2,12 @@
 
 use std::process::{Command, Stdio};
 
-use crate::support::project::{RunningCommand, TestProject};
+use crate::support::project::{CommandOutput, RunningCommand, TestProject};
 use crate::support::repository;
 
 fn project() -> TestProject {
     let project = TestProject::with(include_str!("python/pipeline.yaml"));
     project.write("steps.py", include_str!("python/steps.py"));
-    project.write("program.py", include_str!("python/program.py"));
     project
 }
 
@@ -36,9 +35,9 @@ fn an_exception_fails_the_step_with_a_traceback() {
     assert!(output.ends_with("ValueError: bad input\n"), "{output}");
 }
 
-#[test]
-fn a_program_runs_its_pipeline_and_reads_the_results() {
+fn run_program(text: &str) -> CommandOutput {
     let project = project();
+    project.write("program.py", text);
     let mut command = Command::new("python3");
     command
         .arg("program.py")
@@ -49,6 +48,17 @@ fn a_program_runs_its_pipeline_and_reads_the_results() {
         .stdin(Stdio::null())
         .stdout(Stdio::piped())
         .stderr(Stdio::piped());
-    let result = RunningCommand::start(command).wait();
+    RunningCommand::start(command).wait()
+}
+
+#[test]
+fn a_program_runs_its_pipeline_and_reads_the_results() {
+    let result = run_program(include_str!("python/program.py"));
     assert_eq!(result.out, "succeeded 49 49\n", "{result:?}");
+}
+
+#[test]
+fn a_pipeline_function_unpacks_branches_and_maps() {
+    let result = run_program(include_str!("python/control_flow.py"));
+    assert_eq!(result.out, "[8, 9] 10\n", "{result:?}");
 }

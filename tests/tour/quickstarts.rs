@@ -28,3 +28,8 @@ fn the_quickstart_for_python_works() {
 fn the_guide_to_awaiting_tasks_works() {
     run_page("docs/guides/await-tasks.md");
 }
+
+#[test]
+fn the_guide_to_control_flow_works() {
+    run_page("docs/guides/control-flow.md");
+}

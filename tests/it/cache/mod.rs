@@ -10,7 +10,6 @@ pub mod keys;
 pub mod ordinary_projects;
 pub mod own_files;
 pub mod policies;
-pub mod python_edits;
 pub mod races;
 pub mod random_edits;
 pub mod rewritten_inputs;

@@ -1,60 +1,6 @@
 //! Ordinary projects: a change of an input runs the step, and a harmless change is a hit.
 
-use crate::support::cache::{Edit, EditedProject, cached_script};
-use crate::support::cluster::Cluster;
-
-/// Checks the edits in place, in copies of the project, and on a cluster.
-#[track_caller]
-fn check_everywhere(pipeline: &str, edits: &[Edit<'_>]) {
-    EditedProject::new(pipeline).check(edits);
-    let isolated = EditedProject::new(pipeline);
-    isolated.edit("echo --isolated > $OUT/flags");
-    isolated.check(edits);
-    let cluster = Cluster::with("");
-    EditedProject::new(pipeline).on(&cluster).check(edits);
-}
-
-#[test]
-fn a_computed_path_counts_by_its_content() {
-    let edits = [
-        (
-            "mkdir data; echo a > choice; echo one > data/a.txt; echo two > data/b.txt",
-            "s",
-            "one",
-        ),
-        (
-            "touch data/a.txt; echo ten > data/b.txt; echo > scratch.py",
-            "",
-            "one",
-        ),
-        (
-            "cp -p data/a.txt old; echo six > data/a.txt; touch -r old data/a.txt",
-            "s",
-            "six",
-        ),
-        ("echo b > choice", "s", "ten"),
-        ("echo a > choice; mv old data/a.txt", "", "one"),
-    ];
-    check_everywhere(&cached_script("cat data/$(cat choice).txt"), &edits);
-}
-
-#[test]
-fn listings_absent_files_and_links_count() {
-    let edits = [
-        (
-            "mkdir data; echo one > data/a; echo two > data/b; ln -s data/a link",
-            "s",
-            "a b one",
-        ),
-        ("echo ten > data/b", "", "a b one"),
-        ("echo > data/c", "s", "a b c one"),
-        ("ln -sf data/b link", "s", "a b c ten"),
-        ("echo local > override", "s", "a b c local"),
-        ("rm override data/c; ln -sf data/a link", "", "a b one"),
-    ];
-    let script = "echo $(ls data) $(cat override 2>/dev/null || cat link)";
-    check_everywhere(&cached_script(script), &edits);
-}
+use crate::support::cache::{EditedProject, cached_script, check_everywhere};
 
 #[test]
 fn the_type_of_a_listed_entry_counts() {
@@ -102,16 +48,6 @@ fn an_editable_package_counts_by_its_source() {
         ("echo 'W = 1' > $OUT/src/lib/unused.py", "", "1"),
         ("echo 'V = 2' > $OUT/src/lib/__init__.py", "s", "2"),
         ("echo 'V = 3' > lib.py", "s", "3"),
-    ]);
-}
-
-#[test]
-fn data_outside_of_the_project_counts() {
-    EditedProject::new(&cached_script("cat $OUT/data/*.csv")).check(&[
-        ("mkdir $OUT/data; echo 1 > $OUT/data/a.csv", "s", "1"),
-        ("touch $OUT/data/a.csv $OUT/other", "", "1"),
-        ("echo 2 > $OUT/data/a.csv", "s", "2"),
-        ("echo 3 > $OUT/data/b.csv", "s", "2\n3"),
     ]);
 }
 

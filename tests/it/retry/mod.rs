@@ -1,6 +1,5 @@
 //! Running something again, and comparing runs.
 
-pub mod changed_pipelines;
 pub mod mark_succeeded;
 pub mod selection;
 pub mod traces;

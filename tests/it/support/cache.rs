@@ -195,3 +195,14 @@ pub fn cached_script(script: &str) -> String {
         Json::from(script)
     )
 }
+
+/// Checks the edits in place, in copies of the project, and on a cluster.
+#[track_caller]
+pub fn check_everywhere(pipeline: &str, edits: &[Edit<'_>]) {
+    EditedProject::new(pipeline).check(edits);
+    let isolated = EditedProject::new(pipeline);
+    isolated.edit("echo --isolated > $OUT/flags");
+    isolated.check(edits);
+    let cluster = Cluster::with("");
+    EditedProject::new(pipeline).on(&cluster).check(edits);
+}

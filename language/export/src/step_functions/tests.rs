@@ -74,6 +74,18 @@ steps:
 }
 
 #[test]
+fn a_loop_asks_for_the_next_iteration_after_each_one() {
+    let steps = "steps: {l: {type: loop, max_iterations: 3, branch: {steps: {a: {command: x}}}}}";
+    let text = machine(steps).expect("Step Functions supports the pipeline");
+    let machine: Json = serde_json::from_str(&text).expect("valid JSON");
+    let round = &machine["States"]["steps"]["Branches"][0]["States"]["round of l"];
+    let states = &round["Branches"][0]["States"]["l"]["Branches"][0]["States"];
+
+    let first_query = states["l: path"]["Next"].as_str().expect("a state");
+    assert_eq!(states["l: frame"]["Next"], first_query, "{states:#}");
+}
+
+#[test]
 fn a_lost_container_is_restarted_only_if_its_step_is_idempotent() {
     let text = machine("steps: {a: {command: x}, b: {command: x, idempotent: false}}");
     let machine: Json = serde_json::from_str(&text.expect("Step Functions supports the pipeline"))
