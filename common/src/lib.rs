@@ -55,6 +55,7 @@ pub mod rule_level;
 pub mod run_result;
 pub mod schedule;
 pub mod scope;
+pub mod scratch_files;
 pub mod script_metadata;
 pub mod step_metrics;
 pub mod step_path;

@@ -232,6 +232,12 @@ pub const LAST_LINES_BYTES_MAX: usize = 4 << 10;
 pub const EXCEPTION_BYTES_MAX: usize = 8 << 10;
 /// One outcome in the log; an attempt with larger outputs fails.
 pub const OUTCOME_BYTES_MAX: usize = 64 << 10;
+/// The scratch files that the failed steps of one run keep, together.
+pub const KEPT_SCRATCH_BYTES_MAX: u64 = 20_000_000_000;
+/// The failed steps of one run that keep scratch files.
+pub const KEPT_SCRATCH_STEPS_MAX: usize = 1_000;
+/// The scratch files that one failed step keeps.
+pub const KEPT_SCRATCH_FILES_MAX: usize = 10_000;
 /// Larger values are stored in the catalog, with a reference in the log.
 pub const LARGE_VALUE_BYTES: usize = 16 << 10;
 /// The nesting of lists and objects in a value; this is the limit of `serde_json`.

@@ -3,7 +3,8 @@
 //! Both kinds share one sorted map, so the same rules decide which steps see them, and merging the
 //! outputs of two steps takes one string comparison for each entry. The key of a parameter is its
 //! name, such as `rate`, and that of an artifact is `file model.pt`. Only this module knows the
-//! encoding. Whatever else a step reports is in its `StepMetadata`.
+//! encoding. A third kind records the scratch files of a failed step, and never enters that map.
+//! Whatever else a step reports is in its `StepMetadata`.
 
 use std::sync::Arc;
 
@@ -14,12 +15,15 @@ use crate::value::Value;
 // The prefixes are a stored format. Each has a space, which valid names of parameters do not.
 const FILE_PREFIX: &str = "file ";
 const PARAMETER_PREFIX: &str = "parameter ";
+const SCRATCH_PREFIX: &str = "scratch ";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum OutputKind {
     Parameter,
     /// An artifact, named by its path. The value is an `Artifact`.
     File,
+    /// A part of the [`ScratchFiles`](crate::scratch_files::ScratchFiles) of a failed step.
+    Scratch,
 }
 
 /// What identifies an output within its step.
@@ -53,6 +57,7 @@ impl OutputKind {
     pub fn key(self, name: &str) -> Arc<str> {
         let prefix = match self {
             OutputKind::File => FILE_PREFIX,
+            OutputKind::Scratch => SCRATCH_PREFIX,
             // A parameter needs its prefix only if its name, such as `file x`, imitates a key.
             OutputKind::Parameter if OutputId::from_key(name).name == name => return name.into(),
             OutputKind::Parameter => PARAMETER_PREFIX,
@@ -76,16 +81,15 @@ impl OutputKind {
 impl<'a> OutputId<'a> {
     #[inline]
     pub fn from_key(key: &'a str) -> Self {
-        match key.strip_prefix(FILE_PREFIX) {
-            Some(name) => OutputId {
-                kind: OutputKind::File,
-                name,
-            },
-            None => OutputId {
-                kind: OutputKind::Parameter,
-                name: key.strip_prefix(PARAMETER_PREFIX).unwrap_or(key),
-            },
-        }
+        let (kind, name) = if let Some(name) = key.strip_prefix(FILE_PREFIX) {
+            (OutputKind::File, name)
+        } else if let Some(name) = key.strip_prefix(SCRATCH_PREFIX) {
+            (OutputKind::Scratch, name)
+        } else {
+            let name = key.strip_prefix(PARAMETER_PREFIX).unwrap_or(key);
+            (OutputKind::Parameter, name)
+        };
+        OutputId { kind, name }
     }
 }
 
@@ -96,8 +100,8 @@ mod tests {
 
     #[test]
     fn no_name_changes_the_kind_of_an_output() {
-        for name in ["", "x", "a b", "file", "file x", "parameter x"] {
-            for kind in [OutputKind::Parameter, OutputKind::File] {
+        for name in ["", "x", "a b", "file", "file x", "parameter x", "scratch x"] {
+            for kind in [OutputKind::Parameter, OutputKind::File, OutputKind::Scratch] {
                 assert_eq!(OutputId::from_key(&kind.key(name)), OutputId { kind, name });
             }
         }

@@ -14,6 +14,7 @@ use dagmar_runs::retry::MAY_HAVE_RUN;
 
 use super::Screen;
 use super::map_items::Items;
+use super::scratch_files::ScratchReport;
 use super::text::{self, escaped, truncate, truncate_middle, wrapped};
 
 /// Failed steps that are listed.
@@ -40,6 +41,7 @@ pub struct Failures {
     first_warning: Option<String>,
     /// The first map that has succeeded although items failed.
     first_tolerant_map: Option<NamedStep>,
+    scratch: ScratchReport,
     items: Items,
 }
 
@@ -78,6 +80,9 @@ impl Failures {
 
     pub fn push(&mut self, entry: &RunLogEntry) {
         self.items.push(entry);
+        if let RunLogEntry::Node(node) = entry {
+            self.scratch.push(node);
+        }
         if let RunLogEntry::Node(node) = entry
             && node.has_warning()
         {
@@ -176,6 +181,7 @@ impl Failures {
         // Tolerated failures go last, since they are not why the run has failed.
         self.shown.sort_by_key(|failure| failure.is_tolerated);
         let Some(first) = self.shown.first() else {
+            lines.extend(self.scratch.lines(run));
             return lines;
         };
         let outputs: Vec<Vec<WrappedLine>> = self
@@ -204,6 +210,7 @@ impl Failures {
             lines.push(headline(map, screen.width));
         }
         lines.push(String::new());
+        lines.extend(self.scratch.lines(run));
         if first
             .node
             .attempts

@@ -42,6 +42,7 @@ pub mod results;
 pub mod rolled_back_builds;
 pub mod runs;
 pub mod schedules;
+mod scratch_files;
 pub mod screen;
 pub mod step_output;
 pub mod suggestions;

@@ -109,6 +109,7 @@ pub(super) fn output_key(kind: i32, name: &str) -> Result<Arc<str>, MalformedMes
     let kind = match v1::OutputKind::try_from(kind) {
         Ok(v1::OutputKind::Unspecified | v1::OutputKind::Parameter) => OutputKind::Parameter,
         Ok(v1::OutputKind::File) => OutputKind::File,
+        Ok(v1::OutputKind::Scratch) => OutputKind::Scratch,
         Err(_) => return Err(MalformedMessage("output kind")),
     };
     Ok(kind.key(name))
@@ -119,6 +120,7 @@ pub fn named_value(key: &str, value: &Value) -> v1::NamedValue {
     let kind = match kind {
         OutputKind::Parameter => v1::OutputKind::Parameter,
         OutputKind::File => v1::OutputKind::File,
+        OutputKind::Scratch => v1::OutputKind::Scratch,
     };
     v1::NamedValue {
         name: name.to_owned(),

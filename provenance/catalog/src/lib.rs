@@ -236,6 +236,7 @@ impl Selection {
             return Ok(Namespace::of_shown_files(files));
         }
         Namespace::load(source, runs.run_log(&self.run)?, self.step.as_deref(), path)
+            .map(Namespace::with_scratch_files)
     }
 
     fn not_found(&self, runs: &dyn RunAccess, source: &dyn BlobSource) -> Error {

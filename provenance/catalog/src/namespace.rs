@@ -2,7 +2,8 @@
 //!
 //! Artifacts are at their own paths, overlaid as a later step would see them. Data in parameters
 //! lies beneath them: a directory or an object at the parameter's name, a file in a directory of
-//! that name, and the elements of a list at their indices.
+//! that name, and the elements of a list at their indices. The scratch files of the failed step
+//! `each.3.fit` are in `scratch/each/3/fit`.
 //!
 //! Files and trees are stacked in layers, and later ones hide earlier ones. An element of the
 //! parameter `models` has a place such as `models/3`. This namespace of paths is unrelated to the
@@ -24,6 +25,7 @@ use dagmar_common::large_value;
 use dagmar_common::limits::{PIPELINE_DEPTH_MAX, TREE_PATH_BYTES_MAX};
 use dagmar_common::output::OutputKind;
 use dagmar_common::scope::Scope;
+use dagmar_common::scratch_files::{self, ScratchFiles};
 use dagmar_common::value::Value;
 use dagmar_record::{NodeRecord, RunLogEntry, ShownFile};
 use dagmar_storage::BlobSource;
@@ -38,6 +40,8 @@ const NESTING_MAX: usize = 128;
 pub(super) struct Namespace {
     /// The lowest precedence first.
     pub layers: Vec<Layer>,
+    /// The scratch files of failed steps. They are no results, so they are not among the `layers`.
+    pub scratch_layers: Vec<Layer>,
     /// From the place of each file parameter to the path of its file: `data` to `data/input.csv`.
     pub file_parameters: HashMap<PathBuf, PathBuf>,
     /// The contents that are Python objects.
@@ -46,6 +50,8 @@ pub(super) struct Namespace {
 
 /// What one step has stored.
 struct StepData {
+    /// A dot path; empty for the parameters of the run.
+    step: Arc<str>,
     position: StepPosition,
     outputs: Vec<(Arc<str>, Value)>,
 }
@@ -85,6 +91,7 @@ impl Namespace {
         if step.is_none() {
             let outputs = run_log.record.initial_parameters.clone();
             steps.push(StepData {
+                step: Arc::default(),
                 position: StepPosition::default(),
                 outputs,
             });
@@ -93,13 +100,17 @@ impl Namespace {
         steps.sort_by(|a, b| a.position.order.cmp(&b.position.order));
 
         // Apply the outputs in order of precedence, so that the last writer of a parameter wins.
+        let mut namespace = Namespace::default();
         let mut artifacts = Vec::new();
         let mut parameters = SortedMap::<_, Parameter>::new();
         for StepData {
+            step,
             position,
             mut outputs,
         } in steps
         {
+            let scratch = scratch_layer(&step, &outputs).filter(|layer| layer.overlaps(path));
+            namespace.scratch_layers.extend(scratch);
             outputs.sort_by_cached_key(|(name, value)| (artifact::position(value), name.clone()));
             for (name, value) in outputs {
                 if let Some(artifact) = Artifact::from_output(&name, &value) {
@@ -112,7 +123,6 @@ impl Namespace {
             }
         }
 
-        let mut namespace = Namespace::default();
         let mut finder = DataFinder::new(source);
         for (name, parameter) in parameters {
             for (items, value) in parameter.values {
@@ -129,6 +139,12 @@ impl Namespace {
         namespace.layers.extend(artifacts);
         namespace.remove_repeated_trees();
         Ok(namespace)
+    }
+
+    /// Adds the scratch files of failed steps, beneath everything else.
+    pub fn with_scratch_files(mut self) -> Namespace {
+        self.layers.splice(..0, self.scratch_layers.drain(..));
+        self
     }
 
     /// Loads what a step with this scope sees at, above or below any of `paths`.
@@ -253,10 +269,13 @@ fn steps_with_data(run_log: RunLog, selected: Option<&str>) -> Result<Vec<StepDa
     let mut add = |NodeRecord {
                        path, mut outputs, ..
                    }| {
-        outputs.retain(|(key, value)| OutputKind::File.matches(key) || may_hold_data(key, value));
+        outputs.retain(|(key, value)| {
+            !OutputKind::Parameter.matches(key) || may_hold_data(key, value)
+        });
         if !outputs.is_empty() && selected.is_none_or(|selected| is_inside(&path, selected)) {
             steps.push(StepData {
                 position: StepPosition::of(&graph, &path, selected_depth),
+                step: path,
                 outputs,
             });
         }
@@ -313,6 +332,13 @@ impl StepPosition {
         }
         position
     }
+}
+
+fn scratch_layer(step: &str, outputs: &[(Arc<str>, Value)]) -> Option<Layer> {
+    let content = LayerContent::Tree(ScratchFiles::from_outputs(outputs).kept?);
+    let mut path = PathBuf::from(scratch_files::DIRECTORY);
+    path.extend(step.split('.').map(directory_name));
+    Some(Layer { path, content })
 }
 
 /// Whether an output may refer to files or directories. Any large value may, since its text is in a

@@ -74,6 +74,7 @@ export interface UnaryMethods {
     "BlobService/PutCheckpoint": { request: PutCheckpointRequest; response: PutCheckpointResponse };
     "BlobService/GetCheckpoint": { request: GetCheckpointRequest; response: GetCheckpointResponse };
     "BlobService/RegisterFiles": { request: RegisterFilesRequest; response: RegisterFilesResponse };
+    "BlobService/ReserveScratch": { request: ReserveScratchRequest; response: ReserveScratchResponse };
     "BlobService/PutCacheEntries": { request: PutCacheEntriesRequest; response: PutCacheEntriesResponse };
     "BlobService/GetCacheEntry": { request: GetCacheEntryRequest; response: GetCacheEntryResponse };
     "BlobService/PrefetchCacheEntries": { request: PrefetchCacheEntriesRequest; response: PrefetchCacheEntriesResponse };
@@ -2150,7 +2151,7 @@ export interface components {
          * @description What a NamedValue holds.
          * @enum {string}
          */
-        OutputKind: "OUTPUT_KIND_UNSPECIFIED" | "OUTPUT_KIND_PARAMETER" | "OUTPUT_KIND_FILE";
+        OutputKind: "OUTPUT_KIND_UNSPECIFIED" | "OUTPUT_KIND_PARAMETER" | "OUTPUT_KIND_FILE" | "OUTPUT_KIND_SCRATCH";
         /** @description Where a small file is in a blob that holds many. Download the blob with BlobService.GetBlobs. */
         PackLocation: {
             /** @description The hash of the blob, in hexadecimal. */
@@ -2908,6 +2909,16 @@ export interface components {
          * @enum {string}
          */
         ReproductionVerdict: "REPRODUCTION_VERDICT_UNSPECIFIED" | "REPRODUCTION_VERDICT_SAME" | "REPRODUCTION_VERDICT_DIFFERENT" | "REPRODUCTION_VERDICT_NOT_VERIFIED";
+        ReserveScratchRequest: {
+            /** @description The lease number of the attempt. */
+            fence?: number;
+            /** @description The size of each file, the most important first. */
+            sizes?: number[];
+        };
+        ReserveScratchResponse: {
+            /** @description For each file, whether it may be kept. */
+            granted?: boolean[];
+        };
         ResolveRunRequest: {
             /** @description A run id, a unique prefix of one, `@latest` or `@failed`. */
             reference?: string;
@@ -4304,6 +4315,8 @@ export type ReproducedOutputResult = components['schemas']['ReproducedOutputResu
 export type Reproduction = components['schemas']['Reproduction'];
 export type ReproductionCaveat = components['schemas']['ReproductionCaveat'];
 export type ReproductionVerdict = components['schemas']['ReproductionVerdict'];
+export type ReserveScratchRequest = components['schemas']['ReserveScratchRequest'];
+export type ReserveScratchResponse = components['schemas']['ReserveScratchResponse'];
 export type ResolveRunRequest = components['schemas']['ResolveRunRequest'];
 export type ResolveRunResponse = components['schemas']['ResolveRunResponse'];
 export type ResourceAmount = components['schemas']['ResourceAmount'];

@@ -529,7 +529,9 @@ impl Listener {
 }
 
 fn has_data_to_store(running: &RunningTrial, outcome: &Outcome) -> bool {
+    let has_failed = matches!(outcome.status, TrialStatus::Failed(_));
     running.may_store_files
+        || (has_failed && running.has_scratch_files())
         || outputs::needs_catalog(outcome)
         || outcome
             .outputs

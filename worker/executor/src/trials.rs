@@ -153,6 +153,12 @@ impl RunningTrial {
             .is_some_and(|attempt| attempt.has_inputs())
     }
 
+    pub(super) fn has_scratch_files(&self) -> bool {
+        self.attempt
+            .as_ref()
+            .is_some_and(|attempt| attempt.has_scratch_files())
+    }
+
     /// Whether an ended trial has a checkpoint to save or to discard.
     pub(super) fn has_checkpoint(&self) -> bool {
         self.attempt

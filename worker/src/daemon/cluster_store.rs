@@ -338,6 +338,15 @@ impl RemoteStore for ClusterStore {
             .map(drop)
     }
 
+    fn reserve_scratch(&self, fence: Fence, sizes: &[u64]) -> Result<Vec<bool>, Error> {
+        let request = v1::ReserveScratchRequest {
+            fence: fence.0,
+            sizes: sizes.to_vec(),
+        };
+        self.call(async |mut service| service.reserve_scratch(request.clone()).await)
+            .map(|response| response.granted)
+    }
+
     fn replace_checkpoint(
         &self,
         trial: &TrialName,

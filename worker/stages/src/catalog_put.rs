@@ -68,7 +68,6 @@ pub struct PutSource<'a> {
 
 impl<'a> PutSource<'a> {
     /// A directory that is still in use.
-    #[cfg(test)]
     pub fn live(directory: &'a Path) -> Self {
         PutSource {
             directory,

@@ -1,14 +1,16 @@
 //! Registers the files that a failed attempt has uploaded, so that they are deleted with its run.
 //!
-//! These are its artifacts, and the written files that its trace has recorded. They are registered
-//! as trees. A local run registers nothing.
+//! These are its artifacts, its scratch files, and the written files that its trace has recorded.
+//! They are registered as trees. A local run registers nothing.
 
 use std::path::Path;
 
 use dagmar_common::artifact::Artifact;
+use dagmar_common::data::DataRef;
 use dagmar_common::error::Error;
 use dagmar_common::ids::{Digest, Fence};
 use dagmar_common::lease::Outcome;
+use dagmar_common::output::OutputKind;
 use dagmar_storage::trace::Trace;
 use dagmar_storage::tree;
 
@@ -32,6 +34,13 @@ impl Workspaces {
         let trace = outcome.metadata.trace;
         let trace = trace.map(|blob| Trace::load(self, blob)).transpose()?;
         let mut trees = Vec::from_iter(trace.and_then(|trace| trace.written_files));
+        for output in &outcome.outputs {
+            if OutputKind::Scratch.matches(&output.key)
+                && let Some(DataRef::Dir { tree, .. }) = DataRef::from_value(&output.value)
+            {
+                trees.push(tree.root);
+            }
+        }
         if !artifacts.is_empty() {
             // The coordinator registers only trees, so single files need a tree that lists them.
             let combined = self.upload_combined_listing(&**remote, outcome.fence, &artifacts)?;

@@ -235,8 +235,10 @@ fn publish(
     // This must follow `publish`, which fails the outcome if it cannot store the files. The
     // checkpoint is then saved instead of discarded.
     workspaces.finish_checkpoint(&mut outcome, ended.masks.as_deref(), is_awaited);
-    if !process_succeeded
-        && ended.workspace.is_some()
+    // After the checkpoint, which has the first claim to the disk, and after `record`, so that no
+    // trace has these files.
+    workspaces.keep_scratch_files(&mut outcome, ended.masks.as_deref(), is_awaited);
+    if outcome.status != TrialStatus::Succeeded
         && let Err(error) = workspaces
             .repeat_during_outage(is_awaited, || workspaces.register_failed_files(&outcome))
     {

@@ -20,6 +20,7 @@ mod checkpoints;
 mod data_socket;
 mod environment_records;
 mod failed_files;
+mod failed_scratch;
 mod fetching;
 mod job_queue;
 mod jobs;

@@ -39,6 +39,11 @@ pub trait RemoteStore: Send + Sync {
         Ok(())
     }
 
+    /// Says for each size whether a failed trial may keep that file, within the limit of its run.
+    fn reserve_scratch(&self, _fence: Fence, sizes: &[u64]) -> Result<Vec<bool>, Error> {
+        Ok(vec![true; sizes.len()])
+    }
+
     /// Keeps blobs from being deleted until the run of a lease ends. Returns those that are missing.
     fn pin(&self, fence: Fence, blobs: &[Digest]) -> Result<Vec<Digest>, Error>;
 

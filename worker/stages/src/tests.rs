@@ -178,7 +178,7 @@ impl Fixture {
     }
 }
 
-fn outcome(fence: Fence, status: TrialStatus) -> Outcome {
+pub(crate) fn outcome(fence: Fence, status: TrialStatus) -> Outcome {
     Outcome {
         fence,
         status,

@@ -22,6 +22,7 @@ use dagmar_common::limits::LOADED_BYTES_MAX;
 use dagmar_common::limits::OUTCOME_BYTES_MAX;
 use dagmar_common::map_items::ItemCatalog;
 use dagmar_common::metadata::MetadataFields;
+use dagmar_common::scratch_files::ScratchBudget;
 use dagmar_storage::bucket::BucketReader;
 use dagmar_storage::disk_space::Footprint;
 use dagmar_storage::trace::FileHashes;
@@ -141,6 +142,8 @@ pub struct Workspaces {
     pub(super) cache: CacheState,
     pub(super) attempts: AttemptTable,
     pub(super) checkpoints: Checkpoints,
+    /// Used only without a `remote`, which has the budget of its runs.
+    pub(super) scratch_budget: Mutex<ScratchBudget>,
     pub(super) inputs: SharedInputs,
     pub(super) recordings: Recordings,
     /// The hashes of the artifacts in `root`, so that `get` need not read the unchanged ones.
@@ -180,6 +183,7 @@ impl Workspaces {
             cache: CacheState::default(),
             attempts: AttemptTable::new(workspaces.with_file_name("scratch")),
             checkpoints: Checkpoints::default(),
+            scratch_budget: Mutex::default(),
             inputs: SharedInputs::new(
                 workspaces.with_file_name("inputs"),
                 settings.cache_bytes_max,

@@ -23,6 +23,7 @@ use dagmar_common::graph::{ReplayMode, Task};
 use dagmar_common::ids::{RunId, check_run_id};
 use dagmar_common::ignored_paths::IgnoredPaths;
 use dagmar_common::inherited_variables::GIT_CEILING;
+use dagmar_common::output::OutputKind;
 use dagmar_common::step_path::{format_step_path, wildcard_path};
 use dagmar_diff::compare::{Difference, OutputComparison, Outputs, display_name};
 use dagmar_diff::metrics::LoggedMetrics;
@@ -950,7 +951,8 @@ fn connections_of(steps: [&RecordedTask; 2]) -> SortedSet<&String> {
 }
 
 fn has_values(step: &RecordedTask) -> bool {
-    !step.node.outputs.is_empty() || !step.node.metadata.metrics.is_empty()
+    let mut keys = step.node.outputs.iter().map(|(key, _)| key);
+    keys.any(|key| !OutputKind::Scratch.matches(key)) || !step.node.metadata.metrics.is_empty()
 }
 
 fn has_files(step: &RecordedTask) -> bool {

@@ -10,11 +10,12 @@ mod leases;
 mod pins;
 mod uploads;
 
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, PoisonError};
 
 use dagmar_cache::CacheEntry;
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::{Digest, Fence};
+use dagmar_common::scratch_files::ScratchBudget;
 use dagmar_coordinator_access::auth::caller::Caller;
 use dagmar_coordinator_consensus::handle::NamespaceHandle;
 use dagmar_coordinator_stores::blobs::{ClusterBlobs, NamedStore};
@@ -38,11 +39,16 @@ pub struct BlobGrpc {
     blobs: ClusterBlobs,
     /// Knows who holds which lease. Without it, nobody may write a cache entry or a checkpoint.
     driver: Option<NamespaceHandle>,
+    scratch_budget: Mutex<ScratchBudget>,
 }
 
 impl BlobGrpc {
     pub fn server(blobs: ClusterBlobs, driver: Option<NamespaceHandle>) -> RpcServer {
-        BlobService::into_server(BlobGrpc { blobs, driver })
+        BlobService::into_server(BlobGrpc {
+            blobs,
+            driver,
+            scratch_budget: Mutex::default(),
+        })
     }
 
     fn require_store(&self) -> Result<&NamedStore, Status> {
@@ -277,6 +283,23 @@ impl BlobService for BlobGrpc {
         })
         .await?;
         Ok(Response::new(v1::RegisterFilesResponse {}))
+    }
+
+    async fn reserve_scratch(
+        &self,
+        request: Request<v1::ReserveScratchRequest>,
+    ) -> Result<Response<v1::ReserveScratchResponse>, Status> {
+        let caller = Caller::of(request.extensions());
+        let v1::ReserveScratchRequest { fence, sizes } = request.into_inner();
+        let step = self
+            .leased_step(caller, Fence(fence))
+            .await
+            .map_err(|error| to_status(&error))?;
+
+        let budget = self.scratch_budget.lock();
+        let mut budget = budget.unwrap_or_else(PoisonError::into_inner);
+        let granted = budget.reserve(&step.run, &step.path, &sizes);
+        Ok(Response::new(v1::ReserveScratchResponse { granted }))
     }
 
     async fn put_cache_entries(

@@ -100,7 +100,8 @@ def scratch(name: str | os.PathLike[str] = "") -> Path:
     """Returns a path in the private directory of this attempt, and creates its parent directories.
 
     The directory is removed when the attempt ends; return a `File` or a `Dir` to store a path in
-    it. Outside of a step, it is a temporary directory that lasts until the program ends.
+    it. If the step fails, its files are kept with the run. Outside of a step, it is a temporary
+    directory that lasts until the program ends.
     """
     root = attempt.scratch_directory() or _temporary_directory()
     if os.path.isabs(name) or os.pardir in Path(name).parts:

@@ -693,7 +693,7 @@ impl RunRow {
             let is_success = summary.status == NodeStatus::Succeeded;
             for output in &details.outputs {
                 // The parameters of a failed step are discarded.
-                if is_success || OutputKind::File.matches(&output.key) {
+                if is_success || !OutputKind::Parameter.matches(&output.key) {
                     let rank = rank_of(self.rank(section, node_no), output.source);
                     outputs.push(RankedOutput {
                         name: output.key.clone(),

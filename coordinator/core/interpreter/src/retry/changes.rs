@@ -14,6 +14,7 @@ use dagmar_common::graph::{
     SectionRole, Task, Wait,
 };
 use dagmar_common::ids::{CompositeNo, NodeNo, SectionNo};
+use dagmar_common::output::OutputKind;
 use dagmar_common::scope::Rank;
 use dagmar_common::step_path::wildcard_path;
 use dagmar_record::NodeRecord;
@@ -82,7 +83,11 @@ pub struct OutputNames(SortedMap<String, SortedSet<Arc<str>>>);
 impl OutputNames {
     pub fn push(&mut self, node: &NodeRecord) {
         let names = self.0.entry(wildcard_path(&node.path)).or_default();
-        names.extend(node.outputs.iter().map(|(name, _)| name.clone()));
+        let keys = node.outputs.iter().map(|(key, _)| key);
+        names.extend(
+            keys.filter(|key| !OutputKind::Scratch.matches(key))
+                .cloned(),
+        );
     }
 }
 
