@@ -491,3 +491,21 @@ fn the_output_of_a_cache_hit_is_not_an_input_that_differs() {
     }
     assert_eq!(diff_json(&project)["causes"], json!([]));
 }
+
+#[test]
+fn a_nested_parameter_is_shown_by_the_fields_that_differ() {
+    let project = TestProject::with(
+        "parameters: {optim: {default: {}}}
+steps: {a: {command: 'echo x=$(cksum <$DAGMAR_PARAMETERS) >> $DAGMAR_OUTPUT'}}",
+    );
+    for (name, rate) in [("one", 0.1), ("two", 0.2)] {
+        let optim = json!({ "description": "long ".repeat(20), "lr": rate });
+        run(&project, name, "test", &["-p", &format!("optim={optim}")]);
+    }
+    let diff = project.dagmar(&["diff", "one", "two"]).out;
+    assert!(
+        diff.contains("\n  parameter optim.lr  0.1 → 0.2\n"),
+        "{diff}"
+    );
+    assert!(!diff.contains("long"), "{diff}");
+}

@@ -9,6 +9,7 @@
 
 mod definitions;
 mod earlier_steps;
+mod fields;
 mod files;
 mod list;
 mod parameters;

@@ -12,12 +12,12 @@ use dagmar_common::value::Value;
 use dagmar_proto::v1::CauseKind;
 use dagmar_record::NodeRecord;
 use dagmar_record::definition_changes::DefinitionChange;
-use dagmar_record::display::describe_value;
 use dagmar_recorded_run::recorded_inputs::{given_values, if_available, initial_value};
 use dagmar_storage::trace::KeyPart;
 use dagmar_storage::tree::{Entry, Tree};
 
-use super::list::Blame;
+use super::fields::differing_fields;
+use super::list::{Blame, subject};
 use super::snapshots::changed_entries;
 use super::trace_pair::TracePair;
 use super::{Search, Texts};
@@ -187,9 +187,12 @@ impl Search<'_> {
                 self.add_stored_file(blame, CauseKind::ParameterFile, &name, path, entries)?;
             }
         } else {
-            let texts = values.map(|value| value.map(describe_value));
-            self.causes
-                .compare(blame, CauseKind::Parameter, name, texts);
+            for mut field in differing_fields(values) {
+                field
+                    .name
+                    .insert_str(0, &subject(CauseKind::Parameter, name));
+                self.causes.add(blame, CauseKind::Parameter, name, field);
+            }
         }
         Ok(())
     }
