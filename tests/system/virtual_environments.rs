@@ -355,6 +355,37 @@ fn with_a_uv_lock_each_step_imports_its_own_copy_of_the_project_from_one_environ
     assert!(log.contains("run `uv lock` to update it"), "{log}");
 }
 
+/// Runs a step in a copy of a project whose dependency `name` is outside of it. Returns its log.
+fn run_with_outside_dependency(name: &str, exit_code: i32) -> String {
+    let project = uv_project();
+    let outside = TestProject::new();
+    outside.write(
+        "pyproject.toml",
+        &format!("[project]\nname = '{name}'\nversion = '1'"),
+    );
+    let added = Command::new("uv")
+        .args(["add", "--no-sync", "--no-workspace"])
+        .arg(outside.path(""))
+        .current_dir(project.path(""))
+        .output();
+    stdout_of(&added.expect("there is a uv"));
+    drop(outside);
+
+    let cache = TestProject::new();
+    let arguments = ["run", "--isolated", "--run-id", "r"];
+    assert_exit(dagmar_with(&project, &cache, &arguments), exit_code, &[]);
+    project.dagmar(&["logs", "r"]).out
+}
+
+#[test]
+fn a_worker_needs_the_path_dependencies_of_a_uv_lock_except_for_dagmar() {
+    run_with_outside_dependency("dagmar", 0);
+
+    let log = run_with_outside_dependency("shared", 1);
+    assert!(log.contains("uv.lock takes `shared` from "), "{log}");
+    assert!(!log.contains("run `uv lock`"), "{log}");
+}
+
 #[test]
 fn a_uv_lock_needs_uv() {
     let project = uv_project();

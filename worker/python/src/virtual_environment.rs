@@ -33,7 +33,7 @@ use serde::{Deserialize, Serialize};
 
 use self::integrity::PackageHashes;
 use self::local::{LocalPackage, PackageLink};
-use self::lockfile::LockFormat;
+use self::lockfile::{LockFormat, MissingPackage};
 use self::requirements::Requirements;
 use self::script::Script;
 use crate::{bytecode, packages};
@@ -92,6 +92,7 @@ pub struct VirtualEnvironment {
     project: PathBuf,
     /// The directories of packages of which the environment gets copies.
     copied: Vec<PathBuf>,
+    missing: Vec<MissingPackage>,
     /// Whether it has editable packages that each step finds in its own project.
     pub links_project: bool,
     /// Whether the environment was complete when it was inspected.
@@ -149,6 +150,7 @@ impl VirtualEnvironment {
             format,
             script,
             local,
+            missing,
         } = Requirements::read(path, packages, directory, &base, is_copy).map_err(|error| {
             ResolveError::Requirements {
                 name: name.clone(),
@@ -177,6 +179,7 @@ impl VirtualEnvironment {
             base,
             project: directory.to_owned(),
             copied: copied.map(|package| package.path).collect(),
+            missing,
             links_project,
             is_built: false,
         };

@@ -20,7 +20,7 @@ use dagmar_worker_host::run_as;
 use rustix::fs::{FlockOperation, flock};
 
 use super::installer_cache::UnsyncedBuild;
-use super::lockfile::LockFormat;
+use super::lockfile::{LockFormat, MissingPackage};
 use super::script::{SDK_PACKAGE, Script};
 use super::{HASHES_FILE, VERSION_FILE, VIRTUAL_ENV, VirtualEnvironment, integrity};
 use crate::bytecode;
@@ -56,6 +56,13 @@ enum BuildError {
     NeedsUv { lockfile: PathBuf },
     #[error("cannot confirm that uv.lock matches pyproject.toml; run `uv lock` to update it")]
     StaleUvLock,
+    #[error(
+        "uv.lock takes `{}` from {}, which this host lacks; move it into the project, or take \
+         it from Git or an index",
+        .0.name,
+        .0.path
+    )]
+    MissingPathDependency(MissingPackage),
     #[error("cannot start {program}: {error}; check that it is installed")]
     CannotStart { program: String, error: io::Error },
     #[error("failed to {action}; see the output above")]
@@ -267,11 +274,25 @@ impl Builder<'_> {
     }
 
     fn sync(&self, project: &Path) -> Result<(), BuildError> {
-        let mut sync = self.uv_command(project, &["sync", "--locked", "--all-packages"]);
+        let missing = &self.environment.missing;
+        let lacks_sdk = missing.iter().any(|package| package.name == SDK_PACKAGE);
+        let mut sync = self.uv_command(project, &["sync", "--all-packages"]);
+        if lacks_sdk {
+            // Steps get the SDK from their worker. uv cannot check the lockfile without its sources.
+            sync.args(["--frozen", "--no-install-package", SDK_PACKAGE]);
+        } else {
+            sync.arg("--locked");
+        }
         let Err(failure) = run("install the packages", &mut sync) else {
             return Ok(());
         };
 
+        if let Some(package) = missing.iter().find(|package| package.name != SDK_PACKAGE) {
+            return Err(BuildError::MissingPathDependency(package.clone()));
+        }
+        if lacks_sdk {
+            return Err(failure);
+        }
         // Find out whether a stale lockfile is the cause, which has a more helpful error.
         let check = self.uv_command(project, &["lock", "--check"]).output();
         if check.is_ok_and(|output| output.status.success()) {

@@ -21,6 +21,14 @@ pub enum LockFormat {
     Pylock,
 }
 
+/// A package of a lockfile whose path does not exist on this host.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct MissingPackage {
+    pub name: String,
+    /// As the lockfile has it.
+    pub path: String,
+}
+
 struct PackageLocation<'a> {
     path: &'a str,
     /// Whether the package is imported from `path` instead of being copied into the environment.
@@ -48,17 +56,24 @@ impl LockFormat {
             }
         }
 
-        Ok(Requirements {
+        let mut requirements = Requirements {
             content,
             file: Some(file.to_owned()),
             format: Some(self),
-            script: None,
-            local: self.local_packages(&lock, directory, project),
-        })
+            ..Requirements::default()
+        };
+        self.add_local_packages(&lock, directory, project, &mut requirements);
+        Ok(requirements)
     }
 
-    /// The packages that have a path. It is relative to the `directory` of the lockfile.
-    fn local_packages(self, lock: &Table, directory: &Path, project: &Path) -> Vec<LocalPackage> {
+    /// Adds the packages that have a path. It is relative to the `directory` of the lockfile.
+    fn add_local_packages(
+        self,
+        lock: &Table,
+        directory: &Path,
+        project: &Path,
+        requirements: &mut Requirements,
+    ) {
         let list = match self {
             LockFormat::Uv => "package",
             LockFormat::Pylock => "packages",
@@ -69,11 +84,18 @@ impl LockFormat {
             .into_iter()
             .flatten();
 
-        let mut local = Vec::new();
-        for location in packages.filter_map(|package| self.location(package)) {
+        for package in packages {
+            let Some(location) = self.location(package) else {
+                continue;
+            };
             let path = without_dots(&directory.join(location.path));
-            // Skip a missing package. If it is needed, the installer reports the error.
+            // Only the installer knows whether a missing package is needed.
             if !path.exists() {
+                let name = package.get("name").and_then(Value::as_str);
+                requirements.missing.push(MissingPackage {
+                    name: name.unwrap_or_default().to_owned(),
+                    path: location.path.to_owned(),
+                });
                 continue;
             }
             let link = match path.strip_prefix(project) {
@@ -81,9 +103,8 @@ impl LockFormat {
                 Ok(relative) => Some(PackageLink::Relative(relative.to_owned())),
                 Err(_) => Some(PackageLink::Absolute),
             };
-            local.push(LocalPackage { path, link });
+            requirements.local.push(LocalPackage { path, link });
         }
-        local
     }
 
     /// Returns None for a package that does not come from a local path.

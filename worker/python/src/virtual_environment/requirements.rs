@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use dagmar_storage::package_files::{self, INCLUDES_MAX, LIST_BYTES_MAX};
 
 use super::local::LocalPackage;
-use super::lockfile::LockFormat;
+use super::lockfile::{LockFormat, MissingPackage};
 use super::read_text;
 use super::script::Script;
 
@@ -25,6 +25,7 @@ pub struct Requirements {
     pub script: Option<Script>,
     /// The packages that have a path.
     pub local: Vec<LocalPackage>,
+    pub missing: Vec<MissingPackage>,
 }
 
 impl Requirements {
