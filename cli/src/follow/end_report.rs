@@ -53,7 +53,7 @@ pub(super) fn report_end(
         warn_about_python(session, run);
         warn_about_changed_files(session, &completion);
     } else {
-        print_advice(session, &completion, has_listed_failures)?;
+        print_advice(session, &completion, options, has_listed_failures)?;
     }
 
     let exit = Exit::from_run_status(summary.status);
@@ -146,6 +146,7 @@ fn print_result(
 fn print_advice(
     session: &Session,
     completion: &CompletedRun,
+    options: FollowOptions<'_>,
     has_listed_failures: bool,
 ) -> Result<(), Error> {
     let summary = &completion.summary;
@@ -187,6 +188,9 @@ fn print_advice(
     let retry = retry_hint(run, summary.status, failures.first_unknown_step());
     if has_listed_failures {
         failures.keep_first_items();
+    }
+    if options.has_output {
+        failures.keep_error_lines();
     }
     let failure_lines = failures.lines(run.as_str(), &session.err);
     let has_failures = !failure_lines.is_empty();

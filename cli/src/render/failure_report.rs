@@ -37,6 +37,7 @@ pub struct Failures {
     caught_count: u64,
     /// Whether those steps are instead listed like any other.
     includes_caught: bool,
+    is_output_shown: bool,
     /// The first warning, with the name of its step.
     first_warning: Option<String>,
     /// The first map that has succeeded although items failed.
@@ -161,6 +162,11 @@ impl Failures {
         }
     }
 
+    /// Keeps only the error of each step, for a user who has just seen its whole output.
+    pub fn keep_error_lines(&mut self) {
+        self.is_output_shown = true;
+    }
+
     /// Renders the report; empty if there is nothing to say. `run` is the reference for hints.
     pub fn lines(mut self, run: &str, screen: &Screen) -> Vec<String> {
         if let Some(failure) = self.finder.finish() {
@@ -187,7 +193,7 @@ impl Failures {
         let outputs: Vec<Vec<WrappedLine>> = self
             .shown
             .iter()
-            .map(|step| last_lines(&step.node, screen))
+            .map(|step| last_lines(&step.node, self.is_output_shown, screen))
             .collect();
         lines.push(String::new());
         for ((failure, output), share) in self.shown.iter().zip(&outputs).zip(shares(&outputs)) {
@@ -312,14 +318,16 @@ fn attempt_details(last: &AttemptRecord) -> String {
     details.join(", ")
 }
 
-fn last_lines(node: &NodeRecord, screen: &Screen) -> Vec<WrappedLine> {
+fn last_lines(node: &NodeRecord, is_output_shown: bool, screen: &Screen) -> Vec<WrappedLine> {
     let Some(last) = node.attempts.last() else {
         return Vec::new();
     };
-    let written = last
-        .last_lines
-        .lines()
-        .filter(|line| !line.trim().is_empty());
+    let text = if is_output_shown {
+        last.error_line()
+    } else {
+        &last.last_lines
+    };
+    let written = text.lines().filter(|line| !line.trim().is_empty());
     let mut lines: Vec<WrappedLine> = written
         .map(|line| wrapped(&escaped(line.trim_end()), "  | ", screen.width))
         .collect();

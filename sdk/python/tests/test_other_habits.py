@@ -94,6 +94,11 @@ def test_the_advice_for_ray_wait_works(project: Project) -> None:
     assert project.python("flow.py").stdout == "[2, 4, 6]\n"
 
 
+def unwrapped(report: str) -> str:
+    """Joins the lines in which a report quotes the output of a failed step."""
+    return report.replace("\n  | ", " ")
+
+
 def test_a_task_that_asks_for_the_result_of_a_task_is_told_about_dynamic(project: Project) -> None:
     program = """
         import dagmar as dg
@@ -112,7 +117,7 @@ def test_a_task_that_asks_for_the_result_of_a_task_is_told_about_dynamic(project
     project.write("flow.py", program)
     stderr = project.python("flow.py", check=False).stderr
     assert "AttributeError: 'int' object has no attribute 'result'" in stderr
-    assert "give the calling function `@dg.dynamic`" in stderr
+    assert "give the calling function `@dg.dynamic`" in unwrapped(stderr)
 
 
 def test_a_step_that_misses_a_file_is_told_what_travels(project: Project, cluster: str) -> None:
@@ -132,7 +137,7 @@ def test_a_step_that_misses_a_file_is_told_what_travels(project: Project, cluste
     project.write(".gitignore", "data.csv")
     stderr = project.python("flow.py", check=False).stderr
     assert "data.csv\n  if a step reads one of these, pass it as a parameter" in stderr
-    assert "return dg.File(path)" in stderr
+    assert "return dg.File(path)" in unwrapped(stderr)
 
 
 def test_a_variable_that_stays_behind_is_named(project: Project, cluster: str) -> None:

@@ -132,11 +132,34 @@ def test_a_failure_shows_its_exception(sweep: Any) -> None:
     with pytest.raises(dg.RunFailed) as caught:
         sweep.train.run(Cs=[-1, -1], run_id="r")
     assert re.fullmatch(
-        r"(?s)r failed: `fit\[\d\]\.fit` \(exit 1\).*in fit\n.*ValueError: C must not be <b>-1.*",
+        r"r failed: `fit\[\d\]\.fit` \(exit 1\).*\n  ValueError: C must not be <b>-1.*",
         str(caught.value),
     )
-    with pytest.raises(dg.RunFailed):
+    # This prints nothing, so the exception has the traceback.
+    with pytest.raises(dg.RunFailed, match=r"(?s)in fit\n.*ValueError: C must not be"):
         _ = dg.Run("r").result
+
+
+@pytest.mark.parametrize("options", ["", "logs=False", "on={cluster!r}"])
+def test_a_traceback_is_printed_once(project: Project, cluster: str, options: str) -> None:
+    program = f"""
+        import dagmar as dg
+
+        @dg.task
+        def divide() -> float:
+            return 1 / 0
+
+        @dg.pipeline
+        def flow() -> float:
+            return divide()
+
+        if __name__ == "__main__":
+            flow.run({options.format(cluster=cluster)})
+    """
+    project.write("flow.py", program)
+    result = project.python("flow.py", check=False)
+    assert (result.stdout + result.stderr).count("return 1 / 0") == 1
+    assert result.stderr.endswith("ZeroDivisionError: division by zero\n")
 
 
 @pytest.mark.parametrize("is_remote", [False, True])

@@ -51,6 +51,8 @@ struct Attempt<'a> {
     #[serde(skip_serializing_if = "Vec::is_empty")]
     ranks: Vec<Rank<'a>>,
     last_lines: &'a str,
+    #[serde(skip_serializing_if = "str::is_empty")]
+    error_line: &'a str,
     usage: Option<Usage>,
     /// None for a truncated log too, because its range is unknown.
     log: Option<Log>,
@@ -118,6 +120,7 @@ impl<'a> Attempts<'a> {
             worker: &attempt.worker,
             ranks: ranks.collect(),
             last_lines: &attempt.last_lines,
+            error_line: attempt.error_line(),
             usage: attempt.usage.as_ref().map(|usage| Usage {
                 cpu_seconds: usage.cpu_time.0 as f64 / 1e6,
                 peak_memory_bytes: usage.peak_memory,

@@ -130,7 +130,7 @@ fn magnus_keys_come_first_and_in_their_order() {
     assert_eq!(
         keys(attempt),
         "attempt_number start_time end_time duration status message parameters code_snapshot \
-         code_identity worker last_lines usage log granted_index recorded_index"
+         code_identity worker last_lines error_line usage log granted_index recorded_index"
     );
     assert_eq!(attempt["status"], "FAIL");
     assert_eq!(attempt["message"], "exit 1");

@@ -117,6 +117,11 @@ class Node:
         """The end of a failed step's output."""
         return str(self.attempts[-1]["last_lines"]) if self.attempts else ""
 
+    @property
+    def error_line(self) -> str:
+        """The one of the `last_lines` that best describes the error."""
+        return str(self.attempts[-1].get("error_line", "")) if self.attempts else ""
+
     def failures(self) -> list[Node]:
         """The innermost steps because of which this has failed, the most direct cause first."""
         failed = [child for child in self.children if child.status == "failed"]

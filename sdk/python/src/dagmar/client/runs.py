@@ -34,8 +34,8 @@ class RunFailed(Error):
 
     __module__ = "dagmar"
 
-    def __init__(self, run: Run) -> None:
-        super().__init__(run.why())
+    def __init__(self, run: Run, *, is_brief: bool = False) -> None:
+        super().__init__(run._describe(is_brief=is_brief))
         self.run = run
 
 
@@ -251,10 +251,15 @@ class Run:
 
     def why(self) -> str:
         """Summarizes the status of the run, with the steps that failed."""
+        return self._describe(is_brief=False)
+
+    def _describe(self, *, is_brief: bool) -> str:
         outline = self._outline()
         state = outline.log["state"]
         phrase = _END_PHRASES.get(state, f"is {state.replace('_', ' ')}")
-        failures = steps.describe_failures(outline.root) if state != "succeeded" else ""
+        failures = ""
+        if state != "succeeded":
+            failures = steps.describe_failures(outline.root, is_brief=is_brief)
         return printable(f"{self.id} {phrase}{failures}")
 
     def __repr__(self) -> str:
@@ -269,8 +274,11 @@ class Run:
     def _target(self) -> Target:
         return self._location
 
-    def _finish(self, response: Response) -> Run:
-        """Takes the response of a command that has waited for the run. Raises if it has failed."""
+    def _finish(self, response: Response, *, has_printed: bool = True) -> Run:
+        """Takes the response of a command that has waited for the run. Raises if it has failed.
+
+        If the command `has_printed` the output of the failed step, the exception omits it.
+        """
         outline = self._remember(response.body)
         if response.code == 0:
             return self
@@ -280,7 +288,7 @@ class Run:
                 # `add_note` needs Python 3.11.
                 vars(error).setdefault("__notes__", []).append(note)
                 raise error
-        raise RunFailed(self)
+        raise RunFailed(self, is_brief=has_printed)
 
     def _wait_silently(self) -> None:
         self._remember(self._follow(["--quiet"], logs=False).body)
@@ -348,7 +356,7 @@ class ExportedWorkflow(Run):
     def _target(self) -> Target:
         raise Error(f"no run was started: {self.file} was exported for another engine")
 
-    def _finish(self, response: Response) -> Run:
+    def _finish(self, response: Response, *, has_printed: bool = True) -> Run:
         return self
 
 

@@ -214,14 +214,15 @@ def stored_result(node: Node) -> Any:
     return returned[0] if len(returned) == 1 else values.expression("tuple", *returned)
 
 
-def describe_failures(node: Node) -> str:
+def describe_failures(node: Node, *, is_brief: bool = False) -> str:
     """The steps because of which a node has failed, and the last output of the first one."""
     failures = node.failures()
     if not failures:
         return ""
     names = [f"`{it.path}`" + (f" ({it.message})" if it.message else "") for it in failures[:3]]
     more = f" and {len(failures) - 3} more" if len(failures) > 3 else ""
-    output = "".join(f"\n  {line}" for line in failures[0].last_lines.splitlines())
+    text = failures[0].error_line if is_brief else failures[0].last_lines
+    output = "".join(f"\n  {line}" for line in text.splitlines())
     return f": {', '.join(names)}{more}{output}"
 
 

@@ -114,7 +114,7 @@ def stream(program: Program, options: RunOptions, with_source: bool) -> AsyncIte
     stdin = _parameters_line(program) + _with_imports(program.document)
 
     def finish(response: Response) -> None:
-        _run_of(target, response, program, None)._finish(response)
+        _run_of(target, response, program, None)._finish(response, has_printed=False)
 
     return events.stream(command, stdin, finish, with_source, program.globals)
 

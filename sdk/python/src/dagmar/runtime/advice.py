@@ -12,8 +12,8 @@ def for_failure(error: BaseException) -> str:
     if isinstance(error, FileNotFoundError) and "DAGMAR_ON_CLUSTER" in os.environ:
         return (
             "on a cluster, a step has only the files of the project that Git does not ignore."
-            " Take other data as a parameter of the pipeline with the type `dg.File` or `dg.Dir`,"
-            " and pass on what a task writes with `return dg.File(path)`"
+            " Pass other data as a `dg.File` or `dg.Dir` parameter, and what a task writes with"
+            " `return dg.File(path)`"
         )
     asks_for_result = isinstance(error, AttributeError) and getattr(error, "name", "") == "result"
     if asks_for_result and PlainCall.has_happened():
