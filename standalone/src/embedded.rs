@@ -45,13 +45,14 @@ use dagmar_worker_local::pool_locks;
 use dagmar_worker_logs::segments::LogStore;
 use dagmar_worker_stages::{Stages, StorageSettings};
 use dagmar_worker_task::python::shared_library_dir;
+use dagmar_worker_task::variables::PINNED_MODULES;
 
 use super::corruption;
 use super::live_directory::{self, LOG};
 use crate::exported::ExportStore;
 use crate::project::{CATALOG, MUTEXES, lock_directories};
 use crate::races::CoordinatorSteps;
-use crate::{interrupted, python_path};
+use crate::{interrupted, pinned_modules, python_path};
 
 /// How long the end of a run waits for a notifier that does not respond.
 const ALERT_FLUSH_TIMEOUT: Duration = Duration::from_secs(10);
@@ -375,9 +376,18 @@ fn executor_config(settings: &EmbeddedConfig, mutexes: &Path) -> ExecutorConfig 
         crate::python_environments::activate(&mut config, &settings.directory);
     }
 
+    // A run that a step has started must not inherit the modules of that step's run.
+    config
+        .environment
+        .retain(|(name, _)| name != PINNED_MODULES);
     // The step of an exported run has no shell around it, and keeps the variables of its container.
     if settings.share.is_none() {
         config.pass_env.withhold_shell(&config.environment);
+    }
+    let copies = settings.directory.join(pinned_modules::DIRECTORY);
+    if copies.is_dir() {
+        let variable = (PINNED_MODULES.into(), copies.into());
+        config.environment.push(variable);
     }
     if settings.working_tree.is_some() {
         crate::fresh_directory::hide_outer_repository(&mut config, &settings.directory);

@@ -430,7 +430,7 @@ impl ForegroundRun for LocalRun {
             ..
         } = *self;
         drop(sync);
-        let checked = code_watch.map_or(Ok(()), CodeWatch::finish);
+        let checked = code_watch.map_or(Ok(()), |watch| watch.finish(&engine.runs(), live.run()));
         let archived = checked
             .and_then(|()| engine.runs().run_log(live.run()))
             .and_then(|run_log| {

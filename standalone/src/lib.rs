@@ -29,6 +29,7 @@ mod live_directory;
 mod logs;
 pub mod nested_runs;
 mod overwrite_checks;
+mod pinned_modules;
 mod pool_observer;
 mod pools;
 mod power_loss;

@@ -2,6 +2,9 @@
 //! can edit files at any time. Each `resume` takes a new snapshot, and a thread compares the
 //! working tree with the snapshot while steps run.
 //!
+//! An edit of a [pinned module](crate::pinned_modules) does not reach Python steps. It is recorded
+//! only if another kind of step may have seen it.
+//!
 //! The context in a run's log is immutable. What is learned later is kept in the live directory,
 //! and replaces that part of the context in run logs and in the archive.
 
@@ -11,12 +14,14 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, bounded};
+use dagmar_api::steps::{TaskIndex, for_each_step};
 use dagmar_api::{RunAccess as _, RunLog};
 use dagmar_common::context::{CodeIdentity, ProjectEdit, ReplacedSnapshot, RunContext};
 use dagmar_common::error::Error;
 use dagmar_common::graph;
 use dagmar_common::ids::{Digest, RunId};
 use dagmar_common::time::WallTime;
+use dagmar_coordinator_engine::live_runs::LiveRuns;
 use dagmar_daemon::{clock, spawn_thread};
 use dagmar_record::{RunStatus, Submission};
 use dagmar_storage::{code_snapshot, files};
@@ -27,7 +32,7 @@ use dagmar_submission::in_place_snapshot;
 use crate::code_files::CodeFiles;
 use crate::foreground::FirstCommand;
 use crate::live_directory::LiveRun;
-use crate::{StandaloneBackend, interrupted};
+use crate::{StandaloneBackend, interrupted, pinned_modules};
 
 /// File in the live directory with a checksum, followed by the updated context.
 const CONTEXT_FILE: &str = "code";
@@ -58,6 +63,9 @@ impl RecordedCode {
             let submission = &launch.submission;
             let context = submission.context.clone();
             let graph = submission.graph.clone();
+            if runs_in_working_tree(&context) {
+                pinned_modules::write_copies(backend, live.dir(), &context)?;
+            }
             return Ok(Some(RecordedCode { context, graph }));
         }
 
@@ -76,9 +84,14 @@ impl RecordedCode {
         }
         if runs_in_working_tree(&code.context) {
             apply(live.dir(), &mut code.context)?;
-            check_interrupted(backend, live.run(), &code.graph, &mut code.context);
+            let has_pinned_edits =
+                check_interrupted(backend, live.run(), &code.graph, &mut code.context);
             if continues {
-                replace_snapshot(backend, &code.graph, &mut code.context)?;
+                // A new snapshot would have other modules than the steps go on to import.
+                if !has_pinned_edits {
+                    replace_snapshot(backend, &code.graph, &mut code.context)?;
+                }
+                pinned_modules::write_copies(backend, live.dir(), &code.context)?;
             }
             let saved = save(live.dir(), &code.context);
             // The submission lock has protected the new snapshot from garbage collection. From now
@@ -133,6 +146,9 @@ fn poll(shared: &Mutex<Option<Checker>>, stopped: &Receiver<()>, notices: &Sende
         if let Some(names) = list_paths(&checker.edited_code[reported_count..]) {
             // Sending fails if nobody follows the run.
             let _ = notices.send(format!("{names} changed; steps use the files on disk"));
+        }
+        if let Some(notice) = checker.take_pinned_notice() {
+            let _ = notices.send(notice);
         }
 
         // Check often while the run is young, and back off so that checks take at most 2% of the
@@ -203,11 +219,17 @@ pub struct CodeWatch {
 
 impl CodeWatch {
     /// Checks for the last time, when all attempts have ended.
-    pub fn finish(self) -> Result<(), Error> {
+    pub fn finish(self, runs: &LiveRuns, run: &RunId) -> Result<(), Error> {
         let Some(mut checker) = self.take_checker() else {
             return Ok(());
         };
         checker.check();
+        if let Some(notice) = checker.take_pinned_notice() {
+            checker.backend.notices.info(notice);
+        }
+        if !checker.pinned_edits.is_empty() {
+            checker.record_pinned_edits(runs.run_log(run)?)?;
+        }
         if let Some(names) = list_paths(&checker.edited_code) {
             checker.backend.notices.warn(format!(
                 "{names} changed during the run, so steps may have run other code than was recorded"
@@ -248,6 +270,16 @@ struct Checker {
     is_context_saved: bool,
     /// The changed code that no step declares as its output.
     edited_code: Vec<PathBuf>,
+    /// The changed pinned modules, oldest first, which are not in the context.
+    pinned_edits: Vec<PinnedEdit>,
+    /// How many of them the user has been told about.
+    reported_pinned_edits: usize,
+}
+
+struct PinnedEdit {
+    path: PathBuf,
+    /// The last time at which the file was known to match the snapshot.
+    since: WallTime,
 }
 
 struct WatchedFiles {
@@ -288,6 +320,8 @@ impl Checker {
             verified_at: saved.map_or(since, |saved| saved.max(since)),
             is_context_saved: true,
             edited_code: Vec::new(),
+            pinned_edits: Vec::new(),
+            reported_pinned_edits: 0,
         })
     }
 
@@ -318,14 +352,26 @@ impl Checker {
         self.load_files();
         let Some(watched) = &mut self.watched else {
             add_unknown_edits(&mut self.context, Some(self.verified_at));
-            self.doubt_commit("the snapshot cannot be read");
+            self.doubt_commit("the snapshot cannot be read", self.verified_at);
             return;
         };
 
         // Read the clock first: a file may change after the scan has passed it.
         let now = clock::wall();
-        let files = watched.baseline.take_changed_files();
-        for path in &files {
+        let mut files = watched.baseline.take_changed_files();
+        let since = self.verified_at;
+        for path in files.extract_if(.., |path| self.context.pins(path)) {
+            self.pinned_edits.push(PinnedEdit { path, since });
+        }
+        self.record_edits(&files, since);
+        self.verified_at = now;
+    }
+
+    fn record_edits(&mut self, files: &[PathBuf], since: WallTime) {
+        let Some(watched) = &self.watched else {
+            return;
+        };
+        for path in files {
             let is_code = watched.code.contains(path);
             let is_output = watched.outputs.contains(path);
             if is_output && !is_code {
@@ -334,7 +380,7 @@ impl Checker {
             let is_new = self.context.add_edit(ProjectEdit {
                 path: path.to_string_lossy().into_owned(),
                 is_code,
-                since: Some(self.verified_at),
+                since: Some(since),
                 until: None,
             });
             if is_new {
@@ -345,20 +391,51 @@ impl Checker {
             }
         }
 
-        if let Some(changes) = watched.baseline.changes(&files, &watched.outputs) {
-            self.doubt_commit(&format!("{changes} changed during the run"));
+        if let Some(changes) = watched.baseline.changes(files, &watched.outputs) {
+            self.doubt_commit(&format!("{changes} changed during the run"), since);
         }
-        self.verified_at = now;
     }
 
-    /// Records that the git commit no longer describes the code, from `verified_at` on. Only the
-    /// first doubt is recorded.
-    fn doubt_commit(&mut self, doubt: &str) {
+    fn take_pinned_notice(&mut self) -> Option<String> {
+        let unreported = &self.pinned_edits[self.reported_pinned_edits..];
+        self.reported_pinned_edits = self.pinned_edits.len();
+        let names = list_paths(unreported.iter().map(|edit| &edit.path))?;
+        Some(format!(
+            "{names} changed; Python steps keep the version with which this run started"
+        ))
+    }
+
+    /// Records the edits of pinned modules that a step which reads the disk may have seen. Only the
+    /// log of the ended run tells, since a dynamic function can add such steps.
+    fn record_pinned_edits(&mut self, run_log: RunLog) -> Result<(), Error> {
+        let graph = run_log.decode_graph()?;
+        let tasks = TaskIndex::new(&graph);
+        let mut last_read = WallTime(0);
+        for_each_step(run_log.entries, |step| {
+            if let Some(attempt) = step.attempts.last()
+                && let Some(task) = tasks.get(&step.path)
+                && !task.gets_pinned_modules()
+            {
+                last_read = last_read.max(attempt.started_at.plus(attempt.duration));
+            }
+            Ok(())
+        })?;
+
+        for PinnedEdit { path, since } in std::mem::take(&mut self.pinned_edits) {
+            if since < last_read {
+                self.record_edits(&[path], since);
+            }
+        }
+        Ok(())
+    }
+
+    /// Records that the git commit no longer describes the code. Only the first doubt is recorded.
+    fn doubt_commit(&mut self, doubt: &str, since: WallTime) {
         if self.is_commit_doubted {
             return;
         }
         let mut identity = CodeIdentity {
-            since: self.verified_at,
+            since,
             is_change: true,
             ..self.identity.clone()
         };
@@ -379,6 +456,10 @@ impl Checker {
     fn check_and_save(&mut self) -> Result<(), Error> {
         self.check();
         self.save_changes()?;
+        // The next owner of the run finds these edits again, and must know how old they can be.
+        if !self.pinned_edits.is_empty() {
+            return Ok(());
+        }
         files::replace_unsynced(
             &self.live_dir.join(VERIFIED_FILE),
             self.verified_at.0.to_string().as_bytes(),
@@ -398,18 +479,21 @@ fn add_unknown_edits(context: &mut RunContext, since: Option<WallTime>) {
     }
 }
 
-/// Makes up for the last check of an owner that has died.
+/// Makes up for the last check of an owner that has died. Returns whether a pinned module has
+/// changed.
 pub fn check_interrupted(
     backend: &StandaloneBackend,
     run: &RunId,
     graph: &Bytes,
     context: &mut RunContext,
-) {
+) -> bool {
     let live_dir = backend.project.live_dir(run);
-    if let Some(mut checker) = Checker::new(backend, &live_dir, graph.clone(), context.clone()) {
-        checker.check();
-        *context = checker.context;
-    }
+    let Some(mut checker) = Checker::new(backend, &live_dir, graph.clone(), context.clone()) else {
+        return false;
+    };
+    checker.check();
+    *context = checker.context;
+    !checker.pinned_edits.is_empty()
 }
 
 fn save(live_dir: &Path, context: &RunContext) -> Result<(), Error> {

@@ -61,6 +61,8 @@ def allowed(mode: Mode) -> dict[str, list[str]]:
         "Thread counts": [],
         "Streams and processes": ["variable PYTHONUNBUFFERED", "std* buffering"],
         "Functions": _FUNCTION if mode.is_function else [],
+        # The probe runs in a YAML pipeline, which pins nothing.
+        "Pinned modules": [],
         "Warm starts": _WARM + preloaded if mode.warm else [],
         "`reuse` and class tasks": ["private descriptor *"] if mode.is_resident else [],
         "Traced and cached steps": traced if mode.is_traced else [],

@@ -9,6 +9,7 @@ mod scalars;
 mod trigger;
 
 use std::fmt;
+use std::path::Path;
 
 use bincode::de::Decoder;
 use bincode::enc::Encoder;
@@ -116,6 +117,9 @@ impl RunContext {
         require("jobs", self.jobs != Some(0))?;
         require("references", self.references.len() <= REFERENCES_MAX)?;
         require("base_dir", project_path::is_directory(&self.base_dir))?;
+        for module in &self.pinned_modules {
+            require("pinned_modules", project_path::is_directory(module))?;
+        }
         if let Some(forced) = &self.forced_steps {
             require("forced_steps", forced.names.len() <= FORCED_STEPS_MAX)?;
         }
@@ -320,6 +324,13 @@ impl RunContext {
         self.code_identities
             .iter()
             .rfind(|identity| identity.snapshot == snapshot && !identity.is_change)
+    }
+
+    /// Whether a file, relative to the project, is one of the `pinned_modules`.
+    pub fn pins(&self, path: &Path) -> bool {
+        self.pinned_modules
+            .iter()
+            .any(|name| path == Path::new(name))
     }
 
     /// Forgets the snapshots and their commits, for a run that gets other code.

@@ -102,6 +102,13 @@ impl Task {
         }
     }
 
+    /// Whether the task imports the pinned modules of a local run, whatever their files hold. An
+    /// executor plugin may start it where it cannot reach them.
+    pub fn gets_pinned_modules(&self) -> bool {
+        let is_python = self.conversion().is_some();
+        is_python && self.environment.executor.is_none()
+    }
+
     /// Whether the files that the task reads and writes are recorded.
     pub fn is_traced(&self) -> bool {
         self.trace || self.cache.is_some()

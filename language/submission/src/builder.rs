@@ -95,8 +95,12 @@ impl<'a> SubmissionBuilder<'a> {
     }
 
     pub fn compile(&self, source: &PipelineSource) -> Result<CompiledPipeline, Diagnostics> {
+        let document = source.text.as_deref().unwrap_or_default();
         if let Some(worker) = self.service.local_worker() {
-            return source.compile_for(Some(worker.capacity(self.options.jobs)));
+            let mut pipeline = source.compile_for(Some(worker.capacity(self.options.jobs)))?;
+            pipeline.context.pinned_modules =
+                python_packages::project_modules(document, self.project.root());
+            return Ok(pipeline);
         }
 
         let file = source.recorded_file();
@@ -104,8 +108,7 @@ impl<'a> SubmissionBuilder<'a> {
             Some(packages) => self.compile_with_packages(source.clone(), &packages)?,
             None => source.compile()?,
         };
-        let document = source.text.as_deref();
-        pipeline.context.client_python = document.and_then(python_packages::imported_by);
+        pipeline.context.client_python = python_packages::imported_by(document);
         Ok(pipeline)
     }
 

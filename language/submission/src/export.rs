@@ -22,6 +22,7 @@ impl SubmissionBuilder<'_> {
         submission.context.export_time = Some(clock::wall());
         // The names of the shell's variables must not leave this machine, as with a cluster.
         submission.context.shell_variables.clear();
+        submission.context.pinned_modules.clear();
         Ok(submission)
     }
 }

@@ -22,6 +22,9 @@ use crate::uv_workspace;
 
 const PYTHON_VERSION_FILE: &str = ".python-version";
 
+/// The context of a run must have room for their paths.
+const PROJECT_MODULES_MAX: usize = 2_000;
+
 /// Starts the last line of a document from `sdk/python/src/dagmar/client/imports.py`.
 const IMPORTS_COMMENT: &str = "# dagmar-imports: ";
 
@@ -92,11 +95,29 @@ pub(crate) fn uv_files(graph: &Graph) -> SortedSet<PathBuf> {
     files
 }
 
+fn imports_report(document: &str) -> Option<Json> {
+    let line = document.lines().next_back()?;
+    serde_json::from_str(line.strip_prefix(IMPORTS_COMMENT)?).ok()
+}
+
+/// The files of the project in `root` that the program of a pipeline document had imported, relative
+/// to `root`.
+pub(crate) fn project_modules(document: &str, root: &Path) -> Vec<String> {
+    let (Some(report), Ok(root)) = (imports_report(document), root.canonicalize()) else {
+        return Vec::new();
+    };
+    let sources = report["sources"].as_array().into_iter().flatten();
+    let modules: SortedSet<&str> = sources
+        .filter_map(|source| Path::new(source.as_str()?).strip_prefix(&root).ok())
+        .filter_map(Path::to_str)
+        .collect();
+    let modules = modules.into_iter().take(PROJECT_MODULES_MAX);
+    modules.map(str::to_owned).collect()
+}
+
 /// The Python that has produced a pipeline document, and the packages that it had imported.
 pub(crate) fn imported_by(document: &str) -> Option<ClientPython> {
-    let line = document.lines().next_back()?;
-    let report: Json = serde_json::from_str(line.strip_prefix(IMPORTS_COMMENT)?).ok()?;
-
+    let report = imports_report(document)?;
     let mut packages = SortedMap::new();
     for (directory, files) in report["modules"].as_object()? {
         let files = files.as_array()?.iter().filter_map(Json::as_str).collect();

@@ -56,7 +56,7 @@ pub(crate) fn current_fingerprints(code: &TracedCode, view: &dyn FileView) -> Fi
     let modules = code.modules.iter().map(|(path, _)| {
         // A missing module gets the default hash, for which no source will be found. The
         // analysis then has to assume that the step can reach every definition.
-        let hash = view.state(path).and_then(|state| state.hash());
+        let hash = view.module(path).and_then(|state| state.hash());
         ImportedModule {
             path: path.as_path(),
             hash: hash.unwrap_or_default(),

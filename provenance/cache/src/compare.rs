@@ -24,6 +24,11 @@ pub trait FileView {
     /// trace can return [`FileState::Credential`].
     fn state(&self, path: &TracedPath) -> Option<FileState>;
 
+    /// The file that a Python step would import from a path.
+    fn module(&self, path: &TracedPath) -> Option<FileState> {
+        self.state(path)
+    }
+
     /// The sorted entries of a directory.
     fn list(&self, path: &TracedPath) -> Option<Vec<EntryName>>;
 
@@ -125,7 +130,10 @@ fn input_changes(input: &Input, view: &dyn FileView, salt: Option<&Salt>) -> Opt
         return listing_changes(listing, path, view);
     }
 
-    let current = view.state(path)?;
+    let current = match observed {
+        Observation::Module(_) => view.module(path)?,
+        _ => view.state(path)?,
+    };
     let is_absent = current == FileState::Absent;
     let is_same = match observed {
         Observation::State(recorded) => recorded.matches(&current, salt)?,

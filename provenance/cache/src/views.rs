@@ -62,6 +62,10 @@ impl FileView for WithoutIgnored<'_> {
         self.view.state(path)
     }
 
+    fn module(&self, path: &TracedPath) -> Option<FileState> {
+        self.view.module(path)
+    }
+
     fn list(&self, path: &TracedPath) -> Option<Vec<EntryName>> {
         let mut names = self.view.list(path)?;
         names.retain(|name| {

@@ -166,6 +166,7 @@ fn context_for_run(template: RunContext, bound: RunContext) -> RunContext {
         snapshot_time: None,
         snapshot_gaps: Vec::new(),
         project_edits: Vec::new(),
+        pinned_modules: Vec::new(),
         fresh_directory: None,
 
         // An exported run is in its first generation, and continues no other run.

@@ -3221,6 +3221,8 @@ export interface components {
             outdatedCheckpoints?: {
                 [key: string]: components["schemas"]["Digest"];
             };
+            /** @description The project's modules that a Python program had imported when it submitted a local run, relative to the project. Python steps import them as they are in the snapshot, even after an edit. */
+            pinnedModules?: string[];
             /** @description Set by the coordinator for a new run, and kept by retries and transfers. It is part of the hash by which databases and buckets tell runs with the same ID apart. */
             uidSeed?: components["schemas"]["Digest"];
             /** @description The steps that run even if the cache has their results. This also applies to retries. */

@@ -15,7 +15,12 @@ use super::access::NamedMount;
 use super::spec::ContainerSpec;
 
 /// Variables that name the trial's files to mount read-only.
-const INPUT_FILES: [&str; 3] = ["DAGMAR_PARAMETERS", "DAGMAR_LISTS", "DAGMAR_FAILURES"];
+const INPUT_FILES: [&str; 4] = [
+    "DAGMAR_PARAMETERS",
+    "DAGMAR_LISTS",
+    "DAGMAR_FAILURES",
+    variables::PINNED_MODULES,
+];
 
 /// The variable that names the trial's output file, which is mounted writable.
 pub const OUTPUT: &str = "DAGMAR_OUTPUT";

@@ -169,6 +169,8 @@ const PACKAGE: &[(&str, &str)] = &package![
     "runtime/staging.py",
     "runtime/startup/__init__.py",
     "runtime/startup/_dagmar_imports.py",
+    "runtime/startup/_dagmar_pinned.py",
+    "runtime/startup/children/sitecustomize.py",
     "runtime/startup/encodings.py",
     "runtime/startup/sitecustomize.py",
     "runtime/step_api.py",

@@ -48,6 +48,10 @@ pub const EDITABLE_ROOT: &str = "DAGMAR_EDITABLE_ROOT";
 /// Set for a step that runs in a copy of the project.
 pub const IN_COPY: &str = "DAGMAR_IN_COPY";
 
+/// In a local run of a Python program: the directory with the copies of its pinned modules. The
+/// worker has this variable itself, so that fork servers inherit it too.
+pub const PINNED_MODULES: &str = "DAGMAR_PINNED_MODULES";
+
 /// Variables that we set for every task, and that are never inherited.
 pub const RESERVED: [&str; 38] = [
     ON_CLUSTER,
@@ -100,7 +104,9 @@ pub fn is_reserved(name: &str) -> bool {
 
 /// Whether a step needs a variable wherever it runs: in a container, too.
 pub fn is_always_passed(name: &str) -> bool {
-    is_reserved(name) || name == PYTHON_UNBUFFERED || thread_counts::is_variable(name.as_bytes())
+    is_reserved(name)
+        || [PYTHON_UNBUFFERED, PINNED_MODULES].contains(&name)
+        || thread_counts::is_variable(name.as_bytes())
 }
 
 /// The names of a task's `env`, of its secrets, and of the variables for its `nodes`.

@@ -46,6 +46,7 @@ pub(crate) fn record_writes(
     if before.is_none() || before == after {
         return Ok(());
     }
+    let pinned: HashSet<&Path> = next.pinned_modules.iter().map(Path::new).collect();
     // The last entry stands for `before`, and lists what steps wrote until `after` replaced it.
     let replaced = next.replaced_snapshots.last_mut();
     let Some(replaced) = replaced.filter(|replaced| !replaced.has_all_writes) else {
@@ -59,6 +60,10 @@ pub(crate) fn record_writes(
     let mut has_all_writes = !attempts.has_lost_attempt;
     let mut bytes = 0;
     for entry in changed_entries(backend, before, after)? {
+        // The retry's program has imported this version, whoever wrote it.
+        if pinned.contains(&*entry.path) {
+            continue;
+        }
         let times = change_times(&tree.root().join(&entry.path));
         if !times.into_iter().any(|time| attempts.contains(time)) {
             continue;

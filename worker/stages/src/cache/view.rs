@@ -12,6 +12,7 @@ use dagmar_common::ids::Digest;
 use dagmar_storage::trace::{EntryName, EntryType, FileState, TracedPath, Write, list_directory};
 use dagmar_storage::tree::{Entry, EntryKind, Tree};
 use dagmar_worker_host::run_as;
+use dagmar_worker_task::variables::PINNED_MODULES;
 
 use super::key::Trial;
 
@@ -20,6 +21,8 @@ use super::key::Trial;
 pub struct StepView<'a> {
     trial: &'a Trial<'a>,
     files: LiveFiles<'a>,
+    /// The copies of the modules that the step imports in place of their files.
+    pinned: Option<LiveFiles<'a>>,
     pub predicted: Option<&'a PredictedFiles>,
 }
 
@@ -37,11 +40,29 @@ impl<'a> StepView<'a> {
             project: trial.project,
             hashes: trial.workspaces.file_hashes(),
         };
+        let mut variables = trial.workspaces.cache.inherited().iter();
+        let pinned = match variables.find(|(name, _)| name == PINNED_MODULES) {
+            Some((_, copies)) if trial.start.task.gets_pinned_modules() => Some(LiveFiles {
+                project: Path::new(copies),
+                ..files
+            }),
+            _ => None,
+        };
         StepView {
             trial,
             files,
+            pinned,
             predicted,
         }
+    }
+
+    /// None unless the path is that of a pinned module.
+    fn pinned_state(&self, path: &TracedPath) -> Option<FileState> {
+        let pinned = self.pinned?;
+        if !path.is_in_project() {
+            return None;
+        }
+        pinned.state(path).filter(|state| state.hash().is_some())
     }
 
     /// Whether a file of the project has more than one name.
@@ -55,7 +76,18 @@ impl FileView for StepView<'_> {
     fn state(&self, path: &TracedPath) -> Option<FileState> {
         let predicted = self.predicted.and_then(|predicted| predicted.state(path));
         let location = self.trial.workspaces.worker_paths().locate(path);
-        predicted.or_else(|| run_as::impersonate(|| self.files.state(&location)))
+        let state = predicted.or_else(|| run_as::impersonate(|| self.files.state(&location)))?;
+
+        // A trace does not tell reading a file from importing it in a child process, and after an
+        // edit of a pinned module the two find different versions.
+        match self.pinned_state(path) {
+            Some(pinned) if pinned.hash() != state.hash() => None,
+            _ => Some(state),
+        }
+    }
+
+    fn module(&self, path: &TracedPath) -> Option<FileState> {
+        self.pinned_state(path).or_else(|| self.state(path))
     }
 
     fn list(&self, path: &TracedPath) -> Option<Vec<EntryName>> {
@@ -89,6 +121,7 @@ impl FileView for StepView<'_> {
         let on_disk = run_as::impersonate(|| self.files.source(path, hash));
         on_disk
             .filter(|source| Digest::of(source) == hash)
+            .or_else(|| self.pinned?.source(path, hash))
             .or_else(|| stored_source(self.trial.workspaces, self.trial.snapshot(), path))
     }
 }

@@ -1,4 +1,5 @@
-"""Reports what this process has imported, so that a run can warn about workers that differ.
+"""Reports what this process has imported: a local run pins those of the project's modules, and a
+run on a cluster warns about workers whose packages differ.
 
 Finding the packages of these modules takes time, so `language/submission/src/python_packages.rs`
 does that, and only for a cluster.
@@ -11,6 +12,8 @@ import os
 import sys
 from types import ModuleType
 
+from dagmar.runtime.startup._dagmar_imports import is_library
+
 #: Steps get these from their worker, or with their arguments.
 _PROVIDED = ("dagmar", "cloudpickle")
 
@@ -20,6 +23,7 @@ def comment(includes_tools: bool) -> str:
     report = {
         "version": sys.version.split()[0],
         "modules": _module_files(),
+        "sources": _own_sources(),
         "includes_tools": includes_tools,
     }
     return f"\n# dagmar-imports: {json.dumps(report)}\n"
@@ -41,6 +45,12 @@ def _module_files() -> dict[str, list[str]]:
         directory, *parts = file.rsplit(os.sep, depth)
         found.setdefault(directory, []).append(os.sep.join(parts))
     return found
+
+
+def _own_sources() -> list[str]:
+    """The real paths of the modules that are not installed."""
+    files = map(_file_of, list(sys.modules.values()))
+    return [os.path.realpath(it) for it in files if it.endswith(".py") and not is_library(it)]
 
 
 def _file_of(module: object) -> str:

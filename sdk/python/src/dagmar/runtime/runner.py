@@ -25,6 +25,7 @@ from dagmar.runtime import (
 )
 from dagmar.runtime.libraries import PACKAGE_DIR
 from dagmar.runtime.parameters import ENVIRONMENT, INPUTS
+from dagmar.runtime.startup import _dagmar_pinned
 
 _LIBRARY_DIR = os.path.dirname(PACKAGE_DIR)
 _SEARCH_PATH_VARIABLE = locations.SEARCH_PATH_VARIABLE.encode()
@@ -85,6 +86,9 @@ def set_up_process(target: str, aliases: str) -> None:
     enter_project()
     if on_project_entered:
         on_project_entered()
+    _dagmar_pinned.install()
+    if python_path := _dagmar_pinned.python_path_for_children():
+        parameters.set_variable(b"PYTHONPATH", os.fsencode(python_path))
     if aliases:
         from dagmar.compat.aliases import install_aliases
 
@@ -146,8 +150,9 @@ def print_failure(error: BaseException) -> None:
     # The default hook prints the exception's own traceback, not its third argument.
     error.__traceback__ = _user_frames(error.__traceback__)
     print_error = sys.excepthook
-    if print_error is sys.__excepthook__ and "dagmar.runtime.by_value" in sys.modules:
-        # The default hook takes source lines from files, which code from a cell does not have.
+    has_other_sources = "dagmar.runtime.by_value" in sys.modules or _dagmar_pinned.has_used_copy
+    if print_error is sys.__excepthook__ and has_other_sources:
+        # The default hook takes lines from files, which have neither cells nor edited modules.
         from traceback import print_exception as print_error
     print_error(type(error), error, error.__traceback__)
     if help_text := advice.for_failure(error):

@@ -7,8 +7,8 @@ import sys
 from collections.abc import Iterable
 from typing import Any
 
-from dagmar.runtime.startup import _dagmar_imports
-from dagmar.runtime.startup._dagmar_imports import announce, read
+from dagmar.runtime.startup import _dagmar_imports, _dagmar_pinned
+from dagmar.runtime.startup._dagmar_imports import announce, announce_module, read
 
 #: A constant, because traced steps have their own fork servers.
 IS_TRACED = os.environ.get("DAGMAR_TRACED") == "1"
@@ -139,13 +139,13 @@ def _announce_own_files() -> None:
 
 
 def _read_module(path: str) -> bytes:
-    from hashlib import sha256
-
     # This lookup is observed, so a missing file is an input.
     real_path = os.path.realpath(path)
-    ignore_next_call()
-    source = read(path)
-    announce(b"module/" + sha256(source).hexdigest().encode() + os.fsencode(real_path))
+    source = _dagmar_pinned.source_if_changed(path)
+    if source is None:
+        ignore_next_call()
+        source = read(path)
+    announce_module(real_path, source)
     _SOURCES[path] = source
     return source
 

@@ -17,6 +17,7 @@ from dagmar.runtime import libraries, runner
 from dagmar.runtime.forkserver import packages
 from dagmar.runtime.forkserver.imports import Imports
 from dagmar.runtime.startup._dagmar_imports import is_library
+from dagmar.runtime.startup._dagmar_pinned import pinned_source
 
 #: The conditions whose blocks do not run during an import.
 _FALSE_CONDITIONS = ("__name__ == '__main__'", "TYPE_CHECKING", "typing.TYPE_CHECKING")
@@ -101,10 +102,13 @@ class _Scanner:
 
     def _parse(self, path: str) -> list[ast.stmt]:
         try:
-            with open(path, "rb") as file:
-                source = file.read()
-            is_in_project = path.startswith(self._project + os.sep)
-            self.found.sources[os.path.relpath(path) if is_in_project else path] = source
+            # A pinned module stays the same as long as the server runs.
+            source = pinned_source(os.path.realpath(path))
+            if source is None:
+                with open(path, "rb") as file:
+                    source = file.read()
+                is_in_project = path.startswith(self._project + os.sep)
+                self.found.sources[os.path.relpath(path) if is_in_project else path] = source
             return ast.parse(source).body
         except (OSError, SyntaxError, ValueError):
             # It is not Python source, or the step is going to report the error.

@@ -1,4 +1,6 @@
-"""Adapts every Python in a traced step to the tracer. Such a step has this on `PYTHONPATH`.
+"""Adapts every Python in a step to the tracer, and to the pinned modules of its run.
+
+A traced step has this on `PYTHONPATH`, and a function with pinned modules has `children` there.
 
 Any program of the step may load these modules, so they need only Python 3.6, import only built-in
 modules, and leave an older Python as it is.

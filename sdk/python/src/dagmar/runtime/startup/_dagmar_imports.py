@@ -31,7 +31,7 @@ _UNCHECKED_HASH, _CHECKED_HASH = b"\1\0\0\0", b"\3\0\0\0"
 
 #: The tracer neither stops nor records a call with this `dir_fd`. The kernel ignores the number if
 #: the path is absolute. `provenance/tracer/src/seccomp_filter.rs` has the same constant.
-_UNOBSERVED = 0x7FFFFFDA
+UNOBSERVED = 0x7FFFFFDA
 #: A path is limited to 4,096 bytes, and a character has up to four.
 _PATH_CHARS_MAX = 1000
 #: As in the module `stat`, which is not built in.
@@ -52,6 +52,13 @@ _last_found = ""
 def announce(message: bytes) -> None:
     """Sends a message to the tracer, if there is one."""
     posix.access(b"/dev/null/dagmar/" + message, posix.F_OK)
+
+
+def announce_module(real_path: str, source: bytes) -> None:
+    """Tells the tracer that this source was imported from a file."""
+    from hashlib import sha256
+
+    announce(b"module/" + sha256(source).hexdigest().encode() + _encode(real_path))
 
 
 def install() -> None:
@@ -154,7 +161,7 @@ def _existing(directory: str, names: "list[str]") -> "Iterator[tuple[str, int]]"
             is_announced = _announce_search(directory, names[index:])
         path = f"{directory}/{name}"
         try:
-            mode = posix.stat(path, dir_fd=_UNOBSERVED if is_announced else None).st_mode
+            mode = posix.stat(path, dir_fd=UNOBSERVED if is_announced else None).st_mode
         except OSError:
             continue
         _last_found = path
@@ -219,7 +226,7 @@ def _announce_mkdir(caller: "FrameType", path: "Any") -> None:
         if not caller.f_locals["parents"]:
             # If this fails, so does the call, and the step can notice that.
             parent = _absolute(posix.fspath(path)).rpartition("/")[0]
-            posix.stat(f"{parent}/", dir_fd=_UNOBSERVED)
+            posix.stat(f"{parent}/", dir_fd=UNOBSERVED)
         _announce_directory(path)
 
 
@@ -423,10 +430,10 @@ def _library_code(path: str) -> "CodeType | None":
     """The bytecode of a file, if it was compiled after the last change of that file."""
     try:
         cache = _absolute(machinery.cache_from_source(path))
-        compiled = posix.stat(cache, dir_fd=_UNOBSERVED)
-        bytecode = read(cache, _UNOBSERVED)
+        compiled = posix.stat(cache, dir_fd=UNOBSERVED)
+        bytecode = read(cache, UNOBSERVED)
         # This lookup makes the source an input, unless the search for the module has done so.
-        source = posix.stat(path, dir_fd=_UNOBSERVED if path == _last_found else None)
+        source = posix.stat(path, dir_fd=UNOBSERVED if path == _last_found else None)
     except OSError:
         return None
     stamp = [
@@ -444,7 +451,7 @@ def _checked_code(loader: "Any", path: str, source: bytes, uses_cache: bool = Tr
     cache, magic = machinery.cache_from_source(path), machinery.MAGIC_NUMBER
     source_hash = _imp.source_hash(int.from_bytes(magic, "little"), source)
     try:
-        bytecode = read(_absolute(cache), _UNOBSERVED)
+        bytecode = read(_absolute(cache), UNOBSERVED)
     except OSError:
         bytecode = b""
     header = magic + _CHECKED_HASH + source_hash
