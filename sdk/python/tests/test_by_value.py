@@ -5,6 +5,8 @@ from __future__ import annotations
 import sys
 import textwrap
 
+import pytest
+
 from harness import Project
 
 #: Runs its arguments as the cells of a notebook.
@@ -160,3 +162,25 @@ def test_the_variable_that_cannot_be_pickled_is_named(project: Project) -> None:
     assert "`db` of type function cannot be pickled" in error
     assert "`query` uses the global variable `con` of type Connection" in error
     assert "create that object inside the function" in error
+
+
+@pytest.mark.parametrize("options", ["", "inline=True"])
+def test_a_failed_run_is_retried_as_its_error_says(project: Project, options: str) -> None:
+    task = "@dg.task\ndef fit():\n    return 1 / {}"
+    failing = f"""
+        try:
+            run = flow.run({options})
+        except Exception as error:
+            message = "\\n".join([str(error), *getattr(error, "__notes__", [])])
+    """
+    output = cells(
+        project,
+        "import dagmar as dg",
+        task.format(0),
+        "@dg.pipeline\ndef flow():\n    return fit()",
+        textwrap.dedent(failing),
+        task.format(4),
+        "exec(message.rpartition('after a fix: ')[2])",
+        "print('result', run.result)",
+    )
+    assert output.endswith("result 0.25\n")

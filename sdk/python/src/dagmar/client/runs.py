@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from datetime import datetime, timedelta
 from functools import partial
@@ -28,6 +29,9 @@ _CONCURRENT_QUERIES = 8
 #: argument is whether to show the output of steps.
 Retry = Callable[["Run", Sequence[str], bool], Response]
 
+#: How the failed runs of a notebook are retried with its current cells, by their places and IDs.
+_FAILED_IN_NOTEBOOK: dict[tuple[Target, str], Retry | None] = {}
+
 
 class RunFailed(Error):
     """The run failed or was cancelled. The attribute `run` has the details."""
@@ -35,7 +39,7 @@ class RunFailed(Error):
     __module__ = "dagmar"
 
     def __init__(self, run: Run, *, is_brief: bool = False) -> None:
-        super().__init__(run._describe(is_brief=is_brief))
+        super().__init__(run._describe(is_brief=is_brief) + run._offer_retry())
         self.run = run
 
 
@@ -46,7 +50,7 @@ class Run:
         self.id = id
         self._location = Target(on, local, namespace)
         self._store = Store(self._location)
-        self._retry: Retry | None = None
+        self._retry = _FAILED_IN_NOTEBOOK.get((self._location, id))
         #: `Program.globals`, until this process has seen the end of the run that it has submitted.
         self._globals: Mapping[str, str] | None = None
         #: What is known about the run and cannot change, because the run has ended.
@@ -200,8 +204,8 @@ class Run:
     ) -> Run:
         """Retries the failed and the changed steps, or the named ones, and everything downstream.
 
-        It uses the current code: that of the files, or in a notebook that of the cells. A run of a
-        notebook that was found by a name or an ID uses its recorded cells, and says so. With
+        It uses the current code: that of the files, or in a notebook that of the cells. A run of
+        another session that was found by a name or an ID uses its recorded cells, and says so. With
         `keep_successful`, changed inputs do not make a successful step run again. `downstream`
         then rebuilds all that depends on the run's partition in deployed pipelines, and waits.
         `rebuild_inputs` adds to that as in `backfill`.
@@ -285,10 +289,22 @@ class Run:
         for step in outline.root.failures()[:1]:
             if error := response.exceptions.get(step.path):
                 note = f"raised by the step `{step.path}` of the run {self.id}"
+                note += self._offer_retry()
                 # `add_note` needs Python 3.11.
                 vars(error).setdefault("__notes__", []).append(note)
                 raise error
         raise RunFailed(self, is_brief=has_printed)
+
+    def _offer_retry(self) -> str:
+        """The advice for a notebook, in which the exception has kept `run` from being assigned."""
+        # Only interactive interpreters define a prompt, including those of IPython.
+        if not hasattr(sys, "ps1"):
+            return ""
+        place = self._location
+        _FAILED_IN_NOTEBOOK[place, self.id] = self._retry
+        options = {"on": place.on, "local": place.local, "namespace": place.namespace}
+        keywords = "".join(f", {name}={value!r}" for name, value in options.items() if value)
+        return f"\nto continue after a fix: run = dg.Run({self.id!r}{keywords}).retry()"
 
     def _wait_silently(self) -> None:
         self._remember(self._follow(["--quiet"], logs=False).body)
