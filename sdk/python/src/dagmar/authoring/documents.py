@@ -67,7 +67,7 @@ def define(
 
 def importable_name(pipeline: PipelineFunction[..., Any]) -> str:
     """The name by which the CLI can load a pipeline from its file, if any."""
-    is_importable = _file_of(pipeline) and locations.find_by_name(pipeline) is pipeline
+    is_importable = _file_of(pipeline) and locations.find_by_name(pipeline) is pipeline._definition
     return pipeline.__qualname__ if is_importable else ""
 
 

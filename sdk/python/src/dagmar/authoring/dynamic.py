@@ -12,12 +12,24 @@ from dagmar.authoring.tasks import Arguments, TaskFunction, check_decorator
 R = TypeVar("R")
 
 if TYPE_CHECKING:
+    from typing import Protocol
+
     from typing_extensions import ParamSpec, Unpack
 
     from dagmar.authoring.graph import Builder
-    from dagmar.authoring.tasks import TaskDecorator
+    from dagmar.client.runs import Run
 
     P = ParamSpec("P")
+
+    class DynamicDecorator(Protocol):
+        @overload
+        def __call__(
+            self, function: Callable[P, Coroutine[Any, Any, R]], /
+        ) -> DynamicFunction[P, R]: ...
+
+        @overload
+        def __call__(self, function: Callable[P, R], /) -> DynamicFunction[P, R]: ...
+
 else:
     P = TypeVar("P")
 
@@ -30,6 +42,12 @@ class DynamicFunction(TaskFunction[P, R]):
         from dagmar.authoring.sections import Expansion
 
         return Expansion(self.function)
+
+    def run(self, /, *args: Any, **kwargs: Any) -> Run:
+        """Runs the function as a pipeline of its own. See `PipelineFunction.run`."""
+        from dagmar.client import launch
+
+        return launch.run_dynamic(self, args, kwargs)
 
     def _call_plain(self, arguments: Arguments, constructor: Arguments | None) -> Any:
         from dagmar.awaiting import plain
@@ -45,15 +63,17 @@ class DynamicFunction(TaskFunction[P, R]):
 @overload
 def dynamic(
     function: Callable[P, Coroutine[Any, Any, R]], /, **options: Unpack[TaskOptions]
-) -> TaskFunction[P, R]: ...
+) -> DynamicFunction[P, R]: ...
 
 
 @overload
-def dynamic(function: Callable[P, R], /, **options: Unpack[TaskOptions]) -> TaskFunction[P, R]: ...
+def dynamic(
+    function: Callable[P, R], /, **options: Unpack[TaskOptions]
+) -> DynamicFunction[P, R]: ...
 
 
 @overload
-def dynamic(**options: Unpack[TaskOptions]) -> TaskDecorator: ...
+def dynamic(**options: Unpack[TaskOptions]) -> DynamicDecorator: ...
 
 
 def dynamic(function: Any = None, /, **options: Unpack[TaskOptions]) -> Any:
@@ -61,7 +81,8 @@ def dynamic(function: Any = None, /, **options: Unpack[TaskOptions]) -> Any:
 
     Its body runs in a step and receives real values, so it can use `if` and `for` on them. The
     tasks that it calls become steps of the run, and return references. `await reference` and
-    `reference.result()` wait for the value, and `reference.cancel()` cancels the call.
+    `reference.result()` wait for the value, and `reference.cancel()` cancels the call. Like a
+    pipeline, it can be started with `.run()`.
 
     The options are those of its own step. If that is lost, it repeats no finished call.
     """

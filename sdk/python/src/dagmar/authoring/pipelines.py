@@ -46,6 +46,11 @@ class PipelineFunction(Decorated, Link, Generic[P, R]):
 
         return signature_of(self.function)
 
+    @property
+    def _definition(self) -> Any:
+        """What the user's module has under the name of this pipeline."""
+        return self
+
     def __call__(self, /, *args: P.args, **kwargs: P.kwargs) -> R:
         tracing.called(self)
         builder = BUILDER.get()

@@ -17,6 +17,7 @@ from dagmar.errors import PipelineError
 
 if TYPE_CHECKING:
     from dagmar.authoring.pipelines import PipelineFunction
+    from dagmar.authoring.tasks import Decorated, TaskFunction
     from dagmar.client.binary import Response
     from dagmar.client.runs import Run
     from dagmar.client.submission import Program, RunOptions
@@ -37,6 +38,28 @@ def run(pipeline: _Pipeline, args: Sequence[Any], kwargs: Mapping[str, Any]) -> 
     return submission.run(call.program(), call.options, redefine=call.redefined)
 
 
+def run_dynamic(
+    function: TaskFunction[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any]
+) -> Run:
+    stop_if_imported()
+    from dagmar.client import single_task
+    from dagmar.client.submission import RunOptions
+
+    declared = single_task.unbound_signature(function)
+    # The parameters of the pipeline have names, but no positions.
+    try:
+        named = declared.bind_partial(*args).arguments
+    except TypeError as error:
+        raise _error(function, "run", f"got {error}") from None
+    for name in named.keys() & kwargs.keys():
+        raise _error(function, "run", f"got multiple values for `{name}`")
+
+    keywords = {**named, **kwargs}
+    options = {*RunOptions.__annotations__, "inline", _OPTIONS_KEYWORD} - {*declared.parameters}
+    given = {*keywords, *kwargs.get("parameters", ())} - options
+    return run(single_task.TaskPipeline(function, given), (), keywords)
+
+
 def submit(pipeline: _Pipeline, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Run:
     stop_if_imported()
     from dagmar.client import submission
@@ -55,13 +78,18 @@ def stream(
     return submission.stream(call.program(), call.options, call.flags["with_source"])
 
 
-def retry(pipeline: _Pipeline, run: Run, args: Sequence[str], logs: bool) -> Response:
+def retry(pipeline: Decorated, run: Run, args: Sequence[str], logs: bool) -> Response:
     """Retries a run of the pipeline that `runs` has found. The engine has its arguments."""
+    from dagmar.authoring import pipelines
     from dagmar.authoring.documents import importable_name
-    from dagmar.client import stored, submission
+    from dagmar.client import single_task, stored, submission
     from dagmar.runtime import global_values
     from dagmar.runtime.values import REFERENCE_KEY
 
+    if not isinstance(pipeline, pipelines.PipelineFunction):
+        # This is a dynamic function.
+        given = stored.visible(run._outline().log["parameters_at_start"])
+        pipeline = single_task.TaskPipeline(pipeline, given)
     pipeline = _latest(pipeline)
     if importable_name(pipeline):
         # The CLI loads it from its file, which is newer than this process.
@@ -191,7 +219,12 @@ class _Call:
 
 def _latest(pipeline: _Pipeline) -> _Pipeline:
     """The pipeline as it is now: a notebook may have run its cell again."""
+    from dagmar.client.single_task import TaskPipeline, is_task
+
     latest = locations.find_by_name(pipeline)
+    if isinstance(pipeline, TaskPipeline):
+        is_new = is_task(latest) and latest.function != pipeline._definition.function
+        return TaskPipeline(latest, pipeline.given) if is_new else pipeline
     if isinstance(latest, type(pipeline)) and latest.function != pipeline.function:
         return latest
     return pipeline
@@ -216,5 +249,5 @@ def _hint(pipeline: _Pipeline, name: str = "", options: Sequence[str] = ()) -> s
     return suggestion(name, [*names, *options]) or listed
 
 
-def _error(pipeline: _Pipeline, method: str, problem: str) -> PipelineError:
+def _error(pipeline: Decorated, method: str, problem: str) -> PipelineError:
     return PipelineError(f"{locations.calling_line()}: `{pipeline.name}.{method}()` {problem}")

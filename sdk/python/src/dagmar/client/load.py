@@ -77,7 +77,7 @@ def _load(request: dict[str, Any]) -> dict[str, Any]:
     if isinstance(found, PipelineFunction):
         return {"name": name, **_define(found, request)}
     if single_task.is_task(found):
-        pipeline = single_task.pipeline_of(found, {*request["parameters"], *request["inherited"]})
+        pipeline = single_task.TaskPipeline(found, {*request["parameters"], *request["inherited"]})
         return {"name": name, "is_task": True, **_define(pipeline, request)}
     if single_task.is_task(type(found)):
         advice = f"dagmar run {file}:{type(found).__name__}    with `-p` for its constructor"

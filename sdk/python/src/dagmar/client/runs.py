@@ -18,6 +18,7 @@ from dagmar.client.stored import LazyValues, Store, decode_name, visible
 from dagmar.errors import Error, printable
 
 if TYPE_CHECKING:
+    from dagmar.authoring.dynamic import DynamicFunction
     from dagmar.authoring.pipelines import PipelineFunction
 
 _END_PHRASES = {"succeeded": "succeeded", "failed": "failed", "cancelled": "was cancelled"}
@@ -437,7 +438,7 @@ class RunList(Sequence[Run]):
 
 
 def runs(
-    pipeline: PipelineFunction[..., Any] | str | None = None,
+    pipeline: PipelineFunction[..., Any] | DynamicFunction[..., Any] | str | None = None,
     *,
     status: str | Sequence[str] = (),
     tag: str = "",

@@ -1,4 +1,7 @@
-"""The pipeline that `dagmar run flow.py:fit` stands for if `fit` is a task."""
+"""The pipeline that `dagmar run flow.py:fit` stands for if `fit` is a task.
+
+`fit.run()` starts it if that is a dynamic function.
+"""
 
 from __future__ import annotations
 
@@ -24,22 +27,31 @@ def is_task(value: object) -> bool:
     return isinstance(value, TaskFunction) or tasks.class_of_task(value) is not None
 
 
-def pipeline_of(task: Any, given: Collection[str]) -> PipelineFunction[..., Any]:
-    """A pipeline that takes the arguments of a task, calls it, and returns its result.
+class TaskPipeline(PipelineFunction[..., Any]):
+    """A pipeline that takes the arguments of a task, calls it, and returns its result."""
 
-    `given` names the parameters for which the run has values.
-    """
-    call = _Call(task)
-    # Steps and errors take their location from this frame, so it gets that of the task.
-    body: Any = lambda **arguments: call(arguments)  # noqa: E731
-    if (code := getattr(inspect.unwrap(call.function), "__code__", None)) is not None:
-        body.__code__ = body.__code__.replace(
-            co_name="<task>", co_filename=code.co_filename, co_firstlineno=code.co_firstlineno
-        )
-    body.__name__ = call.name
-    body.__doc__ = call.docstring
-    body.__signature__ = Signature(call.parameters(given))
-    return PipelineFunction(body, {})
+    def __init__(self, task: Any, given: Collection[str]) -> None:
+        """`given` names the parameters for which the run has values."""
+        call = _Call(task)
+        # Steps and errors take their location from this frame, so it gets that of the task.
+        body: Any = lambda **arguments: call(arguments)  # noqa: E731
+        if (code := getattr(inspect.unwrap(call.function), "__code__", None)) is not None:
+            body.__code__ = body.__code__.replace(
+                co_name="<task>", co_filename=code.co_filename, co_firstlineno=code.co_firstlineno
+            )
+        body.__name__ = call.name
+        body.__doc__ = call.docstring
+        body.__signature__ = Signature(call.parameters(given))
+        super().__init__(body, {})
+
+        # A retry finds the task again by these names.
+        self.__module__ = task.__module__
+        self.__qualname__ = getattr(task, "__qualname__", call.name)
+        self._task, self.given = task, given
+
+    @property
+    def _definition(self) -> Any:
+        return self._task
 
 
 class _Call:
@@ -52,7 +64,7 @@ class _Call:
         self.docstring = inspect.getdoc(described.function)
         self.function = described.function if cls is None else cls.__call__
         self._task = task
-        self._signature = _unbound_signature(described)
+        self._signature = unbound_signature(described)
         self._constructor = None if cls is None else method_signature(cls, "__init__")
 
     def parameters(self, given: Collection[str]) -> list[Parameter]:
@@ -81,7 +93,7 @@ class _Call:
         return _call(instance, self._signature, values, self._constructor.parameters)
 
 
-def _unbound_signature(task: TaskFunction[..., Any]) -> Signature:
+def unbound_signature(task: TaskFunction[..., Any]) -> Signature:
     """What is left to pass after `functools.partial`."""
     signature = steps.call_signature(task)
     args, kwargs = task._bound
