@@ -5,11 +5,12 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import functools
+import inspect
 import random
 import sys
 import textwrap
 import types
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable, Iterator
 from pathlib import Path
 from typing import Any
 from unittest import mock
@@ -64,6 +65,14 @@ def export(name, x) -> dg.File: return dg.File(write(name, world.effect("export"
 @dg.task
 def train(name, path): return world.effect("train", name, Model().fit(int(Path(path).read_text())))
 @dg.task
+def pair(name, x): return (weights := [world.effect("pair", name, x)]), {{"of": [weights]}}
+@dg.task
+def fields(name, x): return {{"a": (it := [world.effect("fields", name, x)]), "b": {{"of": [it]}}}}
+@dg.task
+def update(name, weights, optimizer):
+    optimizer["of"][0][0] += 1
+    return world.effect("update", name, weights[0])
+@dg.task
 def reserve(name): world.effect("reserve", name)
 @dg.task
 def ship(name): world.effect("ship", name)
@@ -95,6 +104,9 @@ STATEMENTS = {
     "path": "path = await prepare(NAME, x + helpers.SIZE)\nx = await train(NAME, path)",
     "file": "x = await train(NAME, export(NAME, x))",
     "gather": "x = sum(await asyncio.gather(*(trial(NAME, x, j) for j in range(2))))",
+    "parts": "a, b = pair(NAME, x)\nx = await update(NAME, a, b)",
+    "awaited parts": "a, b = await pair(NAME, x)\nx = await update(NAME, a, b)",
+    "fields": "a = fields(NAME, x)\nx = await update(NAME, a['a'], a['b'])",
     "charge": "await charge.options(key=NAME)(NAME)",
     "poll": "if not (await poll(NAME) or await poll(NAME)):\n    raise RuntimeError('gave up')",
 }
@@ -159,6 +171,25 @@ class Stopped(BaseException):
     """A cancel or a timeout."""
 
 
+class Parts:
+    """A call that can be unpacked and indexed before it is awaited, and that runs once."""
+
+    def __init__(self, start: Callable[[], Awaitable[Any]]) -> None:
+        self._start = start
+
+    def __await__(self) -> Any:
+        return self._start().__await__()
+
+    def __getitem__(self, key: Any) -> Parts:
+        async def part() -> Any:
+            return (await self)[key]
+
+        return Parts(part)
+
+    def __iter__(self) -> Iterator[Parts]:
+        return iter([self[0], self[1]])
+
+
 class PlainRun:
     """Runs a program with this object in place of the modules `dagmar` and `world`.
 
@@ -210,7 +241,7 @@ class PlainRun:
             return functools.partial(self.task, retry=retry)
 
         async def run(*arguments: Any) -> Any:
-            values = [await it if asyncio.iscoroutine(it) else it for it in arguments]
+            values = [await it if inspect.isawaitable(it) else it for it in arguments]
             for attempt in range(1, retry + 1):
                 if function.__name__ == "main" and attempt > 1:
                     self.last_attempt = [it for it in self.effects if it.startswith("load")]
@@ -228,6 +259,8 @@ class PlainRun:
             self.main_has_returned |= function.__name__ == "report"
             if function.__name__ in ("load", "main", "report"):
                 return asyncio.run(run(*arguments))
+            if function.__name__ in ("pair", "fields"):
+                return Parts(functools.cache(lambda: asyncio.ensure_future(run(*arguments))))
             return run(*arguments)
 
         vars(call)["options"] = lambda **_: call

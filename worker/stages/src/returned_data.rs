@@ -138,6 +138,9 @@ pub struct ReturnedDataWriter<'a> {
     pub listings: RefCell<HashMap<Digest, Option<Tree>>>,
     /// The canonical paths of the files and directories that were stored so far.
     pub stored_paths: RefCell<HashSet<PathBuf>>,
+    /// The pickles that were stored so far, by their canonical paths. Each part of a result names
+    /// the pickle of the objects that it shares with the others.
+    pub stored_objects: RefCell<HashMap<PathBuf, DataRef>>,
 }
 
 impl ReturnedDataWriter<'_> {
@@ -247,16 +250,24 @@ impl ReturnedDataWriter<'_> {
         type_name: String,
     ) -> Result<DataRef, Error> {
         let location = self.locate_sdk_file(name, file)?;
+        if let Some(reference) = self.stored_objects.borrow().get(&location) {
+            return Ok(reference.clone());
+        }
+
         let step = PutSource {
             disposable: self.has_ended.then_some(self.scratch),
             ..self.step
         };
         let content = writer.put_file(&location, &step, Keep::Content)?;
-        Ok(DataRef::Object {
+        let reference = DataRef::Object {
             type_name,
             blob: content.hash,
             size: content.size,
-        })
+        };
+        self.stored_objects
+            .borrow_mut()
+            .insert(location, reference.clone());
+        Ok(reference)
     }
 
     /// Replaces a path, or the paths in a list.

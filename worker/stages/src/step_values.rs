@@ -72,6 +72,7 @@ impl Workspaces {
             allowed: &allowed,
             listings: RefCell::default(),
             stored_paths: RefCell::default(),
+            stored_objects: RefCell::default(),
         };
         let mut writer = OutputWriter::new(self.store()?);
         let stored = data_writer.store_markers(&mut writer, name, value)?;

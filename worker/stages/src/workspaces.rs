@@ -655,6 +655,7 @@ impl Workspaces {
             allowed: &allowed,
             listings: Default::default(),
             stored_paths: Default::default(),
+            stored_objects: Default::default(),
         };
         returner.store(writer, &mut outcome.outputs)?;
         Ok(returner.stored_paths.into_inner())

@@ -83,6 +83,7 @@ const PACKAGE: &[(&str, &str)] = &package![
     "awaiting/function.py",
     "awaiting/futures.py",
     "awaiting/inline.py",
+    "awaiting/loaded_results.py",
     "awaiting/loops.py",
     "awaiting/plain.py",
     "awaiting/process_state.py",

@@ -29,7 +29,7 @@ from dagmar.authoring.references import (
     node_of,
 )
 from dagmar.errors import PipelineError
-from dagmar.runtime import calls, values
+from dagmar.runtime import calls, data, values
 
 _EVALUATE = f"{calls.__name__}:{calls.evaluate.__name__}"
 
@@ -352,6 +352,8 @@ class Builder:
         whole.step.returns.clear()
         names = [self.variables.new(f"{whole.name}__{index}") for index in range(len(parts))]
         outputs = [self.declare_output(whole.step, name) for name in names]
+        for output in outputs:
+            output.whole = whole
         return Expression("tuple", tuple(map(Reference, outputs, parts)))
 
     def encoder(self) -> Inputs:
@@ -382,7 +384,7 @@ class Builder:
         It runs in the environment of the options `like`, or else of a step that it depends on.
         """
         step = self.add_step(name, self.key_entry(like or {}))
-        arguments = self.inputs(step).arguments({"value": value})
+        arguments = self.inputs(step).call_arguments({"value": value})
         producers = [other.keys for other in step.needs.values() if "command_type" in other.keys]
         keys = producers[0] if like is None and producers else self.task_keys(like or {})
         step.keys.update(python_keys(_EVALUATE))
@@ -424,11 +426,34 @@ class Inputs(ReferenceEncoder):
         self.step = step
         #: The variables that were encoded so far, each with its name in the step's `with`.
         self.aliases: dict[str, str] = {}
+        #: The same variables, by those names.
+        self.variables: dict[str, Variable] = {}
 
     def arguments(self, arguments: Mapping[str, Any]) -> dict[str, Any]:
         """The step's `with`."""
         entries = {name: self._entry(name, value) for name, value in arguments.items()}
         return {**entries, **{alias: f"${name}" for name, alias in self.aliases.items()}}
+
+    def call_arguments(self, arguments: Mapping[str, Any], prefix: str = "") -> dict[str, Any]:
+        """The `with` for arguments that Python loads together, and that therefore stay connected.
+
+        `prefix` starts the names of a constructor's arguments.
+        """
+        with self.sharing(arguments.values(), "arguments") as has_shared_constants:
+            entries = self.arguments(arguments)
+
+        nodes = {**{name: node_of(it) for name, it in arguments.items()}, **self.variables}
+        # The names in `with`, by result and then by part.
+        results: dict[object, dict[str, list[str]]] = {}
+        for name, node in nodes.items():
+            if isinstance(node, Variable):
+                parts = results.setdefault(node.whole or node.name, {})
+                parts.setdefault(node.name, []).append(name)
+            elif has_shared_constants:
+                results.setdefault(None, {})[name] = [name]
+
+        repeated = [[*it.values()] for it in results.values() if sum(map(len, it.values())) > 1]
+        return {**entries, prefix + data.RESULTS: repeated} if repeated else entries
 
     def _entry(self, name: str, value: object) -> Any:
         if isinstance(node := node_of(value), Variable):
@@ -447,12 +472,16 @@ class Inputs(ReferenceEncoder):
                 self.step.depend_on(step.scope, step)
             return node.value
         if isinstance(node, Expression) and node.operation == "failed_indices":
-            name = self.alias(self.step.use(node.operands[0]._node))
-            return values.expression(node.operation, name)
+            return values.expression(node.operation, self._use(node.operands[0]._node))
         if isinstance(node, Expression):
             operands = [self.encode(operand, node.operation) for operand in node.operands]
             return values.expression(node.operation, *operands)
-        return values.expression("parameter", self.alias(self.step.use(node)))
+        return values.expression("parameter", self._use(node))
+
+    def _use(self, variable: Variable) -> str:
+        name = self.alias(self.step.use(variable))
+        self.variables[name] = variable
+        return name
 
     def alias(self, variable: str) -> str:
         # A number keeps the step's definition the same when the variable is renamed.

@@ -35,11 +35,12 @@ from dagmar.authoring.references import (
 from dagmar.authoring.signatures import checked, signature_of
 from dagmar.authoring.tasks import Arguments, Decorated, TaskFunction
 from dagmar.errors import PipelineError
-from dagmar.files import Dir
+from dagmar.files import Dir, File
 from dagmar.runtime import attempt
 from dagmar.runtime.values import OPERATIONS
 
 _ALL_FILES = "**"
+_IMMUTABLE_CLASSES = (bool, int, float, str, File, Dir)
 
 
 @dataclass(frozen=True, eq=False)
@@ -369,7 +370,11 @@ def _collected(builder: Builder, name: str, result: Any) -> str | None:
 
 
 def _can_declare_list(items: Reference) -> bool:
-    step = step_of(items)
+    step, node = step_of(items), node_of(items)
+    # Items that are stored one by one would lose their connection to the other parts of a result.
+    is_part = isinstance(node, Variable) and node.whole is not None
+    if is_part and hints.class_of(hints.item(items._hint)) not in _IMMUTABLE_CLASSES:
+        return False
     return hints.class_of(items._hint) is list and step is not None and not step.is_sent
 
 

@@ -59,6 +59,8 @@ class Variable:
     default_type: type | None = None
     #: Whether its step returns it only if another step or the result uses it.
     is_on_demand: bool = False
+    #: If it is an element of a tuple that a function returns, the output that it has replaced.
+    whole: Variable | None = None
 
 
 @dataclass(eq=False)

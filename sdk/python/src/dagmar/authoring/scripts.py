@@ -54,7 +54,9 @@ class _Script:
         options = builder.task_keys(options)
         keys.update({key: options[key] for key in options if key not in _FUNCTION_OPTIONS})
         step = builder.add_step(name, keys, after)
-        step.keys["with"] = builder.inputs(step).arguments(arguments)
+        encoder = builder.inputs(step)
+        is_python = keys.get("command_type") == "notebook"
+        step.keys["with"] = (encoder.call_arguments if is_python else encoder.arguments)(arguments)
         if not isinstance(returns, Mapping):
             returns = dict.fromkeys([returns] if isinstance(returns, str) else returns, Any)
         results, renamed = [], {}

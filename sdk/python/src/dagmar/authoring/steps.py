@@ -141,9 +141,10 @@ def add_task_step(
     check_positions(task.name, [*arguments[0], *arguments[1].values()])
     # A wrapper may look for its arguments in the positions in which they were written.
     positions = len(arguments[0]) if hasattr(task.function, "__wrapped__") else 0
-    inputs = {**_by_name(bound, positions), **constructor_arguments(builder, task), **(extra or {})}
+    named, constructor = _by_name(bound, positions), constructor_arguments(builder, task)
+    hidden = dict(extra or {})
     if callee.command is None:
-        inputs[calls.FUNCTION] = by_value.wrap(function)
+        hidden[calls.FUNCTION] = by_value.wrap(function)
     else:
         builder.check_imported_task(task)
     if builder.functions is not None:
@@ -168,7 +169,13 @@ def add_task_step(
                 f" `{option}` and limit concurrency with `resources` or `max_parallel`"
             )
     step = builder.add_step(task.name, keys, after)
-    step.keys["with"] = builder.inputs(step).arguments(inputs)
+    inputs = builder.inputs(step)
+    # A process keeps the function and the instance, so their entries must not depend on the call's.
+    step.keys["with"] = {
+        **inputs.call_arguments(constructor, calls.CONSTRUCTOR_PREFIX),
+        **inputs.arguments(hidden),
+        **inputs.call_arguments(named),
+    }
     return step
 
 

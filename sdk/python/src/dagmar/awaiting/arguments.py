@@ -96,8 +96,8 @@ class CapturedInputs(Inputs):
                 file.stored()
         return self._files[location]
 
-    def _pickle(self, value: object, name: str, inline_bytes: int) -> Any:
-        encoded = _Object(super()._pickle(value, name, inline_bytes))
+    def _pickle(self, value: object, name: str, inline_bytes: int, view: Any = None) -> Any:
+        encoded = _Object(super()._pickle(value, name, inline_bytes, view))
         if step_channel.can_call():
             encoded.fingerprint = fingerprints.of_object(value, self._identify_link)
         return encoded

@@ -19,6 +19,7 @@ from dagmar.awaiting.builder import FunctionBuilder
 from dagmar.awaiting.call_table import Call, CallTable
 from dagmar.awaiting.definition_cache import DefinitionCache
 from dagmar.awaiting.dispatcher import Dispatcher
+from dagmar.awaiting.loaded_results import LoadedResults
 from dagmar.awaiting.process_state import ProcessState
 from dagmar.errors import Cancelled, PipelineError, StepError
 from dagmar.runtime import cancellation, results, step_channel
@@ -59,6 +60,7 @@ class RunningFunction(FunctionBuilder):
         self._cleanup_steps: set[Step] = set()
         self._cleanup_tasks: set[Task[Any]] = set()
         self.handlers = unwinding.Handlers()
+        self.loaded = LoadedResults()
         #: None in an inline run, whose tasks share this process.
         self._initial_state: ProcessState | None = None
 

@@ -18,6 +18,7 @@ from dagmar.awaiting import loops
 from dagmar.awaiting.arguments import as_plain_json
 from dagmar.awaiting.call_table import Call, CallTable, State
 from dagmar.awaiting.dispatcher import Dispatcher
+from dagmar.awaiting.loaded_results import LoadedResults
 from dagmar.errors import CallFailed, Cancelled, PipelineError
 from dagmar.runtime import cancellation, exceptions, values
 
@@ -33,6 +34,7 @@ class Function(Protocol):
 
     root: Scope
     handlers: Handlers
+    loaded: LoadedResults
 
     @property
     def dispatcher(self) -> Dispatcher: ...
@@ -186,7 +188,7 @@ class CallFuture:
         raise_failure(self._calls())
         dispatcher = self._function.dispatcher
         with dispatcher.fetching():
-            return _Outcome(self._value.load(dispatcher.table))
+            return _Outcome(self._value.load(dispatcher.table, self._function.loaded))
 
 
 def raise_failure(calls: list[Call]) -> None:
@@ -205,22 +207,22 @@ def raise_failure(calls: list[Call]) -> None:
 def _awaited_value(function: Function, reference: Reference) -> _Output | _Expression:
     node = node_of(reference)
     if isinstance(node, Variable) and node.step is not None and node.scope is function.root:
-        return _Output(node.step, node.name)
+        return _Output(node.step, node)
     return _Expression(function.encoder(), reference)
 
 
 class _Output:
     """One whole output of a call, which is what most references stand for."""
 
-    def __init__(self, step: Step, variable: str) -> None:
+    def __init__(self, step: Step, variable: Variable) -> None:
         # This keeps the output from being renamed or split.
         step.has_dependents = True
         self.steps = [step]
         self._variable = variable
 
-    def load(self, table: CallTable) -> Any:
-        output = table.output(self.steps[0], self._variable)
-        return None if output is None else output.load()
+    def load(self, table: CallTable, loaded: LoadedResults) -> Any:
+        value = loaded.load(self._variable, table.output(self.steps[0], self._variable.name))
+        return loaded.keep(self._variable, value)
 
 
 class _Expression:
@@ -233,20 +235,28 @@ class _Expression:
         #: Whether each part of the value is None on its own if its step is skipped.
         self._has_separate_parts = pipeline_result(reference) is not None
 
-    def load(self, table: CallTable) -> Any:
-        source = _Results(table, self._inputs)
+    def load(self, table: CallTable, loaded: LoadedResults) -> Any:
+        source = _Results(table, self._inputs, loaded)
         if source.is_skipped() and not self._has_separate_parts:
             return None
-        return values.decode(self._encoded, source)
+        value = values.decode(self._encoded, source)
+        # The score of each model in a search must not keep all models in memory.
+        if type(value) in values.SCALAR_TYPES:
+            return value
+        is_first = all(loaded.keep(variable, it) is it for variable, it in source.used.items())
+        # Otherwise, another thread has loaded one of the results in the meantime.
+        return value if is_first else self.load(table, loaded)
 
 
 class _Results:
     """The `values.Source` for an expression over the results of calls."""
 
-    def __init__(self, table: CallTable, inputs: Inputs) -> None:
+    def __init__(self, table: CallTable, inputs: Inputs, loaded: LoadedResults) -> None:
         self._table = table
         self._step = inputs.step
-        self._variables = {alias: variable for variable, alias in inputs.aliases.items()}
+        self._variables = inputs.variables
+        self._loaded = loaded
+        self.used: dict[Variable, Any] = {}
 
     def is_skipped(self) -> bool:
         """Whether `dg.when` has skipped a step that the value comes from."""
@@ -254,8 +264,10 @@ class _Results:
         return not all(map(self._table.has_run, sources.values()))
 
     def parameter(self, name: str) -> Any:
-        output = self._output(name)
-        return None if output is None else output.load()
+        variable = self._variables[name]
+        if variable not in self.used:
+            self.used[variable] = self._loaded.load(variable, self._output(name))
+        return self.used[variable]
 
     def stored(self, name: str) -> Any:
         return self._output(name).resolved()
@@ -266,5 +278,5 @@ class _Results:
     pickle = path
 
     def _output(self, alias: str) -> Any:
-        variable = self._variables[alias]
+        variable = self._variables[alias].name
         return self._table.output(self._step.producers[variable], variable)

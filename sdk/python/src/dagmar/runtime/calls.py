@@ -4,6 +4,7 @@ The `with` of a task in a `@pipeline` also has names that start with `_`:
 
 - `_args`: the positional arguments, if they cannot all be passed by name.
 - `_keywords`: the order of the names in `**kwargs`, unless they are sorted.
+- `_results`: which of the others come from the same result (see `data.RESULTS`).
 - `_init_NAME`: the argument `NAME` of a class task's constructor.
 - `_function`: the function or class itself, if it cannot be imported.
 - Any other: a value that an expression in another argument refers to.
@@ -194,9 +195,10 @@ def _bind(function: Any, target: str, prefix: str = "") -> tuple[list[Any], dict
     is_exact = attempt.conversion == attempt.NONE
     declared, positions, has_kwargs = _signature(function, is_exact)
     hints = {} if is_exact else coercion.argument_hints(function)
+    loader = data.Loader(is_argument=True, prefix=prefix)
     args: list[Any] = []
     if is_exact and INPUTS.has(prefix + POSITIONAL):
-        args = data.load(prefix + POSITIONAL, is_argument=True)
+        args = loader.load(prefix + POSITIONAL)
     namespace: Any = getattr(sys.modules.get("argparse"), "Namespace", _NO_DEFAULT)
     kwargs: dict[str, Any] = {}
     remainder = kwargs if has_kwargs else None
@@ -217,7 +219,7 @@ def _bind(function: Any, target: str, prefix: str = "") -> tuple[list[Any], dict
         raise _missing_parameters(missing, target)
 
     for name, parameter, hint, is_positional in available:
-        value = _argument(parameter, hint, target)
+        value = _converted(loader.load(parameter), parameter, hint, target)
         if is_positional:
             args.append(value)
         else:
@@ -228,9 +230,9 @@ def _bind(function: Any, target: str, prefix: str = "") -> tuple[list[Any], dict
             name = parameter.removeprefix(start)
             is_internal = is_exact and (name.startswith("_") or not parameter.startswith(start))
             if name not in bound and not is_internal:
-                remainder[name] = data.load(parameter, is_argument=True)
+                remainder[name] = loader.load(parameter)
         if is_exact and INPUTS.has(prefix + KEYWORD_ORDER):
-            for name in data.load(prefix + KEYWORD_ORDER, is_argument=True):
+            for name in loader.load(prefix + KEYWORD_ORDER):
                 remainder[name] = remainder.pop(name)
     return args, kwargs
 
@@ -284,8 +286,7 @@ def _signature(function: Any, assumes_kwargs: bool) -> tuple[list[_Argument], in
     return declared, positions, any(p.kind is p.VAR_KEYWORD for p in signature)
 
 
-def _argument(name: str, hint: Any, target: str) -> Any:
-    value = data.load(name, is_argument=True)
+def _converted(value: Any, name: str, hint: Any, target: str) -> Any:
     # Only text is converted. Anything else is passed as it was returned, whatever its annotation.
     if hint is Any or name in attempt.current().python_values or data.has_objects(name):
         return value

@@ -24,6 +24,10 @@ _BUSY_DELAY = 0.02
 _LENGTH_BYTES = 4
 _DESCRIPTOR_BYTES = 4
 
+#: The parameter that says which others come from one result. It is a list of results, each a list
+#: of its parts, each a list of the parameters that have this part. Equal bytes could not tell.
+RESULTS = "_results"
+
 #: Handles one reply, and the file that is attached to it.
 Receiver = Callable[[dict[str, Any], Any], Any]
 
@@ -58,21 +62,50 @@ class Request:
 
 def encoder(*, is_result: bool = False) -> values.Encoder:
     """An encoder for the outputs of this step."""
-    return values.Encoder(private_directory("objects"), is_result=is_result)
+    # In a pipeline file, the engine may have to read the JSON, as for a generated section.
+    keeps_identity = attempt.conversion == attempt.NONE
+    directory = private_directory("objects")
+    return values.Encoder(directory, is_result=is_result, keeps_identity=keeps_identity)
+
+
+class Loader:
+    """Loads the parameters for one call, and each stored result among them only once.
+
+    `is_argument` means that the step's function has not started, so that another worker can take
+    the step if this one cannot fetch the data. `prefix` starts the parameters of a constructor.
+    """
+
+    def __init__(self, is_argument: bool, prefix: str = "") -> None:
+        self.is_argument = is_argument
+        #: By the first parameter that has the value.
+        self._values: dict[str, Any] = {}
+        self._first_names: dict[str, str] = {}
+        self._objects: dict[str, values.LoadedObjects] = {}
+        if attempt.conversion == attempt.NONE and INPUTS.has(prefix + RESULTS):
+            for result in INPUTS.get(prefix + RESULTS):
+                loaded: values.LoadedObjects = {}
+                for part in result:
+                    self._first_names.update(dict.fromkeys(part, part[0]))
+                    self._objects.update(dict.fromkeys(part, loaded))
+
+    def load(self, name: str) -> Any:
+        """The parameter `name`, with paths and objects in place of references."""
+        key = self._first_names.get(name, name)
+        if key not in self._values:
+            stored, may_be_encoded = _stored(name)
+            self._values[key] = self.decode(name, stored) if may_be_encoded else stored
+        return self._values[key]
+
+    def decode(self, name: str, stored: Any) -> Any:
+        return values.decode(stored, _WorkerSource(name, stored, self), self._objects.get(name))
 
 
 def load(name: str, is_argument: bool = False) -> Any:
-    """The parameter `name`, with paths and objects in place of references.
-
-    `is_argument` means that the step's function has not started, so that another worker can take
-    the step if this one cannot fetch the data.
-    """
-    stored, may_be_encoded = _stored(name)
-    return decode(name, stored, is_argument) if may_be_encoded else stored
+    return Loader(is_argument).load(name)
 
 
-def decode(name: str, stored: Any, is_argument: bool = False) -> Any:
-    return values.decode(stored, _WorkerSource(name, stored, is_argument))
+def decode(name: str, stored: Any) -> Any:
+    return Loader(is_argument=False).decode(name, stored)
 
 
 def _stored(name: str) -> tuple[Any, bool]:
@@ -90,16 +123,16 @@ def _stored(name: str) -> tuple[Any, bool]:
 class _WorkerSource:
     """The data in one parameter, which is requested at once."""
 
-    def __init__(self, name: str, stored: Any, is_argument: bool) -> None:
-        self._is_argument = is_argument
+    def __init__(self, name: str, stored: Any, loader: Loader) -> None:
+        self._loader = loader
         self._received: dict[str, list[Any]] = {}
         if any(references(stored)):
-            subject = "argument" if is_argument else "parameter"
+            subject = "argument" if loader.is_argument else "parameter"
             for key, item in _provided(stored) or request(subject, name, _receive):
                 self._received.setdefault(key, []).append(item)
 
     def parameter(self, name: str) -> Any:
-        return load(name, self._is_argument)
+        return self._loader.load(name)
 
     def stored(self, name: str) -> Any:
         return _stored(name)[0]

@@ -35,10 +35,12 @@ def execute(path: str, output_path: str, output_tag: str) -> tuple[dict[str, Any
     notebook = _read(path)
     runner = _CellRunner(shell)
     plain, objects = {}, {}
+    loader = data.Loader(is_argument=True)
     for name in data.names():
-        if name.isidentifier() and not keyword.iskeyword(name) and name != OUTPUT_VARIABLES:
+        is_internal = name in (OUTPUT_VARIABLES, data.RESULTS)
+        if name.isidentifier() and not keyword.iskeyword(name) and not is_internal:
             if data.is_encoded(name):
-                objects[name] = data.load(name, is_argument=True)
+                objects[name] = loader.load(name)
             else:
                 plain[name] = INPUTS.get(name)
     cells = notebook["cells"]

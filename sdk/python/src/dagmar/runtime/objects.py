@@ -12,7 +12,7 @@ import struct
 import sys
 from _thread import _local
 from collections.abc import Callable
-from functools import cache
+from functools import cache, partial
 from io import BytesIO, RawIOBase
 from types import FunctionType, ModuleType
 from typing import Any, BinaryIO
@@ -28,6 +28,9 @@ _ALIGNMENT = 64
 _OUT_OF_BAND_BYTES_MIN = 4096
 #: Smaller files are read, because each mapping holds a file descriptor.
 _MAPPED_BYTES_MIN = 1 << 20
+
+#: Nothing can tell such an object from its copy, though it may contain mutable ones.
+_IMMUTABLE_TYPES = frozenset((type(None), bool, int, float, str, bytes, tuple, frozenset))
 
 #: `links` holds those of the pickle that this thread is writing or reading.
 _CURRENT = _local()
@@ -47,8 +50,10 @@ def write(
     in every process, which takes longer. `replace` returns what to write in place of a part of the
     object, or None to write the part itself.
     """
+    if is_stable:
+        replace = _sorting_sets(replace)
     try:
-        return _write_with(_replacing(Pickler, replace), value, file, is_stable)
+        return _write_with(_replacing(Pickler, replace), value, file)
     except OSError:
         raise
     except Exception as error:
@@ -61,7 +66,7 @@ def write(
         file.seek(0)
         file.truncate()
         try:
-            return _write_with(_replacing(pickler, replace), value, file, is_stable)
+            return _write_with(_replacing(pickler, replace), value, file)
         except OSError:
             raise
         except Exception as error:
@@ -81,19 +86,19 @@ def write(
 def _replacing(pickler: Any, replace: Callable[[Any], Any] | None) -> Any:
     if replace is None:
         return pickler
-    return type(pickler.__name__, (pickler,), {"persistent_id": lambda _, part: replace(part)})
+    return type(pickler.__name__, (pickler,), {"persistent_id": staticmethod(replace)})
 
 
 def _can_pickle(pickler: Any, value: object) -> bool:
     with open(os.devnull, "wb") as file:
         try:
-            _write_with(pickler, value, file, is_stable=False)
+            _write_with(pickler, value, file)
         except Exception:
             return False
     return True
 
 
-def _write_with(pickler: Any, value: object, file: BinaryIO, is_stable: bool) -> list[Any]:
+def _write_with(pickler: Any, value: object, file: BinaryIO) -> list[Any]:
     buffers: list[memoryview] = []
 
     def is_in_band(buffer: pickle.PickleBuffer) -> bool:
@@ -103,8 +108,6 @@ def _write_with(pickler: Any, value: object, file: BinaryIO, is_stable: bool) ->
         buffers.append(view)
         return False
 
-    if is_stable:
-        pickler = type(pickler.__name__, (_SortsSets, pickler), {"sets": {}})
     links: list[Any] = []
     _with_links(links, lambda: pickler(file, protocol=5, buffer_callback=is_in_band).dump(value))
     parts = [_PART.pack(0, file.tell())]
@@ -188,6 +191,46 @@ def _with_hook(cls: type, method: str) -> Any:
     return type(cls.__name__, (cls,), {method: lambda self, argument: self.hook(argument)})
 
 
+# Shared objects
+
+
+def shared_by(values: list[Any], link_class: type) -> list[Any]:
+    """The mutable objects that occur in the pickles of more than one of these values."""
+    # These keep the objects alive, because pickling creates some whose `id` could be reused.
+    first_seen: dict[int, tuple[int, Any]] = {}
+    shared: dict[int, Any] = {}
+    # These copy shared columns when they are changed, but no longer do so once they are unpickled.
+    copy_on_write = getattr(sys.modules.get("pandas.core.generic"), "NDFrame", ())
+
+    def visit(index: int, part: Any) -> str | None:
+        if type(part) in _IMMUTABLE_TYPES:
+            return None
+        first_index, _ = first_seen.setdefault(id(part), (index, part))
+        if first_index != index and not isinstance(part, link_class) and not _is_constant(part):
+            shared[id(part)] = part
+        return "not entered" if isinstance(part, copy_on_write) else None
+
+    try:
+        for index, value in enumerate(values):
+            write("", value, _Discarded(), replace=partial(visit, index))
+    except ValueError:
+        # The value is reported under its own name when it is written.
+        return []
+    return list(shared.values())
+
+
+def _is_constant(value: Any) -> bool:
+    """Whether it is one of the objects that even unrelated values have in common."""
+    if is_definition(value) or isinstance(value, getattr(sys.modules.get("numpy"), "dtype", ())):
+        return True
+    return callable(value) and locations.find_by_name(value) is value
+
+
+class _Discarded(BytesIO):
+    def write(self, content: Any) -> int:
+        return 0
+
+
 # Links
 
 
@@ -198,6 +241,11 @@ def reduce_link(link: object) -> tuple[Any, ...] | None:
         return None
     links.append(link)
     return _link, (len(links) - 1,)
+
+
+def link_at(index: int) -> Call:
+    """Is unpickled as this element of the `links` that `parse` gets."""
+    return Call(_link, index)
 
 
 def _link(index: int) -> Any:
@@ -270,16 +318,19 @@ def _exception(cls: type[BaseException], arguments: tuple[Any, ...]) -> BaseExce
     return cls.__new__(cls, *arguments)
 
 
-class _SortsSets:
-    """The order of a set of strings differs from process to process."""
+def _sorting_sets(replace: Callable[[Any], Any] | None) -> Callable[[Any], Any]:
+    """Extends a `replace`. The order of a set of strings differs from process to process."""
+    # What stands for each set, by the identity of the set, which it keeps alive.
+    sets: dict[int, tuple[object, Call]] = {}
 
-    #: What stands for each set, by the identity of the set, which it keeps alive.
-    sets: dict[int, tuple[object, Call]]
-
-    def persistent_id(self, value: Any) -> Call | None:
+    def replace_or_sort(value: Any) -> Any:
+        if replace is not None and (replacement := replace(value)) is not None:
+            return replacement
         if type(value) not in (set, frozenset) or any(type(item) is not str for item in value):
             return None
-        return self.sets.setdefault(id(value), (value, Call(type(value), sorted(value))))[1]
+        return sets.setdefault(id(value), (value, Call(type(value), sorted(value))))[1]
+
+    return replace_or_sort
 
 
 # Reading

@@ -46,7 +46,17 @@ def of_function(function: Any, value: Any, returns: Returns, target: str) -> lis
             f"`{target}` returned {count}, but `returns` declares {len(returns)}: {names}."
             f" {'Return a tuple of that length' if is_exact else advice}"
         )
-    return [record(name, kind, result, target) for (name, kind), result in zip(returns, results)]
+    parts = [(name, kind, result) for (name, kind), result in zip(returns, results)]
+    if len(parts) == 1 or attempt.conversion != attempt.NONE:
+        return [record(name, kind, result, target) for name, kind, result in parts]
+
+    # An item of a map must not depend on the rest of the result, so lists are left out.
+    encoder = data.encoder(is_result=True)
+    with encoder.sharing([result for _, kind, result in parts if kind == "value"], "result"):
+        return [
+            record(name, kind, result, target, encoder if kind == "value" else None)
+            for name, kind, result in parts
+        ]
 
 
 def reducer_kind(name: str, result: object) -> str:
@@ -57,9 +67,12 @@ def reducer_kind(name: str, result: object) -> str:
     return "object" if is_object else "json"
 
 
-def record(name: str, kind: str, value: Any, target: str) -> str:
+def record(
+    name: str, kind: str, value: Any, target: str, encoder: values.Encoder | None = None
+) -> str:
+    encoder = encoder or data.encoder(is_result=True)
     try:
-        line = outputs.record("return", name, encode(name, kind, value, is_result=True))
+        line = outputs.record("return", name, encode(name, kind, value, encoder))
     except ValueError as error:
         raise StepError(f"`{target}` returned a value that cannot be stored: {error}") from None
     if attempt.conversion != attempt.ALL and kind in ("value", "list"):
@@ -67,10 +80,11 @@ def record(name: str, kind: str, value: Any, target: str) -> str:
     return line
 
 
-def encode(name: str, kind: str, value: Any, *, is_result: bool = False) -> Any:
+def encode(name: str, kind: str, value: Any, encoder: values.Encoder | None = None) -> Any:
     """The stored form of a value. A metric is also tracked. Raises `ValueError`."""
+    encoder = encoder or data.encoder()
     if kind == "object":
-        return data.encoder(is_result=is_result).encode_object(value, name)
+        return encoder.encode_object(value, name)
     if kind in PATH_KINDS:
         return outputs.to_json(name, _absolute_paths(name, value))
     if kind == "metric":
@@ -80,8 +94,8 @@ def encode(name: str, kind: str, value: Any, *, is_result: bool = False) -> Any:
     if kind == "json" or attempt.conversion == attempt.ALL:
         return outputs.to_json(name, value)
     if kind == "list" and _has_items(value):
-        return data.encoder(is_result=is_result).encode_items(value, name)
-    return data.encoder(is_result=is_result).encode(value, name)
+        return encoder.encode_items(value, name)
+    return encoder.encode(value, name)
 
 
 def _has_items(value: Any) -> bool:

@@ -102,14 +102,14 @@ class DeliveredValue:
             self._fetch("result_texts", download)
         return download.resolve(self._text)
 
-    def load(self) -> Any:
+    def load(self, loaded: values.LoadedObjects | None = None) -> Any:
         """The decoded value. Its files are copies in the step's scratch directory."""
         if '"dagmar_' not in self._text:
             return self.encoded
         download = _Download()
         if _STORED_DATA in self._text or _STORED_TEXT.search(self._text):
             self._fetch("result_data", download)
-        return values.decode(download.resolve(self._text), download)
+        return values.decode(download.resolve(self._text), download, loaded)
 
     def _fetch(self, subject: str, download: _Download) -> None:
         action = f"fetch `{self._name}`"

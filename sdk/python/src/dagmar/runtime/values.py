@@ -9,6 +9,8 @@ JSON, an object with one of these keys stands for something else:
 - `dagmar_object`: a pickle. This key has its *view*, the closest JSON, for people and for steps in
   other languages. `pickle` has the pickle, in Base64 or as a reference, and `links` has the values
   that were left out of it. A large pickle without a view or links is only a reference.
+  `shared` has the `pickle` and the `links` of the objects that it has in common with other parts
+  of the same result, or with other arguments of the same call.
 - `dagmar_expression`: a value that is computed from parameters. It has the operation, and `of` has
   the operands.
 """
@@ -19,8 +21,8 @@ import operator
 import os
 import re
 import time
-from collections.abc import Callable, Iterator
-from contextlib import suppress
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager, suppress
 from functools import cache, partial, reduce
 from io import BytesIO
 from typing import Any, BinaryIO, Protocol
@@ -46,6 +48,7 @@ _INLINE_BYTES_MAX = 1 << 10
 #: For how long a client keeps a pickle that no pipeline has used again. Uploads take far less.
 _CLIENT_PICKLE_SECONDS = 24 * 3600
 _INFINITY = float("inf")
+SCALAR_TYPES = (type(None), bool, int, float, str, bytes)
 #: Just below the size at which the engine ends a list of failed items (`FAILED_ITEMS_BYTES_MAX`).
 _FAILURES_BYTES_MAX = 1_000_000
 
@@ -168,19 +171,44 @@ class Encoder:
     and is the same for equal values, because it becomes a part of the graph.
 
     `is_result` means that only the worker will read the encoding: the step never decodes it.
+    Without `keeps_identity`, a list or dictionary that occurs twice in JSON becomes two.
     """
 
-    def __init__(self, directory: str, *, is_result: bool = False) -> None:
+    def __init__(
+        self, directory: str, *, is_result: bool = False, keeps_identity: bool = True
+    ) -> None:
         self._directory = directory
         self._is_result = is_result
+        self._keeps_identity = keeps_identity
         self._is_for_worker = directory == attempt.private_directory("objects")
         self._staged: dict[str, Any] = {}
+        self._shared: _SharedObjects | None = None
+
+    @contextmanager
+    def sharing(self, parts: Iterable[object], name: str) -> Iterator[bool]:
+        """Surrounds the encoding of these values, which can then be loaded alone or connected.
+
+        The objects that they have in common go into a pickle of their own. Yields false if there
+        are none.
+        """
+        mutable = [it for it in parts if type(it) not in SCALAR_TYPES and not isinstance(it, Link)]
+        if len(mutable) > 1 and (common := objects.shared_by(mutable, Link)):
+            self._shared = _SharedObjects(common, self._write(common, name, _INLINE_BYTES_MAX))
+        try:
+            yield self._shared is not None
+        finally:
+            self._shared = None
 
     def encode(self, value: object, name: str) -> Any:
         """`name` identifies the value in the `ValueError` for one that cannot be pickled."""
-        if _json_budget(value, _JSON_BYTES_MAX, _JSON_DEPTH_MAX) >= 0:
-            return self._with_links(value)
-        return self._pickle(value, name, _INLINE_BYTES_MAX)
+        if _json_budget(value, _JSON_BYTES_MAX, _JSON_DEPTH_MAX) < 0:
+            return self._pickle(value, name, _INLINE_BYTES_MAX)
+        plain = self._with_links(value)
+        if self._keeps_identity and type(value) in (list, dict):
+            shared_ids = self._shared.stand_ins if self._shared else ()
+            if _has_repeats(value, set(shared_ids)):
+                return self._pickle(value, name, _INLINE_BYTES_MAX, plain)
+        return plain
 
     def encode_object(self, value: object, name: str) -> Any:
         """Encodes a value as a pickle in the catalog, however small and plain it is."""
@@ -207,21 +235,59 @@ class Encoder:
             return {key: self._with_links(item) for key, item in value.items()}
         return value._encode(self) if isinstance(value, Link) else value
 
-    def _pickle(self, value: object, name: str, inline_bytes: int) -> Any:
+    def _pickle(self, value: object, name: str, inline_bytes: int, view: Any = None) -> Any:
         from dagmar.runtime import views
+
+        fields = self._write(value, name, inline_bytes)
+        if view is None:
+            view = views.view(value) if inline_bytes else views.placeholder(value)
+        is_only_file = len(fields) == 1 and not isinstance(fields["pickle"], str)
+        if is_only_file and view == views.placeholder(value):
+            return fields["pickle"]
+        return {OBJECT_KEY: view, **fields}
+
+    def _write(self, value: object, name: str, inline_bytes: int) -> dict[str, Any]:
+        """The `pickle` of a value, and its `links` and `shared` if it has any."""
+        is_stable, shared = not self._is_for_worker, self._shared
+        uses_shared = False
+
+        def stand_in(part: object) -> objects.Call | None:
+            nonlocal uses_shared
+            assert shared is not None
+            found = shared.stand_ins.get(id(part))
+            uses_shared |= found is not None
+            return found
 
         spool: Any = _Spool(self._directory, inline_bytes)
         try:
-            links = objects.write(name, value, spool, is_stable=not self._is_for_worker)
+            replace = stand_in if shared else None
+            links = objects.write(name, value, spool, is_stable=is_stable, replace=replace)
         except BaseException:
             spool.discard()
             raise
-        stored = spool.finish(type(value), is_content_addressed=not self._is_for_worker)
-        view = views.view(value) if inline_bytes else views.placeholder(value)
-        if not links and not isinstance(stored, str) and view == views.placeholder(value):
-            return stored
-        encoded = {OBJECT_KEY: view, "pickle": stored}
-        return {**encoded, "links": [link._encode(self) for link in links]} if links else encoded
+
+        fields: dict[str, Any] = {
+            "pickle": spool.finish(type(value), is_content_addressed=is_stable)
+        }
+        if links:
+            fields["links"] = [link._encode(self) for link in links]
+        if shared and uses_shared:
+            fields["shared"] = shared.encoded
+        return fields
+
+
+class _SharedObjects:
+    """The objects that several values have in common."""
+
+    def __init__(self, members: list[Any], encoded: dict[str, Any]) -> None:
+        self.encoded = encoded
+        #: Keeps their ids from being reused.
+        self._members = members
+        #: By their ids. The decoder puts the objects after a pickle's own links.
+        self.stand_ins = {
+            id(member): objects.link_at(index - len(members))
+            for index, member in enumerate(members)
+        }
 
 
 class Source(Protocol):
@@ -240,23 +306,29 @@ class Source(Protocol):
         """The content of a pickle, which the caller may modify."""
 
 
-def decode(stored: Any, source: Source) -> Any:
-    """The value that `Encoder.encode` has encoded."""
+#: The shared objects that have been loaded for one result, by their pickle.
+LoadedObjects = dict[str, list[Any]]
+
+
+def decode(stored: Any, source: Source, loaded: LoadedObjects | None = None) -> Any:
+    """The value that `Encoder.encode` has encoded.
+
+    Values that are decoded with the same `loaded` share what they shared before.
+    """
     if type(stored) is list:
-        return [decode(item, source) for item in stored]
+        return [decode(item, source, loaded) for item in stored]
     if type(stored) is not dict:
         return stored
     if EXPRESSION_KEY in stored:
-        operation, operands = stored[EXPRESSION_KEY], decode(stored["of"], source)
+        operation, operands = stored[EXPRESSION_KEY], decode(stored["of"], source, loaded)
         if operation == "failed_indices":
             return failed_indices(source.stored(*operands))
         return (source.parameter if operation == "parameter" else OPERATIONS[operation])(*operands)
     if OBJECT_KEY in stored:
-        links = decode(stored.get("links", []), source)
-        return objects.parse(_pickle_content(stored["pickle"], source), links)
+        return _unpickle(stored, source, {} if loaded is None else loaded)
     is_stored = is_reference(stored)
     if not is_stored and PICKLE_KEY not in stored and PATH_KEY not in stored:
-        return {key: decode(item, source) for key, item in stored.items()}
+        return {key: decode(item, source, loaded) for key, item in stored.items()}
     kind = stored[REFERENCE_KEY] if is_stored else stored.get("kind", "object")
     if kind == "object":
         return objects.parse(_pickle_content(stored, source))
@@ -264,6 +336,17 @@ def decode(stored: Any, source: Source) -> Any:
     from dagmar.files import Dir, File
 
     return (Dir if kind == "dir" else File)(source.path(stored) if is_stored else stored[PATH_KEY])
+
+
+def _unpickle(fields: dict[str, Any], source: Source, loaded: LoadedObjects) -> Any:
+    links = decode(fields.get("links", []), source, loaded)
+    if shared := fields.get("shared"):
+        key = repr(shared["pickle"])
+        if key not in loaded:
+            # The threads of a dynamic function may be loading other parts.
+            loaded.setdefault(key, _unpickle(shared, source, loaded))
+        links += loaded[key]
+    return objects.parse(_pickle_content(fields["pickle"], source), links)
 
 
 def _pickle_content(pickle: Any, source: Source) -> memoryview:
@@ -328,6 +411,15 @@ def _json_budget(value: Any, budget: int, depth: int) -> int:
         if (budget := _json_budget(item, budget, depth - 1)) < 0:
             break
     return budget
+
+
+def _has_repeats(container: Any, seen: set[int]) -> bool:
+    """Whether a list or dictionary occurs twice in a value, or has its `id` in `seen`."""
+    if id(container) in seen:
+        return True
+    seen.add(id(container))
+    items = container.values() if type(container) is dict else container
+    return any(_has_repeats(item, seen) for item in items if type(item) in (list, dict))
 
 
 def _is_unicode(text: str) -> bool:

@@ -1,0 +1,91 @@
+"""The parts of one result stay connected in a call, and nothing else is."""
+
+from __future__ import annotations
+
+import importlib
+import json
+import sys
+from collections.abc import Iterator
+from typing import Any
+
+import pandas
+import pytest
+
+from dagmar.runtime import values
+from harness import Project
+
+EXPECTED = {
+    "tuple": 1,
+    "one part": 0,
+    "two calls": 0,
+    "two items": False,
+    "fields": 1,
+    "twice": True,
+    "json tuple": 1,
+    "json fields": 1,
+    "shell": [0],
+    "constants": 1,
+    "mapped lists": [[0, 0], 1],
+    "zip": [[1, 1], [[1, 1]]],
+    "reuse": [1, 1],
+    "class": [[1, 1], [1, 1]],
+    "dynamic": [1, 1],
+    "awaited": [1, 0, 1, True, False, True],
+}
+
+
+@pytest.fixture
+def program(project: Project, monkeypatch: pytest.MonkeyPatch) -> Iterator[Any]:
+    project.copy_fixture("shared_objects.py")
+    monkeypatch.syspath_prepend(project.root)
+    yield importlib.import_module("shared_objects")
+    del sys.modules["shared_objects"]
+
+
+def test_locally_and_from_the_cache(program: Any) -> None:
+    for _ in range(2):
+        assert program.flow.options(cache=True).run().result == EXPECTED
+
+
+def test_inline(program: Any) -> None:
+    assert program.flow.run(inline=True).result == EXPECTED
+
+
+def test_on_a_cluster(program: Any, cluster: str) -> None:
+    assert program.flow.run(on=cluster).result == EXPECTED
+
+
+def test_a_retry_connects_the_parts_that_it_keeps(project: Project, program: Any) -> None:
+    source = project.read("shared_objects.py")
+    project.write("shared_objects.py", source.replace("weights[0] += 1", "weights[0] += typo"))
+    project.dagmar("run", "shared_objects.py:flow", "--run-id", "r", expect=1)
+    project.write("shared_objects.py", source)
+    project.dagmar("retry", "r")
+    assert program.dg.Run("r").result == EXPECTED
+
+
+def test_a_part_has_only_its_own_and_the_shared_objects(project: Project, program: Any) -> None:
+    encoder = values.Encoder(str(project.root))
+    labels = ["a", "b"]
+    parts = [[labels, bytearray(2000)], [labels, bytearray(3000)], program.Model(4000)]
+    alone = encoder.encode(parts[2], "part")
+    with encoder.sharing(parts, "result"):
+        encoded = [encoder.encode(part, "part") for part in parts]
+
+    assert [json.dumps(it).count(values.PICKLE_KEY) for it in encoded] == [1, 1, 1]
+    assert encoded[2] == alone
+
+
+def test_classes_and_immutable_objects_connect_nothing(project: Project, program: Any) -> None:
+    encoder, shape = values.Encoder(str(project.root)), (1, "text")
+    parts = [[program.Model(), shape, len] for _ in range(2)]
+    with encoder.sharing(parts, "result") as has_shared:
+        assert not has_shared
+
+
+def test_a_data_frame_is_shared_whole_or_not_at_all(project: Project) -> None:
+    encoder, frame = values.Encoder(str(project.root)), pandas.DataFrame({"city": ["Oslo"]})
+    with encoder.sharing([frame, frame.rename(columns=str.upper)], "result") as has_shared:
+        assert not has_shared
+    with encoder.sharing([frame, {"data": frame}], "result") as has_shared:
+        assert has_shared
