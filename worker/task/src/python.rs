@@ -164,6 +164,8 @@ const PACKAGE: &[(&str, &str)] = &package![
     "runtime/parameters.py",
     "runtime/plain_calls.py",
     "runtime/proxy.py",
+    "runtime/relaunch.py",
+    "runtime/relaunch_main.py",
     "runtime/resident.py",
     "runtime/results.py",
     "runtime/runner.py",

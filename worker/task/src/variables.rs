@@ -53,7 +53,7 @@ pub const IN_COPY: &str = "DAGMAR_IN_COPY";
 pub const PINNED_MODULES: &str = "DAGMAR_PINNED_MODULES";
 
 /// Variables that we set for every task, and that are never inherited.
-pub const RESERVED: [&str; 38] = [
+pub const RESERVED: [&str; 39] = [
     ON_CLUSTER,
     TRACED,
     SCRATCH,
@@ -85,6 +85,7 @@ pub const RESERVED: [&str; 38] = [
     "DAGMAR_STATE",
     "DAGMAR_FAILURES",
     "DAGMAR_COLD_START",
+    "DAGMAR_CALL",
     "MAGNUS_RUN_ID",
     "RUNNABLE_RUN_ID",
     "MAGNUS_RUN_TAG",

@@ -443,6 +443,7 @@ fn reserved_variables_are_never_inherited() {
         // Only some kinds of steps get these.
         let others = [
             "DAGMAR_COLD_START",
+            "DAGMAR_CALL",
             "DAGMAR_TRACED",
             "DAGMAR_RESIDENT",
             "DAGMAR_TRACE_REPORT",

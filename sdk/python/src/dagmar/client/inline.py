@@ -25,7 +25,17 @@ from dagmar.awaiting.inline import SOURCES
 from dagmar.client import binary
 from dagmar.client.binary import Response, Target
 from dagmar.errors import PipelineError
-from dagmar.runtime import calls, data, event_loop, exceptions, metrics, parameters, proxy, runner
+from dagmar.runtime import (
+    calls,
+    data,
+    event_loop,
+    exceptions,
+    metrics,
+    parameters,
+    proxy,
+    relaunch,
+    runner,
+)
 
 #: The keys of a Python step that need a process of its own.
 _PROCESS_KEYS = (
@@ -183,7 +193,7 @@ class _Executor:
     def _run_step(self, mode: str, command: str, _aliases: str, *declarations: str) -> int:
         step, function = os.environ["DAGMAR_STEP"], self._functions.get(command)
         self.exceptions.pop(step, None)
-        sys.argv = [command]
+        sys.argv = [relaunch.PROGRAM]
         error = runner.run_inline(function, mode, command, list(declarations))
         if error is None:
             return 0

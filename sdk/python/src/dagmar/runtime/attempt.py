@@ -20,6 +20,8 @@ NONE: Final = "none"
 conversion: str = ALL
 #: The worker gives all steps but functions the views of objects as parameters.
 is_function = False
+#: Whether the function has started this process itself (see `relaunch`).
+is_relaunched = False
 
 
 class Attempt:

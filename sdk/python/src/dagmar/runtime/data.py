@@ -76,7 +76,7 @@ class Loader:
     """
 
     def __init__(self, is_argument: bool, prefix: str = "") -> None:
-        self.is_argument = is_argument
+        self.is_argument = is_argument and not attempt.is_relaunched
         #: By the first parameter that has the value.
         self._values: dict[str, Any] = {}
         self._first_names: dict[str, str] = {}

@@ -11,7 +11,7 @@ import os
 import sys
 import time
 
-from dagmar.runtime import calls, event_loop, parameters, runner, tracing, usage
+from dagmar.runtime import calls, event_loop, parameters, relaunch, runner, tracing, usage
 from dagmar.runtime.parameters import ARGUMENTS, ENVIRONMENT, FS_CODEC, INPUTS
 
 _SOCKET = 3
@@ -34,8 +34,8 @@ def main() -> None:
     parameters.unset_variable(ARGUMENTS)
     # The project may have a module of this name. A fork server has unlisted it already.
     sys.modules.pop("resource", None)
-    runner.set_up_process(target, aliases)
-    process = _Process(mode, target, socket)
+    runner.set_up_process(aliases)
+    process = _Process(mode, target, aliases, socket)
     event_loop.begin_sharing()
     while True:
         exit_code = process.run_step(arguments, returns)
@@ -84,8 +84,8 @@ def _receive(socket: int) -> list[bytes]:
 class _Process:
     """The state in which each step starts: that after the function was imported and constructed."""
 
-    def __init__(self, mode: str, target: str, socket: int) -> None:
-        self._mode, self._target, self._socket = mode, target, socket
+    def __init__(self, mode: str, target: str, aliases: str, socket: int) -> None:
+        self._mode, self._target, self._aliases, self._socket = mode, target, aliases, socket
         self._pid = os.getpid()
         self._is_loaded = False
         self._descriptors = {fd: os.dup(fd) for fd in (1, 2)}
@@ -97,16 +97,21 @@ class _Process:
             tracing.begin_item(os.fsdecode(ENVIRONMENT[TRACE_REPORT]))
         if arguments is not None:
             INPUTS.provide(arguments.decode())
+        # It has the arguments, so only `os.environ` gets it, and not the C library.
+        call = relaunch.describe(self._target, self._aliases, returns, arguments)
+        ENVIRONMENT[relaunch.CALL] = self._variables[relaunch.CALL] = call
         try:
             load = None if self._is_loaded else self._load
             runner.run_step(self._mode, self._target, returns, load)
+            relaunch.wait_for_others()
             exit_code = 0
         except SystemExit as exit_:
             exit_code = exit_code_of(exit_.code)
         if os.getpid() != self._pid:
             # The step has forked, and this is its child.
             sys.exit(exit_code)
-        if not _flush_streams():
+        # A process group of PyTorch would outlive its other members, and break the next step.
+        if not _flush_streams() or relaunch.has_happened():
             sys.exit(exit_code)
         if tracing.IS_TRACED:
             tracing.end_item()

@@ -20,6 +20,7 @@ from dagmar.runtime import (
     metrics,
     outputs,
     parameters,
+    relaunch,
     results,
     tracing,
 )
@@ -71,13 +72,16 @@ def main() -> None:
     `ALIASES` is the comma-separated `import_as`. `attempt.begin` reads `VALUES`.
     """
     mode, target, aliases, *arguments = sys.argv[1:]
-    set_up_process(target, aliases)
+    if mode == "function":
+        parameters.set_variable(relaunch.CALL, relaunch.describe(target, aliases, arguments))
+    set_up_process(aliases)
     run_step(mode, target, arguments)
+    relaunch.wait_for_others()
 
 
-def set_up_process(target: str, aliases: str) -> None:
+def set_up_process(aliases: str) -> None:
     global _cold_start_reason
-    sys.argv = [target]
+    sys.argv = [relaunch.PROGRAM]
     if COLD_START in ENVIRONMENT:
         _cold_start_reason = ENVIRONMENT[COLD_START]
         parameters.unset_variable(COLD_START)

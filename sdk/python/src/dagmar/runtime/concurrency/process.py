@@ -50,7 +50,7 @@ def main() -> None:
     isolation.install(connection)
 
     process = _Process(connection, loop, program, target, words)
-    runner.set_up_process(target, aliases)
+    runner.set_up_process(aliases)
     try:
         cancellation.call(process.load)
     except Exception as error:

@@ -9,7 +9,7 @@ import sys
 from importlib.machinery import PathFinder
 
 import dagmar
-from dagmar.runtime import libraries, parameters, tracing
+from dagmar.runtime import libraries, parameters, relaunch, tracing
 from dagmar.runtime.forkserver import child
 
 #: The interpreter has specialized the bytecode of a function after this many calls.
@@ -87,6 +87,7 @@ def _run_dummy_steps(state: child.ProcessState) -> None:
     gc.unfreeze()
     os.chdir(directory)
     os.environb.pop(b"PWD")
+    os.environb.pop(relaunch.CALL)
     os.environb.update(environment.items() - os.environb.items())
 
 
