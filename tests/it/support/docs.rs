@@ -13,8 +13,9 @@ use crate::support::repository;
 /// Languages of diagrams and of text that is not code.
 const PROSE: [&str; 2] = ["text", "mermaid"];
 
-/// The first keys of YAML files for Prometheus and Ansible.
-const FOREIGN_KEYS: [&str; 4] = [
+/// The first keys of YAML files for other tools, such as Prometheus, Ansible and Hydra.
+const FOREIGN_KEYS: [&str; 5] = [
+    "optim:",
     "images:",
     "workerPools:",
     "scrape_configs:",
