@@ -8,9 +8,12 @@
 use std::cell::Cell;
 use std::sync::Arc;
 
+use crate::data;
 use crate::error::{Code, Error};
 use crate::ids::Digest;
-use crate::limits::{ENVIRONMENT_VALUE_BYTES_MAX, RESOLVED_BYTES_MAX, VALUES_BYTES_MAX};
+use crate::limits::{
+    ENVIRONMENT_VALUE_BYTES_MAX, LARGE_VALUE_BYTES, RESOLVED_BYTES_MAX, VALUES_BYTES_MAX,
+};
 use crate::output::OutputKind;
 use crate::scope::Scope;
 use crate::value::Value;
@@ -54,6 +57,16 @@ pub fn comparable(value: &Value) -> Value {
         Some(digest) => reference(digest, value.raw_json().len()),
         None => value.clone(),
     }
+}
+
+/// A hash of a value's text in which it does not count where a file is stored. A long text is hashed
+/// as it is, because it may arrive either as a text or as a reference to that text.
+pub fn identity_hash(text: &str) -> Digest {
+    if text.len() > LARGE_VALUE_BYTES {
+        return Digest::of(text.as_bytes());
+    }
+    let value = Value::from_raw_json(text);
+    as_reference(&value).unwrap_or_else(|| Digest::of(data::identity(&value).raw_json().as_bytes()))
 }
 
 /// The digest if the whole value is a reference.

@@ -209,5 +209,6 @@ fn placeholder_start(submission: &Submission, task: &Task) -> StartTrial {
         process: None,
         outdated_checkpoint: None,
         build_inputs: None,
+        occurrence: None,
     }
 }

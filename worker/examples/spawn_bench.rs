@@ -292,6 +292,7 @@ fn trial(number: usize, task: &Arc<Task>) -> StartTrial {
         process: None,
         outdated_checkpoint: None,
         build_inputs: None,
+        occurrence: None,
     }
 }
 

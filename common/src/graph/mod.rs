@@ -158,6 +158,11 @@ impl Graph {
         matches!(kind, NodeKind::Task(task) if self.task(task).guarantees.at_most_once)
     }
 
+    /// Whether a step is a task with `cache`.
+    pub fn is_cached(&self, kind: NodeKind) -> bool {
+        matches!(kind, NodeKind::Task(task) if self.task(task).cache.is_some())
+    }
+
     pub fn composite(&self, composite: CompositeNo) -> &Composite {
         &self.composites[composite.0 as usize]
     }

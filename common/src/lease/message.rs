@@ -319,6 +319,8 @@ pub struct StartTrial {
     /// For a run in place, the snapshot that recorded the working tree at submission.
     pub in_place_snapshot: Option<Digest>,
     pub reuse: Reuse,
+    /// Set for a task with `cache`.
+    pub occurrence: Option<Occurrence>,
     pub surroundings: StepSurroundings,
     /// Whether the cluster has a namespace besides `default`.
     pub has_namespaces: bool,
@@ -388,6 +390,17 @@ pub struct StepSurroundings {
     pub is_in_loop: bool,
     /// Whether the run keeps earlier results, as after `retry` or with `--use-cached`.
     pub has_kept_steps: bool,
+}
+
+/// Which of the equal calls in a run a trial is. Two steps of a run that have the same inputs
+/// differ in both digests, so they never share a cached result.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Occurrence {
+    /// Stays the same when other calls are added, removed or reordered.
+    pub exact: Digest,
+    /// Leaves out where the arguments come from, if the command is called in only one place. It
+    /// then stays the same when earlier steps are edited.
+    pub minimal: Digest,
 }
 
 /// Which earlier results a traced trial may return instead of running.

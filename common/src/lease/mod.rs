@@ -10,14 +10,15 @@ mod step_requests;
 
 pub use message::{
     FromWorker, Heartbeat, HeldFence, Hello, HelloResponse, LeaseState, LeaseVerdict, MapNames,
-    PROTOCOL_VERSION, PrecedingResults, ResidentFunction, ReturnedLease, Reuse, Sequenced,
-    StartTrial, StartedTrial, StepSurroundings, TenantId, ToWorker, TrialName, truncate_reason,
+    Occurrence, PROTOCOL_VERSION, PrecedingResults, ResidentFunction, ReturnedLease, Reuse,
+    Sequenced, StartTrial, StartedTrial, StepSurroundings, TenantId, ToWorker, TrialName,
+    truncate_reason,
 };
 pub use outcome::{ExitReason, LogRange, Outcome, TrialStatus};
 pub use ranks::{Barrier, BarrierNotice, TrialRank};
 pub use step_requests::{
     AddedWork, Call, CallDelivery, CallFailure, CallKey, CallOutcome, KnownProgress, NamedValue,
-    ProgressAnswer, ProgressQuery, StepProgress, StepRequest, StepRequests,
+    OCCURRENCES_ARGUMENT, ProgressAnswer, ProgressQuery, StepProgress, StepRequest, StepRequests,
 };
 
 use crate::limits::{LOST_AFTER_MIN, TIME_LIMIT_MAX};

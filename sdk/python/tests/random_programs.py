@@ -42,12 +42,22 @@ class Model:
     def fit(self, x): return scale(x) + {model}
 """
 
+# Programs count the distinct results of equal calls. No edit reaches this module.
+DRAWS = """
+import os
+import dagmar as dg
+
+@dg.task(cache=True)
+def draw(x): return os.urandom(8).hex()
+"""
+
 # `world.effect` logs its arguments as one line. A fault makes it raise or block instead.
 TASKS = """
 import asyncio
 from pathlib import Path
 import dagmar as dg
 import helpers, world
+from draws import draw
 from helpers import Model, clean
 
 @dg.task
@@ -107,6 +117,8 @@ STATEMENTS = {
     "parts": "a, b = pair(NAME, x)\nx = await update(NAME, a, b)",
     "awaited parts": "a, b = await pair(NAME, x)\nx = await update(NAME, a, b)",
     "fields": "a = fields(NAME, x)\nx = await update(NAME, a['a'], a['b'])",
+    "repeats": "x += len({await draw(x), await draw(x), *await asyncio.gather(draw(x), draw(x))})",
+    "equal items": "x += len({*await draw.map([0, x, 0]), *await draw.map([0, 0])})",
     "charge": "await charge.options(key=NAME)(NAME)",
     "poll": "if not (await poll(NAME) or await poll(NAME)):\n    raise RuntimeError('gave up')",
 }
@@ -132,7 +144,8 @@ class Program:
         self._main = self._block(rng.randint(2, 4), [])
 
     def files(self) -> dict[str, str]:
-        return {"helpers.py": HELPERS.format(**self.numbers), "flow.py": self._tasks + str(self)}
+        helpers = HELPERS.format(**self.numbers)
+        return {"draws.py": DRAWS, "helpers.py": helpers, "flow.py": self._tasks + str(self)}
 
     def __str__(self) -> str:
         options = ", ".join(f"{name}={value!r}" for name, value in self.options.items())
@@ -264,6 +277,7 @@ class PlainRun:
             return run(*arguments)
 
         vars(call)["options"] = lambda **_: call
+        vars(call)["map"] = lambda items: asyncio.gather(*map(call, items))
         return call
 
     dynamic: Callable[..., Any] = task

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import json
+import re
 import textwrap
+from typing import Any
 
 import pytest
 
@@ -133,3 +135,104 @@ def test_a_resident_item_depends_on_its_constructor_and_not_on_other_items(
     for name in ("weights", "vocabulary"):
         project.write(name, "edited")
         assert flow.run() == [True] * 6
+
+
+REPEATS = """
+@dg.task
+def fit(rate): return token()
+
+@dg.task
+def same(_): return 0
+
+@dg.task
+def generate(rates): yield from rates
+
+@dg.pipeline
+def two(rate): return [fit(0), fit.map([0, 0])]
+
+@dg.task
+def tune(data, rate): return token()
+
+@dg.pipeline
+def experiment(rate): return tune(same(0), rate)
+
+@dg.dynamic
+def section(rates): return [fit(rate) for rate in rates]
+
+@dg.dynamic
+async def calls(rates): return [await fit(rate) for rate in rates]
+
+@dg.dynamic
+async def chains(rates): return [await it for it in [fit(same(rate)) for rate in rates]]
+
+@dg.dynamic
+async def maps(rates): return list(zip(await fit.map(rates), await fit.map(rates)))
+
+@dg.dynamic
+async def once(rate): return await fit(0)
+
+@dg.dynamic
+async def functions(rates): return [[await once(rate), await experiment(rate)] for rate in rates]
+
+@dg.task(cache=False)
+def save(results): print(json.dumps(results))
+
+@dg.pipeline(cache=True)
+def train(): save(BODY)
+"""
+#: Each gives one entry for each of the rates.
+WAYS_TO_REPEAT = {
+    "map": "fit.map(RATES)",
+    "nested map": "two.map(RATES)",
+    "batch": "fit.map([it for it in RATES for _ in range(2)], batch=2)",
+    "stream": "fit.map(generate(RATES), stream=True)",
+    "stream of a map": "fit.map(same.map(RATES), stream=True)",
+    "written": "[fit(rate) for rate in RATES]",
+    "equal results": "[fit(same(rate)) for rate in RATES]",
+    "written pipelines": "[experiment(rate) for rate in RATES]",
+    "written functions": "[once(rate) for rate in RATES]",
+    "section": "section(RATES)",
+    "awaited": "calls(RATES)",
+    "awaited results": "chains(RATES)",
+    "awaited maps": "maps(RATES)",
+    "awaited functions": "functions(RATES)",
+}
+
+
+def results_of(project: Project, body: str, rates: list[int], run_id: str, *flags: str) -> Any:
+    """Starts a run, or retries it if it exists."""
+    project.write("flow.py", HEADER + REPEATS.replace("BODY", body.replace("RATES", str(rates))))
+    if project.dagmar("show", run_id, expect=None).returncode == 0:
+        project.dagmar("retry", run_id)
+    else:
+        project.dagmar("run", "flow.py:train", "--run-id", run_id, *flags)
+    return json.loads(project.dagmar("logs", f"{run_id}/save").stdout.splitlines()[-1])
+
+
+def assert_distinct(results: list[Any]) -> None:
+    tokens = re.findall("[0-9a-f]{16}", json.dumps(results))
+    assert len(set(tokens)) == len(tokens) >= len(results)
+
+
+@pytest.mark.parametrize("way", WAYS_TO_REPEAT)
+def test_equal_calls_are_separate_executions(project: Project, way: str) -> None:
+    first = results_of(project, WAYS_TO_REPEAT[way], [1, 1, 2], "first", "--jobs", "1")
+    assert_distinct(first)
+
+    second = results_of(project, WAYS_TO_REPEAT[way], [2, 3, 1, 1, 1], "second")
+    assert_distinct(second)
+    assert [second[2], second[3], second[0]] == first
+
+
+@pytest.mark.parametrize("way", ["map", "written", "equal results", "written functions", "awaited"])
+def test_a_retry_keeps_no_result_that_another_repeat_takes(project: Project, way: str) -> None:
+    first = results_of(project, WAYS_TO_REPEAT[way], [2, 1], "r")
+    second = results_of(project, WAYS_TO_REPEAT[way], [1, 1, 2], "r")
+    assert_distinct(second)
+    assert [second[2], second[0]] == first
+
+
+def test_a_call_survives_an_edit_of_its_producer_and_a_second_call(project: Project) -> None:
+    [first] = results_of(project, "[fit(same(1))]", [], "first")
+    assert results_of(project, "[fit(same(2))]", [], "edited") == [first]
+    assert results_of(project, "[fit(same(3)), fit(same(1))]", [], "extended")[1] == first

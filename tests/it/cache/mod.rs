@@ -12,6 +12,7 @@ pub mod own_files;
 pub mod policies;
 pub mod races;
 pub mod random_edits;
+mod repeats;
 pub mod rewritten_inputs;
 pub mod secrets;
 pub mod side_files;

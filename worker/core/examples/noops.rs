@@ -140,5 +140,6 @@ fn start(fence: Fence, task: &Arc<Task>) -> StartTrial {
         process: None,
         outdated_checkpoint: None,
         build_inputs: None,
+        occurrence: None,
     }
 }

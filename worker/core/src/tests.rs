@@ -277,6 +277,7 @@ fn start_of(fence: u64, path: &str, function: Function, cpu_millis: u32) -> Star
         process: None,
         outdated_checkpoint: None,
         build_inputs: None,
+        occurrence: None,
     }
 }
 

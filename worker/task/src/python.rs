@@ -85,6 +85,7 @@ const PACKAGE: &[(&str, &str)] = &package![
     "awaiting/inline.py",
     "awaiting/loaded_results.py",
     "awaiting/loops.py",
+    "awaiting/occurrences.py",
     "awaiting/plain.py",
     "awaiting/process_state.py",
     "awaiting/signals.py",

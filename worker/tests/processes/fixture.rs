@@ -296,6 +296,7 @@ fn start(fence: u64, command: TaskCommand) -> StartTrial {
         process: None,
         outdated_checkpoint: None,
         build_inputs: None,
+        occurrence: None,
     }
 }
 

@@ -44,6 +44,8 @@ pub enum KeyPart {
     /// The upstream builds and objects from which the partition of a deployed pipeline is built.
     /// For a step that may use the network, also the runs that references point to.
     BuildInputs,
+    /// Which of the equal calls in its run a cached step is.
+    Occurrence,
 }
 
 /// Keeps anybody who reads a trace from guessing a secret from its hash. Each catalog has its own,
@@ -67,7 +69,7 @@ impl StepKey {
     }
 
     /// The parts that differ, or that only one key has. Salted parts are left out if the salts
-    /// differ.
+    /// differ, and the occurrence, which only cached steps have, unless both keys have it.
     pub fn differences<'a>(&'a self, other: &'a StepKey) -> impl Iterator<Item = &'a KeyPart> {
         let added = other
             .parts
@@ -77,9 +79,10 @@ impl StepKey {
             .parts
             .keys()
             .filter(|part| self.parts.get(part) != other.parts.get(part));
-        changed_or_removed
-            .chain(added)
-            .filter(|part| self.salt == other.salt || !part.is_salted())
+        changed_or_removed.chain(added).filter(|part| match part {
+            KeyPart::Occurrence => self.parts.contains_key(part) && other.parts.contains_key(part),
+            _ => self.salt == other.salt || !part.is_salted(),
+        })
     }
 }
 
@@ -101,6 +104,7 @@ impl KeyPart {
             KeyPart::Definition(_)
             | KeyPart::Image
             | KeyPart::BuildInputs
+            | KeyPart::Occurrence
             | KeyPart::Value(_)
             | KeyPart::ValueNames
             | KeyPart::Artifacts(_) => false,
@@ -121,6 +125,7 @@ impl KeyPart {
             KeyPart::HostCpus => ("host cpus", ""),
             KeyPart::Setting(name) => ("setting", name),
             KeyPart::BuildInputs => ("build inputs", ""),
+            KeyPart::Occurrence => ("occurrence", ""),
         }
     }
 }
@@ -137,6 +142,7 @@ impl fmt::Display for KeyPart {
             KeyPart::Secret(name) => write!(f, "secret {name}"),
             KeyPart::Directory => f.write_str("the project's directory"),
             KeyPart::BuildInputs => f.write_str("an upstream run, an object or a rollback"),
+            KeyPart::Occurrence => f.write_str("the step's place among equal calls"),
             KeyPart::HostCpus => f.write_str("the number of CPUs of the machine"),
         }
     }

@@ -29,6 +29,7 @@ mod maps;
 mod memory;
 mod model;
 mod naive_scheduler;
+mod occurrences;
 mod ownership;
 mod placement;
 mod pools;

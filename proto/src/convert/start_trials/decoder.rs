@@ -12,7 +12,7 @@ use std::sync::Arc;
 
 use dagmar_common::graph::{ParameterKinds, Task, decode_kinds, decode_task};
 use dagmar_common::ids::{Digest, Fence, LogIndex, NodeNo, RunId, RunNo};
-use dagmar_common::lease::{MapNames, PrecedingResults, Reuse, StartTrial, TrialName};
+use dagmar_common::lease::{MapNames, Occurrence, PrecedingResults, Reuse, StartTrial, TrialName};
 use dagmar_common::namespace::Namespace;
 use dagmar_common::scope::{Rank, Scope, ValueView};
 use dagmar_common::time::{Span, WallTime};
@@ -148,6 +148,9 @@ impl StartDecoder {
         let scope = self.decode_scope(trial.scope.unwrap_or_default())?;
         let DefinedTask { task, kinds } = look_up(&self.tasks, trial.task)?;
         let maps = decode_map_names(&trial.lists, &trial.items)?;
+        let occurrence = optional_digest(&trial.exact_occurrence)?
+            .zip(optional_digest(&trial.minimal_occurrence)?)
+            .map(|(exact, minimal)| Occurrence { exact, minimal });
 
         Ok(StartTrial {
             fence: Fence(trial.fence),
@@ -190,6 +193,7 @@ impl StartDecoder {
             start_spacing: trial.start_spacing_micros.map(Span),
             outdated_checkpoint: optional_digest(&trial.outdated_checkpoint)?,
             build_inputs: optional_digest(&trial.build_inputs)?,
+            occurrence,
             reuse: decode_reuse(trial.reuse, optional_digest(&trial.reusable_trace)?),
             preceding_steps: trial.preceding_steps.map(|preceding| {
                 let state = preceding.state.into();

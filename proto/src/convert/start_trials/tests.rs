@@ -61,6 +61,7 @@ fn trial(script: &str) -> StartTrial {
         process: None,
         outdated_checkpoint: None,
         build_inputs: None,
+        occurrence: None,
     }
 }
 

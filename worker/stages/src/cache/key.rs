@@ -3,7 +3,8 @@
 //! A key maps named parts to their hashes, so that a miss can say which part has changed. Some
 //! parts are known before the step runs: the definition, variables, secrets, the directory and the
 //! number of CPUs. A [`Selector`] names the others, such as the parameters that a function has
-//! asked for. The files that a step reads are not in its key, but in its trace.
+//! asked for. Its [`Occurrence`] tells it from the equal calls in its run. The files that a step
+//! reads are not in its key, but in its trace.
 //!
 //! The name of the project is not a part: no step can see it, and it changes with the git remote or
 //! the host. Guarantee C23 lists what a key leaves out although a step can see it.
@@ -22,7 +23,7 @@ use dagmar_common::error::{Code, Error};
 use dagmar_common::graph::{FieldEffect, Function, Task, TaskCommand, ValueConversion};
 use dagmar_common::ids::{Digest, Sha256};
 use dagmar_common::large_value;
-use dagmar_common::lease::StartTrial;
+use dagmar_common::lease::{Occurrence, StartTrial};
 use dagmar_common::output::{OutputKind, OutputValue};
 use dagmar_common::parameter_kind::ParameterKind;
 use dagmar_common::template::Template;
@@ -74,20 +75,6 @@ pub struct Trial<'a> {
     pub step: Arc<StepMemo>,
 }
 
-impl FixedKey {
-    /// The key of the entry with the results for these selected parts.
-    pub fn results_entry(&self, selected: &StepKey) -> Digest {
-        Digest::of(&[self.digest.0, selected.digest(|_| true).0].concat())
-    }
-
-    /// The whole key.
-    pub fn with(&self, selected: StepKey) -> StepKey {
-        let mut key = self.key.clone();
-        key.parts.extend(selected.parts);
-        key
-    }
-}
-
 impl<'a> Trial<'a> {
     pub fn new(
         workspaces: &'a Workspaces,
@@ -118,6 +105,17 @@ impl<'a> Trial<'a> {
             None => json!(pipeline_of(self.start)),
         };
         digest_of(&json!(["history", owner, path]))
+    }
+
+    /// The keys of the entries with this call's results for the selected parts, in the order in
+    /// which a lookup tries them. A result is added to all of them.
+    pub fn results_entries(&self, fixed: &FixedKey, selected: &StepKey) -> Vec<Digest> {
+        let Occurrence { exact, minimal } = self.start.occurrence.unwrap_or_default();
+        let selected = selected.digest(|_| true);
+        let entry = |occurrence| Digest::of_encoded(&(fixed.digest, selected, occurrence));
+        let mut entries = vec![entry(exact), entry(minimal)];
+        entries.dedup();
+        entries
     }
 
     pub fn fixed_key(&self) -> Result<Arc<FixedKey>, Error> {
@@ -472,8 +470,18 @@ impl<'a> Trial<'a> {
             .or_else(|| local_image_id(name, self.project))
     }
 
-    /// Adds those [`Self::output_types`] to a key that are declared.
-    pub fn with_output_types(&self, mut key: StepKey, outputs: &[OutputValue]) -> StepKey {
+    /// The key that a trace records, with those [`Self::output_types`] that are declared.
+    pub fn whole_key(
+        &self,
+        fixed: &FixedKey,
+        selected: StepKey,
+        outputs: &[OutputValue],
+    ) -> StepKey {
+        let mut key = fixed.key.clone();
+        key.parts.extend(selected.parts);
+        if let Some(occurrence) = self.start.occurrence {
+            key.parts.insert(KeyPart::Occurrence, occurrence.minimal);
+        }
         let types = self.output_types(outputs);
         key.parts
             .extend(types.filter_map(|(part, hash)| Some((part, hash?))));

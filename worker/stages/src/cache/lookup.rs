@@ -101,6 +101,7 @@ type Reasons = Vec<MissReason>;
 /// The results with a matching key that a lookup has rejected, as far as they explain its miss.
 #[derive(Default)]
 struct RejectedResults {
+    traces: SortedSet<Digest>,
     /// The result with the fewest reasons against it.
     closest: Option<(CachedResult, Reasons)>,
     /// The newest result that only a conflict with its own files rules out.
@@ -281,8 +282,8 @@ impl Trial<'_> {
             )
         });
         let selector = Selector(selected.cloned().collect());
-        let key = fixed.with(self.select(&selector, None)?);
-        Ok(self.with_output_types(key, outputs_of(trace)))
+        let selected = self.select(&selector, None)?;
+        Ok(self.whole_key(fixed, selected, outputs_of(trace)))
     }
 
     /// Searches for a valid result, without restoring it.
@@ -298,31 +299,17 @@ impl Trial<'_> {
         let would_lose_file = Cell::new(false);
         for selector in self.selectors(fixed)?.iter() {
             let selected = self.select(selector, None)?;
-            let results = self
-                .workspaces
-                .read_entry(fixed.results_entry(&selected))?
-                .results;
-            let catalog = CatalogContents {
-                trial: self,
-                results: &results,
-                written: OnceCell::new(),
-                would_lose_file: &would_lose_file,
-            };
-            for result in &results {
-                let Some(trace) = self.load_trace(result)? else {
-                    continue;
+            for entry in self.results_entries(fixed, &selected) {
+                let results = self.workspaces.read_entry(entry)?.results;
+                let catalog = CatalogContents {
+                    trial: self,
+                    results: &results,
+                    written: OnceCell::new(),
+                    would_lose_file: &would_lose_file,
                 };
-                match self.validate(result, &trace, view, &catalog) {
-                    Ok(plan) => {
-                        self.check_allowed(&selected)?;
-                        let result = result.clone();
-                        return Ok(Lookup::Hit(Box::new(Hit {
-                            result,
-                            trace,
-                            plan,
-                        })));
-                    }
-                    Err(reasons) => rejected.add(result, reasons),
+                if let Some(hit) = self.first_valid(&catalog, view, &mut rejected)? {
+                    self.check_allowed(&selected)?;
+                    return Ok(Lookup::Hit(Box::new(hit)));
                 }
             }
         }
@@ -330,6 +317,36 @@ impl Trial<'_> {
         let mut miss = self.explain_miss(fixed, view, rejected)?;
         miss.would_lose_file = would_lose_file.get();
         Ok(Lookup::Miss(Box::new(miss)))
+    }
+
+    /// The newest valid result among those of one entry.
+    fn first_valid(
+        &self,
+        catalog: &CatalogContents<'_>,
+        view: &StepView<'_>,
+        rejected: &mut RejectedResults,
+    ) -> Result<Option<Hit>, Error> {
+        for result in catalog.results {
+            // A result can be in several of the entries.
+            if !rejected.traces.insert(result.trace) {
+                continue;
+            }
+            let Some(trace) = self.load_trace(result)? else {
+                continue;
+            };
+            match self.validate(result, &trace, view, catalog) {
+                Ok(plan) => {
+                    let result = result.clone();
+                    return Ok(Some(Hit {
+                        result,
+                        trace,
+                        plan,
+                    }));
+                }
+                Err(reasons) => rejected.add(result, reasons),
+            }
+        }
+        Ok(None)
     }
 
     fn explain_miss(
@@ -431,7 +448,7 @@ impl Trial<'_> {
         let parts = trace
             .key
             .differences(&key)
-            .filter(|part| **part != KeyPart::ValueNames);
+            .filter(|part| !matches!(part, KeyPart::ValueNames | KeyPart::Occurrence));
         let mut reasons: Reasons = parts.cloned().map(MissReason::Key).collect();
         if let Err(changes) = self.check_inputs_unchanged(&trace, view) {
             reasons.extend(changes);
@@ -448,9 +465,14 @@ impl Trial<'_> {
             return Ok(None);
         }
 
+        // Another item has another occurrence too, so that is a reason only if there is no other.
         if reasons.is_empty() {
-            let cause = not_cacheable(&self.start.task, &trace);
-            reasons.push(MissReason::NotCached(cause.map(Box::new)));
+            let mut parts = trace.key.differences(&key);
+            let is_other_call = parts.any(|part| *part == KeyPart::Occurrence);
+            reasons.push(match not_cacheable(&self.start.task, &trace) {
+                None if is_other_call => MissReason::OtherCall,
+                cause => MissReason::NotCached(cause.map(Box::new)),
+            });
         }
         Ok(Some((result, reasons)))
     }
@@ -477,11 +499,9 @@ impl Trial<'_> {
         results: &[CachedResult],
         view: &StepView<'_>,
     ) -> Result<(), Reasons> {
-        // Equal items of one run share their key, and do not supersede each other.
         let newer_results = results
             .iter()
-            .take_while(|newer| newer.trace != result.trace)
-            .filter(|newer| newer.run != result.run);
+            .take_while(|newer| newer.trace != result.trace);
         for newer in newer_results {
             if let Ok(Some(newer)) = self.load_trace(newer)
                 && files_only_in(trace, &newer).next().is_some()

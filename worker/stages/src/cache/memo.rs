@@ -50,8 +50,6 @@ pub struct RunMemo {
     pub written: Mutex<HashSet<TracedPath>>,
     /// For each updated file, the key of the cache entry that makes its writer up to date.
     pub updaters: Mutex<HashMap<TracedPath, Digest>>,
-    /// For each trace with preconditions, the path of the first step that has tried to reuse it.
-    pub claimed: Mutex<HashMap<Digest, Arc<str>>>,
     /// The shared inputs that are in the project. If a cache hit restores one of these files, each
     /// [`Verdict`] may be outdated, so [`Memos::note_host_change`] must be called.
     pub shared_paths: Mutex<HashSet<TracedPath>>,

@@ -25,6 +25,8 @@ pub enum MissReason {
     Mounts,
     /// Nothing has changed, but the last result never entered the cache. The cause may be unknown.
     NotCached(Option<Box<MissReason>>),
+    /// Nothing has changed, but the result belongs to an equal call, or to another item.
+    OtherCall,
     Expired,
     Forced,
     /// The text of an error during the lookup.
@@ -57,6 +59,9 @@ impl fmt::Display for MissReason {
             Self::Mounts => f.write_str("the step has `mounts`"),
             Self::NotCached(Some(cause)) => write!(f, "the last result was not cached: {cause}"),
             Self::NotCached(None) => f.write_str("the last result was not cached"),
+            Self::OtherCall => {
+                f.write_str("the last result belongs to another call, and repeats share none")
+            }
             Self::Expired => f.write_str("the result is older than the step's `ttl`"),
             Self::Forced => f.write_str("the step was forced to run"),
             Self::Failed(text) => f.write_str(text),

@@ -1,8 +1,8 @@
 //! Prevents a cache hit when a step's files may have been written by another step.
 //!
-//! A step that finds the files of its own cached result is normally up to date. But the second
-//! iteration of "train five more epochs" has the same cache key as the first, finds the checkpoint
-//! of the first, and must still run. The cache lookup uses this module to tell the two apart.
+//! A step that finds the files of its own cached result is normally up to date. But if an earlier
+//! step has just written the same checkpoint, "train five more epochs" must still run. The cache
+//! lookup uses this module to tell the two apart.
 //!
 //! The preconditions of a trace are the paths that the step examined before it changed them. A step
 //! that runs in place uses the project directory and not a copy. A retry keeps some steps, with
@@ -12,7 +12,6 @@ use dagmar_cache::CachedResult;
 use dagmar_common::step_path::wildcard_path;
 use dagmar_storage::hash_memo::FileStamp;
 use dagmar_storage::trace::{Trace, TracedPath};
-use dagmar_supervisor::sync::lock;
 use dagmar_worker_host::run_as;
 
 use super::key::Trial;
@@ -31,7 +30,8 @@ impl Trial<'_> {
         if trace.preconditions.is_empty() {
             return false;
         }
-        if result.step != *self.start.name.path && !self.may_be_moved_item(result) {
+        // The index does not count: a result with this key is from the same item, which has moved.
+        if wildcard_path(&result.step) != wildcard_path(&self.start.name.path) {
             return true;
         }
         if self.workspaces.remote.is_none() && !self.is_from_this_pipeline(result) {
@@ -49,21 +49,7 @@ impl Trial<'_> {
 
         let is_dry_run = view.predicted.is_some();
         let mut tested = trace.preconditions.iter();
-        let is_rewritten = !is_dry_run && tested.any(|one| self.is_written_in_run(&one.path));
-        is_rewritten || !self.claim(result)
-    }
-
-    /// Whether a result may be from this same item of a map, which had another index in an earlier
-    /// run. Only in place can [`Self::claim`] tell equal items apart, since one worker sees them all.
-    /// It does not see the items that a retry keeps.
-    fn may_be_moved_item(&self, result: &CachedResult) -> bool {
-        let name = &self.start.name;
-        let surroundings = &self.start.surroundings;
-        self.is_in_place()
-            && result.run != name.run_id
-            && wildcard_path(&result.step) == wildcard_path(&name.path)
-            && !surroundings.is_in_loop
-            && !surroundings.has_kept_steps
+        !is_dry_run && tested.any(|one| self.is_written_in_run(&one.path))
     }
 
     /// Whether the result is in this pipeline's history of its step. If it has dropped out of the
@@ -80,13 +66,5 @@ impl Trial<'_> {
         run_as::impersonate(|| location.symlink_metadata()).is_ok_and(|found| {
             found.is_file() && FileStamp::of(&found).is_changed_since(self.start.name.origin)
         })
-    }
-
-    /// Reserves a result for this step. Returns false if another step of the run came first.
-    fn claim(&self, result: &CachedResult) -> bool {
-        let path = &self.start.name.path;
-        let mut claimed = lock(&self.run.claimed);
-        let first = claimed.entry(result.trace).or_insert_with(|| path.clone());
-        first == path
     }
 }

@@ -256,7 +256,7 @@ impl Trial<'_> {
             &self.selector(attempt, observed),
             outcome.metadata.image().as_deref(),
         )?;
-        remote.prefetch_cache_entries(&[fixed.results_entry(&selected)]);
+        remote.prefetch_cache_entries(&self.results_entries(&fixed, &selected));
         Ok(())
     }
 
@@ -327,8 +327,8 @@ impl Recorder<'_> {
         let selector = trial.selector(self.attempt, &observed);
         let image = outcome.metadata.image();
         let selected = self.retry_during_outage(|| trial.select(&selector, image.as_deref()))?;
-        let results_entry = fixed.results_entry(&selected);
-        let key = trial.with_output_types(fixed.with(selected), &outcome.outputs);
+        let results_entries = trial.results_entries(&fixed, &selected);
+        let key = trial.whole_key(&fixed, selected, &outcome.outputs);
 
         let secret_files = SecretFiles::new(trial, self.masks);
         let last_shared = self.last_shared();
@@ -366,7 +366,7 @@ impl Recorder<'_> {
             let versions = trial.file_version_entries(&side_files);
             entries.extend(versions.into_iter().map(|key| (key, entry.clone())));
             if is_cacheable && not_stored.is_none() {
-                entries.push((results_entry, entry));
+                entries.extend(results_entries.into_iter().map(|key| (key, entry.clone())));
                 latest_update = trace.has_updates().then_some(result);
                 if let Some(entry) = self.selector_entry(&fixed, selector)? {
                     entries.push((fixed.selectors_entry, entry));

@@ -65,10 +65,8 @@ fn values(values: &[(&str, &str)]) -> ValueView {
 fn key(workspaces: &Workspaces, start: &StartTrial, observed: &Observed) -> StepKey {
     let trial = Trial::new(workspaces, start, &workspaces.root).unwrap();
     let selector = trial.selector(&workspaces.attempts.register(start), observed);
-    trial
-        .fixed_key()
-        .unwrap()
-        .with(trial.select(&selector, None).unwrap())
+    let selected = trial.select(&selector, None).unwrap();
+    trial.whole_key(&trial.fixed_key().unwrap(), selected, &[])
 }
 
 fn differences(a: &StepKey, b: &StepKey) -> Vec<String> {

@@ -7,7 +7,7 @@
 use std::sync::Arc;
 
 use dagmar_common::graph::NodeKind;
-use dagmar_common::lease::NamedValue;
+use dagmar_common::lease::{NamedValue, OCCURRENCES_ARGUMENT};
 use dagmar_common::map_items;
 use dagmar_common::parameter::is_hidden;
 use dagmar_record::display::shorten;
@@ -36,10 +36,12 @@ impl GroupRow {
             let call = calls.rows.get(&number)?;
             let mut arguments = Vec::new();
             call.inputs.arguments.for_each(&mut |name, _, value| {
-                arguments.push(NamedValue {
-                    name: name.clone(),
-                    value: value.clone(),
-                });
+                if **name != *OCCURRENCES_ARGUMENT {
+                    arguments.push(NamedValue {
+                        name: name.clone(),
+                        value: value.clone(),
+                    });
+                }
             });
             let delivery = call.end.as_ref().map(|end| end.delivery);
             let mut delivery = delivery.or(call.reserved_delivery);

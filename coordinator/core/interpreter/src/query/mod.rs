@@ -7,6 +7,7 @@ mod call_outcome;
 mod decision;
 mod end_reason;
 mod inputs;
+mod occurrence;
 mod order;
 mod preceding_steps;
 mod process_setup;

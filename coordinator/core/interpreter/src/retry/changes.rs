@@ -13,7 +13,7 @@ use dagmar_common::graph::{
     Composite, CompositeMode, Condition, DynamicSection, EdgeKind, Graph, MapItems, NodeKind,
     SectionRole, Task, Wait,
 };
-use dagmar_common::ids::{CompositeNo, NodeNo, SectionNo};
+use dagmar_common::ids::{CompositeNo, Digest, NodeNo, SectionNo};
 use dagmar_common::output::OutputKind;
 use dagmar_common::scope::Rank;
 use dagmar_common::step_path::wildcard_path;
@@ -21,6 +21,7 @@ use dagmar_record::NodeRecord;
 
 use super::PlanReason;
 use super::owner_edges::OwnerEdges;
+use crate::state::step_labels::StepLabels;
 
 /// The changes outside of the graph.
 pub struct ExternalChanges<'a> {
@@ -52,20 +53,37 @@ pub struct UsedValues {
 pub struct ListEdit {
     /// The indices of the earlier list whose item was replaced or removed.
     changed: SortedSet<usize>,
+    /// The indices at which the number of equal items before the item differs.
+    renumbered: SortedSet<usize>,
     /// The items that the list has gained, or lost if negative.
     pub growth: i64,
 }
 
 impl ListEdit {
-    pub fn between<T: PartialEq>(earlier: &[T], current: &[T]) -> ListEdit {
+    pub fn between<T: Ord>(earlier: &[T], current: &[T]) -> ListEdit {
         let changed = (0..earlier.len())
             .filter(|at| earlier.get(*at) != current.get(*at))
             .collect();
+        let numbers = numbers_among_equal(earlier).zip(numbers_among_equal(current));
+        let renumbered = numbers
+            .enumerate()
+            .filter_map(|(at, (before, now))| (before != now).then_some(at))
+            .collect();
         ListEdit {
             changed,
+            renumbered,
             growth: current.len() as i64 - earlier.len() as i64,
         }
     }
+}
+
+fn numbers_among_equal<T: Ord>(items: &[T]) -> impl Iterator<Item = u32> {
+    let mut counts: SortedMap<&T, u32> = SortedMap::new();
+    items.iter().map(move |item| {
+        let count = counts.entry(item).or_default();
+        *count += 1;
+        *count
+    })
 }
 
 /// The list of a map that differs from the list in the earlier run.
@@ -125,6 +143,7 @@ impl GraphChanges {
         let mut comparison = Comparison {
             earlier,
             changed,
+            labels: LabelChanges::between(earlier, changed),
             external,
             output_names: OnceCell::new(),
             deciding: Vec::new(),
@@ -297,9 +316,42 @@ fn self_and_ancestors(path: &str) -> impl Iterator<Item = &str> {
     enclosing(path).chain([path])
 }
 
+/// The labels of both graphs. Empty if the earlier run has cached nothing.
+#[derive(Default)]
+struct LabelChanges {
+    earlier: StepLabels,
+    changed: StepLabels,
+    changed_calls: SortedSet<Digest>,
+}
+
+impl LabelChanges {
+    fn between(earlier: &Graph, changed: &Graph) -> Self {
+        if earlier.tasks.iter().all(|task| task.cache.is_none()) {
+            return LabelChanges::default();
+        }
+        let changed = StepLabels::of(changed);
+        LabelChanges {
+            earlier: StepLabels::of(earlier),
+            changed_calls: changed.calls(),
+            changed,
+        }
+    }
+
+    /// Whether another step now has the label of this one, and will find its result in the cache.
+    /// This step must not keep that result too.
+    fn has_moved(&self, previous: &StepInfo<'_>, current: &StepInfo<'_>) -> bool {
+        let Some(before) = self.earlier.get(previous.step) else {
+            return false;
+        };
+        let now = self.changed.get(current.step);
+        now.is_none_or(|now| now.call != before.call) && self.changed_calls.contains(&before.call)
+    }
+}
+
 struct Comparison<'a> {
     earlier: &'a Graph,
     changed: &'a Graph,
+    labels: LabelChanges,
     external: &'a ExternalChanges<'a>,
     output_names: OnceCell<OutputNames>,
     /// The changed parameters that decide whether, or with which values, the current step runs:
@@ -343,6 +395,9 @@ impl Comparison<'_> {
             let mut step_reasons = self.compare_step(&path, previous, section.kind(node), deciding);
             if let (Some(previous), Some(current)) = (previous, current.get(name)) {
                 step_reasons.extend(changed_position(previous, current));
+                if step_reasons.is_empty() && self.labels.has_moved(previous, current) {
+                    step_reasons.push(PlanReason::DefinitionChanged("place among equal calls"));
+                }
             }
             if let Some(value) = reordered.get(name) {
                 step_reasons.push(PlanReason::WritersReordered(value.clone()));
@@ -677,9 +732,15 @@ impl Comparison<'_> {
         if path.contains('.') || !section.nodes().all(is_plain) {
             return None;
         }
+        let mut edit = (self.external.item_edit)(items)?;
+        // See `LabelChanges::has_moved`.
+        let mut kinds = section.nodes().map(|node| section.kind(node));
+        if kinds.any(|kind| graph.is_cached(kind)) {
+            edit.changed.extend(edit.renumbered.iter().copied());
+        }
         Some(EditedList {
             name: name.clone(),
-            edit: (self.external.item_edit)(items)?,
+            edit,
         })
     }
 
@@ -864,6 +925,7 @@ fn normalized_mode(mode: &CompositeMode) -> CompositeMode {
 
 /// A node with its incoming edges and its condition.
 struct StepInfo<'a> {
+    step: (SectionNo, NodeNo),
     kind: NodeKind,
     rank: Rank,
     /// The edges that lead to it, each with the name of its source, sorted.
@@ -916,6 +978,7 @@ fn steps_by_name(graph: &Graph, number: SectionNo) -> SortedMap<&str, StepInfo<'
             (condition, states)
         });
         let step = StepInfo {
+            step: (number, node),
             kind: section.kind(node),
             rank: section.rank(node),
             needs,

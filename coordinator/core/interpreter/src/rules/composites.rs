@@ -122,6 +122,7 @@ impl RunTurn<'_> {
             added: None,
             calls: None,
             stream: None,
+            item_identities: None,
         };
 
         // Steps count as waiting before their frames open, so that progress shows the real total.
@@ -192,6 +193,7 @@ impl RunTurn<'_> {
         self.run.agenda.push(AgendaItem::OpenFrames { group });
         let frame = self.open_frame(body, group, item, next.start..next.end, indices);
         self.bind_item(frame);
+        self.identify_items(group, item);
         if is_halted {
             self.run.frames.get_mut(frame).flags.set(FrameFlags::HALTED);
         }
@@ -280,6 +282,14 @@ impl RunTurn<'_> {
             self.run.frames.get_mut(frame).item_values = values;
         }
         self.charge(bytes as u64);
+    }
+
+    /// See [`RunRow::identify_items`].
+    pub(super) fn identify_items(&mut self, group: u32, first: u32) {
+        let count = self.run.identify_items(group, first);
+        if count > 0 {
+            self.charge(footprint::ITEM_IDENTITY * count as u64);
+        }
     }
 
     /// The number of frames of the composite that may be open at once.

@@ -77,6 +77,7 @@ impl RunTurn<'_> {
             counts.waiting -= steps;
             counts.succeeded += steps;
         });
+        self.identify_items(group, first);
         self.units += count / self.ruleset.edges_per_unit;
         true
     }

@@ -15,6 +15,7 @@ use dagmar_record::NodeCounts;
 
 use super::added_frames::{AddedFrames, FrameInput};
 use super::calls::Calls;
+use super::item_identities::ItemIdentities;
 use super::node::NONE;
 use super::stream::StreamItems;
 
@@ -83,6 +84,8 @@ pub struct GroupRow {
     pub calls: Option<Box<Calls>>,
     /// Set if those frames are the items of a stream.
     pub stream: Option<Box<StreamItems>>,
+    /// Set for a map whose steps may be cached. Derived from its items.
+    pub item_identities: Option<Box<ItemIdentities>>,
 }
 
 /// The scope shared by all items of a map, so that a worker builds that part of their environment

@@ -23,6 +23,8 @@ pub const GROUP: u64 = 896;
 pub(crate) const ITEM: u64 = 24;
 /// The key and the position of an item of a stream.
 pub(crate) const STREAM_ITEM: u64 = 128;
+/// The identity of an item whose steps may be cached, and the count of its value.
+pub(crate) const ITEM_IDENTITY: u64 = 128;
 pub(crate) const RANGE: u64 = 40;
 /// An index in the path of a frame or a group.
 pub(crate) const INDEX: u64 = 4;
@@ -40,6 +42,8 @@ pub const POOL: u64 = 1_024;
 /// The row of a call, and its entries in the indexes.
 const CALL: u64 = 512;
 const CALL_KEY: u64 = 32;
+/// The label of a cached step.
+const STEP_LABEL: u64 = 192;
 const FRAME: u64 = 112;
 const NODE: u64 = 56;
 const NODE_SUMMARY: u64 = 24;
@@ -141,6 +145,9 @@ fn static_ancestry(graph: &Graph, section: SectionNo) -> impl Iterator<Item = Se
 pub fn of_derived_tables(graph: &Graph, depth: usize) -> u64 {
     let mut footprint = graph.tasks.iter().map(of_secret_labels).sum();
     for section in &graph.sections {
+        let is_cached = |node: &NodeNo| graph.is_cached(section.kind(*node));
+        footprint += STEP_LABEL * section.nodes().filter(is_cached).count() as u64;
+
         let parents = std::iter::successors(section.parent(), |(parent, _)| {
             graph.section(*parent).parent()
         });

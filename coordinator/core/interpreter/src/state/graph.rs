@@ -16,6 +16,7 @@ use thiserror::Error;
 
 use super::call_index::CallIndex;
 use super::footprint::{self, FrameCosts};
+use super::step_labels::StepLabels;
 use super::stream::StreamLinks;
 
 /// A graph, shared by the runs that use it.
@@ -46,6 +47,7 @@ pub struct SharedGraph {
     /// Sections with finalizers.
     pub finalizers: SortedMap<SectionNo, SectionFinalizers>,
     pub streams: StreamLinks,
+    pub labels: StepLabels,
     secrets: DeclaredSecrets,
     /// Built when a worker first asks about a resident process.
     pub calls: OnceLock<CallIndex>,
@@ -132,6 +134,7 @@ impl SharedGraph {
             list_outputs: SortedMap::new(),
             finalizers: SortedMap::new(),
             streams: StreamLinks::default(),
+            labels: StepLabels::default(),
             secrets,
             calls: OnceLock::new(),
             graph: Arc::new(graph),
@@ -244,6 +247,7 @@ impl SharedGraph {
                 }
             }
         }
+        self.labels.add_sections(graph, first);
         self.derive_finalizers(first);
     }
 

@@ -142,7 +142,8 @@ fields!(GroupRow {
     item_cursors,
     added,
     calls,
-    stream,
+    stream;
+    derived: item_identities
 });
 
 /// The cursors are not stored, because they are rebuilt from the map's list of items.

@@ -81,6 +81,7 @@ impl SchedulerState {
             code_snapshot: code,
             preceding_steps,
             reuse,
+            occurrence: run.occurrence(row),
             surroundings: surroundings(run, node.frame),
             has_namespaces: !self.namespaces().has_only_default(),
             // Imported attempts do not say whether they saved a checkpoint, so assume they did.

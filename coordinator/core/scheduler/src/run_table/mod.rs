@@ -205,6 +205,7 @@ impl RunTable {
         for run_index in 0..self.rows.len() as u32 {
             if let Some(run) = self.rows.get_mut(run_index) {
                 run.rebuild_open_frames();
+                run.rebuild_item_identities();
                 self.by_number.insert(run.number, run_index);
                 self.by_id[&run.namespace].insert(run.id.clone(), RunLocation::Live(run_index));
                 self.graphs

@@ -31,7 +31,7 @@ from dagmar.authoring.references import (
 from dagmar.errors import PipelineError
 from dagmar.runtime import calls, data, values
 
-_EVALUATE = f"{calls.__name__}:{calls.evaluate.__name__}"
+EVALUATE_COMMAND = f"{calls.__name__}:{calls.evaluate.__name__}"
 
 #: The options that decide whether a step can load a value.
 _ENVIRONMENT_OPTIONS = (
@@ -387,11 +387,11 @@ class Builder:
         arguments = self.inputs(step).call_arguments({"value": value})
         producers = [other.keys for other in step.needs.values() if "command_type" in other.keys]
         keys = producers[0] if like is None and producers else self.task_keys(like or {})
-        step.keys.update(python_keys(_EVALUATE))
+        step.keys.update(python_keys(EVALUATE_COMMAND))
         step.keys.update({key: keys[key] for key in _ENVIRONMENT_OPTIONS if key in keys})
         step.keys["with"] = arguments
         if self.functions is not None:
-            self.functions[_EVALUATE] = calls.evaluate
+            self.functions[EVALUATE_COMMAND] = calls.evaluate
         return self.declare_output(step, output or self.variable_name(name))
 
     def boolean(self, value: Reference, name: str) -> Variable:

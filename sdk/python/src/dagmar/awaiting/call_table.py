@@ -19,6 +19,7 @@ from dagmar.awaiting.arguments import Constant
 from dagmar.awaiting.call_keys import CallKeys, Occurrence
 from dagmar.awaiting.definitions import Argument, Definition, HasRun
 from dagmar.awaiting.deliveries import DeliveryQueue
+from dagmar.awaiting.occurrences import OCCURRENCES_ARGUMENT, StepLabels
 from dagmar.errors import StepError
 from dagmar.runtime import step_values
 from dagmar.runtime.step_channel import Delivery, StepChannel
@@ -44,6 +45,8 @@ class Call:
     names_effect: bool
     #: One past the number of the last delivery that the function had seen when it made the call.
     ends_seen: int
+    #: Those of its tasks, for the cache.
+    labels: list[str]
     state: State = State.WAITING_FOR_PRODUCERS
     #: How it has ended. A call that never started has the failure of its producer.
     delivery: Delivery | None = None
@@ -71,6 +74,7 @@ class CallTable:
         self._by_step: dict[Step, Call] = {}
         self._unsent: dict[Call, Definition] = {}
         self._keys = CallKeys()
+        self._labels = StepLabels()
         self._ends_seen = 0
         #: An end from this number on has come after the last line of the function.
         self._first_late_end = inf
@@ -89,6 +93,7 @@ class CallTable:
             producers,
             names_effect=definition.names_effect,
             ends_seen=self._ends_seen,
+            labels=self._labels.of_call(steps),
         )
         self._by_key[call.key] = call
         self._by_step.update(dict.fromkeys(steps, call))
@@ -197,6 +202,7 @@ class CallTable:
             self._defined.add(definition.name)
 
         arguments = {name: self._encoded(it) for name, it in definition.arguments.items()}
+        arguments[OCCURRENCES_ARGUMENT] = call.labels
         producers = [producer.key for producer in call.producers]
         self._channel.call(
             call.key,

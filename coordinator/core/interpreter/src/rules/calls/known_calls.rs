@@ -13,7 +13,7 @@
 use dagmar_common::data;
 use dagmar_common::encoding::encode_into;
 use dagmar_common::ids::Digest;
-use dagmar_common::lease::{Call, CallFailure, CallKey, CallOutcome};
+use dagmar_common::lease::{Call, CallFailure, CallKey, CallOutcome, OCCURRENCES_ARGUMENT};
 
 use super::CallError;
 use crate::rules::RunTurn;
@@ -36,8 +36,12 @@ impl RunTurn<'_> {
         }
 
         let recorded = &row.inputs.arguments;
-        let has_same_arguments = recorded.count() == call.arguments.len()
-            && call.arguments.iter().all(|argument| {
+        let recorded_count =
+            recorded.count() - usize::from(recorded.get(OCCURRENCES_ARGUMENT).is_some());
+        let mut given = Vec::from_iter(&call.arguments);
+        given.retain(|argument| *argument.name != *OCCURRENCES_ARGUMENT);
+        let has_same_arguments = recorded_count == given.len()
+            && given.iter().all(|argument| {
                 let earlier = recorded.get(&argument.name);
                 earlier.is_some_and(|(_, value)| {
                     data::identity(value) == data::identity(&argument.value)

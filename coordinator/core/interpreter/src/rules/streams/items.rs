@@ -144,6 +144,14 @@ impl RunTurn<'_> {
     /// output if the received elements are not known to be the final list.
     fn drain_next_element(&mut self, row: u32, group: u32) {
         if !self.run.has_received_final_list(row, self.ruleset) {
+            // Equal items of the final list take their frames in order. Unless each result has its
+            // frame by then, timing decides which cached result ends up at which position.
+            let follows_map = self.run.map_before_stream(row).is_some();
+            let composite = self.run.groups.get(group).composite;
+            let is_cached = self.run.graph.labels.needs_items_of(composite);
+            if follows_map && is_cached && self.take_next_element(row, group).is_continue() {
+                return;
+            }
             return self.read_final_list(row, group);
         }
         if self.take_next_element(row, group).is_break() {
@@ -208,12 +216,22 @@ impl RunTurn<'_> {
         let body = self.run.composite(group_row).body(frame);
         self.charge(footprint::STREAM_ITEM);
         self.queue_frame(group, frame, body, FrameInput::Item(item));
+        self.identify_items(group, frame);
     }
 }
 
 impl RunRow {
     pub fn batch_size(&self, row: u32) -> Option<u32> {
         self.composite_at(row)?.items()?.batch
+    }
+
+    /// The group of the map whose results the stream at `row` takes one by one, in any order. None
+    /// with `batch`, which is filled in the order of the list.
+    pub fn map_before_stream(&self, row: u32) -> Option<u32> {
+        if self.batch_size(row).is_some() {
+            return None;
+        }
+        self.started_group(self.stream_owner(row)?)
     }
 
     /// Whether the attempt that wrote the list of the stream at `row` has also yielded all of it. A
