@@ -1,0 +1,4 @@
+steps:
+  train:
+    command: python3 training.py
+    resources: {gpus: 1}
