@@ -61,7 +61,6 @@ async fn run_to_the_end(cluster: &Cluster, request: v1::SubmitRunRequest) -> Str
 
     let request = v1::GetRunRequest {
         run_id: run_id.clone(),
-        ..<_>::default()
     };
     let mut parts = service.get_run(request).await.unwrap().into_inner();
     let Some(Part::Record(record)) = parts.message().await.unwrap().unwrap().part else {

@@ -85,14 +85,14 @@ impl Deployer {
 #[track_caller]
 pub fn parse(output: CommandOutput) -> Json {
     assert_eq!(output.code, Some(0), "{output:?}");
-    serde_json::from_str(&output.out).unwrap()
+    serde_json::from_str(&output.out).expect("stdout is JSON")
 }
 
 /// One text field of each of the partitions in a response.
 pub fn of_partitions<'a>(response: &'a Json, field: &str) -> Vec<&'a str> {
-    let partitions = response["partitions"].as_array().unwrap();
+    let partitions = response["partitions"].as_array().expect("a list");
     partitions
         .iter()
-        .map(|partition| partition[field].as_str().unwrap())
+        .map(|partition| partition[field].as_str().expect("a text"))
         .collect()
 }

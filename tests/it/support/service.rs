@@ -23,9 +23,8 @@ pub fn on_each_backend(pipeline: &str, test: impl Fn(&Target<'_>)) {
     println!("in a directory:");
     dagmar_evaluator::use_program(env!("CARGO_BIN_EXE_test-dagmar").as_ref());
     let project = TestProject::with(pipeline);
-    let service =
-        StandaloneBackend::new(Project::at(project.path("")).unwrap(), Notices::default())
-            .service();
+    let directory = Project::at(project.path("")).expect("it exists");
+    let service = StandaloneBackend::new(directory, Notices::default()).service();
     test(&Target {
         project: &project,
         service,
@@ -44,8 +43,8 @@ pub fn on_each_backend(pipeline: &str, test: impl Fn(&Target<'_>)) {
 }
 
 fn connect(address: &str) -> Arc<dyn RunService> {
-    let (addresses, credentials) = contexts::find(address, None).unwrap();
-    Arc::new(Client::connect(&addresses, &credentials).unwrap())
+    let (addresses, credentials) = contexts::find(address, None).expect("the cluster is local");
+    Arc::new(Client::connect(&addresses, &credentials).expect("the coordinator runs"))
 }
 
 impl Target<'_> {

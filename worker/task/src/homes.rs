@@ -143,13 +143,15 @@ mod tests {
 
     #[test]
     fn a_home_expires_some_time_after_its_last_step_also_after_a_restart() {
-        let root = tempfile::TempDir::new().unwrap();
-        let left = RunHomes::open(root.path().to_owned())
+        let temp = tempfile::TempDir::new().unwrap();
+        let root = temp.path().join("homes");
+        fs::create_dir(&root).unwrap();
+        let left = RunHomes::open(root.clone())
             .acquire(RunNo(1))
             .unwrap()
             .0
             .clone();
-        let homes = RunHomes::open(root.path().to_owned());
+        let homes = RunHomes::open(root.clone());
         let busy = homes.acquire(RunNo(2)).unwrap();
         let later = Instant::now() + HOME_IDLE_TIME;
         assert_eq!(homes.expire(later, HOME_IDLE_TIME).len(), 1);
