@@ -31,6 +31,7 @@ _FUNCTION = [
     "handler SIGTERM",
 ]
 _WARM = ["function os.putenv", "search path type"]
+_SHORT_CALLS = ["private descriptor *"]
 _TRACED = [
     "has tracer",
     "status NoNewPrivs",
@@ -64,6 +65,7 @@ def allowed(mode: Mode) -> dict[str, list[str]]:
         # The probe runs in a YAML pipeline, which pins nothing.
         "Pinned modules": [],
         "Warm starts": _WARM + preloaded if mode.warm else [],
+        "Short calls": _SHORT_CALLS if mode.shares_short_calls else [],
         "`reuse` and class tasks": ["private descriptor *"] if mode.is_resident else [],
         "Traced and cached steps": traced if mode.is_traced else [],
         # No mode has a tracker.

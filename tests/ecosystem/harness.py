@@ -152,7 +152,6 @@ class Project:
         if (self.root / "main.sh").exists():
             self.command = "bash -e main.sh"
             (self.root / "main.py").write_text(_SCRIPT_AS_FUNCTION)
-        shutil.copy(PROBES / "fork_server.py", self.root)
         user.own(self.root)
 
     def download(self) -> None:
@@ -184,7 +183,7 @@ class Engine:
     def as_step(self, project: Project, **keys: Any) -> str:
         """Runs the program as a step with these further keys, and returns its log."""
         step = self._mode.step(project.command) | keys
-        run = self._run(project, step, step)
+        run = self._run(project, step)
         return self.dagmar(project, "logs", "--raw", f"{run}/program")
 
     def as_map(self, project: Project, count: int, **keys: Any) -> list[str]:
@@ -196,27 +195,17 @@ class Engine:
             "max_parallel": 1,
             "branch": {"steps": {"main": step}},
         }
-        run = self._run(project, each, step)
+        run = self._run(project, each)
         paths = [f"{run}/program[{index}].main" for index in range(count)]
         return [self.dagmar(project, "logs", "--raw", path) for path in paths]
 
-    def _run(self, project: Project, program: dict[str, Any], step: dict[str, Any]) -> str:
-        """Runs `program`, which is `step` or a map of it. Returns the ID of the run."""
-        if self._mode.is_forked and self._mode.is_resident:
-            self._start_fork_server(project, step)
+    def _run(self, project: Project, program: dict[str, Any]) -> str:
+        """Runs `program`, which is a step or a map. Returns the ID of the run."""
         self._write_pipeline(project, program)
 
         run = f"run-{uuid.uuid4().hex[:12]}"
         self.dagmar(project, "run", "--logs", "--run-id", run)
         return run
-
-    def _start_fork_server(self, project: Project, step: dict[str, Any]) -> None:
-        """A resident process with the settings of `step` starts its server, but does not wait."""
-        self._write_pipeline(project, step | {"command": "fork_server.print_if_forked"})
-        for _ in range(100):
-            if "is forked" in self.dagmar(project, "run", "--logs"):
-                return
-        pytest.fail("no resident process was forked")
 
     def _write_pipeline(self, project: Project, program: dict[str, Any]) -> None:
         pipeline = {"steps": {"program": program}}

@@ -34,7 +34,7 @@ def test_same_process(user, by_hand, engine, mode, cpus):
     # Dagmar can fall back to another mode, which would leave this one untested.
     assert actual["has tracer"] == mode.is_traced
     assert ("forkserver" in actual["main module"]) == mode.is_forked
-    assert ("variable DAGMAR_RESIDENT" in actual) == mode.is_resident
+    assert ("variable DAGMAR_RESIDENT" in actual) == (mode.is_resident or mode.shares_short_calls)
     assert ("variable DAGMAR_ON_CLUSTER" in actual) == mode.is_on_cluster
     assert_same_facts(expected, actual, mode)
 

@@ -1,6 +1,8 @@
 //! Random pipelines as YAML: chains, needs, handlers, composites, conditions, retries, time limits.
 
-use dagmar_common::graph::{self, Function, GPU_SHARE, GPUS, Graph, PythonFunction, TaskCommand};
+use dagmar_common::graph::{
+    self, Function, GPU_SHARE, GPUS, Graph, ProcessReuse, PythonFunction, TaskCommand,
+};
 use dagmar_common::ids::Fence;
 use dagmar_common::time::Span;
 
@@ -71,7 +73,7 @@ fn draw_graph(random: &mut Random) -> Graph {
             let path = format!("work:f{function}");
             let function = PythonFunction {
                 path,
-                is_resident: true,
+                reuse: ProcessReuse::Always,
                 ..PythonFunction::default()
             };
             task.function = Function::Process(TaskCommand::Python(function));

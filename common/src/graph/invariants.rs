@@ -334,7 +334,7 @@ fn verify_concurrency(task: &Task) -> Result<(), &'static str> {
     if !(1..=CONCURRENCY_MAX).contains(&concurrency) {
         return Err("`concurrency` is out of range");
     }
-    if !function.is_resident || function.is_reducer {
+    if task.resident_function().is_none() || function.is_reducer {
         return Err("`concurrency` needs a function with `reuse`");
     }
     if !task.guarantees.is_none() || !task.catalog.is_empty() {

@@ -88,9 +88,9 @@ pub use settings::{
 pub use step_kind::StepKind;
 pub use stream::{NestedStep, STREAMS_PER_PRODUCER_MAX, Stream};
 pub use task::{
-    Catalog, ExecutionGuarantees, Function, Notebook, PythonEnvironment, PythonFunction, PythonPin,
-    Resources, Return, ReturnKind, SecretSource, Secrets, Shell, Task, TaskCommand,
-    TaskEnvironment, ValueConversion, ValueDefaults,
+    Catalog, ExecutionGuarantees, Function, Notebook, ProcessReuse, PythonEnvironment,
+    PythonFunction, PythonPin, Resources, Return, ReturnKind, SecretSource, Secrets, Shell, Task,
+    TaskCommand, TaskEnvironment, ValueConversion, ValueDefaults,
 };
 pub use task_fields::{FieldEffect, TaskField};
 pub use wait::{Approvers, InvalidTime, PollPolicy, Wait, decode_waits};

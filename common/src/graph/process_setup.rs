@@ -182,7 +182,7 @@ impl PythonFunction {
             import_as: self.import_as.clone(),
             conversion: self.conversion,
             concurrency: self.concurrency,
-            is_resident: self.is_resident,
+            reuse: self.reuse,
             is_reducer: self.is_reducer,
             // A step with `warm: false` must not get a process that was forked for another step.
             cold_start: self.cold_start,

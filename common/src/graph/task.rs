@@ -121,14 +121,41 @@ impl Task {
             .map_or(&[], |cache| &cache.ignored_paths)
     }
 
-    /// The path of the task's Python function, if it has `reuse`.
+    /// The path of the task's Python function, if it has `reuse: true`.
     pub fn resident_function(&self) -> Option<&str> {
         match &self.function {
-            Function::Process(TaskCommand::Python(function)) if function.is_resident => {
+            Function::Process(TaskCommand::Python(function))
+                if function.reuse == ProcessReuse::Always =>
+            {
                 Some(&function.path)
             }
             _ => None,
         }
+    }
+
+    /// The path of the task's Python function, if one process may serve several of its calls.
+    pub fn reusable_function(&self) -> Option<&str> {
+        let Function::Process(TaskCommand::Python(function)) = &self.function else {
+            return None;
+        };
+        let is_reusable = match function.reuse {
+            ProcessReuse::Always => true,
+            ProcessReuse::ShortCalls => {
+                !function.cold_start && !function.is_reducer && !self.needs_own_process()
+            }
+            ProcessReuse::Never => false,
+        };
+        is_reusable.then_some(&function.path)
+    }
+
+    /// Whether the task has something that belongs to a process, or to its working directory.
+    fn needs_own_process(&self) -> bool {
+        self.is_traced()
+            || !self.placement.amounts.is_empty()
+            || self.placement.nodes.is_some()
+            || !self.guarantees.is_none()
+            || !self.catalog.is_empty()
+            || self.replay.is_some()
     }
 
     /// How many trials one process runs at once, if the task has `concurrency`. The key has no effect
@@ -272,7 +299,7 @@ fn describe_python_function(function: &PythonFunction, fields: &mut FieldList<'_
         is_reducer,
         cold_start,
         warm_modules,
-        is_resident,
+        reuse,
         concurrency,
         conversion,
         python_values,
@@ -294,8 +321,8 @@ fn describe_python_function(function: &PythonFunction, fields: &mut FieldList<'_
     } else if !warm_modules.is_empty() {
         fields.set(Computation, "warm", json!(warm_modules));
     }
-    if *is_resident {
-        fields.set(Execution, "reuse", json!(true));
+    if let Some(reuse) = reuse.to_key() {
+        fields.set(Execution, "reuse", json!(reuse));
     }
     fields.set(Execution, "concurrency", json!(concurrency));
 }
@@ -845,14 +872,43 @@ pub struct PythonFunction {
     pub cold_start: bool,
     /// The installed modules that the interpreter imports, in this order, before it is forked.
     pub warm_modules: Vec<String>,
-    /// `reuse`: a resident process serves all attempts of this function in a run.
-    pub is_resident: bool,
-    /// How many attempts that process runs at once, on one event loop.
+    pub reuse: ProcessReuse,
+    /// How many attempts a process with `reuse: true` runs at once, on one event loop.
     pub concurrency: Option<u32>,
     pub conversion: ValueConversion,
     /// The sorted names of the parameters whose values come from Python code.
     /// [`ValueConversion::Text`] leaves these unconverted.
     pub python_values: Vec<String>,
+}
+
+/// Which calls of a function in one run share a process.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub enum ProcessReuse {
+    /// Short ones, as long as they leave nothing behind in it.
+    #[default]
+    ShortCalls,
+    /// All of them, so that what they load stays in memory.
+    Always,
+    Never,
+}
+
+impl ProcessReuse {
+    /// The value of `reuse`.
+    pub fn to_key(self) -> Option<bool> {
+        match self {
+            ProcessReuse::ShortCalls => None,
+            ProcessReuse::Always => Some(true),
+            ProcessReuse::Never => Some(false),
+        }
+    }
+
+    pub fn from_key(reuse: Option<bool>) -> Self {
+        match reuse {
+            None => ProcessReuse::ShortCalls,
+            Some(true) => ProcessReuse::Always,
+            Some(false) => ProcessReuse::Never,
+        }
+    }
 }
 
 /// What a generated section inherits about the values of its Python steps.

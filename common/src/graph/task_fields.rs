@@ -169,8 +169,9 @@ mod tests {
     use super::*;
     use crate::code_identity::PINNED_IMAGE_VARIABLE;
     use crate::graph::{
-        Backoff, CachePolicy, Function, PollPolicy, PythonEnvironment, PythonFunction, Return,
-        ReturnKind, SecretSource, StepArgument, TaskCommand, ValueConversion,
+        Backoff, CachePolicy, Function, PollPolicy, ProcessReuse, PythonEnvironment,
+        PythonFunction, Return, ReturnKind, SecretSource, StepArgument, TaskCommand,
+        ValueConversion,
     };
     use crate::time::Span;
 
@@ -285,7 +286,9 @@ mod tests {
             task.placement.amounts = vec![("gpus".into(), 1)];
         });
         check("pool", Policy, |task| task.pool = Some("db".into()));
-        check("reuse", Execution, |task| function(task).is_resident = true);
+        check("reuse", Execution, |task| {
+            function(task).reuse = ProcessReuse::Always
+        });
         check("concurrency", Execution, |task| {
             function(task).concurrency = Some(2)
         });

@@ -279,18 +279,18 @@ pub fn truncate_reason(reason: &str) -> &str {
     &reason[..end.unwrap_or(0)]
 }
 
-/// A function with `reuse` in one run, for which a worker may have resident processes.
+/// A function in one run, for which a worker may have resident processes.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ResidentFunction {
     pub run: RunNo,
-    /// [`Task::resident_function`].
+    /// [`Task::reusable_function`].
     pub path: Arc<str>,
 }
 
 impl ResidentFunction {
-    /// None unless the trial's task has `reuse`.
+    /// None if each trial of the task has a process of its own.
     pub fn of(start: &StartTrial) -> Option<Self> {
-        let path = start.task.resident_function()?.into();
+        let path = start.task.reusable_function()?.into();
         Some(ResidentFunction {
             run: start.name.run,
             path,

@@ -29,13 +29,15 @@ PROBE = """
 """
 
 
+#: The methods of the class with which a process for short calls watches imports.
+IMPORT_LOCK = "__enter__ __exit__"
 REPLACED_WITH_TRACE = (
     "entry_points exists formatwarning get_code is_dir is_file is_symlink isdir isfile islink "
     "lexists makedirs search"
 )
 
 
-@pytest.mark.parametrize(("trace", "expected"), [(False, ""), (True, REPLACED_WITH_TRACE)])
+@pytest.mark.parametrize(("trace", "expected"), [(False, IMPORT_LOCK), (True, REPLACED_WITH_TRACE)])
 def test_only_documented_functions_are_replaced(
     project: Project, trace: bool, expected: str
 ) -> None:

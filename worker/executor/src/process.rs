@@ -34,7 +34,7 @@ use dagmar_common::time::{BootTime, Span};
 use dagmar_supervisor::limits::NO_DEADLINE;
 use dagmar_supervisor::masks::Masks;
 use dagmar_supervisor::packed::PackedStrings;
-use dagmar_supervisor::protocol::{ExitCause, Request, RequestBatch, Spawn, Wait};
+use dagmar_supervisor::protocol::{ExitCause, Request, RequestBatch, ResidentKind, Spawn, Wait};
 use dagmar_supervisor::variables::Variables;
 use dagmar_worker_container::ProgramInstaller;
 use dagmar_worker_container::{ContainerAccess, LOGIN_VARIABLE, SelectedAccess};
@@ -53,14 +53,15 @@ use dagmar_worker_task::environment::TrialEnvironment;
 use dagmar_worker_task::homes::{RunHome, RunHomes};
 use dagmar_worker_task::location::task_directory;
 use dagmar_worker_task::python::PythonSdk;
-use dagmar_worker_task::resident_functions::cpu_share;
+use dagmar_worker_task::resident_functions::{cpu_share, resident_kind};
 use dagmar_worker_task::secret_cache::SecretCaches;
 use dagmar_worker_task::secrets::TaskSecrets;
-use dagmar_worker_task::variables::{CONCURRENCY, EDITABLE_ROOT, TRACE_REPORT, TRACED};
+use dagmar_worker_task::variables::{
+    CONCURRENCY, EDITABLE_ROOT, SHORT_CALLS, TRACE_REPORT, TRACED,
+};
 use dagmar_worker_task::warm_start::{ForkContext, ServerTracing, StepKey};
 use dagmar_worker_task::{exported_variables, outputs, ranks, secrets};
 use refusal::StartRefusal;
-pub use resident_trials::Admitted;
 use rustix::io::Errno;
 use tracing::{debug, warn};
 
@@ -129,8 +130,8 @@ struct Reservation {
     attempt_variables: Variables,
     home: Option<Arc<RunHome>>,
     home_variables: Vec<(String, Vec<u8>)>,
-    /// The set of the resident process that serves it.
-    process_set: Option<u64>,
+    /// The set of the resident process that serves it, and the kind of that process.
+    resident: Option<(u64, ResidentKind)>,
 }
 
 impl TrialRunner {
@@ -438,7 +439,7 @@ impl TrialRunner {
         push_pace(start, spawns);
         let pool_lock = reservation.pool_lock.as_ref();
         push_lock_and_secrets(start, pool_lock, &secrets.values, spawns);
-        resident_trials::push_requests(start, reservation.process_set, spawns);
+        resident_trials::push_requests(start, reservation.resident, spawns);
         self.push_spawn(&plan, &environment, spawns);
 
         trials.records.requested(fence, recorded_trial(start));
@@ -541,7 +542,7 @@ impl TrialRunner {
             attempt_variables,
             home,
             home_variables,
-            process_set,
+            resident: process_set.zip(resident_kind(start)),
         })
     }
 
@@ -553,7 +554,7 @@ impl TrialRunner {
         secrets: &TaskSecrets,
     ) -> Result<TrialEnvironment, StartRefusal> {
         let start = plan.start;
-        let is_resident = reservation.process_set.is_some();
+        let is_resident = reservation.resident.is_some();
         let home_and_secrets = [&reservation.home_variables[..], &secrets.variables].concat();
         let variables = plan
             .line
@@ -578,6 +579,9 @@ impl TrialRunner {
         ranks::add_variables(start, additions);
         if is_resident && let Some(limit) = start.task.concurrency() {
             additions.set(CONCURRENCY, limit.to_string().as_bytes());
+        }
+        if let Some((_, ResidentKind::ShortCalls)) = reservation.resident {
+            additions.set(SHORT_CALLS, b"1");
         }
         if let Some(login) = &plan.access.login {
             additions.set(LOGIN_VARIABLE, login.to_variable().as_bytes());
@@ -605,23 +609,17 @@ impl TrialRunner {
             return None;
         }
 
-        let is_resident = reservation.process_set.is_some();
-        if is_resident && !self.may_fork_resident(trials, plan.start.fence) {
-            return None;
-        }
-
         let tracing = plan.tracer_report.is_some().then_some(ServerTracing {
             argument: dagmar_tracer::fork_server::ARGUMENT,
             environments: &trials.environments,
         });
-        // Its server would hold no packages, and save less than tracing it costs.
-        if is_resident && tracing.is_some() {
+        // The tracer of a fork reports on one step.
+        if reservation.resident.is_some() && tracing.is_some() {
             return None;
         }
 
         let context = ForkContext {
             tracing,
-            is_resident,
             python: &self.python,
             environment: plan.line.virtual_env.as_ref(),
             project: plan.project,
@@ -939,11 +937,10 @@ fn mark_pending_artifacts(start: &StartTrial, output: &Path) -> Result<(), Start
 
 fn may_store_files(start: &StartTrial, workspace: Option<&Workspace>) -> bool {
     let task = &start.task;
-    // The directory of a resident process is not removed after a trial. To search it for changed
-    // files of the project would take longer than a short call, so in a map only the first item does.
+    // With `reuse`, a directory keeps its files after a trial. To search it for changed files of the
+    // project would take longer than a short call, so in a map only the first item does.
     let is_first_item = start.name.indices.iter().all(|index| *index == 0);
-    let is_searched =
-        workspace.is_some_and(|workspace| workspace.process_set().is_none() || is_first_item);
+    let is_searched = workspace.is_some_and(|workspace| !workspace.keeps_files() || is_first_item);
     !task.catalog.put.is_empty()
         || task.is_traced()
         || is_searched

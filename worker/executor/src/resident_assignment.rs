@@ -1,6 +1,6 @@
 //! Assigns trials to resident processes, and decides when those exit.
 //!
-//! A resident process does the expensive setup of a function, such as loading a model, only once.
+//! A resident process does the setup of a function, such as its imports or loading a model, once.
 //!
 //! Trials that can share a process form a group. A group has sets of interchangeable processes,
 //! which the supervisor starts as it needs them. Usually one set takes all trials of its group. But
@@ -16,12 +16,14 @@ use std::hash::{BuildHasher, DefaultHasher, Hash, Hasher, RandomState};
 use std::sync::Arc;
 
 use dagmar_common::collections::SortedMap;
-use dagmar_common::graph::{GPU_SHARE, PythonFunction, Task, amount_of};
+use dagmar_common::graph::{GPU_SHARE, Task, amount_of};
 use dagmar_common::ids::{Fence, RunNo};
 use dagmar_common::lease::StartTrial;
 use dagmar_common::limits::IDLE_RESIDENT_GROUPS_MAX;
 use dagmar_common::step_path::wildcard_path;
+use dagmar_supervisor::protocol::ResidentKind;
 use dagmar_worker_stages::{ResidentFiles, Stages};
+use dagmar_worker_task::resident_functions::resident_kind;
 
 /// The resident processes of a worker. Its sets outlive a supervisor; their processes do not.
 #[derive(Default)]
@@ -50,8 +52,13 @@ struct GroupKey {
 struct AssignedSet {
     group: GroupKey,
     id: u64,
-    /// Whether the set was created for this trial.
-    is_new: bool,
+}
+
+/// What happens next to a trial that the agent has admitted.
+pub enum Admitted {
+    /// The trial gets a process of its own.
+    Fresh(StartTrial),
+    Resident(Assignment),
 }
 
 /// A trial that can be prepared, and the files of its set.
@@ -65,13 +72,15 @@ struct Group {
     /// What each process holds.
     amounts: Vec<(String, u64)>,
     has_directories: bool,
-    is_concurrent: bool,
+    kind: ResidentKind,
     /// The number of trials that can run at once.
     sets_max: usize,
     sets: Vec<ProcessSet>,
     waiting: VecDeque<StartTrial>,
     /// Whether its processes exit once they have no trial.
     is_released: bool,
+    /// Whether a short call has crashed a process that had served another one.
+    has_crashed: bool,
 }
 
 struct ProcessSet {
@@ -85,7 +94,7 @@ struct ProcessSet {
 
 impl Group {
     fn shares_one_set(&self) -> bool {
-        self.amounts.is_empty() && !self.has_directories && !self.is_concurrent
+        self.amounts.is_empty() && !self.has_directories && self.kind != ResidentKind::Concurrent
     }
 
     /// The index of the set that can take a trial with this [`StartTrial::process`].
@@ -115,39 +124,53 @@ impl Residents {
         }
     }
 
-    /// Queues a trial in its group, and returns the first trial of that queue if a set can take it.
-    pub fn admit(
-        &mut self,
-        start: StartTrial,
-        stages: &Stages,
-        function: &PythonFunction,
-    ) -> Option<Assignment> {
+    /// Queues a trial in its group, unless it needs a process of its own. Returns the trial that can
+    /// go on now, if any.
+    pub fn admit(&mut self, start: StartTrial, stages: &Stages) -> Option<Admitted> {
+        let Some((function, kind)) = start.task.reusable_function().zip(resident_kind(&start))
+        else {
+            return Some(Admitted::Fresh(start));
+        };
         let has_directories = stages.uses_workspace(&start);
-        let key = self.key_of(&start, has_directories);
+        let key = self.key_of(&start, kind, has_directories);
         let task = &start.task;
         let sets_max = self.cpu_millis.checked_div(task.resources.cpu_millis);
         let group = self.groups.entry(key).or_insert_with(|| Group {
-            function: function.path.clone(),
+            function: function.to_owned(),
             amounts: task.placement.amounts.clone(),
             has_directories,
-            is_concurrent: task.concurrency().is_some(),
+            kind,
             sets_max: sets_max.map_or(usize::MAX, |count| count.max(1) as usize),
             sets: Vec::new(),
             waiting: VecDeque::new(),
             is_released: false,
+            has_crashed: false,
         });
+        if group.has_crashed {
+            return Some(Admitted::Fresh(start));
+        }
+
         group.is_released = false;
         // Such a trial keeps its process while it waits without CPUs, perhaps for a recursive call.
         if start.added_work.is_some() {
             group.sets_max = usize::MAX;
         }
         group.waiting.push_back(start);
-        self.assign_next(key, stages)
+        self.assign_next(key, stages).map(Admitted::Resident)
+    }
+
+    /// Gives the later trials of this trial's group a process each, if they are short calls.
+    pub fn stop_sharing(&mut self, fence: Fence) {
+        if let Some(set) = self.assigned.get(&fence)
+            && let Some(group) = self.groups.get_mut(&set.group)
+        {
+            group.has_crashed = group.kind == ResidentKind::ShortCalls;
+        }
     }
 
     /// Frees the set of a trial that has left this worker, and returns the trial that is next.
     pub fn end(&mut self, fence: Fence, stages: &Stages) -> Option<Assignment> {
-        let AssignedSet { group: key, id, .. } = self.assigned.remove(&fence)?;
+        let AssignedSet { group: key, id } = self.assigned.remove(&fence)?;
         let sets = &mut self.groups.get_mut(&key)?.sets;
         let index = sets.iter().position(|set| set.files.process_set == id)?;
         sets[index].trials -= 1;
@@ -174,10 +197,6 @@ impl Residents {
 
     pub fn process_set_of(&self, fence: Fence) -> Option<u64> {
         self.assigned.get(&fence).map(|set| set.id)
-    }
-
-    pub fn is_first_of_set(&self, fence: Fence) -> bool {
-        self.assigned.get(&fence).is_some_and(|set| set.is_new)
     }
 
     /// Releases the sets of a function once they have no trial. Returns the sets that are busy, but
@@ -282,15 +301,14 @@ impl Residents {
     fn assign_next(&mut self, key: GroupKey, stages: &Stages) -> Option<Assignment> {
         let group = self.groups.get_mut(&key)?;
         let process = group.waiting.front()?.process;
-        let free = group.free_set(process);
-        let is_new = free.is_none();
-        let index = match free {
+        let is_concurrent = group.kind == ResidentKind::Concurrent;
+        let index = match group.free_set(process) {
             Some(index) => index,
             // The coordinator grants no trial with `concurrency` ahead of time, so none has to wait.
-            None if group.is_concurrent || group.sets.len() < group.sets_max => {
+            None if is_concurrent || group.sets.len() < group.sets_max => {
                 // Random, because the supervisor may still have sets of an earlier daemon.
                 let id = RandomState::new().hash_one(self.clock);
-                let files = stages.resident_files(id, group.has_directories);
+                let files = stages.resident_files(id, group.kind, group.has_directories);
                 group.sets.push(ProcessSet {
                     files,
                     trials: 0,
@@ -313,7 +331,6 @@ impl Residents {
             AssignedSet {
                 group: key,
                 id: set.files.process_set,
-                is_new,
             },
         );
         Some(Assignment {
@@ -324,20 +341,22 @@ impl Residents {
 
     /// Releases what is not needed after a trial of this group has ended.
     fn release_surplus(&mut self, key: GroupKey) {
+        let Some(group) = self.groups.get(&key) else {
+            return;
+        };
+        let kind = group.kind;
         // A group has no sets if its last one was abandoned. `release_idle` then removes the group.
-        if self
-            .groups
-            .get(&key)
-            .is_some_and(|group| group.is_released || group.sets.is_empty())
-        {
+        if group.is_released || group.sets.is_empty() {
             self.release_idle(|_, group, _| group.is_released);
         }
-        self.limit_idle_groups();
+        self.limit_idle_groups(kind);
     }
 
-    /// Releases the least recently used idle group if too many groups are idle.
-    fn limit_idle_groups(&mut self) {
-        let idle = || self.groups.iter().filter(|(_, group)| group.is_idle());
+    /// Releases the least recently used idle group of a kind if too many are idle. Each kind has its
+    /// own limit, so that short calls never displace a loaded model.
+    fn limit_idle_groups(&mut self, kind: ResidentKind) {
+        let of_kind = || self.groups.iter().filter(|(_, group)| group.kind == kind);
+        let idle = || of_kind().filter(|(_, group)| group.is_idle());
         if self.groups.len() > IDLE_RESIDENT_GROUPS_MAX && idle().count() > IDLE_RESIDENT_GROUPS_MAX
         {
             let last_used = |group: &Group| group.sets.iter().map(|set| set.last_used).max();
@@ -370,7 +389,7 @@ impl Residents {
 
     /// The group of a trial. The key hashes everything that a process takes from its first trial
     /// and cannot change for later ones. The first call for a step also records the step's `env`.
-    fn key_of(&mut self, start: &StartTrial, uses_workspace: bool) -> GroupKey {
+    fn key_of(&mut self, start: &StartTrial, kind: ResidentKind, uses_workspace: bool) -> GroupKey {
         let task = &*start.task;
         let mut hasher = DefaultHasher::new();
         let setup = task.process_setup(start.code_snapshot, |name| start.scope.get(name));
@@ -379,7 +398,7 @@ impl Residents {
         (start.in_place_snapshot, uses_workspace, start.shared_gpu).hash(&mut hasher);
 
         if !task.environment.env.is_empty() {
-            self.hash_of_env(start).hash(&mut hasher);
+            self.hash_of_env(start, kind).hash(&mut hasher);
         }
         GroupKey {
             run: start.name.run,
@@ -387,12 +406,12 @@ impl Residents {
         }
     }
 
-    fn hash_of_env(&mut self, start: &StartTrial) -> u64 {
+    fn hash_of_env(&mut self, start: &StartTrial, kind: ResidentKind) -> u64 {
         let mut hasher = DefaultHasher::new();
         start.task.environment.env.hash(&mut hasher);
         let own = hasher.finish();
         // Awaited calls have paths like the items of a map, but each can set its own `env`.
-        if start.name.call_identity.is_some() {
+        if kind == ResidentKind::ShortCalls || start.name.call_identity.is_some() {
             return own;
         }
 

@@ -23,8 +23,8 @@ use dagmar_worker_executor::TrialReport;
 use dagmar_worker_executor::container_broker::Broker;
 use dagmar_worker_executor::gpus::GpuClaims;
 use dagmar_worker_executor::preemption::Preemption;
-use dagmar_worker_executor::process::{Admitted, ExecutorConfig, TrialRunner};
-use dagmar_worker_executor::resident_assignment::{Assignment, Residents};
+use dagmar_worker_executor::process::{ExecutorConfig, TrialRunner};
+use dagmar_worker_executor::resident_assignment::{Admitted, Assignment, Residents};
 use dagmar_worker_host::error_text::error_text;
 use dagmar_worker_host::log_context::trial_span;
 use dagmar_worker_host::run_as::StepRights;
@@ -306,7 +306,7 @@ impl Tenant {
     fn turn(&mut self) -> io::Result<Option<Exit>> {
         // Report outcomes first, so that the leader processes them while new trials start here.
         self.drain_trial_reports()?;
-        self.drain_staged();
+        self.drain_staged()?;
         self.drain_syncs();
         self.forward_agent_inputs()?;
         self.report_changes();
@@ -456,6 +456,14 @@ impl Tenant {
                 *input = AgentInput::ProcessStopped { fence: *fence };
             }
 
+            // This is how the supervisor reports the crash of a process that trials have shared.
+            if let AgentInput::ProcessEnded(Outcome { fence, status, .. }) = input
+                && *status == TrialStatus::Cancelled
+                && !self.stopping.contains(fence)
+            {
+                self.runner.stop_sharing(*fence);
+            }
+
             if let Some(locks) = &mut self.stages.locks {
                 locks.observe(input);
             }
@@ -465,9 +473,7 @@ impl Tenant {
 
         for fence in inputs.iter().filter_map(AgentInput::ended_trial) {
             self.runner.release_outputs(fence);
-            if let Some(assignment) = self.runner.end_resident_trial(fence, &self.stages) {
-                self.begin_in_resident(assignment)?;
-            }
+            self.free_resident(fence)?;
         }
 
         self.update_cpu_weight(&inputs);
@@ -539,6 +545,14 @@ impl Tenant {
         }
         self.batch.starts.push(start);
         Ok(())
+    }
+
+    /// Gives the resident process of a trial to the next one.
+    fn free_resident(&mut self, fence: Fence) -> io::Result<()> {
+        match self.runner.end_resident_trial(fence, &self.stages) {
+            Some(assignment) => self.begin_in_resident(assignment),
+            None => Ok(()),
+        }
     }
 
     fn begin_in_resident(&mut self, assignment: Assignment) -> io::Result<()> {
@@ -780,7 +794,7 @@ impl Tenant {
     }
 
     /// Takes the trials that the stages have finished preparing or publishing.
-    fn drain_staged(&mut self) {
+    fn drain_staged(&mut self) -> io::Result<()> {
         while let Some(staged) = self.stages.poll() {
             match staged {
                 StagedTrial::Published(outcome, ended) => {
@@ -791,7 +805,12 @@ impl Tenant {
                     self.inputs.push(AgentInput::ProcessNotStarted { fence });
                 }
                 StagedTrial::Running(input) => self.on_step_message(input),
-                StagedTrial::Uploading(fence) => self.inputs.push(AgentInput::CpusFreed { fence }),
+                StagedTrial::Uploading(fence) => {
+                    self.inputs.push(AgentInput::CpusFreed { fence });
+                    if self.stages.is_short_call(fence) {
+                        self.free_resident(fence)?;
+                    }
+                }
                 StagedTrial::CacheHit(outcome) => {
                     self.inputs.push(AgentInput::ProcessEnded(outcome))
                 }
@@ -807,6 +826,7 @@ impl Tenant {
                 }
             }
         }
+        Ok(())
     }
 
     /// Passes on a message of a step that adds work to its run.

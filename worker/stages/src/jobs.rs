@@ -221,6 +221,13 @@ fn publish(
     };
 
     let process_succeeded = outcome.status == TrialStatus::Succeeded;
+    if let Some(workspace) = &mut ended.workspace {
+        workspace.is_reusable &= process_succeeded && runs_directly(&ended.task);
+        workspace.check_after_short_call();
+        // Now, since the next call may get the directory as soon as the upload starts.
+        workspaces.keep_bytecode(workspace, process_succeeded);
+    }
+
     if outcome.status == TrialStatus::Cancelled {
         workspaces.check_races_of_cancelled(&mut outcome, &ended);
     } else {
@@ -246,10 +253,5 @@ fn publish(
     }
 
     drop(lock);
-    let is_reusable = process_succeeded && runs_directly(&ended.task);
-    if let Some(workspace) = &mut ended.workspace {
-        workspaces.keep_bytecode(workspace, process_succeeded);
-        workspace.is_reusable &= is_reusable;
-    }
     JobResult::Published(outcome, ended)
 }

@@ -139,6 +139,8 @@ pub struct Workspace {
     bytecode: Option<BytecodeKey>,
     /// No process of the trial is left, so the copy can serve another one.
     pub is_reusable: bool,
+    /// A short call has left the directory as it found it, and the next one may be running there.
+    is_pristine: bool,
     jobs: JobQueue,
 }
 
@@ -238,6 +240,7 @@ impl Stages {
             python: prepared.python,
             bytecode: prepared.bytecode,
             is_reusable: false,
+            is_pristine: false,
             jobs,
         }
     }

@@ -19,6 +19,7 @@ use std::sync::Arc;
 
 use dagmar_common::ids::Digest;
 use dagmar_storage::hash;
+use dagmar_storage::trace::BYTECODE_DIR;
 use dagmar_storage::tree::{EntryKind, Tree};
 use dagmar_worker_host::remove_dir::remove_all_at;
 use dagmar_worker_host::run_as::{self, RunAs, open_directory};
@@ -93,6 +94,8 @@ struct Changes {
 enum Visit {
     /// To remove what was added.
     Restore,
+    /// To see whether anything but bytecode was added.
+    Inspect,
     /// To take the directories away from the task user. Nothing may have been added.
     LockOut,
 }
@@ -123,6 +126,11 @@ impl ProjectCopy {
     /// Removes everything that a trial added. Returns whether the copy is now pristine.
     pub fn restore(&self) -> bool {
         run_as::impersonate(|| self.visit(Visit::Restore)).unwrap_or(false)
+    }
+
+    /// Whether a trial has changed nothing, and added only what Python has compiled.
+    pub fn is_pristine(&self) -> bool {
+        run_as::impersonate(|| self.visit(Visit::Inspect)).unwrap_or(false)
     }
 
     /// Makes it safe for root to add files, until `RunAs::chown_tree` returns the copy. Otherwise a
@@ -168,6 +176,7 @@ impl ProjectCopy {
             let name = entry.file_name();
             match expected.children.get(name) {
                 None if is_dot(name) => {}
+                None if visit == Visit::Inspect && name.to_str() == Ok(BYTECODE_DIR) => {}
                 None if visit == Visit::Restore => remove_all_at(directory, name)?,
                 Some(node) if self.visit_entry(directory, path, name, node, visit)? => {
                     missing = missing.saturating_sub(1);

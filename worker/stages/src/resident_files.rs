@@ -7,6 +7,9 @@
 //! A trial that needs preparation gets a workspace as usual. The first such workspace becomes the
 //! directory. From later ones, only the artifacts that the step names under `catalog` are moved
 //! there. Trials with `concurrency` have no such files, and use the directory together.
+//!
+//! Short calls must not see each other's files. They keep a directory only while it is unchanged,
+//! because deleting what a call has added could also delete what the import has created.
 
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -20,15 +23,18 @@ use dagmar_common::graph::Task;
 use dagmar_common::ids::Fence;
 use dagmar_common::lease::StartTrial;
 use dagmar_storage::tree::{Found, Tree};
+use dagmar_supervisor::protocol::ResidentKind;
 use dagmar_supervisor::sync::lock;
 use dagmar_worker_host::error_text::single_line;
 use dagmar_worker_host::run_as;
 use dagmar_worker_python::virtual_environment::ResolvedEnvironment;
 use dagmar_worker_task::location::task_directory;
+use dagmar_worker_task::resident_functions::resident_kind;
 
 use super::job_queue::JobQueue;
 use super::jobs::Job;
 use super::matches::{Match, Matches};
+use super::project_copy::ProjectCopy;
 use super::shared_inputs::InputGuard;
 use super::workspaces::{PreparedWorkspace, Workspaces};
 use super::{Stages, Workspace, changed_files};
@@ -37,6 +43,7 @@ use super::{Stages, Workspace, changed_files};
 /// inputs.
 pub struct ResidentFiles {
     pub process_set: u64,
+    pub(super) kind: ResidentKind,
     /// None if the trials run in place.
     pub(super) directory: Option<PathBuf>,
     /// None until the directory exists.
@@ -46,7 +53,19 @@ pub struct ResidentFiles {
     /// The files and directories that a constructor was given.
     inputs: Mutex<SortedMap<PathBuf, InputGuard>>,
     is_abandoned: AtomicBool,
+    /// For short calls: the copy of the project that the directory is.
+    copy: Mutex<Option<Box<ProjectCopy>>>,
+    /// What the latest short call has done to the directory.
+    condition: Mutex<Condition>,
     jobs: JobQueue,
+}
+
+#[derive(Clone, Copy, PartialEq)]
+enum Condition {
+    Pristine,
+    Changed,
+    /// The call is running, has failed, or may have left a process behind.
+    Unknown,
 }
 
 struct Contents {
@@ -61,9 +80,9 @@ impl ResidentFiles {
         self.directory.is_some()
     }
 
-    /// Whether the directory is in an unknown state, so that no further trial may use it.
+    /// Whether no further trial may use the directory.
     pub fn is_abandoned(&self) -> bool {
-        self.is_abandoned.load(Ordering::Relaxed)
+        self.is_abandoned.load(Ordering::Relaxed) || *lock(&self.condition) != Condition::Pristine
     }
 
     pub(super) fn abandon(&self) {
@@ -120,9 +139,39 @@ impl std::fmt::Debug for ResidentFiles {
 
 impl Drop for ResidentFiles {
     fn drop(&mut self) {
-        if let Some(directory) = self.directory.take() {
+        if let Some(copy) = lock(&self.copy).take()
+            && *lock(&self.condition) != Condition::Unknown
+        {
+            self.jobs.send(Job::Recycle(copy));
+        } else if let Some(directory) = self.directory.take() {
             self.jobs.send(Job::Remove(directory));
         }
+    }
+}
+
+impl Workspace {
+    /// Whether the next trial of a resident process finds the files that this one leaves.
+    pub fn keeps_files(&self) -> bool {
+        let resident = self.resident.as_ref();
+        resident.is_some_and(|files| files.kind != ResidentKind::ShortCalls)
+    }
+
+    /// After a short call, decides whether the next one may use the directory.
+    pub(super) fn check_after_short_call(&mut self) {
+        let Some(files) = &self.resident else {
+            return;
+        };
+        if self.keeps_files() || !self.is_reusable {
+            return;
+        }
+        self.is_pristine = lock(&files.copy)
+            .as_deref()
+            .is_some_and(ProjectCopy::is_pristine);
+        *lock(&files.condition) = if self.is_pristine {
+            Condition::Pristine
+        } else {
+            Condition::Changed
+        };
     }
 }
 
@@ -132,7 +181,12 @@ impl Stages {
         !self.workspaces.is_in_place(start) && self.always_needs_preparation(start)
     }
 
-    pub fn resident_files(&self, process_set: u64, has_directory: bool) -> Arc<ResidentFiles> {
+    pub fn resident_files(
+        &self,
+        process_set: u64,
+        kind: ResidentKind,
+        has_directory: bool,
+    ) -> Arc<ResidentFiles> {
         let directory = has_directory.then(|| {
             self.workspaces
                 .directory
@@ -140,17 +194,23 @@ impl Stages {
         });
         Arc::new(ResidentFiles {
             process_set,
+            kind,
             directory,
             contents: Mutex::default(),
             moving: Mutex::default(),
             inputs: Mutex::default(),
             is_abandoned: AtomicBool::new(false),
+            copy: Mutex::default(),
+            condition: Mutex::new(Condition::Pristine),
             jobs: self.jobs.clone(),
         })
     }
 
     /// Gives a trial the files of its resident process. Call it before its preparation.
     pub fn assign_resident(&self, start: &StartTrial, files: &Arc<ResidentFiles>) {
+        if files.kind == ResidentKind::ShortCalls && files.has_directory() {
+            *lock(&files.condition) = Condition::Unknown;
+        }
         self.workspaces
             .attempts
             .register(start)
@@ -183,7 +243,9 @@ impl Stages {
         let has_directory = true;
         // With `concurrency`, the directory must stay until the last adopted trial has ended.
         let adopted = self.workspaces.attempts.resident_files(process_set);
-        let files = adopted.unwrap_or_else(|| self.resident_files(process_set, has_directory));
+        let kind = resident_kind(start).unwrap_or(ResidentKind::Stateful);
+        let files =
+            adopted.unwrap_or_else(|| self.resident_files(process_set, kind, has_directory));
         self.assign_resident(start, &files);
         let path = self.workspaces.workspace_of(start.fence);
         let python = Box::new(Ok(None));
@@ -196,6 +258,15 @@ impl Stages {
         let mut workspace = self.workspace(prepared);
         workspace.resident = Some(files);
         workspace
+    }
+
+    pub fn is_short_call(&self, fence: Fence) -> bool {
+        let files = self
+            .workspaces
+            .attempts
+            .get(fence)
+            .and_then(|attempt| attempt.resident());
+        files.is_some_and(|files| files.kind == ResidentKind::ShortCalls)
     }
 
     /// Whether it is this trial's turn in the directory of a resident process.
@@ -212,13 +283,13 @@ impl Workspaces {
             .filter(|files| files.has_directory())
     }
 
-    /// The directory in which a trial with `concurrency` will run, if an earlier one has created it.
+    /// The directory in which a trial will run, if it exists and the trial has nothing to add to it.
     pub(super) fn shared_directory(&self, start: &StartTrial) -> Option<PathBuf> {
+        let files = self.resident_with_directory(start.fence)?;
         // A replay compares the recorded files with those of a fresh workspace.
-        if start.task.concurrency().is_none() || start.task.replay.is_some() {
+        if files.kind == ResidentKind::Stateful || start.task.replay.is_some() {
             return None;
         }
-        let files = self.resident_with_directory(start.fence)?;
         lock(&files.contents).as_ref()?;
         files.directory.clone()
     }
@@ -242,8 +313,8 @@ impl Workspaces {
             files.abandon();
             return Err(Error::storage("write to", directory, &error));
         }
-        // Other trials may be running there, and this one has nothing to add.
-        if task.concurrency().is_some() && lock(&files.contents).is_some() {
+        // This trial has nothing to add.
+        if files.kind != ResidentKind::Stateful && lock(&files.contents).is_some() {
             *workspace.python = self.virtual_environment(task, directory);
             return Ok(());
         }
@@ -252,11 +323,20 @@ impl Workspaces {
         let patterns = catalog_patterns(task);
         let snapshot = match previous {
             None => {
-                if let Err(error) = fs::rename(&workspace.path, directory) {
+                let moved = match &mut workspace.copy {
+                    Some(copy) => copy.move_to(directory.clone()),
+                    None => fs::rename(&workspace.path, directory),
+                };
+                if let Err(error) = moved {
                     files.abandon();
                     return Err(Error::storage("move", &workspace.path, &error));
                 }
-                workspace.copy.take().map(|copy| copy.snapshot)
+                let copy = workspace.copy.take();
+                let snapshot = copy.as_ref().map(|copy| copy.snapshot.clone());
+                if files.kind == ResidentKind::ShortCalls {
+                    *lock(&files.copy) = copy;
+                }
+                snapshot
             }
             Some(previous) => {
                 let from = task_directory(task, &workspace.path);

@@ -329,8 +329,7 @@ impl Workspaces {
                 .with_detail("each step runs in a copy of the project and cannot leave it"));
         }
 
-        // Hundreds of trials may share this directory, and none needs a copy of the project. `path`
-        // stays unused.
+        // Such a trial needs no copy of the project, and `path` stays unused.
         if let Some(directory) = self.shared_directory(start) {
             self.get_inputs(start, &directory)?;
             let secrets = self.secret_caches.for_trial(start);
@@ -500,6 +499,9 @@ impl Workspaces {
     /// earlier steps have changed. This must precede `put`, which may move files away.
     fn find_changed_files(&self, outcome: &mut Outcome, ended: &EndedTrial) -> Option<Changes> {
         let workspace = ended.workspace.as_ref()?;
+        if workspace.is_pristine {
+            return None;
+        }
         let attempt = self.attempts.get(outcome.fence)?;
         let start = &attempt.start;
         let snapshot = match workspace.snapshot() {
@@ -541,7 +543,8 @@ impl Workspaces {
         let workspace = ended.workspace.as_ref();
         let snapshot = workspace.and_then(Workspace::snapshot);
         // A resident process still uses the files in its directory, and not all are the step's.
-        let private = workspace.filter(|workspace| workspace.resident.is_none());
+        let private =
+            workspace.filter(|workspace| !workspace.keeps_files() && !workspace.is_pristine);
         let store = self.store()?;
         let recorder = if workspace.is_none() && !catalog.put.is_empty() {
             // Without it, a later `get` hashes the files again.

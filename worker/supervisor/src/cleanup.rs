@@ -17,7 +17,7 @@ use crate::limits::{
     DRAIN_BYTES_MAX, KILL_POLL_INTERVAL_US, KILL_TIMEOUT_US, SURVIVOR_POLL_INTERVAL_US,
 };
 use crate::procfs::{self, ProcessStat};
-use crate::protocol::{ExitCause, ProcessExit, Stream, Usage};
+use crate::protocol::{Event, ExitCause, ProcessExit, Stream, Usage};
 use crate::sys::Reaped;
 use crate::task::{LeaderExit, Process};
 
@@ -166,23 +166,23 @@ impl Supervisor {
     /// Removes a task whose processes are all gone, and reports its exit.
     pub(crate) fn finish(&mut self, task_index: u32, reaped: Reaped, at_us: u64, now: u64) {
         self.on_shared_process_gone(task_index, &reaped, now);
-        let Some(task) = self.tasks.remove(task_index) else {
+        let Some(mut task) = self.tasks.remove(task_index) else {
             return;
         };
-        let Some(mut process) = task.process else {
+        let Some(mut process) = task.process.take() else {
             return;
         };
         if let Some(guard) = process.guard.take() {
             guard.release();
         }
 
-        // A resident process may die just as it is handed a task. If it never read the task, no
-        // user code ran, so the task is reported as not started instead of failed.
-        let never_read_task = process.cause() == ExitCause::Natural
-            && process
-                .resident
-                .as_ref()
-                .is_some_and(|resident| resident.has_unread());
+        if process.cause() == ExitCause::Natural
+            && let Some(resident) = &mut process.resident
+            && let Some(job) = resident.take_unstarted_job()
+        {
+            return self.restart_task(task, job);
+        }
+
         // The last task of an idle resident process has been reported already.
         if !task.is_idle {
             process.meter.observe(reaped.usage);
@@ -190,15 +190,15 @@ impl Supervisor {
                 process.blame(cause);
             }
             let flush_by = self.flush_by(now);
+            if let Some(line) = process.excuse_crash(reaped.exit) {
+                let send = |event: &Event<'_>| self.outgoing.push_lazily(event, flush_by);
+                process.output.push(Stream::Stderr, line.as_bytes(), send);
+            }
             process
                 .output
                 .finish(|event| self.outgoing.push_lazily(event, flush_by));
-            let end = if never_read_task {
-                TaskEnd::Dequeued { fence: task.fence }
-            } else {
-                TaskEnd::Exited(process.exited(task.fence, reaped.exit, at_us))
-            };
-            self.report_end_by(end, flush_by);
+            let exited = process.exited(task.fence, reaped.exit, at_us);
+            self.report_end_by(TaskEnd::Exited(exited), flush_by);
         }
 
         if self.tasks.is_empty() {
@@ -208,7 +208,7 @@ impl Supervisor {
 
     /// Processes that outlive the task's main process: members of its group or its cgroup, and
     /// those that left the group (setsid) but carry its fence, with all their descendants.
-    fn survivors(&mut self, task_index: u32) -> Vec<ProcessStat> {
+    pub(crate) fn survivors(&mut self, task_index: u32) -> Vec<ProcessStat> {
         let roots = self.orphan_roots();
         if roots.is_empty() {
             return Vec::new();

@@ -405,7 +405,7 @@ impl Supervisor {
                 .push(&Event::ForkUnavailable { reason: &reason });
         }
         for pending in self.fork_servers.end_waits(now) {
-            self.queue_job(pending);
+            self.hold_or_queue(pending);
         }
     }
 

@@ -113,8 +113,6 @@ impl ForkServers {
         let job = &mut pending.job;
         match self.state_of(&key) {
             Some(ServerState::Ready(server)) => job.server = Some(server.clone()),
-            // The later tasks of its resident process have no key, and would overtake it.
-            Some(ServerState::Importing { .. }) if job.resident.is_some() => {}
             Some(ServerState::Importing { wait_until, .. }) if now < *wait_until => {
                 self.waiting.insert(fence, (key, pending));
                 return None;

@@ -24,9 +24,9 @@ pub use frames::FrameReader;
 use crate::packed::PackedView;
 
 /// The version that is written.
-pub const VERSION: u8 = 3;
+pub const VERSION: u8 = 4;
 /// The oldest version that is read.
-pub const VERSION_MIN: u8 = 3;
+pub const VERSION_MIN: u8 = 4;
 
 /// A message from the daemon.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, BorrowDecode)]
@@ -80,6 +80,7 @@ pub enum Request<'a> {
     Resident {
         fence: u64,
         process_set: u64,
+        kind: ResidentKind,
     },
     /// The next spawn with this fence needs resources that released sets may hold. It waits until
     /// their idle processes are gone.
@@ -132,10 +133,6 @@ pub enum Request<'a> {
         fence: u64,
         wait: Option<Wait>,
     },
-    /// Follows `Resident`. The set has a single process, which runs all its tasks at the same time.
-    Concurrent {
-        fence: u64,
-    },
     /// Answers [`Event::AwaitsTurn`].
     GiveTurn {
         fence: u64,
@@ -173,6 +170,17 @@ impl<'a> Request<'a> {
             _ => true,
         }
     }
+}
+
+/// How the resident processes of a set run their tasks.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
+pub enum ResidentKind {
+    /// One after another, for as long as none of them can tell that it is not the first.
+    ShortCalls,
+    /// One after another, with all that earlier ones have loaded.
+    Stateful,
+    /// The set has a single process, which runs all its tasks at the same time.
+    Concurrent,
 }
 
 /// The state of a task that waits for others, and leaves its CPUs to them.
@@ -274,8 +282,8 @@ pub enum Event<'a> {
         stage: SpawnStage,
         errno: i32,
     },
-    /// The task never ran: it was stopped or killed while it was queued, or its resident process
-    /// died before reading it.
+    /// The task never ran: it was stopped or killed while it was queued, or the process that it was
+    /// to join has ended.
     Dequeued {
         fence: u64,
     },

@@ -17,7 +17,7 @@ use crate::locks::Lock;
 use crate::masks::Masks;
 use crate::pacing::Pace;
 use crate::packed::PackedView;
-use crate::protocol::{Event, ExitCause, FrameReader, OnClose, Request, Spawn};
+use crate::protocol::{Event, ExitCause, FrameReader, OnClose, Request, ResidentKind, Spawn};
 use crate::resident_processes::ResidentJob;
 use crate::spawn::{CgroupJob, GuardJob, Job, SpawnError};
 use crate::spawners::PendingJob;
@@ -30,8 +30,7 @@ pub(crate) struct SpawnSettings {
     pace: Option<Pace>,
     masks: Option<Masks>,
     fork_key: Option<ForkKey>,
-    process_set: Option<u64>,
-    is_concurrent: bool,
+    resident: Option<ResidentJob>,
     /// Whether the task waits until the idle processes of released process sets are gone.
     awaits_released: bool,
 }
@@ -127,10 +126,17 @@ impl Supervisor {
                 changes,
                 argv,
             } => self.set_fork_key(fence, environment, changes, argv),
-            Request::Resident { fence, process_set } => {
-                self.settings_for(fence).process_set = Some(process_set);
+            Request::Resident {
+                fence,
+                process_set,
+                kind,
+            } => {
+                self.settings_for(fence).resident = Some(ResidentJob {
+                    process_set,
+                    fence,
+                    kind,
+                });
             }
-            Request::Concurrent { fence } => self.settings_for(fence).is_concurrent = true,
             Request::AwaitReleased { fence } => {
                 self.settings_for(fence).awaits_released = true;
             }
@@ -243,14 +249,14 @@ impl Supervisor {
             pace,
             masks,
             fork_key,
-            process_set,
-            is_concurrent,
+            resident,
             awaits_released,
         } = self.spawn_settings.remove(&fence).unwrap_or_default();
         let Some(environment) = self.admit_or_reject(spawn) else {
             return;
         };
 
+        let process_set = resident.map(|resident| resident.process_set);
         let task_index = self.tasks.insert(Task::new(spawn, masks, process_set));
         let job = Job {
             task_index,
@@ -267,7 +273,7 @@ impl Supervisor {
             argv: spawn.argv.to_packed(),
             server: None,
             limits: spawn.limits,
-            resident: process_set.map(|process_set| ResidentJob { process_set, fence }),
+            resident,
             awaits_released,
             cgroup: self.cgroup_job(spawn),
             // `push_when_locked` sets this once the lock is held.
@@ -283,10 +289,17 @@ impl Supervisor {
             };
             pending = assigned;
         }
-        match process_set {
-            Some(process_set) if is_concurrent => {
-                self.shared_sets.hold(process_set, fence, pending)
-            }
+        self.hold_or_queue(pending);
+    }
+
+    /// Takes a job that no longer waits for a fork server.
+    pub(crate) fn hold_or_queue(&mut self, pending: PendingJob) {
+        match pending.job.resident {
+            Some(ResidentJob {
+                process_set,
+                fence,
+                kind: ResidentKind::Concurrent,
+            }) => self.shared_sets.hold(process_set, fence, pending),
             _ => self.queue_job(pending),
         }
     }

@@ -7,8 +7,8 @@
 //!
 //! File 3 of the process is a socket:
 //!
-//! - The process sends [`LOADED`] once, and [`FINISHED`] for each task. Each message is one byte
-//!   for its kind, one for the exit code, and the usage of the process so far.
+//! - The process sends [`LOADED`] once, and then one of the other messages for each task. Each
+//!   message is one byte for its kind, one for the exit code, and the usage of the process so far.
 //! - The supervisor sends each task after the first as a length and a list of strings: the number
 //!   of arguments, the arguments (none if they are the same again), and the changes to the
 //!   environment. It ends the stream to make the process exit.
@@ -23,11 +23,11 @@ use rustix::net::{RecvFlags, SendFlags, Shutdown};
 
 use crate::control::TaskEnd;
 use crate::environment::{Environment, RESIDENT_VARIABLE};
-use crate::event_loop::Supervisor;
+use crate::event_loop::{Supervisor, TaskFd, token};
 use crate::fork_server::socket_pair;
 use crate::limits::{DRAIN_BYTES_MAX, LAZY_FLUSH_US, RESIDENT_EXIT_GRACE_US};
 use crate::packed::{PackedStrings, PackedView};
-use crate::protocol::{Event, ExitCause, ProcessExit, Stream, Usage};
+use crate::protocol::{Event, ExitCause, ProcessExit, ResidentKind, Stream, Usage};
 use crate::spawn::Job;
 use crate::task::Task;
 
@@ -35,6 +35,10 @@ use crate::task::Task;
 const FINISHED: u8 = 0;
 /// The import and the constructor have succeeded, and the task's own time starts.
 const LOADED: u8 = 1;
+/// The task ends with the process, which is about to exit.
+const EXITING: u8 = 2;
+/// The process is about to exit without having started the task.
+const DECLINED: u8 = 3;
 const MESSAGE_BYTES: usize = 2 + 2 * size_of::<u64>();
 
 /// What a process has sent since the last read.
@@ -42,7 +46,14 @@ const MESSAGE_BYTES: usize = 2 + 2 * size_of::<u64>();
 struct Messages {
     has_loaded: bool,
     exit_code: Option<u8>,
+    announced_exit: Option<AnnouncedExit>,
     usage: Usage,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum AnnouncedExit {
+    BeforeTask,
+    WithTask,
 }
 
 impl Messages {
@@ -64,6 +75,8 @@ impl Messages {
             match *kind {
                 FINISHED => messages.exit_code = Some(*code),
                 LOADED => messages.has_loaded = true,
+                EXITING => messages.announced_exit = Some(AnnouncedExit::WithTask),
+                DECLINED => messages.announced_exit = Some(AnnouncedExit::BeforeTask),
                 _ => {}
             }
         }
@@ -76,6 +89,7 @@ impl Messages {
 pub struct ResidentJob {
     pub process_set: u64,
     pub fence: u64,
+    pub kind: ResidentKind,
 }
 
 impl ResidentJob {
@@ -89,6 +103,7 @@ impl ResidentJob {
 pub struct Resident {
     /// The value of [`RESIDENT_VARIABLE`] in the process and in all that it starts.
     pub mark: u64,
+    pub kind: ResidentKind,
     socket: OwnedFd,
     /// A copy of the process's end of the socket. It shows whether a dead process left its task
     /// unread.
@@ -100,6 +115,9 @@ pub struct Resident {
     /// Whether its messages stay unread, because they carry output for which there is no room.
     pub is_throttled: bool,
     is_dismissed: bool,
+    announced_exit: Option<AnnouncedExit>,
+    /// The job of the current task, unless the process was started for it.
+    later_job: Option<Job>,
     /// What the latest task was given.
     environment: Environment,
     argv: PackedStrings,
@@ -107,16 +125,19 @@ pub struct Resident {
 
 impl Resident {
     /// The connection to the process that `job` is about to start.
-    pub fn new(job: &Job, ResidentJob { fence, .. }: ResidentJob) -> Result<Self, Errno> {
+    pub fn new(job: &Job, ResidentJob { fence, kind, .. }: ResidentJob) -> Result<Self, Errno> {
         let (socket, peer) = socket_pair()?;
         Ok(Resident {
             mark: fence,
+            kind,
             socket,
             peer,
             unsent: Vec::new(),
             watched_events: EventFlags::IN,
             is_throttled: false,
             is_dismissed: false,
+            announced_exit: None,
+            later_job: None,
             environment: job.full_environment().after_launchers(),
             argv: job.argv.clone(),
         })
@@ -139,6 +160,21 @@ impl Resident {
         self.has_unsent() || rustix::io::ioctl_fionread(&self.peer).is_ok_and(|bytes| bytes > 0)
     }
 
+    /// After the exit of the process: the job that it was given, but has not started.
+    pub fn take_unstarted_job(&mut self) -> Option<Job> {
+        if self.has_unread() || self.announced_exit == Some(AnnouncedExit::BeforeTask) {
+            self.later_job.take()
+        } else {
+            None
+        }
+    }
+
+    /// Whether an earlier task may be to blame for this exit, although no option has let it stay.
+    pub fn has_crashed_after_sharing(&self, exit: ProcessExit) -> bool {
+        let is_crash = exit != ProcessExit::Code(0) && self.announced_exit.is_none();
+        is_crash && self.kind == ResidentKind::ShortCalls && self.later_job.is_some()
+    }
+
     pub fn is_dismissed(&self) -> bool {
         self.is_dismissed
     }
@@ -150,7 +186,7 @@ impl Resident {
         let _ = rustix::net::shutdown(&self.socket, Shutdown::Write);
     }
 
-    pub fn enqueue(&mut self, job: Job) {
+    pub fn enqueue(&mut self, job: &Job) {
         let argv = if job.argv == self.argv {
             PackedView::default()
         } else {
@@ -164,7 +200,7 @@ impl Resident {
         self.enqueue_message(&[count.as_bytes(), argv.bytes(), changes.view().bytes()]);
 
         self.environment = environment;
-        self.argv = job.argv;
+        self.argv.clone_from(&job.argv);
     }
 
     pub fn enqueue_message(&mut self, parts: &[&[u8]]) {
@@ -192,14 +228,14 @@ impl Supervisor {
     /// Starts the resident tasks whose CPUs are free. This is done here, and not by a spawn thread,
     /// so that the end of one task and the start of the next cost one wakeup.
     pub(crate) fn start_resident_tasks(&mut self, now: u64) {
-        while let Some((job, ResidentJob { process_set, fence })) = self.spawners.pop_resident() {
-            if self.is_in_shared_set(job.task_index) {
-                self.start_item(job, ResidentJob { process_set, fence }, now);
+        while let Some((job, resident)) = self.spawners.pop_resident() {
+            if resident.kind == ResidentKind::Concurrent {
+                self.start_item(job, resident, now);
                 continue;
             }
             let Some(task_index) =
                 self.tasks
-                    .start_in_idle_process(job.task_index, process_set, now)
+                    .start_in_idle_process(job.task_index, resident.process_set, now)
             else {
                 self.spawners.start_process(job);
                 continue;
@@ -211,15 +247,25 @@ impl Supervisor {
             let due = task.due();
             if let Some(process) = &mut task.process {
                 process.lock.clone_from(&job.lock);
-                let started = Event::Started(process.started(fence));
+                let started = Event::Started(process.started(resident.fence));
                 self.outgoing.push_lazily(&started, now + LAZY_FLUSH_US);
                 if let Some(resident) = &mut process.resident {
-                    resident.enqueue(job);
+                    resident.enqueue(&job);
+                    resident.later_job = Some(job);
                 }
             }
             self.tasks.set_timer(task_index, due);
             self.send_to_resident(task_index);
         }
+    }
+
+    /// Starts a new process for a task whose previous one has exited without starting it.
+    pub(crate) fn restart_task(&mut self, mut task: Task, mut job: Job) {
+        task.cpu_millis = job.cpu_millis;
+        self.spawners.take_back(job.cpu_millis);
+        job.task_index = self.tasks.insert(task);
+        job.token = token(job.task_index, TaskFd::Process);
+        self.spawners.start_process(job);
     }
 
     pub(crate) fn send_to_resident(&mut self, task_index: u32) {
@@ -240,15 +286,17 @@ impl Supervisor {
         let Some(process) = &mut task.process else {
             return;
         };
-        let Some(resident) = &process.resident else {
+        let Some(resident) = &mut process.resident else {
             return;
         };
 
         let Messages {
             has_loaded,
             exit_code,
+            announced_exit,
             usage,
         } = Messages::receive(resident.socket());
+        resident.announced_exit = resident.announced_exit.or(announced_exit);
         process.meter.observe(usage);
         if has_loaded {
             process.time_limit.end_loading(now);
@@ -263,8 +311,14 @@ impl Supervisor {
         }
     }
 
-    /// Keeps the process for another task, unless it is being stopped or has exceeded a limit.
+    /// Keeps the process for another task. Otherwise the task is reported when the process exits.
     fn on_resident_task_finished(&mut self, task_index: u32, code: u8, now: u64) {
+        // The process sees only its children, and not the daemons that these have started.
+        let resident = self.tasks.get(task_index).and_then(Task::resident);
+        let is_short_call =
+            resident.is_some_and(|resident| resident.kind == ResidentKind::ShortCalls);
+        let must_kill_survivors = is_short_call && !self.survivors(task_index).is_empty();
+
         let Some(task) = self.tasks.get_mut(task_index) else {
             return;
         };
@@ -276,10 +330,11 @@ impl Supervisor {
         if let Some(cause) = process.cgroup_breach() {
             process.kill_above_limit(cause);
         }
-        if process.cause() != ExitCause::Natural {
-            // The whole process group was signalled, including any helper processes, so this
-            // process must not be reused. The task is reported when the process exits.
+        // A signal has gone to the whole process group, including any helper processes.
+        let was_signalled = process.cause() != ExitCause::Natural;
+        if was_signalled || must_kill_survivors {
             if let Some(resident) = task.resident_mut() {
+                resident.announced_exit = Some(AnnouncedExit::WithTask);
                 resident.dismiss();
             }
             return;
@@ -306,6 +361,9 @@ impl Supervisor {
         };
 
         process.lock = None;
+        if let Some(resident) = &mut process.resident {
+            resident.later_job = None;
+        }
         process
             .output
             .finish(|event| self.outgoing.push_lazily(event, flush_by));
@@ -385,6 +443,7 @@ mod tests {
                 has_loaded,
                 exit_code,
                 usage,
+                ..
             } = Messages::receive(socket.as_fd());
             assert_eq!(
                 usage,

@@ -184,7 +184,7 @@ impl Supervisor {
             .get_mut(process_index)
             .and_then(Task::resident_mut)
         {
-            resident.enqueue(job);
+            resident.enqueue(&job);
         }
         self.send_to_resident(process_index);
     }

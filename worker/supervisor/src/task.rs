@@ -31,7 +31,9 @@ use crate::limit_enforcement::Meter;
 use crate::limits::LINGER_US;
 use crate::masks::Masks;
 use crate::output::{Pipe, TaskOutput};
-use crate::protocol::{ExitCause, Exited, Limits, ListedTask, ProcessExit, Spawn, Started, Wait};
+use crate::protocol::{
+    ExitCause, Exited, Limits, ListedTask, ProcessExit, ResidentKind, Spawn, Started, Wait,
+};
 use crate::resident_processes::Resident;
 use crate::spawn::Spawned;
 use crate::time_limit::TimeLimit;
@@ -129,7 +131,9 @@ impl Task {
 
     pub fn start(&mut self, spawned: Spawned) -> &mut Process {
         let [stdout, stderr] = spawned.pipes;
-        let is_loading = spawned.resident.is_some();
+        // The time limit of a short call includes its import, as in a process of its own.
+        let resident = spawned.resident.as_ref();
+        let is_loading = resident.is_some_and(|resident| resident.kind != ResidentKind::ShortCalls);
         let meter = Meter::inheriting(
             spawned
                 .fork
@@ -199,10 +203,11 @@ impl Task {
         listed
     }
 
-    /// Starts the task in the process of an idle one.
+    /// Starts the task in the process of an idle one. It keeps its masks, since it may yet need
+    /// another process.
     pub fn take_over(&mut self, idle: Task, now: u64) {
         self.process = idle.process.map(|process| Process {
-            output: TaskOutput::new(self.fence, self.output_max, self.masks.take()),
+            output: TaskOutput::new(self.fence, self.output_max, self.masks.clone()),
             started_wall_us: clock::wall_us(),
             started_at: now,
             time_limit: process.time_limit.next(self.time_limit_us, now),
@@ -335,6 +340,20 @@ impl Process {
         }
     }
 
+    /// If an earlier task may have caused this exit, lets the current one run again without using
+    /// up an attempt, as after an eviction. Returns a line for its log.
+    pub fn excuse_crash(&mut self, exit: ProcessExit) -> Option<String> {
+        let resident = self.resident.as_ref()?;
+        if self.cause != ExitCause::Natural || !resident.has_crashed_after_sharing(exit) {
+            return None;
+        }
+        self.cause = ExitCause::Stopped;
+        let reason = describe_crash(exit);
+        Some(format!(
+            "dagmar: this call will run again alone: {reason}\n"
+        ))
+    }
+
     pub fn cgroup_breach(&self) -> Option<ExitCause> {
         self.cgroup.as_ref()?.breach()
     }
@@ -444,5 +463,12 @@ impl Process {
             omitted,
             usage,
         }
+    }
+}
+
+pub fn describe_crash(exit: ProcessExit) -> String {
+    match exit {
+        ProcessExit::Code(code) => format!("its shared process exited with code {code}"),
+        ProcessExit::Signal(signal) => format!("its shared process was ended by signal {signal}"),
     }
 }

@@ -1,19 +1,30 @@
 //! Which trials a resident process can serve.
 //!
-//! A resident process does the expensive setup of a function, such as loading a model in a
+//! A resident process does the setup of a function, such as its imports or loading a model in a
 //! constructor, only once.
 
-use dagmar_common::graph::{Function, PythonFunction, Task, TaskCommand};
+use dagmar_common::graph::Task;
+use dagmar_common::lease::StartTrial;
+use dagmar_supervisor::protocol::ResidentKind;
 
 use super::location::runs_directly;
+use super::warm_start::may_fork;
 
-/// The function of a task that asks for a resident process, and can have one.
-pub fn resident_function(task: &Task) -> Option<&PythonFunction> {
-    let Function::Process(TaskCommand::Python(function)) = &task.function else {
-        return None;
-    };
-    let is_possible = runs_directly(task) && !task.guarantees.exclusive;
-    (function.is_resident && is_possible).then_some(function)
+/// None if the trial needs a process of its own.
+pub fn resident_kind(start: &StartTrial) -> Option<ResidentKind> {
+    let task = &*start.task;
+    task.reusable_function()?;
+    if !runs_directly(task) || task.guarantees.exclusive {
+        None
+    } else if task.concurrency().is_some() {
+        Some(ResidentKind::Concurrent)
+    } else if task.resident_function().is_some() {
+        Some(ResidentKind::Stateful)
+    } else if may_fork(start) && start.added_work.is_none() {
+        Some(ResidentKind::ShortCalls)
+    } else {
+        None
+    }
 }
 
 /// The thousandths of a CPU that fall to one trial, if its process runs as many as it can.

@@ -26,6 +26,8 @@ pub const TRACE_REPORT: &str = "DAGMAR_TRACE_REPORT";
 pub const ARGUMENTS: &str = "DAGMAR_ARGUMENTS";
 /// Makes a resident process run its calls at the same time. The value is their greatest number.
 pub const CONCURRENCY: &str = "DAGMAR_CONCURRENCY";
+/// Makes a resident process end unless its next call would run as in a new one.
+pub const SHORT_CALLS: &str = "DAGMAR_SHORT_CALLS";
 
 /// The private directory of an attempt.
 pub const SCRATCH: &str = "DAGMAR_SCRATCH";
@@ -53,7 +55,7 @@ pub const IN_COPY: &str = "DAGMAR_IN_COPY";
 pub const PINNED_MODULES: &str = "DAGMAR_PINNED_MODULES";
 
 /// Variables that we set for every task, and that are never inherited.
-pub const RESERVED: [&str; 39] = [
+pub const RESERVED: [&str; 40] = [
     ON_CLUSTER,
     TRACED,
     SCRATCH,
@@ -69,6 +71,7 @@ pub const RESERVED: [&str; 39] = [
     TRACE_REPORT,
     ARGUMENTS,
     CONCURRENCY,
+    SHORT_CALLS,
     ranks::IGNORE_RESULT,
     "DAGMAR_PARAMETERS",
     "DAGMAR_LISTS",

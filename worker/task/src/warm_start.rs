@@ -65,8 +65,6 @@ pub struct ForkContext<'a> {
     pub project: &'a Path,
     /// Whether `project` is a directory for this trial alone.
     pub is_copy: bool,
-    /// Whether the fork becomes a resident process, which also serves later trials of its run.
-    pub is_resident: bool,
     pub home_variables: &'a [(String, Vec<u8>)],
     /// What `pass_env` changes.
     pub passed: &'a Variables,
@@ -100,11 +98,10 @@ impl ForkContext<'_> {
     }
 
     /// The function's module, whose imports decide what the server holds, and then the modules of
-    /// `warm`. A resident process imports everything itself, so that it shares no module with other
-    /// runs.
+    /// `warm`.
     fn modules<'f>(&self, function: &'f PythonFunction) -> Vec<&'f str> {
         let module = module_of(function);
-        if self.is_resident || (module.is_none() && function.warm_modules.is_empty()) {
+        if module.is_none() && function.warm_modules.is_empty() {
             return Vec::new();
         }
         let mut modules = vec![module.unwrap_or_default()];
@@ -278,7 +275,8 @@ fn module_of(function: &PythonFunction) -> Option<&str> {
     (!is_lambda).then_some(module)
 }
 
-fn may_fork(start: &StartTrial) -> bool {
+/// Whether a trial can take over the imports of a process that was not started for it.
+pub(crate) fn may_fork(start: &StartTrial) -> bool {
     // Retries start cold. Forking may be what broke the last attempt, and if that ran on another
     // worker, our `WarmStarts` does not know.
     if !runs_directly(&start.task) || start.name.attempt > 1 {

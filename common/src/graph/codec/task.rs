@@ -12,8 +12,9 @@ use super::step_options::{
 use crate::graph::decode_error::{DecodeError, malformed};
 use crate::graph::{
     AttachedStreams, Backoff, Catalog, ExecutionGuarantees, Function, Notebook, PassedVariables,
-    Placement, PollPolicy, PythonEnvironment, PythonFunction, PythonPin, Replay, Resources, Return,
-    ReturnKind, Shell, Task, TaskCommand, TaskEnvironment, ValueConversion, wire,
+    Placement, PollPolicy, ProcessReuse, PythonEnvironment, PythonFunction, PythonPin, Replay,
+    Resources, Return, ReturnKind, Shell, Task, TaskCommand, TaskEnvironment, ValueConversion,
+    wire,
 };
 use crate::parameter_kind::ParameterKind;
 use crate::plugin::Plugin;
@@ -160,7 +161,7 @@ fn function_to_wire(function: &Function) -> wire::task::Function {
             is_reducer: function.is_reducer,
             cold_start: function.cold_start,
             warm_modules: function.warm_modules.clone(),
-            reuse: function.is_resident,
+            reuse: function.reuse.to_key(),
             concurrency: function.concurrency,
             convert_values: function.conversion.to_key(),
             python_values: function.python_values.clone(),
@@ -189,7 +190,7 @@ fn function_from_wire(message: Option<wire::task::Function>) -> Result<Function,
             is_reducer: function.is_reducer,
             cold_start: function.cold_start,
             warm_modules: function.warm_modules,
-            is_resident: function.reuse,
+            reuse: ProcessReuse::from_key(function.reuse),
             concurrency: function.concurrency,
             conversion: ValueConversion::from_key(function.convert_values),
             python_values: function.python_values,

@@ -4,8 +4,8 @@ use dagmar_common::collections::{SortedMap, SortedSet};
 use dagmar_common::graph::{
     Backoff, Branch, Composite, CompositeMode, Condition, Dimension, DimensionValues, EdgeKind,
     ExecutionGuarantees, FailureAllowance, FinalizerKind, Function, Graph, ItemSource, MapItems,
-    NodeKind, Placement, PythonFunction, Resources, Return, SecretSource, SectionBuilder,
-    StepArgument, Task, TaskCommand, VerifyError, Wait,
+    NodeKind, Placement, ProcessReuse, PythonFunction, Resources, Return, SecretSource,
+    SectionBuilder, StepArgument, Task, TaskCommand, VerifyError, Wait,
 };
 use dagmar_common::ids::{CompositeNo, NodeNo, SectionNo, TaskNo};
 use dagmar_common::time::Span;
@@ -593,7 +593,7 @@ pub fn with_residents(mut graph: Graph) -> Graph {
                 ..PythonFunction::default()
             };
             *command = TaskCommand::Python(PythonFunction {
-                is_resident: true,
+                reuse: ProcessReuse::Always,
                 ..function
             });
         }

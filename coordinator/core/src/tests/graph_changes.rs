@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use dagmar_common::collections::SortedMap;
-use dagmar_common::graph::{Function, Graph, TaskCommand};
+use dagmar_common::graph::{Function, Graph, ProcessReuse, TaskCommand};
 use dagmar_common::ids::{Digest, RunId, RunNo};
 use dagmar_common::lease::Reuse;
 use dagmar_core_common::payload::Payload;
@@ -173,7 +173,7 @@ fn a_step_keeps_its_result_if_only_reuse_has_changed() {
     let Function::Process(TaskCommand::Python(function)) = &mut changed.tasks[0].function else {
         panic!()
     };
-    function.is_resident = false;
+    function.reuse = ProcessReuse::Never;
     assert_eq!(plan(&harness, &original, &changed).reused_count(), 1);
 }
 

@@ -8,7 +8,7 @@ use std::path::Path;
 
 use dagmar_common::graph::{
     Composite, CompositeMode, Condition, EdgeKind, ExecutionGuarantees, Function, Graph, NodeKind,
-    Placement, SecretSource, Secrets, Task, TaskCommand, TaskEnvironment, Wait,
+    Placement, ProcessReuse, SecretSource, Secrets, Task, TaskCommand, TaskEnvironment, Wait,
 };
 use dagmar_common::ids::{NodeNo, SectionNo};
 
@@ -189,7 +189,7 @@ impl Review<'_> {
             self.ignore("cache", engine, "its steps are traced, and always run");
         }
         if let Function::Process(TaskCommand::Python(function)) = &task.function
-            && function.is_resident
+            && function.reuse == ProcessReuse::Always
         {
             let key = if function.concurrency.is_some() {
                 "concurrency"

@@ -4,7 +4,9 @@
 //! the workflow engines Magnus and runnable, which Dagmar also accepts. There, a command that looks
 //! like `module.function` is Python.
 
-use dagmar_common::graph::{Function, PythonFunction, Shell, TaskCommand, ValueConversion};
+use dagmar_common::graph::{
+    Function, ProcessReuse, PythonFunction, Shell, TaskCommand, ValueConversion,
+};
 use dagmar_common::limits::{COMMAND_ARGUMENT_BYTES_MAX, COMMAND_BYTES_MAX, SCRIPT_BYTES_MAX};
 
 use super::defaults::{Defaults, names_interpreter};
@@ -149,7 +151,7 @@ pub(super) fn read_reducer(
     }
     let function = PythonFunction {
         is_reducer: true,
-        is_resident: false,
+        reuse: ProcessReuse::default(),
         ..python_function(path, defaults)
     };
     Some(Function::Process(TaskCommand::Python(function)))
@@ -167,7 +169,7 @@ fn python_function(path: &str, defaults: &Defaults<'_>) -> PythonFunction {
         is_reducer: false,
         cold_start: defaults.cold_start,
         warm_modules: defaults.warm_modules.clone(),
-        is_resident: defaults.is_resident,
+        reuse: defaults.reuse,
         concurrency: None,
         conversion: defaults.conversion,
         python_values: Vec::new(),

@@ -4,7 +4,7 @@
 //! Those attempts, usually the items of a map, share the process and its working directory. So they
 //! cannot have any option that needs one attempt to be isolated from the others.
 
-use dagmar_common::graph::{Function, Task, TaskCommand};
+use dagmar_common::graph::{Function, ProcessReuse, Task, TaskCommand};
 use dagmar_common::limits::CONCURRENCY_MAX;
 
 use super::field_reader::Fields;
@@ -36,7 +36,7 @@ pub(super) fn apply(fields: &Fields<'_>, task: &mut Task, report: &mut Report<'_
 
     let limit = field.unsigned(1, CONCURRENCY_MAX.into(), report);
     function.concurrency = limit.map(|limit| limit as u32);
-    function.is_resident = true;
+    function.reuse = ProcessReuse::Always;
 }
 
 /// A key of the step that cannot be combined with `concurrency`.

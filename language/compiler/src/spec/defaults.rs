@@ -4,8 +4,8 @@
 //! task. So both places accept the same syntax, and the task's value wins.
 
 use dagmar_common::graph::{
-    CacheDefaults, POOL_NAME_RULE, PythonEnvironment, PythonFunction, SecretSource, Shell,
-    TaskEnvironment, ValueConversion, is_env_name, is_image, is_pool_name,
+    CacheDefaults, POOL_NAME_RULE, ProcessReuse, PythonEnvironment, PythonFunction, SecretSource,
+    Shell, TaskEnvironment, ValueConversion, is_env_name, is_image, is_pool_name,
 };
 use dagmar_common::limits::{ENV_BYTES_MAX, MOUNTS_MAX, WARM_MODULES_MAX};
 use dagmar_common::time::Span;
@@ -31,8 +31,7 @@ pub(crate) struct Defaults<'t> {
     pub cold_start: bool,
     /// The modules that an interpreter imports before it is forked.
     pub warm_modules: Vec<String>,
-    /// Python functions are served by resident processes.
-    pub is_resident: bool,
+    pub reuse: ProcessReuse,
     pub conversion: ValueConversion,
     /// The time limit of the enclosing branches, which caps that of each task.
     pub time_limit: Option<Span>,

@@ -4,7 +4,7 @@
 //! selects the reader for the rest. A step with errors is still returned, so that references to its
 //! name do not cause more errors.
 
-use dagmar_common::graph::{Catalog, Function, Task, TaskCommand};
+use dagmar_common::graph::{Catalog, Function, ProcessReuse, Task, TaskCommand};
 use dagmar_common::limits::STEP_DESCRIPTION_BYTES_MAX;
 use dagmar_common::template::Template;
 
@@ -317,7 +317,7 @@ pub(super) fn read_task<'t>(
     };
 
     // These keys exclude others, so they are checked against the assembled task.
-    if settings.is_resident {
+    if settings.reuse == ProcessReuse::Always {
         reuse::check(&task, fields, report);
     }
     concurrency::apply(fields, &mut task, report);
@@ -336,9 +336,9 @@ fn read_task_settings<'t>(
     defaults: &Defaults<'t>,
     report: &mut Report<'_>,
 ) -> Defaults<'t> {
-    let is_resident = fields.get("reuse").and_then(|field| field.boolean(report)) == Some(true);
+    let reuse = fields.get("reuse").and_then(|field| field.boolean(report));
     let mut settings = Defaults {
-        is_resident,
+        reuse: ProcessReuse::from_key(reuse),
         ..defaults.with_overrides(fields, report)
     };
     if let Some(field) = fields.get("mounts") {

@@ -15,8 +15,8 @@ use dagmar_common::collections::SortedMap;
 use dagmar_common::context::{PrecedingSteps, RunContext};
 use dagmar_common::error::{Code, Error};
 use dagmar_common::graph::{
-    self, Composite, CompositeMode, Function, Graph, NodeKind, SectionBuilder, StepArgument, Task,
-    TaskCommand,
+    self, Composite, CompositeMode, Function, Graph, NodeKind, ProcessReuse, SectionBuilder,
+    StepArgument, Task, TaskCommand,
 };
 use dagmar_common::ids::{Digest, NodeNo, RunId, TaskNo};
 use dagmar_common::output::OutputKind;
@@ -322,7 +322,7 @@ impl SingleStep {
         let mut task = location.task.clone();
         if let Function::Process(TaskCommand::Python(function)) = &mut task.function {
             // One call has nothing to share a process with, and a debugger needs its own.
-            function.is_resident = false;
+            function.reuse = ProcessReuse::Never;
             function.concurrency = None;
         }
 

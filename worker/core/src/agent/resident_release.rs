@@ -1,5 +1,5 @@
-//! Decides when to end resident processes, which stay alive between the trials of a function with
-//! `reuse` so that it loads only once (lease rule L25).
+//! Decides when to end resident processes, which stay alive between the trials of a function
+//! so that it loads only once (lease rule L25).
 //!
 //! Only the leader knows whether a run has more work for a function. The agent asks until it is
 //! told to release the processes, so a lost message or a new leader needs no special handling.

@@ -1,6 +1,6 @@
 //! When the agent asks about resident processes, and when it releases them.
 
-use dagmar_common::graph::PythonFunction;
+use dagmar_common::graph::{ProcessReuse, PythonFunction};
 use dagmar_common::lease::ResidentFunction;
 use dagmar_common::limits::RESIDENT_IDLE_DELAY;
 
@@ -9,7 +9,7 @@ use super::*;
 fn call(fence: u64, path: &str) -> ToWorker {
     let function = PythonFunction {
         path: path.into(),
-        is_resident: true,
+        reuse: ProcessReuse::Always,
         ..Default::default()
     };
     let function = Function::Process(TaskCommand::Python(function));

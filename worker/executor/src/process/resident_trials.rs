@@ -9,36 +9,24 @@ use dagmar_common::collections::SortedMap;
 use dagmar_common::graph::{GPU_SHARE, GPUS, Task};
 use dagmar_common::ids::{Fence, RunNo};
 use dagmar_common::lease::StartTrial;
-use dagmar_supervisor::protocol::{Request, RequestBatch};
+use dagmar_supervisor::protocol::{Request, RequestBatch, ResidentKind};
 use dagmar_supervisor::sync::lock;
 use dagmar_worker_stages::Stages;
-use dagmar_worker_task::resident_functions::resident_function;
 
 use super::TrialRunner;
 use crate::gpus::GpuError;
-use crate::resident_assignment::{Assignment, Residents};
+use crate::resident_assignment::{Admitted, Assignment, Residents};
 use crate::trials::Trials;
-
-/// What happens next to a trial that the agent has admitted.
-pub enum Admitted {
-    /// The trial gets a process of its own.
-    Fresh(StartTrial),
-    Resident(Assignment),
-}
 
 impl TrialRunner {
     /// Decides which process serves a trial. None if it waits for a resident process, until
     /// [`end_resident_trial`](Self::end_resident_trial) returns it.
     pub fn admit(&self, start: StartTrial, stages: &Stages) -> Option<Admitted> {
-        let task = start.task.clone();
         // A debugger's terminal belongs to one attempt, so its process cannot be shared.
-        if let Some(function) = resident_function(&task)
-            && self.terminal.is_none()
-        {
-            let assignment = self.residents().admit(start, stages, function);
-            return assignment.map(Admitted::Resident);
+        if self.terminal.is_some() {
+            return Some(Admitted::Fresh(start));
         }
-        Some(Admitted::Fresh(start))
+        self.residents().admit(start, stages)
     }
 
     /// Removes a trial that waits for a resident process. Returns whether it was waiting.
@@ -52,6 +40,11 @@ impl TrialRunner {
         let next = self.residents().end(fence, stages);
         self.send_releases();
         next
+    }
+
+    /// Gives the later calls of a trial's function a process each, since it has crashed a shared one.
+    pub fn stop_sharing(&self, fence: Fence) {
+        self.residents().stop_sharing(fence);
     }
 
     /// Ends the resident processes of a function in a run: idle ones now, busy ones after their
@@ -156,13 +149,6 @@ impl TrialRunner {
         trials.gpus.allocate(start, residents.process_set_of(fence))
     }
 
-    /// Whether to ask that the resident process of a trial is forked.
-    pub(super) fn may_fork_resident(&self, trials: &Trials, fence: Fence) -> bool {
-        // A fork server takes longer to start than a resident process, so it pays off only if it
-        // outlives the run. Later trials of a set find its process, and need no request.
-        trials.environments.is_on_cluster() && self.residents().is_first_of_set(fence)
-    }
-
     pub(super) fn residents(&self) -> MutexGuard<'_, Residents> {
         lock(&self.residents)
     }
@@ -180,15 +166,16 @@ impl TrialRunner {
 /// Adds the requests about resident processes that must precede a trial's spawn request.
 pub(super) fn push_requests(
     start: &StartTrial,
-    process_set: Option<u64>,
+    resident: Option<(u64, ResidentKind)>,
     spawns: &mut RequestBatch,
 ) {
     let fence = start.fence.0;
-    if let Some(process_set) = process_set {
-        spawns.push(&Request::Resident { fence, process_set });
-        if start.task.concurrency().is_some() {
-            spawns.push(&Request::Concurrent { fence });
-        }
+    if let Some((process_set, kind)) = resident {
+        spawns.push(&Request::Resident {
+            fence,
+            process_set,
+            kind,
+        });
     }
     if !start.task.placement.amounts.is_empty() {
         spawns.push(&Request::AwaitReleased { fence });

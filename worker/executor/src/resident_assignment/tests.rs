@@ -1,4 +1,5 @@
-use dagmar_common::graph::{Function, GPUS, MEMORY, TaskCommand};
+use dagmar_common::graph::{Function, GPUS, MEMORY, ProcessReuse, PythonFunction, TaskCommand};
+use dagmar_common::lease::AddedWork;
 use dagmar_fixtures::trials;
 
 use super::*;
@@ -10,20 +11,27 @@ struct Worker {
     _directory: tempfile::TempDir,
 }
 
-fn trial(fence: u64, path: &str, amounts: &[(&str, u64)]) -> (StartTrial, PythonFunction) {
+fn trial(fence: u64, path: &str, amounts: &[(&str, u64)]) -> StartTrial {
     let function = PythonFunction {
         path: path.into(),
-        is_resident: true,
+        reuse: ProcessReuse::Always,
         ..Default::default()
     };
     let mut start = trials::start(fence, "");
     let task = Arc::make_mut(&mut start.task);
-    task.function = Function::Process(TaskCommand::Python(function.clone()));
+    task.function = Function::Process(TaskCommand::Python(function));
     task.placement.amounts = amounts
         .iter()
         .map(|(name, amount)| (name.to_string(), *amount))
         .collect();
-    (start, function)
+    start
+}
+
+fn short_function(path: &str) -> Function {
+    Function::Process(TaskCommand::Python(PythonFunction {
+        path: path.into(),
+        ..Default::default()
+    }))
 }
 
 impl Worker {
@@ -41,10 +49,22 @@ impl Worker {
 
     /// The set of a new trial; None if it waits.
     fn admit(&mut self, fence: u64, path: &str, amounts: &[(&str, u64)]) -> Option<u64> {
-        let (start, function) = trial(fence, path, amounts);
-        self.residents
-            .admit(start, &self.stages, &function)
-            .map(|assignment| assignment.files.process_set)
+        let start = trial(fence, path, amounts);
+        match self.residents.admit(start, &self.stages)? {
+            Admitted::Resident(assignment) => Some(assignment.files.process_set),
+            Admitted::Fresh(_) => panic!("the trial has `reuse`"),
+        }
+    }
+
+    /// The set of a new trial without `reuse`; None if it gets a process of its own.
+    fn admit_short(&mut self, fence: u64, change: impl FnOnce(&mut StartTrial)) -> Option<u64> {
+        let mut start = trials::start(fence, "");
+        Arc::make_mut(&mut start.task).function = short_function("f");
+        change(&mut start);
+        match self.residents.admit(start, &self.stages).unwrap() {
+            Admitted::Resident(assignment) => Some(assignment.files.process_set),
+            Admitted::Fresh(_) => None,
+        }
     }
 
     /// The fence and the set of the trial that is next.
@@ -86,7 +106,7 @@ fn only_idle_sets_that_are_in_the_way_make_room() {
     worker.run(1, "memory", &[(MEMORY, 8)]);
     let oldest = worker.run(2, "oldest", &[(GPUS, 1)]);
     worker.run(3, "newest", &[(GPUS, 1)]);
-    let (fresh, _) = trial(4, "fresh", &[(GPUS, 1)]);
+    let fresh = trial(4, "fresh", &[(GPUS, 1)]);
     for expected in [vec![oldest], Vec::new()] {
         worker
             .residents
@@ -115,4 +135,58 @@ fn idle_groups_are_limited() {
         .map(|fence| worker.run(fence, &format!("f{fence}"), &[]))
         .collect();
     assert_eq!(worker.released(), sets[..1]);
+}
+
+#[test]
+fn short_calls_do_not_displace_a_function_with_reuse() {
+    let mut worker = Worker::new();
+    let model = worker.run(100, "model", &[]);
+    for fence in 0..=IDLE_RESIDENT_GROUPS_MAX as u64 {
+        worker.admit_short(fence, |start| {
+            Arc::make_mut(&mut start.task).function = short_function(&format!("f{fence}"));
+        });
+        worker.end(fence);
+    }
+    let released = worker.released();
+    assert!(released.len() == 1 && released != [model]);
+}
+
+#[test]
+fn a_call_with_something_that_belongs_to_a_process_gets_its_own() {
+    fn task(start: &mut StartTrial) -> &mut Task {
+        Arc::make_mut(&mut start.task)
+    }
+    let changes: [fn(&mut StartTrial); 8] = [
+        |start| task(start).trace = true,
+        |start| task(start).placement.amounts = vec![(MEMORY.to_owned(), 1)],
+        |start| task(start).environment.container = Some("python".into()),
+        |start| task(start).guarantees.exclusive = true,
+        |start| task(start).guarantees.at_most_once = true,
+        |start| task(start).catalog.put.push("*.csv".into()),
+        |start| start.added_work = Some(AddedWork::Items),
+        |start| start.name.attempt = 2,
+    ];
+    let mut worker = Worker::new();
+    assert!(worker.admit_short(1, |_| ()).is_some());
+    for (index, change) in changes.into_iter().enumerate() {
+        assert_eq!(worker.admit_short(2, change), None, "{index}");
+    }
+}
+
+#[test]
+fn short_calls_share_only_with_equal_variables_and_until_a_crash() {
+    let mut worker = Worker::new();
+    let mut in_region = |fence, region: &str| {
+        worker.admit_short(fence, |start| {
+            let variables = &mut Arc::make_mut(&mut start.task).environment.env;
+            variables.push(("REGION".into(), region.into()));
+        })
+    };
+    let [first, second, other] = [in_region(1, "eu"), in_region(2, "eu"), in_region(3, "us")];
+    assert!(first == second && first != other);
+
+    assert!(worker.admit_short(4, |_| ()).is_some());
+    worker.residents.stop_sharing(Fence(4));
+    worker.end(4);
+    assert_eq!(worker.admit_short(5, |_| ()), None);
 }

@@ -95,6 +95,7 @@ fn with_requests(check: impl FnOnce(&[Request<'_>])) {
         Request::Resident {
             fence: 7,
             process_set: u64::MAX,
+            kind: ResidentKind::Concurrent,
         },
         Request::AwaitReleased { fence: 7 },
         Request::ReleaseProcessSet { process_set: 1 },
@@ -116,7 +117,6 @@ fn with_requests(check: impl FnOnce(&[Request<'_>])) {
             fence: 7,
             wait: None,
         },
-        Request::Concurrent { fence: 7 },
         Request::GiveTurn { fence: 7 },
         Request::KeepLock { fence: 7 },
         Request::ReleaseLock { fence: 7 },
@@ -234,7 +234,7 @@ fn golden_requests_decode_wherever_the_stream_is_split() {
         for request in requests.iter() {
             batch.push(request);
         }
-        let golden = dagmar_golden::frozen("supervisor-requests-v3.bin", batch.bytes());
+        let golden = dagmar_golden::frozen("supervisor-requests-v4.bin", batch.bytes());
         for chunk_size in 1..40 {
             let mut frames = FrameReader::default();
             let mut seen = 0;
@@ -258,7 +258,7 @@ fn events_match_the_golden_file() {
     }
     let mut frames = FrameReader::default();
     frames.extend(&dagmar_golden::frozen(
-        "supervisor-events-v3.bin",
+        "supervisor-events-v4.bin",
         batch.bytes(),
     ));
     for event in events() {

@@ -16,7 +16,7 @@ use crate::event_loop::Supervisor;
 use crate::limits::{BLOCKED_LOOP_POLL_INTERVAL_US, SHARED_KILL_GRACE_US};
 use crate::protocol::{ExitCause, Exited, ProcessExit, Stream, Usage};
 use crate::sys::Reaped;
-use crate::task::{StopRequest, Task};
+use crate::task::{StopRequest, Task, describe_crash};
 
 impl Supervisor {
     pub(crate) fn request_item_stop(&mut self, task_index: u32, request: StopRequest, now: u64) {
@@ -249,12 +249,5 @@ impl Supervisor {
                 self.spawners.release(std::mem::take(&mut owner.cpu_millis));
             }
         }
-    }
-}
-
-fn describe_crash(exit: ProcessExit) -> String {
-    match exit {
-        ProcessExit::Code(code) => format!("its shared process exited with code {code}"),
-        ProcessExit::Signal(signal) => format!("its shared process was ended by signal {signal}"),
     }
 }

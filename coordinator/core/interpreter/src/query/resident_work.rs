@@ -1,8 +1,7 @@
-//! Whether a run has more work for a function with `reuse`.
+//! Whether a run has more work for a function that has resident processes.
 //!
-//! When the resident process of such a function is idle, the worker asks the leader whether to end
-//! it. The search is bounded, and answers yes when it gives up: that only keeps the process for
-//! longer.
+//! When such a process is idle, the worker asks the leader whether to end it. The search is bounded,
+//! and answers yes when it gives up: that only keeps the process for longer.
 
 use dagmar_common::graph::CompositeMode;
 use dagmar_common::ids::SectionNo;

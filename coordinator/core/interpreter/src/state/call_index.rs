@@ -1,4 +1,5 @@
-//! Where a graph calls its functions with `reuse`, so that a search need not visit other steps.
+//! Where a graph calls the functions that may have resident processes, so that a search need not
+//! visit other steps.
 
 use dagmar_common::collections::{SortedMap, SortedSet};
 use dagmar_common::graph::{Graph, NodeKind};
@@ -23,7 +24,7 @@ impl CallIndex {
             for node in section.nodes() {
                 let sites = match section.kind(node) {
                     NodeKind::Task(task) => {
-                        let Some(path) = graph.task(task).resident_function() else {
+                        let Some(path) = graph.task(task).reusable_function() else {
                             continue;
                         };
                         index.by_function.entry(path.to_owned()).or_default()

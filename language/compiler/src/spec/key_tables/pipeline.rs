@@ -577,10 +577,11 @@ pub const TASK: Keys = Keys {
         key(
             "reuse",
             Boolean,
-            "Serve all calls of this Python function in a run from long-lived processes, so that \
-             what it loads stays in memory. Cannot be combined with `exclusive` or `mutex`.",
+            "`true` serves all calls of this Python function in a run from long-lived processes, \
+             so that what it loads stays in memory; it cannot be combined with `exclusive` or \
+             `mutex`. `false` gives each call a new process. If it is not set, short calls share a \
+             process as long as they leave nothing behind in it.",
         )
-        .default("`false`")
         .guide("guides/concurrency"),
         key(
             "concurrency",

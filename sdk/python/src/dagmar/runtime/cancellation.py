@@ -32,7 +32,7 @@ def call(step: Callable[..., None], *arguments: Any) -> None:
     if not _has_fork_hooks:
         _has_fork_hooks = True
         os.register_at_fork(before=_before_fork, after_in_parent=_unblock, after_in_child=_in_child)
-    previous = _signal.signal(_signal.SIGTERM, _on_signal)
+    previous = _signal.signal(_signal.SIGTERM, on_stop_signal)
     try:
         try:
             step(*arguments)
@@ -60,10 +60,10 @@ def is_cleaning_up() -> bool:
 
 
 def _is_installed() -> bool:
-    return _signal.getsignal(_signal.SIGTERM) is _on_signal
+    return _signal.getsignal(_signal.SIGTERM) is on_stop_signal
 
 
-def _on_signal(_number: int, frame: FrameType | None) -> None:
+def on_stop_signal(_number: int, frame: FrameType | None) -> None:
     global _is_requested, _is_raised
     # A second signal must not interrupt the cleanup. SIGKILL follows if that takes too long.
     if _is_requested:

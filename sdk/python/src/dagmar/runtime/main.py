@@ -18,6 +18,8 @@ if __name__ == "__main__":
         from dagmar.runtime.proxy import main
     elif "DAGMAR_CONCURRENCY" in os.environ and "DAGMAR_RESIDENT" in os.environ:
         from dagmar.runtime.concurrency.process import main
+    elif "DAGMAR_SHORT_CALLS" in os.environ:
+        from dagmar.runtime.short_calls.process import main
     elif "DAGMAR_RESIDENT" in os.environ:
         from dagmar.runtime.resident import main
     else:

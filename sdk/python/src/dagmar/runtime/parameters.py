@@ -6,6 +6,8 @@ import json
 import os
 import re
 import sys
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from io import FileIO
 from os import putenv
 from typing import Any, NoReturn
@@ -24,7 +26,7 @@ ARGUMENTS = b"DAGMAR_ARGUMENTS"
 #: The arguments that make `bytes.decode` equivalent to `os.fsdecode`.
 FS_CODEC = sys.getfilesystemencoding(), sys.getfilesystemencodeerrors()
 
-#: The dictionary behind `os.environb`. Using it directly dirties fewer pages in a fork.
+#: The dictionary behind `os.environb`. Using it directly is faster, and counts as no lookup.
 ENVIRONMENT: dict[bytes, bytes] = getattr(os.environb, "_data", os.environb)  # type: ignore[arg-type]
 
 
@@ -94,6 +96,9 @@ class Inputs:
         _state().texts.update(DAGMAR_PARAMETERS=text, DAGMAR_LISTS="{}")
         _state().parsed["DAGMAR_LISTS", False] = {}
 
+    def were_read(self) -> bool:
+        return bool(_state().texts)
+
     def clear(self) -> None:
         _state().texts.clear()
         _state().parsed.clear()
@@ -162,6 +167,23 @@ def unset_variable(name: bytes) -> None:
     os.unsetenv(name)
     environment().pop(name, None)
     _state().baseline.pop(name, None)
+
+
+@contextmanager
+def recording_reads(on_read: Callable[[bytes], None]) -> Iterator[None]:
+    """Reports the name of each variable that code looks up in `os.environ`."""
+    environment_type = type(os.environ)
+    original = environment_type.__getitem__
+
+    def look_up(variables: os._Environ[str], name: str) -> str:
+        on_read(os.fsencode(name))
+        return original(variables, name)
+
+    environment_type.__getitem__ = look_up  # type: ignore[method-assign]
+    try:
+        yield
+    finally:
+        environment_type.__getitem__ = original  # type: ignore[method-assign]
 
 
 def assign(values: dict[str, Any]) -> None:

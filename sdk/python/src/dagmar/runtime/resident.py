@@ -1,7 +1,8 @@
 """A resident process: it runs one step after another, and keeps what they have loaded.
 
 The first step is that of the command line. `worker/supervisor/src/resident_processes.rs`
-describes how the others arrive.
+describes how the others arrive. This is the loop for `reuse`; `short_calls` and `concurrency` have
+their own.
 """
 
 from __future__ import annotations
@@ -11,11 +12,21 @@ import os
 import sys
 import time
 
-from dagmar.runtime import calls, event_loop, parameters, relaunch, runner, tracing, usage
+from dagmar.runtime import (
+    calls,
+    event_loop,
+    open_files,
+    parameters,
+    relaunch,
+    runner,
+    tracing,
+    usage,
+)
 from dagmar.runtime.parameters import ARGUMENTS, ENVIRONMENT, FS_CODEC, INPUTS
 
-_SOCKET = 3
-_FINISHED, _LOADED = 0, 1
+FINISHED, LOADED, EXITING, DECLINED = range(4)
+
+_INHERITED_SOCKET = 3
 _LENGTH_BYTES = 4
 #: Most steps are shorter than this, and take a single read.
 _FIRST_READ_BYTES = 4 << 10
@@ -25,42 +36,81 @@ TRACE_REPORT = b"DAGMAR_TRACE_REPORT"
 #: `PYTHONUNBUFFERED`, which steps have by default, also turns off the buffers of the C library.
 _IS_UNBUFFERED = getattr(sys.stdout, "write_through", False)
 
+#: The descriptor of the socket to the supervisor, once it is taken.
+socket = -1
+
 
 def main() -> None:
     program, mode, target, aliases, *returns = sys.argv
-    socket = take_socket()
+    take_socket()
     # The C library never frees the value of a variable, so these are kept out of the environment.
     arguments = ENVIRONMENT.get(ARGUMENTS)
     parameters.unset_variable(ARGUMENTS)
-    # The project may have a module of this name. A fork server has unlisted it already.
-    sys.modules.pop("resource", None)
     runner.set_up_process(aliases)
-    process = _Process(mode, target, aliases, socket)
+    process = _Process(mode, target, aliases)
     event_loop.begin_sharing()
     while True:
         exit_code = process.run_step(arguments, returns)
-        os.write(socket, bytes([_FINISHED, exit_code]) + usage.so_far())
-        process.reset(has_failed=exit_code != 0)
-        if not (strings := _receive(socket)):
+        send(FINISHED, exit_code)
+        process.surroundings.restore()
+        if exit_code != 0:
+            # The frames of an exception can hold much memory, and often in cycles.
+            gc.collect()
+
+        if not (step := receive()):
             break
-        count = int(strings[0])
-        if count:
-            returns = returns_in(strings[1 : count + 1], program)
-        for change in strings[count + 1 :]:
-            name, is_set, value = change.partition(b"=")
-            if name == ARGUMENTS:
-                arguments = value if is_set else None
-            else:
-                process.change_variable(name, value if is_set else None)
+        if step.command_line:
+            returns = returns_in(step.command_line, program)
+        arguments = step.variables.pop(ARGUMENTS, arguments)
+        for name, value in step.variables.items():
+            process.surroundings.change_variable(name, value)
     calls.unload()
     event_loop.end_sharing()
 
 
 def take_socket() -> int:
     """Moves the socket to a descriptor that child processes do not inherit."""
-    socket = os.dup(_SOCKET)
-    os.close(_SOCKET)
+    global socket
+    socket = os.dup(_INHERITED_SOCKET)
+    os.close(_INHERITED_SOCKET)
+    # The project may have modules of these names. A fork server has unlisted them already.
+    for name in ("resource", "select"):
+        sys.modules.pop(name, None)
     return socket
+
+
+def return_socket() -> None:
+    """Undoes `take_socket`, for the interpreter that is about to replace this one."""
+    if socket >= 0:
+        os.dup2(socket, _INHERITED_SOCKET)
+
+
+def send(kind: int, exit_code: int = 0) -> None:
+    os.write(socket, bytes([kind, exit_code]) + usage.so_far())
+
+
+class Step:
+    """How a step differs from the previous one."""
+
+    def __init__(self, strings: list[bytes]) -> None:
+        count = int(strings[0])
+        #: Empty if it is the same again.
+        self.command_line = strings[1 : count + 1]
+        #: None for those that are to be removed.
+        self.variables: dict[bytes, bytes | None] = {}
+        for change in strings[count + 1 :]:
+            name, is_set, value = change.partition(b"=")
+            self.variables[name] = value if is_set else None
+
+
+def receive() -> Step | None:
+    """None if there is no further step."""
+    message = bytearray(os.read(socket, _FIRST_READ_BYTES))
+    while len(message) < _LENGTH_BYTES + int.from_bytes(message[:_LENGTH_BYTES], sys.byteorder):
+        if not (more := os.read(socket, 1 << 16)):
+            return None
+        message += more
+    return Step(bytes(message[_LENGTH_BYTES:-1]).split(b"\0"))
 
 
 def returns_in(command_line: list[bytes], program: str) -> list[str]:
@@ -71,25 +121,50 @@ def returns_in(command_line: list[bytes], program: str) -> list[str]:
     return returns
 
 
-def _receive(socket: int) -> list[bytes]:
-    """The strings of the next step; none if there is no further step."""
-    message = bytearray(os.read(socket, _FIRST_READ_BYTES))
-    while len(message) < _LENGTH_BYTES + int.from_bytes(message[:_LENGTH_BYTES], sys.byteorder):
-        if not (more := os.read(socket, 1 << 16)):
-            return []
-        message += more
-    return bytes(message[_LENGTH_BYTES:-1]).split(b"\0")
+class Surroundings:
+    """The variables, working directory and standard streams with which each step starts."""
+
+    def __init__(self) -> None:
+        self._descriptors = {fd: os.dup(fd) for fd in (1, 2)}
+        self.remember()
+
+    def remember(self) -> None:
+        self.variables = dict(ENVIRONMENT)
+        self._directory = os.getcwdb()
+        self._streams = sys.stdout, sys.stderr
+
+    def restore(self) -> None:
+        """Undoes what a step has changed for itself."""
+        parameters.reset()
+        if self.variables != ENVIRONMENT:
+            for name in {*ENVIRONMENT, *self.variables}:
+                if ENVIRONMENT.get(name) != self.variables.get(name):
+                    self.change_variable(name, self.variables.get(name))
+        os.chdir(self._directory)
+        sys.stdout, sys.stderr = self._streams
+        for fd, original in self._descriptors.items():
+            os.dup2(original, fd)
+
+    def change_variable(self, name: bytes, value: bytes | None) -> None:
+        if value is None:
+            parameters.unset_variable(name)
+            self.variables.pop(name, None)
+        else:
+            parameters.set_variable(name, value)
+            self.variables[name] = value
+        if name == b"TZ":
+            time.tzset()
 
 
 class _Process:
-    """The state in which each step starts: that after the function was imported and constructed."""
+    """Each step starts in the state after the function was imported and constructed."""
 
-    def __init__(self, mode: str, target: str, aliases: str, socket: int) -> None:
-        self._mode, self._target, self._aliases, self._socket = mode, target, aliases, socket
+    def __init__(self, mode: str, target: str, aliases: str) -> None:
+        self._mode, self._target, self._aliases = mode, target, aliases
         self._pid = os.getpid()
         self._is_loaded = False
-        self._descriptors = {fd: os.dup(fd) for fd in (1, 2)}
-        self._remember()
+        self._open_files = open_files.Flusher()
+        self.surroundings = Surroundings()
 
     def run_step(self, arguments: bytes | None, returns: list[str]) -> int:
         """Runs a step, and returns the code with which a fresh process would exit."""
@@ -99,11 +174,13 @@ class _Process:
             INPUTS.provide(arguments.decode())
         # It has the arguments, so only `os.environ` gets it, and not the C library.
         call = relaunch.describe(self._target, self._aliases, returns, arguments)
-        ENVIRONMENT[relaunch.CALL] = self._variables[relaunch.CALL] = call
+        ENVIRONMENT[relaunch.CALL] = self.surroundings.variables[relaunch.CALL] = call
         try:
             load = None if self._is_loaded else self._load
             runner.run_step(self._mode, self._target, returns, load)
             relaunch.wait_for_others()
+            # The next step may read them. An error ends the process, and so fails this one.
+            self._open_files.flush()
             exit_code = 0
         except SystemExit as exit_:
             exit_code = exit_code_of(exit_.code)
@@ -111,54 +188,18 @@ class _Process:
             # The step has forked, and this is its child.
             sys.exit(exit_code)
         # A process group of PyTorch would outlive its other members, and break the next step.
-        if not _flush_streams() or relaunch.has_happened():
+        if not flush_streams() or relaunch.has_happened():
             sys.exit(exit_code)
         if tracing.IS_TRACED:
             tracing.end_item()
         return exit_code
 
-    def reset(self, has_failed: bool) -> None:
-        """Undoes what a step has changed for itself."""
-        parameters.reset()
-        if self._variables != ENVIRONMENT:
-            for name in {*ENVIRONMENT, *self._variables}:
-                if ENVIRONMENT.get(name) != self._variables.get(name):
-                    _change_variable(name, self._variables.get(name))
-        os.chdir(self._directory)
-        sys.stdout, sys.stderr = self._streams
-        for fd, original in self._descriptors.items():
-            os.dup2(original, fd)
-        if has_failed:
-            # The frames of an exception can hold much memory, and often in cycles.
-            gc.collect()
-
-    def change_variable(self, name: bytes, value: bytes | None) -> None:
-        _change_variable(name, value)
-        if value is None:
-            self._variables.pop(name, None)
-        else:
-            self._variables[name] = value
-
-    def _load(self, function: object) -> None:
-        calls.load(function)
+    def _load(self) -> None:
+        calls.load(runner.resolve(self._target))
         tracing.end_startup()
         self._is_loaded = True
-        self._remember()
-        os.write(self._socket, bytes([_LOADED, 0]) + usage.so_far())
-
-    def _remember(self) -> None:
-        self._variables = dict(ENVIRONMENT)
-        self._directory = os.getcwdb()
-        self._streams = sys.stdout, sys.stderr
-
-
-def _change_variable(name: bytes, value: bytes | None) -> None:
-    if value is None:
-        parameters.unset_variable(name)
-    else:
-        parameters.set_variable(name, value)
-    if name == b"TZ":
-        time.tzset()
+        self.surroundings.remember()
+        send(LOADED)
 
 
 def exit_code_of(code: object) -> int:
@@ -168,7 +209,7 @@ def exit_code_of(code: object) -> int:
     return 1
 
 
-def _flush_streams() -> bool:
+def flush_streams() -> bool:
     """Writes out all buffered output. Returns false if the step has closed a standard stream."""
     try:
         for stream in (sys.stdout, sys.stderr):

@@ -108,9 +108,9 @@ def set_up_process(aliases: str) -> None:
 
 
 def run_step(
-    mode: str, target: str, arguments: list[str], load: Callable[[Any], None] | None = None
+    mode: str, target: str, arguments: list[str], load: Callable[[], None] | None = None
 ) -> None:
-    """Runs a step, and raises `SystemExit` if it fails. `load` gets its function first."""
+    """Runs a step, and raises `SystemExit` if it fails. `load` imports its function first."""
     try:
         try:
             record_cold_start()
@@ -165,15 +165,15 @@ def print_failure(error: BaseException) -> None:
 
 
 def run_mode(
-    mode: str, target: str, arguments: list[str], load: Callable[[Any], None] | None = None
+    mode: str, target: str, arguments: list[str], load: Callable[[], None] | None = None
 ) -> None:
-    """Runs one attempt. `load` gets the function of the step before it is called."""
+    """Runs one attempt. `load` imports the function of the step before it is called."""
     # A notebook has two arguments of its own.
     start = 2 if mode == "notebook" else 0
     returns = attempt.begin(arguments[start:], function=mode != "notebook")
     try:
         if load and mode == "function":
-            load(resolve(target))
+            load()
         outputs.append(_MODES[mode](target, returns, *arguments[:start]))
     finally:
         attempt.end()

@@ -34,6 +34,8 @@ class Connection:
         self._is_sending = False
         self._lock = threading.RLock()
 
+    def receive_probe(self) -> None:
+        """Call it after the import, during which another interpreter may replace this one."""
         _, (file,), _, _ = socket.recv_fds(self.socket, 1, 1)
         self._probe = memoryview(mmap.mmap(file, 0)).cast("Q")
         os.close(file)

@@ -95,6 +95,7 @@ class _Process:
 
     def serve(self) -> None:
         """Runs items until the supervisor has no more."""
+        self._connection.receive_probe()
         self._variables = dict(ENVIRONMENT)
         # Code outside of any item must not pass for the first one.
         for name in (*_OWN_PATHS, *_PARAMETER_FILES):

@@ -6,7 +6,6 @@ import _signal
 import gc
 import os
 import posix
-import stat
 import sys
 import time
 
@@ -17,8 +16,9 @@ from os import _exit
 from types import FunctionType
 from typing import TYPE_CHECKING, Any, NoReturn
 
-from dagmar.runtime import libraries, parameters, resident, runner
+from dagmar.runtime import libraries, open_files, parameters, resident, runner
 from dagmar.runtime.forkserver import start_directory, traced
+from dagmar.runtime.short_calls import process as short_calls
 
 if TYPE_CHECKING:
     from dagmar.runtime.forkserver.import_guard import ImportGuard
@@ -192,6 +192,8 @@ def run(fds: list[int], state: ProcessState, guard: ImportGuard | None) -> int:
                 from dagmar.runtime.concurrency import process
 
                 process.main()
+            elif b"DAGMAR_SHORT_CALLS" in parameters.ENVIRONMENT:
+                short_calls.main(guard.missing_variables() if guard else ())
             else:
                 resident.main()
         else:
@@ -279,15 +281,8 @@ def _needs_full_shutdown(uses_foreign_code: bool) -> bool:
             return True
         if _unfinalized():
             return True
-        for fd in os.listdir("/proc/self/fd"):
-            link = f"/proc/self/fd/{fd}"
-            # The listing's own descriptor is gone by now. A link has its descriptor's access mode.
-            if (
-                int(fd) not in _INHERITED_FDS
-                and os.access(link, os.F_OK)
-                and os.path.isfile(link)
-                and os.lstat(link).st_mode & stat.S_IWUSR
-            ):
+        for fd in open_files.writable_descriptors():
+            if fd not in _INHERITED_FDS and os.path.isfile(f"/proc/self/fd/{fd}"):
                 return True
     except Exception:
         return True
@@ -324,21 +319,13 @@ def _unfinalized() -> list[object]:
     for obj in gc.get_objects():
         cls = type(obj)
         if issubclass(cls, _IOBase):
-            has_finalizer = _is_writable(obj)
+            has_finalizer = open_files.is_writable(obj)
         else:
             is_python_class = cls.__flags__ & _TPFLAGS_HEAPTYPE != 0
             has_finalizer = is_python_class and type(getattr(cls, "__del__", None)) is FunctionType
         if has_finalizer and obj is not sys.stdout and obj is not sys.stderr:
             found.append(obj)
     return found
-
-
-def _is_writable(file: _IOBase) -> bool:
-    try:
-        return not file.closed and file.writable()
-    except Exception:
-        # The file is detached from its buffer.
-        return False
 
 
 def has_threads() -> bool:

@@ -19,7 +19,7 @@ from importlib.machinery import PathFinder, all_suffixes
 from types import FrameType, ModuleType
 from typing import Any, NoReturn, SupportsIndex
 
-from dagmar.runtime import libraries, parameters, runner, tracing
+from dagmar.runtime import libraries, parameters, resident, runner, tracing
 from dagmar.runtime.forkserver import packages, traced
 from dagmar.runtime.forkserver.imports import Imports
 from dagmar.runtime.forkserver.preload import Preloaded
@@ -33,14 +33,15 @@ class ImportGuard:
         self._server = os.getpid()
         self._needs_hooks = bool(imports.earlier_packages or preloaded.warm_modules)
         self._original_import: Callable[..., ModuleType] = builtins.__import__
-        #: The step's variables, from before its module changed one.
-        self._original_environment: dict[bytes, bytes] | None = None
+        self._has_set_variable = False
+        self._environment: dict[bytes, bytes] = {}
         self._directory = b""
         self._argv: list[bytes] = []
 
     def begin(self, directory: bytes, argv: list[bytes]) -> None:
         """Called in a child, with the working directory and the command line of its step."""
         self._directory, self._argv = directory, argv
+        self._environment = dict(parameters.ENVIRONMENT)
         if not self._imports.is_current():
             # Later steps get a new server.
             if os.getppid() == self._server:
@@ -50,6 +51,9 @@ class ImportGuard:
         for name in self._preloaded.missing_variables.intersection(parameters.ENVIRONMENT):
             self._restart_cold(f"an import reads the variable {os.fsdecode(name)}")
         runner.on_project_entered = self._on_project_entered
+
+    def missing_variables(self) -> set[bytes]:
+        return self._preloaded.missing_variables
 
     def _on_project_entered(self) -> None:
         for module in self._shadowing.provided_by(sys.path):
@@ -79,8 +83,8 @@ class ImportGuard:
 
         # Packages often read variables in native code, so any that the project sets may matter.
         is_project = not _is_installed(importing[0])
-        if is_project and self._preloaded.warm_modules and self._original_environment is None:
-            self._original_environment = dict(os.environb)
+        if is_project and self._preloaded.warm_modules and not self._has_set_variable:
+            self._has_set_variable = True
             self._original_import, builtins.__import__ = builtins.__import__, self._import
 
     def _import(
@@ -115,7 +119,8 @@ class ImportGuard:
         if traced.tracer:
             traced.tracer.start_cold(reason)
         os.chdir(self._directory)
-        environment = dict(self._original_environment or os.environb)
+        resident.return_socket()
+        environment = self._environment
         for name, (before, after) in self._preloaded.changed_variables.items():
             if environment.get(name) == after:
                 del environment[name]

@@ -24,7 +24,7 @@ import time
 from typing import NoReturn
 
 from dagmar.runtime import libraries, usage
-from dagmar.runtime.forkserver import child, hazards, imports, packages, reseed, traced, warmup
+from dagmar.runtime.forkserver import child, hazards, imports, packages, reseed, traced
 from dagmar.runtime.forkserver.import_guard import ImportGuard
 from dagmar.runtime.forkserver.preload import preload
 
@@ -145,7 +145,8 @@ def _serve(
     """
     installation = _Installation(installed)
     reseeders = reseed.reseeders()
-    warmup.prepare(state)
+    _forget_project_listings()
+    gc.collect()
     child.note_inherited_code()
     children = 0
     last_module = next(reversed(sys.modules))
@@ -198,6 +199,14 @@ def _serve(
             os.close(fd)
         next_child.close()
         next_child = fork_next_child()
+
+
+def _forget_project_listings() -> None:
+    """Makes children rescan the project. Finders for packages detect changes themselves."""
+    library_dirs = tuple(libraries.library_dirs())
+    for path in list(sys.path_importer_cache):
+        if not path.startswith(library_dirs):
+            del sys.path_importer_cache[path]
 
 
 def _receive_fds(server: socket.socket) -> list[int]:
