@@ -158,9 +158,13 @@ impl Graph {
         matches!(kind, NodeKind::Task(task) if self.task(task).guarantees.at_most_once)
     }
 
-    /// Whether a step is a task with `cache`.
-    pub fn is_cached(&self, kind: NodeKind) -> bool {
-        matches!(kind, NodeKind::Task(task) if self.task(task).cache.is_some())
+    /// Whether a step is a task with `cache`, or starts a child run, which may have such tasks.
+    pub fn may_use_cache(&self, kind: NodeKind) -> bool {
+        match kind {
+            NodeKind::Task(task) => self.task(task).cache.is_some(),
+            NodeKind::Wait(wait) => matches!(self.wait(wait), Wait::Run { .. }),
+            _ => false,
+        }
     }
 
     pub fn composite(&self, composite: CompositeNo) -> &Composite {

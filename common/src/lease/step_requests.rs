@@ -148,8 +148,8 @@ impl StepRequest {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
 pub struct CallKey(pub Digest);
 
-/// The argument of a [`Call`] that is meant for the engine: a list with a label for each task of
-/// the definition, in program order. No two steps of a function have the same label.
+/// The argument of a [`Call`] that is meant for the engine: a list with a label for each task and
+/// child run of the definition, in program order. No two steps of a function have the same label.
 pub const OCCURRENCES_ARGUMENT: &str = "_occurrences";
 
 /// One execution of a definition.

@@ -2191,6 +2191,8 @@ export interface components {
             row?: number;
             /** @description Internal: the request of the step that the child fulfils. */
             ticket?: number;
+            /** @description Internal: which of the equal calls the step is. It is part of the child's cache keys. */
+            occurrence?: components["schemas"]["Digest"];
         };
         /** @description The period, and optionally the key, that a run is for. */
         Partition: {

@@ -1,7 +1,8 @@
 //! Says which of the equal calls in a run a cached step is.
 //!
 //! The answer has one part for each program, item and iteration around the step. Branches and nested
-//! pipelines add none: their steps are labeled together with those around them.
+//! pipelines add none: their steps are labeled together with those around them. A child run adds the
+//! occurrence of the step that has started it.
 
 use dagmar_common::ids::Digest;
 use dagmar_common::json_list;
@@ -13,7 +14,7 @@ use crate::state::run::RunRow;
 use crate::state::step_labels::StepLabel;
 
 impl RunRow {
-    /// None unless the task at `row` has `cache`.
+    /// None unless the step at `row` may use the cache.
     pub fn occurrence(&self, mut row: u32) -> Option<Occurrence> {
         let mut label = self.graph.labels.get(self.locate(row))?;
         let mut parts = Vec::new();
@@ -37,6 +38,10 @@ impl RunRow {
                 parts.push(required(self.frame_identity(group, frame.item)));
             }
         }
+
+        let deployment = self.context.fields.deployment.as_ref();
+        let parent = deployment.and_then(|deployment| deployment.parent.as_ref()?.occurrence);
+        parts.extend(parent.map(required));
 
         let exact = Vec::from_iter(parts.iter().map(|part| part.exact));
         let minimal = Vec::from_iter(parts.iter().map(|part| part.minimal));

@@ -89,6 +89,7 @@ impl RunRow {
                         run_number: self.number.0,
                         row,
                         ticket: self.nodes.get(row).decision_ticket(),
+                        occurrence: self.occurrence(row).map(|call| call.minimal),
                     },
                     submitter: context.owner().cloned(),
                     initiators: self.initiators().into_iter().collect(),

@@ -13,7 +13,7 @@ use dagmar_common::graph::{
     Composite, CompositeMode, Condition, DynamicSection, EdgeKind, Graph, MapItems, NodeKind,
     SectionRole, Task, Wait,
 };
-use dagmar_common::ids::{CompositeNo, Digest, NodeNo, SectionNo};
+use dagmar_common::ids::{CompositeNo, NodeNo, SectionNo};
 use dagmar_common::output::OutputKind;
 use dagmar_common::scope::Rank;
 use dagmar_common::step_path::wildcard_path;
@@ -21,7 +21,7 @@ use dagmar_record::NodeRecord;
 
 use super::PlanReason;
 use super::owner_edges::OwnerEdges;
-use crate::state::step_labels::StepLabels;
+use crate::state::step_labels::{StepId, StepLabels};
 
 /// The changes outside of the graph.
 pub struct ExternalChanges<'a> {
@@ -143,7 +143,7 @@ impl GraphChanges {
         let mut comparison = Comparison {
             earlier,
             changed,
-            labels: LabelChanges::between(earlier, changed),
+            label_owners: label_owners(earlier, changed),
             external,
             output_names: OnceCell::new(),
             deciding: Vec::new(),
@@ -316,42 +316,21 @@ fn self_and_ancestors(path: &str) -> impl Iterator<Item = &str> {
     enclosing(path).chain([path])
 }
 
-/// The labels of both graphs. Empty if the earlier run has cached nothing.
-#[derive(Default)]
-struct LabelChanges {
-    earlier: StepLabels,
-    changed: StepLabels,
-    changed_calls: SortedSet<Digest>,
-}
-
-impl LabelChanges {
-    fn between(earlier: &Graph, changed: &Graph) -> Self {
-        if earlier.tasks.iter().all(|task| task.cache.is_none()) {
-            return LabelChanges::default();
-        }
-        let changed = StepLabels::of(changed);
-        LabelChanges {
-            earlier: StepLabels::of(earlier),
-            changed_calls: changed.calls(),
-            changed,
-        }
+/// The steps of the earlier graph whose label is still in use, each with the step that has it now.
+/// That step will find the result in the cache, so no other may keep it.
+fn label_owners(earlier: &Graph, changed: &Graph) -> SortedMap<StepId, StepId> {
+    let has_child = |wait: &Wait| matches!(wait, Wait::Run { .. });
+    if earlier.tasks.iter().all(|task| task.cache.is_none()) && !earlier.waits.iter().any(has_child)
+    {
+        return SortedMap::new();
     }
-
-    /// Whether another step now has the label of this one, and will find its result in the cache.
-    /// This step must not keep that result too.
-    fn has_moved(&self, previous: &StepInfo<'_>, current: &StepInfo<'_>) -> bool {
-        let Some(before) = self.earlier.get(previous.step) else {
-            return false;
-        };
-        let now = self.changed.get(current.step);
-        now.is_none_or(|now| now.call != before.call) && self.changed_calls.contains(&before.call)
-    }
+    StepLabels::of(earlier).matching(&StepLabels::of(changed))
 }
 
 struct Comparison<'a> {
     earlier: &'a Graph,
     changed: &'a Graph,
-    labels: LabelChanges,
+    label_owners: SortedMap<StepId, StepId>,
     external: &'a ExternalChanges<'a>,
     output_names: OnceCell<OutputNames>,
     /// The changed parameters that decide whether, or with which values, the current step runs:
@@ -395,7 +374,8 @@ impl Comparison<'_> {
             let mut step_reasons = self.compare_step(&path, previous, section.kind(node), deciding);
             if let (Some(previous), Some(current)) = (previous, current.get(name)) {
                 step_reasons.extend(changed_position(previous, current));
-                if step_reasons.is_empty() && self.labels.has_moved(previous, current) {
+                let owner = self.label_owners.get(&previous.step);
+                if step_reasons.is_empty() && owner.is_some_and(|owner| *owner != current.step) {
                     step_reasons.push(PlanReason::DefinitionChanged("place among equal calls"));
                 }
             }
@@ -733,9 +713,9 @@ impl Comparison<'_> {
             return None;
         }
         let mut edit = (self.external.item_edit)(items)?;
-        // See `LabelChanges::has_moved`.
+        // See `label_owners`.
         let mut kinds = section.nodes().map(|node| section.kind(node));
-        if kinds.any(|kind| graph.is_cached(kind)) {
+        if kinds.any(|kind| graph.may_use_cache(kind)) {
             edit.changed.extend(edit.renumbered.iter().copied());
         }
         Some(EditedList {
@@ -925,7 +905,7 @@ fn normalized_mode(mode: &CompositeMode) -> CompositeMode {
 
 /// A node with its incoming edges and its condition.
 struct StepInfo<'a> {
-    step: (SectionNo, NodeNo),
+    step: StepId,
     kind: NodeKind,
     rank: Rank,
     /// The edges that lead to it, each with the name of its source, sorted.

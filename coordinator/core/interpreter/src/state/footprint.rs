@@ -145,8 +145,8 @@ fn static_ancestry(graph: &Graph, section: SectionNo) -> impl Iterator<Item = Se
 pub fn of_derived_tables(graph: &Graph, depth: usize) -> u64 {
     let mut footprint = graph.tasks.iter().map(of_secret_labels).sum();
     for section in &graph.sections {
-        let is_cached = |node: &NodeNo| graph.is_cached(section.kind(*node));
-        footprint += STEP_LABEL * section.nodes().filter(is_cached).count() as u64;
+        let has_label = |node: &NodeNo| graph.may_use_cache(section.kind(*node));
+        footprint += STEP_LABEL * section.nodes().filter(has_label).count() as u64;
 
         let parents = std::iter::successors(section.parent(), |(parent, _)| {
             graph.section(*parent).parent()

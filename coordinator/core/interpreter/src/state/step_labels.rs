@@ -6,7 +6,7 @@
 
 use dagmar_common::collections::{SortedMap, SortedSet};
 use dagmar_common::graph::{
-    CompositeMode, Function, Graph, NodeKind, StepArgument, Task, TaskCommand,
+    CompositeMode, Function, Graph, NodeKind, StepArgument, Task, TaskCommand, Wait,
 };
 use dagmar_common::ids::{CompositeNo, Digest, NodeNo, SectionNo, TaskNo};
 
@@ -15,10 +15,12 @@ const FUNCTION_ARGUMENT: &str = "_function";
 /// The argument that describes the pipeline to a dynamic function. It depends on their positions.
 const CONTEXT_ARGUMENT: &str = "dagmar_section";
 
-/// The labels of the cached tasks of a graph, and of the generated sections, which may have some.
+pub type StepId = (SectionNo, NodeNo);
+
+/// The labels of the cached tasks of a graph, and of the sections and child runs that may have some.
 #[derive(Clone, Debug, Default)]
 pub struct StepLabels {
-    labels: SortedMap<(SectionNo, NodeNo), StepLabel>,
+    labels: SortedMap<StepId, StepLabel>,
     /// The composites around those steps, and the maps that feed such a composite as a stream.
     enclosing: SortedSet<CompositeNo>,
 }
@@ -33,7 +35,7 @@ pub struct StepLabel {
     pub call: Digest,
     /// Whether no other step of the program has this `callee`.
     pub is_only_call: bool,
-    /// The number of tasks before this one, or before the one that generates this section.
+    /// The number of tasks and child runs before this step, or before the task that generates it.
     pub position: u32,
 }
 
@@ -44,12 +46,18 @@ impl StepLabels {
         labels
     }
 
-    pub fn get(&self, step: (SectionNo, NodeNo)) -> Option<&StepLabel> {
+    pub fn get(&self, step: StepId) -> Option<&StepLabel> {
         self.labels.get(&step)
     }
 
-    pub fn calls(&self) -> SortedSet<Digest> {
-        self.labels.values().map(|label| label.call).collect()
+    /// Pairs steps with those that have the same label in another graph.
+    pub fn matching(&self, other: &StepLabels) -> SortedMap<StepId, StepId> {
+        let others =
+            SortedMap::from_iter(other.labels.iter().map(|(step, label)| (label.call, *step)));
+        let labels = self.labels.iter();
+        labels
+            .filter_map(|(step, label)| Some((*step, *others.get(&label.call)?)))
+            .collect()
     }
 
     /// Whether a cached step may depend on which item of this map it belongs to.
@@ -70,13 +78,8 @@ impl StepLabels {
         }
     }
 
-    /// Lists the tasks and generated sections in program order. True if any needs a label.
-    fn collect_steps(
-        &mut self,
-        graph: &Graph,
-        number: SectionNo,
-        steps: &mut Vec<(SectionNo, NodeNo)>,
-    ) -> bool {
+    /// Lists the tasks and the other steps that need a label, in program order. True if any does.
+    fn collect_steps(&mut self, graph: &Graph, number: SectionNo, steps: &mut Vec<StepId>) -> bool {
         let section = graph.section(number);
         let mut has_labels = false;
         for node in section.nodes() {
@@ -89,10 +92,11 @@ impl StepLabels {
                         }
                     }
                 }
-                kind @ (NodeKind::Task(_) | NodeKind::Composite(_)) => {
+                kind if needs_label(graph, kind) => {
                     steps.push((number, node));
-                    has_labels |= needs_label(graph, kind);
+                    has_labels = true;
                 }
+                NodeKind::Task(_) => steps.push((number, node)),
                 _ => {}
             }
         }
@@ -109,7 +113,7 @@ impl StepLabels {
         has_labels
     }
 
-    fn label_program(&mut self, graph: &Graph, steps: &[(SectionNo, NodeNo)]) {
+    fn label_program(&mut self, graph: &Graph, steps: &[StepId]) {
         let mut labeler = Labeler::default();
         let mut labels = Vec::new();
         for &step in steps {
@@ -129,7 +133,7 @@ impl StepLabels {
 /// number, so equal steps have the same.
 #[derive(Default)]
 struct Labeler<'g> {
-    task_count: u32,
+    next_position: u32,
     /// Many steps can share a task with many arguments, so each task is hashed only once.
     signatures: SortedMap<TaskNo, StepLabel>,
     /// The signature of the step that returns each parameter.
@@ -140,22 +144,49 @@ struct Labeler<'g> {
 
 impl<'g> Labeler<'g> {
     fn next_label(&mut self, graph: &'g Graph, kind: NodeKind) -> StepLabel {
-        let NodeKind::Task(number) = kind else {
-            return self.numbered(self.section_signature(graph, kind));
-        };
-        let task = graph.task(number);
-        let known = self.signatures.get(&number).copied();
-        let mut signature = known.unwrap_or_else(|| self.task_signature(task));
-        signature.position = self.task_count;
-        self.task_count += 1;
-
-        if known.is_none() {
-            self.signatures.insert(number, signature);
-            for output in &task.returns {
-                self.producers.insert(&output.name, signature);
+        let mut label = self.signature(graph, kind);
+        if !matches!(kind, NodeKind::Composite(_)) {
+            label.position = self.next_position;
+            self.next_position += 1;
+        }
+        if let NodeKind::Task(number) = kind
+            && self.signatures.insert(number, label).is_none()
+        {
+            for output in &graph.task(number).returns {
+                self.producers.insert(&output.name, label);
             }
         }
-        self.numbered(signature)
+
+        *self.callee_counts.entry(label.callee).or_default() += 1;
+        let count = self.call_counts.entry(label.call).or_default();
+        label.call = Digest::of_encoded(&(label.call, *count));
+        *count += 1;
+        label
+    }
+
+    fn signature(&self, graph: &Graph, kind: NodeKind) -> StepLabel {
+        if let NodeKind::Task(number) = kind {
+            let known = self.signatures.get(&number).copied();
+            known.unwrap_or_else(|| self.task_signature(graph.task(number)))
+        } else if let NodeKind::Wait(number) = kind
+            && let wait @ Wait::Run { pipeline, .. } = graph.wait(number)
+        {
+            let command = Digest::of_encoded(&("run", pipeline));
+            let signature = StepLabel {
+                command,
+                callee: command,
+                call: command,
+                ..StepLabel::default()
+            };
+            self.with_arguments(signature, wait.arguments())
+        } else if let Some((source, arguments)) = generated_section(graph, kind) {
+            // A generated section stands for the call of the function that generates it.
+            let mut signature = self.producers.get(source).copied().unwrap_or_default();
+            signature.callee = Digest::of_encoded(&("section", signature.command));
+            self.with_arguments(signature, arguments)
+        } else {
+            unreachable!("no other kind of step is collected")
+        }
     }
 
     fn task_signature(&self, task: &Task) -> StepLabel {
@@ -175,16 +206,6 @@ impl<'g> Labeler<'g> {
         self.with_arguments(signature, task.arguments.as_deref().unwrap_or_default())
     }
 
-    /// A generated section stands for the call of the function that generates it.
-    fn section_signature(&self, graph: &Graph, kind: NodeKind) -> StepLabel {
-        let Some((source, arguments)) = generated_section(graph, kind) else {
-            unreachable!("only tasks and generated sections are collected")
-        };
-        let mut signature = self.producers.get(source).copied().unwrap_or_default();
-        signature.callee = Digest::of_encoded(&("section", signature.command));
-        self.with_arguments(signature, arguments)
-    }
-
     fn with_arguments(&self, mut signature: StepLabel, arguments: &[StepArgument]) -> StepLabel {
         let mut written = Vec::new();
         let mut results = Vec::new();
@@ -199,17 +220,9 @@ impl<'g> Labeler<'g> {
         signature.call = Digest::of_encoded(&(signature.call, written, results));
         signature
     }
-
-    fn numbered(&mut self, mut label: StepLabel) -> StepLabel {
-        *self.callee_counts.entry(label.callee).or_default() += 1;
-        let count = self.call_counts.entry(label.call).or_default();
-        label.call = Digest::of_encoded(&(label.call, *count));
-        *count += 1;
-        label
-    }
 }
 
-fn kind_of(graph: &Graph, (section, node): (SectionNo, NodeNo)) -> NodeKind {
+fn kind_of(graph: &Graph, (section, node): StepId) -> NodeKind {
     graph.section(section).kind(node)
 }
 
@@ -229,5 +242,5 @@ fn generated_section(graph: &Graph, kind: NodeKind) -> Option<(&str, &[StepArgum
 }
 
 fn needs_label(graph: &Graph, kind: NodeKind) -> bool {
-    graph.is_cached(kind) || generated_section(graph, kind).is_some()
+    graph.may_use_cache(kind) || generated_section(graph, kind).is_some()
 }

@@ -13,7 +13,7 @@ from dagmar.authoring.graph import EVALUATE_COMMAND, Step
 from dagmar.awaiting import fingerprints
 from dagmar.awaiting.arguments import CONTEXT_ARGUMENT, Constant
 
-#: The argument of a call in which the engine expects the label of each of its tasks.
+#: The argument of a call in which the engine expects the label of each task and child run.
 OCCURRENCES_ARGUMENT = "_occurrences"
 _LABEL_CHARS = 16
 
@@ -37,18 +37,18 @@ class StepLabels:
         return labels
 
     def _labels(self, step: dict[str, Any], items: set[str]) -> Iterator[str]:
-        if "command" in step:
-            yield self._label(step, items)
+        if callee := step.get("command") or step.get("until") or step.get("pipeline"):
+            yield self._label(step, callee, items)
         for section in [step["branch"]] if "branch" in step else step.get("branches", {}).values():
             for nested in section["steps"].values():
                 yield from self._labels(nested, items)
 
-    def _label(self, step: dict[str, Any], items: set[str]) -> str:
+    def _label(self, step: dict[str, Any], callee: str, items: set[str]) -> str:
         entries = step.get("with", {})
         arguments = {
             name: self._identify(it) for name, it in entries.items() if name != CONTEXT_ARGUMENT
         }
-        signature = fingerprints.of_json([step["command"], step.get("env"), arguments, bool(items)])
+        signature = fingerprints.of_json([callee, step.get("env"), arguments, bool(items)])
 
         # Maps that share no item are not equal. Their order, which timing may decide, is ignored.
         keys = [(signature, item) for item in items or [""]]
@@ -59,7 +59,7 @@ class StepLabels:
         for output in step.get("returns", ()):
             variable = output if isinstance(output, str) else output["name"]
             self._producers[variable] = signature
-            if step["command"] == EVALUATE_COMMAND and len(entries) == 1:
+            if callee == EVALUATE_COMMAND and len(entries) == 1:
                 self._items[variable] = _hashes_of_items(entries["value"])
         return fingerprints.of_json([signature, number])[:_LABEL_CHARS]
 
