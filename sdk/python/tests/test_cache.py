@@ -236,3 +236,38 @@ def test_a_call_survives_an_edit_of_its_producer_and_a_second_call(project: Proj
     [first] = results_of(project, "[fit(same(1))]", [], "first")
     assert results_of(project, "[fit(same(2))]", [], "edited") == [first]
     assert results_of(project, "[fit(same(3)), fit(same(1))]", [], "extended")[1] == first
+
+
+CHILDREN = """
+@dg.task
+def fit(): return token()
+
+@dg.pipeline(cache=True)
+def child(rate: int) -> str: return fit()
+
+@dg.pipeline
+def start(rate): return dg.run_pipeline("child", rate=rate)
+
+@dg.dynamic
+async def awaited(rates): return [await start(rate) for rate in rates]
+
+@dg.pipeline
+def parent(rates: list[int]):
+    return [start.map(rates, max_parallel=1), [start(1), start(1)], awaited(rates)]
+"""
+
+
+def test_equal_child_runs_are_separate_executions(project: Project, cluster: str) -> None:
+    project.write("flow.py", HEADER + CHILDREN)
+    project.dagmar("deploy", "flow.py:child", "--on", cluster)
+
+    def run(rates: list[int]) -> Any:
+        call = f"flow.parent.run({rates}, on={cluster!r}, logs=False)"
+        project.write("main.py", f"import json, flow\nprint(json.dumps({call}.result))")
+        return json.loads(project.python("main.py").stdout)
+
+    mapped, written, awaited = run([1, 1])
+    assert_distinct(mapped + written + awaited)
+
+    second = run([2, 1, 1])
+    assert [second[0][1:], second[1], second[2][1:]] == [mapped, written, awaited]

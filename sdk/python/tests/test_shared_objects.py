@@ -11,7 +11,8 @@ from typing import Any
 import pandas
 import pytest
 
-from dagmar.runtime import values
+import dagmar as dg
+from dagmar.runtime import objects, values
 from harness import Project
 
 EXPECTED = {
@@ -31,6 +32,14 @@ EXPECTED = {
     "class": [[1, 1], [1, 1]],
     "dynamic": [1, 1],
     "awaited": [1, 0, 1, True, False, True],
+    "maps": {
+        "parts": [1, 1],
+        "zip": [1, 1],
+        "grid": [1, 1],
+        "constants": [1, 1],
+        "fields": [True, False],
+        "awaited": [1, 1, 1, 1],
+    },
 }
 
 
@@ -89,3 +98,29 @@ def test_a_data_frame_is_shared_whole_or_not_at_all(project: Project) -> None:
         assert not has_shared
     with encoder.sharing([frame, {"data": frame}], "result") as has_shared:
         assert has_shared
+
+
+def test_data_frames_keep_their_own_columns() -> None:
+    frame = pandas.DataFrame({"city": ["Oslo", "Rome"], "size": pandas.Categorical(["S", "L"])})
+    frame.attrs["source"] = "census"
+    changed, same, other, city = objects.copy([frame, frame, frame.assign(year=1), frame["city"]])
+    changed.iloc[0] = ["Bern", "L"]
+
+    assert changed is same
+    assert changed.attrs == frame.attrs
+    assert other.equals(frame.assign(year=1))
+    assert city.equals(frame["city"])
+
+
+def test_the_fields_for_a_notebook_stay_connected(project: Project, program: Any) -> None:
+    source = "same = model.weights is optimizer.weights"
+    cell = {"cell_type": "code", "source": source, "metadata": {}, "outputs": []}
+    project.write("check.ipynb", json.dumps({"cells": [cell], "metadata": {}, "nbformat": 4}))
+
+    @dg.pipeline
+    def flow() -> Any:
+        fields = program.setup_fields()
+        model, optimizer = fields["model"], fields["optimizer"]
+        return dg.notebook("check.ipynb", model=model, optimizer=optimizer, returns="same")
+
+    assert flow.run().result is True

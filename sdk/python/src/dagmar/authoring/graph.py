@@ -25,6 +25,7 @@ from dagmar.authoring.references import (
     ReferenceEncoder,
     Variable,
     computed,
+    hint_of,
     label,
     node_of,
 )
@@ -324,14 +325,14 @@ class Builder:
     def variable_name(self, base: str) -> str:
         return self.variables.new(self.prefix + identifier(base))
 
-    def item(self, base: str) -> Variable:
+    def item(self, base: str, whole: Variable | None = None) -> Variable:
         """A variable for the items of the current map. Separate maps can use the same name."""
         name = identifier(base)
         if name not in self._items or name in self.scope.items:
             name = self.variables.new(name)
         self._items.add(name)
         self.scope.items.add(name)
-        return Variable(name, self.scope)
+        return Variable(name, self.scope, whole=whole)
 
     def declare_output(self, step: Step, name: str) -> Variable:
         step.returns.append({"name": name})
@@ -394,6 +395,21 @@ class Builder:
             self.functions[EVALUATE_COMMAND] = calls.evaluate
         return self.declare_output(step, output or self.variable_name(name))
 
+    def evaluate_together(
+        self, parts: list[Any], name: str, like: Mapping[str, Any]
+    ) -> list[Reference]:
+        """Like `evaluate`, for values that must stay connected as the parts of one result."""
+        if len(parts) == 1:
+            return [Reference(self.evaluate(parts[0], name, like=like))]
+        whole = self.evaluate(parts, name, like=like)
+        assert whole.step is not None
+        # It loads as much as the step that takes the parts, which may need a GPU for that.
+        if resources := self.task_keys(like).get("resources"):
+            whole.step.keys["resources"] = resources
+        split = self.split(whole, list(map(hint_of, parts)))
+        assert isinstance(split, Expression)
+        return list(split.operands)
+
     def boolean(self, value: Reference, name: str) -> Variable:
         """The truth of a value. Even a task that is annotated `bool` may return NumPy's."""
         node = node_of(value)
@@ -442,17 +458,18 @@ class Inputs(ReferenceEncoder):
         with self.sharing(arguments.values(), "arguments") as has_shared_constants:
             entries = self.arguments(arguments)
 
-        nodes = {**{name: node_of(it) for name, it in arguments.items()}, **self.variables}
+        nodes = {name: node_of(value) for name, value in arguments.items()}
         # The names in `with`, by result and then by part.
         results: dict[object, dict[str, list[str]]] = {}
-        for name, node in nodes.items():
+        for name, node in {**nodes, **self.variables}.items():
             if isinstance(node, Variable):
                 parts = results.setdefault(node.whole or node.name, {})
                 parts.setdefault(node.name, []).append(name)
             elif has_shared_constants:
                 results.setdefault(None, {})[name] = [name]
 
-        repeated = [[*it.values()] for it in results.values() if sum(map(len, it.values())) > 1]
+        listed = [list(parts.values()) for parts in results.values()]
+        repeated = [parts for parts in listed if sum(map(len, parts)) > 1]
         return {**entries, prefix + data.RESULTS: repeated} if repeated else entries
 
     def _entry(self, name: str, value: object) -> Any:

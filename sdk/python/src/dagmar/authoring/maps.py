@@ -37,10 +37,10 @@ from dagmar.authoring.tasks import Arguments, Decorated, TaskFunction
 from dagmar.errors import PipelineError
 from dagmar.files import Dir, File
 from dagmar.runtime import attempt
-from dagmar.runtime.values import OPERATIONS
+from dagmar.runtime.objects import shared_by
+from dagmar.runtime.values import OPERATIONS, Link
 
 _ALL_FILES = "**"
-_IMMUTABLE_CLASSES = (bool, int, float, str, File, Dir)
 
 
 @dataclass(frozen=True, eq=False)
@@ -111,6 +111,8 @@ class _Call:
     #: The parameter that receives the item; None if the item sets arguments by name.
     parameter: inspect.Parameter | None
     is_positional: bool
+    #: The result of which both the items and some of the `fixed` arguments are parts.
+    common_result: Variable | None = None
 
     def arguments(self, item: Any) -> Arguments:
         if self.parameter is None:
@@ -236,6 +238,8 @@ def _add_map(builder: Builder, call: _Call, items: Any) -> Reference:
     is_grid = isinstance(items, Combinations) and items.is_grid
     if isinstance(items, Combinations) and not is_grid:
         columns = {"item": _zipped(columns)}
+    if stream is None and not all(map(_is_immutable, item_hints.values())):
+        columns = sources.connect(columns)
     stored = {name: sources.store(column, inline=is_grid) for name, column in columns.items()}
     step = builder.add_step(call.name, {"type": "map", **options, **sources.keys()})
     step.keys.update(builder.key_entry(getattr(call.target, "_options", {})))
@@ -340,7 +344,7 @@ def _bind_items(
     }
     is_combination, is_batched = isinstance(items, Combinations), "batch" in call.options
     if is_combination and items.is_grid and not is_batched:
-        variables = {name: builder.item(name) for name in sources}
+        variables = {name: builder.item(name, call.common_result) for name in sources}
         step.keys["matrix"] = {variables[name].name: sources[name] for name in sources}
         return {name: Reference(variables[name], item_hints[name]) for name in sources}
     if is_combination and items.is_grid:
@@ -348,7 +352,7 @@ def _bind_items(
     else:
         [(name, source)] = sources.items()
         step.keys["iterate_on"] = source.removeprefix("$")
-    variable = builder.item(name)
+    variable = builder.item(name, call.common_result)
     step.keys["iterate_as"] = variable.name
     if is_batched:
         return Reference(variable, hints.list_of(dict if is_combination else item_hints[name]))
@@ -365,6 +369,8 @@ def _collected(builder: Builder, name: str, result: Any) -> str | None:
         return None
     is_output = isinstance(node, Variable) and node.scope is builder.scope
     if isinstance(node, Variable) and is_output and node.step and not node.step.is_skippable:
+        if node.is_on_demand:
+            node.step.returns = [{"name": node.name}]
         return node.name
     return builder.export(result, builder.variable_name(name)).name
 
@@ -373,9 +379,31 @@ def _can_declare_list(items: Reference) -> bool:
     step, node = step_of(items), node_of(items)
     # Items that are stored one by one would lose their connection to the other parts of a result.
     is_part = isinstance(node, Variable) and node.whole is not None
-    if is_part and hints.class_of(hints.item(items._hint)) not in _IMMUTABLE_CLASSES:
+    if is_part and not _is_immutable(hints.item(items._hint)):
         return False
     return hints.class_of(items._hint) is list and step is not None and not step.is_sent
+
+
+def _is_immutable(hint: Any) -> bool:
+    return hints.class_of(hint) in (type(None), bool, int, float, str, File, Dir)
+
+
+def _may_share(items: object, argument: object) -> bool:
+    if _is_immutable(hint_of(argument)):
+        return False
+    if _results_in(items) & _results_in(argument):
+        return True
+    return not isinstance(argument, Reference) and bool(shared_by([items, argument], Link))
+
+
+def _results_in(value: object) -> set[Variable]:
+    """The results from which a value is taken, except those that are stored item by item."""
+    node = node_of(value)
+    if isinstance(node, Variable):
+        return set() if node.is_list else {node.whole or node}
+    parts = node.operands if isinstance(node, Expression) else value
+    parts = list(parts.values()) if isinstance(parts, dict) else parts
+    return set().union(*map(_results_in, parts)) if isinstance(parts, (list, tuple)) else set()
 
 
 class _Sources:
@@ -389,6 +417,26 @@ class _Sources:
     def keys(self) -> dict[str, str]:
         return {} if self._pattern in (None, _ALL_FILES) else {"glob": str(self._pattern)}
 
+    def connect(self, columns: dict[str, Any]) -> dict[str, Any]:
+        """Stores the items together with the fixed arguments that may share objects with them.
+
+        Replaces those arguments, and returns the new columns.
+        """
+        call = self._call
+        names = [name for name, value in call.fixed.items() if _may_share(columns, value)]
+        if not names:
+            return columns
+
+        parts = [it if isinstance(it, list) else computed("items", it) for it in columns.values()]
+        parts += [call.fixed[name] for name in names]
+        stored = self._builder.evaluate_together(parts, f"{call.name}_items", self._environment())
+        for node in map(node_of, stored[: len(columns)]):
+            assert isinstance(node, Variable)
+            node.declare_list()
+            call.common_result = node.whole
+        call.fixed.update(builtins.zip(names, stored[len(columns) :]))
+        return dict(builtins.zip(columns, stored))
+
     def store(self, items: Any, *, inline: bool) -> Variable | list[Any]:
         """With `inline`, the result may be the encoded items themselves."""
         builder, node = self._builder, node_of(items)
@@ -401,7 +449,7 @@ class _Sources:
                 return entry
         if isinstance(node, Variable) and node.declaration and _can_declare_list(items):
             # Only now: as one value, a long list is much smaller and faster.
-            node.declaration["type"], node.is_list = "list", True
+            node.declare_list()
         if isinstance(node, Variable) and node.is_list:
             return node
         directory, pattern = self._files(items)
@@ -412,8 +460,7 @@ class _Sources:
         if not (builder.is_dynamic and isinstance(items, list)):
             items = computed("items", items)
         listed = builder.evaluate(items, f"{self._call.name}_items", like=self._environment())
-        assert listed.declaration is not None
-        listed.declaration["type"] = "list"
+        listed.declare_list()
         return listed
 
     def _environment(self) -> dict[str, Any]:

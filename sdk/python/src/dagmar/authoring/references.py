@@ -59,8 +59,12 @@ class Variable:
     default_type: type | None = None
     #: Whether its step returns it only if another step or the result uses it.
     is_on_demand: bool = False
-    #: If it is an element of a tuple that a function returns, the output that it has replaced.
+    #: If it is part of a tuple that a function returns, the output that the parts have replaced.
     whole: Variable | None = None
+
+    def declare_list(self) -> None:
+        assert self.declaration is not None
+        self.declaration["type"], self.is_list = "list", True
 
 
 @dataclass(eq=False)

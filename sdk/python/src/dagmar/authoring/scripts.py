@@ -50,7 +50,7 @@ class _Script:
             )
         check_positions(self._form, list(inputs.values()))
         name, after = options.pop("name", name), options.pop("after", None)
-        arguments = {key: _plain(builder, f"{name}_{key}", inputs[key], options) for key in inputs}
+        arguments = {**inputs, **_evaluated(builder, name, inputs, options)}
         options = builder.task_keys(options)
         keys.update({key: options[key] for key in options if key not in _FUNCTION_OPTIONS})
         step = builder.add_step(name, keys, after)
@@ -82,11 +82,16 @@ class _Script:
         raise NotImplementedError
 
 
-def _plain(builder: Builder, name: str, value: object, options: Mapping[str, Any]) -> object:
-    """A script cannot evaluate expressions, so a step before it does."""
-    if isinstance(node_of(value), Variable) or not has_references(builder, value):
-        return value
-    return Reference(builder.evaluate(value, name, like=options))
+def _evaluated(
+    builder: Builder, name: str, inputs: Mapping[str, Any], options: Mapping[str, Any]
+) -> dict[str, Reference]:
+    """A script cannot evaluate the expressions among its inputs, so a step before it does."""
+    keys = [key for key, value in inputs.items() if not isinstance(node_of(value), Variable)]
+    keys = [key for key in keys if has_references(builder, inputs[key])]
+    if not keys:
+        return {}
+    parts = [inputs[key] for key in keys]
+    return dict(zip(keys, builder.evaluate_together(parts, "_".join([name, *keys]), options)))
 
 
 class Shell(_Script):

@@ -134,11 +134,11 @@ class FunctionBuilder(Builder):
                 f"`key` takes a string, a number or a tuple of these, not {key!r}"
             ) from None
 
-    def item(self, base: str) -> Variable:
+    def item(self, base: str, whole: Variable | None = None) -> Variable:
         # The name must not depend on earlier maps. All other variables start with the prefix.
         name = Names(self.scope.items).new(identifier(base))
         self.scope.items.add(name)
-        return Variable(name, self.scope)
+        return Variable(name, self.scope, whole=whole)
 
     def document(self) -> dict[str, Any]:
         self.root.steps = list(self._unsent)

@@ -199,8 +199,6 @@ def shared_by(values: list[Any], link_class: type) -> list[Any]:
     # These keep the objects alive, because pickling creates some whose `id` could be reused.
     first_seen: dict[int, tuple[int, Any]] = {}
     shared: dict[int, Any] = {}
-    # These copy shared columns when they are changed, but no longer do so once they are unpickled.
-    copy_on_write = getattr(sys.modules.get("pandas.core.generic"), "NDFrame", ())
 
     def visit(index: int, part: Any) -> str | None:
         if type(part) in _IMMUTABLE_TYPES:
@@ -208,7 +206,7 @@ def shared_by(values: list[Any], link_class: type) -> list[Any]:
         first_index, _ = first_seen.setdefault(id(part), (index, part))
         if first_index != index and not isinstance(part, link_class) and not _is_constant(part):
             shared[id(part)] = part
-        return "not entered" if isinstance(part, copy_on_write) else None
+        return "not entered" if _is_frame(part) else None
 
     try:
         for index, value in enumerate(values):
@@ -224,6 +222,11 @@ def _is_constant(value: Any) -> bool:
     if is_definition(value) or isinstance(value, getattr(sys.modules.get("numpy"), "dtype", ())):
         return True
     return callable(value) and locations.find_by_name(value) is value
+
+
+def _is_frame(value: Any) -> bool:
+    """Whether it is a frame or a series of pandas, whose columns are its own to change."""
+    return isinstance(value, getattr(sys.modules.get("pandas.core.generic"), "NDFrame", ()))
 
 
 class _Discarded(BytesIO):
@@ -302,6 +305,11 @@ def reduce(value: Any) -> Any:
         if type(cls.__init__) is FunctionType and cls.__reduce__ is BaseException.__reduce__:
             return _exception, (cls, value.args), vars(value)
         return NotImplemented
+    if _is_frame(value):
+        # Frames share columns until one is changed, but a pickle loses that copy-on-write. A slice
+        # has arrays of its own, which are views of the same memory.
+        sliced = value.iloc[: len(value)]
+        return sliced.__reduce_ex__(5) if type(sliced) is cls else NotImplemented
     if not is_definition(value):
         return NotImplemented
     found = locations.find_by_name(value)

@@ -46,16 +46,11 @@ def of_function(function: Any, value: Any, returns: Returns, target: str) -> lis
             f"`{target}` returned {count}, but `returns` declares {len(returns)}: {names}."
             f" {'Return a tuple of that length' if is_exact else advice}"
         )
-    parts = [(name, kind, result) for (name, kind), result in zip(returns, results)]
-    if len(parts) == 1 or attempt.conversion != attempt.NONE:
-        return [record(name, kind, result, target) for name, kind, result in parts]
-
-    # An item of a map must not depend on the rest of the result, so lists are left out.
     encoder = data.encoder(is_result=True)
-    with encoder.sharing([result for _, kind, result in parts if kind == "value"], "result"):
+    with encoder.sharing(results if attempt.conversion == attempt.NONE else (), "result"):
         return [
-            record(name, kind, result, target, encoder if kind == "value" else None)
-            for name, kind, result in parts
+            record(name, kind, result, target, encoder)
+            for (name, kind), result in zip(returns, results)
         ]
 
 
