@@ -9,8 +9,6 @@ use unicode_width::{UnicodeWidthChar, UnicodeWidthStr};
 
 use crate::terminal;
 
-const WRAPPED_LINES_MAX: usize = 3;
-
 /// Escapes control characters, including line breaks, and expands tabs.
 ///
 /// This serves the layout: the result is one line whose width can be measured. Safety does not depend
@@ -86,18 +84,18 @@ pub fn truncate(text: &str, max: usize) -> String {
     format!("{}…", &text[..end])
 }
 
-/// Wraps text at spaces into lines that start with `prefix` and have at most `max` columns. Text that
-/// needs more than [`WRAPPED_LINES_MAX`] lines is truncated.
+/// Wraps text at spaces into lines that start with `prefix` and have at most `max` columns.
 pub fn wrapped(text: &str, prefix: &str, max: usize) -> Vec<String> {
     let mut lines = Vec::new();
     let mut rest = text;
-    let available = max.saturating_sub(width(prefix));
-    while lines.len() < WRAPPED_LINES_MAX - 1 && width(rest) > available {
+    // The widest character must fit, or the text would never get shorter.
+    let available = max.saturating_sub(width(prefix)).max(3);
+    while width(rest) > available {
         let (line, after) = rest.split_at(line_break(rest, available));
         lines.push(format!("{prefix}{line}"));
         rest = after.trim_start();
     }
-    lines.push(truncate(&format!("{prefix}{rest}"), max));
+    lines.push(format!("{prefix}{rest}"));
     lines
 }
 
@@ -177,7 +175,10 @@ mod tests {
             ["|   one two", "| three"]
         );
         assert_eq!(wrapped("123456789", "", 3), ["123", "456", "789"]);
-        assert_eq!(wrapped("1234 56 78 9", "", 3), ["123", "4", "56…"]);
+        assert_eq!(
+            wrapped("1234 56 78 9", "", 3),
+            ["123", "4", "56", "78", "9"]
+        );
         assert_eq!(truncate_middle("hello", 5), "hello");
         assert_eq!(truncate_middle("one.two.three", 8), "one…hree");
         assert_eq!(truncate_middle("日本語日本語", 7), "日…本語");
