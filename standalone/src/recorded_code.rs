@@ -147,9 +147,6 @@ fn poll(shared: &Mutex<Option<Checker>>, stopped: &Receiver<()>, notices: &Sende
             // Sending fails if nobody follows the run.
             let _ = notices.send(format!("{names} changed; steps use the files on disk"));
         }
-        if let Some(notice) = checker.take_pinned_notice() {
-            let _ = notices.send(notice);
-        }
 
         // Check often while the run is young, and back off so that checks take at most 2% of the
         // time.
@@ -224,10 +221,10 @@ impl CodeWatch {
             return Ok(());
         };
         checker.check();
-        if let Some(notice) = checker.take_pinned_notice() {
-            checker.backend.notices.info(notice);
-        }
-        if !checker.pinned_edits.is_empty() {
+        if let Some(names) = list_paths(checker.pinned_edits.iter().map(|edit| &edit.path)) {
+            checker.backend.notices.info(format!(
+                "{names} changed; Python steps kept the version with which this run started"
+            ));
             checker.record_pinned_edits(runs.run_log(run)?)?;
         }
         if let Some(names) = list_paths(&checker.edited_code) {
@@ -272,8 +269,6 @@ struct Checker {
     edited_code: Vec<PathBuf>,
     /// The changed pinned modules, oldest first, which are not in the context.
     pinned_edits: Vec<PinnedEdit>,
-    /// How many of them the user has been told about.
-    reported_pinned_edits: usize,
 }
 
 struct PinnedEdit {
@@ -321,7 +316,6 @@ impl Checker {
             is_context_saved: true,
             edited_code: Vec::new(),
             pinned_edits: Vec::new(),
-            reported_pinned_edits: 0,
         })
     }
 
@@ -394,15 +388,6 @@ impl Checker {
         if let Some(changes) = watched.baseline.changes(files, &watched.outputs) {
             self.doubt_commit(&format!("{changes} changed during the run"), since);
         }
-    }
-
-    fn take_pinned_notice(&mut self) -> Option<String> {
-        let unreported = &self.pinned_edits[self.reported_pinned_edits..];
-        self.reported_pinned_edits = self.pinned_edits.len();
-        let names = list_paths(unreported.iter().map(|edit| &edit.path))?;
-        Some(format!(
-            "{names} changed; Python steps keep the version with which this run started"
-        ))
     }
 
     /// Records the edits of pinned modules that a step which reads the disk may have seen. Only the

@@ -68,7 +68,7 @@ MODEL = "lib/pkg/model.py"
 OLD, NEW = "def rate():\n    return 0.1\n", "def rate():\n    return 0.9\n"
 #: Python's own bytecode hides an edit that keeps the size and the second of a file.
 LONGER = NEW + "\n"
-NOTICE = "Python steps keep the version with which this run started"
+NOTICE = "Python steps kept the version with which this run started"
 WARNING = "steps may have run other code than was recorded"
 
 
