@@ -90,10 +90,6 @@ impl IgnoredPaths {
         self.matches_entry(file.as_ref(), false)
     }
 
-    pub fn matches_directory(&self, directory: impl AsRef<Path>) -> bool {
-        self.matches_entry(directory.as_ref(), true)
-    }
-
     pub fn matches_entry(&self, path: &Path, is_directory: bool) -> bool {
         let is_named = |path: &Path| {
             let mut patterns = self.patterns.iter();
@@ -168,7 +164,7 @@ mod tests {
         for (pattern, matching, others) in cases {
             let ignored = IgnoredPaths::new(&[pattern.to_owned()]);
             let matches = |path: &str| match path.strip_suffix('/') {
-                Some(directory) => ignored.matches_directory(directory),
+                Some(directory) => ignored.matches_entry(Path::new(directory), true),
                 None => ignored.matches(path),
             };
             assert!(matching.split_whitespace().all(matches), "{pattern}");

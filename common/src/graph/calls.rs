@@ -54,15 +54,6 @@ impl Graph {
         true
     }
 
-    /// Whether the step `owner` is a function that has waited for calls.
-    pub fn has_made_calls(&self, section: SectionNo, owner: NodeNo) -> bool {
-        let Some(node) = self.calls_section(section, owner) else {
-            return false;
-        };
-        let kind = self.section(section).kind(node);
-        matches!(kind, NodeKind::Composite(calls) if self.composite(calls).has_definitions())
-    }
-
     /// The inverse of [`Self::calls_section`]. It searches the whole section.
     pub fn function_of(&self, section: SectionNo, node: NodeNo) -> Option<NodeNo> {
         self.section(section)

@@ -85,25 +85,10 @@ impl AtomicFile {
 
     /// Moves the file to its path, replacing whatever is there.
     pub fn commit(self, durability: Durability) -> io::Result<File> {
-        self.finish(durability, |temp, target| Ok(temp.persist(target)?))
-    }
-
-    /// Moves the file to its path, or fails with [`ErrorKind::AlreadyExists`].
-    pub fn commit_new(self, durability: Durability) -> io::Result<File> {
-        self.finish(durability, |temp, target| {
-            Ok(temp.persist_noclobber(target)?)
-        })
-    }
-
-    fn finish(
-        self,
-        durability: Durability,
-        rename: fn(NamedTempFile, &Path) -> io::Result<File>,
-    ) -> io::Result<File> {
         if durability != Durability::None {
             self.as_file().sync_all()?;
         }
-        let file = rename(self.temp, &self.target)?;
+        let file = self.temp.persist(&self.target)?;
         if durability == Durability::Full {
             sync_parent(&self.target)?;
         }
@@ -307,20 +292,6 @@ mod tests {
         assert_eq!(fs::read(&path).unwrap(), b"old");
         committed.commit(Durability::Full).unwrap();
         assert_eq!(fs::read(&path).unwrap(), b"new");
-        assert_eq!(entry_count(&dir), 1);
-    }
-
-    #[test]
-    fn commit_new_keeps_an_existing_file() {
-        let dir = TempDir::new().unwrap();
-        let path = dir.path().join("file");
-        replace(&path, b"first").unwrap();
-        let error = AtomicFile::create(&path)
-            .unwrap()
-            .commit_new(Durability::None)
-            .unwrap_err();
-        assert_eq!(error.kind(), ErrorKind::AlreadyExists);
-        assert_eq!(fs::read(&path).unwrap(), b"first");
         assert_eq!(entry_count(&dir), 1);
     }
 

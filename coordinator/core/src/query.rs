@@ -81,11 +81,6 @@ impl<'a> NamespaceView<'a> {
         self.automation().deliveries()
     }
 
-    /// Whether a recent request with this id has been applied.
-    pub fn has_answered(self, request: RequestId) -> bool {
-        self.state.requests.reply_to(self.name(), request).is_some()
-    }
-
     /// The reply to a request that has been applied, while the state remembers it.
     pub fn reply_to(self, request: RequestId) -> Option<Reply> {
         self.state.requests.reply_to(self.name(), request).cloned()

@@ -302,7 +302,9 @@ mod tests {
         let mut outcome = outcome(Fence(1), TrialStatus::Failed(reason));
         workspaces.keep_scratch_files(&mut outcome, None, &AtomicBool::new(true));
         let outputs = outcome.outputs.into_iter();
-        ScratchFiles::from_outputs(&Vec::from_iter(outputs.map(|it| (it.key, it.value))))
+        ScratchFiles::from_outputs(&Vec::from_iter(
+            outputs.map(|output| (output.key, output.value)),
+        ))
     }
 
     #[test]

@@ -365,8 +365,8 @@ fn trial_to_wire(start: &StartTrial, task_number: u32, scope: v1::Scope) -> v1::
         start_spacing_micros: start.start_spacing.map(|spacing| spacing.0),
         outdated_checkpoint: optional_digest_bytes(start.outdated_checkpoint),
         build_inputs: optional_digest_bytes(start.build_inputs),
-        exact_occurrence: optional_digest_bytes(start.occurrence.map(|it| it.exact)),
-        minimal_occurrence: optional_digest_bytes(start.occurrence.map(|it| it.minimal)),
+        exact_occurrence: optional_digest_bytes(start.occurrence.map(|call| call.exact)),
+        minimal_occurrence: optional_digest_bytes(start.occurrence.map(|call| call.minimal)),
         reuse: i32::from(match start.reuse {
             Reuse::Cache | Reuse::ResultWithTrace(_) => v1::Reuse::Unspecified,
             Reuse::OwnResult => v1::Reuse::OwnResult,

@@ -193,7 +193,6 @@ fn namespace(cluster: &mut Cluster) {
         view.name();
         view.is_in_maintenance();
         view.history_position();
-        view.has_answered(request);
         view.reply_to(request);
         view.results();
         view.deliveries();

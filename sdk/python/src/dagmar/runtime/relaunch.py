@@ -19,8 +19,10 @@ PROGRAM = os.path.join(os.path.dirname(__file__), "relaunch_main.py")
 CALL = b"DAGMAR_CALL"
 
 _OF_FIRST_PROCESS = (
-    *(b"DAGMAR_OUTPUT", b"DAGMAR_METRICS"),
-    *(b"DAGMAR_ADDED_WORK", b"DAGMAR_ENVIRONMENT_REPORT"),
+    b"DAGMAR_OUTPUT",
+    b"DAGMAR_METRICS",
+    b"DAGMAR_ADDED_WORK",
+    b"DAGMAR_ENVIRONMENT_REPORT",
 )
 #: Each further process holds a shared lock on this file until its function has returned.
 _LOCK_FILE = "relaunched"
