@@ -6,6 +6,7 @@ import json
 import os
 import signal
 import subprocess
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
@@ -214,6 +215,43 @@ def test_forks_survive_their_server_and_later_steps_get_a_new_one(project: Proje
     assert run.wait(TIMEOUT_SECONDS) == 0, project.read("log")
     assert project.logs("after") == "false true\n"
     project.wait_until_idle()
+
+
+def test_a_worker_still_forks_after_it_has_adopted_a_running_step(
+    project: Project, make_project: Callable[[str], Project], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    servers = make_project("cluster")
+    cluster = servers.start_coordinator()
+    monkeypatch.setenv("DAGMAR_TOKEN_FILE", str(servers / "c/token"))
+    worker = ["worker", "--join", cluster, "--task-user", str(os.geteuid()), "--data", "w"]
+    daemon = servers.start(*worker)
+
+    project.write(
+        "probe.py",
+        f"""
+        import os, steps, sys
+        def wait():
+            os.chdir({str(project.root)!r})
+            steps.wait()
+        def check(): assert "forkserver" in sys.modules["__main__"].__file__
+        """,
+    )
+    steps = {
+        "wait": call("probe.wait"),
+        "plain": call("probe.check", after="wait"),
+        "traced": call("probe.check", after="wait", trace=True),
+    }
+    project.write("pipeline.yaml", pipeline(steps))
+    run = project.start("run", "--on", cluster, "--logs")
+    step = wait_until("the step is running", lambda: project.read("step"))
+
+    daemon.kill()
+    daemon.wait()
+    servers.start(*worker)
+    wait_until("the step is adopted", lambda: "adopting running steps" in servers.read("log"))
+    project.write("go")
+    assert run.wait(TIMEOUT_SECONDS) == 0, project.read("log")
+    assert project.read("step") == step
 
 
 def process_status(pid: int, field: str) -> str:

@@ -105,8 +105,6 @@ pub struct TrialRunner {
     /// Trials adopted from an earlier daemon.
     adopted: SortedMap<Fence, ExitCause>,
     follows_crash: bool,
-    /// The supervisor was started by an earlier daemon.
-    is_adopted: bool,
     /// The latest deadline of exclusive tasks, or 0.
     deadline_us: AtomicU64,
 }
@@ -254,7 +252,6 @@ impl TrialRunner {
             outlives_daemon: config.outlives_daemon(),
             leftovers,
             adopted,
-            is_adopted: false,
             deadline_us: AtomicU64::new(0),
             follows_crash: false,
         })
@@ -605,7 +602,7 @@ impl TrialRunner {
         environment: &TrialEnvironment,
         spawns: &mut RequestBatch,
     ) -> Option<StepKey> {
-        if self.terminal.is_some() || self.is_adopted {
+        if self.terminal.is_some() {
             return None;
         }
 

@@ -186,11 +186,7 @@ fn adopt(
     // reached the supervisor, and the listener gives its lease back.
     first_requests.push(&Request::List);
     supervisor.send_initial(&first_requests)?;
-    let runner = TrialRunner::new(config, supervisor, shared, leftovers.open, adopted)?;
-    Ok(TrialRunner {
-        is_adopted: true,
-        ..runner
-    })
+    TrialRunner::new(config, supervisor, shared, leftovers.open, adopted)
 }
 
 /// Finds what the adopted trials have printed so far, so that their logs continue from there.
