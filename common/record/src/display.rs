@@ -306,9 +306,9 @@ pub fn missing_cache_status(status: NodeStatus) -> &'static str {
     }
 }
 
-/// What `dagmar why` says about a Python step that could not be forked.
+/// What `dagmar why` says about a Python step that could not be forked, or not with all its packages.
 pub fn cold_start(reason: &str) -> String {
-    format!("started in a new interpreter, which is slower: {reason}")
+    format!("repeated some imports, which is slower: {reason}")
 }
 
 /// Ends a text that is too long with an ellipsis.

@@ -10,7 +10,7 @@ import pytest
 
 from harness import Project, wait_until
 
-PREFIX = "started in a new interpreter, which is slower: "
+PREFIX = "repeated some imports, which is slower: "
 EXPLANATION = f"{PREFIX}a thread is running"
 
 

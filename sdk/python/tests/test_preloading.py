@@ -54,6 +54,10 @@ PROBES = f"""{textwrap.dedent(PACKAGE)}
 import importlib.util
 MODE = importlib.util.find_spec("datasets") is not None
 """
+STARTS_THREAD = """
+import threading, time
+threading.Thread(target=time.sleep, args=[1000], daemon=True).start()
+"""
 
 #: The top of the step's module, the other files, and the packages that the server imports.
 PROGRAMS: dict[str, tuple[str, dict[str, str], str]] = {
@@ -129,6 +133,34 @@ PROGRAMS: dict[str, tuple[str, dict[str, str], str]] = {
         {"../site-packages/pandas.py": PROBES, "datasets/__init__.py": ""},
         "",
     ),
+    "package that fails a check": (
+        "import pandas, joblib, scipy\nfrom joblib import time",
+        {"../site-packages/joblib.py": f"{STARTS_THREAD}print('once')"},
+        "pandas scipy",
+    ),
+    "two packages that fail a check": (
+        "import joblib, pandas, sklearn",
+        {
+            "../site-packages/joblib.py": "print('once')",
+            "../site-packages/sklearn.py": STARTS_THREAD,
+        },
+        "pandas",
+    ),
+    "variable in a package that fails a check": (
+        "import joblib, pandas",
+        {"../site-packages/joblib.py": STARTS_THREAD + SET_MODE},
+        "",
+    ),
+    "seed in a package before an import that draws": (
+        "import scipy, random, joblib, pandas\nprint(random.random())",
+        {"../site-packages/joblib.py": "import random\nrandom.seed(1)"},
+        "scipy",
+    ),
+    "project package that a later package looks for": (
+        "import scipy, pandas",
+        {"../site-packages/pandas.py": PROBES, "datasets/__init__.py": ""},
+        "scipy",
+    ),
     "shadowed": ("import scipy, pandas", {"pandas.py": SHADOW}, "scipy"),
 }
 
@@ -152,6 +184,19 @@ def test_warm_adds_modules_wherever_they_are_imported(project: Project) -> None:
     project.write("flow.py", "import pandas" + REPORT)
     project.run(pipeline(step=call(warm=["other"])))
     assert project.logs("step").splitlines()[-1] == "pandas other"
+
+
+@pytest.mark.parametrize("keys", [{}, {"trace": True}], ids=["plain", "traced"])
+def test_why_names_the_module_that_is_not_preloaded(project: Project, keys: dict[str, Any]) -> None:
+    project.write("../site-packages/scipy/__init__.py", PACKAGE)
+    project.write("../site-packages/scipy/pool.py", STARTS_THREAD)
+    check = "assert '_DAGMAR_RESTART' not in os.environ and threading.active_count() == 2"
+    project.write("flow.py", f"import os, threading, scipy, scipy.pool, pandas\n{check}{REPORT}")
+    project.run(pipeline(a=call(**keys), b=call(**keys)))
+    for step in "ab":
+        assert project.logs(step).splitlines()[-1] == "pandas scipy"
+        reason = "slower: `scipy.pool` is not preloaded: a Python thread is running"
+        assert reason in project.dagmar("why", f"r/{step}").stdout
 
 
 def test_project_module_that_a_package_imports_is_not_replaced(project: Project) -> None:

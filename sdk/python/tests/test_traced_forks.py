@@ -184,6 +184,20 @@ def test_import_that_does_more_than_read_happens_in_the_step(
     assert reason in project.dagmar("why", "r/first").stdout
 
 
+def test_cached_step_depends_on_the_imports_after_a_restart_of_its_server(project: Project) -> None:
+    project.write("../site-packages/joblib.py", "print('not preloaded')")
+    project.write("flow.py", textwrap.dedent(FLOW).replace("os, pandas", "os, joblib, pandas"))
+
+    def output(run_id: str) -> str:
+        project.run(pipeline(first=call(project, "first")), run_id=run_id)
+        return project.logs("first", run_id)
+
+    assert json.loads(output("miss").splitlines()[-1])[1] is True
+    assert "cached output" in output("hit")
+    project.write("matplotlibrc", "edited")
+    assert "edited" in output("edited")
+
+
 def test_items_share_one_import_and_cache_hits_need_none(project: Project) -> None:
     # Neither the tracer nor the server's checks see a write to this pipe.
     reader, writer = os.pipe()

@@ -317,19 +317,30 @@ HAZARDS = {
 
 
 @pytest.mark.parametrize("hazard", HAZARDS)
-def test_steps_start_cold_if_a_package_cannot_be_shared(
+def test_steps_import_a_package_that_cannot_be_shared(
     project: Project, monkeypatch: pytest.MonkeyPatch, hazard: str
 ) -> None:
     source, expected = HAZARDS[hazard]
-    project.write("site-packages/library.py", source)
+    project.write("site-packages/library.py", f"{source}\nimport os\nPID = os.getpid()")
     project.write("site-packages/torch.py", TORCH)
     project.write("editable/linked.py")
     project.write(".gitignore", "site-packages")
-    project.write("probe.py", "import library, steps\ndef f(): assert not steps.is_forked()")
+    project.write(
+        "probe.py",
+        """
+        import library, os, steps
+        def f(): print(library.PID == os.getpid(), steps.is_forked())
+        """,
+    )
     monkeypatch.setenv("PYTHONPATH", str(project / "site-packages"))
     text = pipeline({"a": call("probe.f")}, warm=["library"])
     project.run(text, *(["--isolated"] if hazard == "cwd" else []))
-    assert f"which is slower: {expected}" in project.dagmar("why", "r/a").stdout
+
+    # A child process outlasts the restart of the server.
+    is_forked = hazard != "process"
+    assert project.logs("a").splitlines()[-1] == f"True {is_forked}"
+    prefix = "`library` is not preloaded: " if is_forked else ""
+    assert f"which is slower: {prefix}{expected}" in project.dagmar("why", "r/a").stdout
     project.wait_until_idle()
 
 

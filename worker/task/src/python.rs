@@ -148,6 +148,7 @@ const PACKAGE: &[(&str, &str)] = &package![
     "runtime/forkserver/packages.py",
     "runtime/forkserver/preload.py",
     "runtime/forkserver/reseed.py",
+    "runtime/forkserver/restart.py",
     "runtime/forkserver/scan.py",
     "runtime/forkserver/server.py",
     "runtime/forkserver/start_directory.py",

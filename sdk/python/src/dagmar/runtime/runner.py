@@ -30,7 +30,7 @@ from dagmar.runtime.startup import _dagmar_pinned
 
 _LIBRARY_DIR = os.path.dirname(PACKAGE_DIR)
 _SEARCH_PATH_VARIABLE = locations.SEARCH_PATH_VARIABLE.encode()
-#: Set if this process was meant to be a fork. It holds the reason why it is a new interpreter.
+#: Why this process is a new interpreter instead of a fork, or a fork that lacks some packages.
 COLD_START = b"DAGMAR_COLD_START"
 
 #: The files that call user code. Tracebacks start below their last frame.
@@ -126,7 +126,7 @@ def run_step(
 
 
 def record_cold_start() -> None:
-    """Records why this process was not forked, for `dagmar why`."""
+    """Records why this process repeats imports, for `dagmar why`."""
     global _cold_start_reason
     if _cold_start_reason:
         reason = _cold_start_reason.decode(errors="replace")

@@ -9,6 +9,7 @@ import _signal
 import atexit
 import os
 import sys
+from importlib.machinery import PathFinder
 from typing import Any
 
 from dagmar.runtime import libraries
@@ -45,6 +46,20 @@ def editable_modules(names: set[str]) -> str:
     return ""
 
 
+def shadowed_modules(names: set[str], search_path: list[str]) -> str:
+    """With its `search_path`, a step would find the project's module instead of the server's."""
+    prefixes = libraries.library_prefixes()
+    hazard = ""
+    for name in sorted(names.difference(sys.builtin_module_names)):
+        spec = PathFinder.find_spec(name, search_path)
+        if spec and spec.origin and not spec.origin.startswith(prefixes):
+            hazard = f"the project has a module `{name}`, which a package imports"
+    for directory in set(search_path).difference(sys.path):
+        # Children must not inherit its listing.
+        sys.path_importer_cache.pop(directory, None)
+    return hazard
+
+
 def captured_directory(copy: str) -> str:
     """A package that stored a path in this copy of the project would use it in every step."""
     path_types = (str, getattr(sys.modules.get("pathlib"), "PosixPath", str))
@@ -65,11 +80,7 @@ def shared_resources(control_fd: int) -> str:
         return "Python runs as a child of a wrapper program"
     if child.has_threads():
         return "a Python thread is running after the imports"
-    try:
-        os.waitpid(-1, os.WNOHANG)
-    except ChildProcessError:
-        pass
-    else:
+    if not (traced.tracer and traced.tracer.is_running) and _has_children():
         return "a child process is running after the imports"
     own_fds = [control_fd, *(traced.tracer.fds if traced.tracer else ())]
     for fd in os.listdir("/proc/self/fd"):
@@ -81,6 +92,14 @@ def shared_resources(control_fd: int) -> str:
             return f"{file} is open after the imports"
     # This forks, so it must come first: fork-aware libraries then stop their threads.
     return _destructive_exit_handlers() or _native_threads()
+
+
+def _has_children() -> bool:
+    try:
+        os.waitpid(-1, os.WNOHANG)
+    except ChildProcessError:
+        return False
+    return True
 
 
 def _native_threads() -> str:

@@ -2,7 +2,7 @@
 
 That is so if the step has other sources, variables or modules than the server had. It also happens
 when code that runs before an import sets a variable such as `OMP_NUM_THREADS`, or changes the
-search path. That code is a package that is not listed, or for the modules of `warm`, the project.
+search path. That code is a package that is not preloaded, or for further modules, the project.
 
 Most steps do their imports first. Only the others get the hooks of this module.
 """
@@ -32,6 +32,9 @@ class ImportGuard:
         self._shadowing = _Shadowing(preloaded.modules, preloaded.folders)
         self._server = os.getpid()
         self._needs_hooks = bool(imports.earlier_packages or preloaded.warm_modules)
+        self._left_out_packages = tuple(map(packages.top_level, imports.left_out))
+        reasons = [f"`{name}` is not preloaded: {why}" for name, why in imports.left_out.items()]
+        self._explanation = "; ".join(reasons).encode(errors="replace")
         self._original_import: Callable[..., ModuleType] = builtins.__import__
         self._has_set_variable = False
         self._environment: dict[bytes, bytes] = {}
@@ -50,6 +53,8 @@ class ImportGuard:
 
         for name in self._preloaded.missing_variables.intersection(parameters.ENVIRONMENT):
             self._restart_cold(f"an import reads the variable {os.fsdecode(name)}")
+        if self._explanation:
+            parameters.set_variable(runner.COLD_START, self._explanation)
         runner.on_project_entered = self._on_project_entered
 
     def missing_variables(self) -> set[bytes]:
@@ -73,7 +78,7 @@ class ImportGuard:
 
     def _on_new_variable(self, name: str) -> None:
         importing = _modules_being_imported()
-        if not importing or packages.contains(packages.PACKAGES, importing[0]):
+        if not importing or self._is_vetted(importing[0]):
             return
 
         # Packages such as MLflow set variables for their own use.
@@ -86,6 +91,10 @@ class ImportGuard:
         if is_project and self._preloaded.warm_modules and not self._has_set_variable:
             self._has_set_variable = True
             self._original_import, builtins.__import__ = builtins.__import__, self._import
+
+    def _is_vetted(self, module: str) -> bool:
+        is_listed = packages.contains(packages.PACKAGES, module)
+        return is_listed and not packages.contains(self._left_out_packages, module)
 
     def _import(
         self, name: str, globals: Any = None, locals: Any = None, fromlist: Any = (), level: int = 0
@@ -113,7 +122,7 @@ class ImportGuard:
                 del sys.modules[name]
 
     def _is_before_preloaded(self, importing: list[str]) -> bool:
-        return not self._imports.earlier_packages.isdisjoint(importing)
+        return not self._imports.earlier_packages.isdisjoint(map(packages.top_level, importing))
 
     def _restart_cold(self, reason: str) -> NoReturn:
         if traced.tracer:

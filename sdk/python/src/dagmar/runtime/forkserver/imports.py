@@ -6,18 +6,46 @@ import marshal
 import os
 import posix
 
+from dagmar.runtime.forkserver import packages
+
+#: A module, with the names after `import` if the statement has a `from`.
+Statement = tuple[str, list[str]]
+
 
 class Imports:
     def __init__(self) -> None:
-        #: The imports of listed modules, in their order: each module, with the names after `import`
-        #: if the statement has a `from`.
-        self.statements: list[tuple[str, list[str]]] = []
+        #: The imports of listed modules, in their order.
+        self.statements: list[Statement] = []
+        #: The modules to import after these. A step may import them at any time, or never.
+        self.further_modules: list[str] = []
+        #: The modules that have failed a check, with their hazards.
+        self.left_out: dict[str, str] = {}
         #: The other packages that are imported before the last of these statements.
         self.earlier_packages: set[str] = set()
         #: The files that were scanned. Those of the project are relative to the step's directory.
         self.sources: dict[str, bytes] = {}
         #: The step's `sys.path`.
         self.search_path: list[str] = []
+
+    def leave_out(self, statement: Statement, hazard: str, affects_later_imports: bool) -> None:
+        """Leaves an import to the steps, and the later ones of its package, as if not listed."""
+        module, _ = statement
+        self.left_out[module] = hazard
+        self.further_modules = [
+            name for name in self.further_modules if not packages.contains((name,), module)
+        ]
+        if statement not in self.statements:
+            return
+
+        package = packages.top_level(module)
+        index = self.statements.index(statement)
+        later = [
+            other for other in self.statements[index:] if packages.top_level(other[0]) != package
+        ]
+        del self.statements[index:]
+        if later and not affects_later_imports:
+            self.statements += later
+            self.earlier_packages.add(package)
 
     def is_current(self) -> bool:
         """Whether a scan in the working directory would read the same sources."""

@@ -69,3 +69,7 @@ STANDARD_MODULES = (
 def contains(listed: tuple[str, ...], name: str) -> bool:
     """Whether `name` is one of these modules, or inside one."""
     return any(name == module or name.startswith(f"{module}.") for module in listed)
+
+
+def top_level(module: str) -> str:
+    return module.partition(".")[0]

@@ -5,13 +5,13 @@ from __future__ import annotations
 import contextlib
 import os
 import sys
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from importlib.machinery import ModuleSpec, PathFinder
 
 import dagmar
 from dagmar.runtime import libraries
-from dagmar.runtime.forkserver import hazards, packages, reseed
-from dagmar.runtime.forkserver.imports import Imports
+from dagmar.runtime.forkserver import hazards, packages, reseed, traced
+from dagmar.runtime.forkserver.imports import Imports, Statement
 
 #: The SDK loads these on first use, which in the module of a step comes right after its imports.
 _SDK_NAMES = ("task", "pipeline", "dynamic", "File")
@@ -23,7 +23,7 @@ class Preloaded:
     def __init__(self) -> None:
         #: Top-level modules that were loaded or not found.
         self.modules: set[str] = set()
-        #: Those of them that only `warm` has asked for. The step may import them at any time.
+        #: Those of them that came with the further modules. The step may import them at any time.
         self.warm_modules: set[str] = set()
         #: Those of them that were found as folders of the project.
         self.folders: set[str] = set()
@@ -32,36 +32,63 @@ class Preloaded:
         self.changed_variables: dict[bytes, tuple[bytes | None, bytes]] = {}
 
 
-def preload(imports: Imports, warm: list[str], baseline: set[str]) -> tuple[Preloaded, str]:
-    """Returns also a hazard or "". `baseline` names the modules of a cold start."""
+class Rejection:
+    """An import that has failed a check."""
+
+    def __init__(self, statement: Statement, hazard: str, affects_later_imports: bool) -> None:
+        self.statement = statement
+        self.hazard = hazard
+        self.affects_later_imports = affects_later_imports
+
+
+def preload(
+    imports: Imports, baseline: set[str], check_process: Callable[[], str]
+) -> Preloaded | Rejection:
+    """`baseline` names the modules of a cold start. `check_process` returns a hazard or ""."""
     preloaded = Preloaded()
     missing = _MissingModules(imports.search_path, preloaded.folders)
     folder_contents = _FolderContents(preloaded.folders)
 
-    def new_modules() -> set[str]:
+    def all_modules() -> set[str]:
         return {name for name in set(sys.modules) - baseline if "." not in name} | missing.names
 
-    names = [*(module for module, _ in imports.statements), *warm]
+    def load(statement: Statement) -> Rejection | None:
+        known = set(sys.modules)
+        hazard = _import_silently(*statement)
+        loaded = set(sys.modules) - known
+        top_level = all_modules() - preloaded.modules
+        preloaded.modules |= top_level
+
+        with traced.unobserved():
+            # Later imports would draw other numbers, or set up their loggers differently.
+            if setting := hazards.configured_logging() or (has_packages and reseed.fixed_seed()):
+                return Rejection(statement, setting, affects_later_imports=True)
+            hazard = folder_contents.hazard or hazard or hazards.editable_modules(loaded)
+            hazard = hazard or hazards.shadowed_modules(top_level, imports.search_path)
+            if loaded and not _is_sdk_or_standard(statement[0]):
+                hazard = hazard or check_process()
+        return Rejection(statement, hazard, affects_later_imports=False) if hazard else None
+
+    names = [*(module for module, _ in imports.statements), *imports.further_modules]
+    has_packages = not all(map(_is_sdk_or_standard, names))
     with contextlib.ExitStack() as stack:
         # This loads `random`, which each child then has to seed.
-        may_have_generators = not all(map(_is_sdk_or_standard, names))
-        if may_have_generators:
+        if has_packages:
             stack.enter_context(reseed.track_generators())
         stack.enter_context(_only_libraries(folder_contents, missing))
         stack.enter_context(_recording_variables(preloaded))
 
-        hazard = _import_silently(imports.statements)
-        first_modules = new_modules()
-        hazard = hazard or _import_silently([(name, []) for name in warm])
-        preloaded.modules = new_modules()
-        preloaded.warm_modules = preloaded.modules - first_modules
+        preloaded.modules = all_modules()
+        for statement in imports.statements:
+            if rejection := load(statement):
+                return rejection
 
-    hazard = folder_contents.hazard or hazard
-    hazard = hazard or hazards.editable_modules(set(sys.modules) - baseline)
-    hazard = hazard or hazards.configured_logging()
-    if may_have_generators:
-        hazard = hazard or reseed.fixed_seed()
-    return preloaded, hazard
+        first_modules = preloaded.modules.copy()
+        for module in imports.further_modules:
+            if rejection := load((module, [])):
+                return rejection
+        preloaded.warm_modules = preloaded.modules - first_modules
+    return preloaded
 
 
 def _is_sdk_or_standard(module: str) -> bool:
@@ -143,7 +170,7 @@ def _recording_variables(preloaded: Preloaded) -> Iterator[None]:
             preloaded.missing_variables.discard(name)
 
 
-def _import_silently(statements: list[tuple[str, list[str]]]) -> str:
+def _import_silently(module: str, names: list[str]) -> str:
     """Returns a hazard or "". Printing is one, because every step would have to print the same."""
     reader, writer = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
     for fd in (1, 2):
@@ -151,17 +178,23 @@ def _import_silently(statements: list[tuple[str, list[str]]]) -> str:
     os.close(writer)
 
     with open(reader, "rb", buffering=0) as output:
-        for module, names in statements:
-            try:
-                __import__(module, fromlist=names)
-            except BaseException as error:
-                return f"`{module}` cannot be imported from the installed packages: {error!r}"
+        try:
+            __import__(module, fromlist=names)
             if module == "dagmar":
                 for name in _SDK_NAMES:
                     getattr(dagmar, name)
-
-        sys.stdout.flush()
-        sys.stderr.flush()
+            sys.stdout.flush()
+            sys.stderr.flush()
+        except BaseException as error:
+            return f"`{module}` cannot be imported from the installed packages: {error!r}"
+        finally:
+            discard_output()
         printed = output.read(200) or b""
     line = printed.decode(errors="replace").strip().partition("\n")[0]
     return f"an import prints {line!r}" if printed else ""
+
+
+def discard_output() -> None:
+    with open(os.devnull, "wb") as devnull:
+        for fd in (1, 2):
+            os.dup2(devnull.fileno(), fd)

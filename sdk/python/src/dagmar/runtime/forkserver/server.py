@@ -24,9 +24,9 @@ import time
 from typing import NoReturn
 
 from dagmar.runtime import libraries, usage
-from dagmar.runtime.forkserver import child, hazards, imports, packages, reseed, traced
+from dagmar.runtime.forkserver import child, hazards, imports, packages, reseed, restart, traced
 from dagmar.runtime.forkserver.import_guard import ImportGuard
-from dagmar.runtime.forkserver.preload import preload
+from dagmar.runtime.forkserver.preload import Rejection, discard_output, preload
 
 _CONTROL_FD = 3
 
@@ -54,18 +54,26 @@ def main(baseline: set[str], directory: str) -> NoReturn:
     _forget_own_imports(baseline)
     installed = _installed_names()
     control = socket.socket(fileno=_CONTROL_FD)
+    copy = project if is_copy else ""
     guard, hazard = None, ""
     try:
-        state = child.ProcessState(child.receive(_CONTROL_FD), directory)
+        environment, found = restart.take_state() or (child.receive(_CONTROL_FD), None)
+        state = child.ProcessState(environment, directory)
         _reopen_streams()
-        if modules:
-            guard, hazard = _preload(modules[0], modules[1:], project, baseline)
-        _discard_output()
+        discard_output()
+        if found:
+            # Leaving out the import may not have helped, for example if it has started a process.
+            hazard = _check_process(copy)
+        elif modules:
+            found, hazard = _scan(modules[0], modules[1:], project)
+        if found and not hazard:
+            # Like a step, the imports get no arguments.
+            sys.argv = [modules[0]]
+            guard, hazard = _preload(found, environment, copy, baseline)
         if traced.tracer:
-            hazard = hazard or traced.tracer.end_imports(project if is_copy else "")
-        hazard = hazard or hazards.shared_resources(_CONTROL_FD)
+            hazard = hazard or traced.tracer.end_imports(copy)
+        hazard = hazard or _check_process(copy)
         if is_copy:
-            hazard = hazard or hazards.captured_directory(project)
             # The copy belongs to a single step.
             os.chdir(os.path.dirname(libraries.PACKAGE_DIR))
         # Every child has to write this file, so check now that it can.
@@ -108,29 +116,34 @@ def _reopen_streams() -> None:
         os.close(fd)
 
 
-def _discard_output() -> None:
-    with open(os.devnull, "wb") as devnull:
-        for fd in (1, 2):
-            os.dup2(devnull.fileno(), fd)
-
-
-def _preload(
-    module: str, warm: list[str], project: str, baseline: set[str]
-) -> tuple[ImportGuard | None, str]:
-    """Returns the guard for the children, and a hazard or ""."""
+def _scan(module: str, warm: list[str], project: str) -> tuple[imports.Imports | None, str]:
+    """Returns what to import, or else a hazard."""
     listed = (*packages.PACKAGES, *packages.STANDARD_MODULES, *warm)
     found = imports.find(module, listed, project) if module else imports.Imports()
     if found is None:
         return None, f"the fork server cannot find the module `{module}`"
+    found.further_modules += warm
+    return found, ""
 
-    # Like a step, the imports get no arguments.
-    sys.argv = [module]
+
+def _preload(
+    found: imports.Imports, environment: list[bytes], copy: str, baseline: set[str]
+) -> tuple[ImportGuard | None, str]:
+    """Returns the guard for the children, or else a hazard. Restarts if an import is rejected."""
     with traced.observed():
-        preloaded, hazard = preload(found, warm, baseline)
+        result = preload(found, baseline, lambda: _check_process(copy))
     if not found.is_current():
         # An import may have missed a file such as `matplotlibrc`, if the step was cancelled.
-        hazard = hazard or "its code has changed during the imports of the fork server"
-    return ImportGuard(found, preloaded), hazard
+        return None, "its code has changed during the imports of the fork server"
+    if isinstance(result, Rejection):
+        found.leave_out(result.statement, result.hazard, result.affects_later_imports)
+        restart.execute(environment, found, _CONTROL_FD)
+    return ImportGuard(found, result), ""
+
+
+def _check_process(copy: str) -> str:
+    """Returns a hazard or "". `copy` is the project, if each step has its own."""
+    return hazards.shared_resources(_CONTROL_FD) or (copy and hazards.captured_directory(copy))
 
 
 def _serve(

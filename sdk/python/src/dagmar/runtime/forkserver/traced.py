@@ -51,6 +51,16 @@ def observed() -> Iterator[None]:
         announce(b"pause")
 
 
+@contextlib.contextmanager
+def unobserved() -> Iterator[None]:
+    """Interrupts `observed`."""
+    if tracer:
+        announce(b"pause")
+    yield
+    if tracer:
+        announce(b"resume")
+
+
 class Tracer:
     def __init__(self, working_dir: str) -> None:
         numbers = os.environ.pop("_DAGMAR_TRACER").split(",")
@@ -58,6 +68,8 @@ class Tracer:
         self.fds = (self._program, self._inputs)
         for fd in self.fds:
             os.set_inheritable(fd, False)
+        #: Until the imports have ended, the tracer is a child of the server.
+        self.is_running = True
         self._server = os.getpid()
         self._below_project = os.sep + os.path.normpath(working_dir)
         self._filter = _FilterInstaller()
@@ -70,6 +82,7 @@ class Tracer:
         """Returns a hazard or "". `copy` is the project, if each step has its own."""
         announce(b"resume")
         announce(b"ready" + os.fsencode(copy))
+        self.is_running = False
         if os.waitpid(self._pid, 0)[1] != 0:
             reason = os.pread(self._inputs, _REASON_BYTES_MAX, 0).decode(errors="replace")
             return reason or "the tracer of the fork server died"
