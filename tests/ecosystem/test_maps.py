@@ -11,10 +11,9 @@ from modes import CLUSTER_FUNCTION, MODES, PLAIN_FUNCTION
 
 ITEMS = 3
 ENSEMBLE = PROBES / "ensemble"
+LISTS = runpy.run_path(REPOSITORY / "sdk/python/src/dagmar/runtime/forkserver/packages.py")
 #: Fork servers import these for their steps.
-PACKAGES = runpy.run_path(REPOSITORY / "sdk/python/src/dagmar/runtime/forkserver/packages.py")[
-    "PACKAGES"
-]
+PACKAGES = [*LISTS["PACKAGES"], *LISTS["LATE_MODULES"]]
 LIGHT_PACKAGES = ["dagmar", "numpy", "pandas"]
 
 

@@ -199,6 +199,69 @@ def test_why_names_the_module_that_is_not_preloaded(project: Project, keys: dict
         assert reason in project.dagmar("why", f"r/{step}").stdout
 
 
+#: Like torch, it imports a slow part of itself for the first optimizer.
+TORCH = {
+    "__init__.py": """
+        import random
+        from torch import optim
+        default_generator = random.Random()
+        def initial_seed(): return 1 << 63
+    """,
+    "optim.py": """
+        def SGD():
+            import torch._dynamo
+    """,
+    "_dynamo.py": "import os, sets_own\nPID, MODE = os.getpid(), os.environ.get('MODE')",
+}
+
+REPORT_LATE = """
+def report():
+    import os, sys
+    train()
+    late = sys.modules.get("torch._dynamo")
+    print(late and late.MODE)
+    print(*(["late"] if late and late.PID != os.getpid() else []))
+"""
+
+#: The top of the step's module, the other files, and whether the late module is preloaded.
+TRAININGS: dict[str, tuple[str, dict[str, str], bool]] = {
+    "no optimizer": ("import re, torch, torch.optim\ndef train(): re.compile('')", {}, False),
+    "attribute": ("import torch as th\ndef train(): th.optim.SGD()", {}, True),
+    "helper after a call": (
+        "import torch\nprint('once')\ndef train():\n import __main__, helper\n helper.fit()",
+        {"helper.py": "from torch.optim import SGD\ndef fit(): SGD()"},
+        True,
+    ),
+    "variable in the function": (
+        "import os, torch\ndef train():\n os.environ['MODE'] = 'set'\n torch.optim.SGD()",
+        {},
+        False,
+    ),
+    "variable in a package": ("import torch, sets_mode\ndef train(): torch.optim.SGD()", {}, False),
+    "other variable": (
+        "import os, torch\nos.environ['OTHER'] = 'set'\nimport sets_own\n"
+        "def train(): torch.optim.SGD()",
+        {},
+        True,
+    ),
+}
+
+
+@pytest.mark.parametrize("program", TRAININGS)
+def test_late_module_is_preloaded_for_code_that_uses_it(project: Project, program: str) -> None:
+    for name, source in TORCH.items():
+        project.write(f"../site-packages/torch/{name}", source)
+    top, files, is_preloaded = TRAININGS[program]
+    for name, source in {"flow.py": top + REPORT_LATE, **files}.items():
+        project.write(name, source)
+    search_path = {"PYTHONPATH": str(project.root.parent / "site-packages")}
+    plain = project.python("-c", "import flow; flow.report()", env=search_path).stdout
+
+    project.run(pipeline(step=call()))
+    expected = [*plain.splitlines()[:-1], "late" if is_preloaded else ""]
+    assert project.logs("step").splitlines() == expected
+
+
 def test_project_module_that_a_package_imports_is_not_replaced(project: Project) -> None:
     project.write("../site-packages/pandas.py", "from other import MODE, PID")
     project.write("other.py", SHADOW)

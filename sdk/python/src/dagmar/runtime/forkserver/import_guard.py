@@ -2,7 +2,8 @@
 
 That is so if the step has other sources, variables or modules than the server had. It also happens
 when code that runs before an import sets a variable such as `OMP_NUM_THREADS`, or changes the
-search path. That code is a package that is not preloaded, or for further modules, the project.
+search path. That code is a package that is not preloaded, or the project if the module is late
+or one of `warm`.
 
 Most steps do their imports first. Only the others get the hooks of this module.
 """
@@ -31,7 +32,9 @@ class ImportGuard:
         self._preloaded = preloaded
         self._shadowing = _Shadowing(preloaded.modules, preloaded.folders)
         self._server = os.getpid()
-        self._needs_hooks = bool(imports.earlier_packages or preloaded.warm_modules)
+        self._needs_hooks = bool(
+            imports.earlier_packages or preloaded.further_modules or preloaded.late_variables
+        )
         self._left_out_packages = tuple(map(packages.top_level, imports.left_out))
         reasons = [f"`{name}` is not preloaded: {why}" for name, why in imports.left_out.items()]
         self._explanation = "; ".join(reasons).encode(errors="replace")
@@ -81,6 +84,9 @@ class ImportGuard:
         if not importing or self._is_vetted(importing[0]):
             return
 
+        if name in self._preloaded.late_variables:
+            self._restart_cold(f"`{importing[0]}` sets {name}, which a later import reads")
+
         # Packages such as MLflow set variables for their own use.
         is_shared = name in os.environ or os.fsencode(name) in self._preloaded.missing_variables
         if is_shared and self._is_before_preloaded(importing):
@@ -111,8 +117,8 @@ class ImportGuard:
 
     def _on_new_directories(self, directories: Iterable[object]) -> None:
         for module in self._shadowing.provided_by(directories):
-            is_warm = module in self._preloaded.warm_modules
-            if not is_warm and not self._is_before_preloaded(_modules_being_imported()):
+            is_further = module in self._preloaded.further_modules
+            if not is_further and not self._is_before_preloaded(_modules_being_imported()):
                 # A cold start would have loaded it by now, too.
                 continue
             if runner.IMPORTING:

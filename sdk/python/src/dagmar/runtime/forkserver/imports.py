@@ -16,8 +16,12 @@ class Imports:
     def __init__(self) -> None:
         #: The imports of listed modules, in their order.
         self.statements: list[Statement] = []
-        #: The modules to import after these. A step may import them at any time, or never.
-        self.further_modules: list[str] = []
+        #: The modules of `warm`. A step may import them at any time, or never.
+        self.warm_modules: list[str] = []
+        #: Those of `packages.LATE_MODULES` that the project's code uses.
+        self.late_modules: list[str] = []
+        #: The strings in the source that may name variables, if there is a late module.
+        self.named_variables: set[str] = set()
         #: The modules that have failed a check, with their hazards.
         self.left_out: dict[str, str] = {}
         #: The other packages that are imported before the last of these statements.
@@ -31,9 +35,8 @@ class Imports:
         """Leaves an import to the steps, and the later ones of its package, as if not listed."""
         module, _ = statement
         self.left_out[module] = hazard
-        self.further_modules = [
-            name for name in self.further_modules if not packages.contains((name,), module)
-        ]
+        for names in (self.warm_modules, self.late_modules):
+            names[:] = [name for name in names if not packages.contains((name,), module)]
         if statement not in self.statements:
             return
 

@@ -18,6 +18,11 @@ PACKAGES = (
     "transformers",
 )
 
+#: Slow parts of these packages that load on first use, each with the names that lead to that use.
+LATE_MODULES = {
+    "torch._dynamo": ("torch.compile", "torch.optim", "torch.utils.checkpoint"),
+}
+
 STANDARD_MODULES = (
     "__future__",
     "abc",

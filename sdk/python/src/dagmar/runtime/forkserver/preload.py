@@ -23,72 +23,113 @@ class Preloaded:
     def __init__(self) -> None:
         #: Top-level modules that were loaded or not found.
         self.modules: set[str] = set()
-        #: Those of them that came with the further modules. The step may import them at any time.
+        #: Those of them that only `warm` or a late module has loaded. A step may import them later.
+        self.further_modules: set[str] = set()
+        #: Those of the latter that only `warm` has asked for.
         self.warm_modules: set[str] = set()
         #: Those of them that were found as folders of the project.
         self.folders: set[str] = set()
         self.missing_variables: set[bytes] = set()
-        #: The variables that they have set, with their values before and after.
+        #: The variables that late modules have read, which a step would have had time to set.
+        self.late_variables: set[str] = set()
+        #: The variables that the imports have set, with their values before and after.
         self.changed_variables: dict[bytes, tuple[bytes | None, bytes]] = {}
-
-
-class Rejection:
-    """An import that has failed a check."""
-
-    def __init__(self, statement: Statement, hazard: str, affects_later_imports: bool) -> None:
-        self.statement = statement
-        self.hazard = hazard
-        self.affects_later_imports = affects_later_imports
 
 
 def preload(
     imports: Imports, baseline: set[str], check_process: Callable[[], str]
-) -> Preloaded | Rejection:
-    """`baseline` names the modules of a cold start. `check_process` returns a hazard or ""."""
-    preloaded = Preloaded()
-    missing = _MissingModules(imports.search_path, preloaded.folders)
-    folder_contents = _FolderContents(preloaded.folders)
+) -> Preloaded | None:
+    """Returns None once it has left an import out of `imports`, which spoils this process.
 
-    def all_modules() -> set[str]:
-        return {name for name in set(sys.modules) - baseline if "." not in name} | missing.names
-
-    def load(statement: Statement) -> Rejection | None:
-        known = set(sys.modules)
-        hazard = _import_silently(*statement)
-        loaded = set(sys.modules) - known
-        top_level = all_modules() - preloaded.modules
-        preloaded.modules |= top_level
-
-        with traced.unobserved():
-            # Later imports would draw other numbers, or set up their loggers differently.
-            if setting := hazards.configured_logging() or (has_packages and reseed.fixed_seed()):
-                return Rejection(statement, setting, affects_later_imports=True)
-            hazard = folder_contents.hazard or hazard or hazards.editable_modules(loaded)
-            hazard = hazard or hazards.shadowed_modules(top_level, imports.search_path)
-            if loaded and not _is_sdk_or_standard(statement[0]):
-                hazard = hazard or check_process()
-        return Rejection(statement, hazard, affects_later_imports=False) if hazard else None
-
-    names = [*(module for module, _ in imports.statements), *imports.further_modules]
+    `baseline` names the modules of a cold start. `check_process` returns a hazard or "".
+    """
+    names = [*(module for module, _ in imports.statements), *imports.warm_modules]
     has_packages = not all(map(_is_sdk_or_standard, names))
     with contextlib.ExitStack() as stack:
         # This loads `random`, which each child then has to seed.
         if has_packages:
-            stack.enter_context(reseed.track_generators())
-        stack.enter_context(_only_libraries(folder_contents, missing))
-        stack.enter_context(_recording_variables(preloaded))
+            with traced.observed():
+                stack.enter_context(reseed.track_generators())
+        loader = _Loader(imports, baseline, check_process, tracks_generators=has_packages)
+        stack.enter_context(_only_libraries(loader.folder_contents, loader.missing))
+        stack.enter_context(_recording_variables(loader.preloaded, loader.read_variables))
+        return loader.load_all()
 
-        preloaded.modules = all_modules()
-        for statement in imports.statements:
-            if rejection := load(statement):
-                return rejection
 
+class _Loader:
+    """Checks each import by itself, so that a hazard has a known cause."""
+
+    def __init__(
+        self,
+        imports: Imports,
+        baseline: set[str],
+        check_process: Callable[[], str],
+        tracks_generators: bool,
+    ) -> None:
+        self._imports = imports
+        self._baseline = baseline
+        self._check_process = check_process
+        self._tracks_generators = tracks_generators
+        self.preloaded = Preloaded()
+        self.missing = _MissingModules(imports.search_path, self.preloaded.folders)
+        self.folder_contents = _FolderContents(self.preloaded.folders)
+        self.read_variables: set[str] = set()
+
+    def load_all(self) -> Preloaded | None:
+        preloaded = self.preloaded
+        preloaded.modules = self._top_level_modules()
+        for statement in self._imports.statements:
+            if not self._load(statement):
+                return None
         first_modules = preloaded.modules.copy()
-        for module in imports.further_modules:
-            if rejection := load((module, [])):
-                return rejection
+
+        for module in self._imports.warm_modules:
+            if not self._load((module, [])):
+                return None
         preloaded.warm_modules = preloaded.modules - first_modules
-    return preloaded
+
+        for module in self._imports.late_modules:
+            # Its package may have been left out.
+            if packages.top_level(module) in sys.modules and not self._load_late(module):
+                return None
+        preloaded.further_modules = preloaded.modules - first_modules
+        return preloaded
+
+    def _load(self, statement: Statement) -> bool:
+        """Returns whether the import has passed the checks."""
+        known = set(sys.modules)
+        with traced.observed():
+            hazard = _import_silently(*statement)
+        loaded = set(sys.modules) - known
+        top_level = self._top_level_modules() - self.preloaded.modules
+        self.preloaded.modules |= top_level
+
+        # Later imports would set up their loggers differently, or draw other numbers.
+        setting = hazards.configured_logging()
+        if self._tracks_generators:
+            setting = setting or reseed.fixed_seed()
+        hazard = setting or self.folder_contents.hazard or hazard
+        hazard = hazard or hazards.editable_modules(loaded)
+        hazard = hazard or hazards.shadowed_modules(top_level, self._imports.search_path)
+        if loaded and not _is_sdk_or_standard(statement[0]):
+            hazard = hazard or self._check_process()
+        if hazard:
+            self._imports.leave_out(statement, hazard, affects_later_imports=bool(setting))
+        return not hazard
+
+    def _load_late(self, module: str) -> bool:
+        self.read_variables.clear()
+        if not self._load((module, [])):
+            return False
+        self.preloaded.late_variables |= self.read_variables
+        if named := self.read_variables & self._imports.named_variables:
+            hazard = f"it reads the variable {min(named)}, which the project may set first"
+            self._imports.leave_out((module, []), hazard, affects_later_imports=False)
+        return not named
+
+    def _top_level_modules(self) -> set[str]:
+        loaded = {name for name in set(sys.modules) - self._baseline if "." not in name}
+        return loaded | self.missing.names
 
 
 def _is_sdk_or_standard(module: str) -> bool:
@@ -149,12 +190,13 @@ def _only_libraries(first: _FolderContents, last: _MissingModules) -> Iterator[N
 
 
 @contextlib.contextmanager
-def _recording_variables(preloaded: Preloaded) -> Iterator[None]:
+def _recording_variables(preloaded: Preloaded, read_variables: set[str]) -> Iterator[None]:
     before = dict(os.environb)
     environment_type = type(os.environ)
     original = environment_type.__getitem__
 
     def look_up(environment: os._Environ[str], name: str) -> str:
+        read_variables.add(os.fsdecode(name))
         try:
             return original(environment, name)
         except KeyError:

@@ -70,6 +70,8 @@ def reseeders() -> list[Callable[[], object]]:
 
     generators = [reference() for reference in _UNSEEDED.values()]
     found += [generator.seed for generator in generators if generator is not None]
+    if symbols := sys.modules.get("sympy.core.symbol"):
+        found.append(partial(_renumber_dummies, symbols.Dummy))
     bit_generator = getattr(numpy_random, "BitGenerator", None)
     if bit_generator is not None:
         for obj in gc.get_objects():
@@ -78,6 +80,11 @@ def reseeders() -> list[Callable[[], object]]:
                 if isinstance(entropy, int) and entropy > _MAX_HANDWRITTEN_SEED:
                     found.append(partial(_reseed_bit_generator, obj))
     return found
+
+
+def _renumber_dummies(dummy: Any) -> None:
+    """SymPy, which torch imports, draws this to tell apart the symbols of different processes."""
+    dummy._base_dummy_index = dummy._prng.randint(10**6, 9 * 10**6)
 
 
 def _reseed_bit_generator(generator: Any) -> None:

@@ -2,6 +2,8 @@
 
 The scan reads the module from the top, and follows the imports of the project's modules. It ends
 at the first statement that runs other code, since that may prepare a later import.
+
+The late modules of these packages are added if any code that the module can import uses them.
 """
 
 from __future__ import annotations
@@ -10,6 +12,7 @@ import ast
 import contextlib
 import os
 import sys
+from collections.abc import Iterator
 from importlib.machinery import ModuleSpec, PathFinder
 from importlib.util import find_spec, resolve_name
 
@@ -21,6 +24,9 @@ from dagmar.runtime.startup._dagmar_pinned import pinned_source
 
 #: The conditions whose blocks do not run during an import.
 _FALSE_CONDITIONS = ("__name__ == '__main__'", "TYPE_CHECKING", "typing.TYPE_CHECKING")
+
+#: The search for uses of late modules reads this many of the nearest files.
+_SEARCHED_FILES_MAX = 200
 
 
 class _End(Exception):
@@ -39,7 +45,22 @@ def scan(module: str, listed: tuple[str, ...], project: str) -> Imports:
     scanner.found.search_path = sys.path[:]
     with contextlib.suppress(_End):
         scanner.visit_import(module, [])
+    _add_late_modules(scanner.found, module, project)
     return scanner.found
+
+
+def _add_late_modules(found: Imports, module: str, project: str) -> None:
+    imported = {packages.top_level(name) for name, _ in found.statements}
+    candidates = [name for name in packages.LATE_MODULES if packages.top_level(name) in imported]
+    if not candidates:
+        return
+
+    search = _NameSearch(module, project)
+    search.read_files()
+    for candidate in candidates:
+        if any(packages.contains(packages.LATE_MODULES[candidate], name) for name in search.names):
+            found.late_modules.append(candidate)
+            found.named_variables = search.variables
 
 
 class _Scanner:
@@ -126,6 +147,67 @@ class _Scanner:
             self.visit_import(module, [alias.name for alias in statement.names])
         elif not _only_defines(statement):
             raise _End
+
+
+class _NameSearch(_Scanner):
+    """Follows all imports of the project's modules, also after other code and inside functions."""
+
+    def __init__(self, module: str, project: str) -> None:
+        super().__init__(packages.top_level(module), (), project)
+        #: What the code uses of other modules, such as `torch.optim.SGD`.
+        self.names: set[str] = set()
+        self.variables: set[str] = set()
+        self._files: list[tuple[str, str]] = []
+        self.visit_import(module, [])
+
+    def visit_import(self, module: str, names: list[str]) -> None:
+        # `find_spec` raises this for a module without a spec, such as `__main__`.
+        with contextlib.suppress(ValueError):
+            super().visit_import(module, names)
+
+    def _visit_file(self, path: str, package: str) -> None:
+        if len(self._files) < _SEARCHED_FILES_MAX:
+            self._files.append((path, package))
+
+    def read_files(self) -> None:
+        # The list grows meanwhile.
+        for path, package in self._files:
+            with contextlib.suppress(_End):
+                self._read(list(ast.walk(ast.Module(self._parse(path), []))), package)
+
+    def _read(self, nodes: list[ast.AST], package: str) -> None:
+        full_names: dict[str, str] = {}
+        for node in nodes:
+            if isinstance(node, (ast.Import, ast.ImportFrom)):
+                full_names.update(_bound_names(node))
+                with contextlib.suppress(_End):
+                    self._visit_statement(node, package)
+
+        for node in nodes:
+            if isinstance(node, ast.Constant) and isinstance(node.value, str):
+                if node.value.isidentifier():
+                    self.variables.add(node.value)
+            elif name := _full_name(node, full_names):
+                self.names.add(name)
+
+
+def _bound_names(statement: ast.Import | ast.ImportFrom) -> Iterator[tuple[str, str]]:
+    """Yields each name that an import assigns, with the full name of what it stands for."""
+    for alias in statement.names:
+        if isinstance(statement, ast.ImportFrom):
+            yield alias.asname or alias.name, f"{statement.module}.{alias.name}"
+        elif alias.asname:
+            yield alias.asname, alias.name
+        else:
+            package = packages.top_level(alias.name)
+            yield package, package
+
+
+def _full_name(node: ast.AST, full_names: dict[str, str]) -> str | None:
+    """None unless the node is an imported name, or a chain of attributes of one."""
+    if isinstance(node, ast.Attribute) and (owner := _full_name(node.value, full_names)):
+        return f"{owner}.{node.attr}"
+    return full_names.get(node.id) if isinstance(node, ast.Name) else None
 
 
 def _location(spec: ModuleSpec) -> str:

@@ -26,7 +26,7 @@ from typing import NoReturn
 from dagmar.runtime import libraries, usage
 from dagmar.runtime.forkserver import child, hazards, imports, packages, reseed, restart, traced
 from dagmar.runtime.forkserver.import_guard import ImportGuard
-from dagmar.runtime.forkserver.preload import Rejection, discard_output, preload
+from dagmar.runtime.forkserver.preload import discard_output, preload
 
 _CONTROL_FD = 3
 
@@ -122,23 +122,21 @@ def _scan(module: str, warm: list[str], project: str) -> tuple[imports.Imports |
     found = imports.find(module, listed, project) if module else imports.Imports()
     if found is None:
         return None, f"the fork server cannot find the module `{module}`"
-    found.further_modules += warm
+    found.warm_modules = warm
     return found, ""
 
 
 def _preload(
     found: imports.Imports, environment: list[bytes], copy: str, baseline: set[str]
 ) -> tuple[ImportGuard | None, str]:
-    """Returns the guard for the children, or else a hazard. Restarts if an import is rejected."""
-    with traced.observed():
-        result = preload(found, baseline, lambda: _check_process(copy))
+    """Returns the guard for the children, or else a hazard. Restarts if an import is left out."""
+    preloaded = preload(found, baseline, lambda: _check_process(copy))
     if not found.is_current():
         # An import may have missed a file such as `matplotlibrc`, if the step was cancelled.
         return None, "its code has changed during the imports of the fork server"
-    if isinstance(result, Rejection):
-        found.leave_out(result.statement, result.hazard, result.affects_later_imports)
+    if preloaded is None:
         restart.execute(environment, found, _CONTROL_FD)
-    return ImportGuard(found, result), ""
+    return ImportGuard(found, preloaded), ""
 
 
 def _check_process(copy: str) -> str:

@@ -13,12 +13,17 @@ import sys
 KNOWN: dict[tuple[str, str], tuple[str, ...]] = {
     ("multiprocessing.process", "ORIGINAL_DIR"): (),
     ("rich", "_IMPORT_CWD"): (),
+    ("torch._dynamo.config", "debug_dir_root"): ("torch_compile_debug",),
     ("transformers.utils.auto_docstring", "PATH_TO_TRANSFORMERS"): ("src", "transformers"),
 }
+
+#: By module: an environment variable that it uses instead of the working directory.
+_OVERRIDES = {"torch._dynamo.config": "TORCH_COMPILE_DEBUG_DIR"}
 
 
 def update() -> None:
     for (name, variable), below in KNOWN.items():
         module = sys.modules.get(name)
-        if stored := getattr(module, variable, None):
+        stored = getattr(module, variable, None)
+        if stored and _OVERRIDES.get(name, "") not in os.environ:
             setattr(module, variable, type(stored)(os.path.join(os.getcwd(), *below)))

@@ -51,16 +51,6 @@ def observed() -> Iterator[None]:
         announce(b"pause")
 
 
-@contextlib.contextmanager
-def unobserved() -> Iterator[None]:
-    """Interrupts `observed`."""
-    if tracer:
-        announce(b"pause")
-    yield
-    if tracer:
-        announce(b"resume")
-
-
 class Tracer:
     def __init__(self, working_dir: str) -> None:
         numbers = os.environ.pop("_DAGMAR_TRACER").split(",")
