@@ -569,7 +569,7 @@ pub const TASK: Keys = Keys {
             "warm",
             Either(&[Boolean, List(&Text)]),
             "Each call of a Python function is forked from an interpreter that has imported the \
-             well-known packages at the top of its module. A list, such as `[xgboost]`, adds \
+             well-known packages at the top of its module. A list, such as `[spacy]`, adds \
              installed modules, and `false` starts a new interpreter.",
         )
         .default("`true`")

@@ -11,6 +11,8 @@ import sys
 
 #: By module and variable: the path below the working directory.
 KNOWN: dict[tuple[str, str], tuple[str, ...]] = {
+    ("coverage.files", "RELATIVE_DIR"): ("",),
+    ("multiprocess.process", "ORIGINAL_DIR"): (),
     ("multiprocessing.process", "ORIGINAL_DIR"): (),
     ("rich", "_IMPORT_CWD"): (),
     ("torch._dynamo.config", "debug_dir_root"): ("torch_compile_debug",),
