@@ -259,7 +259,7 @@ def _signature(function: Any, assumes_kwargs: bool) -> tuple[list[_Argument], in
     plain, skipped = (function.__func__, 1) if type(function) is MethodType else (function, 0)
     is_plain = type(plain) is FunctionType and not hasattr(plain, "__wrapped__")
     if is_plain and not hasattr(plain, "__signature__") and plain.__code__.co_argcount >= skipped:
-        # `inspect` gives the same result, but runs so much code that a fork copies 70 pages.
+        # `inspect` gives the same result, but takes longer than a short call.
         code = plain.__code__
         names = code.co_varnames[: code.co_argcount + code.co_kwonlyargcount]
         trailing = plain.__defaults__ or ()

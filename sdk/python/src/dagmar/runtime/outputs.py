@@ -41,7 +41,7 @@ def append(records: list[str]) -> None:
     if not path:
         return
     data = "".join(records).encode("utf-8", "surrogatepass")
-    # Unlike `os.open`, this is never wrapped, and so dirties fewer pages in a fork.
+    # Unlike `os.open`, this is never wrapped.
     fd = posix.open(path, os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_CLOEXEC, 0o666)
     try:
         while data:

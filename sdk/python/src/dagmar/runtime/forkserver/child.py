@@ -329,7 +329,7 @@ def _unfinalized() -> list[object]:
 
 
 def has_threads() -> bool:
-    """Whether other threads are running. Importing `threading` would cost each child 140 pages."""
+    """Whether other threads are running. Most steps do not import `threading`."""
     return "threading" in sys.modules and sys.modules["threading"].active_count() > 1
 
 

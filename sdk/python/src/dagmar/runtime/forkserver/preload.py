@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterator
 from importlib.machinery import ModuleSpec, PathFinder
 
 import dagmar
-from dagmar.runtime import libraries
+from dagmar.runtime import libraries, parameters
 from dagmar.runtime.forkserver import hazards, packages, reseed, traced
 from dagmar.runtime.forkserver.imports import Imports, Statement
 
@@ -192,20 +192,14 @@ def _only_libraries(first: _FolderContents, last: _MissingModules) -> Iterator[N
 @contextlib.contextmanager
 def _recording_variables(preloaded: Preloaded, read_variables: set[str]) -> Iterator[None]:
     before = dict(os.environb)
-    environment_type = type(os.environ)
-    original = environment_type.__getitem__
 
-    def look_up(environment: os._Environ[str], name: str) -> str:
+    def on_read(name: bytes) -> None:
         read_variables.add(os.fsdecode(name))
-        try:
-            return original(environment, name)
-        except KeyError:
-            preloaded.missing_variables.add(os.fsencode(name))
-            raise
+        if name not in parameters.ENVIRONMENT:
+            preloaded.missing_variables.add(name)
 
-    environment_type.__getitem__ = look_up  # type: ignore[method-assign]
-    yield
-    environment_type.__getitem__ = original  # type: ignore[method-assign]
+    with parameters.recording_reads(on_read):
+        yield
     for name, value in os.environb.items():
         if before.get(name) != value:
             preloaded.changed_variables[name] = before.get(name), value

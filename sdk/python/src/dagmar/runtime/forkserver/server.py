@@ -7,7 +7,6 @@ The supervisor is at the other end of the control socket. The protocol:
 3. It then receives four-byte requests. A request with file descriptors asks for a fork. Any other
    is the PID of a child that has exited, and is answered with its exit status and its usage.
 
-One child is always forked ahead, and the server passes it the file descriptors of the next request.
 The server never sees parameters or secrets: each child receives them over its own socket.
 """
 
@@ -165,27 +164,6 @@ def _serve(
     child.set_oom_score(_MAX_OOM_SCORE)
     control.settimeout(_IDLE_SECONDS)
 
-    def fork_next_child() -> socket.socket:
-        """Returns the socket on which it waits for its step."""
-        own_end, child_end = socket.socketpair()
-        for reseeder in reseeders:
-            reseeder()
-        gc.freeze()
-        try:
-            is_child = os.fork() == 0
-        except OSError:
-            # Nobody takes the next request, so the supervisor starts that step cold.
-            is_child = False
-        if is_child:
-            own_end.close()
-            fds = _receive_fds(child_end)
-            # Only now, so that none of `fds` has the number 3.
-            control.close()
-            child.main(fds, state, guard, last_module)
-        child_end.close()
-        return own_end
-
-    next_child = fork_next_child()
     while True:
         try:
             request, ancillary, _, _ = control.recvmsg(4, _ANCILLARY_BYTES)
@@ -200,16 +178,22 @@ def _serve(
             _report_exit(control, int.from_bytes(request, sys.byteorder))
             children -= 1
             continue
+
+        fds = memoryview(ancillary[0][2]).cast("i").tolist()
+        for reseeder in reseeders:
+            reseeder()
+        gc.freeze()
         try:
-            next_child.sendmsg([b"\0"], ancillary, socket.MSG_NOSIGNAL)
+            is_child = os.fork() == 0
             children += 1
         except OSError:
             # The step's socket is closed below, so the supervisor starts it cold.
-            pass
-        for fd in _fds_in(ancillary):
+            is_child = False
+        if is_child:
+            control.close()
+            child.main(fds, state, guard, last_module)
+        for fd in fds:
             os.close(fd)
-        next_child.close()
-        next_child = fork_next_child()
 
 
 def _forget_project_listings() -> None:
@@ -218,19 +202,6 @@ def _forget_project_listings() -> None:
     for path in list(sys.path_importer_cache):
         if not path.startswith(library_dirs):
             del sys.path_importer_cache[path]
-
-
-def _receive_fds(server: socket.socket) -> list[int]:
-    """Waits for a step. Exits if the server is gone."""
-    _, ancillary, _, _ = server.recvmsg(1, _ANCILLARY_BYTES)
-    if not ancillary:
-        os._exit(0)
-    server.close()
-    return _fds_in(ancillary)
-
-
-def _fds_in(ancillary: list[tuple[int, int, bytes]]) -> list[int]:
-    return memoryview(ancillary[0][2]).cast("i").tolist()
 
 
 def _report_exit(control: socket.socket, pid: int) -> None:
