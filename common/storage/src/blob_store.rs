@@ -5,6 +5,7 @@
 //! is what garbage collection and cache eviction go by.
 
 mod eviction;
+mod growing_files;
 
 use std::collections::HashMap;
 use std::fs::{self, File, TryLockError};
@@ -12,8 +13,10 @@ use std::io::{self, ErrorKind, Read, Seek, Write};
 use std::ops::Range;
 use std::os::fd::AsRawFd;
 use std::os::unix::fs::{MetadataExt, PermissionsExt, fchown};
+use std::panic::resume_unwind;
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::thread::{self, JoinHandle};
 use std::time::{Duration, SystemTime};
 
 use dagmar_common::collections::SortedSet;
@@ -21,16 +24,20 @@ use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::{Digest, Sha256};
 use eviction::CacheLimit;
 pub use eviction::PinnedBlobs;
+use growing_files::HashedPrefix;
 use rustix::fs::{AtFlags, CWD, linkat};
 use tempfile::TempDir;
 
 use crate::blob_source::read_range;
+use crate::files::start_writeback;
 use crate::tree::BlobSink;
 use crate::{BlobSource, files};
 
 /// Directories with this prefix hold the uncommitted blobs of a [`BlobWriter`].
 const STAGING_PREFIX: &str = "new-";
 const READ_BYTES: usize = 64 << 10;
+/// A larger blob is written by another thread, while the caller prepares the next one.
+const BACKGROUND_WRITE_BYTES: usize = 1 << 20;
 /// A cache records the use of a blob at most this often.
 const TOUCH_INTERVAL: Duration = Duration::from_secs(60);
 /// The store remembers at most this many verified blobs. It then forgets them all and starts over.
@@ -48,6 +55,8 @@ pub struct BlobStore {
     verified: Mutex<HashMap<Digest, Stamp>>,
     /// How many [`PinnedBlobs`] hold each blob.
     pinned: Mutex<HashMap<Digest, usize>>,
+    /// By inode. One of an earlier file with that inode is harmless, since its checksum differs.
+    prefixes: Mutex<HashMap<u64, HashedPrefix>>,
 }
 
 /// The metadata that a write to a file changes.
@@ -109,6 +118,7 @@ impl BlobStore {
             cache: None,
             verified: Mutex::default(),
             pinned: Mutex::default(),
+            prefixes: Mutex::default(),
         })
     }
 
@@ -281,6 +291,8 @@ impl BlobStore {
                     complete: SortedSet::new(),
                     adopted: HashMap::new(),
                     reused: SortedSet::new(),
+                    writing: None,
+                    written: Ok(()),
                     _lock: lock,
                 });
             }
@@ -348,6 +360,10 @@ pub struct BlobWriter<'a> {
     adopted: HashMap<u64, Stamp>,
     /// The complete blobs that are links to files of the store.
     reused: SortedSet<Digest>,
+    /// Fills the file of a blob that already counts as complete.
+    writing: Option<JoinHandle<Result<(), Error>>>,
+    /// The result of such threads. An error stays, so that no short file is ever committed.
+    written: Result<(), Error>,
     _lock: File,
 }
 
@@ -443,7 +459,7 @@ impl BlobWriter<'_> {
         let path = self.directory.path().join("file");
         let to_error = |error| Error::storage("copy into the catalog", from, &error);
         let mut copy = File::create(&path).map_err(to_error)?;
-        let blob = hash_into(source, &mut copy).map_err(to_error)?;
+        let blob = hash_into(Sha256::new(), source, &mut copy).map_err(to_error)?;
         let size = copy.metadata().map_err(to_error)?.len();
         fs::rename(&path, self.staged_path(blob)).map_err(to_error)?;
         self.complete.insert(blob);
@@ -467,16 +483,12 @@ impl BlobWriter<'_> {
         }
 
         take_ownership(&source, &metadata).map_err(to_error)?;
-        let hashed = std::thread::scope(|scope| {
+        let hashed = thread::scope(|scope| {
             if !self.store.is_cache() {
-                // Flush the file in the background while it is hashed. The result can be ignored,
-                // because the commit syncs again and reports errors.
-                drop(
-                    std::thread::Builder::new()
-                        .spawn_scoped(scope, || File::open(&path)?.sync_data()),
-                );
+                // This can block while the disk is busy, so it gets a thread. The commit syncs.
+                let _ = thread::Builder::new().spawn_scoped(scope, || start_writeback(&source));
             }
-            hash(&source)
+            self.store.finish_hash(&source)
         });
         let blob = hashed.map_err(to_error)?;
         fs::rename(&path, self.staged_path(blob)).map_err(to_error)?;
@@ -486,7 +498,8 @@ impl BlobWriter<'_> {
     }
 
     /// Commits so that the blobs survive a power failure.
-    pub fn commit_durably(self) -> Result<(), Error> {
+    pub fn commit_durably(mut self) -> Result<(), Error> {
+        self.finish_writing()?;
         // Sync the contents before the renames, so that no name can point to unwritten data.
         files::sync_all(&self.staged_paths())?;
         let store = self.store;
@@ -494,8 +507,16 @@ impl BlobWriter<'_> {
         files::sync(&store.root)
     }
 
+    fn finish_writing(&mut self) -> Result<(), Error> {
+        if let Some(thread) = self.writing.take() {
+            self.written = thread.join().unwrap_or_else(|panic| resume_unwind(panic));
+        }
+        self.written.clone()
+    }
+
     /// Moves all blobs into the store.
-    pub fn commit(self) -> Result<(), Error> {
+    pub fn commit(mut self) -> Result<(), Error> {
+        self.finish_writing()?;
         if let Some(partial) = &self.open {
             return Err(truncated(partial.blob));
         }
@@ -583,7 +604,22 @@ impl BlobSink for BlobWriter<'_> {
             return Ok(());
         }
         let path = self.staged_path(blob);
-        fs::write(&path, bytes).map_err(|error| Error::storage("write", &path, &error))?;
+        let to_error = |error| Error::storage("write", &path, &error);
+        let mut file = File::create(&path).map_err(to_error)?;
+        if bytes.len() <= BACKGROUND_WRITE_BYTES {
+            file.write_all(&bytes).map_err(to_error)?;
+        } else {
+            self.finish_writing()?;
+            let (path, needs_sync) = (path.clone(), !self.store.is_cache());
+            let thread = thread::Builder::new().spawn(move || {
+                let written = file.write_all(&bytes);
+                if needs_sync {
+                    start_writeback(&file);
+                }
+                written.map_err(|error| Error::storage("write", &path, &error))
+            });
+            self.writing = Some(thread.map_err(to_error)?);
+        }
         self.complete.insert(blob);
         Ok(())
     }
@@ -610,12 +646,11 @@ fn truncated(blob: Digest) -> Error {
 }
 
 pub fn hash(content: impl Read) -> io::Result<Digest> {
-    hash_into(content, &mut io::sink())
+    hash_into(Sha256::new(), content, &mut io::sink())
 }
 
 /// Copies and hashes in one pass.
-fn hash_into(mut content: impl Read, copy: &mut dyn Write) -> io::Result<Digest> {
-    let mut hash = Sha256::new();
+fn hash_into(mut hash: Sha256, mut content: impl Read, copy: &mut dyn Write) -> io::Result<Digest> {
     let mut bytes = vec![0; READ_BYTES];
     loop {
         match content.read(&mut bytes)? {
@@ -827,6 +862,37 @@ mod tests {
             .adopt_file(File::open(&from).unwrap(), &from)
             .unwrap();
         still_open.write_all(b" and more").unwrap();
+        assert!(writer.commit().is_err() && !store.contains(blob));
+    }
+
+    #[test]
+    fn a_commit_waits_for_the_blobs_that_other_threads_write() {
+        let dir = TempDir::new().unwrap();
+        let store = BlobStore::open(dir.path()).unwrap();
+        let contents = [1, 2, 3].map(|byte| vec![byte; BACKGROUND_WRITE_BYTES + 1]);
+        let mut writer = store.writer().unwrap();
+        for content in &contents {
+            writer
+                .put_bytes(Digest::of(content), content.clone())
+                .unwrap();
+        }
+        writer.commit().unwrap();
+        for content in &contents {
+            let file = File::open(store.path(Digest::of(content))).unwrap();
+            assert_eq!(hash(file).unwrap(), Digest::of(content));
+        }
+    }
+
+    #[test]
+    fn a_failed_write_fails_the_commit_even_if_it_was_reported_before() {
+        let dir = TempDir::new().unwrap();
+        let store = BlobStore::open(dir.path()).unwrap();
+        let [lost, next] = [1, 2].map(|byte| vec![byte; BACKGROUND_WRITE_BYTES + 1]);
+        let blob = Digest::of(&lost);
+        let mut writer = store.writer().unwrap();
+        std::os::unix::fs::symlink("/dev/full", writer.staged_path(blob)).unwrap();
+        writer.put_bytes(blob, lost).unwrap();
+        assert!(writer.put_bytes(Digest::of(&next), next).is_err());
         assert!(writer.commit().is_err() && !store.contains(blob));
     }
 

@@ -147,6 +147,12 @@ pub fn sync(path: &Path) -> Result<(), Error> {
     synced.map_err(|error| Error::storage("sync", path, &error))
 }
 
+/// Starts writing a file's data to the disk, so that a later sync, which reports errors, is short.
+pub(crate) fn start_writeback(file: &File) {
+    // SAFETY: the call accesses no memory of this process.
+    unsafe { libc::sync_file_range(file.as_raw_fd(), 0, 0, libc::SYNC_FILE_RANGE_WRITE) };
+}
+
 /// Syncs files and directories in parallel, since file systems combine concurrent fsyncs.
 pub fn sync_all(paths: &[PathBuf]) -> Result<(), Error> {
     for chunk in paths.chunks(MAX_PARALLEL_SYNCS) {

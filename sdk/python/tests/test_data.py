@@ -68,6 +68,28 @@ def test_request_is_repeated_if_the_worker_ends_or_is_busy(
     assert first is not second
 
 
+def test_only_a_large_result_is_announced_and_it_needs_no_worker(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("DAGMAR_SCRATCH", str(tmp_path))
+    monkeypatch.setenv("DAGMAR_DATA_SOCKET", str(tmp_path / "socket"))
+    large = [numpy.zeros(10 << 20, "u1") for _ in range(3)]
+    data.encoder(is_result=True).encode(large, "x")
+
+    with socket.socket(socket.AF_UNIX) as listener:
+        listener.bind("socket")
+        listener.listen()
+        listener.setblocking(False)
+        data.encoder().encode(large, "x")
+        data.encoder(is_result=True).encode(large[0], "x")
+        encoded = data.encoder(is_result=True).encode(large, "x")
+        with listener.accept()[0] as connection:
+            assert json.loads(connection.recv(1000))["growing_object"] in json.dumps(encoded)
+        with pytest.raises(BlockingIOError):
+            listener.accept()
+
+
 def test_a_long_wait_outlasts_several_restarts(monkeypatch: pytest.MonkeyPatch) -> None:
     events = ["restart", "busy", "restart", "end"]
 

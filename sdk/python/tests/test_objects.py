@@ -1,5 +1,7 @@
 """Pickled objects that pass between steps and out of maps."""
 
+import hashlib
+
 import pytest
 
 from harness import Project
@@ -113,3 +115,38 @@ def test_object_lives_as_long_as_a_parameter_refers_to_it(project: Project) -> N
     assert project.logs("s.dag.show") == "{'b'} {'s.dag.c'}\n"
     nested = [[{"o[0].i[0].m"}, {"o[0].i[1].m"}], [{"o[1].i[0].m"}, {"o[1].i[1].m"}]]
     assert project.logs("all") == f"None {nested}\n"
+
+
+LARGE_OBJECT = """
+    import dagmar as dg
+
+    BLOCK = bytes(range(256)) * 4096
+
+    @dg.task
+    def make(starts_over: bool) -> list:
+        # Only cloudpickle can write a lambda, so the file is truncated and written again.
+        return [*(bytearray(BLOCK) for _ in range(20)), (lambda: 1) if starts_over else None]
+
+    @dg.task
+    def check(parts: list) -> None:
+        assert parts[:-1] == [BLOCK] * 20
+
+    @dg.pipeline
+    def flow() -> None:
+        check(make(False))
+        check(make(True))
+"""
+
+
+def test_an_object_that_is_hashed_while_it_is_written_is_stored_under_its_hash(
+    project: Project, cluster: str
+) -> None:
+    project.write("flow.py", LARGE_OBJECT)
+    project.dagmar("run", "flow.py:flow")
+    project.dagmar("run", "flow.py:flow", "--on", cluster)
+
+    for directory in (project.root, project.root.parent / "cluster/w"):
+        files = [path for path in directory.rglob("?" * 64) if path.stat().st_size > 20 << 20]
+        assert len(files) == 2
+        for path in files:
+            assert hashlib.sha256(path.read_bytes()).hexdigest() == path.name

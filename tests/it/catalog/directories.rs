@@ -61,6 +61,30 @@ steps:
 }
 
 #[test]
+fn an_input_with_enough_files_for_several_threads_arrives_unchanged() {
+    check_everywhere(
+        r"
+steps:
+  make:
+    command: |
+      mkdir -p data/shared/deep data/empty && cd data
+      for number in $(seq 600); do printf %4096d $number > shared/deep/$number; done
+      ln -s shared/deep link && chmod +x shared/deep/1 shared/deep/99
+      sum=$(cat link/* | cksum) && cd .. && data=data
+    returns: [{name: data, type: dir}, sum]
+  check:
+    needs: [make]
+    command: |
+      cd $data && test -d empty
+      test $(cat link/* | cksum | tr ' ' _) = $(echo $sum | tr ' ' _)
+      find . -type f -perm 444 | wc -l
+      find . -type f -perm 555 | sort
+",
+        "598\n./shared/deep/1\n./shared/deep/99\n",
+    );
+}
+
+#[test]
 fn the_trees_of_map_items_and_later_steps_are_combined_by_path() {
     check_everywhere(
         "

@@ -37,13 +37,13 @@ use dagmar_worker_host::limits::{
     ATTEMPT_CHANNELS_MAX, ATTEMPT_DATA_REQUESTS_MAX, DATA_REQUESTS_MAX,
 };
 use dagmar_worker_host::log_context::trial_span;
-use dagmar_worker_host::run_as;
 use dagmar_worker_host::step_socket::{self, AttemptPermits, Refusal, StepSocket};
+use dagmar_worker_host::{run_as, untrusted_files};
 use rustix::net::{SendAncillaryBuffer, SendAncillaryMessage, SendFlags};
 use serde::Deserialize;
 use serde_json::{Value as Json, json};
 
-use super::attempts::Attempt;
+use super::attempts::{Attempt, OBJECTS_SUBDIR};
 use super::jobs::spawn_stage_thread;
 use super::outages::is_outage;
 use super::step_channel::{ChannelPosition, Connection};
@@ -101,6 +101,8 @@ enum Subject {
     ResultTexts(String),
     /// The same, followed by the files and objects in the result.
     ResultData(String),
+    /// The step is writing a large object to the file with this name. There is no reply.
+    GrowingObject(String),
 }
 
 impl DataSocket {
@@ -286,6 +288,7 @@ fn serve(session: Session<'_>, subject: Subject) -> io::Result<()> {
         Subject::StoreText(name) => session.store_text(name),
         Subject::ResultTexts(signature) => session.send_result_texts(signature),
         Subject::ResultData(signature) => session.send_result_data(signature),
+        Subject::GrowingObject(name) => return session.follow_object(name),
     };
 
     let is_upload = workspaces.remote.is_some()
@@ -465,6 +468,18 @@ impl Session<'_> {
             reply(stream, &message, Some(&file)).map_err(Failure::Connection)?;
         }
         Ok(())
+    }
+
+    /// Hashes an object while it is written. If this fails, publishing hashes all of it.
+    fn follow_object(&self, name: &str) -> io::Result<()> {
+        let Attempt { scratch, start, .. } = &*self.attempt;
+        let file = untrusted_files::open(&scratch.join(OBJECTS_SUBDIR).join(name))?;
+        if !untrusted_files::is_inside(&file, scratch) {
+            return Ok(());
+        }
+        let store = self.workspaces.store().map_err(io::Error::other)?;
+        let is_running = || self.workspaces.attempts.get(start.fence).is_some();
+        store.follow(&file, &is_running)
     }
 
     fn retry<T>(&self, mut fetch: impl FnMut() -> Result<T, Error>) -> Result<T, Failure> {

@@ -22,7 +22,7 @@ use dagmar_worker_host::limits::FETCHING_THREADS_MAX;
 use dagmar_worker_host::log_context::trial_span;
 use dagmar_worker_host::run_as;
 use dagmar_worker_task::secret_grants::HostSecrets;
-use tracing::warn;
+use tracing::{Span, warn};
 
 use super::attempts::Attempt;
 use super::jobs::stage_thread;
@@ -140,20 +140,7 @@ impl Workspaces {
         attempt: &Attempt,
         references: &[&DataRef],
     ) -> Result<(), Error> {
-        let next = AtomicUsize::new(0);
-        let failure = OnceLock::new();
-        let span = trial_span(&attempt.start.name);
-        let provide_remaining = || {
-            let _span = span.enter();
-            while failure.get().is_none()
-                && let Some(reference) = references.get(next.fetch_add(1, Ordering::Relaxed))
-            {
-                if let Err(error) = self.provide_input(attempt, reference) {
-                    failure.get_or_init(|| error);
-                }
-            }
-        };
-
+        let _span = trial_span(&attempt.start.name).entered();
         // The calling thread takes part, so a single input needs no further thread.
         let has_room = |holders: &[_]| holders.len() < FETCHING_THREADS_MAX;
         let permits: Vec<_> = (1..references.len())
@@ -163,15 +150,9 @@ impl Workspaces {
                     .ok()
             })
             .collect();
-        thread::scope(|scope| {
-            for _ in &permits {
-                // If a thread cannot start, the others do its share.
-                let _ =
-                    stage_thread("fetch").spawn_scoped(scope, run_as::inherit(provide_remaining));
-            }
-            provide_remaining();
-        });
-        failure.into_inner().map_or(Ok(()), Err)
+        for_each_concurrently(references, permits.len(), &|reference| {
+            self.provide_input(attempt, reference).map(drop)
+        })
     }
 
     /// Downloads the files of several trees together. Unpacking would download one tree at a time.
@@ -247,6 +228,35 @@ impl Workspaces {
         disk.free.bytes = disk.free.bytes.saturating_sub(reserved);
         Ok(disk)
     }
+}
+
+/// Shares the items between this thread and `helpers` others, until one of them fails.
+pub(super) fn for_each_concurrently<T: Sync>(
+    items: &[T],
+    helpers: usize,
+    work: &(dyn Fn(&T) -> Result<(), Error> + Sync),
+) -> Result<(), Error> {
+    let next = AtomicUsize::new(0);
+    let failure = OnceLock::new();
+    let span = Span::current();
+    let do_remaining = || {
+        let _span = span.enter();
+        while failure.get().is_none()
+            && let Some(item) = items.get(next.fetch_add(1, Ordering::Relaxed))
+        {
+            if let Err(error) = work(item) {
+                failure.get_or_init(|| error);
+            }
+        }
+    };
+    thread::scope(|scope| {
+        for _ in 0..helpers {
+            // If a thread cannot start, the others do its share.
+            let _ = stage_thread("fetch").spawn_scoped(scope, run_as::inherit(do_remaining));
+        }
+        do_remaining();
+    });
+    failure.into_inner().map_or(Ok(()), Err)
 }
 
 #[cfg(test)]

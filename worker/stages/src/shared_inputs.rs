@@ -36,6 +36,7 @@ use serde_json::{Value as Json, json};
 use tracing::warn;
 use walkdir::WalkDir;
 
+use super::fetching::for_each_concurrently;
 use super::spare_inputs;
 use super::workspaces::Workspaces;
 
@@ -53,6 +54,9 @@ const WATCHED_FILES_MIN: u64 = 256;
 /// inotify misses writes through a hard link elsewhere, so a watched directory is still scanned.
 /// The pause between two scans is this many times as long as a scan takes.
 const SCAN_INTERVAL_FACTOR: u32 = 20;
+/// How many threads write the files of one input, and how many entries are worth a thread.
+const WRITING_THREADS_MAX: usize = 4;
+const THREAD_ENTRIES_MIN: usize = 256;
 const NAME_BYTES_MAX: usize = 255;
 /// The extension of the file beside an input that records its last check.
 pub(super) const VERIFIED_EXTENSION: &str = "verified";
@@ -521,7 +525,7 @@ impl Workspaces {
         };
 
         let tree = self.link_large_files(tree, &into)?;
-        Unpacker::new(self, Existing::ReplaceAll).unpack(&tree, &into)?;
+        self.write_concurrently(&tree, &into)?;
         for (path, content) in tree.files() {
             let path = into.join(path);
             let mode = if content.is_executable { 0o555 } else { 0o444 };
@@ -546,6 +550,19 @@ impl Workspaces {
             .write(&input.directory);
         }
         Ok(verified_at)
+    }
+
+    /// Creating many small files takes CPU time, so several threads each write a part of them.
+    fn write_concurrently(&self, tree: &Tree, into: &Path) -> Result<(), Error> {
+        let unpacker = || Unpacker::new(self, Existing::ReplaceAll);
+        let root = unpacker().prepare(tree, into)?;
+
+        let cpus = std::thread::available_parallelism().map_or(1, usize::from);
+        let share = tree.entries().len().div_ceil(cpus.min(WRITING_THREADS_MAX));
+        let parts = Vec::from_iter(tree.entries().chunks(share.max(THREAD_ENTRIES_MIN)));
+        for_each_concurrently(&parts, parts.len().saturating_sub(1), &|part| {
+            unpacker().write(part, &root)
+        })
     }
 
     /// The entries of an input, and the directory in `staging` to which their paths are relative.

@@ -57,6 +57,12 @@ impl<'a> Unpacker<'a> {
     }
 
     pub fn unpack(&self, tree: &Tree, into: &Path) -> Result<(), Error> {
+        let root = self.prepare(tree, into)?;
+        self.write(tree.entries(), &root)
+    }
+
+    /// Checks a tree, makes room for it, and fetches its blobs. Returns the canonical directory.
+    pub fn prepare(&self, tree: &Tree, into: &Path) -> Result<PathBuf, Error> {
         crate::files::create_dir_all(into)?;
         let root = into
             .canonicalize()
@@ -64,16 +70,21 @@ impl<'a> Unpacker<'a> {
         check_identities(tree)?;
         self.source
             .make_room(&root, self.footprint(tree, &root), &tree.blob_sizes())?;
-        let reader = ContentReader::new(self.source);
-        reader.prefetch(tree.files().map(|(_, content)| content))?;
+        ContentReader::new(self.source).prefetch(tree.files().map(|(_, content)| content))?;
+        Ok(root)
+    }
+
+    /// Writes entries of a [prepared](Self::prepare) tree. Several threads may each write a part,
+    /// if `root` has only entries of that tree.
+    pub fn write(&self, entries: &[Entry], root: &Path) -> Result<(), Error> {
         let mut job = Job {
             options: *self,
-            root,
-            reader,
+            root: root.to_owned(),
+            reader: ContentReader::new(self.source),
             last_dir: None,
             queued_downloads: Vec::new(),
         };
-        for entry in tree.entries() {
+        for entry in entries {
             job.write(entry)?;
         }
         job.flush_downloads()
@@ -144,7 +155,7 @@ fn check_identities(tree: &Tree) -> Result<(), Error> {
     Ok(())
 }
 
-/// The state of one call of [`Unpacker::unpack`].
+/// The state of one call of [`Unpacker::write`].
 ///
 /// In its methods, `path` is the path of an entry in the tree, which error messages show. A path
 /// whose links in the destination have been resolved is relative to `root`. A `location` is an

@@ -10,6 +10,7 @@ import os
 import sys
 import time
 from collections.abc import Callable
+from contextlib import closing, suppress
 from typing import Any, BinaryIO
 
 from dagmar.runtime import attempt, objects, tracing, values
@@ -281,6 +282,14 @@ def connect(connection: Any, address: Address, message: dict[str, Any]) -> None:
     except OSError as error:
         raise DisconnectedError(error.strerror) from None
     _send(connection, json.dumps({"token": address.token, **message}).encode() + b"\n")
+
+
+def announce_object(path: str) -> None:
+    """Lets the worker hash a file while it is written."""
+    import _socket
+
+    with closing(_socket.socket(_socket.AF_UNIX)) as connection, suppress(DisconnectedError):
+        connect(connection, Address(), {"growing_object": os.path.basename(path)})
 
 
 def _send(connection: Any, data: bytes) -> None:

@@ -45,6 +45,8 @@ _JSON_INTEGER_MAX = 1 << 63
 _ELEMENT_BYTES = 8
 #: A larger pickle gets a file in the catalog.
 _INLINE_BYTES_MAX = 1 << 10
+#: The worker hashes a larger result while it is written.
+_ANNOUNCED_BYTES = 16 << 20
 #: For how long a client keeps a pickle that no pipeline has used again. Uploads take far less.
 _CLIENT_PICKLE_SECONDS = 24 * 3600
 _INFINITY = float("inf")
@@ -258,7 +260,7 @@ class Encoder:
             uses_shared |= found is not None
             return found
 
-        spool: Any = _Spool(self._directory, inline_bytes)
+        spool: Any = _Spool(self._directory, inline_bytes, self._is_result)
         try:
             replace = stand_in if shared else None
             links = objects.write(name, value, spool, is_stable=is_stable, replace=replace)
@@ -433,9 +435,10 @@ def _is_unicode(text: str) -> bool:
 class _Spool:
     """Keeps a pickle in memory until it is too large to be inline."""
 
-    def __init__(self, directory: str, inline_bytes: int) -> None:
+    def __init__(self, directory: str, inline_bytes: int, is_result: bool) -> None:
         self._directory, self._inline_bytes, self._path = directory, inline_bytes, ""
         self._file: BinaryIO = BytesIO()
+        self._is_result = is_result
 
     def write(self, content: Any) -> int:
         size = self._file.tell() + memoryview(content).nbytes
@@ -444,6 +447,11 @@ class _Spool:
             self._path = os.path.join(self._directory, os.urandom(32).hex())
             start, self._file = self._file.getvalue(), open(self._path, "wb")  # noqa: SIM115
             self._file.write(start)
+        if self._is_result and size > _ANNOUNCED_BYTES >= self._file.tell():
+            from dagmar.runtime import data
+
+            if data.has_worker():
+                data.announce_object(self._path)
         return self._file.write(content)
 
     def __getattr__(self, name: str) -> Any:
