@@ -34,9 +34,9 @@ COMMON_CASES = [
 
 DAGMAR_CASES = [
     *COMMON_CASES,
-    *cases("edit", "awaits", "stream", "slow-calls"),
-    *cases("hello/reuse", "fan/reuse", "chain/reuse", "files-map/reuse"),
-    *cases("awaits/reuse", "stream/reuse", "long-stream/reuse"),
+    *cases("lightning", "edit", "awaits", "stream", "slow-calls", "long-stream"),
+    *cases("hello/no-reuse", "fan/no-reuse", "ml-map/no-reuse", "chain/no-reuse"),
+    *cases("files-map/no-reuse", "awaits/no-reuse", "stream/no-reuse", "fan/reuse"),
 ]
 
 ENGINES = {
@@ -156,6 +156,9 @@ ENGINES = {
     "floor": Engine(
         title="No engine",
         program="floor",
-        cases=[*COMMON_CASES, *cases("fan/fork", "files/cp", "files-many/cp", "slow-calls")],
+        cases=[
+            *COMMON_CASES,
+            *cases("lightning", "slow-calls", "fan/fork", "files/cp", "files-many/cp"),
+        ],
     ),
 }

@@ -20,8 +20,15 @@ def search_path(engine: Engine) -> str:
     return os.pathsep.join([str(venv / "bin"), str(venv / "conda/bin"), os.defpath])
 
 
-def install_packages(engine: Engine) -> None:
-    """Creates the engine's environment, unless it already has the pinned versions."""
+def install_packages(engine: Engine, workload_packages: list[str]) -> None:
+    """Installs the engine, and the packages of the workloads that it will run."""
+    create_environment(engine)
+    if workload_packages:
+        pip_install(PEERS_HOME / engine.program, *LIBRARIES, *workload_packages)
+
+
+def create_environment(engine: Engine) -> None:
+    """Does nothing if the environment already has the pinned versions."""
     venv = PEERS_HOME / engine.program
     stamp = venv / "installed.txt"
     wanted = "\n".join([sys.version, *LIBRARIES, *engine.pip_packages, *engine.conda_packages])

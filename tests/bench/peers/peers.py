@@ -18,21 +18,24 @@ from engines import ENGINES, LIBRARIES
 from install import PEERS_HOME, REPOSITORY, install_dagmar, install_packages
 from results import Results, Row, Status, medians
 from runner import Runner, Settings
-from workloads import REUSE, WORKLOADS, Case
+from workloads import NO_REUSE, WORKLOADS, Case
 
 SCRIPT = Path(__file__).resolve()
-PUBLISHED_RESULTS = SCRIPT.with_name("results.json")
+PUBLISHED_RESULTS = sorted(SCRIPT.parent.glob("results*.json"))
 DEFAULT_TIMEOUT_S = 400
 DEFAULT_ROUNDS = 3
 
+# The cases to measure, by the name of their engine.
+Selection = dict[str, list[Case]]
+
 
 def run(options: argparse.Namespace) -> int:
-    engines = [name for name in ENGINES if not options.only or name in options.only]
+    selection = select_cases(options)
     commit = options.commit or current_commit()
-    versions = install(engines, options.dagmar)
+    versions = install(selection, options.dagmar)
     description = machine.describe(PEERS_HOME)
     start = time.monotonic()
-    rows = measure(engines, options)
+    rows = measure(selection, options)
     results = Results(
         date=datetime.date.today().isoformat(),
         commit=commit,
@@ -53,20 +56,22 @@ def run(options: argparse.Namespace) -> int:
     return 1 if failures else 0
 
 
-def install(engines: list[str], dagmar: Path) -> dict[str, str]:
+def install(selection: Selection, dagmar: Path) -> dict[str, str]:
     """Installs the engines, and returns the versions of their packages."""
-    needs_dagmar = any(ENGINES[name].program == "dagmar" for name in engines)
+    needs_dagmar = any(ENGINES[name].program == "dagmar" for name in selection)
     if needs_dagmar and not dagmar.is_file():
         raise FileNotFoundError(f"{dagmar} not found; run `cargo build --release` or pass --dagmar")
     pins = []
-    for engine in (ENGINES[name] for name in engines):
-        install_packages(engine)
-        pins += [*engine.pip_packages, *engine.conda_packages]
+    for name, cases in selection.items():
+        engine = ENGINES[name]
+        workload_packages = [pin for case in cases for pin in WORKLOADS[case.workload].pip_packages]
+        install_packages(engine, workload_packages)
+        pins += [*engine.pip_packages, *engine.conda_packages, *workload_packages]
     versions = dict(pin.split("==") for pin in [*pins, *LIBRARIES])
     return {"dagmar": install_dagmar(dagmar), **versions} if needs_dagmar else versions
 
 
-def measure(engines: list[str], options: argparse.Namespace) -> list[Row]:
+def measure(selection: Selection, options: argparse.Namespace) -> list[Row]:
     machine.isolate()
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     cpu_clock = machine.cpu_clock()
@@ -75,20 +80,19 @@ def measure(engines: list[str], options: argparse.Namespace) -> list[Row]:
     rows = []
     for number in range(1, options.rounds + 1):
         print(f"round {number} of {options.rounds}", file=sys.stderr)
-        rows += measure_round(engines, options, cpu_clock)
+        rows += measure_round(selection, options, cpu_clock)
     return medians(rows)
 
 
 def measure_round(
-    engines: list[str], options: argparse.Namespace, cpu_clock: machine.CpuClock
+    selection: Selection, options: argparse.Namespace, cpu_clock: machine.CpuClock
 ) -> list[Row]:
     directory = Path(tempfile.mkdtemp(prefix="", dir=PEERS_HOME))
     directory.chmod(0o755)  # Dagmar's workers run steps as another user.
     settings = Settings(directory, options.scale, options.timeout, cpu_clock)
     rows = []
     try:
-        for name in engines:
-            cases = [case for case in ENGINES[name].cases if is_selected(case, options)]
+        for name, cases in selection.items():
             for row in Runner(name, settings).run(cases):
                 outcome = f"{row.wall_s:.2f} s" if row.status == Status.OK else row.status
                 print(f"{name} {row.workload} {row.variant}".strip(), outcome, file=sys.stderr)
@@ -102,8 +106,19 @@ def measure_round(
     return rows
 
 
+def select_cases(options: argparse.Namespace) -> Selection:
+    selection = {}
+    for name, engine in ENGINES.items():
+        cases = [case for case in engine.cases if is_selected(case, options)]
+        if cases and (not options.only or name in options.only):
+            selection[name] = cases
+    return selection
+
+
 def is_selected(case: Case, options: argparse.Namespace) -> bool:
-    if case.variant not in ("", REUSE) and not options.variants:
+    if case.variant not in ("", NO_REUSE) and not options.variants:
+        return False
+    if case.workload in options.skip:
         return False
     return not options.workloads or case.workload in options.workloads
 
@@ -118,6 +133,7 @@ def portable_command(options: argparse.Namespace) -> str:
     """Returns the command with the options that affect results, and without local paths."""
     words = [str(SCRIPT.relative_to(REPOSITORY)), "run", *options.workloads]
     words += [f"--only {name}" for name in options.only]
+    words += [f"--skip {name}" for name in options.skip]
     if options.variants:
         words.append("--variants")
     if options.rounds != DEFAULT_ROUNDS:
@@ -130,7 +146,7 @@ def portable_command(options: argparse.Namespace) -> str:
 
 
 def render(options: argparse.Namespace) -> int:
-    report.update_documents(Results.load(options.results))
+    report.update_documents([Results.load(path) for path in options.results])
     return 0
 
 
@@ -157,6 +173,14 @@ def parse_arguments() -> argparse.Namespace:
         help=f"measure only this engine (repeatable): {', '.join(ENGINES)}",
     )
     add(
+        "--skip",
+        action="append",
+        default=[],
+        type=workload_name,
+        metavar="WORKLOAD",
+        help="neither measure this workload nor install its packages (repeatable)",
+    )
+    add(
         "--dagmar",
         type=Path,
         default=REPOSITORY / "target/release/dagmar",
@@ -173,7 +197,7 @@ def parse_arguments() -> argparse.Namespace:
 
     command = commands.add_parser("report", help="update the docs and the chart of the README")
     command.set_defaults(handler=render)
-    command.add_argument("results", nargs="?", type=Path, default=PUBLISHED_RESULTS)
+    command.add_argument("results", nargs="*", type=Path, default=PUBLISHED_RESULTS)
     return parser.parse_args()
 
 

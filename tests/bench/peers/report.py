@@ -1,23 +1,32 @@
-"""Renders results for the terminal, the documentation and the README."""
+"""Renders results for the terminal, the documentation and the README.
+
+Times from different runs are not comparable, so each table, panel and ratio is from a single run.
+"""
 
 import itertools
 import re
 import textwrap
 from collections.abc import Iterator
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from pathlib import Path
 
 import chart
 from engines import ENGINES
 from install import REPOSITORY
 from results import Results, Row, Status, Time
-from workloads import REUSE, WORKLOADS
+from workloads import NO_REUSE, WORKLOADS
 
 LEGEND = (
-    "Seconds unless noted; lower is better. Dagmar's numbers are for its defaults, and those in"
-    " parentheses for `reuse=True`.\n`~` is extrapolated from a smaller size, and `n/a` is not"
+    "Seconds from the start of the program to its result, unless noted; lower is better. The time"
+    " without startup is in parentheses.\n`~` is extrapolated from a smaller size, and `n/a` is not"
     " implemented for that engine."
 )
+CAPTION = (
+    "Seconds from the start of the program to its result, with default options, on a log scale;"
+    " lower is better."
+)
+# The variants that get a column, if a run has measured them.
+VARIANT_TITLES = {"": "", NO_REUSE: ", `reuse=False`", "reuse": ", `reuse=True`"}
 CHART = "docs/assets/benchmarks.svg"
 TERMINAL_COLUMNS = ["startup", "wall", "CPU", "total wall", "total CPU", "full size"]
 DAGMAR = [name for name, engine in ENGINES.items() if engine.program == "dagmar"]
@@ -37,15 +46,25 @@ class Line:
     # The metric to show instead of the time.
     metric: str | None = None
     # Which of the row's times to show.
-    time: Time = Time.WALL
+    time: Time = Time.TOTAL_WALL
+
+
+@dataclass(frozen=True)
+class Column:
+    engine: str
+    variant: str
+
+    @property
+    def title(self) -> str:
+        return ENGINES[self.engine].title + VARIANT_TITLES[self.variant]
 
 
 PAGE_LINES = [
     Line("hello", "`hello`"),
     Line("fan", "`fan`"),
     Line("ml-map", "`ml-map`"),
-    Line("ml-map", "`ml-map`, with startup", time=Time.TOTAL_WALL),
     Line("ml-map", "`ml-map`, CPU time", time=Time.CPU),
+    Line("lightning", "`lightning`"),
     Line("chain", "`chain`"),
     Line("model", "`model`"),
     Line("frame", "`frame`"),
@@ -66,14 +85,17 @@ PAGE_LINES = [
 
 # The README's chart shows five of these, and Dagmar's worst result.
 CHART_LINES = [
-    Line("hello", "Three steps, with startup"),
-    Line("ml-map", "100 scikit-learn fits, with startup", time=Time.TOTAL_WALL),
+    Line("hello", "Three steps"),
+    Line("ml-map", "100 scikit-learn fits"),
     Line("model", "200 items that need a model"),
     Line("fan", "A map over 2,000 tiny functions"),
     Line("frame", "A 400 MB array to four steps"),
     Line("files-map", "A map over 400 files"),
     Line("chain", "200 tiny functions in sequence"),
     Line("awaits", "200 awaited tiny functions"),
+    Line("stream", "1,000 items through three functions"),
+    Line("files", "400 files to the next step"),
+    Line("files-many", "20,000 files to the next step"),
 ]
 
 
@@ -87,33 +109,66 @@ class Comparison:
     ratio: float
 
 
-def update_documents(results: Results) -> None:
+def update_documents(runs: list[Results]) -> None:
+    runs = sorted(runs, key=lambda results: results.date, reverse=True)
+    for results in runs:
+        check(results)
+
     page = REPOSITORY / "docs/concepts/benchmarks.md"
-    replace_block(page, "benchmark table", markdown_table(results))
-    replace_block(page, "benchmark setup", setup_list(results))
+    replace_block(page, "benchmark table", "\n\n".join([LEGEND, *map(markdown_table, runs)]))
+    replace_block(page, "benchmark setup", "\n\n".join(map(setup_list, runs)))
+    update_chart(runs)
 
-    worst = max(comparisons(results), key=lambda comparison: comparison.ratio)
+
+def check(results: Results) -> None:
+    for row in results.rows:
+        if row.engine in DAGMAR and not row.variant and row.status != Status.OK:
+            raise ReportError(f"{row.workload} {row.status} on {row.engine}; fix it and run again")
+        if row.size < row.full_size and not results.find(row.engine, "hello"):
+            raise ReportError(
+                f"cannot extrapolate {row.workload} on {row.engine}; measure hello in the same run"
+            )
+
+
+def update_chart(runs: list[Results]) -> None:
+    """Draws a selection of the workloads, which ends with Dagmar's worst."""
+    # For each workload, the newest run that compares Dagmar with a peer.
+    sources: dict[str, Results] = {}
+    current = []
+    for results in runs:
+        for comparison in comparisons(results):
+            if sources.setdefault(comparison.line.workload, results) is results:
+                current.append(comparison)
+    if not current:
+        raise ReportError("the chart needs a workload that Dagmar and a peer ran in the same run")
+    worst = max(current, key=lambda comparison: comparison.ratio)
+    ratio, peer = format_number(worst.ratio), ENGINES[worst.peer].title
+
+    lines = {line.workload: line for line in CHART_LINES if line.workload in sources}
+    worst_line = lines.pop(worst.line.workload, worst.line)
+    subtitles = dict.fromkeys(list(lines.values())[:5], "")
+    subtitles[worst_line] = f"Dagmar's worst result: {ratio} times {peer}"
+    panels = [
+        chart.Panel(line.label, subtitle, chart_dots(sources[line.workload], line))
+        for line, subtitle in subtitles.items()
+    ]
     description = (
-        "Seconds for six workloads on each engine. In its worst one, Dagmar takes"
-        f" {format_number(worst.ratio)} times as long as {ENGINES[worst.peer].title}."
+        f"Seconds from start to result for {len(panels)} workloads. In its worst one, Dagmar takes"
+        f" {ratio} times as long as {peer}."
     )
-    (REPOSITORY / CHART).write_text(chart.draw(description, chart_panels(results, worst)))
-    caption = "Seconds with default options, on a log scale; lower is better. `~` is extrapolated."
-    figure = f"![{description}]({CHART})\n\n{caption}\n{provenance(results)}"
+    (REPOSITORY / CHART).write_text(chart.draw(description, panels))
+
+    caption = [CAPTION]
+    if any(dot.label.startswith("~") for panel in panels for dot in panel.dots):
+        caption.append("`~` is extrapolated.")
+    for results in runs:
+        shown = [f"`{line.workload}`" for line in subtitles if sources[line.workload] is results]
+        if len(shown) == len(panels):
+            caption.append(f"Each number is {provenance(results)}.")
+        elif shown:
+            caption.append(f"For {', '.join(shown)}, each number is {provenance(results)}.")
+    figure = "\n".join([f"![{description}]({CHART})", "", *caption])
     replace_block(REPOSITORY / "README.md", "benchmark chart", figure)
-
-
-def chart_panels(results: Results, worst: Comparison) -> list[chart.Panel]:
-    """A selection of the workloads, which ends with Dagmar's worst."""
-    same = (it for it in CHART_LINES if replace(it, label=worst.line.label) == worst.line)
-    worst_line = next(same, worst.line)
-    others = [line for line in CHART_LINES if line != worst_line]
-
-    panels = [chart.Panel(line.label, "", chart_dots(results, line)) for line in others[:5]]
-    subtitle = (
-        f"Dagmar's worst result: {format_number(worst.ratio)} times {ENGINES[worst.peer].title}"
-    )
-    return [*panels, chart.Panel(worst_line.label, subtitle, chart_dots(results, worst_line))]
 
 
 def chart_dots(results: Results, line: Line) -> list[chart.Dot]:
@@ -141,8 +196,6 @@ def comparisons(results: Results) -> Iterator[Comparison]:
         theirs = results.find(peer, line.workload)
         if ours is None or theirs is None or theirs.status != Status.OK:
             continue
-        if ours.status != Status.OK:
-            raise ReportError(f"{line.workload} {ours.status} on {dagmar}; fix it and run again")
 
         if line.metric:
             ratio = ours.metrics[line.metric] / theirs.metrics[line.metric]
@@ -154,8 +207,8 @@ def comparisons(results: Results) -> Iterator[Comparison]:
 def provenance(results: Results) -> str:
     method = "a single run" if results.rounds == 1 else f"the median of {results.rounds} runs"
     return (
-        f"Each number is {method} on {results.machine['cpus']} CPUs,"
-        f" with Dagmar {results.versions['dagmar']} at commit `{results.commit}` ({results.date})."
+        f"{method} on {results.machine['cpus']} CPUs,"
+        f" with Dagmar {results.versions['dagmar']} at commit `{results.commit}` ({results.date})"
     )
 
 
@@ -169,28 +222,32 @@ def replace_block(path: Path, name: str, content: str) -> None:
 
 
 def markdown_table(results: Results) -> str:
+    """Has the engines and the workloads that the run has measured."""
+    measured = {Column(row.engine, row.variant) for row in results.rows}
+    columns = [
+        column
+        for column in itertools.starmap(Column, itertools.product(ENGINES, VARIANT_TITLES))
+        if column in measured
+    ]
     rows = [
-        ["", *(engine.title for engine in ENGINES.values())],
-        ["---", *("--:" for _ in ENGINES)],
+        ["", *(column.title for column in columns)],
+        ["---", *("--:" for _ in columns)],
     ]
     for line in PAGE_LINES:
-        rows.append([line.label, *(cell(results, line, engine) for engine in ENGINES)])
-    return "\n".join([*(f"| {' | '.join(row)} |" for row in rows), "", LEGEND, provenance(results)])
+        if any(row.workload == line.workload for row in results.rows):
+            rows.append([line.label, *(cell(results, line, column) for column in columns)])
+    introduction = f"Each number in this table is {provenance(results)}."
+    return "\n".join([introduction, "", *(f"| {' | '.join(row)} |" for row in rows)])
 
 
-def cell(results: Results, line: Line, engine: str) -> str:
-    default = results.find(engine, line.workload)
-    reused = results.find(engine, line.workload, REUSE)
-    if reused:
-        first = format_row(results, line, default) if default else "not measured"
-        return f"{first} ({format_row(results, line, reused)})"
-    if default:
-        return format_row(results, line, default)
-
+def cell(results: Results, line: Line, column: Column) -> str:
+    if row := results.find(column.engine, line.workload, column.variant):
+        return format_row(results, line, row)
+    if column.variant:
+        return ""
     workload = line.workload.partition(":")[0]
-    if any(case.workload == workload for case in ENGINES[engine].cases):
-        raise ReportError(f"the results lack {workload} on {engine}; use those of a full run")
-    return "n/a"
+    is_implemented = any(case.workload == workload for case in ENGINES[column.engine].cases)
+    return "not measured" if is_implemented else "n/a"
 
 
 def format_row(results: Results, line: Line, row: Row) -> str:
@@ -198,7 +255,10 @@ def format_row(results: Results, line: Line, row: Row) -> str:
         return row.status
     if line.metric:
         return format_number(row.metrics[line.metric]) if line.metric in row.metrics else "n/a"
-    return format_time(results, row, line.time)
+    time = format_time(results, row, line.time)
+    if line.time == Time.CPU or WORKLOADS[row.workload.partition(":")[0]].cold:
+        return time
+    return f"{time} ({format_time(results, row, Time.WALL)})"
 
 
 def format_time(results: Results, row: Row, time: Time = Time.WALL) -> str:
@@ -216,7 +276,6 @@ def setup_list(results: Results) -> str:
     cpu = re.sub(r"\((R|TM)\)", "", machine["cpu"])
     versions = ", ".join(f"{name} {version}" for name, version in results.versions.items())
     items = [
-        f"**Date:** {results.date}, at commit `{results.commit}`.",
         f"**Machine:** {machine['cpus']} CPUs ({cpu}), {machine['memory_gib']} GiB of memory,"
         f" {machine['file_system']}, Linux {machine['linux']}, Python {machine['python']}.",
         f"**Load average at the start:** {machine['load_before']}.",
@@ -224,7 +283,8 @@ def setup_list(results: Results) -> str:
         f"**Versions:** {versions}.",
         f"**Command:** `{results.command}`, which took {results.duration_s} s.",
     ]
-    return "\n".join(f"- {item}" for item in items)
+    heading = f"On {results.date}, at commit `{results.commit}`:"
+    return "\n".join([heading, "", *(f"- {item}" for item in items)])
 
 
 def terminal_table(results: Results) -> str:

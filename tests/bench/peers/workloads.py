@@ -6,8 +6,8 @@ from dataclasses import dataclass
 # The last step of `edit` returns a constant, which the runner changes in the source.
 ORIGINAL_CONSTANT = 1000
 EDITED_CONSTANT = 11_000
-# The variant with Dagmar's `reuse=True`, which is published beside the default.
-REUSE = "reuse"
+# The variant with Dagmar's `reuse=False`, which is always measured beside the default.
+NO_REUSE = "no-reuse"
 
 
 @dataclass(frozen=True)
@@ -18,6 +18,8 @@ class Workload:
     cold: bool = False
     # Multiplies the time limit of a measurement.
     timeout_factor: int = 1
+    # Large packages, which are installed only if the workload is measured.
+    pip_packages: tuple[str, ...] = ()
 
 
 def sum_below(n: int) -> int:
@@ -28,6 +30,9 @@ WORKLOADS = {
     "hello": Workload(3, lambda n: n, cold=True),
     "fan": Workload(2000, lambda n: sum_below(n + 1)),
     "ml-map": Workload(100, lambda n: sum_below(n + 1)),
+    "lightning": Workload(
+        1000, lambda n: n, cold=True, pip_packages=("lightning==2.6.6", "torch==2.16.0")
+    ),
     "chain": Workload(200, lambda n: n),
     "model": Workload(200, lambda n: 2 * sum_below(n)),
     "frame": Workload(400, lambda n: 4 * sum_below(n * 125_000)),

@@ -16,27 +16,36 @@ INSTALLED = {"PYTHONPATH": os.path.expanduser("~/installed")}
 # The cases whose module is not named after them.
 MODULES = {
     "hello": "chain",
+    "lightning": "training",
     "files-many": "files",
     "files/shared": "shared_files",
     "files-many/shared": "shared_files",
     "runs/sdk": "runs",
 }
+# The variants that only set `reuse` on the workload's pipeline.
+REUSE = {"reuse": True, "no-reuse": False}
 
 
 def load_pipeline():
-    name = harness.CASE.removesuffix("/reuse")
+    workload, _, variant = harness.CASE.partition("/")
+    name = workload if variant in REUSE else harness.CASE
     module = importlib.import_module(MODULES.get(name, name.replace("-", "_")))
-    return module.flow.options(reuse=True) if harness.CASE.endswith("/reuse") else module.flow
+    return module.flow.options(reuse=REUSE[variant]) if variant in REUSE else module.flow
 
 
-@case("hello", "hello/reuse", "chain", "chain/reuse")
+@case("hello", "hello/no-reuse", "chain", "chain/no-reuse")
 def chain(n):
     return flow.run().result
 
 
-@case("fan", "fan/reuse", "ml-map")
+@case("fan", "fan/reuse", "fan/no-reuse", "ml-map", "ml-map/no-reuse")
 def fan(n):
     return flow.run(xs=list(range(n))).result
+
+
+@case("lightning")
+def lightning(n):
+    return flow.run(n=n).result
 
 
 @case("model")
@@ -49,7 +58,8 @@ def frame(n):
     return sum(flow.run(n=n).result)
 
 
-@case("files", "files/shared", "files-many", "files-many/shared", "files-map", "files-map/reuse")
+@case("files", "files/shared", "files-many", "files-many/shared")
+@case("files-map", "files-map/no-reuse")
 def files(n):
     return flow.run(n=n).result
 
@@ -59,12 +69,12 @@ def edit(n):
     return harness.edit_result(*flow.run().result)
 
 
-@case("awaits", "awaits/reuse")
+@case("awaits", "awaits/no-reuse")
 def awaits(n):
     return flow.run(n=n).result
 
 
-@case("stream", "stream/reuse")
+@case("stream", "stream/no-reuse")
 def stream(n):
     return harness.stream_result(flow.run(n=n).result)
 
@@ -74,7 +84,7 @@ def slow_calls(n):
     return harness.slow_calls_result(flow.run(xs=list(range(n))).result)
 
 
-@case("long-stream/reuse")
+@case("long-stream")
 def long_stream(n):
     return harness.measure_memory(lambda: flow.run(n=n).result)
 

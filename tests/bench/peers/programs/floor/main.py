@@ -43,6 +43,15 @@ def ml_map(n):
     return sum(pool.map(ml_work.fit, range(n), chunksize=1))
 
 
+@case("lightning")
+def lightning(n):
+    """A plain script, in this process."""
+    import lightning_work as steps
+
+    x = steps.standardize(steps.make_features(n))
+    return steps.count_correct(steps.predict(steps.train(x), x), x)
+
+
 @case("model")
 def model(n):
     return harness.model_result(pool.map(work.predict, range(n), chunksize=1))
