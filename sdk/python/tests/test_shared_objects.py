@@ -6,7 +6,8 @@ import importlib
 import json
 import sys
 from collections.abc import Iterator
-from typing import Any
+from datetime import date
+from typing import Any, Literal
 
 import pandas
 import pytest
@@ -36,11 +37,14 @@ EXPECTED = {
         "parts": [1, 1],
         "zip": [1, 1],
         "grid": [1, 1],
+        "columns": [1, 1],
         "constants": [1, 1],
+        "constant columns": [1, 1],
         "fields": [True, False],
         "awaited": [1, 1, 1, 1],
     },
 }
+GIVEN = [1, 1, [1, 1], [1, 1], [1, 1], [1, 1]]
 
 
 @pytest.fixture
@@ -71,6 +75,40 @@ def test_a_retry_connects_the_parts_that_it_keeps(project: Project, program: Any
     project.write("shared_objects.py", source)
     project.dagmar("retry", "r")
     assert program.dg.Run("r").result == EXPECTED
+
+
+def run_given(program: Any, **options: Any) -> Any:
+    model, optimizers = program.build_several()
+    return program.given.run(model, optimizers, optimizers[0], tuple(optimizers), **options)
+
+
+@pytest.mark.parametrize("where", ["local", "inline", "cluster"])
+def test_the_arguments_of_a_run(program: Any, where: str, request: pytest.FixtureRequest) -> None:
+    options = {"on": request.getfixturevalue(where)} if where == "cluster" else {where: True}
+    assert run_given(program, **options).result == GIVEN
+    assert program.with_defaults.run(**options).result == 1
+    assert program.without_waiting.run(*program.build(), **options).result == [1, 1]
+
+
+def test_a_retry_connects_the_arguments_of_its_run(project: Project, program: Any) -> None:
+    source = project.read("shared_objects.py")
+    project.write("shared_objects.py", source.replace("weights[0] += 1", "weights[0] += typo"))
+    with pytest.raises(dg.RunFailed):
+        run_given(program, run_id="given")
+    with pytest.raises(dg.RunFailed):
+        program.with_defaults.run(optimizer=program.Optimizer(program.MODEL), run_id="default")
+
+    project.write("shared_objects.py", source)
+    for run, expected in {"given": GIVEN, "default": 1}.items():
+        project.dagmar("retry", run)
+        assert dg.Run(run).result == expected
+
+
+def test_scalar_parameters_connect_nothing(program: Any) -> None:
+    def flow(data, a: int, b: Literal["x"], c: date, d: list[float], e: dg.File, f=0.1):  # type: ignore[no-untyped-def]
+        return program.same(data, a, b, c, d, e, f)
+
+    assert "_results" not in json.dumps(dg.pipeline(flow).define({}).document)
 
 
 def test_a_part_has_only_its_own_and_the_shared_objects(project: Project, program: Any) -> None:

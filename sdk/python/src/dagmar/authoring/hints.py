@@ -291,3 +291,7 @@ def with_data_paths(value: Any, expected: Any) -> Any:
     if type(value) in (list, tuple) and class_of(item(options[0])) in (File, Dir):
         return type(value)(with_data_paths(part, item(options[0])) for part in value)
     return value
+
+
+def is_immutable(hint: Any) -> bool:
+    return get_origin(hint) is Literal or class_of(hint) in (NONE, bool, int, float, str, File, Dir)

@@ -35,7 +35,7 @@ from dagmar.authoring.references import (
 from dagmar.authoring.signatures import checked, signature_of
 from dagmar.authoring.tasks import Arguments, Decorated, TaskFunction
 from dagmar.errors import PipelineError
-from dagmar.files import Dir, File
+from dagmar.files import Dir
 from dagmar.runtime import attempt
 from dagmar.runtime.objects import shared_by
 from dagmar.runtime.values import OPERATIONS, Link
@@ -238,7 +238,7 @@ def _add_map(builder: Builder, call: _Call, items: Any) -> Reference:
     is_grid = isinstance(items, Combinations) and items.is_grid
     if isinstance(items, Combinations) and not is_grid:
         columns = {"item": _zipped(columns)}
-    if stream is None and not all(map(_is_immutable, item_hints.values())):
+    if stream is None and not all(map(hints.is_immutable, item_hints.values())):
         columns = sources.connect(columns)
     stored = {name: sources.store(column, inline=is_grid) for name, column in columns.items()}
     step = builder.add_step(call.name, {"type": "map", **options, **sources.keys()})
@@ -379,17 +379,18 @@ def _can_declare_list(items: Reference) -> bool:
     step, node = step_of(items), node_of(items)
     # Items that are stored one by one would lose their connection to the other parts of a result.
     is_part = isinstance(node, Variable) and node.whole is not None
-    if is_part and not _is_immutable(hints.item(items._hint)):
+    if is_part and not hints.is_immutable(hints.item(items._hint)):
         return False
     return hints.class_of(items._hint) is list and step is not None and not step.is_sent
 
 
-def _is_immutable(hint: Any) -> bool:
-    return hints.class_of(hint) in (type(None), bool, int, float, str, File, Dir)
+def _is_connected_list(node: object) -> bool:
+    """Whether it is a parameter of the run whose items were stored together with the others."""
+    return isinstance(node, Variable) and node.is_list and not node.step and node.whole is not None
 
 
 def _may_share(items: object, argument: object) -> bool:
-    if _is_immutable(hint_of(argument)):
+    if hints.is_immutable(hint_of(argument)):
         return False
     if _results_in(items) & _results_in(argument):
         return True
@@ -397,10 +398,10 @@ def _may_share(items: object, argument: object) -> bool:
 
 
 def _results_in(value: object) -> set[Variable]:
-    """The results from which a value is taken, except those that are stored item by item."""
+    """The results from which a value is taken, except outputs that are stored item by item."""
     node = node_of(value)
     if isinstance(node, Variable):
-        return set() if node.is_list else {node.whole or node}
+        return set() if node.is_list and not _is_connected_list(node) else {node.whole or node}
     parts = node.operands if isinstance(node, Expression) else value
     parts = list(parts.values()) if isinstance(parts, dict) else parts
     return set().union(*map(_results_in, parts)) if isinstance(parts, (list, tuple)) else set()
@@ -418,13 +419,19 @@ class _Sources:
         return {} if self._pattern in (None, _ALL_FILES) else {"glob": str(self._pattern)}
 
     def connect(self, columns: dict[str, Any]) -> dict[str, Any]:
-        """Stores the items together with the fixed arguments that may share objects with them.
+        """Stores together the columns and the fixed arguments that may share objects.
 
         Replaces those arguments, and returns the new columns.
         """
         call = self._call
+        nodes: list[Any] = [node_of(column) for column in columns.values()]
+        if all(map(_is_connected_list, nodes)):
+            call.common_result = nodes[0].whole
+            return columns
+
         names = [name for name, value in call.fixed.items() if _may_share(columns, value)]
-        if not names:
+        pairs = itertools.combinations(columns.values(), 2)
+        if not names and not any(_may_share(first, second) for first, second in pairs):
             return columns
 
         parts = [it if isinstance(it, list) else computed("items", it) for it in columns.values()]

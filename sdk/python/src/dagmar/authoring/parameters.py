@@ -60,23 +60,27 @@ def declare(
     declarations = {}
     # The engine declares and validates these, and knows more spellings, such as `2026-12`.
     encoded = {name: values.to_text(arguments[name]) for name in of_partition if name in arguments}
-    for parameter in declared:
-        name, known = parameter.name, {}
-        if name in of_partition:
-            _check_partition_argument(pipeline.name, parameter, of_partition[name])
-            continue
-        if parameter.default is not parameter.empty:
-            known["default"] = hints.with_data_paths(parameter.default, parameter.annotation)
-        if name in given:
-            known["argument"] = given[name]
-        constants = len(builder.constants)
-        keys, known = _encode_with_results(builder.encoder(), parameter, known)
-        if len(builder.constants) > constants:
-            raise PipelineError(f"`dg.ref` must be the whole value of `{name}`, not a part of it")
-        if name in given:
-            encoded[name] = known.pop("argument")
-        description = {"description": descriptions[name]} if name in descriptions else {}
-        declarations[name] = {**keys, **known, **description}
+    encoder = builder.encoder()
+    parts = [given.get(it.name, it.default) for it in declared if _can_share(it)]
+    with encoder.sharing(parts, "arguments"):
+        for parameter in declared:
+            name, known = parameter.name, {}
+            if name in of_partition:
+                _check_partition_argument(pipeline.name, parameter, of_partition[name])
+                continue
+            if parameter.default is not parameter.empty:
+                known["default"] = hints.with_data_paths(parameter.default, parameter.annotation)
+            if name in given:
+                known["argument"] = given[name]
+            keys, known = _encode_with_results(encoder, parameter, known)
+            if builder.constants:
+                raise PipelineError(
+                    f"`dg.ref` must be the whole value of `{name}`, not a part of it"
+                )
+            if name in given:
+                encoded[name] = known.pop("argument")
+            description = {"description": descriptions[name]} if name in descriptions else {}
+            declarations[name] = {**keys, **known, **description}
     return declarations, encoded
 
 
@@ -84,12 +88,15 @@ def references(builder: Builder, pipeline: PipelineFunction[..., Any]) -> dict[s
     """What the body of the top-level pipeline is called with."""
     declared, of_partition = pipeline.signature.parameters, partition_types(pipeline)
     builder.variables.taken.update(declared, of_partition)
+    whole = Variable("arguments", builder.root)
     found = {}
     for name, parameter in declared.items():
         hint = parameter.annotation
         if hint is Any:
             hint = of_partition.get(name, Any)
         variable = Variable(name, builder.root, is_list=hints.class_of(hint) is list)
+        if _can_share(parameter) and name not in of_partition:
+            variable.whole = whole
         if isinstance(parameter.default, RunResult):
             # The other run may have stored a list as one pickle, over which no map can iterate.
             variable.is_list = False
@@ -106,6 +113,18 @@ def references(builder: Builder, pipeline: PipelineFunction[..., Any]) -> dict[s
         else:
             found[name] = computed(cls.__name__, text, hint=hint)
     return found
+
+
+def _can_share(parameter: Parameter) -> bool:
+    """Whether its value may have objects in common with that of another parameter.
+
+    The signature decides, because a retry must build the same steps without the arguments.
+    """
+    hint = parameter.annotation
+    if hint is Any:
+        return type(parameter.default) not in (bool, int, float, str)
+    options = hints.alternatives(hints.item(hint) if hints.class_of(hint) is list else hint)
+    return not all(hints.is_immutable(it) or _parsed_class(it) for it in options)
 
 
 def unparsed(value: object) -> object:

@@ -60,6 +60,7 @@ class Variable:
     #: Whether its step returns it only if another step or the result uses it.
     is_on_demand: bool = False
     #: If it is part of a tuple that a function returns, the output that the parts have replaced.
+    #: The parameters of a run that can share objects have one too.
     whole: Variable | None = None
 
     def declare_list(self) -> None:
