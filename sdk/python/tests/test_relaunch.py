@@ -102,3 +102,66 @@ def test_it_is_refused_where_a_call_has_no_process_of_its_own(
     )
     project.python("flow.py")
     assert "this step cannot start `sys.argv[0]` again" in dg.Run("r").result
+
+
+#: The second process continues only when the function of the first has ended.
+TWO_RANKS = """
+import os, pathlib, signal, subprocess, sys
+import dagmar as dg
+
+def write_late(directory):
+    waiter = ["->", "FLOCK", "ADVISORY", "WRITE", str(os.getppid())]
+    locks = pathlib.Path("/proc/locks")
+    while not any(line.split()[1:6] == waiter for line in locks.read_text().splitlines()):
+        os.sched_yield()
+    (directory / "late").write_text("text")
+
+@dg.task
+def predict():
+    directory = pathlib.Path("predictions")
+    directory.mkdir(exist_ok=True)
+    if "LOCAL_RANK" in os.environ:
+        print(flush=True)
+        sys.stdin.read()
+        SECOND
+        return
+
+    reader, writer = os.pipe()
+    command, variables = [sys.executable, sys.argv[0]], {**os.environ, "LOCAL_RANK": "1"}
+    subprocess.Popen(command, env=variables, stdin=reader, stdout=subprocess.PIPE).stdout.readline()
+    with open(writer, "w"):
+        FIRST
+"""
+RETURN, YIELD = "return dg.Dir(directory)", "yield dg.Dir(directory)"
+#: Writes a file when the first process has begun to wait.
+WRITE = "write_late(directory)"
+FAILED = "(local rank 1), which it started as `sys.argv[0]`"
+
+
+def run_two_ranks(project: Project, first: str, second: str, expect: int) -> None:
+    project.write("flow.py", TWO_RANKS.replace("FIRST", first).replace("SECOND", second))
+    project.dagmar("run", "flow.py:predict", "--run-id", "r", expect=expect)
+
+
+@pytest.mark.parametrize("second", [WRITE, f"{WRITE}; sys.exit(0)"])
+def test_the_result_has_the_files_of_all_processes(project: Project, second: str) -> None:
+    run_two_ranks(project, RETURN, second, expect=0)
+    assert [file.name for file in dg.Run("r").result.iterdir()] == ["late"]
+
+
+@pytest.mark.parametrize(
+    ("first", "second", "messages"),
+    [
+        (RETURN, "1 / 0", ["ZeroDivisionError", FAILED]),
+        (RETURN, "os.kill(os.getpid(), signal.SIGKILL)", [FAILED]),
+        (YIELD, "1 / 0", ["ZeroDivisionError", FAILED]),
+        (YIELD, WRITE, ["has grown after"]),
+        ("1 / 0", "signal.pause()", ["ZeroDivisionError"]),
+    ],
+)
+def test_a_step_with_half_of_its_work_fails(
+    project: Project, first: str, second: str, messages: list[str]
+) -> None:
+    run_two_ranks(project, first, second, expect=1)
+    log = project.logs("predict")
+    assert [message for message in messages if message not in log] == []

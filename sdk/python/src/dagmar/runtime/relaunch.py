@@ -10,6 +10,7 @@ import os
 import sys
 from io import FileIO
 
+from dagmar.errors import StepError
 from dagmar.runtime import attempt, parameters
 from dagmar.runtime.parameters import ENVIRONMENT
 
@@ -24,7 +25,8 @@ _OF_FIRST_PROCESS = (
     b"DAGMAR_ADDED_WORK",
     b"DAGMAR_ENVIRONMENT_REPORT",
 )
-#: Each further process holds a shared lock on this file until its function has returned.
+#: Each further process holds a shared lock on this file until its function has ended. It adds a
+#: line with its name when it starts, and the same line again if it succeeds.
 _LOCK_FILE = "relaunched"
 
 
@@ -47,6 +49,20 @@ def wait_for_others() -> None:
             fcntl.flock(lock, fcntl.LOCK_EX)
 
 
+def check_others() -> None:
+    """Waits for the others, since the result may have their files. Raises if one has failed."""
+    if attempt.is_relaunched or not has_happened():
+        return
+    wait_for_others()
+    with FileIO(attempt.private_directory(_LOCK_FILE)) as lock:
+        names = lock.read().decode().splitlines()
+    if failed := [name for name in names if names.count(name) == 1]:
+        raise StepError(
+            f"the function has returned, but it failed or was killed in {' and '.join(failed)},"
+            " which it started as `sys.argv[0]`; look for that error earlier in the step's log"
+        )
+
+
 def main() -> None:
     import fcntl
 
@@ -67,15 +83,23 @@ def main() -> None:
     parameters.set_variable(b"DAGMAR_IGNORE_RESULT", b"1")
     attempt.is_relaunched = True
 
+    rank = os.environ.get("LOCAL_RANK")
+    line = f"process {os.getpid()}{f' (local rank {rank})' if rank else ''}\n".encode()
     os.makedirs(attempt.private_directory(""), exist_ok=True)
     with FileIO(attempt.private_directory(_LOCK_FILE), "a+") as lock:
         fcntl.flock(lock, fcntl.LOCK_SH)
+        lock.write(line)
         try:
             # The launcher may have added arguments, such as those for Hydra.
             added = sys.argv[1:]
             runner.set_up_process(aliases)
             sys.argv += added
             runner.run_step("function", target, words)
+            lock.write(line)
+        except SystemExit as exit_:
+            if not exit_.code:
+                lock.write(line)
+            raise
         finally:
             # Closing would not do: the workers of a data loader have inherited the file.
             fcntl.flock(lock, fcntl.LOCK_UN)

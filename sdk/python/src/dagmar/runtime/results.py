@@ -9,7 +9,7 @@ from itertools import islice
 from typing import Any
 
 from dagmar.errors import StepError
-from dagmar.runtime import attempt, coercion, data, metrics, outputs, values
+from dagmar.runtime import attempt, coercion, data, metrics, outputs, relaunch, values
 from dagmar.runtime.parameters import ENVIRONMENT
 
 #: The name and the kind of each output. Kinds are as in a pipeline file, `list` or `PATH_KINDS`.
@@ -28,6 +28,7 @@ def is_ignored() -> bool:
 
 
 def of_function(function: Any, value: Any, returns: Returns, target: str) -> list[str]:
+    relaunch.check_others()
     if is_ignored():
         return []
     if not returns:

@@ -14,6 +14,7 @@ from typing import Any
 from dagmar.authoring import locations
 from dagmar.errors import StepError
 from dagmar.runtime import attempt, coercion, data, objects, outputs, results, staging, step_values
+from dagmar.runtime.relaunch import check_others
 from dagmar.runtime.values import PATH_KEY, Link
 
 SEPARATOR = ", "
@@ -103,6 +104,8 @@ class Collector:
             self._sizes[path] = None if path in self._sizes else _size_of(path)
 
     def _finish(self) -> list[str]:
+        # Not at each `yield`, where the others may be waiting for this process.
+        check_others()
         for path, size in self._sizes.items():
             if size is not None and _size_of(path) > size:
                 raise StepError(
