@@ -290,3 +290,40 @@ def test_without_an_edit_the_import_system_is_as_usual(project: Project) -> None
     project.dagmar("run", "flow.py", "--run-id", "r")
     by_hand = project.python("-c", "import json, probe; print(json.dumps(probe.describe()))")
     assert result()[0] == json.loads(by_hand.stdout)
+
+
+SEVERAL_RUNS = f"""
+import importlib, pathlib, sys
+import dagmar as dg
+from lib.pkg import model
+
+@dg.task
+def fit():
+    return model.rate()
+
+@dg.pipeline
+def flow():
+    return fit()
+
+def main():
+    for source, reloads in [({OLD!r}, False), ({NEW!r}, False), ({NEW!r}, False), ({OLD!r}, True)]:
+        pathlib.Path({MODEL!r}).write_text(source)
+        if reloads:
+            importlib.reload(model)
+        print("rate", flow.run().result, file=sys.stderr)
+
+if __name__ == "__main__":
+    main()
+"""
+
+
+@pytest.mark.parametrize("args", [["flow.py"], ["-c", "import flow; flow.main()"]])
+def test_a_script_warns_once_about_an_edit_between_runs(project: Project, args: list[str]) -> None:
+    project.write("flow.py", SEVERAL_RUNS)
+    output = project.python(*args).stderr
+
+    expected = ["rate 0.1", "rate 0.9", "rate 0.9", "rate 0.1"]
+    if args == ["flow.py"]:
+        warning = "this run uses the edit, but the program's earlier runs did not"
+        expected.insert(1, f"warning: {MODEL} changed while this program was running; {warning}")
+    assert [it for it in output.splitlines() if it.startswith(("rate", "warning"))] == expected

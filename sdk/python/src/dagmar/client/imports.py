@@ -10,12 +10,18 @@ from __future__ import annotations
 import json
 import os
 import sys
+from contextlib import suppress
+from inspect import getattr_static
 from types import ModuleType
 
-from dagmar.runtime.startup._dagmar_imports import is_library
+from dagmar.authoring import locations
+from dagmar.runtime.startup._dagmar_imports import is_library, read
 
 #: Steps get these from their worker, or with their arguments.
 _PROVIDED = ("dagmar", "cloudpickle")
+
+#: The spec of each module and the hash of its source, as they were at the previous run.
+_previous: dict[str, tuple[object, int]] = {}
 
 
 def comment(includes_tools: bool) -> str:
@@ -27,6 +33,29 @@ def comment(includes_tools: bool) -> str:
         "includes_tools": includes_tools,
     }
     return f"\n# dagmar-imports: {json.dumps(report)}\n"
+
+
+def warn_about_edits() -> None:
+    """A script keeps the code that it has imported, but each of its runs reads the files again."""
+    edited = set()
+    for name, module in list(sys.modules.items()):
+        file = _file_of(module)
+        if not _is_own_source(file):
+            continue
+        with suppress(OSError):
+            spec, digest = getattr_static(module, "__spec__", None), hash(read(file))
+            old_spec, old_digest = _previous.get(name, (spec, digest))
+            _previous[name] = spec, digest
+            # `importlib.reload` replaces the spec, and shows that the program wants the edit.
+            if spec is old_spec and digest != old_digest:
+                edited.add(locations.relative(file))
+
+    if edited:
+        print(
+            f"warning: {', '.join(sorted(edited))} changed while this program was running; this run"
+            " uses the edit, but the program's earlier runs did not",
+            file=sys.stderr,
+        )
 
 
 def _module_files() -> dict[str, list[str]]:
@@ -50,7 +79,11 @@ def _module_files() -> dict[str, list[str]]:
 def _own_sources() -> list[str]:
     """The real paths of the modules that are not installed."""
     files = map(_file_of, list(sys.modules.values()))
-    return [os.path.realpath(it) for it in files if it.endswith(".py") and not is_library(it)]
+    return [os.path.realpath(it) for it in files if _is_own_source(it)]
+
+
+def _is_own_source(file: str) -> bool:
+    return file.endswith(".py") and not is_library(file)
 
 
 def _file_of(module: object) -> str:

@@ -214,7 +214,10 @@ def _parameters_line(program: Program) -> str:
 
 
 def _with_imports(document: Mapping[str, Any]) -> str:
-    return _serialize(document) + imports.comment(includes_tools=not locations.main_script())
+    is_script = bool(locations.main_script())
+    if is_script:
+        imports.warn_about_edits()
+    return _serialize(document) + imports.comment(includes_tools=not is_script)
 
 
 def _serialize(document: Mapping[str, Any]) -> str:
