@@ -120,6 +120,18 @@ def test_a_retry_continues_from_the_checkpoint(guide, plain_loss):
     assert guide.evaluate("dg.runs()[0].result['loss']") == pytest.approx(plain_loss)
 
 
+def test_a_retry_after_the_last_epoch_trains_no_more(user, plain_loss):
+    guide = Guide(user, {})
+    Edit("train.py", ", retry=2", "").apply(guide.root)
+    Edit("train.py", "dg.File(model)", "dg.Typo(model)").apply(guide.root)
+    guide.run("! python train.py optim.lr=0.1")
+
+    Edit("train.py", "dg.Typo(model)", "dg.File(model)").apply(guide.root)
+    Edit("train.py", "x, y = batch", "raise AssertionError").apply(guide.root)
+    guide.run("dagmar retry @latest")
+    assert guide.evaluate("dg.runs()[0].result['loss']") == pytest.approx(plain_loss)
+
+
 def test_search(user):
     guide = Guide(user, {})
     guide.run(block("pytorch-tune"))
