@@ -104,6 +104,11 @@ class LibraryState:
         if before is None or not self._is_library(module):
             return
         for name, value in _read_facts().items():
+            if name in _GENERATORS and name in before:
+                if value != before[name]:
+                    # A later call would not repeat the import, and so get other numbers for a seed.
+                    self._unseeded.discard(name)
+                continue
             # A change from before the import must not become a part of what is allowed.
             is_intact = name not in before or self._is_allowed(name, before[name])
             if is_intact and not self._is_allowed(name, value):
