@@ -59,6 +59,7 @@ impl Worker {
     /// The set of a new trial without `reuse`; None if it gets a process of its own.
     fn admit_short(&mut self, fence: u64, change: impl FnOnce(&mut StartTrial)) -> Option<u64> {
         let mut start = trials::start(fence, "");
+        start.name.attempt = 1;
         Arc::make_mut(&mut start.task).function = short_function("f");
         change(&mut start);
         match self.residents.admit(start, &self.stages).unwrap() {

@@ -454,6 +454,7 @@ fn reserved_variables_are_never_inherited() {
             "DAGMAR_EDITABLE_ROOT",
             "DAGMAR_SCHEDULED_TIME",
             "DAGMAR_CONCURRENCY",
+            "DAGMAR_SHORT_CALLS",
             "DAGMAR_IGNORE_RESULT",
         ];
 
