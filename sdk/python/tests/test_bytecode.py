@@ -80,7 +80,7 @@ def test_bytecode_of_an_edited_module_is_not_kept(project: Project, position: in
 
 
 def test_damaged_bytecode_does_not_outlast_a_failure(project: Project) -> None:
-    printed = run_in_order(project, call(), call("work.truncate"), call(retry=2))
+    printed = run_in_order(project, call(reuse=False), call("work.truncate"), call(retry=2))
     assert printed[-1].endswith("1 compiled")
 
 

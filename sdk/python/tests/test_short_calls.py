@@ -32,7 +32,8 @@ FLOW = """
 
     if __name__ == "__main__":
         import json
-        print(json.dumps(flow.run(on=os.environ.get("CLUSTER")).result))
+        result = flow.run(on=os.environ.get("CLUSTER"), logs=False).result
+        print(json.dumps(result))
 """
 
 
@@ -209,7 +210,8 @@ def test_results_and_logs_do_not_depend_on_sharing(project: Project, name: str) 
     results = run(project, (SHARING | LEAKING)[name])
     assert column(results["shared"], "result") == column(results["alone"], "result")
     shared, alone = (project.logs(f"{step}[3].{step}", "@latest") for step in ("shared", "alone"))
-    assert shared == alone
+    # The order of the two streams depends on timing.
+    assert sorted(shared.splitlines()) == sorted(alone.splitlines())
     assert results["alone"][3]["result"] in alone
 
     assert count_processes(results["alone"]) == ITEMS

@@ -14,12 +14,13 @@ import sys
 import time
 from collections.abc import Callable
 from contextvars import copy_context
-from importlib import _bootstrap  # type: ignore[attr-defined]
 from typing import Any
 
 from dagmar.runtime import open_files
 from dagmar.runtime.cancellation import on_stop_signal
 from dagmar.runtime.short_calls.project_state import ProjectModules
+
+_bootstrap: Any = sys.modules["_frozen_importlib"]
 
 #: The value of each fact. A library that is not imported has none.
 Facts = dict[str, object]
@@ -162,12 +163,12 @@ def _signal_handlers() -> object:
 
 
 def _figures() -> object:
-    helpers = sys.modules.get("matplotlib._pylab_helpers")
+    helpers: Any = sys.modules.get("matplotlib._pylab_helpers")
     return len(helpers.Gcf.figs) if hasattr(helpers, "Gcf") else 0
 
 
 def _tracked_run() -> object:
-    fluent = sys.modules.get("mlflow.tracking.fluent")
+    fluent: Any = sys.modules.get("mlflow.tracking.fluent")
     return fluent.active_run() if hasattr(fluent, "active_run") else None
 
 
