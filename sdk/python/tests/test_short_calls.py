@@ -110,8 +110,18 @@ SHARING = {
         "return RATES.loc[item, 'rate'], RATES.to_csv()",
     ),
     "closed figure": Program(
-        "import io, matplotlib.pyplot as plt",
-        "plt.plot([item]); count = len(plt.gca().lines); plt.close(); return count",
+        "",
+        """
+        import matplotlib.pyplot as plt
+        plt.plot([item])
+        count = len(plt.gca().lines)
+        plt.close()
+        return count
+        """,
+    ),
+    "event loop after another": Program(
+        "import asyncio",
+        "asyncio.get_event_loop_policy().get_event_loop().close(); asyncio.run(asyncio.sleep(0))",
     ),
 }
 
@@ -171,6 +181,16 @@ LEAKING = {
     ),
     "figure": Program(
         "import matplotlib.pyplot as plt", "plt.plot([item]); return len(plt.gca().lines)"
+    ),
+    "global of a library": Program("import string", "string.digits += 'x'; return string.digits"),
+    "start method": Program("import multiprocessing as mp", "mp.set_start_method('spawn')"),
+    "closed event loop": Program(
+        "import asyncio",
+        """
+        loop = asyncio.get_event_loop_policy().get_event_loop()
+        loop.run_until_complete(asyncio.sleep(0))
+        loop.close()
+        """,
     ),
     "thread": Program(
         "import threading, time", "threading.Timer(0.1, print, ['from the thread']).start()"
@@ -285,6 +305,18 @@ def test_the_next_step_reads_a_file_that_was_left_open(project: Project, reuse: 
     }
     project.run(map_of(steps, [0, 1]))
     assert [project.logs(f"each[{item}].read").strip() for item in (0, 1)] == ["item 0", "item 1"]
+
+
+def test_a_file_in_a_reference_cycle_keeps_its_content(project: Project) -> None:
+    source = """
+        def write(item):
+            cycle = [open(f"{item}.txt", "w")]
+            cycle.append(cycle)
+            cycle[0].write("text")
+    """
+    project.write("steps.py", source)
+    project.run(map_of({"write": function("steps.write")}, [0, 1]))
+    assert [project.read(f"{item}.txt") for item in (0, 1)] == ["text", "text"]
 
 
 def test_a_module_that_a_step_generates_is_imported_again(project: Project) -> None:

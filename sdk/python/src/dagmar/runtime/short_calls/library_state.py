@@ -95,6 +95,9 @@ class LibraryState:
         # Python then shows again the warnings that it has shown once.
         if warnings := sys.modules.get("warnings"):
             warnings._filters_mutated()
+        # After `asyncio.run`, `get_event_loop` would raise instead of creating a loop.
+        if loop_state := _loop_state():
+            loop_state._set_called = False
 
     def _begin_import(self, module: str) -> None:
         facts = None if self.is_importing() else _read_facts()
@@ -187,8 +190,19 @@ def _context_variables(_: object) -> object:
     return {variable: value for variable, value in items if not variable.name.startswith(ignored)}
 
 
+def _loop_state() -> Any:
+    """Where asyncio keeps the event loop of this thread; None until it has been used."""
+    policy = getattr(sys.modules.get("asyncio.events"), "_event_loop_policy", None)
+    return getattr(policy, "_local", None)
+
+
+def _hydra(singleton: Any) -> object:
+    instances = singleton.Singleton._instances.values()
+    return any(vars(instance).get("hydra") for instance in instances)
+
+
 def _logging(logging: Any) -> object:
-    configured: list[object] = [logging.root.manager.disable]
+    configured: list[object] = [logging.root.manager.disable, logging.getLogRecordFactory()]
     for logger in [logging.root, *logging.root.manager.loggerDict.values()]:
         if not isinstance(logger, logging.Logger):
             continue
@@ -214,6 +228,7 @@ def _torch(torch: Any) -> object:
         torch.get_default_dtype(),
         torch.is_grad_enabled(),
         torch.get_num_threads(),
+        torch.get_num_interop_threads(),
         torch.are_deterministic_algorithms_enabled(),
         torch.get_float32_matmul_precision(),
         # The default device is such a mode.
@@ -254,6 +269,13 @@ _OF_MODULES: dict[str, Callable[[Any], object]] = {
     "logging": _logging,
     "warnings": lambda warnings: (warnings.filters[:], warnings.showwarning),
     "decimal": _decimal,
+    "asyncio.events": lambda _: getattr(_loop_state(), "_loop", None),
+    "multiprocessing": lambda multiprocessing: multiprocessing.get_start_method(allow_none=True),
+    "boto3": lambda boto3: boto3.DEFAULT_SESSION,
+    # The tables and settings of its default connection are hidden in native code.
+    "duckdb": lambda _: object(),
+    "hydra.core.singleton": _hydra,
+    "omegaconf.basecontainer": lambda base: dict(base.BaseContainer._resolvers),
     "numpy": lambda numpy: (numpy.geterr(), numpy.get_printoptions()),
     "pandas": lambda pandas: repr(pandas._config.config._global_config),
     "matplotlib": _matplotlib,

@@ -113,11 +113,12 @@ class _Process:
             return False
         # An instance, or a function that is passed by value, is created for each call.
         calls.unload()
+        # Before the collection, which can close a file without flushing the layers above it.
+        if not self.libraries.is_unchanged():
+            return False
         # The next step may need what the finalizers of young objects write.
         gc.collect(1)
-        if not self._project_state.is_unchanged() or not self.libraries.is_unchanged():
-            return False
-        if not resident.flush_streams():
+        if not self._project_state.is_unchanged() or not resident.flush_streams():
             return False
         self._surroundings.restore()
         return True

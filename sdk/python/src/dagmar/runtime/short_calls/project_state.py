@@ -2,7 +2,7 @@
 
 Containers, and the project's functions, classes and instances, are compared by the identity of
 their parts. Any other object is compared by its pickle, which has its native state, such as the
-contents of an array, and leaves out its caches.
+contents of an array, and leaves out its caches. Of a library's module, only the bindings count.
 """
 
 from __future__ import annotations
@@ -128,6 +128,8 @@ class ProjectState:
         #: Each object with its parts. This also keeps them alive, so that no ID is used again.
         self._parts: list[tuple[object, list[object]]] = []
         self._pickled: list[object] = []
+        #: The globals of libraries, each with a copy. They gain names as submodules are imported.
+        self._library_globals: list[tuple[dict[str, object], dict[str, object]]] = []
         self._seen: set[int] = set()
 
         found: list[object] = [*project.modules.values(), *_random_generators()]
@@ -143,6 +145,9 @@ class ProjectState:
         # What a call has done to a module that it has imported itself is unknown.
         if self._project.take_new_names():
             return False
+        for current_globals, original in self._library_globals:
+            if not all(map(is_, map(current_globals.get, original), original.values())):
+                return False
         try:
             for value, parts in self._parts:
                 current = self._parts_of(value)
@@ -161,6 +166,11 @@ class ProjectState:
             self._seen.add(id(value))
             if not self._has_parts(value):
                 self._pickled.append(value)
+                continue
+            if issubclass(type(value), ModuleType) and id(value) not in self._module_ids:
+                # Ordinary access would load a lazy module.
+                namespace = object.__getattribute__(value, "__dict__")
+                self._library_globals.append((namespace, dict(namespace)))
                 continue
 
             if type(value) in _COLLECTIONS and len(value) > room:  # type: ignore[arg-type]
@@ -182,7 +192,7 @@ class ProjectState:
         return is_own and _native_base(kind) in (object, *_SCALARS, *_COLLECTIONS)
 
     def _parts_of(self, value: Any) -> list[object]:
-        """Nothing for the modules, classes and functions of libraries."""
+        """Nothing for the classes and functions of libraries."""
         kind = type(value)
         if kind is FunctionType:
             # A decorator of a library gives its wrapper the module of the function.
@@ -190,7 +200,7 @@ class ProjectState:
                 return []
             return [value.__defaults__, value.__kwdefaults__, value.__closure__, vars(value)]
         if issubclass(kind, ModuleType):
-            return _entries(value) if id(value) in self._module_ids else []
+            return _entries(value)
         if issubclass(kind, type):
             is_own = self._project.contains(value.__module__)
             return [*_entries(value), *value.__bases__] if is_own else []
