@@ -36,7 +36,7 @@ pub struct MetadataFields {
     pub success_mark: Option<Box<SuccessMark>>,
     /// The files that the step wrote and did not store, as a text for people.
     pub unstored_files: Option<Arc<str>>,
-    /// Why a Python step got a new interpreter, although it was meant to be forked.
+    /// Why a Python step has repeated imports: it was not forked, or its fork server lacked a package.
     pub cold_start: Option<Arc<str>>,
     /// Salted hashes of the Python globals that the step's code names: a line with the salt, and a
     /// line `HASH NAME` for each.

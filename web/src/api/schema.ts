@@ -3696,7 +3696,7 @@ export interface components {
             successMark?: components["schemas"]["SuccessMark"];
             /** @description The files that the step wrote and did not store, as a text for people. */
             unstoredFiles?: string;
-            /** @description Why a Python step got a new interpreter, although it was meant to be forked. */
+            /** @description Why a Python step has repeated imports: it was not forked, or its fork server lacked a package. */
             coldStart?: string;
             /** @description What a failed step inside a call has raised, for the function that waits for it. */
             exception?: string;
