@@ -197,7 +197,8 @@ def test_each_run_starts_python_with_its_own_sitecustomize(project: Project, clu
 
 def start_waiting(project: Project, steps: dict[str, Any]) -> tuple[subprocess.Popen[str], int]:
     """Starts a run, and returns it with the PID of the server once the step `wait` is running."""
-    wait = call("steps.wait", returns=["has_server"])
+    # The step must end with its process, whose exit status comes from the server.
+    wait = call("steps.wait", returns=["has_server"], reuse=False)
     project.write("pipeline.yaml", pipeline({"wait": wait, **steps}))
     run = project.start("run", "--run-id", "r")
     return run, int(wait_until("the step is running", lambda: project.read("server")))
