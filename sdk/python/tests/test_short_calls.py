@@ -119,6 +119,7 @@ SHARING = {
         return count
         """,
     ),
+    "start method": Program("import multiprocessing as mp", "mp.set_start_method('spawn')"),
     "event loop after another": Program(
         "import asyncio",
         "asyncio.get_event_loop_policy().get_event_loop().close(); asyncio.run(asyncio.sleep(0))",
@@ -183,7 +184,6 @@ LEAKING = {
         "import matplotlib.pyplot as plt", "plt.plot([item]); return len(plt.gca().lines)"
     ),
     "global of a library": Program("import string", "string.digits += 'x'; return string.digits"),
-    "start method": Program("import multiprocessing as mp", "mp.set_start_method('spawn')"),
     "closed event loop": Program(
         "import asyncio",
         """

@@ -40,6 +40,7 @@ class LibraryState:
         #: The global generators that the project's import has not touched.
         self._unseeded = set(_GENERATORS)
         self._used_generators: list[str] = []
+        self._start_method: str | None = None
         #: How long the calls have spent on importing libraries.
         self.import_seconds = 0.0
 
@@ -74,6 +75,8 @@ class LibraryState:
     def end_project_import(self) -> None:
         """Each call starts with the settings of the import, but must end its resources."""
         self.import_seconds = 0.0
+        if multiprocessing := sys.modules.get("multiprocessing"):
+            self._start_method = multiprocessing.get_start_method(allow_none=True)
         for name, value in _read_facts().items():
             if name not in _RESOURCES:
                 if not self._is_allowed(name, value):
@@ -98,6 +101,9 @@ class LibraryState:
         # After `asyncio.run`, `get_event_loop` would raise instead of creating a loop.
         if loop_state := _loop_state():
             loop_state._set_called = False
+        # It can be chosen only once, and joblib does so even if it starts no process.
+        if multiprocessing := sys.modules.get("multiprocessing"):
+            multiprocessing.set_start_method(self._start_method, force=True)
 
     def _begin_import(self, module: str) -> None:
         facts = None if self.is_importing() else _read_facts()
@@ -270,7 +276,6 @@ _OF_MODULES: dict[str, Callable[[Any], object]] = {
     "warnings": lambda warnings: (warnings.filters[:], warnings.showwarning),
     "decimal": _decimal,
     "asyncio.events": lambda _: getattr(_loop_state(), "_loop", None),
-    "multiprocessing": lambda multiprocessing: multiprocessing.get_start_method(allow_none=True),
     "boto3": lambda boto3: boto3.DEFAULT_SESSION,
     # The tables and settings of its default connection are hidden in native code.
     "duckdb": lambda _: object(),
