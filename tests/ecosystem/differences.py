@@ -31,7 +31,7 @@ _FUNCTION = [
     "handler SIGTERM",
 ]
 _WARM = ["function os.putenv", "search path type"]
-_SHORT_CALLS = ["private descriptor *"]
+_SHORT_CALLS = ["private descriptor *", "function _frozen_importlib._ModuleLockManager*"]
 _TRACED = [
     "has tracer",
     "status NoNewPrivs",

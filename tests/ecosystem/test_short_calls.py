@@ -25,6 +25,6 @@ def test_short_calls(user, engine, program):
     shutil.copy(program, project.root / "program.py")
     _, by_hand = project.by_hand().split(" ", 1)
 
-    pids, results = zip(*(log.split(" ", 1) for log in engine.as_map(project, ITEMS)))
-    assert list(results) == [by_hand] * ITEMS
-    assert (len(set(pids)) < ITEMS) == (program.parent.name == "sharing")
+    logs = [log.split(" ", 1) for log in engine.as_map(project, ITEMS)]
+    assert [result for _, result in logs] == [by_hand] * ITEMS
+    assert (len({pid for pid, _ in logs}) < ITEMS) == (program.parent.name == "sharing")

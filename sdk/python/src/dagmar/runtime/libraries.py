@@ -36,3 +36,9 @@ def module_file(module: object) -> str:
     except AttributeError:
         return ""
     return file if isinstance(file, str) else ""
+
+
+def native_code_size() -> bytes:
+    """The size of the code of all loaded libraries, as the kernel prints it."""
+    with open(b"/proc/self/status", "rb", buffering=0) as status:
+        return status.read().partition(b"\nVmLib:")[2].partition(b"\n")[0]

@@ -40,7 +40,7 @@ _INHERITED_FDS = [0, 1, 2]
 #: Set in the flags of every class that is written in Python.
 _TPFLAGS_HEAPTYPE = 1 << 9
 
-#: The `_native_code_size` of the server, and whether the server has a foreign module.
+#: The `native_code_size` of the server, and whether the server has a foreign module.
 _inherited_code_size = b""
 _inherits_foreign_code = False
 
@@ -48,7 +48,7 @@ _inherits_foreign_code = False
 def note_inherited_code() -> None:
     """Called in the server. A child would copy a page for each module that it looks at."""
     global _inherited_code_size, _inherits_foreign_code
-    _inherited_code_size = _native_code_size()
+    _inherited_code_size = libraries.native_code_size()
     _inherits_foreign_code = any(map(_is_foreign_module, list(sys.modules)))
 
 
@@ -277,7 +277,7 @@ def _needs_full_shutdown(uses_foreign_code: bool) -> bool:
     keep objects alive after the step's modules.
     """
     try:
-        if uses_foreign_code and _native_code_size() != _inherited_code_size:
+        if uses_foreign_code and libraries.native_code_size() != _inherited_code_size:
             return True
         if _unfinalized():
             return True
@@ -287,12 +287,6 @@ def _needs_full_shutdown(uses_foreign_code: bool) -> bool:
     except Exception:
         return True
     return False
-
-
-def _native_code_size() -> bytes:
-    """The size of the code of all loaded libraries, as the kernel prints it."""
-    with open(b"/proc/self/status", "rb", buffering=0) as status:
-        return status.read().partition(b"\nVmLib:")[2].partition(b"\n")[0]
 
 
 def _full_shutdown(code: int) -> NoReturn:

@@ -16,7 +16,7 @@ from collections.abc import Callable
 from contextvars import copy_context
 from typing import Any
 
-from dagmar.runtime import open_files
+from dagmar.runtime import libraries, open_files
 from dagmar.runtime.cancellation import on_stop_signal
 from dagmar.runtime.short_calls.project_state import ProjectModules
 
@@ -253,6 +253,8 @@ _RESOURCES: dict[str, Callable[[], object]] = {
     "children": _has_children,
     "writable files": open_files.writable_descriptors,
     "exit handlers": _exit_handlers,
+    # It can have buffers, exit handlers and globals of its own.
+    "native code": libraries.native_code_size,
     "signal handlers": _signal_handlers,
     "figures": _figures,
     "tracked run": _tracked_run,
@@ -277,8 +279,9 @@ _OF_MODULES: dict[str, Callable[[Any], object]] = {
     "decimal": _decimal,
     "asyncio.events": lambda _: getattr(_loop_state(), "_loop", None),
     "boto3": lambda boto3: boto3.DEFAULT_SESSION,
-    # The tables and settings of its default connection are hidden in native code.
+    # Native code hides the tables of DuckDB's default connection, and OpenCV's random generator.
     "duckdb": lambda _: object(),
+    "cv2": lambda _: object(),
     "hydra.core.singleton": _hydra,
     "omegaconf.basecontainer": lambda base: dict(base.BaseContainer._resolvers),
     "numpy": lambda numpy: (numpy.geterr(), numpy.get_printoptions()),
