@@ -67,7 +67,7 @@ ALL_MODES = [
     Mode("cold_function", warm=False),
     Mode("warm_function", is_forked=True, warm=["idna"]),
     Mode("traced_cold", warm=False, is_traced=True),
-    Mode("traced_resident", is_traced=True, reuse=True),
+    Mode("traced_resident", is_forked=True, is_traced=True, reuse=True),
     Mode("cluster_traced", is_forked=True, is_traced=True, is_on_cluster=True),
     Mode("cluster_resident", is_forked=True, reuse=True, is_on_cluster=True),
 ]

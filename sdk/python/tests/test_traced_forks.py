@@ -50,6 +50,9 @@ FLOW = """
     def second(): report()
 
     @dg.task
+    def resident(): report()
+
+    @dg.task
     def cold(): report()
 
     @dg.task
@@ -101,7 +104,7 @@ def pipeline(**steps: Any) -> str:
 
 
 class Runs:
-    """Runs two forked steps and a cold one, and requires that they agree."""
+    """Requires that two forks, two items of a forked resident process and a cold step agree."""
 
     def __init__(self, project: Project, *arguments: str) -> None:
         self._project, self._arguments = project, arguments
@@ -114,6 +117,8 @@ class Runs:
         self._count += 1
         run_id = f"r{self._count}"
         steps = {name: call(project, name, mode) for name in ("first", "second")}
+        steps["load"] = call(project, "resident", mode, reuse=True)
+        steps["reuse"] = {**steps["load"], "needs": ["load"]}
         steps["cold"] = call(project, "cold", mode, warm=False)
         project.run(pipeline(**steps), *self._arguments, run_id=run_id)
 
@@ -123,8 +128,8 @@ class Runs:
         are_hits = [token in self._tokens for token in tokens]
         self._tokens.update(tokens)
         self.are_forked = list(are_forked)
-        assert states[0] == states[1] == states[2]
-        assert are_hits[0] == are_hits[1] == are_hits[2]
+        assert all(state == states[0] for state in states)
+        assert len(set(are_hits)) == 1
         return are_hits[0]
 
 
@@ -137,7 +142,7 @@ def test_edits_have_the_same_effect_as_on_a_cold_step(
     else:
         runs = Runs(project, *(["--isolated"] if place == "copy" else []))
     assert not runs.is_hit()
-    assert runs.are_forked == [True, True, False]
+    assert runs.are_forked == [True, True, True, True, False]
 
     for name, content, is_hit in EDITS:
         if content is None:
@@ -146,7 +151,7 @@ def test_edits_have_the_same_effect_as_on_a_cold_step(
             project.write(name, content)
         assert runs.is_hit() == is_hit, (name, content)
         if name in ("data", "matplotlibrc"):
-            assert runs.are_forked == [True, True, False]
+            assert runs.are_forked == [True, True, True, True, False]
     assert not runs.is_hit(mode="other")
 
 

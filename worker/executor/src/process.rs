@@ -610,11 +610,6 @@ impl TrialRunner {
             argument: dagmar_tracer::fork_server::ARGUMENT,
             environments: &trials.environments,
         });
-        // The tracer of a fork reports on one step.
-        if reservation.resident.is_some() && tracing.is_some() {
-            return None;
-        }
-
         let context = ForkContext {
             tracing,
             python: &self.python,

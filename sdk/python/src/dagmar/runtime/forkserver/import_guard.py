@@ -131,10 +131,10 @@ class ImportGuard:
         return not self._imports.earlier_packages.isdisjoint(map(packages.top_level, importing))
 
     def _restart_cold(self, reason: str) -> NoReturn:
+        resident.return_socket()
         if traced.tracer:
             traced.tracer.start_cold(reason)
         os.chdir(self._directory)
-        resident.return_socket()
         environment = self._environment
         for name, (before, after) in self._preloaded.changed_variables.items():
             if environment.get(name) == after:
