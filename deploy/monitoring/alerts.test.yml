@@ -541,6 +541,20 @@ tests:
           - labels: '{alertname="DagmarWorkerUnhealthy", severity="warning", worker="w1"}'
             value: 1
 
+  - name: DagmarWorkerExcluded
+    interval: 1m
+    input_series:
+      - series: 'dagmar_worker_excluded{worker="w1", dagmar_namespace="ml", instance="c1"}'
+        values: 1x6
+      - series: 'dagmar_worker_excluded{worker="w2", dagmar_namespace="ml", instance="c1"}'
+        values: _x4 1x2
+    promql_expr_test:
+      - expr: count without (alertstate) (ALERTS{alertstate="firing"})
+        eval_time: 6m
+        exp_samples:
+          - labels: '{alertname="DagmarWorkerExcluded", severity="warning", worker="w1", dagmar_namespace="ml"}'
+            value: 1
+
   - name: DagmarWorkerDiskFull
     interval: 1m
     input_series:

@@ -344,6 +344,14 @@ groups:
           summary: "Worker {{ $labels.worker }} is unhealthy and takes no steps"
           runbook: docs/reference/runbook.md#dagmarworkerunhealthy
 
+      - alert: DagmarWorkerExcluded
+        expr: max by (cluster, worker, dagmar_namespace) (dagmar_worker_excluded)
+        for: 3m
+        labels: {severity: warning}
+        annotations:
+          summary: "Steps of {{ $labels.dagmar_namespace }} keep failing on worker {{ $labels.worker }}, and on no other"
+          runbook: docs/reference/runbook.md#dagmarworkerexcluded
+
       - alert: DagmarWorkerDiskFull
         expr: dagmar_healthy{daemon="worker", check="disk"} == 0
         for: 1m

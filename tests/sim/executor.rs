@@ -70,6 +70,8 @@ pub struct Executor {
     deadline: Option<BootTime>,
     /// True in the process of the only coordinator, where no deadline applies.
     pub is_local: bool,
+    /// True if every process fails on this host.
+    pub is_broken: bool,
     /// Processes of at-most-once trials since the last check.
     pub at_most_once_starts: Vec<(Attempt, Fence)>,
 }
@@ -338,7 +340,9 @@ impl Executor {
         }
 
         let ending = match process.stopped {
-            None if random.chance(1, 8) => TrialStatus::Failed(ExitReason::Code(1)),
+            None if self.is_broken || random.chance(1, 8) => {
+                TrialStatus::Failed(ExitReason::Code(1))
+            }
             None => TrialStatus::Succeeded,
             Some(_) if process.program.is_some() => TrialStatus::Failed(ExitReason::Signal(15)),
             Some(_) => random.pick(&[

@@ -1,6 +1,7 @@
 //! The simulator: the real cores of coordinator and worker, driven by a seed.
 
 mod added_work;
+mod broken_workers;
 mod cluster;
 mod disk;
 mod evictions;

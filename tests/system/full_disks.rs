@@ -275,3 +275,15 @@ fn a_step_whose_input_does_not_fit_moves_to_another_worker() {
     succeeds(&["wait", "r"]);
     assert_eq!(workers_of(&cluster, "r"), ["big"]);
 }
+
+/// Newer kernels leave such a file system mounted `rw`.
+#[test]
+fn a_worker_notices_that_ext4_has_stopped_writing_after_an_error() {
+    let cluster = without_workers(ECHO);
+    let disk = SmallDisk::mount_ext4(cluster.project.path("w"), 64);
+    let _worker = ready_worker(&cluster, "w");
+    disk.trigger_error();
+    wait_for_status(&cluster, "w", "unhealthy");
+    let reason = worker_entry(&cluster, "w")["unhealthy_reason"].to_string();
+    assert!(reason.to_lowercase().contains("read-only"), "{reason}");
+}

@@ -173,6 +173,7 @@ pub const DRAINING: StatusMark = mark("◐", "drain", "draining", Some(AnsiColor
 pub const DISCONNECTED: StatusMark = mark("⏸", "disc", "disconnected", Some(AnsiColor::Yellow));
 pub const NO_STORE: StatusMark = mark("!", "STORE", "no store", Some(AnsiColor::Red));
 pub const UNHEALTHY: StatusMark = mark("!", "UNHEALTHY", "unhealthy", Some(AnsiColor::Red));
+pub const EXCLUDED: StatusMark = mark("!", "EXCLUDED", "excluded", Some(AnsiColor::Yellow));
 pub const LOST: StatusMark = mark("✗", "LOST", "lost", Some(AnsiColor::Red));
 
 pub fn mark_of_run(status: RunStatus) -> StatusMark {

@@ -11,7 +11,7 @@ use dagmar_proto::v1;
 use serde_json::{Value as Json, json};
 
 use super::Screen;
-use super::screen::{DISCONNECTED, DRAINING, LOST, READY, StatusMark, UNHEALTHY};
+use super::screen::{DISCONNECTED, DRAINING, EXCLUDED, LOST, READY, StatusMark, UNHEALTHY};
 use super::table::{Cell, Table};
 use super::text::escaped;
 
@@ -49,7 +49,7 @@ pub fn table(workers: &[v1::WorkerSummary], screen: &Screen) -> Vec<String> {
     lines
 }
 
-/// The lines below the table: which workers are dedicated to namespaces, and which are unhealthy.
+/// The lines below the table: which workers are dedicated to namespaces, and which have a problem.
 fn footnotes(workers: &[v1::WorkerSummary]) -> Vec<String> {
     let mut lines = Vec::new();
     for worker in workers {
@@ -70,6 +70,12 @@ fn footnotes(workers: &[v1::WorkerSummary]) -> Vec<String> {
     for worker in workers {
         if let Some(reason) = &worker.unhealthy_reason {
             lines.push(escaped(&format!("{} is unhealthy: {reason}", worker.name)));
+        }
+        for exclusion in &worker.exclusions {
+            lines.push(escaped(&format!(
+                "{} is excluded from namespace {} after {} failures in a row; the last was {}",
+                worker.name, exclusion.namespace, exclusion.failure_count, exclusion.latest_error
+            )));
         }
     }
     lines
@@ -112,6 +118,7 @@ fn mark_of(worker: &v1::WorkerSummary) -> StatusMark {
         v1::WorkerStatus::Disconnected => DISCONNECTED,
         v1::WorkerStatus::Unhealthy => UNHEALTHY,
         _ if worker.draining => DRAINING,
+        _ if !worker.exclusions.is_empty() => EXCLUDED,
         _ => READY,
     }
 }
@@ -147,11 +154,20 @@ pub fn json(worker: &v1::WorkerSummary) -> Json {
         .iter()
         .map(|entry| (entry.key.clone(), Json::from(entry.value.clone())))
         .collect();
+    let exclusions = worker.exclusions.iter().map(|exclusion| {
+        json!({
+            "namespace": exclusion.namespace,
+            "failures": exclusion.failure_count,
+            "latest_error": exclusion.latest_error,
+            "test_in_seconds": exclusion.time_until_test.as_ref().map(|time| time.seconds),
+        })
+    });
     json!({
         "name": worker.name,
         "id": id_text(worker),
         "status": status_label(worker),
         "unhealthy_reason": worker.unhealthy_reason,
+        "exclusions": Json::from_iter(exclusions),
         "lost_after_seconds": worker.lost_after.as_ref().map(|time| time.seconds),
         "drains": worker.draining,
         "steps": worker.lease_count,

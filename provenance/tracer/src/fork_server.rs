@@ -11,6 +11,7 @@ use std::ffi::OsString;
 use std::fs::File;
 use std::io::{self, PipeWriter, Read, Write};
 use std::os::fd::AsRawFd;
+use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
@@ -26,7 +27,8 @@ use crate::recorder::{Recorder, ServerPhase};
 use crate::report::{Access, Found, Report, Seen};
 use crate::tracee::Tracee;
 use crate::tracer::{
-    CANNOT_EXECUTE, PTRACE_EVENT_STOP, RETURN_STOP, command_for, execute, wait_for_any_thread,
+    CANNOT_EXECUTE, PTRACE_EVENT_STOP, RETURN_STOP, command_for, exit_unstarted,
+    wait_for_any_thread,
 };
 use crate::{bytecode, seccomp_filter};
 
@@ -75,7 +77,8 @@ fn launch(mut arguments: impl Iterator<Item = OsString>) -> io::Result<ExitCode>
         report.as_raw_fd()
     );
     command.env(TRACER_VARIABLE, numbers);
-    execute(command)
+    let error = command.exec();
+    exit_unstarted(&command, &error)
 }
 
 fn run_tracer(server: Tracee, notify: PipeWriter, mut file: File) -> io::Result<ExitCode> {

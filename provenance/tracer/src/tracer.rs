@@ -12,6 +12,7 @@ use std::process::{Command, ExitCode, ExitStatus};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
+use dagmar_supervisor::launcher;
 use dagmar_supervisor::limits::LINGER_US;
 use dagmar_supervisor::procfs;
 use dagmar_supervisor::variables::apply_deferred;
@@ -63,7 +64,13 @@ pub fn run(
         0 => {
             drop(notify);
             install_filters(attached, interaction.as_ref());
-            execute(command_for(program, arguments))
+            let mut command = command_for(program, arguments);
+            let error = command.exec();
+            // On a terminal, the exit code goes to the user's shell.
+            if interaction.is_none() {
+                launcher::report_not_started(error.raw_os_error().unwrap_or_default());
+            }
+            exit_unstarted(&command, &error)
         }
         pid => Tracee(pid),
     };
@@ -128,9 +135,8 @@ pub fn command_for(program: &OsStr, arguments: &[OsString]) -> Command {
     command
 }
 
-/// Replaces this process, or exits like a shell that cannot start the command.
-pub fn execute(mut command: Command) -> ! {
-    let error = command.exec();
+/// Exits like a shell that cannot start the command.
+pub fn exit_unstarted(command: &Command, error: &io::Error) -> ! {
     let (code, reason) = match error.kind() {
         ErrorKind::NotFound => (
             NOT_FOUND,

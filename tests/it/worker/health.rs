@@ -1,4 +1,5 @@
-//! Broken workers: full disks, staging failures, and retries on other workers.
+//! Broken workers: full disks, failing health commands, staging failures, retries on other workers,
+//! and exclusions.
 
 use std::fs;
 
@@ -111,4 +112,88 @@ fn a_retry_prefers_another_worker() {
     let _workers = ["one", "two"].map(|name| ready_worker(&cluster, name));
     assert_eq!(cluster.dagmar(&["run", "--run-id", "r"]).code, Some(1));
     assert_eq!(workers_of(&cluster, "r"), ["one", "two", "one"]);
+}
+
+#[test]
+fn a_worker_accepts_no_steps_while_its_health_command_fails() {
+    let cluster = without_workers(ONE_STEP);
+    let check = "test -e mounted || { echo /data is not mounted; exit 2; }";
+    let _worker = cluster.spawn_worker(&["--data", "w", "--name", "w", "--health-command", check]);
+    wait_for_status(&cluster, "w", "unhealthy");
+    assert_eq!(
+        worker_entry(&cluster, "w")["unhealthy_reason"],
+        "the health command failed with exit 2: /data is not mounted"
+    );
+
+    cluster.project.write("mounted", "");
+    assert_eq!(cluster.dagmar(&["run"]).code, Some(0));
+}
+
+#[test]
+fn a_step_moves_if_its_interpreter_or_container_engine_is_missing() {
+    let python = "command_type: python, command: steps.a";
+    for (options, reason) in [
+        (
+            format!("{python}, idempotent: false"),
+            "cannot start `python3`",
+        ),
+        (format!("{python}, cache: true"), "cannot start `python3`"),
+        (
+            format!("{python}, python: {{requirements: requirements.txt}}"),
+            "cannot start python3",
+        ),
+        (
+            "command: 'true', container: any".to_owned(),
+            "cannot connect to a container engine",
+        ),
+    ] {
+        let mut cluster = without_workers(&format!("steps: {{a: {{{options}}}}}"));
+        cluster.project.write("steps.py", "def a(): pass");
+        cluster.project.write("requirements.txt", "idna");
+        let variables = [("PATH", "/nowhere"), ("DOCKER_HOST", "unix:///nowhere")];
+        cluster.settings.variables = variables
+            .map(|(name, value)| (name.into(), value.into()))
+            .into();
+        let _workers = ["one", "two"].map(|name| ready_worker(&cluster, name));
+        let submitted = cluster.dagmar(&["run", "--detach", "--run-id", "r"]);
+        assert_eq!(submitted.code, Some(0), "{submitted:?}");
+
+        // It has no second attempt, so only a move can take it there.
+        let why = wait_until("the step has tried the second worker", || {
+            let why = cluster.dagmar(&["why", "r/a"]).out;
+            why.contains("could not start on worker two").then_some(why)
+        });
+        assert!(why.contains(reason), "{why}");
+    }
+}
+
+#[test]
+fn the_exit_code_of_a_missing_program_does_not_move_a_step() {
+    let cluster = without_workers("steps: {a: {command: no-such-program, cache: true}}");
+    let _workers = ["one", "two"].map(|name| ready_worker(&cluster, name));
+    assert_eq!(cluster.dagmar(&["run", "--run-id", "r"]).code, Some(1));
+    assert_eq!(workers_of(&cluster, "r"), ["one"]);
+}
+
+#[test]
+fn a_worker_that_fails_three_steps_in_a_row_is_excluded_and_says_why() {
+    let cluster = without_workers(
+        "steps: {a: {command: 'case $PWD in */lacking/*) echo no /data; exit 1;; esac'}}",
+    );
+    let _workers = ["lacking", "healthy"].map(|name| ready_worker(&cluster, name));
+    for (run, code) in [("r1", 1), ("r2", 1), ("r3", 1), ("r4", 0)] {
+        assert_eq!(cluster.dagmar(&["run", "--run-id", run]).code, Some(code));
+    }
+
+    let table = cluster.dagmar(&["worker", "ls"]).out;
+    let footnote = "lacking is excluded from namespace default after 3 failures in a row; \
+                    the last was r3/a: no /data";
+    assert!(
+        table.contains("! excluded") && table.contains(footnote),
+        "{table}"
+    );
+    assert_eq!(
+        worker_entry(&cluster, "lacking")["exclusions"][0]["failures"],
+        3
+    );
 }

@@ -32,6 +32,8 @@ const QUIESCENCE_POLL_INTERVAL: Span = Span::from_millis(100);
 const SITE_OUTAGE_ONE_IN: u64 = 11;
 /// In one in this many simulations, steps have files that are staged before and stored after them.
 const FILES_ONE_IN: u64 = 4;
+/// In one in this many simulations, every process on the second worker fails.
+const BROKEN_WORKER_ONE_IN: u64 = 7;
 /// One in this many simulations with separate workers has a malicious one.
 const INTRUDER_ONE_IN: u64 = 3;
 /// This many steps without time advancing indicate a busy loop.
@@ -75,6 +77,7 @@ impl Simulation {
         let worker = |number: usize, random: &mut Random| {
             let mut worker = Worker::new(number, random.pick(&[2_000, 4_000]));
             worker.executor.profile = profile;
+            worker.executor.is_broken = number == 1 && seed % BROKEN_WORKER_ONE_IN == 5;
             if seed % FILES_ONE_IN == 3 {
                 worker.stages = Stages::new(seed + number as u64);
             }

@@ -42,6 +42,9 @@ pub enum ContainerError {
     /// An error in the broker's process, which replies with its text.
     #[error("{0}")]
     BrokerReply(String),
+    /// The text of the broker's `NoEngine`.
+    #[error("{0}")]
+    BrokerHasNoEngine(String),
     #[error("`{name}` is not a valid name for an image")]
     InvalidImageName { name: String },
     #[error("{} is missing, or is not a SIF image", .path.display())]
@@ -74,6 +77,19 @@ pub enum ContainerError {
     Stopped,
     #[error("the supervisor process has exited")]
     Abandoned,
+}
+
+impl ContainerError {
+    /// Whether this host has no engine for the container, so that nothing of the step has run.
+    pub fn is_missing_engine(&self) -> bool {
+        matches!(
+            self,
+            ContainerError::UnknownEngine { .. }
+                | ContainerError::NoEngine { .. }
+                | ContainerError::BrokerHasNoEngine(_)
+                | ContainerError::Apptainer { .. }
+        )
+    }
 }
 
 fn at_host(host: Option<&str>) -> String {

@@ -51,8 +51,10 @@ pub use registry::LOGIN_VARIABLE;
 pub use spec::{ContainerLimits, ContainerSpec, hidden_paths, secret_files};
 pub use user::ContainerUser;
 
+use dagmar_supervisor::launcher;
 use dagmar_worker_task::outputs;
 use dagmar_worker_task::start_failure::LAUNCH_FAILED_EXIT_CODE;
+use rustix::io::Errno;
 
 /// The first argument that makes a program the client of a container.
 pub const ARGUMENT: &str = "__container";
@@ -177,7 +179,7 @@ async fn run(spec: &ContainerSpec, argv: Vec<String>) -> Result<u8, ContainerErr
                 return exit.map_err(ContainerError::BrokerReply)?.report();
             }
             brokered::Reply::NotStarted(reason) => return Err(ContainerError::Start(reason)),
-            brokered::Reply::NoEngine(reason) => ContainerError::BrokerReply(reason),
+            brokered::Reply::NoEngine(reason) => ContainerError::BrokerHasNoEngine(reason),
         },
         None => match Engine::connect().await {
             Ok(engine) => return client::run(&engine, spec, argv).await,
@@ -199,6 +201,9 @@ fn report(kind: &str, text: &str) -> Result<(), ContainerError> {
 }
 
 fn fail(error: &ContainerError) -> ExitCode {
+    if error.is_missing_engine() {
+        launcher::report_not_started(Errno::CONNREFUSED.raw_os_error());
+    }
     eprintln!("dagmar: cannot run the container for this step: {error}");
     ExitCode::from(LAUNCH_FAILED_EXIT_CODE)
 }

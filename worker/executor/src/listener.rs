@@ -17,6 +17,7 @@ use dagmar_common::output::OutputValue;
 use dagmar_common::time::{Span, WallTime};
 use dagmar_common::usage::ResourceUsage;
 use dagmar_daemon::clock;
+use dagmar_supervisor::launcher;
 use dagmar_supervisor::protocol::{
     self, Event, ExitCause, Exited, ListedTask, ProcessExit, SpawnStage, Started, Usage,
 };
@@ -322,7 +323,9 @@ impl Listener {
         running.remove_outputs();
 
         let is_reported_oom =
-            take_container_report(&mut metadata, code_identity::OUT_OF_MEMORY).is_some();
+            take_launcher_report(&mut metadata, code_identity::OUT_OF_MEMORY).is_some();
+        let start_errno = take_launcher_report(&mut metadata, launcher::NOT_STARTED)
+            .and_then(|errno| errno.parse().ok());
         if let Some(masks) = &running.masks {
             secrets::mask_metadata(masks, &mut metadata);
         }
@@ -330,10 +333,12 @@ impl Listener {
         // or the next step that dies of SIGKILL would be reported as out of memory.
         let may_be_oom = died_of_sigkill(&exit_status) || exited.cause == ExitCause::MemoryLimit;
         let is_oom = is_reported_oom || (may_be_oom && self.shared.oom.claim_kill());
-        let status = if is_oom {
-            TrialStatus::Failed(ExitReason::OutOfMemory)
-        } else {
-            exit_status
+        let status = match (exit_status, start_errno) {
+            _ if is_oom => TrialStatus::Failed(ExitReason::OutOfMemory),
+            (TrialStatus::Failed(ExitReason::Code(_)), Some(errno)) => {
+                TrialStatus::Failed(ExitReason::NotStarted(errno))
+            }
+            _ => exit_status,
         };
 
         if let Some(message) = disk_fault.or_else(|| self.limit_message(running, exited)) {
@@ -567,9 +572,9 @@ fn status_of(exited: &Exited) -> Option<TrialStatus> {
     })
 }
 
-/// Removes a report of this kind from the metadata, and returns its text. The launcher of a
-/// container has no channel of its own, so it reports usage and OOM kills as code identities.
-fn take_container_report(metadata: &mut StepMetadata, kind: &str) -> Option<String> {
+/// Removes a report of this kind from the metadata, and returns its text. A launcher has no channel
+/// of its own, so it reports failed starts, usage and OOM kills as code identities.
+fn take_launcher_report(metadata: &mut StepMetadata, kind: &str) -> Option<String> {
     // Most trials have no metadata, and a mutable access would allocate it.
     if metadata.is_empty() {
         return None;
@@ -581,7 +586,7 @@ fn take_container_report(metadata: &mut StepMetadata, kind: &str) -> Option<Stri
 /// may have `measured` only the launcher. A container's own report thus takes precedence, and is
 /// removed from `metadata`. The usage under a plugin is unknown.
 fn take_usage(task: &Task, measured: Usage, metadata: &mut StepMetadata) -> Option<ResourceUsage> {
-    let reported = take_container_report(metadata, code_identity::USAGE);
+    let reported = take_launcher_report(metadata, code_identity::USAGE);
     if task.environment.executor.is_some() {
         return None;
     }

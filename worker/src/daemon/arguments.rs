@@ -102,6 +102,10 @@ pub struct WorkerArguments {
     /// or 5% of a small disk]
     #[arg(long, value_name = "SIZE", value_parser = config::parse_size)]
     pub min_free_space: Option<u64>,
+    /// Shell command that checks this host every 5 seconds, as the worker's user. While it fails or
+    /// takes longer than 30 seconds, the worker accepts no steps
+    #[arg(long, value_name = "COMMAND")]
+    pub health_command: Option<String>,
     /// Kill a step that has more processes and threads than this at once, or 0 for no limit
     #[arg(long, value_name = "N", default_value_t = STEP_PROCESSES_DEFAULT)]
     #[arg(value_parser = clap::value_parser!(u32).range(..=1 << 22))]

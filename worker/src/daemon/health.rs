@@ -1,4 +1,4 @@
-//! The health check of a worker daemon: the free space of its data directory.
+//! The health check of a worker daemon: the free space of its data directory, and its [`Probes`].
 //!
 //! The daemon's loop calls this, and must not block. So a shortage is handled over several calls:
 //! evict caches, measure again, report the worker as unhealthy, and search on a thread for a step
@@ -7,6 +7,7 @@
 use std::path::{Path, PathBuf};
 use std::thread::JoinHandle;
 
+use dagmar_common::error::Error;
 use dagmar_common::formatting::format_bytes;
 use dagmar_common::lease::truncate_reason;
 use dagmar_common::namespace::NAMESPACES_DIR;
@@ -14,6 +15,8 @@ use dagmar_common::time::{BootTime, Span};
 use dagmar_worker_core::{DiskShortage, FileSystemStats};
 use dagmar_worker_executor::disk_use::{DiskCulprit, measure, start_search};
 
+use super::arguments::WorkerArguments;
+use super::probes::Probes;
 use crate::driver::WorkerDriver;
 
 const CHECK_INTERVAL: Span = Span::from_secs(1);
@@ -33,7 +36,8 @@ pub struct HealthCheck {
     next_check: BootTime,
     /// Whether a check has begun, and may be waiting for the tenants to evict their caches.
     is_checking: bool,
-    last_fault: Option<String>,
+    shortage: Option<String>,
+    probes: Probes,
     search: Option<JoinHandle<Option<DiskCulprit>>>,
 }
 
@@ -46,22 +50,26 @@ struct DiskFault {
 
 impl HealthCheck {
     /// Makes the first check, whose result belongs in the first hello.
-    pub fn start(data_dir: &Path, min_free_bytes: Option<u64>, driver: &mut WorkerDriver) -> Self {
-        let directories = [data_dir.to_owned()]
-            .into_iter()
-            .chain(MONITORED_DIRS.map(|name| data_dir.join(name)));
+    pub fn start(
+        data_dir: &Path,
+        arguments: &WorkerArguments,
+        driver: &mut WorkerDriver,
+    ) -> Result<Self, Error> {
+        let mut directories = vec![data_dir.to_owned()];
+        directories.extend(MONITORED_DIRS.map(|name| data_dir.join(name)));
         let mut health = HealthCheck {
-            directories: directories.collect(),
-            min_free_bytes,
+            probes: Probes::start(directories.clone(), arguments.health_command.clone())?,
+            directories,
+            min_free_bytes: arguments.min_free_space,
             next_check: BootTime(0),
             is_checking: false,
-            last_fault: None,
+            shortage: None,
             search: None,
         };
         health.evict_if_short(driver);
         driver.await_eviction();
         health.finish_check(driver);
-        health
+        Ok(health)
     }
 
     /// Checks the disks if that is due. Caches are evicted before the worker counts as unhealthy,
@@ -92,8 +100,10 @@ impl HealthCheck {
     fn finish_check(&mut self, driver: &mut WorkerDriver) {
         let fault = self.find_fault();
         self.advance_culprit_search(fault.as_ref(), driver);
-        self.last_fault = fault.map(|fault| describe(&fault.directory, fault.shortage));
-        driver.report_health(self.last_fault.clone());
+        self.shortage = fault.map(|fault| describe(&fault.directory, fault.shortage));
+        self.probes.refresh();
+        let reason = self.disk_fault().or_else(|| self.command_fault());
+        driver.report_health(reason.map(|reason| truncate_reason(&reason).to_owned()));
     }
 
     /// Starts a search for the step that fills the disk, or kills the step that a search has found.
@@ -113,9 +123,14 @@ impl HealthCheck {
         }
     }
 
-    /// What the last check has found.
-    pub fn fault(&self) -> Option<String> {
-        self.last_fault.clone()
+    /// What the last check has found wrong with the disks.
+    pub fn disk_fault(&self) -> Option<String> {
+        let write_fault = || self.probes.faults().disk.clone();
+        self.shortage.clone().or_else(write_fault)
+    }
+
+    pub fn command_fault(&self) -> Option<String> {
+        self.probes.faults().command.clone()
     }
 
     fn find_fault(&self) -> Option<DiskFault> {
@@ -134,7 +149,7 @@ impl HealthCheck {
 /// The reason omits the current free space, because every change of text costs a new hello.
 fn describe(directory: &Path, shortage: DiskShortage) -> String {
     let directory = directory.display();
-    let reason = match shortage {
+    match shortage {
         DiskShortage::LowSpace { min_free_bytes } => format!(
             "less than {} free on the disk of {directory}; free up space or lower --min-free-space",
             format_bytes(min_free_bytes)
@@ -143,6 +158,5 @@ fn describe(directory: &Path, shortage: DiskShortage) -> String {
             format!("no free inodes on the disk of {directory}; remove some files")
         }
         DiskShortage::ReadOnly => format!("the disk of {directory} is read-only"),
-    };
-    truncate_reason(&reason).to_owned()
+    }
 }

@@ -19,6 +19,7 @@ mod lease_stream;
 mod log_upload;
 mod monitoring;
 mod network;
+mod probes;
 mod removals;
 mod retirement;
 mod tenants;
@@ -158,7 +159,7 @@ pub fn run(arguments: WorkerArguments) -> Result<(), Error> {
     let drains_on_sigterm = is_ephemeral || arguments.drain_timeout.is_some();
     let watched_preemption = drains_on_sigterm.then(|| preemption.clone());
     let mut driver = tenants.start_driver(identity.clone(), unconfined, watched_preemption)?;
-    let health = HealthCheck::start(&data_dir, arguments.min_free_space, &mut driver);
+    let health = HealthCheck::start(&data_dir, &arguments, &mut driver)?;
 
     // Connect only now, so that the first hello lists the adopted steps and the host's health.
     let (fault_sender, fault) = watch::channel(None);
@@ -518,7 +519,8 @@ impl Daemon {
     fn observe(&self) -> Observation {
         Observation {
             is_connected: self.lease_stream.is_some(),
-            disk_fault: self.health.fault(),
+            disk_fault: self.health.disk_fault(),
+            command_fault: self.health.command_fault(),
             host_fault: self.host_fault.clone(),
             upload_fault: self.driver.transfer_stall_reason(),
             leases: self.driver.held_fences(),

@@ -15,6 +15,7 @@ use metrics::{counter, describe_counter, describe_gauge, gauge};
 
 const COORDINATOR: Check = Check::required("coordinator", "the worker is not connected");
 const DISK: Check = Check::required("disk", "the disk is full or read-only");
+const COMMAND: Check = Check::required("command", "the health command fails");
 const PROCESSES: Check = Check::required("processes", "the worker cannot start steps");
 const UPLOADS: Check = Check::advisory("uploads", "steps wait for the store");
 
@@ -26,6 +27,7 @@ const STEPS: &str = "dagmar_worker_steps";
 pub struct Observation {
     pub is_connected: bool,
     pub disk_fault: Option<String>,
+    pub command_fault: Option<String>,
     pub host_fault: Option<String>,
     pub upload_fault: Option<String>,
     pub leases: Vec<HeldFence>,
@@ -49,6 +51,7 @@ impl Monitor {
         let Observation {
             is_connected,
             disk_fault,
+            command_fault,
             host_fault,
             upload_fault,
             leases,
@@ -58,6 +61,7 @@ impl Monitor {
         let results = vec![
             COORDINATOR.with_error(error(Code::Unreachable, disconnection)),
             DISK.with_error(error(Code::Storage, disk_fault)),
+            COMMAND.with_error(error(Code::Busy, command_fault)),
             PROCESSES.with_error(error(Code::Busy, host_fault)),
             UPLOADS.with_error(error(Code::Unreachable, upload_fault)),
         ];

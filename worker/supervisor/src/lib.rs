@@ -20,6 +20,7 @@ mod fork_server;
 mod fork_servers;
 mod guard;
 mod item;
+pub mod launcher;
 mod limit_enforcement;
 pub mod limits;
 pub mod locks;

@@ -55,6 +55,7 @@ struct StateSummary {
     backlog: ArchiveBacklog,
     workers: WorkerCounts,
     unavailable_workers: Vec<WorkerStatus>,
+    excluded_workers: SortedSet<(Namespace, String)>,
     waiting_since: Option<WallTime>,
     pending_notifications: usize,
     pipeline_count: usize,
@@ -90,11 +91,26 @@ impl StateSummary {
             backlog: state.archive_backlog(quarantine.runs(state)),
             workers: state.worker_counts(|_| true),
             unavailable_workers: WorkerStatus::sample(state, &unavailable, WORKER_SERIES_MAX),
+            excluded_workers: excluded_workers(state),
             waiting_since: queue.waiting_since(state),
             pending_notifications: state.alerts().pending_count(),
             pipeline_count: pipeline_counts.sum(),
         }
     }
+}
+
+/// Each namespace with the names of the workers that it has excluded.
+fn excluded_workers(state: &State) -> SortedSet<(Namespace, String)> {
+    let now = clock::wall();
+    state
+        .exclusions()
+        .filter(|exclusion| exclusion.series.is_current(now))
+        .take(WORKER_SERIES_MAX)
+        .map(|exclusion| {
+            let name = sanitize(state.workers.name(exclusion.worker));
+            (exclusion.namespace.clone(), name)
+        })
+        .collect()
 }
 
 impl PipelineResults {
@@ -166,6 +182,7 @@ impl Monitor {
         );
         if is_leader {
             write_unavailable_workers(out, &summary.unavailable_workers);
+            write_excluded_workers(out, &summary.excluded_workers);
             self.collect_pipelines(out, &summary);
         }
     }
@@ -474,6 +491,20 @@ fn write_unavailable_workers(out: &mut Gauges, workers: &[WorkerStatus]) {
         for name in SortedSet::from_iter(names) {
             out.sample(&[("worker", &name), ("state", state)], 1.0);
         }
+    }
+}
+
+fn write_excluded_workers(out: &mut Gauges, workers: &SortedSet<(Namespace, String)>) {
+    out.declare(
+        "dagmar_worker_excluded",
+        "1 for each worker on which the steps of a namespace keep failing",
+    );
+    for (namespace, name) in workers {
+        let labels = [
+            ("worker", name.as_str()),
+            ("dagmar_namespace", namespace.as_str()),
+        ];
+        out.sample(&labels, 1.0);
     }
 }
 

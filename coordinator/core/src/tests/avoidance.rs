@@ -16,9 +16,9 @@ use super::harness::{Harness, WORKER, hello, nth_incarnation, outcome};
 use super::leases::attempts;
 use crate::command::Command;
 
-const OTHER_WORKER: WorkerId = WorkerId(8);
+pub const OTHER_WORKER: WorkerId = WorkerId(8);
 const THIRD_WORKER: WorkerId = WorkerId(9);
-const FAILED: TrialStatus = TrialStatus::Failed(ExitReason::Code(1));
+pub const FAILED: TrialStatus = TrialStatus::Failed(ExitReason::Code(1));
 
 /// Workers with one CPU each, and a run of these steps.
 fn setup(workers: &[WorkerId], steps: &[Step]) -> (Harness, RunNo) {
@@ -31,7 +31,7 @@ fn setup(workers: &[WorkerId], steps: &[Step]) -> (Harness, RunNo) {
     (harness, run)
 }
 
-fn worker_of(harness: &Harness, path: &str) -> Option<WorkerId> {
+pub fn worker_of(harness: &Harness, path: &str) -> Option<WorkerId> {
     let (fence, _) = harness
         .running
         .iter()
@@ -44,7 +44,7 @@ fn worker_of(harness: &Harness, path: &str) -> Option<WorkerId> {
     )
 }
 
-fn finish(harness: &mut Harness, path: &str, ending: TrialStatus) {
+pub fn finish(harness: &mut Harness, path: &str, ending: TrialStatus) {
     let fence = harness.fence(path);
     let worker = worker_of(harness, path).unwrap();
     harness.running.remove(&fence);
@@ -74,7 +74,7 @@ fn fail_staging(harness: &mut Harness, path: &str) {
     advance(harness, Span::from_secs(5));
 }
 
-fn set_health(harness: &mut Harness, worker: WorkerId, unhealthy: Option<&str>) {
+pub fn set_health(harness: &mut Harness, worker: WorkerId, unhealthy: Option<&str>) {
     let unhealthy = unhealthy.map(str::to_owned);
     harness.apply(vec![Command::Hello(WorkerHello {
         unhealthy_reason: unhealthy,
@@ -83,7 +83,11 @@ fn set_health(harness: &mut Harness, worker: WorkerId, unhealthy: Option<&str>) 
     harness.settle();
 }
 
-fn unschedulable_reasons(harness: &Harness, run: RunNo, path: &str) -> Vec<UnschedulableReason> {
+pub fn unschedulable_reasons(
+    harness: &Harness,
+    run: RunNo,
+    path: &str,
+) -> Vec<UnschedulableReason> {
     match harness.wait_reasons(run, Some(path)).into_iter().next() {
         Some(WaitReason::Unschedulable { workers, .. }) => {
             workers.into_iter().map(|(_, reason)| reason).collect()

@@ -14,6 +14,7 @@ mod conditions;
 mod cost;
 mod crashes;
 mod deployments;
+mod exclusion;
 mod exclusive;
 mod fair_share;
 mod gangs;

@@ -614,6 +614,11 @@ fn obstacle_message(obstacle: &UnschedulableReason, now: LogTime) -> String {
         UnschedulableReason::Unhealthy { reason } => {
             format!("unhealthy: {}", escape_invisible(reason))
         }
+        UnschedulableReason::Excluded(series) => format!(
+            "excluded after {} failures in a row; the last was {}",
+            series.count,
+            escape_invisible(&series.latest_error)
+        ),
         UnschedulableReason::Avoided { until } => {
             format!(
                 "the step failed here; waiting up to {} for another worker",

@@ -16,7 +16,7 @@ use dagmar_coordinator_core::State;
 use dagmar_proto::convert::{duration, enforcement_to_wire, worker_id_bytes};
 use dagmar_proto::v1;
 use dagmar_scheduler::query::{
-    WorkerCondition, WorkerCounts, WorkerPosition, WorkerQuery, WorkerView,
+    Exclusion, WorkerCondition, WorkerCounts, WorkerPosition, WorkerQuery, WorkerView,
 };
 
 use super::LiveRuns;
@@ -96,7 +96,7 @@ impl Listing {
             if let Some(worker) = state.worker(position.number) {
                 self.response.workers.push(match &visible {
                     Some(names) => redacted_summary(names, state, &worker, self.now),
-                    None => summary(&worker, self.now),
+                    None => summary(state, &worker, self.now),
                 });
             }
             self.query.after = Some(position);
@@ -165,7 +165,12 @@ fn redacted_summary(
         })
     };
 
-    let mut summary = summary(worker, now);
+    let mut summary = summary(state, worker, now);
+    summary.exclusions.retain(|exclusion| {
+        visible
+            .iter()
+            .any(|name| name.as_str() == exclusion.namespace)
+    });
     summary.labels = worker.labels.iter().filter_map(visible_label).collect();
     if *worker.namespaces != NamespaceSet::All {
         summary.namespaces = served.iter().map(ToString::to_string).collect();
@@ -185,7 +190,17 @@ fn status_of(worker: &WorkerView<'_>) -> v1::WorkerStatus {
     }
 }
 
-fn summary(worker: &WorkerView<'_>, now: LogTime) -> v1::WorkerSummary {
+fn exclusion_summary(exclusion: Exclusion<'_>, now: LogTime) -> v1::WorkerExclusion {
+    let series = exclusion.series;
+    v1::WorkerExclusion {
+        namespace: exclusion.namespace.to_string(),
+        failure_count: series.count,
+        latest_error: series.latest_error.to_string(),
+        time_until_test: Some(duration(Span(series.next_test.0.saturating_sub(now.0)))),
+    }
+}
+
+fn summary(state: &State, worker: &WorkerView<'_>, now: LogTime) -> v1::WorkerSummary {
     let amount = |(name, amount): (&String, &u64)| v1::ResourceAmount {
         name: name.clone(),
         amount: *amount,
@@ -230,5 +245,9 @@ fn summary(worker: &WorkerView<'_>, now: LogTime) -> v1::WorkerSummary {
             .and(worker.unhealthy_reason)
             .map(str::to_owned),
         lost_after: Some(duration(worker.lost_after)),
+        exclusions: state
+            .exclusions_of(worker.number)
+            .map(|exclusion| exclusion_summary(exclusion, now))
+            .collect(),
     }
 }

@@ -46,6 +46,7 @@ const HEALTH = {
   WORKER_STATUS_LOST: { label: "lost", tone: "danger", icon: CircleX },
   WORKER_STATUS_UNHEALTHY: { label: "unhealthy", tone: "danger", icon: TriangleAlert },
 } as const;
+const EXCLUDED = { label: "excluded", tone: "warning", icon: TriangleAlert } as const;
 
 export function Workers({ query }: { query: Loadable<ListWorkersResponse> }) {
   const { workers = [], nextPageToken, totals = {} } = query.data ?? {};
@@ -174,7 +175,9 @@ function WorkerTable({ workers }: { workers: WorkerSummary[] }) {
 }
 
 function Health({ worker }: { worker: WorkerSummary }) {
-  const { label, tone, icon } = HEALTH[worker.status ?? "WORKER_STATUS_UNSPECIFIED"];
+  const { status = "WORKER_STATUS_UNSPECIFIED", exclusions = [] } = worker;
+  const isExcluded = status === "WORKER_STATUS_READY" && exclusions.length > 0;
+  const { label, tone, icon } = isExcluded ? EXCLUDED : HEALTH[status];
   const detail = explainHealth(worker);
   return (
     <>
@@ -191,6 +194,11 @@ function Health({ worker }: { worker: WorkerSummary }) {
           <Message text={detail} />
         </p>
       )}
+      {exclusions.map(({ namespace, failureCount, latestError }) => (
+        <p key={namespace} class={styles.detail}>
+          {failureCount} steps of {namespace} failed in a row. The last was {latestError}
+        </p>
+      ))}
     </>
   );
 }

@@ -14,10 +14,12 @@ use std::process::{Command, ExitCode, Stdio};
 
 use dagmar_storage::files::{self, AtomicFile, Durability};
 use dagmar_storage::unsynced;
+use dagmar_supervisor::launcher;
 use dagmar_supervisor::variables::apply_deferred;
 use dagmar_worker_host::remove_dir::remove_all;
 use dagmar_worker_host::run_as;
 use rustix::fs::{FlockOperation, flock};
+use rustix::io::Errno;
 
 use super::installer_cache::UnsyncedBuild;
 use super::lockfile::{LockFormat, MissingPackage};
@@ -427,6 +429,9 @@ pub fn main(mut arguments: impl Iterator<Item = OsString>) -> ExitCode {
     let built = serde_json::from_str::<VirtualEnvironment>(&description.to_string_lossy())
         .map_err(BuildError::InvalidSpecification)
         .and_then(|environment| environment.build());
+    if let Err(BuildError::CannotStart { .. } | BuildError::NeedsUv { .. }) = built {
+        launcher::report_not_started(Errno::NOENT.raw_os_error());
+    }
     let reason = match (built, arguments.next()) {
         (Err(error), _) => error.to_string(),
         (Ok(()), None) => "no command to run".to_owned(),

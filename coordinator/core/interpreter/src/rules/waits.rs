@@ -204,7 +204,7 @@ impl RunTurn<'_> {
     }
 
     /// Whether a trial was a poll that says "not yet", or one that its timeout has stopped.
-    pub(super) fn is_unanswered_poll(&self, row: u32, status: TrialStatus) -> bool {
+    pub fn is_unanswered_poll(&self, row: u32, status: TrialStatus) -> bool {
         // A finalizer of a stopped run has one attempt, so its exit code is final.
         let is_finalizer_after_stop = self.run.stop.is_some() && self.is_exempt_from_stop(row);
         self.run.poll_at(row).is_some()

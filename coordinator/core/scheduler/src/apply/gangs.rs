@@ -193,6 +193,9 @@ impl SchedulerState {
             if let Some(RankEnd::Reported { digest, .. }) = rank.end {
                 self.leases.record(rank.fence, digest);
             }
+            if rank.has_succeeded() {
+                self.note_success(last.class, rank.worker);
+            }
         }
         self.restart_gang_wait(last.class);
 

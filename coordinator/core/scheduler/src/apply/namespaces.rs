@@ -51,6 +51,7 @@ impl SchedulerState {
         self.staging.remove(namespace);
         self.external_footprints.remove(namespace);
         self.placer.pools.remove_namespace(namespace);
+        self.placer.failures.remove(namespace);
         self.namespaces.remove(namespace)
     }
 

@@ -19,6 +19,9 @@ use crate::state::SchedulerState;
 
 /// The memory request after an out-of-memory failure of a trial that had requested none.
 const INITIAL_MEMORY_BYTES: u64 = 1 << 30;
+/// The errors of a start that depend on the host: ENOENT, ENOEXEC, EACCES, and ECONNREFUSED from
+/// its container engine. Changing this needs a new rule level.
+const HOST_ERRNOS: [i32; 4] = [2, 8, 13, 111];
 
 impl SchedulerState {
     pub fn on_outcomes(
@@ -66,6 +69,12 @@ impl SchedulerState {
             return;
         };
 
+        if self.may_start_elsewhere(&lease, outcome.status) {
+            let expiry = LeaseExpiry::NotStaged(&describe_failure(&outcome));
+            self.expire_lease(entry, fence, expiry, out);
+            out.effects.push(Effect::Recorded { worker, fence });
+            return;
+        }
         if self.gang_of(&lease).is_some() {
             return self.on_rank_outcome(entry, worker, &lease, outcome, out);
         }
@@ -100,6 +109,38 @@ impl SchedulerState {
         self.accept_outcome(entry, &lease, worker, outcome, out);
     }
 
+    /// Whether the trial has run none of its code, because its worker lacks a program or a directory
+    /// that another worker may have.
+    fn may_start_elsewhere(&mut self, lease: &LeaseRow, status: TrialStatus) -> bool {
+        let TrialStatus::Failed(ExitReason::NotStarted(errno)) = status else {
+            return false;
+        };
+        self.review_changed_workers();
+        let mut workers = self.fitting_workers(lease.class);
+        HOST_ERRNOS.contains(&errno) && workers.nth(self.workers_needed(lease.class)).is_some()
+    }
+
+    /// Lets an outcome count for or against its worker, if it says anything about that.
+    fn judge_worker(
+        &mut self,
+        entry: EntryContext,
+        lease: &LeaseRow,
+        outcome: &Outcome,
+        out: &mut ApplyOutput,
+    ) {
+        let turn = self.turn(lease.run_index, entry, out);
+        let is_unanswered_poll = turn.is_unanswered_poll(lease.node, outcome.status);
+        let is_cached = outcome.metadata.cached_from_run().is_some();
+        match outcome.status {
+            _ if is_unanswered_poll || is_cached => {}
+            TrialStatus::Cancelled | TrialStatus::Failed(ExitReason::OutOfMemory) => {}
+            TrialStatus::Succeeded => self.note_success(lease.class, lease.worker),
+            TrialStatus::Failed(_) => {
+                self.note_failure(entry, lease, &describe_failure(outcome), out);
+            }
+        }
+    }
+
     /// Ends an attempt with this outcome. Its lease has been released and removed already.
     pub(super) fn accept_outcome(
         &mut self,
@@ -114,6 +155,8 @@ impl SchedulerState {
             self.placer
                 .add_sample(lease.class, outcome.duration, &self.ruleset);
         }
+
+        self.judge_worker(entry, lease, &outcome, out);
 
         let memory_increase = match outcome.status {
             TrialStatus::Failed(ExitReason::OutOfMemory) => {
@@ -199,5 +242,15 @@ impl SchedulerState {
             memory,
             extra_attempts,
         })
+    }
+}
+
+/// The last line that a failed trial has printed, or else how it has ended.
+fn describe_failure(outcome: &Outcome) -> String {
+    let mut lines = outcome.last_lines.lines();
+    match (lines.rfind(|line| !line.trim().is_empty()), outcome.status) {
+        (Some(line), _) => truncate_reason(line).to_owned(),
+        (None, TrialStatus::Failed(reason)) => display::exit_reason(reason),
+        (None, _) => String::new(),
     }
 }

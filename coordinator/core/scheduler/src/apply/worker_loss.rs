@@ -210,6 +210,9 @@ impl SchedulerState {
             self.placer.keep_slot_until(lease.class, entry.now + wait);
         }
 
+        if let LeaseExpiry::NotStaged(reason) = expiry {
+            self.note_failure(entry, lease, reason, out);
+        }
         self.prepare_isolation(entry, lease, expiry);
         self.turn(lease.run_index, entry, out)
             .on_lease_expired(fence, lease, expiry);

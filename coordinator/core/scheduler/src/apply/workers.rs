@@ -144,6 +144,7 @@ impl SchedulerState {
                 has_intact_records,
             };
             self.expire_after_restart(entry, worker, &restart, out);
+            self.forget_failures(hello.worker);
             out.effects.push(Effect::Stale { worker });
         }
 

@@ -201,11 +201,9 @@ impl SchedulerState {
         let is_avoided =
             |number| self.placer.recheck_at.is_some() && self.placer.candidates.contains(&number);
         let idle = self.workers.iter().find(|(number, worker)| {
-            worker.is_schedulable(self.leader_epoch)
+            self.is_usable(worker, required)
                 && !is_avoided(*number)
                 && !worker.has_prefetched()
-                && required.fits(worker)
-                && required.fits_lifetime(worker, self.log_time())
                 && required.free_capacity(worker) > 0
                 && self.leases_left(worker, &required.namespace) > 0
                 && self.is_compatible(worker, required)

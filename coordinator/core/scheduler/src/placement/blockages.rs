@@ -167,6 +167,7 @@ impl SchedulerState {
             });
         }
 
+        let class = &self.placer.classes[class];
         let resource = self.resource_kept_by(class, worker, |fence| holders.contains(&fence))?;
         let users = self
             .classes_of(on_worker)

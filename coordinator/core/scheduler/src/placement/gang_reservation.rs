@@ -228,7 +228,8 @@ impl SchedulerState {
             return u64::MAX;
         };
         let worker = self.workers.get(worker);
-        let ranks = vec![&self.placer.classes[holder]; self.ranks_per_worker(holder)];
+        let holder = &self.placer.classes[holder];
+        let ranks = vec![holder; self.ranks_per_worker(holder)];
         // The ranks also need leases of the worker, which tiny steps could use up.
         let class = &self.placer.classes[class];
         let leases_left = self

@@ -39,12 +39,13 @@ impl SchedulerState {
 
     /// The number of different workers that one attempt of the class needs.
     pub(crate) fn workers_needed(&self, class: ClassNo) -> usize {
-        self.placer.classes[class].placement.rank_count() as usize / self.ranks_per_worker(class)
+        let class = &self.placer.classes[class];
+        class.placement.rank_count() as usize / self.ranks_per_worker(class)
     }
 
-    pub(super) fn ranks_per_worker(&self, class: ClassNo) -> usize {
+    pub(super) fn ranks_per_worker(&self, class: &SchedulingClass) -> usize {
         if self.is_local() {
-            self.placer.classes[class].placement.rank_count() as usize
+            class.placement.rank_count() as usize
         } else {
             1
         }
@@ -83,7 +84,7 @@ impl SchedulerState {
         };
         // A machine that is too small for all ranks of a local run lets them share what it has,
         // once nothing else runs on it. A step that waits for others uses no CPUs, but may hold GPUs.
-        capacity as usize >= self.ranks_per_worker(class)
+        capacity as usize >= self.ranks_per_worker(&self.placer.classes[class])
             || (self.workers.get(worker).used_cpu_millis == 0
                 && self.fits_beside_waiting(class, worker))
     }
@@ -101,7 +102,7 @@ impl SchedulerState {
             .collect();
         workers.sort_by_key(|worker| avoided.iter().position(|failed| failed == worker));
         workers.truncate(needed);
-        workers.repeat(self.ranks_per_worker(class))
+        workers.repeat(self.ranks_per_worker(&self.placer.classes[class]))
     }
 
     /// Leases all ranks of a trial, one on each of the `workers`. Returns their `grant_weight`.
@@ -155,6 +156,7 @@ impl SchedulerState {
         self.leases.last_fence += 1;
         let fence = Fence(self.leases.last_fence);
         self.leases.insert(fence, LeaseRow { worker, ..lease });
+        self.note_grant(lease.class, worker);
         let is_charged = true;
         self.occupy(fence, is_charged);
         // A pool limits attempts, and rank 0 has taken the slot for this one.

@@ -84,6 +84,9 @@ impl SchedulerState {
         let waiting: Vec<Namespace> = self.placer.waiting.by_namespace.keys().cloned().collect();
         self.enforce_reservation_limits(&waiting);
         self.review_gang_reservations();
+        for namespace in &waiting {
+            self.offer_excluded_workers(namespace);
+        }
         self.index_candidates();
 
         let mut round = Round {
@@ -108,6 +111,9 @@ impl SchedulerState {
             round.is_cut_short || has_new_candidates || self.has_futile_claim();
         self.requeue_avoided(&round.avoided);
         self.recheck_gang_turns();
+        for namespace in &waiting {
+            self.recheck_exclusions(namespace);
+        }
 
         if let Some(capacity) = round.shared {
             self.set_lead_rates(&waiting, capacity);
@@ -541,6 +547,7 @@ impl SchedulerState {
 
         self.occupy(fence, is_charged);
         self.placer.take_rate_turn(class, entry.now);
+        self.note_grant(class, worker);
         out.effects.push(Effect::Start { worker, fence });
         let mut turn = self.turn(run_index, entry, out);
         turn.report_status(row, NodeStatus::Ready, NodeStatus::Leased);

@@ -17,6 +17,7 @@ pub(crate) mod claims;
 pub(crate) mod class;
 mod class_index;
 pub(crate) mod deadlocks;
+pub(crate) mod exclusion;
 pub(crate) mod fair_share;
 pub(crate) mod gang_reservation;
 mod gangs;
@@ -53,6 +54,7 @@ use dagmar_core_common::per_namespace::PerNamespace;
 use dagmar_core_common::ruleset::Ruleset;
 use dagmar_interpreter::state::class::ClassNo;
 use deadlocks::DeadlockCheck;
+use exclusion::RecentFailures;
 use fair_share::Account;
 use gang_reservation::GangReservation;
 use interning::ClassDirectory;
@@ -88,6 +90,7 @@ pub struct Placer {
     pub deadlock_check: DeadlockCheck,
     /// The classes with `concurrency` whose ready trials have yet to look for room in a process.
     pub classes_to_fill: SortedSet<ClassNo>,
+    pub failures: SortedMap<Namespace, RecentFailures>,
     /// This and all further fields are derived.
     pub workers: WorkerIndex,
     pub waiting: ClassIndex,
@@ -116,6 +119,7 @@ impl Placer {
             withholds_exclusive: self.withholds_exclusive,
             deadlock_check: self.deadlock_check,
             classes_to_fill: self.classes_to_fill.clone(),
+            failures: self.failures.clone(),
             ..Placer::default()
         }
     }

@@ -109,10 +109,10 @@ impl SchedulerState {
         let Some(from) = self.most_loaded_worker() else {
             return;
         };
-        let Some(to) = self.idlest_worker() else {
+        let Some(namespace) = self.prefetching_namespace(self.workers.get(from)) else {
             return;
         };
-        let Some(namespace) = self.prefetching_namespace(self.workers.get(from)) else {
+        let Some(to) = self.idlest_worker(namespace) else {
             return;
         };
 
@@ -156,19 +156,20 @@ impl SchedulerState {
         self.placer.workers.by_load.best(rank, |_| true)
     }
 
-    /// The worker with the most free CPUs. Reserved and claimed workers are left out, because the
-    /// recalled trials could not go there and would only be prefetched again.
-    fn idlest_worker(&self) -> Option<WorkerNo> {
+    /// The worker with the most free CPUs. Reserved, claimed and excluded workers are left out,
+    /// because the recalled trials could not go there and would only be prefetched again.
+    fn idlest_worker(&self, namespace: &Namespace) -> Option<WorkerNo> {
         let rank = |load: &WorkerLoad| {
             let free = load.free.cpu_millis;
             (load.is_unreserved && free > 0).then_some(Reverse(free))
         };
-        let is_unclaimed = |worker| {
-            self.placer
-                .claims
-                .iter()
-                .all(|claim| claim.worker != worker)
+        let is_available = |worker| {
+            let claims = &self.placer.claims;
+            claims.iter().all(|claim| claim.worker != worker)
+                && self
+                    .exclusion(namespace, self.workers.get(worker))
+                    .is_none()
         };
-        self.placer.workers.by_load.best(rank, is_unclaimed)
+        self.placer.workers.by_load.best(rank, is_available)
     }
 }

@@ -16,6 +16,7 @@ use dagmar_common::namespace::Namespace;
 use dagmar_interpreter::state::class::ClassNo;
 use dagmar_interpreter::state::lease::LeaseRow;
 
+use super::SchedulingClass;
 use super::class::ReadyTrial;
 use super::quota::Allocation;
 use super::worker_index::WorkerLoad;
@@ -204,19 +205,19 @@ impl SchedulerState {
     ///
     /// If not, no room may be kept for it, because those steps may need that room for their calls.
     pub(crate) fn fits_beside_waiting(&self, class: ClassNo, worker: WorkerNo) -> bool {
+        let class = &self.placer.classes[class];
         self.resource_kept_by(class, worker, |_| true).is_none()
     }
 
     /// Finds a resource that the class would lack on this worker, even if only the selected waiting
     /// leases were left on it.
-    pub(super) fn resource_kept_by(
+    pub(super) fn resource_kept_by<'a>(
         &self,
-        class: ClassNo,
+        class: &'a SchedulingClass,
         worker: WorkerNo,
         is_selected: impl Fn(Fence) -> bool,
-    ) -> Option<&str> {
+    ) -> Option<&'a str> {
         let ranks = self.ranks_per_worker(class) as u64;
-        let class = &self.placer.classes[class];
         let worker = self.workers.get(worker);
         if worker.waiting.is_empty() {
             return None;

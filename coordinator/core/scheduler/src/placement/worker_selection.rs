@@ -14,6 +14,7 @@ use super::SchedulingClass;
 use super::anti_affinity::AvoidedWorker;
 use super::class::{ReadyTrial, WaitStatus, prefetch_limit};
 use super::class_index::ClassSummary;
+use super::exclusion::FailureSeries;
 use super::stream_stages::stream_prefetch_limit;
 use super::worker_index::WorkerLoad;
 use crate::state::SchedulerState;
@@ -224,6 +225,11 @@ impl SchedulerState {
 
     /// Whether the worker takes trials of the class once it has capacity.
     pub(crate) fn is_usable(&self, worker: &WorkerRow, class: &SchedulingClass) -> bool {
+        self.is_suitable(worker, class) && !self.is_excluded(worker, class)
+    }
+
+    /// Like `is_usable`, whatever has failed on the worker.
+    pub(super) fn is_suitable(&self, worker: &WorkerRow, class: &SchedulingClass) -> bool {
         worker.is_schedulable(self.leader_epoch)
             && class.fits(worker)
             && class.fits_lifetime(worker, self.log_time())
@@ -254,6 +260,12 @@ impl SchedulerState {
             return None;
         }
 
+        // A worker that fails steps would fail all prefetched ones before anybody could react.
+        let series = self.failure_series(&class.namespace, worker);
+        if pass == SearchPass::Prefetch && series.is_some() {
+            return None;
+        }
+
         let leases_left = self.leases_left(worker, &class.namespace);
         let capacity = if pass == SearchPass::Prefetch {
             let prefetched = worker.leases - worker.charged;
@@ -271,8 +283,9 @@ impl SchedulerState {
             0
         };
 
-        let class_limit = if class.is_isolated { 1 } else { u32::MAX };
-        let allowed = capacity.min(leases_left).min(class_limit);
+        let takes_one = class.is_isolated || series.is_some_and(FailureSeries::excludes);
+        let limit = if takes_one { 1 } else { u32::MAX };
+        let allowed = capacity.min(leases_left).min(limit);
         (allowed > 0).then_some(allowed)
     }
 

@@ -281,6 +281,7 @@ impl SchedulerState {
                 | UnschedulableReason::Reserved
                 | UnschedulableReason::AwaitsPeers
                 | UnschedulableReason::Avoided { .. }
+                | UnschedulableReason::Excluded(_)
                 | UnschedulableReason::Schedulable => &mut unavailable.busy,
             };
             *count += group.len() as u32;

@@ -43,6 +43,7 @@ pub use wait_reasons::{
 pub use worker::{LeaseView, LeasedStep, WorkerView};
 pub use worker_lists::{WorkerCounts, WorkerQuery};
 
+pub use crate::placement::exclusion::{Exclusion, FailureSeries};
 pub use crate::placement::local_pools::PoolToObserve;
 pub use crate::placement::other_runs::LocalWaits;
 pub use crate::placement::quota::{Allocation, QuotaResource, QuotaUsage};

@@ -20,6 +20,7 @@ use dagmar_record::{ApprovalPrompt, NodeStatus, RunStatus};
 
 use super::ranks::AwaitedRank;
 use crate::placement::SchedulingClass;
+use crate::placement::exclusion::FailureSeries;
 use crate::placement::quota::QuotaUsage;
 use crate::state::SchedulerState;
 use crate::state::worker::WorkerRow;
@@ -227,6 +228,8 @@ pub enum UnschedulableReason {
     Unhealthy {
         reason: Arc<str>,
     },
+    /// Steps of the namespace keep failing on this worker.
+    Excluded(FailureSeries),
     /// The step has failed on this worker, and waits for another one until this time.
     Avoided {
         until: LogTime,
@@ -827,6 +830,10 @@ pub(super) fn unschedulable_reason(
         UnschedulableReason::Terminating {
             remaining: Span(end.0.saturating_sub(now.0)),
         }
+    } else if let Some(series) = state.exclusion(&class.namespace, worker)
+        && state.is_excluded(worker, class)
+    {
+        UnschedulableReason::Excluded(series.clone())
     } else if !state.is_compatible(worker, class) {
         UnschedulableReason::Isolation
     } else if state.unreserved_capacity(class_no, worker_no) == 0 {

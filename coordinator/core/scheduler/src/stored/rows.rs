@@ -7,6 +7,7 @@ use crate::namespaces::NamespaceTable;
 use crate::placement::claims::Claim;
 use crate::placement::class::{Concurrency, Reservation, WaitStatus};
 use crate::placement::deadlocks::DeadlockCheck;
+use crate::placement::exclusion::{FailedTask, FailureSeries, RecentFailures};
 use crate::placement::fair_share::Account;
 use crate::placement::gang_reservation::GangReservation;
 use crate::placement::pool_rates::RateLimit;
@@ -73,8 +74,25 @@ fields!(Placer {
     withholds_exclusive,
     gang_reservations,
     deadlock_check,
-    classes_to_fill;
+    classes_to_fill,
+    failures;
     derived: workers, waiting, waiting_leases, open_processes, directory, reservations, changed_classes
+});
+fields!(RecentFailures { series, tasks });
+fields!(FailureSeries {
+    count,
+    first,
+    latest,
+    latest_time,
+    latest_error,
+    pause,
+    next_test
+});
+fields!(FailedTask {
+    command,
+    worker,
+    latest,
+    latest_elsewhere
 });
 fields!(Account {
     used,
