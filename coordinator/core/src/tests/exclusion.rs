@@ -87,13 +87,13 @@ fn an_excluded_worker_is_tested_with_one_step_after_growing_pauses() {
             .is_some_and(|at| at <= first_test)
     );
     advance(&mut harness, MINUTE);
-    assert_eq!(harness.running_paths(), ["a", "busy"]);
+    assert_eq!(harness.running_paths(), ["busy", "a"]);
 
     finish(&mut harness, "a", FAILED);
     advance(&mut harness, MINUTE);
     assert_eq!(harness.running_paths(), ["busy"]);
     advance(&mut harness, MINUTE);
-    assert_eq!(harness.running_paths(), ["b", "busy"]);
+    assert_eq!(harness.running_paths(), ["busy", "b"]);
 
     finish(&mut harness, "b", TrialStatus::Succeeded);
     assert_eq!(harness.running_paths(), ["busy", "c", "d"]);

@@ -567,12 +567,9 @@ fn an_unreserved_worker_is_available_to_all_classes() {
     harness.submit(&graph(&[task("large").cpus(2_000)]), &[]);
     let slow = |harness: &Harness, worker: u32| -> Vec<_> {
         let fences = harness.state.leases_of(WorkerNo(worker));
-        let slow = fences.map(|fence| {
-            let ending = TrialStatus::Failed(ExitReason::Code(1));
-            Outcome {
-                duration: Span::from_secs(10),
-                ..outcome(fence, ending, &[])
-            }
+        let slow = fences.map(|fence| Outcome {
+            duration: Span::from_secs(10),
+            ..outcome(fence, TrialStatus::Succeeded, &[])
         });
         slow.collect()
     };
