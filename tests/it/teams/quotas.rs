@@ -6,6 +6,7 @@ use super::{add_member, as_member};
 use crate::support::assertions::{assert_exit, assert_success};
 use crate::support::cluster::{Cluster, ClusterSettings};
 use crate::support::project::{TestProject, wait_until};
+use crate::support::workers::{wait_for_status, without_workers};
 
 const PIPELINE: &str = "steps: {fit: {command: 'true'}}";
 
@@ -131,5 +132,34 @@ fn a_member_sees_neither_the_workers_nor_the_queue_of_another_namespace() {
         as_member(&cluster, "anna", "namespace set ml --weight 9")
             .err
             .contains("E0401")
+    );
+}
+
+#[test]
+fn only_its_namespace_and_admins_see_why_a_worker_is_excluded() {
+    let cluster = without_workers("steps: {fit: {command: 'echo canary; exit 1'}}");
+    let admin = |line: &str| cluster.dagmar(&Vec::from_iter(line.split(' ')));
+    assert_success(admin("namespace create ml"));
+    let _workers = ["one", "two"].map(|name| {
+        let worker = cluster.spawn_worker(&["--data", name, "--name", name, "--mix-namespaces"]);
+        wait_for_status(&cluster, name, "ready");
+        worker
+    });
+    for _ in 0..3 {
+        assert_exit(admin("run"), 1, &[]);
+    }
+    add_member(&cluster, "anna", "admin", "ml");
+    add_member(&cluster, "ben", "viewer", "default");
+
+    assert!(admin("worker ls").out.contains("canary"));
+    assert!(
+        as_member(&cluster, "ben", "worker ls")
+            .out
+            .contains("canary")
+    );
+    let other = as_member(&cluster, "anna", "worker ls").out;
+    assert!(
+        other.contains("one") && !other.contains("excluded"),
+        "{other}"
     );
 }
