@@ -355,6 +355,9 @@ pub const SUPERVISOR_QUEUE_FACTOR: u32 = 24;
 /// A worker asks whether a resident process is still needed this long after its last lease. The
 /// next step of a chain arrives sooner, so a chain costs no messages.
 pub const RESIDENT_IDLE_DELAY: Span = Span::from_millis(50);
+/// A fork server exits after this long without work, so a worker stops asking whether its run has
+/// ended. `sdk/python/src/dagmar/runtime/forkserver/server.py` has the same value.
+pub const FORK_SERVER_IDLE_TIME: Span = Span::from_secs(300);
 /// The interval at which a worker asks again whether a resident process is needed.
 pub const RESIDENT_POLL_INTERVAL: Span = Span::from_secs(1);
 /// The frames and nodes that the leader searches for work for a resident process. If the search is

@@ -242,7 +242,7 @@ impl Worker {
     fn track_residents(&mut self, output: &AgentOutput) {
         match output {
             AgentOutput::Run(start) => {
-                if let Some(function) = ResidentFunction::of(start) {
+                for function in ResidentFunction::of(start) {
                     self.residents
                         .entry(function)
                         .or_default()

@@ -23,6 +23,7 @@ mod containers;
 mod docs;
 mod examples;
 mod failover;
+mod fork_servers;
 mod fsync;
 mod full_disks;
 mod git;

@@ -23,10 +23,10 @@ const HOLD: &str = "echo ready; until [ -e HOST/go ]; do sleep 0.05; done";
 const SYSTEM_PATH: (&str, &str) = ("PATH", "/usr/bin:/bin");
 
 /// A cluster with one worker. Runs are written `NAMESPACE/ID`, and have one step.
-pub struct Teams(Cluster);
+pub struct Teams(pub Cluster);
 
 impl Teams {
-    fn only_default(flags: &[&str], variables: &[(&str, &str)]) -> Teams {
+    pub fn only_default(flags: &[&str], variables: &[(&str, &str)]) -> Teams {
         require_root();
         Teams(cluster(
             &[&AS_NOBODY, flags].concat(),
@@ -40,13 +40,13 @@ impl Teams {
         teams
     }
 
-    fn create_namespaces(&self) {
+    pub fn create_namespaces(&self) {
         for name in ["ml", "etl"] {
             assert_success(self.0.dagmar(&["namespace", "create", name]));
         }
     }
 
-    fn submit_pipeline(&self, name: &str, pipeline: &Json) {
+    pub fn submit_pipeline(&self, name: &str, pipeline: &Json) {
         let (namespace, id) = name.split_once('/').expect("it has a namespace");
         let flags = ["--namespace", namespace, "--run-id", id, "--detach"];
         assert_success(run(&self.0, &pipeline.to_string(), &flags));

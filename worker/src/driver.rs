@@ -485,7 +485,8 @@ impl WorkerDriver {
         }
 
         self.take_failure()?;
-        if now.boot >= self.next_check {
+        let is_check_due = now.boot >= self.next_check;
+        if is_check_due {
             self.next_check = now.boot + CHECK_INTERVAL;
             self.check_tenants();
         }
@@ -499,6 +500,9 @@ impl WorkerDriver {
             self.agent_outputs = outputs;
         }
         self.make_room();
+        if is_check_due || self.ledger.has_changed() {
+            self.divide_memory();
+        }
         self.wake_tenants();
 
         // Carrying out an output can produce an input, such as a refused trial.
@@ -613,7 +617,7 @@ impl WorkerDriver {
 
         for (fence, task) in &recovery.tasks {
             if tenant.open.contains(fence) {
-                self.ledger.lease(*fence, task, None);
+                self.ledger.lease(id, *fence, task, None);
             }
         }
         self.crashed.extend(recovery.crashed);
@@ -676,6 +680,23 @@ impl WorkerDriver {
             if tenant.cache_share != Some(share) {
                 tenant.cache_share = Some(share);
                 tenant.send_replacing(Request::ResizeCaches(share));
+            }
+        }
+    }
+
+    /// Tells the tenants how much memory they have for their trials and their idle fork servers.
+    fn divide_memory(&mut self) {
+        let active = self
+            .tenants
+            .iter()
+            .filter(|(_, tenant)| tenant.may_have_fork_servers());
+        let active: Vec<&TenantId> = active.map(|(id, _)| id).collect();
+        let shares = self.ledger.memory_shares(&active);
+        for (id, tenant) in &mut self.tenants {
+            let share = shares.get(id).copied().unwrap_or(0);
+            if tenant.memory_share != Some(share) {
+                tenant.memory_share = Some(share);
+                tenant.send_replacing(Request::SetMemoryShare(share));
             }
         }
     }
@@ -882,7 +903,10 @@ impl WorkerDriver {
             return self.inputs.push(AgentInput::ProcessNotStarted { fence });
         };
 
-        let holds_resources = self.ledger.lease(fence, &start.task, start.process);
+        let holds_resources = self.ledger.lease(&id, fence, &start.task, start.process);
+        if !tenant.may_have_fork_servers() {
+            self.ledger.note_new_tenant();
+        }
         tenant.open.insert(fence);
         tenant.send(Request::Run {
             start,

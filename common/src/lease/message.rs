@@ -11,7 +11,7 @@ use bincode::{Decode, Encode};
 use super::Outcome;
 use super::ranks::{BarrierNotice, TrialRank};
 use super::step_requests::{AddedWork, ProgressAnswer, ProgressQuery, StepRequests};
-use crate::graph::{ParameterKinds, Task};
+use crate::graph::{Function, ParameterKinds, Task, TaskCommand};
 use crate::ids::{Digest, Fence, Incarnation, LogIndex, NodeNo, RunId, RunNo, Session, WorkerId};
 use crate::limits::WORKER_REASON_BYTES_MAX;
 use crate::member::MemberName;
@@ -106,7 +106,7 @@ impl FromWorker {
             FromWorker::Started(started) => size_of_val(&**started),
             FromWorker::Outcomes(outcomes) => outcomes.iter().map(Outcome::bytes).sum(),
             FromWorker::Returned(returned) => returned.iter().map(ReturnedLease::bytes).sum(),
-            FromWorker::Idle(function) => function.path.len(),
+            FromWorker::Idle(function) => function.path.as_deref().map_or(0, str::len),
             FromWorker::Requests(requests) => requests.bytes(),
             FromWorker::QueryProgress(query) => size_of_val(query),
             FromWorker::AtBarrier(notice) => size_of_val(notice),
@@ -283,18 +283,29 @@ pub fn truncate_reason(reason: &str) -> &str {
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ResidentFunction {
     pub run: RunNo,
-    /// [`Task::reusable_function`].
-    pub path: Arc<str>,
+    /// [`Task::reusable_function`]. None stands for all functions of the run, whose fork servers are
+    /// needed until it ends.
+    pub path: Option<Arc<str>>,
 }
 
 impl ResidentFunction {
-    /// None if each trial of the task has a process of its own.
-    pub fn of(start: &StartTrial) -> Option<Self> {
-        let path = start.task.reusable_function()?.into();
-        Some(ResidentFunction {
-            run: start.name.run,
-            path,
-        })
+    /// What may stay on the worker after a trial, and is of no use to other runs.
+    pub fn of(start: &StartTrial) -> Vec<Self> {
+        let run = start.name.run;
+        let mut functions = Vec::new();
+        if let Some(path) = start.task.reusable_function() {
+            let path = Some(path.into());
+            functions.push(ResidentFunction { run, path });
+        }
+        // Where namespaces are kept apart, each run has its own home, and so its own fork servers.
+        let is_python = matches!(
+            start.task.function,
+            Function::Process(TaskCommand::Python(_))
+        );
+        if is_python && start.tenant().is_confined() {
+            functions.push(ResidentFunction { run, path: None });
+        }
+        functions
     }
 }
 

@@ -7,7 +7,7 @@
 
 use std::sync::Arc;
 
-use dagmar_common::ids::{Fence, Incarnation, Session, WorkerId};
+use dagmar_common::ids::{Fence, Incarnation, RunNo, Session, WorkerId};
 use dagmar_common::lease::{
     FromWorker, Heartbeat, HeldFence, Hello, HelloResponse, Outcome, PROTOCOL_VERSION,
     ResidentFunction, ReturnedLease, Sequenced, StartedTrial, ToWorker, TrialStatus,
@@ -47,7 +47,7 @@ pub fn lease_request(message: Sequenced<FromWorker>) -> v1::LeaseRequest {
         FromWorker::AtBarrier(notice) => Message::AtBarrier(notice.to_wire()),
         FromWorker::Requests(requests) => Message::Requests(requests_to_wire(&requests)),
         FromWorker::QueryProgress(query) => Message::QueryProgress(query.to_wire()),
-        FromWorker::Idle(function) => Message::Idle(function.to_wire()),
+        FromWorker::Idle(function) => Message::Idle((&function).into()),
         FromWorker::Returned(returned) => {
             let leases = returned.iter().map(|lease| v1::ReturnedLease {
                 fence: lease.fence.0,
@@ -79,7 +79,7 @@ pub fn from_worker(request: v1::LeaseRequest) -> Result<Sequenced<FromWorker>, M
         Message::AtBarrier(notice) => FromWorker::AtBarrier(notice.try_into()?),
         Message::Requests(requests) => FromWorker::Requests(requests_from_wire(requests)),
         Message::QueryProgress(query) => FromWorker::QueryProgress(query.try_into()?),
-        Message::Idle(function) => FromWorker::Idle(function.try_into()?),
+        Message::Idle(function) => FromWorker::Idle(function.into()),
         Message::Returned(returned) => {
             let returned = returned
                 .leases
@@ -135,7 +135,7 @@ pub fn lease_response(
         ToWorker::PassBarrier(notice) => Message::PassBarrier(notice.to_wire()),
         ToWorker::Stale => Message::Stale(v1::Stale {}),
         ToWorker::Progress(answer) => Message::Progress(answer_to_wire(*answer)),
-        ToWorker::Release(function) => Message::Release(function.to_wire()),
+        ToWorker::Release(function) => Message::Release((&function).into()),
     };
 
     v1::LeaseResponse {
@@ -175,7 +175,7 @@ pub fn to_worker(
         Message::PassBarrier(notice) => ToWorker::PassBarrier(notice.try_into()?),
         Message::Stale(v1::Stale {}) => ToWorker::Stale,
         Message::Progress(answer) => ToWorker::Progress(Box::new(answer_from_wire(answer)?)),
-        Message::Release(function) => ToWorker::Release(function.try_into()?),
+        Message::Release(function) => ToWorker::Release(function.into()),
     };
 
     Ok(Some(Sequenced {
@@ -286,10 +286,21 @@ wire_struct! {
     }
 }
 
-wire_struct! {
-    ResidentFunction <=> ResidentFunction {
-        run => run_number,
-        path,
+impl From<&ResidentFunction> for v1::ResidentFunction {
+    fn from(function: &ResidentFunction) -> Self {
+        v1::ResidentFunction {
+            run_number: function.run.0,
+            path: function.path.as_deref().unwrap_or_default().to_owned(),
+        }
+    }
+}
+
+impl From<v1::ResidentFunction> for ResidentFunction {
+    fn from(message: v1::ResidentFunction) -> Self {
+        ResidentFunction {
+            run: RunNo(message.run_number),
+            path: (!message.path.is_empty()).then(|| message.path.into()),
+        }
     }
 }
 

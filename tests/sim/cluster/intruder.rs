@@ -188,7 +188,7 @@ impl Intruder {
                 let run = RunNo(random.below(100) as u64);
                 FromWorker::Idle(ResidentFunction {
                     run,
-                    path: "m:f".into(),
+                    path: Some("m:f".into()),
                 })
             }
             3 => {

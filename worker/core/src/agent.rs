@@ -467,8 +467,8 @@ impl Agent {
         lease.process = start.process;
         lease.is_rank = start.rank.is_some();
         lease.may_be_exclusive = start.task.guarantees.exclusive;
-        lease.resident = ResidentFunction::of(&start);
-        if let Some(function) = &lease.resident {
+        lease.residents = ResidentFunction::of(&start);
+        for function in &lease.residents {
             self.residents.touch(function.clone(), self.now.boot);
         }
 
@@ -489,7 +489,7 @@ impl Agent {
                 .get(fence)
                 .is_some_and(|lease| lease.phase.has_ended());
             if has_ended && let Some(lease) = self.fences.remove(fence) {
-                if let Some(function) = lease.resident {
+                for function in lease.residents {
                     self.residents.touch(function, self.now.boot);
                 }
                 if lease.is_recorded {

@@ -108,8 +108,8 @@ pub(crate) struct Lease {
     pub is_recorded: bool,
     /// The trial is exclusive, or was adopted from an earlier daemon, whose records do not say.
     pub may_be_exclusive: bool,
-    /// The function, if a resident process serves it.
-    pub resident: Option<ResidentFunction>,
+    /// The resident processes and fork servers that may stay after it.
+    pub residents: Vec<ResidentFunction>,
     /// The process that it shares with other leases, if its task has `concurrency`.
     pub process: Option<Fence>,
     /// The trial is one of the processes of a step with `nodes`.
@@ -132,7 +132,7 @@ impl Lease {
             start_reported: false,
             is_recorded: false,
             may_be_exclusive: false,
-            resident: None,
+            residents: Vec::new(),
             process: None,
             is_rank: false,
             is_evicted_rank: false,

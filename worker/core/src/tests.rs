@@ -172,7 +172,9 @@ fn describe(output: &AgentOutput) -> String {
                 format!("requests {}..{}", requests.first, requests.end())
             }
             FromWorker::QueryProgress(query) => format!("query {}", query.next_delivery),
-            FromWorker::Idle(function) => format!("idle {}", function.path),
+            FromWorker::Idle(function) => {
+                format!("idle {}", function.path.as_deref().unwrap_or("run"))
+            }
             FromWorker::Started(started) => {
                 format!(
                     "begun {:?}",
@@ -206,7 +208,9 @@ fn describe(output: &AgentOutput) -> String {
             )
         }
         AgentOutput::Progress(answer) => format!("progress {}", answer.query.fence),
-        AgentOutput::ReleaseResidents(function) => format!("releases {}", function.path),
+        AgentOutput::ReleaseResidents(function) => {
+            format!("releases {}", function.path.as_deref().unwrap_or("run"))
+        }
         AgentOutput::PassBarrier(notice) => format!("passes barrier {}", notice.fence),
         AgentOutput::SetCleaningUp { is_cleaning_up, .. } => format!("cleanup {is_cleaning_up}"),
         AgentOutput::Rejoin => "rejoins".into(),

@@ -331,7 +331,8 @@ impl Listener {
         }
         // A kill at the step's own memory limit may also raise the kernel's OOM counter. Claim it,
         // or the next step that dies of SIGKILL would be reported as out of memory.
-        let may_be_oom = died_of_sigkill(&exit_status) || exited.cause == ExitCause::MemoryLimit;
+        let may_be_oom = died_of_sigkill(&exit_status)
+            || exit_status == TrialStatus::Failed(ExitReason::OutOfMemory);
         let is_oom = is_reported_oom || (may_be_oom && self.shared.oom.claim_kill());
         let status = match (exit_status, start_errno) {
             _ if is_oom => TrialStatus::Failed(ExitReason::OutOfMemory),
@@ -428,6 +429,7 @@ impl Listener {
         let task = &running.task;
         match exited.cause {
             ExitCause::MemoryLimit => Some(step_limits::memory_message(task)),
+            ExitCause::WorkerOutOfMemory => Some(step_limits::WORKER_OUT_OF_MEMORY.to_owned()),
             ExitCause::ProcessLimit => Some(step_limits::processes_message(
                 self.shared.limits_of(task).processes,
             )),
@@ -560,7 +562,9 @@ fn status_of(exited: &Exited) -> Option<TrialStatus> {
         (ExitCause::TimeLimit | ExitCause::LoadTimeLimit, _) => {
             TrialStatus::Failed(ExitReason::TimeLimit)
         }
-        (ExitCause::MemoryLimit, _) => TrialStatus::Failed(ExitReason::OutOfMemory),
+        (ExitCause::MemoryLimit | ExitCause::WorkerOutOfMemory, _) => {
+            TrialStatus::Failed(ExitReason::OutOfMemory)
+        }
         (ExitCause::ProcessLimit, _) => TrialStatus::Failed(ExitReason::ProcessLimit),
         (ExitCause::Natural, ProcessExit::Code(0)) => TrialStatus::Succeeded,
         (ExitCause::Natural, ProcessExit::Code(code)) => {

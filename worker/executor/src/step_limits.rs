@@ -101,6 +101,9 @@ impl StepLimits {
     }
 }
 
+pub(super) const WORKER_OUT_OF_MEMORY: &str = "dagmar: the worker ran out of memory, and the kernel \
+    killed this step although it was within its own limit";
+
 pub(super) fn memory_message(task: &Task) -> String {
     let limit = format_bytes(amount_of(&task.placement.amounts, MEMORY));
     format!("dagmar: the step exceeded its memory limit of {limit}; raise `resources.memory`")

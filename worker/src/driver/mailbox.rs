@@ -58,6 +58,9 @@ pub(super) enum Request {
         resource: String,
         amount_max: u64,
     },
+    /// Ends idle fork servers whenever they do not fit into this many bytes beside the tenant's
+    /// trials and resident processes.
+    SetMemoryShare(u64),
     ResizeCaches(u64),
     /// Answered by [`Report::CachesEvicted`].
     EvictCaches {

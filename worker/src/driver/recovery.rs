@@ -134,6 +134,7 @@ fn requested_stop(cause: ExitCause) -> Option<StopCause> {
         | ExitCause::LoadTimeLimit
         | ExitCause::MemoryLimit
         | ExitCause::ProcessLimit
+        | ExitCause::WorkerOutOfMemory
         | ExitCause::Shutdown
         | ExitCause::Deadline => None,
     }

@@ -4,12 +4,15 @@
 //! Between trials, a resident process has no lease, so the coordinator considers its resources
 //! free. If one holds 6 GB of a worker's 8 GB and another tenant (namespace) is leased 4 GB, the
 //! new trial must wait until that process has exited.
+//!
+//! Idle fork servers have no lease either. They are killed at once, so no trial waits for them. The
+//! tenants get equal parts of the memory that is left, and each keeps its servers within its part.
 
 use std::collections::HashMap;
 use std::sync::Arc;
 
 use dagmar_common::collections::SortedMap;
-use dagmar_common::graph::{GPU_SHARE, Task, amount_of};
+use dagmar_common::graph::{GPU_SHARE, MEMORY, Task, amount_of};
 use dagmar_common::ids::Fence;
 use dagmar_common::lease::TenantId;
 
@@ -47,12 +50,21 @@ pub(super) struct ResourceLedger {
     /// What each tenant was asked to shrink to, since it last reported its holdings.
     asked: SortedMap<TenantId, SortedMap<String, u64>>,
     waiting: SortedMap<Fence, Waiter>,
+    /// Whether [`Self::memory_shares`] may have changed since its last call.
+    has_changed: bool,
 }
 
 struct LeasedTrial {
+    tenant: TenantId,
     task: Arc<Task>,
     /// Trials with `concurrency` share a process, which holds their resources once.
     process: Fence,
+}
+
+impl LeasedTrial {
+    fn amount(&self, resource: &str) -> u64 {
+        amount_of(&self.task.placement.amounts, resource)
+    }
 }
 
 /// A trial waits in two phases: until the tenants have released enough idle processes, and then
@@ -72,10 +84,18 @@ impl ResourceLedger {
     }
 
     /// Counts the resources of a dispatched trial as used. Returns whether it has any besides CPUs.
-    pub fn lease(&mut self, fence: Fence, task: &Arc<Task>, process: Option<Fence>) -> bool {
+    pub fn lease(
+        &mut self,
+        tenant: &TenantId,
+        fence: Fence,
+        task: &Arc<Task>,
+        process: Option<Fence>,
+    ) -> bool {
         let holds_resources = !task.placement.amounts.is_empty();
         if holds_resources {
+            self.has_changed = true;
             let trial = LeasedTrial {
+                tenant: tenant.clone(),
                 task: task.clone(),
                 process: process.unwrap_or(fence),
             };
@@ -85,7 +105,7 @@ impl ResourceLedger {
     }
 
     pub fn release(&mut self, fence: Fence) {
-        self.leased.remove(&fence);
+        self.has_changed |= self.leased.remove(&fence).is_some();
         self.waiting.remove(&fence);
     }
 
@@ -104,6 +124,47 @@ impl ResourceLedger {
     pub fn set_holdings(&mut self, tenant: TenantId, holdings: Holdings) {
         self.asked.remove(&tenant);
         self.holdings.insert(tenant, holdings);
+        self.has_changed = true;
+    }
+
+    /// Call it when a tenant gets a trial after it has had no share of the memory.
+    pub fn note_new_tenant(&mut self) {
+        self.has_changed = true;
+    }
+
+    pub fn has_changed(&self) -> bool {
+        self.has_changed
+    }
+
+    /// The memory of each of these tenants: what its trials and idle resident processes hold, and an
+    /// equal part of what is free.
+    pub fn memory_shares(&mut self, tenants: &[&TenantId]) -> SortedMap<TenantId, u64> {
+        self.has_changed = false;
+        let mut held = SortedMap::<&TenantId, u64>::new();
+        for (tenant, holdings) in &self.holdings {
+            held.insert(tenant, holdings.idle.get(MEMORY).copied().unwrap_or(0));
+        }
+        for trial in self.trial_of_each_process() {
+            *held.entry(&trial.tenant).or_default() += trial.amount(MEMORY);
+        }
+
+        // A worker that does not know its memory sets no limit.
+        let total = match amount_of(&self.totals, MEMORY) {
+            0 => u64::MAX,
+            total => total,
+        };
+        let free = total.saturating_sub(held.values().sum());
+        let mut shares = SortedMap::new();
+        for tenant in tenants.iter().copied() {
+            let own = held.get(&tenant).copied().unwrap_or(0);
+            shares.insert(tenant.clone(), own + free / tenants.len() as u64);
+        }
+        shares
+    }
+
+    fn trial_of_each_process(&self) -> impl Iterator<Item = &LeasedTrial> {
+        let by_process = self.leased.values().map(|trial| (trial.process, trial));
+        by_process.collect::<HashMap<_, _>>().into_values()
     }
 
     /// Whether a trial may be waiting for this tenant to free something.
@@ -163,11 +224,9 @@ impl ResourceLedger {
     /// Returns whether the idle processes leave enough of a resource. If not, asks the tenant whose
     /// idle processes hold the most to release the excess.
     fn shrink_idle(&mut self, resource: &str, requests: &mut Vec<LedgerRequest>) -> bool {
-        let mut by_process = HashMap::new();
-        for LeasedTrial { task, process } in self.leased.values() {
-            by_process.insert(*process, amount_of(&task.placement.amounts, resource));
-        }
-        let leased = by_process.into_values();
+        let leased = self
+            .trial_of_each_process()
+            .map(|trial| trial.amount(resource));
         let spare = leased.fold(amount_of(&self.totals, resource), u64::saturating_sub);
         let holders = self.holdings.iter().filter_map(|(tenant, holdings)| {
             holdings.idle.get(resource).map(|amount| (tenant, *amount))
@@ -230,8 +289,28 @@ mod tests {
     fn wait_for_gpus(room: &mut ResourceLedger, fence: Fence, count: u64) {
         let mut task = Task::default();
         task.placement.amounts = vec![(GPUS.to_owned(), count)];
-        room.lease(fence, &Arc::new(task), None);
+        room.lease(&tenant("ml"), fence, &Arc::new(task), None);
         room.wait(tenant("ml"), fence);
+    }
+
+    #[test]
+    fn tenants_keep_their_memory_and_divide_the_rest() {
+        let mut ledger = ResourceLedger::new(vec![(MEMORY.to_owned(), 100)]);
+        let [etl, ml] = ["etl", "ml"].map(tenant);
+        let mut task = Task::default();
+        task.placement.amounts = vec![(MEMORY.to_owned(), 40)];
+        let task = Arc::new(task);
+        for fence in [Fence(1), Fence(2)] {
+            ledger.lease(&ml, fence, &task, Some(Fence(1)));
+        }
+        let resident = Holdings {
+            idle: [(MEMORY.to_owned(), 10)].into(),
+            exiting: Vec::new(),
+        };
+        ledger.set_holdings(etl.clone(), resident);
+
+        let shares = ledger.memory_shares(&[&etl, &ml]);
+        assert_eq!(Vec::from_iter(shares.values().copied()), [35, 65]);
     }
 
     #[test]

@@ -101,6 +101,8 @@ struct Tenant {
     /// Trials that the supervisor was asked to stop, until they are forgotten.
     stopping: SortedSet<Fence>,
     cpu_weight: Option<CpuWeight>,
+    /// Kept for the next supervisor, since the driver sends it only when it changes.
+    memory_share: Option<u64>,
     /// Why it cannot start trials.
     fault: Option<String>,
     has_eviction_failed: bool,
@@ -257,6 +259,7 @@ impl Tenant {
             deferred: SortedMap::new(),
             stopping: SortedSet::new(),
             cpu_weight,
+            memory_share: None,
             fault: None,
             has_eviction_failed: false,
             outbox: vec![Report::Started(recovery)],
@@ -352,8 +355,13 @@ impl Tenant {
                 self.runner.acknowledge(&fences);
             }
             Request::ExclusiveDeadline(at) => self.runner.set_deadline(at),
-            Request::ReleaseResidents(function) => {
-                self.runner.release_residents(function.run, &function.path);
+            Request::ReleaseResidents(function) => match &function.path {
+                Some(path) => self.runner.release_residents(function.run, path),
+                None => self.runner.release_fork_servers(function.run),
+            },
+            Request::SetMemoryShare(bytes) => {
+                self.memory_share = Some(bytes);
+                self.runner.set_memory_share(bytes);
             }
             Request::ShrinkIdle {
                 resource,
@@ -681,6 +689,9 @@ impl Tenant {
                 self.mailbox
                     .set_supervisor(runner.supervisor.mark().clone());
                 runner.inherit_deadline(&self.runner);
+                if let Some(bytes) = self.memory_share {
+                    runner.set_memory_share(bytes);
+                }
                 self.runner = runner;
                 self.needs_supervisor = false;
             }

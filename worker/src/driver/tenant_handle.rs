@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use dagmar_common::collections::SortedSet;
 use dagmar_common::ids::Fence;
+use dagmar_common::limits::FORK_SERVER_IDLE_TIME;
 use dagmar_common::time::Span;
 use dagmar_worker_host::limits::{TENANT_LOST_AFTER, TENANT_STALLED_AFTER};
 
@@ -39,6 +40,8 @@ pub(super) struct TenantHandle {
     pub transfer_stall: Option<String>,
     /// The size of its caches, once it has been told one.
     pub cache_share: Option<u64>,
+    /// What it was last told with [`Request::SetMemoryShare`].
+    pub memory_share: Option<u64>,
     pub is_evicting: bool,
     has_mail: bool,
     /// How often the tenant had read its mailbox at the last check.
@@ -48,6 +51,8 @@ pub(super) struct TenantHandle {
     /// The number of consecutive checks at which the driver was waiting for the tenant to read its
     /// mailbox, free resources or stop a trial. [`note_progress`](Self::note_progress) resets it.
     overdue_checks: u64,
+    /// The number of checks since it last had a trial.
+    idle_checks: u64,
 }
 
 impl TenantHandle {
@@ -60,11 +65,13 @@ impl TenantHandle {
             fault: None,
             transfer_stall: None,
             cache_share: None,
+            memory_share: None,
             is_evicting: false,
             has_mail: false,
             last_turn: 0,
             silent_checks: 0,
             overdue_checks: 0,
+            idle_checks: 0,
         }
     }
 
@@ -90,6 +97,7 @@ impl TenantHandle {
 
     /// Returns false if the trial had ended before.
     pub fn end(&mut self, fence: Fence) -> bool {
+        self.idle_checks = 0;
         self.stopping.remove(&fence);
         self.open.remove(&fence)
     }
@@ -102,6 +110,7 @@ impl TenantHandle {
     /// again after each further [`TENANT_LOST_AFTER`] without progress. `blocks_others` says
     /// whether a trial waits for resources that this tenant has to free.
     pub fn check(&mut self, blocks_others: bool) -> bool {
+        self.idle_checks += 1;
         let turn = self.mailbox.turns();
         let is_silent = turn == self.last_turn;
         self.last_turn = turn;
@@ -118,6 +127,10 @@ impl TenantHandle {
             self.overdue_checks = 0;
         }
         is_lost
+    }
+
+    pub fn may_have_fork_servers(&self) -> bool {
+        !self.open.is_empty() || self.idle_checks < checks_in(FORK_SERVER_IDLE_TIME)
     }
 
     pub fn is_stalled(&self) -> bool {

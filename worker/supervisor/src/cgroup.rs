@@ -147,14 +147,32 @@ impl Cgroup {
             CgroupVersion::V1 => "memory.oom_control",
             CgroupVersion::V2 => "memory.events",
         };
-        if self
-            .memory
-            .as_ref()
-            .is_some_and(|memory| counter(&memory.join(events), "oom_kill") > 0)
+        if let Some(memory) = &self.memory
+            && counter(&memory.join(events), "oom_kill") > 0
         {
-            return Some(ExitCause::MemoryLimit);
+            // The counter includes kills for the limit of an ancestor, or of the whole machine.
+            return Some(if self.has_reached_memory_limit(memory) {
+                ExitCause::MemoryLimit
+            } else {
+                ExitCause::WorkerOutOfMemory
+            });
         }
         (counter(&self.pids.join("pids.events"), "max") > 0).then_some(ExitCause::ProcessLimit)
+    }
+
+    fn has_reached_memory_limit(&self, directory: &Path) -> bool {
+        let read = |file| {
+            let text = fs::read_to_string(directory.join(file)).unwrap_or_default();
+            text.trim().parse::<u64>().unwrap_or(0)
+        };
+        match self.version {
+            // A charge of several pages fails slightly below the limit.
+            CgroupVersion::V1 => {
+                let limit = read("memory.limit_in_bytes");
+                read("memory.max_usage_in_bytes") >= limit - limit / 64
+            }
+            CgroupVersion::V2 => counter(&directory.join("memory.events"), "oom") > 0,
+        }
     }
 }
 

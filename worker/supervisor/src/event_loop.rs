@@ -287,6 +287,7 @@ impl Supervisor {
             self.stop_overdue(now);
             self.sweep_orphans_if_due(now);
             self.watch_usage(now);
+            self.fork_servers.stop_surplus(&self.tasks);
             if self.flush(now).is_err() && !self.on_disconnect(now) {
                 return LoopExit::Disconnected;
             }
@@ -399,7 +400,7 @@ impl Supervisor {
         }
     }
 
-    fn refresh_fork_servers(&mut self, now: u64) {
+    pub(crate) fn refresh_fork_servers(&mut self, now: u64) {
         for reason in self.fork_servers.refresh(now) {
             self.outgoing
                 .push(&Event::ForkUnavailable { reason: &reason });

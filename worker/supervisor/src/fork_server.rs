@@ -27,12 +27,11 @@ use rustix::process::{Pid, PidfdFlags, Signal, WaitId, WaitIdOptions};
 
 use crate::cgroup::Cgroup;
 use crate::environment::Environment;
-use crate::limit_enforcement::unreclaimable_memory;
 use crate::limits::FORK_SERVER_TIMEOUT_US;
 use crate::protocol::{ProcessExit, Usage};
 use crate::spawn::Job;
 use crate::sync::lock;
-use crate::sys;
+use crate::{procfs, sys};
 
 /// From a server: it has imported its modules, and can fork.
 const READY: u8 = b'\n';
@@ -60,7 +59,6 @@ pub struct ForkServer {
 /// A task that was forked.
 pub struct Fork {
     pub pid: Pid,
-    pub inherited_memory: u64,
     server: Arc<ForkServer>,
 }
 
@@ -84,6 +82,8 @@ impl ForkServer {
             forks,
         };
         set_timeouts(&server.control)?;
+        // No task needs the server, so it should be killed first when memory runs out.
+        procfs::mark_best_effort(server.pid);
         send_strings(&server.control, environment.entries().bytes())?;
         Ok(server)
     }
@@ -141,15 +141,8 @@ impl ForkServer {
         channel: &OwnedFd,
         cgroup: Option<&Cgroup>,
     ) -> Result<Fork, Errno> {
-        let inherited_memory = if job.limits.memory.is_some() {
-            unreclaimable_memory(raw_pid(pid))
-        } else {
-            0
-        };
-
         let fork = Fork {
             pid,
-            inherited_memory,
             server: self.clone(),
         };
         lock(&self.forks).insert(raw_pid(pid));
@@ -160,7 +153,9 @@ impl ForkServer {
 
         // The fork of a traced task forks again at once, and the mark has to be inherited.
         if job.limits.is_best_effort {
-            crate::procfs::mark_best_effort(raw_pid(pid));
+            procfs::mark_best_effort(raw_pid(pid));
+        } else {
+            procfs::unmark_best_effort(raw_pid(pid));
         }
         // A fork that cannot be moved is left to the watchdog.
         if let Some(cgroup) = cgroup {
@@ -254,6 +249,14 @@ impl ForkServer {
             .and_then(|bytes| Usage::from_ne_bytes(&bytes))
             .unwrap_or_default();
         Ok(sys::Reaped { exit, usage })
+    }
+
+    /// Kills a server that has no forks yet, and the processes that its imports have started.
+    pub fn abort_imports(&self) {
+        for pid in procfs::tree(self.pid) {
+            procfs::kill(pid);
+        }
+        self.kill();
     }
 
     /// Kills and reaps the process.

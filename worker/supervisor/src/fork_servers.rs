@@ -3,26 +3,36 @@
 //! The first task that needs a server starts it. That task and later ones wait until it has done its
 //! imports, which each of them would otherwise repeat. They wait before their pool and their CPUs,
 //! so that a rate still spaces their starts. The servers that were used last stay for later tasks.
+//!
+//! A server has no lease, so its memory is counted in one of three ways:
+//!
+//! - While it imports, it has the limits of the tasks that wait for it, and ends if none is left.
+//! - While it has forks, its pages are theirs too, and count against their limits.
+//! - While it is idle, it has to fit into what the tasks leave of this supervisor's share of memory.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use crate::environment::{COLD_START_VARIABLE, Environment, FENCE_VARIABLE};
 use crate::fork_server::{ForkServer, Forks};
-use crate::limit_enforcement::unreclaimable_memory;
+use crate::limit_enforcement::{Meter, Sample, unreclaimable_memory};
 use crate::limits::{
-    COLD_KEY_TTL_US, FORK_KEYS_MAX, FORK_SERVER_BYTES_MAX, FORK_SERVERS_MAX, IMPORT_TIME_MAX_US,
-    IMPORT_WAIT_US,
+    COLD_KEY_TTL_US, FORK_KEYS_MAX, FORK_SERVER_BYTES_MAX, FORK_SERVERS_MAX, IMPORT_WAIT_MAX_US,
+    IMPORT_WAIT_MIN_US,
 };
 use crate::packed::PackedStrings;
+use crate::procfs;
+use crate::protocol::{Limits, Spawn};
 use crate::spawn::{Job, ServerLaunch};
 use crate::spawners::{PendingJob, Spawners};
 use crate::sync::lock;
+use crate::task_table::TaskTable;
 
 /// A placeholder for the fence in a server's initial environment. Each fork overwrites it.
 const FENCE_PLACEHOLDER: &[u8] = b"00000000000000000000";
 
 const UNFINISHED_IMPORTS: &str = "the fork server has not finished its imports";
+const ABOVE_LIMITS: &str = "the imports of the fork server exceed the limits of the step";
 
 /// The properties of a fork server. Tasks with equal keys share one.
 #[derive(Clone, Debug)]
@@ -33,11 +43,14 @@ pub struct ForkKey {
     pub changes: PackedStrings,
     /// The server's command line.
     pub argv: PackedStrings,
+    /// Set if only the tasks of one run can use the server.
+    pub run: Option<u64>,
 }
 
 impl PartialEq for ForkKey {
     fn eq(&self, other: &ForkKey) -> bool {
         Arc::ptr_eq(&self.environment, &other.environment)
+            && self.run == other.run
             && (&self.changes, &self.argv) == (&other.changes, &other.argv)
     }
 }
@@ -45,21 +58,33 @@ impl PartialEq for ForkKey {
 #[derive(Default)]
 pub(crate) struct ForkServers {
     /// The one that was used last is at the end.
-    servers: Vec<(ForkKey, ServerState)>,
+    entries: Vec<Entry>,
     /// The jobs whose servers are importing, by their fences.
-    waiting: BTreeMap<u64, (ForkKey, PendingJob)>,
+    waiting: BTreeMap<u64, Waiter>,
     forks: Forks,
+    /// The memory for the requests of tasks and for idle servers together. None: no limit.
+    memory_share: Option<u64>,
+    /// Idle servers of up to this size are known to fit, which saves a pass over all tasks.
+    fitting_bytes: u64,
+}
+
+struct Entry {
+    key: ForkKey,
+    state: ServerState,
+    /// Whether no later task is expected, so that the server ends when it is idle.
+    is_released: bool,
 }
 
 enum ServerState {
     Importing {
         server: Arc<ForkServer>,
-        /// After this time, tasks start cold instead of waiting.
-        wait_until: u64,
-        /// After this time, the imports are taken to hang.
-        stop_at: u64,
+        started_at: u64,
+        meter: Meter,
     },
-    Ready(Arc<ForkServer>),
+    Ready {
+        server: Arc<ForkServer>,
+        bytes: u64,
+    },
     /// The server could not fork. Another one is tried after `until`.
     Cold {
         reason: String,
@@ -67,13 +92,45 @@ enum ServerState {
     },
 }
 
+struct Waiter {
+    key: ForkKey,
+    pending: PendingJob,
+    /// After this time, the job starts cold.
+    until: u64,
+}
+
 impl ForkServers {
+    /// Returns the job with its server, if it can have one. If the job has to wait,
+    /// [`Self::end_waits`] returns it later.
+    pub fn request(
+        &mut self,
+        spawn: &Spawn<'_>,
+        key: ForkKey,
+        pending: PendingJob,
+        spawners: &Spawners,
+        now: u64,
+    ) -> Option<PendingJob> {
+        self.ensure_started(&key, &pending.job, spawners, now);
+        let started_at = match self.state_of(&key) {
+            Some(ServerState::Importing { started_at, .. }) => *started_at,
+            _ => now,
+        };
+        let time_limit_us = spawn.time_limit_us.unwrap_or(u64::MAX);
+        let waiter = Waiter {
+            key,
+            pending,
+            until: started_at + time_limit_us.clamp(IMPORT_WAIT_MIN_US, IMPORT_WAIT_MAX_US),
+        };
+        self.assign(spawn.fence, waiter, now)
+    }
+
     /// Starts a server for this key if it has none, and there is room.
-    pub fn ensure_started(&mut self, key: &ForkKey, job: &Job, spawners: &Spawners, now: u64) {
-        self.servers.retain(|(_, state)| !state.is_expired(now));
+    fn ensure_started(&mut self, key: &ForkKey, job: &Job, spawners: &Spawners, now: u64) {
+        self.entries.retain(|entry| !entry.state.is_expired(now));
         if let Some(index) = self.index_of(key) {
+            self.entries[index].is_released = false;
             // Moves it to the end.
-            self.servers[index..].rotate_left(1);
+            self.entries[index..].rotate_left(1);
             return;
         }
         if !self.make_room() {
@@ -94,95 +151,201 @@ impl ForkServers {
         if let Some(server) = spawners.start_fork_server(launch) {
             let state = ServerState::Importing {
                 server: server.into(),
-                wait_until: now + IMPORT_WAIT_US,
-                stop_at: now + IMPORT_TIME_MAX_US,
+                started_at: now,
+                meter: Meter::default(),
             };
-            self.servers.push((key.clone(), state));
+            self.entries.push(Entry {
+                key: key.clone(),
+                state,
+                is_released: false,
+            });
         }
     }
 
-    /// Returns the job with its server, if it can have one. If the job has to wait,
-    /// [`Self::end_waits`] returns it later.
-    pub fn assign(
-        &mut self,
-        fence: u64,
-        key: ForkKey,
-        mut pending: PendingJob,
-        now: u64,
-    ) -> Option<PendingJob> {
-        let job = &mut pending.job;
-        match self.state_of(&key) {
-            Some(ServerState::Ready(server)) => job.server = Some(server.clone()),
-            Some(ServerState::Importing { wait_until, .. }) if now < *wait_until => {
-                self.waiting.insert(fence, (key, pending));
+    fn assign(&mut self, fence: u64, mut waiter: Waiter, now: u64) -> Option<PendingJob> {
+        let job = &mut waiter.pending.job;
+        match self.state_of(&waiter.key) {
+            Some(ServerState::Ready { bytes, .. }) if exceeds(*bytes, job.limits) => {
+                explain_cold_start(job, ABOVE_LIMITS);
+            }
+            Some(ServerState::Ready { server, .. }) => job.server = Some(server.clone()),
+            Some(ServerState::Importing { .. }) if now < waiter.until => {
+                self.waiting.insert(fence, waiter);
                 return None;
             }
             Some(ServerState::Importing { .. }) => explain_cold_start(job, UNFINISHED_IMPORTS),
             Some(ServerState::Cold { reason, .. }) => explain_cold_start(job, reason),
             None => explain_cold_start(job, "no fork server was available"),
         }
-        Some(pending)
+        Some(waiter.pending)
     }
 
     /// Takes the jobs that need not wait any longer.
     pub fn end_waits(&mut self, now: u64) -> Vec<PendingJob> {
         let mut jobs = Vec::new();
-        for (fence, (key, pending)) in std::mem::take(&mut self.waiting) {
-            jobs.extend(self.assign(fence, key, pending, now));
+        for (fence, waiter) in std::mem::take(&mut self.waiting) {
+            jobs.extend(self.assign(fence, waiter, now));
         }
         jobs
     }
 
     /// Removes a waiting job; false if there is none with this fence.
     pub fn withdraw(&mut self, fence: u64) -> bool {
-        self.waiting.remove(&fence).is_some()
+        let Some(Waiter { key, .. }) = self.waiting.remove(&fence) else {
+            return false;
+        };
+        if self.waiters_of(&key).next().is_none()
+            && let Some(index) = self.index_of(&key)
+            && let ServerState::Importing { server, .. } = self.entries.remove(index).state
+        {
+            server.abort_imports();
+        }
+        true
     }
 
-    /// When a job has first waited long enough, or a server has imported for too long.
+    /// When a job has first waited long enough.
     pub fn due(&self) -> Option<u64> {
-        let wait_until = |(key, _): &(ForkKey, PendingJob)| match self.state_of(key)? {
-            ServerState::Importing { wait_until, .. } => Some(*wait_until),
-            ServerState::Ready(_) | ServerState::Cold { .. } => None,
-        };
-        let stop_at = |(_, state): &(ForkKey, ServerState)| match state {
-            ServerState::Importing { stop_at, .. } => Some(*stop_at),
-            ServerState::Ready(_) | ServerState::Cold { .. } => None,
-        };
-        let waits = self.waiting.values().filter_map(wait_until);
-        waits.chain(self.servers.iter().filter_map(stop_at)).min()
+        self.waiting.values().map(|waiter| waiter.until).min()
     }
 
     /// Notes which servers are ready, stops those that hang, and forgets those that have exited.
     /// Returns the reasons of those that could not fork.
     pub fn refresh(&mut self, now: u64) -> Vec<String> {
         let mut reasons = Vec::new();
-        for (key, state) in std::mem::take(&mut self.servers) {
-            let state = match state {
-                ServerState::Importing { server, .. } if server.take_ready() => {
-                    ServerState::Ready(server)
+        for mut entry in std::mem::take(&mut self.entries) {
+            if let ServerState::Importing { server, .. } = &entry.state {
+                match self.check_imports(&entry.key, server, now) {
+                    Ok(None) => {}
+                    Ok(Some(ready)) => entry.state = ready,
+                    Err(reason) => {
+                        server.abort_imports();
+                        reasons.push(reason.clone());
+                        entry.state = ServerState::cold(reason, now);
+                    }
                 }
-                ServerState::Importing { server, .. } if server.has_exited() => {
-                    let reason = server.failure_reason();
-                    reasons.push(reason.clone());
-                    let until = now + COLD_KEY_TTL_US;
-                    ServerState::Cold { reason, until }
-                }
-                // Dropping the server kills it.
-                ServerState::Importing { stop_at, .. } if now >= stop_at => {
-                    reasons.push(UNFINISHED_IMPORTS.to_owned());
-                    let reason = UNFINISHED_IMPORTS.to_owned();
-                    let until = now + COLD_KEY_TTL_US;
-                    ServerState::Cold { reason, until }
-                }
-                other => other,
-            };
-            match &state {
+            }
+            match &entry.state {
                 // Dropping the state would not reap the server while its forks still refer to it.
-                ServerState::Ready(server) if server.has_exited() => server.kill(),
-                _ => self.servers.push((key, state)),
+                ServerState::Ready { server, .. } if server.has_exited() => server.kill(),
+                _ => self.entries.push(entry),
             }
         }
         reasons
+    }
+
+    /// The state of a server that has finished its imports, or why it has to be given up.
+    fn check_imports(
+        &self,
+        key: &ForkKey,
+        server: &Arc<ForkServer>,
+        now: u64,
+    ) -> Result<Option<ServerState>, String> {
+        if server.take_ready() {
+            // The imports may have taken less time than there is between two samples.
+            let bytes = unreclaimable_memory(server.pid);
+            if exceeds(bytes, self.import_limits(key)) {
+                return Err(ABOVE_LIMITS.to_owned());
+            }
+            let server = server.clone();
+            return Ok(Some(ServerState::Ready { server, bytes }));
+        }
+        if server.has_exited() {
+            return Err(server.failure_reason());
+        }
+        if self.waiters_of(key).all(|waiter| now >= waiter.until) {
+            return Err(UNFINISHED_IMPORTS.to_owned());
+        }
+        Ok(None)
+    }
+
+    /// The pids and the limits of the servers that are importing.
+    pub fn importing(&self) -> impl Iterator<Item = (u32, Limits)> {
+        self.entries.iter().filter_map(|entry| {
+            let ServerState::Importing { server, .. } = &entry.state else {
+                return None;
+            };
+            Some((server.pid, self.import_limits(&entry.key)))
+        })
+    }
+
+    /// Stops an importing server if a sample is above its limits, and returns whether it did.
+    pub fn stop_if_above(&mut self, pid: u32, sample: &Sample, limits: Limits, now: u64) -> bool {
+        for entry in &mut self.entries {
+            if let ServerState::Importing { server, meter, .. } = &mut entry.state
+                && server.pid == pid
+            {
+                // The first mark fails if it comes before the end of the server's exec.
+                procfs::mark_best_effort(pid);
+                if meter.judge(sample, limits).is_some() {
+                    server.abort_imports();
+                    entry.state = ServerState::cold(ABOVE_LIMITS.to_owned(), now);
+                    return true;
+                }
+            }
+        }
+        false
+    }
+
+    /// The highest limits of the jobs that wait for a server. They use none of their memory meanwhile.
+    fn import_limits(&self, key: &ForkKey) -> Limits {
+        let all = self.waiters_of(key).map(|waiter| waiter.pending.job.limits);
+        let highest = all.max_by_key(|limits| limits.memory.unwrap_or(u64::MAX));
+        Limits {
+            // The watchdog would mark the descendants too, among which may soon be forks.
+            is_best_effort: false,
+            ..highest.unwrap_or_default()
+        }
+    }
+
+    fn waiters_of(&self, key: &ForkKey) -> impl Iterator<Item = &Waiter> {
+        self.waiting.values().filter(|waiter| waiter.key == *key)
+    }
+
+    /// Makes the selected servers end when they are idle.
+    pub fn release(&mut self, is_selected: impl Fn(&ForkKey) -> bool) {
+        for entry in &mut self.entries {
+            entry.is_released |= is_selected(&entry.key);
+        }
+    }
+
+    pub fn set_memory_share(&mut self, bytes: u64) {
+        self.memory_share = Some(bytes);
+        self.note_less_room();
+    }
+
+    /// Call it when a task with a request of memory arrives.
+    pub fn note_less_room(&mut self) {
+        self.fitting_bytes = 0;
+    }
+
+    /// Stops the idle servers that are released, and those whose memory the tasks need.
+    pub fn stop_surplus(&mut self, tasks: &TaskTable) {
+        // Dropping a server kills it.
+        self.entries
+            .retain(|entry| !entry.is_released || entry.state.idle_bytes().is_none());
+
+        let Some(share) = self.memory_share else {
+            return;
+        };
+        if self.idle_bytes() <= self.fitting_bytes {
+            return;
+        }
+        // The items of a shared process hold their memory once, through the entry of that process.
+        let holders = tasks.iter().filter(|task| task.item.is_none());
+        let requests = holders.filter_map(|task| task.limits.memory);
+        self.fitting_bytes = requests.fold(share, u64::saturating_sub);
+
+        let is_idle = |entry: &Entry| entry.state.idle_bytes().is_some();
+        while self.idle_bytes() > self.fitting_bytes
+            && let Some(oldest) = self.entries.iter().position(is_idle)
+        {
+            self.entries.remove(oldest);
+        }
+    }
+
+    fn idle_bytes(&self) -> u64 {
+        let states = self.entries.iter().map(|entry| &entry.state);
+        states.filter_map(ServerState::idle_bytes).sum()
     }
 
     /// The pids of servers and forks, which must not be treated as orphans.
@@ -196,33 +359,33 @@ impl ForkServers {
         for server in self.running() {
             server.kill();
         }
-        self.servers.clear();
+        self.entries.clear();
     }
 
     fn state_of(&self, key: &ForkKey) -> Option<&ServerState> {
-        self.index_of(key).map(|index| &self.servers[index].1)
+        self.index_of(key).map(|index| &self.entries[index].state)
     }
 
     fn index_of(&self, key: &ForkKey) -> Option<usize> {
-        self.servers.iter().rposition(|(other, _)| other == key)
+        self.entries.iter().rposition(|entry| entry.key == *key)
     }
 
     fn running(&self) -> impl Iterator<Item = &ForkServer> {
-        self.servers.iter().filter_map(|(_, state)| state.server())
+        self.entries.iter().filter_map(|entry| entry.state.server())
     }
 
     /// Stops the servers that have not been used for longest, until another one may start. Their
     /// forks keep running. Returns false if all servers are still importing.
     fn make_room(&mut self) -> bool {
-        if self.servers.len() >= FORK_KEYS_MAX {
-            self.servers.retain(|(_, state)| state.server().is_some());
+        if self.entries.len() >= FORK_KEYS_MAX {
+            self.entries.retain(|entry| entry.state.server().is_some());
         }
         while self.is_full() {
-            let is_ready = |(_, state): &(_, ServerState)| matches!(state, ServerState::Ready(_));
-            let Some(oldest) = self.servers.iter().position(is_ready) else {
+            let is_ready = |entry: &Entry| matches!(entry.state, ServerState::Ready { .. });
+            let Some(oldest) = self.entries.iter().position(is_ready) else {
                 return false;
             };
-            if let (_, ServerState::Ready(server)) = self.servers.remove(oldest) {
+            if let ServerState::Ready { server, .. } = self.entries.remove(oldest).state {
                 server.kill();
             }
         }
@@ -237,16 +400,35 @@ impl ForkServers {
 }
 
 impl ServerState {
+    fn cold(reason: String, now: u64) -> ServerState {
+        let until = now + COLD_KEY_TTL_US;
+        ServerState::Cold { reason, until }
+    }
+
     fn server(&self) -> Option<&ForkServer> {
         match self {
-            ServerState::Importing { server, .. } | ServerState::Ready(server) => Some(server),
+            ServerState::Importing { server, .. } | ServerState::Ready { server, .. } => {
+                Some(server)
+            }
             ServerState::Cold { .. } => None,
+        }
+    }
+
+    /// The memory of a server that is ready, if no fork and no queued job refers to it.
+    fn idle_bytes(&self) -> Option<u64> {
+        match self {
+            ServerState::Ready { server, bytes } if Arc::strong_count(server) == 1 => Some(*bytes),
+            _ => None,
         }
     }
 
     fn is_expired(&self, now: u64) -> bool {
         matches!(self, ServerState::Cold { until, .. } if now > *until)
     }
+}
+
+fn exceeds(bytes: u64, limits: Limits) -> bool {
+    limits.memory.is_some_and(|limit| bytes > limit)
 }
 
 fn explain_cold_start(job: &mut Job, reason: &str) {
@@ -258,10 +440,10 @@ fn explain_cold_start(job: &mut Job, reason: &str) {
 mod tests {
     use std::path::Path;
 
-    use rustix::event::epoll;
+    use rustix::event::{EventfdFlags, epoll, eventfd};
 
     use super::*;
-    use crate::spawn::SpawnContext;
+    use crate::packed::PackedView;
 
     fn packed(words: &[&str]) -> PackedStrings {
         let mut packed = PackedStrings::new();
@@ -271,36 +453,84 @@ mod tests {
         packed
     }
 
-    #[test]
-    fn a_server_whose_imports_hang_is_stopped() {
+    /// Lets a job for each time limit wait for a server that never gets ready. Returns its path in
+    /// /proc. The fences count from 0.
+    fn wait_for_hanging_server(servers: &mut ForkServers, time_limits: &[Option<u64>]) -> String {
+        let epoll = epoll::create(epoll::CreateFlags::CLOEXEC).unwrap();
+        let waker = eventfd(0, EventfdFlags::CLOEXEC).unwrap();
+        let spawners = Spawners::start(epoll.into(), waker.into()).unwrap();
         let key = ForkKey {
             environment: Arc::default(),
             changes: PackedStrings::new(),
             argv: packed(&["sleep", "1000"]),
+            run: None,
         };
-        let launch = ServerLaunch {
-            argv: key.argv.clone(),
-            environment: Environment::default(),
-            path: key.environment.path().to_vec(),
-            directory: packed(&["/"]),
-            forks: Forks::default(),
-        };
-        let epoll = epoll::create(epoll::CreateFlags::CLOEXEC).unwrap();
-        let context = SpawnContext::new(epoll.into()).unwrap();
-        let server = context.start_fork_server(launch).unwrap();
-        let process = format!("/proc/{}", server.pid);
-        let state = ServerState::Importing {
-            server: server.into(),
-            wait_until: 1,
-            stop_at: 10,
-        };
-        let mut servers = ForkServers::default();
-        servers.servers.push((key, state));
+        for (fence, time_limit_us) in (0..).zip(time_limits.iter().copied()) {
+            let spawn = Spawn {
+                fence,
+                environment: 0,
+                additions: PackedView::default(),
+                directory: PackedView::default(),
+                argv: PackedView::default(),
+                time_limit_us,
+                grace_us: 0,
+                output_max: 0,
+                exclusive: false,
+                cpu_millis: 0,
+                limits: Limits::default(),
+            };
+            let job = Job {
+                task_index: 0,
+                cpu_millis: 0,
+                exit_wait_us: 0,
+                guarded: None,
+                token: 0,
+                environment: Arc::default(),
+                additions: PackedStrings::new(),
+                directory: packed(&["/"]),
+                argv: packed(&["true"]),
+                server: None,
+                limits: spawn.limits,
+                resident: None,
+                awaits_released: false,
+                cgroup: None,
+                lock: None,
+            };
+            let pending = PendingJob {
+                job,
+                lock: None,
+                pace: None,
+            };
+            let assigned = servers.request(&spawn, key.clone(), pending, &spawners, 0);
+            assert!(assigned.is_none());
+        }
+        format!("/proc/{}", servers.pids()[0])
+    }
 
-        assert!(servers.refresh(9).is_empty());
-        assert_eq!(servers.due(), Some(10));
-        assert_eq!(servers.refresh(10), [UNFINISHED_IMPORTS]);
-        assert_eq!(servers.due(), None);
+    #[test]
+    fn a_server_whose_imports_hang_is_stopped_when_the_last_job_gives_up() {
+        let mut servers = ForkServers::default();
+        let process = wait_for_hanging_server(&mut servers, &[Some(1), None]);
+
+        assert_eq!(servers.due(), Some(IMPORT_WAIT_MIN_US));
+        assert!(servers.refresh(IMPORT_WAIT_MIN_US).is_empty());
+        assert_eq!(servers.end_waits(IMPORT_WAIT_MIN_US).len(), 1);
+        assert!(Path::new(&process).exists());
+
+        assert_eq!(servers.due(), Some(IMPORT_WAIT_MAX_US));
+        assert_eq!(servers.refresh(IMPORT_WAIT_MAX_US), [UNFINISHED_IMPORTS]);
+        assert_eq!(servers.end_waits(IMPORT_WAIT_MAX_US).len(), 1);
+        assert!(!Path::new(&process).exists());
+    }
+
+    #[test]
+    fn an_importing_server_is_stopped_when_the_last_job_is_withdrawn() {
+        let mut servers = ForkServers::default();
+        let process = wait_for_hanging_server(&mut servers, &[None, None]);
+
+        assert!(servers.withdraw(0));
+        assert!(Path::new(&process).exists());
+        assert!(servers.withdraw(1));
         assert!(!Path::new(&process).exists());
     }
 }

@@ -1,4 +1,5 @@
-//! The watchdog: samples the processes of running tasks, and kills a task above its limits.
+//! The watchdog: samples the processes of running tasks and of importing fork servers, and kills
+//! those that are above their limits.
 //!
 //! The kernel reports usage only for processes that their parents have waited for, and only the
 //! memory of the largest. Samples add the rest. They also enforce the limits of a task without a
@@ -22,25 +23,9 @@ pub struct Meter {
     /// The CPU time of earlier tasks.
     reported_cpu_us: u64,
     was_above_memory_limit: bool,
-    /// The memory that a forked task shares with its fork server, which may have imported the
-    /// modules of other steps. As in a cgroup, it does not count against the limit.
-    inherited_memory: u64,
 }
 
 impl Meter {
-    pub fn inheriting(inherited_memory: u64) -> Meter {
-        Meter {
-            inherited_memory,
-            ..Meter::default()
-        }
-    }
-
-    fn memory_limit(&self, limits: Limits) -> Option<u64> {
-        limits
-            .memory
-            .map(|limit| limit.saturating_add(self.inherited_memory))
-    }
-
     /// Adds a measurement of the usage since the start of the process. Samples and the kernel's
     /// report at the exit can each be too low, so the highest value is kept.
     pub fn observe(&mut self, usage: Usage) {
@@ -58,7 +43,7 @@ impl Meter {
     }
 
     /// Adds a sample, and returns the limit that it exceeds.
-    fn judge(&mut self, sample: &Sample, limits: Limits) -> Option<ExitCause> {
+    pub fn judge(&mut self, sample: &Sample, limits: Limits) -> Option<ExitCause> {
         self.observe(sample.usage);
         if limits
             .processes
@@ -67,7 +52,7 @@ impl Meter {
             return Some(ExitCause::ProcessLimit);
         }
 
-        let limit = self.memory_limit(limits)?;
+        let limit = limits.memory?;
         let is_above = sample.memory > limit;
         // Between vfork and exec a child shares its parent's memory, which then counts twice. So
         // kill only after two samples in a row, or if one process alone is above the limit.
@@ -79,7 +64,7 @@ impl Meter {
 
 /// The processes of a task at one time.
 #[derive(Clone, Copy, Debug, Default)]
-struct Sample {
+pub struct Sample {
     usage: Usage,
     threads: u64,
     /// Memory that the kernel cannot reclaim: mapped files do not count, and shared pages count
@@ -89,17 +74,22 @@ struct Sample {
     largest_memory: u64,
 }
 
-/// A running task to sample.
+/// A running task or an importing fork server to sample.
 struct Target {
-    task_index: u32,
-    fence: u64,
+    owner: Owner,
     /// The main process, which leads the process group.
     leader: u32,
     /// The fence in the environment of its processes. In a resident process it is that of the
-    /// first task, and so may differ from `fence`.
-    marked_fence: u64,
+    /// first task, and so may differ from that of the current one.
+    marked_fence: Option<u64>,
     limits: Limits,
     peak_memory: u64,
+}
+
+#[derive(Clone, Copy)]
+enum Owner {
+    Task { index: u32, fence: u64 },
+    ForkServer,
 }
 
 /// A request to the watchdog thread: one sample of every running task.
@@ -160,20 +150,33 @@ impl Supervisor {
                 .clamp(SAMPLE_INTERVAL_US, SAMPLE_INTERVAL_MAX_US);
             self.watchdog.next_round = Some(now + interval);
             for (target, sample) in samples.iter() {
-                self.apply_sample(target, sample);
+                match target.owner {
+                    Owner::Task { index, fence } => self.apply_task_sample(index, fence, sample),
+                    Owner::ForkServer => self.apply_server_sample(target, sample, now),
+                }
             }
         }
 
         if self.tasks.is_empty() || self.watchdog.next_round.is_none_or(|at| now < at) {
             return;
         }
-        let targets: Vec<Target> = self
+        let mut targets: Vec<Target> = self
             .tasks
             .indices()
             .into_iter()
             .chain(self.shared_sets.busy_indices())
             .filter_map(|task_index| self.target(task_index))
             .collect();
+        for (pid, limits) in self.fork_servers.importing() {
+            targets.push(Target {
+                owner: Owner::ForkServer,
+                leader: pid,
+                marked_fence: None,
+                limits,
+                // Nobody asks for its peak, so no effort is spent on finding it.
+                peak_memory: u64::MAX,
+            });
+        }
         if targets.is_empty() {
             self.watchdog.next_round = Some(now + SAMPLE_INTERVAL_US);
             return;
@@ -198,22 +201,28 @@ impl Supervisor {
             .as_ref()
             .filter(|process| process.leader_exit().is_none())?;
         Some(Target {
-            task_index,
-            fence: task.fence,
-            leader: process.pid.as_raw_nonzero().get().unsigned_abs(),
-            marked_fence: task.marked_fence(),
-            limits: Limits {
-                memory: process.meter.memory_limit(task.limits),
-                ..task.limits
+            owner: Owner::Task {
+                index: task_index,
+                fence: task.fence,
             },
+            leader: process.pid.as_raw_nonzero().get().unsigned_abs(),
+            marked_fence: Some(task.marked_fence()),
+            limits: task.limits,
             peak_memory: process.meter.total.peak_memory,
         })
     }
 
-    fn apply_sample(&mut self, target: &Target, sample: &Sample) {
+    fn apply_server_sample(&mut self, target: &Target, sample: &Sample, now: u64) {
+        let servers = &mut self.fork_servers;
+        if servers.stop_if_above(target.leader, sample, target.limits, now) {
+            self.refresh_fork_servers(now);
+        }
+    }
+
+    fn apply_task_sample(&mut self, task_index: u32, fence: u64, sample: &Sample) {
         // The task may have ended while the thread was sampling, and its index been reused.
-        let task = self.tasks.get_mut(target.task_index);
-        let Some(task) = task.filter(|task| task.fence == target.fence) else {
+        let task = self.tasks.get_mut(task_index);
+        let Some(task) = task.filter(|task| task.fence == fence) else {
             return;
         };
         if task.is_idle && !self.shared_sets.has_items(task) {
@@ -250,7 +259,8 @@ impl Orphan {
     }
 
     fn belongs_to(&self, target: &Target) -> bool {
-        self.group == target.leader || self.fence == Some(target.marked_fence)
+        let has_its_fence = self.fence.is_some() && self.fence == target.marked_fence;
+        self.group == target.leader || has_its_fence
     }
 }
 
@@ -439,16 +449,6 @@ mod tests {
         };
         assert_eq!(judge(crowded, LIMITS), Some(ExitCause::ProcessLimit));
         assert_eq!(judge(crowded, Limits::default()), None);
-    }
-
-    #[test]
-    fn the_memory_that_a_fork_inherits_does_not_count() {
-        let mut meter = Meter::inheriting(200);
-        assert_eq!(meter.judge(&holding(300, 300), LIMITS), None);
-        assert_eq!(
-            meter.judge(&holding(301, 301), LIMITS),
-            Some(ExitCause::MemoryLimit)
-        );
     }
 
     #[test]

@@ -133,11 +133,10 @@ pub const NO_DEADLINE: u64 = u64::MAX;
 /// Longest sleep of the loop.
 pub const POLL_TIMEOUT_MAX_US: u64 = 3_600_000_000;
 
-/// How long tasks wait for a fork server's imports before they start cold.
-pub const IMPORT_WAIT_US: u64 = 60_000_000;
-
-/// A fork server that has not finished its imports after this long is stopped.
-pub const IMPORT_TIME_MAX_US: u64 = 600_000_000;
+/// A task waits for a fork server's imports for as long as its time limit, within these bounds. Then
+/// it starts cold.
+pub const IMPORT_WAIT_MIN_US: u64 = 60_000_000;
+pub const IMPORT_WAIT_MAX_US: u64 = 600_000_000;
 
 /// A fork key that failed gets a new server after this long.
 pub const COLD_KEY_TTL_US: u64 = 60_000_000;

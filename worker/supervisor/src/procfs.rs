@@ -40,6 +40,13 @@ pub fn mark_best_effort(pid: u32) {
     );
 }
 
+/// Gives a process that has inherited that mark the score of this one.
+pub fn unmark_best_effort(pid: u32) {
+    if let Ok(score) = fs::read("/proc/self/oom_score_adj") {
+        let _ = fs::write(format!("/proc/{pid}/oom_score_adj"), score);
+    }
+}
+
 /// Reads one process; None if it does not exist.
 pub fn stat(pid: u32) -> Option<ProcessStat> {
     let text = fs::read(format!("/proc/{pid}/stat")).ok()?;

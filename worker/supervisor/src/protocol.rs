@@ -75,6 +75,8 @@ pub enum Request<'a> {
         environment: u32,
         changes: PackedView<'a>,
         argv: PackedView<'a>,
+        /// Set if only the tasks of this run can use the server.
+        run: Option<u64>,
     },
     /// The next spawn with this fence goes to an idle resident process of this set, or starts one.
     Resident {
@@ -148,6 +150,14 @@ pub enum Request<'a> {
     SetGrace {
         fence: u64,
         grace_us: u64,
+    },
+    /// Makes the fork servers that belong to this run exit once they have no forks.
+    ReleaseForkServers {
+        run: u64,
+    },
+    /// Idle fork servers may keep what the memory limits of all tasks leave of this amount.
+    SetMemoryShare {
+        bytes: u64,
     },
 }
 
@@ -374,6 +384,8 @@ pub enum ExitCause {
     MemoryLimit,
     /// Killed for exceeding [`Limits::processes`].
     ProcessLimit,
+    /// Killed by the kernel within [`Limits::memory`], because the worker had no memory left.
+    WorkerOutOfMemory,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]

@@ -125,7 +125,12 @@ impl Supervisor {
                 environment,
                 changes,
                 argv,
-            } => self.set_fork_key(fence, environment, changes, argv),
+                run,
+            } => self.set_fork_key(fence, environment, changes, argv, run),
+            Request::ReleaseForkServers { run } => {
+                self.fork_servers.release(|key| key.run == Some(run));
+            }
+            Request::SetMemoryShare { bytes } => self.fork_servers.set_memory_share(bytes),
             Request::Resident {
                 fence,
                 process_set,
@@ -176,6 +181,8 @@ impl Supervisor {
         self.outgoing.outlives_daemon = on_close != OnClose::Kill;
         self.spawners.resize(cpu_millis);
         self.release_all_process_sets(now);
+        // A new daemon defines its own environments, so none of its keys equals an earlier one.
+        self.fork_servers.release(|_| true);
 
         // The first mark stays, because running processes carry it.
         if self.environments.mark().is_empty() {
@@ -212,6 +219,7 @@ impl Supervisor {
         environment: u32,
         changes: PackedView<'_>,
         argv: PackedView<'_>,
+        run: Option<u64>,
     ) {
         let Some(environment) = self.environments.get(environment) else {
             return;
@@ -220,6 +228,7 @@ impl Supervisor {
             environment: Arc::clone(environment),
             changes: changes.to_packed(),
             argv: argv.to_packed(),
+            run,
         };
         self.settings_for(fence).fork_key = Some(key);
     }
@@ -280,11 +289,13 @@ impl Supervisor {
             lock: None,
         };
 
+        if spawn.limits.memory.is_some() {
+            self.fork_servers.note_less_room();
+        }
         let mut pending = PendingJob { job, lock, pace };
         if let Some(key) = fork_key {
             let servers = &mut self.fork_servers;
-            servers.ensure_started(&key, &pending.job, &self.spawners, now);
-            let Some(assigned) = servers.assign(fence, key, pending, now) else {
+            let Some(assigned) = servers.request(spawn, key, pending, &self.spawners, now) else {
                 return;
             };
             pending = assigned;

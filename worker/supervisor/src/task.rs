@@ -134,12 +134,6 @@ impl Task {
         // The time limit of a short call includes its import, as in a process of its own.
         let resident = spawned.resident.as_ref();
         let is_loading = resident.is_some_and(|resident| resident.kind != ResidentKind::ShortCalls);
-        let meter = Meter::inheriting(
-            spawned
-                .fork
-                .as_ref()
-                .map_or(0, |fork| fork.inherited_memory),
-        );
         self.process.insert(Process {
             pid: spawned.pid,
             pidfd: spawned.pidfd,
@@ -151,7 +145,7 @@ impl Task {
             resident: spawned.resident,
             lock: spawned.lock,
             cgroup: spawned.cgroup,
-            meter,
+            meter: Meter::default(),
             started_wall_us: spawned.wall_us,
             started_at: spawned.boot_us,
             cause: ExitCause::Natural,

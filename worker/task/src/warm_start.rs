@@ -232,6 +232,7 @@ impl WarmStarts {
             });
 
         // Preloaded modules remember these, so runs with their own homes share no server.
+        let has_own_home = !context.home_variables.is_empty();
         for (name, value) in context.home_variables {
             changes.set(name, value);
         }
@@ -248,6 +249,7 @@ impl WarmStarts {
             environment: BASE_ID,
             changes: changes.pack().view(),
             argv: server.argv.view(),
+            run: has_own_home.then_some(run.0),
         });
         self.latest_server = Some(server);
         Some(step)

@@ -282,7 +282,9 @@ fn describe_message(message: &ToWorker) -> String {
         ToWorker::Stale => "stale".into(),
         ToWorker::Progress(answer) => format!("progress {}", answer.query.fence),
         ToWorker::PassBarrier(notice) => format!("pass barrier {}", notice.fence),
-        ToWorker::Release(function) => format!("release {}", function.path),
+        ToWorker::Release(function) => {
+            format!("release {}", function.path.as_deref().unwrap_or("run"))
+        }
     }
 }
 

@@ -26,7 +26,7 @@ fn start(steps: &[Step]) -> Harness {
 fn has_work(harness: &Harness) -> bool {
     harness.state.may_call(&ResidentFunction {
         run: RunNo(1),
-        path: "m:f".into(),
+        path: Some("m:f".into()),
     })
 }
 

@@ -1,32 +1,42 @@
 //! Decides when to end resident processes, which stay alive between the trials of a function
-//! so that it loads only once (lease rule L25).
+//! so that it loads only once, and the fork servers of a run (lease rule L25).
 //!
 //! Only the leader knows whether a run has more work for a function. The agent asks until it is
 //! told to release the processes, so a lost message or a new leader needs no special handling.
 
 use dagmar_common::collections::{SortedMap, SortedSet};
 use dagmar_common::lease::{FromWorker, ResidentFunction};
-use dagmar_common::limits::{RESIDENT_IDLE_DELAY, RESIDENT_POLL_INTERVAL};
+use dagmar_common::limits::{FORK_SERVER_IDLE_TIME, RESIDENT_IDLE_DELAY, RESIDENT_POLL_INTERVAL};
 use dagmar_common::time::BootTime;
 
 use super::Agent;
 use crate::fence_table::FenceTable;
 use crate::io::AgentOutput;
 
-/// The functions that may have resident processes here, each with the time of its next check.
+/// The functions that may have resident processes here.
 #[derive(Debug, Default)]
 pub(super) struct Residents {
-    check_times: SortedMap<ResidentFunction, BootTime>,
+    checks: SortedMap<ResidentFunction, Check>,
+}
+
+#[derive(Debug)]
+struct Check {
+    due_at: BootTime,
+    used_at: BootTime,
 }
 
 impl Residents {
     /// Records that a lease of the function has arrived or ended.
     pub fn touch(&mut self, function: ResidentFunction, now: BootTime) {
-        self.check_times.insert(function, now + RESIDENT_IDLE_DELAY);
+        let check = Check {
+            due_at: now + RESIDENT_IDLE_DELAY,
+            used_at: now,
+        };
+        self.checks.insert(function, check);
     }
 
     pub fn next_check(&self) -> Option<BootTime> {
-        self.check_times.values().copied().min()
+        self.checks.values().map(|check| check.due_at).min()
     }
 }
 
@@ -34,7 +44,7 @@ impl Agent {
     /// Carries out the leader's answer, unless a lease of the function has arrived since.
     pub(super) fn on_release(&mut self, function: ResidentFunction, out: &mut Vec<AgentOutput>) {
         let is_leased = leased_functions(&self.fences).contains(&function);
-        if !is_leased && self.residents.check_times.remove(&function).is_some() {
+        if !is_leased && self.residents.checks.remove(&function).is_some() {
             out.push(AgentOutput::ReleaseResidents(function));
         }
     }
@@ -53,15 +63,15 @@ impl Agent {
 
     fn release_idle_residents(&mut self, out: &mut Vec<AgentOutput>) {
         let leased = leased_functions(&self.fences);
-        for (function, check_at) in &mut self.residents.check_times {
+        for (function, check) in &mut self.residents.checks {
             if leased.contains(function) {
-                *check_at = self.now.boot + RESIDENT_POLL_INTERVAL;
+                check.due_at = self.now.boot + RESIDENT_POLL_INTERVAL;
             } else {
                 out.push(AgentOutput::ReleaseResidents(function.clone()));
             }
         }
         self.residents
-            .check_times
+            .checks
             .retain(|function, _| leased.contains(function));
     }
 
@@ -77,16 +87,27 @@ impl Agent {
         };
 
         let leased = leased_functions(&self.fences);
-        for (function, check_at) in self
+        let mut expired = Vec::new();
+        for (function, check) in self
             .residents
-            .check_times
+            .checks
             .iter_mut()
-            .filter(|(_, at)| **at <= now)
+            .filter(|(_, check)| check.due_at <= now)
         {
-            *check_at = now + RESIDENT_POLL_INTERVAL;
-            if !leased.contains(function) {
+            check.due_at = now + RESIDENT_POLL_INTERVAL;
+            if leased.contains(function) {
+                continue;
+            }
+            // A run can wait for days, but its fork servers have exited long before.
+            if function.path.is_none() && now >= check.used_at + FORK_SERVER_IDLE_TIME {
+                expired.push(function.clone());
+            } else {
                 stream.send(FromWorker::Idle(function.clone()), out);
             }
+        }
+        for function in expired {
+            self.residents.checks.remove(&function);
+            out.push(AgentOutput::ReleaseResidents(function));
         }
     }
 }
@@ -95,6 +116,6 @@ impl Agent {
 fn leased_functions(fences: &FenceTable) -> SortedSet<&ResidentFunction> {
     fences
         .iter()
-        .filter_map(|(_, lease)| lease.resident.as_ref())
+        .flat_map(|(_, lease)| &lease.residents)
         .collect()
 }

@@ -2,7 +2,7 @@
 
 use dagmar_common::graph::{ProcessReuse, PythonFunction};
 use dagmar_common::lease::ResidentFunction;
-use dagmar_common::limits::RESIDENT_IDLE_DELAY;
+use dagmar_common::limits::{FORK_SERVER_IDLE_TIME, RESIDENT_IDLE_DELAY};
 
 use super::*;
 
@@ -19,7 +19,7 @@ fn call(fence: u64, path: &str) -> ToWorker {
 fn release(path: &str) -> ToWorker {
     ToWorker::Release(ResidentFunction {
         run: RunNo(1),
-        path: path.into(),
+        path: Some(path.into()),
     })
 }
 
@@ -49,6 +49,32 @@ fn an_idle_function_is_reported_until_it_is_released() {
     harness.message_count(release("m:f"));
     harness.advance(1);
     harness.assert_actions("releases m:f");
+}
+
+#[test]
+fn a_run_with_its_own_fork_servers_is_reported_until_they_must_have_exited() {
+    let function = PythonFunction {
+        reuse: ProcessReuse::Never,
+        ..Default::default()
+    };
+    let function = Function::Process(TaskCommand::Python(function));
+    let mut start = start_of(1, "s1", function, 1_000);
+    start.has_namespaces = true;
+    let mut harness = Harness::ready();
+    harness.message_count(ToWorker::Start(vec![start]));
+    harness.end_process(1, TrialStatus::Succeeded);
+    harness.message_count(ToWorker::Recorded(vec![Fence(1)]));
+    harness.actions.clear();
+    harness.advance(1);
+    harness.assert_actions("idle run");
+
+    harness.feed(AgentInput::Disconnected {
+        stream: StreamNo(harness.stream),
+    });
+    harness.advance(FORK_SERVER_IDLE_TIME.as_std().as_secs());
+    harness.connect(None);
+    harness.respond_to_hello(&[]);
+    harness.assert_actions("hello, releases run, beat");
 }
 
 #[test]

@@ -58,6 +58,17 @@ impl TrialRunner {
         self.send_releases();
     }
 
+    /// Ends the fork servers that only this run can use, once they have no forks.
+    pub fn release_fork_servers(&self, run: RunNo) {
+        self.send_all([Request::ReleaseForkServers { run: run.0 }]);
+    }
+
+    /// Sets the memory for trials, idle resident processes and idle fork servers together. Only the
+    /// servers are ended to keep to it.
+    pub fn set_memory_share(&self, bytes: u64) {
+        self.send_all([Request::SetMemoryShare { bytes }]);
+    }
+
     /// The resources that the idle resident processes hold.
     pub fn idle_amounts(&self) -> SortedMap<String, u64> {
         self.residents().idle_amounts()

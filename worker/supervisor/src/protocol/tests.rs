@@ -70,6 +70,7 @@ fn with_requests(check: impl FnOnce(&[Request<'_>])) {
             environment: 3,
             changes: entries.view(),
             argv: argv.view(),
+            run: Some(8),
         },
         Request::Spawn(Spawn {
             time_limit_us: None,
@@ -124,6 +125,8 @@ fn with_requests(check: impl FnOnce(&[Request<'_>])) {
             fence: 7,
             grace_us: 5,
         },
+        Request::ReleaseForkServers { run: 8 },
+        Request::SetMemoryShare { bytes: 1 << 40 },
     ]);
 }
 

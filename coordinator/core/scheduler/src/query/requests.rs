@@ -36,6 +36,7 @@ impl SchedulerState {
             .runs
             .index_of(function.run)
             .map(|run_index| self.runs.get(run_index));
-        run.is_some_and(|run| run.is_live() && run.may_call(&function.path))
+        let path = function.path.as_deref();
+        run.is_some_and(|run| run.is_live() && path.is_none_or(|path| run.may_call(path)))
     }
 }

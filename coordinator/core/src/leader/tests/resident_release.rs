@@ -32,7 +32,7 @@ fn finish(harness: &mut Harness, fence: u64) {
 fn idle(run: u64) -> FromWorker {
     FromWorker::Idle(ResidentFunction {
         run: RunNo(run),
-        path: "m:f".into(),
+        path: Some("m:f".into()),
     })
 }
 

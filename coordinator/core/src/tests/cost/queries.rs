@@ -127,7 +127,7 @@ fn one_lease(cluster: &mut Cluster) {
     let team = named("team-0");
     let function = ResidentFunction {
         run: busy.run.number,
-        path: "module.function".into(),
+        path: Some("module.function".into()),
     };
     let progress = ProgressQuery {
         fence,

@@ -78,7 +78,7 @@ fn steady_work(cluster: &mut Cluster) {
 
     let idle = FromWorker::Idle(ResidentFunction {
         run: cluster.state.lease(fence).unwrap().run,
-        path: "module.function".into(),
+        path: Some("module.function".into()),
     });
     cluster.measure("a resident is idle", |cluster| cluster.send(worker, idle));
 

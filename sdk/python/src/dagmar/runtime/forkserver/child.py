@@ -28,8 +28,6 @@ if TYPE_CHECKING:
 _FENCE = b"DAGMAR_FENCE"
 _FENCE_DIGITS = 20
 
-_OOM_SCORE_FILE = b"/proc/self/oom_score_adj"
-
 #: Most messages are shorter than this, and take a single read.
 _FIRST_READ_BYTES = 4 << 10
 
@@ -78,8 +76,6 @@ class ProcessState:
         self._relative_paths = _relative_paths(python_path, directory)
         self._fence_address = _fence_address()
         self._publish_fence(b"")
-        with open(_OOM_SCORE_FILE, "rb") as file:
-            self.oom_score = file.read()
 
     def apply(self, environment: list[bytes], directory: bytes) -> None:
         """Acts as if Python had started in `directory`, with these additional variables."""
@@ -133,12 +129,6 @@ def _fence_address() -> int:
     with open("/proc/self/stat", "rb") as file:
         # Field 50 is `env_start`. Field 2 ends at the last parenthesis and may contain spaces.
         return int(file.read().rpartition(b")")[2].split()[47]) + offset
-
-
-def set_oom_score(score: bytes) -> None:
-    fd = posix.open(_OOM_SCORE_FILE, os.O_RDWR)
-    os.write(fd, score)
-    os.close(fd)
 
 
 def main(
@@ -211,7 +201,6 @@ def run(fds: list[int], state: ProcessState, guard: ImportGuard | None) -> int:
 
 def _set_up(fds: list[int], state: ProcessState) -> tuple[bytes, list[bytes]]:
     """Receives the request and applies it. Returns the working directory and the command line."""
-    set_oom_score(state.oom_score)
     os.setpgid(0, 0)
     stdout, stderr, socket, *further = fds
     os.dup2(stdout, 1)

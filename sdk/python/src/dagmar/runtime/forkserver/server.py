@@ -35,9 +35,6 @@ _IDLE_SECONDS = 300
 #: How often the server checks whether somebody has edited a module of a package.
 _MODULE_CHECK_SECONDS = 1
 
-#: The `oom_score_adj` of processes that the kernel kills first.
-_MAX_OOM_SCORE = b"1000"
-
 #: Space for the file descriptors of one request.
 _ANCILLARY_BYTES = socket.CMSG_SPACE(16)
 
@@ -75,8 +72,6 @@ def main(baseline: set[str], directory: str) -> NoReturn:
         if is_copy:
             # The copy belongs to a single step.
             os.chdir(os.path.dirname(libraries.PACKAGE_DIR))
-        # Every child has to write this file, so check now that it can.
-        child.set_oom_score(state.oom_score)
     except OSError as error:
         hazard = f"the fork server cannot start: {error}"
     control.sendall(hazard.encode(errors="replace")[:500] + b"\n")
@@ -160,8 +155,6 @@ def _serve(
     child.note_inherited_code()
     children = 0
     last_module = next(reversed(sys.modules))
-    # Children do not need the server, so it should be killed first when memory runs out.
-    child.set_oom_score(_MAX_OOM_SCORE)
     control.settimeout(_IDLE_SECONDS)
 
     while True:
