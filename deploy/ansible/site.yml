@@ -10,6 +10,13 @@
         name: dagmar
         tasks_from: coordinator
 
+    # This precedes the restarts, each of which would lose the quorum while a dead member has a vote.
+    - name: Remove the coordinators that have been replaced
+      ansible.builtin.import_role:
+        name: dagmar
+        tasks_from: members
+      vars: {dagmar_is_restarted: false}
+
 # The others keep serving. If one does not become ready, the next keeps its old binary.
 - name: Rolling restart of the coordinators
   hosts: coordinators
@@ -21,6 +28,17 @@
       ansible.builtin.import_role:
         name: dagmar
         tasks_from: renew
+
+- name: Members of the cluster
+  hosts: coordinators
+  become: true
+  gather_facts: false
+  tasks:
+    - name: Check that no other coordinator is left
+      ansible.builtin.import_role:
+        name: dagmar
+        tasks_from: members
+      vars: {dagmar_is_restarted: true}
 
 - name: Workers
   hosts: workers

@@ -59,8 +59,8 @@ variable "cpu_mhz" {
 
 variable "drain_seconds" {
   type        = number
-  default     = 0
-  description = "Time for steps to finish when a worker stops. Raise the clients' max_kill_timeout by as much"
+  default     = 600
+  description = "Time for steps to finish in a job update or a node drain. The clients' max_kill_timeout must cover it"
 }
 
 variable "stop_seconds" {
@@ -72,7 +72,8 @@ variable "stop_seconds" {
 locals {
   # The daemon shares the task's memory limit with the steps.
   daemon_memory_mb = 512
-  # The last reports and logs take up to 10 seconds. Nomad's default allows 30 seconds in all.
+  # The last reports and logs take up to 10 seconds. Nomad silently cuts the sum to the client's
+  # max_kill_timeout, whose default is only 30 seconds.
   kill_seconds = var.drain_seconds + var.stop_seconds + 10
 }
 

@@ -20,6 +20,7 @@ use dagmar_client::connection::{
 use dagmar_common::error::{Code, Error};
 use dagmar_common::graph::{self, Function, Graph, NodeKind, SectionBuilder, Task};
 use dagmar_common::ids::{RunId, TaskNo};
+use dagmar_common::namespace::Granted;
 use dagmar_coordinator_access::auth::authority::{self, CertificateAuthority};
 use dagmar_coordinator_access::auth::local_token;
 use dagmar_proto::v1;
@@ -58,6 +59,9 @@ pub struct DevManifest {
     /// The labels of the first worker, each as `KEY=VALUE`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub labels: Vec<String>,
+    /// What all workers get as `--secret`: the names of variables, never their values.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub secrets: Vec<String>,
     /// The file with the token that every call carries.
     pub token_file: PathBuf,
 }
@@ -121,7 +125,9 @@ impl DevCluster {
         coordinators: usize,
         workers: usize,
         labels: Vec<String>,
+        secrets: Vec<String>,
     ) -> Result<StartedCluster, Error> {
+        check_secrets(&secrets)?;
         let _lock = self.lock()?;
         let previous = self.read_manifest()?.unwrap_or_default();
         if previous.processes().any(|process| self.is_running(process)) {
@@ -135,6 +141,7 @@ impl DevCluster {
         let mut started = StartedCluster {
             manifest: DevManifest {
                 labels,
+                secrets,
                 token_file: self.token_file(),
                 ..DevManifest::default()
             },
@@ -190,6 +197,7 @@ impl DevCluster {
 
         // Only coordinators have an address.
         let (restarted, _child) = if process.address.is_empty() {
+            check_secrets(&manifest.secrets)?;
             self.spawn_worker(name, &manifest)?
         } else {
             self.spawn_coordinator(name, &process.address, &manifest.addresses())?
@@ -341,6 +349,9 @@ impl DevCluster {
         ];
         let grants = ["--allow-any-input", "--allow-write=*:/", "--mix-namespaces"];
         let mut arguments = [&worker[..], &grants].concat();
+        for secret in &manifest.secrets {
+            arguments.extend(["--secret", secret.as_str()]);
+        }
         if name == FIRST_WORKER {
             for label in &manifest.labels {
                 arguments.extend(["--label", label.as_str()]);
@@ -560,6 +571,22 @@ impl DevManifest {
     }
 }
 
+/// A worker would only note a missing variable in its log, and steps would wait for it forever.
+fn check_secrets(secrets: &[String]) -> Result<(), Error> {
+    for secret in secrets {
+        if secret.contains('=') {
+            let message = "`--secret` takes the name of an environment variable, without a value";
+            return Err(Error::new(Code::Usage, message));
+        }
+        let name = Granted::parse(secret, |name| Ok(name.to_owned()))?.value;
+        if std::env::var_os(&name).is_none() {
+            let message = format!("the secret {name} is not set in this shell");
+            return Err(Error::new(Code::Usage, message).with_help(format!("export {name}=VALUE")));
+        }
+    }
+    Ok(())
+}
+
 /// Makes sure that a coordinator's data directory has a certificate authority and a token. Both are
 /// created when they are first opened.
 fn create_missing_credentials(data_dir: &Path) -> Result<(), Error> {
@@ -696,6 +723,7 @@ mod tests {
             coordinators: vec![coordinator],
             workers: vec![worker],
             labels: Vec::new(),
+            secrets: Vec::new(),
             token_file: "t".into(),
         };
         cluster.write_manifest(&manifest).unwrap();

@@ -61,6 +61,21 @@ def test_a_node_drain_lets_steps_finish_or_save_a_checkpoint(bed):
 
 
 @pytest.mark.bed(coordinators=1, workers=0)
+def test_a_job_update_lets_a_step_finish_that_must_not_run_twice(bed):
+    with Nomad(bed.directory("nomad")) as nomad:
+        run_workers(bed, nomad, {})
+        script = f"echo began; until [ -e {nomad.root}/go ]; do sleep 0.1; done"
+        run = bed.submit(bed.project({"steps": {"pay": {"command": script, "idempotent": False}}}))
+        wait_until(lambda: "began" in bed.dagmar("logs", run), "the step to begin")
+
+        run_workers(bed, nomad, {}, cache_size="1GB")
+        wait_until(lambda: "/0 " in bed.dagmar("worker", "ls"), "the worker to offer no CPUs")
+        (nomad.root / "go").touch()
+        bed.wait(run)
+        wait_until(lambda: "0/4 " in bed.dagmar("worker", "ls"), "the worker to return")
+
+
+@pytest.mark.bed(coordinators=1, workers=0)
 def test_a_worker_offers_no_more_memory_than_its_cgroup_has(bed):
     with Nomad(bed.directory("nomad")) as nomad:
         without_flag = {'"--resource", "memory=${var.memory_mb}MiB",': ""}
@@ -91,6 +106,12 @@ def test_the_coordinator_job_gets_an_endpoint_and_credentials(bed):
         )
         nomad.wait_until_healthy("dagmar-coordinator")
         assert secret not in nomad.call("job", "inspect", "dagmar-coordinator")
+
+        inside = ["alloc", "exec", "-t=false", "-job", "dagmar-coordinator", "dagmar"]
+        token = nomad.call(*inside, "token", "create", "worker", "--uses", "10", "--quiet")
+        assert token.startswith("dagmar1.")
+        invitation = nomad.call(*inside, "token", "create", "admin", "--name", "anna")
+        assert "dagmar context add" in invitation
 
         access = [f"--on=127.0.0.1:{port}", f"--token-file={nomad.volume / 'token'}"]
         bed.dagmar("run", *access, cwd=bed.project({"steps": {"only": {"type": "stub"}}}))

@@ -26,6 +26,10 @@ pub struct DevArguments {
     /// Label for the first worker, which steps can require. Can be repeated
     #[arg(long, value_name = "KEY=VALUE", value_parser = parse_label)]
     pub label: Vec<(String, String)>,
+    /// Environment variable of this shell that steps can list in `secrets`. Can be repeated. Write
+    /// ml:NAME to grant it to the namespace ml
+    #[arg(long, value_name = "NAME")]
+    pub secret: Vec<String>,
     /// Data directory of the cluster [default: .dagmar/dev]
     #[arg(long, global = true, value_name = "DIR")]
     pub data: Option<PathBuf>,
@@ -103,7 +107,9 @@ fn start(session: &Session, cluster: &DevCluster, arguments: &DevArguments) -> C
         .iter()
         .map(|(key, value)| format!("{key}={value}"))
         .collect();
-    let started = cluster.start(arguments.nodes as usize, arguments.workers as usize, labels)?;
+    let nodes = arguments.nodes as usize;
+    let secrets = arguments.secret.clone();
+    let started = cluster.start(nodes, arguments.workers as usize, labels, secrets)?;
     let coordinators = format_count(started.manifest.coordinators.len() as u64, "coordinator");
     let workers = format_count(started.manifest.workers.len() as u64, "worker");
     let seconds = started_at.elapsed().as_secs_f64();

@@ -3,9 +3,9 @@
 use std::io::read_to_string;
 
 use crate::cluster::stalled_clients::{address_of, post};
-use crate::support::assertions::assert_success;
+use crate::support::assertions::{assert_success, stdout_of};
 use crate::support::dev_cluster::DevCluster;
-use crate::support::project::wait_until;
+use crate::support::project::{TestProject, wait_until};
 
 #[test]
 fn a_development_cluster_runs_the_steps_of_every_namespace() {
@@ -15,6 +15,29 @@ fn a_development_cluster_runs_the_steps_of_every_namespace() {
     for namespace in ["ml", "default"] {
         assert_success(cluster.dagmar(&["run", "--namespace", namespace], &address));
     }
+}
+
+#[test]
+fn a_development_cluster_offers_secrets_also_after_a_restart_of_its_worker() {
+    let pipeline = "steps: {a: {command: 'test $API_TOKEN = canary', secrets: [API_TOKEN]}}";
+    let cluster = DevCluster {
+        project: TestProject::with(pipeline),
+    };
+    for start in [
+        &["--secret", "API_TOKEN", "--detach"][..],
+        &["start", "worker-1"],
+    ] {
+        let arguments = [&["dev"], start, &["--data", "d"]].concat();
+        let refused = cluster.project.dagmar(&arguments);
+        assert!(refused.err.contains("API_TOKEN is not set"), "{refused:?}");
+
+        let mut command = cluster.project.command(&arguments);
+        stdout_of(&command.env("API_TOKEN", "canary").output().unwrap());
+        let (address, _) = cluster.coordinator("coordinator-1");
+        assert_success(cluster.dagmar(&["run"], &address));
+        cluster.dev(&["kill", "worker-1"]);
+    }
+    assert!(!cluster.project.read("d/cluster.json").contains("canary"));
 }
 
 #[test]
