@@ -7,12 +7,14 @@ use serde_json::Value as Json;
 
 use crate::support::assertions::stdout_of;
 use crate::support::cluster::{Cluster, join};
-use crate::support::python::python;
+use crate::support::docs::block;
+use crate::support::python::{interpreter, python};
 use crate::tools::{require_program, require_python};
 
 const PIPELINE: &str = "
 steps:
   greet: {command: 'echo hello from a client; echo greeting=hi >> $DAGMAR_OUTPUT'}
+result: $greeting
 ";
 
 fn repository_path(name: &str) -> PathBuf {
@@ -24,36 +26,33 @@ fn the_python_example_submits_a_pipeline_and_fetches_its_result() {
     let cluster = Cluster::with(PIPELINE);
     let project = &cluster.project;
     require_python("grpc, grpc_tools", "grpcio-tools");
-    let protos = repository_path("proto").display().to_string();
-    let protoc = [
-        "-m",
-        "grpc_tools.protoc",
-        "-I",
-        &protos,
-        "--python_out=.",
-        "--grpc_python_out=.",
-    ];
-    let files = std::fs::read_dir(repository_path("proto/dagmar/v1")).expect("the API has files");
-    let generated = python(project, &protoc)
-        .args(files.map(|entry| entry.expect("a file").path()))
-        .output();
-    stdout_of(&generated.expect("python runs"));
-    let client = repository_path("examples/clients/python/submit.py")
-        .display()
-        .to_string();
+    let repository = repository_path("").display().to_string();
+    let script = block("api-python-stubs")
+        .replace("path/to/dagmar/", &repository)
+        .replace("python3", &interpreter());
+    let mut shell = Command::new("sh");
+    shell.args(["-ec", &script]).current_dir(project.path(""));
+    stdout_of(&shell.output().expect("sh starts"));
+
+    let example = repository_path("examples/clients/python/submit.py");
+    let example = std::fs::read_to_string(example).expect("it exists");
+    project.write("submit.py", &format!("from dagmar import task\n{example}"));
+    // As `dagmar dev env` sets it for several coordinators.
+    let addresses = format!("{0},{0}", cluster.address);
     let credentials = [
         ("DAGMAR_TOKEN_FILE", project.path("c/token")),
         ("DAGMAR_CERTIFICATE", join(&cluster, "submitter")),
     ];
     for (variable, path) in credentials {
-        let mut outcome = python(project, &[&client, "pipeline.yaml"]);
+        let mut outcome = python(project, &["submit.py", "pipeline.yaml"]);
         let outcome = outcome
-            .env("DAGMAR_ADDR", &cluster.address)
+            .env("DAGMAR_ADDR", &addresses)
+            .env("PYTHONPATH", repository_path("sdk/python/src"))
             .env(variable, path)
             .output();
         let output = stdout_of(&outcome.expect("python runs"));
         assert_eq!(
-            output, "hello from a client\ngreeting = \"hi\"\n",
+            output, "hello from a client\nresult: \"hi\"\n",
             "{variable}"
         );
     }
@@ -68,7 +67,7 @@ fn the_go_example_builds_a_graph_and_submits_it() {
     command
         .args(["run".as_ref(), client.as_os_str()])
         .current_dir(cluster.project.path(""));
-    command.env("DAGMAR_ADDR", &cluster.address);
+    command.env("DAGMAR_ADDR", format!("{0},{0}", cluster.address));
     command.env("DAGMAR_TOKEN_FILE", cluster.project.path("c/token"));
     let response = stdout_of(&command.output().expect("go runs"));
     let response: Json = serde_json::from_str(&response).expect("the answer is JSON");
@@ -106,8 +105,8 @@ fn the_documented_webhook_starts_one_run() {
 
     let call = || {
         let mut command = Command::new("sh");
-        command.args(["-c", &crate::support::docs::block("webhook-curl")]);
-        command.env("DAGMAR_ADDR", &cluster.address);
+        command.args(["-c", &block("webhook-curl")]);
+        command.env("DAGMAR_ADDR", format!("{0},{0}", cluster.address));
         command.env("DAGMAR_TOKEN_FILE", cluster.project.path("c/token"));
         serde_json::from_str::<Json>(&stdout_of(&command.output().expect("sh starts")))
             .expect("JSON")

@@ -12,6 +12,7 @@ use crate::support::project::TIMEOUT;
 
 const PIPELINE: &str = "
 parameters: {name: world}
+result: $length
 steps:
   greet: {command: 'echo hello $name; length=${#name}', returns: [length]}
 ";
@@ -67,9 +68,7 @@ async fn run_to_the_end(cluster: &Cluster, request: v1::SubmitRunRequest) -> Str
         panic!("the record comes first");
     };
     assert_eq!(record.summary.unwrap().status(), v1::RunStatus::Succeeded);
-    let mut results = record.final_parameters.iter();
-    let length = results.find(|result| result.name == "length").unwrap();
-    assert_eq!(length.json, "3");
+    assert_eq!(record.result_json.as_deref(), Some("3"));
     run_id
 }
 

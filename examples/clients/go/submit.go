@@ -11,6 +11,7 @@ import (
 	"log"
 	"net/http"
 	"os"
+	"strings"
 )
 
 type object = map[string]any
@@ -27,7 +28,8 @@ func main() {
 	rand.Read(id)
 	body, _ := json.Marshal(object{"requestId": id, "pipeline": string(graph)})
 	token, _ := os.ReadFile(os.Getenv("DAGMAR_TOKEN_FILE"))
-	url := "http://" + os.Getenv("DAGMAR_ADDR") + "/dagmar.v1.RunService/SubmitRun"
+	address, _, _ := strings.Cut(os.Getenv("DAGMAR_ADDR"), ",") // any coordinator will do
+	url := "http://" + address + "/dagmar.v1.RunService/SubmitRun"
 	request, _ := http.NewRequest("POST", url, bytes.NewReader(body))
 	request.Header.Set("Content-Type", "application/json")
 	request.Header.Set("Authorization", "Bearer "+string(bytes.TrimSpace(token)))

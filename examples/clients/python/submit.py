@@ -1,8 +1,6 @@
-"""Submits a pipeline to a coordinator, follows it, and prints its output and its results.
+"""Submits a pipeline to a coordinator, follows it, and prints its output and its result.
 
-Generate the modules from the proto files first (pip install grpcio grpcio-tools):
-    python -m grpc_tools.protoc -I proto --python_out=. --grpc_python_out=. \\
-        proto/dagmar/v1/*.proto
+First generate the package `dagmar_api` beside this file, as `dagmar help api-clients` shows.
 Then: python submit.py pipeline.yaml, with DAGMAR_ADDR set, and with DAGMAR_TOKEN_FILE for a
 coordinator on this machine, or DAGMAR_CERTIFICATE (~/.config/dagmar/contexts/NAME.pem) for others.
 """
@@ -12,8 +10,7 @@ import sys
 import uuid
 
 import grpc
-from dagmar.v1 import run_pb2 as dagmar
-from dagmar.v1 import run_pb2_grpc
+from dagmar_api.v1 import run_pb2, run_pb2_grpc
 
 
 def connect(address: str) -> tuple[grpc.Channel, list]:
@@ -26,21 +23,24 @@ def connect(address: str) -> tuple[grpc.Channel, list]:
 
 
 def main(path: str) -> int:
-    channel, call = connect(os.environ["DAGMAR_ADDR"])
+    # The variable can list several coordinators, and any of them will do.
+    channel, call = connect(os.environ["DAGMAR_ADDR"].split(",")[0])
     with channel:
         runs = run_pb2_grpc.RunServiceStub(channel)
         # A retry with the same request id returns the same run instead of creating another.
-        request = dagmar.SubmitRunRequest(request_id=uuid.uuid4().bytes, pipeline=open(path).read())
+        pipeline = open(path).read()
+        request = run_pb2.SubmitRunRequest(request_id=uuid.uuid4().bytes, pipeline=pipeline)
         run = runs.SubmitRun(request, metadata=call).run_id
         print("submitted", run, file=sys.stderr)
-        for chunk in runs.ReadLogs(dagmar.ReadLogsRequest(run_id=run, follow=True), metadata=call):
+        logs = runs.ReadLogs(run_pb2.ReadLogsRequest(run_id=run, follow=True), metadata=call)
+        for chunk in logs:
             sys.stdout.write(chunk.data.decode(errors="replace"))
-        # The first message is the run's record. Its final parameters are the results.
-        record = next(runs.GetRun(dagmar.GetRunRequest(run_id=run), metadata=call)).record
-        for result in record.final_parameters:
-            print(result.name, "=", result.json)
-        print(run, dagmar.RunStatus.Name(record.summary.status), file=sys.stderr)
-        return 0 if record.summary.status == dagmar.RUN_STATUS_SUCCEEDED else 1
+        # The first message is the run's record.
+        record = next(runs.GetRun(run_pb2.GetRunRequest(run_id=run), metadata=call)).record
+        if record.HasField("result_json"):
+            print("result:", record.result_json)
+        print(run, run_pb2.RunStatus.Name(record.summary.status), file=sys.stderr)
+        return 0 if record.summary.status == run_pb2.RUN_STATUS_SUCCEEDED else 1
 
 
 if __name__ == "__main__":

@@ -9,6 +9,10 @@ use crate::v1;
 
 const ERROR_URL: &str = "type.googleapis.com/dagmar.v1.Error";
 
+/// The location and the details in a status message. Many clients accept only 8 KiB of trailers,
+/// which have the message twice and the complete error besides.
+const EXPLANATION_BYTES_MAX: usize = 400;
+
 /// `google.rpc.Status`, in which clients of every language find error details.
 #[derive(Clone, PartialEq, Message)]
 struct RichStatus {
@@ -39,12 +43,29 @@ pub fn to_status(error: &Error) -> Status {
         type_url: ERROR_URL.to_owned(),
         value: v1::Error::from(error).encode_to_vec(),
     };
+    let message = status_message(error);
     let rich = RichStatus {
         code: code as i32,
-        message: error.message.clone(),
+        message: message.clone(),
         details: vec![detail],
     };
-    Status::with_details(code, error.message.clone(), rich.encode_to_vec().into())
+    Status::with_details(code, message, rich.encode_to_vec().into())
+}
+
+/// Most clients show only this text, so it includes the location and the causes.
+fn status_message(error: &Error) -> String {
+    let mut explanation = String::new();
+    if !error.location.is_empty() {
+        explanation += &format!(" ({})", error.location);
+    }
+    if !error.details.is_empty() {
+        explanation += &format!(": {}", error.details.join("; "));
+    }
+    if explanation.len() > EXPLANATION_BYTES_MAX {
+        explanation.truncate(explanation.floor_char_boundary(EXPLANATION_BYTES_MAX));
+        explanation.push('…');
+    }
+    format!("{}{explanation}", error.message)
 }
 
 /// Whether the connection broke. An error from the server always has details.
@@ -135,6 +156,19 @@ mod tests {
                 .with_help("dagmar ls");
             assert_eq!(from_status(&to_status(&error)), error);
         }
+    }
+
+    #[test]
+    fn the_status_message_has_the_start_of_the_reasons() {
+        let error = Error::new(Code::BadGraph, "the graph is invalid").with_detail("a cycle");
+        assert_eq!(to_status(&error).message(), "the graph is invalid: a cycle");
+
+        let long = error.at("p.yaml:1:2").with_detail("é".repeat(1_000));
+        let expected = format!(
+            "the graph is invalid (p.yaml:1:2): a cycle; {}…",
+            "é".repeat(188)
+        );
+        assert_eq!(to_status(&long).message(), expected);
     }
 
     #[test]

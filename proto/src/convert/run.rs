@@ -132,6 +132,8 @@ impl From<&RunRecord> for v1::RunRecord {
             context: Some(record.context.clone()),
             first_index: record.first_index.0,
             last_index: record.last_index.0,
+            // It depends on the graph, so `GetRun` adds it.
+            result_json: None,
         }
     }
 }

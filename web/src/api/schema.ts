@@ -3355,6 +3355,8 @@ export interface components {
             firstIndex?: number;
             /** @description The index of the run's last Raft log entry. */
             lastIndex?: number;
+            /** @description What the pipeline returns, as JSON. Absent unless the run has succeeded and has a `result` of at most 1 MiB. Python objects appear as the closest JSON, and stored data as references to it. */
+            resultJson?: string;
         };
         /** @description A parameter whose value is the result of another run, or of several. */
         RunReference: {

@@ -31,7 +31,7 @@ use dagmar_record::{RunRecord, RunStatus, Submission};
 
 pub use self::targets::latest_success;
 use self::targets::{Selection, Target, TargetFinder};
-pub use self::values::value_of;
+pub use self::values::{plain_result, value_of};
 use crate::RunBackend;
 use crate::results::marks;
 

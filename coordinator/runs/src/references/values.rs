@@ -15,12 +15,14 @@ use dagmar_common::collections::SortedMap;
 use dagmar_common::data::DataRef;
 use dagmar_common::error::{Code, Error, sanitize};
 use dagmar_common::graph::{Graph, Task, decode_result};
+use dagmar_common::limits::RESULT_BYTES_MAX;
 use dagmar_common::markers::has_markers;
 use dagmar_common::output::OutputKind;
 use dagmar_common::parameter::is_hidden;
+use dagmar_common::python_objects;
 use dagmar_common::step_path::format_step_reference;
 use dagmar_common::value::Value;
-use dagmar_record::{NodeRecord, NodeStatus, RunLogEntry};
+use dagmar_record::{NodeRecord, NodeStatus, RunLogEntry, RunStatus};
 
 use super::expressions;
 
@@ -64,6 +66,16 @@ pub(super) fn result_of(run_log: &RunLog) -> Result<Option<Value>, Error> {
         Some(result) => expressions::evaluate(&result, &run_log.record.final_parameters),
         None => Ok(None),
     }
+}
+
+/// The result of a successful run for API clients, which cannot load Python objects. None if there
+/// is none, or if it is too large or malformed: that must not keep anyone from reading the run.
+pub fn plain_result(run_log: &RunLog) -> Option<Value> {
+    if run_log.record.status != RunStatus::Succeeded {
+        return None;
+    }
+    let result = python_objects::with_views(&result_of(run_log).ok()??);
+    (result.raw_json().len() <= RESULT_BYTES_MAX).then_some(result)
 }
 
 /// A final parameter of the run, or else the artifact that its steps have stored at this path.

@@ -35,6 +35,7 @@ use dagmar_record::retry::{MarkSucceeded, RetrySelection, TransferredSteps};
 use dagmar_record::run_filter::ListRunsQuery;
 use dagmar_record::watch::{LogQuery, WatchDetail};
 use dagmar_record::{RunLogEntry, Submission};
+use dagmar_runs::references::plain_result;
 use tokio::sync::Semaphore;
 use tonic::{Request, Response, Status};
 use tracing::Span;
@@ -268,11 +269,10 @@ impl run_service_server::RunService for RunGrpc {
     ) -> Result<Response<ResponseStream<v1::GetRunResponse>>, Status> {
         let (_, extensions, request) = request.into_parts();
         let run = run_of_call(&request.run_id)?;
-        let run_log = self.blocking(move |runs| runs.run_log(&run)).await?;
-        Ok(Response::new(stream_blocking(
-            extensions,
-            run_log_messages(run_log),
-        )))
+        let messages = self
+            .blocking(move |runs| runs.run_log(&run).map(run_log_messages))
+            .await?;
+        Ok(Response::new(stream_blocking(extensions, messages)))
     }
 
     async fn get_progress(
@@ -827,12 +827,16 @@ fn cache_source(request: &v1::SubmitRunRequest) -> Result<Option<RunId>, Status>
 /// The record, the graph and the entries of a run, in this order.
 fn run_log_messages(run_log: RunLog) -> impl Iterator<Item = Result<v1::GetRunResponse, Error>> {
     use v1::get_run_response::Part;
+    let result = plain_result(&run_log);
     let RunLog {
         record,
         mut graph,
         entries,
     } = run_log;
-    let record = std::iter::once(Part::Record((&record).into()));
+    let record = std::iter::once(Part::Record(v1::RunRecord {
+        result_json: result.map(|result| result.raw_json().to_owned()),
+        ..(&record).into()
+    }));
     let graph = std::iter::from_fn(move || {
         let chunk = graph.split_to(graph.len().min(GRAPH_CHUNK_BYTES));
         (!chunk.is_empty()).then(|| Part::Graph(chunk.to_vec()))
