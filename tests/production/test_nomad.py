@@ -108,6 +108,8 @@ def test_the_coordinator_job_gets_an_endpoint_and_credentials(bed):
         assert secret not in nomad.call("job", "inspect", "dagmar-coordinator")
 
         inside = ["alloc", "exec", "-t=false", "-job", "dagmar-coordinator", "dagmar"]
+        # The guide needs no address, because its coordinator has the default port.
+        inside.append(f"--on=127.0.0.1:{port}")
         token = nomad.call(*inside, "token", "create", "worker", "--uses", "10", "--quiet")
         assert token.startswith("dagmar1.")
         invitation = nomad.call(*inside, "token", "create", "admin", "--name", "anna")
