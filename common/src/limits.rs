@@ -107,6 +107,12 @@ pub const IGNORED_VARIABLE_BYTES_MAX: usize = 255;
 pub const IMAGE_BYTES_MAX: usize = 512;
 /// Longer names of steps are rejected by the compiler.
 pub const STEP_NAME_BYTES_MAX: usize = 255;
+/// The path of a step, with `*` for each index: `each.*.fit`. Every record of the step repeats it.
+/// A dynamic function whose name has 20 bytes can recurse to [`PIPELINE_DEPTH_MAX`] within it.
+pub const STEP_PATH_BYTES_MAX: usize = 2 << 10;
+/// The paths of all steps in a graph, including generated ones. A graph stores a shared prefix only
+/// once, but plans, retries and listings spell out each path.
+pub const GRAPH_PATHS_BYTES_MAX: usize = 64 << 20;
 /// Longer names of parameters are rejected, whatever their source.
 pub const PARAMETER_NAME_BYTES_MAX: usize = 255;
 /// Longer names of pools and mutexes are rejected by the compiler.

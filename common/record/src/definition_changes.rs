@@ -8,7 +8,7 @@ use std::collections::HashSet;
 use std::ops::ControlFlow;
 
 use dagmar_common::collections::{SortedMap, SortedSet};
-use dagmar_common::graph::{Composite, EdgeKind, FieldEffect, Graph, NodeKind, encode_task};
+use dagmar_common::graph::{EdgeKind, FieldEffect, Graph, NodeKind, encode_task};
 use dagmar_common::ids::{Digest, NodeNo, SectionNo, TaskNo};
 use dagmar_common::step_path::{format_step_path, wildcard_path};
 
@@ -265,23 +265,12 @@ fn bodies_by_key(
             };
             let composite = graphs[side].composite(number);
             for (body, frame) in composite.sections().into_iter().zip(0..) {
-                bodies.entry(body_key(composite, frame, body)).or_default()[side].push(body);
+                let key = composite.wildcard_key(frame, body).into_owned();
+                bodies.entry(key).or_default()[side].push(body);
             }
         }
     }
     bodies
-}
-
-/// The key of a frame, with `*` for the items of maps and the iterations of loops.
-fn body_key(composite: &Composite, frame: u32, body: SectionNo) -> String {
-    let key = composite.frame_key(frame, body);
-    let is_number = key.bytes().all(|byte| byte.is_ascii_digit());
-    // A branch that is named `1` is not an index, and keeps its name.
-    if is_number && composite.branches().is_empty() {
-        "*".to_owned()
-    } else {
-        key.into_owned()
-    }
 }
 
 /// The changes of a step that both pipelines have.

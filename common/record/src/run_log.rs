@@ -13,6 +13,9 @@ use dagmar_common::limits::FOLDED_FRAMES_MAX;
 
 use super::{AddedFrame, NodeCounts, NodeRecord, NodeStatus};
 
+/// A frame with more nodes is not folded, because the folder would have to hold all their records.
+const FOLDED_NODES_MAX: usize = 1_000;
+
 /// An entry in the stream of a run's nodes.
 ///
 /// The order is depth first: a composite's node, then each of its frames followed by the nodes in
@@ -300,11 +303,11 @@ impl FrameFolder {
     fn push_node(&mut self, node: NodeRecord, out: &mut Vec<RunLogEntry>) {
         match &mut self.open_frame {
             Some(open) if is_in_frame(&node, &open.frame) => {
-                if node.frame_count == 0 {
+                if node.frame_count == 0 && open.nodes.len() < FOLDED_NODES_MAX {
                     open.nodes.push(node);
                     return;
                 }
-                // The node is a composite, and frames with nested frames are never folded.
+                // Frames that are large, or have nested frames, are never folded.
                 if let Some(unfoldable) = self.open_frame.take() {
                     self.emit_unfolded(unfoldable, out);
                 }

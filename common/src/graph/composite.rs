@@ -106,6 +106,16 @@ pub enum SectionRole {
     Definition,
 }
 
+impl SectionRole {
+    /// See [`Composite::wildcard_key`].
+    pub(super) fn wildcard_key(self) -> &'static str {
+        match self {
+            SectionRole::Generated => NESTED_FRAME_KEY,
+            SectionRole::Definition => "*",
+        }
+    }
+}
+
 /// The key of the only frame of a nested or dynamic section.
 const NESTED_FRAME_KEY: &str = "dag";
 /// The key of the frame in which a map's reducer runs.
@@ -234,6 +244,17 @@ impl Composite {
             | CompositeMode::Conditional { branches, .. } => {
                 branches[frame as usize].name.as_str().into()
             }
+        }
+    }
+
+    /// The key that stands for all frames of a section: `*` if they are numbered. `position` matters
+    /// only for a branch, and is its index in [`Self::branches`].
+    pub fn wildcard_key(&self, position: u32, section: SectionNo) -> Cow<'_, str> {
+        let is_item = self.is_numbered() && self.reducer() != Some(section);
+        if is_item || self.is_definition(section) {
+            "*".into()
+        } else {
+            self.frame_key(position, section)
         }
     }
 

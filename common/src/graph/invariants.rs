@@ -10,8 +10,9 @@ use thiserror::Error;
 
 use super::name_rules::{check_step_name, is_env_name, is_image, is_pool_name};
 use super::{
-    Catalog, Composite, CompositeMode, Function, Notebook, PythonEnvironment, PythonFunction,
-    SecretSource, Secrets, Section, Shell, StepArgument, Task, TaskCommand, TaskEnvironment,
+    Catalog, Composite, CompositeMode, Function, Notebook, PathSizeError, PythonEnvironment,
+    PythonFunction, SecretSource, Secrets, Section, Shell, StepArgument, Task, TaskCommand,
+    TaskEnvironment,
 };
 use crate::artifact::PathPattern;
 use crate::ids::{CompositeNo, NodeNo, SectionNo, TaskNo};
@@ -52,6 +53,8 @@ pub enum VerifyError {
     NotUsedOnce(CompositeNo),
     #[error("section {0} is nested deeper than {PIPELINE_DEPTH_MAX}")]
     TooDeep(SectionNo),
+    #[error(transparent)]
+    Paths(#[from] PathSizeError),
     #[error("section {0} has more than one success or fail node")]
     Terminals(SectionNo),
     #[error("task {task}: {rule}")]

@@ -16,7 +16,10 @@ use crate::limits::{DYNAMIC_SECTIONS_MAX, PIPELINE_DEPTH_MAX};
 /// Why a graph cannot take a dynamic section.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 pub enum DynamicSectionError {
-    #[error("steps are nested more than {PIPELINE_DEPTH_MAX} levels deep")]
+    #[error(
+        "steps are nested more than {PIPELINE_DEPTH_MAX} levels deep; replace the recursion with a \
+         loop"
+    )]
     TooDeep,
     #[error("only a step of `type: section` can run a generated section")]
     NotASectionStep,

@@ -28,6 +28,7 @@ mod name_rules;
 mod parameter;
 mod pass_env;
 mod path;
+mod path_sizes;
 mod placement;
 mod process_setup;
 mod project_defaults;
@@ -70,6 +71,7 @@ pub use name_rules::{
 pub use parameter::{Parameter, ParameterKinds};
 pub use pass_env::{PassEnvError, PassedVariables, has_pass_env};
 pub use path::{PathComponent, is_inside};
+pub use path_sizes::{PathSizeError, PathSizes};
 pub use placement::{
     GPU_SHARE, GPUS, LIFETIME, LocalCapacity, MEMORY, PLACEMENT_WILDCARD, Placement,
     RESOURCE_NAME_RULE, SecretLocation, TERMINATION_TIME, WHOLE_GPU, amount_of, format_amount,

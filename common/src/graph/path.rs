@@ -74,15 +74,10 @@ impl Graph {
         let composite = self.composite(composite);
         match index {
             Some(index) => composite.frame_key(*index, body),
-            None if composite.is_numbered() && composite.reducer() != Some(body) => "*".into(),
-            None if composite.is_definition(body) => "*".into(),
             None => {
-                // No index is needed here, because only one frame of the composite runs `body`.
-                let position = composite
-                    .sections()
-                    .iter()
-                    .position(|section| *section == body);
-                composite.frame_key(position.unwrap_or_default() as u32, body)
+                let mut branches = composite.branches().iter();
+                let position = branches.position(|branch| branch.body == body);
+                composite.wildcard_key(position.unwrap_or_default() as u32, body)
             }
         }
     }

@@ -510,6 +510,7 @@ fn verify_tables(graph: &Graph) -> Result<(), VerifyError> {
         wait.verify()
             .map_err(|rule| VerifyError::Wait { index, rule })?;
     }
+    graph.path_sizes().check(graph)?;
     graph.verify_conditions()?;
     graph.verify_step_descriptions()?;
     verify_parameters(graph)?;

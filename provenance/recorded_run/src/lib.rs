@@ -192,7 +192,7 @@ impl<'a> RecordedRun<'a> {
         Ok(tasks)
     }
 
-    /// All steps of the run. Fails if there are more than [`STEPS_IN_MEMORY_MAX`].
+    /// All steps of the run. Fails if there are too many for memory.
     pub fn steps(&self) -> Result<&Steps, Error> {
         match &self.source {
             StepSource::Archive { archive, loaded } => get_or_load(loaded, || {
@@ -304,7 +304,10 @@ fn get_or_load<T>(
 
 fn too_large_error(run: &RunId) -> Error {
     Error::new(Code::Usage, format!("{run} is too large to compare"))
-        .with_detail(format!("the limit is {STEPS_IN_MEMORY_MAX} steps"))
+        .with_detail(format!(
+            "the limit is {STEPS_IN_MEMORY_MAX} steps, with {} MiB of paths",
+            steps::PATHS_BYTES_MAX >> 20
+        ))
         .with_help(format!(
             "dagmar show {run} -o json    streams a run of any size"
         ))

@@ -15,6 +15,8 @@ use dagmar_common::output::OutputKind;
 use dagmar_record::{FrameRecord, NodeRecord, RunLogEntry, unfold};
 
 pub const STEPS_IN_MEMORY_MAX: usize = 250_000;
+/// The paths of those steps. Unlike in a graph, they repeat for each item of a map.
+pub(super) const PATHS_BYTES_MAX: usize = 32 << 20;
 
 /// In causal order. A composite directly follows its steps.
 pub struct Steps {
@@ -25,7 +27,7 @@ pub struct Steps {
 }
 
 impl Steps {
-    /// None if the run has more than [`STEPS_IN_MEMORY_MAX`] steps.
+    /// None if the run exceeds [`STEPS_IN_MEMORY_MAX`] or [`PATHS_BYTES_MAX`].
     pub(super) fn read(
         graph: &Graph,
         entries: RunLogEntries,
@@ -34,13 +36,17 @@ impl Steps {
         struct TooMany;
 
         let mut all = Vec::new();
+        let mut paths_bytes = 0;
         for entry in entries {
             let added = unfold(entry?, &mut |entry| {
                 match entry {
-                    RunLogEntry::Node(_) if all.len() == STEPS_IN_MEMORY_MAX => {
-                        return Err(TooMany);
+                    RunLogEntry::Node(step) => {
+                        paths_bytes += step.path.len();
+                        if all.len() == STEPS_IN_MEMORY_MAX || paths_bytes > PATHS_BYTES_MAX {
+                            return Err(TooMany);
+                        }
+                        all.push(step);
                     }
-                    RunLogEntry::Node(step) => all.push(step),
                     RunLogEntry::Frame(frame) => visit_frame(frame),
                     // `unfold` has replaced these by their steps and frames.
                     RunLogEntry::Repeated(_) => {}

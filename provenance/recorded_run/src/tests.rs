@@ -109,3 +109,22 @@ fn a_run_that_is_too_large_for_memory_can_be_streamed() {
     .unwrap();
     assert_eq!(count, entry_count * FOLDED_FRAMES_MAX);
 }
+
+#[test]
+fn long_paths_make_a_run_too_large_for_memory() {
+    let fits = |steps: usize| {
+        let folded = RunLogEntry::Repeated(RepeatedFrames {
+            composite: "n".repeat(2_000).into(),
+            first_index: 0,
+            count: FOLDED_FRAMES_MAX,
+            labels: Vec::new(),
+            status: NodeStatus::Succeeded,
+            nodes: vec![node("work", NodeStatus::Succeeded); steps],
+        });
+        let run_log = run_log_with(&chain(&["each"], None), vec![folded]);
+        let loaded = RecordedRun::load_if_small(&NoBlobs, run_log, &mut drop);
+        loaded.unwrap().is_some()
+    };
+    assert!(fits(1));
+    assert!(!fits(5));
+}

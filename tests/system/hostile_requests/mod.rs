@@ -324,13 +324,13 @@ fn patterns_that_multiply_a_directory_listing_stop_no_daemon() {
     });
 }
 
-/// 5,000 steps that have one variable of 100 kB, and paths of 3 kB. The file has less than 1 MB.
+/// 5,000 steps that have one variable of 100 kB, and paths of 2 kB. The file has less than 1 MB.
 fn multiplying_pipeline(word: &str) -> String {
     let mut steps = "s: &step {command: 'true'}".to_owned();
     for number in 0..5_000 {
         steps += &format!(", s{number}: *step");
     }
-    for level in 0..12 {
+    for level in 0..7 {
         let name = format!("{level}{}", "n".repeat(250));
         let map = format!("type: map, iterate_on: none, iterate_as: item{level}");
         steps = format!("m{name}: {{{map}, branch: {{steps: {{{steps}}}}}}}");

@@ -1,6 +1,6 @@
 //! Budgets: open items are throttled, and what a namespace retains is limited.
 
-use dagmar_common::graph::{self, Graph};
+use dagmar_common::graph::{self, Graph, PathSizeError};
 use dagmar_common::ids::{Digest, RunNo};
 use dagmar_common::namespace::Namespace;
 use dagmar_core_common::exceeded::NamespaceLimit;
@@ -16,7 +16,7 @@ use dagmar_scheduler::command::{ImportRun, SubmitRun};
 use dagmar_scheduler::namespaces::NamespaceSetting;
 use dagmar_scheduler::query::WaitReason;
 
-use super::builder::{Mode, Step, composite, graph, map, stub, task};
+use super::builder::{Mode, Step, composite, graph, map, stub, task, try_graph};
 use super::harness::Harness;
 use super::retry::imported_steps;
 use crate::command::Command;
@@ -429,6 +429,38 @@ fn a_graph_counts_as_it_is_decoded_and_leaves_nothing_when_it_is_refused() {
     assert!(matches!(
         try_submit(&mut harness, &submit),
         Reply::Refused(_)
+    ));
+    assert_eq!(footprint(&harness), 0);
+}
+
+/// Stubs inside maps whose names have 250 bytes.
+fn with_long_paths(depth: u32, stubs: u32) -> Vec<Step> {
+    let mut steps = numbered(stubs, stub);
+    for _ in 0..depth {
+        steps = vec![map(&"n".repeat(250), "xs", &steps)];
+    }
+    steps
+}
+
+#[test]
+fn a_graph_with_long_paths_is_invalid() {
+    let error = |depth, stubs| try_graph(&with_long_paths(depth, stubs)).err();
+    assert_eq!(error(8, 1), None);
+    let too_long = PathSizeError::TooLong {
+        name: "s0".into(),
+        bytes: 9 * 253 + 2,
+    };
+    assert_eq!(error(9, 1), Some(too_long.into()));
+    assert_eq!(error(8, 34_000), Some(PathSizeError::TotalTooLarge.into()));
+}
+
+#[test]
+fn a_run_whose_records_cannot_fit_is_refused_before_it_starts() {
+    let mut harness = with_state_limit();
+    let submit = harness.submission("long", &graph(&with_long_paths(8, 200)), &[("xs", "[1]")]);
+    assert!(matches!(
+        refused_limit(try_submit(&mut harness, &submit)),
+        NamespaceLimit::Size { .. }
     ));
     assert_eq!(footprint(&harness), 0);
 }

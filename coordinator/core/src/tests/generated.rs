@@ -1,17 +1,19 @@
 //! Sections that steps generate at run time.
 
-use dagmar_common::graph::{CompositeMode, Graph, SecretSource, encode};
-use dagmar_common::ids::{Digest, RunNo, SectionNo};
+use dagmar_common::graph::{
+    CompositeMode, Graph, PathSizeError, SecretSource, SectionRole, encode,
+};
+use dagmar_common::ids::{Digest, NodeNo, RunNo, SectionNo};
 use dagmar_common::namespace::Namespace;
 use dagmar_core_common::payload::{Payload, StagedPart};
 use dagmar_core_common::reply::Reply;
 use dagmar_core_common::ruleset::Ruleset;
 use dagmar_interpreter::query::DecisionKind;
 use dagmar_interpreter::rules::NodeDecision;
-use dagmar_interpreter::state::graph::{DecodedGraph, SharedGraph};
-use dagmar_record::RunStatus;
+use dagmar_interpreter::state::graph::{DecodedGraph, ExtendError, SharedGraph};
+use dagmar_record::{RunLogEntry, RunStatus};
 
-use super::builder::{Mode, Step, composite, graph, map, task};
+use super::builder::{Mode, Step, composite, graph, map, stub, task};
 use super::harness::Harness;
 use crate::command::Command;
 
@@ -286,4 +288,60 @@ fn an_extended_graph_equals_one_that_is_built_at_once() {
     };
     let restored = DecodedGraph::decode(&encode(&decoded), u32::MAX).unwrap();
     assert_eq!(derived(extended), derived(&SharedGraph::new(restored)));
+}
+
+/// Runs a section that generates itself in a step of this name, until that fails. Returns the
+/// number of sections and the reason.
+fn recurse(name: &str) -> (usize, String) {
+    let recursive = graph(&[dynamic(name, "made")]);
+    let mut harness = setup(&[("itself", recursive.clone())]);
+    let run = harness.submit(&recursive, &[("made", "itself")]);
+    let extended = harness.state.graph(run).unwrap();
+    // A snapshot is verified when it is restored.
+    assert_eq!(extended.verify(), Ok(()));
+
+    let view = harness.state.run(run).unwrap();
+    let Some(RunLogEntry::Node(innermost)) = view.node_records().last() else {
+        panic!("a run log ends with a step");
+    };
+    (extended.sections.len(), innermost.reason.to_string())
+}
+
+#[test]
+fn recursion_ends_at_the_limit_of_depth_or_of_paths() {
+    let (sections, reason) = recurse("solve_every_subtrees_steps");
+    assert_eq!(sections, 65);
+    assert!(reason.contains("more than 64 levels deep"), "{reason}");
+
+    let (sections, reason) = recurse(&"n".repeat(250));
+    assert_eq!(sections, 8);
+    assert!(reason.contains("has 2290 bytes"), "{reason}");
+}
+
+#[test]
+fn generated_sections_share_the_limit_on_all_paths() {
+    // Each of these has 37 MB of paths.
+    let stubs = Vec::from_iter((0..20_000).map(|number| stub(&format!("s{number}"))));
+    let mut steps = vec![dynamic("use", "made")];
+    for _ in 0..7 {
+        steps = vec![map(&"n".repeat(255), "xs", &steps)];
+    }
+    let decode = |graph: &Graph| {
+        DecodedGraph::decode(&encode(graph), Ruleset::current().level).expect("it is valid")
+    };
+    let mut shared = SharedGraph::new(decode(&graph(&steps)));
+    let mut extend = |source: &[u8]| {
+        shared.extend(
+            (SectionNo(7), NodeNo(0)),
+            Digest::of(source),
+            SectionRole::Generated,
+            decode(&graph(&stubs)),
+            &Ruleset::current(),
+        )
+    };
+    assert!(extend(b"first").is_ok());
+    assert!(matches!(
+        extend(b"second"),
+        Err(ExtendError::Paths(PathSizeError::TotalTooLarge))
+    ));
 }

@@ -33,6 +33,7 @@ use streams::StreamStep;
 use symbols::SymbolTable;
 
 use crate::diagnostic::{DiagnosticCode, Report};
+use crate::source::SourceSpan;
 use crate::spec::{
     BodySpec, CompositeSpec, ConditionSpec, ModeSpec, PipelineSpec, SectionSpec, StepKind,
     StepSpec, pass_env,
@@ -72,6 +73,7 @@ pub(crate) fn compile(spec: PipelineSpec<'_>, report: &mut Report<'_>) -> Graph 
     }
 
     implicit_parameters::declare(&mut lowering.graph);
+    let root_spans = Vec::from_iter(spec.root.steps.iter().map(|step| step.name.span));
     lowering.add_section(spec.root, report);
     // Only now are the parameters of nested pipelines known.
     for parameter in &mut lowering.graph.parameters {
@@ -87,6 +89,7 @@ pub(crate) fn compile(spec: PipelineSpec<'_>, report: &mut Report<'_>) -> Graph 
     propagate_between_tasks(&mut lowering.graph.tasks);
     // The remaining passes follow values between steps, so they need the finished graph.
     let mut graph = lowering.graph.finish();
+    check_path_sizes(&graph, &root_spans, report);
     streams::check(&mut graph, &lowering.streams, report);
     calls::check(&graph, &lowering.calls, report);
     python_values::annotate(&mut graph, report);
@@ -95,6 +98,21 @@ pub(crate) fn compile(spec: PipelineSpec<'_>, report: &mut Report<'_>) -> Graph 
         references::check_result(&graph, &name, report);
     }
     graph
+}
+
+/// Reports the error at the top-level step around the longest path. The step with that path may be
+/// in another file, or in a section that is also used where it fits.
+fn check_path_sizes(graph: &Graph, root_spans: &[SourceSpan], report: &mut Report<'_>) {
+    let sizes = graph.path_sizes();
+    let Err(error) = sizes.check(graph) else {
+        return;
+    };
+    let (mut section, mut node) = sizes.longest_step;
+    while let Some(parent) = graph.section(section).parent() {
+        (section, node) = parent;
+    }
+    let span = root_spans.get(node.0 as usize).copied();
+    report.error(DiagnosticCode::TooLarge, span, error.to_string());
 }
 
 /// The graph under construction, and the steps to check when it is complete.

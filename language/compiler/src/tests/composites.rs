@@ -308,3 +308,19 @@ fn a_section_with_calls_depends_only_on_its_function() {
         );
     }
 }
+
+#[test]
+fn a_long_path_is_reported_at_its_top_level_step() {
+    let mut steps = "{leaf: {type: stub}}".to_owned();
+    for _ in 0..5 {
+        let name = "n".repeat(250);
+        steps = format!("{{{name}: {{type: parallel, branches: {{{name}: {{steps: {steps}}}}}}}}}");
+    }
+    check(
+        &format!("steps: {steps}"),
+        &[
+            "1:9 E0107 the path of the step `leaf` has 2514 bytes, but the limit is 2048; shorten the \
+           names of the steps around it, or nest fewer levels",
+        ],
+    );
+}

@@ -8,7 +8,7 @@ use std::sync::{Arc, OnceLock};
 use dagmar_common::collections::{SortedMap, SortedSet};
 use dagmar_common::graph::{
     DeclaredSecrets, DecodeError, DynamicSectionError, Graph, GraphAssembler, NodeKind,
-    ParameterKinds, SectionRole, Task,
+    ParameterKinds, PathSizeError, SectionRole, Task,
 };
 use dagmar_common::ids::{CompositeNo, Digest, NodeNo, SectionNo};
 use dagmar_core_common::ruleset::Ruleset;
@@ -37,6 +37,8 @@ pub struct SharedGraph {
     pub step_counts: Vec<u64>,
     /// The sum of `step_counts`.
     total_steps: u64,
+    /// The length of all paths in the graph together.
+    path_bytes: usize,
     frame_costs: Vec<FrameCosts>,
     /// Whether any section or composite has `fail_fast`.
     pub has_fail_fast: bool,
@@ -106,6 +108,8 @@ pub enum ExtendError {
     )]
     TooLarge { limit_mib: u32 },
     #[error(transparent)]
+    Paths(#[from] PathSizeError),
+    #[error(transparent)]
     Merge(#[from] DynamicSectionError),
 }
 
@@ -128,6 +132,7 @@ impl SharedGraph {
             parameter_kinds: Arc::new(ParameterKinds::of(&graph)),
             step_counts: Vec::new(),
             total_steps: 0,
+            path_bytes: graph.path_sizes().total_bytes,
             frame_costs: Vec::new(),
             has_fail_fast: has_fail_fast(&graph),
             highest_concurrency: highest_concurrency(&graph),
@@ -145,6 +150,14 @@ impl SharedGraph {
 
     pub fn frame_costs(&self, section: SectionNo) -> &FrameCosts {
         &self.frame_costs[section.0 as usize]
+    }
+
+    /// What a run will be charged for its frames if it runs each section once.
+    pub fn footprint_of_frames(&self) -> u64 {
+        let (root, nested) = self.frame_costs.split_at(1);
+        // The root frame stays open, and so never becomes a record.
+        let nested_bytes: u64 = nested.iter().map(|costs| costs.rows + costs.record).sum();
+        root[0].rows + nested_bytes
     }
 
     pub fn is_extended(&self) -> bool {
@@ -175,6 +188,10 @@ impl SharedGraph {
                 limit: ruleset.generated_steps,
             });
         }
+
+        let mut paths = self.graph.path_sizes_of_generated(node, role, &subgraph);
+        paths.total_bytes += self.path_bytes;
+        paths.check(&subgraph)?;
 
         // Each task lists all secrets of the graph, to mask them in its output. So if the subgraph
         // declares a new secret, the existing tasks change too.
@@ -209,6 +226,7 @@ impl SharedGraph {
         self.highest_concurrency = self.highest_concurrency.max(concurrency);
         self.secrets = secrets;
         self.generated_bytes = generated_bytes;
+        self.path_bytes = paths.total_bytes;
         self.calls = OnceLock::new();
         self.derive_new_sections();
 

@@ -9,7 +9,7 @@
 use std::sync::Arc;
 
 use dagmar_common::context::RunContext;
-use dagmar_common::ids::{Digest, LogIndex, RunId, RunNo, SectionNo};
+use dagmar_common::ids::{Digest, LogIndex, RunId, RunNo};
 use dagmar_common::namespace::Namespace;
 use dagmar_common::scope::{Scope, ValueView};
 use dagmar_common::value::Value;
@@ -178,8 +178,9 @@ impl SchedulerState {
 
         let run_bytes = graph.footprint
             + submission_footprint(&submit.tag, &context, &parameters, steps.as_ref());
-        let root_bytes = graph.frame_costs(SectionNo(0)).rows;
-        self.check_room(namespace, run_bytes + root_bytes, threshold)?;
+        // Frames are charged as they open and end. A run without room for them would only fail later.
+        let frame_bytes = graph.footprint_of_frames();
+        self.check_room(namespace, run_bytes + frame_bytes, threshold)?;
         let classes = self.intern_classes(namespace, &graph.graph, 0, entry.now)?;
 
         // Nothing can refuse the run from here on.
