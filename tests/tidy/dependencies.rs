@@ -111,7 +111,7 @@ const LAYERS: &[(&str, &str)] = &[
 const COORDINATOR_LAYERS: &[(&str, &str)] = &[
     ("limits", ""),
     ("consensus", ""),
-    ("access", "consensus"),
+    ("access", "limits consensus"),
     ("stores", "limits consensus"),
     ("engine", "limits consensus stores"),
     ("pipelines", "limits consensus stores engine"),

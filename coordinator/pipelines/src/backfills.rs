@@ -4,8 +4,6 @@
 //! all that depends on them, a few at a time. This file validates the request, has the reconciler
 //! plan it, and proposes the plan. The launcher then starts the runs.
 
-use std::sync::PoisonError;
-
 use dagmar_automation::deployment::{
     Backfill, BackfillChange, BackfillFilter, BackfillRequest, BackfillScope, BackfillState,
     ClosedTarget, Launch, TargetOutcome,
@@ -16,6 +14,7 @@ use dagmar_common::graph::Graph;
 use dagmar_common::ids::RequestId;
 use dagmar_common::step_path::{format_step_path, parse_step_path};
 use dagmar_coordinator_consensus::refusals::pipeline_error;
+use dagmar_coordinator_limits::abandonment::lock_unless_abandoned;
 use dagmar_core_common::reply::PipelineRefusal;
 use dagmar_proto::convert::timestamp;
 use dagmar_proto::v1;
@@ -36,9 +35,11 @@ impl Pipelines {
         let request_id = optional_request_id(&request.request_id)?;
         let parsed = self.parse_backfill_request(request, author)?;
         // Retention spares what a backfill refers to, but learns of it only once it is created.
-        let lock = &self.removal_lock;
-        let _no_removals =
-            (!request.dry_run).then(|| lock.lock().unwrap_or_else(PoisonError::into_inner));
+        let _no_removals = if request.dry_run {
+            None
+        } else {
+            Some(lock_unless_abandoned(&self.removal_lock)?)
+        };
         let (plan, mut response) = self.with_status(|reconciler| {
             let preview = reconciler.plan_backfill(parsed)?;
             let response = describe_plan(reconciler, &preview)?;
@@ -153,10 +154,14 @@ impl Pipelines {
             }
         };
 
-        let before = self.backfill(id)?;
-        self.change_backfill(BackfillChange::SetState { id, state })
-            .map_err(|error| suggest_new_backfill(error, &before))?;
-        self.backfill(id)
+        // The change comes first, so that a cancellation never waits for the reconciler.
+        match self.change_backfill(BackfillChange::SetState { id, state }) {
+            Ok(_) => self.backfill(id),
+            Err(error) if error.code == Code::RunEnded => {
+                Err(suggest_new_backfill(error, &self.backfill(id)?))
+            }
+            Err(error) => Err(error),
+        }
     }
 
     /// Gives up a partition whose run can never start, so that its backfill continues.
@@ -189,11 +194,8 @@ impl Pipelines {
     }
 }
 
-/// If the error says that a backfill has ended, adds the commands that do the rest of its work.
+/// Adds the commands that do the rest of the work of a backfill that has ended.
 fn suggest_new_backfill(mut error: Error, backfill: &v1::Backfill) -> Error {
-    if error.code != Code::RunEnded {
-        return error;
-    }
     if !backfill.first.is_empty() {
         let command = format!(
             "dagmar backfill {} {}..{}",
@@ -273,7 +275,7 @@ fn describe_plan(
         let rules = reconciler.require_rules(&planned.name)?;
         let blocked = preview.blocked.get(&planned.name);
         for target in planned.targets.iter() {
-            let mut status = partitions::describe(&planned.name, &rules, &target.partition);
+            let mut status = partitions::describe(&planned.name, &rules, &target.partition)?;
             if status.is_run_removed && status.reason.is_empty() {
                 status.reason = "its run was removed".to_owned();
             }
@@ -286,8 +288,11 @@ fn describe_plan(
     }
     for (name, ids) in &preview.outdated {
         let rules = reconciler.require_rules(name)?;
-        let statuses = ids.iter().map(|id| partitions::describe(name, &rules, id));
-        response.outdated.extend(statuses);
+        for id in ids {
+            response
+                .outdated
+                .push(partitions::describe(name, &rules, id)?);
+        }
     }
     let missing = Vec::from_iter(&preview.missing_results);
     for group in missing.chunk_by(|earlier, later| is_same_range(earlier, later)) {

@@ -22,7 +22,7 @@ mod status;
 pub mod template;
 mod version_diff;
 
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use crossbeam_channel::Sender;
 use dagmar_api::{RunService, new_request_id};
@@ -40,6 +40,7 @@ use dagmar_integrations::destinations::Destinations;
 use dagmar_proto::{convert, v1};
 use launch_errors::LaunchErrors;
 pub use launcher::Launcher;
+use parking_lot::Mutex;
 pub use status::SharedReconciler;
 
 use crate::object_poller::ObjectPoller;

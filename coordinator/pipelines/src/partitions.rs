@@ -44,7 +44,9 @@ pub(crate) fn page(
     let oldest = calendar.partitioning().first;
     let newest = calendar.last_complete(reconciler.now());
 
-    let count = (RECENT_PARTITIONS_MAX / keys.count()).clamp(1, RECENT_PERIODS);
+    let count = (RECENT_PARTITIONS_MAX / keys.count())
+        .min(rules.affordable_periods(keys.count()))
+        .clamp(1, RECENT_PERIODS);
     let mut listed = Vec::new();
     let periods = if request.partitions.is_empty() {
         let first = PartitionNo::each(oldest..=newest)
@@ -80,9 +82,10 @@ pub(crate) fn page(
         }
     }
 
+    let partitions = listed.iter().map(|id| describe(name, &rules, id));
     Ok(PartitionPage {
         spans,
-        partitions: listed.iter().map(|id| describe(name, &rules, id)).collect(),
+        partitions: partitions.collect::<Result<_, _>>()?,
         older: clamped_range(first.plus(-length), first.previous()),
         newer: clamped_range(last.next(), last.plus(length)),
     })
@@ -101,7 +104,12 @@ pub(crate) fn format_range(rules: &Rules<'_>, periods: &RangeInclusive<Partition
     )
 }
 
-pub(crate) fn describe(name: &str, rules: &Rules<'_>, id: &PartitionId) -> v1::PartitionStatus {
+pub(crate) fn describe(
+    name: &str,
+    rules: &Rules<'_>,
+    id: &PartitionId,
+) -> Result<v1::PartitionStatus, Error> {
+    rules.check_request_budget()?;
     let status = rules.status(id);
     let build = rules.pipeline().partitions.build(id);
     let is_cancelled = build.is_some_and(|build| build.status == RunStatus::Cancelled);
@@ -122,7 +130,7 @@ pub(crate) fn describe(name: &str, rules: &Rules<'_>, id: &PartitionId) -> v1::P
     let mut waiting_for: Vec<String> = status.obstacles().iter().map(condition_name).collect();
     waiting_for.dedup();
 
-    v1::PartitionStatus {
+    Ok(v1::PartitionStatus {
         pipeline: name.to_owned(),
         key: rules.calendar().label(id.number),
         dimension_key: id.key.as_ref().map(ToString::to_string).unwrap_or_default(),
@@ -137,7 +145,7 @@ pub(crate) fn describe(name: &str, rules: &Rules<'_>, id: &PartitionId) -> v1::P
         is_run_removed: build.is_some_and(|build| build.is_removed),
         waiting_for,
         moved_references: rules.moved_references(id),
-    }
+    })
 }
 
 /// The state of a pipeline without partitions, judged by the outcome of its last build.

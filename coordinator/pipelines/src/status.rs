@@ -5,7 +5,7 @@
 //! its own thread. So users see the same status from which the launcher starts runs, and the Raft
 //! thread evaluates no calendars.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use dagmar_automation::deployment::ON_TIME;
 use dagmar_common::collections::SortedMap;
@@ -13,14 +13,17 @@ use dagmar_common::error::Error;
 use dagmar_common::time::WallTime;
 use dagmar_coordinator_consensus::handle::NamespaceHandle;
 use dagmar_coordinator_consensus::peers::Roster;
+use dagmar_coordinator_limits::abandonment::lock_unless_abandoned;
 use dagmar_daemon::clock;
 use dagmar_reconciler::{PartitionCounts, Reconciler};
+use parking_lot::Mutex;
 
 use crate::Pipelines;
 
 type CountsByPipeline = SortedMap<Arc<str>, PartitionCounts>;
 
 pub struct SharedReconciler {
+    /// Unlike that of `std`, this mutex is fair, so a busy launcher cannot starve the API.
     reconciler: Mutex<Reconciler>,
     /// A copy from the last update, which can be read during the next one.
     unfinished: Mutex<CountsByPipeline>,
@@ -49,7 +52,7 @@ impl SharedReconciler {
         driver: &NamespaceHandle,
         read: impl FnOnce(&Reconciler) -> T,
     ) -> Result<T, Error> {
-        let mut reconciler = self.lock();
+        let mut reconciler = lock_unless_abandoned(&self.reconciler)?;
         let seen = reconciler.seen();
         let changes = driver
             .monotonic()
@@ -61,31 +64,20 @@ impl SharedReconciler {
         if reconciler.now().since(now) <= ON_TIME {
             now = now.max(reconciler.now());
         }
-        reconciler.update(changes, now);
-        *self.unfinished() = unfinished_counts(&reconciler);
+
+        // A panic must leave an empty reconciler, because half of an update could hide stale data.
+        let mut updated = std::mem::take(&mut *reconciler);
+        updated.update(changes, now);
+        *reconciler = updated;
+
+        *self.unfinished.lock() = unfinished_counts(&reconciler);
         Ok(read(&reconciler))
     }
 
     /// Frees the memory. The next reader derives everything again.
     pub(crate) fn clear(&self) {
-        *self.lock() = Reconciler::default();
-        self.unfinished().clear();
-    }
-
-    fn unfinished(&self) -> MutexGuard<'_, CountsByPipeline> {
-        self.unfinished
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Reconciler> {
-        self.reconciler.lock().unwrap_or_else(|poisoned| {
-            // The panic may have interrupted an update, and half of one could hide stale data.
-            let mut reconciler = poisoned.into_inner();
-            *reconciler = Reconciler::default();
-            self.reconciler.clear_poison();
-            reconciler
-        })
+        *self.reconciler.lock() = Reconciler::default();
+        self.unfinished.lock().clear();
     }
 }
 
@@ -107,7 +99,7 @@ impl Pipelines {
     /// makes every second. This never waits for an update, so that one busy namespace cannot hold
     /// up the metrics of the whole cluster.
     pub fn last_unfinished_counts(&self) -> CountsByPipeline {
-        self.status.unfinished().clone()
+        self.status.unfinished.lock().clone()
     }
 }
 

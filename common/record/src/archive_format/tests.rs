@@ -49,6 +49,27 @@ fn an_archive_matches_the_golden_files() {
     assert_eq!(open_manifest(&golden), Ok(fixture::manifest()));
 }
 
+#[test]
+fn the_folder_does_not_hold_a_large_frame() {
+    let mut run_log = vec![RunLogEntry::Frame(FrameRecord {
+        path: "m.0".into(),
+        label: "".into(),
+        status: NodeStatus::Succeeded,
+        added: None,
+    })];
+    for number in 0..5_000 {
+        let node = fixture::plain_node(&format!("m.0.s{number}"));
+        run_log.push(RunLogEntry::Node(node));
+    }
+
+    let mut folder = FrameFolder::default();
+    let mut emitted = Vec::new();
+    for entry in &run_log {
+        folder.push(entry.clone(), &mut emitted);
+    }
+    assert!(emitted == run_log, "only {} were emitted", emitted.len());
+}
+
 /// A small entry must not expand into an unbounded run log, or into items without numbers.
 #[test]
 fn folded_frames_out_of_bounds_are_rejected() {

@@ -16,6 +16,7 @@ use dagmar_common::error::{Code, Error};
 use dagmar_common::namespace::Namespace;
 use dagmar_coordinator_consensus::audit_scope::AuditScope;
 use dagmar_coordinator_core::audit::{AuditKey, AuditOutcome, AuditRecord};
+use dagmar_coordinator_limits::abandonment::WaitingCaller;
 use dagmar_daemon::clock;
 use dagmar_proto::audit::AuditedRequest;
 use dagmar_proto::convert::{from_status, to_status};
@@ -89,12 +90,15 @@ pub fn record_calls(methods: Router, outbox: Outbox) -> Router {
 async fn middleware(State(outbox): State<Outbox>, request: Request, next: Next) -> Response {
     let rule = MethodRule::find(request.uri().path());
     let record = record_of(rule, request.extensions());
+    // This is the innermost future that is dropped whenever the caller disconnects.
+    let caller = WaitingCaller::default();
     if rule.is_some_and(|rule| rule.audited) {
         // In a task of its own, so that a caller cannot avoid the record by disconnecting.
-        let call = tokio::spawn(serve_audited(outbox, record, request, next)).await;
+        let call = caller.scope(serve_audited(outbox, record, request, next));
+        let call = tokio::spawn(call).await;
         return call.unwrap_or_else(|_| reject(Code::Internal, "the request handler panicked"));
     }
-    let response = next.run(request).await;
+    let response = caller.scope(next.run(request)).await;
     if let Some(error) = error_of(&response).filter(|error| error.code == Code::Forbidden) {
         record_error(&outbox, record, &error).await;
     }

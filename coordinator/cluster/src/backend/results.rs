@@ -3,8 +3,8 @@
 //! The registry of aliases and invalidated runs is part of the replicated state. The leader also
 //! copies it to the store, so that restoring an older backup does not lose later changes.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 
 use dagmar_archive::history::LineageFiles;
 use dagmar_automation::command::AutomationCommand;
@@ -16,9 +16,11 @@ use dagmar_common::collections::SortedMap;
 use dagmar_common::error::Error;
 use dagmar_common::ids::RunId;
 use dagmar_coordinator_core::command::Command;
+use dagmar_coordinator_limits::abandonment::lock_unless_abandoned;
 use dagmar_record::RunStatus;
 use dagmar_results::{RegistryChange, ResultRegistry};
 use dagmar_runs::results::{LiveReference, RegistryStore, recall};
+use parking_lot::Mutex;
 
 use super::ClusterBackend;
 
@@ -79,8 +81,7 @@ impl RegistryStore for ClusterBackend {
     }
 
     fn with_removal_lock<T>(&self, work: impl FnOnce() -> Result<T, Error>) -> Result<T, Error> {
-        let lock = &self.registry_access.removal_lock;
-        let _guard = lock.lock().unwrap_or_else(PoisonError::into_inner);
+        let _guard = lock_unless_abandoned(&self.registry_access.removal_lock)?;
         work()
     }
 

@@ -106,7 +106,7 @@ impl std::error::Error for LimitExceeded {}
 
 /// The partitions that a pipeline adds in a day, and those that one scheduled time makes due.
 pub const NEW_PARTITIONS_MAX: u64 = 100_000;
-/// The upstream partitions that one partition needs.
+/// The upstream partitions that the partitions of one period need together.
 pub const INPUTS_MAX: u64 = 1_000_000;
 /// The inputs of all partitions that need one upstream period. The leader checks them again
 /// whenever that period is built.
@@ -118,7 +118,7 @@ pub const RECHECKED_INPUTS_MAX: u64 = 200_000_000;
 pub enum ExcessiveSize {
     #[error("it has {0} partitions a day; the limit is {max}", max = NEW_PARTITIONS_MAX)]
     PartitionsPerDay(u64),
-    #[error("each partition needs {0} upstream partitions; the limit is {max}", max = INPUTS_MAX)]
+    #[error("each period needs {0} upstream partitions; the limit is {max}", max = INPUTS_MAX)]
     Inputs(u64),
     #[error(
         "the partitions that need one upstream period have {0} inputs together; the limit is {max}",

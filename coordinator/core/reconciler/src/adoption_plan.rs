@@ -109,6 +109,7 @@ impl Reconciler {
         let replaced = &mut preview.change.replaced;
         for key in rules.select_keys(keys)?.iter() {
             for id in pipeline.partitions_of_key(key.clone(), preview.periods.clone()) {
+                rules.check_request_budget()?;
                 let is_replaced = pipeline.is_built(&id)
                     && matches!(
                         rules.status(&id).state,

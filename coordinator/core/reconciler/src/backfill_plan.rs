@@ -94,7 +94,9 @@ impl Reconciler {
         let mut missing_results = SortedSet::new();
         for rules in &pipelines {
             planner.forecast_all(rules, request.scope)?;
-            missing_results.extend(planner.missing_results_of(rules, request.scope));
+            for id in planner.targets_of(rules.name, request.scope) {
+                missing_results.extend(planner.unplanned_results(rules, &id)?);
+            }
         }
         Ok(BackfillPreview {
             missing_results,
@@ -239,6 +241,7 @@ impl<'a> Planner<'a> {
         request: &BackfillRequest,
     ) -> Result<(), Error> {
         for id in ids {
+            rules.check_request_budget()?;
             let build = rules.pipeline.partitions.build(id);
             if let Some(wanted) = request.version
                 && !build.is_some_and(|build| build.versions().any(|version| version == wanted))
@@ -355,29 +358,22 @@ impl<'a> Planner<'a> {
             return Ok(false);
         }
         let is_blocked = matches!(self.forecast(rules, id)?, Forecast::Blocked(_));
-        Ok(!is_blocked && self.unplanned_results(rules, id).is_empty())
+        Ok(!is_blocked && self.unplanned_results(rules, id)?.is_empty())
     }
 
     /// The results to which a partition refers, and that neither exist nor are in the plan.
-    fn unplanned_results(&self, rules: &Rules<'_>, id: &PartitionId) -> Vec<MissingResult> {
+    fn unplanned_results(
+        &self,
+        rules: &Rules<'_>,
+        id: &PartitionId,
+    ) -> Result<Vec<MissingResult>, Error> {
+        rules.check_request_budget()?;
         let mut missing = rules.missing_results(id);
         missing.retain(|result| {
             let partition = result.partition.as_ref();
             partition.is_none_or(|partition| self.get(&result.pipeline, partition).is_none())
         });
-        missing
-    }
-
-    fn missing_results_of(
-        &self,
-        rules: &Rules<'_>,
-        scope: BackfillScope,
-    ) -> SortedSet<MissingResult> {
-        let targets = self.targets_of(rules.name, scope);
-        let missing = targets
-            .iter()
-            .flat_map(|id| self.unplanned_results(rules, id));
-        missing.collect()
+        Ok(missing)
     }
 
     /// Adds the inputs that have no result, and those that these need in turn. Returns the
@@ -422,7 +418,7 @@ impl<'a> Planner<'a> {
     ) -> Result<(), Error> {
         let mut remaining = self.targets_of(rules.name, scope);
         while let Some(id) = remaining.pop() {
-            for missing in self.unplanned_results(rules, &id) {
+            for missing in self.unplanned_results(rules, &id)? {
                 let name = &missing.pipeline;
                 let Some(input) = missing
                     .partition

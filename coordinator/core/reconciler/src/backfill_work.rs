@@ -103,6 +103,12 @@ impl Reconciler {
             return true;
         }
 
+        // A deferred period may turn out to be ready.
+        let mut deferred = summary.deferred.range(partitions.numbers());
+        if deferred.next().is_some() {
+            return true;
+        }
+
         // A withdrawn pipeline is paused for good, so what is ready there will not start.
         let mut periods = summary.to_start.range(partitions.numbers()).peekable();
         if periods.peek().is_none() || pipeline.rollout.is_withdrawn() {
@@ -155,6 +161,9 @@ impl Round<'_> {
             for target in progress.open_targets().take(running + LOOK_AHEAD) {
                 if free == 0 || closed.len() == CLOSED_MAX {
                     return closed;
+                }
+                if rules.is_budget_spent() {
+                    break;
                 }
                 let id = &target.partition;
                 match self.decide(backfill, &rules, target) {

@@ -81,10 +81,7 @@ impl Rules<'_> {
             .observations
             .room_for_ready_times()
             .min(PARTITIONS_MAX);
-        let statuses = summary
-            .to_record
-            .iter()
-            .flat_map(|number| self.statuses_of(*number));
+        let statuses = self.statuses_within_budget(&summary.to_record);
         let held_back = statuses.filter_map(|(id, status)| {
             let since = self.unrecorded_ready_time(&id, &status)?;
             let is_held = room == 0 || busy.contains(&id) || self.now.since(since) > ON_TIME;
@@ -95,9 +92,8 @@ impl Rules<'_> {
     }
 
     fn no_longer_stale(&self, summary: &Summary) -> Option<Finding> {
-        let periods = summary.no_longer_stale.iter();
-        let partitions: Vec<PartitionId> = periods
-            .flat_map(|number| self.statuses_of(*number))
+        let partitions: Vec<PartitionId> = self
+            .statuses_within_budget(&summary.no_longer_stale)
             .filter(|(id, status)| self.is_no_longer_stale(id, status))
             .map(|(id, _)| id)
             .take(PARTITIONS_MAX)
@@ -111,7 +107,7 @@ impl Rules<'_> {
         is_wanted: fn(PartitionProblem) -> bool,
     ) -> Vec<Finding> {
         let mut affected: SortedMap<PartitionProblem, Vec<PartitionId>> = SortedMap::new();
-        for (id, status) in periods.iter().flat_map(|number| self.statuses_of(*number)) {
+        for (id, status) in self.statuses_within_budget(periods) {
             for problem in self
                 .new_problems(&id, &status)
                 .filter(|problem| is_wanted(*problem))

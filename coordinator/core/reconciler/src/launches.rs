@@ -63,11 +63,8 @@ impl Reconciler {
 
 fn automatic_launches(rules: &Rules<'_>, summary: &Summary) -> impl Iterator<Item = Launch> {
     let busy = busy_partitions(rules.pipeline);
-    let statuses = summary
-        .to_start
-        .iter()
-        .flat_map(|number| rules.statuses_of(*number));
-    statuses
+    rules
+        .statuses_within_budget(&summary.to_start)
         .filter(move |(id, _)| !busy.contains(id) && !rules.is_left_to_backfill(id))
         // A launch needs only the calendars that the rules have loaded already, so it cannot fail.
         .filter_map(|(id, status)| rules.launch(&id, status.start?, None).ok())

@@ -11,6 +11,7 @@ mod backfill_plan;
 mod backfill_work;
 mod facts;
 mod findings;
+mod input_budget;
 mod launches;
 mod partition_status;
 mod reasons;

@@ -2,7 +2,8 @@
 //!
 //! The reconciler is only a cache. A new one, as on a new leader, arrives at the same results from
 //! the state alone. It evaluates a period again when its records or those of its inputs have
-//! changed, or when a time has come that its status depends on.
+//! changed, or when a time has come that its status depends on. What exceeds the budget of
+//! an update is deferred to the next one; see `input_budget`.
 //!
 //! The leader calls [`Reconciler::update`], and then reads the runs to start from `launches`, and
 //! the alerts to raise from `commands`.
@@ -71,7 +72,7 @@ impl Reconciler {
             }
         }
         for (name, summary) in &self.summaries {
-            if summary.expires() <= now {
+            if summary.is_outdated(now) {
                 outdated.entry(name.clone()).or_default();
             }
         }

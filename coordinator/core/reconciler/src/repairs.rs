@@ -46,7 +46,8 @@ impl Reconciler {
         if live.any(has_succeeded_before) {
             return true;
         }
-        if pipeline.paused_by.is_none() && !summary.to_refresh.is_empty() {
+        let may_refresh = !summary.to_refresh.is_empty() || !summary.deferred.is_empty();
+        if pipeline.paused_by.is_none() && may_refresh {
             return true;
         }
         self.backfills()

@@ -13,7 +13,7 @@ use std::sync::Arc;
 
 use dagmar_automation::deployment::{
     Adoption, Build, ChildBuild, DeployedPipeline, Input, InputKeys, InputPartitions, ON_TIME,
-    PartitionRow, Stamp, has_conditions,
+    PartitionRow, Stamp, has_conditions, inputs_per_partition,
 };
 use dagmar_common::collections::{SortedMap, SortedSet};
 use dagmar_common::context::TriggerKind;
@@ -50,6 +50,10 @@ pub struct Rules<'a> {
     pub(super) upstreams: Vec<Upstream<'a>>,
     /// The last result of [`Rules::due`]. It is slow to compute, and the same for all keys.
     last_due: Cell<Option<(PartitionNo, WallTime)>>,
+    pub(super) inputs_per_partition: u64,
+    /// The work done so far; see `input_budget`. An early end of a check saves nothing here, because
+    /// the alert about such a partition visits all its inputs.
+    pub(super) checked_inputs: Cell<u64>,
 }
 
 /// A dependency in the current settings.
@@ -119,6 +123,7 @@ impl<'a> Rules<'a> {
                 calendar: partitioning.map(Calendar::new).transpose()?,
             });
         }
+        let settings_of = |name: &str| Some(&facts.get(name)?.settings);
         Ok(Some(Rules {
             facts,
             staleness,
@@ -129,6 +134,8 @@ impl<'a> Rules<'a> {
             schedule: pipeline.settings.cluster_schedule()?,
             upstreams,
             last_due: Cell::new(None),
+            inputs_per_partition: inputs_per_partition(&pipeline.settings, &settings_of),
+            checked_inputs: Cell::new(0),
         }))
     }
 
@@ -503,6 +510,8 @@ impl<'a> Rules<'a> {
     }
 
     fn check_inputs(&self, id: &PartitionId) -> InputCheck {
+        self.checked_inputs
+            .set(self.checked_inputs.get() + self.inputs_per_partition);
         let mut check = InputCheck::default();
         for upstream in &self.upstreams {
             match (upstream.pipeline, &upstream.calendar) {

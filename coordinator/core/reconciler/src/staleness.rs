@@ -8,7 +8,7 @@
 use std::sync::Arc;
 
 use dagmar_automation::deployment::{
-    BuildSource, InputPartitions, PartitionUse, SourcePart, StaleReason, stale_reason,
+    BuildSource, InputKeys, InputPartitions, PartitionUse, SourcePart, StaleReason, stale_reason,
 };
 use dagmar_common::collections::{SortedMap, SortedSet};
 use dagmar_common::partition::{PartitionId, PartitionNo};
@@ -98,11 +98,24 @@ impl Staleness {
 
     fn first_among(&self, name: &str, partitions: &InputPartitions) -> Option<PartitionId> {
         let outdated = self.outdated.get(name)?;
-        outdated
-            .range(PartitionId::from(partitions.first)..)
-            .take_while(|id| id.number <= partitions.last)
-            .find(|id| partitions.contains(id))
-            .cloned()
+        let mut from = PartitionId::from(partitions.first);
+        loop {
+            let id = outdated.range(&from..).next()?;
+            if id.number > partitions.last {
+                return None;
+            }
+            if partitions.contains(id) {
+                return Some(id.clone());
+            }
+            // Skip the other keys, of which each period can have a thousand.
+            from = match &partitions.keys {
+                InputKeys::One(key) if id.key < *key => PartitionId {
+                    number: id.number,
+                    key: key.clone(),
+                },
+                _ => PartitionId::from(id.number.next()),
+            };
+        }
     }
 
     /// Catches up with the facts. Returns the periods whose records or sources have changed.

@@ -100,6 +100,9 @@ pub(super) struct Summary {
     not_required: SortedMap<PartitionNo, u32>,
     not_required_total: u32,
     timers: SortedSet<(WallTime, PartitionNo)>,
+    /// The periods that the last update had no budget for. They keep their earlier counts, and are
+    /// in none of the sets below.
+    pub deferred: SortedSet<PartitionNo>,
     pub counts: PartitionCounts,
     /// The periods with a partition that should be built.
     pub to_start: SortedSet<PartitionNo>,
@@ -140,6 +143,7 @@ impl Summary {
             not_required: SortedMap::new(),
             not_required_total: 0,
             timers: SortedSet::new(),
+            deferred: SortedSet::new(),
             counts: PartitionCounts::default(),
             to_start: SortedSet::new(),
             to_record: SortedSet::new(),
@@ -165,10 +169,10 @@ impl Summary {
         summary
     }
 
-    /// When the passing of time alone calls for an update.
-    pub fn expires(&self) -> WallTime {
-        let first_timer = self.timers.first();
-        first_timer.map_or(self.current_end, |(time, _)| self.current_end.min(*time))
+    /// Whether an update has work to do even if no record has changed.
+    pub fn is_outdated(&self, now: WallTime) -> bool {
+        let has_expired = self.timers.first().is_some_and(|(time, _)| *time <= now);
+        has_expired || self.current_end <= now || !self.deferred.is_empty()
     }
 
     pub fn unfinished_periods(&self) -> impl Iterator<Item = PartitionNo> {
@@ -224,7 +228,7 @@ impl Summary {
         }
     }
 
-    /// Evaluates these periods again, and those whose time has come.
+    /// Evaluates these periods again, and those whose time has come, as far as the budget allows.
     pub fn update(&mut self, rules: &Rules<'_>, mut numbers: SortedSet<PartitionNo>) {
         let current = rules.calendar.containing(rules.now);
         numbers.extend(PartitionNo::each(self.current..=current.previous()));
@@ -243,8 +247,15 @@ impl Summary {
 
         let first = rules.calendar.partitioning().first.min(current);
         for number in numbers.range(first..current) {
-            self.remove(*number);
-            self.add(rules, *number);
+            self.remove_work(*number);
+            self.deferred.insert(*number);
+        }
+        // The newest first, so that a backfill of history does not delay today's runs and alerts.
+        while !rules.is_budget_spent()
+            && let Some(number) = self.deferred.pop_last()
+        {
+            self.remove_counts(number);
+            self.add(rules, number);
         }
 
         let required = rules.pipeline.required_count(&(first..=current.previous()));
@@ -252,7 +263,7 @@ impl Summary {
         self.counts.history = total.saturating_sub(self.counts.done + self.counts.unfinished());
     }
 
-    fn remove(&mut self, number: PartitionNo) {
+    fn remove_counts(&mut self, number: PartitionNo) {
         self.counts.done -= self.finished.remove(&number).unwrap_or(0);
         self.not_required_total -= self.not_required.remove(&number).unwrap_or(0);
         if let Some(period) = self.unfinished.remove(&number) {
@@ -261,6 +272,9 @@ impl Summary {
                 self.timers.remove(&(time, number));
             }
         }
+    }
+
+    fn remove_work(&mut self, number: PartitionNo) {
         self.to_start.remove(&number);
         self.to_record.remove(&number);
         self.to_refresh.remove(&number);

@@ -8,6 +8,7 @@ use axum::http::header;
 use dagmar_common::error::{Code, Error};
 use dagmar_coordinator_consensus::audit_scope::AuditScope;
 use dagmar_coordinator_consensus::refusals::malformed_error;
+use dagmar_coordinator_limits::abandonment::WaitingCaller;
 use dagmar_coordinator_limits::allowance::Allowance;
 use dagmar_daemon::tasks;
 use dagmar_proto::convert::{MalformedMessage, to_status};
@@ -15,8 +16,8 @@ use tonic::Status;
 
 type BlockingWork = Box<dyn FnOnce() -> Result<Box<dyn Any + Send>, Error> + Send>;
 
-/// Runs `work` on a thread that may block, with the memory allowance and the audit scope of the
-/// current call.
+/// Runs `work` on a thread that may block, with the memory allowance, the audit scope and the
+/// caller of the current call.
 pub async fn blocking<S: ?Sized + Send + Sync + 'static, T: Send + 'static>(
     state: &Arc<S>,
     work: impl FnOnce(&S) -> Result<T, Error> + Send + 'static,
@@ -29,7 +30,8 @@ pub async fn blocking<S: ?Sized + Send + Sync + 'static, T: Send + 'static>(
 
 /// The part of [`blocking`] that is compiled once for all handlers.
 async fn blocking_erased(work: BlockingWork) -> Result<Box<dyn Any + Send>, Status> {
-    match tasks::spawn_blocking(Allowance::inherit(AuditScope::inherit(work))).await {
+    let work = Allowance::inherit(AuditScope::inherit(WaitingCaller::inherit(work)));
+    match tasks::spawn_blocking(work).await {
         Ok(result) => result.map_err(|error| to_status(&error)),
         Err(_) => Err(to_status(&Error::new(
             Code::Internal,

@@ -78,7 +78,7 @@ pub use release::{
 pub use removed_runs::RemovedBuild;
 pub use restore::HandledEvent;
 pub use rolled_back::RolledBackVersions;
-pub use size_limits::check_initial_size;
+pub use size_limits::{check_initial_size, inputs_per_partition};
 pub use sources::{BuildSource, FindStale, PartitionUse, SourcePart, StaleReason, stale_reason};
 pub use stamped_ranges::KeyPeriods;
 pub(crate) use table::DeploymentRows;

@@ -30,34 +30,55 @@ pub(super) fn check_size<'a>(
         return Err(ExcessiveSize::PartitionsPerDay(per_day));
     }
 
-    let mut inputs = 0;
+    // The reconciler evaluates all keys of a period at once.
+    let inputs = inputs_per_partition(settings, &deployed) * key_count(own);
+    if inputs > INPUTS_MAX {
+        return Err(ExcessiveSize::Inputs(inputs));
+    }
+
     // The most periods of this pipeline that need the same upstream period.
     let mut dependant_periods = 0;
-    for dependency in settings.dependencies() {
-        let upstream = deployed(&dependency.pipeline).and_then(|other| other.partition.as_ref());
-        let Some(upstream) = upstream else {
-            continue;
-        };
+    for (window, upstream) in partitioned_inputs(settings, &deployed) {
+        let overlapping = periods_in(length_of(upstream.period), own.period);
+        dependant_periods = dependant_periods.max(overlapping + window - 1);
+    }
+    let rechecked = dependant_periods * inputs;
+    if rechecked > RECHECKED_INPUTS_MAX {
+        return Err(ExcessiveSize::RecheckedInputs(rechecked));
+    }
+    Ok(())
+}
+
+/// About how many upstream partitions one partition of a pipeline needs.
+pub fn inputs_per_partition<'a>(
+    settings: &PipelineSettings,
+    deployed: &dyn Fn(&str) -> Option<&'a PipelineSettings>,
+) -> u64 {
+    let Some(own) = &settings.partition else {
+        return 0;
+    };
+    let mut inputs = 0;
+    for (window, upstream) in partitioned_inputs(settings, deployed) {
         // A partition with a key needs only the equal key.
         let needed_keys = match own.dimension {
             Some(_) => 1,
             None => key_count(upstream),
         };
-        let window = u64::from(dependency.mapping.window);
         let window_length = Span(length_of(own.period).0 * window);
         inputs += periods_in(window_length, upstream.period) * needed_keys;
+    }
+    inputs
+}
 
-        let overlapping = periods_in(length_of(upstream.period), own.period);
-        dependant_periods = dependant_periods.max(overlapping + window - 1);
-    }
-    if inputs > INPUTS_MAX {
-        return Err(ExcessiveSize::Inputs(inputs));
-    }
-    let rechecked = dependant_periods * key_count(own) * inputs;
-    if rechecked > RECHECKED_INPUTS_MAX {
-        return Err(ExcessiveSize::RecheckedInputs(rechecked));
-    }
-    Ok(())
+/// The window of each dependency on a deployed pipeline with partitions, and its partitioning.
+fn partitioned_inputs<'a>(
+    settings: &PipelineSettings,
+    deployed: &dyn Fn(&str) -> Option<&'a PipelineSettings>,
+) -> impl Iterator<Item = (u64, &'a Partitioning)> {
+    settings.dependencies().filter_map(move |dependency| {
+        let upstream = deployed(&dependency.pipeline)?.partition.as_ref()?;
+        Some((u64::from(dependency.mapping.window), upstream))
+    })
 }
 
 /// Checks how many partitions a deploy at `now` brings in at once. This needs a calendar, so the

@@ -1,14 +1,19 @@
 //! Definitions in which periods, keys and windows multiply beyond what a leader can follow.
 
+use dagmar_automation::command::AutomationCommand;
 use dagmar_automation::deployment::{
     NewObject, ObjectBatch, ObjectId, PipelineChange, check_initial_size,
 };
 use dagmar_common::graph::ObjectTrigger;
+use dagmar_common::namespace::Namespace;
 use dagmar_common::partition::{KeyDimension, PartitionKey, Period};
 use dagmar_common::time::Span;
 use dagmar_core_common::exceeded::{ExcessiveSize, NamespaceLimit};
 use dagmar_core_common::reply::{PipelineRefusal, Reply};
+use dagmar_reconciler::Reconciler;
+use dagmar_record::alert::PartitionProblem;
 
+use super::backfills::request;
 use super::{Cluster, Settings, daily, day, plain, refused, refused_limit, utc};
 
 fn every(period: Period) -> Settings {
@@ -49,9 +54,83 @@ fn a_window_is_limited_whichever_pipeline_is_deployed_last() {
         Reply::Created(1)
     );
     assert_eq!(
+        cluster.deploy("b", with_window_on_a(with_1000_keys(Period::Day), 1_001)),
+        too_large("b", ExcessiveSize::Inputs(1_001_000))
+    );
+    assert_eq!(
         cluster.deploy("b", with_window_on_a(with_1000_keys(Period::Day), 1_000)),
         too_large("b", ExcessiveSize::RecheckedInputs(1_000_000_000))
     );
+}
+
+/// On January 15, five days of `year` are expected. Each exceeds the budget of an update.
+fn cluster_with_wide_window() -> Cluster {
+    let mut year = with_window_on_a(daily(), 365);
+    year.0.deadline = Span::parse("1h");
+    let mut cluster = Cluster::with(&[
+        ("a", with_1000_keys(Period::Day)),
+        ("year", year),
+        ("report", daily().after(&["year"])),
+    ]);
+    cluster.set_time(utc(15, 2, 0));
+    cluster
+}
+
+fn update(reconciler: &mut Reconciler, cluster: &Cluster) {
+    let state = cluster.harness.state.within_default();
+    let changes = state.automation().changes_since(reconciler.seen());
+    reconciler.update(changes, cluster.now());
+}
+
+#[test]
+fn a_wide_window_is_evaluated_over_several_rounds_and_holds_up_no_other_pipeline() {
+    let mut cluster = cluster_with_wide_window();
+    let mut reconciler = cluster.reconciler();
+    assert_eq!(reconciler.counts("year").waiting, 1);
+    assert_eq!(reconciler.counts("report").waiting, 5);
+    let evaluated = reconciler.notable_periods("year", day(15), 5);
+    assert_eq!(Vec::from_iter(evaluated), [day(14)]);
+
+    for _ in 0..20 {
+        for command in reconciler.commands(&Namespace::DEFAULT) {
+            cluster.apply(command.into());
+        }
+        update(&mut reconciler, &cluster);
+    }
+    assert_eq!(reconciler.counts("year").waiting, 5);
+    let observations = &cluster.pipeline("year").observations;
+    for number in 10..15 {
+        assert!(observations.was_alerted(PartitionProblem::Late, &day(number).into()));
+    }
+}
+
+#[test]
+fn a_backfill_waits_for_an_input_that_has_not_been_evaluated() {
+    let mut cluster = cluster_with_wide_window();
+    cluster.create_backfill(request("report", "2024-01-10"));
+    let gives_up = |reconciler: &Reconciler| {
+        let mut commands = reconciler.commands(&Namespace::DEFAULT).into_iter();
+        commands.any(|command| matches!(command, AutomationCommand::Backfill { .. }))
+    };
+
+    let mut reconciler = cluster.reconciler();
+    for _ in 0..4 {
+        assert!(!gives_up(&reconciler));
+        update(&mut reconciler, &cluster);
+    }
+    assert!(gives_up(&reconciler));
+}
+
+#[test]
+fn a_request_may_check_only_so_many_inputs() {
+    let reconciler = cluster_with_wide_window().reconciler();
+    let rules = reconciler.require_rules("year").unwrap();
+    let mut evaluated = 0;
+    while rules.check_request_budget().is_ok() && evaluated < 100 {
+        rules.status(&day(14).into());
+        evaluated += 1;
+    }
+    assert_eq!(evaluated, 14);
 }
 
 #[test]
