@@ -4,54 +4,80 @@
 //! would keep its thread, and later do work that nobody wants. A call gives up only while it waits
 //! for a lock, so a change that it has proposed still completes.
 
-use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use dagmar_common::error::{Code, Error};
 use parking_lot::{Mutex, MutexGuard};
+use tokio::sync::watch;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 tokio::task_local! {
-    static CURRENT: Option<Weak<()>>;
+    /// Nothing is ever sent. The channel closes when the caller goes away.
+    static CURRENT: Option<watch::Receiver<()>>;
 }
 
 /// Held by the future that the server drops when the caller goes away.
 #[derive(Default)]
-pub struct WaitingCaller(Arc<()>);
+pub struct WaitingCaller(watch::Sender<()>);
 
 impl WaitingCaller {
     /// Runs a handler, which counts as abandoned once `self` is dropped.
     pub fn scope<F: Future>(&self, handler: F) -> impl Future<Output = F::Output> + use<F> {
-        CURRENT.scope(Some(Arc::downgrade(&self.0)), handler)
+        CURRENT.scope(Some(self.0.subscribe()), handler)
+    }
+
+    /// Lets work that moves to another task stay in the current scope.
+    pub fn inherit_in_task<F: Future>(work: F) -> impl Future<Output = F::Output> {
+        CURRENT.scope(current(), work)
     }
 
     /// Lets work that moves to another thread stay in the current scope.
     pub fn inherit<T>(work: impl FnOnce() -> T) -> impl FnOnce() -> T {
-        let caller = CURRENT.try_with(Option::clone).ok().flatten();
+        let caller = current();
         move || CURRENT.sync_scope(caller, work)
     }
 }
 
+fn current() -> Option<watch::Receiver<()>> {
+    CURRENT.try_with(Option::clone).ok().flatten()
+}
+
 /// Waits for a lock until the current call is abandoned. Outside a call, this cannot fail.
 pub fn lock_unless_abandoned<T>(mutex: &Mutex<T>) -> Result<MutexGuard<'_, T>, Error> {
-    let Ok(Some(caller)) = CURRENT.try_with(Option::clone) else {
+    let Some(caller) = current() else {
         return Ok(mutex.lock());
     };
     loop {
         if let Some(guard) = mutex.try_lock_for(POLL_INTERVAL) {
             return Ok(guard);
         }
-        if caller.strong_count() == 0 {
-            let message = "the caller went away while its request was waiting";
-            return Err(Error::new(Code::Busy, message));
+        if caller.has_changed().is_err() {
+            return Err(abandoned_error());
         }
     }
+}
+
+/// Completes once the current call is abandoned, and never outside a call.
+pub async fn wait_until_abandoned() -> Error {
+    let Some(mut caller) = current() else {
+        return std::future::pending().await;
+    };
+    while caller.changed().await.is_ok() {}
+    abandoned_error()
+}
+
+fn abandoned_error() -> Error {
+    Error::new(
+        Code::Busy,
+        "the caller went away while its request was waiting",
+    )
 }
 
 #[cfg(test)]
 mod tests {
     use std::pin::pin;
+    use std::sync::Arc;
     use std::task::{Context, Poll, Waker};
     use std::thread::JoinHandle;
 

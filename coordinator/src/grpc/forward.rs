@@ -19,6 +19,7 @@ use dagmar_coordinator_access::auth::caller::{Caller, ClientAddress};
 use dagmar_coordinator_access::auth::credential::Credential;
 use dagmar_coordinator_consensus::handle::LEADER_TIMEOUT;
 use dagmar_coordinator_consensus::peers::{LeaderLocation, PeerNetwork, Roster};
+use dagmar_coordinator_limits::abandonment::wait_until_abandoned;
 use dagmar_proto::convert::to_status;
 use dagmar_proto::rules::MethodRule;
 use tokio::time::Instant;
@@ -158,7 +159,11 @@ async fn forward(State(forwarder): State<Forwarder>, request: Request, next: Nex
     let hops = hops(request.headers());
     let result = match forwarder.wait_for_route(hops).await {
         Ok(Route::Local) => serve_as_leader(&forwarder.roster, request, next).await,
-        Ok(Route::Remote(next_hop)) => send(next_hop, request, hops).await,
+        // Dropping the forwarded call tells the leader that its caller has gone away.
+        Ok(Route::Remote(next_hop)) => tokio::select! {
+            response = send(next_hop, request, hops) => response,
+            error = wait_until_abandoned() => Err(error),
+        },
         Err(error) => Err(error),
     };
 

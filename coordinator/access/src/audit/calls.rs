@@ -90,15 +90,13 @@ pub fn record_calls(methods: Router, outbox: Outbox) -> Router {
 async fn middleware(State(outbox): State<Outbox>, request: Request, next: Next) -> Response {
     let rule = MethodRule::find(request.uri().path());
     let record = record_of(rule, request.extensions());
-    // This is the innermost future that is dropped whenever the caller disconnects.
-    let caller = WaitingCaller::default();
     if rule.is_some_and(|rule| rule.audited) {
         // In a task of its own, so that a caller cannot avoid the record by disconnecting.
-        let call = caller.scope(serve_audited(outbox, record, request, next));
+        let call = WaitingCaller::inherit_in_task(serve_audited(outbox, record, request, next));
         let call = tokio::spawn(call).await;
         return call.unwrap_or_else(|_| reject(Code::Internal, "the request handler panicked"));
     }
-    let response = caller.scope(next.run(request)).await;
+    let response = next.run(request).await;
     if let Some(error) = error_of(&response).filter(|error| error.code == Code::Forbidden) {
         record_error(&outbox, record, &error).await;
     }

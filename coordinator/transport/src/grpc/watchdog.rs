@@ -15,6 +15,7 @@ use axum::http::{HeaderMap, StatusCode};
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
 use dagmar_common::error::Error;
+use dagmar_coordinator_limits::abandonment::WaitingCaller;
 use dagmar_daemon::tasks;
 use dagmar_proto::convert::to_status;
 use http_body::{Frame, SizeHint};
@@ -110,8 +111,10 @@ impl Watchdog {
 
         // If the client cancels, this future is dropped, but blocking work of the handler continues.
         // In a task of its own, the handler keeps the call and its permit until that work ends.
+        let caller = WaitingCaller::default();
+        let response = caller.scope(next.run(request));
         let handler = tokio::spawn(async move {
-            next.run(request).await.map(|body| {
+            response.await.map(|body| {
                 let waiting_since = Some(Instant::now());
                 *lock(&call.response) = BodyState {
                     body,
@@ -302,5 +305,42 @@ struct Chunk {
 impl AsRef<[u8]> for Chunk {
     fn as_ref(&self) -> &[u8] {
         &self.data
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use axum::Router;
+    use axum::middleware::from_fn;
+    use dagmar_coordinator_limits::abandonment::wait_until_abandoned;
+    use tokio::sync::mpsc;
+    use tower::ServiceExt;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_handler_learns_that_its_caller_has_gone_away() {
+        let (sender, mut events) = mpsc::unbounded_channel();
+        let handler = move || async move {
+            sender.send("started").unwrap();
+            wait_until_abandoned().await;
+            sender.send("abandoned").unwrap();
+        };
+        let watch = |request: Request, next: Next| {
+            let watchdog = Watchdog {
+                check_interval: CHECK_INTERVAL,
+                stall_timeout: Duration::MAX,
+                may_idle: false,
+                check_access: Box::new(|| Ok(())),
+                connection: OpenCalls::default(),
+            };
+            watchdog.serve(request, None, next)
+        };
+        let server = Router::new().fallback(handler).layer(from_fn(watch));
+        let call = tokio::spawn(server.oneshot(Request::new(Body::empty())));
+        assert_eq!(events.recv().await, Some("started"));
+
+        call.abort();
+        assert_eq!(events.recv().await, Some("abandoned"));
     }
 }
