@@ -203,17 +203,19 @@ class Cluster(contextlib.ExitStack):
         )
         # Workers that run as root give the steps to other users.
         self.directory.chmod(0o755)
+        workers = []
         for number in range(count):
             data = self.directory / f"w{number}"
             flags = ["--join", self.members, "--token-file", token, "--data", data]
             flags += [f"--name={data.name}", f"--cpus={cpus}", f"--resource=memory={cpus}GiB"]
             if os.geteuid() != 0:
                 flags.append("--mix-namespaces")
-            self.spawn(data.name, "worker", *flags, stop_with=signal.SIGINT)
+            workers.append(self.spawn(data.name, "worker", *flags, stop_with=signal.SIGINT))
         leader = self.leader()
         wait_until(
             "all have joined", lambda: leader.metric("dagmar_workers", '"connected"') == count
         )
+        return workers
 
     def start_load(self, *flags, **totals):
         """Starts load tests that each have `flags`, and their share of the counts in `totals`."""
