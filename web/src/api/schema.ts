@@ -3947,6 +3947,19 @@ export interface components {
             ended?: components["schemas"]["RunEnded"];
             warning?: components["schemas"]["StepWarning"];
         };
+        /** @description A namespace gives a worker only the steps that fit on no other, because its steps keep failing there. */
+        WorkerExclusion: {
+            namespace?: string;
+            /** @description The number of failures in a row. */
+            failureCount?: number;
+            /** @description The step that has failed last, and its error. */
+            latestError?: string;
+            /**
+             * @description The time after which the worker gets one step as a test; zero if it gets the next one.
+             * @example 1.5s
+             */
+            timeUntilTest?: string;
+        };
         /** @enum {string} */
         WorkerStatus: "WORKER_STATUS_UNSPECIFIED" | "WORKER_STATUS_READY" | "WORKER_STATUS_DISCONNECTED" | "WORKER_STATUS_LOST" | "WORKER_STATUS_UNHEALTHY";
         /** @description A worker's status, capacity and current load. */
@@ -3989,6 +4002,8 @@ export interface components {
             enforcement?: components["schemas"]["Enforcement"];
             /** @description Those of the caller's namespaces to which the worker is dedicated; empty if it serves all. */
             namespaces?: string[];
+            /** @description Those of the caller's namespaces whose steps keep failing on the worker. */
+            exclusions?: components["schemas"]["WorkerExclusion"][];
         };
         /** @description Sums over all workers that the caller may see, whatever the filters and the page. */
         WorkerTotals: {
@@ -4416,6 +4431,7 @@ export type VouchForBuildsRequest = components['schemas']['VouchForBuildsRequest
 export type VouchForBuildsResponse = components['schemas']['VouchForBuildsResponse'];
 export type WatchRunRequest = components['schemas']['WatchRunRequest'];
 export type WatchRunResponse = components['schemas']['WatchRunResponse'];
+export type WorkerExclusion = components['schemas']['WorkerExclusion'];
 export type WorkerStatus = components['schemas']['WorkerStatus'];
 export type WorkerSummary = components['schemas']['WorkerSummary'];
 export type WorkerTotals = components['schemas']['WorkerTotals'];
