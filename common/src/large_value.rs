@@ -120,6 +120,19 @@ pub fn parts(value: &Value) -> impl Iterator<Item = Part<'_>> {
     })
 }
 
+/// The length that the references in a value claim for their texts together.
+pub fn claimed_bytes(value: &Value) -> usize {
+    let mut json = value.raw_json();
+    let mut total: usize = 0;
+    while let Some(found) = find_reference(json) {
+        let number = json[found.start..found.end - 1].rsplit(' ').next();
+        let bytes = number.and_then(|number| number.parse().ok());
+        total = total.saturating_add(bytes.unwrap_or(usize::MAX));
+        json = &json[found.end..];
+    }
+    total
+}
+
 /// The texts that a task needs from the catalog before it starts.
 pub fn references_in_scope(scope: &Scope) -> Vec<Digest> {
     let mut digests = Vec::new();

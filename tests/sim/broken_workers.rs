@@ -87,7 +87,12 @@ impl World {
     }
 
     fn submit(&mut self, owner: &str, step: &str, options: &str) {
-        let pipeline = format!("steps: {{{step}: {{command: ./{step}, {options}}}}}");
+        // With this fault, a step that succeeds everywhere comes between the failures.
+        let first = match self.fault {
+            Fault::FailsOneTask => "prepare: {command: ./prepare},",
+            _ => "",
+        };
+        let pipeline = format!("steps: {{{first} {step}: {{command: ./{step}, {options}}}}}");
         let context = RunContext {
             namespace: namespace(owner).to_field(),
             ..RunContext::default()

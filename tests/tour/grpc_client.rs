@@ -95,3 +95,23 @@ fn a_repeated_submission_returns_the_same_run() {
     let second = block_on(run_to_the_end(&cluster, request));
     assert_eq!(first, second);
 }
+
+#[test]
+fn a_result_that_is_stored_as_a_large_value_arrives_as_json() {
+    let pipeline = "{steps: {a: {command: 'r=$(seq -s, 9000)', returns: [r]}}, result: $r}";
+    let cluster = Cluster::with(pipeline);
+    assert_eq!(cluster.dagmar(&["run", "--run-id", "r"]).code, Some(0));
+
+    let first = block_on(async {
+        let request = v1::GetRunRequest {
+            run_id: "r".to_owned(),
+        };
+        let mut service = RunServiceClient::new(connect(&cluster).await);
+        let mut parts = service.get_run(request).await.unwrap().into_inner();
+        parts.message().await.unwrap().unwrap()
+    });
+    let Some(Part::Record(record)) = first.part else {
+        panic!("the record comes first");
+    };
+    assert!(record.result_json.unwrap().ends_with(",8999,9000\""));
+}

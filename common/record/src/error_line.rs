@@ -20,17 +20,22 @@ impl AttemptRecord {
     /// The replicated state machine puts this line into alerts, so all replicas must choose the same
     /// one. A change of the heuristics therefore needs a new [`dagmar_common::rule_level`].
     pub fn error_line(&self) -> &str {
-        let was_killed = matches!(
-            self.reason,
-            Some(
-                ExitReason::TimeLimit
-                    | ExitReason::OutOfMemory
-                    | ExitReason::ProcessLimit
-                    | ExitReason::Signal(SIGKILL)
-            )
-        );
-        error_line(&self.last_lines, was_killed)
+        error_line_of(&self.last_lines, self.reason)
     }
+}
+
+/// [`AttemptRecord::error_line`] of an attempt that has no record yet.
+pub fn error_line_of(last_lines: &str, reason: Option<ExitReason>) -> &str {
+    let was_killed = matches!(
+        reason,
+        Some(
+            ExitReason::TimeLimit
+                | ExitReason::OutOfMemory
+                | ExitReason::ProcessLimit
+                | ExitReason::Signal(SIGKILL)
+        )
+    );
+    error_line(last_lines, was_killed)
 }
 
 /// Prefers the exception of the last Python traceback, then a final message of Dagmar, then the last

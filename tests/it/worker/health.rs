@@ -155,15 +155,10 @@ fn a_step_moves_if_its_interpreter_or_container_engine_is_missing() {
             .map(|(name, value)| (name.into(), value.into()))
             .into();
         let _workers = ["one", "two"].map(|name| ready_worker(&cluster, name));
-        let submitted = cluster.dagmar(&["run", "--detach", "--run-id", "r"]);
-        assert_eq!(submitted.code, Some(0), "{submitted:?}");
-
-        // It has no second attempt, so only a move can take it there.
-        let why = wait_until("the step has tried the second worker", || {
-            let why = cluster.dagmar(&["why", "r/a"]).out;
-            why.contains("could not start on worker two").then_some(why)
-        });
-        assert!(why.contains(reason), "{why}");
+        let output = cluster.dagmar(&["run", "--run-id", "r"]);
+        assert!(output.err.contains(reason), "{output:?}");
+        // It has no second attempt, so only a move can have taken it there.
+        assert_eq!(workers_of(&cluster, "r"), ["two"]);
     }
 }
 

@@ -74,6 +74,27 @@ fn a_success_ends_a_series() {
 }
 
 #[test]
+fn the_success_of_another_task_does_not_hide_a_task_that_keeps_failing() {
+    let mut harness = two_workers();
+    let run_both = |harness: &mut Harness| {
+        for (name, ending) in [("prepare", TrialStatus::Succeeded), ("load", FAILED)] {
+            assert_eq!(start(harness, task(name)), Some(WORKER));
+            finish(harness, name, ending);
+        }
+    };
+    for _ in 0..3 {
+        run_both(&mut harness);
+    }
+    assert!(is_excluded(&harness));
+
+    // The worker passes its test, but one more failure excludes it again, for longer.
+    advance(&mut harness, MINUTE);
+    run_both(&mut harness);
+    advance(&mut harness, MINUTE);
+    assert_eq!(start(&mut harness, task("next")), Some(OTHER_WORKER));
+}
+
+#[test]
 fn an_excluded_worker_is_tested_with_one_step_after_growing_pauses() {
     let mut harness = with_excluded_worker();
     for name in ["busy", "a", "b", "c", "d"] {
@@ -167,6 +188,16 @@ fn a_step_whose_interpreter_is_missing_moves_and_keeps_its_attempts() {
 fn a_missing_interpreter_fails_a_step_that_fits_on_no_other_worker() {
     let mut harness = two_workers();
     let run = harness.submit(&graph(&[task("a").cpus(2_000)]), &[]);
+    finish(&mut harness, "a", NO_INTERPRETER);
+    assert_eq!(harness.ended.get(&run), Some(&RunStatus::Failed));
+}
+
+#[test]
+fn a_program_that_every_worker_lacks_fails_its_step() {
+    let mut harness = two_workers();
+    let run = harness.submit(&graph(&[task("a")]), &[]);
+    finish(&mut harness, "a", NO_INTERPRETER);
+    advance(&mut harness, Span::from_secs(1));
     finish(&mut harness, "a", NO_INTERPRETER);
     assert_eq!(harness.ended.get(&run), Some(&RunStatus::Failed));
 }

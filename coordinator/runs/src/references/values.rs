@@ -3,11 +3,12 @@
 //! A reference is a parameter that takes its value from another run. Once `targets` has found that
 //! run, this module applies the `/STEP` and `:OUTPUT` parts of the reference to its run log.
 
+use std::io::Read;
 use std::path::PathBuf;
 use std::sync::Arc;
 
 use dagmar_api::steps::{find_step, for_each_step};
-use dagmar_api::{RunLog, no_such_step};
+use dagmar_api::{RunLog, RunService, no_such_step};
 use dagmar_archive::Archive;
 use dagmar_common::artifact::Artifact;
 use dagmar_common::artifact_listing::artifacts_in;
@@ -15,6 +16,8 @@ use dagmar_common::collections::SortedMap;
 use dagmar_common::data::DataRef;
 use dagmar_common::error::{Code, Error, sanitize};
 use dagmar_common::graph::{Graph, Task, decode_result};
+use dagmar_common::ids::Digest;
+use dagmar_common::large_value::{self, ValueBudget};
 use dagmar_common::limits::RESULT_BYTES_MAX;
 use dagmar_common::markers::has_markers;
 use dagmar_common::output::OutputKind;
@@ -70,12 +73,32 @@ pub(super) fn result_of(run_log: &RunLog) -> Result<Option<Value>, Error> {
 
 /// The result of a successful run for API clients, which cannot load Python objects. None if there
 /// is none, or if it is too large or malformed: that must not keep anyone from reading the run.
-pub fn plain_result(run_log: &RunLog) -> Option<Value> {
+pub fn plain_result(service: &dyn RunService, run_log: &RunLog) -> Option<Value> {
     if run_log.record.status != RunStatus::Succeeded {
         return None;
     }
-    let result = python_objects::with_views(&result_of(run_log).ok()??);
+    let stored = result_of(run_log).ok()??;
+    if large_value::claimed_bytes(&stored) > RESULT_BYTES_MAX {
+        return None;
+    }
+    let read = |blob| read_result_text(service, blob);
+    let resolved = ValueBudget::new(RESULT_BYTES_MAX).resolve(&stored, &read);
+    let result = python_objects::with_views(&resolved.ok()?);
     (result.raw_json().len() <= RESULT_BYTES_MAX).then_some(result)
+}
+
+/// Reads just enough of a large value to exceed the limit on results.
+fn read_result_text(service: &dyn RunService, blob: Digest) -> Result<String, Error> {
+    let mut text = String::new();
+    for file in service.open_blobs(&[blob], &std::env::temp_dir())? {
+        let read = file
+            .take(RESULT_BYTES_MAX as u64 + 1)
+            .read_to_string(&mut text);
+        read.map_err(|error| Error::wrap(Code::Storage, "cannot read a large value", error))?;
+    }
+    // A step can forge a reference to any file.
+    Value::parse(&text).map_err(|error| Error::wrap(Code::BadProject, "invalid value", error))?;
+    Ok(text)
 }
 
 /// A final parameter of the run, or else the artifact that its steps have stored at this path.

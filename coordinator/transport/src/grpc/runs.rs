@@ -18,6 +18,7 @@ use dagmar_common::ids::{LogIndex, RequestId, RunId, check_run_id};
 use dagmar_common::limits::RUN_CONTEXT_NAME_BYTES_MAX;
 use dagmar_common::namespace::Namespace;
 use dagmar_common::step_path::{format_step_path, parse_step_path};
+use dagmar_common::value::Value;
 use dagmar_coordinator_access::auth::caller::Caller;
 use dagmar_coordinator_consensus::refusals::malformed_error;
 use dagmar_coordinator_engine::submit_yaml;
@@ -270,7 +271,11 @@ impl run_service_server::RunService for RunGrpc {
         let (_, extensions, request) = request.into_parts();
         let run = run_of_call(&request.run_id)?;
         let messages = self
-            .blocking(move |runs| runs.run_log(&run).map(run_log_messages))
+            .blocking(move |runs| {
+                let run_log = runs.run_log(&run)?;
+                let result = plain_result(runs, &run_log);
+                Ok(run_log_messages(run_log, result))
+            })
             .await?;
         Ok(Response::new(stream_blocking(extensions, messages)))
     }
@@ -825,9 +830,11 @@ fn cache_source(request: &v1::SubmitRunRequest) -> Result<Option<RunId>, Status>
 }
 
 /// The record, the graph and the entries of a run, in this order.
-fn run_log_messages(run_log: RunLog) -> impl Iterator<Item = Result<v1::GetRunResponse, Error>> {
+fn run_log_messages(
+    run_log: RunLog,
+    result: Option<Value>,
+) -> impl Iterator<Item = Result<v1::GetRunResponse, Error>> {
     use v1::get_run_response::Part;
-    let result = plain_result(&run_log);
     let RunLog {
         record,
         mut graph,

@@ -194,7 +194,7 @@ impl SchedulerState {
                 self.leases.record(rank.fence, digest);
             }
             if rank.has_succeeded() {
-                self.note_success(last.class, rank.worker);
+                self.note_success(last, rank.worker);
             }
         }
         self.restart_gang_wait(last.class);

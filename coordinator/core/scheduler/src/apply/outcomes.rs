@@ -11,7 +11,7 @@ use dagmar_core_common::reply::Reply;
 use dagmar_interpreter::rules::lease_expiry::LeaseExpiry;
 use dagmar_interpreter::state::lease::LeaseRow;
 use dagmar_interpreter::state::run::{MemoryIncrease, StopReason};
-use dagmar_record::display;
+use dagmar_record::{display, error_line_of};
 
 use crate::event::SchedulerEvent;
 use crate::placement::resident_affinity::record_resident;
@@ -115,9 +115,25 @@ impl SchedulerState {
         let TrialStatus::Failed(ExitReason::NotStarted(errno)) = status else {
             return false;
         };
+        // The other ranks of a step with `nodes` may have started.
+        let class = &self.placer.classes[lease.class];
+        if !HOST_ERRNOS.contains(&errno) || (class.is_gang() && class.guarantees.at_most_once) {
+            return false;
+        }
+
+        // Once every worker has lacked the program, the step is at fault.
+        let avoidance = self.runs.get(lease.run_index).avoidances.get(&lease.node);
+        let tried_before = avoidance.map_or(0, |avoidance| {
+            let others = avoidance
+                .workers
+                .iter()
+                .filter(|other| **other != lease.worker);
+            others.count().min(avoidance.staging_failures as usize)
+        });
         self.review_changed_workers();
+        let needed = self.workers_needed(lease.class);
         let mut workers = self.fitting_workers(lease.class);
-        HOST_ERRNOS.contains(&errno) && workers.nth(self.workers_needed(lease.class)).is_some()
+        workers.nth(tried_before + needed).is_some()
     }
 
     /// Lets an outcome count for or against its worker, if it says anything about that.
@@ -134,7 +150,7 @@ impl SchedulerState {
         match outcome.status {
             _ if is_unanswered_poll || is_cached => {}
             TrialStatus::Cancelled | TrialStatus::Failed(ExitReason::OutOfMemory) => {}
-            TrialStatus::Succeeded => self.note_success(lease.class, lease.worker),
+            TrialStatus::Succeeded => self.note_success(lease, lease.worker),
             TrialStatus::Failed(_) => {
                 self.note_failure(entry, lease, &describe_failure(outcome), out);
             }
@@ -245,12 +261,13 @@ impl SchedulerState {
     }
 }
 
-/// The last line that a failed trial has printed, or else how it has ended.
+/// The error that a failed trial has printed, or else how it has ended.
 fn describe_failure(outcome: &Outcome) -> String {
-    let mut lines = outcome.last_lines.lines();
-    match (lines.rfind(|line| !line.trim().is_empty()), outcome.status) {
-        (Some(line), _) => truncate_reason(line).to_owned(),
-        (None, TrialStatus::Failed(reason)) => display::exit_reason(reason),
-        (None, _) => String::new(),
+    let TrialStatus::Failed(reason) = outcome.status else {
+        return String::new();
+    };
+    match error_line_of(&outcome.last_lines, Some(reason)) {
+        "" => display::exit_reason(reason),
+        line => truncate_reason(line).to_owned(),
     }
 }

@@ -5,6 +5,9 @@
 //! then one step as a test. A success ends the series. So does a failure of one of its tasks on
 //! another worker, because then the task is at fault.
 //!
+//! A worker that lacks a mount fails only some tasks, and the others succeed in between. So the
+//! failures of each task are counted too, until that same task succeeds there.
+//!
 //! Each namespace has its own record, so its failures cost other namespaces no worker.
 //!
 //! Changing a constant of this file needs a new rule level.
@@ -66,6 +69,9 @@ pub struct FailedTask {
     /// The hash of its command, which is the same in every run.
     pub command: Digest,
     pub worker: WorkerId,
+    /// How often it has failed there in a row, and the pause that the worker got for the last time.
+    pub count: u32,
+    pub pause: Span,
     pub latest: LogIndex,
     /// The entry that recorded its latest failure on any other worker.
     pub latest_elsewhere: Option<LogIndex>,
@@ -91,28 +97,36 @@ impl FailureSeries {
 }
 
 impl RecentFailures {
-    /// Records that a task has failed on a worker, and ends the series of another worker that had
-    /// been blamed for it.
-    fn note_task(&mut self, command: Digest, worker: WorkerId, index: LogIndex) -> FailedTask {
-        let position = self.tasks.iter().position(|task| task.command == command);
-        let previous = position.and_then(|position| self.tasks.remove(position));
-        let mut latest_elsewhere = previous.and_then(|previous| previous.latest_elsewhere);
-        if let Some(previous) = previous
-            && previous.worker != worker
-        {
-            latest_elsewhere = Some(previous.latest);
-            let series = self.series.get(&previous.worker);
-            if series.is_some_and(|series| series.first <= previous.latest) {
-                self.series.remove(&previous.worker);
-            }
-        }
-
-        let task = FailedTask {
+    /// Takes the record of a task that has just failed on a worker. If another worker had been blamed
+    /// for that task, its series ends.
+    fn take_task(&mut self, command: Digest, worker: WorkerId) -> FailedTask {
+        let first_failure = FailedTask {
             command,
             worker,
-            latest: index,
-            latest_elsewhere,
+            count: 0,
+            pause: PAUSE_MIN,
+            latest: LogIndex::default(),
+            latest_elsewhere: None,
         };
+        let position = self.tasks.iter().position(|task| task.command == command);
+        let Some(previous) = position.and_then(|position| self.tasks.remove(position)) else {
+            return first_failure;
+        };
+        if previous.worker == worker {
+            return previous;
+        }
+
+        let series = self.series.get(&previous.worker);
+        if series.is_some_and(|series| series.first <= previous.latest) {
+            self.series.remove(&previous.worker);
+        }
+        FailedTask {
+            latest_elsewhere: Some(previous.latest),
+            ..first_failure
+        }
+    }
+
+    fn put_task(&mut self, task: FailedTask) {
         self.tasks.push_back(task);
         if self.tasks.len() > FAILED_TASKS_MAX {
             self.tasks.pop_front();
@@ -120,36 +134,50 @@ impl RecentFailures {
         let tasks = &self.tasks;
         self.series
             .retain(|worker, _| tasks.iter().any(|task| task.worker == *worker));
-        task
     }
 
-    /// Counts the failure of a lease that the entry `granted_at` has granted.
-    fn extend_series(
+    /// Counts the failure of a lease that the entry `granted_at` has granted. Returns whether this
+    /// failure is the one that excludes the worker.
+    fn count_failure(
         &mut self,
-        worker: WorkerId,
+        task: &mut FailedTask,
         granted_at: LogIndex,
         error: Arc<str>,
         entry: EntryContext,
-    ) -> &FailureSeries {
-        let series = self.series.entry(worker).or_insert(FailureSeries {
+    ) -> bool {
+        // If other tasks have succeeded since this one failed, its series continues where it was.
+        let series = self.series.entry(task.worker).or_insert(FailureSeries {
             count: 0,
             first: entry.index,
-            latest: entry.index,
+            latest: task.latest,
             latest_time: entry.wall,
             latest_error: Arc::default(),
-            pause: PAUSE_MIN,
+            pause: task.pause,
             next_test: entry.now,
         });
+        let was_excluded = series.excludes();
+        series.count = series.count.max(task.count);
         let has_failed_test = series.excludes() && granted_at >= series.latest;
         if has_failed_test {
             series.pause = Span(series.pause.0 * 2).min(PAUSE_MAX);
         }
+
         series.count = series.count.saturating_add(1);
         series.latest = entry.index;
         series.latest_time = entry.wall;
         series.latest_error = error;
         series.next_test = entry.now + series.pause;
-        series
+        task.count = task.count.saturating_add(1);
+        task.pause = series.pause;
+        series.excludes() && !was_excluded
+    }
+
+    /// Resets the counts of the selected tasks.
+    fn reset_tasks(&mut self, is_selected: impl Fn(&FailedTask) -> bool) {
+        for task in self.tasks.iter_mut().filter(|task| is_selected(task)) {
+            task.count = 0;
+            task.pause = PAUSE_MIN;
+        }
     }
 }
 
@@ -180,17 +208,18 @@ impl SchedulerState {
         // The exclusions of other workers may end below.
         self.offer_excluded_workers(&namespace);
         let failures = self.placer.failures.entry(namespace).or_default();
-        let task = failures.note_task(command, worker, entry.index);
+        let mut task = failures.take_task(command, worker);
         let granted_at = LogIndex(lease.granted_at);
         let fails_elsewhere_too = task
             .latest_elsewhere
             .is_some_and(|index| index >= granted_at);
-        if fails_elsewhere_too {
-            return;
+        let mut is_newly_excluded = false;
+        if !fails_elsewhere_too {
+            is_newly_excluded = failures.count_failure(&mut task, granted_at, error, entry);
         }
-
-        let series = failures.extend_series(worker, granted_at, error, entry);
-        if series.count == FAILURES_TO_EXCLUDE {
+        task.latest = entry.index;
+        failures.put_task(task);
+        if is_newly_excluded {
             self.recall_prefetched(lease, out);
         }
     }
@@ -209,13 +238,27 @@ impl SchedulerState {
         }
     }
 
-    /// Ends the series of a worker on which a trial of the class has succeeded.
-    pub(crate) fn note_success(&mut self, class: ClassNo, worker: WorkerNo) {
-        let namespace = &self.placer.classes[class].namespace;
-        if let Some(failures) = self.placer.failures.get_mut(namespace)
-            && let Some(row) = self.workers.find(worker)
-            && failures.series.remove(&row.id).is_some()
-        {
+    /// Records that the trial of a lease has succeeded on `worker`.
+    pub(crate) fn note_success(&mut self, lease: &LeaseRow, worker: WorkerNo) {
+        let run = self.runs.get(lease.run_index);
+        let (Some(failures), Some(row), Some(task)) = (
+            self.placer.failures.get_mut(&run.namespace),
+            self.workers.find(worker),
+            run.task_of(lease.node),
+        ) else {
+            return;
+        };
+
+        let is_blamed = |task: &FailedTask| task.worker == row.id && task.count > 0;
+        if failures.tasks.iter().any(is_blamed) {
+            let command = command_hash(&run.graph.graph.task(task).function);
+            failures.reset_tasks(|task| is_blamed(task) && task.command == command);
+        }
+        // A step that was already running when the worker was excluded is no test.
+        let granted_at = LogIndex(lease.granted_at);
+        let series = failures.series.get(&row.id);
+        if series.is_some_and(|series| !series.excludes() || granted_at >= series.latest) {
+            failures.series.remove(&row.id);
             self.placer.candidates.insert(worker);
         }
     }
@@ -224,6 +267,7 @@ impl SchedulerState {
     pub(crate) fn forget_failures(&mut self, worker: WorkerId) {
         for failures in self.placer.failures.values_mut() {
             failures.series.remove(&worker);
+            failures.reset_tasks(|task| task.worker == worker);
         }
     }
 

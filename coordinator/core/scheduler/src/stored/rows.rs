@@ -91,6 +91,8 @@ fields!(FailureSeries {
 fields!(FailedTask {
     command,
     worker,
+    count,
+    pause,
     latest,
     latest_elsewhere
 });
