@@ -72,6 +72,10 @@ fn write_to(directory: &Path) -> io::Result<()> {
 }
 
 fn probe_command(script: &str) -> Option<String> {
+    #[allow(
+        clippy::disallowed_methods,
+        reason = "the operator's check needs the rights of the daemon"
+    )]
     let mut command = subprocess::command("/bin/sh");
     // Checks for Slurm and Nagios explain themselves on stdout, and an error quotes only stderr.
     command.arg("-c").arg(format!("exec >&2; {script}"));

@@ -155,7 +155,7 @@ impl ResourceLedger {
         };
         let free = total.saturating_sub(held.values().sum());
         let mut shares = SortedMap::new();
-        for tenant in tenants.iter().copied() {
+        for &tenant in tenants {
             let own = held.get(&tenant).copied().unwrap_or(0);
             shares.insert(tenant.clone(), own + free / tenants.len() as u64);
         }
