@@ -138,6 +138,14 @@ impl RunTarget {
         })
     }
 
+    pub fn running_steps_request(&self) -> v1::ListRunningStepsRequest {
+        v1::ListRunningStepsRequest {
+            run_id: self.run.to_string(),
+            path: format_step_path(self.path.as_deref().unwrap_or_default()),
+            include_stacks: false,
+        }
+    }
+
     pub fn filter(&self) -> StepFilter {
         StepFilter::new(self.path.clone(), self.attempt)
     }

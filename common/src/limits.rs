@@ -288,6 +288,14 @@ pub const METRIC_LINE_BYTES_MAX: usize = 1 << 20;
 
 /// Names of metrics in one attempt; a line that adds more is ignored with a warning.
 pub const METRIC_NAMES_MAX: usize = 10_000;
+/// The runs whose stored sizes one request can ask for.
+pub const SIZED_RUNS_MAX: usize = 100;
+/// The running attempts that one request describes. Further ones are only counted.
+pub const RUNNING_STEPS_LISTED_MAX: usize = 64;
+/// The size of their stacks together. Each is cut to an equal share.
+pub const STACKS_BYTES_MAX: u32 = 1 << 20;
+/// How long a worker waits for stacks. Then it answers without them.
+pub const STACKS_TIMEOUT: Span = Span::from_secs(4);
 
 /// A line with a longer name of a metric is ignored with a warning.
 pub const METRIC_NAME_BYTES_MAX: usize = 255;

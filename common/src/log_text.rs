@@ -6,9 +6,17 @@ use crate::time::WallTime;
 pub enum LogStream {
     Stdout,
     Stderr,
-    /// Lines with a [`crate::step_metrics::MetricRecord`] each. They are not output, and do not
-    /// count in its offsets.
+    /// Lines with a [`crate::step_metrics::MetricRecord`] each.
     Metrics,
+    /// Such lines from the worker, with what the attempt has used over time. They are no results.
+    Usage,
+}
+
+impl LogStream {
+    /// Whether the step has printed it. Other streams do not count in the offsets of the output.
+    pub fn is_output(self) -> bool {
+        matches!(self, LogStream::Stdout | LogStream::Stderr)
+    }
 }
 
 /// Consecutive bytes of one stream, as a worker stores them.

@@ -4,6 +4,10 @@ use bincode::{Decode, Encode};
 
 use crate::time::Span;
 
+/// The names of the curves in the stream `LogStream::Usage`.
+pub const CPU_CURVE: &str = "cpus";
+pub const MEMORY_CURVE: &str = "memory_bytes";
+
 /// What the processes of an attempt used, beside what it had requested.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct ResourceUsage {

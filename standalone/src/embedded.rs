@@ -10,6 +10,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use crossbeam_channel::{Receiver, Sender, unbounded};
+use dagmar_archive::logs::{InspectionQueries, Inspections};
 use dagmar_archive::logs::{LiveOutput, LogReader};
 use dagmar_common::collections::SortedSet;
 use dagmar_common::error::{Code, Error};
@@ -38,6 +39,7 @@ use dagmar_scheduler::command::WorkerHello;
 use dagmar_worker::driver::{DriverOutput, WorkerDriver};
 use dagmar_worker_core::WorkerIdentity;
 use dagmar_worker_executor::gpus::GpuRegistry;
+use dagmar_worker_executor::inspector::Inspector;
 use dagmar_worker_executor::process::{ExecutorConfig, SyncRequest};
 use dagmar_worker_host::resources;
 use dagmar_worker_local::path_locks::{Blockers, PathLocks};
@@ -141,6 +143,7 @@ impl ProcessShare {
 pub struct EmbeddedCluster {
     coordinator: Coordinator,
     segments: Arc<LogStore>,
+    inspector: Arc<Inspector>,
     /// The directory of the mutexes that this run shares with others.
     pub(crate) mutexes: PathBuf,
     blockers: Blockers,
@@ -199,6 +202,7 @@ impl EmbeddedCluster {
             .map(Arc::new)
             .map_err(|error| cannot_start("get a random number", &error))?;
         let mut executor = executor_config(settings, &mutexes);
+        let inspector = executor.inspector.clone();
         let (sync_sender, sync_requests) = unbounded();
         // The container of an exported step has its GPUs to itself, and is never resumed.
         if settings.share.is_none() {
@@ -246,6 +250,7 @@ impl EmbeddedCluster {
         Ok(EmbeddedCluster {
             coordinator,
             segments,
+            inspector,
             mutexes,
             blockers,
             gpus,
@@ -322,6 +327,7 @@ impl EmbeddedCluster {
         let fault = self.fault.clone();
         self.coordinator.live_runs(Arc::new(WorkerLogs {
             segments,
+            inspector: self.inspector.clone(),
             mutexes,
             blockers,
             gpus,
@@ -639,6 +645,7 @@ impl WorkerTransport for InProcessWorker {
 /// What only the worker in this process knows: the output of attempts, and why steps are waiting.
 struct WorkerLogs {
     segments: Arc<LogStore>,
+    inspector: Arc<Inspector>,
     pub(crate) mutexes: PathBuf,
     blockers: Blockers,
     gpus: Arc<GpuRegistry>,
@@ -682,6 +689,11 @@ impl LogReader for WorkerLogs {
             records: live.texts,
             next: live.next,
         }))
+    }
+
+    fn inspect(&self, queries: InspectionQueries) -> Inspections {
+        let answer = |(worker, query)| (worker, self.inspector.inspect(&query, &self.segments));
+        queries.into_iter().map(answer).collect()
     }
 
     fn pool_occupancy(&self, pool: &PoolId) -> Option<PoolOccupancy> {

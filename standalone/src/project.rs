@@ -1,5 +1,7 @@
 //! A project directory and its state directory, `.dagmar`.
 
+use std::collections::HashSet;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use dagmar_archive::MANIFEST_FILE;
@@ -14,6 +16,7 @@ use dagmar_storage::{files, unsynced};
 use dagmar_submission::ProjectDir;
 use dagmar_worker_host::trial_records;
 use dagmar_worker_local::path_locks::LockDirectories;
+use walkdir::WalkDir;
 
 use crate::stamp::Stamp;
 use crate::{live_directory, private_files, state_directory};
@@ -65,6 +68,19 @@ impl Project {
 
     pub fn state_dir(&self) -> &Path {
         self.dir.state()
+    }
+
+    /// The disk space that the state directory takes, as far as it can be read.
+    pub fn stored_bytes(&self) -> u64 {
+        let entries = WalkDir::new(self.state_dir()).into_iter().flatten();
+        let mut seen = HashSet::new();
+        let mut bytes = 0;
+        for metadata in entries.filter_map(|entry| entry.metadata().ok()) {
+            if metadata.nlink() == 1 || seen.insert(metadata.ino()) {
+                bytes += metadata.blocks() * 512;
+            }
+        }
+        bytes
     }
 
     pub fn live(&self) -> PathBuf {

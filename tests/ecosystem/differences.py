@@ -29,6 +29,8 @@ _FUNCTION = [
     "module dagmar",
     "standard module *",
     "handler SIGTERM",
+    "status Threads",
+    "private descriptor *",
 ]
 _WARM = ["function os.putenv", "search path type"]
 _SHORT_CALLS = ["private descriptor *", "function _frozen_importlib._ModuleLockManager*"]
@@ -60,7 +62,7 @@ def allowed(mode: Mode) -> dict[str, list[str]]:
         "Variables": _VARIABLES,
         # The run by hand gets the same counts, so that they are compared.
         "Thread counts": [],
-        "Streams and processes": ["variable PYTHONUNBUFFERED", "std* buffering"],
+        "Streams and processes": ["variable PYTHONUNBUFFERED", "variable PYTHONFAULTHANDLER", "std* buffering"],
         "Functions": _FUNCTION if mode.is_function else [],
         # The probe runs in a YAML pipeline, which pins nothing.
         "Pinned modules": [],

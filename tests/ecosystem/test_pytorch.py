@@ -1,6 +1,7 @@
 """The programs of docs/guides/pytorch.md give what they give by hand, locally and on a cluster."""
 
 import json
+import re
 import shutil
 import subprocess
 import tempfile
@@ -130,6 +131,21 @@ def test_a_retry_after_the_last_epoch_trains_no_more(user, plain_loss):
     Edit("train.py", "x, y = batch", "raise AssertionError").apply(guide.root)
     guide.run("dagmar retry @latest")
     assert guide.evaluate("dg.runs()[0].result['loss']") == pytest.approx(plain_loss)
+
+
+def test_the_stacks_show_a_stuck_worker_of_a_data_loader(guide):
+    (guide.root / "loader.py").write_text(block("debug-loader"))
+    lines = block("debug-loader-stacks").splitlines()
+    start, show = (line.removeprefix("$ ") for line in lines[:2])
+    guide.run(start)
+
+    are_stuck = f"[ $({show} | grep -c 'line 13 in __getitem__') = 2 ]"
+    try:
+        stacks = guide.run(f"until {are_stuck}; do sleep 1; done; {show}")
+    finally:
+        guide.run("dagmar cancel stuck")
+    for line in lines[2:]:
+        assert re.search(".*".join(map(re.escape, line.split("…"))), stacks), stacks
 
 
 def test_search(user):

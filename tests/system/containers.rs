@@ -248,6 +248,26 @@ fn check_retagged_image(engine: &Engine) {
 }
 
 #[test]
+fn the_processes_of_a_container_are_measured_and_listed() {
+    let engine = Engine::start();
+    let project = TestProject::with(
+        "steps: {a: {container: 'tools:1', command: 'sleep 1000 & while :; do :; done'}}\n",
+    );
+    let run = engine.dagmar(&project, &["run", "--run-id", "r"]);
+    // The client of the container is idle.
+    let step = wait_until("the step uses a CPU", || {
+        let shown = project.dagmar(&["show", "r", "--stacks", "-o", "json"]);
+        let steps: serde_json::Value = serde_json::from_str(&shown.out).ok()?;
+        (steps[0]["cpus"].as_f64()? > 0.2).then(|| steps[0].clone())
+    });
+    let stacks = step["stacks"].as_str().unwrap();
+    assert!(stacks.contains("MB): sleep 1000\n"), "{stacks}");
+
+    assert_eq!(project.dagmar(&["cancel", "r"]).code, Some(0));
+    run.wait();
+}
+
+#[test]
 fn a_container_ends_with_its_step() {
     let engine = Engine::start();
     let project = TestProject::with(

@@ -27,6 +27,8 @@ const FREE_BYTES_MIN: u64 = 1 << 30;
 /// Each running step needs a few file descriptors.
 const OPEN_FILES_MIN: u64 = 1_024;
 
+const REMOVE_OLD_RUNS: &str = "dagmar rm --keep 10";
+
 /// A short summary if a check passes, or else the problem and how to fix it.
 type Outcome = Result<String, Error>;
 
@@ -71,6 +73,7 @@ pub fn execute(
         Check::new("version", Ok(version)),
         Check::new("directory", directory(session)),
         Check::new("runs", runs(session)),
+        Check::new("disk use", disk_use(session)),
         Check::new("open files", open_files()),
         Check::new("python", python(session)),
         Check::new("tracing", tracer()),
@@ -132,9 +135,18 @@ fn directory(session: &BaseSession) -> Outcome {
     if free < FREE_BYTES_MIN {
         return Err(Error::new(Code::Storage, format!("only {summary}"))
             .with_detail("runs are interrupted when the disk is full")
-            .with_help("free up disk space"));
+            .with_help(format!(
+                "{REMOVE_OLD_RUNS}    removes old runs with their files"
+            )));
     }
     Ok(summary)
+}
+
+fn disk_use(session: &BaseSession) -> Outcome {
+    let size = format_bytes(session.state()?.stored_bytes());
+    Ok(format!(
+        "{size}; by run: dagmar ls --size; to free some: {REMOVE_OLD_RUNS}"
+    ))
 }
 
 fn runs(session: &BaseSession) -> Outcome {

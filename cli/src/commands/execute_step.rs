@@ -265,6 +265,6 @@ fn print_output(fragment: &LogFragment) {
             out.write_all(&fragment.bytes).and_then(|()| out.flush())
         }
         LogStream::Stderr => terminal::data_stderr().write_all(&fragment.bytes),
-        LogStream::Metrics => Ok(()),
+        LogStream::Metrics | LogStream::Usage => Ok(()),
     };
 }

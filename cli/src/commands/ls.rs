@@ -3,7 +3,9 @@
 use clap::Args;
 use dagmar_api::list_runs;
 use dagmar_common::error::Error;
+use dagmar_common::limits::SIZED_RUNS_MAX;
 use dagmar_daemon::clock;
+use dagmar_proto::v1;
 use dagmar_record::json::{JsonWriter, SummaryJson};
 use dagmar_record::run_filter::ListRunsQuery;
 use dagmar_record::{RunState, RunStatus, RunSummary};
@@ -12,6 +14,7 @@ use crate::exit::Exit;
 use crate::failure::CommandResult;
 use crate::options::{OutputFormat, RunFilter};
 use crate::render;
+use crate::render::runs::StoredSizes;
 use crate::session::{Session, print_lines};
 use crate::terminal::stdout;
 
@@ -30,6 +33,9 @@ pub struct LsArguments {
     /// Print only run IDs
     #[arg(short, long)]
     pub quiet: bool,
+    /// Also show what each ended run takes in storage, including files that others share
+    #[arg(long, conflicts_with = "quiet")]
+    pub size: bool,
     #[command(flatten)]
     pub filter: RunFilter,
     /// Only runs whose ID, pipeline, tag or partition contains this text, ignoring case
@@ -59,17 +65,25 @@ fn parse_parameter(text: &str) -> Result<(String, String), &'static str> {
 
 pub fn execute(session: &Session, arguments: &LsArguments) -> CommandResult {
     let (runs, has_more) = select(session, arguments)?;
+    let sizes = if arguments.size {
+        stored_sizes(session, &runs)?
+    } else {
+        StoredSizes::new()
+    };
 
     match arguments.output {
-        OutputFormat::Json => print_runs_json(&runs)?,
+        OutputFormat::Json => print_runs_json(&runs, &sizes)?,
         OutputFormat::Table if arguments.quiet => print_lines(runs.iter().map(|run| &run.run_id))?,
         OutputFormat::Table if runs.is_empty() && arguments.query() == ListRunsQuery::default() => {
             session.hint("no runs yet; start one with `dagmar run FILE`");
         }
         OutputFormat::Table if runs.is_empty() => session.hint("no matching runs"),
-        OutputFormat::Table => {
-            print_lines(render::runs::table(&runs, clock::wall(), &session.out))?
-        }
+        OutputFormat::Table => print_lines(render::runs::table(
+            &runs,
+            &sizes,
+            clock::wall(),
+            &session.out,
+        ))?,
     }
 
     if arguments.output == OutputFormat::Table {
@@ -112,12 +126,25 @@ fn select(session: &Session, arguments: &LsArguments) -> Result<(Vec<RunSummary>
     Ok((runs, has_more))
 }
 
-fn print_runs_json(runs: &[RunSummary]) -> std::io::Result<()> {
+fn stored_sizes(session: &Session, runs: &[RunSummary]) -> Result<StoredSizes, Error> {
+    let ended = runs.iter().filter(|run| run.ended_at.is_some());
+    let ids = Vec::from_iter(ended.map(|run| run.run_id.to_string()));
+    let mut sizes = StoredSizes::new();
+    for chunk in ids.chunks(SIZED_RUNS_MAX) {
+        let run_ids = chunk.to_vec();
+        let response = session.service.sizes(v1::GetRunSizesRequest { run_ids })?;
+        sizes.extend(response.size_bytes);
+    }
+    Ok(sizes)
+}
+
+fn print_runs_json(runs: &[RunSummary], sizes: &StoredSizes) -> std::io::Result<()> {
     let mut out = stdout();
     let mut json = JsonWriter::new(&mut out);
     json.begin_array()?;
     for run in runs {
-        json.element(SummaryJson::of(run))?;
+        let size_bytes = sizes.get(run.run_id.as_str()).copied();
+        json.element(SummaryJson::of(run).with_size(size_bytes))?;
     }
     json.end_array()?;
     json.finish()

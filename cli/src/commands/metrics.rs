@@ -46,6 +46,9 @@ pub struct MetricsArguments {
     /// Include earlier attempts, not only the latest of each step
     #[arg(long)]
     pub all_attempts: bool,
+    /// Show the CPUs and the memory that the steps have used over time, instead of their metrics
+    #[arg(long)]
+    pub usage: bool,
     /// With -o json, include every value of each metric
     #[arg(long)]
     pub series: bool,
@@ -83,6 +86,7 @@ pub fn execute(session: &Session, arguments: &MetricsArguments) -> CommandResult
         has_runs: arguments.runs.len() != 1,
         has_attempts: arguments.all_attempts
             || targets.iter().any(|target| target.attempt.is_some()),
+        is_usage: arguments.usage,
     };
     let mut rows = load_rows_for_output(session, &targets, arguments)?;
     for row in rows.iter().filter(|row| !row.error.is_empty()) {
@@ -95,7 +99,7 @@ pub fn execute(session: &Session, arguments: &MetricsArguments) -> CommandResult
 
     if format != MetricsFormat::Json {
         if rows.iter().all(|row| row.metrics.is_empty()) {
-            return Err(no_metrics_error(&arguments.runs).into());
+            return Err(no_metrics_error(arguments).into());
         }
         if layout.has_runs && !layout.has_attempts {
             rows = metric_rows::merge_steps(rows);
@@ -142,9 +146,8 @@ fn load_rows_for_output(
     targets: &[RunTarget],
     arguments: &MetricsArguments,
 ) -> Result<Vec<MetricRow>, Error> {
-    let all_attempts = arguments.all_attempts;
-    let without_series = || load_rows(session, targets, all_attempts, None);
-    let with_series = |max_points| load_rows(session, targets, all_attempts, Some(max_points));
+    let without_series = || load_rows(session, targets, arguments, None);
+    let with_series = |max_points| load_rows(session, targets, arguments, Some(max_points));
     match arguments.output {
         MetricsFormat::Svg => with_series(arguments.max_points.unwrap_or(CHART_POINTS)),
         MetricsFormat::Json if arguments.series => {
@@ -167,7 +170,7 @@ fn load_rows_for_output(
 fn load_rows(
     session: &Session,
     targets: &[RunTarget],
-    all_attempts: bool,
+    arguments: &MetricsArguments,
     max_points: Option<u32>,
 ) -> Result<Vec<MetricRow>, Error> {
     let mut responses = Vec::new();
@@ -176,7 +179,8 @@ fn load_rows(
             run_id: target.run.to_string(),
             path: format_step_path(target.path.as_deref().unwrap_or_default()),
             attempt: target.attempt.unwrap_or_default(),
-            all_attempts,
+            all_attempts: arguments.all_attempts,
+            usage: arguments.usage,
             include_empty: true,
             include_series: max_points.is_some(),
             max_points: max_points.unwrap_or_default(),
@@ -306,8 +310,13 @@ impl<'a> SortValue<'a> {
     }
 }
 
-fn no_metrics_error(runs: &[String]) -> Error {
-    let message = match runs {
+fn no_metrics_error(arguments: &MetricsArguments) -> Error {
+    if arguments.usage {
+        return Error::new(Code::NotFound, "no curves were recorded")
+            .with_detail("only a step that runs for at least five seconds has them")
+            .with_help("dagmar show RUN/STEP    has the totals of every step");
+    }
+    let message = match &arguments.runs[..] {
         [run] => format!("{} has no metrics", sanitize(run)),
         _ => "the selected runs have no metrics".to_owned(),
     };

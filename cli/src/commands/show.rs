@@ -12,6 +12,7 @@ use dagmar_api::{RunLog, RunLogEntries, collect_metrics, list_deliveries};
 use dagmar_common::collections::SortedMap;
 use dagmar_common::context::{CodeIdentity, ProjectEdit, RunContext};
 use dagmar_common::error::{Code, Error, sanitize, shell_quote};
+use dagmar_common::formatting::format_bytes;
 use dagmar_common::graph::{decode, has_pass_env};
 use dagmar_common::ids::Digest;
 use dagmar_common::step_path::{format_step_path, format_step_reference};
@@ -21,6 +22,7 @@ use dagmar_record::json::StepIndex;
 use dagmar_record::{NodeRecord, RunLogEntry, RunRecord, RunState, RunSummary, display};
 use dagmar_recorded_run::step_trace;
 use dagmar_submission::code_snapshot::list_paths;
+use serde_json::json;
 
 use crate::exit::Exit;
 use crate::failure::CommandResult;
@@ -30,7 +32,7 @@ use crate::render::failure_report::Failures;
 use crate::render::metrics::Metrics;
 use crate::render::runs::{self, Origin, StepTable};
 use crate::render::text::escaped;
-use crate::render::{self, Screen, environment};
+use crate::render::{self, Screen, environment, running_steps};
 use crate::session::{RunTarget, Session, print_json, print_lines};
 
 /// The wait before a second read: a killed process may hold the lock of its run for a moment.
@@ -49,6 +51,12 @@ pub struct ShowArguments {
     /// With --trace, list all paths and variables
     #[arg(short, long, requires = "trace")]
     pub verbose: bool,
+    /// Show where the running steps are: their processes, and the stacks of Python
+    #[arg(long, conflicts_with = "trace")]
+    pub stacks: bool,
+    /// Show only what the run takes in storage, including files that other runs share
+    #[arg(long, conflicts_with_all = ["trace", "stacks"])]
+    pub size: bool,
     /// Output format
     #[arg(short, long, value_enum, default_value_t = OutputFormat::Table)]
     pub output: OutputFormat,
@@ -58,6 +66,12 @@ pub fn execute(session: &Session, arguments: &ShowArguments) -> CommandResult {
     let target = session.resolve(&arguments.run)?;
     if arguments.trace {
         return show_trace(session, &target, arguments);
+    }
+    if arguments.size {
+        return show_size(session, &target, arguments.output);
+    }
+    if arguments.stacks {
+        return show_stacks(session, &target, arguments.output);
     }
     if arguments.output == OutputFormat::Json {
         session.print_run_log(&target)?;
@@ -109,6 +123,62 @@ fn show_trace(session: &Session, target: &RunTarget, arguments: &ShowArguments) 
         OutputFormat::Json => print_json(&render::trace::json(&trace))?,
         OutputFormat::Table => print_lines(render::trace::lines(&trace, arguments.verbose))?,
     }
+    Ok(Exit::Success)
+}
+
+fn show_size(session: &Session, target: &RunTarget, output: OutputFormat) -> CommandResult {
+    let run = &target.run;
+    if target.path.is_some() {
+        let error = Error::new(Code::Usage, "--size needs a run, not a step");
+        return Err(error.with_help(format!("dagmar show {run} --size")).into());
+    }
+    let run_ids = vec![run.to_string()];
+    let sizes = session.service.sizes(v1::GetRunSizesRequest { run_ids })?;
+    let bytes = sizes.size_bytes.get(run.as_str());
+    let bytes = *bytes.ok_or_else(|| {
+        Error::new(
+            Code::StillRunning,
+            format!("{run} has no size until it has ended"),
+        )
+        .with_help(format!("dagmar wait {run}"))
+    })?;
+    match output {
+        OutputFormat::Json => print_json(&json!({ "run_id": run.as_str(), "size_bytes": bytes }))?,
+        OutputFormat::Table => {
+            print_lines([format!("{run}  {}", format_bytes(bytes))])?;
+            session.hint(&format!(
+                "to free what no other run shares: dagmar rm {run}"
+            ));
+        }
+    }
+    Ok(Exit::Success)
+}
+
+fn show_stacks(session: &Session, target: &RunTarget, output: OutputFormat) -> CommandResult {
+    let run = &target.run;
+    let running = session
+        .service
+        .running_steps(&v1::ListRunningStepsRequest {
+            include_stacks: true,
+            ..target.running_steps_request()
+        })?;
+    if output == OutputFormat::Json {
+        let steps = running.steps.iter();
+        print_json(&steps.map(|step| running_steps::json(run, step)).collect())?;
+        return Ok(Exit::Success);
+    }
+
+    if running.steps.is_empty() {
+        let name = match &target.path {
+            Some(path) => escaped(&format_step_reference(run, path)),
+            None => run.to_string(),
+        };
+        let error = Error::new(Code::NotFound, format!("nothing is running in {name}"))
+            .with_detail("a step that has timed out or crashed has its stacks in its log")
+            .with_help(format!("dagmar why {}", shell_quote(&name)));
+        return Err(error.into());
+    }
+    print_lines(running_steps::stacks(run, &running, &session.out))?;
     Ok(Exit::Success)
 }
 
@@ -277,6 +347,15 @@ fn tables(session: &Session, target: &RunTarget) -> Result<Vec<String>, Error> {
 
     lines.extend(step_lines(steps, &graph, target, screen));
     lines.extend(selected.attempt_lines);
+    if summary.ended_at.is_none() {
+        let request = target.running_steps_request();
+        let running = session.service.running_steps(&request)?;
+        lines.extend(running_steps::table(
+            &running.steps,
+            running.total_size,
+            screen,
+        ));
+    }
     if matches!(state, RunState::AwaitingApproval | RunState::Paused) {
         lines.extend(files_to_review(session, target)?);
     }

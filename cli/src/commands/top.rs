@@ -1,4 +1,4 @@
-//! `dagmar top`: runs, workers and queued steps, refreshed every second.
+//! `dagmar top`: runs, running steps, workers and queued steps, refreshed every second.
 
 use std::io::{Read, Write, stdin};
 use std::time::{Duration, Instant};
@@ -7,6 +7,7 @@ use clap::Args;
 use crossbeam_channel::{Receiver, RecvTimeoutError};
 use dagmar_common::error::Error;
 use dagmar_common::formatting::{format_count, format_thousandths};
+use dagmar_common::ids::RunId;
 use dagmar_daemon::terminal::TerminalGuard;
 use dagmar_proto::v1;
 use dagmar_record::run_filter::ListRunsQuery;
@@ -17,8 +18,8 @@ use rustix::termios::{LocalModes, SpecialCodeIndex, Termios};
 use crate::exit::Exit;
 use crate::failure::CommandResult;
 use crate::options::OutputFormat;
-use crate::render::{self, queue, workers};
-use crate::session::{Session, print_json, print_lines};
+use crate::render::{self, queue, running_steps, workers};
+use crate::session::{RunTarget, Session, print_json, print_lines};
 use crate::terminal::{self, stdout};
 
 const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
@@ -137,17 +138,59 @@ fn lines(session: &Session) -> Result<Vec<String>, Error> {
     ];
     lines.extend(render::runs::table(
         &runs,
+        &render::runs::StoredSizes::new(),
         dagmar_daemon::clock::wall(),
         &session.out,
     ));
+    lines.extend(step_lines(session, &runs));
     lines.extend(worker_lines(session)?);
     lines.extend(queue_lines(session)?);
     Ok(lines)
 }
 
+/// Asks for the running steps of all runs at once, so that a silent worker is awaited only once.
+fn running_steps_of<'a>(
+    session: &Session,
+    runs: &'a [RunSummary],
+) -> Vec<(&'a RunId, v1::ListRunningStepsResponse)> {
+    let service = &*session.service;
+    let ask = move |run: &'a RunSummary| {
+        let request = RunTarget::run(run.run_id.clone()).running_steps_request();
+        // The run may have ended, or its process may not answer. It is listed all the same.
+        (
+            &run.run_id,
+            service.running_steps(&request).unwrap_or_default(),
+        )
+    };
+    let busy = runs.iter().filter(|run| is_busy(run));
+    std::thread::scope(|scope| {
+        let asked = busy.take(running_steps::ROWS_MAX);
+        let threads = Vec::from_iter(asked.map(|run| scope.spawn(move || ask(run))));
+        Vec::from_iter(threads.into_iter().filter_map(|thread| thread.join().ok()))
+    })
+}
+
+fn is_busy(run: &RunSummary) -> bool {
+    run.ended_at.is_none() && run.counts.active > 0
+}
+
+fn step_lines(session: &Session, runs: &[RunSummary]) -> Vec<String> {
+    let mut steps = Vec::new();
+    let mut total = 0;
+    for (run, running) in running_steps_of(session, runs) {
+        total += running.total_size;
+        for mut step in running.steps {
+            step.path = format!("{run}/{}", step.path);
+            steps.push(step);
+        }
+    }
+    running_steps::table(&steps, total, &session.out)
+}
+
 fn worker_lines(session: &Session) -> Result<Vec<String>, Error> {
     let page = session.workers.worker_page(v1::ListWorkersRequest {
         page_size: WORKERS_MAX,
+        include_usage: true,
         ..v1::ListWorkersRequest::default()
     })?;
     if page.workers.is_empty() {
@@ -158,7 +201,7 @@ fn worker_lines(session: &Session) -> Result<Vec<String>, Error> {
     if !page.next_page_token.is_empty() {
         let totals = page.totals.unwrap_or_default();
         lines.push(format!(
-            "{}, {} unavailable, {}/{} CPUs in use; to list all: dagmar worker ls",
+            "{}, {} unavailable, {}/{} CPUs reserved; to list all: dagmar worker ls",
             format_count(totals.worker_count.into(), "worker"),
             totals.unavailable_count,
             format_thousandths(totals.cpu_millis_used),
@@ -191,13 +234,26 @@ fn queue_lines(session: &Session) -> Result<Vec<String>, Error> {
 
 fn json(session: &Session) -> Result<serde_json::Value, Error> {
     let runs = live_runs(session)?;
-    let workers = session.workers.workers()?;
+    let mut steps = Vec::new();
+    for (run, running) in running_steps_of(session, &runs) {
+        steps.extend(
+            running
+                .steps
+                .iter()
+                .map(|step| running_steps::json(run, step)),
+        );
+    }
+    let workers = session.workers.matching_workers(v1::ListWorkersRequest {
+        include_usage: true,
+        ..v1::ListWorkersRequest::default()
+    })?;
     let queue = session
         .workers
         .queue(v1::GetQueueRequest::default())?
         .groups;
     Ok(serde_json::json!({
         "live_runs": runs.iter().map(|run| run.run_id.as_str()).collect::<Vec<_>>(),
+        "running_steps": steps,
         "workers": workers.iter().map(workers::json).collect::<Vec<_>>(),
         "queue": queue.iter().map(queue::json).collect::<Vec<_>>(),
     }))

@@ -7,18 +7,21 @@ use dagmar_api::explanations::describe_shown_file;
 use dagmar_api::no_such_step;
 use dagmar_api::steps::find_step;
 use dagmar_common::cache_status::CacheStatus;
-use dagmar_common::graph::{Graph, NodeKind};
+use dagmar_common::graph::{Graph, NodeKind, is_inside};
 use dagmar_common::ids::RunId;
-use dagmar_common::step_path::format_step_path;
+use dagmar_common::step_path::{format_step_path, to_dot_path};
+use dagmar_proto::v1;
 use dagmar_record::display::missing_cache_status;
 use dagmar_record::json::StepIndex;
 use dagmar_record::watch::Explanation;
 use dagmar_record::{ApprovalPrompt, NodeStatus, RunState};
+use serde_json::Value as Json;
 
 use crate::exit::Exit;
 use crate::failure::CommandResult;
 use crate::options::OutputFormat;
 use crate::render::catalog::{artifact_json, shown_files};
+use crate::render::running_steps;
 use crate::render::text::{escaped, step_name};
 use crate::session::{RunTarget, Session, print_json, print_lines};
 use crate::terminal::stdout;
@@ -41,7 +44,7 @@ pub fn execute(session: &Session, arguments: &WhyArguments) -> CommandResult {
     if arguments.cache {
         return explain_cache(session, &target, arguments.output);
     }
-    let reasons = session
+    let mut reasons = session
         .service
         .explain(&target.run, target.path.as_deref())?;
     if reasons.is_empty()
@@ -51,15 +54,50 @@ pub fn execute(session: &Session, arguments: &WhyArguments) -> CommandResult {
     }
 
     let state = session.service.summary(&target.run)?.state();
+    let request = target.running_steps_request();
+    let running = session.service.running_steps(&request)?.steps;
+    add_usage(
+        &mut reasons,
+        &running[..running.len().min(running_steps::ROWS_MAX)],
+    );
     match arguments.output {
         OutputFormat::Json => print_json(&serde_json::json!({
             "run_id": target.run.as_str(),
             "is_interrupted": state == RunState::Interrupted,
             "reasons": reasons.iter().map(reason_json).collect::<Vec<_>>(),
+            "running_steps": Json::from_iter(
+                running.iter().map(|step| running_steps::json(&target.run, step))
+            ),
         }))?,
-        OutputFormat::Table => print_reasons(session, &target.run, state, &reasons)?,
+        OutputFormat::Table => {
+            print_reasons(session, &target.run, state, &reasons)?;
+            if running.iter().any(|step| step.process.is_some()) {
+                let path = target.path.as_deref().map(format_step_path);
+                session.hint(&running_steps::stacks_hint(&target.run, path.as_deref()));
+            }
+        }
     }
     Ok(Exit::Success)
+}
+
+/// Adds what each process uses to the explanation of its step.
+fn add_usage(reasons: &mut [Explanation], running: &[v1::RunningStep]) {
+    for step in running {
+        let Some(process) = &step.process else {
+            continue;
+        };
+        let path = to_dot_path(&step.path);
+        // The explanation of a step with ranks has a line for each.
+        let is_about_it = |reason: &&mut Explanation| is_inside(&path, &reason.path);
+        let innermost = reasons.iter_mut().filter(is_about_it);
+        if let Some(reason) = innermost.max_by_key(|reason| reason.path.len()) {
+            let mut detail = running_steps::describe(process);
+            if *reason.path != *path {
+                detail = format!("{} on {}: {detail}", step.path, step.worker);
+            }
+            reason.details.push(detail);
+        }
+    }
 }
 
 fn print_reasons(
@@ -91,7 +129,7 @@ fn print_reasons(
     out.flush()
 }
 
-fn reason_json(reason: &Explanation) -> serde_json::Value {
+fn reason_json(reason: &Explanation) -> Json {
     let mut json = serde_json::json!({
         "path": format_step_path(&reason.path),
         "sentence": reason.message,
@@ -103,7 +141,7 @@ fn reason_json(reason: &Explanation) -> serde_json::Value {
     json
 }
 
-fn prompt_json(prompt: &ApprovalPrompt) -> serde_json::Value {
+fn prompt_json(prompt: &ApprovalPrompt) -> Json {
     let artifacts = prompt
         .files
         .iter()

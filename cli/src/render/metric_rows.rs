@@ -7,9 +7,11 @@
 use std::io::{self, Write};
 
 use dagmar_common::collections::{SortedMap, SortedSet};
+use dagmar_common::formatting::format_bytes;
 use dagmar_common::ids::RunId;
 use dagmar_common::step_metrics;
 use dagmar_common::step_path::{to_dot_path, wildcard_path};
+use dagmar_common::usage::MEMORY_CURVE;
 use dagmar_diagram::MetricPanel;
 use dagmar_proto::convert::wall_time;
 use dagmar_proto::v1;
@@ -43,11 +45,12 @@ pub struct MetricRow {
     pub error: String,
 }
 
-/// What distinguishes the rows, besides their steps.
+/// What distinguishes the rows besides their steps, and what they show.
 #[derive(Clone, Copy, Debug)]
 pub struct Layout {
     pub has_runs: bool,
     pub has_attempts: bool,
+    pub is_usage: bool,
 }
 
 impl MetricRow {
@@ -175,10 +178,14 @@ pub fn table(rows: &[MetricRow], layout: Layout, screen: &Screen) -> Vec<String>
 
     for name in metric_names(rows) {
         columns.push(column(name, &|row| {
-            row.metrics.get(name).map(|metric| value(&metric.last_json))
+            let json = &row.metrics.get(name)?.last_json;
+            match json.parse() {
+                Ok(bytes) if layout.is_usage && name == MEMORY_CURVE => Some(format_bytes(bytes)),
+                _ => Some(value(json)),
+            }
         }));
         columns.push(column("", &|row| {
-            series_cell(row.metrics.get(name)?, screen)
+            series_cell(row.metrics.get(name)?, layout, screen)
         }));
     }
 
@@ -186,12 +193,14 @@ pub fn table(rows: &[MetricRow], layout: Layout, screen: &Screen) -> Vec<String>
 }
 
 /// The cell beside the last value of a series: its sparkline, or else its length.
-fn series_cell(metric: &v1::Metric, screen: &Screen) -> Option<String> {
+fn series_cell(metric: &v1::Metric, layout: Layout, screen: &Screen) -> Option<String> {
     if metric.count <= 1 {
         return None;
     }
+    // Otherwise a few more kilobytes would look like a leak, and an idle step like a busy one.
+    let included: &[f64] = if layout.is_usage { &[0.0, 1.0] } else { &[] };
     if screen.has_symbols
-        && let Some(curve) = sparkline(metric)
+        && let Some(curve) = sparkline(metric, included)
     {
         return Some(curve);
     }
@@ -262,15 +271,16 @@ fn bucket_means(points: &[v1::MetricPoint], bucket_count: usize) -> Vec<Option<f
         .collect()
 }
 
-/// Draws a bar for each bucket of a series, scaled between the lowest and the highest mean. A bucket
-/// without numbers is a dot.
-fn sparkline(metric: &v1::Metric) -> Option<String> {
+/// Draws a bar for each bucket of a series, scaled between the lowest and the highest of the means
+/// and the `included` values. A bucket without numbers is a dot.
+fn sparkline(metric: &v1::Metric, included: &[f64]) -> Option<String> {
     if metric.points.len() < 2 {
         return None;
     }
     let means = bucket_means(&metric.points, metric.points.len().min(SPARKLINE_WIDTH));
-    let low = means.iter().flatten().copied().reduce(f64::min)?;
-    let high = means.iter().flatten().copied().reduce(f64::max)?;
+    let values = means.iter().flatten().chain(included).copied();
+    let low = values.clone().reduce(f64::min)?;
+    let high = values.reduce(f64::max)?;
     let top = (SPARKLINE_LEVELS.len() - 1) as f64;
 
     let bars = means.into_iter().map(|mean| {
@@ -447,6 +457,7 @@ mod tests {
             ),
         ];
         let layout = Layout {
+            is_usage: false,
             has_runs: false,
             has_attempts: false,
         };

@@ -40,6 +40,7 @@ pub mod reproduction;
 pub mod restored_steps;
 pub mod results;
 pub mod rolled_back_builds;
+pub mod running_steps;
 pub mod runs;
 pub mod schedules;
 mod scratch_files;

@@ -58,11 +58,20 @@ fn mark_of(run: &RunSummary) -> StatusMark {
     }
 }
 
+/// Bytes by run id.
+pub type StoredSizes = SortedMap<String, u64>;
+
 /// Renders the list of runs in the given order.
-pub fn table(runs: &[RunSummary], now: WallTime, screen: &Screen) -> Vec<String> {
+pub fn table(
+    runs: &[RunSummary],
+    sizes: &StoredSizes,
+    now: WallTime,
+    screen: &Screen,
+) -> Vec<String> {
     let headers = [
         "RUN",
         "STATE",
+        "SIZE",
         "STEPS",
         "AGE",
         "DURATION",
@@ -82,12 +91,13 @@ pub fn table(runs: &[RunSummary], now: WallTime, screen: &Screen) -> Vec<String>
     ];
     let mut table = Table::new(&headers).with_optional_columns(&optional);
     for summary in runs {
-        table.row(run_cells(summary, now));
+        let size = sizes.get(summary.run_id.as_str()).copied();
+        table.row(run_cells(summary, size, now));
     }
     table.lines(screen)
 }
 
-fn run_cells(summary: &RunSummary, now: WallTime) -> Vec<Cell> {
+fn run_cells(summary: &RunSummary, size: Option<u64>, now: WallTime) -> Vec<Cell> {
     let counts = &summary.counts;
     let duration = match (summary.ended_at, summary.state()) {
         (Some(ended), _) => format_span_short(ended.since(summary.submitted_at)),
@@ -119,6 +129,7 @@ fn run_cells(summary: &RunSummary, now: WallTime) -> Vec<Cell> {
     vec![
         Cell::plain(&truncate(summary.run_id.as_str(), RUN_WIDTH_MAX)),
         Cell::marked(mark_of(summary)),
+        Cell::plain(&size.map(format_bytes).unwrap_or_default()),
         Cell::plain(&steps),
         Cell::plain(&age(now.since(first_submitted_at))),
         Cell::plain(&duration),

@@ -119,7 +119,7 @@ impl<W: Write> OutputPrinter<W> {
         let other = match fragment.stream {
             LogStream::Stdout => LogStream::Stderr,
             LogStream::Stderr => LogStream::Stdout,
-            LogStream::Metrics => return Ok(()),
+            LogStream::Metrics | LogStream::Usage => return Ok(()),
         };
 
         // First print any finished progress bar on the step's other stream. Otherwise the bar would

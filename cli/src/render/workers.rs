@@ -11,6 +11,7 @@ use dagmar_proto::v1;
 use serde_json::{Value as Json, json};
 
 use super::Screen;
+use super::running_steps::format_cpus_in_use;
 use super::screen::{DISCONNECTED, DRAINING, EXCLUDED, LOST, READY, StatusMark, UNHEALTHY};
 use super::table::{Cell, Table};
 use super::text::escaped;
@@ -22,6 +23,7 @@ pub fn table(workers: &[v1::WorkerSummary], screen: &Screen) -> Vec<String> {
         "STEPS",
         "CPUS",
         "RESOURCES",
+        "MEASURED",
         "LIMITS",
         "ID",
         "LABELS",
@@ -38,6 +40,7 @@ pub fn table(workers: &[v1::WorkerSummary], screen: &Screen) -> Vec<String> {
             Cell::plain(&worker.lease_count.to_string()),
             Cell::plain(&format!("{used}/{total}")),
             Cell::plain(&escaped(&resources(worker))),
+            Cell::plain(&worker.usage.map(measured).unwrap_or_default()),
             Cell::plain(enforcement_from_wire(worker.enforcement).label()),
             Cell::plain(&id_text(worker)[..8]),
             Cell::plain(&escaped(&labels(worker))),
@@ -79,6 +82,12 @@ fn footnotes(workers: &[v1::WorkerSummary]) -> Vec<String> {
         }
     }
     lines
+}
+
+/// `1.95 CPUs  4.0 GB`
+fn measured(usage: v1::CurrentUsage) -> String {
+    let memory = format_bytes(usage.memory_bytes);
+    format!("{} CPUs  {memory}", format_cpus_in_use(usage))
 }
 
 fn labels(worker: &v1::WorkerSummary) -> String {
@@ -175,6 +184,10 @@ pub fn json(worker: &v1::WorkerSummary) -> Json {
         "cpus_used": worker.cpu_millis_used as f64 / 1_000.0,
         "resources": amounts(&worker.resources),
         "resources_used": amounts(&worker.resources_used),
+        "measured": worker.usage.map(|usage| json!({
+            "cpus": f64::from(usage.cpu_millis) / 1_000.0,
+            "memory_bytes": usage.memory_bytes,
+        })),
         "enforcement": enforcement_from_wire(worker.enforcement).label(),
         "labels": labels,
         "namespaces": worker.namespaces,

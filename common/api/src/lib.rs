@@ -154,6 +154,9 @@ pub trait RunService: RunAccess {
         user: &str,
     ) -> Result<v1::InvalidateRunResponse, Error>;
 
+    /// Measures what ended runs take in storage.
+    fn sizes(&self, request: v1::GetRunSizesRequest) -> Result<v1::GetRunSizesResponse, Error>;
+
     /// Says whether a run is invalidated or stale, and which aliases point to it.
     fn recall(&self, run: &RunId) -> Result<v1::GetRecallResponse, Error>;
 
@@ -215,6 +218,14 @@ pub trait RunAccess: Send + Sync + 'static {
         &self,
         request: &v1::ListFailuresRequest,
     ) -> Result<v1::ListFailuresResponse, Error>;
+
+    /// Lists the running attempts, with what their workers say about them.
+    fn running_steps(
+        &self,
+        _request: &v1::ListRunningStepsRequest,
+    ) -> Result<v1::ListRunningStepsResponse, Error> {
+        Ok(v1::ListRunningStepsResponse::default())
+    }
 
     /// Lists the frames of a composite with their arguments and metrics.
     fn items(&self, request: &v1::ListItemsRequest) -> Result<v1::ListItemsResponse, Error>;

@@ -149,6 +149,19 @@ impl<'a> MetricSource<'a> {
     }
 }
 
+/// Visits the points of the curves of CPU and memory in the log of an attempt.
+pub fn for_each_usage_value(
+    attempt: &AttemptRecord,
+    read_log: &ReadAttemptLog<'_>,
+    visit: &mut dyn FnMut(MetricValue<'_>),
+) -> Result<(), Error> {
+    let redone = RedoneSteps::default();
+    let mut counts = SortedMap::new();
+    for_each_line(attempt, LogStream::Usage, read_log, &mut |line| {
+        visit_line(line, &redone, &mut counts, visit);
+    })
+}
+
 /// Visits the values in the log of an attempt, and counts them by name in `counts`. Leaves out the
 /// steps that later attempts have `redone`.
 fn visit_logged_values(
@@ -158,37 +171,47 @@ fn visit_logged_values(
     counts: &mut SortedMap<String, u64>,
     visit: &mut dyn FnMut(MetricValue<'_>),
 ) -> Result<(), Error> {
-    for_each_line(attempt, read_log, &mut |line| {
-        let Some(record) = MetricRecord::parse(line) else {
-            return;
-        };
-        for (name, json) in &record.values {
-            if redone.covers(name, record.step) {
-                continue;
-            }
-            let count = entry(counts, name);
-            visit(MetricValue {
-                name,
-                json,
-                step: record.step,
-                time: record.time,
-                index: *count,
-            });
-            *count += 1;
-        }
+    for_each_line(attempt, LogStream::Metrics, read_log, &mut |line| {
+        visit_line(line, redone, counts, visit);
     })
 }
 
-/// Visits the lines of the metrics in the log of an attempt.
+fn visit_line(
+    line: &str,
+    redone: &RedoneSteps,
+    counts: &mut SortedMap<String, u64>,
+    visit: &mut dyn FnMut(MetricValue<'_>),
+) {
+    let Some(record) = MetricRecord::parse(line) else {
+        return;
+    };
+    for (name, json) in &record.values {
+        if redone.covers(name, record.step) {
+            continue;
+        }
+        let count = entry(counts, name);
+        visit(MetricValue {
+            name,
+            json,
+            step: record.step,
+            time: record.time,
+            index: *count,
+        });
+        *count += 1;
+    }
+}
+
+/// Visits the lines of one stream in the log of an attempt.
 fn for_each_line(
     attempt: &AttemptRecord,
+    stream: LogStream,
     read_log: &ReadAttemptLog<'_>,
     visit: &mut dyn FnMut(&str),
 ) -> Result<(), Error> {
     // A line can span several texts, so its start waits here for its end.
     let mut pending = Vec::new();
     read_log(attempt, &mut |text| {
-        if text.stream != LogStream::Metrics {
+        if text.stream != stream {
             return;
         }
         pending.extend_from_slice(text.bytes);

@@ -8,14 +8,16 @@ use std::sync::Arc;
 
 use crossbeam_channel::{Receiver, Sender, bounded};
 use dagmar_api::RunLogEntries;
+use dagmar_common::collections::SortedMap;
 use dagmar_common::error::Error;
 use dagmar_common::graph::is_inside;
-use dagmar_common::ids::WorkerId;
+use dagmar_common::ids::{ShortWorkerId, WorkerId};
 use dagmar_common::lease::LogRange;
 use dagmar_common::log_text::{LogStream, LogText};
 use dagmar_common::pool::{PoolId, PoolOccupancy};
 use dagmar_daemon::panics::isolated;
 use dagmar_daemon::spawn_thread;
+use dagmar_proto::v1;
 use dagmar_record::watch::{LogEnd, LogFragment, LogQuery};
 use dagmar_record::{
     AttemptProcess, AttemptRecord, AttemptStatus, NodeRecord, RunLogEntry, unfold,
@@ -23,6 +25,9 @@ use dagmar_record::{
 
 /// Fragments that wait for a slow client; beyond that the reading thread blocks.
 pub const FRAGMENTS_MAX: usize = 16;
+
+pub type InspectionQueries = SortedMap<ShortWorkerId, v1::InspectionQuery>;
+pub type Inspections = SortedMap<ShortWorkerId, v1::Inspection>;
 
 /// A source of task output: the segments of a worker in this process, or workers elsewhere. It also
 /// reports the reasons for waiting that only workers know.
@@ -59,6 +64,11 @@ pub trait LogReader: Send + Sync + 'static {
         visit: &mut dyn FnMut(LogText<&[u8]>),
     ) -> Result<(), Error> {
         self.read_running(location, visit)
+    }
+
+    /// Asks workers about their running attempts. Those that do not answer in time are left out.
+    fn inspect(&self, _queries: InspectionQueries) -> Inspections {
+        Inspections::new()
     }
 
     /// The holders of a pool or a mutex. Only for runs that share them outside of a coordinator.
@@ -208,7 +218,7 @@ pub fn send_attempt(
     let mut omitted = 0;
     logs.read(&location, &mut |text| {
         // Metrics are not output, so they do not count towards the offset `from`.
-        if text.stream == LogStream::Metrics {
+        if !text.stream.is_output() {
             is_connected = if query.include_metrics {
                 send(fragment(path, attempt, text.to_vec()))
             } else {

@@ -34,6 +34,7 @@ pub mod retry;
 mod run_log_json;
 mod service;
 mod step_details;
+mod stored_size;
 mod use_cached;
 mod working_tree;
 

@@ -6,8 +6,6 @@
 
 use std::collections::HashSet;
 
-use dagmar_archive::Archive;
-use dagmar_archive::history::RunHistory;
 use dagmar_archive::history::index::SortKey;
 use dagmar_common::collections::SortedSet;
 use dagmar_common::error::{Code, Error};
@@ -23,7 +21,7 @@ use dagmar_record::{RunStatus, RunSummary};
 use crate::blob_deletion::{self, Garbage};
 use crate::gc::{oldest_live_submission, unreferenced, without_unlogged_trees};
 use crate::results::{marks, protection, removed_builds};
-use crate::retention::UnloggedRoots;
+use crate::stored_size::SizeMeter;
 use crate::{RunBackend, RunFootprint, deliveries};
 
 const NAMED_SPARED_RUNS_MAX: usize = 10;
@@ -140,11 +138,10 @@ fn collect_footprint(
     runs: &SortedSet<RunId>,
     warnings: &mut Vec<String>,
 ) -> Result<RunFootprint, Error> {
-    let history = backend.history()?;
-    let unlogged = UnloggedRoots::load(backend)?;
+    let meter = SizeMeter::new(backend)?;
     let mut footprint = RunFootprint::default();
     for run in runs {
-        match add_footprint(backend, &*history, &unlogged, run, &mut footprint) {
+        match meter.add_footprint(run, &mut footprint) {
             // Only warn, or a damaged run could never be removed.
             Err(error)
                 if matches!(
@@ -202,21 +199,6 @@ fn spare_protected(
         warnings.push(format!("kept {others} more for such reasons"));
     }
     Ok(warnings)
-}
-
-/// Adds the archived generations and the checkpoints of a run.
-fn add_footprint(
-    backend: &impl RunBackend,
-    history: &dyn RunHistory,
-    unlogged: &UnloggedRoots,
-    run: &RunId,
-    footprint: &mut RunFootprint,
-) -> Result<(), Error> {
-    footprint.add_trees(unlogged.of(run), backend)?;
-    for archive in Archive::all_generations(history, run)? {
-        footprint.add(archive.run_log()?, archive.entries(), backend)?;
-    }
-    Ok(())
 }
 
 /// Deletes the candidates that no other run references or is about to reference. `garbage` tells
@@ -335,32 +317,11 @@ fn count_fitting(
     runs: &[Candidate],
     limit: u64,
 ) -> Result<usize, Error> {
-    let history = backend.history()?;
-    let unlogged = UnloggedRoots::load(backend)?;
+    let meter = SizeMeter::new(backend)?;
     let mut counted = HashSet::<Digest>::new();
     let mut bytes = 0;
     for (index, run) in runs.iter().map(|run| &run.key.run_id).enumerate() {
-        let is_archived = backend.await_archive(run)?;
-        if !is_archived {
-            continue;
-        }
-        let mut footprint = RunFootprint::default();
-        add_footprint(backend, &*history, &unlogged, run, &mut footprint)?;
-        let new: Vec<_> = footprint.blobs.difference(&counted).copied().collect();
-        counted.extend(footprint.blobs);
-        bytes += backend
-            .blob_sizes(&new)?
-            .iter()
-            .map(|(_, size)| size)
-            .sum::<u64>();
-        bytes += history.bytes_of(run)?;
-
-        // A local archive contains the output of steps, so `bytes_of` has counted it. A cluster
-        // stores the output separately.
-        if Archive::newest(&*history, run)?.is_some_and(|archive| archive.manifest.logs.is_empty())
-        {
-            bytes += footprint.output_bytes;
-        }
+        bytes += meter.size_of(run, &mut counted)?.unwrap_or(0);
         if bytes > limit {
             return Ok(index);
         }

@@ -33,7 +33,7 @@ use dagmar_storage::upload::{OnProgress, WriteBlobs};
 use crate::results::{aliases, marks, recall, run_links};
 use crate::{
     RunBackend, deliveries, dry_run, gc, lifecycle, listing, remove, reproduce, resolve_reference,
-    retry, run_log_json, step_details,
+    retry, run_log_json, step_details, stored_size,
 };
 
 /// The runs of a cluster or of a directory.
@@ -146,6 +146,10 @@ impl<B: RunBackend> RunService for Runs<B> {
 
     fn download_blobs(&self, blobs: &[Digest], into: &BlobStore) -> Result<(), Error> {
         blobs::copy_missing(&self.0, blobs, into)
+    }
+
+    fn sizes(&self, request: v1::GetRunSizesRequest) -> Result<v1::GetRunSizesResponse, Error> {
+        stored_size::measure(&self.0, &request)
     }
 
     fn remove(&self, request: v1::RemoveRunsRequest) -> Result<v1::RemoveRunsResponse, Error> {
@@ -272,6 +276,15 @@ impl<B: RunBackend> RunAccess for Runs<B> {
     fn diagram(&self, request: &v1::GetDiagramRequest) -> Result<v1::GetDiagramResponse, Error> {
         self.0.with_run(&check_run_id(&request.run_id)?, |access| {
             access.diagram(request)
+        })
+    }
+
+    fn running_steps(
+        &self,
+        request: &v1::ListRunningStepsRequest,
+    ) -> Result<v1::ListRunningStepsResponse, Error> {
+        self.0.with_run(&check_run_id(&request.run_id)?, |access| {
+            access.running_steps(request)
         })
     }
 

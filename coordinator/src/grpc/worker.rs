@@ -14,6 +14,7 @@ use dagmar_coordinator_access::audit::calls::record_of;
 use dagmar_coordinator_access::auth::caller::Caller;
 use dagmar_coordinator_cluster::namespaces::NamespaceRegistry;
 use dagmar_coordinator_stores::worker_logs::WorkerLogs;
+use dagmar_coordinator_stores::worker_logs::inspections::PendingQuery;
 use dagmar_coordinator_transport::grpc::handlers::{blocking, malformed_status};
 use dagmar_coordinator_transport::grpc::memory::allowance_of;
 use dagmar_daemon::tasks;
@@ -157,7 +158,7 @@ fn authorized_worker_id(caller: &Caller, worker: &[u8]) -> Result<WorkerId, Stat
 }
 
 /// Answers each message of one worker, until it stops. The first message identifies the worker. The
-/// same stream carries faults of its host, and notices of removed runs.
+/// same stream carries faults of its host, notices of removed runs, and queries about its attempts.
 async fn receive_logs(
     logs: &WorkerLogs,
     caller: &Caller,
@@ -180,13 +181,24 @@ async fn receive_logs(
         response.map_err(|error| to_status(&error))
     };
 
+    let mut queries = logs.inspections.connect(worker.short());
+    let mut unanswered = None::<PendingQuery>;
     let mut response = answer(first)?;
     while responses.send(Ok(response)).await.is_ok() {
         response = tokio::select! {
-            request = requests.message() => match request? {
-                Some(request) => answer(request)?,
-                None => break,
-            },
+            request = requests.message() => {
+                let Some(mut request) = request? else { break };
+                if let Some(inspection) = request.inspection.take()
+                    && let Some(pending) = unanswered.take()
+                {
+                    pending.answer(inspection);
+                }
+                answer(request)?
+            }
+            Some(pending) = queries.next(), if unanswered.is_none() => {
+                let query = Some(unanswered.insert(pending).query.clone());
+                v1::StoreLogsResponse { query, ..<_>::default() }
+            }
             Ok(()) = tombstone_changes.changed() => {
                 v1::StoreLogsResponse { has_removals: true, ..<_>::default() }
             }

@@ -1,8 +1,10 @@
-//! The coordinator's state for the log streams of workers. It has three main parts.
+//! The coordinator's state for the log streams of workers.
 //!
-//! They are the step output that is not in the store yet, the reports of workers whose hosts cannot
-//! run steps, and the tombstones that tell workers what to delete after runs were removed.
+//! It has the step output that is not in the store yet, the reports of workers whose hosts cannot
+//! run steps, the queries about running attempts, and the tombstones that tell workers what to
+//! delete after runs were removed.
 
+pub mod inspections;
 pub(crate) mod latest_metrics;
 pub mod tail;
 pub mod tombstones;
@@ -10,7 +12,7 @@ pub mod tombstones;
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-use dagmar_archive::logs::{LiveOutput, LogReader};
+use dagmar_archive::logs::{InspectionQueries, Inspections, LiveOutput, LogReader};
 use dagmar_common::collections::SortedMap;
 use dagmar_common::error::Error;
 use dagmar_common::ids::WorkerId;
@@ -20,6 +22,7 @@ use dagmar_common::time::{BootTime, Span};
 use dagmar_daemon::clock;
 use dagmar_storage::files;
 
+use self::inspections::InspectionRouter;
 use self::latest_metrics::LatestMetricsCache;
 use self::tail::OutputTail;
 use self::tombstones::{Tombstone, Tombstones};
@@ -32,6 +35,7 @@ const WORKER_AGE_MARGIN: Span = Span::from_secs(60);
 
 pub struct WorkerLogs {
     pub tail: OutputTail,
+    pub inspections: InspectionRouter,
     pub(crate) latest_metrics: LatestMetricsCache,
     /// Tombstones that tell workers what to delete.
     pub tombstones: Tombstones,
@@ -45,6 +49,7 @@ impl WorkerLogs {
         let directory = data_dir.join(TOMBSTONES_DIR);
         Ok(WorkerLogs {
             tail: OutputTail::default(),
+            inspections: InspectionRouter::default(),
             latest_metrics: LatestMetricsCache::default(),
             tombstones: Tombstones::open(&directory)?,
             applied_dir: directory.join(APPLIED_DIR),
@@ -111,7 +116,7 @@ impl Drop for FaultGuard<'_> {
     }
 }
 
-/// The reader for calls that are not about one run, which need only the faults. Output is stored by
+/// The reader for calls that are not about one run, which need no output. Output is stored by
 /// run, so it is read with `ClusterHistory::output_of`.
 impl LogReader for WorkerLogs {
     fn host_faults(&self) -> Vec<(Option<WorkerId>, String)> {
@@ -119,6 +124,10 @@ impl LogReader for WorkerLogs {
             .iter()
             .map(|(worker, reason)| (Some(*worker), reason.clone()))
             .collect()
+    }
+
+    fn inspect(&self, queries: InspectionQueries) -> Inspections {
+        self.inspections.inspect(queries)
     }
 
     fn read(&self, _: &LogRange, _: &mut dyn FnMut(LogText<&[u8]>) -> bool) -> Result<(), Error> {

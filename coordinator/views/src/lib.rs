@@ -12,6 +12,7 @@ pub mod explain;
 pub mod failures;
 pub mod items;
 pub mod metrics;
+pub mod running_steps;
 pub mod watch_replay;
 
 pub use archived_runs::ArchivedRuns;

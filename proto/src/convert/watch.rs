@@ -125,6 +125,7 @@ impl From<LogFragment> for v1::ReadLogsResponse {
             attempt: fragment.attempt,
             is_stderr: fragment.stream == LogStream::Stderr,
             is_metrics: fragment.stream == LogStream::Metrics,
+            is_usage: fragment.stream == LogStream::Usage,
             data: fragment.bytes,
             time: fragment.at.map(timestamp),
             omitted_bytes: fragment.omitted_bytes,
@@ -143,10 +144,11 @@ impl From<v1::ReadLogsResponse> for LogFragment {
         LogFragment {
             path: to_dot_path(&message.path).into(),
             attempt: message.attempt,
-            stream: match (message.is_metrics, message.is_stderr) {
-                (true, _) => LogStream::Metrics,
-                (false, true) => LogStream::Stderr,
-                (false, false) => LogStream::Stdout,
+            stream: match message {
+                _ if message.is_usage => LogStream::Usage,
+                _ if message.is_metrics => LogStream::Metrics,
+                _ if message.is_stderr => LogStream::Stderr,
+                _ => LogStream::Stdout,
             },
             at: message.time.as_ref().map(wall_time),
             omitted_bytes: message.omitted_bytes,

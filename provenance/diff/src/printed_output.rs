@@ -357,7 +357,7 @@ impl StepLog {
         match fragment.stream {
             LogStream::Stdout => self.stdout.add(&fragment.bytes, room),
             LogStream::Stderr => self.stderr.add(&fragment.bytes, room),
-            LogStream::Metrics => 0,
+            LogStream::Metrics | LogStream::Usage => 0,
         }
     }
 

@@ -7,6 +7,7 @@ pub mod live_runs;
 pub mod output;
 pub mod pause;
 pub mod progress;
+pub mod running_steps;
 pub mod shell;
 pub mod single_step;
 pub mod snapshots;

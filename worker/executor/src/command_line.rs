@@ -8,13 +8,14 @@ use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 
+use dagmar_common::error::shell_quote;
 use dagmar_common::graph::{Shell, Task, TaskCommand};
+use dagmar_common::step_path::format_step_reference;
 use dagmar_supervisor::packed::PackedStrings;
 use dagmar_worker_local::attached::stand_in;
 use dagmar_worker_python::virtual_environment::VirtualEnvironment;
 use dagmar_worker_task::exported_variables;
 use dagmar_worker_task::location::runs_directly;
-use dagmar_worker_task::python::PythonSdk;
 
 use super::TaskLaunch;
 
@@ -54,14 +55,9 @@ pub(super) fn command_line(
     terminal: Option<&Path>,
     tracer_report: Option<&Path>,
 ) -> Result<CommandLine, InvalidCommand> {
-    let TaskLaunch {
-        task,
-        project,
-        python,
-        ..
-    } = launch;
-    let mut line = base_command_line(command, task, python, environment.as_ref(), project)
-        .ok_or(InvalidCommand)?;
+    let task = launch.task;
+    let mut line =
+        base_command_line(command, launch, environment.as_ref()).ok_or(InvalidCommand)?;
     // The client of a container starts the tracer inside it.
     if let Some(report) = tracer_report
         && runs_directly(task)
@@ -169,15 +165,18 @@ impl CommandLine {
     }
 }
 
-/// Builds the command line for a task of the project in `directory`; None if it is empty or holds a
-/// NUL.
+/// Builds the command line without launchers; None if it is empty or holds a NUL.
 fn base_command_line(
     command: &TaskCommand,
-    task: &Task,
-    python: &PythonSdk,
+    launch: TaskLaunch<'_>,
     environment: Option<&VirtualEnvironment>,
-    directory: &Path,
 ) -> Option<CommandLine> {
+    let TaskLaunch {
+        task,
+        project: directory,
+        python,
+        ..
+    } = launch;
     match command {
         TaskCommand::Argv(argv) => pack(argv),
         TaskCommand::Python(function) => {
@@ -188,14 +187,17 @@ fn base_command_line(
             let (argv, program) = python.notebook_argv(notebook, task, directory, environment)?;
             Some(CommandLine::new(argv, program))
         }
-        TaskCommand::Script { text, shell } => script_command_line(text, shell, task),
+        TaskCommand::Script { text, shell } => script_command_line(text, shell, launch),
     }
 }
 
-fn script_command_line(script: &str, shell: &Shell, task: &Task) -> Option<CommandLine> {
+fn script_command_line(script: &str, shell: &Shell, launch: TaskLaunch<'_>) -> Option<CommandLine> {
     let (text, collects_exports) = match shell {
         Shell::Sh | Shell::Bash | Shell::ShNoErrexit => {
-            exported_variables::with_preamble(script, &task.returns)
+            let (text, collects) = exported_variables::with_preamble(script, &launch.task.returns);
+            // This command does nothing. It is there for `ps`.
+            let step = format_step_reference(&launch.name.run_id, &launch.name.path);
+            (format!(": dagmar {};{text}", shell_quote(&step)), collects)
         }
         // A custom interpreter may not understand the preamble, which is shell code.
         Shell::Custom(_) => (script.into(), false),

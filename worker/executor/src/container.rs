@@ -29,6 +29,7 @@ fn spec_for(launch: TaskLaunch<'_>) -> ContainerSpec {
         init,
         is_traced,
         extra_mounts,
+        ..
     } = launch;
     let recorded = task
         .environment

@@ -15,6 +15,7 @@ pub mod container_broker;
 pub mod disk_use;
 mod exit_recovery;
 pub mod gpus;
+pub mod inspector;
 pub mod journal;
 mod listener;
 mod oom_detector;
@@ -22,6 +23,7 @@ pub mod plugin;
 pub mod preemption;
 pub mod process;
 pub mod resident_assignment;
+mod stack_summary;
 mod step_limits;
 mod trials;
 
@@ -29,6 +31,7 @@ use std::path::Path;
 
 use container::ContainerExecutor;
 use dagmar_common::graph::Task;
+use dagmar_common::lease::TrialName;
 use dagmar_supervisor::protocol::Limits;
 pub use step_limits::StepLimits;
 pub use trials::TrialReport;
@@ -40,6 +43,7 @@ use dagmar_worker_task::python::PythonSdk;
 /// A task that is about to start.
 #[derive(Clone, Copy)]
 pub struct TaskLaunch<'a> {
+    pub name: &'a TrialName,
     pub task: &'a Task,
     /// The project, or the trial's copy of it.
     pub project: &'a Path,

@@ -19,12 +19,12 @@ use dagmar_common::usage::ResourceUsage;
 use dagmar_daemon::clock;
 use dagmar_supervisor::launcher;
 use dagmar_supervisor::protocol::{
-    self, Event, ExitCause, Exited, ListedTask, ProcessExit, SpawnStage, Started, Usage,
+    self, CurrentUsage, Event, ExitCause, Exited, ListedTask, ProcessExit, SpawnStage, Started,
+    TaskUsage, Usage,
 };
 use dagmar_supervisor::time_limit::load_limit_us;
 use dagmar_worker_host::supervisor::SupervisorMessage;
 use dagmar_worker_host::trial_records::RecordedProcess;
-use dagmar_worker_logs::segments::FinishedLog;
 use dagmar_worker_logs::tail::Tail;
 use dagmar_worker_logs::{LogStream, LogText};
 use dagmar_worker_stages::{EndedTrial, names_data};
@@ -34,6 +34,7 @@ use dagmar_worker_task::start_failure::spawn_failure_outcome;
 use rustix::io::Errno;
 use tracing::{debug, error, info, warn};
 
+use super::stack_summary::{self, Interruption};
 use super::step_limits;
 use super::trials::{RunningTrial, Shared, TrialReport};
 
@@ -181,8 +182,25 @@ impl Listener {
                 trials.released_process_sets.remove(&process_set);
                 trials.gpus.release_process_set(process_set);
             }
+            Event::Usage { total, tasks } => self.on_usage(total, tasks),
+            Event::Stacks { fence, text } => {
+                if self.shared.trials().running.contains_key(&Fence(fence)) {
+                    self.shared.inspector.set_stacks(Fence(fence), text);
+                }
+            }
             Event::Welcome { .. } => {}
         }
+    }
+
+    fn on_usage(&self, total: CurrentUsage, mut tasks: Vec<TaskUsage>) {
+        let shared = &self.shared;
+        // The inspector also has the attempts of other tenants, for which this supervisor cannot
+        // speak.
+        let trials = shared.trials();
+        tasks.retain(|task| trials.running.contains_key(&Fence(task.fence)));
+        drop(trials);
+        let pid = shared.supervisor_pid.get().copied().unwrap_or_default();
+        shared.inspector.add_usage(pid, total, &tasks, &shared.logs);
     }
 
     /// Returns the trials of an earlier daemon that neither run nor have ended: the supervisor
@@ -208,6 +226,8 @@ impl Listener {
         let _span = running.span.clone().entered();
         debug!(%fence, pid = started.pid, "process started");
         running.set_started(at, self.shared.limits.is_some());
+        let inspector = &self.shared.inspector;
+        inspector.begin(fence, &running.task, started.pid, at);
         let process = RecordedProcess {
             fence,
             pid: started.pid,
@@ -229,6 +249,7 @@ impl Listener {
         let _span = running.span.clone().entered();
         debug!(%fence, exit = ?exited.exit, cause = ?exited.cause, "process exited");
         running.close_metrics(&self.shared.logs);
+        self.shared.inspector.end(fence, &self.shared.logs);
         let disk_fault = self.disk_fault(&running, exited);
         let exit_status = if disk_fault.is_some() {
             Some(TrialStatus::Failed(ExitReason::OutOfDisk))
@@ -294,6 +315,7 @@ impl Listener {
 
     /// Closes the log of a trial for which the supervisor reports no exit.
     fn close_log(&self, fence: Fence) {
+        self.shared.inspector.end(fence, &self.shared.logs);
         let dropped_bytes = 0;
         let with_last_lines = false;
         self.shared
@@ -379,7 +401,12 @@ impl Listener {
         if !failed {
             running.metrics.report_losses(logs);
         }
+        let stack_summary = Interruption::of(&verdict.status).and_then(|interruption| {
+            let output = logs.recent_output(fence, stack_summary::SEARCHED_BYTES);
+            interruption.last_lines(&output, &running.directory)
+        });
         let finished = logs.finish(fence, exited.omitted, failed);
+        let last_lines = stack_summary.unwrap_or(finished.last_lines);
 
         let duration = Span(exited.duration_us);
         Outcome {
@@ -392,7 +419,7 @@ impl Listener {
             outputs: verdict.outputs,
             metadata: verdict.metadata,
             log: finished.location,
-            last_lines: last_lines_with(&finished, verdict.message.as_deref()).into(),
+            last_lines: last_lines_with(last_lines, verdict.message.as_deref()).into(),
             usage,
         }
     }
@@ -677,12 +704,12 @@ fn collect_outputs(running: &RunningTrial, append_to_log: &dyn Fn(&[u8])) -> Ver
 }
 
 /// Appends the worker's own error message to the last lines of the task.
-fn last_lines_with(finished: &FinishedLog, message: Option<&str>) -> String {
+fn last_lines_with(last_lines: String, message: Option<&str>) -> String {
     let Some(message) = message else {
-        return finished.last_lines.clone();
+        return last_lines;
     };
     let mut tail = Tail::default();
-    tail.push(LogStream::Stdout, finished.last_lines.as_bytes());
+    tail.push(LogStream::Stdout, last_lines.as_bytes());
     tail.push(LogStream::Stderr, message.as_bytes());
     tail.lines()
 }

@@ -41,7 +41,9 @@ use dagmar_worker_container::{ContainerAccess, LOGIN_VARIABLE, SelectedAccess};
 use dagmar_worker_host::error_text::single_line;
 use dagmar_worker_host::log_context::trial_span;
 use dagmar_worker_host::run_as;
-use dagmar_worker_host::supervisor::{SupervisorClient, SupervisorMark, wait_for_unread_file};
+use dagmar_worker_host::supervisor::{
+    RequestSender, SupervisorClient, SupervisorMark, wait_for_unread_file,
+};
 use dagmar_worker_host::trial_records::{
     self, Leftovers, OpenTrial, RecordedTrial, TrialRecords, with_path,
 };
@@ -187,7 +189,7 @@ impl TrialRunner {
 
         // The processes that held GPUs are gone.
         config.gpu_claims.clear();
-        let shared = Shared::new(trials, logs, config.limits.clone());
+        let shared = Shared::new(trials, logs, config);
         let mut listener = Listener::new(shared.clone());
         // This must precede the start of the supervisor, which replaces the file of unread events.
         exit_recovery::recover(config, &starts, &mut leftovers.open, &shared, &mut listener);
@@ -229,6 +231,9 @@ impl TrialRunner {
         if let Some(limits) = &shared.limits {
             limits.share_with(&supervisor);
         }
+        let pid = *shared.supervisor_pid.get_or_init(|| supervisor.pid());
+        let requests = RequestSender::new(&supervisor);
+        shared.inspector.add_supervisor(pid, requests);
 
         Ok(TrialRunner {
             _backlog: BacklogGuard(shared.backlog.clone()),
@@ -631,6 +636,13 @@ impl TrialRunner {
         spawns: &mut RequestBatch,
     ) {
         let task = &plan.start.task;
+        if task.environment.container.is_some() {
+            let output = environment.output.as_os_str().as_bytes();
+            spawns.push(&Request::InContainer {
+                fence: plan.start.fence.0,
+                variable: &[b"DAGMAR_OUTPUT=", output].concat(),
+            });
+        }
         let directory = self.working_dir_of(plan.start, plan.workspace);
         spawns.push(&Request::Spawn(Spawn {
             fence: plan.start.fence.0,
@@ -711,6 +723,7 @@ impl TrialRunner {
         let gpus = self.gpu_claims.allocated_to(start.fence);
         let launch = TaskLaunch {
             gpus: &gpus,
+            name: &start.name,
             task,
             project,
             python,

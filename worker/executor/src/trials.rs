@@ -6,7 +6,7 @@
 use std::collections::HashMap;
 use std::io;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, MutexGuard, Weak};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, Weak};
 use std::time::Duration;
 
 use dagmar_common::collections::SortedSet;
@@ -33,8 +33,10 @@ use super::StepLimits;
 use super::backlog::Backlog;
 use super::disk_use::TrialFiles;
 use super::gpus::GpuAllocator;
+use super::inspector::Inspector;
 use super::journal::{Allocation, Journal, JournalEntry};
 use super::oom_detector::OomDetector;
+use super::process::ExecutorConfig;
 
 /// How often the metrics of running trials are copied to their logs.
 const METRICS_POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -69,6 +71,8 @@ pub enum TrialReport {
 pub(super) struct Shared {
     trials: Mutex<Trials>,
     pub(super) logs: Arc<LogStore>,
+    pub(super) inspector: Arc<Inspector>,
+    pub(super) supervisor_pid: OnceLock<u32>,
     pub(super) backlog: Arc<Backlog>,
     pub(super) oom: OomDetector,
     pub(super) limits: Option<StepLimits>,
@@ -199,16 +203,15 @@ impl RunningTrial {
 }
 
 impl Shared {
-    pub(super) fn new(
-        trials: Trials,
-        logs: Arc<LogStore>,
-        limits: Option<StepLimits>,
-    ) -> Arc<Self> {
+    pub(super) fn new(trials: Trials, logs: Arc<LogStore>, config: &ExecutorConfig) -> Arc<Self> {
+        let limits = config.limits.clone();
         let oom = OomDetector::detect(limits.as_ref().and_then(|limits| limits.cgroups.as_ref()));
         let backlog = Arc::default();
         let shared = Arc::new(Shared {
             trials: Mutex::new(trials),
             logs,
+            inspector: config.inspector.clone(),
+            supervisor_pid: OnceLock::new(),
             backlog,
             oom,
             limits,

@@ -14,7 +14,7 @@ use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Stdio};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, Weak};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
@@ -71,7 +71,7 @@ pub enum SupervisorMessage<'a> {
 pub struct SupervisorClient {
     socket: UnixStream,
     /// Requests are written whole, one batch after another.
-    write_lock: Mutex<()>,
+    writer: Arc<Mutex<UnixStream>>,
     child: Mutex<Option<Child>>,
     pid: u32,
     reader: Mutex<Option<JoinHandle<()>>>,
@@ -265,8 +265,8 @@ impl SupervisorClient {
             .name("supervisor".to_owned())
             .spawn(run_as::inherit(move || reader.read(listen)))?;
         Ok(SupervisorClient {
+            writer: Arc::new(Mutex::new(socket_end.try_clone()?)),
             socket: socket_end,
-            write_lock: Mutex::default(),
             child: Mutex::new(child),
             pid,
             reader: Mutex::new(Some(reader)),
@@ -282,10 +282,10 @@ impl SupervisorClient {
         if batch.is_empty() {
             return Ok(());
         }
-        let _guard = lock(&self.write_lock);
+        let mut writer = lock(&self.writer);
         let mut rest = batch.bytes();
         while !rest.is_empty() {
-            match (&self.socket).write(rest) {
+            match writer.write(rest) {
                 Ok(written) => rest = &rest[written..],
                 // The write timed out. A step may have sent SIGSTOP to its supervisor, which would
                 // block this thread forever.
@@ -351,6 +351,35 @@ impl SupervisorClient {
             && !child.wait().is_ok_and(|status| status.success())
         {
             kill_marked(&self.mark, SWEEP_TIMEOUT);
+        }
+    }
+}
+
+/// Sends requests for a thread that must not wait for a supervisor that hangs.
+#[derive(Clone)]
+pub struct RequestSender(Weak<Mutex<UnixStream>>);
+
+impl RequestSender {
+    pub fn new(client: &SupervisorClient) -> Self {
+        RequestSender(Arc::downgrade(&client.writer))
+    }
+
+    pub fn is_open(&self) -> bool {
+        self.0.strong_count() > 0
+    }
+
+    /// Drops the batch if the supervisor does not read. It must be small, so that the socket takes
+    /// all of it or nothing.
+    pub fn try_send(&self, batch: &RequestBatch) {
+        let deadline = Instant::now() + STALL_TIMEOUT;
+        while let Some(writer) = self.0.upgrade()
+            && Instant::now() < deadline
+        {
+            if let Ok(mut writer) = writer.try_lock() {
+                let _ = writer.write(batch.bytes());
+                return;
+            }
+            std::thread::sleep(Duration::from_millis(1));
         }
     }
 }

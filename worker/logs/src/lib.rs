@@ -7,5 +7,6 @@
 pub mod metrics;
 pub mod segments;
 pub mod tail;
+pub mod usage_curve;
 
 pub use dagmar_storage::log_segments::{LogStream, LogText};

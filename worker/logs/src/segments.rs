@@ -90,6 +90,8 @@ struct Attempt {
     /// Bytes of output that were discarded because they could not be written.
     dropped: u64,
     metric_bytes: u64,
+    /// Whether it has metrics or samples of its usage.
+    has_series: bool,
 }
 
 #[derive(Clone, Copy)]
@@ -239,6 +241,7 @@ impl LogStore {
             if text.stream == LogStream::Metrics {
                 attempt.metric_bytes += bytes.len() as u64;
             }
+            attempt.has_series |= !text.stream.is_output();
             if attempt.body.len() >= CHUNK_BYTES {
                 inner.seal(fence);
             }
@@ -267,7 +270,7 @@ impl LogStore {
 
         let location = attempt.location(dropped);
         if let Some(location) = location
-            && attempt.metric_bytes > 0
+            && attempt.has_series
         {
             inner.recent.insert(fence, location);
         }
@@ -281,17 +284,21 @@ impl LogStore {
         }
     }
 
+    /// The last `bytes` of a running attempt's output, as far as that can be read.
+    pub fn recent_output(&self, fence: Fence, bytes: u64) -> Vec<LogText<Vec<u8>>> {
+        let inner = lock(&self.inner);
+        let end = inner.attempts.get(&fence).map_or(0, Attempt::position);
+        let page = inner.read_live(fence, end.saturating_sub(bytes), usize::MAX);
+        page.ok().flatten().unwrap_or_default().texts
+    }
+
     /// Writes the log of an attempt that runs or has just ended, and returns its location. None if
     /// it has no metrics.
     pub fn locate_metrics(&self, fence: Fence) -> Option<LogRange> {
         let mut inner = lock(&self.inner);
-        let location = match inner
-            .attempts
-            .get(&fence)
-            .map(|attempt| attempt.metric_bytes)
-        {
-            Some(0) => return None,
-            Some(_) => {
+        let location = match inner.attempts.get(&fence).map(|attempt| attempt.has_series) {
+            Some(false) => return None,
+            Some(true) => {
                 inner.seal(fence);
                 inner.attempts.get(&fence)?.location(0)?
             }
@@ -368,6 +375,7 @@ impl Attempt {
             stored: 0,
             dropped: 0,
             metric_bytes: 0,
+            has_series: false,
         }
     }
 
@@ -441,6 +449,7 @@ impl Inner {
                 });
                 attempt.stored += payload.output;
                 attempt.metric_bytes += payload.metrics;
+                attempt.has_series |= payload.metrics + payload.usage > 0;
             }
         });
         visited.map_err(io::Error::other)?;
@@ -668,7 +677,7 @@ impl LiveLogPage {
     /// Appends the unread part of a text that is at position `start` of the attempt's output.
     /// Returns the position after the text.
     fn push_unread(&mut self, text: LogText<&[u8]>, start: u64) -> u64 {
-        if text.stream == LogStream::Metrics {
+        if !text.stream.is_output() {
             return start;
         }
         let end = start + text.bytes.len() as u64;

@@ -18,7 +18,7 @@ pub struct Tail {
 
 impl Tail {
     pub fn push(&mut self, stream: LogStream, bytes: &[u8]) {
-        if stream == LogStream::Metrics {
+        if !stream.is_output() {
             return;
         }
 

@@ -9,6 +9,7 @@ use std::time::Duration;
 use dagmar_client::connection::{AddressList, Credentials, WorkerConnections};
 use dagmar_common::ids::WorkerId;
 use dagmar_common::time::BootTime;
+use dagmar_worker_executor::inspector::Inspector;
 use tokio::sync::watch;
 
 use super::known_coordinators::KnownCoordinators;
@@ -34,6 +35,7 @@ pub struct JoinConfig {
     pub first_started_at: Option<BootTime>,
     /// The output of steps that is kept on this host until the cluster has stored it.
     pub logs: Arc<LogBacklog>,
+    pub inspector: Arc<Inspector>,
     /// Why this host cannot start steps or store their files; None if it can.
     pub fault: watch::Receiver<Option<String>>,
 }

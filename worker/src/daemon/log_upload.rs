@@ -3,7 +3,8 @@
 //! Each segment file holds the output of many attempts. Every coordinator keeps the newest output
 //! in memory, and the leader writes it to the store. Responses say how much of each segment that
 //! coordinator has, and how much is stored. The worker keeps a segment until all of it is. The same
-//! stream carries the host's fault to the coordinator, and notices of removed runs back.
+//! stream carries the host's fault to the coordinator, and notices of removed runs back, as well as
+//! queries about running attempts and their answers.
 
 mod backlog;
 
@@ -177,6 +178,8 @@ struct Upload {
     last_request_at: Instant,
     /// Whether the coordinator has announced removals that are not scheduled yet.
     has_removals: bool,
+    /// What the coordinator has asked, until it is answered.
+    query: Option<v1::InspectionQuery>,
 }
 
 impl Upload {
@@ -212,6 +215,7 @@ impl Upload {
             is_full: false,
             last_request_at: Instant::now(),
             has_removals: false,
+            query: None,
         };
         upload
             .await_ack()
@@ -241,15 +245,24 @@ impl Upload {
                 reported_fault = Some(fault);
             }
 
+            let inspection = self.inspect_if_asked(link).await?;
+            let mut is_behind = false;
             let written = self.logs.segments().written();
             if written_at_last_upload != Some(written) || !self.unsent.is_empty() {
                 // Apply removals first, so that no output of a removed run is sent.
                 removals.sync_if_announced().await;
                 written_at_last_upload = Some(written);
-                let is_behind = self.send_output().await?;
-                if is_behind {
-                    continue;
-                }
+                is_behind = self.send_output().await?;
+            }
+            if inspection.is_some() {
+                let request = v1::StoreLogsRequest {
+                    inspection,
+                    ..<_>::default()
+                };
+                self.exchange(request).await?;
+            }
+            if is_behind {
+                continue;
             }
             if self
                 .progress_due_at(link)
@@ -261,7 +274,7 @@ impl Upload {
             let wakes_at = self.next_wakeup(link, removals);
             tokio::select! {
                 message = self.responses.message() => match message {
-                    Ok(Some(notice)) => self.has_removals |= notice.has_removals,
+                    Ok(Some(notice)) => self.note(notice),
                     // The stream has ended or broken. The caller opens a new one.
                     Ok(None) | Err(_) => return Ok(()),
                 },
@@ -274,12 +287,35 @@ impl Upload {
 
     /// When the upload has more to do, even if nothing else happens. None if it is idle.
     fn next_wakeup(&self, link: &ClusterLink, removals: &Removals) -> Option<Instant> {
+        if self.query.is_some() {
+            return Some(Instant::now());
+        }
         let next_poll = Instant::now() + POLL_INTERVAL;
         if self.has_removals || !self.unsent.is_empty() {
             return Some(next_poll);
         }
         let progress = self.progress_due_at(link).map(|at| at.max(next_poll));
         progress.into_iter().chain(removals.due_at()).min()
+    }
+
+    /// Remembers a message that is not a response to a request.
+    fn note(&mut self, notice: v1::StoreLogsResponse) {
+        self.has_removals |= notice.has_removals;
+        self.query = notice.query.or(self.query.take());
+    }
+
+    /// Also writes the latest points of the curves, so that they can be sent before the answer.
+    async fn inspect_if_asked(&mut self, link: &ClusterLink) -> io::Result<Option<v1::Inspection>> {
+        let Some(query) = self.query.take() else {
+            return Ok(None);
+        };
+        let inspector = link.join.inspector.clone();
+        let inspect = move |logs: &LogBacklog| {
+            let inspection = inspector.inspect(&query, logs.segments());
+            logs.segments().flush();
+            Ok(Some(inspection))
+        };
+        blocking(&self.logs, inspect).await
     }
 
     /// An empty `fault` tells the coordinator that the host has none.
@@ -377,9 +413,9 @@ impl Upload {
         loop {
             let response = self.responses.message().await.map_err(io::Error::other)?;
             let response = response.ok_or(io::ErrorKind::UnexpectedEof)?;
-            // A notice of removals can arrive at any time, and is never an acknowledgement.
-            if response.has_removals {
-                self.has_removals = true;
+            // These can arrive at any time, and are never an acknowledgement.
+            if response.has_removals || response.query.is_some() {
+                self.note(response);
                 continue;
             }
 

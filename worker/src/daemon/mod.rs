@@ -150,7 +150,9 @@ pub fn run(arguments: WorkerArguments) -> Result<(), Error> {
         endpoints: endpoints.clone(),
         credentials: credentials.clone(),
         events: events.clone(),
+        inspector: Arc::default(),
     };
+    let inspector = tenants.inspector.clone();
     let unconfined = tenants.prepare(&TenantId::Unconfined)?;
     let identity = worker_identity(&arguments, worker, incarnation, offer, &unconfined);
 
@@ -172,6 +174,7 @@ pub fn run(arguments: WorkerArguments) -> Result<(), Error> {
         name: identity.name,
         first_started_at,
         logs: logs.clone(),
+        inspector,
         fault,
     };
     let events = EventSender::new(move |event| events.send(event).is_ok());

@@ -26,6 +26,7 @@ use dagmar_worker_core::WorkerIdentity;
 use dagmar_worker_executor::StepLimits;
 use dagmar_worker_executor::container_broker::Broker;
 use dagmar_worker_executor::gpus::GpuOffer;
+use dagmar_worker_executor::inspector::Inspector;
 use dagmar_worker_executor::preemption::Preemption;
 use dagmar_worker_executor::process::ExecutorConfig;
 use dagmar_worker_host::confinement::Confinement;
@@ -65,6 +66,7 @@ pub struct Tenants {
     pub endpoints: AddressList,
     pub credentials: Credentials,
     pub events: Sender<DaemonEvent>,
+    pub inspector: Arc<Inspector>,
 }
 
 impl TenantSource for Tenants {
@@ -162,6 +164,7 @@ impl Tenants {
             containers,
             on_disconnect: keep_running(&root),
             host_address: self.host_address(),
+            inspector: self.inspector.clone(),
             gpus: GpuOffer {
                 names: self.gpus.clone(),
                 default_visible,

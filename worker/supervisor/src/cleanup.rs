@@ -175,6 +175,8 @@ impl Supervisor {
         if let Some(guard) = process.guard.take() {
             guard.release();
         }
+        self.report_window
+            .add_ended(&process.gauge, reaped.usage.cpu_us);
 
         if process.cause() == ExitCause::Natural
             && let Some(resident) = &mut process.resident

@@ -1,8 +1,8 @@
 //! The supervisor's main loop: requests, events, processes, pipes and timers.
 //!
-//! One thread owns all task state and waits on epoll. Starting processes and sampling their usage
-//! can block, so `spawners` and `limit_enforcement` do that on other threads. The daemon names a
-//! task by its fence. The loop uses its index in the task table, which is reused once the task has
+//! One thread owns all task state and waits on epoll. Starting processes and reading /proc can
+//! block, so `spawners`, `limit_enforcement` and `stacks` do that on other threads. The daemon names
+//! a task by its fence. The loop uses its index in the task table, which is reused once the task has
 //! ended.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -23,6 +23,7 @@ use crate::limits::{
     BUSY_FLUSH_US, LAZY_FLUSH_US, ORPHAN_SWEEP_INTERVAL_US, PIPE_READ_BYTES_MAX,
     POLL_TIMEOUT_MAX_US,
 };
+use crate::live_usage::ReportWindow;
 use crate::locks::KeptLock;
 use crate::masks::MaskCache;
 use crate::outgoing::Outgoing;
@@ -33,6 +34,7 @@ use crate::requests::SpawnSettings;
 use crate::shared_processes::SharedSets;
 use crate::spawn::{SpawnError, Spawned};
 use crate::spawners::{FinishedJob, JobOutcome, PendingJob, Spawners};
+use crate::stacks::{Purpose, StackReader};
 use crate::started_fences::StartedFences;
 use crate::task::{Process, Task};
 use crate::task_table::TaskTable;
@@ -114,6 +116,8 @@ pub struct Supervisor {
     pub(crate) orphans: Orphans,
     pub(crate) cgroups: Option<Arc<CgroupParents>>,
     pub(crate) watchdog: Watchdog,
+    pub(crate) report_window: ReportWindow,
+    pub(crate) stack_reader: StackReader,
     polling: PollState,
 }
 
@@ -208,6 +212,8 @@ impl Supervisor {
             orphans: Orphans::current(),
             cgroups: None,
             watchdog: Watchdog::start(waker.clone())?,
+            report_window: ReportWindow::default(),
+            stack_reader: StackReader::start(waker.clone())?,
             polling: PollState {
                 epoll,
                 waker,
@@ -287,6 +293,7 @@ impl Supervisor {
             self.stop_overdue(now);
             self.sweep_orphans_if_due(now);
             self.watch_usage(now);
+            self.serve_stacks(now);
             self.fork_servers.stop_surplus(&self.tasks);
             if self.flush(now).is_err() && !self.on_disconnect(now) {
                 return LoopExit::Disconnected;
@@ -674,7 +681,9 @@ impl Supervisor {
                 self.on_item_timer(task_index, now);
                 continue;
             }
-            task.on_timer(now);
+            if task.on_timer(now) {
+                self.stack_reader.request(task.fence, Purpose::Timeout);
+            }
             let due = task.due();
             self.tasks.set_timer(task_index, due);
             self.clean_up(task_index, now);

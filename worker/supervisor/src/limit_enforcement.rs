@@ -14,6 +14,7 @@ use std::{fs, io};
 use crate::event_loop::Supervisor;
 use crate::limits::{SAMPLE_COST_FACTOR, SAMPLE_INTERVAL_MAX_US, SAMPLE_INTERVAL_US};
 use crate::protocol::{ExitCause, Limits, Usage};
+use crate::task_processes::{Orphan, TaskProcesses};
 use crate::{clock, procfs};
 
 /// The usage of a task's processes. A resident process keeps it from task to task.
@@ -77,13 +78,16 @@ pub struct Sample {
 /// A running task or an importing fork server to sample.
 struct Target {
     owner: Owner,
-    /// The main process, which leads the process group.
-    leader: u32,
-    /// The fence in the environment of its processes. In a resident process it is that of the
-    /// first task, and so may differ from that of the current one.
-    marked_fence: Option<u64>,
+    processes: TaskProcesses,
     limits: Limits,
-    peak_memory: u64,
+}
+
+/// What a round has found out about a target.
+struct Finding {
+    target: Target,
+    sample: Sample,
+    /// The processes of its container, whose limits are up to the container's engine.
+    of_container: Option<Sample>,
 }
 
 #[derive(Clone, Copy)]
@@ -96,12 +100,11 @@ enum Owner {
 struct Round {
     targets: Vec<Target>,
     orphans: Vec<u32>,
-    /// This supervisor's mark, which tells its orphans from those of a nested supervisor.
-    mark: Vec<u8>,
+    supervisor_mark: Vec<u8>,
 }
 
 struct Findings {
-    samples: Vec<(Target, Sample)>,
+    samples: Vec<Finding>,
     /// The CPU time that the round took.
     cost_us: u64,
 }
@@ -149,12 +152,13 @@ impl Supervisor {
                 .saturating_mul(SAMPLE_COST_FACTOR)
                 .clamp(SAMPLE_INTERVAL_US, SAMPLE_INTERVAL_MAX_US);
             self.watchdog.next_round = Some(now + interval);
-            for (target, sample) in samples.iter() {
-                match target.owner {
-                    Owner::Task { index, fence } => self.apply_task_sample(index, fence, sample),
-                    Owner::ForkServer => self.apply_server_sample(target, sample, now),
+            for finding in samples {
+                match finding.target.owner {
+                    Owner::Task { index, fence } => self.apply_task_sample(index, fence, finding),
+                    Owner::ForkServer => self.apply_server_sample(&finding, now),
                 }
             }
+            self.report_usage_if_due(now);
         }
 
         if self.tasks.is_empty() || self.watchdog.next_round.is_none_or(|at| now < at) {
@@ -170,119 +174,88 @@ impl Supervisor {
         for (pid, limits) in self.fork_servers.importing() {
             targets.push(Target {
                 owner: Owner::ForkServer,
-                leader: pid,
-                marked_fence: None,
+                processes: TaskProcesses::of_fork_server(pid),
                 limits,
-                // Nobody asks for its peak, so no effort is spent on finding it.
-                peak_memory: u64::MAX,
             });
         }
         if targets.is_empty() {
             self.watchdog.next_round = Some(now + SAMPLE_INTERVAL_US);
-            return;
+            return self.report_usage_if_due(now);
         }
 
         let orphans = self.orphan_roots();
-        let mark = self.environments.mark().to_vec();
+        let supervisor_mark = self.environments.mark().to_vec();
         self.watchdog.next_round = None;
 
         // The thread ends only with this process.
         let _ = self.watchdog.rounds.send(Round {
             targets,
             orphans,
-            mark,
+            supervisor_mark,
         });
     }
 
-    fn target(&mut self, task_index: u32) -> Option<Target> {
-        let task = self.tasks.get_mut(task_index)?;
-        let process = task
-            .process
-            .as_ref()
-            .filter(|process| process.leader_exit().is_none())?;
+    fn target(&self, task_index: u32) -> Option<Target> {
+        let task = self.tasks.get(task_index)?;
         Some(Target {
             owner: Owner::Task {
                 index: task_index,
                 fence: task.fence,
             },
-            leader: process.pid.as_raw_nonzero().get().unsigned_abs(),
-            marked_fence: Some(task.marked_fence()),
+            processes: TaskProcesses::of(task)?,
             limits: task.limits,
-            peak_memory: process.meter.total.peak_memory,
         })
     }
 
-    fn apply_server_sample(&mut self, target: &Target, sample: &Sample, now: u64) {
+    fn apply_server_sample(&mut self, Finding { target, sample, .. }: &Finding, now: u64) {
         let servers = &mut self.fork_servers;
-        if servers.stop_if_above(target.leader, sample, target.limits, now) {
+        if servers.stop_if_above(target.processes.leader, sample, target.limits, now) {
             self.refresh_fork_servers(now);
         }
     }
 
-    fn apply_task_sample(&mut self, task_index: u32, fence: u64, sample: &Sample) {
+    fn apply_task_sample(&mut self, task_index: u32, fence: u64, finding: Finding) {
         // The task may have ended while the thread was sampling, and its index been reused.
         let task = self.tasks.get_mut(task_index);
         let Some(task) = task.filter(|task| task.fence == fence) else {
             return;
         };
-        if task.is_idle && !self.shared_sets.has_items(task) {
-            return;
-        }
+        let is_idle = task.is_idle && !self.shared_sets.has_items(task);
         let Some(process) = &mut task.process else {
             return;
         };
-        let sampled_breach = process.meter.judge(sample, task.limits);
+
+        task.container = finding.target.processes.container;
+        let of_command = match task.container {
+            Some(_) => finding.of_container,
+            None => Some(finding.sample),
+        };
+        if let Some(sample) = of_command {
+            process.gauge.observe(sample.usage.cpu_us, sample.memory);
+        }
+        if is_idle {
+            return;
+        }
+
+        let sampled_breach = process.meter.judge(&finding.sample, task.limits);
         if let Some(cause) = process.cgroup_breach().or(sampled_breach) {
             process.kill_above_limit(cause);
         }
     }
 }
 
-/// An orphaned process, with what links it to a task.
-struct Orphan {
-    pid: u32,
-    group: u32,
-    /// None unless the process has the mark of this supervisor.
-    fence: Option<u64>,
-}
-
-impl Orphan {
-    /// None if the process is gone.
-    fn inspect(pid: u32, supervisor_mark: &[u8]) -> Option<Orphan> {
-        let marks = procfs::marks_of(pid);
-        let is_ours = marks.supervisor.as_deref() == Some(supervisor_mark);
-        Some(Orphan {
-            pid,
-            group: procfs::stat(pid)?.group,
-            fence: if is_ours { marks.fence } else { None },
-        })
-    }
-
-    fn belongs_to(&self, target: &Target) -> bool {
-        let has_its_fence = self.fence.is_some() && self.fence == target.marked_fence;
-        self.group == target.leader || has_its_fence
-    }
-}
-
 impl Round {
     fn run(self) -> Findings {
         let started_us = clock::thread_cpu_us();
-        let orphans: Vec<Orphan> = self
-            .orphans
-            .iter()
-            .filter_map(|pid| Orphan::inspect(*pid, &self.mark))
-            .collect();
-
+        let orphans = Orphan::inspect_all(&self.orphans, &self.supervisor_mark);
         let mut samples = Vec::with_capacity(self.targets.len());
-        for target in self.targets {
-            let mut roots = vec![target.leader];
-            for orphan in &orphans {
-                if orphan.belongs_to(&target) {
-                    roots.push(orphan.pid);
-                }
-            }
-            let sample = sample_trees(roots, target.limits, target.peak_memory);
-            samples.push((target, sample));
+        for mut target in self.targets {
+            let container = target.processes.find_container();
+            samples.push(Finding {
+                sample: sample_trees(target.processes.roots(&orphans), target.limits),
+                of_container: container.map(|first| sample_trees(vec![first], Limits::default())),
+                target,
+            });
         }
         Findings {
             samples,
@@ -293,7 +266,7 @@ impl Round {
 
 /// Samples some processes with their descendants. Parents are read first, so that a child that is
 /// reaped meanwhile does not count twice.
-fn sample_trees(mut pids: Vec<u32>, limits: Limits, known_peak: u64) -> Sample {
+fn sample_trees(mut pids: Vec<u32>, limits: Limits) -> Sample {
     let mut seen: HashSet<u32> = pids.iter().copied().collect();
     let mut sample = Sample::default();
     let mut sizes = Vec::new();
@@ -308,7 +281,7 @@ fn sample_trees(mut pids: Vec<u32>, limits: Limits, known_peak: u64) -> Sample {
             procfs::mark_best_effort(pid);
         }
 
-        let status = read(pid, "status");
+        let status = procfs::read(pid, "status");
         let size = unreclaimable_in(&status);
         sizes.push(ProcessSize { pid, bytes: size });
         sample.usage.cpu_us += stat.cpu_us;
@@ -331,7 +304,7 @@ fn sample_trees(mut pids: Vec<u32>, limits: Limits, known_peak: u64) -> Sample {
         }
     }
 
-    sample.memory = combined_memory(&sizes, limits.memory, known_peak);
+    sample.memory = combined_memory(&sizes, limits.memory);
     sample.usage.peak_memory = sample.usage.peak_memory.max(sample.memory);
     sample
 }
@@ -346,14 +319,14 @@ struct ProcessSize {
 ///
 /// They may share pages, so the exact value lies between the largest size and the sum of all sizes.
 /// Finding it makes the kernel walk their page tables. The largest size is therefore used instead,
-/// unless the exact value could be a new peak or decides whether the limit is exceeded.
-fn combined_memory(sizes: &[ProcessSize], limit: Option<u64>, known_peak: u64) -> u64 {
+/// unless the exact value could be much higher, or decides whether the limit is exceeded.
+fn combined_memory(sizes: &[ProcessSize], limit: Option<u64>) -> u64 {
     let largest = sizes.iter().map(|size| size.bytes).max().unwrap_or(0);
     let sum: u64 = sizes.iter().map(|size| size.bytes).sum();
     let tolerated_error = sum / 16;
-    let affects_peak = sum > known_peak && sum - largest > tolerated_error;
+    let is_uncertain = sum - largest > tolerated_error;
     let affects_verdict = limit.is_some_and(|limit| (largest..sum).contains(&limit));
-    if !affects_peak && !affects_verdict {
+    if !is_uncertain && !affects_verdict {
         return largest;
     }
 
@@ -366,7 +339,7 @@ fn combined_memory(sizes: &[ProcessSize], limit: Option<u64>, known_peak: u64) -
 
 /// The memory of a process that the kernel cannot reclaim.
 pub fn unreclaimable_memory(pid: u32) -> u64 {
-    unreclaimable_in(&read(pid, "status"))
+    unreclaimable_in(&procfs::read(pid, "status"))
 }
 
 fn unreclaimable_in(status: &str) -> u64 {
@@ -383,17 +356,9 @@ fn proportional_size(pid: u32, resident_size: u64) -> u64 {
     }
 }
 
-/// Empty if the process is gone. Its name, which is in some files, need not be UTF-8.
-fn read(pid: u32, file: &str) -> String {
-    let bytes = fs::read(format!("/proc/{pid}/{file}")).unwrap_or_default();
-    String::from_utf8_lossy(&bytes).into_owned()
-}
-
 /// The size in a line such as `VmHWM:  812 kB`; 0 if there is none.
 fn bytes_in(text: &str, label: &str) -> u64 {
-    let kib = text
-        .lines()
-        .find_map(|line| line.strip_prefix(label)?.strip_suffix("kB"));
+    let kib = procfs::field(text, label).and_then(|size| size.strip_suffix("kB"));
     kib.and_then(|kib| kib.trim().parse::<u64>().ok())
         .unwrap_or(0)
         << 10

@@ -75,12 +75,30 @@ pub const ORPHAN_SWEEP_INTERVAL_US: u64 = 1_000_000;
 /// Interval of the watchdog's samples, unless they are expensive.
 pub const SAMPLE_INTERVAL_US: u64 = 100_000;
 
-/// The watchdog pauses for this multiple of the CPU time of its last round, so that it takes 2% of
-/// one CPU however many processes there are.
-pub const SAMPLE_COST_FACTOR: u64 = 50;
+/// The watchdog pauses for this multiple of the CPU time of its last round, so that it takes less
+/// than 1% of one CPU however many processes there are.
+pub const SAMPLE_COST_FACTOR: u64 = 125;
 
 /// The longest pause of the watchdog.
 pub const SAMPLE_INTERVAL_MAX_US: u64 = 5_000_000;
+
+/// The least time between two reports of what the running tasks use.
+pub const USAGE_REPORT_INTERVAL_US: u64 = 2_000_000;
+
+/// A younger process is left out of such a report. The kernel counts CPU time in steps of 10 ms.
+pub const USAGE_WINDOW_MIN_US: u64 = 500_000;
+
+/// How long a Python process may take to write its stacks. Then `faulthandler` is asked for them.
+pub const STACKS_ANSWER_TIMEOUT_US: u64 = 1_000_000;
+
+/// How long a task that has timed out may run on while its stacks are read. Then it gets TERM.
+pub const TIMEOUT_STACKS_WAIT_US: u64 = 3 * STACKS_ANSWER_TIMEOUT_US;
+
+/// Processes and bytes in the stacks of one task, and characters of each command line there. The
+/// rest is left out.
+pub const LISTED_PROCESSES_MAX: usize = 200;
+pub const STACKS_BYTES_MAX: usize = 128 << 10;
+pub const COMMAND_LINE_CHARS_MAX: usize = 120;
 
 /// The `oom_score_adj` of best-effort tasks. It is the maximum, which outweighs any process size.
 pub const BEST_EFFORT_OOM_SCORE: i64 = 1_000;

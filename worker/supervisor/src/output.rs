@@ -128,6 +128,10 @@ impl TaskOutput {
         }
     }
 
+    pub fn masks(&self) -> Option<&Masks> {
+        self.masks.as_ref()
+    }
+
     /// Bytes of both streams that were read and left out.
     pub fn omitted(&self) -> u64 {
         self.omitted.iter().sum()

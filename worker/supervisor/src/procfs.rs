@@ -25,10 +25,14 @@ pub struct ProcessStat {
     pub session: u32,
     /// Ticks since boot. Pid and start time identify a process uniquely.
     pub start_ticks: u64,
+    /// A letter, as in `ps`.
+    pub state: u8,
     pub zombie: bool,
     pub threads: u32,
     /// Its CPU time, with that of the children that it has waited for.
     pub cpu_us: u64,
+    /// The same without its children.
+    pub own_cpu_us: u64,
 }
 
 /// Makes the OOM killer prefer a process and its future children to all that are not marked.
@@ -54,16 +58,15 @@ pub fn stat(pid: u32) -> Option<ProcessStat> {
     let rest = text.rsplit(|byte| *byte == b')').next()?;
     let rest = std::str::from_utf8(rest).ok()?;
     let mut fields = rest.split_ascii_whitespace();
-    let zombie = matches!(fields.next()?, "Z" | "X");
+    let state = fields.next()?.bytes().next()?;
     let parent = fields.next()?.parse().ok()?;
     let group = fields.next()?.parse().ok()?;
     let session = fields.next()?.parse().ok()?;
     // Fields 14 to 17 in proc(5): utime, stime, cutime and cstime.
-    let times = fields.by_ref().skip(7).take(4);
-    let cpu_us = times
-        .filter_map(|ticks| ticks.parse::<u64>().ok())
-        .sum::<u64>()
-        * TICK_US;
+    let mut times = fields.by_ref().skip(7);
+    let mut next_us = || Some(times.next()?.parse::<u64>().unwrap_or(0) * TICK_US);
+    let own_cpu_us = next_us()? + next_us()?;
+    let cpu_us = own_cpu_us + next_us()? + next_us()?;
     // Fields 20 and 22: num_threads and starttime.
     let threads = fields.nth(2)?.parse().ok()?;
     let start_ticks = fields.nth(1)?.parse().ok()?;
@@ -73,20 +76,58 @@ pub fn stat(pid: u32) -> Option<ProcessStat> {
         group,
         session,
         start_ticks,
-        zombie,
+        state,
+        zombie: matches!(state, b'Z' | b'X'),
         threads,
         cpu_us,
+        own_cpu_us,
     })
 }
 
 /// Whether a blocked signal is pending for a process.
 pub fn is_pending(pid: u32, signal: Signal) -> bool {
-    let status = fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();
-    let pending = status
-        .lines()
-        .find_map(|line| line.strip_prefix("ShdPnd:"))
-        .and_then(|digits| u128::from_str_radix(digits.trim(), 16).ok());
-    pending.is_some_and(|bits| bits >> (signal.as_raw() - 1) & 1 == 1)
+    has_signal(pid, "ShdPnd:", signal.as_raw())
+}
+
+/// Whether a process has a handler for a signal.
+pub fn catches(pid: u32, signal: i32) -> bool {
+    has_signal(pid, "SigCgt:", signal)
+}
+
+fn has_signal(pid: u32, label: &str, signal: i32) -> bool {
+    let status = read(pid, "status");
+    let set = field(&status, label).and_then(|digits| u128::from_str_radix(digits, 16).ok());
+    set.is_some_and(|bits| bits >> (signal - 1) & 1 == 1)
+}
+
+/// The thread that its process knows by `own_id`. In a container, that differs from its id here.
+pub fn find_thread(pid: u32, own_id: &str) -> Option<u32> {
+    let threads = fs::read_dir(format!("/proc/{pid}/task")).ok()?.flatten();
+    let mut ids = threads.filter_map(|entry| entry.file_name().into_string().ok());
+    let found = ids.find(|id| {
+        let status = read(pid, &format!("task/{id}/status"));
+        // This has an id for each namespace, the innermost last. Sandboxes may leave it out.
+        let by_namespace = field(&status, "NSpid:").unwrap_or(id);
+        by_namespace.split_whitespace().next_back() == Some(own_id)
+    });
+    found?.parse().ok()
+}
+
+/// The words of a process's command line, separated by spaces.
+pub fn command_line(pid: u32) -> String {
+    read(pid, "cmdline").replace('\0', " ")
+}
+
+/// Empty if the process is gone. Its name, which is in some files, need not be UTF-8.
+pub fn read(pid: u32, file: &str) -> String {
+    let bytes = fs::read(format!("/proc/{pid}/{file}")).unwrap_or_default();
+    String::from_utf8_lossy(&bytes).into_owned()
+}
+
+/// The value in a line such as `VmHWM:  812 kB`.
+pub fn field<'a>(text: &'a str, label: &str) -> Option<&'a str> {
+    let value = text.lines().find_map(|line| line.strip_prefix(label))?;
+    Some(value.trim())
 }
 
 /// Lists every visible process.

@@ -24,9 +24,9 @@ pub use frames::FrameReader;
 use crate::packed::PackedView;
 
 /// The version that is written.
-pub const VERSION: u8 = 4;
+pub const VERSION: u8 = 5;
 /// The oldest version that is read.
-pub const VERSION_MIN: u8 = 4;
+pub const VERSION_MIN: u8 = 5;
 
 /// A message from the daemon.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, BorrowDecode)]
@@ -159,6 +159,16 @@ pub enum Request<'a> {
     SetMemoryShare {
         bytes: u64,
     },
+    /// The command of the next spawn with this fence runs in a container, whose processes have
+    /// `variable`, as `name=value`.
+    InContainer {
+        fence: u64,
+        variable: &'a [u8],
+    },
+    /// Asks for [`Event::Stacks`]. There is no answer unless the task is running.
+    ReadStacks {
+        fence: u64,
+    },
 }
 
 impl<'a> Request<'a> {
@@ -273,6 +283,21 @@ impl Usage {
     }
 }
 
+/// What processes use now.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Encode, Decode)]
+pub struct CurrentUsage {
+    /// In thousandths of a CPU, on average since the previous report.
+    pub cpu_millis: u32,
+    /// The bytes that count against [`Limits::memory`].
+    pub memory: u64,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
+pub struct TaskUsage {
+    pub fence: u64,
+    pub usage: CurrentUsage,
+}
+
 /// A message from the supervisor.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, BorrowDecode)]
 pub enum Event<'a> {
@@ -317,6 +342,16 @@ pub enum Event<'a> {
     /// repeated to each new daemon.
     AwaitsTurn {
         fence: u64,
+    },
+    /// Sent every few seconds while tasks run. `total` includes the tasks that have ended since.
+    Usage {
+        total: CurrentUsage,
+        tasks: Vec<TaskUsage>,
+    },
+    /// The processes of a task and their stacks, for people to read. Secrets are masked.
+    Stacks {
+        fence: u64,
+        text: &'a str,
     },
 }
 

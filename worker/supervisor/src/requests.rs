@@ -21,7 +21,9 @@ use crate::protocol::{Event, ExitCause, FrameReader, OnClose, Request, ResidentK
 use crate::resident_processes::ResidentJob;
 use crate::spawn::{CgroupJob, GuardJob, Job, SpawnError};
 use crate::spawners::PendingJob;
+use crate::stacks::Purpose;
 use crate::task::{StopRequest, Task};
+use crate::task_processes::Container;
 
 /// The optional settings of a task, each from a request of its own.
 #[derive(Default)]
@@ -30,6 +32,7 @@ pub(crate) struct SpawnSettings {
     pace: Option<Pace>,
     masks: Option<Masks>,
     fork_key: Option<ForkKey>,
+    container: Option<Container>,
     resident: Option<ResidentJob>,
     /// Whether the task waits until the idle processes of released process sets are gone.
     awaits_released: bool,
@@ -164,6 +167,13 @@ impl Supervisor {
                     self.pass_to_spawners(pending);
                 }
             }
+            Request::InContainer { fence, variable } => {
+                self.settings_for(fence).container = Some(Container {
+                    variable: variable.to_vec(),
+                    first_pid: None,
+                });
+            }
+            Request::ReadStacks { fence } => self.stack_reader.request(fence, Purpose::Request),
             Request::List => self.send_task_list(),
             Request::Acknowledge { fence } => {
                 self.unacknowledged.remove(&fence);
@@ -258,6 +268,7 @@ impl Supervisor {
             pace,
             masks,
             fork_key,
+            container,
             resident,
             awaits_released,
         } = self.spawn_settings.remove(&fence).unwrap_or_default();
@@ -266,7 +277,9 @@ impl Supervisor {
         };
 
         let process_set = resident.map(|resident| resident.process_set);
-        let task_index = self.tasks.insert(Task::new(spawn, masks, process_set));
+        let mut task = Task::new(spawn, masks, process_set);
+        task.container = container;
+        let task_index = self.tasks.insert(task);
         let job = Job {
             task_index,
             cpu_millis: spawn.cpu_millis,

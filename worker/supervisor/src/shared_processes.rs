@@ -46,9 +46,9 @@ struct SharedSet {
     process: Option<SharedProcess>,
 }
 
-struct SharedProcess {
+pub(crate) struct SharedProcess {
     /// The index of its own entry in the task table.
-    task_index: u32,
+    pub task_index: u32,
     is_loaded: bool,
     /// The fences of the running items.
     items: BTreeSet<u64>,
@@ -354,7 +354,13 @@ impl Supervisor {
         state
     }
 
-    fn push_item_output(&mut self, task_index: u32, stream: Stream, bytes: &[u8], now: u64) {
+    pub(crate) fn push_item_output(
+        &mut self,
+        task_index: u32,
+        stream: Stream,
+        bytes: &[u8],
+        now: u64,
+    ) {
         let Some(item) = self
             .tasks
             .get_mut(task_index)
@@ -382,7 +388,7 @@ impl Supervisor {
     }
 
     /// Finds a shared process by its own index, or by the index of any of its items.
-    fn shared_process(&mut self, task_index: u32) -> Option<&mut SharedProcess> {
+    pub(crate) fn shared_process(&mut self, task_index: u32) -> Option<&mut SharedProcess> {
         self.shared_sets
             .set_of(self.tasks.get(task_index)?)?
             .process
@@ -402,7 +408,7 @@ impl Supervisor {
     }
 
     /// The running items of a process, the oldest first.
-    fn item_indices(&self, process_index: u32) -> Vec<u32> {
+    pub(crate) fn item_indices(&self, process_index: u32) -> Vec<u32> {
         let task = self.tasks.get(process_index);
         let Some(shared) = task.and_then(|task| self.shared_sets.process_of(task)) else {
             return Vec::new();

@@ -1,4 +1,4 @@
-//! System calls that need unsafe code: starting and reaping, signal dispositions, closing files.
+//! System calls that need unsafe code: starting and reaping, signals, closing files.
 
 #![allow(unsafe_code)]
 
@@ -354,4 +354,10 @@ pub fn ignore_signals() {
 pub fn close_inherited() {
     // SAFETY: called first thing in `main`, before anything here owns a file above 2.
     unsafe { libc::syscall(libc::SYS_close_range, 3, libc::c_uint::MAX, 0) };
+}
+
+/// Sends a signal to one thread of a process. Does nothing if that thread is gone.
+pub fn signal_thread(pid: u32, thread: u32, signal: c_int) {
+    // SAFETY: the call takes no pointers.
+    unsafe { libc::syscall(libc::SYS_tgkill, pid, thread, signal) };
 }

@@ -28,7 +28,8 @@ use crate::fork_server::Fork;
 use crate::guard::Guard;
 use crate::item::Item;
 use crate::limit_enforcement::Meter;
-use crate::limits::LINGER_US;
+use crate::limits::{LINGER_US, TIMEOUT_STACKS_WAIT_US};
+use crate::live_usage::Gauge;
 use crate::masks::Masks;
 use crate::output::{Pipe, TaskOutput};
 use crate::protocol::{
@@ -36,6 +37,7 @@ use crate::protocol::{
 };
 use crate::resident_processes::Resident;
 use crate::spawn::Spawned;
+use crate::task_processes::Container;
 use crate::time_limit::TimeLimit;
 
 pub struct Task {
@@ -50,6 +52,7 @@ pub struct Task {
     pub grace_us: u64,
     pub exclusive: bool,
     pub limits: Limits,
+    pub container: Option<Container>,
     /// The set of its resident process.
     pub process_set: Option<u64>,
     /// Whether its end was reported, and only its resident process is left.
@@ -87,14 +90,24 @@ pub struct Process {
     pub lock: Option<Arc<OwnedFd>>,
     cgroup: Option<Cgroup>,
     pub meter: Meter,
+    pub gauge: Gauge,
     started_wall_us: i64,
     started_at: u64,
     /// `Natural` until the task is stopped or killed.
     cause: ExitCause,
     pub time_limit: TimeLimit,
+    /// Set while the stacks of a task that has timed out are being read.
+    delayed_term: Option<DelayedTerm>,
     /// End of the grace, once the task was asked to stop.
     kill_at: Option<u64>,
     leader_exit: Option<LeaderExit>,
+}
+
+#[derive(Clone, Copy)]
+struct DelayedTerm {
+    /// When to send it even without the stacks.
+    at: u64,
+    grace_us: u64,
 }
 
 /// State after the main process has ended.
@@ -119,6 +132,7 @@ impl Task {
             grace_us: spawn.grace_us,
             exclusive: spawn.exclusive,
             limits: spawn.limits,
+            container: None,
             process_set,
             is_idle: false,
             stop_request: None,
@@ -146,10 +160,12 @@ impl Task {
             lock: spawned.lock,
             cgroup: spawned.cgroup,
             meter: Meter::default(),
+            gauge: Gauge::starting_at(spawned.boot_us),
             started_wall_us: spawned.wall_us,
             started_at: spawned.boot_us,
             cause: ExitCause::Natural,
             time_limit: TimeLimit::start(self.time_limit_us, is_loading, spawned.boot_us),
+            delayed_term: None,
             kill_at: None,
             leader_exit: None,
         })
@@ -161,6 +177,7 @@ impl Task {
             is_idle: false,
             stop_request: self.stop_request.take(),
             masks: self.masks.clone(),
+            container: self.container.clone(),
             process: None,
             item: None,
             timer: None,
@@ -247,24 +264,33 @@ impl Task {
         self.resident().map_or(self.fence, |resident| resident.mark)
     }
 
-    /// Handles the expired timer: the time limit, or the end of the grace.
-    pub fn on_timer(&mut self, now: u64) {
-        let grace_us = self.grace_us;
+    /// Handles the expired timer: the time limit, or the end of the grace. Returns true if the task
+    /// has just timed out. The caller must then request its stacks, for which TERM waits.
+    pub fn on_timer(&mut self, now: u64) -> bool {
         let Some(process) = &mut self.process else {
-            return;
+            return false;
         };
         if process.leader_exit.is_some() {
-            return;
+            return false;
         }
 
         if process.kill_at.is_some_and(|at| at <= now) {
             process.kill_at = None;
             process.signal(Signal::KILL);
+        } else if process.delayed_term.is_some_and(|term| term.at <= now) {
+            process.terminate_timed_out(now);
         } else if !self.is_idle
             && let Some(cause) = process.time_limit.take_expired(now)
+            && process.cause == ExitCause::Natural
         {
-            process.stop(cause, now.saturating_add(grace_us));
+            process.cause = cause;
+            process.delayed_term = Some(DelayedTerm {
+                at: now + TIMEOUT_STACKS_WAIT_US,
+                grace_us: self.grace_us,
+            });
+            return true;
         }
+        false
     }
 
     /// When the timer must expire. None once the main process has ended, since `cleanup` then sets
@@ -279,7 +305,9 @@ impl Task {
         } else if self.is_idle {
             process.kill_at
         } else {
-            process.kill_at.or(process.time_limit.expires_at())
+            let term_at = process.delayed_term.map(|term| term.at);
+            let signal_at = term_at.into_iter().chain(process.kill_at).min();
+            signal_at.or(process.time_limit.expires_at())
         }
     }
 }
@@ -290,14 +318,21 @@ impl Process {
         if self.leader_exit.is_some() {
             return;
         }
-        if self.cause == ExitCause::Natural {
-            self.cause = cause;
+        if self.cause == ExitCause::Natural || self.delayed_term.take().is_some() {
+            self.blame(cause);
             self.signal(Signal::TERM);
             // A process stopped by SIGSTOP handles TERM only after it continues.
             self.signal(Signal::CONT);
         }
         if self.cause != ExitCause::Killed {
             self.kill_at = Some(self.kill_at.map_or(kill_at, |at| at.min(kill_at)));
+        }
+    }
+
+    /// Stops a task that has timed out, unless that has happened already.
+    pub fn terminate_timed_out(&mut self, now: u64) {
+        if let Some(term) = self.delayed_term {
+            self.stop(self.cause, now.saturating_add(term.grace_us));
         }
     }
 
@@ -368,6 +403,7 @@ impl Process {
     }
 
     pub fn record_leader_exit(&mut self, now: u64) {
+        self.terminate_timed_out(now);
         if self.leader_exit.is_none() {
             self.leader_exit = Some(LeaderExit {
                 at: now,

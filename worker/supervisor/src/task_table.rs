@@ -129,6 +129,10 @@ impl TaskTable {
         self.exclusive.iter().copied().collect()
     }
 
+    pub fn idle(&self) -> &[u32] {
+        &self.idle
+    }
+
     /// The indices of all tasks that are not idle.
     pub fn indices(&self) -> Vec<u32> {
         self.by_fence.values().copied().collect()

@@ -44,7 +44,7 @@ use super::pass_env::PassEnvRules;
 use super::python::{STARTUP_DIR, TRACKING_DIR};
 use super::thread_counts::ThreadCounts;
 use super::value_reader::ValueReader;
-use super::variables::{ARGUMENTS, METRICS, ON_CLUSTER, PYTHON_UNBUFFERED, is_reserved};
+use super::variables::{ARGUMENTS, METRICS, ON_CLUSTER, PYTHON_DEFAULTS, is_reserved};
 use super::{exported_variables, outputs, parameters};
 
 /// The number of shared environments above which unused ones are dropped, all at once. The next
@@ -181,13 +181,14 @@ impl Environments {
         batch: &mut RequestBatch,
     ) -> Self {
         let mut entries = Variables::default();
-        let mut is_buffering_chosen = false;
+        for name in PYTHON_DEFAULTS {
+            entries.set(name, b"1");
+        }
         let mut is_traced = false;
         let mut python_path = OsString::new();
         let mut thread_counts = ThreadCounts::default();
         for (name, value) in inherited {
             thread_counts.observe(&name, &value);
-            is_buffering_chosen |= name == PYTHON_UNBUFFERED;
             is_traced |= name == trace_ids::ENDPOINT || name == trace_ids::TRACES_ENDPOINT;
             if name == PYTHON_PATH {
                 python_path = value;
@@ -200,9 +201,6 @@ impl Environments {
         }
 
         thread_counts.add_base(&mut entries);
-        if !is_buffering_chosen {
-            entries.set(PYTHON_UNBUFFERED, b"1");
-        }
         let python_path = with_library(python_path.as_bytes(), library);
         entries.set(PYTHON_PATH, &python_path);
         batch.push(&Request::DefineEnvironment {

@@ -16,7 +16,7 @@ use dagmar_supervisor::variables::Variables;
 use dagmar_worker_python::virtual_environment::VIRTUAL_ENV;
 
 use super::environment::{PYTHON_PATH, with_library};
-use super::variables::{PYTHON_UNBUFFERED, is_reserved};
+use super::variables::{PYTHON_DEFAULTS, is_reserved};
 
 /// Turns a `PYTHONPATH` for the working tree into one for the directory in which steps run.
 pub type RedirectPythonPath = Arc<dyn Fn(&OsStr) -> OsString + Send + Sync>;
@@ -78,8 +78,10 @@ impl PassEnvRules {
             }
         }
 
-        // Restore what every step needs: unbuffered output, and the SDK in its search path.
-        changes.set(PYTHON_UNBUFFERED, b"1");
+        // Restore what every step needs: the defaults for Python, and the SDK in its search path.
+        for name in PYTHON_DEFAULTS {
+            changes.set(name, b"1");
+        }
         let drops_python_path = inherits
             && (passed.contains(PYTHON_PATH) || self.withheld.contains(OsStr::new(PYTHON_PATH)));
         if drops_python_path {

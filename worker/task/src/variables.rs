@@ -100,6 +100,10 @@ pub const RESERVED: [&str; 40] = [
 
 /// Python buffers 8 KiB of output to a pipe, which would delay live logs.
 pub const PYTHON_UNBUFFERED: &str = "PYTHONUNBUFFERED";
+/// Makes Python print its stack when it crashes.
+pub const PYTHON_FAULT_HANDLER: &str = "PYTHONFAULTHANDLER";
+/// These are `1` for every step, unless its worker has another value.
+pub const PYTHON_DEFAULTS: [&str; 2] = [PYTHON_UNBUFFERED, PYTHON_FAULT_HANDLER];
 
 /// Whether only we set a variable, so that no step inherits it from its worker.
 pub fn is_reserved(name: &str) -> bool {
@@ -109,7 +113,8 @@ pub fn is_reserved(name: &str) -> bool {
 /// Whether a step needs a variable wherever it runs: in a container, too.
 pub fn is_always_passed(name: &str) -> bool {
     is_reserved(name)
-        || [PYTHON_UNBUFFERED, PINNED_MODULES].contains(&name)
+        || PYTHON_DEFAULTS.contains(&name)
+        || name == PINNED_MODULES
         || thread_counts::is_variable(name.as_bytes())
 }
 

@@ -38,7 +38,7 @@ fn now() -> WallTime {
 #[test]
 fn runs_fit_eighty_columns() {
     assert_eq!(
-        table(&rows(), now(), &Screen::plain()).join("\n"),
+        table(&rows(), &StoredSizes::new(), now(), &Screen::plain()).join("\n"),
         "\
 RUN              STATE          STEPS  AGE  DURATION  PIPELINE    REASON
 train-881        ● running      37/55  3m   3m12s     hello.yaml
@@ -54,7 +54,7 @@ fn a_list_names_the_pipeline_of_every_run() {
     let mut failed = summary("adventurous-yonath-1608-2", RunStatus::Cancelled);
     failed.pipeline = "pipelines/of/the/whole/department/nightly.yaml".to_owned();
     failed.reason = "cancelled by anna, who had started it with the wrong data".to_owned();
-    let lines = table(&[failed], now(), &Screen::plain());
+    let lines = table(&[failed], &StoredSizes::new(), now(), &Screen::plain());
     assert!(
         lines[1].contains("pipelines/o…nightly.yaml"),
         "{}",
@@ -73,7 +73,7 @@ fn ids_and_states_are_never_truncated() {
                 has_symbols,
                 ..Screen::plain()
             };
-            let lines = table(&rows(), now(), &screen);
+            let lines = table(&rows(), &StoredSizes::new(), now(), &screen);
             let text = lines.join("\n");
             for expected in ["greedy-ada-1608", "interrupted", "cancelled", "train-881"] {
                 assert!(text.contains(expected), "{columns}: {text}");
@@ -204,7 +204,7 @@ fn a_long_table_keeps_failed_and_running_steps() {
 #[test]
 fn a_long_run_id_leaves_space_for_the_state() {
     let row = summary(&"x".repeat(128), RunStatus::Failed);
-    let lines = table(&[row], now(), &Screen::plain());
+    let lines = table(&[row], &StoredSizes::new(), now(), &Screen::plain());
     assert!(
         lines[1].contains('…') && lines[1].contains("failed"),
         "{}",

@@ -364,6 +364,10 @@ impl RunService for Client {
         self.call_idempotent(REMOVAL_TIMEOUT, request, RunServiceClient::invalidate_run)
     }
 
+    fn sizes(&self, request: v1::GetRunSizesRequest) -> Result<v1::GetRunSizesResponse, Error> {
+        self.call_idempotent(REMOVAL_TIMEOUT, request, RunServiceClient::get_run_sizes)
+    }
+
     fn recall(&self, run: &RunId) -> Result<v1::GetRecallResponse, Error> {
         let request = v1::GetRecallRequest {
             run_id: run.to_string(),
@@ -435,6 +439,13 @@ impl RunAccess for Client {
 
     fn diagram(&self, request: &v1::GetDiagramRequest) -> Result<v1::GetDiagramResponse, Error> {
         self.wait_for(self.diagram_service().get_diagram(request.clone()))
+    }
+
+    fn running_steps(
+        &self,
+        request: &v1::ListRunningStepsRequest,
+    ) -> Result<v1::ListRunningStepsResponse, Error> {
+        self.wait_for(self.step_service().list_running_steps(request.clone()))
     }
 
     fn failures(

@@ -13,7 +13,6 @@ use dagmar_common::collections::{SortedMap, SortedSet};
 use dagmar_common::data::display_path;
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::Digest;
-use dagmar_common::log_text::LogStream;
 use dagmar_common::namespace::Namespace;
 use dagmar_common::step_path::format_step_path;
 use dagmar_record::{AttemptProcess, AttemptRecord};
@@ -322,7 +321,7 @@ fn write_output(
     let mut file = BufWriter::new(file);
     let mut written = Ok(());
     (run.read_log)(attempt, &mut |text| {
-        if written.is_ok() && text.stream != LogStream::Metrics {
+        if written.is_ok() && text.stream.is_output() {
             written = file.write_all(text.bytes);
         }
     })?;

@@ -25,14 +25,22 @@ pub struct SummaryJson<'a> {
     submitted: String,
     ended: Option<String>,
     counts: Option<NodeCounts>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    size_bytes: Option<u64>,
 }
 
 impl<'a> SummaryJson<'a> {
+    #[must_use]
+    pub fn with_size(self, size_bytes: Option<u64>) -> Self {
+        SummaryJson { size_bytes, ..self }
+    }
+
     pub fn of(summary: &'a RunSummary) -> Self {
         let state = summary.state();
         let is_known = state != RunState::Interrupted;
         let is_deployed = summary.version > 0;
         SummaryJson {
+            size_bytes: None,
             run_id: summary.run_id.as_str(),
             status: display::run_state(state),
             state: state.as_str(),

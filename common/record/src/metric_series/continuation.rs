@@ -7,6 +7,7 @@
 use dagmar_common::collections::SortedMap;
 use dagmar_common::ids::Fence;
 use dagmar_common::limits::METRIC_NAMES_MAX;
+use dagmar_common::log_text::LogStream;
 use dagmar_common::step_metrics::{CONTINUATION_PREFIX, MetricRecord};
 
 use super::{ReadAttemptLog, for_each_line};
@@ -39,7 +40,7 @@ impl RedoneSteps {
     ) -> Option<Fence> {
         let mut origin = None;
         // The caller reads the log again for its values, and gets the error then.
-        let _ = for_each_line(attempt, read_log, &mut |line| {
+        let _ = for_each_line(attempt, LogStream::Metrics, read_log, &mut |line| {
             if let Some(fence) = line.strip_prefix(CONTINUATION_PREFIX) {
                 origin = fence.parse().ok().map(Fence);
             } else if let Some(record) = MetricRecord::parse(line) {

@@ -81,6 +81,7 @@ pub struct ChunkPayload {
     /// Stdout and stderr.
     pub output: u64,
     pub metrics: u64,
+    pub usage: u64,
 }
 
 impl ChunkPayload {
@@ -88,6 +89,7 @@ impl ChunkPayload {
         match text.stream {
             LogStream::Stdout | LogStream::Stderr => self.output += text.bytes.len() as u64,
             LogStream::Metrics => self.metrics += text.bytes.len() as u64,
+            LogStream::Usage => self.usage += text.bytes.len() as u64,
         }
     }
 }
@@ -291,6 +293,7 @@ fn stream_with_number(number: u8) -> LogStream {
     match number {
         2 => LogStream::Stderr,
         3 => LogStream::Metrics,
+        4 => LogStream::Usage,
         _ => LogStream::Stdout,
     }
 }
@@ -300,6 +303,7 @@ fn stream_number(stream: LogStream) -> u8 {
         LogStream::Stdout => 1,
         LogStream::Stderr => 2,
         LogStream::Metrics => 3,
+        LogStream::Usage => 4,
     }
 }
 

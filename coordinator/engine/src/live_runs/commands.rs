@@ -370,6 +370,15 @@ impl RunAccess for LiveRuns {
         })
     }
 
+    fn running_steps(
+        &self,
+        request: &v1::ListRunningStepsRequest,
+    ) -> Result<v1::ListRunningStepsResponse, Error> {
+        self.scan(&check_run_id(&request.run_id)?, |run| {
+            dagmar_views::running_steps::list(run, &*self.logs, request)
+        })
+    }
+
     fn failures(
         &self,
         request: &v1::ListFailuresRequest,
@@ -386,6 +395,14 @@ impl RunAccess for LiveRuns {
     }
 
     fn metrics(&self, request: &v1::GetMetricsRequest) -> Result<MetricPages, Error> {
+        if request.usage {
+            // This makes the workers send the points that they have collected.
+            self.running_steps(&v1::ListRunningStepsRequest {
+                run_id: request.run_id.clone(),
+                path: request.path.clone(),
+                include_stacks: false,
+            })?;
+        }
         let run_log = self.run_log(&check_run_id(&request.run_id)?)?;
         dagmar_views::metrics::stream(run_log, self.logs.clone(), request)
     }

@@ -13,13 +13,16 @@ use dagmar_common::namespace::{Namespace, NamespaceSet};
 use dagmar_common::time::{LogTime, Span};
 use dagmar_coordinator_consensus::handle::ROWS_PER_READ;
 use dagmar_coordinator_core::State;
-use dagmar_proto::convert::{duration, enforcement_to_wire, worker_id_bytes};
+use dagmar_proto::convert::{duration, enforcement_to_wire, worker_id, worker_id_bytes};
 use dagmar_proto::v1;
 use dagmar_scheduler::query::{
     Exclusion, WorkerCondition, WorkerCounts, WorkerPosition, WorkerQuery, WorkerView,
 };
 
 use super::LiveRuns;
+
+/// The workers that one request asks for their usage.
+const ASKED_WORKERS_MAX: usize = 100;
 
 /// Who a list of workers is for.
 pub enum Audience {
@@ -63,7 +66,21 @@ impl LiveRuns {
         };
         let driver = self.handle.monotonic();
         let listing = driver.read_in_parts(listing, |state, listing| listing.read_part(state))?;
-        Ok(listing.response)
+        let mut response = listing.response;
+        if request.include_usage {
+            self.add_usage(&mut response.workers);
+        }
+        Ok(response)
+    }
+
+    fn add_usage(&self, workers: &mut [v1::WorkerSummary]) {
+        let id_of = |worker: &v1::WorkerSummary| Some(worker_id(&worker.worker_id).ok()?.short());
+        let asked = workers.iter().take(ASKED_WORKERS_MAX).filter_map(id_of);
+        let queries = asked.map(|id| (id, v1::InspectionQuery::default()));
+        let inspections = self.logs.inspect(queries.collect());
+        for worker in workers {
+            worker.usage = id_of(worker).and_then(|id| inspections.get(&id)?.total);
+        }
     }
 }
 
@@ -249,5 +266,6 @@ fn summary(state: &State, worker: &WorkerView<'_>, now: LogTime) -> v1::WorkerSu
             .exclusions_of(worker.number)
             .map(|exclusion| exclusion_summary(exclusion, now))
             .collect(),
+        usage: None,
     }
 }

@@ -344,7 +344,7 @@ impl WorkerConnection<'_> {
         Ok(v1::StoreLogsResponse {
             segments,
             is_full,
-            has_removals: false,
+            ..<_>::default()
         })
     }
 }

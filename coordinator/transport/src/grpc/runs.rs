@@ -162,7 +162,7 @@ impl LogOffsets {
     fn advance(&mut self, message: &v1::ReadLogsResponse) -> u64 {
         let attempt = || (message.path.clone(), message.attempt);
         let offset = self.by_attempt.entry(attempt()).or_insert(self.start);
-        if !message.is_metrics {
+        if !message.is_metrics && !message.is_usage {
             *offset += message.data.len() as u64;
         }
         let next_offset = *offset;
@@ -439,6 +439,13 @@ impl run_service_server::RunService for RunGrpc {
         let user = Caller::of(request.extensions()).submitter().name;
         self.analyze(move |runs| runs.invalidate(request.into_inner(), &user))
             .await
+    }
+
+    async fn get_run_sizes(
+        &self,
+        request: Request<v1::GetRunSizesRequest>,
+    ) -> Result<Response<v1::GetRunSizesResponse>, Status> {
+        self.analyze(|runs| runs.sizes(request.into_inner())).await
     }
 
     async fn get_recall(

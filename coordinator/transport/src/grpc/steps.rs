@@ -25,6 +25,16 @@ impl StepService for RunGrpc {
             .map(Response::new)
     }
 
+    async fn list_running_steps(
+        &self,
+        request: Request<v1::ListRunningStepsRequest>,
+    ) -> Result<Response<v1::ListRunningStepsResponse>, Status> {
+        let request = request.into_inner();
+        self.blocking(move |runs| runs.running_steps(&request))
+            .await
+            .map(Response::new)
+    }
+
     async fn list_items(
         &self,
         request: Request<v1::ListItemsRequest>,

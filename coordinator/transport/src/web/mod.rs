@@ -81,6 +81,7 @@ const UI_METHODS: &[&str] = &[
     "StepService/GetStep",
     "StepService/ListFailures",
     "StepService/ListItems",
+    "StepService/ListRunningSteps",
     "WebService/CreateArtifactUrl",
     "WebService/GetSession",
     "WorkerAdminService/DrainWorker",

@@ -26,8 +26,10 @@ use dagmar_daemon::spawn_thread;
 use dagmar_proto::convert::{attempt_status_to_wire, wall_time};
 use dagmar_proto::v1;
 use dagmar_record::display::describe_references;
-use dagmar_record::metric_series::{MetricSource, MetricValue};
-use dagmar_record::{AttemptRecord, AttemptStatus, NodeRecord, RunLogEntry, unfold};
+use dagmar_record::metric_series::{MetricSource, MetricValue, for_each_usage_value};
+use dagmar_record::{
+    AttemptProcess, AttemptRecord, AttemptStatus, NodeRecord, RunLogEntry, unfold,
+};
 
 pub(crate) use self::arguments::Arguments;
 use self::series::{ALL_POINTS, Series};
@@ -106,11 +108,17 @@ fn send_rows(
             return Ok(());
         };
         for source in selected_sources(&node, request) {
-            let mut row = read_row(&node, &source, logs, request, pages)?;
-            if request.include_empty || !row.metrics.is_empty() || !row.error.is_empty() {
-                row.arguments_json
-                    .extend(arguments.of(&node.path, task, source.attempt));
-                pages.push(row);
+            let rows = match source.attempt {
+                _ if !request.usage => vec![read_row(&node, &source, logs, request, pages)?],
+                Some(attempt) => usage_rows(&node, attempt, logs, request),
+                None => Vec::new(),
+            };
+            for mut row in rows {
+                if request.include_empty || !row.metrics.is_empty() || !row.error.is_empty() {
+                    row.arguments_json
+                        .extend(arguments.of(&node.path, task, source.attempt));
+                    pages.push(row);
+                }
             }
             pages.send_if_due()?;
         }
@@ -218,6 +226,38 @@ fn read_row(
     }
     row.metrics = take_metrics(&mut series_by_name, request.max_points);
     Ok(row)
+}
+
+/// The curves of CPU and memory of an attempt, or of each of its ranks. They always fit into a page.
+fn usage_rows(
+    node: &NodeRecord,
+    attempt: &AttemptRecord,
+    logs: &dyn LogReader,
+    request: &v1::GetMetricsRequest,
+) -> Vec<v1::AttemptMetrics> {
+    let read_log = |attempt: &AttemptRecord, visit: &mut dyn FnMut(LogText<&[u8]>)| {
+        read_attempt(logs, attempt, visit)
+    };
+    let mut rows = Vec::new();
+    for AttemptProcess { path, attempt } in attempt.processes(&node.path) {
+        let mut curves = SortedMap::<String, Series>::new();
+        let read = for_each_usage_value(&attempt, &read_log, &mut |value| {
+            let series = step_metrics::entry(&mut curves, value.name);
+            series.set_last(value.json, value.index + 1);
+            if request.include_series {
+                series.push(value, request.max_points);
+            }
+        });
+        rows.push(v1::AttemptMetrics {
+            step: format_step_path(&path),
+            attempt: attempt.number,
+            status: attempt_status_to_wire(attempt.status),
+            metrics: take_metrics(&mut curves, request.max_points),
+            error: read.err().map(|error| error.message).unwrap_or_default(),
+            ..v1::AttemptMetrics::default()
+        });
+    }
+    rows
 }
 
 fn take_metrics(

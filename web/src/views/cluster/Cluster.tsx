@@ -23,6 +23,7 @@ export function Cluster() {
       onlyUnavailable: show === "unavailable",
       pageToken: page,
       pageSize: WORKERS_PER_PAGE,
+      includeUsage: true,
     },
     { poll: true, keepPrevious: true },
   );

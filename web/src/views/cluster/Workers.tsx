@@ -30,7 +30,7 @@ import {
 import { updateQuery, urls, useRoute } from "@/lib/router";
 import styles from "./Cluster.module.css";
 import { Meter } from "./Meter";
-import { formatLabel, usageOf } from "./resources";
+import { formatLabel, formatMeasured, usageOf } from "./resources";
 
 const ENFORCEMENT = {
   ENFORCEMENT_UNSPECIFIED: "none",
@@ -136,6 +136,9 @@ function WorkerTable({ workers }: { workers: WorkerSummary[] }) {
             </td>
             <td class={classes(!worker.leaseCount && "muted wide-only")}>
               {worker.leaseCount ? plural(worker.leaseCount, "step") : "idle"}
+              {worker.leaseCount && worker.usage && (
+                <div class="muted small">using {formatMeasured(worker.usage)}</div>
+              )}
             </td>
             <td class={styles.resources}>
               <div class={styles.meters}>

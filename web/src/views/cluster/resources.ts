@@ -1,6 +1,7 @@
 // What workers have and steps need, in words.
 
 import type {
+  CurrentUsage,
   Label,
   NamespaceSummary,
   QueuedSteps,
@@ -66,6 +67,10 @@ export function formatUsage({ name, used, total }: Usage): string {
   const [, unit] = formatSize(total).split(" ");
   return `${used ? formatSize(used).replace(` ${unit}`, "") : 0} of ${formatSize(total)}`;
 }
+
+/** What the steps of a worker really use: `1.95 CPUs, 2.0 GiB`. */
+export const formatMeasured = ({ cpuMillis = 0, memoryBytes = 0 }: CurrentUsage) =>
+  `${(cpuMillis / 1000).toFixed(2)} CPUs, ${formatSize(memoryBytes)}`;
 
 /** Workers announce their secrets as labels. */
 export function formatLabel({ key = "", value = "" }: Label): string {

@@ -9,15 +9,28 @@ import { isLive } from "@/lib/states";
 import { InstanceTable, type Stat, Tiles } from "./LastValues";
 import styles from "./Metrics.module.css";
 import { groupByStep, MAX_CHARTS, MAX_LINES } from "./series";
+import { UsageCharts, useUsageCurves } from "./UsageCharts";
 import { type LoadedMetrics, MAX_ATTEMPTS, useMetrics } from "./use-metrics";
 
-export function MetricsPanel({ path, attempt }: { path: string; attempt?: number }) {
+export interface MetricsProps {
+  path: string;
+  attempt?: number;
+  /** Adds the curves of CPU and memory. */
+  isTask?: boolean;
+}
+
+export function MetricsPanel({ path, attempt, isTask = false }: MetricsProps) {
   const query = useMetrics(path, attempt);
+  const usage = useUsageCurves(path, attempt, isTask);
   return (
     <Loaded query={query}>
-      {(metrics) =>
-        metrics.attempts.length > 0 ? <Content {...metrics} path={path} /> : <Empty />
-      }
+      {(metrics) => (
+        <>
+          {metrics.attempts.length > 0 && <Content {...metrics} path={path} />}
+          {usage.length > 0 && <UsageCharts curves={usage} />}
+          {metrics.attempts.length === 0 && usage.length === 0 && <Empty />}
+        </>
+      )}
     </Loaded>
   );
 }

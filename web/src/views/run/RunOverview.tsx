@@ -2,6 +2,7 @@ import { Loaded, Notice } from "@/components/Feedback";
 import { listTopLevelMaps } from "./diagram";
 import { Items } from "./Items";
 import { RunGraph } from "./RunGraph";
+import { RunningSteps } from "./RunningSteps";
 import { Timeline } from "./Timeline";
 import { useDiagram } from "./use-diagram";
 
@@ -19,6 +20,7 @@ export function RunOverview() {
               .map(({ id = "", kind }) => (
                 <Items key={id} path={id} kind={kind} />
               ))}
+            <RunningSteps path="" />
           </>
         ) : (
           <>

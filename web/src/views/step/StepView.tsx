@@ -18,6 +18,7 @@ import { Explanations } from "@/views/run/Explanations";
 import { Items } from "@/views/run/Items";
 import { PromoteButton } from "@/views/run/PromoteButton";
 import { RetryButton } from "@/views/run/RetryButton";
+import { RunningSteps } from "@/views/run/RunningSteps";
 import { Timeline } from "@/views/run/Timeline";
 import { useExplanations } from "@/views/run/use-explanations";
 import { AttemptSwitcher } from "./Attempts";
@@ -119,6 +120,7 @@ function StepPage({ path, step }: { path: string; step: Step }) {
     <Page {...useHeading(path)} {...{ badges, actions, meta, description }} wide>
       <Remarks step={step} />
       {needsExplanation(step, state) && <Explanations path={path} compact={tab === "artifacts"} />}
+      {row.status === "NODE_STATUS_LEASED" && attempt && <RunningSteps path={path} />}
       <AttemptSwitcher path={path} attempts={attemptsOf(step)} current={attempt} />
       {tabs.length > 1 && <Tabs label="Parts of the step" tabs={tabs} current={tab} />}
       <Panel {...{ tab, path, step, attempt }} />
@@ -166,8 +168,10 @@ function Panel({ tab, path, step, attempt }: PanelProps) {
       return <Sources step={step} />;
     case "data":
       return <InputsAndOutputs step={step} />;
-    case "metrics":
-      return <Metrics path={path} attempt={isLast ? undefined : attempt?.number} />;
+    case "metrics": {
+      const number = isLast ? undefined : attempt?.number;
+      return <Metrics path={path} attempt={number} isTask={attempt !== undefined} />;
+    }
     case "artifacts":
       return <ArtifactBrowser step={path} />;
   }

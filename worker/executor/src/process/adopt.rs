@@ -178,7 +178,7 @@ fn adopt(
         unconfirmed,
         ..Trials::new(environments, records, journal, gpus)
     };
-    let shared = Shared::new(trials, logs, config.limits.clone());
+    let shared = Shared::new(trials, logs, config);
     let supervisor = adoptable.adopt(Listener::new(shared.clone()).forward_to(report))?;
 
     // We ask for the list again, because the supervisor answers only after it has sent all exits
@@ -256,6 +256,8 @@ fn adopt_trial(
     if let Some(at) = started_at {
         let watches_disk_use = config.limits.is_some();
         restored.set_started(at, watches_disk_use);
+        let pid = pid.unwrap_or_default();
+        config.inspector.begin(fence, &restored.task, pid, at);
     }
     restored
 }

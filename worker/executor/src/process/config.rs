@@ -29,6 +29,7 @@ use dagmar_worker_task::thread_counts;
 
 use crate::StepLimits;
 use crate::gpus::{GpuClaims, GpuOffer};
+use crate::inspector::Inspector;
 use crate::resident_assignment::Residents;
 
 /// Asks for a sync of all that steps have written so far, and is called with the result.
@@ -75,6 +76,8 @@ pub struct ExecutorConfig {
     /// Secrets fetched from commands and services.
     pub secret_caches: Arc<SecretCaches>,
     pub residents: Arc<Mutex<Residents>>,
+    /// The same for all tenants of a worker.
+    pub inspector: Arc<Inspector>,
     /// The terminal that tasks read and write instead of pipes, for debuggers. A directory: the
     /// task writes its environment there instead of running, and waits for a file `end`.
     pub terminal: Option<PathBuf>,
@@ -117,6 +120,7 @@ impl ExecutorConfig {
             read_large_value: large_value::no_catalog(),
             secret_caches: Arc::default(),
             residents: Arc::default(),
+            inspector: Arc::default(),
             terminal: None,
             sync_requests: None,
         }

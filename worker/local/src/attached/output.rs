@@ -94,7 +94,7 @@ pub fn replay(blob: &[u8]) -> io::Result<()> {
         match text.stream {
             LogStream::Stdout => write_all(stdio::stdout(), text.bytes)?,
             LogStream::Stderr => write_all(stdio::stderr(), text.bytes)?,
-            LogStream::Metrics => {}
+            LogStream::Metrics | LogStream::Usage => {}
         }
     }
     Ok(())

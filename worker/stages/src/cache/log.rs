@@ -40,7 +40,7 @@ pub fn is_kept_whole(logs: &LogStore, range: &LogRange) -> bool {
 
 /// How much a text counts towards the limit on the start of a log.
 fn stored_output_bytes(text: &LogText<&[u8]>) -> usize {
-    if text.stream == LogStream::Metrics {
+    if !text.stream.is_output() {
         return 0;
     }
     TEXT_OVERHEAD_BYTES + text.bytes.len()
@@ -59,6 +59,10 @@ pub fn capture(logs: &LogStore, range: &LogRange, task: &Task) -> Result<Vec<u8>
     let mut tail_bytes = 0;
     let mut omitted = 0;
     let read = log_segments::read(&logs.directory(), range.fence, range, &mut |text| {
+        // A cache hit uses nothing.
+        if text.stream == LogStream::Usage {
+            return;
+        }
         let text = LogText { at: None, ..text };
         if text.stream == LogStream::Metrics || head_bytes < head_bytes_max {
             head_bytes += stored_output_bytes(&text);

@@ -127,6 +127,11 @@ fn with_requests(check: impl FnOnce(&[Request<'_>])) {
         },
         Request::ReleaseForkServers { run: 8 },
         Request::SetMemoryShare { bytes: 1 << 40 },
+        Request::InContainer {
+            fence: 7,
+            variable: b"A=b",
+        },
+        Request::ReadStacks { fence: 7 },
     ]);
 }
 
@@ -157,8 +162,20 @@ fn events() -> Vec<Event<'static>> {
             peak_memory: 1 << 41,
         },
     };
+    let usage = CurrentUsage {
+        cpu_millis: 1_500,
+        memory: 1 << 41,
+    };
     vec![
         Event::Welcome { pid: 77 },
+        Event::Usage {
+            total: usage,
+            tasks: vec![TaskUsage { fence: 9, usage }],
+        },
+        Event::Stacks {
+            fence: 9,
+            text: "Process 1",
+        },
         Event::Started(Started {
             fence: 9,
             pid: 1,
@@ -237,7 +254,7 @@ fn golden_requests_decode_wherever_the_stream_is_split() {
         for request in requests.iter() {
             batch.push(request);
         }
-        let golden = dagmar_golden::frozen("supervisor-requests-v4.bin", batch.bytes());
+        let golden = dagmar_golden::frozen("supervisor-requests-v5.bin", batch.bytes());
         for chunk_size in 1..40 {
             let mut frames = FrameReader::default();
             let mut seen = 0;
@@ -261,7 +278,7 @@ fn events_match_the_golden_file() {
     }
     let mut frames = FrameReader::default();
     frames.extend(&dagmar_golden::frozen(
-        "supervisor-events-v4.bin",
+        "supervisor-events-v5.bin",
         batch.bytes(),
     ));
     for event in events() {

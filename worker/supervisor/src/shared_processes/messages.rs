@@ -3,7 +3,7 @@
 //! Messages identify each of those tasks by its fence.
 //!
 //! The supervisor first sends one byte, with the file of a [`LoopProbe`] attached. Then it sends
-//! items as to any resident process. To cancel one, it sends the two strings `cancel` and the fence
+//! items as to any resident process. To cancel one, it sends the two strings `cancel` or `timeout`, and the fence
 //! in the same framing.
 //!
 //! A message from the process is `kind u8 | fence u64 | length u16 | payload`, in the byte order of

@@ -15,6 +15,7 @@ use crate::control::TaskEnd;
 use crate::event_loop::Supervisor;
 use crate::limits::{BLOCKED_LOOP_POLL_INTERVAL_US, SHARED_KILL_GRACE_US};
 use crate::protocol::{ExitCause, Exited, ProcessExit, Stream, Usage};
+use crate::stacks::Purpose;
 use crate::sys::Reaped;
 use crate::task::{StopRequest, Task, describe_crash};
 
@@ -34,7 +35,12 @@ impl Supervisor {
             return;
         };
         item.stop(cause, kill_at);
-        let message = format!("cancel\0{}\0", item.started.fence);
+        // After a timeout, the process writes where the item was waiting to its log.
+        let request = match cause {
+            ExitCause::TimeLimit => "timeout",
+            _ => "cancel",
+        };
+        let message = format!("{request}\0{}\0", item.started.fence);
         self.tasks.update_timer(task_index);
 
         let Some(shared) = self.shared_process(task_index) else {
@@ -78,6 +84,11 @@ impl Supervisor {
             let Some(cause) = item.time_limit.take_expired(now) else {
                 return self.tasks.update_timer(task_index);
             };
+            // A process cannot read the request while it is blocked.
+            if on_loop == Some(task_index) || cause == ExitCause::LoadTimeLimit {
+                let fence = item.started.fence;
+                self.stack_reader.request(fence, Purpose::Timeout);
+            }
             let kill_at = now.saturating_add(*grace_us);
             self.stop_item(task_index, cause, kill_at);
         } else if item.cause == ExitCause::TimeLimit

@@ -12,7 +12,7 @@ use std::io::{self, Read, Write};
 use dagmar_archive::history::segment::BlockExtent;
 use dagmar_common::envelope::{self, EnvelopeKind};
 use dagmar_common::time::WallTime;
-use dagmar_storage::log_segments::{LogStream, chunk};
+use dagmar_storage::log_segments::chunk;
 use flate2::Compression;
 use flate2::read::ZlibDecoder;
 use flate2::write::ZlibEncoder;
@@ -103,7 +103,7 @@ pub fn decode(extent: &BlockExtent, body: &[u8]) -> io::Result<Vec<OutputChunk>>
 
 fn has_metrics(chunk: &OutputChunk) -> bool {
     chunk::open_first(&chunk.bytes)
-        .is_ok_and(|(_, mut records, _)| records.any(|text| text.stream == LogStream::Metrics))
+        .is_ok_and(|(_, mut records, _)| records.any(|text| !text.stream.is_output()))
 }
 
 #[cfg(test)]

@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 
 use dagmar_archive::history::segment::BlockExtent;
 use dagmar_archive::history::segment_index::{BodyKey, BodyKind};
-use dagmar_archive::logs::{LiveOutput, LogReader};
+use dagmar_archive::logs::{InspectionQueries, Inspections, LiveOutput, LogReader};
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::{Fence, RunId, ShortWorkerId, WorkerId};
 use dagmar_common::lease::LogRange;
@@ -179,7 +179,7 @@ impl LogReader for RunOutputReader {
                 break;
             }
             visit_records(&page, &mut |text| {
-                if text.stream != LogStream::Metrics {
+                if text.stream.is_output() {
                     let known_bytes = from.saturating_sub(attempt.output_bytes);
                     attempt.output_bytes += text.bytes.len() as u64;
                     if let Some(new) = text.skip(known_bytes as usize) {
@@ -194,6 +194,10 @@ impl LogReader for RunOutputReader {
         }
         let next = from.max(attempt.output_bytes);
         Ok(Some(LiveOutput { records, next }))
+    }
+
+    fn inspect(&self, queries: InspectionQueries) -> Inspections {
+        self.history.logs().inspect(queries)
     }
 
     fn host_faults(&self) -> Vec<(Option<WorkerId>, String)> {

@@ -179,6 +179,10 @@ class Run:
         """A data frame with a row for each logged value, beside the arguments of its step."""
         return steps.history_frame(self, "", all_attempts)
 
+    def usage(self, all_attempts: bool = False) -> Any:
+        """A data frame with the `cpus` and `memory_bytes` of running and ended steps over time."""
+        return steps.usage_frame(self, "", all_attempts)
+
     def output(self, step: str = "") -> str:
         """Returns the log of one step, or of all steps."""
         return self._target.query("logs", f"{self.id}/{step}" if step else self.id)

@@ -113,6 +113,10 @@ class RunStep:
         """A data frame with a row for each logged value, beside the arguments of its step."""
         return history_frame(self.run, self.path, all_attempts)
 
+    def usage(self, all_attempts: bool = False) -> Any:
+        """A data frame with the `cpus` and `memory_bytes` of running and ended steps over time."""
+        return usage_frame(self.run, self.path, all_attempts)
+
     @overload
     def __getitem__(self, key: int | str) -> RunStep: ...
 
@@ -271,10 +275,27 @@ def steps_frame(run: Run, snapshot: Snapshot, nodes: Sequence[Node], parent: Nod
     return tables.data_frame(rows, [node.path for node in nodes], "step")
 
 
+def _query_series(run: Run, path: str, all_attempts: bool, *flags: str) -> Any:
+    if all_attempts:
+        flags += ("--all-attempts",)
+    selected = f"{run.id}/{path}" if path else run.id
+    return run._target.query_json("metrics", selected, "--series", *flags)
+
+
+def usage_frame(run: Run, path: str, all_attempts: bool) -> Any:
+    pandas = tables.pandas()
+    rows = []
+    for attempt in _query_series(run, path, all_attempts, "--usage"):
+        series = attempt["series"]
+        for cpus, memory in zip(series.get("cpus", []), series.get("memory_bytes", [])):
+            source = [attempt["step"], attempt["attempt"]]
+            rows.append([*source, cpus["step"], float(cpus["value"]), memory["value"]])
+    return pandas.DataFrame(rows, columns=["path", "attempt", "seconds", "cpus", "memory_bytes"])
+
+
 def history_frame(run: Run, path: str, all_attempts: bool) -> Any:
     pandas = tables.pandas()
-    flags = ["--series", "--all-attempts"] if all_attempts else ["--series"]
-    attempts = run._target.query_json("metrics", f"{run.id}/{path}" if path else run.id, *flags)
+    attempts = _query_series(run, path, all_attempts)
     snapshot, rows = run._snapshot(), list[tables.Row]()
     for attempt in attempts:
         stored = snapshot.arguments(snapshot.node(attempt["step"]))

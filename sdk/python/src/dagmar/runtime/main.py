@@ -28,6 +28,7 @@ if __name__ == "__main__":
     main()
 elif __name__ == "__mp_main__":
     # `multiprocessing` has started a new interpreter, with the step's search path.
-    from dagmar.runtime import tracing
+    from dagmar.runtime import stacks, tracing
 
+    stacks.install()
     tracing.set_up_process()

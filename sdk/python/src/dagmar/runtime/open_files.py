@@ -11,6 +11,8 @@ from _io import _IOBase
 from _weakref import ref
 from contextlib import suppress
 
+from dagmar.runtime import stacks
+
 
 def writable_descriptors() -> dict[int, str]:
     """What each of them refers to: a path, or text such as `pipe:[7]`."""
@@ -20,7 +22,9 @@ def writable_descriptors() -> dict[int, str]:
         # The descriptor of the listing is gone by now. A link has its descriptor's access mode.
         with suppress(FileNotFoundError):
             if os.lstat(link).st_mode & stat.S_IWUSR:
-                found[int(fd)] = os.readlink(link)
+                target = os.readlink(link)
+                if stacks.FILE_PREFIX not in target:
+                    found[int(fd)] = target
     return found
 
 

@@ -13,6 +13,7 @@ if __name__ == "__main__":
 
     main()
 elif __name__ == "__mp_main__":
-    from dagmar.runtime import tracing
+    from dagmar.runtime import stacks, tracing
 
+    stacks.install()
     tracing.set_up_process()

@@ -20,8 +20,10 @@ from dagmar.runtime import (
     metrics,
     outputs,
     parameters,
+    process_title,
     relaunch,
     results,
+    stacks,
     tracing,
 )
 from dagmar.runtime.libraries import PACKAGE_DIR
@@ -85,6 +87,7 @@ def set_up_process(aliases: str) -> None:
     if COLD_START in ENVIRONMENT:
         _cold_start_reason = ENVIRONMENT[COLD_START]
         parameters.unset_variable(COLD_START)
+    stacks.install()
     _use_environment()
     tracing.set_up_process()
     enter_project()
@@ -111,6 +114,7 @@ def run_step(
     mode: str, target: str, arguments: list[str], load: Callable[[], None] | None = None
 ) -> None:
     """Runs a step, and raises `SystemExit` if it fails. `load` imports its function first."""
+    process_title.set_to_step()
     try:
         try:
             record_cold_start()

@@ -27,6 +27,8 @@ class Item:
         self.thread_jobs: set[Future[Any]] = set()
         #: Why it was stopped. It then fails, even if its function returns.
         self.stop_reason: BaseException | None = None
+        #: Where it was waiting when it timed out.
+        self.timeout_stack = ""
         self.has_ended = False
         #: Set while its function runs.
         self._task: asyncio.Task[Any] | None = None

@@ -9,7 +9,9 @@ from __future__ import annotations
 import asyncio
 import contextvars
 import os
+import re
 import sys
+import textwrap
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from typing import Any
@@ -22,9 +24,11 @@ from dagmar.runtime import (
     item_local,
     outputs,
     parameters,
+    process_title,
     resident,
     results,
     runner,
+    stacks,
     tracing,
 )
 from dagmar.runtime.concurrency import isolation
@@ -38,6 +42,8 @@ _OWN_PATHS = (b"DAGMAR_CHECKPOINT", b"DAGMAR_METRICS", b"DAGMAR_OUTPUT", b"DAGMA
 _PARAMETER_FILES = (b"DAGMAR_LISTS", b"DAGMAR_PARAMETERS")
 #: The most threads that asyncio would use by default. Each item can have one more.
 _SPARE_THREADS = 32
+#: As the supervisor writes it for other steps.
+_TIMEOUT_HEADING = "dagmar: the step has timed out here:"
 
 
 def main() -> None:
@@ -51,6 +57,7 @@ def main() -> None:
 
     process = _Process(connection, loop, program, target, words)
     runner.set_up_process(aliases)
+    process_title.set_to_step(re.sub(rb"\[\d+\]", b"[*]", ENVIRONMENT[b"DAGMAR_STEP"]))
     try:
         cancellation.call(process.load)
     except Exception as error:
@@ -121,10 +128,12 @@ class _Process:
             return
 
         for head, *strings in messages:
-            if head != b"cancel":
+            if head not in (b"cancel", b"timeout"):
                 self._apply_changes(command_line=strings[: int(head)], changes=strings[int(head) :])
                 self._start_item()
             elif item := self._items.get(int(strings[0])):
+                if head == b"timeout":
+                    item.timeout_stack = stacks.describe_task(self._tasks[item.fence])
                 item.stop(ItemCancelled())
 
     def _apply_changes(self, command_line: list[bytes], changes: list[bytes]) -> None:
@@ -151,6 +160,7 @@ class _Process:
         self._items[item.fence] = item
         self._attempts[item.fence] = context.run(attempt.current)
         self._tasks[item.fence] = context.run(self._loop.create_task, self._run(item, returns))
+        self._tasks[item.fence].set_name(os.fsdecode(item.variables[b"DAGMAR_STEP"]))
         return item
 
     def _begin_attempt(self) -> results.Returns:
@@ -190,10 +200,13 @@ class _Process:
         except SystemExit as exit_:
             return resident.exit_code_of(exit_.code)
         except BaseException as error:
-            # The supervisor reports why it has cancelled an item.
-            if item.stop_reason is None or not isinstance(error, ItemCancelled):
-                # Any item can have closed the standard streams.
-                with suppress(ValueError):
+            # Any item can have closed the standard streams.
+            with suppress(ValueError):
+                if item.timeout_stack:
+                    print(f"\n{_TIMEOUT_HEADING}", file=sys.stderr)
+                    print(textwrap.indent(item.timeout_stack, "  "), file=sys.stderr, flush=True)
+                # The supervisor reports why it has cancelled an item.
+                if item.stop_reason is None or not isinstance(error, ItemCancelled):
                     runner.print_failure(error)
             return 1
         return 0

@@ -16,7 +16,7 @@ from os import _exit
 from types import FunctionType
 from typing import TYPE_CHECKING, Any, NoReturn
 
-from dagmar.runtime import libraries, open_files, parameters, resident, runner
+from dagmar.runtime import libraries, open_files, parameters, process_title, resident, runner
 from dagmar.runtime.forkserver import start_directory, traced
 from dagmar.runtime.short_calls import process as short_calls
 
@@ -126,9 +126,8 @@ def _join(directory: str, path: str) -> str:
 def _fence_address() -> int:
     with open("/proc/self/environ", "rb") as file:
         offset = file.read().index(_FENCE + b"=" + b"0" * _FENCE_DIGITS) + len(_FENCE) + 1
-    with open("/proc/self/stat", "rb") as file:
-        # Field 50 is `env_start`. Field 2 ends at the last parenthesis and may contain spaces.
-        return int(file.read().rpartition(b")")[2].split()[47]) + offset
+    # This field is `env_start`.
+    return process_title.own_stat_field(50) + offset
 
 
 def main(

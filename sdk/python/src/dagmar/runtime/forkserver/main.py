@@ -27,3 +27,8 @@ if __name__ == "__main__":
     from dagmar.runtime.forkserver.server import main
 
     main(_baseline, _directory)
+elif __name__ == "__mp_main__":
+    # `multiprocessing` has started a new interpreter, with the step's search path.
+    from dagmar.runtime import stacks
+
+    stacks.install()
