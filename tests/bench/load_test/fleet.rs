@@ -145,6 +145,7 @@ impl Fleet {
         let logs = LogStore::open(&directory.join("logs"))
             .map_err(|error| Error::storage("write to", directory, &error))?;
         Ok(JoinConfig {
+            inspector: Arc::default(),
             coordinators: KnownCoordinators::load(
                 directory,
                 &endpoints.to_comma_separated(),

@@ -76,21 +76,27 @@ struct Place<'a> {
 }
 
 fn locally_and_on_a_cluster(check: impl Fn(&Place<'_>)) {
+    let guide = include_str!("../../../docs/guides/debug.md");
+    let bugs = &docs::blocks("docs/guides/debug.md", guide)[0];
     let new_project = || {
         let project = TestProject::new();
-        project.write("bugs.py", &docs::block("debug-bugs"));
+        project.write("bugs.py", &bugs.text);
         project.write("steps.py", STEPS);
         project
     };
     let project = new_project();
     check(&Place {
         project: &project,
-        dagmar: &|arguments| project.dagmar(arguments),
+        dagmar: &|arguments| match arguments[0] {
+            "run" => project.dagmar(&[arguments, &["--jobs", "8"]].concat()),
+            _ => project.dagmar(arguments),
+        },
     });
 
     let mut cluster = Cluster::in_project(new_project());
     Cluster::kill(&mut cluster.worker);
-    cluster.worker = Some(cluster.spawn_worker(&["--cpus", "8"]));
+    cluster.worker = Some(cluster.spawn_worker(&["--data", "w", "--cpus", "8"]));
+    let _for_second_rank = cluster.spawn_worker(&["--data", "w2"]);
     check(&Place {
         project: &cluster.project,
         dagmar: &|arguments| cluster.dagmar(arguments),
@@ -175,10 +181,10 @@ fn a_timeout_and_a_crash_name_the_own_line() {
     locally_and_on_a_cluster(|place| {
         let last_lines = |run: &str, step: &str| {
             let log = place.json(&["show", &format!("{run}/{step}")]);
-            log["attempts"][0]["last_lines"].clone()
+            log["steps"][step]["attempts"][0]["last_lines"].clone()
         };
         let run = (place.dagmar)(&["run", "steps.py:timeouts", "--run-id", "t"]);
-        assert!(run.err.contains("at steps.py:23 in receive"), "{}", run.err);
+        assert!(run.out.contains("at steps.py:23 in receive"), "{}", run.out);
         assert_eq!(
             last_lines("t", "late"),
             "epoch 3\ndagmar: timed out at steps.py:6 in child"
@@ -208,11 +214,10 @@ fn a_running_step_shows_its_process_and_what_it_uses() {
         });
         assert!(step["cpus"].as_f64().unwrap() < 1.2, "{step}");
         assert_eq!(step["requested_cpus"], 8.0);
-        for worker in top["workers"].as_array().unwrap() {
-            assert!(
-                worker["measured"]["memory_bytes"].as_u64() > Some(0),
-                "{top}"
-            );
+        // A local run has no workers.
+        if let Some(workers @ [_, ..]) = top["workers"].as_array().map(Vec::as_slice) {
+            let is_busy = |worker: &Json| worker["measured"]["memory_bytes"].as_u64() > Some(0);
+            assert!(workers.iter().any(is_busy), "{top}");
         }
 
         let pid = &step["pid"];

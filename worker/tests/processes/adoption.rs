@@ -165,6 +165,8 @@ fn describe(message: SupervisorMessage<'_>) -> Option<String> {
             Event::Welcome { .. }
             | Event::TaskList(_)
             | Event::ProcessSetReleased { .. }
+            | Event::Usage { .. }
+            | Event::Stacks { .. }
             | Event::AwaitsTurn { .. },
         )
         | SupervisorMessage::EndOfBatch => return None,

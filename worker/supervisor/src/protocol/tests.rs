@@ -168,14 +168,6 @@ fn events() -> Vec<Event<'static>> {
     };
     vec![
         Event::Welcome { pid: 77 },
-        Event::Usage {
-            total: usage,
-            tasks: vec![TaskUsage { fence: 9, usage }],
-        },
-        Event::Stacks {
-            fence: 9,
-            text: "Process 1",
-        },
         Event::Started(Started {
             fence: 9,
             pid: 1,
@@ -193,6 +185,14 @@ fn events() -> Vec<Event<'static>> {
             fence: 9,
             stage: SpawnStage::Program,
             errno: 2,
+        },
+        Event::Usage {
+            total: usage,
+            tasks: vec![TaskUsage { fence: 9, usage }],
+        },
+        Event::Stacks {
+            fence: 9,
+            text: "Process 1",
         },
         Event::Dequeued { fence: 9 },
         Event::ForkUnavailable {
