@@ -14,6 +14,7 @@ export interface UnaryMethods {
     "RunService/GetReproductionReport": { request: GetReproductionReportRequest; response: GetReproductionReportResponse };
     "RunService/RemoveRuns": { request: RemoveRunsRequest; response: RemoveRunsResponse };
     "RunService/CollectGarbage": { request: CollectGarbageRequest; response: CollectGarbageResponse };
+    "RunService/GetRunSizes": { request: GetRunSizesRequest; response: GetRunSizesResponse };
     "RunService/SetAlias": { request: SetAliasRequest; response: SetAliasResponse };
     "RunService/ListAliases": { request: ListAliasesRequest; response: ListAliasesResponse };
     "RunService/InvalidateRun": { request: InvalidateRunRequest; response: InvalidateRunResponse };
@@ -31,6 +32,7 @@ export interface UnaryMethods {
     "DiagramService/GetDiagram": { request: GetDiagramRequest; response: GetDiagramResponse };
     "StepService/GetStep": { request: GetStepRequest; response: GetStepResponse };
     "StepService/ListFailures": { request: ListFailuresRequest; response: ListFailuresResponse };
+    "StepService/ListRunningSteps": { request: ListRunningStepsRequest; response: ListRunningStepsResponse };
     "StepService/ListItems": { request: ListItemsRequest; response: ListItemsResponse };
     "PipelineService/DeployPipeline": { request: DeployPipelineRequest; response: DeployPipelineResponse };
     "PipelineService/ListPipelines": { request: ListPipelinesRequest; response: ListPipelinesResponse };
@@ -778,6 +780,13 @@ export interface components {
             /** @description The name of the member. */
             name?: string;
         };
+        /** @description What processes use now, as of a few seconds ago at most. */
+        CurrentUsage: {
+            /** @description In thousandths of a CPU. */
+            cpuMillis?: number;
+            /** @description What counts against a `memory` request: without mapped files, and with shared pages once. */
+            memoryBytes?: number;
+        };
         DeliverRunsRequest: {
             /** @description Delivers this run to all its destinations, including those that have it. If empty, selects every delivery that is pending or was given up. */
             runId?: string;
@@ -1260,6 +1269,8 @@ export interface components {
             includeSeries?: boolean;
             /** @description Downsamples each series to at most this many points, but no fewer than 5. Both ends and the extremes are kept. 0 returns all points. */
             maxPoints?: number;
+            /** @description Returns what each attempt, or each of its ranks, has used over time instead of its metrics: `cpus` and `memory_bytes`. The step of a point is the second since the start. An attempt that took only a few seconds has no points. */
+            usage?: boolean;
         };
         GetMetricsResponse: {
             /** @description In the first message: the initial parameters of the run, each as JSON. */
@@ -1400,6 +1411,16 @@ export interface components {
             graph?: string;
             /** @description The next entries of the history. */
             entries?: components["schemas"]["RunLogEntries"];
+        };
+        GetRunSizesRequest: {
+            /** @description At most 100. */
+            runIds?: string[];
+        };
+        GetRunSizesResponse: {
+            /** @description By run. A file that several runs share counts for each. Runs that have not ended, or do not exist, are left out. */
+            sizeBytes?: {
+                [key: string]: number;
+            };
         };
         GetSessionRequest: Record<string, never>;
         GetSessionResponse: {
@@ -1869,6 +1890,19 @@ export interface components {
             /** @description The latest 100, newest first. */
             releases?: components["schemas"]["Release"][];
         };
+        ListRunningStepsRequest: {
+            runId?: string;
+            /** @description The path of a step, composite, frame or rank; empty for the whole run. */
+            path?: string;
+            /** @description Also reads the stacks, which can take a few seconds. */
+            includeStacks?: boolean;
+        };
+        ListRunningStepsResponse: {
+            /** @description In the order of the run log. At most 64. */
+            steps?: components["schemas"]["RunningStep"][];
+            /** @description The number of running attempts and ranks, including those that are not listed. */
+            totalSize?: number;
+        };
         ListRunsRequest: {
             /** @description The maximum number of runs to return: 100 by default, at most 1,000. A shorter page is not necessarily the last. */
             pageSize?: number;
@@ -1921,6 +1955,8 @@ export interface components {
             namePrefix?: string;
             /** @description Only the workers that are unhealthy, disconnected or lost. */
             onlyUnavailable?: boolean;
+            /** @description Asks the first 100 workers of the page for their `usage`. */
+            includeUsage?: boolean;
         };
         ListWorkersResponse: {
             workers?: components["schemas"]["WorkerSummary"][];
@@ -2640,6 +2676,8 @@ export interface components {
             nextOffset?: number;
             /** @description True if `data` is not output, but stored metrics. They do not count in offsets. */
             isMetrics?: boolean;
+            /** @description The same for the stored curves of CPU and memory. */
+            isUsage?: boolean;
         };
         /** @description Why the results of a run should not be used. */
         Recall: {
@@ -3432,6 +3470,31 @@ export interface components {
             /** @description The checkpoints of the run's steps. The coordinator stores them separately and removes them from the context. */
             checkpoints?: components["schemas"]["Checkpoint"][];
         };
+        /** @description The main process of a running attempt, as its worker sees it. */
+        RunningProcess: {
+            /** @description Its id on the worker. For a container or an executor plugin, that of the process that starts it. */
+            pid?: number;
+            /** @example 1.5s */
+            elapsed?: string;
+            /** @description Of all processes of the attempt. Absent in the first seconds, and if the worker cannot see them. Attempts that share a process, because of `concurrency`, each have its whole usage. */
+            usage?: components["schemas"]["CurrentUsage"];
+            /** @description In thousandths of a CPU. */
+            requestedCpuMillis?: number;
+            /** @description 0 without a request. */
+            requestedMemoryBytes?: number;
+            /** @description If requested: the tree of its processes, with the stacks of Python. Human-readable, not for parsing. Empty if they could not be read in time. */
+            stacks?: string;
+        };
+        /** @description A running attempt, or one of its ranks. */
+        RunningStep: {
+            /** @description The path of the step, or `STEP[RANK]`. */
+            path?: string;
+            attempt?: number;
+            /** @description The name of its worker. */
+            worker?: string;
+            /** @description Absent if its process has not started or has just ended, and if the worker does not answer. */
+            process?: components["schemas"]["RunningProcess"];
+        };
         /** @description The secret provider from the configuration file. Never contains secret values. */
         SecretsConfig: {
             /** @description The configured type, such as `dotenv`. */
@@ -4004,6 +4067,8 @@ export interface components {
             namespaces?: string[];
             /** @description Those of the caller's namespaces whose steps keep failing on the worker. */
             exclusions?: components["schemas"]["WorkerExclusion"][];
+            /** @description What its steps really use. Absent unless it was requested, and the worker has answered. */
+            usage?: components["schemas"]["CurrentUsage"];
         };
         /** @description Sums over all workers that the caller may see, whatever the filters and the page. */
         WorkerTotals: {
@@ -4084,6 +4149,7 @@ export type CreateNamespaceRequest = components['schemas']['CreateNamespaceReque
 export type CreateNamespaceResponse = components['schemas']['CreateNamespaceResponse'];
 export type CreateTokenRequest = components['schemas']['CreateTokenRequest'];
 export type CreateTokenResponse = components['schemas']['CreateTokenResponse'];
+export type CurrentUsage = components['schemas']['CurrentUsage'];
 export type DeliverRunsRequest = components['schemas']['DeliverRunsRequest'];
 export type DeliverRunsResponse = components['schemas']['DeliverRunsResponse'];
 export type Delivery = components['schemas']['Delivery'];
@@ -4161,6 +4227,8 @@ export type GetRunLogRequest = components['schemas']['GetRunLogRequest'];
 export type GetRunLogResponse = components['schemas']['GetRunLogResponse'];
 export type GetRunRequest = components['schemas']['GetRunRequest'];
 export type GetRunResponse = components['schemas']['GetRunResponse'];
+export type GetRunSizesRequest = components['schemas']['GetRunSizesRequest'];
+export type GetRunSizesResponse = components['schemas']['GetRunSizesResponse'];
 export type GetSessionRequest = components['schemas']['GetSessionRequest'];
 export type GetSessionResponse = components['schemas']['GetSessionResponse'];
 export type GetStatusRequest = components['schemas']['GetStatusRequest'];
@@ -4223,6 +4291,8 @@ export type ListPoolsRequest = components['schemas']['ListPoolsRequest'];
 export type ListPoolsResponse = components['schemas']['ListPoolsResponse'];
 export type ListReleasesRequest = components['schemas']['ListReleasesRequest'];
 export type ListReleasesResponse = components['schemas']['ListReleasesResponse'];
+export type ListRunningStepsRequest = components['schemas']['ListRunningStepsRequest'];
+export type ListRunningStepsResponse = components['schemas']['ListRunningStepsResponse'];
 export type ListRunsRequest = components['schemas']['ListRunsRequest'];
 export type ListRunsResponse = components['schemas']['ListRunsResponse'];
 export type ListWorkersRequest = components['schemas']['ListWorkersRequest'];
@@ -4373,6 +4443,8 @@ export type RunState = components['schemas']['RunState'];
 export type RunStatus = components['schemas']['RunStatus'];
 export type RunSummary = components['schemas']['RunSummary'];
 export type RunTransfer = components['schemas']['RunTransfer'];
+export type RunningProcess = components['schemas']['RunningProcess'];
+export type RunningStep = components['schemas']['RunningStep'];
 export type SecretsConfig = components['schemas']['SecretsConfig'];
 export type ServiceTarget = components['schemas']['ServiceTarget'];
 export type SessionRole = components['schemas']['SessionRole'];

@@ -1,1 +1,0 @@
-import{Cn as e,Hr as t,Xr as n,an as r,xn as i,z as a}from"./index-trzmA0X7.js";function o({artifact:r,isTruncated:o,grows:c,children:l}){return t(n,{children:[t(i,{label:`Preview of ${r.path}`,class:e(a.viewport,c&&a.grows),children:l}),o&&t(s,{})]})}var s=()=>t(r,{children:`Only the start of this file is shown. Download it to see the rest.`});export{o as n,s as t};

@@ -1,2 +1,0 @@
-const __vite__mapDeps=(i,m=__vite__mapDeps,d=(m.f||(m.f=["./Chart-CtYRVraL.js","./index-trzmA0X7.js","./index-8BmfT9qH.css","./Chart-CnsZ1jie.css"])))=>i.map(i=>d[i]);
-import{Hr as e,cn as t,sn as n}from"./index-trzmA0X7.js";var r={grid:`grid--K8s`,plot:`plot-hvP2`,value:`value-vUXg`,legend:`legend-1r9r`},i=t(async()=>(await n(async()=>{let{Chart:e}=await import(`./Chart-CtYRVraL.js`);return{Chart:e}},__vite__mapDeps([0,1,2,3]),import.meta.url)).Chart),a=({children:t})=>e(`div`,{class:r.grid,children:t});export{a as n,r,i as t};
