@@ -5,7 +5,8 @@ use dagmar_coordinator_core::State;
 use dagmar_replica::SnapshotMeta;
 
 /// The minimum log size that triggers a snapshot; the log must also outgrow the last snapshot.
-pub const LOG_BYTES_MIN: u64 = 64 << 20;
+/// Every replica keeps the log in memory, where small entries take about twice their size.
+pub const LOG_BYTES_MIN: u64 = 16 << 20;
 /// Entries retained behind a snapshot for followers that lag slightly.
 pub const ENTRIES_RETAINED: u64 = 1_000;
 

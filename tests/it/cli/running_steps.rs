@@ -184,7 +184,7 @@ fn a_timeout_and_a_crash_name_the_own_line() {
             log["steps"][step]["attempts"][0]["last_lines"].clone()
         };
         let run = (place.dagmar)(&["run", "steps.py:timeouts", "--run-id", "t"]);
-        assert!(run.out.contains("at steps.py:23 in receive"), "{}", run.out);
+        assert!(run.err.contains("at steps.py:23 in receive"), "{}", run.err);
         assert_eq!(
             last_lines("t", "late"),
             "epoch 3\ndagmar: timed out at steps.py:6 in child"
