@@ -38,7 +38,7 @@ pub fn error_line_of(last_lines: &str, reason: Option<ExitReason>) -> &str {
     error_line(last_lines, was_killed)
 }
 
-/// Prefers a final message of Dagmar, then the exception of the last Python traceback, then the last
+/// Prefers the exception of the last Python traceback, then a final message of Dagmar, then the last
 /// line that is labelled as an error, and then the last line. A process that was killed had no
 /// chance to say why, so its ordinary output does not count.
 fn error_line(last_lines: &str, was_killed: bool) -> &str {
@@ -46,12 +46,13 @@ fn error_line(last_lines: &str, was_killed: bool) -> &str {
         .lines()
         .filter(|line| !line.trim().is_empty() && !line.starts_with(WARNING));
 
+    if let Some(exception) = python_exception(lines.clone()) {
+        return exception.trim();
+    }
+
     let last = lines.clone().next_back().unwrap_or_default();
     if last.starts_with(OWN_MESSAGE) {
         return last.trim();
-    }
-    if let Some(exception) = python_exception(lines.clone()) {
-        return exception.trim();
     }
     if was_killed {
         return "";

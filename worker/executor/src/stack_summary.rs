@@ -75,20 +75,25 @@ impl Interruption {
             }
         };
 
-        if let Some(location) = own_location(stacks, directory) {
-            let message = format!("dagmar: {verb} at {location}\n");
-            // A change of the stream starts a new line.
-            tail.push(LogStream::Stdout, message.as_bytes());
-        }
-        Some(tail.lines())
+        let printed = tail.lines();
+        let Some(location) = own_location(stacks, directory) else {
+            return Some(printed);
+        };
+        // With its frames, an exception that the step has logged would pass for its error.
+        let mut lines = Vec::from_iter(printed.lines().filter(|line| frame_of(line).is_none()));
+        let message = format!("dagmar: {verb} at {location}");
+        lines.push(&message);
+
+        let mut summary = Tail::default();
+        summary.push(LogStream::Stderr, lines.join("\n").as_bytes());
+        Some(summary.lines())
     }
 }
 
 /// The first frame that is not in a library, as `FILE:LINE in FUNCTION`.
 fn own_location(stacks: &str, directory: &Path) -> Option<String> {
     stacks.lines().find_map(|line| {
-        let frame = line.trim_start().strip_prefix("File \"")?;
-        let (file, line_and_function) = frame.rsplit_once("\", line ")?;
+        let (file, line_and_function) = frame_of(line)?;
         if LIBRARY_PATHS.iter().any(|part| file.contains(part)) {
             return None;
         }
@@ -96,6 +101,12 @@ fn own_location(stacks: &str, directory: &Path) -> Option<String> {
         let file = file.strip_prefix(directory).unwrap_or(file);
         Some(format!("{}:{line_and_function}", file.display()))
     })
+}
+
+/// Splits `File "a.py", line 7 in f` into its file, and what follows `line`.
+fn frame_of(line: &str) -> Option<(&str, &str)> {
+    let frame = line.trim_start().strip_prefix("File \"")?;
+    frame.rsplit_once("\", line ")
 }
 
 #[cfg(test)]
@@ -109,21 +120,22 @@ mod tests {
             omitted_bytes: 0,
             bytes: output.as_bytes().to_vec(),
         };
-        interruption.last_lines(&[text], Path::new("/work"))
+        interruption.last_lines(&[text], Path::new("/project"))
     }
 
     #[test]
     fn a_crash_names_the_own_line_of_the_thread_that_crashed() {
-        let output = r#"epoch 3
+        let output = r#"  File "/project/flow.py", line 1, in handled
+epoch 3
 Fatal Python error: Segmentation fault
 
 Thread 0x01 (most recent call first):
-  File "/work/other.py", line 1 in wait
+  File "/project/other.py", line 1 in wait
 
 Current thread 0x02 (most recent call first):
   File "/usr/lib/python3.11/ctypes/__init__.py", line 519 in string_at
-  File "/work/src/train.py", line 7 in decode
-  File "/work/flow.py", line 20 in train
+  File "/project/src/train.py", line 7 in decode
+  File "/project/flow.py", line 20 in train
 
 Extension modules: numpy.core._multiarray_umath (total: 1)
 "#;

@@ -129,7 +129,9 @@ impl Fixture {
         let mut streams = [Vec::new(), Vec::new()];
         if let Some(location) = &outcome.log {
             let append = &mut |text: LogText<&[u8]>| {
-                streams[text.stream as usize].extend_from_slice(text.bytes);
+                if text.stream.is_output() {
+                    streams[text.stream as usize].extend_from_slice(text.bytes);
+                }
             };
             read(&self.root.join("logs"), outcome.fence, location, append).unwrap();
         }
