@@ -200,3 +200,18 @@ steps:
     page.getByText("Race on features.txt: prepare writes it, and train reads it."),
   ).toBeVisible();
 });
+
+test("a running step shows what it uses, its stacks and its curves", async ({ page, project }) => {
+  project.write("job.py", "def spin():\n    while True:\n        pass\n");
+  project.write("pipeline.yaml", "steps: {spin: {command_type: python, command: job.spin}}\n");
+  await project.dagmar("run", "--run-id", "one", "--detach");
+  await page.goto((await project.ui()).url("/run/one/spin"));
+
+  await expect(card(page, "Running now").getByText(/^[01]\.\d\d of 1$/)).toBeVisible();
+  await page.getByRole("button", { name: "Show stacks" }).click();
+  await expect(card(page, "Stacks").getByText(/job\.py", line [23] in spin/)).toBeVisible();
+  await openTab(page, "Metrics");
+  await expect(page.getByText("Memory in use")).toBeVisible();
+  await expectAccessible(page);
+  await project.dagmar("cancel", "one");
+});

@@ -28,7 +28,7 @@ def native():
 
 @dg.task
 def holds_lock():
-    ctypes.PyDLL(None).sleep(600)
+    threading.Thread(target=child).start() or ctypes.PyDLL(None).sleep(600)
 
 async def receive():
     await asyncio.Event().wait()
@@ -150,7 +150,10 @@ fn stacks_show_threads_children_coroutines_and_ranks() {
             ("ranks", "line 31 in ranks", 2),
         ] {
             place.start("steps.py", task);
-            place.stacks_with(task, frame, count);
+            let stacks = place.stacks_with(task, frame, count);
+            if task == "holds_lock" {
+                assert!(stacks.find(frame) < stacks.find("in child"), "{stacks}");
+            }
             place.cancel(task);
         }
     });

@@ -106,7 +106,7 @@ impl Listener {
                 was_ready,
             } => self.on_closed(expected, was_ready),
             // Another daemon reports the running trials from now on.
-            SupervisorMessage::Detached => self.shared.trials().is_disconnected = true,
+            SupervisorMessage::Detached => self.on_detached(),
         }
         self.end_batch()
     }
@@ -529,6 +529,16 @@ impl Listener {
         if running.is_some() {
             self.reports.push(TrialReport::Returned { fence, started });
         }
+    }
+
+    /// Writes the points that were collected, so that the next daemon can continue the curves.
+    fn on_detached(&self) {
+        let mut trials = self.shared.trials();
+        trials.is_disconnected = true;
+        for fence in trials.running.keys() {
+            self.shared.inspector.end(*fence, &self.shared.logs);
+        }
+        self.shared.logs.flush();
     }
 
     /// Returns every trial without an outcome, since no process of this supervisor runs any more.

@@ -16,8 +16,11 @@ pub const SEARCHED_BYTES: u64 = 256 << 10;
 /// What `faulthandler` prints first, and before the stack of the thread that has crashed.
 const CRASH_HEADING: &str = "Fatal Python error: ";
 const CRASHED_THREAD: &str = "Current thread ";
-/// The signals that it handles: ILL, ABRT, BUS, FPE and SEGV.
-const CRASH_SIGNALS: [u8; 5] = [4, 6, 7, 8, 11];
+/// Its last line if it has left out threads.
+const MORE_THREADS: &str = "...";
+/// The signals that it handles: ILL, ABRT, BUS, FPE and SEGV. Also KILL, with which a launcher such
+/// as Lightning ends the step when another rank has crashed.
+const CRASH_SIGNALS: [u8; 6] = [4, 6, 7, 8, 11, 9];
 /// A shell exits with this plus the signal that has ended its command.
 const SIGNAL_CODE_BASE: u8 = 128;
 
@@ -55,7 +58,7 @@ impl Interruption {
         let bytes = Vec::from_iter(output.iter().flat_map(|text| &text.bytes).copied());
         let text = String::from_utf8_lossy(&bytes);
         let mut tail = Tail::default();
-        let (verb, stacks) = match self {
+        let (verb, location) = match self {
             Interruption::Timeout => {
                 let (before, rest) = text.rsplit_once(&format!("\n{TIMEOUT_HEADING}\n"))?;
                 let lines = rest.split_inclusive('\n');
@@ -63,20 +66,18 @@ impl Interruption {
                 let (stacks, after) = rest.split_at(indented.map(str::len).sum());
                 tail.push(LogStream::Stdout, before.as_bytes());
                 tail.push(LogStream::Stderr, after.as_bytes());
-                ("timed out", stacks)
+                ("timed out", own_location(stacks, directory))
             }
             Interruption::Crash => {
                 let start = text.rfind(CRASH_HEADING)?;
                 let (before, stacks) = text.split_at(start + text[start..].find('\n')?);
                 tail.push(LogStream::Stderr, before.as_bytes());
-                // A thread of a native library is not listed, and the others may have called it.
-                let crashed = stacks.find(CRASHED_THREAD).unwrap_or(0);
-                ("crashed", &stacks[crashed..])
+                ("crashed", crash_location(stacks, directory))
             }
         };
 
         let printed = tail.lines();
-        let Some(location) = own_location(stacks, directory) else {
+        let Some(location) = location else {
             return Some(printed);
         };
         // With its frames, an exception that the step has logged would pass for its error.
@@ -88,6 +89,18 @@ impl Interruption {
         summary.push(LogStream::Stderr, lines.join("\n").as_bytes());
         Some(summary.lines())
     }
+}
+
+/// Where the thread was that has crashed. If that runs only library code, it works for the main
+/// thread, which is listed last.
+fn crash_location(stacks: &str, directory: &Path) -> Option<String> {
+    let threads = Vec::from_iter(stacks.split("\n\n").map(str::trim));
+    let crashed = threads.iter().find(|it| it.starts_with(CRASHED_THREAD));
+    let main = threads.iter().rfind(|it| {
+        it.starts_with(MORE_THREADS) || it.lines().any(|line| frame_of(line).is_some())
+    });
+    let mut candidates = crashed.into_iter().chain(main);
+    candidates.find_map(|stack| own_location(stack, directory))
 }
 
 /// The first frame that is not in a library, as `FILE:LINE in FUNCTION`.
@@ -145,6 +158,14 @@ Extension modules: numpy.core._multiarray_umath (total: 1)
              dagmar: crashed at src/train.py:7 in decode"
         );
         assert_eq!(last_lines(Interruption::Crash, "Aborted\n"), None);
+
+        // A thread of a native library is not listed.
+        let of_library = output.replace(CRASHED_THREAD, "Thread ");
+        let lines = last_lines(Interruption::Crash, &of_library).unwrap();
+        assert!(lines.ends_with("src/train.py:7 in decode"), "{lines}");
+        let without_main = of_library.replace("Extension modules", "...\n\nExtension modules");
+        let lines = last_lines(Interruption::Crash, &without_main).unwrap();
+        assert!(lines.ends_with("Segmentation fault"), "{lines}");
     }
 
     #[test]

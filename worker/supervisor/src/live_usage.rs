@@ -10,6 +10,8 @@ use crate::protocol::{CurrentUsage, Event, TaskUsage};
 pub struct Gauge {
     /// None before the first sample.
     memory: Option<u64>,
+    /// The most memory since the last report.
+    peak_memory: u64,
     cpu_us: u64,
     /// The part of `cpu_us` that earlier reports have covered.
     reported_cpu_us: u64,
@@ -37,6 +39,7 @@ impl Gauge {
     pub fn observe(&mut self, cpu_us: u64, memory: u64) {
         self.cpu_us = self.cpu_us.max(cpu_us);
         self.memory = Some(memory);
+        self.peak_memory = self.peak_memory.max(memory);
     }
 
     /// Returns the CPU time and the usage since the last call. None if too little is known yet.
@@ -48,7 +51,7 @@ impl Gauge {
         let cpu_us = self.cpu_us - self.reported_cpu_us;
         let usage = CurrentUsage {
             cpu_millis: cpu_millis(cpu_us, window_us),
-            memory: self.memory?,
+            memory: self.memory?.max(std::mem::take(&mut self.peak_memory)),
         };
         self.reported_cpu_us = self.cpu_us;
         self.reported_at = now;

@@ -3,7 +3,7 @@
 //! A process is marked with environment variables that name its supervisor and its trial. Children
 //! inherit them, so they identify even a process that has left its task's process group.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt;
 
@@ -102,15 +102,29 @@ fn has_signal(pid: u32, label: &str, signal: i32) -> bool {
 
 /// The thread that its process knows by `own_id`. In a container, that differs from its id here.
 pub fn find_thread(pid: u32, own_id: &str) -> Option<u32> {
-    let threads = fs::read_dir(format!("/proc/{pid}/task")).ok()?.flatten();
-    let mut ids = threads.filter_map(|entry| entry.file_name().into_string().ok());
-    let found = ids.find(|id| {
-        let status = read(pid, &format!("task/{id}/status"));
+    threads(pid).find(|thread| {
+        let status = read(pid, &format!("task/{thread}/status"));
         // This has an id for each namespace, the innermost last. Sandboxes may leave it out.
-        let by_namespace = field(&status, "NSpid:").unwrap_or(id);
-        by_namespace.split_whitespace().next_back() == Some(own_id)
-    });
-    found?.parse().ok()
+        match field(&status, "NSpid:") {
+            Some(ids) => ids.split_whitespace().next_back() == Some(own_id),
+            None => thread.to_string() == own_id,
+        }
+    })
+}
+
+/// CPU time in nanoseconds, by thread.
+pub type ThreadTimes = BTreeMap<u32, u64>;
+
+pub fn thread_times(pid: u32) -> ThreadTimes {
+    let with_time = |thread| {
+        let statistics = read(pid, &format!("task/{thread}/schedstat"));
+        Some((thread, statistics.split(' ').next()?.parse().ok()?))
+    };
+    threads(pid).filter_map(with_time).collect()
+}
+
+fn threads(pid: u32) -> impl Iterator<Item = u32> {
+    numbered_entries(&format!("/proc/{pid}/task"))
 }
 
 /// The words of a process's command line, separated by spaces.
@@ -132,7 +146,11 @@ pub fn field<'a>(text: &'a str, label: &str) -> Option<&'a str> {
 
 /// Lists every visible process.
 pub fn all_pids() -> impl Iterator<Item = u32> {
-    let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
+    numbered_entries("/proc")
+}
+
+fn numbered_entries(directory: &str) -> impl Iterator<Item = u32> + use<> {
+    let entries = fs::read_dir(directory).into_iter().flatten().flatten();
     entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok())
 }
 

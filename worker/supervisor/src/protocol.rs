@@ -288,7 +288,7 @@ impl Usage {
 pub struct CurrentUsage {
     /// In thousandths of a CPU, on average since the previous report.
     pub cpu_millis: u32,
-    /// The bytes that count against [`Limits::memory`].
+    /// The bytes that count against [`Limits::memory`], at their most since the previous report.
     pub memory: u64,
 }
 

@@ -6,8 +6,8 @@
 //! thread is ever signalled, so no system call of the step is interrupted.
 //!
 //! The thread cannot answer while a native call holds Python's global lock. It then gets
-//! [`FORCE_SIGNAL`], for which `faulthandler` writes the stacks without that lock. This must not be
-//! the first choice, because it can crash a process in which Python code is running.
+//! [`FORCE_SIGNAL`], for which `faulthandler` writes the stacks without that lock. That can crash a
+//! process in which Python code is running, so the lock must be seen to stay with one thread.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
@@ -28,7 +28,7 @@ use crate::limits::{
     COMMAND_LINE_CHARS_MAX, LISTED_PROCESSES_MAX, STACKS_ANSWER_TIMEOUT_US, STACKS_BYTES_MAX,
 };
 use crate::masks::Masks;
-use crate::procfs::{self, ProcessStat};
+use crate::procfs::{self, ProcessStat, ThreadTimes};
 use crate::protocol::{Event, Stream};
 use crate::sys;
 use crate::task_processes::{Orphan, TaskProcesses};
@@ -49,6 +49,8 @@ const END_OF_ANSWER: u8 = 0;
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// The time that `faulthandler` gets. Nothing marks the end of its text.
 const FORCED_ANSWER_WAIT: Duration = Duration::from_millis(100);
+/// A thread works if it takes this many times the CPU time of one that waits for the global lock.
+const WORKING_FACTOR: u64 = 3;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Purpose {
@@ -231,14 +233,21 @@ fn list_tree(roots: Vec<u32>) -> Vec<Member> {
 }
 
 fn await_answers(dumps: &[&Dump]) {
-    let deadline = Instant::now() + Duration::from_micros(STACKS_ANSWER_TIMEOUT_US);
-    while Instant::now() < deadline && !dumps.iter().all(|dump| dump.is_complete()) {
-        std::thread::sleep(POLL_INTERVAL);
-    }
+    let wait_half = || {
+        let deadline = Instant::now() + Duration::from_micros(STACKS_ANSWER_TIMEOUT_US / 2);
+        while Instant::now() < deadline && !dumps.iter().all(|dump| dump.is_complete()) {
+            std::thread::sleep(POLL_INTERVAL);
+        }
+    };
+    wait_half();
+    let silent = dumps.iter().filter(|dump| !dump.has_begun());
+    let silent = Vec::from_iter(silent.map(|dump| (dump, procfs::thread_times(dump.pid))));
+    wait_half();
 
     let mut has_forced = false;
-    for dump in dumps {
-        if !dump.has_begun() && procfs::catches(dump.pid, FORCE_SIGNAL) {
+    for (dump, earlier) in silent {
+        let is_safe = is_lock_stuck(dump.thread, &earlier, &procfs::thread_times(dump.pid));
+        if is_safe && !dump.has_begun() && procfs::catches(dump.pid, FORCE_SIGNAL) {
             sys::signal_thread(dump.pid, dump.thread, FORCE_SIGNAL);
             has_forced = true;
         }
@@ -246,6 +255,20 @@ fn await_answers(dumps: &[&Dump]) {
     if has_forced {
         std::thread::sleep(FORCED_ANSWER_WAIT);
     }
+}
+
+/// Whether at most one thread has worked between two readings of the CPU times, so that the global
+/// lock has not changed hands. A thread that waits for the lock wakes regularly, and `waiter` shows
+/// how much CPU time that takes.
+fn is_lock_stuck(waiter: u32, earlier: &ThreadTimes, later: &ThreadTimes) -> bool {
+    let used = |thread: &u32| Some(later.get(thread)?.saturating_sub(*earlier.get(thread)?));
+    let Some(waiting @ 1..) = used(&waiter) else {
+        return false;
+    };
+    let workers = later
+        .keys()
+        .filter(|thread| used(thread) > Some(WORKING_FACTOR * waiting));
+    earlier.keys().eq(later.keys()) && workers.count() <= 1
 }
 
 /// The answer of one Python process, which it appends to its file.
@@ -311,6 +334,7 @@ impl Dump {
 
     /// Reads the answer, and frees its memory.
     fn take_text(self) -> String {
+        let is_complete = self.is_complete();
         let end = self.end();
         let mut bytes = vec![0; STACKS_BYTES_MAX.min(end.saturating_sub(self.start) as usize)];
         let length = self.file.read_at(&mut bytes, self.start).unwrap_or(0);
@@ -319,19 +343,18 @@ impl Dump {
         let _ = rustix::fs::fallocate(&self.file, flags, 0, end);
 
         let answer = String::from_utf8_lossy(&bytes[..length]).replace('\0', "");
-        let mut text = String::new();
-        // The thread that was signalled is the current one for `faulthandler`.
-        for stack in answer.split("\n\n") {
-            if !stack.trim_start().starts_with("Current thread") {
-                let lines = stack.split_inclusive('\n');
-                text.extend(lines.filter(|line| !line.contains(SDK_FRAME) && *line != "\n"));
-                text.push('\n');
-            }
+        let mut stacks = Vec::from_iter(answer.trim().split("\n\n"));
+        // `faulthandler` lists the main thread last, and the one that was signalled as current.
+        if !is_complete {
+            stacks.retain(|stack| !stack.starts_with("Current thread"));
+            stacks.reverse();
         }
-        if text.trim().is_empty() {
-            text = "Python did not answer in time\n".to_owned();
+        let lines = stacks.into_iter().flat_map(str::lines);
+        let own_lines = Vec::from_iter(lines.filter(|line| !line.contains(SDK_FRAME)));
+        if own_lines.is_empty() {
+            return "Python was too busy to answer; try again".to_owned();
         }
-        text
+        own_lines.join("\n")
     }
 }
 
@@ -381,4 +404,23 @@ fn indented(text: &str, levels: usize) -> String {
         let _ = writeln!(result, "{}{line}", "  ".repeat(levels));
     }
     result
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_answer_is_forced_only_if_no_second_thread_has_worked() {
+        let is_stuck = |used: &[u64]| {
+            let earlier = (0..3).map(|thread| (thread, 100)).collect();
+            let later = (0..).zip(used.iter().map(|time| 100 + time)).collect();
+            is_lock_stuck(0, &earlier, &later)
+        };
+        assert!(is_stuck(&[2, 500, 3]));
+        assert!(is_stuck(&[2, 0, 0]));
+        assert!(!is_stuck(&[2, 250, 250]));
+        assert!(!is_stuck(&[0, 0, 0]), "the process has had no CPU");
+        assert!(!is_stuck(&[2, 500]), "a thread has ended");
+    }
 }

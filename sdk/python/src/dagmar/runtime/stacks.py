@@ -7,10 +7,12 @@ calls, and native code often does not repeat those.
 from __future__ import annotations
 
 import _signal
-import _thread
 import faulthandler
 import os
 import sys
+
+# Bound now, because gevent replaces them in their module.
+from _thread import LockType, allocate_lock, get_ident, get_native_id, start_new_thread
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from types import FrameType
@@ -39,22 +41,22 @@ def install() -> None:
 
 
 def _start() -> None:
-    is_started = _thread.allocate_lock()
+    is_started = allocate_lock()
     is_started.acquire()
     # The thread inherits the mask, so that the step's own signals never go to it.
     original = _signal.pthread_sigmask(_signal.SIG_BLOCK, _signal.valid_signals() - {_FORCE_SIGNAL})
     try:
         # A step can do without its stacks if the host has no thread left.
         with suppress(RuntimeError):
-            _thread.start_new_thread(_serve, (is_started,))
+            start_new_thread(_serve, (is_started,))
             is_started.acquire()
     finally:
         _signal.pthread_sigmask(_signal.SIG_SETMASK, original)
 
 
-def _serve(is_started: _thread.LockType) -> None:
+def _serve(is_started: LockType) -> None:
     try:
-        file = _create_file(f"{FILE_PREFIX}{_thread.get_native_id()}")
+        file = _create_file(f"{FILE_PREFIX}{get_native_id()}")
         faulthandler.register(_FORCE_SIGNAL, file)
     except OSError:
         return
@@ -86,7 +88,7 @@ def _create_file(name: str) -> int:
 def _describe_process() -> Iterator[str]:
     """The main thread, the waiting coroutines, and the other threads."""
     threads = sys._current_frames()
-    del threads[_thread.get_ident()]
+    del threads[get_ident()]
     threading = sys.modules.get("threading")
     # Unlike `threading.enumerate`, this takes no lock that a stuck thread could hold.
     known = dict(threading._active) if threading else {}
