@@ -62,7 +62,11 @@ def allowed(mode: Mode) -> dict[str, list[str]]:
         "Variables": _VARIABLES,
         # The run by hand gets the same counts, so that they are compared.
         "Thread counts": [],
-        "Streams and processes": ["variable PYTHONUNBUFFERED", "variable PYTHONFAULTHANDLER", "std* buffering"],
+        "Streams and processes": [
+            "variable PYTHONUNBUFFERED",
+            "variable PYTHONFAULTHANDLER",
+            "std* buffering",
+        ],
         "Functions": _FUNCTION if mode.is_function else [],
         # The probe runs in a YAML pipeline, which pins nothing.
         "Pinned modules": [],
