@@ -1269,7 +1269,7 @@ export interface components {
             includeSeries?: boolean;
             /** @description Downsamples each series to at most this many points, but no fewer than 5. Both ends and the extremes are kept. 0 returns all points. */
             maxPoints?: number;
-            /** @description Returns what each attempt, or each of its ranks, has used over time instead of its metrics: `cpus` and `memory_bytes`. The step of a point is the second since the start. An attempt that took only a few seconds has no points. */
+            /** @description Returns what each attempt, or each of its ranks, has used over time instead of its metrics: `cpus` and `memory_bytes`. The step of a point is the second since the start, and `last_json` has the average CPUs or the peak memory. An attempt that took only a few seconds has no points. */
             usage?: boolean;
         };
         GetMetricsResponse: {

@@ -19,7 +19,7 @@ export function Tiles({ status, workers, queue }: Props) {
         value={workers && (workers.readyCount ?? 0)}
         total={workers && (workers.workerCount ?? 0)}
       />
-      <Tile label="CPUs in use" value={cpus?.used} total={cpus?.total} />
+      <Tile label="CPUs reserved" value={cpus?.used} total={cpus?.total} />
       <Tile label="Running steps" value={status && (status.leaseCount ?? 0)} />
       <Tile label="Queued steps" value={queue && (queue.stepCount ?? 0)} />
       <Tile label="Live runs" value={status && (status.liveRunCount ?? 0)} />
