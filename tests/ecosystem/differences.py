@@ -23,6 +23,11 @@ _VARIABLES = [
     "variable PYTHONPATH",
     "search path has the SDK",
 ]
+_FAULT_HANDLER = [
+    "variable PYTHONFAULTHANDLER",
+    "standard module faulthandler",
+    *(f"handler SIG{name}" for name in ("ABRT", "BUS", "FPE", "ILL", "SEGV")),
+]
 _FUNCTION = [
     "main module",
     "program name",
@@ -62,11 +67,7 @@ def allowed(mode: Mode) -> dict[str, list[str]]:
         "Variables": _VARIABLES,
         # The run by hand gets the same counts, so that they are compared.
         "Thread counts": [],
-        "Streams and processes": [
-            "variable PYTHONUNBUFFERED",
-            "variable PYTHONFAULTHANDLER",
-            "std* buffering",
-        ],
+        "Streams and processes": ["variable PYTHONUNBUFFERED", "std* buffering", *_FAULT_HANDLER],
         "Functions": _FUNCTION if mode.is_function else [],
         # The probe runs in a YAML pipeline, which pins nothing.
         "Pinned modules": [],
