@@ -145,7 +145,7 @@ fn a_step_reaches_no_file_or_process_of_another_namespace() {
 #[test]
 fn runs_share_a_fork_server_only_while_they_share_a_home() {
     let teams = Teams::only_default(&[], &[]);
-    let work = "import os\ndef f(): print(os.getppid(), 'forkserver' in open('/proc/self/cmdline').read())";
+    let work = "import os\ndef f(): print(os.getppid(), 'forkserver' in open('/proc/%d/cmdline' % os.getppid()).read())";
     teams.0.project.write("work.py", work);
     let server_of = |name: &str| {
         teams.submit(name, json!({"command_type": "python", "command": "work.f"}));
@@ -191,7 +191,7 @@ fn a_run_has_its_own_home_and_shares_only_the_cache_of_its_namespace() {
     let found = ["ml/a", "ml/b", "etl/a"].map(|name| teams.shell(name, script));
     assert_eq!(found, ["", "XDG_CACHE_HOME\n", ""]);
 
-    let body = "os.mkdir(os.path.expanduser('~/x')); print(open('/proc/self/cmdline').read())";
+    let body = "os.mkdir(os.path.expanduser('~/x')); print(open('/proc/%d/cmdline' % os.getppid()).read())";
     teams.0.project.write(
         "work.py",
         &format!("import os\ndef nothing(): pass\ndef f(): {body}"),
