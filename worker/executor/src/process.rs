@@ -189,7 +189,12 @@ impl TrialRunner {
 
         // The processes that held GPUs are gone.
         config.gpu_claims.clear();
-        let shared = Shared::new(trials, logs, config);
+        let shared = Shared::new(
+            trials,
+            logs,
+            config.inspector.clone(),
+            config.limits.clone(),
+        );
         let mut listener = Listener::new(shared.clone());
         // This must precede the start of the supervisor, which replaces the file of unread events.
         exit_recovery::recover(config, &starts, &mut leftovers.open, &shared, &mut listener);

@@ -36,7 +36,6 @@ use super::gpus::GpuAllocator;
 use super::inspector::Inspector;
 use super::journal::{Allocation, Journal, JournalEntry};
 use super::oom_detector::OomDetector;
-use super::process::ExecutorConfig;
 
 /// How often the metrics of running trials are copied to their logs.
 const METRICS_POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -203,14 +202,18 @@ impl RunningTrial {
 }
 
 impl Shared {
-    pub(super) fn new(trials: Trials, logs: Arc<LogStore>, config: &ExecutorConfig) -> Arc<Self> {
-        let limits = config.limits.clone();
+    pub(super) fn new(
+        trials: Trials,
+        logs: Arc<LogStore>,
+        inspector: Arc<Inspector>,
+        limits: Option<StepLimits>,
+    ) -> Arc<Self> {
         let oom = OomDetector::detect(limits.as_ref().and_then(|limits| limits.cgroups.as_ref()));
         let backlog = Arc::default();
         let shared = Arc::new(Shared {
             trials: Mutex::new(trials),
             logs,
-            inspector: config.inspector.clone(),
+            inspector,
             supervisor_pid: OnceLock::new(),
             backlog,
             oom,

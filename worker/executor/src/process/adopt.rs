@@ -178,7 +178,12 @@ fn adopt(
         unconfirmed,
         ..Trials::new(environments, records, journal, gpus)
     };
-    let shared = Shared::new(trials, logs, config);
+    let shared = Shared::new(
+        trials,
+        logs,
+        config.inspector.clone(),
+        config.limits.clone(),
+    );
     let supervisor = adoptable.adopt(Listener::new(shared.clone()).forward_to(report))?;
 
     // We ask for the list again, because the supervisor answers only after it has sent all exits
