@@ -94,10 +94,10 @@ impl Inspector {
             batch.push(&Request::ReadStacks { fence: fence.0 });
         }
         // A supervisor ignores the fences of other tenants.
-        let senders: Vec<RequestSender> = {
-            let supervisors = &lock(&self.state).supervisors;
-            supervisors.values().map(|it| it.requests.clone()).collect()
-        };
+        let mut senders = Vec::new();
+        for supervisor in lock(&self.state).supervisors.values() {
+            senders.push(supervisor.requests.clone());
+        }
         for sender in senders {
             sender.try_send(&batch);
         }

@@ -94,11 +94,13 @@ impl Interruption {
 /// Where the thread was that has crashed. If that runs only library code, it works for the main
 /// thread, which is listed last.
 fn crash_location(stacks: &str, directory: &Path) -> Option<String> {
-    let threads = Vec::from_iter(stacks.split("\n\n").map(str::trim));
-    let crashed = threads.iter().find(|it| it.starts_with(CRASHED_THREAD));
-    let main = threads.iter().rfind(|it| {
-        it.starts_with(MORE_THREADS) || it.lines().any(|line| frame_of(line).is_some())
-    });
+    let threads = stacks.split("\n\n").map(str::trim);
+    let is_crashed = |stack: &&str| stack.starts_with(CRASHED_THREAD);
+    let is_thread = |stack: &&str| {
+        stack.starts_with(MORE_THREADS) || stack.lines().any(|line| frame_of(line).is_some())
+    };
+    let crashed = threads.clone().find(is_crashed);
+    let main = threads.filter(is_thread).last();
     let mut candidates = crashed.into_iter().chain(main);
     candidates.find_map(|stack| own_location(stack, directory))
 }
