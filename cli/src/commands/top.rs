@@ -184,7 +184,11 @@ fn step_lines(session: &Session, runs: &[RunSummary]) -> Vec<String> {
             steps.push(step);
         }
     }
-    running_steps::table(&steps, total, &session.out)
+    let mut lines = running_steps::table(&steps, total, &session.out);
+    if runs.iter().filter(|run| is_busy(run)).count() > running_steps::ROWS_MAX {
+        lines.push("further runs are left out; to see their steps: dagmar show RUN".to_owned());
+    }
+    lines
 }
 
 fn worker_lines(session: &Session) -> Result<Vec<String>, Error> {
