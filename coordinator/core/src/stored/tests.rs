@@ -835,7 +835,7 @@ fn the_golden_batch_has_every_command() {
 fn a_batch_with_all_commands_matches_the_golden_file() {
     let mut bytes = Vec::new();
     encode_batch(&batch_with_all_commands(), &mut bytes);
-    let golden = dagmar_golden::frozen("batch-v9.bin", &bytes);
+    let golden = dagmar_golden::frozen("batch-v10.bin", &bytes);
     assert_eq!(decode_batch(&golden), Ok(batch_with_all_commands()));
 }
 
@@ -911,7 +911,7 @@ fn snapshot(state: &mut State) -> Vec<u8> {
 #[test]
 fn a_snapshot_matches_the_golden_file() {
     let bytes = snapshot(&mut busy_harness().state);
-    let golden = dagmar_golden::frozen("snapshot-v9.bin", &bytes);
+    let golden = dagmar_golden::frozen("snapshot-v10.bin", &bytes);
     let restored = State::restore([golden]).unwrap();
     assert_eq!(restored.check(), Ok(()));
     assert_eq!(
