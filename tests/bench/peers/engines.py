@@ -34,7 +34,7 @@ COMMON_CASES = [
 
 DAGMAR_CASES = [
     *COMMON_CASES,
-    *cases("lightning", "edit", "awaits", "stream", "slow-calls", "long-stream"),
+    *cases("lightning", "edit", "awaits", "stream", "inference", "slow-calls", "long-stream"),
     *cases("hello/no-reuse", "fan/no-reuse", "ml-map/no-reuse", "chain/no-reuse"),
     *cases("files-map/no-reuse", "awaits/no-reuse", "stream/no-reuse", "fan/reuse"),
 ]
@@ -139,8 +139,8 @@ ENGINES = {
     "ray": Engine(
         title="Ray",
         program="ray",
-        pip_packages=["ray==2.61.0"],
-        cases=[*COMMON_CASES, *cases("awaits", "stream")],
+        pip_packages=["ray[data]==2.61.0"],
+        cases=[*COMMON_CASES, *cases("awaits", "stream", "inference")],
         env={
             "RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER": "0",  # Binds to loopback.
             "RAY_USAGE_STATS_ENABLED": "0",

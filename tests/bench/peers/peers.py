@@ -3,6 +3,7 @@
 
 import argparse
 import datetime
+import re
 import shutil
 import signal
 import subprocess
@@ -67,7 +68,7 @@ def install(selection: Selection, dagmar: Path) -> dict[str, str]:
         workload_packages = [pin for case in cases for pin in WORKLOADS[case.workload].pip_packages]
         install_packages(engine, workload_packages)
         pins += [*engine.pip_packages, *engine.conda_packages, *workload_packages]
-    versions = dict(pin.split("==") for pin in [*pins, *LIBRARIES])
+    versions = dict(re.split(r"(?:\[.*\])?==", pin) for pin in [*pins, *LIBRARIES])
     return {"dagmar": install_dagmar(dagmar), **versions} if needs_dagmar else versions
 
 

@@ -78,6 +78,8 @@ PAGE_LINES = [
     Line("awaits", "`awaits`"),
     Line("stream", "`stream`"),
     Line("stream", "`stream`, first result in ms", "first_ms"),
+    Line("inference", "`inference`"),
+    Line("inference", "`inference`, % busy (higher is better)", "busy_percent"),
     Line("slow-calls", "`slow-calls`"),
     Line("slow-calls", "`slow-calls`, MB in steps", "steps_mb"),
     Line("long-stream", "`long-stream`, MB in the largest process", "largest_process_mb"),

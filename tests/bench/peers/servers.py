@@ -22,6 +22,8 @@ PREFECT_PORT = 26000
 TEMPORAL_PORT = 26001
 FIRST_WORKER_PORT = 26002
 START_TIMEOUT_S = 90
+# Makes a worker offer a GPU for `inference`, whose model never opens the device.
+STAND_IN_GPU = {"CUDA_VISIBLE_DEVICES": "0"}
 
 Env = dict[str, str]
 
@@ -93,6 +95,8 @@ def dagmar_worker(launcher: Launcher, number: int, coordinator: str) -> None:
     """Starts a worker as in production. Together, the workers offer the CPUs that peers have."""
     health = f"{HOST}:{FIRST_WORKER_PORT + number}"
     without_proxy = urllib.request.build_opener(urllib.request.ProxyHandler({}))
+    if number == 0:
+        launcher = replace(launcher, env=launcher.env | STAND_IN_GPU)
     launcher.serve(
         f"dagmar worker --name w{number} --data w{number} --cpus 1 --join {coordinator}"
         f" --token-file join-token --metrics-listen {health}",

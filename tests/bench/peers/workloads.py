@@ -43,6 +43,7 @@ WORKLOADS = {
     "runs": Workload(200, lambda n: 2 * sum_below(n + 1)),
     "awaits": Workload(200, lambda n: n),
     "stream": Workload(1000, lambda n: sum_below(n) + 3 * n),
+    "inference": Workload(200, sum_below),
     "slow-calls": Workload(2000, lambda n: sum_below(n + 1)),
     "long-stream": Workload(100_000, lambda n: sum_below(n + 1), timeout_factor=10),
 }

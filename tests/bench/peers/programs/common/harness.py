@@ -63,6 +63,13 @@ def stream_result(items):
     return sum(item["x"] for item in items), {"first_ms": round(first_ms)}
 
 
+def inference_result(rows):
+    """The model counts as idle from the first decoding on, and so also while it loads."""
+    busy_s = sum(row["busy_until"] - row["busy_from"] for row in rows)
+    total_s = max(row["busy_until"] for row in rows) - min(row["decoded_from"] for row in rows)
+    return sum(row["x"] for row in rows), {"busy_percent": round(100 * busy_s / total_s)}
+
+
 def slow_calls_result(calls):
     peaks_kb = {}
     for _, pid, peak_kb in calls:

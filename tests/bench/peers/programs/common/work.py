@@ -10,6 +10,7 @@ FLOATS_PER_MB = 125_000
 FILE_BYTES = 10_000
 SLOW_CALL_S = 2
 CALLS_IN_FLIGHT = 200
+BATCH_BYTES = 2_000_000
 
 
 def add(x):
@@ -52,6 +53,27 @@ class Model:
     def apply(self, x):
         burn(0.01)
         return [2 * x, self.id]
+
+
+def decode(x):
+    """Makes a batch of 2 MB in 50 ms."""
+    started_at = time.monotonic()
+    burn(0.05)
+    return {"x": x, "decoded_from": started_at, "pixels": os.urandom(BATCH_BYTES)}
+
+
+class GpuModel:
+    """Takes 1 s to load. It then waits 100 ms for each batch, as if for a GPU."""
+
+    def __init__(self):
+        burn(1)
+
+    def __call__(self, batch):
+        assert len(batch["pixels"]) == BATCH_BYTES
+        started_at = time.monotonic()
+        time.sleep(0.1)
+        times = {"busy_from": started_at, "busy_until": time.monotonic()}
+        return {"x": batch["x"], "decoded_from": batch["decoded_from"], **times}
 
 
 _model = None

@@ -79,6 +79,12 @@ def stream(n):
     return harness.stream_result(flow.run(n=n).result)
 
 
+@case("inference")
+def inference(n):
+    os.environ["CUDA_VISIBLE_DEVICES"] = "0"  # Makes a local run offer a GPU.
+    return harness.inference_result(flow.run(xs=list(range(n))).result)
+
+
 @case("slow-calls")
 def slow_calls(n):
     return harness.slow_calls_result(flow.run(xs=list(range(n))).result)

@@ -1,4 +1,4 @@
-"""The workloads on Ray Core."""
+"""The workloads on Ray Core, and `inference` on Ray Data."""
 
 import ray
 
@@ -8,6 +8,8 @@ from harness import case
 
 if harness.CASE == "ml-map":
     import ml_work
+if harness.CASE == "inference":
+    import ray.data
 
 add = ray.remote(work.add)
 make_array = ray.remote(work.make_array)
@@ -75,7 +77,14 @@ def stream(n):
     return harness.stream_result(ray.get(results))
 
 
+@case("inference")
+def inference(n):
+    batches = ray.data.range(n, override_num_blocks=n).map(lambda row: work.decode(row["id"]))
+    rows = batches.map(work.GpuModel, num_gpus=1, compute=ray.data.ActorPoolStrategy(size=1))
+    return harness.inference_result(rows.take_all())
+
+
 if __name__ == "__main__":
-    ray.init(num_cpus=2, include_dashboard=False, object_store_memory=1 << 30)
+    ray.init(num_cpus=2, num_gpus=1, include_dashboard=False, object_store_memory=1 << 30)
     ray.get([add.remote(0) for _ in range(2)])  # Waits for the workers to start.
     harness.main()
