@@ -43,6 +43,7 @@ struct Record {
     run: RunNo,
     path: Arc<str>,
     cpu_millis: u32,
+    sequential_process: Option<Fence>,
     /// True if the record was synced before the start.
     is_synced: bool,
     exit: Option<Outcome>,
@@ -104,6 +105,7 @@ impl Executor {
             run,
             path: path.clone(),
             cpu_millis,
+            sequential_process: start.sequential_process(),
             is_synced,
             exit: None,
         };
@@ -491,6 +493,7 @@ impl Executor {
                 run,
                 path,
                 cpu_millis,
+                sequential_process: record.sequential_process,
                 state,
             }
         });

@@ -225,7 +225,7 @@ impl Worker {
                 AgentOutput::Run(start) => self.executor.run(start, now, random),
                 AgentOutput::ExclusiveDeadline(at) => self.executor.extend_deadline(at),
                 AgentOutput::Progress(answer) => self.executor.on_progress(answer.progress),
-                AgentOutput::SetCleaningUp { .. } => {}
+                AgentOutput::SetCleaningUp { .. } | AgentOutput::PrefetchInputs(_) => {}
                 AgentOutput::Forget(fences) => self.executor.forget(&fences),
                 AgentOutput::Stop { fence, reason } => {
                     if !self.stages.abort(fence, now) {

@@ -848,6 +848,13 @@ impl WorkerDriver {
                     self.send(&id, Request::Progress(answer));
                 }
             }
+            AgentOutput::PrefetchInputs(start) => {
+                if let Some(tenant) = self.tenants.get_mut(&start.tenant())
+                    && !tenant.is_stalled()
+                {
+                    tenant.send(Request::PrefetchInputs(start));
+                }
+            }
             AgentOutput::Recall(fences) => self.send_to_owners(&fences, Request::Recall),
             AgentOutput::Forget(fences) => {
                 self.send_to_owners(&fences, Request::Forget);

@@ -352,12 +352,20 @@ pub struct StartTrial {
     /// Set if the trial's pool has a rate: the least time between the start of the pool's previous
     /// trial on this worker and its own.
     pub start_spacing: Option<Span>,
-    /// For a task with `concurrency`: the trials with the same value run in one process, and occupy
-    /// the task's resources once. None if the trial must have a process to itself.
+    /// The trials with the same value run in one process, and occupy the task's resources once. With
+    /// `concurrency` they run together, and otherwise one after another.
     pub process: Option<Fence>,
 }
 
 impl StartTrial {
+    /// Its [`process`](Self::process), if that runs one trial at a time.
+    pub fn sequential_process(&self) -> Option<Fence> {
+        if self.task.concurrency().is_some() {
+            return None;
+        }
+        self.process
+    }
+
     pub fn tenant(&self) -> TenantId {
         if self.has_namespaces || !self.name.namespace.is_default() {
             TenantId::Confined(self.name.namespace.clone())

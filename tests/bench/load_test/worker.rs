@@ -189,6 +189,7 @@ impl SimulatedWorker {
             }
             AgentOutput::ExclusiveDeadline(at) => self.executor.exclusive_deadline = Some(at),
             AgentOutput::PassBarrier(_)
+            | AgentOutput::PrefetchInputs(_)
             | AgentOutput::Forget(_)
             | AgentOutput::Progress(_)
             | AgentOutput::SetCleaningUp { .. }

@@ -151,6 +151,7 @@ impl ReplicaMachine {
                 | AgentOutput::Recall(_)
                 | AgentOutput::ExclusiveDeadline(_)
                 | AgentOutput::PassBarrier(_)
+                | AgentOutput::PrefetchInputs(_)
                 | AgentOutput::Forget(_)
                 | AgentOutput::ReleaseResidents(_)
                 | AgentOutput::Progress(_)

@@ -178,6 +178,7 @@ impl WorkerMachine {
                 | AgentOutput::Progress(_)
                 | AgentOutput::SetCleaningUp { .. }
                 | AgentOutput::PassBarrier(_)
+                | AgentOutput::PrefetchInputs(_)
                 | AgentOutput::Forget(_) => {}
             }
         }

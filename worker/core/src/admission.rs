@@ -15,6 +15,10 @@
 //!
 //! Trials with `concurrency` share a process, and their leases have no CPUs of their own. The
 //! process is charged from the dispatch of its first trial to the end of its last.
+//!
+//! So is a resident process that has prefetched a lease. That trial waits here until the one before
+//! it has ended, and blocks no other. The supervisor would give the CPUs of such a process to its
+//! surplus between the two, so there is no surplus meanwhile.
 
 use dagmar_common::collections::SortedMap;
 use dagmar_common::ids::Fence;
@@ -42,7 +46,10 @@ pub(crate) struct Admission {
 #[derive(Debug)]
 struct SharedProcess {
     cpu_millis: u32,
+    /// 0 only while its next trial waits to be dispatched.
     dispatched_trials: u32,
+    /// See [`StartTrial::sequential_process`].
+    is_sequential: bool,
 }
 
 impl Admission {
@@ -85,6 +92,7 @@ impl Admission {
             let new = SharedProcess {
                 cpu_millis,
                 dispatched_trials: 0,
+                is_sequential: start.sequential_process().is_some(),
             };
             self.shared_processes
                 .entry(id)
@@ -95,7 +103,10 @@ impl Admission {
     }
 
     fn first_that_may_start(&self, is_eligible: impl Fn(&StartTrial) -> bool) -> Option<Fence> {
-        let mut eligible = self.waiting.values().filter(|start| is_eligible(start));
+        let mut eligible = self
+            .waiting
+            .values()
+            .filter(|start| is_eligible(start) && !self.awaits_process(start));
         let mut blocked_tenants = Vec::new();
         for start in eligible.by_ref() {
             let tenant = start.tenant();
@@ -116,6 +127,11 @@ impl Admission {
         Some(overtaking.fence)
     }
 
+    fn awaits_process(&self, start: &StartTrial) -> bool {
+        let process = start.process.and_then(|id| self.shared_processes.get(&id));
+        process.is_some_and(|process| process.is_sequential && process.dispatched_trials > 0)
+    }
+
     fn resumed_by(&self, tenant: &TenantId) -> u64 {
         self.resumed_millis.get(tenant).copied().unwrap_or(0)
     }
@@ -134,10 +150,12 @@ impl Admission {
         let tenant = start.tenant();
         let own_millis = self.tenant_millis.get(&tenant).copied().unwrap_or(0);
         let has_other_tenants = own_millis < self.dispatched_millis;
+        let mut processes = self.shared_processes.values();
+        let allows_surplus = !has_other_tenants && !processes.any(|process| process.is_sequential);
 
         // A trial with execution guarantees must not wait in the supervisor's queue. There it would
         // count as started if the supervisor dies, and an exclusive trial could miss its deadline.
-        let oversubscription = if has_other_tenants || !start.task.guarantees.is_none() {
+        let oversubscription = if !allows_surplus || !start.task.guarantees.is_none() {
             1
         } else if start.code_snapshot.is_some() || !start.task.catalog.is_empty() {
             // The trial needs a workspace. Preparing one for each running trial keeps the CPUs
@@ -155,6 +173,21 @@ impl Admission {
         let request = self.capped_request(cpu_millis);
         self.dispatched_millis += request;
         *self.tenant_millis.entry(tenant).or_default() += request;
+    }
+
+    /// Charges a sequential process in which an earlier daemon of this worker left a trial running.
+    pub fn adopt_process(&mut self, id: Fence, tenant: TenantId, cpu_millis: u32) {
+        if let Some(process) = self.shared_processes.get_mut(&id) {
+            process.dispatched_trials += 1;
+            return;
+        }
+        self.charge(tenant, cpu_millis);
+        let process = SharedProcess {
+            cpu_millis,
+            dispatched_trials: 1,
+            is_sequential: true,
+        };
+        self.shared_processes.insert(id, process);
     }
 
     pub fn charge_resumed(&mut self, tenant: TenantId, cpu_millis: u32) {
@@ -180,10 +213,18 @@ impl Admission {
             return;
         };
         process.dispatched_trials -= 1;
-        if process.dispatched_trials == 0 {
+        self.end_process_if_unused(id, &lease.tenant);
+    }
+
+    fn end_process_if_unused(&mut self, id: Fence, tenant: &TenantId) {
+        let Some(process) = self.shared_processes.get(&id) else {
+            return;
+        };
+        let is_next = |start: &StartTrial| start.process == Some(id);
+        if process.dispatched_trials == 0 && !self.waiting.values().any(is_next) {
             let cpu_millis = process.cpu_millis;
             self.shared_processes.remove(&id);
-            self.refund(&lease.tenant, cpu_millis);
+            self.refund(tenant, cpu_millis);
         }
     }
 
@@ -205,8 +246,11 @@ impl Admission {
 
     /// Removes a trial that never started.
     pub fn remove(&mut self, fence: Fence) {
-        if self.waiting.remove(&fence).is_none() {
-            self.parked.remove(&fence);
+        self.parked.remove(&fence);
+        if let Some(start) = self.waiting.remove(&fence)
+            && let Some(id) = start.process
+        {
+            self.end_process_if_unused(id, &start.tenant());
         }
     }
 

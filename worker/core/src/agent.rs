@@ -118,9 +118,19 @@ impl Agent {
             lease.tenant = record.tenant.clone();
             lease.may_be_exclusive = true;
             lease.is_recorded = true;
+            if record.sequential_process.is_some() {
+                lease.process = record.sequential_process;
+                lease.cpu_millis = 0;
+            }
             let is_running = lease.is_running();
-            if self.fences.insert(record.fence, lease) && is_running {
-                self.admission.charge(record.tenant, record.cpu_millis);
+            if !self.fences.insert(record.fence, lease) || !is_running {
+                continue;
+            }
+            match record.sequential_process {
+                Some(id) => self
+                    .admission
+                    .adopt_process(id, record.tenant, record.cpu_millis),
+                None => self.admission.charge(record.tenant, record.cpu_millis),
             }
         }
     }
@@ -309,7 +319,7 @@ impl Agent {
             ToWorker::Start(starts) => {
                 self.outbox.outcomes.reserve(starts.len());
                 for start in starts {
-                    self.start(start);
+                    self.start(start, out);
                 }
             }
             ToWorker::Recorded(fences) | ToWorker::Rejected(fences) => {
@@ -394,7 +404,7 @@ impl Agent {
         }
     }
 
-    fn start(&mut self, start: StartTrial) {
+    fn start(&mut self, start: StartTrial, out: &mut Vec<AgentOutput>) {
         let fence = start.fence;
         if self.fences.get(fence).is_some() {
             // A repeated start is answered with the state of the first one (lease rule L10).
@@ -419,6 +429,10 @@ impl Agent {
             return;
         }
 
+        // A process is named after its first lease, so any other one was prefetched.
+        if start.sequential_process().is_some_and(|id| id != fence) {
+            out.push(AgentOutput::PrefetchInputs(start.clone()));
+        }
         self.queue_if_newest(start);
     }
 

@@ -155,6 +155,8 @@ pub struct RecoveredLease {
     /// The same as [`dagmar_common::lease::TrialName::path`].
     pub path: Arc<str>,
     pub cpu_millis: u32,
+    /// See [`StartTrial::sequential_process`].
+    pub sequential_process: Option<Fence>,
     pub state: RecoveredState,
 }
 

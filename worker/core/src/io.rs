@@ -106,6 +106,8 @@ pub enum AgentOutput {
     /// Record the start, then start the process. Answered by `ProcessStarted`, `ProcessEnded`,
     /// `ProcessNotStarted` or `StagingFailed`.
     Run(StartTrial),
+    /// Fetch the inputs of a trial that waits for a busy resident process. This has no answer.
+    PrefetchInputs(StartTrial),
     /// Let a rank continue that has reported `AtBarrier`.
     PassBarrier(BarrierNotice),
     /// Send TERM to the group, and KILL after the grace period. Answered by `ProcessEnded` or

@@ -194,6 +194,7 @@ fn describe(output: &AgentOutput) -> String {
         },
         AgentOutput::Close { reason, .. } => format!("leaves {reason:?}"),
         AgentOutput::Run(start) => format!("runs {}", start.fence),
+        AgentOutput::PrefetchInputs(start) => format!("prefetches {}", start.fence),
         AgentOutput::Stop { fence, reason } => format!("stops {fence} {reason:?}"),
         AgentOutput::Forget(fences) => {
             format!(
@@ -595,6 +596,7 @@ fn a_new_daemon_restores_its_recorded_fences() {
         run: RunNo(1),
         path: format!("p{fence}").into(),
         cpu_millis: 1_000,
+        sequential_process: None,
         state,
     };
 

@@ -35,6 +35,7 @@ pub(super) enum Request {
         start: StartTrial,
         needs_room: bool,
     },
+    PrefetchInputs(StartTrial),
     Proceed(Fence),
     /// News for a running step that adds work to its run.
     Progress(ProgressAnswer),

@@ -19,6 +19,7 @@ use dagmar_worker_executor::journal;
 use dagmar_worker_executor::process::TrialRunner;
 use dagmar_worker_host::supervisor::SupervisorMark;
 use dagmar_worker_host::trial_records::{self, Leftovers, OpenTrial, RecordedTrial};
+use dagmar_worker_stages::Attempts;
 
 #[derive(Default)]
 pub(super) struct Recovery {
@@ -34,7 +35,7 @@ pub(super) struct Recovery {
 
 impl Recovery {
     /// Takes what a runner has adopted or killed.
-    pub fn take_from(runner: &mut TrialRunner, tenant: &TenantId) -> Recovery {
+    pub fn take_from(runner: &mut TrialRunner, attempts: &Attempts, tenant: &TenantId) -> Recovery {
         let adopted = runner.take_adopted();
         let mut recovery = Recovery::default();
         for (fence, open) in runner.take_leftovers() {
@@ -52,9 +53,11 @@ impl Recovery {
                 recovery.tasks.insert(fence, task);
             }
             let cause = adopted.get(&fence).copied();
-            recovery
-                .leases
-                .push(recovered_lease(fence, tenant.clone(), open, cause));
+            let mut lease = recovered_lease(fence, tenant.clone(), open, cause);
+            if let Some(attempt) = attempts.get(fence) {
+                lease.sequential_process = attempt.start.sequential_process();
+            }
+            recovery.leases.push(lease);
         }
         recovery
     }
@@ -75,16 +78,15 @@ impl Recovery {
         };
         let mut running = Vec::new();
         for (fence, open) in leftovers.open {
-            if open.outcome.is_none()
-                && let Some(entry) = starts.remove(&fence)
-            {
+            let has_ended = open.outcome.is_some();
+            let cause = Some(ExitCause::Natural);
+            let mut lease = recovered_lease(fence, tenant.clone(), open, cause);
+            if !has_ended && let Some(entry) = starts.remove(&fence) {
+                lease.sequential_process = entry.start.sequential_process();
                 recovery.tasks.insert(fence, entry.start.task.clone());
                 running.push(entry);
             }
-            let cause = Some(ExitCause::Natural);
-            recovery
-                .leases
-                .push(recovered_lease(fence, tenant.clone(), open, cause));
+            recovery.leases.push(lease);
         }
         gpus.restore(running.iter());
         Ok(recovery)
@@ -120,6 +122,7 @@ fn recovered_lease(
         run,
         path,
         cpu_millis,
+        sequential_process: None,
         state,
     }
 }

@@ -238,7 +238,7 @@ impl Tenant {
             broker.serve(stages.attempts(), limits, config.gpu_claims.clone())?;
         }
 
-        let recovery = Recovery::take_from(&mut runner, &id);
+        let recovery = Recovery::take_from(&mut runner, &stages.attempts(), &id);
         let cpu_weight = initial_cpu_weight(&config, &recovery);
         let sync_gate = SyncGate::new(config.sync_requests.clone(), mailbox.clone());
         Ok(Tenant {
@@ -330,6 +330,7 @@ impl Tenant {
     fn handle(&mut self, request: Request) -> io::Result<Option<Exit>> {
         match request {
             Request::Run { start, needs_room } => self.run(start, needs_room)?,
+            Request::PrefetchInputs(start) => self.stages.prefetch_inputs(start)?,
             Request::Proceed(fence) => {
                 if let Some(admitted) = self.deferred.remove(&fence) {
                     self.begin_admitted(admitted)?;

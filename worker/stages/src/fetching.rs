@@ -12,7 +12,11 @@ use std::thread;
 use dagmar_common::data::DataRef;
 use dagmar_common::error::Error;
 use dagmar_common::ids::Digest;
+use dagmar_common::large_value;
+use dagmar_common::lease::StartTrial;
 use dagmar_common::limits::CACHE_BYTES_DEFAULT;
+use dagmar_common::value::Value;
+use dagmar_storage::BlobSource;
 use dagmar_storage::bucket::AllowedInputs;
 use dagmar_storage::disk_space::{Disk, Footprint};
 use dagmar_storage::tree::{ContentReader, Tree};
@@ -26,6 +30,7 @@ use tracing::{Span, warn};
 
 use super::attempts::Attempt;
 use super::jobs::stage_thread;
+use super::select_artifacts;
 use super::workspaces::Workspaces;
 
 /// Larger inputs are fetched one after another, because each first makes room for itself on the
@@ -114,6 +119,55 @@ impl Drop for Claim<'_> {
 }
 
 impl Workspaces {
+    /// Downloads what a trial is certain to read, and unpacks the files among its arguments. Nothing
+    /// is held for it, so the trial fetches again what is evicted before it starts.
+    pub(super) fn prefetch_inputs(&self, start: &StartTrial) -> Result<(), Error> {
+        // A cache hit or a replay needs no download.
+        let task = &*start.task;
+        if task.cache.is_some() || task.replay.is_some() {
+            return Ok(());
+        }
+
+        // A function without `with` reads only some of the parameters that it sees.
+        let loaded = task.arguments_loaded_once(|name| start.scope.get(name));
+        for argument in task.arguments.iter().flatten() {
+            if !loaded.contains_key(argument.name())
+                && let Some(value) = start.scope.get(argument.name())
+            {
+                self.prefetch_value(start, value)?;
+            }
+        }
+
+        let may_exist_locally = |_: &_| true;
+        let artifacts = start.scope.artifacts();
+        for tree in select_artifacts(self, &task.catalog, &artifacts, &may_exist_locally)? {
+            self.make_room_for(
+                self.store()?.root(),
+                Footprint::default(),
+                &tree.blob_sizes(),
+            )?;
+            ContentReader::new(self).prefetch(tree.files().map(|(_, content)| content))?;
+        }
+        Ok(())
+    }
+
+    fn prefetch_value(&self, start: &StartTrial, value: &Value) -> Result<(), Error> {
+        self.prefetch(&large_value::references_in(value))?;
+        for list in self.value_reader(start).data_lists(value) {
+            let mut objects = Vec::new();
+            for reference in &list?.references {
+                match reference {
+                    DataRef::Object { blob, .. } => objects.push(*blob),
+                    DataRef::File { .. } | DataRef::Dir { .. } => {
+                        self.acquire_input(reference)?;
+                    }
+                }
+            }
+            self.prefetch(&objects)?;
+        }
+        Ok(())
+    }
+
     /// Unpacks the files and directories among `references` for an attempt. Small ones are fetched
     /// side by side, since each would spend most of its time waiting for the store.
     pub(super) fn provide_inputs(

@@ -21,7 +21,7 @@ use dagmar_worker_host::log_context::trial_span;
 use dagmar_worker_host::run_as;
 use dagmar_worker_local::path_locks::PathLock;
 use dagmar_worker_task::location::runs_directly;
-use tracing::{Span, warn};
+use tracing::{Span, debug, warn};
 
 use super::EndedTrial;
 use super::project_copy::ProjectCopy;
@@ -33,6 +33,7 @@ pub(super) enum Job {
     Prepare(StartTrial, Result<Option<PathLock>, Error>),
     /// Prepares a trial that needs nothing else, and so gets no workspace.
     RestoreCheckpoint(StartTrial),
+    PrefetchInputs(StartTrial),
     Publish {
         outcome: Outcome,
         ended: EndedTrial,
@@ -111,6 +112,12 @@ impl JobRunner {
                 let prepared = workspaces.restore_checkpoint(&start).and(Ok(None));
                 self.report_preparation(JobResult::Prepared(start, prepared, None));
             }
+            Job::PrefetchInputs(start) => {
+                // The trial meets the same error when it runs, and handles it then.
+                if let Err(error) = workspaces.prefetch_inputs(&start) {
+                    debug!("cannot prefetch input files: {error}");
+                }
+            }
             Job::Publish {
                 outcome,
                 ended,
@@ -122,7 +129,9 @@ impl JobRunner {
 
     fn span_of(&self, job: &Job) -> Span {
         match job {
-            Job::Prepare(start, _) | Job::RestoreCheckpoint(start) => trial_span(&start.name),
+            Job::Prepare(start, _) | Job::RestoreCheckpoint(start) | Job::PrefetchInputs(start) => {
+                trial_span(&start.name)
+            }
             Job::Publish { outcome, .. } => match self.workspaces.attempts.get(outcome.fence) {
                 Some(attempt) => trial_span(&attempt.start.name),
                 None => Span::none(),

@@ -456,6 +456,12 @@ impl Stages {
         Ok(())
     }
 
+    /// Fetches the inputs of a trial into this host's caches, ahead of its preparation.
+    pub fn prefetch_inputs(&mut self, start: StartTrial) -> io::Result<()> {
+        self.jobs.send(Job::PrefetchInputs(start));
+        self.start_threads()
+    }
+
     /// Stores the files that a trial publishes, and adds them to its outcome.
     pub fn publish(&mut self, outcome: Outcome, ended: EndedTrial) -> io::Result<()> {
         let is_awaited = Arc::new(AtomicBool::new(true));

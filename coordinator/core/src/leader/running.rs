@@ -131,7 +131,8 @@ impl Leader {
 
         // A disconnected worker cannot tell a new leader what it has started, and a running step
         // must not look idle. So each of its trials that has CPUs is assumed to be running.
-        let is_assumed = lease.is_charged && worker.suspended_since(state.leader_epoch).is_some();
+        let is_suspended = worker.suspended_since(state.leader_epoch).is_some();
+        let is_assumed = is_suspended && lease.is_charged && !lease.awaits_process;
         if report.is_none() && !is_assumed {
             return None;
         }

@@ -468,6 +468,9 @@ fn reason_message(reason: WaitReason, now: LogTime) -> String {
              once",
             format_count(u64::from(count), "similar step")
         ),
+        WaitReason::AheadOfStream => {
+            "waiting for the stream that reads the results of its map to catch up".to_owned()
+        }
         WaitReason::FairShare { namespace, weight } => {
             format!(
                 "free slots are divided by fair share; namespace {namespace} has weight {weight}"

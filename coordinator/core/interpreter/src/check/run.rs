@@ -16,6 +16,7 @@ impl RunRow {
     pub fn check(&self) -> Result<(), String> {
         let mut nested_counts = vec![NodeCounts::default(); self.groups.len()];
         let mut open_frames = vec![0_u32; self.groups.len()];
+        let mut leased = vec![0_u32; self.groups.len()];
         let mut total = NodeCounts::default();
         let mut ready = 0;
         let mut has_pending_work = false;
@@ -32,6 +33,7 @@ impl RunRow {
             let mut group = frame.group;
             if group != NONE {
                 open_frames[group as usize] += 1;
+                leased[group as usize] += frame_counts.leased;
                 holds!(
                     self.open_frames.get(&(group, frame.item)) == Some(&number),
                     "frame {number} is missing from the index of open frames"
@@ -59,6 +61,10 @@ impl RunRow {
         holds!(
             self.open_frames.len() as u32 == open_frames.iter().sum::<u32>(),
             "the index of open frames has a frame that has ended"
+        );
+        holds!(
+            self.groups.iter().map(|group| &group.leased).eq(&leased),
+            "the groups have {leased:?} leased tasks"
         );
         self.check_groups(&open_frames)?;
         self.check_counts(&nested_counts, total)

@@ -102,6 +102,7 @@ impl RunTurn<'_> {
             next: frames.first,
             retried: Vec::new(),
             open: 0,
+            leased: 0,
             ended: 0,
             failed: 0,
             cancelled: 0,

@@ -186,6 +186,11 @@ impl RunTurn<'_> {
         }
 
         let group = frame.group;
+        if group != NONE && self.run.task_of(row).is_some() {
+            let leased = &mut self.run.groups.get_mut(group).leased;
+            *leased -= u32::from(from == NodeStatus::Leased);
+            *leased += u32::from(to == NodeStatus::Leased);
+        }
         self.update_counts(group, |counts| {
             *counter_for(counts, from) -= 1;
             *counter_for(counts, to) += 1;

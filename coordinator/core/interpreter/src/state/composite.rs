@@ -48,6 +48,8 @@ pub struct GroupRow {
     pub retried: Vec<u32>,
     /// Open frames.
     pub open: u32,
+    /// The tasks of those frames that have a lease, without the tasks of nested composites.
+    pub leased: u32,
     /// Ended frames, including the `failed` and `cancelled` ones. Dropped frames count as cancelled.
     pub ended: u32,
     pub failed: u32,

@@ -46,8 +46,11 @@ pub struct LeaseRow {
     pub has_blocked_consumers: bool,
     /// Its worker is drained, and was told to stop it, because its calls can run nowhere else.
     pub is_evicted: bool,
-    /// For a task with `concurrency`: its process, named by the fence of the first lease in it.
+    /// The process that occupies its resources, named by the fence of the first lease in it. It is
+    /// set for a task with `concurrency`, and for a resident process that can prefetch.
     pub process: Option<Fence>,
+    /// Whether it was prefetched by that process, which still runs the lease before it.
+    pub awaits_process: bool,
     /// Which trials that process can run. Set whenever `process` is.
     pub setup: Option<SetupId>,
     /// The index of the entry that granted it.
@@ -62,6 +65,12 @@ impl LeaseRow {
     #[inline]
     pub fn needs_cpus(&self) -> bool {
         !self.is_waiting && self.process.is_none()
+    }
+
+    /// Whether its trial queues on the worker, for CPUs or for a resident process.
+    #[inline]
+    pub fn is_prefetched(&self) -> bool {
+        self.awaits_process || (!self.is_charged && self.needs_cpus())
     }
 }
 

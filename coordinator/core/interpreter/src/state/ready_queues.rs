@@ -28,6 +28,18 @@ pub struct ReadyQueue {
     pub waiting_leases: u32,
     /// Whether those are so many that no trial of this queue may start.
     pub is_held: bool,
+    pub backpressure: Backpressure,
+}
+
+/// Whether the trials of a queue wait for the streams that they feed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Backpressure {
+    /// They feed no stream that is behind.
+    Off,
+    /// A stream is behind, so they do not start.
+    Holding,
+    /// A stream is behind, but none of its items could start, so waiting would not help it.
+    Lifted,
 }
 
 /// All queues of a run. The two sets hold positions in `all`, and are not stored in snapshots.
@@ -51,12 +63,13 @@ impl ReadyQueue {
             isolated: None,
             waiting_leases: 0,
             is_held: false,
+            backpressure: Backpressure::Off,
         }
     }
 
     #[inline]
     pub fn has_startable(&self) -> bool {
-        self.len > 0 && !self.is_held
+        self.len > 0 && !self.is_held && self.backpressure != Backpressure::Holding
     }
 
     /// The number of trials with which the queue waits in its class.

@@ -15,7 +15,7 @@ use crate::state::imported::ImportedSteps;
 use crate::state::lease::{LeaseRow, Leases, RecordedOutcome};
 use crate::state::lost_process::{LostProcesses, StepKey};
 use crate::state::node::{EndReason, NodeFlags, NodeRow, NodeSummary};
-use crate::state::ready_queues::{ReadyQueue, ReadyQueues};
+use crate::state::ready_queues::{Backpressure, ReadyQueue, ReadyQueues};
 use crate::state::run::{
     ActiveWait, AgendaItem, Avoidance, MemoryIncrease, RunQuotaStatus, RunRow, StopReason,
     StoredContext,
@@ -25,6 +25,7 @@ use crate::state::timer::{TimerEvent, TimerRow, Timers};
 use crate::state::trial::{TrialDetails, TrialRow};
 
 numbered!(Phase { Running = 0, Merging = 1, Ended = 2 });
+numbered!(Backpressure { Off = 0, Holding = 1, Lifted = 2 });
 numbered!(EndReason {
     Normal = 0,
     UpstreamFailed = 1,
@@ -119,6 +120,7 @@ fields!(GroupRow {
     count,
     next,
     open,
+    leased,
     ended,
     failed,
     cancelled,
@@ -285,6 +287,7 @@ fields!(ReadyQueue {
     key,
     waiting_leases,
     is_held,
+    backpressure,
     isolated
 });
 fields!(LeaseRow {
@@ -300,6 +303,7 @@ fields!(LeaseRow {
     has_blocked_consumers,
     is_evicted,
     process,
+    awaits_process,
     setup,
     granted_at,
     previous,

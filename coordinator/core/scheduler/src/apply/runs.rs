@@ -45,6 +45,9 @@ impl SchedulerState {
             Ok(run_index) => run_index,
             Err(refusal) => return Reply::Refused(refusal),
         };
+        if by.is_some() {
+            self.recall_from_processes_of(run_index, out);
+        }
         self.runs.get_mut(run_index).paused_by = by.map(Arc::from);
         self.request_children(run_index, out);
         self.touch(run_index);

@@ -93,8 +93,7 @@ impl SchedulerState {
         let is_charged = |fence| {
             self.leases
                 .live(fence)
-                // A lease that needs no CPUs of its own runs even behind prefetched ones.
-                .is_some_and(|lease| lease.is_charged || !lease.needs_cpus())
+                .is_some_and(|lease| !lease.is_prefetched())
         };
         self.leases_of(worker)
             .map(|fence| LeaseSnapshot {

@@ -432,7 +432,7 @@ impl SchedulerState {
             "its leases should be indexed as in {counted:?}"
         );
         for process in worker.processes.values() {
-            let limit = self.placer.classes[process.class].trials_per_process();
+            let limit = self.placer.classes[process.class].leases_per_process();
             holds!(process.leases <= limit, "{process:?} is overfull");
         }
 

@@ -5,6 +5,7 @@ use dagmar_common::collections::{SortedMap, SortedSet};
 use dagmar_common::ids::WorkerNo;
 use dagmar_core_common::holds;
 use dagmar_interpreter::state::class::ClassNo;
+use dagmar_interpreter::state::ready_queues::Backpressure;
 
 use crate::placement::changes::listing_key;
 use crate::placement::class::{ALL_PRIORITIES, ListedQueue, WaitStatus};
@@ -56,6 +57,10 @@ impl SchedulerState {
                 holds!(
                     queue.waiting_leases == count && (count > 0 || !queue.is_held),
                     "{queue:?} has {count} waiting leases"
+                );
+                holds!(
+                    queue.backpressure != Backpressure::Holding || run.leases > 0,
+                    "{queue:?} is held, but no lease is left to end"
                 );
             }
         }

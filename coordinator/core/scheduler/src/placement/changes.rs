@@ -63,7 +63,7 @@ impl SchedulerState {
             // count towards a reservation.
             class.blocked_since = self.time;
         }
-        if class.shares_processes() && !is_withheld {
+        if class.leases_per_process() > 1 && !is_withheld {
             self.placer.classes_to_fill.insert(class_no);
         }
         self.end_surplus_reservations(class_no);
@@ -87,6 +87,7 @@ impl SchedulerState {
     /// Updates the place of a run among the waiting runs of each of its classes. The `key` of a
     /// queue is the sort key under which the class lists the run, or None if it is not listed.
     pub(super) fn requeue_run(&mut self, run_index: u32) {
+        self.review_backpressure(run_index);
         let run = self.runs.get_mut(run_index);
         run.is_touched = false;
         let number = run.number;
@@ -191,6 +192,7 @@ impl SchedulerState {
 
         self.placer.pools.releases = self.placer.pools.list_releases();
         self.placer.open_processes = self.list_open_processes();
+        self.placer.awaiting_process = self.list_awaiting_process();
         self.placer.directory = ClassDirectory::build(&self.placer.classes);
         self.placer.waiting = ClassIndex::build(self);
         self.placer.workers = WorkerIndex::build(self);
@@ -210,6 +212,8 @@ impl SchedulerState {
             Some("slots of lost trials")
         } else if placer.open_processes != self.list_open_processes() {
             Some("shared processes with room")
+        } else if placer.awaiting_process != self.list_awaiting_process() {
+            Some("leases that wait for a process")
         } else {
             None
         }

@@ -22,6 +22,9 @@ use crate::state::worker::WorkerRow;
 
 /// The fixed-point scale of the mean, in parts per microsecond.
 const MEAN_SCALE: u64 = 16;
+/// For resident trials up to this long, one prefetched lease does not cover a slow commit, so they
+/// queue for CPUs like other short trials. Changing this needs a new rule level.
+const SHORT_RESIDENT_TRIAL_MAX: Span = Span::from_millis(100);
 /// No priority is higher, so every step has to respect a reservation up to this one.
 pub(crate) const ALL_PRIORITIES: i32 = i32::MAX;
 
@@ -37,9 +40,11 @@ pub struct SchedulingClass {
     /// The pool or mutex in which each of its leases holds a slot.
     pub pool: Option<PoolId>,
     pub concurrency: Option<Concurrency>,
+    /// Whether its trials take turns in resident processes. That excludes `concurrency`.
+    pub is_resident: bool,
     /// Set if its trials can wait for other steps: the number of composites around them.
     pub waiting_depth: Option<u32>,
-    /// The number of streams that the items of its trials have passed through before.
+    /// The number of maps that the items of its trials have passed through in a chain of streams.
     pub stream_stage: u32,
     /// Mean run time of its trials, in microseconds times [`MEAN_SCALE`]; None until one has ended.
     pub mean_duration: Option<u64>,
@@ -154,6 +159,7 @@ impl SchedulingClass {
             is_isolated: false,
             pool: None,
             concurrency: None,
+            is_resident: false,
             waiting_depth: None,
             stream_stage: 0,
             mean_duration: None,
@@ -329,22 +335,27 @@ impl SchedulingClass {
         });
     }
 
-    /// The mean run time, if it is known and the trials may be prefetched.
+    /// Whether its trials may be leased before they can start.
     ///
     /// Exclusive and non-idempotent tasks may not: if their worker is lost, trials that were only
-    /// queued on it would be blocked or end as unknown. Nor may tasks that need other resources,
-    /// since a queued lease can wait only for CPUs, or tasks in a pool, whose slot would be idle.
-    pub fn prefetch_duration(&self) -> Option<Span> {
-        let needs_more_than_cpus = !self.placement.amounts.is_empty() || self.pool.is_some();
-        if self.is_isolated || self.is_gang() || !self.guarantees.is_none() || needs_more_than_cpus
-        {
-            return None;
+    /// queued on it would be blocked or end as unknown. Nor may tasks in a pool, whose slot would be
+    /// idle.
+    pub fn is_prefetchable(&self) -> bool {
+        if self.is_isolated || self.is_gang() || !self.guarantees.is_none() || self.pool.is_some() {
+            return false;
         }
         // The run time of these trials does not say how long they keep a CPU from the next one.
-        if self.concurrency.is_some() || self.waiting_depth.is_some() {
+        self.concurrency.is_none() && self.waiting_depth.is_none()
+    }
+
+    /// The mean run time, if it is known and the trials may queue for the CPUs of a worker. Tasks
+    /// that need other resources may not, since such a lease can wait only for CPUs.
+    pub fn prefetch_duration(&self) -> Option<Span> {
+        if !self.is_prefetchable() || !self.placement.amounts.is_empty() {
             return None;
         }
-        Some(Span((self.mean_duration? / MEAN_SCALE).max(1)))
+        let mean = Span((self.mean_duration? / MEAN_SCALE).max(1));
+        (!self.is_resident || mean <= SHORT_RESIDENT_TRIAL_MAX).then_some(mean)
     }
 }
 

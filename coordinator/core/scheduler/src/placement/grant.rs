@@ -122,6 +122,7 @@ impl SchedulerState {
         }
         self.placer.workers.candidates = LoadTree::default();
         self.rebalance(out);
+        self.recall_from_processes(&round.newly_blocked, out);
         self.review_changed_workers();
 
         // A round that was cut short has not offered the candidates to every class yet.
@@ -513,7 +514,7 @@ impl SchedulerState {
 
         let (process, setup) = match kind {
             GrantKind::InProcess(open) => (Some(open.id), Some(open.setup)),
-            _ if self.placer.classes[class].shares_processes() => {
+            _ if self.placer.classes[class].has_open_processes() => {
                 (Some(fence), self.setup_of(ReadyTrial { run_index, row }))
             }
             _ => (None, None),
@@ -537,6 +538,7 @@ impl SchedulerState {
             has_blocked_consumers: false,
             is_evicted: false,
             process,
+            awaits_process: false,
             setup,
             granted_at: entry.index.0,
             // `occupy` sets the neighbours below.

@@ -12,6 +12,7 @@ use dagmar_core_common::exceeded::{LimitExceeded, NamespaceLimit};
 use dagmar_interpreter::state::class::ClassNo;
 
 use super::class::Concurrency;
+use super::resident_prefetch::is_resident;
 use super::stream_stages::stream_stages;
 use super::waiting_steps::waiting_depths;
 use super::{Placer, SchedulingClass, remove_from_group};
@@ -34,6 +35,7 @@ struct Requirements {
     placement: Placement,
     is_isolated: bool,
     concurrency: Option<Concurrency>,
+    is_resident: bool,
     waiting_depth: Option<u32>,
     stream_stage: u32,
 }
@@ -47,6 +49,7 @@ impl Requirements {
             placement: task.requirements(),
             is_isolated: false,
             concurrency: Concurrency::of(task),
+            is_resident: is_resident(task),
             waiting_depth,
             stream_stage,
         }
@@ -60,6 +63,7 @@ impl Requirements {
             placement: class.placement.clone(),
             is_isolated: class.is_isolated,
             concurrency: class.concurrency.clone(),
+            is_resident: class.is_resident,
             waiting_depth: class.waiting_depth,
             stream_stage: class.stream_stage,
         }
@@ -71,6 +75,7 @@ impl Requirements {
             placement: self.placement,
             is_isolated: self.is_isolated,
             concurrency: self.concurrency,
+            is_resident: self.is_resident,
             waiting_depth: self.waiting_depth,
             stream_stage: self.stream_stage,
             ..SchedulingClass::new(namespace.clone(), self.resources, self.guarantees, now)
@@ -142,6 +147,7 @@ impl Placer {
         SchedulingClass {
             pool: original.pool.clone(),
             concurrency: original.concurrency.clone(),
+            is_resident: original.is_resident,
             waiting_depth: original.waiting_depth,
             stream_stage: original.stream_stage,
             placement: original.placement.clone(),

@@ -11,6 +11,7 @@
 //! `docs/design/scheduling.md` gives the reasons for this design.
 
 mod anti_affinity;
+mod backpressure;
 mod blockages;
 pub(crate) mod changes;
 pub(crate) mod claims;
@@ -34,6 +35,7 @@ pub(crate) mod quota;
 mod recall;
 mod reservations;
 pub(crate) mod resident_affinity;
+mod resident_prefetch;
 mod room;
 pub(crate) mod shared_processes;
 mod stream_stages;
@@ -88,7 +90,7 @@ pub struct Placer {
     /// Whether exclusive steps had to wait in the latest round, because of a restore.
     pub withholds_exclusive: bool,
     pub deadlock_check: DeadlockCheck,
-    /// The classes with `concurrency` whose ready trials have yet to look for room in a process.
+    /// The classes whose ready trials have yet to look for room in a process.
     pub classes_to_fill: SortedSet<ClassNo>,
     pub failures: SortedMap<Namespace, RecentFailures>,
     /// This and all further fields are derived.
@@ -98,6 +100,8 @@ pub struct Placer {
     /// The live leases whose processes wait for other steps.
     pub waiting_leases: SortedSet<Fence>,
     pub open_processes: SortedSet<OpenProcess>,
+    /// The leases that wait for a busy resident process. No set is empty.
+    pub awaiting_process: SortedMap<ClassNo, SortedSet<Fence>>,
     pub reservations: PerNamespace<NamespaceReservations>,
     /// The classes whose queues, pools or quotas have changed. It is empty between entries.
     pub changed_classes: SortedSet<ClassNo>,

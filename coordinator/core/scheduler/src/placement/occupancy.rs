@@ -8,6 +8,7 @@ use dagmar_common::ids::Fence;
 use dagmar_interpreter::state::lease::LeaseRow;
 
 use super::quota::Allocation;
+use super::remove_from_group;
 use super::waiting_steps::WaitChange;
 use crate::state::SchedulerState;
 
@@ -27,6 +28,10 @@ impl SchedulerState {
         self.workers.leases += 1;
 
         self.index_process_of(&lease);
+        if let Some(prefetched) = self.prefetched_by_process_of(&lease) {
+            let of_class = self.placer.awaiting_process.entry(lease.class);
+            of_class.or_default().insert(prefetched);
+        }
         if lease.is_waiting {
             self.count_waiting(fence, &lease, WaitChange::Began);
         }
@@ -34,6 +39,9 @@ impl SchedulerState {
 
     /// Gives back all that a live lease occupies. Its row must still be in the table.
     pub(crate) fn release_lease(&mut self, fence: Fence, lease: &LeaseRow) {
+        if let Some(prefetched) = self.prefetched_by_process_of(lease) {
+            remove_from_group(&mut self.placer.awaiting_process, &lease.class, &prefetched);
+        }
         let worker = self.workers.get_mut(lease.worker);
         worker.unlink(&mut self.leases, fence, &self.placer.classes);
         self.workers.leases -= 1;

@@ -37,7 +37,7 @@ pub struct OpenProcess {
     run_index: u32,
     pub setup: SetupId,
     pub id: Fence,
-    worker: WorkerNo,
+    pub worker: WorkerNo,
 }
 
 /// A run whose ready trials of a class may join a process. The lowest goes first.
@@ -68,7 +68,7 @@ impl SchedulingClass {
     }
 
     /// Whether the worker lacks a resource for this class that a trial of `other` occupies.
-    fn competes_with(&self, other: &SchedulingClass, worker: &WorkerRow) -> bool {
+    pub(super) fn competes_with(&self, other: &SchedulingClass, worker: &WorkerRow) -> bool {
         let is_short = |name| {
             other.placement.whole_amount(name) > 0
                 && self.capacity_in(worker, name, worker.free_resource(name)) == 0
@@ -102,7 +102,7 @@ impl SchedulerState {
     }
 
     pub(crate) fn has_room_in_process(&self, lease: &LeaseRow) -> bool {
-        let limit = self.placer.classes[lease.class].trials_per_process();
+        let limit = self.placer.classes[lease.class].leases_per_process();
         self.process_of(lease)
             .is_some_and(|process| process.leases < limit)
     }
@@ -147,6 +147,9 @@ impl SchedulerState {
         let mut budget = grants_left.min(LOOKAHEAD);
         for joiner in stuck {
             self.join_out_of_order(joiner, &mut budget, entry, out);
+        }
+        if !self.prefetch_in_processes(grants_left, entry, out) {
+            return false;
         }
         self.placer.classes_to_fill.clear();
         true
@@ -211,12 +214,15 @@ impl SchedulerState {
                 continue;
             };
             for process in row.processes.values() {
-                joiners.extend(self.joiner(process.class, process.run_index));
+                if self.placer.classes[process.class].shares_processes() {
+                    joiners.extend(self.joiner(process.class, process.run_index));
+                }
             }
         }
 
         for class in self.placer.classes_to_fill.iter().copied() {
-            if self.placer.classes[class].waiting.is_empty() {
+            let row = &self.placer.classes[class];
+            if row.waiting.is_empty() || !row.shares_processes() {
                 continue;
             }
             // One process of each run is enough to list the run.
@@ -241,7 +247,7 @@ impl SchedulerState {
         })
     }
 
-    fn first_ready(&self, class: ClassNo, run_index: u32) -> Option<ReadyTrial> {
+    pub(super) fn first_ready(&self, class: ClassNo, run_index: u32) -> Option<ReadyTrial> {
         let index = self.placer.classes[class].queue_in(run_index);
         let queue = &self.runs.get(run_index).queues[index];
         // A queue has a key only while its run may start steps.
@@ -262,13 +268,13 @@ impl SchedulerState {
         (next.class == class).then_some(*next)
     }
 
-    fn has_open_process(&self, class: ClassNo, run_index: u32) -> bool {
+    pub(super) fn has_open_process(&self, class: ClassNo, run_index: u32) -> bool {
         self.next_open_process(class, run_index)
             .is_some_and(|open| open.run_index == run_index)
     }
 
     /// The open processes of a class and a run that have this setup, the oldest first.
-    fn processes_for(
+    pub(super) fn processes_for(
         &self,
         class: ClassNo,
         run_index: u32,
@@ -310,14 +316,27 @@ impl SchedulerState {
             return false;
         };
 
-        // The class is not starving, and must not keep a reservation that another class needs. But
-        // if a run ahead of this one lacks a process, the class has to become overdue to get one.
         if is_first_run {
-            self.placer.classes[class_no].blocked_since = entry.now;
-            self.use_reservation(class_no, open.worker);
+            self.serve_in_process(trial, open, entry, out);
+        } else {
+            // A run ahead of this one lacks a process. The class has to become overdue to get one.
+            self.grant_in_process(trial, open, entry, out);
         }
-        self.grant_in_process(trial, open, entry, out);
         true
+    }
+
+    /// Grants a lease to the trial that is first in its class. The class is then not starving, and
+    /// must not keep a reservation that another class needs.
+    pub(super) fn serve_in_process(
+        &mut self,
+        trial: ReadyTrial,
+        open: OpenProcess,
+        entry: EntryContext,
+        out: &mut ApplyOutput,
+    ) {
+        self.placer.classes[open.class].blocked_since = entry.now;
+        self.use_reservation(open.class, open.worker);
+        self.grant_in_process(trial, open, entry, out);
     }
 
     fn grant_in_process(
@@ -329,13 +348,15 @@ impl SchedulerState {
     ) {
         let kind = GrantKind::InProcess(open);
         self.grant(trial, open.class, open.worker, kind, entry, out);
+        // This may be after the turns of the round, which a released producer has then missed.
+        self.placer.is_unfinished |= self.review_backpressure(trial.run_index);
         self.requeue_run(trial.run_index);
         self.review_changes();
     }
 
     /// Whether a process may take more trials. `is_first_run` says that its run is the next that
     /// the class serves, and therefore the one for which the class keeps room.
-    fn may_refill(&self, open: OpenProcess, is_first_run: bool) -> bool {
+    pub(super) fn may_refill(&self, open: OpenProcess, is_first_run: bool) -> bool {
         let class = &self.placer.classes[open.class];
         let worker = self.workers.get(open.worker);
         if !self.is_usable(worker, class) || self.leases_left(worker, &class.namespace) == 0 {

@@ -1,7 +1,7 @@
 //! Schedules the later stages of a chain of streams before the earlier ones.
 //!
-//! One map with `stream: true` can feed another, and its stage is the number of streams before it
-//! in that chain.
+//! One map with `stream: true` can feed another, and its stage is the number of maps before it in
+//! that chain. The first of them need not be a stream itself.
 //!
 //! A fast producer makes a thousand items of the first stage ready at once. In the order of their
 //! arrival, all of them would run before the first item reached the second stage. So each stage has
@@ -15,7 +15,7 @@ use dagmar_common::graph::{Graph, NodeKind};
 use dagmar_common::ids::SectionNo;
 use dagmar_interpreter::state::run::RunRow;
 
-/// For each task of a graph, the number of streams that its item has passed through before.
+/// For each task of a graph, the number of maps that its item has passed through before.
 pub(super) fn stream_stages(graph: &Graph) -> Vec<u32> {
     let mut stages = vec![0; graph.tasks.len()];
     // This saves a scan of a large graph that has no maps.
@@ -24,23 +24,23 @@ pub(super) fn stream_stages(graph: &Graph) -> Vec<u32> {
     }
 
     let mut stages_of_maps = SortedMap::new();
-    for section in (0..graph.sections.len() as u32).map(SectionNo) {
-        // A stream is listed after the one that feeds it.
-        for stream in graph.streams(section) {
-            let stage = stages_of_maps
-                .get(&(section, stream.owner))
-                .map_or(0, |earlier| earlier + 1);
-            stages_of_maps.insert((section, stream.map), stage);
-        }
-    }
-
-    for section in &graph.sections {
-        let mut composites = std::iter::successors(section.parent(), |(parent, _)| {
-            graph.section(*parent).parent()
+    let mut stages_of_sections: Vec<u32> = Vec::new();
+    // A section comes after its parent.
+    for (number, section) in (0..).map(SectionNo).zip(&graph.sections) {
+        let stage = section.parent().map_or(0, |(parent, composite)| {
+            let own = stages_of_maps.get(&(parent, composite)).copied();
+            own.unwrap_or(stages_of_sections[parent.0 as usize])
         });
-        let Some(&stage) = composites.find_map(|composite| stages_of_maps.get(&composite)) else {
-            continue;
-        };
+        stages_of_sections.push(stage);
+
+        // A stream is listed after the one that feeds it.
+        for stream in graph.streams(number) {
+            let of_owner = stages_of_maps.get(&(number, stream.owner)).copied();
+            let follows_map = matches!(section.kind(stream.owner), NodeKind::Composite(_));
+            let own = of_owner.unwrap_or(stage) + u32::from(follows_map);
+            stages_of_maps.insert((number, stream.map), own);
+        }
+
         for node in section.nodes() {
             if let NodeKind::Task(task) = section.kind(node) {
                 // Equal steps share a task.

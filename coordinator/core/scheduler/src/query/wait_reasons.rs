@@ -15,6 +15,7 @@ use dagmar_interpreter::query::RunningTrials;
 use dagmar_interpreter::state::class::ClassNo;
 use dagmar_interpreter::state::gang::GangPhase;
 use dagmar_interpreter::state::node::{NodeFlags, NodeSummary};
+use dagmar_interpreter::state::ready_queues::Backpressure;
 use dagmar_interpreter::state::run::{RunQuotaStatus, RunRow};
 use dagmar_record::{ApprovalPrompt, NodeStatus, RunStatus};
 
@@ -177,6 +178,8 @@ pub enum WaitReason {
     TooManyWaiting {
         count: u32,
     },
+    /// The step does not start, because its map is far enough ahead of a stream that it feeds.
+    AheadOfStream,
     /// A composite whose items are running.
     Items {
         /// The noun for one of them: item, branch or iteration.
@@ -661,6 +664,10 @@ fn add_ready_reasons(
     if queue.is_held {
         let count = queue.waiting_leases;
         reasons.push(WaitReason::TooManyWaiting { count });
+        return;
+    }
+    if queue.backpressure == Backpressure::Holding {
+        reasons.push(WaitReason::AheadOfStream);
         return;
     }
     let class_no = queue.class;

@@ -5,7 +5,8 @@
 //! round trip. The leases form a doubly linked list whose links are fences, charged ones first.
 //!
 //! A lease that waits for other steps occupies no CPUs. A lease of a task with `concurrency` occupies
-//! nothing itself: its process does, from the first lease in it until the last one ends.
+//! nothing itself: its process does, from the first lease in it until the last one ends. The same
+//! holds for a resident process that prefetches its next lease.
 
 use std::sync::Arc;
 
@@ -79,13 +80,15 @@ pub struct WorkerRow {
     pub isolated: SortedSet<Fence>,
 }
 
-/// A process that runs several trials of one function and one run at once.
+/// A process that has several leases of one function and one run at once.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SharedProcess {
     pub class: ClassNo,
     /// The index of its run.
     pub run_index: u32,
     pub leases: u32,
+    /// The one of those leases that [awaits the process](LeaseRow::awaits_process).
+    pub prefetched: Option<Fence>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -201,6 +204,10 @@ impl WorkerRow {
             row.previous = previous;
             row.next = NO_FENCE;
             row.is_charged = is_charged;
+            row.awaits_process = class.is_resident
+                && row
+                    .process
+                    .is_some_and(|id| self.processes.contains_key(&id));
         }
 
         match leases.neighbour_mut(Fence(previous)) {
@@ -236,8 +243,12 @@ impl WorkerRow {
                 class: lease.class,
                 run_index: lease.run_index,
                 leases: 0,
+                prefetched: None,
             });
             process.leases += 1;
+            if lease.awaits_process {
+                process.prefetched = Some(fence);
+            }
         }
         if lease.is_waiting {
             self.waiting.insert(fence);
@@ -291,11 +302,17 @@ impl WorkerRow {
         }
     }
 
-    fn leave_process(&mut self, id: Fence, class: &SchedulingClass) {
+    fn leave_process(&mut self, leases: &mut Leases, id: Fence, class: &SchedulingClass) {
         let Some(process) = self.processes.get_mut(&id) else {
             return;
         };
         process.leases -= 1;
+        // Either the prefetched lease is the one that leaves, or it is its turn now.
+        if let Some(prefetched) = process.prefetched.take()
+            && let Some(lease) = leases.get_mut(prefetched)
+        {
+            lease.awaits_process = false;
+        }
         if process.leases == 0 {
             self.processes.remove(&id);
             self.used_cpu_millis -= u64::from(class.cpu_millis());
@@ -387,7 +404,7 @@ impl WorkerRow {
             self.discharge(fence, &lease, class);
         }
         if let Some(process) = lease.process {
-            self.leave_process(process, class);
+            self.leave_process(leases, process, class);
         }
         if let Some(own) = self.leases_by_namespace.get_mut(&class.namespace) {
             *own -= 1;

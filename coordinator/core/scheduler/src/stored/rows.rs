@@ -76,7 +76,8 @@ fields!(Placer {
     deadlock_check,
     classes_to_fill,
     failures;
-    derived: workers, waiting, waiting_leases, open_processes, directory, reservations, changed_classes
+    derived: workers, waiting, waiting_leases, open_processes, awaiting_process, directory,
+        reservations, changed_classes
 });
 fields!(RecentFailures { series, tasks });
 fields!(FailureSeries {
@@ -198,6 +199,7 @@ impl Pack for SchedulingClass {
         self.turn_ends_at.pack(writer);
         self.turns_lost.pack(writer);
         self.concurrency.pack(writer);
+        self.is_resident.pack(writer);
         self.waiting_depth.pack(writer);
         self.stream_stage.pack(writer);
         self.is_isolated.pack(writer);
@@ -217,6 +219,7 @@ impl Pack for SchedulingClass {
         class.turn_ends_at = Pack::unpack(reader)?;
         class.turns_lost = Pack::unpack(reader)?;
         class.concurrency = Pack::unpack(reader)?;
+        class.is_resident = Pack::unpack(reader)?;
         class.waiting_depth = Pack::unpack(reader)?;
         class.stream_stage = Pack::unpack(reader)?;
         class.is_isolated = Pack::unpack(reader)?;

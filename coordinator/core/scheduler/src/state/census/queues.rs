@@ -32,7 +32,7 @@ pub(crate) struct ClassQueue {
     pub ready: u64,
     /// The part of `ready` whose runs may start steps. A paused run may not, for example.
     pub startable: u64,
-    /// Trials that have a lease, and wait on their worker for a free CPU.
+    /// Trials that have a lease, and wait on their worker for a free CPU or a resident process.
     pub prefetched: u64,
     heads: SortedSet<QueueHead>,
 }
@@ -94,7 +94,7 @@ impl QueueCensus {
     /// Counts a lease that may have changed. One that has ended has no row.
     pub fn recount_lease(&mut self, fence: Fence, lease: Option<&LeaseRow>) {
         let prefetched_class = lease
-            .filter(|lease| lease.is_live && !lease.is_charged && lease.needs_cpus())
+            .filter(|lease| lease.is_live && lease.is_prefetched())
             .map(|lease| lease.class);
         let counted_class = match prefetched_class {
             Some(class) => self.counted_prefetches.insert(fence, class),
