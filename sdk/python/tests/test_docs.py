@@ -33,6 +33,12 @@ def test_examples_run(project: Project, example: str, expected: str) -> None:
     assert project.python(REPOSITORY / "examples/python" / example).stdout == expected
 
 
+def test_the_gpu_example_runs_without_a_gpu(project: Project) -> None:
+    example = REPOSITORY / "examples/python/gpu_inference.py"
+    result = project.python(example, env={"CUDA_VISIBLE_DEVICES": "GPU-example"})
+    assert result.stdout == "dark 503\nlight 497\n"
+
+
 def test_the_tests_in_the_guide_pass(project: Project) -> None:
     guide = (REPOSITORY / "docs/guides/python-runs.md").read_text("utf-8")
     for name, text in re.findall(r'```python title="(.*?)"\n(.*?)```', guide, re.DOTALL):
