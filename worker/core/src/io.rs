@@ -89,10 +89,6 @@ impl AgentInput {
 
 /// An action that the driver carries out for its agent, in order.
 #[derive(Debug)]
-#[expect(
-    clippy::large_enum_variant,
-    reason = "a box would cost an allocation for each trial"
-)]
 pub enum AgentOutput {
     Send {
         stream: StreamNo,

@@ -25,10 +25,6 @@ use super::recovery::Recovery;
 use super::resident_resources::Holdings;
 
 /// What the driver asks of a tenant, which handles it in order.
-#[expect(
-    clippy::large_enum_variant,
-    reason = "a box would cost an allocation for each trial"
-)]
 pub(super) enum Request {
     /// With `needs_room`, the tenant reports [`Report::AwaitsRoom`] and waits for `Proceed`.
     Run {
