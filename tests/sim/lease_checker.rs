@@ -102,7 +102,23 @@ impl LeaseChecker {
 
         let mut used: SortedMap<&str, u64> = SortedMap::new();
         let mut shared_gpus = SortedMap::new();
+        let mut processes: SortedMap<Fence, Vec<&StartTrial>> = SortedMap::new();
         for (start, _) in leases {
+            let process = start.process.unwrap_or(start.fence);
+            processes.entry(process).or_default().push(start);
+        }
+        for trials in processes.values() {
+            // A process occupies resources once, also if it has prefetched a lease.
+            let start = trials[0];
+            let is_alike = |other: &&StartTrial| {
+                other.task.placement == start.task.placement && other.shared_gpu == start.shared_gpu
+            };
+            let leases_max = start.task.concurrency().unwrap_or(2) as usize;
+            assert!(
+                trials.len() <= leases_max && trials.iter().all(is_alike),
+                "{} overfills a process",
+                worker.name
+            );
             assert!(
                 start.task.placement.allows(worker.labels),
                 "{} lacks a label",
