@@ -36,15 +36,13 @@ pub fn function(text: &str) -> Option<InlinePipeline> {
     Some(one_step_pipeline(text, &function.replace('.', " "), step))
 }
 
-pub fn command(argv: &[String]) -> InlinePipeline {
-    one_step_pipeline(
-        &argv.join(" "),
-        program_name(argv),
-        json!({ "command": argv }),
-    )
+/// `step` has all keys of the step except the command.
+pub fn command(argv: &[String], mut step: serde_json::Value) -> InlinePipeline {
+    step["command"] = json!(argv);
+    one_step_pipeline(&argv.join(" "), program_name(argv), step)
 }
 
-/// The pipeline for `dagmar run --cache`. `step` has all keys of its step except the command.
+/// The pipeline for `dagmar run --cache`.
 ///
 /// The cache finds the last execution of a step by its name. So each command in each `directory` of
 /// the project gets a name of its own, such as `python-3f9c1e07`.
@@ -110,11 +108,11 @@ mod tests {
         }
         let argv = |text: &str| text.split(' ').map(str::to_owned).collect::<Vec<_>>();
         check(
-            Some(command(&argv("/usr/bin/python3.11 fit.py"))),
+            Some(command(&argv("/usr/bin/python3.11 fit.py"), json!({}))),
             "python3",
         );
-        check(Some(command(&argv("./.hidden"))), "command");
-        check(Some(command(&argv("fail"))), "command");
+        check(Some(command(&argv("./.hidden"), json!({}))), "command");
+        check(Some(command(&argv("fail"), json!({}))), "command");
         check(function("a.b:C.load"), "C load");
         check(function("notebooks/fit.ipynb"), "fit");
         for text in ["report.yaml", "report.load", "a/b:c", ":c", "a b:c"] {

@@ -32,7 +32,7 @@ pub const THREAD_COUNTS: [&str; 9] = [
 ];
 
 /// What programs expect of any host.
-const HOST_SETTINGS: [&str; 28] = [
+const HOST_SETTINGS: [&str; 30] = [
     "PATH",
     "HOME",
     "USER",
@@ -40,6 +40,8 @@ const HOST_SETTINGS: [&str; 28] = [
     "LC_ALL",
     "TZ",
     "TMPDIR",
+    "LD_LIBRARY_PATH",
+    "CUDA_HOME",
     "DOCKER_HOST",
     ENGINE_VARIABLE,
     "APPTAINER_CACHEDIR",
@@ -64,6 +66,9 @@ const HOST_SETTINGS: [&str; 28] = [
     "OTEL_SDK_DISABLED",
 ];
 
+/// Starts the settings with which GPUs find each other, such as `NCCL_SOCKET_IFNAME`.
+const NCCL_PREFIX: &str = "NCCL_";
+
 /// Variables that only local steps inherit. On a cluster, the worker's own settings replace them.
 const LOCAL_SETTINGS: [&str; 5] = [
     "VIRTUAL_ENV",
@@ -75,7 +80,7 @@ const LOCAL_SETTINGS: [&str; 5] = [
 ];
 
 pub fn is_inherited_on_cluster(name: &str) -> bool {
-    HOST_SETTINGS.contains(&name) || THREAD_COUNTS.contains(&name)
+    HOST_SETTINGS.contains(&name) || THREAD_COUNTS.contains(&name) || name.starts_with(NCCL_PREFIX)
 }
 
 /// Whether a local step with `pass_env` inherits a variable without listing it.

@@ -15,6 +15,7 @@ use crate::ids::{Digest, RunId};
 use crate::race::Race;
 use crate::step_metrics::MetricSummary;
 use crate::time::WallTime;
+use crate::usage::GpuUsage;
 
 /// The [`MetadataFields`] of a step. They are allocated only when one is set, and copied only when
 /// one is changed, so a step without any pays for one pointer.
@@ -30,6 +31,10 @@ pub struct MetadataFields {
     pub trace: Option<Digest>,
     /// The blob that describes the step's operating system, Python and packages.
     pub environment: Option<Digest>,
+    /// Set if the step held GPUs that its worker can measure.
+    pub gpu: Option<Box<GpuUsage>>,
+    /// Whether the step has looked for a GPU on a worker that has one, without having requested it.
+    pub has_missed_gpu: bool,
     pub cache: Option<Box<CacheStatus>>,
     /// Set if a reproduction has returned a recorded result, which also counts as a cache hit.
     pub replay: Option<Box<ReplayStatus>>,
@@ -101,6 +106,8 @@ impl StepMetadata {
             code_identities: self.code_identities.clone(),
             trace: self.trace,
             environment: self.environment,
+            gpu: self.gpu.clone(),
+            has_missed_gpu: self.has_missed_gpu,
             unstored_files: self.unstored_files.clone(),
             globals: self.globals.clone(),
             exception: self.exception.clone(),
@@ -154,6 +161,8 @@ impl MetadataFields {
             code_identities,
             trace,
             environment,
+            gpu,
+            has_missed_gpu: _,
             cache,
             replay,
             success_mark,
@@ -176,6 +185,10 @@ impl MetadataFields {
         }
         for blob in trace.iter().chain(environment) {
             add(blob.0.len());
+        }
+        if let Some(gpu) = gpu {
+            add(gpu.model.len());
+            add(gpu.driver.len());
         }
         for text in unstored_files
             .iter()

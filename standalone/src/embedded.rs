@@ -147,7 +147,6 @@ pub struct EmbeddedCluster {
     /// The directory of the mutexes that this run shares with others.
     pub(crate) mutexes: PathBuf,
     blockers: Blockers,
-    gpus: Arc<GpuRegistry>,
     fault: HostFault,
     notices: Receiver<String>,
     notice_sender: Sender<String>,
@@ -240,12 +239,8 @@ impl EmbeddedCluster {
         let coordinator = Coordinator::start(config, handle, inputs, transport)
             .map_err(|error| cannot_start("start a thread", &error))?;
         if mode != OpenMode::Amend {
-            crate::pool_observer::start(
-                coordinator.handle().clone(),
-                mutexes.clone(),
-                gpus.clone(),
-            )
-            .map_err(|error| cannot_start("start a thread", &error))?;
+            crate::pool_observer::start(coordinator.handle().clone(), mutexes.clone(), gpus)
+                .map_err(|error| cannot_start("start a thread", &error))?;
         }
         Ok(EmbeddedCluster {
             coordinator,
@@ -253,7 +248,6 @@ impl EmbeddedCluster {
             inspector,
             mutexes,
             blockers,
-            gpus,
             fault,
             notices,
             notice_sender,
@@ -323,14 +317,12 @@ impl EmbeddedCluster {
         let segments = self.segments.clone();
         let mutexes = self.mutexes.clone();
         let blockers = self.blockers.clone();
-        let gpus = self.gpus.clone();
         let fault = self.fault.clone();
         self.coordinator.live_runs(Arc::new(WorkerLogs {
             segments,
             inspector: self.inspector.clone(),
             mutexes,
             blockers,
-            gpus,
             fault,
         }))
     }
@@ -648,7 +640,6 @@ struct WorkerLogs {
     inspector: Arc<Inspector>,
     pub(crate) mutexes: PathBuf,
     blockers: Blockers,
-    gpus: Arc<GpuRegistry>,
     fault: HostFault,
 }
 
@@ -698,10 +689,6 @@ impl LogReader for WorkerLogs {
 
     fn pool_occupancy(&self, pool: &PoolId) -> Option<PoolOccupancy> {
         Some(pool_locks::occupancy(&self.mutexes, pool))
-    }
-
-    fn gpu_holders(&self, step: &str) -> Vec<String> {
-        self.gpus.blockers(step)
     }
 
     fn path_holder(&self, step: &str) -> Option<(String, String)> {

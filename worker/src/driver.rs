@@ -326,6 +326,10 @@ impl WorkerDriver {
         self.tenants.values().any(|tenant| !tenant.open.is_empty())
     }
 
+    pub fn report_working_gpus(&mut self, count: u64) {
+        self.inputs.push(AgentInput::GpusCounted(count));
+    }
+
     /// Reports the result of a health check: why this host cannot run trials, or None.
     pub fn report_health(&mut self, fault: Option<String>) {
         self.inputs.push(AgentInput::HealthChecked {

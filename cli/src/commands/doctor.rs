@@ -11,6 +11,8 @@ use dagmar_common::error::{Code, Error, shell_quote};
 use dagmar_common::formatting::{format_bytes, format_count};
 use dagmar_proto::v1;
 use dagmar_record::RunState;
+use dagmar_worker_host::gpu_monitor::{GpuMonitor, GpuReading, Submitters};
+use dagmar_worker_host::resources::detect_gpus;
 use serde_json::json;
 
 use crate::exit::Exit;
@@ -78,6 +80,13 @@ pub fn execute(
         Check::new("python", python(session)),
         Check::new("tracing", tracer()),
     ];
+    let gpus = GpuMonitor::new(detect_gpus(), Submitters::of_this_process());
+    for name in gpus.names() {
+        checks.push(Check::new(
+            &format!("GPU {name}"),
+            gpu(&gpus.reading(), name),
+        ));
+    }
     // The check of the directory has reported why it cannot be opened.
     if let Ok(directory) = session.directory() {
         let owed = list_deliveries(&*directory.service(), None);
@@ -122,6 +131,20 @@ fn print_checks(session: &BaseSession, checks: &[Check]) -> std::io::Result<()> 
 fn tracer() -> Outcome {
     dagmar_worker::tracer_check::check()?;
     Ok("available".to_owned())
+}
+
+fn gpu(reading: &GpuReading, name: &str) -> Outcome {
+    if reading.lost.contains(name) {
+        return Err(Error::new(Code::Unreachable, "it has fallen off the bus")
+            .with_help("check `nvidia-smi` and `dmesg`; it may need a reboot"));
+    }
+    Ok(match reading.devices.get(name) {
+        Some(state) => {
+            let memory = format_bytes(state.total_memory);
+            format!("{}, {memory}, driver {}", state.model, reading.driver)
+        }
+        None => "not measured, because NVIDIA's library NVML is missing or does not know it".into(),
+    })
 }
 
 fn directory(session: &BaseSession) -> Outcome {

@@ -46,7 +46,7 @@ pub struct MetricsArguments {
     /// Include earlier attempts, not only the latest of each step
     #[arg(long)]
     pub all_attempts: bool,
-    /// Show the CPUs and the memory that the steps have used over time, instead of their metrics
+    /// Show the CPUs, memory and GPUs that the steps have used over time, instead of their metrics
     #[arg(long)]
     pub usage: bool,
     /// With -o json, include every value of each metric

@@ -6,6 +6,7 @@
 
 mod cached_command;
 mod deployed;
+mod resources;
 
 use std::path::{Path, PathBuf};
 
@@ -22,6 +23,7 @@ use dagmar_standalone::nested_runs;
 use dagmar_submission::single_step::RecordedStep;
 use dagmar_submission::source::{PipelineFile, inherit_parameters};
 use dagmar_submission::{RunOptions, SubmissionBuilder};
+use serde_json::json;
 
 use crate::export_pipeline::export;
 use crate::failure::{CommandResult, Failure};
@@ -112,11 +114,16 @@ pub struct RunArguments {
     #[command(flatten)]
     pub verbosity: VerbosityArguments,
     #[command(flatten)]
+    pub resources: resources::ResourceArguments,
+    #[command(flatten)]
     pub caching: cached_command::CacheArguments,
 }
 
 /// `has_target` is whether the user has chosen where to run: `--on`, `DAGMAR_ADDR` or `--local`.
 pub fn execute(session: &Session, arguments: &RunArguments, has_target: bool) -> CommandResult {
+    if arguments.command.is_empty() {
+        arguments.resources.check_unused()?;
+    }
     if arguments.caching.cache {
         return cached_command::execute(session, arguments);
     }
@@ -361,7 +368,8 @@ fn follow_run(
         session.err.is_live = false;
     }
 
-    let has_output_by_default = is_single_step && !arguments.verbosity.quiet && !arguments.debug;
+    let is_stdout_free = arguments.output == OutputFormat::Table && !arguments.debug;
+    let has_output_by_default = is_single_step && !arguments.verbosity.quiet && is_stdout_free;
     let options = FollowOptions {
         verbosity,
         has_output: arguments.logs || has_output_by_default,
@@ -437,7 +445,10 @@ fn pipeline_source(
 
     let single_step = match &*arguments.command {
         [] => file.and_then(|file| source::function(session, file)),
-        command => Some(single_command::command(command)),
+        command => {
+            let keys = arguments.resources.added_to(json!({}));
+            Some(single_command::command(command, keys))
+        }
     };
     let file = match (single_step, earlier) {
         (Some(InlinePipeline { name, text }), _) => PipelineFile::inline(name, text),

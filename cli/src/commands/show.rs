@@ -295,11 +295,17 @@ impl<'a> SelectedStep<'a> {
             Some(number) => node.attempt(number),
             None => node.attempts.last(),
         };
+        let mut usage_lines = attempt.map(runs::usage).unwrap_or_default();
+        if let Some(gpu) = &node.metadata.gpu
+            && attempt == node.attempts.last()
+        {
+            usage_lines.extend(runs::gpu_usage(gpu));
+        }
         SelectedStep {
             is_leaf: node.frame_count == 0,
             edits: attempt.map(|attempt| attempt.project_edits(context)),
             attempt_lines: [runs::attempts(node, screen), runs::ranks(node, screen)].concat(),
-            usage_lines: attempt.map(runs::usage).unwrap_or_default(),
+            usage_lines,
             code: attempt
                 .and_then(|attempt| node.code_identity(context, &context.code_identities, attempt)),
         }

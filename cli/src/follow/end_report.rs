@@ -17,6 +17,7 @@ use crate::options::OutputFormat;
 use crate::render::cache_report::CacheReport;
 use crate::render::changed_files::ChangedProjectFiles;
 use crate::render::failure_report::Failures;
+use crate::render::gpu_advice::GpuAdvice;
 use crate::render::idle_cpus::{self, IdleCpus};
 use crate::render::restored_steps::RestoredSteps;
 use crate::render::unstored_files::UnstoredFiles;
@@ -158,6 +159,7 @@ fn print_advice(
     let mut restored = RestoredSteps::default();
     let mut cache = CacheReport::of(summary);
     let mut traced = TracedSteps::default();
+    let mut gpus = GpuAdvice::default();
     let mut python = None;
     let mut idle = None;
     if may_have_notable_steps(completion) {
@@ -176,6 +178,7 @@ fn print_advice(
             cache.push(&entry);
             traced.push(&entry);
             restored.push(&entry);
+            gpus.push(&entry);
             if let Some(idle) = &mut idle {
                 idle.push(&entry);
             }
@@ -205,6 +208,7 @@ fn print_advice(
     if let Some(idle) = idle {
         lines.extend(idle.into_lines());
     }
+    lines.extend(gpus.lines());
     lines.extend(unstored.lines());
     lines.extend(failure_lines);
     if has_failures {

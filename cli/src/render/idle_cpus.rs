@@ -15,7 +15,7 @@ use dagmar_record::{AttemptRecord, RunLogEntry, RunRecord, RunSummary};
 use super::text::step_name;
 
 /// A shorter attempt is not worth a suggestion.
-const DURATION_MIN: Span = Span::from_secs(30);
+pub(super) const DURATION_MIN: Span = Span::from_secs(30);
 /// How far the average use of a busy attempt may be from its number of threads. One that uses more
 /// has its own processes or thread counts, so `cpus` is not its limit.
 const TOLERANCE: f64 = 0.1;

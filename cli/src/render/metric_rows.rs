@@ -11,7 +11,7 @@ use dagmar_common::formatting::format_bytes;
 use dagmar_common::ids::RunId;
 use dagmar_common::step_metrics;
 use dagmar_common::step_path::{to_dot_path, wildcard_path};
-use dagmar_common::usage::MEMORY_CURVE;
+use dagmar_common::usage::is_memory_curve;
 use dagmar_diagram::MetricPanel;
 use dagmar_proto::convert::wall_time;
 use dagmar_proto::v1;
@@ -180,7 +180,7 @@ pub fn table(rows: &[MetricRow], layout: Layout, screen: &Screen) -> Vec<String>
         columns.push(column(name, &|row| {
             let json = &row.metrics.get(name)?.last_json;
             match json.parse() {
-                Ok(bytes) if layout.is_usage && name == MEMORY_CURVE => Some(format_bytes(bytes)),
+                Ok(bytes) if layout.is_usage && is_memory_curve(name) => Some(format_bytes(bytes)),
                 _ => Some(value(json)),
             }
         }));

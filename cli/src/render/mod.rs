@@ -18,6 +18,7 @@ pub mod events;
 pub mod failed_items;
 pub mod failure_report;
 mod fields;
+pub mod gpu_advice;
 pub mod html_report;
 pub mod idle_cpus;
 pub mod lineage;

@@ -22,9 +22,14 @@ pub fn table(steps: &[v1::RunningStep], total: u64, screen: &Screen) -> Vec<Stri
     if steps.is_empty() {
         return Vec::new();
     }
-    let headers = ["RUNNING", "WORKER", "PID", "ELAPSED", "CPUS", "MEMORY"];
-    let mut table = Table::new(&headers).with_optional_columns(&["WORKER", "PID"]);
     let listed = &steps[..steps.len().min(ROWS_MAX)];
+    let gpu_of = |step: &v1::RunningStep| step.process.as_ref()?.gpu;
+    let has_gpus = listed.iter().any(|step| gpu_of(step).is_some());
+    let mut headers = vec!["RUNNING", "WORKER", "PID", "ELAPSED", "CPUS", "MEMORY"];
+    if has_gpus {
+        headers.push("GPU");
+    }
+    let mut table = Table::new(&headers).with_optional_columns(&["WORKER", "PID"]);
     for step in listed {
         let name = truncate_middle(&escaped(&step.path), screen.width / 2);
         let figures = match &step.process {
@@ -36,8 +41,12 @@ pub fn table(steps: &[v1::RunningStep], total: u64, screen: &Screen) -> Vec<Stri
             ],
             None => [UNKNOWN; 4].map(str::to_owned),
         };
-        let cells = [name, escaped(&step.worker)].into_iter().chain(figures);
-        table.row(cells.map(|text| Cell::plain(&text)).collect());
+        let mut cells = vec![name, escaped(&step.worker)];
+        cells.extend(figures);
+        if has_gpus {
+            cells.push(gpu_of(step).map_or(UNKNOWN.to_owned(), gpu));
+        }
+        table.row(cells.iter().map(|text| Cell::plain(text)).collect());
     }
 
     let mut lines = [vec![String::new()], table.lines(screen)].concat();
@@ -53,6 +62,9 @@ pub fn describe(process: &v1::RunningProcess) -> String {
     let mut text = format!("process {}, running for {elapsed}", process.pid);
     if process.usage.is_some() {
         text += &format!(", CPUs {}, memory {}", cpus(process), memory(process));
+    }
+    if let Some(usage) = process.gpu {
+        text += &format!(", GPU {}", gpu(usage));
     }
     text
 }
@@ -105,6 +117,10 @@ pub fn json(run: &RunId, step: &v1::RunningStep) -> Json {
         "memory_bytes": usage.map(|usage| usage.memory_bytes),
         "requested_memory_bytes": requested_memory.filter(|bytes| *bytes > 0),
     });
+    if let Some(gpu) = process.and_then(|process| process.gpu) {
+        json["gpu_percent"] = json!(gpu.utilization_percent);
+        json["gpu_memory_bytes"] = json!(gpu.memory_bytes);
+    }
     if let Some(process) = process.filter(|process| !process.stacks.is_empty()) {
         json["stacks"] = json!(process.stacks);
     }
@@ -124,6 +140,15 @@ fn cpus(process: &v1::RunningProcess) -> String {
     let used = process.usage.map(format_cpus_in_use);
     let requested = format_thousandths(process.requested_cpu_millis.into());
     format!("{}/{requested}", used.as_deref().unwrap_or(UNKNOWN))
+}
+
+/// `97%, 12.0 GB`
+fn gpu(usage: v1::CurrentGpuUsage) -> String {
+    let memory = format_bytes(usage.memory_bytes);
+    match usage.utilization_percent {
+        Some(percent) => format!("{percent}%, {memory}"),
+        None => memory,
+    }
 }
 
 /// `1.2 GB/4.0 GB`, or only the first without a request.

@@ -13,12 +13,12 @@ use dagmar_common::collections::SortedMap;
 use dagmar_common::context::{CodeIdentity, Submitter};
 use dagmar_common::data::DataRef;
 use dagmar_common::formatting::{
-    format_artifact, format_bytes, format_count, format_cpus, format_span_short,
+    format_artifact, format_bytes, format_count, format_cpus, format_gpus, format_span_short,
 };
 use dagmar_common::graph::decode_result;
 use dagmar_common::step_path::format_step_path;
 use dagmar_common::time::{Span, WallTime};
-use dagmar_common::usage::ResourceUsage;
+use dagmar_common::usage::{GpuUsage, ResourceUsage};
 use dagmar_common::value::Value;
 use dagmar_common::{parameter, run_result};
 use dagmar_record::json::StepIndex;
@@ -535,6 +535,22 @@ pub fn usage(attempt: &AttemptRecord) -> Vec<String> {
         format!("  cpu         {time}, {average:.2} CPUs on average ({cpus} requested)"),
         format!("  memory      {peak} at peak ({requested} requested)"),
     ]
+}
+
+/// The GPUs of a step's last attempt, as lines of the header.
+pub fn gpu_usage(gpu: &GpuUsage) -> Vec<String> {
+    let requested = format_gpus(gpu.requested_millis);
+    let [model, driver] = [&gpu.model, &gpu.driver].map(|text| escaped(text));
+    let mut lines = vec![format!(
+        "  gpu         {model}, driver {driver} ({requested} requested)"
+    )];
+    if let Some(percent) = gpu.utilization_percent {
+        let peak = format_bytes(gpu.peak_memory_bytes);
+        lines.push(format!(
+            "  gpu use     {percent}% on average, {peak} at peak"
+        ));
+    }
+    lines
 }
 
 /// Formats an age for a column: `3s`, `12m`, `5h`, `9d`.

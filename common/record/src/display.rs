@@ -180,6 +180,7 @@ pub fn exit_reason(reason: ExitReason) -> String {
         ExitReason::OutOfMemory => "killed: out of memory".to_owned(),
         ExitReason::ProcessLimit => "killed: too many processes".to_owned(),
         ExitReason::OutOfDisk => "out of disk space".to_owned(),
+        ExitReason::OutOfGpuMemory => "out of GPU memory".to_owned(),
     }
 }
 
@@ -199,6 +200,7 @@ pub fn exit_field(reason: ExitReason) -> String {
         ExitReason::OutOfMemory => "reason=OUT_OF_MEMORY".to_owned(),
         ExitReason::ProcessLimit => "reason=PROCESS_LIMIT".to_owned(),
         ExitReason::OutOfDisk => "reason=OUT_OF_DISK".to_owned(),
+        ExitReason::OutOfGpuMemory => "reason=OUT_OF_GPU_MEMORY".to_owned(),
     }
 }
 

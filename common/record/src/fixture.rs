@@ -10,7 +10,7 @@ use dagmar_common::metadata::{MetadataFields, StepMetadata, SuccessMark};
 use dagmar_common::race::Race;
 use dagmar_common::step_metrics::{LastValue, MetricSummary};
 use dagmar_common::time::{Span, WallTime};
-use dagmar_common::usage::ResourceUsage;
+use dagmar_common::usage::{GpuUsage, ResourceUsage};
 use dagmar_common::value::Value;
 
 use super::archive_format::{ArchiveManifest, SegmentInfo};
@@ -219,6 +219,14 @@ pub fn full_metadata() -> StepMetadata {
         })),
         unstored_files: Some("a.log (10 bytes)".into()),
         cold_start: Some("torch".into()),
+        gpu: Some(Box::new(GpuUsage {
+            model: "NVIDIA H200".into(),
+            driver: "580.159".into(),
+            requested_millis: 500,
+            utilization_percent: Some(97),
+            peak_memory_bytes: 12_000_000_000,
+        })),
+        has_missed_gpu: true,
         globals: Some("00ff\n1a2b3c4d config.RATE".into()),
         exception: Some("['builtins:KeyError']".into()),
         races: vec![Race {

@@ -73,9 +73,9 @@ pub use pass_env::{PassEnvError, PassedVariables, has_pass_env};
 pub use path::{PathComponent, is_inside};
 pub use path_sizes::{PathSizeError, PathSizes};
 pub use placement::{
-    GPU_SHARE, GPUS, LIFETIME, LocalCapacity, MEMORY, PLACEMENT_WILDCARD, Placement,
-    RESOURCE_NAME_RULE, SecretLocation, TERMINATION_TIME, WHOLE_GPU, amount_of, format_amount,
-    format_requirements, is_label_value, is_resource_name, label_of, parse_bytes,
+    GPU_MEMORY, GPU_MODEL, GPU_SHARE, GPUS, LIFETIME, LocalCapacity, MEMORY, PLACEMENT_WILDCARD,
+    Placement, RESOURCE_NAME_RULE, SecretLocation, TERMINATION_TIME, WHOLE_GPU, amount_of,
+    format_amount, format_requirements, is_label_value, is_resource_name, label_of, parse_bytes,
     parse_thousandths,
 };
 pub use project_defaults::ProjectDefaults;

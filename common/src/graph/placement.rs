@@ -18,6 +18,9 @@ pub const GPUS: &str = "gpus";
 pub const GPU_SHARE: &str = "thousandths of a GPU";
 /// One device, in the unit of [`GPU_SHARE`].
 pub const WHOLE_GPU: u64 = 1_000;
+/// The labels of a worker whose GPUs are all alike: their model, and the memory of each.
+pub const GPU_MODEL: &str = "gpu_model";
+pub const GPU_MEMORY: &str = "gpu_memory";
 /// The name of the resource in which a worker with a deadline advertises how many microseconds it
 /// has left. Users cannot write this name, because it contains a space.
 pub const LIFETIME: &str = "time left";
@@ -264,14 +267,22 @@ impl Placement {
 
     /// The same requirements with this much memory.
     pub fn with_memory(&self, bytes: u64) -> Placement {
+        self.replacing(MEMORY, MEMORY, bytes)
+    }
+
+    /// The same requirements with twice the share of a GPU, up to a whole one. None without a share.
+    pub fn with_twice_the_gpu_share(&self) -> Option<Placement> {
+        Some(match self.gpu_share()? * 2 {
+            share @ ..WHOLE_GPU => self.replacing(GPU_SHARE, GPU_SHARE, share),
+            _ => self.replacing(GPU_SHARE, GPUS, 1),
+        })
+    }
+
+    fn replacing(&self, old: &str, new: &str, amount: u64) -> Placement {
         let mut placement = self.clone();
-        match placement
-            .amounts
-            .binary_search_by(|(name, _)| name.as_str().cmp(MEMORY))
-        {
-            Ok(index) => placement.amounts[index].1 = bytes,
-            Err(index) => placement.amounts.insert(index, (MEMORY.to_owned(), bytes)),
-        }
+        placement.amounts.retain(|(name, _)| name != old);
+        placement.amounts.push((new.to_owned(), amount));
+        placement.amounts.sort();
         placement
     }
 

@@ -167,6 +167,7 @@ impl WordHasher {
             TrialStatus::Failed(ExitReason::OutOfMemory) => (7, 0),
             TrialStatus::Failed(ExitReason::ProcessLimit) => (8, 0),
             TrialStatus::Failed(ExitReason::OutOfDisk) => (9, 0),
+            TrialStatus::Failed(ExitReason::OutOfGpuMemory) => (10, 0),
         };
         self.write_words(&[kind, detail]);
     }
@@ -210,6 +211,8 @@ pub enum ExitReason {
     ProcessLimit,
     /// Its files filled the disk of its worker.
     OutOfDisk,
+    /// Its framework needed more memory than its share of a GPU has.
+    OutOfGpuMemory,
 }
 
 /// Where the stdout and stderr of a trial are. A worker appends the output of all its trials to
@@ -325,6 +328,7 @@ mod tests {
             ended(TrialStatus::Failed(ExitReason::OutOfMemory)),
             ended(TrialStatus::Failed(ExitReason::ProcessLimit)),
             ended(TrialStatus::Failed(ExitReason::OutOfDisk)),
+            ended(TrialStatus::Failed(ExitReason::OutOfGpuMemory)),
             used(idle),
             used(ResourceUsage {
                 cpu_time: Span(1),

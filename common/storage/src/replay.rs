@@ -66,7 +66,7 @@ pub fn fingerprint(key: &str, value: &Value) -> Digest {
 
 impl MeteredRecord for RecordedResults {
     const KIND: EnvelopeKind = EnvelopeKind::RecordedResults;
-    const VERSION: u16 = 4;
+    const VERSION: u16 = 5;
     const FILE_BYTES_MAX: u64 = 512 << 20;
     const FIELD_BYTES: usize = 80;
 

@@ -76,11 +76,6 @@ pub trait LogReader: Send + Sync + 'static {
         None
     }
 
-    /// The steps of other local runs that hold the GPUs for which this step waits, as `RUN/STEP`.
-    fn gpu_holders(&self, _step: &str) -> Vec<String> {
-        Vec::new()
-    }
-
     /// The step of another run that holds paths for which this step waits, as `RUN/STEP`, and the
     /// pattern by which it holds them.
     fn path_holder(&self, _step: &str) -> Option<(String, String)> {

@@ -4,6 +4,7 @@ use dagmar_common::cache_status::{CacheStatus, ReplayStatus};
 use dagmar_common::metadata::{MetadataFields, StepMetadata, SuccessMark};
 use dagmar_common::race::Race;
 use dagmar_common::step_metrics::{LastValue, MetricSummary};
+use dagmar_common::usage::GpuUsage;
 
 use super::MalformedMessage;
 use super::fields::{or_default, required_field, step_path, wire_field, wire_struct};
@@ -26,6 +27,8 @@ wire_struct! {
         code_identities,
         trace,
         environment,
+        gpu,
+        has_missed_gpu,
         cache,
         replay,
         success_mark,
@@ -35,6 +38,16 @@ wire_struct! {
         globals,
         races,
         ; unsent: awaits_repetition, requested_files
+    }
+}
+
+wire_struct! {
+    GpuUsage <=> GpuUsage {
+        model,
+        driver,
+        requested_millis,
+        utilization_percent,
+        peak_memory_bytes,
     }
 }
 

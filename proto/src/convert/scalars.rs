@@ -250,6 +250,7 @@ pub(super) fn exit_reason_to_wire(reason: ExitReason) -> v1::ExitReason {
         ExitReason::OutOfMemory => Reason::OutOfMemory(true),
         ExitReason::ProcessLimit => Reason::ProcessLimit(true),
         ExitReason::OutOfDisk => Reason::OutOfDisk(true),
+        ExitReason::OutOfGpuMemory => Reason::OutOfGpuMemory(true),
     };
 
     v1::ExitReason {
@@ -271,6 +272,7 @@ pub(super) fn exit_reason_from_wire(
         Reason::OutOfMemory(_) => ExitReason::OutOfMemory,
         Reason::ProcessLimit(_) => ExitReason::ProcessLimit,
         Reason::OutOfDisk(_) => ExitReason::OutOfDisk,
+        Reason::OutOfGpuMemory(_) => ExitReason::OutOfGpuMemory,
     })
 }
 

@@ -214,7 +214,7 @@ fn a_trace_is_stable() {
     trace.ignored.patterns.push("logs/**".into());
     trace.ignored.read.push(TracedPath::new("logs/read"));
     trace.ignored.written.push(TracedPath::new("logs/written"));
-    let golden = OneBlob(frozen("trace-v6.bin", &trace.to_bytes()));
+    let golden = OneBlob(frozen("trace-v7.bin", &trace.to_bytes()));
     assert_eq!(Trace::load(&golden, digest(0)), Ok(trace));
 }
 
@@ -280,6 +280,6 @@ fn recorded_results_are_stable() {
         steps: [(Arc::from("fit"), step)].into(),
         charge: dagmar_storage::Charge::default(),
     };
-    let golden = OneBlob(frozen("recorded-results-v4.bin", &results.to_bytes()));
+    let golden = OneBlob(frozen("recorded-results-v5.bin", &results.to_bytes()));
     assert_eq!(RecordedResults::load(&golden, digest(0)), Ok(results));
 }

@@ -1,4 +1,5 @@
-//! Compares the software with which a step ran: the image, the system, Python and its packages.
+//! Compares the software with which a step ran: the image, the system, the GPU, Python and its
+//! packages.
 //!
 //! Arrays of two hold the values of the left and the right run.
 
@@ -28,6 +29,7 @@ pub fn software_changes(
     let environments = load_environments(blobs, steps)?;
     let mut changes = Vec::from_iter(image_change(steps));
     changes.extend(system_changes(&environments));
+    changes.extend(gpu_changes(steps));
     changes.extend(python_change(&environments));
     for (name, values) in package_versions(&environments, None) {
         changes.push(Difference { name, values });
@@ -51,6 +53,19 @@ fn image_change(steps: [&NodeRecord; 2]) -> Option<Difference> {
         return None;
     }
     change(IMAGE, steps.map(|step| step.metadata.image()))
+}
+
+/// Empty unless both steps have recorded a GPU. Whether a step requests one is in its definition.
+pub(crate) fn gpu_changes(steps: [&NodeRecord; 2]) -> Vec<Difference> {
+    let [Some(left), Some(right)] = steps.map(|step| step.metadata.gpu.as_ref()) else {
+        return Vec::new();
+    };
+    let models = [left, right].map(|gpu| Some(gpu.model.clone()));
+    let drivers = [left, right].map(|gpu| Some(gpu.driver.clone()));
+    change("GPU", models)
+        .into_iter()
+        .chain(change("GPU driver", drivers))
+        .collect()
 }
 
 pub(crate) fn python_change(environments: &Environments) -> Option<Difference> {

@@ -20,12 +20,18 @@ use crate::socket_diagnostics::Protocol;
 use crate::sockets::Socket;
 use crate::tracee::Tracee;
 
-/// Sockets of the C library: caches of users and hosts, and the system log.
-const SYSTEM_SOCKETS: [&str; 4] = [
+/// Sockets of the C library, for caches of users and hosts and for the system log, and those through
+/// which NVIDIA's driver reaches its own daemons.
+const SYSTEM_SOCKETS: [&str; 9] = [
     "/run/nscd",
     "/var/run/nscd",
     "/run/systemd/userdb",
     "/run/systemd/journal",
+    "/run/nvidia-persistenced",
+    "/var/run/nvidia-persistenced",
+    "/run/nvidia-fabricmanager",
+    "/var/run/nvidia-fabricmanager",
+    "/tmp/nvidia-mps",
 ];
 /// More addresses add nothing to the reason why a step is not cached.
 const CONNECTIONS_MAX: usize = 100;

@@ -25,7 +25,7 @@ use crate::hard_links;
 use crate::paths::{HASHED_BEFORE_BYTES_MAX, LastLink, Paths};
 use crate::preconditions::ChangedPath;
 use crate::report::{Access, Found, Report, Seen};
-use crate::runtime_files::{is_java_process_file, is_sqlite_index};
+use crate::runtime_files::{is_java_process_file, is_kernel_cache, is_sqlite_index};
 use crate::side_files::{IgnoreRules, SideFiles};
 use crate::tracee::Tracee;
 
@@ -263,7 +263,7 @@ impl Layout {
         if is_state && !has_read_existing_file(access) {
             return false;
         }
-        if !is_in_project && is_java_process_file(path) {
+        if !is_in_project && (is_java_process_file(path) || is_kernel_cache(path)) {
             return false;
         }
 

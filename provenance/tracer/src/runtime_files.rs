@@ -23,6 +23,15 @@ pub fn is_java_process_file(path: &Path) -> bool {
     path.starts_with(b"/tmp/hsperfdata_") || path.starts_with(b"/tmp/.java_pid")
 }
 
+/// Whether a path is in the default place where CUDA, Triton or `torch.compile` keeps compiled
+/// kernels. Each finds them by a hash of their source, and compiles the same again if they are gone.
+pub fn is_kernel_cache(path: &Path) -> bool {
+    path.components().any(|component| {
+        let name = component.as_os_str().as_bytes();
+        name == b".nv" || name == b".triton" || name.starts_with(b"torchinductor_")
+    })
+}
+
 /// Whether a file is the shared memory of SQLite's write-ahead log. Every reader changes it, and it
 /// holds nothing that the log does not, which is in the trace.
 pub fn is_sqlite_index(path: &TracedPath, accesses: &SortedMap<TracedPath, Access>) -> bool {

@@ -9,8 +9,8 @@ use dagmar_record::archive_format::{
 };
 use dagmar_record::{RunLogEntry, unfold};
 
-const MANIFEST: &[u8] = include_bytes!("../../golden/files/manifest-v5.bin");
-const SEGMENT: &[u8] = include_bytes!("../../golden/files/segment-v5.bin");
+const MANIFEST: &[u8] = include_bytes!("../../golden/files/manifest-v6.bin");
+const SEGMENT: &[u8] = include_bytes!("../../golden/files/segment-v6.bin");
 
 /// Encoded segments without their envelope.
 pub fn seeds() -> Vec<Vec<u8>> {

@@ -780,6 +780,12 @@ export interface components {
             /** @description The name of the member. */
             name?: string;
         };
+        /** @description What an attempt uses of its GPUs now, as of a few seconds ago at most. */
+        CurrentGpuUsage: {
+            /** @description How much of the time its devices are busy, including the neighbours of a share. */
+            utilizationPercent?: number;
+            memoryBytes?: number;
+        };
         /** @description What processes use now, as of a few seconds ago at most. */
         CurrentUsage: {
             /** @description In thousandths of a CPU. */
@@ -1052,6 +1058,8 @@ export interface components {
             processLimit?: boolean;
             /** @description The attempt's files filled the disk of its worker. */
             outOfDisk?: boolean;
+            /** @description The attempt needed more memory than its share of a GPU has. */
+            outOfGpuMemory?: boolean;
         };
         ExplainRunRequest: {
             runId?: string;
@@ -1269,7 +1277,7 @@ export interface components {
             includeSeries?: boolean;
             /** @description Downsamples each series to at most this many points, but no fewer than 5. Both ends and the extremes are kept. 0 returns all points. */
             maxPoints?: number;
-            /** @description Returns what each attempt, or each of its ranks, has used over time instead of its metrics: `cpus` and `memory_bytes`. The step of a point is the second since the start, and `last_json` has the average CPUs or the peak memory. An attempt that took only a few seconds has no points. */
+            /** @description Returns what each attempt, or each of its ranks, has used over time instead of its metrics: `cpus`, `memory_bytes`, and with GPUs `gpu_percent` and `gpu_memory_bytes`. The step of a point is the second since the start, and `last_json` has the peak of memory, or else the average. An attempt that took only a few seconds has no points. */
             usage?: boolean;
         };
         GetMetricsResponse: {
@@ -1535,6 +1543,18 @@ export interface components {
             hasSharedStore?: boolean;
             /** @description That store is a bucket, for which the coordinator may be able to sign URLs. */
             hasUrls?: boolean;
+        };
+        /** @description The GPUs that an attempt held, and what it made of them. */
+        GpuUsage: {
+            /** @description As `nvidia-smi` prints it, such as `NVIDIA H200`. */
+            model?: string;
+            /** @description The version of the driver. */
+            driver?: string;
+            /** @description In thousandths of a GPU. A share grows after an attempt has run out of its memory. */
+            requestedMillis?: number;
+            /** @description The average over the attempt and its devices, including the neighbours of a share. Absent if the attempt has ended before it was measured. */
+            utilizationPercent?: number;
+            peakMemoryBytes?: number;
         };
         HandshakeRequest: {
             /** @description The caller and its own address. The callee's list may be out of date. */
@@ -3484,6 +3504,8 @@ export interface components {
             requestedMemoryBytes?: number;
             /** @description If requested: the tree of its processes, with the stacks of Python. Human-readable, not for parsing. Empty if they could not be read in time. */
             stacks?: string;
+            /** @description Absent unless the attempt holds GPUs that its worker has measured. */
+            gpu?: components["schemas"]["CurrentGpuUsage"];
         };
         /** @description A running attempt, or one of its ranks. */
         RunningStep: {
@@ -3769,6 +3791,10 @@ export interface components {
             globals?: string;
             /** @description The races with steps that had ended before this one, errors first. */
             races?: components["schemas"]["Race"][];
+            /** @description Set if the step held GPUs that its worker can measure. */
+            gpu?: components["schemas"]["GpuUsage"];
+            /** @description The step has looked for a GPU on a worker that has one, without having requested it. */
+            hasMissedGpu?: boolean;
         };
         /** @description A top-level step of a run, or a nested map. */
         StepProgress: {
@@ -4149,6 +4175,7 @@ export type CreateNamespaceRequest = components['schemas']['CreateNamespaceReque
 export type CreateNamespaceResponse = components['schemas']['CreateNamespaceResponse'];
 export type CreateTokenRequest = components['schemas']['CreateTokenRequest'];
 export type CreateTokenResponse = components['schemas']['CreateTokenResponse'];
+export type CurrentGpuUsage = components['schemas']['CurrentGpuUsage'];
 export type CurrentUsage = components['schemas']['CurrentUsage'];
 export type DeliverRunsRequest = components['schemas']['DeliverRunsRequest'];
 export type DeliverRunsResponse = components['schemas']['DeliverRunsResponse'];
@@ -4241,6 +4268,7 @@ export type GetTimelineRequest = components['schemas']['GetTimelineRequest'];
 export type GetTimelineResponse = components['schemas']['GetTimelineResponse'];
 export type GetTransferOptionsRequest = components['schemas']['GetTransferOptionsRequest'];
 export type GetTransferOptionsResponse = components['schemas']['GetTransferOptionsResponse'];
+export type GpuUsage = components['schemas']['GpuUsage'];
 export type HandshakeRequest = components['schemas']['HandshakeRequest'];
 export type HandshakeResponse = components['schemas']['HandshakeResponse'];
 export type HealthCheck = components['schemas']['HealthCheck'];

@@ -130,6 +130,7 @@ export function formatExit({ exitReason: reason }: AttemptRecord): string {
   if (reason.outOfMemory) return "out of memory";
   if (reason.processLimit) return "too many processes";
   if (reason.outOfDisk) return "out of disk space";
+  if (reason.outOfGpuMemory) return "out of GPU memory";
   if (reason.invalidOutput) return "invalid outputs";
   return "failed to start";
 }

@@ -227,6 +227,7 @@ impl Agent {
             AgentInput::HealthChecked { unhealthy_reason } => {
                 self.on_health_checked(unhealthy_reason, out)
             }
+            AgentInput::GpusCounted(count) => self.on_gpus_counted(count, out),
             AgentInput::ProcessStopped { fence } => {
                 self.end_without_outcome(fence, LeasePhase::Gone { started: true })
             }

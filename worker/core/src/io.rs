@@ -62,6 +62,8 @@ pub enum AgentInput {
     HealthChecked {
         unhealthy_reason: Option<String>,
     },
+    /// The number of this host's GPUs that work.
+    GpusCounted(u64),
     /// The process group is gone because we stopped it, so there is no outcome.
     ProcessStopped {
         fence: Fence,

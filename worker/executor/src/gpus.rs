@@ -2,37 +2,54 @@
 //!
 //! The coordinator decides how many devices are in use, and which trials share one. This module
 //! picks the devices. A leased trial may still have to wait for one that is held without a lease: by
-//! a process that is stopping, by an idle resident process, or by another local run.
+//! a process that is stopping, by an idle resident process, by another local run, or by a program
+//! outside of Dagmar.
 //!
 //! A resident process keeps its GPUs between trials. Shares of a device are counted in thousandths
 //! (`millis`), so half a GPU is 500.
 
+mod devices;
+pub(crate) mod frameworks;
+mod meter;
 mod registry;
 pub mod wait_reports;
 
 use std::io;
 use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
 
 use dagmar_common::collections::{SortedMap, SortedSet};
 use dagmar_common::formatting::{format_count, format_gpus};
-use dagmar_common::graph::{GPUS, WHOLE_GPU};
+use dagmar_common::graph::{GPU_MODEL, GPUS, WHOLE_GPU};
 use dagmar_common::ids::Fence;
 use dagmar_common::lease::{StartTrial, TenantId};
 use dagmar_common::step_path::format_step_reference;
+use dagmar_common::time::WallTime;
+use dagmar_daemon::clock;
+use dagmar_proto::v1::GpuWait;
 use dagmar_supervisor::sync::lock;
 use dagmar_supervisor::variables::Variables;
+use dagmar_worker_host::gpu_monitor::{GpuMonitor, GpuReading};
 use dagmar_worker_host::resources::{BUS_ORDER, GPU_ORDER, VISIBLE_GPUS, gpu_identity};
+use dagmar_worker_task::variables::GPUS_HIDDEN;
+use devices::Candidate;
+pub(crate) use meter::GpuMeter;
 pub use registry::GpuRegistry;
 use registry::{Entry, LockedRegistry, Registration};
 
+use super::inspector::Inspector;
 use super::journal::JournalEntry;
+
+/// How long a trial leaves a free device to each step of another local run that has waited longer.
+/// It does not wait until they have started: they may need more, or be suspended.
+const TURN_DURATION: Duration = Duration::from_millis(150);
 
 /// The GPUs that tasks may use.
 #[derive(Clone, Debug, Default)]
 pub struct GpuOffer {
-    /// Names as `CUDA_VISIBLE_DEVICES` takes them.
-    pub names: Vec<String>,
-    /// The value of that variable for tasks that ask for no GPU; None: not set.
+    /// Has their names, and their latest measurements.
+    pub monitor: Arc<GpuMonitor>,
+    /// The value of `CUDA_VISIBLE_DEVICES` for tasks that ask for no GPU; None: not set.
     pub default_visible: Option<String>,
     /// Present if other local runs use the same GPUs.
     pub registry: Option<Arc<GpuRegistry>>,
@@ -49,6 +66,8 @@ pub enum GpuError {
         format_count(*.offered, "GPU")
     )]
     TooFew { requested_millis: u64, offered: u64 },
+    #[error("GPU {0} has fallen off the bus")]
+    Lost(String),
     #[error("cannot reserve GPUs in {directory}: {0}", directory = registry::DIRECTORY)]
     Registry(#[from] io::Error),
 }
@@ -83,8 +102,10 @@ struct Grant {
 
 #[derive(Debug)]
 struct Waiter {
-    path: Arc<str>,
-    /// Asks other runs to end their idle resident processes.
+    since: WallTime,
+    /// Since when there have been devices for it, which it leaves to earlier waiters.
+    has_devices_since: Option<Instant>,
+    /// Asks other runs to end their idle resident processes, and to let this trial go first.
     registration: Option<Registration>,
 }
 
@@ -154,25 +175,29 @@ impl GpuClaims {
 }
 
 /// Gives the trials of one tenant their GPUs.
-#[derive(Debug, Default)]
-pub(super) struct GpuAllocator {
+#[derive(Default)]
+pub struct GpuAllocator {
     offered: GpuOffer,
     /// The names of the offered GPUs in the registry, in the same order.
     identities: Vec<String>,
     claims: GpuClaims,
+    /// Learns why trials wait.
+    inspector: Arc<Inspector>,
 }
 
 impl GpuAllocator {
-    pub fn new(offered: GpuOffer, claims: GpuClaims) -> Self {
+    pub fn new(offered: GpuOffer, claims: GpuClaims, inspector: Arc<Inspector>) -> Self {
+        let names = offered.monitor.names().iter();
         GpuAllocator {
-            identities: offered
-                .names
-                .iter()
-                .map(|name| gpu_identity(name))
-                .collect(),
+            identities: names.map(|name| gpu_identity(name)).collect(),
             offered,
             claims,
+            inspector,
         }
+    }
+
+    fn names(&self) -> &[String] {
+        self.offered.monitor.names()
     }
 
     /// Allocates the GPUs of a trial, unless it has them. All trials of a resident `process_set` get
@@ -184,7 +209,7 @@ impl GpuAllocator {
         if count == 0 {
             return Ok(());
         }
-        let offered = self.offered.names.len() as u64;
+        let offered = self.names().len() as u64;
         if start.local_rank().is_some() && placement.gpus_of_all_ranks() > offered {
             return Err(GpuError::TooFew {
                 requested_millis: placement.gpus_of_all_ranks().saturating_mul(WHOLE_GPU),
@@ -198,12 +223,13 @@ impl GpuAllocator {
             });
         }
 
+        let reading = self.offered.monitor.reading();
         let mut table = lock(&self.claims.table);
         let own = self.own(&mut table);
         let of_process = process_set.and_then(|set| own.process_sets.get(&set));
         let grant = match own.trials.get(&start.fence).or(of_process).cloned() {
             Some(grant) => grant,
-            None => Arc::new(self.new_grant(&mut table, start, count as usize)?),
+            None => Arc::new(self.new_grant(&mut table, start, &reading)?),
         };
 
         let own = self.own(&mut table);
@@ -226,8 +252,15 @@ impl GpuAllocator {
         &self,
         table: &mut Table,
         start: &StartTrial,
-        count: usize,
+        reading: &GpuReading,
     ) -> Result<Grant, GpuError> {
+        let count = start.task.placement.whole_amount(GPUS) as usize;
+        if let Some(lost) = reading.lost.first()
+            && self.names().len() < count + reading.lost.len()
+        {
+            return Err(GpuError::Lost(lost.clone()));
+        }
+
         // Hold the registry's lock until the grant is registered, so that two local runs cannot
         // pick the same free device.
         let locked = match &self.offered.registry {
@@ -239,44 +272,102 @@ impl GpuAllocator {
             None => Vec::new(),
         };
 
-        let usable = self.usable_devices(table, &other_runs, start);
+        let millis = millis_per_device(start);
+        let mut candidates = self.candidates(table, &other_runs, start, reading);
+        candidates.retain(|device| device.room_millis >= millis);
+        let (occupied, mut usable): (Vec<_>, Vec<_>) = candidates
+            .into_iter()
+            .partition(|device| device.is_occupied(millis));
+        usable.sort_by_key(Candidate::rank);
+
+        let waiter = self.waiter(self.own(table), start.fence);
         let Some(chosen) = usable.get(..count) else {
-            self.wait(self.own(table), start, locked.as_ref())?;
-            self.report_blockers(start, &other_runs);
+            waiter.has_devices_since = None;
+            self.register_waiter(waiter, start, locked.as_ref())?;
+            self.report_wait(start.fence, &other_runs, &occupied);
             return Err(GpuError::InUse);
         };
+        // The ranks of a local attempt get their devices together, in the turn of the first.
+        let follows_first_rank = start.rank.as_ref().is_some_and(|rank| rank.index > 0);
+        if !follows_first_rank && !self.has_turn(waiter, &other_runs) {
+            self.register_waiter(waiter, start, locked.as_ref())?;
+            return Err(GpuError::InUse);
+        }
 
-        let pick = |all: &[String]| chosen.iter().map(|index| all[*index].clone()).collect();
-        let mut grant = Grant::new(start, pick(&self.offered.names));
+        let pick = |all: &[String]| {
+            let picked = chosen.iter().map(|device| all[device.index].clone());
+            picked.collect()
+        };
+        let mut grant = Grant::new(start, pick(self.names()));
         if let Some(locked) = locked {
-            let entry = entry_for(start, pick(&self.identities), grant.millis);
+            let entry = entry_for(start, pick(&self.identities), millis, waiter.since);
             grant.registration = Some(locked.add(entry)?);
         }
         Ok(grant)
     }
 
-    /// The positions of the offered devices that have room for a trial, fullest first.
-    fn usable_devices(
-        &self,
+    /// Whether a trial would have to wait for its GPUs, while other runs or programs use some.
+    pub fn are_held_by_others(&self, start: &StartTrial) -> bool {
+        let count = start.task.placement.whole_amount(GPUS) as usize;
+        if count == 0 {
+            return false;
+        }
+        let reading = self.offered.monitor.reading();
+        let other_runs = self.entries_of_other_runs();
+        let candidates = self.candidates(&lock(&self.claims.table), &other_runs, start, &reading);
+
+        let millis = millis_per_device(start);
+        let with_room = candidates
+            .iter()
+            .filter(|device| device.room_millis >= millis);
+        let (occupied, usable): (Vec<_>, Vec<_>) =
+            with_room.partition(|device| device.is_occupied(millis));
+        let is_holder = |entry: &Entry| !entry.is_waiting() && self.names_offered_device(entry);
+        usable.len() < count && (!occupied.is_empty() || other_runs.iter().any(is_holder))
+    }
+
+    /// Empty if the registry is busy or unreadable. The callers look again soon.
+    fn entries_of_other_runs(&self) -> Vec<Entry> {
+        let registry = self.offered.registry.as_ref();
+        let locked = registry.and_then(|registry| registry.try_lock().ok()?);
+        let entries = locked.and_then(|locked| locked.other_entries().ok());
+        entries.unwrap_or_default()
+    }
+
+    /// The working devices that suit a trial, whether or not they have room for it.
+    fn candidates<'a>(
+        &'a self,
         table: &Table,
         other_runs: &[Entry],
         start: &StartTrial,
-    ) -> Vec<usize> {
-        let mut room = Vec::new();
-        for (name, identity) in self.offered.names.iter().zip(&self.identities) {
-            let left = other_runs
+        reading: &'a GpuReading,
+    ) -> Vec<Candidate<'a>> {
+        let mut candidates = Vec::new();
+        for (index, name) in self.names().iter().enumerate() {
+            let room_millis = other_runs
                 .iter()
-                .filter(|entry| entry.devices.contains(identity))
+                .filter(|entry| entry.devices.contains(&self.identities[index]))
                 .map(|entry| entry.millis)
                 .fold(self.room_on(name, table, start), u64::saturating_sub);
-            room.push(left);
+            if !reading.lost.contains(name) {
+                candidates.push(Candidate {
+                    index,
+                    name,
+                    room_millis,
+                    state: reading.devices.get(name),
+                });
+            }
         }
 
-        let mut usable: Vec<usize> = (0..room.len())
-            .filter(|index| room[*index] >= millis_per_device(start))
-            .collect();
-        usable.sort_by_key(|index| room[*index]);
-        usable
+        // A local run ignores the labels that it cannot satisfy, so it must never wait for a model.
+        let placement = &start.task.placement;
+        if let Some((_, model)) = placement.requires.iter().find(|(key, _)| key == GPU_MODEL) {
+            let matching = candidates.iter().filter(|device| device.has_model(model));
+            if matching.count() as u64 >= placement.gpus_of_all_ranks() {
+                candidates.retain(|device| device.has_model(model));
+            }
+        }
+        candidates
     }
 
     /// The thousandths of a device that this worker's processes leave for a trial.
@@ -296,34 +387,64 @@ impl GpuAllocator {
         room
     }
 
-    fn wait(
+    fn waiter<'t>(&self, own: &'t mut TenantGpus, fence: Fence) -> &'t mut Waiter {
+        own.waiting.entry(fence).or_insert_with(|| Waiter {
+            since: clock::wall(),
+            has_devices_since: None,
+            registration: None,
+        })
+    }
+
+    fn register_waiter(
         &self,
-        own: &mut TenantGpus,
+        waiter: &mut Waiter,
         start: &StartTrial,
         locked: Option<&LockedRegistry<'_>>,
     ) -> io::Result<()> {
-        let waiter = own.waiting.entry(start.fence).or_insert_with(|| Waiter {
-            path: start.name.path.clone(),
-            registration: None,
-        });
         if let Some(locked) = locked
             && waiter.registration.is_none()
         {
-            let entry = entry_for(start, self.identities.clone(), Entry::WAITING);
+            let entry = entry_for(start, self.identities.clone(), Entry::WAITING, waiter.since);
             waiter.registration = Some(locked.add(entry)?);
         }
         Ok(())
     }
 
-    fn report_blockers(&self, start: &StartTrial, other_runs: &[Entry]) {
-        let Some(registry) = &self.offered.registry else {
-            return;
+    /// Whether the earlier waiters of other runs have had the time to take the free devices.
+    fn has_turn(&self, waiter: &mut Waiter, other_runs: &[Entry]) -> bool {
+        let is_ahead = |entry: &&Entry| {
+            entry.is_waiting() && entry.since < waiter.since.0 && self.names_offered_device(entry)
         };
-        let holders = other_runs
-            .iter()
-            .filter(|entry| !entry.is_waiting() && self.names_offered_device(entry))
-            .map(|entry| entry.step.clone());
-        registry.set_blockers(&start.name.path, holders.collect());
+        let ahead = other_runs.iter().filter(is_ahead).count() as u32;
+        let has_devices_since = waiter.has_devices_since.get_or_insert_with(Instant::now);
+        has_devices_since.elapsed() >= TURN_DURATION * ahead
+    }
+
+    /// Tells `dagmar why`, and the user of a local run, who else uses the devices.
+    fn report_wait(&self, fence: Fence, other_runs: &[Entry], occupied: &[Candidate<'_>]) {
+        let mut wait = GpuWait::default();
+        for entry in other_runs {
+            if !entry.is_waiting() && self.names_offered_device(entry) {
+                wait.steps.push(entry.step.clone());
+            }
+        }
+        for device in occupied {
+            wait.devices.extend(device.describe_foreign_use());
+            wait.processes.extend(device.describe_foreign_processes());
+        }
+        if wait == GpuWait::default() {
+            return self.inspector.end_gpu_wait(fence);
+        }
+
+        if let Some(registry) = &self.offered.registry {
+            // One notice is enough for all the items of a map.
+            if !self.inspector.has_gpu_waits() {
+                registry.announce_wait(&wait);
+            }
+            // The user of a local run sees all processes of the machine anyway.
+            wait.devices.append(&mut wait.processes);
+        }
+        self.inspector.set_gpu_wait(fence, wait);
     }
 
     fn names_offered_device(&self, entry: &Entry) -> bool {
@@ -334,15 +455,13 @@ impl GpuAllocator {
     }
 
     fn stop_waiting(&self, own: &mut TenantGpus, fence: Fence) {
-        if let Some(waiter) = own.waiting.remove(&fence)
-            && let Some(registry) = &self.offered.registry
-        {
-            registry.set_blockers(&waiter.path, Vec::new());
+        if own.waiting.remove(&fence).is_some() {
+            self.inspector.end_gpu_wait(fence);
         }
     }
 
     pub fn has_idle_holder(&self) -> bool {
-        !self.offered.names.is_empty()
+        !self.names().is_empty()
             && self
                 .claims
                 .with_own(|own| own.idle_process_sets().next().is_some())
@@ -356,16 +475,9 @@ impl GpuAllocator {
         {
             return true;
         }
-        // If the registry is busy or unreadable, the next call looks again.
-        if let Some(registry) = &self.offered.registry
-            && let Ok(Some(locked)) = registry.try_lock()
-            && let Ok(entries) = locked.other_entries()
-        {
-            return entries
-                .iter()
-                .any(|entry| entry.is_waiting() && self.names_offered_device(entry));
-        }
-        false
+        self.entries_of_other_runs()
+            .iter()
+            .any(|entry| entry.is_waiting() && self.names_offered_device(entry))
     }
 
     pub fn refresh_registrations(&self) {
@@ -396,6 +508,58 @@ impl GpuAllocator {
         self.claims.allocated_to(fence)
     }
 
+    /// Starts to measure what the process of a trial makes of its GPUs; None if it has none.
+    pub(crate) fn meter(&self, fence: Fence, pid: u32, started_at: WallTime) -> Option<GpuMeter> {
+        let grant = self.grant_of(fence)?;
+        let millis = grant.millis * grant.names.len() as u64;
+        let monitor = self.offered.monitor.clone();
+        let names = grant.names.clone();
+        Some(GpuMeter::new(monitor, names, millis, pid, started_at))
+    }
+
+    fn grant_of(&self, fence: Fence) -> Option<Arc<Grant>> {
+        if self.names().is_empty() {
+            return None;
+        }
+        self.claims.with_own(|own| own.trials.get(&fence).cloned())
+    }
+
+    /// The variables that tell the frameworks in a trial about its share of a GPU, or that it lacks
+    /// the GPUs of this worker. `is_inherited` says which ones the worker passes on.
+    pub fn framework_variables(
+        &self,
+        start: &StartTrial,
+        is_inherited: impl Fn(&str) -> bool,
+    ) -> Vec<(&'static str, String)> {
+        let is_declared = |name: &str| start.task.environment.variable(name).is_some();
+        let Some(grant) = self.grant_of(start.fence) else {
+            let hides_gpus = self.offered.default_visible.as_deref() == Some("");
+            if hides_gpus && !self.names().is_empty() && !is_declared(VISIBLE_GPUS) {
+                return vec![(GPUS_HIDDEN, "1".to_owned())];
+            }
+            return Vec::new();
+        };
+
+        match self.offered.monitor.reading().devices.get(&grant.names[0]) {
+            Some(state) if grant.millis < WHOLE_GPU && state.total_memory > 0 => {
+                let is_set = |name: &str| is_declared(name) || is_inherited(name);
+                frameworks::share_variables(grant.millis, state.total_memory, is_set)
+            }
+            _ => Vec::new(),
+        }
+    }
+
+    /// The value of `CUDA_VISIBLE_DEVICES` for a grant. Many programs accept only numbers, but CUDA
+    /// counts differently once it has lost a device.
+    fn visible_devices(&self, grant: &Grant) -> String {
+        if self.offered.monitor.reading().lost.is_empty() {
+            return grant.names.join(",");
+        }
+        let offered = self.names().iter().zip(&self.identities);
+        let granted = offered.filter(|(name, _)| grant.names.contains(name));
+        Vec::from_iter(granted.map(|(_, identity)| identity.as_str())).join(",")
+    }
+
     /// Adds the variables that name the GPUs of a trial, except those that its step sets.
     pub fn add_variables(&self, start: &StartTrial, additions: &mut Variables) {
         let declared = &start.task.environment.env;
@@ -405,16 +569,13 @@ impl GpuAllocator {
             }
         };
 
-        let Some(grant) = self
-            .claims
-            .with_own(|own| own.trials.get(&start.fence).cloned())
-        else {
+        let Some(grant) = self.grant_of(start.fence) else {
             if let Some(visible) = &self.offered.default_visible {
                 set(VISIBLE_GPUS, visible);
             }
             return;
         };
-        set(VISIBLE_GPUS, &grant.names.join(","));
+        set(VISIBLE_GPUS, &self.visible_devices(&grant));
         set(GPU_ORDER, BUS_ORDER);
         if let Some(registration) = &grant.registration {
             set(registry::ENTRY_VARIABLE, &registration.name);
@@ -422,11 +583,12 @@ impl GpuAllocator {
     }
 }
 
-fn entry_for(start: &StartTrial, devices: Vec<String>, millis: u64) -> Entry {
+fn entry_for(start: &StartTrial, devices: Vec<String>, millis: u64, since: WallTime) -> Entry {
     Entry {
         step: format_step_reference(&start.name.run_id, &start.name.path),
         devices,
         millis,
+        since: since.0,
     }
 }
 
@@ -435,15 +597,17 @@ mod tests {
     use dagmar_common::graph::GPU_SHARE;
     use dagmar_common::namespace::Namespace;
     use dagmar_fixtures::trials;
+    use dagmar_worker_host::gpu_monitor::Submitters;
 
     use super::*;
 
     fn three_gpus(claims: GpuClaims) -> GpuAllocator {
+        let names = ["0", "1", "2"].map(str::to_owned).to_vec();
         let offer = GpuOffer {
-            names: ["0", "1", "2"].map(str::to_owned).to_vec(),
+            monitor: GpuMonitor::new(names, Submitters::default()),
             ..GpuOffer::default()
         };
-        GpuAllocator::new(offer, claims)
+        GpuAllocator::new(offer, claims, Arc::default())
     }
 
     fn trial(fence: u64, resource: &str, amount: u64) -> StartTrial {

@@ -1,4 +1,4 @@
-//! What the running attempts of all tenants use now, and where they are.
+//! What the running attempts of all tenants use now, where they are, and why others wait for GPUs.
 //!
 //! Supervisors report usage by themselves, and it is added to the curve of each attempt. Nothing
 //! else leaves the worker until somebody asks. The lock here is never held for long, so a tenant
@@ -12,6 +12,7 @@ use dagmar_common::graph::{MEMORY, Task, amount_of};
 use dagmar_common::ids::Fence;
 use dagmar_common::limits::STACKS_TIMEOUT;
 use dagmar_common::time::{Span, WallTime};
+use dagmar_common::usage::GpuUsage;
 use dagmar_daemon::clock;
 use dagmar_proto::convert::duration;
 use dagmar_proto::v1;
@@ -21,6 +22,8 @@ use dagmar_worker_host::supervisor::RequestSender;
 use dagmar_worker_logs::segments::LogStore;
 use dagmar_worker_logs::usage_curve::UsageCurve;
 use dagmar_worker_logs::{LogStream, LogText};
+
+use crate::gpus::GpuMeter;
 
 /// An older total is from a supervisor whose tasks have all ended.
 const TOTAL_AGE_MAX: Span = Span::from_secs(8);
@@ -35,6 +38,7 @@ pub struct Inspector {
 #[derive(Default)]
 struct State {
     attempts: HashMap<Fence, RunningAttempt>,
+    gpu_waits: HashMap<Fence, v1::GpuWait>,
     /// By the id of their processes.
     supervisors: HashMap<u32, Supervisor>,
 }
@@ -50,6 +54,7 @@ struct RunningAttempt {
     pid: u32,
     started_at: WallTime,
     usage: Option<CurrentUsage>,
+    gpus: Option<GpuMeter>,
     curve: UsageCurve,
     /// The latest answer, and when it arrived.
     stacks: Option<(Instant, String)>,
@@ -73,6 +78,9 @@ impl Inspector {
         };
         let mut curves = Vec::new();
         for fence in fences {
+            if let Some(wait) = state.gpu_waits.get(&fence) {
+                inspection.gpu_waits.insert(fence.0, wait.clone());
+            }
             if let Some(attempt) = state.attempts.get_mut(&fence) {
                 let mut process = attempt.describe(now);
                 if let Some(stacks) = attempt.stacks_since(asked_at) {
@@ -124,26 +132,46 @@ impl Inspector {
         supervisors.insert(pid, supervisor);
     }
 
-    pub(crate) fn begin(&self, fence: Fence, task: &Arc<Task>, pid: u32, started_at: WallTime) {
+    pub(crate) fn begin(
+        &self,
+        fence: Fence,
+        task: &Arc<Task>,
+        pid: u32,
+        started_at: WallTime,
+        gpus: Option<GpuMeter>,
+    ) {
         let attempt = RunningAttempt {
             task: task.clone(),
             pid,
             started_at,
             usage: None,
+            gpus,
             curve: UsageCurve::new(started_at),
             stacks: None,
         };
         lock(&self.state).attempts.entry(fence).or_insert(attempt);
     }
 
-    /// Completes the curve of an attempt. Call it before its log is closed.
-    pub(crate) fn end(&self, fence: Fence, logs: &LogStore) {
-        let Some(mut attempt) = lock(&self.state).attempts.remove(&fence) else {
-            return;
-        };
+    /// Completes the curve of an attempt, and returns what it has made of its GPUs. Call it before
+    /// its log is closed.
+    pub(crate) fn end(&self, fence: Fence, logs: &LogStore) -> Option<GpuUsage> {
+        let mut attempt = lock(&self.state).attempts.remove(&fence)?;
         self.changed.notify_all();
         attempt.curve.end_point();
         append_curves(logs, [(fence, attempt.curve.take_lines(clock::wall()))]);
+        attempt.gpus?.finish()
+    }
+
+    pub(crate) fn has_gpu_waits(&self) -> bool {
+        !lock(&self.state).gpu_waits.is_empty()
+    }
+
+    pub(crate) fn set_gpu_wait(&self, fence: Fence, wait: v1::GpuWait) {
+        lock(&self.state).gpu_waits.insert(fence, wait);
+    }
+
+    pub(crate) fn end_gpu_wait(&self, fence: Fence) {
+        lock(&self.state).gpu_waits.remove(&fence);
     }
 
     pub(crate) fn add_usage(
@@ -167,7 +195,8 @@ impl Inspector {
                 && attempt.task.environment.executor.is_none()
             {
                 attempt.usage = Some(*usage);
-                attempt.curve.add(*usage, now);
+                let gpus = attempt.gpus.as_mut().and_then(GpuMeter::sample);
+                attempt.curve.add(*usage, gpus, now);
                 if attempt.curve.is_batch_due(now) {
                     curves.push((Fence(*fence), attempt.curve.take_lines(now)));
                 }
@@ -200,7 +229,8 @@ impl State {
 }
 
 impl RunningAttempt {
-    fn describe(&self, now: WallTime) -> v1::RunningProcess {
+    fn describe(&mut self, now: WallTime) -> v1::RunningProcess {
+        let gpus = self.gpus.as_mut().and_then(GpuMeter::sample);
         v1::RunningProcess {
             pid: self.pid,
             elapsed: Some(duration(now.since(self.started_at))),
@@ -211,6 +241,10 @@ impl RunningAttempt {
             requested_cpu_millis: self.task.resources.cpu_millis,
             requested_memory_bytes: amount_of(&self.task.placement.amounts, MEMORY),
             stacks: String::new(),
+            gpu: gpus.map(|usage| v1::CurrentGpuUsage {
+                utilization_percent: usage.utilization_percent,
+                memory_bytes: usage.memory_bytes,
+            }),
         }
     }
 

@@ -34,6 +34,7 @@ use dagmar_worker_task::start_failure::spawn_failure_outcome;
 use rustix::io::Errno;
 use tracing::{debug, error, info, warn};
 
+use super::gpus::frameworks;
 use super::stack_summary::{self, Interruption};
 use super::step_limits;
 use super::trials::{RunningTrial, Shared, TrialReport};
@@ -226,8 +227,10 @@ impl Listener {
         let _span = running.span.clone().entered();
         debug!(%fence, pid = started.pid, "process started");
         running.set_started(at, self.shared.limits.is_some());
+        let task = running.task.clone();
+        let gpus = trials.gpus.meter(fence, started.pid, at);
         let inspector = &self.shared.inspector;
-        inspector.begin(fence, &running.task, started.pid, at);
+        inspector.begin(fence, &task, started.pid, at, gpus);
         let process = RecordedProcess {
             fence,
             pid: started.pid,
@@ -249,7 +252,7 @@ impl Listener {
         let _span = running.span.clone().entered();
         debug!(%fence, exit = ?exited.exit, cause = ?exited.cause, "process exited");
         running.close_metrics(&self.shared.logs);
-        self.shared.inspector.end(fence, &self.shared.logs);
+        let gpu_usage = self.shared.inspector.end(fence, &self.shared.logs);
         let disk_fault = self.disk_fault(&running, exited);
         let exit_status = if disk_fault.is_some() {
             Some(TrialStatus::Failed(ExitReason::OutOfDisk))
@@ -281,6 +284,9 @@ impl Listener {
             self.diagnose(&running, exited, exit_status, disk_fault)
         };
         let usage = take_usage(&running.task, exited.usage, &mut verdict.metadata);
+        if let Some(gpu_usage) = gpu_usage {
+            verdict.metadata.gpu = Some(Box::new(gpu_usage));
+        }
         self.shared
             .trials()
             .warm_starts
@@ -361,6 +367,11 @@ impl Listener {
             (TrialStatus::Failed(ExitReason::Code(_)), Some(errno)) => {
                 TrialStatus::Failed(ExitReason::NotStarted(errno))
             }
+            (TrialStatus::Failed(ExitReason::Code(_)), None)
+                if self.has_exceeded_gpu_share(running, Fence(exited.fence)) =>
+            {
+                TrialStatus::Failed(ExitReason::OutOfGpuMemory)
+            }
             _ => exit_status,
         };
 
@@ -377,6 +388,14 @@ impl Listener {
             metadata,
             message,
         }
+    }
+
+    fn has_exceeded_gpu_share(&self, running: &RunningTrial, fence: Fence) -> bool {
+        if running.task.placement.gpu_share().is_none() {
+            return false;
+        }
+        let logs = &self.shared.logs;
+        frameworks::has_run_out_of_memory(&logs.recent_output(fence, frameworks::SEARCHED_BYTES))
     }
 
     /// Closes the metrics and the log of a trial, and returns its outcome.

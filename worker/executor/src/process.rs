@@ -70,7 +70,7 @@ use tracing::{debug, warn};
 use super::backlog::BacklogGuard;
 use super::command_line::{CommandLine, command_line};
 use super::disk_use::{DiskCulprit, TrialFiles};
-use super::gpus::{GpuAllocator, GpuClaims};
+use super::gpus::GpuClaims;
 use super::journal::{self, Journal};
 use super::listener::Listener;
 use super::resident_assignment::Residents;
@@ -182,7 +182,7 @@ impl TrialRunner {
         let environments = config.environments(&python, &mut hello);
         let records = TrialRecords::create(&records_path, &mark, leftovers.open.clone())
             .map_err(with_path(&records_path))?;
-        let gpus = GpuAllocator::new(config.gpus.clone(), config.gpu_claims.clone());
+        let gpus = config.gpu_allocator();
         let journal =
             Journal::create(&journal_path, SortedMap::new()).map_err(with_path(&journal_path))?;
         let trials = Trials::new(environments, records, journal, gpus);
@@ -563,9 +563,13 @@ impl TrialRunner {
         let start = plan.start;
         let is_resident = reservation.resident.is_some();
         let home_and_secrets = [&reservation.home_variables[..], &secrets.variables].concat();
-        let variables = plan
+        let mut variables = plan
             .line
             .variables(&start.task, &self.environment, &home_and_secrets);
+        let is_inherited = |name: &str| self.environment.iter().any(|(own, _)| own == name);
+        for (name, value) in trials.gpus.framework_variables(start, is_inherited) {
+            variables.push((name.to_owned(), value.into_bytes()));
+        }
 
         let pending = &mut trials.pending_requests;
         let mut environment = trials

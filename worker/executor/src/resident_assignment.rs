@@ -25,12 +25,15 @@ use dagmar_supervisor::protocol::ResidentKind;
 use dagmar_worker_stages::{ResidentFiles, Stages};
 use dagmar_worker_task::resident_functions::resident_kind;
 
+use crate::gpus::GpuAllocator;
+
 /// The resident processes of a worker. Its sets outlive a supervisor; their processes do not.
 #[derive(Default)]
 pub struct Residents {
     cpu_millis: u32,
     /// The worker's other resources.
     totals: Vec<(String, u64)>,
+    gpus: GpuAllocator,
     groups: HashMap<GroupKey, Group>,
     /// The group and the set of each trial that has one.
     assigned: HashMap<Fence, AssignedSet>,
@@ -116,10 +119,11 @@ impl Group {
 }
 
 impl Residents {
-    pub fn new(cpu_millis: u32, totals: Vec<(String, u64)>) -> Self {
+    pub fn new(cpu_millis: u32, totals: Vec<(String, u64)>, gpus: GpuAllocator) -> Self {
         Residents {
             cpu_millis,
             totals,
+            gpus,
             ..Residents::default()
         }
     }
@@ -300,12 +304,20 @@ impl Residents {
     /// Gives the first waiting trial of a group a set, if one is free or can be added.
     fn assign_next(&mut self, key: GroupKey, stages: &Stages) -> Option<Assignment> {
         let group = self.groups.get_mut(&key)?;
-        let process = group.waiting.front()?.process;
+        let next = group.waiting.front()?;
+        let process = next.process;
+        // A further process would wait for a GPU, take that of the next idle one, and load the model
+        // again. A trial that adds work cannot wait for a process, which may be waiting for it.
+        let lacks_gpus = || {
+            !group.sets.is_empty()
+                && next.added_work.is_none()
+                && self.gpus.are_held_by_others(next)
+        };
         let is_concurrent = group.kind == ResidentKind::Concurrent;
         let index = match group.free_set(process) {
             Some(index) => index,
             // The coordinator grants no trial with `concurrency` ahead of time, so none has to wait.
-            None if is_concurrent || group.sets.len() < group.sets_max => {
+            None if is_concurrent || (group.sets.len() < group.sets_max && !lacks_gpus()) => {
                 // Random, because the supervisor may still have sets of an earlier daemon.
                 let id = RandomState::new().hash_one(self.clock);
                 let files = stages.resident_files(id, group.kind, group.has_directories);

@@ -9,6 +9,7 @@
 pub mod cgroups;
 pub mod confinement;
 pub mod error_text;
+pub mod gpu_monitor;
 pub mod limits;
 pub mod log_context;
 pub mod remove_dir;

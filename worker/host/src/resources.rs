@@ -12,6 +12,8 @@ use dagmar_daemon::memory::host_memory;
 use rustix::fs::Access;
 use rustix::io::Errno;
 
+use crate::gpu_monitor;
+
 /// The prefix of NVIDIA's device files, as in `/dev/nvidia0`.
 const GPU_DEVICE_PREFIX: &str = "nvidia";
 /// Restricts a program to some GPUs. The worker obeys its own value and sets the variable for
@@ -29,8 +31,16 @@ const DRIVER_DIR: &str = "/proc/driver/nvidia/gpus";
 
 /// The GPUs that tasks here may use, by the names that [`VISIBLE_GPUS`] takes.
 pub fn detect_gpus() -> Vec<String> {
-    let visible = std::env::var(VISIBLE_GPUS).ok();
-    visible_gpus(visible.as_deref(), cuda_indices(Path::new(DEVICES_DIR)))
+    if let Ok(visible) = std::env::var(VISIBLE_GPUS) {
+        return visible_gpus(&visible);
+    }
+    // Counting files is faster than starting the driver, but WSL has no such files.
+    let count = match usable_minors(Path::new(DEVICES_DIR)).len() {
+        0 => gpu_monitor::device_count(),
+        count => count,
+    };
+    // CUDA counts from 0. In a container that has only `/dev/nvidia5`, that device is number 0.
+    (0..count).map(|index| index.to_string()).collect()
 }
 
 /// The name of a GPU that means the same to all processes of this host: its UUID, if the driver
@@ -132,24 +142,13 @@ pub fn parse_resource(text: &str) -> Result<(String, u64), FlagError> {
     Ok((name.to_owned(), number))
 }
 
-/// The GPUs that `visible`, the value of [`VISIBLE_GPUS`], lists; all `detected` ones if the
-/// variable is unset. The first -1 ends the list, as it does for CUDA.
-fn visible_gpus(visible: Option<&str>, detected: Vec<String>) -> Vec<String> {
-    let Some(visible) = visible else {
-        return detected;
-    };
+/// The GPUs that a value of [`VISIBLE_GPUS`] lists. The first -1 ends the list, as it does for CUDA.
+fn visible_gpus(visible: &str) -> Vec<String> {
     let names = visible.split(',').map(str::trim);
     names
         .take_while(|name| !name.is_empty() && *name != "-1")
         .map(str::to_owned)
         .collect()
-}
-
-/// CUDA counts the GPUs that a process can use from 0. In a container that has only
-/// `/dev/nvidia5`, that device is number 0.
-fn cuda_indices(devices: &Path) -> Vec<String> {
-    let count = usable_minors(devices).len();
-    (0..count).map(|index| index.to_string()).collect()
 }
 
 /// The N of each `/dev/nvidiaN`, except those that a cgroup denies, as in a job of Slurm.
@@ -191,7 +190,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn gpus_are_counted_from_zero_whatever_their_files_are_called() {
+    fn only_numbered_device_files_are_gpus() {
         let directory = TempDir::new().unwrap();
         for name in [
             "nvidia10",
@@ -203,8 +202,8 @@ mod tests {
         ] {
             fs::write(directory.path().join(name), "").unwrap();
         }
-        assert_eq!(cuda_indices(directory.path()), ["0", "1", "2"]);
-        assert!(cuda_indices(&directory.path().join("none")).is_empty());
+        assert_eq!(usable_minors(directory.path()).len(), 3);
+        assert!(usable_minors(&directory.path().join("none")).is_empty());
     }
 
     #[test]
@@ -226,17 +225,9 @@ mod tests {
 
     #[test]
     fn only_visible_gpus_are_offered() {
-        let check = |visible, expected: &[&str]| {
-            assert_eq!(
-                visible_gpus(visible, vec!["0".to_owned()]),
-                expected,
-                "{visible:?}"
-            );
-        };
-        check(None, &["0"]);
-        check(Some(""), &[]);
-        check(Some("3, GPU-8932f937"), &["3", "GPU-8932f937"]);
-        check(Some("1,-1,2"), &["1"]);
+        assert!(visible_gpus("").is_empty());
+        assert_eq!(visible_gpus("3, GPU-8932f937"), ["3", "GPU-8932f937"]);
+        assert_eq!(visible_gpus("1,-1,2"), ["1"]);
     }
 
     #[test]

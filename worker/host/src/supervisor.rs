@@ -119,6 +119,11 @@ pub enum OnDisconnect {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SupervisorMark(pub String);
 
+/// Whether a process is the supervisor of any worker or local run, of any user.
+pub(crate) fn is_supervisor(pid: u32) -> bool {
+    command_line_of(pid).starts_with(format!("{PROCESS_NAME}\0{ARGUMENT}\0").as_bytes())
+}
+
 impl SupervisorMark {
     pub fn random() -> io::Result<Self> {
         let text = std::fs::read_to_string("/proc/sys/kernel/random/uuid")?;

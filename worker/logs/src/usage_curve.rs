@@ -1,4 +1,4 @@
-//! The CPU and the memory of an attempt over time, as lines for its log.
+//! The CPUs, the memory and the GPUs of an attempt over time, as lines for its log.
 //!
 //! Each point covers a share of the attempt's age, so their number grows only with the logarithm of
 //! its duration: there are about 2,700 after a day, and 5,700 after a year.
@@ -7,7 +7,7 @@ use std::fmt::Write as _;
 
 use dagmar_common::step_metrics::MetricRecord;
 use dagmar_common::time::{Span, WallTime};
-use dagmar_common::usage::{CPU_CURVE, MEMORY_CURVE};
+use dagmar_common::usage::{CPU_CURVE, CurrentGpuUsage, GPU_CURVE, GPU_MEMORY_CURVE, MEMORY_CURVE};
 use dagmar_supervisor::protocol::CurrentUsage;
 
 /// A point covers at least the age of the attempt divided by this.
@@ -33,6 +33,9 @@ struct OpenPoint {
     sample_count: u64,
     cpu_millis_sum: u64,
     peak_memory: u64,
+    gpu_sample_count: u64,
+    gpu_percent_sum: u64,
+    peak_gpu_memory: Option<u64>,
     last_sample_at: WallTime,
 }
 
@@ -48,17 +51,23 @@ impl UsageCurve {
         }
     }
 
-    pub fn add(&mut self, usage: CurrentUsage, now: WallTime) {
+    pub fn add(&mut self, usage: CurrentUsage, gpus: Option<CurrentGpuUsage>, now: WallTime) {
         self.open.sample_count += 1;
         self.open.cpu_millis_sum += u64::from(usage.cpu_millis);
         self.open.peak_memory = self.open.peak_memory.max(usage.memory);
+        let gpu_memory = gpus.map(|gpus| gpus.memory_bytes);
+        self.open.peak_gpu_memory = self.open.peak_gpu_memory.max(gpu_memory);
+        if let Some(percent) = gpus.and_then(|gpus| gpus.utilization_percent) {
+            self.open.gpu_sample_count += 1;
+            self.open.gpu_percent_sum += u64::from(percent);
+        }
         self.open.last_sample_at = now;
         if now.since(self.last_point_at).0 >= now.since(self.started_at).0 / RESOLUTION {
             self.end_point();
         }
     }
 
-    /// Makes a point of the samples since the last one: their average CPU, and their most memory.
+    /// Makes a point of the samples since the last one: their average use, and their most memory.
     pub fn end_point(&mut self) {
         let point = std::mem::take(&mut self.open);
         let Some(cpu_millis) = point.cpu_millis_sum.checked_div(point.sample_count) else {
@@ -66,7 +75,7 @@ impl UsageCurve {
         };
         let time = point.last_sample_at;
         let cpus = cpu_millis as f64 / 1_000.0;
-        let record = MetricRecord {
+        let mut record = MetricRecord {
             is_tracked: false,
             time,
             step: Some(time.since(self.started_at).as_std().as_secs_f64().round() as i64),
@@ -75,6 +84,15 @@ impl UsageCurve {
                 (MEMORY_CURVE.into(), point.peak_memory.to_string().into()),
             ],
         };
+        let gpu_percent = point.gpu_percent_sum.checked_div(point.gpu_sample_count);
+        for (name, value) in [
+            (GPU_CURVE, gpu_percent),
+            (GPU_MEMORY_CURVE, point.peak_gpu_memory),
+        ] {
+            if let Some(value) = value {
+                record.values.push((name.into(), value.to_string().into()));
+            }
+        }
         // Writing to a string cannot fail.
         let _ = writeln!(self.lines, "{record}");
         self.last_point_at = time;
@@ -105,7 +123,7 @@ mod tests {
         let mut curve = UsageCurve::new(time(0));
         for second in (2..=seconds).step_by(2) {
             let (cpu_millis, memory) = usage_at(second);
-            curve.add(CurrentUsage { cpu_millis, memory }, time(second));
+            curve.add(CurrentUsage { cpu_millis, memory }, None, time(second));
         }
         curve.end_point();
         let fields = |line: &str| line.split('\t').skip(2).collect::<Vec<_>>().join(" ");

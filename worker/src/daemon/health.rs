@@ -5,8 +5,10 @@
 //! that is filling the disk.
 
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::thread::JoinHandle;
 
+use dagmar_common::collections::SortedSet;
 use dagmar_common::error::Error;
 use dagmar_common::formatting::format_bytes;
 use dagmar_common::lease::truncate_reason;
@@ -14,6 +16,7 @@ use dagmar_common::namespace::NAMESPACES_DIR;
 use dagmar_common::time::{BootTime, Span};
 use dagmar_worker_core::{DiskShortage, FileSystemStats};
 use dagmar_worker_executor::disk_use::{DiskCulprit, measure, start_search};
+use dagmar_worker_host::gpu_monitor::GpuMonitor;
 
 use super::arguments::WorkerArguments;
 use super::probes::Probes;
@@ -38,6 +41,8 @@ pub struct HealthCheck {
     is_checking: bool,
     shortage: Option<String>,
     probes: Probes,
+    gpus: Arc<GpuMonitor>,
+    lost_gpus: SortedSet<String>,
     search: Option<JoinHandle<Option<DiskCulprit>>>,
 }
 
@@ -53,6 +58,7 @@ impl HealthCheck {
     pub fn start(
         data_dir: &Path,
         arguments: &WorkerArguments,
+        gpus: Arc<GpuMonitor>,
         driver: &mut WorkerDriver,
     ) -> Result<Self, Error> {
         let mut directories = vec![data_dir.to_owned()];
@@ -65,6 +71,8 @@ impl HealthCheck {
             is_checking: false,
             shortage: None,
             search: None,
+            gpus,
+            lost_gpus: SortedSet::new(),
         };
         health.evict_if_short(driver);
         driver.await_eviction();
@@ -104,6 +112,21 @@ impl HealthCheck {
         self.probes.refresh();
         let reason = self.disk_fault().or_else(|| self.command_fault());
         driver.report_health(reason.map(|reason| truncate_reason(&reason).to_owned()));
+        self.check_gpus(driver);
+    }
+
+    fn check_gpus(&mut self, driver: &mut WorkerDriver) {
+        let lost = &self.gpus.reading().lost;
+        if *lost == self.lost_gpus {
+            return;
+        }
+        for name in lost.iter().filter(|name| !self.lost_gpus.contains(*name)) {
+            tracing::error!(
+                "GPU {name} has fallen off the bus, and is withdrawn until it works again"
+            );
+        }
+        self.lost_gpus.clone_from(lost);
+        driver.report_working_gpus((self.gpus.names().len() - lost.len()) as u64);
     }
 
     /// Starts a search for the step that fills the disk, or kills the step that a search has found.

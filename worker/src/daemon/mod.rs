@@ -39,7 +39,7 @@ pub use credentials::certified_worker_id;
 use crossbeam_channel::{Receiver, RecvTimeoutError, unbounded};
 use dagmar_client::connection::{AddressList, install_crypto_provider};
 use dagmar_common::error::{Code, Error};
-use dagmar_common::graph::LIFETIME;
+use dagmar_common::graph::{GPU_MEMORY, GPU_MODEL, LIFETIME};
 use dagmar_common::ids::{Digest, Fence, Incarnation, StreamNo, WorkerId};
 use dagmar_common::lease::{FromWorker, Outcome, PROTOCOL_VERSION, Sequenced, TenantId, ToWorker};
 use dagmar_common::namespace::{Namespace, NamespaceSet};
@@ -49,6 +49,7 @@ use dagmar_storage::files::create_private_dir;
 use dagmar_storage::ignore_if_empty;
 use dagmar_worker_core::WorkerIdentity;
 use dagmar_worker_executor::preemption::Preemption;
+use dagmar_worker_host::gpu_monitor::{GpuMonitor, GpuReading, Submitters};
 use dagmar_worker_host::resources;
 use dagmar_worker_host::run_as::{self, StepRights};
 use eviction::{Eviction, EvictionAction};
@@ -153,6 +154,7 @@ pub fn run(arguments: WorkerArguments) -> Result<(), Error> {
         inspector: Arc::default(),
     };
     let inspector = tenants.inspector.clone();
+    let gpus = tenants.gpus.clone();
     let unconfined = tenants.prepare(&TenantId::Unconfined)?;
     let identity = worker_identity(&arguments, worker, incarnation, offer, &unconfined);
 
@@ -161,7 +163,7 @@ pub fn run(arguments: WorkerArguments) -> Result<(), Error> {
     let drains_on_sigterm = is_ephemeral || arguments.drain_timeout.is_some();
     let watched_preemption = drains_on_sigterm.then(|| preemption.clone());
     let mut driver = tenants.start_driver(identity.clone(), unconfined, watched_preemption)?;
-    let health = HealthCheck::start(&data_dir, &arguments, &mut driver)?;
+    let health = HealthCheck::start(&data_dir, &arguments, gpus, &mut driver)?;
 
     // Connect only now, so that the first hello lists the adopted steps and the host's health.
     let (fault_sender, fault) = watch::channel(None);
@@ -200,7 +202,7 @@ fn set_up_process() -> Result<(), Error> {
 /// What this worker offers to steps, besides its CPUs.
 struct Offer {
     namespaces: NamespaceSet,
-    gpus: Vec<String>,
+    gpus: Arc<GpuMonitor>,
     resources: Vec<(String, u64)>,
     labels: SortedMap<String, String>,
 }
@@ -212,8 +214,10 @@ impl Offer {
             overrides.push((LIFETIME.to_owned(), time.0));
         }
         let (gpus, resources) = resources::with_overrides(overrides);
+        let gpus = GpuMonitor::new(gpus, Submitters::OfAnyClient);
 
         let mut labels = SortedMap::from_iter(arguments.secrets.labels());
+        labels.extend(gpu_labels(&gpus.reading()));
         labels.extend(arguments.label.iter().cloned());
         Offer {
             namespaces,
@@ -222,6 +226,26 @@ impl Offer {
             labels,
         }
     }
+}
+
+/// The labels by which steps select a model. The coordinator only counts the GPUs of a worker, so
+/// there are none if the devices differ.
+fn gpu_labels(reading: &GpuReading) -> Vec<(String, String)> {
+    let Some(first) = reading.devices.values().next() else {
+        return Vec::new();
+    };
+    if reading.devices.values().any(|gpu| gpu.model != first.model) {
+        tracing::warn!(
+            "the GPUs have different models, so steps cannot select them by `{GPU_MODEL}`; start a \
+             worker for each model, with CUDA_VISIBLE_DEVICES"
+        );
+        return Vec::new();
+    }
+    let gibibytes = first.total_memory.div_ceil(1 << 30);
+    vec![
+        (GPU_MODEL.to_owned(), first.model.clone()),
+        (GPU_MEMORY.to_owned(), format!("{gibibytes}GiB")),
+    ]
 }
 
 fn worker_identity(

@@ -30,6 +30,7 @@ use dagmar_worker_executor::inspector::Inspector;
 use dagmar_worker_executor::preemption::Preemption;
 use dagmar_worker_executor::process::ExecutorConfig;
 use dagmar_worker_host::confinement::Confinement;
+use dagmar_worker_host::gpu_monitor::GpuMonitor;
 use dagmar_worker_host::limits::TENANT_STALLED_AFTER;
 use dagmar_worker_host::run_as::{self, RunAs, StepRights, set_mode};
 use dagmar_worker_host::supervisor::{OnDisconnect, SupervisorClient};
@@ -62,7 +63,7 @@ pub struct Tenants {
     pub arguments: WorkerArguments,
     pub data_dir: PathBuf,
     pub users: TaskUsers,
-    pub gpus: Vec<String>,
+    pub gpus: Arc<GpuMonitor>,
     pub endpoints: AddressList,
     pub credentials: Credentials,
     pub events: Sender<DaemonEvent>,
@@ -152,7 +153,7 @@ impl Tenants {
         }
 
         // A step that asks for no GPU sees none, so that no GPU is shared by accident.
-        let default_visible = (!self.gpus.is_empty()).then(String::new);
+        let default_visible = (!self.gpus.names().is_empty()).then(String::new);
         let config = ExecutorConfig {
             namespace: namespace.clone(),
             environment,
@@ -166,7 +167,7 @@ impl Tenants {
             host_address: self.host_address(),
             inspector: self.inspector.clone(),
             gpus: GpuOffer {
-                names: self.gpus.clone(),
+                monitor: self.gpus.clone(),
                 default_visible,
                 registry: None,
             },

@@ -181,7 +181,11 @@ fn complete_config(config: &mut ExecutorConfig, stages: &Stages, host: &Host, id
     config.read_large_value = stages.large_value_reader();
     config.attempts = Some(stages.attempts());
     config.gpu_claims = host.gpus.of_tenant(id);
-    let residents = Residents::new(host.cpu_millis, host.resources.clone());
+    let residents = Residents::new(
+        host.cpu_millis,
+        host.resources.clone(),
+        config.gpu_allocator(),
+    );
     config.residents = Arc::new(Mutex::new(residents));
 }
 

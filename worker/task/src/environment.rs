@@ -41,10 +41,11 @@ use dagmar_worker_host::run_as;
 use super::location::runs_directly;
 use super::parameters::{Parameters, WriteError};
 use super::pass_env::PassEnvRules;
-use super::python::{STARTUP_DIR, TRACKING_DIR};
+use super::python::{GPU_HOOKS_DIR, STARTUP_DIR, TRACKING_DIR};
 use super::thread_counts::ThreadCounts;
 use super::value_reader::ValueReader;
 use super::variables::{ARGUMENTS, METRICS, ON_CLUSTER, PYTHON_DEFAULTS, is_reserved};
+use super::variables::{GPU_MEMORY_FRACTION, GPUS_HIDDEN};
 use super::{exported_variables, outputs, parameters};
 
 /// The number of shared environments above which unused ones are dropped, all at once. The next
@@ -389,12 +390,15 @@ impl Environments {
     fn add_mlflow_plugin(&self, entries: &mut Variables, passed: &mut Variables) {
         let plugin = self.library.join(TRACKING_DIR);
         entries.set(tracker_variables::PLUGIN_DIR, plugin.as_os_str().as_bytes());
+        self.add_to_python_path(&plugin, entries, passed);
+    }
 
+    fn add_to_python_path(&self, added: &Path, entries: &mut Variables, passed: &mut Variables) {
         let search_path = entries.get(PYTHON_PATH).unwrap_or(&self.python_path);
-        let search_path = with_library(search_path, &plugin);
+        let search_path = with_library(search_path, added);
         entries.set(PYTHON_PATH, &search_path);
         if let Some(passed_path) = passed.get(PYTHON_PATH) {
-            let passed_path = with_library(passed_path, &plugin);
+            let passed_path = with_library(passed_path, added);
             passed.set(PYTHON_PATH, &passed_path);
         }
     }
@@ -468,6 +472,10 @@ impl Environments {
         }
         if !start.name.tracker_variables.is_empty() {
             self.add_mlflow_plugin(&mut entries, &mut passed);
+        }
+        if entries.get(GPU_MEMORY_FRACTION).is_some() || entries.get(GPUS_HIDDEN).is_some() {
+            let hooks = self.library.join(GPU_HOOKS_DIR);
+            self.add_to_python_path(&hooks, &mut entries, &mut passed);
         }
 
         // Dagmar's own variables come last, and so replace a parameter with the same name.

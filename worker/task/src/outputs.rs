@@ -45,6 +45,8 @@ const COLD_START: &str = "\u{1e}cold start=";
 /// The prefix of a line with the hashes of the globals of a Python step, and their longest text.
 const GLOBALS: &str = "\u{1e}global values=";
 const GLOBALS_BYTES_MAX: usize = 4 << 10;
+/// The line of a step that has looked for a GPU without having requested one.
+const MISSED_GPU: &str = "\u{1e}missed gpu=true";
 /// The prefix of a line with the exception of a Python step.
 const EXCEPTION: &str = "\u{1e}raised exception=";
 
@@ -239,7 +241,8 @@ pub fn append_identity(path: &Path, kind: &str, identifier: &str) -> io::Result<
     fs::File::from(file).write_all(line.as_bytes())
 }
 
-/// Reads the code identities, the exception and the globals of a failed task. Nothing else counts.
+/// Reads the code identities, the exception and the globals of a failed task, and whether it has
+/// missed a GPU. Nothing else counts.
 pub fn read_after_failure(path: &Path) -> StepMetadata {
     let Ok(Some(content)) = read(path, OutputLocation::File, VALUES_BYTES_MAX) else {
         return StepMetadata::default();
@@ -257,10 +260,12 @@ pub fn read_after_failure(path: &Path) -> StepMetadata {
     if let Some(exception) = last_exception(&content) {
         metadata.exception = Some(exception.into());
     }
-    let mut lines = content.split(|byte| *byte == b'\n');
-    if let Some(line) = lines.find(|line| line.starts_with(GLOBALS.as_bytes())) {
-        // A malformed line is left out.
-        let _ = add_record(&String::from_utf8_lossy(line), &mut metadata);
+    for prefix in [GLOBALS, MISSED_GPU] {
+        let mut lines = content.split(|byte| *byte == b'\n');
+        if let Some(line) = lines.find(|line| line.starts_with(prefix.as_bytes())) {
+            // A malformed line is left out.
+            let _ = add_record(&String::from_utf8_lossy(line), &mut metadata);
+        }
     }
     metadata
 }
@@ -459,8 +464,8 @@ fn to_output((name, Ranked { precedence, value }): (&str, Ranked)) -> OutputValu
 
 struct MalformedRecord;
 
-/// Adds a line with a file to store, the reason for a cold start, globals or a code identity to the
-/// metadata. Returns false for any other line.
+/// Adds a line that describes the step, such as a code identity or a file to store, to the metadata.
+/// Returns false for any other line.
 fn add_record(line: &str, metadata: &mut StepMetadata) -> Result<bool, MalformedRecord> {
     let text = |json| {
         let value = Value::parse(json).map_err(|_| MalformedRecord)?;
@@ -470,6 +475,8 @@ fn add_record(line: &str, metadata: &mut StepMetadata) -> Result<bool, Malformed
         metadata.requested_files.insert(text(path)?);
     } else if let Some(reason) = line.strip_prefix(COLD_START) {
         metadata.cold_start = Some(text(reason)?.into());
+    } else if line == MISSED_GPU {
+        metadata.has_missed_gpu = true;
     } else if let Some(hashes) = line.strip_prefix(GLOBALS) {
         let hashes = text(hashes)?;
         if hashes.len() > GLOBALS_BYTES_MAX {

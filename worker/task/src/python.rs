@@ -154,6 +154,11 @@ const PACKAGE: &[(&str, &str)] = &package![
     "runtime/forkserver/start_directory.py",
     "runtime/forkserver/traced.py",
     "runtime/global_values.py",
+    "runtime/gpus/__init__.py",
+    "runtime/gpus/driver.py",
+    "runtime/gpus/hooks/__init__.py",
+    "runtime/gpus/hooks/_dagmar_gpus.py",
+    "runtime/gpus/hooks/sitecustomize.py",
     "runtime/item_local.py",
     "runtime/libraries.py",
     "runtime/main.py",
@@ -203,6 +208,9 @@ const ALIASES: [&str; 2] = ["magnus.py", "runnable.py"];
 
 /// In the library: the modules that adapt every Python in a traced step to the tracer.
 pub const STARTUP_DIR: &str = "dagmar/runtime/startup";
+
+/// In the library: the hooks through which every Python in a step learns about its share of a GPU.
+pub const GPU_HOOKS_DIR: &str = "dagmar/runtime/gpus/hooks";
 
 /// In the library: the plugin for MLflow's client, for the steps of a run with a tracker.
 pub(super) const TRACKING_DIR: &str = "dagmar/runtime/tracking";

@@ -55,7 +55,7 @@ pub const IN_COPY: &str = "DAGMAR_IN_COPY";
 pub const PINNED_MODULES: &str = "DAGMAR_PINNED_MODULES";
 
 /// Variables that we set for every task, and that are never inherited.
-pub const RESERVED: [&str; 40] = [
+pub const RESERVED: [&str; 42] = [
     ON_CLUSTER,
     TRACED,
     SCRATCH,
@@ -72,6 +72,8 @@ pub const RESERVED: [&str; 40] = [
     ARGUMENTS,
     CONCURRENCY,
     SHORT_CALLS,
+    GPU_MEMORY_FRACTION,
+    GPUS_HIDDEN,
     ranks::IGNORE_RESULT,
     "DAGMAR_PARAMETERS",
     "DAGMAR_LISTS",
@@ -98,6 +100,14 @@ pub const RESERVED: [&str; 40] = [
     "MAGNUS_MAP_VARIABLE",
 ];
 
+/// For a step with a share of a GPU: the part of the device's memory that its framework may use.
+pub const GPU_MEMORY_FRACTION: &str = "DAGMAR_GPU_MEMORY_FRACTION";
+/// Set for a step that requests no GPU, on a worker that has some.
+pub const GPUS_HIDDEN: &str = "DAGMAR_GPUS_HIDDEN";
+pub const JAX_MEMORY_FRACTION: &str = "XLA_PYTHON_CLIENT_MEM_FRACTION";
+/// Keeps TensorFlow from taking all memory when it starts.
+pub const TF_ALLOW_GROWTH: &str = "TF_FORCE_GPU_ALLOW_GROWTH";
+
 /// Python buffers 8 KiB of output to a pipe, which would delay live logs.
 pub const PYTHON_UNBUFFERED: &str = "PYTHONUNBUFFERED";
 /// Makes Python print its stack when it crashes.
@@ -118,7 +128,8 @@ pub fn is_always_passed(name: &str) -> bool {
         || thread_counts::is_variable(name.as_bytes())
 }
 
-/// The names of a task's `env`, of its secrets, and of the variables for its `nodes`.
+/// The names of a task's `env`, of its secrets, and of the variables for its `nodes` and its
+/// share of a GPU.
 pub fn declared_by(task: &Task) -> SortedSet<String> {
     let set = task.environment.env.iter().map(|(name, _)| name);
     let mut names: SortedSet<String> = set
@@ -128,6 +139,9 @@ pub fn declared_by(task: &Task) -> SortedSet<String> {
         .collect();
     if task.placement.nodes.is_some() {
         names.extend(ranks::variable_names().map(str::to_owned));
+    }
+    if task.placement.gpu_share().is_some() {
+        names.extend([JAX_MEMORY_FRACTION, TF_ALLOW_GROWTH].map(str::to_owned));
     }
     names
 }

@@ -140,7 +140,7 @@ fn compile(
     arguments: &RunArguments,
     streams: AttachedStreams,
 ) -> Result<CompiledPipeline, Failure> {
-    let keys = arguments.caching.step_keys();
+    let keys = arguments.resources.added_to(arguments.caching.step_keys());
     let directory = session.project.subdirectory();
     let inline = single_command::cached_command(&arguments.command, directory, keys);
     let file = PipelineFile::inline(inline.name, inline.text);

@@ -42,10 +42,10 @@ fn an_archive_matches_the_golden_files() {
     }
     let (info, bytes) = sealed(&run_log);
     assert_eq!(
-        read(&info, &dagmar_golden::frozen("segment-v5.bin", &bytes)),
+        read(&info, &dagmar_golden::frozen("segment-v6.bin", &bytes)),
         Ok(run_log)
     );
-    let golden = dagmar_golden::frozen("manifest-v5.bin", &seal_manifest(&fixture::manifest()));
+    let golden = dagmar_golden::frozen("manifest-v6.bin", &seal_manifest(&fixture::manifest()));
     assert_eq!(open_manifest(&golden), Ok(fixture::manifest()));
 }
 

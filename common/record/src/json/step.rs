@@ -12,6 +12,7 @@ use dagmar_common::host_environment::HostEnvironment;
 use dagmar_common::output::OutputKind;
 use dagmar_common::race::Race;
 use dagmar_common::step_path::format_step_path;
+use dagmar_common::usage::GpuUsage;
 use dagmar_common::value::Value;
 use serde::Serialize;
 
@@ -95,6 +96,8 @@ pub(super) struct StepTail<'a> {
     #[serde(skip_serializing_if = "Option::is_none")]
     environment: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
+    gpu: Option<Gpu<'a>>,
+    #[serde(skip_serializing_if = "Option::is_none")]
     approval: Option<Approval<'a>>,
     #[serde(skip_serializing_if = "Option::is_none")]
     marked_succeeded: Option<Mark<'a>>,
@@ -124,6 +127,27 @@ impl<'a> FileRace<'a> {
 }
 
 #[derive(Serialize)]
+struct Gpu<'a> {
+    model: &'a str,
+    driver: &'a str,
+    requested: f64,
+    utilization_percent: Option<u32>,
+    peak_memory_bytes: u64,
+}
+
+impl<'a> Gpu<'a> {
+    fn of(usage: &'a GpuUsage) -> Self {
+        Gpu {
+            model: &usage.model,
+            driver: &usage.driver,
+            requested: usage.requested_millis as f64 / 1e3,
+            utilization_percent: usage.utilization_percent,
+            peak_memory_bytes: usage.peak_memory_bytes,
+        }
+    }
+}
+
+#[derive(Serialize)]
 struct Approval<'a> {
     approved: bool,
     by: &'a str,
@@ -147,6 +171,7 @@ impl<'a> StepTail<'a> {
             races: metadata.races.iter().map(FileRace::of).collect(),
             trace: metadata.trace.map(|blob| blob.to_string()),
             environment: metadata.environment.map(HostEnvironment::run_log_key),
+            gpu: metadata.gpu.as_deref().map(Gpu::of),
             approval: node.approval.as_ref().map(|decision| Approval {
                 approved: decision.is_approved,
                 by: &decision.user,

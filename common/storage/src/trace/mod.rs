@@ -209,7 +209,7 @@ pub struct TracedResult {
 
 impl MeteredRecord for Trace {
     const KIND: EnvelopeKind = EnvelopeKind::Trace;
-    const VERSION: u16 = 6;
+    const VERSION: u16 = 7;
     const FILE_BYTES_MAX: u64 = 512 << 20;
     const FIELD_BYTES: usize = 40;
 

@@ -1,6 +1,6 @@
 //! Trials that run out of memory are retried with a larger request.
 
-use dagmar_common::graph::{MEMORY, amount_of};
+use dagmar_common::graph::{GPU_SHARE, GPUS, MEMORY, amount_of};
 use dagmar_common::ids::WorkerId;
 use dagmar_common::lease::{ExitReason, TrialStatus};
 use dagmar_common::time::Span;
@@ -93,4 +93,30 @@ fn the_demand_for_more_memory_has_the_time_limit_of_its_step() {
         fail_out_of_memory(&mut harness, "a", 2 * GB);
         assert_eq!(harness.state.demand()[0].time_limit, time_limit);
     }
+}
+
+#[test]
+fn a_share_of_a_gpu_doubles_up_to_a_whole_one_and_keeps_its_memory() {
+    let mut harness = Harness::empty();
+    let mut with_gpu = worker(7, 8 * GB);
+    with_gpu.resources.insert(0, (GPUS.to_owned(), 1));
+    harness.apply(vec![Command::leader_up(), Command::Hello(with_gpu)]);
+    let step = task("a").resource(MEMORY, GB).resource(GPU_SHARE, 300);
+    let run = harness.submit(&graph(&[step]), &[]);
+
+    fail_out_of_memory(&mut harness, "a", GB);
+    for expected_millis in [300, 600, 1_000] {
+        let fence = harness.fence("a");
+        let worker = harness.state.lease(fence).expect("it is leased").worker;
+        let start = harness.state.start_message(worker, fence).unwrap();
+        let placement = &start.task.placement;
+        assert_eq!(placement.gpu_millis(), expected_millis);
+        assert_eq!(start.shared_gpu.is_some(), expected_millis < 1_000);
+        assert_eq!(amount_of(&placement.amounts, MEMORY), 2 * GB);
+        harness.finish(fence, TrialStatus::Failed(ExitReason::OutOfGpuMemory), &[]);
+    }
+    assert_eq!(
+        harness.state.run(run).map(|run| run.record().status),
+        Some(RunStatus::Failed)
+    );
 }

@@ -560,10 +560,11 @@ impl RunAccess for LiveRuns {
             return Ok(with_quarantine(reasons));
         }
 
+        let inspections = self.logs.inspect(wait_messages::gpu_queries(&reasons));
         let holders = LockHolders {
             of_pool: &|pool| self.logs.pool_occupancy(pool),
             of_paths: &|step| self.logs.path_holder(step),
-            of_gpus: &|step| self.logs.gpu_holders(step),
+            of_gpus: &|worker, fence| inspections.get(&worker)?.gpu_waits.get(&fence.0).cloned(),
         };
         let mut reasons =
             wait_messages::render_reasons(path.as_deref(), reasons, now, Liveness::Live, holders);

@@ -6,15 +6,18 @@
 
 use std::sync::Arc;
 
+use dagmar_archive::logs::InspectionQueries;
 use dagmar_common::error::escape_invisible;
 use dagmar_common::formatting::{
     format_bytes, format_count, format_cpus, format_gpus, format_span_short,
 };
 use dagmar_common::graph::{MEMORY, SecretLocation, format_amount, format_requirements};
+use dagmar_common::ids::{Fence, ShortWorkerId};
 use dagmar_common::pool::{self, PoolId, PoolOccupancy};
 use dagmar_common::step_path::format_step_path;
 use dagmar_common::time::LogTime;
 use dagmar_interpreter::state::gang::GangPhase;
+use dagmar_proto::v1;
 use dagmar_record::watch::Explanation;
 use dagmar_record::{NodeStatus, display};
 use dagmar_scheduler::query::{
@@ -35,16 +38,30 @@ pub struct LockHolders<'a> {
     pub of_pool: &'a dyn Fn(&PoolId) -> Option<PoolOccupancy>,
     /// Given the path of a step that waits for files, returns their holder and its file pattern.
     pub of_paths: &'a dyn Fn(&str) -> Option<(String, String)>,
-    /// Given the path of a step that waits for GPUs, returns their holders.
-    pub of_gpus: &'a dyn Fn(&str) -> Vec<String>,
+    /// What the workers say about the [`gpu_queries`].
+    pub of_gpus: &'a dyn Fn(ShortWorkerId, Fence) -> Option<v1::GpuWait>,
 }
 
 impl LockHolders<'static> {
     pub const NONE: Self = LockHolders {
         of_pool: &|_| None,
         of_paths: &|_| None,
-        of_gpus: &|_| Vec::new(),
+        of_gpus: &|_, _| None,
     };
+}
+
+/// Asks workers about the trials that may be waiting for their GPUs.
+pub fn gpu_queries(reasons: &[WaitReason]) -> InspectionQueries {
+    let mut queries = InspectionQueries::new();
+    for mut reason in reasons {
+        if let WaitReason::Step { reason: inner, .. } = reason {
+            reason = inner;
+        }
+        if let WaitReason::Gpus { worker, fence, .. } = reason {
+            queries.entry(*worker).or_default().fences.push(fence.0);
+        }
+    }
+    queries
 }
 
 /// Renders reasons; `now` is log time, for deadlines. Returns nothing for a step that does not
@@ -239,6 +256,19 @@ fn render_reason(
     liveness: Liveness,
     holders: LockHolders<'_>,
 ) -> Explanation {
+    if let WaitReason::Gpus {
+        worker,
+        fence,
+        attempt,
+        otherwise,
+    } = reason
+    {
+        return match (holders.of_gpus)(worker, fence) {
+            Some(wait) => explain_gpu_wait(path, attempt, wait),
+            None => render_reason(path, *otherwise, now, liveness, holders),
+        };
+    }
+
     // The state machine knows nothing of the locks that local runs take on files. If the attempt has
     // not started and waits for such a lock, that is the real reason.
     if let WaitReason::Running {
@@ -262,17 +292,6 @@ fn render_reason(
         };
     }
 
-    if let WaitReason::Running { attempt, .. } | WaitReason::Pool { attempt, .. } = &reason {
-        let steps = (holders.of_gpus)(&path);
-        if !steps.is_empty() {
-            let message = format!("attempt {attempt} is waiting for a GPU in use by another run");
-            return Explanation {
-                details: steps.iter().map(|step| format!("held by {step}")).collect(),
-                ..Explanation::new(path, message)
-            };
-        }
-    }
-
     let details = reason_details(&reason, now, liveness, holders);
     let approval = match &reason {
         WaitReason::Approval { prompt, .. } => Some(prompt.clone()),
@@ -290,6 +309,21 @@ fn render_reason(
         operator_details: Vec::new(),
         awaiting_approval: approval.is_some(),
         approval,
+    }
+}
+
+fn explain_gpu_wait(path: Arc<str>, attempt: u32, wait: v1::GpuWait) -> Explanation {
+    let user = if wait.devices.is_empty() {
+        "another run"
+    } else {
+        "other programs"
+    };
+    let message = format!("attempt {attempt} is waiting for a GPU in use by {user}");
+    let holders = wait.steps.iter().map(|step| format!("held by {step}"));
+    Explanation {
+        details: holders.chain(wait.devices).collect(),
+        operator_details: wait.processes,
+        ..Explanation::new(path, message)
     }
 }
 
@@ -536,6 +570,7 @@ fn reason_message(reason: WaitReason, now: LogTime) -> String {
         WaitReason::Approval { description, .. } | WaitReason::Waiting { description } => {
             description.to_string()
         }
+        WaitReason::Gpus { otherwise, .. } => reason_message(*otherwise, now),
         WaitReason::Pool { pool, attempt, .. } => {
             format!("attempt {attempt} is waiting for the {pool}")
         }
@@ -700,7 +735,7 @@ mod tests {
                 })
             },
             of_paths: &|_| None,
-            of_gpus: &|_| Vec::new(),
+            of_gpus: &|_, _| None,
         };
         let now = LogTime(5_000_000);
         let rendered = &render_reasons(Some("fit"), vec![reason], now, Liveness::Live, holders)[0];

@@ -20,7 +20,7 @@ use dagmar_common::graph::is_inside;
 use dagmar_common::limits::REPEATED_VALUE_BYTES_MAX;
 use dagmar_common::log_text::LogText;
 use dagmar_common::step_path::{format_step_path, parse_step_path};
-use dagmar_common::usage::MEMORY_CURVE;
+use dagmar_common::usage::is_memory_curve;
 use dagmar_common::{parameter, step_metrics};
 use dagmar_daemon::panics::isolated;
 use dagmar_daemon::spawn_thread;
@@ -242,10 +242,11 @@ fn usage_rows(
     let mut rows = Vec::new();
     for AttemptProcess { path, attempt } in attempt.processes(&node.path) {
         let mut curves = SortedMap::<String, Series>::new();
-        let mut totals = UsageTotals::default();
+        let mut totals = SortedMap::<String, CurveTotal>::new();
         let read = for_each_usage_value(&attempt, &read_log, &mut |value| {
             let series = step_metrics::entry(&mut curves, value.name);
-            series.set_last(&totals.add(value).to_string(), value.index + 1);
+            let total = totals.entry(value.name.to_owned()).or_default();
+            series.set_last(&total.add(value).to_string(), value.index + 1);
             if request.include_series {
                 series.push(value, request.max_points);
             }
@@ -264,14 +265,15 @@ fn usage_rows(
 
 /// What stands for a whole curve. Its last point would mislead, since it can fall into the cleanup.
 #[derive(Default)]
-struct UsageTotals {
+struct CurveTotal {
     seconds: f64,
-    cpu_seconds: f64,
-    peak_memory: f64,
+    /// The area below the curve.
+    integral: f64,
+    peak: f64,
 }
 
-impl UsageTotals {
-    /// Returns the peak memory or the average CPUs so far, whichever the point is about.
+impl CurveTotal {
+    /// Returns the peak so far of a curve of memory, and the average of any other.
     fn add(&mut self, point: MetricValue<'_>) -> f64 {
         let number = point
             .json
@@ -279,14 +281,14 @@ impl UsageTotals {
             .ok()
             .filter(|number: &f64| number.is_finite());
         let number = number.unwrap_or_default();
-        if point.name == MEMORY_CURVE {
-            self.peak_memory = self.peak_memory.max(number);
-            return self.peak_memory;
+        if is_memory_curve(point.name) {
+            self.peak = self.peak.max(number);
+            return self.peak;
         }
         let seconds = (point.position() as f64).max(self.seconds);
-        self.cpu_seconds += number * (seconds - self.seconds);
+        self.integral += number * (seconds - self.seconds);
         self.seconds = seconds;
-        (100.0 * self.cpu_seconds / seconds.max(1.0)).round() / 100.0
+        (100.0 * self.integral / seconds.max(1.0)).round() / 100.0
     }
 }
 

@@ -98,6 +98,7 @@ fn records_and_run_logs_round_trip() {
         ExitReason::OutOfMemory,
         ExitReason::ProcessLimit,
         ExitReason::OutOfDisk,
+        ExitReason::OutOfGpuMemory,
     ];
     for reason in reasons {
         let entries = [

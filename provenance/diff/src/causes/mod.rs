@@ -239,6 +239,7 @@ impl<'a> Search<'a> {
                 self.compare_all_packages(blame, &environments);
                 self.compare_platforms(blame, blame, &environments);
                 self.compare_images(blame, steps);
+                self.compare_gpus(blame, steps);
             }
         }
         // There is nothing to explain, so a missing trace matters only if it can hide a result.

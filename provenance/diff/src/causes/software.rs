@@ -16,7 +16,9 @@ use super::list::Blame;
 use super::trace_pair::TracePair;
 use crate::compare::Difference;
 use crate::reads::{self, FileChange};
-use crate::software::{Environments, IMAGE, package_versions, python_change, system_changes};
+use crate::software::{
+    Environments, IMAGE, gpu_changes, package_versions, python_change, system_changes,
+};
 
 pub(super) struct PlatformChanges {
     has_new_python: bool,
@@ -127,6 +129,12 @@ impl Search<'_> {
             IMAGE,
             steps.map(|step| step.metadata.image()),
         );
+    }
+
+    pub(super) fn compare_gpus(&mut self, blame: Blame<'_>, steps: [&NodeRecord; 2]) {
+        for Difference { name, values } in gpu_changes(steps) {
+            self.causes.compare(blame, CauseKind::System, &name, values);
+        }
     }
 
     pub(super) fn compare_workers(&mut self, blame: Blame<'_>, steps: [&NodeRecord; 2]) {

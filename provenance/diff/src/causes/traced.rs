@@ -94,6 +94,7 @@ impl Search<'_> {
         self.add_traced_files(blame, step, user_files)?;
         self.compare_traced_packages(blame, step, &environments);
         self.compare_images(blame, step.steps);
+        self.compare_gpus(blame, step.steps);
         self.compare_traced_software(blame, step, &environments, software)?;
         if sees_all {
             self.compare_keyed_parameters(blame, step, &differing_parts)?;

@@ -76,6 +76,7 @@ impl Search<'_> {
         self.compare_collections(blame, &|_| true)?;
         self.compare_artifacts(blame, steps);
         self.compare_images(blame, steps);
+        self.compare_gpus(blame, steps);
         let environments = load_environments(self.blobs, steps)?;
         self.compare_all_packages(blame, &environments);
 

@@ -7,7 +7,14 @@ import styles from "./Metrics.module.css";
 import { toCharts } from "./series";
 import { MAX_POINTS, readAttempts } from "./use-metrics";
 
-/** The CPUs and the memory of a task over time, with a line for each rank. */
+const TITLES: Record<string, string> = {
+  cpus: "CPUs in use",
+  memory_bytes: "Memory in use",
+  gpu_percent: "GPU utilization (%)",
+  gpu_memory_bytes: "GPU memory in use",
+};
+
+/** The CPUs, the memory and the GPUs of a task over time, with a line for each rank. */
 export function useUsageCurves(path: string, attempt: number | undefined, enabled: boolean) {
   const { runId, summary } = useLiveRun();
   const request = { runId, path, attempt, usage: true, includeSeries: true, maxPoints: MAX_POINTS };
@@ -23,11 +30,11 @@ export function UsageCharts({ curves }: { curves: ReturnType<typeof useUsageCurv
         {curves.map(({ name, series }) => (
           <Chart
             key={name}
-            title={name === "cpus" ? "CPUs in use" : "Memory in use"}
+            title={TITLES[name] ?? name}
             series={series}
             xLabel="after"
             formatX={(seconds) => formatDuration(seconds * 1000)}
-            formatY={name === "cpus" ? undefined : formatSize}
+            formatY={name.endsWith("_bytes") ? formatSize : undefined}
             fromZero
           />
         ))}

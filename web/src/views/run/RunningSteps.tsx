@@ -24,6 +24,8 @@ export function RunningSteps({ path }: { path: string }) {
   const [showsStacks, setShowsStacks] = useState(false);
   if (!enabled || steps.length === 0) return null;
 
+  const hasGpus = steps.some((step) => step.process?.gpu);
+  const figures = ["Process", "Elapsed", "CPUs", "Memory", ...(hasGpus ? ["GPU"] : [])];
   const button = (
     <Button small icon={Layers} expanded={showsStacks} onClick={() => setShowsStacks(true)}>
       Show stacks
@@ -37,7 +39,7 @@ export function RunningSteps({ path }: { path: string }) {
             <tr>
               <th scope="col">Step</th>
               <th scope="col">Worker</th>
-              {["Process", "Elapsed", "CPUs", "Memory"].map((title) => (
+              {figures.map((title) => (
                 <th key={title} scope="col" data-numeric>
                   {title}
                 </th>
@@ -46,7 +48,7 @@ export function RunningSteps({ path }: { path: string }) {
           </thead>
           <tbody>
             {steps.slice(0, MAX_ROWS).map((step) => (
-              <Row key={step.path} step={step} />
+              <Row key={step.path} step={step} hasGpus={hasGpus} />
             ))}
           </tbody>
         </Table>
@@ -61,7 +63,8 @@ export function RunningSteps({ path }: { path: string }) {
   );
 }
 
-function Row({ step: { path, worker, process = {} } }: { step: RunningStep }) {
+function Row({ step, hasGpus }: { step: RunningStep; hasGpus: boolean }) {
+  const { path, worker, process = {} } = step;
   const { runId } = useLiveRun();
   const elapsed = parseDuration(process.elapsed);
   return (
@@ -76,6 +79,7 @@ function Row({ step: { path, worker, process = {} } }: { step: RunningStep }) {
       <td data-numeric>{elapsed !== undefined && formatDuration(elapsed)}</td>
       <td data-numeric>{formatCpus(process)}</td>
       <td data-numeric>{formatMemory(process)}</td>
+      {hasGpus && <td data-numeric>{formatGpu(process)}</td>}
     </tr>
   );
 }
@@ -89,6 +93,12 @@ function formatMemory({ usage, requestedMemoryBytes }: RunningProcess) {
   if (!usage) return undefined;
   const used = formatSize(usage.memoryBytes ?? 0);
   return requestedMemoryBytes ? `${used} of ${formatSize(requestedMemoryBytes)}` : used;
+}
+
+function formatGpu({ gpu }: RunningProcess) {
+  if (!gpu) return undefined;
+  const memory = formatSize(gpu.memoryBytes ?? 0);
+  return gpu.utilizationPercent === undefined ? memory : `${gpu.utilizationPercent}%, ${memory}`;
 }
 
 function Stacks({ path, onClose }: { path: string; onClose: () => void }) {

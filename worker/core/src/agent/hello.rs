@@ -3,6 +3,7 @@
 //! It states the worker's identity, capacity and health, and the leases that it holds. Health is
 //! part of this message, so the worker reports a change of it by reconnecting.
 
+use dagmar_common::graph::GPUS;
 use dagmar_common::ids::{Incarnation, WorkerId};
 use dagmar_common::lease::Hello;
 use dagmar_common::limits::UNHEALTHY_DURATION_MIN;
@@ -13,7 +14,7 @@ use dagmar_common::usage::Enforcement;
 use super::Agent;
 use crate::io::{AgentOutput, DisconnectReason};
 
-/// The name and the capacity of a worker. They are fixed from a start of the daemon to its exit.
+/// The name and the capacity of a worker. While the daemon runs, only its number of GPUs changes.
 #[derive(Clone, Debug, Default)]
 pub struct WorkerIdentity {
     pub worker: WorkerId,
@@ -58,6 +59,17 @@ impl Agent {
             unhealthy_reason: self.unhealthy_reason().map(str::to_owned),
             held: self.fences(),
             certificate: None,
+        }
+    }
+
+    /// Withdraws GPUs that have failed, or offers them again, with the next hello.
+    pub(super) fn on_gpus_counted(&mut self, count: u64, out: &mut Vec<AgentOutput>) {
+        let mut resources = self.identity.resources.iter_mut();
+        if let Some((_, offered)) = resources.find(|(name, _)| name == GPUS)
+            && *offered != count
+        {
+            *offered = count;
+            self.disconnect(DisconnectReason::HealthChanged, out);
         }
     }
 

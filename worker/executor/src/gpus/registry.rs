@@ -17,6 +17,7 @@ use crossbeam_channel::Sender;
 use dagmar_common::collections::SortedMap;
 use dagmar_common::error::sanitize;
 use dagmar_common::ids::Fence;
+use dagmar_proto::v1::GpuWait;
 use dagmar_storage::regular_file;
 use dagmar_supervisor::sync::lock;
 use dagmar_worker_host::resources::gpu_identity;
@@ -40,8 +41,6 @@ pub struct GpuRegistry {
     /// The entry of the step that has started this run. Such a run divides the GPUs of that step
     /// with its siblings, instead of waiting for the step to end.
     parent: Option<String>,
-    /// The holders for which each step waits, by its dot path.
-    blockers: Mutex<SortedMap<String, Vec<String>>>,
     /// The names of the GPUs of this run's trials.
     allocated: Mutex<SortedMap<Fence, Vec<String>>>,
     notices: Sender<String>,
@@ -55,6 +54,8 @@ pub(super) struct Entry {
     pub devices: Vec<String>,
     /// The thousandths that the step holds of each device, or [`Entry::WAITING`].
     pub millis: u64,
+    /// When the step has asked for them, as a `WallTime`.
+    pub since: i64,
 }
 
 impl Entry {
@@ -91,7 +92,6 @@ impl GpuRegistry {
         Ok(GpuRegistry {
             own_prefix: format!("{ENTRY_PREFIX}{}-", random_name()?),
             parent: std::env::var(ENTRY_VARIABLE).ok(),
-            blockers: Mutex::default(),
             allocated: Mutex::default(),
             notices,
         })
@@ -118,24 +118,14 @@ impl GpuRegistry {
         }
     }
 
-    /// The steps of other runs for whose GPUs the step with this dot path waits.
-    pub fn blockers(&self, path: &str) -> Vec<String> {
-        lock(&self.blockers).get(path).cloned().unwrap_or_default()
-    }
-
-    pub(super) fn set_blockers(&self, path: &str, holders: Vec<String>) {
-        let mut blockers = lock(&self.blockers);
-        if holders.is_empty() {
-            blockers.remove(path);
-            return;
-        }
-        // One notice is enough for all the items of a map.
-        if blockers.is_empty() {
-            let notice = format!("waiting for a GPU in use by {}", holders.join(", "));
-            // Sending fails if nobody follows the run.
-            let _ = self.notices.send(notice);
-        }
-        blockers.insert(path.to_owned(), holders);
+    pub(super) fn announce_wait(&self, wait: &GpuWait) {
+        let notice = if wait.processes.is_empty() {
+            format!("waiting for a GPU in use by {}", wait.steps.join(", "))
+        } else {
+            format!("waiting for GPU memory; {}", wait.processes.join("; "))
+        };
+        // Sending fails if nobody follows the run.
+        let _ = self.notices.send(notice);
     }
 
     /// None while another run has the lock. It is not awaited, because that run may be suspended.

@@ -232,7 +232,7 @@ fn unfinished_trials(
 /// Returns an allocator in which the GPUs of the adopted trials are already taken.
 fn restore_gpus(config: &ExecutorConfig, starts: &SortedMap<Fence, JournalEntry>) -> GpuAllocator {
     config.gpu_claims.restore(starts.values());
-    GpuAllocator::new(config.gpus.clone(), config.gpu_claims.clone())
+    config.gpu_allocator()
 }
 
 /// Rebuilds one trial, including its workspace and its start time.
@@ -262,7 +262,8 @@ fn adopt_trial(
         let watches_disk_use = config.limits.is_some();
         restored.set_started(at, watches_disk_use);
         let pid = pid.unwrap_or_default();
-        config.inspector.begin(fence, &restored.task, pid, at);
+        let gpus = config.gpu_allocator().meter(fence, pid, at);
+        config.inspector.begin(fence, &restored.task, pid, at, gpus);
     }
     restored
 }

@@ -16,6 +16,7 @@ use dagmar_common::namespace::Namespace;
 use dagmar_common::time::Span;
 use dagmar_supervisor::protocol::RequestBatch;
 use dagmar_worker_container::ContainerAccess;
+use dagmar_worker_host::gpu_monitor::{GpuMonitor, Submitters};
 use dagmar_worker_host::resources::{self, VISIBLE_GPUS};
 use dagmar_worker_host::supervisor::{OnDisconnect, UNREAD_FILE, current_exe};
 use dagmar_worker_stages::Attempts;
@@ -28,7 +29,7 @@ use dagmar_worker_task::secret_cache::SecretCaches;
 use dagmar_worker_task::thread_counts;
 
 use crate::StepLimits;
-use crate::gpus::{GpuClaims, GpuOffer};
+use crate::gpus::{GpuAllocator, GpuClaims, GpuOffer};
 use crate::inspector::Inspector;
 use crate::resident_assignment::Residents;
 
@@ -102,7 +103,7 @@ impl ExecutorConfig {
                 .filter(|(name, _)| name != VISIBLE_GPUS)
                 .collect(),
             gpus: GpuOffer {
-                names: resources::detect_gpus(),
+                monitor: GpuMonitor::new(resources::detect_gpus(), Submitters::of_this_process()),
                 default_visible,
                 registry: None,
             },
@@ -175,6 +176,11 @@ impl ExecutorConfig {
             .chain(&self.secrets)
             .cloned()
             .collect()
+    }
+
+    pub fn gpu_allocator(&self) -> GpuAllocator {
+        let claims = self.gpu_claims.clone();
+        GpuAllocator::new(self.gpus.clone(), claims, self.inspector.clone())
     }
 
     /// Whether tasks keep running when this process ends. Their supervisor then keeps each end

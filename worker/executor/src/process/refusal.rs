@@ -40,6 +40,7 @@ impl StartRefusal {
     pub fn no_gpus(fence: Fence, error: &GpuError) -> StartRefusal {
         match error {
             GpuError::InUse => StartRefusal::Returned,
+            GpuError::Lost(_) => StartRefusal::HostFault(error.to_string()),
             GpuError::TooFew { .. } | GpuError::Registry(_) => {
                 StartRefusal::permanent(fence, error, Errno::NODEV)
             }

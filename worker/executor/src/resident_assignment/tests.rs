@@ -41,7 +41,7 @@ impl Worker {
         let stages = Stages::in_place(root, &root.join("workspaces"), &root.join("blobs"));
         let totals = vec![(GPUS.to_owned(), 2), (MEMORY.to_owned(), 8)];
         Worker {
-            residents: Residents::new(2_000, totals),
+            residents: Residents::new(2_000, totals, GpuAllocator::default()),
             stages,
             _directory: directory,
         }

@@ -10,7 +10,7 @@ use dagmar_common::lease::Outcome;
 
 use super::RecordedProcess;
 
-pub(super) const VERSION: u16 = 2;
+pub(super) const VERSION: u16 = 3;
 
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub(super) enum Record {
@@ -134,7 +134,7 @@ mod tests {
             record.seal_into(&mut bytes);
         }
 
-        let golden = dagmar_golden::frozen("worker-records-v2.bin", &bytes);
+        let golden = dagmar_golden::frozen("worker-records-v3.bin", &bytes);
         let mut rest = &golden[..];
         for record in records {
             let (body, after) =

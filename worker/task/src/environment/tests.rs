@@ -455,6 +455,8 @@ fn reserved_variables_are_never_inherited() {
             "DAGMAR_SCHEDULED_TIME",
             "DAGMAR_CONCURRENCY",
             "DAGMAR_SHORT_CALLS",
+            "DAGMAR_GPU_MEMORY_FRACTION",
+            "DAGMAR_GPUS_HIDDEN",
             "DAGMAR_IGNORE_RESULT",
         ];
 

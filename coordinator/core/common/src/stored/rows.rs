@@ -137,6 +137,7 @@ impl Pack for ExitReason {
             ExitReason::OutOfMemory => (5, 0),
             ExitReason::ProcessLimit => (6, 0),
             ExitReason::OutOfDisk => (7, 0),
+            ExitReason::OutOfGpuMemory => (8, 0),
         };
         (kind, number).pack(writer);
     }
@@ -152,6 +153,7 @@ impl Pack for ExitReason {
             5 => ExitReason::OutOfMemory,
             6 => ExitReason::ProcessLimit,
             7 => ExitReason::OutOfDisk,
+            8 => ExitReason::OutOfGpuMemory,
             _ => return Err(RestoreError::Malformed("an unknown exit reason")),
         })
     }

@@ -53,7 +53,7 @@ const TRIAL: u64 = 80;
 const TRIAL_USAGE: u64 = 48;
 const RANK: u64 = 80;
 const TRIAL_DETAILS: u64 = 128;
-const METADATA: u64 = 288;
+const METADATA: u64 = 296;
 /// A string in a list, without its text.
 const NAME: u64 = 48;
 /// The number of a frame in a path, with its dots.

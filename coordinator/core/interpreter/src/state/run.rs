@@ -157,13 +157,13 @@ pub struct ActiveWait {
     pub awaits_result: bool,
 }
 
-/// An increased memory request, after the previous trial ran out of memory.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+/// An increased request, after the previous trial ran out of memory on its host or its GPU.
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MemoryIncrease {
     /// The queue of such trials.
     pub queue: u32,
-    /// In bytes.
-    pub memory: u64,
+    /// Replaces the amounts of the task's placement.
+    pub amounts: Vec<(String, u64)>,
     /// Out-of-memory attempts that do not count towards `max_attempts`.
     pub extra_attempts: u32,
 }

@@ -276,7 +276,7 @@ fields!(Avoidance {
 });
 fields!(MemoryIncrease {
     queue,
-    memory,
+    amounts,
     extra_attempts
 });
 fields!(ReadyQueue {

@@ -292,7 +292,11 @@ fn deciding_rank(gang: &Gang) -> &Rank {
             let ended_at = rank
                 .outcome()
                 .map(|outcome| outcome.started_at.plus(outcome.duration));
-            (rank.failure() != Some(ExitReason::OutOfMemory), ended_at)
+            let lacks_memory = matches!(
+                rank.failure(),
+                Some(ExitReason::OutOfMemory | ExitReason::OutOfGpuMemory)
+            );
+            (!lacks_memory, ended_at)
         });
     let cancelled = ranks().find(|rank| !rank.has_succeeded());
     interrupted.or(failed).or(cancelled).unwrap_or(gang.first())

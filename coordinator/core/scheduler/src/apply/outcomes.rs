@@ -3,7 +3,7 @@
 //! A fence is the number of a lease. A worker keeps each outcome and sends it again after every
 //! reconnect until it is answered, so duplicates and outcomes of superseded leases are normal.
 
-use dagmar_common::graph::{MEMORY, amount_of};
+use dagmar_common::graph::{MEMORY, Placement, amount_of};
 use dagmar_common::ids::{Fence, WorkerId, WorkerNo};
 use dagmar_common::lease::{ExitReason, Outcome, TrialStatus, truncate_reason};
 use dagmar_core_common::effect::{ApplyOutput, Effect, EntryContext};
@@ -149,7 +149,8 @@ impl SchedulerState {
         let is_cached = outcome.metadata.cached_from_run().is_some();
         match outcome.status {
             _ if is_unanswered_poll || is_cached => {}
-            TrialStatus::Cancelled | TrialStatus::Failed(ExitReason::OutOfMemory) => {}
+            TrialStatus::Cancelled
+            | TrialStatus::Failed(ExitReason::OutOfMemory | ExitReason::OutOfGpuMemory) => {}
             TrialStatus::Succeeded => self.note_success(lease, lease.worker),
             TrialStatus::Failed(_) => {
                 self.note_failure(entry, lease, &describe_failure(outcome), out);
@@ -174,12 +175,12 @@ impl SchedulerState {
 
         self.judge_worker(entry, lease, &outcome, out);
 
-        let memory_increase = match outcome.status {
-            TrialStatus::Failed(ExitReason::OutOfMemory) => {
-                self.prepare_memory_increase(entry, lease)
-            }
+        let larger = match outcome.status {
+            TrialStatus::Failed(ExitReason::OutOfMemory) => self.with_more_memory(lease),
+            TrialStatus::Failed(ExitReason::OutOfGpuMemory) => self.with_larger_gpu_share(lease),
             _ => None,
         };
+        let memory_increase = larger.map(|larger| self.prepare_increase(entry, lease, larger));
 
         if let Some(source) = outcome.metadata.cached_from_run() {
             self.placer.return_turn(lease.class, entry.now);
@@ -208,9 +209,10 @@ impl SchedulerState {
         self.enqueue_run(lease.run_index);
     }
 
-    /// The memory with which to retry a trial that ran out of it: twice its request, but at most
+    /// The placement for retrying a trial that ran out of memory: twice its request, but at most
     /// what the largest worker and the quota allow. None if that is no increase.
-    fn increased_memory(&self, lease: &LeaseRow) -> Option<u64> {
+    fn with_more_memory(&mut self, lease: &LeaseRow) -> Option<Placement> {
+        self.review_changed_workers();
         let class = &self.placer.classes[lease.class];
         let requested = amount_of(&class.placement.amounts, MEMORY);
         // A step with `nodes` needs that much on each of its workers.
@@ -225,21 +227,27 @@ impl SchedulerState {
             .saturating_mul(2)
             .max(INITIAL_MEMORY_BYTES)
             .min(largest);
-        (memory > requested).then_some(memory)
+        (memory > requested).then(|| class.placement.with_memory(memory))
     }
 
-    /// Finds or adds the run's queue for retrying an out-of-memory trial with more memory. None if
-    /// the trial cannot get more.
-    fn prepare_memory_increase(
+    /// The same for a trial that ran out of its share of a GPU.
+    fn with_larger_gpu_share(&self, lease: &LeaseRow) -> Option<Placement> {
+        let class = &self.placer.classes[lease.class];
+        let larger = class.placement.with_twice_the_gpu_share()?;
+        let quota = self.namespaces.quota(&class.namespace).gpus;
+        let is_within_quota = quota.is_none_or(|gpus| larger.gpus_of_all_ranks() <= gpus);
+        is_within_quota.then_some(larger)
+    }
+
+    /// Finds or adds the run's queue for retrying a trial with a larger placement.
+    fn prepare_increase(
         &mut self,
         entry: EntryContext,
         lease: &LeaseRow,
-    ) -> Option<MemoryIncrease> {
-        self.review_changed_workers();
-        let memory = self.increased_memory(lease)?;
-        let class = self
-            .placer
-            .intern_with_memory(lease.class, memory, entry.now);
+        placement: Placement,
+    ) -> MemoryIncrease {
+        let amounts = placement.amounts.clone();
+        let class = self.placer.intern_larger(lease.class, placement, entry.now);
         let run = self.runs.get_mut(lease.run_index);
         let extra_attempts = run
             .memory_increases
@@ -253,11 +261,11 @@ impl SchedulerState {
             queues.len() - 1
         });
         self.add_to_classes(lease.run_index);
-        Some(MemoryIncrease {
+        MemoryIncrease {
             queue: queue as u32,
-            memory,
+            amounts,
             extra_attempts,
-        })
+        }
     }
 }
 

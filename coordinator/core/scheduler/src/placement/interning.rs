@@ -133,10 +133,10 @@ impl Placer {
         self.intern_class(isolated)
     }
 
-    /// The class with the same requirements, but more memory. It is never isolated.
-    pub fn intern_with_memory(&mut self, class: ClassNo, memory: u64, now: LogTime) -> ClassNo {
+    /// The class with the same requirements, but a larger placement. It is never isolated.
+    pub fn intern_larger(&mut self, class: ClassNo, placement: Placement, now: LogTime) -> ClassNo {
         let mut larger = self.new_class_like(class, now);
-        larger.placement = larger.placement.with_memory(memory);
+        larger.placement = placement;
         self.intern_class(larger)
     }
 

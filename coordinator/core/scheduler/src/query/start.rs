@@ -222,7 +222,8 @@ fn allowed_reuse(run: &RunRow, row: u32, path: &str, is_handler: bool) -> Reuse 
 fn task_at(run: &RunRow, row: u32, task: TaskNo) -> Arc<Task> {
     let task = &run.graph.tasks[task.0 as usize];
     let with_more_memory = run.memory_increases.get(&row).map(|memory_increase| {
-        let placement = task.placement.with_memory(memory_increase.memory);
+        let mut placement = task.placement.clone();
+        placement.amounts.clone_from(&memory_increase.amounts);
         Arc::new(Task {
             placement,
             ..(**task).clone()

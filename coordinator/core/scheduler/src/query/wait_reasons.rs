@@ -25,6 +25,7 @@ use crate::placement::exclusion::FailureSeries;
 use crate::placement::quota::QuotaUsage;
 use crate::state::SchedulerState;
 use crate::state::worker::WorkerRow;
+use dagmar_common::ids::ShortWorkerId;
 
 /// The maximum number of steps listed for a whole run; the rest are only counted.
 const STEPS_LISTED_MAX: usize = 10;
@@ -135,6 +136,14 @@ pub enum WaitReason {
         local_input_bytes: u64,
         /// Set while the worker is disconnected.
         suspended_since: Option<LogTime>,
+    },
+    /// The trial is leased and needs GPUs, but has not started. Only its worker knows whether they
+    /// are in use. If not, it waits for the other reason.
+    Gpus {
+        worker: ShortWorkerId,
+        fence: Fence,
+        attempt: u32,
+        otherwise: Box<WaitReason>,
     },
     /// A step with `nodes` has its leases.
     Ranks {
@@ -550,27 +559,32 @@ fn lease_reason(
     }
 
     let has_started = running.contains(fence);
-    if let Some(pool) = &class.pool
-        && !has_started
-        && pools.are_external
-    {
-        return Some(WaitReason::Pool {
+    let worker = state.workers.get(lease.worker);
+    let granted = LogIndex(lease.granted_at);
+    let reason = match &class.pool {
+        Some(pool) if !has_started && pools.are_external => WaitReason::Pool {
             pool: pool.clone(),
             attempt,
             occupancy: None,
-        });
+        },
+        _ => WaitReason::Running {
+            worker: worker.name.clone(),
+            suspended_since: worker.suspended_since(state.leader_epoch),
+            attempt,
+            granted,
+            has_started,
+            local_input_bytes: state.local_input_bytes(run, row, lease.worker, granted),
+            is_non_idempotent: class.guarantees.at_most_once,
+        },
+    };
+    if has_started || class.placement.gpu_millis() == 0 {
+        return Some(reason);
     }
-
-    let worker = state.workers.get(lease.worker);
-    let granted = LogIndex(lease.granted_at);
-    Some(WaitReason::Running {
-        worker: worker.name.clone(),
-        suspended_since: worker.suspended_since(state.leader_epoch),
+    Some(WaitReason::Gpus {
+        worker: worker.id.short(),
+        fence,
         attempt,
-        granted,
-        has_started,
-        local_input_bytes: state.local_input_bytes(run, row, lease.worker, granted),
-        is_non_idempotent: class.guarantees.at_most_once,
+        otherwise: Box::new(reason),
     })
 }
 

@@ -180,7 +180,7 @@ class Run:
         return steps.history_frame(self, "", all_attempts)
 
     def usage(self, all_attempts: bool = False) -> Any:
-        """A data frame with the `cpus` and `memory_bytes` of running and ended steps over time."""
+        """A data frame with the CPUs, memory and GPU use of running and ended steps over time."""
         return steps.usage_frame(self, "", all_attempts)
 
     def output(self, step: str = "") -> str:

@@ -114,7 +114,7 @@ class RunStep:
         return history_frame(self.run, self.path, all_attempts)
 
     def usage(self, all_attempts: bool = False) -> Any:
-        """A data frame with the `cpus` and `memory_bytes` of running and ended steps over time."""
+        """A data frame with the CPUs, memory and GPU use of running and ended steps over time."""
         return usage_frame(self.run, self.path, all_attempts)
 
     @overload
@@ -286,11 +286,18 @@ def usage_frame(run: Run, path: str, all_attempts: bool) -> Any:
     pandas = tables.pandas()
     rows = []
     for attempt in _query_series(run, path, all_attempts, "--usage"):
-        series = attempt["series"]
-        for cpus, memory in zip(series.get("cpus", []), series.get("memory_bytes", [])):
-            source = [attempt["step"], attempt["attempt"]]
-            rows.append([*source, cpus["step"], float(cpus["value"]), memory["value"]])
-    return pandas.DataFrame(rows, columns=["path", "attempt", "seconds", "cpus", "memory_bytes"])
+        points: dict[int, dict[str, Any]] = {}
+        for name, curve in attempt["series"].items():
+            for point in curve:
+                points.setdefault(point["step"], {})[name] = point["value"]
+        source = {"path": attempt["step"], "attempt": attempt["attempt"]}
+        rows += [source | {"seconds": seconds} | values for seconds, values in points.items()]
+
+    columns = ["path", "attempt", "seconds", "cpus", "memory_bytes"]
+    for name in ("gpu_percent", "gpu_memory_bytes"):
+        if any(name in row for row in rows):
+            columns.append(name)
+    return pandas.DataFrame(rows, columns=columns).astype({"cpus": float})
 
 
 def history_frame(run: Run, path: str, all_attempts: bool) -> Any:

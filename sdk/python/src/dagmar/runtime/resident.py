@@ -22,6 +22,7 @@ from dagmar.runtime import (
     tracing,
     usage,
 )
+from dagmar.runtime.gpus import driver
 from dagmar.runtime.parameters import ARGUMENTS, ENVIRONMENT, FS_CODEC, INPUTS
 
 FINISHED, LOADED, EXITING, DECLINED = range(4)
@@ -189,6 +190,8 @@ class _Process:
             sys.exit(exit_code)
         # A process group of PyTorch would outlive its other members, and break the next step.
         if not flush_streams() or relaunch.has_happened():
+            sys.exit(exit_code)
+        if exit_code != 0 and driver.has_unusable_context():
             sys.exit(exit_code)
         if tracing.IS_TRACED:
             tracing.end_item()

@@ -104,6 +104,10 @@ def set_up_process(aliases: str) -> None:
         from dagmar.runtime import tracking
 
         tracking.set_up_process()
+    if b"DAGMAR_GPU_MEMORY_FRACTION" in ENVIRONMENT or b"DAGMAR_GPUS_HIDDEN" in ENVIRONMENT:
+        from dagmar.runtime.gpus.hooks import _dagmar_gpus
+
+        _dagmar_gpus.install()
     if ENVIRONMENT.get(b"MLFLOW_DAGMAR_AUTOLOG") == b"mlflow":
         import mlflow
 

@@ -35,6 +35,7 @@ from dagmar.runtime.concurrency import isolation
 from dagmar.runtime.concurrency.connection import Connection
 from dagmar.runtime.concurrency.item import Item, ItemCancelled
 from dagmar.runtime.concurrency.loop import SharedLoop
+from dagmar.runtime.gpus import driver
 from dagmar.runtime.parameters import ARGUMENTS, ENVIRONMENT, INPUTS
 
 #: The variables with paths that only one item uses.
@@ -179,6 +180,10 @@ class _Process:
             exit_code = await self._call_function(item, returns)
             if os.getpid() != self._pid:
                 # The function has forked, and this is its child.
+                os._exit(exit_code)
+            # Any of the items may have broken it. After a crash, each runs again by itself.
+            if exit_code != 0 and driver.has_unusable_context():
+                resident.flush_streams()
                 os._exit(exit_code)
             # A retry must not overlap this attempt. If a thread hangs, the process is killed.
             if item.stop_reason is not None:

@@ -14,6 +14,7 @@ from typing import Any
 
 from dagmar.runtime import libraries
 from dagmar.runtime.forkserver import child, start_directory, traced
+from dagmar.runtime.gpus import driver
 
 #: Devices that children can share.
 _SHAREABLE_FILES = ("/dev/null", "/dev/urandom", "/dev/random")
@@ -78,6 +79,8 @@ def shared_resources(control_fd: int) -> str:
     """Threads, processes and files that children would lack or share with each other."""
     if os.getpgrp() != os.getpid():
         return "Python runs as a child of a wrapper program"
+    if driver.is_initialized():
+        return "an import initializes CUDA"
     if child.has_threads():
         return "a Python thread is running after the imports"
     if not (traced.tracer and traced.tracer.is_running) and _has_children():

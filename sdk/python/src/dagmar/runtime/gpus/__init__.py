@@ -1,0 +1,1 @@
+"""What a step does about GPUs. `hooks` adapts its frameworks, and `driver` asks CUDA itself."""
