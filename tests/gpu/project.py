@@ -19,11 +19,6 @@ PROGRAMS = Path(__file__).parent / "programs"
 PATIENCE_SECONDS = 60
 
 
-def known_defect(reason: str) -> pytest.MarkDecorator:
-    """Expects an assertion to fail. A run that fails unexpectedly still fails the test."""
-    return pytest.mark.xfail(strict=True, raises=AssertionError, reason=reason)
-
-
 def wait_until(condition: Callable[[], bool], what: str) -> None:
     deadline = time.monotonic() + PATIENCE_SECONDS
     while not condition():
@@ -57,7 +52,7 @@ class Project:
 
     def __init__(self, user: User, variables: dict[str, str]) -> None:
         self._user = user
-        self._variables = variables
+        self.variables = variables
         self.root = Path(tempfile.mkdtemp(prefix="project-", dir=user.home))
         shutil.copytree(PROGRAMS, self.root, dirs_exist_ok=True)
         user.own(self.root)
@@ -68,16 +63,16 @@ class Project:
 
     def evaluate(self, module: str, expression: str) -> Any:
         program = f"import json, {module}; print(json.dumps({expression}))"
-        return json.loads(self._user.run(["python3", "-c", program], self.root, self._variables))
+        return json.loads(self._user.run(["python3", "-c", program], self.root, self.variables))
 
     def dagmar(self, *arguments: str) -> str:
-        return self._user.run(["dagmar", *arguments], self.root, self._variables)
+        return self._user.run(["dagmar", *arguments], self.root, self.variables)
 
     def attempt(self, target: str, **parameters: object) -> Run:
         """Waits for a run that may fail."""
         run_id = _new_run_id()
         argv = ["dagmar", *_run_command(run_id, target, parameters), "--logs"]
-        process = self._user.attempt(argv, self.root, self._variables)
+        process = self._user.attempt(argv, self.root, self.variables)
         return Run(run_id, process.returncode == 0, process.stdout + process.stderr)
 
     def run(self, target: str, **parameters: object) -> Run:

@@ -2,8 +2,6 @@
 
 import pytest
 
-from project import known_defect
-
 
 def test_a_worker_detects_the_gpu(on_cluster):
     assert "gpus 0/1 " in on_cluster.dagmar("worker", "ls")
@@ -50,23 +48,19 @@ def test_an_exception_keeps_the_model_loaded(project):
     assert [result["call"] for result in results] == [1, 3, 4]
 
 
-@known_defect("a class task keeps a process whose CUDA context is unusable")
 def test_a_device_assertion_fails_only_its_item(project):
     assert len(project.in_dagmar("inference:with_device_assertion")) == 3
 
 
-@known_defect("nothing says that the step has fallen back to the CPU")
 def test_a_step_that_finds_no_gpu_is_told_to_request_one(on_cluster):
     assert "gpus" in on_cluster.run("training:choose_device").output
 
 
-@known_defect("the step fails with the error of PyTorch alone")
 def test_a_step_that_cannot_load_a_model_is_told_to_request_a_gpu(on_cluster):
     run = on_cluster.attempt("training:evaluate_without_gpu")
     assert not run.has_succeeded
     assert "gpus" in run.output
 
 
-@known_defect("steps on a cluster inherit no LD_LIBRARY_PATH, CUDA_HOME or NCCL_*")
 def test_a_step_inherits_the_settings_of_its_worker_for_nccl(on_cluster):
     assert "NCCL_DEBUG" in on_cluster.in_dagmar("host:variables")

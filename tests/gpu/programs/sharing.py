@@ -1,3 +1,4 @@
+import os
 import time
 from pathlib import Path
 
@@ -54,3 +55,19 @@ def spin_until_timeout(marks: Path) -> None:
 @dg.task(gpus=0.25, idempotent=False)
 def greedy() -> int:
     return allocate(0.5).numel()
+
+
+@dg.task(gpus=0.125)
+def growing() -> int:
+    allocate(0.3)
+    return int(os.environ["DAGMAR_ATTEMPT"])
+
+
+@dg.task(gpus=1, timeout="1m")
+def small() -> int:
+    return allocate(0.1).numel()
+
+
+@dg.pipeline
+def small_step() -> int:
+    return small()

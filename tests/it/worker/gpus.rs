@@ -83,6 +83,23 @@ fn local_runs_share_a_gpu_until_it_is_full() {
 }
 
 #[test]
+fn local_runs_get_a_gpu_in_the_order_in_which_they_have_asked() {
+    let gpu = device("queue");
+    let projects = [1.0; 4].map(holding);
+    let mut runs = vec![start(&projects[0], "first", &gpu)];
+    seen(&projects[0]);
+    for project in &projects[1..] {
+        runs.push(start(project, "later", &gpu));
+        await_holder(project, "later", "held by first/a");
+    }
+    // A run that came too early would hold the device, and the expected one would never start.
+    for (project, run) in projects.iter().zip(runs) {
+        seen(project);
+        finish(project, run);
+    }
+}
+
+#[test]
 fn an_idle_resident_process_yields_its_gpu_to_another_run() {
     let gpu = device("resident");
     let resident = json!({

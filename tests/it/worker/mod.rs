@@ -6,6 +6,7 @@ pub mod health;
 mod listing;
 pub mod long_values;
 pub mod lost_after;
+mod measured_gpus;
 pub mod placement;
 pub mod scaling;
 mod step_requests;
