@@ -118,6 +118,21 @@ fn a_prefetched_item_makes_room_in_the_backlog_at_once() {
 }
 
 #[test]
+fn two_models_do_not_take_turns_at_one_gpu() {
+    for second_reads in ["a", "b"] {
+        let first = stream("b", "a", task("f").resource(GPUS, 1));
+        let second = stream("c", second_reads, task("f2").resource(GPUS, 1));
+        let mut harness = start(2, &[producer(), first, second]);
+        assert_eq!(produce(&mut harness), ITEMS);
+        assert_eq!(
+            finish_all(&mut harness, |path| path.starts_with('b')),
+            ITEMS
+        );
+        assert_ends(harness);
+    }
+}
+
+#[test]
 fn producers_make_room_for_a_consumer_that_needs_more_cpus() {
     let mut harness = start(4, &[producer(), stream("b", "a", task("s").cpus(4_000))]);
     assert_eq!(produce(&mut harness), 6);

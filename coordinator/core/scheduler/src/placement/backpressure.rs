@@ -14,6 +14,7 @@ use dagmar_interpreter::state::composite::GroupRow;
 use dagmar_interpreter::state::ready_queues::{Backpressure, ReadyQueue};
 use dagmar_interpreter::state::run::RunRow;
 
+use super::stream_stages::is_competing_model;
 use crate::state::SchedulerState;
 
 /// The items that may wait in a stream for each one that has a lease.
@@ -26,6 +27,10 @@ impl SchedulerState {
     pub(super) fn review_backpressure(&mut self, run_index: u32) -> bool {
         let run = self.runs.get(run_index);
         if run.graph.streams.consumers.is_empty() {
+            return false;
+        }
+        let mut queues = run.queues.iter().take(REVIEWED_QUEUES_MAX);
+        if queues.any(|queue| is_competing_model(self.placer.classes[queue.class].stream_stage)) {
             return false;
         }
         let mut has_released = false;
