@@ -62,6 +62,32 @@ def test_a_chain_runs_beside_its_generator_and_survives_its_retry(
     assert sorted(project.read("calls").split()) == ["0", "2", "4", "5"]
 
 
+EXITING = """
+import sys
+import dagmar as dg
+
+@dg.task
+def double(number):
+    return 2 * number if number != 1 else sys.exit()
+
+@dg.task(concurrency=2)
+async def ask(number):
+    return 2 * number if number != 1 else sys.exit(0)
+
+@dg.pipeline
+def flow():
+    return double.map([0, 1, 2]), ask.map([0, 1, 2], stream=True)
+
+if __name__ == "__main__":
+    print(*flow.run().result)
+"""
+
+
+def test_an_item_that_exits_keeps_its_place(project: Project) -> None:
+    (project / "program.py").write_text(EXITING)
+    assert project.python("program.py").stdout.splitlines()[-1] == "[0, None, 4] [0, None, 4]"
+
+
 def test_no_step_stands_between_the_maps_of_a_chain(lib: Any) -> None:
     @dg.pipeline
     def flow() -> None:

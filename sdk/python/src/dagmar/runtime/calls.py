@@ -53,6 +53,7 @@ def run(function: Any, target: str, returns: results.Returns) -> list[str]:
     """Calls a function, or an instance of a class. Returns the records of its outputs."""
     function, target = _load_with_name(function, target)
     args, kwargs = _bind(function, target)
+    pid = os.getpid()
     try:
         value = function(*args, **kwargs)
         if isinstance(value, GeneratorType):
@@ -66,6 +67,10 @@ def run(function: Any, target: str, returns: results.Returns) -> list[str]:
     except FileNotFoundError as error:
         _explain_missing_file(error, [*args, *kwargs.values()])
         raise
+    except SystemExit as exit_:
+        if not _is_return(exit_, pid):
+            raise
+        value = None
     finally:
         STEP_RECORD.end()
     return results.of_function(function, value, returns, target)
@@ -82,6 +87,7 @@ async def run_async(function: Any, target: str, returns: results.Returns) -> lis
     else:
         args, kwargs = _bind(function, target)
 
+    pid = os.getpid()
     try:
         value = function(*args, **kwargs)
         if isinstance(value, AsyncGeneratorType):
@@ -94,9 +100,18 @@ async def run_async(function: Any, target: str, returns: results.Returns) -> lis
     except FileNotFoundError as error:
         _explain_missing_file(error, [*args, *kwargs.values()])
         raise
+    except SystemExit as exit_:
+        if not _is_return(exit_, pid):
+            raise
+        value = None
     finally:
         STEP_RECORD.end()
     return results.of_function(function, value, returns, target)
+
+
+def _is_return(exit_: SystemExit, pid: int) -> bool:
+    """Whether `sys.exit` ends a task like `return`. Without a result, a map would lack the item."""
+    return exit_.code in (None, 0) and attempt.conversion != attempt.ALL and os.getpid() == pid
 
 
 def not_asynchronous(name: str) -> str:
