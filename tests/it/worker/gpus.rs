@@ -85,7 +85,8 @@ fn local_runs_share_a_gpu_until_it_is_full() {
 #[test]
 fn local_runs_get_a_gpu_in_the_order_in_which_they_have_asked() {
     let gpu = device("queue");
-    let projects = [1.0; 4].map(holding);
+    // The third would fit beside the first at once.
+    let projects = [0.5, 1.0, 0.5, 1.0].map(holding);
     let mut runs = vec![start(&projects[0], "first", &gpu)];
     seen(&projects[0]);
     for project in &projects[1..] {
@@ -97,6 +98,30 @@ fn local_runs_get_a_gpu_in_the_order_in_which_they_have_asked() {
         seen(project);
         finish(project, run);
     }
+}
+
+#[test]
+fn a_suspended_run_does_not_hold_up_the_queue() {
+    let gpu = device("suspended");
+    let [first, second, third] = [1.0; 3].map(holding);
+    let first_run = start(&first, "first", &gpu);
+    seen(&first);
+    let second_run = start(&second, "second", &gpu);
+    await_holder(&second, "second", "held by first/a");
+    // It could be stopped while it has locked the registry, which would hold up all other tests.
+    let registry = std::fs::File::open("/tmp/dagmar-gpus").unwrap();
+    registry.lock().unwrap();
+    second_run.signal(Signal::STOP);
+    wait_until("the run is stopped", || {
+        let stat = std::fs::read_to_string(format!("/proc/{}/stat", second_run.id())).ok()?;
+        stat.contains(") T ").then_some(())
+    });
+    drop(registry);
+
+    finish(&first, first_run);
+    finish(&third, start(&third, "third", &gpu));
+    second_run.signal(Signal::CONT);
+    finish(&second, second_run);
 }
 
 #[test]

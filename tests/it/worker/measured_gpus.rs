@@ -226,11 +226,7 @@ impl<'a> Place<'a> {
 
     /// Runs a map whose items return the ids of their processes.
     fn pids_of(&self, target: &str) -> Vec<u32> {
-        let output = self.output(&["run", target]);
-        let line = output
-            .lines()
-            .find_map(|line| line.strip_prefix("  result "));
-        serde_json::from_str(line.expect(&output)).unwrap()
+        result_of(&self.output(&["run", target]))
     }
 
     /// Starts [`HOLD`] as the step `sh`.
@@ -253,6 +249,13 @@ impl<'a> Place<'a> {
         self.project.remove("go");
         self.project.remove("seen");
     }
+}
+
+fn result_of(output: &str) -> Vec<u32> {
+    let line = output
+        .lines()
+        .find_map(|line| line.strip_prefix("  result "));
+    serde_json::from_str(line.expect(output)).unwrap()
 }
 
 /// A program that has nothing to do with Dagmar. It ends when it is dropped.
@@ -300,6 +303,22 @@ fn a_model_is_not_loaded_again_and_again_while_one_gpu_is_occupied() {
         let pids = place.pids_of("steps.py:slow_items");
         assert!(SortedSet::from_iter(&pids).len() <= 2, "{pids:?}");
     });
+}
+
+#[test]
+fn two_local_runs_do_not_evict_each_other_between_items() {
+    let host = Host::new();
+    let [first, second] = [new_project(), new_project()];
+    let start = |project: &TestProject| {
+        let mut command = project.command(&["run", "steps.py:slow_items"]);
+        command.envs(host.variables());
+        command.env("CUDA_VISIBLE_DEVICES", &host.devices[0]);
+        RunningCommand::start(command)
+    };
+    for run in [start(&first), start(&second)] {
+        let pids = result_of(&run.wait().out);
+        assert!(SortedSet::from_iter(&pids).len() <= 2, "{pids:?}");
+    }
 }
 
 #[test]

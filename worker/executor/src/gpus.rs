@@ -40,9 +40,9 @@ use registry::{Entry, LockedRegistry, Registration};
 use super::inspector::Inspector;
 use super::journal::JournalEntry;
 
-/// How long a trial leaves a free device to each step of another local run that has waited longer.
-/// It does not wait until they have started: they may need more, or be suspended.
-const TURN_DURATION: Duration = Duration::from_millis(150);
+/// How long a resident process must be idle before it gives way to another local run. Otherwise two
+/// runs would load their models again after almost every item.
+const IDLE_TIME_MIN: Duration = Duration::from_secs(2);
 
 /// The GPUs that tasks may use.
 #[derive(Clone, Debug, Default)]
@@ -86,6 +86,8 @@ struct TenantGpus {
     trials: SortedMap<Fence, Arc<Grant>>,
     /// What resident processes keep between their trials, by process set.
     process_sets: SortedMap<u64, Arc<Grant>>,
+    /// When the latest trial of each of these sets has ended.
+    used_at: SortedMap<u64, Instant>,
     waiting: SortedMap<Fence, Waiter>,
 }
 
@@ -97,14 +99,16 @@ struct Grant {
     millis: u64,
     /// See [`StartTrial::shared_gpu`].
     shared_gpu: Option<u32>,
+    /// Whether its process can wait for other steps of its run.
+    may_wait: bool,
     registration: Option<Registration>,
 }
 
 #[derive(Debug)]
 struct Waiter {
     since: WallTime,
-    /// Since when there have been devices for it, which it leaves to earlier waiters.
-    has_devices_since: Option<Instant>,
+    /// The devices that it could use once Dagmar's other steps have left them, by their identities.
+    wanted: Vec<String>,
     /// Asks other runs to end their idle resident processes, and to let this trial go first.
     registration: Option<Registration>,
 }
@@ -115,6 +119,7 @@ impl Grant {
             names,
             millis: millis_per_device(start),
             shared_gpu: start.shared_gpu,
+            may_wait: start.added_work.is_some(),
             registration: None,
         }
     }
@@ -132,11 +137,58 @@ impl TenantGpus {
         all.filter(move |grant| seen.insert(Arc::as_ptr(grant)))
     }
 
+    /// When a trial has asked for its GPUs. The ranks of a local attempt get theirs together, and ask
+    /// again until all do, so they have one place.
+    fn place_in_queue(&self, start: &StartTrial) -> WallTime {
+        let is_own = |fence: &Fence| *fence == start.fence || start.local_rank().is_some();
+        let waiters = self.waiting.iter().filter(|(fence, _)| is_own(fence));
+        let earliest = waiters.map(|(_, waiter)| waiter.since).min();
+        earliest.unwrap_or_else(clock::wall)
+    }
+
+    /// The devices that steps of other runs have asked for before this time.
+    fn promised_devices<'a>(&self, other_runs: &'a [Entry], since: WallTime) -> Vec<&'a String> {
+        // They may be waiting for a step of ours that is itself waiting for the trial.
+        if self.grants().any(|grant| grant.may_wait) {
+            return Vec::new();
+        }
+        let is_ahead = |entry: &&Entry| entry.is_waiting() && entry.since < since.0;
+        let ahead = other_runs.iter().filter(is_ahead);
+        ahead.flat_map(|entry| &entry.devices).collect()
+    }
+
+    fn has_long_idle_process_set(&self) -> bool {
+        self.idle_process_sets().any(|(process_set, _)| {
+            let used_at = self.used_at.get(process_set);
+            used_at.is_none_or(|time| time.elapsed() >= IDLE_TIME_MIN)
+        })
+    }
+
     fn idle_process_sets(&self) -> impl Iterator<Item = (&u64, &Arc<Grant>)> {
         // A running trial holds a second reference to the grant, so a count of 1 means idle.
         self.process_sets
             .iter()
             .filter(|(_, grant)| Arc::strong_count(grant) == 1)
+    }
+}
+
+impl Waiter {
+    /// Shows other runs that the trial is still waiting, and for which devices.
+    fn register(
+        &mut self,
+        start: &StartTrial,
+        wanted: Vec<String>,
+        locked: &LockedRegistry<'_>,
+    ) -> io::Result<()> {
+        match &self.registration {
+            Some(registration) if wanted == self.wanted => registration.refresh(),
+            _ => {
+                let entry = entry_for(start, wanted.clone(), Entry::WAITING, self.since);
+                self.registration = Some(locked.add(entry)?);
+                self.wanted = wanted;
+            }
+        }
+        Ok(())
     }
 }
 
@@ -273,26 +325,30 @@ impl GpuAllocator {
         };
 
         let millis = millis_per_device(start);
-        let mut candidates = self.candidates(table, &other_runs, start, reading);
-        candidates.retain(|device| device.room_millis >= millis);
-        let (occupied, mut usable): (Vec<_>, Vec<_>) = candidates
-            .into_iter()
-            .partition(|device| device.is_occupied(millis));
-        usable.sort_by_key(Candidate::rank);
+        let since = self.own(table).place_in_queue(start);
+        let candidates = self.candidates(table, &other_runs, start, reading);
+        let promised = self.own(table).promised_devices(&other_runs, since);
+        let mut usable = Vec::from_iter(candidates.iter().filter(|device| {
+            device.fits(millis) && !promised.contains(&&self.identities[device.index])
+        }));
+        usable.sort_by_key(|device| device.rank());
 
-        let waiter = self.waiter(self.own(table), start.fence);
         let Some(chosen) = usable.get(..count) else {
-            waiter.has_devices_since = None;
-            self.register_waiter(waiter, start, locked.as_ref())?;
-            self.report_wait(start.fence, &other_runs, &occupied);
+            let waiter = self
+                .own(table)
+                .waiting
+                .entry(start.fence)
+                .or_insert(Waiter {
+                    since,
+                    wanted: Vec::new(),
+                    registration: None,
+                });
+            if let Some(locked) = &locked {
+                waiter.register(start, self.wanted_devices(start, &candidates), locked)?;
+            }
+            self.report_wait(start, &other_runs, &candidates);
             return Err(GpuError::InUse);
         };
-        // The ranks of a local attempt get their devices together, in the turn of the first.
-        let follows_first_rank = start.rank.as_ref().is_some_and(|rank| rank.index > 0);
-        if !follows_first_rank && !self.has_turn(waiter, &other_runs) {
-            self.register_waiter(waiter, start, locked.as_ref())?;
-            return Err(GpuError::InUse);
-        }
 
         let pick = |all: &[String]| {
             let picked = chosen.iter().map(|device| all[device.index].clone());
@@ -300,7 +356,7 @@ impl GpuAllocator {
         };
         let mut grant = Grant::new(start, pick(self.names()));
         if let Some(locked) = locked {
-            let entry = entry_for(start, pick(&self.identities), millis, waiter.since);
+            let entry = entry_for(start, pick(&self.identities), millis, since);
             grant.registration = Some(locked.add(entry)?);
         }
         Ok(grant)
@@ -317,13 +373,10 @@ impl GpuAllocator {
         let candidates = self.candidates(&lock(&self.claims.table), &other_runs, start, &reading);
 
         let millis = millis_per_device(start);
-        let with_room = candidates
-            .iter()
-            .filter(|device| device.room_millis >= millis);
-        let (occupied, usable): (Vec<_>, Vec<_>) =
-            with_room.partition(|device| device.is_occupied(millis));
+        let usable = candidates.iter().filter(|device| device.fits(millis));
+        let is_occupied = candidates.iter().any(|device| device.is_occupied(millis));
         let is_holder = |entry: &Entry| !entry.is_waiting() && self.names_offered_device(entry);
-        usable.len() < count && (!occupied.is_empty() || other_runs.iter().any(is_holder))
+        usable.count() < count && (is_occupied || other_runs.iter().any(is_holder))
     }
 
     /// Empty if the registry is busy or unreadable. The callers look again soon.
@@ -387,48 +440,32 @@ impl GpuAllocator {
         room
     }
 
-    fn waiter<'t>(&self, own: &'t mut TenantGpus, fence: Fence) -> &'t mut Waiter {
-        own.waiting.entry(fence).or_insert_with(|| Waiter {
-            since: clock::wall(),
-            has_devices_since: None,
-            registration: None,
-        })
-    }
-
-    fn register_waiter(
-        &self,
-        waiter: &mut Waiter,
-        start: &StartTrial,
-        locked: Option<&LockedRegistry<'_>>,
-    ) -> io::Result<()> {
-        if let Some(locked) = locked
-            && waiter.registration.is_none()
-        {
-            let entry = entry_for(start, self.identities.clone(), Entry::WAITING, waiter.since);
-            waiter.registration = Some(locked.add(entry)?);
+    /// The devices that later steps of other runs have to leave to a trial. None if foreign programs
+    /// would keep it waiting anyway.
+    fn wanted_devices(&self, start: &StartTrial, candidates: &[Candidate<'_>]) -> Vec<String> {
+        let millis = millis_per_device(start);
+        let suitable = candidates.iter().filter(|device| device.could_fit(millis));
+        let wanted = Vec::from_iter(suitable.map(|device| self.identities[device.index].clone()));
+        if (wanted.len() as u64) < start.task.placement.whole_amount(GPUS) {
+            return Vec::new();
         }
-        Ok(())
-    }
-
-    /// Whether the earlier waiters of other runs have had the time to take the free devices.
-    fn has_turn(&self, waiter: &mut Waiter, other_runs: &[Entry]) -> bool {
-        let is_ahead = |entry: &&Entry| {
-            entry.is_waiting() && entry.since < waiter.since.0 && self.names_offered_device(entry)
-        };
-        let ahead = other_runs.iter().filter(is_ahead).count() as u32;
-        let has_devices_since = waiter.has_devices_since.get_or_insert_with(Instant::now);
-        has_devices_since.elapsed() >= TURN_DURATION * ahead
+        wanted
     }
 
     /// Tells `dagmar why`, and the user of a local run, who else uses the devices.
-    fn report_wait(&self, fence: Fence, other_runs: &[Entry], occupied: &[Candidate<'_>]) {
+    fn report_wait(&self, start: &StartTrial, other_runs: &[Entry], candidates: &[Candidate<'_>]) {
+        let fence = start.fence;
+        let millis = millis_per_device(start);
         let mut wait = GpuWait::default();
         for entry in other_runs {
             if !entry.is_waiting() && self.names_offered_device(entry) {
                 wait.steps.push(entry.step.clone());
             }
         }
-        for device in occupied {
+        for device in candidates
+            .iter()
+            .filter(|device| device.is_occupied(millis))
+        {
             wait.devices.extend(device.describe_foreign_use());
             wait.processes.extend(device.describe_foreign_processes());
         }
@@ -467,13 +504,16 @@ impl GpuAllocator {
                 .with_own(|own| own.idle_process_sets().next().is_some())
     }
 
-    /// Whether a trial of any tenant, or of another local run, waits for one of these GPUs.
+    /// Whether an idle process should give way to a trial of any tenant, or of another local run.
     pub fn is_contended(&self) -> bool {
         if lock(&self.claims.table)
             .values()
             .any(|gpus| !gpus.waiting.is_empty())
         {
             return true;
+        }
+        if !self.claims.with_own(|own| own.has_long_idle_process_set()) {
+            return false;
         }
         self.entries_of_other_runs()
             .iter()
@@ -490,8 +530,10 @@ impl GpuAllocator {
 
     /// Frees the GPUs of a resident process that has exited.
     pub fn release_process_set(&self, process_set: u64) {
-        self.claims
-            .with_own(|own| own.process_sets.remove(&process_set));
+        self.claims.with_own(|own| {
+            own.process_sets.remove(&process_set);
+            own.used_at.remove(&process_set);
+        });
     }
 
     pub fn release(&self, fence: Fence) {
@@ -499,7 +541,12 @@ impl GpuAllocator {
             registry.set_allocated(fence, Vec::new());
         }
         self.claims.with_own(|own| {
-            own.trials.remove(&fence);
+            if let Some(grant) = own.trials.remove(&fence) {
+                let mut sets = own.process_sets.iter();
+                if let Some((set, _)) = sets.find(|(_, held)| Arc::ptr_eq(held, &grant)) {
+                    own.used_at.insert(*set, Instant::now());
+                }
+            }
             self.stop_waiting(own, fence);
         });
     }

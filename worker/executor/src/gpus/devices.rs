@@ -26,16 +26,30 @@ impl Candidate<'_> {
         self.state.is_some_and(|state| state.model == model)
     }
 
-    /// Whether foreign programs leave too little memory for a trial that asks for this much. A
-    /// trial that asks for a whole device is content with half.
+    /// Whether a trial that asks for this much can start here now.
+    pub fn fits(&self, millis: u64) -> bool {
+        self.room_millis >= millis && self.foreign_use_allows(millis, self.room_millis)
+    }
+
+    /// Whether it could, once Dagmar's other steps have ended.
+    pub fn could_fit(&self, millis: u64) -> bool {
+        self.foreign_use_allows(millis, WHOLE_GPU)
+    }
+
+    /// Whether only foreign programs keep it from starting here.
     pub fn is_occupied(&self, millis: u64) -> bool {
+        self.room_millis >= millis && !self.fits(millis)
+    }
+
+    /// A trial that asks for a whole device is content with half.
+    fn foreign_use_allows(&self, millis: u64, room_millis: u64) -> bool {
         let foreign = self.millis_of(|state| state.memory_of(ProcessOwner::Foreign));
         let needed = if millis == WHOLE_GPU {
             WHOLE_GPU / 2
         } else {
             millis
         };
-        foreign >= NEGLIGIBLE_MILLIS && self.room_millis.saturating_sub(foreign) < needed
+        foreign < NEGLIGIBLE_MILLIS || room_millis.saturating_sub(foreign) >= needed
     }
 
     /// Lower is better: shares fill one device before the next, and idle devices go first.

@@ -14,10 +14,11 @@ const JAX_NEW_MEMORY_FRACTION: &str = "XLA_CLIENT_MEM_FRACTION";
 
 /// How far from the end of the output an error is looked for. JAX lists its buffers after it.
 pub const SEARCHED_BYTES: u64 = 16 << 10;
-/// How PyTorch, CUDA, JAX and TensorFlow word the error. A script reports it in no other way.
-const OUT_OF_MEMORY_ERRORS: [&str; 4] = [
+/// How PyTorch, CUDA, cuBLAS, JAX and TensorFlow word the error. A script reports it in no other way.
+const OUT_OF_MEMORY_ERRORS: [&str; 5] = [
     "CUDA out of memory",
     "CUDA error: out of memory",
+    "CUBLAS_STATUS_ALLOC_FAILED",
     "RESOURCE_EXHAUSTED: Out of memory",
     "ResourceExhaustedError",
 ];

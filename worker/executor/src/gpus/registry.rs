@@ -11,7 +11,7 @@ use std::os::fd::AsRawFd;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::sync::Mutex;
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime};
 
 use crossbeam_channel::Sender;
 use dagmar_common::collections::SortedMap;
@@ -32,6 +32,9 @@ pub const ENTRY_VARIABLE: &str = "DAGMAR_GPU_GRANT";
 
 const ENTRY_PREFIX: &str = "gpu-entry-";
 const ENTRY_BYTES_MAX: u64 = 64 << 10;
+/// A waiting step refreshes its entry all the time. If it stops, its run is suspended, and must not
+/// hold up the queue.
+const SUSPENDED_AFTER: Duration = Duration::from_secs(5);
 
 /// One local run's access to the registry.
 #[derive(Debug)]
@@ -176,11 +179,15 @@ impl LockedRegistry<'_> {
     }
 
     fn read_entry(&self, file: File) -> io::Result<Option<Entry>> {
+        let age = file.metadata()?.modified()?.elapsed().unwrap_or_default();
         let mut text = Vec::new();
         file.take(ENTRY_BYTES_MAX).read_to_end(&mut text)?;
         let Ok(EntryFile { parent, mut entry }) = serde_json::from_slice(&text) else {
             return Ok(None);
         };
+        if entry.is_waiting() && age > SUSPENDED_AFTER {
+            return Ok(None);
+        }
         entry.step = sanitize(&entry.step);
         Ok((parent == self.registry.parent).then_some(entry))
     }
@@ -198,7 +205,8 @@ impl LockedRegistry<'_> {
 }
 
 impl Registration {
-    /// Keeps the entry of a step that runs for weeks from being cleaned out of `/tmp`.
+    /// Shows that a step is still waiting, and keeps the entry of one that runs for weeks from being
+    /// cleaned out of `/tmp`.
     pub fn refresh(&self) {
         // A failure is made up for by the next call.
         let _ = self.file.set_modified(SystemTime::now());
