@@ -548,6 +548,10 @@ fn a_cached_step_hits_on_another_device_and_with_other_compiled_kernels() {
     fs::write(kernels.join("index"), "new").unwrap();
     assert!(is_hit(&host.devices));
     assert!(!is_hit(&host.devices[1..]));
+
+    drop(daemon);
+    // This fails if a real daemon uses the directory.
+    let _ = fs::remove_dir("/tmp/nvidia-mps");
 }
 
 #[test]

@@ -376,7 +376,10 @@ impl GpuAllocator {
         let usable = candidates.iter().filter(|device| device.fits(millis));
         let is_occupied = candidates.iter().any(|device| device.is_occupied(millis));
         let is_holder = |entry: &Entry| !entry.is_waiting() && self.names_offered_device(entry);
-        usable.count() < count && (is_occupied || other_runs.iter().any(is_holder))
+        // A trial that is waiting already is about to take a device that has just become free.
+        let is_first = self.claims.with_own(|own| own.waiting.is_empty());
+        let must_wait = usable.count() < count || !is_first;
+        must_wait && (is_occupied || other_runs.iter().any(is_holder))
     }
 
     /// Empty if the registry is busy or unreadable. The callers look again soon.
