@@ -117,7 +117,7 @@ pub enum Command {
     Compile(compile::CompileArguments),
 
     /// Run a pipeline
-    Run(run::RunArguments),
+    Run(Box<run::RunArguments>),
     /// Wait for runs to finish, and exit with their status
     Wait(wait::WaitArguments),
     /// Cancel a run and terminate its steps

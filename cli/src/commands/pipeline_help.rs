@@ -11,7 +11,6 @@ use clap::{CommandFactory as _, Parser as _};
 use dagmar_common::error::{Code, Error, shell_quote};
 use dagmar_common::graph;
 
-use super::run::RunArguments;
 use super::{Arguments, Command};
 use crate::exit::Exit;
 use crate::failure::{CommandResult, Failure};
@@ -33,21 +32,17 @@ pub fn print_if_requested(error: &clap::Error) -> Option<Exit> {
     // clap stops at `--help` without returning the other arguments, so parse again without it.
     let words = std::env::args_os().filter(|word| word != "--help" && word != "-h");
     let Arguments { command, color, .. } = Arguments::try_parse_from(words).ok()?;
-    let Command::Run(RunArguments {
-        file: Some(file),
-        parameters,
-        ..
-    }) = command?
-    else {
+    let Command::Run(run) = command? else {
         return None;
     };
+    let file = run.file?;
 
     let session = BaseSession::new(color, None).ok()?;
     let is_pipeline = source::is_file(&file) && source::function(&session, &file).is_none();
     if !is_pipeline {
         return None;
     }
-    let printed = print(&session, &file, parameters);
+    let printed = print(&session, &file, run.parameters);
     let as_json = false;
     Some(printed.unwrap_or_else(|failure| failure.print_to_stderr(&session.err, as_json)))
 }
