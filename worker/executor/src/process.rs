@@ -337,6 +337,8 @@ impl TrialRunner {
         records.finished(outcome);
         if let Err(error) = records.write() {
             warn!("cannot record a finished step, so it would run again after a crash: {error}");
+            // Keep the output files: after a crash, they would be the only copy.
+            return;
         }
         let may_have_exports = true;
         outputs::remove(&ended.output, may_have_exports);
