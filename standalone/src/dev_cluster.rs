@@ -377,7 +377,10 @@ impl DevCluster {
         let err = open().map_err(to_error)?;
         let program = std::env::current_exe();
         let started = program.and_then(|program| {
-            Command::new(program)
+            let mut command = Command::new(program);
+            // SAFETY: the function makes one call, which is safe after a fork.
+            unsafe { command.pre_exec(stop_ignoring_interrupts) };
+            command
                 .args(arguments)
                 .arg("--data")
                 .arg(self.directory.join(name))
@@ -536,6 +539,15 @@ impl StartedCluster {
         }
         cluster.write_manifest(manifest)
     }
+}
+
+/// A shell starts its background jobs with SIGINT ignored. A worker that is still starting would
+/// then miss the signal that stops it.
+#[expect(clippy::unnecessary_wraps, reason = "it is passed to `pre_exec`")]
+fn stop_ignoring_interrupts() -> std::io::Result<()> {
+    // SAFETY: the default action runs no code.
+    unsafe { libc::signal(libc::SIGINT, libc::SIG_DFL) };
+    Ok(())
 }
 
 impl DevManifest {
