@@ -443,8 +443,8 @@ impl GpuAllocator {
         room
     }
 
-    /// The devices that later steps of other runs have to leave to a trial. None if foreign programs
-    /// would keep it waiting anyway.
+    /// The devices that later steps of other runs have to leave to a trial. Empty if foreign
+    /// programs would keep it waiting anyway.
     fn wanted_devices(&self, start: &StartTrial, candidates: &[Candidate<'_>]) -> Vec<String> {
         let millis = millis_per_device(start);
         let suitable = candidates.iter().filter(|device| device.could_fit(millis));

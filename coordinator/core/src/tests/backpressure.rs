@@ -245,7 +245,8 @@ fn random_chains_end_despite_failures_and_lost_leases() {
             }
             let position = rng.below(harness.running.len() as u64) as usize;
             let start = harness.running.values().nth(position).unwrap();
-            let (fence, path) = (start.fence, start.name.path.clone());
+            let fence = start.fence;
+            let path = start.name.path.clone();
             match rng.below(20) {
                 0 | 1 if &*path != "o" => harness.fail(&path),
                 2 if std::mem::take(&mut may_lose_worker) => {
