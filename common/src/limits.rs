@@ -410,6 +410,10 @@ pub const PIPELINE_NAME_BYTES_MAX: usize = 64;
 pub const PARTITION_KEY_BYTES_MAX: usize = 40;
 /// The keys that one pipeline lists under `partition`.
 pub const PARTITION_KEYS_MAX: usize = 1_000;
+/// The periods that one run builds.
+pub const RANGE_PERIODS_MAX: u32 = 1_000;
+/// Those periods times the dependencies of the pipeline. The context of the run records each pair.
+pub const RANGE_INPUTS_MAX: usize = 4_000;
 /// The periods in the `window` of a dependency, and in its `offset`: more than a year of hours.
 pub const MAPPING_PERIODS_MAX: u32 = 10_000;
 /// The versions of a deployed pipeline that are kept for rollbacks.

@@ -10,7 +10,9 @@ use crate::collections::SortedMap;
 use crate::context::RunContext;
 use crate::error::{Code, Error};
 use crate::graph::{Graph, OBJECT_PARAMETER, PipelineSettings, SCHEDULED_TIME_PARAMETER};
-use crate::partition::{Calendar, KeyDimension, PartitionId, PartitionKey, PartitionNo};
+use crate::partition::{
+    Calendar, KeyDimension, PartitionId, PartitionKey, PartitionNo, PartitionRange,
+};
 use crate::time::{Span, WallTime};
 use crate::value::Value;
 
@@ -33,18 +35,24 @@ pub fn bind(
     if let Some(calendar) = graph.settings.calendar()? {
         let [label_name, start_name, end_name] = calendar.partitioning().parameter_names();
         let time = context.scheduled_time.unwrap_or(now);
-        let number = select_period(&calendar, values.get(&*label_name), time)?;
-        let mut id = PartitionId::from(number);
+        let mut range = select_periods(&calendar, values.get(&*label_name), time)?;
+        check_length(&graph.settings, &calendar, &range)?;
         if let Some(dimension) = &calendar.partitioning().dimension {
             let key = select_key(dimension, values.get(&*dimension.name))?;
             bound.push((dimension.name.clone(), key.to_string()));
-            id.key = Some(key);
+            range.key = Some(key);
         }
-        context.partition = calendar.partition(&id);
+        context.partition = calendar.partition(&range);
 
-        let start_text = calendar.start_text(number).unwrap_or_default();
-        let end_text = calendar.start_text(number.next()).unwrap_or_default();
-        bound.push((label_name, calendar.label(number)));
+        // A step that takes the range for a single period must not seem to work in short runs.
+        let label = if calendar.partitioning().has_ranges() {
+            calendar.range_label(&range)
+        } else {
+            calendar.label(range.first)
+        };
+        let start_text = calendar.start_text(range.first).unwrap_or_default();
+        let end_text = calendar.start_text(range.last.next()).unwrap_or_default();
+        bound.push((label_name, label));
         bound.push((start_name, start_text));
         bound.push((end_name, end_text));
     }
@@ -138,15 +146,46 @@ fn select_key(dimension: &KeyDimension, value: Option<&Value>) -> Result<Partiti
     dimension.parse(&value.unquoted())
 }
 
-/// The period that `label` names, or else the last one that had ended at `time`.
-fn select_period(
+fn check_length(
+    settings: &PipelineSettings,
+    calendar: &Calendar<'_>,
+    range: &PartitionRange,
+) -> Result<(), Error> {
+    let limit = settings.periods_per_run();
+    if range.count() <= limit {
+        return Ok(());
+    }
+    let label = calendar.range_label(range);
+    let message = format!(
+        "{label} has {} periods, but one run of this pipeline builds at most {limit}",
+        range.count()
+    );
+    Err(Error::new(Code::Usage, message)
+        .with_help(format!(
+            "dagmar backfill NAME {label}    starts several runs"
+        ))
+        .with_help("or raise `max_per_run` in the pipeline's `partition`"))
+}
+
+/// The period or the range that `label` names, or else the last period that had ended at `time`.
+fn select_periods(
     calendar: &Calendar<'_>,
     label: Option<&Value>,
     time: WallTime,
-) -> Result<PartitionNo, Error> {
-    if let Some(label) = label {
-        return calendar.parse_exact(&label.unquoted());
-    }
+) -> Result<PartitionRange, Error> {
+    let (first, last) = match label.map(Value::unquoted) {
+        Some(text) if text.contains("..") => calendar.parse_range(&text)?.into_inner(),
+        Some(text) => return Ok(PartitionId::from(calendar.parse_exact(&text)?).into()),
+        None => return Ok(PartitionId::from(default_period(calendar, time)?).into()),
+    };
+    Ok(PartitionRange {
+        key: None,
+        first,
+        last,
+    })
+}
+
+fn default_period(calendar: &Calendar<'_>, time: WallTime) -> Result<PartitionNo, Error> {
     let number = calendar.last_complete(time);
     let partitioning = calendar.partitioning();
     if number < partitioning.first {
@@ -205,6 +244,7 @@ mod tests {
             period: Period::Day,
             first: PartitionNo(20_000),
             time_zone: "Europe/Oslo".into(),
+            max_per_run: 1,
             dimension: None,
         });
         let mut parameters = Vec::from_iter(day.map(|day| ("day".into(), Value::text(day))));

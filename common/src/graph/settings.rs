@@ -11,7 +11,7 @@ use super::wire;
 use crate::collections::SortedMap;
 use crate::error::{Code, Error, sanitize};
 use crate::ids::{PIPELINE_NAME_RULE, is_pipeline_name};
-use crate::limits::{PARTITION_KEYS_MAX, TIME_LIMIT_MAX};
+use crate::limits::{PARTITION_KEYS_MAX, RANGE_INPUTS_MAX, RANGE_PERIODS_MAX, TIME_LIMIT_MAX};
 use crate::partition::{
     Calendar, Dependency, KeyDimension, Mapping, PartitionKey, PartitionNo, Partitioning, Period,
 };
@@ -148,6 +148,13 @@ impl PipelineSettings {
         let referenced = self.referenced.iter();
         let others = referenced.filter(move |dependency| !success.contains(dependency));
         success.iter().chain(others)
+    }
+
+    /// How many consecutive periods one run may build.
+    pub fn periods_per_run(&self) -> usize {
+        let declared = self.partition.as_ref().map_or(1, |own| own.max_per_run);
+        let recordable = RANGE_INPUTS_MAX / self.dependencies().count().max(1);
+        recordable.min(declared as usize)
     }
 
     /// Whether `logical_time::bind` gives this parameter a value. It does not choose a key.
@@ -339,6 +346,9 @@ fn partitioning_to_wire(partitioning: &Partitioning) -> wire::Partitioning {
         first: partitioning.first.0,
         time_zone: partitioning.time_zone.clone(),
         length_micros: length.map(|span| span.0),
+        max_per_run: partitioning
+            .has_ranges()
+            .then_some(partitioning.max_per_run),
         dimension: dimension.map(|dimension| wire::KeyDimension {
             name: dimension.name.clone(),
             keys: dimension.keys.iter().map(ToString::to_string).collect(),
@@ -367,12 +377,18 @@ fn partitioning_from_wire(message: wire::Partitioning) -> Result<Partitioning, D
         return Err(malformed("invalid partition name"));
     }
 
+    let max_per_run = message.max_per_run.unwrap_or(1);
+    if !(1..=RANGE_PERIODS_MAX).contains(&max_per_run) {
+        return Err(malformed("the number of periods in a run is out of range"));
+    }
+
     let mut partitioning = Partitioning {
         name: message.name,
         period: period.ok_or_else(|| malformed("unknown partition period"))?,
         first: PartitionNo(message.first),
         time_zone: message.time_zone,
         dimension: None,
+        max_per_run,
     };
     if let Some(dimension) = message.dimension {
         if !crate::parameter::is_name(&dimension.name) || partitioning.determines(&dimension.name) {

@@ -11,9 +11,11 @@ use jiff::civil::{Date, DateTime, date};
 use jiff::tz::TimeZone;
 use jiff::{SignedDuration, Timestamp, Zoned};
 
-use super::{PartitionId, PartitionNo, Partitioning, Period};
+use super::{PartitionId, PartitionNo, PartitionRange, Partitioning, Period};
 use crate::context::Partition;
 use crate::error::{Code, Error, sanitize};
+use crate::ids::RunId;
+use crate::limits::RUN_ID_BYTES_MAX;
 use crate::schedule::time_zone;
 use crate::time::WallTime;
 
@@ -22,6 +24,8 @@ const EPOCH: Date = date(1970, 1, 1);
 const DAYS_INTO_FIRST_WEEK: i64 = 3;
 const MONTH_BYTES: usize = "2026-12".len();
 const DATE_BYTES: usize = "2026-12-01".len();
+/// A later run of the same partition gets a number after the id.
+const RUN_ID_SUFFIX_BYTES: usize = 5;
 const HOUR_SECONDS: i64 = 3_600;
 const DAY_SECONDS: i64 = 24 * HOUR_SECONDS;
 
@@ -78,15 +82,25 @@ impl<'a> Calendar<'a> {
         self.start_time(number.next())
     }
 
-    /// What a run records about its partition; None if it is out of range.
-    pub fn partition(&self, id: &PartitionId) -> Option<Partition> {
+    /// What a run records about its partitions; None if they are out of range.
+    pub fn partition(&self, range: &PartitionRange) -> Option<Partition> {
+        let key = match range.to_single() {
+            Some(id) => self.label(id.number),
+            None => self.range_label(range),
+        };
         Some(Partition {
-            key: self.label(id.number),
-            number: id.number.0,
-            start_time: Some(self.start_time(id.number)?),
-            end_time: Some(self.end_time(id.number)?),
-            dimension_key: id.key.as_ref().map(ToString::to_string),
+            key,
+            number: range.first.0,
+            further_periods: range.last.0.abs_diff(range.first.0),
+            start_time: Some(self.start_time(range.first)?),
+            end_time: Some(self.end_time(range.last)?),
+            dimension_key: range.key.as_ref().map(ToString::to_string),
         })
+    }
+
+    /// `FIRST..LAST`, even for a single period.
+    pub fn range_label(&self, range: &PartitionRange) -> String {
+        format!("{}..{}", self.label(range.first), self.label(range.last))
     }
 
     /// The first day of a period, or the start of a shorter one: `2026-12-01T14:00:00+01:00`. A
@@ -109,14 +123,18 @@ impl<'a> Calendar<'a> {
         }
     }
 
-    /// The name in a form that suits a run id, such as `2026-10-25T02` or `2026-10-25-acme`. When
-    /// daylight saving repeats an hour, the second one is `2026-10-25T02b`.
-    pub fn short_name(&self, id: &PartitionId) -> String {
-        let label = self.short_label(id.number);
-        match &id.key {
-            Some(key) => format!("{label}-{key}"),
-            None => label,
+    /// The id for a run of a deployed pipeline, such as `usage-2026-10-25T02-acme`. When daylight
+    /// saving repeats an hour, the second one is `2026-10-25T02b`.
+    pub fn run_id(&self, pipeline: &str, range: &PartitionRange) -> RunId {
+        let mut id = format!("{pipeline}-{}", self.short_label(range.first));
+        if range.last != range.first {
+            id = format!("{id}-to-{}", self.short_label(range.last));
         }
+        if let Some(key) = &range.key {
+            id = format!("{id}-{key}");
+        }
+        id.truncate(id.floor_char_boundary(RUN_ID_BYTES_MAX - RUN_ID_SUFFIX_BYTES));
+        RunId::new(&id)
     }
 
     fn short_label(&self, number: PartitionNo) -> String {
@@ -366,6 +384,7 @@ mod tests {
             period,
             first: PartitionNo(0),
             time_zone: zone.into(),
+            max_per_run: 1,
             dimension: None,
         }
     }
@@ -376,7 +395,9 @@ mod tests {
         let range = calendar.parse_range(range).unwrap();
         let label = |number| {
             let label = calendar.label(number);
-            let partition = calendar.partition(&number.into()).unwrap();
+            let partition = calendar
+                .partition(&PartitionId::from(number).into())
+                .unwrap();
             assert_eq!(calendar.parse(&label).unwrap(), number);
             assert_eq!(calendar.containing(partition.start_time.unwrap()), number);
             assert_eq!(calendar.last_complete(partition.end_time.unwrap()), number);

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use bincode::{Decode, Encode};
 
 use crate::context::Partition;
-use crate::limits::PARTITION_KEY_BYTES_MAX;
+use crate::limits::{PARTITION_KEY_BYTES_MAX, RANGE_PERIODS_MAX};
 
 /// The rule of [`PartitionKey::new`], for messages.
 pub const PARTITION_KEY_RULE: &str =
@@ -78,12 +78,71 @@ impl From<PartitionNo> for PartitionId {
     }
 }
 
-impl Partition {
-    pub fn id(&self) -> PartitionId {
-        PartitionId {
-            number: PartitionNo(self.number),
-            key: self.dimension_key.as_deref().and_then(PartitionKey::new),
+/// Consecutive partitions of one key. There is at least one.
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub struct PartitionRange {
+    pub key: Option<PartitionKey>,
+    pub first: PartitionNo,
+    pub last: PartitionNo,
+}
+
+impl PartitionRange {
+    pub fn numbers(&self) -> RangeInclusive<PartitionNo> {
+        self.first..=self.last
+    }
+
+    pub fn count(&self) -> usize {
+        self.last.0.abs_diff(self.first.0) as usize + 1
+    }
+
+    pub fn ids(&self) -> impl DoubleEndedIterator<Item = PartitionId> + use<> {
+        let key = self.key.clone();
+        PartitionNo::each(self.numbers()).map(move |number| PartitionId {
+            number,
+            key: key.clone(),
+        })
+    }
+
+    /// None if it has several partitions.
+    pub fn to_single(&self) -> Option<PartitionId> {
+        self.ids().next().filter(|id| id.number == self.last)
+    }
+
+    pub fn contains(&self, id: &PartitionId) -> bool {
+        self.key == id.key && self.numbers().contains(&id.number)
+    }
+
+    pub fn overlaps(&self, other: &PartitionRange) -> bool {
+        self.key == other.key && self.first <= other.last && other.first <= self.last
+    }
+}
+
+impl From<PartitionId> for PartitionRange {
+    fn from(id: PartitionId) -> Self {
+        PartitionRange {
+            key: id.key,
+            first: id.number,
+            last: id.number,
         }
+    }
+}
+
+impl Partition {
+    /// The partitions that the run is for.
+    pub fn range(&self) -> PartitionRange {
+        let first = PartitionNo(self.number);
+        // A submission can have any number here.
+        let further = self.further_periods.min(RANGE_PERIODS_MAX - 1);
+        PartitionRange {
+            key: self.dimension_key.as_deref().and_then(PartitionKey::new),
+            first,
+            last: first.plus(further as i32),
+        }
+    }
+
+    /// None if the run is for several periods.
+    pub fn single(&self) -> Option<PartitionId> {
+        self.range().to_single()
     }
 
     /// The name that people see: `2026-12-01`, or with a key `2026-12-01/acme`.

@@ -52,20 +52,16 @@ impl Mapping {
             && (1..=MAPPING_PERIODS_MAX).contains(&self.window)
     }
 
-    /// The window of the dependant's period `number`, in the dependant's own numbers.
-    pub fn window_of(self, number: PartitionNo) -> RangeInclusive<PartitionNo> {
-        number.plus(self.first_offset())..=number.plus(self.offset)
-    }
-
-    /// The upstream periods that the dependant's period `number` needs. Those before the upstream's
+    /// The upstream periods that some periods of the dependant need. Those before the upstream's
     /// `from` are left out, so the range can be empty.
     pub fn upstream_periods(
         self,
         dependant: &Calendar<'_>,
         upstream: &Calendar<'_>,
-        number: PartitionNo,
+        periods: RangeInclusive<PartitionNo>,
     ) -> RangeInclusive<PartitionNo> {
-        let needed = upstream.overlapping(dependant, self.window_of(number));
+        let windows = periods.start().plus(self.first_offset())..=periods.end().plus(self.offset);
+        let needed = upstream.overlapping(dependant, windows);
         let first = upstream.partitioning().first.max(*needed.start());
         first..=*needed.end()
     }
@@ -101,6 +97,7 @@ mod tests {
             period: Period::parse(every).unwrap(),
             first: PartitionNo(0),
             time_zone: zone.into(),
+            max_per_run: 1,
             dimension: None,
         }
     }
@@ -110,7 +107,7 @@ mod tests {
         let days = partitioning("day", "Europe/Oslo");
         let days = Calendar::new(&days).unwrap();
         let upstream = Calendar::new(upstream).unwrap();
-        let needed = mapping.upstream_periods(&days, &upstream, days.parse(day).unwrap());
+        let needed = mapping.upstream_periods(&days, &upstream, days.parse_range(day).unwrap());
         PartitionNo::each(needed)
             .map(|number| upstream.label(number))
             .collect()
@@ -163,7 +160,7 @@ mod tests {
             window: 3,
         };
         for number in PartitionNo::each(dependant.parse_range(day).unwrap()) {
-            let needed = mapping.upstream_periods(dependant, upstream, number);
+            let needed = mapping.upstream_periods(dependant, upstream, number..=number);
             let needs = |input| {
                 let dependants = mapping.dependant_periods(dependant, upstream, input);
                 dependants.contains(&number)

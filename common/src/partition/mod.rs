@@ -14,7 +14,7 @@ mod period;
 
 pub use calendar::Calendar;
 pub use dependency::Dependency;
-pub use id::{PARTITION_KEY_RULE, PartitionId, PartitionKey, PartitionNo};
+pub use id::{PARTITION_KEY_RULE, PartitionId, PartitionKey, PartitionNo, PartitionRange};
 pub use mapping::Mapping;
 pub use partitioning::{KeyDimension, Partitioning};
 pub use period::Period;

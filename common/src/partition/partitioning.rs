@@ -24,6 +24,8 @@ pub struct Partitioning {
     /// An IANA name.
     pub time_zone: String,
     pub dimension: Option<KeyDimension>,
+    /// How many consecutive periods one run may build. At least 1.
+    pub max_per_run: u32,
 }
 
 /// A list such as `customer: [acme, globex]`. Each period has one partition for each key.
@@ -38,6 +40,11 @@ pub struct KeyDimension {
 }
 
 impl Partitioning {
+    /// Whether its runs are for ranges of periods, of which some may have only one.
+    pub fn has_ranges(&self) -> bool {
+        self.max_per_run > 1
+    }
+
     /// The parameters with the label, the start and the end of the period.
     pub fn parameter_names(&self) -> [String; 3] {
         [

@@ -286,6 +286,22 @@ pub fn pipeline_error(refusal: PipelineRefusal) -> Error {
                 .with_detail("those partitions would wait forever")
                 .with_help("dagmar deploy DIR    changes the keys of both pipelines at once")
         }
+        PipelineRefusal::UpstreamWithRanges { pipeline, upstream } if pipeline == upstream => {
+            let message =
+                format!("{pipeline} has `max_per_run`, but depends on its own partitions");
+            Error::new(Code::BadPipeline, message)
+                .with_detail("one run would need what it has yet to build")
+                .with_help("remove `max_per_run`, or the dependency")
+        }
+        PipelineRefusal::UpstreamWithRanges { pipeline, upstream } => {
+            let message =
+                format!("{pipeline} takes results of {upstream}, which has `max_per_run`");
+            Error::new(Code::BadPipeline, message)
+                .with_detail("each partition would return the result of its whole range")
+                .with_help(format!(
+                    "wait for {upstream} with `on.success`, and read its data where it is stored"
+                ))
+        }
         PipelineRefusal::TooLarge { pipeline, size } => {
             let message = format!("{pipeline} would be too large: {size}");
             Error::new(Code::BadPipeline, message)

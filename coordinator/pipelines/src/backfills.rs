@@ -166,18 +166,18 @@ impl Pipelines {
 
     /// Gives up a partition whose run can never start, so that its backfill continues.
     pub(crate) fn fail_backfill_target(&self, launch: &Launch) -> Result<(), Error> {
-        let Some((backfill, partition)) = launch.backfill().zip(launch.partition()) else {
+        let Some((backfill, partitions)) = launch.backfill().zip(launch.partitions()) else {
             return Ok(());
         };
-        let target = ClosedTarget {
+        let targets = partitions.ids().map(|partition| ClosedTarget {
             pipeline: launch.name.clone(),
-            partition: partition.clone(),
+            partition,
             outcome: TargetOutcome::Failed,
             reason: None,
-        };
+        });
         self.change_backfill(BackfillChange::Close {
             id: backfill.id,
-            targets: vec![target],
+            targets: targets.collect(),
         })?;
         Ok(())
     }

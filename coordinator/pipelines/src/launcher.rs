@@ -235,8 +235,8 @@ impl LauncherThread {
             .collect();
         let is_still_due = |launch: &Launch| {
             let others = remaining.get(&*launch.name).copied().unwrap_or_default();
-            match launch.partition() {
-                Some(id) => others.iter().any(|other| other.partition() == Some(id)),
+            match launch.partitions() {
+                Some(own) => others.iter().any(|other| other.partitions() == Some(own)),
                 None => others.contains(launch),
             }
         };

@@ -149,8 +149,7 @@ impl Pipelines {
         if let Some(calendar) = graph.settings.calendar()?
             && let Some(partition) = &context.partition
         {
-            let key = calendar.short_name(&partition.id());
-            *run = RunId::new(&format!("{name}-{key}"));
+            *run = calendar.run_id(&name, &partition.range());
         }
         Ok(submission)
     }
@@ -237,6 +236,7 @@ impl ChildStarter for Pipelines {
         };
         let partition = partition.as_ref();
         let mut submission = self.instantiate(deployment, new_request_id()?, sources, partition)?;
+        check_child_ranges(partition, submission.context.partition.as_ref())?;
         submission.context.submitter = submitter;
         submission.context.other_initiators = initiators;
         Ok(self.runs.submit(submission.into())?.run)
@@ -252,7 +252,7 @@ pub(crate) fn check_can_build(
     let Some(partition) = &context.partition else {
         return Ok(());
     };
-    if pipeline.can_build(&partition.id()) {
+    if partition.range().ids().all(|id| pipeline.can_build(&id)) {
         return Ok(());
     }
     let message = format!(
@@ -304,6 +304,17 @@ fn check_child_period(
         partitioning.period.noun(),
         parent_period.noun()
     );
+    Err(Error::new(Code::BadPipeline, message))
+}
+
+/// A parent records each partition that its child builds, which does not work for ranges.
+fn check_child_ranges(parent: Option<&Partition>, child: Option<&Partition>) -> Result<(), Error> {
+    let mut both = parent.into_iter().chain(child);
+    if child.is_none() || both.all(|partition| partition.single().is_some()) {
+        return Ok(());
+    }
+    let message = "it has partitions, so neither it nor its parent can run for several periods; \
+                   depend on it with `on.success`";
     Err(Error::new(Code::BadPipeline, message))
 }
 

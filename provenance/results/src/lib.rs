@@ -35,7 +35,7 @@ const ALIAS_SOURCES_BYTES_MAX: usize = 16 << 20;
 pub const INVALIDATIONS_MAX: usize = 10_000;
 pub const STALE_BUILDS_MAX: usize = 100_000;
 
-const FORMAT_VERSION: u16 = 2;
+const FORMAT_VERSION: u16 = 3;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct ResultRegistry {

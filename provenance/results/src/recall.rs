@@ -8,7 +8,7 @@ use bincode::{Decode, Encode};
 use dagmar_common::context::{Partition, RunContext};
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::RunId;
-use dagmar_common::partition::PartitionId;
+use dagmar_common::partition::PartitionRange;
 use dagmar_common::time::WallTime;
 
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Decode)]
@@ -34,7 +34,7 @@ impl BuildId {
 pub struct BuildSummary {
     pub id: BuildId,
     pub pipeline: String,
-    pub partition: Option<PartitionId>,
+    pub partitions: Option<PartitionRange>,
     /// The partition as people see it, or empty.
     pub partition_name: String,
 }
@@ -45,7 +45,7 @@ impl BuildSummary {
         BuildSummary {
             id: BuildId::new(run, generation),
             pipeline: context.pipeline().to_owned(),
-            partition: partition.map(Partition::id),
+            partitions: partition.map(Partition::range),
             partition_name: partition.map(Partition::name).unwrap_or_default(),
         }
     }

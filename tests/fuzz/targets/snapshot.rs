@@ -4,9 +4,9 @@ use dagmar_common::envelope::{EnvelopeKind, HEADER_BYTES, seal};
 use dagmar_coordinator_core::State;
 
 /// The rule level of [`GOLDEN_SNAPSHOT`], which is also the version of its envelope.
-pub const LEVEL: u16 = 10;
+pub const LEVEL: u16 = 11;
 /// One chunk in its envelope.
-pub const GOLDEN_SNAPSHOT: &[u8] = include_bytes!("../../golden/files/snapshot-v10.bin");
+pub const GOLDEN_SNAPSHOT: &[u8] = include_bytes!("../../golden/files/snapshot-v11.bin");
 
 /// Encoded chunks without their envelope.
 pub fn seeds() -> Vec<Vec<u8>> {

@@ -43,3 +43,20 @@ fn a_total_receives_the_keys_that_its_period_has() {
         ["a", "b", "c", "a", "d"]
     );
 }
+
+#[test]
+fn a_key_with_a_past_start_makes_the_totals_and_their_runs_stale() {
+    let deployer = Deployer::new();
+    deployer.deploy("usage", &usage("a"), &[]);
+    deployer.deploy("total", TOTAL, &[]);
+    deployer.json("backfill usage 2026-01-01..2026-01-02 --downstream --wait");
+
+    deployer.deploy("usage", &usage("a, {key: b, from: 2026-01-02}"), &[]);
+    let shown = deployer.json("pipeline show total --partitions 2026-01-01..2026-01-02");
+    assert_eq!(of_partitions(&shown, "state"), ["succeeded", "stale"]);
+    let run = deployer.dagmar("show total-2026-01-02");
+    assert!(
+        run.out.contains("built without usage 2026-01-02/b"),
+        "{run:?}"
+    );
+}

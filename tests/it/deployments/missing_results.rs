@@ -81,3 +81,20 @@ fn retention_keeps_the_results_that_an_unfinished_backfill_needs() {
     deployer.json("pipeline resume report");
     assert_success(deployer.dagmar("backfill wait 3"));
 }
+
+#[test]
+fn a_recovered_result_that_differs_outdates_its_other_readers() {
+    let deployer = Deployer::new();
+    let sales =
+        "steps: {load: {command: 'echo n=$(cat DIR/rows) >> $DAGMAR_OUTPUT', returns: [n]}}";
+    deployer.deploy("sales", &format!("{DAILY}{sales}\nresult: $n"), &[]);
+    deployer.deploy("report", &format!("{DAILY}{REPORT}"), &[]);
+    deployer.cluster.project.write("rows", "1");
+    deployer.json("backfill sales 2026-01-01..2026-01-04 --downstream --wait");
+    deployer.json("rm sales-2026-01-01");
+
+    deployer.cluster.project.write("rows", "5");
+    deployer.json("backfill report 2026-01-01 --rebuild-inputs --wait");
+    let stale = deployer.json("backfill --stale --dry-run");
+    assert_eq!(of_partitions(&stale, "key"), ["2026-01-02", "2026-01-03"]);
+}

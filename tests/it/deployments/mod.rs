@@ -4,6 +4,7 @@ mod builds;
 mod child_partitions;
 mod keys;
 mod missing_results;
+mod ranges;
 mod rebuilds;
 mod recall;
 mod references;

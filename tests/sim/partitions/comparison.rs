@@ -37,7 +37,10 @@ impl Judge {
         comparison.check_launches();
         comparison.check_findings();
 
-        for verdict in comparison.verdicts.into_values() {
+        for (partition, verdict) in comparison.verdicts {
+            if self.model.has_added_input(partition) {
+                self.cover("added inputs");
+            }
             match verdict.status {
                 Status::Done => self.cover("done partitions"),
                 Status::Stale => self.cover("stale partitions"),
@@ -187,15 +190,20 @@ impl Comparison<'_> {
 
     fn check_launches(&self) {
         for launch in self.reconciler.launches() {
-            let id = launch.partition().expect("it has partitions");
-            let partition = translation::partition(self.definition(&launch.name), id);
-            assert!(
-                !self.model.is_built(partition) || self.model.without_results(partition).is_empty(),
-                "the repair of {partition:?} would fail for lack of a result"
-            );
-            if launch.backfill().is_none() {
+            let definition = self.definition(&launch.name);
+            let range = launch.partitions().expect("it has partitions");
+            let limit = launch.backfill().map_or(1, |_| definition.max_per_run);
+            assert!(range.count() <= limit as usize, "{range:?} is too long");
+            for id in range.ids() {
+                let partition = translation::partition(definition, &id);
                 assert!(
-                    self.verdicts[&partition].should_start == Answer::Yes,
+                    !self.model.is_built(partition)
+                        || self.model.without_results(partition).is_empty(),
+                    "the repair of {partition:?} would fail for lack of a result"
+                );
+                assert!(
+                    launch.backfill().is_some()
+                        || self.verdicts[&partition].should_start == Answer::Yes,
                     "{partition:?} is launched for no reason"
                 );
             }

@@ -27,6 +27,7 @@ pub struct Definition {
     pub refresh: Option<Time>,
     pub deadline: Option<Time>,
     pub max_runs: Option<u32>,
+    pub max_per_run: u32,
     /// The value of its only parameter.
     pub target: Name,
 }
@@ -71,6 +72,7 @@ impl Definition {
             refresh: None,
             deadline: None,
             max_runs: None,
+            max_per_run: 1,
             target: "prod",
         }
     }

@@ -31,13 +31,15 @@ use crate::seeds::Coverage;
 struct Run {
     id: RunId,
     generation: u32,
-    data: Data,
+    /// Has several entries for a range of partitions.
+    data: Vec<Data>,
     backfill: Option<u64>,
     has_started: bool,
     has_references: bool,
     /// Whether its pipeline was removed, so that the run has nothing to do with a new one.
     is_orphan: bool,
-    build: Option<BuildNo>,
+    /// One for each entry of `data`, or none unless it counts.
+    builds: Vec<BuildNo>,
 }
 
 /// A run has left the queue, or has ended. The stamp orders such events within one entry.
@@ -58,7 +60,7 @@ pub struct Judge {
     /// For each child that has started, the run that waited for it.
     pub parents: SortedMap<BuildId, BuildId>,
     live: SortedMap<RunNo, Run>,
-    builds: SortedMap<BuildId, BuildNo>,
+    builds: SortedMap<BuildId, Vec<BuildNo>>,
     paused: SortedSet<Name>,
     /// The number of the release that has created a pipeline, if one has.
     first_releases: SortedMap<Name, u64>,
@@ -139,7 +141,7 @@ impl Judge {
             || self.runs_of(name).count() >= self.max_runs(name)
             || self
                 .runs_of(name)
-                .any(|run| run.data == Data::Partition(partition))
+                .any(|run| run.data.contains(&Data::Partition(partition)))
     }
 
     pub fn has_runs(&self) -> bool {
@@ -161,7 +163,7 @@ impl Judge {
     fn runs_of(&self, name: Name) -> impl Iterator<Item = &Run> {
         self.live
             .values()
-            .filter(move |run| run.data.pipeline() == name && !run.is_orphan)
+            .filter(move |run| run.data[0].pipeline() == name && !run.is_orphan)
     }
 
     fn is_new(&self, id: &RunId, number: RunNo) -> bool {
@@ -237,7 +239,9 @@ impl Judge {
             PipelineChange::RemoveRuns(removed) => {
                 for build in removed {
                     let id = BuildId::new(&build.run, build.generation);
-                    self.model.remove_run(self.builds[&id]);
+                    for build in &self.builds[&id] {
+                        self.model.remove_run(*build);
+                    }
                 }
             }
             PipelineChange::Remove => self.on_remove(definition.name),
@@ -330,7 +334,7 @@ impl Judge {
         self.objects.remove(name);
         self.paused.remove(name);
         for run in self.live.values_mut() {
-            run.is_orphan |= run.data.pipeline() == name;
+            run.is_orphan |= run.data[0].pipeline() == name;
         }
     }
 
@@ -385,9 +389,11 @@ impl Judge {
 
     fn on_recall(&mut self, change: &RegistryChange) {
         if let RegistryChange::Invalidate(invalidation) = change {
-            for (id, build) in &self.builds {
+            for (id, builds) in &self.builds {
                 if id.run == invalidation.build.id.run {
-                    self.model.invalidate(*build);
+                    for build in builds {
+                        self.model.invalidate(*build);
+                    }
                 }
             }
             self.cover("invalidations");
@@ -402,13 +408,17 @@ impl Judge {
             return;
         }
         run.has_references = true;
-        let Some(reader) = run.build else {
-            return;
-        };
-        for target in view.context().reference_targets() {
-            let id = BuildId::new(&RunId::new(&target.run_id), target.generation);
-            self.model.read_result(reader, self.builds[&id]);
-            self.cover("references");
+        let readers = run.builds.clone();
+        for reference in &view.context().references {
+            let is_upstream = !reference.definition.contains('@');
+            for target in &reference.targets {
+                let id = BuildId::new(&RunId::new(&target.run_id), target.generation);
+                for reader in &readers {
+                    self.model
+                        .read_result(*reader, self.builds[&id][0], is_upstream);
+                    self.cover("references");
+                }
+            }
         }
     }
 
@@ -416,8 +426,8 @@ impl Judge {
         let view = state.run(number).expect("it is not archived yet");
         let id = view.run_id();
         let deployment = deployment_of(state, number);
-        let data = self.requests.runs[id].data;
-        let name = data.pipeline();
+        let data = self.requests.runs[id].data.clone();
+        let name = data[0].pipeline();
         if deployment.plan.is_some() {
             let active = self.runs_of(name).filter(|run| run.has_started).count();
             assert!(active < self.max_runs(name), "{id} exceeds max_runs");
@@ -443,7 +453,7 @@ impl Judge {
             has_started: false,
             has_references: false,
             is_orphan: self.model.definition(name).is_none(),
-            build: None,
+            builds: Vec::new(),
         };
         self.live.insert(number, run);
         self.last_run = Some(number);
@@ -452,32 +462,38 @@ impl Judge {
     fn on_start(&mut self, number: RunNo, deployment: &RunDeployment, now: Time) {
         let mut run = self.live.remove(&number).expect("it was submitted");
         if !run.is_orphan {
-            if let Data::Partition(partition) = run.data
-                && deployment.plan.is_some()
-            {
-                self.check_launch(&run, partition);
+            for data in &run.data {
+                if let Data::Partition(partition) = *data
+                    && deployment.plan.is_some()
+                {
+                    self.check_launch(&run, partition);
+                }
             }
             assert!(
-                self.model.may_run(run.data.pipeline(), deployment.version),
+                self.model
+                    .may_run(run.data[0].pipeline(), deployment.version),
                 "{} starts with a version that was rolled back",
                 run.id
             );
             let RunRequest { target, deploy, .. } = &self.requests.runs[&run.id];
-            run.build = self.model.start(
-                run.data,
+            run.builds = self.model.start(
+                &run.data,
                 deployment.version,
                 &deploy.definition,
                 target,
                 now,
             );
         }
-        if let (Some(build), Some(_)) = (run.build, deployment.backfill) {
-            self.model.start_in_backfill(build);
+        if run.builds.len() > 1 {
+            self.cover("ranges");
+        }
+        if let ([build], Some(_)) = (&run.builds[..], deployment.backfill) {
+            self.model.start_in_backfill(*build);
         }
         if let Some(link) = &deployment.parent {
             let parent = self.live.get(&RunNo(link.run_number));
-            self.model
-                .link(parent.and_then(|parent| parent.build), run.build);
+            let parents = parent.map_or(&[][..], |parent| &parent.builds);
+            self.model.link(parents, run.builds.first().copied());
             if let Some(parent) = parent {
                 let child = BuildId::new(&run.id, run.generation);
                 self.parents
@@ -490,17 +506,19 @@ impl Judge {
         let recorded = deployment.build.as_ref().expect("it has started");
         assert_eq!(
             recorded.counts,
-            run.build.is_some(),
+            !run.builds.is_empty(),
             "whether {id} counts: {}",
             recorded.reason
         );
-        if let Data::Partition(partition) = run.data
-            && recorded.counts
-        {
-            let overlaps = self
-                .runs_of(partition.pipeline)
-                .any(|other| other.has_started && other.data == run.data);
-            assert!(!overlaps, "{id} overlaps another run of {partition:?}");
+        for data in &run.data {
+            if let Data::Partition(partition) = data
+                && recorded.counts
+            {
+                let overlaps = self
+                    .runs_of(partition.pipeline)
+                    .any(|other| other.has_started && other.data.contains(data));
+                assert!(!overlaps, "{id} overlaps another run of {partition:?}");
+            }
         }
         if !recorded.counts {
             assert!(
@@ -510,9 +528,8 @@ impl Judge {
             self.cover("runs that do not count");
         }
 
-        if let Some(build) = run.build {
-            self.builds.insert(BuildId::new(id, run.generation), build);
-        }
+        self.builds
+            .insert(BuildId::new(id, run.generation), run.builds.clone());
         run.has_started = true;
         self.live.insert(number, run);
     }
@@ -549,12 +566,20 @@ impl Judge {
     }
 
     fn on_end(&mut self, number: RunNo, state: &State, now: Time) {
-        let Some(build) = self.live.remove(&number).and_then(|run| run.build) else {
+        let Some(run) = self.live.remove(&number) else {
             return;
         };
-        match state.run(number).expect("it is not archived yet").status() {
-            RunStatus::Succeeded => self.model.succeed(build, now),
-            _ => self.model.fail(build),
+        let view = state.run(number).expect("it is not archived yet");
+        let parameters = view.record().final_parameters;
+        let result = parameters.iter().find(|(name, _)| &**name == "result");
+        for build in run.builds {
+            if view.status() == RunStatus::Succeeded {
+                self.model
+                    .set_result(build, result.map(|(_, value)| value.unquoted()));
+                self.model.succeed(build, now);
+            } else {
+                self.model.fail(build);
+            }
         }
     }
 }

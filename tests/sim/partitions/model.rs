@@ -5,6 +5,7 @@
 //! engine, which keeps only the latest builds, and updates its answers as they change.
 
 mod inputs;
+mod requirements;
 mod staleness;
 mod versions;
 mod warehouse;
@@ -95,6 +96,8 @@ struct Moment {
 struct Build {
     started: Moment,
     succeeded: Option<Moment>,
+    /// The order of its start, its end or its invalidation, whichever came last.
+    changed: u64,
     outcome: Outcome,
     data: Data,
     /// None for the adoption of a partition, which counts as given.
@@ -104,6 +107,12 @@ struct Build {
     /// Stands for what it reads from the outside world, which differs for every build. Only a child
     /// finds the same as the build before it, or without partitions as every other child.
     extract: usize,
+    /// What its steps have returned. It differs if they have found something else.
+    result: Option<String>,
+    /// The builds of the other partitions of its run.
+    siblings: Vec<BuildNo>,
+    /// The pipelines of its inputs, including those that have been removed or reset since.
+    read_pipelines: SortedSet<Name>,
     inputs: Inputs,
     lacked_input: bool,
     /// The builds whose exact results it has read: through references, or from upstream pipelines
@@ -161,6 +170,8 @@ pub struct Model {
     withdrawn: SortedSet<Name>,
     builds: Vec<Build>,
     events: u64,
+    /// How often a backfill has recovered a removed result, and got another one.
+    changed_recoveries: usize,
 }
 
 impl Data {
@@ -225,13 +236,6 @@ impl Model {
         let old = self.definition(new.name);
         if old.is_some_and(|old| old.periods != new.periods) {
             self.forget(new.name);
-        } else if old.is_some_and(|old| old.keys.is_empty() != new.keys.is_empty()) {
-            // An adoption has recorded no inputs, so it depends on the new kind of partitions now.
-            for build in &mut self.builds {
-                if build.is_adoption() {
-                    build.inputs.forget(new.name);
-                }
-            }
         }
         let deployed = self.moment(now);
         let pipeline = self.pipelines.entry(new.name).or_insert_with(|| Pipeline {
@@ -324,7 +328,7 @@ impl Model {
                 }
             }
             for (input, read) in self.needed_by(build) {
-                if input.pipeline == name && !build.is_adoption() {
+                if input.pipeline == name {
                     is_flawed = is_flawed.or(self.has_changed(input, read));
                 }
             }
@@ -354,30 +358,57 @@ impl Model {
         pipeline.arrivals.entry(partition).or_default().push(moment);
     }
 
-    /// A run of the version `code` with the parameter `target` leaves the queue. None if it does not
-    /// count.
+    /// A run of the version `code` with the parameter `target` leaves the queue. It has a build for
+    /// each entry of `data`, or none if it does not count.
     pub fn start(
         &mut self,
-        data: Data,
+        data: &[Data],
         version: u32,
         code: &Definition,
         target: Name,
         now: Time,
-    ) -> Option<BuildNo> {
-        let definition = self.definition(data.pipeline())?;
-        if target != definition.target {
-            return None;
+    ) -> Vec<BuildNo> {
+        if !data.iter().all(|data| self.counts(*data, target, now)) {
+            return Vec::new();
         }
+        let builds = Vec::from_iter(
+            data.iter()
+                .map(|data| self.start_build(*data, version, code, now)),
+        );
+        for number in &builds {
+            let build = &mut self.builds[*number];
+            build
+                .siblings
+                .extend(builds.iter().filter(|other| *other != number));
+            assert!(
+                builds.len() == 1 || !build.lacked_input,
+                "a range starts although {:?} lacks an input",
+                build.data
+            );
+        }
+        builds
+    }
+
+    fn counts(&self, data: Data, target: Name, now: Time) -> bool {
+        let Some(definition) = self.definition(data.pipeline()) else {
+            return false;
+        };
+        let has_data = match data {
+            Data::Whole(_) => true,
+            Data::Partition(partition) => {
+                definition.has_period(partition.period)
+                    && self.can_be_built(partition)
+                    && now >= partition.period.end
+            }
+        };
+        has_data && target == definition.target
+    }
+
+    fn start_build(&mut self, data: Data, version: u32, code: &Definition, now: Time) -> BuildNo {
+        let definition = &self.pipelines[data.pipeline()].definition;
         let inputs = match data {
             Data::Whole(_) => Inputs::default(),
-            Data::Partition(partition)
-                if definition.has_period(partition.period)
-                    && self.can_be_built(partition)
-                    && now >= partition.period.end =>
-            {
-                self.inputs(partition)
-            }
-            Data::Partition(_) => return None,
+            Data::Partition(partition) => self.inputs(partition),
         };
 
         // Its inputs are those of the current version, which the code of another need not read.
@@ -396,6 +427,7 @@ impl Model {
         let build = &mut self.builds[number];
         build.version = Some(version);
         build.has_run = true;
+        build.read_pipelines = inputs.pipelines();
         build.inputs = inputs;
         build.results = results;
         build.lacked_input = lacked_input;
@@ -406,7 +438,7 @@ impl Model {
         if let Data::Partition(partition) = data {
             self.retract_stale_alert(partition);
         }
-        Some(number)
+        number
     }
 
     fn add_build(&mut self, data: Data, now: Time) -> BuildNo {
@@ -415,11 +447,15 @@ impl Model {
         self.builds.push(Build {
             started,
             succeeded: None,
+            changed: started.order,
             outcome: Outcome::Running,
             data,
             version: None,
             has_run: false,
             extract: number,
+            result: None,
+            siblings: Vec::new(),
+            read_pipelines: SortedSet::new(),
             inputs: Inputs::default(),
             lacked_input: false,
             results: Vec::new(),
@@ -440,16 +476,8 @@ impl Model {
         if self.latest(partition).is_some() {
             return false;
         }
-        let inputs = self.inputs(partition);
-        let has_upstream = !self.pipelines[partition.pipeline]
-            .definition
-            .upstream
-            .is_empty();
         let number = self.add_build(Data::Partition(partition), now);
-        // It is stale once an input is rebuilt. Nobody knows what it was made from, so it may also be
-        // stale with an input that it has never read.
-        self.builds[number].inputs = inputs;
-        self.builds[number].is_flawed = Answer::Either.and(has_upstream);
+        self.builds[number].inputs.arrivals = self.arrivals(partition).len();
         self.succeed(number, now);
         let moment = self.builds[number].started;
         let pipeline = self.pipeline_mut(partition.pipeline);
@@ -488,9 +516,9 @@ impl Model {
         }
     }
 
-    /// A run that has just started is the child of another. None stands for a run that does not
-    /// count, of which the model knows nothing.
-    pub fn link(&mut self, parent: Option<BuildNo>, child: Option<BuildNo>) {
+    /// A run that has just started is the child of another. A run that does not count has no
+    /// builds, and the model knows nothing of it.
+    pub fn link(&mut self, parents: &[BuildNo], child: Option<BuildNo>) {
         if let Some(child) = child {
             let data = self.builds[child].data;
             self.builds[child].extract = match (data, self.builds_of(data)) {
@@ -498,41 +526,74 @@ impl Model {
                 (_, [.., previous, _]) => self.builds[*previous].extract,
                 _ => child,
             };
-            self.builds[child].is_child = true;
-            self.builds[child].parent = parent;
+            let build = &mut self.builds[child];
+            build.is_child = true;
+            build.parent = parents.first().copied();
+            build.is_flawed = build.is_flawed.or(Answer::Either.and(parents.is_empty()));
         }
-        match (parent, child) {
-            (Some(parent), Some(child)) => self.builds[parent].children.push(child),
-            (Some(only), None) | (None, Some(only)) => {
-                let build = &mut self.builds[only];
-                build.is_flawed = build.is_flawed.or(Answer::Either);
-            }
-            (None, None) => {}
+        for parent in parents {
+            let build = &mut self.builds[*parent];
+            build.children.extend(child);
+            build.is_flawed = build.is_flawed.or(Answer::Either.and(child.is_none()));
         }
     }
 
-    /// A reference of a build is resolved.
-    pub fn read_result(&mut self, reader: BuildNo, result: BuildNo) {
-        if self.builds[result].is_forgotten {
-            self.builds[reader].forgotten.push(result);
-        } else {
-            self.builds[reader].results.push(result);
+    /// A reference of a build is resolved. Each partition of a range uses only its own part of the
+    /// results of upstream partitions.
+    pub fn read_result(&mut self, reader: BuildNo, result: BuildNo, is_upstream: bool) {
+        let data = self.builds[result].data;
+        let is_forgotten = self.builds[result].is_forgotten;
+        let build = &mut self.builds[reader];
+        if is_upstream && !build.siblings.is_empty() && !build.inputs.upstream.contains_key(&data) {
+            return;
         }
+        if is_forgotten {
+            build.forgotten.push(result);
+        } else {
+            build.results.push(result);
+        }
+    }
+
+    /// Call it before [`Self::succeed`]. A child is trusted to repeat its data, whatever it returns.
+    pub fn set_result(&mut self, number: BuildNo, result: Option<String>) {
+        let build = &self.builds[number];
+        if let [.., previous, _] = *self.builds_of(build.data)
+            && !build.is_child
+            && build.extract != number
+            && self.builds[previous].result != result
+        {
+            self.builds[number].extract = number;
+            self.changed_recoveries += 1;
+        }
+        self.builds[number].result = result;
+    }
+
+    pub fn changed_recoveries(&self) -> usize {
+        self.changed_recoveries
     }
 
     pub fn succeed(&mut self, build: BuildNo, now: Time) {
         self.builds[build].value = Some(self.value_of(&self.builds[build]));
         self.builds[build].succeeded = Some(self.moment(now));
-        self.builds[build].outcome = Outcome::Succeeded;
+        self.set_outcome(build, Outcome::Succeeded);
     }
 
     /// A build fails, or is cancelled.
     pub fn fail(&mut self, build: BuildNo) {
-        self.builds[build].outcome = Outcome::Failed;
+        self.set_outcome(build, Outcome::Failed);
     }
 
     pub fn invalidate(&mut self, build: BuildNo) {
-        self.builds[build].outcome = Outcome::Invalidated;
+        self.set_outcome(build, Outcome::Invalidated);
+    }
+
+    fn set_outcome(&mut self, number: BuildNo, outcome: Outcome) {
+        let build = &mut self.builds[number];
+        if build.outcome != outcome {
+            self.events += 1;
+            build.changed = self.events;
+            build.outcome = outcome;
+        }
     }
 
     /// A leader has seen a partition ready. Its `catch_up` never starts again.
@@ -879,11 +940,7 @@ impl Build {
 
     /// The builds that it has read.
     fn sources(&self) -> impl Iterator<Item = BuildNo> {
-        let is_adoption = self.is_adoption();
-        let upstream = self
-            .inputs
-            .partitions()
-            .filter_map(move |(_, read)| if is_adoption { None } else { read });
+        let upstream = self.inputs.partitions().filter_map(|(_, read)| read);
         let others = self.results.iter().chain(&self.children).copied();
         upstream.map(|read| read.build).chain(others)
     }

@@ -102,7 +102,10 @@ impl History {
         for fence in self.world.leases.clone() {
             match self.random.below(12) {
                 0 => self.world.end_step(fence, FAILURE),
-                1..9 => self.world.end_step(fence, TrialStatus::Succeeded),
+                1..3 => self
+                    .world
+                    .end_step_with(fence, TrialStatus::Succeeded, "other"),
+                3..9 => self.world.end_step(fence, TrialStatus::Succeeded),
                 _ => {}
             }
         }
@@ -164,6 +167,7 @@ impl History {
 #[test]
 fn random_histories_agree_with_the_model() {
     let cases = [
+        "added inputs",
         "adoptions",
         "alerts",
         "automatic builds",
@@ -173,6 +177,7 @@ fn random_histories_agree_with_the_model() {
         "done partitions",
         "invalidations",
         "missing partitions",
+        "ranges",
         "references",
         "refused launches",
         "releases",

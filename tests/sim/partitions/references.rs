@@ -94,6 +94,7 @@ fn resolved(requests: &Requests, state: &State, run: RunNo) -> Option<RunContext
         } in targets(state, run.context(), source)?
         {
             if requests.removed.contains(&build.run)
+                || requests.runs[&build.run].data.len() > 1
                 || registry
                     .invalidation(&build.run, build.generation)
                     .is_some()

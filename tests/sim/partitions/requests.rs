@@ -52,7 +52,8 @@ pub struct Deploy {
 
 #[derive(Clone, Debug)]
 pub struct RunRequest {
-    pub data: Data,
+    /// Has several entries for a range of partitions.
+    pub data: Vec<Data>,
     pub target: Name,
     pub deploy: Arc<Deploy>,
     submit: SubmitRun,
@@ -270,18 +271,18 @@ impl Requests {
 
     /// `dagmar run NAME -p target=…`
     pub fn manual_run(&mut self, state: &State, data: Data, target: Name, now: Time) -> Command {
-        self.run(state, data, target, None, now)
+        self.run(state, vec![data], target, None, now)
     }
 
-    fn run(
+    pub fn run(
         &mut self,
         state: &State,
-        data: Data,
+        data: Vec<Data>,
         target: Name,
         parent: Option<ParentRun>,
         now: Time,
     ) -> Command {
-        let name = data.pipeline();
+        let name = data[0].pipeline();
         let deploy = self.current(state, name).expect("it is deployed");
         let mut submission = self.template(target);
         let Submission {
@@ -289,11 +290,10 @@ impl Requests {
             context,
             ..
         } = &mut submission;
-        if let Data::Partition(partition) = data {
-            parameters.push((
-                PERIOD_PARAMETER.into(),
-                Value::text(&deploy.label(partition)),
-            ));
+        if let (Data::Partition(partition), Data::Partition(last)) = (data[0], data[data.len() - 1])
+        {
+            let range = format!("{}..{}", deploy.label(partition), deploy.label(last));
+            parameters.push((PERIOD_PARAMETER.into(), Value::text(&range)));
             parameters.extend(
                 partition
                     .key
@@ -424,16 +424,24 @@ impl Requests {
         let DecisionKind::Child(child) = request.kind else {
             panic!("{request:?} asks for no child");
         };
-        let Data::Partition(parent) = self.runs[&RunId::new(&child.parent.run_id)].data else {
+        let parents = &self.runs[&RunId::new(&child.parent.run_id)].data;
+        let Data::Partition(parent) = parents[0] else {
             panic!("only partitions have children");
         };
         let pipeline = state.within_default().deployments().get(&child.pipeline);
         if pipeline.is_some_and(|pipeline| !pipeline.rolled_back.contains(pipeline.current))
             && let Some(deploy) = self.current(state, &child.pipeline)
             && let Some(data) = child_data(parent, &deploy.definition)
+            && (parents.len() == 1 || deploy.definition.periods.is_none())
         {
             let target = deploy.definition.target;
-            return self.run(state, data, target, Some(child.parent), parent.period.end);
+            return self.run(
+                state,
+                vec![data],
+                target,
+                Some(child.parent),
+                parent.period.end,
+            );
         }
         Command::Decided {
             run: request.run,
@@ -445,8 +453,9 @@ impl Requests {
 
     fn launch(&mut self, state: &State, reconciler: &Reconciler, launch: &Launch) -> Command {
         let deploy = self.deploys[&launch.template].clone();
-        let id = launch.partition().expect("it has partitions");
-        let data = Data::Partition(translation::partition(&deploy.definition, id));
+        let ids = launch.partitions().expect("it has partitions").ids();
+        let partitions = ids.map(|id| translation::partition(&deploy.definition, &id));
+        let data = partitions.map(Data::Partition).collect();
         let target = deploy.definition.target;
 
         let mut submission = self.template(target);

@@ -3,7 +3,9 @@
 //! Random histories show that the engine and the model agree. These show that both are right: they
 //! state what a user expects, while the judge compares the two as always.
 
-use dagmar_automation::deployment::{AdoptionAction, PipelineChange};
+use dagmar_automation::deployment::{
+    AdoptionAction, BackfillRequest, BackfillScope, PipelineChange,
+};
 use dagmar_common::lease::TrialStatus;
 use dagmar_core_common::reply::Reply;
 
@@ -131,6 +133,33 @@ impl World {
     fn run(&mut self, name: Name, time: Time) {
         self.start(name, time);
         self.settle();
+    }
+
+    /// Starts a backfill of the days from `first` to `last`.
+    fn backfill(&mut self, name: Name, first: Time, last: Time, rebuilds_inputs: bool) {
+        self.reconcile();
+        let deploy = self.judge.requests.current(&self.state, name).unwrap();
+        let [first, last] = [first, last].map(|time| deploy.label(self.partition(name, time)));
+        let request = BackfillRequest {
+            pipeline: Some(name.into()),
+            periods: Some(format!("{first}..{last}")),
+            scope: BackfillScope::WithDownstream,
+            rebuilds_inputs,
+            max_runs: 8,
+            ..BackfillRequest::default()
+        };
+        let command = self.judge.requests.backfill(&self.reconciler, request);
+        self.apply(command.expect("it has partitions to build"));
+        self.lead();
+    }
+
+    /// The number of partitions of each run of a pipeline that has ended.
+    fn lengths_of_runs(&self, name: Name) -> Vec<usize> {
+        let own = self.history.values().filter(|run| run.pipeline() == name);
+        let ranges = own.filter_map(|run| Some(run.partition.as_ref()?.range()));
+        let mut ranges = Vec::from_iter(ranges);
+        ranges.sort_by_key(|range| range.first);
+        ranges.iter().map(|range| range.count()).collect()
     }
 
     fn deliver_file(&mut self, name: Name, time: Time) {
@@ -675,4 +704,112 @@ fn the_reader_of_a_stale_adoption_stays_stale_when_its_pipeline_is_removed() {
     world.apply(change("sum", PipelineChange::Remove));
     assert_eq!(world.status("report", THURSDAY), Status::Stale);
     assert_eq!(world.reconciler.counts("report").stale, 1);
+}
+
+#[test]
+fn a_dependency_that_is_added_later_counts_as_read_if_it_was_built_before() {
+    let mut world = World::with([Definition::daily("load"), Definition::daily("report")]);
+    world.now = MONDAY;
+    world.run("load", THURSDAY);
+    for day in [THURSDAY, FRIDAY, SATURDAY] {
+        world.run("report", day);
+    }
+    world.run("load", FRIDAY);
+
+    world.deploy(after("load", "report"));
+    assert_eq!(world.status("report", THURSDAY), Status::Done);
+    assert_eq!(world.status("report", FRIDAY), Status::Stale);
+    assert_eq!(world.status("report", SATURDAY), Status::Stale);
+    world.run("load", THURSDAY);
+    assert_eq!(world.status("report", THURSDAY), Status::Stale);
+
+    world.roll_back("report", 1);
+    assert_eq!(world.status("report", THURSDAY), Status::Done);
+}
+
+#[test]
+fn a_key_with_a_past_start_makes_the_totals_stale_from_the_deploy_on() {
+    let usage = Definition {
+        keys: vec!["acme"],
+        ..load()
+    };
+    let mut world = World::with([usage.clone(), after("load", "sum"), after("sum", "report")]);
+    world.settle_at(SUNDAY + NOON);
+    world.deploy(Definition {
+        keys: vec!["acme", "bolt"],
+        key_from: Some(("bolt", FRIDAY)),
+        ..usage
+    });
+    world.settle();
+    assert_eq!(world.status("sum", THURSDAY), Status::Done);
+    assert_eq!(world.status("sum", FRIDAY), Status::Stale);
+    assert_eq!(world.status("report", SATURDAY), Status::Stale);
+    assert!(world.was_alerted("sum", FRIDAY, Alert::Stale));
+}
+
+#[test]
+fn a_recovered_result_outdates_its_readers_only_if_it_differs() {
+    for (result, stale_count) in [("usual", 0), ("other", 1)] {
+        let report = Definition {
+            reads_upstream_results: true,
+            ..after("load", "report")
+        };
+        let mut world = World::with([load(), after("load", "sum"), report]);
+        world.settle_at(FRIDAY + NOON);
+        let first_run = world.history.keys().next().unwrap().run.clone();
+        world.settle_at(SATURDAY + NOON);
+        world.expire(&first_run);
+
+        world.backfill("report", THURSDAY, THURSDAY, true);
+        let fence = *world.leases.first().unwrap();
+        world.end_step_with(fence, TrialStatus::Succeeded, result);
+        world.settle();
+        assert_eq!(world.status("report", THURSDAY), Status::Done);
+        assert_eq!(world.reconciler.counts("sum").stale, stale_count);
+    }
+}
+
+fn in_ranges(definition: Definition) -> Definition {
+    Definition {
+        max_per_run: 3,
+        ..definition
+    }
+}
+
+#[test]
+fn a_range_waits_for_its_inputs_and_each_of_its_days_becomes_stale_alone() {
+    let mut world = World::new(TUESDAY);
+    world.deploy(Definition::daily("load"));
+    world.deploy(in_ranges(after("load", "report")));
+    world.backfill("load", THURSDAY, MONDAY, false);
+    while let Some(fence) = world.leases.first().copied() {
+        world.end_step(fence, TrialStatus::Succeeded);
+        world.lead();
+    }
+    assert_eq!(world.lengths_of_runs("report"), [3, 2]);
+
+    world.run("load", FRIDAY);
+    assert_eq!(world.status("report", THURSDAY), Status::Done);
+    assert_eq!(world.status("report", FRIDAY), Status::Stale);
+    assert_eq!(world.status("report", SATURDAY), Status::Done);
+    world.rebuild_stale();
+    assert_eq!(world.lengths_of_runs("report"), [3, 1, 2]);
+}
+
+#[test]
+fn a_range_leaves_out_a_day_without_its_input_and_fails_as_a_whole() {
+    let mut world = World::new(TUESDAY);
+    world.deploy(Definition::daily("load"));
+    for day in [THURSDAY, FRIDAY, SUNDAY] {
+        world.run("load", day);
+    }
+    world.deploy(in_ranges(after("load", "report")));
+    world.backfill("report", THURSDAY, SUNDAY, false);
+    world.end_steps(&FAILURE);
+    world.settle();
+
+    assert_eq!(world.lengths_of_runs("report"), [2, 1]);
+    assert_eq!(world.status("report", THURSDAY), Status::Failed);
+    assert_eq!(world.status("report", FRIDAY), Status::Failed);
+    assert_eq!(world.status("report", SATURDAY), Status::History);
 }

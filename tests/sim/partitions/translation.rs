@@ -74,6 +74,7 @@ fn partitioning(definition: &Definition) -> Option<Partitioning> {
         period,
         first: PartitionNo(0),
         time_zone: zone_name(periods.zone).into(),
+        max_per_run: definition.max_per_run,
         dimension,
     };
     let calendar = Calendar::new(&partitioning).expect("the zone exists");

@@ -39,9 +39,10 @@ enum Setting {
     Deadline,
     MaxRuns,
     Target,
+    Ranges,
 }
 
-const SETTINGS: [Setting; 12] = [
+const SETTINGS: [Setting; 13] = [
     Setting::Periods,
     Setting::Keys,
     Setting::Schedule,
@@ -54,6 +55,7 @@ const SETTINGS: [Setting; 12] = [
     Setting::Deadline,
     Setting::MaxRuns,
     Setting::Target,
+    Setting::Ranges,
 ];
 
 pub struct Users {
@@ -69,6 +71,7 @@ pub struct Users {
     uses_releases: bool,
     rolls_back: bool,
     adopts: bool,
+    uses_ranges: bool,
 }
 
 impl Users {
@@ -83,6 +86,7 @@ impl Users {
             uses_releases: random.chance(1, 3),
             rolls_back: random.chance(2, 3),
             adopts: random.chance(1, 2),
+            uses_ranges: random.chance(1, 2),
             random,
         }
     }
@@ -102,7 +106,7 @@ impl Users {
         };
         let definition = &deploy.definition;
 
-        match self.random.below(140) {
+        match self.random.below(143) {
             100..108 => {
                 // The settings stay, and only the code changes.
                 Some(requests.deploy(state, definition.clone(), now))
@@ -111,6 +115,11 @@ impl Users {
             118..126 if self.uses_references => self.promote(state, name, now),
             126..128 if self.uses_releases => Some(self.release(requests, state, name, now)),
             128..134 if self.adopts => self.adopt(requests, state, reconciler, definition),
+            140.. if name != RATES => {
+                let mut edited = definition.clone();
+                self.edit(&mut edited, Setting::Upstream);
+                Some(self.deploy(requests, state, edited, now))
+            }
             134.. if !definition.keys.is_empty() => {
                 let mut edited = definition.clone();
                 self.edit(&mut edited, Setting::Keys);
@@ -135,8 +144,12 @@ impl Users {
                 Some(requests.object(state, self.draw_partition(definition, now)?))
             }
             _ => {
-                let data = Data::Partition(self.draw_partition(definition, now)?);
-                Some(requests.manual_run(state, data, self.draw_target(), now))
+                let first = self.draw_partition(definition, now)?;
+                let mut range = definition.partitions_in(first.period.start, now);
+                range.retain(|partition| partition.key == first.key);
+                range.truncate(1 + self.random.below(definition.max_per_run as usize));
+                let data = range.into_iter().map(Data::Partition).collect();
+                Some(requests.run(state, data, self.draw_target(), None, now))
             }
         }
     }
@@ -345,9 +358,9 @@ impl Users {
                 // A pipeline with keys usually keeps some.
                 let first = if definition.keys.is_empty() { 0 } else { 2 };
                 definition.keys = random.pick(&choices[first..]).to_vec();
-                let from = self.start + random.pick(&[2 * DAY, 4 * DAY]);
+                let from = self.start + random.pick(&[-DAY, 2 * DAY, 4 * DAY]);
                 let last = definition.keys.last().copied();
-                definition.key_from = last.zip(random.chance(1, 5).then_some(from));
+                definition.key_from = last.zip(random.chance(1, 3).then_some(from));
             }
             Setting::Schedule => {
                 let cron = Cron {
@@ -375,7 +388,13 @@ impl Users {
                     .take_while(|other| *other != definition.name);
                 definition.children = earlier.filter(|_| random.chance(1, 4)).collect();
             }
-            Setting::References | Setting::Children => {}
+            Setting::Ranges if self.uses_ranges => {
+                let mut upstream = definition.upstream.iter();
+                let reads_itself = upstream.any(|entry| entry.pipeline == definition.name);
+                let choices: &[u32] = if reads_itself { &[1] } else { &[1, 2, 5] };
+                definition.max_per_run = random.pick(choices);
+            }
+            Setting::References | Setting::Children | Setting::Ranges => {}
             Setting::Objects => definition.needs_object = random.chance(1, 5),
             Setting::CatchUp => {
                 definition.catch_up = random.pick(&[None, Some(2 * HOUR), Some(DAY)])

@@ -8,7 +8,9 @@ use dagmar_common::context::RunContext;
 use dagmar_common::ids::{Fence, LogIndex, RunId, Term, WorkerId};
 use dagmar_common::lease::{ExitReason, TrialStatus};
 use dagmar_common::namespace::Namespace;
+use dagmar_common::output::{OutputSource, OutputValue};
 use dagmar_common::time::{BootTime, LogTime};
+use dagmar_common::value::Value;
 use dagmar_coordinator_core::State;
 use dagmar_coordinator_core::command::{Command, CommandBatch, LogPosition};
 use dagmar_core_common::effect::{ApplyOutput, Effect};
@@ -169,6 +171,7 @@ impl World {
             ..BackfillRequest::default()
         };
         let before = self.stale_partitions();
+        let changed_before = self.judge.model.changed_recoveries();
         let mut blocked = 0;
         if let Some(command) = self.judge.requests.backfill(&self.reconciler, request) {
             let Reply::Created(id) = self.apply(command) else {
@@ -182,6 +185,11 @@ impl World {
                 .expect("it is kept")
                 .counts
                 .blocked;
+        }
+
+        // The plan could not know that, and so lacks the other readers of that input.
+        if self.judge.model.changed_recoveries() > changed_before {
+            return;
         }
 
         // A rebuild can start a first build downstream, which may have other inputs that are stale.
@@ -208,8 +216,19 @@ impl World {
     }
 
     pub fn end_step(&mut self, fence: Fence, status: TrialStatus) {
+        self.end_step_with(fence, status, "usual");
+    }
+
+    pub fn end_step_with(&mut self, fence: Fence, status: TrialStatus, result: &str) {
         self.leases.remove(&fence);
-        let outcomes = vec![outcome(fence, status, BootTime(0))];
+        let mut outcomes = vec![outcome(fence, status, BootTime(0))];
+        if status == TrialStatus::Succeeded {
+            outcomes[0].outputs = vec![OutputValue {
+                key: "result".into(),
+                value: Value::text(result),
+                source: OutputSource::File,
+            }];
+        }
         self.apply(Command::Outcomes {
             worker: WORKER,
             outcomes,
@@ -250,7 +269,7 @@ impl World {
     /// Removes an archived run as retention does, unless an alias or `@latest` points to it.
     pub fn expire(&mut self, run: &RunId) {
         let view = self.state.within_default();
-        let name = self.judge.requests.runs[run].data.pipeline();
+        let name = self.judge.requests.runs[run].data[0].pipeline();
         let pipeline = view.deployments().get(name);
         let latest = pipeline.and_then(|pipeline| pipeline.latest_success());
         let has_alias = view

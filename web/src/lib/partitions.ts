@@ -13,7 +13,7 @@ export const isShorterThanDay = (period = "") => period === "hour" || isDuration
 export const periodNoun = (period = "") => (isDuration(period) ? "period" : period);
 
 /** The `2026-12-01` of `2026-12-01/acme`. */
-export const periodOf = (partition = "") => partition.replace(/\/.*/, "");
+export const periodOf = (partition = "") => partition.replace(/(\.\.|\/).*/, "");
 
 /** The states that need attention, worst first. */
 export const PROBLEM_STATES = ["failed", "missing", "late", "stale"] as const;

@@ -9,7 +9,7 @@ use dagmar_core_common::holds;
 use dagmar_scheduler::SchedulerState;
 use dagmar_scheduler::query::NamespaceRunsView;
 
-use crate::deployment::{DeployedPipeline, Deployments};
+use crate::deployment::{AdmittedRun, DeployedPipeline, Deployments};
 use crate::state::Automation;
 
 impl Automation {
@@ -111,10 +111,10 @@ fn check_admission(
     for partition in pipeline
         .active
         .values()
-        .filter_map(|run| run.partition.as_ref())
+        .flat_map(AdmittedRun::partition_ids)
     {
         holds!(
-            partitions.insert(partition),
+            partitions.insert(partition.clone()),
             "{partition:?} has two active runs"
         );
     }
@@ -136,16 +136,18 @@ fn check_builds(scheduler: &SchedulerState, pipeline: &DeployedPipeline) -> Resu
     );
 
     for (number, admitted) in &pipeline.active {
-        let (Some(run), Some(partition)) = (scheduler.run(*number), &admitted.partition) else {
+        let Some(run) = scheduler.run(*number) else {
             continue;
         };
         let counts = run.context().build().is_some_and(|build| build.counts);
-        let latest = pipeline.partitions.build(partition);
-        let running = latest.filter(|build| build.ended.is_none());
-        holds!(
-            running.map(|build| &build.run) == counts.then_some(run.run_id()),
-            "run {number} and the record of {partition:?} disagree"
-        );
+        for partition in admitted.partition_ids() {
+            let latest = pipeline.partitions.build(&partition);
+            let running = latest.filter(|build| build.ended.is_none());
+            holds!(
+                running.map(|build| &build.run) == counts.then_some(run.run_id()),
+                "run {number} and the record of {partition:?} disagree"
+            );
+        }
     }
     Ok(())
 }

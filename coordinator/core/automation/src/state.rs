@@ -105,7 +105,7 @@ impl Automation {
         };
     }
 
-    /// None unless `run` builds a partition that has had a build before.
+    /// None unless `run` builds a partition that has had a build before. Another run is preferred.
     fn run_of_previous_build(&self, run: RunView<'_>) -> Option<&RunId> {
         let context = run.context();
         if !context.counts() {
@@ -114,8 +114,9 @@ impl Automation {
         let partition = context.partition.as_ref()?;
         let name = &context.deployment.as_ref()?.pipeline;
         let pipeline = self.deployments[run.namespace()].get(name)?;
-        let row = pipeline.partitions.get(&partition.id())?;
-        row.previous_run.as_ref()
+        let ids = partition.range().ids();
+        let previous = ids.filter_map(|id| pipeline.partitions.get(&id)?.previous_run.as_ref());
+        previous.max_by_key(|previous| *previous != run.run_id())
     }
 
     pub fn remove_namespace(&mut self, namespace: &Namespace) {

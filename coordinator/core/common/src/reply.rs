@@ -159,6 +159,11 @@ pub enum PipelineRefusal {
         upstream: String,
         key: String,
     },
+    /// The upstream has `max_per_run`, and is the pipeline itself, or one whose results it takes.
+    UpstreamWithRanges {
+        pipeline: String,
+        upstream: String,
+    },
     /// The unfinished backfills of the namespace leave no room for another.
     TooManyBackfills,
     /// The periods, keys and windows of this pipeline together exceed a limit.

@@ -12,7 +12,9 @@ use dagmar_common::context::TriggerKind;
 use dagmar_common::graph::{self, Graph, NodeKind, ScheduleTrigger, SectionBuilder};
 use dagmar_common::ids::{RequestId, RunId};
 use dagmar_common::namespace::Namespace;
-use dagmar_common::partition::{Dependency, Mapping, PartitionNo, Partitioning, Period};
+use dagmar_common::partition::{
+    Dependency, Mapping, PartitionId, PartitionNo, Partitioning, Period,
+};
 use dagmar_common::time::Span;
 use dagmar_coordinator_core::command::Command;
 use dagmar_core_common::effect::{Effect, RunEvent};
@@ -107,6 +109,7 @@ fn pipeline(index: usize) -> Graph {
         period: Period::Day,
         first: FIRST_DAY,
         time_zone: "UTC".into(),
+        max_per_run: 1,
         dimension: None,
     });
     let triggers = &mut graph.settings.triggers;
@@ -191,7 +194,7 @@ impl Leader {
             .rules("p0")
             .expect("UTC exists")
             .expect("it has partitions");
-        let launch = rules.launch(&day.into(), TriggerKind::Schedule, None);
+        let launch = rules.launch(PartitionId::from(day).into(), TriggerKind::Schedule, None);
         self.run(&launch.expect("UTC exists"));
     }
 

@@ -3,10 +3,10 @@
 use std::ops::RangeInclusive;
 
 use dagmar_automation::deployment::{
-    Adoption, AdoptionAction, AdoptionChange, Input, InputPartitions, KeyPeriods, Stamp,
+    Adoption, AdoptionAction, AdoptionChange, Input, InputPartitions, Stamp,
 };
 use dagmar_common::error::Error;
-use dagmar_common::partition::PartitionNo;
+use dagmar_common::partition::{PartitionNo, PartitionRange};
 
 use super::partition_status::PartitionState;
 use super::reconciler::Reconciler;
@@ -61,7 +61,7 @@ impl Reconciler {
             ranges.extend(
                 start
                     .filter(|start| *start <= last)
-                    .map(|start| KeyPeriods {
+                    .map(|start| PartitionRange {
                         key: key.clone(),
                         first: start.max(first),
                         last,
@@ -126,7 +126,7 @@ impl Reconciler {
                     Some(range) if range.key == id.key && range.last.next() == id.number => {
                         range.last = id.number;
                     }
-                    _ => replaced.push(KeyPeriods {
+                    _ => replaced.push(PartitionRange {
                         key: id.key,
                         first: id.number,
                         last: id.number,
@@ -141,7 +141,7 @@ impl Reconciler {
     fn count_outdated_readers(
         &self,
         rules: &Rules<'_>,
-        ranges: &[KeyPeriods],
+        ranges: &[PartitionRange],
         is_undo: bool,
     ) -> usize {
         let seen = self.seen();

@@ -192,6 +192,11 @@ impl<'a> Planner<'a> {
         };
 
         let rules = reconciler.require_rules(name)?;
+        if !request.steps.is_empty() && rules.calendar.partitioning().has_ranges() {
+            let message = format!("{name} has `max_per_run`, so its backfills start whole runs");
+            return Err(Error::new(Code::Usage, message)
+                .with_help("remove --step, or use `dagmar retry RUN --step STEP`"));
+        }
         let keys = rules.select_keys(&request.keys)?;
         request.keys.sort_unstable();
         request.keys.dedup();

@@ -12,7 +12,7 @@ use dagmar_automation::deployment::{
 };
 use dagmar_common::collections::SortedMap;
 use dagmar_common::context::TriggerKind;
-use dagmar_common::partition::PartitionId;
+use dagmar_common::partition::{PartitionId, PartitionRange};
 
 use super::partition_status::{Obstacle, PartitionState, StaleReason, UpstreamState};
 use super::reconciler::Reconciler;
@@ -96,10 +96,10 @@ impl Reconciler {
         else {
             return false;
         };
-        let mut live = pipeline
-            .live_runs()
-            .filter_map(|run| run.partition.as_ref());
-        if live.any(|id| partitions.contains(id)) {
+        if pipeline
+            .busy_partitions()
+            .any(|id| partitions.contains(&id))
+        {
             return true;
         }
 
@@ -158,7 +158,10 @@ impl Round<'_> {
             let Ok(Some(rules)) = reconciler.rules(&progress.name) else {
                 continue;
             };
-            for target in progress.open_targets().take(running + LOOK_AHEAD) {
+            let window = running * rules.pipeline.settings.periods_per_run() + LOOK_AHEAD;
+            // For each key, the last period of a range that this round has looked at.
+            let mut examined = SortedMap::new();
+            for target in progress.open_targets().take(window) {
                 if free == 0 || closed.len() == CLOSED_MAX {
                     return closed;
                 }
@@ -166,13 +169,23 @@ impl Round<'_> {
                     break;
                 }
                 let id = &target.partition;
+                if examined.get(&id.key) >= Some(&id.number) {
+                    continue;
+                }
                 match self.decide(backfill, &rules, target) {
                     Decision::Wait => {}
                     Decision::Start if !self.has_room(rules.name) => break,
                     Decision::Start => {
+                        let mut range = PartitionRange::from(id.clone());
+                        let is_complete = self.extend(&mut range, backfill, progress, &rules);
+                        examined.insert(id.key.clone(), range.last);
+                        if !is_complete {
+                            continue;
+                        }
                         // A launch needs only calendars that the rules have loaded already.
                         let start = start_of(backfill, &rules, target);
-                        if let Ok(launch) = rules.launch(id, TriggerKind::Backfill, Some(start)) {
+                        if let Ok(launch) = rules.launch(range, TriggerKind::Backfill, Some(start))
+                        {
                             self.add_launch(launch);
                             free -= 1;
                         }
@@ -192,13 +205,42 @@ impl Round<'_> {
         closed
     }
 
+    /// Adds the following targets that the same run may build. Returns false if the next one waits
+    /// for its inputs: starting now would follow a daily upstream with a run for each day.
+    fn extend(
+        &self,
+        range: &mut PartitionRange,
+        backfill: &Backfill,
+        progress: &PipelineProgress,
+        rules: &Rules<'_>,
+    ) -> bool {
+        while range.count() < rules.pipeline.settings.periods_per_run() && !rules.is_budget_spent()
+        {
+            let next = PartitionId {
+                number: range.last.next(),
+                key: range.key.clone(),
+            };
+            let Some(target) = progress.open_target(&next) else {
+                break;
+            };
+            match self.decide(backfill, rules, target) {
+                Decision::Start => range.last = next.number,
+                Decision::Wait if !self.has_run(rules, &next) => return false,
+                Decision::Wait | Decision::Close(_) | Decision::Block(_) => break,
+            }
+        }
+        true
+    }
+
+    fn has_run(&self, rules: &Rules<'_>, id: &PartitionId) -> bool {
+        let launches = self.launches_of(rules.name).iter();
+        let mut launched = launches.filter_map(Launch::partitions);
+        launched.any(|range| range.contains(id)) || rules.pipeline.has_live_run(id)
+    }
+
     fn decide(&self, backfill: &Backfill, rules: &Rules<'_>, target: &BackfillTarget) -> Decision {
         let id = &target.partition;
-        let is_launched = self
-            .launches_of(rules.name)
-            .iter()
-            .any(|launch| launch.partition() == Some(id));
-        if is_launched || rules.pipeline.has_live_run(id) {
+        if self.has_run(rules, id) {
             return Decision::Wait;
         }
         // A later deploy has removed its key, or has moved `from` past it.

@@ -36,8 +36,9 @@ pub(super) struct Difference {
     pub is_redefined: bool,
     /// Whether it has no partitions, and the record of its latest build has changed.
     pub has_new_result: bool,
-    /// Whether its `partition` has changed, and with it what the dependencies on it stand for.
-    pub is_repartitioned: bool,
+    /// Whether it was replaced, or has other partitions or dependencies. Its own partitions and those
+    /// of its dependants may then need other inputs.
+    pub has_new_requirements: bool,
     /// The periods whose builds, adoptions or objects have changed.
     pub changed_periods: SortedSet<PartitionNo>,
     /// The periods for which a leader has recorded or taken back an alert or a time.
@@ -51,7 +52,7 @@ impl Difference {
             is_replaced: true,
             is_redefined: true,
             has_new_result: false,
-            is_repartitioned: false,
+            has_new_requirements: true,
             changed_periods: SortedSet::new(),
             observed_periods: SortedSet::new(),
         }
@@ -59,9 +60,8 @@ impl Difference {
 
     fn between(name: Arc<str>, old: Option<&DeployedPipeline>, new: &DeployedPipeline) -> Self {
         let Some(old) = old.filter(|old| old.reset == new.reset) else {
-            let recorded = new.partitions.iter().map(|(id, _)| id.number);
             return Difference {
-                changed_periods: recorded.chain(new.adoptions.periods()).collect(),
+                changed_periods: recorded_periods(new),
                 has_new_result: new.last_build.is_some(),
                 ..Difference::of_removal(name)
             };
@@ -82,11 +82,19 @@ impl Difference {
                 || old.adoptions.changed != new.adoptions.changed
                 || old.rollout.is_withdrawn() != new.rollout.is_withdrawn(),
             has_new_result: old.last_build != new.last_build,
-            is_repartitioned: old.settings.partition != new.settings.partition,
+            has_new_requirements: old.settings.partition != new.settings.partition
+                || old.expectations != new.expectations
+                || old.settings.dependencies().ne(new.settings.dependencies()),
             changed_periods,
             observed_periods,
         }
     }
+}
+
+/// The periods with a partition that has a row, or is adopted.
+pub(super) fn recorded_periods(pipeline: &DeployedPipeline) -> SortedSet<PartitionNo> {
+    let rows = pipeline.partitions.iter().map(|(id, _)| id.number);
+    rows.chain(pipeline.adoptions.periods()).collect()
 }
 
 impl Facts {

@@ -11,7 +11,6 @@ use dagmar_common::namespace::Namespace;
 use dagmar_common::partition::{Calendar, PartitionId, PartitionNo};
 use dagmar_record::alert::{PartitionAlert, PartitionProblem, truncated};
 
-use super::launches::busy_partitions;
 use super::partition_status::{RefreshDelay, UpstreamState};
 use super::reconciler::Reconciler;
 use super::rules::{Rules, Upstream, usable_build};
@@ -75,7 +74,7 @@ impl Rules<'_> {
     /// The times of the partitions that are ready, but held back. `room` is the number of runs that
     /// the pipeline can take. A partition that starts at once needs no entry in the log for this.
     fn ready_times(&self, summary: &Summary, room: usize) -> Option<Finding> {
-        let busy = busy_partitions(self.pipeline);
+        let busy = SortedSet::from_iter(self.pipeline.busy_partitions());
         let limit = self
             .pipeline
             .observations

@@ -4,13 +4,12 @@
 //! adds the limits that hold back a whole pipeline: maintenance, a pause, and `max_runs`.
 
 use dagmar_automation::deployment::{
-    BackfillStart, DeployedPipeline, Input, InputPlan, LAUNCHES_MAX, Launch, LaunchTarget,
-    PartitionStart, inputs_of,
+    BackfillStart, Input, InputPlan, LAUNCHES_MAX, Launch, LaunchTarget, PartitionStart, inputs_of,
 };
 use dagmar_common::collections::SortedSet;
 use dagmar_common::context::TriggerKind;
 use dagmar_common::error::Error;
-use dagmar_common::partition::PartitionId;
+use dagmar_common::partition::{PartitionId, PartitionRange};
 
 use super::reconciler::Reconciler;
 use super::rules::Rules;
@@ -62,54 +61,55 @@ impl Reconciler {
 }
 
 fn automatic_launches(rules: &Rules<'_>, summary: &Summary) -> impl Iterator<Item = Launch> {
-    let busy = busy_partitions(rules.pipeline);
+    let busy = SortedSet::from_iter(rules.pipeline.busy_partitions());
     rules
         .statuses_within_budget(&summary.to_start)
         .filter(move |(id, _)| !busy.contains(id) && !rules.is_left_to_backfill(id))
         // A launch needs only the calendars that the rules have loaded already, so it cannot fail.
-        .filter_map(|(id, status)| rules.launch(&id, status.start?, None).ok())
-}
-
-/// The partitions with a run that is active or queued, whether or not that run counts as a build.
-pub(super) fn busy_partitions(pipeline: &DeployedPipeline) -> SortedSet<&PartitionId> {
-    pipeline
-        .live_runs()
-        .filter_map(|run| run.partition.as_ref())
-        .collect()
+        .filter_map(|(id, status)| rules.launch(id.into(), status.start?, None).ok())
 }
 
 impl Rules<'_> {
     /// What a build of a partition would read with the current settings.
     pub(super) fn inputs(&self, id: &PartitionId) -> Result<Vec<Input>, Error> {
-        inputs_of(self.name, &self.pipeline.settings, id, |upstream| {
-            Some(&self.facts.get(upstream)?.settings)
-        })
+        inputs_of(
+            self.name,
+            &self.pipeline.settings,
+            &id.clone().into(),
+            |upstream| Some(&self.facts.get(upstream)?.settings),
+        )
     }
 
-    /// Returns whether an automatic rebuild is skipped, because a backfill will do it.
+    /// Returns whether an automatic build is skipped, because a backfill will do it.
     ///
     /// A backfill rebuilds a partition once, after all its inputs, whereas `refresh` would do so
-    /// after each of them. A first build is never skipped, because its deadline may be near.
+    /// after each of them. A first build may have a deadline that is near. So it is skipped only if
+    /// it is historical, and the backfill can build it together with others.
     pub(super) fn is_left_to_backfill(&self, id: &PartitionId) -> bool {
-        self.pipeline.is_built(id) && self.facts.backfills.will_build(self.name, id)
+        let may_join = self.calendar.partitioning().has_ranges() && !self.pipeline.is_expected(id);
+        (self.pipeline.is_built(id) || may_join) && self.facts.backfills.will_build(self.name, id)
     }
 
-    /// A build of a partition with the current version, from the inputs as they are now.
+    /// A build of some partitions with the current version, from the inputs as they are now.
     pub fn launch(
         &self,
-        id: &PartitionId,
+        partitions: PartitionRange,
         trigger: TriggerKind,
         backfill: Option<BackfillStart>,
     ) -> Result<Launch, Error> {
-        let inputs = self.inputs(id)?;
+        let settings = &self.pipeline.settings;
+        let settings_of = |upstream: &str| Some(&self.facts.get(upstream)?.settings);
         let start = PartitionStart {
-            id: id.clone(),
             trigger,
-            due: self.due(id.number),
-            plan: InputPlan {
-                seen: self.facts.seen,
-                inputs,
-            },
+            due: self.due(partitions.last),
+            plan: InputPlan::new(
+                self.facts.seen,
+                self.name,
+                settings,
+                &partitions,
+                settings_of,
+            )?,
+            partitions,
             backfill,
         };
         Ok(Launch {

@@ -5,7 +5,6 @@
 //! with `rules`, the pure function for one partition. The [`Reconciler`] evaluates it wherever
 //! something has changed. `launches` and `findings` turn the results into runs and alerts.
 
-mod adopted_sources;
 mod adoption_plan;
 mod backfill_plan;
 mod backfill_work;
@@ -18,6 +17,7 @@ mod reasons;
 mod reconciler;
 mod references;
 mod repairs;
+mod required_sources;
 mod rules;
 mod selection;
 mod staleness;

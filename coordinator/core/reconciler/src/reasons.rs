@@ -132,9 +132,7 @@ impl Rules<'_> {
     /// What holds back a partition whose conditions hold.
     fn describe_delay(&self, id: &PartitionId) -> String {
         let pipeline = self.pipeline;
-        let live_run = pipeline
-            .live_runs()
-            .find(|run| run.partition.as_ref() == Some(id));
+        let live_run = pipeline.live_runs().find(|run| run.is_for(id));
         if let Some(run) = live_run {
             format!("the end of {}", run.id)
         } else if pipeline.paused_by.is_some() {
@@ -194,12 +192,15 @@ impl Facts {
                     _ => format!("{input} has been rebuilt"),
                 }
             }
-            StaleReason::InputAdopted {
+            StaleReason::InputNotRead {
                 pipeline,
                 partition,
             } => {
                 let input = self.name_input(pipeline, Some(partition));
-                format!("built before {input} was adopted")
+                match self.get(pipeline).and_then(|own| own.adoption(partition)) {
+                    Some(_) => format!("built before {input} was adopted"),
+                    None => format!("built without {input}, which it needs now"),
+                }
             }
             StaleReason::InputStale {
                 pipeline,

@@ -11,7 +11,8 @@
 use std::sync::Arc;
 
 use dagmar_automation::deployment::{
-    Backfills, BuildSource, DeployedPipeline, DeploymentChanges, Stamp,
+    Backfills, BuildSource, DeployedPipeline, DeploymentChanges, PartitionUse, SourcePart,
+    StaleReason, Stamp,
 };
 use dagmar_common::collections::{SortedMap, SortedSet};
 use dagmar_common::error::Error;
@@ -191,8 +192,29 @@ impl Reconciler {
 
     /// Why a result with these sources is stale, in words.
     pub fn why_stale(&self, sources: Vec<BuildSource>) -> Option<String> {
-        let reason = self.staleness.reason(&self.facts, sources)?;
+        let reason = self
+            .reason_of_own_partition(&sources)
+            .or_else(|| self.staleness.reason(&self.facts, sources))?;
         Some(self.facts.describe_staleness(&reason))
+    }
+
+    /// A result that is still the latest build of a partition is stale whenever that partition is.
+    fn reason_of_own_partition(&self, sources: &[BuildSource]) -> Option<StaleReason> {
+        let (source, partitions) = sources.iter().find_map(|source| match &source.part {
+            SourcePart::Partitions(PartitionUse::Objects, own) if source.through.is_none() => {
+                Some((source, own))
+            }
+            _ => None,
+        })?;
+        let name = &source.pipeline;
+        let rows = self.facts.get(name)?.partitions.of_input(partitions);
+        for (id, row) in rows {
+            let started = row.build.as_ref().map(|build| build.started.stamp);
+            if started == Some(source.seen) && self.staleness.contains(name, &id) {
+                return self.staleness.reason_of(&self.facts, name, &id);
+            }
+        }
+        None
     }
 
     /// Why the latest build of a pipeline without partitions is stale, if it has succeeded.

@@ -40,10 +40,10 @@ impl Reconciler {
             row.is_some_and(|row| row.first_success.is_some())
         };
 
-        let mut live = pipeline
-            .live_runs()
-            .filter_map(|run| run.partition.as_ref());
-        if live.any(has_succeeded_before) {
+        if pipeline
+            .busy_partitions()
+            .any(|id| has_succeeded_before(&id))
+        {
             return true;
         }
         let may_refresh = !summary.to_refresh.is_empty() || !summary.deferred.is_empty();

@@ -24,7 +24,6 @@ use dagmar_common::time::{Span, WallTime};
 use dagmar_record::RunStatus;
 use dagmar_record::alert::PartitionProblem;
 
-use super::adopted_sources::AdoptedSources;
 use super::facts::Facts;
 use super::partition_status::{
     MissingReason, MissingResult, Obstacle, PartitionState, PartitionStatus, RefreshDelay,
@@ -151,8 +150,8 @@ impl<'a> Rules<'a> {
         let row = self.pipeline.partitions.get(id);
         let mut status = if let Some(build) = row.and_then(|row| row.build.as_ref()) {
             self.status_with_build(id, build)
-        } else if let Some(adoption) = self.pipeline.adoption(id) {
-            return self.status_when_adopted(id, adoption);
+        } else if self.pipeline.adoption(id).is_some() {
+            return self.status_when_adopted(id);
         } else {
             self.status_without_build(id, row)
         };
@@ -218,8 +217,7 @@ impl<'a> Rules<'a> {
         if build.status == RunStatus::Running {
             return PartitionStatus::of(PartitionState::Running);
         }
-        let sources = build.sources(self.name, Some(id));
-        let reason = self.staleness.reason(self.facts, sources);
+        let reason = self.staleness.reason_of(self.facts, self.name, id);
         let change = reason
             .as_ref()
             .and_then(|reason| self.changed_input(build, reason));
@@ -231,13 +229,8 @@ impl<'a> Rules<'a> {
         self.with_refresh(id, status, change)
     }
 
-    fn status_when_adopted(&self, id: &PartitionId, adoption: &'a Adoption) -> PartitionStatus {
-        let mut reason = None;
-        // Almost all are done, and finding their sources takes calendars.
-        if self.staleness.contains(self.name, id) {
-            let sources = AdoptedSources::new(self.facts, self.name, id.number).of(id, adoption);
-            reason = self.staleness.reason(self.facts, sources);
-        }
+    fn status_when_adopted(&self, id: &PartitionId) -> PartitionStatus {
+        let reason = self.staleness.reason_of(self.facts, self.name, id);
         let change = match &reason {
             Some(StaleReason::ObjectChanged) => Some(TriggerKind::Object),
             Some(StaleReason::InputChanged { .. }) => Some(TriggerKind::Success),
@@ -342,8 +335,8 @@ impl<'a> Rules<'a> {
             StaleReason::ObjectChanged => Some(TriggerKind::Object),
             StaleReason::InputChanged { .. } => Some(TriggerKind::Success),
             StaleReason::InputStale { .. } => None,
-            // One adoption can outdate years, and must not start them by surprise.
-            StaleReason::InputAdopted { .. } => None,
+            // One adoption or deploy can outdate years, and must not start them by surprise.
+            StaleReason::InputNotRead { .. } => None,
             // A user may still vouch for the build, or deploy a fix first.
             StaleReason::RolledBack { .. } => None,
             // A rebuild would run the child again, over the repair. That is for a user to decide.
@@ -594,9 +587,10 @@ impl<'a> Rules<'a> {
         let (Some(pipeline), Some(calendar)) = (upstream.pipeline, &upstream.calendar) else {
             return Box::new(std::iter::empty());
         };
-        let numbers = upstream
-            .mapping
-            .upstream_periods(&self.calendar, calendar, id.number);
+        let numbers =
+            upstream
+                .mapping
+                .upstream_periods(&self.calendar, calendar, id.number..=id.number);
         let keys = InputKeys::matching(calendar.partitioning(), id.key.as_ref());
         let input = InputPartitions::new(numbers, keys);
         let existing = pipeline.partitions_in(&input);

@@ -1,7 +1,7 @@
 //! Which partitions are stale, by the rule in [`stale_reason`].
 //!
-//! Only the sources that were recorded with each build matter here. Neither the current settings nor
-//! the time do. The rule is recursive, and a chain of builds can be thousands long, so the results
+//! The sources of each partition come from `required_sources`, and the time does not matter.
+//! The rule is recursive, and a chain of builds can be thousands long, so the results
 //! are kept in a set and spread with a work list. That ends, because staleness passes only from a
 //! build to one that ended later, and from a child to the runs above it.
 
@@ -13,8 +13,8 @@ use dagmar_automation::deployment::{
 use dagmar_common::collections::{SortedMap, SortedSet};
 use dagmar_common::partition::{PartitionId, PartitionNo};
 
-use super::adopted_sources::AdoptedSources;
-use super::facts::{Difference, Facts};
+use super::facts::{Difference, Facts, recorded_periods};
+use super::required_sources::RequiredSources;
 
 /// Some periods of some pipelines.
 pub(super) type Periods = SortedMap<Arc<str>, SortedSet<PartitionNo>>;
@@ -96,6 +96,15 @@ impl Staleness {
         })
     }
 
+    /// Why the latest build or the adoption of a partition is out of date.
+    pub fn reason_of(&self, facts: &Facts, name: &str, id: &PartitionId) -> Option<StaleReason> {
+        // Almost all are done, and finding their sources takes calendars.
+        if !self.contains(name, id) {
+            return None;
+        }
+        self.reason(facts, RequiredSources::new(facts, name, id.number)?.of(id)?)
+    }
+
     fn first_among(&self, name: &str, partitions: &InputPartitions) -> Option<PartitionId> {
         let outdated = self.outdated.get(name)?;
         let mut from = PartitionId::from(partitions.first);
@@ -125,15 +134,13 @@ impl Staleness {
         for difference in differences {
             self.add_users_of_changed_versions(facts, &difference.name, &mut pending);
         }
+        self.follow_new_requirements(facts, differences, &mut pending);
         for difference in differences {
             let name = &difference.name;
             for number in &difference.changed_periods {
                 self.index_sources(facts, name, *number);
                 pending.entry(name.clone()).or_default().insert(*number);
                 self.add_readers(name, *number, &mut pending);
-            }
-            if difference.is_repartitioned {
-                self.remap_adopted_readers(facts, name, &mut pending);
             }
             if difference.has_new_result {
                 self.index_result(facts, name);
@@ -198,16 +205,30 @@ impl Staleness {
         }
     }
 
-    /// Unlike the inputs of a build, those of an adopted partition follow from calendars.
-    fn remap_adopted_readers(&mut self, facts: &Facts, upstream: &str, pending: &mut Periods) {
-        for (name, pipeline) in &facts.pipelines {
-            let adoptions = pipeline.adoptions.iter();
-            let mut dependencies = adoptions.flat_map(|adoption| &adoption.dependencies);
-            if dependencies.any(|dependency| dependency.pipeline == upstream) {
-                for number in pipeline.adoptions.periods() {
-                    self.index_sources(facts, name, number);
-                    pending.entry(name.clone()).or_default().insert(number);
-                }
+    /// Queues all partitions that may need other inputs after a deploy.
+    fn follow_new_requirements(
+        &mut self,
+        facts: &Facts,
+        differences: &[Difference],
+        pending: &mut Periods,
+    ) {
+        let mut affected = SortedSet::new();
+        for difference in differences {
+            if !difference.has_new_requirements {
+                continue;
+            }
+            let name = &difference.name;
+            affected.extend(facts.dependants(name).chain([name]));
+            for (reader, reads) in self.reads.get(name).into_iter().flatten() {
+                let numbers = reads.ranges.iter().map(|read| read.reader);
+                pending.entry(reader.clone()).or_default().extend(numbers);
+            }
+        }
+
+        for name in affected {
+            for number in facts.get(name).map(recorded_periods).unwrap_or_default() {
+                self.index_sources(facts, name, number);
+                pending.entry(name.clone()).or_default().insert(number);
             }
         }
     }
@@ -320,27 +341,21 @@ fn sources_in(
     name: &Arc<str>,
     number: PartitionNo,
 ) -> Vec<(PartitionId, Vec<BuildSource>)> {
-    let mut found = Vec::new();
-    let Some(pipeline) = facts.get(name) else {
-        return found;
+    let (Some(pipeline), Some(required)) =
+        (facts.get(name), RequiredSources::new(facts, name, number))
+    else {
+        return Vec::new();
     };
-    for (id, row) in pipeline.partitions.in_periods(number..=number) {
-        if let Some(build) = &row.build {
-            let sources = build.sources(name, Some(&id));
-            found.push((id, sources));
-        }
-    }
-    if pipeline.adoptions.is_empty() {
-        return found;
+    let rows = pipeline.partitions.in_periods(number..=number);
+    let mut ids = SortedSet::from_iter(rows.map(|(id, _)| id));
+    if !pipeline.adoptions.is_empty() {
+        let keys = pipeline.known_keys().into_iter();
+        ids.extend(keys.map(|key| PartitionId { number, key }));
     }
 
-    let mut adopted = AdoptedSources::new(facts, name, number);
-    for key in pipeline.known_keys() {
-        let id = PartitionId { number, key };
-        if let Some(adoption) = pipeline.adoption(&id) {
-            let sources = adopted.of(&id, adoption);
-            found.push((id, sources));
-        }
+    let mut found = Vec::new();
+    for id in ids {
+        found.extend(required.of(&id).map(|sources| (id, sources)));
     }
     found
 }

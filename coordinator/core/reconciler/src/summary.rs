@@ -6,12 +6,13 @@
 
 use std::ops::RangeInclusive;
 
-use dagmar_automation::deployment::{DeployedPipeline, ON_TIME, Observations};
+use dagmar_automation::deployment::{ON_TIME, Observations};
 use dagmar_common::collections::{SortedMap, SortedSet};
 use dagmar_common::partition::{PartitionId, PartitionNo};
 use dagmar_common::time::WallTime;
 use dagmar_record::alert::PartitionProblem;
 
+use super::facts::recorded_periods;
 use super::partition_status::{MissingReason, PartitionState, PartitionStatus};
 use super::rules::{Rules, Upstream};
 
@@ -159,7 +160,6 @@ impl Summary {
             .observations
             .added_since(&Observations::default());
         touched.extend(recorded_periods(rules.pipeline));
-        touched.extend(rules.pipeline.adoptions.periods());
         for upstream in &rules.upstreams {
             if let Some(pipeline) = upstream.pipeline {
                 touched.extend(rules.periods_that_need(upstream, &recorded_periods(pipeline)));
@@ -330,14 +330,6 @@ impl Summary {
             self.unfinished.insert(number, period);
         }
     }
-}
-
-fn recorded_periods(pipeline: &DeployedPipeline) -> SortedSet<PartitionNo> {
-    pipeline
-        .partitions
-        .iter()
-        .map(|(id, _)| id.number)
-        .collect()
 }
 
 impl Rules<'_> {

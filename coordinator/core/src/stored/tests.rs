@@ -5,10 +5,9 @@ use dagmar_automation::command::AutomationCommand;
 use dagmar_automation::deployment::{
     Activation, AdoptionAction, AdoptionChange, BackfillChange, BackfillFilter, BackfillPlan,
     BackfillRequest, BackfillScope, BackfillState, BackfillTarget, ClosedTarget, Finding, Input,
-    InputPartitions, InputPlan, KeyPeriods, Membership, MissedTimes, NewVersion, ObjectBatch,
-    ObjectWatch, Observation, PipelineChange, PipelineTargets, PipelineUpdate, PipelineVersion,
-    ReleaseAction, ReleaseChange, ReleaseOrigin, RemovedBuild, RolloutState, ScheduleTick, Stamp,
-    TargetOutcome,
+    InputPartitions, InputPlan, Membership, MissedTimes, NewVersion, ObjectBatch, ObjectWatch,
+    Observation, PipelineChange, PipelineTargets, PipelineUpdate, PipelineVersion, ReleaseAction,
+    ReleaseChange, ReleaseOrigin, RemovedBuild, RolloutState, ScheduleTick, Stamp, TargetOutcome,
 };
 use dagmar_common::collections::SortedSet;
 use dagmar_common::envelope::{self, EnvelopeError, EnvelopeKind, VersionMismatch, seal};
@@ -26,7 +25,9 @@ use dagmar_common::lease::{
 use dagmar_common::member::{Grants, MemberId, MemberName, TokenId};
 use dagmar_common::namespace::{Namespace, NamespaceSet};
 use dagmar_common::output::{OutputSource, OutputValue};
-use dagmar_common::partition::{Dependency, PartitionId, PartitionNo, Partitioning, Period};
+use dagmar_common::partition::{
+    Dependency, PartitionId, PartitionNo, PartitionRange, Partitioning, Period,
+};
 use dagmar_common::reference::ReferenceSource;
 use dagmar_common::role::Role;
 use dagmar_common::rule_level::{LEVEL, LEVEL_MIN, TEST_LEVEL};
@@ -485,6 +486,7 @@ fn all_pipeline_settings() -> PipelineSettings {
             first,
             time_zone,
             dimension: None,
+            max_per_run: 31,
         }),
         triggers: Triggers {
             schedule: Some(schedule),
@@ -556,7 +558,7 @@ fn pipeline_changes() -> Vec<PipelineChange> {
         PipelineChange::Remove,
         PipelineChange::Adopt(AdoptionChange {
             seen: Stamp(8),
-            ranges: vec![KeyPeriods {
+            ranges: vec![PartitionRange {
                 key: None,
                 first: partition,
                 last: partition,
@@ -595,6 +597,7 @@ fn pipeline_changes() -> Vec<PipelineChange> {
                     pipeline: "ingest".into(),
                     partitions: Some(InputPartitions::single(partition.into())),
                 }],
+                period_inputs: vec![Vec::new()],
             },
         },
         PipelineChange::Objects(ObjectBatch {
@@ -835,7 +838,7 @@ fn the_golden_batch_has_every_command() {
 fn a_batch_with_all_commands_matches_the_golden_file() {
     let mut bytes = Vec::new();
     encode_batch(&batch_with_all_commands(), &mut bytes);
-    let golden = dagmar_golden::frozen("batch-v10.bin", &bytes);
+    let golden = dagmar_golden::frozen("batch-v11.bin", &bytes);
     assert_eq!(decode_batch(&golden), Ok(batch_with_all_commands()));
 }
 
@@ -911,7 +914,7 @@ fn snapshot(state: &mut State) -> Vec<u8> {
 #[test]
 fn a_snapshot_matches_the_golden_file() {
     let bytes = snapshot(&mut busy_harness().state);
-    let golden = dagmar_golden::frozen("snapshot-v10.bin", &bytes);
+    let golden = dagmar_golden::frozen("snapshot-v11.bin", &bytes);
     let restored = State::restore([golden]).unwrap();
     assert_eq!(restored.check(), Ok(()));
     assert_eq!(

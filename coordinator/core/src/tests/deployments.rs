@@ -24,7 +24,7 @@ use dagmar_common::graph::{self, Graph, PipelineSettings, ScheduleTrigger};
 use dagmar_common::ids::{ClusterId, RequestId, RunId};
 use dagmar_common::lease::{ExitReason, TrialStatus};
 use dagmar_common::namespace::Namespace;
-use dagmar_common::partition::{Dependency, PartitionNo, Partitioning, Period};
+use dagmar_common::partition::{Dependency, PartitionNo, PartitionRange, Partitioning, Period};
 use dagmar_common::time::{Span, WallTime};
 use dagmar_common::value::Value;
 use dagmar_core_common::exceeded::NamespaceLimit;
@@ -79,6 +79,7 @@ impl Settings {
             period,
             first,
             time_zone: zone.into(),
+            max_per_run: 1,
             dimension: None,
         });
         self
@@ -348,9 +349,13 @@ impl Cluster {
         let graph = self.graph_of(name, version);
         let calendar = graph.settings.calendar().expect("the zone exists");
         if let Some((calendar, number)) = calendar.zip(partition) {
-            let id = number.into();
-            submission.context.partition = calendar.partition(&id);
-            submission.run = RunId::new(&format!("{name}-{}", calendar.short_name(&id)));
+            let range = PartitionRange {
+                key: None,
+                first: number,
+                last: number,
+            };
+            submission.context.partition = calendar.partition(&range);
+            submission.run = calendar.run_id(name, &range);
         }
         submission.parameters.clone_from(&self.arguments);
         submission.context.deployment = Some(RunDeployment {

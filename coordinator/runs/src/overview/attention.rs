@@ -147,7 +147,7 @@ impl<B: RunBackend> Overview<B> {
         // Partitions are reported by `not_current_items`.
         let pipelines: SortedSet<&String> = invalidated
             .chain(stale)
-            .filter(|build| build.partition.is_none())
+            .filter(|build| build.partitions.is_none())
             .map(|build| &build.pipeline)
             .collect();
         for pipeline in pipelines {

@@ -61,7 +61,8 @@ fn would_replace_data(backend: &impl RunBackend, context: &RunContext) -> Result
         return Ok(false);
     }
     let pipeline = backend.deployed_pipeline(context.pipeline())?;
-    Ok(pipeline.is_some_and(|pipeline| pipeline.has_data(&partition.id())))
+    let mut ids = partition.range().ids();
+    Ok(pipeline.is_some_and(|pipeline| ids.any(|id| pipeline.has_data(&id))))
 }
 
 /// Like [`prepare`], but fails unless the references can be resolved now. A retry needs their values

@@ -85,6 +85,11 @@ impl Target {
         if run_log.record.uid() != self.uid {
             return Err(removed_error(run));
         }
+        let context = &run_log.record.context;
+        let partition = context.partition.as_ref();
+        if partition.is_some_and(|own| own.single().is_none()) {
+            return Err(range_error(context.pipeline()));
+        }
         // An alias may name a successful step of a run that has failed.
         if self.step.is_none() {
             check_succeeded(&run_log.record)?;
@@ -158,7 +163,12 @@ impl<B: RunBackend> TargetFinder<'_, B> {
     fn select_latest(&self, pipeline: &str) -> Result<Selection, Error> {
         let found = find_latest_success(self.backend, pipeline, self.own_run())?;
         if let Some(target) = found {
-            check_has_no_key(pipeline, &target.open(self.backend)?.record)?;
+            let run_log = target.open(self.backend)?;
+            check_has_no_key(pipeline, &run_log.record)?;
+            let partitioning = run_log.decode_graph()?.settings.partition;
+            if partitioning.is_some_and(|own| own.has_ranges()) {
+                return Err(range_error(pipeline));
+            }
             return Ok(Selection::One(target));
         }
         if self.has_lost_success(pipeline)? {
@@ -242,16 +252,19 @@ impl<B: RunBackend> TargetFinder<'_, B> {
             }
             return self.select_latest(upstream.name);
         };
+        if partitioning.has_ranges() {
+            return Err(range_error(upstream.name));
+        }
         let own_partition = self.submission.context.partition.as_ref();
         let Some((own_calendar, own_partition)) = self.settings.calendar()?.zip(own_partition)
         else {
             return Err(Error::new(Code::Usage, "the run is for no partition"));
         };
 
-        let own = own_partition.id();
+        let own = own_partition.range();
         let calendar = Calendar::new(&partitioning)?;
         let mapping = dependency.mapping;
-        let periods = mapping.upstream_periods(&own_calendar, &calendar, own.number);
+        let periods = mapping.upstream_periods(&own_calendar, &calendar, own.numbers());
         let keys = InputKeys::matching(&partitioning, own.key.as_ref());
         let input = InputPartitions::new(periods, keys);
         let mut by_key: SortedMap<_, Vec<Selection>> = SortedMap::new();
@@ -265,6 +278,7 @@ impl<B: RunBackend> TargetFinder<'_, B> {
 
         // The shape follows from the definitions alone, so that it is the same for every partition.
         let is_list = reference.window.is_some()
+            || own_calendar.partitioning().has_ranges()
             || !is_always_within(own_calendar.partitioning(), &partitioning);
         if by_key.is_empty() && (!is_list || reference.default.is_some()) {
             let first = calendar.label(input.last.next().max(partitioning.first));
@@ -401,7 +415,7 @@ impl<B: RunBackend> TargetFinder<'_, B> {
             search: calendar.name(id),
             ..runs_of(pipeline)
         };
-        let partition = calendar.partition(id);
+        let partition = calendar.partition(&id.clone().into());
         find_run(self.backend, query, |record| {
             record.context.partition == partition && Some(&record.run_id) != self.own_run()
         })
@@ -457,6 +471,14 @@ fn check_has_no_key(pipeline: &str, latest: &RunRecord) -> Result<(), Error> {
     Err(Error::new(Code::BadPipeline, message).with_help(format!(
         "refer to `{pipeline}` from a pipeline with partitions, or use an alias"
     )))
+}
+
+fn range_error(pipeline: &str) -> Error {
+    let message = format!(
+        "{pipeline} builds several periods in one run, so its partitions have no results of their own"
+    );
+    Error::new(Code::BadPipeline, message)
+        .with_help("read its data where it is stored, or remove its `max_per_run` and backfill it")
 }
 
 /// The run that `PIPELINE@latest` means.

@@ -108,9 +108,10 @@ impl BuildGraph {
                 let mut sources = Vec::new();
                 for Node { provenance, .. } in &self.builds {
                     let build = &provenance.build;
-                    let partitions = input.partitions.as_ref().zip(build.partition.as_ref());
+                    let partitions = input.partitions.as_ref().zip(build.partitions.as_ref());
                     if build.pipeline == *input.pipeline
-                        && partitions.is_some_and(|(read, built)| read.contains(built))
+                        && partitions
+                            .is_some_and(|(read, built)| built.ids().any(|id| read.contains(&id)))
                         && ended_at.is_none_or(|end| provenance.submitted_at <= end)
                     {
                         sources.push(Source {

@@ -41,18 +41,19 @@ pub(super) fn needed_runs(
 }
 
 /// The partitions that a backfill or a queued run is going to build, even if they are done.
-fn requested_partitions<'a>(
+fn requested_partitions(
     name: &str,
-    pipeline: &'a DeployedPipeline,
-    backfills: &'a Backfills,
-) -> SortedSet<&'a PartitionId> {
-    let live = pipeline
-        .live_runs()
-        .filter_map(|run| run.partition.as_ref());
-    let mut requested = SortedSet::from_iter(live);
+    pipeline: &DeployedPipeline,
+    backfills: &Backfills,
+) -> SortedSet<PartitionId> {
+    let mut requested = SortedSet::from_iter(pipeline.busy_partitions());
     for backfill in backfills.unfinished() {
         if let Some(progress) = backfill.progress_in(name) {
-            requested.extend(progress.open_targets().map(|target| &target.partition));
+            requested.extend(
+                progress
+                    .open_targets()
+                    .map(|target| target.partition.clone()),
+            );
         }
     }
     requested
@@ -62,7 +63,7 @@ fn requested_partitions<'a>(
 /// `requested` partition of `dependant` will read.
 fn needed_by(
     dependant: &DeployedPipeline,
-    requested: &SortedSet<&PartitionId>,
+    requested: &SortedSet<PartitionId>,
     upstream: &DeployedPipeline,
     mapping: Mapping,
     candidates: &SortedSet<RunId>,

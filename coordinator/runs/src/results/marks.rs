@@ -13,6 +13,7 @@ use dagmar_automation::deployment::BuildSource;
 use dagmar_common::context::Partition;
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::RunId;
+use dagmar_common::partition::PartitionRange;
 use dagmar_common::step_path::format_step_path;
 use dagmar_proto::convert::timestamp;
 use dagmar_proto::v1;
@@ -66,10 +67,12 @@ pub(crate) fn sources_of(
 
     // The copies in the state also say what was stale when a pipeline was removed or reset.
     let name = run.context.pipeline();
-    let partition = run.context.partition.as_ref().map(Partition::id);
-    if let Some(pipeline) = backend.deployed_pipeline(name)?
+    let range = run.context.partition.as_ref().map(Partition::range);
+    let partition = range.as_ref().and_then(PartitionRange::to_single);
+    if partition.is_some() == range.is_some()
+        && let Some(pipeline) = backend.deployed_pipeline(name)?
         && let Some(build) = pipeline
-            .builds_of(partition.as_ref())
+            .builds_of(range.as_ref())
             .find(|build| *build.uid == *run.uid() && build.generation == run.generation)
     {
         return Ok(build.sources(&name.into(), partition.as_ref()));

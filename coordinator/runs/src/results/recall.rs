@@ -198,7 +198,7 @@ fn needs_mark(backend: &impl RunBackend, node: &Node) -> Result<bool, Error> {
     if !node.is_removed {
         return Ok(true);
     }
-    Ok(build.partition.is_some() && !backend.contains(&build.id.run)?)
+    Ok(build.partitions.is_some() && !backend.contains(&build.id.run)?)
 }
 
 /// Repeats the searches that a crash, a change of leader or a restore has left unfinished.

@@ -18,7 +18,7 @@ use dagmar_results::RegistryChange;
 use super::provenance::Provenance;
 use crate::RunBackend;
 
-const FORMAT_VERSION: u16 = 2;
+const FORMAT_VERSION: u16 = 3;
 /// A file with fewer builds is merged with the next removal, so that the files stay few.
 const BUILDS_PER_FILE: usize = 5_000;
 const RUNS_PER_CHANGE: usize = 1_000;
@@ -81,7 +81,7 @@ pub(super) fn read_builds(history: &dyn RunHistory, run: &RunId) -> Result<Vec<P
 /// the build of a partition, since invalidating it must find that partition.
 fn is_worth_keeping(provenance: &Provenance) -> bool {
     let build = &provenance.build;
-    build.partition.is_some()
+    build.partitions.is_some()
         || provenance
             .sources
             .iter()
@@ -184,7 +184,7 @@ mod tests {
             sources: sources.to_vec(),
             unlisted_inputs: Vec::new(),
         }];
-        let golden = dagmar_golden::frozen("removed-builds-v2.bin", &encode(&builds));
+        let golden = dagmar_golden::frozen("removed-builds-v3.bin", &encode(&builds));
         assert_eq!(decode(&golden, ""), Ok(builds));
     }
 }

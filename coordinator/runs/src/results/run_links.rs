@@ -129,7 +129,7 @@ impl Walk {
             .map(|position| &graph.builds[position]);
         let description = match (&source.kind, used.map(|node| &node.provenance.build)) {
             (SourceKind::Reference { parameter, .. }, _) => format!("parameter {parameter}"),
-            (SourceKind::Upstream, Some(build)) if build.partition.is_some() => {
+            (SourceKind::Upstream, Some(build)) if build.partitions.is_some() => {
                 format!("partition {} {}", build.pipeline, build.partition_name)
             }
             (SourceKind::Upstream, _) => "upstream run".to_owned(),

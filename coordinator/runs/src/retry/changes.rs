@@ -213,8 +213,9 @@ fn add_rebuilt_children(
 
     // After a reset or a removal of the child's pipeline, only the parent's flaw shows the change.
     if let Some(partition) = &record.context.partition
+        && let Some(id) = partition.single()
         && let Some(parent) = backend.deployed_pipeline(&deployment.pipeline)?
-        && let Some(build) = parent.partitions.build(&partition.id())
+        && let Some(build) = parent.partitions.build(&id)
         && let Some(InputFlaw::Forgotten { pipeline }) = build.flaw.as_deref()
     {
         for child in &children {

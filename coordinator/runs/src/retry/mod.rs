@@ -360,7 +360,10 @@ fn replacing_build(
     let Some(pipeline) = backend.deployed_pipeline(&deployment.pipeline)? else {
         return Ok(None);
     };
-    let replacing = pipeline.replacing_build(&partition.id(), &record.run_id, &graph.settings);
+    let replacing = partition
+        .range()
+        .ids()
+        .find_map(|id| pipeline.replacing_build(&id, &record.run_id, &graph.settings));
     Ok(replacing.cloned())
 }
 

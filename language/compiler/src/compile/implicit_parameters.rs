@@ -37,20 +37,32 @@ fn partition_parameters(partitioning: &Partitioning) -> Vec<Parameter> {
     let [label, start, end] = partitioning.parameter_names();
     let period = partitioning.period.noun();
     let time = ParameterKind::DateTime;
-    let label_kind = if partitioning.period.is_shorter_than_day() {
+    let label_kind = if partitioning.has_ranges() {
+        ParameterKind::Text
+    } else if partitioning.period.is_shorter_than_day() {
         time
     } else {
         ParameterKind::Date
     };
 
-    let mut parameters = vec![
-        implicit(
-            label,
-            label_kind,
+    let descriptions = if partitioning.has_ranges() {
+        [
+            format!("The {period}s that the run is for, as FIRST..LAST."),
+            format!("The start of the first {period}."),
+            format!("The start of the {period} after the last."),
+        ]
+    } else {
+        [
             format!("The {period} that the run is for."),
-        ),
-        implicit(start, time, format!("The start of the {period}.")),
-        implicit(end, time, format!("The start of the next {period}.")),
+            format!("The start of the {period}."),
+            format!("The start of the next {period}."),
+        ]
+    };
+    let [of_label, of_start, of_end] = descriptions;
+    let mut parameters = vec![
+        implicit(label, label_kind, of_label),
+        implicit(start, time, of_start),
+        implicit(end, time, of_end),
     ];
     if let Some(name) = partitioning.key_parameter() {
         let description = format!("The {name} that the run is for.");

@@ -37,7 +37,7 @@ impl Model {
     }
 
     /// Whether dependants need it. A removed key keeps all but the partitions that never succeeded.
-    fn exists(&self, partition: Partition) -> bool {
+    pub(super) fn exists(&self, partition: Partition) -> bool {
         if self.is_required(partition) {
             return true;
         }
@@ -159,18 +159,20 @@ impl Model {
         needed
     }
 
-    /// The partitions that a real build depends on, and that were adopted after its start.
+    /// The partitions that a build depends on, and that were adopted after its start.
     pub(super) fn adopted_after(&self, build: &Build) -> Vec<Partition> {
-        if build.is_adoption() {
-            return Vec::new();
-        }
-        let selections = build.inputs.selections.iter();
-        let mut inputs = Vec::from_iter(selections.flat_map(|selection| self.selected(*selection)));
+        let mut inputs = self.selected_by(&build.inputs);
         inputs.retain(|input| {
             let adopted = self.pipelines[input.pipeline].adopted_at.get(input);
             adopted.is_some_and(|moment| moment.order > build.started.order)
         });
         inputs
+    }
+
+    /// The partitions that a build depends on, whether or not they exist.
+    pub(super) fn selected_by(&self, inputs: &Inputs) -> Vec<Partition> {
+        let selections = inputs.selections.iter();
+        Vec::from_iter(selections.flat_map(|selection| self.selected(*selection)))
     }
 
     /// The builds of partitions that a build depends on, but that did not exist at its start.
@@ -251,6 +253,15 @@ impl Inputs {
             Data::Partition(partition) => Some((*partition, *read)),
             Data::Whole(_) => None,
         })
+    }
+
+    pub(super) fn pipelines(&self) -> SortedSet<Name> {
+        let mut names = SortedSet::from_iter(self.upstream.keys().map(|data| data.pipeline()));
+        names.extend(self.selections.iter().map(|selection| match selection {
+            Selection::One(partition) => partition.pipeline,
+            Selection::AllKeys(pipeline, _) => *pipeline,
+        }));
+        names
     }
 
     pub(super) fn forget(&mut self, name: Name) {

@@ -1,8 +1,9 @@
 //! When a build is stale, and when `refresh` may replace it.
 //!
 //! A build is stale if an upstream partition was rebuilt or adopted, or if its version or a result that it has
-//! read was rolled back, was invalidated or is stale. Nothing else makes it stale: neither a deploy,
-//! nor a moved alias, nor the removal of a run.
+//! read was rolled back, was invalidated or is stale. A partition is also stale if it lacks one of
+//! the `requirements` of the current version. Nothing else makes it stale: neither new code, nor a
+//! moved alias, nor the removal of a run.
 
 use std::ops::Not;
 
@@ -53,50 +54,77 @@ impl Not for Answer {
     }
 }
 
+/// Who judges a build. Only the leader has calendars.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Observer {
+    Leader,
+    Log,
+}
+
 impl Model {
     /// Whether each build of the history is stale.
     pub(super) fn staleness(&self) -> Vec<Answer> {
         let builds = self.builds.iter();
         let own = builds.map(|build| self.is_outdated(build).or(self.has_bad_code(build)));
-        self.spread_to_readers(own.collect())
+        self.spread_to_readers(own.collect(), Observer::Leader)
     }
 
     /// The same, as far as the log shows it.
     pub(super) fn recorded_staleness(&self) -> Vec<Answer> {
         let builds = self.builds.iter();
         let own = builds.map(|build| self.is_known_outdated(build).or(self.has_bad_code(build)));
-        self.spread_to_readers(own.collect())
+        self.spread_to_readers(own.collect(), Observer::Log)
     }
 
     /// What would remain of that if somebody vouched for every version that is rolled back.
     pub(super) fn staleness_after_vouching(&self) -> Vec<Answer> {
         let builds = self.builds.iter();
         let own = builds.map(|build| self.is_known_outdated(build));
-        self.spread_to_readers(own.collect())
+        self.spread_to_readers(own.collect(), Observer::Log)
     }
 
-    /// Only the leader can judge an adoption. The log has its alert, which may lag behind.
+    /// Only the leader can judge added inputs. The log has its alert, which may lag behind.
     fn is_known_outdated(&self, build: &Build) -> Answer {
         let is_outdated = self.is_outdated(build);
-        let Data::Partition(partition) = build.data else {
-            return is_outdated;
-        };
-        if !build.is_adoption() || build.is_forgotten {
-            is_outdated
-        } else if self.was_alerted(partition, Alert::Stale) {
+        if self.is_alerted_as_stale(build) {
             is_outdated.or(Answer::Either)
-        } else {
+        } else if build.is_adoption() && !build.is_forgotten {
             is_outdated.and(Answer::Either)
+        } else {
+            is_outdated
         }
     }
 
-    fn spread_to_readers(&self, mut stale: Vec<Answer>) -> Vec<Answer> {
-        loop {
-            let before = stale.clone();
-            for (number, build) in self.builds.iter().enumerate() {
-                stale[number] = stale[number].or(self.has_bad_source(build, &stale));
+    fn is_alerted_as_stale(&self, build: &Build) -> bool {
+        match build.data {
+            Data::Partition(partition) => {
+                !build.is_forgotten && self.was_alerted(partition, Alert::Stale)
             }
-            if stale == before {
+            Data::Whole(_) => false,
+        }
+    }
+
+    /// Added inputs concern a partition, but not the readers of its exact result, which therefore
+    /// go by `as_result`.
+    fn spread_to_readers(&self, mut as_result: Vec<Answer>, observer: Observer) -> Vec<Answer> {
+        let added = Vec::from_iter((0..self.builds.len()).map(|build| self.added_inputs(build)));
+        let mut stale = as_result.clone();
+        loop {
+            let before = (stale.clone(), as_result.clone());
+            for (number, build) in self.builds.iter().enumerate() {
+                as_result[number] =
+                    as_result[number].or(self.has_bad_source(build, &stale, &as_result));
+
+                let added = &added[number];
+                let read = added.read.iter();
+                let is_outdated =
+                    Answer::any(read.map(|(input, is_read)| stale[*input].and(*is_read)))
+                        .or(added.has_changed)
+                        .or(added.is_lacking);
+                let is_seen = observer == Observer::Leader || self.is_alerted_as_stale(build);
+                stale[number] = as_result[number].or(is_outdated.and(Answer::Either.or(is_seen)));
+            }
+            if stale == before.0 && as_result == before.1 {
                 return stale;
             }
         }
@@ -111,10 +139,53 @@ impl Model {
             .or(self.has_differing_input(build))
             .or(!self.adopted_after(build).is_empty())
             .or(has_replaced_child)
+            .or(self.lacks_added_key(build))
+            .or(Answer::Either.and(self.shares_mark(build)))
     }
 
-    fn has_bad_source(&self, build: &Build, stale: &[Answer]) -> Answer {
-        let mut answer = Answer::any(build.sources().map(|source| self.is_bad(source, stale)));
+    /// What is written down for a run concerns all its partitions: that it has used invalidated
+    /// results, or that an input was repeated while it ran.
+    fn shares_mark(&self, build: &Build) -> bool {
+        let end = build.succeeded.map_or(u64::MAX, |moment| moment.order);
+        let overlaps = |number: &BuildNo| {
+            let other = &self.builds[*number];
+            other.extract != *number
+                && other.changed > build.started.order
+                && other.started.order < end
+        };
+        for sibling in &build.siblings {
+            for (input, _) in self.builds[*sibling].inputs.partitions() {
+                if self.builds_of(Data::Partition(input)).iter().any(overlaps) {
+                    return true;
+                }
+            }
+        }
+
+        let mut visited = SortedSet::new();
+        let mut pending = build.siblings.clone();
+        while let Some(number) = pending.pop() {
+            let other = &self.builds[number];
+            if other.outcome == Outcome::Invalidated && !other.is_adoption() {
+                return true;
+            }
+            if visited.insert(number) {
+                pending.extend(other.sources().chain(other.parent));
+                pending.extend(other.siblings.iter().chain(&other.forgotten));
+            }
+        }
+        false
+    }
+
+    fn has_bad_source(&self, build: &Build, stale: &[Answer], as_result: &[Answer]) -> Answer {
+        let inputs = build
+            .inputs
+            .partitions()
+            .filter_map(|(_, read)| Some(read?.build));
+        let partitions = inputs.chain(build.children.iter().copied());
+        let results = build.results.iter();
+        let mut answer = Answer::any(partitions.map(|source| self.is_bad(source, stale))).or(
+            Answer::any(results.map(|result| self.is_bad(*result, as_result))),
+        );
         // Only a recall has to follow these links.
         for other in build.forgotten.iter().chain(&build.parent) {
             answer = answer
@@ -167,9 +238,6 @@ impl Model {
             return Answer::No;
         };
         let mut answer = Answer::from(self.arrivals(partition).len() != build.inputs.arrivals);
-        if build.is_adoption() {
-            answer = answer.or(build.is_flawed.and(Answer::Either));
-        }
         for (input, read) in self.needed_by(build) {
             answer = answer.or(self.has_changed(input, read));
         }
@@ -238,6 +306,8 @@ impl Model {
         }
         let has_new_input = self
             .has_differing_input(build)
+            .or(self.added_inputs(number).has_changed)
+            .or(Answer::Either.and(self.shares_mark(build)))
             .or(self.has_replacement_input(build).and(stale[number]));
         if has_new_input == Answer::No {
             return Answer::No;

@@ -126,18 +126,18 @@ impl AutomationTurn<'_> {
         let deployments = &self.deployments[namespace];
         let pipeline = deployments.get(name).ok_or_else(not_due)?;
         let partition = context.partition.as_ref().ok_or_else(not_due)?;
-        let id = partition.id();
+        let range = partition.range();
 
         let may_start = pipeline.paused_by.is_none()
             && pipeline.runs_left() > 0
-            && !pipeline.has_live_run(&id)
+            && !range.ids().any(|id| pipeline.has_live_run(&id))
             && partition.end_time <= Some(now)
             && !context.is_mocked();
         let is_wanted = deployment
             .backfill
-            .is_none_or(|backfill| deployments.may_start_for_backfill(backfill, name, &id));
+            .is_none_or(|backfill| deployments.may_start_for_backfill(backfill, name, &range));
         let is_unchanged = pipeline.current == deployment.version
-            && deployments.has_facts_of(pipeline, &id, &plan);
+            && deployments.has_facts_of(pipeline, &range, &plan);
         if may_start && is_wanted && is_unchanged {
             Ok(())
         } else {
@@ -272,13 +272,13 @@ impl AutomationTurn<'_> {
             return;
         };
 
-        let partition = admitted.partition.as_ref();
-        let is_build = self.end_build(number, partition);
+        let partitions = admitted.partitions.as_ref();
+        let is_build = self.end_build(number, partitions);
         let has_built = is_build && status == RunStatus::Succeeded;
-        if let Some((backfill, partition)) = admitted.backfill.zip(partition) {
+        if let Some((backfill, partitions)) = admitted.backfill.zip(partitions) {
             let run = self.runs.get(number);
             let backfills = &mut self.deployments[run.namespace()].rows.backfills;
-            backfills.on_run_ended(backfill, run.context().pipeline(), partition, has_built);
+            backfills.on_run_ended(backfill, run.context().pipeline(), partitions, has_built);
         }
         if has_built {
             self.trigger_downstream(number);
@@ -292,7 +292,7 @@ impl AutomationTurn<'_> {
         let name = run.context().pipeline();
         let deployments = &mut self.deployments[run.namespace()];
         let triggered: Vec<Arc<str>> = deployments.triggered_by(name).cloned().collect();
-        let partition = run.context().partition.as_ref().map(Partition::id);
+        let partition = run.context().partition.as_ref().map(Partition::range);
         for downstream in triggered {
             deployments.change(&downstream, |pipeline, last_ticket| {
                 let id = run.run_id().clone();
@@ -321,14 +321,14 @@ fn add_to_pipeline(
 
     // A retry may use an old version with another period, such as days instead of hours. Its
     // partition number would now mean another time, so the run is for no partition.
-    let partition = if pipeline.has_periods_of(&run.graph().settings) {
-        context.partition.as_ref().map(Partition::id)
+    let partitions = if pipeline.has_periods_of(&run.graph().settings) {
+        context.partition.as_ref().map(Partition::range)
     } else {
         None
     };
     let admitted = AdmittedRun {
         id: run.run_id().clone(),
-        partition,
+        partitions,
         backfill: deployment.backfill,
         plan: deployment.plan.as_ref().map(InputPlan::from_message),
     };

@@ -38,7 +38,6 @@ impl AutomationTurn<'_> {
                     author,
                     reason,
                     moment: Moment { stamp, time },
-                    dependencies: pipeline.settings.dependencies().cloned().collect(),
                 };
                 before.with(&change.ranges, &change.replaced, adoption)
             }

@@ -238,7 +238,9 @@ impl AutomationTurn<'_> {
         let Some(pipeline) = self.deployments[run.namespace()].get(&deployment.pipeline) else {
             return false;
         };
-        let id = partition.id();
+        let Some(id) = partition.single() else {
+            return false;
+        };
         let row = pipeline.partitions.get(&id);
         context.is_triggered()
             && deployment.backfill.is_none()

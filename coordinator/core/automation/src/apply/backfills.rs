@@ -6,7 +6,7 @@
 
 use dagmar_common::ids::RunNo;
 use dagmar_common::namespace::Namespace;
-use dagmar_common::partition::PartitionId;
+use dagmar_common::partition::PartitionRange;
 use dagmar_core_common::effect::EntryContext;
 use dagmar_core_common::reply::{PipelineRefusal, Refusal, Reply};
 
@@ -135,7 +135,7 @@ impl Deployments {
         &self,
         id: u64,
         pipeline: &str,
-        partition: &PartitionId,
+        partitions: &PartitionRange,
     ) -> bool {
         let Some(backfill) = self.backfills().get(id) else {
             return false;
@@ -143,7 +143,7 @@ impl Deployments {
         backfill.state == BackfillState::Running
             && backfill
                 .progress_in(pipeline)
-                .is_some_and(|progress| progress.is_open(partition))
+                .is_some_and(|progress| partitions.ids().all(|id| progress.is_open(&id)))
             && self.runs_of_backfill(backfill).len() < backfill.request.max_runs as usize
     }
 

@@ -46,10 +46,10 @@ impl AutomationTurn<'_> {
             .deployment
             .as_ref()
             .filter(|deployment| !deployment.is_triggered());
-        let partition = context.partition.as_ref().map(Partition::id);
+        let partitions = context.partition.as_ref().map(Partition::range);
         let busy_pipeline = deployment
             .and_then(|deployment| deployments.get(&deployment.pipeline))
-            .filter(|pipeline| !pipeline.can_start_at_once(partition.as_ref()));
+            .filter(|pipeline| !pipeline.can_start_at_once(partitions.as_ref()));
 
         if is_child {
             // The queue may be full of runs that wait for this child's parent, so refusing every
@@ -114,10 +114,12 @@ impl AutomationTurn<'_> {
         let (Some(deployment), Some(partition)) = (&context.deployment, &context.partition) else {
             return Ok(());
         };
-        let is_new = self.deployments[namespace]
-            .get(&deployment.pipeline)
-            .is_some_and(|pipeline| pipeline.partitions.get(&partition.id()).is_none());
-        self.check_room_for_rows(namespace, usize::from(is_new))
+        let Some(pipeline) = self.deployments[namespace].get(&deployment.pipeline) else {
+            return Ok(());
+        };
+        let ids = partition.range().ids();
+        let new = ids.filter(|id| pipeline.partitions.get(id).is_none());
+        self.check_room_for_rows(namespace, new.count())
     }
 
     /// Refuses records for `added` more partitions if they do not fit. Old records are never dropped

@@ -5,10 +5,13 @@
 //! is decided whether the run counts as a build of its pipeline, and which upstream builds and
 //! objects it reads. Both are written into the context of the run, and never change afterwards.
 
-use dagmar_common::context::{RunBuild, RunDeployment, TriggerKind};
+use dagmar_record::{RunLogEntry, RunStatus};
+use std::sync::Arc;
+
+use dagmar_common::context::{Partition, RunBuild, RunDeployment, TriggerKind};
 use dagmar_common::ids::{Digest, RunNo};
 use dagmar_common::namespace::Namespace;
-use dagmar_common::partition::PartitionId;
+use dagmar_common::partition::{PartitionId, PartitionRange};
 use dagmar_common::time::WallTime;
 use dagmar_core_common::effect::EntryContext;
 use dagmar_core_common::reply::Reply;
@@ -47,12 +50,14 @@ enum Verdict {
     Superseded,
     /// Its version was rolled back while it was queued.
     RolledBack,
+    /// It is for several periods, and would read this pipeline where that is not ready.
+    UnreadyRange(Arc<str>),
 }
 
 /// What a run records when it starts.
 #[derive(Default)]
 struct Start {
-    partition: Option<PartitionId>,
+    partitions: Option<PartitionRange>,
     build: RunBuild,
     inputs_digest: Option<Digest>,
     /// The digest that a retry would have if it were planned now.
@@ -125,6 +130,13 @@ impl AutomationTurn<'_> {
                 self.cancel_unless_stopping(number, &reason);
                 self.detach_from_backfill(number);
             }
+            Verdict::UnreadyRange(upstream) => {
+                let reason = format!(
+                    "a run for several periods needs all its inputs, and those of {upstream} are \
+                     not ready; a backfill builds the periods that are"
+                );
+                self.cancel_unless_stopping(number, &reason);
+            }
             Verdict::Start(start) => {
                 // A retry was planned for the facts of that time, and may have queued for long.
                 let has_partition = run.context().partition.is_some();
@@ -156,11 +168,14 @@ impl AutomationTurn<'_> {
         start.build.start_stamp = self.deployments[namespace].next_stamp().0;
         start.build.start_time = Some(now);
         self.discard_earlier_children(number);
-        if let Some(partition) = &start.partition
+        if let Some(partition) = start
+            .partitions
+            .as_ref()
+            .and_then(PartitionRange::to_single)
             && start.build.counts
         {
-            self.start_recovery(number, partition, &mut start.build);
-            self.start_child_build(number, partition, &mut start.build);
+            self.start_recovery(number, &partition, &mut start.build);
+            self.start_child_build(number, &partition, &mut start.build);
         }
 
         self.update_deployment(number, |deployment| {
@@ -169,61 +184,78 @@ impl AutomationTurn<'_> {
             deployment.rollback_digest = start.rollback_digest;
             if let Some(plan) = &mut deployment.plan {
                 plan.inputs.clear();
+                plan.period_inputs.clear();
             }
             // Without a partition, these two name the event that made the run due.
-            if start.partition.is_some() {
+            if start.partitions.is_some() {
                 deployment.upstream_runs = start.upstream_runs;
                 deployment.object = start.object;
             }
         });
-        self.copy_build_to_pipeline(number, start.partition.as_ref());
+        self.copy_build_to_pipeline(number, start.partitions.as_ref());
         self.inherit_from_upstream(number);
     }
 
-    /// A build that only recovers a removed result keeps the revision, and so outdates nothing.
+    /// A build that recovers a removed result keeps the revision, unless its result turns out to differ.
     fn start_recovery(&self, number: RunNo, partition: &PartitionId, build: &mut RunBuild) {
         let run = self.runs.get(number);
         let deployments = &self.deployments[run.namespace()];
         if let Some(deployment) = &run.context().deployment
             && run.parent().is_none()
-            && deployments.recovers_result(deployment, partition)
+            && let Some(result) = deployments.result_to_recover(deployment, partition)
         {
             let registry = &self.results[run.namespace()];
             let revision = deployments.revision_to_repeat(deployment, partition, build, registry);
             build.revision_stamp = revision.map(|stamp| stamp.0);
+            build.recovered_digest = Some(result);
         }
     }
 
     /// Records the outcome of a run in its pipeline. Returns false if the run is no build.
-    pub(super) fn end_build(&mut self, number: RunNo, partition: Option<&PartitionId>) -> bool {
+    pub(super) fn end_build(&mut self, number: RunNo, partitions: Option<&PartitionRange>) -> bool {
         let run = self.runs.get(number);
         let deployments = &mut self.deployments[run.namespace()];
         let stamp = deployments.next_stamp();
         let started = Build::from_record(&run.record());
         let repeated = started.and_then(|build| deployments.input_repeated_during(&build));
+        let has_result = partitions.is_some() && run.status() == RunStatus::Succeeded;
+        let result = has_result.then(|| result_digest(run));
         self.update_deployment(number, |deployment| {
             if let Some(build) = &mut deployment.build {
                 build.end_stamp = Some(stamp.0);
+                build.result_digest = result;
+                if build
+                    .recovered_digest
+                    .is_some_and(|old| Some(old) != result)
+                {
+                    build.revision_stamp = None;
+                }
                 if build.unready_input.is_none() {
                     build.unready_input = repeated.as_ref().map(Input::to_message);
                 }
             }
         });
-        self.copy_build_to_pipeline(number, partition)
+        self.copy_build_to_pipeline(number, partitions)
     }
 
     /// Returns false if the run is no build.
     pub(super) fn copy_build_to_pipeline(
         &mut self,
         number: RunNo,
-        partition: Option<&PartitionId>,
+        partitions: Option<&PartitionRange>,
     ) -> bool {
         let run = self.runs.get(number);
         let Some(build) = Build::from_record(&run.record()) else {
             return false;
         };
         self.deployments[run.namespace()].change(run.context().pipeline(), |pipeline, _| {
-            pipeline.record_build(partition, build);
+            if let Some((partitions, recorded)) = partitions.zip(run.context().build()) {
+                for (partition, own) in build.split(partitions, recorded) {
+                    pipeline.record_build(Some(&partition), own);
+                }
+            } else {
+                pipeline.record_build(None, build);
+            }
             if let Some(ended) = run.ended_at() {
                 pipeline
                     .results
@@ -274,8 +306,8 @@ fn decide_start(
         Ok(()) => start.build.counts = true,
         Err(reason) => start.build.reason = reason.to_string(),
     }
-    let Some(partition) = &admitted.partition else {
-        let inputs = Vec::from_iter(deployment.trigger_inputs.iter().map(Input::from_message));
+    let Some(partitions) = &admitted.partitions else {
+        let inputs = Input::from_messages(&deployment.trigger_inputs);
         let unready = deployments.first_unready(&inputs, now);
         if run.context().partition.is_none() {
             start.inputs_digest = deployments.latest_successes_digest(&run.graph().settings);
@@ -305,29 +337,53 @@ fn decide_start(
     // for the namespace's quota since. Only a person may build on an input that is not ready.
     if deployment.plan.is_some() {
         let has_changed =
-            plan.is_none_or(|plan| !deployments.has_facts_of(pipeline, partition, plan));
+            plan.is_none_or(|plan| !deployments.has_facts_of(pipeline, partitions, plan));
         if is_outdated || !start.build.counts || (has_changed && unready.is_some()) {
             return Verdict::Superseded;
         }
     } else if is_outdated {
         return Verdict::Replan;
     }
+    if let Some(input) = &unready
+        && start.build.counts
+        && partitions.count() > 1
+    {
+        return Verdict::UnreadyRange(input.pipeline.clone());
+    }
 
-    let objects = pipeline.partitions.latest_objects(partition);
-    start.partition = Some(partition.clone());
-    start.inputs_digest = deployments.inputs_digest(inputs, objects, period_end <= now);
-    let replacing = pipeline.replacing_build(partition, run.run_id(), &run.graph().settings);
+    let objects = pipeline.partitions.objects_in(partitions);
+    start.partitions = Some(partitions.clone());
+    start.inputs_digest = deployments.inputs_digest(inputs, &objects, period_end <= now);
+    let replacing = partitions
+        .ids()
+        .find_map(|id| pipeline.replacing_build(&id, run.run_id(), &run.graph().settings));
     start.retry_digest = retry_digest(start.inputs_digest, replacing);
     start.upstream_runs = deployments.newest_runs_of(inputs);
-    start.object = pipeline
-        .partitions
-        .objects(partition)
-        .map(|objects| objects.url.clone());
-    start.build.inputs = inputs.iter().map(Input::to_message).collect();
+    if let Some(plan) = plan.map(InputPlan::to_message) {
+        start.build.inputs = plan.inputs;
+        start.build.period_inputs = plan.period_inputs;
+    }
     start.build.sources = deployments.sources_of(inputs);
     start.build.unready_input = unready.as_ref().map(Input::to_message);
-    start.build.object_ids = objects.iter().map(ToString::to_string).collect();
+    if let Some(partition) = partitions.to_single() {
+        let seen = pipeline.partitions.objects(&partition);
+        start.object = seen.map(|objects| objects.url.clone());
+        start.build.object_ids = objects.iter().map(ToString::to_string).collect();
+    }
     Verdict::Start(start)
+}
+
+/// Covers the outputs of every step, because a reference can select any of them.
+fn result_digest(run: RunView<'_>) -> Digest {
+    let mut digest = Digest::of(&[]);
+    for entry in run.node_records() {
+        if let RunLogEntry::Node(step) = entry
+            && !step.outputs.is_empty()
+        {
+            digest = Digest::of_encoded(&(digest, step.path, step.outputs));
+        }
+    }
+    digest
 }
 
 fn period_end(run: RunView<'_>) -> WallTime {
@@ -351,8 +407,8 @@ fn check_counts_as_build(
         return Err(NotCounted::UnknownPartition);
     }
     if pipeline.settings.partition.is_some() {
-        let partition = context.partition.as_ref();
-        if !partition.is_some_and(|partition| pipeline.can_build(&partition.id())) {
+        let partitions = context.partition.as_ref().map(Partition::range);
+        if !partitions.is_some_and(|own| own.ids().all(|id| pipeline.can_build(&id))) {
             return Err(NotCounted::UnknownPartition);
         }
         if now < period_end(run) {

@@ -1,7 +1,7 @@
 //! Records a partition that a child run builds in the runs above it, which then depend on it.
 
 use dagmar_common::collections::SortedSet;
-use dagmar_common::context::{ChildPartition, RunBuild, RunDeployment};
+use dagmar_common::context::{ChildPartition, Partition, RunBuild, RunDeployment};
 use dagmar_common::ids::RunNo;
 use dagmar_common::partition::PartitionId;
 use dagmar_record::RunStatus;
@@ -70,10 +70,11 @@ impl AutomationTurn<'_> {
     pub(super) fn record_archived_child(&mut self, number: RunNo, archived: &HandledEvent) {
         let used = archived.deployment.used_child_partitions();
         let mut children = Vec::from_iter(used.map(ChildBuild::from_message));
-        if let (Some(partition), Some(build)) = (&archived.partition, &archived.build) {
+        let partition = archived.partition.as_ref().and_then(Partition::single);
+        if let (Some(partition), Some(build)) = (partition, &archived.build) {
             children.push(ChildBuild {
                 pipeline: archived.deployment.pipeline.as_str().into(),
-                partition: partition.id(),
+                partition,
                 revision: build.revision,
             });
         }
@@ -168,9 +169,9 @@ impl AutomationTurn<'_> {
         let deployments = &self.deployments[root.namespace()];
         let name = deployment.pipeline.as_str();
 
-        if let Some(partition) = &context.partition
+        if let Some(partition) = context.partition.as_ref().and_then(Partition::single)
             && let Some(pipeline) = deployments.get(name)
-            && let Some(row) = pipeline.partitions.get(&partition.id())
+            && let Some(row) = pipeline.partitions.get(&partition)
             && row.first_success.is_none()
         {
             return false;

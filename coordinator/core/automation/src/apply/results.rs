@@ -73,11 +73,10 @@ impl AutomationTurn<'_> {
         let Some(pipeline) = self.deployments[namespace].get(&build.pipeline) else {
             return Vec::new();
         };
-        pipeline
-            .builds_of(build.partition.as_ref())
-            .filter(|record| record.run == build.id.run)
-            .cloned()
-            .collect()
+        let records = pipeline.builds_of(build.partitions.as_ref());
+        let mut own = Vec::from_iter(records.filter(|record| record.run == build.id.run));
+        own.dedup_by_key(|record| record.generation);
+        own.into_iter().cloned().collect()
     }
 
     fn copy_marks_to_pipeline(&mut self, namespace: &Namespace, build: &BuildSummary) {
@@ -98,7 +97,7 @@ impl AutomationTurn<'_> {
                     last.status = RunStatus::Failed;
                 }
                 let stamp = pipeline.changed;
-                pipeline.amend_build(build.partition.as_ref(), &run, generation, |record| {
+                pipeline.amend_build(build.partitions.as_ref(), &run, generation, |record| {
                     if is_invalidated {
                         record.invalidated.get_or_insert(stamp);
                     } else if record.flaw.is_none() {

@@ -1,6 +1,7 @@
 //! Lets a run inherit the sources of the exact results that it reads: the targets of its references,
 //! the latest successes of upstream pipelines without partitions, and the results of its children.
 
+use dagmar_common::context::Partition;
 use dagmar_common::encoding;
 use dagmar_common::ids::RunNo;
 use dagmar_core_common::effect::ApplyOutput;
@@ -51,13 +52,17 @@ impl AutomationTurn<'_> {
         let record = run.record();
         let name = record.context.pipeline();
         let mut sources = BuildSource::from_messages(&record.context.inherited_sources);
-        if let Some(partition) = &record.context.partition
+        if let Some(partition) = record
+            .context
+            .partition
+            .as_ref()
+            .and_then(Partition::single)
             && let Some(build) = Build::from_record(&record)
         {
             // The record of its partition stands for its other sources.
             let child = ChildBuild {
                 pipeline: name.into(),
-                partition: partition.id(),
+                partition,
                 revision: build.revision,
             };
             if self.recording_ancestors(number).is_empty() {
@@ -119,9 +124,9 @@ impl AutomationTurn<'_> {
         let run = self.runs.get(number);
         let pipeline = self.deployments[run.namespace()].get(run.context().pipeline());
         let admitted = pipeline.and_then(|pipeline| pipeline.active.get(&number));
-        let partition = admitted.and_then(|admitted| admitted.partition.clone());
-        if run.is_live() && partition.is_some() {
-            self.copy_build_to_pipeline(number, partition.as_ref());
+        let partitions = admitted.and_then(|admitted| admitted.partitions.clone());
+        if run.is_live() && partitions.is_some() {
+            self.copy_build_to_pipeline(number, partitions.as_ref());
         }
     }
 }

@@ -9,12 +9,12 @@ use std::sync::Arc;
 
 use bincode::{Decode, Encode};
 use dagmar_common::collections::SortedMap;
-use dagmar_common::partition::{Dependency, PartitionId, PartitionKey, PartitionNo};
+use dagmar_common::partition::{PartitionId, PartitionKey, PartitionNo, PartitionRange};
 
 use super::build::{Build, InputKeys, InputPartitions, Moment, Stamp};
 use super::partition_rows::PartitionRows;
 use super::pipeline::DeployedPipeline;
-use super::stamped_ranges::{KeyPeriods, StampedRange, StampedRanges};
+use super::stamped_ranges::{StampedRange, StampedRanges};
 
 /// Marks partitions as built, or takes that back.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
@@ -22,9 +22,9 @@ pub struct AdoptionChange {
     /// The latest change that the proposer had seen.
     pub seen: Stamp,
     /// At most one for each key.
-    pub ranges: Vec<KeyPeriods>,
+    pub ranges: Vec<PartitionRange>,
     /// Partitions that lose their build or their earlier adoption, and are adopted anew.
-    pub replaced: Vec<KeyPeriods>,
+    pub replaced: Vec<PartitionRange>,
     pub action: AdoptionAction,
 }
 
@@ -43,8 +43,6 @@ pub struct Adoption {
     pub author: String,
     pub reason: String,
     pub moment: Moment,
-    /// Those of the pipeline at that moment. They take the place of the inputs of a build.
-    pub dependencies: Vec<Dependency>,
 }
 
 /// A range that one adoption has for each of these keys, which are none for a pipeline without keys.
@@ -169,7 +167,7 @@ impl Adoptions {
     }
 
     /// The adoptions after an undo of these partitions at `stamp`.
-    pub fn without(&self, removed: &[KeyPeriods], stamp: Stamp) -> Adoptions {
+    pub fn without(&self, removed: &[PartitionRange], stamp: Stamp) -> Adoptions {
         let mut remaining = self.clone();
         for periods in removed {
             let key = &periods.key;
@@ -188,8 +186,8 @@ impl Adoptions {
     /// These adoptions, with a new one for the `replaced` partitions and the gaps among the `added`.
     pub fn with(
         &self,
-        added: &[KeyPeriods],
-        replaced: &[KeyPeriods],
+        added: &[PartitionRange],
+        replaced: &[PartitionRange],
         adoption: Adoption,
     ) -> Adoptions {
         let stamp = adoption.moment.stamp;
@@ -200,7 +198,7 @@ impl Adoptions {
                 ranges.insert(&periods.key, periods.numbers(), stamp);
             }
         }
-        for KeyPeriods { key, first, last } in added {
+        for PartitionRange { key, first, last } in added {
             let mut end_of_gap = *last;
             for range in Vec::from_iter(extended.adopted.within(key.clone(), *first..=*last)) {
                 let gap = range.last.next()..=end_of_gap;
@@ -287,7 +285,7 @@ impl DeployedPipeline {
     }
 
     /// Whether these partitions are as they were at `seen`, and none of them is being built.
-    pub(crate) fn may_replace(&self, periods: &KeyPeriods, seen: Stamp) -> bool {
+    pub(crate) fn may_replace(&self, periods: &PartitionRange, seen: Stamp) -> bool {
         let rows = self
             .partitions
             .of_key(periods.key.clone(), periods.numbers(), None);
@@ -321,7 +319,7 @@ impl DeployedPipeline {
     }
 
     /// How many of these partitions have a build, and how many others are adopted.
-    pub fn count_built_and_adopted(&self, periods: &KeyPeriods) -> (usize, usize) {
+    pub fn count_built_and_adopted(&self, periods: &PartitionRange) -> (usize, usize) {
         let key = &periods.key;
         let ranges = self
             .adoptions

@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use bincode::{Decode, Encode};
 use dagmar_common::collections::SortedMap;
-use dagmar_common::partition::{PartitionId, PartitionNo};
+use dagmar_common::partition::{PartitionId, PartitionNo, PartitionRange};
 use dagmar_common::time::WallTime;
 
 use super::build::{InputPartitions, Stamp};
@@ -161,7 +161,7 @@ impl PipelineProgress {
             .map(|(target, _)| target)
     }
 
-    pub(super) fn open_target(&self, partition: &PartitionId) -> Option<&BackfillTarget> {
+    pub fn open_target(&self, partition: &PartitionId) -> Option<&BackfillTarget> {
         Some(&self.targets[self.open_index(partition)?])
     }
 
@@ -380,7 +380,7 @@ impl Backfills {
         &mut self,
         id: u64,
         pipeline: &str,
-        partition: &PartitionId,
+        partitions: &PartitionRange,
         has_built: bool,
     ) {
         let outcome = if has_built {
@@ -390,10 +390,12 @@ impl Backfills {
         };
         self.change(id, |backfill| {
             // A cancelled backfill has dropped its targets, but its last runs were still stopping.
-            if backfill.state == BackfillState::Cancelled {
-                backfill.counts.add(outcome);
-            } else {
-                backfill.close(pipeline, partition, outcome);
+            for partition in partitions.ids() {
+                if backfill.state == BackfillState::Cancelled {
+                    backfill.counts.add(outcome);
+                } else {
+                    backfill.close(pipeline, &partition, outcome);
+                }
             }
         });
     }

@@ -9,8 +9,10 @@ use std::ops::RangeInclusive;
 use std::sync::Arc;
 
 use bincode::{Decode, Encode};
-use dagmar_common::ids::RunId;
-use dagmar_common::partition::{PartitionId, PartitionKey, PartitionNo, Partitioning};
+use dagmar_common::ids::{Digest, RunId};
+use dagmar_common::partition::{
+    PartitionId, PartitionKey, PartitionNo, PartitionRange, Partitioning,
+};
 use dagmar_common::time::WallTime;
 use dagmar_record::RunStatus;
 
@@ -51,6 +53,8 @@ pub struct Build {
     /// Identifies its data for the parents of the partition. It is the stamp of its start, unless it
     /// only repeats the build before it, as a child or to recover a result.
     pub revision: Stamp,
+    /// The hash of all that its steps have returned and stored, once it has succeeded.
+    pub result: Option<Digest>,
     pub children: Box<[ChildBuild]>,
     /// The sources of the exact results that it has read.
     pub inherited: Box<[BuildSource]>,
@@ -111,6 +115,8 @@ pub struct InputPlan {
     /// The latest change that the leader had seen.
     pub seen: Stamp,
     pub inputs: Vec<Input>,
+    /// For a run of several periods, the part of `inputs` that each of them reads.
+    pub period_inputs: Vec<Vec<Input>>,
 }
 
 impl Build {
@@ -139,6 +145,8 @@ impl Build {
             Some(known) if known.started.stamp == self.started.stamp => {
                 known.status = self.status;
                 known.ended = self.ended;
+                known.revision = self.revision;
+                known.result = self.result;
                 known.children = self.children;
                 known.inherited = self.inherited;
                 known.references = self.references;
@@ -184,11 +192,7 @@ impl InputPartitions {
     }
 
     pub fn single(partition: PartitionId) -> Self {
-        InputPartitions {
-            first: partition.number,
-            last: partition.number,
-            keys: InputKeys::One(partition.key),
-        }
+        PartitionRange::from(partition).into()
     }
 
     pub fn numbers(&self) -> RangeInclusive<PartitionNo> {
@@ -212,5 +216,11 @@ impl InputPartitions {
             InputKeys::All => id.key.is_some(),
         };
         has_key && self.numbers().contains(&id.number)
+    }
+}
+
+impl From<PartitionRange> for InputPartitions {
+    fn from(range: PartitionRange) -> Self {
+        InputPartitions::new(range.numbers(), InputKeys::One(range.key))
     }
 }

@@ -11,12 +11,13 @@ use std::sync::Arc;
 use dagmar_common::collections::SortedMap;
 use dagmar_common::context::{
     BuildInput, BuildPlan, ChildPartition, InheritedSource, InheritedSourceKind, Partition,
+    PeriodInputs, RunBuild,
 };
 use dagmar_common::encoding;
 use dagmar_common::graph::{Graph, OBJECT_PARAMETER, PipelineSettings};
 use dagmar_common::ids::{Digest, RunId};
 use dagmar_common::parameter;
-use dagmar_common::partition::{PartitionId, PartitionKey, PartitionNo};
+use dagmar_common::partition::{PartitionId, PartitionKey, PartitionNo, PartitionRange};
 use dagmar_common::value::Value;
 use dagmar_record::RunRecord;
 
@@ -33,6 +34,21 @@ impl Build {
             return None;
         }
         Build::from_started_run(record)
+    }
+
+    /// What each partition records of this build, whose run has the record `recorded`.
+    pub(crate) fn split(
+        &self,
+        partitions: &PartitionRange,
+        recorded: &RunBuild,
+    ) -> impl Iterator<Item = (PartitionId, Build)> {
+        partitions.ids().enumerate().map(|(index, id)| {
+            let mut build = self.clone();
+            if let Some(own) = recorded.period_inputs.get(index) {
+                build.inputs = Input::from_messages(&own.inputs).into();
+            }
+            (id, build)
+        })
     }
 
     fn from_started_run(record: &RunRecord) -> Option<Build> {
@@ -70,9 +86,10 @@ impl Build {
             ended,
             invalidated: None,
             is_removed: false,
-            inputs: build.inputs.iter().map(Input::from_message).collect(),
+            inputs: Input::from_messages(&build.inputs).into(),
             flaw: flaw.map(Box::new),
             revision: build.revision_stamp.map_or(started.stamp, Stamp),
+            result: build.result_digest,
             children: children.map(ChildBuild::from_message).collect(),
             inherited: BuildSource::from_messages(&record.context.inherited_sources).into(),
             references: UsedReference::all_of(&record.context),
@@ -99,8 +116,8 @@ impl BuildSource {
         let Some(build) = Build::from_started_run(record) else {
             return BuildSource::from_messages(&context.inherited_sources);
         };
-        let partition = context.partition.as_ref().map(Partition::id);
-        build.sources(&context.pipeline().into(), partition.as_ref())
+        let partitions = context.partition.as_ref().map(Partition::range);
+        build.sources_of_range(&context.pipeline().into(), partitions)
     }
 
     /// The sources that a retry of a run inherits if it keeps any of its steps. With a partition, it
@@ -165,7 +182,9 @@ impl BuildSource {
             SourcePart::Partitions(usage, partitions) => {
                 input.partitions = Some(partitions.clone());
                 match usage {
-                    PartitionUse::Input | PartitionUse::AssumedInput => InheritedSourceKind::Input,
+                    PartitionUse::Input | PartitionUse::AddedInput | PartitionUse::AssumedInput => {
+                        InheritedSourceKind::Input
+                    }
                     PartitionUse::Child => InheritedSourceKind::Child,
                     PartitionUse::Objects => InheritedSourceKind::Objects,
                 }
@@ -187,6 +206,10 @@ impl BuildSource {
 }
 
 impl Input {
+    pub fn from_messages(messages: &[BuildInput]) -> Vec<Input> {
+        messages.iter().map(Input::from_message).collect()
+    }
+
     pub fn from_message(message: &BuildInput) -> Input {
         let periods = message.first.zip(message.last);
         let keys = if message.has_all_keys {
@@ -249,16 +272,22 @@ impl ChildBuild {
 
 impl InputPlan {
     pub fn from_message(message: &BuildPlan) -> InputPlan {
+        let periods = message.period_inputs.iter();
         InputPlan {
             seen: Stamp(message.seen_stamp),
-            inputs: message.inputs.iter().map(Input::from_message).collect(),
+            inputs: Input::from_messages(&message.inputs),
+            period_inputs: Vec::from_iter(periods.map(|own| Input::from_messages(&own.inputs))),
         }
     }
 
     pub fn to_message(&self) -> BuildPlan {
+        let period_inputs = self.period_inputs.iter().map(|inputs| PeriodInputs {
+            inputs: inputs.iter().map(Input::to_message).collect(),
+        });
         BuildPlan {
             seen_stamp: self.seen.0,
             inputs: self.inputs.iter().map(Input::to_message).collect(),
+            period_inputs: period_inputs.collect(),
         }
     }
 }

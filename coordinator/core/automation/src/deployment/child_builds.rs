@@ -4,10 +4,11 @@
 //! Each build of a parent builds its children again. If that always changed their partitions, two
 //! parents with a common child would make each other stale for ever, and so would a parent and an
 //! input that needs its child. So a child that only repeats the build before it keeps the revision,
-//! and is no change. The same goes for a backfill that only recovers the result of a removed run.
+//! and is no change. The same goes for a backfill that recovers the same result as a removed run.
 
 use dagmar_common::collections::SortedSet;
 use dagmar_common::context::{RunBuild, RunDeployment};
+use dagmar_common::ids::Digest;
 use dagmar_common::partition::PartitionId;
 use dagmar_results::ResultRegistry;
 
@@ -156,7 +157,7 @@ impl Deployments {
         build: &RunBuild,
         registry: &ResultRegistry,
     ) -> Option<Stamp> {
-        let inputs = Vec::from_iter(build.inputs.iter().map(Input::from_message));
+        let inputs = Input::from_messages(&build.inputs);
         repeatable_revision(
             &self.rows.pipelines,
             &deployment.pipeline,
@@ -167,22 +168,21 @@ impl Deployments {
         )
     }
 
-    /// Whether a backfill runs this partition although nobody has selected it, and its run is removed.
-    pub(crate) fn recovers_result(
+    /// The result of a removed run, if a backfill runs its partition although nobody has selected it.
+    pub(crate) fn result_to_recover(
         &self,
         deployment: &RunDeployment,
         partition: &PartitionId,
-    ) -> bool {
+    ) -> Option<Digest> {
         let name = deployment.pipeline.as_str();
-        let latest = self
-            .get(name)
-            .and_then(|pipeline| pipeline.partitions.build(partition));
-        let backfill = deployment.backfill.and_then(|id| self.backfills().get(id));
-        let target = backfill
-            .filter(|backfill| backfill.request.rebuilds_inputs)
-            .and_then(|backfill| backfill.progress_in(name)?.open_target(partition));
-        latest.is_some_and(|build| build.is_removed)
-            && target.is_some_and(|target| !target.is_selected)
+        let latest = self.get(name)?.partitions.build(partition)?;
+        let backfill = self.backfills().get(deployment.backfill?)?;
+        let target = backfill.progress_in(name)?.open_target(partition)?;
+        if backfill.request.rebuilds_inputs && latest.is_removed && !target.is_selected {
+            latest.result
+        } else {
+            None
+        }
     }
 
     /// An input that another run has repeated while `build` was running. The revision

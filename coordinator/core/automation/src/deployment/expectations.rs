@@ -36,6 +36,8 @@ pub struct Expectation {
     pub since: Stamp,
     /// The first period that was not yet due when a deploy added the key. None for the first keys.
     pub(super) added: Option<PartitionNo>,
+    /// The latest deploy that may have made earlier periods of the key required.
+    pub(super) start_changed: Stamp,
 }
 
 /// The first period that is not yet due at `now`, or None for a pipeline without partitions. This
@@ -101,6 +103,7 @@ impl Expectations {
             first: upcoming.max(partitioning.first),
             since: deploy.stamp,
             added: is_addition.then_some(upcoming),
+            start_changed: deploy.stamp,
         };
 
         self.move_known_keys(partitioning);
@@ -119,7 +122,14 @@ impl Expectations {
         let starts_earlier = old_first.is_some_and(|first| partitioning.first < first);
         let by_key = Arc::make_mut(&mut self.by_key);
         for key in partitioning.keys() {
+            let has_same_start = old.partition.as_ref().is_some_and(|previous| {
+                previous.has_key(key.as_ref())
+                    && previous.given_start(key.as_ref()) == partitioning.given_start(key.as_ref())
+            });
             let expected = by_key.entry(key).or_insert(from_now);
+            if starts_earlier || !has_same_start {
+                expected.start_changed = deploy.stamp;
+            }
             // Of the periods that an earlier `from` adds, only the past ones are historical.
             if starts_earlier {
                 expected.first = expected.first.min(from_now.first);

@@ -6,7 +6,7 @@
 use std::sync::Arc;
 
 use dagmar_common::collections::{SortedMap, SortedSet};
-use dagmar_common::partition::PartitionId;
+use dagmar_common::partition::{PartitionId, PartitionRange};
 use dagmar_record::alert::PartitionProblem;
 use dagmar_results::ResultRegistry;
 
@@ -57,6 +57,7 @@ impl Deployments {
             let mut stale = Vec::new();
             for (partition, build) in pipeline.builds() {
                 if is_affected(build.sources(dependant, partition.as_ref())) {
+                    let partition = partition.map(PartitionRange::from);
                     stale.push((partition, build.run.clone(), build.generation));
                 }
             }
@@ -140,11 +141,13 @@ impl StalenessSearch<'_> {
         let Some(pipeline) = self.pipelines.get(name) else {
             return false;
         };
+        // What the current version requires follows from calendars, so only the leader can check it.
+        let observations = &pipeline.observations;
+        if observations.was_alerted(PartitionProblem::Stale, id) {
+            return true;
+        }
         let Some(build) = pipeline.partitions.build(id) else {
-            // The sources of an adoption follow from calendars, so only the leader can check them.
-            let observations = &pipeline.observations;
-            return pipeline.adoption(id).is_some()
-                && observations.was_alerted(PartitionProblem::Stale, id);
+            return false;
         };
         let sources = build.sources(name, Some(id));
         let reason = stale_reason(sources, self.pipelines, &mut |name, partitions| {

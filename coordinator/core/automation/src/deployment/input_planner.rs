@@ -11,8 +11,9 @@ use dagmar_common::context::Partition;
 use dagmar_common::error::Error;
 use dagmar_common::graph::PipelineSettings;
 use dagmar_common::ids::{Digest, RunNo};
+use dagmar_common::limits::RANGE_INPUTS_MAX;
 use dagmar_common::namespace::Namespace;
-use dagmar_common::partition::PartitionId;
+use dagmar_common::partition::PartitionRange;
 use dagmar_common::time::WallTime;
 
 use super::build::{Input, InputKeys, InputPartitions, InputPlan, Stamp};
@@ -31,19 +32,19 @@ pub struct InputWork {
     namespace: Namespace,
     pub name: Arc<str>,
     run: RunNo,
-    partition: PartitionId,
+    partitions: PartitionRange,
     seen: Stamp,
     pipeline: Arc<DeployedPipeline>,
     upstream: SortedMap<String, Arc<DeployedPipeline>>,
 }
 
-/// The inputs of a partition of the pipeline `name`. `deployed` finds another pipeline's settings.
+/// The inputs of some partitions of the pipeline `name`. `deployed` finds another pipeline's settings.
 ///
 /// Fails only if this program lacks a time zone that one of the pipelines was deployed with.
 pub fn inputs_of<'a>(
     name: &str,
     settings: &'a PipelineSettings,
-    partition: &PartitionId,
+    partitions: &PartitionRange,
     deployed: impl Fn(&str) -> Option<&'a PipelineSettings>,
 ) -> Result<Vec<Input>, Error> {
     let Some(calendar) = settings.calendar()? else {
@@ -58,25 +59,52 @@ pub fn inputs_of<'a>(
             deployed(&dependency.pipeline)
         };
 
-        let mut partitions = None;
+        let mut read = None;
         if let Some(upstream) = upstream
             && let Some(upstream) = upstream.calendar()?
         {
             let mapping = dependency.mapping;
-            let periods = mapping.upstream_periods(&calendar, &upstream, partition.number);
+            let periods = mapping.upstream_periods(&calendar, &upstream, partitions.numbers());
             // All of the periods are before the upstream's `from`, so there is nothing to read.
             if periods.is_empty() {
                 continue;
             }
-            let keys = InputKeys::matching(upstream.partitioning(), partition.key.as_ref());
-            partitions = Some(InputPartitions::new(periods, keys));
+            let keys = InputKeys::matching(upstream.partitioning(), partitions.key.as_ref());
+            read = Some(InputPartitions::new(periods, keys));
         }
         inputs.push(Input {
             pipeline: dependency.pipeline.as_str().into(),
-            partitions,
+            partitions: read,
         });
     }
     Ok(inputs)
+}
+
+impl InputPlan {
+    /// The arguments after `seen` are those of [`inputs_of`].
+    pub fn new<'a>(
+        seen: Stamp,
+        name: &str,
+        settings: &'a PipelineSettings,
+        partitions: &PartitionRange,
+        deployed: impl Fn(&str) -> Option<&'a PipelineSettings>,
+    ) -> Result<InputPlan, Error> {
+        let mut plan = InputPlan {
+            seen,
+            inputs: inputs_of(name, settings, partitions, &deployed)?,
+            period_inputs: Vec::new(),
+        };
+        // Only the retry of an older version can exceed the limit. Each of its periods then counts
+        // as having read the inputs of all.
+        let count = partitions.count();
+        if count > 1 && (1..=RANGE_INPUTS_MAX).contains(&(count * plan.inputs.len())) {
+            for id in partitions.ids() {
+                let own = inputs_of(name, settings, &id.into(), &deployed)?;
+                plan.period_inputs.push(own);
+            }
+        }
+        Ok(plan)
+    }
 }
 
 impl AutomationView<'_> {
@@ -91,14 +119,14 @@ impl AutomationView<'_> {
                 .queued
                 .iter()
                 .filter(|(_, run)| pipeline.needs_plan(run))
-                .filter_map(|(number, run)| Some((*number, run.partition.clone()?)));
-            for (run, partition) in waiting.take(PLANS_MAX) {
+                .filter_map(|(number, run)| Some((*number, run.partitions.clone()?)));
+            for (run, partitions) in waiting.take(PLANS_MAX) {
                 let upstream = upstream_pipelines(&pipeline.settings).filter_map(copy_of);
                 work.push(InputWork {
                     namespace: self.name().clone(),
                     name: name.clone(),
                     run,
-                    partition,
+                    partitions,
                     seen: deployments.stamp(),
                     pipeline: pipeline.clone(),
                     upstream: upstream.collect(),
@@ -113,10 +141,7 @@ impl InputWork {
     pub fn command(&self) -> Result<AutomationCommand, Error> {
         let deployed = |name: &str| Some(&self.upstream.get(name)?.settings);
         let settings = &self.pipeline.settings;
-        let plan = InputPlan {
-            seen: self.seen,
-            inputs: inputs_of(&self.name, settings, &self.partition, deployed)?,
-        };
+        let plan = InputPlan::new(self.seen, &self.name, settings, &self.partitions, deployed)?;
         let change = PipelineChange::PlanInputs {
             run: self.run,
             plan,
@@ -139,10 +164,10 @@ impl Deployments {
         let Some(pipeline) = pipeline.filter(|pipeline| pipeline.has_periods_of(settings)) else {
             return Ok(None);
         };
-        let id = partition.id();
+        let range = partition.range();
         let deployed = |name: &str| Some(&self.get(name)?.settings);
-        let inputs = inputs_of(name, &pipeline.settings, &id, deployed)?;
-        let objects = pipeline.partitions.latest_objects(&id);
-        Ok(self.inputs_digest(&inputs, objects, partition.end_time <= Some(now)))
+        let inputs = inputs_of(name, &pipeline.settings, &range, deployed)?;
+        let objects = pipeline.partitions.objects_in(&range);
+        Ok(self.inputs_digest(&inputs, &objects, partition.end_time <= Some(now)))
     }
 }

@@ -8,7 +8,7 @@ use dagmar_common::context::SourceBuild;
 use dagmar_common::encoding;
 use dagmar_common::graph::PipelineSettings;
 use dagmar_common::ids::Digest;
-use dagmar_common::partition::PartitionId;
+use dagmar_common::partition::PartitionRange;
 use dagmar_common::time::WallTime;
 
 use super::build::{Build, Input, InputPartitions, InputPlan, Stamp};
@@ -44,17 +44,17 @@ impl Deployments {
         pipeline.activated <= plan.seen && upstream_pipelines(&pipeline.settings).all(is_unchanged)
     }
 
-    /// Whether everything that made the leader start a partition is still as the leader saw it.
+    /// Whether everything that made the leader start these partitions is still as the leader saw it.
     pub(crate) fn has_facts_of(
         &self,
         pipeline: &DeployedPipeline,
-        partition: &PartitionId,
+        partitions: &PartitionRange,
         plan: &InputPlan,
     ) -> bool {
-        let own = pipeline.partitions.build(partition);
+        let mut own = pipeline.builds_of(Some(partitions));
         self.has_definitions_of(pipeline, plan)
             && pipeline.adoptions.changed <= plan.seen
-            && own.is_none_or(|build| build.last_change() <= plan.seen)
+            && own.all(|build| build.last_change() <= plan.seen)
             && !plan
                 .inputs
                 .iter()
@@ -115,6 +115,8 @@ impl Deployments {
         let whole = inputs.iter().filter(|input| input.partitions.is_none());
         let partitioned = inputs.iter().filter(|input| input.partitions.is_some());
         let mut partitions = Vec::from_iter(partitioned.flat_map(|input| self.builds_of(input)));
+        // One run can have built many of them.
+        partitions.dedup_by_key(|build| build.started.stamp);
         // Then come those with bad results, because the new run inherits its mark from this list.
         partitions.sort_by_key(|build| build.invalidated.is_none() && build.flaw.is_none());
         whole

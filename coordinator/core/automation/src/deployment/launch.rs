@@ -12,7 +12,7 @@ use dagmar_common::error::Error;
 use dagmar_common::graph::{Graph, OBJECT_PARAMETER};
 use dagmar_common::ids::{Digest, RunId};
 use dagmar_common::logical_time;
-use dagmar_common::partition::PartitionId;
+use dagmar_common::partition::PartitionRange;
 use dagmar_common::time::WallTime;
 use dagmar_common::value::Value;
 use dagmar_record::Submission;
@@ -40,7 +40,7 @@ pub enum LaunchTarget {
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PartitionStart {
-    pub id: PartitionId,
+    pub partitions: PartitionRange,
     pub trigger: TriggerKind,
     /// When the partition is due. If the pipeline has a schedule, this is the run's scheduled time.
     pub due: WallTime,
@@ -71,8 +71,8 @@ impl Launch {
         }
     }
 
-    pub fn partition(&self) -> Option<&PartitionId> {
-        Some(&self.partition_start()?.id)
+    pub fn partitions(&self) -> Option<&PartitionRange> {
+        Some(&self.partition_start()?.partitions)
     }
 
     pub fn backfill(&self) -> Option<&BackfillStart> {
@@ -96,7 +96,7 @@ impl Launch {
         submission.context.deployment = Some(deployment);
 
         let mut graph = Cow::Borrowed(graph);
-        if let Some(key) = self.partition().and_then(|id| id.key.as_ref())
+        if let Some(key) = self.partitions().and_then(|own| own.key.as_ref())
             && let Some(partitioning) = &graph.settings.partition
             && !partitioning.has_key(Some(key))
         {
@@ -122,7 +122,8 @@ impl Launch {
             DueEvent::Time(time) => {
                 submission.context.scheduled_time = Some(*time);
                 if let Some(schedule) = graph.settings.cluster_schedule()? {
-                    submission.run = self.run_id(&schedule.format_time(*time));
+                    let time = schedule.format_time(*time);
+                    submission.run = RunId::new(&format!("{}-{time}", self.name));
                 }
             }
             DueEvent::Successes(runs) => {
@@ -152,14 +153,14 @@ impl Launch {
             set_parameter(
                 submission,
                 &partitioning.name,
-                &calendar.label(start.id.number),
+                &calendar.range_label(&start.partitions),
             );
             if let Some(name) = partitioning.key_parameter()
-                && let Some(key) = &start.id.key
+                && let Some(key) = &start.partitions.key
             {
                 set_parameter(submission, name, key.as_str());
             }
-            submission.run = self.run_id(&calendar.short_name(&start.id));
+            submission.run = calendar.run_id(&self.name, &start.partitions);
         }
 
         let mut deployment = self.deployment(start.trigger);
@@ -181,10 +182,6 @@ impl Launch {
             trigger: trigger.into(),
             ..RunDeployment::default()
         }
-    }
-
-    fn run_id(&self, suffix: &str) -> RunId {
-        RunId::new(&format!("{}-{suffix}", self.name))
     }
 }
 

@@ -80,6 +80,5 @@ pub use restore::HandledEvent;
 pub use rolled_back::RolledBackVersions;
 pub use size_limits::{check_initial_size, inputs_per_partition};
 pub use sources::{BuildSource, FindStale, PartitionUse, SourcePart, StaleReason, stale_reason};
-pub use stamped_ranges::KeyPeriods;
 pub(crate) use table::DeploymentRows;
 pub use table::{Deployments, PipelinesByName, Templates};

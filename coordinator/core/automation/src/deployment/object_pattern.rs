@@ -299,6 +299,7 @@ mod tests {
             period,
             first: PartitionNo(0),
             time_zone: "UTC".to_owned(),
+            max_per_run: 1,
             dimension: url.contains("${shop}").then(|| KeyDimension {
                 name: "shop".to_owned(),
                 keys: ["a", "a-b"]

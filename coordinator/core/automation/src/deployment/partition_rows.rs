@@ -9,7 +9,7 @@ use std::sync::Arc;
 use bincode::{Decode, Encode};
 use dagmar_common::collections::SortedMap;
 use dagmar_common::ids::RunId;
-use dagmar_common::partition::{PartitionId, PartitionKey, PartitionNo};
+use dagmar_common::partition::{PartitionId, PartitionKey, PartitionNo, PartitionRange};
 use dagmar_common::time::WallTime;
 use dagmar_record::RunStatus;
 
@@ -111,6 +111,12 @@ impl PartitionRows {
 
     pub(crate) fn latest_objects(&self, id: &PartitionId) -> &[ObjectId] {
         self.objects(id).map_or(&[], |objects| &objects.latest)
+    }
+
+    /// The latest objects of all these partitions.
+    pub(crate) fn objects_in(&self, range: &PartitionRange) -> Vec<ObjectId> {
+        let objects = range.ids().flat_map(|id| self.latest_objects(&id));
+        objects.copied().collect()
     }
 
     /// All rows, ordered by key and then by period. This includes keys that are no longer deployed.

@@ -11,14 +11,14 @@ use bincode::{Decode, Encode};
 use dagmar_common::collections::{SortedMap, SortedSet};
 use dagmar_common::graph::PipelineSettings;
 use dagmar_common::ids::{Digest, RunId, RunNo};
-use dagmar_common::partition::PartitionId;
+use dagmar_common::partition::{PartitionId, PartitionRange};
 use dagmar_common::reference::ReferenceSource;
 use dagmar_common::time::{Span, WallTime};
 use dagmar_interpreter::state::footprint;
 use dagmar_record::RunStatus;
 
 use super::adoptions::Adoptions;
-use super::build::{Build, Input, InputPartitions, InputPlan, Stamp};
+use super::build::{Build, Input, InputPlan, Stamp};
 use super::due_runs::{DueEvent, DueRun};
 use super::expectations::Expectations;
 use super::object_watch::ObjectWatch;
@@ -75,10 +75,12 @@ pub struct DeployedPipeline {
     pub last_build: Option<Build>,
     /// Without partitions: of the builds that have succeeded, the one that started last.
     pub last_success: Option<Build>,
+    /// Without partitions: when a build first succeeded.
+    pub first_success: Option<Stamp>,
     /// Without partitions: the upstream runs that have succeeded since the last trigger.
     pub successes: SortedMap<String, RunId>,
     /// The partitions of those runs, by pipeline.
-    pub(crate) success_partitions: SortedMap<String, PartitionId>,
+    pub(crate) success_partitions: SortedMap<String, PartitionRange>,
     /// Present if the current version has `on.objects`.
     pub objects: Option<ObjectWatch>,
     /// Without partitions: the runs that events have called for, oldest first.
@@ -156,10 +158,26 @@ impl LatestResults {
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct AdmittedRun {
     pub id: RunId,
-    pub partition: Option<PartitionId>,
+    pub partitions: Option<PartitionRange>,
     pub backfill: Option<u64>,
     /// What it will read. None until the leader has worked that out.
     pub(crate) plan: Option<InputPlan>,
+}
+
+impl AdmittedRun {
+    pub fn is_for(&self, id: &PartitionId) -> bool {
+        let partitions = self.partitions.as_ref();
+        partitions.is_some_and(|own| own.contains(id))
+    }
+
+    fn overlaps(&self, other: &PartitionRange) -> bool {
+        let partitions = self.partitions.as_ref();
+        partitions.is_some_and(|own| own.overlaps(other))
+    }
+
+    pub fn partition_ids(&self) -> impl Iterator<Item = PartitionId> {
+        self.partitions.iter().flat_map(PartitionRange::ids)
+    }
 }
 
 impl DeployedPipeline {
@@ -249,6 +267,7 @@ impl DeployedPipeline {
             self.built_from.clear();
             self.last_build = None;
             self.last_success = None;
+            self.first_success = None;
             self.successes.clear();
             self.due.clear();
             self.objects = None;
@@ -291,8 +310,12 @@ impl DeployedPipeline {
     }
 
     pub fn has_live_run(&self, partition: &PartitionId) -> bool {
-        self.live_runs()
-            .any(|run| run.partition.as_ref() == Some(partition))
+        self.live_runs().any(|run| run.is_for(partition))
+    }
+
+    /// The partitions with a run that is active or queued, whether or not that run counts as a build.
+    pub fn busy_partitions(&self) -> impl Iterator<Item = PartitionId> {
+        self.live_runs().flat_map(AdmittedRun::partition_ids)
     }
 
     pub fn active_runs_of_backfill(&self, id: u64) -> impl Iterator<Item = RunNo> {
@@ -304,10 +327,10 @@ impl DeployedPipeline {
 
     /// The active run that keeps a queued run waiting because both are for the same partition.
     pub(crate) fn active_run_for_partition_of(&self, queued: RunNo) -> Option<&RunId> {
-        let partition = self.queued.get(&queued)?.partition.as_ref()?;
+        let partitions = self.queued.get(&queued)?.partitions.as_ref()?;
         self.active
             .values()
-            .find(|run| run.partition.as_ref() == Some(partition))
+            .find(|run| run.overlaps(partitions))
             .map(|run| &run.id)
     }
 
@@ -327,7 +350,7 @@ impl DeployedPipeline {
         &mut self,
         upstream: &str,
         run: RunId,
-        partition: Option<PartitionId>,
+        partition: Option<PartitionRange>,
         last_ticket: &mut u64,
     ) {
         self.successes.insert(upstream.to_owned(), run);
@@ -347,7 +370,7 @@ impl DeployedPipeline {
         partitions.retain(|name, _| self.successes.contains_key(name));
         let inputs = partitions.into_iter().map(|(name, partition)| Input {
             pipeline: name.into(),
-            partitions: Some(InputPartitions::single(partition)),
+            partitions: Some(partition.into()),
         });
         let runs = std::mem::take(&mut self.successes).into_values().collect();
         *last_ticket += 1;
@@ -375,7 +398,7 @@ impl DeployedPipeline {
 
     /// Whether a run cannot start before the leader has worked out which partitions it reads.
     pub(crate) fn needs_plan(&self, run: &AdmittedRun) -> bool {
-        run.partition.is_some()
+        run.partitions.is_some()
             && run.plan.is_none()
             && upstream_pipelines(&self.settings).next().is_some()
     }
@@ -393,12 +416,14 @@ impl DeployedPipeline {
             if free == 0 {
                 break;
             }
-            if let Some(partition) = &run.partition
-                && !busy
-                    .get_or_insert_with(|| self.active_partitions())
-                    .insert(partition)
-            {
-                continue;
+            if let Some(partitions) = &run.partitions {
+                let busy = busy.get_or_insert_with(|| self.active_partitions());
+                // Later runs do not overtake it in any of its partitions.
+                let count_before = busy.len();
+                busy.extend(partitions.ids());
+                if busy.len() < count_before + partitions.count() {
+                    continue;
+                }
             }
             // A run that waits for its plan counts here, so that no later run overtakes it.
             free -= 1;
@@ -413,9 +438,9 @@ impl DeployedPipeline {
     }
 
     /// Whether one more run could start at once.
-    pub fn can_start_at_once(&self, partition: Option<&PartitionId>) -> bool {
+    pub fn can_start_at_once(&self, partitions: Option<&PartitionRange>) -> bool {
         self.runs_left() > self.queued.len()
-            && partition.is_none_or(|partition| !self.has_live_run(partition))
+            && partitions.is_none_or(|own| self.live_runs().all(|run| !run.overlaps(own)))
     }
 
     /// The runs that exist and have not ended.
@@ -432,11 +457,9 @@ impl DeployedPipeline {
         limit.saturating_sub(self.active.len())
     }
 
-    fn active_partitions(&self) -> SortedSet<&PartitionId> {
-        self.active
-            .values()
-            .filter_map(|run| run.partition.as_ref())
-            .collect()
+    fn active_partitions(&self) -> SortedSet<PartitionId> {
+        let active = self.active.values();
+        active.flat_map(AdmittedRun::partition_ids).collect()
     }
 
     /// Removes a run that has ended. None if the run is not of this pipeline.
@@ -478,16 +501,15 @@ impl DeployedPipeline {
             .chain(whole.map(|build| (None, build)))
     }
 
-    /// The records that it has of the latest builds of a partition, or of the whole pipeline.
+    /// The records that it has of the latest builds of some partitions, or of the whole pipeline.
     pub fn builds_of(
         &self,
-        partition: Option<&PartitionId>,
-    ) -> impl Iterator<Item = &Build> + use<'_> {
-        let records = match partition {
-            Some(partition) => [self.partitions.build(partition), None],
-            None => [self.last_build.as_ref(), self.last_success.as_ref()],
-        };
-        records.into_iter().flatten()
+        partitions: Option<&PartitionRange>,
+    ) -> Box<dyn Iterator<Item = &Build> + '_> {
+        match partitions {
+            Some(range) => Box::new(range.ids().filter_map(|id| self.partitions.build(&id))),
+            None => Box::new(self.last_build.iter().chain(&self.last_success)),
+        }
     }
 
     /// Records the start or the end of a build, unless a later build is recorded already.
@@ -532,32 +554,36 @@ impl DeployedPipeline {
                 row.previous_run = Some(previous.run.clone());
             }
             build.replace_earlier(&mut row.build);
-        } else if build.ended.is_some() {
+        } else if let Some(ended) = build.ended {
             if has_succeeded {
+                self.first_success = self.first_success.into_iter().chain([ended.stamp]).min();
                 build.clone().replace_earlier(&mut self.last_success);
             }
             build.replace_earlier(&mut self.last_build);
         }
     }
 
-    /// Changes the record of one generation of a run, if that is still a latest build.
+    /// Changes the records of one generation of a run, where that is still a latest build.
     pub(crate) fn amend_build(
         &mut self,
-        partition: Option<&PartitionId>,
+        partitions: Option<&PartitionRange>,
         run: &RunId,
         generation: u32,
         amend: impl Fn(&mut Build),
     ) {
         let is_meant = |build: &Build| build.run == *run && build.generation == generation;
-        let records = match partition {
-            None => vec![&mut self.last_build, &mut self.last_success],
-            Some(partition) if self.partitions.build(partition).is_some_and(is_meant) => {
-                vec![&mut self.row_mut(partition).build]
+        let Some(partitions) = partitions else {
+            for build in self.last_build.iter_mut().chain(&mut self.last_success) {
+                if is_meant(build) {
+                    amend(build);
+                }
             }
-            Some(_) => Vec::new(),
+            return;
         };
-        for build in records.into_iter().flatten() {
-            if is_meant(build) {
+        for id in partitions.ids() {
+            if self.partitions.build(&id).is_some_and(is_meant)
+                && let Some(build) = &mut self.row_mut(&id).build
+            {
                 amend(build);
             }
         }

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use dagmar_common::collections::{SortedMap, SortedSet};
 use dagmar_common::graph::PipelineSettings;
-use dagmar_common::partition::{Dependency, PartitionKey};
+use dagmar_common::partition::{Dependency, PartitionKey, Partitioning};
 use dagmar_core_common::reply::PipelineRefusal;
 
 use super::change::{Activation, NewVersion, ReleaseAction, ReleaseChange};
@@ -283,6 +283,16 @@ fn check_dependency(
 ) -> Result<(), PipelineRefusal> {
     if dependency.pipeline == name && !dependency.mapping.is_in_past() {
         return Err(PipelineRefusal::Cycle(vec![name.to_owned(); 2]));
+    }
+    let has_ranges = upstream
+        .partition
+        .as_ref()
+        .is_some_and(Partitioning::has_ranges);
+    if has_ranges && (dependency.pipeline == name || settings.referenced.contains(dependency)) {
+        return Err(PipelineRefusal::UpstreamWithRanges {
+            pipeline: name.to_owned(),
+            upstream: dependency.pipeline.clone(),
+        });
     }
     if upstream.partition.is_none() && !dependency.mapping.is_default() {
         return Err(PipelineRefusal::UnpartitionedUpstream {

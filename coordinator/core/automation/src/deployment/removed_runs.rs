@@ -5,7 +5,7 @@
 
 use bincode::{Decode, Encode};
 use dagmar_common::ids::RunId;
-use dagmar_common::partition::PartitionId;
+use dagmar_common::partition::{PartitionId, PartitionRange};
 
 use super::build::Build;
 use super::pipeline::DeployedPipeline;
@@ -37,10 +37,15 @@ impl DeployedPipeline {
 
     pub(crate) fn mark_removed(&mut self, builds: &[RemovedBuild]) {
         for removed in builds {
-            let partition = removed.partition.as_ref();
-            self.amend_build(partition, &removed.run, removed.generation, |build| {
-                build.is_removed = true;
-            });
+            let partition = removed.partition.clone().map(PartitionRange::from);
+            self.amend_build(
+                partition.as_ref(),
+                &removed.run,
+                removed.generation,
+                |build| {
+                    build.is_removed = true;
+                },
+            );
         }
     }
 }

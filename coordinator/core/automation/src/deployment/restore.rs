@@ -90,24 +90,37 @@ impl DeployedPipeline {
         let Some(build) = event.build.as_ref().filter(|build| build.ended.is_some()) else {
             return;
         };
-        let partition = event.partition.as_ref().map(Partition::id);
-        if !self.has_period_of(event) || !self.may_adopt(partition.as_ref(), build) {
+        let deployment = &event.deployment;
+        let Some(recorded) = &deployment.build else {
+            return;
+        };
+        if !self.has_period_of(event) {
             return;
         }
-        self.record_build(partition.as_ref(), build.clone());
+        let Some(partition) = &event.partition else {
+            if self.may_adopt(None, build) {
+                self.record_build(None, build.clone());
+            }
+            return;
+        };
 
-        // The next poll finds the objects that this build has read. They must not make it stale.
-        let deployment = &event.deployment;
-        if let Some(partition) = &partition
-            && let Some((recorded, url)) = deployment.build.as_ref().zip(deployment.object.as_ref())
-        {
+        for (partition, own) in build.split(&partition.range(), recorded) {
+            if !self.may_adopt(Some(&partition), build) {
+                continue;
+            }
+            self.record_build(Some(&partition), own);
+
+            // The next poll finds the objects that this build has read. They must not make it stale.
+            let Some(url) = &deployment.object else {
+                continue;
+            };
             for id in recorded
                 .object_ids
                 .iter()
                 .filter_map(|id| ObjectId::parse(id))
             {
-                if !self.partitions.latest_objects(partition).contains(&id) {
-                    self.add_object(partition, id, url, build.started);
+                if !self.partitions.latest_objects(&partition).contains(&id) {
+                    self.add_object(&partition, id, url, build.started);
                 }
             }
         }
@@ -117,7 +130,7 @@ impl DeployedPipeline {
     fn has_period_of(&self, event: &HandledEvent) -> bool {
         match (self.settings.calendar(), &event.partition) {
             (Ok(Some(calendar)), Some(partition)) => {
-                calendar.partition(&partition.id()).as_ref() == Some(partition)
+                calendar.partition(&partition.range()).as_ref() == Some(partition)
             }
             (Ok(None), None) => true,
             _ => false,
@@ -142,6 +155,7 @@ impl DeployedPipeline {
         if later.adoptions.changed > self.adoptions.changed {
             self.set_adoptions(later.adoptions.clone());
         }
+        self.first_success = later.first_success.or(self.first_success);
         for build in later.last_success.iter().chain(&later.last_build) {
             self.record_build(None, build.clone());
         }

@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use bincode::{Decode, Encode};
 use dagmar_common::collections::SortedSet;
-use dagmar_common::partition::PartitionId;
+use dagmar_common::partition::{PartitionId, PartitionRange};
 
 use super::build::{Build, Input, InputFlaw, InputKeys, InputPartitions, Stamp};
 use super::partition_rows::PartitionRow;
@@ -41,7 +41,10 @@ pub enum SourcePart {
 pub enum PartitionUse {
     /// It has read their data.
     Input,
-    /// It is adopted, and counts as having read them, including those that are adopted later.
+    /// Its pipeline has come to depend on them. It counts as having read those that were built.
+    AddedInput,
+    /// Nobody knows which of them it has read, so only their later builds matter: it is adopted, or
+    /// their pipeline has been reset since.
     AssumedInput,
     /// Its child runs have built them.
     Child,
@@ -60,8 +63,8 @@ pub enum StaleReason {
         pipeline: Arc<str>,
         partition: PartitionId,
     },
-    /// It was made without this partition's data, which has been adopted since.
-    InputAdopted {
+    /// It was made without this partition's data, which has been adopted since, or is required now.
+    InputNotRead {
         pipeline: Arc<str>,
         partition: PartitionId,
     },
@@ -178,6 +181,7 @@ impl BuildSource {
                 let mut rows = deployed.partitions.changed_among(partitions, self.seen);
                 rows.find_map(|(partition, row)| self.change_of_row(*usage, partition, row))
                     .or_else(|| self.change_of_adoptions(*usage, partitions, deployed))
+                    .or_else(|| self.unbuilt_input(*usage, partitions, deployed))
             }
             SourcePart::Flaw(flaw) => {
                 // An input that was not ready allows a rebuild once anything has happened to it.
@@ -207,14 +211,14 @@ impl BuildSource {
         let adoptions = &deployed.adoptions;
         let rows = &deployed.partitions;
         let adopted = match usage {
-            PartitionUse::Input | PartitionUse::Child => {
+            PartitionUse::Input | PartitionUse::AddedInput | PartitionUse::Child => {
                 adoptions.first_adopted(partitions, rows, self.seen)
             }
             PartitionUse::AssumedInput => adoptions.first_replaced(partitions, rows, self.seen),
             PartitionUse::Objects => return None,
         };
         if let Some(partition) = adopted {
-            return Some(StaleReason::InputAdopted {
+            return Some(StaleReason::InputNotRead {
                 pipeline: self.pipeline.clone(),
                 partition,
             });
@@ -228,6 +232,34 @@ impl BuildSource {
         }))
     }
 
+    /// A partition without data that the result needs because of a deploy after its start.
+    fn unbuilt_input(
+        &self,
+        usage: PartitionUse,
+        partitions: &InputPartitions,
+        deployed: &DeployedPipeline,
+    ) -> Option<StaleReason> {
+        let mut keys = deployed.keys_of(&partitions.keys);
+        match usage {
+            PartitionUse::AddedInput => {}
+            // The other keys were checked at its start, and can have a million partitions.
+            PartitionUse::Input => keys.retain(|key| {
+                let expectation = deployed.expectations.of_key(key);
+                expectation.is_some_and(|expected| expected.start_changed > self.seen)
+            }),
+            PartitionUse::AssumedInput | PartitionUse::Child | PartitionUse::Objects => {
+                return None;
+            }
+        }
+        let mut needed = keys
+            .into_iter()
+            .flat_map(|key| deployed.partitions_of_key(key, partitions.numbers()));
+        Some(StaleReason::InputNotRead {
+            partition: needed.find(|id| partitions.contains(id) && !deployed.has_data(id))?,
+            pipeline: self.pipeline.clone(),
+        })
+    }
+
     fn change_of_row(
         &self,
         usage: PartitionUse,
@@ -236,7 +268,7 @@ impl BuildSource {
     ) -> Option<StaleReason> {
         let pipeline = self.pipeline.clone();
         match usage {
-            PartitionUse::Input | PartitionUse::AssumedInput => {
+            PartitionUse::Input | PartitionUse::AddedInput | PartitionUse::AssumedInput => {
                 let has_changed = row.build.as_ref()?.has_new_data_since(self.seen);
                 has_changed.then_some(StaleReason::InputChanged {
                     pipeline,
@@ -319,14 +351,21 @@ impl BuildSource {
 }
 
 impl Build {
-    /// All sources of this build of the pipeline `name`.
+    /// The recorded sources of this build of the pipeline `name`.
     pub fn sources(&self, name: &Arc<str>, partition: Option<&PartitionId>) -> Vec<BuildSource> {
+        self.sources_of_range(name, partition.cloned().map(PartitionRange::from))
+    }
+
+    pub(super) fn sources_of_range(
+        &self,
+        name: &Arc<str>,
+        partitions: Option<PartitionRange>,
+    ) -> Vec<BuildSource> {
         let seen = self.started.stamp;
         let versions = self.versions().map(SourcePart::Version);
         let mut sources = Vec::from_iter(versions.map(|part| BuildSource::new(name, part, seen)));
-        if let Some(partition) = partition {
-            let own = InputPartitions::single(partition.clone());
-            let objects = SourcePart::Partitions(PartitionUse::Objects, own);
+        if let Some(own) = partitions {
+            let objects = SourcePart::Partitions(PartitionUse::Objects, own.into());
             sources.push(BuildSource::new(name, objects, seen));
         }
         if let Some(flaw) = self.flaw.as_deref() {

@@ -9,14 +9,6 @@ use dagmar_common::partition::{PartitionId, PartitionKey, PartitionNo};
 
 use super::build::Stamp;
 
-/// The periods from `first` to `last` of one key. There is at least one.
-#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
-pub struct KeyPeriods {
-    pub key: Option<PartitionKey>,
-    pub first: PartitionNo,
-    pub last: PartitionNo,
-}
-
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
 pub(super) struct StampedRange {
     pub first: PartitionNo,
@@ -27,16 +19,6 @@ pub(super) struct StampedRange {
 /// By key and first period. The ranges do not overlap, and a clone shares them.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub(super) struct StampedRanges(Arc<SortedMap<(Option<PartitionKey>, PartitionNo), StampedRange>>);
-
-impl KeyPeriods {
-    pub fn numbers(&self) -> RangeInclusive<PartitionNo> {
-        self.first..=self.last
-    }
-
-    pub fn count(&self) -> usize {
-        self.last.0.abs_diff(self.first.0) as usize + 1
-    }
-}
 
 impl StampedRange {
     pub fn count(self) -> usize {

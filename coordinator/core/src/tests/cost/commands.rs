@@ -302,6 +302,7 @@ fn backfill(cluster: &mut Cluster) {
         period: Period::Day,
         first: PartitionNo(19_000),
         time_zone: "UTC".into(),
+        max_per_run: 1,
         dimension: None,
     });
     cluster.apply(

@@ -1179,6 +1179,14 @@ pub const PARTITION: Keys = Keys {
             "The IANA time zone in which partitions start and end.",
         )
         .default("`UTC`"),
+        key(
+            "max_per_run",
+            PositiveInteger,
+            "How many consecutive periods one run may build, up to 1,000. The parameter of the \
+             period is then a range, so select the data by its start and its end.",
+        )
+        .default("`1`")
+        .guide("guides/backfills"),
     ],
     ..Keys::new(
         "partition",

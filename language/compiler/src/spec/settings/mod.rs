@@ -82,9 +82,12 @@ pub(super) fn read(
             .unwrap_or_default(),
     };
     for parameter in parameters {
-        let is_key = settings.key_parameter() == Some(parameter.name.value);
-        if is_key || settings.binds(parameter.name.value) {
-            check_bound_parameter(parameter, is_key, report);
+        let name = parameter.name.value;
+        let partitioning = settings.partition.as_ref();
+        let is_range = partitioning.is_some_and(|own| own.has_ranges() && own.name == name);
+        let is_text = is_range || settings.key_parameter() == Some(name);
+        if is_text || settings.binds(name) {
+            check_bound_parameter(parameter, is_text, report);
         }
     }
     settings
@@ -92,7 +95,7 @@ pub(super) fn read(
 
 /// Checks that the declaration of a bound parameter does not conflict with the value that the
 /// partition or the schedule gives it.
-fn check_bound_parameter(parameter: &ParameterSpec<'_>, is_key: bool, report: &mut Report<'_>) {
+fn check_bound_parameter(parameter: &ParameterSpec<'_>, is_text: bool, report: &mut Report<'_>) {
     use ParameterKind::{Any, Date, DateTime, Text};
     let ParameterSpec {
         name,
@@ -104,8 +107,8 @@ fn check_bound_parameter(parameter: &ParameterSpec<'_>, is_key: bool, report: &m
     let is_scheduled_time = name.value == SCHEDULED_TIME_PARAMETER;
     let is_type_allowed = match kind {
         Any | Text => true,
-        DateTime => !is_key,
-        Date => !is_key && !is_scheduled_time,
+        DateTime => !is_text,
+        Date => !is_text && !is_scheduled_time,
         _ => false,
     };
     let conflict = if !is_type_allowed {

@@ -9,7 +9,7 @@
 
 use dagmar_common::collections::SortedMap;
 use dagmar_common::graph::{OBJECT_PARAMETER, SCHEDULED_TIME_PARAMETER};
-use dagmar_common::limits::PARTITION_KEYS_MAX;
+use dagmar_common::limits::{PARTITION_KEYS_MAX, RANGE_PERIODS_MAX};
 use dagmar_common::parameter;
 use dagmar_common::partition::{
     Calendar, KeyDimension, PARTITION_KEY_RULE, PartitionKey, PartitionNo, Partitioning, Period,
@@ -153,6 +153,9 @@ fn read_periods(entry: Field<'_>, report: &mut Report<'_>) -> Option<Partitionin
     let zone = fields
         .get("time_zone")
         .map_or(Some("UTC".to_owned()), |zone| read_time_zone(zone, report));
+    let max_per_run = fields
+        .get("max_per_run")
+        .and_then(|count| count.unsigned(1, RANGE_PERIODS_MAX.into(), report));
     let name = entry.key.value;
     let mut partitioning = Partitioning {
         name: name.to_owned(),
@@ -161,6 +164,7 @@ fn read_periods(entry: Field<'_>, report: &mut Report<'_>) -> Option<Partitionin
         first: PartitionNo(0),
         time_zone: zone?,
         dimension: None,
+        max_per_run: max_per_run.unwrap_or(1) as u32,
     };
     let names = partitioning.parameter_names();
     if !names.iter().all(|name| is_usable_name(name)) {

@@ -18,7 +18,9 @@ if TYPE_CHECKING:
     #: `hour`, `day`, `week`, `month`, or a part of a day such as `4h`.
     Period = Union[str, timedelta]
     Partition = TypedDict(
-        "Partition", {"every": Period, "from": Union[str, date], "time_zone": str}, total=False
+        "Partition",
+        {"every": Period, "from": Union[str, date], "time_zone": str, "max_per_run": int},
+        total=False,
     )
     PartitionKey = TypedDict("PartitionKey", {"key": str, "from": Union[str, date]})
 

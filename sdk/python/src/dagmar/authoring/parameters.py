@@ -66,7 +66,7 @@ def declare(
         for parameter in declared:
             name, known = parameter.name, {}
             if name in of_partition:
-                _check_partition_argument(pipeline.name, parameter, of_partition[name])
+                _check_partition_argument(pipeline.name, parameter, of_partition)
                 continue
             if parameter.default is not parameter.empty:
                 known["default"] = hints.with_data_paths(parameter.default, parameter.annotation)
@@ -141,7 +141,10 @@ def partition_types(pipeline: PipelineFunction[..., Any]) -> dict[str, type]:
     # The compiler reports a malformed one.
     for name, settings in partition.items() if isinstance(partition, Mapping) else ():
         if isinstance(settings, Mapping):
-            types[name] = datetime if _is_shorter_than_day(settings.get("every")) else date
+            if settings.get("max_per_run", 1) != 1:
+                types[name] = str
+            else:
+                types[name] = datetime if _is_shorter_than_day(settings.get("every")) else date
             types[f"{name}_start"] = types[f"{name}_end"] = datetime
         else:
             types[name] = str
@@ -163,12 +166,20 @@ def is_set_by_engine(pipeline: PipelineFunction[..., Any], name: str) -> bool:
     triggers = pipeline._options.get("on")
     is_scheduled = isinstance(triggers, Mapping) and "schedule" in triggers
     # The period has a default, but the key does not.
-    is_period = partition_types(pipeline).get(name) in (date, datetime)
+    types = partition_types(pipeline)
+    is_period = types.get(name) is datetime or types.get(f"{name}_start") is datetime
     return is_period or (is_scheduled and name == _SCHEDULED_TIME)
 
 
-def _check_partition_argument(pipeline: str, parameter: Parameter, expected: type) -> None:
-    subject = f"`{parameter.name}` of `{pipeline}` comes from the partition"
+def _check_partition_argument(pipeline: str, parameter: Parameter, types: dict[str, type]) -> None:
+    name = parameter.name
+    expected = types[name]
+    subject = f"`{name}` of `{pipeline}` comes from the partition"
+    if expected is str and f"{name}_start" in types:
+        raise PipelineError(
+            f"with `max_per_run`, a run of `{pipeline}` is for several periods; take"
+            f" `{name}_start` and `{name}_end` instead of `{name}`"
+        )
     if parameter.default is not parameter.empty:
         raise PipelineError(f"{subject}, so its default has no effect; remove it")
     if parameter.annotation not in (Any, str, expected):
