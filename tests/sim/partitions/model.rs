@@ -333,6 +333,10 @@ impl Model {
                 }
             }
 
+            if build.read_pipelines.contains(name) {
+                is_flawed = is_flawed.or(self.lacks_added_key(build));
+            }
+
             let adopted = self.adopted_after(build);
             is_flawed = is_flawed.or(adopted.iter().any(|input| input.pipeline == name));
 

@@ -108,6 +108,11 @@ impl Staleness {
     fn first_among(&self, name: &str, partitions: &InputPartitions) -> Option<PartitionId> {
         let outdated = self.outdated.get(name)?;
         let mut from = PartitionId::from(partitions.first);
+        let InputKeys::One(key) = &partitions.keys else {
+            let later = outdated.range(from..);
+            let mut within = later.take_while(|id| id.number <= partitions.last);
+            return within.find(|id| partitions.contains(id)).cloned();
+        };
         loop {
             let id = outdated.range(&from..).next()?;
             if id.number > partitions.last {
@@ -117,12 +122,14 @@ impl Staleness {
                 return Some(id.clone());
             }
             // Skip the other keys, of which each period can have a thousand.
-            from = match &partitions.keys {
-                InputKeys::One(key) if id.key < *key => PartitionId {
-                    number: id.number,
-                    key: key.clone(),
-                },
-                _ => PartitionId::from(id.number.next()),
+            let number = if id.key < *key {
+                id.number
+            } else {
+                id.number.next()
+            };
+            from = PartitionId {
+                number,
+                key: key.clone(),
             };
         }
     }

@@ -143,24 +143,8 @@ impl Model {
             .or(Answer::Either.and(self.shares_mark(build)))
     }
 
-    /// What is written down for a run concerns all its partitions: that it has used invalidated
-    /// results, or that an input was repeated while it ran.
+    /// An invalidation marks the runs that have used its results, with all their partitions.
     fn shares_mark(&self, build: &Build) -> bool {
-        let end = build.succeeded.map_or(u64::MAX, |moment| moment.order);
-        let overlaps = |number: &BuildNo| {
-            let other = &self.builds[*number];
-            other.extract != *number
-                && other.changed > build.started.order
-                && other.started.order < end
-        };
-        for sibling in &build.siblings {
-            for (input, _) in self.builds[*sibling].inputs.partitions() {
-                if self.builds_of(Data::Partition(input)).iter().any(overlaps) {
-                    return true;
-                }
-            }
-        }
-
         let mut visited = SortedSet::new();
         let mut pending = build.siblings.clone();
         while let Some(number) = pending.pop() {
@@ -307,7 +291,6 @@ impl Model {
         let has_new_input = self
             .has_differing_input(build)
             .or(self.added_inputs(number).has_changed)
-            .or(Answer::Either.and(self.shares_mark(build)))
             .or(self.has_replacement_input(build).and(stale[number]));
         if has_new_input == Answer::No {
             return Answer::No;
@@ -316,6 +299,7 @@ impl Model {
         let inputs = self.inputs(partition);
         let others = build.results.iter().chain(&build.children);
         let mut has_bad_result = Answer::any(others.map(|other| self.is_bad(*other, stale)));
+        has_bad_result = has_bad_result.or(self.has_bad_code(build));
         for child in &build.children {
             has_bad_result = has_bad_result.or(self.is_replaced(*child));
         }

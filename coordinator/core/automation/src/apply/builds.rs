@@ -217,10 +217,14 @@ impl AutomationTurn<'_> {
         let deployments = &mut self.deployments[run.namespace()];
         let stamp = deployments.next_stamp();
         let started = Build::from_record(&run.record());
-        let repeated = started.and_then(|build| deployments.input_repeated_during(&build));
+        let mut ended = run.context().build().cloned();
+        if let (Some(started), Some(ended)) = (&started, &mut ended) {
+            deployments.note_repeated_inputs(started, ended);
+        }
         let has_result = partitions.is_some() && run.status() == RunStatus::Succeeded;
         let result = has_result.then(|| result_digest(run));
         self.update_deployment(number, |deployment| {
+            deployment.build = ended;
             if let Some(build) = &mut deployment.build {
                 build.end_stamp = Some(stamp.0);
                 build.result_digest = result;
@@ -229,9 +233,6 @@ impl AutomationTurn<'_> {
                     .is_some_and(|old| Some(old) != result)
                 {
                     build.revision_stamp = None;
-                }
-                if build.unready_input.is_none() {
-                    build.unready_input = repeated.as_ref().map(Input::to_message);
                 }
             }
         });

@@ -46,6 +46,8 @@ impl Build {
             let mut build = self.clone();
             if let Some(own) = recorded.period_inputs.get(index) {
                 build.inputs = Input::from_messages(&own.inputs).into();
+                let unready = own.unready_input.as_ref().map(Input::from_message);
+                build.flaw = unready.map(InputFlaw::not_ready).map(Box::new);
             }
             (id, build)
         })
@@ -283,6 +285,7 @@ impl InputPlan {
     pub fn to_message(&self) -> BuildPlan {
         let period_inputs = self.period_inputs.iter().map(|inputs| PeriodInputs {
             inputs: inputs.iter().map(Input::to_message).collect(),
+            unready_input: None,
         });
         BuildPlan {
             seen_stamp: self.seen.0,

@@ -7,7 +7,7 @@
 //! and is no change. The same goes for a backfill that recovers the same result as a removed run.
 
 use dagmar_common::collections::SortedSet;
-use dagmar_common::context::{RunBuild, RunDeployment};
+use dagmar_common::context::{BuildInput, RunBuild, RunDeployment};
 use dagmar_common::ids::Digest;
 use dagmar_common::partition::PartitionId;
 use dagmar_results::ResultRegistry;
@@ -185,10 +185,24 @@ impl Deployments {
         }
     }
 
+    /// Writes into the record of a run that ends which of its inputs were repeated meanwhile.
+    pub(crate) fn note_repeated_inputs(&self, build: &Build, record: &mut RunBuild) {
+        let first_repeated = |inputs: &[BuildInput]| {
+            let repeated = self.input_repeated_during(build, &Input::from_messages(inputs))?;
+            Some(repeated.to_message())
+        };
+        if record.unready_input.is_none() {
+            record.unready_input = first_repeated(&record.inputs);
+        }
+        for period in &mut record.period_inputs {
+            period.unready_input = first_repeated(&period.inputs);
+        }
+    }
+
     /// An input that another run has repeated while `build` was running. The revision
     /// does not show it, but `build` may have read data that was only half written.
-    pub(crate) fn input_repeated_during(&self, build: &Build) -> Option<Input> {
-        build.inputs.iter().find_map(|input| {
+    fn input_repeated_during(&self, build: &Build, inputs: &[Input]) -> Option<Input> {
+        inputs.iter().find_map(|input| {
             let is_own_child = |id: &PartitionId| {
                 let mut children = build.children.iter();
                 children.any(|child| child.pipeline == input.pipeline && child.partition == *id)
