@@ -24,7 +24,7 @@ impl Reference {
                 Code::Usage,
                 format!("invalid run or step {text:?}: {reason}"),
             )
-            .with_help("RUN, RUN/STEP, RUN/MAP[INDEX], RUN/STEP:ATTEMPT, @latest or @failed")
+            .with_help("RUN, RUN/STEP, RUN/MAP[INDEX], RUN/STEP:ATTEMPT, PIPELINE@PARTITION, @latest or @failed")
         };
 
         if run.is_empty() {

@@ -37,6 +37,9 @@ steps: {publish: {command: "true"}}`,
   await page.getByRole("button", { name: "Start backfill" }).click();
   await expect(page.getByText("Started backfill 2")).toBeVisible();
 
+  await page.goto(server.url("/run/orders-2025-01-02-acme"));
+  await expect(page.getByRole("link", { name: "orders-2025-01-02-acme-2" })).toBeVisible();
+
   await page.goto(server.url("/"));
   await expect(page.getByText("report is not current")).toBeVisible();
   await expect(page.getByRole("row", { name: /^report/ })).toContainText("1 stale");

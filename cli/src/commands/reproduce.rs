@@ -58,7 +58,8 @@ pub struct ReproduceArguments {
     /// Also run steps with `idempotent: false`, instead of keeping their recorded results
     #[arg(long, conflicts_with_all = ["with_changes", "last"])]
     pub run_non_idempotent: bool,
-    /// Let steps replace the results that the run has left outside the project
+    /// Let steps replace the results that the run has left outside the project, or the data of the
+    /// partition that it has built
     #[arg(long)]
     pub overwrite: bool,
     /// ID of the new run [default: generated]

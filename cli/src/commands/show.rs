@@ -42,7 +42,8 @@ const ENVIRONMENTS_MAX: usize = 5;
 
 #[derive(Clone, Debug, Args)]
 pub struct ShowArguments {
-    /// RUN or RUN/STEP, where RUN is an ID, a unique prefix, @latest, @failed or an exported file
+    /// RUN or RUN/STEP, where RUN is an ID, a unique prefix, @latest, @failed, PIPELINE@PARTITION or an
+    /// exported file
     #[arg(add = crate::completion::runs())]
     pub run: String,
     /// Show what a traced step read and wrote

@@ -170,6 +170,11 @@ pub fn invalidation_json(run: &RunId, response: &v1::InvalidateRunResponse) -> J
 /// The paragraphs of `dagmar show` about a run's aliases and its recall.
 pub fn run_lines(response: &v1::GetRecallResponse, screen: &Screen) -> Vec<String> {
     let mut lines = Vec::new();
+    if !response.replacing_run_id.is_empty() {
+        let run = escaped(&response.replacing_run_id);
+        lines.push(String::new());
+        lines.push(format!("replaced: {run} has written its partition since"));
+    }
     // The header has the reason of the run's own invalidation already, and any `cause`.
     if let Some(recall) = &response.recall
         && recall.stale

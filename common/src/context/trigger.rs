@@ -69,6 +69,16 @@ impl RunContext {
         self.build().map_or(!self.is_mocked(), |build| build.counts)
     }
 
+    /// The deployed versions whose code the run executes. A retry only keeps the steps of its earlier
+    /// versions, but a reproduction repeats them.
+    pub fn executed_versions(&self) -> Vec<u32> {
+        match &self.deployment {
+            Some(deployment) if self.reproduction.is_some() => deployment.versions().collect(),
+            Some(deployment) => vec![deployment.version],
+            None => Vec::new(),
+        }
+    }
+
     /// Why this run of a deployed pipeline changes no partition and triggers nothing.
     pub fn reason_not_counted(&self) -> Option<&str> {
         let build = self.build().filter(|build| !build.counts)?;

@@ -325,6 +325,7 @@ pub fn pipeline_error(refusal: PipelineRefusal) -> Error {
             Error::new(Code::RunEnded, format!("backfill {id} has ended"))
         }
         PipelineRefusal::RolledBack(refused) => refused.error(),
+        PipelineRefusal::Replaced(refused) => refused.error(),
         PipelineRefusal::NotRolledBack(number) => {
             Error::new(Code::Usage, format!("version {number} is not rolled back"))
                 .with_help("dagmar pipeline show NAME    lists the versions")

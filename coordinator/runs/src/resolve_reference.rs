@@ -1,4 +1,5 @@
-//! Finds the run that a user means by an argument such as `train-7`, `tra`, `@latest` or `@failed`.
+//! Finds the run that a user means by an argument such as `train-7`, `tra`, `@latest`, `@failed` or
+//! `orders@2026-01-02`.
 //!
 //! An exact id wins over a prefix. If no run or several runs match, the error suggests what to type
 //! instead. References in parameters, which name results, are in the `references` module.
@@ -9,6 +10,7 @@ use dagmar_archive::history::index::SortKey;
 use dagmar_archive::history::query_index;
 use dagmar_common::error::{Code, Error, sanitize};
 use dagmar_common::ids::{RunId, check_run_id};
+use dagmar_common::partition::{PartitionId, PartitionKey};
 use dagmar_record::run_filter::ListRunsQuery;
 use dagmar_record::{RunStatus, RunSummary};
 
@@ -25,6 +27,11 @@ pub fn resolve(backend: &impl RunBackend, reference: &str) -> Result<RunId, Erro
     if reference.is_empty() || reference.len() > REFERENCE_BYTES_MAX {
         return check_run_id(reference);
     }
+    if let Some((pipeline, partition)) = reference.split_once('@')
+        && !pipeline.is_empty()
+    {
+        return latest_build(backend, pipeline, partition);
+    }
     // An exact name needs no list of all runs.
     if let Ok(run) = check_run_id(reference)
         && backend.contains(&run)?
@@ -32,6 +39,32 @@ pub fn resolve(backend: &impl RunBackend, reference: &str) -> Result<RunId, Erro
         return Ok(run);
     }
     choose(reference, &candidates(backend, reference)?)
+}
+
+/// The latest build of the partition `PERIOD` or `PERIOD,KEY`, whatever its outcome.
+fn latest_build(backend: &impl RunBackend, name: &str, partition: &str) -> Result<RunId, Error> {
+    let not_found = |problem: &str| {
+        let name = sanitize(name);
+        let message = format!("{name}@{} names no run: {problem}", sanitize(partition));
+        Error::new(Code::NotFound, message)
+            .with_help("PIPELINE@PERIOD, or with a key PIPELINE@PERIOD,KEY")
+            .with_help(format!("dagmar pipeline show {name}"))
+    };
+    let pipeline = backend.deployed_pipeline(name)?;
+    let pipeline = pipeline.ok_or_else(|| not_found("the pipeline is not deployed"))?;
+    let calendar = pipeline.settings.calendar()?;
+    let calendar = calendar.ok_or_else(|| not_found("the pipeline has no partitions"))?;
+
+    let (period, key) = partition.split_once(',').unwrap_or((partition, ""));
+    let id = PartitionId {
+        number: calendar.parse_exact(period)?,
+        key: PartitionKey::new(key),
+    };
+    match pipeline.partitions.build(&id) {
+        Some(build) if !build.is_removed => Ok(build.run.clone()),
+        Some(_) => Err(not_found("the run of that partition was removed")),
+        None => Err(not_found("no run has built that partition")),
+    }
 }
 
 /// The live and the ended runs that a reference may mean or resemble; the newest last.

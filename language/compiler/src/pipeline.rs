@@ -376,8 +376,6 @@ impl PipelineSource {
         partitioning: &Partitioning,
         parameters: &[(Arc<str>, Value)],
     ) -> Result<(), Error> {
-        let names = partitioning.parameter_names();
-        let [period, bounds @ ..] = &names;
         if self.is_template
             && let Some((name, _)) = parameters
                 .iter()
@@ -385,11 +383,6 @@ impl PipelineSource {
         {
             let message = format!("{name} cannot be set here: each run has its own partition");
             let help = "remove the value, and choose the partition with `-p` of `dagmar run`";
-            return Err(Error::new(Code::Usage, message).with_help(help));
-        }
-        if let Some(name) = bounds.iter().find(|name| self.has_argument(name)) {
-            let message = format!("{name} cannot be set, because it follows from {period}");
-            let help = format!("pass `-p {period}=…`");
             return Err(Error::new(Code::Usage, message).with_help(help));
         }
         Ok(())

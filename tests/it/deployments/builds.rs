@@ -113,23 +113,6 @@ fn a_repair_repeats_a_cached_query() {
 }
 
 #[test]
-fn a_retry_keeps_no_step_after_another_run_has_built_its_partition() {
-    let deployer = Deployer::new();
-    let steps = "steps:
-      fill: {command: 'echo fill >> DIR/log', cache: {ttl: 1d, ignore: [DIR/log]}}
-      check: {needs: [fill], command: 'test -e DIR/fixed'}";
-    deployer.deploy("load", &format!("{DAILY}{steps}"), &[]);
-    for _ in 0..2 {
-        assert_exit(deployer.dagmar(&format!("run load -p day={DAY}")), 1, &[]);
-    }
-    deployer.take_log();
-
-    deployer.cluster.project.write("fixed", "");
-    assert_success(deployer.dagmar(&format!("retry load-{DAY}")));
-    assert_eq!(deployer.take_log(), ["fill"]);
-}
-
-#[test]
 fn a_backfill_of_one_step_uses_the_deployed_parameters() {
     let deployer = Deployer::new();
     let load =

@@ -118,6 +118,55 @@ fn a_retry_rebuilds_downstream_only_if_it_succeeds() {
 }
 
 #[test]
+fn old_code_overwrites_a_rebuilt_partition_only_on_request_and_leaves_it_stale() {
+    let deployer = built_chain();
+    deploy_daily(&deployer, "raw", "description: fixed");
+    assert_success(deployer.dagmar(&format!("backfill raw {DAY} --downstream --wait")));
+    deployer.take_log();
+
+    let old = format!("raw-{DAY}");
+    let new = format!("raw-{DAY}-2");
+    for flags in ["--downstream", "--latest", "--dry-run"] {
+        let retry = deployer.dagmar(&format!("retry {old} --step work {flags}"));
+        assert_exit(retry, 2, &[&format!("dagmar retry {new}")]);
+    }
+    let shown = deployer.dagmar(&format!("show {old}"));
+    assert!(shown.out.contains(&format!("replaced: {new}")), "{shown:?}");
+    assert_exit(
+        deployer.dagmar(&format!("reproduce {old}")),
+        2,
+        &["--overwrite"],
+    );
+    let bounded = deployer.dagmar(&format!("run raw -p day={DAY} -p day_end=2026-01-09"));
+    assert_exit(bounded, 2, &["follows from day"]);
+    assert_built(&deployer, &[]);
+
+    assert_success(deployer.dagmar(&format!("retry raw@{DAY} --step work --downstream")));
+    assert_built(&deployer, &["raw", "clean", "board"]);
+
+    deployer.dagmar(&format!("reproduce {old} --overwrite --run-id again"));
+    assert_built(&deployer, &["raw"]);
+    let reason = status(&deployer, "raw")["reason"].to_string();
+    assert!(reason.contains("overwritten by again"), "{reason}");
+    assert_eq!(status(&deployer, "board")["state"], "stale");
+
+    // The other steps of the latest build have been overwritten too, so it needs a whole run.
+    assert_exit(
+        deployer.dagmar(&format!("retry {new} --step work")),
+        2,
+        &["again"],
+    );
+    assert_success(deployer.dagmar(&format!(
+        "backfill raw {DAY} --step work --downstream --wait"
+    )));
+    assert_eq!(status(&deployer, "board")["state"], "succeeded");
+
+    assert_success(deployer.dagmar("pipeline rollback raw"));
+    let rolled_back = deployer.dagmar(&format!("reproduce {new} --overwrite"));
+    assert_exit(rolled_back, 2, &["version 2 of raw was rolled back"]);
+}
+
+#[test]
 fn a_retry_that_does_not_count_says_why_nothing_was_rebuilt() {
     let deployer = built_chain();
     assert_success(deployer.dagmar(&format!("run raw -p day={DAY} -p target=dev")));
@@ -178,6 +227,8 @@ fn one_customer_is_rebuilt_with_what_depends_on_it() {
     assert_built(&deployer, &["usage-b", "bill-b", "sum"]);
     let shown = deployer.json(&format!("pipeline show bill --partitions {DAY} --key b"));
     assert_eq!(of_partitions(&shown, "dimension_key"), ["b"]);
+    let latest = deployer.json(&format!("show bill@{DAY},b"));
+    assert_eq!(latest["run_id"], format!("bill-{DAY}-b-2"));
     assert_exit(
         deployer.dagmar(&format!("backfill usage {DAY} --key c")),
         2,

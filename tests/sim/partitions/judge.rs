@@ -15,7 +15,7 @@ use dagmar_common::context::RunDeployment;
 use dagmar_common::ids::{RequestId, RunId, RunNo};
 use dagmar_coordinator_core::State;
 use dagmar_coordinator_core::command::{Command, CommandBatch};
-use dagmar_core_common::reply::{Refusal, Reply};
+use dagmar_core_common::reply::{PipelineRefusal, Refusal, Reply};
 use dagmar_record::RunStatus;
 use dagmar_results::{BuildId, RegistryChange};
 
@@ -61,6 +61,8 @@ pub struct Judge {
     pub parents: SortedMap<BuildId, BuildId>,
     live: SortedMap<RunNo, Run>,
     builds: SortedMap<BuildId, Vec<BuildNo>>,
+    /// The runs that have written to the tables of their partitions.
+    writers: SortedSet<RunId>,
     paused: SortedSet<Name>,
     /// The number of the release that has created a pipeline, if one has.
     first_releases: SortedMap<Name, u64>,
@@ -104,6 +106,11 @@ impl Judge {
                 (Command::SupplyReferences { run, .. }, _) => self.on_references(*run, state),
                 (Command::Submit(_), Reply::Refused(Refusal::Pipeline(_))) => {
                     self.cover("refused launches")
+                }
+                (_, Reply::Refused(Refusal::Pipeline(PipelineRefusal::Replaced(refused)))) => {
+                    let run = &refused.run;
+                    assert!(self.is_replaced(run), "{run} may be retried");
+                    self.cover("refused retries");
                 }
                 (_, Reply::Submitted { run, number }) if self.is_new(run, *number) => {
                     let deployment = deployment_of(state, *number);
@@ -475,14 +482,7 @@ impl Judge {
                 "{} starts with a version that was rolled back",
                 run.id
             );
-            let RunRequest { target, deploy, .. } = &self.requests.runs[&run.id];
-            run.builds = self.model.start(
-                &run.data,
-                deployment.version,
-                &deploy.definition,
-                target,
-                now,
-            );
+            run.builds = self.start_in_model(&run, deployment.version, now);
         }
         if run.builds.len() > 1 {
             self.cover("ranges");
@@ -532,6 +532,58 @@ impl Judge {
             .insert(BuildId::new(id, run.generation), run.builds.clone());
         run.has_started = true;
         self.live.insert(number, run);
+    }
+
+    /// Returns no builds if the run does not count.
+    fn start_in_model(&mut self, run: &Run, version: u32, now: Time) -> Vec<BuildNo> {
+        let RunRequest {
+            target,
+            deploy,
+            original,
+            ..
+        } = self.requests.runs[&run.id].clone();
+        let id = original.as_ref().unwrap_or(&run.id);
+
+        // Even an early run writes to the real tables, and a later deploy does not change which.
+        let mut data = run.data.iter();
+        if original.is_none() && data.all(|data| self.model.counts(*data, target, Time::MAX)) {
+            self.writers.insert(id.clone());
+        }
+        let current = self.model.definition(run.data[0].pipeline());
+        let writes = self.writers.contains(id)
+            && current.is_some_and(|current| current.periods == deploy.definition.periods);
+
+        if original.is_none() {
+            assert!(
+                !(writes && run.generation > 0 && self.is_replaced(id)),
+                "{id} is retried, although it was replaced"
+            );
+            return self
+                .model
+                .start(&run.data, version, &deploy.definition, target, now);
+        }
+        for data in &run.data {
+            if let Data::Partition(partition) = *data
+                && writes
+                && self.model.reproduce(partition, &self.builds_of(id))
+            {
+                self.cover("overwritten partitions");
+            }
+        }
+        Vec::new()
+    }
+
+    fn is_replaced(&self, run: &RunId) -> bool {
+        let own = self.builds_of(run);
+        self.requests.runs[run].data.iter().any(|data| match *data {
+            Data::Partition(partition) => self.model.has_data_of_another(partition, &own),
+            Data::Whole(_) => false,
+        })
+    }
+
+    fn builds_of(&self, run: &RunId) -> Vec<BuildNo> {
+        let own = self.builds.iter().filter(|(id, _)| id.run == *run);
+        own.flat_map(|(_, builds)| builds.clone()).collect()
     }
 
     /// What must hold for a run of the leader, however long its proposal was under way.

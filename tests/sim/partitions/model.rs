@@ -5,6 +5,7 @@
 //! engine, which keeps only the latest builds, and updates its answers as they change.
 
 mod inputs;
+mod old_runs;
 mod requirements;
 mod staleness;
 mod versions;
@@ -126,6 +127,8 @@ struct Build {
     is_forgotten: bool,
     /// It lacked an input at its start, or was stale because of a pipeline that is now forgotten.
     is_flawed: Answer,
+    /// The reproduction of an earlier run has written to its partition since.
+    is_overwritten: bool,
     /// The rolled-back versions behind its forgotten results. It is stale until they are trusted.
     bad_versions: SortedSet<(Name, u32)>,
     /// What it has written, once it has succeeded.
@@ -318,7 +321,7 @@ impl Model {
                     // The reader of an exact result knows its versions, so vouching may still help.
                     is_flawed = is_flawed
                         .or(is_bad.and(Answer::Either))
-                        .or(self.is_bad(*source, &stale_after_vouching));
+                        .or(self.is_bad_result(*source, &stale_after_vouching));
                     inherited_versions.extend(&bad_versions[*source]);
                 } else {
                     is_flawed = is_flawed.or(is_bad);
@@ -393,7 +396,7 @@ impl Model {
         builds
     }
 
-    fn counts(&self, data: Data, target: Name, now: Time) -> bool {
+    pub fn counts(&self, data: Data, target: Name, now: Time) -> bool {
         let Some(definition) = self.definition(data.pipeline()) else {
             return false;
         };
@@ -469,6 +472,7 @@ impl Model {
             forgotten: Vec::new(),
             is_forgotten: false,
             is_flawed: Answer::No,
+            is_overwritten: false,
             bad_versions: SortedSet::new(),
             value: None,
         });

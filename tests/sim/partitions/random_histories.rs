@@ -40,7 +40,7 @@ struct History {
 impl History {
     fn step(&mut self) {
         let world = &mut self.world;
-        match self.random.below(102) {
+        match self.random.below(106) {
             0..32 => self.user_acts(),
             32..45 => world.lead(),
             45..52 => self.overtake_leader(),
@@ -57,7 +57,7 @@ impl History {
             }
             90..93 => world.settle(),
             93..95 => world.fail_over(),
-            95..97 => self.retry(),
+            95..97 | 102..106 => self.repeat_run(),
             97..99 => {
                 if let Some(build) = self.draw_archived_run() {
                     self.world.invalidate(build);
@@ -111,21 +111,29 @@ impl History {
         }
     }
 
-    fn retry(&mut self) {
-        if let Some(build) = self.draw_archived_run()
-            && self.world.history[&build].partition.is_some()
-            && !self.world.judge.requests.removed.contains(&build.run)
+    /// Retries or reproduces a run, which may have been replaced long ago.
+    fn repeat_run(&mut self) {
+        let Some(build) = self.draw_archived_run() else {
+            return;
+        };
+        let world = &mut self.world;
+        let recorded = &world.history[&build];
+        let requests = &mut world.judge.requests;
+        if recorded.partition.is_none()
+            || recorded.reproduction.is_some()
+            || requests.removed.contains(&build.run)
         {
-            let world = &mut self.world;
-            let command =
-                world
-                    .judge
-                    .requests
-                    .retry(&world.state, &build.run, build.generation + 1);
+            return;
+        }
+        if self.random.chance(1, 3) {
+            let command = requests.reproduce(&world.state, &build.run, recorded);
             world.apply(command);
-            if world.state.within_default().find_run(&build.run).is_some() {
-                world.judge.cover("retries");
-            }
+            return;
+        }
+        let command = requests.retry(&world.state, &build, recorded);
+        world.apply(command);
+        if world.state.within_default().find_run(&build.run).is_some() {
+            world.judge.cover("retries");
         }
     }
 
@@ -177,9 +185,11 @@ fn random_histories_agree_with_the_model() {
         "done partitions",
         "invalidations",
         "missing partitions",
+        "overwritten partitions",
         "ranges",
         "references",
         "refused launches",
+        "refused retries",
         "releases",
         "removed runs",
         "retries",

@@ -12,7 +12,7 @@ use dagmar_automation::deployment::{
     parameters_digest,
 };
 use dagmar_common::collections::{SortedMap, SortedSet};
-use dagmar_common::context::{ParentRun, RunContext, RunDeployment, TriggerKind};
+use dagmar_common::context::{ParentRun, Reproduction, RunContext, RunDeployment, TriggerKind};
 use dagmar_common::graph::{self, Graph};
 use dagmar_common::ids::{Digest, RequestId, RunId};
 use dagmar_common::logical_time;
@@ -27,6 +27,7 @@ use dagmar_interpreter::retry;
 use dagmar_interpreter::rules::NodeDecision;
 use dagmar_reconciler::Reconciler;
 use dagmar_record::Submission;
+use dagmar_results::BuildId;
 use dagmar_scheduler::command::{HistoryLookup, ImportRun, SubmitRun};
 
 use super::calendar::{DAY, Time};
@@ -56,6 +57,8 @@ pub struct RunRequest {
     pub data: Vec<Data>,
     pub target: Name,
     pub deploy: Arc<Deploy>,
+    /// The run that it reproduces.
+    pub original: Option<RunId>,
     submit: SubmitRun,
 }
 
@@ -319,14 +322,49 @@ impl Requests {
             data,
             target,
             deploy,
+            original: None,
             submit,
         })
     }
 
     /// The next generation of an archived run, with its recorded version and parameters.
-    pub fn retry(&mut self, state: &State, run: &RunId, generation: u32) -> Command {
+    pub fn retry(&mut self, state: &State, last: &BuildId, recorded: &RunContext) -> Command {
+        let submit = self.repeat(state, &last.run, recorded, None);
+        let steps = Payload::Inline(retry::encode_step_records(std::iter::empty()));
+        Command::Import(Box::new(ImportRun {
+            submit,
+            generation: last.generation + 1,
+            steps,
+        }))
+    }
+
+    /// `dagmar reproduce RUN --overwrite`
+    pub fn reproduce(&mut self, state: &State, run: &RunId, recorded: &RunContext) -> Command {
+        let reproduction = Reproduction {
+            original_run_id: run.to_string(),
+            recorded_results: Some(Digest::default()),
+            ..Reproduction::default()
+        };
+        let mut submit = self.repeat(state, run, recorded, Some(reproduction));
+        submit.run = RunId::new(&format!("{run}-again{}", self.count));
+        self.remember(RunRequest {
+            original: Some(run.clone()),
+            submit,
+            ..self.runs[run].clone()
+        })
+    }
+
+    /// A user submits a run again, whose latest generation has the context `recorded`.
+    fn repeat(
+        &mut self,
+        state: &State,
+        run: &RunId,
+        recorded: &RunContext,
+        reproduction: Option<Reproduction>,
+    ) -> SubmitRun {
         let mut submit = self.runs[run].submit.clone();
         let mut context = RunContext::from_bytes(&submit.context).expect("it was accepted");
+        context.reproduction = reproduction;
         let deployment = context
             .deployment
             .as_mut()
@@ -335,16 +373,12 @@ impl Requests {
         deployment.plan = None;
         deployment.backfill = None;
         deployment.parent = None;
+        deployment.write_stamp = recorded.deployment.as_ref().and_then(|own| own.write_stamp);
 
         submit.context = context.to_bytes().to_vec();
         submit.request = self.next_id();
         submit.history.position = state.within_default().history_position();
-        let steps = Payload::Inline(retry::encode_step_records(std::iter::empty()));
-        Command::Import(Box::new(ImportRun {
-            submit,
-            generation,
-            steps,
-        }))
+        submit
     }
 
     /// None if the request selects nothing, or is refused.
@@ -467,6 +501,7 @@ impl Requests {
             data,
             target,
             deploy,
+            original: None,
             submit,
         })
     }

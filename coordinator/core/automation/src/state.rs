@@ -87,20 +87,18 @@ impl Automation {
     /// People rebuild a partition because its data was wrong. The fix is usually on a server, where
     /// no trace shows it, so a rebuild takes no stored result that may have come over the network.
     pub fn limit_reuse(&self, run: RunView<'_>, start: &mut StartTrial) {
-        let Some(previous) = self.run_of_previous_build(run) else {
+        if self.run_of_previous_build(run).is_none() {
             return;
-        };
+        }
         let caches_network = start
             .task
             .cache
             .as_ref()
             .is_some_and(CachePolicy::allows_network);
         start.reuse = match start.reuse {
-            // A retry continues its own work, unless another run has built the partition since.
-            Reuse::OwnResult if previous == run.run_id() => Reuse::OwnResult,
-            Reuse::OwnResult | Reuse::ResultWithTrace(_) | Reuse::Cache if !caches_network => {
-                Reuse::Cache
-            }
+            // A retry continues its own work.
+            Reuse::OwnResult => Reuse::OwnResult,
+            Reuse::ResultWithTrace(_) | Reuse::Cache if !caches_network => Reuse::Cache,
             _ => Reuse::Nothing,
         };
     }

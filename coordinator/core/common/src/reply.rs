@@ -176,6 +176,33 @@ pub enum PipelineRefusal {
     NotRolledBack(u32),
     /// The adopted history of the pipeline would consist of too many ranges.
     TooManyAdoptions,
+    Replaced(Box<ReplacedRun>),
+}
+
+/// A retry would overwrite what another run has written to its partition since.
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub struct ReplacedRun {
+    pub run: RunId,
+    pub by: RunId,
+    pub pipeline: String,
+    pub period: String,
+    pub key: Option<String>,
+}
+
+impl ReplacedRun {
+    pub fn error(&self) -> Error {
+        let Self { run, by, .. } = self;
+        let mut partition = format!("{} {}", self.pipeline, self.period);
+        if let Some(key) = &self.key {
+            partition += &format!(" --key {key}");
+        }
+        let message = format!("cannot retry {run}, because {by} has written its partition since");
+        Error::new(Code::Usage, message)
+            .with_help(format!("dagmar retry {by}    if that is its latest build"))
+            .with_help(format!(
+                "dagmar backfill {partition}    builds it with the current version"
+            ))
+    }
 }
 
 /// A run would use a version that was rolled back.

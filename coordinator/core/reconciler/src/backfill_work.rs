@@ -469,7 +469,11 @@ fn has_newer_input(rules: &Rules<'_>, build: &Build) -> bool {
 
 fn start_of(backfill: &Backfill, rules: &Rules<'_>, target: &BackfillTarget) -> BackfillStart {
     let steps = &backfill.request.steps;
-    let retry = match rules.pipeline.partitions.build(&target.partition) {
+    let id = &target.partition;
+    // A build that a reproduction has overwritten cannot be retried.
+    let latest = rules.pipeline.partitions.build(id);
+    let intact = latest.filter(|build| rules.pipeline.replacing_run(id, &build.run).is_none());
+    let retry = match intact {
         Some(build) if target.is_selected && !steps.is_empty() => Some(StepRetry {
             run: build.run.clone(),
             steps: steps.clone(),

@@ -226,6 +226,9 @@ impl Facts {
             StaleReason::Flaw(InputFlaw::Recalled { run }) => {
                 format!("built from {run}, which was invalidated")
             }
+            StaleReason::Flaw(InputFlaw::Overwritten { run }) => {
+                format!("overwritten by {run}, which reproduced a replaced run")
+            }
         }
     }
 

@@ -23,7 +23,9 @@ use dagmar_api::{ReproduceRequest, ReproducedCode, StartMode, StartedRun};
 use dagmar_archive::Archive;
 use dagmar_common::artifact::PathPattern;
 use dagmar_common::artifact_listing::is_unavailable;
-use dagmar_common::context::{FreshDirectory, ProjectEdit, Reproduction, RunContext};
+use dagmar_common::context::{
+    FreshDirectory, ProjectEdit, Reproduction, RunContext, RunDeployment, TriggerKind,
+};
 use dagmar_common::data::display_path;
 use dagmar_common::error::{Code, Error, sanitize, shell_quote};
 use dagmar_common::graph;
@@ -78,6 +80,12 @@ pub(crate) fn reproduce(
     let recording = RecordedRun::open(backend, &archive)?;
     let mut reproduction = settings(&original, &code, &recording)?;
     reproduction.ignored = ignored;
+    // With changes, only cached steps run, and none of them with deployed code.
+    let deployment = if reproduction.with_changes {
+        None
+    } else {
+        deployment_of(backend, &recording.record, overwrite)?
+    };
     let mut local = LocalFiles::of(backend, &recording, &inputs)?;
 
     // Files outside the project are shared with the original, so check them before storing
@@ -116,6 +124,7 @@ pub(crate) fn reproduce(
     reproduction.recorded_results = Some(results);
 
     mark_as_reproduction(&mut submission.context, reproduction);
+    submission.context.deployment = deployment;
     submission.context.submitter = submitter;
     submission.context.validate()?;
 
@@ -133,6 +142,46 @@ pub(crate) fn reproduce(
         warnings,
         ..started
     })
+}
+
+/// Makes the reproduction a run of the original's deployed pipeline. It then waits for the other
+/// runs of its partition, and the state machine marks what it overwrites.
+fn deployment_of(
+    backend: &impl RunBackend,
+    original: &RunRecord,
+    overwrite: bool,
+) -> Result<Option<RunDeployment>, Error> {
+    let Some(recorded) = &original.context.deployment else {
+        return Ok(None);
+    };
+    let name = &recorded.pipeline;
+    let pipeline = backend.deployed_pipeline(name)?;
+    // The state machine checks this too. But nobody should be asked for a flag that cannot help.
+    if let Some(pipeline) = &pipeline {
+        pipeline
+            .check_may_run(name, &Vec::from_iter(recorded.versions()), None)
+            .map_err(|refused| refused.error())?;
+    }
+    if recorded.write_stamp.is_some() && !overwrite {
+        let run = &original.run_id;
+        let message =
+            format!("{run} has built a partition of {name}, which its steps would overwrite");
+        return Err(Error::new(Code::Usage, message)
+            .with_detail("if another run has built the partition since, it becomes stale")
+            .with_help(format!(
+                "dagmar reproduce {run} --overwrite    accepts that"
+            )));
+    }
+
+    Ok(pipeline.map(|_| RunDeployment {
+        pipeline: name.clone(),
+        version: recorded.version,
+        kept_versions: recorded.kept_versions.clone(),
+        trigger: TriggerKind::Manual.into(),
+        arguments: recorded.arguments.clone(),
+        write_stamp: recorded.write_stamp,
+        ..RunDeployment::default()
+    }))
 }
 
 fn check_ignored(patterns: &[String]) -> Result<(), Error> {

@@ -271,6 +271,12 @@ pub(crate) fn describe(
     finish_local_searches(backend)?;
     let registry = backend.registry()?;
     let record = backend.with_run(run, |access| access.run_log(run))?.record;
+    let mut replaced = None;
+    if record.context.reproduction.is_none()
+        && let Some(pipeline) = backend.deployed_pipeline(record.context.pipeline())?
+    {
+        replaced = pipeline.check_not_replaced(run, &record.context).err();
+    }
     let stale = Vec::from_iter(
         registry
             .stale_builds()
@@ -282,6 +288,7 @@ pub(crate) fn describe(
         stale_runs: listed.map(|stale| stale_run(&stale.build)).collect(),
         stale_run_count: stale.len() as u64,
         aliases: marks::current_aliases(backend, &registry, |build| build.run == *run)?,
+        replacing_run_id: replaced.map_or_else(String::new, |replaced| replaced.by.to_string()),
     })
 }
 

@@ -16,7 +16,7 @@ use changes::InvalidationScope;
 pub use checkpoints::OutdatedCheckpoints;
 use dagmar_api::{Cancellation, RetryRequest, RetrySource, StartMode, StartedRun, new_request_id};
 use dagmar_archive::Archive;
-use dagmar_automation::deployment::{Build, BuildSource, retry_digest};
+use dagmar_automation::deployment::BuildSource;
 use dagmar_common::context::{RunContext, RunDeployment};
 use dagmar_common::error::{Code, Error};
 use dagmar_common::graph::Graph;
@@ -193,10 +193,8 @@ impl<'a> NextGeneration<'a> {
         )?;
 
         // Some changes lie outside the pipeline, and invalidate all of its steps.
-        if let Some(reason) =
-            refresh_partition_inputs(backend, record, &mut submission.context, &graph)?
-        {
-            changes.rerun_all(reason);
+        if update_inputs_digest(backend, &mut submission.context, &graph)? {
+            changes.rerun_all(PlanReason::BuildInputsChanged);
         }
         if let Some(reference) = references::first_moved(&record.context, &submission.context) {
             changes.rerun_all(PlanReason::ReferenceMoved(reference));
@@ -306,29 +304,12 @@ impl<'a> NextGeneration<'a> {
     }
 }
 
-/// Records the current inputs of the run's partition in `context`. Returns a reason to rerun all
-/// steps if those inputs have changed, or if another run has rebuilt the partition.
-fn refresh_partition_inputs(
-    backend: &impl RunBackend,
-    record: &RunRecord,
-    context: &mut RunContext,
-    graph: &Graph,
-) -> Result<Option<PlanReason>, Error> {
-    let replacing = replacing_build(backend, record, graph)?;
-    let has_new_inputs = update_inputs_digest(backend, context, graph, replacing.as_ref())?;
-    if has_new_inputs {
-        return Ok(Some(PlanReason::BuildInputsChanged));
-    }
-    Ok(replacing.map(|other| PlanReason::PartitionRebuilt(other.run.to_string())))
-}
-
 /// Notes the inputs for which a retry of a partition is planned, and returns whether they differ
 /// from those of its results. The state machine compares them again when the retry leaves the queue.
 fn update_inputs_digest(
     backend: &impl RunBackend,
     context: &mut RunContext,
     graph: &Graph,
-    replacing: Option<&Build>,
 ) -> Result<bool, Error> {
     if context.partition.is_none() {
         return Ok(false);
@@ -338,33 +319,8 @@ fn update_inputs_digest(
         return Ok(false);
     };
     let has_changed = deployment.inputs_digest != current;
-    deployment.inputs_digest = retry_digest(current, replacing);
+    deployment.inputs_digest = current;
     Ok(has_changed)
-}
-
-/// The build that has taken over the partition of a run. It may have overwritten, perhaps only in
-/// part, whatever the steps of that run have written to a database.
-fn replacing_build(
-    backend: &impl RunBackend,
-    record: &RunRecord,
-    graph: &Graph,
-) -> Result<Option<Build>, Error> {
-    let context = &record.context;
-    let (Some(deployment), Some(partition)) = (&context.deployment, &context.partition) else {
-        return Ok(None);
-    };
-    // A run that does not count, such as one for a test database, has never had the partition.
-    if context.build().is_some_and(|build| !build.counts) {
-        return Ok(None);
-    }
-    let Some(pipeline) = backend.deployed_pipeline(&deployment.pipeline)? else {
-        return Ok(None);
-    };
-    let replacing = partition
-        .range()
-        .ids()
-        .find_map(|id| pipeline.replacing_build(&id, &record.run_id, &graph.settings));
-    Ok(replacing.cloned())
 }
 
 /// A submission of the pipeline and the code of `source`, under the id and the tag of the run.

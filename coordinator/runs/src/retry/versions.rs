@@ -1,4 +1,5 @@
-//! Keeps a retry from running a rolled-back version of a deployed pipeline, or keeping its steps.
+//! Keeps a retry from running a rolled-back version of a deployed pipeline or keeping its steps, and
+//! from overwriting a later build.
 //!
 //! `retry --latest` moves a run to another version, so its results can come from several. The run
 //! records all of them, because any one may be rolled back later.
@@ -16,8 +17,12 @@ pub(super) fn check_may_run(backend: &impl RunBackend, next: &Submission) -> Res
     if let Some(deployment) = &next.context.deployment
         && let Some(pipeline) = backend.deployed_pipeline(&deployment.pipeline)?
     {
+        // This comes first, because `--latest` would not help a replaced run.
         pipeline
-            .check_may_run(&deployment.pipeline, deployment.version, Some(&next.run))
+            .check_not_replaced(&next.run, &next.context)
+            .map_err(|refused| refused.error())?;
+        pipeline
+            .check_may_run(&deployment.pipeline, &[deployment.version], Some(&next.run))
             .map_err(|refused| refused.error())?;
     }
     Ok(())

@@ -105,6 +105,7 @@ pub fn initial_values(
     sources::from_program(inputs.converted, declared, &mut values, &mut report);
     sources::from_program(inputs.values, declared, &mut values, &mut report);
 
+    declared.check_bounds(&values, &mut report);
     declared.check_choices(&values, &mut report);
     declared.check_references(&values, &mut report);
     // A parameter with an invalid value is not also reported as missing.
@@ -165,6 +166,13 @@ impl<'a> DeclarationIndex<'a> {
         }
     }
 
+    /// For the start or the end of a partition, such as `day_end`, the parameter from which it follows.
+    fn period_of_bound<'n>(&self, name: &'n str) -> Option<&'n str> {
+        let period = name.strip_suffix("_start").or(name.strip_suffix("_end"))?;
+        let is_bound = |name| self.find(name).is_some_and(|found| found.is_bound);
+        (is_bound(name) && is_bound(period)).then_some(period)
+    }
+
     /// Whether `-p` or a program sets the parameter, overriding the environment and an earlier run.
     fn is_set_by_caller(&self, name: &str) -> bool {
         let inputs = self.inputs;
@@ -211,6 +219,17 @@ impl<'a> DeclarationIndex<'a> {
             report
                 .warning(DiagnosticCode::UndeclaredParameter, None, message)
                 .help_if(suggestion);
+        }
+    }
+
+    fn check_bounds(&self, values: &SortedMap<Arc<str>, Value>, report: &mut Report<'_>) {
+        for name in values.keys() {
+            if let Some(period) = self.period_of_bound(name) {
+                let message = format!(
+                    "{name} cannot be set, because it follows from {period}; set {period} instead"
+                );
+                report.error(DiagnosticCode::ParameterArgument, None, message);
+            }
         }
     }
 

@@ -87,6 +87,10 @@ pub(super) fn from_earlier_run(
         if declared.is_converted(name) || declared.is_set_by_caller(name) {
             continue;
         }
+        // The new run derives these from its own partition.
+        if declared.period_of_bound(name).is_some() {
+            continue;
+        }
         let kind = declared.kind_of(name);
         let typed = if accepts_input(kind, recorded) {
             Some(recorded.clone())

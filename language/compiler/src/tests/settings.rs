@@ -262,6 +262,22 @@ fn a_run_is_for_the_given_partition_or_the_last_complete_one() {
 }
 
 #[test]
+fn the_bounds_of_a_partition_are_refused_from_every_source_but_an_earlier_run() {
+    let end = "2026-12-05T00:00:00Z";
+    let mut from_environment = source(DAILY, &[]);
+    from_environment.environment = vec![("DAGMAR_PRM_day_start".into(), end.into())];
+    assert_not_run(from_environment, "day_start cannot be set");
+    let mut from_program = source(DAILY, &[]);
+    from_program.values.insert("day_end".into(), end.into());
+    assert_not_run(from_program, "day_end cannot be set");
+
+    let mut repeated = source(DAILY, &["day=2026-12-01"]);
+    repeated.inherited = vec![("day_end".into(), dagmar_common::value::Value::text(end))];
+    let day_end = value(&repeated.compile().unwrap(), "day_end").unwrap();
+    assert!(day_end.starts_with("2026-12-02"), "{day_end}");
+}
+
+#[test]
 fn a_template_has_no_partition() {
     let template = |arguments| PipelineSource {
         is_template: true,

@@ -139,6 +139,7 @@ impl Model {
             .or(self.has_differing_input(build))
             .or(!self.adopted_after(build).is_empty())
             .or(has_replaced_child)
+            .or(build.is_overwritten)
             .or(self.lacks_added_key(build))
             .or(Answer::Either.and(self.shares_mark(build)))
     }
@@ -168,7 +169,7 @@ impl Model {
         let partitions = inputs.chain(build.children.iter().copied());
         let results = build.results.iter();
         let mut answer = Answer::any(partitions.map(|source| self.is_bad(source, stale))).or(
-            Answer::any(results.map(|result| self.is_bad(*result, as_result))),
+            Answer::any(results.map(|result| self.is_bad_result(*result, as_result))),
         );
         // Only a recall has to follow these links.
         for other in build.forgotten.iter().chain(&build.parent) {

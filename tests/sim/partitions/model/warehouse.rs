@@ -41,6 +41,7 @@ impl Model {
         builds
             .rfind(|build| self.builds[*build].value.is_some())
             .or(adoption.copied())
+            .filter(|build| !self.builds[*build].is_overwritten)
     }
 }
 

@@ -30,6 +30,20 @@ export function Recall() {
   );
 }
 
+/** Links to the run that has written the partition of the run on display since. */
+export function ReplacedNotice() {
+  const { replacingRunId } = useRecall();
+  if (!replacingRunId) return null;
+  return (
+    <Notice>
+      <p>
+        This run has been replaced by <a href={urls.run(replacingRunId)}>{replacingRunId}</a>, so it
+        cannot be retried.
+      </p>
+    </Notice>
+  );
+}
+
 export function Cause({ stale, cause, invalidatedRunId, user, reason }: RecallMessage) {
   // The reason is gone once the invalidated run has been removed.
   const ending = reason ? ` by ${user}: ${reason}` : ".";

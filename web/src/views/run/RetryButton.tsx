@@ -9,6 +9,7 @@ import { Dialog } from "@/components/Dialog";
 import { Loaded } from "@/components/Feedback";
 import { toast } from "@/components/Toasts";
 import { hasEnded, isLive } from "@/lib/states";
+import { useRecall } from "./Recall";
 import { RetryPlan } from "./RetryPlan";
 
 interface Props {
@@ -23,11 +24,12 @@ export function RetryButton({ step, hasFailed, small }: Props) {
   const { summary } = useLiveRun();
   const [isOpen, setOpen] = useState(false);
   const isAllowed = useCan("RunService/RetryRun");
+  const { replacingRunId } = useRecall();
   const hasSucceeded = summary.status === "RUN_STATUS_SUCCEEDED";
   const isPossible = hasEnded(summary)
     ? step || !hasSucceeded || summary.counts?.failed
     : isLive(summary) && hasFailed;
-  if (!isAllowed || !isPossible) return null;
+  if (!isAllowed || !isPossible || replacingRunId) return null;
   return (
     <>
       <Button
@@ -45,11 +47,13 @@ export function RetryButton({ step, hasFailed, small }: Props) {
 
 function RetryDialog({ step, onClose }: { step?: string; onClose: () => void }) {
   const { runId, summary } = useLiveRun();
-  const [latest, setLatest] = useState(false);
+  const [keepsVersion, setKeepsVersion] = useState(false);
   // A plan holds only for now, so each opening of the dialog has its own.
   const [planId] = useState(newRequestId);
   // Steps of a live run start again in place, for which there is no plan.
   const hasPlan = hasEnded(summary);
+  const { newerVersion, isPending } = useNewerVersion();
+  const latest = hasPlan && newerVersion !== undefined && !keepsVersion;
   const request = {
     runId,
     latest,
@@ -59,9 +63,8 @@ function RetryDialog({ step, onClose }: { step?: string; onClose: () => void }) 
   const planned = useCall(
     "RunService/RetryRun",
     { ...request, requestId: planId, dryRun: true },
-    { enabled: hasPlan, immutable: true, keepPrevious: true },
+    { enabled: hasPlan && !isPending, immutable: true, keepPrevious: true },
   );
-  const newerVersion = useNewerVersion();
   const retry = useAction("RunService/RetryRun", {
     onSuccess: ({ warnings = [] }) => {
       toast(warnings.length > 0 ? new Error(warnings.join("\n")) : `Retrying ${step ?? runId}`);
@@ -72,14 +75,14 @@ function RetryDialog({ step, onClose }: { step?: string; onClose: () => void }) 
     <Dialog
       title={`Retry ${step ?? runId}`}
       submitLabel="Retry"
-      disabled={planned.isError}
+      disabled={isPending || planned.isError}
       action={retry}
       onSubmit={() => retry.run({ ...request, requestId: newRequestId() })}
       onClose={onClose}
     >
       {hasPlan && newerVersion && (
         <label class="row">
-          <input type="checkbox" checked={latest} onChange={() => setLatest(!latest)} />
+          <input type="checkbox" checked={latest} onChange={() => setKeepsVersion(latest)} />
           Use the latest version, v{newerVersion}, instead of v{summary.version}
         </label>
       )}
@@ -93,10 +96,13 @@ function RetryDialog({ step, onClose }: { step?: string; onClose: () => void }) 
 }
 
 /** The current version of the run's deployed pipeline, unless the run already uses it. */
-function useNewerVersion(): number | undefined {
+function useNewerVersion(): { newerVersion?: number; isPending: boolean } {
   const { pipeline: name, version } = useLiveRun().summary;
   const enabled = useCan("PipelineService/GetPipeline") && Boolean(version);
-  const { data } = useCall("PipelineService/GetPipeline", { name }, { enabled });
+  const { data, isError } = useCall("PipelineService/GetPipeline", { name }, { enabled });
   const current = data?.pipeline?.version?.number;
-  return enabled && current !== version ? current : undefined;
+  return {
+    newerVersion: enabled && current !== version ? current : undefined,
+    isPending: enabled && !data && !isError,
+  };
 }

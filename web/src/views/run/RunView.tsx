@@ -15,7 +15,7 @@ import { Metrics } from "@/views/metrics/Metrics";
 import { Deliveries } from "./Deliveries";
 import { Explanations } from "./Explanations";
 import { Failures } from "./Failures";
-import { Recall, useRecall } from "./Recall";
+import { Recall, ReplacedNotice, useRecall } from "./Recall";
 import { RunActions } from "./RunActions";
 import { RunDetails } from "./RunDetails";
 import { RunMeta } from "./RunMeta";
@@ -54,6 +54,7 @@ export function RunView() {
       actions={<RunActions />}
       wide
     >
+      <ReplacedNotice />
       <StopNotice run={summary} />
       <Failures compact={current !== OVERVIEW} />
       <Explanations path="" compact={current !== OVERVIEW} />

@@ -41,7 +41,16 @@ impl AutomationTurn<'_> {
         self.check_ticket(namespace, &submission.submit, context)?;
         self.check_plan(namespace, context, now)?;
         let retried = (submission.generation > 0).then_some(&submission.submit.run);
-        self.check_version(namespace, context, retried)
+        self.check_version(namespace, context, retried)?;
+
+        if let Some(run) = retried
+            && let Some(pipeline) = self.deployments[namespace].get(context.pipeline())
+        {
+            pipeline
+                .check_not_replaced(run, context)
+                .map_err(|refused| Refusal::Pipeline(PipelineRefusal::Replaced(refused)))?;
+        }
+        Ok(())
     }
 
     /// Refuses to retry a step of a live run whose version was rolled back.
@@ -62,7 +71,7 @@ impl AutomationTurn<'_> {
             && let Some(pipeline) = self.deployments[namespace].get(&deployment.pipeline)
         {
             pipeline
-                .check_may_run(&deployment.pipeline, deployment.version, retried)
+                .check_may_run(&deployment.pipeline, &context.executed_versions(), retried)
                 .map_err(|refused| Refusal::Pipeline(PipelineRefusal::RolledBack(refused)))?;
         }
         Ok(())
@@ -312,12 +321,14 @@ fn add_to_pipeline(
     if let Some(ticket) = deployment.ticket {
         pipeline.remove_due(ticket);
     }
-    pipeline.last_run = Some(PipelineRun {
-        id: run.run_id().clone(),
-        status: run.status(),
-        version: deployment.version,
-        submitted: run.submitted_at(),
-    });
+    if context.reproduction.is_none() {
+        pipeline.last_run = Some(PipelineRun {
+            id: run.run_id().clone(),
+            status: run.status(),
+            version: deployment.version,
+            submitted: run.submitted_at(),
+        });
+    }
 
     // A retry may use an old version with another period, such as days instead of hours. Its
     // partition number would now mean another time, so the run is for no partition.

@@ -5,22 +5,20 @@
 //! is decided whether the run counts as a build of its pipeline, and which upstream builds and
 //! objects it reads. Both are written into the context of the run, and never change afterwards.
 
-use dagmar_record::{RunLogEntry, RunStatus};
-use std::sync::Arc;
-
 use dagmar_common::context::{Partition, RunBuild, RunDeployment, TriggerKind};
-use dagmar_common::ids::{Digest, RunNo};
+use dagmar_common::ids::{Digest, RunId, RunNo};
 use dagmar_common::namespace::Namespace;
 use dagmar_common::partition::{PartitionId, PartitionRange};
 use dagmar_common::time::WallTime;
 use dagmar_core_common::effect::EntryContext;
 use dagmar_core_common::reply::Reply;
+use dagmar_record::{RunLogEntry, RunStatus};
 use dagmar_scheduler::control::RunCommand;
 use dagmar_scheduler::query::RunView;
 
 use super::AutomationTurn;
 use crate::deployment::{
-    Build, DeployedPipeline, Deployments, Input, InputPlan, parameters_digest, retry_digest,
+    Build, DeployedPipeline, Deployments, Input, InputPlan, parameters_digest,
 };
 
 /// Why the state machine cancels a run that the leader has started from facts that no longer hold.
@@ -39,6 +37,8 @@ enum NotCounted {
     Early,
     #[error("its parameters differ from the deployed ones")]
     OtherParameters,
+    #[error("it reproduces another run")]
+    Reproduction,
 }
 
 /// What becomes of a run that may leave the queue.
@@ -48,10 +48,8 @@ enum Verdict {
     Replan,
     /// The leader would not start it now.
     Superseded,
-    /// Its version was rolled back while it was queued.
-    RolledBack,
-    /// It is for several periods, and would read this pipeline where that is not ready.
-    UnreadyRange(Arc<str>),
+    /// It must not run, for this reason.
+    Cancel(String),
 }
 
 /// What a run records when it starts.
@@ -60,19 +58,11 @@ struct Start {
     partitions: Option<PartitionRange>,
     build: RunBuild,
     inputs_digest: Option<Digest>,
-    /// The digest that a retry would have if it were planned now.
-    retry_digest: Option<Digest>,
+    /// Whether it writes the data of its partition, even if it does not count.
+    writes_partition: bool,
     rollback_digest: Option<Digest>,
     upstream_runs: Vec<String>,
     object: Option<String>,
-}
-
-impl Start {
-    /// Whether a retry that was planned with this digest may still keep the steps that it chose.
-    fn may_keep_steps(&self, planned: Option<Digest>) -> bool {
-        // A run that does not count is not affected by who has built the partition.
-        planned == self.retry_digest || (!self.build.counts && planned == self.inputs_digest)
-    }
 }
 
 impl AutomationTurn<'_> {
@@ -122,25 +112,16 @@ impl AutomationTurn<'_> {
                 self.cancel_unless_stopping(run.number(), SUPERSEDED);
                 self.detach_from_backfill(number);
             }
-            Verdict::RolledBack => {
-                let reason = format!(
-                    "version {} was rolled back while it was queued; retry it with --latest",
-                    deployment.version
-                );
+            Verdict::Cancel(reason) => {
                 self.cancel_unless_stopping(number, &reason);
                 self.detach_from_backfill(number);
             }
-            Verdict::UnreadyRange(upstream) => {
-                let reason = format!(
-                    "a run for several periods needs all its inputs, and those of {upstream} are \
-                     not ready; a backfill builds the periods that are"
-                );
-                self.cancel_unless_stopping(number, &reason);
-            }
             Verdict::Start(start) => {
                 // A retry was planned for the facts of that time, and may have queued for long.
-                let has_partition = run.context().partition.is_some();
-                if has_partition && !start.may_keep_steps(deployment.inputs_digest) {
+                if run.generation() > 0
+                    && run.context().partition.is_some()
+                    && start.inputs_digest != deployment.inputs_digest
+                {
                     self.runs.send(number, RunCommand::DiscardKeptSteps);
                     self.forget_kept_steps(number);
                 }
@@ -177,8 +158,19 @@ impl AutomationTurn<'_> {
             self.start_recovery(number, &partition, &mut start.build);
             self.start_child_build(number, &partition, &mut start.build);
         }
+        if let Some(partitions) = &start.partitions
+            && !start.build.overwritten_periods.is_empty()
+        {
+            let run = self.runs.get(number);
+            self.deployments[run.namespace()].change(run.context().pipeline(), |pipeline, _| {
+                pipeline.mark_overwritten(partitions, run.run_id(), &start.build);
+            });
+        }
 
         self.update_deployment(number, |deployment| {
+            if start.writes_partition {
+                deployment.write_stamp = Some(start.build.start_stamp);
+            }
             deployment.build = Some(start.build);
             deployment.inputs_digest = start.inputs_digest;
             deployment.rollback_digest = start.rollback_digest;
@@ -295,15 +287,20 @@ fn decide_start(
     };
 
     // The leader starts its own run of a partition again, so that one is merely superseded.
-    if pipeline.rolled_back.contains(deployment.version) {
+    let versions = run.context().executed_versions();
+    if let Err(refused) = pipeline.check_may_run(&deployment.pipeline, &versions, None) {
         return match deployment.plan {
             Some(_) => Verdict::Superseded,
-            None => Verdict::RolledBack,
+            None => Verdict::Cancel(format!(
+                "version {} was rolled back while it was queued",
+                refused.version
+            )),
         };
     }
     start.rollback_digest = pipeline.rolled_back.digest();
 
-    match check_counts_as_build(pipeline, run, deployment, now) {
+    let counted = check_counts_as_build(pipeline, run, deployment, now);
+    match &counted {
         Ok(()) => start.build.counts = true,
         Err(reason) => start.build.reason = reason.to_string(),
     }
@@ -349,16 +346,28 @@ fn decide_start(
         && start.build.counts
         && partitions.count() > 1
     {
-        return Verdict::UnreadyRange(input.pipeline.clone());
+        return Verdict::Cancel(format!(
+            "a run for several periods needs all its inputs, and those of {} are not ready; a \
+             backfill builds the periods that are",
+            input.pipeline
+        ));
+    }
+
+    start.writes_partition =
+        deployment.write_stamp.is_some() || matches!(counted, Ok(()) | Err(NotCounted::Early));
+    if start.writes_partition {
+        for partition in partitions.ids() {
+            match check_overwrite(pipeline, &partition, run) {
+                Ok(true) => start.build.overwritten_periods.push(partition.number.0),
+                Ok(false) => {}
+                Err(reason) => return Verdict::Cancel(reason),
+            }
+        }
     }
 
     let objects = pipeline.partitions.objects_in(partitions);
     start.partitions = Some(partitions.clone());
     start.inputs_digest = deployments.inputs_digest(inputs, &objects, period_end <= now);
-    let replacing = partitions
-        .ids()
-        .find_map(|id| pipeline.replacing_build(&id, run.run_id(), &run.graph().settings));
-    start.retry_digest = retry_digest(start.inputs_digest, replacing);
     start.upstream_runs = deployments.newest_runs_of(inputs);
     if let Some(plan) = plan.map(InputPlan::to_message) {
         start.build.inputs = plan.inputs;
@@ -387,6 +396,28 @@ fn result_digest(run: RunView<'_>) -> Digest {
     digest
 }
 
+/// Whether a run that writes a partition makes it stale. Fails with a reason if it must not start.
+fn check_overwrite(
+    pipeline: &DeployedPipeline,
+    partition: &PartitionId,
+    run: RunView<'_>,
+) -> Result<bool, String> {
+    if let Some(reproduction) = &run.context().reproduction {
+        // An adopted partition has no record that could be marked.
+        if pipeline.adoption(partition).is_some() {
+            return Err("it would overwrite a partition that has been adopted since".to_owned());
+        }
+        let original = RunId::new(&reproduction.original_run_id);
+        return Ok(pipeline.replacing_run(partition, &original).is_some());
+    }
+    match pipeline.replacing_run(partition, run.run_id()) {
+        Some(other) if run.generation() > 0 => Err(format!(
+            "its partition has the data of {other}; retry that run, or start a backfill"
+        )),
+        _ => Ok(false),
+    }
+}
+
 fn period_end(run: RunView<'_>) -> WallTime {
     let partition = run.context().partition.as_ref();
     partition
@@ -404,20 +435,23 @@ fn check_counts_as_build(
     if context.is_mocked() {
         return Err(NotCounted::Mocked);
     }
+    if context.reproduction.is_some() {
+        return Err(NotCounted::Reproduction);
+    }
     if !pipeline.has_periods_of(&run.graph().settings) {
         return Err(NotCounted::UnknownPartition);
     }
-    if pipeline.settings.partition.is_some() {
-        let partitions = context.partition.as_ref().map(Partition::range);
-        if !partitions.is_some_and(|own| own.ids().all(|id| pipeline.can_build(&id))) {
-            return Err(NotCounted::UnknownPartition);
-        }
-        if now < period_end(run) {
-            return Err(NotCounted::Early);
-        }
+    let partitions = context.partition.as_ref().map(Partition::range);
+    if pipeline.settings.partition.is_some()
+        && !partitions.is_some_and(|own| own.ids().all(|id| pipeline.can_build(&id)))
+    {
+        return Err(NotCounted::UnknownPartition);
     }
     if !has_deployed_parameters(pipeline, run, deployment) {
         return Err(NotCounted::OtherParameters);
+    }
+    if now < period_end(run) {
+        return Err(NotCounted::Early);
     }
     Ok(())
 }

@@ -107,6 +107,8 @@ pub enum InputFlaw {
     Forgotten { pipeline: Arc<str> },
     /// It was built, directly or not, from this run, which a user has invalidated.
     Recalled { run: RunId },
+    /// This reproduction of a replaced run has written to its partition since.
+    Overwritten { run: RunId },
 }
 
 /// The inputs of a run, as the leader has worked them out with the calendars.

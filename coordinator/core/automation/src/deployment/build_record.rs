@@ -157,6 +157,9 @@ impl BuildSource {
             InheritedSourceKind::InvalidatedRun => SourcePart::Flaw(InputFlaw::Recalled {
                 run: RunId::new(&message.run_id),
             }),
+            InheritedSourceKind::Overwritten => SourcePart::Flaw(InputFlaw::Overwritten {
+                run: RunId::new(&message.run_id),
+            }),
         };
         Some(BuildSource {
             through: message.through.as_deref().map(Arc::from),
@@ -199,6 +202,10 @@ impl BuildSource {
             SourcePart::Flaw(InputFlaw::Recalled { run }) => {
                 message.run_id = run.to_string();
                 InheritedSourceKind::InvalidatedRun
+            }
+            SourcePart::Flaw(InputFlaw::Overwritten { run }) => {
+                message.run_id = run.to_string();
+                InheritedSourceKind::Overwritten
             }
         };
         message.set_kind(kind);

@@ -19,21 +19,6 @@ use super::table::Deployments;
 /// The most upstream builds that the record of a run names one by one.
 pub const SOURCES_MAX: usize = 10_000;
 
-/// Identifies the facts from which a retry chooses the steps that it keeps: its inputs, and the
-/// build of another run that has taken over its partition. A retry has this in place of the digest of
-/// its inputs until it leaves the queue.
-pub fn retry_digest(inputs: Option<Digest>, replacing: Option<&Build>) -> Option<Digest> {
-    let Some(build) = replacing else {
-        return inputs;
-    };
-    let mut bytes = Vec::new();
-    encoding::encode_into(
-        &(inputs, &build.run, &build.uid, build.generation),
-        &mut bytes,
-    );
-    Some(Digest::of(&bytes))
-}
-
 impl Deployments {
     /// Whether the definitions from which a plan for a run of `pipeline` was made are still current.
     pub(crate) fn has_definitions_of(&self, pipeline: &DeployedPipeline, plan: &InputPlan) -> bool {

@@ -216,18 +216,6 @@ impl DeployedPipeline {
             .filter(|build| build.has_succeeded() && build.started.time >= period_end)
     }
 
-    /// The latest build of a partition, unless it is one of `run`, which has these `settings`.
-    pub fn replacing_build(
-        &self,
-        partition: &PartitionId,
-        run: &RunId,
-        settings: &PipelineSettings,
-    ) -> Option<&Build> {
-        self.partitions
-            .build(partition)
-            .filter(|build| build.run != *run && self.has_periods_of(settings))
-    }
-
     /// The row of a partition, marked as changed. Call this only inside `Deployments::change`.
     pub(crate) fn row_mut(&mut self, partition: &PartitionId) -> &mut PartitionRow {
         self.partitions.change(partition, self.changed)

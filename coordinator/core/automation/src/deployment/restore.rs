@@ -59,6 +59,12 @@ impl DeployedPipeline {
             return;
         }
         self.adopt_finished_build(event);
+        if let (Some(build), Some(partition)) = (&event.deployment.build, &event.partition)
+            && !build.overwritten_periods.is_empty()
+            && self.has_period_of(event)
+        {
+            self.mark_overwritten(&partition.range(), &event.run, build);
+        }
         // An event starts only the first generation of a run. Later ones are retries.
         if event.generation > 0 {
             return;

@@ -73,12 +73,13 @@ impl DeployedPipeline {
     pub fn check_may_run(
         &self,
         name: &str,
-        version: u32,
+        versions: &[u32],
         retried: Option<&RunId>,
     ) -> Result<(), RolledBackVersion> {
-        if !self.rolled_back.contains(version) {
+        let mut versions = versions.iter().copied();
+        let Some(version) = versions.find(|version| self.rolled_back.contains(*version)) else {
             return Ok(());
-        }
+        };
         Err(RolledBackVersion {
             pipeline: name.to_owned(),
             version,
@@ -93,7 +94,7 @@ impl DeployedPipeline {
         if !self.is_rolled_back(self.current) {
             return Ok(());
         }
-        self.check_may_run(name, self.current, None)
+        self.check_may_run(name, &[self.current], None)
     }
 
     /// Lifts the mark of the current version, to which a user has returned.

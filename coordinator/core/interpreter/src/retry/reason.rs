@@ -37,8 +37,6 @@ pub enum PlanReason {
     WritersReordered(Arc<str>),
     /// An upstream partition or an object has changed, or the period of the run has ended since.
     BuildInputsChanged,
-    /// This other run has built the same partition since.
-    PartitionRebuilt(String),
     /// This run has rebuilt a partition that a child of the step had built.
     ChildRebuilt(String),
     /// This reference, such as `churn@prod`, now means other runs.
@@ -138,7 +136,6 @@ impl fmt::Display for PlanReason {
             }
             Self::Race(path) => write!(f, "race on {path}"),
             Self::NotSynced => f.write_str("files not synced before a reboot"),
-            Self::PartitionRebuilt(run) => write!(f, "{run} has run for this partition since"),
             Self::ChildRebuilt(run) => write!(f, "{run} has rebuilt the partition of its child"),
             Self::BuildInputsChanged => f.write_str("inputs of the partition changed"),
             Self::Invalidated(run) => write!(f, "{run} was invalidated"),

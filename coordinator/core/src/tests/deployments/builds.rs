@@ -1,13 +1,14 @@
 //! The records of builds: which runs count, when inputs are fixed, and what outlasts a restore.
 
 use dagmar_automation::deployment::{Build, PipelineChange};
-use dagmar_common::ids::RunId;
+use dagmar_common::context::Reproduction;
+use dagmar_common::ids::{Digest, RunId};
 use dagmar_common::lease::{ExitReason, TrialStatus};
 use dagmar_common::namespace::Namespace;
 use dagmar_common::partition::Period;
 use dagmar_common::value::Value;
 use dagmar_core_common::payload::Payload;
-use dagmar_core_common::reply::Reply;
+use dagmar_core_common::reply::{PipelineRefusal, Refusal, Reply};
 use dagmar_record::retry::RetrySelection;
 use dagmar_record::{RunStatus, Submission};
 use dagmar_scheduler::command::ImportRun;
@@ -35,7 +36,7 @@ impl Cluster {
     }
 
     /// Retries the failed steps of a run, and leaves it in the queue until its inputs are planned.
-    pub(super) fn queue_retry(&mut self, run: &str) {
+    pub(super) fn queue_retry(&mut self, run: &str) -> Reply {
         let state = self.harness.state.within_default();
         let view = state.find_run(&RunId::new(run)).expect("it exists");
         let number = view.number();
@@ -59,7 +60,27 @@ impl Cluster {
             submit: self.encode(submission, &graph),
             generation: 1,
             steps: Payload::Inline(steps.expect("a step has failed")),
-        })));
+        })))
+    }
+
+    /// Submits the reproduction of a run under the id `again`.
+    fn reproduce(&mut self, run: &str) -> Reply {
+        let mut context = self.context_of(run);
+        let deployment = context.deployment.as_mut().expect("it is deployed");
+        deployment.build = None;
+        let graph = self
+            .graph_of(&deployment.pipeline, deployment.version)
+            .clone();
+        context.reproduction = Some(Reproduction {
+            original_run_id: run.to_owned(),
+            recorded_results: Some(Digest::default()),
+            ..Reproduction::default()
+        });
+        let submission = Submission {
+            context,
+            ..self.template("again")
+        };
+        self.apply(Command::Submit(self.encode(submission, &graph)))
     }
 }
 
@@ -186,21 +207,80 @@ fn a_retry_loses_its_kept_steps_if_an_input_changes_while_it_is_queued() {
 }
 
 #[test]
-fn a_retry_loses_its_kept_steps_if_another_run_builds_its_partition_while_it_is_queued() {
-    let mut cluster = Cluster::with(&[]);
-    let steps = graph(&[task("read"), task("write").needs(&["read"])]);
-    cluster.deploy_graph("p", daily(), steps);
+fn a_retry_is_cancelled_if_another_run_builds_its_partition_while_it_is_queued() {
+    let mut cluster = Cluster::with(&[("p", daily())]);
     let run = cluster.start("p", Some(day(9)));
-    cluster.succeed(&run);
     cluster.end(&run, FAILED);
 
     cluster.set_run_quota(Some(0));
     let other = cluster.start("p", Some(day(9)));
     cluster.queue_retry(&run);
     cluster.set_run_quota(None);
-    cluster.end(&other, FAILED);
-    assert_eq!(cluster.running(), [run]);
-    assert_eq!(cluster.harness.running_paths(), ["read"]);
+    cluster.succeed(&other);
+    assert_eq!(cluster.status(&run), RunStatus::Cancelled);
+    assert_eq!(cluster.reconciler().counts("p").done, 1);
+}
+
+#[test]
+fn the_retry_of_a_replaced_run_is_refused() {
+    let mut cluster = Cluster::with(&[("p", daily())]);
+    cluster.arguments = vec![("target".into(), Value::text("dev"))];
+    cluster.run_and_fail("p", Some(day(9)));
+    cluster.arguments.clear();
+    cluster.run_and_fail("p", Some(day(9)));
+    cluster.run("p", Some(day(9)));
+
+    let Reply::Refused(Refusal::Pipeline(PipelineRefusal::Replaced(refused))) =
+        cluster.queue_retry("p-2024-01-09-2")
+    else {
+        panic!("the retry is not refused");
+    };
+    assert_eq!(refused.by.as_str(), "p-2024-01-09-3");
+
+    // The run with other parameters has never had the partition.
+    cluster.arguments = vec![("target".into(), Value::text("dev"))];
+    assert!(matches!(
+        cluster.queue_retry("p-2024-01-09"),
+        Reply::Submitted { .. }
+    ));
+}
+
+#[test]
+fn a_partition_is_stale_from_the_reproduction_of_a_replaced_run_until_a_later_build() {
+    let mut cluster = pair();
+    cluster.run("p", Some(day(9)));
+    cluster.reproduce("a-2024-01-09");
+    cluster.succeed("again");
+    assert!(!cluster.is_stale("a", 9) && !cluster.is_stale("p", 9));
+
+    // It is replaced only while its reproduction is queued.
+    let repair = cluster.start("a", Some(day(9)));
+    cluster.reproduce("a-2024-01-09");
+    assert_eq!(cluster.running(), [repair.as_str()]);
+    cluster.succeed(&repair);
+    assert!(cluster.is_stale("a", 9));
+
+    cluster.run("p", Some(day(9)));
+    assert!(cluster.is_stale("p", 9));
+    let rebuild = cluster.start("a", Some(day(9)));
+    assert_eq!(cluster.running(), ["again-2"]);
+    cluster.succeed("again-2");
+    cluster.succeed(&rebuild);
+    assert!(!cluster.is_stale("a", 9) && cluster.is_stale("p", 9));
+}
+
+#[test]
+fn a_restore_knows_what_a_reproduction_has_overwritten_after_its_backup() {
+    let mut cluster = pair();
+    let backup = cluster.backup();
+    cluster.set_time(utc(10, 1, 0));
+    cluster.run("a", Some(day(9)));
+    cluster.set_time(utc(10, 2, 0));
+    cluster.reproduce("a-2024-01-09");
+    cluster.succeed("again");
+
+    cluster.restore(backup);
+    assert!(cluster.is_stale("a", 9));
 }
 
 #[test]
