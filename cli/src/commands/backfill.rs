@@ -91,7 +91,7 @@ pub enum BackfillAction {
     Wait(BackfillId),
     /// Stop a backfill from starting runs. Runs in progress continue
     Pause(BackfillId),
-    /// Continue a paused backfill
+    /// Continue a paused backfill. The partitions that have failed stay failed
     Resume(BackfillId),
     /// Cancel a backfill and its runs in progress
     Cancel(BackfillId),
@@ -119,7 +119,10 @@ pub fn execute(session: &Session, arguments: &BackfillArguments) -> CommandResul
                 OutputFormat::Table if backfills.is_empty() => {
                     session.hint("no backfills yet; start one with `dagmar backfill NAME FROM..TO`")
                 }
-                OutputFormat::Table => print_lines(render::table(&backfills, &session.out))?,
+                OutputFormat::Table => {
+                    print_lines(render::table(&backfills, &session.out))?;
+                    print_lines(backfills.iter().flat_map(render::pause_hints))?;
+                }
             }
             Ok(Exit::Success)
         }
@@ -216,8 +219,9 @@ pub fn warn_if_still_stale(
         rebuild_inputs: false,
         ..request
     })?;
-    if !remaining.partitions.is_empty() {
-        let count = format_count(remaining.partitions.len() as u64, "partition");
+    let count = remaining.partitions.len() as u64 + u64::from(remaining.left_out_count);
+    if count > 0 {
+        let count = format_count(count, "partition");
         session.notices().warn(format!(
             "still stale: {count}; `dagmar backfill --stale --dry-run` says why. If their data is \
              right, `dagmar pipeline adopt --replace` accepts it"
@@ -241,6 +245,9 @@ fn print_plan(
             let name = escaped(render::subject(backfill));
             print_lines(render::short_plan(response, &session.out))?;
             print_line(format!("started backfill {id} of {name}: {extent}"))
+        }
+        None if partitions.is_empty() && response.left_out_count > 0 => {
+            print_line("nothing to run yet: every stale partition would be stale again")
         }
         None if partitions.is_empty() => print_line("no partition matches; nothing to run"),
         None => {
@@ -280,7 +287,8 @@ fn find(service: &dyn PipelineService, id: u64) -> Result<v1::Backfill, Error> {
     })
 }
 
-/// Reports progress on stderr, and returns the backfill when its last run has ended.
+/// Reports progress on stderr, and returns the backfill when its last run has ended, or when it has
+/// paused itself.
 pub(super) fn wait(
     session: &Session,
     service: &dyn PipelineService,
@@ -290,10 +298,8 @@ pub(super) fn wait(
     let mut interval = POLL_INTERVAL_MIN;
     // A cancelled backfill may still have runs that are stopping.
     while backfill.running > 0
-        || matches!(
-            backfill.state(),
-            BackfillState::Running | BackfillState::Paused
-        )
+        || backfill.state() == BackfillState::Running
+        || (backfill.state() == BackfillState::Paused && backfill.pause_reason.is_empty())
     {
         let line = render::status_line(&backfill);
         if line != shown {
@@ -315,7 +321,9 @@ pub(super) fn report_end(session: &Session, backfill: &v1::Backfill) -> Exit {
         return Exit::Success;
     }
 
-    for line in render::repair_hints(backfill) {
+    let mut hints = render::pause_hints(backfill);
+    hints.extend(render::repair_hints(backfill));
+    for line in hints {
         session.hint(&line);
     }
     Exit::Failed

@@ -49,6 +49,18 @@ fn ranges(
     table.full_lines(screen)
 }
 
+/// Why a backfill has paused itself, and how to continue it. Empty for any other backfill.
+pub fn pause_hints(backfill: &v1::Backfill) -> Vec<String> {
+    let Some(reason) = non_empty(&backfill.pause_reason) else {
+        return Vec::new();
+    };
+    let id = backfill.id;
+    vec![
+        format!("backfill {id} has paused: {}", escaped(reason)),
+        format!("  continue   dagmar backfill resume {id}"),
+    ]
+}
+
 /// What went wrong in a backfill that has ended, with the commands that repair it.
 pub fn repair_hints(backfill: &v1::Backfill) -> Vec<String> {
     let mut lines = Vec::new();
@@ -198,6 +210,7 @@ pub fn plan_json(plan: &v1::CreateBackfillResponse) -> Json {
         "blocked": partitions::json(&plan.blocked),
         "missing_results": Json::from_iter(plan.missing_results.iter().map(missing_json)),
         "outdated": partitions::json(&plan.outdated),
+        "left_out_count": plan.left_out_count,
         "warnings": plan.warnings,
     })
 }
@@ -238,6 +251,7 @@ pub fn json(backfill: &v1::Backfill) -> Json {
         "failures": failures,
         "blocked": backfill.blocked,
         "blocked_reason": non_empty(&backfill.blocked_reason),
+        "pause_reason": non_empty(&backfill.pause_reason),
         "skipped": backfill.skipped,
         "author": backfill.author,
         "created_at": time_json(backfill.create_time.as_ref().map(wall_time)),

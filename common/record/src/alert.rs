@@ -5,7 +5,7 @@
 use bincode::{Decode, Encode};
 use dagmar_common::context::RunContext;
 use dagmar_common::graph::AlertEvent;
-use dagmar_common::ids::RunId;
+use dagmar_common::ids::{Digest, RunId};
 use dagmar_common::namespace::Namespace;
 use dagmar_common::time::{Span, WallTime};
 
@@ -57,6 +57,11 @@ pub enum AlertSubject {
         count: u32,
     },
     Partitions(PartitionAlert),
+    /// A backfill has paused itself, because its runs keep failing.
+    BackfillPaused {
+        id: u64,
+        reason: String,
+    },
 }
 
 /// Partitions of one pipeline that have the same problem.
@@ -128,7 +133,8 @@ impl Alert {
             AlertSubject::Approval { run, .. } | AlertSubject::Late { run, .. } => Some(run),
             AlertSubject::NotStarted { .. }
             | AlertSubject::Missed { .. }
-            | AlertSubject::Partitions(_) => None,
+            | AlertSubject::Partitions(_)
+            | AlertSubject::BackfillPaused { .. } => None,
         }
     }
 }
@@ -169,6 +175,12 @@ impl StepFailures {
             steps: steps.iter().map(|step| truncated(&step.path)).collect(),
         }
     }
+}
+
+/// Identifies a failure by its step and its error line, which may name the period of its `partition`.
+pub fn failure_digest(step: &str, error: &str, partition: &str) -> Digest {
+    let period = partition.split('/').next().unwrap_or_default();
+    Digest::of(format!("{step}\n{}", error.replace(period, "")).as_bytes())
 }
 
 fn error_of(step: &NodeRecord) -> String {

@@ -269,6 +269,7 @@ fn describe_plan(
 ) -> Result<v1::CreateBackfillResponse, Error> {
     let mut response = v1::CreateBackfillResponse {
         warnings: preview.warnings.clone(),
+        left_out_count: preview.left_out_count,
         ..Default::default()
     };
     for planned in &preview.plan.pipelines {
@@ -394,6 +395,7 @@ fn describe(reconciler: &Reconciler, backfill: &Backfill) -> v1::Backfill {
         failures: describe_failures(reconciler, backfill),
         blocked: backfill.counts.blocked,
         blocked_reason: backfill.blocked_reason.clone().unwrap_or_default(),
+        pause_reason: backfill.pause_reason.clone().unwrap_or_default(),
         skipped: backfill.counts.skipped,
         author: request.author.clone(),
         create_time: Some(timestamp(backfill.created)),

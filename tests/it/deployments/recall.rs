@@ -64,7 +64,15 @@ fn a_recall_crosses_partitions_and_aliases_until_they_are_rebuilt() {
         (states(&deployer) == ["succeeded", "succeeded", "stale"]).then_some(())
     });
     let with_old_alias = deployer.dagmar("backfill score --stale --wait");
-    assert_exit(with_old_alias, 0, &["still stale: 2 partitions"]);
+    assert!(
+        with_old_alias.out.contains("nothing to run yet"),
+        "{with_old_alias:?}"
+    );
+    let advice = [
+        "2 partitions left out",
+        "dagmar catalog alias churn@prod RUN",
+    ];
+    assert_exit(with_old_alias, 0, &advice);
     deployer.json(&format!(
         "catalog alias churn@prod {}",
         run_of(&deployer, "train")

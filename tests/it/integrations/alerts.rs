@@ -5,6 +5,7 @@ use std::fs::File;
 use serde_json::Value as Json;
 
 use crate::integrations::destinations::RecordingServer;
+use crate::support::assertions::{assert_exit, assert_success};
 use crate::support::cluster::{Cluster, cluster_with_config, wait_for_coordinator};
 use crate::support::project::{RunningCommand, TestProject, wait_until};
 
@@ -67,6 +68,47 @@ fn a_deployed_pipeline_alerts_of_its_failure_and_its_recovery() {
             "{output:?}"
         );
     }
+}
+
+#[test]
+fn a_backfill_that_keeps_failing_pauses_and_its_failures_share_an_alert_and_a_recovery() {
+    let server = RecordingServer::start();
+    let project = TestProject::new();
+    let fixed = project.path("fixed");
+    let pipeline = format!(
+        "name: daily
+partition: {{day: {{every: day, from: 2026-01-01}}}}
+notify: [{{on: [failure, recovery], to: team}}]
+steps: {{load: {{command: 'test -e {} || {{ echo no table for $day >&2; exit 1; }}'}}}}",
+        fixed.display()
+    );
+    project.write("pipeline.yaml", &pipeline);
+    let cluster = cluster_with_config(project, &format!("notifier.team = '{}'", server.url), &[]);
+    let dagmar = |line: &str| cluster.dagmar(&Vec::from_iter(line.split(' ')));
+    assert_success(dagmar("deploy pipeline.yaml"));
+
+    let backfill = "backfill daily 2026-01-01..2026-01-08 --max 1 --wait";
+    let hints = ["no table for 2026-01-05", "dagmar backfill resume 1"];
+    assert_exit(dagmar(backfill), 1, &hints);
+    assert!(
+        dagmar("backfill ls")
+            .out
+            .contains("5 runs in a row have failed")
+    );
+
+    cluster.project.write("fixed", "");
+    assert_success(dagmar("backfill resume 1"));
+    assert!(
+        dagmar("backfill wait 1")
+            .out
+            .contains("3 of 8 done, 5 failed")
+    );
+    assert_success(dagmar(&format!("{backfill} --failed")));
+
+    // A notifier gets its alerts in order, so this one is the last.
+    server.wait_for(&["daily has recovered: daily-2026-01-05-2"]);
+    assert_eq!(server.matching(&["backfill 1 has paused"]).len(), 1);
+    assert_eq!(server.matching(&[r#""event":"#]).len(), 3);
 }
 
 #[test]

@@ -202,3 +202,26 @@ fn an_invalidated_result_needs_attention_until_it_is_replaced() {
         });
     }
 }
+
+#[test]
+fn equal_failures_of_a_pipeline_share_an_item() {
+    let project = TestProject::with(
+        "partition: {day: {every: day, from: 2026-01-01}}
+parameters: {code: 500}
+steps: {load: {command: 'echo $day: status $code >&2; exit 1'}}",
+    );
+    for line in [
+        "day=2026-01-01",
+        "day=2026-01-02 -p code=404",
+        "day=2026-01-03",
+    ] {
+        let arguments = Vec::from_iter(["run", "-p"].into_iter().chain(line.split(' ')));
+        assert_eq!(project.dagmar(&arguments).code, Some(1));
+    }
+
+    let api = Api::start(&project, &[]);
+    let items = api.call("OverviewService/ListAttentionItems", json!({}))["items"].take();
+    let messages = ["2026-01-03: status 500", "2026-01-02: status 404"];
+    assert_eq!(column(&items, "message"), messages);
+    assert_eq!(items[0]["equalFailureCount"], 1);
+}

@@ -194,6 +194,11 @@ fn add_subject(message: &mut Json, alert: &Alert) -> &'static str {
             message["commands"] = json!(suggested_commands(partitions, &alert.namespace));
             partitions.problem.event().as_str()
         }
+        AlertSubject::BackfillPaused { id, reason } => {
+            message["backfill"] = json!(id);
+            message["reason"] = json!(reason);
+            "backfill.paused"
+        }
     }
 }
 
@@ -247,6 +252,13 @@ pub fn alert_text(alert: &Alert, rule: Option<AlertEvent>) -> String {
             first.rfc3339_seconds(),
         ),
         AlertSubject::Partitions(partitions) => partitions_text(alert, partitions),
+        AlertSubject::BackfillPaused { id, reason } => {
+            let mut command = format!("dagmar backfill resume {id}");
+            if !alert.namespace.is_default() {
+                command += &format!(" --namespace {}", alert.namespace);
+            }
+            format!("backfill {id} has paused: {reason}. Fix the cause, and run: {command}")
+        }
     }
 }
 

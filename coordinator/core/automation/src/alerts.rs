@@ -8,9 +8,10 @@ use std::sync::Arc;
 use bincode::{Decode, Encode};
 use dagmar_common::collections::{SortedMap, SortedSet};
 use dagmar_common::graph::AlertEvent;
-use dagmar_common::ids::RunNo;
+use dagmar_common::ids::{Digest, RunNo};
 use dagmar_common::namespace::Namespace;
 use dagmar_common::time::{LogTime, WallTime};
+use dagmar_core_common::ruleset::Ruleset;
 use dagmar_record::alert::Alert;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
@@ -67,10 +68,26 @@ pub(crate) enum Watched {
 /// The failures of a deployed pipeline from which it has not recovered.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct OpenFailures {
-    /// The keys of the partitions that have failed. A run without a partition has the empty key.
-    keys: SortedSet<String>,
-    /// The key of the last run outside a backfill, if it failed.
-    latest: Option<String>,
+    /// A run without a partition has the empty key.
+    by_partition: SortedMap<String, AlertedFailure>,
+    /// The failure of the last run outside a backfill that has failed.
+    latest: Option<AlertedFailure>,
+}
+
+/// A failure for which one alert was raised. Several partitions can share it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
+struct AlertedFailure {
+    cause: Digest,
+    /// Until then, the alert also stands for further failures with this cause.
+    covers_until: WallTime,
+}
+
+/// A build that has just ended.
+#[derive(Clone, Copy)]
+pub struct EndedBuild<'a> {
+    pub partition: &'a str,
+    pub is_backfill: bool,
+    pub time: WallTime,
 }
 
 impl Alerts {
@@ -174,26 +191,43 @@ impl Alerts {
 
 impl OpenFailures {
     pub(crate) fn len(&self) -> usize {
-        self.keys.len()
+        self.by_partition.len()
     }
 
-    pub fn record_failure(&mut self, key: &str, is_backfill: bool, capacity: u32) {
-        if self.keys.len() >= capacity as usize {
-            self.keys.pop_first();
+    /// Returns whether the failure needs an alert, because no recent one has this `cause`.
+    pub fn record_failure(
+        &mut self,
+        build: EndedBuild<'_>,
+        cause: Digest,
+        rules: &Ruleset,
+    ) -> bool {
+        let mut open = self.by_partition.values().copied();
+        let equal = open.find(|other| other.cause == cause && build.time < other.covers_until);
+        let failure = equal.unwrap_or(AlertedFailure {
+            cause,
+            covers_until: build.time.plus(rules.equal_failure_window),
+        });
+
+        if self.by_partition.len() >= rules.pending_alerts as usize {
+            self.by_partition.pop_first();
         }
-        self.keys.insert(key.to_owned());
-        if !is_backfill {
-            self.latest = Some(key.to_owned());
+        self.by_partition
+            .insert(build.partition.to_owned(), failure);
+        if !build.is_backfill {
+            self.latest = Some(failure);
         }
+        equal.is_none()
     }
 
-    /// Returns whether the success is a recovery: its own partition had failed, or it is not part
-    /// of a backfill and the previous run outside a backfill had failed.
-    pub fn record_success(&mut self, key: &str, is_backfill: bool) -> bool {
-        let follows_failure = self
-            .latest
-            .take_if(|latest| !is_backfill || latest == key)
-            .is_some();
-        self.keys.remove(key) || follows_failure
+    /// Returns whether the success is a recovery: it repairs the last of the partitions that share an
+    /// alert, or it follows a failure outside backfills. The latter counts only once an equal failure
+    /// would be alerted again, so that a recovery is never the last word on a failing pipeline.
+    pub fn record_success(&mut self, build: EndedBuild<'_>) -> bool {
+        let own = self.by_partition.remove(build.partition);
+        let repaired = own.filter(|own| self.by_partition.values().all(|other| other != own));
+        let followed = self.latest.take_if(|latest| {
+            repaired == Some(*latest) || (!build.is_backfill && latest.covers_until <= build.time)
+        });
+        repaired.is_some() || followed.is_some()
     }
 }

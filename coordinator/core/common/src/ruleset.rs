@@ -170,6 +170,10 @@ constants! {
     50 partition_rows_per_gb: u32 = 2_000_000, baseline 2_000_000;
     51 batch_bytes: u32 = limits::MAP_BATCH_BYTES_MAX as u32, baseline 1 << 20;
     52 adopted_ranges: u32 = limits::ADOPTED_RANGES_MAX as u32, baseline 10_000;
+    /// A backfill pauses when this many of its runs in a row have failed.
+    53 backfill_failures: u32 = 5, baseline 5;
+    /// For how long the alert about a failure also stands for equal failures of its pipeline.
+    54 equal_failure_window: Span = Span::from_secs(3_600), baseline Span::from_secs(3_600);
 }
 
 impl Ruleset {

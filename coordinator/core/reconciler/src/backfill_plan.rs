@@ -2,7 +2,7 @@
 //!
 //! The planner selects partitions, adds those that depend on them and, for `--stale`, the stale ones
 //! that they depend on. It then predicts which of them cannot become current, so that the user
-//! learns of that before anything runs.
+//! learns of that before anything runs. `--stale` leaves out those that would be stale again.
 //!
 //! A partition that is adopted, or whose run was removed, has no result. If the plan refers to one,
 //! the planner reports it as missing or, with `rebuilds_inputs`, adds that partition too.
@@ -20,7 +20,7 @@ use dagmar_common::formatting::format_count;
 use dagmar_common::limits::{BACKFILL_DEPENDENCIES_MAX, BACKFILL_PARTITIONS_MAX};
 use dagmar_common::partition::{PartitionId, PartitionNo};
 
-use super::backfill_work::{describe_blocked_input, describe_need};
+use super::backfill_work::{describe_blocked_input, describe_need, has_next_run};
 use super::partition_status::{MissingResult, Obstacle, PartitionState};
 use super::reconciler::Reconciler;
 use super::rules::{Rules, Upstream, usable_build};
@@ -36,6 +36,8 @@ pub struct BackfillPreview {
     pub missing_results: SortedSet<MissingResult>,
     /// The partitions outside the plan that the inputs which it rebuilds will make stale.
     pub outdated: Partitions,
+    /// How many partitions `--stale` has left out, because they would be stale again.
+    pub left_out_count: u32,
     pub warnings: Vec<String>,
 }
 
@@ -75,9 +77,15 @@ impl Reconciler {
                 planner.add_dependants_in(rules)?;
             }
         }
-        if request.filter == BackfillFilter::Stale {
+        let wants_stale = request.filter == BackfillFilter::Stale;
+        let mut left_out_count = 0;
+        if wants_stale {
             for rules in pipelines.iter().rev() {
                 planner.add_stale_inputs_of(rules)?;
+            }
+            for rules in &pipelines {
+                planner.forecast_all(rules, request.scope)?;
+                left_out_count += planner.leave_out_stale(rules);
             }
         }
         let mut outdated = Partitions::new();
@@ -93,7 +101,9 @@ impl Reconciler {
         }
         let mut missing_results = SortedSet::new();
         for rules in &pipelines {
-            planner.forecast_all(rules, request.scope)?;
+            if !wants_stale || request.rebuilds_inputs {
+                planner.forecast_all(rules, request.scope)?;
+            }
             for id in planner.targets_of(rules.name, request.scope) {
                 missing_results.extend(planner.unplanned_results(rules, &id)?);
             }
@@ -101,6 +111,7 @@ impl Reconciler {
         Ok(BackfillPreview {
             missing_results,
             outdated,
+            left_out_count,
             ..planner.finish(request, &pipelines)
         })
     }
@@ -530,6 +541,22 @@ impl<'a> Planner<'a> {
         Ok(())
     }
 
+    /// Removes the partitions of one pipeline that would be stale after their builds, and counts them.
+    fn leave_out_stale(&mut self, rules: &Rules<'_>) -> u32 {
+        let mut reasons = SortedMap::new();
+        for (id, planned) in self.planned.remove(rules.name).unwrap_or_default() {
+            if let Forecast::Stale(reason) = planned.forecast {
+                reasons.insert(id, reason);
+            } else {
+                let kept = self.planned.entry(rules.name.clone()).or_default();
+                kept.insert(id, planned);
+            }
+        }
+        let problem = "left out, as a rebuild would be stale again";
+        self.warnings.extend(warning(rules, problem, &reasons));
+        reasons.len() as u32
+    }
+
     fn forecast(&self, rules: &Rules<'_>, id: &PartitionId) -> Result<Forecast, Error> {
         let mut forecast = Forecast::Current;
         for upstream in &rules.upstreams {
@@ -574,26 +601,36 @@ impl<'a> Planner<'a> {
                 .is_none_or(|name| !self.replaces_latest(name))
                 && let Some(cause) = self.reconciler.why_stale(sources)
             {
-                return Some(format!("reads {}, which is stale: {cause}", used.name));
+                let name = &used.name;
+                let remedy = match used.pipeline() {
+                    Some(pipeline) => format!("run {pipeline} again"),
+                    None => format!("promote a current run with `dagmar catalog alias {name} RUN`"),
+                };
+                return Some(format!(
+                    "reads {name}, which is stale: {cause}; first {remedy}"
+                ));
             }
         }
         for Upstream { name, .. } in &rules.upstreams {
             if let Some(cause) = self.reconciler.why_result_is_stale(name)
                 && !self.replaces_latest(name)
             {
-                return Some(format!("needs {name}, which is stale: {cause}"));
+                return Some(format!(
+                    "needs {name}, which is stale: {cause}; first run {name} again"
+                ));
             }
         }
         None
     }
 
-    /// Whether the plan builds the latest result of a pipeline again, or triggers a new one.
+    /// Whether the plan builds the latest result of a pipeline again, or a new one is triggered.
     fn replaces_latest(&self, name: &str) -> bool {
         let Some(pipeline) = self.reconciler.facts.get(name) else {
             return false;
         };
         match pipeline.latest_result() {
             Some((Some(partition), _)) => self.get(name, &partition).is_some(),
+            _ if pipeline.settings.partition.is_none() && has_next_run(pipeline) => true,
             _ => {
                 let mut triggers = pipeline.settings.dependencies().peekable();
                 triggers.peek().is_some()
@@ -651,6 +688,7 @@ impl<'a> Planner<'a> {
             blocked: SortedMap::new(),
             missing_results: SortedSet::new(),
             outdated: Partitions::new(),
+            left_out_count: 0,
             warnings: self.warnings,
         };
         for rules in pipelines {
@@ -754,12 +792,11 @@ impl BackfillPreview {
             }
         }
 
-        self.warn(rules, "will be stale", &stale);
-        self.warn(
-            rules,
-            "will run without waiting for an object",
-            &without_object,
-        );
+        self.warnings
+            .extend(warning(rules, "will be stale", &stale));
+        let problem = "will run without waiting for an object";
+        self.warnings
+            .extend(warning(rules, problem, &without_object));
         if rules.pipeline.paused_by.is_some() {
             self.warnings.push(format!(
                 "{name} is paused; runs start after `dagmar pipeline resume {name}`"
@@ -785,16 +822,18 @@ impl BackfillPreview {
                 .push(format!("{count} cannot be built: {name} {reason}"));
         }
     }
+}
 
-    /// Says how many partitions have a problem, and gives the reason of the first one.
-    fn warn(&mut self, rules: &Rules<'_>, problem: &str, reasons: &SortedMap<PartitionId, String>) {
-        if let Some((id, reason)) = reasons.first_key_value() {
-            let count = format_count(reasons.len() as u64, "partition");
-            let first = rules.name_input(rules.name, Some(id));
-            self.warnings
-                .push(format!("{count} {problem}: {first} {reason}"));
-        }
-    }
+/// Says how many partitions have a problem, and gives the reason of the first one.
+fn warning(
+    rules: &Rules<'_>,
+    problem: &str,
+    reasons: &SortedMap<PartitionId, String>,
+) -> Option<String> {
+    let (id, reason) = reasons.first_key_value()?;
+    let count = format_count(reasons.len() as u64, "partition");
+    let first = rules.name_input(rules.name, Some(id));
+    Some(format!("{count} {problem}: {first} {reason}"))
 }
 
 fn lacks_object(rules: &Rules<'_>, id: &PartitionId) -> bool {

@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use dagmar_automation::deployment::{
     Backfill, BackfillChange, BackfillFilter, BackfillStart, BackfillTarget, Build, ClosedTarget,
-    Input, InputPartitions, Launch, PipelineProgress, StepRetry, TargetOutcome,
+    DeployedPipeline, Input, InputPartitions, Launch, PipelineProgress, StepRetry, TargetOutcome,
 };
 use dagmar_common::collections::SortedMap;
 use dagmar_common::context::TriggerKind;
@@ -342,9 +342,8 @@ impl Round<'_> {
             return progress.is_some_and(|progress| progress.open_targets().next().is_some());
         }
         // Only one result is awaited, since the next ones may be stale too.
-        let is_due = !pipeline.due.is_empty() && pipeline.paused_by.is_none();
         let last = pipeline.last_build.as_ref();
-        (is_due || pipeline.live_runs().next().is_some())
+        has_next_run(pipeline)
             && last.is_some_and(|build| build.started.stamp <= backfill.since)
             && self.reconciler.why_result_is_stale(name).is_some()
     }
@@ -400,6 +399,12 @@ impl Round<'_> {
             .or_default()
             .push(launch);
     }
+}
+
+/// Whether a pipeline without partitions has a run that is live, or about to start.
+pub(super) fn has_next_run(pipeline: &DeployedPipeline) -> bool {
+    let is_due = !pipeline.due.is_empty() && pipeline.paused_by.is_none();
+    is_due || pipeline.live_runs().next().is_some()
 }
 
 /// The progress of the pipeline `name`, unless that comes after `reader`, and so may wait for it.

@@ -1,6 +1,6 @@
 //! Tests of alerts: who gets which, deadlines, and the bounds of the outbox.
 
-use dagmar_automation::alerts::{OpenFailures, Recipient};
+use dagmar_automation::alerts::{EndedBuild, OpenFailures, Recipient};
 use dagmar_automation::command::AutomationCommand;
 use dagmar_automation::deployment::{
     Activation, MissedTimes, NewVersion, PipelineChange, ScheduleTick,
@@ -11,7 +11,7 @@ use dagmar_common::ids::{RequestId, RunNo};
 use dagmar_common::namespace::Namespace;
 use dagmar_common::time::{LogTime, Span, WallTime};
 use dagmar_core_common::ruleset::Ruleset;
-use dagmar_record::alert::{Alert, AlertSubject};
+use dagmar_record::alert::{Alert, AlertSubject, failure_digest};
 
 use super::builder::{approval, graph, map, task};
 use super::harness::Harness;
@@ -111,6 +111,27 @@ fn submit_deployed(harness: &mut Harness, id: &str, graph: &Graph, ticket: Optio
     submit.context = context.to_bytes().to_vec();
     harness.apply(vec![Command::Submit(submit)]);
     harness.settle();
+}
+
+fn scheduled(partition: &str, hours: u64) -> EndedBuild<'_> {
+    EndedBuild {
+        partition,
+        is_backfill: false,
+        time: START.plus(Span(hours * HOUR.0)),
+    }
+}
+
+fn backfilled(partition: &str, hours: u64) -> EndedBuild<'_> {
+    EndedBuild {
+        is_backfill: true,
+        ..scheduled(partition, hours)
+    }
+}
+
+/// Returns whether the failure is alerted.
+fn fail(failures: &mut OpenFailures, build: EndedBuild<'_>, error: &str) -> bool {
+    let cause = failure_digest("load", error, build.partition);
+    failures.record_failure(build, cause, &Ruleset::current())
 }
 
 #[test]
@@ -229,7 +250,7 @@ fn a_success_after_a_failure_is_one_recovery() {
     let mut harness = Harness::new(1);
     let pipeline = alerting(graph(&[task("a")]));
     deploy_and_tick(&mut harness, pipeline.settings.clone(), None);
-    for (id, failing) in [("x", &["a"][..]), ("y", &[]), ("z", &[])] {
+    for (id, failing) in [("w", &["a"][..]), ("x", &["a"]), ("y", &[]), ("z", &[])] {
         submit_deployed(&mut harness, id, &pipeline, None);
         harness.run_to_end(failing, &[]);
     }
@@ -245,13 +266,47 @@ fn a_success_after_a_failure_is_one_recovery() {
 #[test]
 fn a_backfill_recovers_only_its_own_partitions() {
     let mut failures = OpenFailures::default();
-    failures.record_failure("monday", true, 10);
-    assert!(!failures.record_success("friday", false));
-    failures.record_failure("saturday", false, 10);
-    assert!(!failures.record_success("tuesday", true));
-    assert!(failures.record_success("monday", true));
-    assert!(failures.record_success("saturday", true));
-    assert!(!failures.record_success("sunday", false));
+    fail(&mut failures, backfilled("monday", 0), "a");
+    assert!(!failures.record_success(scheduled("friday", 2)));
+    fail(&mut failures, scheduled("saturday", 4), "a");
+    assert!(!failures.record_success(backfilled("tuesday", 6)));
+    assert!(failures.record_success(backfilled("monday", 6)));
+    assert!(failures.record_success(backfilled("saturday", 6)));
+    assert!(!failures.record_success(scheduled("sunday", 6)));
+}
+
+#[test]
+fn equal_failures_share_one_alert_and_one_recovery() {
+    let mut failures = OpenFailures::default();
+    assert!(fail(
+        &mut failures,
+        scheduled("monday", 0),
+        "no file monday"
+    ));
+    // One broken worker among good ones must not make the pipeline fail and recover in turns.
+    assert!(!failures.record_success(scheduled("tuesday", 0)));
+    assert!(!fail(
+        &mut failures,
+        scheduled("friday", 0),
+        "no file friday"
+    ));
+    assert!(fail(&mut failures, scheduled("sunday", 0), "disk full"));
+
+    assert!(!failures.record_success(backfilled("monday", 0)));
+    assert!(failures.record_success(backfilled("friday", 0)));
+    assert!(fail(
+        &mut failures,
+        scheduled("monday", 0),
+        "no file monday"
+    ));
+}
+
+#[test]
+fn a_failure_that_lasts_is_alerted_again() {
+    let mut failures = OpenFailures::default();
+    assert!(fail(&mut failures, scheduled("monday", 0), "a"));
+    assert!(fail(&mut failures, scheduled("tuesday", 24), "a"));
+    assert!(failures.record_success(scheduled("wednesday", 48)));
 }
 
 #[test]

@@ -11,12 +11,13 @@ use std::sync::PoisonError;
 use dagmar_common::collections::SortedSet;
 use dagmar_common::error::Error;
 use dagmar_common::formatting::format_span_short;
-use dagmar_common::ids::RunId;
+use dagmar_common::ids::{Digest, RunId};
 use dagmar_common::step_path::format_step_path;
 use dagmar_common::time::{Span, WallTime};
 use dagmar_daemon::clock;
 use dagmar_proto::convert::timestamp;
 use dagmar_proto::v1::{self, AttentionItem, AttentionKind};
+use dagmar_record::alert::failure_digest;
 use dagmar_record::run_filter::ListRunsQuery;
 use dagmar_record::timeline::TimelineQuery;
 use dagmar_record::watch::Explanation;
@@ -29,6 +30,8 @@ use crate::results::marks;
 use crate::{RunBackend, references};
 
 const ITEMS_PER_KIND: usize = 20;
+/// How many run logs are read to find equal failures, which share an item.
+const COMPARED_FAILURES_MAX: usize = 100;
 
 /// How long a failure needs attention.
 const FAILURE_PERIOD: Span = Span::from_secs(7 * 86_400);
@@ -206,7 +209,10 @@ impl<B: RunBackend> Overview<B> {
         // Put back only the entries that this call uses, so that the cache cannot grow without
         // bound.
         let mut cached = std::mem::take(&mut facts.failures);
-        add_items(response, failed, |run| {
+        let mut items: Vec<AttentionItem> = Vec::new();
+        let mut positions: HashMap<(String, Digest), usize> = HashMap::new();
+        response.omitted_count += failed.len().saturating_sub(COMPARED_FAILURES_MAX) as u64;
+        for run in failed.into_iter().take(COMPARED_FAILURES_MAX) {
             let key = generation(&run);
             let failure = cached
                 .remove(&key)
@@ -214,8 +220,19 @@ impl<B: RunBackend> Overview<B> {
             if let Some(failure) = &failure {
                 facts.failures.insert(key, failure.clone());
             }
-            failure_item(&run, failure.unwrap_or_default())
-        });
+
+            let item = failure_item(&run, failure.unwrap_or_default());
+
+            let cause = failure_digest(&item.step, &item.message, &run.partition);
+            let position = positions
+                .entry((run.pipeline, cause))
+                .or_insert(items.len());
+            match items.get_mut(*position) {
+                Some(newer) => newer.equal_failure_count += 1,
+                None => items.push(item),
+            }
+        }
+        add_items(response, items, |item| item);
     }
 
     /// The deployed pipelines whose runs cannot start.

@@ -6,7 +6,7 @@ import { Loaded, Message } from "@/components/Feedback";
 import { Card } from "@/components/Page";
 import { TableFooter } from "@/components/Table";
 import { Time } from "@/components/Time";
-import { capitalize, formatCount } from "@/lib/format";
+import { capitalize, formatCount, plural } from "@/lib/format";
 import { updateQuery, urls, useRoute } from "@/lib/router";
 import styles from "./Attention.module.css";
 import { ATTENTION_KINDS } from "./attention-kinds";
@@ -65,6 +65,7 @@ const AllClear = () => (
 function Item({ item }: { item: AttentionItem }) {
   const { kind = "ATTENTION_KIND_UNSPECIFIED", pipeline, run, step, message, time } = item;
   const { icon: Icon, tone, predicate, action } = ATTENTION_KINDS[kind];
+  const { equalFailureCount = 0 } = item;
   const subject = run?.runId ?? pipeline;
   return (
     <li class={styles.item}>
@@ -80,6 +81,7 @@ function Item({ item }: { item: AttentionItem }) {
               at <span class="name">{step}</span>
             </>
           )}
+          {equalFailureCount > 0 && `, like ${plural(equalFailureCount, "earlier run")}`}
         </p>
         {message && (
           <p class={styles.message}>

@@ -60,7 +60,7 @@ export function BackfillPlan({ dryRun }: { dryRun: DryRun }) {
   const order = byPipeline.length > 1 ? "in dependency order" : "oldest first";
   let headline = `${plural(buildable.length, "partition")} will run, ${order}.`;
   if (buildable.length === 0) headline = "Nothing can run yet.";
-  if (partitions.length === 0) headline = "No partition matches.";
+  if (partitions.length === 0 && !dryRun.data.leftOutCount) headline = "No partition matches.";
   return (
     <Notice tone={buildable.length > 0 && warnings.length === 0 ? "info" : "warning"}>
       <strong>{headline}</strong>

@@ -61,6 +61,9 @@ export function ActiveBackfills({ backfills = [], isHeld }: Props) {
             <PartitionsLink backfill={backfill} />
             <Progress backfill={backfill} />
             <Actions backfill={backfill} />
+            {backfill.pauseReason && (
+              <p class={styles.reason}>{backfill.pauseReason}. Fix the cause, and resume it.</p>
+            )}
           </li>
         ))}
       </ul>

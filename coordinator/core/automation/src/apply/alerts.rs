@@ -8,18 +8,18 @@ use std::sync::Arc;
 use dagmar_common::collections::SortedMap;
 use dagmar_common::context::{Partition, RunContext};
 use dagmar_common::graph::{AlertEvent, PipelineSettings};
-use dagmar_common::ids::RunNo;
+use dagmar_common::ids::{Digest, RunNo};
 use dagmar_common::namespace::Namespace;
 use dagmar_common::time::WallTime;
 use dagmar_core_common::effect::{ApplyOutput, Effect, EntryContext, RunEvent};
 use dagmar_record::alert::{
-    Alert, AlertSubject, StepFailures, is_real_run, own_scheduled_time, truncated,
+    Alert, AlertSubject, StepFailures, failure_digest, is_real_run, own_scheduled_time, truncated,
 };
 use dagmar_record::{RunStatus, RunSummary};
 use dagmar_scheduler::query::RunView;
 
 use super::AutomationTurn;
-use crate::alerts::{Recipient, Watched};
+use crate::alerts::{EndedBuild, Recipient, Watched};
 use crate::deployment::{DeployedPipeline, DueEvent, ScheduleTick};
 
 /// Each recipient, with the event of its rule if it has one.
@@ -122,26 +122,22 @@ impl AutomationTurn<'_> {
         if self.runs.run(number).is_none() {
             return;
         }
-        let is_recovery = self.record_result(number);
         let run = self.runs.get(number);
-        let events: &[AlertEvent] = match run.status() {
-            RunStatus::Failed => &[AlertEvent::Failure],
-            RunStatus::Succeeded if is_recovery => &[AlertEvent::Recovery, AlertEvent::Success],
-            RunStatus::Succeeded => &[AlertEvent::Success],
-            RunStatus::Cancelled | RunStatus::Running => &[],
-        };
-
-        let recipients = recipients_of(run, events, self.runs.ruleset.alerts_operator);
-        if recipients.is_empty() {
-            return;
-        }
-        let failures = if run.counts().failed > 0 {
-            let searched = self.runs.ruleset.alert_search_records as usize;
-            StepFailures::find(run.node_records().within_failures().take(searched))
+        // Searching the run log is not worth it if nobody can get an alert.
+        let alerts_operator = self.runs.ruleset.alerts_operator;
+        let is_heard = !recipients_of(run, &AlertEvent::ALL, alerts_operator).is_empty();
+        let failures = if is_heard {
+            self.step_failures(run)
         } else {
             StepFailures::default()
         };
+        let events = self.record_result(entry, number, &failures);
 
+        let run = self.runs.get(number);
+        let recipients = recipients_of(run, events, alerts_operator);
+        if recipients.is_empty() {
+            return;
+        }
         let subject = AlertSubject::Ended {
             summary: Box::new(final_summary(run)),
             failures,
@@ -149,38 +145,55 @@ impl AutomationTurn<'_> {
         self.raise_for_run(entry, number, recipients, subject);
     }
 
-    /// Records the result of an ended run in its deployed pipeline. Returns whether it recovered.
-    fn record_result(&mut self, number: RunNo) -> bool {
+    pub(super) fn step_failures(&self, run: RunView<'_>) -> StepFailures {
+        if run.counts().failed == 0 {
+            return StepFailures::default();
+        }
+        let searched = self.runs.ruleset.alert_search_records as usize;
+        StepFailures::find(run.node_records().within_failures().take(searched))
+    }
+
+    /// Records the result of an ended run in its deployed pipeline. Returns the events to alert.
+    fn record_result(
+        &mut self,
+        entry: EntryContext,
+        number: RunNo,
+        failures: &StepFailures,
+    ) -> &'static [AlertEvent] {
         let run = self.runs.get(number);
         let context = run.context();
-        // A run with other parameters, for example, neither breaks nor repairs the pipeline's data.
-        if !context.counts() {
-            return false;
-        }
-        let Some(deployment) = &context.deployment else {
-            return false;
-        };
 
-        let key = context
-            .partition
-            .as_ref()
-            .map(Partition::name)
-            .unwrap_or_default();
-        let is_backfill = deployment.backfill.is_some();
-        let capacity = self.runs.ruleset.pending_alerts;
-        let deployments = &mut self.deployments[run.namespace()];
-        let recovered =
-            deployments.change(&deployment.pipeline, |pipeline, _| match run.status() {
-                RunStatus::Succeeded => pipeline.failures.record_success(&key, is_backfill),
-                RunStatus::Failed => {
-                    pipeline
-                        .failures
-                        .record_failure(&key, is_backfill, capacity);
-                    false
+        // A run with other parameters, for example, neither breaks nor repairs the pipeline's data.
+        let mut is_news = None;
+        if let Some(deployment) = &context.deployment
+            && context.counts()
+        {
+            let rules = &self.runs.ruleset;
+            let cause = cause_of_failure(run, failures);
+            let deployments = &mut self.deployments[run.namespace()];
+            is_news = deployments.change(&deployment.pipeline, |pipeline, _| {
+                let mut is_news = false;
+                for partition in &failure_keys(context) {
+                    let build = EndedBuild {
+                        partition,
+                        is_backfill: deployment.backfill.is_some(),
+                        time: entry.wall,
+                    };
+                    is_news |= match run.status() {
+                        RunStatus::Succeeded => pipeline.failures.record_success(build),
+                        RunStatus::Failed => pipeline.failures.record_failure(build, cause, rules),
+                        RunStatus::Cancelled | RunStatus::Running => false,
+                    };
                 }
-                RunStatus::Cancelled | RunStatus::Running => false,
+                is_news
             });
-        recovered.unwrap_or(false)
+        }
+        match (run.status(), is_news) {
+            (RunStatus::Failed, Some(true) | None) => &[AlertEvent::Failure],
+            (RunStatus::Succeeded, Some(true)) => &[AlertEvent::Recovery, AlertEvent::Success],
+            (RunStatus::Succeeded, _) => &[AlertEvent::Success],
+            _ => &[],
+        }
     }
 
     fn alert_approval(&mut self, entry: EntryContext, number: RunNo, node: u32) {
@@ -347,6 +360,25 @@ impl AutomationTurn<'_> {
             );
         }
     }
+}
+
+fn cause_of_failure(run: RunView<'_>, failures: &StepFailures) -> Digest {
+    let partition = run.context().partition.as_ref();
+    let name = partition.map(Partition::name).unwrap_or_default();
+    match failures.steps.first() {
+        Some(step) => failure_digest(step, &failures.error, &name),
+        None => failure_digest("", &run.summary().reason, &name),
+    }
+}
+
+/// A key for each partition of a run, since a failed range may be repaired in other pieces.
+fn failure_keys(context: &RunContext) -> Vec<String> {
+    let Some(partition) = &context.partition else {
+        return vec![String::new()];
+    };
+    let key = partition.dimension_key.as_deref().unwrap_or_default();
+    let ids = partition.range().ids();
+    ids.map(|id| format!("{}/{key}", id.number.0)).collect()
 }
 
 /// The notifiers with a rule for one of the events, each with the first event that it asks for.

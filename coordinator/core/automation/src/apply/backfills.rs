@@ -4,11 +4,13 @@
 //! of its partitions gets exactly one outcome, and that the backfill never has more runs than the
 //! user has allowed.
 
+use dagmar_common::graph::AlertEvent;
 use dagmar_common::ids::RunNo;
 use dagmar_common::namespace::Namespace;
 use dagmar_common::partition::PartitionRange;
 use dagmar_core_common::effect::EntryContext;
 use dagmar_core_common::reply::{PipelineRefusal, Refusal, Reply};
+use dagmar_record::alert::AlertSubject;
 
 use super::AutomationTurn;
 use crate::deployment::{
@@ -83,7 +85,7 @@ impl AutomationTurn<'_> {
         deployments
             .rows
             .backfills
-            .change(id, |backfill| backfill.state = state);
+            .change(id, |backfill| backfill.set_state(state));
         if state.has_ended() {
             for run in runs {
                 self.cancel_unless_stopping(run, &format!("backfill {id} cancelled"));
@@ -116,6 +118,41 @@ impl AutomationTurn<'_> {
             }
         });
         reply
+    }
+
+    /// Pauses the backfill of a run that has just ended, if that is one failure too many. The next
+    /// runs would probably fail too, and turn partitions that are done into failed ones.
+    pub(super) fn pause_failing_backfill(&mut self, entry: EntryContext, number: RunNo) {
+        let run = self.runs.get(number);
+        let deployment = run.context().deployment.as_ref();
+        let Some(id) = deployment.and_then(|deployment| deployment.backfill) else {
+            return;
+        };
+        let limit = self.runs.ruleset.backfill_failures;
+        let namespace = run.namespace().clone();
+        let backfills = &mut self.deployments[&namespace].rows.backfills;
+        if backfills.change(id, |backfill| backfill.count_run(run.status(), limit)) != Some(true) {
+            return;
+        }
+
+        let mut reason = format!(
+            "{limit} runs in a row have failed, most recently {}",
+            run.run_id()
+        );
+        let error = self.step_failures(run).error;
+        if !error.is_empty() {
+            reason += &format!(" with: {error}");
+        }
+        self.deployments[&namespace]
+            .rows
+            .backfills
+            .change(id, |backfill| {
+                backfill.state = BackfillState::Paused;
+                backfill.pause_reason = Some(reason.clone());
+            });
+        let name = run.context().pipeline().to_owned();
+        let subject = AlertSubject::BackfillPaused { id, reason };
+        self.raise_for_pipeline(entry, &namespace, &name, AlertEvent::Failure, subject);
     }
 
     /// Makes sure that the end of this run is not recorded as the outcome of a backfill's partition.

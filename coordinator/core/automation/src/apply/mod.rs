@@ -113,6 +113,7 @@ impl AutomationTurn<'_> {
         for run in out.ended_runs() {
             if self.runs.run(run).is_some() {
                 self.release_from_pipeline(run);
+                self.pause_failing_backfill(entry, run);
                 self.pass_on_recall(run);
                 self.owe_deliveries(entry, run);
             }

@@ -12,6 +12,7 @@ use bincode::{Decode, Encode};
 use dagmar_common::collections::SortedMap;
 use dagmar_common::partition::{PartitionId, PartitionNo, PartitionRange};
 use dagmar_common::time::WallTime;
+use dagmar_record::RunStatus;
 
 use super::build::{InputPartitions, Stamp};
 
@@ -223,6 +224,10 @@ pub struct Backfill {
     pub counts: BackfillCounts,
     /// Why the first blocked target was not built.
     pub blocked_reason: Option<String>,
+    /// How many of its runs have failed since one succeeded, or since a user set its state.
+    failures_in_a_row: u32,
+    /// Present while it is paused because of those failures.
+    pub pause_reason: Option<String>,
 }
 
 impl BackfillPlan {
@@ -255,6 +260,25 @@ impl Backfill {
             self.counts.add(outcome);
         }
         was_open
+    }
+
+    /// Sets the state that a user has asked for.
+    pub(crate) fn set_state(&mut self, state: BackfillState) {
+        if state != self.state {
+            self.state = state;
+            self.failures_in_a_row = 0;
+            self.pause_reason = None;
+        }
+    }
+
+    /// Counts one of its runs that has ended. Returns whether it should pause for its failures.
+    pub(crate) fn count_run(&mut self, status: RunStatus, failures_max: u32) -> bool {
+        match status {
+            RunStatus::Succeeded => self.failures_in_a_row = 0,
+            RunStatus::Failed => self.failures_in_a_row += 1,
+            RunStatus::Cancelled | RunStatus::Running => {}
+        }
+        self.state == BackfillState::Running && self.failures_in_a_row >= failures_max
     }
 
     fn progress_mut(&mut self, pipeline: &str) -> Option<&mut PipelineProgress> {
@@ -339,6 +363,8 @@ impl Backfills {
             pipelines: pipelines.collect(),
             counts,
             blocked_reason: None,
+            failures_in_a_row: 0,
+            pause_reason: None,
         };
         self.store(backfill);
         id
@@ -363,7 +389,7 @@ impl Backfills {
 
     fn store(&mut self, mut backfill: Backfill) {
         if backfill.counts.open() == 0 {
-            backfill.state = BackfillState::Finished;
+            backfill.set_state(BackfillState::Finished);
         }
         if !backfill.state.has_ended() {
             Arc::make_mut(&mut self.unfinished).insert(backfill.id, Arc::new(backfill));

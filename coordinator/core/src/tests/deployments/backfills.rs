@@ -127,6 +127,39 @@ fn apply_refuses_starts_beyond_the_limit_and_after_a_pause() {
 }
 
 #[test]
+fn a_backfill_pauses_after_five_failures_in_a_row_and_counts_anew_when_resumed() {
+    let mut cluster = Cluster::starting_at(utc(20, 0, 0), &[("a", daily())]);
+    let id = cluster.create_backfill(BackfillRequest {
+        max_runs: 1,
+        ..request("a", "2024-01-01..2024-01-15")
+    });
+    let fail = |cluster: &mut Cluster, count| {
+        for _ in 0..count {
+            let run = cluster.launch().remove(0);
+            cluster.end(&run, TrialStatus::Failed(ExitReason::Code(1)));
+        }
+    };
+    fail(&mut cluster, 4);
+    let run = cluster.launch().remove(0);
+    cluster.succeed(&run);
+    fail(&mut cluster, 5);
+    assert_eq!(cluster.launch(), NOTHING);
+    assert_eq!(
+        cluster.backfill(id).pause_reason.as_deref(),
+        Some("5 runs in a row have failed, most recently a-2024-01-10 with: exit 1")
+    );
+
+    // The last five failures leave nothing to hold back.
+    cluster.set_backfill_state(id, BackfillState::Running);
+    fail(&mut cluster, 5);
+    let ended = cluster.backfill(id);
+    assert_eq!(
+        (ended.state, ended.pause_reason),
+        (BackfillState::Finished, None)
+    );
+}
+
+#[test]
 fn a_window_with_refresh_is_rebuilt_once_after_all_its_inputs() {
     let mut sum = daily_from(
         "a",

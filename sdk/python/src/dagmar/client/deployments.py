@@ -79,7 +79,8 @@ class Backfill:
     `plan` lists the partitions that it builds, in dependency order. `partitions` has their keys.
     `id` is None after a dry run, and if no partition matches. There is then nothing to wait for.
     After a dry run, `missing_results` has the ranges for which the backfill would be refused.
-    `outdated` lists the partitions that `rebuild_inputs` leaves stale.
+    `outdated` lists the partitions that `rebuild_inputs` leaves stale. `left_out_count` is the
+    number of stale partitions that would be stale again, and `warnings` says why.
     """
 
     def __init__(self, target: Target, response: Mapping[str, Any]) -> None:
@@ -89,6 +90,8 @@ class Backfill:
         self.partitions: list[str] = [partition.key for partition in self.plan]
         self.missing_results: list[dict[str, Any]] = response["missing_results"]
         self.outdated: list[PartitionStatus] = _statuses(response, "outdated")
+        self.left_out_count: int = response["left_out_count"]
+        self.warnings: list[str] = response["warnings"]
 
     @property
     def status(self) -> str:
@@ -96,7 +99,10 @@ class Backfill:
         return "finished" if self.id is None else str(self._summary()["state"])
 
     def wait(self) -> Backfill:
-        """Waits for its end. Raises `Error` if a partition was not built, or after `cancel`."""
+        """Waits for its end. Raises `Error` if a partition was not built, or after `cancel`.
+
+        It also raises `Error` if the backfill pauses itself because its runs keep failing.
+        """
         try:
             self._command("wait")
         except Error:
@@ -104,6 +110,10 @@ class Backfill:
             subject = f"backfill {self.id}"
             if summary["state"] == "cancelled":
                 raise Error(f"{subject} was cancelled") from None
+            if summary["pause_reason"]:
+                raise Error(
+                    f"{subject} has paused: {summary['pause_reason']}; `resume()` continues it"
+                ) from None
             if summary["state"] == "finished" and summary["failed"]:
                 raise Error(
                     f"{subject} has failed for {summary['failed']} of {len(self.partitions)}"
