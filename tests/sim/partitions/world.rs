@@ -162,7 +162,7 @@ impl World {
         panic!("the builds never end");
     }
 
-    /// `dagmar backfill --stale`. Whatever stays stale must have been reported as blocked.
+    /// `dagmar backfill --stale`. Whatever stays stale must have been reported as blocked or left out.
     pub fn rebuild_stale(&mut self) {
         let request = BackfillRequest {
             filter: BackfillFilter::Stale,
@@ -172,6 +172,8 @@ impl World {
         };
         let before = self.stale_partitions();
         let changed_before = self.judge.model.changed_recoveries();
+        let preview = self.reconciler.plan_backfill(request.clone());
+        let left_out = preview.map_or(0, |preview| preview.left_out_count);
         let mut blocked = 0;
         if let Some(command) = self.judge.requests.backfill(&self.reconciler, request) {
             let Reply::Created(id) = self.apply(command) else {
@@ -198,8 +200,8 @@ impl World {
             before.contains(partition) && !self.judge.model.has_lasting_reason(*partition)
         });
         assert!(
-            stale.len() <= blocked as usize,
-            "only {blocked} were blocked, but these stay stale: {stale:?}"
+            stale.len() <= (blocked + left_out) as usize,
+            "only {blocked} were blocked and {left_out} left out, but these stay stale: {stale:?}"
         );
     }
 
