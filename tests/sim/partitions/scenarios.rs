@@ -138,7 +138,11 @@ impl World {
     /// Starts a backfill of the days from `first` to `last`.
     fn backfill(&mut self, name: Name, first: Time, last: Time, rebuilds_inputs: bool) {
         self.reconcile();
-        let deploy = self.judge.requests.current(&self.state, name).unwrap();
+        let deploy = self
+            .judge
+            .requests
+            .current(&self.state, name)
+            .expect("it is deployed");
         let [first, last] = [first, last].map(|time| deploy.label(self.partition(name, time)));
         let request = BackfillRequest {
             pipeline: Some(name.into()),
