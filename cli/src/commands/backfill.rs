@@ -31,7 +31,7 @@ pub struct BackfillArguments {
     #[arg(required_unless_present = "stale", add = names())]
     pub name: Option<String>,
     /// Partitions to run, including both ends, such as 2026-11-01..2026-11-30
-    #[arg(required_unless_present_any = ["stale", "version", "moved"], value_name = "FROM..TO")]
+    #[arg(required_unless_present_any = ["stale", "version"], value_name = "FROM..TO")]
     pub partitions: Option<String>,
     /// Maximum number of runs at once
     #[arg(long, value_name = "N", default_value_t = 3)]
@@ -50,10 +50,6 @@ pub struct BackfillArguments {
     /// Only partitions whose latest build has this version. The range is then optional
     #[arg(long, value_name = "N", requires = "name", conflicts_with = "missing")]
     pub version: Option<u32>,
-    /// Only partitions that have read an alias or `@latest` which means another result now. The range
-    /// is then optional
-    #[arg(long, group = "filter", conflicts_with = "step")]
-    pub moved: bool,
     /// Also rebuild everything that depends on these partitions, in any pipeline
     #[arg(long)]
     pub downstream: bool,
@@ -148,8 +144,6 @@ fn create(
         BackfillFilter::Failed
     } else if arguments.stale {
         BackfillFilter::Stale
-    } else if arguments.moved {
-        BackfillFilter::Moved
     } else {
         BackfillFilter::Unspecified
     };

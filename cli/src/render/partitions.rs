@@ -26,7 +26,7 @@ pub fn table(partitions: &[v1::PartitionStatus], screen: &Screen) -> Vec<String>
             state_cell(partition),
             Cell::plain(&escaped(run.map_or("", |run| &run.run_id))),
             Cell::plain(&version.unwrap_or_default()),
-            reason_cell(partition),
+            Cell::plain(&escaped(&partition.reason)),
         ]);
     }
     table.full_lines(screen)
@@ -40,16 +40,10 @@ pub fn table_with_pipelines(partitions: &[v1::PartitionStatus], screen: &Screen)
             Cell::plain(&escaped(&partition.pipeline)),
             Cell::plain(&label(partition)),
             state_cell(partition),
-            reason_cell(partition),
+            Cell::plain(&escaped(&partition.reason)),
         ]);
     }
     table.full_lines(screen)
-}
-
-fn reason_cell(partition: &v1::PartitionStatus) -> Cell {
-    let moved = partition.moved_references.iter().map(String::as_str);
-    let notes = Vec::from_iter(non_empty(&partition.reason).into_iter().chain(moved));
-    Cell::plain(&escaped(&notes.join("; ")))
 }
 
 /// `2026-10-01`, or with a second dimension `2026-10-01/acme`.
@@ -124,7 +118,6 @@ fn partition_json(partition: &v1::PartitionStatus) -> Json {
         "due_at": time_json(partition.due_time.as_ref().map(wall_time)),
         "run": partition.run.as_ref().map(run_json),
         "waiting_for": partition.waiting_for,
-        "moved_references": partition.moved_references,
     })
 }
 

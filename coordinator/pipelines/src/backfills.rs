@@ -229,7 +229,6 @@ fn filter_from_wire(filter: v1::BackfillFilter) -> BackfillFilter {
         v1::BackfillFilter::Missing => BackfillFilter::Missing,
         v1::BackfillFilter::Failed => BackfillFilter::Failed,
         v1::BackfillFilter::Stale => BackfillFilter::Stale,
-        v1::BackfillFilter::Moved => BackfillFilter::Moved,
     }
 }
 
@@ -363,7 +362,6 @@ fn describe(reconciler: &Reconciler, backfill: &Backfill) -> v1::Backfill {
         BackfillFilter::Missing => v1::BackfillFilter::Missing,
         BackfillFilter::Failed => v1::BackfillFilter::Failed,
         BackfillFilter::Stale => v1::BackfillFilter::Stale,
-        BackfillFilter::Moved => v1::BackfillFilter::Moved,
     };
 
     v1::Backfill {

@@ -144,7 +144,6 @@ pub(crate) fn describe(
         is_adopted: rules.pipeline().adoption(id).is_some(),
         is_run_removed: build.is_some_and(|build| build.is_removed),
         waiting_for,
-        moved_references: rules.moved_references(id),
     })
 }
 

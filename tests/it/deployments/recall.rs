@@ -117,13 +117,13 @@ fn a_repair_makes_an_alias_and_its_readers_stale_and_a_move_does_not() {
     assert_success(deployer.dagmar("backfill --stale --wait"));
     assert_eq!(states(&deployer), ["succeeded"; 3]);
 
-    let moved = || partition(&deployer, "score", DAY)["moved_references"].clone();
     assert_success(deployer.dagmar(&format!("backfill train {DAY} --wait")));
     promote();
     assert_eq!(states(&deployer), ["succeeded"; 3]);
-    assert!(moved()[0].is_string());
-    assert_success(deployer.dagmar("backfill score --moved --wait"));
-    assert!(moved()[0].is_null());
+    assert_success(deployer.dagmar(&format!("backfill score {DAY} --wait")));
+    let scores = deployer.dagmar(&format!("show {}", run_of(&deployer, "score")));
+    let reference = format!("churn@prod from {}", run_of(&deployer, "train"));
+    assert!(scores.out.contains(&reference), "{scores:?}");
 }
 
 #[test]

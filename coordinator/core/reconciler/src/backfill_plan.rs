@@ -232,7 +232,7 @@ impl<'a> Planner<'a> {
             let stale = reconciler.stale(name).filter(|id| is_named(id));
             return self.add_matching(&rules, stale, request);
         }
-        if request.version.is_some() || request.filter == BackfillFilter::Moved {
+        if request.version.is_some() {
             let recorded = rules.pipeline.partitions.iter().map(|(id, _)| id);
             let named: Vec<PartitionId> = recorded
                 .filter(|id| is_named(id) && rules.pipeline.has_partition(id))
@@ -272,7 +272,6 @@ impl<'a> Planner<'a> {
                     is_built && rules.status(id).state == PartitionState::Failed
                 }
                 BackfillFilter::Stale => matches!(rules.status(id).state, PartitionState::Stale(_)),
-                BackfillFilter::Moved => !rules.moved_references(id).is_empty(),
             };
             if is_match {
                 self.add(rules.name, id.clone())?.is_selected = true;

@@ -445,11 +445,8 @@ fn outcome_without_run(
     let is_forced = target.is_selected && backfill.request.filter == BackfillFilter::All;
     let is_equivalent = is_new && build.generation == 0 && build.version == rules.pipeline.current;
     let is_repair = is_equivalent && build.revision > backfill.since;
-    let has_moved = backfill.request.filter == BackfillFilter::Moved
-        && !rules.moved_references(&target.partition).is_empty();
     match rules.status(&target.partition).state {
         _ if is_forced && !is_repair => None,
-        _ if has_moved && !is_new => None,
         PartitionState::Done if is_new => Some(TargetOutcome::Succeeded),
         PartitionState::Done => Some(TargetOutcome::Skipped),
         _ if !is_equivalent || has_newer_input(rules, build) => None,

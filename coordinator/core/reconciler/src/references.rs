@@ -1,4 +1,4 @@
-//! What the references of a partition mean now, and what a rebuild would get through them.
+//! What the rebuild of a partition would get through its references.
 //!
 //! The settings of a pipeline do not list its aliases, so this goes by those of the latest build.
 
@@ -8,22 +8,6 @@ use dagmar_common::partition::PartitionId;
 use super::rules::Rules;
 
 impl<'a> Rules<'a> {
-    /// The aliases and `@latest` that mean another result than the partition's successful build has
-    /// read, in words.
-    pub fn moved_references(&self, id: &PartitionId) -> Vec<String> {
-        let mut moved = Vec::new();
-        if let Some(build) = self.pipeline.partitions.build(id)
-            && build.has_succeeded()
-        {
-            for used in self.references(id) {
-                if let Some(current) = used.moved_to(&self.facts.pipelines, &self.facts.results) {
-                    moved.push(format!("{} has moved to {}", used.name, current.run));
-                }
-            }
-        }
-        moved
-    }
-
     /// Leaves out the `@latest` of the pipeline itself, which each of its builds moves.
     pub(super) fn references(&self, id: &PartitionId) -> Vec<&'a UsedReference> {
         let build = self.pipeline.partitions.build(id);

@@ -32,7 +32,6 @@ const FILTERS = [
   ["BACKFILL_FILTER_MISSING", "Only missing"],
   ["BACKFILL_FILTER_FAILED", "Only failed"],
   ["BACKFILL_FILTER_STALE", "Only stale"],
-  ["BACKFILL_FILTER_MOVED", "Reference moved"],
 ] as const;
 
 interface Props {

@@ -37,7 +37,6 @@ function describeScope(backfill: Backfill): string {
     filter === "BACKFILL_FILTER_MISSING" && "only missing",
     filter === "BACKFILL_FILTER_FAILED" && "only failed",
     filter === "BACKFILL_FILTER_STALE" && "only stale",
-    filter === "BACKFILL_FILTER_MOVED" && "only with moved references",
     backfill.version && `built by version ${backfill.version}`,
     backfill.rebuildInputs && "with missing results",
     dimensionKeys.length > 0 && `for ${dimensionKeys.join(", ")}`,

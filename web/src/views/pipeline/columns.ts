@@ -57,9 +57,9 @@ function partitionState({
 }
 
 export function partitionColumn(partition: PartitionStatus, period?: string): Column {
-  const { key = "", dimensionKey, isRunRemoved, isLate, movedReferences = [] } = partition;
+  const { key = "", dimensionKey, isRunRemoved, isLate } = partition;
   const run = isRunRemoved ? undefined : partition.run;
-  const reasons = [partition.reason, ...movedReferences, isRunRemoved && "its run was removed"];
+  const reasons = [partition.reason, isRunRemoved && "its run was removed"];
   const reason = reasons.filter(Boolean).join("; ");
   const time = timeOfKey(key);
   const clock = key.slice(11, 16);

@@ -44,8 +44,6 @@ pub enum BackfillFilter {
     Missing,
     Failed,
     Stale,
-    /// An alias or `@latest` means another result than the one that the build has read.
-    Moved,
 }
 
 /// Whether a backfill builds the selected partitions, those that depend on them, or both.

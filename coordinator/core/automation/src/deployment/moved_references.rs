@@ -1,7 +1,7 @@
 //! Whether an alias or `@latest` still means the result that a build has read.
 //!
 //! A reference that has moved makes nothing stale: last week's scores are not wrong because there is
-//! a newer model. Users can see it, and rebuild those partitions if they want to.
+//! a newer model. But a child run that would read another result is no repetition of the last one.
 
 use std::sync::Arc;
 
@@ -54,7 +54,7 @@ impl UsedReference {
     }
 
     /// The result that it means now, if that is another one.
-    pub fn moved_to(
+    pub(super) fn moved_to(
         &self,
         pipelines: &PipelinesByName,
         registry: &ResultRegistry,

@@ -187,22 +187,11 @@ fn an_alias_and_its_readers_stay_stale_after_its_partition_is_repaired() {
 }
 
 #[test]
-fn a_moved_alias_makes_nothing_stale_but_can_be_backfilled() {
+fn a_moved_alias_makes_nothing_stale() {
     let mut cluster = with_scores();
-    let request = backfill_of_scores(BackfillFilter::Moved);
-    let preview = cluster.reconciler().plan_backfill(request.clone()).unwrap();
-    assert!(preview.plan.pipelines.is_empty());
-
     let model = cluster.finished_run("train", Some(day(1)));
     cluster.point_alias_at(&model);
     assert_eq!(cluster.why_not_done("score"), "");
-    let reconciler = cluster.reconciler();
-    let rules = reconciler.rules("score").unwrap().unwrap();
-    let moved = rules.moved_references(&day(1).into());
-    assert_eq!(moved, [format!("{ALIAS} has moved to {model}")]);
-
-    cluster.create_backfill(request);
-    assert_eq!(cluster.launch().len(), 1);
 }
 
 #[test]

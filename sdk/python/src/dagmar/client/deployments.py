@@ -46,8 +46,7 @@ class PartitionStatus:
     `key` is its period, such as `2026-10-01`, and `dimension_key` its key in the second dimension,
     such as a customer. `state` is `waiting`, `queued`, `running`, `succeeded`, `stale`, `failed`,
     `cancelled` or `missing`, and `reason` says why. `is_late` is true once it has missed its
-    deadline. `run_id` names the run of its latest build. `moved_references` says which aliases and
-    `@latest` mean another result than that run has read.
+    deadline. `run_id` names the run of its latest build.
     """
 
     pipeline: str
@@ -57,7 +56,6 @@ class PartitionStatus:
     reason: str | None
     is_late: bool
     run_id: str | None
-    moved_references: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True)
@@ -256,7 +254,7 @@ def backfill(
     *,
     keys: Sequence[str] = (),
     max_runs: int = 3,
-    only: Literal["missing", "failed", "stale", "moved"] | None = None,
+    only: Literal["missing", "failed", "stale"] | None = None,
     version: int | None = None,
     downstream: bool = False,
     rebuild_inputs: bool = False,
@@ -270,16 +268,16 @@ def backfill(
     It returns immediately, and the coordinator starts up to `max_runs` runs at a time. `keys`
     selects keys of the second dimension, and `downstream` adds all that depends on the partitions.
     With `only="stale"`, the range and the pipeline are optional. `version` selects the partitions
-    that this version has built. It makes the range optional, as `only="moved"` does. With `steps`,
-    it reruns only these and their dependents in the latest run of each partition.
+    that this version has built, and makes the range optional. With `steps`, it reruns only these
+    and their dependents in the latest run of each partition.
     `rebuild_inputs` adds the partitions whose results it refers to, if they are adopted or their
     runs were removed.
     """
     stop_if_imported()
-    if only not in (None, "missing", "failed", "stale", "moved"):
-        raise PipelineError(f'`only` takes "missing", "failed", "stale" or "moved", not {only!r}')
+    if only not in (None, "missing", "failed", "stale"):
+        raise PipelineError(f'`only` takes "missing", "failed" or "stale", not {only!r}')
     selected = _range(first, last)
-    if not selected and only not in ("stale", "moved") and version is None:
+    if not selected and only != "stale" and version is None:
         raise PipelineError('`backfill` needs a pipeline and a partition, or `only="stale"`')
     if selected and pipeline is None:
         raise PipelineError("a range of partitions needs a `pipeline`")
@@ -331,7 +329,6 @@ def _statuses(response: Mapping[str, Any], field: str = "partitions") -> list[Pa
             reason=partition["reason"],
             is_late=partition["is_late"],
             run_id=partition["run"]["run_id"] if partition["run"] else None,
-            moved_references=tuple(partition["moved_references"]),
         )
         for partition in response[field]
     ]
