@@ -86,7 +86,7 @@ impl RunFilter {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum StateChoice {
     Running,
-    /// Also accepted as `succeeded`
+    /// Includes stale runs. Also accepted as `succeeded`
     #[value(alias = "succeeded")]
     Done,
     Failed,

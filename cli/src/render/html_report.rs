@@ -11,7 +11,7 @@ use dagmar_common::parameter::is_hidden;
 use dagmar_common::step_path::format_step_path;
 use dagmar_common::time::Span;
 use dagmar_diagram::escape_xml;
-use dagmar_record::display::{describe_references, format_time, run_status_label};
+use dagmar_record::display::{describe_references, format_time};
 use dagmar_record::watch::Explanation;
 use dagmar_record::{RunRecord, RunSummary};
 
@@ -55,7 +55,7 @@ pub fn summary(out: &mut impl Write, run: &RunSummary, record: &RunRecord) -> io
     let mut rows = vec![
         (
             "state".to_owned(),
-            format!("{} {}", run_status_label(run.status), run.reason),
+            format!("{} {}", super::runs::mark_of(run).label, run.reason),
         ),
         ("pipeline".to_owned(), run.pipeline.clone()),
         ("tag".to_owned(), run.tag.clone()),

@@ -10,7 +10,7 @@ use serde_json::{Value as Json, json};
 
 use super::Screen;
 use super::fields::{enum_word, non_empty, nonzero_counts, time_json};
-use super::screen::mark_of_run;
+use super::screen::{STALE, mark_of_run};
 use super::table::{Cell, Table};
 use super::text::escaped;
 
@@ -61,6 +61,7 @@ fn state_cell(partition: &v1::PartitionStatus) -> Cell {
         PartitionState::Succeeded => marked(RunStatus::Succeeded),
         PartitionState::Failed => marked(RunStatus::Failed),
         PartitionState::Cancelled => marked(RunStatus::Cancelled),
+        PartitionState::Stale => Cell::marked(STALE),
         state => Cell::plain(&enum_word(state.as_str_name())),
     };
     if partition.is_late {

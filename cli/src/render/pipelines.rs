@@ -13,7 +13,7 @@ use serde_json::{Value as Json, json};
 
 use super::fields::{enum_word, non_empty, nonzero_counts, time_json};
 use super::schedules::{LOCAL_TIME_ZONE, due_time};
-use super::screen::mark_of_run;
+use super::screen::{STALE, mark_of_run};
 use super::table::{Cell, Table};
 use super::text::{escaped, padded, truncate};
 use super::{Screen, adoptions, backfills, partitions};
@@ -173,7 +173,7 @@ fn fields(
 fn last_run_cell(pipeline: &v1::PipelineSummary) -> Cell {
     let is_stale = pipeline.result_state() == v1::PartitionState::Stale;
     match &pipeline.last_run {
-        Some(run) if is_stale && run.status() == v1::RunStatus::Succeeded => plain("stale"),
+        Some(run) if is_stale && run.status() == v1::RunStatus::Succeeded => Cell::marked(STALE),
         Some(run) => run_cell(run),
         None => plain("-"),
     }

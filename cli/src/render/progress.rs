@@ -480,7 +480,7 @@ pub fn counts_text(summary: &RunSummary) -> String {
 
 /// `✓ hello-1 done in 1.0s`
 pub fn end_line(summary: &RunSummary, screen: &Screen) -> String {
-    let mark = mark_of_run(summary.status);
+    let mark = super::runs::mark_of(summary);
     let duration = summary.ended_at.map_or_else(String::new, |ended| {
         format!(
             " in {}",

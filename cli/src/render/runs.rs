@@ -30,7 +30,7 @@ use dagmar_record::{
 use super::Screen;
 use super::artifacts::Files;
 use super::map_items::{Items, ROWS_PER_STEP, item_wildcard_name};
-use super::screen::{CACHED, INTERRUPTED, QUEUED, StatusMark, mark_of_node, mark_of_run};
+use super::screen::{CACHED, INTERRUPTED, QUEUED, STALE, StatusMark, mark_of_node, mark_of_run};
 use super::table::{Cell, Table};
 use super::text::{escaped, padded, truncate, truncate_middle};
 
@@ -50,10 +50,11 @@ const RESULT_BYTES_MAX: usize = 400;
 /// Longer paths of pipelines are truncated in the middle.
 const PIPELINE_WIDTH_MAX: usize = 24;
 
-fn mark_of(run: &RunSummary) -> StatusMark {
+pub(super) fn mark_of(run: &RunSummary) -> StatusMark {
     match run.state() {
         RunState::Interrupted => INTERRUPTED,
         RunState::Queued => QUEUED,
+        RunState::Stale => STALE,
         _ => mark_of_run(run.status),
     }
 }

@@ -158,6 +158,7 @@ const fn mark(
 
 const DONE: StatusMark = mark("✓", "ok", "done", Some(AnsiColor::Green));
 pub const CACHED: StatusMark = mark("✓", "ok", "cached", Some(AnsiColor::Green));
+pub const STALE: StatusMark = mark("!", "STALE", "stale", Some(AnsiColor::Yellow));
 const FAILED: StatusMark = mark("✗", "FAIL", "failed", Some(AnsiColor::Red));
 const CANCELLED: StatusMark = mark("⊘", "canc", "cancelled", Some(AnsiColor::Yellow));
 const RUNNING: StatusMark = mark("●", "run", "running", Some(AnsiColor::Blue));

@@ -34,7 +34,7 @@ pub fn run_state(state: RunState) -> &'static str {
             run_status(RunStatus::Running)
         }
         RunState::Interrupted => "INTERRUPTED",
-        RunState::Succeeded => run_status(RunStatus::Succeeded),
+        RunState::Succeeded | RunState::Stale => run_status(RunStatus::Succeeded),
         RunState::Failed => run_status(RunStatus::Failed),
         RunState::Cancelled => run_status(RunStatus::Cancelled),
     }

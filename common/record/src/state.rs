@@ -15,11 +15,12 @@ pub enum RunState {
     AwaitingApproval,
     Interrupted,
     Succeeded,
+    Stale,
     Failed,
     Cancelled,
 }
 
-/// Why a run that has not ended does not simply proceed.
+/// Why a run does not simply proceed or, once it has succeeded, is not simply done.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 pub enum RunHold {
     /// Running steps finish, and no others start.
@@ -30,16 +31,19 @@ pub enum RunHold {
     Interrupted,
     /// No step starts until other runs of the deployed pipeline have ended.
     Queued,
+    /// Something that it was built from has changed since. This is derived whenever the run is read.
+    Stale,
 }
 
 impl RunState {
     pub fn of(status: RunStatus, hold: Option<RunHold>) -> Self {
         match (status, hold) {
-            (RunStatus::Running, None) => RunState::Running,
+            (RunStatus::Running, None | Some(RunHold::Stale)) => RunState::Running,
             (RunStatus::Running, Some(RunHold::Paused)) => RunState::Paused,
             (RunStatus::Running, Some(RunHold::AwaitingApproval)) => RunState::AwaitingApproval,
             (RunStatus::Running, Some(RunHold::Interrupted)) => RunState::Interrupted,
             (RunStatus::Running, Some(RunHold::Queued)) => RunState::Queued,
+            (RunStatus::Succeeded, Some(RunHold::Stale)) => RunState::Stale,
             (RunStatus::Succeeded, _) => RunState::Succeeded,
             (RunStatus::Failed, _) => RunState::Failed,
             (RunStatus::Cancelled, _) => RunState::Cancelled,
@@ -53,7 +57,7 @@ impl RunState {
             | RunState::Paused
             | RunState::AwaitingApproval
             | RunState::Interrupted => RunStatus::Running,
-            RunState::Succeeded => RunStatus::Succeeded,
+            RunState::Succeeded | RunState::Stale => RunStatus::Succeeded,
             RunState::Failed => RunStatus::Failed,
             RunState::Cancelled => RunStatus::Cancelled,
         }
@@ -65,6 +69,7 @@ impl RunState {
             RunState::Paused => Some(RunHold::Paused),
             RunState::AwaitingApproval => Some(RunHold::AwaitingApproval),
             RunState::Interrupted => Some(RunHold::Interrupted),
+            RunState::Stale => Some(RunHold::Stale),
             RunState::Running | RunState::Succeeded | RunState::Failed | RunState::Cancelled => {
                 None
             }
@@ -80,6 +85,7 @@ impl RunState {
             RunState::AwaitingApproval => "awaiting_approval",
             RunState::Interrupted => "interrupted",
             RunState::Succeeded => "succeeded",
+            RunState::Stale => "stale",
             RunState::Failed => "failed",
             RunState::Cancelled => "cancelled",
         }

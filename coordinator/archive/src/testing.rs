@@ -60,6 +60,7 @@ pub fn index_of(runs: &[RunSummary]) -> RunIndex {
     let indexed = |run: &RunSummary| IndexedRun {
         summary: run.clone(),
         parameters: Default::default(),
+        sources: None,
     };
     let index = RunIndex::in_memory().unwrap();
     index

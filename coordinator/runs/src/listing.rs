@@ -1,20 +1,20 @@
 //! Builds one page of the list of runs, for `dagmar ls` and the web UI.
 //!
 //! `paging` merges the live runs with the index of ended ones. This module adds what neither has:
-//! the values of the runs' initial parameters, and whether a user has invalidated their results.
+//! the values of the runs' initial parameters, and whether their results are invalidated or stale.
 
 use std::collections::HashMap;
 use std::sync::Arc;
 
 use dagmar_archive::history::parameters::{ParameterFilter, ParameterHashes, for_display};
 use dagmar_archive::history::{RunHistory, query_index};
-use dagmar_common::error::Error;
+use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::RunId;
 use dagmar_common::parameter;
 use dagmar_common::scope::Scope;
 use dagmar_common::value::Value;
 use dagmar_record::run_filter::{ListRunsQuery, RunPage};
-use dagmar_record::{RunStatus, RunSummary};
+use dagmar_record::{RunState, RunStatus, RunSummary};
 
 use crate::RunBackend;
 use crate::paging::PendingPage;
@@ -23,6 +23,13 @@ use crate::results::marks;
 const PARAMETERS_MAX: usize = 20;
 
 pub(crate) fn list(backend: &impl RunBackend, query: &ListRunsQuery) -> Result<RunPage, Error> {
+    // No index has this state, so a page could take a scan of the whole history.
+    if query.states.contains(&RunState::Stale) {
+        return Err(
+            Error::new(Code::Usage, "runs cannot be filtered by the state `stale`")
+                .with_help("filter by `succeeded`, which includes the stale runs"),
+        );
+    }
     let live = backend.live()?;
     let filter = |runs| filter_by_parameters(backend, query, runs);
     let pending = PendingPage::read_live(&*live, query, &filter)?;
@@ -36,7 +43,8 @@ pub(crate) fn list(backend: &impl RunBackend, query: &ListRunsQuery) -> Result<R
         if !query.statuses.is_empty() || !query.states.is_empty() {
             corrected = marks::invalidated_runs(&registry, &indexed.index)?;
         }
-        let page = pending.finish(&indexed.index, corrected)?;
+        let mut page = pending.finish(&indexed.index, corrected)?;
+        marks::show_in_summaries(backend, Some(&indexed.index), &mut page.runs)?;
         Ok((page, indexed.unreadable))
     })?;
 
@@ -51,9 +59,6 @@ pub(crate) fn list(backend: &impl RunBackend, query: &ListRunsQuery) -> Result<R
                 .map(|(name, value)| (name, for_display(&value)));
             page.parameters.insert(run.run_id.clone(), values.collect());
         }
-    }
-    for run in &mut page.runs {
-        marks::show_in_summary(&registry, run);
     }
     backend.annotate_list(&mut page.runs, &unreadable);
     Ok(page)

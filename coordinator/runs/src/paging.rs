@@ -159,6 +159,7 @@ mod tests {
         let indexed = |run: &RunSummary| IndexedRun {
             summary: run.clone(),
             parameters: Default::default(),
+            sources: None,
         };
         let index = RunIndex::in_memory().unwrap();
         index

@@ -218,13 +218,13 @@ impl<B: RunBackend> RunAccess for Runs<B> {
         let mut progress = self
             .0
             .with_run(run, |access| access.progress(run, max_steps))?;
-        marks::show_in_summary(&*self.0.registry()?, &mut progress.summary);
+        marks::show_in_summaries(&self.0, None, [&mut progress.summary])?;
         Ok(progress)
     }
 
     fn summary(&self, run: &RunId) -> Result<RunSummary, Error> {
         let mut summary = self.0.with_run(run, |access| access.summary(run))?;
-        marks::show_in_summary(&*self.0.registry()?, &mut summary);
+        marks::show_in_summaries(&self.0, None, [&mut summary])?;
         Ok(summary)
     }
 

@@ -182,7 +182,7 @@ macro_rules! wire_enum {
 
 wire_enum! {
     RunState <=> RunState, run_state_to_wire, run_state_from_wire, "status":
-    Running, Paused, AwaitingApproval, Interrupted, Succeeded, Failed, Cancelled, Queued
+    Running, Paused, AwaitingApproval, Interrupted, Succeeded, Failed, Cancelled, Queued, Stale
 }
 
 wire_enum! {

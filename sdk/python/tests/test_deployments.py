@@ -200,7 +200,7 @@ def test_a_run_tells_whether_it_is_stale(project: Project, cluster: str) -> None
     dg.deploy_directory(".", on=cluster)
 
     def staleness() -> list[bool]:
-        return [run.is_stale for run in dg.runs("report", status="succeeded", on=cluster)]
+        return [run.status == "stale" for run in dg.runs("report", status="succeeded", on=cluster)]
 
     dg.backfill("raw", day, downstream=True, on=cluster).wait()
     assert staleness() == [False]
@@ -210,6 +210,7 @@ def test_a_run_tells_whether_it_is_stale(project: Project, cluster: str) -> None
     assert staleness() == [False, True]
     repair.invalidate("wrong")
     assert staleness() == [True, True]
+    assert dg.runs("report", on=cluster)[0].wait().status == "stale"
 
 
 def test_a_directory_is_deployed_as_a_release(project: Project, cluster: str) -> None:

@@ -100,7 +100,7 @@ fn a_repair_makes_an_alias_and_its_readers_stale_and_a_move_does_not() {
             .contains(&cause)
     );
     let scores = deployer.json(&format!("show {}", run_of(&deployer, "score")));
-    let reason = format!("stale: used a stale result of churn@prod: {cause}");
+    let reason = format!("used a stale result of churn@prod: {cause}");
     assert_eq!(scores["reason"], reason);
     let plan = deployer.dagmar("backfill --stale --dry-run");
     assert_exit(plan, 0, &["reads churn@prod, which is stale"]);
@@ -124,6 +124,41 @@ fn a_repair_makes_an_alias_and_its_readers_stale_and_a_move_does_not() {
     let scores = deployer.dagmar(&format!("show {}", run_of(&deployer, "score")));
     let reference = format!("churn@prod from {}", run_of(&deployer, "train"));
     assert!(scores.out.contains(&reference), "{scores:?}");
+}
+
+#[test]
+fn lists_show_a_run_as_stale_by_the_rule_of_show() {
+    let deployer = Deployer::new();
+    build_chain(&deployer);
+    let first = run_of(&deployer, "train");
+    let listed_states = |name: &str| {
+        let listed = deployer.json(&format!("ls --pipeline {name} --state done"));
+        let mut states = Vec::new();
+        for run in listed.as_array().unwrap() {
+            let shown = deployer.json(&format!("show {}", run["run_id"].as_str().unwrap()));
+            assert_eq!(run["state"], shown["state"]);
+            assert_eq!(run["reason"], shown["reason"]);
+            states.push(run["state"].clone());
+        }
+        states
+    };
+    assert_eq!(listed_states("train"), ["succeeded"]);
+
+    assert_success(deployer.dagmar(&format!("backfill raw {DAY} --wait")));
+    assert_eq!(listed_states("train"), ["stale"]);
+    assert_eq!(listed_states("score"), ["stale"]);
+    let table = deployer.dagmar("ls --pipeline train");
+    assert!(table.out.contains("! stale"), "{table:?}");
+
+    // A repair makes the partition done, but not the run that it replaces.
+    assert_success(deployer.dagmar(&format!("backfill train {DAY} --wait")));
+    assert_eq!(listed_states("train"), ["succeeded", "stale"]);
+    assert_eq!(listed_states("raw"), ["succeeded", "succeeded"]);
+
+    // The state has the only record of what was stale when a pipeline was removed.
+    deployer.json("pipeline rm raw");
+    assert_eq!(listed_states("score"), ["stale"]);
+    assert_eq!(deployer.json(&format!("show {first}"))["status"], "SUCCESS");
 }
 
 #[test]

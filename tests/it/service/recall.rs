@@ -96,10 +96,7 @@ fn an_invalidation_reaches_earlier_live_and_later_users() {
         assert_exit(later, 0, &["later is stale"]);
         for run in ["c", "live", "later"] {
             let reason = &json(target, &format!("show {run}"))["reason"];
-            assert_eq!(
-                reason, "stale: built from a, which was invalidated",
-                "{run}"
-            );
+            assert_eq!(reason, "built from a, which was invalidated", "{run}");
         }
 
         // The alias still means the bad generation after a retry, until it is set again.

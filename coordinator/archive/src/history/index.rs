@@ -10,6 +10,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use bincode::{Decode, Encode};
+use dagmar_automation::deployment::RecordedSources;
 use dagmar_common::encoding;
 use dagmar_common::envelope::{self, EnvelopeKind};
 use dagmar_common::error::{Code, Error};
@@ -75,6 +76,7 @@ const ENDED_STATUSES: [RunStatus; 3] = [
 pub struct IndexedRun {
     pub summary: RunSummary,
     pub parameters: ParameterHashes,
+    pub sources: Option<RecordedSources>,
 }
 
 impl IndexedRun {
@@ -82,6 +84,7 @@ impl IndexedRun {
         IndexedRun {
             summary: RunSummary::of(&manifest.record, &manifest.pipeline),
             parameters: ParameterHashes::of(&manifest.record.initial_parameters),
+            sources: RecordedSources::of(&manifest.record),
         }
     }
 }
@@ -153,6 +156,15 @@ impl RunIndex {
 
     pub fn get(&self, run: &RunId) -> Result<Option<RunSummary>, Error> {
         self.database.read(|connection| get(connection, run))
+    }
+
+    pub fn indexed_run(&self, run: &RunId) -> Result<Option<IndexedRun>, Error> {
+        self.database.read(|connection| {
+            let mut statement = connection.prepare_cached("SELECT data FROM runs WHERE id = ?")?;
+            Ok(statement
+                .query_row([run.as_str()], indexed_run)
+                .optional()?)
+        })
     }
 
     /// Finds up to `limit` matching runs that are older than `before`.
@@ -567,6 +579,7 @@ mod tests {
                 .put(&[IndexedRun {
                     summary: run(id, RunStatus::Failed, 0),
                     parameters,
+                    sources: None,
                 }])
                 .unwrap();
         }
@@ -602,6 +615,7 @@ mod tests {
                     .put(&[IndexedRun {
                         summary,
                         parameters: Default::default(),
+                        sources: None,
                     }])
                     .unwrap();
                 ids(&index.open_failures(WallTime(2)).unwrap())

@@ -719,6 +719,7 @@ mod tests {
         let run = Box::new(IndexedRun {
             summary,
             parameters: Default::default(),
+            sources: None,
         });
         entry(
             id,

@@ -96,10 +96,8 @@ impl<B: RunBackend> Overview<B> {
         };
 
         self.add_archived_runs(&mut page)?;
-        let registry = self.backend.registry()?;
-        for run in page.values_mut().flatten() {
-            marks::show_in_summary(&registry, run);
-        }
+        let runs = page.values_mut().flatten();
+        marks::show_in_summaries(&self.backend, Some(&self.index()?), runs)?;
 
         let mut summaries = self.deployed_summaries(page.keys().cloned().collect())?;
         let pipelines = page.into_iter().map(|(name, runs)| v1::PipelineOverview {

@@ -1,16 +1,17 @@
 //! Shows in API responses that a run is invalidated or stale.
 //!
 //! Archives never change, so the registry says which runs these are, and is consulted whenever a
-//! run is read. An invalidated run appears as failed. A stale run keeps its status, and gets a
-//! reason that names the cause.
+//! run is read. An invalidated run appears as failed. A stale run keeps its status, and gets the
+//! state `stale` and a reason that names the cause.
 //!
 //! A run can also be stale because a deployed pipeline has changed. That needs no mark, since it is
-//! derived from the sources in the run's record.
+//! derived from the sources in the run's record, of which the index of finished runs has a copy.
+
+use std::collections::HashMap;
 
 use crossbeam_channel::{Receiver, bounded};
 use dagmar_archive::history::index::RunIndex;
-use dagmar_automation::deployment::BuildSource;
-use dagmar_common::context::Partition;
+use dagmar_automation::deployment::{BuildSource, RecordedSources};
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::RunId;
 use dagmar_common::partition::PartitionRange;
@@ -18,7 +19,7 @@ use dagmar_common::step_path::format_step_path;
 use dagmar_proto::convert::timestamp;
 use dagmar_proto::v1;
 use dagmar_record::watch::{Explanation, RunChange};
-use dagmar_record::{RunRecord, RunStatus, RunSummary};
+use dagmar_record::{RunHold, RunRecord, RunState, RunStatus, RunSummary};
 use dagmar_results::{AliasVersion, BuildId, ResultRegistry};
 
 use crate::RunBackend;
@@ -34,24 +35,83 @@ pub fn check_note(noun: &str, text: &str) -> Result<(), Error> {
     Err(Error::new(Code::Usage, message).with_help("link to a longer text"))
 }
 
+/// Shows only what the registry has marked. Runs that users see need [`show_in_summaries`].
 pub(crate) fn show_in_summary(registry: &ResultRegistry, run: &mut RunSummary) {
-    let build = BuildId::new(&run.run_id, run.generation);
-    show(registry, &build, &mut run.status, &mut run.reason);
+    if run.status == RunStatus::Running {
+        return;
+    }
+    if let Some(invalidation) = registry.invalidation(&run.run_id, run.generation) {
+        run.status = RunStatus::Failed;
+        run.reason = invalidation.describe();
+    } else if run.status == RunStatus::Succeeded {
+        let cause = registry.cause_of(&BuildId::new(&run.run_id, run.generation));
+        let reason = cause.map(|cause| format!("built from {}, which was invalidated", cause.run));
+        show_staleness(run, reason);
+    }
+}
+
+fn show_staleness(run: &mut RunSummary, reason: Option<String>) {
+    run.hold = reason.is_some().then_some(RunHold::Stale);
+    // This also clears the reason of a run that has succeeded during a pause.
+    run.reason = reason.unwrap_or_default();
+}
+
+/// Shows which of these runs are invalidated or stale. With an `index`, it opens no archive.
+pub(crate) fn show_in_summaries<'a>(
+    backend: &impl RunBackend,
+    index: Option<&RunIndex>,
+    runs: impl IntoIterator<Item = &'a mut RunSummary>,
+) -> Result<(), Error> {
+    let registry = backend.registry()?;
+    let mut unmarked = Vec::new();
+    let mut recorded = Vec::new();
+    for run in runs {
+        show_in_summary(&registry, run);
+        // A directory has no deployed pipelines.
+        if run.state() == RunState::Succeeded
+            && backend.working_tree().is_none()
+            && let Some(sources) = read_sources(backend, index, run)?
+        {
+            unmarked.push(run);
+            recorded.push(sources);
+        }
+    }
+
+    let reasons = backend.why_stale(current_sources(backend, recorded)?)?;
+    for (run, reason) in unmarked.into_iter().zip(reasons) {
+        show_staleness(run, reason);
+    }
+    Ok(())
+}
+
+fn read_sources(
+    backend: &impl RunBackend,
+    index: Option<&RunIndex>,
+    run: &RunSummary,
+) -> Result<Option<RecordedSources>, Error> {
+    let id = &run.run_id;
+    // The index lacks a generation that has just ended.
+    if let Some(index) = index
+        && let Some(indexed) = index.indexed_run(id)?
+        && indexed.summary.generation == run.generation
+    {
+        return Ok(indexed.sources);
+    }
+    match backend.with_run(id, |access| access.run_log(id)) {
+        Err(error) if error.code == Code::NotFound => Ok(None),
+        run_log => Ok(RecordedSources::of(&run_log?.record)),
+    }
 }
 
 pub(crate) fn show_in_record(backend: &impl RunBackend, run: &mut RunRecord) -> Result<(), Error> {
-    let build = BuildId::new(&run.run_id, run.generation);
-    show(
-        &*backend.registry()?,
-        &build,
-        &mut run.status,
-        &mut run.reason,
-    );
-    if run.reason.is_empty()
-        && let Some(cause) = why_run_is_stale(backend, run)?
-    {
-        run.reason = format!("stale: {cause}");
+    let mut summary = RunSummary::of(run, "");
+    show_in_summary(&*backend.registry()?, &mut summary);
+    if summary.state() == RunState::Succeeded {
+        show_staleness(&mut summary, why_run_is_stale(backend, run)?);
     }
+    run.status = summary.status;
+    run.hold = summary.hold;
+    run.reason = summary.reason;
     Ok(())
 }
 
@@ -60,34 +120,51 @@ pub(crate) fn sources_of(
     backend: &impl RunBackend,
     run: &RunRecord,
 ) -> Result<Vec<BuildSource>, Error> {
-    let sources = BuildSource::of_record(run);
-    if sources.is_empty() {
-        return Ok(sources);
-    }
+    let recorded = Vec::from_iter(RecordedSources::of(run));
+    Ok(current_sources(backend, recorded)?
+        .pop()
+        .unwrap_or_default())
+}
 
-    // The copies in the state also say what was stale when a pipeline was removed or reset.
-    let name = run.context.pipeline();
-    let range = run.context.partition.as_ref().map(Partition::range);
-    let partition = range.as_ref().and_then(PartitionRange::to_single);
-    if partition.is_some() == range.is_some()
-        && let Some(pipeline) = backend.deployed_pipeline(name)?
-        && let Some(build) = pipeline
-            .builds_of(range.as_ref())
-            .find(|build| *build.uid == *run.uid() && build.generation == run.generation)
-    {
-        return Ok(build.sources(&name.into(), partition.as_ref()));
+/// Prefers the copies in the state, which also say what was stale when a pipeline was removed or
+/// reset.
+fn current_sources(
+    backend: &impl RunBackend,
+    runs: Vec<RecordedSources>,
+) -> Result<Vec<Vec<BuildSource>>, Error> {
+    let mut current = Vec::new();
+    if runs.is_empty() {
+        return Ok(current);
     }
-    let id = BuildId::new(&run.run_id, run.generation);
-    for (_, version) in backend.registry()?.current_versions() {
-        if version
-            .target
-            .as_ref()
-            .is_some_and(|target| target.build == id)
-        {
-            return Ok(BuildSource::from_messages(&version.sources));
+    let registry = backend.registry()?;
+    let mut alias_sources = HashMap::new();
+    for (_, version) in registry.current_versions() {
+        if let Some(target) = &version.target {
+            alias_sources.insert(&target.build, &version.sources);
         }
     }
-    Ok(sources)
+
+    let mut pipelines = HashMap::new();
+    for run in runs {
+        let name = run.build.pipeline.as_str();
+        if !pipelines.contains_key(name) {
+            pipelines.insert(name.to_owned(), backend.deployed_pipeline(name)?);
+        }
+        let range = run.build.partitions.as_ref();
+        let partition = range.and_then(PartitionRange::to_single);
+        let mut builds = pipelines[name].iter().flat_map(|own| own.builds_of(range));
+        let generation = run.build.id.generation;
+        let copy = builds.find(|build| *build.uid == *run.uid && build.generation == generation);
+        current.push(match (copy, alias_sources.get(&run.build.id)) {
+            // Each copy of a run with several periods has the sources of only one.
+            (Some(build), _) if partition.is_some() == range.is_some() => {
+                build.sources(&name.into(), partition.as_ref())
+            }
+            (_, Some(sources)) => BuildSource::from_messages(sources),
+            (_, None) => run.sources,
+        });
+    }
+    Ok(current)
 }
 
 pub(crate) fn why_stale(
@@ -102,23 +179,6 @@ fn why_run_is_stale(backend: &impl RunBackend, run: &RunRecord) -> Result<Option
         return Ok(None);
     }
     why_stale(backend, sources_of(backend, run)?)
-}
-
-fn show(registry: &ResultRegistry, build: &BuildId, status: &mut RunStatus, reason: &mut String) {
-    if *status == RunStatus::Running {
-        return;
-    }
-    if let Some(invalidation) = registry.invalidation(&build.run, build.generation) {
-        *status = RunStatus::Failed;
-        *reason = invalidation.describe();
-    } else if *status == RunStatus::Succeeded
-        && let Some(cause) = registry.cause_of(build)
-    {
-        *reason = format!("stale: built from {}, which was invalidated", cause.run);
-    } else if *status == RunStatus::Succeeded {
-        // Clients tell a stale run by its reason, and a run can have succeeded during a pause.
-        reason.clear();
-    }
 }
 
 /// The summary of a run as it is shown, if a mark changes it.

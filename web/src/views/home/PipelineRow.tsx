@@ -19,6 +19,7 @@ interface Props {
 
 export function PipelineRow({ pipeline: { name = "", deployment, runs = [] }, isCluster }: Props) {
   const counts = deployment?.partitionCounts;
+  const isResultStale = deployment?.resultState === "PARTITION_STATE_STALE";
   return (
     <tr class={styles.row}>
       <th scope="row" class={styles.name}>
@@ -45,7 +46,8 @@ export function PipelineRow({ pipeline: { name = "", deployment, runs = [] }, is
         ) : (
           <LastRun run={runs[0]} />
         )}
-        {deployment?.resultState === "PARTITION_STATE_STALE" && <StatusBadge state="stale" />}
+        {/* The last run may be one that does not count, or that has not ended. */}
+        {isResultStale && runs[0]?.state !== "RUN_STATE_STALE" && <StatusBadge state="stale" />}
       </td>
       {isCluster && (
         <>

@@ -8,6 +8,7 @@
 
 use std::sync::Arc;
 
+use bincode::{Decode, Encode};
 use dagmar_common::collections::SortedMap;
 use dagmar_common::context::{
     BuildInput, BuildPlan, ChildPartition, InheritedSource, InheritedSourceKind, Partition,
@@ -20,6 +21,7 @@ use dagmar_common::parameter;
 use dagmar_common::partition::{PartitionId, PartitionKey, PartitionNo, PartitionRange};
 use dagmar_common::value::Value;
 use dagmar_record::RunRecord;
+use dagmar_results::BuildSummary;
 
 use super::build::{
     Build, ChildBuild, Input, InputFlaw, InputKeys, InputPartitions, InputPlan, Moment, Stamp,
@@ -108,6 +110,27 @@ impl InputFlaw {
                 .and_then(InputPartitions::to_single),
             pipeline: input.pipeline,
         }
+    }
+}
+
+/// What a generation of a run was made from, as its record says. It is all that is needed of a run
+/// to tell whether it is stale, so the index of finished runs has it too.
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub struct RecordedSources {
+    pub build: BuildSummary,
+    pub uid: String,
+    pub sources: Vec<BuildSource>,
+}
+
+impl RecordedSources {
+    /// None if no change of a deployed pipeline can make the run stale.
+    pub fn of(record: &RunRecord) -> Option<RecordedSources> {
+        let sources = BuildSource::of_record(record);
+        (!sources.is_empty()).then(|| RecordedSources {
+            build: BuildSummary::new(&record.run_id, record.generation, &record.context),
+            uid: record.uid(),
+            sources,
+        })
     }
 }
 

@@ -49,7 +49,9 @@ pub use backfill::{
 pub use build::{
     Build, ChildBuild, Input, InputFlaw, InputKeys, InputPartitions, InputPlan, Moment, Stamp,
 };
-pub use build_record::{is_compared_parameter, open_parameters, parameters_digest};
+pub use build_record::{
+    RecordedSources, is_compared_parameter, open_parameters, parameters_digest,
+};
 pub use change::{
     Activation, BackfillChange, MissedTimes, NewVersion, PipelineChange, PipelineUpdate,
     ReleaseAction, ReleaseChange, ScheduleTick,

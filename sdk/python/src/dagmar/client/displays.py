@@ -29,6 +29,7 @@ _VALUE_CHARS_MAX = 120
 #: Backgrounds for white text.
 _STATUS_COLOURS = {
     "succeeded": "#1a7f37",
+    "stale": "#8a5a00",
     "failed": "#c2281d",
     "running": "#0b5cad",
     "cancelled": "#8a5a00",

@@ -21,7 +21,13 @@ if TYPE_CHECKING:
     from dagmar.authoring.dynamic import DynamicFunction
     from dagmar.authoring.pipelines import PipelineFunction
 
-_END_PHRASES = {"succeeded": "succeeded", "failed": "failed", "cancelled": "was cancelled"}
+_END_PHRASES = {
+    "succeeded": "succeeded",
+    "stale": "is stale",
+    "failed": "failed",
+    "cancelled": "was cancelled",
+}
+_SUCCESSES = ("succeeded", "stale")
 
 #: How many run logs are requested at once.
 _CONCURRENT_QUERIES = 8
@@ -75,22 +81,14 @@ class Run:
 
     @property
     def status(self) -> str:
-        """`running`, `succeeded`, `failed` or `cancelled`.
+        """`running`, `succeeded`, `stale`, `failed` or `cancelled`.
 
-        A run that needs somebody to act is `paused`, `awaiting_approval` or `interrupted`.
-        One that waits for other runs of its deployed pipeline is `queued`.
+        A `stale` run has succeeded, but something that it was built from has changed since. A run
+        that needs somebody to act is `paused`, `awaiting_approval` or `interrupted`, and one that
+        waits for other runs of its deployed pipeline is `queued`. Once the run has ended, this
+        object keeps the status that it has read; `Run(id)` reads it again.
         """
         return str(self._summary()["state"])
-
-    @property
-    def is_stale(self) -> bool:
-        """Whether the run has succeeded, but its results are out of date.
-
-        That is so if something that it was built from has been rebuilt, rolled back or invalidated,
-        or is stale itself. Each use asks anew.
-        """
-        log = self._target.query_json("show", self.id, OUTLINE_FLAG)
-        return log["state"] == "succeeded" and bool(log["reason"])
 
     @property
     def tag(self) -> str:
@@ -193,7 +191,7 @@ class Run:
         After `timeout` seconds it raises `Error`, and the run continues.
         """
         if "outline" in self._final and not logs and not self._globals:
-            if self.status != "succeeded":
+            if self.status not in _SUCCESSES:
                 raise RunFailed(self)
             return self
         flags = [] if timeout is None else [f"--timeout={round(timeout * 1000)}ms"]
@@ -229,7 +227,7 @@ class Run:
                 response = self._retry(self, args, logs)
         finally:
             self._final.clear()
-        if downstream and response.code != 0 and response.body.get("state") == "succeeded":
+        if downstream and response.code != 0 and response.body.get("state") in _SUCCESSES:
             raise Error(
                 f"{self.id} has succeeded, but not all that depends on it was rebuilt;"
                 " see `dagmar backfill ls`"
@@ -267,7 +265,7 @@ class Run:
         state = outline.log["state"]
         phrase = _END_PHRASES.get(state, f"is {state.replace('_', ' ')}")
         failures = ""
-        if state != "succeeded":
+        if state not in _SUCCESSES:
             failures = steps.describe_failures(outline.root, is_brief=is_brief)
         return printable(f"{self.id} {phrase}{failures}")
 
@@ -355,7 +353,7 @@ class Run:
 
     def _stored_result(self, log: Mapping[str, Any] | None = None) -> Any:
         log = log or self._outline().log
-        if log["state"] != "succeeded":
+        if log["state"] not in _SUCCESSES:
             return None
         return self._store.resolve(log.get("result"), log["parameters"])
 
@@ -454,9 +452,8 @@ def runs(
     """Returns the runs of this directory or of a cluster, newest first.
 
     `pipeline` is a pipeline or its name. `status` is one or several of `queued`, `running`,
-    `succeeded`, `failed`, `cancelled` and `interrupted`. Stale runs have succeeded too: see
-    `Run.is_stale`. A step on a cluster cannot list that cluster's runs; it gets
-    their results through `ref`.
+    `succeeded`, `failed`, `cancelled` and `interrupted`. `succeeded` includes the `stale` runs. A
+    step on a cluster cannot list that cluster's runs; it gets their results through `ref`.
     """
     has_target = on or local or os.environ.get("DAGMAR_ADDR")
     if os.environ.get("DAGMAR_ON_CLUSTER") and not has_target:
