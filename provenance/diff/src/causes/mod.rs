@@ -2,8 +2,9 @@
 //!
 //! The traces of a step show which of the differences between the runs it has seen (`traced`).
 //! Without them, every difference that can reach the step is a candidate (`untraced`). Both use the
-//! comparisons in `definitions`, `parameters`, `files`, `snapshots` and `software`. Every step is
-//! explained by itself, so that a difference in an early step cannot hide the cause of a later one.
+//! comparisons in `definitions`, `parameters`, `files`, `snapshots`, `software` and `upstream`. Every
+//! step is explained by itself, so that a difference in an early step cannot hide the cause of a
+//! later one.
 //!
 //! Arrays of two hold the left and the right run.
 
@@ -19,6 +20,7 @@ mod trace_pair;
 mod traced;
 mod unobserved;
 mod untraced;
+mod upstream;
 
 use std::collections::{HashMap, HashSet};
 use std::rc::Rc;
@@ -41,7 +43,7 @@ use self::snapshots::SnapshotChange;
 pub(super) use self::snapshots::changed_entries;
 use self::trace_pair::TracePair;
 use crate::Texts;
-use crate::compare::StepPair;
+use crate::compare::{Difference, StepPair};
 use crate::results::{DifferingStep, Results, has_distinct_traces};
 use crate::software::load_environments;
 
@@ -83,6 +85,7 @@ pub(super) fn explain(
         pairs,
         results,
         definitions: &definitions,
+        upstream: upstream::differences(sides.map(|side| &side.record.context)),
         credentials: CredentialPaths::of(graphs),
         files_with_keys: HashSet::new(),
         snapshot_changes: HashMap::new(),
@@ -133,6 +136,7 @@ struct Search<'a> {
     /// The differences between the results of the runs, which the search has to explain.
     results: &'a Results,
     definitions: &'a [DefinitionChange],
+    upstream: Vec<Difference>,
     credentials: CredentialPaths,
     /// The files that turned out to hold credentials. They stay hidden for all later steps.
     files_with_keys: HashSet<TracedPath>,
@@ -259,6 +263,7 @@ impl<'a> Search<'a> {
                 .note(blame, CauseKind::NotComparable, &path.to_string(), sentence);
         }
         self.compare_initial_parameters(blame)?;
+        self.add_upstream_changes(blame);
         for change in self.definitions.iter() {
             self.add_definition_change(blame, change);
         }

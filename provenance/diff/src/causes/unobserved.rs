@@ -21,6 +21,7 @@ const NAMES_MAX: usize = 5;
 impl Search<'_> {
     pub(super) fn note_unobserved_inputs(&mut self, blame: Blame<'_>, step: &TracePair<'_>) {
         let candidate = blame.with_relevance(Relevance::Candidate);
+        self.add_upstream_changes(candidate);
         self.note_checkpoints(candidate, step.steps);
 
         let connections = step.traces.iter().flat_map(|trace| &trace.connections);
@@ -104,7 +105,7 @@ impl Search<'_> {
 }
 
 /// Joins the first distinct names. None if there are no names.
-fn first_names(names: impl Iterator<Item = impl ToString>) -> Option<String> {
+pub(super) fn first_names(names: impl Iterator<Item = impl ToString>) -> Option<String> {
     let distinct: SortedSet<String> = names.map(|name| name.to_string()).collect();
     let first = Vec::from_iter(distinct.into_iter().take(NAMES_MAX));
     (!first.is_empty()).then(|| first.join(", "))

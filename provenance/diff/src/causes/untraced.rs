@@ -72,6 +72,7 @@ impl Search<'_> {
         };
         self.add_definition_changes(blame, |change| !change.is_policy());
         self.compare_given_parameters(blame, steps, &|_| true)?;
+        self.add_upstream_changes(blame);
         self.note_checkpoints(blame, steps);
         self.compare_collections(blame, &|_| true)?;
         self.compare_artifacts(blame, steps);

@@ -4,6 +4,7 @@ import type { Cause, CauseKind } from "@/api/schema";
 
 export const GROUPS = [
   "Arguments",
+  "Upstream",
   "Definition",
   "Files",
   "Packages",
@@ -17,6 +18,7 @@ const GROUP_OF_KIND: Record<CauseKind, Group> = {
   CAUSE_KIND_DEFINITION: "Definition",
   CAUSE_KIND_PARAMETER: "Arguments",
   CAUSE_KIND_PARAMETER_FILE: "Files",
+  CAUSE_KIND_UPSTREAM: "Upstream",
   CAUSE_KIND_PROJECT_FILE: "Files",
   CAUSE_KIND_CREDENTIAL_FILE: "Files",
   CAUSE_KIND_ARTIFACT: "Files",
