@@ -14,6 +14,7 @@ use dagmar_common::step_path::{format_step_path, wildcard_path};
 
 use super::pipeline_description::{
     KIND_KEY, ORDER_KEY, StepAttributes, describe_section, describe_step, describe_task, steps_of,
+    with_constants,
 };
 
 /// The comparison stops when the changes have reached this size.
@@ -204,7 +205,10 @@ impl Comparison<'_> {
                 values: added_or_removed.map(|side| step_summary(&side?)),
             }],
         };
-        for change in changes {
+        for mut change in changes {
+            for (value, graph) in change.values.iter_mut().zip(self.graphs) {
+                *value = value.take().map(|text| with_constants(graph, text));
+            }
             self.changes_bytes += change.footprint();
             self.changes.push(change);
         }

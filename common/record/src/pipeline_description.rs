@@ -21,6 +21,9 @@ pub const ORDER_KEY: &str = "order of steps";
 pub const KIND_KEY: &str = "step";
 /// The keys of pipelines, composites and waits that have [`FieldEffect::Policy`].
 const POLICY_KEYS: [&str; 2] = ["timeout", "fail_fast"];
+const CONSTANT_PREFIX: &str = "_constant_";
+/// Of a longer constant, only the size is shown.
+const CONSTANT_BYTES_MAX: usize = 300;
 
 /// By key, such as `command` or `env.STAGE`.
 pub type StepAttributes = SortedMap<String, StepAttribute>;
@@ -126,7 +129,7 @@ pub fn step_settings(graph: &Graph, number: SectionNo, node: NodeNo) -> Vec<(Str
     let mut settings = Vec::new();
     let mut add = |key: &str, text: String| {
         if !text.is_empty() {
-            settings.push((key.to_owned(), text));
+            settings.push((key.to_owned(), with_constants(graph, text)));
         }
     };
 
@@ -155,6 +158,24 @@ pub fn step_settings(graph: &Graph, number: SectionNo, node: NodeNo) -> Vec<(Str
         NodeKind::Stub | NodeKind::Success | NodeKind::Fail => {}
     }
     settings
+}
+
+/// Writes the constants of a Python pipeline in place of the names that the SDK has made up for them.
+pub fn with_constants(graph: &Graph, mut text: String) -> String {
+    for parameter in &graph.parameters {
+        if parameter.name.starts_with(CONSTANT_PREFIX)
+            && let Some(value) = &parameter.default
+            && text.contains(&parameter.name)
+        {
+            let shown = match value.raw_json().len() {
+                ..=CONSTANT_BYTES_MAX => describe_value(value),
+                bytes => format!("a constant of {}", format_bytes(bytes as u64)),
+            };
+            text = text.replace(&format!("${}", parameter.name), &shown);
+            text = text.replace(&parameter.name, &shown);
+        }
+    }
+    text
 }
 
 fn task_settings(task: &Task, add: &mut impl FnMut(&str, String)) {

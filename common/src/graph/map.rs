@@ -211,11 +211,10 @@ impl fmt::Display for MapItems {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match &self.source {
             ItemSource::Parameter(name) => {
-                write!(
-                    f,
-                    "each {} of {name}",
-                    self.iterate_as.as_deref().unwrap_or("item")
-                )?;
+                write!(f, "each {}", self.iterate_as.as_deref().unwrap_or("item"))?;
+                if !crate::parameter::is_hidden(name) {
+                    write!(f, " of {name}")?;
+                }
             }
             ItemSource::Matrix(dimensions) => {
                 let keys: Vec<&str> = dimensions

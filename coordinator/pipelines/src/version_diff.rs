@@ -46,11 +46,7 @@ pub fn between(
         lines.push("changed the definition of the pipeline".to_owned());
     }
 
-    lines.extend(value_changes(
-        "parameter ",
-        &parameters(old),
-        &parameters(new),
-    ));
+    lines.extend(parameter_changes(old, new));
     if services(&old.context) != services(&new.context) || old.tag != new.tag {
         lines.push("changed the configuration".to_owned());
     }
@@ -218,6 +214,20 @@ fn settings(settings: &PipelineSettings) -> SortedMap<String, String> {
     entries
 }
 
+fn parameter_changes(old: &Submission, new: &Submission) -> Vec<String> {
+    let mut sides = [old, new].map(parameters);
+    let changed = changed_names(&sides[0], &sides[1]);
+    let has_new_constants = changed.into_iter().any(parameter::is_hidden);
+    for side in &mut sides {
+        side.retain(|name, _| !parameter::is_hidden(name));
+    }
+    let mut lines = value_changes("parameter ", &sides[0], &sides[1]);
+    if has_new_constants {
+        lines.push("changed a constant of the pipeline".to_owned());
+    }
+    lines
+}
+
 /// The text of each value, with defaults marked as such. Setting a parameter to its default value
 /// must count as a change, because later deployments keep a value that was set.
 fn parameters(submission: &Submission) -> SortedMap<String, String> {
@@ -226,8 +236,7 @@ fn parameters(submission: &Submission) -> SortedMap<String, String> {
     for (name, value) in &submission.parameters {
         let is_default = !explicit
             .iter()
-            .any(|explicit_name| **explicit_name == **name)
-            && !parameter::is_hidden(name);
+            .any(|explicit_name| **explicit_name == **name);
         let note = if is_default { " (default)" } else { "" };
         let text = format!("{}{note}", data::identity(value).raw_json());
         described.insert(name.to_string(), text);

@@ -10,6 +10,7 @@ use std::collections::{HashSet, VecDeque};
 use dagmar_common::collections::SortedSet;
 use dagmar_common::error::Error;
 use dagmar_common::ids::RunId;
+use dagmar_common::parameter::is_hidden;
 use dagmar_common::time::WallTime;
 use dagmar_proto::v1;
 
@@ -128,6 +129,9 @@ impl Walk {
             .resolve(source)
             .map(|position| &graph.builds[position]);
         let description = match (&source.kind, used.map(|node| &node.provenance.build)) {
+            (SourceKind::Reference { parameter, .. }, _) if is_hidden(parameter) => {
+                "reference".to_owned()
+            }
             (SourceKind::Reference { parameter, .. }, _) => format!("parameter {parameter}"),
             (SourceKind::Upstream, Some(build)) if build.partitions.is_some() => {
                 format!("partition {} {}", build.pipeline, build.partition_name)

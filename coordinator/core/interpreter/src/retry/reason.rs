@@ -3,6 +3,7 @@
 use std::fmt;
 use std::sync::Arc;
 
+use dagmar_common::parameter::is_hidden;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum PlanReason {
     /// A part of the step's definition differs, such as its condition.
@@ -118,6 +119,7 @@ impl fmt::Display for PlanReason {
             Self::DefinitionChanged(part) => write!(f, "{part} changed"),
             Self::FieldChanged(name) => write!(f, "{name} changed"),
             Self::VariableChanged(name) => write!(f, "variable {name} changed"),
+            Self::ParameterChanged(name) if is_hidden(name) => f.write_str("a constant changed"),
             Self::ParameterChanged(name) => write!(f, "parameter {name} changed"),
             Self::ImageChanged(name) => write!(f, "image {name} changed"),
             Self::SourceChanged(name) => write!(f, "source of {name} changed"),
