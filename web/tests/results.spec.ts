@@ -65,7 +65,7 @@ test("a submitter promotes a result, and only an operator recalls its source", a
   await expectAccessible(page);
 });
 
-test("a rollback makes builds stale until somebody vouches for them", async ({ page, project }) => {
+test("a rollback makes data stale until somebody adopts it", async ({ page, project }) => {
   const deploy = (factor: number) => {
     project.write(
       "revenue.yaml",
@@ -88,8 +88,8 @@ steps: {sum: {command: echo ${factor}}}`,
   await expect(page.getByText("revenue is not current")).toBeVisible();
 
   await page.goto(server.url("/pipeline/revenue?tab=versions&version=2"));
-  await page.getByRole("button", { name: "Vouch for its builds" }).click();
-  await page.getByRole("button", { name: "Vouch", exact: true }).click();
-  await expect(page.getByText(/^Vouched for by/)).toBeVisible();
+  await page.getByRole("button", { name: "Adopt its data" }).click();
+  await page.getByRole("button", { name: "Adopt", exact: true }).click();
+  await expect(page.getByText(/^Adopted by/)).toBeVisible();
   await expect(page.getByText("2 stale")).toHaveCount(0);
 });

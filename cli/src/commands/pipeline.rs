@@ -16,7 +16,7 @@ use crate::options::OutputFormat;
 use crate::render::adoptions;
 use crate::render::pipelines as render;
 use crate::render::text::escaped;
-use crate::render::{releases, rolled_back_builds};
+use crate::render::{releases, rolled_back_runs};
 use crate::session::{Session, print_json, print_lines};
 
 #[derive(Clone, Debug, Args)]
@@ -70,9 +70,8 @@ pub enum PipelineAction {
     /// Return a pipeline, or all pipelines of a release, to the version that was active before.
     /// What the later versions have built becomes stale
     Rollback(RollbackArguments),
-    /// Say that the builds of a rolled-back version are good, so that they are no longer stale
-    Vouch(VouchArguments),
-    /// Mark past partitions as built without running them, such as those that another tool has built
+    /// Accept existing data as good without running anything: partitions that another tool has built,
+    /// or what a rolled-back version or release has built
     Adopt(AdoptArguments),
     /// List the releases that `dagmar deploy DIR` has made
     Releases,
@@ -104,34 +103,30 @@ pub struct RollbackArguments {
     /// Allow another period or time zone. The pipeline then forgets which partitions are built
     #[arg(long)]
     reset: bool,
-    /// Say that the builds of the versions that you roll back are good, so that they stay done
-    #[arg(long)]
-    vouch: bool,
 }
 
 #[derive(Clone, Debug, Args)]
-#[command(group = ArgGroup::new("subject").args(["name", "release"]).required(true))]
-pub struct VouchArguments {
-    /// Pipeline name
-    #[arg(add = names(), requires = "version")]
-    name: Option<String>,
-    /// Version that was rolled back
-    version: Option<u32>,
-    /// Vouch for all versions of a release that was rolled back instead
-    #[arg(long, value_name = "N")]
-    release: Option<u32>,
-}
-
-#[derive(Clone, Debug, Args)]
+#[command(group = ArgGroup::new("target").args(["partitions", "version", "release"]).required(true))]
+#[command(group = ArgGroup::new("range")
+    .args(["message", "key", "replace", "undo", "dry_run"])
+    .multiple(true)
+    .conflicts_with_all(["version", "release"]))]
 pub struct AdoptArguments {
     /// Pipeline name
-    #[arg(add = names())]
-    name: String,
+    #[arg(add = names(), required_unless_present = "release", conflicts_with = "release")]
+    name: Option<String>,
     /// Partitions to adopt, including both ends, such as 2021-01-01..2026-10-31
     #[arg(value_name = "FROM..TO")]
-    partitions: String,
-    /// Where the data comes from
-    #[arg(short, long, value_name = "TEXT", required_unless_present_any = ["undo", "dry_run"])]
+    partitions: Option<String>,
+    /// Instead of a range, adopt what this rolled-back version has built
+    #[arg(long, value_name = "N")]
+    version: Option<u32>,
+    /// Instead of one pipeline, adopt what all versions of this rolled-back release have built
+    #[arg(long, value_name = "N")]
+    release: Option<u32>,
+    /// Where the data of the range comes from
+    #[arg(short, long, value_name = "TEXT")]
+    #[arg(required_unless_present_any = ["undo", "dry_run", "version", "release"])]
     message: Option<String>,
     /// Only the partitions with this key, such as one customer. Can be repeated
     #[arg(long, value_name = "KEY")]
@@ -139,7 +134,7 @@ pub struct AdoptArguments {
     /// Also adopt failed and stale partitions, with the data that they have now
     #[arg(long, conflicts_with = "undo")]
     replace: bool,
-    /// Make adopted partitions unbuilt again. What was built on them becomes stale
+    /// Make adopted partitions missing again. What was built on them becomes stale
     #[arg(long)]
     undo: bool,
     /// Count the partitions, without changing them
@@ -179,7 +174,6 @@ pub fn execute(session: &Session, arguments: &PipelineArguments) -> CommandResul
             Some(name) => roll_back(session, service, name, rollback)?,
             None => roll_back_release(session, service, rollback)?,
         },
-        PipelineAction::Vouch(subject) => vouch(service, subject)?,
         PipelineAction::Adopt(arguments) => adopt(session, service, arguments)?,
         PipelineAction::Releases => {
             let all = service.list_releases()?;
@@ -279,13 +273,12 @@ fn roll_back(
     let v1::RollBackPipelineResponse {
         pipeline,
         changes,
-        builds,
+        rolled_back,
     } = service.roll_back(v1::RollBackPipelineRequest {
         name: name.to_owned(),
         // 0 selects the version that was active before.
         version: arguments.to.unwrap_or_default(),
         reset: arguments.reset,
-        vouch: arguments.vouch,
         // The client generates the id.
         request_id: Vec::new(),
     })?;
@@ -296,14 +289,14 @@ fn roll_back(
     let version = render::version_number(&pipeline);
     let headline = format!("rolled {} back to version {version}", escaped(name));
     let mut lines = render::report(headline, &changes, &pipeline);
-    for line in rolled_back_builds::lines(&builds, None, &[]) {
+    for line in rolled_back_runs::lines(&rolled_back, None, &[]) {
         lines.push(session.suggesting(&line));
     }
     Ok(Report {
         json: json!({
             "pipeline": render::summary_json(&pipeline),
             "changes": changes,
-            "builds": rolled_back_builds::json(&builds),
+            "rolled_back": rolled_back_runs::json(&rolled_back),
         }),
         lines,
     })
@@ -328,23 +321,6 @@ fn warn_of_stale_aliases(session: &Session) {
     }
 }
 
-fn vouch(service: &dyn PipelineService, arguments: &VouchArguments) -> Result<Report, Error> {
-    let response = service.vouch(v1::VouchForBuildsRequest {
-        name: arguments.name.clone().unwrap_or_default(),
-        version: arguments.version.unwrap_or_default(),
-        release: arguments.release,
-    })?;
-
-    let mut lines = rolled_back_builds::lines(&response.builds, arguments.release, &[]);
-    if lines.is_empty() {
-        lines.push("vouched, although all of these builds have been replaced".to_owned());
-    }
-    Ok(Report {
-        json: json!({ "builds": rolled_back_builds::json(&response.builds) }),
-        lines,
-    })
-}
-
 fn roll_back_release(
     session: &Session,
     service: &dyn PipelineService,
@@ -353,7 +329,6 @@ fn roll_back_release(
     let response = service.roll_back_release(v1::RollBackReleaseRequest {
         number: arguments.release.flatten(),
         reset: arguments.reset,
-        vouch: arguments.vouch,
         // The client generates the id.
         request_id: Vec::new(),
     })?;
@@ -374,16 +349,18 @@ fn adopt(
     service: &dyn PipelineService,
     arguments: &AdoptArguments,
 ) -> Result<Report, Error> {
-    let request = v1::AdoptPartitionsRequest {
-        pipeline: arguments.name.clone(),
-        partitions: arguments.partitions.clone(),
+    let request = v1::AdoptRequest {
+        pipeline: arguments.name.clone().unwrap_or_default(),
+        partitions: arguments.partitions.clone().unwrap_or_default(),
+        version: arguments.version,
+        release: arguments.release,
         dimension_keys: arguments.key.clone(),
         reason: arguments.message.clone().unwrap_or_default(),
         replace: arguments.replace,
         undo: arguments.undo,
         dry_run: arguments.dry_run,
     };
-    let response = service.adopt_partitions(request.clone())?;
+    let response = service.adopt(request.clone())?;
     for warning in &response.warnings {
         session.notices().warn(warning);
     }

@@ -1,14 +1,14 @@
-//! Adopted history, as text and as JSON: the ranges of partitions that users have marked as built.
+//! Adoptions, as text and as JSON: the existing data that users have accepted as good.
 
 use dagmar_common::formatting::format_count;
 use dagmar_proto::convert::wall_time;
 use dagmar_proto::v1;
 use serde_json::{Value as Json, json};
 
-use super::Screen;
 use super::fields::time_json;
 use super::table::Table;
 use super::text::{escaped, truncate};
+use super::{Screen, rolled_back_runs};
 
 const KEYS_WIDTH_MAX: usize = 40;
 
@@ -26,10 +26,15 @@ pub fn table(adoptions: &[v1::Adoption], screen: &Screen) -> Vec<String> {
     table.full_lines(screen)
 }
 
-pub fn report(
-    request: &v1::AdoptPartitionsRequest,
-    response: &v1::AdoptPartitionsResponse,
-) -> Vec<String> {
+pub fn report(request: &v1::AdoptRequest, response: &v1::AdoptResponse) -> Vec<String> {
+    if request.partitions.is_empty() {
+        let mut lines = rolled_back_runs::lines(&response.rolled_back, request.release, &[]);
+        if lines.is_empty() {
+            lines.push("adopted, although all of its data has been replaced".to_owned());
+        }
+        return lines;
+    }
+
     let verb = match (request.undo, request.dry_run) {
         (false, false) => "adopted",
         (false, true) => "would adopt",
@@ -49,7 +54,7 @@ pub fn report(
         } else {
             "; --replace adopts failed and stale ones"
         };
-        lines.push(format!("  unchanged  {count} with a build{hint}"));
+        lines.push(format!("  unchanged  {count} with a run{hint}"));
     }
     if response.stale_count > 0 {
         let count = format_count(response.stale_count, "partition");
@@ -60,12 +65,13 @@ pub fn report(
     lines
 }
 
-pub fn report_json(response: &v1::AdoptPartitionsResponse) -> Json {
+pub fn report_json(response: &v1::AdoptResponse) -> Json {
     json!({
         "partitions": response.partitions,
         "changed_count": response.changed_count,
         "built_count": response.built_count,
         "stale_count": response.stale_count,
+        "rolled_back": rolled_back_runs::json(&response.rolled_back),
         "warnings": response.warnings,
     })
 }

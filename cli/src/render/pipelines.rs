@@ -194,8 +194,8 @@ fn version_table(
             continue;
         }
 
-        let note = match non_empty(&version.vouched_by) {
-            Some(user) => format!(" (rolled back; {user} has vouched)"),
+        let note = match non_empty(&version.adopted_by) {
+            Some(user) => format!(" (rolled back; adopted by {user})"),
             None if version.is_rolled_back => " (rolled back)".to_owned(),
             None if is_current => " (current)".to_owned(),
             None => String::new(),
@@ -417,7 +417,7 @@ fn version_json(version: &v1::PipelineVersion) -> Json {
         "project": version.project,
         "file": version.file,
         "is_rolled_back": version.is_rolled_back,
-        "vouched_by": non_empty(&version.vouched_by),
+        "adopted_by": non_empty(&version.adopted_by),
     })
 }
 

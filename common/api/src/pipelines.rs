@@ -49,20 +49,12 @@ pub trait PipelineService: Send + Sync {
         request: v1::RollBackReleaseRequest,
     ) -> Result<v1::RollBackReleaseResponse, Error>;
 
-    fn vouch(
-        &self,
-        request: v1::VouchForBuildsRequest,
-    ) -> Result<v1::VouchForBuildsResponse, Error>;
-
     /// Returns the latest releases, newest first.
     fn list_releases(&self) -> Result<Vec<v1::Release>, Error>;
 
     fn remove_pipeline(&self, name: &str) -> Result<v1::RemovePipelineResponse, Error>;
 
-    fn adopt_partitions(
-        &self,
-        request: v1::AdoptPartitionsRequest,
-    ) -> Result<v1::AdoptPartitionsResponse, Error>;
+    fn adopt(&self, request: v1::AdoptRequest) -> Result<v1::AdoptResponse, Error>;
 
     fn create_backfill(
         &self,

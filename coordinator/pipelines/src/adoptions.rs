@@ -1,4 +1,5 @@
-//! Adopting history: marking partitions as built that were built outside Dagmar.
+//! Adoption: accepting existing data as good without running anything. The data is that of a range of
+//! partitions, for example from another tool, or what a rolled-back version or release has built.
 
 use dagmar_automation::deployment::{
     AdoptionAction, DeployedPipeline, ListedAdoption, PipelineChange,
@@ -14,9 +15,40 @@ use crate::{Pipelines, partitions};
 impl Pipelines {
     pub fn adopt(
         &self,
-        request: v1::AdoptPartitionsRequest,
+        request: v1::AdoptRequest,
         author: Submitter,
-    ) -> Result<v1::AdoptPartitionsResponse, Error> {
+    ) -> Result<v1::AdoptResponse, Error> {
+        let is_for_range = !request.partitions.is_empty()
+            || !request.dimension_keys.is_empty()
+            || !request.reason.is_empty()
+            || request.undo
+            || request.dry_run
+            || request.replace;
+        let name = &request.pipeline;
+        let rolled_back = match (request.version, request.release) {
+            (None, None) => return self.adopt_range(request, author),
+            (Some(version), None) if !is_for_range => {
+                self.adopt_version(name, version, &author.name)?
+            }
+            (None, Some(release)) if !is_for_range && name.is_empty() => {
+                self.adopt_release(release, &author.name)?
+            }
+            _ => {
+                let message = "adopt either a range with its options, a version or a release";
+                return Err(Error::new(Code::Usage, message));
+            }
+        };
+        Ok(v1::AdoptResponse {
+            rolled_back,
+            ..Default::default()
+        })
+    }
+
+    fn adopt_range(
+        &self,
+        request: v1::AdoptRequest,
+        author: Submitter,
+    ) -> Result<v1::AdoptResponse, Error> {
         check_note("reason", &request.reason)?;
         if request.undo && request.replace {
             return Err(Error::new(Code::Usage, "an undo cannot replace partitions"));
@@ -50,12 +82,13 @@ impl Pipelines {
         if !request.dry_run && (request.undo || preview.changed > 0) {
             self.change(name, PipelineChange::Adopt(preview.change))?;
         }
-        Ok(v1::AdoptPartitionsResponse {
+        Ok(v1::AdoptResponse {
             partitions: range,
             changed_count: preview.changed as u64,
             built_count: preview.built as u64,
             stale_count: preview.stale as u64,
             warnings: preview.warnings,
+            rolled_back: Vec::new(),
         })
     }
 }

@@ -403,11 +403,11 @@ fn version_to_wire(pipeline: &DeployedPipeline, version: &PipelineVersion) -> v1
     } = version.clone();
     let create_time = Some(timestamp(created));
     let author = Some(Submitter { name, role });
-    let vouched_by = pipeline.rolled_back.vouched_by(number);
+    let adopted_by = pipeline.rolled_back.vouched_by(number);
     v1::PipelineVersion {
         number,
         is_rolled_back: pipeline.rolled_back.contains(number),
-        vouched_by: vouched_by.unwrap_or_default().to_owned(),
+        adopted_by: adopted_by.unwrap_or_default().to_owned(),
         create_time,
         author,
         commit,

@@ -261,7 +261,7 @@ impl ReleasePlan {
         }
 
         let version = match update.activation.as_ref().map(|new| &new.version) {
-            Some(NewVersion::RolledBack { number, .. }) => *number,
+            Some(NewVersion::RolledBack { number }) => *number,
             Some(NewVersion::Deployed(_)) => old.map_or(1, DeployedPipeline::next_version),
             None => old.map_or(1, |pipeline| pipeline.current),
         };

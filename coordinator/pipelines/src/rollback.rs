@@ -7,7 +7,6 @@ use dagmar_automation::deployment::{
     Activation, DeployedPipeline, NewVersion, PipelineChange, PipelineUpdate, Release,
     ReleaseAction, Releases, Transition,
 };
-use dagmar_common::context::Submitter;
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::RequestId;
 use dagmar_coordinator_consensus::refusals::pipeline_error;
@@ -25,25 +24,22 @@ struct Rollback {
 }
 
 #[derive(Clone, Copy)]
-struct RollbackOptions<'a> {
+struct RollbackOptions {
     request: RequestId,
     /// Allows a change of period or time zone, which discards the records of the partitions.
     reset: bool,
-    vouched_by: Option<&'a str>,
 }
 
 impl Pipelines {
     pub fn roll_back(
         &self,
         request: &v1::RollBackPipelineRequest,
-        caller: &Submitter,
     ) -> Result<v1::RollBackPipelineResponse, Error> {
         let name = &request.name;
         let pipeline = self.find(name)?;
         let options = RollbackOptions {
             request: optional_request_id(&request.request_id)?,
             reset: request.reset,
-            vouched_by: request.vouch.then_some(caller.name.as_str()),
         };
 
         // A repeated request must not go back twice, or fail because it has reached the first version.
@@ -61,23 +57,21 @@ impl Pipelines {
         Ok(v1::RollBackPipelineResponse {
             pipeline: Some(self.summary(name, &pipeline)),
             changes,
-            builds: self.rolled_back_builds(name, pipeline.current..=u32::MAX)?,
+            rolled_back: self.rolled_back_runs(name, pipeline.current..=u32::MAX)?,
         })
     }
 
     pub fn roll_back_release(
         &self,
         request: &v1::RollBackReleaseRequest,
-        caller: &Submitter,
     ) -> Result<v1::RollBackReleaseResponse, Error> {
         let options = RollbackOptions {
             request: optional_request_id(&request.request_id)?,
             reset: request.reset,
-            vouched_by: request.vouch.then_some(caller.name.as_str()),
         };
         if let Some(release) = self.release_of_request(options.request)? {
             return Ok(v1::RollBackReleaseResponse {
-                builds: self.builds_of_release(&release)?,
+                rolled_back: self.runs_of_release(&release)?,
                 ..repeated_response(&release)
             });
         }
@@ -94,7 +88,6 @@ impl Pipelines {
 
         let action = ReleaseAction::RollBack {
             number: release.number,
-            vouched_by: options.vouched_by.map(str::to_owned),
         };
         let change =
             self.checked_change(&mut plan, options.request, releases.next_number(), action)?;
@@ -103,7 +96,7 @@ impl Pipelines {
             number: release.number,
             pipelines: plan.reports,
             warnings: plan.warnings,
-            builds: self.builds_of_release(release)?,
+            rolled_back: self.runs_of_release(release)?,
         })
     }
 
@@ -113,7 +106,7 @@ impl Pipelines {
         plan: &mut ReleasePlan,
         name: &str,
         transition: Transition,
-        options: RollbackOptions<'_>,
+        options: RollbackOptions,
     ) -> Result<(), Error> {
         let pipeline = self.find(name)?;
         let target = transition.undone();
@@ -145,7 +138,7 @@ impl Pipelines {
         name: &str,
         pipeline: &DeployedPipeline,
         number: u32,
-        options: RollbackOptions<'_>,
+        options: RollbackOptions,
     ) -> Result<Rollback, Error> {
         let Some(version) = pipeline.versions.get(&number) else {
             return Err(pipeline_error(PipelineRefusal::NoSuchVersion(number)));
@@ -160,10 +153,7 @@ impl Pipelines {
             Some(pipeline),
             &new.decode_graph()?,
             options.request,
-            NewVersion::RolledBack {
-                number,
-                vouched_by: options.vouched_by.map(str::to_owned),
-            },
+            NewVersion::RolledBack { number },
             options.reset,
         )?;
         Ok(Rollback {

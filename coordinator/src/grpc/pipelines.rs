@@ -97,8 +97,8 @@ impl PipelineService for PipelineGrpc {
         &self,
         request: Request<v1::RollBackPipelineRequest>,
     ) -> Result<Response<v1::RollBackPipelineResponse>, Status> {
-        self.call(request, |pipelines, request, caller| {
-            pipelines.roll_back(&request, &caller)
+        self.call(request, |pipelines, request, _| {
+            pipelines.roll_back(&request)
         })
         .await
     }
@@ -118,18 +118,8 @@ impl PipelineService for PipelineGrpc {
         &self,
         request: Request<v1::RollBackReleaseRequest>,
     ) -> Result<Response<v1::RollBackReleaseResponse>, Status> {
-        self.call(request, |pipelines, request, caller| {
-            pipelines.roll_back_release(&request, &caller)
-        })
-        .await
-    }
-
-    async fn vouch_for_builds(
-        &self,
-        request: Request<v1::VouchForBuildsRequest>,
-    ) -> Result<Response<v1::VouchForBuildsResponse>, Status> {
-        self.call(request, |pipelines, request, caller| {
-            pipelines.vouch(&request, &caller)
+        self.call(request, |pipelines, request, _| {
+            pipelines.roll_back_release(&request)
         })
         .await
     }
@@ -152,10 +142,10 @@ impl PipelineService for PipelineGrpc {
         .await
     }
 
-    async fn adopt_partitions(
+    async fn adopt(
         &self,
-        request: Request<v1::AdoptPartitionsRequest>,
-    ) -> Result<Response<v1::AdoptPartitionsResponse>, Status> {
+        request: Request<v1::AdoptRequest>,
+    ) -> Result<Response<v1::AdoptResponse>, Status> {
         self.call(request, |pipelines, request, caller| {
             pipelines.adopt(request, caller)
         })

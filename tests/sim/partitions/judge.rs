@@ -211,9 +211,8 @@ impl Judge {
     fn on_change(&mut self, name: &str, change: &PipelineChange, now: Time) {
         if let PipelineChange::Activate(activation) = change {
             if self.activations.insert(activation.request) {
-                if let NewVersion::RolledBack { number, vouched_by } = &activation.version {
-                    self.model
-                        .roll_back(self.name(name), *number, vouched_by.is_some());
+                if let NewVersion::RolledBack { number } = &activation.version {
+                    self.model.roll_back(self.name(name), *number);
                 }
                 let name = self.on_activation(name, activation, now);
                 match activation.version {
@@ -284,17 +283,17 @@ impl Judge {
         if !self.activations.insert(release.request) {
             return;
         }
-        if let ReleaseAction::RollBack { vouched_by, .. } = &release.action {
+        if let ReleaseAction::RollBack { .. } = &release.action {
             for (name, update) in &release.updates {
                 let name = self.name(name);
                 let version = update
                     .activation
                     .as_ref()
                     .map(|activation| &activation.version);
-                if let Some(NewVersion::RolledBack { number, .. }) = version {
-                    self.model.roll_back(name, *number, vouched_by.is_some());
+                if let Some(NewVersion::RolledBack { number }) = version {
+                    self.model.roll_back(name, *number);
                 } else if self.first_releases.get(name) == Some(&number) {
-                    self.model.roll_back(name, 0, vouched_by.is_some());
+                    self.model.roll_back(name, 0);
                 }
             }
         }
@@ -321,7 +320,7 @@ impl Judge {
                 let definition = self.requests.deploys[&version.template].definition.clone();
                 self.model.deploy(definition, requested, now);
             }
-            NewVersion::RolledBack { number, .. } => {
+            NewVersion::RolledBack { number } => {
                 self.model
                     .return_to(self.name(name), *number, requested, now);
                 self.cover("rollbacks");

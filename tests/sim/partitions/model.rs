@@ -195,8 +195,8 @@ impl Model {
     }
 
     /// Declares the versions after `target` bad. [`Self::return_to`] usually follows.
-    pub fn roll_back(&mut self, name: Name, target: u32, is_vouched_for: bool) {
-        self.versions_mut(name).roll_back(target, is_vouched_for);
+    pub fn roll_back(&mut self, name: Name, target: u32) {
+        self.versions_mut(name).roll_back(target);
     }
 
     pub fn return_to(&mut self, name: Name, version: u32, requested: Time, now: Time) {

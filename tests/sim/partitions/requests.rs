@@ -110,16 +110,9 @@ impl Requests {
         change(name, PipelineChange::Activate(activation))
     }
 
-    pub fn roll_back(
-        &mut self,
-        state: &State,
-        name: Name,
-        version: u32,
-        vouched_by: Option<String>,
-        now: Time,
-    ) -> Command {
+    pub fn roll_back(&mut self, state: &State, name: Name, version: u32, now: Time) -> Command {
         let request = self.request_at(now);
-        let activation = self.old_version(state, name, version, vouched_by, request);
+        let activation = self.old_version(state, name, version, request);
         change(name, PipelineChange::Activate(activation))
     }
 
@@ -150,12 +143,7 @@ impl Requests {
     }
 
     /// None if there is no release, or one of its pipelines has changed since.
-    pub fn roll_back_release(
-        &mut self,
-        state: &State,
-        vouched_by: Option<String>,
-        now: Time,
-    ) -> Option<Command> {
+    pub fn roll_back_release(&mut self, state: &State, now: Time) -> Option<Command> {
         let request = self.request_at(now);
         let deployments = state.within_default().deployments();
         let latest = deployments.releases().in_effect().next()?;
@@ -166,9 +154,8 @@ impl Requests {
                 return None;
             }
             let target = transition.undone();
-            let activation = (current != target.version).then(|| {
-                self.old_version(state, name, target.version, vouched_by.clone(), request)
-            });
+            let activation = (current != target.version)
+                .then(|| self.old_version(state, name, target.version, request));
             updates.insert(
                 name.clone(),
                 update(state, name, activation, target.membership),
@@ -176,7 +163,6 @@ impl Requests {
         }
         let action = ReleaseAction::RollBack {
             number: latest.number,
-            vouched_by,
         };
         Some(release(state, request, action, updates))
     }
@@ -214,12 +200,11 @@ impl Requests {
         state: &State,
         name: &str,
         number: u32,
-        vouched_by: Option<String>,
         request: RequestId,
     ) -> Activation {
         let pipeline = state.within_default().deployments().get(name);
         let template = pipeline.expect("it is deployed").versions[&number].template;
-        let version = NewVersion::RolledBack { number, vouched_by };
+        let version = NewVersion::RolledBack { number };
         self.activation(state, &self.deploys[&template], version, request)
     }
 

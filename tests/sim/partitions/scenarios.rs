@@ -80,7 +80,7 @@ impl World {
 
     fn roll_back(&mut self, name: Name, version: u32) {
         let requests = &mut self.judge.requests;
-        let command = requests.roll_back(&self.state, name, version, None, self.now);
+        let command = requests.roll_back(&self.state, name, version, self.now);
         self.apply(command);
         self.settle();
     }
@@ -685,7 +685,7 @@ fn a_running_parent_stays_stale_when_the_pipeline_of_its_child_is_removed() {
     world.end_steps(&TrialStatus::Succeeded);
 
     let requests = &mut world.judge.requests;
-    let rollback = requests.roll_back(&world.state, "load", 1, None, world.now);
+    let rollback = requests.roll_back(&world.state, "load", 1, world.now);
     world.apply(rollback);
     world.apply(change("load", PipelineChange::Remove));
     world.settle();

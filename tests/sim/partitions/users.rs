@@ -195,10 +195,9 @@ impl Users {
     ) -> Option<Command> {
         let pipeline = state.within_default().deployments().get(name)?;
         let any_version = 1 + self.random.below(pipeline.versions.len()) as u32;
-        let vouched_by = self.random.chance(1, 6).then(|| "anna".to_owned());
         match self.random.below(7) {
-            0..2 if self.uses_releases => requests.roll_back_release(state, vouched_by, now),
-            2 => Some(requests.roll_back(state, name, any_version, vouched_by, now)),
+            0..2 if self.uses_releases => requests.roll_back_release(state, now),
+            2 => Some(requests.roll_back(state, name, any_version, now)),
             3 => {
                 let vouch = PipelineChange::Vouch {
                     version: any_version,
@@ -208,7 +207,7 @@ impl Users {
             }
             _ => {
                 let previous = pipeline.rollout.previous()?;
-                Some(requests.roll_back(state, name, previous, vouched_by, now))
+                Some(requests.roll_back(state, name, previous, now))
             }
         }
     }

@@ -158,17 +158,6 @@ impl PipelineService for Client {
         )
     }
 
-    fn vouch(
-        &self,
-        request: v1::VouchForBuildsRequest,
-    ) -> Result<v1::VouchForBuildsResponse, Error> {
-        self.call_pipelines(
-            SUBMIT_TIMEOUT,
-            request,
-            PipelineServiceClient::vouch_for_builds,
-        )
-    }
-
     fn list_releases(&self) -> Result<Vec<v1::Release>, Error> {
         let request = v1::ListReleasesRequest {};
         let response =
@@ -185,15 +174,8 @@ impl PipelineService for Client {
         self.wait_for(rpc.remove_pipeline(request))
     }
 
-    fn adopt_partitions(
-        &self,
-        request: v1::AdoptPartitionsRequest,
-    ) -> Result<v1::AdoptPartitionsResponse, Error> {
-        self.call_pipelines(
-            SUBMIT_TIMEOUT,
-            request,
-            PipelineServiceClient::adopt_partitions,
-        )
+    fn adopt(&self, request: v1::AdoptRequest) -> Result<v1::AdoptResponse, Error> {
+        self.call_pipelines(SUBMIT_TIMEOUT, request, PipelineServiceClient::adopt)
     }
 
     fn create_backfill(

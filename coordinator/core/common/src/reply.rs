@@ -172,7 +172,7 @@ pub enum PipelineRefusal {
         size: ExcessiveSize,
     },
     RolledBack(RolledBackVersion),
-    /// Nobody needs to vouch for the builds of this version.
+    /// There is nothing to adopt, since this version has not made anything stale.
     NotRolledBack(u32),
     /// The adopted history of the pipeline would consist of too many ranges.
     TooManyAdoptions,
@@ -227,10 +227,10 @@ impl RolledBackVersion {
                 .with_detail("the rollback has withdrawn the pipeline")
                 .with_help("dagmar deploy FILE    deploys a new version")
                 .with_help(format!(
-                    "dagmar pipeline vouch {pipeline} {version}    keeps what this one has built"
+                    "dagmar pipeline adopt {pipeline} --version {version}    keeps what this one has built"
                 ))
                 .with_help(format!(
-                    "dagmar pipeline resume {pipeline}    returns to it, once you have vouched"
+                    "dagmar pipeline resume {pipeline}    returns to it, once you have adopted that"
                 ));
         }
         match &self.retried {

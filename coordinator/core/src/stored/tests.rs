@@ -192,10 +192,7 @@ fn release_commands() -> [Command; 2] {
     };
     [
         ReleaseAction::Deploy(origin),
-        ReleaseAction::RollBack {
-            number: 3,
-            vouched_by: Some("anna".into()),
-        },
+        ReleaseAction::RollBack { number: 3 },
     ]
     .map(|action| {
         let change = ReleaseChange {
@@ -544,10 +541,7 @@ fn pipeline_changes() -> Vec<PipelineChange> {
             project: "elt".into(),
             file: "nightly.yaml".into(),
         })),
-        activate(NewVersion::RolledBack {
-            number: 1,
-            vouched_by: None,
-        }),
+        activate(NewVersion::RolledBack { number: 1 }),
         PipelineChange::Vouch {
             version: 2,
             by: "anna".into(),

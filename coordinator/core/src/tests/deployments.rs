@@ -1043,10 +1043,7 @@ fn a_rollback_restores_the_schedule_and_frees_no_version_number() {
     );
 
     let [unknown, back, concurrent] = [7, 1, 1].map(|number| {
-        let version = NewVersion::RolledBack {
-            number,
-            vouched_by: None,
-        };
+        let version = NewVersion::RolledBack { number };
         PipelineChange::Activate(cluster.activation("p", version, first.clone()))
     });
     assert_eq!(

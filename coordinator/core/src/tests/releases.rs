@@ -70,10 +70,7 @@ impl Cluster {
     fn roll_back(&mut self, name: &str) -> Reply {
         let previous = self.pipeline(name).rollout.previous().unwrap();
         let mut activation = self.activation(name);
-        activation.version = NewVersion::RolledBack {
-            number: previous,
-            vouched_by: None,
-        };
+        activation.version = NewVersion::RolledBack { number: previous };
         self.change(name, PipelineChange::Activate(activation))
     }
 

@@ -25,9 +25,9 @@ impl Versions {
     }
 
     /// Rolls back the versions after `target`, up to the current one.
-    pub fn roll_back(&mut self, target: u32, is_vouched_for: bool) {
+    pub fn roll_back(&mut self, target: u32) {
         for number in target + 1..=self.current {
-            self.rolled_back.entry(number).or_insert(is_vouched_for);
+            self.rolled_back.entry(number).or_insert(false);
         }
     }
 

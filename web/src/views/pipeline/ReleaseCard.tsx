@@ -7,7 +7,7 @@ import type { Release } from "@/api/schema";
 import { Button } from "@/components/Button";
 import { Dialog } from "@/components/Dialog";
 import { Card, Facts } from "@/components/Page";
-import { reportRollback, VouchChoice } from "./Vouching";
+import { RollbackEffect, reportRollback } from "./RolledBack";
 
 /** The latest release that has changed a pipeline, and has not been rolled back. */
 export function ReleaseCard({ name }: { name: string }) {
@@ -41,10 +41,9 @@ export function ReleaseCard({ name }: { name: string }) {
 
 function RollBackDialog({ release, onClose }: { release: Release; onClose: () => void }) {
   const { number, pipelines = [] } = release;
-  const [vouch, setVouch] = useState(false);
   const rollBack = useAction("PipelineService/RollBackRelease", {
-    onSuccess: ({ builds }) => {
-      reportRollback(`Rolled back release ${number}`, builds);
+    onSuccess: ({ rolledBack }) => {
+      reportRollback(`Rolled back release ${number}`, rolledBack);
       onClose();
     },
   });
@@ -53,12 +52,12 @@ function RollBackDialog({ release, onClose }: { release: Release; onClose: () =>
       title={`Roll back release ${number}?`}
       submitLabel="Roll back"
       action={rollBack}
-      onSubmit={() => rollBack.run({ number, vouch, requestId: newRequestId() })}
+      onSubmit={() => rollBack.run({ number, requestId: newRequestId() })}
       onClose={onClose}
     >
       <p>These pipelines return to the versions that were active before: {pipelines.join(", ")}.</p>
       <p>Those that the release has added are paused. Runs in progress keep their version.</p>
-      <VouchChoice checked={vouch} onChange={setVouch} />
+      <RollbackEffect />
     </Dialog>
   );
 }

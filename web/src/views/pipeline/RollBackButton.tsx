@@ -7,7 +7,7 @@ import { Button } from "@/components/Button";
 import { Dialog } from "@/components/Dialog";
 import { Loaded } from "@/components/Feedback";
 import { useVersionDiff, VersionChanges } from "./VersionChanges";
-import { reportRollback, VouchChoice } from "./Vouching";
+import { RollbackEffect, reportRollback } from "./RolledBack";
 
 interface Props {
   name: string;
@@ -35,10 +35,9 @@ const labelOf = ({ version, current }: Props) =>
 function RollBackDialog({ onClose, ...props }: Props & { onClose: () => void }) {
   const { name, version, current } = props;
   const diff = useVersionDiff(name, current, version);
-  const [vouch, setVouch] = useState(false);
   const rollBack = useAction("PipelineService/RollBackPipeline", {
-    onSuccess: ({ builds }) => {
-      reportRollback(`Version ${version} of ${name} is now current`, builds);
+    onSuccess: ({ rolledBack }) => {
+      reportRollback(`Version ${version} of ${name} is now current`, rolledBack);
       onClose();
     },
   });
@@ -47,14 +46,14 @@ function RollBackDialog({ onClose, ...props }: Props & { onClose: () => void }) 
       title={`${labelOf(props)}?`}
       submitLabel={version < current ? "Roll back" : "Restore"}
       action={rollBack}
-      onSubmit={() => rollBack.run({ name, version, vouch, requestId: newRequestId() })}
+      onSubmit={() => rollBack.run({ name, version, requestId: newRequestId() })}
       onClose={onClose}
     >
       <p>
         New runs of {name} will use version {version} instead of version {current}. Runs in progress
         keep their version.
       </p>
-      {version < current && <VouchChoice checked={vouch} onChange={setVouch} />}
+      {version < current && <RollbackEffect />}
       <h3>What will change</h3>
       <Loaded query={diff}>{({ changes }) => <VersionChanges changes={changes} />}</Loaded>
     </Dialog>

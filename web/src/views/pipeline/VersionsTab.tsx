@@ -13,7 +13,7 @@ import { ReleaseCard } from "./ReleaseCard";
 import { RollBackButton } from "./RollBackButton";
 import { useVersionDiff, VersionChanges } from "./VersionChanges";
 import styles from "./Versions.module.css";
-import { VouchButton } from "./Vouching";
+import { AdoptButton } from "./RolledBack";
 
 const BASES = [
   ["previous", "Previous"],
@@ -49,8 +49,8 @@ export function VersionsTab({ deployment }: { deployment: GetPipelineResponse })
           actions={
             !isCurrent && (
               <>
-                {shown.isRolledBack && !shown.vouchedBy && (
-                  <VouchButton name={name} version={number} />
+                {shown.isRolledBack && !shown.adoptedBy && (
+                  <AdoptButton name={name} version={number} />
                 )}
                 <RollBackButton name={name} version={number} current={current} />
               </>
@@ -62,9 +62,9 @@ export function VersionsTab({ deployment }: { deployment: GetPipelineResponse })
               ["Project", shown.project],
               ["File", shown.file],
               [
-                "Its builds",
+                "Its data",
                 shown.isRolledBack &&
-                  (shown.vouchedBy ? `Vouched for by ${shown.vouchedBy}` : "Stale"),
+                  (shown.adoptedBy ? `Adopted by ${shown.adoptedBy}` : "Stale"),
               ],
             ]}
           />

@@ -32,8 +32,8 @@ impl AutomationTurn<'_> {
     ) -> Result<Reply, PipelineRefusal> {
         self.deployments[namespace].check_activation(name, &activation)?;
         let is_deploy = matches!(activation.version, NewVersion::Deployed(_));
-        if let NewVersion::RolledBack { number, vouched_by } = &activation.version {
-            self.mark_rolled_back(namespace, name, Some(*number), vouched_by.as_deref());
+        if let NewVersion::RolledBack { number } = &activation.version {
+            self.mark_rolled_back(namespace, name, Some(*number));
         }
         self.apply_activation(entry, namespace, name, activation);
 
@@ -73,10 +73,10 @@ impl AutomationTurn<'_> {
         let next_number = self.deployments[namespace].releases().next_number();
         let cause = match change.action {
             ReleaseAction::Deploy(_) => format!("release {next_number}"),
-            ReleaseAction::RollBack { number, .. } => format!("the rollback of release {number}"),
+            ReleaseAction::RollBack { number } => format!("the rollback of release {number}"),
         };
-        if let ReleaseAction::RollBack { number, vouched_by } = &change.action {
-            self.mark_versions_of_release(namespace, *number, vouched_by.as_deref());
+        if let ReleaseAction::RollBack { number } = &change.action {
+            self.mark_versions_of_release(namespace, *number);
         }
 
         let mut transitions = SortedMap::new();
@@ -113,41 +113,30 @@ impl AutomationTurn<'_> {
                 releases.add(release, self.runs.ruleset.pipeline_history as usize);
                 next_number
             }
-            ReleaseAction::RollBack { number, .. } => {
+            ReleaseAction::RollBack { number } => {
                 releases.mark_rolled_back(number);
                 number
             }
         }
     }
 
-    fn mark_versions_of_release(
-        &mut self,
-        namespace: &Namespace,
-        number: u32,
-        vouched_by: Option<&str>,
-    ) {
+    fn mark_versions_of_release(&mut self, namespace: &Namespace, number: u32) {
         let Some(release) = self.deployments[namespace].releases().get(number).cloned() else {
             return;
         };
         for (name, transition) in &release.transitions {
             let target = transition.before.map(|before| before.version);
-            self.mark_rolled_back(namespace, name, target, vouched_by);
+            self.mark_rolled_back(namespace, name, target);
         }
     }
 
     /// Marks the versions that a return to `target` abandons. Without a target, that is all of them.
     ///
     /// Call it before any activation, because a reset writes down what is stale at that moment.
-    fn mark_rolled_back(
-        &mut self,
-        namespace: &Namespace,
-        name: &str,
-        target: Option<u32>,
-        vouched_by: Option<&str>,
-    ) {
+    fn mark_rolled_back(&mut self, namespace: &Namespace, name: &str, target: Option<u32>) {
         self.deployments[namespace].change(name, |pipeline, _| {
             for version in target.unwrap_or(0) + 1..=pipeline.current {
-                pipeline.rolled_back.add(version, vouched_by);
+                pipeline.rolled_back.add(version);
             }
             pipeline.measure_definition();
         });
@@ -249,7 +238,7 @@ impl DeployedPipeline {
 
 fn switch_version(pipeline: &mut DeployedPipeline, activation: &Activation, now: WallTime) {
     pipeline.current = match &activation.version {
-        NewVersion::RolledBack { number, .. } => *number,
+        NewVersion::RolledBack { number } => *number,
         NewVersion::Deployed(version) => {
             let number = pipeline.next_version();
             let version = PipelineVersion {

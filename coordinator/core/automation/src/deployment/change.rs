@@ -79,11 +79,7 @@ pub enum NewVersion {
     /// `apply` sets its number and its time.
     Deployed(PipelineVersion),
     /// Returns to the version `number`, and marks the later ones as rolled back.
-    RolledBack {
-        number: u32,
-        /// The user who says that their builds are good.
-        vouched_by: Option<String>,
-    },
+    RolledBack { number: u32 },
 }
 
 /// A change to one backfill. Variants are stored by their position, so new ones go at the end.
@@ -117,8 +113,6 @@ pub enum ReleaseAction {
     /// Undoes the release with this number.
     RollBack {
         number: u32,
-        /// The user who says that the builds of its versions are good.
-        vouched_by: Option<String>,
     },
 }
 

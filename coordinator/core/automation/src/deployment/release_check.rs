@@ -62,7 +62,7 @@ impl Deployments {
     /// Returns false if another deploy or rollback has happened since `change` was prepared.
     fn is_as_seen_by(&self, change: &ReleaseChange) -> bool {
         let releases = self.releases();
-        if let ReleaseAction::RollBack { number, .. } = change.action
+        if let ReleaseAction::RollBack { number } = change.action
             && releases.in_effect().all(|release| release.number != number)
         {
             return false;
@@ -253,7 +253,7 @@ fn check_replacement(
     if old.map(|pipeline| pipeline.current) != new.replaces {
         return Err(PipelineRefusal::ConcurrentChange);
     }
-    if let NewVersion::RolledBack { number, .. } = new.version
+    if let NewVersion::RolledBack { number } = new.version
         && old.is_none_or(|pipeline| !pipeline.versions.contains_key(&number))
     {
         return Err(PipelineRefusal::NoSuchVersion(number));

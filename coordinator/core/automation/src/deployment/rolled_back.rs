@@ -30,9 +30,8 @@ impl RolledBackVersions {
     }
 
     /// A version that was rolled back before stays as it is.
-    pub(crate) fn add(&mut self, version: u32, vouched_by: Option<&str>) {
-        let entry = Arc::make_mut(&mut self.0).entry(version);
-        entry.or_insert_with(|| vouched_by.map(str::to_owned));
+    pub(crate) fn add(&mut self, version: u32) {
+        Arc::make_mut(&mut self.0).entry(version).or_insert(None);
     }
 
     pub(crate) fn vouch(&mut self, version: u32, by: &str) {

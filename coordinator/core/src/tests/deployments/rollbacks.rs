@@ -22,11 +22,8 @@ impl Cluster {
         self.deploy(name, settings);
     }
 
-    fn return_to(&mut self, name: &str, number: u32, vouched_by: Option<&str>) {
-        let version = NewVersion::RolledBack {
-            number,
-            vouched_by: vouched_by.map(str::to_owned),
-        };
+    fn return_to(&mut self, name: &str, number: u32) {
+        let version = NewVersion::RolledBack { number };
         let settings = Settings(self.pipeline(name).settings.clone());
         let activation = self.activation(name, version, settings);
         let reply = self.change(name, PipelineChange::Activate(activation));
@@ -91,9 +88,9 @@ fn a_mark_lasts_until_somebody_returns_to_its_version_or_vouches() {
         refused(PipelineRefusal::NotRolledBack(2))
     );
 
-    cluster.return_to("p", 1, None);
+    cluster.return_to("p", 1);
     assert_eq!(counts(&mut reconciler, &cluster, "p").stale, 3);
-    cluster.return_to("p", 3, None);
+    cluster.return_to("p", 3);
     assert_eq!(counts(&mut reconciler, &cluster, "p").stale, 2);
     assert_eq!(cluster.state_of_day("p", 3), PartitionState::Done);
 
@@ -109,25 +106,12 @@ fn a_mark_lasts_until_somebody_returns_to_its_version_or_vouches() {
 }
 
 #[test]
-fn a_rollback_with_a_vouch_makes_nothing_stale() {
-    let mut cluster = Cluster::with(&[("p", daily())]);
-    cluster.redeploy("p");
-    cluster.run("p", Some(day(1)));
-    cluster.return_to("p", 1, Some("anna"));
-    assert_eq!(cluster.state_of_day("p", 1), PartitionState::Done);
-    assert_eq!(
-        cluster.pipeline("p").rolled_back.vouched_by(2),
-        Some("anna")
-    );
-}
-
-#[test]
 fn a_running_build_becomes_stale_and_no_other_run_of_its_version_starts() {
     let mut cluster = Cluster::with(&[("p", daily().max_runs(1))]);
     cluster.redeploy("p");
     let running = cluster.start("p", Some(day(1)));
     let queued = cluster.start("p", Some(day(2)));
-    cluster.return_to("p", 1, None);
+    cluster.return_to("p", 1);
 
     let retry = Command::RetryStep(RetryStep {
         namespace: Namespace::DEFAULT,
@@ -175,7 +159,7 @@ fn later_runs_share_no_cached_result_with_a_rolled_back_version() {
     cluster.redeploy("p");
     let bad = build_inputs_of_a_run(&mut cluster);
     assert_eq!(good, bad);
-    cluster.return_to("p", 1, None);
+    cluster.return_to("p", 1);
     assert_ne!(build_inputs_of_a_run(&mut cluster), bad);
 }
 
@@ -210,7 +194,7 @@ fn refresh_leaves_a_rolled_back_build_and_its_dependants_to_a_backfill() {
     cluster.run("mail", Some(day(9)));
     cluster.redeploy("report");
     cluster.run("report", Some(day(9)));
-    cluster.return_to("report", 1, None);
+    cluster.return_to("report", 1);
     cluster.run("load", Some(day(9)));
     assert_eq!(cluster.launch(), NOTHING);
 
@@ -234,7 +218,7 @@ fn a_parent_is_stale_with_its_child_and_is_not_refreshed_over_it() {
     cluster.succeed_with_children(&top);
     assert_eq!(cluster.state_of_day("top", 1), PartitionState::Done);
 
-    cluster.return_to("leaf", 1, None);
+    cluster.return_to("leaf", 1);
     assert!(matches!(
         cluster.state_of_day("top", 1),
         PartitionState::Stale(_)
@@ -251,7 +235,7 @@ fn a_dependant_stays_stale_when_the_rolled_back_pipeline_is_removed() {
     cluster.redeploy("load");
     cluster.run("load", Some(day(9)));
     cluster.finish_launches();
-    cluster.return_to("load", 1, None);
+    cluster.return_to("load", 1);
     cluster.change("load", PipelineChange::Remove);
     assert_eq!(cluster.reconciler().counts("report").stale, 1);
 }
@@ -286,7 +270,7 @@ fn a_partition_is_alerted_once_each_time_that_it_becomes_stale() {
     cluster.run("p", Some(day(1)));
     cluster.run("p", Some(day(2)));
     for _ in 0..2 {
-        cluster.return_to("p", 1, None);
+        cluster.return_to("p", 1);
         let alerts = raise_alerts(&mut cluster);
         assert_eq!(alerts.len(), 1);
         assert_eq!(alerts[0].names, ["2024-01-01", "2024-01-02"]);
@@ -295,7 +279,7 @@ fn a_partition_is_alerted_once_each_time_that_it_becomes_stale() {
             "built by version 2, which was rolled back"
         );
         assert_eq!(alerts[0].commands, ["dagmar backfill p --stale"]);
-        cluster.return_to("p", 2, None);
+        cluster.return_to("p", 2);
         assert_eq!(raise_alerts(&mut cluster), []);
     }
 }

@@ -111,10 +111,7 @@ impl Cluster {
     }
 
     fn return_to_version(&mut self, name: &str, version: u32, settings: Settings) {
-        let version = NewVersion::RolledBack {
-            number: version,
-            vouched_by: None,
-        };
+        let version = NewVersion::RolledBack { number: version };
         let activation = self.activation(name, version, settings);
         let reply = self.change(name, PipelineChange::Activate(activation));
         assert!(!matches!(reply, Reply::Refused(_)), "{reply:?}");

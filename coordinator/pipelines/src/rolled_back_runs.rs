@@ -1,10 +1,9 @@
-//! Counts what rolled-back versions have built, and lets users vouch for it.
+//! Counts what rolled-back versions have built, and lets users adopt it.
 
 use std::ops::RangeInclusive;
 
 use dagmar_automation::deployment::{DeployedPipeline, PipelineChange, Release};
 use dagmar_common::collections::SortedMap;
-use dagmar_common::context::Submitter;
 use dagmar_common::error::{Code, Error};
 use dagmar_coordinator_core::query::NamespaceView;
 use dagmar_proto::v1;
@@ -21,35 +20,24 @@ struct LiveRun {
 }
 
 impl Pipelines {
-    pub fn vouch(
+    pub(crate) fn adopt_version(
         &self,
-        request: &v1::VouchForBuildsRequest,
-        caller: &Submitter,
-    ) -> Result<v1::VouchForBuildsResponse, Error> {
-        let name = &request.name;
-        let builds = match request.release {
-            Some(_) if !name.is_empty() => {
-                return Err(Error::new(
-                    Code::Usage,
-                    "name a pipeline or a release, not both",
-                ));
-            }
-            Some(number) => self.vouch_for_release(number, caller)?,
-            None => {
-                self.find(name)?;
-                self.vouch_for_version(name, request.version, caller)?;
-                self.rolled_back_builds(name, request.version..=request.version)?
-            }
-        };
-        Ok(v1::VouchForBuildsResponse { builds })
+        name: &str,
+        version: u32,
+        by: &str,
+    ) -> Result<Vec<v1::RolledBackRuns>, Error> {
+        self.find(name)?;
+        let by = by.to_owned();
+        self.change(name, PipelineChange::Vouch { version, by })?;
+        self.rolled_back_runs(name, version..=version)
     }
 
     /// This takes a command for each pipeline. If it is interrupted, it can simply be repeated.
-    fn vouch_for_release(
+    pub(crate) fn adopt_release(
         &self,
         number: u32,
-        caller: &Submitter,
-    ) -> Result<Vec<v1::RolledBackBuilds>, Error> {
+        by: &str,
+    ) -> Result<Vec<v1::RolledBackRuns>, Error> {
         let releases = self.releases()?;
         let release = find_release(&releases, number)?;
         if !release.is_rolled_back {
@@ -63,36 +51,30 @@ impl Pipelines {
                 .before
                 .is_none_or(|before| before.version != version);
             if is_own && self.find(name)?.is_rolled_back(version) {
-                self.vouch_for_version(name, version, caller)?;
+                self.adopt_version(name, version, by)?;
             }
         }
-        self.builds_of_release(release)
+        self.runs_of_release(release)
     }
 
-    fn vouch_for_version(&self, name: &str, version: u32, caller: &Submitter) -> Result<(), Error> {
-        let by = caller.name.clone();
-        self.change(name, PipelineChange::Vouch { version, by })?;
-        Ok(())
-    }
-
-    pub(crate) fn builds_of_release(
+    pub(crate) fn runs_of_release(
         &self,
         release: &Release,
-    ) -> Result<Vec<v1::RolledBackBuilds>, Error> {
-        let mut builds = Vec::new();
+    ) -> Result<Vec<v1::RolledBackRuns>, Error> {
+        let mut runs = Vec::new();
         for (name, transition) in &release.transitions {
             let version = transition.after.version;
-            builds.extend(self.rolled_back_builds(name, version..=version)?);
+            runs.extend(self.rolled_back_runs(name, version..=version)?);
         }
-        Ok(builds)
+        Ok(runs)
     }
 
-    /// Those of the `versions` that were rolled back and still have builds or runs, in order.
-    pub(crate) fn rolled_back_builds(
+    /// Those of the `versions` that were rolled back and still have runs, in order.
+    pub(crate) fn rolled_back_runs(
         &self,
         name: &str,
         versions: RangeInclusive<u32>,
-    ) -> Result<Vec<v1::RolledBackBuilds>, Error> {
+    ) -> Result<Vec<v1::RolledBackRuns>, Error> {
         let owned_name = name.to_owned();
         // One read, so that a build that ends meanwhile is counted once.
         let found = self.driver.read(move |state| {
@@ -104,7 +86,7 @@ impl Pipelines {
             return Ok(Vec::new());
         };
 
-        let mut counts = SortedMap::<u32, v1::RolledBackBuilds>::new();
+        let mut counts = SortedMap::<u32, v1::RolledBackRuns>::new();
         let rows = pipeline.partitions.iter();
         let latest = rows.filter_map(|(_, row)| row.build.as_ref());
         for build in latest.chain(&pipeline.last_success) {
@@ -124,20 +106,20 @@ impl Pipelines {
             }
         }
 
-        let mut builds = Vec::new();
+        let mut runs = Vec::new();
         for (version, counts) in counts {
             if versions.contains(&version) && pipeline.rolled_back.contains(version) {
-                let vouched_by = pipeline.rolled_back.vouched_by(version);
-                builds.push(v1::RolledBackBuilds {
+                let adopted_by = pipeline.rolled_back.vouched_by(version);
+                runs.push(v1::RolledBackRuns {
                     pipeline: name.to_owned(),
                     version,
-                    vouched_by: vouched_by.unwrap_or_default().to_owned(),
+                    adopted_by: adopted_by.unwrap_or_default().to_owned(),
                     has_partitions: pipeline.settings.partition.is_some(),
                     ..counts
                 });
             }
         }
-        Ok(builds)
+        Ok(runs)
     }
 }
 
