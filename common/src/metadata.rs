@@ -38,7 +38,7 @@ pub struct MetadataFields {
     pub cache: Option<Box<CacheStatus>>,
     /// Set if a reproduction has returned a recorded result, which also counts as a cache hit.
     pub replay: Option<Box<ReplayStatus>>,
-    pub success_mark: Option<Box<SuccessMark>>,
+    pub adoption: Option<Box<StepAdoption>>,
     /// The files that the step wrote and did not store, as a text for people.
     pub unstored_files: Option<Arc<str>>,
     /// Why a Python step has repeated imports: it was not forked, or its fork server lacked a package.
@@ -62,25 +62,21 @@ pub struct MetadataFields {
 /// The record that a user has declared a step to have succeeded, for example after its work was
 /// done by hand.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
-pub struct SuccessMark {
+pub struct StepAdoption {
     pub user: String,
     pub reason: String,
-    pub marked_at: WallTime,
+    pub adopted_at: WallTime,
 }
 
-/// `marked as succeeded by anna: loaded by hand (2026-12-25T04:25:38.389Z)`
-impl fmt::Display for SuccessMark {
+/// `adopted by anna: loaded by hand (2026-12-25T04:25:38.389Z)`
+impl fmt::Display for StepAdoption {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let SuccessMark {
+        let StepAdoption {
             user,
             reason,
-            marked_at,
+            adopted_at,
         } = self;
-        write!(
-            f,
-            "marked as succeeded by {user}: {reason} ({})",
-            marked_at.rfc3339()
-        )
+        write!(f, "adopted by {user}: {reason} ({})", adopted_at.rfc3339())
     }
 }
 
@@ -165,7 +161,7 @@ impl MetadataFields {
             has_missed_gpu: _,
             cache,
             replay,
-            success_mark,
+            adoption,
             unstored_files,
             cold_start,
             exception,
@@ -218,7 +214,7 @@ impl MetadataFields {
                 add(text.len());
             }
         }
-        if let Some(mark) = success_mark {
+        if let Some(mark) = adoption {
             add(mark.user.len() + mark.reason.len());
         }
         total

@@ -131,7 +131,7 @@ mod tests {
 
     #[test]
     fn only_marked_fields_are_recorded() {
-        let mark = v1::MarkSucceeded {
+        let mark = v1::AdoptSteps {
             steps: vec!["load".into(), "check".into()],
             outputs: [("password".into(), "hunter2".into())].into(),
             reason: "private".into(),
@@ -139,7 +139,7 @@ mod tests {
         let request = v1::RetryRunRequest {
             run_id: "etl-7".into(),
             latest: true,
-            mark_succeeded: Some(mark),
+            adopt: Some(mark),
             ..<_>::default()
         };
         let length = (request.encoded_len() as u32).to_be_bytes();
@@ -147,7 +147,7 @@ mod tests {
         let method = || AuditedRequest::of_method("/dagmar.v1.RunService/RetryRun").unwrap();
         assert_eq!(
             format!("{:?}", method().read_grpc(&body).unwrap()),
-            r#"{"latest": "true", "mark_succeeded.steps": "load,check", "run_id": "etl-7"}"#
+            r#"{"latest": "true", "adopt.steps": "load,check", "run_id": "etl-7"}"#
         );
         assert_eq!(method().read_grpc(&body.slice(..9)), None);
         assert_eq!(

@@ -14,7 +14,7 @@ use dagmar_common::error::{Code, Error, sanitize};
 use dagmar_common::graph::{Graph, NodeKind};
 use dagmar_common::ids::{RunId, SectionNo};
 use dagmar_common::step_path::{format_step_path, parse_step_path};
-use dagmar_record::retry::{MarkSucceeded, RetrySelection};
+use dagmar_record::retry::{AdoptSteps, RetrySelection};
 use dagmar_record::{AttemptStatus, RunLogEntry, RunRecord, unfold};
 use dagmar_submission::RetryOptions;
 use downstream::DownstreamRebuild;
@@ -42,17 +42,17 @@ pub struct RetryArguments {
     /// Rerun the map item with this index. If there are several maps, select one with --step
     #[arg(long, value_name = "INDEX")]
     pub item: Vec<u32>,
-    /// Treat this failed step as succeeded without running it, and run its dependents. -p then sets
-    /// its outputs instead of the run's parameters. Can be repeated
+    /// Accept the work of this failed step as done, without running it, and run its dependents. -p then
+    /// sets its outputs instead of the run's parameters. Can be repeated
     #[arg(
         long,
         value_name = "STEP",
         requires = "message",
         conflicts_with = "params"
     )]
-    pub mark_succeeded: Vec<String>,
-    /// Reason for --mark-succeeded, recorded with your name
-    #[arg(short, long, value_name = "REASON", requires = "mark_succeeded")]
+    pub adopt: Vec<String>,
+    /// Reason for --adopt, recorded with your name
+    #[arg(short, long, value_name = "REASON", requires = "adopt")]
     pub message: Option<String>,
     /// Include failed steps whose failure was handled
     #[arg(long, conflicts_with_all = ["step", "item"])]
@@ -112,9 +112,9 @@ pub fn execute(session: &Session, arguments: &RetryArguments) -> CommandResult {
     };
 
     let mut options = retry_options(session, arguments, &run, &graph)?;
-    let mark = mark_succeeded(arguments)?;
+    let mark = adopt(arguments)?;
     if mark.is_some() {
-        // The `-p` arguments are outputs of the marked steps, not parameters of the run.
+        // The `-p` arguments are outputs of the adopted steps, not parameters of the run.
         options.overrides.parameters.clear();
     } else if arguments.original && !arguments.parameters.param.is_empty() {
         let error = Error::new(Code::Usage, "--original cannot be used with --param");
@@ -218,18 +218,15 @@ fn follow_retry(
     follow::to_end(session, started, follow_options)
 }
 
-/// The steps of `--mark-succeeded`, with the `-p` arguments as their outputs.
-fn mark_succeeded(arguments: &RetryArguments) -> Result<Option<MarkSucceeded>, Error> {
-    // clap accepts `--mark-succeeded` and `--message` only together.
+/// The steps of `--adopt`, with the `-p` arguments as their outputs.
+fn adopt(arguments: &RetryArguments) -> Result<Option<AdoptSteps>, Error> {
+    // clap accepts `--adopt` and `--message` only together.
     let Some(reason) = arguments.message.clone() else {
         return Ok(None);
     };
 
-    let steps = arguments
-        .mark_succeeded
-        .iter()
-        .map(|step| parse_step_path(step));
-    let mut mark = MarkSucceeded {
+    let steps = arguments.adopt.iter().map(|step| parse_step_path(step));
+    let mut mark = AdoptSteps {
         steps: steps.collect::<Result<_, _>>()?,
         reason,
         ..Default::default()

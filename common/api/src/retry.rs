@@ -8,14 +8,14 @@ use std::path::PathBuf;
 use dagmar_common::context::{BuildPlan, Submitter};
 use dagmar_common::ids::{RequestId, RunId};
 use dagmar_record::Submission;
-use dagmar_record::retry::{MarkSucceeded, RetrySelection};
+use dagmar_record::retry::{AdoptSteps, RetrySelection};
 
 #[derive(Clone, Debug)]
 pub struct RetryRequest {
     pub request: RequestId,
     pub run: RunId,
     pub selection: RetrySelection,
-    pub mark: Option<MarkSucceeded>,
+    pub mark: Option<AdoptSteps>,
     pub source: RetrySource,
     /// Successful steps keep their results even if their inputs have changed. Naming steps in
     /// `selection` has the same effect, with one difference: without this flag, an outdated step

@@ -6,7 +6,7 @@ use dagmar_common::cache_status::{CacheStatus, ReplayStatus};
 use dagmar_common::context::{CodeIdentity, ExecutorConfig, RunContext, Submitter};
 use dagmar_common::ids::{Digest, Fence, LogIndex, RunId};
 use dagmar_common::lease::{ExitReason, LogRange};
-use dagmar_common::metadata::{MetadataFields, StepMetadata, SuccessMark};
+use dagmar_common::metadata::{MetadataFields, StepAdoption, StepMetadata};
 use dagmar_common::race::Race;
 use dagmar_common::step_metrics::{LastValue, MetricSummary};
 use dagmar_common::time::{Span, WallTime};
@@ -212,10 +212,10 @@ pub fn full_metadata() -> StepMetadata {
             changes: vec!["parameter rate changed".into()],
             unrestored: vec!["b.csv".into()],
         })),
-        success_mark: Some(Box::new(SuccessMark {
+        adoption: Some(Box::new(StepAdoption {
             user: "anna".into(),
             reason: "loaded by hand".into(),
-            marked_at: WallTime(3),
+            adopted_at: WallTime(3),
         })),
         unstored_files: Some("a.log (10 bytes)".into()),
         cold_start: Some("torch".into()),

@@ -32,7 +32,7 @@ pub enum RetrySelection {
 
 /// Failed steps that a user declares to have succeeded. Their dependents run.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct MarkSucceeded {
+pub struct AdoptSteps {
     /// Dot paths.
     pub steps: SortedSet<String>,
     /// The outputs of the steps, as text.

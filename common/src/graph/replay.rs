@@ -53,7 +53,7 @@ impl Task {
     pub fn at_step(&self, path: &str, reproduction: &Reproduction) -> Task {
         let mut task = self.in_reproduction(reproduction);
         if reproduction
-            .marked_steps
+            .adopted_steps
             .iter()
             .any(|marked| marked == path)
         {

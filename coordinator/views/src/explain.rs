@@ -48,7 +48,7 @@ pub fn why(
             let has_failed = node.status == NodeStatus::Failed;
             let is_selected = match path {
                 Some(path) => *path == *node.path || (has_failed && is_inside(&node.path, path)),
-                None => (has_failed && !is_dropped) || is_marked_successful(&node),
+                None => (has_failed && !is_dropped) || is_adopted(&node),
             };
             if !is_selected {
                 return Ok(());
@@ -64,7 +64,7 @@ pub fn why(
                 reasons.push(explanation);
             } else if has_failed {
                 omitted_failures += 1;
-            } else if is_marked_successful(&node) {
+            } else if is_adopted(&node) {
                 omitted_marks += 1;
             }
             Ok::<(), Error>(())
@@ -78,7 +78,7 @@ pub fn why(
         ));
     }
     if omitted_marks > 0 {
-        let message = format!("{omitted_marks} more steps were marked successful");
+        let message = format!("{omitted_marks} more steps were adopted");
         reasons.push(Explanation::new("", message));
     }
     Ok(reasons)
@@ -140,8 +140,8 @@ impl Ancestors {
     }
 }
 
-fn is_marked_successful(node: &NodeRecord) -> bool {
-    !node.reason.is_empty() && node.metadata.success_mark.is_some()
+fn is_adopted(node: &NodeRecord) -> bool {
+    !node.reason.is_empty() && node.metadata.adoption.is_some()
 }
 
 fn explain_node(node: &NodeRecord, item: Option<&FrameRecord>) -> Explanation {
@@ -149,7 +149,7 @@ fn explain_node(node: &NodeRecord, item: Option<&FrameRecord>) -> Explanation {
     // shares its number with the next one.
     let attempts = node.attempts.last().map_or(0, |last| last.number);
     let message = match node.status {
-        NodeStatus::Succeeded if is_marked_successful(node) => node.reason.to_string(),
+        NodeStatus::Succeeded if is_adopted(node) => node.reason.to_string(),
         NodeStatus::Succeeded if attempts > 1 => format!("succeeded on attempt {attempts}"),
         NodeStatus::Succeeded if !node.reason.is_empty() && node.approval.is_none() => {
             format!("succeeded: {}", node.reason)

@@ -1,7 +1,7 @@
 //! Converts the metadata of a step to and from protobuf.
 
 use dagmar_common::cache_status::{CacheStatus, ReplayStatus};
-use dagmar_common::metadata::{MetadataFields, StepMetadata, SuccessMark};
+use dagmar_common::metadata::{MetadataFields, StepAdoption, StepMetadata};
 use dagmar_common::race::Race;
 use dagmar_common::step_metrics::{LastValue, MetricSummary};
 use dagmar_common::usage::GpuUsage;
@@ -31,7 +31,7 @@ wire_struct! {
         has_missed_gpu,
         cache,
         replay,
-        success_mark,
+        adoption,
         unstored_files,
         cold_start,
         exception,
@@ -100,10 +100,10 @@ wire_struct! {
 }
 
 wire_struct! {
-    SuccessMark <=> SuccessMark {
+    StepAdoption <=> StepAdoption {
         user,
         reason,
-        marked_at => mark_time with required_field,
+        adopted_at => adopt_time with required_field,
     }
 }
 

@@ -191,7 +191,7 @@ fn an_isolated_step_that_escapes_the_tracer_and_leaves_a_file_is_not_verified() 
 fn a_step_that_was_marked_as_succeeded_does_not_run() {
     let project = TestProject::with("steps: {a: {command: exit 1}}");
     dagmar(&project, "run --run-id r", 1);
-    dagmar(&project, "retry r --mark-succeeded a -m done", 0);
+    dagmar(&project, "retry r --adopt a -m done", 0);
     let report = project.dagmar(&["reproduce", "r"]);
     assert!(!report.out.contains("different"), "{report:?}");
 }

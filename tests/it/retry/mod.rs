@@ -1,5 +1,5 @@
 //! Running something again, and comparing runs.
 
-pub mod mark_succeeded;
+pub mod adopt;
 pub mod selection;
 pub mod traces;

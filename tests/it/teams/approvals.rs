@@ -36,10 +36,7 @@ fn only_an_uninvolved_member_with_the_role_approves() {
     assert_success(dagmar("anna", "cancel r"));
 
     dagmar("anna", "wait r");
-    assert_refused(
-        dagmar("anna", "retry r --mark-succeeded gate -m ok"),
-        "not a task",
-    );
+    assert_refused(dagmar("anna", "retry r --adopt gate -m ok"), "not a task");
 
     let asks = || {
         dagmar("sam", "why r/gate")

@@ -105,7 +105,7 @@ impl Client {
             },
             keep_successful,
             dry_run: mode == RetryMode::PlanOnly,
-            mark_succeeded: mark.map(|mark| v1::MarkSucceeded {
+            adopt: mark.map(|mark| v1::AdoptSteps {
                 steps: mark
                     .steps
                     .iter()

@@ -100,7 +100,7 @@ pub(super) struct StepTail<'a> {
     #[serde(skip_serializing_if = "Option::is_none")]
     approval: Option<Approval<'a>>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    marked_succeeded: Option<Mark<'a>>,
+    adopted: Option<Mark<'a>>,
     outputs: Values<'a>,
     ended_index: Option<u64>,
 }
@@ -178,10 +178,10 @@ impl<'a> StepTail<'a> {
                 comment: &decision.comment,
                 time: display::format_time(decision.decided_at),
             }),
-            marked_succeeded: metadata.success_mark.as_ref().map(|mark| Mark {
+            adopted: metadata.adoption.as_ref().map(|mark| Mark {
                 by: &mark.user,
                 reason: &mark.reason,
-                time: display::format_time(mark.marked_at),
+                time: display::format_time(mark.adopted_at),
             }),
             outputs: parameters(&node.outputs),
             ended_index: node.end_index.map(|index| index.0),

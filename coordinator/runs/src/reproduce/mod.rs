@@ -215,9 +215,9 @@ fn settings(
         } => {
             reproduction.run_non_idempotent = *runs_non_idempotent;
             let steps = recording.steps()?.iter();
-            let marked = steps.filter(|node| node.metadata.success_mark.is_some());
-            reproduction.marked_steps = marked.map(|node| node.path.to_string()).collect();
-            reproduction.marked_steps.sort();
+            let marked = steps.filter(|node| node.metadata.adoption.is_some());
+            reproduction.adopted_steps = marked.map(|node| node.path.to_string()).collect();
+            reproduction.adopted_steps.sort();
         }
         ReproducedCode::Changed { .. } => reproduction.with_changes = true,
     }

@@ -96,7 +96,7 @@ pub(super) fn collect(
         }
         let may_replay = task.is_some_and(|task| task.replay_mode(reproduction).is_some())
             || reproduction
-                .marked_steps
+                .adopted_steps
                 .iter()
                 .any(|marked| **marked == *node.path);
         if !may_replay {

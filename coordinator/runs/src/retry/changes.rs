@@ -417,11 +417,11 @@ impl<'a> StepReview<'a> {
         let trace = self.run.complete_trace(step)?;
         let root = self.run.snapshot_of(step);
         self.add_used_values(step, trace.as_ref());
-        if step.metadata.success_mark.is_some() {
+        if step.metadata.adoption.is_some() {
             // A user marked this step as succeeded, so it has no inputs to check. The mark applies
             // only to its own run: a new run must execute the step.
             if self.scope == InvalidationScope::NewRun {
-                let reason = PlanReason::NotCacheable("was only marked as succeeded".to_owned());
+                let reason = PlanReason::NotCacheable("was only adopted".to_owned());
                 self.changed_inputs.insert(step.path.clone(), vec![reason]);
             }
             return Ok(());

@@ -217,7 +217,7 @@ impl<'a> NextGeneration<'a> {
             changes.rerun_all(PlanReason::StaleResultUsed);
         }
 
-        let marks = plan::marked_steps(&graph, mark, &submission)?;
+        let marks = plan::adopted_steps(&graph, mark, &submission)?;
         let mut planner = RetryPlanner::with_changes(&graph, selection, changes).marking(marks);
         if keep_successful {
             planner = planner.reusing_calls(CallReuse::Successful);
@@ -472,7 +472,7 @@ fn inherit(next: &mut RunContext, record: &RunRecord) {
 fn retry_live_steps(backend: &impl RunBackend, request: RetryRequest) -> Result<StartedRun, Error> {
     let run = &request.run;
     if request.mark.is_some() {
-        return Err(not_ended_error(run).with_detail("steps of a live run cannot be marked"));
+        return Err(not_ended_error(run).with_detail("steps of a live run cannot be adopted"));
     }
     if matches!(
         request.source,

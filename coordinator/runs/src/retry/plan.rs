@@ -16,17 +16,17 @@ use dagmar_common::error::{Code, Error, sanitize, shell_quote};
 use dagmar_common::formatting::{artifact_name, format_first_names};
 use dagmar_common::graph::Graph;
 use dagmar_common::ids::{Digest, RunId};
-use dagmar_common::metadata::SuccessMark;
+use dagmar_common::metadata::StepAdoption;
 use dagmar_common::output::OutputId;
 use dagmar_common::step_path::{format_step_path, step_flags, wildcard_path};
 use dagmar_daemon::{clock, user};
 use dagmar_interpreter::retry::{
-    Advice, MarkError, MarkedSteps, OutdatedStep, PlanReason, RetryError, RetryPlan, RetryPlanner,
-    StoredResult, TaskAction, TaskPlan,
+    AdoptedSteps, AdoptionError, Advice, OutdatedStep, PlanReason, RetryError, RetryPlan,
+    RetryPlanner, StoredResult, TaskAction, TaskPlan,
 };
 use dagmar_proto::v1;
 use dagmar_record::archive_format::ArchiveDecodeError;
-use dagmar_record::retry::{MarkSucceeded, TransferredSteps};
+use dagmar_record::retry::{AdoptSteps, TransferredSteps};
 use dagmar_record::{NodeStatus, RunRecord, RunStatus, Submission};
 use dagmar_recorded_run::RecordedRun;
 use dagmar_storage::BlobSource;
@@ -96,13 +96,13 @@ pub fn build(archive: &Archive, mut planner: RetryPlanner<'_>) -> Result<RetryPl
 }
 
 /// Marks steps in the name of the submitter of the next generation.
-pub(super) fn marked_steps(
+pub(super) fn adopted_steps(
     graph: &Graph,
-    request: Option<MarkSucceeded>,
+    request: Option<AdoptSteps>,
     next: &Submission,
-) -> Result<MarkedSteps, Error> {
+) -> Result<AdoptedSteps, Error> {
     let Some(request) = request else {
-        return Ok(MarkedSteps::default());
+        return Ok(AdoptedSteps::default());
     };
     let user = next
         .context
@@ -110,34 +110,34 @@ pub(super) fn marked_steps(
         .clone()
         .unwrap_or_else(user::submitter)
         .name;
-    let mark = SuccessMark {
+    let mark = StepAdoption {
         user,
         reason: request.reason.clone(),
-        marked_at: clock::wall(),
+        adopted_at: clock::wall(),
     };
-    MarkedSteps::new(graph, &request, &mark).map_err(|error| mark_error(&next.run, &error))
+    AdoptedSteps::new(graph, &request, &mark).map_err(|error| mark_error(&next.run, &error))
 }
 
-fn mark_error(run: &RunId, error: &MarkError) -> Error {
+fn mark_error(run: &RunId, error: &AdoptionError) -> Error {
     let help = match error {
-        MarkError::NoSuchStep { path } => return no_such_step(run, path),
-        MarkError::InvalidReason => "-m 'loaded by hand'".to_owned(),
-        MarkError::NotATask { .. } => {
+        AdoptionError::NoSuchStep { path } => return no_such_step(run, path),
+        AdoptionError::InvalidReason => "-m 'loaded by hand'".to_owned(),
+        AdoptionError::NotATask { .. } => {
             "name a task, such as 'MAP[3].STEP' for one inside a map".to_owned()
         }
-        MarkError::NotFailed { .. } => format!("dagmar show {run}    lists the failed steps"),
-        MarkError::InRestartedFrame { .. } => {
+        AdoptionError::NotFailed { .. } => format!("dagmar show {run}    lists the failed steps"),
+        AdoptionError::InRestartedFrame { .. } => {
             format!("dagmar retry {run} --dry-run    shows what runs again")
         }
-        MarkError::MissingOutputs { names, .. } => {
+        AdoptionError::MissingOutputs { names, .. } => {
             names.iter().fold("add".to_owned(), |help, name| {
                 format!("{help} -p {name}=VALUE")
             })
         }
-        MarkError::UnknownOutput { .. } | MarkError::WrongType { .. } => {
-            "with --mark-succeeded, -p sets the values in the step's `returns`".to_owned()
+        AdoptionError::UnknownOutput { .. } | AdoptionError::WrongType { .. } => {
+            "with --adopt, -p sets the values in the step's `returns`".to_owned()
         }
-        MarkError::NotInline { .. } => {
+        AdoptionError::NotInline { .. } => {
             format!("dagmar retry {run}    after changing the step to return the value")
         }
     };
@@ -499,7 +499,7 @@ pub(super) fn retry_error(record: &RunRecord, error: RetryError) -> Error {
         format!("dagmar retry {run} --step NAME    reruns a step and its downstream steps");
     match error {
         RetryError::NoSuchStep { path } => no_such_step(run, &path),
-        RetryError::CannotMark(error) => mark_error(run, &error),
+        RetryError::CannotAdopt(error) => mark_error(run, &error),
         RetryError::NotIdempotent { path, advice } => second_run_error(run, &path)
             .with_detail("the step has `idempotent: false`, and its enclosing step would restart")
             .with_help(advice_help(&advice, "rerun it anyway", Some(&path)))

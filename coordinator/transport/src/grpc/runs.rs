@@ -32,7 +32,7 @@ use dagmar_proto::v1;
 use dagmar_proto::v1::diagram_service_server::DiagramService;
 use dagmar_proto::v1::run_service_server;
 use dagmar_proto::v1::step_service_server::StepService;
-use dagmar_record::retry::{MarkSucceeded, RetrySelection, TransferredSteps};
+use dagmar_record::retry::{AdoptSteps, RetrySelection, TransferredSteps};
 use dagmar_record::run_filter::ListRunsQuery;
 use dagmar_record::watch::{LogQuery, WatchDetail};
 use dagmar_record::{RunLogEntry, Submission};
@@ -173,16 +173,16 @@ impl LogOffsets {
     }
 }
 
-fn parse_mark(mark: v1::MarkSucceeded) -> Result<MarkSucceeded, Error> {
+fn parse_mark(mark: v1::AdoptSteps) -> Result<AdoptSteps, Error> {
     if mark.steps.is_empty() {
-        return Err(Error::new(Code::Usage, "`mark_succeeded` names no step"));
+        return Err(Error::new(Code::Usage, "`adopt` names no step"));
     }
     let steps = mark
         .steps
         .iter()
         .map(|step| parse_step_path(step))
         .collect::<Result<_, _>>()?;
-    Ok(MarkSucceeded {
+    Ok(AdoptSteps {
         steps,
         outputs: mark.outputs.into_iter().collect(),
         reason: mark.reason,
@@ -786,7 +786,7 @@ fn serve_retry(
         .map(|step| parse_step_path(step))
         .collect::<Result<_, _>>()?;
     let selection = RetrySelection::new(steps, request.all_failed);
-    let mark = request.mark_succeeded.map(parse_mark).transpose()?;
+    let mark = request.adopt.map(parse_mark).transpose()?;
     let submitter = Some(submitter);
     let retry = RetryRequest {
         request: id,

@@ -6,7 +6,7 @@ import { hasEnded, isLive } from "@/lib/states";
 /** Why the run on display (path "") or a step is in its state, apart from the open approvals. */
 export function useExplanations(path: string) {
   const { runId, summary } = useLiveRun();
-  // Of an ended run, only the steps that a retry has marked as succeeded are not shown elsewhere.
+  // Of an ended run, only the steps that a retry has adopted are not shown elsewhere.
   const mayHaveMarks = Boolean(summary.generation) && !summary.counts?.failed;
   const isEndedRun = !path && hasEnded(summary);
   const enabled = !isEndedRun || mayHaveMarks;

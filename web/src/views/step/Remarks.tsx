@@ -26,7 +26,7 @@ const MAX_RACES = 2;
 
 export function Remarks({ step }: { step: Step }) {
   const { approval, cache, childRunId, kind, row = {} } = step;
-  const mark = step.row?.metadata?.successMark;
+  const mark = step.row?.metadata?.adoption;
   // In the other states, the explanation of the step has its reason.
   const isRunningOrDone =
     row.status === "NODE_STATUS_LEASED" || row.status === "NODE_STATUS_SUCCEEDED";
@@ -35,7 +35,7 @@ export function Remarks({ step }: { step: Step }) {
       {approval && <Decision {...approval} />}
       {mark && (
         <Remark icon={UserCheck} tone="warning">
-          <strong>Marked as succeeded by {mark.user}</strong>: {mark.reason}
+          <strong>Adopted by {mark.user}</strong>: {mark.reason}
         </Remark>
       )}
       {fansOut(kind) && isRunningOrDone && row.reason && (

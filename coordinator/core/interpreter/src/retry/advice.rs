@@ -9,7 +9,7 @@ use dagmar_common::collections::{SortedMap, SortedSet};
 use dagmar_common::graph::is_inside;
 use dagmar_record::retry::RetrySelection;
 
-use super::marks::MarkedSteps;
+use super::marks::AdoptedSteps;
 use super::outcomes::{StepOutcome, StepOutcomes};
 use super::rerun_set::RerunSet;
 
@@ -30,7 +30,7 @@ pub(super) struct Adviser<'a> {
     pub rerun: &'a RerunSet,
     pub outcomes: &'a StepOutcomes,
     pub selection: &'a RetrySelection,
-    pub marks: &'a MarkedSteps,
+    pub marks: &'a AdoptedSteps,
 }
 
 impl Adviser<'_> {

@@ -1,7 +1,7 @@
-//! Lets a user mark failed steps as succeeded when retrying a run.
+//! Lets a user adopt failed steps when retrying a run, which marks them as succeeded.
 //!
-//! The user supplies the outputs that those steps should have produced. [`MarkedSteps::new`] checks
-//! them against the graph, and the retry then imports each marked step as a success with those
+//! The user supplies the outputs that those steps should have produced. [`AdoptedSteps::new`] checks
+//! them against the graph, and the retry then imports each adopted step as a success with those
 //! outputs.
 
 use std::fmt;
@@ -11,28 +11,28 @@ use dagmar_common::collections::{SortedMap, SortedSet};
 use dagmar_common::error::sanitize;
 use dagmar_common::graph::{Graph, ParameterKinds, Task};
 use dagmar_common::limits::LARGE_VALUE_BYTES;
-use dagmar_common::metadata::{StepMetadata, SuccessMark};
+use dagmar_common::metadata::{StepAdoption, StepMetadata};
 use dagmar_common::output::OutputKind;
 use dagmar_common::parameter_kind::ParameterKind;
 use dagmar_common::step_path::format_step_path;
 use dagmar_common::value::Value;
 use dagmar_common::{data, large_value, parameter};
-use dagmar_record::retry::MarkSucceeded;
+use dagmar_record::retry::AdoptSteps;
 use dagmar_record::{NodeRecord, NodeStatus};
 
 const REASON_BYTES_MAX: usize = 1 << 10;
 
-/// The marked steps with their outputs, by dot path.
+/// The adopted steps with their outputs, by dot path.
 #[derive(Clone, Debug, Default)]
-pub struct MarkedSteps {
+pub struct AdoptedSteps {
     steps: SortedMap<String, Vec<(Arc<str>, Value)>>,
     metadata: StepMetadata,
     reason: Arc<str>,
 }
 
-/// Why steps cannot be marked. Paths are dot paths.
+/// Why steps cannot be adopted. Paths are dot paths.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum MarkError {
+pub enum AdoptionError {
     InvalidReason,
     NoSuchStep {
         path: String,
@@ -64,16 +64,16 @@ pub enum MarkError {
     },
 }
 
-impl MarkedSteps {
+impl AdoptedSteps {
     /// Distributes the outputs in the request among its steps. A step with `returns` gets the
     /// outputs that it declares, and any other step gets all of them.
     pub fn new(
         graph: &Graph,
-        request: &MarkSucceeded,
-        mark: &SuccessMark,
-    ) -> Result<Self, MarkError> {
+        request: &AdoptSteps,
+        mark: &StepAdoption,
+    ) -> Result<Self, AdoptionError> {
         if mark.reason.trim().is_empty() || mark.reason.len() > REASON_BYTES_MAX {
-            return Err(MarkError::InvalidReason);
+            return Err(AdoptionError::InvalidReason);
         }
         let kinds = ParameterKinds::of(graph);
         let mut steps = SortedMap::new();
@@ -94,12 +94,12 @@ impl MarkedSteps {
         }
 
         let mut metadata = StepMetadata::default();
-        metadata.success_mark = Some(Box::new(mark.clone()));
+        metadata.adoption = Some(Box::new(mark.clone()));
         match unused.first() {
-            Some(name) => Err(MarkError::UnknownOutput {
+            Some(name) => Err(AdoptionError::UnknownOutput {
                 name: (*name).clone(),
             }),
-            None => Ok(MarkedSteps {
+            None => Ok(AdoptedSteps {
                 steps,
                 metadata,
                 reason: mark.to_string().into(),
@@ -115,7 +115,7 @@ impl MarkedSteps {
         self.steps.contains_key(path)
     }
 
-    /// Replaces the result of a marked step. Its attempts stay, but not the files that they left.
+    /// Replaces the result of an adopted step. Its attempts stay, but not the files that they left.
     pub fn apply(&self, node: NodeRecord) -> NodeRecord {
         let outputs = self.steps.get(&*node.path).cloned().unwrap_or_default();
         let status = NodeStatus::Succeeded;
@@ -145,16 +145,16 @@ fn accepted_kind(task: &Task, name: &str) -> Option<ParameterKind> {
 fn task_to_mark<'g>(
     graph: &'g Graph,
     step: &str,
-    request: &MarkSucceeded,
-) -> Result<&'g Task, MarkError> {
+    request: &AdoptSteps,
+) -> Result<&'g Task, AdoptionError> {
     let path = step.to_owned();
     let Some(task) = graph.task_at(step) else {
         // A path such as `each.3` names no step, but an item of a map.
         let exists = graph.resolve_path(step).is_some() || graph.is_map(parent(step));
         return Err(if exists {
-            MarkError::NotATask { path }
+            AdoptionError::NotATask { path }
         } else {
-            MarkError::NoSuchStep { path }
+            AdoptionError::NoSuchStep { path }
         });
     };
 
@@ -166,7 +166,7 @@ fn task_to_mark<'g>(
     if names.is_empty() {
         Ok(task)
     } else {
-        Err(MarkError::MissingOutputs { path, names })
+        Err(AdoptionError::MissingOutputs { path, names })
     }
 }
 
@@ -180,8 +180,8 @@ fn parse(
     text: &str,
     kind: ParameterKind,
     kinds: &ParameterKinds,
-) -> Result<Value, MarkError> {
-    let not_inline = || MarkError::NotInline {
+) -> Result<Value, AdoptionError> {
+    let not_inline = || AdoptionError::NotInline {
         name: name.to_owned(),
     };
     if kind.is_data() || text.len() > LARGE_VALUE_BYTES {
@@ -192,7 +192,7 @@ fn parse(
         ParameterKind::Any => Some(kinds.parse(name, text)),
         kind => kind.parse(text),
     };
-    let value = parsed.ok_or_else(|| MarkError::WrongType {
+    let value = parsed.ok_or_else(|| AdoptionError::WrongType {
         name: name.to_owned(),
         kind,
     })?;
@@ -205,19 +205,14 @@ fn parse(
     }
 }
 
-impl fmt::Display for MarkError {
+impl fmt::Display for AdoptionError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let cannot = |path: &str| {
-            format!(
-                "cannot mark {} as succeeded",
-                sanitize(&format_step_path(path))
-            )
-        };
+        let cannot = |path: &str| format!("cannot adopt {}", sanitize(&format_step_path(path)));
         match self {
             Self::InvalidReason => {
                 write!(
                     f,
-                    "marking a step requires a reason of at most {REASON_BYTES_MAX} bytes"
+                    "adopting a step requires a reason of at most {REASON_BYTES_MAX} bytes"
                 )
             }
             Self::NoSuchStep { path } => write!(f, "{}: there is no such step", cannot(path)),
@@ -236,7 +231,7 @@ impl fmt::Display for MarkError {
                 write!(f, "{}: no value for `{}`", cannot(path), names.join("`, `"))
             }
             Self::UnknownOutput { name } => {
-                write!(f, "no marked step returns `{}`", sanitize(name))
+                write!(f, "no adopted step returns `{}`", sanitize(name))
             }
             Self::WrongType { name, kind } => {
                 write!(f, "the output `{name}` must be of type {}", kind.as_str())

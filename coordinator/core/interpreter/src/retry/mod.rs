@@ -34,7 +34,7 @@ use dagmar_common::{data, large_value};
 use dagmar_record::archive_format::{ArchiveDecodeError, decode_entry, encode_entry};
 use dagmar_record::retry::{RetrySelection, TransferredSteps};
 use dagmar_record::{FrameRecord, NodeRecord, NodeStatus, RepeatedFrames, RunLogEntry, unfold};
-pub use marks::{MarkError, MarkedSteps};
+pub use marks::{AdoptedSteps, AdoptionError};
 use outcomes::{NonIdempotentSteps, StepOutcomes, has_started};
 pub use reason::{FileChange, PlanReason};
 use rerun_set::RerunSet;
@@ -49,7 +49,7 @@ use crate::state::imported::{added_frame_key, encode_steps, range_key};
 pub enum RetryError {
     /// Every step keeps its result.
     NothingToRun,
-    CannotMark(MarkError),
+    CannotAdopt(AdoptionError),
     NoSuchStep {
         path: String,
     },
@@ -87,7 +87,7 @@ pub const MAY_HAVE_RUN: &str = "may have run, and must not run twice";
 pub struct RetryPlanner<'a> {
     graph: &'a Graph,
     selection: RetrySelection,
-    marks: MarkedSteps,
+    marks: AdoptedSteps,
     outcomes: StepOutcomes,
     changes: Option<GraphChanges>,
     /// The run whose results a new run reuses.
@@ -114,7 +114,7 @@ pub struct RetryPlan {
     steps: SortedMap<Arc<str>, Vec<u8>>,
     /// The calls and streamed items around the current entry of the run log, outermost first.
     added_frames: Vec<FrameRecord>,
-    marks: MarkedSteps,
+    marks: AdoptedSteps,
     reused_count: u64,
     source: Option<RunId>,
     /// The paths that the user selected.
@@ -240,7 +240,7 @@ impl<'a> RetryPlanner<'a> {
         RetryPlanner {
             graph,
             selection,
-            marks: MarkedSteps::default(),
+            marks: AdoptedSteps::default(),
             outcomes,
             changes: None,
             source: None,
@@ -298,7 +298,7 @@ impl<'a> RetryPlanner<'a> {
     }
 
     /// Imports these steps as succeeded, and runs their dependents.
-    pub fn marking(mut self, marks: MarkedSteps) -> Self {
+    pub fn marking(mut self, marks: AdoptedSteps) -> Self {
         for path in marks.paths() {
             self.outcomes.look_for(path);
         }
@@ -345,7 +345,7 @@ impl<'a> RetryPlanner<'a> {
         for path in self.marks.paths() {
             rerun
                 .check_mark(path, &self.outcomes)
-                .map_err(RetryError::CannotMark)?;
+                .map_err(RetryError::CannotAdopt)?;
         }
 
         let advise = |rerun: &RerunSet, answer: &str| {
@@ -590,7 +590,7 @@ impl RetryPlan {
 
         // Approvals, waits, child runs and marks hold only for the run in which they happened.
         let is_same_run = self.source.is_none();
-        is_same_run && (node.has_result_without_attempt() || node.metadata.success_mark.is_some())
+        is_same_run && (node.has_result_without_attempt() || node.metadata.adoption.is_some())
     }
 
     /// Lets a new run keep a traced result after all, if the steps before it run again and leave its

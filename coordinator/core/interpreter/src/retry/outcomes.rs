@@ -119,7 +119,7 @@ pub(super) struct StepOutcomes {
     unwound_sections: SortedSet<String>,
     /// Selected paths that have not appeared yet.
     unmatched: SortedSet<String>,
-    /// Selected steps that were marked as succeeded before.
+    /// Selected steps that were adopted before.
     marked: SortedSet<Arc<str>>,
     pub non_idempotent: NonIdempotentSteps,
     /// The paths of the steps for which [`NonIdempotentSteps::has_executed`] holds.
@@ -234,7 +234,7 @@ impl StepOutcomes {
     }
 
     fn push_node(&mut self, node: &NodeRecord) {
-        if self.unmatched.remove(&*node.path) && node.metadata.success_mark.is_some() {
+        if self.unmatched.remove(&*node.path) && node.metadata.adoption.is_some() {
             self.marked.insert(node.path.clone());
         }
         if self.non_idempotent.has_executed(node) {

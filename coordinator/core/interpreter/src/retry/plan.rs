@@ -12,7 +12,7 @@ use dagmar_common::ids::{CompositeNo, NodeNo, SectionNo};
 use dagmar_record::NodeStatus;
 use dagmar_record::retry::RetrySelection;
 
-use super::marks::MarkedSteps;
+use super::marks::AdoptedSteps;
 use super::outcomes::{StepOutcome, StepOutcomes};
 use super::owner_edges::OwnerEdges;
 use super::rerun_set::RerunSet;
@@ -32,7 +32,7 @@ struct RerunSearch<'a> {
     graph: &'a Graph,
     outcomes: &'a StepOutcomes,
     selected: SortedSet<&'a str>,
-    marks: &'a MarkedSteps,
+    marks: &'a AdoptedSteps,
     changes: Option<&'a GraphChanges>,
     call_reuse: CallReuse,
     rerun: RerunSet,
@@ -43,7 +43,7 @@ pub(super) fn rerun_set(
     graph: &Graph,
     start: &StartFrame,
     selection: &RetrySelection,
-    marks: &MarkedSteps,
+    marks: &AdoptedSteps,
     outcomes: &StepOutcomes,
     changes: Option<&GraphChanges>,
     call_reuse: CallReuse,
@@ -57,7 +57,7 @@ pub(super) fn rerun_set(
         ),
     };
 
-    // The result of a marked step changes, as if it ran again.
+    // The result of an adopted step changes, as if it ran again.
     selected.extend(marks.paths().map(String::as_str));
     let mut search = RerunSearch {
         graph,

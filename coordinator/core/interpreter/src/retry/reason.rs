@@ -4,6 +4,7 @@ use std::fmt;
 use std::sync::Arc;
 
 use dagmar_common::parameter::is_hidden;
+
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum PlanReason {
     /// A part of the step's definition differs, such as its condition.
@@ -57,7 +58,7 @@ pub enum PlanReason {
     DependsOnRerun,
     FollowsAllSteps,
     Selected,
-    MarkedSucceeded,
+    Adopted,
     FailedBefore,
     CancelledBefore,
     NotReached,
@@ -152,7 +153,7 @@ impl fmt::Display for PlanReason {
             Self::DependsOnRerun => f.write_str("depends on a step that runs again"),
             Self::FollowsAllSteps => f.write_str("follows all other steps"),
             Self::Selected => f.write_str("selected"),
-            Self::MarkedSucceeded => f.write_str("marked as succeeded"),
+            Self::Adopted => f.write_str("adopted"),
             Self::FailedBefore => f.write_str("failed before"),
             Self::CancelledBefore => f.write_str("cancelled before"),
             Self::NotReached => f.write_str("not reached in the earlier run"),

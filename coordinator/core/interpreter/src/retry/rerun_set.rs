@@ -11,7 +11,7 @@ use dagmar_common::step_path::wildcard_path;
 use dagmar_record::RepeatedFrames;
 
 use super::changes::GraphChanges;
-use super::marks::{self, MarkError};
+use super::marks::{self, AdoptionError};
 use super::outcomes::{StepOutcome, StepOutcomes};
 use super::reason::PlanReason;
 use super::{Advice, OutdatedStep};
@@ -56,19 +56,19 @@ pub(super) struct UnwoundFunction {
 }
 
 impl RerunSet {
-    pub fn check_mark(&self, step: &str, outcomes: &StepOutcomes) -> Result<(), MarkError> {
+    pub fn check_mark(&self, step: &str, outcomes: &StepOutcomes) -> Result<(), AdoptionError> {
         let path = step.to_owned();
         let has_failed = !matches!(
             outcomes.get(step),
             StepOutcome::Succeeded | StepOutcome::Skipped
         );
         if !has_failed && !outcomes.was_marked(step) {
-            return Err(MarkError::NotFailed { path });
+            return Err(AdoptionError::NotFailed { path });
         }
 
         // In a frame that restarts, the path might stand for another item.
         if self.is_in_rerun_path(marks::parent(step)) || self.is_in_changed_frame(step) {
-            return Err(MarkError::InRestartedFrame { path });
+            return Err(AdoptionError::InRestartedFrame { path });
         }
         Ok(())
     }

@@ -143,7 +143,7 @@ impl PlanSummary {
             (TaskAction::Run, vec![PlanReason::NotReached])
         };
         if instances.marked > 0 {
-            reasons.push(PlanReason::MarkedSucceeded);
+            reasons.push(PlanReason::Adopted);
         }
         TaskPlan {
             path: path.to_owned(),

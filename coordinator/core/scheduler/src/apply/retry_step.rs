@@ -10,7 +10,7 @@ use dagmar_common::lease::truncate_reason;
 use dagmar_common::step_path::format_step_path;
 use dagmar_core_common::effect::{ApplyOutput, EntryContext};
 use dagmar_core_common::reply::{Refusal, Reply};
-use dagmar_interpreter::retry::{MarkError, RetryError, RetryPlan, RetryPlanner};
+use dagmar_interpreter::retry::{AdoptionError, RetryError, RetryPlan, RetryPlanner};
 use dagmar_interpreter::rules::retry_step::{RestartError, RestartTarget};
 use dagmar_interpreter::state::imported::ImportedSteps;
 use dagmar_record::archive_format::ArchiveDecodeError;
@@ -26,7 +26,7 @@ enum RetryStepError {
     #[error(transparent)]
     Restart(#[from] RestartError),
     #[error("{0}")]
-    CannotMark(MarkError),
+    CannotAdopt(AdoptionError),
     #[error("step not found in this run")]
     NoSuchStep,
     #[error("no step would run again")]
@@ -46,7 +46,7 @@ enum RetryStepError {
 impl From<RetryError> for RetryStepError {
     fn from(error: RetryError) -> Self {
         match error {
-            RetryError::CannotMark(error) => RetryStepError::CannotMark(error),
+            RetryError::CannotAdopt(error) => RetryStepError::CannotAdopt(error),
             RetryError::NoSuchStep { .. } => RetryStepError::NoSuchStep,
             RetryError::NothingToRun => RetryStepError::NothingToRun,
             RetryError::NotIdempotent { path, .. } => RetryStepError::NotIdempotent { path },

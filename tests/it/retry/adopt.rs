@@ -1,4 +1,4 @@
-//! `dagmar retry --mark-succeeded`.
+//! `dagmar retry --adopt`.
 
 use crate::support::cluster::Cluster;
 use crate::support::project::{CommandOutput, TestProject};
@@ -9,14 +9,7 @@ steps:
   report: {needs: [load], command: 'echo report $rows >> ran; [ -e fixed ]'}
 ";
 
-const MARK: [&str; 6] = [
-    "retry",
-    "r",
-    "--mark-succeeded",
-    "load",
-    "-m",
-    "loaded by hand",
-];
+const MARK: [&str; 6] = ["retry", "r", "--adopt", "load", "-m", "loaded by hand"];
 
 #[track_caller]
 fn expect(output: CommandOutput, code: i32, text: &str) {
@@ -28,7 +21,7 @@ fn expect(output: CommandOutput, code: i32, text: &str) {
 }
 
 #[test]
-fn a_marked_step_keeps_its_given_outputs() {
+fn an_adopted_step_keeps_its_given_outputs() {
     let project = TestProject::with(LOAD);
     let mark = |more: &[&str]| project.dagmar(&[&MARK[..], more].concat());
     expect(project.dagmar(&["run", "--run-id", "r"]), 1, "");
@@ -37,14 +30,10 @@ fn a_marked_step_keeps_its_given_outputs() {
     expect(
         mark(&["-p", "rows=1", "-p", "other=1"]),
         2,
-        "no marked step returns `other`",
+        "no adopted step returns `other`",
     );
-    expect(
-        mark(&["-p", "rows=1", "--dry-run"]),
-        0,
-        "marked as succeeded",
-    );
-    let skipped = project.dagmar(&["retry", "r", "--mark-succeeded", "report", "-m", "x"]);
+    expect(mark(&["-p", "rows=1", "--dry-run"]), 0, "adopted");
+    let skipped = project.dagmar(&["retry", "r", "--adopt", "report", "-m", "x"]);
     expect(skipped, 2, "neither failed nor been cancelled");
 
     expect(mark(&["-p", "rows=42"]), 1, "");
@@ -52,18 +41,18 @@ fn a_marked_step_keeps_its_given_outputs() {
     expect(project.dagmar(&["retry", "r"]), 0, "");
     assert_eq!(project.read("ran"), "load\nreport 42\nreport 42\n");
 
-    expect(project.dagmar(&["show", "r"]), 0, "marked as succeeded");
+    expect(project.dagmar(&["show", "r"]), 0, "adopted");
     expect(project.dagmar(&["why", "r/load"]), 0, ": loaded by hand");
     let run_log = project.run_log("r").unwrap();
     assert_eq!(
-        run_log["steps"]["load"]["marked_succeeded"]["reason"],
+        run_log["steps"]["load"]["adopted"]["reason"],
         "loaded by hand"
     );
 
     expect(
         project.dagmar(&["run", "--use-cached", "r", "--dry-run"]),
         0,
-        "was only marked",
+        "was only adopted",
     );
     let reproduction = project.dagmar(&["reproduce", "r", "--run-id", "again"]);
     let status = &project.run_log("again").expect(&reproduction.err)["steps"]["load"]["status"];
@@ -90,18 +79,7 @@ steps:
 "#,
     );
     expect(project.dagmar(&["run", "--run-id", "r"]), 1, "");
-    let mark = |step| {
-        project.dagmar(&[
-            "retry",
-            "r",
-            "--mark-succeeded",
-            step,
-            "-p",
-            "score=7",
-            "-m",
-            "x",
-        ])
-    };
+    let mark = |step| project.dagmar(&["retry", "r", "--adopt", step, "-p", "score=7", "-m", "x"]);
 
     expect(mark("each"), 2, "it is not a task");
     expect(mark("each[1].fit"), 0, "");
@@ -113,9 +91,5 @@ fn a_cluster_records_who_marked_the_last_step() {
     let cluster = Cluster::with("steps: {load: {command: 'false', idempotent: false}}");
     expect(cluster.dagmar(&["run", "--run-id", "r"]), 1, "");
     expect(cluster.dagmar(&MARK), 0, "");
-    expect(
-        cluster.dagmar(&["why", "r/load"]),
-        0,
-        "marked as succeeded by ",
-    );
+    expect(cluster.dagmar(&["why", "r/load"]), 0, "adopted by ");
 }
