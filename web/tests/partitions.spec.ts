@@ -44,7 +44,7 @@ steps: {publish: {command: "true"}}`,
   await expect(page.getByText("report is not current")).toBeVisible();
   await expect(page.getByRole("row", { name: /^report/ })).toContainText("1 stale");
   const graph = page.getByRole("group", { name: "Graph of pipelines" });
-  await expect(graph.getByRole("link")).toHaveText([/orders[\d,]+ never built/, /report.*1 stale/]);
+  await expect(graph.getByRole("link")).toHaveText([/orders[\d,]+ missing \(history\)/, /report.*1 stale/]);
   await expectAccessible(page);
 
   await graph.getByRole("link", { name: "report" }).click();
@@ -82,7 +82,7 @@ steps: {count: {command: "true"}}`,
   await page.goto(server.url("/pipeline/events?partitions=2025-12-01"));
 
   const strip = page.getByRole("toolbar", { name: "All partitions" });
-  const failed = strip.getByRole("link", { name: /1 failed, [\d,]+ never built, 5 done/ });
+  const failed = strip.getByRole("link", { name: /1 failed, [\d,]+ missing \(history\), 5 done/ });
   const failedCell = page.getByRole("link", { name: /Mar 10, 05:00, globex: failed/ });
   await expect(failed).toHaveAttribute("data-state", "failed");
   await expect(failedCell).toHaveCount(0);

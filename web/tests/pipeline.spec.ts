@@ -50,7 +50,7 @@ steps:
   await project.dagmar("deploy");
   await page.goto(server.url("/pipeline/sales?partitions=2025-01-08..2025-01-14"));
   await page.getByRole("link", { name: "Older" }).click();
-  await expect(page.getByRole("img", { name: /^Wed, Jan 1: no run/ })).toBeVisible();
+  await expect(page.getByRole("img", { name: /^Wed, Jan 1: missing \(history\)/ })).toBeVisible();
 
   await page.getByRole("switch", { name: "sales is active" }).click();
   await expect(page.getByText("Paused by")).toBeVisible();

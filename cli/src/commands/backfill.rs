@@ -37,17 +37,17 @@ pub struct BackfillArguments {
     #[arg(long, value_name = "N", default_value_t = 3)]
     #[arg(value_parser = clap::value_parser!(u32).range(1..))]
     pub max: u32,
-    /// Only partitions that have never been built
+    /// Only missing partitions
     #[arg(long, group = "filter")]
     pub missing: bool,
-    /// Only partitions whose latest build has failed, or was cancelled or invalidated
+    /// Only partitions whose latest run has failed, or was cancelled or invalidated
     #[arg(long, group = "filter")]
     pub failed: bool,
     /// Only stale partitions, and the stale ones that they depend on. The range and the pipeline
     /// are then optional
     #[arg(long, group = "filter", conflicts_with = "step")]
     pub stale: bool,
-    /// Only partitions whose latest build has this version. The range is then optional
+    /// Only partitions whose latest run has this version. The range is then optional
     #[arg(long, value_name = "N", requires = "name", conflicts_with = "missing")]
     pub version: Option<u32>,
     /// Also rebuild everything that depends on these partitions, in any pipeline

@@ -190,7 +190,7 @@ fn warn_if_not_counted(session: &Session, run: &RunId) -> Result<(), Error> {
     let context = session.service.run_log(run)?.record.context;
     if let Some(reason) = context.reason_not_counted() {
         session.notices().warn(format!(
-            "{run} does not count as a build, and triggers nothing: {reason}"
+            "{run} does not count, and triggers nothing: {reason}"
         ));
     }
     Ok(())

@@ -411,7 +411,7 @@ fn header_lines(
     let mut lines = runs::header(summary, &origin, screen);
     if let Some(reason) = context.reason_not_counted() {
         let reason = sanitize(reason);
-        lines.push(format!("  build       does not count: {reason}"));
+        lines.push(format!("  note        does not count: {reason}"));
     }
     lines
 }

@@ -83,7 +83,7 @@ pub fn health(counts: &v1::PartitionCounts) -> String {
     if !problems.is_empty() {
         problems.join(", ")
     } else if counts.history > 0 {
-        format!("{} done, {} never built", counts.done, counts.history)
+        format!("{} done, {} missing (history)", counts.done, counts.history)
     } else {
         format!("{} done", counts.done)
     }

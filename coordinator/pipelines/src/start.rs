@@ -366,7 +366,7 @@ fn not_counted_warning(context: &RunContext) -> Option<String> {
     };
     let pipeline = &deployment.pipeline;
     Some(format!(
-        "{reason}, so this run does not count as a build of {pipeline}, and triggers nothing"
+        "{reason}, so this run does not count for {pipeline}, and triggers nothing"
     ))
 }
 

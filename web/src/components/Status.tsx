@@ -30,6 +30,7 @@ import styles from "./Status.module.css";
 export const STATE_ICONS: Record<State, LucideIcon> = {
   waiting: CircleDashed,
   unbuilt: Minus,
+  history: Minus,
   unneeded: Dot,
   missing: CalendarX,
   late: AlarmClock,

@@ -25,13 +25,13 @@ export function listNotDone(counts: PartitionCounts): { state: State; text: stri
   );
   // History needs no attention, but data with gaps must not be called current.
   if (!counts.history) return notDone;
-  return [...notDone, { state: "unbuilt", text: `${formatCount(counts.history)} never built` }];
+  return [...notDone, { state: "history", text: `${formatCount(counts.history)} missing (history)` }];
 }
 
 export const worstState = (counts: PartitionCounts): State =>
   listNotDone(counts)[0]?.state ?? (counts.done ? "done" : "unbuilt");
 
-/** The worst state among the partitions of a pipeline, or else the state of its latest build. */
+/** The worst state among the partitions of a pipeline, or else the state of its latest run. */
 export function pipelineState({ partitionCounts, resultState, errors }: PipelineSummary): State {
   if (errors?.length) return "failed";
   if (!partitionCounts) return resultState ? stateOf(resultState) : "unbuilt";

@@ -18,6 +18,7 @@ export type Tone = "neutral" | "accent" | "success" | "danger" | "warning" | "in
 export const STATES = {
   waiting: { label: "waiting", tone: "neutral" },
   unbuilt: { label: "no run", tone: "neutral" },
+  history: { label: "missing (history)", tone: "neutral" },
   unneeded: { label: "not needed", tone: "neutral" },
   missing: { label: "missing", tone: "danger" },
   late: { label: "late", tone: "warning" },

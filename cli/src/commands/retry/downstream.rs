@@ -61,7 +61,7 @@ impl<'a> DownstreamRebuild<'a> {
         // Only warn, because the retry may count as a build even if the original run did not.
         if let Some(reason) = context.reason_not_counted() {
             session.notices().warn(format!(
-                "{} did not count as a build ({reason}); unless its retry does, it repairs nothing",
+                "{} did not count ({reason}); unless its retry does, it repairs nothing",
                 record.run_id
             ));
         }

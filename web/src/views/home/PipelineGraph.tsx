@@ -98,8 +98,8 @@ function describeData(pipeline: PipelineSummary): string {
   const notDone = listNotDone(partitionCounts ?? {});
   if (notDone.length > 0) return notDone.map(({ text }) => text).join(", ");
   const state = pipelineState(pipeline);
-  if (state === "unbuilt") return "nothing built yet";
-  return partitionCounts ? "current" : `latest build ${STATES[state].label}`;
+  if (state === "unbuilt") return "no runs yet";
+  return partitionCounts ? "current" : `latest run ${STATES[state].label}`;
 }
 
 interface Description {

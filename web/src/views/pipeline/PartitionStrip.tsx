@@ -48,7 +48,7 @@ export function PartitionStrip({ spans, shown }: Props) {
                 aria-current={isShown || undefined}
                 data-tone={STATES[state].tone}
                 data-state={state}
-                class={classes(state === "unbuilt" && Boolean(counts.done) && styles.partlyBuilt)}
+                class={classes(state === "history" && Boolean(counts.done) && styles.partlyBuilt)}
                 onFocus={() => setFocused(index)}
                 {...tooltip(describeRange(range), texts.join(", "))}
               />

@@ -15,7 +15,7 @@ const FOLDED_COUNT = 5;
 export function Reasons({ partitions }: { partitions: Column[] }) {
   const [isUnfolded, setUnfolded] = useState(false);
   const explained = partitions.filter(
-    ({ state, reason }) => reason && state !== "unbuilt" && state !== "unneeded",
+    ({ state, reason }) => reason && state !== "history" && state !== "unneeded",
   );
   const groups = [...groupBy(worstFirst(explained), ({ state, reason }) => `${state} ${reason}`)];
   if (groups.length === 0) return null;

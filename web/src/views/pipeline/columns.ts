@@ -52,7 +52,7 @@ function partitionState({
   if (isUnneeded) return "unneeded";
   const own = stateOf(state);
   if (own === "done" && isAdopted) return "adopted";
-  if (own === "missing" && isHistory) return "unbuilt";
+  if (own === "missing" && isHistory) return "history";
   return own === "waiting" && isLate ? "late" : own;
 }
 
@@ -75,7 +75,7 @@ const WORST_FIRST: State[] = [
   "running",
   "queued",
   "waiting",
-  "unbuilt",
+  "history",
   "adopted",
   "done",
   "unneeded",

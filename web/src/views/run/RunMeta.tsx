@@ -53,7 +53,7 @@ export function RunMeta() {
       {context && <Trigger context={context} />}
       {context && <References context={context} />}
       {build && !build.counts && (
-        <Meta icon={CircleOff} label="Build">
+        <Meta icon={CircleOff} label="Note">
           Does not count: {build.reason}
         </Meta>
       )}

@@ -46,7 +46,7 @@ class PartitionStatus:
     `key` is its period, such as `2026-10-01`, and `dimension_key` its key in the second dimension,
     such as a customer. `state` is `waiting`, `queued`, `running`, `succeeded`, `stale`, `failed`,
     `cancelled` or `missing`, and `reason` says why. `is_late` is true once it has missed its
-    deadline. `run_id` names the run of its latest build.
+    deadline. `run_id` names its latest run.
     """
 
     pipeline: str
