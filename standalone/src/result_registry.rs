@@ -15,7 +15,7 @@ use dagmar_archive::history::LineageFiles;
 use dagmar_common::error::{Error, shell_quote};
 use dagmar_common::ids::RunId;
 use dagmar_results::{RegistryChange, ResultRegistry};
-use dagmar_runs::results::recall;
+use dagmar_runs::results::invalidation;
 use dagmar_storage::files;
 
 use crate::{Project, private_files};
@@ -59,7 +59,7 @@ pub(crate) fn mark_if_stale(project: &Project, run: &RunId) -> Result<(), Error>
     let Some(archive) = Archive::newest(&project.history(), run)? else {
         return Ok(());
     };
-    let changes = recall::changes_for_ended_run(&registry, archive.run_log()?)?;
+    let changes = invalidation::changes_for_ended_run(&registry, archive.run_log()?)?;
     if changes.is_empty() {
         return Ok(());
     }

@@ -79,8 +79,8 @@ class Team:
         (alias,) = self.json("catalog", "alias")
         return alias["status"]
 
-    def recall(self) -> None:
-        # The other team may have recalled its run of the same name already.
+    def invalidate(self) -> None:
+        # The other team may have invalidated its run of the same name already.
         assert self.alias_status() == "ok"
         report = self.json("catalog", "invalidate", f"customers-{BAD_DAY}", "-m", "zeros")
         stale = sorted(entry["run_id"] for entry in report["stale_runs"])
@@ -163,7 +163,7 @@ batches = probes.after_two_items(batches, {streams.command!r})
 
     # During the repair, a worker is lost for good.
     for team in teams:
-        team.recall()
+        team.invalidate()
         team.export(BAD_DAY)
     bed.crash_leader()
     earlier_trials = len(trials.marks())

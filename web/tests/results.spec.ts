@@ -10,7 +10,7 @@ result: $model`,
 steps: {predict: {command: "true"}}`,
 };
 
-test("a submitter promotes a result, and only an operator recalls its source", async ({
+test("a submitter promotes a result, and only an operator invalidates its source", async ({
   page,
   project,
 }) => {
@@ -27,7 +27,7 @@ test("a submitter promotes a result, and only an operator recalls its source", a
     await page.goto(`${server.origin}/#token=${token.trim()}/run/${runId}`);
     await expect(page.getByRole("link", { name: "Compare" })).toBeVisible();
   };
-  const actions = page.getByRole("button", { name: /^(Promote|Recall)$/ });
+  const actions = page.getByRole("button", { name: /^(Promote|Invalidate)$/ });
   const dialog = page.getByRole("dialog");
   const nodes = page.getByRole("group", { name: "Graph of pipelines" }).getByRole("link");
 
@@ -50,7 +50,7 @@ test("a submitter promotes a result, and only an operator recalls its source", a
   await expect(page.getByText("churn@prod points to train-1/fit")).toBeVisible();
 
   await openAs("operator", "extract-1");
-  await page.getByRole("button", { name: "Recall" }).click();
+  await page.getByRole("button", { name: "Invalidate", exact: true }).click();
   await expect(dialog).toContainText(/1 run will be stale.*train-1.*churn@prod/);
   await expectAccessible(page);
   expect(await project.dagmar("catalog", "alias")).not.toContain("stale");

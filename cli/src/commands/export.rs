@@ -54,8 +54,8 @@ pub fn execute(session: &Session, arguments: &ExportArguments) -> CommandResult 
     } else {
         export.write_remote(&*session.service, session.notices())?;
     }
-    if let Some(recall) = session.service.recall(&run)?.recall {
-        let state = crate::render::results::recall_text(&recall);
+    if let Some(problem) = session.service.result_status(&run)?.problem {
+        let state = crate::render::results::problem_text(&problem);
         session
             .notices()
             .warn(format!("tell the recipient that {run} is {state}"));

@@ -310,7 +310,7 @@ fn warn_of_stale_aliases(session: &Session) {
     };
     let names: Vec<&str> = aliases
         .iter()
-        .filter(|alias| alias.recall.as_ref().is_some_and(|recall| recall.stale))
+        .filter(|alias| alias.problem.as_ref().is_some_and(|problem| problem.stale))
         .map(|alias| alias.name.as_str())
         .collect();
     if !names.is_empty() {

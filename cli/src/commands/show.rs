@@ -386,8 +386,8 @@ fn tables(session: &Session, target: &RunTarget) -> Result<Vec<String>, Error> {
         lines.extend(delivery_lines(session, target));
     }
     if target.path.is_none() {
-        let recall = session.service.recall(&target.run)?;
-        lines.extend(render::results::run_lines(&recall, screen));
+        let status = session.service.result_status(&target.run)?;
+        lines.extend(render::results::run_lines(&status, screen));
     }
     lines.extend(closing_lines(session, target, &summary, failures));
     Ok(lines.iter().map(|line| session.suggesting(line)).collect())

@@ -111,9 +111,9 @@ fn warn_with(session: &Session, lines: &[String]) {
 
 /// A run can succeed although it has used invalidated results. As above, a failure is ignored.
 fn warn_if_stale(session: &Session, run: &RunId) {
-    let response = session.service.recall(run).unwrap_or_default();
-    if let Some(recall) = response.recall.filter(|recall| recall.stale) {
-        let state = render::results::recall_text(&recall);
+    let response = session.service.result_status(run).unwrap_or_default();
+    if let Some(problem) = response.problem.filter(|problem| problem.stale) {
+        let state = render::results::problem_text(&problem);
         session.notices().warn(format!("{run} is {state}"));
     }
 }

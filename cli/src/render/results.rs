@@ -1,6 +1,6 @@
 //! Formats aliases and invalidations for `dagmar catalog` and `dagmar show`.
 //!
-//! The API describes both invalidated and stale runs with a `Recall`.
+//! The API describes both invalidated and stale runs with a `ResultProblem`.
 
 use dagmar_common::formatting::format_count;
 use dagmar_common::ids::RunId;
@@ -27,29 +27,29 @@ fn target(alias: &v1::Alias) -> String {
 }
 
 fn alias_status(alias: &v1::Alias) -> &'static str {
-    match &alias.recall {
-        Some(recall) if recall.stale => "stale",
+    match &alias.problem {
+        Some(problem) if problem.stale => "stale",
         Some(_) => "invalidated",
         None if alias.run_id.is_empty() => "deleted",
         None => "ok",
     }
 }
 
-pub fn recall_text(recall: &v1::Recall) -> String {
-    let v1::Recall {
+pub fn problem_text(problem: &v1::ResultProblem) -> String {
+    let v1::ResultProblem {
         invalidated_run_id,
         user,
         reason,
         ..
-    } = recall;
+    } = problem;
     // The reason is gone once the invalidated run has been removed.
     let invalidation = match non_empty(reason) {
         Some(reason) => escaped(&format!("invalidated by {user}: {reason}")),
         None => "invalidated".to_owned(),
     };
-    if !recall.cause.is_empty() {
-        escaped(&format!("stale: {}", recall.cause))
-    } else if recall.stale {
+    if !problem.cause.is_empty() {
+        escaped(&format!("stale: {}", problem.cause))
+    } else if problem.stale {
         format!("stale: built from {invalidated_run_id}, which was {invalidation}")
     } else {
         invalidation
@@ -85,7 +85,7 @@ pub fn alias_table(aliases: &[v1::Alias], screen: &Screen) -> Vec<String> {
 }
 
 pub fn alias_json(alias: &v1::Alias) -> Json {
-    let recall = alias.recall.as_ref();
+    let problem = alias.problem.as_ref();
     json!({
         "name": alias.name,
         "run_id": non_empty(&alias.run_id),
@@ -93,7 +93,7 @@ pub fn alias_json(alias: &v1::Alias) -> Json {
         "step": non_empty(&alias.step),
         "output": non_empty(&alias.output),
         "status": alias_status(alias),
-        "reason": recall.map(recall_text),
+        "reason": problem.map(problem_text),
         "user": alias.user,
         "message": alias.comment,
         "time": time_json(alias.set_time.as_ref().map(wall_time)),
@@ -167,8 +167,8 @@ pub fn invalidation_json(run: &RunId, response: &v1::InvalidateRunResponse) -> J
     })
 }
 
-/// The paragraphs of `dagmar show` about a run's aliases and its recall.
-pub fn run_lines(response: &v1::GetRecallResponse, screen: &Screen) -> Vec<String> {
+/// The paragraphs of `dagmar show` about a run's aliases, and why it is invalidated or stale.
+pub fn run_lines(response: &v1::GetResultStatusResponse, screen: &Screen) -> Vec<String> {
     let mut lines = Vec::new();
     if !response.replacing_run_id.is_empty() {
         let run = escaped(&response.replacing_run_id);
@@ -176,17 +176,17 @@ pub fn run_lines(response: &v1::GetRecallResponse, screen: &Screen) -> Vec<Strin
         lines.push(format!("replaced: {run} has written its partition since"));
     }
     // The header has the reason of the run's own invalidation already, and any `cause`.
-    if let Some(recall) = &response.recall
-        && recall.stale
-        && recall.cause.is_empty()
+    if let Some(problem) = &response.problem
+        && problem.stale
+        && problem.cause.is_empty()
     {
-        lines.extend([String::new(), recall_text(recall)]);
+        lines.extend([String::new(), problem_text(problem)]);
     }
     if !response.aliases.is_empty() {
         lines.push(String::new());
         lines.extend(alias_table(&response.aliases, screen));
     }
-    if response.recall.is_some() && response.stale_run_count > 0 {
+    if response.problem.is_some() && response.stale_run_count > 0 {
         lines.push(String::new());
         lines.extend(stale_table(
             &response.stale_runs,

@@ -158,7 +158,7 @@ pub trait RunService: RunAccess {
     fn sizes(&self, request: v1::GetRunSizesRequest) -> Result<v1::GetRunSizesResponse, Error>;
 
     /// Says whether a run is invalidated or stale, and which aliases point to it.
-    fn recall(&self, run: &RunId) -> Result<v1::GetRecallResponse, Error>;
+    fn result_status(&self, run: &RunId) -> Result<v1::GetResultStatusResponse, Error>;
 
     /// Returns one page of the deliveries that are pending or were given up.
     fn deliveries(

@@ -30,7 +30,7 @@ use dagmar_record::{RunStatus, RunSummary, Submission};
 use dagmar_storage::BlobStore;
 use dagmar_storage::upload::{OnProgress, WriteBlobs};
 
-use crate::results::{aliases, marks, recall, run_links};
+use crate::results::{aliases, invalidation, marks, run_links};
 use crate::{
     RunBackend, deliveries, dry_run, gc, lifecycle, listing, remove, reproduce, resolve_reference,
     retry, run_log_json, step_details, stored_size,
@@ -180,11 +180,11 @@ impl<B: RunBackend> RunService for Runs<B> {
         request: v1::InvalidateRunRequest,
         user: &str,
     ) -> Result<v1::InvalidateRunResponse, Error> {
-        recall::invalidate(&self.0, &request, user)
+        invalidation::invalidate(&self.0, &request, user)
     }
 
-    fn recall(&self, run: &RunId) -> Result<v1::GetRecallResponse, Error> {
-        recall::describe(&self.0, run)
+    fn result_status(&self, run: &RunId) -> Result<v1::GetResultStatusResponse, Error> {
+        invalidation::describe(&self.0, run)
     }
 
     fn deliveries(

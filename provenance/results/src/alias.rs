@@ -7,7 +7,7 @@ use dagmar_common::error::{Code, Error, sanitize};
 use dagmar_common::reference::{ALIAS_NAME_BYTES_MAX, is_alias_name};
 use dagmar_common::time::WallTime;
 
-use super::recall::BuildId;
+use super::invalidation::BuildId;
 
 /// The result to which an alias points. It names one generation of the run, so that a retry does
 /// not change it.

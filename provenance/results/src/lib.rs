@@ -5,17 +5,17 @@
 //! Both change it only through [`ResultRegistry::apply`].
 //!
 //! When a user invalidates a generation of a run, a search of the history finds those that used its
-//! results, and marks them stale. The results of both are recalled.
+//! results, and marks them stale. Both kinds of run are called marked.
 
 mod alias;
-mod recall;
+mod invalidation;
 #[cfg(test)]
 mod tests;
 
 use bincode::{Decode, Encode};
 
 pub use self::alias::{AliasTarget, AliasVersion, check_alias_name};
-pub use self::recall::{BuildId, BuildSummary, Invalidation, StaleBuild};
+pub use self::invalidation::{BuildId, BuildSummary, Invalidation, StaleBuild};
 use dagmar_common::collections::{SortedMap, SortedSet};
 use dagmar_common::context::InheritedSource;
 use dagmar_common::encoding;

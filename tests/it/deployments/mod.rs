@@ -2,11 +2,11 @@
 
 mod builds;
 mod child_partitions;
+mod invalidation;
 mod keys;
 mod missing_results;
 mod ranges;
 mod rebuilds;
-mod recall;
 mod references;
 mod releases;
 mod rollbacks;

@@ -73,11 +73,11 @@ pub fn alias(
         .service
         .set_alias(request, &user::submitter().name)?;
     let alias = response.alias.unwrap_or_default();
-    if let Some(recall) = &alias.recall {
+    if let Some(problem) = &alias.problem {
         session.notices().warn(format!(
             "{} is {}",
             alias.run_id,
-            render::recall_text(recall)
+            render::problem_text(problem)
         ));
     }
     match format {

@@ -368,11 +368,11 @@ impl RunService for Client {
         self.call_idempotent(REMOVAL_TIMEOUT, request, RunServiceClient::get_run_sizes)
     }
 
-    fn recall(&self, run: &RunId) -> Result<v1::GetRecallResponse, Error> {
-        let request = v1::GetRecallRequest {
+    fn result_status(&self, run: &RunId) -> Result<v1::GetResultStatusResponse, Error> {
+        let request = v1::GetResultStatusRequest {
             run_id: run.to_string(),
         };
-        self.call(request, RunServiceClient::get_recall)
+        self.call(request, RunServiceClient::get_result_status)
     }
 
     fn deliveries(

@@ -19,7 +19,7 @@ use dagmar_coordinator_core::command::Command;
 use dagmar_coordinator_limits::abandonment::lock_unless_abandoned;
 use dagmar_record::RunStatus;
 use dagmar_results::{RegistryChange, ResultRegistry};
-use dagmar_runs::results::{LiveReference, RegistryStore, recall};
+use dagmar_runs::results::{LiveReference, RegistryStore, invalidation};
 use parking_lot::Mutex;
 
 use super::ClusterBackend;
@@ -46,7 +46,7 @@ impl ClusterBackend {
             return Ok(());
         }
         self.save_registry()?;
-        recall::finish_searches(self)
+        invalidation::finish_searches(self)
     }
 
     fn save_registry(&self) -> Result<(), Error> {

@@ -103,7 +103,7 @@ impl<B: RunBackend> Overview<B> {
         })?;
         add_items(&mut response, self.blocked_items()?, |item| item);
         add_items(&mut response, self.not_current_items()?, |item| item);
-        add_items(&mut response, self.recalled_items()?, |item| item);
+        add_items(&mut response, self.bad_result_items()?, |item| item);
         Ok(response)
     }
 
@@ -127,17 +127,17 @@ impl<B: RunBackend> Overview<B> {
     }
 
     /// The invalidated or stale runs to which an alias or `PIPELINE@latest` still points.
-    fn recalled_items(&self) -> Result<Vec<AttentionItem>, Error> {
+    fn bad_result_items(&self) -> Result<Vec<AttentionItem>, Error> {
         let registry = self.backend.registry()?;
         let index = self.index()?;
         let mut items = Vec::new();
         for alias in marks::current_aliases(&self.backend, &registry, |_| true)? {
-            if let Some(recall) = alias.recall
+            if let Some(found) = alias.problem
                 && let Some(mut run) = index.get(&RunId::new(&alias.run_id))?
             {
                 marks::show_in_summary(&registry, &mut run);
-                let problem = match recall.invalidated_run_id.as_str() {
-                    "" => format!("it is stale: {}", recall.cause),
+                let problem = match found.invalidated_run_id.as_str() {
+                    "" => format!("it is stale: {}", found.cause),
                     cause => format!("{cause} was invalidated"),
                 };
                 let message = format!("the alias {} points to it, but {problem}", alias.name);

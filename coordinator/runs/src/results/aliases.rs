@@ -13,7 +13,7 @@ use dagmar_proto::v1;
 use dagmar_record::RunStatus;
 use dagmar_results::{AliasTarget, AliasVersion, BuildId, RegistryChange, check_alias_name};
 
-use super::{marks, recall};
+use super::{invalidation, marks};
 use crate::backend::not_ended_error;
 use crate::{RunBackend, references};
 
@@ -112,7 +112,7 @@ fn sources_of(
 
 /// The versions of one alias, newest first. Without a name, the current version of each alias.
 pub(crate) fn list(backend: &impl RunBackend, name: &str) -> Result<Vec<v1::Alias>, Error> {
-    recall::finish_local_searches(backend)?;
+    invalidation::finish_local_searches(backend)?;
     let registry = backend.registry()?;
     if name.is_empty() {
         return marks::current_aliases(backend, &registry, |_| true);

@@ -1,4 +1,4 @@
-//! The graph of dependencies between live, archived and removed runs. `recall` uses it to find what
+//! The graph of dependencies between live, archived and removed runs. `invalidation` finds in it what
 //! an invalidation makes stale, and `run_links` to show lineage.
 //!
 //! Each node is one generation of a run. Its edges lead to its sources, whose results it has used.

@@ -248,28 +248,28 @@ pub(crate) fn invalidated_runs(
     Ok(runs)
 }
 
-pub(super) fn recall_of_run(
+pub(super) fn problem_of_run(
     backend: &impl RunBackend,
     registry: &ResultRegistry,
     run: &RunRecord,
-) -> Result<Option<v1::Recall>, Error> {
-    match recall_of(registry, &BuildId::new(&run.run_id, run.generation)) {
-        None => Ok(why_run_is_stale(backend, run)?.map(stale_recall)),
+) -> Result<Option<v1::ResultProblem>, Error> {
+    match problem_of(registry, &BuildId::new(&run.run_id, run.generation)) {
+        None => Ok(why_run_is_stale(backend, run)?.map(stale_problem)),
         marked => Ok(marked),
     }
 }
 
-fn stale_recall(cause: String) -> v1::Recall {
-    v1::Recall {
+fn stale_problem(cause: String) -> v1::ResultProblem {
+    v1::ResultProblem {
         stale: true,
         cause,
         ..Default::default()
     }
 }
 
-fn recall_of(registry: &ResultRegistry, build: &BuildId) -> Option<v1::Recall> {
+fn problem_of(registry: &ResultRegistry, build: &BuildId) -> Option<v1::ResultProblem> {
     let cause = registry.cause_of(build)?;
-    let mut recall = v1::Recall {
+    let mut problem = v1::ResultProblem {
         stale: registry
             .invalidation(&build.run, build.generation)
             .is_none(),
@@ -277,11 +277,11 @@ fn recall_of(registry: &ResultRegistry, build: &BuildId) -> Option<v1::Recall> {
         ..Default::default()
     };
     if let Some(invalidation) = registry.invalidation(&cause.run, cause.generation) {
-        recall.user.clone_from(&invalidation.user);
-        recall.reason.clone_from(&invalidation.reason);
-        recall.invalidate_time = Some(timestamp(invalidation.at));
+        problem.user.clone_from(&invalidation.user);
+        problem.reason.clone_from(&invalidation.reason);
+        problem.invalidate_time = Some(timestamp(invalidation.at));
     }
-    Some(recall)
+    Some(problem)
 }
 
 /// The aliases that point to a build which `is_selected` accepts.
@@ -321,7 +321,7 @@ pub(super) fn describe_aliases(
     let mut aliases = Vec::new();
     for ((name, version), cause) in versions.iter().zip(causes) {
         let mut alias = describe_alias(registry, name, version);
-        alias.recall = alias.recall.or(cause.map(stale_recall));
+        alias.problem = alias.problem.or(cause.map(stale_problem));
         aliases.push(alias);
     }
     Ok(aliases)
@@ -340,7 +340,7 @@ fn describe_alias(registry: &ResultRegistry, name: &str, version: &AliasVersion)
         alias.generation = target.build.generation;
         alias.step = format_step_path(target.step.as_deref().unwrap_or_default());
         alias.output = target.output.clone().unwrap_or_default();
-        alias.recall = recall_of(registry, &target.build);
+        alias.problem = problem_of(registry, &target.build);
     }
     alias
 }

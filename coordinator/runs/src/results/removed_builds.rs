@@ -1,5 +1,5 @@
 //! The lineage that outlives runs. Before a run is removed, the ids of the runs that it was built
-//! from are copied to a small file. So a model can still be traced to, and recalled with, its raw
+//! from are copied to a small file. So a model can still be traced to, and invalidated with, its raw
 //! data after the runs in between have expired. No parameter, result or output is kept.
 //!
 //! The files are immutable, and the lineage is their union. A name starts with the time at which the

@@ -74,7 +74,7 @@ pub fn retry(
     };
 
     // The retry has started, so later failures are only warnings.
-    if !next.follows_recall
+    if !next.follows_invalidation
         && let Err(error) = check_not_invalidated_meanwhile(backend, &archive.manifest.record)
     {
         warnings.push(error.to_string());
@@ -143,7 +143,7 @@ struct NextGeneration<'a> {
     plan: ReusePlan,
     outdated_checkpoints: OutdatedCheckpoints,
     /// Whether the generation before it was invalidated or stale at the time of the plan.
-    follows_recall: bool,
+    follows_invalidation: bool,
 }
 
 impl<'a> NextGeneration<'a> {
@@ -200,8 +200,8 @@ impl<'a> NextGeneration<'a> {
             changes.rerun_all(PlanReason::ReferenceMoved(reference));
         }
         let previous = BuildId::new(&record.run_id, record.generation);
-        let recall = backend.registry()?.cause_of(&previous).cloned();
-        if let Some(cause) = &recall {
+        let invalidated = backend.registry()?.cause_of(&previous).cloned();
+        if let Some(cause) = &invalidated {
             changes.rerun_all(PlanReason::Invalidated(cause.run.to_string()));
         }
         let rollback = versions::rollback_reason(backend, &record.context)?;
@@ -250,7 +250,7 @@ impl<'a> NextGeneration<'a> {
 
         let outdated_checkpoints = OutdatedCheckpoints::of_plan(backend, archive, &plan.steps)?;
         submission.context.outdated_checkpoints = outdated_checkpoints.roots().into();
-        if plan.steps.reused_count() > 0 && !is_repair && recall.is_none() {
+        if plan.steps.reused_count() > 0 && !is_repair && invalidated.is_none() {
             let messages = kept_sources.iter().map(BuildSource::to_message);
             submission.context.inherited_sources = messages.collect();
         }
@@ -266,7 +266,7 @@ impl<'a> NextGeneration<'a> {
             submission,
             plan,
             outdated_checkpoints,
-            follows_recall: recall.is_some(),
+            follows_invalidation: invalidated.is_some(),
         })
     }
 

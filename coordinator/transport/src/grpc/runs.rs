@@ -448,12 +448,12 @@ impl run_service_server::RunService for RunGrpc {
         self.analyze(|runs| runs.sizes(request.into_inner())).await
     }
 
-    async fn get_recall(
+    async fn get_result_status(
         &self,
-        request: Request<v1::GetRecallRequest>,
-    ) -> Result<Response<v1::GetRecallResponse>, Status> {
+        request: Request<v1::GetResultStatusRequest>,
+    ) -> Result<Response<v1::GetResultStatusResponse>, Status> {
         let run = run_of_call(&request.into_inner().run_id)?;
-        self.blocking(move |runs| runs.recall(&run))
+        self.blocking(move |runs| runs.result_status(&run))
             .await
             .map(Response::new)
     }

@@ -65,7 +65,7 @@ const UI_METHODS: &[&str] = &[
     "RunService/GetLineage",
     "RunService/GetMetrics",
     "RunService/GetProgress",
-    "RunService/GetRecall",
+    "RunService/GetResultStatus",
     "RunService/GetRun",
     "RunService/InvalidateRun",
     "RunService/ListAliases",

@@ -123,12 +123,12 @@ function describePipeline(
 
 function describeAlias(alias?: Alias): Description {
   if (!alias) return { detail: "Not set" };
-  const { recall, runId, step } = alias;
+  const { problem, runId, step } = alias;
   const href = urls.step(runId, step);
   const target = formatTarget(alias);
-  if (!recall) return { state: "done", detail: target, href };
-  const cause = recall.cause ?? `${recall.invalidatedRunId} was invalidated`;
-  if (recall.stale) return { state: "stale", detail: `Stale: ${cause}`, href };
+  if (!problem) return { state: "done", detail: target, href };
+  const cause = problem.cause ?? `${problem.invalidatedRunId} was invalidated`;
+  if (problem.stale) return { state: "stale", detail: `Stale: ${cause}`, href };
   return { state: "failed", detail: `Invalidated: ${target}`, href };
 }
 

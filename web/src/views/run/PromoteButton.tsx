@@ -10,14 +10,14 @@ import { TextField } from "@/components/Form";
 import { toast } from "@/components/Toasts";
 import { formatTarget } from "@/lib/aliases";
 import { hasEnded } from "@/lib/states";
-import { Cause, useRecall } from "./Recall";
+import { Cause, useResultStatus } from "./ResultStatus";
 
 /** Points an alias at the result of the run on display, or of one step, which must have succeeded. */
 export function PromoteButton({ step }: { step?: string }) {
   const { summary } = useLiveRun();
-  const { recall } = useRecall();
+  const { problem } = useResultStatus();
   const [isOpen, setOpen] = useState(false);
-  const isInvalidated = recall && !recall.stale;
+  const isInvalidated = problem && !problem.stale;
   if (!useCan("RunService/SetAlias") || !hasEnded(summary) || isInvalidated) return null;
   return (
     <>
@@ -31,7 +31,7 @@ export function PromoteButton({ step }: { step?: string }) {
 
 function PromoteDialog({ step, onClose }: { step?: string; onClose: () => void }) {
   const { runId } = useLiveRun();
-  const { recall } = useRecall();
+  const { problem } = useResultStatus();
   const [name, setName] = useState("");
   const [output, setOutput] = useState("");
   const [comment, setComment] = useState("");
@@ -80,9 +80,9 @@ function PromoteDialog({ step, onClose }: { step?: string; onClose: () => void }
         value={comment}
         onChange={setComment}
       />
-      {recall && (
+      {problem && (
         <Notice tone="warning">
-          <Cause {...recall} />
+          <Cause {...problem} />
           <p>The alias will be stale too.</p>
         </Notice>
       )}

@@ -9,7 +9,7 @@ import { Dialog } from "@/components/Dialog";
 import { Loaded } from "@/components/Feedback";
 import { toast } from "@/components/Toasts";
 import { hasEnded, isLive } from "@/lib/states";
-import { useRecall } from "./Recall";
+import { useResultStatus } from "./ResultStatus";
 import { RetryPlan } from "./RetryPlan";
 
 interface Props {
@@ -24,7 +24,7 @@ export function RetryButton({ step, hasFailed, small }: Props) {
   const { summary } = useLiveRun();
   const [isOpen, setOpen] = useState(false);
   const isAllowed = useCan("RunService/RetryRun");
-  const { replacingRunId } = useRecall();
+  const { replacingRunId } = useResultStatus();
   const hasSucceeded = summary.status === "RUN_STATUS_SUCCEEDED";
   const isPossible = hasEnded(summary)
     ? step || !hasSucceeded || summary.counts?.failed

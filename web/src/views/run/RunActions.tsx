@@ -11,7 +11,7 @@ import { toast } from "@/components/Toasts";
 import { urls } from "@/lib/router";
 import { hasEnded, isInterrupted } from "@/lib/states";
 import { PromoteButton } from "./PromoteButton";
-import { RecallButton } from "./RecallButton";
+import { InvalidateButton } from "./InvalidateButton";
 import { RetryButton } from "./RetryButton";
 
 export function RunActions() {
@@ -27,7 +27,7 @@ export function RunActions() {
       {hasEnded(summary) ? (
         <>
           {summary.status === "RUN_STATUS_SUCCEEDED" && <PromoteButton />}
-          <RecallButton />
+          <InvalidateButton />
           <RetryButton />
         </>
       ) : (

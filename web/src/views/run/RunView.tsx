@@ -15,7 +15,7 @@ import { Metrics } from "@/views/metrics/Metrics";
 import { Deliveries } from "./Deliveries";
 import { Explanations } from "./Explanations";
 import { Failures } from "./Failures";
-import { Recall, ReplacedNotice, useRecall } from "./Recall";
+import { ReplacedNotice, ResultStatus, useResultStatus } from "./ResultStatus";
 import { RunActions } from "./RunActions";
 import { RunDetails } from "./RunDetails";
 import { RunMeta } from "./RunMeta";
@@ -58,7 +58,7 @@ export function RunView() {
       <StopNotice run={summary} />
       <Failures compact={current !== OVERVIEW} />
       <Explanations path="" compact={current !== OVERVIEW} />
-      <Recall />
+      <ResultStatus />
       <Deliveries />
       <Tabs label="Parts of the run" tabs={tabs} current={current.id} />
       {current.render()}
@@ -105,7 +105,7 @@ function LateBadge({ runId }: { runId?: string }) {
 
 /** Why a run has stopped, if that is not up to its steps. */
 function StopNotice({ run }: { run: RunSummary }) {
-  const { recall } = useRecall();
+  const { problem } = useResultStatus();
   if (isInterrupted(run)) {
     return (
       <Notice tone="warning">
@@ -113,9 +113,9 @@ function StopNotice({ run }: { run: RunSummary }) {
       </Notice>
     );
   }
-  // `Recall` gives this reason, with links.
-  const isRecall = recall && (!recall.stale || run.status === "RUN_STATUS_SUCCEEDED");
-  if (!hasEnded(run) || !run.reason || isRecall) return null;
+  // `ResultStatus` gives this reason, with links.
+  const hasOwnNotice = problem && (!problem.stale || run.status === "RUN_STATUS_SUCCEEDED");
+  if (!hasEnded(run) || !run.reason || hasOwnNotice) return null;
   return (
     <Notice tone={run.status === "RUN_STATUS_FAILED" ? "danger" : "info"}>
       <Message text={capitalize(run.reason)} />

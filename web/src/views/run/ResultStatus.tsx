@@ -1,29 +1,29 @@
 import { useLiveRun } from "@/api/live-run";
 import { useCall, useCan } from "@/api/queries";
-import type { GetRecallResponse, Recall as RecallMessage } from "@/api/schema";
+import type { GetResultStatusResponse, ResultProblem } from "@/api/schema";
 import { Notice } from "@/components/Feedback";
 import { urls } from "@/lib/router";
 
 const MAX_STALE_RUNS = 30;
 
-export function useRecall(): GetRecallResponse {
+export function useResultStatus(): GetResultStatusResponse {
   const { runId } = useLiveRun();
-  const method = "RunService/GetRecall";
+  const method = "RunService/GetResultStatus";
   return useCall(method, { runId }, { enabled: useCan(method), poll: true }).data ?? {};
 }
 
 /** Whether the results of the run on display are bad, and which aliases point to them. */
-export function Recall() {
-  const response = useRecall();
-  const { recall, aliases = [] } = response;
+export function ResultStatus() {
+  const response = useResultStatus();
+  const { problem, aliases = [] } = response;
   const aliasLine = aliases.length > 0 && (
     <p>Aliases of this run: {aliases.map(({ name }) => name).join(", ")}</p>
   );
-  if (!recall) return aliasLine ? <Notice>{aliasLine}</Notice> : null;
+  if (!problem) return aliasLine ? <Notice>{aliasLine}</Notice> : null;
 
   return (
-    <Notice tone={recall.stale ? "warning" : "danger"}>
-      <Cause {...recall} />
+    <Notice tone={problem.stale ? "warning" : "danger"}>
+      <Cause {...problem} />
       <StaleRuns {...response} />
       {aliasLine}
     </Notice>
@@ -32,7 +32,7 @@ export function Recall() {
 
 /** Links to the run that has written the partition of the run on display since. */
 export function ReplacedNotice() {
-  const { replacingRunId } = useRecall();
+  const { replacingRunId } = useResultStatus();
   if (!replacingRunId) return null;
   return (
     <Notice>
@@ -44,7 +44,7 @@ export function ReplacedNotice() {
   );
 }
 
-export function Cause({ stale, cause, invalidatedRunId, user, reason }: RecallMessage) {
+export function Cause({ stale, cause, invalidatedRunId, user, reason }: ResultProblem) {
   // The reason is gone once the invalidated run has been removed.
   const ending = reason ? ` by ${user}: ${reason}` : ".";
   if (!stale) return <p>The results of this run were invalidated{ending}</p>;
@@ -57,7 +57,7 @@ export function Cause({ stale, cause, invalidatedRunId, user, reason }: RecallMe
   );
 }
 
-export function StaleRuns({ staleRuns = [], staleRunCount }: GetRecallResponse) {
+export function StaleRuns({ staleRuns = [], staleRunCount }: GetResultStatusResponse) {
   const shown = staleRuns.slice(0, MAX_STALE_RUNS);
   if (shown.length === 0) return null;
 

@@ -29,7 +29,7 @@ const BUILDS_PER_CHANGE: usize = 200;
 const ROUNDS_MAX: usize = 20;
 const LISTED_RUNS_MAX: usize = 10_000;
 const DESCRIBED_RUNS_MAX: usize = 100;
-/// A recall must be complete, however many runs have ended since.
+/// A search must be complete, however many runs have ended since.
 const ALL_RUNS: u32 = u32::MAX;
 
 pub(crate) fn invalidate(
@@ -267,7 +267,7 @@ fn report(
 pub(crate) fn describe(
     backend: &impl RunBackend,
     run: &RunId,
-) -> Result<v1::GetRecallResponse, Error> {
+) -> Result<v1::GetResultStatusResponse, Error> {
     finish_local_searches(backend)?;
     let registry = backend.registry()?;
     let record = backend.with_run(run, |access| access.run_log(run))?.record;
@@ -283,8 +283,8 @@ pub(crate) fn describe(
             .filter(|stale| stale.cause.run == *run),
     );
     let listed = stale.iter().take(DESCRIBED_RUNS_MAX);
-    Ok(v1::GetRecallResponse {
-        recall: marks::recall_of_run(backend, &registry, &record)?,
+    Ok(v1::GetResultStatusResponse {
+        problem: marks::problem_of_run(backend, &registry, &record)?,
         stale_runs: listed.map(|stale| stale_run(&stale.build)).collect(),
         stale_run_count: stale.len() as u64,
         aliases: marks::current_aliases(backend, &registry, |build| build.run == *run)?,

@@ -10,25 +10,25 @@ import { Loaded, Message, Notice } from "@/components/Feedback";
 import { TextField } from "@/components/Form";
 import { toast } from "@/components/Toasts";
 import { capitalize, plural } from "@/lib/format";
-import { StaleRuns, useRecall } from "./Recall";
+import { StaleRuns, useResultStatus } from "./ResultStatus";
 
 /** Invalidates the run on display, which must have ended, after showing what was built from it. */
-export function RecallButton() {
-  const { recall } = useRecall();
+export function InvalidateButton() {
+  const { problem } = useResultStatus();
   const [isOpen, setOpen] = useState(false);
-  const isInvalidated = recall && !recall.stale;
+  const isInvalidated = problem && !problem.stale;
   if (!useCan("RunService/InvalidateRun") || isInvalidated) return null;
   return (
     <>
       <Button icon={OctagonX} onClick={() => setOpen(true)}>
-        Recall
+        Invalidate
       </Button>
-      {isOpen && <RecallDialog onClose={() => setOpen(false)} />}
+      {isOpen && <InvalidateDialog onClose={() => setOpen(false)} />}
     </>
   );
 }
 
-function RecallDialog({ onClose }: { onClose: () => void }) {
+function InvalidateDialog({ onClose }: { onClose: () => void }) {
   const { runId } = useLiveRun();
   const [reason, setReason] = useState("");
   const dryRun = useCall("RunService/InvalidateRun", { runId, dryRun: true });
@@ -40,7 +40,7 @@ function RecallDialog({ onClose }: { onClose: () => void }) {
   });
   return (
     <Dialog
-      title={`Recall ${runId}?`}
+      title={`Invalidate ${runId}?`}
       submitLabel="Invalidate run"
       danger
       disabled={!dryRun.isSuccess || dryRun.isFetching}

@@ -1,5 +1,5 @@
-//! The records of a recall. A user invalidates a run whose results are bad, and every run that was
-//! built from those results becomes stale. Both marks belong to one generation of a run, so a retry
+//! The records of invalidations. A user invalidates a run whose results are bad, and every run that
+//! was built from those results becomes stale. Both marks belong to one generation of a run, so a retry
 //! can make the run good again.
 
 use std::ops::RangeInclusive;

@@ -45,7 +45,7 @@ fn states(deployer: &Deployer) -> [Json; 3] {
 }
 
 #[test]
-fn a_recall_crosses_partitions_and_aliases_until_they_are_rebuilt() {
+fn an_invalidation_crosses_partitions_and_aliases_until_they_are_rebuilt() {
     let deployer = Deployer::new();
     build_chain(&deployer);
     let raw = run_of(&deployer, "raw");
@@ -193,7 +193,7 @@ fn a_bad_child_makes_its_parent_and_only_later_children_stale() {
 }
 
 #[test]
-fn a_recalled_child_partition_is_repaired_through_its_parent() {
+fn an_invalidated_child_partition_is_repaired_through_its_parent() {
     let deployer = Deployer::new();
     let call = "steps: {call: {type: run, pipeline: child, returns: [n]}}";
     deployer.deploy("child", &format!("{DAILY}{STEPS}"), &[]);
