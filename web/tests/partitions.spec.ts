@@ -44,7 +44,10 @@ steps: {publish: {command: "true"}}`,
   await expect(page.getByText("report is not current")).toBeVisible();
   await expect(page.getByRole("row", { name: /^report/ })).toContainText("1 stale");
   const graph = page.getByRole("group", { name: "Graph of pipelines" });
-  await expect(graph.getByRole("link")).toHaveText([/orders[\d,]+ missing \(history\)/, /report.*1 stale/]);
+  await expect(graph.getByRole("link")).toHaveText([
+    /orders[\d,]+ missing \(history\)/,
+    /report.*1 stale/,
+  ]);
   await expectAccessible(page);
 
   await graph.getByRole("link", { name: "report" }).click();

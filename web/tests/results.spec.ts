@@ -83,9 +83,12 @@ steps: {sum: {command: echo ${factor}}}`,
   await page.goto(server.url("/pipeline/revenue?tab=versions&version=1"));
   await page.getByRole("button", { name: "Roll back to version 1" }).click();
   await page.getByRole("button", { name: "Roll back", exact: true }).click();
-  await expect(page.getByText("Stale: 2 builds of revenue, version 2.")).toBeVisible();
+  await expect(page.getByText("Stale: 2 runs of revenue, version 2.")).toBeVisible();
   await page.goto(server.url("/"));
   await expect(page.getByText("revenue is not current")).toBeVisible();
+  await page.goto(server.url("/runs"));
+  await expect(page.getByRole("table").getByRole("img", { name: "stale" })).toHaveCount(2);
+  await expectAccessible(page);
 
   await page.goto(server.url("/pipeline/revenue?tab=versions&version=2"));
   await page.getByRole("button", { name: "Adopt its data" }).click();

@@ -162,6 +162,41 @@ fn lists_show_a_run_as_stale_by_the_rule_of_show() {
 }
 
 #[test]
+fn diff_names_the_upstream_run_that_was_replaced() {
+    let deployer = Deployer::new();
+    let noisy = "steps: {work: {command: 'date +%N', trace: true}}";
+    for (name, settings) in [
+        ("raw", DAILY.to_owned()),
+        ("train", format!("{DAILY}on: {{success: [raw]}}")),
+        ("prices", String::new()),
+        ("mail", "on: {success: [prices]}".to_owned()),
+    ] {
+        deployer.deploy(name, &format!("{settings}\n{noisy}"), &[]);
+    }
+    let successes = |name: &str, count: usize| {
+        wait_until("the runs have succeeded", || {
+            let listed = deployer.dagmar(&format!("ls -q --state done --pipeline {name}"));
+            let ids = Vec::from_iter(listed.out.lines().map(str::to_owned));
+            (ids.len() == count).then_some(ids)
+        })
+    };
+    for count in 1..=2 {
+        assert_success(deployer.dagmar(&format!("backfill raw {DAY} --downstream --wait")));
+        deployer.json("run prices");
+        successes("mail", count);
+    }
+
+    for (upstream, reader) in [("raw", "train"), ("prices", "mail")] {
+        let inputs = successes(upstream, 2);
+        let runs = successes(reader, 2);
+        let diff = deployer.dagmar(&format!("diff {} {}", runs[1], runs[0]));
+        let cause = format!("upstream run  {} → {}", inputs[1], inputs[0]);
+        assert!(diff.out.contains(&cause), "{diff:?}");
+        assert!(!diff.out.contains("no recorded input differs"), "{diff:?}");
+    }
+}
+
+#[test]
 fn a_bad_child_makes_its_parent_and_only_later_children_stale() {
     let deployer = Deployer::new();
     for name in ["one", "two", "three"] {

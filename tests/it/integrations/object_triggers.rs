@@ -192,4 +192,13 @@ fn an_old_file_that_is_moved_in_makes_a_built_partition_stale() {
         let shown = json(&cluster, &["pipeline", "show", "load"]);
         (shown["partition_counts"]["stale"] == 2).then_some(())
     });
+
+    assert_success(cluster.dagmar(&["backfill", "load", "2020-01-02", "--wait"]));
+    let shown = json(
+        &cluster,
+        &["pipeline", "show", "load", "--partitions", "2020-01-02"],
+    );
+    let repair = shown["partitions"][0]["run"]["run_id"].as_str().unwrap();
+    let diff = cluster.dagmar(&["diff", "load-2020-01-02", repair]);
+    assert!(diff.out.contains("input object"), "{diff:?}");
 }

@@ -163,6 +163,36 @@ fn help_lists_the_parameters_of_a_pipeline() {
 }
 
 #[test]
+fn no_screen_shows_the_generated_name_of_a_constant() {
+    let flow = |items: &str| {
+        format!(
+            "import dagmar as dg
+@dg.task
+def show(item, text):
+    print(item, text)
+@dg.pipeline
+def main():
+    show.map({items}, text='${{a}} {items}')
+"
+        )
+    };
+    let project = project(&flow("[1, 2]"));
+    project.dagmar(&["run", "flow.py", "--run-id", "a"]);
+    project.write("flow.py", &flow("[1, 3]"));
+    project.dagmar(&["run", "flow.py", "--run-id", "b"]);
+
+    for (command, expected) in [
+        ("graph flow.py", "each item"),
+        ("diff a b", "[1,2] → [1,3]"),
+        ("retry a --dry-run", "show"),
+    ] {
+        let output = project.dagmar(&Vec::from_iter(command.split(' ')));
+        assert!(output.out.contains(expected), "{output:?}");
+        assert!(!format!("{output:?}").contains("_constant"), "{output:?}");
+    }
+}
+
+#[test]
 fn errors_precede_the_run_and_name_their_cause() {
     let project = project(FLOW);
     let check = |arguments: &[&str], expected| {

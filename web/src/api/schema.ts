@@ -18,7 +18,7 @@ export interface UnaryMethods {
     "RunService/SetAlias": { request: SetAliasRequest; response: SetAliasResponse };
     "RunService/ListAliases": { request: ListAliasesRequest; response: ListAliasesResponse };
     "RunService/InvalidateRun": { request: InvalidateRunRequest; response: InvalidateRunResponse };
-    "RunService/GetRecall": { request: GetRecallRequest; response: GetRecallResponse };
+    "RunService/GetResultStatus": { request: GetResultStatusRequest; response: GetResultStatusResponse };
     "RunService/ListDeliveries": { request: ListDeliveriesRequest; response: ListDeliveriesResponse };
     "RunService/DeliverRuns": { request: DeliverRunsRequest; response: DeliverRunsResponse };
     "RunService/DiffRuns": { request: DiffRunsRequest; response: DiffRunsResponse };
@@ -43,10 +43,9 @@ export interface UnaryMethods {
     "PipelineService/RollBackPipeline": { request: RollBackPipelineRequest; response: RollBackPipelineResponse };
     "PipelineService/DeployRelease": { request: DeployReleaseRequest; response: DeployReleaseResponse };
     "PipelineService/RollBackRelease": { request: RollBackReleaseRequest; response: RollBackReleaseResponse };
-    "PipelineService/VouchForBuilds": { request: VouchForBuildsRequest; response: VouchForBuildsResponse };
     "PipelineService/ListReleases": { request: ListReleasesRequest; response: ListReleasesResponse };
     "PipelineService/RemovePipeline": { request: RemovePipelineRequest; response: RemovePipelineResponse };
-    "PipelineService/AdoptPartitions": { request: AdoptPartitionsRequest; response: AdoptPartitionsResponse };
+    "PipelineService/Adopt": { request: AdoptRequest; response: AdoptResponse };
     "PipelineService/CreateBackfill": { request: CreateBackfillRequest; response: CreateBackfillResponse };
     "PipelineService/ListBackfills": { request: ListBackfillsRequest; response: ListBackfillsResponse };
     "PipelineService/UpdateBackfill": { request: UpdateBackfillRequest; response: UpdateBackfillResponse };
@@ -140,7 +139,9 @@ export interface components {
             call?: components["schemas"]["CallRecord"];
             item?: components["schemas"]["ItemRecord"];
         };
-        AdoptPartitionsRequest: {
+        /** @description Names exactly one of `partitions`, `version` and `release`. The fields from `dimension_keys` to `replace` are only for `partitions`. */
+        AdoptRequest: {
+            /** @description Empty with `release`. */
             pipeline?: string;
             /** @description `FROM..TO`, both included, or one partition. Periods that have not ended are left out. */
             partitions?: string;
@@ -148,26 +149,43 @@ export interface components {
             dimensionKeys?: string[];
             /** @description Where the data comes from, in at most 500 bytes. Required unless `undo` or `dry_run` is set. */
             reason?: string;
-            /** @description Makes the adopted partitions of the range unbuilt again, and what was built on them stale. */
+            /** @description Makes the adopted partitions of the range missing again, and what was built on them stale. */
             undo?: boolean;
             /** @description Only counts the partitions. */
             dryRun?: boolean;
             /** @description Also adopts the failed and stale partitions of the range. What was built on them stays stale. */
             replace?: boolean;
+            /** @description A version that was rolled back. What it has built is then no longer stale. */
+            version?: number;
+            /** @description The same for all versions of a release that was rolled back. */
+            release?: number;
         };
-        AdoptPartitionsResponse: {
+        AdoptResponse: {
             /** @description The periods of the range that have ended, as `FROM..TO`. */
             partitions?: string;
-            /** @description The partitions that this call has adopted or, with `undo`, made unbuilt. */
+            /** @description The partitions that this call has adopted or, with `undo`, made missing. */
             changedCount?: number;
-            /** @description The partitions of the range that have a build, and stay as they are. */
+            /** @description The partitions of the range that have a run, and stay as they are. */
             builtCount?: number;
-            /** @description The builds that are now stale, because their inputs include a new or an undone adoption. */
+            /** @description The partitions that are now stale, because their inputs include a new or an undone adoption. */
             staleCount?: number;
             /** @description For example, that a part of the range has not ended. */
             warnings?: string[];
+            /** @description Instead of the other fields, for a version or a release: the versions that still have runs. */
+            rolledBack?: components["schemas"]["RolledBackRuns"][];
         };
-        /** @description A range of partitions that a user has marked as built. A build of a partition takes precedence. */
+        /** @description Failed or cancelled tasks whose work a user accepts as done. */
+        AdoptSteps: {
+            /** @description Required. The paths of the steps. */
+            steps?: string[];
+            /** @description Their outputs as text, which is parsed as the types in `returns`. A step with `returns` gets the values that it declares, all of which are required. Any other step gets all values. */
+            outputs?: {
+                [key: string]: string;
+            };
+            /** @description Required. At most 1 KiB. */
+            reason?: string;
+        };
+        /** @description A range of partitions that a user has adopted. A run of a partition takes precedence. */
         Adoption: {
             /** @description `FROM..TO`, both included. */
             partitions?: string;
@@ -200,7 +218,7 @@ export interface components {
              */
             setTime?: string;
             /** @description Present if the result is invalidated or stale. */
-            recall?: components["schemas"]["Recall"];
+            problem?: components["schemas"]["ResultProblem"];
         };
         AllowedLabels: {
             labels?: components["schemas"]["Label"][];
@@ -408,7 +426,7 @@ export interface components {
             redirectUri?: string;
             nonce?: string;
         };
-        /** @description Builds of partitions in one or more pipelines, which the coordinator starts a few at a time. */
+        /** @description Runs of partitions in one or more pipelines, which the coordinator starts a few at a time. */
         Backfill: {
             /** @description Unique in the cluster. */
             id?: number;
@@ -431,7 +449,7 @@ export interface components {
             succeeded?: number;
             /** @description Partitions whose runs have failed, were cancelled or could not start. */
             failed?: number;
-            /** @description Partitions that no longer needed a build when their turn came, or no longer exist. */
+            /** @description Partitions that no longer needed a run when their turn came, or no longer exist. */
             skipped?: number;
             /** @description The user who created it. */
             author?: string;
@@ -445,7 +463,7 @@ export interface components {
             dimensionKeys?: string[];
             /** @description Whether it includes what depends on the selected partitions. */
             downstream?: boolean;
-            /** @description For each pipeline in which builds have failed, the range from the first failure to the last. */
+            /** @description For each pipeline in which runs have failed, the range from the first failure to the last. */
             failures?: components["schemas"]["BackfillFailures"][];
             /** @description Names the first blocked partition and the input that it lacked. */
             blockedReason?: string;
@@ -454,7 +472,7 @@ export interface components {
             /** @description Whether it includes the inputs that had no result. */
             rebuildInputs?: boolean;
         };
-        /** @description Where the failed builds of a backfill are in one pipeline. */
+        /** @description Where the failed runs of a backfill are in one pipeline. */
         BackfillFailures: {
             pipeline?: string;
             /** @description `FROM..TO`, both included. */
@@ -464,7 +482,7 @@ export interface components {
          * @description Which partitions of its range a backfill runs.
          * @enum {string}
          */
-        BackfillFilter: "BACKFILL_FILTER_UNSPECIFIED" | "BACKFILL_FILTER_MISSING" | "BACKFILL_FILTER_FAILED" | "BACKFILL_FILTER_STALE" | "BACKFILL_FILTER_MOVED";
+        BackfillFilter: "BACKFILL_FILTER_UNSPECIFIED" | "BACKFILL_FILTER_MISSING" | "BACKFILL_FILTER_FAILED" | "BACKFILL_FILTER_STALE";
         /** @enum {string} */
         BackfillState: "BACKFILL_STATE_UNSPECIFIED" | "BACKFILL_STATE_RUNNING" | "BACKFILL_STATE_PAUSED" | "BACKFILL_STATE_CANCELLED" | "BACKFILL_STATE_FINISHED";
         /** @description A part of a blob. The chunks of one blob are consecutive. */
@@ -482,7 +500,7 @@ export interface components {
             /** @description The offset after the last byte. */
             end?: number;
         };
-        /** @description What a build reads from one pipeline. */
+        /** @description What a run reads from one pipeline. */
         BuildInput: {
             /** @description The name of the pipeline. */
             pipeline?: string;
@@ -590,7 +608,7 @@ export interface components {
          * @description What a Cause is.
          * @enum {string}
          */
-        CauseKind: "CAUSE_KIND_UNSPECIFIED" | "CAUSE_KIND_DEFINITION" | "CAUSE_KIND_PARAMETER" | "CAUSE_KIND_PARAMETER_FILE" | "CAUSE_KIND_PROJECT_FILE" | "CAUSE_KIND_CREDENTIAL_FILE" | "CAUSE_KIND_ARTIFACT" | "CAUSE_KIND_EXTERNAL_FILE" | "CAUSE_KIND_PROGRAM" | "CAUSE_KIND_PACKAGE" | "CAUSE_KIND_PYTHON" | "CAUSE_KIND_SYSTEM" | "CAUSE_KIND_IMAGE" | "CAUSE_KIND_VARIABLE" | "CAUSE_KIND_SECRET" | "CAUSE_KIND_NETWORK" | "CAUSE_KIND_WORKER" | "CAUSE_KIND_COMMIT" | "CAUSE_KIND_NOT_COMPARABLE" | "CAUSE_KIND_NOT_DETERMINISTIC" | "CAUSE_KIND_EARLIER_STEP";
+        CauseKind: "CAUSE_KIND_UNSPECIFIED" | "CAUSE_KIND_DEFINITION" | "CAUSE_KIND_PARAMETER" | "CAUSE_KIND_PARAMETER_FILE" | "CAUSE_KIND_PROJECT_FILE" | "CAUSE_KIND_CREDENTIAL_FILE" | "CAUSE_KIND_ARTIFACT" | "CAUSE_KIND_EXTERNAL_FILE" | "CAUSE_KIND_PROGRAM" | "CAUSE_KIND_PACKAGE" | "CAUSE_KIND_PYTHON" | "CAUSE_KIND_SYSTEM" | "CAUSE_KIND_IMAGE" | "CAUSE_KIND_VARIABLE" | "CAUSE_KIND_SECRET" | "CAUSE_KIND_NETWORK" | "CAUSE_KIND_WORKER" | "CAUSE_KIND_COMMIT" | "CAUSE_KIND_NOT_COMPARABLE" | "CAUSE_KIND_NOT_DETERMINISTIC" | "CAUSE_KIND_EARLIER_STEP" | "CAUSE_KIND_UPSTREAM";
         /** @description Changes were dropped because the client read too slowly. */
         ChangesMissed: {
             /** @description The number of dropped changes. */
@@ -720,7 +738,7 @@ export interface components {
             downstream?: boolean;
             /** @description Builds what depends on the selected partitions, but not these themselves. Set it after you have started a run or a retry of them: the backfill waits for that run. */
             downstreamOnly?: boolean;
-            /** @description Only the partitions whose latest build has this version. `partitions` may then be empty. */
+            /** @description Only the partitions whose latest run has this version. `partitions` may then be empty. */
             version?: number;
             /** @description Also builds the partitions whose results the plan refers to, but that are adopted or whose runs were removed. Without it, such a plan is refused. */
             rebuildInputs?: boolean;
@@ -1328,7 +1346,7 @@ export interface components {
             newerPartitions?: string;
             /** @description All partitions whose periods have ended, of all keys, in at most 200 spans, oldest first. All but the last have the same number of periods. */
             spans?: components["schemas"]["PartitionSpan"][];
-            /** @description The ranges that users have marked as built, oldest first. */
+            /** @description The ranges that users have adopted, oldest first. */
             adoptions?: components["schemas"]["Adoption"][];
         };
         GetProgressRequest: {
@@ -1358,19 +1376,6 @@ export interface components {
             /** @description The number of steps in all of them. */
             stepCount?: number;
         };
-        GetRecallRequest: {
-            runId?: string;
-        };
-        GetRecallResponse: {
-            /** @description Present if the latest generation of the run is invalidated or stale. */
-            recall?: components["schemas"]["Recall"];
-            /** @description The first 100 of the runs that have become stale because this run was invalidated. */
-            staleRuns?: components["schemas"]["StaleRun"][];
-            /** @description The number of all such runs. */
-            staleRunCount?: number;
-            /** @description The aliases that point to the run. */
-            aliases?: components["schemas"]["Alias"][];
-        };
         GetReproductionReportRequest: {
             /** @description The run that ReproduceRun has started. */
             runId?: string;
@@ -1395,6 +1400,19 @@ export interface components {
             changedFiles?: string[];
             /** @description Patterns for `ignored` that cover the stdout and the undeclared files that are not equal. Empty if a declared output differs, or if no equal result would be left. */
             suggestedIgnores?: string[];
+        };
+        GetResultStatusRequest: {
+            runId?: string;
+        };
+        GetResultStatusResponse: {
+            /** @description Present if the latest generation of the run is invalidated or stale. */
+            problem?: components["schemas"]["ResultProblem"];
+            /** @description The first 100 of the runs that have become stale because this run was invalidated. */
+            staleRuns?: components["schemas"]["StaleRun"][];
+            /** @description The number of all such runs. */
+            staleRunCount?: number;
+            /** @description The aliases that point to the run. */
+            aliases?: components["schemas"]["Alias"][];
         };
         GetRunLogRequest: {
             runId?: string;
@@ -2027,17 +2045,6 @@ export interface components {
         };
         LogoutRequest: Record<string, never>;
         LogoutResponse: Record<string, never>;
-        /** @description Failed or cancelled tasks that a user declares to have succeeded. */
-        MarkSucceeded: {
-            /** @description Required. The paths of the steps. */
-            steps?: string[];
-            /** @description Their outputs as text, which is parsed as the types in `returns`. A step with `returns` gets the values that it declares, all of which are required. Any other step gets all values. */
-            outputs?: {
-                [key: string]: string;
-            };
-            /** @description Required. At most 1 KiB. */
-            reason?: string;
-        };
         /** @description A user, an API client or a fleet of workers. */
         MemberSummary: {
             id?: string;
@@ -2278,7 +2285,7 @@ export interface components {
             stale?: number;
             /** @description Past their deadline. These are also counted under their state. */
             late?: number;
-            /** @description From before the first deploy, and never built. These need no attention. */
+            /** @description Missing, but from before the first deploy. These need no attention. */
             history?: number;
         };
         /** @description Consecutive periods of a pipeline, with all their keys. */
@@ -2296,7 +2303,7 @@ export interface components {
             /** @description Its period, such as `2026-10-01`. */
             key?: string;
             state?: components["schemas"]["PartitionState"];
-            /** @description The run of its latest build, if it has one. */
+            /** @description Its latest run that counts, if it has one. */
             run?: components["schemas"]["PipelineRun"];
             /** @description The conditions under `on` that do not hold yet: `schedule`, `objects` or `success of NAME`. */
             waitingFor?: string[];
@@ -2304,7 +2311,7 @@ export interface components {
             dimensionKey?: string;
             /** @description Why it is in this state, such as `orders 2026-10-01 was rebuilt`. Empty if the state says it all. */
             reason?: string;
-            /** @description Whether its deadline has passed without a successful build. */
+            /** @description Whether its deadline has passed without a successful run. */
             isLate?: boolean;
             /**
              * Format: date-time
@@ -2315,13 +2322,11 @@ export interface components {
             pipeline?: string;
             /** @description Whether it is missing only because it is from before the first deploy, or before its key was added. It then needs no attention, and is not in `PartitionCounts.missing`. */
             isHistory?: boolean;
-            /** @description The aliases and `@latest` references that mean another result than its build has read, such as `churn@prod has moved to train-7`. They do not make it stale. */
-            movedReferences?: string[];
-            /** @description Whether a user has marked it as built. It then has no run and no result. */
+            /** @description Whether a user has adopted it. It then has no run and no result. */
             isAdopted?: boolean;
             /** @description Whether `run` has been removed, and with it the result. */
             isRunRemoved?: boolean;
-            /** @description Whether it has no build and needs none, because its key starts later or was removed. */
+            /** @description Whether it has no run and needs none, because its key starts later or was removed. */
             isUnneeded?: boolean;
         };
         PausePipelineRequest: {
@@ -2432,7 +2437,7 @@ export interface components {
              * @example 1.5s
              */
             refresh?: string;
-            /** @description Without partitions: whether the result of its latest ended build is good, failed or stale. Unlike `last_run`, it ignores runs that do not count. Unspecified if there is no such build. */
+            /** @description Without partitions: whether the result of its latest ended run is good, failed or stale. Unlike `last_run`, it ignores runs that do not count. Unspecified if there is no such run. */
             resultState?: components["schemas"]["PartitionState"];
             /** @description The other pipelines whose latest success its parameters refer to, as with `train@latest`. */
             referencedPipelines?: string[];
@@ -2458,10 +2463,10 @@ export interface components {
             project?: string;
             /** @description The pipeline file within the project. */
             file?: string;
-            /** @description No run starts with it. What it has built is stale, unless somebody has vouched for that. */
+            /** @description No run starts with it. What it has built is stale, unless somebody has adopted that. */
             isRolledBack?: boolean;
-            /** @description The user who has vouched for its builds; empty if nobody has. */
-            vouchedBy?: string;
+            /** @description The user who has adopted what it has built; empty if nobody has. */
+            adoptedBy?: string;
         };
         PlanRunRequest: {
             /** @description The submission to plan. Its `transferred` field is ignored. */
@@ -2699,24 +2704,6 @@ export interface components {
             /** @description The same for the stored curves of CPU and memory. */
             isUsage?: boolean;
         };
-        /** @description Why the results of a run should not be used. */
-        Recall: {
-            /** @description False if the run itself was invalidated, and true if something that it was built from is out of date. */
-            stale?: boolean;
-            /** @description The run that was invalidated; empty if there is a `cause` instead. The next three fields are empty once that run has been removed. */
-            invalidatedRunId?: string;
-            /** @description Who has invalidated it. */
-            user?: string;
-            /** @description What is wrong with its results. */
-            reason?: string;
-            /**
-             * Format: date-time
-             * @description When it was invalidated.
-             */
-            invalidateTime?: string;
-            /** @description Why it is stale, if no run was invalidated, such as `orders 2026-10-01 has been rebuilt`. */
-            cause?: string;
-        };
         /** @description The generation of a run from which a reference has taken a result. */
         ReferenceTarget: {
             /** @description A run in the same namespace or directory. */
@@ -2949,8 +2936,8 @@ export interface components {
             withChanges?: boolean;
             /** @description Steps with `idempotent: false` run, too. */
             runNonIdempotent?: boolean;
-            /** @description The dot paths of the steps that were marked as succeeded, and return their recorded results. */
-            markedSteps?: string[];
+            /** @description The dot paths of the steps that were adopted, and return their recorded results. */
+            adoptedSteps?: string[];
             /** @description Patterns of the paths and outputs that are not compared. */
             ignored?: string[];
         };
@@ -3005,6 +2992,24 @@ export interface components {
             /** @description 0 without a request. After an out-of-memory failure, this is more than the step's `memory`. */
             requestedMemoryBytes?: number;
         };
+        /** @description Why the results of a run should not be used. */
+        ResultProblem: {
+            /** @description False if the run itself was invalidated, and true if something that it was built from is out of date. */
+            stale?: boolean;
+            /** @description The run that was invalidated; empty if there is a `cause` instead. The next three fields are empty once that run has been removed. */
+            invalidatedRunId?: string;
+            /** @description Who has invalidated it. */
+            user?: string;
+            /** @description What is wrong with its results. */
+            reason?: string;
+            /**
+             * Format: date-time
+             * @description When it was invalidated.
+             */
+            invalidateTime?: string;
+            /** @description Why it is stale, if no run was invalidated, such as `orders 2026-10-01 has been rebuilt`. */
+            cause?: string;
+        };
         ResumeRunRequest: {
             /** @description An idempotency key: 16 random bytes, unchanged if the request is repeated. */
             requestId?: string;
@@ -3051,7 +3056,7 @@ export interface components {
             /** @description Returns the plan without starting the retry. */
             dryRun?: boolean;
             /** @description Steps that count as succeeded without running again. The caller is recorded with them. */
-            markSucceeded?: components["schemas"]["MarkSucceeded"];
+            adopt?: components["schemas"]["AdoptSteps"];
             /** @description Without `current`: a run of a deployed pipeline continues with the current version. */
             latest?: boolean;
         };
@@ -3088,15 +3093,13 @@ export interface components {
             requestId?: string;
             /** @description As for `DeployPipeline`. */
             reset?: boolean;
-            /** @description Says that the builds of the versions that are rolled back are good, so that they stay done. */
-            vouch?: boolean;
         };
         RollBackPipelineResponse: {
             pipeline?: components["schemas"]["PipelineSummary"];
             /** @description The differences from the version that was current, one line each. */
             changes?: string[];
-            /** @description The rolled-back versions that still have builds or runs, from the current one on. */
-            builds?: components["schemas"]["RolledBackBuilds"][];
+            /** @description The rolled-back versions that still have runs, from the current one on. */
+            rolledBack?: components["schemas"]["RolledBackRuns"][];
         };
         RollBackReleaseRequest: {
             /** @description The release to undo. Defaults to the latest that has not been rolled back, unless the namespace has releases of several projects. */
@@ -3105,8 +3108,6 @@ export interface components {
             reset?: boolean;
             /** @description Optional. 16 random bytes, the same in all retries of this call. */
             requestId?: string;
-            /** @description As for `RollBackPipeline`. */
-            vouch?: boolean;
         };
         RollBackReleaseResponse: {
             /** @description The release that was undone. */
@@ -3116,21 +3117,21 @@ export interface components {
             /** @description For example, that another pipeline waits for a withdrawn one. */
             warnings?: string[];
             /** @description As for `RollBackPipeline`. */
-            builds?: components["schemas"]["RolledBackBuilds"][];
+            rolledBack?: components["schemas"]["RolledBackRuns"][];
         };
         /** @description What one version of a pipeline that was rolled back has built. */
-        RolledBackBuilds: {
+        RolledBackRuns: {
             /** @description The name of the pipeline. */
             pipeline?: string;
             version?: number;
-            /** @description The partitions whose latest build has succeeded with it. Without partitions, 1 if the latest success of the pipeline has. */
+            /** @description The partitions whose latest run has succeeded with it. Without partitions, 1 if the latest success of the pipeline has. */
             succeeded?: number;
-            /** @description Its builds that have not ended. */
+            /** @description Its runs in progress that count. */
             running?: number;
             /** @description Its runs that have not started. They are cancelled when their turn comes. */
             queued?: number;
-            /** @description The user who has vouched for these builds. If it is empty, they are stale. */
-            vouchedBy?: string;
+            /** @description The user who has adopted what they have built. If it is empty, that is stale. */
+            adoptedBy?: string;
             /** @description Whether the pipeline has partitions. */
             hasPartitions?: boolean;
         };
@@ -3147,9 +3148,9 @@ export interface components {
             startTime?: string;
             /** @description What it reads from other pipelines, and from earlier partitions of its own. */
             inputs?: components["schemas"]["BuildInput"][];
-            /** @description The builds that had made those inputs. At most 10,000. */
+            /** @description The runs that had made those inputs. At most 10,000. */
             sources?: components["schemas"]["SourceBuild"][];
-            /** @description The first input that was not built, was running or had failed. It makes this build stale. */
+            /** @description The first input that was not built, was running or had failed. It makes this run stale. */
             unreadyInput?: components["schemas"]["BuildInput"];
             /** @description Internal: the number of its start among the changes to the pipelines of the namespace. */
             startStamp?: number;
@@ -3436,10 +3437,10 @@ export interface components {
             time?: string;
         };
         /**
-         * @description State of a run: its status, refined by what is blocking a run that has not ended.
+         * @description State of a run: its status, refined by what is blocking it or has outdated its results.
          * @enum {string}
          */
-        RunState: "RUN_STATE_UNSPECIFIED" | "RUN_STATE_RUNNING" | "RUN_STATE_PAUSED" | "RUN_STATE_AWAITING_APPROVAL" | "RUN_STATE_INTERRUPTED" | "RUN_STATE_SUCCEEDED" | "RUN_STATE_FAILED" | "RUN_STATE_CANCELLED" | "RUN_STATE_QUEUED";
+        RunState: "RUN_STATE_UNSPECIFIED" | "RUN_STATE_RUNNING" | "RUN_STATE_PAUSED" | "RUN_STATE_AWAITING_APPROVAL" | "RUN_STATE_INTERRUPTED" | "RUN_STATE_SUCCEEDED" | "RUN_STATE_FAILED" | "RUN_STATE_CANCELLED" | "RUN_STATE_QUEUED" | "RUN_STATE_STALE";
         /**
          * @description Status of a run.
          * @enum {string}
@@ -3457,7 +3458,7 @@ export interface components {
             /** @description SHA-256 of the graph. */
             graphDigest?: string;
             status?: components["schemas"]["RunStatus"];
-            /** @description Human-readable, not for parsing: who paused the run, or why it ended. A run that has succeeded has one only if it was built from an invalidated run. */
+            /** @description Human-readable, not for parsing: who paused the run, why it ended, or why it is stale. */
             reason?: string;
             /**
              * Format: date-time
@@ -3476,7 +3477,7 @@ export interface components {
              * @description For a retried run: when its first generation was submitted.
              */
             firstSubmitTime?: string;
-            /** @description The status in more detail: also shows whether the run is queued, paused, interrupted or awaiting approval. */
+            /** @description The status in more detail: also shows whether the run is queued, paused, interrupted, awaiting approval or stale. */
             state?: components["schemas"]["RunState"];
             /** @description The key of the partition that the run is for, such as `2026-12-01`; may be empty. */
             partition?: string;
@@ -3701,6 +3702,13 @@ export interface components {
          * @enum {string}
          */
         StepAction: "STEP_ACTION_UNSPECIFIED" | "STEP_ACTION_RUN" | "STEP_ACTION_REUSE" | "STEP_ACTION_SKIP" | "STEP_ACTION_UNKNOWN";
+        /** @description A user has adopted a failed step, which therefore counts as succeeded. */
+        StepAdoption: {
+            user?: string;
+            reason?: string;
+            /** Format: date-time */
+            adoptTime?: string;
+        };
         /** @description The status of a node changed. */
         StepChange: {
             /** Format: date-time */
@@ -3780,7 +3788,7 @@ export interface components {
             cache?: components["schemas"]["CacheStatus"];
             /** @description Set if a reproduction has returned a recorded result, which also counts as a cache hit. */
             replay?: components["schemas"]["ReplayStatus"];
-            successMark?: components["schemas"]["SuccessMark"];
+            adoption?: components["schemas"]["StepAdoption"];
             /** @description The files that the step wrote and did not store, as a text for people. */
             unstoredFiles?: string;
             /** @description Why a Python step has repeated imports: it was not forked, or its fork server lacked a package. */
@@ -3886,13 +3894,6 @@ export interface components {
             name?: string;
             /** @description The role in the certificate; empty for a local caller. */
             role?: string;
-        };
-        /** @description A user has marked a step as succeeded. */
-        SuccessMark: {
-            user?: string;
-            reason?: string;
-            /** Format: date-time */
-            markTime?: string;
         };
         /** @description A step, or a frame of a composite. */
         TimelineRow: {
@@ -4010,18 +4011,6 @@ export interface components {
             settings?: components["schemas"]["NamespaceChanges"];
         };
         UpdateNamespaceResponse: Record<string, never>;
-        VouchForBuildsRequest: {
-            /** @description The name of the pipeline. Empty if `release` is set. */
-            name?: string;
-            /** @description A version of it that was rolled back. */
-            version?: number;
-            /** @description Instead, the versions of this release, which was rolled back. */
-            release?: number;
-        };
-        VouchForBuildsResponse: {
-            /** @description Those of the versions that still have builds or runs. */
-            builds?: components["schemas"]["RolledBackBuilds"][];
-        };
         WatchRunRequest: {
             runId?: string;
             /** @description Sends every change of every node. By default only the ends of steps are sent, and within maps only those that did not succeed. */
@@ -4118,8 +4107,9 @@ export interface components {
 export type AddLearnerRequest = components['schemas']['AddLearnerRequest'];
 export type AddLearnerResponse = components['schemas']['AddLearnerResponse'];
 export type AddedFrame = components['schemas']['AddedFrame'];
-export type AdoptPartitionsRequest = components['schemas']['AdoptPartitionsRequest'];
-export type AdoptPartitionsResponse = components['schemas']['AdoptPartitionsResponse'];
+export type AdoptRequest = components['schemas']['AdoptRequest'];
+export type AdoptResponse = components['schemas']['AdoptResponse'];
+export type AdoptSteps = components['schemas']['AdoptSteps'];
 export type Adoption = components['schemas']['Adoption'];
 export type Alias = components['schemas']['Alias'];
 export type AllowedLabels = components['schemas']['AllowedLabels'];
@@ -4246,10 +4236,10 @@ export type GetProgressRequest = components['schemas']['GetProgressRequest'];
 export type GetProgressResponse = components['schemas']['GetProgressResponse'];
 export type GetQueueRequest = components['schemas']['GetQueueRequest'];
 export type GetQueueResponse = components['schemas']['GetQueueResponse'];
-export type GetRecallRequest = components['schemas']['GetRecallRequest'];
-export type GetRecallResponse = components['schemas']['GetRecallResponse'];
 export type GetReproductionReportRequest = components['schemas']['GetReproductionReportRequest'];
 export type GetReproductionReportResponse = components['schemas']['GetReproductionReportResponse'];
+export type GetResultStatusRequest = components['schemas']['GetResultStatusRequest'];
+export type GetResultStatusResponse = components['schemas']['GetResultStatusResponse'];
 export type GetRunLogRequest = components['schemas']['GetRunLogRequest'];
 export type GetRunLogResponse = components['schemas']['GetRunLogResponse'];
 export type GetRunRequest = components['schemas']['GetRunRequest'];
@@ -4332,7 +4322,6 @@ export type LoginResponse = components['schemas']['LoginResponse'];
 export type LoginSession = components['schemas']['LoginSession'];
 export type LogoutRequest = components['schemas']['LogoutRequest'];
 export type LogoutResponse = components['schemas']['LogoutResponse'];
-export type MarkSucceeded = components['schemas']['MarkSucceeded'];
 export type MemberSummary = components['schemas']['MemberSummary'];
 export type Metric = components['schemas']['Metric'];
 export type MetricPoint = components['schemas']['MetricPoint'];
@@ -4397,7 +4386,6 @@ export type ReadBlobRequest = components['schemas']['ReadBlobRequest'];
 export type ReadBlobResponse = components['schemas']['ReadBlobResponse'];
 export type ReadLogsRequest = components['schemas']['ReadLogsRequest'];
 export type ReadLogsResponse = components['schemas']['ReadLogsResponse'];
-export type Recall = components['schemas']['Recall'];
 export type ReferenceTarget = components['schemas']['ReferenceTarget'];
 export type RegisterFilesRequest = components['schemas']['RegisterFilesRequest'];
 export type RegisterFilesResponse = components['schemas']['RegisterFilesResponse'];
@@ -4440,6 +4428,7 @@ export type ResolveRunRequest = components['schemas']['ResolveRunRequest'];
 export type ResolveRunResponse = components['schemas']['ResolveRunResponse'];
 export type ResourceAmount = components['schemas']['ResourceAmount'];
 export type ResourceUsage = components['schemas']['ResourceUsage'];
+export type ResultProblem = components['schemas']['ResultProblem'];
 export type ResumeRunRequest = components['schemas']['ResumeRunRequest'];
 export type ResumeRunResponse = components['schemas']['ResumeRunResponse'];
 export type RetentionPolicy = components['schemas']['RetentionPolicy'];
@@ -4453,7 +4442,7 @@ export type RollBackPipelineRequest = components['schemas']['RollBackPipelineReq
 export type RollBackPipelineResponse = components['schemas']['RollBackPipelineResponse'];
 export type RollBackReleaseRequest = components['schemas']['RollBackReleaseRequest'];
 export type RollBackReleaseResponse = components['schemas']['RollBackReleaseResponse'];
-export type RolledBackBuilds = components['schemas']['RolledBackBuilds'];
+export type RolledBackRuns = components['schemas']['RolledBackRuns'];
 export type RunBuild = components['schemas']['RunBuild'];
 export type RunContext = components['schemas']['RunContext'];
 export type RunDeployment = components['schemas']['RunDeployment'];
@@ -4500,6 +4489,7 @@ export type StartPipelineRequest = components['schemas']['StartPipelineRequest']
 export type StartPipelineResponse = components['schemas']['StartPipelineResponse'];
 export type StateChecksum = components['schemas']['StateChecksum'];
 export type StepAction = components['schemas']['StepAction'];
+export type StepAdoption = components['schemas']['StepAdoption'];
 export type StepChange = components['schemas']['StepChange'];
 export type StepDifference = components['schemas']['StepDifference'];
 export type StepEnvironment = components['schemas']['StepEnvironment'];
@@ -4513,7 +4503,6 @@ export type StoreConfig = components['schemas']['StoreConfig'];
 export type SubmitRunRequest = components['schemas']['SubmitRunRequest'];
 export type SubmitRunResponse = components['schemas']['SubmitRunResponse'];
 export type Submitter = components['schemas']['Submitter'];
-export type SuccessMark = components['schemas']['SuccessMark'];
 export type TimelineRow = components['schemas']['TimelineRow'];
 export type TokenSummary = components['schemas']['TokenSummary'];
 export type TrackerConfig = components['schemas']['TrackerConfig'];
@@ -4527,8 +4516,6 @@ export type UpdateBackfillRequest = components['schemas']['UpdateBackfillRequest
 export type UpdateBackfillResponse = components['schemas']['UpdateBackfillResponse'];
 export type UpdateNamespaceRequest = components['schemas']['UpdateNamespaceRequest'];
 export type UpdateNamespaceResponse = components['schemas']['UpdateNamespaceResponse'];
-export type VouchForBuildsRequest = components['schemas']['VouchForBuildsRequest'];
-export type VouchForBuildsResponse = components['schemas']['VouchForBuildsResponse'];
 export type WatchRunRequest = components['schemas']['WatchRunRequest'];
 export type WatchRunResponse = components['schemas']['WatchRunResponse'];
 export type WorkerExclusion = components['schemas']['WorkerExclusion'];

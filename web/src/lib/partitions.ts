@@ -25,7 +25,10 @@ export function listNotDone(counts: PartitionCounts): { state: State; text: stri
   );
   // History needs no attention, but data with gaps must not be called current.
   if (!counts.history) return notDone;
-  return [...notDone, { state: "history", text: `${formatCount(counts.history)} missing (history)` }];
+  return [
+    ...notDone,
+    { state: "history", text: `${formatCount(counts.history)} missing (history)` },
+  ];
 }
 
 export const worstState = (counts: PartitionCounts): State =>

@@ -6,8 +6,8 @@ import { useCan } from "@/api/queries";
 import { Button } from "@/components/Button";
 import { Dialog } from "@/components/Dialog";
 import { Loaded } from "@/components/Feedback";
-import { useVersionDiff, VersionChanges } from "./VersionChanges";
 import { RollbackEffect, reportRollback } from "./RolledBack";
+import { useVersionDiff, VersionChanges } from "./VersionChanges";
 
 interface Props {
   name: string;

@@ -44,7 +44,9 @@ export function AdoptButton({ name, version }: { name: string; version: number }
           onSubmit={() => adopt.run({ pipeline: name, version })}
           onClose={close}
         >
-          <p>Its data is then no longer stale because of the rollback. The version stays rolled back.</p>
+          <p>
+            Its data is then no longer stale because of the rollback. The version stays rolled back.
+          </p>
         </Dialog>
       )}
     </>

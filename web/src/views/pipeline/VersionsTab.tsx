@@ -11,9 +11,9 @@ import { Values } from "@/components/Values";
 import { updateQuery, useRoute, withQuery } from "@/lib/router";
 import { ReleaseCard } from "./ReleaseCard";
 import { RollBackButton } from "./RollBackButton";
+import { AdoptButton } from "./RolledBack";
 import { useVersionDiff, VersionChanges } from "./VersionChanges";
 import styles from "./Versions.module.css";
-import { AdoptButton } from "./RolledBack";
 
 const BASES = [
   ["previous", "Previous"],
@@ -63,8 +63,7 @@ export function VersionsTab({ deployment }: { deployment: GetPipelineResponse })
               ["File", shown.file],
               [
                 "Its data",
-                shown.isRolledBack &&
-                  (shown.adoptedBy ? `Adopted by ${shown.adoptedBy}` : "Stale"),
+                shown.isRolledBack && (shown.adoptedBy ? `Adopted by ${shown.adoptedBy}` : "Stale"),
               ],
             ]}
           />

@@ -10,8 +10,8 @@ import { TextField } from "@/components/Form";
 import { toast } from "@/components/Toasts";
 import { urls } from "@/lib/router";
 import { hasEnded, isInterrupted } from "@/lib/states";
-import { PromoteButton } from "./PromoteButton";
 import { InvalidateButton } from "./InvalidateButton";
+import { PromoteButton } from "./PromoteButton";
 import { RetryButton } from "./RetryButton";
 
 export function RunActions() {
