@@ -47,6 +47,12 @@ pub fn is_reserved(name: &str) -> bool {
             .any(|prefix| name.starts_with(prefix))
 }
 
+/// The hash in the name that the Python SDK makes up for a constant.
+pub fn constant_hash(name: &str) -> Option<&str> {
+    let hash = name.strip_prefix("_constant_");
+    hash.filter(|hash| hash.bytes().all(|byte| byte.is_ascii_hexdigit()))
+}
+
 /// True for the name of a constant of the pipeline, which users neither see nor set.
 pub fn is_hidden(name: &str) -> bool {
     name.starts_with('_')

@@ -10,6 +10,7 @@ use dagmar_common::graph::{
     PYTHON_PATH_VARIABLE, Section, StepArgument, Task, TaskField,
 };
 use dagmar_common::ids::{NodeNo, SectionNo};
+use dagmar_common::parameter::constant_hash;
 use dagmar_common::value::Value;
 use serde_json::Value as Json;
 
@@ -21,7 +22,6 @@ pub const ORDER_KEY: &str = "order of steps";
 pub const KIND_KEY: &str = "step";
 /// The keys of pipelines, composites and waits that have [`FieldEffect::Policy`].
 const POLICY_KEYS: [&str; 2] = ["timeout", "fail_fast"];
-const CONSTANT_PREFIX: &str = "_constant_";
 /// Of a longer constant, only the size is shown.
 const CONSTANT_BYTES_MAX: usize = 300;
 
@@ -163,7 +163,7 @@ pub fn step_settings(graph: &Graph, number: SectionNo, node: NodeNo) -> Vec<(Str
 /// Writes the constants of a Python pipeline in place of the names that the SDK has made up for them.
 pub fn with_constants(graph: &Graph, mut text: String) -> String {
     for parameter in &graph.parameters {
-        if parameter.name.starts_with(CONSTANT_PREFIX)
+        if constant_hash(&parameter.name).is_some()
             && let Some(value) = &parameter.default
             && text.contains(&parameter.name)
         {

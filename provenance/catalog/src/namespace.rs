@@ -24,6 +24,7 @@ use dagmar_common::json_scan::{self, Token};
 use dagmar_common::large_value;
 use dagmar_common::limits::{PIPELINE_DEPTH_MAX, TREE_PATH_BYTES_MAX};
 use dagmar_common::output::OutputKind;
+use dagmar_common::parameter::constant_hash;
 use dagmar_common::scope::Scope;
 use dagmar_common::scratch_files::{self, ScratchFiles};
 use dagmar_common::value::Value;
@@ -351,8 +352,11 @@ fn has_references(value: &Value) -> bool {
     data::references_in(value).next().is_some() || !large_value::references_in(value).is_empty()
 }
 
-/// A name or a key as one component of a path.
+/// A name or a key as one component of a path. Constants share a directory.
 pub(super) fn directory_name(name: &str) -> PathBuf {
+    if let Some(hash) = constant_hash(name) {
+        return Path::new("constants").join(hash);
+    }
     match name {
         "" | "." | ".." => format!("_{name}").into(),
         _ => name.replace(['/', '\0'], "_").into(),

@@ -172,7 +172,7 @@ def show(item, text):
     print(item, text)
 @dg.pipeline
 def main():
-    show.map({items}, text='${{a}} {items}')
+    show.map({items}, text=dg.File('flow.py'))
 "
         )
     };
@@ -182,9 +182,10 @@ def main():
     project.dagmar(&["run", "flow.py", "--run-id", "b"]);
 
     for (command, expected) in [
-        ("graph flow.py", "each item"),
-        ("diff a b", "[1,2] → [1,3]"),
+        ("graph flow.py -o svg", "each item"),
+        ("diff a b", "[1, 2] → [1, 3]"),
         ("retry a --dry-run", "show"),
+        ("catalog ls a", "constants/"),
     ] {
         let output = project.dagmar(&Vec::from_iter(command.split(' ')));
         assert!(output.out.contains(expected), "{output:?}");

@@ -20,6 +20,7 @@ use dagmar_common::formatting::format_count;
 use dagmar_common::graph::{Graph, ItemSource, is_inside};
 use dagmar_common::ids::Digest;
 use dagmar_common::output::OutputKind;
+use dagmar_common::parameter::constant_hash;
 use dagmar_common::step_path::format_step_reference;
 use dagmar_common::value::Value;
 use dagmar_proto::v1::{self, LineageItemKind as Kind};
@@ -357,6 +358,7 @@ pub(super) fn value_item(kind: Kind, name: &str, value: Option<&Value>) -> v1::L
     let text = value
         .map(|value| describe_references(value).raw_json().to_owned())
         .unwrap_or_default();
+    let name = constant_hash(name).map_or(name, |_| "constant");
     item(kind, name.to_owned(), shorten(text, VALUE_CHARS_MAX))
 }
 
