@@ -36,24 +36,8 @@ fn alias_status(alias: &v1::Alias) -> &'static str {
 }
 
 pub fn problem_text(problem: &v1::ResultProblem) -> String {
-    let v1::ResultProblem {
-        invalidated_run_id,
-        user,
-        reason,
-        ..
-    } = problem;
-    // The reason is gone once the invalidated run has been removed.
-    let invalidation = match non_empty(reason) {
-        Some(reason) => escaped(&format!("invalidated by {user}: {reason}")),
-        None => "invalidated".to_owned(),
-    };
-    if !problem.cause.is_empty() {
-        escaped(&format!("stale: {}", problem.cause))
-    } else if problem.stale {
-        format!("stale: built from {invalidated_run_id}, which was {invalidation}")
-    } else {
-        invalidation
-    }
+    let prefix = if problem.stale { "stale: " } else { "" };
+    escaped(&format!("{prefix}{}", problem.reason))
 }
 
 pub fn alias_change(alias: &v1::Alias, previous: Option<&v1::Alias>) -> String {
@@ -167,20 +151,13 @@ pub fn invalidation_json(run: &RunId, response: &v1::InvalidateRunResponse) -> J
     })
 }
 
-/// The paragraphs of `dagmar show` about a run's aliases, and why it is invalidated or stale.
+/// The paragraphs of `dagmar show` about a run's aliases, and the runs that it has made stale.
 pub fn run_lines(response: &v1::GetResultStatusResponse, screen: &Screen) -> Vec<String> {
     let mut lines = Vec::new();
     if !response.replacing_run_id.is_empty() {
         let run = escaped(&response.replacing_run_id);
         lines.push(String::new());
         lines.push(format!("replaced: {run} has written its partition since"));
-    }
-    // The header has the reason of the run's own invalidation already, and any `cause`.
-    if let Some(problem) = &response.problem
-        && problem.stale
-        && problem.cause.is_empty()
-    {
-        lines.extend([String::new(), problem_text(problem)]);
     }
     if !response.aliases.is_empty() {
         lines.push(String::new());

@@ -577,8 +577,9 @@ pub fn header(summary: &RunSummary, origin: &Origin<'_>, screen: &Screen) -> Vec
     let mut field = |name: &str, value: String| {
         if !value.is_empty() {
             let prefix = format!("  {}  ", padded(name, 10));
-            // These two are never truncated: changed files and object URLs are shown nowhere else.
-            let width = if matches!(name, "code" | "trigger") {
+            // These are never truncated, because they are shown nowhere else.
+            let width = if matches!(name, "code" | "trigger") || (name == "reason" && mark == STALE)
+            {
                 usize::MAX
             } else {
                 screen.width.saturating_sub(prefix.len())

@@ -96,7 +96,8 @@ fn an_invalidation_reaches_earlier_live_and_later_users() {
         assert_exit(later, 0, &["later is stale"]);
         for run in ["c", "live", "later"] {
             let reason = &json(target, &format!("show {run}"))["reason"];
-            assert_eq!(reason, "built from a, which was invalidated", "{run}");
+            let cause = "built from a, which was invalidated by ";
+            assert!(reason.to_string().contains(cause), "{run}: {reason}");
         }
 
         // The alias still means the bad generation after a retry, until it is set again.

@@ -22,7 +22,7 @@ use dagmar_record::run_filter::ListRunsQuery;
 use dagmar_record::timeline::TimelineQuery;
 use dagmar_record::watch::Explanation;
 use dagmar_record::{RunState, RunStatus, RunSummary};
-use dagmar_results::{BuildId, ResultRegistry};
+use dagmar_results::ResultRegistry;
 
 use super::Overview;
 use crate::live_list::LiveList;
@@ -132,22 +132,48 @@ impl<B: RunBackend> Overview<B> {
         let index = self.index()?;
         let mut items = Vec::new();
         for alias in marks::current_aliases(&self.backend, &registry, |_| true)? {
-            if let Some(found) = alias.problem
+            if let Some(problem) = alias.problem
                 && let Some(mut run) = index.get(&RunId::new(&alias.run_id))?
             {
                 marks::show_in_summary(&registry, &mut run);
-                let problem = match found.invalidated_run_id.as_str() {
-                    "" => format!("it is stale: {}", found.cause),
-                    cause => format!("{cause} was invalidated"),
-                };
-                let message = format!("the alias {} points to it, but {problem}", alias.name);
+                let message = format!("the alias {} points to it: {}", alias.name, problem.reason);
                 items.push(item(AttentionKind::NotCurrent, &run, message));
+            }
+        }
+
+        let mut latest = Vec::new();
+        for run in self.latest_results(&registry)? {
+            latest.extend(
+                index
+                    .get(&run)?
+                    .filter(|run| run.status == RunStatus::Succeeded),
+            );
+        }
+        marks::show_in_summaries(&self.backend, Some(&index), &mut latest)?;
+        for run in latest {
+            let problem = match run.state() {
+                RunState::Succeeded => continue,
+                RunState::Stale => format!("stale: {}", run.reason),
+                _ => run.reason.clone(),
+            };
+            let message = format!("the latest result of {} is {problem}", run.pipeline);
+            items.push(item(AttentionKind::NotCurrent, &run, message));
+        }
+        Ok(items)
+    }
+
+    /// The latest successes of the pipelines that are deployed or have a marked run. Partitions are
+    /// reported by `not_current_items` instead.
+    fn latest_results(&self, registry: &ResultRegistry) -> Result<SortedSet<RunId>, Error> {
+        let mut runs = SortedSet::new();
+        for pipeline in self.backend.deployed_pipelines()?.values() {
+            if !pipeline.rollout.is_withdrawn() {
+                runs.extend(pipeline.last_success.iter().map(|build| build.run.clone()));
             }
         }
 
         let invalidated = registry.invalidations().map(|found| &found.build);
         let stale = registry.stale_builds().map(|found| &found.build);
-        // Partitions are reported by `not_current_items`.
         let pipelines: SortedSet<&String> = invalidated
             .chain(stale)
             .filter(|build| build.partitions.is_none())
@@ -155,49 +181,9 @@ impl<B: RunBackend> Overview<B> {
             .collect();
         for pipeline in pipelines {
             // One run that cannot be read must not hide all other items.
-            if let Ok(Some(latest)) = references::latest_success(&self.backend, pipeline)
-                && let Some(mut run) = index.get(&latest)?
-                && registry
-                    .cause_of(&BuildId::new(&latest, run.generation))
-                    .is_some()
-            {
-                marks::show_in_summary(&registry, &mut run);
-                let message = format!("the latest result of {pipeline} is {}", run.reason);
-                items.push(item(AttentionKind::NotCurrent, &run, message));
-            }
+            runs.extend(references::latest_success(&self.backend, pipeline).unwrap_or_default());
         }
-        items.extend(self.stale_latest_items(&registry)?);
-        Ok(items)
-    }
-
-    /// The deployed pipelines without partitions whose latest result is stale, although it has no mark.
-    fn stale_latest_items(&self, registry: &ResultRegistry) -> Result<Vec<AttentionItem>, Error> {
-        let deployed = self.backend.deployed_pipelines()?;
-        let mut latest = Vec::new();
-        for (name, pipeline) in &deployed {
-            if let Some(build) = &pipeline.last_success
-                && !pipeline.rollout.is_withdrawn()
-                && registry
-                    .cause_of(&BuildId::new(&build.run, build.generation))
-                    .is_none()
-            {
-                latest.push((name, build));
-            }
-        }
-        let sources = latest.iter().map(|(name, build)| build.sources(name, None));
-        let causes = self.backend.why_stale(sources.collect())?;
-
-        let index = self.index()?;
-        let mut items = Vec::new();
-        for ((name, build), cause) in latest.into_iter().zip(causes) {
-            if let Some(cause) = cause
-                && let Some(run) = index.get(&build.run)?
-            {
-                let message = format!("the latest result of {name} is stale: {cause}");
-                items.push(item(AttentionKind::NotCurrent, &run, message));
-            }
-        }
-        Ok(items)
+        Ok(runs)
     }
 
     fn add_failures(

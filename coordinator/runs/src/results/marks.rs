@@ -20,7 +20,7 @@ use dagmar_proto::convert::timestamp;
 use dagmar_proto::v1;
 use dagmar_record::watch::{Explanation, RunChange};
 use dagmar_record::{RunHold, RunRecord, RunState, RunStatus, RunSummary};
-use dagmar_results::{AliasVersion, BuildId, ResultRegistry};
+use dagmar_results::{AliasVersion, BuildId, Invalidation, ResultRegistry};
 
 use crate::RunBackend;
 
@@ -40,13 +40,15 @@ pub(crate) fn show_in_summary(registry: &ResultRegistry, run: &mut RunSummary) {
     if run.status == RunStatus::Running {
         return;
     }
-    if let Some(invalidation) = registry.invalidation(&run.run_id, run.generation) {
-        run.status = RunStatus::Failed;
-        run.reason = invalidation.describe();
-    } else if run.status == RunStatus::Succeeded {
-        let cause = registry.cause_of(&BuildId::new(&run.run_id, run.generation));
-        let reason = cause.map(|cause| format!("built from {}, which was invalidated", cause.run));
-        show_staleness(run, reason);
+    match problem_of(registry, &BuildId::new(&run.run_id, run.generation)) {
+        Some(problem) if !problem.stale => {
+            run.status = RunStatus::Failed;
+            run.reason = problem.reason;
+        }
+        problem if run.status == RunStatus::Succeeded => {
+            show_staleness(run, problem.map(|problem| problem.reason));
+        }
+        _ => {}
     }
 }
 
@@ -181,29 +183,15 @@ fn why_run_is_stale(backend: &impl RunBackend, run: &RunRecord) -> Result<Option
     why_stale(backend, sources_of(backend, run)?)
 }
 
-/// The summary of a run as it is shown, if a mark changes it.
-fn marked_summary(backend: &impl RunBackend, run: &RunId) -> Result<Option<RunSummary>, Error> {
-    let registry = backend.registry()?;
-    if registry.recalled_builds(run).next().is_none() {
-        return Ok(None);
-    }
-    let recorded = backend.with_run(run, |access| access.summary(run))?;
-    let build = BuildId::new(run, recorded.generation);
-    if registry.cause_of(&build).is_none() {
-        return Ok(None);
-    }
-
-    let mut shown = recorded.clone();
-    show_in_summary(&registry, &mut shown);
-    Ok((shown != recorded).then_some(shown))
-}
-
 pub(crate) fn show_in_explanations(
     backend: &impl RunBackend,
     run: &RunId,
     explanations: &mut Vec<Explanation>,
 ) -> Result<(), Error> {
-    if let Some(summary) = marked_summary(backend, run)? {
+    let recorded = backend.with_run(run, |access| access.summary(run))?;
+    let mut summary = recorded.clone();
+    show_in_summaries(backend, None, [&mut summary])?;
+    if summary.state() != recorded.state() {
         // The explanation of the run itself would say that it has succeeded.
         explanations.retain(|explanation| !explanation.path.is_empty());
         explanations.insert(0, Explanation::new("", summary.reason));
@@ -217,9 +205,16 @@ pub(crate) fn end_of_marked(
     backend: &impl RunBackend,
     run: &RunId,
 ) -> Result<Option<Receiver<RunChange>>, Error> {
-    let Some(summary) = marked_summary(backend, run)? else {
+    let registry = backend.registry()?;
+    if registry.marked_builds(run).next().is_none() {
         return Ok(None);
-    };
+    }
+    let recorded = backend.with_run(run, |access| access.summary(run))?;
+    let mut summary = recorded.clone();
+    show_in_summary(&registry, &mut summary);
+    if summary.state() == recorded.state() {
+        return Ok(None);
+    }
     let (sender, receiver) = bounded(1);
     // The channel has capacity, and its receiver still exists.
     let _ = sender.send(RunChange::Ended {
@@ -259,29 +254,29 @@ pub(super) fn problem_of_run(
     }
 }
 
-fn stale_problem(cause: String) -> v1::ResultProblem {
+fn stale_problem(reason: String) -> v1::ResultProblem {
     v1::ResultProblem {
         stale: true,
-        cause,
-        ..Default::default()
+        reason,
     }
 }
 
 fn problem_of(registry: &ResultRegistry, build: &BuildId) -> Option<v1::ResultProblem> {
-    let cause = registry.cause_of(build)?;
-    let mut problem = v1::ResultProblem {
-        stale: registry
-            .invalidation(&build.run, build.generation)
-            .is_none(),
-        invalidated_run_id: cause.run.to_string(),
-        ..Default::default()
-    };
-    if let Some(invalidation) = registry.invalidation(&cause.run, cause.generation) {
-        problem.user.clone_from(&invalidation.user);
-        problem.reason.clone_from(&invalidation.reason);
-        problem.invalidate_time = Some(timestamp(invalidation.at));
+    if let Some(invalidation) = registry.invalidation(&build.run, build.generation) {
+        let reason = invalidation.describe();
+        return Some(v1::ResultProblem {
+            stale: false,
+            reason,
+        });
     }
-    Some(problem)
+    let cause = registry.cause_of(build)?;
+    // The details are gone once the invalidated run has been removed.
+    let invalidation = registry.invalidation(&cause.run, cause.generation);
+    let details = invalidation.map_or("invalidated".to_owned(), Invalidation::describe);
+    Some(stale_problem(format!(
+        "built from {}, which was {details}",
+        cause.run
+    )))
 }
 
 /// The aliases that point to a build which `is_selected` accepts.

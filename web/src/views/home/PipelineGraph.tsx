@@ -127,8 +127,7 @@ function describeAlias(alias?: Alias): Description {
   const href = urls.step(runId, step);
   const target = formatTarget(alias);
   if (!problem) return { state: "done", detail: target, href };
-  const cause = problem.cause ?? `${problem.invalidatedRunId} was invalidated`;
-  if (problem.stale) return { state: "stale", detail: `Stale: ${cause}`, href };
+  if (problem.stale) return { state: "stale", detail: `Stale: ${problem.reason}`, href };
   return { state: "failed", detail: `Invalidated: ${target}`, href };
 }
 

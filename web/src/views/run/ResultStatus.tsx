@@ -44,18 +44,9 @@ export function ReplacedNotice() {
   );
 }
 
-export function Cause({ stale, cause, invalidatedRunId, user, reason }: ResultProblem) {
-  // The reason is gone once the invalidated run has been removed.
-  const ending = reason ? ` by ${user}: ${reason}` : ".";
-  if (!stale) return <p>The results of this run were invalidated{ending}</p>;
-  if (cause) return <p>This run is stale: {cause}.</p>;
-  return (
-    <p>
-      This run is stale. It was built from{" "}
-      <a href={urls.run(invalidatedRunId)}>{invalidatedRunId}</a>, which was invalidated{ending}
-    </p>
-  );
-}
+export const Cause = ({ stale, reason }: ResultProblem) => (
+  <p>{stale ? `This run is stale: ${reason}.` : `The results of this run were ${reason}`}</p>
+);
 
 export function StaleRuns({ staleRuns = [], staleRunCount }: GetResultStatusResponse) {
   const shown = staleRuns.slice(0, MAX_STALE_RUNS);

@@ -113,7 +113,7 @@ function StopNotice({ run }: { run: RunSummary }) {
       </Notice>
     );
   }
-  // `ResultStatus` gives this reason, with links.
+  // `ResultStatus` gives this reason.
   const hasOwnNotice = problem && (!problem.stale || run.status === "RUN_STATUS_SUCCEEDED");
   if (!hasEnded(run) || !run.reason || hasOwnNotice) return null;
   return (
