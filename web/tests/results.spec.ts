@@ -83,7 +83,7 @@ steps: {sum: {command: echo ${factor}}}`,
   await page.goto(server.url("/pipeline/revenue?tab=versions&version=1"));
   await page.getByRole("button", { name: "Roll back to version 1" }).click();
   await page.getByRole("button", { name: "Roll back", exact: true }).click();
-  await expect(page.getByText("Stale: 2 runs of revenue, version 2.")).toBeVisible();
+  await expect(page.getByText("Stale: what version 2 of revenue has built.")).toBeVisible();
   await page.goto(server.url("/"));
   await expect(page.getByText("revenue is not current")).toBeVisible();
   await page.goto(server.url("/runs"));

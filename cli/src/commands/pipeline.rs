@@ -16,7 +16,7 @@ use crate::options::OutputFormat;
 use crate::render::adoptions;
 use crate::render::pipelines as render;
 use crate::render::text::escaped;
-use crate::render::{releases, rolled_back_runs};
+use crate::render::{releases, rolled_back};
 use crate::session::{Session, print_json, print_lines};
 
 #[derive(Clone, Debug, Args)]
@@ -289,14 +289,14 @@ fn roll_back(
     let version = render::version_number(&pipeline);
     let headline = format!("rolled {} back to version {version}", escaped(name));
     let mut lines = render::report(headline, &changes, &pipeline);
-    for line in rolled_back_runs::lines(&rolled_back, None, &[]) {
+    for line in rolled_back::lines(&rolled_back, None, &[]) {
         lines.push(session.suggesting(&line));
     }
     Ok(Report {
         json: json!({
             "pipeline": render::summary_json(&pipeline),
             "changes": changes,
-            "rolled_back": rolled_back_runs::json(&rolled_back),
+            "rolled_back": rolled_back::json(&rolled_back),
         }),
         lines,
     })

@@ -5,10 +5,10 @@ use dagmar_proto::convert::wall_time;
 use dagmar_proto::v1;
 use serde_json::{Value as Json, json};
 
+use super::Screen;
 use super::fields::time_json;
 use super::table::Table;
 use super::text::{escaped, truncate};
-use super::{Screen, rolled_back_runs};
 
 const KEYS_WIDTH_MAX: usize = 40;
 
@@ -27,12 +27,12 @@ pub fn table(adoptions: &[v1::Adoption], screen: &Screen) -> Vec<String> {
 }
 
 pub fn report(request: &v1::AdoptRequest, response: &v1::AdoptResponse) -> Vec<String> {
-    if request.partitions.is_empty() {
-        let mut lines = rolled_back_runs::lines(&response.rolled_back, request.release, &[]);
-        if lines.is_empty() {
-            lines.push("adopted, although all of its data has been replaced".to_owned());
-        }
-        return lines;
+    if let Some(number) = request.release {
+        return vec![format!("adopted what release {number} has built")];
+    }
+    let name = escaped(&request.pipeline);
+    if let Some(number) = request.version {
+        return vec![format!("adopted what version {number} of {name} has built")];
     }
 
     let verb = match (request.undo, request.dry_run) {
@@ -42,9 +42,8 @@ pub fn report(request: &v1::AdoptRequest, response: &v1::AdoptResponse) -> Vec<S
         (true, true) => "would undo the adoption of",
     };
     let mut lines = vec![format!(
-        "{verb} {} of {} in {}",
+        "{verb} {} of {name} in {}",
         format_count(response.changed_count, "partition"),
-        escaped(&request.pipeline),
         escaped(&response.partitions)
     )];
     if response.built_count > 0 {
@@ -71,7 +70,6 @@ pub fn report_json(response: &v1::AdoptResponse) -> Json {
         "changed_count": response.changed_count,
         "built_count": response.built_count,
         "stale_count": response.stale_count,
-        "rolled_back": rolled_back_runs::json(&response.rolled_back),
         "warnings": response.warnings,
     })
 }

@@ -40,7 +40,7 @@ pub mod releases;
 pub mod reproduction;
 pub mod restored_steps;
 pub mod results;
-pub mod rolled_back_runs;
+pub mod rolled_back;
 pub mod running_steps;
 pub mod runs;
 pub mod schedules;

@@ -7,7 +7,7 @@ use serde_json::{Value as Json, json};
 
 use super::Screen;
 use super::fields::{non_empty, time_json};
-use super::rolled_back_runs;
+use super::rolled_back;
 use super::schedules::{LOCAL_TIME_ZONE, due_time};
 use super::table::{Cell, Table};
 use super::text::escaped;
@@ -34,7 +34,7 @@ pub fn rollback(response: &v1::RollBackReleaseResponse) -> Vec<String> {
         .filter(|pipeline| pipeline.is_withdrawn)
         .map(|pipeline| pipeline.name.as_str())
         .collect();
-    lines.extend(rolled_back_runs::lines(
+    lines.extend(rolled_back::lines(
         &response.rolled_back,
         Some(response.number),
         &withdrawn,
@@ -149,7 +149,7 @@ pub fn deployment_json(response: &v1::DeployReleaseResponse) -> Json {
 pub fn rollback_json(response: &v1::RollBackReleaseResponse) -> Json {
     json!({
         "release": response.number,
-        "rolled_back": rolled_back_runs::json(&response.rolled_back),
+        "rolled_back": rolled_back::json(&response.rolled_back),
         "pipelines": response.pipelines.iter().map(pipeline_json).collect::<Json>(),
         "warnings": response.warnings,
     })

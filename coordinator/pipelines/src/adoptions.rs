@@ -25,23 +25,20 @@ impl Pipelines {
             || request.dry_run
             || request.replace;
         let name = &request.pipeline;
-        let rolled_back = match (request.version, request.release) {
+        match (request.version, request.release) {
             (None, None) => return self.adopt_range(request, author),
             (Some(version), None) if !is_for_range => {
-                self.adopt_version(name, version, &author.name)?
+                self.adopt_version(name, version, &author.name)?;
             }
             (None, Some(release)) if !is_for_range && name.is_empty() => {
-                self.adopt_release(release, &author.name)?
+                self.adopt_release(release, &author.name)?;
             }
             _ => {
                 let message = "adopt either a range with its options, a version or a release";
                 return Err(Error::new(Code::Usage, message));
             }
-        };
-        Ok(v1::AdoptResponse {
-            rolled_back,
-            ..Default::default()
-        })
+        }
+        Ok(v1::AdoptResponse::default())
     }
 
     fn adopt_range(
@@ -88,7 +85,6 @@ impl Pipelines {
             built_count: preview.built as u64,
             stale_count: preview.stale as u64,
             warnings: preview.warnings,
-            rolled_back: Vec::new(),
         })
     }
 }

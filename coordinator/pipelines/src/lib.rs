@@ -16,7 +16,7 @@ pub mod object_poller;
 mod partitions;
 mod release;
 mod rollback;
-mod rolled_back_runs;
+mod rolled_back;
 mod start;
 mod status;
 pub mod template;

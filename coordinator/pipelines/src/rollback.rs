@@ -14,6 +14,7 @@ use dagmar_core_common::reply::PipelineRefusal;
 use dagmar_proto::v1;
 
 use crate::release::{ReleasePlan, report, with_pipeline_name};
+use crate::rolled_back::stale_versions;
 use crate::{Pipelines, optional_request_id, template, version_diff};
 
 /// A stored version that is about to become current again.
@@ -57,7 +58,7 @@ impl Pipelines {
         Ok(v1::RollBackPipelineResponse {
             pipeline: Some(self.summary(name, &pipeline)),
             changes,
-            rolled_back: self.rolled_back_runs(name, pipeline.current..=u32::MAX)?,
+            rolled_back: stale_versions(name, &pipeline, pipeline.current..=u32::MAX),
         })
     }
 
@@ -71,7 +72,7 @@ impl Pipelines {
         };
         if let Some(release) = self.release_of_request(options.request)? {
             return Ok(v1::RollBackReleaseResponse {
-                rolled_back: self.runs_of_release(&release)?,
+                rolled_back: self.stale_versions_of(&release),
                 ..repeated_response(&release)
             });
         }
@@ -96,7 +97,7 @@ impl Pipelines {
             number: release.number,
             pipelines: plan.reports,
             warnings: plan.warnings,
-            rolled_back: self.runs_of_release(release)?,
+            rolled_back: self.stale_versions_of(release),
         })
     }
 

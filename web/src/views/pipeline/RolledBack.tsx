@@ -3,11 +3,10 @@
 import { BadgeCheck } from "lucide-preact";
 import { useState } from "preact/hooks";
 import { useAction } from "@/api/actions";
-import type { RolledBackRuns } from "@/api/schema";
+import type { RolledBackVersion } from "@/api/schema";
 import { Button } from "@/components/Button";
 import { Dialog } from "@/components/Dialog";
 import { toast } from "@/components/Toasts";
-import { plural } from "@/lib/format";
 
 export const RollbackEffect = () => (
   <p>
@@ -16,13 +15,11 @@ export const RollbackEffect = () => (
   </p>
 );
 
-/** Reports a rollback, with the runs that it has made stale. */
-export function reportRollback(headline: string, runs: RolledBackRuns[] = []) {
-  const stale = runs.flatMap(({ pipeline, version, succeeded = 0, running = 0, adoptedBy }) => {
-    if (adoptedBy || succeeded + running === 0) return [];
-    const count = plural(succeeded + running, "run");
-    return `Stale: ${count} of ${pipeline}, version ${version}${running ? ` (${running} running)` : ""}.`;
-  });
+/** Reports a rollback, with the versions whose data it has made stale. */
+export function reportRollback(headline: string, versions: RolledBackVersion[] = []) {
+  const stale = versions.map(
+    ({ pipeline, version }) => `Stale: what version ${version} of ${pipeline} has built.`,
+  );
   toast(stale.length > 0 ? { warnings: [`${headline}.`, ...stale] } : headline);
 }
 
