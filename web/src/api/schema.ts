@@ -160,6 +160,7 @@ export interface components {
             /** @description The same for all versions of a release that was rolled back. */
             release?: number;
         };
+        /** @description Empty for a version or a release. */
         AdoptResponse: {
             /** @description The periods of the range that have ended, as `FROM..TO`. */
             partitions?: string;
@@ -171,8 +172,6 @@ export interface components {
             staleCount?: number;
             /** @description For example, that a part of the range has not ended. */
             warnings?: string[];
-            /** @description Instead of the other fields, for a version or a release: the versions that still have runs. */
-            rolledBack?: components["schemas"]["RolledBackRuns"][];
         };
         /** @description Failed or cancelled tasks whose work a user accepts as done. */
         AdoptSteps: {
@@ -2996,19 +2995,8 @@ export interface components {
         ResultProblem: {
             /** @description False if the run itself was invalidated, and true if something that it was built from is out of date. */
             stale?: boolean;
-            /** @description The run that was invalidated; empty if there is a `cause` instead. The next three fields are empty once that run has been removed. */
-            invalidatedRunId?: string;
-            /** @description Who has invalidated it. */
-            user?: string;
-            /** @description What is wrong with its results. */
+            /** @description Such as `invalidated by ada: wrong rates`, or `orders 2026-10-01 has been rebuilt`. */
             reason?: string;
-            /**
-             * Format: date-time
-             * @description When it was invalidated.
-             */
-            invalidateTime?: string;
-            /** @description Why it is stale, if no run was invalidated, such as `orders 2026-10-01 has been rebuilt`. */
-            cause?: string;
         };
         ResumeRunRequest: {
             /** @description An idempotency key: 16 random bytes, unchanged if the request is repeated. */
@@ -3098,8 +3086,8 @@ export interface components {
             pipeline?: components["schemas"]["PipelineSummary"];
             /** @description The differences from the version that was current, one line each. */
             changes?: string[];
-            /** @description The rolled-back versions that still have runs, from the current one on. */
-            rolledBack?: components["schemas"]["RolledBackRuns"][];
+            /** @description Those after the current version. */
+            rolledBack?: components["schemas"]["RolledBackVersion"][];
         };
         RollBackReleaseRequest: {
             /** @description The release to undo. Defaults to the latest that has not been rolled back, unless the namespace has releases of several projects. */
@@ -3117,21 +3105,13 @@ export interface components {
             /** @description For example, that another pipeline waits for a withdrawn one. */
             warnings?: string[];
             /** @description As for `RollBackPipeline`. */
-            rolledBack?: components["schemas"]["RolledBackRuns"][];
+            rolledBack?: components["schemas"]["RolledBackVersion"][];
         };
-        /** @description What one version of a pipeline that was rolled back has built. */
-        RolledBackRuns: {
+        /** @description A version that was rolled back, and not adopted. What it has built, or is still building, is stale. */
+        RolledBackVersion: {
             /** @description The name of the pipeline. */
             pipeline?: string;
             version?: number;
-            /** @description The partitions whose latest run has succeeded with it. Without partitions, 1 if the latest success of the pipeline has. */
-            succeeded?: number;
-            /** @description Its runs in progress that count. */
-            running?: number;
-            /** @description Its runs that have not started. They are cancelled when their turn comes. */
-            queued?: number;
-            /** @description The user who has adopted what they have built. If it is empty, that is stale. */
-            adoptedBy?: string;
             /** @description Whether the pipeline has partitions. */
             hasPartitions?: boolean;
         };
@@ -4442,7 +4422,7 @@ export type RollBackPipelineRequest = components['schemas']['RollBackPipelineReq
 export type RollBackPipelineResponse = components['schemas']['RollBackPipelineResponse'];
 export type RollBackReleaseRequest = components['schemas']['RollBackReleaseRequest'];
 export type RollBackReleaseResponse = components['schemas']['RollBackReleaseResponse'];
-export type RolledBackRuns = components['schemas']['RolledBackRuns'];
+export type RolledBackVersion = components['schemas']['RolledBackVersion'];
 export type RunBuild = components['schemas']['RunBuild'];
 export type RunContext = components['schemas']['RunContext'];
 export type RunDeployment = components['schemas']['RunDeployment'];
