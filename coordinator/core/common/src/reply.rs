@@ -198,7 +198,7 @@ impl ReplacedRun {
         }
         let message = format!("cannot retry {run}, because {by} has written its partition since");
         Error::new(Code::Usage, message)
-            .with_help(format!("dagmar retry {by}    if that is its latest build"))
+            .with_help(format!("dagmar retry {by}    if that is its latest run"))
             .with_help(format!(
                 "dagmar backfill {partition}    builds it with the current version"
             ))
