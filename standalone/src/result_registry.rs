@@ -53,7 +53,7 @@ pub(crate) fn change(
 /// Marks a run that has just been archived as stale, if it has used an invalidated or stale run.
 pub(crate) fn mark_if_stale(project: &Project, run: &RunId) -> Result<(), Error> {
     let registry = read(project)?;
-    if !registry.has_recalls() {
+    if !registry.has_marks() {
         return Ok(());
     }
     let Some(archive) = Archive::newest(&project.history(), run)? else {

@@ -403,7 +403,7 @@ fn version_to_wire(pipeline: &DeployedPipeline, version: &PipelineVersion) -> v1
     } = version.clone();
     let create_time = Some(timestamp(created));
     let author = Some(Submitter { name, role });
-    let adopted_by = pipeline.rolled_back.vouched_by(number);
+    let adopted_by = pipeline.rolled_back.adopted_by(number);
     v1::PipelineVersion {
         number,
         is_rolled_back: pipeline.rolled_back.contains(number),

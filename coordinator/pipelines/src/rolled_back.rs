@@ -13,7 +13,7 @@ impl Pipelines {
     pub(crate) fn adopt_version(&self, name: &str, version: u32, by: &str) -> Result<(), Error> {
         self.find(name)?;
         let by = by.to_owned();
-        self.change(name, PipelineChange::Vouch { version, by })?;
+        self.change(name, PipelineChange::AdoptVersion { version, by })?;
         Ok(())
     }
 

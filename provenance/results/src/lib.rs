@@ -125,7 +125,7 @@ impl ResultRegistry {
     }
 
     /// Whether any run is invalidated or stale.
-    pub fn has_recalls(&self) -> bool {
+    pub fn has_marks(&self) -> bool {
         !self.invalidations.is_empty() || !self.stale.is_empty()
     }
 
@@ -169,7 +169,7 @@ impl ResultRegistry {
     }
 
     /// The generations of a run that are invalidated or stale.
-    pub fn recalled_builds<'a>(
+    pub fn marked_builds<'a>(
         &'a self,
         run: &RunId,
     ) -> impl Iterator<Item = &'a BuildSummary> + use<'a> {
@@ -278,7 +278,7 @@ impl ResultRegistry {
     }
 
     fn forget(&mut self, run: &RunId) {
-        let builds = Vec::from_iter(self.recalled_builds(run).map(|build| build.id.clone()));
+        let builds = Vec::from_iter(self.marked_builds(run).map(|build| build.id.clone()));
         for build in builds {
             self.stale.remove(&build);
             // Without its invalidation, an interrupted search would never be finished.

@@ -55,9 +55,9 @@ fn an_invalidation_covers_earlier_generations_but_no_later_ones() {
 #[test]
 fn a_removed_run_is_forgotten_only_after_its_search() {
     let forget = || RegistryChange::Forget(vec![RunId::new("a")]);
-    assert!(registry_after([invalidate("a", 0), forget()]).has_recalls());
+    assert!(registry_after([invalidate("a", 0), forget()]).has_marks());
     let finish = RegistryChange::FinishSearch(build("a", 0).id);
-    assert!(!registry_after([invalidate("a", 0), finish, forget()]).has_recalls());
+    assert!(!registry_after([invalidate("a", 0), finish, forget()]).has_marks());
 }
 
 #[test]

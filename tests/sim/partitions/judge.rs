@@ -101,7 +101,7 @@ impl Judge {
                     self.backfill_limits.insert(*id, plan.request.max_runs);
                 }
                 (Command::Automation(AutomationCommand::Results { change, .. }), Reply::Done) => {
-                    self.on_recall(change)
+                    self.on_registry_change(change)
                 }
                 (Command::SupplyReferences { run, .. }, _) => self.on_references(*run, state),
                 (Command::Submit(_), Reply::Refused(Refusal::Pipeline(_))) => {
@@ -237,9 +237,9 @@ impl Judge {
                 self.paused.remove(name);
                 self.model.set_withdrawn(definition.name, false);
             }
-            PipelineChange::Vouch { version, .. } => {
-                self.model.vouch(definition.name, *version);
-                self.cover("vouched versions");
+            PipelineChange::AdoptVersion { version, .. } => {
+                self.model.adopt_version(definition.name, *version);
+                self.cover("adopted versions");
             }
             PipelineChange::Adopt(adoption) => self.on_adoption(adoption, now),
             PipelineChange::RemoveRuns(removed) => {
@@ -393,7 +393,7 @@ impl Judge {
         }
     }
 
-    fn on_recall(&mut self, change: &RegistryChange) {
+    fn on_registry_change(&mut self, change: &RegistryChange) {
         if let RegistryChange::Invalidate(invalidation) = change {
             for (id, builds) in &self.builds {
                 if id.run == invalidation.build.id.run {

@@ -204,8 +204,8 @@ impl Model {
         self.activate(definition, requested, now);
     }
 
-    pub fn vouch(&mut self, name: Name, version: u32) {
-        self.versions_mut(name).vouch(version);
+    pub fn adopt_version(&mut self, name: Name, version: u32) {
+        self.versions_mut(name).adopt_version(version);
     }
 
     pub fn trust_current_version(&mut self, name: Name) {
@@ -223,7 +223,7 @@ impl Model {
 
     pub fn remove(&mut self, name: Name) {
         self.forget(name);
-        // Nobody can vouch for its versions any more.
+        // Nobody can adopt its versions any more.
         for number in 0..self.builds.len() {
             let mut versions = self.builds[number].bad_versions.iter();
             let is_lasting = versions.any(|own| own.0 == name && self.is_bad_version(*own));
@@ -304,7 +304,7 @@ impl Model {
     /// Discards the records of a pipeline. What was built from it keeps its status.
     fn forget(&mut self, name: Name) {
         let stale = self.recorded_staleness();
-        let stale_after_vouching = self.staleness_after_vouching();
+        let stale_after_adopting_versions = self.staleness_after_adopting_versions();
         let numbers = 0..self.builds.len();
         let bad_versions = Vec::from_iter(numbers.map(|build| self.bad_versions_behind(build)));
         for number in 0..self.builds.len() {
@@ -318,10 +318,10 @@ impl Model {
                 let is_bad = self.is_bad(*source, &stale);
                 let is_whole = matches!(self.builds[*source].data, Data::Whole(_));
                 if is_whole || build.results.contains(source) {
-                    // The reader of an exact result knows its versions, so vouching may still help.
+                    // The reader of an exact result knows its versions, so adopting one may still help.
                     is_flawed = is_flawed
                         .or(is_bad.and(Answer::Either))
-                        .or(self.is_bad_result(*source, &stale_after_vouching));
+                        .or(self.is_bad_result(*source, &stale_after_adopting_versions));
                     inherited_versions.extend(&bad_versions[*source]);
                 } else {
                     is_flawed = is_flawed.or(is_bad);

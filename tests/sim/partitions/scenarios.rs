@@ -647,7 +647,7 @@ fn a_child_is_no_repetition_if_its_own_child_has_a_newer_upstream() {
 }
 
 #[test]
-fn vouching_still_helps_the_reader_of_a_result_after_a_reset() {
+fn adopting_a_version_still_helps_the_reader_of_a_result_after_a_reset() {
     let score = Definition {
         reference: Some(Reference::Alias("churn@prod")),
         ..Definition::daily("score")
@@ -670,7 +670,10 @@ fn vouching_still_helps_the_reader_of_a_result_after_a_reset() {
     assert_eq!(world.status("score", THURSDAY), Status::Stale);
 
     let by = "anna".to_owned();
-    world.apply(change("train", PipelineChange::Vouch { version: 2, by }));
+    world.apply(change(
+        "train",
+        PipelineChange::AdoptVersion { version: 2, by },
+    ));
     world.settle();
     assert_eq!(world.reconciler.counts("score").stale, 0);
 }

@@ -199,11 +199,11 @@ impl Users {
             0..2 if self.uses_releases => requests.roll_back_release(state, now),
             2 => Some(requests.roll_back(state, name, any_version, now)),
             3 => {
-                let vouch = PipelineChange::Vouch {
+                let adoption = PipelineChange::AdoptVersion {
                     version: any_version,
                     by: "anna".into(),
                 };
-                Some(change(name, vouch))
+                Some(change(name, adoption))
             }
             _ => {
                 let previous = pipeline.rollout.previous()?;
@@ -447,7 +447,7 @@ pub fn resume_all(state: &State) -> Vec<Command> {
             let version = pipeline.current;
             if pipeline.is_rolled_back(version) {
                 let by = "anna".to_owned();
-                commands.push(change(name, PipelineChange::Vouch { version, by }));
+                commands.push(change(name, PipelineChange::AdoptVersion { version, by }));
             }
             commands.push(set_paused(name, false));
         }

@@ -260,11 +260,11 @@ impl World {
             at: wall_time(self.now),
         };
         let builds = self.built_from(&cause);
-        for recall in [
+        for step in [
             RegistryChange::Invalidate(invalidation),
             RegistryChange::MarkStale { cause, builds },
         ] {
-            assert_eq!(self.apply(registry_change(recall)), Reply::Done);
+            assert_eq!(self.apply(registry_change(step)), Reply::Done);
         }
     }
 

@@ -223,7 +223,7 @@ impl Facts {
             StaleReason::Flaw(InputFlaw::Forgotten { pipeline }) => {
                 format!("built from outdated data of {pipeline}, which was then removed or reset")
             }
-            StaleReason::Flaw(InputFlaw::Recalled { run }) => {
+            StaleReason::Flaw(InputFlaw::Invalidated { run }) => {
                 format!("built from {run}, which was invalidated")
             }
             StaleReason::Flaw(InputFlaw::Overwritten { run }) => {

@@ -337,7 +337,7 @@ impl<'a> Rules<'a> {
             StaleReason::InputStale { .. } => None,
             // One adoption or deploy can outdate years, and must not start them by surprise.
             StaleReason::InputNotRead { .. } => None,
-            // A user may still vouch for the build, or deploy a fix first.
+            // A user may still adopt the build, or deploy a fix first.
             StaleReason::RolledBack { .. } => None,
             // A rebuild would run the child again, over the repair. That is for a user to decide.
             StaleReason::ChildChanged { .. } => None,

@@ -542,7 +542,7 @@ fn pipeline_changes() -> Vec<PipelineChange> {
             file: "nightly.yaml".into(),
         })),
         activate(NewVersion::RolledBack { number: 1 }),
-        PipelineChange::Vouch {
+        PipelineChange::AdoptVersion {
             version: 2,
             by: "anna".into(),
         },

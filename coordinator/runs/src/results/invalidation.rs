@@ -227,7 +227,7 @@ pub fn changes_for_ended_run(
     let mut changes = Vec::new();
     // An earlier run with the same id may have left marks, for example if it was deleted by hand.
     let BuildId { run, generation } = &provenance.build.id;
-    if *generation == 0 && registry.recalled_builds(run).next().is_some() {
+    if *generation == 0 && registry.marked_builds(run).next().is_some() {
         changes.push(RegistryChange::Forget(vec![run.clone()]));
     }
     if let Some(cause) = provenance.inherited_cause(registry) {

@@ -206,7 +206,7 @@ pub(crate) fn end_of_marked(
     run: &RunId,
 ) -> Result<Option<Receiver<RunChange>>, Error> {
     let registry = backend.registry()?;
-    if registry.recalled_builds(run).next().is_none() {
+    if registry.marked_builds(run).next().is_none() {
         return Ok(None);
     }
     let recorded = backend.with_run(run, |access| access.summary(run))?;

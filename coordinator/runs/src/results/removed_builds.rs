@@ -61,7 +61,7 @@ pub fn mark_in_pipelines(backend: &impl RunBackend, runs: &SortedSet<RunId>) -> 
 /// Drops the invalidations and the stale marks of runs. Call it after they have been removed.
 pub fn forget_marks(backend: &impl RunBackend, runs: &SortedSet<RunId>) -> Result<(), Error> {
     let registry = backend.registry()?;
-    let is_marked = |run: &&RunId| registry.recalled_builds(run).next().is_some();
+    let is_marked = |run: &&RunId| registry.marked_builds(run).next().is_some();
     let marked = Vec::from_iter(runs.iter().filter(is_marked).cloned());
     for chunk in marked.chunks(RUNS_PER_CHANGE) {
         backend.change_registry(RegistryChange::Forget(chunk.to_vec()))?;

@@ -76,8 +76,8 @@ impl Model {
         self.spread_to_readers(own.collect(), Observer::Log)
     }
 
-    /// What would remain of that if somebody vouched for every version that is rolled back.
-    pub(super) fn staleness_after_vouching(&self) -> Vec<Answer> {
+    /// What would remain of that if somebody adopted every version that is rolled back.
+    pub(super) fn staleness_after_adopting_versions(&self) -> Vec<Answer> {
         let builds = self.builds.iter();
         let own = builds.map(|build| self.is_known_outdated(build));
         self.spread_to_readers(own.collect(), Observer::Log)
@@ -171,7 +171,7 @@ impl Model {
         let mut answer = Answer::any(partitions.map(|source| self.is_bad(source, stale))).or(
             Answer::any(results.map(|result| self.is_bad_result(*result, as_result))),
         );
-        // Only a recall has to follow these links.
+        // Only an invalidation has to follow these links.
         for other in build.forgotten.iter().chain(&build.parent) {
             answer = answer
                 .or(stale[*other].and(Answer::Either))

@@ -9,7 +9,7 @@ pub struct Versions {
     /// Their numbers start at 1.
     definitions: Vec<Definition>,
     current: u32,
-    /// With whether somebody has vouched for its builds.
+    /// With whether somebody has adopted its builds.
     rolled_back: SortedMap<u32, bool>,
 }
 
@@ -31,7 +31,7 @@ impl Versions {
         }
     }
 
-    pub fn vouch(&mut self, number: u32) {
+    pub fn adopt_version(&mut self, number: u32) {
         self.rolled_back.insert(number, true);
     }
 

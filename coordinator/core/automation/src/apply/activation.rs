@@ -142,7 +142,7 @@ impl AutomationTurn<'_> {
         });
     }
 
-    pub(super) fn vouch(
+    pub(super) fn adopt_version(
         &mut self,
         namespace: &Namespace,
         name: &str,
@@ -155,7 +155,7 @@ impl AutomationTurn<'_> {
             return Err(PipelineRefusal::NotRolledBack(version));
         }
         deployments.change(name, |pipeline, _| {
-            pipeline.rolled_back.vouch(version, by);
+            pipeline.rolled_back.adopt_version(version, by);
             pipeline.measure_definition();
         });
         Ok(Reply::Done)

@@ -202,7 +202,7 @@ impl AutomationTurn<'_> {
             return;
         }
         self.forget_marks_of_reused_id(number);
-        self.inherit_recall(number);
+        self.inherit_mark(number);
         self.runs.send(number, RunCommand::Start);
     }
 

@@ -114,7 +114,7 @@ impl AutomationTurn<'_> {
             if self.runs.run(run).is_some() {
                 self.release_from_pipeline(run);
                 self.pause_failing_backfill(entry, run);
-                self.pass_on_recall(run);
+                self.pass_on_mark(run);
                 self.owe_deliveries(entry, run);
             }
         }

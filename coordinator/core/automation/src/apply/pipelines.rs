@@ -52,7 +52,9 @@ impl AutomationTurn<'_> {
             PipelineChange::Observe(observation) => {
                 Ok(self.on_observation(entry, namespace, name, observation))
             }
-            PipelineChange::Vouch { version, by } => self.vouch(namespace, name, version, &by),
+            PipelineChange::AdoptVersion { version, by } => {
+                self.adopt_version(namespace, name, version, &by)
+            }
             PipelineChange::Adopt(change) => self.on_adoption(entry, namespace, name, change),
             PipelineChange::RemoveRuns(builds) => {
                 self.deployments[namespace]

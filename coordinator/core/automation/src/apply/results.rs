@@ -1,6 +1,6 @@
 //! Applies changes to the registry of results, and propagates invalidations to live runs.
 //!
-//! The registry marks both invalidated and stale runs, and calls either recalled.
+//! The registry marks both invalidated and stale runs.
 //!
 //! After a run is invalidated, the leader searches the history for the runs that were built from it,
 //! and marks them as stale. This file marks the runs that use a marked run later, at the moment at
@@ -39,7 +39,7 @@ impl AutomationTurn<'_> {
             RegistryChange::MarkStale { builds, .. } => marked.clone_from(builds),
             // Others can still be built from the partition that a removed run has made.
             RegistryChange::Forget(runs) => runs.retain(|run| {
-                let mut builds = self.results[namespace].recalled_builds(run);
+                let mut builds = self.results[namespace].marked_builds(run);
                 builds.all(|build| self.recorded_builds(namespace, build).is_empty())
             }),
             RegistryChange::SetAlias { .. } | RegistryChange::FinishSearch(_) => {}
@@ -102,7 +102,7 @@ impl AutomationTurn<'_> {
                         record.invalidated.get_or_insert(stamp);
                     } else if record.flaw.is_none() {
                         let run = cause.run.clone();
-                        record.flaw = Some(Box::new(InputFlaw::Recalled { run }));
+                        record.flaw = Some(Box::new(InputFlaw::Invalidated { run }));
                     }
                 });
             });
@@ -113,7 +113,7 @@ impl AutomationTurn<'_> {
     pub(super) fn forget_marks_of_reused_id(&mut self, number: RunNo) {
         let run = self.runs.get(number);
         let has_marks = self.results[run.namespace()]
-            .recalled_builds(run.run_id())
+            .marked_builds(run.run_id())
             .next()
             .is_some();
         if run.generation() == 0 && has_marks {
@@ -147,14 +147,14 @@ impl AutomationTurn<'_> {
             self.inherit_from_upstream(number);
         }
         self.inherit(number, BuildSource::from_messages(sources));
-        self.inherit_recall(number);
+        self.inherit_mark(number);
     }
 
     /// Marks a run as stale if one of its inputs, its references or its parent is marked. Call it
     /// whenever some of those have been fixed.
-    pub(super) fn inherit_recall(&mut self, number: RunNo) {
+    pub(super) fn inherit_mark(&mut self, number: RunNo) {
         let run = self.runs.get(number);
-        if !self.results[run.namespace()].has_recalls() {
+        if !self.results[run.namespace()].has_marks() {
             return;
         }
         for source in self.sources_of_run(run) {
@@ -191,7 +191,7 @@ impl AutomationTurn<'_> {
         // A run without a partition names the runs that have triggered it, but not their generations.
         // A marked generation counts unless its pipeline has a later success of the same run.
         for upstream in &deployment.upstream_runs {
-            for marked in self.results[run.namespace()].recalled_builds(&RunId::new(upstream)) {
+            for marked in self.results[run.namespace()].marked_builds(&RunId::new(upstream)) {
                 let records = self.recorded_builds(run.namespace(), marked);
                 let is_repaired = records.iter().any(|record| {
                     record.has_succeeded() && record.generation > marked.id.generation
@@ -205,9 +205,9 @@ impl AutomationTurn<'_> {
     }
 
     /// Passes the mark of a run that has just ended on to its pipeline and to its parent.
-    pub(super) fn pass_on_recall(&mut self, number: RunNo) {
+    pub(super) fn pass_on_mark(&mut self, number: RunNo) {
         let run = self.runs.get(number);
-        if !self.results[run.namespace()].has_recalls() {
+        if !self.results[run.namespace()].has_marks() {
             return;
         }
         let namespace = run.namespace().clone();
@@ -227,7 +227,7 @@ impl AutomationTurn<'_> {
         started_at: WallTime,
     ) {
         let registry = &self.results[self.runs.get(number).namespace()];
-        if !registry.has_recalls() {
+        if !registry.has_marks() {
             return;
         }
         // A step that started after the invalidation has got the result of a later generation.

@@ -106,7 +106,7 @@ pub enum InputFlaw {
     /// An input had changed or was stale when the records of its pipeline were removed or reset.
     Forgotten { pipeline: Arc<str> },
     /// It was built, directly or not, from this run, which a user has invalidated.
-    Recalled { run: RunId },
+    Invalidated { run: RunId },
     /// This reproduction of a replaced run has written to its partition since.
     Overwritten { run: RunId },
 }

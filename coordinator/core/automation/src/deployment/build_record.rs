@@ -177,7 +177,7 @@ impl BuildSource {
             InheritedSourceKind::Forgotten => SourcePart::Flaw(InputFlaw::Forgotten {
                 pipeline: pipeline.clone(),
             }),
-            InheritedSourceKind::InvalidatedRun => SourcePart::Flaw(InputFlaw::Recalled {
+            InheritedSourceKind::InvalidatedRun => SourcePart::Flaw(InputFlaw::Invalidated {
                 run: RunId::new(&message.run_id),
             }),
             InheritedSourceKind::Overwritten => SourcePart::Flaw(InputFlaw::Overwritten {
@@ -222,7 +222,7 @@ impl BuildSource {
                 InheritedSourceKind::UnreadyInput
             }
             SourcePart::Flaw(InputFlaw::Forgotten { .. }) => InheritedSourceKind::Forgotten,
-            SourcePart::Flaw(InputFlaw::Recalled { run }) => {
+            SourcePart::Flaw(InputFlaw::Invalidated { run }) => {
                 message.run_id = run.to_string();
                 InheritedSourceKind::InvalidatedRun
             }

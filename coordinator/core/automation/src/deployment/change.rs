@@ -43,7 +43,7 @@ pub enum PipelineChange {
     Objects(ObjectBatch),
     Observe(Observation),
     /// The user `by` says that the builds of this rolled-back version are good.
-    Vouch {
+    AdoptVersion {
         version: u32,
         by: String,
     },

@@ -1,7 +1,7 @@
 //! The versions of a pipeline that were rolled back.
 //!
 //! A rollback says that a version was bad. No run starts with it any more, and what it has built is
-//! stale unless a user vouches for that. The mark is on the version rather than on its builds, so
+//! stale unless a user adopts that. The mark is on the version rather than on its builds, so
 //! setting or lifting it is one small change, and it also covers the builds that are still running.
 
 use std::sync::Arc;
@@ -14,18 +14,18 @@ use dagmar_core_common::reply::RolledBackVersion;
 
 use super::pipeline::DeployedPipeline;
 
-/// Each version with the user who has vouched for its builds, if any. An entry outlives the record
+/// Each version with the user who has adopted its builds, if any. An entry outlives the record
 /// of its version, because builds do. The map is shared, since most changes copy the pipeline.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct RolledBackVersions(Arc<SortedMap<u32, Option<String>>>);
 
 impl RolledBackVersions {
-    /// Whether the version was rolled back, also if somebody has vouched for its builds.
+    /// Whether the version was rolled back, also if somebody has adopted its builds.
     pub fn contains(&self, version: u32) -> bool {
         self.0.contains_key(&version)
     }
 
-    pub fn vouched_by(&self, version: u32) -> Option<&str> {
+    pub fn adopted_by(&self, version: u32) -> Option<&str> {
         self.0.get(&version)?.as_deref()
     }
 
@@ -34,9 +34,9 @@ impl RolledBackVersions {
         Arc::make_mut(&mut self.0).entry(version).or_insert(None);
     }
 
-    pub(crate) fn vouch(&mut self, version: u32, by: &str) {
-        if let Some(vouched_by) = Arc::make_mut(&mut self.0).get_mut(&version) {
-            vouched_by.get_or_insert_with(|| by.to_owned());
+    pub(crate) fn adopt_version(&mut self, version: u32, by: &str) {
+        if let Some(adopted_by) = Arc::make_mut(&mut self.0).get_mut(&version) {
+            adopted_by.get_or_insert_with(|| by.to_owned());
         }
     }
 
@@ -46,8 +46,8 @@ impl RolledBackVersions {
     /// run, so nothing that they have stored has the same key.
     pub(crate) fn digest(&self) -> Option<Digest> {
         let mut bytes = Vec::new();
-        for (version, vouched_by) in self.0.iter() {
-            if vouched_by.is_none() {
+        for (version, adopted_by) in self.0.iter() {
+            if adopted_by.is_none() {
                 encoding::encode_into(version, &mut bytes);
             }
         }
@@ -57,7 +57,7 @@ impl RolledBackVersions {
 
 impl DeployedPipeline {
     /// Whether what a version has built is stale: it was rolled back, nobody has returned to it, and
-    /// nobody has vouched for its builds.
+    /// nobody has adopted its builds.
     pub fn is_rolled_back(&self, version: u32) -> bool {
         self.rolled_back.0.get(&version) == Some(&None)
     }
@@ -67,7 +67,7 @@ impl DeployedPipeline {
         versions.find(|version| self.is_rolled_back(*version))
     }
 
-    /// Refuses a new run, or a retry of `retried`, with a version that was rolled back. Vouching does
+    /// Refuses a new run, or a retry of `retried`, with a version that was rolled back. Adoption does
     /// not change that, because it is about the builds that exist.
     pub fn check_may_run(
         &self,

@@ -373,7 +373,7 @@ impl Build {
                 InputFlaw::NotReady { pipeline, .. } | InputFlaw::Forgotten { pipeline } => {
                     pipeline
                 }
-                InputFlaw::Recalled { .. } | InputFlaw::Overwritten { .. } => name,
+                InputFlaw::Invalidated { .. } | InputFlaw::Overwritten { .. } => name,
             };
             let flaw = SourcePart::Flaw(flaw.clone());
             sources.push(BuildSource::new(pipeline, flaw, seen));

@@ -30,9 +30,9 @@ impl Cluster {
         assert_eq!(reply, Reply::Created(number.into()));
     }
 
-    fn vouch(&mut self, name: &str, version: u32) -> Reply {
+    fn adopt_version(&mut self, name: &str, version: u32) -> Reply {
         let by = "anna".to_owned();
-        self.change(name, PipelineChange::Vouch { version, by })
+        self.change(name, PipelineChange::AdoptVersion { version, by })
     }
 
     pub(super) fn state_of_day(&self, name: &str, number: i32) -> PartitionState {
@@ -74,7 +74,7 @@ fn alerted(cluster: &mut Cluster) -> Vec<(PartitionProblem, u32)> {
 }
 
 #[test]
-fn a_mark_lasts_until_somebody_returns_to_its_version_or_vouches() {
+fn a_mark_lasts_until_somebody_returns_to_its_version_or_adopts_it() {
     let mut cluster = Cluster::with(&[("p", daily())]);
     cluster.run("p", Some(day(1)));
     for number in 2..=4 {
@@ -84,7 +84,7 @@ fn a_mark_lasts_until_somebody_returns_to_its_version_or_vouches() {
     let mut reconciler = cluster.reconciler();
     assert_eq!(counts(&mut reconciler, &cluster, "p").stale, 0);
     assert_eq!(
-        cluster.vouch("p", 2),
+        cluster.adopt_version("p", 2),
         refused(PipelineRefusal::NotRolledBack(2))
     );
 
@@ -101,7 +101,7 @@ fn a_mark_lasts_until_somebody_returns_to_its_version_or_vouches() {
     assert!(!cluster.pipeline("p").versions.contains_key(&2));
     let reason = StaleReason::RolledBack { version: 2 };
     assert_eq!(cluster.state_of_day("p", 2), PartitionState::Stale(reason));
-    assert_eq!(cluster.vouch("p", 2), Reply::Done);
+    assert_eq!(cluster.adopt_version("p", 2), Reply::Done);
     assert_eq!(counts(&mut reconciler, &cluster, "p").stale, 1);
 }
 
@@ -225,7 +225,7 @@ fn a_parent_is_stale_with_its_child_and_is_not_refreshed_over_it() {
     ));
     cluster.run("load", Some(day(1)));
     assert_eq!(cluster.launch(), NOTHING);
-    cluster.vouch("leaf", 2);
+    cluster.adopt_version("leaf", 2);
     assert_eq!(cluster.launch().len(), 1);
 }
 

@@ -325,7 +325,7 @@ fn refresh_leaves_the_reader_of_a_rolled_back_result_to_a_backfill() {
         cluster.run("raw", Some(day(9)));
         assert_eq!(cluster.launch(), NOTHING, "{bad}");
         let by = "anna".to_owned();
-        cluster.change(bad, PipelineChange::Vouch { version: 2, by });
+        cluster.change(bad, PipelineChange::AdoptVersion { version: 2, by });
         assert_eq!(cluster.launch().len(), 1, "{bad}");
     }
 }
