@@ -73,20 +73,18 @@ fn state_cell(partition: &v1::PartitionStatus) -> Cell {
 /// Whether the data of a pipeline is current, such as `2 missing, 1 stale` or `30 done`. It counts
 /// the partitions that are done only if no other needs to be mentioned.
 pub fn health(counts: &v1::PartitionCounts) -> String {
-    let problems = nonzero_counts([
+    let mut parts = nonzero_counts([
         (counts.failed, "failed"),
         (counts.missing, "missing"),
         (counts.stale, "stale"),
         (counts.waiting, "waiting"),
         (counts.late, "late"),
     ]);
-    if !problems.is_empty() {
-        problems.join(", ")
-    } else if counts.history > 0 {
-        format!("{} done, {} missing (history)", counts.done, counts.history)
-    } else {
-        format!("{} done", counts.done)
+    if parts.is_empty() {
+        parts.push(format!("{} done", counts.done));
     }
+    parts.extend(nonzero_counts([(counts.history, "missing (history)")]));
+    parts.join(", ")
 }
 
 pub fn counts_json(counts: &v1::PartitionCounts) -> Json {
