@@ -383,6 +383,8 @@ export interface components {
              * @description Since when it has needed attention; absent if unknown.
              */
             time?: string;
+            /** @description For a failure: how many earlier runs of the pipeline have failed in the same way. They have no items. */
+            equalFailureCount?: number;
         };
         /** @enum {string} */
         AttentionKind: "ATTENTION_KIND_UNSPECIFIED" | "ATTENTION_KIND_APPROVAL" | "ATTENTION_KIND_FAILURE" | "ATTENTION_KIND_LATE" | "ATTENTION_KIND_INTERRUPTED" | "ATTENTION_KIND_BLOCKED" | "ATTENTION_KIND_NO_WORKER" | "ATTENTION_KIND_NOT_CURRENT";
@@ -470,6 +472,8 @@ export interface components {
             version?: number;
             /** @description Whether it includes the inputs that had no result. */
             rebuildInputs?: boolean;
+            /** @description Why it has paused itself, after several of its runs in a row have failed. Empty in any other state. */
+            pauseReason?: string;
         };
         /** @description Where the failed runs of a backfill are in one pipeline. */
         BackfillFailures: {
@@ -518,6 +522,8 @@ export interface components {
             seenStamp?: number;
             /** @description Moved to `RunBuild` when the run leaves the queue. */
             inputs?: components["schemas"]["BuildInput"][];
+            /** @description Moved likewise. */
+            periodInputs?: components["schemas"]["PeriodInputs"][];
         };
         /** @description A step has reused an earlier result. */
         CacheHit: {
@@ -755,6 +761,8 @@ export interface components {
             missingResults?: components["schemas"]["MissingResults"][];
             /** @description With `rebuild_inputs`: the partitions outside the plan that the rebuilt inputs make stale. */
             outdated?: components["schemas"]["PartitionStatus"][];
+            /** @description How many stale partitions the plan leaves out, because they would be stale again. `warnings` says why. */
+            leftOutCount?: number;
         };
         CreateNamespaceRequest: {
             /** @description Up to 32 lowercase letters, digits and `-`, starting with a letter. */
@@ -1412,6 +1420,8 @@ export interface components {
             staleRunCount?: number;
             /** @description The aliases that point to the run. */
             aliases?: components["schemas"]["Alias"][];
+            /** @description The run that has written this run's partition since; empty if there is none. */
+            replacingRunId?: string;
         };
         GetRunLogRequest: {
             runId?: string;
@@ -1629,14 +1639,14 @@ export interface components {
             through?: string;
             /** @description For `VERSION`. */
             version?: number;
-            /** @description For `INVALIDATED_RUN`. */
+            /** @description For `INVALIDATED_RUN` and `OVERWRITTEN`. */
             runId?: string;
         };
         /**
          * @description Internal: how a result has used a pipeline.
          * @enum {string}
          */
-        InheritedSourceKind: "INHERITED_SOURCE_KIND_UNSPECIFIED" | "INHERITED_SOURCE_KIND_VERSION" | "INHERITED_SOURCE_KIND_INPUT" | "INHERITED_SOURCE_KIND_CHILD" | "INHERITED_SOURCE_KIND_OBJECTS" | "INHERITED_SOURCE_KIND_UNREADY_INPUT" | "INHERITED_SOURCE_KIND_FORGOTTEN" | "INHERITED_SOURCE_KIND_INVALIDATED_RUN";
+        InheritedSourceKind: "INHERITED_SOURCE_KIND_UNSPECIFIED" | "INHERITED_SOURCE_KIND_VERSION" | "INHERITED_SOURCE_KIND_INPUT" | "INHERITED_SOURCE_KIND_CHILD" | "INHERITED_SOURCE_KIND_OBJECTS" | "INHERITED_SOURCE_KIND_UNREADY_INPUT" | "INHERITED_SOURCE_KIND_FORGOTTEN" | "INHERITED_SOURCE_KIND_INVALIDATED_RUN" | "INHERITED_SOURCE_KIND_OVERWRITTEN";
         InvalidateRunRequest: {
             /** @description An ended run. It may have been removed since. */
             runId?: string;
@@ -2258,7 +2268,7 @@ export interface components {
         };
         /** @description The period, and optionally the key, that a run is for. */
         Partition: {
-            /** @description The value of the period's parameter, such as `2026-12-01`. */
+            /** @description The period, such as `2026-12-01`, or several as `2026-12-01..2026-12-31`. */
             key?: string;
             /** @description The number of periods since 1970. */
             number?: number;
@@ -2271,6 +2281,8 @@ export interface components {
             endTime?: string;
             /** @description One of the keys that the pipeline lists under `partition`, such as a customer. */
             dimensionKey?: string;
+            /** @description How many periods after that one the run is also for. See `max_per_run`. */
+            furtherPeriods?: number;
         };
         /** @description How many partitions of a pipeline are in each state. */
         PartitionCounts: {
@@ -2353,6 +2365,13 @@ export interface components {
         PendingLogin: {
             /** @description The client must add five seconds to its poll interval. */
             slowDown?: boolean;
+        };
+        /** @description What one period of a run for several periods reads. */
+        PeriodInputs: {
+            /** @description One entry for each dependency that has partitions for this period, or has none at all. */
+            inputs?: components["schemas"]["BuildInput"][];
+            /** @description One of them that another run has written meanwhile. It makes this period stale. */
+            unreadyInput?: components["schemas"]["BuildInput"];
         };
         PinBlobsRequest: {
             /** @description The SHA-256 of each blob. A request can have 100,000. */
@@ -2900,7 +2919,7 @@ export interface components {
             changes?: components["schemas"]["SubmitRunRequest"];
             /** @description Patterns of project files that are taken from the original instead of from `changes`. */
             recordedInputs?: string[];
-            /** @description Lets steps replace the results that the original has left outside the project. */
+            /** @description Lets steps replace the results that the original has left outside the project. It is required if the original has built a partition, unless there are `changes`. */
             overwrite?: boolean;
             /** @description Patterns of the paths and outputs that are not compared. */
             ignored?: string[];
@@ -2966,7 +2985,7 @@ export interface components {
             granted?: boolean[];
         };
         ResolveRunRequest: {
-            /** @description A run id, a unique prefix of one, `@latest` or `@failed`. */
+            /** @description A run id, a unique prefix of one, `@latest` or `@failed`. `orders@2026-01-02` is the latest build of a partition, and `orders@2026-01-02,acme` that of one with a key. */
             reference?: string;
         };
         ResolveRunResponse: {
@@ -3140,6 +3159,14 @@ export interface components {
             objectIds?: string[];
             /** @description Internal: for a child that only repeats a build, the number of the start of the original. */
             revisionStamp?: number;
+            /** @description For a run of several periods, the part of `inputs` that each of them reads, in order. */
+            periodInputs?: components["schemas"]["PeriodInputs"][];
+            /** @description Internal: the hash of all that its steps have returned and stored, once it has succeeded. */
+            resultDigest?: components["schemas"]["Digest"];
+            /** @description Internal: the `result_digest` of the removed run whose result it is to recover. */
+            recoveredDigest?: components["schemas"]["Digest"];
+            /** @description Internal: for a reproduction, the periods in which its original had been replaced. It makes these partitions stale. */
+            overwrittenPeriods?: number[];
         };
         /** @description Everything that is recorded with a run besides its graph and its parameters. All fields are optional. A submission is refused if its context is larger than 1 MiB or has unknown fields. */
         RunContext: {
@@ -3318,6 +3345,8 @@ export interface components {
             rollbackDigest?: components["schemas"]["Digest"];
             /** @description Internal: for a run without a partition, the partitions whose success has triggered it. */
             triggerInputs?: components["schemas"]["BuildInput"][];
+            /** @description Internal: the `start_stamp` of the last generation that has written the data of its partition. Absent if none has had the deployed parameters. A reproduction takes this from its original. */
+            writeStamp?: number;
         };
         /** @description The run has ended. This is the last message. */
         RunEnded: {
@@ -4333,6 +4362,7 @@ export type PauseRunRequest = components['schemas']['PauseRunRequest'];
 export type PauseRunResponse = components['schemas']['PauseRunResponse'];
 export type PeerAddress = components['schemas']['PeerAddress'];
 export type PendingLogin = components['schemas']['PendingLogin'];
+export type PeriodInputs = components['schemas']['PeriodInputs'];
 export type PinBlobsRequest = components['schemas']['PinBlobsRequest'];
 export type PinBlobsResponse = components['schemas']['PinBlobsResponse'];
 export type PinOwner = components['schemas']['PinOwner'];

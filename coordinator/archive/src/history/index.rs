@@ -62,7 +62,7 @@ pub(super) const SCHEMA: &str = "
     END;
 ";
 
-const ROW_VERSION: u16 = 1;
+const ROW_VERSION: u16 = 2;
 /// The rows that one scan examines. A filter without an index can therefore yield a short page.
 const SCANNED_ROWS_MAX: usize = 10_000;
 const ENDED_STATUSES: [RunStatus; 3] = [

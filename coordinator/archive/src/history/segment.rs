@@ -27,7 +27,7 @@ use tempfile::NamedTempFile;
 
 use super::index::IndexedRun;
 
-const VERSION: u16 = 2;
+const VERSION: u16 = 3;
 const LENGTH_BYTES: u64 = size_of::<u64>() as u64;
 /// How much of the end of an object is read at first to find its table. For a small archive, this
 /// also fetches all its files.

@@ -115,7 +115,7 @@ fn a_segment_matches_the_golden_file() {
     }
 
     let kinds = Vec::from_iter(writer.entries.iter().map(|entry| entry.kind.clone()));
-    let golden = dagmar_golden::frozen("history-segment-v2.bin", &bytes_of(writer));
+    let golden = dagmar_golden::frozen("history-segment-v3.bin", &bytes_of(writer));
     let entries = read_contents("segment", golden.len() as u64, &*reader(&golden)).unwrap();
     assert!(entries.iter().map(|entry| &entry.kind).eq(&kinds));
     PackedArchive::open("run".into(), entries[0].body.end, reader(&golden)).unwrap();
