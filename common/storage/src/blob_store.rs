@@ -107,8 +107,9 @@ impl BlobStore {
                 .to_string_lossy()
                 .starts_with(STAGING_PREFIX);
             // A live writer holds the lock on its directory, so a lock that we can take means that
-            // the writer is gone. A failed removal is tried again by the next `open`.
-            if is_staging && lock(&entry.path()).is_ok_and(|lock| lock.is_some()) {
+            // the writer is gone, or has yet to take it. So the lock is kept during the removal. A
+            // failed removal is tried again by the next `open`.
+            if is_staging && let Ok(Some(_lock)) = lock(&entry.path()) {
                 let _ = fs::remove_dir_all(entry.path());
             }
         }
