@@ -161,10 +161,7 @@ fn check_length(
         range.count()
     );
     Err(Error::new(Code::Usage, message)
-        .with_help(format!(
-            "dagmar backfill NAME {label}    starts several runs"
-        ))
-        .with_help("or raise `max_per_run` in the pipeline's `partition`"))
+        .with_help("backfill that range, or raise `max_per_run` in the pipeline's `partition`"))
 }
 
 /// The period or the range that `label` names, or else the last period that had ended at `time`.
@@ -174,7 +171,9 @@ fn select_periods(
     time: WallTime,
 ) -> Result<PartitionRange, Error> {
     let (first, last) = match label.map(Value::unquoted) {
-        Some(text) if text.contains("..") => calendar.parse_range(&text)?.into_inner(),
+        Some(text) if text.contains("..") || calendar.partitioning().has_ranges() => {
+            calendar.parse_range(&text)?.into_inner()
+        }
         Some(text) => return Ok(PartitionId::from(calendar.parse_exact(&text)?).into()),
         None => return Ok(PartitionId::from(default_period(calendar, time)?).into()),
     };

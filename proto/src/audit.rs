@@ -147,7 +147,7 @@ mod tests {
         let method = || AuditedRequest::of_method("/dagmar.v1.RunService/RetryRun").unwrap();
         assert_eq!(
             format!("{:?}", method().read_grpc(&body).unwrap()),
-            r#"{"latest": "true", "adopt.steps": "load,check", "run_id": "etl-7"}"#
+            r#"{"adopt.steps": "load,check", "latest": "true", "run_id": "etl-7"}"#
         );
         assert_eq!(method().read_grpc(&body.slice(..9)), None);
         assert_eq!(

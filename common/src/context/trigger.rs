@@ -63,6 +63,11 @@ impl RunContext {
         self.deployment.as_ref()?.build.as_ref()
     }
 
+    /// When this run of a deployed pipeline first wrote the data of its partition.
+    pub fn write_stamp(&self) -> Option<u64> {
+        self.deployment.as_ref()?.write_stamp
+    }
+
     /// Whether a success of this run stands for its pipeline. One without a [build](Self::build)
     /// does so unless it is mocked.
     pub fn counts(&self) -> bool {

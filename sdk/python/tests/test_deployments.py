@@ -88,6 +88,22 @@ def test_an_argument_must_fit_its_partition() -> None:
         dg.pipeline(with_default, partition=DAILY).define({})
 
 
+def test_a_pipeline_with_ranges_takes_both_of_their_ends() -> None:
+    def one_day(day: str) -> None: ...
+
+    def only_start(day_start: datetime) -> None: ...
+
+    def both(day_start: datetime, day_end: datetime) -> None:
+        dg.shell("true")
+
+    ranges: Any = {"day": {"every": "day", "from": "2026-01-01", "max_per_run": 7}}
+    with pytest.raises(dg.PipelineError, match="take both"):
+        dg.pipeline(one_day, partition=ranges).define({})
+    with pytest.raises(dg.PipelineError, match="take both"):
+        dg.pipeline(only_start, partition=ranges).define({})
+    dg.pipeline(both, partition=ranges).define({})
+
+
 def test_a_partition_can_be_some_hours_of_one_customer() -> None:
     @dg.task
     def describe(period: datetime, customer: str) -> str:

@@ -5,6 +5,7 @@ mod child_partitions;
 mod invalidation;
 mod keys;
 mod missing_results;
+mod old_runs;
 mod ranges;
 mod rebuilds;
 mod references;

@@ -42,6 +42,15 @@ struct Run {
     builds: Vec<BuildNo>,
 }
 
+impl Run {
+    fn partitions(&self) -> impl Iterator<Item = Partition> {
+        self.data.iter().filter_map(|data| match data {
+            Data::Partition(partition) => Some(*partition),
+            Data::Whole(_) => None,
+        })
+    }
+}
+
 /// A run has left the queue, or has ended. The stamp orders such events within one entry.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct RunEvent {
@@ -557,9 +566,18 @@ impl Judge {
                 !(writes && run.generation > 0 && self.is_replaced(id)),
                 "{id} is retried, although it was replaced"
             );
-            return self
+            let has_data = run.partitions().any(|own| self.model.has_data(own));
+            let builds = self
                 .model
                 .start(&run.data, version, &deploy.definition, target, now);
+            assert!(
+                !(writes && has_data && builds.is_empty()),
+                "{id} overwrites a partition, but does not count"
+            );
+            if run.generation > 0 {
+                self.model.continue_run(&builds, &self.builds_of(id));
+            }
+            return builds;
         }
         for data in &run.data {
             if let Data::Partition(partition) = *data
@@ -621,6 +639,18 @@ impl Judge {
             return;
         };
         let view = state.run(number).expect("it is not archived yet");
+        let context = view.context();
+        let has_rewritten = context.reproduction.is_some() && context.write_stamp().is_some();
+        if has_rewritten
+            && run.has_started
+            && !run.is_orphan
+            && view.status() != RunStatus::Succeeded
+        {
+            for partition in run.partitions() {
+                self.model.reproduce(partition, &[]);
+            }
+        }
+
         let parameters = view.record().final_parameters;
         let result = parameters.iter().find(|(name, _)| &**name == "result");
         for build in run.builds {

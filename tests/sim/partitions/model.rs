@@ -96,6 +96,9 @@ struct Moment {
 #[derive(Debug)]
 struct Build {
     started: Moment,
+    /// The order of the start of the first build of its run.
+    first_started: u64,
+    is_retry: bool,
     succeeded: Option<Moment>,
     /// The order of its start, its end or its invalidation, whichever came last.
     changed: u64,
@@ -453,6 +456,8 @@ impl Model {
         let number = self.builds.len();
         self.builds.push(Build {
             started,
+            first_started: started.order,
+            is_retry: false,
             succeeded: None,
             changed: started.order,
             outcome: Outcome::Running,

@@ -3345,7 +3345,7 @@ export interface components {
             rollbackDigest?: components["schemas"]["Digest"];
             /** @description Internal: for a run without a partition, the partitions whose success has triggered it. */
             triggerInputs?: components["schemas"]["BuildInput"][];
-            /** @description Internal: the `start_stamp` of the last generation that has written the data of its partition. Absent if none has had the deployed parameters. A reproduction takes this from its original. */
+            /** @description Internal: the `start_stamp` of the first generation that has written the data of its partition. Absent if none has had the deployed parameters. A reproduction takes this from its original. */
             writeStamp?: number;
         };
         /** @description The run has ended. This is the last message. */

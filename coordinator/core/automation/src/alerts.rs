@@ -10,6 +10,7 @@ use dagmar_common::collections::{SortedMap, SortedSet};
 use dagmar_common::graph::AlertEvent;
 use dagmar_common::ids::{Digest, RunNo};
 use dagmar_common::namespace::Namespace;
+use dagmar_common::partition::{PartitionId, PartitionKey, PartitionRange};
 use dagmar_common::time::{LogTime, WallTime};
 use dagmar_core_common::ruleset::Ruleset;
 use dagmar_record::alert::Alert;
@@ -192,6 +193,18 @@ impl Alerts {
 impl OpenFailures {
     pub(crate) fn len(&self) -> usize {
         self.by_partition.len()
+    }
+
+    pub(crate) fn key_of(id: PartitionId) -> String {
+        let key = id.key.as_ref().map_or("", PartitionKey::as_str);
+        format!("{}/{key}", id.number.0)
+    }
+
+    /// Somebody has repaired these partitions without a run.
+    pub(crate) fn forget(&mut self, partitions: &PartitionRange) {
+        for id in partitions.ids() {
+            self.by_partition.remove(&Self::key_of(id));
+        }
     }
 
     /// Returns whether the failure needs an alert, because no recent one has this `cause`.

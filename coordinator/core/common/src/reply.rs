@@ -183,7 +183,8 @@ pub enum PipelineRefusal {
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct ReplacedRun {
     pub run: RunId,
-    pub by: RunId,
+    /// None if the partition was adopted.
+    pub by: Option<RunId>,
     pub pipeline: String,
     pub period: String,
     pub key: Option<String>,
@@ -196,12 +197,18 @@ impl ReplacedRun {
         if let Some(key) = &self.key {
             partition += &format!(" --key {key}");
         }
-        let message = format!("cannot retry {run}, because {by} has written its partition since");
-        Error::new(Code::Usage, message)
-            .with_help(format!("dagmar retry {by}    if that is its latest run"))
-            .with_help(format!(
-                "dagmar backfill {partition}    builds it with the current version"
-            ))
+        let cause = match by {
+            Some(by) => format!("{by} has written its partition since"),
+            None => "its partition has been adopted since".to_owned(),
+        };
+        let message = format!("cannot retry {run}, because {cause}");
+        let error = Error::new(Code::Usage, message).with_help(format!(
+            "dagmar backfill {partition}    builds it with the current version"
+        ));
+        match by {
+            Some(by) => error.with_help(format!("dagmar retry {by}    repeats that run instead")),
+            None => error,
+        }
     }
 }
 

@@ -227,7 +227,7 @@ impl Facts {
                 format!("built from {run}, which was invalidated")
             }
             StaleReason::Flaw(InputFlaw::Overwritten { run }) => {
-                format!("overwritten by {run}, which reproduced a replaced run")
+                format!("overwritten by {run}, a reproduction")
             }
         }
     }

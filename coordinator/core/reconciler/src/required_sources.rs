@@ -73,7 +73,7 @@ impl<'a> RequiredSources<'a> {
 
     /// None if the record of the build covers this input.
     fn unrecorded(&self, build: &Build, input: Input) -> Option<BuildSource> {
-        let started = build.started.stamp;
+        let started = build.first_started;
         let upstream = self.facts.get(&input.pipeline);
         let mut recorded = build.inputs.iter();
         let has_read_pipeline = recorded.any(|other| other.pipeline == input.pipeline);
@@ -94,7 +94,7 @@ impl<'a> RequiredSources<'a> {
             ));
         }
 
-        if has_read_pipeline && upstream?.reset > started {
+        if has_read_pipeline && upstream?.reset > build.started.stamp {
             self.source(input, PartitionUse::AssumedInput, started)
         } else if build.inputs.contains(&input) {
             None

@@ -271,11 +271,12 @@ pub(crate) fn describe(
     finish_local_searches(backend)?;
     let registry = backend.registry()?;
     let record = backend.with_run(run, |access| access.run_log(run))?.record;
-    let mut replaced = None;
+    let mut replacing = None;
     if record.context.reproduction.is_none()
         && let Some(pipeline) = backend.deployed_pipeline(record.context.pipeline())?
     {
-        replaced = pipeline.check_not_replaced(run, &record.context).err();
+        let refused = pipeline.check_not_replaced(run, &record.context).err();
+        replacing = refused.and_then(|refused| refused.by);
     }
     let stale = Vec::from_iter(
         registry
@@ -288,7 +289,7 @@ pub(crate) fn describe(
         stale_runs: listed.map(|stale| stale_run(&stale.build)).collect(),
         stale_run_count: stale.len() as u64,
         aliases: marks::current_aliases(backend, &registry, |build| build.run == *run)?,
-        replacing_run_id: replaced.map_or_else(String::new, |replaced| replaced.by.to_string()),
+        replacing_run_id: replacing.map_or_else(String::new, |run| run.to_string()),
     })
 }
 

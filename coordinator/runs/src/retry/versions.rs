@@ -4,8 +4,9 @@
 //! `retry --latest` moves a run to another version, so its results can come from several. The run
 //! records all of them, because any one may be rolled back later.
 
+use dagmar_automation::deployment::DeployedPipeline;
 use dagmar_common::context::RunContext;
-use dagmar_common::error::Error;
+use dagmar_common::error::{Code, Error};
 use dagmar_interpreter::retry::PlanReason;
 use dagmar_record::Submission;
 
@@ -24,8 +25,29 @@ pub(super) fn check_may_run(backend: &impl RunBackend, next: &Submission) -> Res
         pipeline
             .check_may_run(&deployment.pipeline, &[deployment.version], Some(&next.run))
             .map_err(|refused| refused.error())?;
+        check_would_count(&pipeline, next)?;
     }
     Ok(())
+}
+
+/// Refuses to write over a built partition with a retry that would leave no trace in its record.
+fn check_would_count(pipeline: &DeployedPipeline, next: &Submission) -> Result<(), Error> {
+    let context = &next.context;
+    let mut own = context.partition.iter().flat_map(|own| own.range().ids());
+    if context.write_stamp().is_none() || !own.any(|id| pipeline.has_data(&id)) {
+        return Ok(());
+    }
+    let settings = next.decode_graph()?.settings;
+    if pipeline.has_parameters_of(context, &settings, &|| next.parameters.clone()) {
+        return Ok(());
+    }
+    let run = &next.run;
+    let message = format!(
+        "a retry of {run} would overwrite its partition with other parameters than the deployed ones"
+    );
+    Err(Error::new(Code::Usage, message).with_help(format!(
+        "dagmar retry {run} --latest    uses the deployed ones"
+    )))
 }
 
 /// A reason to keep none of the steps of `earlier`. Even a step that a good version has run may have

@@ -16,7 +16,7 @@ pub struct Inputs {
 }
 
 /// One period of an upstream pipeline.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Selection {
     One(Partition),
     AllKeys(Name, Interval),
@@ -253,6 +253,11 @@ impl Inputs {
             Data::Partition(partition) => Some((*partition, *read)),
             Data::Whole(_) => None,
         })
+    }
+
+    /// Whether these depend on something else than the `other` ones.
+    pub(super) fn differs_from(&self, other: &Inputs) -> bool {
+        self.selections != other.selections || self.pipelines() != other.pipelines()
     }
 
     pub(super) fn pipelines(&self) -> SortedSet<Name> {

@@ -11,7 +11,7 @@ impl Model {
     pub fn has_data_of_another(&self, partition: Partition, own: &[BuildNo]) -> bool {
         self.latest(partition).is_some_and(|latest| {
             let build = &self.builds[latest.build];
-            !build.is_adoption() && (build.is_overwritten || !own.contains(&latest.build))
+            build.is_overwritten || !own.contains(&latest.build)
         })
     }
 
@@ -28,6 +28,19 @@ impl Model {
         let overwrites = self.has_data_of_another(partition, own);
         self.builds[latest.build].is_overwritten |= overwrites;
         overwrites
+    }
+
+    pub fn has_data(&self, partition: Partition) -> bool {
+        super::is_success(self.latest(partition))
+    }
+
+    /// These builds are a retry, which may have kept steps of the `earlier` ones.
+    pub fn continue_run(&mut self, builds: &[BuildNo], earlier: &[BuildNo]) {
+        for number in builds {
+            let first = earlier.first().unwrap_or(number);
+            self.builds[*number].first_started = self.builds[*first].started.order;
+            self.builds[*number].is_retry = true;
+        }
     }
 
     /// An exact result stays what it was when the partition of its build is overwritten.

@@ -41,6 +41,10 @@ impl Model {
         }
 
         let inputs = self.inputs(partition);
+        // Its first generation may have been no build, because it ran early.
+        if build.is_retry && inputs.differs_from(&build.inputs) {
+            added.has_changed = Answer::Either;
+        }
         for data in inputs.upstream.keys() {
             if let Data::Whole(name) = *data {
                 added.is_lacking = added.is_lacking.or(self.lacks_result(build, name));
@@ -59,7 +63,7 @@ impl Model {
         let mut successes = results.filter_map(|result| self.builds[*result].succeeded);
         !build.is_adoption()
             && !build.read_pipelines.contains(name)
-            && !successes.any(|moment| moment.order < build.started.order)
+            && !successes.any(|moment| moment.order < build.first_started)
     }
 
     fn compare_added(&self, build: &Build, input: Partition, added: &mut AddedInputs) {
@@ -81,7 +85,7 @@ impl Model {
             return;
         };
         let other = &self.builds[latest.build];
-        let is_later = other.changed > build.started.order;
+        let is_later = other.changed > build.first_started;
         if is_later && !other.is_adoption() {
             let may_be_repetition = other.extract != latest.build;
             let is_change = Answer::Either.or(!may_be_repetition);

@@ -53,7 +53,12 @@ impl AutomationTurn<'_> {
             return Ok(Reply::Refused(exceeded.into()));
         }
 
-        self.deployments[namespace].change(name, |pipeline, _| pipeline.set_adoptions(after));
+        self.deployments[namespace].change(name, |pipeline, _| {
+            pipeline.set_adoptions(after);
+            for partitions in &change.replaced {
+                pipeline.failures.forget(partitions);
+            }
+        });
         Ok(Reply::Done)
     }
 

@@ -19,7 +19,7 @@ use dagmar_record::{RunStatus, RunSummary};
 use dagmar_scheduler::query::RunView;
 
 use super::AutomationTurn;
-use crate::alerts::{EndedBuild, Recipient, Watched};
+use crate::alerts::{EndedBuild, OpenFailures, Recipient, Watched};
 use crate::deployment::{DeployedPipeline, DueEvent, ScheduleTick};
 
 /// Each recipient, with the event of its rule if it has one.
@@ -376,9 +376,7 @@ fn failure_keys(context: &RunContext) -> Vec<String> {
     let Some(partition) = &context.partition else {
         return vec![String::new()];
     };
-    let key = partition.dimension_key.as_deref().unwrap_or_default();
-    let ids = partition.range().ids();
-    ids.map(|id| format!("{}/{key}", id.number.0)).collect()
+    partition.range().ids().map(OpenFailures::key_of).collect()
 }
 
 /// The notifiers with a rule for one of the events, each with the first event that it asks for.

@@ -5,7 +5,7 @@
 //! is decided whether the run counts as a build of its pipeline, and which upstream builds and
 //! objects it reads. Both are written into the context of the run, and never change afterwards.
 
-use dagmar_common::context::{Partition, RunBuild, RunDeployment, TriggerKind};
+use dagmar_common::context::{Partition, RunBuild, RunDeployment};
 use dagmar_common::ids::{Digest, RunId, RunNo};
 use dagmar_common::namespace::Namespace;
 use dagmar_common::partition::{PartitionId, PartitionRange};
@@ -17,9 +17,7 @@ use dagmar_scheduler::control::RunCommand;
 use dagmar_scheduler::query::RunView;
 
 use super::AutomationTurn;
-use crate::deployment::{
-    Build, DeployedPipeline, Deployments, Input, InputPlan, parameters_digest,
-};
+use crate::deployment::{Build, DeployedPipeline, Deployments, Input, InputPlan};
 
 /// Why the state machine cancels a run that the leader has started from facts that no longer hold.
 const SUPERSEDED: &str = "its pipeline or its inputs changed while it was queued";
@@ -169,7 +167,9 @@ impl AutomationTurn<'_> {
 
         self.update_deployment(number, |deployment| {
             if start.writes_partition {
-                deployment.write_stamp = Some(start.build.start_stamp);
+                deployment
+                    .write_stamp
+                    .get_or_insert(start.build.start_stamp);
             }
             deployment.build = Some(start.build);
             deployment.inputs_digest = start.inputs_digest;
@@ -212,6 +212,17 @@ impl AutomationTurn<'_> {
         let mut ended = run.context().build().cloned();
         if let (Some(started), Some(ended)) = (&started, &mut ended) {
             deployments.note_repeated_inputs(started, ended);
+        }
+        // A reproduction that fails may have written half of the data.
+        if let (Some(ended), Some(partitions)) = (&mut ended, partitions)
+            && run.context().reproduction.is_some()
+            && run.context().write_stamp().is_some()
+            && run.status() != RunStatus::Succeeded
+        {
+            ended.overwritten_periods = partitions.ids().map(|id| id.number.0).collect();
+            deployments.change(run.context().pipeline(), |pipeline, _| {
+                pipeline.mark_overwritten(partitions, run.run_id(), ended);
+            });
         }
         let has_result = partitions.is_some() && run.status() == RunStatus::Succeeded;
         let result = has_result.then(|| result_digest(run));
@@ -299,7 +310,7 @@ fn decide_start(
     }
     start.rollback_digest = pipeline.rolled_back.digest();
 
-    let counted = check_counts_as_build(pipeline, run, deployment, now);
+    let counted = check_counts_as_build(pipeline, run, now);
     match &counted {
         Ok(()) => start.build.counts = true,
         Err(reason) => start.build.reason = reason.to_string(),
@@ -356,6 +367,13 @@ fn decide_start(
     start.writes_partition =
         deployment.write_stamp.is_some() || matches!(counted, Ok(()) | Err(NotCounted::Early));
     if start.writes_partition {
+        if let Err(reason @ (NotCounted::Early | NotCounted::OtherParameters)) = &counted
+            && partitions.ids().any(|id| pipeline.has_data(&id))
+        {
+            return Verdict::Cancel(format!(
+                "it would overwrite a partition that is built, but not count: {reason}"
+            ));
+        }
         for partition in partitions.ids() {
             match check_overwrite(pipeline, &partition, run) {
                 Ok(true) => start.build.overwritten_periods.push(partition.number.0),
@@ -402,11 +420,12 @@ fn check_overwrite(
     partition: &PartitionId,
     run: RunView<'_>,
 ) -> Result<bool, String> {
-    if let Some(reproduction) = &run.context().reproduction {
-        // An adopted partition has no record that could be marked.
-        if pipeline.adoption(partition).is_some() {
-            return Err("it would overwrite a partition that has been adopted since".to_owned());
-        }
+    let reproduction = run.context().reproduction.as_ref();
+    let is_old_run = reproduction.is_some() || run.generation() > 0;
+    if is_old_run && pipeline.adoption(partition).is_some() {
+        return Err("it would overwrite a partition that has been adopted since".to_owned());
+    }
+    if let Some(reproduction) = reproduction {
         let original = RunId::new(&reproduction.original_run_id);
         return Ok(pipeline.replacing_run(partition, &original).is_some());
     }
@@ -428,7 +447,6 @@ fn period_end(run: RunView<'_>) -> WallTime {
 fn check_counts_as_build(
     pipeline: &DeployedPipeline,
     run: RunView<'_>,
-    deployment: &RunDeployment,
     now: WallTime,
 ) -> Result<(), NotCounted> {
     let context = run.context();
@@ -447,7 +465,7 @@ fn check_counts_as_build(
     {
         return Err(NotCounted::UnknownPartition);
     }
-    if !has_deployed_parameters(pipeline, run, deployment) {
+    if !has_deployed_parameters(pipeline, run) {
         return Err(NotCounted::OtherParameters);
     }
     if now < period_end(run) {
@@ -456,28 +474,12 @@ fn check_counts_as_build(
     Ok(())
 }
 
-fn has_deployed_parameters(
-    pipeline: &DeployedPipeline,
-    run: RunView<'_>,
-    deployment: &RunDeployment,
-) -> bool {
-    let version = pipeline.current_version();
-    let settings = &run.graph().settings;
-    let is_open = |name: &str| version.open_parameters.iter().any(|open| open == name);
-
-    // Most runs need no digest: they have taken their values from the current version, and have no
-    // arguments that change one.
-    let has_no_overrides = deployment.matching_version == Some(version.number)
-        || (deployment.arguments.is_empty() && deployment.trigger() != TriggerKind::Manual);
-    if deployment.version == version.number && has_no_overrides {
-        return true;
-    }
-
-    let mut parameters = Vec::new();
-    run.initial_scope().overlay.for_each(&mut |name, _, value| {
-        parameters.push((name.clone(), value.clone()));
-    });
-    let mut parameters = run.context().with_references(&parameters);
-    parameters.retain(|(name, _)| !is_open(name));
-    version.parameters == parameters_digest(settings, &parameters)
+fn has_deployed_parameters(pipeline: &DeployedPipeline, run: RunView<'_>) -> bool {
+    pipeline.has_parameters_of(run.context(), &run.graph().settings, &|| {
+        let mut parameters = Vec::new();
+        run.initial_scope().overlay.for_each(&mut |name, _, value| {
+            parameters.push((name.clone(), value.clone()));
+        });
+        parameters
+    })
 }

@@ -43,6 +43,8 @@ pub struct Build {
     pub status: RunStatus,
     /// When it left the queue.
     pub started: Moment,
+    /// When the first generation of its run started, whose steps it may have kept.
+    pub first_started: Stamp,
     pub ended: Option<Moment>,
     /// When a user marked its results as bad.
     pub invalidated: Option<Stamp>,

@@ -12,7 +12,7 @@ use bincode::{Decode, Encode};
 use dagmar_common::collections::SortedMap;
 use dagmar_common::context::{
     BuildInput, BuildPlan, ChildPartition, InheritedSource, InheritedSourceKind, Partition,
-    PeriodInputs, RunBuild,
+    PeriodInputs, RunBuild, RunContext, TriggerKind,
 };
 use dagmar_common::encoding;
 use dagmar_common::graph::{Graph, OBJECT_PARAMETER, PipelineSettings};
@@ -27,6 +27,7 @@ use super::build::{
     Build, ChildBuild, Input, InputFlaw, InputKeys, InputPartitions, InputPlan, Moment, Stamp,
 };
 use super::moved_references::UsedReference;
+use super::pipeline::DeployedPipeline;
 use super::sources::{BuildSource, PartitionUse, SourcePart};
 
 impl Build {
@@ -87,6 +88,7 @@ impl Build {
             kept_versions: deployment.kept_versions.as_slice().into(),
             status: record.status,
             started,
+            first_started: deployment.write_stamp.map_or(started.stamp, Stamp),
             ended,
             invalidated: None,
             is_removed: false,
@@ -322,6 +324,35 @@ impl InputPlan {
             inputs: self.inputs.iter().map(Input::to_message).collect(),
             period_inputs: period_inputs.collect(),
         }
+    }
+}
+
+impl DeployedPipeline {
+    /// Whether a run with this context, and with the `settings` of its version, has the parameters
+    /// that are deployed now.
+    pub fn has_parameters_of(
+        &self,
+        context: &RunContext,
+        settings: &PipelineSettings,
+        parameters: &dyn Fn() -> Vec<(Arc<str>, Value)>,
+    ) -> bool {
+        let Some(deployment) = &context.deployment else {
+            return false;
+        };
+        let version = self.current_version();
+        let is_open = |name: &str| version.open_parameters.iter().any(|open| open == name);
+
+        // Most runs need no digest: they have taken their values from the current version, and have no
+        // arguments that change one.
+        let has_no_overrides = deployment.matching_version == Some(version.number)
+            || (deployment.arguments.is_empty() && deployment.trigger() != TriggerKind::Manual);
+        if deployment.version == version.number && has_no_overrides {
+            return true;
+        }
+
+        let mut parameters = context.with_references(&parameters());
+        parameters.retain(|(name, _)| !is_open(name));
+        version.parameters == parameters_digest(settings, &parameters)
     }
 }
 

@@ -35,24 +35,25 @@ impl DeployedPipeline {
         // After a reset, the number of its partition may stand for another time.
         if let (Some(deployment), Some(partition)) = (&context.deployment, &context.partition)
             && deployment.write_stamp > Some(self.reset.0)
-            && let Some(by) = partition
-                .range()
-                .ids()
-                .find_map(|id| self.replacing_run(&id, run))
         {
-            return Err(Box::new(ReplacedRun {
-                run: run.clone(),
-                by: by.clone(),
-                pipeline: deployment.pipeline.clone(),
-                period: partition.key.clone(),
-                key: partition.dimension_key.clone(),
-            }));
+            let range = partition.range();
+            let is_adopted = range.ids().any(|id| self.adoption(&id).is_some());
+            let by = range.ids().find_map(|id| self.replacing_run(&id, run));
+            if is_adopted || by.is_some() {
+                return Err(Box::new(ReplacedRun {
+                    run: run.clone(),
+                    by: if is_adopted { None } else { by.cloned() },
+                    pipeline: deployment.pipeline.clone(),
+                    period: partition.key.clone(),
+                    key: partition.dimension_key.clone(),
+                }));
+            }
         }
         Ok(())
     }
 
-    /// Records that the `reproduction` of a replaced run has left the queue. No build of its
-    /// partitions can start before it has ended, so the flaw lasts for as long as it writes.
+    /// Records that the `reproduction` of a replaced run has left the queue, or that any has failed. No
+    /// build of its partitions can start before it has ended, so the flaw lasts for as long as it writes.
     pub(crate) fn mark_overwritten(
         &mut self,
         partitions: &PartitionRange,

@@ -3,6 +3,7 @@
 use dagmar_automation::deployment::{
     AdoptionAction, BackfillFilter, BackfillRequest, PipelineChange,
 };
+use dagmar_common::graph::{AlertEvent, AlertRule};
 use dagmar_common::partition::{Mapping, Period};
 use dagmar_core_common::exceeded::NamespaceLimit;
 use dagmar_core_common::reply::Reply;
@@ -175,6 +176,27 @@ fn a_replacement_frees_a_failed_partition_and_leaves_its_readers_stale() {
     cluster.harness.state.adopt_handled(&later, |_, _| false);
     assert_eq!(cluster.state_of_day("a", 9), PartitionState::Done);
     assert_eq!(cluster.reconciler().counts("sum").done, 10);
+}
+
+#[test]
+fn a_failure_is_alerted_again_after_an_equal_one_was_repaired_by_hand() {
+    let mut settings = daily();
+    settings.0.notify = vec![AlertRule {
+        events: vec![AlertEvent::Failure],
+        notifier: "team".into(),
+    }];
+    let mut cluster = Cluster::with(&[("a", settings)]);
+    cluster.run_and_fail("a", Some(day(8)));
+    cluster.replace("a");
+
+    let before = cluster.harness.state.alerts().last_number();
+    cluster.run_and_fail("a", Some(day(9)));
+    let alerts = cluster.harness.state.alerts().pending_after(before);
+    assert!(
+        alerts
+            .iter()
+            .any(|alert| alert.event == Some(AlertEvent::Failure))
+    );
 }
 
 #[test]

@@ -235,7 +235,7 @@ fn the_retry_of_a_replaced_run_is_refused() {
     else {
         panic!("the retry is not refused");
     };
-    assert_eq!(refused.by.as_str(), "p-2024-01-09-3");
+    assert_eq!(refused.by.unwrap().as_str(), "p-2024-01-09-3");
 
     // The run with other parameters has never had the partition.
     cluster.arguments = vec![("target".into(), Value::text("dev"))];

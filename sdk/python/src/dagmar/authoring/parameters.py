@@ -54,6 +54,7 @@ def declare(
             )
     by_keyword = inspect.Signature([it.replace(kind=it.KEYWORD_ONLY) for it in declared])
     of_partition = partition_types(pipeline)
+    _check_takes_range(pipeline, of_partition)
     own = {name: value for name, value in arguments.items() if name not in of_partition}
     given = bind(pipeline.name, by_keyword, (), own, partial=True).arguments
     descriptions = argument_descriptions(pipeline.__doc__)
@@ -66,7 +67,7 @@ def declare(
         for parameter in declared:
             name, known = parameter.name, {}
             if name in of_partition:
-                _check_partition_argument(pipeline.name, parameter, of_partition)
+                _check_partition_argument(pipeline.name, parameter, of_partition[name])
                 continue
             if parameter.default is not parameter.empty:
                 known["default"] = hints.with_data_paths(parameter.default, parameter.annotation)
@@ -171,15 +172,20 @@ def is_set_by_engine(pipeline: PipelineFunction[..., Any], name: str) -> bool:
     return is_period or (is_scheduled and name == _SCHEDULED_TIME)
 
 
-def _check_partition_argument(pipeline: str, parameter: Parameter, types: dict[str, type]) -> None:
-    name = parameter.name
-    expected = types[name]
-    subject = f"`{name}` of `{pipeline}` comes from the partition"
-    if expected is str and f"{name}_start" in types:
-        raise PipelineError(
-            f"with `max_per_run`, a run of `{pipeline}` is for several periods; take"
-            f" `{name}_start` and `{name}_end` instead of `{name}`"
-        )
+def _check_takes_range(pipeline: PipelineFunction[..., Any], types: dict[str, type]) -> None:
+    """A pipeline that misses the end of its range would build one period, and have all done."""
+    taken = pipeline.signature.parameters
+    for name, kind in types.items():
+        start, end = f"{name}_start", f"{name}_end"
+        if kind is str and start in types and (name in taken or (start in taken) != (end in taken)):
+            raise PipelineError(
+                f"with `max_per_run`, a run of `{pipeline.name}` is for several periods; take both"
+                f" `{start}` and `{end}`, and not `{name}`"
+            )
+
+
+def _check_partition_argument(pipeline: str, parameter: Parameter, expected: type) -> None:
+    subject = f"`{parameter.name}` of `{pipeline}` comes from the partition"
     if parameter.default is not parameter.empty:
         raise PipelineError(f"{subject}, so its default has no effect; remove it")
     if parameter.annotation not in (Any, str, expected):
