@@ -127,7 +127,7 @@ fn keep_submitted_context_as_bytes(descriptors: &mut FileDescriptorSet) {
     }
 }
 
-/// Makes the generated code use the types that `dagmar-common` has for `context.proto`, instead of
+/// Makes the generated code use the types that `dagmar-types` has for `context.proto`, instead of
 /// generating them a second time.
 fn use_shared_types(config: &mut Config, descriptors: &FileDescriptorSet) {
     let shared = descriptors
@@ -144,14 +144,14 @@ fn use_shared_types(config: &mut Config, descriptors: &FileDescriptorSet) {
         };
         config.extern_path(
             format!(".dagmar.v1.{name}"),
-            format!("::dagmar_common::{module}::{name}"),
+            format!("::dagmar_types::{module}::{name}"),
         );
     }
 
     for name in ["TriggerKind", "InheritedSourceKind"] {
         config.extern_path(
             format!(".dagmar.v1.{name}"),
-            format!("::dagmar_common::context::{name}"),
+            format!("::dagmar_types::context::{name}"),
         );
     }
 }

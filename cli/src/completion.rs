@@ -8,9 +8,9 @@ use std::path::Path;
 
 use clap_complete::engine::{PathCompleter, ValueCompleter as _};
 use clap_complete::{ArgValueCompleter, CompletionCandidate};
-use dagmar_common::error::Error;
-use dagmar_common::step_path::format_step_path;
-use dagmar_record::timeline::TimelineQuery;
+use dagmar_run_log::timeline::TimelineQuery;
+use dagmar_types::error::Error;
+use dagmar_types::step_path::format_step_path;
 
 use crate::options::ColorChoice;
 use crate::session::{BaseSession, Session};

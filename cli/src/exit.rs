@@ -2,8 +2,8 @@
 
 use std::process::ExitCode;
 
-use dagmar_common::error::{Code, Error};
-use dagmar_record::RunStatus;
+use dagmar_run_log::RunStatus;
+use dagmar_types::error::{Code, Error};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]

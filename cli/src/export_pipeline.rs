@@ -6,17 +6,17 @@
 
 use std::path::Path;
 
-use dagmar_common::error::{Code, Error, shell_quote};
-use dagmar_common::formatting::format_count;
-use dagmar_common::graph::{self, CompositeMode, Graph, Parameter};
-use dagmar_common::ids::Digest;
-use dagmar_common::logical_time::skipped_period_warning;
-use dagmar_common::value::Value;
+use dagmar_compiler::export::{ExportRequest, exporter};
 use dagmar_compiler::{CompiledPipeline, ExportTarget, PipelineSource};
-use dagmar_export::{ExportRequest, exporter};
 use dagmar_standalone::exported::{ExportPlan, ExportStore};
 use dagmar_storage::files;
 use dagmar_submission::SubmissionBuilder;
+use dagmar_types::error::{Code, Error, shell_quote};
+use dagmar_types::formatting::format_count;
+use dagmar_types::graph::{self, CompositeMode, Graph, Parameter};
+use dagmar_types::ids::Digest;
+use dagmar_types::logical_time::skipped_period_warning;
+use dagmar_types::value::Value;
 use serde_json::json;
 
 use crate::exit::Exit;

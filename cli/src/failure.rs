@@ -6,10 +6,10 @@
 use std::io::{self, Write};
 use std::process::ExitStatus;
 
-use dagmar_common::error::{Code, Error};
-use dagmar_common::namespace::Namespace;
 use dagmar_compiler::Diagnostics;
 use dagmar_submission::RetryRequestError;
+use dagmar_types::error::{Code, Error};
+use dagmar_types::namespace::Namespace;
 
 use crate::exit::Exit;
 use crate::render::{Screen, error, suggestions};

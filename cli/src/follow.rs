@@ -17,16 +17,16 @@ use dagmar_api::{
     Cancellation, CompletedRun, ForegroundRun, RunService, StartMode, StartedRun, check_has_ended,
     new_request_id,
 };
-use dagmar_common::collections::SortedMap;
-use dagmar_common::error::{Code, Error};
-use dagmar_common::ids::RunId;
-use dagmar_common::step_path::format_step_path;
 use dagmar_daemon::clock;
 use dagmar_proto::v1::RunPlan;
-use dagmar_record::eta::Eta;
-use dagmar_record::watch::{LogFragment, LogQuery, RunChange, WatchDetail};
-use dagmar_record::{RunState, RunStatus};
+use dagmar_run_log::eta::Eta;
+use dagmar_run_log::watch::{LogFragment, LogQuery, RunChange, WatchDetail};
+use dagmar_run_log::{RunState, RunStatus};
 use dagmar_standalone::signals;
+use dagmar_types::collections::SortedMap;
+use dagmar_types::error::{Code, Error};
+use dagmar_types::ids::RunId;
+use dagmar_types::step_path::format_step_path;
 use serde_json::json;
 
 use self::end_report::report_end;

@@ -36,7 +36,7 @@ pub fn main() -> ExitCode {
     dagmar_daemon::panics::abort_unless_isolated();
     // This binary is also started as helper processes, such as the supervisor. Dispatch those
     // first, because the supervisor must start before any thread exists.
-    if let Some(exit) = dagmar_worker::reexec::dispatch().or_else(dagmar_evaluator::dispatch) {
+    if let Some(exit) = dagmar_agent::reexec::dispatch().or_else(dagmar_runs::evaluator::dispatch) {
         return exit;
     }
 
@@ -64,7 +64,7 @@ fn execute(command_line: CommandLine) -> ExitCode {
         log_to_stderr();
     }
 
-    dagmar_client::connection::install_crypto_provider();
+    dagmar_api::client::connection::install_crypto_provider();
     let prints_run_log = arguments
         .command
         .as_ref()
@@ -81,7 +81,7 @@ fn execute(command_line: CommandLine) -> ExitCode {
         });
     match result {
         Ok(exit) => exit.into(),
-        Err(Failure::Command(status)) => dagmar_worker_local::attached::exit_like(status),
+        Err(Failure::Command(status)) => dagmar_environment::local::attached::exit_like(status),
         // The SDKs leave stderr to the user, and expect an error where the run log would have been.
         Err(failure) if prints_run_log => {
             let (text, exit) = failure.to_response();

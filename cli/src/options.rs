@@ -3,10 +3,10 @@
 use std::path::PathBuf;
 
 use clap::{Args, ValueEnum};
-use dagmar_common::graph::parse_bytes;
-use dagmar_common::time::{Span, WallTime};
-use dagmar_record::RunState;
-use dagmar_record::run_filter::ListRunsQuery;
+use dagmar_run_log::RunState;
+use dagmar_run_log::run_filter::ListRunsQuery;
+use dagmar_types::graph::parse_bytes;
+use dagmar_types::time::{Span, WallTime};
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
 pub enum ColorChoice {

@@ -2,10 +2,10 @@
 
 use std::panic::PanicHookInfo;
 
-use dagmar_common::error::{Code, Error};
-use dagmar_coordinator_consensus::panic_context::{self, LogOperation};
 use dagmar_daemon::panics;
+use dagmar_raft_io::panic_context::{self, LogOperation};
 use dagmar_standalone::corruption;
+use dagmar_types::error::{Code, Error};
 
 use crate::failure::Failure;
 use crate::render::Screen;

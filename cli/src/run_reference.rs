@@ -1,8 +1,8 @@
 //! Parses the arguments that name a run or a step, such as `etl-42`, `@latest` or
 //! `etl-42/square[3].work:2`, and finds a worker or a coordinator by its name or id.
 
-use dagmar_common::error::{Code, Error, sanitize};
-use dagmar_common::step_path::{format_step_path, parse_step_path};
+use dagmar_types::error::{Code, Error, sanitize};
+use dagmar_types::step_path::{format_step_path, parse_step_path};
 
 /// A parsed reference. Which run it means is resolved later, by the run service.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -12,30 +12,29 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 
+use dagmar_api::client::connection::{AddressList, DEFAULT_PORT};
+use dagmar_api::client::{Client, contexts};
 use dagmar_api::{
     NoticeLevel, Notices, PipelineService, PoolService, RunService, StepFilter, WorkerRegistry,
 };
-use dagmar_client::connection::{AddressList, DEFAULT_PORT};
-use dagmar_client::{Client, contexts};
-use dagmar_common::error::{Code, Error};
-use dagmar_common::ids::RunId;
-use dagmar_common::namespace::Namespace;
-use dagmar_common::step_path::format_step_path;
 use dagmar_compiler::{CompiledPipeline, Diagnostics, PipelineSource};
+use dagmar_environment::task::python::{PythonSdk, shared_library_dir};
 use dagmar_proto::v1;
 use dagmar_standalone::bundle::{self, OpenBundle};
 use dagmar_standalone::web_ui::UiBackend;
 use dagmar_standalone::{Project, StandaloneBackend};
 use dagmar_submission::python::{PythonLoader, PythonRuntime};
 use dagmar_submission::{PlaceCheck, ProjectDir, SubmissionBuilder};
-use dagmar_worker_task::python::{PythonSdk, shared_library_dir};
+use dagmar_types::error::{Code, Error};
+use dagmar_types::ids::RunId;
+use dagmar_types::namespace::Namespace;
+use dagmar_types::step_path::format_step_path;
 
 use crate::failure::Failure;
 use crate::options::ColorChoice;
-use crate::render::Screen;
-use crate::render::suggestions;
 use crate::render::text::escaped;
 use crate::render::upload::progress_line;
+use crate::render::{Screen, suggestions};
 use crate::run_reference::Reference;
 use crate::terminal::{self, stdout};
 

@@ -3,8 +3,8 @@
 //! `dagmar run -- make test` and `dagmar run report:load` generate the text of a pipeline here,
 //! which is then compiled and recorded like any other.
 
-use dagmar_common::graph::{PythonFunction, check_step_name};
-use dagmar_common::ids::Digest;
+use dagmar_types::graph::{PythonFunction, check_step_name};
+use dagmar_types::ids::Digest;
 use serde_json::json;
 
 use crate::terminal::is_control;

@@ -6,11 +6,11 @@
 use std::io::Read;
 use std::path::{Path, PathBuf};
 
-use dagmar_common::error::{Code, Error, shell_quote};
-use dagmar_common::limits::PIPELINE_FILE_BYTES_MAX;
 use dagmar_compiler::PipelineSource;
 use dagmar_submission::ProjectDir;
 use dagmar_submission::source::{self, DEFAULT_PIPELINE_FILES, Overrides, PipelineFile};
+use dagmar_types::error::{Code, Error, shell_quote};
+use dagmar_types::limits::PIPELINE_FILE_BYTES_MAX;
 
 use crate::options::ParameterArguments;
 use crate::session::BaseSession;

@@ -8,7 +8,7 @@ use std::io::Write as _;
 use std::process::ExitCode;
 
 use clap::error::{ContextKind, ContextValue, ErrorKind};
-use dagmar_common::error::{Code, Error};
+use dagmar_types::error::{Code, Error};
 
 use crate::options::ColorChoice;
 use crate::render::Screen;

@@ -6,8 +6,8 @@
 use std::sync::LazyLock;
 
 use bytes::Bytes;
-use dagmar_common::collections::SortedMap;
-use dagmar_record::display::shorten;
+use dagmar_run_log::display::shorten;
+use dagmar_types::collections::SortedMap;
 use prost_reflect::{
     DynamicMessage, ExtensionDescriptor, FieldDescriptor, MessageDescriptor, ReflectMessage as _,
     Value,

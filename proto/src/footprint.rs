@@ -321,10 +321,10 @@ fn field_bytes(field: FieldDescriptor) -> usize {
 
 #[cfg(test)]
 mod tests {
-    use dagmar_common::graph::{
+    use dagmar_types::graph::{
         EdgeKind, Function, Graph, NodeKind, SectionBuilder, Task, TaskCommand, encode,
     };
-    use dagmar_common::ids::{NodeNo, TaskNo};
+    use dagmar_types::ids::{NodeNo, TaskNo};
     use prost::Message as _;
 
     use super::*;

@@ -3,7 +3,7 @@
 //! Each method has the option `rule` in its `.proto` file. The build script turns these options
 //! into [`METHODS`], in which the coordinator looks up each request to authorize it.
 
-use dagmar_common::role::Role;
+use dagmar_types::role::Role;
 
 pub use crate::v1::rule::Scope;
 

@@ -9,12 +9,11 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use dagmar_api::{CompletedRun, RunLog, RunLogEntries};
-use dagmar_archive::{Archive, ArchiveExtras};
-use dagmar_common::error::Error;
-use dagmar_record::delivery::{DeliveryChange, OwedRun};
-use dagmar_record::{RunLogEntry, RunSummary};
-use dagmar_runs::deliveries::LedgerStore;
+use dagmar_history::{Archive, ArchiveExtras, LedgerStore};
+use dagmar_run_log::delivery::{DeliveryChange, OwedRun};
+use dagmar_run_log::{RunLogEntry, RunSummary};
 use dagmar_storage::files;
+use dagmar_types::error::Error;
 
 use crate::live_directory::{self, LiveRun, RunPresence};
 use crate::power_loss::ended_runs;
@@ -39,7 +38,7 @@ pub fn archive(
     let ran_in_place = run_log.record.context.code_snapshot.is_none();
     let graph = run_log.decode_graph()?;
 
-    // The entries are a lazy stream. These values are set while `dagmar_archive::write` consumes it.
+    // The entries are a lazy stream. These values are set while `dagmar_history::write` consumes it.
     let lost_logs = Arc::new(AtomicU64::new(0));
     let has_notes = Arc::new(AtomicBool::new(false));
     let races = Arc::new(Mutex::new(RaceSummary::default()));
@@ -59,7 +58,7 @@ pub fn archive(
         logs: Some(&logs_dir),
     };
     ended_runs::save_sync_status(project, live.dir(), &run_log.record)?;
-    let manifest = dagmar_archive::write(&history, run_log, extras)?;
+    let manifest = dagmar_history::write(&history, run_log, extras)?;
     tracing::debug!(run = %live.run(), "archived the run");
     copy_own_stamp(project, live)?;
 

@@ -14,22 +14,19 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::{Duration, Instant};
 
 use dagmar_api::{Notices, RunAccess, RunLog, RunService, StartMode, StartedRun, WorkerRegistry};
-use dagmar_archive::Archive;
-use dagmar_archive::history::{RunHistory, UnreadableArchive};
-use dagmar_common::error::{Code, Error, shell_quote};
-use dagmar_common::ids::{Digest, RunId};
-use dagmar_common::time::WallTime;
+use dagmar_history::store::{RunHistory, UnreadableArchive};
+use dagmar_history::{Archive, LedgerStore, data_parameters};
 use dagmar_proto::v1;
-use dagmar_record::{NodeCounts, RunHold, RunStatus, RunSummary};
-use dagmar_runs::deliveries::LedgerStore;
+use dagmar_run_log::{NodeCounts, RunHold, RunStatus, RunSummary};
 use dagmar_runs::live_list::LiveList;
-use dagmar_runs::{
-    RecoveryAction, Retention, RunBackend, RunLaunch, Runs, WorkingTree, data_parameters,
-};
+use dagmar_runs::views::ArchivedRuns;
+use dagmar_runs::{RecoveryAction, Retention, RunBackend, RunLaunch, Runs, WorkingTree};
 use dagmar_storage::BlobStore;
 use dagmar_storage::checkpoint::CheckpointStore;
 use dagmar_storage::upload::{self, OnProgress, WriteBlobs};
-use dagmar_views::ArchivedRuns;
+use dagmar_types::error::{Code, Error, shell_quote};
+use dagmar_types::ids::{Digest, RunId};
+use dagmar_types::time::WallTime;
 
 use crate::foreground::{self, FirstCommand};
 use crate::interrupted::{self, StoredLogs};

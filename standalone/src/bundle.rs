@@ -13,13 +13,9 @@ use std::sync::Arc;
 
 use dagmar_api::steps::for_each_step;
 use dagmar_api::{Notices, RunService, interrupted_error};
-use dagmar_archive::{Archive, blobs, is_archive_file};
-use dagmar_common::collections::SortedSet;
-use dagmar_common::error::{Code, Error, sanitize, shell_quote};
-use dagmar_common::formatting::format_count;
-use dagmar_common::ids::{Digest, RunId, check_run_id};
-use dagmar_record::archive_format::{ArchiveManifest, open_manifest};
-use dagmar_record::{RunLogEntry, RunRecord};
+use dagmar_history::{Archive, blobs, is_archive_file};
+use dagmar_run_log::archive_format::{ArchiveManifest, open_manifest};
+use dagmar_run_log::{RunLogEntry, RunRecord};
 use dagmar_runs::retry::plan::lost_results;
 use dagmar_storage::credential_files::{
     SEARCHED_BYTES_MAX, has_credential_name, is_credential_text,
@@ -28,9 +24,12 @@ use dagmar_storage::files::{self, AtomicFile, Durability};
 use dagmar_storage::references::{BlobUses, References};
 use dagmar_storage::tree::{ContentReader, changed_while_stored};
 use dagmar_storage::{BlobSource as _, BlobStore, BlobWriter, code_snapshot, hash};
-use dagmar_submission::Exclusions;
 use dagmar_submission::code_snapshot::list_paths;
-use dagmar_submission::{Origin, ProjectDir};
+use dagmar_submission::{Exclusions, Origin, ProjectDir};
+use dagmar_types::collections::SortedSet;
+use dagmar_types::error::{Code, Error, sanitize, shell_quote};
+use dagmar_types::formatting::format_count;
+use dagmar_types::ids::{Digest, RunId, check_run_id};
 use tar::{Builder, EntryType, Header};
 use tempfile::TempDir;
 

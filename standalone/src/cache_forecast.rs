@@ -6,25 +6,25 @@
 
 use std::sync::Arc;
 
-use dagmar_common::error::Error;
-use dagmar_common::graph::{Graph, Task};
-use dagmar_common::ids::{Fence, LogIndex, NodeNo, RunNo, SectionNo, WorkerNo};
-use dagmar_common::lease::{StartTrial, TrialName};
-use dagmar_common::namespace::Namespace;
-use dagmar_common::output::OutputValue;
-use dagmar_coordinator_core::State;
-use dagmar_coordinator_core::command::Command;
-use dagmar_coordinator_engine::background::condition_evaluator::evaluate;
-use dagmar_core_common::effect::Effect;
+use dagmar_environment::host::error_text::single_line;
+use dagmar_files::{CacheForecaster, CachePrediction};
 use dagmar_interpreter::query::DecisionKind;
 use dagmar_interpreter::rules::NodeDecision;
-use dagmar_record::Submission;
+use dagmar_run_log::Submission;
 use dagmar_runs::dry_run::{CacheForecast, StepForecast, initial_scope};
+use dagmar_runs::engine::background::condition_evaluator::evaluate;
 use dagmar_runs::retry::plan::UNKNOWN_SECRET;
 use dagmar_runs::{RunBackend as _, SecretLookups};
+use dagmar_state_machine::State;
+use dagmar_state_machine::command::Command;
+use dagmar_state_types::effect::Effect;
 use dagmar_storage::trace::{KeyPart, StepKey};
-use dagmar_worker_host::error_text::single_line;
-use dagmar_worker_stages::{CacheForecaster, CachePrediction};
+use dagmar_types::error::Error;
+use dagmar_types::graph::{Graph, Task};
+use dagmar_types::ids::{Fence, LogIndex, NodeNo, RunNo, SectionNo, WorkerNo};
+use dagmar_types::lease::{StartTrial, TrialName};
+use dagmar_types::namespace::Namespace;
+use dagmar_types::output::OutputValue;
 
 use crate::StandaloneBackend;
 use crate::rehearsal::Rehearsal;

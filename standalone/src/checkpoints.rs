@@ -3,11 +3,11 @@
 //! No run log references a checkpoint. A marker file next to the catalog names its run, its step
 //! and its files.
 
-use dagmar_common::collections::SortedSet;
-use dagmar_common::error::Error;
-use dagmar_common::ids::{Digest, Fence, RunId};
 use dagmar_storage::checkpoint::{CheckpointMarker, MARKERS_DIR, run_hash};
 use dagmar_storage::markers::MarkerDir;
+use dagmar_types::collections::SortedSet;
+use dagmar_types::error::Error;
+use dagmar_types::ids::{Digest, Fence, RunId};
 
 use crate::Project;
 

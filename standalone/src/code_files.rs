@@ -8,9 +8,9 @@ use std::ffi::{OsStr, OsString};
 use std::io::Read as _;
 use std::path::{Path, PathBuf};
 
-use dagmar_common::collections::SortedSet;
-use dagmar_common::graph::{Function, Graph, TaskCommand};
 use dagmar_storage::regular_file;
+use dagmar_types::collections::SortedSet;
+use dagmar_types::graph::{Function, Graph, TaskCommand};
 
 const SOURCE_EXTENSIONS: &[&str] = &[
     "R", "bash", "c", "cc", "cpp", "cu", "go", "h", "java", "jl", "js", "lua", "mjs", "pl", "py",

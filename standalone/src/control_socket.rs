@@ -12,13 +12,13 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use dagmar_api::RunService;
-use dagmar_client::socket::SocketPath;
-use dagmar_common::error::Error;
-use dagmar_coordinator_transport::grpc::runs::RunGrpc;
-use dagmar_coordinator_transport::grpc::server;
+use dagmar_api::client::socket::SocketPath;
 use dagmar_daemon::tasks;
 use dagmar_proto::transport::add_servers;
+use dagmar_server::grpc::runs::RunGrpc;
+use dagmar_server::grpc::server;
 use dagmar_storage::files;
+use dagmar_types::error::Error;
 use tokio::net::UnixStream;
 use tokio::sync::{mpsc, oneshot};
 use tokio_stream::StreamExt;

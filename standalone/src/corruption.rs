@@ -7,12 +7,14 @@
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
-use dagmar_archive::history::directory::deletion_hint;
-use dagmar_common::envelope::EnvelopeError;
-use dagmar_common::error::{Code, Error, shell_quote};
-use dagmar_coordinator_consensus::open::OpenError;
-use dagmar_coordinator_consensus::store::StoreError;
-use dagmar_worker_host::trial_records::{DamagedWatermark, FILE as RECORDS_FILE, watermark_path};
+use dagmar_environment::host::trial_records::{
+    DamagedWatermark, FILE as RECORDS_FILE, watermark_path,
+};
+use dagmar_history::store::directory::deletion_hint;
+use dagmar_raft_io::open::OpenError;
+use dagmar_raft_io::store::StoreError;
+use dagmar_types::envelope::EnvelopeError;
+use dagmar_types::error::{Code, Error, shell_quote};
 
 use super::live_directory::LOG;
 

@@ -10,14 +10,14 @@ use std::fmt::Display;
 use std::fs::File;
 use std::path::PathBuf;
 
-use dagmar_common::encoding;
-use dagmar_common::envelope::{self, EnvelopeError, EnvelopeKind};
-use dagmar_common::error::{Code, Error, shell_quote};
-use dagmar_common::limits::LISTED_DELIVERIES_MAX;
 use dagmar_daemon::clock;
-use dagmar_record::delivery::{DeliveryChange, DeliveryLedger};
-use dagmar_runs::deliveries::LedgerStore;
+use dagmar_history::LedgerStore;
+use dagmar_run_log::delivery::{DeliveryChange, DeliveryLedger};
 use dagmar_storage::files;
+use dagmar_types::encoding;
+use dagmar_types::envelope::{self, EnvelopeError, EnvelopeKind};
+use dagmar_types::error::{Code, Error, shell_quote};
+use dagmar_types::limits::LISTED_DELIVERIES_MAX;
 
 use crate::{Project, private_files};
 

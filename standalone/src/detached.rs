@@ -7,12 +7,13 @@ use std::io::{self, Read as _, Write as _};
 use std::process::{Command, Stdio};
 
 use dagmar_api::{StartMode, StartedRun};
-use dagmar_common::error::{Code, Error};
-use dagmar_common::ids::{RunId, check_run_id};
+use dagmar_history::ImportedSteps;
 use dagmar_proto::convert::{submission, submit_request};
 use dagmar_proto::v1;
-use dagmar_record::watch::WatchDetail;
-use dagmar_runs::{ImportedSteps, RecoveryAction, RunBackend as _, RunLaunch};
+use dagmar_run_log::watch::WatchDetail;
+use dagmar_runs::{RecoveryAction, RunBackend as _, RunLaunch};
+use dagmar_types::error::{Code, Error};
+use dagmar_types::ids::{RunId, check_run_id};
 use prost::Message;
 
 use crate::backend::{StandaloneBackend, taken_over_error};

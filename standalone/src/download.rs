@@ -12,26 +12,26 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use crossbeam_channel::IntoIter;
 use dagmar_api::{RunLog, RunLogEntries, RunService};
-use dagmar_archive::history::RunHistory;
-use dagmar_archive::history::segment::{EntryKind, HistoryEntry};
-use dagmar_archive::history::segment_index::StoredSegment;
-use dagmar_archive::{Archive, ArchiveExtras, blobs};
-use dagmar_common::collections::SortedMap;
-use dagmar_common::error::{Code, Error};
-use dagmar_common::formatting::format_count;
-use dagmar_common::ids::{Digest, Fence, RunId, check_run_id};
-use dagmar_common::lease::LogRange;
-use dagmar_common::log_text::LogText;
-use dagmar_common::namespace::Namespace;
-use dagmar_common::time::WallTime;
-use dagmar_coordinator_stores::history::store::SegmentStore;
-use dagmar_record::watch::{LogFragment, LogQuery};
-use dagmar_record::{AttemptProcess, RunLogEntry, RunRecord, RunStatus, Submission};
+use dagmar_files::logs::segments::LogStore;
+use dagmar_history::cluster::history::store::SegmentStore;
+use dagmar_history::store::RunHistory;
+use dagmar_history::store::segment::{EntryKind, HistoryEntry};
+use dagmar_history::store::segment_index::StoredSegment;
+use dagmar_history::{Archive, ArchiveExtras, blobs};
+use dagmar_run_log::watch::{LogFragment, LogQuery};
+use dagmar_run_log::{AttemptProcess, RunLogEntry, RunRecord, RunStatus, Submission};
 use dagmar_runs::WorkingTree as _;
 use dagmar_runs::retry::plan::lost_results;
 use dagmar_storage::BlobStore;
 use dagmar_submission::{Origin, OwnRecord};
-use dagmar_worker_logs::segments::LogStore;
+use dagmar_types::collections::SortedMap;
+use dagmar_types::error::{Code, Error};
+use dagmar_types::formatting::format_count;
+use dagmar_types::ids::{Digest, Fence, RunId, check_run_id};
+use dagmar_types::lease::LogRange;
+use dagmar_types::log_text::LogText;
+use dagmar_types::namespace::Namespace;
+use dagmar_types::time::WallTime;
 
 use crate::exported::ExportStore;
 use crate::stamp::Stamp;
@@ -162,7 +162,7 @@ fn write_archive(
         pipeline: &pipeline,
         logs: Some(&staging),
     };
-    let written = dagmar_archive::write(&history, run_log, extras);
+    let written = dagmar_history::write(&history, run_log, extras);
     let _ = fs::remove_dir_all(&staging);
     written?;
     Ok(lost.load(Ordering::Relaxed))
@@ -247,7 +247,7 @@ pub fn from_store(url: &str, backend: &StandaloneBackend) -> Result<Vec<RunId>, 
         store
             .download_referenced(&|references| blobs::follow_run(references, archive.run_log()?))?;
         Stamp::Own.remove_from(&history.run_directory(&run)?)?;
-        history.add_to_index(&dagmar_archive::copy_into(&history, &archive)?)?;
+        history.add_to_index(&dagmar_history::copy_into(&history, &archive)?)?;
         if newest_local.is_none() {
             new.push(run);
         }

@@ -10,44 +10,43 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use crossbeam_channel::{Receiver, Sender, unbounded};
-use dagmar_archive::logs::{InspectionQueries, Inspections};
-use dagmar_archive::logs::{LiveOutput, LogReader};
-use dagmar_common::collections::SortedSet;
-use dagmar_common::error::{Code, Error};
-use dagmar_common::graph::{GPUS, LocalCapacity, PLACEMENT_WILDCARD, SecretSource};
-use dagmar_common::ids::{Incarnation, Session, StreamNo, WorkerId};
-use dagmar_common::lease::{
+use dagmar_agent::driver::{DriverOutput, WorkerDriver};
+use dagmar_agent::executor::gpus::GpuRegistry;
+use dagmar_agent::executor::inspector::Inspector;
+use dagmar_agent::executor::process::{ExecutorConfig, SyncRequest};
+use dagmar_daemon::clock;
+use dagmar_environment::host::resources;
+use dagmar_environment::local::path_locks::{Blockers, PathLocks};
+use dagmar_environment::local::pool_locks;
+use dagmar_environment::task::python::shared_library_dir;
+use dagmar_environment::task::variables::PINNED_MODULES;
+use dagmar_files::logs::segments::LogStore;
+use dagmar_files::{Stages, StorageSettings};
+use dagmar_history::logs::{InspectionQueries, Inspections, LiveOutput, LogReader};
+use dagmar_integrations::destinations::{Destinations, notifier_variable};
+use dagmar_leases::WorkerIdentity;
+use dagmar_raft::member::{FIRST_REMOTE_STREAM, StreamEvent};
+use dagmar_raft_io::handle::DriverHandle;
+use dagmar_raft_io::open::OpenLog;
+use dagmar_raft_io::worker_transport::WorkerTransport;
+use dagmar_runs::engine::background::leader_tasks::TaskThreads;
+use dagmar_runs::engine::background::run_sinks::{AlertMode, LocalAlerts, RunSinks};
+use dagmar_runs::engine::live_runs::LiveRuns;
+use dagmar_runs::engine::{Coordinator, CoordinatorConfig, InitialLog};
+use dagmar_scheduler::command::WorkerHello;
+use dagmar_state_machine::command::Command;
+use dagmar_types::collections::SortedSet;
+use dagmar_types::error::{Code, Error};
+use dagmar_types::graph::{GPUS, LocalCapacity, PLACEMENT_WILDCARD, SecretSource};
+use dagmar_types::ids::{Incarnation, Session, StreamNo, WorkerId};
+use dagmar_types::lease::{
     HeldFence, LogRange, PROTOCOL_VERSION, Sequenced, StartTrial, ToWorker, TrialName,
 };
-use dagmar_common::log_text::LogText;
-use dagmar_common::namespace::{Namespace, NamespaceSet};
-use dagmar_common::pool::{PoolId, PoolOccupancy};
-use dagmar_common::time::BootTime;
-use dagmar_common::usage::Enforcement;
-use dagmar_coordinator_consensus::handle::DriverHandle;
-use dagmar_coordinator_consensus::open::OpenLog;
-use dagmar_coordinator_consensus::worker_transport::WorkerTransport;
-use dagmar_coordinator_core::command::Command;
-use dagmar_coordinator_engine::background::leader_tasks::TaskThreads;
-use dagmar_coordinator_engine::background::run_sinks::{AlertMode, LocalAlerts, RunSinks};
-use dagmar_coordinator_engine::live_runs::LiveRuns;
-use dagmar_coordinator_engine::{Coordinator, CoordinatorConfig, InitialLog};
-use dagmar_daemon::clock;
-use dagmar_integrations::destinations::{Destinations, notifier_variable};
-use dagmar_member::{FIRST_REMOTE_STREAM, StreamEvent};
-use dagmar_scheduler::command::WorkerHello;
-use dagmar_worker::driver::{DriverOutput, WorkerDriver};
-use dagmar_worker_core::WorkerIdentity;
-use dagmar_worker_executor::gpus::GpuRegistry;
-use dagmar_worker_executor::inspector::Inspector;
-use dagmar_worker_executor::process::{ExecutorConfig, SyncRequest};
-use dagmar_worker_host::resources;
-use dagmar_worker_local::path_locks::{Blockers, PathLocks};
-use dagmar_worker_local::pool_locks;
-use dagmar_worker_logs::segments::LogStore;
-use dagmar_worker_stages::{Stages, StorageSettings};
-use dagmar_worker_task::python::shared_library_dir;
-use dagmar_worker_task::variables::PINNED_MODULES;
+use dagmar_types::log_text::LogText;
+use dagmar_types::namespace::{Namespace, NamespaceSet};
+use dagmar_types::pool::{PoolId, PoolOccupancy};
+use dagmar_types::time::BootTime;
+use dagmar_types::usage::Enforcement;
 
 use super::corruption;
 use super::live_directory::{self, LOG};
@@ -340,7 +339,7 @@ fn coordinator_config(
         local_worker: Some(worker),
         election_timeout: None,
         lost_after: None,
-        state_limit: dagmar_common::limits::LOCAL_STATE_BYTES_MAX,
+        state_limit: dagmar_types::limits::LOCAL_STATE_BYTES_MAX,
         log_bytes_max: None,
         tasks: Box::new(tasks),
         run_sinks: RunSinks::new(Destinations::unrestricted(), Default::default())

@@ -11,17 +11,17 @@ use crossbeam_channel::Receiver;
 use dagmar_api::{
     Cancellation, CompletedRun, ForegroundRun, RunAccess, StartedRun, new_request_id,
 };
-use dagmar_archive::Archive;
-use dagmar_common::context::RunContext;
-use dagmar_common::error::{Code, Error};
-use dagmar_common::ids::{RunId, check_run_id};
-use dagmar_coordinator_engine::live_runs::LiveRuns;
+use dagmar_history::{Archive, ImportedSteps};
 use dagmar_integrations::destinations::Destinations;
-use dagmar_record::RunState;
-use dagmar_record::watch::{RunChange, WatchDetail};
-use dagmar_runs::{ImportedSteps, RunLaunch};
+use dagmar_run_log::RunState;
+use dagmar_run_log::watch::{RunChange, WatchDetail};
+use dagmar_runs::RunLaunch;
+use dagmar_runs::engine::live_runs::LiveRuns;
 use dagmar_storage::{files, log_segments};
 use dagmar_submission::{Origin, pipeline_files, run_names};
+use dagmar_types::context::RunContext;
+use dagmar_types::error::{Code, Error};
+use dagmar_types::ids::{RunId, check_run_id};
 
 use crate::backend::{StandaloneBackend, not_found, taken_over_error};
 use crate::control_socket::OwnerSocket;

@@ -15,14 +15,14 @@ use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::os::unix::fs::{OpenOptionsExt, symlink};
 use std::path::{Path, PathBuf};
 
-use dagmar_common::context::FreshDirectory;
-use dagmar_common::data::{display_path, is_plain_path};
-use dagmar_common::error::{Code, Error};
-use dagmar_common::inherited_variables::GIT_CEILING;
+use dagmar_agent::executor::process::ExecutorConfig;
 use dagmar_storage::code_snapshot::create_base_dir;
 use dagmar_storage::tree::{Existing, Tree, Unpacker, escapes_directory};
 use dagmar_storage::{BlobSource, files, hash, regular_file};
-use dagmar_worker_executor::process::ExecutorConfig;
+use dagmar_types::context::FreshDirectory;
+use dagmar_types::data::{display_path, is_plain_path};
+use dagmar_types::error::{Code, Error};
+use dagmar_types::inherited_variables::GIT_CEILING;
 
 use crate::live_directory::LiveRun;
 

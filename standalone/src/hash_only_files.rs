@@ -10,14 +10,14 @@ use std::fs::File;
 use std::io::{ErrorKind, Seek as _};
 use std::path::{Path, PathBuf};
 
-use dagmar_common::collections::{SortedMap, SortedSet};
-use dagmar_common::error::{Code, Error};
-use dagmar_common::ids::Digest;
 use dagmar_storage::credential_files::{has_password, is_credential, is_private_state};
 use dagmar_storage::trace::{FileState, Input, Observation, Trace};
 use dagmar_storage::tree::Tree;
 use dagmar_storage::{BlobStore, hash, regular_file};
 use dagmar_submission::code_snapshot::list_paths;
+use dagmar_types::collections::{SortedMap, SortedSet};
+use dagmar_types::error::{Code, Error};
+use dagmar_types::ids::Digest;
 
 /// Where the operating system keeps its programs and libraries. They are not reported as omissions.
 const SYSTEM_DIRS: [&str; 7] = ["/bin", "/etc", "/lib", "/lib64", "/nix", "/sbin", "/usr"];

@@ -7,13 +7,13 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use dagmar_archive::logs::{LiveOutput, LogReader};
-use dagmar_common::error::Error;
-use dagmar_common::lease::LogRange;
-use dagmar_common::log_text::LogText;
-use dagmar_coordinator_consensus::open;
-use dagmar_coordinator_engine::live_runs::InterruptedRuns;
-use dagmar_worker_host::trial_records::{self, Leftovers, OpenTrial};
+use dagmar_environment::host::trial_records::{self, Leftovers, OpenTrial};
+use dagmar_history::logs::{LiveOutput, LogReader};
+use dagmar_raft_io::open;
+use dagmar_runs::engine::live_runs::InterruptedRuns;
+use dagmar_types::error::Error;
+use dagmar_types::lease::LogRange;
+use dagmar_types::log_text::LogText;
 
 use super::live_directory::{LOG, LOGS};
 use super::{corruption, logs, power_loss};

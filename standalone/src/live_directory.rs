@@ -10,11 +10,11 @@ use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use dagmar_common::error::{Code, Error};
-use dagmar_common::ids::{RunId, check_run_id};
-use dagmar_coordinator_consensus::store::LocalLogStore;
+use dagmar_files::{keep_spare_inputs, spare_inputs_dir};
+use dagmar_raft_io::store::LocalLogStore;
 use dagmar_storage::files;
-use dagmar_worker_stages::{keep_spare_inputs, spare_inputs_dir};
+use dagmar_types::error::{Code, Error};
+use dagmar_types::ids::{RunId, check_run_id};
 use serde::Deserialize;
 
 use super::{Project, checkpoints, private_files, sent_marker};
@@ -68,13 +68,13 @@ pub struct Owner {
 }
 
 impl Owner {
-    pub fn connect(&self, run: &RunId) -> Result<dagmar_client::Client, Error> {
-        dagmar_client::Client::connect_to_owner(run, self.pid, &self.socket)
+    pub fn connect(&self, run: &RunId) -> Result<dagmar_api::client::Client, Error> {
+        dagmar_api::client::Client::connect_to_owner(run, self.pid, &self.socket)
     }
 
     /// Whether the owner has no socket, because it is starting or its run has just ended.
     pub fn is_starting(&self) -> bool {
-        !self.socket.exists() && !dagmar_client::is_process_stopped(self.pid)
+        !self.socket.exists() && !dagmar_api::client::is_process_stopped(self.pid)
     }
 }
 
@@ -486,11 +486,11 @@ fn try_remove_dir(dir: &Path) {
 fn remove_dir(dir: &Path) -> Result<(), Error> {
     // After a map, these can have a directory for each item.
     for name in ["inputs", "scratch"] {
-        dagmar_worker_host::remove_dir::remove_many(dir, name);
+        dagmar_environment::host::remove_dir::remove_many(dir, name);
     }
 
     // Steps may have left directories that are read-only.
-    match dagmar_worker_host::remove_dir::remove_all(dir) {
+    match dagmar_environment::host::remove_dir::remove_all(dir) {
         // Another process may have removed it first.
         Err(error) if error.kind() != ErrorKind::NotFound => {
             Err(Error::storage("remove", dir, &error))

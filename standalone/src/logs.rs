@@ -10,13 +10,13 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::{fs, io};
 
 use dagmar_api::RunLogEntries;
-use dagmar_common::collections::SortedMap;
-use dagmar_common::envelope::EnvelopeError;
-use dagmar_common::error::{Code, Error};
-use dagmar_common::lease::LogRange;
-use dagmar_common::log_text::{LogStream, LogText};
-use dagmar_record::{AttemptRecord, RunLogEntry};
+use dagmar_run_log::{AttemptRecord, RunLogEntry};
 use dagmar_storage::log_segments::{self, LogSegmentError};
+use dagmar_types::collections::SortedMap;
+use dagmar_types::envelope::EnvelopeError;
+use dagmar_types::error::{Code, Error};
+use dagmar_types::lease::LogRange;
+use dagmar_types::log_text::{LogStream, LogText};
 
 use super::{corruption, private_files};
 

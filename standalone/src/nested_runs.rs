@@ -4,14 +4,14 @@
 //! be killed, lost or deadlocked. The enclosing step is recognized by a variable in the environment
 //! of this process or of an ancestor.
 
-use dagmar_common::error::{Code, Error, sanitize};
-use dagmar_common::graph::{self, Wait};
-use dagmar_common::pool::PoolId;
 use dagmar_compiler::Configuration;
 use dagmar_compiler::places::{self, Place, Workload};
-use dagmar_record::Submission;
-use dagmar_worker_local::{parent_processes, pool_locks};
-use dagmar_worker_task::variables::ON_CLUSTER;
+use dagmar_environment::local::{parent_processes, pool_locks};
+use dagmar_environment::task::variables::ON_CLUSTER;
+use dagmar_run_log::Submission;
+use dagmar_types::error::{Code, Error, sanitize};
+use dagmar_types::graph::{self, Wait};
+use dagmar_types::pool::PoolId;
 
 use crate::Project;
 

@@ -10,18 +10,18 @@ use std::sync::Arc;
 
 use dagmar_api::RunLog;
 use dagmar_api::steps::for_each_step;
-use dagmar_common::artifact_listing::artifacts_in;
-use dagmar_common::data::display_path;
-use dagmar_common::error::{Code, Error, sanitize, shell_quote};
-use dagmar_common::graph::Task;
-use dagmar_common::ids::RunId;
-use dagmar_common::time::WallTime;
-use dagmar_common::value::Value;
-use dagmar_record::NodeStatus;
-use dagmar_record::retry::RetrySelection;
+use dagmar_environment::task::location::task_directory;
+use dagmar_run_log::NodeStatus;
+use dagmar_run_log::retry::RetrySelection;
 use dagmar_storage::tree::{self, Entry, EntryKind, StoredContents};
 use dagmar_storage::{BlobStore, hash, regular_file};
-use dagmar_worker_task::location::task_directory;
+use dagmar_types::artifact_listing::artifacts_in;
+use dagmar_types::data::display_path;
+use dagmar_types::error::{Code, Error, sanitize, shell_quote};
+use dagmar_types::graph::Task;
+use dagmar_types::ids::RunId;
+use dagmar_types::time::WallTime;
+use dagmar_types::value::Value;
 
 use crate::Project;
 

@@ -7,10 +7,10 @@ use std::os::unix::ffi::OsStringExt;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
-use dagmar_common::context::RunContext;
-use dagmar_common::error::Error;
 use dagmar_storage::tree::{ContentReader, Entry, Tree};
 use dagmar_storage::{code_snapshot, files, regular_file};
+use dagmar_types::context::RunContext;
+use dagmar_types::error::Error;
 
 use crate::StandaloneBackend;
 

@@ -12,15 +12,15 @@ use std::sync::Arc;
 use std::time::Duration;
 use std::{io, thread};
 
-use dagmar_common::collections::SortedSet;
-use dagmar_common::graph;
-use dagmar_common::ids::RunId;
-use dagmar_common::pool::PoolId;
-use dagmar_coordinator_consensus::handle::{DriverHandle, DriverStopped};
-use dagmar_coordinator_core::command::Command;
+use dagmar_agent::executor::gpus::GpuRegistry;
+use dagmar_environment::local::pool_locks;
+use dagmar_raft_io::handle::{DriverHandle, DriverStopped};
 use dagmar_scheduler::command::ObservedPool;
-use dagmar_worker_executor::gpus::GpuRegistry;
-use dagmar_worker_local::pool_locks;
+use dagmar_state_machine::command::Command;
+use dagmar_types::collections::SortedSet;
+use dagmar_types::graph;
+use dagmar_types::ids::RunId;
+use dagmar_types::pool::PoolId;
 
 use crate::wait_observer::WaitObserver;
 

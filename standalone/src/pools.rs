@@ -5,13 +5,13 @@
 //! module only sets and reports the pools.
 
 use dagmar_api::PoolService;
-use dagmar_common::collections::SortedSet;
-use dagmar_common::error::Error;
-use dagmar_common::graph::Graph;
-use dagmar_common::pool::{self, PoolId, PoolOccupancy, RateSetting};
+use dagmar_environment::local::pool_locks;
 use dagmar_proto::v1;
 use dagmar_storage::files;
-use dagmar_worker_local::pool_locks;
+use dagmar_types::collections::SortedSet;
+use dagmar_types::error::Error;
+use dagmar_types::graph::Graph;
+use dagmar_types::pool::{self, PoolId, PoolOccupancy, RateSetting};
 
 use crate::{Project, StandaloneBackend};
 

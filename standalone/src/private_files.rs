@@ -7,8 +7,8 @@ use std::io::{self, ErrorKind};
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt, PermissionsExt};
 use std::path::Path;
 
-use dagmar_common::error::{Code, Error};
 use dagmar_daemon::user::sudo_caller;
+use dagmar_types::error::{Code, Error};
 
 /// Creates a directory with mode 0700; an existing one is left as it is.
 pub fn make_directory(path: &Path) -> Result<(), Error> {

@@ -4,18 +4,18 @@ use std::collections::HashSet;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-use dagmar_archive::MANIFEST_FILE;
-use dagmar_archive::history::directory::ArchiveDirectory;
-use dagmar_common::envelope::EnvelopeKind;
-use dagmar_common::error::{Code, Error, shell_quote};
-use dagmar_common::ids::RunId;
-use dagmar_coordinator_consensus::store::LocalLogStore;
-use dagmar_record::archive_format::MANIFEST_VERSION;
+use dagmar_environment::host::trial_records;
+use dagmar_environment::local::path_locks::LockDirectories;
+use dagmar_history::MANIFEST_FILE;
+use dagmar_history::store::directory::ArchiveDirectory;
+use dagmar_raft_io::store::LocalLogStore;
+use dagmar_run_log::archive_format::MANIFEST_VERSION;
 use dagmar_storage::older_formats::{self, FormatSample};
 use dagmar_storage::{files, unsynced};
 use dagmar_submission::ProjectDir;
-use dagmar_worker_host::trial_records;
-use dagmar_worker_local::path_locks::LockDirectories;
+use dagmar_types::envelope::EnvelopeKind;
+use dagmar_types::error::{Code, Error, shell_quote};
+use dagmar_types::ids::RunId;
 use walkdir::WalkDir;
 
 use crate::stamp::Stamp;

@@ -10,12 +10,12 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::{env, fs};
 
-use dagmar_common::context::RunContext;
-use dagmar_common::error::{Code, Error};
-use dagmar_common::graph::{self, Task};
+use dagmar_agent::executor::process::ExecutorConfig;
 use dagmar_storage::tree::Tree;
 use dagmar_submission::code_snapshot::python_path_error;
-use dagmar_worker_executor::process::ExecutorConfig;
+use dagmar_types::context::RunContext;
+use dagmar_types::error::{Code, Error};
+use dagmar_types::graph::{self, Task};
 
 use crate::StandaloneBackend;
 

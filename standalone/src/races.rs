@@ -3,12 +3,12 @@
 
 use std::sync::Arc;
 
-use dagmar_common::collections::{SortedMap, SortedSet};
-use dagmar_common::ids::{Digest, Fence};
-use dagmar_common::race::Race;
-use dagmar_coordinator_consensus::handle::DriverHandle;
-use dagmar_record::RunStatus;
-use dagmar_worker_stages::RunSteps;
+use dagmar_files::RunSteps;
+use dagmar_raft_io::handle::DriverHandle;
+use dagmar_run_log::RunStatus;
+use dagmar_types::collections::{SortedMap, SortedSet};
+use dagmar_types::ids::{Digest, Fence};
+use dagmar_types::race::Race;
 
 /// Further races are not printed.
 const PRINTED_MAX: usize = 5;

@@ -6,21 +6,21 @@
 //! `cache_forecast` drives it for `run --dry-run`, so a dry run follows the coordinator's real
 //! rules.
 
-use dagmar_common::graph::{self, CompositeMode, Graph, PLACEMENT_WILDCARD};
-use dagmar_common::ids::{Fence, Incarnation, LogIndex, RunNo, Session, Term, WorkerId};
-use dagmar_common::lease::{Outcome, TrialStatus};
-use dagmar_common::limits::LOCAL_STATE_BYTES_MAX;
-use dagmar_common::namespace::Namespace;
-use dagmar_common::output::OutputValue;
-use dagmar_common::time::{LogTime, Span, WallTime};
-use dagmar_coordinator_core::State;
-use dagmar_coordinator_core::command::{Command, CommandBatch, LogPosition};
-use dagmar_core_common::effect::{ApplyOutput, Effect};
-use dagmar_core_common::payload::{Payload, encode_parameters};
-use dagmar_core_common::reply::Reply;
-use dagmar_core_common::ruleset::Ruleset;
-use dagmar_record::Submission;
+use dagmar_run_log::Submission;
 use dagmar_scheduler::command::{HistoryLookup, SubmitRun, WorkerHello};
+use dagmar_state_machine::State;
+use dagmar_state_machine::command::{Command, CommandBatch, LogPosition};
+use dagmar_state_types::effect::{ApplyOutput, Effect};
+use dagmar_state_types::payload::{Payload, encode_parameters};
+use dagmar_state_types::reply::Reply;
+use dagmar_state_types::ruleset::Ruleset;
+use dagmar_types::graph::{self, CompositeMode, Graph, PLACEMENT_WILDCARD};
+use dagmar_types::ids::{Fence, Incarnation, LogIndex, RunNo, Session, Term, WorkerId};
+use dagmar_types::lease::{Outcome, TrialStatus};
+use dagmar_types::limits::LOCAL_STATE_BYTES_MAX;
+use dagmar_types::namespace::Namespace;
+use dagmar_types::output::OutputValue;
+use dagmar_types::time::{LogTime, Span, WallTime};
 
 const WORKER: WorkerId = WorkerId(1);
 const TERM: Term = Term(1);

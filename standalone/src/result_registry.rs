@@ -10,13 +10,13 @@ use std::fs::{self, File};
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
-use dagmar_archive::Archive;
-use dagmar_archive::history::LineageFiles;
-use dagmar_common::error::{Error, shell_quote};
-use dagmar_common::ids::RunId;
+use dagmar_history::Archive;
+use dagmar_history::store::LineageFiles;
 use dagmar_results::{RegistryChange, ResultRegistry};
 use dagmar_runs::results::invalidation;
 use dagmar_storage::files;
+use dagmar_types::error::{Error, shell_quote};
+use dagmar_types::ids::RunId;
 
 use crate::{Project, private_files};
 

@@ -10,14 +10,14 @@ use std::sync::{Mutex, OnceLock, PoisonError};
 use std::time::{Duration, Instant};
 use std::{mem, panic, thread};
 
-use dagmar_archive::Archive;
-use dagmar_common::collections::SortedSet;
-use dagmar_common::error::Error;
-use dagmar_common::ids::{Digest, RunId};
+use dagmar_history::{Archive, LedgerStore};
 use dagmar_integrations::destinations::{Destination, Destinations, SinkKind};
-use dagmar_record::delivery::{DeliveryChange, DeliveryKey, DestinationId, OwedDelivery};
-use dagmar_runs::deliveries::{self, LedgerStore, for_sinks};
+use dagmar_run_log::delivery::{DeliveryChange, DeliveryKey, DestinationId, OwedDelivery};
+use dagmar_runs::deliveries::{self, for_sinks};
 use dagmar_storage::{BlobSource, BlobStore};
+use dagmar_types::collections::SortedSet;
+use dagmar_types::error::Error;
+use dagmar_types::ids::{Digest, RunId};
 
 use crate::archiving::undelivered_warning;
 use crate::interrupted::StoredLogs;

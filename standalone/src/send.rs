@@ -7,23 +7,23 @@
 
 use std::fmt::Display;
 
+use dagmar_api::client::Client;
 use dagmar_api::{ResultReuse, RunAccess, RunService, StartedRun, SubmitRequest, new_request_id};
-use dagmar_archive::Archive;
-use dagmar_client::Client;
-use dagmar_common::collections::SortedMap;
-use dagmar_common::context::{Checkpoint, RunContext, RunTransfer};
-use dagmar_common::error::{Code, Error};
-use dagmar_common::ids::{Digest, RunId};
+use dagmar_history::Archive;
 use dagmar_interpreter::retry::{RetryPlan, RetryPlanner};
 use dagmar_proto::v1;
-use dagmar_record::retry::RetrySelection;
-use dagmar_record::{RunRecord, RunStatus, Submission};
+use dagmar_run_log::retry::RetrySelection;
+use dagmar_run_log::{RunRecord, RunStatus, Submission};
 use dagmar_runs::retry::{OutdatedCheckpoints, end_paused, plan};
 use dagmar_runs::{RunBackend as _, code_snapshots};
 use dagmar_storage::checkpoint::run_hash;
 use dagmar_storage::references::BlobUses;
 use dagmar_storage::{BlobStore, upload};
 use dagmar_submission::{Origin, code_snapshot, pipeline_files, python_packages};
+use dagmar_types::collections::SortedMap;
+use dagmar_types::context::{Checkpoint, RunContext, RunTransfer};
+use dagmar_types::error::{Code, Error};
+use dagmar_types::ids::{Digest, RunId};
 
 use crate::{Project, StandaloneBackend, checkpoints, sent_marker};
 

@@ -6,10 +6,10 @@
 use std::fs;
 use std::path::PathBuf;
 
-use dagmar_archive::Archive;
-use dagmar_common::error::{Code, Error, shell_quote};
-use dagmar_common::ids::RunId;
+use dagmar_history::Archive;
 use dagmar_storage::files;
+use dagmar_types::error::{Code, Error, shell_quote};
+use dagmar_types::ids::RunId;
 
 use super::Project;
 

@@ -16,20 +16,20 @@ use std::time::Duration;
 use std::{fs, io};
 
 use dagmar_api::{Notices, RunService, StartedRun, new_request_id};
-use dagmar_common::context::RunContext;
-use dagmar_common::error::{Code, Error, shell_quote};
-use dagmar_common::graph;
-use dagmar_common::ids::{Digest, RunId};
-use dagmar_common::limits::SNAPSHOT_HASHED_BYTES_MAX;
-use dagmar_common::step_path::format_step_path;
-use dagmar_record::Submission;
-use dagmar_record::watch::WatchDetail;
-use dagmar_recorded_run::images;
+use dagmar_diff::recorded_run::images;
+use dagmar_run_log::Submission;
+use dagmar_run_log::watch::WatchDetail;
 use dagmar_runs::{RunLaunch, check_no_secret_files, code_snapshots, remove_destinations};
 use dagmar_storage::code_snapshot;
 use dagmar_storage::tree::BlobSink as _;
 use dagmar_submission::run_names;
 use dagmar_submission::single_step::{SingleStep, StepInputs};
+use dagmar_types::context::RunContext;
+use dagmar_types::error::{Code, Error, shell_quote};
+use dagmar_types::graph;
+use dagmar_types::ids::{Digest, RunId};
+use dagmar_types::limits::SNAPSHOT_HASHED_BYTES_MAX;
+use dagmar_types::step_path::format_step_path;
 
 use crate::foreground::{self, FirstCommand};
 use crate::hash_only_files::HashOnlyFiles;
@@ -231,8 +231,9 @@ fn run_shell(shell_dir: &Path) -> io::Result<()> {
     let user_shell = std::env::var("SHELL").unwrap_or_else(|_| "/bin/sh".to_owned());
 
     // For a step in a container, the shell runs in the container too.
-    let (shell_argv, step_argv) = dagmar_worker_container::shell_command(&host_argv, shell_dir)
-        .unwrap_or((vec![user_shell], host_argv));
+    let (shell_argv, step_argv) =
+        dagmar_environment::container::shell_command(&host_argv, shell_dir)
+            .unwrap_or((vec![user_shell], host_argv));
     write_step_script(shell_dir, &step_argv)?;
     let search_path = search_path(shell_dir, &variables);
 

@@ -6,14 +6,13 @@
 //! A `.dagmar` can arrive in somebody's tarball, and Dagmar executes what it holds. An ordinary
 //! marker file would be copied along; a copied stamp has the wrong name for its new directory.
 
-use std::fs;
-use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::UNIX_EPOCH;
+use std::{fs, io};
 
-use dagmar_common::error::Error;
 use dagmar_storage::files;
+use dagmar_types::error::Error;
 
 use crate::private_files;
 

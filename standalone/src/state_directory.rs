@@ -7,9 +7,9 @@
 use std::fs;
 use std::path::Path;
 
-use dagmar_common::error::{Code, Error, shell_quote};
 use dagmar_storage::files;
 use dagmar_submission::git;
+use dagmar_types::error::{Code, Error, shell_quote};
 
 use super::Project;
 use crate::project::{CATALOG, DEV};

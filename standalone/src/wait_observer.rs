@@ -13,17 +13,17 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::{fs, io};
 
-use dagmar_common::collections::SortedSet;
-use dagmar_common::encoding::{decode, encode_into};
-use dagmar_common::error::sanitize;
-use dagmar_coordinator_consensus::handle::{DriverHandle, DriverStopped};
-use dagmar_coordinator_core::command::Command;
+use dagmar_agent::executor::gpus::GpuRegistry;
+use dagmar_agent::executor::gpus::wait_reports::WaitReportFiles;
 use dagmar_daemon::clock;
+use dagmar_environment::host::resources;
+use dagmar_environment::local::pool_locks;
+use dagmar_raft_io::handle::{DriverHandle, DriverStopped};
 use dagmar_scheduler::query::{StepNeed, WaitReport, WaitingStep};
-use dagmar_worker_executor::gpus::GpuRegistry;
-use dagmar_worker_executor::gpus::wait_reports::WaitReportFiles;
-use dagmar_worker_host::resources;
-use dagmar_worker_local::pool_locks;
+use dagmar_state_machine::command::Command;
+use dagmar_types::collections::SortedSet;
+use dagmar_types::encoding::{decode, encode_into};
+use dagmar_types::error::sanitize;
 
 pub(crate) struct WaitObserver {
     /// The directory with the lock files of the project's pools and mutexes.

@@ -14,24 +14,24 @@ use axum::extract::{Request, State};
 use axum::http::header::AUTHORIZATION;
 use axum::middleware::{Next, from_fn_with_state};
 use axum::response::{IntoResponse, Response};
+use dagmar_access::auth::signed_url::{UrlSigner, is_signed_url};
+use dagmar_api::client::Client;
+use dagmar_api::client::connection::LocalToken;
 use dagmar_api::{RunService, new_request_id};
-use dagmar_client::Client;
-use dagmar_client::connection::LocalToken;
-use dagmar_common::error::{Code, Error, describe_io_error, sanitize};
-use dagmar_common::namespace::{NAMESPACE_HEADER, Namespace};
-use dagmar_coordinator_access::auth::signed_url::{UrlSigner, is_signed_url};
-use dagmar_coordinator_limits::disk_budget::DiskBudget;
-use dagmar_coordinator_stores::blobs::ClusterBlobs;
-use dagmar_coordinator_transport::grpc::blobs::BlobGrpc;
-use dagmar_coordinator_transport::grpc::overview::OverviewGrpc;
-use dagmar_coordinator_transport::grpc::pools::PoolGrpc;
-use dagmar_coordinator_transport::grpc::runs::RunGrpc;
-use dagmar_coordinator_transport::grpc::server;
-use dagmar_coordinator_transport::web::{self, UiSource};
+use dagmar_daemon::budgets::disk_budget::DiskBudget;
 use dagmar_daemon::{clock, tasks};
+use dagmar_history::cluster::blobs::ClusterBlobs;
 use dagmar_proto::convert::to_status;
 use dagmar_proto::json;
 use dagmar_proto::transport::{RpcServer, add_servers};
+use dagmar_server::grpc::blobs::BlobGrpc;
+use dagmar_server::grpc::overview::OverviewGrpc;
+use dagmar_server::grpc::pools::PoolGrpc;
+use dagmar_server::grpc::runs::RunGrpc;
+use dagmar_server::grpc::server;
+use dagmar_server::web::{self, UiSource};
+use dagmar_types::error::{Code, Error, describe_io_error, sanitize};
+use dagmar_types::namespace::{NAMESPACE_HEADER, Namespace};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::runtime::{Handle, Runtime};
 use tokio::sync::mpsc;
@@ -63,7 +63,7 @@ pub struct UiServer {
 impl UiServer {
     /// Starts serving in the background. Port 0 selects a free port.
     pub fn start(backend: &dyn UiBackend, port: u16) -> Result<Self, Error> {
-        let runtime = dagmar_client::runtime()?;
+        let runtime = dagmar_api::client::runtime()?;
         // A request id serves here as 128 random bits.
         let token = format!("{:032x}", new_request_id()?.0);
         let signer = UrlSigner::new(&new_request_id()?.0.to_le_bytes());

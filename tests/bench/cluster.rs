@@ -6,16 +6,16 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
-use dagmar_client::Client;
-use dagmar_client::connection::{self, AddressList, Connection, Credentials, LocalToken};
-use dagmar_common::graph::{
-    EdgeKind, Function, Graph, NodeKind, Resources, SectionBuilder, Task, TaskCommand as Line,
-    encode,
-};
-use dagmar_common::ids::{NodeNo, TaskNo};
+use dagmar_api::client::Client;
+use dagmar_api::client::connection::{self, AddressList, Connection, Credentials, LocalToken};
 use dagmar_proto::v1;
 use dagmar_proto::v1::run_service_client::RunServiceClient;
 use dagmar_supervisor::clock;
+use dagmar_types::graph::{
+    EdgeKind, Function, Graph, NodeKind, Resources, SectionBuilder, Task, TaskCommand as Line,
+    encode,
+};
+use dagmar_types::ids::{NodeNo, TaskNo};
 use serde_json::Value as Json;
 
 /// Steps in each layer of a large graph.

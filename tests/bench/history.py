@@ -3,7 +3,7 @@
 
     python3 tests/bench/history.py DAGMAR GENERATOR
 
-GENERATOR is the example `history` of dagmar-coordinator-stores. The environment sets the sizes: RUNS is the
+GENERATOR is the example `history` of dagmar-history. The environment sets the sizes: RUNS is the
 length of the history (at least 200,000; by default 4,000,000, which needs 20 GB), and LOAD_SECONDS that of the load (600).
 """
 

@@ -6,13 +6,13 @@ use std::io::{Seek as _, Write as _};
 use std::sync::Arc;
 use std::time::Duration;
 
-use dagmar_common::error::{Code, Error};
-use dagmar_common::ids::Digest;
 use dagmar_storage::metered::{self, MeteredRecord};
 use dagmar_storage::replay::{RecordedResults, RecordedStep};
 use dagmar_storage::trace::{Input, KeyPart, Observation, SharedInputs, Trace, TracedPath};
 use dagmar_storage::{BlobSource, LoadBudget};
 use dagmar_tracer::report::{Access, Found, Report};
+use dagmar_types::error::{Code, Error};
+use dagmar_types::ids::Digest;
 
 use crate::memory;
 

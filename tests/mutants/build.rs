@@ -75,7 +75,7 @@ pub fn build(
     cargo.args(["test", "--locked", "--no-run", "--message-format=json"]);
     cargo.args([
         "--config",
-        concat!(env!("CARGO_MANIFEST_DIR"), "/../.ci/optimized.toml"),
+        concat!(env!("CARGO_MANIFEST_DIR"), "/../../.ci/optimized.toml"),
     ]);
 
     // Dependencies are built already; newer versions of cargo reuse them.

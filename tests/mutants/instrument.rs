@@ -13,7 +13,7 @@ const IS_ENABLED: &str = "{ static ON: std::sync::LazyLock<bool> = std::sync::La
     std::env::var_os(\"DAGMAR_MUTANT\").is_some_and(|mutant| mutant == \"NUMBER\")); *ON }";
 
 /// The supervisor starts with an empty environment. In the copy it inherits the mutant.
-const ENV_CLEAR: (&str, &str) = ("worker/host/src/supervisor.rs", ".env_clear()");
+const ENV_CLEAR: (&str, &str) = ("worker/environment/src/host/supervisor.rs", ".env_clear()");
 const ENV_FORWARD: &str = ".env_clear().envs(std::env::var_os(\"DAGMAR_MUTANT\")\
     .map(|mutant| (\"DAGMAR_MUTANT\", mutant)))";
 

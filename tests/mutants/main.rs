@@ -4,7 +4,7 @@
 //! the repository into its target directory and instruments the copy with all mutants, each
 //! behind a switch. One build serves all mutants: the environment of a test enables one of them.
 //!
-//! `cargo run -p dagmar-tests --example mutants` runs all mutants, or those named as arguments.
+//! `cargo run -p dagmar-suites --example mutants` runs all mutants, or those named as arguments.
 
 mod build;
 mod instrument;
@@ -18,10 +18,11 @@ use self::runner::Verdict;
 
 fn main() -> ExitCode {
     let names: Vec<String> = std::env::args().skip(1).collect();
-    let tests = Path::new(env!("CARGO_MANIFEST_DIR"));
-    let root = tests
-        .parent()
-        .expect("the tests crate is in the repository");
+    let suites = Path::new(env!("CARGO_MANIFEST_DIR"));
+    let root = suites
+        .ancestors()
+        .nth(2)
+        .expect("the crate is in the repository");
     let target = std::env::var_os("CARGO_TARGET_DIR").map_or(root.join("target"), PathBuf::from);
     let target = std::path::absolute(target).expect("the target directory has a path");
     match run(root, &target, &names) {

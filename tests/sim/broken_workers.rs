@@ -2,18 +2,18 @@
 //!
 //! This drives one state machine. The name of a step selects its program.
 
-use dagmar_common::collections::SortedMap;
-use dagmar_common::context::RunContext;
-use dagmar_common::ids::{Fence, Session, WorkerId, WorkerNo};
-use dagmar_common::lease::{ExitReason, Outcome, TrialStatus};
-use dagmar_common::namespace::Namespace;
-use dagmar_common::time::{LogTime, Span, WallTime};
-use dagmar_coordinator_core::command::Command;
-use dagmar_core_common::effect::{Effect, RunEvent};
-use dagmar_core_common::payload::Payload;
-use dagmar_record::RunStatus;
+use dagmar_run_log::RunStatus;
 use dagmar_scheduler::command::{SubmitRun, WorkerHello};
 use dagmar_scheduler::namespaces::NamespaceChange;
+use dagmar_state_machine::command::Command;
+use dagmar_state_types::effect::{Effect, RunEvent};
+use dagmar_state_types::payload::Payload;
+use dagmar_types::collections::SortedMap;
+use dagmar_types::context::RunContext;
+use dagmar_types::ids::{Fence, Session, WorkerId, WorkerNo};
+use dagmar_types::lease::{ExitReason, Outcome, TrialStatus};
+use dagmar_types::namespace::Namespace;
+use dagmar_types::time::{LogTime, Span, WallTime};
 
 use crate::added_work::pipelines::compile;
 use crate::random::Random;

@@ -3,9 +3,11 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-use dagmar_common::ids::LogIndex;
-use dagmar_common::time::{BootTime, Span};
-use dagmar_replica::{HardState, LogEntry, PersistRequest, RecoveredLog, SnapshotMeta, WriteToken};
+use dagmar_raft::replica::{
+    HardState, LogEntry, PersistRequest, RecoveredLog, SnapshotMeta, WriteToken,
+};
+use dagmar_types::ids::LogIndex;
+use dagmar_types::time::{BootTime, Span};
 
 use crate::random::Random;
 
@@ -464,8 +466,8 @@ fn draw_sync_time(random: &mut Random) -> Span {
 
 #[cfg(test)]
 mod tests {
-    use dagmar_common::ids::ReplicaId;
-    use dagmar_replica::{Replica, ReplicaConfig};
+    use dagmar_raft::replica::{Replica, ReplicaConfig};
+    use dagmar_types::ids::ReplicaId;
 
     use super::*;
 

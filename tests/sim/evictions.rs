@@ -3,11 +3,11 @@
 //! An eviction looks like any cancellation to the worker. But it ends only the lease, so the attempt
 //! gets another outcome later.
 
-use dagmar_common::collections::{SortedMap, SortedSet};
-use dagmar_common::ids::{Fence, RunId, WorkerId};
-use dagmar_common::lease::{AddedWork, StartTrial, StepRequest};
-use dagmar_coordinator_core::command::Command;
-use dagmar_core_common::reply::Reply;
+use dagmar_state_machine::command::Command;
+use dagmar_state_types::reply::Reply;
+use dagmar_types::collections::{SortedMap, SortedSet};
+use dagmar_types::ids::{Fence, RunId, WorkerId};
+use dagmar_types::lease::{AddedWork, StartTrial, StepRequest};
 
 #[derive(Debug, Default)]
 pub struct Evictions {
@@ -77,10 +77,10 @@ impl Evictions {
 
 #[cfg(test)]
 mod tests {
-    use dagmar_common::graph::ExecutionGuarantees;
-    use dagmar_common::ids::RequestId;
-    use dagmar_common::lease::StepRequests;
-    use dagmar_common::namespace::Namespace;
+    use dagmar_types::graph::ExecutionGuarantees;
+    use dagmar_types::ids::RequestId;
+    use dagmar_types::lease::StepRequests;
+    use dagmar_types::namespace::Namespace;
 
     use super::*;
     use crate::scenario::agents::start_message;

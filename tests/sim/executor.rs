@@ -2,14 +2,14 @@
 
 use std::sync::Arc;
 
-use dagmar_common::collections::{SortedMap, SortedSet};
-use dagmar_common::graph::ExecutionGuarantees;
-use dagmar_common::ids::{Fence, RunNo};
-use dagmar_common::lease::{ExitReason, Outcome, StartTrial, StepProgress, TrialStatus};
-use dagmar_common::output::{OutputSource, OutputValue};
-use dagmar_common::time::{BootTime, Span, WallTime};
-use dagmar_common::value::Value;
-use dagmar_worker_core::{AgentInput, RecoveredLease, RecoveredState, StopCause};
+use dagmar_leases::{AgentInput, RecoveredLease, RecoveredState, StopCause};
+use dagmar_types::collections::{SortedMap, SortedSet};
+use dagmar_types::graph::ExecutionGuarantees;
+use dagmar_types::ids::{Fence, RunNo};
+use dagmar_types::lease::{ExitReason, Outcome, StartTrial, StepProgress, TrialStatus};
+use dagmar_types::output::{OutputSource, OutputValue};
+use dagmar_types::time::{BootTime, Span, WallTime};
+use dagmar_types::value::Value;
 
 use crate::added_work::programs::{Program, ProgramStep};
 use crate::random::Random;

@@ -3,15 +3,15 @@
 //! The judge knows only what the workers were told and what they did. It checks that ranks are
 //! granted together and start together, and that each run ends as its attempts deserve.
 
-use dagmar_common::collections::{SortedMap, SortedSet};
-use dagmar_common::graph::{self, ExecutionGuarantees, Graph, NodeKind, SectionBuilder, Task};
-use dagmar_common::ids::{Fence, RunNo, TaskNo, WorkerId};
-use dagmar_common::lease::{Barrier, BarrierNotice, ExitReason, StartTrial, TrialStatus};
-use dagmar_common::time::{BootTime, Span};
-use dagmar_coordinator_core::command::Command;
-use dagmar_core_common::effect::Effect;
-use dagmar_core_common::payload::Payload;
-use dagmar_record::RunStatus;
+use dagmar_run_log::RunStatus;
+use dagmar_state_machine::command::Command;
+use dagmar_state_types::effect::Effect;
+use dagmar_state_types::payload::Payload;
+use dagmar_types::collections::{SortedMap, SortedSet};
+use dagmar_types::graph::{self, ExecutionGuarantees, Graph, NodeKind, SectionBuilder, Task};
+use dagmar_types::ids::{Fence, RunNo, TaskNo, WorkerId};
+use dagmar_types::lease::{Barrier, BarrierNotice, ExitReason, StartTrial, TrialStatus};
+use dagmar_types::time::{BootTime, Span};
 
 use crate::executor::outcome;
 use crate::random::Random;

@@ -3,25 +3,25 @@
 //!
 //! This drives one state machine, a second at a time. The name of a step selects its program.
 
-use dagmar_common::collections::{SortedMap, SortedSet};
-use dagmar_common::context::RunContext;
-use dagmar_common::ids::{Digest, Fence, Incarnation, RunNo, Session, WorkerId, WorkerNo};
-use dagmar_common::lease::{
-    Call, CallKey, CallOutcome, ExitReason, Outcome, StepRequest, StepRequests, TrialStatus,
-};
-use dagmar_common::namespace::Namespace;
-use dagmar_common::output::{OutputSource, OutputValue};
-use dagmar_common::time::{Span, WallTime};
-use dagmar_common::value::Value;
-use dagmar_coordinator_core::command::Command;
-use dagmar_core_common::effect::{Effect, RunEvent};
-use dagmar_core_common::payload::Payload;
-use dagmar_core_common::reply::Reply;
 use dagmar_interpreter::query::DecisionKind;
 use dagmar_interpreter::rules::NodeDecision;
-use dagmar_record::RunStatus;
+use dagmar_run_log::RunStatus;
 use dagmar_scheduler::command::{SubmitRun, WorkerHello};
 use dagmar_scheduler::namespaces::{NamespaceChange, NamespaceSetting};
+use dagmar_state_machine::command::Command;
+use dagmar_state_types::effect::{Effect, RunEvent};
+use dagmar_state_types::payload::Payload;
+use dagmar_state_types::reply::Reply;
+use dagmar_types::collections::{SortedMap, SortedSet};
+use dagmar_types::context::RunContext;
+use dagmar_types::ids::{Digest, Fence, Incarnation, RunNo, Session, WorkerId, WorkerNo};
+use dagmar_types::lease::{
+    Call, CallKey, CallOutcome, ExitReason, Outcome, StepRequest, StepRequests, TrialStatus,
+};
+use dagmar_types::namespace::Namespace;
+use dagmar_types::output::{OutputSource, OutputValue};
+use dagmar_types::time::{Span, WallTime};
+use dagmar_types::value::Value;
 
 use crate::added_work::pipelines::compile;
 use crate::random::Random;

@@ -1,12 +1,12 @@
 //! The leader checker: verifies what a leader sends to its workers, and when.
 
-use dagmar_common::collections::{SortedMap, SortedSet};
-use dagmar_common::ids::{LogIndex, Session, StreamNo, WorkerId};
-use dagmar_common::lease::{FromWorker, Sequenced, ToWorker};
-use dagmar_coordinator_core::command::{Command, CommandBatch};
-use dagmar_coordinator_core::leader::StateView;
-use dagmar_core_common::effect::Effect;
-use dagmar_member::StreamEvent;
+use dagmar_raft::member::StreamEvent;
+use dagmar_state_machine::command::{Command, CommandBatch};
+use dagmar_state_machine::leader::StateView;
+use dagmar_state_types::effect::Effect;
+use dagmar_types::collections::{SortedMap, SortedSet};
+use dagmar_types::ids::{LogIndex, Session, StreamNo, WorkerId};
+use dagmar_types::lease::{FromWorker, Sequenced, ToWorker};
 
 /// A command about a worker on its way into the log.
 #[derive(Clone, Copy, Debug, Default)]
@@ -278,10 +278,10 @@ fn affected_worker(command: &Command) -> Option<(WorkerId, bool)> {
 
 #[cfg(test)]
 mod tests {
-    use dagmar_common::ids::{Incarnation, Term, WorkerNo};
-    use dagmar_common::lease::{Heartbeat, Hello, HelloResponse};
-    use dagmar_common::time::{LogTime, WallTime};
-    use dagmar_coordinator_core::State;
+    use dagmar_state_machine::State;
+    use dagmar_types::ids::{Incarnation, Term, WorkerNo};
+    use dagmar_types::lease::{Heartbeat, Hello, HelloResponse};
+    use dagmar_types::time::{LogTime, WallTime};
 
     use super::*;
 

@@ -2,18 +2,18 @@
 
 use std::sync::Arc;
 
-use dagmar_common::collections::{SortedMap, SortedSet};
-use dagmar_common::graph::{GPU_SHARE, GPUS, WHOLE_GPU, amount_of};
-use dagmar_common::ids::{Fence, RequestId, RunId, RunNo, WorkerId};
-use dagmar_common::lease::{ExitReason, Outcome, StartTrial, ToWorker, TrialStatus};
-use dagmar_common::limits::CRASH_LIMIT;
-use dagmar_coordinator_core::command::{Command, CommandBatch};
-use dagmar_coordinator_core::leader::CloseReason;
-use dagmar_core_common::effect::{Effect, RunEvent};
-use dagmar_core_common::reply::Reply;
-use dagmar_record::NodeStatus;
+use dagmar_leases::DisconnectReason;
+use dagmar_run_log::NodeStatus;
 use dagmar_scheduler::query::WorkerView;
-use dagmar_worker_core::DisconnectReason;
+use dagmar_state_machine::command::{Command, CommandBatch};
+use dagmar_state_machine::leader::CloseReason;
+use dagmar_state_types::effect::{Effect, RunEvent};
+use dagmar_state_types::reply::Reply;
+use dagmar_types::collections::{SortedMap, SortedSet};
+use dagmar_types::graph::{GPU_SHARE, GPUS, WHOLE_GPU, amount_of};
+use dagmar_types::ids::{Fence, RequestId, RunId, RunNo, WorkerId};
+use dagmar_types::lease::{ExitReason, Outcome, StartTrial, ToWorker, TrialStatus};
+use dagmar_types::limits::CRASH_LIMIT;
 
 use crate::evictions::Evictions;
 use crate::executor::Attempt;
@@ -349,7 +349,7 @@ impl LeaseChecker {
 
 #[cfg(test)]
 mod tests {
-    use dagmar_common::graph::ExecutionGuarantees;
+    use dagmar_types::graph::ExecutionGuarantees;
 
     use super::*;
     use crate::scenario::agents::start_message;

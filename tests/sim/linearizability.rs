@@ -7,9 +7,9 @@
 
 use std::collections::HashSet;
 
-use dagmar_common::collections::{SortedMap, SortedSet};
-use dagmar_common::ids::RunId;
-use dagmar_record::RunStatus;
+use dagmar_run_log::RunStatus;
+use dagmar_types::collections::{SortedMap, SortedSet};
+use dagmar_types::ids::RunId;
 
 /// What a response reveals about one run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

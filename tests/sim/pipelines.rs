@@ -1,10 +1,10 @@
 //! Random pipelines as YAML: chains, needs, handlers, composites, conditions, retries, time limits.
 
-use dagmar_common::graph::{
+use dagmar_types::graph::{
     self, Function, GPU_SHARE, GPUS, Graph, ProcessReuse, PythonFunction, TaskCommand,
 };
-use dagmar_common::ids::Fence;
-use dagmar_common::time::Span;
+use dagmar_types::ids::Fence;
+use dagmar_types::time::Span;
 
 use crate::random::Random;
 

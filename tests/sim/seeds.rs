@@ -3,8 +3,8 @@
 use std::panic::{self, RefUnwindSafe};
 use std::thread;
 
-use dagmar_common::collections::SortedMap;
-use dagmar_test_size::{is_full, quick_or_full};
+use dagmar_support::size::{is_full, quick_or_full};
+use dagmar_types::collections::SortedMap;
 
 /// A simulation is about ten times slower without optimisation, so only `.ci/extended` runs more.
 pub const DEFAULT_SEEDS: u64 = 1;

@@ -1,10 +1,10 @@
 //! Simulated stages around a process: files are staged before it starts, and stored after it exits.
 
-use dagmar_common::collections::SortedMap;
-use dagmar_common::ids::Fence;
-use dagmar_common::lease::{Outcome, StartTrial};
-use dagmar_common::time::{BootTime, Span};
-use dagmar_worker_core::AgentInput;
+use dagmar_leases::AgentInput;
+use dagmar_types::collections::SortedMap;
+use dagmar_types::ids::Fence;
+use dagmar_types::lease::{Outcome, StartTrial};
+use dagmar_types::time::{BootTime, Span};
 
 use crate::random::Random;
 

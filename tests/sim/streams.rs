@@ -2,11 +2,11 @@
 
 use std::collections::VecDeque;
 
-use dagmar_common::collections::SortedMap;
-use dagmar_common::ids::StreamNo;
-use dagmar_common::lease::{FromWorker, Sequenced, ToWorker};
-use dagmar_common::time::BootTime;
-use dagmar_member::FIRST_REMOTE_STREAM;
+use dagmar_raft::member::FIRST_REMOTE_STREAM;
+use dagmar_types::collections::SortedMap;
+use dagmar_types::ids::StreamNo;
+use dagmar_types::lease::{FromWorker, Sequenced, ToWorker};
+use dagmar_types::time::BootTime;
 
 /// One stream. Each end detects a break independently, after the messages that arrived before it.
 #[derive(Debug, Default)]

@@ -1,7 +1,7 @@
 //! The trace of one seed: a digest of all events, and optionally their text.
 
-use dagmar_common::ids::Fence;
-use dagmar_common::time::BootTime;
+use dagmar_types::ids::Fence;
+use dagmar_types::time::BootTime;
 
 #[derive(Debug, Default)]
 pub struct Trace {

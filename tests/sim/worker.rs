@@ -1,12 +1,12 @@
 //! A simulated worker host: its agent, its executor, and how it dies and comes back.
 
-use dagmar_common::collections::{SortedMap, SortedSet};
-use dagmar_common::graph::GPUS;
-use dagmar_common::ids::{Fence, Incarnation, Session, StreamNo, WorkerId};
-use dagmar_common::lease::{LeaseState, ResidentFunction};
-use dagmar_common::time::{BootTime, Now, Span};
+use dagmar_leases::{Agent, AgentInput, AgentOutput, WorkerIdentity};
 use dagmar_scheduler::command::WorkerHello;
-use dagmar_worker_core::{Agent, AgentInput, AgentOutput, WorkerIdentity};
+use dagmar_types::collections::{SortedMap, SortedSet};
+use dagmar_types::graph::GPUS;
+use dagmar_types::ids::{Fence, Incarnation, Session, StreamNo, WorkerId};
+use dagmar_types::lease::{LeaseState, ResidentFunction};
+use dagmar_types::time::{BootTime, Now, Span};
 
 use crate::executor::{Executor, wall_time};
 use crate::random::Random;

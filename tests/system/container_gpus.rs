@@ -37,7 +37,7 @@ fail_fast: true
 pub fn path_with_hook() -> String {
     let path = std::env::var("PATH").expect("PATH is set");
     format!(
-        "{}/system/container_gpus:{path}",
+        "{}/../system/container_gpus:{path}",
         env!("CARGO_MANIFEST_DIR")
     )
 }

@@ -5,8 +5,8 @@ use std::net::TcpStream;
 use std::thread::sleep;
 use std::time::Duration;
 
-use dagmar_common::collections::{SortedMap, SortedSet};
-use dagmar_common::time::{Span, WallTime};
+use dagmar_types::collections::{SortedMap, SortedSet};
+use dagmar_types::time::{Span, WallTime};
 use serde_json::{Value as Json, json};
 
 use crate::support::dev_cluster::DevCluster;

@@ -3,7 +3,7 @@
 
 use std::process::Command;
 
-use dagmar_client::connection::Address;
+use dagmar_api::client::connection::Address;
 use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyPair};
 
 use crate::support::cluster::{Cluster, wait_for_coordinator};

@@ -9,7 +9,7 @@ use crate::support::python::python;
 use crate::tools::require_python;
 use crate::tools::servers::Server;
 
-const SCENARIOS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/system/mlflow/scenarios.py");
+const SCENARIOS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../system/mlflow/scenarios.py");
 
 #[test]
 fn mlflow_shows_the_latest_generation_after_retries_and_outages() {

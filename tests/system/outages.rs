@@ -4,7 +4,7 @@ use std::process::{Child, Command};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use dagmar_common::collections::SortedMap;
+use dagmar_types::collections::SortedMap;
 use rustix::process::Signal;
 
 use crate::support::dev_cluster::DevCluster;

@@ -3,7 +3,7 @@
 use std::fs::File;
 use std::process::Command;
 
-use dagmar_client::connection::is_serving;
+use dagmar_api::client::connection::is_serving;
 
 use crate::support::project::{RunningCommand, TestProject, wait_until};
 use crate::tools::require_program;

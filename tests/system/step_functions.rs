@@ -18,7 +18,7 @@ fn execute(project: &TestProject, parameters: &[(&str, &str)]) -> Json {
     let executor = "executor: {type: step-functions, cluster: c, task_definition: t}";
     let store = "run_log_store: {type: s3, bucket: runs, prefix: team}";
     project.write("aws.yaml", &format!("{executor}\n{store}\n"));
-    let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("system/step_functions/aws.py");
+    let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("../system/step_functions/aws.py");
     let program = project
         .command(&[])
         .get_program()

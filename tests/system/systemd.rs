@@ -14,7 +14,7 @@ const BINARY: &str = "/usr/bin/dagmar";
 fn unit_files_are_valid() {
     require_program("systemd-analyze", "systemd");
     let project = TestProject::new();
-    let units = Path::new(env!("CARGO_MANIFEST_DIR")).join("../deploy/systemd");
+    let units = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../deploy/systemd");
     for name in ["dagmar-coordinator.service", "dagmar-worker.service"] {
         let text = std::fs::read_to_string(units.join(name)).expect("the unit is there");
         let start = format!("ExecStart={BINARY} ");

@@ -4,7 +4,7 @@ use std::fs;
 use std::os::unix::fs::{MetadataExt, chown};
 use std::process::Command;
 
-use dagmar_common::collections::SortedSet;
+use dagmar_types::collections::SortedSet;
 
 use crate::support::cluster::Cluster;
 use crate::support::isolation::{assert_succeeds, cluster, install, run, set_mode, start_worker};

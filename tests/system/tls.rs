@@ -3,13 +3,13 @@
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
-use dagmar_client::connection::{MemberCertificate, SignedPem};
-use dagmar_common::member::TokenId;
-use dagmar_common::role::Role;
-use dagmar_common::time::WallTime;
-use dagmar_coordinator_access::auth::authority::CertificateAuthority;
-use dagmar_coordinator_core::members::NewToken;
+use dagmar_access::auth::authority::CertificateAuthority;
+use dagmar_api::client::connection::{MemberCertificate, SignedPem};
 use dagmar_daemon::clock;
+use dagmar_state_machine::members::NewToken;
+use dagmar_types::member::TokenId;
+use dagmar_types::role::Role;
+use dagmar_types::time::WallTime;
 
 use crate::support::assertions::assert_fails_with;
 use crate::support::project::{CommandOutput, RunningCommand, TestProject, poll_until, wait_until};

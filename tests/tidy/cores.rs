@@ -5,24 +5,29 @@ use std::path::Path;
 use super::assert_none;
 use crate::support::repository;
 
-/// Each of these directories, with the crates below it.
-pub const CORES: [&str; 4] = [
-    "coordinator/core",
-    "coordinator/replica",
-    "coordinator/member",
-    "worker/core",
+pub const CORES: [&str; 7] = [
+    "coordinator/automation",
+    "coordinator/interpreter",
+    "coordinator/scheduler",
+    "coordinator/state_machine",
+    "coordinator/state_types",
+    "coordinator/raft",
+    "worker/leases",
 ];
+
+/// The cores whose state is replicated.
+const REPLICATED: &[&str] = CORES.split_at(5).0;
 
 /// The directories in which `apply` runs.
 const APPLY: &[&str] = &[
-    "coordinator/core/automation/src/apply",
-    "coordinator/core/interpreter/src/rules",
-    "coordinator/core/interpreter/src/state",
-    "coordinator/core/scheduler/src/apply",
-    "coordinator/core/scheduler/src/placement",
-    "coordinator/core/scheduler/src/run_table",
-    "coordinator/core/scheduler/src/state",
-    "coordinator/core/src/apply",
+    "coordinator/automation/src/apply",
+    "coordinator/interpreter/src/rules",
+    "coordinator/interpreter/src/state",
+    "coordinator/scheduler/src/apply",
+    "coordinator/scheduler/src/placement",
+    "coordinator/scheduler/src/run_table",
+    "coordinator/scheduler/src/state",
+    "coordinator/state_machine/src/apply",
 ];
 
 /// Words, the directories whose code may not contain them, and the reason.
@@ -34,7 +39,7 @@ const BANNED: [(&[&str], &[&str], &str); 3] = [
     ),
     (
         &["f32", "f64"],
-        &["coordinator/core"],
+        REPLICATED,
         "floats may differ between replicas; use integers",
     ),
     (
@@ -72,7 +77,7 @@ fn cores_use_no_banned_words() {
     assert_none(sources.flat_map(|(path, text)| banned_words(path, text)));
 }
 
-/// Clippy reads the nearest `clippy.toml` and has no includes, so each core has a copy.
+/// Clippy reads the nearest `clippy.toml` and has no includes, so each core has a link.
 #[test]
 fn cores_share_one_list_of_clippy_bans() {
     let [first, others @ ..] = CORES.map(|core| format!("{core}/clippy.toml"));
@@ -95,11 +100,8 @@ fn cores_share_one_list_of_clippy_bans() {
 fn banned_words_are_found() {
     let text = "async fn a(b: f64) {\n  c.await\n}\n// async, f64\nuse limits::MAX;\n";
     let count = |path| banned_words(path, text).len();
-    assert_eq!(
-        count("coordinator/core/scheduler/src/placement/grant.rs"),
-        4
-    );
-    assert_eq!(count("coordinator/core/common/src/ruleset.rs"), 3);
-    assert_eq!(count("worker/core/src/lib.rs"), 2);
-    assert_eq!(count("worker/src/lib.rs"), 0);
+    assert_eq!(count("coordinator/scheduler/src/placement/grant.rs"), 4);
+    assert_eq!(count("coordinator/state_types/src/ruleset.rs"), 3);
+    assert_eq!(count("worker/leases/src/lib.rs"), 2);
+    assert_eq!(count("worker/agent/src/lib.rs"), 0);
 }

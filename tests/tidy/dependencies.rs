@@ -1,12 +1,11 @@
 //! Which crate may depend on which, and which crates may use a library.
 //!
-//! Crates are named by their directory, and `a/*` stands for `a` and every crate below it.
+//! Crates are named by their directory, and `a/*` stands for every crate in `a`.
 //! Dev-dependencies are not restricted.
 
-use std::path::Path;
 use std::process::Command;
 
-use dagmar_common::collections::SortedSet;
+use dagmar_types::collections::SortedSet;
 use toml::{Table, Value};
 
 use super::assert_none;
@@ -16,81 +15,44 @@ use crate::support::repository;
 /// Crates, and the crates that they may depend on. The first matching row applies.
 const LAYERS: &[(&str, &str)] = &[
     ("common/collections", ""),
-    ("common", "common/collections"),
-    ("common/record provenance/results", "common"),
-    ("proto", "common common/record"),
-    ("common/api common/client", "common/* proto"),
-    ("common/storage", "common"),
+    ("common/types", "common/collections"),
+    (
+        "common/run_log common/storage provenance/results worker/leases worker/supervisor",
+        "common/types",
+    ),
+    ("proto", "common/types common/run_log"),
+    ("common/api", "common/* proto"),
     ("common/*", "common/*"),
     ("language/*", "common/* language/*"),
     (
         "provenance/tracer",
-        "common common/storage worker/supervisor",
+        "common/types common/storage worker/supervisor",
+    ),
+    ("provenance/*", "common/* proto provenance/*"),
+    (
+        "coordinator/state_types",
+        "common/types common/run_log provenance/results",
     ),
     (
-        "provenance/catalog provenance/diff",
-        "common/* proto provenance/*",
-    ),
-    ("provenance/*", "common/* provenance/*"),
-    (
-        "coordinator/replica worker/core worker/supervisor",
-        "common",
+        "coordinator/interpreter",
+        "common/types common/run_log coordinator/state_types",
     ),
     (
-        "coordinator/core/common",
-        "common common/record provenance/results",
+        "coordinator/scheduler",
+        "common/types common/run_log coordinator/state_types coordinator/interpreter",
     ),
     (
-        "coordinator/core/interpreter",
-        "common common/record coordinator/core/common",
-    ),
-    (
-        "coordinator/core/scheduler",
-        "common common/record coordinator/core/common coordinator/core/interpreter",
-    ),
-    (
-        "coordinator/core/automation",
-        "common common/record provenance/results coordinator/core/common \
-         coordinator/core/interpreter coordinator/core/scheduler",
-    ),
-    (
-        "coordinator/core/reconciler",
-        "common common/record provenance/results coordinator/core/automation",
-    ),
-    (
-        "coordinator/core",
-        "common common/record provenance/results coordinator/core/common \
-         coordinator/core/interpreter coordinator/core/scheduler coordinator/core/automation",
-    ),
-    (
-        "coordinator/member",
-        "common coordinator/core coordinator/core/common coordinator/core/interpreter \
-         coordinator/core/scheduler coordinator/replica",
+        "coordinator/automation coordinator/state_machine coordinator/raft",
+        "common/types common/run_log provenance/results coordinator/state_types \
+         coordinator/interpreter coordinator/scheduler coordinator/automation \
+         coordinator/state_machine",
     ),
     (
         "coordinator/*",
         "common/* proto language/* provenance/* coordinator/*",
     ),
     ("worker/autoscaler", "common/* proto"),
-    ("worker/host", "common/* worker/supervisor"),
-    ("worker/python", "common/* worker/supervisor worker/host"),
-    (
-        "worker/task",
-        "common/* provenance/* worker/supervisor worker/host worker/python",
-    ),
-    (
-        "worker/container worker/local worker/logs",
-        "common/* provenance/* worker/core worker/supervisor worker/host worker/task",
-    ),
-    (
-        "worker/stages",
-        "common/* provenance/* worker/core worker/supervisor worker/host worker/python \
-         worker/task worker/container worker/local worker/logs",
-    ),
-    (
-        "worker worker/executor",
-        "common/* proto provenance/* worker/*",
-    ),
+    ("worker/*", "common/* proto provenance/* worker/*"),
     (
         "standalone",
         "common/* proto language/* provenance/* coordinator/* worker/*",
@@ -106,37 +68,20 @@ const LAYERS: &[(&str, &str)] = &[
     ),
 ];
 
-/// The crates below `coordinator` that make up the daemon, and which of these each may depend on.
-/// The other crates below `coordinator` may depend on none of them.
-const COORDINATOR_LAYERS: &[(&str, &str)] = &[
-    ("limits", ""),
-    ("consensus", ""),
-    ("access", "limits consensus"),
-    ("stores", "limits consensus"),
-    ("engine", "limits consensus stores"),
-    ("pipelines", "limits consensus stores engine"),
-    ("transport", "limits consensus access stores engine"),
-    ("cluster", "limits consensus access stores engine pipelines"),
-];
-
 /// Libraries, and the only crates that may use them, so that replacing one stays a local change.
 const OWNERS: &[(&str, &str)] = &[
-    ("raft protobuf", "coordinator/replica"),
+    ("raft protobuf", "coordinator/raft"),
     ("granit-parser", "language/compiler"),
-    (
-        "ruff_python_ast ruff_python_parser",
-        "provenance/fingerprint",
-    ),
-    ("redb", "coordinator/consensus"),
-    ("bollard", "worker/container common/integrations"),
+    ("ruff_python_ast ruff_python_parser", "provenance/cache"),
+    ("redb", "coordinator/raft_io"),
+    ("bollard", "worker/environment common/integrations"),
     ("git2", "language/submission"),
     ("object_store", "common/storage common/integrations"),
     (
         "tokio tonic",
-        "proto common/api common/client common/daemon common/storage common/integrations \
-         common/monitoring coordinator coordinator/access coordinator/cluster \
-         coordinator/consensus coordinator/limits coordinator/stores coordinator/transport \
-         worker worker/container standalone cli sdk/rust tests",
+        "proto common/api common/daemon common/storage common/integrations coordinator/access \
+         coordinator/history coordinator/raft_io coordinator/server worker/agent \
+         worker/environment standalone cli sdk/rust tests/suites",
     ),
 ];
 
@@ -175,18 +120,6 @@ fn dependencies(manifest: &Table) -> impl Iterator<Item = &str> {
         .map(|(name, value)| value.get("package").and_then(Value::as_str).unwrap_or(name))
 }
 
-fn follows_coordinator_layers(member: &str, dependency: &str) -> bool {
-    let row = |directory: &str| {
-        let name = directory.strip_prefix("coordinator/")?;
-        COORDINATOR_LAYERS.iter().find(|(layer, _)| *layer == name)
-    };
-    match (row(member), row(dependency)) {
-        (_, None) => true,
-        (Some((_, allowed)), Some((used, _))) => matches(allowed, used),
-        (None, Some(_)) => !member.starts_with("coordinator/"),
-    }
-}
-
 fn violations(member: &str, crate_manifest: &Table) -> Vec<String> {
     let Some((_, allowed)) = LAYERS.iter().find(|(crates, _)| matches(crates, member)) else {
         return vec![format!("{member} has no row in {}", file!())];
@@ -201,9 +134,6 @@ fn violations(member: &str, crate_manifest: &Table) -> Vec<String> {
 
     let violation = |name| {
         if let Some(directory) = directory(name) {
-            if !follows_coordinator_layers(member, directory) {
-                return Some(format!("{member} may not depend on {directory}"));
-            }
             return (!matches(allowed, directory))
                 .then(|| format!("{member} may not depend on {directory}, only on: {allowed}"));
         }
@@ -216,7 +146,7 @@ fn violations(member: &str, crate_manifest: &Table) -> Vec<String> {
                 "{member} may not use {name}, which is reserved for: {owners}"
             ));
         }
-        let is_core = CORES.iter().any(|core| Path::new(member).starts_with(core));
+        let is_core = CORES.contains(&member);
         (is_core && !matches(PURE, name))
             .then(|| format!("{member} is sans-I/O, and {name} is not listed as free of I/O"))
     };
@@ -224,14 +154,35 @@ fn violations(member: &str, crate_manifest: &Table) -> Vec<String> {
 }
 
 fn members() -> Vec<(String, Table)> {
-    let root = manifest("Cargo.toml");
-    let members = root["workspace"]["members"]
-        .as_array()
-        .expect("the workspace has members");
-    let members = members.iter().filter_map(Value::as_str);
-    members
-        .map(|member| (member.to_owned(), manifest(&format!("{member}/Cargo.toml"))))
+    repository::files("")
+        .filter_map(|(path, _)| {
+            Some((path.strip_suffix("/Cargo.toml")?.to_owned(), manifest(path)))
+        })
+        .filter(|(_, manifest)| !manifest.contains_key("workspace"))
         .collect()
+}
+
+#[test]
+fn crates_are_named_for_their_directories_and_lie_side_by_side() {
+    let members = members();
+    let mut problems = Vec::new();
+    for (member, manifest) in &members {
+        let directory = member.rsplit('/').next().unwrap_or(member);
+        let expected = match member.as_str() {
+            // The name under which users depend on it.
+            "sdk/rust" => "dagmar".to_owned(),
+            _ => format!("dagmar-{}", directory.replace('_', "-")),
+        };
+        if manifest["package"]["name"].as_str() != Some(&expected) {
+            problems.push(format!("{member}: name the package {expected}"));
+        }
+        for (outer, _) in &members {
+            if member.starts_with(&format!("{outer}/")) {
+                problems.push(format!("{member} lies inside the crate {outer}"));
+            }
+        }
+    }
+    assert_none(problems.into_iter());
 }
 
 #[test]
@@ -294,23 +245,23 @@ fn forbidden_dependencies_are_found() {
     let check = |member, manifest: &str| violations(member, &manifest.parse().unwrap()).join("\n");
     assert_eq!(
         check(
-            "coordinator/core",
-            "dependencies.dagmar-common.workspace = true"
+            "coordinator/state_machine",
+            "dependencies.dagmar-types.workspace = true"
         ),
         ""
     );
-    assert_eq!(check("worker/core", "dev-dependencies.tokio = '1'"), "");
+    assert_eq!(check("worker/leases", "dev-dependencies.tokio = '1'"), "");
 
     for (member, manifest, expected) in [
         (
-            "common",
+            "common/types",
             "dependencies.dagmar-cli.workspace = true",
             "may not depend on cli",
         ),
         (
-            "worker",
+            "worker/agent",
             "dependencies.raft.workspace = true",
-            "reserved for: coordinator/replica",
+            "reserved for: coordinator/raft",
         ),
         (
             "cli",
@@ -323,14 +274,14 @@ fn forbidden_dependencies_are_found() {
             "may not use tokio",
         ),
         (
-            "coordinator/core",
+            "coordinator/state_machine",
             "target.'cfg(unix)'.dependencies.rustix = '1'",
             "is sans-I/O",
         ),
         (
-            "coordinator/transport",
-            "dependencies.dagmar-coordinator-pipelines.workspace = true",
-            "may not depend on coordinator/pipelines",
+            "coordinator/scheduler",
+            "dependencies.dagmar-automation.workspace = true",
+            "may not depend on coordinator/automation",
         ),
         ("attic", "", "has no row"),
     ] {

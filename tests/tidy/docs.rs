@@ -1,6 +1,6 @@
 //! The paths and tests that the documentation cites exist, and its named blocks are tested.
 
-use dagmar_common::collections::SortedSet;
+use dagmar_types::collections::SortedSet;
 
 use super::assert_none;
 use crate::support::docs::{Block, block, blocks, pages};

@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use dagmar_common::envelope::MAGIC;
+use dagmar_types::envelope::MAGIC;
 
 use super::assert_none;
 use crate::support::repository;
@@ -14,14 +14,14 @@ const EXEMPT: [(&str, &str); 2] = [
 ];
 
 fn golden_files() -> impl Iterator<Item = fs::DirEntry> {
-    fs::read_dir(dagmar_golden::DIRECTORY)
+    fs::read_dir(dagmar_support::golden::DIRECTORY)
         .expect("the directory exists")
         .flatten()
 }
 
 #[test]
 fn every_kind_of_envelope_is_frozen_or_exempt() {
-    let kinds: Vec<(&str, u16)> = repository::text("common/src/envelope.rs")
+    let kinds: Vec<(&str, u16)> = repository::text("common/types/src/envelope.rs")
         .lines()
         .skip_while(|line| !line.starts_with("pub enum EnvelopeKind"))
         .take_while(|line| *line != "}")
@@ -52,8 +52,9 @@ fn every_kind_of_envelope_is_frozen_or_exempt() {
 
 #[test]
 fn every_frozen_file_is_read_by_a_test() {
-    let tests =
-        Vec::from_iter(repository::files("").filter(|(_, text)| text.contains("dagmar_golden")));
+    let tests = Vec::from_iter(
+        repository::files("").filter(|(_, text)| text.contains("dagmar_support::golden")),
+    );
     let names = golden_files().map(|file| format!("\"{}\"", file.file_name().to_string_lossy()));
     let unused = names.filter(|name| !tests.iter().any(|(_, text)| text.contains(name.as_str())));
     assert_none(unused.map(|name| format!("no test reads the golden file {name}")));

@@ -1,6 +1,6 @@
 //! The product has no more lines than `.ci/line-budgets.toml` allows.
 
-use dagmar_common::collections::SortedMap;
+use dagmar_types::collections::SortedMap;
 
 use super::assert_none;
 use crate::support::repository;

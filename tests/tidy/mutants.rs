@@ -4,7 +4,7 @@
 #[expect(dead_code, reason = "the mutation runner uses the rest")]
 mod table;
 
-use dagmar_common::collections::SortedSet;
+use dagmar_types::collections::SortedSet;
 
 use self::table::Edit;
 use super::assert_none;

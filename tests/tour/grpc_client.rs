@@ -1,6 +1,6 @@
 //! A client that uses only the generated stubs, like those in `examples/clients`.
 
-use dagmar_client::connection::{Connection, LocalToken, authorized};
+use dagmar_api::client::connection::{Connection, LocalToken, authorized};
 use dagmar_proto::v1;
 use dagmar_proto::v1::get_run_response::Part;
 use dagmar_proto::v1::run_service_client::RunServiceClient;

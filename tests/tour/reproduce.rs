@@ -1,7 +1,7 @@
 //! What a reproduction restores, and where it runs.
 
-use dagmar_common::ids::Digest;
 use dagmar_storage::BlobStore;
+use dagmar_types::ids::Digest;
 use rustix::process::Signal;
 
 use crate::support::project::{TestProject, wait_until};

@@ -1,10 +1,10 @@
 //! Retrying, planning and reproducing runs.
 
 use dagmar_api::{RetryRequest, new_request_id};
-use dagmar_common::error::Code;
-use dagmar_common::ids::RunId;
 use dagmar_proto::v1::StepAction;
-use dagmar_record::retry::RetrySelection;
+use dagmar_run_log::retry::RetrySelection;
+use dagmar_types::error::Code;
+use dagmar_types::ids::RunId;
 
 use crate::support::cluster::Cluster;
 use crate::support::project::{CommandOutput, TestProject};
@@ -217,7 +217,7 @@ fn the_service_plans_a_retry_with_the_recorded_code() {
         };
 
         let plan =
-            |run, steps| plan(run, steps).map_err(|error: dagmar_common::error::Error| error.code);
+            |run, steps| plan(run, steps).map_err(|error: dagmar_types::error::Error| error.code);
         let keep = StepAction::Reuse;
         let run = StepAction::Run;
         assert_eq!(plan("r", &[]), Ok(vec![keep, run, keep]));

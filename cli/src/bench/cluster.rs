@@ -8,12 +8,12 @@ use std::time::{Duration, Instant};
 
 use anyhow::bail;
 use dagmar_api::{RunService, new_request_id};
-use dagmar_common::error::{Code, Error};
-use dagmar_common::ids::{RequestId, RunId};
 use dagmar_proto::v1::WorkerStatus;
-use dagmar_record::watch::{RunChange, WatchDetail};
-use dagmar_record::{RunStatus, Submission};
+use dagmar_run_log::watch::{RunChange, WatchDetail};
+use dagmar_run_log::{RunStatus, Submission};
 use dagmar_submission::run_names;
+use dagmar_types::error::{Code, Error};
+use dagmar_types::ids::{RequestId, RunId};
 
 use super::report::{BenchReport, ClusterReport, quantile_ms};
 use super::{

@@ -17,16 +17,16 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, bail};
 use clap::{Args, ValueEnum};
 use dagmar_api::{RunAccess, RunLog};
-use dagmar_common::error::{Code, Error};
-use dagmar_common::graph::encode;
-use dagmar_common::ids::{RequestId, RunId, RunNo};
-use dagmar_common::time::WallTime;
-use dagmar_coordinator_consensus::handle::{DriverHandle, WatchFilter, WatchItem};
-use dagmar_core_common::effect::RunEvent;
 use dagmar_daemon::clock;
-use dagmar_record::{RunLogEntry, RunRecord, RunStatus, Submission};
+use dagmar_raft_io::handle::{DriverHandle, WatchFilter, WatchItem};
+use dagmar_run_log::{RunLogEntry, RunRecord, RunStatus, Submission};
 use dagmar_standalone::Project;
 use dagmar_standalone::embedded::{EmbeddedCluster, EmbeddedConfig, OpenMode};
+use dagmar_state_types::effect::RunEvent;
+use dagmar_types::error::{Code, Error};
+use dagmar_types::graph::encode;
+use dagmar_types::ids::{RequestId, RunId, RunNo};
+use dagmar_types::time::WallTime;
 
 use self::report::{
     BaselineReport, BenchReport, ConcurrentHops, LocalReport, Rate, Timed, quantile_ms,
@@ -162,7 +162,7 @@ fn measure_with_baselines(
     let work = shapes::workload(arguments.shape, arguments.function, arguments.tasks);
     let threads = std::thread::available_parallelism().map_or(1, usize::from);
     let mut appends = baseline::appends(directory)?;
-    let mut commits = dagmar_coordinator_consensus::store::time_commits(
+    let mut commits = dagmar_raft_io::store::time_commits(
         &directory.join("bare-store"),
         COMMITS,
         baseline::APPEND_BYTES,

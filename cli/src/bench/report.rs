@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use dagmar_common::formatting::format_count;
+use dagmar_types::formatting::format_count;
 use serde::Serialize;
 
 /// Throughput and CPU time of repeated work.

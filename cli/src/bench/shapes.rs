@@ -5,12 +5,12 @@
 
 use std::sync::Arc;
 
-use dagmar_common::graph::{
+use dagmar_types::graph::{
     Composite, CompositeMode, EdgeKind, Function, Graph, MapItems, NodeKind, Resources, Section,
     SectionBuilder, Task, TaskCommand,
 };
-use dagmar_common::ids::{CompositeNo, NodeNo, SectionNo, TaskNo};
-use dagmar_common::value::Value;
+use dagmar_types::ids::{CompositeNo, NodeNo, SectionNo, TaskNo};
+use dagmar_types::value::Value;
 
 use super::{BenchFunction, Shape};
 

@@ -2,8 +2,8 @@
 
 use clap::Args;
 use dagmar_api::ApprovalRequest;
-use dagmar_common::step_path::format_step_path;
 use dagmar_daemon::user;
+use dagmar_types::step_path::format_step_path;
 
 use crate::exit::Exit;
 use crate::failure::CommandResult;

@@ -1,11 +1,11 @@
 //! `dagmar cluster audit`: who changed what, and who was refused.
 
 use clap::{Args, ValueEnum};
-use dagmar_client::Client;
-use dagmar_common::namespace::Namespace;
-use dagmar_common::time::WallTime;
+use dagmar_api::client::Client;
 use dagmar_proto::convert::timestamp;
 use dagmar_proto::v1;
+use dagmar_types::namespace::Namespace;
+use dagmar_types::time::WallTime;
 
 use crate::exit::Exit;
 use crate::failure::CommandResult;

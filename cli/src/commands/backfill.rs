@@ -7,9 +7,9 @@ use std::time::Duration;
 
 use clap::{Args, Subcommand};
 use dagmar_api::{PipelineService, check_results_exist};
-use dagmar_common::error::{Code, Error};
-use dagmar_common::formatting::format_count;
 use dagmar_proto::v1::{self, BackfillFilter, BackfillState};
+use dagmar_types::error::{Code, Error};
+use dagmar_types::formatting::format_count;
 
 use crate::completion::pipelines as names;
 use crate::exit::Exit;

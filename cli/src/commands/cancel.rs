@@ -3,7 +3,7 @@
 use clap::Args;
 use dagmar_api::{Cancellation, new_request_id};
 use dagmar_daemon::user;
-use dagmar_record::{RunState, RunStatus};
+use dagmar_run_log::{RunState, RunStatus};
 
 use crate::exit::Exit;
 use crate::failure::CommandResult;

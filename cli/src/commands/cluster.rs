@@ -13,10 +13,10 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use clap::{Args, Subcommand};
-use dagmar_client::Client;
-use dagmar_common::error::{Code, Error, sanitize};
-use dagmar_common::formatting::format_count;
+use dagmar_api::client::Client;
 use dagmar_proto::v1::Coordinator;
+use dagmar_types::error::{Code, Error, sanitize};
+use dagmar_types::formatting::format_count;
 use maintenance::MaintenanceArguments;
 use serde_json::{Value as Json, json};
 

@@ -3,11 +3,11 @@
 use std::path::{Path, PathBuf};
 
 use clap::{Args, ValueEnum};
-use dagmar_common::error::{Code, Error};
-use dagmar_common::formatting::format_count;
 use dagmar_compiler::places::Place;
 use dagmar_compiler::{CompiledPipeline, PipelineSource, graph_file};
 use dagmar_storage::files;
+use dagmar_types::error::{Code, Error};
+use dagmar_types::formatting::format_count;
 
 use crate::exit::Exit;
 use crate::export_pipeline::export;

@@ -8,7 +8,7 @@ use std::path::PathBuf;
 
 use clap::{Args, CommandFactory, ValueEnum};
 use clap_complete::env::{CompleteEnv, Shells};
-use dagmar_common::error::{Code, Error};
+use dagmar_types::error::{Code, Error};
 
 use crate::commands::Arguments;
 use crate::exit::Exit;

@@ -8,15 +8,15 @@ use std::path::Path;
 
 use clap::{Args, Subcommand};
 use dagmar_api::RunService as _;
-use dagmar_client::connection::{
+use dagmar_api::client::connection::{
     self, AddressList, Credentials, GivenToken, MemberCertificate, MemberKey, Scheme,
 };
-use dagmar_client::contexts::{self, SavedContext};
-use dagmar_client::{Client, runtime};
-use dagmar_common::context::Submitter;
-use dagmar_common::error::{Code, Error, shell_quote};
-use dagmar_common::role::Role;
+use dagmar_api::client::contexts::{self, SavedContext};
+use dagmar_api::client::{Client, runtime};
 use dagmar_daemon::tasks;
+use dagmar_types::context::Submitter;
+use dagmar_types::error::{Code, Error, shell_quote};
+use dagmar_types::role::Role;
 
 use crate::exit::Exit;
 use crate::failure::CommandResult;

@@ -7,10 +7,10 @@ use std::time::{Duration, Instant};
 
 use clap::Args;
 use dagmar_api::list_deliveries;
-use dagmar_common::error::Error;
-use dagmar_common::formatting::format_count;
-use dagmar_common::ids::{RunId, check_run_id};
 use dagmar_proto::v1;
+use dagmar_types::error::Error;
+use dagmar_types::formatting::format_count;
+use dagmar_types::ids::{RunId, check_run_id};
 
 use crate::exit::Exit;
 use crate::failure::CommandResult;

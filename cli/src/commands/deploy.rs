@@ -8,10 +8,10 @@ mod release;
 use std::path::{Path, PathBuf};
 
 use clap::Args;
-use dagmar_common::error::{Code, Error};
 use dagmar_proto::convert::submit_request;
 use dagmar_proto::v1;
 use dagmar_submission::deployment;
+use dagmar_types::error::{Code, Error};
 
 use crate::exit::Exit;
 use crate::failure::{CommandResult, Failure};

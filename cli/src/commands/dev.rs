@@ -4,10 +4,10 @@ use std::path::PathBuf;
 use std::time::Instant;
 
 use clap::{Args, Subcommand};
-use dagmar_common::error::shell_quote;
-use dagmar_common::formatting::format_count;
+use dagmar_environment::host::resources::parse_label;
 use dagmar_standalone::dev_cluster::DevCluster;
-use dagmar_worker_host::resources::parse_label;
+use dagmar_types::error::shell_quote;
+use dagmar_types::formatting::format_count;
 use rustix::process::Signal;
 
 use crate::exit::Exit;

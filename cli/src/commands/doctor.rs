@@ -5,14 +5,14 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use clap::Args;
+use dagmar_api::client::Client;
 use dagmar_api::{list_deliveries, list_runs};
-use dagmar_client::Client;
-use dagmar_common::error::{Code, Error, shell_quote};
-use dagmar_common::formatting::{format_bytes, format_count};
+use dagmar_environment::host::gpu_monitor::{GpuMonitor, GpuReading, Submitters};
+use dagmar_environment::host::resources::detect_gpus;
 use dagmar_proto::v1;
-use dagmar_record::RunState;
-use dagmar_worker_host::gpu_monitor::{GpuMonitor, GpuReading, Submitters};
-use dagmar_worker_host::resources::detect_gpus;
+use dagmar_run_log::RunState;
+use dagmar_types::error::{Code, Error, shell_quote};
+use dagmar_types::formatting::{format_bytes, format_count};
 use serde_json::json;
 
 use crate::exit::Exit;
@@ -129,7 +129,7 @@ fn print_checks(session: &BaseSession, checks: &[Check]) -> std::io::Result<()> 
 }
 
 fn tracer() -> Outcome {
-    dagmar_worker::tracer_check::check()?;
+    dagmar_agent::tracer_check::check()?;
     Ok("available".to_owned())
 }
 

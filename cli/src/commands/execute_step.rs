@@ -10,17 +10,17 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::Args;
-use dagmar_common::error::{Code, Error};
-use dagmar_common::ids::check_run_id;
-use dagmar_common::log_text::LogStream;
-use dagmar_common::step_path::{format_step_path, parse_step_path};
-use dagmar_common::time::WallTime;
-use dagmar_export::INPUTS_VARIABLE;
-use dagmar_record::watch::LogFragment;
-use dagmar_record::{NodeRecord, NodeStatus, display};
+use dagmar_compiler::export::INPUTS_VARIABLE;
+use dagmar_run_log::watch::LogFragment;
+use dagmar_run_log::{NodeRecord, NodeStatus, display};
 use dagmar_standalone::exported::{
     Backoff, ExportStore, ExportedRun, GivenInputs, Invocation, parse_inputs,
 };
+use dagmar_types::error::{Code, Error};
+use dagmar_types::ids::check_run_id;
+use dagmar_types::log_text::LogStream;
+use dagmar_types::step_path::{format_step_path, parse_step_path};
+use dagmar_types::time::WallTime;
 
 use crate::exit::Exit;
 use crate::failure::CommandResult;
@@ -81,7 +81,9 @@ pub struct ExecuteStepArguments {
 
 pub fn execute(session: &Session, arguments: &ExecuteStepArguments) -> CommandResult {
     let step = match &arguments.step {
-        Some(escaped) => Some(parse_step_path(&dagmar_export::unescape_path(escaped))?),
+        Some(escaped) => Some(parse_step_path(&dagmar_compiler::export::unescape_path(
+            escaped,
+        ))?),
         None => None,
     };
     // The engine replaces the container of a step, but not always the first and the last one.

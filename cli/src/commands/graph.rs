@@ -5,13 +5,13 @@ use std::path::Path;
 
 use clap::{Args, ValueEnum};
 use dagmar_api::{RunLogEntries, RunService, no_such_step};
-use dagmar_common::error::{Code, Error};
-use dagmar_common::graph::{Graph, decode, encode};
-use dagmar_common::ids::RunId;
-use dagmar_diagram::{StepStates, dot, draw, json, mermaid, timeline_svg};
-use dagmar_record::timeline::{TimelineQuery, TimelineRow};
-use dagmar_record::watch::LogQuery;
-use dagmar_record::{NodeStatus, RunSummary};
+use dagmar_compiler::diagram::{StepStates, dot, draw, json, mermaid, timeline_svg};
+use dagmar_run_log::timeline::{TimelineQuery, TimelineRow};
+use dagmar_run_log::watch::LogQuery;
+use dagmar_run_log::{NodeStatus, RunSummary};
+use dagmar_types::error::{Code, Error};
+use dagmar_types::graph::{Graph, decode, encode};
+use dagmar_types::ids::RunId;
 
 use crate::exit::Exit;
 use crate::failure::{CommandResult, Failure};

@@ -4,8 +4,8 @@ mod guides;
 mod pager;
 
 use clap::{Args, CommandFactory, Subcommand as _};
-use dagmar_common::error::{Code, Error, sanitize};
 use dagmar_compiler::reference::Explanation;
+use dagmar_types::error::{Code, Error, sanitize};
 
 use self::guides::{Guides, Match, Relevance};
 use super::Command;

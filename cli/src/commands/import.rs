@@ -3,10 +3,10 @@
 use std::path::{Path, PathBuf};
 
 use clap::Args;
-use dagmar_common::error::{Code, Error};
-use dagmar_common::ids::RunId;
 use dagmar_standalone::{bundle, download};
 use dagmar_submission::source;
+use dagmar_types::error::{Code, Error};
+use dagmar_types::ids::RunId;
 
 use crate::exit::Exit;
 use crate::failure::CommandResult;

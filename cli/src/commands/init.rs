@@ -5,8 +5,8 @@ use std::io::{ErrorKind, Write};
 use std::path::PathBuf;
 
 use clap::Args;
-use dagmar_common::error::{Code, Error, shell_quote};
 use dagmar_storage::files;
+use dagmar_types::error::{Code, Error, shell_quote};
 
 use crate::exit::Exit;
 use crate::failure::CommandResult;

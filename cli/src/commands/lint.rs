@@ -7,15 +7,15 @@ use std::io::Write;
 use std::path::{Path, PathBuf};
 
 use clap::{Args, ValueEnum};
-use dagmar_common::error::{Code, Error};
-use dagmar_common::formatting::format_count;
-use dagmar_common::graph::decode_settings;
 use dagmar_compiler::places::Place;
 use dagmar_compiler::{
     CompiledPipeline, Configuration, DiagnosticCode, Diagnostics, PipelineSource,
 };
 use dagmar_standalone::local_capacity;
 use dagmar_submission::code_snapshot::CodeSnapshot;
+use dagmar_types::error::{Code, Error};
+use dagmar_types::formatting::format_count;
+use dagmar_types::graph::decode_settings;
 use serde_json::{Value as Json, json};
 
 use crate::exit::Exit;

@@ -6,11 +6,11 @@
 use std::path::PathBuf;
 
 use clap::Args;
-use dagmar_client::login::LoginTarget;
-use dagmar_client::runtime;
-use dagmar_common::error::{escape_invisible, sanitize, shell_quote};
+use dagmar_api::client::login::LoginTarget;
+use dagmar_api::client::runtime;
 use dagmar_daemon::tasks;
 use dagmar_proto::v1;
+use dagmar_types::error::{escape_invisible, sanitize, shell_quote};
 
 use crate::exit::Exit;
 use crate::failure::CommandResult;

@@ -5,10 +5,10 @@ use std::time::Duration;
 use clap::Args;
 use crossbeam_channel::{Receiver, select};
 use dagmar_api::steps::for_each_step;
-use dagmar_common::error::Error;
-use dagmar_common::graph::is_inside;
-use dagmar_record::watch::{LogFragment, LogQuery};
+use dagmar_run_log::watch::{LogFragment, LogQuery};
 use dagmar_standalone::signals;
+use dagmar_types::error::Error;
+use dagmar_types::graph::is_inside;
 
 use crate::exit::Exit;
 use crate::failure::{CommandResult, Failure};

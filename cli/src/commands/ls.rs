@@ -2,13 +2,13 @@
 
 use clap::Args;
 use dagmar_api::list_runs;
-use dagmar_common::error::Error;
-use dagmar_common::limits::SIZED_RUNS_MAX;
 use dagmar_daemon::clock;
 use dagmar_proto::v1;
-use dagmar_record::json::{JsonWriter, SummaryJson};
-use dagmar_record::run_filter::ListRunsQuery;
-use dagmar_record::{RunState, RunStatus, RunSummary};
+use dagmar_run_log::json::{JsonWriter, SummaryJson};
+use dagmar_run_log::run_filter::ListRunsQuery;
+use dagmar_run_log::{RunState, RunStatus, RunSummary};
+use dagmar_types::error::Error;
+use dagmar_types::limits::SIZED_RUNS_MAX;
 
 use crate::exit::Exit;
 use crate::failure::CommandResult;

@@ -6,12 +6,12 @@
 use std::path::Path;
 
 use clap::{Args, Subcommand};
-use dagmar_client::Client;
-use dagmar_common::error::Error;
-use dagmar_common::namespace::Namespace;
-use dagmar_common::role::Role;
+use dagmar_api::client::Client;
 use dagmar_proto::convert::role_to_wire;
 use dagmar_proto::v1;
+use dagmar_types::error::Error;
+use dagmar_types::namespace::Namespace;
+use dagmar_types::role::Role;
 
 use crate::exit::Exit;
 use crate::failure::CommandResult;

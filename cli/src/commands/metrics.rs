@@ -5,12 +5,12 @@ use std::time::Duration;
 
 use clap::{Args, ValueEnum};
 use dagmar_api::collect_metrics;
-use dagmar_common::collections::{SortedMap, SortedSet};
-use dagmar_common::error::{Code, Error, sanitize};
-use dagmar_common::step_metrics;
-use dagmar_common::step_path::format_step_path;
-use dagmar_diagram::metrics_svg;
+use dagmar_compiler::diagram::metrics_svg;
 use dagmar_proto::v1;
+use dagmar_types::collections::{SortedMap, SortedSet};
+use dagmar_types::error::{Code, Error, sanitize};
+use dagmar_types::step_metrics;
+use dagmar_types::step_path::format_step_path;
 
 use crate::exit::Exit;
 use crate::failure::CommandResult;

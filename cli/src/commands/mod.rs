@@ -57,10 +57,10 @@ use std::path::{Path, PathBuf};
 
 use clap::{ArgMatches, CommandFactory, FromArgMatches, Parser, Subcommand};
 pub use completion::complete_if_requested;
-use dagmar_common::error::{Code, Error};
-use dagmar_common::namespace::Namespace;
-use dagmar_coordinator::daemon::CoordinatorArguments;
+use dagmar_server::daemon::CoordinatorArguments;
 use dagmar_standalone::bundle::is_bundle;
+use dagmar_types::error::{Code, Error};
+use dagmar_types::namespace::Namespace;
 
 use crate::bench::{self, BenchArguments};
 use crate::exit::Exit;
@@ -352,7 +352,7 @@ pub fn execute(session: &BaseSession, mut arguments: Arguments) -> CommandResult
             namespace::execute(session, on, token_file, &arguments.action)
         }
         Command::Pool(arguments) => pool::execute(&with_runs()?, &arguments.action),
-        Command::Coordinator(arguments) => success(dagmar_coordinator::daemon::run(arguments)),
+        Command::Coordinator(arguments) => success(dagmar_server::daemon::run(arguments)),
         Command::Worker(arguments) => match &arguments.action {
             Some(action) => worker::execute(
                 session,
@@ -361,7 +361,7 @@ pub fn execute(session: &BaseSession, mut arguments: Arguments) -> CommandResult
                 &arguments.daemon.namespaces,
                 action,
             ),
-            None => success(dagmar_worker::daemon::run(arguments.daemon.clone())),
+            None => success(dagmar_agent::daemon::run(arguments.daemon.clone())),
         },
         Command::Cluster(arguments) => cluster::execute(session, on, token_file, &arguments.action),
         Command::Token(arguments) => token::execute(session, on, token_file, &arguments.action),
@@ -489,7 +489,7 @@ fn address(arguments: &Arguments) -> Option<String> {
     arguments
         .on
         .clone()
-        .or_else(dagmar_client::contexts::from_environment)
+        .or_else(dagmar_api::client::contexts::from_environment)
 }
 
 #[cfg(test)]

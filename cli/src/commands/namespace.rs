@@ -6,10 +6,10 @@
 use std::path::Path;
 
 use clap::{Args, Subcommand};
-use dagmar_common::error::{Code, Error};
-use dagmar_common::namespace::Namespace;
 use dagmar_daemon::config::parse_size;
 use dagmar_proto::v1;
+use dagmar_types::error::{Code, Error};
+use dagmar_types::namespace::Namespace;
 
 use crate::exit::Exit;
 use crate::failure::CommandResult;

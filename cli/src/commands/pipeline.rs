@@ -5,18 +5,16 @@
 
 use clap::{ArgGroup, Args, Subcommand};
 use dagmar_api::PipelineService;
-use dagmar_common::error::Error;
 use dagmar_proto::v1;
+use dagmar_types::error::Error;
 use serde_json::{Value as Json, json};
 
 use crate::completion::pipelines as names;
 use crate::exit::Exit;
 use crate::failure::CommandResult;
 use crate::options::OutputFormat;
-use crate::render::adoptions;
-use crate::render::pipelines as render;
 use crate::render::text::escaped;
-use crate::render::{releases, rolled_back};
+use crate::render::{adoptions, pipelines as render, releases, rolled_back};
 use crate::session::{Session, print_json, print_lines};
 
 #[derive(Clone, Debug, Args)]

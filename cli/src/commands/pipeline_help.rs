@@ -8,8 +8,8 @@ use std::path::Path;
 
 use clap::error::ErrorKind;
 use clap::{CommandFactory as _, Parser as _};
-use dagmar_common::error::{Code, Error, shell_quote};
-use dagmar_common::graph;
+use dagmar_types::error::{Code, Error, shell_quote};
+use dagmar_types::graph;
 
 use super::{Arguments, Command};
 use crate::exit::Exit;

@@ -3,8 +3,8 @@
 //! A pool is a named semaphore: a step with `pool: warehouse` holds one of its slots while it runs.
 
 use clap::{Args, Subcommand};
-use dagmar_common::formatting::format_count;
-use dagmar_common::pool::RateSetting;
+use dagmar_types::formatting::format_count;
+use dagmar_types::pool::RateSetting;
 
 use crate::exit::Exit;
 use crate::failure::CommandResult;

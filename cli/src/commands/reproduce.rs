@@ -7,12 +7,12 @@ use std::path::{Path, PathBuf};
 
 use clap::{Args, ValueEnum};
 use dagmar_api::{ReproduceRequest, ReproducedCode, SuppliedInput, new_request_id};
-use dagmar_common::error::{Code, Error};
-use dagmar_common::ids::{RunId, check_run_id};
 use dagmar_proto::v1::{GetReproductionReportResponse as Report, ReproductionVerdict};
-use dagmar_record::RunStatus;
+use dagmar_run_log::RunStatus;
 use dagmar_submission::run_names;
 use dagmar_submission::source::{Overrides, PipelineFile};
+use dagmar_types::error::{Code, Error};
+use dagmar_types::ids::{RunId, check_run_id};
 
 use crate::exit::Exit;
 use crate::failure::{CommandResult, Failure};

@@ -9,14 +9,14 @@ use std::path::PathBuf;
 
 use clap::Args;
 use dagmar_api::{RunLog, StartedRun};
-use dagmar_common::collections::SortedSet;
-use dagmar_common::error::{Code, Error, sanitize};
-use dagmar_common::graph::{Graph, NodeKind};
-use dagmar_common::ids::{RunId, SectionNo};
-use dagmar_common::step_path::{format_step_path, parse_step_path};
-use dagmar_record::retry::{AdoptSteps, RetrySelection};
-use dagmar_record::{AttemptStatus, RunLogEntry, RunRecord, unfold};
+use dagmar_run_log::retry::{AdoptSteps, RetrySelection};
+use dagmar_run_log::{AttemptStatus, RunLogEntry, RunRecord, unfold};
 use dagmar_submission::RetryOptions;
+use dagmar_types::collections::SortedSet;
+use dagmar_types::error::{Code, Error, sanitize};
+use dagmar_types::graph::{Graph, NodeKind};
+use dagmar_types::ids::{RunId, SectionNo};
+use dagmar_types::step_path::{format_step_path, parse_step_path};
 use downstream::DownstreamRebuild;
 
 use crate::completion::runs;

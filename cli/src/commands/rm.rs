@@ -1,10 +1,10 @@
 //! `dagmar rm`: deletes ended runs, with their output and the files that no other run references.
 
 use clap::Args;
-use dagmar_common::formatting::format_count;
-use dagmar_common::time::WallTime;
 use dagmar_proto::convert::{run_status_to_wire, timestamp};
 use dagmar_proto::v1;
+use dagmar_types::formatting::format_count;
+use dagmar_types::time::WallTime;
 use serde_json::json;
 
 use crate::exit::Exit;
@@ -46,7 +46,7 @@ pub fn execute(session: &Session, arguments: &RemoveArguments) -> CommandResult 
         .iter()
         .map(|run| Ok(session.resolve_run("rm", run)?.to_string()));
     let removed = session.service.remove(v1::RemoveRunsRequest {
-        run_ids: run_ids.collect::<Result<_, dagmar_common::error::Error>>()?,
+        run_ids: run_ids.collect::<Result<_, dagmar_types::error::Error>>()?,
         policy: arguments.runs.is_empty().then(|| policy(arguments)),
         dry_run: arguments.dry_run,
     })?;

@@ -12,17 +12,17 @@ use std::path::{Path, PathBuf};
 
 use clap::Args;
 use dagmar_api::{ResultReuse, StartMode, StartedRun, SubmitRequest};
-use dagmar_common::context::{ForcedSteps, PythonPipeline};
-use dagmar_common::error::{Code, Error};
-use dagmar_common::formatting::format_count;
-use dagmar_common::graph::Graph;
-use dagmar_common::ids::{RunId, check_run_id};
 use dagmar_compiler::{CompiledPipeline, PipelineSource};
-use dagmar_record::{RunRecord, Submission};
+use dagmar_run_log::{RunRecord, Submission};
 use dagmar_standalone::nested_runs;
 use dagmar_submission::single_step::RecordedStep;
 use dagmar_submission::source::{PipelineFile, inherit_parameters};
 use dagmar_submission::{RunOptions, SubmissionBuilder};
+use dagmar_types::context::{ForcedSteps, PythonPipeline};
+use dagmar_types::error::{Code, Error};
+use dagmar_types::formatting::format_count;
+use dagmar_types::graph::Graph;
+use dagmar_types::ids::{RunId, check_run_id};
 use serde_json::json;
 
 use crate::export_pipeline::export;

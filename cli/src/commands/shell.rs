@@ -4,9 +4,9 @@
 //! step.
 
 use clap::Args;
-use dagmar_common::error::{Code, Error};
 use dagmar_proto::v1::RemoveRunsRequest;
 use dagmar_standalone::shell::StepShell;
+use dagmar_types::error::{Code, Error};
 
 use crate::completion::runs;
 use crate::exit::Exit;

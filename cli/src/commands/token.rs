@@ -6,18 +6,18 @@
 use std::path::Path;
 
 use clap::{Args, Subcommand};
-use dagmar_client::Client;
-use dagmar_client::connection::{Address, Scheme};
-use dagmar_common::error::shell_quote;
-use dagmar_common::role::Role;
-use dagmar_common::time::Span;
-use dagmar_common::token_lifetimes::{
-    API_TOKEN_DAYS_DEFAULT, API_TOKEN_DAYS_MAX, JOIN_TOKEN_HOURS_DEFAULT, JOIN_TOKEN_HOURS_MAX,
-};
+use dagmar_api::client::Client;
+use dagmar_api::client::connection::{Address, Scheme};
+use dagmar_environment::host::resources::parse_label;
 use dagmar_proto::convert::{duration, role_to_wire};
 use dagmar_proto::v1;
 use dagmar_proto::v1::revoke_request::Target;
-use dagmar_worker_host::resources::parse_label;
+use dagmar_types::error::shell_quote;
+use dagmar_types::role::Role;
+use dagmar_types::time::Span;
+use dagmar_types::token_lifetimes::{
+    API_TOKEN_DAYS_DEFAULT, API_TOKEN_DAYS_MAX, JOIN_TOKEN_HOURS_DEFAULT, JOIN_TOKEN_HOURS_MAX,
+};
 
 use super::member::{RoleScope, parse_role};
 use super::worker::find_worker;

@@ -5,14 +5,14 @@ use std::time::{Duration, Instant};
 
 use clap::Args;
 use crossbeam_channel::{Receiver, RecvTimeoutError};
-use dagmar_common::error::Error;
-use dagmar_common::formatting::{format_count, format_thousandths};
-use dagmar_common::ids::RunId;
 use dagmar_daemon::terminal::TerminalGuard;
 use dagmar_proto::v1;
-use dagmar_record::run_filter::ListRunsQuery;
-use dagmar_record::{RunState, RunStatus, RunSummary};
+use dagmar_run_log::run_filter::ListRunsQuery;
+use dagmar_run_log::{RunState, RunStatus, RunSummary};
 use dagmar_standalone::signals;
+use dagmar_types::error::Error;
+use dagmar_types::formatting::{format_count, format_thousandths};
+use dagmar_types::ids::RunId;
 use rustix::termios::{LocalModes, SpecialCodeIndex, Termios};
 
 use crate::exit::Exit;

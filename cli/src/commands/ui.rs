@@ -4,10 +4,10 @@ use std::path::PathBuf;
 use std::process::{Command, Stdio};
 
 use clap::Args;
-use dagmar_client::connection::{runtime_directory, write_private_file};
-use dagmar_common::error::Error;
+use dagmar_api::client::connection::{runtime_directory, write_private_file};
 use dagmar_standalone::signals;
 use dagmar_standalone::web_ui::UiServer;
+use dagmar_types::error::Error;
 
 use crate::exit::Exit;
 use crate::failure::CommandResult;

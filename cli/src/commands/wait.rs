@@ -3,7 +3,7 @@
 use std::time::Instant;
 
 use clap::Args;
-use dagmar_common::time::Span;
+use dagmar_types::time::Span;
 
 use crate::exit::Exit;
 use crate::failure::CommandResult;

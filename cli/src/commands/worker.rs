@@ -5,11 +5,11 @@ mod scale;
 use std::path::Path;
 
 use clap::{Args, Subcommand};
+use dagmar_agent::daemon::WorkerArguments;
 use dagmar_api::WorkerRegistry;
-use dagmar_common::error::{Code, Error, sanitize};
-use dagmar_common::namespace::Namespace;
 use dagmar_proto::v1;
-use dagmar_worker::daemon::WorkerArguments;
+use dagmar_types::error::{Code, Error, sanitize};
+use dagmar_types::namespace::Namespace;
 
 use crate::exit::Exit;
 use crate::failure::CommandResult;

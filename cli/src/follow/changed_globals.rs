@@ -7,11 +7,11 @@
 use std::convert::Infallible;
 use std::fs;
 
-use dagmar_common::collections::SortedMap;
-use dagmar_common::error::{Error, sanitize};
-use dagmar_common::ids::{Digest, RunId};
-use dagmar_common::step_path::format_step_path;
-use dagmar_record::{NodeRecord, RunLogEntry, RunRecord, unfold};
+use dagmar_run_log::{NodeRecord, RunLogEntry, RunRecord, unfold};
+use dagmar_types::collections::SortedMap;
+use dagmar_types::error::{Error, sanitize};
+use dagmar_types::ids::{Digest, RunId};
+use dagmar_types::step_path::format_step_path;
 use serde_json::{Map, Value as Json};
 
 use crate::session::Session;

@@ -4,11 +4,11 @@
 //! in `render`, which share a single pass over the run log.
 
 use dagmar_api::CompletedRun;
-use dagmar_cache_advice::TracedSteps;
-use dagmar_common::error::{Error, shell_quote};
-use dagmar_common::ids::RunId;
-use dagmar_record::{RunStatus, RunSummary, display};
+use dagmar_cache::advice::TracedSteps;
+use dagmar_run_log::{RunStatus, RunSummary, display};
 use dagmar_runs::python_mismatch::{self, PythonComparison};
+use dagmar_types::error::{Error, shell_quote};
+use dagmar_types::ids::RunId;
 
 use super::{FollowOptions, Verbosity, changed_globals};
 use crate::exit::Exit;
@@ -199,7 +199,7 @@ fn print_advice(
     let has_failures = !failure_lines.is_empty();
 
     let advice = if traced.may_need_advice() {
-        dagmar_cache_advice::find(&*session.service, run)
+        dagmar_cache::advice::find(&*session.service, run)
     } else {
         Vec::new()
     };

@@ -1,8 +1,8 @@
 //! Adoptions, as text and as JSON: the existing data that users have accepted as good.
 
-use dagmar_common::formatting::format_count;
 use dagmar_proto::convert::wall_time;
 use dagmar_proto::v1;
+use dagmar_types::formatting::format_count;
 use serde_json::{Value as Json, json};
 
 use super::Screen;

@@ -5,10 +5,10 @@
 
 use std::sync::Arc;
 
-use dagmar_common::artifact::Artifact;
-use dagmar_common::formatting::format_artifact;
-use dagmar_common::value::Value;
-use dagmar_record::NodeRecord;
+use dagmar_run_log::NodeRecord;
+use dagmar_types::artifact::Artifact;
+use dagmar_types::formatting::format_artifact;
+use dagmar_types::value::Value;
 
 use super::map_items::RowLimit;
 use super::table::{Cell, Table};

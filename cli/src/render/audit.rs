@@ -3,12 +3,12 @@
 //! A record says who has called which API method, and with what outcome. One record can stand for
 //! several calls, and then has their count.
 
-use dagmar_common::collections::SortedMap;
-use dagmar_common::error::shell_quote;
-use dagmar_common::namespace::Namespace;
-use dagmar_common::time::WallTime;
 use dagmar_proto::convert::wall_time;
 use dagmar_proto::v1;
+use dagmar_types::collections::SortedMap;
+use dagmar_types::error::shell_quote;
+use dagmar_types::namespace::Namespace;
+use dagmar_types::time::WallTime;
 use serde_json::{Value as Json, json};
 
 use super::fields::non_empty;

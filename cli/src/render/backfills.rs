@@ -2,9 +2,9 @@
 //!
 //! A plan lists the partitions that a backfill will build.
 
-use dagmar_common::formatting::format_count;
 use dagmar_proto::convert::wall_time;
 use dagmar_proto::v1::{self, BackfillFilter};
+use dagmar_types::formatting::format_count;
 use serde_json::{Value as Json, json};
 
 use super::fields::{enum_word, non_empty, nonzero_counts, time_json};

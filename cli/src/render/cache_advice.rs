@@ -2,9 +2,9 @@
 //!
 //! Each piece of advice is a line to paste into the pipeline, such as `cache: {ignore:
 //! [mlflow.db]}`, followed by the checks that the user gives up by adding it.
-//! `dagmar_cache_advice` works out the line.
+//! `dagmar_cache::advice` works out the line.
 
-use dagmar_cache_advice::CacheAdvice;
+use dagmar_cache::advice::CacheAdvice;
 
 use super::text::escaped;
 

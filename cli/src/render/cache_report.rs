@@ -3,13 +3,13 @@
 //! It also explains why a result could not be stored, since that step will miss again next time.
 //! Call `push` with each entry of the run log, then `lines`.
 
-use dagmar_cache_advice::CacheAdvice;
-use dagmar_common::cache_status::CacheStatus;
-use dagmar_common::error::shell_quote;
-use dagmar_common::ids::RunId;
-use dagmar_common::step_path::format_step_reference;
-use dagmar_common::time::WallTime;
-use dagmar_record::{NodeRecord, RunLogEntry, RunSummary};
+use dagmar_cache::advice::CacheAdvice;
+use dagmar_run_log::{NodeRecord, RunLogEntry, RunSummary};
+use dagmar_types::cache_status::CacheStatus;
+use dagmar_types::error::shell_quote;
+use dagmar_types::ids::RunId;
+use dagmar_types::step_path::format_step_reference;
+use dagmar_types::time::WallTime;
 
 use super::cache_advice;
 use super::map_items::item_wildcard_name;

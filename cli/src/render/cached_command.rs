@@ -1,8 +1,8 @@
 //! Formats the lines that `dagmar run --cache -- COMMAND` prints after the command's own output:
 //! whether the cache had a result, and if not, why.
 
-use dagmar_common::cache_status::CacheStatus;
-use dagmar_common::ids::RunId;
+use dagmar_types::cache_status::CacheStatus;
+use dagmar_types::ids::RunId;
 
 use super::text::escaped;
 

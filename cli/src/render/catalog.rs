@@ -4,13 +4,13 @@
 //! A listing is printed while it is streamed, so its columns have fixed widths.
 
 use dagmar_api::artifacts::path_from_wire;
-use dagmar_common::data::display_path;
-use dagmar_common::error::shell_quote;
-use dagmar_common::formatting::format_bytes;
-use dagmar_common::ids::RunId;
-use dagmar_common::step_path::format_step_reference;
 use dagmar_proto::v1::{self, ArtifactKind};
-use dagmar_record::watch::Explanation;
+use dagmar_run_log::watch::Explanation;
+use dagmar_types::data::display_path;
+use dagmar_types::error::shell_quote;
+use dagmar_types::formatting::format_bytes;
+use dagmar_types::ids::RunId;
+use dagmar_types::step_path::format_step_reference;
 use serde_json::{Value as Json, json};
 
 use super::text::escaped;

@@ -5,11 +5,11 @@
 
 use std::path::{Path, PathBuf};
 
-use dagmar_common::artifact::path_in_key;
-use dagmar_common::changed_files::ChangedFiles;
-use dagmar_common::data::{display_path, references_in};
-use dagmar_common::step_path::format_step_path;
-use dagmar_record::{NodeRecord, RunLogEntry};
+use dagmar_run_log::{NodeRecord, RunLogEntry};
+use dagmar_types::artifact::path_in_key;
+use dagmar_types::changed_files::ChangedFiles;
+use dagmar_types::data::{display_path, references_in};
+use dagmar_types::step_path::format_step_path;
 
 use super::text::escaped;
 use super::unstored_files::unstored_files;

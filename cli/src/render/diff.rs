@@ -3,8 +3,8 @@
 //! The report starts with the first step whose results differ, and its causes. Each later step has
 //! its causes below its results. The inputs that differ without explaining anything come last.
 
-use dagmar_common::formatting::format_count;
 use dagmar_proto::v1::{Cause, CauseKind, DiffRunsResponse, Difference, Relevance, StepDifference};
+use dagmar_types::formatting::format_count;
 use serde_json::{Value as Json, json};
 
 use super::fields::non_empty;

@@ -1,7 +1,7 @@
 //! Errors on stderr: message, details and help for people, or JSON for programs.
 
-use dagmar_common::error::{Code, Error};
 use dagmar_compiler::{Diagnostic, Diagnostics, Severity};
+use dagmar_types::error::{Code, Error};
 
 use super::Screen;
 use super::text::escaped;

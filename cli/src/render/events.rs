@@ -3,10 +3,10 @@
 //! They replace the progress display with `--verbose`, or if stderr is not a terminal, as in CI. A
 //! line has the form `TIME RUN STEP:ATTEMPT STATUS key=value…`.
 
-use dagmar_common::ids::RunId;
-use dagmar_common::step_path::format_step_path;
-use dagmar_record::watch::{AttemptEnd, RunChange, StepChange};
-use dagmar_record::{AttemptStatus, NodeStatus, RunStatus, display};
+use dagmar_run_log::watch::{AttemptEnd, RunChange, StepChange};
+use dagmar_run_log::{AttemptStatus, NodeStatus, RunStatus, display};
+use dagmar_types::ids::RunId;
+use dagmar_types::step_path::format_step_path;
 
 use super::map_items::item_text;
 use super::text::escaped;
@@ -116,10 +116,10 @@ fn message_field(text: &str) -> String {
 
 #[cfg(test)]
 mod tests {
-    use dagmar_common::ids::LogIndex;
-    use dagmar_common::lease::ExitReason;
-    use dagmar_common::time::Span;
     use dagmar_fixtures::NOON;
+    use dagmar_types::ids::LogIndex;
+    use dagmar_types::lease::ExitReason;
+    use dagmar_types::time::Span;
 
     use super::*;
 

@@ -4,8 +4,8 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use anstyle::Style;
-use dagmar_record::watch::StepChange;
-use dagmar_record::{NodeStatus, display};
+use dagmar_run_log::watch::StepChange;
+use dagmar_run_log::{NodeStatus, display};
 
 use super::Screen;
 use super::map_items::{is_below, item_text};
@@ -116,12 +116,12 @@ fn failure_line(change: &StepChange, screen: &Screen) -> String {
 
 #[cfg(test)]
 mod tests {
-    use dagmar_common::ids::LogIndex;
-    use dagmar_common::lease::ExitReason;
-    use dagmar_common::time::Span;
     use dagmar_fixtures::NOON;
-    use dagmar_record::AttemptStatus;
-    use dagmar_record::watch::AttemptEnd;
+    use dagmar_run_log::AttemptStatus;
+    use dagmar_run_log::watch::AttemptEnd;
+    use dagmar_types::ids::LogIndex;
+    use dagmar_types::lease::ExitReason;
+    use dagmar_types::time::Span;
 
     use super::*;
 

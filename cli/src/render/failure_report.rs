@@ -5,12 +5,12 @@
 
 use std::collections::HashSet;
 
-use dagmar_common::error::shell_quote;
-use dagmar_common::formatting::format_count;
-use dagmar_common::step_path::format_step_path;
-use dagmar_record::failures::{FailedStep, FailureFinder};
-use dagmar_record::{AttemptRecord, AttemptStatus, NodeRecord, NodeStatus, RunLogEntry, display};
+use dagmar_run_log::failures::{FailedStep, FailureFinder};
+use dagmar_run_log::{AttemptRecord, AttemptStatus, NodeRecord, NodeStatus, RunLogEntry, display};
 use dagmar_runs::retry::MAY_HAVE_RUN;
+use dagmar_types::error::shell_quote;
+use dagmar_types::formatting::format_count;
+use dagmar_types::step_path::format_step_path;
 
 use super::Screen;
 use super::map_items::Items;
@@ -340,8 +340,8 @@ fn last_lines(node: &NodeRecord, is_output_shown: bool, screen: &Screen) -> Vec<
 
 #[cfg(test)]
 mod tests {
-    use dagmar_common::lease::{ExitReason, LogRange};
-    use dagmar_record::{AttemptRecord, AttemptStatus, FrameRecord, RepeatedFrames};
+    use dagmar_run_log::{AttemptRecord, AttemptStatus, FrameRecord, RepeatedFrames};
+    use dagmar_types::lease::{ExitReason, LogRange};
 
     use super::*;
 

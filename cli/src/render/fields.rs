@@ -1,6 +1,6 @@
 //! Helpers that the renderers share to turn fields of protobuf messages into text and JSON.
 
-use dagmar_common::time::WallTime;
+use dagmar_types::time::WallTime;
 use serde_json::Value as Json;
 
 /// Returns the last word of an enum value in lower case: `queued` for `PARTITION_STATE_QUEUED`.

@@ -1,10 +1,10 @@
 //! Says at the end of a run if a step has hardly used its GPU, or has missed one.
 
-use dagmar_common::collections::SortedMap;
-use dagmar_common::formatting::{format_gpus, format_span_short};
-use dagmar_common::step_path::wildcard_path;
-use dagmar_common::time::Span;
-use dagmar_record::RunLogEntry;
+use dagmar_run_log::RunLogEntry;
+use dagmar_types::collections::SortedMap;
+use dagmar_types::formatting::{format_gpus, format_span_short};
+use dagmar_types::step_path::wildcard_path;
+use dagmar_types::time::Span;
 
 use super::idle_cpus::DURATION_MIN;
 use super::text::step_name;
@@ -107,9 +107,9 @@ impl GpuAdvice {
 
 #[cfg(test)]
 mod tests {
-    use dagmar_common::usage::GpuUsage;
     use dagmar_fixtures::{attempt, node};
-    use dagmar_record::{AttemptRecord, NodeRecord, NodeStatus};
+    use dagmar_run_log::{AttemptRecord, NodeRecord, NodeStatus};
+    use dagmar_types::usage::GpuUsage;
 
     use super::*;
 

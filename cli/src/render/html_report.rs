@@ -4,16 +4,16 @@
 
 use std::io::{self, Write};
 
-use dagmar_common::artifact::Artifact;
-use dagmar_common::formatting::{format_artifact, format_span_short};
-use dagmar_common::ids::RunId;
-use dagmar_common::parameter::is_hidden;
-use dagmar_common::step_path::format_step_path;
-use dagmar_common::time::Span;
-use dagmar_diagram::escape_xml;
-use dagmar_record::display::{describe_references, format_time};
-use dagmar_record::watch::Explanation;
-use dagmar_record::{RunRecord, RunSummary};
+use dagmar_compiler::diagram::escape_xml;
+use dagmar_run_log::display::{describe_references, format_time};
+use dagmar_run_log::watch::Explanation;
+use dagmar_run_log::{RunRecord, RunSummary};
+use dagmar_types::artifact::Artifact;
+use dagmar_types::formatting::{format_artifact, format_span_short};
+use dagmar_types::ids::RunId;
+use dagmar_types::parameter::is_hidden;
+use dagmar_types::step_path::format_step_path;
+use dagmar_types::time::Span;
 
 /// Small enough to send the report by email.
 pub const OUTPUT_BYTES_MAX: usize = 2 << 20;

@@ -7,10 +7,10 @@
 use std::collections::HashMap;
 
 use dagmar_api::RunService;
-use dagmar_common::formatting::{format_cpus, format_span_short};
-use dagmar_common::step_path::wildcard_path;
-use dagmar_common::time::{Span, WallTime};
-use dagmar_record::{AttemptRecord, RunLogEntry, RunRecord, RunSummary};
+use dagmar_run_log::{AttemptRecord, RunLogEntry, RunRecord, RunSummary};
+use dagmar_types::formatting::{format_cpus, format_span_short};
+use dagmar_types::step_path::wildcard_path;
+use dagmar_types::time::{Span, WallTime};
 
 use super::text::step_name;
 
@@ -176,9 +176,9 @@ impl IdleCpus {
 mod tests {
     use std::ops::Range;
 
-    use dagmar_common::usage::ResourceUsage;
     use dagmar_fixtures::{NOON, attempt, node};
-    use dagmar_record::{NodeRecord, NodeStatus};
+    use dagmar_run_log::{NodeRecord, NodeStatus};
+    use dagmar_types::usage::ResourceUsage;
 
     use super::*;
 

@@ -3,8 +3,8 @@
 //! By default, `dagmar catalog lineage` goes backwards from the file to the steps and inputs that
 //! produced it. Forward lineage goes to the results that used it.
 
-use dagmar_common::formatting::format_count;
 use dagmar_proto::v1::{self, ArtifactKind, LineageItemKind};
+use dagmar_types::formatting::format_count;
 use serde_json::{Value as Json, json};
 
 use super::catalog::artifact_json;

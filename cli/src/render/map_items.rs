@@ -6,8 +6,8 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use dagmar_common::step_path::{format_step_path, wildcard_path};
-use dagmar_record::{FrameRecord, RunLogEntry};
+use dagmar_run_log::{FrameRecord, RunLogEntry};
+use dagmar_types::step_path::{format_step_path, wildcard_path};
 
 use super::text::{escaped, truncate_middle};
 
@@ -104,7 +104,7 @@ pub fn is_below(path: &str, outer: &str) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use dagmar_record::NodeStatus;
+    use dagmar_run_log::NodeStatus;
 
     use super::*;
 

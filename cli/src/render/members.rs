@@ -2,10 +2,10 @@
 //!
 //! Each grant gives a member a role in one namespace or in all.
 
-use dagmar_common::namespace::NamespaceSet;
-use dagmar_common::role::Role;
 use dagmar_proto::convert::{role_from_wire, wall_time};
 use dagmar_proto::v1;
+use dagmar_types::namespace::NamespaceSet;
+use dagmar_types::role::Role;
 use serde_json::{Value as Json, json};
 
 use super::screen::Screen;

@@ -6,16 +6,16 @@
 
 use std::io::{self, Write};
 
-use dagmar_common::collections::{SortedMap, SortedSet};
-use dagmar_common::formatting::format_bytes;
-use dagmar_common::ids::RunId;
-use dagmar_common::step_metrics;
-use dagmar_common::step_path::{to_dot_path, wildcard_path};
-use dagmar_common::usage::is_memory_curve;
-use dagmar_diagram::MetricPanel;
+use dagmar_compiler::diagram::MetricPanel;
 use dagmar_proto::convert::wall_time;
 use dagmar_proto::v1;
-use dagmar_record::json::{JsonWriter, RawJson};
+use dagmar_run_log::json::{JsonWriter, RawJson};
+use dagmar_types::collections::{SortedMap, SortedSet};
+use dagmar_types::formatting::format_bytes;
+use dagmar_types::ids::RunId;
+use dagmar_types::step_metrics;
+use dagmar_types::step_path::{to_dot_path, wildcard_path};
+use dagmar_types::usage::is_memory_curve;
 
 use super::Screen;
 use super::metrics::format_value;

@@ -5,10 +5,10 @@
 
 use std::sync::Arc;
 
-use dagmar_common::step_path::format_step_path;
-use dagmar_common::value::Value;
 use dagmar_proto::v1;
-use dagmar_record::{AttemptStatus, RunLogEntry};
+use dagmar_run_log::{AttemptStatus, RunLogEntry};
+use dagmar_types::step_path::format_step_path;
+use dagmar_types::value::Value;
 
 use super::map_items::{Items, RowLimit};
 use super::text::{escaped, padded, truncate, width};

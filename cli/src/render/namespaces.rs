@@ -1,8 +1,8 @@
 //! Formats `dagmar namespace ls` as a table and as JSON: what each namespace of a cluster uses now,
 //! next to its quotas.
 
-use dagmar_common::formatting::{format_bytes, format_count};
 use dagmar_proto::v1;
+use dagmar_types::formatting::{format_bytes, format_count};
 use serde_json::{Value as Json, json};
 
 use super::screen::Screen;

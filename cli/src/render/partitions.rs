@@ -5,7 +5,7 @@
 
 use dagmar_proto::convert::wall_time;
 use dagmar_proto::v1::{self, PartitionState};
-use dagmar_record::RunStatus;
+use dagmar_run_log::RunStatus;
 use serde_json::{Value as Json, json};
 
 use super::Screen;

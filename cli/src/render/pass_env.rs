@@ -3,10 +3,10 @@
 //! With `pass_env`, a step gets only the listed variables of the submitter's shell. Showing the
 //! names of the others helps a user find the one that is missing from the list.
 
-use dagmar_common::collections::SortedSet;
-use dagmar_common::context::RunContext;
-use dagmar_common::error::shell_quote;
-use dagmar_common::graph::Graph;
+use dagmar_types::collections::SortedSet;
+use dagmar_types::context::RunContext;
+use dagmar_types::error::shell_quote;
+use dagmar_types::graph::Graph;
 
 use super::Screen;
 use super::text::{escaped, width};

@@ -1,13 +1,13 @@
 //! Formats the text of `dagmar run FILE --help`: the pipeline's description, its parameters and an
 //! example of how to run it.
 
-use dagmar_common::error::shell_quote;
-use dagmar_common::graph::{Graph, Parameter};
-use dagmar_common::parameter::is_hidden;
-use dagmar_common::parameter_kind::ParameterKind;
-use dagmar_common::value::Value;
-use dagmar_record::display::describe_references;
+use dagmar_run_log::display::describe_references;
 use dagmar_submission::python::PythonSignature;
+use dagmar_types::error::shell_quote;
+use dagmar_types::graph::{Graph, Parameter};
+use dagmar_types::parameter::is_hidden;
+use dagmar_types::parameter_kind::ParameterKind;
+use dagmar_types::value::Value;
 
 use super::text::{escaped, padded, truncate, width};
 

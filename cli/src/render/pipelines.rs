@@ -3,12 +3,12 @@
 //! Each `dagmar deploy` that changes something adds a version. A partition is the period, such as
 //! one day, that a run processes. The text forms come first in this file, then the JSON forms.
 
-use dagmar_common::formatting::format_span_short;
-use dagmar_common::value::Value;
 use dagmar_proto::convert::{span, wall_time};
 use dagmar_proto::v1;
-use dagmar_record::RunStatus;
-use dagmar_record::display::describe_references;
+use dagmar_run_log::RunStatus;
+use dagmar_run_log::display::describe_references;
+use dagmar_types::formatting::format_span_short;
+use dagmar_types::value::Value;
 use serde_json::{Value as Json, json};
 
 use super::fields::{enum_word, non_empty, nonzero_counts, time_json};

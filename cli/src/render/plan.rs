@@ -3,9 +3,9 @@
 //! The service makes a plan for a retry, for `--use-cached` and for `--dry-run`. The items of a map
 //! share one line, with the counts of those that are kept and those that run.
 
-use dagmar_common::formatting::{format_count, format_first_names};
-use dagmar_common::step_path::{step_flags, to_dot_path};
 use dagmar_proto::v1::{PlannedStep, RunPlan, StepAction};
+use dagmar_types::formatting::{format_count, format_first_names};
+use dagmar_types::step_path::{step_flags, to_dot_path};
 use serde_json::{Value as Json, json};
 
 use super::text::escaped;

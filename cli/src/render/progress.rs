@@ -13,13 +13,12 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use anstyle::{AnsiColor, Style};
-use dagmar_common::formatting::{format_count, format_span_short};
-use dagmar_common::namespace::Namespace;
-use dagmar_common::time::{Span, WallTime};
-use dagmar_record::display;
-use dagmar_record::eta::Eta;
-use dagmar_record::watch::{RunProgress, StepProgress, select_steps};
-use dagmar_record::{NodeStatus, RunState, RunStatus, RunSummary};
+use dagmar_run_log::eta::Eta;
+use dagmar_run_log::watch::{RunProgress, StepProgress, select_steps};
+use dagmar_run_log::{NodeStatus, RunState, RunStatus, RunSummary, display};
+use dagmar_types::formatting::{format_count, format_span_short};
+use dagmar_types::namespace::Namespace;
+use dagmar_types::time::{Span, WallTime};
 
 use self::throughput::Throughput;
 use super::Screen;

@@ -3,9 +3,9 @@
 //! Queued steps with the same requirements share a row, which counts the workers by the reason why
 //! they do not run these steps.
 
-use dagmar_common::formatting::format_count;
-use dagmar_common::graph::format_requirements;
 use dagmar_proto::v1;
+use dagmar_types::formatting::format_count;
+use dagmar_types::graph::format_requirements;
 use serde_json::{Value as Json, json};
 
 use super::Screen;

@@ -1,16 +1,15 @@
 //! Formats releases and their rollbacks as text and as JSON.
 
-use dagmar_common::collections::SortedSet;
 use dagmar_proto::convert::wall_time;
 use dagmar_proto::v1;
+use dagmar_types::collections::SortedSet;
 use serde_json::{Value as Json, json};
 
-use super::Screen;
 use super::fields::{non_empty, time_json};
-use super::rolled_back;
 use super::schedules::{LOCAL_TIME_ZONE, due_time};
 use super::table::{Cell, Table};
 use super::text::escaped;
+use super::{Screen, rolled_back};
 
 /// The result of `dagmar deploy DIR`.
 pub fn deployment(response: &v1::DeployReleaseResponse, is_dry_run: bool) -> Vec<String> {

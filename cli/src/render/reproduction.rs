@@ -3,13 +3,13 @@
 //! A report compares the outputs of an original run with those of its reproduction. A caveat is a
 //! limit of that comparison; some caveats make the verdict "not verified" although nothing differs.
 
-use dagmar_common::error::{Error, shell_quote};
-use dagmar_common::formatting::format_count;
-use dagmar_common::ids::RunId;
 use dagmar_proto::v1::{
     GetReproductionReportResponse as Report, ReproducedOutput, ReproducedOutputResult,
     ReproductionCaveat, ReproductionVerdict,
 };
+use dagmar_types::error::{Error, shell_quote};
+use dagmar_types::formatting::format_count;
+use dagmar_types::ids::RunId;
 use serde_json::{Value as Json, json};
 
 use super::text::{escaped, truncate};

@@ -3,9 +3,9 @@
 //!
 //! The caller passes each entry of the run log to `push`, and then prints `lines`.
 
-use dagmar_common::error::shell_quote;
-use dagmar_common::ids::RunId;
-use dagmar_record::{NodeStatus, RunLogEntry};
+use dagmar_run_log::{NodeStatus, RunLogEntry};
+use dagmar_types::error::shell_quote;
+use dagmar_types::ids::RunId;
 
 use super::text::step_name;
 

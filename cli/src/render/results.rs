@@ -2,11 +2,11 @@
 //!
 //! The API describes both invalidated and stale runs with a `ResultProblem`.
 
-use dagmar_common::formatting::format_count;
-use dagmar_common::ids::RunId;
-use dagmar_common::time::WallTime;
 use dagmar_proto::convert::wall_time;
 use dagmar_proto::v1;
+use dagmar_types::formatting::format_count;
+use dagmar_types::ids::RunId;
+use dagmar_types::time::WallTime;
 use serde_json::{Value as Json, json};
 
 use super::fields::{non_empty, time_json};

@@ -1,7 +1,7 @@
 //! Formats the versions whose data a rollback has made stale, with the commands that deal with it.
 
-use dagmar_common::collections::SortedSet;
 use dagmar_proto::v1::RolledBackVersion;
+use dagmar_types::collections::SortedSet;
 use serde_json::{Value as Json, json};
 
 use super::text::escaped;

@@ -1,11 +1,11 @@
 //! Running attempts with what they use now, for `dagmar show`, `why` and `top`.
 
-use dagmar_common::error::shell_quote;
-use dagmar_common::formatting::{format_bytes, format_span_short, format_thousandths};
-use dagmar_common::ids::RunId;
-use dagmar_common::time::Span;
 use dagmar_proto::convert::span;
 use dagmar_proto::v1;
+use dagmar_types::error::shell_quote;
+use dagmar_types::formatting::{format_bytes, format_span_short, format_thousandths};
+use dagmar_types::ids::RunId;
+use dagmar_types::time::Span;
 use serde_json::{Value as Json, json};
 
 use super::Screen;

@@ -7,25 +7,25 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use dagmar_common::artifact::Artifact;
-use dagmar_common::cache_status::CacheStatus;
-use dagmar_common::collections::SortedMap;
-use dagmar_common::context::{CodeIdentity, Submitter};
-use dagmar_common::data::DataRef;
-use dagmar_common::formatting::{
-    format_artifact, format_bytes, format_count, format_cpus, format_gpus, format_span_short,
-};
-use dagmar_common::graph::decode_result;
-use dagmar_common::step_path::format_step_path;
-use dagmar_common::time::{Span, WallTime};
-use dagmar_common::usage::{GpuUsage, ResourceUsage};
-use dagmar_common::value::Value;
-use dagmar_common::{parameter, run_result};
-use dagmar_record::json::StepIndex;
-use dagmar_record::{
+use dagmar_run_log::json::StepIndex;
+use dagmar_run_log::{
     AttemptRecord, AttemptStatus, NodeRecord, NodeStatus, RunLogEntry, RunRecord, RunState,
     RunStatus, RunSummary, display,
 };
+use dagmar_types::artifact::Artifact;
+use dagmar_types::cache_status::CacheStatus;
+use dagmar_types::collections::SortedMap;
+use dagmar_types::context::{CodeIdentity, Submitter};
+use dagmar_types::data::DataRef;
+use dagmar_types::formatting::{
+    format_artifact, format_bytes, format_count, format_cpus, format_gpus, format_span_short,
+};
+use dagmar_types::graph::decode_result;
+use dagmar_types::step_path::format_step_path;
+use dagmar_types::time::{Span, WallTime};
+use dagmar_types::usage::{GpuUsage, ResourceUsage};
+use dagmar_types::value::Value;
+use dagmar_types::{parameter, run_result};
 
 use super::Screen;
 use super::artifacts::Files;

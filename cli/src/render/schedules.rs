@@ -1,6 +1,6 @@
 //! Formats the times at which scheduled runs are due.
 
-use dagmar_common::time::WallTime;
+use dagmar_types::time::WallTime;
 use jiff::tz::TimeZone;
 
 /// Makes [`due_time`] use the time zone of this machine.

@@ -1,11 +1,11 @@
 //! What has become of the files that failed steps left in their scratch directories.
 
-use dagmar_common::data::TreeRef;
-use dagmar_common::error::shell_quote;
-use dagmar_common::formatting::{format_bytes, format_count};
-use dagmar_common::scratch_files::{DIRECTORY, ScratchFiles};
-use dagmar_common::step_path::format_step_path;
-use dagmar_record::NodeRecord;
+use dagmar_run_log::NodeRecord;
+use dagmar_types::data::TreeRef;
+use dagmar_types::error::shell_quote;
+use dagmar_types::formatting::{format_bytes, format_count};
+use dagmar_types::scratch_files::{DIRECTORY, ScratchFiles};
+use dagmar_types::step_path::format_step_path;
 
 use super::text::escaped;
 

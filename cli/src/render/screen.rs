@@ -4,7 +4,7 @@ use std::ffi::OsString;
 use std::io::IsTerminal;
 
 use anstyle::{AnsiColor, Style};
-use dagmar_record::{NodeStatus, RunStatus};
+use dagmar_run_log::{NodeStatus, RunStatus};
 
 use crate::options::ColorChoice;
 use crate::terminal;

@@ -8,13 +8,13 @@
 use std::io::{self, Write};
 use std::sync::Arc;
 
-use dagmar_common::collections::SortedMap;
-use dagmar_common::formatting::format_bytes;
-use dagmar_common::log_text::LogStream;
-use dagmar_common::redraw::RedrawFilter;
-use dagmar_common::step_path::format_step_path;
-use dagmar_common::time::WallTime;
-use dagmar_record::watch::{LogEnd, LogFragment};
+use dagmar_run_log::watch::{LogEnd, LogFragment};
+use dagmar_types::collections::SortedMap;
+use dagmar_types::formatting::format_bytes;
+use dagmar_types::log_text::LogStream;
+use dagmar_types::redraw::RedrawFilter;
+use dagmar_types::step_path::format_step_path;
+use dagmar_types::time::WallTime;
 
 use super::text::{escaped, escaped_for_terminal};
 

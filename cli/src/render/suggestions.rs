@@ -3,7 +3,7 @@
 //! Messages are written without knowing that flag, so their text is rewritten before printing:
 //! `dagmar logs etl-4` becomes `dagmar --namespace ml logs etl-4`.
 
-use dagmar_common::namespace::Namespace;
+use dagmar_types::namespace::Namespace;
 
 const PROGRAM: &str = "dagmar ";
 /// The commands whose arguments mean something else in another namespace.

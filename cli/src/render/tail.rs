@@ -2,7 +2,7 @@
 
 use std::collections::VecDeque;
 
-use dagmar_record::watch::LogFragment;
+use dagmar_run_log::watch::LogFragment;
 
 /// Maximum bytes retained per attempt.
 const BYTES_MAX: usize = 64 << 10;
@@ -56,7 +56,7 @@ impl Tail {
 
 #[cfg(test)]
 mod tests {
-    use dagmar_common::log_text::LogStream;
+    use dagmar_types::log_text::LogStream;
 
     use super::*;
 

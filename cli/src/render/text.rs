@@ -3,7 +3,7 @@
 //! Widths are terminal columns, not bytes or characters: `日` takes two, and a combining accent
 //! none.
 
-use dagmar_common::step_path::format_step_path;
+use dagmar_types::step_path::format_step_path;
 
 use unicode_width::{UnicodeWidthChar, UnicodeWidthStr};
 

@@ -4,8 +4,8 @@
 //! A trace records the files and network addresses that an attempt used. Its key holds the other
 //! inputs, such as variables. A doubt is a reason not to trust the trace for caching.
 
-use dagmar_common::formatting::format_count;
 use dagmar_storage::trace::{FileState, KeyPart, Observation, Trace, TracedPath};
+use dagmar_types::formatting::format_count;
 use serde_json::{Value as Json, json};
 
 use super::text::escaped;
@@ -203,8 +203,8 @@ pub fn json(trace: &Trace) -> Json {
 
 #[cfg(test)]
 mod tests {
-    use dagmar_common::ids::Digest;
     use dagmar_storage::trace::{Input, Listing, Write};
+    use dagmar_types::ids::Digest;
 
     use super::*;
 

@@ -3,7 +3,7 @@
 //! On a cluster or with `--isolated`, a step runs in a temporary copy of the project. Files that it
 //! does not `put` are discarded, which surprises users whose pipeline worked in place.
 
-use dagmar_record::{NodeRecord, RunLogEntry};
+use dagmar_run_log::{NodeRecord, RunLogEntry};
 
 use super::map_items::Items;
 use super::text::escaped;

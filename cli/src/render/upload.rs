@@ -1,7 +1,7 @@
 //! The progress bar of a `file` or `dir` parameter that is being uploaded.
 
 use dagmar_api::DataProgress;
-use dagmar_common::formatting::format_bytes;
+use dagmar_types::formatting::format_bytes;
 
 use super::screen::Screen;
 use super::text::escaped;

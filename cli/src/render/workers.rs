@@ -3,11 +3,11 @@
 
 use std::fmt::Write as _;
 
-use dagmar_common::formatting::format_bytes;
-use dagmar_common::graph::SecretLocation;
-use dagmar_common::namespace::Namespace;
 use dagmar_proto::convert::enforcement_from_wire;
 use dagmar_proto::v1;
+use dagmar_types::formatting::format_bytes;
+use dagmar_types::graph::SecretLocation;
+use dagmar_types::namespace::Namespace;
 use serde_json::{Value as Json, json};
 
 use super::Screen;

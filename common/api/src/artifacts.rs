@@ -9,12 +9,12 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 use std::sync::Arc;
 
-use dagmar_common::data::{BucketObject, FileContent, FileLocation, Pack, display_path};
-use dagmar_common::error::{Code, Error};
-use dagmar_common::ids::{Digest, RunId};
-use dagmar_common::step_path::format_step_path;
 use dagmar_proto::v1::{self, ArtifactKind};
 use dagmar_storage::tree::{Entry, EntryKind, Layer, LayerContent};
+use dagmar_types::data::{BucketObject, FileContent, FileLocation, Pack, display_path};
+use dagmar_types::error::{Code, Error};
+use dagmar_types::ids::{Digest, RunId};
+use dagmar_types::step_path::format_step_path;
 
 pub type ArtifactPages = Box<dyn Iterator<Item = Result<v1::ListArtifactsResponse, Error>> + Send>;
 pub type ArtifactChunks = Box<dyn Iterator<Item = Result<v1::ReadArtifactResponse, Error>> + Send>;

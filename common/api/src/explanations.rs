@@ -3,13 +3,13 @@
 //! An explanation is one answer of `dagmar why`: the reason for a step's state, with the prompt if
 //! the step waits for approval. Servers call `to_wire`, and clients `from_wire`.
 
-use dagmar_common::error::Error;
-use dagmar_common::graph::Approvers;
-use dagmar_common::ids::RunId;
-use dagmar_common::step_path::{format_step_path, to_dot_path};
 use dagmar_proto::v1::{self, ArtifactKind};
-use dagmar_record::watch::Explanation;
-use dagmar_record::{ApprovalPrompt, ShownFile};
+use dagmar_run_log::watch::Explanation;
+use dagmar_run_log::{ApprovalPrompt, ShownFile};
+use dagmar_types::error::Error;
+use dagmar_types::graph::Approvers;
+use dagmar_types::ids::RunId;
+use dagmar_types::step_path::{format_step_path, to_dot_path};
 
 use crate::artifacts;
 

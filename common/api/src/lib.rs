@@ -1,9 +1,12 @@
-//! The API for runs: [`RunService`], with its requests and responses.
+//! The API for runs: [`RunService`], with its requests and responses, and its gRPC [`client`].
 //!
 //! Clients use the same trait for a directory and for a cluster. `dagmar_runs::Runs` implements
-//! the operations, and `dagmar_client::Client` forwards them over gRPC.
+//! the operations, and [`client::Client`] forwards them over gRPC.
+
+#![cfg_attr(test, allow(clippy::unwrap_used))]
 
 pub mod artifacts;
+pub mod client;
 pub mod explanations;
 mod local_worker;
 mod metrics;
@@ -24,22 +27,22 @@ use std::sync::Arc;
 
 use artifacts::{ArtifactChunks, ArtifactPages};
 use crossbeam_channel::Receiver;
-use dagmar_common::context::Submitter;
-use dagmar_common::error::{Code, Error};
-use dagmar_common::ids::{Digest, LogIndex, RequestId, RunId};
-use dagmar_common::role::Role;
-use dagmar_common::value::Value;
 use dagmar_proto::v1;
-use dagmar_record::eta::Eta;
-use dagmar_record::retry::RetrySelection;
-use dagmar_record::run_filter::{ListRunsQuery, RunPage};
-use dagmar_record::timeline::{Timeline, TimelineQuery, timeline};
-use dagmar_record::watch::{
+use dagmar_run_log::eta::Eta;
+use dagmar_run_log::retry::RetrySelection;
+use dagmar_run_log::run_filter::{ListRunsQuery, RunPage};
+use dagmar_run_log::timeline::{Timeline, TimelineQuery, timeline};
+use dagmar_run_log::watch::{
     Explanation, LogFragment, LogQuery, RunChange, RunProgress, WatchDetail,
 };
-use dagmar_record::{RunState, RunStatus, RunSummary, Submission};
+use dagmar_run_log::{RunState, RunStatus, RunSummary, Submission};
 use dagmar_storage::BlobStore;
 use dagmar_storage::upload::{OnProgress, WriteBlobs};
+use dagmar_types::context::Submitter;
+use dagmar_types::error::{Code, Error};
+use dagmar_types::ids::{Digest, LogIndex, RequestId, RunId};
+use dagmar_types::role::Role;
+use dagmar_types::value::Value;
 pub use local_worker::LocalWorker;
 pub use metrics::{MetricPages, collect_metrics};
 pub use notices::{DataProgress, NoticeLevel, Notices};

@@ -6,10 +6,10 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use dagmar_common::error::Error;
-use dagmar_common::graph::{LocalCapacity, Task};
-use dagmar_common::ids::RunId;
-use dagmar_common::value::Value;
+use dagmar_types::error::Error;
+use dagmar_types::graph::{LocalCapacity, Task};
+use dagmar_types::ids::RunId;
+use dagmar_types::value::Value;
 
 /// The embedded worker of a directory, which can run steps in the caller's working tree.
 pub trait LocalWorker {

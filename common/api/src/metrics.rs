@@ -1,8 +1,8 @@
 //! Reassembles the metrics of a run, which the server sends as a stream of pages.
 
-use dagmar_common::collections::SortedMap;
-use dagmar_common::error::Error;
 use dagmar_proto::v1;
+use dagmar_types::collections::SortedMap;
+use dagmar_types::error::Error;
 
 pub type MetricPages = Box<dyn Iterator<Item = Result<v1::GetMetricsResponse, Error>> + Send>;
 

@@ -6,7 +6,7 @@
 use std::fmt::Display;
 use std::sync::{Arc, Mutex, PoisonError};
 
-use dagmar_common::collections::SortedSet;
+use dagmar_types::collections::SortedSet;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum NoticeLevel {

@@ -2,9 +2,9 @@
 //!
 //! It covers their versions, releases and backfills.
 
-use dagmar_common::error::{Code, Error};
-use dagmar_common::formatting::format_count;
 use dagmar_proto::v1;
+use dagmar_types::error::{Code, Error};
+use dagmar_types::formatting::format_count;
 
 /// How many ranges of missing results an error lists.
 const LISTED_RANGES_MAX: usize = 20;

@@ -3,9 +3,9 @@
 //! A pool protects a shared resource, such as a database. It limits how many steps run at once, and
 //! can also limit the rate at which they start.
 
-use dagmar_common::error::Error;
-use dagmar_common::pool::RateSetting;
 use dagmar_proto::v1;
+use dagmar_types::error::Error;
+use dagmar_types::pool::RateSetting;
 
 /// The pools of a directory or a cluster.
 pub trait PoolService: Send + Sync {

@@ -5,10 +5,10 @@
 
 use std::path::PathBuf;
 
-use dagmar_common::context::{BuildPlan, Submitter};
-use dagmar_common::ids::{RequestId, RunId};
-use dagmar_record::Submission;
-use dagmar_record::retry::{AdoptSteps, RetrySelection};
+use dagmar_run_log::Submission;
+use dagmar_run_log::retry::{AdoptSteps, RetrySelection};
+use dagmar_types::context::{BuildPlan, Submitter};
+use dagmar_types::ids::{RequestId, RunId};
 
 #[derive(Clone, Debug)]
 pub struct RetryRequest {

@@ -3,9 +3,9 @@
 //! A run can have millions of steps, so their entries are streamed instead of loaded at once.
 
 use bytes::Bytes;
-use dagmar_common::error::{Code, Error};
-use dagmar_common::graph::{self, Graph};
-use dagmar_record::{RunLogEntry, RunRecord};
+use dagmar_run_log::{RunLogEntry, RunRecord};
+use dagmar_types::error::{Code, Error};
+use dagmar_types::graph::{self, Graph};
 
 pub struct RunLog {
     pub record: RunRecord,

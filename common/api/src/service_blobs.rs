@@ -2,9 +2,9 @@
 
 use std::fs::File;
 
-use dagmar_common::error::Error;
-use dagmar_common::ids::Digest;
 use dagmar_storage::{BlobSource, BlobStore};
+use dagmar_types::error::Error;
+use dagmar_types::ids::Digest;
 
 use crate::RunService;
 

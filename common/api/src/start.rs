@@ -6,12 +6,12 @@
 use std::path::PathBuf;
 
 use crossbeam_channel::Receiver;
-use dagmar_common::error::Error;
-use dagmar_common::ids::RunId;
 use dagmar_proto::v1;
-use dagmar_record::retry::TransferredSteps;
-use dagmar_record::watch::{RunChange, WatchDetail};
-use dagmar_record::{RunSummary, Submission};
+use dagmar_run_log::retry::TransferredSteps;
+use dagmar_run_log::watch::{RunChange, WatchDetail};
+use dagmar_run_log::{RunSummary, Submission};
+use dagmar_types::error::Error;
+use dagmar_types::ids::RunId;
 
 pub struct SubmitRequest {
     pub submission: Submission,

@@ -3,11 +3,11 @@
 //! Steps are named by dot paths. Selecting `each.3` keeps that item of the map, the steps in it
 //! such as `each.3.fit`, and the enclosing `each`, but not `each.4`.
 
-use dagmar_common::error::{Code, Error, escape_invisible, shell_quote};
-use dagmar_common::graph::is_inside;
-use dagmar_common::ids::RunId;
-use dagmar_common::step_path::format_step_path;
-use dagmar_record::{RunLogEntry, unfold};
+use dagmar_run_log::{RunLogEntry, unfold};
+use dagmar_types::error::{Code, Error, escape_invisible, shell_quote};
+use dagmar_types::graph::is_inside;
+use dagmar_types::ids::RunId;
+use dagmar_types::step_path::format_step_path;
 
 /// Keeps the entries at or below a dot path, and those that lead to it.
 #[derive(Debug)]

@@ -6,11 +6,11 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use dagmar_common::error::Error;
-use dagmar_common::graph::{Graph, NodeKind, Task};
-use dagmar_common::ids::Digest;
-use dagmar_common::step_path::wildcard_path;
-use dagmar_record::{AddedFrame, FrameRecord, NodeRecord, RunLogEntry, RunRecord, unfold};
+use dagmar_run_log::{AddedFrame, FrameRecord, NodeRecord, RunLogEntry, RunRecord, unfold};
+use dagmar_types::error::Error;
+use dagmar_types::graph::{Graph, NodeKind, Task};
+use dagmar_types::ids::Digest;
+use dagmar_types::step_path::wildcard_path;
 
 use crate::{RunLog, RunLogEntries, no_such_step};
 

@@ -1,7 +1,7 @@
 //! The API for listing the workers, and the steps that are queued because no worker has taken them.
 
-use dagmar_common::error::Error;
 use dagmar_proto::v1;
+use dagmar_types::error::Error;
 
 /// Keeps each response far below the size limit of a message.
 const WORKERS_PER_PAGE: u32 = 500;

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, SystemTime};
 
-use dagmar_common::time::{BootTime, Now, WallTime};
+use dagmar_types::time::{BootTime, Now, WallTime};
 use rustix::time::{ClockId, clock_gettime};
 
 /// Monotonic time since boot, including suspend.

@@ -14,7 +14,7 @@ use std::path::{Path, PathBuf};
 use clap::error::{ContextKind, ErrorKind};
 use clap::parser::ValueSource;
 use clap::{Arg, ArgAction, ArgMatches, Command, Error, Parser};
-use dagmar_common::graph::parse_bytes;
+use dagmar_types::graph::parse_bytes;
 use toml::{Table, Value};
 
 /// The id of a daemon's `--config`. Other commands have a flag of that name for other files.

@@ -1,10 +1,12 @@
-//! What the daemons share: configuration files, logging, systemd notifications, panic handling,
-//! tasks and subprocesses.
+//! What the daemons share: configuration files, logging, [`monitoring`], [`budgets`] for the
+//! resources of the host, systemd notifications, panic handling, tasks and subprocesses.
 
+pub mod budgets;
 pub mod clock;
 pub mod config;
 pub mod log;
 pub mod memory;
+pub mod monitoring;
 pub mod panics;
 pub mod subprocess;
 pub mod systemd;
@@ -13,7 +15,7 @@ pub mod terminal;
 pub mod turns;
 pub mod user;
 
-use dagmar_common::error::{Code, Error};
+use dagmar_types::error::{Code, Error};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 /// Raises the soft limit on open files to the hard limit. The usual default is 1,024, and a

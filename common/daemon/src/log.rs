@@ -85,7 +85,7 @@ pub fn filter(setting: &str) -> impl Layer<Registry> + use<> {
     FilterFn::new(is_enabled).with_max_level_hint(most_verbose)
 }
 
-/// Parses the value of DAGMAR_LOG, such as `info,dagmar_worker=debug`. An invalid part is reported
+/// Parses the value of DAGMAR_LOG, such as `info,dagmar_agent=debug`. An invalid part is reported
 /// on stderr and ignored.
 fn parse_filter(setting: &str) -> Targets {
     let quiet = QUIET_LIBRARIES.map(|library| (library, LevelFilter::WARN));
@@ -219,10 +219,10 @@ mod tests {
 
     #[test]
     fn a_filter_sets_levels_by_target_and_ignores_invalid_parts() {
-        let filter = parse_filter("info,dagmar_worker=debug,tonic=trace,raft=loud,");
+        let filter = parse_filter("info,dagmar_agent=debug,tonic=trace,raft=loud,");
         assert!(filter.would_enable("raft", &Level::INFO));
         assert!(!filter.would_enable("raft", &Level::DEBUG));
-        assert!(filter.would_enable("dagmar_worker::daemon", &Level::DEBUG));
+        assert!(filter.would_enable("dagmar_agent::daemon", &Level::DEBUG));
         assert!(filter.would_enable("tonic", &Level::TRACE));
         assert!(!filter.would_enable("h2::codec", &Level::INFO));
     }
@@ -249,7 +249,7 @@ mod tests {
         );
 
         let expected = serde_json::json!({
-            "time": null, "level": "warn", "target": "dagmar_daemon::log::tests",
+            "time": null, "level": "warn", "target": "crate::log::tests",
             "message": "two\nlines of \"text\"", "run": "etl-7", "tries": 3,
         });
         assert_eq!(line, expected);

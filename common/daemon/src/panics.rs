@@ -8,7 +8,7 @@ use std::cell::Cell;
 use std::fmt;
 use std::panic::{AssertUnwindSafe, PanicHookInfo, catch_unwind, resume_unwind};
 
-use dagmar_common::error::{Code, Error};
+use dagmar_types::error::{Code, Error};
 
 #[cfg(panic = "abort")]
 compile_error!("`isolate` needs panic = \"unwind\"; the hook ends the process for other panics");

@@ -6,7 +6,7 @@ use std::collections::VecDeque;
 use std::sync::mpsc::{SyncSender, sync_channel};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-use dagmar_common::namespace::Namespace;
+use dagmar_types::namespace::Namespace;
 
 /// A namespace has at most one turn at a time, and then goes to the end of the queue. So it delays
 /// another namespace by at most one turn, however many of its threads are waiting.

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::process::Command;
 use std::sync::LazyLock;
 
-use dagmar_common::context::Submitter;
+use dagmar_types::context::Submitter;
 use rustix::process::geteuid;
 
 const NAME_FIELD: usize = 0;

@@ -7,8 +7,8 @@ use std::time::Duration;
 use bollard::Docker;
 use bollard::errors::Error;
 use bollard::models::ImageInspect;
-use dagmar_common::inherited_variables::ENGINE_VARIABLE;
 use dagmar_daemon::tasks;
+use dagmar_types::inherited_variables::ENGINE_VARIABLE;
 
 /// An engine that takes longer to respond is treated as absent.
 const TIMEOUT: Duration = Duration::from_secs(10);

@@ -12,13 +12,13 @@ use std::fmt::{self, Display};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use dagmar_common::context::{RunContext, ServiceAddress, StoreConfig};
-use dagmar_common::error::{Code, Error, sanitize};
-use dagmar_common::graph::PipelineSettings;
-use dagmar_common::namespace::{Granted, Namespace};
-use dagmar_common::plugin::{InvalidPlugin, Plugin};
-use dagmar_record::delivery::DeliveryKind;
+use dagmar_run_log::delivery::DeliveryKind;
 use dagmar_storage::mirror::MirrorKind;
+use dagmar_types::context::{RunContext, ServiceAddress, StoreConfig};
+use dagmar_types::error::{Code, Error, sanitize};
+use dagmar_types::graph::PipelineSettings;
+use dagmar_types::namespace::{Granted, Namespace};
+use dagmar_types::plugin::{InvalidPlugin, Plugin};
 
 use crate::mlflow::Tracker;
 use crate::sinks::RunSink;

@@ -18,14 +18,14 @@ mod recorded_metrics;
 
 use std::time::Duration;
 
-use dagmar_common::collections::SortedMap;
-use dagmar_common::context::{RunContext, ServiceAddress};
-use dagmar_common::error::{Code, Error};
-use dagmar_common::ids::{Digest, RequestId};
-use dagmar_common::time::WallTime;
-use dagmar_common::tracker_variables as variables;
 use dagmar_daemon::clock;
-use dagmar_record::{NodeRecord, RunRecord, RunStatus, Submission};
+use dagmar_run_log::{NodeRecord, RunRecord, RunStatus, Submission};
+use dagmar_types::collections::SortedMap;
+use dagmar_types::context::{RunContext, ServiceAddress};
+use dagmar_types::error::{Code, Error};
+use dagmar_types::ids::{Digest, RequestId};
+use dagmar_types::time::WallTime;
+use dagmar_types::tracker_variables as variables;
 
 use self::claims::{Attempts, Claims};
 use self::client::{Client, MlflowError, MlflowRun};

@@ -4,9 +4,9 @@
 use std::process::Command;
 use std::time::Duration;
 
-use dagmar_common::error::{Code, Error};
-use dagmar_common::plugin::Plugin;
 use dagmar_daemon::subprocess::{self, SubprocessError};
+use dagmar_types::error::{Code, Error};
+use dagmar_types::plugin::Plugin;
 use serde_json::{Value as Json, json};
 
 /// Changes only when a plugin that ignores unknown fields would break.

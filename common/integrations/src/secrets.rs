@@ -6,9 +6,9 @@ pub mod dotenv;
 use std::process::Command;
 
 use aws::{AwsError, SecretsManager};
-use dagmar_common::graph::SecretSource;
-use dagmar_common::plugin::Plugin;
 use dagmar_daemon::subprocess::{self, SubprocessError};
+use dagmar_types::graph::SecretSource;
+use dagmar_types::plugin::Plugin;
 use serde_json::{Value as Json, json};
 
 use crate::plugin::{PluginCall, PluginError, PluginOperation};

@@ -21,19 +21,19 @@ use std::os::unix::ffi::OsStrExt as _;
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
-use dagmar_common::context::CodeIdentity;
-use dagmar_common::data::{FileContent, FileLocation};
-use dagmar_common::error::{Code, Error};
-use dagmar_common::graph::decode;
-use dagmar_common::ids::Digest;
-use dagmar_common::log_text::LogText;
-use dagmar_record::json::{RunLogHeader, RunLogWriter};
-use dagmar_record::metric_series::{MetricSource, MetricValue, ReadAttemptLog, expand_metrics};
-use dagmar_record::{AttemptRecord, NodeRecord, RunLogEntry, RunRecord, unfold};
+use dagmar_run_log::json::{RunLogHeader, RunLogWriter};
+use dagmar_run_log::metric_series::{MetricSource, MetricValue, ReadAttemptLog, expand_metrics};
+use dagmar_run_log::{AttemptRecord, NodeRecord, RunLogEntry, RunRecord, unfold};
 use dagmar_storage::disk_space::Footprint;
 use dagmar_storage::portable_name::NameRules;
 use dagmar_storage::tree::{ContentReader, StoreLister, Tree};
 use dagmar_storage::{BlobPieces, BlobSource, files};
+use dagmar_types::context::CodeIdentity;
+use dagmar_types::data::{FileContent, FileLocation};
+use dagmar_types::error::{Code, Error};
+use dagmar_types::graph::decode;
+use dagmar_types::ids::Digest;
+use dagmar_types::log_text::LogText;
 use serde_json::Value as Json;
 
 use crate::mlflow::Tracker;

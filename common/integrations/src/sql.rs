@@ -10,7 +10,7 @@ mod sqlite;
 use std::io;
 use std::time::Duration;
 
-use dagmar_common::error::Error;
+use dagmar_types::error::Error;
 pub use database::{Database, InvalidDatabase};
 
 /// Why rows could not be written.

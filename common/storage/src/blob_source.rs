@@ -13,11 +13,11 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use dagmar_common::data::{BucketObject, FileContent};
-use dagmar_common::error::{Code, Error};
-use dagmar_common::host_environment::HostEnvironment;
-use dagmar_common::ids::Digest;
-use dagmar_common::limits::VALUES_BYTES_MAX;
+use dagmar_types::data::{BucketObject, FileContent};
+use dagmar_types::error::{Code, Error};
+use dagmar_types::host_environment::HostEnvironment;
+use dagmar_types::ids::Digest;
+use dagmar_types::limits::VALUES_BYTES_MAX;
 
 use crate::disk_space::{Disk, Footprint};
 use crate::{LoadBudget, regular_file};

@@ -11,7 +11,7 @@ mod tests;
 mod url;
 mod watch;
 
-use dagmar_common::error::{Code, Error};
+use dagmar_types::error::{Code, Error};
 pub use download::BucketReader;
 pub use pin::{pin_dir, pin_file};
 pub(crate) use provider::{Bucket, Provider, RETRY_TIMEOUT};

@@ -10,11 +10,11 @@ use std::fs;
 use std::path::Path;
 use std::time::{Duration, SystemTime};
 
-use dagmar_common::data::{FileContent, FileLocation, display_path};
-use dagmar_common::error::{Code, Error};
-use dagmar_common::formatting::{format_bytes, format_count};
-use dagmar_common::ids::Digest;
-use dagmar_common::limits::{PROJECT_BYTES_MAX, PROJECT_FILES_MAX};
+use dagmar_types::data::{FileContent, FileLocation, display_path};
+use dagmar_types::error::{Code, Error};
+use dagmar_types::formatting::{format_bytes, format_count};
+use dagmar_types::ids::Digest;
+use dagmar_types::limits::{PROJECT_BYTES_MAX, PROJECT_FILES_MAX};
 
 use crate::credential_files::has_credential_name;
 use crate::tree::{ContentReader, Entry, EntryKind, Existing, Tree, Unpacker};

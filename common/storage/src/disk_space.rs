@@ -4,8 +4,8 @@ use std::fs;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-use dagmar_common::error::{Code, Error};
-use dagmar_common::formatting::{format_bytes, format_count};
+use dagmar_types::error::{Code, Error};
+use dagmar_types::formatting::{format_bytes, format_count};
 
 /// File sizes are rounded up to this. The block size of the file system is not used, because
 /// network file systems report their much larger unit of transfer.

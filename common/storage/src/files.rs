@@ -9,7 +9,7 @@ use std::os::fd::AsRawFd as _;
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
-use dagmar_common::error::Error;
+use dagmar_types::error::Error;
 use rustix::fs::{AtFlags, CWD, fstat, linkat};
 use tempfile::{NamedTempFile, TempDir};
 use walkdir::WalkDir;

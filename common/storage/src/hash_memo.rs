@@ -19,11 +19,11 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use bincode::{Decode, Encode};
-use dagmar_common::data::{FileContent, FileLocation, Pack};
-use dagmar_common::encoding;
-use dagmar_common::envelope::{self, EnvelopeKind};
-use dagmar_common::ids::Digest;
-use dagmar_common::time::WallTime;
+use dagmar_types::data::{FileContent, FileLocation, Pack};
+use dagmar_types::encoding;
+use dagmar_types::envelope::{self, EnvelopeKind};
+use dagmar_types::ids::Digest;
+use dagmar_types::time::WallTime;
 use rustix::fs::OFlags;
 
 use crate::files::{self, AtomicFile, Durability};

@@ -1,16 +1,16 @@
 //! Reads the stored data from which the items of a map step are computed.
 //!
 //! A map can iterate over a list that is too large to keep inline, or over the files of a
-//! directory. `dagmar_common` computes the items but cannot read blobs, so it gets both through the
+//! directory. `dagmar_types` computes the items but cannot read blobs, so it gets both through the
 //! [`ItemCatalog`] that is implemented here.
 
 use std::path::Path;
 
-use dagmar_common::artifact::PathPattern;
-use dagmar_common::data::TreeRef;
-use dagmar_common::error::{Code, Error};
-use dagmar_common::ids::Digest;
-use dagmar_common::map_items::{FileVisitor, ItemCatalog, ItemsError};
+use dagmar_types::artifact::PathPattern;
+use dagmar_types::data::TreeRef;
+use dagmar_types::error::{Code, Error};
+use dagmar_types::ids::Digest;
+use dagmar_types::map_items::{FileVisitor, ItemCatalog, ItemsError};
 
 use crate::BlobSource;
 use crate::tree::{self, EntryKind, Tree};
@@ -72,7 +72,7 @@ impl ItemCatalog for StoredItems<'_> {
 
 #[cfg(test)]
 mod tests {
-    use dagmar_common::data::{FileContent, FileLocation};
+    use dagmar_types::data::{FileContent, FileLocation};
 
     use super::*;
     use crate::BlobStore;
@@ -144,7 +144,7 @@ mod tests {
         impl BlobSource for Huge {
             fn open_blob(&self, _: Digest) -> Result<std::fs::File, Error> {
                 let file = tempfile::tempfile().unwrap();
-                file.set_len(dagmar_common::limits::VALUES_BYTES_MAX as u64 + 1)
+                file.set_len(dagmar_types::limits::VALUES_BYTES_MAX as u64 + 1)
                     .unwrap();
                 Ok(file)
             }

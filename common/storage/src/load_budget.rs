@@ -14,7 +14,7 @@ use bincode::de::Decoder;
 use bincode::enc::Encoder;
 use bincode::error::{DecodeError, EncodeError};
 use bincode::{Decode, Encode};
-use dagmar_common::error::{Code, Error};
+use dagmar_types::error::{Code, Error};
 
 /// A load needs the turn to grow beyond this.
 const SMALL_LOAD_BYTES_MAX: usize = 1 << 20;

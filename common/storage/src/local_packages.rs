@@ -2,11 +2,10 @@
 //!
 //! Their sources decide both when a worker builds a new environment and when a result is outdated.
 
-use std::fs;
-use std::io;
 use std::path::{Path, PathBuf};
+use std::{fs, io};
 
-use dagmar_common::script_metadata;
+use dagmar_types::script_metadata;
 
 use crate::is_ignored_dir;
 use crate::package_files::{UV_LOCK, is_script};

@@ -7,7 +7,7 @@ use std::fs;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
-use dagmar_common::error::Error;
+use dagmar_types::error::Error;
 use walkdir::WalkDir;
 
 use crate::files;

@@ -7,10 +7,10 @@ use std::fs::File;
 use std::io;
 
 use bincode::{Decode, Encode};
-use dagmar_common::encoding::{self, EncodingError};
-use dagmar_common::envelope::{self, EnvelopeError, EnvelopeKind};
-use dagmar_common::error::{Code, Error};
-use dagmar_common::ids::Digest;
+use dagmar_types::encoding::{self, EncodingError};
+use dagmar_types::envelope::{self, EnvelopeError, EnvelopeKind};
+use dagmar_types::error::{Code, Error};
+use dagmar_types::ids::Digest;
 
 use crate::load_budget::{Charge, Load};
 use crate::{BlobSource, regular_file};

@@ -8,8 +8,8 @@ use std::fs::File;
 use std::io::Read;
 use std::path::{Path, PathBuf};
 
-use dagmar_common::envelope::{self, EnvelopeError, EnvelopeKind, VersionMismatch};
-use dagmar_common::error::{Error, shell_quote};
+use dagmar_types::envelope::{self, EnvelopeError, EnvelopeKind, VersionMismatch};
+use dagmar_types::error::{Error, shell_quote};
 
 /// Most files start with their envelope. The watermark file of a Raft log has two records, and the
 /// first may still be all zeros, so enough is read to reach the second.

@@ -4,8 +4,8 @@
 
 use std::path::{Path, PathBuf};
 
-use dagmar_common::graph::Task;
-use dagmar_common::project_path;
+use dagmar_types::graph::Task;
+use dagmar_types::project_path;
 
 pub const UV_LOCK: &str = "uv.lock";
 

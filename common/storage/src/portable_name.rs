@@ -6,7 +6,7 @@
 
 use std::str;
 
-use dagmar_common::ids::Digest;
+use dagmar_types::ids::Digest;
 
 const MARK: &str = "~dagmar-";
 const HASH_DIGITS: usize = 16;
@@ -96,7 +96,7 @@ fn split_extension(name: &str) -> (&str, &str) {
 #[cfg(test)]
 mod tests {
 
-    use dagmar_common::collections::SortedSet;
+    use dagmar_types::collections::SortedSet;
 
     use super::*;
 

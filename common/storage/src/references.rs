@@ -11,14 +11,14 @@ use std::collections::HashSet;
 use std::path::Path;
 use std::sync::Arc;
 
-use dagmar_common::artifact::Artifact;
-use dagmar_common::collections::{SortedMap, SortedSet};
-use dagmar_common::data::{self, DataRef, FileContent, FileLocation, Pack};
-use dagmar_common::error::{Code, Error};
-use dagmar_common::ids::Digest;
-use dagmar_common::large_value;
-use dagmar_common::metadata::StepMetadata;
-use dagmar_common::value::Value;
+use dagmar_types::artifact::Artifact;
+use dagmar_types::collections::{SortedMap, SortedSet};
+use dagmar_types::data::{self, DataRef, FileContent, FileLocation, Pack};
+use dagmar_types::error::{Code, Error};
+use dagmar_types::ids::Digest;
+use dagmar_types::large_value;
+use dagmar_types::metadata::StepMetadata;
+use dagmar_types::value::Value;
 
 use crate::replay::RecordedResults;
 use crate::trace::{Input, Observation, SharedInputs, Trace};

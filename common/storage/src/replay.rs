@@ -7,17 +7,16 @@
 use std::sync::Arc;
 
 use bincode::{Decode, Encode};
-use dagmar_common::artifact::Artifact;
-use dagmar_common::collections::{SortedMap, SortedSet};
-use dagmar_common::data;
-use dagmar_common::envelope::EnvelopeKind;
-use dagmar_common::error::Error;
-use dagmar_common::ids::Digest;
-use dagmar_common::large_value;
-use dagmar_common::lease::ExitReason;
-use dagmar_common::metadata::StepMetadata;
-use dagmar_common::output::OutputValue;
-use dagmar_common::value::Value;
+use dagmar_types::artifact::Artifact;
+use dagmar_types::collections::{SortedMap, SortedSet};
+use dagmar_types::envelope::EnvelopeKind;
+use dagmar_types::error::Error;
+use dagmar_types::ids::Digest;
+use dagmar_types::lease::ExitReason;
+use dagmar_types::metadata::StepMetadata;
+use dagmar_types::output::OutputValue;
+use dagmar_types::value::Value;
+use dagmar_types::{data, large_value};
 
 use crate::metered::{self, MeteredRecord};
 use crate::{BlobSource, Charge};

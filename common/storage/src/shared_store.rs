@@ -19,9 +19,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use dagmar_common::error::{Code, Error};
-use dagmar_common::ids::Digest;
-use dagmar_common::namespace::{NAMESPACES_DIR, Namespace};
+use dagmar_types::error::{Code, Error};
+use dagmar_types::ids::Digest;
+use dagmar_types::namespace::{NAMESPACES_DIR, Namespace};
 use futures_util::TryFutureExt as _;
 use object_store::aws::Checksum;
 use object_store::local::LocalFileSystem;

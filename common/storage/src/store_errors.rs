@@ -6,7 +6,7 @@
 use std::error::Error as StdError;
 use std::io::{self, ErrorKind};
 
-use dagmar_common::error::{Code, Error, describe_io_error};
+use dagmar_types::error::{Code, Error, describe_io_error};
 use object_store::Error as StoreError;
 
 use crate::bucket::Provider;

@@ -10,7 +10,7 @@ use std::sync::LazyLock;
 use std::time::SystemTime;
 use std::{fs, io};
 
-use dagmar_common::envelope::{self, EnvelopeError, EnvelopeKind};
+use dagmar_types::envelope::{self, EnvelopeError, EnvelopeKind};
 
 use crate::files::{AtomicFile, Durability};
 use crate::regular_file;
@@ -90,7 +90,7 @@ mod tests {
         let earlier = envelope::seal(EnvelopeKind::BootMarker, MARKER_VERSION, b"earlier");
         fs::write(
             &marker,
-            dagmar_golden::frozen("boot-marker-v1.bin", &earlier),
+            dagmar_support::golden::frozen("boot-marker-v1.bin", &earlier),
         )
         .unwrap();
         assert_eq!(is_from_this_boot(&marker), Ok(false));

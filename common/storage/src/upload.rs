@@ -8,8 +8,8 @@ use std::fs::File;
 use std::io::{self, Read};
 use std::path::Path;
 
-use dagmar_common::error::Error;
-use dagmar_common::ids::Digest;
+use dagmar_types::error::Error;
+use dagmar_types::ids::Digest;
 
 use crate::tree::BlobSink;
 use crate::{BlobStore, BlobWriter, hash};
@@ -169,7 +169,7 @@ impl BlobSink for HashOnly<'_> {
 
 #[cfg(test)]
 mod tests {
-    use dagmar_common::error::Code;
+    use dagmar_types::error::Code;
     use tempfile::TempDir;
 
     use super::*;

@@ -7,11 +7,11 @@
 use dagmar_automation::deployment::{
     Activation, DeployedPipeline, NewVersion, check_initial_size, first_expected,
 };
-use dagmar_common::error::Error;
-use dagmar_common::graph::{Graph, PipelineSettings};
-use dagmar_common::ids::RequestId;
 use dagmar_daemon::clock;
-use dagmar_record::Submission;
+use dagmar_run_log::Submission;
+use dagmar_types::error::Error;
+use dagmar_types::graph::{Graph, PipelineSettings};
+use dagmar_types::ids::RequestId;
 
 use crate::{Pipelines, template};
 

@@ -4,11 +4,11 @@
 use dagmar_automation::deployment::{
     AdoptionAction, DeployedPipeline, ListedAdoption, PipelineChange,
 };
-use dagmar_common::context::Submitter;
-use dagmar_common::error::{Code, Error};
 use dagmar_proto::convert::timestamp;
 use dagmar_proto::v1;
 use dagmar_runs::results::check_note;
+use dagmar_types::context::Submitter;
+use dagmar_types::error::{Code, Error};
 
 use crate::{Pipelines, partitions};
 

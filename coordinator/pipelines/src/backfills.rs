@@ -8,17 +8,17 @@ use dagmar_automation::deployment::{
     Backfill, BackfillChange, BackfillFilter, BackfillRequest, BackfillScope, BackfillState,
     ClosedTarget, Launch, TargetOutcome,
 };
-use dagmar_common::context::Submitter;
-use dagmar_common::error::{Code, Error};
-use dagmar_common::graph::Graph;
-use dagmar_common::ids::RequestId;
-use dagmar_common::step_path::{format_step_path, parse_step_path};
-use dagmar_coordinator_consensus::refusals::pipeline_error;
-use dagmar_coordinator_limits::abandonment::lock_unless_abandoned;
-use dagmar_core_common::reply::PipelineRefusal;
+use dagmar_automation::reconciler::{BackfillPreview, MissingResult, Reconciler};
+use dagmar_daemon::budgets::abandonment::lock_unless_abandoned;
 use dagmar_proto::convert::timestamp;
 use dagmar_proto::v1;
-use dagmar_reconciler::{BackfillPreview, MissingResult, Reconciler};
+use dagmar_raft_io::refusals::pipeline_error;
+use dagmar_state_types::reply::PipelineRefusal;
+use dagmar_types::context::Submitter;
+use dagmar_types::error::{Code, Error};
+use dagmar_types::graph::Graph;
+use dagmar_types::ids::RequestId;
+use dagmar_types::step_path::{format_step_path, parse_step_path};
 
 use crate::{Pipelines, optional_request_id, partitions, start, template};
 

@@ -10,24 +10,24 @@ use dagmar_automation::deployment::{
     Activation, DeployedPipeline, NewVersion, PipelineChange, PipelineVersion, open_parameters,
     parameters_digest,
 };
-use dagmar_common::collections::SortedSet;
-use dagmar_common::context::Submitter;
-use dagmar_common::error::{Code, Error, sanitize};
-use dagmar_common::graph::{Graph, OBJECT_PARAMETER};
-use dagmar_common::ids::{PIPELINE_NAME_RULE, is_pipeline_name};
-use dagmar_common::limits::REFERENCES_MAX;
-use dagmar_common::reference::{self, ReferenceSource, ResultReference};
-use dagmar_common::value::Value;
 use dagmar_compiler::ParameterSources;
-use dagmar_coordinator_consensus::refusals::pipeline_error;
-use dagmar_coordinator_engine::live_runs::wait_messages::undefined_pool_message;
-use dagmar_coordinator_engine::submit_yaml;
-use dagmar_coordinator_stores::blobs::PinGuard;
 use dagmar_daemon::clock;
-use dagmar_evaluator::Evaluator;
+use dagmar_history::cluster::blobs::PinGuard;
 use dagmar_proto::convert::named_value;
 use dagmar_proto::v1;
-use dagmar_record::Submission;
+use dagmar_raft_io::refusals::pipeline_error;
+use dagmar_run_log::Submission;
+use dagmar_runs::engine::live_runs::wait_messages::undefined_pool_message;
+use dagmar_runs::engine::submit_yaml;
+use dagmar_runs::evaluator::Evaluator;
+use dagmar_types::collections::SortedSet;
+use dagmar_types::context::Submitter;
+use dagmar_types::error::{Code, Error, sanitize};
+use dagmar_types::graph::{Graph, OBJECT_PARAMETER};
+use dagmar_types::ids::{PIPELINE_NAME_RULE, is_pipeline_name};
+use dagmar_types::limits::REFERENCES_MAX;
+use dagmar_types::reference::{self, ReferenceSource, ResultReference};
+use dagmar_types::value::Value;
 
 use crate::{Pipelines, lookup, start, template, version_diff};
 
@@ -515,8 +515,8 @@ fn check_startable(graph: &Graph, template: &Submission) -> Result<(), Error> {
 
 #[cfg(test)]
 mod tests {
-    use dagmar_common::context::{CodeIdentity, RunContext};
-    use dagmar_common::ids::{RequestId, RunId};
+    use dagmar_types::context::{CodeIdentity, RunContext};
+    use dagmar_types::ids::{RequestId, RunId};
 
     use super::*;
 

@@ -6,23 +6,23 @@
 use std::sync::Arc;
 
 use dagmar_automation::deployment::{DeployedPipeline, PipelineRun, PipelineVersion};
-use dagmar_common::collections::{SortedMap, SortedSet};
-use dagmar_common::context::Submitter;
-use dagmar_common::error::Error;
-use dagmar_common::graph::PipelineSettings;
-use dagmar_common::ids::{RequestId, RunId};
-use dagmar_common::parameter;
-use dagmar_common::reference::ReferenceSource;
-use dagmar_common::time::WallTime;
-use dagmar_coordinator_consensus::refusals::pipeline_error;
-use dagmar_coordinator_core::query::NamespaceView;
-use dagmar_core_common::reply::PipelineRefusal;
+use dagmar_automation::reconciler::Reconciler;
 use dagmar_daemon::clock;
 use dagmar_proto::convert::{duration, named_value, run_status_to_wire, timestamp};
 use dagmar_proto::v1;
-use dagmar_reconciler::Reconciler;
-use dagmar_record::Submission;
+use dagmar_raft_io::refusals::pipeline_error;
+use dagmar_run_log::Submission;
 use dagmar_runs::overview::DeployedPipelines;
+use dagmar_state_machine::query::NamespaceView;
+use dagmar_state_types::reply::PipelineRefusal;
+use dagmar_types::collections::{SortedMap, SortedSet};
+use dagmar_types::context::Submitter;
+use dagmar_types::error::Error;
+use dagmar_types::graph::PipelineSettings;
+use dagmar_types::ids::{RequestId, RunId};
+use dagmar_types::parameter;
+use dagmar_types::reference::ReferenceSource;
+use dagmar_types::time::WallTime;
 use prost::Message as _;
 
 use crate::partitions::{self, PartitionPage};

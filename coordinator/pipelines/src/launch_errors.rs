@@ -3,8 +3,8 @@
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use dagmar_common::collections::SortedMap;
-use dagmar_common::error::Error;
+use dagmar_types::collections::SortedMap;
+use dagmar_types::error::Error;
 
 #[derive(Debug, Default)]
 pub struct LaunchErrors(Mutex<SortedMap<Arc<str>, Error>>);
@@ -41,7 +41,7 @@ impl LaunchErrors {
 
 #[cfg(test)]
 mod tests {
-    use dagmar_common::error::Code;
+    use dagmar_types::error::Code;
 
     use super::*;
 

@@ -1,5 +1,5 @@
 //! The operations on deployed pipelines. The state machine decides; see
-//! [`dagmar_coordinator_core::deployment`].
+//! [`dagmar_state_machine::deployment`].
 //!
 //! A deployed pipeline is stored on the cluster under a name, with versions and triggers. This
 //! crate does what `apply` cannot: it compiles, reads and writes blobs, and proposes the results.
@@ -27,17 +27,17 @@ use std::sync::Arc;
 use crossbeam_channel::Sender;
 use dagmar_api::{RunService, new_request_id};
 use dagmar_automation::deployment::{DeployedPipeline, PipelineChange};
-use dagmar_common::context::Submitter;
-use dagmar_common::error::{Code, Error, sanitize};
-use dagmar_common::ids::RequestId;
-use dagmar_coordinator_consensus::handle::NamespaceHandle;
-use dagmar_coordinator_consensus::refusals::{check_reply, malformed_error};
-use dagmar_coordinator_core::command::Command;
-use dagmar_coordinator_core::query::NamespaceView;
-use dagmar_coordinator_stores::blobs::ClusterBlobs;
-use dagmar_core_common::reply::Reply;
+use dagmar_history::cluster::blobs::ClusterBlobs;
 use dagmar_integrations::destinations::Destinations;
 use dagmar_proto::{convert, v1};
+use dagmar_raft_io::handle::NamespaceHandle;
+use dagmar_raft_io::refusals::{check_reply, malformed_error};
+use dagmar_state_machine::command::Command;
+use dagmar_state_machine::query::NamespaceView;
+use dagmar_state_types::reply::Reply;
+use dagmar_types::context::Submitter;
+use dagmar_types::error::{Code, Error, sanitize};
+use dagmar_types::ids::RequestId;
 use launch_errors::LaunchErrors;
 pub use launcher::Launcher;
 use parking_lot::Mutex;

@@ -11,17 +11,17 @@ use std::time::{Duration, Instant};
 use dagmar_automation::deployment::{
     NewObject, ObjectId, ObjectPattern, ObjectWatch, PipelineChange,
 };
-use dagmar_common::collections::SortedSet;
-use dagmar_common::error::{Code, Error};
-use dagmar_common::graph::{ObjectTrigger, PipelineSettings};
-use dagmar_common::time::WallTime;
-use dagmar_coordinator_consensus::handle::NamespaceHandle;
-use dagmar_coordinator_consensus::peers::{LeaderLocation, Roster};
-use dagmar_coordinator_consensus::refusals::check_reply;
-use dagmar_core_common::reply::Reply;
 use dagmar_daemon::panics::isolated;
 use dagmar_daemon::{clock, spawn_thread};
+use dagmar_raft_io::handle::NamespaceHandle;
+use dagmar_raft_io::peers::{LeaderLocation, Roster};
+use dagmar_raft_io::refusals::check_reply;
+use dagmar_state_types::reply::Reply;
 use dagmar_storage::bucket::{AllowedPrefixes, ListedObject, WatchedPrefix};
+use dagmar_types::collections::SortedSet;
+use dagmar_types::error::{Code, Error};
+use dagmar_types::graph::{ObjectTrigger, PipelineSettings};
+use dagmar_types::time::WallTime;
 
 /// How often the poller looks for pipelines that are due, and so the shortest interval of polls.
 const TICK: Duration = Duration::from_secs(1);
@@ -356,7 +356,7 @@ fn bucket_of(url: &str) -> String {
 
 #[cfg(test)]
 mod tests {
-    use dagmar_common::time::Span;
+    use dagmar_types::time::Span;
 
     use super::*;
 

@@ -6,14 +6,14 @@
 use std::ops::RangeInclusive;
 
 use dagmar_automation::deployment::Build;
-use dagmar_common::error::Error;
-use dagmar_common::partition::{PartitionId, PartitionNo};
-use dagmar_proto::convert::{run_status_to_wire, timestamp};
-use dagmar_proto::v1;
-use dagmar_reconciler::{
+use dagmar_automation::reconciler::{
     MissingReason, Obstacle, PartitionCounts, PartitionState, Reconciler, Rules, partitions_in,
 };
-use dagmar_record::RunStatus;
+use dagmar_proto::convert::{run_status_to_wire, timestamp};
+use dagmar_proto::v1;
+use dagmar_run_log::RunStatus;
+use dagmar_types::error::Error;
+use dagmar_types::partition::{PartitionId, PartitionNo};
 
 const RECENT_PERIODS: usize = 31;
 /// A pipeline with many keys shows fewer recent periods, so as to stay within this many partitions.

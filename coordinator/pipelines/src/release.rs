@@ -13,17 +13,17 @@ use dagmar_automation::deployment::{
     DeployedPipeline, Membership, NewVersion, PipelineUpdate, PipelineVersion, Release,
     ReleaseAction, ReleaseChange, ReleaseOrigin, Releases, RolloutState,
 };
-use dagmar_common::collections::{SortedMap, SortedSet};
-use dagmar_common::context::Submitter;
-use dagmar_common::error::{Code, Error, sanitize};
-use dagmar_common::ids::RequestId;
-use dagmar_common::limits::{RELEASE_BYTES_MAX, RELEASE_PIPELINES_MAX};
-use dagmar_common::{encoding, project_path};
-use dagmar_coordinator_consensus::refusals::pipeline_error;
-use dagmar_coordinator_stores::blobs::PinGuard;
-use dagmar_evaluator::Evaluator;
+use dagmar_history::cluster::blobs::PinGuard;
 use dagmar_proto::convert::{request_id_bytes, timestamp};
 use dagmar_proto::v1;
+use dagmar_raft_io::refusals::pipeline_error;
+use dagmar_runs::evaluator::Evaluator;
+use dagmar_types::collections::{SortedMap, SortedSet};
+use dagmar_types::context::Submitter;
+use dagmar_types::error::{Code, Error, sanitize};
+use dagmar_types::ids::RequestId;
+use dagmar_types::limits::{RELEASE_BYTES_MAX, RELEASE_PIPELINES_MAX};
+use dagmar_types::{encoding, project_path};
 
 use crate::deploy::{DeployOptions, check_unset};
 use crate::{Pipelines, optional_request_id};

@@ -7,11 +7,11 @@ use dagmar_automation::deployment::{
     Activation, DeployedPipeline, NewVersion, PipelineChange, PipelineUpdate, Release,
     ReleaseAction, Releases, Transition,
 };
-use dagmar_common::error::{Code, Error};
-use dagmar_common::ids::RequestId;
-use dagmar_coordinator_consensus::refusals::pipeline_error;
-use dagmar_core_common::reply::PipelineRefusal;
 use dagmar_proto::v1;
+use dagmar_raft_io::refusals::pipeline_error;
+use dagmar_state_types::reply::PipelineRefusal;
+use dagmar_types::error::{Code, Error};
+use dagmar_types::ids::RequestId;
 
 use crate::release::{ReleasePlan, report, with_pipeline_name};
 use crate::rolled_back::stale_versions;

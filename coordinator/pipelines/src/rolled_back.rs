@@ -3,8 +3,8 @@
 use std::ops::RangeInclusive;
 
 use dagmar_automation::deployment::{DeployedPipeline, PipelineChange, Release};
-use dagmar_common::error::{Code, Error};
 use dagmar_proto::v1;
+use dagmar_types::error::{Code, Error};
 
 use crate::Pipelines;
 use crate::rollback::find_release;

@@ -8,20 +8,20 @@ use std::sync::Arc;
 
 use dagmar_api::new_request_id;
 use dagmar_automation::deployment::{DeployedPipeline, is_compared_parameter};
-use dagmar_common::collections::SortedMap;
-use dagmar_common::context::{Partition, RunContext, RunDeployment, Submitter, TriggerKind};
-use dagmar_common::error::{Code, Error, sanitize};
-use dagmar_common::graph::{Graph, PipelineSettings};
-use dagmar_common::ids::{RequestId, RunId, check_run_id};
-use dagmar_common::limits::CHILD_PARAMETERS_BYTES_MAX;
-use dagmar_common::partition::Period;
-use dagmar_common::value::Value;
-use dagmar_common::{logical_time, parameter};
 use dagmar_compiler::{ParameterDeclarations, ParameterSources, Severity, initial_values};
-use dagmar_coordinator_engine::background::child_runs::{ChildRequest, ChildStarter};
 use dagmar_daemon::clock;
 use dagmar_proto::v1;
-use dagmar_record::Submission;
+use dagmar_run_log::Submission;
+use dagmar_runs::engine::background::child_runs::{ChildRequest, ChildStarter};
+use dagmar_types::collections::SortedMap;
+use dagmar_types::context::{Partition, RunContext, RunDeployment, Submitter, TriggerKind};
+use dagmar_types::error::{Code, Error, sanitize};
+use dagmar_types::graph::{Graph, PipelineSettings};
+use dagmar_types::ids::{RequestId, RunId, check_run_id};
+use dagmar_types::limits::CHILD_PARAMETERS_BYTES_MAX;
+use dagmar_types::partition::Period;
+use dagmar_types::value::Value;
+use dagmar_types::{logical_time, parameter};
 
 use crate::{Pipelines, optional_request_id, template};
 

@@ -8,14 +8,14 @@
 use std::sync::Arc;
 
 use dagmar_automation::deployment::ON_TIME;
-use dagmar_common::collections::SortedMap;
-use dagmar_common::error::Error;
-use dagmar_common::time::WallTime;
-use dagmar_coordinator_consensus::handle::NamespaceHandle;
-use dagmar_coordinator_consensus::peers::Roster;
-use dagmar_coordinator_limits::abandonment::lock_unless_abandoned;
+use dagmar_automation::reconciler::{PartitionCounts, Reconciler};
+use dagmar_daemon::budgets::abandonment::lock_unless_abandoned;
 use dagmar_daemon::clock;
-use dagmar_reconciler::{PartitionCounts, Reconciler};
+use dagmar_raft_io::handle::NamespaceHandle;
+use dagmar_raft_io::peers::Roster;
+use dagmar_types::collections::SortedMap;
+use dagmar_types::error::Error;
+use dagmar_types::time::WallTime;
 use parking_lot::Mutex;
 
 use crate::Pipelines;

@@ -7,20 +7,20 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use dagmar_archive::blobs::follow_snapshots;
 use dagmar_automation::deployment::is_compared_parameter;
-use dagmar_common::context::{RunContext, RunDeployment};
-use dagmar_common::envelope::{self, EnvelopeKind};
-use dagmar_common::error::{Code, Error};
-use dagmar_common::ids::{Digest, RequestId, RunId};
-use dagmar_common::value::Value;
-use dagmar_common::{encoding, footprint, logical_time};
-use dagmar_coordinator_consensus::handle::NamespaceHandle;
-use dagmar_coordinator_limits::allowance;
-use dagmar_coordinator_stores::blobs::ClusterBlobs;
-use dagmar_record::{RunRecord, Submission};
+use dagmar_daemon::budgets::allowance;
+use dagmar_history::blobs::follow_snapshots;
+use dagmar_history::cluster::blobs::ClusterBlobs;
+use dagmar_raft_io::handle::NamespaceHandle;
+use dagmar_run_log::{RunRecord, Submission};
 use dagmar_storage::references::References;
 use dagmar_storage::{BlobSource, regular_file};
+use dagmar_types::context::{RunContext, RunDeployment};
+use dagmar_types::envelope::{self, EnvelopeKind};
+use dagmar_types::error::{Code, Error};
+use dagmar_types::ids::{Digest, RequestId, RunId};
+use dagmar_types::value::Value;
+use dagmar_types::{encoding, footprint, logical_time};
 
 const VERSION: u16 = 1;
 
@@ -227,7 +227,8 @@ mod tests {
 
     #[test]
     fn a_template_matches_the_golden_file() {
-        let golden = dagmar_golden::frozen("pipeline-template-v1.bin", &template().encode());
+        let golden =
+            dagmar_support::golden::frozen("pipeline-template-v1.bin", &template().encode());
         assert_eq!(Template::decode(&golden), Ok(template()));
     }
 

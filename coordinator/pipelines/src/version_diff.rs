@@ -4,21 +4,20 @@
 //! The settings, the parameters and the files of a version are each reduced to a map by name, and
 //! the old map is compared with the new one.
 
-use dagmar_common::collections::{SortedMap, SortedSet};
-use dagmar_common::context::RunContext;
-use dagmar_common::data::{self, display_path};
-use dagmar_common::error::{Code, Error, sanitize};
-use dagmar_common::formatting::format_span_short;
-use dagmar_common::graph::{Graph, PipelineSettings};
-use dagmar_common::parameter;
-use dagmar_common::partition::Dependency;
-use dagmar_common::step_path::format_step_path;
-use dagmar_record::Submission;
-use dagmar_record::definition_changes::{DefinitionChange, compare_definitions};
-use dagmar_recorded_run::state_of;
-use dagmar_storage::BlobSource;
-use dagmar_storage::code_snapshot;
+use dagmar_diff::recorded_run::state_of;
+use dagmar_run_log::Submission;
+use dagmar_run_log::definition_changes::{DefinitionChange, compare_definitions};
 use dagmar_storage::trace::FileState;
+use dagmar_storage::{BlobSource, code_snapshot};
+use dagmar_types::collections::{SortedMap, SortedSet};
+use dagmar_types::context::RunContext;
+use dagmar_types::data::{self, display_path};
+use dagmar_types::error::{Code, Error, sanitize};
+use dagmar_types::formatting::format_span_short;
+use dagmar_types::graph::{Graph, PipelineSettings};
+use dagmar_types::parameter;
+use dagmar_types::partition::Dependency;
+use dagmar_types::step_path::format_step_path;
 
 /// The most steps, and the most files, that are listed.
 const LISTED_MAX: usize = 20;
@@ -276,8 +275,8 @@ fn files(
 
 #[cfg(test)]
 mod tests {
-    use dagmar_common::graph::{NodeKind, SectionBuilder, Task, propagate_between_tasks};
-    use dagmar_common::ids::TaskNo;
+    use dagmar_types::graph::{NodeKind, SectionBuilder, Task, propagate_between_tasks};
+    use dagmar_types::ids::TaskNo;
 
     use super::*;
 

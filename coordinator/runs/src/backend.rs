@@ -9,28 +9,27 @@ use std::sync::Arc;
 
 use crossbeam_channel::Receiver;
 use dagmar_api::{Cancellation, RunAccess, RunLog, StartMode, StartedRun};
-use dagmar_archive::Archive;
-use dagmar_archive::history::{RunHistory, UnreadableArchive};
 use dagmar_automation::deployment::DeployedPipeline;
-use dagmar_common::context::{RunContext, RunDeployment};
-use dagmar_common::error::{Code, Error};
-use dagmar_common::graph::{PipelineSettings, decode_settings};
-use dagmar_common::ids::{Digest, RunId};
-use dagmar_common::namespace::Namespace;
-use dagmar_common::scope::Scope;
-use dagmar_common::time::WallTime;
-use dagmar_evaluator::Evaluator;
+use dagmar_history::store::{RunHistory, UnreadableArchive};
+use dagmar_history::{Archive, ImportedSteps, LedgerStore};
 use dagmar_integrations::destinations::Destinations;
 use dagmar_integrations::mlflow::{self, Continuation, Tracking};
 use dagmar_interpreter::retry::decode_step_records;
 use dagmar_proto::v1;
-use dagmar_record::alert::run_deadline;
-use dagmar_record::{RunRecord, RunSummary, Submission};
+use dagmar_run_log::alert::run_deadline;
+use dagmar_run_log::{RunRecord, RunSummary, Submission};
 use dagmar_storage::BlobSource;
 use dagmar_storage::checkpoint::CheckpointStore;
 use dagmar_storage::upload::{OnProgress, WriteBlobs};
+use dagmar_types::context::{RunContext, RunDeployment};
+use dagmar_types::error::{Code, Error};
+use dagmar_types::graph::{PipelineSettings, decode_settings};
+use dagmar_types::ids::{Digest, RunId};
+use dagmar_types::namespace::Namespace;
+use dagmar_types::scope::Scope;
+use dagmar_types::time::WallTime;
 
-use crate::deliveries::LedgerStore;
+use crate::evaluator::Evaluator;
 use crate::live_list::LiveList;
 use crate::registry_store::RegistryStore;
 use crate::{Retention, WorkingTree};
@@ -204,14 +203,6 @@ impl RunLaunch {
         };
         mlflow::start_tracking(destinations, &mut self.submission, &continuation)
     }
-}
-
-/// The results and earlier attempts that a run starts with.
-pub struct ImportedSteps {
-    /// 0 for a new run.
-    pub generation: u32,
-    /// Encoded for the state machine's import command.
-    pub steps: Vec<u8>,
 }
 
 /// What happens to an interrupted run.

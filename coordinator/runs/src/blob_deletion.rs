@@ -8,10 +8,10 @@
 use std::collections::{HashMap, HashSet};
 use std::time::Duration;
 
-use dagmar_common::error::Error;
-use dagmar_common::ids::Digest;
 use dagmar_daemon::clock;
 use dagmar_storage::transfer::CHUNKS_MAX;
+use dagmar_types::error::Error;
+use dagmar_types::ids::Digest;
 
 use crate::Retention;
 
@@ -159,7 +159,7 @@ pub(crate) fn add_chunks(
 
 #[cfg(test)]
 mod tests {
-    use dagmar_common::error::Code;
+    use dagmar_types::error::Code;
 
     use super::*;
 

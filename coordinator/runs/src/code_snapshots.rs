@@ -9,15 +9,15 @@ use std::sync::Arc;
 
 use dagmar_api::steps::for_each_step;
 use dagmar_api::{RunLog, RunLogEntries};
-use dagmar_archive::blobs::all_snapshots;
-use dagmar_common::context::{CodeIdentity, ReplacedSnapshot, RunContext};
-use dagmar_common::error::{Code, Error};
-use dagmar_common::ids::{Digest, RunId};
-use dagmar_common::time::WallTime;
 use dagmar_daemon::clock;
-use dagmar_record::RunRecord;
+use dagmar_history::blobs::all_snapshots;
+use dagmar_run_log::RunRecord;
 use dagmar_storage::code_snapshot;
 use dagmar_storage::references::{BlobUse, BlobUses};
+use dagmar_types::context::{CodeIdentity, ReplacedSnapshot, RunContext};
+use dagmar_types::error::{Code, Error};
+use dagmar_types::ids::{Digest, RunId};
+use dagmar_types::time::WallTime;
 
 use crate::RunBackend;
 use crate::retention::missing_blobs;

@@ -7,41 +7,33 @@
 //! keeps only the range of their end times. When there is room again, `relist` finds those runs in
 //! the history and adds them back.
 
-use dagmar_archive::Archive;
-use dagmar_archive::history::RunHistory;
-use dagmar_archive::logs::{LogReader, read_attempt};
 use dagmar_catalog::delivered;
-use dagmar_common::collections::SortedSet;
-use dagmar_common::error::{Code, Error};
-use dagmar_common::ids::{RunId, check_run_id};
-use dagmar_common::limits::{DELIVERY_PATIENCE, LISTED_DELIVERIES_MAX};
 use dagmar_daemon::clock;
+use dagmar_history::logs::{LogReader, read_attempt};
+use dagmar_history::store::RunHistory;
+use dagmar_history::{Archive, LedgerStore};
 use dagmar_integrations::destinations::{Destination, Destinations};
 use dagmar_integrations::sinks::EndedRun;
 use dagmar_proto::convert::timestamp;
 use dagmar_proto::v1;
-use dagmar_record::alert::truncated;
-use dagmar_record::archive_format::ArchiveManifest;
-use dagmar_record::delivery::{
+use dagmar_run_log::alert::truncated;
+use dagmar_run_log::archive_format::ArchiveManifest;
+use dagmar_run_log::delivery::{
     DeliveryChange, DeliveryFailure, DeliveryKey, DeliveryLedger, OwedDelivery, OwedRun,
 };
-use dagmar_record::metric_series::ReadAttemptLog;
-use dagmar_record::run_filter::ListRunsQuery;
+use dagmar_run_log::metric_series::ReadAttemptLog;
+use dagmar_run_log::run_filter::ListRunsQuery;
 use dagmar_storage::BlobSource;
+use dagmar_types::collections::SortedSet;
+use dagmar_types::error::{Code, Error};
+use dagmar_types::ids::{RunId, check_run_id};
+use dagmar_types::limits::{DELIVERY_PATIENCE, LISTED_DELIVERIES_MAX};
 
 use crate::RunBackend;
 
 const PAGE_DELIVERIES: usize = 1_000;
 /// The runs that one change adds back to the ledger. They must fit into a log entry.
 const RELISTED_RUNS: usize = 400;
-
-/// Where the ledger of a namespace or a project is kept.
-pub trait LedgerStore {
-    fn ledger(&self) -> Result<DeliveryLedger, Error>;
-
-    /// Returns when the change is durable.
-    fn change_ledger(&self, change: DeliveryChange) -> Result<(), Error>;
-}
 
 /// An archived run as sinks read it.
 pub fn for_sinks<'a>(

@@ -4,18 +4,18 @@
 //! `--use-cached`. Steps whose conditions are false are then marked as skipped. On a cluster, each
 //! step also gets the workers that meet its requirements.
 
-use dagmar_common::collections::{SortedMap, SortedSet};
-use dagmar_common::error::Error;
-use dagmar_common::graph::{Condition, EdgeKind, Graph, NodeKind};
-use dagmar_common::ids::RunId;
-use dagmar_common::scope::{Scope, ValueView};
-use dagmar_common::step_path::{format_step_path, to_dot_path};
-use dagmar_evaluator::Evaluator;
-use dagmar_evaluator::jobs::FindFalseConditions;
 use dagmar_proto::v1::{self, StepAction, WorkerStatus};
-use dagmar_record::Submission;
+use dagmar_run_log::Submission;
 use dagmar_storage::NoBlobs;
+use dagmar_types::collections::{SortedMap, SortedSet};
+use dagmar_types::error::Error;
+use dagmar_types::graph::{Condition, EdgeKind, Graph, NodeKind};
+use dagmar_types::ids::RunId;
+use dagmar_types::scope::{Scope, ValueView};
+use dagmar_types::step_path::{format_step_path, to_dot_path};
 
+use crate::evaluator::Evaluator;
+use crate::evaluator::jobs::FindFalseConditions;
 use crate::retry::plan::{Listing, describe};
 use crate::{RunBackend, SecretLookups, references, use_cached};
 

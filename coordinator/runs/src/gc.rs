@@ -8,20 +8,20 @@ use std::cell::RefCell;
 use std::collections::HashSet;
 use std::thread;
 
-use dagmar_archive::history::{IndexedHistory, RunHistory};
-use dagmar_archive::sweep::Sweep;
-use dagmar_archive::{Archive, blobs};
-use dagmar_common::collections::SortedSet;
-use dagmar_common::error::{Code, Error};
-use dagmar_common::ids::{Digest, RunId};
-use dagmar_common::time::{Span, WallTime};
 use dagmar_daemon::clock;
 use dagmar_daemon::panics::isolated;
+use dagmar_history::store::{IndexedHistory, RunHistory};
+use dagmar_history::sweep::Sweep;
+use dagmar_history::{Archive, blobs};
 use dagmar_proto::convert::span;
 use dagmar_proto::v1;
-use dagmar_record::RunSummary;
+use dagmar_run_log::RunSummary;
 use dagmar_storage::checkpoint::run_hash;
 use dagmar_storage::references::{BlobUse, References};
+use dagmar_types::collections::SortedSet;
+use dagmar_types::error::{Code, Error};
+use dagmar_types::ids::{Digest, RunId};
+use dagmar_types::time::{Span, WallTime};
 
 use crate::RunBackend;
 use crate::blob_deletion::{Garbage, add_chunks};

@@ -1,8 +1,9 @@
 //! Every operation on runs. No terminal, no transport.
 //!
 //! Start at `Runs`, which implements `RunService` with a module for each operation. It is generic
-//! over a `RunBackend`, so a cluster and a project directory share all of this code. What needs no
-//! backend is in other crates: `dagmar-archive`, `dagmar-views` and those in `provenance`.
+//! over a `RunBackend`, so a cluster and a project directory share all of this code. The [`engine`]
+//! drives live runs, [`views`] are what people see of one run, and the [`evaluator`] compiles
+//! untrusted text.
 //!
 //! Most operations read the run log, which has an entry for each step and each frame, named by its
 //! dot path.
@@ -12,9 +13,10 @@
 mod backend;
 mod blob_deletion;
 pub mod code_snapshots;
-pub mod data_parameters;
 pub mod deliveries;
 pub mod dry_run;
+pub mod engine;
+pub mod evaluator;
 pub mod gc;
 mod lifecycle;
 mod listing;
@@ -36,9 +38,10 @@ mod service;
 mod step_details;
 mod stored_size;
 mod use_cached;
+pub mod views;
 mod working_tree;
 
-pub use backend::{ImportedSteps, RecoveryAction, RunBackend, RunLaunch};
+pub use backend::{RecoveryAction, RunBackend, RunLaunch};
 pub use reproduce::{check_no_secret_files, check_not_reproduction, remove_destinations};
 pub use retention::{Retention, RunFootprint};
 pub use service::Runs;

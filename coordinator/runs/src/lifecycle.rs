@@ -4,16 +4,17 @@
 //! process that executed it, so resuming or cancelling it starts by recovering the run.
 
 use dagmar_api::{Cancellation, ResultReuse, StartMode, StartedRun, SubmitRequest};
-use dagmar_common::error::{Code, Error};
-use dagmar_common::graph::{Graph, NodeKind};
-use dagmar_common::ids::{RequestId, RunId, check_run_id};
+use dagmar_history::ImportedSteps;
 use dagmar_integrations::mlflow;
 use dagmar_interpreter::retry::encode_import;
-use dagmar_record::retry::TransferredSteps;
-use dagmar_record::watch::RunChange;
-use dagmar_record::{NodeRecord, RunState, RunStatus};
+use dagmar_run_log::retry::TransferredSteps;
+use dagmar_run_log::watch::RunChange;
+use dagmar_run_log::{NodeRecord, RunState, RunStatus};
+use dagmar_types::error::{Code, Error};
+use dagmar_types::graph::{Graph, NodeKind};
+use dagmar_types::ids::{RequestId, RunId, check_run_id};
 
-use crate::{ImportedSteps, RecoveryAction, RunBackend, RunLaunch, references, use_cached};
+use crate::{RecoveryAction, RunBackend, RunLaunch, references, use_cached};
 
 /// Limits the generation that a client can claim for a transferred run. Each generation takes one
 /// of the 65,536 epochs of fencing tokens, which a whole cluster shares.

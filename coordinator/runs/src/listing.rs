@@ -6,15 +6,15 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use dagmar_archive::history::parameters::{ParameterFilter, ParameterHashes, for_display};
-use dagmar_archive::history::{RunHistory, query_index};
-use dagmar_common::error::{Code, Error};
-use dagmar_common::ids::RunId;
-use dagmar_common::parameter;
-use dagmar_common::scope::Scope;
-use dagmar_common::value::Value;
-use dagmar_record::run_filter::{ListRunsQuery, RunPage};
-use dagmar_record::{RunState, RunStatus, RunSummary};
+use dagmar_history::store::parameters::{ParameterFilter, ParameterHashes, for_display};
+use dagmar_history::store::{RunHistory, query_index};
+use dagmar_run_log::run_filter::{ListRunsQuery, RunPage};
+use dagmar_run_log::{RunState, RunStatus, RunSummary};
+use dagmar_types::error::{Code, Error};
+use dagmar_types::ids::RunId;
+use dagmar_types::parameter;
+use dagmar_types::scope::Scope;
+use dagmar_types::value::Value;
 
 use crate::RunBackend;
 use crate::paging::PendingPage;

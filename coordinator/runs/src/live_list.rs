@@ -6,13 +6,13 @@
 use std::cmp::Reverse;
 use std::sync::Arc;
 
-use dagmar_archive::history::index::SortKey;
-use dagmar_common::collections::SortedSet;
-use dagmar_common::error::Error;
-use dagmar_common::ids::RunId;
-use dagmar_common::time::WallTime;
-use dagmar_record::run_filter::ListRunsQuery;
-use dagmar_record::{RunState, RunSummary};
+use dagmar_history::store::index::SortKey;
+use dagmar_run_log::run_filter::ListRunsQuery;
+use dagmar_run_log::{RunState, RunSummary};
+use dagmar_types::collections::SortedSet;
+use dagmar_types::error::Error;
+use dagmar_types::ids::RunId;
+use dagmar_types::time::WallTime;
 
 /// The live runs. Each answer includes all changes from before this value was made, and may include
 /// later ones.

@@ -14,23 +14,23 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
 
-use dagmar_common::collections::SortedSet;
-use dagmar_common::data::{FileContent, FileLocation, display_path};
-use dagmar_common::error::Error;
-use dagmar_common::graph::Task;
-use dagmar_common::ids::Digest;
-use dagmar_common::script_metadata;
-use dagmar_common::time::WallTime;
+use dagmar_diff::recorded_run::recorded_inputs::if_available;
+use dagmar_diff::recorded_run::{RecordedRun, Snapshots, period_of, without_dots};
 use dagmar_interpreter::retry::{FileChange, PlanReason};
-use dagmar_record::NodeRecord;
-use dagmar_recorded_run::recorded_inputs::if_available;
-use dagmar_recorded_run::{RecordedRun, Snapshots, period_of, without_dots};
+use dagmar_run_log::NodeRecord;
 use dagmar_storage::local_packages::{CopiedPackages, sources_in_tree, sources_on_disk};
 use dagmar_storage::package_files::{
     self, INCLUDES_MAX, LIST_BYTES_MAX, UV_LOCK, UV_PROJECT_FILES,
 };
 use dagmar_storage::tree::{ContentReader, Tree};
 use dagmar_storage::{BlobSource, regular_file};
+use dagmar_types::collections::SortedSet;
+use dagmar_types::data::{FileContent, FileLocation, display_path};
+use dagmar_types::error::Error;
+use dagmar_types::graph::Task;
+use dagmar_types::ids::Digest;
+use dagmar_types::script_metadata;
+use dagmar_types::time::WallTime;
 
 use crate::RunBackend;
 

@@ -5,12 +5,12 @@
 use std::cmp::Reverse;
 use std::collections::HashMap;
 
-use dagmar_archive::history::index::{RunIndex, SortKey};
-use dagmar_common::error::{Code, Error, sanitize};
-use dagmar_common::ids::RunId;
-use dagmar_common::time::WallTime;
-use dagmar_record::RunSummary;
-use dagmar_record::run_filter::{ListRunsQuery, RunPage};
+use dagmar_history::store::index::{RunIndex, SortKey};
+use dagmar_run_log::RunSummary;
+use dagmar_run_log::run_filter::{ListRunsQuery, RunPage};
+use dagmar_types::error::{Code, Error, sanitize};
+use dagmar_types::ids::RunId;
+use dagmar_types::time::WallTime;
 
 use crate::live_list::LiveList;
 
@@ -148,10 +148,10 @@ fn parse_token(text: &str) -> Result<Option<SortKey>, Error> {
 
 #[cfg(test)]
 mod tests {
-    use dagmar_record::RunStatus;
+    use dagmar_run_log::RunStatus;
 
-    use dagmar_archive::history::index::IndexedRun;
     use dagmar_fixtures::summary;
+    use dagmar_history::store::index::IndexedRun;
 
     use super::*;
 

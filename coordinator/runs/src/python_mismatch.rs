@@ -8,15 +8,15 @@ use std::convert::Infallible;
 use std::fs::File;
 
 use dagmar_api::{RunLog, RunService};
-use dagmar_common::collections::SortedMap;
-use dagmar_common::context::ClientPython;
-use dagmar_common::error::{Code, Error, sanitize};
-use dagmar_common::graph::{Function, Graph, Task, TaskCommand};
-use dagmar_common::host_environment::PythonInstallation;
-use dagmar_common::ids::{Digest, RunId};
-use dagmar_common::step_path::format_step_path;
-use dagmar_record::{NodeRecord, RunLogEntry, RunStatus, unfold};
+use dagmar_run_log::{NodeRecord, RunLogEntry, RunStatus, unfold};
 use dagmar_storage::BlobSource;
+use dagmar_types::collections::SortedMap;
+use dagmar_types::context::ClientPython;
+use dagmar_types::error::{Code, Error, sanitize};
+use dagmar_types::graph::{Function, Graph, Task, TaskCommand};
+use dagmar_types::host_environment::PythonInstallation;
+use dagmar_types::ids::{Digest, RunId};
+use dagmar_types::step_path::format_step_path;
 
 /// How many distinct environments of a run are compared.
 const ENVIRONMENTS_MAX: usize = 16;

@@ -6,13 +6,13 @@
 
 use std::sync::Arc;
 
-use dagmar_archive::history::LineageFiles;
 use dagmar_automation::deployment::{Backfills, BuildSource, DeployedPipeline, RemovedBuild};
 use dagmar_cache::CachedResult;
-use dagmar_common::collections::SortedMap;
-use dagmar_common::error::Error;
-use dagmar_common::ids::RunId;
+use dagmar_history::store::LineageFiles;
 use dagmar_results::{RegistryChange, ResultRegistry};
+use dagmar_types::collections::SortedMap;
+use dagmar_types::error::Error;
+use dagmar_types::ids::RunId;
 
 pub trait RegistryStore {
     fn registry(&self) -> Result<Arc<ResultRegistry>, Error>;

@@ -6,17 +6,17 @@
 
 use std::collections::HashSet;
 
-use dagmar_archive::history::index::SortKey;
-use dagmar_common::collections::SortedSet;
-use dagmar_common::error::{Code, Error};
-use dagmar_common::formatting::format_count;
-use dagmar_common::ids::{Digest, RunId, check_run_id};
-use dagmar_common::time::WallTime;
 use dagmar_daemon::clock;
+use dagmar_history::store::index::SortKey;
 use dagmar_proto::convert::{run_status_to_wire, wall_time};
 use dagmar_proto::v1;
-use dagmar_record::run_filter::ListRunsQuery;
-use dagmar_record::{RunStatus, RunSummary};
+use dagmar_run_log::run_filter::ListRunsQuery;
+use dagmar_run_log::{RunStatus, RunSummary};
+use dagmar_types::collections::SortedSet;
+use dagmar_types::error::{Code, Error};
+use dagmar_types::formatting::format_count;
+use dagmar_types::ids::{Digest, RunId, check_run_id};
+use dagmar_types::time::WallTime;
 
 use crate::blob_deletion::{self, Garbage};
 use crate::gc::{oldest_live_submission, unreferenced, without_unlogged_trees};

@@ -6,13 +6,13 @@
 
 use std::collections::HashSet;
 
-use dagmar_archive::history::index::SortKey;
-use dagmar_archive::history::query_index;
-use dagmar_common::error::{Code, Error, sanitize};
-use dagmar_common::ids::{RunId, check_run_id};
-use dagmar_common::partition::{PartitionId, PartitionKey};
-use dagmar_record::run_filter::ListRunsQuery;
-use dagmar_record::{RunStatus, RunSummary};
+use dagmar_history::store::index::SortKey;
+use dagmar_history::store::query_index;
+use dagmar_run_log::run_filter::ListRunsQuery;
+use dagmar_run_log::{RunStatus, RunSummary};
+use dagmar_types::error::{Code, Error, sanitize};
+use dagmar_types::ids::{RunId, check_run_id};
+use dagmar_types::partition::{PartitionId, PartitionKey};
 
 use crate::RunBackend;
 

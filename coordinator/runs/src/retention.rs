@@ -9,17 +9,17 @@ use std::time::SystemTime;
 
 use dagmar_api::steps::for_each_step;
 use dagmar_api::{RunLog, RunLogEntries};
-use dagmar_archive::blobs;
-use dagmar_archive::sweep::{Sweep, UnloggedTree};
-use dagmar_common::collections::SortedSet;
-use dagmar_common::error::Error;
-use dagmar_common::ids::{Digest, Fence, RunId};
-use dagmar_common::time::WallTime;
-use dagmar_record::AttemptRecord;
+use dagmar_history::blobs;
+use dagmar_history::sweep::{Sweep, UnloggedTree};
+use dagmar_run_log::AttemptRecord;
 use dagmar_storage::BlobSource;
 use dagmar_storage::checkpoint::run_hash;
 use dagmar_storage::references::{BlobUses, References};
 use dagmar_storage::transfer::ChunkList;
+use dagmar_types::collections::SortedSet;
+use dagmar_types::error::Error;
+use dagmar_types::ids::{Digest, Fence, RunId};
+use dagmar_types::time::WallTime;
 
 /// The data that a backend keeps about runs besides their archives, and how it is deleted.
 pub trait Retention {

@@ -8,21 +8,21 @@ use std::sync::Arc;
 
 use crossbeam_channel::{Sender, bounded};
 use dagmar_api::{JsonChunks, MetricPages, RunAccess, RunLog, RunLogEntries, StepFilter};
-use dagmar_cache_advice::{CacheAdvice, TracedSteps};
-use dagmar_common::error::{Code, Error};
-use dagmar_common::graph::is_inside;
-use dagmar_common::ids::check_run_id;
-use dagmar_common::step_path::parse_step_path;
+use dagmar_cache::advice::{CacheAdvice, TracedSteps};
 use dagmar_daemon::panics::isolated;
 use dagmar_daemon::spawn_thread;
 use dagmar_proto::v1;
-use dagmar_record::json::{RunLogHeader, RunLogWriter};
-use dagmar_record::metric_series::expand_metrics;
-use dagmar_record::{NodeStatus, RunLogEntry};
+use dagmar_run_log::json::{RunLogHeader, RunLogWriter};
+use dagmar_run_log::metric_series::expand_metrics;
+use dagmar_run_log::{NodeStatus, RunLogEntry};
 use dagmar_storage::BlobSource;
 use dagmar_storage::tree::StoreLister;
-use dagmar_views::metrics::SeriesCursor;
+use dagmar_types::error::{Code, Error};
+use dagmar_types::graph::is_inside;
+use dagmar_types::ids::check_run_id;
+use dagmar_types::step_path::parse_step_path;
 
+use crate::views::metrics::SeriesCursor;
 use crate::{RunBackend, Runs};
 
 const CHUNK_BYTES: usize = 64 << 10;

@@ -13,22 +13,22 @@ use dagmar_api::{
     ApprovalRequest, Cancellation, JsonChunks, LocalWorker, MetricPages, ReproduceRequest,
     RetryRequest, RunAccess, RunLog, RunService, StartMode, StartedRun, SubmitRequest,
 };
-use dagmar_archive::blobs;
-use dagmar_common::context::Submitter;
-use dagmar_common::error::Error;
-use dagmar_common::ids::{Digest, LogIndex, RequestId, RunId, check_run_id};
 use dagmar_daemon::{clock, user};
+use dagmar_history::blobs;
 use dagmar_proto::v1;
-use dagmar_record::eta::{self, Eta};
-use dagmar_record::retry::RetrySelection;
-use dagmar_record::run_filter::{ListRunsQuery, RunPage};
-use dagmar_record::timeline::{Timeline, TimelineQuery};
-use dagmar_record::watch::{
+use dagmar_run_log::eta::{self, Eta};
+use dagmar_run_log::retry::RetrySelection;
+use dagmar_run_log::run_filter::{ListRunsQuery, RunPage};
+use dagmar_run_log::timeline::{Timeline, TimelineQuery};
+use dagmar_run_log::watch::{
     Explanation, LogFragment, LogQuery, RunChange, RunProgress, WatchDetail,
 };
-use dagmar_record::{RunStatus, RunSummary, Submission};
+use dagmar_run_log::{RunStatus, RunSummary, Submission};
 use dagmar_storage::BlobStore;
 use dagmar_storage::upload::{OnProgress, WriteBlobs};
+use dagmar_types::context::Submitter;
+use dagmar_types::error::Error;
+use dagmar_types::ids::{Digest, LogIndex, RequestId, RunId, check_run_id};
 
 use crate::results::{aliases, invalidation, marks, run_links};
 use crate::{

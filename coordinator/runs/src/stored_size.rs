@@ -3,12 +3,12 @@
 use std::collections::HashSet;
 use std::sync::Arc;
 
-use dagmar_archive::Archive;
-use dagmar_archive::history::RunHistory;
-use dagmar_common::error::{Code, Error};
-use dagmar_common::ids::{Digest, RunId, check_run_id};
-use dagmar_common::limits::SIZED_RUNS_MAX;
+use dagmar_history::Archive;
+use dagmar_history::store::RunHistory;
 use dagmar_proto::v1;
+use dagmar_types::error::{Code, Error};
+use dagmar_types::ids::{Digest, RunId, check_run_id};
+use dagmar_types::limits::SIZED_RUNS_MAX;
 
 use crate::retention::UnloggedRoots;
 use crate::{RunBackend, RunFootprint};

@@ -4,18 +4,19 @@
 //! results are imported as generation 0 of another run.
 
 use dagmar_api::{StartMode, StartedRun};
-use dagmar_common::error::Error;
-use dagmar_common::ids::RunId;
+use dagmar_diff::recorded_run::RecordedRun;
+use dagmar_history::ImportedSteps;
 use dagmar_interpreter::retry::{PlanReason, RetryPlanner};
-use dagmar_record::Submission;
-use dagmar_recorded_run::RecordedRun;
 use dagmar_results::BuildId;
+use dagmar_run_log::Submission;
+use dagmar_types::error::Error;
+use dagmar_types::ids::RunId;
 
 use crate::backend::not_ended_error;
 use crate::retry::changes::{self, InvalidationScope};
 use crate::retry::plan::{self, Listing, ReusePlan};
 use crate::retry::{keep_definitions, versions};
-use crate::{ImportedSteps, RunBackend, RunLaunch, SecretLookups, references};
+use crate::{RunBackend, RunLaunch, SecretLookups, references};
 
 pub(crate) fn submit(
     backend: &impl RunBackend,

@@ -7,16 +7,16 @@ use std::path::Path;
 use std::sync::Arc;
 
 use dagmar_api::{LocalWorker, RunLog};
-use dagmar_common::collections::SortedSet;
-use dagmar_common::error::Error;
-use dagmar_common::graph::{Graph, Task};
-use dagmar_common::ids::RunId;
+use dagmar_diff::recorded_run::RecordedRun;
+use dagmar_diff::recorded_run::images::ImagesByName;
 use dagmar_interpreter::retry::RetryPlan;
-use dagmar_record::Submission;
-use dagmar_record::retry::RetrySelection;
-use dagmar_recorded_run::RecordedRun;
-use dagmar_recorded_run::images::ImagesByName;
+use dagmar_run_log::Submission;
+use dagmar_run_log::retry::RetrySelection;
 use dagmar_storage::trace::{FileHashes, KeyPart, Salt, StepKey};
+use dagmar_types::collections::SortedSet;
+use dagmar_types::error::Error;
+use dagmar_types::graph::{Graph, Task};
+use dagmar_types::ids::RunId;
 
 use crate::dry_run::CacheForecast;
 

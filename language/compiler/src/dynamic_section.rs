@@ -6,12 +6,12 @@
 
 use std::sync::Arc;
 
-use dagmar_common::error::escape_invisible;
-use dagmar_common::graph::{
+use dagmar_types::error::escape_invisible;
+use dagmar_types::graph::{
     CacheDefaults, Graph, PassedVariables, ProjectDefaults, SecretSource, ValueDefaults,
 };
-use dagmar_common::plugin::Plugin;
-use dagmar_common::value::Value;
+use dagmar_types::plugin::Plugin;
+use dagmar_types::value::Value;
 
 use crate::compile_source;
 use crate::configuration::Configuration;
@@ -114,9 +114,9 @@ fn describe_first_error(diagnostics: &Diagnostics) -> String {
 
 #[cfg(test)]
 mod tests {
-    use dagmar_common::data::DataRef;
-    use dagmar_common::graph::CompositeMode;
-    use dagmar_common::ids::Digest;
+    use dagmar_types::data::DataRef;
+    use dagmar_types::graph::CompositeMode;
+    use dagmar_types::ids::Digest;
 
     use super::*;
 

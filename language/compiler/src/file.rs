@@ -4,7 +4,7 @@ use std::fs::File;
 use std::io::{self, Read as _};
 use std::path::Path;
 
-use dagmar_common::limits::PIPELINE_FILE_BYTES_MAX;
+use dagmar_types::limits::PIPELINE_FILE_BYTES_MAX;
 
 use crate::diagnostic::{DiagnosticCode, Diagnostics};
 

@@ -4,10 +4,10 @@ use std::fs::File;
 use std::io::{self, Read};
 use std::path::Path;
 
-use dagmar_common::envelope::{self, EnvelopeError, EnvelopeKind};
-use dagmar_common::error::Error;
-use dagmar_common::graph::{self, DecodeError, Graph};
-use dagmar_common::ids::Digest;
+use dagmar_types::envelope::{self, EnvelopeError, EnvelopeKind};
+use dagmar_types::error::Error;
+use dagmar_types::graph::{self, DecodeError, Graph};
+use dagmar_types::ids::Digest;
 
 use crate::{
     Compilation, DiagnosticCode, Diagnostics, InvalidCondition, ParameterDeclarations,

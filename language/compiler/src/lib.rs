@@ -3,12 +3,16 @@
 //! No other crate parses YAML. The text becomes a tree with spans (`yaml`), then a typed pipeline
 //! (`spec`), then a graph (`compile`). Each stage reports all errors it finds and continues.
 //! [`PipelineSource::compile`] adds the parameters and the configuration of a run.
+//!
+//! A graph can then be drawn ([`diagram`]), or written for another engine ([`export`]).
 
 mod compile;
 mod condition;
 mod configuration;
 mod diagnostic;
+pub mod diagram;
 mod dynamic_section;
+pub mod export;
 mod file;
 pub mod graph_file;
 mod locate;
@@ -26,7 +30,7 @@ mod yaml;
 
 use std::sync::Arc;
 
-use dagmar_common::collections::SortedMap;
+use dagmar_types::collections::SortedMap;
 
 pub use condition::{
     CONDITION_STACK_BYTES, ConditionBindings, ConditionError, ConditionEvaluator, EvaluationError,
@@ -36,9 +40,9 @@ pub use configuration::{
     ArgoSettings, Configuration, ExportTarget, StepFunctionsSettings, kubernetes_quantity,
     read_configuration,
 };
-use dagmar_common::graph::{CacheDefaults, Graph, LocalCapacity};
-use dagmar_common::ids::Digest;
-use dagmar_common::limits::PIPELINE_FILE_BYTES_MAX;
+use dagmar_types::graph::{CacheDefaults, Graph, LocalCapacity};
+use dagmar_types::ids::Digest;
+use dagmar_types::limits::PIPELINE_FILE_BYTES_MAX;
 use diagnostic::Report;
 pub use diagnostic::{DIAGNOSTICS_MAX, Diagnostic, DiagnosticCode, Diagnostics, Severity};
 pub use dynamic_section::{SectionDefaults, SectionError, compile_section};

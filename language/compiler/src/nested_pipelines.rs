@@ -5,9 +5,9 @@
 
 use std::path::{Path, PathBuf};
 
-use dagmar_common::graph::{CacheDefaults, Graph};
-use dagmar_common::ids::Digest;
-use dagmar_common::limits::PIPELINE_DEPTH_MAX;
+use dagmar_types::graph::{CacheDefaults, Graph};
+use dagmar_types::ids::Digest;
+use dagmar_types::limits::PIPELINE_DEPTH_MAX;
 
 use crate::diagnostic::{DiagnosticCode, Report, sanitize};
 use crate::file::read_file;

@@ -9,18 +9,18 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use dagmar_common::collections::{SortedMap, SortedSet};
-use dagmar_common::context::{PythonPipeline, RunContext};
-use dagmar_common::error::{Code, Error};
-use dagmar_common::graph::{
+use dagmar_types::collections::{SortedMap, SortedSet};
+use dagmar_types::context::{PythonPipeline, RunContext};
+use dagmar_types::error::{Code, Error};
+use dagmar_types::graph::{
     self, CacheDefaults, CompositeMode, Function, Graph, LocalCapacity, PYTHON_PATH_VARIABLE,
     PassEnvError, PassedVariables, SCHEDULED_TIME_PARAMETER, TaskCommand,
 };
-use dagmar_common::ids::Digest;
-use dagmar_common::partition::Partitioning;
-use dagmar_common::time::WallTime;
-use dagmar_common::value::Value;
-use dagmar_common::{logical_time, parameter};
+use dagmar_types::ids::Digest;
+use dagmar_types::partition::Partitioning;
+use dagmar_types::time::WallTime;
+use dagmar_types::value::Value;
+use dagmar_types::{logical_time, parameter};
 use serde_json::{Map, Value as Json};
 
 use crate::graph_file::GraphFile;

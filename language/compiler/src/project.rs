@@ -5,8 +5,8 @@
 
 use std::path::{Path, PathBuf};
 
-use dagmar_common::graph::ProjectDefaults;
-use dagmar_common::project_path;
+use dagmar_types::graph::ProjectDefaults;
+use dagmar_types::project_path;
 
 /// The project of a pipeline. The default value describes a process in the root directory, for which
 /// all paths stay as they are given.

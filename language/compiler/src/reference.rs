@@ -1,6 +1,6 @@
 //! Reference information about keys and error codes, for `dagmar help` and the reference pages.
 
-use dagmar_common::error::Code;
+use dagmar_types::error::Code;
 
 use crate::diagnostic::DiagnosticCode;
 use crate::spec::foreign_keys;

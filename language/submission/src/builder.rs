@@ -5,16 +5,16 @@
 //! a record of its code. Other modules of this crate add methods to `SubmissionBuilder`.
 
 use dagmar_api::{Notices, RunService, new_request_id};
-use dagmar_common::collections::{SortedMap, SortedSet};
-use dagmar_common::context::{ImageDigests, RunContext};
-use dagmar_common::error::{Code, Error};
-use dagmar_common::graph::{self, Graph};
-use dagmar_common::ids::{RunId, check_run_id};
-use dagmar_common::project_path;
 use dagmar_compiler::{CompiledPipeline, Diagnostics, PipelineSource};
 use dagmar_daemon::host_name;
 use dagmar_integrations::container_engine::local_image_digests;
-use dagmar_record::Submission;
+use dagmar_run_log::Submission;
+use dagmar_types::collections::{SortedMap, SortedSet};
+use dagmar_types::context::{ImageDigests, RunContext};
+use dagmar_types::error::{Code, Error};
+use dagmar_types::graph::{self, Graph};
+use dagmar_types::ids::{RunId, check_run_id};
+use dagmar_types::project_path;
 
 use crate::data_parameters::DataMode;
 use crate::python::PythonLoader;

@@ -8,13 +8,13 @@ use std::fs;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-use dagmar_common::artifact::PathPattern;
-use dagmar_common::context::RunContext;
-use dagmar_common::graph::Graph;
-use dagmar_common::project_path;
-use dagmar_common::time::WallTime;
 use dagmar_storage::tree::{Entry, Tree};
 use dagmar_storage::{hash, regular_file};
+use dagmar_types::artifact::PathPattern;
+use dagmar_types::context::RunContext;
+use dagmar_types::graph::Graph;
+use dagmar_types::project_path;
+use dagmar_types::time::WallTime;
 
 use crate::code_snapshot::list_paths;
 use crate::git::Head;
@@ -137,9 +137,9 @@ impl Baseline {
 
 #[cfg(test)]
 mod tests {
-    use dagmar_common::data::{FileContent, FileLocation};
-    use dagmar_common::ids::Digest;
     use dagmar_daemon::clock;
+    use dagmar_types::data::{FileContent, FileLocation};
+    use dagmar_types::ids::Digest;
     use tempfile::TempDir;
 
     use super::*;

@@ -7,13 +7,6 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use dagmar_api::{Notices, RunService};
-use dagmar_common::collections::SortedSet;
-use dagmar_common::context::{CodeIdentity, RunContext};
-use dagmar_common::error::{Code, Error, escape_invisible, shell_quote};
-use dagmar_common::graph::{self, Function, Graph, PYTHON_PATH_VARIABLE, Task, TaskCommand};
-use dagmar_common::ids::Digest;
-use dagmar_common::project_path;
-use dagmar_common::time::WallTime;
 use dagmar_daemon::clock;
 use dagmar_storage::code_snapshot::check_size;
 use dagmar_storage::credential_files::has_credential_name;
@@ -22,6 +15,13 @@ use dagmar_storage::trace::BYTECODE_DIR;
 use dagmar_storage::tree::{
     BlobSink, Entry, EntryKind, PackSize, StoredTree, Tree, TreeWriter, stays_inside,
 };
+use dagmar_types::collections::SortedSet;
+use dagmar_types::context::{CodeIdentity, RunContext};
+use dagmar_types::error::{Code, Error, escape_invisible, shell_quote};
+use dagmar_types::graph::{self, Function, Graph, PYTHON_PATH_VARIABLE, Task, TaskCommand};
+use dagmar_types::ids::Digest;
+use dagmar_types::project_path;
+use dagmar_types::time::WallTime;
 
 use crate::code_changes::{Baseline, DeclaredOutputs};
 use crate::git::{self, Checkout, CodeLookup};

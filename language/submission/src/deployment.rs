@@ -3,9 +3,9 @@
 //! A [`Submission`] holds everything that is needed to start a run. For a deployed pipeline it
 //! serves as a template, from which the coordinator starts runs later.
 
-use dagmar_common::error::Error;
 use dagmar_compiler::{CompiledPipeline, Diagnostics, PipelineSource};
-use dagmar_record::Submission;
+use dagmar_run_log::Submission;
+use dagmar_types::error::Error;
 
 use crate::{SubmissionBuilder, code_snapshot, pass_env};
 

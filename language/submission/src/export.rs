@@ -3,10 +3,10 @@
 //! A [`Submission`] holds everything that is needed to start a run. For an export it serves as a
 //! template, from which another engine, such as Argo Workflows, starts runs later.
 
-use dagmar_common::error::Error;
 use dagmar_compiler::CompiledPipeline;
 use dagmar_daemon::clock;
-use dagmar_record::Submission;
+use dagmar_run_log::Submission;
+use dagmar_types::error::Error;
 
 use crate::{SubmissionBuilder, code_snapshot, pass_env};
 

@@ -1,11 +1,11 @@
 //! Checks the names given to `dagmar run --force-step`. A mistyped name would otherwise leave the
 //! step to the cache without any sign.
 
-use dagmar_common::collections::SortedSet;
-use dagmar_common::context::ForcedSteps;
-use dagmar_common::error::{Code, Error, sanitize};
-use dagmar_common::graph::{self, CompositeMode, Graph, NodeKind};
 use dagmar_compiler::CompiledPipeline;
+use dagmar_types::collections::SortedSet;
+use dagmar_types::context::ForcedSteps;
+use dagmar_types::error::{Code, Error, sanitize};
+use dagmar_types::graph::{self, CompositeMode, Graph, NodeKind};
 
 use crate::SubmissionBuilder;
 

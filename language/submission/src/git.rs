@@ -11,8 +11,8 @@ use std::path::{Path, PathBuf};
 use std::sync::mpsc::{Receiver, channel};
 use std::time::Duration;
 
-use dagmar_common::context::CodeIdentity;
 use dagmar_storage::tree::Tree;
+use dagmar_types::context::CodeIdentity;
 use git2::{ErrorCode, Index, Oid, Repository, ResetType, Status, StatusOptions};
 
 use crate::code_changes::DeclaredOutputs;

@@ -6,11 +6,11 @@
 
 use std::path::Path;
 
-use dagmar_common::artifact::{PathPattern, is_literal};
-use dagmar_common::collections::SortedSet;
-use dagmar_common::graph::{Composite, CompositeMode, Graph, NodeKind, Task};
-use dagmar_common::ids::SectionNo;
-use dagmar_common::template::Template;
+use dagmar_types::artifact::{PathPattern, is_literal};
+use dagmar_types::collections::SortedSet;
+use dagmar_types::graph::{Composite, CompositeMode, Graph, NodeKind, Task};
+use dagmar_types::ids::SectionNo;
+use dagmar_types::template::Template;
 
 /// Serializes items and branches that store an artifact with the same name, and returns a message
 /// for each affected step.

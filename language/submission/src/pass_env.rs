@@ -8,11 +8,11 @@
 //! runs.
 
 use dagmar_api::Notices;
-use dagmar_common::error::{Error, sanitize};
-use dagmar_common::graph::{PassedVariables, has_pass_env};
-use dagmar_common::ids::RunId;
-use dagmar_common::inherited_variables;
 use dagmar_compiler::{CompiledPipeline, PipelineSource};
+use dagmar_types::error::{Error, sanitize};
+use dagmar_types::graph::{PassedVariables, has_pass_env};
+use dagmar_types::ids::RunId;
+use dagmar_types::inherited_variables;
 
 use crate::SubmissionBuilder;
 

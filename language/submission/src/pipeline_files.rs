@@ -7,7 +7,7 @@ use std::fmt;
 use std::io::ErrorKind;
 use std::path::Path;
 
-use dagmar_common::ids::Digest;
+use dagmar_types::ids::Digest;
 
 use crate::OwnRecord;
 

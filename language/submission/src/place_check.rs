@@ -8,12 +8,12 @@ use std::cell::LazyCell;
 use std::path::Path;
 
 use dagmar_api::Notices;
-use dagmar_common::collections::SortedSet;
-use dagmar_common::graph::{self, GPUS, LocalCapacity, amount_of};
-use dagmar_common::inherited_variables::{CREDENTIALS_VARIABLE, MOUNTS_VARIABLE};
-use dagmar_common::namespace::{Granted, Namespace};
 use dagmar_compiler::places::{self, LocalMachine, Place, Workload};
 use dagmar_compiler::{CompiledPipeline, Diagnostics, ExportTarget, PipelineSource};
+use dagmar_types::collections::SortedSet;
+use dagmar_types::graph::{self, GPUS, LocalCapacity, amount_of};
+use dagmar_types::inherited_variables::{CREDENTIALS_VARIABLE, MOUNTS_VARIABLE};
+use dagmar_types::namespace::{Granted, Namespace};
 
 use crate::code_snapshot::CodeSnapshot;
 use crate::{ProjectDir, SubmissionBuilder};

@@ -10,9 +10,9 @@ use std::ffi::OsString;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-use dagmar_common::error::{Code, Error, sanitize};
-use dagmar_common::project_path;
 use dagmar_daemon::user;
+use dagmar_types::error::{Code, Error, sanitize};
+use dagmar_types::project_path;
 
 /// Default name of the state directory, and the required prefix of any other name.
 pub const STATE_DIR: &str = ".dagmar";

@@ -9,13 +9,12 @@ use std::process::Command;
 use std::sync::OnceLock;
 use std::{fs, io};
 
-use dagmar_common::collections::SortedMap;
-use dagmar_common::context::PythonPipeline;
-use dagmar_common::error::{Code, Error, describe_io_error};
-use dagmar_common::project_path;
-use dagmar_common::run_result;
 use dagmar_compiler::PipelineSource;
 use dagmar_storage::files;
+use dagmar_types::collections::SortedMap;
+use dagmar_types::context::PythonPipeline;
+use dagmar_types::error::{Code, Error, describe_io_error};
+use dagmar_types::{project_path, run_result};
 use serde_json::{Value as Json, json};
 use tempfile::TempDir;
 

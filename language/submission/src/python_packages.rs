@@ -7,15 +7,15 @@
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
-use dagmar_common::collections::{SortedMap, SortedSet};
-use dagmar_common::context::ClientPython;
-use dagmar_common::graph::{CompositeMode, Graph, PythonEnvironment};
-use dagmar_common::host_environment::parse_package_entry;
-use dagmar_common::script_metadata;
 use dagmar_compiler::{DiagnosticCode, Diagnostics};
 use dagmar_storage::package_files::{self, UV_LOCK};
 use dagmar_storage::regular_file;
 use dagmar_storage::tree::stays_inside;
+use dagmar_types::collections::{SortedMap, SortedSet};
+use dagmar_types::context::ClientPython;
+use dagmar_types::graph::{CompositeMode, Graph, PythonEnvironment};
+use dagmar_types::host_environment::parse_package_entry;
+use dagmar_types::script_metadata;
 use serde_json::Value as Json;
 
 use crate::uv_workspace;

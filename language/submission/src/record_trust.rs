@@ -7,10 +7,10 @@ use std::fmt;
 use std::path::{Component, Path};
 
 use dagmar_api::RunService;
-use dagmar_common::context::RunContext;
-use dagmar_common::error::Error;
-use dagmar_common::project_path;
-use dagmar_record::RunRecord;
+use dagmar_run_log::RunRecord;
+use dagmar_types::context::RunContext;
+use dagmar_types::error::Error;
+use dagmar_types::project_path;
 
 use crate::{ProjectDir, STATE_DIR};
 
@@ -152,7 +152,7 @@ fn is_project_file(root: &Path, path: &str) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use dagmar_common::context::Submitter;
+    use dagmar_types::context::Submitter;
 
     use super::*;
 

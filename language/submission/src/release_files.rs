@@ -7,16 +7,15 @@
 use std::ffi::OsStr;
 use std::path::{Path, PathBuf};
 
-use dagmar_common::collections::SortedSet;
-use dagmar_common::context::RunContext;
-use dagmar_common::error::{Code, Error, shell_quote};
-use dagmar_common::graph::Graph;
+use dagmar_types::collections::SortedSet;
+use dagmar_types::context::RunContext;
+use dagmar_types::error::{Code, Error, shell_quote};
+use dagmar_types::graph::Graph;
 use ignore::gitignore::{Gitignore, GitignoreBuilder};
 
-use crate::code_snapshot;
 use crate::python::PythonLoader;
 use crate::source::{self, Overrides, PipelineFile};
-use crate::{Exclusions, ProjectDir};
+use crate::{Exclusions, ProjectDir, code_snapshot};
 
 /// Patterns in the syntax of `.gitignore`, so a user can override one with `--exclude '!tests/'`.
 const DEFAULT_EXCLUSIONS: [&str; 3] = [".*", "tests/", "test_*.py"];

@@ -4,10 +4,10 @@
 //! those runs, and compiles the current pipeline with the parameters of each. The service then adds
 //! the recorded input files.
 
-use dagmar_common::error::Error;
-use dagmar_common::ids::RunId;
-use dagmar_record::run_filter::ListRunsQuery;
-use dagmar_record::{RunRecord, RunStatus, Submission};
+use dagmar_run_log::run_filter::ListRunsQuery;
+use dagmar_run_log::{RunRecord, RunStatus, Submission};
+use dagmar_types::error::Error;
+use dagmar_types::ids::RunId;
 
 use crate::source::{self, Overrides, PipelineFile};
 use crate::{RetryRequestError, RunOptions, SubmissionBuilder, git};

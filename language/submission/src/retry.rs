@@ -8,14 +8,14 @@ use std::path::Path;
 
 use bytes::Bytes;
 use dagmar_api::{RetryRequest, RetrySource, new_request_id};
-use dagmar_common::context::RunDeployment;
-use dagmar_common::error::{Code, Error, shell_quote};
-use dagmar_common::graph::decode_result;
-use dagmar_common::ids::RunId;
 use dagmar_compiler::Diagnostics;
 use dagmar_compiler::places::Place;
-use dagmar_record::retry::RetrySelection;
-use dagmar_record::{RunRecord, RunStatus, Submission};
+use dagmar_run_log::retry::RetrySelection;
+use dagmar_run_log::{RunRecord, RunStatus, Submission};
+use dagmar_types::context::RunDeployment;
+use dagmar_types::error::{Code, Error, shell_quote};
+use dagmar_types::graph::decode_result;
+use dagmar_types::ids::RunId;
 
 use crate::source::{self, Overrides, PipelineFile};
 use crate::{Foreign, Origin, OwnRecord, RunOptions, SubmissionBuilder, git, pipeline_files};

@@ -1,6 +1,6 @@
 //! Human-readable generated run names, such as `greedy-yonath-1608`.
 
-use dagmar_common::ids::RunId;
+use dagmar_types::ids::RunId;
 
 /// Generates a name from an adjective, a name, and the hour and minute of the day.
 pub fn generate() -> RunId {
@@ -19,7 +19,7 @@ pub fn with_suffix(run: &RunId, collisions: u32) -> RunId {
 
 #[cfg(test)]
 mod tests {
-    use dagmar_common::ids::check_run_id;
+    use dagmar_types::ids::check_run_id;
 
     use super::*;
 

@@ -7,16 +7,16 @@
 
 use std::path::{Path, PathBuf};
 
-use dagmar_common::collections::SortedMap;
-use dagmar_common::context::PythonPipeline;
-use dagmar_common::error::{Code, Error, sanitize};
-use dagmar_common::graph::{ProjectDefaults, PythonFunction};
-use dagmar_common::output::OutputKind;
-use dagmar_common::parameter::{self, PREFIXES, name_after_prefix};
-use dagmar_common::project_path;
-use dagmar_common::value::Value;
 use dagmar_compiler::{ConfigurationSource, PipelineSource, SourceProject};
-use dagmar_record::RunRecord;
+use dagmar_run_log::RunRecord;
+use dagmar_types::collections::SortedMap;
+use dagmar_types::context::PythonPipeline;
+use dagmar_types::error::{Code, Error, sanitize};
+use dagmar_types::graph::{ProjectDefaults, PythonFunction};
+use dagmar_types::output::OutputKind;
+use dagmar_types::parameter::{self, PREFIXES, name_after_prefix};
+use dagmar_types::project_path;
+use dagmar_types::value::Value;
 use serde_json::Value as Json;
 
 use crate::{Origin, OwnRecord, ProjectDir, SubmissionBuilder};

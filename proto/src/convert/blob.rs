@@ -2,7 +2,7 @@
 
 use std::io::{self, Read};
 
-use dagmar_common::ids::Digest;
+use dagmar_types::ids::Digest;
 
 use super::MalformedMessage;
 use super::scalars::digest;

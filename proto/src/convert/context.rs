@@ -3,8 +3,8 @@
 //! The context holds the settings of a run that are not in its pipeline, such as where its
 //! results are sent.
 
-use dagmar_common::context::{InvalidContext, RunContext};
-use dagmar_common::limits::RUN_CONTEXT_BYTES_MAX;
+use dagmar_types::context::{InvalidContext, RunContext};
+use dagmar_types::limits::RUN_CONTEXT_BYTES_MAX;
 use prost_reflect::{Kind, MessageDescriptor};
 
 use crate::wire::take_field;
@@ -49,9 +49,9 @@ fn reject_unknown_fields(
 
 #[cfg(test)]
 mod tests {
-    use dagmar_common::context::CodeIdentity;
-    use dagmar_common::ids::Digest;
-    use dagmar_common::time::WallTime;
+    use dagmar_types::context::CodeIdentity;
+    use dagmar_types::ids::Digest;
+    use dagmar_types::time::WallTime;
     use prost_reflect::DynamicMessage;
 
     use super::*;

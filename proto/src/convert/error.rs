@@ -1,7 +1,7 @@
 //! Conversion of errors to gRPC statuses: a standard code, our message, and the complete error in
 //! the details.
 
-use dagmar_common::error::{Code, Error};
+use dagmar_types::error::{Code, Error};
 use prost::Message;
 use tonic::Status;
 

@@ -2,7 +2,7 @@
 
 use std::collections::HashMap;
 
-use dagmar_common::collections::SortedMap;
+use dagmar_types::collections::SortedMap;
 
 use super::MalformedMessage;
 
@@ -194,7 +194,7 @@ pub mod or_default {
 pub mod step_path {
     use std::sync::Arc;
 
-    use dagmar_common::step_path::{format_step_path, to_dot_path};
+    use dagmar_types::step_path::{format_step_path, to_dot_path};
 
     use super::MalformedMessage;
 

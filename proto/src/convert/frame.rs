@@ -3,9 +3,9 @@
 //! A running step can add frames: for a task that it calls, or for an item that it yields to a
 //! stream.
 
-use dagmar_common::lease::NamedValue;
-use dagmar_common::value::Value;
-use dagmar_record::{AddedFrame, CallRecord, FrameContent, FrameRecord, ItemRecord};
+use dagmar_run_log::{AddedFrame, CallRecord, FrameContent, FrameRecord, ItemRecord};
+use dagmar_types::lease::NamedValue;
+use dagmar_types::value::Value;
 
 use super::fields::{WireField, required_field, step_path, wire_field, wire_struct};
 use super::scalars::named_value;

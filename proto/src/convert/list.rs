@@ -3,8 +3,8 @@
 //! `wire_struct!` generates both directions from a list of fields. A field marked `with MODULE` is
 //! converted by the functions of that module; see [`super::fields`].
 
-use dagmar_record::eta::Eta;
-use dagmar_record::run_filter::{ListRunsQuery, RunPage};
+use dagmar_run_log::eta::Eta;
+use dagmar_run_log::run_filter::{ListRunsQuery, RunPage};
 
 use super::fields::wire_struct;
 use super::scalars::{duration, timestamp, wall_time};
@@ -55,9 +55,9 @@ mod parameters_by_run {
     use std::collections::HashMap;
     use std::sync::Arc;
 
-    use dagmar_common::collections::SortedMap;
-    use dagmar_common::ids::RunId;
-    use dagmar_common::value::Value;
+    use dagmar_types::collections::SortedMap;
+    use dagmar_types::ids::RunId;
+    use dagmar_types::value::Value;
 
     use crate::convert::MalformedMessage;
     use crate::convert::scalars::{values_from_wire, values_to_wire};

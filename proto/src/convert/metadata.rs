@@ -1,10 +1,10 @@
 //! Converts the metadata of a step to and from protobuf.
 
-use dagmar_common::cache_status::{CacheStatus, ReplayStatus};
-use dagmar_common::metadata::{MetadataFields, StepAdoption, StepMetadata};
-use dagmar_common::race::Race;
-use dagmar_common::step_metrics::{LastValue, MetricSummary};
-use dagmar_common::usage::GpuUsage;
+use dagmar_types::cache_status::{CacheStatus, ReplayStatus};
+use dagmar_types::metadata::{MetadataFields, StepAdoption, StepMetadata};
+use dagmar_types::race::Race;
+use dagmar_types::step_metrics::{LastValue, MetricSummary};
+use dagmar_types::usage::GpuUsage;
 
 use super::MalformedMessage;
 use super::fields::{or_default, required_field, step_path, wire_field, wire_struct};
@@ -153,9 +153,9 @@ fn status_from_wire(message: v1::CacheStatus) -> Result<CacheStatus, MalformedMe
 
 #[cfg(test)]
 mod tests {
-    use dagmar_common::ids::{Digest, Fence};
-    use dagmar_common::lease::{ExitReason, FromWorker, Outcome, Sequenced, TrialStatus};
-    use dagmar_common::time::{Span, WallTime};
+    use dagmar_types::ids::{Digest, Fence};
+    use dagmar_types::lease::{ExitReason, FromWorker, Outcome, Sequenced, TrialStatus};
+    use dagmar_types::time::{Span, WallTime};
 
     use super::*;
     use crate::convert::{from_worker, lease_request};

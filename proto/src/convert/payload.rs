@@ -4,9 +4,9 @@
 //! does not convert to [`MalformedMessage`], which ends the stream: whoever decodes a payload has
 //! to turn the error into a failure of the lease that it belongs to.
 
-use dagmar_common::error::sanitize;
-use dagmar_common::limits::VALUE_DEPTH_MAX;
-use dagmar_common::value::Value;
+use dagmar_types::error::sanitize;
+use dagmar_types::limits::VALUE_DEPTH_MAX;
+use dagmar_types::value::Value;
 use thiserror::Error;
 
 use super::MalformedMessage;

@@ -1,7 +1,7 @@
 //! Converts an entry of the queue listing to a [`Placement`]: the resources and labels that a
 //! worker needs to run its steps. The listing groups the waiting steps by these requirements.
 
-use dagmar_common::graph::Placement;
+use dagmar_types::graph::Placement;
 
 use crate::v1;
 

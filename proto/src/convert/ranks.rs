@@ -5,7 +5,7 @@
 
 use std::net::SocketAddr;
 
-use dagmar_common::lease::{BarrierNotice, TrialRank};
+use dagmar_types::lease::{BarrierNotice, TrialRank};
 
 use super::MalformedMessage;
 use super::fields::{wire_field, wire_struct};

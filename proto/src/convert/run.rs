@@ -4,15 +4,15 @@
 //! for each node and each frame. Step paths have the form `each.3.fit` in our types, and
 //! `each[3].fit` in messages.
 
-use dagmar_common::context::RunContext;
-use dagmar_common::ids::{LogIndex, RunId};
-use dagmar_common::step_path::{format_step_path, to_dot_path};
-use dagmar_common::value::Value;
-use dagmar_record::retry::TransferredSteps;
-use dagmar_record::{
+use dagmar_run_log::retry::TransferredSteps;
+use dagmar_run_log::{
     ApprovalDecision, AttemptRecord, NodeRecord, RankRecord, RepeatedFrames, RunLogEntry,
     RunRecord, RunSummary, Submission,
 };
+use dagmar_types::context::RunContext;
+use dagmar_types::ids::{LogIndex, RunId};
+use dagmar_types::step_path::{format_step_path, to_dot_path};
+use dagmar_types::value::Value;
 
 use super::MalformedMessage;
 use super::fields::{WireField, required_field, step_path, wire_field, wire_struct};

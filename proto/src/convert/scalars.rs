@@ -6,15 +6,15 @@
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use dagmar_common::graph::{EdgeKind, StepKind};
-use dagmar_common::ids::{Digest, Fence, LogIndex, RequestId, RunNo};
-use dagmar_common::lease::{Barrier, CallKey, ExitReason, LeaseState, LeaseVerdict, LogRange};
-use dagmar_common::output::{OutputId, OutputKind, OutputSource};
-use dagmar_common::role::Role;
-use dagmar_common::time::{Span, WallTime};
-use dagmar_common::usage::{Enforcement, ResourceUsage};
-use dagmar_common::value::Value;
-use dagmar_record::{AttemptStatus, NodeCounts, NodeStatus, RunState, RunStatus};
+use dagmar_run_log::{AttemptStatus, NodeCounts, NodeStatus, RunState, RunStatus};
+use dagmar_types::graph::{EdgeKind, StepKind};
+use dagmar_types::ids::{Digest, Fence, LogIndex, RequestId, RunNo};
+use dagmar_types::lease::{Barrier, CallKey, ExitReason, LeaseState, LeaseVerdict, LogRange};
+use dagmar_types::output::{OutputId, OutputKind, OutputSource};
+use dagmar_types::role::Role;
+use dagmar_types::time::{Span, WallTime};
+use dagmar_types::usage::{Enforcement, ResourceUsage};
+use dagmar_types::value::Value;
 
 use super::MalformedMessage;
 use super::fields::{WireField, or_default, wire_field, wire_struct};

@@ -6,8 +6,8 @@
 
 use std::sync::Arc;
 
-use dagmar_common::ids::Fence;
-use dagmar_common::lease::{
+use dagmar_types::ids::Fence;
+use dagmar_types::lease::{
     AddedWork, Call, CallDelivery, CallFailure, CallKey, CallOutcome, KnownProgress, NamedValue,
     ProgressAnswer, ProgressQuery, StepProgress, StepRequest, StepRequests,
 };

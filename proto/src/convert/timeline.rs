@@ -3,11 +3,11 @@
 //! A timeline has a row for each step of a run, with the times at which it became ready, started
 //! and ended. It is read in pages.
 
-use dagmar_common::error::{Code, Error};
-use dagmar_common::ids::RunId;
-use dagmar_common::step_path::{format_step_path, parse_step_path};
-use dagmar_record::timeline::{Timeline, TimelineQuery, TimelineRow};
-use dagmar_record::{NodeStatus, RunSummary};
+use dagmar_run_log::timeline::{Timeline, TimelineQuery, TimelineRow};
+use dagmar_run_log::{NodeStatus, RunSummary};
+use dagmar_types::error::{Code, Error};
+use dagmar_types::ids::RunId;
+use dagmar_types::step_path::{format_step_path, parse_step_path};
 
 use super::MalformedMessage;
 use super::fields::{WireField, required_field, step_path, wire_struct};

@@ -3,11 +3,11 @@
 //! `wire_struct!` generates both directions from a list of fields; [`super::fields`] explains its
 //! syntax.
 
-use dagmar_common::log_text::LogStream;
-use dagmar_common::step_path::{format_step_path, to_dot_path};
-use dagmar_record::watch::{
+use dagmar_run_log::watch::{
     AttemptEnd, LogEnd, LogFragment, RunChange, RunProgress, StepChange, StepProgress,
 };
+use dagmar_types::log_text::LogStream;
+use dagmar_types::step_path::{format_step_path, to_dot_path};
 
 use super::MalformedMessage;
 use super::fields::{required_field, step_path, wire_struct};

@@ -7,14 +7,14 @@
 
 use std::sync::Arc;
 
-use dagmar_common::ids::{Fence, Incarnation, RunNo, Session, WorkerId};
-use dagmar_common::lease::{
+use dagmar_types::ids::{Fence, Incarnation, RunNo, Session, WorkerId};
+use dagmar_types::lease::{
     FromWorker, Heartbeat, HeldFence, Hello, HelloResponse, Outcome, PROTOCOL_VERSION,
     ResidentFunction, ReturnedLease, Sequenced, StartedTrial, ToWorker, TrialStatus,
     truncate_reason,
 };
-use dagmar_common::namespace::NamespaceSet;
-use dagmar_common::output::OutputValue;
+use dagmar_types::namespace::NamespaceSet;
+use dagmar_types::output::OutputValue;
 
 use super::MalformedMessage;
 use super::fields::{WireField, required_field, wire_struct};

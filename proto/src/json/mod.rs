@@ -8,7 +8,7 @@ mod openapi;
 mod value;
 
 use bytes::Bytes;
-use dagmar_common::error::{Code, Error, sanitize};
+use dagmar_types::error::{Code, Error, sanitize};
 use http::header::CONTENT_TYPE;
 use http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode};
 use http_body_util::{BodyExt as _, Full, StreamBody};

@@ -1,6 +1,6 @@
 //! The OpenAPI document, generated from the protobuf definitions and their comments.
 
-use dagmar_common::collections::SortedMap;
+use dagmar_types::collections::SortedMap;
 use prost_reflect::{
     DescriptorPool, EnumDescriptor, FieldDescriptor, FileDescriptor, Kind, MessageDescriptor,
     MethodDescriptor,

@@ -6,12 +6,12 @@
 
 use std::ffi::OsStr;
 
-use dagmar_common::code_fingerprint::EntryPoints;
-use dagmar_fingerprint::{Fingerprints, ImportedModule, SOURCE_BYTES_MAX, fingerprints};
 use dagmar_storage::BlobSource;
 use dagmar_storage::trace::{Input, Observation, TracedCode, TracedPath};
 use dagmar_storage::tree::{ContentReader, Tree};
+use dagmar_types::code_fingerprint::EntryPoints;
 
+use crate::fingerprint::{Fingerprints, ImportedModule, SOURCE_BYTES_MAX, fingerprints};
 use crate::{Change, FileView};
 
 /// A step with more Python files probably treats them as data, so they are compared byte for byte.

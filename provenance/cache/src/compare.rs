@@ -7,11 +7,11 @@
 use std::cell::OnceCell;
 use std::fmt;
 
-use dagmar_common::collections::SortedSet;
-use dagmar_common::ids::Digest;
 use dagmar_storage::trace::{
     EntryName, FileState, Input, Listing, Observation, Salt, Trace, TracedCode, TracedPath,
 };
+use dagmar_types::collections::SortedSet;
+use dagmar_types::ids::Digest;
 
 use crate::code::{current_fingerprints, relevant_changes};
 

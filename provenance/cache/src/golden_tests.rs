@@ -4,20 +4,20 @@ use std::fs::File;
 use std::io::{Seek, Write as _};
 use std::sync::Arc;
 
-use dagmar_common::code_fingerprint::EntryPoints;
-use dagmar_common::envelope::{EnvelopeKind, seal};
-use dagmar_common::error::{Code, Error};
-use dagmar_common::ids::{Digest, RunId};
-use dagmar_common::lease::ExitReason;
-use dagmar_common::metadata::StepMetadata;
-use dagmar_common::output::{OutputSource, OutputValue};
-use dagmar_common::time::WallTime;
-use dagmar_common::value::Value;
-use dagmar_golden::frozen;
 use dagmar_storage::BlobSource;
 use dagmar_storage::references::References;
 use dagmar_storage::replay::{RecordedResults, RecordedStep};
 use dagmar_storage::trace::*;
+use dagmar_support::golden::frozen;
+use dagmar_types::code_fingerprint::EntryPoints;
+use dagmar_types::envelope::{EnvelopeKind, seal};
+use dagmar_types::error::{Code, Error};
+use dagmar_types::ids::{Digest, RunId};
+use dagmar_types::lease::ExitReason;
+use dagmar_types::metadata::StepMetadata;
+use dagmar_types::output::{OutputSource, OutputValue};
+use dagmar_types::time::WallTime;
+use dagmar_types::value::Value;
 
 use crate::{CacheEntry, CachedResult, LiveFiles, Selector, traced_code};
 

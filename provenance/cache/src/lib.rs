@@ -4,13 +4,19 @@
 //! the traces with a step's key. [`Comparison::with_code`] checks their inputs against a
 //! [`FileView`], [`OwnFiles::check`] their preconditions, and a [`Restoration`] repeats their writes.
 //! `retry`, `--dry-run` and `reproduce` use the same comparison.
+//!
+//! [`fingerprint`] finds the parts of Python modules that can affect a step, [`races`] the steps
+//! that conflict in their use of a file, and [`advice`] helps with steps that keep missing.
 
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
+pub mod advice;
 mod code;
 mod compare;
+pub mod fingerprint;
 #[cfg(test)]
 mod golden_tests;
+pub mod races;
 mod restore;
 mod result_cache;
 mod reuse;

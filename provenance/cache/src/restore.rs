@@ -11,11 +11,11 @@ use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{PermissionsExt, symlink};
 use std::path::{Path, PathBuf};
 
-use dagmar_common::error::Error;
-use dagmar_common::ids::Digest;
 use dagmar_storage::BlobSource;
 use dagmar_storage::trace::{BYTECODE_DIR, FileState, Salt, TracedPath, Write, is_bytecode_file};
 use dagmar_storage::tree::{Entry, Existing, Tree, Unpacker, escapes_directory};
+use dagmar_types::error::Error;
+use dagmar_types::ids::Digest;
 use thiserror::Error;
 
 use crate::FileView;

@@ -13,15 +13,15 @@ use std::io::{self, ErrorKind, Write};
 use std::path::{Path, PathBuf};
 
 use bincode::{Decode, Encode};
-use dagmar_common::collections::SortedMap;
-use dagmar_common::encoding;
-use dagmar_common::envelope::{self, EnvelopeKind};
-use dagmar_common::error::{Code, Error};
-use dagmar_common::ids::{Digest, RunId};
-use dagmar_common::step_path::format_step_reference;
-use dagmar_common::time::WallTime;
 use dagmar_storage::files::{self, AtomicFile, Durability};
 use dagmar_storage::trace::{KeyPart, Salt};
+use dagmar_types::collections::SortedMap;
+use dagmar_types::encoding;
+use dagmar_types::envelope::{self, EnvelopeKind};
+use dagmar_types::error::{Code, Error};
+use dagmar_types::ids::{Digest, RunId};
+use dagmar_types::step_path::format_step_reference;
+use dagmar_types::time::WallTime;
 
 const DIRECTORY: &str = "results";
 const SALT_FILE: &str = "salt";

@@ -10,8 +10,8 @@
 //! repeated in the working tree. If such files are still as the step left them, the step is up to
 //! date.
 
-use dagmar_common::collections::SortedSet;
 use dagmar_storage::trace::{FileState, Precondition, Salt, Trace, TracedPath};
+use dagmar_types::collections::SortedSet;
 
 use crate::{Conflict, FileView};
 
@@ -163,8 +163,8 @@ fn check_has_only_own_entries(
 mod tests {
     use std::path::Path;
 
-    use dagmar_common::ids::Digest;
     use dagmar_storage::trace::{EntryName, EntryType, Prior, Write};
+    use dagmar_types::ids::Digest;
 
     use super::*;
 

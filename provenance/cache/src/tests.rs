@@ -2,16 +2,16 @@ use std::fs;
 use std::os::unix::fs::{MetadataExt, symlink};
 use std::path::Path;
 
-use dagmar_common::code_fingerprint::EntryPoints;
-use dagmar_common::data::{FileContent, FileLocation};
-use dagmar_common::ids::Digest;
-use dagmar_fingerprint::SOURCE_BYTES_MAX;
 use dagmar_storage::BlobStore;
 use dagmar_storage::trace::*;
 use dagmar_storage::tree::{BlobSink, Entry, Tree};
+use dagmar_types::code_fingerprint::EntryPoints;
+use dagmar_types::data::{FileContent, FileLocation};
+use dagmar_types::ids::Digest;
 use tempfile::TempDir;
 
 use super::*;
+use crate::fingerprint::SOURCE_BYTES_MAX;
 
 fn file(text: &str) -> FileState {
     let hash = Digest::of(text.as_bytes());

@@ -4,15 +4,15 @@
 
 use std::path::Path;
 
-use dagmar_common::ids::Digest;
-use dagmar_common::ignored_paths::IgnoredPaths;
-use dagmar_fingerprint::SOURCE_BYTES_MAX;
 use dagmar_storage::regular_file::{self, FLAGS, open_outside_proc};
 use dagmar_storage::trace::{
     EntryName, FileHashes, FileState, IgnoredFiles, TracedPath, list_directory,
 };
+use dagmar_types::ids::Digest;
+use dagmar_types::ignored_paths::IgnoredPaths;
 
 use crate::FileView;
+use crate::fingerprint::SOURCE_BYTES_MAX;
 
 /// The files of a step that runs in `project`, read with the rights of the calling thread.
 #[derive(Clone, Copy)]

@@ -7,11 +7,11 @@
 use std::path::Path;
 
 use dagmar_api::RunLog;
-use dagmar_common::data::FileLocation;
-use dagmar_common::error::Error;
-use dagmar_record::NodeRecord;
+use dagmar_run_log::NodeRecord;
 use dagmar_storage::BlobSource;
 use dagmar_storage::tree::{self, Entry, Tree};
+use dagmar_types::data::FileLocation;
+use dagmar_types::error::Error;
 
 use super::namespace::{DataFinder, Namespace, directory_name, layer_at, may_hold_data};
 

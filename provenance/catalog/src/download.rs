@@ -12,15 +12,15 @@ use std::path::{Path, PathBuf};
 
 use dagmar_api::RunService;
 use dagmar_api::artifacts::{self, describe_entry, stored_content};
-use dagmar_common::data::{DataRef, FileContent, FileLocation, display_path, is_plain_path};
-use dagmar_common::error::{Code, Error};
-use dagmar_common::formatting::format_count;
-use dagmar_common::ids::Digest;
 use dagmar_proto::v1;
 use dagmar_storage::tree::{
     self, ContentReader, Entry, EntryKind, Existing, Layer, Overlay, Tree, Unpacker,
 };
 use dagmar_storage::{BlobSource, BlobStore, files, hash, regular_file};
+use dagmar_types::data::{DataRef, FileContent, FileLocation, display_path, is_plain_path};
+use dagmar_types::error::{Code, Error};
+use dagmar_types::formatting::format_count;
+use dagmar_types::ids::Digest;
 
 use super::lineage::CONTROL_DIRS;
 

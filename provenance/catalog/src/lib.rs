@@ -17,13 +17,13 @@ use std::path::{Component, Path, PathBuf};
 
 use dagmar_api::RunAccess;
 use dagmar_api::artifacts::{self, ArtifactChunks, ArtifactPages};
-use dagmar_common::data::{FileLocation, display_path, is_plain_path};
-use dagmar_common::error::{Code, Error, escape_invisible, shell_quote};
-use dagmar_common::ids::{Digest, RunId, check_run_id};
-use dagmar_common::step_path::{format_step_reference, parse_step_path};
 use dagmar_proto::v1;
 use dagmar_storage::BlobSource;
 use dagmar_storage::tree::{self, ContentReader, Entry, EntryKind, Overlay};
+use dagmar_types::data::{FileLocation, display_path, is_plain_path};
+use dagmar_types::error::{Code, Error, escape_invisible, shell_quote};
+use dagmar_types::ids::{Digest, RunId, check_run_id};
+use dagmar_types::step_path::{format_step_reference, parse_step_path};
 use listing::{Listing, PathFilter};
 use namespace::Namespace;
 

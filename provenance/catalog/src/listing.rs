@@ -12,12 +12,12 @@ use std::collections::HashSet;
 use std::path::{Path, PathBuf};
 
 use dagmar_api::artifacts::{describe_directory, describe_entry, path_from_wire};
-use dagmar_common::artifact::{self, PathPattern};
-use dagmar_common::error::Error;
-use dagmar_common::ids::Digest;
 use dagmar_proto::v1;
 use dagmar_storage::BlobSource;
 use dagmar_storage::tree::{Entry, Overlay};
+use dagmar_types::artifact::{self, PathPattern};
+use dagmar_types::error::Error;
+use dagmar_types::ids::Digest;
 
 use super::namespace::Namespace;
 
@@ -182,9 +182,9 @@ impl Listing {
 
 #[cfg(test)]
 mod tests {
-    use dagmar_common::data::{FileContent, FileLocation};
     use dagmar_storage::BlobStore;
     use dagmar_storage::tree::{Layer, LayerContent, Tree};
+    use dagmar_types::data::{FileContent, FileLocation};
 
     use super::*;
 

@@ -14,23 +14,23 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use dagmar_api::{RunLog, StepFilter};
-use dagmar_common::artifact::{self, Artifact};
-use dagmar_common::collections::SortedMap;
-use dagmar_common::data::{self, DataRef};
-use dagmar_common::error::{Code, Error};
-use dagmar_common::graph::{Graph, NodeKind, REDUCER_FRAME, is_inside};
-use dagmar_common::ids::Digest;
-use dagmar_common::json_scan::{self, Token};
-use dagmar_common::large_value;
-use dagmar_common::limits::{PIPELINE_DEPTH_MAX, TREE_PATH_BYTES_MAX};
-use dagmar_common::output::OutputKind;
-use dagmar_common::parameter::constant_hash;
-use dagmar_common::scope::Scope;
-use dagmar_common::scratch_files::{self, ScratchFiles};
-use dagmar_common::value::Value;
-use dagmar_record::{NodeRecord, RunLogEntry, ShownFile};
+use dagmar_run_log::{NodeRecord, RunLogEntry, ShownFile};
 use dagmar_storage::BlobSource;
 use dagmar_storage::tree::{Layer, LayerContent};
+use dagmar_types::artifact::{self, Artifact};
+use dagmar_types::collections::SortedMap;
+use dagmar_types::data::{self, DataRef};
+use dagmar_types::error::{Code, Error};
+use dagmar_types::graph::{Graph, NodeKind, REDUCER_FRAME, is_inside};
+use dagmar_types::ids::Digest;
+use dagmar_types::json_scan::{self, Token};
+use dagmar_types::large_value;
+use dagmar_types::limits::{PIPELINE_DEPTH_MAX, TREE_PATH_BYTES_MAX};
+use dagmar_types::output::OutputKind;
+use dagmar_types::parameter::constant_hash;
+use dagmar_types::scope::Scope;
+use dagmar_types::scratch_files::{self, ScratchFiles};
+use dagmar_types::value::Value;
 
 /// The limit for one query on the text of large values plus the paths of the references found.
 const EXPANDED_BYTES_MAX: usize = 128 << 20;

@@ -8,14 +8,14 @@ use std::collections::HashSet;
 use std::path::Path;
 
 use dagmar_api::RunAccess;
-use dagmar_common::artifact::PathPattern;
-use dagmar_common::error::Error;
-use dagmar_common::ids::RunId;
-use dagmar_common::limits::SHOWN_FILES_MAX;
-use dagmar_record::watch::Explanation;
-use dagmar_record::{ApprovalPrompt, RunStatus, ShowRequest, ShownFile};
+use dagmar_run_log::watch::Explanation;
+use dagmar_run_log::{ApprovalPrompt, RunStatus, ShowRequest, ShownFile};
 use dagmar_storage::BlobSource;
 use dagmar_storage::tree::Overlay;
+use dagmar_types::artifact::PathPattern;
+use dagmar_types::error::Error;
+use dagmar_types::ids::RunId;
+use dagmar_types::limits::SHOWN_FILES_MAX;
 
 use super::namespace::Namespace;
 
@@ -174,11 +174,11 @@ fn search(
 
 #[cfg(test)]
 mod tests {
-    use dagmar_common::artifact::ArtifactFile;
-    use dagmar_common::data::{DataRef, display_path};
-    use dagmar_common::ids::Digest;
-    use dagmar_common::scope::{Scope, ValueView};
     use dagmar_storage::BlobStore;
+    use dagmar_types::artifact::ArtifactFile;
+    use dagmar_types::data::{DataRef, display_path};
+    use dagmar_types::ids::Digest;
+    use dagmar_types::scope::{Scope, ValueView};
 
     use super::*;
 

@@ -6,18 +6,18 @@
 
 use std::sync::Arc;
 
-use dagmar_common::artifact::{Artifact, PathPattern};
-use dagmar_common::artifact_listing::{self, ArtifactLister, PathDifference, artifacts_in};
-use dagmar_common::collections::SortedMap;
-use dagmar_common::data::display_path;
-use dagmar_common::error::Error;
-use dagmar_common::formatting::{artifact_name, format_count, format_tree};
-use dagmar_common::graph::Graph;
-use dagmar_common::output::OutputKind;
-use dagmar_common::parameter::is_hidden;
-use dagmar_common::value::Value;
-use dagmar_record::NodeRecord;
-use dagmar_record::display::{self, describe_value};
+use dagmar_run_log::NodeRecord;
+use dagmar_run_log::display::{self, describe_value};
+use dagmar_types::artifact::{Artifact, PathPattern};
+use dagmar_types::artifact_listing::{self, ArtifactLister, PathDifference, artifacts_in};
+use dagmar_types::collections::SortedMap;
+use dagmar_types::data::display_path;
+use dagmar_types::error::Error;
+use dagmar_types::formatting::{artifact_name, format_count, format_tree};
+use dagmar_types::graph::Graph;
+use dagmar_types::output::OutputKind;
+use dagmar_types::parameter::is_hidden;
+use dagmar_types::value::Value;
 
 use crate::metrics::{LastValues, LoggedMetrics};
 
@@ -266,13 +266,13 @@ fn result_attributes(node: Option<&NodeRecord>, metrics: LastValues) -> Attribut
 
 #[cfg(test)]
 mod tests {
-    use dagmar_common::artifact::ArtifactTree;
-    use dagmar_common::cache_status::CacheStatus;
-    use dagmar_common::data::{DataRef, TreeRef};
-    use dagmar_common::graph::Section;
-    use dagmar_common::ids::Digest;
     use dagmar_fixtures::node;
-    use dagmar_record::NodeStatus;
+    use dagmar_run_log::NodeStatus;
+    use dagmar_types::artifact::ArtifactTree;
+    use dagmar_types::cache_status::CacheStatus;
+    use dagmar_types::data::{DataRef, TreeRef};
+    use dagmar_types::graph::Section;
+    use dagmar_types::ids::Digest;
 
     use super::*;
 

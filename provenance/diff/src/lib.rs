@@ -15,6 +15,7 @@ pub mod metrics;
 pub mod printed_output;
 mod project_files;
 mod reads;
+pub mod recorded_run;
 mod results;
 mod software;
 mod text;
@@ -23,21 +24,21 @@ pub mod writes;
 use std::sync::Arc;
 
 use dagmar_api::RunAccess;
-use dagmar_common::collections::SortedSet;
-use dagmar_common::error::Error;
-use dagmar_common::ids::check_run_id;
-use dagmar_common::step_path::format_step_path;
 use dagmar_proto::v1;
-use dagmar_record::NodeStatus;
-use dagmar_recorded_run::{RecordedRun, images};
+use dagmar_run_log::NodeStatus;
 use dagmar_storage::BlobSource;
 use dagmar_storage::tree::StoreLister;
+use dagmar_types::collections::SortedSet;
+use dagmar_types::error::Error;
+use dagmar_types::ids::check_run_id;
+use dagmar_types::step_path::format_step_path;
 pub use project_files::project_files;
 pub use software::software_changes;
 
 use crate::compare::{Difference, Outputs, StepPair, compare_outputs, display_name};
 use crate::metrics::LoggedMetrics;
 use crate::printed_output::PrintedOutputs;
+use crate::recorded_run::{RecordedRun, images};
 
 const DEFAULT_STEPS: usize = 100;
 /// The limit of each list in a response.
@@ -159,13 +160,13 @@ pub fn to_message(Difference { name, values }: Difference) -> v1::Difference {
 
 #[cfg(test)]
 mod tests {
-    use dagmar_common::artifact_listing::NoListings;
-    use dagmar_common::graph::Graph;
-    use dagmar_common::ids::LogIndex;
-    use dagmar_common::value::Value;
     use dagmar_fixtures::{chain, node, run_log_with};
-    use dagmar_record::{NodeRecord, RunLogEntry};
+    use dagmar_run_log::{NodeRecord, RunLogEntry};
     use dagmar_storage::NoBlobs;
+    use dagmar_types::artifact_listing::NoListings;
+    use dagmar_types::graph::Graph;
+    use dagmar_types::ids::LogIndex;
+    use dagmar_types::value::Value;
 
     use super::*;
     use crate::compare::result_differences;

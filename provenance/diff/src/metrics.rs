@@ -8,19 +8,19 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use dagmar_api::{MetricPages, RunAccess};
-use dagmar_common::collections::SortedMap;
-use dagmar_common::error::Error;
-use dagmar_common::formatting::format_bytes;
-use dagmar_common::ids::{Digest, RunId};
-use dagmar_common::step_path::format_step_path;
-use dagmar_common::value::Value;
 use dagmar_proto::v1;
-use dagmar_record::NodeRecord;
-use dagmar_recorded_run::RecordedRun;
+use dagmar_run_log::NodeRecord;
+use dagmar_types::collections::SortedMap;
+use dagmar_types::error::Error;
+use dagmar_types::formatting::format_bytes;
+use dagmar_types::ids::{Digest, RunId};
+use dagmar_types::step_path::format_step_path;
+use dagmar_types::value::Value;
 
 use crate::VALUE_CHARS_MAX;
 use crate::compare::StepPair;
 use crate::printed_output::{LogGap, PrintedOutputs};
+use crate::recorded_run::RecordedRun;
 
 /// About how much of the metrics of one run is read, and how much of it is kept.
 const READ_BYTES_MAX: u64 = 1 << 30;
@@ -208,7 +208,7 @@ fn describe(json: &str) -> String {
 #[cfg(test)]
 mod tests {
     use dagmar_fixtures::node;
-    use dagmar_record::NodeStatus;
+    use dagmar_run_log::NodeStatus;
 
     use super::*;
 

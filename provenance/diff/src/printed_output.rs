@@ -12,16 +12,16 @@ use std::sync::Arc;
 use anstream::adapter::strip_str;
 use dagmar_api::RunAccess;
 use dagmar_api::steps::for_each_step;
-use dagmar_common::error::{Code, Error};
-use dagmar_common::formatting::format_bytes;
-use dagmar_common::ids::{Digest, RunId, Sha256, check_run_id};
-use dagmar_common::log_text::LogStream;
-use dagmar_record::watch::{LogFragment, LogQuery};
-use dagmar_record::{AttemptRecord, NodeRecord, NodeStatus, RunRecord};
-use dagmar_recorded_run::RecordedRun;
+use dagmar_run_log::watch::{LogFragment, LogQuery};
+use dagmar_run_log::{AttemptRecord, NodeRecord, NodeStatus, RunRecord};
 use dagmar_storage::trace::KeyPart;
+use dagmar_types::error::{Code, Error};
+use dagmar_types::formatting::format_bytes;
+use dagmar_types::ids::{Digest, RunId, Sha256, check_run_id};
+use dagmar_types::log_text::LogStream;
 
 use crate::compare::varying_outputs;
+use crate::recorded_run::RecordedRun;
 
 /// The name of a step's standard output, in reports and in `varies`.
 pub const STDOUT: &str = "stdout";
@@ -470,7 +470,7 @@ fn compare_streams(streams: [&Stream; 2], gaps: [Option<LogGap>; 2]) -> Printed 
 
 #[cfg(test)]
 mod tests {
-    use dagmar_record::watch::LogEnd;
+    use dagmar_run_log::watch::LogEnd;
 
     use super::*;
 

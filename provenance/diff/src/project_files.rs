@@ -6,19 +6,19 @@
 
 use std::path::Path;
 
-use dagmar_common::data::display_path;
-use dagmar_common::error::Error;
 use dagmar_proto::v1::{self, CauseKind};
-use dagmar_record::Submission;
-use dagmar_recorded_run::recorded_inputs::{CredentialPaths, if_available};
-use dagmar_recorded_run::state_of;
+use dagmar_run_log::Submission;
 use dagmar_storage::BlobSource;
 use dagmar_storage::tree::{Entry, Tree};
+use dagmar_types::data::display_path;
+use dagmar_types::error::Error;
 
 use super::causes::{changed_entries, subject};
 use super::reads::describe_state;
 use super::{text, to_message};
 use crate::compare::Difference;
+use crate::recorded_run::recorded_inputs::{CredentialPaths, if_available};
+use crate::recorded_run::state_of;
 
 const FILES_MAX: usize = 100;
 

@@ -5,10 +5,11 @@
 
 use std::path::PathBuf;
 
-use dagmar_common::collections::{SortedMap, SortedSet};
-use dagmar_common::ids::Digest;
-use dagmar_recorded_run::path_owner::{PathOwner, installed_version};
 use dagmar_storage::trace::{FileState, Input, Listing, Observation, TracedPath};
+use dagmar_types::collections::{SortedMap, SortedSet};
+use dagmar_types::ids::Digest;
+
+use crate::recorded_run::path_owner::{PathOwner, installed_version};
 
 /// The inputs of one trace, including the shared ones.
 #[derive(Default)]

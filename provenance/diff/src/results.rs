@@ -6,20 +6,17 @@
 
 use std::collections::{HashMap, HashSet};
 
-use dagmar_common::collections::{SortedMap, SortedSet};
-use dagmar_common::data::display_path;
-use dagmar_common::error::Error;
-use dagmar_common::formatting::format_count;
-use dagmar_common::graph::Function;
-use dagmar_common::step_path::format_step_path;
 use dagmar_proto::v1;
-use dagmar_record::NodeStatus;
-use dagmar_recorded_run::RecordedRun;
-use dagmar_recorded_run::project_environments::is_rebuilt;
-use dagmar_recorded_run::recorded_inputs::CredentialPaths;
+use dagmar_run_log::NodeStatus;
 use dagmar_storage::BlobSource;
 use dagmar_storage::trace::{FileState, Trace, TracedPath};
 use dagmar_storage::tree::StoreLister;
+use dagmar_types::collections::{SortedMap, SortedSet};
+use dagmar_types::data::display_path;
+use dagmar_types::error::Error;
+use dagmar_types::formatting::format_count;
+use dagmar_types::graph::Function;
+use dagmar_types::step_path::format_step_path;
 
 use super::ITEMS_MAX;
 use super::reads::describe_state;
@@ -27,6 +24,9 @@ use super::writes::{ChangedFile, changed_files};
 use crate::compare::{Difference, StepPair, result_differences, varying_outputs};
 use crate::metrics::LoggedMetrics;
 use crate::printed_output::{LogGap, Printed, PrintedOutputs, STDOUT};
+use crate::recorded_run::RecordedRun;
+use crate::recorded_run::project_environments::is_rebuilt;
+use crate::recorded_run::recorded_inputs::CredentialPaths;
 
 /// Bounds the time of a comparison. One pair of traces is in memory at a time.
 const TRACED_STEPS_MAX: usize = 50_000;

@@ -3,17 +3,17 @@
 //!
 //! Arrays of two hold the values of the left and the right run.
 
-use dagmar_common::collections::SortedMap;
-use dagmar_common::error::Error;
-use dagmar_common::host_environment::HostEnvironment;
-use dagmar_record::NodeRecord;
-use dagmar_recorded_run::environments;
-use dagmar_recorded_run::recorded_inputs::if_available;
+use dagmar_run_log::NodeRecord;
 use dagmar_storage::BlobSource;
+use dagmar_types::collections::SortedMap;
+use dagmar_types::error::Error;
+use dagmar_types::host_environment::HostEnvironment;
 
 use crate::Texts;
 use crate::compare::Difference;
 use crate::reads::Reads;
+use crate::recorded_run::environments;
+use crate::recorded_run::recorded_inputs::if_available;
 
 /// The name of a difference between the images of a step.
 pub(crate) const IMAGE: &str = "container image";
@@ -147,10 +147,10 @@ fn project_package_versions([left, right]: &[HostEnvironment; 2]) -> SortedMap<S
 
 #[cfg(test)]
 mod tests {
-    use dagmar_common::code_identity;
-    use dagmar_common::ids::Digest;
     use dagmar_fixtures::node;
-    use dagmar_record::NodeStatus;
+    use dagmar_run_log::NodeStatus;
+    use dagmar_types::code_identity;
+    use dagmar_types::ids::Digest;
 
     use super::*;
 

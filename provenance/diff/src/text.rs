@@ -5,14 +5,15 @@
 use std::path::Path;
 use std::time::Duration;
 
-use dagmar_common::data::FileContent;
-use dagmar_common::error::Error;
-use dagmar_common::ids::Digest;
-use dagmar_recorded_run::recorded_inputs::if_available;
 use dagmar_storage::credential_files::{is_credential_text, is_password_text};
 use dagmar_storage::tree::{self, ContentReader};
 use dagmar_storage::{BlobSource, regular_file};
+use dagmar_types::data::FileContent;
+use dagmar_types::error::Error;
+use dagmar_types::ids::Digest;
 use similar::TextDiff;
+
+use crate::recorded_run::recorded_inputs::if_available;
 
 const TEXT_BYTES_MAX: u64 = 256 << 10;
 const DIFF_LINES_MAX: usize = 200;

@@ -8,8 +8,8 @@
 
 use std::path::Path;
 
-use dagmar_common::collections::SortedSet;
 use dagmar_storage::trace::{Doubt, FileState, Input, Observation, Trace, TracedPath};
+use dagmar_types::collections::SortedSet;
 
 /// A file that the two executions have left in different states, or may have.
 pub(super) struct ChangedFile<'a> {
@@ -132,8 +132,8 @@ pub fn observations<'i>(
 
 #[cfg(test)]
 mod tests {
-    use dagmar_common::ids::Digest;
     use dagmar_storage::trace::{Listing, Write};
+    use dagmar_types::ids::Digest;
 
     use super::*;
 

@@ -2,10 +2,10 @@
 //! the alias changes what later runs get.
 
 use bincode::{Decode, Encode};
-use dagmar_common::context::InheritedSource;
-use dagmar_common::error::{Code, Error, sanitize};
-use dagmar_common::reference::{ALIAS_NAME_BYTES_MAX, is_alias_name};
-use dagmar_common::time::WallTime;
+use dagmar_types::context::InheritedSource;
+use dagmar_types::error::{Code, Error, sanitize};
+use dagmar_types::reference::{ALIAS_NAME_BYTES_MAX, is_alias_name};
+use dagmar_types::time::WallTime;
 
 use super::invalidation::BuildId;
 

@@ -5,11 +5,11 @@
 use std::ops::RangeInclusive;
 
 use bincode::{Decode, Encode};
-use dagmar_common::context::{Partition, RunContext};
-use dagmar_common::error::{Code, Error};
-use dagmar_common::ids::RunId;
-use dagmar_common::partition::PartitionRange;
-use dagmar_common::time::WallTime;
+use dagmar_types::context::{Partition, RunContext};
+use dagmar_types::error::{Code, Error};
+use dagmar_types::ids::RunId;
+use dagmar_types::partition::PartitionRange;
+use dagmar_types::time::WallTime;
 
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Decode)]
 pub struct BuildId {

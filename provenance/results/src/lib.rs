@@ -16,12 +16,12 @@ use bincode::{Decode, Encode};
 
 pub use self::alias::{AliasTarget, AliasVersion, check_alias_name};
 pub use self::invalidation::{BuildId, BuildSummary, Invalidation, StaleBuild};
-use dagmar_common::collections::{SortedMap, SortedSet};
-use dagmar_common::context::InheritedSource;
-use dagmar_common::encoding;
-use dagmar_common::envelope::{self, EnvelopeError, EnvelopeKind};
-use dagmar_common::error::{Code, Error};
-use dagmar_common::ids::RunId;
+use dagmar_types::collections::{SortedMap, SortedSet};
+use dagmar_types::context::InheritedSource;
+use dagmar_types::encoding;
+use dagmar_types::envelope::{self, EnvelopeError, EnvelopeKind};
+use dagmar_types::error::{Code, Error};
+use dagmar_types::ids::RunId;
 
 // The state machine applies these limits, so a change to any of them needs a new rule level.
 /// The versions that one alias keeps. Older ones remain in the audit log.

@@ -1,5 +1,5 @@
-use dagmar_common::context::RunContext;
-use dagmar_common::time::WallTime;
+use dagmar_types::context::RunContext;
+use dagmar_types::time::WallTime;
 
 use super::*;
 
@@ -92,6 +92,6 @@ fn golden_registry() {
         builds: vec![build("b", 1)],
     };
     let registry = registry_after([set_alias("m@prod", Some("a")), invalidate("a", 0), mark]);
-    let golden = dagmar_golden::frozen("result-registry-v3.bin", &registry.to_bytes());
+    let golden = dagmar_support::golden::frozen("result-registry-v3.bin", &registry.to_bytes());
     assert_eq!(ResultRegistry::from_bytes(&golden, ""), Ok(registry));
 }

@@ -12,9 +12,9 @@ use std::io::{self, Read};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-use dagmar_common::collections::SortedMap;
 use dagmar_storage::regular_file;
 use dagmar_storage::trace::{BYTECODE_DIR, TracedPath, is_bytecode_file};
+use dagmar_types::collections::SortedMap;
 
 use crate::report::{Access, Found};
 

@@ -8,8 +8,8 @@
 use std::collections::HashMap;
 use std::path::{Path, PathBuf};
 
-use dagmar_common::collections::SortedMap;
 use dagmar_storage::trace::TracedPath;
+use dagmar_types::collections::SortedMap;
 
 use crate::report::Access;
 

@@ -8,14 +8,14 @@ use std::io::{BufRead, BufReader};
 use std::ops::Range;
 use std::path::Path;
 
-use dagmar_common::ids::Digest;
-use dagmar_common::ignored_paths::database_of_journal;
-use dagmar_common::time::WallTime;
 use dagmar_storage::hash_memo::FileStamp;
 use dagmar_storage::regular_file;
 use dagmar_storage::trace::{
     BYTECODE_DIR, Content, FileRole, FileUse, TracedPath, UseKind, UseTiming,
 };
+use dagmar_types::ids::Digest;
+use dagmar_types::ignored_paths::database_of_journal;
+use dagmar_types::time::WallTime;
 
 use crate::report::{Access, ContentChange, ContentUse, Found, now};
 

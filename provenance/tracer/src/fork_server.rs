@@ -15,9 +15,9 @@ use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
-use dagmar_common::collections::SortedMap;
 use dagmar_storage::metered;
 use dagmar_storage::trace::TracedPath;
+use dagmar_types::collections::SortedMap;
 use libc::c_int;
 use rustix::fs::{MemfdFlags, Mode, OFlags, memfd_create};
 use rustix::process::{PTracer, getpid, set_ptracer};

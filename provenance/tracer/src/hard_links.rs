@@ -7,9 +7,9 @@
 
 use std::collections::HashMap;
 
-use dagmar_common::collections::SortedMap;
 use dagmar_storage::hash_memo::FileStamp;
 use dagmar_storage::trace::{FileHashes, FileState, TracedPath};
+use dagmar_types::collections::SortedMap;
 
 use crate::report::{Access, Found};
 

@@ -14,7 +14,7 @@ use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
-use dagmar_common::collections::SortedSet;
+use dagmar_types::collections::SortedSet;
 
 use crate::socket_diagnostics::Protocol;
 use crate::sockets::Socket;

@@ -14,11 +14,11 @@ use std::io::Read;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Component, Path, PathBuf};
 
-use dagmar_common::collections::SortedMap;
-use dagmar_common::ids::Digest;
 use dagmar_storage::trace::{ListingFilter, TracedPath, list_directory};
 use dagmar_storage::tree::LINKS_MAX;
 use dagmar_storage::{hash, regular_file};
+use dagmar_types::collections::SortedMap;
+use dagmar_types::ids::Digest;
 use libc::c_int;
 
 use crate::content_use::{have_same_content, version_at};

@@ -4,8 +4,8 @@
 //! up, lists its directory, or makes a call that can fail, may act on the answer. Its result then
 //! has a precondition. Files whose content the step has used are handled in `observe`.
 
-use dagmar_common::collections::SortedMap;
 use dagmar_storage::trace::{EntryName, EntryType, FileState, ListingFilter, Prior, TracedPath};
+use dagmar_types::collections::SortedMap;
 
 use crate::observe::file_before;
 use crate::report::{Access, Found, Seen};

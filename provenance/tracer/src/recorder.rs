@@ -10,19 +10,18 @@ use std::io;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
-use dagmar_common::ids::Digest;
 use dagmar_storage::trace::{ListingFilter, PackageQuery, TracedPath};
+use dagmar_types::ids::Digest;
 use libc::c_int;
 
 use crate::concurrent_items::ConcurrentItems;
-use crate::mkdir;
 use crate::network::{Address, Network, is_system_socket};
 use crate::paths::{LastLink, Paths, real_target};
 use crate::report::{Access, Found, Report, Seen, now};
-use crate::seccomp_filter;
 use crate::sockets::Socket;
 use crate::syscalls::{self, Call, Follow, OpenFlags, PathArgument};
 use crate::tracee::Tracee;
+use crate::{mkdir, seccomp_filter};
 
 const ANNOUNCEMENT_PREFIX: &[u8] = b"/dev/null/dagmar/";
 const SHA256_HEX_DIGITS: usize = 64;

@@ -12,14 +12,14 @@ use std::path::Path;
 use std::time::UNIX_EPOCH;
 
 use bincode::{Decode, Encode};
-use dagmar_common::collections::{SortedMap, SortedSet};
-use dagmar_common::envelope::EnvelopeKind;
-use dagmar_common::ids::Digest;
-use dagmar_common::time::WallTime;
 use dagmar_storage::hash_memo::FileStamp;
 use dagmar_storage::metered::{self, MeteredRecord, RecordError};
 use dagmar_storage::trace::{EntryName, ListingFilter, PackageQuery, TracedPath};
 use dagmar_storage::{BlobSource, Charge, regular_file};
+use dagmar_types::collections::{SortedMap, SortedSet};
+use dagmar_types::envelope::EnvelopeKind;
+use dagmar_types::ids::Digest;
+use dagmar_types::time::WallTime;
 use rustix::fs::{FileType, lstat};
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
@@ -303,7 +303,8 @@ mod tests {
             gap: Some("no permission".to_owned()),
             charge: Charge::default(),
         };
-        let golden = dagmar_golden::frozen("tracer-report-paths-v2.bin", &metered::seal(&report));
+        let golden =
+            dagmar_support::golden::frozen("tracer-report-paths-v2.bin", &metered::seal(&report));
         assert_eq!(read(&golden), report);
     }
 

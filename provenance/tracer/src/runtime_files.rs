@@ -8,9 +8,9 @@ use std::io::{self, Read};
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 
-use dagmar_common::collections::SortedMap;
 use dagmar_storage::regular_file::{self, FLAGS, open_outside_proc};
 use dagmar_storage::trace::TracedPath;
+use dagmar_types::collections::SortedMap;
 
 use crate::report::Access;
 

@@ -6,11 +6,11 @@
 
 use std::path::{Path, PathBuf};
 
-use dagmar_common::artifact::PathPattern;
-use dagmar_common::collections::SortedMap;
-use dagmar_common::ignored_paths::{IgnoredPaths, database_of_journal};
 use dagmar_storage::hash_memo::FileStamp;
 use dagmar_storage::trace::{BYTECODE_DIR, Clues, IgnoredFiles, TracedPath};
+use dagmar_types::artifact::PathPattern;
+use dagmar_types::collections::SortedMap;
+use dagmar_types::ignored_paths::{IgnoredPaths, database_of_journal};
 
 use crate::observe::Layout;
 use crate::report::{Access, Found, Seen};

@@ -8,13 +8,13 @@ use std::os::unix::net::UnixListener;
 use std::os::unix::process::{CommandExt, ExitStatusExt};
 use std::process::{Command, ExitCode, Output, Stdio};
 
-use dagmar_common::ids::Digest;
-use dagmar_common::time::WallTime;
 use dagmar_storage::hash_memo::{FileStamp, HashMemo};
 use dagmar_storage::trace::{
     EntryName, FileHashes, FileState, Input, Observation, Precondition, Prior,
 };
 use dagmar_tracer::{Layout, Observed, observe};
+use dagmar_types::ids::Digest;
+use dagmar_types::time::WallTime;
 use libtest_mimic::{Arguments, Trial};
 use tempfile::TempDir;
 

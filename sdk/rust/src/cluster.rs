@@ -5,15 +5,15 @@
 
 use std::io::{self, Write};
 
+use dagmar_api::client::{Client, connection, contexts};
 use dagmar_api::{NoticeLevel, Notices, RunAccess, RunService, check_has_ended};
-use dagmar_client::{Client, connection, contexts};
-use dagmar_common::error::{Code, escape_invisible};
-use dagmar_common::ids::RunId;
-use dagmar_common::step_path::format_step_path;
 use dagmar_proto::v1::{GetRunLogRequest, InvalidateRunRequest, SetAliasRequest};
-use dagmar_record::watch::{RunChange, StepChange, WatchDetail};
-use dagmar_record::{NodeStatus, RunStatus};
+use dagmar_run_log::watch::{RunChange, StepChange, WatchDetail};
+use dagmar_run_log::{NodeStatus, RunStatus};
 use dagmar_submission::{ProjectDir, SubmissionBuilder};
+use dagmar_types::error::{Code, escape_invisible};
+use dagmar_types::ids::RunId;
+use dagmar_types::step_path::format_step_path;
 
 use crate::{Error, Pipeline, Run, ServiceError};
 

@@ -10,8 +10,8 @@ mod pipeline;
 mod run;
 
 pub use cluster::Cluster;
-pub use dagmar_common::error::Error as ServiceError;
 pub use dagmar_compiler::{Diagnostic, Diagnostics, Severity};
+pub use dagmar_types::error::Error as ServiceError;
 pub use error::Error;
 pub use functions::{Failure, Functions, checkpoint_dir};
 pub use pipeline::{Pipeline, Step, Steps};

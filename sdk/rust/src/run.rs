@@ -8,7 +8,7 @@ use std::io::Write;
 use std::path::Path;
 use std::process::{Command, Stdio};
 
-use dagmar_client::contexts;
+use dagmar_api::client::contexts;
 use dagmar_compiler::{PipelineSource, graph_file};
 use dagmar_storage::files;
 use dagmar_submission::ProjectDir;

@@ -5,13 +5,13 @@
 
 use std::sync::Arc;
 
-use dagmar_archive::history::LineageFiles;
 use dagmar_cache::{CachedResult, ResultCache};
-use dagmar_common::error::{Code, Error, shell_quote};
-use dagmar_common::ids::RunId;
+use dagmar_history::store::LineageFiles;
 use dagmar_results::{RegistryChange, ResultRegistry};
 use dagmar_runs::RunBackend;
 use dagmar_runs::results::{LiveReference, RegistryStore};
+use dagmar_types::error::{Code, Error, shell_quote};
+use dagmar_types::ids::RunId;
 
 use super::StandaloneBackend;
 use crate::result_registry;

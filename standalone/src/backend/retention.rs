@@ -11,20 +11,20 @@ use std::ops::Range;
 use std::sync::PoisonError;
 use std::time::{Duration, SystemTime};
 
-use dagmar_archive::blobs;
-use dagmar_archive::sweep::{Sweep, UnloggedTree};
 use dagmar_cache::ResultCache;
-use dagmar_common::collections::SortedSet;
-use dagmar_common::context::RunContext;
-use dagmar_common::error::Error;
-use dagmar_common::ids::{Digest, RunId};
-use dagmar_common::time::WallTime;
 use dagmar_daemon::clock;
+use dagmar_files::spare_inputs_dir;
+use dagmar_history::blobs;
+use dagmar_history::sweep::{Sweep, UnloggedTree};
 use dagmar_runs::remove::not_ended_error;
 use dagmar_runs::{Retention, RunFootprint};
 use dagmar_storage::references::References;
 use dagmar_storage::{BLOB_RETENTION, BlobSource, BlobStore, checkpoint};
-use dagmar_worker_stages::spare_inputs_dir;
+use dagmar_types::collections::SortedSet;
+use dagmar_types::context::RunContext;
+use dagmar_types::error::Error;
+use dagmar_types::ids::{Digest, RunId};
+use dagmar_types::time::WallTime;
 
 use super::{StandaloneBackend, not_found};
 use crate::live_directory::{self, RunPresence};

@@ -1,11 +1,11 @@
 //! An owner and its clients over a real socket.
 
+use dagmar_api::client::Client;
 use dagmar_api::{Cancellation, RunAccess};
-use dagmar_client::Client;
-use dagmar_common::ids::{RequestId, RunId};
 use dagmar_fixtures::FixedRuns;
-use dagmar_record::RunStatus;
-use dagmar_record::watch::{LogQuery, RunChange, WatchDetail};
+use dagmar_run_log::RunStatus;
+use dagmar_run_log::watch::{LogQuery, RunChange, WatchDetail};
+use dagmar_types::ids::{RequestId, RunId};
 use tempfile::TempDir;
 
 use super::*;

@@ -4,7 +4,7 @@
 use std::time::{Duration, Instant};
 
 use dagmar_api::Notices;
-use dagmar_common::error::{Code, Error};
+use dagmar_types::error::{Code, Error};
 
 const FIRST_PAUSE: Duration = Duration::from_millis(250);
 const PAUSE_MAX: Duration = Duration::from_secs(15);

@@ -7,12 +7,12 @@
 use std::time::Duration;
 
 use dagmar_api::{CompletedRun, Notices};
-use dagmar_archive::history::RunHistory;
-use dagmar_archive::history::segment::HistorySegmentWriter;
-use dagmar_archive::history::segment_index::StoredSegment;
-use dagmar_common::error::{Code, Error};
-use dagmar_common::ids::HistoryPosition;
-use dagmar_record::RunSummary;
+use dagmar_history::store::RunHistory;
+use dagmar_history::store::segment::HistorySegmentWriter;
+use dagmar_history::store::segment_index::StoredSegment;
+use dagmar_run_log::RunSummary;
+use dagmar_types::error::{Code, Error};
+use dagmar_types::ids::HistoryPosition;
 use serde::{Deserialize, Serialize};
 
 use super::{Backoff, ExportedRun};
@@ -119,7 +119,7 @@ impl ExportedRun {
         }
 
         let history = self.project.history();
-        history.add_to_index(&dagmar_archive::copy_into(&history, &archive)?)?;
+        history.add_to_index(&dagmar_history::copy_into(&history, &archive)?)?;
         run_sinks::owe(&self.project, run)?;
         // The flags only select advice, which the process that ended the run has printed.
         Ok(CompletedRun {

@@ -3,8 +3,8 @@
 //!
 //! Those engines pass all inputs as one JSON document, so that a misspelled name is noticed.
 
-use dagmar_common::collections::SortedMap;
-use dagmar_common::error::{Code, Error};
+use dagmar_types::collections::SortedMap;
+use dagmar_types::error::{Code, Error};
 use serde::Deserialize;
 use serde_json::Value as Json;
 

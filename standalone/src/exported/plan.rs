@@ -3,13 +3,13 @@
 //! `dagmar compile --to argo` uploads the plan, and writes its hash into the workflow. Each
 //! container of the workflow then fetches the plan by that hash.
 
-use dagmar_archive::blobs;
-use dagmar_common::collections::{SortedMap, SortedSet};
-use dagmar_common::error::{Code, Error, sanitize};
-use dagmar_common::ids::Digest;
-use dagmar_record::Submission;
+use dagmar_history::blobs;
+use dagmar_run_log::Submission;
 use dagmar_storage::BlobSource as _;
 use dagmar_storage::references::References;
+use dagmar_types::collections::{SortedMap, SortedSet};
+use dagmar_types::error::{Code, Error, sanitize};
+use dagmar_types::ids::Digest;
 use serde::{Deserialize, Serialize};
 
 use super::ExportStore;

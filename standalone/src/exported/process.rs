@@ -7,10 +7,10 @@
 use std::sync::Arc;
 
 use crossbeam_channel::{Receiver, unbounded};
-use dagmar_common::error::{Code, Error};
-use dagmar_common::lease::TrialName;
-use dagmar_record::Submission;
-use dagmar_record::watch::{RunChange, WatchDetail};
+use dagmar_run_log::Submission;
+use dagmar_run_log::watch::{RunChange, WatchDetail};
+use dagmar_types::error::{Code, Error};
+use dagmar_types::lease::TrialName;
 
 use super::records::StepRecords;
 use super::{ExportedRun, user};

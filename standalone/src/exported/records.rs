@@ -10,14 +10,16 @@ use std::fs;
 use std::path::Path;
 use std::sync::Arc;
 
-use dagmar_common::collections::SortedMap;
-use dagmar_common::error::{Code, Error};
-use dagmar_common::ids::{Digest, RunId};
-use dagmar_common::time::WallTime;
 use dagmar_interpreter::retry::encode_step_records;
-use dagmar_record::archive_format::{ArchiveDecodeError, SegmentInfo, SegmentWriter, read_segment};
-use dagmar_record::{NodeRecord, NodeStatus, RunLogEntry};
+use dagmar_run_log::archive_format::{
+    ArchiveDecodeError, SegmentInfo, SegmentWriter, read_segment,
+};
+use dagmar_run_log::{NodeRecord, NodeStatus, RunLogEntry};
 use dagmar_storage::log_segments::segment_path;
+use dagmar_types::collections::SortedMap;
+use dagmar_types::error::{Code, Error};
+use dagmar_types::ids::{Digest, RunId};
+use dagmar_types::time::WallTime;
 
 use super::ExportStore;
 

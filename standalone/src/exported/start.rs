@@ -6,15 +6,15 @@
 //! If that process never ran, as in a workflow that was stopped early, the next one does it.
 
 use dagmar_api::Notices;
-use dagmar_common::error::{Code, Error};
-use dagmar_common::ids::{Digest, RunId};
-use dagmar_common::parameter;
 use dagmar_compiler::{CompiledPipeline, PipelineSource, graph_file};
 use dagmar_integrations::destinations::Destinations;
 use dagmar_integrations::mlflow;
-use dagmar_record::Submission;
+use dagmar_run_log::Submission;
 use dagmar_storage::files;
 use dagmar_submission::source;
+use dagmar_types::error::{Code, Error};
+use dagmar_types::ids::{Digest, RunId};
+use dagmar_types::parameter;
 use serde::{Deserialize, Serialize};
 
 use super::inputs::GivenInputs;

@@ -9,16 +9,16 @@ use std::ops::Range;
 use std::path::Path;
 use std::sync::Arc;
 
-use dagmar_archive::blobs;
-use dagmar_common::error::{Code, Error};
-use dagmar_common::ids::{Digest, Fence};
-use dagmar_common::lease::TrialName;
-use dagmar_coordinator_stores::history::store::SegmentStore;
 use dagmar_daemon::tasks;
+use dagmar_files::RemoteStore;
+use dagmar_history::blobs;
+use dagmar_history::cluster::history::store::SegmentStore;
 use dagmar_storage::checkpoint::{CheckpointOwner, CheckpointStore, CheckpointVersion};
 use dagmar_storage::references::References;
 use dagmar_storage::{BlobSource, BlobStore, SharedStore};
-use dagmar_worker_stages::RemoteStore;
+use dagmar_types::error::{Code, Error};
+use dagmar_types::ids::{Digest, Fence};
+use dagmar_types::lease::TrialName;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::runtime::Runtime;
@@ -33,7 +33,7 @@ pub struct ExportStore {
 impl ExportStore {
     /// Opens the store at a URL, with its cache in the directory `cache`.
     pub fn open(url: &str, cache: &Path) -> Result<ExportStore, Error> {
-        let runtime = dagmar_client::runtime()?;
+        let runtime = dagmar_api::client::runtime()?;
         let shared = SharedStore::open_patiently(url)?;
         let cache = Arc::new(BlobStore::open(cache)?);
         Ok(ExportStore {

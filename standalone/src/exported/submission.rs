@@ -6,15 +6,15 @@
 //! A new field does not compile until somebody has decided what it means for an exported run.
 
 use dagmar_api::new_request_id;
-use dagmar_common::collections::SortedMap;
-use dagmar_common::context::RunContext;
-use dagmar_common::error::{Code, Error};
-use dagmar_common::ids::{Digest, RequestId, RunId};
-use dagmar_common::reference::is_reference;
-use dagmar_common::value::Value;
 use dagmar_compiler::CompiledPipeline;
-use dagmar_record::Submission;
+use dagmar_run_log::Submission;
 use dagmar_storage::BlobSource as _;
+use dagmar_types::collections::SortedMap;
+use dagmar_types::context::RunContext;
+use dagmar_types::error::{Code, Error};
+use dagmar_types::ids::{Digest, RequestId, RunId};
+use dagmar_types::reference::is_reference;
+use dagmar_types::value::Value;
 use serde::{Deserialize, Serialize};
 
 use super::ExportStore;

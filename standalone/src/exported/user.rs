@@ -6,9 +6,9 @@
 use std::ffi::OsString;
 use std::path::Path;
 
-use dagmar_common::error::Error;
 use dagmar_daemon::user;
 use dagmar_storage::files::create_private_dir;
+use dagmar_types::error::Error;
 use rustix::fs::{Access, access};
 
 /// The variables that steps need in place of those of this process. `spare_home` is created if the

@@ -9,9 +9,9 @@ use std::io::ErrorKind;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
-use dagmar_common::error::Error;
 use dagmar_storage::files;
 use dagmar_submission::git;
+use dagmar_types::error::Error;
 use walkdir::WalkDir;
 
 use super::{copy, prepare_path};

@@ -13,12 +13,12 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use crossbeam_channel::{Receiver, RecvTimeoutError, Sender};
-use dagmar_common::error::{Code, Error};
-use dagmar_common::ids::LogIndex;
-use dagmar_coordinator_consensus::handle::DriverHandle;
+use dagmar_agent::executor::process::SyncRequest;
 use dagmar_daemon::spawn_thread;
+use dagmar_raft_io::handle::DriverHandle;
 use dagmar_storage::files;
-use dagmar_worker_executor::process::SyncRequest;
+use dagmar_types::error::{Code, Error};
+use dagmar_types::ids::LogIndex;
 
 use super::sync_record::{self, SYNCED_FILE};
 use crate::embedded::EmbeddedCluster;

@@ -11,15 +11,15 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use dagmar_common::collections::{SortedMap, SortedSet};
-use dagmar_common::error::{Code, Error, sanitize, shell_quote};
-use dagmar_common::ids::{Digest, RunId};
-use dagmar_common::time::WallTime;
 use dagmar_daemon::clock;
-use dagmar_record::NodeStatus;
-use dagmar_recorded_run::RecordedRun;
+use dagmar_diff::recorded_run::RecordedRun;
+use dagmar_run_log::NodeStatus;
 use dagmar_storage::{files, hash, regular_file};
 use dagmar_submission::code_snapshot::list_paths;
+use dagmar_types::collections::{SortedMap, SortedSet};
+use dagmar_types::error::{Code, Error, sanitize, shell_quote};
+use dagmar_types::ids::{Digest, RunId};
+use dagmar_types::time::WallTime;
 use walkdir::{DirEntry, WalkDir};
 
 use crate::Project;

@@ -11,12 +11,12 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::sync::Arc;
 
-use dagmar_common::collections::SortedSet;
-use dagmar_common::error::Error;
-use dagmar_record::{NodeStatus, RunRecord, RunStatus};
-use dagmar_recorded_run::RecordedRun;
+use dagmar_diff::recorded_run::RecordedRun;
+use dagmar_run_log::{NodeStatus, RunRecord, RunStatus};
 use dagmar_storage::files;
 use dagmar_storage::unsynced::boot_id;
+use dagmar_types::collections::SortedSet;
+use dagmar_types::error::Error;
 
 use super::sync_record::{SYNCED_FILE, SyncRecord};
 use crate::Project;

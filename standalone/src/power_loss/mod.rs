@@ -15,16 +15,16 @@ use std::path::Path;
 
 pub(crate) use background_sync::{BackgroundSync, sync_everything};
 use dagmar_api::{RunAccess as _, new_request_id};
-use dagmar_archive::Archive;
-use dagmar_common::error::{Code, Error};
-use dagmar_common::ids::{LogIndex, RunId};
-use dagmar_common::step_path::format_step_path;
-use dagmar_coordinator_engine::live_runs::LiveRuns;
+use dagmar_diff::recorded_run::RecordedRun;
+use dagmar_environment::host::trial_records;
+use dagmar_history::Archive;
 use dagmar_interpreter::retry::UnsyncedResults;
-use dagmar_recorded_run::RecordedRun;
 use dagmar_runs::RunBackend as _;
+use dagmar_runs::engine::live_runs::LiveRuns;
 use dagmar_storage::unsynced;
-use dagmar_worker_host::trial_records;
+use dagmar_types::error::{Code, Error};
+use dagmar_types::ids::{LogIndex, RunId};
+use dagmar_types::step_path::format_step_path;
 use sync_record::{SYNCED_FILE, SyncRecord};
 
 use crate::live_directory::LiveRun;

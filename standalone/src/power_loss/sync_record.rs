@@ -13,16 +13,16 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
 
-use dagmar_common::collections::{SortedMap, SortedSet};
-use dagmar_common::encoding;
-use dagmar_common::error::{Code, Error, shell_quote};
-use dagmar_common::ids::{Digest, LogIndex};
-use dagmar_common::time::WallTime;
 use dagmar_daemon::clock;
-use dagmar_record::NodeStatus;
-use dagmar_recorded_run::RecordedRun;
+use dagmar_diff::recorded_run::RecordedRun;
+use dagmar_run_log::NodeStatus;
 use dagmar_storage::files;
 use dagmar_submission::code_snapshot::list_paths;
+use dagmar_types::collections::{SortedMap, SortedSet};
+use dagmar_types::encoding;
+use dagmar_types::error::{Code, Error, shell_quote};
+use dagmar_types::ids::{Digest, LogIndex};
+use dagmar_types::time::WallTime;
 use walkdir::WalkDir;
 
 use super::edits::belongs_to_tool;

@@ -5,9 +5,9 @@
 
 use std::path::Path;
 
-use dagmar_common::collections::SortedMap;
-use dagmar_common::graph::PythonPin;
-use dagmar_common::project_environment::{CONFIG_FILE, InstalledPackage, PackageOrigin};
+use dagmar_types::collections::SortedMap;
+use dagmar_types::graph::PythonPin;
+use dagmar_types::project_environment::{CONFIG_FILE, InstalledPackage, PackageOrigin};
 use walkdir::WalkDir;
 
 /// The directory of each archive, relative to the project, by its normalized `NAME-VERSION`.

@@ -9,9 +9,9 @@ use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
-use dagmar_common::project_environment::ORIGINALS_DIR;
 use dagmar_storage::regular_file;
 use dagmar_storage::trace::BYTECODE_DIR;
+use dagmar_types::project_environment::ORIGINALS_DIR;
 use walkdir::WalkDir;
 
 /// A larger file is a program or a library, and not something that an installer has generated.

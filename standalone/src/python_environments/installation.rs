@@ -7,11 +7,11 @@ use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
-use dagmar_common::error::escape_invisible;
-use dagmar_common::project_environment::{ProjectEnvironment, ProjectEnvironmentKind};
 use dagmar_daemon::subprocess::{self, SubprocessError};
-use dagmar_worker_python::installer::Installer;
-use dagmar_worker_python::virtual_environment::VIRTUAL_ENV;
+use dagmar_environment::python::installer::Installer;
+use dagmar_environment::python::virtual_environment::VIRTUAL_ENV;
+use dagmar_types::error::escape_invisible;
+use dagmar_types::project_environment::{ProjectEnvironment, ProjectEnvironmentKind};
 
 use super::plan::PackageChanges;
 

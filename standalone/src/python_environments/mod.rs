@@ -18,16 +18,16 @@ use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 use std::{env, fs, io};
 
+use dagmar_agent::executor::process::ExecutorConfig;
 use dagmar_api::Notices;
-use dagmar_common::context::FreshDirectory;
-use dagmar_common::error::{Error, escape_invisible, sanitize};
-use dagmar_common::project_environment::{
+use dagmar_environment::python::installer::Installer;
+use dagmar_environment::python::virtual_environment::VIRTUAL_ENV;
+use dagmar_environment::task::host_environment::project_environments::describe;
+use dagmar_types::context::FreshDirectory;
+use dagmar_types::error::{Error, escape_invisible, sanitize};
+use dagmar_types::project_environment::{
     Activation, PackageOrigin, ProjectEnvironment, ProjectEnvironmentKind,
 };
-use dagmar_worker_executor::process::ExecutorConfig;
-use dagmar_worker_python::installer::Installer;
-use dagmar_worker_python::virtual_environment::VIRTUAL_ENV;
-use dagmar_worker_task::host_environment::project_environments::describe;
 
 use self::archives::ProjectArchives;
 use self::installation::Installation;

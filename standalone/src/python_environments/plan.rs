@@ -1,9 +1,9 @@
 //! Computes which packages to install and remove, so that an existing Python environment (`found`)
 //! matches the one that a run has recorded (`wanted`). `installer` carries out the changes.
 
-use dagmar_common::graph::PythonPin;
-use dagmar_common::project_environment::{PackageOrigin, ProjectEnvironment};
-use dagmar_worker_python::installer::minor_version;
+use dagmar_environment::python::installer::minor_version;
+use dagmar_types::graph::PythonPin;
+use dagmar_types::project_environment::{PackageOrigin, ProjectEnvironment};
 
 use super::archives::ProjectArchives;
 

@@ -5,9 +5,7 @@
 
 use std::time::{Duration, Instant};
 
-use dagmar_client::connection::Connection;
-use dagmar_common::error::{Code, Error};
-use dagmar_common::namespace::Namespace;
+use dagmar_api::client::connection::Connection;
 use dagmar_proto::convert::{from_status, is_transport_error};
 use dagmar_proto::v1;
 use dagmar_proto::v1::access_service_client::AccessServiceClient;
@@ -16,6 +14,8 @@ use dagmar_proto::v1::namespace_service_client::NamespaceServiceClient;
 use dagmar_proto::v1::pipeline_service_client::PipelineServiceClient;
 use dagmar_proto::v1::run_service_client::RunServiceClient;
 use dagmar_proto::v1::worker_admin_service_client::WorkerAdminServiceClient;
+use dagmar_types::error::{Code, Error};
+use dagmar_types::namespace::Namespace;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 use tonic::Status;

@@ -3,8 +3,8 @@
 use std::net::IpAddr;
 
 use clap::{Args, value_parser};
-use dagmar_common::time::Span;
-use dagmar_worker_host::resources::parse_duration;
+use dagmar_environment::host::resources::parse_duration;
+use dagmar_types::time::Span;
 
 #[derive(Clone, Debug, Args)]
 pub struct LoadSettings {

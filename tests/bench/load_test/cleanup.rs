@@ -5,9 +5,9 @@
 
 use std::time::Instant;
 
-use dagmar_common::error::{Code, Error};
-use dagmar_common::namespace::Namespace;
 use dagmar_proto::v1;
+use dagmar_types::error::{Code, Error};
+use dagmar_types::namespace::Namespace;
 use tokio::time::sleep;
 
 use super::admin::{Admin, PATIENCE, RETRY_DELAY, concurrently, ignore_not_found, timeout_error};

@@ -5,9 +5,9 @@
 
 use std::sync::{Mutex, MutexGuard};
 
-use dagmar_client::connection::AddressList;
-use dagmar_common::error::Error;
+use dagmar_api::client::connection::AddressList;
 use dagmar_supervisor::sync::lock;
+use dagmar_types::error::Error;
 use tokio::sync::mpsc;
 
 use super::admin::Admin;

@@ -7,11 +7,11 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
-use dagmar_common::collections::SortedMap;
-use dagmar_common::ids::Fence;
-use dagmar_common::lease::{Outcome, StartTrial, TrialName, TrialStatus};
-use dagmar_common::time::{BootTime, Now, Span, WallTime};
-use dagmar_worker_core::AgentInput;
+use dagmar_leases::AgentInput;
+use dagmar_types::collections::SortedMap;
+use dagmar_types::ids::Fence;
+use dagmar_types::lease::{Outcome, StartTrial, TrialName, TrialStatus};
+use dagmar_types::time::{BootTime, Now, Span, WallTime};
 
 use super::context::TestContext;
 use super::scope::other_work_error;

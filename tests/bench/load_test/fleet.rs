@@ -8,19 +8,19 @@ use std::path::Path;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 
-use dagmar_client::connection::{
+use dagmar_agent::daemon::{JoinConfig, KnownCoordinators, LogBacklog, certified_worker_id};
+use dagmar_api::client::connection::{
     self, AddressList, CERTIFICATE_FILE, Credentials, JoinToken, MemberKey,
 };
-use dagmar_common::error::{Code, Error};
-use dagmar_common::ids::{Incarnation, WorkerId};
-use dagmar_common::lease::PROTOCOL_VERSION;
-use dagmar_common::namespace::NamespaceSet;
+use dagmar_files::logs::segments::LogStore;
+use dagmar_leases::WorkerIdentity;
 use dagmar_proto::convert::worker_id_bytes;
 use dagmar_proto::v1;
 use dagmar_supervisor::sync::lock;
-use dagmar_worker::daemon::{JoinConfig, KnownCoordinators, LogBacklog, certified_worker_id};
-use dagmar_worker_core::WorkerIdentity;
-use dagmar_worker_logs::segments::LogStore;
+use dagmar_types::error::{Code, Error};
+use dagmar_types::ids::{Incarnation, WorkerId};
+use dagmar_types::lease::PROTOCOL_VERSION;
+use dagmar_types::namespace::NamespaceSet;
 use tempfile::TempDir;
 use tokio::sync::{oneshot, watch};
 use tokio::task::JoinSet;

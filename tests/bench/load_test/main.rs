@@ -23,10 +23,10 @@ use std::process::ExitCode;
 
 use arguments::LoadSettings;
 use clap::{Parser, ValueEnum};
-use dagmar_client::connection::install_crypto_provider;
-use dagmar_client::{Client, contexts};
-use dagmar_common::error::Error;
-use dagmar_common::formatting::format_count;
+use dagmar_api::client::connection::install_crypto_provider;
+use dagmar_api::client::{Client, contexts};
+use dagmar_types::error::Error;
+use dagmar_types::formatting::format_count;
 use report::LoadReport;
 use runner::LoadPhase;
 use serde_json::json;

@@ -3,9 +3,9 @@
 use std::collections::HashSet;
 use std::time::{Duration, Instant};
 
-use dagmar_common::collections::SortedMap;
-use dagmar_common::ids::{NodeNo, RunNo};
-use dagmar_common::lease::TrialName;
+use dagmar_types::collections::SortedMap;
+use dagmar_types::ids::{NodeNo, RunNo};
+use dagmar_types::lease::TrialName;
 use serde::Serialize;
 
 use super::workload::URGENT_RUN;

@@ -6,9 +6,9 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use dagmar_client::Client;
-use dagmar_client::connection::{AddressList, Scheme};
-use dagmar_common::error::{Code, Error};
+use dagmar_api::client::Client;
+use dagmar_api::client::connection::{AddressList, Scheme};
+use dagmar_types::error::{Code, Error};
 use rustix::process::{Resource, getrlimit};
 use tokio::runtime::Runtime;
 use tokio::signal::unix::{Signal, SignalKind, signal};

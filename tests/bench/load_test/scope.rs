@@ -4,9 +4,9 @@
 //! namespaces and members, and is the tag of its runs and a label of its workers. Its namespaces
 //! also have a fixed description, so that a user's namespace is never taken for one of them.
 
-use dagmar_common::error::{Code, Error};
-use dagmar_common::namespace::Namespace;
 use dagmar_proto::v1;
+use dagmar_types::error::{Code, Error};
+use dagmar_types::namespace::Namespace;
 
 use super::admin::{Admin, open_run_count};
 

@@ -3,8 +3,8 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use dagmar_common::error::Error;
 use dagmar_proto::v1;
+use dagmar_types::error::Error;
 use tokio::time::sleep;
 
 use super::admin::{concurrently, open_run_count};

@@ -2,7 +2,7 @@
 
 use std::fmt::Display;
 
-use dagmar_common::error::escape_invisible;
+use dagmar_types::error::escape_invisible;
 
 use super::report::{FleetReport, Latencies, LoadReport};
 

@@ -8,9 +8,9 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use dagmar_client::connection::{self, ApiToken, Connection, Credentials};
-use dagmar_common::error::{Code, Error};
+use dagmar_api::client::connection::{self, ApiToken, Connection, Credentials};
 use dagmar_proto::v1;
+use dagmar_types::error::{Code, Error};
 use serde_json::{Value as Json, json};
 use tokio::sync::Notify;
 use tokio::time::{sleep, timeout};

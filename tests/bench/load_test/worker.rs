@@ -6,12 +6,12 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use dagmar_common::error::{Code, Error};
-use dagmar_common::ids::StreamNo;
-use dagmar_common::time::Now;
+use dagmar_agent::daemon::{DaemonEvent, EventSender, JoinConfig, LeaseSender, run_connections};
 use dagmar_daemon::clock;
-use dagmar_worker::daemon::{DaemonEvent, EventSender, JoinConfig, LeaseSender, run_connections};
-use dagmar_worker_core::{Agent, AgentInput, AgentOutput, WorkerIdentity};
+use dagmar_leases::{Agent, AgentInput, AgentOutput, WorkerIdentity};
+use dagmar_types::error::{Code, Error};
+use dagmar_types::ids::StreamNo;
+use dagmar_types::time::Now;
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinSet;
 use tokio::time::timeout;

@@ -6,14 +6,14 @@
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::time::Duration;
 
-use dagmar_common::graph::{
+use dagmar_proto::v1;
+use dagmar_types::graph::{
     EdgeKind, Function, Graph, MEMORY, NodeKind, Resources, SectionBuilder, Task, TaskCommand,
     encode,
 };
-use dagmar_common::ids::{Digest, TaskNo};
-use dagmar_common::lease::StartTrial;
-use dagmar_common::time::Span;
-use dagmar_proto::v1;
+use dagmar_types::ids::{Digest, TaskNo};
+use dagmar_types::lease::StartTrial;
+use dagmar_types::time::Span;
 
 use super::arguments::LoadSettings;
 use super::scope::TestScope;

@@ -1,12 +1,12 @@
 //! Log entries: decoding and encoding are inverse, and any entry leaves a valid state.
 
-use dagmar_common::envelope::{EnvelopeKind, HEADER_BYTES, seal};
-use dagmar_common::ids::LogIndex;
-use dagmar_coordinator_core::State;
-use dagmar_coordinator_core::command::LogPosition;
-use dagmar_coordinator_core::stored::{decode_batch, encode_batch};
-use dagmar_core_common::effect::ApplyOutput;
-use dagmar_core_common::payload::{decode_parameters, encode_parameters};
+use dagmar_state_machine::State;
+use dagmar_state_machine::command::LogPosition;
+use dagmar_state_machine::stored::{decode_batch, encode_batch};
+use dagmar_state_types::effect::ApplyOutput;
+use dagmar_state_types::payload::{decode_parameters, encode_parameters};
+use dagmar_types::envelope::{EnvelopeKind, HEADER_BYTES, seal};
+use dagmar_types::ids::LogIndex;
 
 use super::snapshot::{GOLDEN_SNAPSHOT, LEVEL};
 

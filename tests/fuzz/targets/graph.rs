@@ -1,6 +1,6 @@
 //! Graphs: every decoded graph is canonical, whatever the size of its chunks.
 
-use dagmar_common::graph::{GraphAssembler, decode, encode};
+use dagmar_types::graph::{GraphAssembler, decode, encode};
 
 pub fn seeds() -> Vec<Vec<u8>> {
     super::pipeline::graphs().iter().map(encode).collect()

@@ -3,9 +3,9 @@
 //!
 //! An input is a name, `=`, and a value. That is also tried inside lists, as maps would collect it.
 
-use dagmar_common::limits::{PARAMETER_NAME_BYTES_MAX, VALUE_DEPTH_MAX};
 use dagmar_proto::convert::{StartDecoder, from_worker, to_worker};
 use dagmar_proto::v1;
+use dagmar_types::limits::{PARAMETER_NAME_BYTES_MAX, VALUE_DEPTH_MAX};
 
 const KEY: [u8; 32] = [1; 32];
 

@@ -1,11 +1,11 @@
 //! Messages of the run service: a decoded message survives another round trip.
 
-use dagmar_common::ids::{RequestId, RunId};
-use dagmar_common::value::Value;
 use dagmar_proto::convert::{submission, submit_request};
 use dagmar_proto::v1;
-use dagmar_record::watch::{RunChange, RunProgress};
-use dagmar_record::{RunLogEntry, RunRecord, RunSummary, Submission};
+use dagmar_run_log::watch::{RunChange, RunProgress};
+use dagmar_run_log::{RunLogEntry, RunRecord, RunSummary, Submission};
+use dagmar_types::ids::{RequestId, RunId};
+use dagmar_types::value::Value;
 use prost::Message;
 
 pub fn seeds() -> Vec<Vec<u8>> {

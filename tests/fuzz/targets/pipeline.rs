@@ -1,6 +1,6 @@
 //! Pipelines: any text becomes a graph that survives a round trip, or errors with positions.
 
-use dagmar_common::graph;
+use dagmar_types::graph;
 
 const EXAMPLES: [&str; 6] = [
     include_str!("../../../examples/diamond.yaml"),

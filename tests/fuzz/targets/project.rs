@@ -5,12 +5,12 @@ use std::fs::File;
 use std::io::{Seek, Write};
 use std::path::{Component, Path};
 
-use dagmar_common::data::{FileContent, FileLocation, Pack};
-use dagmar_common::envelope::{EnvelopeKind, HEADER_BYTES, seal};
-use dagmar_common::error::{Code, Error};
-use dagmar_common::ids::Digest;
 use dagmar_storage::BlobSource;
 use dagmar_storage::tree::{BlobSink, Entry, EntryKind, Tree, stays_inside};
+use dagmar_types::data::{FileContent, FileLocation, Pack};
+use dagmar_types::envelope::{EnvelopeKind, HEADER_BYTES, seal};
+use dagmar_types::error::{Code, Error};
+use dagmar_types::ids::Digest;
 
 #[derive(Default)]
 struct MemoryStore(HashMap<Digest, Vec<u8>>);

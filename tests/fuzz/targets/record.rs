@@ -1,7 +1,7 @@
 //! A worker's records: if a file can be read, so can every prefix, with no extra records.
 
-use dagmar_common::envelope::{EnvelopeKind, seal_into};
-use dagmar_worker_host::trial_records::Leftovers;
+use dagmar_environment::host::trial_records::Leftovers;
+use dagmar_types::envelope::{EnvelopeKind, seal_into};
 
 const BOOT: &str = "01234567-89ab-cdef-0123-456789abcdef";
 

@@ -1,13 +1,13 @@
 //! Archives: decoding and encoding of manifests and segments are inverse, and entries stay bounded.
 
-use dagmar_common::envelope::{EnvelopeKind, HEADER_BYTES, seal};
-use dagmar_common::ids::Digest;
-use dagmar_common::limits::FOLDED_FRAMES_MAX;
-use dagmar_record::archive_format::{
+use dagmar_run_log::archive_format::{
     ArchiveDecodeError, MANIFEST_VERSION, SEGMENT_VERSION, SegmentInfo, SegmentWriter,
     open_manifest, read_segment, seal_manifest,
 };
-use dagmar_record::{RunLogEntry, unfold};
+use dagmar_run_log::{RunLogEntry, unfold};
+use dagmar_types::envelope::{EnvelopeKind, HEADER_BYTES, seal};
+use dagmar_types::ids::Digest;
+use dagmar_types::limits::FOLDED_FRAMES_MAX;
 
 const MANIFEST: &[u8] = include_bytes!("../../golden/files/manifest-v6.bin");
 const SEGMENT: &[u8] = include_bytes!("../../golden/files/segment-v6.bin");

@@ -1,7 +1,7 @@
 //! Snapshots: a restored state writes the same snapshot again.
 
-use dagmar_common::envelope::{EnvelopeKind, HEADER_BYTES, seal};
-use dagmar_coordinator_core::State;
+use dagmar_state_machine::State;
+use dagmar_types::envelope::{EnvelopeKind, HEADER_BYTES, seal};
 
 /// The rule level of [`GOLDEN_SNAPSHOT`], which is also the version of its envelope.
 pub const LEVEL: u16 = 11;

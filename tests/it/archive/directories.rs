@@ -3,7 +3,7 @@
 use std::fs::File;
 use std::time::{Duration, SystemTime};
 
-use dagmar_common::ids::Digest;
+use dagmar_types::ids::Digest;
 use serde_json::Value as Json;
 
 use crate::support::assertions::assert_exit;

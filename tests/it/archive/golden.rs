@@ -24,7 +24,7 @@ fn a_compiled_graph_keeps_its_bytes_and_runs() {
     let compiled = fs::read(project.path("new.graph")).unwrap();
     fs::write(
         project.path("old.graph"),
-        dagmar_golden::frozen("graph-v2.bin", &compiled),
+        dagmar_support::golden::frozen("graph-v2.bin", &compiled),
     )
     .unwrap();
     output(&project, &["run", "old.graph", "--run-id", "r"]);
@@ -33,7 +33,7 @@ fn a_compiled_graph_keeps_its_bytes_and_runs() {
 
 #[test]
 fn a_bundle_is_imported_with_its_logs_code_and_artifacts() {
-    let bundle = dagmar_golden::recorded("bundle-v6.tar", || {
+    let bundle = dagmar_support::golden::recorded("bundle-v6.tar", || {
         let project = TestProject::with(PIPELINE);
         output(&project, &["run", "--run-id", "r"]);
         output(&project, &["export", "r", "-o", "r.tar"]);

@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use dagmar_common::envelope::{EnvelopeKind, open_first, peek_version, seal};
+use dagmar_types::envelope::{EnvelopeKind, open_first, peek_version, seal};
 
 use crate::support::project::{TWO_STEPS, TestProject};
 

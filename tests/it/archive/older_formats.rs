@@ -3,8 +3,8 @@
 use std::fs;
 use std::path::PathBuf;
 
-use dagmar_common::collections::SortedMap;
-use dagmar_common::envelope::EnvelopeKind;
+use dagmar_types::collections::SortedMap;
+use dagmar_types::envelope::EnvelopeKind;
 
 use super::newer_formats::with_version;
 use crate::support::assertions::assert_success;

@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use dagmar_common::ids::Digest;
+use dagmar_types::ids::Digest;
 use serde_json::Value as Json;
 
 use crate::support::assertions::{assert_exit, assert_success};

@@ -9,7 +9,7 @@
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
 
-use dagmar_common::collections::SortedMap;
+use dagmar_types::collections::SortedMap;
 use serde_json::Value as Json;
 use walkdir::WalkDir;
 

@@ -463,7 +463,7 @@ steps:
 
     project.remove(&format!(
         "c/blobs/{}",
-        dagmar_common::ids::Digest::of(b"one\n")
+        dagmar_types::ids::Digest::of(b"one\n")
     ));
     let rerun = cluster.dagmar(&["run", "-p", &dir_param, "--use-cached", "s"]);
     assert!(

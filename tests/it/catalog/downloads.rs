@@ -8,7 +8,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 
-use dagmar_common::ids::Digest;
+use dagmar_types::ids::Digest;
 use serde_json::Value as Json;
 
 use crate::support::cluster::Cluster;

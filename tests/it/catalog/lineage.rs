@@ -1,6 +1,6 @@
 //! `dagmar catalog lineage`, backward and forward.
 
-use dagmar_common::ids::Digest;
+use dagmar_types::ids::Digest;
 use serde_json::{Value as Json, json};
 
 use crate::support::service::{Target, on_each_backend};

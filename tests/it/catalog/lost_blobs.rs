@@ -1,6 +1,6 @@
 //! Blobs that are missing or corrupt in a store, or that `rm` could delete by mistake.
 
-use dagmar_common::ids::Digest;
+use dagmar_types::ids::Digest;
 
 use crate::support::assertions::assert_exit;
 use crate::support::cluster::{Cluster, ClusterSettings};

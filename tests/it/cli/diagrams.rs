@@ -126,7 +126,7 @@ fn graph_prints_a_file_or_a_run_as_protobuf() {
     let message = |target: &str| {
         let mut graph = project.command(&["graph", target, "-o", "proto"]);
         let bytes = graph.output().expect("the program starts").stdout;
-        dagmar_common::graph::decode(&bytes).expect("the message is whole")
+        dagmar_types::graph::decode(&bytes).expect("the message is whole")
     };
 
     let graph = message("r");

@@ -258,8 +258,7 @@ fn a_log_without_a_run_is_reported_and_removed() {
         // A kill during the upload of a large graph leaves a log without a run.
         std::fs::create_dir_all(project.path(".dagmar/live/r")).expect("it can be made");
         let log = project.path(".dagmar/live/r/log");
-        dagmar_coordinator_consensus::store::time_commits(&log, 0, 0)
-            .expect("a log can be written");
+        dagmar_raft_io::store::time_commits(&log, 0, 0).expect("a log can be written");
         let output = project.dagmar(&[verb, "r"]);
         assert_eq!(
             (output.code, output.out.as_str()),

@@ -151,7 +151,7 @@ fn debug_output_is_printed_on_request() {
 fn the_log_of_a_worker_names_the_namespace_run_and_step() {
     let project = TestProject::with("steps:\n  one: {command: 'true'}\n");
     let mut command = project.command(&["run", "-q", "--run-id", "r"]);
-    command.env("DAGMAR_LOG", "dagmar_worker=debug");
+    command.env("DAGMAR_LOG", "dagmar_agent=debug");
     let output = command.output().expect("the program starts");
 
     let log = String::from_utf8_lossy(&output.stderr);

@@ -4,7 +4,9 @@ use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::process::Command;
 
-use dagmar_client::connection::{self, AddressList, Credentials, LocalToken, WorkerConnections};
+use dagmar_api::client::connection::{
+    self, AddressList, Credentials, LocalToken, WorkerConnections,
+};
 use dagmar_proto::convert::from_status;
 use dagmar_proto::v1;
 use dagmar_proto::v1::cluster_service_client::ClusterServiceClient;
@@ -68,7 +70,7 @@ fn a_full_coordinator_says_why_and_still_serves_probes_and_admins() {
     let local = Credentials::Token(LocalToken::new(coordinator.token.trim()).unwrap());
     let viewer = Credentials::Certificate(join(&cluster, "viewer"));
     let submitter = Credentials::Certificate(join(&cluster, "submitter"));
-    let runtime = dagmar_client::runtime().unwrap();
+    let runtime = dagmar_api::client::runtime().unwrap();
 
     let mut workers = Vec::new();
     for _ in 0..72 {

@@ -4,11 +4,11 @@ use std::fs::File;
 use std::io::{Read, Write};
 use std::net::TcpListener;
 
-use dagmar_client::connection::{self, AddressList, Credentials, LocalToken};
-use dagmar_common::error::Code;
+use dagmar_api::client::connection::{self, AddressList, Credentials, LocalToken};
 use dagmar_proto::convert::from_status;
 use dagmar_proto::v1;
 use dagmar_proto::v1::worker_service_client::WorkerServiceClient;
+use dagmar_types::error::Code;
 use rustix::process::Signal;
 
 use crate::support::assertions::assert_fails_with;

@@ -2,8 +2,8 @@
 
 use std::fs;
 
-use dagmar_common::graph::TEST_LEVEL_MUTEX;
-use dagmar_common::rule_level::TEST_LEVEL;
+use dagmar_types::graph::TEST_LEVEL_MUTEX;
+use dagmar_types::rule_level::TEST_LEVEL;
 use rustix::process::Signal;
 use serde_json::Value as Json;
 

@@ -3,7 +3,7 @@
 use std::fs;
 use std::net::TcpStream;
 
-use dagmar_common::collections::SortedSet;
+use dagmar_types::collections::SortedSet;
 use rustix::process::Signal;
 
 use crate::support::cluster::Cluster;

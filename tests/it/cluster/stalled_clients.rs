@@ -5,12 +5,12 @@ use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::time::Duration;
 
-use dagmar_client::connection::{Connection, LocalToken, authorized};
-use dagmar_common::ids::Digest;
+use dagmar_api::client::connection::{Connection, LocalToken, authorized};
 use dagmar_proto::transport::Streaming;
 use dagmar_proto::v1;
 use dagmar_proto::v1::blob_service_client::BlobServiceClient;
 use dagmar_proto::v1::run_service_client::RunServiceClient;
+use dagmar_types::ids::Digest;
 use serde_json::json;
 use tokio::runtime::Runtime;
 use tokio_stream::StreamExt;

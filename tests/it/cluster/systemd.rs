@@ -68,7 +68,7 @@ fn systemd_is_notified_when_a_daemon_is_ready_and_when_it_stops() {
 /// `tests/deploy` runs these files on real hosts, and needs root and many tools for that.
 #[test]
 fn shipped_workers_run_steps_as_a_separate_user() {
-    let deploy = Path::new(env!("CARGO_MANIFEST_DIR")).join("../deploy");
+    let deploy = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../deploy");
     let read = |name: &str| std::fs::read_to_string(deploy.join(name)).expect("the file exists");
     let unit = read("systemd/dagmar-worker.service");
     assert!(

@@ -3,8 +3,8 @@
 use std::fs;
 use std::path::PathBuf;
 
-use dagmar_common::collections::SortedMap;
-use dagmar_common::ids::Digest;
+use dagmar_types::collections::SortedMap;
+use dagmar_types::ids::Digest;
 use rustix::process::Signal;
 use tempfile::TempDir;
 

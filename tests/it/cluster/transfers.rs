@@ -4,12 +4,12 @@ use std::fs::{self, File};
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use dagmar_api::RunService as _;
-use dagmar_common::error::Code;
-use dagmar_common::ids::Digest;
 use dagmar_proto::convert::{blob_chunks, from_status};
 use dagmar_proto::v1;
 use dagmar_proto::v1::blob_service_client::BlobServiceClient;
 use dagmar_storage::transfer::{CHUNK_BYTES, ChunkList, WHOLE_BYTES_MAX};
+use dagmar_types::error::Code;
+use dagmar_types::ids::Digest;
 use tokio_stream::Stream;
 
 use crate::support::cluster::{Cluster, ClusterSettings};
@@ -62,7 +62,7 @@ fn an_artifact_passes_a_coordinator_without_touching_its_disk() {
 fn a_plain_client_can_upload_any_size_but_no_wrong_content() {
     let cluster = streaming_cluster();
     let client = cluster.client();
-    let runtime = dagmar_client::runtime().unwrap();
+    let runtime = dagmar_api::client::runtime().unwrap();
     let mut service = BlobServiceClient::new(client.connection());
     for size in [1, WHOLE_BYTES_MAX, 3 * CHUNK_BYTES + 1] {
         let content = vec![1; size as usize];
@@ -85,7 +85,7 @@ fn a_plain_client_can_upload_any_size_but_no_wrong_content() {
 fn a_forged_list_of_chunks_neither_fools_a_reader_nor_blocks_the_true_file() {
     let cluster = streaming_cluster();
     let client = cluster.client();
-    let runtime = dagmar_client::runtime().unwrap();
+    let runtime = dagmar_api::client::runtime().unwrap();
     let mut service = BlobServiceClient::new(client.connection());
     let size = 3 * CHUNK_BYTES;
     let content = vec![1; size as usize];

@@ -71,7 +71,7 @@ fn every_page_that_the_source_recommends_exists() {
     let mentions = sources.flat_map(|(_, text)| text.split("dagmar help ").skip(1));
     let is_part = |c: char| c.is_ascii_lowercase() || c == '-';
     let topics = mentions.filter_map(|rest| rest.split(|c| !is_part(c)).next());
-    for topic in topics.collect::<dagmar_common::collections::SortedSet<_>>() {
+    for topic in topics.collect::<dagmar_types::collections::SortedSet<_>>() {
         let output = project.dagmar(&["help", topic]);
         assert!(
             output.code == Some(0) && !output.out.starts_with("dagmar help"),

@@ -3,8 +3,8 @@
 use std::io::{Read as _, Write as _};
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
-use dagmar_common::envelope::{self, EnvelopeKind};
-use dagmar_common::graph::encode;
+use dagmar_types::envelope::{self, EnvelopeKind};
+use dagmar_types::graph::encode;
 use serde_json::json;
 
 use crate::support::cluster::Cluster;

@@ -1,6 +1,6 @@
 //! The environment of steps, end to end: `env`, `working_dir`, `shell`.
 
-use dagmar_common::collections::SortedMap;
+use dagmar_types::collections::SortedMap;
 
 use crate::support::project::TestProject;
 

@@ -1,7 +1,7 @@
 //! Input that multiplies: it fails with the name of a limit, and daemons with 1 GB go on working.
 
-use dagmar_common::ids::Digest;
-use dagmar_common::large_value;
+use dagmar_types::ids::Digest;
+use dagmar_types::large_value;
 use rustix::process::{Pid, Resource, Rlimit, prlimit};
 use serde_json::{Value as Json, json};
 

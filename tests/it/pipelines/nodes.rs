@@ -1,6 +1,6 @@
 //! Steps with `nodes`, with real processes that meet at the address that they are given.
 
-use dagmar_common::limits::CRASH_LIMIT;
+use dagmar_types::limits::CRASH_LIMIT;
 use rustix::process::Signal;
 
 use crate::support::assertions::assert_success;

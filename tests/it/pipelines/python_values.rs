@@ -1,9 +1,9 @@
 //! Values of Python steps: exact between functions, and as views everywhere else.
 
-use dagmar_common::error::Code;
-use dagmar_common::ids::RunId;
-use dagmar_common::value::Value;
-use dagmar_record::Submission;
+use dagmar_run_log::Submission;
+use dagmar_types::error::Code;
+use dagmar_types::ids::RunId;
+use dagmar_types::value::Value;
 use serde_json::json;
 
 use crate::support::assertions::{assert_exit, assert_success};
@@ -115,7 +115,7 @@ fn markers_in_a_parameter_are_uploaded_only_for_their_author() {
         }
 
         let run_log = target.service.run_log(&RunId::new("r")).unwrap();
-        let graph = dagmar_common::graph::encode(&run_log.decode_graph().unwrap());
+        let graph = dagmar_types::graph::encode(&run_log.decode_graph().unwrap());
         let request = dagmar_api::new_request_id().unwrap();
         let mut submission = Submission::from_record(run_log.record, graph.into(), request);
         submission.run = RunId::new("forged");

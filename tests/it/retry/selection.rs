@@ -384,8 +384,7 @@ fn a_retry_that_was_never_accepted_leaves_the_run_as_it_was() {
             project.write(".dagmar/live/r/generation", generation);
             if has_log {
                 let log = project.path(".dagmar/live/r/log");
-                dagmar_coordinator_consensus::store::time_commits(&log, 0, 0)
-                    .expect("it can be written");
+                dagmar_raft_io::store::time_commits(&log, 0, 0).expect("it can be written");
             }
         };
 

@@ -4,15 +4,15 @@ use std::fmt::Write as _;
 use std::future::poll_fn;
 use std::path::PathBuf;
 
-use dagmar_client::connection::{
+use dagmar_access::auth::authority::CertificateAuthority;
+use dagmar_api::client::connection::{
     self, AddressList, Connection, Credentials, JoinToken, MemberCertificate, MemberKey, SignedPem,
 };
-use dagmar_common::member::MemberName;
-use dagmar_common::namespace::NAMESPACE_HEADER;
-use dagmar_common::role::Role;
-use dagmar_coordinator_access::auth::authority::CertificateAuthority;
 use dagmar_daemon::clock;
 use dagmar_proto::rules::METHODS;
+use dagmar_types::member::MemberName;
+use dagmar_types::namespace::NAMESPACE_HEADER;
+use dagmar_types::role::Role;
 use tonic::body::Body;
 use tonic::codegen::{Service, http};
 use tonic::{Code, Status};

@@ -3,15 +3,14 @@
 use std::io::{Read, Write};
 use std::net::TcpStream;
 
-use dagmar_client::connection::LocalToken;
-use dagmar_client::connection::authorized;
-use dagmar_common::ids::{Fence, WorkerId};
-use dagmar_common::lease::{FromWorker, Hello, Outcome, PROTOCOL_VERSION, Sequenced, TrialStatus};
-use dagmar_common::namespace::NamespaceSet;
-use dagmar_common::time::{Span, WallTime};
+use dagmar_api::client::connection::{LocalToken, authorized};
 use dagmar_proto::convert::lease_request;
 use dagmar_proto::v1::lease_response::Message;
 use dagmar_proto::v1::worker_service_client::WorkerServiceClient;
+use dagmar_types::ids::{Fence, WorkerId};
+use dagmar_types::lease::{FromWorker, Hello, Outcome, PROTOCOL_VERSION, Sequenced, TrialStatus};
+use dagmar_types::namespace::NamespaceSet;
+use dagmar_types::time::{Span, WallTime};
 use tokio_stream::wrappers::UnboundedReceiverStream;
 
 use super::members::succeed;

@@ -3,12 +3,12 @@
 use std::os::unix::fs::symlink;
 use std::process::Command;
 
+use dagmar_api::client::{Client, contexts};
 use dagmar_api::{RunAccess as _, RunService as _, new_request_id};
-use dagmar_client::{Client, contexts};
-use dagmar_common::context::CodeIdentity;
-use dagmar_common::ids::RunId;
-use dagmar_common::value::Value;
-use dagmar_record::Submission;
+use dagmar_run_log::Submission;
+use dagmar_types::context::CodeIdentity;
+use dagmar_types::ids::RunId;
+use dagmar_types::value::Value;
 use serde_json::Value as Json;
 
 use crate::support::assertions::{assert_exit, assert_success};

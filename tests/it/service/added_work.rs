@@ -1,6 +1,6 @@
 //! Calls and streamed items after their run has ended: retries, reuse and comparisons.
 
-use dagmar_common::ids::RunId;
+use dagmar_types::ids::RunId;
 
 use crate::support::project::{TestProject, wait_until};
 use crate::support::service::{Target, on_each_backend};

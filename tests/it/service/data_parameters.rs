@@ -1,11 +1,11 @@
 //! Parameters of type `file` and `dir`, from the path that a user gives to the stored reference.
 
-use dagmar_common::collections::SortedSet;
-use dagmar_common::data::{DataRef, TreeRef};
-use dagmar_common::error::Code;
-use dagmar_common::ids::{Digest, RunId};
-use dagmar_common::value::Value;
-use dagmar_record::{RunStatus, Submission};
+use dagmar_run_log::{RunStatus, Submission};
+use dagmar_types::collections::SortedSet;
+use dagmar_types::data::{DataRef, TreeRef};
+use dagmar_types::error::Code;
+use dagmar_types::ids::{Digest, RunId};
+use dagmar_types::value::Value;
 
 use crate::support::assertions::assert_exit;
 use crate::support::service::{Target, on_each_backend};
@@ -134,7 +134,7 @@ fn a_service_reads_no_path_and_starts_no_run_without_its_data() {
         run(target, "first", &[]);
         let submit_with = |data: Value| {
             let run_log = target.service.run_log(&RunId::new("first")).unwrap();
-            let graph = dagmar_common::graph::encode(&run_log.decode_graph().unwrap());
+            let graph = dagmar_types::graph::encode(&run_log.decode_graph().unwrap());
             let request = dagmar_api::new_request_id().unwrap();
             let mut submission = Submission::from_record(run_log.record, graph.into(), request);
             submission.run = RunId::new("forged");

@@ -1,10 +1,10 @@
 //! The JSON run log, diffs, artifacts and lineage.
 
 use dagmar_api::artifacts::selector;
-use dagmar_common::error::{Code, Error};
-use dagmar_common::ids::{Digest, RunId};
 use dagmar_proto::v1;
 use dagmar_storage::BlobStore;
+use dagmar_types::error::{Code, Error};
+use dagmar_types::ids::{Digest, RunId};
 use serde_json::{Value as Json, json};
 
 use crate::support::service::{Target, on_each_backend};

@@ -1,11 +1,11 @@
 //! Submitting, finding, following, pausing, approving and cancelling runs.
 
 use dagmar_api::{ApprovalRequest, Cancellation, StartMode, list_runs, new_request_id};
-use dagmar_common::error::{Code, Error};
-use dagmar_common::ids::RunId;
-use dagmar_record::RunStatus;
-use dagmar_record::run_filter::ListRunsQuery;
-use dagmar_record::watch::{LogQuery, RunChange, WatchDetail};
+use dagmar_run_log::RunStatus;
+use dagmar_run_log::run_filter::ListRunsQuery;
+use dagmar_run_log::watch::{LogQuery, RunChange, WatchDetail};
+use dagmar_types::error::{Code, Error};
+use dagmar_types::ids::RunId;
 
 use crate::support::project::wait_until;
 use crate::support::service::{Target, on_each_backend};

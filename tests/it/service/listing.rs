@@ -1,7 +1,7 @@
 //! Lists of runs: pages, filters by state, and the counts of running steps.
 
-use dagmar_record::run_filter::ListRunsQuery;
-use dagmar_record::{RunState, RunSummary};
+use dagmar_run_log::run_filter::ListRunsQuery;
+use dagmar_run_log::{RunState, RunSummary};
 
 use crate::support::project::wait_until;
 use crate::support::service::{Target, on_each_backend};

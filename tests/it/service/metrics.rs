@@ -1,8 +1,8 @@
 //! Metrics: for each item and attempt, live and after failures, and wherever logs go.
 
 use dagmar_api::collect_metrics;
-use dagmar_common::error::Code;
 use dagmar_proto::v1;
+use dagmar_types::error::Code;
 use serde_json::{Value as Json, json};
 
 use crate::support::cluster::Cluster;
@@ -169,7 +169,7 @@ fn a_long_series_stays_out_of_the_run_log_and_is_downsampled_on_request() {
                     ..request
                 };
                 let mut response = target.service.metrics(&request).and_then(collect_metrics)?;
-                Ok::<_, dagmar_common::error::Error>(response.attempts.remove(0).metrics.remove(0))
+                Ok::<_, dagmar_types::error::Error>(response.attempts.remove(0).metrics.remove(0))
             };
 
             let whole = wait_until("the log has arrived", || {

@@ -1,10 +1,10 @@
 //! Removal of runs, and garbage collection.
 
 use dagmar_api::list_runs;
-use dagmar_common::error::Code;
-use dagmar_common::time::Span;
 use dagmar_proto::convert::duration;
 use dagmar_proto::v1::{CollectGarbageRequest, RemoveRunsRequest, RetentionPolicy, RunStatus};
+use dagmar_types::error::Code;
+use dagmar_types::time::Span;
 
 use crate::support::service::{Target, on_each_backend};
 
@@ -143,7 +143,7 @@ fn garbage_collection_deletes_only_unreferenced_blobs() {
 
         assert_eq!(collect(None, false).unwrap_err().code, Code::Usage);
         // A blob that is never submitted. It stays pinned until its client has gone.
-        let blob = dagmar_common::ids::Digest::of(b"orphan");
+        let blob = dagmar_types::ids::Digest::of(b"orphan");
         let content = b"orphan";
         target
             .another_client()

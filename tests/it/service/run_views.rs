@@ -1,8 +1,8 @@
 //! What the web UI shows of a run: its graph, critical path, failures and items.
 
-use dagmar_common::error::Code;
 use dagmar_proto::v1;
-use dagmar_record::timeline::TimelineQuery;
+use dagmar_run_log::timeline::TimelineQuery;
+use dagmar_types::error::Code;
 
 use crate::support::project::wait_until;
 use crate::support::service::on_each_backend;

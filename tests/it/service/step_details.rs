@@ -1,7 +1,7 @@
 //! `GetStep`: the definition, code and inputs of one step.
 
-use dagmar_common::error::{Code, Error};
 use dagmar_proto::v1::{self, NodeStatus, StepKind};
+use dagmar_types::error::{Code, Error};
 
 use crate::support::assertions::assert_success;
 use crate::support::project::wait_until;

@@ -1,7 +1,7 @@
 //! Step paths have one spelling in what commands print and in what they accept.
 
-use dagmar_common::error::Code;
 use dagmar_proto::v1;
+use dagmar_types::error::Code;
 use serde_json::Value as Json;
 
 use crate::support::assertions::assert_exit;

@@ -4,7 +4,7 @@
 use std::ffi::OsString;
 use std::process::Stdio;
 
-use dagmar_common::collections::SortedMap;
+use dagmar_types::collections::SortedMap;
 use serde_json::{Value as Json, json};
 
 use crate::support::project::{CommandOutput, RunningCommand, TestProject};

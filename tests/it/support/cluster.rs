@@ -3,8 +3,8 @@
 use std::fs;
 use std::path::PathBuf;
 
-use dagmar_client::Client;
-use dagmar_client::connection::is_serving;
+use dagmar_api::client::Client;
+use dagmar_api::client::connection::is_serving;
 use rustix::process::Signal;
 
 use super::project::{CommandOutput, RunningCommand, TestProject, wait_until};
@@ -106,8 +106,8 @@ impl Cluster {
     }
 
     pub fn client(&self) -> Client {
-        dagmar_client::connection::install_crypto_provider();
-        let found = dagmar_client::contexts::find(&self.address, None);
+        dagmar_api::client::connection::install_crypto_provider();
+        let found = dagmar_api::client::contexts::find(&self.address, None);
         let (addresses, credentials) = found.expect("the cluster is local");
         Client::connect(&addresses, &credentials).expect("the coordinator runs")
     }

@@ -7,8 +7,8 @@ use std::process::{Child, Command, Stdio};
 use std::thread::{JoinHandle, sleep};
 use std::time::{Duration, Instant};
 
+use dagmar_suites::project_mark::{PROJECT_PREFIX, ProjectMark};
 use dagmar_supervisor::procfs;
-use dagmar_tests::project_mark::{PROJECT_PREFIX, ProjectMark};
 use rustix::io::retry_on_intr;
 use rustix::process::{Pid, Signal, WaitOptions, waitpid};
 use serde_json::Value as Json;
@@ -342,7 +342,7 @@ pub fn poll_until<T>(condition: &str, timeout: Duration, mut poll: impl FnMut() 
 }
 
 pub fn example(name: &str) -> String {
-    let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
+    let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
     root.join("examples").join(name).display().to_string()
 }
 

@@ -4,7 +4,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::LazyLock;
 
-use dagmar_common::collections::SortedMap;
+use dagmar_types::collections::SortedMap;
 use walkdir::{DirEntry, WalkDir};
 
 /// The text of each file by its path from the root. Binary files are empty.
@@ -12,10 +12,11 @@ static FILES: LazyLock<SortedMap<String, String>> = LazyLock::new(read_all);
 
 /// The absolute path of a file in the repository.
 pub fn path(name: &str) -> PathBuf {
-    let tests = Path::new(env!("CARGO_MANIFEST_DIR"));
-    tests
-        .parent()
-        .expect("the tests crate is in the repository")
+    let suites = Path::new(env!("CARGO_MANIFEST_DIR"));
+    suites
+        .ancestors()
+        .nth(2)
+        .expect("the crate is in the repository")
         .join(name)
 }
 

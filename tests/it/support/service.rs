@@ -2,11 +2,11 @@
 
 use std::sync::Arc;
 
+use dagmar_api::client::{Client, contexts};
 use dagmar_api::{Notices, RunService};
-use dagmar_client::{Client, contexts};
-use dagmar_common::ids::RunId;
-use dagmar_record::{RunStatus, RunSummary};
+use dagmar_run_log::{RunStatus, RunSummary};
 use dagmar_standalone::{Project, StandaloneBackend};
+use dagmar_types::ids::RunId;
 
 use crate::support::cluster::Cluster;
 use crate::support::project::{CommandOutput, TestProject, wait_until};
@@ -21,7 +21,7 @@ pub struct Target<'a> {
 /// Runs a test twice, each time in a new project with this `pipeline.yaml`.
 pub fn on_each_backend(pipeline: &str, test: impl Fn(&Target<'_>)) {
     println!("in a directory:");
-    dagmar_evaluator::use_program(env!("CARGO_BIN_EXE_test-dagmar").as_ref());
+    dagmar_runs::evaluator::use_program(env!("CARGO_BIN_EXE_test-dagmar").as_ref());
     let project = TestProject::with(pipeline);
     let directory = Project::at(project.path("")).expect("it exists");
     let service = StandaloneBackend::new(directory, Notices::default()).service();
@@ -33,7 +33,7 @@ pub fn on_each_backend(pipeline: &str, test: impl Fn(&Target<'_>)) {
 
     println!("on a cluster:");
     let cluster = Cluster::with(pipeline);
-    dagmar_client::connection::install_crypto_provider();
+    dagmar_api::client::connection::install_crypto_provider();
     let service = connect(&cluster.address);
     test(&Target {
         project: &cluster.project,

@@ -3,11 +3,11 @@
 use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
 
-use dagmar_client::connection::{self, AddressList, Credentials};
-use dagmar_common::namespace::Namespace;
+use dagmar_api::client::connection::{self, AddressList, Credentials};
 use dagmar_proto::rules::METHODS;
 use dagmar_proto::v1;
 use dagmar_proto::v1::blob_service_client::BlobServiceClient;
+use dagmar_types::namespace::Namespace;
 
 use crate::cluster::stalled_clients::GrpcClient;
 use crate::support::assertions::assert_success;

@@ -5,10 +5,10 @@ use std::fs;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use dagmar_api::{ResultReuse, RunAccess as _, RunLog, RunService as _, SubmitRequest};
-use dagmar_common::context::RunContext;
-use dagmar_common::ids::{Digest, RequestId, RunId};
-use dagmar_record::retry::TransferredSteps;
-use dagmar_record::{AttemptRecord, NodeRecord, RankRecord, RunLogEntry, Submission};
+use dagmar_run_log::retry::TransferredSteps;
+use dagmar_run_log::{AttemptRecord, NodeRecord, RankRecord, RunLogEntry, Submission};
+use dagmar_types::context::RunContext;
+use dagmar_types::ids::{Digest, RequestId, RunId};
 use serde_json::json;
 
 use crate::integrations::destinations::{RecordingServer, call};

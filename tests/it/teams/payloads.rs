@@ -1,6 +1,6 @@
 //! A value at a limit may fail its own step, but never the stream of a worker (lease rule L30).
 
-use dagmar_common::limits::VALUE_DEPTH_MAX;
+use dagmar_types::limits::VALUE_DEPTH_MAX;
 use rustix::process::Signal;
 
 use crate::support::assertions::assert_success;

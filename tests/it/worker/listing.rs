@@ -1,8 +1,8 @@
 //! Pages and filters of the list of workers, and of the queue.
 
 use dagmar_api::WorkerRegistry as _;
-use dagmar_common::error::Code;
 use dagmar_proto::v1;
+use dagmar_types::error::Code;
 
 use crate::support::cluster::Cluster;
 use crate::support::workers::{ready_worker, wait_for_status, without_workers};

@@ -1,6 +1,6 @@
 //! Values that are too long to send to every worker of a map.
 
-use dagmar_common::ids::Digest;
+use dagmar_types::ids::Digest;
 use walkdir::WalkDir;
 
 use crate::support::assertions::assert_success;

@@ -5,7 +5,7 @@ use std::os::unix::net::UnixListener;
 use std::path::Path;
 use std::process::{Command, Stdio};
 
-use dagmar_common::collections::SortedSet;
+use dagmar_types::collections::SortedSet;
 use serde_json::{Value as Json, json};
 use tempfile::TempDir;
 
@@ -107,7 +107,7 @@ struct Host {
 impl Host {
     fn new() -> Host {
         let libraries = TempDir::new().unwrap();
-        let sources = Path::new(env!("CARGO_MANIFEST_DIR")).join("gpu/stand_in");
+        let sources = Path::new(env!("CARGO_MANIFEST_DIR")).join("../gpu/stand_in");
         for (source, library) in [("nvml.c", "libnvidia-ml.so.1"), ("cuda.c", "libcuda.so.1")] {
             let mut compiler = Command::new("cc");
             compiler.args(["-shared", "-fPIC", "-o"]);

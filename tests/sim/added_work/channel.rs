@@ -1,8 +1,8 @@
 //! A process's connection to its worker, which the SDK provides to a real one.
 
-use dagmar_common::ids::Fence;
-use dagmar_common::lease::{ProgressQuery, StepProgress, StepRequest, StepRequests};
-use dagmar_worker_core::AgentInput;
+use dagmar_leases::AgentInput;
+use dagmar_types::ids::Fence;
+use dagmar_types::lease::{ProgressQuery, StepProgress, StepRequest, StepRequests};
 
 #[derive(Clone, Debug)]
 pub struct Channel {

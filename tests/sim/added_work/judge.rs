@@ -11,13 +11,13 @@
 
 use std::sync::Arc;
 
-use dagmar_common::collections::{SortedMap, SortedSet};
-use dagmar_common::ids::{Fence, RunId, RunNo, WorkerId, WorkerNo};
-use dagmar_common::lease::{Outcome, StartTrial, StepRequest, StepRequests, TrialStatus};
-use dagmar_common::limits::CRASH_LIMIT;
-use dagmar_coordinator_core::State;
-use dagmar_coordinator_core::command::{Command, CommandBatch};
-use dagmar_core_common::effect::Effect;
+use dagmar_state_machine::State;
+use dagmar_state_machine::command::{Command, CommandBatch};
+use dagmar_state_types::effect::Effect;
+use dagmar_types::collections::{SortedMap, SortedSet};
+use dagmar_types::ids::{Fence, RunId, RunNo, WorkerId, WorkerNo};
+use dagmar_types::lease::{Outcome, StartTrial, StepRequest, StepRequests, TrialStatus};
+use dagmar_types::limits::CRASH_LIMIT;
 
 use super::pipelines::{StepRole, StreamOptions, argument, number_value, numbers};
 use super::programs::{COMMON_ARGUMENTS, call, define};

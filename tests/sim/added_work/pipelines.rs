@@ -1,8 +1,8 @@
 //! The pipelines with added work, and what they compute. The name of a step selects its program.
 
-use dagmar_common::graph;
-use dagmar_common::lease::StartTrial;
-use dagmar_common::value::Value;
+use dagmar_types::graph;
+use dagmar_types::lease::StartTrial;
+use dagmar_types::value::Value;
 
 /// What the second stream gets for an item that has failed in the first one, if it has `fill`.
 const FILL: u64 = 5;

@@ -2,14 +2,14 @@
 
 use std::collections::VecDeque;
 
-use dagmar_common::collections::SortedSet;
-use dagmar_common::ids::{Digest, Fence};
-use dagmar_common::lease::{
+use dagmar_leases::AgentInput;
+use dagmar_types::collections::SortedSet;
+use dagmar_types::ids::{Digest, Fence};
+use dagmar_types::lease::{
     Call, CallDelivery, CallKey, CallOutcome, NamedValue, StartTrial, StepProgress, StepRequest,
 };
-use dagmar_common::output::{OutputSource, OutputValue};
-use dagmar_common::value::Value;
-use dagmar_worker_core::AgentInput;
+use dagmar_types::output::{OutputSource, OutputValue};
+use dagmar_types::value::Value;
 
 use super::channel::Channel;
 use super::pipelines::{

@@ -1,6 +1,6 @@
 //! Calls and streams in the cluster with all its faults.
 
-use dagmar_common::time::Span;
+use dagmar_types::time::Span;
 
 use super::environment::SimEnvironment;
 use super::node::Node;

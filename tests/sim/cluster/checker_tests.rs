@@ -1,19 +1,19 @@
 //! Deliberately invalid histories: each checker must detect its kind of violation.
 
-use dagmar_common::graph::ExecutionGuarantees;
-use dagmar_common::ids::{Fence, LogIndex, RequestId, RunId, RunNo, Term};
-use dagmar_common::lease::{ExitReason, StartTrial, ToWorker, TrialStatus};
-use dagmar_common::namespace::Namespace;
-use dagmar_common::time::{BootTime, LogTime, Span, WallTime};
-use dagmar_coordinator_core::command::{Command, CommandBatch, LogPosition};
-use dagmar_coordinator_core::{State, stored};
-use dagmar_core_common::effect::{ApplyOutput, Effect};
-use dagmar_core_common::reply::Reply;
-use dagmar_member::AppliedEntry;
-use dagmar_record::{AttemptRecord, AttemptStatus};
-use dagmar_replica::durable::BOOTSTRAP;
+use dagmar_leases::StopCause;
+use dagmar_raft::member::AppliedEntry;
+use dagmar_raft::replica::durable::BOOTSTRAP;
+use dagmar_run_log::{AttemptRecord, AttemptStatus};
 use dagmar_scheduler::command::SubmitRun;
-use dagmar_worker_core::StopCause;
+use dagmar_state_machine::command::{Command, CommandBatch, LogPosition};
+use dagmar_state_machine::{State, stored};
+use dagmar_state_types::effect::{ApplyOutput, Effect};
+use dagmar_state_types::reply::Reply;
+use dagmar_types::graph::ExecutionGuarantees;
+use dagmar_types::ids::{Fence, LogIndex, RequestId, RunId, RunNo, Term};
+use dagmar_types::lease::{ExitReason, StartTrial, ToWorker, TrialStatus};
+use dagmar_types::namespace::Namespace;
+use dagmar_types::time::{BootTime, LogTime, Span, WallTime};
 
 use super::clients::{StatusQuery, query_status};
 use super::environment::SimEnvironment;

@@ -1,12 +1,12 @@
 //! Simulated clients: they submit, cancel and query, and retry each request until it is answered.
 
-use dagmar_common::ids::{RequestId, RunId};
-use dagmar_common::time::{BootTime, Span};
-use dagmar_coordinator_core::State;
-use dagmar_coordinator_core::command::Command;
-use dagmar_core_common::reply::{Refusal, Reply};
-use dagmar_record::RunStatus;
+use dagmar_run_log::RunStatus;
 use dagmar_scheduler::command::RetryStep;
+use dagmar_state_machine::State;
+use dagmar_state_machine::command::Command;
+use dagmar_state_types::reply::{Refusal, Reply};
+use dagmar_types::ids::{RequestId, RunId};
+use dagmar_types::time::{BootTime, Span};
 
 use super::environment::SimEnvironment;
 use super::network::{ClientRequest, ClientResponse, Endpoint, NetworkMessage};

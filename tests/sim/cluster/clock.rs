@@ -1,6 +1,6 @@
 //! The clock of one machine: it counts from boot, with a small drift.
 
-use dagmar_common::time::{BootTime, Now, Span, WallTime};
+use dagmar_types::time::{BootTime, Now, Span, WallTime};
 
 use crate::executor;
 use crate::random::Random;

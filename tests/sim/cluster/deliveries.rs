@@ -4,13 +4,13 @@
 //! delayed, duplicated or lost. The destination must end up with every run that has ended.
 
 use dagmar_automation::command::AutomationCommand;
-use dagmar_common::collections::SortedSet;
-use dagmar_common::context::{RunContext, StoreConfig};
-use dagmar_common::ids::RunId;
-use dagmar_common::namespace::Namespace;
-use dagmar_coordinator_core::State;
-use dagmar_coordinator_core::command::Command;
-use dagmar_record::delivery::{DeliveryChange, DeliveryFailure};
+use dagmar_run_log::delivery::{DeliveryChange, DeliveryFailure};
+use dagmar_state_machine::State;
+use dagmar_state_machine::command::Command;
+use dagmar_types::collections::SortedSet;
+use dagmar_types::context::{RunContext, StoreConfig};
+use dagmar_types::ids::RunId;
+use dagmar_types::namespace::Namespace;
 
 use crate::random::Random;
 

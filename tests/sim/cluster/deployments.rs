@@ -8,19 +8,19 @@ use dagmar_automation::deployment::{
     Activation, DueEvent, DueRun, Launch, LaunchTarget, NewVersion, PipelineChange,
     PipelineVersion, parameters_digest,
 };
-use dagmar_common::collections::SortedMap;
-use dagmar_common::context::{RunContext, TriggerKind};
-use dagmar_common::graph::{self, Graph, PipelineSettings, ScheduleTrigger};
-use dagmar_common::ids::{RequestId, RunId};
-use dagmar_common::namespace::Namespace;
-use dagmar_common::partition::Dependency;
-use dagmar_common::time::{BootTime, Span, WallTime};
-use dagmar_coordinator_core::State;
-use dagmar_coordinator_core::command::Command;
-use dagmar_core_common::payload::{Payload, encode_parameters};
-use dagmar_record::Submission;
+use dagmar_run_log::Submission;
 use dagmar_scheduler::command::SubmitRun;
 use dagmar_scheduler::namespaces::{NamespaceChange, NamespaceSetting};
+use dagmar_state_machine::State;
+use dagmar_state_machine::command::Command;
+use dagmar_state_types::payload::{Payload, encode_parameters};
+use dagmar_types::collections::SortedMap;
+use dagmar_types::context::{RunContext, TriggerKind};
+use dagmar_types::graph::{self, Graph, PipelineSettings, ScheduleTrigger};
+use dagmar_types::ids::{RequestId, RunId};
+use dagmar_types::namespace::Namespace;
+use dagmar_types::partition::Dependency;
+use dagmar_types::time::{BootTime, Span, WallTime};
 
 use super::deliveries::DestinationModel;
 use super::node::Node;

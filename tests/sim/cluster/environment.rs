@@ -1,10 +1,10 @@
 //! The environment of all simulated machines: time, randomness, network, streams and checkers.
 
-use dagmar_common::ids::{Fence, Incarnation, ReplicaId, StreamNo, WorkerId};
-use dagmar_common::lease::{FromWorker, Sequenced, ToWorker};
-use dagmar_common::rule_level::{LEVEL, TEST_LEVEL};
-use dagmar_common::time::{BootTime, Span};
-use dagmar_worker_core::StopCause;
+use dagmar_leases::StopCause;
+use dagmar_types::ids::{Fence, Incarnation, ReplicaId, StreamNo, WorkerId};
+use dagmar_types::lease::{FromWorker, Sequenced, ToWorker};
+use dagmar_types::rule_level::{LEVEL, TEST_LEVEL};
+use dagmar_types::time::{BootTime, Span};
 
 use super::event_checker::EventChecker;
 use super::guarantee_checker::GuaranteeChecker;

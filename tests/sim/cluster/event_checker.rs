@@ -5,16 +5,16 @@
 
 use dagmar_automation::command::AutomationCommand;
 use dagmar_automation::deployment::PipelineChange;
-use dagmar_common::collections::{SortedMap, SortedSet};
-use dagmar_common::context::{RunContext, TriggerKind};
-use dagmar_common::graph::PipelineSettings;
-use dagmar_common::ids::{RunId, RunNo};
-use dagmar_common::partition::Dependency;
-use dagmar_common::time::WallTime;
-use dagmar_coordinator_core::command::{Command, CommandBatch};
-use dagmar_core_common::effect::{Effect, RunEvent};
-use dagmar_core_common::reply::{Refusal, Reply};
-use dagmar_record::{NodeStatus, RunStatus};
+use dagmar_run_log::{NodeStatus, RunStatus};
+use dagmar_state_machine::command::{Command, CommandBatch};
+use dagmar_state_types::effect::{Effect, RunEvent};
+use dagmar_state_types::reply::{Refusal, Reply};
+use dagmar_types::collections::{SortedMap, SortedSet};
+use dagmar_types::context::{RunContext, TriggerKind};
+use dagmar_types::graph::PipelineSettings;
+use dagmar_types::ids::{RunId, RunNo};
+use dagmar_types::partition::Dependency;
+use dagmar_types::time::WallTime;
 
 const MINUTE: i64 = 60_000_000;
 
@@ -224,7 +224,7 @@ impl EventChecker {
 
 #[cfg(test)]
 mod tests {
-    use dagmar_common::context::RunDeployment;
+    use dagmar_types::context::RunDeployment;
 
     use super::*;
 

@@ -1,6 +1,6 @@
 //! Fault injection for one seed: which kinds occur, how often, and what each does.
 
-use dagmar_common::time::{BootTime, Span};
+use dagmar_types::time::{BootTime, Span};
 
 use super::crash_points::{CRASH_POINTS, CrashPoint, Crashed};
 use super::machine::HUNG_SYNC_TIME;

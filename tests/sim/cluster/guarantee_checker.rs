@@ -1,11 +1,11 @@
 //! Checks the guarantees to clients: a response never changes, and an accepted run ends.
 
-use dagmar_common::collections::SortedMap;
-use dagmar_common::ids::{RequestId, RunId, RunNo};
-use dagmar_common::lease::TrialStatus;
-use dagmar_coordinator_core::State;
-use dagmar_core_common::reply::Reply;
-use dagmar_record::{AttemptRecord, AttemptStatus, NodeRecord, RunStatus};
+use dagmar_run_log::{AttemptRecord, AttemptStatus, NodeRecord, RunStatus};
+use dagmar_state_machine::State;
+use dagmar_state_types::reply::Reply;
+use dagmar_types::collections::SortedMap;
+use dagmar_types::ids::{RequestId, RunId, RunNo};
+use dagmar_types::lease::TrialStatus;
 
 use crate::lease_checker::LeaseChecker;
 
@@ -122,8 +122,8 @@ impl GuaranteeChecker {
 pub fn node_records(state: &State, run: RunNo) -> Vec<NodeRecord> {
     let mut nodes = Vec::new();
     for entry in state.node_records(run).into_iter().flatten() {
-        let result = dagmar_record::unfold::<()>(entry, &mut |entry| {
-            if let dagmar_record::RunLogEntry::Node(node) = entry {
+        let result = dagmar_run_log::unfold::<()>(entry, &mut |entry| {
+            if let dagmar_run_log::RunLogEntry::Node(node) = entry {
                 nodes.push(node);
             }
             Ok(())

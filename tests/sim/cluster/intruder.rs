@@ -1,17 +1,17 @@
 //! A malicious worker. It holds no lease, and sends well-formed messages about the past, present
 //! and future leases of others.
 
-use dagmar_common::collections::SortedSet;
-use dagmar_common::ids::{Fence, Incarnation, RunNo, StreamNo, WorkerId};
-use dagmar_common::lease::{
+use dagmar_raft::member::StreamEvent;
+use dagmar_types::collections::SortedSet;
+use dagmar_types::ids::{Fence, Incarnation, RunNo, StreamNo, WorkerId};
+use dagmar_types::lease::{
     ExitReason, FromWorker, Heartbeat, HeldFence, Hello, LeaseState, LeaseVerdict, Outcome,
     ResidentFunction, ReturnedLease, Sequenced, StartedTrial, ToWorker, TrialStatus,
 };
-use dagmar_common::namespace::NamespaceSet;
-use dagmar_common::output::{OutputSource, OutputValue};
-use dagmar_common::time::{BootTime, Span, WallTime};
-use dagmar_common::value::Value;
-use dagmar_member::StreamEvent;
+use dagmar_types::namespace::NamespaceSet;
+use dagmar_types::output::{OutputSource, OutputValue};
+use dagmar_types::time::{BootTime, Span, WallTime};
+use dagmar_types::value::Value;
 
 use super::environment::SimEnvironment;
 use super::network::ENDPOINTS_MAX;

@@ -4,10 +4,10 @@
 //! nobody is granted. That state must stay equal to the real one. The checker therefore needs to
 //! know no rule about who may report what.
 
-use dagmar_common::ids::{Fence, WorkerNo};
-use dagmar_coordinator_core::State;
-use dagmar_coordinator_core::command::{Command, CommandBatch, LogPosition};
-use dagmar_core_common::effect::{ApplyOutput, Effect};
+use dagmar_state_machine::State;
+use dagmar_state_machine::command::{Command, CommandBatch, LogPosition};
+use dagmar_state_types::effect::{ApplyOutput, Effect};
+use dagmar_types::ids::{Fence, WorkerNo};
 
 use super::intruder::INTRUDER;
 use super::replication_checker::state_hash;

@@ -1,10 +1,10 @@
 //! The machine of one replica: its clock, disk and streams, and in a local run a worker.
 
-use dagmar_common::ids::{LogIndex, Session, StreamNo};
-use dagmar_common::lease::{Sequenced, ToWorker};
-use dagmar_common::time::{BootTime, Span};
-use dagmar_member::{SnapshotPolicy, StreamEvent};
-use dagmar_worker_core::{AgentInput, AgentOutput, DisconnectReason};
+use dagmar_leases::{AgentInput, AgentOutput, DisconnectReason};
+use dagmar_raft::member::{SnapshotPolicy, StreamEvent};
+use dagmar_types::ids::{LogIndex, Session, StreamNo};
+use dagmar_types::lease::{Sequenced, ToWorker};
+use dagmar_types::time::{BootTime, Span};
 
 use super::clock::Clock;
 use super::crash_points::CrashPlan;

@@ -32,8 +32,8 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::{panic, thread};
 
-use dagmar_common::time::Span;
-use dagmar_test_size::is_full;
+use dagmar_support::size::is_full;
+use dagmar_types::time::Span;
 use rustix::time::{ClockId, clock_gettime};
 
 use self::crash_points::CRASH_POINTS;

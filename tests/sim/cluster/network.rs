@@ -1,11 +1,11 @@
 //! The network: messages in flight, partitions, and losses.
 
-use dagmar_common::collections::SortedMap;
-use dagmar_common::ids::ReplicaId;
-use dagmar_common::time::{BootTime, Span};
-use dagmar_coordinator_core::command::Command;
-use dagmar_core_common::reply::Reply;
-use dagmar_replica::SnapshotMeta;
+use dagmar_raft::replica::SnapshotMeta;
+use dagmar_state_machine::command::Command;
+use dagmar_state_types::reply::Reply;
+use dagmar_types::collections::SortedMap;
+use dagmar_types::ids::ReplicaId;
+use dagmar_types::time::{BootTime, Span};
 
 use super::clients::{StatusQuery, Ticket};
 use crate::disk::Chunks;

@@ -1,9 +1,9 @@
 //! One replica: its machine, its process, and how that process crashes and restarts.
 
-use dagmar_common::ids::{LogIndex, ReplicaId, StreamNo};
-use dagmar_common::time::{BootTime, Span};
-use dagmar_member::{SnapshotPolicy, StreamEvent};
-use dagmar_replica::RecoveredLog;
+use dagmar_raft::member::{SnapshotPolicy, StreamEvent};
+use dagmar_raft::replica::RecoveredLog;
+use dagmar_types::ids::{LogIndex, ReplicaId, StreamNo};
+use dagmar_types::time::{BootTime, Span};
 
 use super::clock::Clock;
 use super::crash_points::{CrashPlan, CrashPoint, Crashed};

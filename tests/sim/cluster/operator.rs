@@ -1,10 +1,10 @@
 //! The operator: replaces replicas, and drains and removes workers, through the current leader.
 
-use dagmar_common::ids::{ReplicaId, WorkerId};
-use dagmar_common::time::{BootTime, Span};
-use dagmar_coordinator_core::State;
-use dagmar_coordinator_core::command::Command;
-use dagmar_replica::{MembershipChange, MembershipChangeError};
+use dagmar_raft::replica::{MembershipChange, MembershipChangeError};
+use dagmar_state_machine::State;
+use dagmar_state_machine::command::Command;
+use dagmar_types::ids::{ReplicaId, WorkerId};
+use dagmar_types::time::{BootTime, Span};
 
 use super::environment::SimEnvironment;
 use super::node::Node;

@@ -4,11 +4,11 @@
 //! at another leader. While there are faults, all wall clocks run fast, so that a week passes.
 
 use dagmar_automation::command::AutomationCommand;
-use dagmar_common::collections::SortedMap;
-use dagmar_common::time::{BootTime, Span};
-use dagmar_coordinator_core::State;
-use dagmar_coordinator_core::command::Command;
-use dagmar_reconciler::Reconciler;
+use dagmar_automation::reconciler::Reconciler;
+use dagmar_state_machine::State;
+use dagmar_state_machine::command::Command;
+use dagmar_types::collections::SortedMap;
+use dagmar_types::time::{BootTime, Span};
 
 use super::environment::SimEnvironment;
 use super::node::Node;

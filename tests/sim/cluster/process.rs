@@ -1,20 +1,22 @@
 //! The process of one replica: the same member as in the daemon, with a driver that can crash.
 
-use dagmar_common::ids::{ReplicaId, RunNo, WorkerNo};
-use dagmar_common::rule_level::{LEVEL, TEST_LEVEL};
-use dagmar_common::time::{BootTime, Now, Span};
-use dagmar_coordinator_core::State;
-use dagmar_coordinator_core::command::Command;
-use dagmar_coordinator_core::leader::Leader;
-use dagmar_coordinator_core::stored::{self, FrozenState};
-use dagmar_coordinator_engine::background::condition_evaluator;
-use dagmar_core_common::effect::Effect;
-use dagmar_evaluator::Evaluator;
-use dagmar_member::{AppliedEntry, HaltReason, Member, MemberConfig, MemberOutput, RuleLevels};
-use dagmar_replica::{
+use dagmar_raft::member::{
+    AppliedEntry, HaltReason, Member, MemberConfig, MemberOutput, RuleLevels,
+};
+use dagmar_raft::replica::{
     Membership, MembershipChange, MembershipChangeError, OutgoingMessage, PersistRequest,
     ProposalId, RaftRole, ReplicaConfig, RoleState, SnapshotMeta,
 };
+use dagmar_runs::engine::background::condition_evaluator;
+use dagmar_runs::evaluator::Evaluator;
+use dagmar_state_machine::State;
+use dagmar_state_machine::command::Command;
+use dagmar_state_machine::leader::Leader;
+use dagmar_state_machine::stored::{self, FrozenState};
+use dagmar_state_types::effect::Effect;
+use dagmar_types::ids::{ReplicaId, RunNo, WorkerNo};
+use dagmar_types::rule_level::{LEVEL, TEST_LEVEL};
+use dagmar_types::time::{BootTime, Now, Span};
 
 use super::clients::{StatusQuery, Ticket, query_status};
 use super::crash_points::{CrashPoint, Crashed};
@@ -106,7 +108,7 @@ impl ReplicaProcess {
         self.member.freeze()
     }
 
-    pub fn applied_index(&self) -> dagmar_common::ids::LogIndex {
+    pub fn applied_index(&self) -> dagmar_types::ids::LogIndex {
         self.member.applied_index()
     }
 

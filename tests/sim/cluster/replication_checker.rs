@@ -1,16 +1,16 @@
 //! The replication checker: applies the committed log once to a reference state, and compares every
 //! replica with it.
 
-use dagmar_common::collections::SortedMap;
-use dagmar_common::ids::{Digest, Fence, LogIndex};
-use dagmar_common::time::{BootTime, LogTime};
-use dagmar_coordinator_core::State;
-use dagmar_coordinator_core::command::{Command, CommandBatch};
-use dagmar_coordinator_core::stored::{self, FrozenState};
-use dagmar_core_common::effect::{ApplyOutput, Effect};
-use dagmar_core_common::reply::Reply;
-use dagmar_member::{AppliedEntry, StateHash};
-use dagmar_replica::durable::BOOTSTRAP;
+use dagmar_raft::member::{AppliedEntry, StateHash};
+use dagmar_raft::replica::durable::BOOTSTRAP;
+use dagmar_state_machine::State;
+use dagmar_state_machine::command::{Command, CommandBatch};
+use dagmar_state_machine::stored::{self, FrozenState};
+use dagmar_state_types::effect::{ApplyOutput, Effect};
+use dagmar_state_types::reply::Reply;
+use dagmar_types::collections::SortedMap;
+use dagmar_types::ids::{Digest, Fence, LogIndex};
+use dagmar_types::time::{BootTime, LogTime};
 
 use crate::leader_checker::ReadinessChecker;
 

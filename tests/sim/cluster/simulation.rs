@@ -1,9 +1,9 @@
 //! The simulation of one seed: machines, clients and time, up to the final checks.
 
-use dagmar_common::ids::{ReplicaId, StreamNo};
-use dagmar_common::limits::LEADER_SILENCE_TIMEOUT;
-use dagmar_common::time::{BootTime, Span};
-use dagmar_member::StreamEvent;
+use dagmar_raft::member::StreamEvent;
+use dagmar_types::ids::{ReplicaId, StreamNo};
+use dagmar_types::limits::LEADER_SILENCE_TIMEOUT;
+use dagmar_types::time::{BootTime, Span};
 
 use super::added_work::propose_forgeries;
 use super::clients::{Client, ResponseCounters};

@@ -1,6 +1,6 @@
 //! Deliberately broken simulations: the checks of a full simulation must detect them.
 
-use dagmar_common::time::Span;
+use dagmar_types::time::Span;
 
 use super::assert_same_trace;
 use super::simulation::Simulation;

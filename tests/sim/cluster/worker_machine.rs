@@ -1,9 +1,9 @@
 //! The machine of one worker: its daemon, its clock, and its search for the leader.
 
-use dagmar_common::ids::StreamNo;
-use dagmar_common::lease::{Sequenced, ToWorker};
-use dagmar_common::time::{BootTime, Span};
-use dagmar_worker_core::{AgentInput, AgentOutput};
+use dagmar_leases::{AgentInput, AgentOutput};
+use dagmar_types::ids::StreamNo;
+use dagmar_types::lease::{Sequenced, ToWorker};
+use dagmar_types::time::{BootTime, Span};
 
 use super::clock::Clock;
 use super::environment::SimEnvironment;
@@ -120,7 +120,7 @@ impl WorkerMachine {
             let stream = env.streams.open(target, self.index);
             env.log(|| format!("w{} opens stream {stream} to n{target}", self.index));
             self.worker.on_connected(stream, None);
-            node.on_stream_event(stream, dagmar_member::StreamEvent::Opened, env.now);
+            node.on_stream_event(stream, dagmar_raft::member::StreamEvent::Opened, env.now);
         }
     }
 

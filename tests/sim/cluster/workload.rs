@@ -2,15 +2,15 @@
 
 use std::sync::Arc;
 
-use dagmar_common::graph::PathComponent;
-use dagmar_common::ids::{Digest, RequestId, RunId};
-use dagmar_common::namespace::Namespace;
-use dagmar_common::value::Value;
-use dagmar_coordinator_core::command::Command;
-use dagmar_core_common::payload::{Payload, StagedPart, encode_parameters};
-use dagmar_record::{NodeStatus, RunLogEntry};
+use dagmar_run_log::{NodeStatus, RunLogEntry};
 use dagmar_scheduler::command::{RetryStep, SubmitRun};
 use dagmar_scheduler::query::RunView;
+use dagmar_state_machine::command::Command;
+use dagmar_state_types::payload::{Payload, StagedPart, encode_parameters};
+use dagmar_types::graph::PathComponent;
+use dagmar_types::ids::{Digest, RequestId, RunId};
+use dagmar_types::namespace::Namespace;
+use dagmar_types::value::Value;
 
 use crate::pipelines::{GraphPool, PARAMETERS};
 use crate::random::Random;
@@ -78,7 +78,7 @@ pub fn retryable_failures(run: &RunView<'_>) -> Vec<String> {
 
     let mut failed = Vec::new();
     for entry in run.node_records() {
-        let result = dagmar_record::unfold::<()>(entry, &mut |entry| {
+        let result = dagmar_run_log::unfold::<()>(entry, &mut |entry| {
             if let RunLogEntry::Node(node) = entry
                 && node.status == NodeStatus::Failed
                 && !node.attempts.is_empty()

@@ -4,10 +4,10 @@
 
 use dagmar_automation::command::AutomationCommand;
 use dagmar_automation::deployment::{Finding, PipelineChange};
-use dagmar_common::collections::SortedMap;
-use dagmar_common::namespace::Namespace;
-use dagmar_coordinator_core::State;
-use dagmar_reconciler::{PartitionCounts, Reconciler};
+use dagmar_automation::reconciler::{PartitionCounts, Reconciler};
+use dagmar_state_machine::State;
+use dagmar_types::collections::SortedMap;
+use dagmar_types::namespace::Namespace;
 
 use super::calendar::Time;
 use super::definition::{Definition, Name, Partition};

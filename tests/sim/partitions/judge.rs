@@ -10,14 +10,14 @@ use dagmar_automation::deployment::{
     Activation, AdoptionAction, AdoptionChange, BackfillChange, Finding, Membership, NewVersion,
     ObjectBatch, ObjectId, PipelineChange, ReleaseAction, ReleaseChange,
 };
-use dagmar_common::collections::{SortedMap, SortedSet};
-use dagmar_common::context::RunDeployment;
-use dagmar_common::ids::{RequestId, RunId, RunNo};
-use dagmar_coordinator_core::State;
-use dagmar_coordinator_core::command::{Command, CommandBatch};
-use dagmar_core_common::reply::{PipelineRefusal, Refusal, Reply};
-use dagmar_record::RunStatus;
 use dagmar_results::{BuildId, RegistryChange};
+use dagmar_run_log::RunStatus;
+use dagmar_state_machine::State;
+use dagmar_state_machine::command::{Command, CommandBatch};
+use dagmar_state_types::reply::{PipelineRefusal, Refusal, Reply};
+use dagmar_types::collections::{SortedMap, SortedSet};
+use dagmar_types::context::RunDeployment;
+use dagmar_types::ids::{RequestId, RunId, RunNo};
 
 use super::calendar::Time;
 use super::definition::{Definition, Name, Partition};

@@ -11,7 +11,7 @@ mod staleness;
 mod versions;
 mod warehouse;
 
-use dagmar_common::collections::{SortedMap, SortedSet};
+use dagmar_types::collections::{SortedMap, SortedSet};
 
 use self::inputs::Inputs;
 pub use self::staleness::Answer;

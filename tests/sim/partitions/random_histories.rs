@@ -1,11 +1,11 @@
 //! Random histories of about ten days, in which the engine must agree with the model throughout.
 
-use dagmar_common::lease::TrialStatus;
-use dagmar_common::namespace::Namespace;
-use dagmar_coordinator_core::command::Command;
 use dagmar_results::BuildId;
 use dagmar_scheduler::namespaces::{NamespaceChange, NamespaceSetting};
-use dagmar_test_size::quick_or_full;
+use dagmar_state_machine::command::Command;
+use dagmar_support::size::quick_or_full;
+use dagmar_types::lease::TrialStatus;
+use dagmar_types::namespace::Namespace;
 
 use super::calendar::{DAY, HOUR, MINUTE, Time};
 use super::comparison::assert_backfills_have_ended;

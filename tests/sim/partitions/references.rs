@@ -2,16 +2,16 @@
 
 use dagmar_automation::command::AutomationCommand;
 use dagmar_automation::deployment::{Build, BuildSource, DeployedPipeline, Input};
-use dagmar_common::context::{ReferenceTarget, RunContext, RunReference};
-use dagmar_common::ids::RunNo;
-use dagmar_common::namespace::Namespace;
-use dagmar_common::partition::PartitionId;
-use dagmar_common::{encoding, reference};
-use dagmar_coordinator_core::State;
-use dagmar_coordinator_core::command::Command;
-use dagmar_core_common::payload::Payload;
 use dagmar_results::{AliasTarget, AliasVersion, BuildId, RegistryChange};
 use dagmar_scheduler::command::ResolvedReferences;
+use dagmar_state_machine::State;
+use dagmar_state_machine::command::Command;
+use dagmar_state_types::payload::Payload;
+use dagmar_types::context::{ReferenceTarget, RunContext, RunReference};
+use dagmar_types::ids::RunNo;
+use dagmar_types::namespace::Namespace;
+use dagmar_types::partition::PartitionId;
+use dagmar_types::{encoding, reference};
 
 use super::calendar::Time;
 use super::definition::{Definition, Name, Reference};

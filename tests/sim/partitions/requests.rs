@@ -11,24 +11,24 @@ use dagmar_automation::deployment::{
     PipelineVersion, ReleaseAction, ReleaseChange, ReleaseOrigin, first_expected,
     parameters_digest,
 };
-use dagmar_common::collections::{SortedMap, SortedSet};
-use dagmar_common::context::{ParentRun, Reproduction, RunContext, RunDeployment, TriggerKind};
-use dagmar_common::graph::{self, Graph};
-use dagmar_common::ids::{Digest, RequestId, RunId};
-use dagmar_common::logical_time;
-use dagmar_common::namespace::Namespace;
-use dagmar_common::partition::Calendar;
-use dagmar_common::value::Value;
-use dagmar_coordinator_core::State;
-use dagmar_coordinator_core::command::Command;
-use dagmar_core_common::payload::{Payload, encode_parameters};
+use dagmar_automation::reconciler::Reconciler;
 use dagmar_interpreter::query::{DecisionKind, DecisionRequest};
 use dagmar_interpreter::retry;
 use dagmar_interpreter::rules::NodeDecision;
-use dagmar_reconciler::Reconciler;
-use dagmar_record::Submission;
 use dagmar_results::BuildId;
+use dagmar_run_log::Submission;
 use dagmar_scheduler::command::{HistoryLookup, ImportRun, SubmitRun};
+use dagmar_state_machine::State;
+use dagmar_state_machine::command::Command;
+use dagmar_state_types::payload::{Payload, encode_parameters};
+use dagmar_types::collections::{SortedMap, SortedSet};
+use dagmar_types::context::{ParentRun, Reproduction, RunContext, RunDeployment, TriggerKind};
+use dagmar_types::graph::{self, Graph};
+use dagmar_types::ids::{Digest, RequestId, RunId};
+use dagmar_types::logical_time;
+use dagmar_types::namespace::Namespace;
+use dagmar_types::partition::Calendar;
+use dagmar_types::value::Value;
 
 use super::calendar::{DAY, Time};
 use super::definition::{Definition, Name, Partition};

@@ -6,8 +6,8 @@
 use dagmar_automation::deployment::{
     AdoptionAction, BackfillRequest, BackfillScope, PipelineChange,
 };
-use dagmar_common::lease::TrialStatus;
-use dagmar_core_common::reply::Reply;
+use dagmar_state_types::reply::Reply;
+use dagmar_types::lease::TrialStatus;
 
 use super::calendar::{
     Cron, DAY, FRIDAY, HOUR, MINUTE, MONDAY, Periods, SATURDAY, SUNDAY, THURSDAY, TUESDAY, Time,

@@ -1,14 +1,14 @@
 //! Translates between the terms of the model and those of the engine. It contains no rules.
 
-use dagmar_common::collections::SortedMap;
-use dagmar_common::graph::{ObjectTrigger, PipelineSettings, ScheduleTrigger, Triggers};
-use dagmar_common::partition::{
+use dagmar_automation::reconciler::{MissingReason, PartitionState, PartitionStatus};
+use dagmar_run_log::alert::PartitionProblem;
+use dagmar_types::collections::SortedMap;
+use dagmar_types::graph::{ObjectTrigger, PipelineSettings, ScheduleTrigger, Triggers};
+use dagmar_types::partition::{
     Calendar, Dependency, KeyDimension, Mapping, PartitionId, PartitionKey, PartitionNo,
     Partitioning, Period,
 };
-use dagmar_common::time::{Span, WallTime};
-use dagmar_reconciler::{MissingReason, PartitionState, PartitionStatus};
-use dagmar_record::alert::PartitionProblem;
+use dagmar_types::time::{Span, WallTime};
 
 use super::calendar::{Cron, DAY, HOUR, Interval, MINUTE, Time, Zone};
 use super::definition::{Definition, Name, Partition, Upstream};

@@ -5,10 +5,10 @@ use dagmar_automation::deployment::{
     AdoptionAction, BackfillChange, BackfillFilter, BackfillRequest, BackfillScope, BackfillState,
     PipelineChange,
 };
-use dagmar_common::namespace::Namespace;
-use dagmar_coordinator_core::State;
-use dagmar_coordinator_core::command::Command;
-use dagmar_reconciler::Reconciler;
+use dagmar_automation::reconciler::Reconciler;
+use dagmar_state_machine::State;
+use dagmar_state_machine::command::Command;
+use dagmar_types::namespace::Namespace;
 
 use super::calendar::{Cron, DAY, HOUR, MINUTE, Periods, THURSDAY, Time, UNTIL_SPRING, Zone};
 use super::definition::{Definition, Name, Partition, Reference, Upstream};

@@ -3,20 +3,20 @@
 //! There is no network and no consensus here, so weeks pass in a fraction of a second.
 
 use dagmar_automation::deployment::{BackfillFilter, BackfillRequest, PipelineChange};
-use dagmar_common::collections::{SortedMap, SortedSet};
-use dagmar_common::context::RunContext;
-use dagmar_common::ids::{Fence, LogIndex, RunId, Term, WorkerId};
-use dagmar_common::lease::{ExitReason, TrialStatus};
-use dagmar_common::namespace::Namespace;
-use dagmar_common::output::{OutputSource, OutputValue};
-use dagmar_common::time::{BootTime, LogTime};
-use dagmar_common::value::Value;
-use dagmar_coordinator_core::State;
-use dagmar_coordinator_core::command::{Command, CommandBatch, LogPosition};
-use dagmar_core_common::effect::{ApplyOutput, Effect};
-use dagmar_core_common::reply::Reply;
-use dagmar_reconciler::Reconciler;
+use dagmar_automation::reconciler::Reconciler;
 use dagmar_results::{BuildId, BuildSummary, Invalidation, RegistryChange};
+use dagmar_state_machine::State;
+use dagmar_state_machine::command::{Command, CommandBatch, LogPosition};
+use dagmar_state_types::effect::{ApplyOutput, Effect};
+use dagmar_state_types::reply::Reply;
+use dagmar_types::collections::{SortedMap, SortedSet};
+use dagmar_types::context::RunContext;
+use dagmar_types::ids::{Fence, LogIndex, RunId, Term, WorkerId};
+use dagmar_types::lease::{ExitReason, TrialStatus};
+use dagmar_types::namespace::Namespace;
+use dagmar_types::output::{OutputSource, OutputValue};
+use dagmar_types::time::{BootTime, LogTime};
+use dagmar_types::value::Value;
 
 use super::calendar::Time;
 use super::definition::Partition;

@@ -1,14 +1,14 @@
 //! Messages to a worker that arrive twice, late, out of order, or after it killed the process.
 
-use dagmar_common::graph::ExecutionGuarantees;
-use dagmar_common::ids::{Fence, Session, StreamNo};
-use dagmar_common::lease::{
+use dagmar_leases::{Agent, AgentInput, AgentOutput};
+use dagmar_types::graph::ExecutionGuarantees;
+use dagmar_types::ids::{Fence, Session, StreamNo};
+use dagmar_types::lease::{
     ExitReason, FromWorker, HelloResponse, ReturnedLease, Sequenced, StartTrial, ToWorker,
     TrialStatus,
 };
-use dagmar_common::limits::EXCLUSIVE_LEASE_TIME;
-use dagmar_common::time::{BootTime, Now, Span};
-use dagmar_worker_core::{Agent, AgentInput, AgentOutput};
+use dagmar_types::limits::EXCLUSIVE_LEASE_TIME;
+use dagmar_types::time::{BootTime, Now, Span};
 
 use super::state_fixture::StateFixture;
 use crate::executor::{outcome, wall_time};

@@ -1,10 +1,10 @@
 //! Three replicas, one of which finds that its disk has lost all acknowledged entries.
 
-use dagmar_common::ids::ReplicaId;
-use dagmar_common::time::{BootTime, Now, Span};
-use dagmar_coordinator_core::State;
-use dagmar_member::{HaltReason, Member, MemberConfig, MemberOutput, SnapshotPolicy};
-use dagmar_replica::{ELECTION_TIMEOUT, OutgoingMessage, RecoveredLog, ReplicaConfig, TICK};
+use dagmar_raft::member::{HaltReason, Member, MemberConfig, MemberOutput, SnapshotPolicy};
+use dagmar_raft::replica::{ELECTION_TIMEOUT, OutgoingMessage, RecoveredLog, ReplicaConfig, TICK};
+use dagmar_state_machine::State;
+use dagmar_types::ids::ReplicaId;
+use dagmar_types::time::{BootTime, Now, Span};
 
 const VOTERS: [ReplicaId; 3] = [ReplicaId(1), ReplicaId(2), ReplicaId(3)];
 

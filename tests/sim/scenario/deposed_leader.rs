@@ -1,11 +1,11 @@
 //! A leader that loses its term between forming a batch and its entry; the batch has no effect.
 
-use dagmar_common::ids::{LogIndex, Term};
-use dagmar_common::time::{LogTime, Span, WallTime};
-use dagmar_coordinator_core::State;
-use dagmar_coordinator_core::command::{Command, CommandBatch, LogPosition};
-use dagmar_core_common::effect::ApplyOutput;
-use dagmar_core_common::reply::Reply;
+use dagmar_state_machine::State;
+use dagmar_state_machine::command::{Command, CommandBatch, LogPosition};
+use dagmar_state_types::effect::ApplyOutput;
+use dagmar_state_types::reply::Reply;
+use dagmar_types::ids::{LogIndex, Term};
+use dagmar_types::time::{LogTime, Span, WallTime};
 
 use crate::worker::Worker;
 

@@ -1,8 +1,8 @@
 //! Hosts without a daemon or a supervisor, and the processes that must not keep running there.
 
-use dagmar_common::graph::ExecutionGuarantees;
-use dagmar_common::limits::EXCLUSIVE_LEASE_TIME;
-use dagmar_common::time::{BootTime, Span};
+use dagmar_types::graph::ExecutionGuarantees;
+use dagmar_types::limits::EXCLUSIVE_LEASE_TIME;
+use dagmar_types::time::{BootTime, Span};
 
 use super::agents::start_message;
 use crate::executor::Executor;

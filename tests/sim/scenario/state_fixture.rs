@@ -2,21 +2,21 @@
 
 use std::sync::Arc;
 
-use dagmar_common::graph::{
+use dagmar_scheduler::command::{SubmitRun, WorkerHello};
+use dagmar_state_machine::State;
+use dagmar_state_machine::command::{Command, CommandBatch, LogPosition};
+use dagmar_state_types::effect::{ApplyOutput, Effect};
+use dagmar_state_types::payload::{Payload, encode_parameters};
+use dagmar_types::graph::{
     self, ExecutionGuarantees, Function, Graph, NodeKind, Resources, SectionBuilder, Task,
     TaskCommand as Line,
 };
-use dagmar_common::ids::{
+use dagmar_types::ids::{
     Fence, Incarnation, LogIndex, RequestId, RunId, Session, TaskNo, Term, WorkerId, WorkerNo,
 };
-use dagmar_common::lease::HeldFence;
-use dagmar_common::time::{LogTime, Span, WallTime};
-use dagmar_common::value::Value;
-use dagmar_coordinator_core::State;
-use dagmar_coordinator_core::command::{Command, CommandBatch, LogPosition};
-use dagmar_core_common::effect::{ApplyOutput, Effect};
-use dagmar_core_common::payload::{Payload, encode_parameters};
-use dagmar_scheduler::command::{SubmitRun, WorkerHello};
+use dagmar_types::lease::HeldFence;
+use dagmar_types::time::{LogTime, Span, WallTime};
+use dagmar_types::value::Value;
 
 pub const LOST_AFTER: Span = Span::from_secs(60);
 

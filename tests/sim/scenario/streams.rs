@@ -1,17 +1,17 @@
 //! Streams with lost, miscounted or early messages, and streams of a duplicated worker.
 
-use dagmar_common::graph::ExecutionGuarantees;
-use dagmar_common::ids::{Fence, Incarnation, ReplicaId, Session, StreamNo, WorkerId};
-use dagmar_common::lease::{
+use dagmar_raft::member::{Member, MemberConfig, MemberOutput, SnapshotPolicy, StreamEvent};
+use dagmar_raft::replica::{ELECTION_TIMEOUT, RecoveredLog, ReplicaConfig};
+use dagmar_state_machine::command::Command;
+use dagmar_state_machine::leader::CloseReason;
+use dagmar_state_machine::{State, stored};
+use dagmar_types::graph::ExecutionGuarantees;
+use dagmar_types::ids::{Fence, Incarnation, ReplicaId, Session, StreamNo, WorkerId};
+use dagmar_types::lease::{
     FromWorker, Heartbeat, HeldFence, Hello, LeaseState, ReturnedLease, Sequenced, ToWorker,
     TrialStatus,
 };
-use dagmar_common::time::{BootTime, Now, Span};
-use dagmar_coordinator_core::command::Command;
-use dagmar_coordinator_core::leader::CloseReason;
-use dagmar_coordinator_core::{State, stored};
-use dagmar_member::{Member, MemberConfig, MemberOutput, SnapshotPolicy, StreamEvent};
-use dagmar_replica::{ELECTION_TIMEOUT, RecoveredLog, ReplicaConfig};
+use dagmar_types::time::{BootTime, Now, Span};
 
 use super::state_fixture::{LOST_AFTER, submission};
 use crate::executor::{outcome, wall_time};

@@ -1,13 +1,13 @@
 //! Workers that return, are drained or removed, and the effect on their leases.
 
-use dagmar_common::graph::ExecutionGuarantees;
-use dagmar_common::ids::{Incarnation, RunNo, Session, WorkerId, WorkerNo};
-use dagmar_common::lease::{HeldFence, LeaseState, ReturnedLease, TrialStatus};
-use dagmar_common::limits::{CRASH_LIMIT, RESERVE_AFTER};
-use dagmar_common::time::{BootTime, LogTime, Span};
-use dagmar_coordinator_core::command::Command;
-use dagmar_core_common::effect::Effect;
-use dagmar_record::RunStatus;
+use dagmar_run_log::RunStatus;
+use dagmar_state_machine::command::Command;
+use dagmar_state_types::effect::Effect;
+use dagmar_types::graph::ExecutionGuarantees;
+use dagmar_types::ids::{Incarnation, RunNo, Session, WorkerId, WorkerNo};
+use dagmar_types::lease::{HeldFence, LeaseState, ReturnedLease, TrialStatus};
+use dagmar_types::limits::{CRASH_LIMIT, RESERVE_AFTER};
+use dagmar_types::time::{BootTime, LogTime, Span};
 
 use super::state_fixture::{LOST_AFTER, StateFixture};
 use crate::executor::outcome;

@@ -10,12 +10,12 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use dagmar_client::connection::{Connection, LocalToken, authorized};
-use dagmar_common::ids::Digest;
-use dagmar_common::namespace::NAMESPACE_HEADER;
+use dagmar_api::client::connection::{Connection, LocalToken, authorized};
 use dagmar_proto::rules::{MethodRule, Scope};
 use dagmar_proto::v1;
 use dagmar_proto::v1::blob_service_client::BlobServiceClient;
+use dagmar_types::ids::Digest;
+use dagmar_types::namespace::NAMESPACE_HEADER;
 use http_body::Frame;
 use http_body_util::{Full, StreamBody};
 use tokio::runtime::Runtime;

@@ -3,9 +3,9 @@
 mod arena;
 mod inputs;
 
-use dagmar_common::ids::Digest;
-use dagmar_common::large_value;
 use dagmar_proto::{REQUEST_MESSAGE_BYTES_MAX, v1};
+use dagmar_types::ids::Digest;
+use dagmar_types::large_value;
 use prost::Message as _;
 use prost_reflect::MethodDescriptor;
 use tonic::Status;

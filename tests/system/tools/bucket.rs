@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use dagmar_common::collections::SortedSet;
+use dagmar_types::collections::SortedSet;
 
 use crate::support::cluster::ClusterSettings;
 use crate::support::project::wait_until;

@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::process::{Command, Stdio};
 
-use dagmar_common::collections::SortedSet;
+use dagmar_types::collections::SortedSet;
 
 const TRACE_FILTER: &str = "trace=openat,mkdir,write,pwrite64,ftruncate,fsync,fdatasync,rename,\
                      renameat,renameat2,linkat,unlink,sendto,sendmsg";

@@ -7,14 +7,14 @@
 use std::time::Duration;
 
 use crossbeam_channel::{Receiver, RecvTimeoutError};
+use dagmar_api::client::Client;
 use dagmar_api::{Notices, WorkerRegistry as _};
-use dagmar_client::Client;
-use dagmar_common::collections::SortedSet;
-use dagmar_common::error::{Code, Error};
-use dagmar_common::formatting::format_span_short;
 use dagmar_daemon::clock;
 use dagmar_proto::convert::span;
 use dagmar_proto::v1::{self, WorkerStatus};
+use dagmar_types::collections::SortedSet;
+use dagmar_types::error::{Code, Error};
+use dagmar_types::formatting::format_span_short;
 
 use crate::job::{ActiveJobs, Job, WorkerTemplate};
 use crate::job_scheduler::{JobScheduler, SchedulerCommand};

@@ -4,12 +4,12 @@
 //! turns it into the worker's command line or a job script. One autoscaler manages one scaling
 //! group.
 
-use dagmar_common::collections::SortedMap;
-use dagmar_common::error::shell_quote;
-use dagmar_common::formatting::format_span_short;
-use dagmar_common::graph::{GPUS, MEMORY, Placement, format_requirements};
-use dagmar_common::namespace::Namespace;
-use dagmar_common::time::Span;
+use dagmar_types::collections::SortedMap;
+use dagmar_types::error::shell_quote;
+use dagmar_types::formatting::format_span_short;
+use dagmar_types::graph::{GPUS, MEMORY, Placement, format_requirements};
+use dagmar_types::namespace::Namespace;
+use dagmar_types::time::Span;
 
 /// A worker that runs as a job.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -14,9 +14,9 @@ mod slurm;
 use std::str::FromStr;
 
 pub use command::SchedulerCommand;
-use dagmar_common::error::Error;
-use dagmar_common::plugin::{InvalidPlugin, Plugin};
 use dagmar_daemon::subprocess;
+use dagmar_types::error::Error;
+use dagmar_types::plugin::{InvalidPlugin, Plugin};
 
 use crate::job::{ActiveJobs, Job, WorkerTemplate};
 
@@ -116,7 +116,7 @@ impl JobScheduler {
 
 #[cfg(test)]
 mod tests {
-    use dagmar_common::time::Span;
+    use dagmar_types::time::Span;
     use serde_json::Value as Json;
 
     use super::*;

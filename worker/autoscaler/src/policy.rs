@@ -6,13 +6,13 @@
 //! CPUs, less those that are still pending. A job is named `GROUP-CLASS-SUFFIX`, where `CLASS` is a
 //! hash of the requirements.
 
-use dagmar_common::collections::{SortedMap, SortedSet};
-use dagmar_common::formatting::format_span_short;
-use dagmar_common::graph::{
+use dagmar_types::collections::{SortedMap, SortedSet};
+use dagmar_types::formatting::format_span_short;
+use dagmar_types::graph::{
     GPU_SHARE, GPUS, MEMORY, Placement, SecretLocation, WHOLE_GPU, amount_of, format_requirements,
 };
-use dagmar_common::ids::Digest;
-use dagmar_common::time::{BootTime, Span};
+use dagmar_types::ids::Digest;
+use dagmar_types::time::{BootTime, Span};
 
 use crate::job::{ActiveJobs, Job};
 

@@ -2,10 +2,10 @@
 //! can refer to it, or mark its results as bad.
 
 use clap::Args;
-use dagmar_common::ids::{RunId, check_run_id};
 use dagmar_daemon::user;
 use dagmar_proto::v1;
-use dagmar_record::RunRecord;
+use dagmar_run_log::RunRecord;
+use dagmar_types::ids::{RunId, check_run_id};
 use serde_json::Value as Json;
 
 use crate::failure::Failure;

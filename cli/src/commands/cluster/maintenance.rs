@@ -5,11 +5,11 @@
 use std::time::{Duration, Instant};
 
 use clap::{Args, ValueEnum};
-use dagmar_client::Client;
-use dagmar_common::error::{Code, Error, sanitize};
-use dagmar_common::formatting::format_count;
-use dagmar_common::time::Span;
+use dagmar_api::client::Client;
 use dagmar_proto::v1::GetMaintenanceResponse;
+use dagmar_types::error::{Code, Error, sanitize};
+use dagmar_types::formatting::format_count;
+use dagmar_types::time::Span;
 use serde_json::{Value as Json, json};
 
 use crate::exit::Exit;

@@ -6,15 +6,15 @@
 use std::path::{Path, PathBuf};
 
 use dagmar_api::PipelineService;
-use dagmar_common::collections::SortedSet;
-use dagmar_common::error::{Code, Error, sanitize};
-use dagmar_common::graph::{decode_parameters, decode_settings};
-use dagmar_common::parameter;
 use dagmar_compiler::{CompiledPipeline, Diagnostics, PipelineSource};
 use dagmar_proto::convert::submit_request;
 use dagmar_proto::v1;
 use dagmar_submission::release_files::ReleaseDirectory;
 use dagmar_submission::{SubmissionBuilder, deployment, git};
+use dagmar_types::collections::SortedSet;
+use dagmar_types::error::{Code, Error, sanitize};
+use dagmar_types::graph::{decode_parameters, decode_settings};
+use dagmar_types::parameter;
 
 use super::DeployArguments;
 use crate::exit::Exit;

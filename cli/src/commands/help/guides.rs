@@ -6,8 +6,8 @@
 use std::cmp::Reverse;
 use std::io;
 
-use dagmar_common::collections::SortedMap;
-use dagmar_common::error::{Code, Error};
+use dagmar_types::collections::SortedMap;
+use dagmar_types::error::{Code, Error};
 use flate2::read::ZlibDecoder;
 
 /// Packed by `build.rs`.

@@ -1,10 +1,10 @@
 //! Generates the reference page of the public gRPC API from the protobuf descriptors, which have
 //! the comments of the `.proto` files.
 
-use dagmar_common::collections::SortedMap;
-use dagmar_common::role::Role;
 use dagmar_proto::json::comment;
 use dagmar_proto::rules::{MethodRule, Scope};
+use dagmar_types::collections::SortedMap;
+use dagmar_types::role::Role;
 use prost_reflect::{
     DescriptorPool, EnumDescriptor, FieldDescriptor, Kind, MessageDescriptor, MethodDescriptor,
 };

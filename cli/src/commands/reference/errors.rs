@@ -1,7 +1,7 @@
 //! Generates `docs/reference/errors.md` from the declarations of error codes and exit codes.
 
-use dagmar_common::error::{Code, Error};
 use dagmar_compiler::DiagnosticCode;
+use dagmar_types::error::{Code, Error};
 
 use super::markdown::{Page, code_list, escape};
 use crate::exit::Exit;

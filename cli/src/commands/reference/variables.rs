@@ -81,7 +81,7 @@ pub const VARIABLES: &[(&str, &str)] = &[
     (
         "DAGMAR_LOG",
         "Turns on the engine's debug log on stderr: a level such as `debug`, or a filter such as \
-         `dagmar_worker=debug`.",
+         `dagmar_agent=debug`.",
     ),
     (
         "DAGMAR_REDRAW",
@@ -128,7 +128,11 @@ fn sources(path: &Path) -> String {
 
 #[test]
 fn every_variable_that_the_cli_names_is_documented() {
-    let directories = ["cli/src", "common/client/src", "language/submission/src"];
+    let directories = [
+        "cli/src",
+        "common/api/src/client",
+        "language/submission/src",
+    ];
     let code = directories
         .map(|directory| sources(&super::repository().join(directory)))
         .concat();

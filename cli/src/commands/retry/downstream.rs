@@ -4,9 +4,9 @@
 //! the coordinator, so it continues if this command is interrupted.
 
 use dagmar_api::{PipelineService, StartedRun, check_results_exist};
-use dagmar_common::error::{Code, Error};
 use dagmar_proto::v1;
-use dagmar_record::{RunRecord, RunStatus};
+use dagmar_run_log::{RunRecord, RunStatus};
+use dagmar_types::error::{Code, Error};
 
 use super::RetryArguments;
 use crate::commands::backfill;

@@ -2,7 +2,7 @@
 //!
 //! The command becomes a pipeline of one step, and its run is recorded like any other. Seen from
 //! outside, though, this process must behave like the command itself: it has the same output and the
-//! same exit status. `dagmar_worker_local::attached` connects the command to our streams.
+//! same exit status. `dagmar_environment::local::attached` connects the command to our streams.
 
 use std::io::{self, ErrorKind};
 use std::os::unix::process::ExitStatusExt;
@@ -11,19 +11,19 @@ use std::process::ExitStatus;
 use clap::Args;
 use crossbeam_channel::{never, select};
 use dagmar_api::{Cancellation, ForegroundRun, Notices, new_request_id};
-use dagmar_common::error::{Code, Error};
-use dagmar_common::graph::{self, AttachedStreams};
-use dagmar_common::ids::RunId;
-use dagmar_common::time::Span;
 use dagmar_compiler::CompiledPipeline;
-use dagmar_record::watch::RunChange;
-use dagmar_record::{NodeRecord, RunLogEntry, RunStatus, Submission};
-use dagmar_recorded_run::step_trace;
+use dagmar_diff::recorded_run::step_trace;
+use dagmar_environment::local::attached::{self, CommandCaller, EndedCommand};
+use dagmar_environment::task::location::runs_directly;
+use dagmar_environment::task::variables::PYTHON_UNBUFFERED;
+use dagmar_run_log::watch::RunChange;
+use dagmar_run_log::{NodeRecord, RunLogEntry, RunStatus, Submission};
 use dagmar_submission::SubmissionBuilder;
 use dagmar_submission::source::PipelineFile;
-use dagmar_worker_local::attached::{self, CommandCaller, EndedCommand};
-use dagmar_worker_task::location::runs_directly;
-use dagmar_worker_task::variables::PYTHON_UNBUFFERED;
+use dagmar_types::error::{Code, Error};
+use dagmar_types::graph::{self, AttachedStreams};
+use dagmar_types::ids::RunId;
+use dagmar_types::time::Span;
 use serde_json::{Value as Json, json};
 
 use super::RunArguments;
@@ -212,7 +212,7 @@ fn run(
         session.notices().warn(warning);
     }
     if explains && let Some(cache) = &only_step(session, run)?.metadata.cache {
-        let advice = dagmar_cache_advice::find(&*session.service, run);
+        let advice = dagmar_cache::advice::find(&*session.service, run);
         let mut lines = render::cached_command::lines(run, cache);
         lines.extend(render::cache_advice::lines(&advice));
         session.hint(&lines.join("\n"));

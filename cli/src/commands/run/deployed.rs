@@ -7,10 +7,10 @@ use std::collections::HashMap;
 use std::path::Path;
 
 use dagmar_api::StartedRun;
-use dagmar_common::error::{Code, Error};
-use dagmar_common::ids::check_run_id;
 use dagmar_compiler::PipelineSource;
 use dagmar_proto::v1;
+use dagmar_types::error::{Code, Error};
+use dagmar_types::ids::check_run_id;
 use serde_json::json;
 
 use super::RunArguments;

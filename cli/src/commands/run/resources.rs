@@ -1,8 +1,8 @@
 //! `dagmar run --gpus 1 -- COMMAND`: the resources of a single command.
 
 use clap::Args;
-use dagmar_common::error::{Code, Error};
-use dagmar_common::graph::{WHOLE_GPU, parse_bytes, parse_thousandths};
+use dagmar_types::error::{Code, Error};
+use dagmar_types::graph::{WHOLE_GPU, parse_bytes, parse_thousandths};
 use serde_json::{Map, Value as Json, json};
 
 const HEADING: &str = "Resources of a command";

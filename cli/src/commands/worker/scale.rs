@@ -6,15 +6,15 @@
 use std::path::Path;
 
 use clap::Args;
+use dagmar_api::client::connection::{Address, Scheme};
+use dagmar_api::client::contexts;
 use dagmar_autoscaler::{Autoscaler, JobScheduler, ScalingGroup, SchedulerCommand, WorkerTemplate};
-use dagmar_client::connection::{Address, Scheme};
-use dagmar_client::contexts;
-use dagmar_common::error::{Code, Error, shell_quote};
-use dagmar_common::graph::SecretLocation;
-use dagmar_common::namespace::Namespace;
-use dagmar_common::time::Span;
+use dagmar_environment::host::resources;
 use dagmar_standalone::signals;
-use dagmar_worker_host::resources;
+use dagmar_types::error::{Code, Error, shell_quote};
+use dagmar_types::graph::SecretLocation;
+use dagmar_types::namespace::Namespace;
+use dagmar_types::time::Span;
 
 use crate::exit::Exit;
 use crate::failure::CommandResult;

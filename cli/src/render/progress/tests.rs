@@ -1,5 +1,5 @@
 use dagmar_fixtures::{NOON, summary};
-use dagmar_record::RunHold;
+use dagmar_run_log::RunHold;
 
 use super::*;
 

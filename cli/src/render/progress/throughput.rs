@@ -7,7 +7,7 @@
 use std::cmp::Ordering;
 use std::collections::VecDeque;
 
-use dagmar_common::time::{Span, WallTime};
+use dagmar_types::time::{Span, WallTime};
 
 /// A shorter window is no basis for an estimate.
 const WINDOW_MIN: Span = Span(1_000_000);

@@ -1,9 +1,9 @@
 //! Golden tests of tables, and tests that names and states are never truncated.
 
-use dagmar_common::context::Submitter;
-use dagmar_common::ids::RunId;
 use dagmar_fixtures::{NOON, summary};
-use dagmar_record::{NodeCounts, RunHold};
+use dagmar_run_log::{NodeCounts, RunHold};
+use dagmar_types::context::Submitter;
+use dagmar_types::ids::RunId;
 
 use super::*;
 use crate::render::text::width;

@@ -4,8 +4,8 @@
 //! Files go through the tracking server only. Their location comes from outside, so it is never
 //! opened with the rights of this process.
 
-use dagmar_common::collections::SortedMap;
-use dagmar_common::error::sanitize;
+use dagmar_types::collections::SortedMap;
+use dagmar_types::error::sanitize;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use reqwest::Method;
 

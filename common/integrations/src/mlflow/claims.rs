@@ -11,12 +11,12 @@
 
 use std::ops::RangeInclusive;
 
-use dagmar_common::collections::{SortedMap, SortedSet};
-use dagmar_common::error::Error;
-use dagmar_common::ids::{Digest, Fence};
-use dagmar_common::tracker_variables::{AttemptId, step_hash};
-use dagmar_record::metric_series::MetricSource;
-use dagmar_record::{AttemptRecord, AttemptStatus, NodeRecord, NodeStatus, RunRecord};
+use dagmar_run_log::metric_series::MetricSource;
+use dagmar_run_log::{AttemptRecord, AttemptStatus, NodeRecord, NodeStatus, RunRecord};
+use dagmar_types::collections::{SortedMap, SortedSet};
+use dagmar_types::error::Error;
+use dagmar_types::ids::{Digest, Fence};
+use dagmar_types::tracker_variables::{AttemptId, step_hash};
 
 use super::client::{MlflowRun, Point, Texts};
 use super::milliseconds;

@@ -10,10 +10,10 @@ use std::time::{Duration, Instant};
 
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
-use dagmar_common::collections::SortedMap;
-use dagmar_common::error::{Code, Error, sanitize};
-use dagmar_common::step_metrics::{self, number_to_json};
 use dagmar_daemon::tasks;
+use dagmar_types::collections::SortedMap;
+use dagmar_types::error::{Code, Error, sanitize};
+use dagmar_types::step_metrics::{self, number_to_json};
 use reqwest::header::{AUTHORIZATION, CONTENT_LENGTH, CONTENT_TYPE};
 use reqwest::{Method, RequestBuilder, Response, StatusCode};
 use serde_json::{Value as Json, json};

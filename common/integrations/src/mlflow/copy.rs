@@ -7,9 +7,9 @@
 //! are copied from the earlier runs. [`Claims`] says which attempt logged each entry, if that is
 //! known.
 
-use dagmar_common::collections::{SortedMap, SortedSet};
-use dagmar_common::error::sanitize;
-use dagmar_common::tracker_variables::AttemptId;
+use dagmar_types::collections::{SortedMap, SortedSet};
+use dagmar_types::error::sanitize;
+use dagmar_types::tracker_variables::AttemptId;
 use serde_json::json;
 
 use super::artifacts::ArtifactRoot;

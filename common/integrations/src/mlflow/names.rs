@@ -5,7 +5,7 @@
 
 use std::sync::LazyLock;
 
-use dagmar_common::ids::Digest;
+use dagmar_types::ids::Digest;
 use regex::Regex;
 
 const KEY_LENGTH_MAX: usize = 250;
@@ -68,7 +68,7 @@ fn with_hash(stem: &str, original: &str) -> String {
 #[cfg(test)]
 mod tests {
 
-    use dagmar_common::collections::SortedSet;
+    use dagmar_types::collections::SortedSet;
 
     use super::*;
 

@@ -10,15 +10,15 @@
 use std::mem;
 use std::sync::Arc;
 
-use dagmar_common::collections::{SortedMap, SortedSet};
-use dagmar_common::error::Error;
-use dagmar_common::limits::METRIC_NAME_BYTES_MAX;
-use dagmar_common::step_metrics;
-use dagmar_common::step_path::wildcard_path;
-use dagmar_common::tracker_variables::step_hash;
-use dagmar_common::value::Value;
-use dagmar_record::NodeRecord;
-use dagmar_record::metric_series::{MetricSource, MetricValue};
+use dagmar_run_log::NodeRecord;
+use dagmar_run_log::metric_series::{MetricSource, MetricValue};
+use dagmar_types::collections::{SortedMap, SortedSet};
+use dagmar_types::error::Error;
+use dagmar_types::limits::METRIC_NAME_BYTES_MAX;
+use dagmar_types::step_metrics;
+use dagmar_types::step_path::wildcard_path;
+use dagmar_types::tracker_variables::step_hash;
+use dagmar_types::value::Value;
 use serde_json::Value as Json;
 
 use super::claims::{self, CLAIM_PREFIX, Fingerprint};

@@ -1,6 +1,6 @@
 //! Files with lines `NAME=value`, read as python-dotenv reads them.
 
-use dagmar_common::collections::SortedMap;
+use dagmar_types::collections::SortedMap;
 
 /// The escape sequences that are recognised between double quotes.
 const ESCAPES: [(char, char); 7] = [

@@ -9,13 +9,7 @@ use std::fs::File;
 use std::io::{BufWriter, Seek as _, Write as _};
 use std::path::{Path, PathBuf};
 
-use dagmar_common::collections::{SortedMap, SortedSet};
-use dagmar_common::data::display_path;
-use dagmar_common::error::{Code, Error};
-use dagmar_common::ids::Digest;
-use dagmar_common::namespace::Namespace;
-use dagmar_common::step_path::format_step_path;
-use dagmar_record::{AttemptProcess, AttemptRecord};
+use dagmar_run_log::{AttemptProcess, AttemptRecord};
 use dagmar_storage::mirror::{
     BucketLocation, Mirror, MirrorBucket, MirrorDirectory, MirrorEntry, MirrorKind, MirrorOutcome,
     STEP_LOG_SUFFIX,
@@ -23,6 +17,12 @@ use dagmar_storage::mirror::{
 use dagmar_storage::portable_name::NameRules;
 use dagmar_storage::tree::{EntryKind, Tree};
 use dagmar_storage::{BlobPieces, BlobSource, bucket, files, hash};
+use dagmar_types::collections::{SortedMap, SortedSet};
+use dagmar_types::data::display_path;
+use dagmar_types::error::{Code, Error};
+use dagmar_types::ids::Digest;
+use dagmar_types::namespace::Namespace;
+use dagmar_types::step_path::format_step_path;
 
 use super::{EndedRun, RunSink, linked_files};
 

@@ -5,11 +5,11 @@
 
 use std::path::{Path, PathBuf};
 
-use dagmar_common::collections::SortedMap;
-use dagmar_common::data::FileContent;
-use dagmar_common::error::Error;
-use dagmar_common::limits::{TREE_ENTRIES_MAX, TREE_NAMES_BYTES_MAX};
 use dagmar_storage::tree::{EntryKind, Tree, too_large};
+use dagmar_types::collections::SortedMap;
+use dagmar_types::data::FileContent;
+use dagmar_types::error::Error;
+use dagmar_types::limits::{TREE_ENTRIES_MAX, TREE_NAMES_BYTES_MAX};
 
 /// How many links one path may lead through, as on Linux.
 const LINKS_MAX: usize = 40;

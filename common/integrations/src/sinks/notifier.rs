@@ -4,17 +4,17 @@
 //! schedule. [`alert_message`] turns it into JSON, which is reformatted if the webhook is Slack's.
 //! A [`Notifier`] makes one attempt to send it; retrying is up to the caller.
 
-use dagmar_common::error::{Code, Error, escape_invisible, shell_quote};
-use dagmar_common::formatting::{format_count, format_span_short};
-use dagmar_common::graph::AlertEvent;
-use dagmar_common::namespace::Namespace;
-use dagmar_common::plugin::Plugin;
-use dagmar_common::step_path::format_step_path;
 use dagmar_daemon::subprocess;
-use dagmar_record::RunSummary;
-use dagmar_record::alert::{Alert, AlertSubject, PartitionAlert, PartitionProblem, StepFailures};
-use dagmar_record::display::run_status_label;
-use dagmar_record::json::SummaryJson;
+use dagmar_run_log::RunSummary;
+use dagmar_run_log::alert::{Alert, AlertSubject, PartitionAlert, PartitionProblem, StepFailures};
+use dagmar_run_log::display::run_status_label;
+use dagmar_run_log::json::SummaryJson;
+use dagmar_types::error::{Code, Error, escape_invisible, shell_quote};
+use dagmar_types::formatting::{format_count, format_span_short};
+use dagmar_types::graph::AlertEvent;
+use dagmar_types::namespace::Namespace;
+use dagmar_types::plugin::Plugin;
+use dagmar_types::step_path::format_step_path;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use serde_json::{Value as Json, json};
 
@@ -357,8 +357,8 @@ fn escape_for_slack(text: &str) -> String {
 
 #[cfg(test)]
 mod tests {
-    use dagmar_common::ids::RunId;
-    use dagmar_common::time::WallTime;
+    use dagmar_types::ids::RunId;
+    use dagmar_types::time::WallTime;
 
     use super::*;
 

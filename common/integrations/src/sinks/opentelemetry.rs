@@ -4,13 +4,13 @@
 
 use std::env;
 
-use dagmar_common::collections::SortedMap;
-use dagmar_common::error::{Code, Error};
-use dagmar_common::ids::RunId;
-use dagmar_common::step_path::format_step_path;
-use dagmar_common::time::WallTime;
-use dagmar_common::trace_ids::{ENDPOINT, TRACES_ENDPOINT, span_id, trace_id};
-use dagmar_record::{AttemptStatus, NodeRecord, RunStatus, display};
+use dagmar_run_log::{AttemptStatus, NodeRecord, RunStatus, display};
+use dagmar_types::collections::SortedMap;
+use dagmar_types::error::{Code, Error};
+use dagmar_types::ids::RunId;
+use dagmar_types::step_path::format_step_path;
+use dagmar_types::time::WallTime;
+use dagmar_types::trace_ids::{ENDPOINT, TRACES_ENDPOINT, span_id, trace_id};
 use percent_encoding::percent_decode_str;
 use serde_json::{Value as Json, json};
 

@@ -5,20 +5,20 @@
 //! One transaction replaces all rows of the run, unless the database already has a later
 //! generation.
 
-use dagmar_common::artifact_listing::{ArtifactLister, artifacts_in, is_unavailable};
-use dagmar_common::collections::SortedSet;
-use dagmar_common::error::{Code, Error};
-use dagmar_common::formatting::artifact_name;
-use dagmar_common::ids::Digest;
-use dagmar_common::output::OutputKind;
-use dagmar_common::step_metrics;
-use dagmar_common::step_path::format_step_path;
-use dagmar_common::time::WallTime;
-use dagmar_common::value::Value;
-use dagmar_record::metric_series::MetricSource;
-use dagmar_record::{AttemptRecord, NodeRecord, RunRecord, display};
+use dagmar_run_log::metric_series::MetricSource;
+use dagmar_run_log::{AttemptRecord, NodeRecord, RunRecord, display};
 use dagmar_storage::portable_name::NameRules;
 use dagmar_storage::tree::StoreLister;
+use dagmar_types::artifact_listing::{ArtifactLister, artifacts_in, is_unavailable};
+use dagmar_types::collections::SortedSet;
+use dagmar_types::error::{Code, Error};
+use dagmar_types::formatting::artifact_name;
+use dagmar_types::ids::Digest;
+use dagmar_types::output::OutputKind;
+use dagmar_types::step_metrics;
+use dagmar_types::step_path::format_step_path;
+use dagmar_types::time::WallTime;
+use dagmar_types::value::Value;
 
 use super::{EndedRun, RunSink, path_as_text};
 use crate::sql::ColumnType::{Integer, Real, Text, Time};

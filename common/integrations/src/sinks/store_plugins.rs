@@ -5,9 +5,9 @@
 
 use std::path;
 
-use dagmar_common::error::Error;
-use dagmar_common::plugin::Plugin;
 use dagmar_daemon::subprocess;
+use dagmar_types::error::Error;
+use dagmar_types::plugin::Plugin;
 use serde_json::{Value as Json, json};
 use tempfile::NamedTempFile;
 

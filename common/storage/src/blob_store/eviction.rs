@@ -12,8 +12,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{MutexGuard, PoisonError};
 use std::time::{Duration, SystemTime};
 
-use dagmar_common::error::Error;
-use dagmar_common::ids::Digest;
+use dagmar_types::error::Error;
+use dagmar_types::ids::Digest;
 
 use super::BlobStore;
 

@@ -11,7 +11,7 @@ use std::sync::{LazyLock, PoisonError};
 use std::time::Duration;
 
 use aws_lc_rs::aead::{AES_128_GCM, Aad, LessSafeKey, Nonce, UnboundKey};
-use dagmar_common::ids::{Digest, Sha256};
+use dagmar_types::ids::{Digest, Sha256};
 
 use super::{BlobStore, hash_into, start_writeback};
 

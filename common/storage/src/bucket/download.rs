@@ -11,8 +11,8 @@ use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::time::Duration;
 
-use dagmar_common::data::BucketObject;
-use dagmar_common::error::{Code, Error};
+use dagmar_types::data::BucketObject;
+use dagmar_types::error::{Code, Error};
 use futures_util::{StreamExt, TryStreamExt, stream};
 use object_store::{Error as StoreError, GetOptions, ObjectMeta, ObjectStore, ObjectStoreExt};
 use rustix::fs::OFlags;

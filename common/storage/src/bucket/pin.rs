@@ -8,9 +8,9 @@ use std::collections::HashSet;
 use std::path::Path;
 use std::sync::Arc;
 
-use dagmar_common::data::{BucketObject, FileContent, FileLocation};
-use dagmar_common::error::{Code, Error, escape_invisible};
-use dagmar_common::limits::{TREE_ENTRIES_MAX, TREE_NAMES_BYTES_MAX};
+use dagmar_types::data::{BucketObject, FileContent, FileLocation};
+use dagmar_types::error::{Code, Error, escape_invisible};
+use dagmar_types::limits::{TREE_ENTRIES_MAX, TREE_NAMES_BYTES_MAX};
 use futures_util::{StreamExt, TryStreamExt, stream};
 use object_store::path::Path as Key;
 use object_store::{Error as StoreError, ObjectMeta, ObjectStore, ObjectStoreExt};

@@ -2,7 +2,7 @@ use std::fs;
 use std::path::Path;
 use std::sync::Arc;
 
-use dagmar_common::data::{BucketObject, FileLocation};
+use dagmar_types::data::{BucketObject, FileLocation};
 use object_store::memory::InMemory;
 use object_store::path::Path as Key;
 use object_store::{ObjectStore, ObjectStoreExt};

@@ -6,7 +6,7 @@
 use std::fmt;
 use std::sync::Arc;
 
-use dagmar_common::error::{Code, Error};
+use dagmar_types::error::{Code, Error};
 use object_store::ObjectStore;
 use object_store::path::Path as Key;
 

@@ -8,8 +8,8 @@ use std::io;
 use std::os::fd::OwnedFd;
 use std::path::{Component, Path, PathBuf};
 
-use dagmar_common::error::{Code, Error, describe_io_error};
-use dagmar_common::time::{Span, WallTime};
+use dagmar_types::error::{Code, Error, describe_io_error};
+use dagmar_types::time::{Span, WallTime};
 use futures_util::StreamExt;
 use object_store::ObjectStore;
 use rustix::fs::{AtFlags, CWD, Dir, FileType, Mode, OFlags, openat, statat};

@@ -16,10 +16,10 @@ use std::path::Path;
 use std::thread;
 use std::time::SystemTime;
 
-use dagmar_common::collections::{SortedMap, SortedSet};
-use dagmar_common::data::FileLocation;
-use dagmar_common::error::{Code, Error};
-use dagmar_common::ids::{Digest, Fence, RunId};
+use dagmar_types::collections::{SortedMap, SortedSet};
+use dagmar_types::data::FileLocation;
+use dagmar_types::error::{Code, Error};
+use dagmar_types::ids::{Digest, Fence, RunId};
 
 use crate::markers::MarkerDir;
 use crate::references::References;

@@ -8,10 +8,10 @@
 
 use std::ops::Range;
 
-use dagmar_common::envelope::{self, EnvelopeError, EnvelopeKind, HEADER_BYTES};
-use dagmar_common::ids::Fence;
-use dagmar_common::namespace::Namespace;
-use dagmar_common::time::WallTime;
+use dagmar_types::envelope::{self, EnvelopeError, EnvelopeKind, HEADER_BYTES};
+use dagmar_types::ids::Fence;
+use dagmar_types::namespace::Namespace;
+use dagmar_types::time::WallTime;
 
 use crate::log_segments::{LogStream, LogText};
 
@@ -392,7 +392,7 @@ mod tests {
         }
 
         body.seal_into(&mut out);
-        let golden = dagmar_golden::frozen("log-chunk-v2.bin", &out);
+        let golden = dagmar_support::golden::frozen("log-chunk-v2.bin", &out);
         let (found, read, _) = open_first(&golden).unwrap();
         assert_eq!(
             (found, read.collect::<Vec<_>>()),

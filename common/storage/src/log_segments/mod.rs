@@ -8,7 +8,7 @@ mod read;
 mod recovery;
 
 pub use chunk::{LogOwner, complete_chunks};
-pub use dagmar_common::log_text::{LogStream, LogText};
+pub use dagmar_types::log_text::{LogStream, LogText};
 pub use read::{
     LogSegmentError, chunks_in, contains, locate, read, redact, search, segment_path, segments_in,
     visit_chunks,

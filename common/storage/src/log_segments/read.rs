@@ -11,11 +11,11 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
-use dagmar_common::collections::SortedSet;
-use dagmar_common::envelope::{EnvelopeError, HEADER_BYTES};
-use dagmar_common::ids::Fence;
-use dagmar_common::lease::LogRange;
-use dagmar_common::namespace::Namespace;
+use dagmar_types::collections::SortedSet;
+use dagmar_types::envelope::{EnvelopeError, HEADER_BYTES};
+use dagmar_types::ids::Fence;
+use dagmar_types::lease::LogRange;
+use dagmar_types::namespace::Namespace;
 use thiserror::Error;
 
 use crate::log_segments::{LogOwner, LogText, chunk};

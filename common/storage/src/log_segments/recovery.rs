@@ -10,7 +10,7 @@ use std::io::{self, Read};
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
-use dagmar_common::envelope::EnvelopeError;
+use dagmar_types::envelope::EnvelopeError;
 
 use super::{LogSegmentError, segment_path, segments_in, visit_chunks};
 use crate::files::{AtomicFile, Durability};

@@ -13,8 +13,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use dagmar_common::error::{Code, Error};
-use dagmar_common::ids::{Digest, Sha256};
+use dagmar_types::error::{Code, Error};
+use dagmar_types::ids::{Digest, Sha256};
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use object_store::path::Path as Key;
 use object_store::{

@@ -10,8 +10,8 @@ use std::os::unix::fs::{OpenOptionsExt as _, PermissionsExt as _, symlink};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use dagmar_common::collections::SortedSet;
-use dagmar_common::error::Error;
+use dagmar_types::collections::SortedSet;
+use dagmar_types::error::Error;
 use rustix::fs::{Mode, OFlags};
 use rustix::io::Errno;
 

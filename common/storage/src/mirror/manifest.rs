@@ -8,10 +8,10 @@ use std::ffi::OsString;
 use std::os::unix::ffi::{OsStrExt as _, OsStringExt as _};
 use std::path::{Component, Path, PathBuf};
 
-use dagmar_common::collections::SortedMap;
-use dagmar_common::data::display_path;
-use dagmar_common::error::{Code, Error};
-use dagmar_common::ids::Digest;
+use dagmar_types::collections::SortedMap;
+use dagmar_types::data::display_path;
+use dagmar_types::error::{Code, Error};
+use dagmar_types::ids::Digest;
 use serde::{Deserialize, Serialize};
 
 use super::MirrorStore;

@@ -21,12 +21,12 @@ use std::fs::File;
 use std::os::unix::ffi::OsStrExt as _;
 use std::path::{Path, PathBuf};
 
-use dagmar_common::collections::{SortedMap, SortedSet};
+use dagmar_types::collections::{SortedMap, SortedSet};
 
 pub use bucket::{BucketLocation, MirrorBucket};
-use dagmar_common::data::{FileContent, display_path};
-use dagmar_common::error::{Code, Error};
-use dagmar_common::ids::Digest;
+use dagmar_types::data::{FileContent, display_path};
+use dagmar_types::error::{Code, Error};
+use dagmar_types::ids::Digest;
 pub use directory::MirrorDirectory;
 use manifest::Manifest;
 use object_store::UpdateVersion;

@@ -13,8 +13,8 @@ use std::time::SystemTime;
 
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
-use dagmar_common::error::{Code, Error};
-use dagmar_common::ids::{Digest, Sha256};
+use dagmar_types::error::{Code, Error};
+use dagmar_types::ids::{Digest, Sha256};
 use futures_util::TryStreamExt as _;
 use md5::{Digest as _, Md5};
 use object_store::path::Path as Key;

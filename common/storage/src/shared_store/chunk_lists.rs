@@ -8,8 +8,8 @@
 
 use std::time::SystemTime;
 
-use dagmar_common::error::{Code, Error};
-use dagmar_common::ids::Digest;
+use dagmar_types::error::{Code, Error};
+use dagmar_types::ids::Digest;
 use object_store::path::Path as Key;
 use object_store::{Error as StoreError, GetOptions, GetResult, PutMode, PutOptions};
 use tokio::sync::Mutex;

@@ -15,7 +15,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::SystemTime;
 
-use dagmar_common::ids::Digest;
+use dagmar_types::ids::Digest;
 use rustix::fs::{AtFlags, Dir, FileType, OFlags, statat};
 
 use super::{EntryName, EntryType, FileState};

@@ -1,8 +1,8 @@
 //! What an attempt did with the content of a file, for finding races between steps.
 
 use bincode::{Decode, Encode};
-use dagmar_common::ids::Digest;
-use dagmar_common::time::WallTime;
+use dagmar_types::ids::Digest;
+use dagmar_types::time::WallTime;
 
 use super::TracedPath;
 

@@ -6,8 +6,8 @@
 use std::fmt;
 
 use bincode::{Decode, Encode};
-use dagmar_common::collections::SortedMap;
-use dagmar_common::ids::{Digest, Sha256};
+use dagmar_types::collections::SortedMap;
+use dagmar_types::ids::{Digest, Sha256};
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct StepKey {

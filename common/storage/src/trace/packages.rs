@@ -1,7 +1,7 @@
 //! What a step has asked `importlib.metadata` about the installed packages.
 
 use bincode::{Decode, Encode};
-use dagmar_common::collections::SortedSet;
+use dagmar_types::collections::SortedSet;
 
 use super::EntryName;
 

@@ -11,7 +11,7 @@ use std::path::Path;
 use bincode::de::Decoder;
 use bincode::error::DecodeError;
 use bincode::{Decode, Encode};
-use dagmar_common::data::display_path;
+use dagmar_types::data::display_path;
 
 use super::FileState;
 

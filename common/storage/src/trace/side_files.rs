@@ -8,9 +8,9 @@
 //! to others that the user may want to name.
 
 use bincode::{Decode, Encode};
-use dagmar_common::ids::Digest;
-use dagmar_common::ignored_paths::IgnoredPaths;
-use dagmar_common::limits::IGNORED_PATHS_MAX;
+use dagmar_types::ids::Digest;
+use dagmar_types::ignored_paths::IgnoredPaths;
+use dagmar_types::limits::IGNORED_PATHS_MAX;
 
 use super::TracedPath;
 

@@ -2,8 +2,8 @@ use std::fs;
 use std::sync::Arc;
 use std::time::Duration;
 
-use dagmar_common::data::{FileContent, FileLocation};
-use dagmar_common::encoding;
+use dagmar_types::data::{FileContent, FileLocation};
+use dagmar_types::encoding;
 
 use super::*;
 use crate::load_budget::Load;

@@ -7,10 +7,10 @@
 use std::ops::Range;
 use std::sync::Arc;
 
-use dagmar_common::collections::SortedSet;
-use dagmar_common::envelope::{self, EnvelopeError, EnvelopeKind};
-use dagmar_common::error::{Code, Error};
-use dagmar_common::ids::Digest;
+use dagmar_types::collections::SortedSet;
+use dagmar_types::envelope::{self, EnvelopeError, EnvelopeKind};
+use dagmar_types::error::{Code, Error};
+use dagmar_types::ids::Digest;
 
 use super::SizedBlob;
 

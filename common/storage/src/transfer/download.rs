@@ -15,9 +15,9 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use dagmar_common::collections::SortedSet;
-use dagmar_common::error::{Code, Error};
-use dagmar_common::ids::Digest;
+use dagmar_types::collections::SortedSet;
+use dagmar_types::error::{Code, Error};
+use dagmar_types::ids::Digest;
 use futures_util::future::try_join;
 use futures_util::stream::{self, BoxStream};
 use futures_util::{StreamExt as _, TryStreamExt as _};

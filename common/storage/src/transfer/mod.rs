@@ -20,8 +20,8 @@ use std::time::Duration;
 
 pub use bytes::Bytes;
 pub use chunk_list::{CHUNK_BYTES, CHUNKS_MAX, ChunkList, LIST_BYTES_MAX, WHOLE_BYTES_MAX};
-use dagmar_common::error::{Code, Error};
-use dagmar_common::ids::{Digest, Sha256};
+use dagmar_types::error::{Code, Error};
+use dagmar_types::ids::{Digest, Sha256};
 pub(crate) use download::verify_list;
 pub use download::{fetch, fetch_file, get_verified, read};
 use futures_util::StreamExt as _;

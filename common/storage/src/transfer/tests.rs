@@ -366,7 +366,7 @@ fn a_chunk_list_is_stable() {
     let digest = |byte| Digest([byte; 32]);
     let chunks = vec![digest(2), digest(3), digest(4)];
     let list = ChunkList::new(digest(1), 12 << 20, chunks).unwrap();
-    let golden = dagmar_golden::frozen("chunk-list-v1.bin", &list.to_bytes());
+    let golden = dagmar_support::golden::frozen("chunk-list-v1.bin", &list.to_bytes());
     assert_eq!(list.range_of(1), (4 << 20)..(8 << 20));
     assert_eq!(ChunkList::from_bytes(digest(1), &golden), Ok(list));
 }

@@ -14,9 +14,9 @@ use std::ops::Range;
 use std::path::Path;
 use std::sync::Arc;
 
-use dagmar_common::collections::{SortedMap, SortedSet};
-use dagmar_common::error::{Code, Error};
-use dagmar_common::ids::Digest;
+use dagmar_types::collections::{SortedMap, SortedSet};
+use dagmar_types::error::{Code, Error};
+use dagmar_types::ids::Digest;
 use futures_util::future::try_join;
 use tokio::sync::Semaphore;
 use tokio::time::Instant;

@@ -9,9 +9,9 @@ use std::io::{self, Read};
 use std::path::Path;
 
 use bytes::Bytes;
-use dagmar_common::data::FileContent;
-use dagmar_common::error::Error;
-use dagmar_common::ids::Digest;
+use dagmar_types::data::FileContent;
+use dagmar_types::error::Error;
+use dagmar_types::ids::Digest;
 
 use super::invalid;
 use crate::BlobPieces;
@@ -122,7 +122,7 @@ impl Read for PieceReader {
 
 #[cfg(test)]
 mod tests {
-    use dagmar_common::data::FileLocation;
+    use dagmar_types::data::FileLocation;
 
     use super::*;
 

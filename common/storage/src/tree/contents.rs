@@ -18,9 +18,9 @@ use std::io::{self, Read, Seek, Write};
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 
-use dagmar_common::data::{FileContent, FileLocation};
-use dagmar_common::error::{Code, Error};
-use dagmar_common::ids::Digest;
+use dagmar_types::data::{FileContent, FileLocation};
+use dagmar_types::error::{Code, Error};
+use dagmar_types::ids::Digest;
 
 use super::verified_files::{self, PackedFile};
 use super::{ContentStream, PACKED_FILE_BYTES_MAX, format, invalid};

@@ -14,12 +14,12 @@ use std::sync::Arc;
 use std::vec;
 
 use bincode::{Decode, Encode};
-use dagmar_common::data::{BucketObject, FileContent, FileLocation, Pack};
-use dagmar_common::encoding;
-use dagmar_common::envelope::{self, EnvelopeError, EnvelopeKind};
-use dagmar_common::error::Error;
-use dagmar_common::ids::Digest;
-use dagmar_common::limits::TREE_ENTRIES_MAX;
+use dagmar_types::data::{BucketObject, FileContent, FileLocation, Pack};
+use dagmar_types::encoding;
+use dagmar_types::envelope::{self, EnvelopeError, EnvelopeKind};
+use dagmar_types::error::Error;
+use dagmar_types::ids::Digest;
+use dagmar_types::limits::TREE_ENTRIES_MAX;
 
 use super::{Entry, EntryKind, Validator, invalid};
 use crate::load_budget::{Charge, Load};
@@ -485,7 +485,7 @@ mod tests {
 
             encode(&entries, &mut store_node).unwrap();
             writer.commit().unwrap();
-            let golden = Digest::of(&dagmar_golden::frozen(name, &root));
+            let golden = Digest::of(&dagmar_support::golden::frozen(name, &root));
             assert_eq!(
                 crate::tree::Tree::load_root(&store, golden)
                     .unwrap()

@@ -8,10 +8,10 @@ use std::cmp::Ordering;
 use std::collections::BinaryHeap;
 use std::path::{Path, PathBuf};
 
-use dagmar_common::artifact::Artifact;
-use dagmar_common::data::{DataRef, FileContent, FileLocation, TreeRef};
-use dagmar_common::error::Error;
-use dagmar_common::limits::TREE_ENTRIES_MAX;
+use dagmar_types::artifact::Artifact;
+use dagmar_types::data::{DataRef, FileContent, FileLocation, TreeRef};
+use dagmar_types::error::Error;
+use dagmar_types::limits::TREE_ENTRIES_MAX;
 
 use super::format::EntryReader;
 use super::{Entry, EntryKind, too_large_together};

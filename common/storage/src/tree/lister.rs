@@ -1,15 +1,15 @@
 //! Lists the files of artifacts, for readers of run logs.
 //!
-//! A run log has only a reference for each directory artifact, and `dagmar-record` cannot read blobs. This
+//! A run log has only a reference for each directory artifact, and `dagmar-run-log` cannot read blobs. This
 //! implementation of [`ArtifactLister`] expands the references into files.
 
 use std::cell::RefCell;
 use std::path::Path;
 
-use dagmar_common::artifact::{Artifact, PathPattern};
-use dagmar_common::artifact_listing::{ArtifactLister, FileVisitor, PathDifference};
-use dagmar_common::data::display_path;
-use dagmar_common::error::Error;
+use dagmar_types::artifact::{Artifact, PathPattern};
+use dagmar_types::artifact_listing::{ArtifactLister, FileVisitor, PathDifference};
+use dagmar_types::data::display_path;
+use dagmar_types::error::Error;
 
 use super::{Entry, EntryKind, Layer, Overlay, overlay, select};
 use crate::BlobSource;

@@ -26,14 +26,14 @@ use std::fmt;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Component, Path, PathBuf};
 
-use dagmar_common::collections::SortedSet;
+use dagmar_types::collections::SortedSet;
 
 pub use content_stream::ContentStream;
 pub use contents::{ContentReader, StoredContents};
-use dagmar_common::data::{FileContent, FileLocation, TreeRef, display_path};
-use dagmar_common::error::{Code, Error};
-use dagmar_common::ids::{Digest, Sha256};
-use dagmar_common::limits::{
+use dagmar_types::data::{FileContent, FileLocation, TreeRef, display_path};
+use dagmar_types::error::{Code, Error};
+use dagmar_types::ids::{Digest, Sha256};
+use dagmar_types::limits::{
     TREE_ENTRIES_MAX, TREE_MEMORY_BYTES_MAX, TREE_NAMES_BYTES_MAX, TREE_PATH_BYTES_MAX,
 };
 use format::EntryReader;

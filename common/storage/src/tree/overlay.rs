@@ -5,8 +5,8 @@
 
 use std::path::Path;
 
-use dagmar_common::artifact::{Artifact, PathPattern};
-use dagmar_common::error::Error;
+use dagmar_types::artifact::{Artifact, PathPattern};
+use dagmar_types::error::Error;
 
 use super::{Entry, EntryKind, Layer, Overlay, Tree};
 use crate::BlobSource;

@@ -2,9 +2,9 @@ use std::ffi::OsStr;
 use std::fs::{self, File, Permissions};
 use std::os::unix::fs::{PermissionsExt, symlink};
 
-use dagmar_common::artifact::{Artifact, ArtifactTree, PathPattern};
-use dagmar_common::collections::SortedMap;
-use dagmar_common::data::Pack;
+use dagmar_types::artifact::{Artifact, ArtifactTree, PathPattern};
+use dagmar_types::collections::SortedMap;
+use dagmar_types::data::Pack;
 use tempfile::TempDir;
 
 use super::*;

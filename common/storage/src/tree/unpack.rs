@@ -10,9 +10,9 @@ use std::os::unix::fs::{OpenOptionsExt, PermissionsExt, symlink};
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
-use dagmar_common::data::{FileContent, FileLocation, display_path};
-use dagmar_common::error::{Code, Error};
-use dagmar_common::ids::Digest;
+use dagmar_types::data::{FileContent, FileLocation, display_path};
+use dagmar_types::error::{Code, Error};
+use dagmar_types::ids::Digest;
 
 use super::contents::HASH_ONLY;
 use super::{ContentReader, Entry, EntryKind, Tree, escapes_directory, invalid, stays_inside};
@@ -447,8 +447,8 @@ fn is_executable(found: &fs::Metadata) -> bool {
 mod tests {
     use std::sync::Arc;
 
-    use dagmar_common::data::BucketObject;
-    use dagmar_common::ids::Digest;
+    use dagmar_types::data::BucketObject;
+    use dagmar_types::ids::Digest;
 
     use super::*;
     use crate::BlobStore;

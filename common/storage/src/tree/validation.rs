@@ -6,9 +6,9 @@
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Component, Path, PathBuf};
 
-use dagmar_common::data::{display_path, is_plain_path};
-use dagmar_common::error::Error;
-use dagmar_common::limits::{TREE_ENTRIES_MAX, TREE_NAMES_BYTES_MAX, TREE_PATH_BYTES_MAX};
+use dagmar_types::data::{display_path, is_plain_path};
+use dagmar_types::error::Error;
+use dagmar_types::limits::{TREE_ENTRIES_MAX, TREE_NAMES_BYTES_MAX, TREE_PATH_BYTES_MAX};
 
 use super::{Entry, EntryKind, invalid, too_large};
 

@@ -9,7 +9,7 @@
 use std::collections::HashMap;
 use std::sync::{LazyLock, Mutex, MutexGuard, PoisonError};
 
-use dagmar_common::ids::Digest;
+use dagmar_types::ids::Digest;
 
 /// The table is cleared when it would exceed this many files, which take about 10 MB.
 const FILES_MAX: usize = 100_000;

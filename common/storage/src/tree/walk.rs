@@ -9,9 +9,9 @@ use std::fs::{self, FileType};
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 
-use dagmar_common::data::display_path;
-use dagmar_common::error::{Code, Error};
-use dagmar_common::limits::TREE_ENTRIES_MAX;
+use dagmar_types::data::display_path;
+use dagmar_types::error::{Code, Error};
+use dagmar_types::limits::TREE_ENTRIES_MAX;
 
 use super::{escapes_directory, stays_inside, too_large};
 

@@ -11,11 +11,11 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use dagmar_common::collections::SortedSet;
-use dagmar_common::data::{FileContent, FileLocation, Pack, TreeRef, display_path};
-use dagmar_common::error::{Code, Error};
-use dagmar_common::ids::Digest;
-use dagmar_common::limits::TREE_ENTRIES_MAX;
+use dagmar_types::collections::SortedSet;
+use dagmar_types::data::{FileContent, FileLocation, Pack, TreeRef, display_path};
+use dagmar_types::error::{Code, Error};
+use dagmar_types::ids::Digest;
+use dagmar_types::limits::TREE_ENTRIES_MAX;
 
 use super::verified_files::{self, PackedFile};
 use super::{Entry, EntryKind, Tree, too_large};

@@ -7,13 +7,13 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use dagmar_common::error::Error;
-use dagmar_common::time::Span;
-use dagmar_coordinator_consensus::handle::DriverHandle;
-use dagmar_coordinator_consensus::peers::{LeaderLocation, Roster};
-use dagmar_coordinator_core::audit::AuditRecord;
-use dagmar_coordinator_core::command::Command;
 use dagmar_daemon::{clock, spawn_thread};
+use dagmar_raft_io::handle::DriverHandle;
+use dagmar_raft_io::peers::{LeaderLocation, Roster};
+use dagmar_state_machine::audit::AuditRecord;
+use dagmar_state_machine::command::Command;
+use dagmar_types::error::Error;
+use dagmar_types::time::Span;
 use tokio::runtime::Handle;
 
 use super::segments::{AuditSegmentName, AuditSegments};

@@ -4,15 +4,15 @@
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use dagmar_common::error::{Code, Error};
-use dagmar_coordinator_consensus::handle::DriverHandle;
-use dagmar_coordinator_consensus::peers::{LeaderLocation, PeerAccess};
-use dagmar_coordinator_core::audit::{AuditOutcome, AuditRecord};
-use dagmar_coordinator_core::command::Command;
 use dagmar_daemon::tasks;
 use dagmar_proto::convert::from_status;
 use dagmar_proto::v1;
 use dagmar_proto::v1::audit_service_client::AuditServiceClient;
+use dagmar_raft_io::handle::DriverHandle;
+use dagmar_raft_io::peers::{LeaderLocation, PeerAccess};
+use dagmar_state_machine::audit::{AuditOutcome, AuditRecord};
+use dagmar_state_machine::command::Command;
+use dagmar_types::error::{Code, Error};
 use metrics::{counter, describe_counter};
 use tokio::runtime::Handle;
 use tokio::sync::{mpsc, oneshot};

@@ -6,8 +6,8 @@
 
 use std::mem::take;
 
-use dagmar_common::collections::SortedMap;
-use dagmar_coordinator_core::audit::AuditRecord;
+use dagmar_state_machine::audit::AuditRecord;
+use dagmar_types::collections::SortedMap;
 
 /// Refusals of one authenticated caller that get a record each, in one window.
 const RECORDS_PER_CALLER: u32 = 100;

@@ -7,15 +7,15 @@ use std::fmt;
 use std::ops::Range;
 use std::sync::Arc;
 
-use dagmar_common::collections::SortedMap;
-use dagmar_common::encoding;
-use dagmar_common::envelope::{self, EnvelopeKind};
-use dagmar_common::error::{Code, Error};
-use dagmar_common::ids::Digest;
-use dagmar_common::time::WallTime;
-use dagmar_coordinator_core::audit::{AuditKey, AuditRecord};
-use dagmar_core_common::stored::StoredError;
+use dagmar_state_machine::audit::{AuditKey, AuditRecord};
+use dagmar_state_types::stored::StoredError;
 use dagmar_storage::SharedStore;
+use dagmar_types::collections::SortedMap;
+use dagmar_types::encoding;
+use dagmar_types::envelope::{self, EnvelopeKind};
+use dagmar_types::error::{Code, Error};
+use dagmar_types::ids::Digest;
+use dagmar_types::time::WallTime;
 
 const AUDIT_DIR: &str = "audit";
 const VERSION: u16 = 1;
@@ -201,8 +201,8 @@ impl AuditSegments {
 
 #[cfg(test)]
 mod tests {
-    use dagmar_common::namespace::Namespace;
-    use dagmar_coordinator_core::audit::AuditOutcome;
+    use dagmar_state_machine::audit::AuditOutcome;
+    use dagmar_types::namespace::Namespace;
 
     use super::*;
 
@@ -295,7 +295,7 @@ mod tests {
             outcome,
             ..record(7)
         });
-        let golden = dagmar_golden::frozen("audit-segment-v1.bin", &encode(&records));
+        let golden = dagmar_support::golden::frozen("audit-segment-v1.bin", &encode(&records));
         assert_eq!(decode(&golden).unwrap(), records);
     }
 }

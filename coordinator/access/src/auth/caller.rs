@@ -8,13 +8,13 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use dagmar_common::context::Submitter;
-use dagmar_common::ids::WorkerId;
-use dagmar_common::member::{Grants, MemberId, MemberName, WorkerBounds};
-use dagmar_common::namespace::{Namespace, NamespaceSet};
-use dagmar_common::role::Role;
-use dagmar_coordinator_core::members::{Access, Administrator, Authorization, Principal};
 use dagmar_daemon::user;
+use dagmar_state_machine::members::{Access, Administrator, Authorization, Principal};
+use dagmar_types::context::Submitter;
+use dagmar_types::ids::WorkerId;
+use dagmar_types::member::{Grants, MemberId, MemberName, WorkerBounds};
+use dagmar_types::namespace::{Namespace, NamespaceSet};
+use dagmar_types::role::Role;
 use tonic::Extensions;
 
 use super::credential::Credential;

@@ -2,9 +2,9 @@
 
 use std::fmt;
 
-use dagmar_common::member::{MemberName, TokenId};
-use dagmar_common::role::Role;
-use dagmar_common::time::WallTime;
+use dagmar_types::member::{MemberName, TokenId};
+use dagmar_types::role::Role;
+use dagmar_types::time::WallTime;
 
 /// A credential whose signature has been verified. It may still be expired or revoked.
 ///

@@ -2,14 +2,14 @@
 
 use std::sync::Arc;
 
-use dagmar_common::error::{Code, Error};
-use dagmar_common::member::Grants;
-use dagmar_common::namespace::{Namespace, NamespaceSet};
-use dagmar_common::role::Role;
-use dagmar_common::time::WallTime;
-use dagmar_coordinator_consensus::access_view::AccessView;
-use dagmar_coordinator_consensus::refusals::member_error;
-use dagmar_coordinator_core::members::Principal;
+use dagmar_raft_io::access_view::AccessView;
+use dagmar_raft_io::refusals::member_error;
+use dagmar_state_machine::members::Principal;
+use dagmar_types::error::{Code, Error};
+use dagmar_types::member::Grants;
+use dagmar_types::namespace::{Namespace, NamespaceSet};
+use dagmar_types::role::Role;
+use dagmar_types::time::WallTime;
 
 use super::authority::check_client_name;
 use super::caller::{Caller, Identity};

@@ -6,8 +6,8 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use dagmar_client::connection::{LocalToken, token_file, write_private_file};
-use dagmar_common::error::Error;
+use dagmar_api::client::connection::{LocalToken, token_file, write_private_file};
+use dagmar_types::error::Error;
 
 use super::random_hex;
 

@@ -6,21 +6,19 @@
 
 use std::sync::Arc;
 
-use dagmar_common::error::{Code, Error};
-use dagmar_common::member::{Grants, MemberId, MemberName, TokenId};
-use dagmar_common::role::Role;
-use dagmar_common::time::{Span, WallTime};
-use dagmar_coordinator_consensus::access_view::AccessView;
-use dagmar_coordinator_consensus::audit_scope::AuditScope;
-use dagmar_coordinator_consensus::handle::{
+use dagmar_daemon::{clock, tasks, user};
+use dagmar_raft_io::access_view::AccessView;
+use dagmar_raft_io::audit_scope::AuditScope;
+use dagmar_raft_io::handle::{
     Consistency, DriverHandle, DriverInput, LEADER_TIMEOUT, Proposal, StateRead,
 };
-use dagmar_coordinator_consensus::refusals::member_error;
-use dagmar_coordinator_core::command::Command;
-use dagmar_coordinator_core::members::{
-    Invitation, MemberChange, MemberKind, NewToken, SsoSubject,
-};
-use dagmar_daemon::{clock, tasks, user};
+use dagmar_raft_io::refusals::member_error;
+use dagmar_state_machine::command::Command;
+use dagmar_state_machine::members::{Invitation, MemberChange, MemberKind, NewToken, SsoSubject};
+use dagmar_types::error::{Code, Error};
+use dagmar_types::member::{Grants, MemberId, MemberName, TokenId};
+use dagmar_types::role::Role;
+use dagmar_types::time::{Span, WallTime};
 use tokio::sync::{Notify, oneshot, watch};
 use tokio::time::{Instant, timeout};
 

@@ -11,7 +11,7 @@ pub mod rules;
 pub mod signed_url;
 pub mod tls;
 
-use dagmar_common::error::{Code, Error};
+use dagmar_types::error::{Code, Error};
 
 /// `N` random bytes in hexadecimal.
 fn random_hex<const N: usize>() -> Result<String, Error> {

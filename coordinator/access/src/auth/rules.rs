@@ -3,10 +3,10 @@
 //! Each RPC declares a [`MethodRule`] in its `.proto` file: the role that it needs, and the scope
 //! (a namespace, the cluster, ...) in which the caller must have that role.
 
-use dagmar_common::error::{Code, Error};
-use dagmar_common::namespace::Namespace;
-use dagmar_coordinator_consensus::access_view::AccessView;
 use dagmar_proto::rules::{MethodRule, Scope};
+use dagmar_raft_io::access_view::AccessView;
+use dagmar_types::error::{Code, Error};
+use dagmar_types::namespace::Namespace;
 
 use super::caller::{Caller, Identity};
 

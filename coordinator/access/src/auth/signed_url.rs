@@ -10,9 +10,9 @@ use aws_lc_rs::hmac;
 use axum::http::Uri;
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
-use dagmar_common::error::{Code, Error};
-use dagmar_common::time::{Span, WallTime};
 use dagmar_proto::v1;
+use dagmar_types::error::{Code, Error};
+use dagmar_types::time::{Span, WallTime};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, percent_encode};
 use prost::Message;
 

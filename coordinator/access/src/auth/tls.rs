@@ -7,12 +7,12 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use dagmar_client::connection::{
+use dagmar_api::client::connection::{
     CERTIFICATE_FILE, CertificateClaims, MemberCertificate, SERVER_NAME,
 };
-use dagmar_common::error::{Code, Error};
-use dagmar_common::time::WallTime;
 use dagmar_daemon::clock;
+use dagmar_types::error::{Code, Error};
+use dagmar_types::time::WallTime;
 pub use public_certificate::PublicCertificate;
 use tokio_rustls::TlsAcceptor;
 use tokio_rustls::rustls::client::danger::HandshakeSignatureValid;

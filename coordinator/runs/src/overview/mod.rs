@@ -6,14 +6,14 @@ mod attention;
 use std::cmp::Reverse;
 use std::sync::{Arc, Mutex};
 
-use dagmar_archive::history::index::{RunIndex, SortKey};
-use dagmar_common::collections::{SortedMap, SortedSet};
-use dagmar_common::error::Error;
-use dagmar_common::ids::RunId;
-use dagmar_common::time::WallTime;
+use dagmar_history::store::index::{RunIndex, SortKey};
 use dagmar_proto::v1;
-use dagmar_record::RunSummary;
-use dagmar_record::run_filter::ListRunsQuery;
+use dagmar_run_log::RunSummary;
+use dagmar_run_log::run_filter::ListRunsQuery;
+use dagmar_types::collections::{SortedMap, SortedSet};
+use dagmar_types::error::Error;
+use dagmar_types::ids::RunId;
+use dagmar_types::time::WallTime;
 
 use self::attention::RunFacts;
 use crate::RunBackend;

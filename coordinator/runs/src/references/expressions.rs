@@ -1,7 +1,7 @@
 //! Turns the `result` of a pipeline into a value that means the same in any other run.
 //!
 //! A result is an expression over the final parameters of its own run, such as `total + count` (see
-//! `dagmar_common::run_result`). The parameters are replaced by their values here, and simple
+//! `dagmar_types::run_result`). The parameters are replaced by their values here, and simple
 //! operations on plain JSON are carried out. Any other operation stays in the value, and the Python
 //! step that receives it carries it out. Like a pickle, it comes with the closest JSON, for steps
 //! in other languages.
@@ -9,11 +9,11 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use dagmar_common::error::{Code, Error};
-use dagmar_common::limits::REFERENCED_VALUES_BYTES_MAX;
-use dagmar_common::python_objects::{self, EXPRESSION_KEY, OBJECT_KEY};
-use dagmar_common::run_result;
-use dagmar_common::value::Value;
+use dagmar_types::error::{Code, Error};
+use dagmar_types::limits::REFERENCED_VALUES_BYTES_MAX;
+use dagmar_types::python_objects::{self, EXPRESSION_KEY, OBJECT_KEY};
+use dagmar_types::run_result;
+use dagmar_types::value::Value;
 use serde_json::{Map, Number, Value as Json, json};
 
 /// The JSON form of a value that only Python can compute.

@@ -17,17 +17,17 @@ mod targets;
 mod values;
 
 use dagmar_automation::deployment::BuildSource;
-use dagmar_common::collections::{SortedMap, SortedSet};
-use dagmar_common::context::{InheritedSource, ReferenceTarget, RunContext, RunReference};
-use dagmar_common::error::{Code, Error, sanitize};
-use dagmar_common::graph::{Graph, Parameter};
-use dagmar_common::ids::{RunId, RunNo};
-use dagmar_common::limits::{REFERENCE_TARGETS_MAX, REFERENCED_VALUES_BYTES_MAX, REFERENCES_MAX};
-use dagmar_common::parameter_kind::ParameterKind;
-use dagmar_common::reference::{self, ReferenceSource, ResultReference};
-use dagmar_common::value::Value;
-use dagmar_common::{large_value, parameter, python_objects};
-use dagmar_record::{RunRecord, RunStatus, Submission};
+use dagmar_run_log::{RunRecord, RunStatus, Submission};
+use dagmar_types::collections::{SortedMap, SortedSet};
+use dagmar_types::context::{InheritedSource, ReferenceTarget, RunContext, RunReference};
+use dagmar_types::error::{Code, Error, sanitize};
+use dagmar_types::graph::{Graph, Parameter};
+use dagmar_types::ids::{RunId, RunNo};
+use dagmar_types::limits::{REFERENCE_TARGETS_MAX, REFERENCED_VALUES_BYTES_MAX, REFERENCES_MAX};
+use dagmar_types::parameter_kind::ParameterKind;
+use dagmar_types::reference::{self, ReferenceSource, ResultReference};
+use dagmar_types::value::Value;
+use dagmar_types::{large_value, parameter, python_objects};
 
 pub use self::targets::latest_success;
 use self::targets::{Selection, Target, TargetFinder};

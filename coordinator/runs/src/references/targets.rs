@@ -7,20 +7,20 @@
 use std::sync::Arc;
 
 use dagmar_api::RunLog;
-use dagmar_archive::Archive;
-use dagmar_archive::history::query_index;
 use dagmar_automation::deployment::{
     Build, BuildSource, DeployedPipeline, Input, InputKeys, InputPartitions,
 };
-use dagmar_common::collections::SortedMap;
-use dagmar_common::error::{Code, Error};
-use dagmar_common::graph::PipelineSettings;
-use dagmar_common::ids::RunId;
-use dagmar_common::limits::REFERENCE_TARGETS_MAX;
-use dagmar_common::partition::{Calendar, Dependency, PartitionId, PartitionNo, Partitioning};
-use dagmar_common::reference::{InvalidReference, ReferenceSource, ResultReference};
-use dagmar_record::run_filter::ListRunsQuery;
-use dagmar_record::{RunRecord, RunStatus, RunSummary, Submission};
+use dagmar_history::Archive;
+use dagmar_history::store::query_index;
+use dagmar_run_log::run_filter::ListRunsQuery;
+use dagmar_run_log::{RunRecord, RunStatus, RunSummary, Submission};
+use dagmar_types::collections::SortedMap;
+use dagmar_types::error::{Code, Error};
+use dagmar_types::graph::PipelineSettings;
+use dagmar_types::ids::RunId;
+use dagmar_types::limits::REFERENCE_TARGETS_MAX;
+use dagmar_types::partition::{Calendar, Dependency, PartitionId, PartitionNo, Partitioning};
+use dagmar_types::reference::{InvalidReference, ReferenceSource, ResultReference};
 
 use crate::RunBackend;
 use crate::paging::PendingPage;
@@ -449,7 +449,7 @@ impl<B> TargetFinder<'_, B> {
 
 /// Whether each period of `dependant` lies within a single period of `upstream`.
 fn is_always_within(dependant: &Partitioning, upstream: &Partitioning) -> bool {
-    use dagmar_common::partition::Period::{Month, Week};
+    use dagmar_types::partition::Period::{Month, Week};
     let fits = match (dependant.period.usual_length(), upstream.period) {
         (_, Month) => dependant.period != Week,
         (Some(own), period) => period

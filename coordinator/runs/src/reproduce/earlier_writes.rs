@@ -13,15 +13,15 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
 use dagmar_api::steps::for_each_step;
-use dagmar_archive::Archive;
-use dagmar_common::context::RunContext;
-use dagmar_common::error::Error;
-use dagmar_common::ids::Digest;
 use dagmar_daemon::clock;
-use dagmar_record::AttemptStatus;
-use dagmar_recorded_run::recorded_inputs::tree_or_empty;
+use dagmar_diff::recorded_run::recorded_inputs::tree_or_empty;
+use dagmar_history::Archive;
+use dagmar_run_log::AttemptStatus;
 use dagmar_storage::BlobSource;
 use dagmar_storage::tree::Entry;
+use dagmar_types::context::RunContext;
+use dagmar_types::error::Error;
+use dagmar_types::ids::Digest;
 
 use super::project_files::is_same;
 use crate::RunBackend;

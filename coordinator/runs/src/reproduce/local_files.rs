@@ -8,13 +8,13 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use dagmar_api::SuppliedInput;
-use dagmar_common::collections::{SortedMap, SortedSet};
-use dagmar_common::context::RunContext;
-use dagmar_common::data::{display_path, is_plain_path};
-use dagmar_common::error::{Code, Error, shell_quote};
-use dagmar_common::graph::{Graph, SecretSource};
-use dagmar_recorded_run::{RecordedRun, RecordedTask, without_dots};
+use dagmar_diff::recorded_run::{RecordedRun, RecordedTask, without_dots};
 use dagmar_storage::credential_files::is_credential;
+use dagmar_types::collections::{SortedMap, SortedSet};
+use dagmar_types::context::RunContext;
+use dagmar_types::data::{display_path, is_plain_path};
+use dagmar_types::error::{Code, Error, shell_quote};
+use dagmar_types::graph::{Graph, SecretSource};
 
 use crate::RunBackend;
 

@@ -20,24 +20,24 @@ mod report;
 use std::path::Path;
 
 use dagmar_api::{ReproduceRequest, ReproducedCode, StartMode, StartedRun};
-use dagmar_archive::Archive;
-use dagmar_common::artifact::PathPattern;
-use dagmar_common::artifact_listing::is_unavailable;
-use dagmar_common::context::{
-    FreshDirectory, ProjectEdit, Reproduction, RunContext, RunDeployment, TriggerKind,
-};
-use dagmar_common::data::display_path;
-use dagmar_common::error::{Code, Error, sanitize, shell_quote};
-use dagmar_common::graph;
-use dagmar_common::ids::{Digest, RequestId, RunId, check_run_id};
-use dagmar_common::ignored_paths::IgnoredPaths;
+use dagmar_diff::recorded_run::{RecordedRun, environments, images};
+use dagmar_history::Archive;
 use dagmar_interpreter::retry::RetryPlan;
-use dagmar_record::{NodeStatus, RunRecord, Submission};
-use dagmar_recorded_run::{RecordedRun, environments, images};
+use dagmar_run_log::{NodeStatus, RunRecord, Submission};
 use dagmar_storage::BlobSource;
 use dagmar_storage::replay::RecordedResults;
 use dagmar_storage::trace::BYTECODE_DIR;
 use dagmar_storage::tree::Tree;
+use dagmar_types::artifact::PathPattern;
+use dagmar_types::artifact_listing::is_unavailable;
+use dagmar_types::context::{
+    FreshDirectory, ProjectEdit, Reproduction, RunContext, RunDeployment, TriggerKind,
+};
+use dagmar_types::data::display_path;
+use dagmar_types::error::{Code, Error, sanitize, shell_quote};
+use dagmar_types::graph;
+use dagmar_types::ids::{Digest, RequestId, RunId, check_run_id};
+use dagmar_types::ignored_paths::IgnoredPaths;
 pub(crate) use earlier_writes::record_writes;
 use local_files::{LocalFiles, foreign_secrets_error, unconfined_secret_files};
 use outside_files::OutsideFiles;

@@ -10,17 +10,17 @@
 use std::collections::HashSet;
 use std::path::{Path, PathBuf};
 
-use dagmar_common::collections::{SortedMap, SortedSet};
-use dagmar_common::context::{Reproduction, RunContext};
-use dagmar_common::data::{FileContent, FileLocation, display_path};
-use dagmar_common::error::{Code, Error};
-use dagmar_common::graph::ReplayMode;
-use dagmar_common::ids::Digest;
-use dagmar_recorded_run::path_owner::PathOwner;
-use dagmar_recorded_run::recorded_inputs::if_available;
-use dagmar_recorded_run::{RecordedRun, RecordedTask};
+use dagmar_diff::recorded_run::path_owner::PathOwner;
+use dagmar_diff::recorded_run::recorded_inputs::if_available;
+use dagmar_diff::recorded_run::{RecordedRun, RecordedTask};
 use dagmar_storage::trace::{FileHashes, FileState, Input, Observation, Trace, TracedPath};
 use dagmar_storage::tree::{Entry, EntryKind, Tree};
+use dagmar_types::collections::{SortedMap, SortedSet};
+use dagmar_types::context::{Reproduction, RunContext};
+use dagmar_types::data::{FileContent, FileLocation, display_path};
+use dagmar_types::error::{Code, Error};
+use dagmar_types::graph::ReplayMode;
+use dagmar_types::ids::Digest;
 
 use super::{is_derived, list};
 use crate::RunBackend;

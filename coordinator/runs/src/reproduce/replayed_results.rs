@@ -6,24 +6,23 @@
 
 use std::sync::Arc;
 
-use dagmar_archive::Archive;
-use dagmar_common::collections::SortedMap;
-use dagmar_common::context::Reproduction;
-use dagmar_common::error::Error;
-use dagmar_common::graph::{
+use dagmar_diff::recorded_run::{RecordedRun, images};
+use dagmar_history::{Archive, ImportedSteps};
+use dagmar_interpreter::retry::encode_import;
+use dagmar_run_log::{NodeRecord, NodeStatus, RunLogEntry, unfold};
+use dagmar_storage::replay::{RecordedResults, RecordedStep, fingerprint};
+use dagmar_types::collections::SortedMap;
+use dagmar_types::context::Reproduction;
+use dagmar_types::error::Error;
+use dagmar_types::graph::{
     CompositeMode, FieldEffect, Function, Graph, NodeKind, Replay, ReplayMode, Task, TaskCommand,
 };
-use dagmar_common::ids::{Digest, TaskNo, WaitNo};
-use dagmar_common::lease::ExitReason;
-use dagmar_common::metadata::MetadataFields;
-use dagmar_common::output::OutputValue;
-use dagmar_common::value::Value;
-use dagmar_interpreter::retry::encode_import;
-use dagmar_record::{NodeRecord, NodeStatus, RunLogEntry, unfold};
-use dagmar_recorded_run::{RecordedRun, images};
-use dagmar_storage::replay::{RecordedResults, RecordedStep, fingerprint};
+use dagmar_types::ids::{Digest, TaskNo, WaitNo};
+use dagmar_types::lease::ExitReason;
+use dagmar_types::metadata::MetadataFields;
+use dagmar_types::output::OutputValue;
+use dagmar_types::value::Value;
 
-use crate::ImportedSteps;
 use crate::package_check::PackageCheck;
 
 /// Turns approvals, waits and child runs into tasks that repeat the recorded results. On a

@@ -4,14 +4,14 @@
 //! that it currently points to is protected from removal (see `protection`).
 
 use dagmar_automation::deployment::BuildSource;
-use dagmar_common::context::InheritedSource;
-use dagmar_common::error::{Code, Error};
-use dagmar_common::ids::check_run_id;
-use dagmar_common::step_path::parse_step_path;
 use dagmar_daemon::clock;
 use dagmar_proto::v1;
-use dagmar_record::RunStatus;
 use dagmar_results::{AliasTarget, AliasVersion, BuildId, RegistryChange, check_alias_name};
+use dagmar_run_log::RunStatus;
+use dagmar_types::context::InheritedSource;
+use dagmar_types::error::{Code, Error};
+use dagmar_types::ids::check_run_id;
+use dagmar_types::step_path::parse_step_path;
 
 use super::{invalidation, marks};
 use crate::backend::not_ended_error;

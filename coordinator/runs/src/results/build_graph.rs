@@ -7,12 +7,12 @@
 
 use std::collections::{HashMap, HashSet};
 
-use dagmar_archive::history::RunHistory;
-use dagmar_common::collections::SortedMap;
-use dagmar_common::error::{Code, Error};
-use dagmar_common::ids::RunId;
-use dagmar_common::time::WallTime;
+use dagmar_history::store::RunHistory;
 use dagmar_results::Invalidation;
+use dagmar_types::collections::SortedMap;
+use dagmar_types::error::{Code, Error};
+use dagmar_types::ids::RunId;
+use dagmar_types::time::WallTime;
 
 use super::provenance::{Provenance, Source, SourceKind};
 use super::removed_builds;

@@ -5,10 +5,10 @@
 use std::sync::Arc;
 
 use dagmar_automation::deployment::{Backfills, DeployedPipeline, InputKeys};
-use dagmar_common::collections::{SortedMap, SortedSet};
-use dagmar_common::error::Error;
-use dagmar_common::ids::RunId;
-use dagmar_common::partition::{Mapping, PartitionId, PartitionNo};
+use dagmar_types::collections::{SortedMap, SortedSet};
+use dagmar_types::error::Error;
+use dagmar_types::ids::RunId;
+use dagmar_types::partition::{Mapping, PartitionId, PartitionNo};
 
 /// Returns the candidates for removal that must be kept, each with a pipeline that needs it.
 pub(super) fn needed_runs(

@@ -10,14 +10,14 @@ use std::collections::HashSet;
 
 use dagmar_api::RunLog;
 use dagmar_api::steps::for_each_step;
-use dagmar_archive::Archive;
-use dagmar_common::context::RunContext;
-use dagmar_common::error::{Code, Error};
-use dagmar_common::ids::{RunId, check_run_id};
-use dagmar_common::time::WallTime;
 use dagmar_daemon::clock;
+use dagmar_history::Archive;
 use dagmar_proto::v1;
 use dagmar_results::{BuildId, BuildSummary, Invalidation, RegistryChange, ResultRegistry};
+use dagmar_types::context::RunContext;
+use dagmar_types::error::{Code, Error};
+use dagmar_types::ids::{RunId, check_run_id};
+use dagmar_types::time::WallTime;
 
 use super::build_graph::{BuildGraph, Node};
 use super::marks;

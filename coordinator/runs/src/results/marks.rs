@@ -10,17 +10,17 @@
 use std::collections::HashMap;
 
 use crossbeam_channel::{Receiver, bounded};
-use dagmar_archive::history::index::RunIndex;
 use dagmar_automation::deployment::{BuildSource, RecordedSources};
-use dagmar_common::error::{Code, Error};
-use dagmar_common::ids::RunId;
-use dagmar_common::partition::PartitionRange;
-use dagmar_common::step_path::format_step_path;
+use dagmar_history::store::index::RunIndex;
 use dagmar_proto::convert::timestamp;
 use dagmar_proto::v1;
-use dagmar_record::watch::{Explanation, RunChange};
-use dagmar_record::{RunHold, RunRecord, RunState, RunStatus, RunSummary};
 use dagmar_results::{AliasVersion, BuildId, Invalidation, ResultRegistry};
+use dagmar_run_log::watch::{Explanation, RunChange};
+use dagmar_run_log::{RunHold, RunRecord, RunState, RunStatus, RunSummary};
+use dagmar_types::error::{Code, Error};
+use dagmar_types::ids::RunId;
+use dagmar_types::partition::PartitionRange;
+use dagmar_types::step_path::format_step_path;
 
 use crate::RunBackend;
 

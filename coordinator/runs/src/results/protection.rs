@@ -6,9 +6,9 @@
 
 use std::sync::Arc;
 
-use dagmar_common::collections::{SortedMap, SortedSet};
-use dagmar_common::error::{Code, Error};
-use dagmar_common::ids::RunId;
+use dagmar_types::collections::{SortedMap, SortedSet};
+use dagmar_types::error::{Code, Error};
+use dagmar_types::ids::RunId;
 
 use super::future_references;
 use crate::{RunBackend, references};

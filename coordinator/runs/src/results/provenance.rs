@@ -8,12 +8,12 @@ use bincode::{Decode, Encode};
 use dagmar_api::RunLog;
 use dagmar_api::steps::for_each_step;
 use dagmar_automation::deployment::{Input, SOURCES_MAX};
-use dagmar_common::collections::SortedSet;
-use dagmar_common::error::Error;
-use dagmar_common::ids::RunId;
-use dagmar_common::time::WallTime;
-use dagmar_record::{NodeRecord, NodeStatus, RunRecord, child_run};
 use dagmar_results::{BuildId, BuildSummary, Invalidation, ResultRegistry};
+use dagmar_run_log::{NodeRecord, NodeStatus, RunRecord, child_run};
+use dagmar_types::collections::SortedSet;
+use dagmar_types::error::Error;
+use dagmar_types::ids::RunId;
+use dagmar_types::time::WallTime;
 
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub(super) struct Provenance {

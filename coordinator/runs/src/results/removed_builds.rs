@@ -5,15 +5,15 @@
 //! The files are immutable, and the lineage is their union. A name starts with the time at which the
 //! last of the file's runs ended, so a search can skip the files that are too old to matter.
 
-use dagmar_archive::Archive;
-use dagmar_archive::history::{LineageFiles, RunHistory};
-use dagmar_common::collections::SortedSet;
-use dagmar_common::encoding;
-use dagmar_common::envelope::{self, EnvelopeKind};
-use dagmar_common::error::{Code, Error};
-use dagmar_common::ids::{Digest, RunId};
-use dagmar_common::time::WallTime;
+use dagmar_history::Archive;
+use dagmar_history::store::{LineageFiles, RunHistory};
 use dagmar_results::RegistryChange;
+use dagmar_types::collections::SortedSet;
+use dagmar_types::encoding;
+use dagmar_types::envelope::{self, EnvelopeKind};
+use dagmar_types::error::{Code, Error};
+use dagmar_types::ids::{Digest, RunId};
+use dagmar_types::time::WallTime;
 
 use super::provenance::Provenance;
 use crate::RunBackend;
@@ -151,8 +151,8 @@ fn decode(bytes: &[u8], name: &str) -> Result<Vec<Provenance>, Error> {
 
 #[cfg(test)]
 mod tests {
-    use dagmar_common::context::RunContext;
     use dagmar_results::BuildSummary;
+    use dagmar_types::context::RunContext;
 
     use super::super::provenance::{Source, SourceKind};
     use super::*;
@@ -184,7 +184,7 @@ mod tests {
             sources: sources.to_vec(),
             unlisted_inputs: Vec::new(),
         }];
-        let golden = dagmar_golden::frozen("removed-builds-v3.bin", &encode(&builds));
+        let golden = dagmar_support::golden::frozen("removed-builds-v3.bin", &encode(&builds));
         assert_eq!(decode(&golden, ""), Ok(builds));
     }
 }

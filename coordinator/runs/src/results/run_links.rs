@@ -7,12 +7,12 @@
 
 use std::collections::{HashSet, VecDeque};
 
-use dagmar_common::collections::SortedSet;
-use dagmar_common::error::Error;
-use dagmar_common::ids::RunId;
-use dagmar_common::parameter::is_hidden;
-use dagmar_common::time::WallTime;
 use dagmar_proto::v1;
+use dagmar_types::collections::SortedSet;
+use dagmar_types::error::Error;
+use dagmar_types::ids::RunId;
+use dagmar_types::parameter::is_hidden;
+use dagmar_types::time::WallTime;
 
 use super::build_graph::{BuildGraph, Use};
 use super::provenance::{Source, SourceKind};

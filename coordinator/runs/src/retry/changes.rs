@@ -15,36 +15,36 @@ use std::time::{Duration, SystemTime};
 use dagmar_api::steps::TaskIndex;
 use dagmar_automation::deployment::{ChildBuild, InputFlaw};
 use dagmar_cache::{Change, FileView, LiveFiles};
-use dagmar_common::collections::{SortedMap, SortedSet};
-use dagmar_common::context::ProjectEdit;
-use dagmar_common::data::{self, display_path};
-use dagmar_common::error::Error;
-use dagmar_common::graph::{Function, Graph, MapItems, Task};
-use dagmar_common::ids::Digest;
-use dagmar_common::ignored_paths::IgnoredPaths;
-use dagmar_common::limits::IGNORED_PATHS_MAX;
-use dagmar_common::map_items::ItemsRequest;
-use dagmar_common::step_path::wildcard_path;
-use dagmar_common::value::Value;
 use dagmar_daemon::clock;
 use dagmar_diff::compare::Difference;
-use dagmar_evaluator::jobs::HashItems;
+use dagmar_diff::recorded_run::images::{self, ImagesByName};
+use dagmar_diff::recorded_run::{
+    RecordedRun, Snapshots, WriteIndex, WriteOrigin, period_of, state_of, without_dots,
+};
 use dagmar_interpreter::retry::{
     ExternalChanges, FileChange, GraphChanges, ListEdit, OutputNames, PlanReason, UsedValues,
 };
-use dagmar_record::json::StepIndex;
-use dagmar_record::{NodeRecord, NodeStatus, RunRecord, Submission};
-use dagmar_recorded_run::images::{self, ImagesByName};
-use dagmar_recorded_run::{
-    RecordedRun, Snapshots, WriteIndex, WriteOrigin, period_of, state_of, without_dots,
-};
+use dagmar_run_log::json::StepIndex;
+use dagmar_run_log::{NodeRecord, NodeStatus, RunRecord, Submission};
 use dagmar_storage::package_files;
 use dagmar_storage::trace::{Doubt, FileState, KeyPart, Trace, TracedPath};
 use dagmar_storage::tree::Tree;
+use dagmar_types::collections::{SortedMap, SortedSet};
+use dagmar_types::context::ProjectEdit;
+use dagmar_types::data::{self, display_path};
+use dagmar_types::error::Error;
+use dagmar_types::graph::{Function, Graph, MapItems, Task};
+use dagmar_types::ids::Digest;
+use dagmar_types::ignored_paths::IgnoredPaths;
+use dagmar_types::limits::IGNORED_PATHS_MAX;
+use dagmar_types::map_items::ItemsRequest;
+use dagmar_types::step_path::wildcard_path;
+use dagmar_types::value::Value;
 
 use super::plan;
 use super::step_source::{SourceCheck, is_python, python_function};
 use super::trace_check::{CurrentFiles, TraceCheck, TracedAttempt};
+use crate::evaluator::jobs::HashItems;
 use crate::package_check::PackageCheck;
 use crate::retention::missing_blobs;
 use crate::{RunBackend, SecretLookups, WorkingTree};

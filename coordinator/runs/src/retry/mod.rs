@@ -15,28 +15,26 @@ pub(crate) mod versions;
 use changes::InvalidationScope;
 pub use checkpoints::OutdatedCheckpoints;
 use dagmar_api::{Cancellation, RetryRequest, RetrySource, StartMode, StartedRun, new_request_id};
-use dagmar_archive::Archive;
 use dagmar_automation::deployment::BuildSource;
-use dagmar_common::context::{RunContext, RunDeployment};
-use dagmar_common::error::{Code, Error};
-use dagmar_common::graph::Graph;
-use dagmar_common::ids::{RequestId, RunId};
-use dagmar_common::step_path::format_step_path;
+use dagmar_diff::recorded_run::RecordedRun;
+use dagmar_history::{Archive, ImportedSteps};
 use dagmar_integrations::mlflow;
 pub use dagmar_interpreter::retry::MAY_HAVE_RUN;
 use dagmar_interpreter::retry::{CallReuse, PlanReason, RetryPlanner};
 use dagmar_proto::v1;
-use dagmar_record::watch::WatchDetail;
-use dagmar_record::{AttemptStatus, RunLogEntry, RunRecord, RunState, RunStatus, Submission};
-use dagmar_recorded_run::RecordedRun;
 use dagmar_results::{BuildId, BuildSummary, RegistryChange};
+use dagmar_run_log::watch::WatchDetail;
+use dagmar_run_log::{AttemptStatus, RunLogEntry, RunRecord, RunState, RunStatus, Submission};
+use dagmar_types::context::{RunContext, RunDeployment};
+use dagmar_types::error::{Code, Error};
+use dagmar_types::graph::Graph;
+use dagmar_types::ids::{RequestId, RunId};
+use dagmar_types::step_path::format_step_path;
 use plan::{Listing, ReusePlan};
 
 use crate::backend::not_ended_error;
 use crate::results::marks;
-use crate::{
-    ImportedSteps, RunBackend, RunLaunch, SecretLookups, code_snapshots, references, reproduce,
-};
+use crate::{RunBackend, RunLaunch, SecretLookups, code_snapshots, references, reproduce};
 
 pub fn retry(
     backend: &impl RunBackend,
@@ -369,7 +367,7 @@ fn keep_generated_sections(submission: &mut Submission, recorded: &Graph) -> Res
     if recorded.sections.len() > graph.sections.len() {
         let extended = recorded.with_descriptions_of(&graph);
         if extended.extends_graph(&graph) {
-            submission.graph = dagmar_common::graph::encode(&extended).into();
+            submission.graph = dagmar_types::graph::encode(&extended).into();
             return Ok(extended);
         }
     }
@@ -384,7 +382,7 @@ pub(crate) fn keep_definitions(
     recorded: &Graph,
 ) -> Graph {
     if graph.adopt_definitions(recorded) {
-        submission.graph = dagmar_common::graph::encode(&graph).into();
+        submission.graph = dagmar_types::graph::encode(&graph).into();
     }
     graph
 }

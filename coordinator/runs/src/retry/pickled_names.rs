@@ -8,14 +8,14 @@ use std::collections::HashMap;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use dagmar_common::collections::SortedSet;
-use dagmar_common::data::{self, DataRef};
-use dagmar_common::graph::{StepArgument, Task};
-use dagmar_common::ids::Digest;
-use dagmar_common::value::Value;
-use dagmar_record::{NodeRecord, RunRecord};
-use dagmar_recorded_run::recorded_inputs::initial_value;
+use dagmar_diff::recorded_run::recorded_inputs::initial_value;
+use dagmar_run_log::{NodeRecord, RunRecord};
 use dagmar_storage::BlobSource;
+use dagmar_types::collections::SortedSet;
+use dagmar_types::data::{self, DataRef};
+use dagmar_types::graph::{StepArgument, Task};
+use dagmar_types::ids::Digest;
+use dagmar_types::value::Value;
 
 /// A larger pickle is data, and is not read.
 const PICKLE_BYTES_MAX: u64 = 1 << 20;

@@ -9,28 +9,28 @@ use std::collections::hash_map::Entry;
 use std::sync::Arc;
 
 use dagmar_api::no_such_step;
-use dagmar_archive::Archive;
-use dagmar_common::artifact::Artifact;
-use dagmar_common::collections::{SortedMap, SortedSet};
-use dagmar_common::error::{Code, Error, sanitize, shell_quote};
-use dagmar_common::formatting::{artifact_name, format_first_names};
-use dagmar_common::graph::Graph;
-use dagmar_common::ids::{Digest, RunId};
-use dagmar_common::metadata::StepAdoption;
-use dagmar_common::output::OutputId;
-use dagmar_common::step_path::{format_step_path, step_flags, wildcard_path};
 use dagmar_daemon::{clock, user};
+use dagmar_diff::recorded_run::RecordedRun;
+use dagmar_history::Archive;
 use dagmar_interpreter::retry::{
     AdoptedSteps, AdoptionError, Advice, OutdatedStep, PlanReason, RetryError, RetryPlan,
     RetryPlanner, StoredResult, TaskAction, TaskPlan,
 };
 use dagmar_proto::v1;
-use dagmar_record::archive_format::ArchiveDecodeError;
-use dagmar_record::retry::{AdoptSteps, TransferredSteps};
-use dagmar_record::{NodeStatus, RunRecord, RunStatus, Submission};
-use dagmar_recorded_run::RecordedRun;
+use dagmar_run_log::archive_format::ArchiveDecodeError;
+use dagmar_run_log::retry::{AdoptSteps, TransferredSteps};
+use dagmar_run_log::{NodeStatus, RunRecord, RunStatus, Submission};
 use dagmar_storage::BlobSource;
 use dagmar_storage::references::{BlobUse, BlobUses, FindMissing, References};
+use dagmar_types::artifact::Artifact;
+use dagmar_types::collections::{SortedMap, SortedSet};
+use dagmar_types::error::{Code, Error, sanitize, shell_quote};
+use dagmar_types::formatting::{artifact_name, format_first_names};
+use dagmar_types::graph::Graph;
+use dagmar_types::ids::{Digest, RunId};
+use dagmar_types::metadata::StepAdoption;
+use dagmar_types::output::OutputId;
+use dagmar_types::step_path::{format_step_path, step_flags, wildcard_path};
 
 use super::changes::Findings;
 use crate::RunBackend;

@@ -7,19 +7,21 @@ use std::collections::HashMap;
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
 
-use dagmar_common::collections::SortedSet;
-use dagmar_common::context::ProjectEdit;
-use dagmar_common::data::display_path;
-use dagmar_common::error::Error;
-use dagmar_common::graph::{Function, PYTHON_PATH_VARIABLE, PythonFunction, Task, TaskCommand};
-use dagmar_common::ids::Digest;
-use dagmar_fingerprint::{CodeLocation, PythonProject, ReachableCode, SOURCE_BYTES_MAX};
+use dagmar_cache::fingerprint::{CodeLocation, PythonProject, ReachableCode, SOURCE_BYTES_MAX};
+use dagmar_diff::recorded_run::{
+    RecordedRun, Snapshots, WriteIndex, without_dots, working_directory,
+};
 use dagmar_interpreter::retry::{FileChange, PlanReason};
-use dagmar_record::NodeRecord;
-use dagmar_recorded_run::{RecordedRun, Snapshots, WriteIndex, without_dots, working_directory};
+use dagmar_run_log::NodeRecord;
 use dagmar_storage::BlobSource;
 use dagmar_storage::trace::TracedPath;
 use dagmar_storage::tree::{ContentReader, EntryKind, Tree};
+use dagmar_types::collections::SortedSet;
+use dagmar_types::context::ProjectEdit;
+use dagmar_types::data::display_path;
+use dagmar_types::error::Error;
+use dagmar_types::graph::{Function, PYTHON_PATH_VARIABLE, PythonFunction, Task, TaskCommand};
+use dagmar_types::ids::Digest;
 
 use super::changes::is_older_than_end;
 use super::pickled_names::PickledNames;

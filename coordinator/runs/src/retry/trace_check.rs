@@ -12,16 +12,16 @@ use std::path::Path;
 use dagmar_cache::{
     Change, Comparison, FileView, LiveFiles, passes_test, stored_source, without_ignored,
 };
-use dagmar_common::error::Error;
-use dagmar_common::ids::Digest;
-use dagmar_common::time::WallTime;
-use dagmar_recorded_run::{WriteIndex, state_of};
+use dagmar_diff::recorded_run::{WriteIndex, state_of};
 use dagmar_storage::BlobSource;
 use dagmar_storage::trace::{
     EntryName, EntryType, FileState, Input, Listing, Observation, Precondition, Salt, Trace,
     TracedCode, TracedPath,
 };
 use dagmar_storage::tree::Tree;
+use dagmar_types::error::Error;
+use dagmar_types::ids::Digest;
+use dagmar_types::time::WallTime;
 
 /// The files that the steps of the next run would see.
 pub(super) struct CurrentFiles<'a> {
@@ -357,10 +357,10 @@ impl InputCheck<'_> {
 
 #[cfg(test)]
 mod tests {
-    use dagmar_common::data::{FileContent, FileLocation};
     use dagmar_storage::NoBlobs;
     use dagmar_storage::trace::{Prior, Write};
     use dagmar_storage::tree::Entry;
+    use dagmar_types::data::{FileContent, FileLocation};
 
     use super::*;
 

@@ -5,10 +5,10 @@
 //! records all of them, because any one may be rolled back later.
 
 use dagmar_automation::deployment::DeployedPipeline;
-use dagmar_common::context::RunContext;
-use dagmar_common::error::{Code, Error};
 use dagmar_interpreter::retry::PlanReason;
-use dagmar_record::Submission;
+use dagmar_run_log::Submission;
+use dagmar_types::context::RunContext;
+use dagmar_types::error::{Code, Error};
 
 use crate::RunBackend;
 

@@ -7,19 +7,21 @@
 use std::io::Read as _;
 use std::path::{Path, PathBuf};
 
-use dagmar_common::data::{FileContent, display_path};
-use dagmar_common::error::Error;
-use dagmar_common::graph::{Function, Task, TaskCommand};
-use dagmar_common::ids::Digest;
-use dagmar_fingerprint::definition_line;
+use dagmar_cache::fingerprint::definition_line;
+use dagmar_diff::recorded_run::recorded_inputs::{
+    self, CredentialPaths, if_available, tree_or_empty,
+};
+use dagmar_diff::recorded_run::working_directory;
 use dagmar_proto::v1;
-use dagmar_record::RunRecord;
-use dagmar_recorded_run::recorded_inputs::{self, CredentialPaths, if_available, tree_or_empty};
-use dagmar_recorded_run::working_directory;
+use dagmar_run_log::RunRecord;
 use dagmar_storage::BlobSource;
 use dagmar_storage::credential_files::{is_credential_text, is_password_text, is_private_state};
 use dagmar_storage::trace::{Observation, Trace, TracedPath};
 use dagmar_storage::tree::{ContentReader, Tree};
+use dagmar_types::data::{FileContent, display_path};
+use dagmar_types::error::Error;
+use dagmar_types::graph::{Function, Task, TaskCommand};
+use dagmar_types::ids::Digest;
 
 use super::TaskStep;
 use crate::retry::step_source::{named_paths, search_path};
@@ -193,9 +195,9 @@ fn read_text(
 
 #[cfg(test)]
 mod tests {
-    use dagmar_common::data::FileLocation;
-    use dagmar_common::graph::PYTHON_PATH_VARIABLE;
     use dagmar_storage::tree::Entry;
+    use dagmar_types::data::FileLocation;
+    use dagmar_types::graph::PYTHON_PATH_VARIABLE;
 
     use super::*;
 

@@ -4,9 +4,9 @@
 //! function has ended, so it must depend on nothing else. [`Graph::calls_section`] has the exact
 //! rule.
 
-use dagmar_common::collections::SortedSet;
-use dagmar_common::graph::Graph;
-use dagmar_common::ids::{NodeNo, SectionNo};
+use dagmar_types::collections::SortedSet;
+use dagmar_types::graph::Graph;
+use dagmar_types::ids::{NodeNo, SectionNo};
 
 use crate::diagnostic::{DiagnosticCode, Report, sanitize};
 use crate::source::SourceSpan;

@@ -5,8 +5,8 @@
 //! starts, such as the `start_at` step or a step with `needs`. For example, `a: {next: b}`, `b` and
 //! `c: {needs: [a]}` form two chains, with the heads `a` and `c`.
 
-use dagmar_common::graph::EdgeKind;
-use dagmar_common::ids::NodeNo;
+use dagmar_types::graph::EdgeKind;
+use dagmar_types::ids::NodeNo;
 
 use super::links::{self, Link, Links, edge_keyword, is_chain_link};
 use super::symbols::SymbolTable;

@@ -3,7 +3,7 @@
 //! The sort is Kahn's algorithm, which leaves out every node on or after a cycle. A depth-first
 //! search over those leftover nodes then finds the cycles to show to the user.
 
-use dagmar_common::ids::NodeNo;
+use dagmar_types::ids::NodeNo;
 
 use super::links::Links;
 use super::node_at;

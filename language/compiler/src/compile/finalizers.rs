@@ -3,7 +3,7 @@
 //! A finalizer is a step whose `when` calls `always()` or `failure()`, like a `finally` block.
 //! Unlike an `on_failure` handler, it does not mark the failure as handled.
 
-use dagmar_common::graph::EdgeKind;
+use dagmar_types::graph::EdgeKind;
 
 use super::links::{Link, Links, edge_keyword, is_chain_link};
 use crate::diagnostic::{DiagnosticCode, Report, sanitize};

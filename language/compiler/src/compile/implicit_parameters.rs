@@ -3,10 +3,10 @@
 //! For example, a partition named `day` gives the pipeline `day`, `day_start` and `day_end` without
 //! an entry under `parameters`.
 
-use dagmar_common::graph::{Graph, OBJECT_PARAMETER, Parameter, Triggers};
-use dagmar_common::parameter_kind::ParameterKind;
-use dagmar_common::partition::{KeyDimension, Partitioning};
-use dagmar_common::value::Value;
+use dagmar_types::graph::{Graph, OBJECT_PARAMETER, Parameter, Triggers};
+use dagmar_types::parameter_kind::ParameterKind;
+use dagmar_types::partition::{KeyDimension, Partitioning};
+use dagmar_types::value::Value;
 
 /// Adds the implicit parameters that the pipeline does not declare itself.
 pub(super) fn declare(graph: &mut Graph) {

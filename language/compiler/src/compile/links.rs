@@ -3,8 +3,8 @@
 //! Links point in the order of execution: both `a: {next: b}` and `b: {needs: [a]}` give a link
 //! from `a` to `b`. A `when` that reads the state of `a` gives one too.
 
-use dagmar_common::graph::EdgeKind;
-use dagmar_common::ids::NodeNo;
+use dagmar_types::graph::EdgeKind;
+use dagmar_types::ids::NodeNo;
 
 use super::node_at;
 use super::symbols::SymbolTable;

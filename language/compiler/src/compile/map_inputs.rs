@@ -2,7 +2,7 @@
 
 use std::collections::HashMap;
 
-use dagmar_common::parameter_kind::ParameterKind;
+use dagmar_types::parameter_kind::ParameterKind;
 
 use crate::diagnostic::{DiagnosticCode, Report, sanitize};
 use crate::source::Spanned;

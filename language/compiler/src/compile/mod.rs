@@ -22,12 +22,12 @@ use std::collections::HashMap;
 use std::hash::BuildHasher;
 
 use calls::CallsStep;
-use dagmar_common::graph::{
+use dagmar_types::graph::{
     Branch, Composite, CompositeMode, Condition, FinalizerKind, Graph, NodeKind, Parameter,
     ProjectDefaults, Section, SectionBuilder, StepDescription, Task, ValueDefaults,
     propagate_between_tasks,
 };
-use dagmar_common::ids::{CompositeNo, NodeNo, SectionNo, TaskNo, WaitNo};
+use dagmar_types::ids::{CompositeNo, NodeNo, SectionNo, TaskNo, WaitNo};
 use references::StepReferences;
 use streams::StreamStep;
 use symbols::SymbolTable;

@@ -3,8 +3,8 @@
 //! If `a` and `b` both return `rows` and `b` depends on `a`, then `b` deliberately replaces the
 //! value. Without such a dependency, one of the values is probably lost by accident.
 
-use dagmar_common::collections::{SortedMap, SortedSet};
-use dagmar_common::ids::NodeNo;
+use dagmar_types::collections::{SortedMap, SortedSet};
+use dagmar_types::ids::NodeNo;
 
 use super::links::Links;
 use super::node_at;

@@ -11,16 +11,16 @@ use std::collections::HashMap;
 use std::collections::hash_map::Entry;
 use std::sync::Arc;
 
-use dagmar_common::collections::{SortedMap, SortedSet};
-use dagmar_common::graph::{
+use dagmar_types::collections::{SortedMap, SortedSet};
+use dagmar_types::graph::{
     Composite, CompositeMode, DimensionValues, Function, Graph, ItemSource, MapItems, NodeKind,
     PythonFunction, ReturnKind, Section, StepArgument, Task, TaskCommand, ValueConversion,
 };
-use dagmar_common::ids::{CompositeNo, NodeNo, SectionNo, TaskNo};
-use dagmar_common::limits::PYTHON_VISIBLE_VALUES_MAX;
-use dagmar_common::parameter_kind::ParameterKind;
-use dagmar_common::scope::{Rank, Scope, ValueView};
-use dagmar_common::value::Value;
+use dagmar_types::ids::{CompositeNo, NodeNo, SectionNo, TaskNo};
+use dagmar_types::limits::PYTHON_VISIBLE_VALUES_MAX;
+use dagmar_types::parameter_kind::ParameterKind;
+use dagmar_types::scope::{Rank, Scope, ValueView};
+use dagmar_types::value::Value;
 
 use crate::diagnostic::{DiagnosticCode, Report};
 

@@ -3,9 +3,9 @@
 //! An unknown name is an error only if nothing could supply it at run time. If an earlier step
 //! might write it without declaring it in `returns`, it is a warning.
 
-use dagmar_common::collections::SortedSet;
-use dagmar_common::graph::{Graph, NodeKind, Wait};
-use dagmar_common::ids::{NodeNo, SectionNo};
+use dagmar_types::collections::SortedSet;
+use dagmar_types::graph::{Graph, NodeKind, Wait};
+use dagmar_types::ids::{NodeNo, SectionNo};
 
 use crate::diagnostic::{DiagnosticCode, Report, sanitize};
 use crate::source::Spanned;

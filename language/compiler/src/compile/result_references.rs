@@ -4,11 +4,11 @@
 //! it, and become stale with it. So the reference has the effect of `on: {success: orders}`, and
 //! users need not write both.
 
-use dagmar_common::graph::Graph;
-use dagmar_common::limits::REFERENCES_MAX;
-use dagmar_common::partition::Dependency;
-use dagmar_common::reference::{self, InvalidReference, ResultReference};
-use dagmar_common::value::Value;
+use dagmar_types::graph::Graph;
+use dagmar_types::limits::REFERENCES_MAX;
+use dagmar_types::partition::Dependency;
+use dagmar_types::reference::{self, InvalidReference, ResultReference};
+use dagmar_types::value::Value;
 
 use crate::diagnostic::{DiagnosticCode, Report};
 use crate::source::Spanned;

@@ -7,12 +7,12 @@
 //! This pass also completes `fill`, the value that stands in for the failed items of an owner that
 //! is itself a map.
 
-use dagmar_common::collections::{SortedMap, SortedSet};
-use dagmar_common::graph::{
+use dagmar_types::collections::{SortedMap, SortedSet};
+use dagmar_types::graph::{
     Composite, CompositeMode, Graph, NestedStep, NodeKind, STREAMS_PER_PRODUCER_MAX,
 };
-use dagmar_common::ids::{NodeNo, SectionNo};
-use dagmar_common::output::OutputKind;
+use dagmar_types::ids::{NodeNo, SectionNo};
+use dagmar_types::output::OutputKind;
 use thiserror::Error;
 
 use crate::condition::{self, References};

@@ -5,8 +5,8 @@
 
 use std::collections::HashMap;
 
-use dagmar_common::graph::NodeKind;
-use dagmar_common::ids::NodeNo;
+use dagmar_types::graph::NodeKind;
+use dagmar_types::ids::NodeNo;
 
 use super::node_at;
 use crate::diagnostic::{DiagnosticCode, Report, sanitize};

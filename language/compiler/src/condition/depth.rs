@@ -72,8 +72,8 @@ fn entry_children(entry: &IdedEntryExpr) -> Vec<&IdedExpr> {
 
 #[cfg(test)]
 mod tests {
-    use dagmar_common::limits::CONDITION_BYTES_MAX;
-    use dagmar_common::scope::Scope;
+    use dagmar_types::limits::CONDITION_BYTES_MAX;
+    use dagmar_types::scope::Scope;
 
     use super::*;
     use crate::condition::{ConditionBindings, ConditionEvaluator, EvaluationError, parse};

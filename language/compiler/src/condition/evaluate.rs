@@ -9,10 +9,10 @@ use std::sync::Arc;
 use bincode::{Decode, Encode};
 use cel::objects::Key;
 use cel::{Context, DeclarationError, Env, ExecutionError, Value};
-use dagmar_common::graph::StepState;
-use dagmar_common::python_objects::with_views;
-use dagmar_common::scope::Scope;
-use dagmar_common::value::Value as JsonValue;
+use dagmar_types::graph::StepState;
+use dagmar_types::python_objects::with_views;
+use dagmar_types::scope::Scope;
+use dagmar_types::value::Value as JsonValue;
 
 use super::operators::Limit;
 use super::{ConditionError, PARAMETERS, Parsed, References, STEPS, depth, operators, parse};
@@ -283,7 +283,7 @@ mod tests {
     fn scope(values: &[(&str, &str)]) -> Scope {
         let mut scope = Scope::default();
         for (name, text) in values {
-            let value = dagmar_common::value::Value::infer(text);
+            let value = dagmar_types::value::Value::infer(text);
             scope.overlay = scope.overlay.with(&(*name).into(), 0, value);
         }
         scope
@@ -368,7 +368,7 @@ mod tests {
         );
 
         // Using up the budget takes ten seconds without optimisation.
-        if dagmar_test_size::is_full() {
+        if dagmar_support::size::is_full() {
             let nested = "params.xs.all(x, params.xs.all(y, x + y >= 0))";
             assert!(conditions.evaluate(nested, &bindings).is_err());
         }

@@ -14,10 +14,10 @@ use cel::common::ast::{
     CallExpr, ComprehensionExpr, EntryExpr, Expr, IdedEntryExpr, IdedExpr, LiteralValue, SelectExpr,
 };
 use cel::parser::{ParseErrors, Parser};
-use dagmar_common::collections::SortedSet;
-use dagmar_common::error::sanitize;
-use dagmar_common::graph::StepState;
-use dagmar_common::limits::CONDITION_BYTES_MAX;
+use dagmar_types::collections::SortedSet;
+use dagmar_types::error::sanitize;
+use dagmar_types::graph::StepState;
+use dagmar_types::limits::CONDITION_BYTES_MAX;
 pub use depth::CONDITION_STACK_BYTES;
 pub use evaluate::{ConditionBindings, ConditionEvaluator, EvaluationError, UsedParameters};
 use syntax::SyntaxError;

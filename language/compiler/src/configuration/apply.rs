@@ -4,12 +4,12 @@
 //! or plugin of a task, a limit on parallelism, or a patch (a replacement command under the
 //! `mocked` executor).
 
-use dagmar_common::collections::{SortedMap, SortedSet};
-use dagmar_common::graph::{
+use dagmar_types::collections::{SortedMap, SortedSet};
+use dagmar_types::graph::{
     Function, Graph, NodeKind, Notebook, PythonFunction, SecretSource, Shell, Task, TaskCommand,
     TaskEnvironment,
 };
-use dagmar_common::plugin::Plugin;
+use dagmar_types::plugin::Plugin;
 
 use super::{
     Configuration, DO_NOTHING, Executor, ExportTarget, LocalSettings, Patch, PatchCommand,

@@ -3,10 +3,10 @@
 //! With this executor, the pipeline is exported as an Argo workflow instead of being run. Most
 //! options are only renamed for the exporter, such as `node_selector` to `nodeSelector`.
 
-use dagmar_common::collections::SortedMap;
-use dagmar_common::context::ExecutorConfig;
-use dagmar_common::graph::{Parameter, Task, TaskEnvironment};
-use dagmar_common::time::Span;
+use dagmar_types::collections::SortedMap;
+use dagmar_types::context::ExecutorConfig;
+use dagmar_types::graph::{Parameter, Task, TaskEnvironment};
+use dagmar_types::time::Span;
 use serde_json::{Map as JsonMap, Value as Json};
 
 use super::apply::selected_override;

@@ -5,9 +5,9 @@
 //! for example, `overrides: {local-container: gpu}`. Whatever the override leaves unset comes from
 //! the defaults.
 
-use dagmar_common::collections::SortedMap;
-use dagmar_common::graph::{PythonEnvironment, TaskEnvironment, is_env_name, is_image};
-use dagmar_common::template::Template;
+use dagmar_types::collections::SortedMap;
+use dagmar_types::graph::{PythonEnvironment, TaskEnvironment, is_env_name, is_image};
+use dagmar_types::template::Template;
 
 use super::LocalSettings;
 use super::apply::selected_override;

@@ -14,16 +14,16 @@ mod template;
 #[cfg(test)]
 mod tests;
 
-use dagmar_common::collections::SortedMap;
+use dagmar_types::collections::SortedMap;
 
 pub use argo_options::ArgoSettings;
 use containers::ContainerSettings;
-use dagmar_common::context::{
+use dagmar_types::context::{
     ExecutorConfig, NotifierConfig, RunContext, SecretsConfig, ServiceAddress, StoreConfig,
     TrackerConfig,
 };
-use dagmar_common::graph::{Return, SecretSource};
-use dagmar_common::plugin::Plugin;
+use dagmar_types::graph::{Return, SecretSource};
+use dagmar_types::plugin::Plugin;
 pub use kubernetes_pod_options::quantity as kubernetes_quantity;
 pub use step_functions::StepFunctionsSettings;
 

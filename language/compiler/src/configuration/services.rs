@@ -4,7 +4,7 @@
 //! may also stand next to `type`. A block with only a `name` selects a service that the cluster's
 //! operator has defined.
 
-use dagmar_common::collections::SortedMap;
+use dagmar_types::collections::SortedMap;
 
 use super::template::{first_placeholder, substitute};
 use super::{

@@ -1,7 +1,7 @@
 //! Settings of the executor `type: step-functions`.
 
-use dagmar_common::context::ExecutorConfig;
-use dagmar_common::time::Span;
+use dagmar_types::context::ExecutorConfig;
+use dagmar_types::time::Span;
 use serde_json::{Map as JsonMap, Value as Json};
 
 use super::services::Service;

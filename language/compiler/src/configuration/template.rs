@@ -1,6 +1,6 @@
 //! Substitution of `$name` and `${name}`, as in Python's `string.Template`.
 
-use dagmar_common::collections::SortedMap;
+use dagmar_types::collections::SortedMap;
 
 /// Replaces each placeholder that has a value in `variables`, and each `$$` by `$`. Everything else
 /// stays as it is written. None if the text contains no `$`.

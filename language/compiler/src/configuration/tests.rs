@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
-use dagmar_common::collections::SortedMap;
-use dagmar_common::graph::{CompositeMode, Function, Graph, LocalCapacity, TaskCommand};
+use dagmar_types::collections::SortedMap;
+use dagmar_types::graph::{CompositeMode, Function, Graph, LocalCapacity, TaskCommand};
 
 use super::{Configuration, read_configuration};
 use crate::{DiagnosticCode, compile_file};

@@ -11,13 +11,13 @@ pub(crate) mod source_map;
 use std::collections::HashSet;
 use std::sync::Arc;
 
-use dagmar_common::collections::SortedMap;
+use dagmar_types::collections::SortedMap;
 
 pub use code::DiagnosticCode;
-pub(crate) use dagmar_common::error::sanitize;
-use dagmar_common::graph::{CacheDefaults, LocalCapacity, PassedVariables, ValueDefaults};
-use dagmar_common::ids::Digest;
-use dagmar_common::limits::PIPELINE_STEPS_MAX;
+pub(crate) use dagmar_types::error::sanitize;
+use dagmar_types::graph::{CacheDefaults, LocalCapacity, PassedVariables, ValueDefaults};
+use dagmar_types::ids::Digest;
+use dagmar_types::limits::PIPELINE_STEPS_MAX;
 use source_map::Origins;
 
 use crate::configuration::Configuration;

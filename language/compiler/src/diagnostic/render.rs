@@ -2,8 +2,8 @@
 
 use annotate_snippets::renderer::DecorStyle;
 use annotate_snippets::{AnnotationKind, Group, Level, Origin, Renderer, Snippet};
-use dagmar_common::error::escape_invisible;
-use dagmar_common::formatting::format_count;
+use dagmar_types::error::escape_invisible;
+use dagmar_types::formatting::format_count;
 
 use super::{Diagnostic, Diagnostics, Severity};
 

@@ -4,10 +4,10 @@
 //! arguments, and only the coordinator has the declarations of a deployed pipeline. The spelling is
 //! kept, because `1.10` may turn out to be a string.
 
-use dagmar_common::collections::SortedMap;
-use dagmar_common::parameter::{self, PREFIXES};
-use dagmar_common::parameter_kind::ParameterKind;
-use dagmar_common::value::Value;
+use dagmar_types::collections::SortedMap;
+use dagmar_types::parameter::{self, PREFIXES};
+use dagmar_types::parameter_kind::ParameterKind;
+use dagmar_types::value::Value;
 
 use super::ParameterSources;
 use crate::diagnostic::Report;

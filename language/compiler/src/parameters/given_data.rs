@@ -2,10 +2,10 @@
 
 use std::sync::Arc;
 
-use dagmar_common::graph::Parameter;
-use dagmar_common::markers::{Marker, markers_in};
-use dagmar_common::parameter_kind::ParameterKind;
-use dagmar_common::value::Value;
+use dagmar_types::graph::Parameter;
+use dagmar_types::markers::{Marker, markers_in};
+use dagmar_types::parameter_kind::ParameterKind;
+use dagmar_types::value::Value;
 
 /// A parameter in which the user has named data to upload.
 ///

@@ -10,12 +10,12 @@ mod tests;
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use dagmar_common::collections::SortedMap;
-use dagmar_common::graph::{Parameter, SCHEDULED_TIME_PARAMETER};
-use dagmar_common::parameter;
-use dagmar_common::parameter_kind::ParameterKind;
-use dagmar_common::reference::{self, ResultReference};
-use dagmar_common::value::Value;
+use dagmar_types::collections::SortedMap;
+use dagmar_types::graph::{Parameter, SCHEDULED_TIME_PARAMETER};
+use dagmar_types::parameter;
+use dagmar_types::parameter_kind::ParameterKind;
+use dagmar_types::reference::{self, ResultReference};
+use dagmar_types::value::Value;
 use serde_json::{Map, Value as Json};
 
 pub use self::given::GivenValue;
@@ -39,7 +39,7 @@ pub struct ParameterDeclarations {
 impl ParameterDeclarations {
     /// The declarations of a compiled graph. They are not marked as exhaustive, so it is up to the
     /// caller to report values for undeclared names.
-    pub fn of_graph(graph: &dagmar_common::graph::Graph) -> Self {
+    pub fn of_graph(graph: &dagmar_types::graph::Graph) -> Self {
         ParameterDeclarations {
             parameters: graph.parameters.clone(),
             ..Self::default()

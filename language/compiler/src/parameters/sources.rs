@@ -7,12 +7,12 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use dagmar_common::collections::SortedMap;
-use dagmar_common::markers::has_markers;
-use dagmar_common::parameter::{self, PREFIXES};
-use dagmar_common::parameter_kind::ParameterKind;
-use dagmar_common::reference::{self, ARGUMENT_PREFIX};
-use dagmar_common::value::Value;
+use dagmar_types::collections::SortedMap;
+use dagmar_types::markers::has_markers;
+use dagmar_types::parameter::{self, PREFIXES};
+use dagmar_types::parameter_kind::ParameterKind;
+use dagmar_types::reference::{self, ARGUMENT_PREFIX};
+use dagmar_types::value::Value;
 use serde_json::{Map, Value as Json};
 
 use super::DeclarationIndex;

@@ -1,6 +1,6 @@
 //! Tests of parameters: sources, precedence, errors.
 
-use dagmar_common::value::Value;
+use dagmar_types::value::Value;
 
 use super::{InitialParameters, ParameterSources, initial_values};
 use crate::compile;

@@ -14,11 +14,11 @@ mod steps;
 use std::path::Path;
 use std::sync::Arc;
 
-use dagmar_common::collections::SortedSet;
-use dagmar_common::graph::{Graph, Parameter, PipelineSettings, Triggers};
-use dagmar_common::markers::has_markers;
-use dagmar_common::reference::is_reference;
-use dagmar_common::value::Value;
+use dagmar_types::collections::SortedSet;
+use dagmar_types::graph::{Graph, Parameter, PipelineSettings, Triggers};
+use dagmar_types::markers::has_markers;
+use dagmar_types::reference::is_reference;
+use dagmar_types::value::Value;
 pub use limitations::Limitation;
 
 use crate::diagnostic::{Report, sanitize};

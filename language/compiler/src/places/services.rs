@@ -7,8 +7,8 @@
 use std::mem::discriminant;
 use std::path::{Component, Path};
 
-use dagmar_common::context::ServiceAddress;
-use dagmar_common::graph::{Function, SecretSource};
+use dagmar_types::context::ServiceAddress;
+use dagmar_types::graph::{Function, SecretSource};
 
 use super::{Limitation, Place, Review, limitations};
 use crate::configuration::{Executor, Store, Tracker};

@@ -6,11 +6,11 @@
 
 use std::path::Path;
 
-use dagmar_common::graph::{
+use dagmar_types::graph::{
     Composite, CompositeMode, Condition, EdgeKind, ExecutionGuarantees, Function, Graph, NodeKind,
     Placement, ProcessReuse, SecretSource, Secrets, Task, TaskCommand, TaskEnvironment, Wait,
 };
-use dagmar_common::ids::{NodeNo, SectionNo};
+use dagmar_types::ids::{NodeNo, SectionNo};
 
 use super::{Limitation, Place, Review, limitations};
 use crate::configuration::Executor;

@@ -5,10 +5,10 @@
 
 use std::collections::HashMap;
 
-use dagmar_common::collections::SortedSet;
-use dagmar_common::graph::StepArgument;
-use dagmar_common::template::{Template, is_reference_name};
-use dagmar_common::value::Value;
+use dagmar_types::collections::SortedSet;
+use dagmar_types::graph::StepArgument;
+use dagmar_types::template::{Template, is_reference_name};
+use dagmar_types::value::Value;
 
 use super::field_reader::{Field, Fields};
 use super::parameter::check_parameter_name;

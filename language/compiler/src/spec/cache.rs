@@ -3,9 +3,9 @@
 //! A trace records what a step read and wrote. The cache uses traces to decide whether an earlier
 //! result still holds, so a cached step is always traced.
 
-use dagmar_common::graph::{CacheDefaults, CachePolicy, Function, Task, TaskCommand};
-use dagmar_common::ignored_paths::IgnoredPaths;
-use dagmar_common::limits::{IGNORED_PATHS_MAX, IGNORED_VARIABLES_MAX};
+use dagmar_types::graph::{CacheDefaults, CachePolicy, Function, Task, TaskCommand};
+use dagmar_types::ignored_paths::IgnoredPaths;
+use dagmar_types::limits::{IGNORED_PATHS_MAX, IGNORED_VARIABLES_MAX};
 
 use super::field_reader::{Field, Fields, describe_value};
 use super::key_tables;

@@ -3,10 +3,10 @@
 //! A step stores the files that match the patterns under `put`, and a later step fetches them with
 //! `get`.
 
-use dagmar_common::artifact::{self, PathPattern};
-use dagmar_common::graph::Catalog;
-use dagmar_common::limits::WILDCARD_PATTERNS_MAX;
-use dagmar_common::template::Template;
+use dagmar_types::artifact::{self, PathPattern};
+use dagmar_types::graph::Catalog;
+use dagmar_types::limits::WILDCARD_PATTERNS_MAX;
+use dagmar_types::template::Template;
 
 use super::field_reader::{Field, Fields};
 use super::key_tables;

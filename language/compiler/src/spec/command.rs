@@ -4,10 +4,10 @@
 //! the workflow engines Magnus and runnable, which Dagmar also accepts. There, a command that looks
 //! like `module.function` is Python.
 
-use dagmar_common::graph::{
+use dagmar_types::graph::{
     Function, ProcessReuse, PythonFunction, Shell, TaskCommand, ValueConversion,
 };
-use dagmar_common::limits::{COMMAND_ARGUMENT_BYTES_MAX, COMMAND_BYTES_MAX, SCRIPT_BYTES_MAX};
+use dagmar_types::limits::{COMMAND_ARGUMENT_BYTES_MAX, COMMAND_BYTES_MAX, SCRIPT_BYTES_MAX};
 
 use super::defaults::{Defaults, names_interpreter};
 use super::field_reader::{Field, Fields};

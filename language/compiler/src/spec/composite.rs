@@ -6,9 +6,9 @@
 
 use std::collections::HashMap;
 
-use dagmar_common::graph::{StepArgument, Task, check_step_name};
-use dagmar_common::limits::LOOP_ITERATIONS_MAX;
-use dagmar_common::value::Value;
+use dagmar_types::graph::{StepArgument, Task, check_step_name};
+use dagmar_types::limits::LOOP_ITERATIONS_MAX;
+use dagmar_types::value::Value;
 
 use super::defaults::{Defaults, min_time_limit};
 use super::field_reader::{Field, Fields};

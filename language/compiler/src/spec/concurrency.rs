@@ -4,8 +4,8 @@
 //! Those attempts, usually the items of a map, share the process and its working directory. So they
 //! cannot have any option that needs one attempt to be isolated from the others.
 
-use dagmar_common::graph::{Function, ProcessReuse, Task, TaskCommand};
-use dagmar_common::limits::CONCURRENCY_MAX;
+use dagmar_types::graph::{Function, ProcessReuse, Task, TaskCommand};
+use dagmar_types::limits::CONCURRENCY_MAX;
 
 use super::field_reader::Fields;
 use crate::diagnostic::{DiagnosticCode, Report};

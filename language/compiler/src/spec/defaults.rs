@@ -3,12 +3,12 @@
 //! `Defaults::with_overrides` is applied twice: to the top level of the file, and then to each
 //! task. So both places accept the same syntax, and the task's value wins.
 
-use dagmar_common::graph::{
+use dagmar_types::graph::{
     CacheDefaults, POOL_NAME_RULE, ProcessReuse, PythonEnvironment, PythonFunction, SecretSource,
     Shell, TaskEnvironment, ValueConversion, is_env_name, is_image, is_pool_name,
 };
-use dagmar_common::limits::{ENV_BYTES_MAX, MOUNTS_MAX, WARM_MODULES_MAX};
-use dagmar_common::time::Span;
+use dagmar_types::limits::{ENV_BYTES_MAX, MOUNTS_MAX, WARM_MODULES_MAX};
+use dagmar_types::time::Span;
 
 use super::field_reader::{Field, Fields};
 use super::{cache, foreign_templates, pass_env, python_environment, retry_and_limits};

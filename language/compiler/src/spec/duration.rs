@@ -1,7 +1,7 @@
 //! Durations: `90s`, `5m`, `2h`, `1d`, `500ms`; a number without a unit means seconds.
 
-use dagmar_common::limits::TIME_LIMIT_MAX;
-use dagmar_common::time::Span;
+use dagmar_types::limits::TIME_LIMIT_MAX;
+use dagmar_types::time::Span;
 
 use super::field_reader::{Field, describe_value};
 use crate::diagnostic::{DiagnosticCode, Report};

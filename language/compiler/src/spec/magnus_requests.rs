@@ -7,9 +7,9 @@
 use std::collections::VecDeque;
 use std::path::{Path, PathBuf};
 
-use dagmar_common::artifact::PathPattern;
-use dagmar_common::collections::SortedSet;
-use dagmar_common::graph::{
+use dagmar_types::artifact::PathPattern;
+use dagmar_types::collections::SortedSet;
+use dagmar_types::graph::{
     Function, PYTHON_PATH_VARIABLE, PythonFunction, SecretSource, TaskCommand, is_env_name,
 };
 
@@ -302,7 +302,7 @@ fn module_file(dir: &Path, name: &str) -> Option<PathBuf> {
 mod tests {
     use std::fs;
 
-    use dagmar_common::graph::Notebook;
+    use dagmar_types::graph::Notebook;
 
     use super::*;
     use crate::nested_pipelines::FileStack;

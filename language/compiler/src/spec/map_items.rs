@@ -5,8 +5,8 @@
 
 use std::collections::HashMap;
 
-use dagmar_common::artifact::PathPattern;
-use dagmar_common::graph::{
+use dagmar_types::artifact::PathPattern;
+use dagmar_types::graph::{
     Dimension, DimensionValues, FailureAllowance, ItemFill, ItemSource, MapItems,
 };
 

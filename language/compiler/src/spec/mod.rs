@@ -38,12 +38,12 @@ mod unknown_keys;
 mod wait;
 
 pub(crate) use cache::command_expands;
-use dagmar_common::graph::{
+use dagmar_types::graph::{
     CacheDefaults, FailureAllowance, Graph, MapItems, PassedVariables, PipelineSettings,
     SecretSource, StepArgument, Task, ValueConversion, Wait,
 };
-use dagmar_common::plugin::Plugin;
-use dagmar_common::time::Span;
+use dagmar_types::plugin::Plugin;
+use dagmar_types::time::Span;
 pub(crate) use parameter::{
     ParameterSpec, accepts_input, check_choice, describe_kind, parse_input, read_typed,
 };

@@ -1,7 +1,7 @@
 //! The key `nodes`, which runs a step on several workers at once, and the keys that it excludes.
 
-use dagmar_common::graph::{Function, Task, TaskCommand};
-use dagmar_common::limits::NODES_MAX;
+use dagmar_types::graph::{Function, Task, TaskCommand};
+use dagmar_types::limits::NODES_MAX;
 
 use super::field_reader::Fields;
 use crate::diagnostic::{DiagnosticCode, Report};

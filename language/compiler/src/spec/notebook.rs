@@ -3,9 +3,9 @@
 //! The keys `notebook_output_path` and `output_cell_tag` come from the workflow engine Magnus,
 //! whose pipelines Dagmar also runs.
 
-use dagmar_common::artifact::PathPattern;
-use dagmar_common::graph::{Function, Notebook, TaskCommand};
-use dagmar_common::limits::COMMAND_ARGUMENT_BYTES_MAX;
+use dagmar_types::artifact::PathPattern;
+use dagmar_types::graph::{Function, Notebook, TaskCommand};
+use dagmar_types::limits::COMMAND_ARGUMENT_BYTES_MAX;
 
 use super::defaults::Defaults;
 use super::field_reader::{Field, Fields};

@@ -3,9 +3,9 @@
 //! `n: 3` is short for `n: {type: integer, default: 3}`. A plain value can itself be a mapping, so
 //! the keys of a mapping decide which form it is.
 
-use dagmar_common::parameter_kind::ParameterKind;
-use dagmar_common::value::Value;
-use dagmar_common::{parameter, reference};
+use dagmar_types::parameter_kind::ParameterKind;
+use dagmar_types::value::Value;
+use dagmar_types::{parameter, reference};
 use serde_json::json;
 
 use super::field_reader::{Field, Fields, describe_value};

@@ -4,7 +4,7 @@
 //! Only the names are known here. The values are added to the graph at submission, in clear text,
 //! so a variable that holds a secret must not be passed.
 
-use dagmar_common::graph::{Graph, PassedVariables};
+use dagmar_types::graph::{Graph, PassedVariables};
 
 use super::field_reader::Field;
 use crate::diagnostic::{DiagnosticCode, Report, sanitize};

@@ -3,8 +3,8 @@
 //! Two layouts are accepted: Dagmar's, with `steps` at the top level, and that of Magnus and
 //! runnable, with the same keys under `dag:`. The second also selects the defaults of those tools.
 
-use dagmar_common::graph::{SecretSource, StepNameError, check_step_name};
-use dagmar_common::limits::{PIPELINE_STEPS_MAX, STEP_NAME_BYTES_MAX};
+use dagmar_types::graph::{SecretSource, StepNameError, check_step_name};
+use dagmar_types::limits::{PIPELINE_STEPS_MAX, STEP_NAME_BYTES_MAX};
 
 use super::defaults::Defaults;
 use super::field_reader::{Field, Fields};

@@ -8,11 +8,11 @@
 //! Errors go to the `Report`, and reading continues. A value that is `View::Invalid` has had its
 //! error reported already, so we skip it silently.
 
-use dagmar_common::graph::{
+use dagmar_types::graph::{
     self, GPU_SHARE, GPUS, MEMORY, Placement, RESOURCE_NAME_RULE, WHOLE_GPU, amount_of,
     format_amount, is_resource_name, parse_bytes, parse_thousandths,
 };
-use dagmar_common::limits::{PLACEMENT_ENTRIES_MAX, PRIORITY_MAX};
+use dagmar_types::limits::{PLACEMENT_ENTRIES_MAX, PRIORITY_MAX};
 
 use super::field_reader::{Field, Fields, describe_value};
 use crate::diagnostic::{DiagnosticCode, Report, sanitize};

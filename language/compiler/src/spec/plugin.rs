@@ -1,7 +1,7 @@
 //! Services of `type: exec:NAME`, which an external program (a plugin) implements. Executors,
 //! stores, notifiers and secrets providers all use this syntax.
 
-use dagmar_common::plugin::Plugin;
+use dagmar_types::plugin::Plugin;
 use serde_json::Map;
 
 use super::field_reader::Field;

@@ -1,6 +1,6 @@
 //! The value of `python` that describes a virtual environment: its version and its packages.
 
-use dagmar_common::graph::PythonEnvironment;
+use dagmar_types::graph::PythonEnvironment;
 
 use super::defaults::read_path;
 use super::field_reader::{Field, Fields};

@@ -2,10 +2,10 @@
 //!
 //! It is a literal value, or `$name` for the value that a parameter has at the end of the run.
 
-use dagmar_common::graph::StepArgument;
-use dagmar_common::limits::RESULT_BYTES_MAX;
-use dagmar_common::run_result;
-use dagmar_common::value::Value;
+use dagmar_types::graph::StepArgument;
+use dagmar_types::limits::RESULT_BYTES_MAX;
+use dagmar_types::run_result;
+use dagmar_types::value::Value;
 
 use super::arguments;
 use super::field_reader::Field;

@@ -1,8 +1,8 @@
 //! The policy of a task: `retry`, `timeout`, `resources`, `exclusive`, `mutex`, `idempotent`.
 
-use dagmar_common::formatting::format_cpus;
-use dagmar_common::graph::{self, Backoff, ExecutionGuarantees, Task, parse_thousandths};
-use dagmar_common::limits::{ATTEMPTS_MAX, BACKOFF_CAP_DEFAULT, TASK_CPUS_MAX};
+use dagmar_types::formatting::format_cpus;
+use dagmar_types::graph::{self, Backoff, ExecutionGuarantees, Task, parse_thousandths};
+use dagmar_types::limits::{ATTEMPTS_MAX, BACKOFF_CAP_DEFAULT, TASK_CPUS_MAX};
 
 use super::field_reader::{Field, Fields, describe_value};
 use super::{key_tables, placement};

@@ -5,8 +5,8 @@
 
 use std::collections::HashMap;
 
-use dagmar_common::graph::{Function, PythonFunction, Return, ReturnKind, TaskCommand};
-use dagmar_common::parameter_kind::ParameterKind;
+use dagmar_types::graph::{Function, PythonFunction, Return, ReturnKind, TaskCommand};
+use dagmar_types::parameter_kind::ParameterKind;
 
 use super::field_reader::{Field, Fields};
 use super::{key_tables, parameter};

@@ -3,7 +3,7 @@
 //! A resident process is a Python interpreter that stays alive between attempts, so that they share
 //! expensive setup such as loading a model.
 
-use dagmar_common::graph::Task;
+use dagmar_types::graph::Task;
 
 use super::field_reader::Fields;
 use crate::diagnostic::{DiagnosticCode, Report};

@@ -4,8 +4,8 @@
 //! of a pipeline or configuration file, it selects the source, as in `{type: dotenv}`. The compiler
 //! never sees the values.
 
-use dagmar_common::collections::SortedSet;
-use dagmar_common::graph::{SecretSource, Secrets, is_env_name};
+use dagmar_types::collections::SortedSet;
+use dagmar_types::graph::{SecretSource, Secrets, is_env_name};
 
 use super::field_reader::{Field, Fields};
 use super::{key_tables, plugin};

@@ -4,9 +4,9 @@
 //! selects the reader for the rest. A step with errors is still returned, so that references to its
 //! name do not cause more errors.
 
-use dagmar_common::graph::{Catalog, Function, ProcessReuse, Task, TaskCommand};
-use dagmar_common::limits::STEP_DESCRIPTION_BYTES_MAX;
-use dagmar_common::template::Template;
+use dagmar_types::graph::{Catalog, Function, ProcessReuse, Task, TaskCommand};
+use dagmar_types::limits::STEP_DESCRIPTION_BYTES_MAX;
+use dagmar_types::template::Template;
 
 use super::defaults::{Defaults, min_time_limit, read_mounts};
 use super::field_reader::{Field, Fields};

@@ -3,11 +3,11 @@
 //! They wait for a person, for a time, and for a run of a deployed pipeline. The exception is
 //! `type: wait` with `until`: it polls a command, so it compiles to a task.
 
-use dagmar_common::graph::{Approvers, PollPolicy, Return, Task, Wait};
-use dagmar_common::ids::{PIPELINE_NAME_RULE, is_pipeline_name};
-use dagmar_common::limits::{CONDITION_BYTES_MAX, SHOWN_FILES_MAX};
-use dagmar_common::role::Role;
-use dagmar_common::template::Template;
+use dagmar_types::graph::{Approvers, PollPolicy, Return, Task, Wait};
+use dagmar_types::ids::{PIPELINE_NAME_RULE, is_pipeline_name};
+use dagmar_types::limits::{CONDITION_BYTES_MAX, SHOWN_FILES_MAX};
+use dagmar_types::role::Role;
+use dagmar_types::template::Template;
 
 use super::defaults::Defaults;
 use super::field_reader::{Field, Fields};

@@ -2,9 +2,9 @@
 
 use std::sync::Arc;
 
-use dagmar_common::graph::{self, CacheDefaults, CachePolicy, CompositeMode, Graph, Task};
-use dagmar_common::time::Span;
-use dagmar_common::value::Value;
+use dagmar_types::graph::{self, CacheDefaults, CachePolicy, CompositeMode, Graph, Task};
+use dagmar_types::time::Span;
+use dagmar_types::value::Value;
 
 use super::{graph, messages};
 use crate::{PipelineSource, SectionDefaults, compile_file, compile_section};

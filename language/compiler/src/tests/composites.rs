@@ -3,8 +3,8 @@
 use std::fs;
 use std::sync::Arc;
 
-use dagmar_common::graph::{CompositeMode, Function, Graph, StepArgument, TaskCommand};
-use dagmar_common::ids::{CompositeNo, NodeNo, SectionNo};
+use dagmar_types::graph::{CompositeMode, Function, Graph, StepArgument, TaskCommand};
+use dagmar_types::ids::{CompositeNo, NodeNo, SectionNo};
 
 use super::{check, format_section, graph, messages};
 use crate::diagnostic::Report;

@@ -1,7 +1,7 @@
 //! Tests of `when`, `enabled`, and finalizers.
 
-use dagmar_common::graph::{Condition, FinalizerKind};
-use dagmar_common::ids::{NodeNo, SectionNo};
+use dagmar_types::graph::{Condition, FinalizerKind};
+use dagmar_types::ids::{NodeNo, SectionNo};
 
 use super::{check, format_section, graph};
 
@@ -143,7 +143,7 @@ fn an_approval_is_requested_once_its_condition_is_true() {
 ";
     let graph = graph(text);
     let message = |node| match graph.root().kind(NodeNo(node)) {
-        dagmar_common::graph::NodeKind::Wait(wait) => graph.wait(wait).keys().remove(0).1,
+        dagmar_types::graph::NodeKind::Wait(wait) => graph.wait(wait).keys().remove(0).1,
         other => panic!("{other:?}"),
     };
     assert_eq!([0, 1, 2].map(message), ["really?", "", ""]);
@@ -157,8 +157,8 @@ fn an_approval_is_requested_once_its_condition_is_true() {
         [(1, Some("params.n > 3")), (2, None)]
     );
 
-    let bytes = dagmar_common::graph::encode(&graph);
-    assert_eq!(dagmar_common::graph::decode(&bytes).as_ref(), Ok(&graph));
+    let bytes = dagmar_types::graph::encode(&graph);
+    assert_eq!(dagmar_types::graph::decode(&bytes).as_ref(), Ok(&graph));
     let finalizer = "steps:\n  a: {type: stub}\n  b: {type: approval, when: failure()}\n";
     let expected = "3:23 E0150 an approval cannot be a finalizer: its `when` must not use \
                     `failure()` or `always()`";

@@ -1,6 +1,6 @@
 //! Tests of errors: every kind of error, with its position and message.
 
-use dagmar_test_size::quick_or_full;
+use dagmar_support::size::quick_or_full;
 
 use super::{check, graph, messages};
 

@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::process::Command;
 
-use dagmar_common::graph::{Function, TaskCommand};
+use dagmar_types::graph::{Function, TaskCommand};
 
 use super::graph;
 use crate::read_file;

@@ -1,13 +1,13 @@
 //! Tests of compiled graphs: heads, edges, terminals, sections, tasks.
 
-use dagmar_common::graph::{
+use dagmar_types::graph::{
     Backoff, CompositeMode, ExecutionGuarantees, Function, MapItems, Placement, Resources,
     SectionRole, Shell, TaskCommand,
 };
-use dagmar_common::ids::{CompositeNo, Digest, NodeNo, SectionNo, TaskNo};
-use dagmar_common::parameter_kind::ParameterKind;
-use dagmar_common::time::Span;
-use dagmar_common::value::Value;
+use dagmar_types::ids::{CompositeNo, Digest, NodeNo, SectionNo, TaskNo};
+use dagmar_types::parameter_kind::ParameterKind;
+use dagmar_types::time::Span;
+use dagmar_types::value::Value;
 
 use super::{format_section, graph, messages};
 use crate::compile;
@@ -315,7 +315,7 @@ fn the_same_pipeline_has_the_same_bytes_however_it_is_laid_out() {
     let one = "steps:\n  a: {command: echo, timeout: 60}\n  b: {type: stub, needs: [a]}\n";
     let other = "# a comment\nsteps:\n  'a':\n    timeout: 1m\n    command: \"echo\"\n  b:\n    \
         needs:\n      - a\n    type: stub\n";
-    let bytes = |text| dagmar_common::graph::encode(&graph(text));
+    let bytes = |text| dagmar_types::graph::encode(&graph(text));
     assert_eq!(bytes(one), bytes(other));
 }
 

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use dagmar_common::graph::LocalCapacity;
+use dagmar_types::graph::LocalCapacity;
 
 use super::{check, graph};
 

@@ -18,7 +18,7 @@ mod settings;
 mod streams;
 mod waits;
 
-use dagmar_common::graph::{EdgeKind, Graph, NodeKind, Section};
+use dagmar_types::graph::{EdgeKind, Graph, NodeKind, Section};
 
 use crate::compile;
 
@@ -58,9 +58,9 @@ fn graph(text: &str) -> Graph {
         panic!("no graph of {text}")
     };
     assert_eq!(graph.verify(), Ok(()), "{text}");
-    let bytes = dagmar_common::graph::encode(&graph);
+    let bytes = dagmar_types::graph::encode(&graph);
     assert_eq!(
-        dagmar_common::graph::decode(&bytes).as_ref(),
+        dagmar_types::graph::decode(&bytes).as_ref(),
         Ok(&graph),
         "{text}"
     );

@@ -3,8 +3,8 @@
 use std::ffi::OsString;
 use std::os::unix::ffi::OsStringExt;
 
-use dagmar_common::graph::{PassEnvError, decode, encode, has_pass_env};
-use dagmar_common::limits::PASSED_BYTES_MAX;
+use dagmar_types::graph::{PassEnvError, decode, encode, has_pass_env};
+use dagmar_types::limits::PASSED_BYTES_MAX;
 
 use super::{graph, messages};
 

@@ -1,6 +1,6 @@
 //! Tests of Python functions, notebooks, returned values and secrets.
 
-use dagmar_common::graph::{Function, ReturnKind, TaskCommand};
+use dagmar_types::graph::{Function, ReturnKind, TaskCommand};
 
 use super::{check, graph};
 
@@ -296,7 +296,7 @@ fn only_python_code_returns_objects() {
 
 #[test]
 fn secrets_are_declared_by_name_and_masked_in_other_tasks() {
-    use dagmar_common::graph::{SecretSource, Secrets, Task, propagate_between_tasks};
+    use dagmar_types::graph::{SecretSource, Secrets, Task, propagate_between_tasks};
     let dotenv = |file: &str| SecretSource::Dotenv {
         file: file.to_owned(),
     };

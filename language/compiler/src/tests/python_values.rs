@@ -1,8 +1,8 @@
 //! Tests of which values come from Python code, and which of them maps iterate over.
 
-use dagmar_common::graph::{CompositeMode, Function, Graph, TaskCommand, ValueConversion};
-use dagmar_common::parameter_kind::ParameterKind;
-use dagmar_common::value::Value;
+use dagmar_types::graph::{CompositeMode, Function, Graph, TaskCommand, ValueConversion};
+use dagmar_types::parameter_kind::ParameterKind;
+use dagmar_types::value::Value;
 
 use super::graph;
 use crate::{SectionDefaults, compile_section};

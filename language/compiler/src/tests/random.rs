@@ -1,6 +1,6 @@
 //! Tests with random files: nothing panics, and every compiled graph is valid.
 
-use dagmar_test_size::{is_full, quick_or_full};
+use dagmar_support::size::{is_full, quick_or_full};
 
 use crate::compile;
 

@@ -1,7 +1,7 @@
 //! `with` on tasks, and the names in `with` and in `${name}` placeholders.
 
-use dagmar_common::graph::StepArgument;
-use dagmar_common::value::Value;
+use dagmar_types::graph::StepArgument;
+use dagmar_types::value::Value;
 
 use super::{check, graph, messages};
 

@@ -1,9 +1,9 @@
 //! Tests of the keys about a whole pipeline, and of the parameters that they declare.
 
-use dagmar_common::graph::{self, AlertEvent};
-use dagmar_common::parameter_kind::ParameterKind;
-use dagmar_common::partition::Dependency;
-use dagmar_common::time::Span;
+use dagmar_types::graph::{self, AlertEvent};
+use dagmar_types::parameter_kind::ParameterKind;
+use dagmar_types::partition::Dependency;
+use dagmar_types::time::Span;
 
 use super::{graph, messages};
 use crate::{CompiledPipeline, PipelineSource};
@@ -272,7 +272,7 @@ fn the_bounds_of_a_partition_are_refused_from_every_source_but_an_earlier_run() 
     assert_not_run(from_program, "day_end cannot be set");
 
     let mut repeated = source(DAILY, &["day=2026-12-01"]);
-    repeated.inherited = vec![("day_end".into(), dagmar_common::value::Value::text(end))];
+    repeated.inherited = vec![("day_end".into(), dagmar_types::value::Value::text(end))];
     let day_end = value(&repeated.compile().unwrap(), "day_end").unwrap();
     assert!(day_end.starts_with("2026-12-02"), "{day_end}");
 }
@@ -371,7 +371,7 @@ fn a_schedule_that_alone_would_skip_periods_is_found() {
             "{DAILY}\non: {{schedule: {schedule}}}"
         )));
         let now: jiff::Timestamp = "2026-01-01T00:00:00Z".parse().unwrap();
-        dagmar_common::logical_time::skipped_period_warning(&graph.settings, now.into())
+        dagmar_types::logical_time::skipped_period_warning(&graph.settings, now.into())
     };
     assert_eq!(warning("0 2 * * *"), None);
     assert!(warning("0 2 * * MON-FRI").unwrap().contains("2026-01-02"));

@@ -1,6 +1,6 @@
 //! Maps with `stream`, and what they refuse.
 
-use dagmar_common::ids::SectionNo;
+use dagmar_types::ids::SectionNo;
 
 use super::{graph, messages};
 

@@ -1,7 +1,7 @@
 //! Steps of `type: wait` and `type: run`.
 
-use dagmar_common::graph::{PollPolicy, Wait};
-use dagmar_common::time::Span;
+use dagmar_types::graph::{PollPolicy, Wait};
+use dagmar_types::time::Span;
 
 use super::{graph, messages};
 

@@ -8,7 +8,7 @@ use std::collections::hash_map::Entry;
 use std::collections::{HashMap, HashSet};
 use std::ops::ControlFlow;
 
-use dagmar_common::limits::{PIPELINE_DEPTH_MAX, PIPELINE_FILE_BYTES_MAX, PIPELINE_YAML_NODES_MAX};
+use dagmar_types::limits::{PIPELINE_DEPTH_MAX, PIPELINE_FILE_BYTES_MAX, PIPELINE_YAML_NODES_MAX};
 use granit_parser::{ErrorKind, Event, Parser, ScalarStyle, ScanError, Tag};
 
 use super::{Content, Node, NodeId, Tree};

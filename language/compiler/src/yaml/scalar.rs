@@ -3,7 +3,7 @@
 //! A plain scalar is one without quotes, whose spelling decides its type. Numbers are converted to
 //! JSON as text, never through `f64`, so that no digits are lost.
 
-use dagmar_common::value::Value;
+use dagmar_types::value::Value;
 
 use super::{View, Yaml};
 use crate::diagnostic::{DiagnosticCode, Report};

@@ -11,17 +11,17 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
-use dagmar_common::data::{DataRef, FileContent, FileLocation, display_path};
-use dagmar_common::error::{Code, Error, sanitize};
-use dagmar_common::ids::Digest;
-use dagmar_common::limits::{TREE_ENTRIES_MAX, TREE_NAMES_BYTES_MAX};
-use dagmar_common::parameter_kind::ParameterKind;
 use dagmar_storage::hash_memo::{FileStamp, HashMemo, memo_dir};
 use dagmar_storage::regular_file;
 use dagmar_storage::tree::{
     self, BlobSink, Entry, EntryKind, Found, PACKED_FILE_BYTES_MAX, PackSize, StoredTree, Tree,
     TreeWriter, Unsupported, Walk,
 };
+use dagmar_types::data::{DataRef, FileContent, FileLocation, display_path};
+use dagmar_types::error::{Code, Error, sanitize};
+use dagmar_types::ids::Digest;
+use dagmar_types::limits::{TREE_ENTRIES_MAX, TREE_NAMES_BYTES_MAX};
+use dagmar_types::parameter_kind::ParameterKind;
 
 use super::meter::Meter;
 use super::with_listing;

@@ -11,17 +11,17 @@ mod meter;
 use std::ffi::OsStr;
 use std::path::{Path, PathBuf};
 
-use dagmar_common::context::RunContext;
-use dagmar_common::data::{DataRef, FileContent, display_path, is_plain_path};
-use dagmar_common::error::{Code, Error, sanitize};
-use dagmar_common::graph::{Parameter, decode_parameters};
-use dagmar_common::markers::{Marker, replace_markers};
-use dagmar_common::parameter_kind::ParameterKind;
-use dagmar_common::value::Value;
 use dagmar_compiler::{CompiledPipeline, GivenData};
 use dagmar_storage::bucket;
 use dagmar_storage::tree::{BlobSink, StoredTree, Tree};
 use dagmar_storage::upload::HashOnly;
+use dagmar_types::context::RunContext;
+use dagmar_types::data::{DataRef, FileContent, display_path, is_plain_path};
+use dagmar_types::error::{Code, Error, sanitize};
+use dagmar_types::graph::{Parameter, decode_parameters};
+use dagmar_types::markers::{Marker, replace_markers};
+use dagmar_types::parameter_kind::ParameterKind;
+use dagmar_types::value::Value;
 use local::LocalInput;
 use meter::Meter;
 

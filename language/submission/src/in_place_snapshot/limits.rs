@@ -3,11 +3,11 @@
 //! A run in the working tree takes a snapshot before it starts, and these limits bound the time and
 //! space for that. Exceeding one leaves files out of the record, but does not fail the run.
 
-use dagmar_common::error::{Code, Error, sanitize};
-use dagmar_common::limits::{
+use dagmar_daemon::config::parse_size;
+use dagmar_types::error::{Code, Error, sanitize};
+use dagmar_types::limits::{
     PROJECT_BYTES_MAX, PROJECT_FILES_MAX, SNAPSHOT_FILE_BYTES_MAX, SNAPSHOT_HASHED_BYTES_MAX,
 };
-use dagmar_daemon::config::parse_size;
 
 pub const FILES_VARIABLE: &str = "DAGMAR_SNAPSHOT_MAX_FILES";
 pub const SIZE_VARIABLE: &str = "DAGMAR_SNAPSHOT_MAX_SIZE";

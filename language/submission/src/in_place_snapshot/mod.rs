@@ -19,12 +19,6 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
 use dagmar_api::{Notices, RunService};
-use dagmar_common::context::{CodeIdentity, RunContext};
-use dagmar_common::data::{FileContent, FileLocation};
-use dagmar_common::error::{Code, Error};
-use dagmar_common::formatting::{format_bytes, format_count};
-use dagmar_common::graph::{self, Graph};
-use dagmar_common::ids::Digest;
 use dagmar_daemon::clock;
 use dagmar_storage::credential_files::{has_credential_name, is_credential};
 use dagmar_storage::hash_memo::{FileStamp, HashMemo, KnownFiles};
@@ -32,6 +26,12 @@ use dagmar_storage::tree::{
     BlobSink, Entry, EntryKind, PackSize, StoredTree, TreeWriter, stays_inside,
 };
 use dagmar_storage::{hash, regular_file};
+use dagmar_types::context::{CodeIdentity, RunContext};
+use dagmar_types::data::{FileContent, FileLocation};
+use dagmar_types::error::{Code, Error};
+use dagmar_types::formatting::{format_bytes, format_count};
+use dagmar_types::graph::{self, Graph};
+use dagmar_types::ids::Digest;
 pub(crate) use limits::SnapshotLimits;
 use limits::{FILES_VARIABLE, HASHED_SIZE_VARIABLE, SIZE_VARIABLE};
 use secret_values::SecretValues;

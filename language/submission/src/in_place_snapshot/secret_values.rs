@@ -8,10 +8,10 @@ use std::io::Read as _;
 use std::path::Path;
 use std::{env, fs};
 
-use dagmar_common::collections::SortedSet;
-use dagmar_common::graph::{Graph, SecretSource};
 use dagmar_integrations::secrets::dotenv;
 use dagmar_storage::regular_file;
+use dagmar_types::collections::SortedSet;
+use dagmar_types::graph::{Graph, SecretSource};
 
 /// Shorter values are not searched for, just as they are not masked in logs.
 const VALUE_BYTES_MIN: usize = 4;

@@ -9,8 +9,8 @@ use std::io::{self, Read as _};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-use dagmar_common::collections::SortedSet;
 use dagmar_storage::regular_file;
+use dagmar_types::collections::SortedSet;
 
 use crate::project_files::source_of_bytecode;
 

@@ -1,7 +1,7 @@
 use std::os::unix::fs::symlink;
 
-use dagmar_common::collections::SortedSet;
 use dagmar_storage::{BlobStore, upload};
+use dagmar_types::collections::SortedSet;
 use git2::Repository;
 use tempfile::TempDir;
 

@@ -15,10 +15,10 @@ use std::io::{self, ErrorKind};
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
-use dagmar_common::collections::SortedSet;
 use dagmar_storage::credential_files::is_credential;
 use dagmar_storage::is_ignored_dir;
 use dagmar_storage::trace::BYTECODE_DIR;
+use dagmar_types::collections::SortedSet;
 use ignore::gitignore::{Gitignore, GitignoreBuilder};
 
 pub use self::secrets_and_data::Exclusions;

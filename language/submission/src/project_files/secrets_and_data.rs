@@ -5,9 +5,9 @@
 
 use std::path::{Path, PathBuf};
 
-use dagmar_common::collections::SortedSet;
-use dagmar_common::context::RunContext;
-use dagmar_common::graph::{Graph, SecretSource};
+use dagmar_types::collections::SortedSet;
+use dagmar_types::context::RunContext;
+use dagmar_types::graph::{Graph, SecretSource};
 
 use crate::data_parameters::data_path;
 use crate::{ProjectDir, python_packages};

@@ -1,5 +1,5 @@
-use dagmar_common::context::RunContext;
-use dagmar_common::graph::Graph;
+use dagmar_types::context::RunContext;
+use dagmar_types::graph::Graph;
 use git2::{IndexEntry, Repository};
 use tempfile::TempDir;
 

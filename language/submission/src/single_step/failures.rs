@@ -5,13 +5,13 @@
 
 use std::sync::Arc;
 
-use dagmar_common::context::PrecedingSteps;
-use dagmar_common::graph::{EdgeKind, Graph};
-use dagmar_common::ids::{NodeNo, SectionNo};
-use dagmar_common::lease::PrecedingResults;
-use dagmar_common::limits::{FAILURES_REPORTED_MAX, LARGE_VALUE_BYTES};
-use dagmar_common::value::Value;
-use dagmar_record::{NodeRecord, NodeStatus, RunLogEntry, RunStatus, display};
+use dagmar_run_log::{NodeRecord, NodeStatus, RunLogEntry, RunStatus, display};
+use dagmar_types::context::PrecedingSteps;
+use dagmar_types::graph::{EdgeKind, Graph};
+use dagmar_types::ids::{NodeNo, SectionNo};
+use dagmar_types::lease::PrecedingResults;
+use dagmar_types::limits::{FAILURES_REPORTED_MAX, LARGE_VALUE_BYTES};
+use dagmar_types::value::Value;
 
 /// The failures of a run in the section of one step.
 #[derive(Debug, Default)]

@@ -7,15 +7,15 @@ use std::fs::File;
 use std::sync::Arc;
 
 use dagmar_api::RunService;
-use dagmar_common::collections::SortedMap;
-use dagmar_common::error::{Code, Error};
-use dagmar_common::formatting::format_count;
-use dagmar_common::graph::MapItems;
-use dagmar_common::ids::Digest;
-use dagmar_common::json_list;
-use dagmar_common::map_items::ItemsRequest;
-use dagmar_common::value::Value;
 use dagmar_storage::{BlobSource, BlobStore, StoredItems};
+use dagmar_types::collections::SortedMap;
+use dagmar_types::error::{Code, Error};
+use dagmar_types::formatting::format_count;
+use dagmar_types::graph::MapItems;
+use dagmar_types::ids::Digest;
+use dagmar_types::json_list;
+use dagmar_types::map_items::ItemsRequest;
+use dagmar_types::value::Value;
 
 use super::Values;
 

@@ -11,21 +11,21 @@ mod task_lookup;
 use std::sync::Arc;
 
 use dagmar_api::{RunLog, RunService, list_runs, no_such_attempt, no_such_step};
-use dagmar_common::collections::SortedMap;
-use dagmar_common::context::{PrecedingSteps, RunContext};
-use dagmar_common::error::{Code, Error};
-use dagmar_common::graph::{
+use dagmar_compiler::{CompiledPipeline, PipelineSource};
+use dagmar_run_log::run_filter::ListRunsQuery;
+use dagmar_run_log::{RunLogEntry, RunSummary, unfold};
+use dagmar_types::collections::SortedMap;
+use dagmar_types::context::{PrecedingSteps, RunContext};
+use dagmar_types::error::{Code, Error};
+use dagmar_types::graph::{
     self, Composite, CompositeMode, Function, Graph, NodeKind, ProcessReuse, SectionBuilder,
     StepArgument, Task, TaskCommand,
 };
-use dagmar_common::ids::{Digest, NodeNo, RunId, TaskNo};
-use dagmar_common::output::OutputKind;
-use dagmar_common::parameter;
-use dagmar_common::step_path::format_step_path;
-use dagmar_common::value::Value;
-use dagmar_compiler::{CompiledPipeline, PipelineSource};
-use dagmar_record::run_filter::ListRunsQuery;
-use dagmar_record::{RunLogEntry, RunSummary, unfold};
+use dagmar_types::ids::{Digest, NodeNo, RunId, TaskNo};
+use dagmar_types::output::OutputKind;
+use dagmar_types::parameter;
+use dagmar_types::step_path::format_step_path;
+use dagmar_types::value::Value;
 use failures::Failures;
 use task_lookup::{locate, only_task, only_task_of_frame};
 

@@ -2,10 +2,10 @@
 //!
 //! Here `each` is a composite, and `each[3]` is its frame for item 3.
 
-use dagmar_common::error::{Code, Error, sanitize};
-use dagmar_common::graph::{Composite, Graph, NodeKind, Task};
-use dagmar_common::ids::{NodeNo, SectionNo};
-use dagmar_common::step_path::{format_step_path, parse_step_path};
+use dagmar_types::error::{Code, Error, sanitize};
+use dagmar_types::graph::{Composite, Graph, NodeKind, Task};
+use dagmar_types::ids::{NodeNo, SectionNo};
+use dagmar_types::step_path::{format_step_path, parse_step_path};
 
 /// How many steps an error lists.
 const LISTED_STEPS_MAX: usize = 20;

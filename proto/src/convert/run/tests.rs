@@ -1,17 +1,15 @@
 //! Tests that messages survive a round trip and that invalid ones are refused.
 
-use dagmar_common::context::RunContext;
-use dagmar_common::ids::{Digest, Fence, LogIndex, RequestId};
-use dagmar_common::lease::{ExitReason, LogRange};
-use dagmar_common::output::{OutputId, OutputKind};
-use dagmar_common::time::{Span, WallTime};
-use dagmar_common::value::Value;
-use dagmar_record::run_filter::{ListRunsQuery, RunPage};
-use dagmar_record::timeline::TimelineRow;
-use dagmar_record::watch::{AttemptEnd, RunChange, RunProgress, StepChange, StepProgress};
-use dagmar_record::{AttemptStatus, NodeCounts, NodeStatus, RunStatus};
-
-use dagmar_record::FrameRecord;
+use dagmar_run_log::run_filter::{ListRunsQuery, RunPage};
+use dagmar_run_log::timeline::TimelineRow;
+use dagmar_run_log::watch::{AttemptEnd, RunChange, RunProgress, StepChange, StepProgress};
+use dagmar_run_log::{AttemptStatus, FrameRecord, NodeCounts, NodeStatus, RunStatus};
+use dagmar_types::context::RunContext;
+use dagmar_types::ids::{Digest, Fence, LogIndex, RequestId};
+use dagmar_types::lease::{ExitReason, LogRange};
+use dagmar_types::output::{OutputId, OutputKind};
+use dagmar_types::time::{Span, WallTime};
+use dagmar_types::value::Value;
 
 use super::*;
 
@@ -59,7 +57,7 @@ fn node(reason: ExitReason) -> NodeRecord {
             ..LogRange::default()
         }),
         last_lines: "no".into(),
-        usage: Some(dagmar_common::usage::ResourceUsage {
+        usage: Some(dagmar_types::usage::ResourceUsage {
             cpu_time: Span(1),
             peak_memory: 2,
             requested_cpu_millis: 3,

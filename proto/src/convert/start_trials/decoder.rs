@@ -10,13 +10,13 @@
 use std::mem::{replace, take};
 use std::sync::Arc;
 
-use dagmar_common::graph::{ParameterKinds, Task, decode_kinds, decode_task};
-use dagmar_common::ids::{Digest, Fence, LogIndex, NodeNo, RunId, RunNo};
-use dagmar_common::lease::{MapNames, Occurrence, PrecedingResults, Reuse, StartTrial, TrialName};
-use dagmar_common::namespace::Namespace;
-use dagmar_common::scope::{Rank, Scope, ValueView};
-use dagmar_common::time::{Span, WallTime};
-use dagmar_common::value::Value;
+use dagmar_types::graph::{ParameterKinds, Task, decode_kinds, decode_task};
+use dagmar_types::ids::{Digest, Fence, LogIndex, NodeNo, RunId, RunNo};
+use dagmar_types::lease::{MapNames, Occurrence, PrecedingResults, Reuse, StartTrial, TrialName};
+use dagmar_types::namespace::Namespace;
+use dagmar_types::scope::{Rank, Scope, ValueView};
+use dagmar_types::time::{Span, WallTime};
+use dagmar_types::value::Value;
 use prost::Message;
 
 use super::NAME_SEPARATOR;

@@ -10,13 +10,13 @@
 use std::collections::{HashSet, VecDeque};
 use std::sync::Arc;
 
-use dagmar_common::context::PrecedingSteps;
-use dagmar_common::graph::{Task, encode_kinds, encode_task};
-use dagmar_common::ids::{Digest, RunNo};
-use dagmar_common::large_value;
-use dagmar_common::lease::{Reuse, StartTrial};
-use dagmar_common::scope::{Rank, Scope, ValueView};
-use dagmar_common::value::Value;
+use dagmar_types::context::PrecedingSteps;
+use dagmar_types::graph::{Task, encode_kinds, encode_task};
+use dagmar_types::ids::{Digest, RunNo};
+use dagmar_types::large_value;
+use dagmar_types::lease::{Reuse, StartTrial};
+use dagmar_types::scope::{Rank, Scope, ValueView};
+use dagmar_types::value::Value;
 use prost::Message;
 
 use super::numbering::Numbering;

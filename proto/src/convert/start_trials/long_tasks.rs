@@ -5,7 +5,7 @@
 
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 
-use dagmar_common::graph::Task;
+use dagmar_types::graph::Task;
 
 static BEING_SENT: Mutex<Vec<EncodedTask>> = Mutex::new(Vec::new());
 

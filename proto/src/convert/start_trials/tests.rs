@@ -1,13 +1,13 @@
 use std::sync::Arc;
 
-use dagmar_common::graph::{Function, Shell, Task, TaskCommand, encode_task};
-use dagmar_common::ids::{Fence, LogIndex, NodeNo, RunId, RunNo};
-use dagmar_common::large_value;
-use dagmar_common::lease::{MapNames, StartTrial, TrialName};
-use dagmar_common::limits::VALUE_DEPTH_MAX;
-use dagmar_common::namespace::Namespace;
-use dagmar_common::scope::{Scope, ValueView};
-use dagmar_common::value::Value;
+use dagmar_types::graph::{Function, Shell, Task, TaskCommand, encode_task};
+use dagmar_types::ids::{Fence, LogIndex, NodeNo, RunId, RunNo};
+use dagmar_types::large_value;
+use dagmar_types::lease::{MapNames, StartTrial, TrialName};
+use dagmar_types::limits::VALUE_DEPTH_MAX;
+use dagmar_types::namespace::Namespace;
+use dagmar_types::scope::{Scope, ValueView};
+use dagmar_types::value::Value;
 use prost::Message;
 
 use super::encoder::PART_BYTES;

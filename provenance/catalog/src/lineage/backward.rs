@@ -9,15 +9,15 @@ use std::collections::HashMap;
 use std::path::PathBuf;
 
 use dagmar_api::artifacts::describe_layer;
-use dagmar_common::collections::SortedSet;
-use dagmar_common::error::Error;
-use dagmar_common::ids::{Digest, RunId};
-use dagmar_common::output::OutputKind;
+use dagmar_diff::recorded_run::RecordedRun;
 use dagmar_proto::v1::{self, LineageItemKind as Kind};
-use dagmar_record::NodeRecord;
-use dagmar_recorded_run::RecordedRun;
+use dagmar_run_log::NodeRecord;
 use dagmar_storage::trace::Trace;
 use dagmar_storage::tree::LayerContent;
+use dagmar_types::collections::SortedSet;
+use dagmar_types::error::Error;
+use dagmar_types::ids::{Digest, RunId};
+use dagmar_types::output::OutputKind;
 
 use super::references::ReferencedResult;
 use super::step_io::{

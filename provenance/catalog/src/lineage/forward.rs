@@ -10,16 +10,16 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use dagmar_api::artifacts::describe_layer;
-use dagmar_common::error::Error;
-use dagmar_common::ids::{Digest, RunId};
-use dagmar_common::step_path::format_step_path;
-use dagmar_common::value::Value;
+use dagmar_diff::recorded_run::recorded_inputs::if_available;
+use dagmar_diff::recorded_run::{RecordedRun, Steps};
 use dagmar_proto::v1::{self, LineageItemKind as Kind};
-use dagmar_record::NodeRecord;
-use dagmar_recorded_run::recorded_inputs::if_available;
-use dagmar_recorded_run::{RecordedRun, Steps};
+use dagmar_run_log::NodeRecord;
 use dagmar_storage::trace::Trace;
 use dagmar_storage::tree::{self, Layer, LayerContent};
+use dagmar_types::error::Error;
+use dagmar_types::ids::{Digest, RunId};
+use dagmar_types::step_path::format_step_path;
+use dagmar_types::value::Value;
 
 use super::references::ReferencedResult;
 use super::step_io::{

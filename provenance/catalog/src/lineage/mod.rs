@@ -14,17 +14,17 @@ use std::path::Path;
 
 use dagmar_api::artifacts::stored_content;
 use dagmar_api::{RunLog, RunService};
-use dagmar_common::data::{FileContent, FileLocation};
-use dagmar_common::error::{Code, Error, sanitize};
-use dagmar_common::ids::{Digest, RunId};
-use dagmar_common::step_path::format_step_path;
+use dagmar_diff::recorded_run::{RecordedRun, recorded_inputs};
 use dagmar_proto::v1;
-use dagmar_record::NodeRecord;
-use dagmar_record::run_filter::ListRunsQuery;
-use dagmar_recorded_run::{RecordedRun, recorded_inputs};
+use dagmar_run_log::NodeRecord;
+use dagmar_run_log::run_filter::ListRunsQuery;
 use dagmar_storage::trace::Trace;
 use dagmar_storage::tree::{Entry, EntryKind, Found, Tree, Walk};
 use dagmar_storage::{BlobSource, hash};
+use dagmar_types::data::{FileContent, FileLocation};
+use dagmar_types::error::{Code, Error, sanitize};
+use dagmar_types::ids::{Digest, RunId};
+use dagmar_types::step_path::format_step_path;
 use step_io::{Origin, Reader, artifact_producers, step_reference};
 
 /// A shorter prefix would match unrelated files.

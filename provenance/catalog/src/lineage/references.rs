@@ -3,10 +3,10 @@
 //! For a reference, this module tells which of the other run's returned values the parameter has
 //! received. Files need no such link, because the search follows them by their content.
 
-use dagmar_common::context::ReferenceTarget;
-use dagmar_common::reference::ResultReference;
-use dagmar_common::value::Value;
-use dagmar_record::RunRecord;
+use dagmar_run_log::RunRecord;
+use dagmar_types::context::ReferenceTarget;
+use dagmar_types::reference::ResultReference;
+use dagmar_types::value::Value;
 
 /// The part of one run's results that a parameter has got.
 pub(super) struct ReferencedResult {

@@ -11,29 +11,29 @@ use std::sync::Arc;
 
 use dagmar_api::RunLog;
 use dagmar_api::artifacts::describe_layer;
-use dagmar_common::artifact::PathPattern;
-use dagmar_common::artifact_listing::artifacts_in;
-use dagmar_common::collections::{SortedMap, SortedSet};
-use dagmar_common::data::{FileContent, FileLocation, display_path};
-use dagmar_common::error::Error;
-use dagmar_common::formatting::format_count;
-use dagmar_common::graph::{Graph, ItemSource, is_inside};
-use dagmar_common::ids::Digest;
-use dagmar_common::output::OutputKind;
-use dagmar_common::parameter::constant_hash;
-use dagmar_common::step_path::format_step_reference;
-use dagmar_common::value::Value;
-use dagmar_proto::v1::{self, LineageItemKind as Kind};
-use dagmar_record::NodeRecord;
-use dagmar_record::display::{describe_references, shorten};
-use dagmar_recorded_run::path_owner::PathOwner;
-use dagmar_recorded_run::recorded_inputs::{
+use dagmar_diff::recorded_run::path_owner::PathOwner;
+use dagmar_diff::recorded_run::recorded_inputs::{
     CredentialPaths, GivenValue, given_values, if_available, initial_value,
 };
-use dagmar_recorded_run::{RecordedRun, STEPS_IN_MEMORY_MAX, Steps, environments};
+use dagmar_diff::recorded_run::{RecordedRun, STEPS_IN_MEMORY_MAX, Steps, environments};
+use dagmar_proto::v1::{self, LineageItemKind as Kind};
+use dagmar_run_log::NodeRecord;
+use dagmar_run_log::display::{describe_references, shorten};
 use dagmar_storage::BlobSource;
 use dagmar_storage::trace::{FileState, Input, KeyPart, Observation, SharedInputs, Trace};
 use dagmar_storage::tree::{Layer, LayerContent, Tree};
+use dagmar_types::artifact::PathPattern;
+use dagmar_types::artifact_listing::artifacts_in;
+use dagmar_types::collections::{SortedMap, SortedSet};
+use dagmar_types::data::{FileContent, FileLocation, display_path};
+use dagmar_types::error::Error;
+use dagmar_types::formatting::format_count;
+use dagmar_types::graph::{Graph, ItemSource, is_inside};
+use dagmar_types::ids::Digest;
+use dagmar_types::output::OutputKind;
+use dagmar_types::parameter::constant_hash;
+use dagmar_types::step_path::format_step_reference;
+use dagmar_types::value::Value;
 
 use crate::namespace::{DataFinder, directory_name, layer_at, may_hold_data};
 

@@ -4,7 +4,7 @@
 //! compared once, and these methods select the changes that apply to the step being explained.
 
 use dagmar_proto::v1::CauseKind;
-use dagmar_record::definition_changes::DefinitionChange;
+use dagmar_run_log::definition_changes::DefinitionChange;
 
 use super::Search;
 use super::list::Blame;

@@ -6,10 +6,10 @@
 //! This is one part of the [`Search`] for causes behind `dagmar diff`. It identifies a step by its
 //! index in `pairs`, which holds the step's path and its records in the two runs.
 
-use dagmar_common::graph::is_inside;
-use dagmar_common::step_path::format_step_path;
 use dagmar_proto::v1::CauseKind;
-use dagmar_record::NodeStatus;
+use dagmar_run_log::NodeStatus;
+use dagmar_types::graph::is_inside;
+use dagmar_types::step_path::format_step_path;
 
 use super::Search;
 use super::list::Blame;

@@ -1,9 +1,9 @@
 //! Finds the fields in which two nested values differ, such as `.optim.lr` of a configuration.
 
-use dagmar_common::collections::SortedSet;
-use dagmar_common::python_objects::OBJECT_KEY;
-use dagmar_common::value::Value;
-use dagmar_record::display::describe_value;
+use dagmar_run_log::display::describe_value;
+use dagmar_types::collections::SortedSet;
+use dagmar_types::python_objects::OBJECT_KEY;
+use dagmar_types::value::Value;
 use serde_json::{Map, Value as Json};
 
 use crate::compare::Difference;

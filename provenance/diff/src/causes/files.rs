@@ -7,19 +7,19 @@
 
 use std::path::Path;
 
-use dagmar_common::collections::SortedSet;
-use dagmar_common::error::Error;
-use dagmar_common::ids::Digest;
 use dagmar_proto::v1::{CauseKind, Relevance};
-use dagmar_recorded_run::state_of;
 use dagmar_storage::trace::{FileState, Trace, TracedPath};
 use dagmar_storage::tree::Entry;
+use dagmar_types::collections::SortedSet;
+use dagmar_types::error::Error;
+use dagmar_types::ids::Digest;
 
 use super::list::{Blame, subject};
 use super::trace_pair::TracePair;
 use super::{Search, TEXT_DIFFS_MAX, Texts};
 use crate::compare::Difference;
 use crate::reads::{FileChange, describe_state};
+use crate::recorded_run::state_of;
 use crate::text;
 
 /// For each side, the roots of the trees that may hold its version of a file.

@@ -6,8 +6,8 @@
 
 use std::collections::{HashMap, HashSet};
 
-use dagmar_common::step_path::format_step_path;
 use dagmar_proto::v1::{self, CauseKind, Relevance};
+use dagmar_types::step_path::format_step_path;
 
 use super::{Causes, Texts};
 use crate::compare::Difference;
@@ -212,7 +212,7 @@ fn subject_of(cause: &v1::Cause) -> &str {
 pub(crate) fn subject(kind: CauseKind, name: &str) -> String {
     let noun = match kind {
         CauseKind::Parameter | CauseKind::ParameterFile
-            if dagmar_common::parameter::is_hidden(name) =>
+            if dagmar_types::parameter::is_hidden(name) =>
         {
             return "constant".to_owned();
         }

@@ -25,17 +25,15 @@ mod upstream;
 use std::collections::{HashMap, HashSet};
 use std::rc::Rc;
 
-use dagmar_common::error::Error;
-use dagmar_common::graph::FieldEffect;
-use dagmar_common::ids::Digest;
-use dagmar_common::step_path::wildcard_path;
 use dagmar_proto::v1::{self, CauseKind, Relevance};
-use dagmar_record::definition_changes::{DefinitionChange, compare_definitions};
-use dagmar_record::{NodeRecord, NodeStatus};
-use dagmar_recorded_run::RecordedRun;
-use dagmar_recorded_run::recorded_inputs::CredentialPaths;
+use dagmar_run_log::definition_changes::{DefinitionChange, compare_definitions};
+use dagmar_run_log::{NodeRecord, NodeStatus};
 use dagmar_storage::BlobSource;
 use dagmar_storage::trace::TracedPath;
+use dagmar_types::error::Error;
+use dagmar_types::graph::FieldEffect;
+use dagmar_types::ids::Digest;
+use dagmar_types::step_path::wildcard_path;
 
 pub(super) use self::list::subject;
 use self::list::{Blame, CauseList, OverallCauses};
@@ -44,6 +42,8 @@ pub(super) use self::snapshots::changed_entries;
 use self::trace_pair::TracePair;
 use crate::Texts;
 use crate::compare::{Difference, StepPair};
+use crate::recorded_run::RecordedRun;
+use crate::recorded_run::recorded_inputs::CredentialPaths;
 use crate::results::{DifferingStep, Results, has_distinct_traces};
 use crate::software::load_environments;
 

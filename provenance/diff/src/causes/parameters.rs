@@ -4,23 +4,23 @@
 //! logs. If the step was traced, the key of its trace also has a hash of each value that it depends
 //! on. Arrays of two hold the values of the left and the right run.
 
-use dagmar_common::artifact_listing::artifacts_in;
-use dagmar_common::collections::{SortedMap, SortedSet};
-use dagmar_common::data::{self, DataRef, display_path};
-use dagmar_common::error::Error;
-use dagmar_common::value::Value;
 use dagmar_proto::v1::CauseKind;
-use dagmar_record::NodeRecord;
-use dagmar_record::definition_changes::DefinitionChange;
-use dagmar_recorded_run::recorded_inputs::{given_values, if_available, initial_value};
+use dagmar_run_log::NodeRecord;
+use dagmar_run_log::definition_changes::DefinitionChange;
 use dagmar_storage::trace::KeyPart;
 use dagmar_storage::tree::{Entry, Tree};
+use dagmar_types::artifact_listing::artifacts_in;
+use dagmar_types::collections::{SortedMap, SortedSet};
+use dagmar_types::data::{self, DataRef, display_path};
+use dagmar_types::error::Error;
+use dagmar_types::value::Value;
 
 use super::fields::differing_fields;
 use super::list::{Blame, subject};
 use super::snapshots::changed_entries;
 use super::trace_pair::TracePair;
 use super::{Search, Texts};
+use crate::recorded_run::recorded_inputs::{given_values, if_available, initial_value};
 
 impl Search<'_> {
     pub(super) fn compare_initial_parameters(&mut self, blame: Blame<'_>) -> Result<(), Error> {

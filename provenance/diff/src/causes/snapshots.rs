@@ -8,22 +8,22 @@
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
 
-use dagmar_common::artifact::PathPattern;
-use dagmar_common::context::ProjectEdit;
-use dagmar_common::data::display_path;
-use dagmar_common::error::Error;
-use dagmar_common::ids::Digest;
-use dagmar_common::ignored_paths::IgnoredPaths;
 use dagmar_proto::v1::{CauseKind, Relevance};
-use dagmar_record::NodeRecord;
-use dagmar_recorded_run::recorded_inputs::{self, if_available};
-use dagmar_recorded_run::state_of;
+use dagmar_run_log::NodeRecord;
 use dagmar_storage::trace::{FileState, TracedPath};
 use dagmar_storage::tree::{Entry, Tree};
+use dagmar_types::artifact::PathPattern;
+use dagmar_types::context::ProjectEdit;
+use dagmar_types::data::display_path;
+use dagmar_types::error::Error;
+use dagmar_types::ids::Digest;
+use dagmar_types::ignored_paths::IgnoredPaths;
 
 use super::Search;
 use super::list::Blame;
 use crate::reads::{FileChange, Reads};
+use crate::recorded_run::recorded_inputs::{self, if_available};
+use crate::recorded_run::state_of;
 use crate::results::ignored_patterns;
 use crate::{ITEMS_MAX, text};
 

@@ -5,10 +5,9 @@
 //! This is one part of the [`Search`] for causes behind `dagmar diff`. Arrays of two hold the
 //! values of the left and the right run.
 
-use dagmar_common::error::Error;
 use dagmar_proto::v1::{CauseKind, Relevance};
-use dagmar_record::NodeRecord;
-use dagmar_recorded_run::path_owner::PathOwner;
+use dagmar_run_log::NodeRecord;
+use dagmar_types::error::Error;
 
 use super::Search;
 use super::files::file_kind;
@@ -16,6 +15,7 @@ use super::list::Blame;
 use super::trace_pair::TracePair;
 use crate::compare::Difference;
 use crate::reads::{self, FileChange};
+use crate::recorded_run::path_owner::PathOwner;
 use crate::software::{
     Environments, IMAGE, gpu_changes, package_versions, python_change, system_changes,
 };

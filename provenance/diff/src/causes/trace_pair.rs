@@ -3,7 +3,7 @@
 //! A trace lists the files that the step has read, and its cache key has hashes of its other
 //! inputs. Arrays of two hold the values of the left and the right run.
 
-use dagmar_record::NodeRecord;
+use dagmar_run_log::NodeRecord;
 use dagmar_storage::trace::{KeyPart, Trace};
 
 use crate::reads::{self, FileChange, Reads};

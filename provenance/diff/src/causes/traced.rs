@@ -5,22 +5,22 @@
 //! differences the step has actually seen. Arrays of two hold the values of the left and the right
 //! run.
 
-use dagmar_common::collections::SortedSet;
-use dagmar_common::error::Error;
-use dagmar_common::graph::FieldEffect;
-use dagmar_common::inherited_variables::GIT_CEILING;
-use dagmar_common::step_path::format_step_path;
 use dagmar_proto::v1::{CauseKind, Relevance};
-use dagmar_record::NodeRecord;
-use dagmar_recorded_run::path_owner::PathOwner;
-use dagmar_recorded_run::project_environments::is_set_by_activation;
-use dagmar_recorded_run::recorded_inputs::if_available;
+use dagmar_run_log::NodeRecord;
 use dagmar_storage::trace::{KeyPart, Trace};
+use dagmar_types::collections::SortedSet;
+use dagmar_types::error::Error;
+use dagmar_types::graph::FieldEffect;
+use dagmar_types::inherited_variables::GIT_CEILING;
+use dagmar_types::step_path::format_step_path;
 
 use super::Search;
 use super::list::Blame;
 use super::trace_pair::TracePair;
 use crate::reads::Reads;
+use crate::recorded_run::path_owner::PathOwner;
+use crate::recorded_run::project_environments::is_set_by_activation;
+use crate::recorded_run::recorded_inputs::if_available;
 use crate::results::is_in_rebuilt_environment;
 use crate::software::{load_environments, package_versions};
 

@@ -4,12 +4,12 @@
 //! The [`Search`] for causes behind `dagmar diff` adds these as candidates, after it has compared
 //! the inputs that the traces of the two runs record.
 
-use dagmar_common::collections::SortedSet;
-use dagmar_common::step_path::format_step_path;
 use dagmar_proto::v1::{CauseKind, Relevance};
-use dagmar_record::NodeRecord;
-use dagmar_record::definition_changes::DefinitionChange;
+use dagmar_run_log::NodeRecord;
+use dagmar_run_log::definition_changes::DefinitionChange;
 use dagmar_storage::trace::{Doubt, KeyPart};
+use dagmar_types::collections::SortedSet;
+use dagmar_types::step_path::format_step_path;
 
 use super::Search;
 use super::list::Blame;

@@ -7,11 +7,11 @@
 
 use std::collections::HashSet;
 
-use dagmar_common::error::Error;
-use dagmar_common::graph::is_inside;
-use dagmar_common::step_path::{format_step_path, wildcard_path};
 use dagmar_proto::v1::Relevance;
-use dagmar_record::NodeRecord;
+use dagmar_run_log::NodeRecord;
+use dagmar_types::error::Error;
+use dagmar_types::graph::is_inside;
+use dagmar_types::step_path::{format_step_path, wildcard_path};
 
 use super::Search;
 use super::list::Blame;

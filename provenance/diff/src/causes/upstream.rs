@@ -3,9 +3,9 @@
 //! Steps usually read that data from a database or a bucket, which no trace shows. So a difference
 //! is only a candidate, but for every step.
 
-use dagmar_common::collections::SortedSet;
-use dagmar_common::context::{RunContext, RunDeployment};
 use dagmar_proto::v1::CauseKind;
+use dagmar_types::collections::SortedSet;
+use dagmar_types::context::{RunContext, RunDeployment};
 
 use super::Search;
 use super::list::Blame;

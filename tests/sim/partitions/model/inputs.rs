@@ -1,6 +1,6 @@
 //! Which partitions a pipeline has as its keys come and go, and which of them a build needs.
 
-use dagmar_common::collections::{SortedMap, SortedSet};
+use dagmar_types::collections::{SortedMap, SortedSet};
 
 use super::{Build, Data, Model, Outcome, Version, is_success};
 use crate::partitions::calendar::Interval;

@@ -7,7 +7,7 @@
 
 use std::ops::Not;
 
-use dagmar_common::collections::SortedSet;
+use dagmar_types::collections::SortedSet;
 
 use super::{Alert, Build, BuildNo, Data, Inputs, Model, Outcome, Version, is_success};
 use crate::partitions::calendar::Time;

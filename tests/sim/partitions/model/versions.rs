@@ -1,6 +1,6 @@
 //! The versions of one pipeline, and which of them a rollback has declared bad.
 
-use dagmar_common::collections::SortedMap;
+use dagmar_types::collections::SortedMap;
 
 use crate::partitions::definition::Definition;
 

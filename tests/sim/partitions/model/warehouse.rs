@@ -5,7 +5,7 @@
 
 use std::hash::{DefaultHasher, Hash, Hasher};
 
-use dagmar_common::collections::SortedMap;
+use dagmar_types::collections::SortedMap;
 
 use super::{Build, BuildNo, Data, Model, Outcome};
 use crate::partitions::definition::Partition;

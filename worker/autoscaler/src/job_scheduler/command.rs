@@ -1,7 +1,7 @@
 //! Calls to the command-line tool of a job scheduler.
 
-use dagmar_common::error::{Code, Error};
 use dagmar_daemon::subprocess;
+use dagmar_types::error::{Code, Error};
 use serde_json::Value as Json;
 
 /// A command line with its standard input.

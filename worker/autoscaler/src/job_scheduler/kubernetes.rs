@@ -3,7 +3,7 @@
 //! Each worker is a Job with one pod that is never restarted. `arguments` are the user's extra
 //! arguments for `kubectl`.
 
-use dagmar_common::error::Error;
+use dagmar_types::error::Error;
 use serde_json::{Value as Json, json};
 
 use super::command::SchedulerCommand;

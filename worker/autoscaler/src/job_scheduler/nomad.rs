@@ -3,8 +3,8 @@
 //! Each worker is a batch job that runs as a host process (`raw_exec`) on a Nomad client.
 //! `arguments` are the user's extra arguments for `nomad job run`.
 
-use dagmar_common::error::Error;
-use dagmar_common::time::Span;
+use dagmar_types::error::Error;
+use dagmar_types::time::Span;
 use serde_json::{Value as Json, json};
 
 use super::command::SchedulerCommand;

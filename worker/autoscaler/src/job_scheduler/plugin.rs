@@ -3,10 +3,10 @@
 //! For `exec:NAME`, each operation runs the program `dagmar-NAME` with a JSON request on its
 //! standard input. `arguments` come from the user, and are passed on unchanged.
 
-use dagmar_common::error::Error;
-use dagmar_common::plugin::Plugin;
 use dagmar_daemon::subprocess;
 use dagmar_integrations::plugin::{PluginCall, PluginOperation, strings};
+use dagmar_types::error::Error;
+use dagmar_types::plugin::Plugin;
 use serde_json::json;
 
 use crate::job::{ActiveJobs, Job, WorkerTemplate};

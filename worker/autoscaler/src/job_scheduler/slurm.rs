@@ -2,7 +2,7 @@
 //!
 //! Each worker is a batch job on one node. `arguments` are the user's extra arguments for `sbatch`.
 
-use dagmar_common::error::Error;
+use dagmar_types::error::Error;
 
 use super::command::SchedulerCommand;
 use crate::job::{ActiveJobs, Job, WorkerTemplate};

@@ -254,7 +254,7 @@ fn golden_requests_decode_wherever_the_stream_is_split() {
         for request in requests.iter() {
             batch.push(request);
         }
-        let golden = dagmar_golden::frozen("supervisor-requests-v5.bin", batch.bytes());
+        let golden = dagmar_support::golden::frozen("supervisor-requests-v5.bin", batch.bytes());
         for chunk_size in 1..40 {
             let mut frames = FrameReader::default();
             let mut seen = 0;
@@ -277,7 +277,7 @@ fn events_match_the_golden_file() {
         batch.push(event);
     }
     let mut frames = FrameReader::default();
-    frames.extend(&dagmar_golden::frozen(
+    frames.extend(&dagmar_support::golden::frozen(
         "supervisor-events-v5.bin",
         batch.bytes(),
     ));
@@ -318,9 +318,9 @@ fn the_unread_file_keeps_its_golden_format() {
         batch.push(&event);
     }
     let name = "supervisor-unread-v2.bin";
-    let _ = dagmar_golden::frozen(name, &unread_file::encode(&batch));
+    let _ = dagmar_support::golden::frozen(name, &unread_file::encode(&batch));
 
-    let path = Path::new(dagmar_golden::DIRECTORY).join(name);
+    let path = Path::new(dagmar_support::golden::DIRECTORY).join(name);
     let mut read = EventBatch::default();
     unread_file::read(&path, |event| read.push(&event));
     let read_events: Vec<Event<'_>> = read.events().collect();

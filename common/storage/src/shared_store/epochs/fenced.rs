@@ -11,7 +11,7 @@ use std::future::ready;
 use std::sync::Arc;
 
 use async_trait::async_trait;
-use dagmar_common::error::{Code, Error};
+use dagmar_types::error::{Code, Error};
 use futures_util::stream::BoxStream;
 use futures_util::{StreamExt, TryFutureExt, TryStreamExt};
 use object_store::path::Path as Key;

@@ -10,7 +10,7 @@
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::{Duration, Instant, SystemTime};
 
-use dagmar_common::error::{Code, Error};
+use dagmar_types::error::{Code, Error};
 use object_store::path::Path as Key;
 use object_store::{Error as StoreError, ObjectStoreExt};
 

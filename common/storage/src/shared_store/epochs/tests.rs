@@ -1,6 +1,6 @@
 //! Takeovers of a store in memory.
 
-use dagmar_common::namespace::Namespace;
+use dagmar_types::namespace::Namespace;
 
 use super::*;
 
@@ -98,13 +98,13 @@ async fn a_cluster_stops_if_the_server_lets_its_claim_be_replaced() {
 async fn the_records_match_their_golden_files() {
     let store = SharedStore::open("memory:").unwrap();
     let bytes = encode(EnvelopeKind::EpochClaim, &claim(1));
-    let golden = dagmar_golden::frozen("epoch-claim-v1.bin", &bytes);
+    let golden = dagmar_support::golden::frozen("epoch-claim-v1.bin", &bytes);
     store.put_bytes(&claim_name(1), golden).await.unwrap();
     assert_eq!(store.read_claim(1).await, Ok(claim(1)));
 
     let inherited = SortedMap::from([("history/a".to_owned(), 0_u64)]);
     let bytes = encode(EnvelopeKind::EpochInheritance, &inherited);
-    let golden = dagmar_golden::frozen("epoch-inheritance-v1.bin", &bytes);
+    let golden = dagmar_support::golden::frozen("epoch-inheritance-v1.bin", &bytes);
     store.put_bytes(&inherited_name(1), golden).await.unwrap();
     assert_eq!(store.view_of(1).await.unwrap().inherited, inherited);
 }

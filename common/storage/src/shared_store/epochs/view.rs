@@ -7,8 +7,8 @@
 //! `history/a.e2`. Epoch 0 adds no suffix. An epoch sees its own objects, and those that it has
 //! inherited at its takeover.
 
-use dagmar_common::collections::SortedMap;
-use dagmar_common::namespace::NAMESPACES_DIR;
+use dagmar_types::collections::SortedMap;
+use dagmar_types::namespace::NAMESPACES_DIR;
 use object_store::path::{Error as KeyError, Path as Key};
 
 use super::BACKUPS_DIR;

@@ -5,8 +5,8 @@
 //! request.
 
 use bytes::Bytes;
-use dagmar_common::error::{Code, Error};
-use dagmar_common::ids::Digest;
+use dagmar_types::error::{Code, Error};
+use dagmar_types::ids::Digest;
 use http::StatusCode;
 use object_store::ObjectStoreExt as _;
 use object_store::path::Path as Key;

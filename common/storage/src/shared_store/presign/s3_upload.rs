@@ -6,8 +6,8 @@
 use aws_lc_rs::hmac;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use dagmar_common::collections::SortedMap;
-use dagmar_common::ids::Digest;
+use dagmar_types::collections::SortedMap;
+use dagmar_types::ids::Digest;
 use http::Method;
 use object_store::aws::{AmazonS3, AmazonS3Builder, AmazonS3ConfigKey};
 use object_store::path::Path as Key;

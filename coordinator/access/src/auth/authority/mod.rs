@@ -10,17 +10,17 @@ use std::fs::File;
 use std::io;
 use std::path::{Path, PathBuf};
 
-use dagmar_client::connection::{
+use dagmar_api::client::connection::{
     CertificateClaims, MemberCertificate, SERVER_NAME, authority_hash, write_private_file,
 };
-use dagmar_common::error::{Code, Error};
-use dagmar_common::ids::Digest;
-use dagmar_common::member::MemberName;
-use dagmar_common::role::Role;
-use dagmar_common::time::{Span, WallTime};
-use dagmar_coordinator_core::members::{CERTIFICATE_LIFETIME, KeyId, NewToken};
 use dagmar_daemon::clock;
+use dagmar_state_machine::members::{CERTIFICATE_LIFETIME, KeyId, NewToken};
 use dagmar_storage::files::sync_all;
+use dagmar_types::error::{Code, Error};
+use dagmar_types::ids::Digest;
+use dagmar_types::member::MemberName;
+use dagmar_types::role::Role;
+use dagmar_types::time::{Span, WallTime};
 pub use names::{check_client_name, is_coordinator_name};
 use rcgen::{
     BasicConstraints, CertificateParams, CertificateSigningRequestParams, DistinguishedName,

@@ -1,7 +1,7 @@
 //! Valid names for members, which must never be mistaken for a coordinator, a worker or an id.
 
-use dagmar_common::error::{Code, Error, sanitize};
-use dagmar_common::member::is_name;
+use dagmar_types::error::{Code, Error, sanitize};
+use dagmar_types::member::is_name;
 
 /// The name in the certificate of every coordinator.
 pub(super) const COORDINATOR: &str = "coordinator";

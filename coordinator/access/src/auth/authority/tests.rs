@@ -1,7 +1,7 @@
 //! Tests of certificates and tokens, with an injected clock.
 #![allow(clippy::unwrap_used)]
 
-use dagmar_common::member::{MemberId, TokenId};
+use dagmar_types::member::{MemberId, TokenId};
 use tempfile::TempDir;
 use tokio_rustls::rustls::pki_types::CertificateDer as Der;
 

@@ -4,13 +4,13 @@
 //! finds a token can see what it is for, and revoke it by its id.
 
 use aws_lc_rs::hmac;
-use dagmar_client::connection::API_TOKEN_PREFIX;
-use dagmar_common::error::{Code, Error};
-use dagmar_common::ids::Digest;
-use dagmar_common::member::TokenId;
-use dagmar_common::role::Role;
-use dagmar_common::time::WallTime;
-use dagmar_coordinator_core::members::NewToken;
+use dagmar_api::client::connection::API_TOKEN_PREFIX;
+use dagmar_state_machine::members::NewToken;
+use dagmar_types::error::{Code, Error};
+use dagmar_types::ids::Digest;
+use dagmar_types::member::TokenId;
+use dagmar_types::role::Role;
+use dagmar_types::time::WallTime;
 
 use crate::auth::credential::Credential;
 use crate::auth::hex;
@@ -111,7 +111,7 @@ mod tests {
             issuer.issue_api_token(Role::Viewer, token),
             issuer.issue_join_token("ca", Role::Worker, token),
         ];
-        let golden = dagmar_golden::frozen("tokens-v1.txt", issued.join("\n").as_bytes());
+        let golden = dagmar_support::golden::frozen("tokens-v1.txt", issued.join("\n").as_bytes());
         let (api, join) = std::str::from_utf8(&golden)
             .unwrap()
             .split_once('\n')

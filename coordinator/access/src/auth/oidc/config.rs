@@ -6,12 +6,12 @@
 use std::fmt::Display;
 use std::path::{Path, PathBuf};
 
-use dagmar_common::collections::SortedMap;
-use dagmar_common::error::{Code, Error};
-use dagmar_common::member::is_name;
-use dagmar_common::namespace::NamespaceSet;
-use dagmar_common::role::Role;
-use dagmar_common::time::Span;
+use dagmar_types::collections::SortedMap;
+use dagmar_types::error::{Code, Error};
+use dagmar_types::member::is_name;
+use dagmar_types::namespace::NamespaceSet;
+use dagmar_types::role::Role;
+use dagmar_types::time::Span;
 use serde::de::Error as _;
 use serde::{Deserialize, Deserializer};
 use url::{Host, Url};

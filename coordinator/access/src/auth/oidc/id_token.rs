@@ -3,10 +3,10 @@
 //! An ID token is a JWT that an identity provider has signed. A `Binding` in the `--sso` file
 //! grants a role to tokens with certain claims, such as a group.
 
-use dagmar_common::error::{Code, Error, sanitize};
-use dagmar_common::ids::Digest;
-use dagmar_common::member::{Grants, NAME_BYTES_MAX, is_name};
-use dagmar_common::time::Span;
+use dagmar_types::error::{Code, Error, sanitize};
+use dagmar_types::ids::Digest;
+use dagmar_types::member::{Grants, NAME_BYTES_MAX, is_name};
+use dagmar_types::time::Span;
 use jsonwebtoken::errors::{Error as JwtError, ErrorKind};
 use jsonwebtoken::jwk::{Jwk, PublicKeyUse};
 use jsonwebtoken::{AlgorithmFamily, DecodingKey, Header, TokenData, Validation, dangerous};

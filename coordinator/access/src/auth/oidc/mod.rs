@@ -11,7 +11,7 @@ use std::path::Path;
 use std::time::Instant;
 
 use config::ProviderKind;
-use dagmar_common::error::{Code, Error};
+use dagmar_types::error::{Code, Error};
 pub use flows::{LoginOutcome, UserFlows};
 pub use id_token::SsoIdentity;
 use id_token::UnverifiedToken;

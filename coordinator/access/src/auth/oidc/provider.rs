@@ -4,7 +4,7 @@ use std::fmt::Display;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use dagmar_common::error::{Code, Error, escape_invisible, sanitize};
+use dagmar_types::error::{Code, Error, escape_invisible, sanitize};
 use http_body_util::{BodyExt as _, Limited};
 use jsonwebtoken::jwk::Jwk;
 use reqwest::header::ACCEPT;

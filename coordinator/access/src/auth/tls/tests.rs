@@ -3,7 +3,7 @@
 
 use std::path::Path;
 
-use dagmar_client::connection::{Address, Credentials, connect, write_private_file};
+use dagmar_api::client::connection::{Address, Credentials, connect, write_private_file};
 use rcgen::{BasicConstraints, CertificateParams, IsCa, Issuer, KeyPair, SanType};
 use tempfile::TempDir;
 use tokio::net::TcpListener;

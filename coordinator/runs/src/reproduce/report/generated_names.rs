@@ -7,9 +7,9 @@
 use std::collections::VecDeque;
 use std::path::{Path, PathBuf};
 
-use dagmar_common::collections::SortedMap;
-use dagmar_common::data::display_path;
 use dagmar_storage::trace::{FileState, TracedPath};
+use dagmar_types::collections::SortedMap;
+use dagmar_types::data::display_path;
 
 /// The files that a step has written in one run, with their final states.
 pub(super) type WrittenFiles<'t> = SortedMap<&'t TracedPath, &'t FileState>;

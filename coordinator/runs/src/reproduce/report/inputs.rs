@@ -11,24 +11,24 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
 
-use dagmar_common::collections::{SortedMap, SortedSet};
-use dagmar_common::context::{ProjectEdit, RunContext};
-use dagmar_common::error::{Error, shell_quote};
-use dagmar_common::ids::Digest;
-use dagmar_common::ignored_paths::IgnoredPaths;
-use dagmar_common::step_path::wildcard_path;
 use dagmar_daemon::clock;
+use dagmar_diff::recorded_run::project_environments::is_rebuilt;
+use dagmar_diff::recorded_run::recorded_inputs::if_available;
+use dagmar_diff::recorded_run::{RecordedRun, RecordedTask, Snapshots};
 use dagmar_diff::writes::{is_empty_outside_file, observations};
-use dagmar_record::NodeStatus;
-use dagmar_recorded_run::project_environments::is_rebuilt;
-use dagmar_recorded_run::recorded_inputs::if_available;
-use dagmar_recorded_run::{RecordedRun, RecordedTask, Snapshots};
+use dagmar_run_log::NodeStatus;
 use dagmar_storage::BlobSource;
 use dagmar_storage::credential_files::is_private_state;
 use dagmar_storage::trace::{
     FileState, Input, Listing, Observation, SharedInputs, Trace, TracedPath,
 };
 use dagmar_storage::tree::Tree;
+use dagmar_types::collections::{SortedMap, SortedSet};
+use dagmar_types::context::{ProjectEdit, RunContext};
+use dagmar_types::error::{Error, shell_quote};
+use dagmar_types::ids::Digest;
+use dagmar_types::ignored_paths::IgnoredPaths;
+use dagmar_types::step_path::wildcard_path;
 
 use super::generated_names::are_names_ignored;
 use crate::reproduce::caveat::{Caveat, CaveatKind};

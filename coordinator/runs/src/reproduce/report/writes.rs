@@ -10,12 +10,12 @@
 use std::ffi::OsStr;
 use std::path::Path;
 
-use dagmar_common::collections::{SortedMap, SortedSet};
-use dagmar_common::data::display_path;
-use dagmar_common::formatting::format_bytes;
 use dagmar_diff::compare::{OutputComparison, Outputs};
 use dagmar_diff::writes::{is_empty_outside_file, observations, uncertainty, unsettled_files};
 use dagmar_storage::trace::{FileState, Observation, Trace, TracedPath};
+use dagmar_types::collections::{SortedMap, SortedSet};
+use dagmar_types::data::display_path;
+use dagmar_types::formatting::format_bytes;
 
 use super::generated_names::{
     WrittenFiles, are_names_ignored, common_path, names_pattern, renamed_files,

@@ -205,7 +205,7 @@ fn alternatives(words: impl Iterator<Item = String>) -> String {
 #[cfg(test)]
 mod tests {
 
-    use dagmar_common::collections::SortedSet;
+    use dagmar_types::collections::SortedSet;
 
     use super::*;
 

@@ -1,6 +1,6 @@
 //! The keys of pipeline files.
 
-use dagmar_common::graph::Task;
+use dagmar_types::graph::Task;
 
 use super::ValueType::{
     self, Any, Boolean, Duration, Either, Integer, List, Mapping, Named, Null, Number, OneOf,

@@ -8,15 +8,14 @@ mod partition;
 mod triggers;
 mod values;
 
-use dagmar_common::graph::{AlertEvent, AlertRule, PipelineSettings, SCHEDULED_TIME_PARAMETER};
-use dagmar_common::parameter_kind::ParameterKind;
+use dagmar_types::graph::{AlertEvent, AlertRule, PipelineSettings, SCHEDULED_TIME_PARAMETER};
+use dagmar_types::parameter_kind::ParameterKind;
 
 use self::partition::read_partitioning;
 use self::triggers::{TriggerOwner, read_refresh, read_triggers};
 use self::values::{one_or_more, read_keyword, read_name, required};
 use super::field_reader::{Field, Fields};
-use super::key_tables;
-use super::{ParameterSpec, describe_kind};
+use super::{ParameterSpec, describe_kind, key_tables};
 use crate::diagnostic::{DiagnosticCode, Report};
 
 const KEYS: [&str; 6] = [

@@ -7,14 +7,14 @@
 //!
 //! A function that finds a mistake adds an error to the `Report` and returns None.
 
-use dagmar_common::collections::SortedMap;
-use dagmar_common::graph::{OBJECT_PARAMETER, SCHEDULED_TIME_PARAMETER};
-use dagmar_common::limits::{PARTITION_KEYS_MAX, RANGE_PERIODS_MAX};
-use dagmar_common::parameter;
-use dagmar_common::partition::{
+use dagmar_types::collections::SortedMap;
+use dagmar_types::graph::{OBJECT_PARAMETER, SCHEDULED_TIME_PARAMETER};
+use dagmar_types::limits::{PARTITION_KEYS_MAX, RANGE_PERIODS_MAX};
+use dagmar_types::parameter;
+use dagmar_types::partition::{
     Calendar, KeyDimension, PARTITION_KEY_RULE, PartitionKey, PartitionNo, Partitioning, Period,
 };
-use dagmar_common::template::is_reference_name;
+use dagmar_types::template::is_reference_name;
 
 use super::values::{read_time_zone, required};
 use crate::diagnostic::{DiagnosticCode, Report, sanitize};

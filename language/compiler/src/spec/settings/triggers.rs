@@ -6,12 +6,12 @@
 
 use std::ops::RangeInclusive;
 
-use dagmar_common::collections::SortedSet;
-use dagmar_common::graph::{ObjectTrigger, ScheduleTrigger, Triggers};
-use dagmar_common::limits::MAPPING_PERIODS_MAX;
-use dagmar_common::partition::{Dependency, Partitioning};
-use dagmar_common::schedule::CronExpression;
-use dagmar_common::time::Span;
+use dagmar_types::collections::SortedSet;
+use dagmar_types::graph::{ObjectTrigger, ScheduleTrigger, Triggers};
+use dagmar_types::limits::MAPPING_PERIODS_MAX;
+use dagmar_types::partition::{Dependency, Partitioning};
+use dagmar_types::schedule::CronExpression;
+use dagmar_types::time::Span;
 
 use super::partition::PARTITION_EXAMPLE;
 use super::values::{one_or_more, read_name, read_time_zone, required};

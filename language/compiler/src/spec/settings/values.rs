@@ -1,9 +1,9 @@
 //! Reads the kinds of values that occur under `partition`, `on` and `notify`, such as names and
 //! time zones. Mistakes are added to the `Report`.
 
-use dagmar_common::graph::SETTINGS_ENTRIES_MAX;
-use dagmar_common::ids::{PIPELINE_NAME_RULE, is_pipeline_name};
-use dagmar_common::schedule;
+use dagmar_types::graph::SETTINGS_ENTRIES_MAX;
+use dagmar_types::ids::{PIPELINE_NAME_RULE, is_pipeline_name};
+use dagmar_types::schedule;
 
 use crate::diagnostic::{DiagnosticCode, Report, sanitize};
 use crate::spec::field_reader::{Field, Fields};

@@ -1,4 +1,4 @@
-"""`dg.ref`: a value that is the result of another run. See `common/src/reference.rs`."""
+"""`dg.ref`: a value that is the result of another run. See `common/types/src/reference.rs`."""
 
 from __future__ import annotations
 

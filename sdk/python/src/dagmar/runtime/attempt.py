@@ -11,7 +11,7 @@ from dagmar.runtime.item_local import ItemLocal
 if TYPE_CHECKING:
     from dagmar.runtime.staging import Snapshots
 
-#: The policies for converting values (`ValueConversion` in `common/src/graph/task.rs`).
+#: The policies for converting values (`ValueConversion` in `common/types/src/graph/task.rs`).
 ALL: Final = "all"
 TEXT: Final = "text"
 NONE: Final = "none"
@@ -80,7 +80,7 @@ def checkpoint_directory() -> str:
 
 
 def added_work() -> str:
-    """What the step may add to its run; see `worker/stages/src/step_channel.rs`. Usually empty."""
+    """What the step may add to its run; see `worker/files/src/step_channel.rs`. Usually empty."""
     return os.environ.get("DAGMAR_ADDED_WORK", "")
 
 

@@ -1,6 +1,6 @@
 """Parameters that refer to files, directories and objects, which the worker sends on demand.
 
-`worker/stages/src/data_socket.rs` describes the protocol.
+`worker/files/src/data_socket.rs` describes the protocol.
 """
 
 from __future__ import annotations

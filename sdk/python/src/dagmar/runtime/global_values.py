@@ -23,7 +23,7 @@ try:
 except ImportError:
     from hashlib import sha256
 
-#: The longest record that a worker accepts (`worker/task/src/outputs.rs`).
+#: The longest record that a worker accepts (`worker/environment/src/task/outputs.rs`).
 _RECORD_BYTES_MAX = 4096
 #: Enough to tell two values apart, and too few to identify a secret.
 _HASH_DIGITS = 8

@@ -1,7 +1,7 @@
 """Appends metrics to `$DAGMAR_METRICS`, which the worker follows.
 
 Each call is one unbuffered write to a file in append mode. Threads and child processes therefore
-need no lock, and a process that is killed loses nothing. `common/src/step_metrics.rs` describes the
+need no lock, and a process that is killed loses nothing. `common/types/src/step_metrics.rs` describes the
 records.
 """
 

@@ -1,4 +1,4 @@
-"""Hands the files that a step returns to its worker (`worker/stages/src/returned_data.rs`)."""
+"""Hands the files that a step returns to its worker (`worker/files/src/returned_data.rs`)."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from dagmar.runtime.values import PATH_KEY
 _CLOCK_TICK_NS = 20_000_000
 #: `PACKED_FILE_BYTES_MAX` in `common/storage/src/tree/write.rs`.
 _SMALL_FILE_BYTES_MAX = 512 << 10
-#: `Header` in `worker/stages/src/small_files.rs`.
+#: `Header` in `worker/files/src/small_files.rs`.
 _SMALL_FILE_HEADER = struct.Struct("<HI?")
 _BUFFER_BYTES = 256 << 10
 

@@ -1,7 +1,7 @@
 """The connection on which a running step adds calls or items to its run.
 
 Requests are numbered, and kept here until the coordinator has accepted them. If the worker's daemon
-restarts, a thread connects to the new one and sends them again. `worker/stages/src/step_channel.rs`
+restarts, a thread connects to the new one and sends them again. `worker/files/src/step_channel.rs`
 is the other side.
 """
 

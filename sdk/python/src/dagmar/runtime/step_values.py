@@ -1,7 +1,7 @@
 """The values that a step sends and receives while it runs: arguments, items and results of calls.
 
 The coordinator handles only short JSON. Files, pickles and long texts are stored by the worker
-first, and travel as references. `worker/stages/src/data_socket/values.rs` is the other side.
+first, and travel as references. `worker/files/src/data_socket/values.rs` is the other side.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from typing import Any, BinaryIO
 
 from dagmar.runtime import attempt, data, objects, values
 
-#: A longer text is stored (`LARGE_VALUE_BYTES` in `common/src/limits.rs`).
+#: A longer text is stored (`LARGE_VALUE_BYTES` in `common/types/src/limits.rs`).
 _INLINE_BYTES_MAX = 16 << 10
 #: These patterns cannot match inside a JSON string, where quotes are escaped.
 _MARKER = re.compile(r'\{"dagmar_(?:path|pickle)": ("(?:[^"\\]|\\.)*")')

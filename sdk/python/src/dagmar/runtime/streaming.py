@@ -14,7 +14,7 @@ from dagmar.runtime import attempt, results, step_values
 from dagmar.runtime.step_channel import StepChannel
 from dagmar.runtime.yields import SEPARATOR, EncodedItems
 
-#: The limit of any value (`VALUES_BYTES_MAX` in `common/src/limits.rs`).
+#: The limit of any value (`VALUES_BYTES_MAX` in `common/types/src/limits.rs`).
 _LIST_BYTES_MAX = 64 << 20
 #: The kind of path for which a text stands, by the declared type of the list.
 _PATH_KINDS = {"files": "file", "dirs": "dir"}

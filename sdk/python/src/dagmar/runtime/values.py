@@ -3,7 +3,7 @@
 A value is stored as JSON if it would be read back unchanged, and as a pickle otherwise. In the
 JSON, an object with one of these keys stands for something else:
 
-- `dagmar_data`: a file, a directory or a pickle in the catalog (`common/src/data.rs`).
+- `dagmar_data`: a file, a directory or a pickle in the catalog (`common/types/src/data.rs`).
 - `dagmar_path`, `dagmar_pickle`: the same, still on this machine. The engine stores it, and puts a
   `dagmar_data` in its place.
 - `dagmar_object`: a pickle. This key has its *view*, the closest JSON, for people and for steps in

@@ -1,7 +1,7 @@
 """Keeps PyTorch and TensorFlow within a share of a GPU, and notices a step that misses a GPU.
 
 Neither has a variable for the share that all versions accept, so each is adapted when it is
-imported. `worker/executor/src/gpus/frameworks.rs` sets the variables that this module reads.
+imported. `worker/agent/src/executor/gpus/frameworks.rs` sets the variables that this module reads.
 """
 
 import os

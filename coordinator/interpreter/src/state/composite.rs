@@ -1,0 +1,256 @@
+//! The row of a running composite: a cursor over its frames, and records of the ended ones.
+//!
+//! Frames open lazily and free their rows when they end, so a map of a million items has node rows
+//! only for the items in progress.
+
+use std::sync::{Arc, OnceLock};
+
+use dagmar_run_log::NodeCounts;
+use dagmar_state_types::cow_table::{Column, Freeze};
+use dagmar_types::collections::{SortedMap, SortedSet};
+use dagmar_types::ids::{CompositeNo, SectionNo};
+use dagmar_types::scope::{Scope, ValueView};
+use dagmar_types::value::Value;
+use dagmar_types::{json_list, map_items};
+
+use super::added_frames::{AddedFrames, FrameInput};
+use super::calls::Calls;
+use super::item_identities::ItemIdentities;
+use super::node::NONE;
+use super::stream::StreamItems;
+
+/// The frames of one composite node. Those before `next` are open or have ended; later ones cost
+/// nothing.
+#[derive(Clone, Debug)]
+pub struct GroupRow {
+    /// The row of its composite node; valid until that node's frame has ended.
+    pub node: u32,
+    pub composite: CompositeNo,
+    /// The section of its first frame. Calls have their own, and this is the one around them.
+    pub body: SectionNo,
+    /// Map: the list; the text of item `next` starts at `cursor`. Conditional: the value that chose
+    /// the branch.
+    pub items: Value,
+    pub item_cursors: ItemCursors,
+    /// The arguments of a nested section, or the inputs of a reducer.
+    pub inputs: ValueView,
+    /// For a map, the byte offset of item `next` in `items`. For any composite, `NONE` means that a
+    /// stop has dropped the frames from `next` on.
+    pub cursor: u32,
+    /// The number of its first frame, which is not 0 for a branch that was chosen.
+    pub first: u32,
+    /// One past the number of its last frame, so it has `count - first` frames. This grows with
+    /// each iteration of a loop, and for a reducer.
+    pub count: u32,
+    /// The number of the first frame that has never been opened.
+    pub next: u32,
+    /// Ended frames that wait to be reopened for a retry.
+    pub retried: Vec<u32>,
+    /// Open frames.
+    pub open: u32,
+    /// The tasks of those frames that have a lease, without the tasks of nested composites.
+    pub leased: u32,
+    /// Ended frames, including the `failed` and `cancelled` ones. Dropped frames count as cancelled.
+    pub ended: u32,
+    pub failed: u32,
+    pub cancelled: u32,
+    /// The items that have failed or are certain to; only with `allow_failures` or `stream`.
+    pub failing_items: SortedSet<u32>,
+    pub phase: Phase,
+    /// An `OpenFrames` item is on the agenda.
+    pub is_opening: bool,
+    /// Whether `fail_fast` stopped its frames.
+    pub is_halted: bool,
+    /// The last frame is that of a reducer.
+    pub is_reducing: bool,
+    /// At least one frame wrote a value.
+    pub has_results: bool,
+    /// All nodes inside, including those of frames that are not open yet.
+    pub counts: NodeCounts,
+    /// The `indices` of the frame that contains the composite node.
+    pub indices: Arc<[u32]>,
+    /// The view of the composite node, which every item inherits.
+    pub view: ValueView,
+    pub scope: ItemsScope,
+    /// Ended items in the order in which they ended.
+    pub ranges: Column<ItemRange, 256>,
+    /// Maps an item to the row of `ranges` that starts with it; `NONE` elsewhere.
+    pub range_by_item: Column<u32, 1024>,
+    pub merge: MergeState,
+    /// The merged values.
+    pub outputs: ValueView,
+    /// The frames of a composite that gains them while it runs. `count` and `next` are then both
+    /// one past the highest of their numbers, until a reducer is added.
+    pub added: Option<Box<AddedFrames>>,
+    /// Set if those frames are the calls of a dynamic function.
+    pub calls: Option<Box<Calls>>,
+    /// Set if those frames are the items of a stream.
+    pub stream: Option<Box<StreamItems>>,
+    /// Set for a map whose steps may be cached. Derived from its items.
+    pub item_identities: Option<Box<ItemIdentities>>,
+}
+
+/// The scope shared by all items of a map, so that a worker builds that part of their environment
+/// only once. Built when the first item starts, and never stored.
+#[derive(Clone, Debug, Default)]
+pub struct ItemsScope {
+    pub all: OnceLock<Arc<Scope>>,
+    /// Its artifacts, for steps that have `with`.
+    pub artifacts: OnceLock<Option<Arc<Scope>>>,
+}
+
+/// Where each item of a map starts in its list. Built when an item is first looked up by its
+/// number, usually because it has failed, and never stored.
+#[derive(Clone, Debug, Default)]
+pub struct ItemCursors(OnceLock<Arc<[u32]>>);
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Phase {
+    Running,
+    Merging,
+    Ended,
+}
+
+/// A range of items that ended identically.
+#[derive(Clone, Debug)]
+pub struct ItemRange {
+    pub first: u32,
+    /// 0 if they are being retried.
+    pub count: u32,
+    /// The row in the run's `ended_nodes` at which the summaries of their nodes start.
+    pub block: u32,
+    /// The block belongs to this range alone, and holds the end of each node.
+    pub is_distinct: bool,
+    /// The index of the log entry in which they ended.
+    pub ended_at: u64,
+    /// Values written by the frame, until they are merged; in a loop also by those before it.
+    pub result: ValueView,
+}
+
+/// The progress of merging the items' values.
+#[derive(Clone, Debug, Default)]
+pub struct MergeState {
+    /// The next item to merge.
+    pub next: u32,
+    pub names: SortedMap<Arc<str>, MergedValue>,
+}
+
+#[derive(Clone, Debug)]
+pub struct MergedValue {
+    /// All values in item order, as a JSON list without its brackets.
+    pub values: String,
+    pub last: Value,
+    /// At least one item wrote the value in a way that makes a list.
+    pub is_list: bool,
+}
+
+impl Freeze for ItemRange {}
+
+impl Freeze for GroupRow {
+    fn freeze(&mut self) {
+        self.ranges.share_if_long();
+        self.range_by_item.share_if_long();
+    }
+}
+
+impl GroupRow {
+    pub fn all_ended(&self) -> bool {
+        let may_grow = self.added.as_ref().is_some_and(|added| !added.is_closed);
+        !may_grow
+            && self.ended == self.frame_count() + self.dropped_count() + u32::from(self.is_reducing)
+    }
+
+    /// The number of frames known so far, excluding a reducer's and those that a stream has dropped.
+    pub fn frame_count(&self) -> u32 {
+        match &self.added {
+            Some(added) => added.frames.len() as u32 - self.dropped_count(),
+            None => self.count - self.first - u32::from(self.is_reducing),
+        }
+    }
+
+    /// The number of frames that have succeeded, excluding a reducer's frame.
+    pub fn succeeded_frame_count(&self) -> u32 {
+        if self.is_reducing {
+            self.frame_count() - self.failed_frame_count()
+        } else {
+            // A frame can count as both failed and cancelled.
+            self.ended
+                .saturating_sub(self.failed + self.cancelled + self.dropped_count())
+                .min(self.frame_count())
+        }
+    }
+
+    /// The number of frames that have failed, excluding a reducer's frame.
+    pub fn failed_frame_count(&self) -> u32 {
+        if self.is_reducing {
+            // `failed` may include the reducer, which runs only if all failed items were tolerated.
+            self.failing_items.len() as u32
+        } else {
+            self.failed
+        }
+    }
+
+    /// Start and end of an item in the list of a map.
+    pub fn item_span(&self, item: u32) -> Option<(u32, u32)> {
+        let list = self.items.raw_json();
+        let cursors = self
+            .item_cursors
+            .0
+            .get_or_init(|| json_list::cursors(list).collect());
+        json_list::next(list, *cursors.get(item as usize)?).map(|span| (span.start, span.end))
+    }
+
+    /// An item of a map as users see it.
+    pub fn displayed_item(&self, item: u32) -> Option<Value> {
+        if let Some(added) = self.added_frame(item) {
+            return added.item().map(map_items::with_names);
+        }
+        let (start, end) = self.item_span(item)?;
+        let text = &self.items.raw_json()[start as usize..end as usize];
+        Some(map_items::with_names(&Value::from_raw_json(text)))
+    }
+
+    /// Whether this is the frame in which the reducer of a map runs.
+    pub fn is_reducer(&self, frame: u32) -> bool {
+        self.is_reducing && frame + 1 == self.count
+    }
+
+    pub fn is_truncated(&self) -> bool {
+        self.cursor == NONE
+    }
+
+    /// The initial values of a frame, excluding its item; in a loop, the results of earlier
+    /// iterations.
+    pub fn initial_values(&self, frame: u32, is_loop: bool) -> ValueView {
+        if let Some(added) = self.added_frame(frame)
+            && let FrameInput::Arguments(arguments) = &added.input
+        {
+            return arguments.clone();
+        }
+        let previous = if is_loop { frame.checked_sub(1) } else { None };
+        match previous.and_then(|previous| self.range_starting_at(previous)) {
+            Some(range) => range.result.clone(),
+            // The items of a map do not see the lists that they produce.
+            None if self.is_reducing && !self.is_reducer(frame) => ValueView::default(),
+            None => self.inputs.clone(),
+        }
+    }
+
+    /// Records that row `row` of `ranges` starts with `item`.
+    pub fn index_range(&mut self, item: u32, row: u32) {
+        let missing = (item as usize + 1).saturating_sub(self.range_by_item.len());
+        self.range_by_item.extend(missing as u32, &NONE);
+        *self.range_by_item.get_mut(item) = row;
+    }
+
+    /// The row of `ranges` that starts with `item`.
+    pub fn range_starting_at(&self, item: u32) -> Option<&ItemRange> {
+        if item as usize >= self.range_by_item.len() {
+            return None;
+        }
+        match *self.range_by_item.get(item) {
+            NONE => None,
+            row => Some(self.ranges.get(row)),
+        }
+    }
+}

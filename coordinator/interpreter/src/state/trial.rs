@@ -1,0 +1,59 @@
+//! The record of an ended trial. The run log shows it as an attempt.
+//!
+//! A run keeps the trials of all its nodes in one table. Those of one node form a linked list, from
+//! the latest to the first.
+
+use std::sync::Arc;
+
+use dagmar_run_log::AttemptStatus;
+use dagmar_state_types::cow_table::Freeze;
+use dagmar_types::ids::WorkerNo;
+use dagmar_types::lease::{ExitReason, LogRange};
+use dagmar_types::metadata::StepMetadata;
+use dagmar_types::output::OutputValue;
+use dagmar_types::scope::ValueView;
+use dagmar_types::time::{Span, WallTime};
+use dagmar_types::usage::ResourceUsage;
+
+use super::gang::RankSummary;
+use super::node::from_link;
+
+#[derive(Clone, Debug)]
+pub struct TrialRow {
+    /// The row of the previous trial of the same node, or `NONE`.
+    pub previous: u32,
+    pub worker: WorkerNo,
+    /// The number of the attempt, from 1. A lost trial spends none, so the next has the same number.
+    pub number: u8,
+    pub status: AttemptStatus,
+    pub reason: Option<ExitReason>,
+    pub started_at: WallTime,
+    pub duration: Span,
+    /// The indexes of the log entries that granted its lease and recorded its end.
+    pub granted_at: u64,
+    pub recorded_at: u64,
+    /// Values written by its ancestors when it was granted; see `RunRow::attempt_view`.
+    pub view: ValueView,
+    /// Details that few trials have.
+    pub details: Option<Arc<TrialDetails>>,
+    /// Kept apart from `details`: it differs for every trial, so no two could share their details.
+    pub usage: Option<Box<ResourceUsage>>,
+}
+
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct TrialDetails {
+    pub outputs: Vec<OutputValue>,
+    pub metadata: StepMetadata,
+    pub log: Option<LogRange>,
+    pub last_lines: Arc<str>,
+    /// The processes of a step with `nodes`. The log of rank 0 is in `log`.
+    pub ranks: Box<[RankSummary]>,
+}
+
+impl TrialRow {
+    pub fn previous(&self) -> Option<u32> {
+        from_link(self.previous)
+    }
+}
+
+impl Freeze for TrialRow {}

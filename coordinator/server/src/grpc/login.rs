@@ -1,0 +1,190 @@
+//! `dagmar.v1.LoginService`: single sign-on.
+//!
+//! The caller proves that it has signed in at an identity provider, with a device code, an
+//! authorization code from a browser, or the ID token of a CI job. `auth::oidc` verifies that, and
+//! the caller gets an ordinary API token with a short lifetime.
+
+use std::sync::Arc;
+
+use dagmar_access::auth::caller::Caller;
+use dagmar_access::auth::members::Members;
+use dagmar_access::auth::oidc::{IdentityProviders, LoginOutcome, SsoIdentity};
+use dagmar_proto::convert::{MalformedMessage, timestamp, to_status};
+use dagmar_proto::transport::RpcServer;
+use dagmar_proto::v1;
+use dagmar_proto::v1::login_request::Proof;
+use dagmar_proto::v1::login_response::Outcome;
+use dagmar_proto::v1::login_service_server::LoginService;
+use dagmar_raft_io::audit_scope::AuditScope;
+use dagmar_state_machine::members::SsoSubject;
+use dagmar_types::error::{Code, Error};
+use tokio::sync::Semaphore;
+use tonic::{Request, Response, Status};
+
+use crate::grpc::handlers::{blocking, malformed_status};
+
+/// Calls that wait for a provider. Their callers are anonymous, and so have no quota.
+const PROVIDER_CALLS_MAX: usize = 64;
+
+pub struct LoginGrpc {
+    providers: Arc<IdentityProviders>,
+    members: Arc<Members>,
+    permits: Arc<Semaphore>,
+}
+
+impl LoginGrpc {
+    pub fn server(providers: IdentityProviders, members: Arc<Members>) -> RpcServer {
+        let permits = Arc::new(Semaphore::new(PROVIDER_CALLS_MAX));
+        LoginService::into_server(LoginGrpc {
+            providers: Arc::new(providers),
+            members,
+            permits,
+        })
+    }
+
+    /// Runs `work` in a task of its own, so that a caller cannot evade the limits on requests to a
+    /// provider by disconnecting.
+    async fn with_providers<T, F>(
+        &self,
+        work: impl FnOnce(Arc<IdentityProviders>) -> F,
+    ) -> Result<T, Status>
+    where
+        T: Send + 'static,
+        F: Future<Output = Result<T, Error>> + Send + 'static,
+    {
+        let permit = self.permits.clone().try_acquire_owned().map_err(|_| {
+            let error = Error::new(Code::Busy, "too many sign-ins are in progress");
+            to_status(&error.with_help("try again in a moment"))
+        })?;
+        let work = work(self.providers.clone());
+        let task = tokio::spawn(async move {
+            let _permit = permit;
+            work.await
+        });
+        let panicked = |_| Err(Error::new(Code::Internal, "the request handler panicked"));
+        task.await
+            .unwrap_or_else(panicked)
+            .map_err(|error| to_status(&error))
+    }
+}
+
+async fn verify(providers: Arc<IdentityProviders>, proof: Proof) -> Result<LoginOutcome, Error> {
+    match proof {
+        Proof::DeviceCode(code) => providers.for_users()?.poll_device(&code).await,
+        Proof::AuthorizationCode(code) => providers
+            .for_users()?
+            .finish_browser(&code)
+            .await
+            .map(LoginOutcome::Verified),
+        Proof::IdToken(token) => providers
+            .verify_job(&token)
+            .await
+            .map(LoginOutcome::Verified),
+    }
+}
+
+fn start_session(members: &Members, identity: SsoIdentity) -> Result<v1::LoginSession, Error> {
+    let SsoIdentity {
+        name,
+        issuer,
+        subject,
+        is_person,
+        grants,
+        session_lifetime,
+    } = identity;
+    let subject = SsoSubject { issuer, subject };
+    AuditScope::identify(&name);
+    // The jobs of a repository are one member, and a job of one branch must not demote another's.
+    if is_person {
+        members.demote(subject.clone(), grants.clone().unwrap_or_default())?;
+    }
+
+    let grants = grants?;
+    let token = members.sign_in(subject, &name, grants.clone(), session_lifetime)?;
+    let roles = grants
+        .namespaces
+        .iter()
+        .map(|(namespace, role)| v1::SessionRole {
+            namespace: namespace.to_string(),
+            role: role.to_string(),
+        });
+    Ok(v1::LoginSession {
+        token: token.text,
+        expire_time: Some(timestamp(token.expires_at)),
+        name: token.member,
+        cluster_role: grants
+            .cluster
+            .map(|role| role.to_string())
+            .unwrap_or_default(),
+        namespace_roles: roles.collect(),
+    })
+}
+
+impl LoginService for LoginGrpc {
+    async fn get_login_options(
+        &self,
+        _: Request<v1::GetLoginOptionsRequest>,
+    ) -> Result<Response<v1::GetLoginOptionsResponse>, Status> {
+        let provider = self
+            .providers
+            .for_users()
+            .map(|flows| flows.provider_name().to_owned());
+        Ok(Response::new(v1::GetLoginOptionsResponse {
+            provider: provider.unwrap_or_default(),
+        }))
+    }
+
+    async fn start_device_login(
+        &self,
+        _: Request<v1::StartDeviceLoginRequest>,
+    ) -> Result<Response<v1::StartDeviceLoginResponse>, Status> {
+        let started = self
+            .with_providers(|providers| async move { providers.for_users()?.start_device().await });
+        started.await.map(Response::new)
+    }
+
+    async fn start_browser_login(
+        &self,
+        request: Request<v1::StartBrowserLoginRequest>,
+    ) -> Result<Response<v1::StartBrowserLoginResponse>, Status> {
+        let login = request.into_inner();
+        let url = self.with_providers(|providers| async move {
+            providers.for_users()?.start_browser(&login).await
+        });
+        Ok(Response::new(v1::StartBrowserLoginResponse {
+            authorization_url: url.await?.into(),
+        }))
+    }
+
+    async fn login(
+        &self,
+        request: Request<v1::LoginRequest>,
+    ) -> Result<Response<v1::LoginResponse>, Status> {
+        let proof = request
+            .into_inner()
+            .proof
+            .ok_or_else(|| malformed_status(MalformedMessage("proof")))?;
+        let outcome = match self
+            .with_providers(|providers| verify(providers, proof))
+            .await?
+        {
+            LoginOutcome::Pending(pending) => Outcome::Pending(pending),
+            LoginOutcome::Verified(identity) => Outcome::Session(
+                blocking(&self.members, |members| start_session(members, identity)).await?,
+            ),
+        };
+
+        Ok(Response::new(v1::LoginResponse {
+            outcome: Some(outcome),
+        }))
+    }
+
+    async fn logout(
+        &self,
+        request: Request<v1::LogoutRequest>,
+    ) -> Result<Response<v1::LogoutResponse>, Status> {
+        let caller = Caller::of(request.extensions());
+        blocking(&self.members, move |members| members.sign_out(&caller)).await?;
+        Ok(Response::new(v1::LogoutResponse {}))
+    }
+}

@@ -1,0 +1,228 @@
+//! Suggests a line such as `cache: {ignore: [mlflow.db]}` for a step that keeps missing the cache.
+//!
+//! Workers leave clues in traces: files that a step changed in place, names that vary, variables
+//! that changed. This module loads them for a whole run, [`side_files`] decides which paths can be
+//! suggested, and [`syntax`] writes the line. The advice is only shown, and never applied.
+
+mod executions;
+mod side_files;
+mod syntax;
+#[cfg(test)]
+mod tests;
+
+use dagmar_api::{RunService, ServiceBlobs};
+use dagmar_run_log::RunRecord;
+use dagmar_storage::{BlobSource, BlobStore, files};
+use dagmar_types::collections::SortedSet;
+use dagmar_types::error::Error;
+use dagmar_types::graph::{CachePolicy, Graph};
+use dagmar_types::ids::RunId;
+use dagmar_types::ignored_paths::IgnoredPaths;
+use serde_json::{Value as Json, json};
+
+use self::executions::Execution;
+pub use self::executions::TracedSteps;
+use self::side_files::Findings;
+use self::syntax::Syntax;
+
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct CacheAdvice {
+    /// The steps that need this line, by names such as `each[*].fit`.
+    pub steps: Vec<String>,
+    /// What to paste, in the syntax of the pipeline.
+    pub line: String,
+    /// The options in `line`: the present ones, and the additions below.
+    pub policy: CachePolicy,
+    pub paths: Vec<SuggestedPath>,
+    pub variables: Vec<String>,
+    pub ignores_network: bool,
+    /// Files and variables that cause misses too, but may be real inputs or outputs.
+    pub not_suggested: Vec<String>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct SuggestedPath {
+    pub pattern: String,
+    /// The traced steps of the run that have read a matching file.
+    pub read_by: Vec<String>,
+}
+
+/// The advice for a run. There is none if its record cannot be read.
+pub fn find(service: &dyn RunService, run: &RunId) -> Vec<CacheAdvice> {
+    download(service, run).unwrap_or_default()
+}
+
+fn download(service: &dyn RunService, run: &RunId) -> Result<Vec<CacheAdvice>, Error> {
+    let run_log = service.run_log(run)?;
+    let graph = run_log.decode_graph()?;
+    let mut steps = TracedSteps::default();
+    for entry in run_log.entries {
+        steps.push(&entry?);
+    }
+
+    let temp = files::private_temp_dir()?;
+    let blobs = ServiceBlobs {
+        service,
+        cache: &BlobStore::open(temp.path())?,
+    };
+    Ok(steps.advice(&run_log.record, &graph, &blobs))
+}
+
+impl TracedSteps {
+    pub fn advice(
+        &self,
+        record: &RunRecord,
+        graph: &Graph,
+        blobs: &dyn BlobSource,
+    ) -> Vec<CacheAdvice> {
+        // A trace that cannot be loaded might be the one that shows a file to be a real input.
+        let Some(executions) = self.load(graph, blobs) else {
+            return Vec::new();
+        };
+        let is_in_place = record.context.code_snapshot.is_none();
+        let findings = Findings::of(
+            &executions,
+            &side_files::declared_outputs(graph),
+            is_in_place,
+        );
+        advise(&executions, &findings, Syntax::of(&record.context, graph))
+    }
+}
+
+/// Returns the advice for all steps. Steps that need the same line share one entry.
+fn advise(executions: &[Execution], findings: &Findings, syntax: Syntax) -> Vec<CacheAdvice> {
+    let was_stored_at_first_try =
+        |execution: &Execution| execution.clues.is_first_execution && execution.is_stored;
+    if executions.iter().all(was_stored_at_first_try) {
+        return Vec::new();
+    }
+
+    let mut all: Vec<CacheAdvice> = Vec::new();
+    let steps = Vec::from_iter(executions.chunk_by(|one, next| one.step == next.step));
+    // New steps wait together, because those that share a file need their lines at the same time.
+    let must_wait = steps
+        .iter()
+        .any(|items| is_new(items) && needs_second_execution(items, findings));
+    for items in steps {
+        if must_wait && is_new(items) {
+            continue;
+        }
+        let Some(mut advice) = advise_step(items, findings) else {
+            continue;
+        };
+        advice.line = syntax.line(&advice.policy);
+        match all.iter_mut().find(|known| known.says_the_same_as(&advice)) {
+            Some(known) => {
+                known.steps.append(&mut advice.steps);
+                add_sorted(&mut known.not_suggested, &advice.not_suggested);
+            }
+            None => all.push(advice),
+        }
+    }
+    all
+}
+
+/// `items` are the executions of one step: several if it is in a map or a loop.
+fn advise_step(items: &[Execution], findings: &Findings) -> Option<CacheAdvice> {
+    let first = items.first()?;
+    let mut policy = first.policy.clone()?;
+    let files = findings.side_files_of(&first.step);
+    let mut not_suggested = findings.rejected_for(&first.step);
+
+    let ignores_network = !policy.allows_network() && items.iter().any(|item| item.used_network);
+    let misses = items.iter().filter(|item| item.has_missed);
+    let changed = Vec::from_iter(misses.flat_map(|item| &item.clues.variables));
+    let inputs = changed.iter().filter(|variable| variable.may_be_input);
+    let inputs = SortedSet::from_iter(inputs.map(|variable| &variable.name));
+
+    // A variable that has changed only once does not justify advice. If the step gets a line
+    // anyway, include the variable, so that the user need not edit the pipeline twice.
+    let needs_line = ignores_network || !files.is_empty();
+    let variables: SortedSet<String> = changed
+        .iter()
+        .filter(|variable| needs_line || variable.keeps_changing)
+        .map(|variable| variable.name.clone())
+        .filter(|name| !inputs.contains(name))
+        .collect();
+    if !needs_line && variables.is_empty() {
+        return None;
+    }
+    not_suggested.extend(inputs.iter().map(|name| format!("variable {name}")));
+
+    let mut paths = Vec::from_iter(files.iter().map(|file| file.suggestion.clone()));
+    paths.dedup_by(|one, other| one.pattern == other.pattern);
+    add_sorted(
+        &mut policy.ignored_paths,
+        paths.iter().map(|path| &path.pattern),
+    );
+    add_sorted(&mut policy.ignored_variables, &variables);
+    policy.ignores_network |= ignores_network;
+    // The compiler must accept the line.
+    policy.verify().ok()?;
+    Some(CacheAdvice {
+        steps: vec![first.step.clone()],
+        line: String::new(),
+        policy,
+        paths,
+        variables: variables.into_iter().collect(),
+        ignores_network,
+        not_suggested,
+    })
+}
+
+fn is_new(items: &[Execution]) -> bool {
+    items
+        .iter()
+        .all(|item| item.has_missed && item.clues.is_first_execution)
+}
+
+/// Whether a new step has obstacles that only its second execution can explain.
+fn needs_second_execution(items: &[Execution], findings: &Findings) -> bool {
+    let step = &items[0].step;
+    let files = findings.side_files_of(step);
+    let patterns = Vec::from_iter(files.iter().map(|file| file.pattern.clone()));
+    let ignored = IgnoredPaths::new(&patterns);
+    let mut contended = items.iter().flat_map(|item| &item.contended);
+    // A directory that the step has made and listed may turn out to fill with varying names.
+    let lists_own = |item: &Execution| {
+        item.clues
+            .own_paths
+            .iter()
+            .any(|own| item.listed.contains(own))
+    };
+    let may_fill_directory = !files.is_empty() && items.iter().any(lists_own);
+    may_fill_directory
+        || !findings.rejected_for(step).is_empty()
+        || contended.any(|path| !ignored.matches(path.as_path()))
+}
+
+fn add_sorted<'a>(list: &mut Vec<String>, more: impl IntoIterator<Item = &'a String>) {
+    list.extend(more.into_iter().cloned());
+    list.sort_unstable();
+    list.dedup();
+}
+
+impl CacheAdvice {
+    fn says_the_same_as(&self, other: &CacheAdvice) -> bool {
+        let for_same_steps = CacheAdvice {
+            steps: self.steps.clone(),
+            not_suggested: self.not_suggested.clone(),
+            ..other.clone()
+        };
+        *self == for_same_steps
+    }
+
+    pub fn to_json(&self) -> Json {
+        let path_json =
+            |path: &SuggestedPath| json!({"pattern": path.pattern, "read_by": path.read_by});
+        json!({
+            "steps": self.steps,
+            "line": self.line,
+            "cache": Json::from_iter(syntax::options(&self.policy)),
+            "paths": Json::from_iter(self.paths.iter().map(path_json)),
+            "variables": self.variables,
+            "network": self.ignores_network,
+            "not_suggested": self.not_suggested,
+        })
+    }
+}

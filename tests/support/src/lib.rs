@@ -1,0 +1,4 @@
+//! Helpers for the tests of all crates.
+
+pub mod golden;
+pub mod size;

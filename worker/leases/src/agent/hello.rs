@@ -1,0 +1,100 @@
+//! Builds the [`Hello`], the first message that a worker sends on each stream to the leader.
+//!
+//! It states the worker's identity, capacity and health, and the leases that it holds. Health is
+//! part of this message, so the worker reports a change of it by reconnecting.
+
+use dagmar_types::graph::GPUS;
+use dagmar_types::ids::{Incarnation, WorkerId};
+use dagmar_types::lease::Hello;
+use dagmar_types::limits::UNHEALTHY_DURATION_MIN;
+use dagmar_types::namespace::NamespaceSet;
+use dagmar_types::time::Span;
+use dagmar_types::usage::Enforcement;
+
+use super::Agent;
+use crate::io::{AgentOutput, DisconnectReason};
+
+/// The name and the capacity of a worker. While the daemon runs, only its number of GPUs changes.
+#[derive(Clone, Debug, Default)]
+pub struct WorkerIdentity {
+    pub worker: WorkerId,
+    pub incarnation: Incarnation,
+    pub name: String,
+    pub cpu_millis: u32,
+    /// Sorted by key.
+    pub labels: Vec<(String, String)>,
+    /// The version of the worker binary, for display.
+    pub binary_version: String,
+    pub enforcement: Enforcement,
+    /// The namespaces whose steps the worker runs.
+    pub namespaces: NamespaceSet,
+    /// The version of the lease messages that it speaks.
+    pub protocol_version: u32,
+    /// Resources besides CPUs, as `memory` in bytes; sorted by name.
+    pub resources: Vec<(String, u64)>,
+    /// The time without contact after which its leases end; None: the coordinator decides.
+    pub lost_after: Option<Span>,
+}
+
+impl Agent {
+    /// Why this worker takes no leases; None if it is healthy.
+    pub fn unhealthy_reason(&self) -> Option<&str> {
+        self.unhealthy.as_ref().map(|(reason, _)| reason.as_str())
+    }
+
+    pub(super) fn hello(&self) -> Hello {
+        let identity = self.identity.clone();
+        Hello {
+            worker: identity.worker,
+            incarnation: identity.incarnation,
+            name: identity.name,
+            cpu_millis: identity.cpu_millis,
+            labels: identity.labels,
+            binary_version: identity.binary_version,
+            enforcement: identity.enforcement,
+            namespaces: identity.namespaces.clone(),
+            protocol_version: identity.protocol_version,
+            resources: identity.resources,
+            lost_after: identity.lost_after,
+            unhealthy_reason: self.unhealthy_reason().map(str::to_owned),
+            held: self.fences(),
+            certificate: None,
+        }
+    }
+
+    /// Withdraws GPUs that have failed, or offers them again, with the next hello.
+    pub(super) fn on_gpus_counted(&mut self, count: u64, out: &mut Vec<AgentOutput>) {
+        let mut resources = self.identity.resources.iter_mut();
+        if let Some((_, offered)) = resources.find(|(name, _)| name == GPUS)
+            && *offered != count
+        {
+            *offered = count;
+            self.disconnect(DisconnectReason::HealthChanged, out);
+        }
+    }
+
+    /// Takes the result of a health check. A change closes the stream: the leader learns of it from
+    /// the next hello, which is repeated until it is answered. An unhealthy worker returns the
+    /// trials that have not started (lease rule L22).
+    pub(super) fn on_health_checked(
+        &mut self,
+        unhealthy_reason: Option<String>,
+        out: &mut Vec<AgentOutput>,
+    ) {
+        let now = self.now.boot;
+        let is_debounced = self
+            .unhealthy
+            .as_ref()
+            .is_some_and(|(_, at)| now < *at + UNHEALTHY_DURATION_MIN);
+        if is_debounced || unhealthy_reason.as_deref() == self.unhealthy_reason() {
+            return;
+        }
+
+        self.disconnect(DisconnectReason::HealthChanged, out);
+        self.unhealthy = unhealthy_reason.map(|reason| (reason, now));
+        if self.unhealthy.is_some() {
+            let held = self.fences.iter().map(|(fence, _)| fence).collect();
+            self.recall(held, out);
+        }
+    }
+}
