@@ -89,15 +89,15 @@ pub type LastAttempts = SortedMap<Arc<str>, u32>;
 /// What is shown of a run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct FollowOptions<'a> {
-    pub verbosity: Verbosity,
+    pub(crate) verbosity: Verbosity,
     /// Whether the output of steps is printed.
-    pub has_output: bool,
+    pub(crate) has_output: bool,
     /// The attempts before a retry, whose output is not printed again.
-    pub earlier: Option<&'a LastAttempts>,
+    pub(crate) earlier: Option<&'a LastAttempts>,
     /// The result on stdout: a line, or the run log.
-    pub format: OutputFormat,
+    pub(crate) format: OutputFormat,
     /// Whether the result is printed at all.
-    pub has_result: bool,
+    pub(crate) has_result: bool,
 }
 
 impl FollowOptions<'_> {

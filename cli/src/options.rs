@@ -30,20 +30,20 @@ pub enum OutputFormat {
 pub struct VerbosityArguments {
     /// Print only the run ID
     #[arg(short, long)]
-    pub quiet: bool,
+    pub(crate) quiet: bool,
     /// Print every state change of every step
     #[arg(short, long)]
-    pub verbose: bool,
+    pub(crate) verbose: bool,
 }
 
 #[derive(Clone, Debug, Default, Args)]
 pub struct ParameterArguments {
     /// Set a parameter. The value is parsed as its declared type. Can be repeated
     #[arg(short = 'p', long = "param", value_name = "NAME=VALUE")]
-    pub param: Vec<String>,
+    pub(crate) param: Vec<String>,
     /// Read parameters from a YAML or JSON file. -p takes precedence
     #[arg(long, value_name = "FILE")]
-    pub params: Option<PathBuf>,
+    pub(crate) params: Option<PathBuf>,
     /// Configuration file for the executor, catalog, run log store and other services
     #[arg(short, long, value_name = "FILE")]
     pub config: Option<PathBuf>,
@@ -54,16 +54,16 @@ pub struct ParameterArguments {
 pub struct RunFilter {
     /// Only runs in this state. Can be repeated
     #[arg(long, value_enum, value_name = "STATE")]
-    pub state: Vec<StateChoice>,
+    state: Vec<StateChoice>,
     /// Only runs of this pipeline, such as etl or etl.yaml
     #[arg(long, value_name = "NAME")]
-    pub pipeline: Option<String>,
+    pub(crate) pipeline: Option<String>,
     /// Only runs with this tag
     #[arg(long, value_name = "TAG")]
-    pub tag: Option<String>,
+    pub(crate) tag: Option<String>,
     /// Only runs started within a duration (12h, 7d) or since a date (2026-12-24)
     #[arg(long, value_name = "TIME", value_parser = parse_since)]
-    pub since: Option<WallTime>,
+    pub(crate) since: Option<WallTime>,
 }
 
 impl RunFilter {

@@ -7,10 +7,10 @@ use dagmar_types::step_path::{format_step_path, parse_step_path};
 /// A parsed reference. Which run it means is resolved later, by the run service.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Reference {
-    pub run: String,
+    pub(crate) run: String,
     /// The dot path of a step, a composite or a frame.
-    pub path: Option<String>,
-    pub attempt: Option<u32>,
+    pub(crate) path: Option<String>,
+    pub(crate) attempt: Option<u32>,
 }
 
 impl Reference {

@@ -43,14 +43,14 @@ const CLEAR_LINE: &str = "\r\x1b[K";
 /// What every command gets.
 #[derive(Clone)]
 pub struct BaseSession {
-    pub project: ProjectDir,
-    pub python: Arc<PythonLoader>,
-    pub color: ColorChoice,
-    pub out: Screen,
-    pub err: Screen,
-    pub response: Response,
+    pub(crate) project: ProjectDir,
+    pub(crate) python: Arc<PythonLoader>,
+    pub(crate) color: ColorChoice,
+    pub(crate) out: Screen,
+    pub(crate) err: Screen,
+    pub(crate) response: Response,
     /// The value of `--globals-dir`.
-    pub globals_dir: Option<PathBuf>,
+    pub(crate) globals_dir: Option<PathBuf>,
     /// Opened on first use, since many commands do not need it.
     local_backend: Arc<OnceLock<StandaloneBackend>>,
     stderr: Arc<Stderr>,
@@ -61,12 +61,12 @@ pub struct BaseSession {
 pub struct Session {
     base: BaseSession,
     /// The runs that the command operates on: a cluster's, or the project directory's.
-    pub service: Arc<dyn RunService>,
-    pub workers: Arc<dyn WorkerRegistry>,
-    pub pools: Arc<dyn PoolService>,
-    pub ui: Arc<dyn UiBackend>,
+    pub(crate) service: Arc<dyn RunService>,
+    pub(crate) workers: Arc<dyn WorkerRegistry>,
+    pub(crate) pools: Arc<dyn PoolService>,
+    pub(crate) ui: Arc<dyn UiBackend>,
     /// The file from `dagmar export` that the service reads, if any.
-    pub bundle: Option<Arc<OpenBundle>>,
+    pub(crate) bundle: Option<Arc<OpenBundle>>,
     /// None without a cluster.
     pipelines: Option<Arc<dyn PipelineService>>,
 }
@@ -114,10 +114,10 @@ impl Response {
 
 /// The run, step or attempt that an argument refers to.
 pub struct RunTarget {
-    pub run: RunId,
+    pub(crate) run: RunId,
     /// The dot path of a step, a composite or a frame.
-    pub path: Option<String>,
-    pub attempt: Option<u32>,
+    pub(crate) path: Option<String>,
+    pub(crate) attempt: Option<u32>,
 }
 
 impl RunTarget {

@@ -16,8 +16,8 @@ const NAME_CHARS_MAX: usize = 500;
 #[derive(Debug, PartialEq, Eq)]
 pub struct InlinePipeline {
     /// Shown instead of a file name in lists and messages.
-    pub name: String,
-    pub text: String,
+    pub(crate) name: String,
+    pub(crate) text: String,
 }
 
 /// The pipeline for `notebook.ipynb` or `module:function`. The form `module.function` is refused,

@@ -58,10 +58,10 @@ pub struct DevManifest {
     pub workers: Vec<DevProcess>,
     /// The labels of the first worker, each as `KEY=VALUE`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub labels: Vec<String>,
+    labels: Vec<String>,
     /// What all workers get as `--secret`: the names of variables, never their values.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub secrets: Vec<String>,
+    secrets: Vec<String>,
     /// The file with the token that every call carries.
     pub token_file: PathBuf,
 }
@@ -72,10 +72,10 @@ pub struct DevProcess {
     pub pid: u32,
     /// The address of a coordinator.
     #[serde(default, skip_serializing_if = "String::is_empty")]
-    pub address: String,
+    address: String,
     /// Whether this coordinator is the leader; a single coordinator always is.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub leads: bool,
+    leads: bool,
 }
 
 /// A cluster that this process has started. Dropping it leaves the processes running.

@@ -89,22 +89,22 @@ impl EmbeddedConfig {
 #[derive(Clone)]
 pub struct ProcessShare {
     /// The store that all of these processes use.
-    pub store: ExportStore,
-    pub owns: Arc<dyn Fn(&TrialName) -> bool + Send + Sync>,
+    pub(crate) store: ExportStore,
+    pub(crate) owns: Arc<dyn Fn(&TrialName) -> bool + Send + Sync>,
     /// Receives the paths of ready steps that belong to other processes.
-    pub foreign_steps: Sender<Arc<str>>,
+    pub(crate) foreign_steps: Sender<Arc<str>>,
     /// Variables that steps get in place of those of this process.
-    pub variables: Vec<(OsString, OsString)>,
-    pub secrets: SecretVariables,
+    pub(crate) variables: Vec<(OsString, OsString)>,
+    pub(crate) secrets: SecretVariables,
 }
 
 /// The environment variables of this process that hold secrets.
 #[derive(Clone)]
 pub struct SecretVariables {
     /// All such variables. Their values are masked in everything that steps write.
-    pub masked: Vec<String>,
+    pub(crate) masked: Vec<String>,
     /// Variables that are passed only to steps that declare them.
-    pub hidden: Vec<String>,
+    pub(crate) hidden: Vec<String>,
 }
 
 impl ProcessShare {

@@ -83,17 +83,17 @@ impl Omissions {
 /// `size` is the first field, so that files are ordered by size.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 pub struct HashOnlyFile {
-    pub size: u64,
-    pub path: PathBuf,
-    pub hash: Digest,
+    pub(crate) size: u64,
+    pub(crate) path: PathBuf,
+    pub(crate) hash: Digest,
 }
 
 /// The result of [`HashOnlyFiles::select_stored`].
 #[derive(Default)]
 pub struct StoredInputs {
-    pub included: SortedSet<PathBuf>,
+    pub(crate) included: SortedSet<PathBuf>,
     /// The contents to leave out. No included file has any of them.
-    pub omitted: HashSet<Digest>,
+    pub(crate) omitted: HashSet<Digest>,
 }
 
 pub struct HashOnlyFiles<'a> {
@@ -114,7 +114,7 @@ pub struct HashOnlyFiles<'a> {
     stored_modules: HashSet<PathBuf>,
     /// The files that steps have appended to without reading them.
     logs: HashSet<PathBuf>,
-    pub omissions: Omissions,
+    pub(crate) omissions: Omissions,
 }
 
 impl<'a> HashOnlyFiles<'a> {

@@ -60,11 +60,11 @@ pub struct LiveRun {
 /// Owner of a run, as written in `owner.json`.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 pub struct Owner {
-    pub pid: u32,
-    pub socket: PathBuf,
+    pid: u32,
+    socket: PathBuf,
     /// RFC 3339.
-    pub started: String,
-    pub version: String,
+    pub(crate) started: String,
+    version: String,
 }
 
 impl Owner {

@@ -15,8 +15,8 @@ const PRINTED_MAX: usize = 5;
 
 /// A read fails only if the coordinator has stopped, and so takes no more outcomes.
 pub(crate) struct CoordinatorSteps {
-    pub coordinator: DriverHandle,
-    pub is_resumed: bool,
+    pub(crate) coordinator: DriverHandle,
+    pub(crate) is_resumed: bool,
 }
 
 impl RunSteps for CoordinatorSteps {

@@ -46,7 +46,7 @@ const PAUSE_FACTOR: u32 = 50;
 /// The context with which a process starts to execute a run.
 pub struct RecordedCode {
     /// After a `resume` in place, it has the new `in_place_snapshot` and `snapshot_time`.
-    pub context: RunContext,
+    pub(crate) context: RunContext,
     graph: Bytes,
 }
 

@@ -44,20 +44,20 @@ const COMMITS: usize = 100;
 pub struct BenchArguments {
     /// Shape of the graph
     #[arg(long, value_enum, default_value_t = Shape::Wide)]
-    pub shape: Shape,
+    shape: Shape,
     /// Number of tasks
     #[arg(long, default_value_t = 10_000)]
     #[arg(value_parser = clap::value_parser!(u32).range(1..=4_000_000))]
-    pub tasks: u32,
+    tasks: u32,
     /// What each task runs
     #[arg(long, value_enum, default_value_t = BenchFunction::Noop)]
-    pub function: BenchFunction,
+    function: BenchFunction,
     /// Measure chain latency while a second run with this many stub steps executes
     #[arg(long, value_name = "STUBS", value_parser = clap::value_parser!(u32).range(1..=4_000_000))]
-    pub concurrent: Option<u32>,
+    concurrent: Option<u32>,
     /// Output format
     #[arg(short, long, value_enum, default_value_t = OutputFormat::Table)]
-    pub output: OutputFormat,
+    output: OutputFormat,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]

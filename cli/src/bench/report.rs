@@ -11,9 +11,9 @@ use serde::Serialize;
 /// Throughput and CPU time of repeated work.
 #[derive(Clone, Copy, Debug, Serialize)]
 pub struct Rate {
-    pub per_s: f64,
+    pub(crate) per_s: f64,
     /// User and system time of every process involved.
-    pub cpu_us_each: f64,
+    cpu_us_each: f64,
 }
 
 impl Rate {
@@ -29,9 +29,9 @@ impl Rate {
 /// Count, duration and CPU time of repeated work.
 #[derive(Clone, Copy, Debug)]
 pub struct Timed {
-    pub count: u32,
-    pub wall: Duration,
-    pub cpu: Duration,
+    pub(crate) count: u32,
+    pub(crate) wall: Duration,
+    pub(crate) cpu: Duration,
 }
 
 impl std::ops::Add for Timed {
@@ -49,66 +49,66 @@ impl std::ops::Add for Timed {
 /// The result of one benchmark. The keys are public: new ones may be added, none renamed.
 #[derive(Clone, Debug, Serialize)]
 pub struct BenchReport {
-    pub shape: String,
-    pub function: String,
-    pub tasks: u32,
-    pub cpus: usize,
-    pub wall_s: f64,
-    pub trials_per_s: f64,
+    pub(crate) shape: String,
+    pub(crate) function: String,
+    pub(crate) tasks: u32,
+    pub(crate) cpus: usize,
+    pub(crate) wall_s: f64,
+    pub(crate) trials_per_s: f64,
     /// From the submission to the first ready trial, both durable.
-    pub submitted_s: f64,
+    pub(crate) submitted_s: f64,
     /// Time between the starts of consecutive steps in a chain; absent for other shapes.
-    pub hop_p50_ms: Option<f64>,
-    pub hop_p99_ms: Option<f64>,
+    pub(crate) hop_p50_ms: Option<f64>,
+    pub(crate) hop_p99_ms: Option<f64>,
     /// Hops while a second run was submitted and executed.
-    pub concurrent: Option<ConcurrentHops>,
+    pub(crate) concurrent: Option<ConcurrentHops>,
     /// The cluster that was measured; None for the embedded engine.
-    pub cluster: Option<ClusterReport>,
+    pub(crate) cluster: Option<ClusterReport>,
     #[serde(flatten)]
-    pub local: Option<LocalReport>,
+    pub(crate) local: Option<LocalReport>,
 }
 
 #[derive(Clone, Debug, Serialize)]
 pub struct ClusterReport {
-    pub workers: usize,
+    pub(crate) workers: usize,
     /// The measured run, which stays in the cluster's history.
-    pub run_id: String,
+    pub(crate) run_id: String,
 }
 
 /// Measurements that only the process of an embedded engine can take.
 #[derive(Clone, Debug, Serialize)]
 pub struct LocalReport {
-    pub cpu_us_per_trial: f64,
+    pub(crate) cpu_us_per_trial: f64,
     /// Growth of resident memory until the first trial is ready, divided by the nodes of the graph.
-    pub bytes_per_node: f64,
+    pub(crate) bytes_per_node: f64,
     /// Median of a bare durable commit to the log store, measured alongside the benchmark.
-    pub commit_p50_ms: f64,
-    pub commit_p99_ms: f64,
+    pub(crate) commit_p50_ms: f64,
+    pub(crate) commit_p99_ms: f64,
     /// Peak resident memory minus that before the submission.
-    pub memory_growth_mib: f64,
-    pub compared: BaselineReport,
+    pub(crate) memory_growth_mib: f64,
+    pub(crate) compared: BaselineReport,
 }
 
 /// Hops of a chain while a large run is submitted and executed.
 #[derive(Clone, Debug, Serialize)]
 pub struct ConcurrentHops {
-    pub took_s: f64,
-    pub hops: usize,
-    pub hop_p50_ms: f64,
-    pub hop_p99_ms: f64,
-    pub hop_most_ms: f64,
+    pub(crate) took_s: f64,
+    pub(crate) hops: usize,
+    pub(crate) hop_p50_ms: f64,
+    pub(crate) hop_p99_ms: f64,
+    pub(crate) hop_most_ms: f64,
 }
 
 /// Baselines measured alongside the benchmark.
 #[derive(Clone, Debug, Serialize)]
 pub struct BaselineReport {
     /// One append and fdatasync to a plain file.
-    pub append_p50_ms: f64,
-    pub spawn_loop: Option<Rate>,
-    pub xargs: Option<Rate>,
+    pub(crate) append_p50_ms: f64,
+    pub(crate) spawn_loop: Option<Rate>,
+    pub(crate) xargs: Option<Rate>,
     /// Our trials per second, divided by the baseline's rate.
-    pub to_spawn_loop: Option<f64>,
-    pub to_xargs: Option<f64>,
+    pub(crate) to_spawn_loop: Option<f64>,
+    pub(crate) to_xargs: Option<f64>,
 }
 
 /// Returns a `quantile` of `times` in milliseconds; None if there are none.

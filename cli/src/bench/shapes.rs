@@ -29,10 +29,10 @@ const IS_HEAD: bool = true;
 
 /// A graph and the values it starts from.
 pub struct Workload {
-    pub graph: Graph,
-    pub parameters: Vec<(Arc<str>, Value)>,
+    pub(crate) graph: Graph,
+    pub(crate) parameters: Vec<(Arc<str>, Value)>,
     /// The number of tasks or stubs that a run executes.
-    pub nodes: u64,
+    pub(crate) nodes: u64,
 }
 
 pub fn workload(shape: Shape, function: BenchFunction, tasks: u32) -> Workload {

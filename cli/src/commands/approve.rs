@@ -14,13 +14,13 @@ use crate::session::{Session, print_line};
 pub struct ApproveArguments {
     /// Step to approve, such as etl-42/deploy. RUN is enough if only one step is awaiting approval
     #[arg(value_name = "RUN/STEP", add = crate::completion::runs())]
-    pub step: String,
+    step: String,
     /// Reject the approval, which fails the step
     #[arg(long)]
-    pub reject: bool,
+    reject: bool,
     /// Comment to record in the run log with your user name
     #[arg(short, long, default_value_t, hide_default_value = true)]
-    pub message: String,
+    message: String,
 }
 
 pub fn execute(session: &Session, arguments: &ApproveArguments) -> CommandResult {

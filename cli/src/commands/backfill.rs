@@ -26,52 +26,52 @@ const POLL_INTERVAL_MAX: Duration = Duration::from_secs(1);
 #[command(subcommand_negates_reqs = true)]
 pub struct BackfillArguments {
     #[command(subcommand)]
-    pub action: Option<BackfillAction>,
+    action: Option<BackfillAction>,
     /// Name of a deployed pipeline with `partition`
     #[arg(required_unless_present = "stale", add = names())]
-    pub name: Option<String>,
+    name: Option<String>,
     /// Partitions to run, including both ends, such as 2026-11-01..2026-11-30
     #[arg(required_unless_present_any = ["stale", "version"], value_name = "FROM..TO")]
-    pub partitions: Option<String>,
+    partitions: Option<String>,
     /// Maximum number of runs at once
     #[arg(long, value_name = "N", default_value_t = 3)]
     #[arg(value_parser = clap::value_parser!(u32).range(1..))]
-    pub max: u32,
+    max: u32,
     /// Only missing partitions
     #[arg(long, group = "filter")]
-    pub missing: bool,
+    missing: bool,
     /// Only partitions whose latest run has failed, or was cancelled or invalidated
     #[arg(long, group = "filter")]
-    pub failed: bool,
+    failed: bool,
     /// Only stale partitions, and the stale ones that they depend on. The range and the pipeline
     /// are then optional
     #[arg(long, group = "filter", conflicts_with = "step")]
-    pub stale: bool,
+    stale: bool,
     /// Only partitions whose latest run has this version. The range is then optional
     #[arg(long, value_name = "N", requires = "name", conflicts_with = "missing")]
-    pub version: Option<u32>,
+    version: Option<u32>,
     /// Also rebuild everything that depends on these partitions, in any pipeline
     #[arg(long)]
-    pub downstream: bool,
+    downstream: bool,
     /// Also build the partitions whose results these refer to, if they are adopted or their runs
     /// were removed
     #[arg(long)]
-    pub rebuild_inputs: bool,
+    rebuild_inputs: bool,
     /// Only the partitions with this key, such as one customer. Can be repeated
     #[arg(long, value_name = "KEY", requires = "name")]
-    pub key: Vec<String>,
+    key: Vec<String>,
     /// Rerun only this step and its dependents in the latest run of each partition. Can be repeated
     #[arg(long, value_name = "NAME")]
-    pub step: Vec<String>,
+    step: Vec<String>,
     /// List the partitions that would run, without running them
     #[arg(long, conflicts_with = "wait")]
-    pub dry_run: bool,
+    dry_run: bool,
     /// Wait for the backfill to finish, and fail if a partition could not be built
     #[arg(long)]
-    pub wait: bool,
+    wait: bool,
     /// Output format
     #[arg(short, long, global = true, value_enum, default_value_t = OutputFormat::Table)]
-    pub output: OutputFormat,
+    output: OutputFormat,
 }
 
 #[derive(Clone, Debug, Subcommand)]
@@ -96,7 +96,7 @@ pub enum BackfillAction {
 #[derive(Clone, Copy, Debug, Args)]
 pub struct BackfillId {
     /// Backfill ID, from `dagmar backfill ls`
-    pub id: u64,
+    id: u64,
 }
 
 pub fn execute(session: &Session, arguments: &BackfillArguments) -> CommandResult {

@@ -14,10 +14,10 @@ use crate::session::{Session, print_line};
 pub struct CancelArguments {
     /// Run to cancel: an ID, a unique prefix or @latest
     #[arg(add = crate::completion::runs())]
-    pub run: String,
+    run: String,
     /// Reason to record in the run log
     #[arg(long)]
-    pub reason: Option<String>,
+    reason: Option<String>,
 }
 
 pub fn execute(session: &Session, arguments: &CancelArguments) -> CommandResult {

@@ -33,10 +33,10 @@ use crate::terminal::{self, stdout};
 #[derive(Clone, Debug, Args)]
 pub struct CatalogArguments {
     #[command(subcommand)]
-    pub action: CatalogAction,
+    action: CatalogAction,
     /// Output format
     #[arg(short, long, global = true, value_enum, default_value_t = OutputFormat::Table)]
-    pub output: OutputFormat,
+    output: OutputFormat,
 }
 
 #[derive(Clone, Debug, Subcommand)]

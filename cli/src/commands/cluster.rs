@@ -35,7 +35,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 #[derive(Clone, Debug, Args)]
 pub struct ClusterArguments {
     #[command(subcommand)]
-    pub action: ClusterAction,
+    pub(crate) action: ClusterAction,
 }
 
 #[derive(Clone, Debug, Subcommand)]

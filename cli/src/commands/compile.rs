@@ -21,19 +21,19 @@ use crate::source;
 pub struct CompileArguments {
     /// Pipeline file: YAML, `flow.py`, `flow.py:NAME`, or `-` for stdin [default: pipeline.yaml or
     /// pipeline.py]
-    pub file: Option<PathBuf>,
+    file: Option<PathBuf>,
     /// Output format
     #[arg(long, value_name = "FORMAT", value_enum, default_value_t = CompileTarget::Graph)]
-    pub to: CompileTarget,
+    to: CompileTarget,
     /// Output file. For Argo and Step Functions, defaults to the file set in the configuration
     #[arg(short, long, value_name = "FILE")]
-    pub output: Option<PathBuf>,
+    output: Option<PathBuf>,
     /// Configuration file for the executor, catalog, run log store and other services
     #[arg(short, long, value_name = "FILE")]
     pub config: Option<PathBuf>,
     /// Print the JSON Schema of pipeline files, for editors
     #[arg(long, conflicts_with_all = ["file", "to", "output", "config"])]
-    pub schema: bool,
+    schema: bool,
 }
 
 /// The form in which a pipeline is written.

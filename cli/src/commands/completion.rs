@@ -24,7 +24,7 @@ const NAME: &str = "dagmar";
 pub struct CompletionArguments {
     /// Shell to generate the script for
     #[arg(value_enum)]
-    pub shell: ShellChoice,
+    shell: ShellChoice,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
@@ -47,7 +47,7 @@ impl ShellChoice {
 #[derive(Clone, Debug, Args)]
 pub struct ManArguments {
     /// Output directory, such as ~/.local/share/man/man1
-    pub directory: PathBuf,
+    directory: PathBuf,
 }
 
 /// If a shell is asking for completions, prints them and exits.

@@ -25,7 +25,7 @@ use crate::session::{BaseSession, print_line};
 #[derive(Clone, Debug, Args)]
 pub struct ContextArguments {
     #[command(subcommand)]
-    pub action: ContextAction,
+    pub(crate) action: ContextAction,
 }
 
 #[derive(Clone, Debug, Subcommand)]

@@ -26,16 +26,16 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(120);
 pub struct DeliverArguments {
     /// Run to deliver, even if it was delivered before [default: all that are pending or given up]
     #[arg(add = crate::completion::runs())]
-    pub run: Option<String>,
+    run: Option<String>,
     /// Only list the deliveries that are pending or given up
     #[arg(long)]
-    pub dry_run: bool,
+    dry_run: bool,
     /// Forget these deliveries instead of repeating them
     #[arg(long, conflicts_with = "dry_run")]
-    pub dismiss: bool,
+    dismiss: bool,
     /// Output format
     #[arg(short, long, value_enum, default_value_t = OutputFormat::Table)]
-    pub output: OutputFormat,
+    output: OutputFormat,
 }
 
 pub fn execute(session: &Session, arguments: &DeliverArguments) -> CommandResult {

@@ -25,31 +25,31 @@ pub struct DeployArguments {
     /// Pipeline file (YAML, `flow.py` or `flow.py:NAME`), or a directory to deploy all its pipelines
     /// as one release [default: pipeline.yaml or pipeline.py]
     #[arg(value_name = "PATH")]
-    pub file: Option<PathBuf>,
+    file: Option<PathBuf>,
     /// Name to deploy the pipeline under [default: its `name`, or else its file name without the
     /// extension]
     #[arg(long)]
-    pub name: Option<String>,
+    name: Option<String>,
     #[command(flatten)]
-    pub parameters: ParameterArguments,
+    parameters: ParameterArguments,
     /// Drop the value that an earlier deployment has given to a parameter. Can be repeated
     #[arg(long, value_name = "NAME")]
-    pub unset: Vec<String>,
+    unset: Vec<String>,
     /// Replace a pipeline of the same name that was deployed from another project
     #[arg(long)]
-    pub replace: bool,
+    replace: bool,
     /// Allow another period or time zone. The pipeline then forgets which partitions are built
     #[arg(long)]
-    pub reset: bool,
+    reset: bool,
     /// Do not search these files of the directory for pipelines, as in .gitignore. Can be repeated
     #[arg(long, value_name = "PATTERN")]
-    pub exclude: Vec<String>,
+    exclude: Vec<String>,
     /// Show what would change, without deploying
     #[arg(long)]
-    pub dry_run: bool,
+    dry_run: bool,
     /// Output format
     #[arg(short, long, value_enum, default_value_t = OutputFormat::Table)]
-    pub output: OutputFormat,
+    output: OutputFormat,
 }
 
 pub fn execute(session: &Session, arguments: &DeployArguments) -> CommandResult {

@@ -19,25 +19,25 @@ use crate::session::{Session, print_line};
 pub struct DevArguments {
     /// Number of coordinators. Three tolerate the failure of one
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=7))]
-    pub nodes: u32,
+    nodes: u32,
     /// Number of workers
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=64))]
-    pub workers: u32,
+    workers: u32,
     /// Label for the first worker, which steps can require. Can be repeated
     #[arg(long, value_name = "KEY=VALUE", value_parser = parse_label)]
-    pub label: Vec<(String, String)>,
+    label: Vec<(String, String)>,
     /// Environment variable of this shell that steps can list in `secrets`. Can be repeated. Write
     /// ml:NAME to grant it to the namespace ml
     #[arg(long, value_name = "NAME")]
-    pub secret: Vec<String>,
+    secret: Vec<String>,
     /// Data directory of the cluster [default: .dagmar/dev]
     #[arg(long, global = true, value_name = "DIR")]
-    pub data: Option<PathBuf>,
+    data: Option<PathBuf>,
     /// Run the cluster in the background, and return once it is ready
     #[arg(long)]
-    pub detach: bool,
+    detach: bool,
     #[command(subcommand)]
-    pub action: Option<DevAction>,
+    action: Option<DevAction>,
 }
 
 #[derive(Clone, Debug, Subcommand)]

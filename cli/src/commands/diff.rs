@@ -17,13 +17,13 @@ const STEPS_MAX: u32 = 20;
 pub struct DiffArguments {
     /// First run: an ID, a unique prefix or @latest
     #[arg(add = crate::completion::runs())]
-    pub one: String,
+    one: String,
     /// Second run
     #[arg(add = crate::completion::runs())]
-    pub other: String,
+    other: String,
     /// Output format
     #[arg(short, long, value_enum, default_value_t = OutputFormat::Table)]
-    pub output: OutputFormat,
+    output: OutputFormat,
 }
 
 /// Exits with 0 if the results of all steps are equal and with 1 if they differ, like diff(1). If

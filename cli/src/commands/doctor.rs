@@ -58,10 +58,10 @@ impl Check {
 #[derive(Clone, Debug, Args)]
 pub struct DoctorArguments {
     /// Also check that this pipeline compiles here, such as `flow.py` with its imports
-    pub file: Option<PathBuf>,
+    file: Option<PathBuf>,
     /// Output format
     #[arg(short, long, value_enum, default_value_t = OutputFormat::Table)]
-    pub output: OutputFormat,
+    output: OutputFormat,
 }
 
 /// Also checks a cluster if the command line or the environment names one.

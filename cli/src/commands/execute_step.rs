@@ -32,10 +32,10 @@ use crate::terminal;
 #[derive(Clone, Debug, Args)]
 pub struct ExecuteStepArguments {
     /// Dot path of the step. If omitted, run the finalizers, then archive and deliver the run
-    pub step: Option<String>,
+    step: Option<String>,
     /// Write the indices of the step's items or branches to this file instead of running it
     #[arg(long, value_name = "FILE", requires = "step")]
-    pub frames: Option<PathBuf>,
+    frames: Option<PathBuf>,
     /// Like --frames, but write to a new object in the store
     #[arg(
         long,
@@ -43,40 +43,40 @@ pub struct ExecuteStepArguments {
         requires = "step",
         conflicts_with = "frames"
     )]
-    pub frames_name: Option<String>,
+    frames_name: Option<String>,
     /// Exit with 0 even if the step fails, for engines that retry on any other exit code
     #[arg(long, requires = "step")]
-    pub repeated: bool,
+    repeated: bool,
     /// Only start the run, for the workflow or execution that this text identifies
     #[arg(long, value_name = "EXECUTION", conflicts_with = "step")]
-    pub start: Option<String>,
+    start: Option<String>,
     /// Directory in the store that has the inputs, under the run's ID
     #[arg(long, value_name = "DIRECTORY")]
-    pub inputs: Option<String>,
+    inputs: Option<String>,
     /// How long to try to deliver the run
     #[arg(long, value_name = "SECONDS", default_value_t = 300)]
-    pub delivery_timeout: u32,
+    delivery_timeout: u32,
     /// Run ID
     #[arg(long, value_name = "ID")]
-    pub run: String,
+    run: String,
     /// Object store for step records, artifacts and archives
     #[arg(long, value_name = "URL")]
-    pub store: String,
+    store: String,
     /// Environment variable whose value is masked in step output
     #[arg(long, value_name = "NAME")]
-    pub masked: Vec<String>,
+    masked: Vec<String>,
     /// Start time for the pipeline's timeout, such as 2026-12-24T06:00:00Z
     #[arg(long, value_name = "TIME")]
-    pub start_time: Option<jiff::Timestamp>,
+    start_time: Option<jiff::Timestamp>,
     /// Time for which the engine's schedule started the run
     #[arg(long, value_name = "TIME")]
-    pub scheduled_time: Option<jiff::Timestamp>,
+    scheduled_time: Option<jiff::Timestamp>,
     /// Write a one-line termination message to this file
     #[arg(long, value_name = "FILE")]
-    pub message: Option<PathBuf>,
+    message: Option<PathBuf>,
     /// Hash of the exported plan
     #[arg(long, value_name = "HASH")]
-    pub plan: String,
+    plan: String,
 }
 
 pub fn execute(session: &Session, arguments: &ExecuteStepArguments) -> CommandResult {

@@ -17,20 +17,20 @@ use crate::session::{Session, print_line};
 pub struct ExportArguments {
     /// Finished run to export: an ID, a unique prefix or @latest
     #[arg(add = crate::completion::runs())]
-    pub run: String,
+    run: String,
     /// Output file [default: RUN.tar]
     #[arg(short, long, value_name = "FILE")]
-    pub output: Option<PathBuf>,
+    output: Option<PathBuf>,
     /// Exclude artifacts, project files and inputs
     #[arg(long)]
-    pub no_files: bool,
+    no_files: bool,
     /// Total size of the large files and traced inputs to include
     #[arg(long, value_name = "SIZE", default_value = "1GB", value_parser = parse_size)]
     #[arg(conflicts_with = "no_files")]
-    pub max_input_size: u64,
+    max_input_size: u64,
     /// Also include the traced inputs at or below this path outside the project (repeatable)
     #[arg(long, value_name = "PATH", conflicts_with = "no_files")]
-    pub external: Vec<PathBuf>,
+    external: Vec<PathBuf>,
 }
 
 pub fn execute(session: &Session, arguments: &ExportArguments) -> CommandResult {

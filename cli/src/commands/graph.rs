@@ -37,15 +37,15 @@ pub struct GraphArguments {
     /// Pipeline file or run to draw. A run is drawn with the states of its steps
     /// [default: pipeline.yaml or pipeline.py]
     #[arg(value_name = "FILE|RUN", add = crate::completion::runs_and_files())]
-    pub target: Option<String>,
+    pub(crate) target: Option<String>,
     /// Draw the timeline of a run, or of a map's items with RUN/MAP
     #[arg(long, requires = "target")]
-    pub timeline: bool,
+    pub(crate) timeline: bool,
     /// Output format [default: mermaid, or svg with --timeline]
     #[arg(short, long, value_enum)]
-    pub output: Option<GraphFormat>,
+    output: Option<GraphFormat>,
     #[command(flatten)]
-    pub parameters: ParameterArguments,
+    parameters: ParameterArguments,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]

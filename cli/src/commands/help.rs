@@ -64,7 +64,7 @@ const SEARCH_RESULTS_MAX: usize = 10;
 pub struct HelpArguments {
     /// A command, a guide, an error code such as E0102, a pipeline key such as `timeout`, or words
     /// to search for. `guides` lists the guides, and `exit-codes` lists the exit codes
-    pub topic: Vec<String>,
+    topic: Vec<String>,
 }
 
 /// The layout of `dagmar --help`. clap cannot group subcommands by itself.

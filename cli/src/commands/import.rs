@@ -17,7 +17,7 @@ pub struct ImportArguments {
     /// File from `dagmar export`, store URL such as s3://BUCKET/PREFIX, or run on the cluster
     /// selected by --on [default: the configured store]
     #[arg(value_name = "FILE|URL|RUN")]
-    pub source: Option<String>,
+    source: Option<String>,
     /// Configuration file that specifies the store to import from
     #[arg(short, long, value_name = "FILE", conflicts_with = "source")]
     pub config: Option<PathBuf>,

@@ -22,7 +22,7 @@ const SCHEMA: &str = "schema.json";
 pub struct InitArguments {
     /// Pipeline file to create
     #[arg(default_value = "pipeline.yaml")]
-    pub file: PathBuf,
+    file: PathBuf,
 }
 
 pub fn execute(session: &Session, arguments: &InitArguments) -> CommandResult {

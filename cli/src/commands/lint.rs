@@ -30,15 +30,15 @@ use crate::terminal::{self, stdout};
 #[derive(Clone, Debug, Args)]
 pub struct LintArguments {
     /// Pipeline file: YAML, `flow.py` or `flow.py:NAME` [default: pipeline.yaml or pipeline.py]
-    pub file: Option<PathBuf>,
+    file: Option<PathBuf>,
     #[command(flatten)]
-    pub parameters: ParameterArguments,
+    parameters: ParameterArguments,
     /// Check for this place, without contacting it [default: where `dagmar run` would run]
     #[arg(long = "for", value_name = "PLACE", value_enum)]
-    pub place: Option<LintPlace>,
+    place: Option<LintPlace>,
     /// Output format
     #[arg(short, long, value_enum, default_value_t = OutputFormat::Table)]
-    pub output: OutputFormat,
+    output: OutputFormat,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
@@ -52,8 +52,8 @@ pub enum LintPlace {
 /// The cluster that `--on` or the environment selects.
 #[derive(Clone, Copy)]
 pub struct SelectedCluster<'a> {
-    pub address: &'a str,
-    pub token_file: Option<&'a Path>,
+    pub(crate) address: &'a str,
+    pub(crate) token_file: Option<&'a Path>,
 }
 
 pub fn execute(

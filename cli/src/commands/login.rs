@@ -19,18 +19,18 @@ use crate::session::{BaseSession, print_line};
 #[derive(Clone, Debug, Args)]
 pub struct LoginArguments {
     /// An https:// URL, a context, or coordinator addresses [default: --on, or the saved context]
-    pub cluster: Option<String>,
+    cluster: Option<String>,
     /// Name of the context to save [default: the cluster's existing context, or `cluster`]
     #[arg(long, value_name = "NAME")]
-    pub context: Option<String>,
+    context: Option<String>,
     /// The cluster's authority.pem, for the first sign-in at HOST or HOST:PORT
     #[arg(long, value_name = "FILE")]
-    pub ca_file: Option<PathBuf>,
+    ca_file: Option<PathBuf>,
     /// Sign in as a CI job, with the ID token in this file; `-` reads stdin
     ///
     /// Not needed in GitHub Actions, or if the token is in DAGMAR_ID_TOKEN.
     #[arg(long, value_name = "FILE")]
-    pub id_token_file: Option<PathBuf>,
+    id_token_file: Option<PathBuf>,
 }
 
 pub fn execute(

@@ -26,16 +26,16 @@ const PAUSE_NOTICE_AFTER: Duration = Duration::from_secs(5);
 pub struct LogsArguments {
     /// Run or step: RUN, RUN/STEP, RUN/MAP[INDEX] or RUN/STEP:ATTEMPT
     #[arg(add = crate::completion::runs())]
-    pub run: String,
+    pub(crate) run: String,
     /// Stream new output until the run or step finishes
     #[arg(short, long)]
-    pub follow: bool,
+    follow: bool,
     /// Prefix each line with a timestamp
     #[arg(short, long)]
-    pub timestamps: bool,
+    timestamps: bool,
     /// Print every update of a progress bar, as the step wrote it, instead of its final state
     #[arg(long)]
-    pub raw: bool,
+    raw: bool,
 }
 
 pub fn execute(session: &Session, arguments: &LogsArguments) -> CommandResult {

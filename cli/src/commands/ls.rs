@@ -26,24 +26,24 @@ const DEFAULT_LIMIT: usize = 20;
 pub struct LsArguments {
     /// Output format
     #[arg(short, long, value_enum, default_value_t = OutputFormat::Table)]
-    pub output: OutputFormat,
+    output: OutputFormat,
     /// Show all runs, not only the newest
     #[arg(long)]
-    pub all: bool,
+    all: bool,
     /// Print only run IDs
     #[arg(short, long)]
-    pub quiet: bool,
+    quiet: bool,
     /// Also show what each ended run takes in storage, including files that others share
     #[arg(long, conflicts_with = "quiet")]
-    pub size: bool,
+    size: bool,
     #[command(flatten)]
-    pub filter: RunFilter,
+    filter: RunFilter,
     /// Only runs whose ID, pipeline, tag or partition contains this text, ignoring case
     #[arg(long, value_name = "TEXT")]
-    pub search: Option<String>,
+    search: Option<String>,
     /// Only runs that started with this parameter. Can be repeated
     #[arg(short = 'p', long = "param", value_name = "NAME=VALUE", value_parser = parse_parameter)]
-    pub param: Vec<(String, String)>,
+    param: Vec<(String, String)>,
 }
 
 impl LsArguments {

@@ -22,7 +22,7 @@ use crate::session::{BaseSession, connect_or_local, print_json, print_line, prin
 #[derive(Clone, Debug, Args)]
 pub struct MemberArguments {
     #[command(subcommand)]
-    pub action: MemberAction,
+    pub(crate) action: MemberAction,
 }
 
 #[derive(Clone, Debug, Subcommand)]
@@ -67,7 +67,7 @@ pub struct RoleScope {
     namespaces: Vec<Namespace>,
     /// Apply the role to the whole cluster, as is the default for operators, admins and workers
     #[arg(long, conflicts_with = "namespace")]
-    pub all_namespaces: bool,
+    pub(crate) all_namespaces: bool,
 }
 
 impl RoleScope {

@@ -36,30 +36,30 @@ const RETRY_DELAY: Duration = Duration::from_millis(50);
 pub struct MetricsArguments {
     /// RUN, RUN/STEP or RUN/STEP:ATTEMPT. Several are compared [default: the most recent runs]
     #[arg(add = crate::completion::runs())]
-    pub runs: Vec<String>,
+    pub(crate) runs: Vec<String>,
     /// Sort by a metric or an argument, lowest first
     #[arg(long, value_name = "NAME")]
-    pub sort: Option<String>,
+    sort: Option<String>,
     /// With --sort, put the highest first
     #[arg(long, requires = "sort")]
-    pub desc: bool,
+    desc: bool,
     /// Include earlier attempts, not only the latest of each step
     #[arg(long)]
-    pub all_attempts: bool,
+    all_attempts: bool,
     /// Show the CPUs, memory and GPUs that the steps have used over time, instead of their metrics
     #[arg(long)]
-    pub usage: bool,
+    usage: bool,
     /// With -o json, include every value of each metric
     #[arg(long)]
-    pub series: bool,
+    series: bool,
     /// Downsample each series to at most N points, keeping its extremes and both ends
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(5..))]
-    pub max_points: Option<u32>,
+    max_points: Option<u32>,
     /// Output format
     #[arg(short, long, value_enum, default_value_t = MetricsFormat::Table)]
-    pub output: MetricsFormat,
+    output: MetricsFormat,
     #[command(flatten)]
-    pub filter: RunFilter,
+    filter: RunFilter,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]

@@ -76,33 +76,33 @@ pub struct Arguments {
     /// When to use colours. `auto` uses them on a terminal, unless NO_COLOR is set
     #[arg(long, global = true, value_name = "WHEN")]
     #[arg(value_enum, default_value_t = ColorChoice::Auto)]
-    pub color: ColorChoice,
+    pub(crate) color: ColorChoice,
 
     /// Use a cluster instead of this directory: HOST, HOST:PORT, an https:// URL or a context name
     /// [env: DAGMAR_ADDR]
     #[arg(long, global = true, value_name = "ADDRESS")]
-    pub on: Option<String>,
+    on: Option<String>,
     /// Namespace on the cluster [default: that of the context] [env: DAGMAR_NAMESPACE]
     #[arg(long, global = true, value_name = "NAME")]
-    pub namespace: Option<Namespace>,
+    pub(crate) namespace: Option<Namespace>,
     /// Use this directory, even if DAGMAR_ADDR is set or inside a cluster step
     #[arg(long, global = true)]
-    pub local: bool,
+    local: bool,
     /// File containing the token for the cluster. Not needed on the coordinator's machine
     #[arg(long, global = true, value_name = "FILE")]
-    pub token_file: Option<PathBuf>,
+    token_file: Option<PathBuf>,
     /// Write the JSON result of a run to this file, and leave stdout to the logs of its steps
     #[arg(long, global = true, value_name = "FILE", hide = true)]
-    pub response_file: Option<PathBuf>,
+    pub(crate) response_file: Option<PathBuf>,
     /// Leave the items, calls, branches and iterations that have not failed out of a JSON run log
     #[arg(long, global = true, hide = true)]
-    pub response_outline: bool,
+    pub(crate) response_outline: bool,
     /// The directory in which a Python program passes its globals, and gets warnings about them
     #[arg(long, global = true, value_name = "DIRECTORY", hide = true)]
-    pub globals_dir: Option<PathBuf>,
+    pub(crate) globals_dir: Option<PathBuf>,
 
     #[command(subcommand)]
-    pub command: Option<Command>,
+    pub(crate) command: Option<Command>,
 }
 
 #[derive(Clone, Debug, Subcommand)]

@@ -20,7 +20,7 @@ use crate::session::{BaseSession, connect_or_local, print_json, print_line, prin
 #[derive(Clone, Debug, Args)]
 pub struct NamespaceArguments {
     #[command(subcommand)]
-    pub action: NamespaceAction,
+    pub(crate) action: NamespaceAction,
 }
 
 #[derive(Clone, Debug, Subcommand)]

@@ -12,7 +12,7 @@ use crate::session::{Session, print_line};
 pub struct PauseArguments {
     /// Run to pause: an ID, a unique prefix or @latest
     #[arg(add = crate::completion::runs())]
-    pub run: String,
+    run: String,
 }
 
 pub fn execute(session: &Session, arguments: &PauseArguments) -> CommandResult {

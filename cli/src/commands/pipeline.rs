@@ -20,10 +20,10 @@ use crate::session::{Session, print_json, print_lines};
 #[derive(Clone, Debug, Args)]
 pub struct PipelineArguments {
     #[command(subcommand)]
-    pub action: PipelineAction,
+    action: PipelineAction,
     /// Output format
     #[arg(short, long, global = true, value_enum, default_value_t = OutputFormat::Table)]
-    pub output: OutputFormat,
+    output: OutputFormat,
 }
 
 #[derive(Clone, Debug, Subcommand)]

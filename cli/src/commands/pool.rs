@@ -15,7 +15,7 @@ use crate::session::{Session, print_json, print_line, print_lines};
 #[derive(Clone, Debug, Args)]
 pub struct PoolArguments {
     #[command(subcommand)]
-    pub action: PoolAction,
+    pub(crate) action: PoolAction,
 }
 
 #[derive(Clone, Debug, Subcommand)]

@@ -26,52 +26,52 @@ pub struct ReproduceArguments {
     /// Finished run to reproduce: an ID, a unique prefix, @latest or @failed. --with-changes takes
     /// several
     #[arg(value_name = "RUN", required_unless_present = "last", add = crate::completion::runs())]
-    pub runs: Vec<String>,
+    runs: Vec<String>,
     /// Try the working tree on the inputs of the runs. Only affected steps with `cache: true` run
     #[arg(long)]
-    pub with_changes: bool,
+    with_changes: bool,
     /// Try the working tree on the last N successful runs of this project. Implies --with-changes
     #[arg(long, value_name = "N", conflicts_with = "runs")]
     #[arg(value_parser = clap::value_parser!(u16).range(1..))]
-    pub last: Option<u16>,
+    last: Option<u16>,
     /// With --last: only runs of this pipeline, such as etl or etl.yaml
     #[arg(long, value_name = "NAME", requires = "last")]
-    pub pipeline: Option<String>,
+    pipeline: Option<String>,
     /// With changes: the pipeline file to try [default: that of each run]
     #[arg(long, value_name = "FILE")]
-    pub file: Option<PathBuf>,
+    file: Option<PathBuf>,
     /// With changes: set a parameter instead of using its recorded value. Can be repeated
     #[arg(short = 'p', long = "param", value_name = "NAME=VALUE")]
-    pub param: Vec<String>,
+    param: Vec<String>,
     /// With changes: take the project files that match from each run instead of the working tree.
     /// Can be repeated
     #[arg(long, value_name = "PATTERN")]
-    pub recorded_input: Vec<String>,
+    recorded_input: Vec<String>,
     /// Give the steps a copy of a file or directory that the run lacks, such as .git or .env. PATH
     /// is relative to the project. Can be repeated
     #[arg(long, value_name = "PATH[=SOURCE]")]
-    pub input: Vec<String>,
+    input: Vec<String>,
     /// Leave a path or an output out of the comparison, such as logs or stdout. `names:DIR` leaves
     /// out only the generated names in a directory. Can be repeated
     #[arg(long, value_name = "PATTERN")]
-    pub ignore: Vec<String>,
+    ignore: Vec<String>,
     /// Also run steps with `idempotent: false`, instead of keeping their recorded results
     #[arg(long, conflicts_with_all = ["with_changes", "last"])]
-    pub run_non_idempotent: bool,
+    run_non_idempotent: bool,
     /// Let steps replace the results that the run has left outside the project, or the data of the
     /// partition that it has built
     #[arg(long)]
-    pub overwrite: bool,
+    overwrite: bool,
     /// ID of the new run [default: generated]
     #[arg(long, value_name = "ID", conflicts_with = "last")]
-    pub run_id: Option<String>,
+    run_id: Option<String>,
     /// Output format
     #[arg(short, long, value_enum, default_value_t = ReportFormat::Table)]
     #[arg(hide_default_value = true)]
-    pub output: ReportFormat,
+    output: ReportFormat,
     /// Print every output, not only those that differ
     #[arg(short, long)]
-    pub verbose: bool,
+    verbose: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]

@@ -13,9 +13,9 @@ use crate::session::{Session, print_line};
 pub struct ResumeArguments {
     /// Run to resume: an ID, a unique prefix or @latest
     #[arg(add = crate::completion::runs())]
-    pub run: String,
+    run: String,
     #[command(flatten)]
-    pub verbosity: VerbosityArguments,
+    verbosity: VerbosityArguments,
 }
 
 pub fn execute(session: &Session, arguments: &ResumeArguments) -> CommandResult {

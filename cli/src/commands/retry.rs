@@ -32,16 +32,16 @@ pub struct RetryArguments {
     /// Run to retry: an ID, a unique prefix, @latest, @failed, or PIPELINE@PARTITION for the latest
     /// build of a partition
     #[arg(add = runs())]
-    pub run: String,
+    run: String,
     /// Pipeline file to use [default: the run's pipeline file]
-    pub file: Option<PathBuf>,
+    file: Option<PathBuf>,
     /// Rerun this step and its dependents instead of the failed steps: NAME, `MAP[3]` or
     /// `MAP[3].STEP`. Works on live runs. Can be repeated
     #[arg(long, value_name = "NAME")]
-    pub step: Vec<String>,
+    step: Vec<String>,
     /// Rerun the map item with this index. If there are several maps, select one with --step
     #[arg(long, value_name = "INDEX")]
-    pub item: Vec<u32>,
+    item: Vec<u32>,
     /// Accept the work of this failed step as done, without running it, and run its dependents. -p then
     /// sets its outputs instead of the run's parameters. Can be repeated
     #[arg(
@@ -50,44 +50,44 @@ pub struct RetryArguments {
         requires = "message",
         conflicts_with = "params"
     )]
-    pub adopt: Vec<String>,
+    adopt: Vec<String>,
     /// Reason for --adopt, recorded with your name
     #[arg(short, long, value_name = "REASON", requires = "adopt")]
-    pub message: Option<String>,
+    message: Option<String>,
     /// Include failed steps whose failure was handled
     #[arg(long, conflicts_with_all = ["step", "item"])]
-    pub all_failed: bool,
+    all_failed: bool,
     /// Keep the results of successful steps even if their source or traced files have changed, and
     /// those of steps with `idempotent: false` in any case
     #[arg(long)]
-    pub keep_successful: bool,
+    keep_successful: bool,
     /// Use the recorded pipeline and code instead of the working tree
     #[arg(long, conflicts_with_all = ["file", "params", "config"])]
-    pub original: bool,
+    original: bool,
     /// Use the current version of the deployed pipeline instead of the recorded one
     #[arg(long, conflicts_with_all = ["file", "params", "config", "original"])]
-    pub latest: bool,
+    latest: bool,
     /// Then rebuild everything that depends on the run's partition, in any deployed pipeline
     #[arg(long)]
-    pub downstream: bool,
+    downstream: bool,
     /// With --downstream, also build the partitions whose results the rebuild refers to, if they are
     /// adopted or their runs were removed
     #[arg(long, requires = "downstream")]
-    pub rebuild_inputs: bool,
+    rebuild_inputs: bool,
     /// Show which steps would run and why, without running them
     #[arg(long)]
-    pub dry_run: bool,
+    dry_run: bool,
     #[command(flatten)]
-    pub parameters: ParameterArguments,
+    parameters: ParameterArguments,
     /// Output format. `json` prints the run log when the run finishes, or the plan of a dry run
     #[arg(short, long, value_enum, default_value_t = OutputFormat::Table)]
     #[arg(hide_default_value = true)]
-    pub output: OutputFormat,
+    pub(crate) output: OutputFormat,
     /// Stream the logs of steps
     #[arg(long, conflicts_with = "quiet")]
-    pub logs: bool,
+    logs: bool,
     #[command(flatten)]
-    pub verbosity: VerbosityArguments,
+    verbosity: VerbosityArguments,
 }
 
 pub fn execute(session: &Session, arguments: &RetryArguments) -> CommandResult {

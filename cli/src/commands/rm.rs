@@ -17,27 +17,27 @@ pub struct RemoveArguments {
     /// Runs to delete: IDs, unique prefixes or @latest
     #[arg(conflicts_with_all = ["before", "keep", "keep_size", "state", "pipeline"])]
     #[arg(conflicts_with_all = ["tag", "since"])]
-    pub runs: Vec<String>,
+    runs: Vec<String>,
     /// Only runs that finished more than a duration ago (30d) or before a date (2026-12-24)
     #[arg(long, value_name = "TIME", value_parser = crate::options::parse_since)]
-    pub before: Option<WallTime>,
+    before: Option<WallTime>,
     /// Keep the newest N matching runs
     #[arg(long, value_name = "N")]
-    pub keep: Option<u64>,
+    keep: Option<u64>,
     /// Keep the newest matching runs up to this total size, including their files (20GB)
     #[arg(long, value_name = "SIZE", value_parser = crate::options::parse_size)]
-    pub keep_size: Option<u64>,
+    keep_size: Option<u64>,
     #[command(flatten)]
-    pub filter: RunFilter,
+    filter: RunFilter,
     /// Print the selected runs without removing them
     #[arg(long)]
-    pub dry_run: bool,
+    dry_run: bool,
     /// Output format
     #[arg(short, long, value_enum, default_value_t = OutputFormat::Table)]
-    pub output: OutputFormat,
+    output: OutputFormat,
     /// Print only run IDs
     #[arg(short, long)]
-    pub quiet: bool,
+    quiet: bool,
 }
 
 pub fn execute(session: &Session, arguments: &RemoveArguments) -> CommandResult {

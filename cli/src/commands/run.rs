@@ -40,83 +40,83 @@ pub struct RunArguments {
     /// Pipeline file (YAML, `flow.py` or `flow.py:NAME`), `-` for stdin, a Python function such as
     /// `report:load`, or the name of a deployed pipeline. With --help, lists the parameters of a file
     /// [default: pipeline.yaml or pipeline.py]
-    pub file: Option<PathBuf>,
+    pub(crate) file: Option<PathBuf>,
     /// File name to display for a pipeline read from stdin
     #[arg(long, value_name = "FILE", hide = true)]
-    pub stdin_filename: Option<PathBuf>,
+    stdin_filename: Option<PathBuf>,
     /// Name of the pipeline on stdin in the program --stdin-filename, from which a retry loads it
     #[arg(long, value_name = "NAME", hide = true)]
-    pub stdin_pipeline: Option<String>,
+    stdin_pipeline: Option<String>,
     /// Read parameters from a JSON object on the first line of stdin, with the precedence of -p
     #[arg(long, hide = true)]
-    pub stdin_parameters: bool,
+    stdin_parameters: bool,
     /// The time for which a schedule starts the run
     #[arg(long, value_name = "TIME", hide = true)]
-    pub scheduled_time: Option<jiff::Timestamp>,
+    scheduled_time: Option<jiff::Timestamp>,
     /// Output format. `json` prints the run log when the run finishes
     #[arg(short, long, value_enum, default_value_t = OutputFormat::Table)]
     #[arg(hide_default_value = true)]
-    pub output: OutputFormat,
+    pub(crate) output: OutputFormat,
     /// Command to run as a single step instead of a pipeline
     #[arg(last = true, value_name = "COMMAND", conflicts_with = "file")]
-    pub command: Vec<String>,
+    command: Vec<String>,
     #[command(flatten)]
-    pub parameters: ParameterArguments,
+    pub(crate) parameters: ParameterArguments,
     /// Run only this step: NAME or MAP[INDEX].NAME
     #[arg(long, value_name = "NAME", conflicts_with = "command")]
-    pub step: Option<String>,
+    step: Option<String>,
     /// Use the parameters of an earlier run. With --step, use the step's inputs from that run
     #[arg(long, value_name = "RUN", add = crate::completion::runs())]
-    pub from: Option<String>,
+    from: Option<String>,
     /// Attach the step to the terminal, for `breakpoint()` and other debuggers
     #[arg(long, conflicts_with_all = ["detach", "quiet", "logs"])]
-    pub debug: bool,
+    debug: bool,
     /// Show which steps would run and why, without running them
     #[arg(long, conflicts_with_all = ["detach", "debug", "logs"])]
-    pub dry_run: bool,
+    dry_run: bool,
     /// ID of the run [default: generated]
     #[arg(long, value_name = "ID")]
-    pub run_id: Option<String>,
+    pub(crate) run_id: Option<String>,
     /// For a deployed pipeline: start one run for this key, however often the command is repeated
     #[arg(long, value_name = "KEY", value_parser = clap::builder::NonEmptyStringValueParser::new())]
-    pub idempotency_key: Option<String>,
+    idempotency_key: Option<String>,
     /// Tag to record in the run log
     #[arg(long, default_value = "", hide_default_value = true)]
-    pub tag: String,
+    pub(crate) tag: String,
     /// Reuse the results of a finished run for steps that have not changed
     #[arg(long, value_name = "RUN", conflicts_with_all = ["step", "command"])]
     #[arg(add = crate::completion::runs())]
-    pub use_cached: Option<String>,
+    use_cached: Option<String>,
     /// Run all steps even if they are cached or up to date, and cache the new results
     #[arg(long, conflicts_with = "use_cached")]
-    pub force: bool,
+    force: bool,
     /// Like --force, for the step with this name, in all items of a map. Can be repeated
     #[arg(long, value_name = "NAME", conflicts_with = "use_cached")]
-    pub force_step: Vec<String>,
+    force_step: Vec<String>,
     /// Maximum number of CPUs to use. A step uses one by default, so `-j 1` runs steps one at a
     /// time. Also applies after `resume` [default: all CPUs]
     #[arg(short, long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=10_000))]
-    pub jobs: Option<u32>,
+    jobs: Option<u32>,
     /// Run each step in a copy of the project, as on a cluster, and report files that were not
     /// stored as artifacts
     #[arg(long)]
-    pub isolated: bool,
+    isolated: bool,
     /// Record which files each step reads and writes, as `trace: true` does. Also applies to
     /// retries of the run
     #[arg(long, conflicts_with = "debug")]
-    pub trace: bool,
+    trace: bool,
     /// Submit the run and let it continue in the background
     #[arg(long)]
-    pub detach: bool,
+    pub(crate) detach: bool,
     /// Stream the logs of steps
     #[arg(long, conflicts_with_all = ["detach", "quiet"])]
-    pub logs: bool,
+    logs: bool,
     #[command(flatten)]
-    pub verbosity: VerbosityArguments,
+    pub(crate) verbosity: VerbosityArguments,
     #[command(flatten)]
-    pub resources: resources::ResourceArguments,
+    resources: resources::ResourceArguments,
     #[command(flatten)]
-    pub caching: cached_command::CacheArguments,
+    caching: cached_command::CacheArguments,
 }
 
 /// `has_target` is whether the user has chosen where to run: `--on`, `DAGMAR_ADDR` or `--local`.

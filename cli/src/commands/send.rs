@@ -18,18 +18,18 @@ use crate::session::BaseSession;
 pub struct SendArguments {
     /// Stopped run to send: an ID, a unique prefix or @latest
     #[arg(add = crate::completion::runs())]
-    pub run: String,
+    run: String,
     /// Destination cluster: a context name, HOST, HOST:PORT or an https:// URL
-    pub context: String,
+    context: String,
     /// Return as soon as the cluster has accepted the run
     #[arg(long)]
-    pub detach: bool,
+    detach: bool,
     /// Output format. `json` prints the run log when the run finishes
     #[arg(short, long, value_enum, default_value_t = OutputFormat::Table)]
     #[arg(hide_default_value = true)]
-    pub output: OutputFormat,
+    output: OutputFormat,
     #[command(flatten)]
-    pub verbosity: VerbosityArguments,
+    verbosity: VerbosityArguments,
 }
 
 pub fn execute(

@@ -18,13 +18,13 @@ use crate::session::{RunTarget, Session};
 pub struct ShellArguments {
     /// Step to open a shell for (RUN/STEP)
     #[arg(add = runs())]
-    pub step: String,
+    step: String,
     /// Start the shell in the working tree instead of a copy
     #[arg(long)]
-    pub in_place: bool,
+    in_place: bool,
     /// Let a run that was not started in this directory read secrets from your files
     #[arg(long)]
-    pub allow_secret_files: bool,
+    allow_secret_files: bool,
 }
 
 pub fn execute(session: &Session, arguments: &ShellArguments) -> CommandResult {

@@ -45,22 +45,22 @@ pub struct ShowArguments {
     /// RUN or RUN/STEP, where RUN is an ID, a unique prefix, @latest, @failed, PIPELINE@PARTITION or an
     /// exported file
     #[arg(add = crate::completion::runs())]
-    pub run: String,
+    pub(crate) run: String,
     /// Show what a traced step read and wrote
     #[arg(long)]
-    pub trace: bool,
+    trace: bool,
     /// With --trace, list all paths and variables
     #[arg(short, long, requires = "trace")]
-    pub verbose: bool,
+    verbose: bool,
     /// Show where the running steps are: their processes, and the stacks of Python
     #[arg(long, conflicts_with = "trace")]
-    pub stacks: bool,
+    stacks: bool,
     /// Show only what the run takes in storage, including files that other runs share
     #[arg(long, conflicts_with_all = ["trace", "stacks"])]
-    pub size: bool,
+    size: bool,
     /// Output format
     #[arg(short, long, value_enum, default_value_t = OutputFormat::Table)]
-    pub output: OutputFormat,
+    output: OutputFormat,
 }
 
 pub fn execute(session: &Session, arguments: &ShowArguments) -> CommandResult {

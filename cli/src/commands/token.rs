@@ -33,7 +33,7 @@ const SECONDS_PER_DAY: u64 = 24 * SECONDS_PER_HOUR;
 #[derive(Clone, Debug, Args)]
 pub struct TokenArguments {
     #[command(subcommand)]
-    pub action: TokenAction,
+    pub(crate) action: TokenAction,
 }
 
 #[derive(Clone, Debug, Subcommand)]

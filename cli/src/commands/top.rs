@@ -40,10 +40,10 @@ const CLEAR_SCREEN: &str = "\x1b[H\x1b[J";
 pub struct TopArguments {
     /// Print once and exit
     #[arg(long)]
-    pub once: bool,
+    once: bool,
     /// Output format. `json` implies --once
     #[arg(short, long, value_enum, default_value_t = OutputFormat::Table)]
-    pub output: OutputFormat,
+    output: OutputFormat,
 }
 
 pub fn execute(session: &Session, arguments: &TopArguments) -> CommandResult {

@@ -17,13 +17,13 @@ use crate::session::{Session, print_line};
 pub struct UiArguments {
     /// Run or exported file to open [default: the overview]
     #[arg(value_name = "RUN|FILE", add = crate::completion::runs_and_files())]
-    pub run: Option<String>,
+    pub(crate) run: Option<String>,
     /// Port to listen on [default: any free port]
     #[arg(long, default_value_t = 0, hide_default_value = true)]
-    pub port: u16,
+    port: u16,
     /// Print the URL without opening a browser
     #[arg(long)]
-    pub no_browser: bool,
+    no_browser: bool,
 }
 
 pub fn execute(session: &Session, arguments: &UiArguments) -> CommandResult {

@@ -15,19 +15,19 @@ use crate::session::Session;
 pub struct WaitArguments {
     /// Runs to wait for: IDs, unique prefixes or @latest
     #[arg(required = true, add = crate::completion::runs())]
-    pub runs: Vec<String>,
+    runs: Vec<String>,
     /// Stop waiting after this duration (90s, 10m, 2h). The runs continue
     #[arg(long, value_name = "TIME", value_parser = crate::options::parse_duration)]
-    pub timeout: Option<Span>,
+    timeout: Option<Span>,
     /// Stream the logs of steps
     #[arg(long, conflicts_with = "quiet")]
-    pub logs: bool,
+    logs: bool,
     /// Output format. `json` prints the run log of each run when it finishes
     #[arg(short, long, value_enum, default_value_t = OutputFormat::Table)]
     #[arg(hide_default_value = true)]
-    pub output: OutputFormat,
+    pub(crate) output: OutputFormat,
     #[command(flatten)]
-    pub verbosity: VerbosityArguments,
+    verbosity: VerbosityArguments,
 }
 
 pub fn execute(session: &Session, arguments: &WaitArguments) -> CommandResult {

@@ -30,13 +30,13 @@ use crate::terminal::stdout;
 pub struct WhyArguments {
     /// Run or step to explain: RUN or RUN/STEP
     #[arg(add = crate::completion::runs())]
-    pub run: String,
+    pub(crate) run: String,
     /// Explain the cache hit or miss of a step with `cache: true`
     #[arg(long)]
-    pub cache: bool,
+    cache: bool,
     /// Output format
     #[arg(short, long, value_enum, default_value_t = OutputFormat::Table)]
-    pub output: OutputFormat,
+    output: OutputFormat,
 }
 
 pub fn execute(session: &Session, arguments: &WhyArguments) -> CommandResult {

@@ -22,9 +22,9 @@ use crate::session::{BaseSession, connect_or_local, print_json, print_line, prin
 #[command(args_conflicts_with_subcommands = true, subcommand_negates_reqs = true)]
 pub struct WorkerCommand {
     #[command(flatten)]
-    pub daemon: WorkerArguments,
+    pub(crate) daemon: WorkerArguments,
     #[command(subcommand)]
-    pub action: Option<WorkerAction>,
+    pub(crate) action: Option<WorkerAction>,
 }
 
 #[derive(Clone, Debug, Subcommand)]

@@ -32,17 +32,17 @@ const SPARKLINE_LEVELS: [char; 8] = ['▁', '▂', '▃', '▄', '▅', '▆', '
 /// One attempt of a step. Values are JSON.
 #[derive(Clone, Debug, Default)]
 pub struct MetricRow {
-    pub run: String,
-    pub step: String,
+    pub(crate) run: String,
+    pub(crate) step: String,
     /// The step as a dot path with `*` for its items.
-    pub pattern: String,
-    pub attempt: u32,
+    pub(crate) pattern: String,
+    pub(crate) attempt: u32,
     status: v1::AttemptStatus,
     /// The parameters of the run that differ between the selected runs.
     parameters: SortedMap<String, String>,
-    pub arguments: SortedMap<String, String>,
-    pub metrics: SortedMap<String, v1::Metric>,
-    pub error: String,
+    pub(crate) arguments: SortedMap<String, String>,
+    pub(crate) metrics: SortedMap<String, v1::Metric>,
+    pub(crate) error: String,
 }
 
 /// What distinguishes the rows besides their steps, and what they show.

@@ -15,8 +15,8 @@ const DEFAULT_WIDTH_MAX: usize = 60;
 
 /// One line in the list of parameters or of options.
 pub struct HelpRow {
-    pub name: String,
-    pub description: String,
+    pub(crate) name: String,
+    pub(crate) description: String,
 }
 
 /// `file` must already be quoted for the shell.

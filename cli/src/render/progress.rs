@@ -384,7 +384,7 @@ pub(super) struct Line<'a> {
     screen: &'a Screen,
     text: String,
     /// The columns that are still free.
-    pub available: usize,
+    pub(crate) available: usize,
 }
 
 impl<'a> Line<'a> {

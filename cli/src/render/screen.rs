@@ -18,12 +18,12 @@ const DEFAULT_HEIGHT: usize = 24;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Screen {
     /// Whether lines can be redrawn: a terminal that is not dumb.
-    pub is_live: bool,
-    pub has_color: bool,
+    pub(crate) is_live: bool,
+    pub(crate) has_color: bool,
     /// Whether characters outside ASCII, such as `✓`, can be shown.
-    pub has_symbols: bool,
-    pub width: usize,
-    pub height: usize,
+    pub(crate) has_symbols: bool,
+    pub(crate) width: usize,
+    pub(crate) height: usize,
 }
 
 /// A state as symbol, word and colour; colour alone never carries meaning.
@@ -31,7 +31,7 @@ pub struct Screen {
 pub struct StatusMark {
     symbol: &'static str,
     ascii: &'static str,
-    pub label: &'static str,
+    pub(crate) label: &'static str,
     color: Option<AnsiColor>,
 }
 

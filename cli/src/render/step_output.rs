@@ -28,13 +28,13 @@ const WARNING: &str = "!";
 #[derive(Clone, Debug, Default)]
 pub struct OutputStyle {
     /// The path of the selected step, whose output has no prefix.
-    pub selected: Option<String>,
+    pub(crate) selected: Option<String>,
     /// Whether each line begins with the time at which it was written.
-    pub has_timestamps: bool,
+    pub(crate) has_timestamps: bool,
     /// Whether control characters are escaped, so that no step can control the terminal.
-    pub is_terminal: bool,
+    pub(crate) is_terminal: bool,
     /// Whether every state of a redrawn line is printed, as the step wrote it.
-    pub keeps_redraws: bool,
+    pub(crate) keeps_redraws: bool,
 }
 
 /// For cache hits, by dot path and attempt: the step whose output they replay.

@@ -17,7 +17,7 @@ const FIXED_COLUMNS: usize = 2;
 const LAST_COLUMN_WIDTH_MIN: usize = 12;
 
 pub struct Cell {
-    pub text: String,
+    pub(crate) text: String,
     mark: Option<StatusMark>,
 }
 

@@ -299,8 +299,8 @@ pub trait RunAccess: Send + Sync + 'static {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Cancellation {
     /// None if Dagmar itself cancels. Never sent: a coordinator records the authenticated caller.
-    pub user: Option<String>,
-    pub comment: String,
+    user: Option<String>,
+    comment: String,
 }
 
 impl Cancellation {

@@ -35,7 +35,7 @@ const QUIET_LIBRARIES: [&str; 6] = [
 pub struct LogArguments {
     /// Format of the log on stderr
     #[arg(long, value_name = "FORMAT", value_enum, default_value_t)]
-    pub log_format: LogFormat,
+    log_format: LogFormat,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::ValueEnum)]

@@ -20,7 +20,7 @@ thread_local! {
 /// A panic that [`isolate`] caught.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Panicked {
-    pub message: String,
+    message: String,
 }
 
 impl Panicked {

@@ -29,9 +29,9 @@ pub(crate) struct BlockingHttpClient {
 /// A transport error, or a response with an error status.
 #[derive(Debug)]
 pub(crate) struct HttpError {
-    pub message: String,
+    pub(crate) message: String,
     /// The response body; null if there is none.
-    pub body: Json,
+    pub(crate) body: Json,
 }
 
 /// The settings of every client of a destination.

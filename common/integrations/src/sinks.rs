@@ -87,17 +87,17 @@ pub struct EndedRun<'a> {
 /// An artifact whose content is in a file of its own.
 #[derive(Debug)]
 pub struct LocalArtifact<'a> {
-    pub name: String,
-    pub content: &'a FileContent,
-    pub location: PathBuf,
+    name: String,
+    content: &'a FileContent,
+    location: PathBuf,
 }
 
 /// Some of the files of a run.
 #[derive(Debug)]
 pub struct ArtifactBatch<'a> {
-    pub files: Vec<LocalArtifact<'a>>,
-    pub is_first: bool,
-    pub is_last: bool,
+    files: Vec<LocalArtifact<'a>>,
+    is_first: bool,
+    is_last: bool,
 }
 
 impl BlobSource for EndedRun<'_> {

@@ -43,8 +43,8 @@ pub enum SqlError {
 /// A table with an index on its first column.
 #[derive(Clone, Copy, Debug)]
 pub struct Table {
-    pub name: &'static str,
-    pub columns: &'static [(&'static str, ColumnType)],
+    pub(crate) name: &'static str,
+    pub(crate) columns: &'static [(&'static str, ColumnType)],
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -44,7 +44,7 @@ pub struct MetricSource<'a> {
     /// None for a result that was taken from another run.
     pub attempt: Option<&'a AttemptRecord>,
     /// The attempts before it, whose series it continues if it has restored their checkpoint.
-    pub earlier: &'a [AttemptRecord],
+    earlier: &'a [AttemptRecord],
     /// None if only the log has the metrics. The run log keeps the outputs of the attempt that
     /// decided the step, and of no other.
     pub summary: Option<MetricSummary>,

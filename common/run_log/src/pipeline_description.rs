@@ -30,8 +30,8 @@ pub type StepAttributes = SortedMap<String, StepAttribute>;
 
 #[derive(Debug, PartialEq, Eq)]
 pub struct StepAttribute {
-    pub text: String,
-    pub effect: FieldEffect,
+    pub(crate) text: String,
+    pub(crate) effect: FieldEffect,
     /// The value of a field of a task. Only `==` reads it, to tell apart values that have the same
     /// text, such as `["a, b"]` and `["a", "b"]`.
     exact: Option<Value>,

@@ -143,9 +143,9 @@ pub(crate) fn read_range(file: &File, range: Range<u64>) -> io::Result<Vec<u8>> 
 /// An object, and the existing, empty file that receives it.
 #[derive(Clone, Debug)]
 pub struct Download {
-    pub object: Arc<BucketObject>,
-    pub size: u64,
-    pub to: PathBuf,
+    pub(crate) object: Arc<BucketObject>,
+    pub(crate) size: u64,
+    pub(crate) to: PathBuf,
 }
 
 /// A source without blobs, for callers that have no catalog.

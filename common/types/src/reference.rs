@@ -34,7 +34,7 @@ pub struct ResultReference {
     /// The name of one output or the path of one artifact.
     pub output: Option<String>,
     /// A number of periods or a duration, as it was written.
-    pub offset: Option<String>,
+    offset: Option<String>,
     pub window: Option<String>,
     /// The value if there is nothing to refer to yet.
     pub default: Option<Value>,

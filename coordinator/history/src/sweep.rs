@@ -27,7 +27,7 @@ pub struct UnloggedTree {
     pub run: Digest,
     pub root: Digest,
     /// The name of the marker object in the store that ties the tree to its run.
-    pub marker: String,
+    pub(crate) marker: String,
 }
 
 impl From<&CheckpointMarker> for UnloggedTree {

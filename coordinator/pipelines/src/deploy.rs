@@ -33,32 +33,32 @@ use crate::{Pipelines, lookup, start, template, version_diff};
 
 /// The fields that the requests for one pipeline and for a release have in common.
 pub(crate) struct DeployOptions {
-    pub author: Submitter,
+    pub(crate) author: Submitter,
     /// The parameters whose values are not carried over from the current version.
-    pub unset: Vec<String>,
+    pub(crate) unset: Vec<String>,
     /// Allows replacing a pipeline of the same name from another project.
-    pub replace: bool,
+    pub(crate) replace: bool,
     /// Allows a change of period or time zone, which discards the records of the partitions.
-    pub reset: bool,
-    pub dry_run: bool,
+    pub(crate) reset: bool,
+    pub(crate) dry_run: bool,
 }
 
 /// A version that is valid by itself, and has been compared with the current one.
 pub(crate) struct Candidate {
-    pub name: String,
+    pub(crate) name: String,
     /// None for a new pipeline.
-    pub old: Option<Arc<DeployedPipeline>>,
+    pub(crate) old: Option<Arc<DeployedPipeline>>,
     template: Submission,
-    pub version: PipelineVersion,
+    pub(crate) version: PipelineVersion,
     /// It can be proposed once [`Pipelines::store_version`] has stored the template.
-    pub activation: Activation,
-    pub is_changed: bool,
-    pub changes: Vec<String>,
+    pub(crate) activation: Activation,
+    pub(crate) is_changed: bool,
+    pub(crate) changes: Vec<String>,
     /// The values that it takes over from the current version.
-    pub kept: Vec<v1::NamedValue>,
+    pub(crate) kept: Vec<v1::NamedValue>,
     /// The parameters to unset that this pipeline does not have.
-    pub unknown_unset: SortedSet<String>,
-    pub warnings: Vec<String>,
+    pub(crate) unknown_unset: SortedSet<String>,
+    pub(crate) warnings: Vec<String>,
 }
 
 impl Pipelines {

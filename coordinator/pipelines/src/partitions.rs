@@ -25,10 +25,10 @@ const SPANS_MAX: u32 = 200;
 /// adjacent pages, and are empty if there is no such page.
 #[derive(Default)]
 pub(crate) struct PartitionPage {
-    pub partitions: Vec<v1::PartitionStatus>,
-    pub older: String,
-    pub newer: String,
-    pub spans: Vec<v1::PartitionSpan>,
+    pub(crate) partitions: Vec<v1::PartitionStatus>,
+    pub(crate) older: String,
+    pub(crate) newer: String,
+    pub(crate) spans: Vec<v1::PartitionSpan>,
 }
 
 /// Lists the requested range of partitions. Without a range, lists the recent periods, preceded by

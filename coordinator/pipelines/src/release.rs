@@ -43,8 +43,8 @@ pub(crate) struct ReleasePlan {
     /// The size of `updates` in the command, which is limited.
     encoded_bytes: usize,
     /// Sorted by name.
-    pub reports: Vec<v1::ReleasedPipeline>,
-    pub warnings: Vec<String>,
+    pub(crate) reports: Vec<v1::ReleasedPipeline>,
+    pub(crate) warnings: Vec<String>,
 }
 
 /// A release whose pipelines are being compiled.

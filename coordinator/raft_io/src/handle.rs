@@ -55,9 +55,9 @@ const VERIFICATION_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// A durable snapshot, and the store that wrote it.
 pub struct SavedSnapshot {
-    pub meta: SnapshotMeta,
-    pub bytes: u64,
-    pub store: Box<dyn SnapshotStore>,
+    pub(crate) meta: SnapshotMeta,
+    pub(crate) bytes: u64,
+    pub(crate) store: Box<dyn SnapshotStore>,
 }
 
 /// An input of the driver.

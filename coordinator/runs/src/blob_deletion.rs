@@ -32,7 +32,7 @@ pub(crate) struct Garbage {
     /// All values of `chunks_by_file`.
     chunks: HashSet<Digest>,
     /// The blobs that have been deleted so far, even if [`Self::delete`] has failed since.
-    pub deleted: HashSet<Digest>,
+    pub(crate) deleted: HashSet<Digest>,
 }
 
 impl Garbage {

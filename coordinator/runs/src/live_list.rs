@@ -44,21 +44,21 @@ pub trait LiveList {
 
 #[derive(Default)]
 pub struct StuckRuns {
-    pub runs: Vec<StuckRun>,
+    pub(crate) runs: Vec<StuckRun>,
     /// The number of such runs that are not in `runs`.
-    pub omitted_count: u64,
+    pub(crate) omitted_count: u64,
 }
 
 pub struct StuckRun {
-    pub summary: RunSummary,
+    pub(crate) summary: RunSummary,
     /// Tells users what kind of worker the step needs.
-    pub message: String,
+    pub(crate) message: String,
 }
 
 pub struct PossiblyLate {
-    pub runs: Vec<RunSummary>,
+    pub(crate) runs: Vec<RunSummary>,
     /// The number of late runs that are not in `runs`.
-    pub omitted_count: u64,
+    pub(crate) omitted_count: u64,
 }
 
 /// All live runs, in any order.

@@ -139,7 +139,7 @@ pub struct RunFootprint {
     pub blobs: HashSet<Digest>,
     /// The attempts that have written output.
     pub attempts: SortedSet<Fence>,
-    pub output_bytes: u64,
+    pub(crate) output_bytes: u64,
     /// From the first submission to the last end.
     pub period: Option<(WallTime, WallTime)>,
 }

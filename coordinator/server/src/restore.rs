@@ -40,35 +40,35 @@ const PAUSED_BY: &str = "a restore, because a step with `idempotent: false` may 
 
 /// The first state of a new cluster. It exists only in memory until it is written as a log.
 pub struct RestoredCluster {
-    pub state: State,
-    pub summary: RestoreSummary,
+    pub(crate) state: State,
+    pub(crate) summary: RestoreSummary,
     cluster: ClusterId,
     position: LogPosition,
 }
 
 pub struct RestoreSummary {
-    pub live_runs: usize,
-    pub paused: Vec<PausedRun>,
-    pub lost_runs: Vec<LostRun>,
+    pub(crate) live_runs: usize,
+    pub(crate) paused: Vec<PausedRun>,
+    pub(crate) lost_runs: Vec<LostRun>,
     /// Describes the objects of the store that could not be read.
-    pub damage: Vec<String>,
+    pub(crate) damage: Vec<String>,
     /// The last entry of the old log that is known.
-    pub last_index: LogIndex,
+    pub(crate) last_index: LogIndex,
 }
 
 /// A run that the restore has paused, so that the operator can decide whether it may continue.
 pub struct PausedRun {
-    pub namespace: Namespace,
-    pub run: RunId,
+    pub(crate) namespace: Namespace,
+    pub(crate) run: RunId,
     /// The steps that may have run since the backup, and must not run twice.
-    pub steps: Vec<String>,
+    pub(crate) steps: Vec<String>,
 }
 
 /// What the log of a surviving coordinator holds.
 pub struct Survivor {
-    pub state: State,
+    pub(crate) state: State,
     /// The time of the last entry, if the log has it.
-    pub last_time: Option<WallTime>,
+    pub(crate) last_time: Option<WallTime>,
 }
 
 impl Survivor {

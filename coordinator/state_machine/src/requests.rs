@@ -15,16 +15,16 @@ use dagmar_types::time::{LogTime, Span};
 
 /// Identifies a request that a client may repeat.
 pub(crate) struct RequestKey {
-    pub namespace: Namespace,
-    pub id: RequestId,
+    pub(crate) namespace: Namespace,
+    pub(crate) id: RequestId,
     /// Digest of the request's content: the same id with other content is refused.
-    pub content: Digest,
+    pub(crate) content: Digest,
 }
 
 /// The remembered requests of all namespaces.
 #[derive(Debug, Default)]
 pub(crate) struct RequestTable {
-    pub logs: TrackedPerNamespace<RequestLog>,
+    pub(crate) logs: TrackedPerNamespace<RequestLog>,
     /// Derived: when the next request of each namespace expires.
     next_expiry: Deadlines<Namespace, LogTime>,
 }
@@ -32,7 +32,7 @@ pub(crate) struct RequestTable {
 /// Remembered requests, by id and in order of arrival.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct RequestLog {
-    pub rows: Fifo<CompletedRequest, 256>,
+    pub(crate) rows: Fifo<CompletedRequest, 256>,
     /// Derived from the rows.
     index_by_id: SortedMap<RequestId, u64>,
 }

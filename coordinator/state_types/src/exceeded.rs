@@ -8,7 +8,7 @@ use dagmar_types::namespace::Namespace;
 
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct LimitExceeded {
-    pub namespace: Namespace,
+    namespace: Namespace,
     pub limit: NamespaceLimit,
 }
 

@@ -19,9 +19,9 @@ const VERSION: u16 = 2;
 
 /// The contents of a compiled graph file.
 pub(crate) struct GraphFile {
-    pub graph: Graph,
+    graph: Graph,
     /// Digest of the whole file.
-    pub digest: Digest,
+    pub(crate) digest: Digest,
 }
 
 /// Why a file that starts like a compiled graph cannot be used.

@@ -70,7 +70,7 @@ pub struct Compilation {
     /// None if the file has errors that hide its declarations.
     pub declarations: Option<ParameterDeclarations>,
     /// The other files that the pipeline consists of, with the digest of each.
-    pub nested_files: SortedMap<String, Digest>,
+    nested_files: SortedMap<String, Digest>,
 }
 
 /// Compiles the text of a pipeline without reading other files. `source_name` is for messages.

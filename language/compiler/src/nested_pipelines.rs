@@ -18,7 +18,7 @@ use crate::source::{Source, Spanned};
 pub(crate) struct FileStack {
     files: Vec<PathBuf>,
     /// The pipeline's base directory, against which all of these files resolve relative paths.
-    pub base: PathBuf,
+    pub(crate) base: PathBuf,
 }
 
 impl FileStack {

@@ -6,8 +6,8 @@ use std::ops::Range;
 /// A range of bytes in one source. Pipeline files are much smaller than 4 GiB.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct SourceSpan {
-    pub start: u32,
-    pub end: u32,
+    pub(crate) start: u32,
+    pub(crate) end: u32,
 }
 
 impl SourceSpan {
@@ -31,15 +31,15 @@ pub struct SourceLocation {
 /// A value with its position in the source.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Spanned<T> {
-    pub value: T,
-    pub span: SourceSpan,
+    pub(crate) value: T,
+    pub(crate) span: SourceSpan,
 }
 
 /// A named text with a lazily built line index.
 #[derive(Debug)]
 pub struct Source<'a> {
-    pub name: &'a str,
-    pub text: &'a str,
+    name: &'a str,
+    pub(crate) text: &'a str,
     line_starts: OnceCell<Vec<u32>>,
     /// The offset and column of the last lookup. A file can be a single line of 64 MiB, in which
     /// counting every column from the start of the line would be too slow.

@@ -65,17 +65,17 @@ pub(crate) struct Checkout {
     /// The directory, relative to the top of the repository.
     inside: PathBuf,
     /// The files and submodules in the index, relative to the directory.
-    pub tracked: HashSet<PathBuf>,
-    pub submodules: HashSet<PathBuf>,
+    pub(crate) tracked: HashSet<PathBuf>,
+    pub(crate) submodules: HashSet<PathBuf>,
     /// Later ones take precedence.
-    pub outer_ignore_files: Vec<OuterIgnoreFile>,
+    pub(crate) outer_ignore_files: Vec<OuterIgnoreFile>,
 }
 
 /// A file with ignore rules that apply to the directory of a [`Checkout`] from outside it.
 pub(crate) struct OuterIgnoreFile {
-    pub path: PathBuf,
+    pub(crate) path: PathBuf,
     /// The directory to which the patterns in the file are relative.
-    pub base: PathBuf,
+    pub(crate) base: PathBuf,
 }
 
 impl Checkout {

@@ -13,8 +13,8 @@ use crate::OwnRecord;
 
 /// A pipeline file that differs from the submitted one.
 pub struct ChangedFile {
-    pub name: String,
-    pub is_missing: bool,
+    name: String,
+    is_missing: bool,
 }
 
 impl fmt::Display for ChangedFile {

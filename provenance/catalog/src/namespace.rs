@@ -40,13 +40,13 @@ const NESTING_MAX: usize = 128;
 #[derive(Default)]
 pub(super) struct Namespace {
     /// The lowest precedence first.
-    pub layers: Vec<Layer>,
+    pub(crate) layers: Vec<Layer>,
     /// The scratch files of failed steps. They are no results, so they are not among the `layers`.
-    pub scratch_layers: Vec<Layer>,
+    pub(crate) scratch_layers: Vec<Layer>,
     /// From the place of each file parameter to the path of its file: `data` to `data/input.csv`.
-    pub file_parameters: HashMap<PathBuf, PathBuf>,
+    pub(crate) file_parameters: HashMap<PathBuf, PathBuf>,
     /// The contents that are Python objects.
-    pub objects: HashSet<Digest>,
+    pub(crate) objects: HashSet<Digest>,
 }
 
 /// What one step has stored.

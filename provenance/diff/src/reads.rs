@@ -21,15 +21,15 @@ pub(super) struct Reads {
     modules: SortedMap<String, SortedMap<PathBuf, Option<Digest>>>,
     /// Package versions, from names such as `six-1.0.dist-info` in directories that the step
     /// listed.
-    pub versions: SortedMap<String, String>,
-    pub uses_python: bool,
+    pub(crate) versions: SortedMap<String, String>,
+    pub(crate) uses_python: bool,
 }
 
 /// A path that differs. A state is None if only a listing shows that the path exists.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct FileChange {
-    pub path: TracedPath,
-    pub states: [Option<FileState>; 2],
+    pub(crate) path: TracedPath,
+    pub(crate) states: [Option<FileState>; 2],
 }
 
 impl Reads {

@@ -39,19 +39,19 @@ const NAMED_FILES_MAX: usize = 20;
 /// Each step is identified by its index in the `pairs` that [`compare`] was given.
 #[derive(Default)]
 pub(super) struct Results {
-    pub steps: Vec<DifferingStep>,
+    pub(crate) steps: Vec<DifferingStep>,
     /// How many more steps differ than `steps` may hold.
-    pub omitted_steps: u64,
+    pub(crate) omitted_steps: u64,
     /// How many steps show no difference, but may have left files that were not compared.
-    pub uncompared_steps: u64,
+    pub(crate) uncompared_steps: u64,
     /// The names of those among them that lack a complete trace.
-    pub untraced_steps: Vec<String>,
+    pub(crate) untraced_steps: Vec<String>,
     /// The first files that traces name but cannot compare, each with the reason.
-    pub uncompared_files: SortedMap<TracedPath, &'static str>,
+    pub(crate) uncompared_files: SortedMap<TracedPath, &'static str>,
     /// The steps whose standard output or metrics may differ although their logs do not show it.
-    pub uncompared_logs: Vec<v1::UncomparedLog>,
+    pub(crate) uncompared_logs: Vec<v1::UncomparedLog>,
     /// The steps with equal results that have printed something else to standard error.
-    pub steps_with_other_stderr: Vec<String>,
+    pub(crate) steps_with_other_stderr: Vec<String>,
     /// For each file, the steps that have left it in different states, in order. This includes
     /// files that are no results, because they are ignored or declared to vary.
     writers: HashMap<TracedPath, Vec<usize>>,
@@ -59,7 +59,7 @@ pub(super) struct Results {
     write_count: usize,
     shared_trace_count: usize,
     /// The project files that the compared traces have written.
-    pub written: HashSet<TracedPath>,
+    pub(crate) written: HashSet<TracedPath>,
 }
 
 /// Whether the undeclared files of a step were compared.
@@ -71,8 +71,8 @@ enum Coverage {
 }
 
 pub(super) struct DifferingStep {
-    pub index: usize,
-    pub differences: Vec<Difference>,
+    pub(crate) index: usize,
+    pub(crate) differences: Vec<Difference>,
 }
 
 impl DifferingStep {

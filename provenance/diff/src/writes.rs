@@ -13,11 +13,11 @@ use dagmar_types::collections::SortedSet;
 
 /// A file that the two executions have left in different states, or may have.
 pub(super) struct ChangedFile<'a> {
-    pub path: &'a TracedPath,
+    pub(crate) path: &'a TracedPath,
     /// None where an execution has left no file.
-    pub states: [Option<&'a FileState>; 2],
+    pub(crate) states: [Option<&'a FileState>; 2],
     /// Why the states prove neither a difference nor equality.
-    pub uncertainty: Option<&'static str>,
+    pub(crate) uncertainty: Option<&'static str>,
 }
 
 impl ChangedFile<'_> {

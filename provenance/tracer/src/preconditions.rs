@@ -13,11 +13,11 @@ use crate::report::{Access, Found, Seen};
 /// A path that the step has written or removed.
 pub struct ChangedPath<'a> {
     /// All accesses of the step, by absolute path.
-    pub accesses: &'a SortedMap<TracedPath, Access>,
-    pub path: &'a TracedPath,
-    pub access: &'a Access,
+    pub(crate) accesses: &'a SortedMap<TracedPath, Access>,
+    pub(crate) path: &'a TracedPath,
+    pub(crate) access: &'a Access,
     /// What the step has left there.
-    pub left: &'a FileState,
+    pub(crate) left: &'a FileState,
 }
 
 impl ChangedPath<'_> {

@@ -51,41 +51,41 @@ pub struct Report {
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct Access {
     /// What was there when the step first named the path.
-    pub before: Found,
+    pub(crate) before: Found,
     /// The hash of that file, if it was needed and the step was about to change it.
-    pub hash_before: Option<Digest>,
+    pub(crate) hash_before: Option<Digest>,
     /// How much the step has learned about `before`.
-    pub seen: Seen,
+    pub(crate) seen: Seen,
     /// The step may have changed the file while keeping some of it.
-    pub is_updated: bool,
+    pub(crate) is_updated: bool,
     /// The step has created the path, or discarded its content.
-    pub is_replaced: bool,
-    pub is_removed: bool,
+    pub(crate) is_replaced: bool,
+    pub(crate) is_removed: bool,
     /// Its only change was to make sure that a directory is there, as `mkdir -p` does.
-    pub is_ensured: bool,
+    pub(crate) is_ensured: bool,
     /// The step has read what it had written itself.
-    pub is_read_back: bool,
+    pub(crate) is_read_back: bool,
     /// What the step left, if it may have changed the path.
-    pub after: Option<Found>,
+    pub(crate) after: Option<Found>,
     /// The entries at the time of the first listing.
     pub listing: Option<(ListingFilter, Vec<EntryName>)>,
     /// The hash of the source, if the step has imported the file as a Python module.
-    pub module: Option<Digest>,
+    pub(crate) module: Option<Digest>,
     /// Set once this step or item has read or changed the content of a file.
-    pub content_use: Option<Box<ContentUse>>,
+    pub(crate) content_use: Option<Box<ContentUse>>,
 }
 
 /// When a step has read and changed the content of a file.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct ContentUse {
-    pub since: WallTime,
+    pub(crate) since: WallTime,
     /// The version that the step has last opened for reading.
-    pub last_read: Option<FileStamp>,
-    pub has_read_several_versions: bool,
-    pub has_read_since_change: bool,
+    pub(crate) last_read: Option<FileStamp>,
+    pub(crate) has_read_several_versions: bool,
+    pub(crate) has_read_since_change: bool,
     /// The step has replaced the file after reading it, and somebody had changed it in between.
-    pub has_lost_update: bool,
-    pub last_change: Option<ContentChange>,
+    pub(crate) has_lost_update: bool,
+    pub(crate) last_change: Option<ContentChange>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]

@@ -41,8 +41,8 @@ pub struct Query {
 
 #[derive(Debug, PartialEq, Eq)]
 pub struct FoundSocket {
-    pub local: SocketAddr,
-    pub inode: u64,
+    pub(crate) local: SocketAddr,
+    pub(crate) inode: u64,
 }
 
 impl Query {

@@ -14,10 +14,10 @@ use crate::tracee::Tracee;
 /// A socket on which a thread is making a call.
 #[derive(Clone, Copy)]
 pub struct Socket {
-    pub thread: Tracee,
+    pub(crate) thread: Tracee,
     descriptor: c_int,
     /// Identifies the socket in all processes.
-    pub inode: u64,
+    pub(crate) inode: u64,
 }
 
 impl Socket {

@@ -12,10 +12,10 @@ use self::Follow::{Always, ByDefault, Never, OnRequest};
 #[derive(Clone, Copy, Debug)]
 pub struct PathArgument {
     /// A file descriptor, to which a relative path refers. None: the working directory.
-    pub directory: Option<usize>,
+    pub(crate) directory: Option<usize>,
     /// None: the descriptor itself is meant.
-    pub path: Option<usize>,
-    pub follow: Follow,
+    pub(crate) path: Option<usize>,
+    pub(crate) follow: Follow,
 }
 
 /// Whether a call follows a symbolic link at the end of its path.

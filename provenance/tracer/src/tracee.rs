@@ -34,11 +34,11 @@ pub struct Tracee(pub pid_t);
 #[derive(Debug, Default)]
 pub struct SystemCall {
     operation: [u8; 4],
-    pub architecture: u32,
+    pub(crate) architecture: u32,
     instruction_pointer: u64,
     stack_pointer: u64,
-    pub number: u64,
-    pub arguments: [u64; 6],
+    pub(crate) number: u64,
+    pub(crate) arguments: [u64; 6],
     filter_data: u64,
 }
 

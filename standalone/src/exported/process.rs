@@ -35,11 +35,11 @@ pub enum ReplayPurpose {
 }
 
 pub struct ExportedProcess {
-    pub live: LiveRun,
-    pub engine: EmbeddedCluster,
-    pub changes: Receiver<RunChange>,
+    pub(crate) live: LiveRun,
+    pub(crate) engine: EmbeddedCluster,
+    pub(crate) changes: Receiver<RunChange>,
     /// Paths of ready steps that belong to other processes.
-    pub foreign_steps: Receiver<Arc<str>>,
+    pub(crate) foreign_steps: Receiver<Arc<str>>,
 }
 
 impl ExportedProcess {

@@ -26,8 +26,8 @@ use super::ExportStore;
 /// The result of a step, with the log segment of its output.
 #[derive(Clone, Debug)]
 pub struct StepRecord {
-    pub node: NodeRecord,
-    pub log: Option<Digest>,
+    pub(crate) node: NodeRecord,
+    pub(crate) log: Option<Digest>,
 }
 
 /// The ended steps of a run, by dot path.

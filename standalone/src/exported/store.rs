@@ -26,7 +26,7 @@ use tokio::runtime::Runtime;
 #[derive(Clone)]
 pub struct ExportStore {
     pub shared: SharedStore,
-    pub cache: Arc<BlobStore>,
+    pub(crate) cache: Arc<BlobStore>,
     runtime: Arc<Runtime>,
 }
 

@@ -40,7 +40,7 @@ type Listing = SortedMap<Vec<u8>, u64>;
 
 pub(super) struct SyncRecord {
     /// The last entry of the run's log whose steps have their files on disk.
-    pub index: LogIndex,
+    pub(crate) index: LogIndex,
     listing: Listing,
     path: PathBuf,
 }

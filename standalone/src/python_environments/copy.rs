@@ -22,8 +22,8 @@ const SHEBANG_BYTES_MAX: usize = 127;
 /// The old and the new place of a directory.
 #[derive(Clone, Copy)]
 pub(super) struct Relocation<'a> {
-    pub from: &'a Path,
-    pub to: &'a Path,
+    pub(crate) from: &'a Path,
+    pub(crate) to: &'a Path,
 }
 
 impl Relocation<'_> {

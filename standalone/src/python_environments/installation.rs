@@ -22,8 +22,8 @@ const FAILURES_MAX: usize = 5;
 const ERROR_LINES_MAX: usize = 6;
 
 pub(super) struct Installation<'a> {
-    pub installer: Installer<'a>,
-    pub project: &'a Path,
+    pub(crate) installer: Installer<'a>,
+    pub(crate) project: &'a Path,
 }
 
 impl Installation<'_> {

@@ -10,11 +10,11 @@ use super::archives::ProjectArchives;
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct PackageChanges {
     /// The arguments of the installer for each package.
-    pub install: Vec<Vec<String>>,
+    pub(crate) install: Vec<Vec<String>>,
     /// Like `install`, but with options that must not apply to the packages from an index.
-    pub install_from_archives: Vec<Vec<String>>,
+    pub(crate) install_from_archives: Vec<Vec<String>>,
     /// The names of the packages that the run did not have. An optional import could find them.
-    pub remove: Vec<String>,
+    pub(crate) remove: Vec<String>,
 }
 
 impl PackageChanges {

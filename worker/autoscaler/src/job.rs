@@ -16,13 +16,13 @@ use dagmar_types::time::Span;
 pub struct Job {
     /// The name of the job and of its worker: the scaling group, the class of steps, and a random
     /// suffix.
-    pub name: String,
-    pub cpus: u32,
+    pub(crate) name: String,
+    pub(crate) cpus: u32,
     /// In MiB; 0 if no step asks for memory.
-    pub memory_mib: u64,
-    pub gpus: u64,
+    pub(crate) memory_mib: u64,
+    pub(crate) gpus: u64,
     /// The time after which the job may be killed; None if its steps have no time limit.
-    pub time_limit: Option<Span>,
+    pub(crate) time_limit: Option<Span>,
 }
 
 impl Job {

@@ -40,10 +40,10 @@ pub struct ScalingGroup {
 /// The queued steps of one class.
 #[derive(Clone, Debug, Default)]
 pub struct Demand {
-    pub steps: u64,
-    pub cpu_millis: u32,
-    pub placement: Placement,
-    pub time_limit: Option<Span>,
+    pub(crate) steps: u64,
+    pub(crate) cpu_millis: u32,
+    pub(crate) placement: Placement,
+    pub(crate) time_limit: Option<Span>,
 }
 
 /// A snapshot of the cluster and the external scheduler.
@@ -59,9 +59,9 @@ pub struct Observation {
 /// A worker as the coordinator knows it, which may differ from what its job asked for.
 #[derive(Clone, Debug, Default)]
 pub struct JoinedWorker {
-    pub labels: Vec<(String, String)>,
-    pub ends_in: Option<Span>,
-    pub is_idle: bool,
+    pub(crate) labels: Vec<(String, String)>,
+    pub(crate) ends_in: Option<Span>,
+    pub(crate) is_idle: bool,
 }
 
 /// The state of the autoscaler between polls. A class is keyed by the prefix of its job names,
@@ -91,20 +91,20 @@ struct Backoff {
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct ScalingReview {
     /// Workers that cannot take the steps for which they were started, each with the reason.
-    pub unusable_workers: Vec<(String, String)>,
+    pub(crate) unusable_workers: Vec<(String, String)>,
     /// Jobs that ended before their worker joined.
-    pub failed_jobs: Vec<String>,
-    pub stuck_jobs: Vec<StuckJob>,
+    pub(crate) failed_jobs: Vec<String>,
+    pub(crate) stuck_jobs: Vec<StuckJob>,
     /// Requirements that no worker of this group can meet.
-    pub unsatisfiable: Vec<String>,
+    pub(crate) unsatisfiable: Vec<String>,
 }
 
 /// A pending job to cancel.
 #[derive(Debug, PartialEq, Eq)]
 pub struct StuckJob {
-    pub name: String,
+    pub(crate) name: String,
     /// Why the external scheduler can never start it; None if it has only timed out.
-    pub reason: Option<String>,
+    pub(crate) reason: Option<String>,
 }
 
 impl ScalingPolicy {

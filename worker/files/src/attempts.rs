@@ -102,9 +102,9 @@ pub struct Attempt {
 /// What a traced step has asked for while it ran, which becomes part of its key.
 #[derive(Default)]
 pub struct DataRequests {
-    pub parameters: SortedSet<String>,
+    pub(crate) parameters: SortedSet<String>,
     /// The patterns that `catalog.get` does not cover.
-    pub artifacts: SortedSet<String>,
+    pub(crate) artifacts: SortedSet<String>,
     pattern_bytes: usize,
 }
 

@@ -50,20 +50,20 @@ pub enum Keep {
 /// The step whose files are stored.
 #[derive(Clone, Copy)]
 pub struct PutSource<'a> {
-    pub directory: &'a Path,
+    pub(crate) directory: &'a Path,
     /// A failed step stores whatever it wrote, so a missing file is not a second error.
-    pub has_succeeded: bool,
+    pub(crate) has_succeeded: bool,
     /// The copy of a project in which the step ran, if it had one of its own.
-    pub project: Option<(&'a Path, &'a tree::Tree)>,
+    pub(crate) project: Option<(&'a Path, &'a tree::Tree)>,
     /// The workspace, if the step has ended in one. Its files can be moved into the store.
-    pub disposable: Option<&'a Path>,
+    pub(crate) disposable: Option<&'a Path>,
     /// Hard links to files that the step's code has put, and may have deleted since.
-    pub preserved: Option<&'a Path>,
+    pub(crate) preserved: Option<&'a Path>,
     /// The canonical paths of the step's shared inputs. Links into them are stored by content.
-    pub inputs: &'a [PathBuf],
-    pub masks: Option<&'a Masks>,
+    pub(crate) inputs: &'a [PathBuf],
+    pub(crate) masks: Option<&'a Masks>,
     /// Remembers the hashes of files that stay where a later `get` will find them.
-    pub recorder: Option<&'a HashRecorder<'a>>,
+    pub(crate) recorder: Option<&'a HashRecorder<'a>>,
 }
 
 impl<'a> PutSource<'a> {

@@ -69,9 +69,9 @@ pub(super) enum JobResult {
 /// Runs jobs, and passes their results to the tenant's loop.
 #[derive(Clone)]
 pub(super) struct JobRunner {
-    pub workspaces: Arc<Workspaces>,
-    pub results: Sender<JobResult>,
-    pub wake: Arc<dyn Fn() + Send + Sync>,
+    pub(crate) workspaces: Arc<Workspaces>,
+    pub(crate) results: Sender<JobResult>,
+    pub(crate) wake: Arc<dyn Fn() + Send + Sync>,
 }
 
 /// A thread whose stack is large enough to search a workspace recursively, down to the longest

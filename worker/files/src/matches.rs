@@ -18,8 +18,8 @@ const EXCLUDED: [&str; 2] = [".dagmar", ".git"];
 
 pub struct Match {
     /// Relative to the directory of the step.
-    pub path: PathBuf,
-    pub found: Found,
+    pub(crate) path: PathBuf,
+    pub(crate) found: Found,
 }
 
 /// An iterator over matches, in the order of a tree.

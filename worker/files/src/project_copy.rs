@@ -44,9 +44,9 @@ const ACL_BYTES_MAX: usize = 64 << 10;
 /// A directory with the files of a project, and their metadata at the time of unpacking.
 #[derive(Debug)]
 pub struct ProjectCopy {
-    pub code: Digest,
-    pub path: PathBuf,
-    pub snapshot: Arc<Tree>,
+    pub(crate) code: Digest,
+    pub(crate) path: PathBuf,
+    pub(crate) snapshot: Arc<Tree>,
     root: Node,
     /// When the copy was moved into place for its latest trial, which cannot have changed a file
     /// with an older ctime. None before the first move, or if the file system's ctime is

@@ -122,25 +122,25 @@ pub(super) fn declared_kind(task: &Task, kinds: &ParameterKinds, name: &str) -> 
 
 /// Stores the data that the values of one step name, after checking that the step may return it.
 pub struct ReturnedDataWriter<'a> {
-    pub workspaces: &'a Workspaces,
-    pub fence: Fence,
-    pub task: &'a Task,
-    pub kinds: &'a ParameterKinds,
-    pub step: PutSource<'a>,
-    pub scratch: &'a Path,
+    pub(crate) workspaces: &'a Workspaces,
+    pub(crate) fence: Fence,
+    pub(crate) task: &'a Task,
+    pub(crate) kinds: &'a ParameterKinds,
+    pub(crate) step: PutSource<'a>,
+    pub(crate) scratch: &'a Path,
     /// A running step can still change its files, so they are copied into the store, not moved.
-    pub has_ended: bool,
+    pub(crate) has_ended: bool,
     /// Its inputs, which are known to be intact.
-    pub inputs: &'a [InputGuard],
+    pub(crate) inputs: &'a [InputGuard],
     /// The canonical paths from which data may be returned.
-    pub allowed: &'a [PathBuf],
+    pub(crate) allowed: &'a [PathBuf],
     /// The listings of input directories that were loaded so far.
-    pub listings: RefCell<HashMap<Digest, Option<Tree>>>,
+    pub(crate) listings: RefCell<HashMap<Digest, Option<Tree>>>,
     /// The canonical paths of the files and directories that were stored so far.
-    pub stored_paths: RefCell<HashSet<PathBuf>>,
+    pub(crate) stored_paths: RefCell<HashSet<PathBuf>>,
     /// The pickles that were stored so far, by their canonical paths. Each part of a result names
     /// the pickle of the objects that it shares with the others.
-    pub stored_objects: RefCell<HashMap<PathBuf, DataRef>>,
+    pub(crate) stored_objects: RefCell<HashMap<PathBuf, DataRef>>,
 }
 
 impl ReturnedDataWriter<'_> {

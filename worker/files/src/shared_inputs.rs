@@ -109,8 +109,8 @@ struct Watch {
 /// Keeps an input from being evicted.
 #[derive(Clone)]
 pub struct InputGuard {
-    pub reference: DataRef,
-    pub path: PathBuf,
+    pub(crate) reference: DataRef,
+    pub(crate) path: PathBuf,
     input: Arc<Input>,
     generation: u64,
 }
@@ -768,7 +768,7 @@ fn escape_component(component: &std::ffi::OsStr) -> String {
 
 /// What an input held at a time. It is stored beside a large input, for later workers.
 pub(super) struct CheckRecord {
-    pub reference: DataRef,
+    pub(crate) reference: DataRef,
     verified_at: FileTime,
 }
 

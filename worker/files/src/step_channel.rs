@@ -67,8 +67,8 @@ pub struct Connection {
 pub struct StepChannel {
     fence: Fence,
     /// The directory of the project, or the trial's copy of it.
-    pub project: PathBuf,
-    pub masks: Option<Masks>,
+    pub(crate) project: PathBuf,
+    pub(crate) masks: Option<Masks>,
     state: Mutex<ChannelState>,
     changed: Condvar,
 }

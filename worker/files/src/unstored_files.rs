@@ -23,9 +23,9 @@ const VISITED_MAX: usize = 100_000;
 #[derive(Clone, Copy)]
 pub struct Stored<'a> {
     /// The patterns of its artifacts.
-    pub patterns: &'a [PathPattern],
+    pub(crate) patterns: &'a [PathPattern],
     /// The canonical paths of the files and directories in its results.
-    pub returned: &'a HashSet<PathBuf>,
+    pub(crate) returned: &'a HashSet<PathBuf>,
 }
 
 /// A note for the run log, largest file first: `model.bin (12.0 MB), plot.png (3.1 kB) and 2 more`.

@@ -76,10 +76,10 @@ pub fn trial_of(path: &Path) -> Option<Fence> {
 
 /// The workspace of a trial, and the copy of the project that it is.
 pub struct PreparedWorkspace {
-    pub path: PathBuf,
-    pub copy: Option<Box<ProjectCopy>>,
-    pub python: Box<ResolvedEnvironment>,
-    pub bytecode: Option<BytecodeKey>,
+    pub(crate) path: PathBuf,
+    pub(crate) copy: Option<Box<ProjectCopy>>,
+    pub(crate) python: Box<ResolvedEnvironment>,
+    pub(crate) bytecode: Option<BytecodeKey>,
 }
 
 /// The places outside of its working directory from which an ended trial may store files.
@@ -126,7 +126,7 @@ impl ExtraSources {
 pub struct Workspaces {
     /// The directory of trials without a workspace.
     pub(super) root: PathBuf,
-    pub directory: PathBuf,
+    pub(crate) directory: PathBuf,
     pub(super) blobs: PathBuf,
     /// Opened when the first trial needs it.
     store: OnceLock<BlobStore>,
@@ -151,10 +151,10 @@ pub struct Workspaces {
     artifact_hashes: FileHashes,
     /// The verified projects, by code snapshot. Cleared by operations that remove blobs.
     projects: Mutex<HashMap<Digest, FetchedProject>>,
-    pub secret_caches: Arc<SecretCaches>,
+    pub(crate) secret_caches: Arc<SecretCaches>,
     pub(super) fetching_threads: AttemptPermits,
     /// Variables that trials inherit, and those with secrets.
-    pub environment: OnceLock<Vec<(OsString, OsString)>>,
+    pub(crate) environment: OnceLock<Vec<(OsString, OsString)>>,
     pub(super) spare_copies: SpareCopies,
     pub(super) bytecode: KeptBytecode,
     pub(super) store_waits: StoreWaits,

@@ -95,30 +95,30 @@ impl LeasePhase {
 pub(crate) struct Lease {
     /// None for fences that never have a process: no-ops, starts that this worker refused, and
     /// cancels whose start never came.
-    pub trial: Option<TrialKey>,
-    pub tenant: TenantId,
-    pub cpu_millis: u32,
+    pub(crate) trial: Option<TrialKey>,
+    pub(crate) tenant: TenantId,
+    pub(crate) cpu_millis: u32,
     /// The CPUs that the process has given up while it waits. They are not in `cpu_millis`.
-    pub released_millis: u32,
+    pub(crate) released_millis: u32,
     /// The CPUs that it has taken back after waiting. They are in neither of the two.
-    pub resumed_millis: u32,
+    pub(crate) resumed_millis: u32,
     /// The trial's start has been reported on this stream, and its end has not.
-    pub start_reported: bool,
+    pub(crate) start_reported: bool,
     /// The executor was asked to run the trial, so the disk may hold records of it.
-    pub is_recorded: bool,
+    pub(crate) is_recorded: bool,
     /// The trial is exclusive, or was adopted from an earlier daemon, whose records do not say.
-    pub may_be_exclusive: bool,
+    pub(crate) may_be_exclusive: bool,
     /// The resident processes and fork servers that may stay after it.
-    pub residents: Vec<ResidentFunction>,
+    pub(crate) residents: Vec<ResidentFunction>,
     /// The process that it shares with other leases, if its task has `concurrency`.
-    pub process: Option<Fence>,
+    pub(crate) process: Option<Fence>,
     /// The trial is one of the processes of a step with `nodes`.
-    pub is_rank: bool,
+    pub(crate) is_rank: bool,
     /// The rank was stopped because this worker is leaving.
-    pub is_evicted_rank: bool,
+    pub(crate) is_evicted_rank: bool,
     /// The barrier at which it waits for the other ranks.
-    pub barrier: Option<Box<BarrierNotice>>,
-    pub phase: LeasePhase,
+    pub(crate) barrier: Option<Box<BarrierNotice>>,
+    pub(crate) phase: LeasePhase,
 }
 
 impl Lease {

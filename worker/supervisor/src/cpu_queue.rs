@@ -14,7 +14,7 @@ pub struct CpuQueue {
     waiting: VecDeque<Job>,
     waiting_millis: u64,
     /// Whether released resident processes still hold their resources.
-    pub are_residents_exiting: bool,
+    pub(crate) are_residents_exiting: bool,
 }
 
 impl CpuQueue {

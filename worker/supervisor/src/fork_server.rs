@@ -46,7 +46,7 @@ pub type Forks = Arc<Mutex<BTreeSet<u32>>>;
 
 /// A running fork server.
 pub struct ForkServer {
-    pub pid: u32,
+    pub(crate) pid: u32,
     pidfd: OwnedFd,
     control: OwnedFd,
     /// The variables that the process was started with.
@@ -58,7 +58,7 @@ pub struct ForkServer {
 
 /// A task that was forked.
 pub struct Fork {
-    pub pid: Pid,
+    pub(crate) pid: Pid,
     server: Arc<ForkServer>,
 }
 

@@ -39,12 +39,12 @@ const ABOVE_LIMITS: &str = "the imports of the fork server exceed the limits of 
 pub struct ForkKey {
     /// The server's environment is this with `changes` applied: `name=value` sets a variable and
     /// `name` removes one.
-    pub environment: Arc<Environment>,
-    pub changes: PackedStrings,
+    pub(crate) environment: Arc<Environment>,
+    pub(crate) changes: PackedStrings,
     /// The server's command line.
-    pub argv: PackedStrings,
+    pub(crate) argv: PackedStrings,
     /// Set if only the tasks of one run can use the server.
-    pub run: Option<u64>,
+    pub(crate) run: Option<u64>,
 }
 
 impl PartialEq for ForkKey {

@@ -13,16 +13,16 @@ use crate::protocol::{ExitCause, Started};
 use crate::time_limit::TimeLimit;
 
 pub struct Item {
-    pub started: Started,
-    pub output: TaskOutput,
-    pub time_limit: TimeLimit,
+    pub(crate) started: Started,
+    pub(crate) output: TaskOutput,
+    pub(crate) time_limit: TimeLimit,
     /// `Natural` until the item is asked to stop.
-    pub cause: ExitCause,
+    pub(crate) cause: ExitCause,
     /// When to kill the process if the item is still running. This is set by [`Item::stop`].
-    pub kill_at: Option<u64>,
+    pub(crate) kill_at: Option<u64>,
     /// Whether another item has run out of time while it blocked their event loop. If this one
     /// times out too, that is not its own fault.
-    pub was_blocked: bool,
+    pub(crate) was_blocked: bool,
     /// Holds the item's slot in a pool of a local run, until the item is dropped.
     _lock: Option<Arc<OwnedFd>>,
 }

@@ -32,7 +32,7 @@ pub struct Outgoing {
     recent: VecDeque<EventBatch>,
     recent_bytes: usize,
     /// Whether tasks outlive the daemon, so that the next one needs what this one did not store.
-    pub outlives_daemon: bool,
+    pub(crate) outlives_daemon: bool,
 }
 
 impl Outgoing {

@@ -19,7 +19,7 @@ pub struct Pipe {
     /// None once the stream is closed.
     file: Option<OwnedFd>,
     /// Whether the pipe is in the loop's queue of readable pipes.
-    pub queued: bool,
+    pub(crate) queued: bool,
 }
 
 /// Result of reading a pipe.

@@ -26,13 +26,13 @@ pub struct ProcessStat {
     /// Ticks since boot. Pid and start time identify a process uniquely.
     pub start_ticks: u64,
     /// A letter, as in `ps`.
-    pub state: u8,
+    pub(crate) state: u8,
     pub zombie: bool,
-    pub threads: u32,
+    pub(crate) threads: u32,
     /// Its CPU time, with that of the children that it has waited for.
-    pub cpu_us: u64,
+    pub(crate) cpu_us: u64,
     /// The same without its children.
-    pub own_cpu_us: u64,
+    pub(crate) own_cpu_us: u64,
 }
 
 /// Makes the OOM killer prefer a process and its future children to all that are not marked.

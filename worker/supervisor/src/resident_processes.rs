@@ -87,9 +87,9 @@ impl Messages {
 /// A task for a resident process.
 #[derive(Clone, Copy, Debug)]
 pub struct ResidentJob {
-    pub process_set: u64,
-    pub fence: u64,
-    pub kind: ResidentKind,
+    pub(crate) process_set: u64,
+    pub(crate) fence: u64,
+    pub(crate) kind: ResidentKind,
 }
 
 impl ResidentJob {
@@ -102,8 +102,8 @@ impl ResidentJob {
 /// The connection to a resident process.
 pub struct Resident {
     /// The value of [`RESIDENT_VARIABLE`] in the process and in all that it starts.
-    pub mark: u64,
-    pub kind: ResidentKind,
+    pub(crate) mark: u64,
+    pub(crate) kind: ResidentKind,
     socket: OwnedFd,
     /// A copy of the process's end of the socket. It shows whether a dead process left its task
     /// unread.
@@ -111,9 +111,9 @@ pub struct Resident {
     /// The rest of a task that did not fit into the socket.
     unsent: Vec<u8>,
     /// The events for which epoll watches the socket.
-    pub watched_events: EventFlags,
+    pub(crate) watched_events: EventFlags,
     /// Whether its messages stay unread, because they carry output for which there is no room.
-    pub is_throttled: bool,
+    pub(crate) is_throttled: bool,
     is_dismissed: bool,
     announced_exit: Option<AnnouncedExit>,
     /// The job of the current task, unless the process was started for it.

@@ -48,7 +48,7 @@ struct SharedSet {
 
 pub(crate) struct SharedProcess {
     /// The index of its own entry in the task table.
-    pub task_index: u32,
+    pub(crate) task_index: u32,
     is_loaded: bool,
     /// The fences of the running items.
     items: BTreeSet<u64>,

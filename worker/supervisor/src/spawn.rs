@@ -76,57 +76,57 @@ impl Job {
 
 /// A fork server to start.
 pub struct ServerLaunch {
-    pub argv: PackedStrings,
-    pub environment: Environment,
+    pub(crate) argv: PackedStrings,
+    pub(crate) environment: Environment,
     /// Where its program is searched.
-    pub path: Vec<u8>,
+    pub(crate) path: Vec<u8>,
     /// The working directory, as a list of one.
-    pub directory: PackedStrings,
-    pub forks: Forks,
+    pub(crate) directory: PackedStrings,
+    pub(crate) forks: Forks,
 }
 
 /// The guard to start for a task, with the values by which it recognises the task's processes.
 pub struct GuardJob {
-    pub mark: Vec<u8>,
-    pub fence: u64,
+    pub(crate) mark: Vec<u8>,
+    pub(crate) fence: u64,
 }
 
 /// The cgroup to create for a task.
 pub struct CgroupJob {
-    pub parents: Arc<CgroupParents>,
-    pub fence: u64,
+    pub(crate) parents: Arc<CgroupParents>,
+    pub(crate) fence: u64,
 }
 
 /// A process that has started.
 pub struct Spawned {
-    pub pid: Pid,
-    pub pidfd: OwnedFd,
+    pub(crate) pid: Pid,
+    pub(crate) pidfd: OwnedFd,
     /// The reading ends of its stdout and stderr.
-    pub pipes: [OwnedFd; 2],
+    pub(crate) pipes: [OwnedFd; 2],
     /// Bytes that were read from the pipes already.
-    pub early_output: [Vec<u8>; 2],
-    pub guard: Option<Guard>,
+    pub(crate) early_output: [Vec<u8>; 2],
+    pub(crate) guard: Option<Guard>,
     /// For a process that was forked.
-    pub fork: Option<Fork>,
-    pub resident: Option<Box<Resident>>,
-    pub lock: Option<Arc<OwnedFd>>,
-    pub cgroup: Option<Cgroup>,
-    pub wall_us: i64,
-    pub boot_us: u64,
+    pub(crate) fork: Option<Fork>,
+    pub(crate) resident: Option<Box<Resident>>,
+    pub(crate) lock: Option<Arc<OwnedFd>>,
+    pub(crate) cgroup: Option<Cgroup>,
+    pub(crate) wall_us: i64,
+    pub(crate) boot_us: u64,
 }
 
 /// Why a process could not be started.
 #[derive(Clone, Copy, Debug)]
 pub struct SpawnError {
-    pub stage: SpawnStage,
-    pub errno: i32,
+    pub(crate) stage: SpawnStage,
+    pub(crate) errno: i32,
 }
 
 /// Resources shared by all starts.
 pub struct SpawnContext {
     null: OwnedFd,
     attributes: sys::Attributes,
-    pub file_limit: FileLimit,
+    pub(crate) file_limit: FileLimit,
     /// Reports when a fork server is ready or has exited.
     epoll: Arc<OwnedFd>,
 }

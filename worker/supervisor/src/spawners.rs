@@ -46,14 +46,14 @@ pub enum JobOutcome {
 
 /// A job, and what it needs before it may wait for CPUs.
 pub(crate) struct PendingJob {
-    pub job: Job,
-    pub lock: Option<Lock>,
-    pub pace: Option<Pace>,
+    pub(crate) job: Job,
+    pub(crate) lock: Option<Lock>,
+    pub(crate) pace: Option<Pace>,
 }
 
 pub struct FinishedJob {
-    pub task_index: u32,
-    pub outcome: JobOutcome,
+    pub(crate) task_index: u32,
+    pub(crate) outcome: JobOutcome,
 }
 
 pub struct Spawners {

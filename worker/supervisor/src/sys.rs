@@ -59,12 +59,12 @@ impl Drop for Attributes {
 
 /// Arguments of posix_spawn.
 pub struct SpawnArgs<'a> {
-    pub program: &'a CStr,
-    pub argv: PackedView<'a>,
-    pub environment: &'a Environment,
-    pub directory: &'a CStr,
+    pub(crate) program: &'a CStr,
+    pub(crate) argv: PackedView<'a>,
+    pub(crate) environment: &'a Environment,
+    pub(crate) directory: &'a CStr,
     /// The open files of the new process, from stdin on; their numbers here must be above 2.
-    pub files: &'a [BorrowedFd<'a>],
+    pub(crate) files: &'a [BorrowedFd<'a>],
 }
 
 /// Starts a process, and waits until it is in its exec. The error is an errno.
@@ -100,9 +100,9 @@ pub fn spawn(attributes: &Attributes, spawn: &SpawnArgs<'_>) -> Result<Pid, i32>
 /// The open files with which a new process enters a cgroup.
 pub struct CgroupEntry {
     /// A cgroup of version 2, in which the kernel can create the process.
-    pub directory: Option<OwnedFd>,
+    pub(crate) directory: Option<OwnedFd>,
     /// Otherwise the process writes `0` to each of these.
-    pub member_files: Vec<OwnedFd>,
+    pub(crate) member_files: Vec<OwnedFd>,
 }
 
 /// Like [`spawn`], but the process is in a cgroup before it can start another. posix_spawn cannot
@@ -244,8 +244,8 @@ fn last_errno() -> i32 {
 /// How a process has ended, and what it has used.
 #[derive(Debug, Clone, Copy)]
 pub struct Reaped {
-    pub exit: ProcessExit,
-    pub usage: Usage,
+    pub(crate) exit: ProcessExit,
+    pub(crate) usage: Usage,
 }
 
 /// Reaps a child of this process that has ended. The usage includes the processes that it has

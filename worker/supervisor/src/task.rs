@@ -76,26 +76,26 @@ pub enum StopRequest {
 }
 
 pub struct Process {
-    pub pid: Pid,
-    pub pidfd: OwnedFd,
-    pub pipes: [Pipe; 2],
-    pub output: TaskOutput,
+    pub(crate) pid: Pid,
+    pub(crate) pidfd: OwnedFd,
+    pub(crate) pipes: [Pipe; 2],
+    pub(crate) output: TaskOutput,
     /// Whether epoll watches its pipes.
-    pub watched: bool,
-    pub guard: Option<Guard>,
+    pub(crate) watched: bool,
+    pub(crate) guard: Option<Guard>,
     /// For a task that was forked.
-    pub fork: Option<Fork>,
-    pub resident: Option<Box<Resident>>,
+    pub(crate) fork: Option<Fork>,
+    pub(crate) resident: Option<Box<Resident>>,
     /// Held until all processes of the task have ended, or its resident process is idle.
-    pub lock: Option<Arc<OwnedFd>>,
+    pub(crate) lock: Option<Arc<OwnedFd>>,
     cgroup: Option<Cgroup>,
-    pub meter: Meter,
-    pub gauge: Gauge,
+    pub(crate) meter: Meter,
+    pub(crate) gauge: Gauge,
     started_wall_us: i64,
     started_at: u64,
     /// `Natural` until the task is stopped or killed.
     cause: ExitCause,
-    pub time_limit: TimeLimit,
+    pub(crate) time_limit: TimeLimit,
     /// Set while the stacks of a task that has timed out are being read.
     delayed_term: Option<DelayedTerm>,
     /// End of the grace, once the task was asked to stop.
@@ -113,11 +113,11 @@ struct DelayedTerm {
 /// State after the main process has ended.
 #[derive(Clone, Copy, Debug)]
 pub struct LeaderExit {
-    pub at: u64,
+    pub(crate) at: u64,
     /// Whether survivors outside the process group were sent TERM.
-    pub survivors_terminated: bool,
+    survivors_terminated: bool,
     /// When the survivors were killed.
-    pub survivors_killed_at: Option<u64>,
+    pub(crate) survivors_killed_at: Option<u64>,
 }
 
 impl Task {

@@ -9,20 +9,20 @@ use crate::task::Task;
 /// What identifies the processes of a running task.
 pub struct TaskProcesses {
     /// The main process, which leads the process group.
-    pub leader: u32,
+    pub(crate) leader: u32,
     /// The fence in the environment of its processes. In a resident process it is that of the
     /// first task, and so may differ from that of the current one.
     marked_fence: Option<u64>,
-    pub container: Option<Container>,
+    pub(crate) container: Option<Container>,
 }
 
 /// The container in which the command of a task runs. The task's own process is only its client.
 #[derive(Clone)]
 pub struct Container {
     /// An entry of the environment that no other container has.
-    pub variable: Vec<u8>,
+    pub(crate) variable: Vec<u8>,
     /// Its first process, once that was found.
-    pub first_pid: Option<u32>,
+    pub(crate) first_pid: Option<u32>,
 }
 
 /// An orphaned process, with what links it to a task.

@@ -17,9 +17,9 @@ pub struct Guides(Vec<Guide>);
 
 pub struct Guide {
     chapter: String,
-    pub name: String,
+    pub(crate) name: String,
     /// Markdown without comments.
-    pub text: String,
+    pub(crate) text: String,
 }
 
 struct Section<'g> {
@@ -29,9 +29,9 @@ struct Section<'g> {
 
 /// The best section of a guide for a query.
 pub struct Match<'g> {
-    pub guide: &'g Guide,
-    pub heading: &'g str,
-    pub relevance: Relevance,
+    pub(crate) guide: &'g Guide,
+    pub(crate) heading: &'g str,
+    pub(crate) relevance: Relevance,
 }
 
 /// Where a guide mentions a query, from worst to best.

@@ -46,23 +46,23 @@ pub struct CacheArguments {
         "file", "step", "use_cached", "output", "from", "debug", "jobs", "isolated", "detach",
         "logs", "idempotency_key", "force_step",
     ])]
-    pub cache: bool,
+    pub(crate) cache: bool,
     /// Neither check nor restore the files that match. Can be repeated
     #[arg(long, value_name = "PATTERN", help_heading = HEADING)]
-    pub ignore: Vec<String>,
+    ignore: Vec<String>,
     /// Reuse the result even if this variable has changed. `*` matches any text. Can be repeated
     #[arg(long, value_name = "NAME", help_heading = HEADING)]
-    pub ignore_env: Vec<String>,
+    ignore_env: Vec<String>,
     /// Give the command only these variables and basics such as PATH. Without NAME, only the basics.
     /// Can be repeated
     #[arg(long, value_name = "NAME", num_args = 0..=1, help_heading = HEADING)]
-    pub pass_env: Option<Vec<String>>,
+    pass_env: Option<Vec<String>>,
     /// Reuse the result only for this long, such as 1d, even if the command uses the network
     #[arg(long, value_name = "DURATION", value_parser = parse_duration, help_heading = HEADING)]
-    pub ttl: Option<Span>,
+    ttl: Option<Span>,
     /// Reuse the result even if the command uses the network
     #[arg(long, help_heading = HEADING)]
-    pub ignore_network: bool,
+    ignore_network: bool,
 }
 
 impl CacheArguments {

@@ -24,64 +24,64 @@ use crate::session::{BaseSession, connect_or_local, print_line};
 pub struct ScaleArguments {
     /// Job scheduler: slurm, nomad, k8s, or exec:NAME for the plugin `dagmar-NAME`
     #[arg(long, value_name = "SCHEDULER")]
-    pub with: JobScheduler,
+    with: JobScheduler,
     /// Maximum number of worker jobs, including pending ones
     #[arg(long, value_name = "N", default_value_t = 10)]
     #[arg(value_parser = clap::value_parser!(u32).range(1..=10_000))]
-    pub max_workers: u32,
+    max_workers: u32,
     /// Maximum number of queued steps to size each worker for
     #[arg(long, value_name = "N", default_value_t = 1)]
     #[arg(value_parser = clap::value_parser!(u32).range(1..=10_000))]
-    pub steps_per_worker: u32,
+    steps_per_worker: u32,
     /// Location of the workers' token: a file on their hosts, or the name of a Kubernetes Secret
     #[arg(long, value_name = "LOCATION")]
-    pub worker_token: Option<String>,
+    worker_token: Option<String>,
     /// Coordinator address that workers join [default: the address of --on]
     #[arg(long, value_name = "ADDRESS")]
-    pub join: Option<String>,
+    join: Option<String>,
     /// Stop a worker after it has been idle for this duration
     #[arg(long, value_name = "TIME", default_value = "5m", value_parser = resources::parse_duration)]
-    pub idle: Span,
+    idle: Span,
     /// Stop assigning steps to a worker after this duration
     #[arg(long, value_name = "TIME", default_value = "1h", value_parser = resources::parse_duration)]
-    pub lifetime: Span,
+    lifetime: Span,
     /// Cancel a job that has not started within this duration, and resubmit it later [default: no
     /// timeout]
     #[arg(long, value_name = "TIME", value_parser = resources::parse_duration)]
-    pub start_within: Option<Span>,
+    start_within: Option<Span>,
     /// Worker label that steps can require. Can be repeated
     #[arg(long, value_name = "KEY=VALUE", value_parser = resources::parse_label)]
-    pub label: Vec<(String, String)>,
+    label: Vec<(String, String)>,
     /// Secret available on each worker, as an environment variable or a file. Can be repeated
     #[arg(long, value_name = "NAME")]
-    pub secret: Vec<String>,
+    secret: Vec<String>,
     /// Path below which steps can write in a cluster with several namespaces. Can be repeated
     #[arg(long, value_name = "PATH")]
-    pub allow_write: Vec<String>,
+    allow_write: Vec<String>,
     /// Custom resource of each worker, in addition to CPUs, memory and GPUs. Can be repeated
     #[arg(long, value_name = "NAME=AMOUNT", value_parser = resources::parse_resource)]
-    pub resource: Vec<(String, u64)>,
+    resource: Vec<(String, u64)>,
     /// Path of the `dagmar` binary on the worker hosts [default: the path of this binary]
     #[arg(long, value_name = "FILE")]
-    pub program: Option<String>,
+    program: Option<String>,
     /// Container image for Kubernetes workers
     #[arg(long, value_name = "IMAGE", required_if_eq("with", "k8s"))]
-    pub image: Option<String>,
+    image: Option<String>,
     /// Prefix for job and worker names
     #[arg(long, value_name = "PREFIX", default_value = "dagmar", value_parser = group_name)]
-    pub pool: String,
+    pool: String,
     /// Interval between polls of the queue
     #[arg(long, value_name = "TIME", default_value = "10s", value_parser = resources::parse_duration)]
-    pub every: Span,
+    every: Span,
     /// Poll the queue once, submit jobs and exit
     #[arg(long)]
-    pub once: bool,
+    once: bool,
     /// Print the jobs for the current queue without submitting them
     #[arg(long)]
-    pub dry_run: bool,
+    dry_run: bool,
     /// Extra arguments for the scheduler's submit command, such as --partition=gpu
     #[arg(last = true, value_name = "ARGUMENT")]
-    pub scheduler_arguments: Vec<String>,
+    scheduler_arguments: Vec<String>,
 }
 
 #[derive(Debug, thiserror::Error)]

@@ -30,7 +30,7 @@ pub struct SavedContext {
     pub name: String,
     /// None if the certificate file has no valid `address:` line.
     pub addresses: Option<AddressList>,
-    pub credentials: Credentials,
+    pub(crate) credentials: Credentials,
     pub role: Option<Role>,
     pub expires_at: WallTime,
 }

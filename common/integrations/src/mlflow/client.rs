@@ -97,33 +97,33 @@ pub(super) enum MlflowError {
 /// One value of a metric.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Point {
-    pub value: f64,
-    pub step: i64,
+    pub(crate) value: f64,
+    pub(crate) step: i64,
     /// Milliseconds since 1970.
-    pub timestamp: i64,
+    pub(crate) timestamp: i64,
 }
 
 #[derive(Clone, Debug, Default)]
 pub(super) struct MlflowRun {
-    pub id: String,
-    pub experiment: String,
-    pub start_time: i64,
-    pub end_time: Option<i64>,
-    pub artifact_uri: String,
+    pub(crate) id: String,
+    pub(crate) experiment: String,
+    pub(crate) start_time: i64,
+    pub(crate) end_time: Option<i64>,
+    pub(crate) artifact_uri: String,
     /// The latest point of each metric.
-    pub metrics: SortedMap<String, Point>,
-    pub parameters: Texts,
-    pub tags: Texts,
-    pub datasets: Vec<Json>,
-    pub models: Vec<Json>,
+    pub(crate) metrics: SortedMap<String, Point>,
+    pub(crate) parameters: Texts,
+    pub(crate) tags: Texts,
+    pub(crate) datasets: Vec<Json>,
+    pub(crate) models: Vec<Json>,
 }
 
 /// A file that goes from one path of the server to another.
 pub(super) struct FileCopy {
-    pub from: String,
-    pub to: String,
-    pub method: Method,
-    pub size: u64,
+    pub(crate) from: String,
+    pub(crate) to: String,
+    pub(crate) method: Method,
+    pub(crate) size: u64,
 }
 
 /// How long the copy of one file may take.

@@ -45,12 +45,12 @@ impl Phase {
 
 /// One copy from the sources to the target.
 pub(super) struct KeptData<'a> {
-    pub client: &'a Client,
-    pub claims: &'a Claims,
+    pub(crate) client: &'a Client,
+    pub(crate) claims: &'a Claims,
     /// Newest first.
-    pub sources: &'a [&'a MlflowRun],
-    pub target: &'a MlflowRun,
-    pub phase: Phase,
+    pub(crate) sources: &'a [&'a MlflowRun],
+    pub(crate) target: &'a MlflowRun,
+    pub(crate) phase: Phase,
 }
 
 struct JudgedPoint {

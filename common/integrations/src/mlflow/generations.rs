@@ -21,15 +21,15 @@ pub(super) const STATUS_TAG: &str = "dagmar.status";
 
 /// What identifies one generation of a run in MLflow.
 pub(super) struct Generation<'a> {
-    pub key: &'a str,
-    pub number: u32,
-    pub name: &'a str,
-    pub tag: &'a str,
+    pub(crate) key: &'a str,
+    pub(crate) number: u32,
+    pub(crate) name: &'a str,
+    pub(crate) tag: &'a str,
     /// The ID of an MLflow run that the submission names. It is adopted if it has no key yet.
-    pub given_id: Option<&'a str>,
+    pub(crate) given_id: Option<&'a str>,
     /// The ID of the MLflow run that was opened last. It may come from an untrusted source, because
     /// it is used only if that run has the right key.
-    pub last_id: Option<&'a str>,
+    pub(crate) last_id: Option<&'a str>,
 }
 
 /// The MLflow runs of all generations, as seen from one of them.

@@ -90,8 +90,8 @@ impl fmt::Display for CopyLocation {
 /// A run log store or a catalog in a directory or a bucket.
 #[derive(Debug)]
 pub struct FileCopies {
-    pub kind: MirrorKind,
-    pub location: CopyLocation,
+    pub(crate) kind: MirrorKind,
+    pub(crate) location: CopyLocation,
 }
 
 impl RunSink for FileCopies {

@@ -17,10 +17,10 @@ const CHANGED_FILES_MAX: usize = 20;
 
 /// Only one attempt is converted at a time, because each repeats the parameters of the run.
 pub(super) struct Attempts<'a> {
-    pub node: &'a NodeRecord,
+    pub(crate) node: &'a NodeRecord,
     /// The `with` of the step.
-    pub arguments: Option<&'a [StepArgument]>,
-    pub header: RunLogHeader<'a>,
+    pub(crate) arguments: Option<&'a [StepArgument]>,
+    pub(crate) header: RunLogHeader<'a>,
 }
 
 impl Serialize for Attempts<'_> {

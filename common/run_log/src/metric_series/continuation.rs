@@ -20,8 +20,8 @@ pub(super) struct RedoneSteps(SortedMap<String, i64>);
 
 /// An earlier attempt, and the steps from which later attempts have done its work again.
 pub(super) struct ContinuedAttempt<'a> {
-    pub attempt: &'a AttemptRecord,
-    pub redone: RedoneSteps,
+    pub(crate) attempt: &'a AttemptRecord,
+    pub(crate) redone: RedoneSteps,
 }
 
 impl RedoneSteps {

@@ -37,8 +37,8 @@ impl Lateness {
 /// What the critical path needs to know about a node, including the steps inside it.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct NodeEnd {
-    pub lateness: Option<Lateness>,
-    pub is_skipped: bool,
+    pub(crate) lateness: Option<Lateness>,
+    pub(crate) is_skipped: bool,
 }
 
 /// A node that may be on the critical path. The greatest ends last; ranks break ties.

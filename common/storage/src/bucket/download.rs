@@ -105,9 +105,9 @@ pub(super) async fn run_all(transfers: &[Transfer<'_>]) -> Result<(), Error> {
 }
 
 pub(super) struct Transfer<'a> {
-    pub store: Arc<dyn ObjectStore>,
-    pub url: ObjectUrl,
-    pub download: &'a Download,
+    pub(crate) store: Arc<dyn ObjectStore>,
+    pub(crate) url: ObjectUrl,
+    pub(crate) download: &'a Download,
 }
 
 enum CopyOutcome {

@@ -76,7 +76,7 @@ impl Provider {
 /// A bucket, or a container of Azure.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Bucket {
-    pub provider: Provider,
+    pub(crate) provider: Provider,
     name: String,
 }
 
@@ -175,8 +175,8 @@ impl Bucket {
 
 /// Two views of one client, which share its cached credentials.
 pub struct BucketClient {
-    pub store: Arc<dyn ObjectStore>,
-    pub signer: Arc<dyn Signer>,
+    pub(crate) store: Arc<dyn ObjectStore>,
+    pub(crate) signer: Arc<dyn Signer>,
 }
 
 impl BucketClient {

@@ -22,11 +22,11 @@ pub const MANIFEST_BYTES_MAX: u64 = 1 << 30;
 
 #[derive(Debug, Default)]
 pub struct Manifest {
-    pub run_uid: String,
-    pub generation: u32,
-    pub is_complete: bool,
+    pub(crate) run_uid: String,
+    pub(crate) generation: u32,
+    pub(crate) is_complete: bool,
     /// The contents that the run may have at each path: several if an update has not ended.
-    pub files: SortedMap<PathBuf, Vec<Digest>>,
+    pub(crate) files: SortedMap<PathBuf, Vec<Digest>>,
 }
 
 #[derive(Serialize, Deserialize)]

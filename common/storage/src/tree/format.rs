@@ -135,7 +135,7 @@ pub(super) struct EntryReader {
     is_prefetched: bool,
     entries: vec::IntoIter<Entry>,
     /// How many entries were loaded from the current leaf, including those already returned.
-    pub loaded_entries: usize,
+    pub(crate) loaded_entries: usize,
     /// Reserves the memory of the current leaf.
     charge: Charge,
     validator: Validator,

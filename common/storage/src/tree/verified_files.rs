@@ -27,9 +27,9 @@ thread_local! {
 
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
 pub(super) struct PackedFile {
-    pub offset: u32,
-    pub size: u64,
-    pub hash: Digest,
+    pub(crate) offset: u32,
+    pub(crate) size: u64,
+    pub(crate) hash: Digest,
 }
 
 fn checksums() -> MutexGuard<'static, Checksums> {

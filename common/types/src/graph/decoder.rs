@@ -43,8 +43,8 @@ pub(super) struct StreamingDecoder {
     last_field: u64,
     section: Option<OpenSection>,
     /// The highest level needed by what was read so far.
-    pub required_level: RequiredLevel,
-    pub meter: Meter,
+    pub(crate) required_level: RequiredLevel,
+    pub(crate) meter: Meter,
 }
 
 /// A section that is being read.

@@ -18,8 +18,8 @@ const OTHER_ROW_BYTES: u64 = 128;
 /// Each part is counted before it is decoded, so that decoding stops within the limit.
 #[derive(Debug, Default)]
 pub(super) struct Meter {
-    pub footprint: u64,
-    pub limit: Option<u64>,
+    pub(crate) footprint: u64,
+    pub(crate) limit: Option<u64>,
 }
 
 impl Meter {

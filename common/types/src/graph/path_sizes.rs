@@ -14,7 +14,7 @@ use crate::limits::{GRAPH_PATHS_BYTES_MAX, STEP_PATH_BYTES_MAX};
 #[derive(Clone, Copy, Debug, Default)]
 pub struct PathSizes {
     pub total_bytes: usize,
-    pub longest_bytes: usize,
+    longest_bytes: usize,
     pub longest_step: (SectionNo, NodeNo),
 }
 

@@ -16,7 +16,7 @@ use crate::scope::Rank;
 /// have one. Nodes on a cycle, which a verified graph does not have, keep rank 0.
 #[derive(Debug, Default)]
 pub(super) struct Ranking {
-    pub ranks: Vec<Rank>,
+    pub(crate) ranks: Vec<Rank>,
     last_rank: Rank,
     /// For each node, its incoming edges whose source has a rank.
     ranked_predecessors: Vec<u32>,

@@ -39,7 +39,7 @@ pub(super) struct Verifier {
     /// Where the current pass resumes, if it visits composites, names or tasks.
     cursor: usize,
     /// The derived columns of the sections checked so far.
-    pub derived: Vec<Derived>,
+    pub(crate) derived: Vec<Derived>,
 }
 
 /// The passes in order. Each assumes that the earlier ones succeeded. The passes from `Section` to
@@ -71,9 +71,9 @@ enum Pass {
 
 #[derive(Debug, Default)]
 pub(super) struct Derived {
-    pub incoming: Vec<u32>,
-    pub ranks: Vec<Rank>,
-    pub parent: Option<(SectionNo, NodeNo)>,
+    pub(crate) incoming: Vec<u32>,
+    pub(crate) ranks: Vec<Rank>,
+    pub(crate) parent: Option<(SectionNo, NodeNo)>,
 }
 
 /// Intermediate results for the section being checked.

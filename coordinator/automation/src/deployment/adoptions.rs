@@ -55,7 +55,7 @@ pub struct ListedAdoption<'a> {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct Adoptions {
     /// The latest adoption or undo.
-    pub changed: Stamp,
+    pub(crate) changed: Stamp,
     adopted: StampedRanges,
     /// The latest undo of each partition. What has read one before that is stale.
     undone: StampedRanges,

@@ -215,7 +215,7 @@ pub struct Backfill {
     pub request: Arc<BackfillRequest>,
     pub created: WallTime,
     /// A build that has started after this stamp can fulfil a target.
-    pub since: Stamp,
+    pub(crate) since: Stamp,
     pub state: BackfillState,
     /// Upstream pipelines come first.
     pub pipelines: Vec<PipelineProgress>,

@@ -27,7 +27,7 @@ pub struct Stamp(pub u64);
 /// compare it with a calendar.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct Moment {
-    pub stamp: Stamp,
+    pub(crate) stamp: Stamp,
     pub time: WallTime,
 }
 
@@ -39,36 +39,36 @@ pub struct Build {
     pub generation: u32,
     pub version: u32,
     /// The other versions from whose generations it keeps steps.
-    pub kept_versions: Box<[u32]>,
+    pub(crate) kept_versions: Box<[u32]>,
     pub status: RunStatus,
     /// When it left the queue.
     pub started: Moment,
     /// When the first generation of its run started, whose steps it may have kept.
-    pub first_started: Stamp,
-    pub ended: Option<Moment>,
+    pub(crate) first_started: Stamp,
+    pub(crate) ended: Option<Moment>,
     /// When a user marked its results as bad.
     pub invalidated: Option<Stamp>,
     /// Whether its run has been removed, and with it its result.
     pub is_removed: bool,
-    pub inputs: Box<[Input]>,
+    pub(crate) inputs: Box<[Input]>,
     pub flaw: Option<Box<InputFlaw>>,
     /// Identifies its data for the parents of the partition. It is the stamp of its start, unless it
     /// only repeats the build before it, as a child or to recover a result.
-    pub revision: Stamp,
+    pub(crate) revision: Stamp,
     /// The hash of all that its steps have returned and stored, once it has succeeded.
-    pub result: Option<Digest>,
-    pub children: Box<[ChildBuild]>,
+    pub(crate) result: Option<Digest>,
+    pub(crate) children: Box<[ChildBuild]>,
     /// The sources of the exact results that it has read.
-    pub inherited: Box<[BuildSource]>,
-    pub references: Box<[UsedReference]>,
+    pub(crate) inherited: Box<[BuildSource]>,
+    pub(crate) references: Box<[UsedReference]>,
 }
 
 /// A partition that a build has had built by a child run, directly or not.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
 pub struct ChildBuild {
-    pub pipeline: Arc<str>,
-    pub partition: PartitionId,
-    pub revision: Stamp,
+    pub(crate) pipeline: Arc<str>,
+    pub(crate) partition: PartitionId,
+    pub(crate) revision: Stamp,
 }
 
 /// What a build reads from one pipeline, which may be its own.
@@ -84,7 +84,7 @@ pub struct Input {
 pub struct InputPartitions {
     /// These come first, so that sorting brings together the ranges that can be joined.
     pub keys: InputKeys,
-    pub first: PartitionNo,
+    pub(crate) first: PartitionNo,
     pub last: PartitionNo,
 }
 

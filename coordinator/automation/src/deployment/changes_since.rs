@@ -12,13 +12,13 @@ use crate::state::AutomationView;
 /// What has happened to the pipelines of a namespace since some stamp.
 #[derive(Debug)]
 pub struct DeploymentChanges {
-    pub stamp: Stamp,
-    pub is_in_maintenance: bool,
-    pub backfills: Backfills,
-    pub results: Arc<ResultRegistry>,
-    pub changed: Vec<(Arc<str>, Arc<DeployedPipeline>)>,
+    pub(crate) stamp: Stamp,
+    pub(crate) is_in_maintenance: bool,
+    pub(crate) backfills: Backfills,
+    pub(crate) results: Arc<ResultRegistry>,
+    pub(crate) changed: Vec<(Arc<str>, Arc<DeployedPipeline>)>,
     /// The names of all pipelines, in order. They are listed only after a removal.
-    pub remaining: Option<Vec<Arc<str>>>,
+    pub(crate) remaining: Option<Vec<Arc<str>>>,
 }
 
 impl AutomationView<'_> {

@@ -25,15 +25,15 @@ pub struct Expectations {
     removed_keys: Arc<Vec<(Option<PartitionKey>, Expectation)>>,
     has_had_conditions: bool,
     /// When a deploy last changed what the partitions wait for.
-    pub conditions_changed: WallTime,
+    pub(crate) conditions_changed: WallTime,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct Expectation {
     /// The first period that is not historical.
-    pub first: PartitionNo,
+    pub(crate) first: PartitionNo,
     /// The deploy that set this boundary.
-    pub since: Stamp,
+    pub(crate) since: Stamp,
     /// The first period that was not yet due when a deploy added the key. None for the first keys.
     pub(super) added: Option<PartitionNo>,
     /// The latest deploy that may have made earlier periods of the key required.

@@ -40,10 +40,10 @@ pub enum LaunchTarget {
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PartitionStart {
-    pub partitions: PartitionRange,
-    pub trigger: TriggerKind,
+    pub(crate) partitions: PartitionRange,
+    pub(crate) trigger: TriggerKind,
     /// When the partition is due. If the pipeline has a schedule, this is the run's scheduled time.
-    pub due: WallTime,
+    pub(crate) due: WallTime,
     pub plan: InputPlan,
     pub backfill: Option<BackfillStart>,
 }

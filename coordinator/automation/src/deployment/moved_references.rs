@@ -18,7 +18,7 @@ use super::table::PipelinesByName;
 /// An alias or `PIPELINE@latest` that a build has used.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct UsedReference {
-    pub name: Arc<str>,
+    pub(crate) name: Arc<str>,
     /// None if the build has used the default.
     target: Option<BuildId>,
 }

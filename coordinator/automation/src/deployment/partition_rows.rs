@@ -22,25 +22,25 @@ const PAGE_PERIODS: i32 = 32;
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct PartitionRow {
     /// The latest change to this row.
-    pub changed: Stamp,
+    pub(crate) changed: Stamp,
     /// The build that started last, whatever its outcome.
     pub build: Option<Build>,
     /// The run of the build before that one. After a retry, it is the same run.
-    pub previous_run: Option<RunId>,
+    pub(crate) previous_run: Option<RunId>,
     /// When a build of the partition first succeeded, or else when it was adopted before its builds.
-    pub first_success: Option<WallTime>,
+    pub(crate) first_success: Option<WallTime>,
     /// The objects that have been seen below the URL that the pipeline watches now.
-    pub objects: Option<Box<PartitionObjects>>,
+    pub(crate) objects: Option<Box<PartitionObjects>>,
     /// When an object last arrived or was replaced. Objects that were already there when their URL
     /// was deployed have not arrived.
-    pub objects_changed: Option<Stamp>,
+    pub(crate) objects_changed: Option<Stamp>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct PartitionObjects {
-    pub first_seen: Moment,
+    pub(crate) first_seen: Moment,
     /// The object that was seen last.
-    pub url: String,
+    pub(crate) url: String,
     /// The versions that were seen last, in that order.
     pub(super) latest: Vec<ObjectId>,
     /// For each of `latest`, a hash of its URL. It tells which versions belong to the same object.

@@ -35,54 +35,54 @@ pub(crate) const OBJECT_FOOTPRINT: u64 = 32;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct DeployedPipeline {
-    pub created: WallTime,
+    pub(crate) created: WallTime,
     /// The latest change to anything here. During a change, it is the stamp of that change.
-    pub changed: Stamp,
+    pub(crate) changed: Stamp,
     /// When the first version became current. An earlier pipeline of this name had other versions.
-    pub first_activated: Stamp,
+    pub(crate) first_activated: Stamp,
     /// When the current version became current.
-    pub activated: Stamp,
+    pub(crate) activated: Stamp,
     /// When the records of builds were last empty: at the first deploy, or at a reset. A build that
     /// started earlier cannot have read any partition that is recorded now.
-    pub reset: Stamp,
+    pub(crate) reset: Stamp,
     /// By number. Never empty. They are shared, because most changes copy the pipeline.
     pub versions: SortedMap<u32, Arc<PipelineVersion>>,
     /// The number of the current version, from which the next three fields come.
     pub current: u32,
     pub description: String,
     pub settings: PipelineSettings,
-    pub children: Vec<String>,
+    pub(crate) children: Vec<String>,
     /// The memory of what only a deploy or a rollback changes.
     pub(crate) definition_footprint: u64,
     pub rollout: Rollout,
     pub rolled_back: RolledBackVersions,
     pub paused_by: Option<String>,
     /// Times before this one were not missed, but skipped by a pause.
-    pub resumed_at: WallTime,
+    pub(crate) resumed_at: WallTime,
     /// The first scheduled time that has not been handled.
     pub next_time: Option<WallTime>,
     /// The leader's clock when it last handled the schedule. If `next_time` is not after this, the
     /// leader saw that time come, but the namespace had no room for another due run. Such times are
     /// delayed rather than missed.
-    pub handled_until: WallTime,
+    pub(crate) handled_until: WallTime,
     pub partitions: PartitionRows,
     pub adoptions: Adoptions,
-    pub expectations: Expectations,
+    pub(crate) expectations: Expectations,
     pub observations: Observations,
     /// The pipelines in which its builds have had sources, under any version.
-    pub built_from: SortedSet<Arc<str>>,
+    pub(crate) built_from: SortedSet<Arc<str>>,
     /// Without partitions: of the builds that have ended, the one that started last.
     pub last_build: Option<Build>,
     /// Without partitions: of the builds that have succeeded, the one that started last.
     pub last_success: Option<Build>,
     /// Without partitions: when a build first succeeded.
-    pub first_success: Option<Stamp>,
+    pub(crate) first_success: Option<Stamp>,
     /// Without partitions: the upstream runs that have succeeded since the last trigger.
     pub successes: SortedMap<String, RunId>,
     /// The partitions of those runs, by pipeline.
     pub(crate) success_partitions: SortedMap<String, PartitionRange>,
     /// Present if the current version has `on.objects`.
-    pub objects: Option<ObjectWatch>,
+    pub(crate) objects: Option<ObjectWatch>,
     /// Without partitions: the runs that events have called for, oldest first.
     pub due: VecDeque<DueRun>,
     pub last_run: Option<PipelineRun>,
@@ -157,9 +157,9 @@ impl LatestResults {
 /// A run that is active or queued in its pipeline.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct AdmittedRun {
-    pub id: RunId,
-    pub partitions: Option<PartitionRange>,
-    pub backfill: Option<u64>,
+    pub(crate) id: RunId,
+    pub(crate) partitions: Option<PartitionRange>,
+    pub(crate) backfill: Option<u64>,
     /// What it will read. None until the leader has worked that out.
     pub(crate) plan: Option<InputPlan>,
 }

@@ -19,13 +19,13 @@ use super::pipeline::DeployedPipeline;
 /// One generation of a run of a deployed pipeline, with the event that started the run.
 #[derive(Clone, Debug)]
 pub struct HandledEvent {
-    pub run: RunId,
-    pub generation: u32,
+    pub(crate) run: RunId,
+    pub(crate) generation: u32,
     pub submitted: WallTime,
-    pub deployment: RunDeployment,
-    pub partition: Option<Partition>,
+    pub(crate) deployment: RunDeployment,
+    pub(crate) partition: Option<Partition>,
     /// None if it does not count.
-    pub build: Option<Build>,
+    pub(crate) build: Option<Build>,
 }
 
 impl HandledEvent {

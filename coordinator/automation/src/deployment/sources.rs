@@ -22,11 +22,11 @@ const EXACT_SOURCES_MAX: usize = 64;
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
 pub struct BuildSource {
     /// The reference or the pipeline whose result had this source. None unless it is inherited.
-    pub through: Option<Arc<str>>,
-    pub pipeline: Arc<str>,
-    pub part: SourcePart,
+    pub(crate) through: Option<Arc<str>>,
+    pub(crate) pipeline: Arc<str>,
+    pub(crate) part: SourcePart,
     /// The result has not seen any later change.
-    pub seen: Stamp,
+    pub(crate) seen: Stamp,
 }
 
 /// What a result has used of a pipeline.

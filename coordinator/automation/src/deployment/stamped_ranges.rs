@@ -11,9 +11,9 @@ use super::build::Stamp;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
 pub(super) struct StampedRange {
-    pub first: PartitionNo,
-    pub last: PartitionNo,
-    pub stamp: Stamp,
+    pub(crate) first: PartitionNo,
+    pub(crate) last: PartitionNo,
+    pub(crate) stamp: Stamp,
 }
 
 /// By key and first period. The ranges do not overlap, and a clone shares them.

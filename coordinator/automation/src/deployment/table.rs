@@ -34,16 +34,16 @@ pub struct Deployments {
 /// [`Deployments::freeze`] need not copy it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub(crate) struct DeploymentRows {
-    pub pipelines: PipelinesByName,
+    pub(crate) pipelines: PipelinesByName,
     /// The latest change to any pipeline.
-    pub stamp: Stamp,
+    pub(crate) stamp: Stamp,
     /// When a pipeline was last removed.
-    pub last_removal: Stamp,
-    pub last_ticket: u64,
-    pub backfills: Backfills,
-    pub releases: Releases,
+    last_removal: Stamp,
+    pub(crate) last_ticket: u64,
+    pub(crate) backfills: Backfills,
+    pub(crate) releases: Releases,
     /// Pipelines that have changed since their runs were last admitted.
-    pub unsettled: SortedSet<Arc<str>>,
+    pub(crate) unsettled: SortedSet<Arc<str>>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

@@ -27,8 +27,8 @@ const CLOSED_MAX: usize = 1_000;
 #[derive(Default)]
 pub(super) struct BackfillWork {
     /// By pipeline. These include the launches that were passed to [`Reconciler::backfill_work`].
-    pub launches: SortedMap<Arc<str>, Vec<Launch>>,
-    pub changes: Vec<BackfillChange>,
+    pub(crate) launches: SortedMap<Arc<str>, Vec<Launch>>,
+    pub(crate) changes: Vec<BackfillChange>,
 }
 
 enum Decision {

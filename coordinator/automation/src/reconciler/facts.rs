@@ -17,33 +17,33 @@ use crate::deployment::{Backfills, DeployedPipeline, DeploymentChanges, Stamp};
 #[derive(Debug, Default)]
 pub(super) struct Facts {
     /// The latest change that this copy has.
-    pub seen: Stamp,
-    pub is_in_maintenance: bool,
-    pub backfills: Backfills,
+    pub(crate) seen: Stamp,
+    pub(crate) is_in_maintenance: bool,
+    pub(crate) backfills: Backfills,
     /// For the targets of aliases. No status depends on them.
-    pub results: Arc<ResultRegistry>,
-    pub pipelines: SortedMap<Arc<str>, Arc<DeployedPipeline>>,
+    pub(crate) results: Arc<ResultRegistry>,
+    pub(crate) pipelines: SortedMap<Arc<str>, Arc<DeployedPipeline>>,
     /// For each pipeline, which need not be deployed, those whose settings depend on it.
     dependants: SortedMap<Arc<str>, SortedSet<Arc<str>>>,
 }
 
 /// How one pipeline differs from its previous copy.
 pub(super) struct Difference {
-    pub name: Arc<str>,
+    pub(crate) name: Arc<str>,
     /// Whether it was added, removed or reset, so that none of its earlier records is left.
-    pub is_replaced: bool,
+    pub(crate) is_replaced: bool,
     /// Whether it was replaced, or has other settings or adoptions, or was paused, resumed, withdrawn
     /// or reinstated.
-    pub is_redefined: bool,
+    pub(crate) is_redefined: bool,
     /// Whether it has no partitions, and the record of its latest build has changed.
-    pub has_new_result: bool,
+    pub(crate) has_new_result: bool,
     /// Whether it was replaced, or has other partitions or dependencies. Its own partitions and those
     /// of its dependants may then need other inputs.
-    pub has_new_requirements: bool,
+    pub(crate) has_new_requirements: bool,
     /// The periods whose builds, adoptions or objects have changed.
-    pub changed_periods: SortedSet<PartitionNo>,
+    pub(crate) changed_periods: SortedSet<PartitionNo>,
     /// The periods for which a leader has recorded or taken back an alert or a time.
-    pub observed_periods: SortedSet<PartitionNo>,
+    pub(crate) observed_periods: SortedSet<PartitionNo>,
 }
 
 impl Difference {

@@ -17,13 +17,13 @@ pub struct PartitionStatus {
     /// Whether the deadline has passed, and no build of the partition has ever succeeded.
     pub is_late: bool,
     /// Whether it is due, and needs upstream data that nothing will build by itself.
-    pub is_stuck: bool,
+    pub(crate) is_stuck: bool,
     /// Why `refresh` does not rebuild it now, although one of its inputs has changed.
-    pub refresh_delay: Option<RefreshDelay>,
+    pub(crate) refresh_delay: Option<RefreshDelay>,
     /// Present if a build should start as soon as the pipeline can take a run.
     pub start: Option<TriggerKind>,
     /// The next time at which this status may change although no record has changed.
-    pub expires: Option<WallTime>,
+    pub(crate) expires: Option<WallTime>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -103,22 +103,22 @@ pub(super) struct Summary {
     timers: SortedSet<(WallTime, PartitionNo)>,
     /// The periods that the last update had no budget for. They keep their earlier counts, and are
     /// in none of the sets below.
-    pub deferred: SortedSet<PartitionNo>,
-    pub counts: PartitionCounts,
+    pub(crate) deferred: SortedSet<PartitionNo>,
+    pub(crate) counts: PartitionCounts,
     /// The periods with a partition that should be built.
-    pub to_start: SortedSet<PartitionNo>,
+    pub(crate) to_start: SortedSet<PartitionNo>,
     /// The periods with a partition that is ready, and for which the state does not say since when.
-    pub to_record: SortedSet<PartitionNo>,
+    pub(crate) to_record: SortedSet<PartitionNo>,
     /// Those of `to_start` with a partition that has been built before.
-    pub to_refresh: SortedSet<PartitionNo>,
+    pub(crate) to_refresh: SortedSet<PartitionNo>,
     /// The periods with a problem other than staleness that has not been alerted.
-    pub to_alert: SortedSet<PartitionNo>,
+    pub(crate) to_alert: SortedSet<PartitionNo>,
     /// The periods with a stale partition that has not been alerted. These can wait for long.
-    pub to_alert_as_stale: SortedSet<PartitionNo>,
+    pub(crate) to_alert_as_stale: SortedSet<PartitionNo>,
     /// The periods with a partition that is done, and still recorded as alerted for being stale.
-    pub no_longer_stale: SortedSet<PartitionNo>,
+    pub(crate) no_longer_stale: SortedSet<PartitionNo>,
     /// The first period that has not ended, if the state has observations from there on.
-    pub to_retract: Option<PartitionNo>,
+    pub(crate) to_retract: Option<PartitionNo>,
 }
 
 #[derive(Debug, Default)]

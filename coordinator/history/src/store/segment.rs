@@ -43,7 +43,7 @@ pub struct HistoryEntry {
     pub kind: EntryKind,
     pub body: Range<u64>,
     /// The CRC-32C of the body, checked when it is copied. Its parts have checksums of their own.
-    pub checksum: u32,
+    pub(crate) checksum: u32,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
@@ -73,19 +73,19 @@ impl EntryKind {
 /// Which output a block has, so that a reader loads only the blocks that it needs.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Encode, Decode)]
 pub struct BlockExtent {
-    pub worker: ShortWorkerId,
+    pub(crate) worker: ShortWorkerId,
     /// The number of the worker's log segment from which the chunks come.
-    pub segment: u32,
+    pub(crate) segment: u32,
     /// Where they are in that segment. Chunks of other attempts lie between them.
-    pub offsets: Range<u64>,
+    pub(crate) offsets: Range<u64>,
     /// The end of the run's preceding block from that segment, or 0 if there is none. By this,
     /// readers notice that the store has lost a part of a log.
-    pub previous_end: u64,
-    pub fences: RangeInclusive<Fence>,
+    pub(crate) previous_end: u64,
+    pub(crate) fences: RangeInclusive<Fence>,
     /// The size of the block without compression.
-    pub content_bytes: u64,
-    pub has_metrics: bool,
-    pub stored_at: WallTime,
+    pub(crate) content_bytes: u64,
+    pub(crate) has_metrics: bool,
+    pub(crate) stored_at: WallTime,
 }
 
 /// Reads a range of an object.
@@ -105,9 +105,9 @@ pub struct HistorySegmentWriter {
 
 /// A complete segment, deleted from the disk when it is dropped.
 pub struct FinishedSegment {
-    pub file: NamedTempFile,
-    pub bytes: u64,
-    pub entries: Vec<HistoryEntry>,
+    pub(crate) file: NamedTempFile,
+    pub(crate) bytes: u64,
+    pub(crate) entries: Vec<HistoryEntry>,
 }
 
 /// The body of the entry that is being added.
@@ -330,14 +330,14 @@ type Listing = Vec<(String, u64)>;
 /// The files of an archive in a segment.
 pub struct PackedArchive {
     /// For messages.
-    pub name: String,
+    pub(crate) name: String,
     bytes: u64,
     listing: Listing,
     /// The last bytes of the body, which were read to get the listing.
     tail: Vec<u8>,
     read: Box<ReadRange<'static>>,
     /// Called when a file cannot be decoded.
-    pub on_damage: Box<dyn Fn() + Send + Sync>,
+    pub(crate) on_damage: Box<dyn Fn() + Send + Sync>,
 }
 
 impl PackedArchive {

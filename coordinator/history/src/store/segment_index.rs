@@ -79,9 +79,9 @@ pub type SegmentContents = (StoredSegment, Vec<HistoryEntry>);
 /// Identifies the body of an entry, whichever segment has it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct BodyKey {
-    pub run: RunId,
-    pub generation: u32,
-    pub part: BodyKind,
+    pub(crate) run: RunId,
+    pub(crate) generation: u32,
+    pub(crate) part: BodyKind,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -93,8 +93,8 @@ pub enum BodyKind {
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct BodyLocation {
-    pub segment: StoredSegment,
-    pub range: Range<u64>,
+    pub(crate) segment: StoredSegment,
+    pub(crate) range: Range<u64>,
 }
 
 pub struct SegmentIndex {

@@ -23,7 +23,7 @@ pub(super) struct InputTracker {
     visited: SortedSet<usize>,
     /// Whether only one record of this frame is requested. Watchers get one on every change, so its
     /// cost must not grow with the number of parameters.
-    pub is_single_record: bool,
+    pub(crate) is_single_record: bool,
 }
 
 impl InputTracker {

@@ -27,10 +27,10 @@ pub struct Advice {
 
 /// A retry that has been planned, and may have to be refused.
 pub(super) struct Adviser<'a> {
-    pub rerun: &'a RerunSet,
-    pub outcomes: &'a StepOutcomes,
-    pub selection: &'a RetrySelection,
-    pub marks: &'a AdoptedSteps,
+    pub(crate) rerun: &'a RerunSet,
+    pub(crate) outcomes: &'a StepOutcomes,
+    pub(crate) selection: &'a RetrySelection,
+    pub(crate) marks: &'a AdoptedSteps,
 }
 
 impl Adviser<'_> {

@@ -56,7 +56,7 @@ pub struct ListEdit {
     /// The indices at which the number of equal items before the item differs.
     renumbered: SortedSet<usize>,
     /// The items that the list has gained, or lost if negative.
-    pub growth: i64,
+    pub(crate) growth: i64,
 }
 
 impl ListEdit {
@@ -91,7 +91,7 @@ fn numbers_among_equal<T: Ord>(items: &[T]) -> impl Iterator<Item = u32> {
 pub(super) struct EditedList {
     /// The parameter that holds the list.
     name: Arc<str>,
-    pub edit: ListEdit,
+    pub(crate) edit: ListEdit,
 }
 
 /// The names of the values that steps wrote, by path with `*` for numbers of frames.
@@ -115,7 +115,7 @@ impl OutputNames {
 pub struct GraphChanges {
     /// Why each step runs again. Every step of the changed graph has an entry, so a missing entry
     /// means that the step was removed. With an empty entry, a successful step keeps its result.
-    pub reasons: SortedMap<String, Vec<PlanReason>>,
+    reasons: SortedMap<String, Vec<PlanReason>>,
     /// Steps in single items or iterations whose inputs have changed, by dot path.
     pub(super) instances: SortedMap<Arc<str>, Vec<PlanReason>>,
     /// All steps whose inputs have changed, by dot path.
@@ -128,7 +128,7 @@ pub struct GraphChanges {
     /// Maps whose unchanged items keep their results. Only top-level maps qualify.
     lists: SortedMap<String, EditedList>,
     /// The paths of all tasks, in order of declaration.
-    pub tasks: Vec<String>,
+    pub(crate) tasks: Vec<String>,
     /// Non-idempotent steps of the earlier run in sections that will be generated again. The
     /// changed graph does not have them yet.
     pub(super) regenerated_non_idempotent: SortedSet<String>,

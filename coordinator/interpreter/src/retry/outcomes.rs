@@ -92,17 +92,17 @@ impl NonIdempotentSteps {
 /// A call of a dynamic function, without its values.
 #[derive(Debug)]
 pub(super) struct RecordedCall {
-    pub number: u32,
-    pub key: CallKey,
-    pub definition: Digest,
-    pub producers: Vec<CallKey>,
-    pub has_explicit_key: bool,
-    pub is_repeated: bool,
+    pub(crate) number: u32,
+    pub(crate) key: CallKey,
+    pub(crate) definition: Digest,
+    pub(crate) producers: Vec<CallKey>,
+    pub(crate) has_explicit_key: bool,
+    pub(crate) is_repeated: bool,
     /// The function made it after it had seen the calls with a lower `delivery` than this.
-    pub ends_seen: u64,
+    pub(crate) ends_seen: u64,
     /// Its place in the order in which the function's calls have ended.
-    pub delivery: Option<u64>,
-    pub status: NodeStatus,
+    pub(crate) delivery: Option<u64>,
+    pub(crate) status: NodeStatus,
 }
 
 /// Steps that did not succeed; succeeded items of a large map cost nothing.
@@ -121,7 +121,7 @@ pub(super) struct StepOutcomes {
     unmatched: SortedSet<String>,
     /// Selected steps that were adopted before.
     marked: SortedSet<Arc<str>>,
-    pub non_idempotent: NonIdempotentSteps,
+    pub(crate) non_idempotent: NonIdempotentSteps,
     /// The paths of the steps for which [`NonIdempotentSteps::has_executed`] holds.
     executed_non_idempotent: SortedSet<Arc<str>>,
 }

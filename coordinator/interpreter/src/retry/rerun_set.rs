@@ -20,39 +20,39 @@ use super::{Advice, OutdatedStep};
 #[derive(Debug, Default)]
 pub(super) struct RerunSet {
     /// Whether a cancelled composite continues, with frames that may never have been opened.
-    pub continues_composites: bool,
+    pub(crate) continues_composites: bool,
     /// Steps, composites and items, by dot path. Everything nested in them runs again.
-    pub paths: SortedSet<Arc<str>>,
+    pub(crate) paths: SortedSet<Arc<str>>,
     /// Steps and items that must not continue the work of their earlier attempts, because they run
     /// again as a whole or follow something that runs again. This extends to their nested steps.
-    pub from_scratch: SortedSet<Arc<str>>,
+    pub(crate) from_scratch: SortedSet<Arc<str>>,
     /// The items in which something runs again, by the path of their composite.
-    pub items: SortedSet<(Arc<str>, u32)>,
+    pub(crate) items: SortedSet<(Arc<str>, u32)>,
     /// By the path of a loop: its first iteration in which something runs again. All later ones run
     /// again as a whole, because each starts with the values of the one before.
-    pub loops: SortedMap<Arc<str>, u32>,
+    pub(crate) loops: SortedMap<Arc<str>, u32>,
     /// A composite runs again as a whole, perhaps with another list.
-    pub reopens_composites: bool,
+    pub(crate) reopens_composites: bool,
     /// The dynamic functions that run again because one of their calls does.
-    pub functions: SortedSet<Arc<str>>,
+    pub(crate) functions: SortedSet<Arc<str>>,
     /// The functions that would replay calls which they may have undone, by the paths of the
     /// sections with these calls.
-    pub unwound_functions: SortedMap<String, String>,
+    pub(crate) unwound_functions: SortedMap<String, String>,
     /// The sections whose functions start afresh, so that their calls get new idempotency keys.
-    pub fresh_starts: SortedSet<String>,
+    pub(crate) fresh_starts: SortedSet<String>,
     /// The sections whose functions have other code or inputs, and so may make other calls.
-    pub edited_sections: SortedSet<String>,
+    pub(crate) edited_sections: SortedSet<String>,
     /// Steps that rerun because the graph has changed.
-    pub changes: Option<GraphChanges>,
+    pub(crate) changes: Option<GraphChanges>,
     /// Non-idempotent steps that keep their results, although they or steps before them changed.
-    pub protected: SortedSet<Arc<str>>,
+    pub(crate) protected: SortedSet<Arc<str>>,
 }
 
 /// A function that would replay calls which it may have undone.
 pub(super) struct UnwoundFunction {
-    pub function: String,
+    pub(crate) function: String,
     /// The section with its calls.
-    pub section: String,
+    pub(crate) section: String,
 }
 
 impl RerunSet {

@@ -599,16 +599,16 @@ impl RunRow {
 
 /// The initial frames of a composite.
 pub(super) struct InitialFrames {
-    pub first: u32,
+    first: u32,
     /// One past the last frame.
-    pub end: u32,
+    end: u32,
     /// The list of a map, or the value on which a conditional branches.
-    pub items: Value,
-    pub cursor: u32,
+    items: Value,
+    cursor: u32,
     /// The arguments of a nested section.
-    pub inputs: ValueView,
+    inputs: ValueView,
     /// Why the composite fails without opening a frame.
-    pub failure: Option<EndReason>,
+    failure: Option<EndReason>,
 }
 
 impl InitialFrames {

@@ -16,21 +16,21 @@ use super::run::RunRow;
 #[derive(Clone, Debug, Default)]
 pub struct AddedFrames {
     /// Whether the last frame has been added. Until then the composite cannot end.
-    pub is_closed: bool,
+    pub(crate) is_closed: bool,
     /// All frames by their numbers, except that of a reducer.
-    pub frames: CowMap<u32, AddedFrame>,
+    pub(crate) frames: CowMap<u32, AddedFrame>,
     /// The frames that wait to be opened. The lowest number is next.
     pub queued: CowMap<u32, ()>,
     /// The number of steps in the queued frames.
-    pub queued_steps: u64,
+    pub(crate) queued_steps: u64,
 }
 
 #[derive(Clone, Debug)]
 pub struct AddedFrame {
     pub body: SectionNo,
-    pub input: FrameInput,
+    pub(crate) input: FrameInput,
     /// Whether this frame alone was asked to stop. It may still have succeeded.
-    pub is_cancelled: bool,
+    pub(crate) is_cancelled: bool,
 }
 
 /// The values that a frame gives to its steps.

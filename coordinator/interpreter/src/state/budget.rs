@@ -19,9 +19,9 @@ const PAGE_BYTES: u64 = 4_096;
 /// The sums over the runs of a namespace in the state, including those that await their archive.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct NamespaceUsage {
-    pub runs: u64,
+    pub(crate) runs: u64,
     pub footprint: u64,
-    pub open_steps: u64,
+    pub(crate) open_steps: u64,
 }
 
 /// What happens as a namespace fills up, in eighths of its state limit. The gaps leave room for the

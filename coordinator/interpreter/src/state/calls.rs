@@ -26,13 +26,13 @@ pub struct AcceptedRequests {
 #[derive(Clone, Debug, Default)]
 pub struct Calls {
     /// The row of the function's step; valid until the section has ended.
-    pub owner: u32,
+    pub(crate) owner: u32,
     /// The dot path of the section.
-    pub path: Arc<str>,
+    pub(crate) path: Arc<str>,
     /// The calls by the numbers of their frames.
-    pub rows: CowMap<u32, CallRow>,
-    pub frame_by_key: CowMap<CallKey, u32>,
-    pub next_frame: u32,
+    pub(crate) rows: CowMap<u32, CallRow>,
+    pub(crate) frame_by_key: CowMap<CallKey, u32>,
+    pub(crate) next_frame: u32,
     /// The frames by the numbers of their deliveries. A call that runs again leaves a gap.
     pub deliveries: CowMap<u64, u32>,
     pub next_delivery: u64,
@@ -41,47 +41,47 @@ pub struct Calls {
     pub original_order: CowMap<u64, u32>,
     /// The digest of each definition's document, by the name that the function has given it. The
     /// graph is shared with other steps, so it must not go by a name that a process chooses.
-    pub definitions: CowMap<Digest, Digest>,
+    pub(crate) definitions: CowMap<Digest, Digest>,
     /// The definitions that the leader has yet to compile, by the digests of their documents.
-    pub uncompiled: SortedMap<Digest, UncompiledDefinition>,
+    pub(crate) uncompiled: SortedMap<Digest, UncompiledDefinition>,
     /// The entry of `uncompiled` that the leader has been asked for.
-    pub compiling: Option<Digest>,
+    pub(crate) compiling: Option<Digest>,
     /// The lowest number that a call has left for a later place among the deliveries.
-    pub first_moved_delivery: Option<u64>,
+    pub(crate) first_moved_delivery: Option<u64>,
     /// How often the function has started afresh.
-    pub fresh_starts: u32,
+    pub(crate) fresh_starts: u32,
     /// The calls from before the last fresh start, or the cleanup, that are still being stopped.
-    pub stopping: SortedSet<u32>,
+    pub(crate) stopping: SortedSet<u32>,
     /// The latest attempt that has ended with an exception.
-    pub raised_by: Option<Fence>,
+    pub(crate) raised_by: Option<Fence>,
     /// Whether the function was unwinding when it made its latest call.
-    pub is_unwinding: bool,
+    pub(crate) is_unwinding: bool,
     /// False as long as a retry of the run has only handed out recorded results.
-    pub has_started_call: bool,
+    pub(crate) has_started_call: bool,
     /// The attempt that has made the latest call.
-    pub latest_caller: Option<Fence>,
+    pub(crate) latest_caller: Option<Fence>,
     /// The number of known calls that this attempt has not made yet.
-    pub unrepeated: u32,
+    pub(crate) unrepeated: u32,
     /// The first new call that an attempt made before it had repeated all known ones.
-    pub first_diverging_call: Option<u32>,
-    pub kept: KeptCalls,
+    pub(crate) first_diverging_call: Option<u32>,
+    pub(crate) kept: KeptCalls,
     /// The files of the project that the ended calls have changed.
-    pub changed_files: ValueView,
+    pub(crate) changed_files: ValueView,
     /// Set once the function is being stopped, and was allowed to make further calls.
-    pub cleanup: Option<Cleanup>,
+    pub(crate) cleanup: Option<Cleanup>,
 }
 
 /// What decides whether the results that a retry of the run has kept are still valid.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct KeptCalls {
     /// Whether the function has got other code or inputs since it made them.
-    pub precede_edit: bool,
+    pub(crate) precede_edit: bool,
     /// The first call that the function has made ahead of them, also in an earlier retry.
-    pub first_new_call: Option<u32>,
+    pub(crate) first_new_call: Option<u32>,
     /// The number of the first delivery that is the result of a new call.
-    pub first_new_result: Option<u64>,
+    pub(crate) first_new_result: Option<u64>,
     /// The deliveries below this number have been searched for calls that were left out.
-    pub checked_below: u64,
+    pub(crate) checked_below: u64,
 }
 
 impl KeptCalls {
@@ -109,35 +109,35 @@ impl GroupRow {
 
 #[derive(Clone, Debug)]
 pub struct UncompiledDefinition {
-    pub document: Value,
+    pub(crate) document: Value,
     /// The frames of the calls that wait for it.
-    pub calls: Vec<u32>,
+    pub(crate) calls: Vec<u32>,
 }
 
 #[derive(Clone, Debug)]
 pub struct CallRow {
     pub key: CallKey,
-    pub inputs: CallInputs,
+    pub(crate) inputs: CallInputs,
     /// Replaces `inputs` when the call starts again. Until then it may still end with the old ones.
-    pub next_inputs: Option<Box<CallInputs>>,
-    pub has_explicit_key: bool,
+    pub(crate) next_inputs: Option<Box<CallInputs>>,
+    pub(crate) has_explicit_key: bool,
     /// Whether a later call has tried the same effect again. This one then never runs again.
-    pub is_repeated: bool,
+    pub(crate) is_repeated: bool,
     /// The function had seen the deliveries below this number when it made the call.
-    pub ends_seen: u64,
+    pub(crate) ends_seen: u64,
     /// Whether the function made it while an exception was on its way out.
-    pub is_unwinding: bool,
+    pub(crate) is_unwinding: bool,
     /// [`Calls::fresh_starts`] when the call was first made.
-    pub fresh_starts: u32,
+    pub(crate) fresh_starts: u32,
     /// The latest attempt that has made the call. None for those before a retry of the run.
-    pub caller: Option<Fence>,
+    pub(crate) caller: Option<Fence>,
     /// False once the call is cancelled, until the function makes it again.
     pub is_wanted: bool,
     /// Whether the call was retired, or the function has succeeded without making it.
-    pub is_abandoned: bool,
+    pub(crate) is_abandoned: bool,
     /// Set while the call gets back the result that it had before the run was retried. Its end will
     /// be delivered under this number, which keeps the original order.
-    pub reserved_delivery: Option<u64>,
+    pub(crate) reserved_delivery: Option<u64>,
     pub end: Option<CallEnd>,
 }
 
@@ -146,16 +146,16 @@ pub struct CallRow {
 #[derive(Clone, Debug)]
 pub struct CallInputs {
     /// The digest of the definition's document.
-    pub definition: Digest,
-    pub arguments: ValueView,
+    pub(crate) definition: Digest,
+    pub(crate) arguments: ValueView,
     /// The calls whose results are among the arguments.
-    pub producers: Vec<CallKey>,
+    pub(crate) producers: Vec<CallKey>,
 }
 
 #[derive(Clone, Debug)]
 pub struct CallEnd {
-    pub delivery: u64,
-    pub outcome: CallOutcome,
+    pub(crate) delivery: u64,
+    pub(crate) outcome: CallOutcome,
     /// Whether no attempt is told this end before it makes the call itself.
     pub is_withheld: bool,
 }

@@ -35,7 +35,7 @@ impl<T> IndexMut<ClassNo> for Vec<T> {
 /// A short hash of a setup. Collisions are harmless, because the worker compares setups itself.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct SetupId {
-    pub hash: u64,
+    pub(crate) hash: u64,
 }
 
 impl SetupId {

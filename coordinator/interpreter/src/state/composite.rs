@@ -25,27 +25,27 @@ use super::stream::StreamItems;
 pub struct GroupRow {
     /// The row of its composite node; valid until that node's frame has ended.
     pub node: u32,
-    pub composite: CompositeNo,
+    pub(crate) composite: CompositeNo,
     /// The section of its first frame. Calls have their own, and this is the one around them.
     pub body: SectionNo,
     /// Map: the list; the text of item `next` starts at `cursor`. Conditional: the value that chose
     /// the branch.
-    pub items: Value,
-    pub item_cursors: ItemCursors,
+    pub(crate) items: Value,
+    pub(crate) item_cursors: ItemCursors,
     /// The arguments of a nested section, or the inputs of a reducer.
     pub inputs: ValueView,
     /// For a map, the byte offset of item `next` in `items`. For any composite, `NONE` means that a
     /// stop has dropped the frames from `next` on.
-    pub cursor: u32,
+    pub(crate) cursor: u32,
     /// The number of its first frame, which is not 0 for a branch that was chosen.
-    pub first: u32,
+    pub(crate) first: u32,
     /// One past the number of its last frame, so it has `count - first` frames. This grows with
     /// each iteration of a loop, and for a reducer.
     pub count: u32,
     /// The number of the first frame that has never been opened.
     pub next: u32,
     /// Ended frames that wait to be reopened for a retry.
-    pub retried: Vec<u32>,
+    pub(crate) retried: Vec<u32>,
     /// Open frames.
     pub open: u32,
     /// The tasks of those frames that have a lease, without the tasks of nested composites.
@@ -53,50 +53,50 @@ pub struct GroupRow {
     /// Ended frames, including the `failed` and `cancelled` ones. Dropped frames count as cancelled.
     pub ended: u32,
     pub failed: u32,
-    pub cancelled: u32,
+    pub(crate) cancelled: u32,
     /// The items that have failed or are certain to; only with `allow_failures` or `stream`.
-    pub failing_items: SortedSet<u32>,
-    pub phase: Phase,
+    pub(crate) failing_items: SortedSet<u32>,
+    pub(crate) phase: Phase,
     /// An `OpenFrames` item is on the agenda.
-    pub is_opening: bool,
+    pub(crate) is_opening: bool,
     /// Whether `fail_fast` stopped its frames.
-    pub is_halted: bool,
+    pub(crate) is_halted: bool,
     /// The last frame is that of a reducer.
     pub is_reducing: bool,
     /// At least one frame wrote a value.
-    pub has_results: bool,
+    pub(crate) has_results: bool,
     /// All nodes inside, including those of frames that are not open yet.
     pub counts: NodeCounts,
     /// The `indices` of the frame that contains the composite node.
     pub indices: Arc<[u32]>,
     /// The view of the composite node, which every item inherits.
-    pub view: ValueView,
-    pub scope: ItemsScope,
+    pub(crate) view: ValueView,
+    pub(crate) scope: ItemsScope,
     /// Ended items in the order in which they ended.
     pub ranges: Column<ItemRange, 256>,
     /// Maps an item to the row of `ranges` that starts with it; `NONE` elsewhere.
-    pub range_by_item: Column<u32, 1024>,
-    pub merge: MergeState,
+    pub(crate) range_by_item: Column<u32, 1024>,
+    pub(crate) merge: MergeState,
     /// The merged values.
-    pub outputs: ValueView,
+    pub(crate) outputs: ValueView,
     /// The frames of a composite that gains them while it runs. `count` and `next` are then both
     /// one past the highest of their numbers, until a reducer is added.
     pub added: Option<Box<AddedFrames>>,
     /// Set if those frames are the calls of a dynamic function.
     pub calls: Option<Box<Calls>>,
     /// Set if those frames are the items of a stream.
-    pub stream: Option<Box<StreamItems>>,
+    pub(crate) stream: Option<Box<StreamItems>>,
     /// Set for a map whose steps may be cached. Derived from its items.
-    pub item_identities: Option<Box<ItemIdentities>>,
+    pub(crate) item_identities: Option<Box<ItemIdentities>>,
 }
 
 /// The scope shared by all items of a map, so that a worker builds that part of their environment
 /// only once. Built when the first item starts, and never stored.
 #[derive(Clone, Debug, Default)]
 pub struct ItemsScope {
-    pub all: OnceLock<Arc<Scope>>,
+    pub(crate) all: OnceLock<Arc<Scope>>,
     /// Its artifacts, for steps that have `with`.
-    pub artifacts: OnceLock<Option<Arc<Scope>>>,
+    pub(crate) artifacts: OnceLock<Option<Arc<Scope>>>,
 }
 
 /// Where each item of a map starts in its list. Built when an item is first looked up by its
@@ -120,28 +120,28 @@ pub struct ItemRange {
     /// The row in the run's `ended_nodes` at which the summaries of their nodes start.
     pub block: u32,
     /// The block belongs to this range alone, and holds the end of each node.
-    pub is_distinct: bool,
+    pub(crate) is_distinct: bool,
     /// The index of the log entry in which they ended.
-    pub ended_at: u64,
+    pub(crate) ended_at: u64,
     /// Values written by the frame, until they are merged; in a loop also by those before it.
-    pub result: ValueView,
+    pub(crate) result: ValueView,
 }
 
 /// The progress of merging the items' values.
 #[derive(Clone, Debug, Default)]
 pub struct MergeState {
     /// The next item to merge.
-    pub next: u32,
-    pub names: SortedMap<Arc<str>, MergedValue>,
+    pub(crate) next: u32,
+    pub(crate) names: SortedMap<Arc<str>, MergedValue>,
 }
 
 #[derive(Clone, Debug)]
 pub struct MergedValue {
     /// All values in item order, as a JSON list without its brackets.
-    pub values: String,
-    pub last: Value,
+    pub(crate) values: String,
+    pub(crate) last: Value,
     /// At least one item wrote the value in a way that makes a list.
-    pub is_list: bool,
+    pub(crate) is_list: bool,
 }
 
 impl Freeze for ItemRange {}

@@ -63,12 +63,12 @@ const FRAME_KEY: u64 = 6;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct FrameCosts {
     /// The footprint of its rows.
-    pub rows: u64,
+    pub(crate) rows: u64,
     /// The footprint of its record.
-    pub record: u64,
+    pub(crate) record: u64,
     /// Its steps and those of the sections nested in it, except generated ones. It can end without
     /// opening more than these.
-    pub open_steps: u64,
+    pub(crate) open_steps: u64,
     pub has_composites: bool,
     path_length: u64,
 }

@@ -20,22 +20,22 @@ pub struct FrameRow {
     /// The number of the frame in its composite.
     pub item: u32,
     /// The byte offsets of the item's text in the map's list.
-    pub item_start: u32,
-    pub item_end: u32,
+    pub(crate) item_start: u32,
+    pub(crate) item_end: u32,
     /// The first of its node rows.
     pub first_row: u32,
     /// Nodes that have not ended.
     pub remaining_nodes: u32,
     /// Steps other than finalizers that have not ended; counted only in sections with finalizers.
-    pub remaining_steps: u32,
-    pub flags: FrameFlags,
+    pub(crate) remaining_steps: u32,
+    pub(crate) flags: FrameFlags,
     /// Values written by its succeeded nodes, by rank.
     pub result: ValueView,
     /// The number of the frame in each enclosing composite, outermost first.
     pub indices: Arc<[u32]>,
     /// A long item and its parts, so that all references to them share one copy. Empty for a short
     /// one, which each reference copies from the list.
-    pub item_values: Vec<Value>,
+    pub(crate) item_values: Vec<Value>,
 }
 
 /// Flags that decide how the frame ends.

@@ -61,8 +61,8 @@ pub struct Interruption {
 #[derive(Clone, Copy, Debug, PartialEq, Encode, Decode)]
 pub struct RankSummary {
     pub worker: WorkerNo,
-    pub status: AttemptStatus,
-    pub reason: Option<ExitReason>,
+    pub(crate) status: AttemptStatus,
+    pub(crate) reason: Option<ExitReason>,
     pub log: Option<LogRange>,
 }
 

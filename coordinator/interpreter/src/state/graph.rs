@@ -49,19 +49,19 @@ pub struct SharedGraph {
     /// Sections with finalizers.
     pub finalizers: SortedMap<SectionNo, SectionFinalizers>,
     pub streams: StreamLinks,
-    pub labels: StepLabels,
+    pub(crate) labels: StepLabels,
     secrets: DeclaredSecrets,
     /// Built when a worker first asks about a resident process.
-    pub calls: OnceLock<CallIndex>,
+    pub(crate) calls: OnceLock<CallIndex>,
 }
 
 /// The finalizers of a section: its steps with `when: failure()` or `when: always()`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct SectionFinalizers {
     /// The number of steps that are not finalizers.
-    pub regular_steps: u32,
+    pub(crate) regular_steps: u32,
     /// The finalizers without `needs`, which wait for all regular steps.
-    pub nodes: Vec<NodeNo>,
+    pub(crate) nodes: Vec<NodeNo>,
 }
 
 /// A verified graph, submitted or generated, from which nothing has been derived yet.
@@ -69,7 +69,7 @@ pub struct DecodedGraph {
     pub graph: Graph,
     /// The hash and the length of its encoding.
     pub digest: Digest,
-    pub bytes: u64,
+    pub(crate) bytes: u64,
     /// Its footprint as a [`SharedGraph`].
     pub footprint: u64,
 }

@@ -11,7 +11,7 @@ use super::run::RunRow;
 
 #[derive(Clone, Debug, Default)]
 pub struct ItemIdentities {
-    pub by_frame: CowMap<u32, Digest>,
+    pub(crate) by_frame: CowMap<u32, Digest>,
     /// How often each value has occurred.
     counts: CowMap<Digest, u32>,
     /// The offset of the next item in the list of a map without `stream`. None before the first.

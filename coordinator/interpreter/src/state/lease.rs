@@ -96,7 +96,7 @@ pub struct Leases {
 pub struct RecordedOutcome {
     /// [`NO_FENCE`] in a row that was never written.
     pub fence: u64,
-    pub digest: u64,
+    pub(crate) digest: u64,
 }
 
 #[derive(Clone, Debug)]

@@ -14,9 +14,9 @@ use super::run::RunRow;
 /// Names a step in every generation of its run.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct StepKey {
-    pub namespace: Namespace,
-    pub run: RunId,
-    pub path: String,
+    pub(crate) namespace: Namespace,
+    pub(crate) run: RunId,
+    pub(crate) path: String,
 }
 
 /// Kept outside the runs, because a process can outlive its step and its run, and a user can retry
@@ -24,7 +24,7 @@ pub struct StepKey {
 #[derive(Clone, Debug, Default)]
 pub struct LostProcesses {
     /// The time by which each process has stopped by itself.
-    pub deadlines: Deadlines<StepKey, LogTime>,
+    pub(crate) deadlines: Deadlines<StepKey, LogTime>,
     /// After a restore, any exclusive step may have a process that the backup does not know. All
     /// of those have stopped by this time.
     pub unknown_until: Option<LogTime>,

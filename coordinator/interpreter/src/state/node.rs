@@ -43,22 +43,22 @@ pub struct NodeRow {
     /// Whether one of its attempts has saved a checkpoint.
     pub has_checkpoint: bool,
     pub flags: NodeFlags,
-    pub end_reason: EndReason,
+    pub(crate) end_reason: EndReason,
     /// The number of incoming edges whose source node has ended.
-    pub ended_edges: u32,
+    pub(crate) ended_edges: u32,
     pub frame: u32,
     /// Holds [`Self::next_in_queue`], [`Self::backoff_timer`] or [`Self::group`].
-    pub link: u32,
+    pub(crate) link: u32,
     /// Holds [`Self::previous_in_queue`] or [`Self::skip_cause`].
-    pub back_link: u32,
+    pub(crate) back_link: u32,
     /// The row of its latest ended trial, or [`NONE`].
-    pub last_trial: u32,
+    pub(crate) last_trial: u32,
     /// The fence (number) of its latest lease, live or expired, or [`NO_FENCE`].
     pub fence: u64,
     /// Holds [`Self::ready_sequence`], [`Self::decision_ticket`] or [`NodeSummary::ended_at`].
-    pub at: u64,
+    pub(crate) at: u64,
     /// Values written by its ancestors and, once it has succeeded, by itself.
-    pub view: ValueView,
+    pub(crate) view: ValueView,
 }
 
 /// Flags for the results of incoming edges, and details of the status.
@@ -363,12 +363,12 @@ impl Freeze for NodeRow {}
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NodeSummary {
     pub status: NodeStatus,
-    pub end_reason: EndReason,
-    pub cause: u32,
-    pub last_trial: u32,
-    pub group: u32,
+    pub(crate) end_reason: EndReason,
+    pub(crate) cause: u32,
+    pub(crate) last_trial: u32,
+    pub(crate) group: u32,
     /// The index of the log entry that ended the node.
-    pub ended_at: u64,
+    pub(crate) ended_at: u64,
 }
 
 impl NodeSummary {

@@ -16,8 +16,8 @@ use super::node::{NONE, from_link};
 pub struct ReadyQueue {
     pub class: ClassNo,
     /// The first and the last node of a linked list. Use `first_row` and `last_row` to read them.
-    pub head: u32,
-    pub tail: u32,
+    pub(crate) head: u32,
+    pub(crate) tail: u32,
     pub len: u32,
     /// The `RunRow::listing_key` under which the class lists this run as waiting; None if it does
     /// not list it. While an entry is applied, the run's current key may differ.

@@ -149,12 +149,12 @@ pub struct ActiveWait {
     /// Fires when the wait is over or times out.
     pub timer: Option<u32>,
     /// When that is due. Only for display, unless the step waits for a wall time.
-    pub ends_at: Option<WallTime>,
+    pub(crate) ends_at: Option<WallTime>,
     /// For display.
-    pub next_poll: Option<WallTime>,
+    pub(crate) next_poll: Option<WallTime>,
     pub child: Option<(RunNo, RunId)>,
     /// The child has succeeded, and the leader has been asked for its result.
-    pub awaits_result: bool,
+    pub(crate) awaits_result: bool,
 }
 
 /// An increased request, after the previous trial ran out of memory on its host or its GPU.

@@ -23,13 +23,13 @@ pub struct Staging {
 
 #[derive(Debug)]
 pub struct StagedPayload {
-    pub part: StagedPart,
+    pub(crate) part: StagedPart,
     /// The length of the whole payload in bytes, and how many of them have arrived.
-    pub total: u64,
-    pub received: u64,
-    pub chunks: Vec<Arc<[u8]>>,
-    pub touched_at: LogTime,
-    pub phase: StagingPhase,
+    pub(crate) total: u64,
+    pub(crate) received: u64,
+    pub(crate) chunks: Vec<Arc<[u8]>>,
+    pub(crate) touched_at: LogTime,
+    pub(crate) phase: StagingPhase,
     /// The graph as far as it is decoded and checked. Derived from chunks and phase: a restored
     /// state rebuilds it, so snapshots need not hold it.
     assembler: Option<Box<GraphAssembler>>,

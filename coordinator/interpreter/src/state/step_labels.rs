@@ -28,15 +28,15 @@ pub struct StepLabels {
 #[derive(Clone, Copy, Debug, Default)]
 pub struct StepLabel {
     /// What the step runs, without its arguments.
-    pub command: Digest,
+    pub(crate) command: Digest,
     /// Like `command`, but differs between the functions that are passed as values.
     callee: Digest,
     /// Unique within the program.
-    pub call: Digest,
+    pub(crate) call: Digest,
     /// Whether no other step of the program has this `callee`.
-    pub is_only_call: bool,
+    pub(crate) is_only_call: bool,
     /// The number of tasks and child runs before this step, or before the task that generates it.
-    pub position: u32,
+    pub(crate) position: u32,
 }
 
 impl StepLabels {

@@ -15,7 +15,7 @@ use super::node::EndReason;
 /// Which step of a graph feeds which streams.
 #[derive(Clone, Debug, Default)]
 pub struct StreamLinks {
-    pub owners: SortedMap<(SectionNo, NodeNo), NodeNo>,
+    pub(crate) owners: SortedMap<(SectionNo, NodeNo), NodeNo>,
     pub consumers: SortedMap<(SectionNo, NodeNo), Vec<NodeNo>>,
 }
 
@@ -23,30 +23,30 @@ pub struct StreamLinks {
 /// keeps this under the row of its node, until that ends.
 #[derive(Clone, Debug, Default)]
 pub struct StreamInbox {
-    pub phase: StreamPhase,
-    pub received: Received,
+    pub(crate) phase: StreamPhase,
+    pub(crate) received: Received,
     /// Whether the map has started before its owner's end, or has asked its `when` for that.
-    pub has_tried_to_start: bool,
+    pub(crate) has_tried_to_start: bool,
     /// Whether an `AdvanceStream` item is on the run's agenda.
-    pub is_scheduled: bool,
+    pub(crate) is_scheduled: bool,
 }
 
 /// One version of the owner's list. It is replaced when the owner starts over.
 #[derive(Clone, Debug, Default)]
 pub struct Received {
     /// The fence of the attempt that yields it; None if the owner is a map.
-    pub fence: Option<u64>,
+    pub(crate) fence: Option<u64>,
     /// The number of elements that have arrived.
-    pub count: u32,
+    pub(crate) count: u32,
     /// Whether the attempt has yielded its last element.
-    pub is_complete: bool,
+    pub(crate) is_complete: bool,
     /// The elements that have arrived and are not items yet, by their positions.
-    pub pending: CowMap<u32, Element>,
+    pub(crate) pending: CowMap<u32, Element>,
     /// With `batch`: the position of the element that is needed next.
-    pub next_position: u32,
+    pub(crate) next_position: u32,
     /// The batch that is being filled, and the length of its text.
-    pub batch: Vec<Value>,
-    pub batch_bytes: u64,
+    pub(crate) batch: Vec<Value>,
+    pub(crate) batch_bytes: u64,
 }
 
 /// The content of one position in the owner's list.
@@ -87,27 +87,27 @@ pub enum StreamPhase {
 #[derive(Clone, Debug, Default)]
 pub struct StreamItems {
     /// The hash of each frame's item. This includes the frames of earlier generations of the run.
-    pub keys: CowMap<u32, Digest>,
+    pub(crate) keys: CowMap<u32, Digest>,
     /// One past the highest number in `keys`.
-    pub next_number: u32,
+    pub(crate) next_number: u32,
     /// The frame at each known position of the list; None where the owner has no result.
-    pub order: CowMap<u32, Option<u32>>,
+    pub(crate) order: CowMap<u32, Option<u32>>,
     /// The inverse of `order`.
-    pub positions: CowMap<u32, u32>,
+    pub(crate) positions: CowMap<u32, u32>,
     /// The frames without a position, by their keys. An equal item takes the first of them.
-    pub unlisted: CowMap<(Digest, u32), ()>,
+    pub(crate) unlisted: CowMap<(Digest, u32), ()>,
     /// `order` belongs to an older version of the list, and is being emptied.
-    pub is_order_outdated: bool,
+    pub(crate) is_order_outdated: bool,
     /// The frames that the final list does not have. How they end does not matter.
-    pub dropped: CowMap<u32, ()>,
+    pub(crate) dropped: CowMap<u32, ()>,
     /// Set if the map gets no final list. It overrides the status that would follow from the items.
-    pub forced_end: Option<ForcedEnd>,
+    pub(crate) forced_end: Option<ForcedEnd>,
 }
 
 #[derive(Clone, Copy, Debug)]
 pub struct ForcedEnd {
-    pub status: NodeStatus,
-    pub reason: EndReason,
+    pub(crate) status: NodeStatus,
+    pub(crate) reason: EndReason,
 }
 
 impl StreamLinks {

@@ -14,9 +14,9 @@ use super::node::NONE;
 pub struct Timers {
     pub rows: Column<TimerRow, 256>,
     /// The head of the linked list of free rows, or [`NONE`].
-    pub first_free: u32,
+    pub(crate) first_free: u32,
     /// The number of timers that were ever set.
-    pub sequence: u64,
+    pub(crate) sequence: u64,
     /// Derived from the rows: the timers in the order in which they fire.
     order: SortedSet<TimerKey>,
 }
@@ -34,7 +34,7 @@ pub struct TimerRow {
     pub deadline: LogTime,
     /// Numbers the timers in the order in which they were set. A free row uses this field for the
     /// index of the next free row instead.
-    pub sequence: u64,
+    pub(crate) sequence: u64,
     /// None in a free row.
     pub event: Option<TimerEvent>,
 }

@@ -21,31 +21,31 @@ use super::node::from_link;
 #[derive(Clone, Debug)]
 pub struct TrialRow {
     /// The row of the previous trial of the same node, or `NONE`.
-    pub previous: u32,
+    pub(crate) previous: u32,
     pub worker: WorkerNo,
     /// The number of the attempt, from 1. A lost trial spends none, so the next has the same number.
-    pub number: u8,
-    pub status: AttemptStatus,
-    pub reason: Option<ExitReason>,
-    pub started_at: WallTime,
-    pub duration: Span,
+    pub(crate) number: u8,
+    pub(crate) status: AttemptStatus,
+    pub(crate) reason: Option<ExitReason>,
+    pub(crate) started_at: WallTime,
+    pub(crate) duration: Span,
     /// The indexes of the log entries that granted its lease and recorded its end.
-    pub granted_at: u64,
-    pub recorded_at: u64,
+    pub(crate) granted_at: u64,
+    pub(crate) recorded_at: u64,
     /// Values written by its ancestors when it was granted; see `RunRow::attempt_view`.
-    pub view: ValueView,
+    pub(crate) view: ValueView,
     /// Details that few trials have.
     pub details: Option<Arc<TrialDetails>>,
     /// Kept apart from `details`: it differs for every trial, so no two could share their details.
-    pub usage: Option<Box<ResourceUsage>>,
+    pub(crate) usage: Option<Box<ResourceUsage>>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct TrialDetails {
-    pub outputs: Vec<OutputValue>,
-    pub metadata: StepMetadata,
+    pub(crate) outputs: Vec<OutputValue>,
+    pub(crate) metadata: StepMetadata,
     pub log: Option<LogRange>,
-    pub last_lines: Arc<str>,
+    pub(crate) last_lines: Arc<str>,
     /// The processes of a step with `nodes`. The log of rank 0 is in `log`.
     pub ranks: Box<[RankSummary]>,
 }

@@ -64,20 +64,20 @@ pub struct Leadership {
     last_entry_time: LogTime,
     inputs: Vec<LeaderInput>,
     /// Requests of the sessions that the member has not taken yet.
-    pub outputs: Vec<LeaderOutput>,
+    pub(crate) outputs: Vec<LeaderOutput>,
 }
 
 pub struct LeadershipStart {
     /// The commands with which the first entry must begin.
-    pub commands: Vec<Command>,
+    pub(crate) commands: Vec<Command>,
     /// The stream and the session of the worker in this process, if there is one.
-    pub local_session: Option<(StreamNo, Session)>,
+    pub(crate) local_session: Option<(StreamNo, Session)>,
 }
 
 /// An entry to propose, and the ticket of each of its commands.
 pub struct NextEntry<T> {
-    pub batch: CommandBatch,
-    pub tickets: Vec<Option<T>>,
+    pub(crate) batch: CommandBatch,
+    pub(crate) tickets: Vec<Option<T>>,
 }
 
 impl Leadership {

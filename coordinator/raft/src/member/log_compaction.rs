@@ -59,8 +59,8 @@ pub struct LogCompaction {
 
 /// A leader's snapshot that is durable here and restored.
 pub struct ReceivedSnapshot {
-    pub meta: SnapshotMeta,
-    pub state: State,
+    pub(crate) meta: SnapshotMeta,
+    pub(crate) state: State,
 }
 
 impl LogCompaction {

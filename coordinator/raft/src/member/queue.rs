@@ -11,8 +11,8 @@ use dagmar_types::limits::ENTRY_BYTES_MAX;
 /// A command and the ticket of its client; commands of the leader itself have no ticket.
 #[derive(Debug)]
 pub struct Proposal<T> {
-    pub command: Command,
-    pub ticket: Option<T>,
+    pub(crate) command: Command,
+    pub(crate) ticket: Option<T>,
 }
 
 #[derive(Debug)]
@@ -25,8 +25,8 @@ pub struct ProposalQueue<T> {
 /// The commands of one entry, and the ticket of each.
 #[derive(Debug)]
 pub struct QueuedBatch<T> {
-    pub commands: Vec<Command>,
-    pub tickets: Vec<Option<T>>,
+    pub(crate) commands: Vec<Command>,
+    pub(crate) tickets: Vec<Option<T>>,
 }
 
 impl<T> Proposal<T> {

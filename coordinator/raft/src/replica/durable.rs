@@ -92,7 +92,7 @@ pub struct RecoveredLog {
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 #[error("the log is inconsistent: {reason}")]
 pub struct InconsistentLog {
-    pub reason: String,
+    pub(crate) reason: String,
 }
 
 impl RecoveredLog {

@@ -54,8 +54,8 @@ pub struct RoleState {
 /// The position that a proposal will have if it is committed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ProposalId {
-    pub term: Term,
-    pub index: LogIndex,
+    pub(crate) term: Term,
+    pub(crate) index: LogIndex,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ThisError)]
@@ -70,11 +70,11 @@ pub enum ProposeError {
 /// A summary for metrics and status output.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ReplicaStatus {
-    pub role_state: RoleState,
-    pub commit: LogIndex,
+    role_state: RoleState,
+    commit: LogIndex,
     pub last: LogIndex,
-    pub persisted: LogIndex,
-    pub first_in_memory: LogIndex,
+    persisted: LogIndex,
+    pub(crate) first_in_memory: LogIndex,
 }
 
 impl Replica {

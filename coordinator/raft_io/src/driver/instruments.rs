@@ -26,7 +26,7 @@ const COMMIT_SECONDS: &str = "dagmar_raft_commit_duration_seconds";
 const QUEUE_WAIT_SECONDS: &str = "dagmar_queue_wait_seconds";
 
 pub struct Instruments {
-    pub queue_clock: QueueClock,
+    pub(crate) queue_clock: QueueClock,
     /// The last leader that this member knew, with its term.
     last_leader: Option<(ReplicaId, Term)>,
     has_leader: bool,

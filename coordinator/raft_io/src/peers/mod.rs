@@ -72,10 +72,10 @@ pub enum PeerInput {
 
 /// A leader's snapshot that is durable here.
 pub struct ReceivedSnapshot {
-    pub from: ReplicaId,
-    pub raft_message: Bytes,
-    pub meta: SnapshotMeta,
-    pub state: State,
+    pub(crate) from: ReplicaId,
+    pub(crate) raft_message: Bytes,
+    pub(crate) meta: SnapshotMeta,
+    pub(crate) state: State,
 }
 
 /// What is known about the other coordinators, and the means to call them.
@@ -87,12 +87,12 @@ pub struct PeerAccess {
 
 /// The driver's end of the connections to all other members.
 pub struct Peers {
-    pub roster: Arc<Roster>,
-    pub network: Arc<PeerNetwork>,
-    pub driver: DriverHandle,
+    pub(crate) roster: Arc<Roster>,
+    pub(crate) network: Arc<PeerNetwork>,
+    driver: DriverHandle,
     /// The directory of the log, with its snapshots.
-    pub log_dir: PathBuf,
-    pub cluster: ClusterId,
+    pub(crate) log_dir: PathBuf,
+    cluster: ClusterId,
     streams: SortedMap<ReplicaId, mpsc::Sender<Bytes>>,
     /// The last role and membership passed to the roster.
     published: Option<(RoleState, Membership)>,

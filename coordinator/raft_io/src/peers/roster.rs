@@ -52,11 +52,11 @@ pub struct MemberReport {
     /// Where clients and workers reach it, if other coordinators use another address.
     pub advertised: Option<Address>,
     /// Whether its disk is nearly full.
-    pub is_disk_low: bool,
+    pub(crate) is_disk_low: bool,
     /// Why it cannot use the shared store.
     pub store_error: Option<String>,
     /// The time on its clock.
-    pub clock: Option<WallTime>,
+    pub(crate) clock: Option<WallTime>,
     /// The highest rule level that its binary supports.
     pub rule_level: u32,
     pub checksums: Vec<StateHash>,

@@ -48,12 +48,12 @@ enum SendChunksError {
 
 /// An outgoing snapshot transfer.
 pub struct SnapshotTransfer {
-    pub network: Arc<PeerNetwork>,
-    pub roster: Arc<Roster>,
-    pub log_dir: PathBuf,
-    pub header: v1::StreamHeader,
-    pub meta: SnapshotMeta,
-    pub raft_message: Vec<u8>,
+    pub(crate) network: Arc<PeerNetwork>,
+    pub(crate) roster: Arc<Roster>,
+    pub(crate) log_dir: PathBuf,
+    pub(crate) header: v1::StreamHeader,
+    pub(crate) meta: SnapshotMeta,
+    pub(crate) raft_message: Vec<u8>,
 }
 
 impl SnapshotTransfer {

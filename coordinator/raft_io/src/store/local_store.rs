@@ -41,10 +41,10 @@ pub struct OpenedStore {
 
 /// The contents of a store, for readers.
 pub struct StoreContents {
-    pub snapshots: LocalSnapshots,
-    pub recovered: RecoveredLog,
+    pub(crate) snapshots: LocalSnapshots,
+    pub(crate) recovered: RecoveredLog,
     /// Whether the state must be loaded from the snapshot at `recovered.base`.
-    pub has_snapshot: bool,
+    pub(crate) has_snapshot: bool,
 }
 
 impl LocalLogStore {

@@ -84,19 +84,19 @@ impl Context {
 /// Compiles the YAML of a request, and merges its parameters.
 #[derive(Encode, Decode)]
 pub struct CompilePipeline {
-    pub text: String,
+    pub(crate) text: String,
     /// The names and the JSON of the given parameters.
-    pub parameters: Vec<(String, String)>,
-    pub allows_missing_parameters: bool,
+    pub(crate) parameters: Vec<(String, String)>,
+    pub(crate) allows_missing_parameters: bool,
     /// The values of the variables that the pipeline lists.
-    pub pass_env: SortedMap<String, String>,
+    pub(crate) pass_env: SortedMap<String, String>,
 }
 
 #[derive(Encode, Decode)]
 pub struct EncodedPipeline {
-    pub name: String,
-    pub graph: Vec<u8>,
-    pub parameters: Vec<(Arc<str>, Value)>,
+    pub(crate) name: String,
+    pub(crate) graph: Vec<u8>,
+    pub(crate) parameters: Vec<(Arc<str>, Value)>,
 }
 
 impl CompilePipeline {
@@ -196,14 +196,14 @@ fn rejection_error(diagnostics: &Diagnostics) -> Error {
 /// Compiles a section that a step has generated to an encoded graph. See [`compile_section`].
 #[derive(Encode, Decode)]
 pub struct CompileSection {
-    pub value: Value,
-    pub secrets: SecretSource,
-    pub data_folder: Option<String>,
-    pub executor: Option<Plugin>,
-    pub cache_defaults: CacheDefaults,
-    pub value_defaults: ValueDefaults,
-    pub pass_env: Option<PassedVariables>,
-    pub project_defaults: ProjectDefaults,
+    pub(crate) value: Value,
+    pub(crate) secrets: SecretSource,
+    pub(crate) data_folder: Option<String>,
+    pub(crate) executor: Option<Plugin>,
+    pub(crate) cache_defaults: CacheDefaults,
+    pub(crate) value_defaults: ValueDefaults,
+    pub(crate) pass_env: Option<PassedVariables>,
+    pub(crate) project_defaults: ProjectDefaults,
 }
 
 impl Job for CompileSection {
@@ -354,8 +354,8 @@ impl Condition {
 /// fails, or that needs a large value, does not count as false.
 #[derive(Encode, Decode)]
 pub struct FindFalseConditions {
-    pub expressions: Vec<String>,
-    pub parameters: Vec<(Arc<str>, Value)>,
+    pub(crate) expressions: Vec<String>,
+    pub(crate) parameters: Vec<(Arc<str>, Value)>,
 }
 
 impl Job for FindFalseConditions {
@@ -439,8 +439,8 @@ fn compute_items(request: &ItemsRequest, blobs: &dyn BlobSource) -> Result<Strin
 /// Lays out an encoded graph for the web UI. The cost grows with the product of edges and layers.
 #[derive(Encode, Decode)]
 pub struct LayOutDiagram {
-    pub graph: Vec<u8>,
-    pub folded: HashSet<String>,
+    pub(crate) graph: Vec<u8>,
+    pub(crate) folded: HashSet<String>,
 }
 
 impl Job for LayOutDiagram {

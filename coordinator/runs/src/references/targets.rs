@@ -46,11 +46,11 @@ pub(super) struct Target {
     generation: u32,
     uid: String,
     /// The step that an alias names.
-    pub step: Option<String>,
+    pub(crate) step: Option<String>,
     /// The output that an alias names.
-    pub output: Option<String>,
+    pub(crate) output: Option<String>,
     /// What the reader inherits, unless that is the sources of the run.
-    pub sources: Option<Vec<BuildSource>>,
+    pub(crate) sources: Option<Vec<BuildSource>>,
 }
 
 impl Target {
@@ -100,9 +100,9 @@ impl Target {
 
 /// Finds the targets for the references of one submission.
 pub(super) struct TargetFinder<'a, B> {
-    pub backend: &'a B,
-    pub submission: &'a Submission,
-    pub settings: &'a PipelineSettings,
+    pub(crate) backend: &'a B,
+    pub(crate) submission: &'a Submission,
+    pub(crate) settings: &'a PipelineSettings,
 }
 
 /// A pipeline that a reference names.

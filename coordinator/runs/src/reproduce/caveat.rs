@@ -9,8 +9,8 @@ use dagmar_proto::v1::ReproductionVerdict;
 /// A remark about one step of a reproduction, or about the whole run.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Caveat {
-    pub kind: CaveatKind,
-    pub message: String,
+    pub(crate) kind: CaveatKind,
+    pub(crate) message: String,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

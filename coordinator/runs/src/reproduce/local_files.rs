@@ -22,9 +22,9 @@ const GIT_DIR: &str = ".git";
 
 pub(super) struct LocalFiles {
     /// The canonical path of the user's project directory.
-    pub working_tree: PathBuf,
+    pub(crate) working_tree: PathBuf,
     /// Whether the user has submitted the recorded run in this directory.
-    pub is_own_run: bool,
+    pub(crate) is_own_run: bool,
     /// The absolute source of each copy, by the path at which steps find it. That path is relative
     /// to the project, or absolute if it is outside.
     sources: SortedMap<PathBuf, PathBuf>,

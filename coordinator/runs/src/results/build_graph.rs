@@ -20,12 +20,12 @@ use crate::RunBackend;
 
 #[derive(Default)]
 pub(super) struct BuildGraph {
-    pub builds: Vec<Node>,
+    pub(crate) builds: Vec<Node>,
     /// Positions in `builds`. A removed run and a later one can have the same id.
     by_run: HashMap<RunId, Vec<usize>>,
     loaded_files: HashSet<String>,
     /// The errors of the runs and files that could not be read, by their names.
-    pub unreadable: SortedMap<String, Error>,
+    pub(crate) unreadable: SortedMap<String, Error>,
 }
 
 pub(super) struct Node {
@@ -51,8 +51,8 @@ impl Node {
 
 /// An edge of the graph: the build at position `user` in `builds` has used `source`.
 pub(super) struct Use<'a> {
-    pub user: usize,
-    pub source: &'a Source,
+    pub(crate) user: usize,
+    pub(crate) source: &'a Source,
 }
 
 impl BuildGraph {

@@ -17,24 +17,24 @@ use dagmar_types::time::WallTime;
 
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub(super) struct Provenance {
-    pub build: BuildSummary,
+    pub(crate) build: BuildSummary,
     /// Distinguishes the run from others that have had the same id.
-    pub uid: String,
-    pub submitted_at: WallTime,
-    pub ended_at: Option<WallTime>,
-    pub sources: Vec<Source>,
+    pub(crate) uid: String,
+    pub(crate) submitted_at: WallTime,
+    pub(crate) ended_at: Option<WallTime>,
+    pub(crate) sources: Vec<Source>,
     /// The upstream partitions of a build that has read more of them than its record can list.
-    pub unlisted_inputs: Vec<Input>,
+    pub(crate) unlisted_inputs: Vec<Input>,
 }
 
 /// One use of another run.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub(super) struct Source {
-    pub kind: SourceKind,
-    pub run: RunId,
+    pub(crate) kind: SourceKind,
+    pub(crate) run: RunId,
     /// None if the record does not say. It is then the latest generation as of `used_at`.
-    pub generation: Option<u32>,
-    pub used_at: WallTime,
+    pub(crate) generation: Option<u32>,
+    pub(crate) used_at: WallTime,
 }
 
 /// How a source was used. Do not reorder the variants: they are stored by their position.

@@ -79,17 +79,17 @@ impl InvalidationScope {
 #[derive(Default)]
 pub(crate) struct Findings {
     /// The project files that have changed, without those that the run wrote.
-    pub changed_files: Vec<Difference>,
+    pub(crate) changed_files: Vec<Difference>,
     /// The tasks that have results without a trace.
-    pub untraced: SortedSet<String>,
+    pub(crate) untraced: SortedSet<String>,
     /// Those of them of which it is unknown which Python modules they use.
     unknown_modules: SortedSet<String>,
     /// By dot path: the changes that would have made a step run again, had they not been ignored.
-    pub ignored: SortedMap<Arc<str>, Vec<PlanReason>>,
+    pub(crate) ignored: SortedMap<Arc<str>, Vec<PlanReason>>,
     /// By task: an input that could not be checked.
-    pub unchecked: SortedMap<String, TracedPath>,
+    pub(crate) unchecked: SortedMap<String, TracedPath>,
     /// The tasks whose results depend on secrets that were not looked up.
-    pub unchecked_secrets: SortedSet<String>,
+    pub(crate) unchecked_secrets: SortedSet<String>,
 }
 
 impl Findings {

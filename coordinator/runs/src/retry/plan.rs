@@ -49,8 +49,8 @@ pub const UNKNOWN_SECRET: &str = "it depends on a secret, which a dry run does n
 
 /// Which results of an ended run a retry or a new run keeps.
 pub(crate) struct ReusePlan {
-    pub steps: RetryPlan,
-    pub findings: Findings,
+    pub(crate) steps: RetryPlan,
+    pub(crate) findings: Findings,
 }
 
 /// Which tasks a [`v1::RunPlan`] lists.

@@ -129,10 +129,10 @@ impl FileView for FixedState<'_> {
 /// The attempt that made a trace.
 #[derive(Clone, Copy)]
 pub(super) struct TracedAttempt<'a> {
-    pub step: &'a str,
-    pub started_at: WallTime,
+    pub(crate) step: &'a str,
+    pub(crate) started_at: WallTime,
     /// The project as it was then, if that is known.
-    pub snapshot: Option<&'a Tree>,
+    pub(crate) snapshot: Option<&'a Tree>,
 }
 
 pub(super) struct TraceCheck<'a> {

@@ -17,8 +17,8 @@ use crate::state::SchedulerState;
 
 /// The step that waits for a child run.
 pub(crate) struct ParentStep {
-    pub run_index: u32,
-    pub row: u32,
+    pub(crate) run_index: u32,
+    pub(crate) row: u32,
 }
 
 impl SchedulerState {

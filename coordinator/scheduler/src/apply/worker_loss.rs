@@ -19,10 +19,10 @@ use crate::state::worker::Readiness;
 
 /// A live lease of a worker, as it was when `snapshot_leases` listed it.
 pub(super) struct LeaseSnapshot {
-    pub fence: Fence,
+    pub(crate) fence: Fence,
     /// Whether the lease occupied CPUs. Otherwise it was prefetched, and waited for them. Unless the
     /// worker says otherwise, only a charged lease is assumed to have started.
-    pub is_charged: bool,
+    pub(crate) is_charged: bool,
 }
 
 impl SchedulerState {

@@ -27,7 +27,7 @@ pub(super) const HOLDERS_NAMED_MAX: usize = 5;
 pub(super) struct Blockage {
     /// Completes the sentence "the call needs ...".
     needed: String,
-    pub holders: Vec<Fence>,
+    pub(crate) holders: Vec<Fence>,
 }
 
 impl SchedulerState {

@@ -30,46 +30,46 @@ pub(crate) const ALL_PRIORITIES: i32 = i32::MAX;
 
 #[derive(Clone, Debug)]
 pub struct SchedulingClass {
-    pub namespace: Namespace,
-    pub resources: Resources,
+    pub(crate) namespace: Namespace,
+    pub(crate) resources: Resources,
     /// Requirements besides CPUs. Tasks of different priority are in different classes.
-    pub placement: Placement,
-    pub guarantees: ExecutionGuarantees,
+    pub(crate) placement: Placement,
+    pub(crate) guarantees: ExecutionGuarantees,
     /// Whether each trial runs in isolation, because its workers were lost repeatedly.
-    pub is_isolated: bool,
+    pub(crate) is_isolated: bool,
     /// The pool or mutex in which each of its leases holds a slot.
-    pub pool: Option<PoolId>,
-    pub concurrency: Option<Concurrency>,
+    pub(crate) pool: Option<PoolId>,
+    pub(crate) concurrency: Option<Concurrency>,
     /// Whether its trials take turns in resident processes. That excludes `concurrency`.
-    pub is_resident: bool,
+    pub(crate) is_resident: bool,
     /// Set if its trials can wait for other steps: the number of composites around them.
-    pub waiting_depth: Option<u32>,
+    pub(crate) waiting_depth: Option<u32>,
     /// The number of maps that the items of its trials have passed through in a chain of streams.
-    pub stream_stage: u32,
+    pub(crate) stream_stage: u32,
     /// Mean run time of its trials, in microseconds times [`MEAN_SCALE`]; None until one has ended.
-    pub mean_duration: Option<u64>,
+    pub(crate) mean_duration: Option<u64>,
     /// Log time since which no trial of the class could be placed.
-    pub blocked_since: LogTime,
-    pub status: WaitStatus,
+    pub(crate) blocked_since: LogTime,
+    pub(crate) status: WaitStatus,
     /// Until this time, its reservation against all priorities yields to no other class.
-    pub turn_ends_at: LogTime,
+    pub(crate) turn_ends_at: LogTime,
     /// How often that reservation has had to yield since the class last got a lease.
-    pub turns_lost: u8,
+    pub(crate) turns_lost: u8,
     /// Runs with ready trials of this class. This and all further fields are derived.
-    pub waiting: SortedSet<WaitingRun>,
+    pub(crate) waiting: SortedSet<WaitingRun>,
     /// The ready trials of those runs.
-    pub ready: u64,
+    pub(crate) ready: u64,
     /// The queue of every run that has steps of this class, by the index of the run.
-    pub queues: SortedMap<u32, ListedQueue>,
+    pub(crate) queues: SortedMap<u32, ListedQueue>,
     /// The workers that keep room for its trials; the weakest reservation comes first.
-    pub reserved: SortedSet<ReservedWorker>,
+    pub(crate) reserved: SortedSet<ReservedWorker>,
 }
 
 /// Which trials can share a process, and how many of them.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Concurrency {
-    pub function: Arc<str>,
-    pub limit: u32,
+    pub(crate) function: Arc<str>,
+    pub(crate) limit: u32,
 }
 
 impl Concurrency {
@@ -97,24 +97,24 @@ pub enum WaitStatus {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ListedQueue {
     /// The position among the queues of its run.
-    pub index: usize,
+    pub(crate) index: usize,
     /// The trials with which it counts in [`SchedulingClass::ready`].
-    pub ready: u32,
+    pub(crate) ready: u32,
 }
 
 /// Room on a worker for one trial of a class.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Reservation {
-    pub class: ClassNo,
+    pub(crate) class: ClassNo,
     /// The highest priority that has to leave the room free. A higher one is a stronger reservation.
-    pub up_to: i32,
+    pub(crate) up_to: i32,
 }
 
 /// A [`Reservation`] as its class and its namespace list it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ReservedWorker {
-    pub up_to: i32,
-    pub worker: WorkerNo,
+    pub(crate) up_to: i32,
+    pub(crate) worker: WorkerNo,
 }
 
 impl Reservation {
@@ -130,18 +130,18 @@ impl Reservation {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct WaitingRun {
     /// The value of `changes::listing_key`: the number of leases, raised for a backfill.
-    pub leases: u32,
-    pub run: RunNo,
-    pub run_index: u32,
+    pub(crate) leases: u32,
+    pub(crate) run: RunNo,
+    pub(crate) run_index: u32,
 }
 
 /// Identifies a step that is ready to run, and waits for a lease.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct ReadyTrial {
     /// The index of its run in the run table.
-    pub run_index: u32,
+    pub(crate) run_index: u32,
     /// The index of its node within that run.
-    pub row: u32,
+    pub(crate) row: u32,
 }
 
 impl SchedulingClass {

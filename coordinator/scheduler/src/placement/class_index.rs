@@ -26,7 +26,7 @@ pub(super) type ClassTree = SummaryTree<ClassNo, ClassSummary>;
 pub struct ClassIndex {
     /// All classes with ready trials. No set is empty.
     pub(super) by_namespace: SortedMap<Namespace, SortedSet<ClassNo>>,
-    pub by_pool: SortedMap<(Namespace, PoolId), SortedSet<ClassNo>>,
+    pub(crate) by_pool: SortedMap<(Namespace, PoolId), SortedSet<ClassNo>>,
     /// The classes that compete for workers: those that are neither parked nor withheld.
     pub(super) competing: SortedMap<Namespace, ClassTree>,
     pub(super) parked: ClassTree,
@@ -55,27 +55,27 @@ pub(super) struct ServingOrder {
 pub(super) struct ClassSummary {
     lowest_number: ClassNo,
     highest_number: ClassNo,
-    pub is_unsearched: bool,
-    pub is_blocked: bool,
+    pub(crate) is_unsearched: bool,
+    pub(crate) is_blocked: bool,
     /// Quota is set aside for the class.
-    pub holds_quota: bool,
-    pub need: Room,
+    holds_quota: bool,
+    pub(crate) need: Room,
     /// What a trial counts towards a quota; the highest amounts among several classes.
-    pub allocation: Allocation,
+    pub(crate) allocation: Allocation,
     /// The mean run time, if the trials may queue on a busy worker.
-    pub prefetch_duration: Option<Span>,
-    pub order: ServingOrder,
+    pub(crate) prefetch_duration: Option<Span>,
+    pub(crate) order: ServingOrder,
     /// The `order`, if the class has more ready trials than reservations.
-    pub order_if_unreserved: Option<ServingOrder>,
+    pub(crate) order_if_unreserved: Option<ServingOrder>,
     /// Since when the class has got no lease, if it has a reservation against all priorities.
-    pub protected_since: Option<LogTime>,
+    pub(crate) protected_since: Option<LogTime>,
     /// The same time, if it has no such reservation.
-    pub unprotected_since: Option<LogTime>,
+    pub(crate) unprotected_since: Option<LogTime>,
     /// From when its reservation against all priorities has to yield, if it has one.
-    pub turn_ends_at: Option<LogTime>,
+    pub(crate) turn_ends_at: Option<LogTime>,
     /// Since when the class has got no lease, if its steps have `nodes`. Such a class makes none of
     /// the reservations above.
-    pub gang_since: Option<LogTime>,
+    pub(crate) gang_since: Option<LogTime>,
 }
 
 impl ServingOrder {

@@ -38,9 +38,9 @@ const DELAY_PER_STEP: Span = Span(20);
 
 #[derive(Clone, Copy, Debug, Default)]
 pub struct DeadlockCheck {
-    pub due_at: Option<LogTime>,
+    pub(crate) due_at: Option<LogTime>,
     /// The number of steps that the last check has visited.
-    pub visited: u64,
+    pub(crate) visited: u64,
 }
 
 impl DeadlockCheck {
@@ -54,19 +54,19 @@ impl DeadlockCheck {
 /// Identifies a ready queue by the index of its run in the run table, and its scheduling class.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct QueueId {
-    pub run_index: u32,
-    pub class: ClassNo,
+    pub(crate) run_index: u32,
+    pub(crate) class: ClassNo,
 }
 
 /// A waiting step, and the steps in progress among its calls or consumers, at any depth and also in
 /// their child runs.
 #[derive(Default)]
 pub(super) struct Waiter {
-    pub is_producer: bool,
+    pub(crate) is_producer: bool,
     /// The rows of the steps that wait for a lease.
-    pub ready: SortedMap<QueueId, Vec<u32>>,
+    pub(crate) ready: SortedMap<QueueId, Vec<u32>>,
     /// The steps that wait for other steps in turn.
-    pub waiting: Vec<Fence>,
+    pub(crate) waiting: Vec<Fence>,
     /// Whether any step runs, or waits for something else, such as a time or an approval.
     has_active_step: bool,
     visited: u64,

@@ -43,9 +43,9 @@ const FAILED_TASKS_MAX: usize = 64;
 #[derive(Clone, Debug, Default)]
 pub struct RecentFailures {
     /// Each of these workers also appears in `tasks`.
-    pub series: SortedMap<WorkerId, FailureSeries>,
+    pub(crate) series: SortedMap<WorkerId, FailureSeries>,
     /// The task that has failed last comes last.
-    pub tasks: VecDeque<FailedTask>,
+    pub(crate) tasks: VecDeque<FailedTask>,
 }
 
 /// The failures on one worker since its last success.
@@ -53,12 +53,12 @@ pub struct RecentFailures {
 pub struct FailureSeries {
     pub count: u32,
     /// The entries that recorded the first and the latest of them.
-    pub first: LogIndex,
-    pub latest: LogIndex,
-    pub latest_time: WallTime,
+    pub(crate) first: LogIndex,
+    pub(crate) latest: LogIndex,
+    pub(crate) latest_time: WallTime,
     /// The step that has failed last, and its error.
     pub latest_error: Arc<str>,
-    pub pause: Span,
+    pub(crate) pause: Span,
     /// From this time on, an excluded worker gets one step.
     pub next_test: LogTime,
 }
@@ -67,14 +67,14 @@ pub struct FailureSeries {
 #[derive(Clone, Copy, Debug)]
 pub struct FailedTask {
     /// The hash of its command, which is the same in every run.
-    pub command: Digest,
-    pub worker: WorkerId,
+    pub(crate) command: Digest,
+    pub(crate) worker: WorkerId,
     /// How often it has failed there in a row, and the pause that the worker got for the last time.
-    pub count: u32,
-    pub pause: Span,
-    pub latest: LogIndex,
+    pub(crate) count: u32,
+    pub(crate) pause: Span,
+    pub(crate) latest: LogIndex,
     /// The entry that recorded its latest failure on any other worker.
-    pub latest_elsewhere: Option<LogIndex>,
+    pub(crate) latest_elsewhere: Option<LogIndex>,
 }
 
 /// A worker that a namespace has excluded.

@@ -31,23 +31,23 @@ const HISTORY_WITHIN_SHARE: Span = Span::from_secs(5);
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Account {
     /// What its live leases have requested, including prefetched ones.
-    pub used: Allocation,
+    pub(crate) used: Allocation,
     /// The part of `used` that belongs to steps that wait for other steps.
-    pub kept_by_waiting: Allocation,
-    pub leases: u64,
+    pub(crate) kept_by_waiting: Allocation,
+    pub(crate) leases: u64,
     /// The namespace's share, summed over the microseconds in which another namespace waited.
-    pub lead: u128,
+    pub(crate) lead: u128,
     /// By how much the lead grows in each microsecond.
-    pub lead_rate: u128,
+    pub(crate) lead_rate: u128,
     /// The lead stops growing here.
-    pub lead_limit: u128,
+    pub(crate) lead_limit: u128,
     /// When the namespace first claimed more than its fair share. The windows in `claims` are
     /// counted from this time. It is reset by `restart_windows`, and when no trial waits.
-    pub over_share_since: Option<LogTime>,
+    pub(crate) over_share_since: Option<LogTime>,
     /// The fence of the namespace's latest lease.
-    pub last_fence: u64,
+    pub(crate) last_fence: u64,
     /// The class for one of whose trials quota is set aside.
-    pub quota_reserved_for: Option<ClassNo>,
+    pub(crate) quota_reserved_for: Option<ClassNo>,
 }
 
 /// What the connected workers offer.

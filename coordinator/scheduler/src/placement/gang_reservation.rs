@@ -27,10 +27,10 @@ const FIRST_TURN_FACTOR: u64 = 5;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct GangReservation {
-    pub class: ClassNo,
-    pub workers: SortedSet<WorkerNo>,
+    pub(crate) class: ClassNo,
+    pub(crate) workers: SortedSet<WorkerNo>,
     /// Set while the reservation holds against all priorities.
-    pub turn_ends_at: Option<LogTime>,
+    pub(crate) turn_ends_at: Option<LogTime>,
 }
 
 impl SchedulerState {

@@ -72,39 +72,39 @@ pub struct Placer {
     /// mean run time. It is replaced only when its namespace has reached the limit on classes.
     pub classes: Vec<SchedulingClass>,
     /// Workers that may have gained capacity since they were last examined.
-    pub candidates: SortedSet<WorkerNo>,
+    pub(crate) candidates: SortedSet<WorkerNo>,
     /// Whether another round is needed at once. The last round has either reached a limit on its
     /// work, or changed a claim or a reservation after some classes had had their turn.
-    pub is_unfinished: bool,
-    pub pools: Pools,
+    pub(crate) is_unfinished: bool,
+    pub(crate) pools: Pools,
     /// When a round is needed even if nothing else happens: a trial stops avoiding an idle worker,
     /// or a window for claims opens or closes.
-    pub recheck_at: Option<LogTime>,
-    pub accounts: SortedMap<Namespace, Account>,
+    pub(crate) recheck_at: Option<LogTime>,
+    pub(crate) accounts: SortedMap<Namespace, Account>,
     /// The time up to which the leads in the accounts are counted.
-    pub accounted_until: LogTime,
+    pub(crate) accounted_until: LogTime,
     /// The claims of the latest round, in the order in which they were made.
-    pub claims: Vec<Claim>,
+    pub(crate) claims: Vec<Claim>,
     /// The workers on which each namespace keeps room for a step with `nodes`.
-    pub gang_reservations: SortedMap<Namespace, GangReservation>,
+    pub(crate) gang_reservations: SortedMap<Namespace, GangReservation>,
     /// Whether exclusive steps had to wait in the latest round, because of a restore.
-    pub withholds_exclusive: bool,
-    pub deadlock_check: DeadlockCheck,
+    pub(crate) withholds_exclusive: bool,
+    pub(crate) deadlock_check: DeadlockCheck,
     /// The classes whose ready trials have yet to look for room in a process.
-    pub classes_to_fill: SortedSet<ClassNo>,
-    pub failures: SortedMap<Namespace, RecentFailures>,
+    pub(crate) classes_to_fill: SortedSet<ClassNo>,
+    pub(crate) failures: SortedMap<Namespace, RecentFailures>,
     /// This and all further fields are derived.
-    pub workers: WorkerIndex,
-    pub waiting: ClassIndex,
-    pub directory: ClassDirectory,
+    pub(crate) workers: WorkerIndex,
+    pub(crate) waiting: ClassIndex,
+    pub(crate) directory: ClassDirectory,
     /// The live leases whose processes wait for other steps.
-    pub waiting_leases: SortedSet<Fence>,
-    pub open_processes: SortedSet<OpenProcess>,
+    pub(crate) waiting_leases: SortedSet<Fence>,
+    pub(crate) open_processes: SortedSet<OpenProcess>,
     /// The leases that wait for a busy resident process. No set is empty.
-    pub awaiting_process: SortedMap<ClassNo, SortedSet<Fence>>,
+    pub(crate) awaiting_process: SortedMap<ClassNo, SortedSet<Fence>>,
     pub reservations: PerNamespace<NamespaceReservations>,
     /// The classes whose queues, pools or quotas have changed. It is empty between entries.
-    pub changed_classes: SortedSet<ClassNo>,
+    pub(crate) changed_classes: SortedSet<ClassNo>,
 }
 
 impl Placer {

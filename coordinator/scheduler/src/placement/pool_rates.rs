@@ -29,9 +29,9 @@ const CATCH_UP: Span = Span::from_millis(50);
 /// A rate, and the times of the latest turns of both kinds.
 #[derive(Clone, Copy, Debug)]
 pub struct RateLimit {
-    pub rate: Rate,
-    pub last_lease: Option<LogTime>,
-    pub last_start: Option<LogTime>,
+    pub(crate) rate: Rate,
+    pub(crate) last_lease: Option<LogTime>,
+    pub(crate) last_start: Option<LogTime>,
 }
 
 pub(crate) type PoolDeadlines = Deadlines<(Namespace, PoolId), LogTime>;

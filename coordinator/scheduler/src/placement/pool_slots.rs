@@ -18,23 +18,23 @@ use super::{Placer, SchedulingClass};
 #[derive(Clone, Debug, Default)]
 pub struct Pools {
     /// The pools that are defined, by name.
-    pub sizes: PerNamespace<SortedMap<String, u32>>,
+    pub(crate) sizes: PerNamespace<SortedMap<String, u32>>,
     /// Only pools and mutexes in which a slot is taken.
-    pub usage: PerNamespace<SortedMap<PoolId, PoolUsage>>,
+    pub(crate) usage: PerNamespace<SortedMap<PoolId, PoolUsage>>,
     /// The worker enforces the pools, because other coordinators share them.
-    pub are_external: bool,
+    pub(crate) are_external: bool,
     /// The slots of such pools that other runs hold, as far as `local_pools` has been told.
-    pub used_by_other_runs: SortedMap<PoolId, u32>,
+    pub(crate) used_by_other_runs: SortedMap<PoolId, u32>,
     /// The needs that cannot be met because of waiting steps in other local runs, with the names of
     /// some of those steps.
-    pub kept_by_other_runs: SortedMap<StepNeed, Vec<String>>,
-    pub rates: PerNamespace<SortedMap<PoolId, RateLimit>>,
+    pub(crate) kept_by_other_runs: SortedMap<StepNeed, Vec<String>>,
+    pub(crate) rates: PerNamespace<SortedMap<PoolId, RateLimit>>,
     /// For each pool whose rate allows no lease at the moment, the time at which it does.
-    pub next_leases: PoolDeadlines,
+    pub(crate) next_leases: PoolDeadlines,
     /// For each pool with trials at the start barrier, the time at which the next may pass.
-    pub next_starts: PoolDeadlines,
+    pub(crate) next_starts: PoolDeadlines,
     /// When the slots of lost trials become free. Derived from `usage`.
-    pub releases: SortedSet<SlotRelease>,
+    pub(crate) releases: SortedSet<SlotRelease>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -46,13 +46,13 @@ pub struct SlotRelease {
 
 #[derive(Clone, Debug, Default)]
 pub struct PoolUsage {
-    pub leases: SortedSet<Fence>,
+    pub(crate) leases: SortedSet<Fence>,
     /// For each lost exclusive trial, the time by which its process has stopped.
-    pub lost_until: Vec<LogTime>,
+    pub(crate) lost_until: Vec<LogTime>,
     /// The size has changed since a slot was last taken, so more slots than that may be in use.
-    pub was_resized: bool,
+    pub(crate) was_resized: bool,
     /// The leases that are prepared, and wait until the rate of the pool lets them start.
-    pub at_barrier: SortedSet<Fence>,
+    pub(crate) at_barrier: SortedSet<Fence>,
 }
 
 impl PoolUsage {

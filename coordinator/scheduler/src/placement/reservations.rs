@@ -43,7 +43,7 @@ pub struct NamespaceReservations {
     /// The weakest comes first.
     pub workers: SortedSet<ReservedWorker>,
     /// How many of them hold against all priorities.
-    pub protected: usize,
+    pub(crate) protected: usize,
 }
 
 impl Placer {

@@ -20,15 +20,15 @@ use crate::state::worker::WorkerRow;
 pub(super) struct Room {
     /// A Bloom filter of the namespaces.
     namespaces: u128,
-    pub gpu_millis: u64,
+    pub(crate) gpu_millis: u64,
     /// The largest amount of any custom resource.
     custom: u64,
-    pub cpu_millis: u64,
-    pub memory: u64,
+    pub(crate) cpu_millis: u64,
+    pub(crate) memory: u64,
     /// The worker runs no trial, or the trial needs such a worker.
     is_idle: bool,
     /// A Bloom filter of the labels, and of the names of the custom resources.
-    pub labels: u128,
+    pub(crate) labels: u128,
     /// The log time until which the worker lives, or is needed; 0 for a trial without a time limit.
     until: u64,
 }

@@ -35,9 +35,9 @@ pub struct OpenProcess {
     class: ClassNo,
     /// The index of its run.
     run_index: u32,
-    pub setup: SetupId,
-    pub id: Fence,
-    pub worker: WorkerNo,
+    pub(crate) setup: SetupId,
+    pub(crate) id: Fence,
+    pub(crate) worker: WorkerNo,
 }
 
 /// A run whose ready trials of a class may join a process. The lowest goes first.

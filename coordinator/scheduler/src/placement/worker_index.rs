@@ -54,39 +54,39 @@ struct Profile {
 
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub struct WorkerCount {
-    pub all: usize,
-    pub schedulable: usize,
+    pub(crate) all: usize,
+    pub(crate) schedulable: usize,
 }
 
 /// The size of one worker, or the largest sizes among several.
 #[derive(Clone, Debug, PartialEq)]
 pub(super) struct WorkerSize {
-    pub is_schedulable: bool,
-    pub total: Room,
+    is_schedulable: bool,
+    total: Room,
     /// How many of the workers are connected, and the sum of their resources.
-    pub connected: u64,
-    pub connected_resources: Allocation,
+    pub(crate) connected: u64,
+    pub(crate) connected_resources: Allocation,
 }
 
 /// How busy one worker is. For several workers, each field has the value that is best for a search.
 #[derive(Clone, Debug, PartialEq)]
 pub(super) struct WorkerLoad {
     /// This and `free` are empty if the worker gets no new leases.
-    pub total: Room,
+    pub(crate) total: Room,
     /// The room for trials that start at once.
-    pub free: Room,
+    pub(crate) free: Room,
     /// The part of the free CPUs that is not free for a namespace; the lowest among several.
     overcommitted_millis: SortedMap<Namespace, u64>,
     /// An entry for each namespace that has reserved every one of the workers.
     reserved: Vec<ReservedRoom>,
-    pub is_unreserved: bool,
+    pub(crate) is_unreserved: bool,
     /// The number of leases that queue on the worker; the lowest among several.
-    pub prefetched: u32,
+    pub(crate) prefetched: u32,
     /// The same number, or 0 while a recall is pending; the highest among several.
-    pub recallable: u32,
-    pub prefetchers: Prefetchers,
+    pub(crate) recallable: u32,
+    pub(crate) prefetchers: Prefetchers,
     /// The number of its steps that wait for other steps; the lowest among several.
-    pub waiting: usize,
+    pub(crate) waiting: usize,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]

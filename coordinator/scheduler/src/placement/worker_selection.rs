@@ -36,11 +36,11 @@ pub(super) enum SearchPass {
 /// A ready trial, and a worker that can take it.
 #[derive(Clone, Copy)]
 pub(super) struct GrantTarget {
-    pub first: ReadyTrial,
-    pub worker: WorkerNo,
+    pub(crate) first: ReadyTrial,
+    pub(crate) worker: WorkerNo,
     /// The most trials that the worker may get, including `first`.
-    pub capacity: u32,
-    pub pass: SearchPass,
+    pub(crate) capacity: u32,
+    pub(crate) pass: SearchPass,
 }
 
 /// The result of a search. If it fails, it has the workers with room that the trials avoid.

@@ -74,7 +74,7 @@ struct DemandKey<'a> {
 /// The trials of one scheduling class that lack nothing but a free worker.
 pub(super) struct WaitingTrials<'a> {
     class: ClassNo,
-    pub queue: &'a ClassQueue,
+    pub(crate) queue: &'a ClassQueue,
     /// The number of ready trials that quotas and pools would allow to start.
     leasable: u64,
 }

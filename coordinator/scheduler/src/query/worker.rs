@@ -33,7 +33,7 @@ pub struct WorkerView<'a> {
     pub binary_version: &'a str,
     pub enforcement: Enforcement,
     pub namespaces: &'a NamespaceSet,
-    pub protocol_version: u32,
+    pub(crate) protocol_version: u32,
     pub resources: &'a [(String, u64)],
     /// The amounts of them that are in use.
     pub used_resources: &'a SortedMap<String, u64>,

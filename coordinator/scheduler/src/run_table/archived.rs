@@ -15,20 +15,20 @@ use dagmar_types::time::WallTime;
 
 #[derive(Clone, Debug, Default)]
 pub struct RecentArchives {
-    pub position: HistoryPosition,
+    pub(crate) position: HistoryPosition,
     /// The runs that were archived up to this position may have no summary.
-    pub forgotten: HistoryPosition,
-    pub summaries: Fifo<ArchivedRunSummary, 256>,
+    pub(crate) forgotten: HistoryPosition,
+    pub(crate) summaries: Fifo<ArchivedRunSummary, 256>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ArchivedRunSummary {
     pub number: RunNo,
-    pub run_id: RunId,
+    pub(crate) run_id: RunId,
     pub status: RunStatus,
     pub submitted: WallTime,
     /// The first position at which the history has the run.
-    pub position: HistoryPosition,
+    pub(crate) position: HistoryPosition,
 }
 
 impl Freeze for ArchivedRunSummary {}

@@ -37,11 +37,11 @@ pub(crate) type RunsByState = SortedMap<RunState, SortedMap<SortKey, u32>>;
 /// The indexes of the runs of one namespace.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct NamespaceRuns {
-    pub by_number: SortedMap<RunNo, u32>,
-    pub by_state: RunsByState,
-    pub by_pipeline: SortedMap<Arc<str>, RunsByState>,
+    pub(crate) by_number: SortedMap<RunNo, u32>,
+    pub(crate) by_state: RunsByState,
+    pub(crate) by_pipeline: SortedMap<Arc<str>, RunsByState>,
     /// The runs that can become late.
-    pub by_deadline: SortedMap<(WallTime, RunNo), u32>,
+    pub(crate) by_deadline: SortedMap<(WallTime, RunNo), u32>,
 }
 
 #[derive(Debug, Default)]
@@ -51,7 +51,7 @@ pub struct RunLists {
     /// Where the run at each index is listed now, which tells from where it must be removed.
     listed_as: SortedMap<u32, Listing>,
     /// The indexes whose rows were written since the last update, possibly with repetitions.
-    pub changed: Vec<u32>,
+    pub(crate) changed: Vec<u32>,
 }
 
 /// The properties by which a run is listed and which can change while it is in the state.

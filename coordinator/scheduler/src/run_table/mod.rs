@@ -24,21 +24,21 @@ use crate::run_table::quota::RunQuotas;
 /// The runs in the state by index, and the summaries of those that left it last.
 #[derive(Debug, Default)]
 pub struct RunTable {
-    pub rows: Column<Option<Box<RunRow>>, 16>,
-    pub free: Vec<u32>,
-    pub archived: PerNamespace<RecentArchives>,
+    pub(crate) rows: Column<Option<Box<RunRow>>, 16>,
+    pub(crate) free: Vec<u32>,
+    pub(crate) archived: PerNamespace<RecentArchives>,
     /// The index of each run. This and the next five fields are derived from the rows.
-    pub by_number: SortedMap<RunNo, u32>,
+    pub(crate) by_number: SortedMap<RunNo, u32>,
     pub by_id: PerNamespace<SortedMap<RunId, RunLocation>>,
-    pub graphs: SortedMap<Digest, Weak<SharedGraph>>,
-    pub lists: RunLists,
-    pub quotas: RunQuotas,
-    pub usage: PerNamespace<NamespaceUsage>,
+    pub(crate) graphs: SortedMap<Digest, Weak<SharedGraph>>,
+    pub(crate) lists: RunLists,
+    pub(crate) quotas: RunQuotas,
+    pub(crate) usage: PerNamespace<NamespaceUsage>,
     /// The namespaces whose run quota may have room for a queued run.
-    pub changed_quotas: SortedSet<Namespace>,
+    pub(crate) changed_quotas: SortedSet<Namespace>,
     /// Archived runs that are no longer part of the state. They are freed incrementally, a little
     /// per entry, to avoid a pause.
-    pub pending_drop: Vec<RunRow>,
+    pub(crate) pending_drop: Vec<RunRow>,
 }
 
 /// Rows of each column that one entry drops: more than it can add, or freeing would fall behind.

@@ -13,8 +13,8 @@ use super::RunTable;
 /// The runs of one namespace by their [`RunQuotaStatus`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct QuotaRuns {
-    pub counted: SortedSet<RunNo>,
-    pub queued: SortedSet<RunNo>,
+    pub(crate) counted: SortedSet<RunNo>,
+    pub(crate) queued: SortedSet<RunNo>,
 }
 
 /// A namespace without counted or queued runs has no entry.

@@ -12,14 +12,14 @@ use dagmar_types::namespace::Namespace;
 #[derive(Clone, Debug, Default)]
 pub struct GpuShares {
     /// By a number that only tells the devices apart. The worker maps it to a real one.
-    pub devices: SortedMap<u32, SharedGpu>,
+    pub(crate) devices: SortedMap<u32, SharedGpu>,
 }
 
 #[derive(Clone, Debug)]
 pub struct SharedGpu {
-    pub namespace: Namespace,
+    pub(crate) namespace: Namespace,
     /// The thousandths that each lease holds. Never empty.
-    pub shares: SortedMap<Fence, u64>,
+    pub(crate) shares: SortedMap<Fence, u64>,
 }
 
 impl SharedGpu {

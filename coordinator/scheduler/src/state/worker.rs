@@ -27,68 +27,68 @@ use crate::placement::class::Reservation;
 #[derive(Clone, Debug)]
 pub struct WorkerRow {
     pub id: WorkerId,
-    pub incarnation: Incarnation,
-    pub name: Arc<str>,
-    pub cpu_millis: u32,
-    pub labels: Arc<[(String, String)]>,
-    pub lost_after: Span,
+    pub(crate) incarnation: Incarnation,
+    pub(crate) name: Arc<str>,
+    pub(crate) cpu_millis: u32,
+    pub(crate) labels: Arc<[(String, String)]>,
+    pub(crate) lost_after: Span,
     /// The session in which it last became ready.
-    pub session: Session,
-    pub readiness: Readiness,
+    pub(crate) session: Session,
+    pub(crate) readiness: Readiness,
     /// The leader epoch in which it became ready.
-    pub leader_epoch: u64,
+    pub(crate) leader_epoch: u64,
     /// Milli-CPUs occupied by its charged leases.
     pub used_cpu_millis: u64,
     /// The part of those that is [overcommitted](LeaseRow::is_overcommitted). Derived from the leases.
-    pub overcommitted_millis: SortedMap<Namespace, u64>,
+    pub(crate) overcommitted_millis: SortedMap<Namespace, u64>,
     /// The number of its live leases, and how many of those are charged.
-    pub leases: u32,
-    pub charged: u32,
+    pub(crate) leases: u32,
+    pub(crate) charged: u32,
     /// How many of the live leases each namespace has. Derived from them.
-    pub leases_by_namespace: SortedMap<Namespace, u32>,
+    pub(crate) leases_by_namespace: SortedMap<Namespace, u32>,
     /// Leases that it was asked to return.
-    pub recalled: u32,
+    pub(crate) recalled: u32,
     /// The worker's leases as a linked list in order of fences; prefetched ones start at
     /// `first_prefetched`. Each is [`NO_FENCE`] if there is no such lease.
-    pub first_lease: u64,
-    pub last_lease: u64,
-    pub first_prefetched: u64,
+    pub(crate) first_lease: u64,
+    pub(crate) last_lease: u64,
+    pub(crate) first_prefetched: u64,
     /// The room that each namespace keeps here for one of its waiting trials.
     pub reserved_for: SortedMap<Namespace, Reservation>,
     /// Gets no new leases. Set and cleared by `Drain` alone, never by a hello.
-    pub is_draining: bool,
+    pub(crate) is_draining: bool,
     /// Why the worker gets no new leases, according to its latest hello.
-    pub unhealthy_reason: Option<Arc<str>>,
-    pub binary_version: Arc<str>,
-    pub enforcement: Enforcement,
+    pub(crate) unhealthy_reason: Option<Arc<str>>,
+    pub(crate) binary_version: Arc<str>,
+    pub(crate) enforcement: Enforcement,
     /// The namespaces whose steps the worker runs.
-    pub namespaces: NamespaceSet,
-    pub protocol_version: u32,
+    pub(crate) namespaces: NamespaceSet,
+    pub(crate) protocol_version: u32,
     /// The certificate of its latest hello. The worker is removed when that is revoked.
     pub certificate: Option<MemberName>,
     /// Resources besides CPUs, sorted by name.
-    pub resources: Arc<[(String, u64)]>,
+    pub(crate) resources: Arc<[(String, u64)]>,
     /// The amounts that charged leases occupy. Derived from them.
-    pub used_resources: SortedMap<String, u64>,
+    pub(crate) used_resources: SortedMap<String, u64>,
     /// Each of these devices is also one of the GPUs in `used_resources`.
-    pub gpu_shares: GpuShares,
+    pub(crate) gpu_shares: GpuShares,
     /// The processes that leases share, by [`LeaseRow::process`]. Derived, like the next two fields.
     pub processes: SortedMap<Fence, SharedProcess>,
     /// The leases whose processes wait for other steps.
-    pub waiting: SortedSet<Fence>,
+    pub(crate) waiting: SortedSet<Fence>,
     /// The leases that run in isolation.
-    pub isolated: SortedSet<Fence>,
+    pub(crate) isolated: SortedSet<Fence>,
 }
 
 /// A process that has several leases of one function and one run at once.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SharedProcess {
-    pub class: ClassNo,
+    pub(crate) class: ClassNo,
     /// The index of its run.
-    pub run_index: u32,
+    pub(crate) run_index: u32,
     pub leases: u32,
     /// The one of those leases that [awaits the process](LeaseRow::awaits_process).
-    pub prefetched: Option<Fence>,
+    pub(crate) prefetched: Option<Fence>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -105,8 +105,8 @@ pub enum Readiness {
 /// became ready in an earlier epoch is suspended.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct LeaderEpoch {
-    pub number: u64,
-    pub since: LogTime,
+    pub(crate) number: u64,
+    pub(crate) since: LogTime,
 }
 
 impl WorkerRow {

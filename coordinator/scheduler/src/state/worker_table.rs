@@ -22,22 +22,22 @@ pub struct Workers {
     /// The number of every worker, even a removed one. This and all further fields are derived.
     numbers: CowMap<IdKey, WorkerNo>,
     /// The milli-CPUs of all workers.
-    pub capacity: u64,
+    pub(crate) capacity: u64,
     /// The live leases of all workers.
     pub leases: u64,
     /// When each suspended worker with leases can lose the first of them.
-    pub loss_times: Deadlines<WorkerNo, LogTime>,
+    pub(crate) loss_times: Deadlines<WorkerNo, LogTime>,
     /// The workers that this entry may have changed. It is empty between entries.
     changed: SortedSet<WorkerNo>,
     /// The changed workers that the scheduler has yet to review. It empties this set several times
     /// within an entry.
-    pub changed_for_scheduler: SortedSet<WorkerNo>,
+    pub(crate) changed_for_scheduler: SortedSet<WorkerNo>,
 }
 
 #[derive(Clone, Debug)]
 pub struct Tombstone {
-    pub id: WorkerId,
-    pub name: Arc<str>,
+    pub(crate) id: WorkerId,
+    pub(crate) name: Arc<str>,
 }
 
 /// A worker's id, sorted by its lower half, which stays the same in a restored cluster.

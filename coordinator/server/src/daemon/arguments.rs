@@ -37,60 +37,60 @@ pub struct CoordinatorArguments {
         value_name = "DIR",
         default_value = "dagmar-coordinator"
     )]
-    pub data: PathBuf,
+    pub(crate) data: PathBuf,
     /// Address to listen on for clients and workers
     ///
     /// Use 0.0.0.0:7420 to accept connections from other machines.
     #[arg(long, value_name = "ADDRESS", default_value_t = SocketAddr::from(([127, 0, 0, 1], DEFAULT_PORT)))]
     #[arg(value_parser = parse_listen_address, global = true)]
-    pub listen: SocketAddr,
+    pub(crate) listen: SocketAddr,
     /// Address (HOST:PORT) that clients and workers use to reach this coordinator
     ///
     /// Set it if that address does not belong to this machine, for example behind NAT.
     #[arg(long, value_name = "ADDRESS", value_parser = Address::parse, global = true)]
-    pub advertise: Option<Address>,
+    pub(crate) advertise: Option<Address>,
     /// Certificate chain (PEM) to present to browsers and https:// clients
     ///
     /// It is reloaded when it changes. Workers and users that joined with a token still get the
     /// cluster's own certificate.
     #[arg(long, value_name = "FILE", requires = "tls_key", global = true)]
-    pub tls_cert: Option<PathBuf>,
+    tls_cert: Option<PathBuf>,
     /// Private key (PEM) of --tls-cert
     #[arg(long, value_name = "FILE", requires = "tls_cert", global = true)]
-    pub tls_key: Option<PathBuf>,
+    tls_key: Option<PathBuf>,
     /// TOML file with the identity providers for single sign-on; see `dagmar help sso`
     #[arg(long, value_name = "FILE", env = "DAGMAR_SSO", global = true)]
-    pub sso: Option<PathBuf>,
+    sso: Option<PathBuf>,
     /// URL of the web UI, for the links in alerts [default: this coordinator's address]
     #[arg(long, value_name = "URL", value_parser = WebUrl::parse, global = true)]
-    pub ui_url: Option<WebUrl>,
+    pub(crate) ui_url: Option<WebUrl>,
     /// Remove finished runs and their logs after this time, such as 30d [default: never]
     #[arg(long, value_name = "TIME", value_parser = parse_duration, global = true)]
-    pub keep_runs: Option<Span>,
+    pub(crate) keep_runs: Option<Span>,
     /// Remove records of the audit log after this time, such as 365d [default: never]
     #[arg(long, value_name = "TIME", value_parser = parse_duration, global = true)]
-    pub keep_audit: Option<Span>,
+    pub(crate) keep_audit: Option<Span>,
     /// Store for code snapshots and artifacts [default: a directory in --data]
     ///
     /// One of s3://BUCKET/PREFIX, gs://BUCKET/PREFIX, az://CONTAINER/PREFIX, file:///DIRECTORY or
     /// memory:
     #[arg(long, value_name = "URL", global = true)]
-    pub store: Option<String>,
+    pub(crate) store: Option<String>,
     /// Disk space for everything cached from --store [default: 20GB, or 25% of a small disk]
     ///
     /// All namespaces share it.
     #[arg(long, value_name = "SIZE", env = "DAGMAR_CACHE_SIZE", global = true)]
     #[arg(value_parser = dagmar_daemon::config::parse_size)]
-    pub cache_size: Option<u64>,
+    pub(crate) cache_size: Option<u64>,
     /// Memory that the runs of each namespace may take, such as 4GB
     ///
     /// The default is a quarter of the memory, from 400MB to 2GB. Set it if the hosts differ, and
     /// give each host twice that for every busy namespace.
     #[arg(long, value_name = "SIZE", env = "DAGMAR_STATE_LIMIT", global = true)]
     #[arg(value_parser = parse_state_limit)]
-    pub state_limit: Option<u64>,
+    pub(crate) state_limit: Option<u64>,
     #[command(flatten)]
-    pub destinations: Destinations,
+    pub(crate) destinations: Destinations,
     /// Prefix that pipelines can watch with `on.objects`, such as s3://BUCKET/PREFIX or
     /// file:///DIRECTORY (repeatable) [default: none]
     ///
@@ -102,18 +102,18 @@ pub struct CoordinatorArguments {
         global = true
     )]
     #[arg(value_parser = parse_watched_prefix)]
-    pub allow_input: Vec<Granted<WatchedPrefix>>,
+    pub(crate) allow_input: Vec<Granted<WatchedPrefix>>,
     /// Let pipelines watch every bucket and directory that this coordinator can list
     ///
     /// This applies to the default namespace only.
     #[arg(long, global = true)]
-    pub allow_any_input: bool,
+    pub(crate) allow_any_input: bool,
     /// Comma-separated addresses (HOST:PORT) of all coordinators in the cluster
     ///
     /// Use the same list on every host. Omit it to run a single coordinator.
     #[arg(long, value_name = "ADDRESSES", value_delimiter = ',', value_parser = Address::parse)]
     #[arg(global = true)]
-    pub members: Vec<Address>,
+    pub(crate) members: Vec<Address>,
     /// Elect a new leader after this time without contact with the current leader
     ///
     /// Use the same value on every host. 300ms suits networks and disks that respond within 50 ms.
@@ -124,7 +124,7 @@ pub struct CoordinatorArguments {
         default_value = "1s"
     )]
     #[arg(value_parser = parse_election_timeout, global = true)]
-    pub elect_after: Span,
+    pub(crate) elect_after: Span,
     /// Close a request whose client stops sending and reading for this long
     ///
     /// Idle streams stay open.
@@ -135,7 +135,7 @@ pub struct CoordinatorArguments {
         default_value = "60s"
     )]
     #[arg(value_parser = parse_stall_timeout, global = true)]
-    pub stall_timeout: Span,
+    pub(crate) stall_timeout: Span,
     /// Memory for all requests in progress, such as 4GB [default: 800MB]
     ///
     /// One request can take a quarter of it. Use the same value on every host.
@@ -146,25 +146,25 @@ pub struct CoordinatorArguments {
         global = true
     )]
     #[arg(value_parser = parse_request_memory)]
-    pub request_memory: Option<u64>,
+    pub(crate) request_memory: Option<u64>,
     /// Quarantine a run that crashes coordinators; can be repeated
     ///
     /// The conditions and sections of the run are not evaluated, and the run sends no notifications
     /// and is not archived. Pass the flag to every coordinator.
     #[arg(long, value_name = "[NAMESPACE:]RUN", value_parser = parse_run_id, global = true)]
-    pub quarantine: Vec<Granted<RunId>>,
+    pub(crate) quarantine: Vec<Granted<RunId>>,
     /// Reassign a worker's steps after this time without contact [default: 5m]
     ///
     /// The minimum is 60s. A worker's own --lost-after takes precedence.
     #[arg(long, value_name = "TIME", value_parser = parse_lost_after, global = true)]
-    pub lost_after: Option<Span>,
+    pub(crate) lost_after: Option<Span>,
     /// Highest rule level to support; upgrade tests raise it to the test level
     #[arg(long, hide = true, env = "DAGMAR_LEVEL", default_value_t = LEVEL)]
-    pub level: u32,
+    pub(crate) level: u32,
     #[command(flatten)]
-    pub log: LogArguments,
+    pub(crate) log: LogArguments,
     #[command(subcommand)]
-    pub action: Option<CoordinatorAction>,
+    pub(crate) action: Option<CoordinatorAction>,
 }
 
 #[derive(Clone, Debug, clap::Subcommand)]
@@ -198,15 +198,15 @@ pub enum CoordinatorAction {
 pub struct RestoreArguments {
     /// Store of the old cluster, such as s3://BUCKET/PREFIX, or a backup file
     #[arg(value_name = "FROM")]
-    pub from: String,
+    pub(crate) from: String,
     /// Only verify the backup and the files that it needs, and write nothing
     ///
     /// The files of a backup file are looked up in --store, or else in --data.
     #[arg(long, conflicts_with = "take_over")]
-    pub check: bool,
+    pub(crate) check: bool,
     /// Take the store from the old cluster, which stops permanently if it still runs
     #[arg(long)]
-    pub take_over: bool,
+    pub(crate) take_over: bool,
 }
 
 impl CoordinatorArguments {

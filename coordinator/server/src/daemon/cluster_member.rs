@@ -42,8 +42,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// The parts of a daemon that deal with its peers.
 pub struct ClusterMember {
-    pub roster: Arc<Roster>,
-    pub network: Arc<PeerNetwork>,
+    pub(crate) roster: Arc<Roster>,
+    pub(crate) network: Arc<PeerNetwork>,
     log_dir: PathBuf,
 }
 

@@ -57,18 +57,18 @@ const PLAINTEXT_REJECTION: &[u8] = b"HTTP/1.1 400 Bad Request\r\ncontent-type: t
 /// What is known about a connection before its first request.
 #[derive(Clone, Debug)]
 pub struct ConnectionInfo {
-    pub address: SocketAddr,
+    pub(crate) address: SocketAddr,
     /// The local address of the connection.
-    pub local_address: SocketAddr,
+    pub(crate) local_address: SocketAddr,
     /// Both ends are loopback addresses.
-    pub is_local: bool,
+    pub(crate) is_local: bool,
     /// The client certificate. Its signature is verified, its validity period is not.
-    pub certificate: Option<Arc<CertificateClaims>>,
+    pub(crate) certificate: Option<Arc<CertificateClaims>>,
     /// Counts the connection against the limit of its kind.
-    pub reservation: Arc<ConnectionReservation>,
+    pub(crate) reservation: Arc<ConnectionReservation>,
     /// Counts the connection against the quota of its member, once that is known.
-    pub permit: Arc<OnceLock<Permit>>,
-    pub calls: OpenCalls,
+    pub(crate) permit: Arc<OnceLock<Permit>>,
+    pub(crate) calls: OpenCalls,
 }
 
 impl ConnectionInfo {

@@ -45,8 +45,8 @@ const DETOUR_DELAY: Duration = Duration::from_secs(2);
 
 #[derive(Clone)]
 pub struct Forwarder {
-    pub roster: Arc<Roster>,
-    pub network: Arc<PeerNetwork>,
+    pub(crate) roster: Arc<Roster>,
+    pub(crate) network: Arc<PeerNetwork>,
 }
 
 impl Forwarder {

@@ -53,15 +53,15 @@ impl OpenCalls {
 }
 
 pub struct Watchdog {
-    pub check_interval: Duration,
+    pub(crate) check_interval: Duration,
     /// The longest wait for a client to send or to read. The time in which a response stream has
     /// nothing to send does not count.
-    pub stall_timeout: Duration,
+    pub(crate) stall_timeout: Duration,
     /// Whether the client may send nothing for longer than that.
-    pub may_idle: bool,
+    pub(crate) may_idle: bool,
     /// Fails once the caller may no longer make this call.
-    pub check_access: Box<dyn Fn() -> Result<(), Error> + Send>,
-    pub connection: OpenCalls,
+    pub(crate) check_access: Box<dyn Fn() -> Result<(), Error> + Send>,
+    pub(crate) connection: OpenCalls,
 }
 
 /// Lives as long as the call's handler runs or any of its data is in memory.

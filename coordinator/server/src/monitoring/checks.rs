@@ -135,8 +135,8 @@ fn unstored_logs_error(cause: &Error) -> Error {
 }
 
 pub struct VoterCounts {
-    pub reachable: u64,
-    pub voters: u64,
+    pub(crate) reachable: u64,
+    pub(crate) voters: u64,
 }
 
 pub fn count_voters(members: &[MemberStatus]) -> VoterCounts {

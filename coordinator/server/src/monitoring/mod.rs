@@ -44,14 +44,14 @@ const READ_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The parts of a daemon that are monitored.
 pub struct Subjects {
-    pub connections: ConnectionLimiter,
-    pub driver: DriverHandle,
-    pub data_dir: PathBuf,
+    pub(crate) connections: ConnectionLimiter,
+    pub(crate) driver: DriverHandle,
+    pub(crate) data_dir: PathBuf,
     /// None for a coordinator without peers.
-    pub roster: Option<Arc<Roster>>,
+    pub(crate) roster: Option<Arc<Roster>>,
     /// None without a shared store.
-    pub backups: Option<Arc<Backups>>,
-    pub namespaces: Arc<NamespaceRegistry>,
+    pub(crate) backups: Option<Arc<Backups>>,
+    pub(crate) namespaces: Arc<NamespaceRegistry>,
 }
 
 pub struct Monitor {

@@ -11,10 +11,10 @@ use dagmar_types::ids::WorkerNo;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct WorkerStatus {
-    pub name: Arc<str>,
-    pub condition: WorkerCondition,
+    pub(crate) name: Arc<str>,
+    pub(crate) condition: WorkerCondition,
     /// The fault that the worker last reported; empty if there is none.
-    pub unhealthy_reason: String,
+    pub(crate) unhealthy_reason: String,
 }
 
 impl WorkerStatus {
@@ -65,7 +65,7 @@ impl WorkerStatus {
 pub struct WorkerChanges {
     workers: Vec<WorkerStatus>,
     /// The change after which the next read continues.
-    pub last: Option<ConditionChange>,
+    pub(crate) last: Option<ConditionChange>,
 }
 
 impl WorkerChanges {

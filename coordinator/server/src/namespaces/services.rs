@@ -36,32 +36,32 @@ use crate::backend::ClusterBackend;
 
 /// What the namespaces of a coordinator share, and from which each gets its part.
 pub struct ClusterResources {
-    pub data_dir: PathBuf,
-    pub disk: DiskBudget,
-    pub store: Option<NamedStore>,
-    pub runtime: Handle,
-    pub live: LiveRuns,
+    pub(crate) data_dir: PathBuf,
+    pub(crate) disk: DiskBudget,
+    pub(crate) store: Option<NamedStore>,
+    pub(crate) runtime: Handle,
+    pub(crate) live: LiveRuns,
     /// None for a coordinator without peers.
-    pub roster: Option<Arc<Roster>>,
-    pub output: Arc<WorkerLogs>,
-    pub backups: Option<Arc<Backups>>,
-    pub backup_files: BackupFiles,
-    pub run_sinks: RunSinks,
-    pub allowed_inputs: Vec<Granted<WatchedPrefix>>,
+    pub(crate) roster: Option<Arc<Roster>>,
+    pub(crate) output: Arc<WorkerLogs>,
+    pub(crate) backups: Option<Arc<Backups>>,
+    pub(crate) backup_files: BackupFiles,
+    pub(crate) run_sinks: RunSinks,
+    pub(crate) allowed_inputs: Vec<Granted<WatchedPrefix>>,
     /// For the default namespace only.
-    pub allows_any_input: bool,
+    pub(crate) allows_any_input: bool,
 }
 
 /// Dropping this stops the threads of the namespace.
 pub struct NamespaceServices {
-    pub backend: ClusterBackend,
-    pub history: ClusterHistory,
-    pub pipelines: Arc<Pipelines>,
-    pub runs: Arc<dyn RunService>,
-    pub live: LiveRuns,
-    pub blobs: ClusterBlobs,
+    pub(crate) backend: ClusterBackend,
+    pub(crate) history: ClusterHistory,
+    pub(crate) pipelines: Arc<Pipelines>,
+    pub(crate) runs: Arc<dyn RunService>,
+    pub(crate) live: LiveRuns,
+    pub(crate) blobs: ClusterBlobs,
     /// Set by the transport at the first call, and kept here to be dropped with the namespace.
-    pub routes: OnceLock<Router>,
+    pub(crate) routes: OnceLock<Router>,
     pub(super) tasks: Mutex<TaskThreads>,
     _launcher: Launcher,
 }

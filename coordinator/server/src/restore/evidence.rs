@@ -44,17 +44,17 @@ pub struct Evidence {
     /// The latest aliases and invalidations of the namespaces that have any.
     pub(super) registries: SortedMap<Namespace, ResultRegistry>,
     /// Describes each object that could not be read, so that its evidence is missing.
-    pub damage: Vec<String>,
+    pub(crate) damage: Vec<String>,
 }
 
 pub(super) struct FinishedRun {
-    pub namespace: Namespace,
-    pub run: RunId,
-    pub generation: u32,
-    pub status: RunStatus,
+    pub(crate) namespace: Namespace,
+    pub(crate) run: RunId,
+    pub(crate) generation: u32,
+    pub(crate) status: RunStatus,
     /// None if the run was removed.
-    pub ended_at: Option<WallTime>,
-    pub event: Option<HandledEvent>,
+    pub(crate) ended_at: Option<WallTime>,
+    pub(crate) event: Option<HandledEvent>,
 }
 
 impl Evidence {

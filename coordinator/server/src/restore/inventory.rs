@@ -43,9 +43,9 @@ pub enum Depth {
 #[derive(Default)]
 pub struct Inventory {
     /// The number of blobs that were checked.
-    pub blobs: usize,
+    pub(crate) blobs: usize,
     /// One line for each defect, which names the pipeline or run that it affects.
-    pub problems: Vec<String>,
+    pub(crate) problems: Vec<String>,
 }
 
 impl Inventory {

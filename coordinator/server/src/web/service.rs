@@ -96,9 +96,9 @@ impl UiSource {
 }
 
 pub(super) struct WebGrpc {
-    pub methods: Router,
-    pub source: UiSource,
-    pub signer: UrlSigner,
+    pub(crate) methods: Router,
+    pub(crate) source: UiSource,
+    pub(crate) signer: UrlSigner,
 }
 
 impl WebService for WebGrpc {

@@ -14,32 +14,32 @@ use crate::command::Command;
 #[derive(Debug, Default)]
 pub(crate) struct KnownWorker {
     /// Commands about this worker that are proposed and not applied.
-    pub proposed: u32,
+    pub(crate) proposed: u32,
     /// Their estimated size.
-    pub proposed_bytes: usize,
+    pub(crate) proposed_bytes: usize,
     /// Those among them that may end its readiness.
-    pub ending_readiness: u32,
+    pub(crate) ending_readiness: u32,
     /// Those among them that its running steps have sent.
-    pub from_steps: u32,
+    from_steps: u32,
     /// Streams with a hello, answered or not; the newest last.
-    pub streams: Vec<StreamNo>,
+    pub(crate) streams: Vec<StreamNo>,
     /// The session whose stream broke last, and when.
-    pub disconnected: Option<Disconnection>,
+    pub(crate) disconnected: Option<Disconnection>,
     /// Trials that had started and were not reported when that stream broke.
-    pub running: RunningTrials,
+    pub(crate) running: RunningTrials,
     /// Leases granted under this leader whose start was never sent.
-    pub unsent: SortedSet<Fence>,
+    pub(crate) unsent: SortedSet<Fence>,
     /// Outcomes and returns reported in this turn.
-    pub outcomes: Vec<Outcome>,
-    pub returned: Vec<ReturnedLease>,
+    pub(crate) outcomes: Vec<Outcome>,
+    pub(crate) returned: Vec<ReturnedLease>,
     /// The incarnation that sent `returned`.
-    pub returned_by: Incarnation,
+    pub(crate) returned_by: Incarnation,
 }
 
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Disconnection {
-    pub session: Session,
-    pub at: BootTime,
+    pub(crate) session: Session,
+    pub(crate) at: BootTime,
 }
 
 impl KnownWorker {

@@ -18,7 +18,7 @@ use crate::command::Command;
 #[derive(Debug, Default)]
 pub(super) struct RunningTracker {
     /// None until the leader's first entry is applied.
-    pub index: Option<RunningIndex>,
+    pub(crate) index: Option<RunningIndex>,
     changed_leases: Vec<Fence>,
     changed_workers: Vec<WorkerId>,
 }

@@ -16,10 +16,10 @@ use super::LeaderOutput;
 
 #[derive(Debug)]
 pub(crate) struct WorkerSession {
-    pub phase: SessionPhase,
-    pub last_contact: BootTime,
+    pub(crate) phase: SessionPhase,
+    pub(crate) last_contact: BootTime,
     /// The unanswered queries of the running steps that add work to their runs.
-    pub progress_queries: SortedMap<Fence, ProgressQuery>,
+    pub(crate) progress_queries: SortedMap<Fence, ProgressQuery>,
     /// The number of the last message received. The hello has the number 0.
     received: u64,
     /// The number of the last message sent. The first has the number 1.
@@ -34,16 +34,16 @@ pub(crate) struct WorkerSession {
 /// A heartbeat that is acknowledged once its quorum round is complete.
 #[derive(Debug)]
 pub(crate) struct PendingHeartbeat {
-    pub stream: StreamNo,
-    pub number: u64,
-    pub round: u64,
+    pub(crate) stream: StreamNo,
+    pub(crate) number: u64,
+    pub(crate) round: u64,
 }
 
 /// A stream whose hello is looked at once this quorum round is complete. It sorts by the round.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct QueuedHello {
-    pub round: u64,
-    pub stream: StreamNo,
+    pub(crate) round: u64,
+    pub(crate) stream: StreamNo,
 }
 
 /// The phases of a stream: `Open → HelloReceived → Established`, never back.
@@ -57,28 +57,28 @@ pub(crate) enum SessionPhase {
 /// A hello that waits for its quorum round and for every pending command about its worker.
 #[derive(Debug)]
 pub(crate) struct PendingHello {
-    pub hello: Hello,
-    pub round: u64,
+    pub(crate) hello: Hello,
+    pub(crate) round: u64,
     /// `Command::Hello` was proposed once; if the state still differs, it was refused.
-    pub is_proposed: bool,
+    pub(crate) is_proposed: bool,
     /// Messages that followed the hello; they are processed once it is answered.
-    pub backlog: Vec<Sequenced<FromWorker>>,
-    pub backlog_bytes: usize,
+    pub(crate) backlog: Vec<Sequenced<FromWorker>>,
+    pub(crate) backlog_bytes: usize,
 }
 
 #[derive(Debug)]
 pub(crate) struct Established {
-    pub number: Session,
-    pub worker: WorkerId,
-    pub incarnation: Incarnation,
+    pub(crate) number: Session,
+    pub(crate) worker: WorkerId,
+    pub(crate) incarnation: Incarnation,
     /// The stream belongs to an older incarnation: it may report, and gets no work.
-    pub is_stale: bool,
+    pub(crate) is_stale: bool,
     /// Fences whose outcome or return must be applied before the worker is ready.
-    pub awaited_reports: SortedSet<Fence>,
+    pub(crate) awaited_reports: SortedSet<Fence>,
     /// Expired leases whose trials the worker still runs. `WorkerReady` asks to give them back to
     /// the worker, except for those whose end it has reported by then.
-    pub reacquire: SortedSet<Fence>,
-    pub is_ready_proposed: bool,
+    pub(crate) reacquire: SortedSet<Fence>,
+    pub(crate) is_ready_proposed: bool,
 }
 
 impl Established {

@@ -42,21 +42,21 @@ pub trait StateView {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct WorkerInfo {
     pub id: WorkerId,
-    pub number: WorkerNo,
-    pub incarnation: Incarnation,
+    pub(crate) number: WorkerNo,
+    pub(crate) incarnation: Incarnation,
     /// The session under which the worker gets grants; None while it is suspended or lost.
     pub ready_session: Option<Session>,
     /// The worker was removed: its id is never accepted again, and its incarnation is forgotten.
-    pub is_removed: bool,
+    pub(crate) is_removed: bool,
     /// When the worker's leases may first be taken away; None while it is ready or holds none.
-    pub lost_at: Option<LogTime>,
+    pub(crate) lost_at: Option<LogTime>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LeaseInfo {
-    pub worker: WorkerNo,
+    pub(crate) worker: WorkerNo,
     /// The run was cancelled and waits for this trial to end.
-    pub is_cancelled: bool,
+    pub(crate) is_cancelled: bool,
 }
 
 impl StateView for State {

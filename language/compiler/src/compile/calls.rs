@@ -13,9 +13,9 @@ use crate::source::SourceSpan;
 
 /// A section with `calls`, and where the file names it.
 pub(super) struct CallsStep {
-    pub section: SectionNo,
-    pub node: NodeNo,
-    pub span: SourceSpan,
+    pub(crate) section: SectionNo,
+    pub(crate) node: NodeNo,
+    pub(crate) span: SourceSpan,
 }
 
 pub(super) fn check(graph: &Graph, steps: &[CallsStep], report: &mut Report<'_>) {

@@ -18,10 +18,10 @@ use crate::spec::{SectionSpec, StepSpec};
 /// The role of each step in its section.
 pub(super) struct ChainPlan {
     /// True for the head of a chain, for each declared step.
-    pub heads: Vec<bool>,
+    pub(crate) heads: Vec<bool>,
     /// True for each node that can never run.
-    pub unreachable: Vec<bool>,
-    pub edges: Vec<(NodeNo, EdgeKind, NodeNo)>,
+    pub(crate) unreachable: Vec<bool>,
+    pub(crate) edges: Vec<(NodeNo, EdgeKind, NodeNo)>,
 }
 
 pub(super) fn plan<'t>(

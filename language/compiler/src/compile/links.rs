@@ -21,10 +21,10 @@ pub(super) struct Links {
 
 #[derive(Clone, Copy)]
 pub(super) struct Link {
-    pub from: NodeNo,
-    pub kind: EdgeKind,
-    pub to: NodeNo,
-    pub span: SourceSpan,
+    pub(crate) from: NodeNo,
+    pub(crate) kind: EdgeKind,
+    pub(crate) to: NodeNo,
+    pub(crate) span: SourceSpan,
 }
 
 impl Links {

@@ -13,9 +13,9 @@ use crate::suggest::did_you_mean;
 
 /// The names that one step takes from its scope.
 pub(super) struct StepReferences {
-    pub section: SectionNo,
-    pub node: NodeNo,
-    pub names: Vec<Spanned<String>>,
+    pub(crate) section: SectionNo,
+    pub(crate) node: NodeNo,
+    pub(crate) names: Vec<Spanned<String>>,
 }
 
 /// What can give values to a step, besides the parameters of the run.

@@ -22,9 +22,9 @@ use crate::spec::command_expands;
 
 /// A map with `stream`, and where the file names it.
 pub(super) struct StreamStep {
-    pub section: SectionNo,
-    pub node: NodeNo,
-    pub span: SourceSpan,
+    pub(crate) section: SectionNo,
+    pub(crate) node: NodeNo,
+    pub(crate) span: SourceSpan,
 }
 
 /// Why a map cannot be a stream. Each message follows "`NAME` cannot be a stream:".

@@ -43,20 +43,20 @@ const TYPES: [&str; 10] = [
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct References {
     /// Steps whose states are referenced.
-    pub steps: SortedSet<String>,
+    pub(crate) steps: SortedSet<String>,
     /// Parameters by name; `params` itself sets `uses_all_parameters`.
-    pub parameters: SortedSet<String>,
-    pub uses_all_parameters: bool,
-    pub calls_failure: bool,
-    pub calls_always: bool,
+    pub(crate) parameters: SortedSet<String>,
+    pub(crate) uses_all_parameters: bool,
+    pub(crate) calls_failure: bool,
+    pub(crate) calls_always: bool,
     /// Steps whose states are compared with the string `upstream_failed`.
-    pub tested_for_upstream_failure: SortedSet<String>,
+    pub(crate) tested_for_upstream_failure: SortedSet<String>,
 }
 
 /// A validated expression.
 pub(crate) struct Parsed {
-    pub expression: IdedExpr,
-    pub references: References,
+    expression: IdedExpr,
+    pub(crate) references: References,
 }
 
 /// Why a text is not a valid expression.
@@ -99,8 +99,8 @@ pub enum ConditionError {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("`when: {}`: {reason}", sanitize(.text))]
 pub struct InvalidCondition {
-    pub text: String,
-    pub reason: ConditionError,
+    text: String,
+    reason: ConditionError,
 }
 
 /// Validates the conditions of a graph that was compiled elsewhere; reports the first invalid one.

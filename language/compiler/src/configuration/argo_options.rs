@@ -29,42 +29,42 @@ const OVERRIDE_VARIABLE: &str = "ARGO_OVERRIDE";
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ArgoSettings {
     /// The image in which steps run.
-    pub image: String,
-    pub dagmar_image: String,
+    pub(crate) image: String,
+    pub(crate) dagmar_image: String,
     /// The prefix of workflow names; defaults to the name of the pipeline.
-    pub name: Option<String>,
-    pub output_file: String,
+    pub(crate) name: Option<String>,
+    pub(crate) output_file: String,
     /// How long the last container tries to deliver the run.
-    pub delivery_timeout: Option<Span>,
+    pub(crate) delivery_timeout: Option<Span>,
     /// Whether declared parameters can be given when a workflow is submitted.
-    pub has_inputs: bool,
+    has_inputs: bool,
     /// The store that all steps share; defaults to the run log store.
-    pub store: Option<String>,
+    pub(crate) store: Option<String>,
     /// Fields of the workflow's metadata and of its specification, as Argo names them.
-    pub metadata: JsonMap<String, Json>,
-    pub spec: JsonMap<String, Json>,
+    pub(crate) metadata: JsonMap<String, Json>,
+    pub(crate) spec: JsonMap<String, Json>,
     /// Fields of each container, as Kubernetes names them.
-    pub container: JsonMap<String, Json>,
-    pub secrets: Vec<Secret>,
+    pub(crate) container: JsonMap<String, Json>,
+    pub(crate) secrets: Vec<Secret>,
     /// Persistent volume claims with their mount paths.
-    pub claims: Vec<(String, String)>,
+    pub(crate) claims: Vec<(String, String)>,
     /// Settings that individual steps select by name.
-    pub overrides: SortedMap<String, Override>,
+    overrides: SortedMap<String, Override>,
 }
 
 /// Settings for the pods of some steps, as Argo names them.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Override {
-    pub template: JsonMap<String, Json>,
-    pub container: JsonMap<String, Json>,
+    pub(crate) template: JsonMap<String, Json>,
+    pub(crate) container: JsonMap<String, Json>,
 }
 
 /// An environment variable that is set from a Kubernetes secret.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Secret {
-    pub variable: String,
-    pub name: String,
-    pub key: String,
+    pub(crate) variable: String,
+    pub(crate) name: String,
+    pub(crate) key: String,
 }
 
 /// Options that have the same name in the workflow's metadata.

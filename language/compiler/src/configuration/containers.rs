@@ -22,9 +22,9 @@ pub(super) const NAME: &str = "local-container";
 /// Container settings, either the defaults or an override.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct ContainerSettings {
-    pub image: Option<String>,
+    pub(crate) image: Option<String>,
     /// If true, this executor does not put the task in a container.
-    pub run_in_local: Option<bool>,
+    pub(crate) run_in_local: Option<bool>,
     /// The environment variables to set in the container.
     environment: SortedMap<String, String>,
     overrides: SortedMap<String, ContainerSettings>,

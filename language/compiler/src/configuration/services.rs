@@ -47,7 +47,7 @@ const NAMED_STORE: &str = "named";
 
 /// One service with its type and options.
 pub(super) struct Service<'t> {
-    pub kind: Spanned<&'t str>,
+    pub(crate) kind: Spanned<&'t str>,
     /// The mapping with the options: `config` if the block has that key, or else the block itself.
     /// None if `config` has no value.
     options: Option<Field<'t>>,

@@ -13,18 +13,18 @@ use crate::yaml::View;
 /// Settings for AWS Step Functions.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct StepFunctionsSettings {
-    pub cluster: String,
+    pub(crate) cluster: String,
     /// The ECS task definition in which steps run.
-    pub task_definition: String,
+    pub(crate) task_definition: String,
     /// The name of the container in it.
-    pub container: String,
-    pub launch_type: String,
-    pub output_file: String,
+    pub(crate) container: String,
+    pub(crate) launch_type: String,
+    pub(crate) output_file: String,
     /// How long the last container tries to deliver the run.
-    pub delivery_timeout: Option<Span>,
-    pub store: Option<String>,
+    pub(crate) delivery_timeout: Option<Span>,
+    pub(crate) store: Option<String>,
     /// The network configuration, with AWS's field names.
-    pub network: JsonMap<String, Json>,
+    pub(crate) network: JsonMap<String, Json>,
 }
 
 pub(super) fn read(

@@ -26,31 +26,31 @@ const COMPACTION_ROUNDS: usize = 6;
 #[derive(Clone, Copy, Debug)]
 pub struct Gaps {
     /// The vertical gap between two vertices of a layer.
-    pub neighbors: f64,
+    pub(crate) neighbors: f64,
     /// The gap between two layers is `neighbors` plus this.
-    pub layers: f64,
+    pub(crate) layers: f64,
 }
 
 #[derive(Clone, Copy, Debug)]
 pub struct Vertex {
-    pub width: f64,
-    pub height: f64,
+    pub(crate) width: f64,
+    pub(crate) height: f64,
 }
 
 #[derive(Clone, Copy, Debug)]
 pub struct Edge<K> {
-    pub from: usize,
-    pub to: usize,
-    pub kind: K,
+    pub(crate) from: usize,
+    pub(crate) to: usize,
+    pub(crate) kind: K,
 }
 
 pub struct Arrangement {
-    pub width: f64,
-    pub height: f64,
+    pub(crate) width: f64,
+    pub(crate) height: f64,
     /// The upper left corner of each vertex.
-    pub positions: Vec<(f64, f64)>,
+    pub(crate) positions: Vec<(f64, f64)>,
     /// The points of each edge.
-    pub lines: Vec<Vec<(f64, f64)>>,
+    pub(crate) lines: Vec<Vec<(f64, f64)>>,
 }
 
 /// Lays out an acyclic graph from left to right.

@@ -31,9 +31,9 @@ use crate::suggest::did_you_mean;
 pub struct ParameterDeclarations {
     pub parameters: Vec<Parameter>,
     /// The location of each declaration; empty if unknown.
-    pub locations: Vec<SourceLocation>,
+    pub(crate) locations: Vec<SourceLocation>,
     /// Whether undeclared names are reported. False if errors in the file may hide declarations.
-    pub is_exhaustive: bool,
+    pub(crate) is_exhaustive: bool,
 }
 
 impl ParameterDeclarations {

@@ -7,7 +7,7 @@
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Limitation {
     /// Continues a sentence that starts with the name of a step or a key.
-    pub reason: &'static str,
+    pub(crate) reason: &'static str,
     pub help: &'static str,
 }
 

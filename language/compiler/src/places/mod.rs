@@ -75,7 +75,7 @@ pub struct Workload<'a> {
 /// A step, a parameter or a setting that a place cannot honour.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Unsupported {
-    pub element: PipelineElement,
+    pub(crate) element: PipelineElement,
     pub limitation: Limitation,
 }
 

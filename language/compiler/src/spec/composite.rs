@@ -23,11 +23,11 @@ use crate::source::Spanned;
 use crate::suggest::did_you_mean;
 
 pub(super) struct CompositeReader<'r, 't> {
-    pub name: Spanned<&'t str>,
+    pub(crate) name: Spanned<&'t str>,
     /// The `type` of the step, which the caller has checked to be that of a composite.
-    pub kind: &'static str,
-    pub fields: &'r Fields<'t>,
-    pub defaults: &'r Defaults<'t>,
+    pub(crate) kind: &'static str,
+    pub(crate) fields: &'r Fields<'t>,
+    pub(crate) defaults: &'r Defaults<'t>,
 }
 
 pub(super) fn read<'t>(step: &CompositeReader<'_, 't>, report: &mut Report<'_>) -> StepKind<'t> {

@@ -19,29 +19,29 @@ use crate::yaml::{Map, View};
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Defaults<'t> {
     /// True if the file has a `dag:`; then a command without a type can be a Python function.
-    pub is_magnus: bool,
-    pub environment: TaskEnvironment,
-    pub shell: Shell,
-    pub pool: Option<String>,
+    pub(crate) is_magnus: bool,
+    pub(crate) environment: TaskEnvironment,
+    pub(crate) shell: Shell,
+    pub(crate) pool: Option<String>,
     /// The interpreter of Python functions, or the directory of its virtual environment.
-    pub python: Option<String>,
+    pub(crate) python: Option<String>,
     /// Module aliases under which Python functions can import the Dagmar API.
-    pub import_as: Vec<String>,
+    pub(crate) import_as: Vec<String>,
     /// Each Python function gets a fresh interpreter instead of a fork.
-    pub cold_start: bool,
+    pub(crate) cold_start: bool,
     /// The modules that an interpreter imports before it is forked.
-    pub warm_modules: Vec<String>,
-    pub reuse: ProcessReuse,
-    pub conversion: ValueConversion,
+    pub(crate) warm_modules: Vec<String>,
+    pub(crate) reuse: ProcessReuse,
+    pub(crate) conversion: ValueConversion,
     /// The time limit of the enclosing branches, which caps that of each task.
-    pub time_limit: Option<Span>,
+    pub(crate) time_limit: Option<Span>,
     /// Where the secrets of tasks are looked up.
-    pub secrets: SecretSource,
-    pub caching: CacheDefaults,
+    pub(crate) secrets: SecretSource,
+    pub(crate) caching: CacheDefaults,
     /// The sections that steps can use by name.
-    pub sections: Option<Map<'t>>,
+    pub(crate) sections: Option<Map<'t>>,
     /// The names of the sections that enclose the current step.
-    pub section_stack: Vec<&'t str>,
+    pub(crate) section_stack: Vec<&'t str>,
 }
 
 impl Defaults<'_> {

@@ -20,8 +20,8 @@ pub(crate) struct Fields<'t> {
 /// A key with its value.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Field<'t> {
-    pub key: Spanned<&'t str>,
-    pub value: Yaml<'t>,
+    pub(crate) key: Spanned<&'t str>,
+    pub(crate) value: Yaml<'t>,
 }
 
 /// Whether a key is an error. Keys that start with `x-` are the user's own.

@@ -11,9 +11,9 @@ pub struct ForeignKey {
     /// Separated by spaces.
     words: &'static str,
     /// The mappings in which the advice is valid, the most usual one first.
-    pub tables: &'static [&'static Keys],
+    pub(crate) tables: &'static [&'static Keys],
     /// Markdown. A test compiles each code span of the form `key: value` in each of the tables.
-    pub advice: &'static str,
+    pub(crate) advice: &'static str,
 }
 
 impl ForeignKey {

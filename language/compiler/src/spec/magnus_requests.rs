@@ -30,8 +30,8 @@ const LOGIN_VARIABLES: [&str; 9] = [
 /// Names of secrets, and patterns of files.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct ImplicitRequests {
-    pub secrets: SortedSet<String>,
-    pub files: SortedSet<String>,
+    pub(crate) secrets: SortedSet<String>,
+    pub(crate) files: SortedSet<String>,
 }
 
 /// Everything that [`scan`] depends on, and so the key under which its result is cached.

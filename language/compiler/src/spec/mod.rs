@@ -56,53 +56,53 @@ use crate::source::{SourceSpan, Spanned};
 /// A whole pipeline file.
 #[derive(Debug)]
 pub(crate) struct PipelineSpec<'t> {
-    pub name: String,
-    pub description: String,
-    pub parameters: Vec<ParameterSpec<'t>>,
-    pub time_limit: Option<Span>,
-    pub settings: PipelineSettings,
+    pub(crate) name: String,
+    pub(crate) description: String,
+    pub(crate) parameters: Vec<ParameterSpec<'t>>,
+    pub(crate) time_limit: Option<Span>,
+    pub(crate) settings: PipelineSettings,
     /// Unlike other defaults, it also applies to nested files and generated sections.
-    pub pass_env: Option<PassedVariables>,
-    pub result: Option<ResultSpec>,
-    pub root: SectionSpec<'t>,
+    pub(crate) pass_env: Option<PassedVariables>,
+    pub(crate) result: Option<ResultSpec>,
+    pub(crate) root: SectionSpec<'t>,
 }
 
 /// The steps under one key `steps`.
 #[derive(Debug)]
 pub(crate) struct SectionSpec<'t> {
     /// The position of the key `steps`.
-    pub span: SourceSpan,
-    pub start_at: Option<Spanned<&'t str>>,
-    pub steps: Vec<StepSpec<'t>>,
-    pub fail_fast: bool,
+    pub(crate) span: SourceSpan,
+    pub(crate) start_at: Option<Spanned<&'t str>>,
+    pub(crate) steps: Vec<StepSpec<'t>>,
+    pub(crate) fail_fast: bool,
 }
 
 #[derive(Debug)]
 pub(crate) struct StepSpec<'t> {
-    pub name: Spanned<&'t str>,
-    pub description: Option<&'t str>,
-    pub kind: StepKind<'t>,
-    pub next: Option<Spanned<&'t str>>,
-    pub on_failure: Option<Spanned<&'t str>>,
-    pub needs: Option<NeedsSpec<'t>>,
-    pub condition: Option<Box<ConditionSpec>>,
+    pub(crate) name: Spanned<&'t str>,
+    pub(crate) description: Option<&'t str>,
+    pub(crate) kind: StepKind<'t>,
+    pub(crate) next: Option<Spanned<&'t str>>,
+    pub(crate) on_failure: Option<Spanned<&'t str>>,
+    pub(crate) needs: Option<NeedsSpec<'t>>,
+    pub(crate) condition: Option<Box<ConditionSpec>>,
     /// The parameters that it names in `with` and in placeholders.
-    pub references: Vec<Spanned<String>>,
+    pub(crate) references: Vec<Spanned<String>>,
 }
 
 #[derive(Debug)]
 pub(crate) struct NeedsSpec<'t> {
-    pub key: SourceSpan,
-    pub names: Vec<Spanned<&'t str>>,
+    pub(crate) key: SourceSpan,
+    pub(crate) names: Vec<Spanned<&'t str>>,
 }
 
 /// The keys `when` and `enabled`.
 #[derive(Debug)]
 pub(crate) struct ConditionSpec {
-    pub span: SourceSpan,
+    pub(crate) span: SourceSpan,
     /// The expression; None if the step has `enabled: false`.
-    pub when: Option<String>,
-    pub references: References,
+    pub(crate) when: Option<String>,
+    pub(crate) references: References,
 }
 
 #[derive(Debug)]
@@ -121,17 +121,17 @@ pub(crate) enum StepKind<'t> {
 /// A step that contains sections.
 #[derive(Debug)]
 pub(crate) struct CompositeSpec<'t> {
-    pub mode: ModeSpec<'t>,
+    pub(crate) mode: ModeSpec<'t>,
     /// In order of declaration.
-    pub branches: Vec<BranchSpec<'t>>,
-    pub fail_fast: bool,
+    pub(crate) branches: Vec<BranchSpec<'t>>,
+    pub(crate) fail_fast: bool,
 }
 
 #[derive(Debug)]
 pub(crate) struct BranchSpec<'t> {
     /// Empty for a single unnamed branch.
-    pub name: &'t str,
-    pub body: BodySpec<'t>,
+    pub(crate) name: &'t str,
+    pub(crate) body: BodySpec<'t>,
 }
 
 #[derive(Debug)]

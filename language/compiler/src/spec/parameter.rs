@@ -17,11 +17,11 @@ use crate::yaml::{Map, View, Yaml, to_value};
 
 #[derive(Debug)]
 pub(crate) struct ParameterSpec<'t> {
-    pub name: Spanned<&'t str>,
-    pub kind: ParameterKind,
-    pub default: Option<Value>,
-    pub description: String,
-    pub choices: Vec<Value>,
+    pub(crate) name: Spanned<&'t str>,
+    pub(crate) kind: ParameterKind,
+    pub(crate) default: Option<Value>,
+    pub(crate) description: String,
+    pub(crate) choices: Vec<Value>,
 }
 
 /// The keys with which a reference selects partitions.

@@ -14,9 +14,9 @@ use crate::source::Spanned;
 
 #[derive(Debug)]
 pub(crate) struct ResultSpec {
-    pub value: Value,
+    pub(crate) value: Value,
     /// The name in `result: $name`.
-    pub reference: Option<Spanned<String>>,
+    pub(crate) reference: Option<Spanned<String>>,
 }
 
 /// Reads the value like an entry of `with`.

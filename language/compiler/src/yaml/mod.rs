@@ -73,7 +73,7 @@ pub(crate) struct List<'t> {
 pub(crate) struct Map<'t> {
     tree: &'t Tree<'t>,
     entries: &'t [(NodeId, NodeId)],
-    pub span: SourceSpan,
+    pub(crate) span: SourceSpan,
 }
 
 impl<'t> Tree<'t> {

@@ -12,9 +12,9 @@ use crate::source::SourceSpan;
 /// A scalar as it was written; quoted ones are always text.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Scalar<'t> {
-    pub text: &'t str,
-    pub is_plain: bool,
-    pub span: SourceSpan,
+    pub(crate) text: &'t str,
+    pub(crate) is_plain: bool,
+    pub(crate) span: SourceSpan,
 }
 
 /// The type of a plain scalar.

@@ -17,13 +17,13 @@ pub const HASHED_SIZE_VARIABLE: &str = "DAGMAR_SNAPSHOT_MAX_HASHED_SIZE";
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SnapshotLimits {
     /// Zero turns snapshots off.
-    pub files: usize,
+    pub(crate) files: usize,
     /// The total size of the files that are stored.
-    pub stored_bytes: u64,
+    pub(crate) stored_bytes: u64,
     /// A larger file is recorded by its hash.
-    pub file_bytes: u64,
+    pub(crate) file_bytes: u64,
     /// The total size of the files that are recorded by their hash.
-    pub hashed_bytes: u64,
+    pub(crate) hashed_bytes: u64,
 }
 
 impl Default for SnapshotLimits {

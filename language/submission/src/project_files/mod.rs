@@ -63,18 +63,18 @@ pub enum Exceeded {
 #[derive(Default)]
 pub struct ProjectFiles {
     /// Regular files and links, sorted by path.
-    pub files: Vec<(PathBuf, Metadata)>,
+    pub(crate) files: Vec<(PathBuf, Metadata)>,
     /// The excluded paths to tell the user about. Tracked files below them are still listed.
-    pub excluded: SortedSet<PathBuf>,
+    pub(crate) excluded: SortedSet<PathBuf>,
     /// The credential files that an upload leaves out.
-    pub credentials: SortedSet<PathBuf>,
-    pub unreadable: Vec<(PathBuf, io::Error)>,
+    pub(crate) credentials: SortedSet<PathBuf>,
+    pub(crate) unreadable: Vec<(PathBuf, io::Error)>,
     /// Set for an upload if an index of git is unreadable, so that its tracked files are unknown.
-    pub index_error: Option<git2::Error>,
+    pub(crate) index_error: Option<git2::Error>,
     /// Whether the directory of the run is listed although the project ignores it.
-    pub is_base_ignored: bool,
+    pub(crate) is_base_ignored: bool,
     /// If set, `files` has only the tracked files, or none if not even those fit.
-    pub exceeded: Option<Exceeded>,
+    pub(crate) exceeded: Option<Exceeded>,
 }
 
 impl ProjectFiles {

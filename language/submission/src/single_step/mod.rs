@@ -195,7 +195,7 @@ pub struct StepInputs {
     pub values: Values,
     /// The names whose values were recorded or set with `-p`. An enclosing composite does not
     /// replace them, as a map otherwise would with its item.
-    pub overrides: Vec<Arc<str>>,
+    overrides: Vec<Arc<str>>,
     /// The snapshot of the project that the step had.
     pub snapshot: Option<Digest>,
     artifacts: Values,

@@ -11,11 +11,11 @@ use dagmar_types::step_path::{format_step_path, parse_step_path};
 const LISTED_STEPS_MAX: usize = 20;
 
 pub(super) struct TaskLocation<'g> {
-    pub node: (SectionNo, NodeNo),
-    pub task: &'g Task,
+    pub(crate) node: (SectionNo, NodeNo),
+    pub(crate) task: &'g Task,
     /// The composites around the task, outermost first, each with the number of the frame that
     /// contains the task: `each` and 3 for `each[3].ask`.
-    pub frames: Vec<(&'g Composite, u32)>,
+    pub(crate) frames: Vec<(&'g Composite, u32)>,
 }
 
 /// The steps of the frame at `path`, such as an item of a map.

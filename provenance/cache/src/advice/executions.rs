@@ -43,21 +43,21 @@ struct TracedStep {
 #[derive(Clone, Default)]
 pub(super) struct Execution {
     /// A name such as `each[*].fit`.
-    pub step: String,
-    pub policy: Option<CachePolicy>,
-    pub started_at: WallTime,
-    pub ended_at: WallTime,
-    pub has_missed: bool,
-    pub is_stored: bool,
-    pub used_network: bool,
-    pub clues: Clues,
+    pub(crate) step: String,
+    pub(crate) policy: Option<CachePolicy>,
+    pub(crate) started_at: WallTime,
+    pub(crate) ended_at: WallTime,
+    pub(crate) has_missed: bool,
+    pub(crate) is_stored: bool,
+    pub(crate) used_network: bool,
+    pub(crate) clues: Clues,
     /// The paths that another process changed at the same time.
-    pub contended: Vec<TracedPath>,
+    pub(crate) contended: Vec<TracedPath>,
     // These sets have only the paths that a suggestion could cover.
-    pub read: SortedSet<TracedPath>,
-    pub written: SortedSet<TracedPath>,
-    pub deleted: SortedSet<TracedPath>,
-    pub listed: SortedSet<TracedPath>,
+    pub(crate) read: SortedSet<TracedPath>,
+    pub(crate) written: SortedSet<TracedPath>,
+    pub(crate) deleted: SortedSet<TracedPath>,
+    pub(crate) listed: SortedSet<TracedPath>,
 }
 
 impl TracedSteps {

@@ -32,7 +32,7 @@ pub struct CacheAdvice {
     /// What to paste, in the syntax of the pipeline.
     pub line: String,
     /// The options in `line`: the present ones, and the additions below.
-    pub policy: CachePolicy,
+    policy: CachePolicy,
     pub paths: Vec<SuggestedPath>,
     pub variables: Vec<String>,
     pub ignores_network: bool,

@@ -33,8 +33,8 @@ pub(super) struct Findings {
 
 pub(super) struct SideFile {
     /// Matches the paths in traces. Unlike the suggested pattern, it never starts with `~`.
-    pub pattern: String,
-    pub suggestion: SuggestedPath,
+    pub(crate) pattern: String,
+    pub(crate) suggestion: SuggestedPath,
     /// The steps that should ignore it.
     steps: SortedSet<String>,
 }

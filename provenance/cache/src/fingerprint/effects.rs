@@ -34,24 +34,24 @@ pub type DottedNames = SortedSet<Vec<String>>;
 #[derive(Default)]
 pub struct Effects {
     /// The functions that the statement calls on import.
-    pub called: DottedNames,
-    pub decorators: DottedNames,
+    pub(crate) called: DottedNames,
+    pub(crate) decorators: DottedNames,
     /// The decorators, the base classes and the metaclass.
-    pub applied: DottedNames,
+    pub(crate) applied: DottedNames,
     /// `@MODELS.entry` and `@entry(MODELS)` may both fill `MODELS`.
-    pub registries: DottedNames,
+    pub(crate) registries: DottedNames,
     /// Where the values of its variables come from, whether they are global or local.
-    pub origins: HashMap<String, Vec<Arc<[Origin]>>>,
+    pub(crate) origins: HashMap<String, Vec<Arc<[Origin]>>>,
     /// Where the results of its functions come from.
-    pub returned: Vec<Origin>,
+    pub(crate) returned: Vec<Origin>,
     /// The parameters of its functions and constructors, without `self`.
-    pub parameters: HashSet<String>,
-    pub is_class: bool,
+    pub(crate) parameters: HashSet<String>,
+    pub(crate) is_class: bool,
     /// Whether it assigns a literal such as a number or a string, which no call can change.
-    pub is_constant: bool,
-    pub on_import: Changes,
+    pub(crate) is_constant: bool,
+    pub(crate) on_import: Changes,
     /// The changes in the bodies of its functions.
-    pub when_called: Changes,
+    pub(crate) when_called: Changes,
 }
 
 /// An object that may change when a value does: `CONFIG` for `CONFIG["a"]` and `CONFIG.get("a")`.
@@ -64,9 +64,9 @@ pub struct Origin {
 #[derive(Default)]
 pub struct Changes {
     /// The targets of assignments such as `TABLE[key] = 1`.
-    pub written: DottedNames,
+    pub(crate) written: DottedNames,
     /// Without those that are known to change nothing.
-    pub calls: Vec<Call>,
+    pub(crate) calls: Vec<Call>,
 }
 
 pub struct Call {

@@ -49,9 +49,9 @@ static MEMO: LazyLock<Mutex<Memo>> = LazyLock::new(Mutex::default);
 #[derive(Clone, Copy, Debug, Hash)]
 pub struct ImportedModule<'a> {
     /// Relative to the project.
-    pub path: &'a Path,
+    pub(crate) path: &'a Path,
     /// The hash of its bytes.
-    pub hash: Digest,
+    pub(crate) hash: Digest,
 }
 
 /// One for each module. A module with None must be compared by the hash of its bytes instead.

@@ -73,24 +73,24 @@ const INERT_FUNCTIONS: [&str; 18] = [
 
 #[derive(Default)]
 pub struct Outline {
-    pub parts: Vec<Part>,
+    pub(crate) parts: Vec<Part>,
 }
 
 /// A top-level statement, or an expression inside one that is hashed separately.
 pub struct Part {
-    pub role: Role,
+    pub(crate) role: Role,
     /// The name of a `def` or a `class`.
-    pub name: Option<String>,
-    pub digest: Digest,
+    pub(crate) name: Option<String>,
+    pub(crate) digest: Digest,
     /// The hash without the arguments of a task decorator.
-    pub without_options: Digest,
-    pub references: References,
+    pub(crate) without_options: Digest,
+    pub(crate) references: References,
     /// None if there are no such arguments.
     references_without_options: Option<References>,
-    pub effects: Effects,
-    pub form: Form,
+    pub(crate) effects: Effects,
+    pub(crate) form: Form,
     /// The arguments of a task's decorator, without those that only schedule it.
-    pub options: Vec<Part>,
+    pub(crate) options: Vec<Part>,
 }
 
 /// The syntactic kind of a [`Part`].

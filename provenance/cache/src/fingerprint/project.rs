@@ -41,8 +41,8 @@ pub struct PythonProject<'a> {
 }
 
 pub(crate) struct File {
-    pub path: PathBuf,
-    pub hash: Digest,
+    pub(crate) path: PathBuf,
+    pub(crate) hash: Digest,
     /// None if the source cannot be parsed.
     module: OnceCell<Option<Module>>,
 }
@@ -50,45 +50,45 @@ pub(crate) struct File {
 pub(crate) struct Module {
     outline: Arc<Outline>,
     /// The indices of the parts that bind each name, or `*` for star imports.
-    pub bindings: HashMap<String, Vec<usize>>,
+    pub(crate) bindings: HashMap<String, Vec<usize>>,
     /// The names that functions and classes may bind, as with `global`.
-    pub bound_in_functions: HashSet<String>,
+    pub(crate) bound_in_functions: HashSet<String>,
 }
 
 /// A top-level statement.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) struct Statement {
-    pub file: usize,
-    pub index: usize,
+    pub(crate) file: usize,
+    index: usize,
 }
 
 /// A global name of a module.
 #[derive(Clone, PartialEq, Eq, Hash)]
 pub(crate) struct Global {
-    pub file: usize,
-    pub name: String,
+    pub(crate) file: usize,
+    pub(crate) name: String,
 }
 
 /// Where a dotted name ends: `models.Net.size` ends at the class `Net`, with the attribute `size`.
 pub(crate) struct Binding {
-    pub global: Global,
+    pub(crate) global: Global,
     /// Without imports. Empty for a builtin, and for a name that only a function assigns.
-    pub statements: Vec<Statement>,
-    pub attribute: Option<String>,
+    pub(crate) statements: Vec<Statement>,
+    pub(crate) attribute: Option<String>,
 }
 
 /// Everything that a dotted name may stand for.
 #[derive(Default)]
 pub(crate) struct Meaning<'p> {
-    pub bindings: Vec<Binding>,
+    pub(crate) bindings: Vec<Binding>,
     /// The imports on the way.
-    pub imports: Vec<(Statement, &'p Import)>,
+    pub(crate) imports: Vec<(Statement, &'p Import)>,
     /// The files on the way.
-    pub files: Vec<usize>,
+    pub(crate) files: Vec<usize>,
     /// The locations of the modules that the name stands for as a whole.
-    pub modules: Vec<PathBuf>,
+    pub(crate) modules: Vec<PathBuf>,
     /// Whether the name leads into a file that cannot be parsed.
-    pub is_unknown: bool,
+    pub(crate) is_unknown: bool,
 }
 
 impl Meaning<'_> {
@@ -243,9 +243,9 @@ fn location_of(file: &Path) -> PathBuf {
 /// Looks names up as a step with a certain search path would.
 #[derive(Clone, Copy)]
 pub(crate) struct Resolver<'p> {
-    pub project: &'p PythonProject<'p>,
+    pub(crate) project: &'p PythonProject<'p>,
     /// Directories of the project.
-    pub search_path: &'p [PathBuf],
+    pub(crate) search_path: &'p [PathBuf],
 }
 
 impl<'p> Resolver<'p> {

@@ -86,19 +86,19 @@ pub struct References {
 
 pub struct Import {
     /// The name that the import binds: `c` in `import a.b as c`, and `a` in `import a.b`.
-    pub alias: String,
+    pub(crate) alias: String,
     /// The original name of what is bound: `b` in `import a.b as c`, and `a` in `import a.b`.
-    pub name: String,
+    pub(crate) name: String,
     /// Whether the name comes from a module of the same name, as in `from config import config`.
-    pub is_from_namesake: bool,
+    pub(crate) is_from_namesake: bool,
     /// `a.b` in `import a.b`, and in `from ..a.b import c`.
-    pub module: String,
+    pub(crate) module: String,
     /// The number of dots before the module.
-    pub level: u32,
+    pub(crate) level: u32,
     /// `c` in `from a.b import c`.
-    pub member: Option<String>,
+    pub(crate) member: Option<String>,
     /// Whether the alias stands for the first package in `module`, as in `import a.b`.
-    pub binds_package: bool,
+    pub(crate) binds_package: bool,
 }
 
 /// What code can see besides the definitions that it names. Each level includes those before it.

@@ -14,10 +14,10 @@ use crate::fingerprint::syntax::digest;
 
 #[derive(Default)]
 pub(crate) struct Targets {
-    pub globals: HashSet<Global>,
+    pub(crate) globals: HashSet<Global>,
     /// Whether the statement may change something that has no name in the project.
-    pub has_others: bool,
-    pub decorators: HashSet<Global>,
+    pub(crate) has_others: bool,
+    pub(crate) decorators: HashSet<Global>,
 }
 
 impl Targets {

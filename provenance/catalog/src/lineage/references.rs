@@ -10,7 +10,7 @@ use dagmar_types::value::Value;
 
 /// The part of one run's results that a parameter has got.
 pub(super) struct ReferencedResult {
-    pub target: ReferenceTarget,
+    pub(crate) target: ReferenceTarget,
     output: Option<String>,
 }
 

@@ -50,13 +50,13 @@ const VALUE_CHARS_MAX: usize = 200;
 /// A file or a directory that a step has read or written.
 #[derive(Clone)]
 pub(super) struct Data {
-    pub kind: Kind,
+    pub(crate) kind: Kind,
     /// Its path and its content.
-    pub layer: Layer,
+    pub(crate) layer: Layer,
     /// The patterns of the step's `get`, which select files from a directory. None selects all.
-    pub patterns: Option<Rc<[PathPattern]>>,
+    pub(crate) patterns: Option<Rc<[PathPattern]>>,
     /// The index of the step that has returned it.
-    pub provider: Option<usize>,
+    pub(crate) provider: Option<usize>,
 }
 
 /// A parameter that a step was given.
@@ -112,7 +112,7 @@ struct Items {
 /// Reads blobs within a budget. A missing or forged blob counts as empty, so that it does not hide
 /// all other lineage.
 pub(super) struct Reader<'a> {
-    pub source: &'a dyn BlobSource,
+    pub(crate) source: &'a dyn BlobSource,
     finder: DataFinder<'a>,
     work: usize,
     /// Cached lists of files, by the root of a tree or by the blob of shared inputs.

@@ -17,8 +17,8 @@ use crate::{ITEMS_MAX, to_message};
 #[derive(Clone, Copy)]
 pub(super) struct Blame<'a> {
     /// A dot path; empty for the run as a whole.
-    pub step: &'a str,
-    pub relevance: Relevance,
+    pub(crate) step: &'a str,
+    pub(crate) relevance: Relevance,
 }
 
 impl Blame<'_> {
@@ -30,16 +30,16 @@ impl Blame<'_> {
 /// The causes of one step. Each is there once, with the highest relevance that it was added with.
 #[derive(Default)]
 pub(super) struct CauseList {
-    pub all: Vec<v1::Cause>,
+    pub(crate) all: Vec<v1::Cause>,
     /// Indices into `all`, by the subject of the cause, such as `parameter lr`.
     by_subject: HashMap<String, usize>,
     counts: HashMap<Relevance, usize>,
-    pub omitted: usize,
+    pub(crate) omitted: usize,
     /// How many causes other than unrelated ones were offered, including repeated and omitted ones.
     /// Callers read it before and after a comparison to learn whether that has found anything.
-    pub relevant_findings: usize,
+    pub(crate) relevant_findings: usize,
     /// No results differ, so nothing is a cause.
-    pub is_all_unrelated: bool,
+    pub(crate) is_all_unrelated: bool,
 }
 
 impl CauseList {

@@ -66,8 +66,8 @@ pub(super) struct Explanation {
 }
 
 pub(super) struct Causes {
-    pub listed: Vec<v1::Cause>,
-    pub omitted: u64,
+    pub(crate) listed: Vec<v1::Cause>,
+    pub(crate) omitted: u64,
 }
 
 pub(super) fn explain(

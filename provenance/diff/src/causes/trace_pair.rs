@@ -10,10 +10,10 @@ use crate::reads::{self, FileChange, Reads};
 
 /// A step of which both runs have a complete trace.
 pub(super) struct TracePair<'a> {
-    pub index: usize,
-    pub steps: [&'a NodeRecord; 2],
-    pub traces: [&'a Trace; 2],
-    pub reads: [&'a Reads; 2],
+    pub(crate) index: usize,
+    pub(crate) steps: [&'a NodeRecord; 2],
+    pub(crate) traces: [&'a Trace; 2],
+    pub(crate) reads: [&'a Reads; 2],
 }
 
 impl TracePair<'_> {

@@ -26,8 +26,8 @@ use crate::software::{load_environments, package_versions};
 
 /// A complete trace, whose inputs have been moved to `reads`.
 pub(super) struct LoadedTrace {
-    pub trace: Trace,
-    pub reads: Reads,
+    pub(crate) trace: Trace,
+    pub(crate) reads: Reads,
 }
 
 /// What has been found out about a traced step before the rest of its key is compared.

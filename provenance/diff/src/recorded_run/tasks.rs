@@ -16,7 +16,7 @@ use super::{RecordedRun, working_directory};
 pub struct RecordedTask {
     pub node: NodeRecord,
     /// The working directory, relative to the project.
-    pub directory: PathBuf,
+    directory: PathBuf,
     /// None if the step was not traced, or the run was imported without its files.
     pub trace: Option<Trace>,
     /// Their paths are relative to the project.

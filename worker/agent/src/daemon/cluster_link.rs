@@ -41,11 +41,11 @@ pub struct JoinConfig {
 }
 
 pub struct ClusterLink {
-    pub join: JoinConfig,
-    pub events: EventSender,
-    pub connections: Arc<WorkerConnections>,
+    pub(crate) join: JoinConfig,
+    pub(crate) events: EventSender,
+    pub(crate) connections: Arc<WorkerConnections>,
     /// Set whenever a lease stream opens. See [`ClusterLink::delay`].
-    pub assigned_delay: watch::Sender<Duration>,
+    pub(crate) assigned_delay: watch::Sender<Duration>,
 }
 
 impl ClusterLink {

@@ -18,8 +18,8 @@ const INTERVAL: Duration = Duration::from_secs(5);
 /// What one round has found.
 #[derive(Default)]
 pub struct ProbeFaults {
-    pub disk: Option<String>,
-    pub command: Option<String>,
+    pub(crate) disk: Option<String>,
+    pub(crate) command: Option<String>,
 }
 
 pub struct Probes {

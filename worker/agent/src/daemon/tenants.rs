@@ -60,14 +60,14 @@ const ROOT_UID: u32 = 0;
 const ROOT_GID: u32 = 0;
 
 pub struct Tenants {
-    pub arguments: WorkerArguments,
-    pub data_dir: PathBuf,
-    pub users: TaskUsers,
-    pub gpus: Arc<GpuMonitor>,
-    pub endpoints: AddressList,
-    pub credentials: Credentials,
-    pub events: Sender<DaemonEvent>,
-    pub inspector: Arc<Inspector>,
+    pub(crate) arguments: WorkerArguments,
+    pub(crate) data_dir: PathBuf,
+    pub(crate) users: TaskUsers,
+    pub(crate) gpus: Arc<GpuMonitor>,
+    pub(crate) endpoints: AddressList,
+    pub(crate) credentials: Credentials,
+    pub(crate) events: Sender<DaemonEvent>,
+    pub(crate) inspector: Arc<Inspector>,
 }
 
 impl TenantSource for Tenants {

@@ -25,7 +25,7 @@ pub struct TransferConnection {
 }
 
 pub struct OpenConnection {
-    pub connection: Connection,
+    pub(crate) connection: Connection,
     address: Address,
     last_used_at: Mutex<Instant>,
 }

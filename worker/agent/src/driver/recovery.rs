@@ -24,14 +24,14 @@ use crate::executor::process::TrialRunner;
 
 #[derive(Default)]
 pub(super) struct Recovery {
-    pub leases: Vec<RecoveredLease>,
+    pub(crate) leases: Vec<RecoveredLease>,
     /// The tasks of the leases that still run.
-    pub tasks: SortedMap<Fence, Arc<Task>>,
+    pub(crate) tasks: SortedMap<Fence, Arc<Task>>,
     /// If the earlier daemon has crashed: how far its trials without an outcome had come.
-    pub crashed: SortedMap<Fence, LeaseState>,
+    pub(crate) crashed: SortedMap<Fence, LeaseState>,
     /// The supervisor of the earlier daemon. Only [`Recovery::assume_running`] sets it, and only if
     /// the host has not restarted.
-    pub supervisor: Option<SupervisorMark>,
+    pub(crate) supervisor: Option<SupervisorMark>,
 }
 
 impl Recovery {

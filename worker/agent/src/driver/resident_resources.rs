@@ -20,10 +20,10 @@ use dagmar_types::lease::TenantId;
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Holdings {
     /// The resources of idle processes.
-    pub idle: SortedMap<String, u64>,
+    pub(crate) idle: SortedMap<String, u64>,
     /// The IDs of the process sets (pools of resident processes) that were told to exit and have
     /// not done so yet, in ascending order.
-    pub exiting: Vec<u64>,
+    pub(crate) exiting: Vec<u64>,
 }
 
 #[derive(Debug, PartialEq, Eq)]

@@ -55,20 +55,20 @@ const STACK_BYTES: usize = 8 << 20;
 /// What all tenants share.
 #[derive(Clone)]
 pub(super) struct Host {
-    pub cpu_millis: u32,
-    pub resources: Vec<(String, u64)>,
-    pub logs: Arc<LogStore>,
-    pub gpus: GpuClaims,
-    pub preemption: Option<Arc<Preemption>>,
-    pub report_batches: Sender<ReportBatch>,
+    pub(crate) cpu_millis: u32,
+    pub(crate) resources: Vec<(String, u64)>,
+    pub(crate) logs: Arc<LogStore>,
+    pub(crate) gpus: GpuClaims,
+    pub(crate) preemption: Option<Arc<Preemption>>,
+    pub(crate) report_batches: Sender<ReportBatch>,
     /// Wakes the driver, so that it reads the reports.
-    pub wake: Arc<dyn Fn() + Send + Sync>,
+    pub(crate) wake: Arc<dyn Fn() + Send + Sync>,
 }
 
 /// Reports that the driver reads together.
 pub(super) struct ReportBatch {
-    pub tenant: TenantId,
-    pub reports: Vec<Report>,
+    pub(crate) tenant: TenantId,
+    pub(crate) reports: Vec<Report>,
 }
 
 /// A tenant that has not started yet.

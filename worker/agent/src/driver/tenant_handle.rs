@@ -30,19 +30,19 @@ pub(super) enum Phase {
 }
 
 pub(super) struct TenantHandle {
-    pub mailbox: Arc<Mailbox>,
-    pub phase: Phase,
+    pub(crate) mailbox: Arc<Mailbox>,
+    pub(crate) phase: Phase,
     /// The dispatched trials that have not ended.
-    pub open: SortedSet<Fence>,
+    pub(crate) open: SortedSet<Fence>,
     /// The open trials that the tenant was asked to stop.
-    pub stopping: SortedSet<Fence>,
-    pub fault: Option<String>,
-    pub transfer_stall: Option<String>,
+    pub(crate) stopping: SortedSet<Fence>,
+    pub(crate) fault: Option<String>,
+    pub(crate) transfer_stall: Option<String>,
     /// The size of its caches, once it has been told one.
-    pub cache_share: Option<u64>,
+    pub(crate) cache_share: Option<u64>,
     /// What it was last told with [`Request::SetMemoryShare`].
-    pub memory_share: Option<u64>,
-    pub is_evicting: bool,
+    pub(crate) memory_share: Option<u64>,
+    pub(crate) is_evicting: bool,
     has_mail: bool,
     /// How often the tenant had read its mailbox at the last check.
     last_turn: u64,

@@ -21,15 +21,15 @@ use super::TaskLaunch;
 
 /// The command line of a process, with the program's name for messages.
 pub(super) struct CommandLine {
-    pub argv: PackedStrings,
-    pub program: String,
+    pub(crate) argv: PackedStrings,
+    pub(crate) program: String,
     /// Whether the exports of a script are collected.
-    pub collects_exports: bool,
+    pub(crate) collects_exports: bool,
     /// The virtual environment in which the command runs.
-    pub virtual_env: Option<VirtualEnvironment>,
+    pub(crate) virtual_env: Option<VirtualEnvironment>,
     /// Whether the tracer, an executor or the builder starts the command. These launchers set the
     /// variables that must reach the command without affecting a launcher.
-    pub has_launcher: bool,
+    pub(crate) has_launcher: bool,
 }
 
 #[derive(Debug, thiserror::Error)]

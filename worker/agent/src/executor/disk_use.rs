@@ -33,7 +33,7 @@ pub struct TrialFiles {
 
 /// The trial that has filled a disk, and its error message.
 pub struct DiskCulprit {
-    pub fence: Fence,
+    pub(crate) fence: Fence,
     pub(super) message: String,
 }
 

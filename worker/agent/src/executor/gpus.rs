@@ -48,9 +48,9 @@ const IDLE_TIME_MIN: Duration = Duration::from_secs(2);
 #[derive(Clone, Debug, Default)]
 pub struct GpuOffer {
     /// Has their names, and their latest measurements.
-    pub monitor: Arc<GpuMonitor>,
+    pub(crate) monitor: Arc<GpuMonitor>,
     /// The value of `CUDA_VISIBLE_DEVICES` for tasks that ask for no GPU; None: not set.
-    pub default_visible: Option<String>,
+    pub(crate) default_visible: Option<String>,
     /// Present if other local runs use the same GPUs.
     pub registry: Option<Arc<GpuRegistry>>,
 }

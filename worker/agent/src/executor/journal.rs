@@ -28,8 +28,8 @@ const FILE_BYTES_MAX: u64 = 8 << 20;
 /// A requested trial.
 #[derive(Clone, Debug)]
 pub struct JournalEntry {
-    pub start: StartTrial,
-    pub allocation: Allocation,
+    pub(crate) start: StartTrial,
+    pub(crate) allocation: Allocation,
 }
 
 /// What this worker has given to a trial.

@@ -39,20 +39,20 @@ pub use trials::TrialReport;
 /// A task that is about to start.
 #[derive(Clone, Copy)]
 pub struct TaskLaunch<'a> {
-    pub name: &'a TrialName,
-    pub task: &'a Task,
+    name: &'a TrialName,
+    task: &'a Task,
     /// The project, or the trial's copy of it.
-    pub project: &'a Path,
-    pub python: &'a PythonSdk,
+    project: &'a Path,
+    python: &'a PythonSdk,
     /// For a launcher whose command is not one of its descendants.
-    pub limits: Limits,
+    limits: Limits,
     /// The names of the trial's GPUs.
-    pub gpus: &'a [String],
+    gpus: &'a [String],
     /// For a step in a container.
-    pub init: Option<&'a ProgramCopy>,
+    init: Option<&'a ProgramCopy>,
     /// Whether the command runs under the tracer.
-    pub is_traced: bool,
-    pub extra_mounts: &'a [NamedMount],
+    is_traced: bool,
+    extra_mounts: &'a [NamedMount],
 }
 
 /// A way to run the command of a task.

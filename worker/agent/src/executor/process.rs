@@ -82,7 +82,7 @@ pub struct TrialRunner {
     /// Declared first, so that the backlog is closed first. Dropping `supervisor` waits for the
     /// listener, which may itself be waiting for room in the backlog.
     _backlog: BacklogGuard,
-    pub supervisor: SupervisorClient,
+    pub(crate) supervisor: SupervisorClient,
     shared: Arc<Shared>,
     project: PathBuf,
     /// `project` in the form in which it is sent to the supervisor.

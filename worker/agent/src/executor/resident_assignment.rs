@@ -66,8 +66,8 @@ pub enum Admitted {
 
 /// A trial that can be prepared, and the files of its set.
 pub struct Assignment {
-    pub start: StartTrial,
-    pub files: Arc<ResidentFiles>,
+    pub(crate) start: StartTrial,
+    pub(crate) files: Arc<ResidentFiles>,
 }
 
 struct Group {

@@ -19,10 +19,10 @@ use tracing::{info, warn};
 #[derive(Clone, Debug, Default)]
 pub struct StepLimits {
     /// None: only the supervisor's watchdog enforces the limits.
-    pub cgroups: Option<Cgroups>,
-    pub max_processes: Option<u32>,
+    pub(crate) cgroups: Option<Cgroups>,
+    max_processes: Option<u32>,
     /// `--min-free-space`; None: its default.
-    pub min_free_bytes: Option<u64>,
+    pub(crate) min_free_bytes: Option<u64>,
 }
 
 impl StepLimits {

@@ -45,12 +45,12 @@ pub(super) fn is_reference(name: &str) -> bool {
 
 /// Finds and pulls images with the rights of one step.
 pub(super) struct ImageResolver<'a> {
-    pub engine: &'a Engine,
-    pub login: Option<RegistryLogin>,
+    pub(crate) engine: &'a Engine,
+    pub(crate) login: Option<RegistryLogin>,
     /// The name by which the step has selected `login`, for the records of `private_images`.
-    pub credentials: Option<&'a str>,
+    pub(crate) credentials: Option<&'a str>,
     /// None if the step can reach the engine, and thus all of its images.
-    pub private_images: Option<&'a PrivateImages>,
+    pub(crate) private_images: Option<&'a PrivateImages>,
 }
 
 impl ImageResolver<'_> {

@@ -29,8 +29,8 @@ const ENGINE_DIRS: [&str; 6] = [
 
 #[derive(Serialize, Deserialize)]
 pub struct MountPoint {
-    pub target: PathBuf,
-    pub content: Content,
+    pub(crate) target: PathBuf,
+    pub(crate) content: Content,
 }
 
 #[derive(Serialize, Deserialize)]

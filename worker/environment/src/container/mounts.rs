@@ -28,9 +28,9 @@ pub const OUTPUT: &str = "DAGMAR_OUTPUT";
 pub const MOUNTS_FILE: &str = ".dagmar/mounts";
 
 pub struct Mount {
-    pub source: Source,
-    pub target: PathBuf,
-    pub is_read_only: bool,
+    pub(crate) source: Source,
+    pub(crate) target: PathBuf,
+    pub(crate) is_read_only: bool,
 }
 
 pub enum Source {

@@ -19,9 +19,9 @@ pub struct PrivateFiles(PathBuf);
 
 /// A mount whose source exists on the host.
 pub struct Bind {
-    pub source: PathBuf,
-    pub target: PathBuf,
-    pub is_read_only: bool,
+    pub(crate) source: PathBuf,
+    pub(crate) target: PathBuf,
+    pub(crate) is_read_only: bool,
 }
 
 impl PrivateFiles {

@@ -24,7 +24,7 @@ const PROGRAM: &str = "dagmar";
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct ProgramCopy {
-    pub directory: PathBuf,
+    pub(crate) directory: PathBuf,
     /// None if the program is linked statically.
     loader: Option<PathBuf>,
 }

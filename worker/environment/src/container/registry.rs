@@ -19,7 +19,7 @@ pub const DOCKER_HUB: &str = "docker.io";
 /// The name of an image without its tag and digest, equal for all of its spellings.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Repository {
-    pub registry: String,
+    pub(crate) registry: String,
     path: String,
 }
 
@@ -69,10 +69,10 @@ fn before(separator: char, text: &str) -> &str {
 /// The credentials for one registry.
 #[derive(Serialize, Deserialize)]
 pub struct RegistryLogin {
-    pub registry: String,
-    pub username: String,
-    pub password: String,
-    pub identity_token: Option<String>,
+    pub(crate) registry: String,
+    pub(crate) username: String,
+    pub(crate) password: String,
+    pub(crate) identity_token: Option<String>,
 }
 
 /// The file that `docker login` and `podman login` write.

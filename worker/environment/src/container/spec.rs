@@ -47,11 +47,11 @@ pub struct ContainerSpec {
 
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub struct ContainerLimits {
-    pub cpu_millis: u32,
+    pub(crate) cpu_millis: u32,
     /// In bytes; 0: no limit.
-    pub memory: u64,
-    pub max_processes: Option<u32>,
-    pub is_best_effort: bool,
+    pub(crate) memory: u64,
+    pub(crate) max_processes: Option<u32>,
+    pub(crate) is_best_effort: bool,
 }
 
 impl ContainerLimits {

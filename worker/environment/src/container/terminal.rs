@@ -15,8 +15,8 @@ const CHUNK_BYTES: usize = 4_096;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub struct TerminalSize {
-    pub rows: i32,
-    pub columns: i32,
+    pub(crate) rows: i32,
+    pub(crate) columns: i32,
 }
 
 pub fn size() -> Option<TerminalSize> {

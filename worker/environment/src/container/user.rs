@@ -18,11 +18,11 @@ const HOME_BYTES_MAX: usize = 4_096;
 
 #[derive(Clone, Serialize, Deserialize)]
 pub struct ContainerUser {
-    pub name: String,
-    pub uid: u32,
-    pub gid: u32,
+    pub(crate) name: String,
+    pub(crate) uid: u32,
+    pub(crate) gid: u32,
     /// Supplementary groups.
-    pub groups: Vec<u32>,
+    pub(crate) groups: Vec<u32>,
 }
 
 impl ContainerUser {

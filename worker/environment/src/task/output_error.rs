@@ -7,8 +7,8 @@ use dagmar_types::error::sanitize;
 /// Outputs that cannot be read: the place, the reason, and what to write instead.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct BadOutput {
-    pub location: OutputLocation,
-    pub reason: String,
+    pub(crate) location: OutputLocation,
+    pub(crate) reason: String,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]

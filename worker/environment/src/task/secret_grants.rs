@@ -25,15 +25,15 @@ pub struct SecretGrants {
     /// Environment variable of the worker that steps can list in `secrets` (repeatable). Write
     /// ml:NAME to grant it to the namespace ml
     #[arg(long, value_name = "NAME", value_parser = parse_grant)]
-    pub secret: Vec<Granted<String>>,
+    secret: Vec<Granted<String>>,
     /// Grant a file in the worker's secrets directory to a namespace (repeatable). Other files
     /// belong to `default`
     #[arg(long, value_name = "NAMESPACE:NAME", value_parser = parse_grant)]
-    pub secret_file: Vec<Granted<String>>,
+    secret_file: Vec<Granted<String>>,
     /// Let a namespace read the secrets in AWS Secrets Manager whose names start with PREFIX
     /// (repeatable) [default: `default` can read all]
     #[arg(long, value_name = "NAMESPACE:PREFIX", value_parser = parse_grant)]
-    pub aws_secrets: Vec<Granted<String>>,
+    aws_secrets: Vec<Granted<String>>,
 }
 
 fn parse_grant(text: &str) -> Result<Granted<String>, Error> {

@@ -38,10 +38,10 @@ const GUESSABLE_BYTES_MAX: u64 = 4_096;
 
 /// A file to store.
 pub struct TracedFile<'a> {
-    pub path: &'a Path,
-    pub hash: Digest,
-    pub size: u64,
-    pub is_executable: bool,
+    pub(crate) path: &'a Path,
+    pub(crate) hash: Digest,
+    pub(crate) size: u64,
+    pub(crate) is_executable: bool,
 }
 
 /// Recognizes the files that are recorded only by a salted hash.

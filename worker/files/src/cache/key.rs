@@ -57,21 +57,21 @@ const UNREADABLE: Digest = Digest([1; 32]);
 /// The parts of a key that are known before the step runs.
 pub struct FixedKey {
     task: Arc<Task>,
-    pub key: StepKey,
-    pub digest: Digest,
+    pub(crate) key: StepKey,
+    pub(crate) digest: Digest,
     /// The key of the entry with the selectors of this command.
-    pub selectors_entry: Digest,
+    pub(crate) selectors_entry: Digest,
 }
 
 /// The context of all cache operations for one trial. The sibling modules add methods to it.
 pub struct Trial<'a> {
-    pub workspaces: &'a Workspaces,
-    pub start: &'a StartTrial,
+    pub(crate) workspaces: &'a Workspaces,
+    pub(crate) start: &'a StartTrial,
     /// The project, or the trial's copy of it.
-    pub project: &'a Path,
-    pub salt: Salt,
-    pub run: Arc<RunMemo>,
-    pub step: Arc<StepMemo>,
+    pub(crate) project: &'a Path,
+    pub(crate) salt: Salt,
+    pub(crate) run: Arc<RunMemo>,
+    pub(crate) step: Arc<StepMemo>,
 }
 
 impl<'a> Trial<'a> {

@@ -72,8 +72,8 @@ pub struct Miss {
 
 /// A result that is valid for a trial.
 pub struct Hit {
-    pub result: CachedResult,
-    pub trace: Trace,
+    result: CachedResult,
+    pub(crate) trace: Trace,
     plan: HitPlan,
 }
 

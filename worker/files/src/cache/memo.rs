@@ -45,45 +45,45 @@ pub struct RunMemo {
     /// By path, with `*` for every item.
     steps: Mutex<HashMap<String, Arc<StepMemo>>>,
     /// The project at submission.
-    pub snapshot: OnceLock<Tree>,
+    pub(crate) snapshot: OnceLock<Tree>,
     /// The project files that traced steps have written, or that their cache hits have restored.
-    pub written: Mutex<HashSet<TracedPath>>,
+    pub(crate) written: Mutex<HashSet<TracedPath>>,
     /// For each updated file, the key of the cache entry that makes its writer up to date.
-    pub updaters: Mutex<HashMap<TracedPath, Digest>>,
+    pub(crate) updaters: Mutex<HashMap<TracedPath, Digest>>,
     /// The shared inputs that are in the project. If a cache hit restores one of these files, each
     /// [`Verdict`] may be outdated, so [`Memos::note_host_change`] must be called.
-    pub shared_paths: Mutex<HashSet<TracedPath>>,
+    pub(crate) shared_paths: Mutex<HashSet<TracedPath>>,
     /// The files stored with the traces of this run, by hash, so that none is stored twice.
-    pub stored: Mutex<HashMap<Digest, FileContent>>,
+    pub(crate) stored: Mutex<HashMap<Digest, FileContent>>,
     /// The files that the catalog stores in packs (blobs with several files), by hash. Building
     /// this index reads every listing in the catalog, so it is done only on demand.
-    pub packed: OnceLock<HashMap<Digest, FileContent>>,
+    pub(crate) packed: OnceLock<HashMap<Digest, FileContent>>,
     /// A local cache hit restarts the retention of its blobs, to protect them from garbage
     /// collection. These are the blobs for which the run has done so already.
-    pub renewed: Mutex<HashSet<Digest>>,
+    pub(crate) renewed: Mutex<HashSet<Digest>>,
 }
 
 /// What the attempts of one step share, across all items of the maps around it.
 #[derive(Default)]
 pub struct StepMemo {
     /// The parts of the cache key that are known before the step runs.
-    pub fixed_key: Mutex<Option<Fresh<Arc<FixedKey>>>>,
-    pub selectors: Mutex<Option<Fresh<Selectors>>>,
+    pub(crate) fixed_key: Mutex<Option<Fresh<Arc<FixedKey>>>>,
+    pub(crate) selectors: Mutex<Option<Fresh<Selectors>>>,
     /// For each parameter name, the value that was hashed last, and its hash. A large value that
     /// all items receive is thus hashed only once.
-    pub values: Mutex<HashMap<Arc<str>, (Value, Digest)>>,
+    pub(crate) values: Mutex<HashMap<Arc<str>, (Value, Digest)>>,
     /// A value can refer to stored data, which this worker must be allowed to read. These are the
     /// hashes of the values that have passed that check.
-    pub allowed_values: Mutex<HashSet<Digest>>,
+    pub(crate) allowed_values: Mutex<HashSet<Digest>>,
     /// The latest verdict on each list of shared inputs, by the digest of the list's blob.
-    pub verdicts: Mutex<HashMap<Digest, Fresh<Verdict>>>,
+    pub(crate) verdicts: Mutex<HashMap<Digest, Fresh<Verdict>>>,
     /// The shared inputs of the step's last trace, which help to choose those of its next one.
-    pub shared_inputs: Mutex<Option<Arc<SharedInputs>>>,
+    pub(crate) shared_inputs: Mutex<Option<Arc<SharedInputs>>>,
     /// How much the step has used of its budget for storing copies of the files that it read.
-    pub input_bytes: AtomicU64,
+    pub(crate) input_bytes: AtomicU64,
     /// How much the step has used of its budget for storing copies of the files that it wrote.
     /// Published files, and those that a cache hit would restore, do not count.
-    pub written_bytes: AtomicU64,
+    pub(crate) written_bytes: AtomicU64,
 }
 
 /// The key of a cache entry, and the selectors that were read from it. A selector lists the further
@@ -93,13 +93,13 @@ type Selectors = (Digest, Arc<[Selector]>);
 /// A list of shared inputs, and whether they have changed on disk.
 #[derive(Clone)]
 pub struct Verdict {
-    pub shared: Arc<SharedInputs>,
-    pub comparison: Comparison,
+    pub(crate) shared: Arc<SharedInputs>,
+    pub(crate) comparison: Comparison,
 }
 
 /// A value that depends on the state of the host.
 pub struct Fresh<T> {
-    pub value: T,
+    pub(crate) value: T,
     read_at: Moment,
 }
 

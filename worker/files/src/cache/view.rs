@@ -23,7 +23,7 @@ pub struct StepView<'a> {
     files: LiveFiles<'a>,
     /// The copies of the modules that the step imports in place of their files.
     pinned: Option<LiveFiles<'a>>,
-    pub predicted: Option<&'a PredictedFiles>,
+    pub(crate) predicted: Option<&'a PredictedFiles>,
 }
 
 /// The states that project paths would have in a real run. They override what is on disk.
@@ -31,7 +31,7 @@ pub struct StepView<'a> {
 pub struct PredictedFiles {
     states: SortedMap<TracedPath, FileState>,
     /// The step would run in a copy that has no other files.
-    pub is_copy: bool,
+    pub(crate) is_copy: bool,
 }
 
 impl<'a> StepView<'a> {

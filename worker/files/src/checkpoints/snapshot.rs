@@ -67,17 +67,17 @@ pub struct SavedFiles {
     /// The pieces of the large files, which are not read again.
     large_files: HashMap<Stamp, Vec<FileContent>>,
     /// These are not uploaded again.
-    pub blobs: SortedSet<Digest>,
+    pub(crate) blobs: SortedSet<Digest>,
     /// Whether this attempt has saved the checkpoint, as opposed to restoring it.
-    pub is_own: bool,
+    pub(crate) is_own: bool,
 }
 
 /// A checkpoint whose new blobs are staged.
 pub struct Snapshot<'a> {
-    pub writer: OutputWriter<'a>,
-    pub root: Digest,
+    pub(crate) writer: OutputWriter<'a>,
+    pub(crate) root: Digest,
     /// The writer may have further blobs, from passes that started over.
-    pub files: SavedFiles,
+    pub(crate) files: SavedFiles,
 }
 
 struct Copier<'a> {

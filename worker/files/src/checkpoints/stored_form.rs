@@ -40,11 +40,11 @@ pub const PIECE_BYTES: u64 = WHOLE_BYTES_MAX - TAG_BYTES;
 /// What a checkpoint was made by and from.
 #[derive(Clone, Copy)]
 pub struct Label {
-    pub owner: CheckpointOwner,
+    pub(crate) owner: CheckpointOwner,
     /// The hash of the step's definition, values and artifacts.
-    pub inputs: Digest,
+    pub(crate) inputs: Digest,
     /// The lease of the last attempt that started with an empty directory.
-    pub origin: Fence,
+    pub(crate) origin: Fence,
 }
 
 impl Label {
@@ -116,9 +116,9 @@ pub fn trailer(modified: SystemTime, owner: CheckpointOwner) -> Vec<u8> {
 /// An unpacked checkpoint, which is removed unless its directory is moved away.
 pub struct Restored {
     _staging: TempDir,
-    pub directory: PathBuf,
-    pub origin: Fence,
-    pub files: SavedFiles,
+    pub(crate) directory: PathBuf,
+    pub(crate) origin: Fence,
+    pub(crate) files: SavedFiles,
 }
 
 impl Restored {

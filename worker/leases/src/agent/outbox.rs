@@ -21,10 +21,10 @@ use crate::stream::Stream;
 /// The messages that a turn sends, one of each kind.
 #[derive(Debug, Default)]
 pub(super) struct Outbox {
-    pub started: Vec<StartedTrial>,
-    pub outcomes: Vec<Outcome>,
-    pub returned: Vec<ReturnedLease>,
-    pub barriers: Vec<BarrierNotice>,
+    pub(crate) started: Vec<StartedTrial>,
+    pub(crate) outcomes: Vec<Outcome>,
+    returned: Vec<ReturnedLease>,
+    pub(crate) barriers: Vec<BarrierNotice>,
 }
 
 impl Agent {

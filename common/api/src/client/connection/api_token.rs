@@ -22,8 +22,8 @@ pub(super) const CREATE_HELP: &str =
 pub struct ApiToken {
     text: String,
     header: HeaderValue,
-    pub role: Role,
-    pub expires_at: WallTime,
+    pub(crate) role: Role,
+    pub(crate) expires_at: WallTime,
 }
 
 impl fmt::Debug for ApiToken {

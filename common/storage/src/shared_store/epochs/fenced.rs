@@ -33,9 +33,9 @@ pub(super) enum Access {
 
 #[derive(Clone)]
 pub(super) struct FencedStore {
-    pub inner: Arc<dyn ObjectStore>,
-    pub root: Key,
-    pub access: Access,
+    pub(crate) inner: Arc<dyn ObjectStore>,
+    pub(crate) root: Key,
+    pub(crate) access: Access,
 }
 
 impl FencedStore {

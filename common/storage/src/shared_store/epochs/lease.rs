@@ -27,7 +27,7 @@ pub(super) struct LeaseTerms {
     /// A deletion is abandoned this long after that renewal. None if it cannot be abandoned.
     expires_after: Option<Duration>,
     /// Includes a margin for a deletion that has been sent, but has yet to take effect.
-    pub takeover_delay: Duration,
+    pub(crate) takeover_delay: Duration,
 }
 
 impl LeaseTerms {

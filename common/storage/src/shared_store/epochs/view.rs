@@ -31,17 +31,17 @@ const EPOCH_SEPARATOR: &str = ".e";
 
 pub(super) struct EpochView {
     /// The prefix in the URL of the store.
-    pub root: Key,
-    pub epoch: u64,
+    pub(crate) root: Key,
+    pub(crate) epoch: u64,
     /// The epoch that wrote each inherited object. The names are relative to `root`, so that a
     /// store can be copied to another location.
-    pub inherited: SortedMap<String, u64>,
+    pub(crate) inherited: SortedMap<String, u64>,
 }
 
 pub(super) struct FencedObject {
     /// Relative to the root, and without the suffix.
-    pub name: String,
-    pub epoch: u64,
+    pub(crate) name: String,
+    pub(crate) epoch: u64,
 }
 
 impl EpochView {

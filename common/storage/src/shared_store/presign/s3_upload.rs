@@ -37,7 +37,7 @@ pub(super) enum IfExists {
 #[derive(Debug)]
 pub(super) struct UploadSigner {
     client: AmazonS3,
-    pub bucket: String,
+    pub(crate) bucket: String,
 }
 
 impl UploadSigner {

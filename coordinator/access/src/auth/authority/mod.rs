@@ -57,8 +57,8 @@ pub struct CertificateAuthority {
 
 /// A coordinator's TLS certificate chain and key.
 pub struct ServerIdentity {
-    pub chain: Vec<CertificateDer<'static>>,
-    pub key: PrivateKeyDer<'static>,
+    pub(crate) chain: Vec<CertificateDer<'static>>,
+    pub(crate) key: PrivateKeyDer<'static>,
 }
 
 impl CertificateAuthority {

@@ -25,16 +25,16 @@ const JOB_SESSION: Span = Span::from_secs(3_600);
 const SESSION_MAX: Span = Span::from_secs(7 * 24 * 3_600);
 
 pub struct ProviderConfig {
-    pub name: String,
+    pub(crate) name: String,
     /// Not normalised, because tokens must contain exactly this text.
-    pub issuer: String,
-    pub discovery_url: SecureUrl,
-    pub kind: ProviderKind,
-    pub name_claim: String,
-    pub groups_claim: String,
-    pub ca_file: Option<PathBuf>,
-    pub session_lifetime: Span,
-    pub bindings: Vec<Binding>,
+    pub(crate) issuer: String,
+    pub(crate) discovery_url: SecureUrl,
+    pub(crate) kind: ProviderKind,
+    pub(crate) name_claim: String,
+    pub(crate) groups_claim: String,
+    pub(crate) ca_file: Option<PathBuf>,
+    pub(crate) session_lifetime: Span,
+    pub(crate) bindings: Vec<Binding>,
 }
 
 pub enum ProviderKind {
@@ -46,23 +46,23 @@ pub enum ProviderKind {
 
 /// Dagmar's registration at a provider.
 pub struct OAuthClient {
-    pub id: String,
-    pub secret: Option<String>,
-    pub scope: String,
+    pub(crate) id: String,
+    pub(crate) secret: Option<String>,
+    pub(crate) scope: String,
 }
 
 /// Grants a role to whoever meets all of its conditions.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Binding {
-    pub group: Option<Pattern>,
+    pub(crate) group: Option<Pattern>,
     #[serde(default)]
-    pub claims: SortedMap<String, Pattern>,
+    pub(crate) claims: SortedMap<String, Pattern>,
     #[serde(deserialize_with = "role")]
-    pub role: Role,
+    pub(crate) role: Role,
     /// None for the role's default scope.
     #[serde(default, deserialize_with = "namespace")]
-    pub namespace: Option<NamespaceSet>,
+    pub(crate) namespace: Option<NamespaceSet>,
 }
 
 /// A text in which one `*` may stand for any characters.

@@ -26,8 +26,8 @@ pub const METADATA_LIFETIME: Duration = Duration::from_secs(600);
 pub const REFRESH_INTERVAL_MIN: Duration = Duration::from_secs(10);
 
 pub struct Provider {
-    pub config: ProviderConfig,
-    pub http: Client,
+    pub(crate) config: ProviderConfig,
+    pub(crate) http: Client,
     /// The result of the last successful refresh. It stays readable while another one runs.
     cached: Mutex<Option<Arc<Metadata>>>,
     /// The last refresh, even if it failed. Locked during a refresh, so that concurrent callers
@@ -41,7 +41,7 @@ struct Refresh {
 }
 
 pub struct Metadata {
-    pub discovery: Discovery,
+    pub(crate) discovery: Discovery,
     keys: Vec<Jwk>,
     expires_at: Instant,
 }
@@ -51,9 +51,9 @@ pub struct Metadata {
 pub struct Discovery {
     issuer: String,
     jwks_uri: SecureUrl,
-    pub authorization_endpoint: Option<SecureUrl>,
-    pub device_authorization_endpoint: Option<SecureUrl>,
-    pub token_endpoint: Option<SecureUrl>,
+    pub(crate) authorization_endpoint: Option<SecureUrl>,
+    pub(crate) device_authorization_endpoint: Option<SecureUrl>,
+    pub(crate) token_endpoint: Option<SecureUrl>,
 }
 
 #[derive(Deserialize)]
@@ -64,7 +64,7 @@ struct KeySet {
 /// An error response of OAuth (RFC 6749, section 5.2).
 #[derive(Deserialize)]
 pub struct Rejection {
-    pub error: String,
+    pub(crate) error: String,
     error_description: Option<String>,
 }
 

@@ -20,8 +20,8 @@ const ATTEMPT_OVERHEAD_BYTES: usize = 128;
 #[derive(Clone, Default)]
 pub struct LatestMetrics {
     /// Lines of the attempt's metrics, in their order. The last one may be incomplete.
-    pub lines: Vec<u8>,
-    pub read_until: ChunkPosition,
+    pub(crate) lines: Vec<u8>,
+    pub(crate) read_until: ChunkPosition,
 }
 
 impl LatestMetrics {

@@ -41,7 +41,7 @@ const ABANDON_AFTER: Duration = Duration::from_secs(3_600);
 /// A place in the segments of one worker.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ChunkPosition {
-    pub segment: u32,
+    pub(crate) segment: u32,
     pub offset: u64,
 }
 
@@ -64,7 +64,7 @@ pub struct OutputChunk {
     pub namespace: Namespace,
     pub fence: Fence,
     pub start: ChunkPosition,
-    pub bytes: Arc<[u8]>,
+    pub(crate) bytes: Arc<[u8]>,
 }
 
 impl OutputChunk {

@@ -20,7 +20,7 @@ use crate::retry::{CallReuse, PlanReason};
 
 /// The section that has run the calls of one function.
 pub(super) struct SectionWithCalls<'a> {
-    pub function: NodeNo,
+    pub(crate) function: NodeNo,
     function_path: String,
     node: NodeNo,
     path: String,

@@ -35,11 +35,11 @@ pub enum Liveness {
 /// Looks up the holders, as `RUN/STEP`, of the locks that local runs share across coordinators.
 #[derive(Clone, Copy)]
 pub struct LockHolders<'a> {
-    pub of_pool: &'a dyn Fn(&PoolId) -> Option<PoolOccupancy>,
+    pub(crate) of_pool: &'a dyn Fn(&PoolId) -> Option<PoolOccupancy>,
     /// Given the path of a step that waits for files, returns their holder and its file pattern.
-    pub of_paths: &'a dyn Fn(&str) -> Option<(String, String)>,
+    pub(crate) of_paths: &'a dyn Fn(&str) -> Option<(String, String)>,
     /// What the workers say about the [`gpu_queries`].
-    pub of_gpus: &'a dyn Fn(ShortWorkerId, Fence) -> Option<v1::GpuWait>,
+    pub(crate) of_gpus: &'a dyn Fn(ShortWorkerId, Fence) -> Option<v1::GpuWait>,
 }
 
 impl LockHolders<'static> {

@@ -20,9 +20,9 @@ const PREFIX: &str = "names:";
 /// A project file that only the original wrote, and its counterpart in the reproduction.
 pub(super) struct RenamedFile<'t> {
     /// The nearest directory in which both runs wrote. It is empty for the project itself.
-    pub directory: &'t Path,
-    pub old: &'t TracedPath,
-    pub new: &'t TracedPath,
+    pub(crate) directory: &'t Path,
+    pub(crate) old: &'t TracedPath,
+    pub(crate) new: &'t TracedPath,
 }
 
 /// The value of `--ignore` for the names in a directory.

@@ -76,7 +76,7 @@ pub(super) struct InputAudit<'a> {
     shared: HashMap<Option<Digest>, Rc<SharedInputs>>,
     checked_shared: HashSet<SharedInputBlobs>,
     /// Whether a step has read a local file that differs from the recorded one.
-    pub has_other_data: bool,
+    pub(crate) has_other_data: bool,
 }
 
 /// The blobs with the shared inputs of one task in the two runs.

@@ -25,36 +25,36 @@ use super::generated_names::{
 /// comparing their files.
 pub(super) struct StepWrites<'a> {
     /// None if the original was not traced.
-    pub old: Option<&'a Trace>,
-    pub new: &'a Trace,
+    pub(crate) old: Option<&'a Trace>,
+    pub(crate) new: &'a Trace,
     /// The values of `--ignore`.
-    pub ignored: &'a [String],
+    pub(crate) ignored: &'a [String],
     /// Whether a path is not to be compared here.
-    pub is_skipped: &'a dyn Fn(&Path) -> bool,
+    pub(crate) is_skipped: &'a dyn Fn(&Path) -> bool,
     /// Whether a file is expected to differ between runs.
-    pub varies: &'a dyn Fn(&Path) -> bool,
+    pub(crate) varies: &'a dyn Fn(&Path) -> bool,
     /// Whether the reproduction had a file at a path before the step.
-    pub existed: &'a dyn Fn(&Path) -> bool,
+    pub(crate) existed: &'a dyn Fn(&Path) -> bool,
     /// Whether a file outside the project is the user's data, and does not belong to a tool.
-    pub is_data: &'a dyn Fn(&TracedPath) -> bool,
+    pub(crate) is_data: &'a dyn Fn(&TracedPath) -> bool,
 }
 
 #[derive(Default)]
 pub(super) struct ComparedWrites<'a> {
-    pub outputs: Outputs,
+    pub(crate) outputs: Outputs,
     /// The files of which one run has no hash that could be compared.
-    pub unknown: SortedSet<&'a TracedPath>,
+    pub(crate) unknown: SortedSet<&'a TracedPath>,
     /// The files of tools outside the project that only the reproduction wrote, such as a cache.
-    pub added: Vec<&'a TracedPath>,
-    pub suggestion: Suggestion,
+    pub(crate) added: Vec<&'a TracedPath>,
+    pub(crate) suggestion: Suggestion,
 }
 
 /// The values of `--ignore` with which the remaining files would be equal.
 #[derive(Default)]
 pub(super) struct Suggestion {
-    pub patterns: SortedSet<String>,
+    pub(crate) patterns: SortedSet<String>,
     /// Whether they show a file to be equal that differs only in its name.
-    pub reveals_equal_file: bool,
+    pub(crate) reveals_equal_file: bool,
 }
 
 impl<'a> StepWrites<'a> {

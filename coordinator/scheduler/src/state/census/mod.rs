@@ -17,8 +17,8 @@ use super::SchedulerState;
 
 #[derive(Debug, Default)]
 pub(crate) struct Census {
-    pub workers: WorkerCensus,
-    pub queues: QueueCensus,
+    pub(crate) workers: WorkerCensus,
+    pub(crate) queues: QueueCensus,
 }
 
 impl SchedulerState {

@@ -13,9 +13,9 @@ use dagmar_types::time::WallTime;
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct QueueCensus {
     /// Only the classes that have waiting trials.
-    pub classes: SortedMap<ClassNo, ClassQueue>,
+    pub(crate) classes: SortedMap<ClassNo, ClassQueue>,
     /// The runs that have ended and are not archived, as their end time and their index.
-    pub ended_runs: SortedSet<(WallTime, u32)>,
+    pub(crate) ended_runs: SortedSet<(WallTime, u32)>,
     /// The end times in `ended_runs`, by the index of the run.
     counted_ends: SortedMap<u32, WallTime>,
     /// Empty queues are left out.
@@ -29,11 +29,11 @@ pub(crate) struct QueueCensus {
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct ClassQueue {
     /// Trials that are ready and have no lease.
-    pub ready: u64,
+    pub(crate) ready: u64,
     /// The part of `ready` whose runs may start steps. A paused run may not, for example.
-    pub startable: u64,
+    pub(crate) startable: u64,
     /// Trials that have a lease, and wait on their worker for a free CPU or a resident process.
-    pub prefetched: u64,
+    pub(crate) prefetched: u64,
     heads: SortedSet<QueueHead>,
 }
 

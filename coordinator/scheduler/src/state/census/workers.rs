@@ -42,30 +42,30 @@ pub struct WorkerPosition {
 /// The entry of the log in which a worker got its current condition.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ConditionChange {
-    pub index: LogIndex,
+    index: LogIndex,
     pub worker: WorkerNo,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct WorkerGroupKey {
-    pub namespaces: NamespaceSet,
-    pub condition: WorkerCondition,
+    pub(crate) namespaces: NamespaceSet,
+    pub(crate) condition: WorkerCondition,
 }
 
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct WorkerGroup {
-    pub members: SortedSet<WorkerPosition>,
-    pub sums: WorkerSums,
+    pub(crate) members: SortedSet<WorkerPosition>,
+    pub(crate) sums: WorkerSums,
 }
 
 #[derive(Debug, Default)]
 pub(crate) struct WorkerCensus {
     counted: SortedMap<WorkerNo, CountedWorker>,
     /// No group is empty.
-    pub groups: SortedMap<WorkerGroupKey, WorkerGroup>,
-    pub by_condition: SortedSet<(WorkerCondition, WorkerNo)>,
+    pub(crate) groups: SortedMap<WorkerGroupKey, WorkerGroup>,
+    pub(crate) by_condition: SortedSet<(WorkerCondition, WorkerNo)>,
     /// The latest change of each worker. Loading a snapshot counts as a change of all workers.
-    pub changes: SortedMap<ConditionChange, WorkerCondition>,
+    pub(crate) changes: SortedMap<ConditionChange, WorkerCondition>,
 }
 
 /// A worker as it was last counted.

@@ -25,7 +25,7 @@ pub struct Keys {
     pub own: &'static [Key],
     /// Keys that are reserved for later versions, and rejected with a message that says so.
     pub planned: &'static [&'static str],
-    pub allows_unknown: bool,
+    pub(crate) allows_unknown: bool,
 }
 
 #[derive(Clone, Copy, Debug)]

@@ -29,10 +29,10 @@ const TEXT_BYTES_MAX: usize = 1_024;
 /// The pipeline whose triggers are being read.
 #[derive(Clone, Copy)]
 pub(super) struct TriggerOwner<'a> {
-    pub name: &'a str,
+    pub(crate) name: &'a str,
     /// Whether the file has the key `partition`, even an invalid one.
-    pub has_partition: bool,
-    pub partitioning: Option<&'a Partitioning>,
+    pub(crate) has_partition: bool,
+    pub(crate) partitioning: Option<&'a Partitioning>,
 }
 
 impl<'a> TriggerOwner<'a> {

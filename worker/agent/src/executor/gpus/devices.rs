@@ -13,12 +13,12 @@ const NEGLIGIBLE_MILLIS: u64 = 50;
 /// An offered device, as a trial finds it. Amounts are in thousandths of the device.
 pub(super) struct Candidate<'a> {
     /// Its position among the offered devices.
-    pub index: usize,
-    pub name: &'a str,
+    pub(crate) index: usize,
+    pub(crate) name: &'a str,
     /// What the grants of all runs leave.
-    pub room_millis: u64,
+    pub(crate) room_millis: u64,
     /// None if it is not measured.
-    pub state: Option<&'a GpuState>,
+    pub(crate) state: Option<&'a GpuState>,
 }
 
 impl Candidate<'_> {

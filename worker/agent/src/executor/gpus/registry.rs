@@ -85,7 +85,7 @@ pub(super) struct LockedRegistry<'a> {
 /// Keeps an entry in the registry until it is dropped.
 #[derive(Debug)]
 pub(super) struct Registration {
-    pub name: String,
+    pub(crate) name: String,
     file: File,
 }
 

@@ -48,9 +48,9 @@ pub(super) struct Launch {
 
 /// What the caller receives from the stand-in.
 pub(super) struct Handover {
-    pub launch: Launch,
-    pub stdout_log: OwnedFd,
-    pub stderr_log: OwnedFd,
+    pub(crate) launch: Launch,
+    pub(crate) stdout_log: OwnedFd,
+    pub(crate) stderr_log: OwnedFd,
 }
 
 /// The `MODE` for a stand-in that this process starts.

@@ -13,14 +13,14 @@ use super::path_set::PathSet;
 /// The paths that one step holds or waits for.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Claim {
-    pub run: String,
+    pub(crate) run: String,
     /// `RUN/STEP`.
-    pub step: String,
-    pub lineage: Lineage,
-    pub path_sets: Vec<PathSet>,
+    pub(crate) step: String,
+    pub(crate) lineage: Lineage,
+    pub(crate) path_sets: Vec<PathSet>,
     /// The mutex that the step has yet to take.
-    pub mutex: Option<String>,
-    pub is_granted: bool,
+    pub(crate) mutex: Option<String>,
+    pub(crate) is_granted: bool,
 }
 
 /// The step of another run for which a step waits.
@@ -44,9 +44,9 @@ pub enum Decision {
 
 /// The claims of all runs of a directory.
 pub struct ClaimTable<'a> {
-    pub claims: &'a [Claim],
+    pub(crate) claims: &'a [Claim],
     /// Names the step that holds a mutex.
-    pub mutex_holder: &'a dyn Fn(&str) -> Option<String>,
+    pub(crate) mutex_holder: &'a dyn Fn(&str) -> Option<String>,
 }
 
 impl ClaimTable<'_> {

@@ -13,11 +13,11 @@ use crate::local::parent_processes::{self, TRIAL_VARIABLE};
 pub struct Lineage {
     /// The PID namespace and ID of this process, such as `pid:[4026531836]42`. The ID alone is
     /// ambiguous, since containers can share a directory.
-    pub process: String,
+    pub(crate) process: String,
     /// The same for each process above it. A step cannot hide these by clearing its environment.
-    pub ancestors: Vec<String>,
+    pub(crate) ancestors: Vec<String>,
     /// The steps that have started this process, directly or through other runs, as `RUN/STEP`.
-    pub steps: Vec<String>,
+    pub(crate) steps: Vec<String>,
 }
 
 impl Lineage {

@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct PathSet {
     /// The pattern as the pipeline has it, for messages.
-    pub pattern: String,
+    pub(crate) pattern: String,
     /// The absolute path before the first component with a wildcard.
     base: String,
     /// The rest of the pattern. None: `base` is a file, or a directory with everything in it.

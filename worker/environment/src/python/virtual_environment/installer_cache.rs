@@ -23,7 +23,7 @@ pub struct UnsyncedBuild {
     /// A file in `parent` with the name `unsynced-HOST-ENVIRONMENT-BOOT`.
     note: PathBuf,
     /// The cache to use in place of uv's usual one, if that cannot be trusted.
-    pub replacement_cache: Option<PathBuf>,
+    pub(crate) replacement_cache: Option<PathBuf>,
 }
 
 impl UnsyncedBuild {

@@ -19,9 +19,9 @@ const HASHED_BYTES_MAX: u64 = 4 << 20;
 
 /// A directory or an archive with a package.
 pub struct LocalPackage {
-    pub path: PathBuf,
+    pub(crate) path: PathBuf,
     /// None if the environment has a copy of the package.
-    pub link: Option<PackageLink>,
+    pub(crate) link: Option<PackageLink>,
 }
 
 /// How an environment points to the directory of an editable package.

@@ -24,9 +24,9 @@ pub enum LockFormat {
 /// A package of a lockfile whose path does not exist on this host.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct MissingPackage {
-    pub name: String,
+    pub(crate) name: String,
     /// As the lockfile has it.
-    pub path: String,
+    pub(crate) path: String,
 }
 
 struct PackageLocation<'a> {

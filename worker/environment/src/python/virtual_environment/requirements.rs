@@ -18,14 +18,14 @@ const INCLUDE_DEPTH_MAX: usize = 8;
 #[derive(Default)]
 pub struct Requirements {
     /// The text in the files that decides the packages. It is part of the environment's identity.
-    pub content: String,
+    pub(crate) content: String,
     /// The list or the lockfile; None for a script.
-    pub file: Option<PathBuf>,
-    pub format: Option<LockFormat>,
-    pub script: Option<Script>,
+    pub(crate) file: Option<PathBuf>,
+    pub(crate) format: Option<LockFormat>,
+    pub(crate) script: Option<Script>,
     /// The packages that have a path.
-    pub local: Vec<LocalPackage>,
-    pub missing: Vec<MissingPackage>,
+    pub(crate) local: Vec<LocalPackage>,
+    pub(crate) missing: Vec<MissingPackage>,
 }
 
 impl Requirements {

@@ -19,12 +19,12 @@ const SDK_REQUIREMENT: &str = "cloudpickle>=3";
 /// What the builder needs to know about a script.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Script {
-    pub path: PathBuf,
+    pub(crate) path: PathBuf,
     /// Such as `>=3.11`; empty for any version.
-    pub requires_python: String,
-    pub dependencies: Vec<String>,
+    pub(crate) requires_python: String,
+    pub(crate) dependencies: Vec<String>,
     /// Whether `uv lock --script` has written a lockfile beside it.
-    pub is_locked: bool,
+    pub(crate) is_locked: bool,
     has_uv_settings: bool,
     /// The packages under `tool.uv.sources` that have a path.
     sources: Vec<PathBuf>,

@@ -29,11 +29,11 @@ const DIRECT_URL_INSTALLERS: [&str; 4] = ["pip", "uv", "poetry", "pdm"];
 
 /// The places in which a step may find an environment.
 pub(super) struct SearchedPlaces<'a> {
-    pub project: &'a Path,
-    pub working_dir: PathBuf,
+    pub(crate) project: &'a Path,
+    pub(crate) working_dir: PathBuf,
     /// The interpreter of the step, which may be anywhere in the project.
-    pub program: Option<PathBuf>,
-    pub inherited: &'a [(OsString, OsString)],
+    pub(crate) program: Option<PathBuf>,
+    pub(crate) inherited: &'a [(OsString, OsString)],
 }
 
 impl SearchedPlaces<'_> {

@@ -27,8 +27,8 @@ const CONTENT_BYTES_MAX: u64 = 32 << 20;
 
 pub struct EncodedBlock {
     /// Says which output the block covers, so that readers can select blocks without loading them.
-    pub extent: BlockExtent,
-    pub body: Vec<u8>,
+    pub(crate) extent: BlockExtent,
+    pub(crate) body: Vec<u8>,
 }
 
 /// Builds a block. `chunks` must not be empty, and must be sorted by fence and then by offset.

@@ -32,8 +32,8 @@ pub struct StoredOutput {
 }
 
 pub struct StoredBlock {
-    pub key: BodyKey,
-    pub extent: BlockExtent,
+    pub(crate) key: BodyKey,
+    pub(crate) extent: BlockExtent,
 }
 
 impl StoredOutput {

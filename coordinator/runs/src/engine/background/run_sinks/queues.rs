@@ -42,9 +42,9 @@ struct Queue {
 
 /// The queue of a destination. The names can contain secrets.
 pub struct QueueKey {
-    pub dedicated: String,
+    pub(crate) dedicated: String,
     /// The queue to use if there are too many; None if the destination always gets its own.
-    pub shared: Option<String>,
+    pub(crate) shared: Option<String>,
 }
 
 /// One attempt at a delivery. Each client that it uses has a deadline.
