@@ -162,7 +162,7 @@ impl History {
         for command in resume_all(&world.state) {
             world.apply(command);
         }
-        world.settle();
+        world.finish_backfills();
         world.rebuild_stale();
         assert_backfills_have_ended(&world.state);
 

@@ -452,7 +452,13 @@ pub fn resume_all(state: &State) -> Vec<Command> {
             commands.push(set_paused(name, false));
         }
     }
-    for backfill in deployments.backfills().iter() {
+    commands.extend(resume_backfills(state));
+    commands
+}
+
+pub fn resume_backfills(state: &State) -> Vec<Command> {
+    let mut commands = Vec::new();
+    for backfill in state.within_default().deployments().backfills().iter() {
         if backfill.state == BackfillState::Paused {
             commands.push(set_backfill_state(backfill.id, BackfillState::Running));
         }

@@ -25,6 +25,7 @@ use super::model::Status;
 use super::references::registry_change;
 use super::requests::change;
 use super::translation::wall_time;
+use super::users::resume_backfills;
 use crate::executor::outcome;
 use crate::scenario::state_fixture::StateFixture;
 
@@ -162,6 +163,21 @@ impl World {
         panic!("the builds never end");
     }
 
+    /// Continues the backfills as often as their failures pause them.
+    pub fn finish_backfills(&mut self) {
+        for _ in 0..ROUNDS_MAX {
+            self.settle();
+            let commands = resume_backfills(&self.state);
+            if commands.is_empty() {
+                return;
+            }
+            for command in commands {
+                self.apply(command);
+            }
+        }
+        panic!("a backfill pauses for ever");
+    }
+
     /// `dagmar backfill --stale`. Whatever stays stale must have been reported as blocked or left out.
     pub fn rebuild_stale(&mut self) {
         let request = BackfillRequest {
@@ -179,7 +195,7 @@ impl World {
             let Reply::Created(id) = self.apply(command) else {
                 panic!("the backfill is refused");
             };
-            self.settle();
+            self.finish_backfills();
             blocked = self
                 .reconciler
                 .backfills()

@@ -367,7 +367,9 @@ fn decide_start(
     start.writes_partition =
         deployment.write_stamp.is_some() || matches!(counted, Ok(()) | Err(NotCounted::Early));
     if start.writes_partition {
-        if let Err(reason @ (NotCounted::Early | NotCounted::OtherParameters)) = &counted
+        if let Err(reason) = &counted
+            && run.context().reproduction.is_none()
+            && pipeline.has_periods_of(&run.graph().settings)
             && partitions.ids().any(|id| pipeline.has_data(&id))
         {
             return Verdict::Cancel(format!(

@@ -8,7 +8,7 @@ use dagmar_types::ids::RunNo;
 use dagmar_types::partition::PartitionId;
 
 use super::AutomationTurn;
-use crate::deployment::{BackfillFilter, ChildBuild, HandledEvent, Stamp};
+use crate::deployment::{BackfillFilter, Build, ChildBuild, HandledEvent, Stamp};
 
 /// Bounds the record of a build, and the work of encoding a parent's context for each new child.
 const CHILD_PARTITIONS_MAX: usize = 2_000;
@@ -144,6 +144,41 @@ impl AutomationTurn<'_> {
         let superseded = failed.map(|latest| latest.revision);
         for ancestor in self.recording_ancestors(number) {
             self.record_child(&ancestor, &child, superseded);
+        }
+    }
+
+    /// A build is found to be a repetition when it starts, but its references are resolved later. If
+    /// they may mean other results by then, it gets a revision of its own.
+    pub(super) fn end_repetition_if_references_moved(&mut self, number: RunNo) {
+        let run = self.runs.get(number);
+        let Some(build) = Build::from_record(&run.record()).filter(Build::is_repetition) else {
+            return;
+        };
+        let pipelines = &self.deployments[run.namespace()].rows.pipelines;
+        let registry = &self.results[run.namespace()];
+        let mut references = build.references.iter();
+        if !references.any(|used| used.may_have_moved_since(build.started, pipelines, registry)) {
+            return;
+        }
+
+        self.update_deployment(number, |deployment| {
+            if let Some(build) = &mut deployment.build {
+                build.revision_stamp = None;
+            }
+        });
+        self.copy_running_build(number);
+        for ancestor in self.recording_ancestors(number) {
+            if !self.runs.get(ancestor.number).is_live() {
+                continue;
+            }
+            self.update_deployment(ancestor.number, |deployment| {
+                for known in &mut deployment.child_partitions {
+                    if known.step == ancestor.step && known.revision_stamp == build.revision.0 {
+                        known.revision_stamp = build.started.stamp.0;
+                    }
+                }
+            });
+            self.copy_running_build(ancestor.number);
         }
     }
 

@@ -21,7 +21,7 @@ use dagmar_types::namespace::Namespace;
 use dagmar_types::time::WallTime;
 
 use super::AutomationTurn;
-use crate::deployment::{Build, BuildSource, InputFlaw};
+use crate::deployment::{Build, BuildSource, InputFlaw, UsedReference};
 
 /// Why a run is cancelled that could otherwise succeed with bad results and no mark.
 const NO_ROOM_FOR_MARK: &str =
@@ -146,7 +146,16 @@ impl AutomationTurn<'_> {
             self.forget_kept_steps(number);
             self.inherit_from_upstream(number);
         }
-        self.inherit(number, BuildSource::from_messages(sources));
+        self.end_repetition_if_references_moved(number);
+
+        // A result can have got a flaw after the leader read its sources.
+        let mut sources = BuildSource::from_messages(sources);
+        let run = self.runs.get(number);
+        let pipelines = &self.deployments[run.namespace()].rows.pipelines;
+        for used in UsedReference::all_of(run.context()) {
+            sources.extend(used.current_flaws(pipelines, &self.results[run.namespace()]));
+        }
+        self.inherit(number, sources);
         self.inherit_mark(number);
     }
 

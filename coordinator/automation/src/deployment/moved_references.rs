@@ -12,7 +12,7 @@ use dagmar_types::ids::RunId;
 use dagmar_types::reference::{LATEST_SUFFIX, ReferenceSource, ResultReference};
 
 use super::build::Moment;
-use super::sources::BuildSource;
+use super::sources::{BuildSource, SourcePart};
 use super::table::PipelinesByName;
 
 /// An alias or `PIPELINE@latest` that a build has used.
@@ -24,7 +24,7 @@ pub struct UsedReference {
 }
 
 impl UsedReference {
-    pub(super) fn all_of(context: &RunContext) -> Box<[UsedReference]> {
+    pub(crate) fn all_of(context: &RunContext) -> Box<[UsedReference]> {
         let mut used = Vec::new();
         for reference in &context.references {
             let given = reference.given_value();
@@ -71,7 +71,7 @@ impl UsedReference {
 
     /// Whether another run, which has read the same name at some time after `start`, may have got
     /// another result than it means now.
-    pub(super) fn may_have_moved_since(
+    pub(crate) fn may_have_moved_since(
         &self,
         start: Moment,
         pipelines: &PipelinesByName,
@@ -87,6 +87,22 @@ impl UsedReference {
         };
         let latest = pipelines.get(name).and_then(|own| own.latest_success());
         latest.is_some_and(|build| build.last_change() > start.stamp)
+    }
+
+    /// The flaws that are recorded now for the result that it has read.
+    pub(crate) fn current_flaws(
+        &self,
+        pipelines: &PipelinesByName,
+        registry: &ResultRegistry,
+    ) -> Vec<BuildSource> {
+        if self.moved_to(pipelines, registry).is_some() {
+            return Vec::new();
+        }
+        let sources = self.current_sources(pipelines, registry).into_iter();
+        sources
+            .filter(|source| matches!(source.part, SourcePart::Flaw(_)))
+            .map(|source| source.inherited_through(&self.name))
+            .collect()
     }
 
     /// The sources of the result that it means now.
