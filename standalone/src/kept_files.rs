@@ -10,10 +10,11 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use dagmar_api::Notices;
-use dagmar_cache::{Conflict, FileView, LiveFiles, Restoration};
+use dagmar_cache::{Conflict, Restoration};
 use dagmar_diff::recorded_run::{FileWrite, RecordedRun, WriteIndex, WriteOrigin};
 use dagmar_history::Archive;
 use dagmar_history::store::RunHistory;
+use dagmar_inputs::{FileView, LiveFiles};
 use dagmar_interpreter::retry::RetryPlan;
 use dagmar_run_log::AttemptRecord;
 use dagmar_storage::BlobStore;

@@ -72,7 +72,7 @@ const LAYERS: &[(&str, &str)] = &[
 const OWNERS: &[(&str, &str)] = &[
     ("raft protobuf", "coordinator/raft"),
     ("granit-parser", "language/compiler"),
-    ("ruff_python_ast ruff_python_parser", "provenance/cache"),
+    ("ruff_python_ast ruff_python_parser", "provenance/inputs"),
     ("redb", "coordinator/raft_io"),
     ("bollard", "worker/environment common/integrations"),
     ("git2", "language/submission"),

@@ -1,4 +1,4 @@
-//! Which steps run again after an edit of a Python module. `provenance/cache/src/fingerprint` tests the rule.
+//! Which steps run again after an edit of a Python module. `provenance/inputs/src/fingerprint` tests the rule.
 
 use serde_json::Value as Json;
 

@@ -15,7 +15,8 @@ use std::path::{Path, PathBuf};
 use std::rc::Rc;
 
 use dagmar_diff::recorded_run::recorded_inputs::if_available;
-use dagmar_diff::recorded_run::{RecordedRun, Snapshots, period_of, without_dots};
+use dagmar_diff::recorded_run::{RecordedRun, Snapshots, period_of};
+use dagmar_inputs::without_dots;
 use dagmar_interpreter::retry::{FileChange, PlanReason};
 use dagmar_run_log::NodeRecord;
 use dagmar_storage::local_packages::{CopiedPackages, sources_in_tree, sources_on_disk};

@@ -4,6 +4,7 @@ use std::fs::File;
 use std::io::{Seek, Write as _};
 use std::sync::Arc;
 
+use dagmar_inputs::{LiveFiles, traced_code};
 use dagmar_storage::BlobSource;
 use dagmar_storage::references::References;
 use dagmar_storage::replay::{RecordedResults, RecordedStep};
@@ -19,7 +20,7 @@ use dagmar_types::output::{OutputSource, OutputValue};
 use dagmar_types::time::WallTime;
 use dagmar_types::value::Value;
 
-use crate::{CacheEntry, CachedResult, LiveFiles, Selector, traced_code};
+use crate::{CacheEntry, CachedResult, Selector};
 
 /// A source with one blob, whatever hash is asked for.
 struct OneBlob(Vec<u8>);

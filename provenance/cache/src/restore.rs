@@ -11,14 +11,13 @@ use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{PermissionsExt, symlink};
 use std::path::{Path, PathBuf};
 
+use dagmar_inputs::FileView;
 use dagmar_storage::BlobSource;
 use dagmar_storage::trace::{BYTECODE_DIR, FileState, Salt, TracedPath, Write, is_bytecode_file};
 use dagmar_storage::tree::{Entry, Existing, Tree, Unpacker, escapes_directory};
 use dagmar_types::error::Error;
 use dagmar_types::ids::Digest;
 use thiserror::Error;
-
-use crate::FileView;
 
 /// Why the writes of a step cannot be repeated.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]

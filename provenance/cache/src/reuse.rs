@@ -10,10 +10,11 @@
 //! repeated in the working tree. If such files are still as the step left them, the step is up to
 //! date.
 
+use dagmar_inputs::FileView;
 use dagmar_storage::trace::{FileState, Precondition, Salt, Trace, TracedPath};
 use dagmar_types::collections::SortedSet;
 
-use crate::{Conflict, FileView};
+use crate::Conflict;
 
 /// Where a result would be reused.
 #[derive(Clone, Copy)]

@@ -1,4 +1,4 @@
-//! Steps that share a file. `provenance/cache/src/races` tests the rules, and these tests what surrounds them.
+//! Steps that share a file. `provenance/inputs/src/races` tests the rules, and these tests what surrounds them.
 
 use serde_json::Value as Json;
 

@@ -10,11 +10,12 @@ use std::ops::ControlFlow;
 use std::path::Path;
 use std::sync::{Arc, Mutex};
 
-use dagmar_cache::{Comparison, FileView, LiveFiles, Restoration, without_ignored};
+use dagmar_cache::Restoration;
 use dagmar_environment::host::run_as;
 use dagmar_environment::task::location::task_directory;
 use dagmar_environment::task::parameters;
 use dagmar_environment::task::start_failure::spawn_failure_outcome;
+use dagmar_inputs::{Comparison, FileView, LiveFiles, without_ignored};
 use dagmar_storage::replay::{RecordedResults, RecordedStep, fingerprint};
 use dagmar_storage::trace::{
     FileHashes, FileState, Input, KeyPart, Observation, Trace, TracedPath, Write,

@@ -8,7 +8,8 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use dagmar_api::SuppliedInput;
-use dagmar_diff::recorded_run::{RecordedRun, RecordedTask, without_dots};
+use dagmar_diff::recorded_run::{RecordedRun, RecordedTask};
+use dagmar_inputs::without_dots;
 use dagmar_storage::credential_files::is_credential;
 use dagmar_types::collections::{SortedMap, SortedSet};
 use dagmar_types::context::RunContext;

@@ -14,13 +14,13 @@ use std::time::{Duration, SystemTime};
 
 use dagmar_api::steps::TaskIndex;
 use dagmar_automation::deployment::{ChildBuild, InputFlaw};
-use dagmar_cache::{Change, FileView, LiveFiles};
 use dagmar_daemon::clock;
 use dagmar_diff::compare::Difference;
 use dagmar_diff::recorded_run::images::{self, ImagesByName};
 use dagmar_diff::recorded_run::{
-    RecordedRun, Snapshots, WriteIndex, WriteOrigin, period_of, state_of, without_dots,
+    RecordedRun, Snapshots, WriteIndex, WriteOrigin, period_of, state_of,
 };
+use dagmar_inputs::{Change, FileView, LiveFiles, without_dots};
 use dagmar_interpreter::retry::{
     ExternalChanges, FileChange, GraphChanges, ListEdit, OutputNames, PlanReason, UsedValues,
 };

@@ -7,10 +7,9 @@ use std::collections::HashMap;
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
 
-use dagmar_cache::fingerprint::{CodeLocation, PythonProject, ReachableCode, SOURCE_BYTES_MAX};
-use dagmar_diff::recorded_run::{
-    RecordedRun, Snapshots, WriteIndex, without_dots, working_directory,
-};
+use dagmar_diff::recorded_run::{RecordedRun, Snapshots, WriteIndex};
+use dagmar_inputs::fingerprint::{CodeLocation, PythonProject, ReachableCode, SOURCE_BYTES_MAX};
+use dagmar_inputs::{without_dots, working_directory};
 use dagmar_interpreter::retry::{FileChange, PlanReason};
 use dagmar_run_log::NodeRecord;
 use dagmar_storage::BlobSource;

@@ -9,10 +9,10 @@ use std::collections::HashMap;
 use std::collections::hash_map::Entry::{Occupied, Vacant};
 use std::path::Path;
 
-use dagmar_cache::{
+use dagmar_diff::recorded_run::{WriteIndex, state_of};
+use dagmar_inputs::{
     Change, Comparison, FileView, LiveFiles, passes_test, stored_source, without_ignored,
 };
-use dagmar_diff::recorded_run::{WriteIndex, state_of};
 use dagmar_storage::BlobSource;
 use dagmar_storage::trace::{
     EntryName, EntryType, FileState, Input, Listing, Observation, Precondition, Salt, Trace,

@@ -7,11 +7,11 @@
 use std::io::Read as _;
 use std::path::{Path, PathBuf};
 
-use dagmar_cache::fingerprint::definition_line;
 use dagmar_diff::recorded_run::recorded_inputs::{
     self, CredentialPaths, if_available, tree_or_empty,
 };
-use dagmar_diff::recorded_run::working_directory;
+use dagmar_inputs::fingerprint::definition_line;
+use dagmar_inputs::working_directory;
 use dagmar_proto::v1;
 use dagmar_run_log::RunRecord;
 use dagmar_storage::BlobSource;

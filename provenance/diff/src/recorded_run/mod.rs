@@ -27,9 +27,10 @@ mod tasks;
 mod tests;
 mod writes;
 
+use dagmar_inputs::working_directory;
 use std::cell::OnceCell;
 use std::collections::HashMap;
-use std::path::{Component, Path, PathBuf};
+use std::path::{Path, PathBuf};
 use std::rc::Rc;
 use std::sync::Arc;
 
@@ -42,7 +43,7 @@ use dagmar_storage::trace::Trace;
 use dagmar_storage::tree::{self, Entry, Tree};
 use dagmar_types::artifact_listing::artifacts_in;
 use dagmar_types::error::{Code, Error};
-use dagmar_types::graph::{Composite, Graph, Task};
+use dagmar_types::graph::{Composite, Graph};
 use dagmar_types::ids::{Digest, RunId};
 pub use steps::{STEPS_IN_MEMORY_MAX, Steps};
 pub use tasks::RecordedTask;
@@ -309,26 +310,4 @@ fn too_large_error(run: &RunId) -> Error {
         .with_help(format!(
             "dagmar show {run} -o json    streams a run of any size"
         ))
-}
-
-/// The working directory of a task, relative to the project unless it is absolute.
-pub fn working_directory(task: &Task) -> PathBuf {
-    without_dots(Path::new(
-        task.environment.working_dir.as_deref().unwrap_or_default(),
-    ))
-}
-
-/// Resolves `.` and `..` without the file system: `a/./b/../c` becomes `a/c`. A leading `..` stays.
-pub fn without_dots(path: &Path) -> PathBuf {
-    let mut plain = PathBuf::new();
-    for component in path.components() {
-        match component {
-            Component::CurDir => {}
-            Component::ParentDir if plain.file_name().is_some() => {
-                plain.pop();
-            }
-            other => plain.push(other),
-        }
-    }
-    plain
 }

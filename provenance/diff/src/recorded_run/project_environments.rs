@@ -7,6 +7,7 @@
 use std::collections::HashSet;
 use std::path::{Path, PathBuf};
 
+use dagmar_inputs::without_dots;
 use dagmar_run_log::NodeRecord;
 use dagmar_storage::BlobSource;
 use dagmar_storage::trace::{FileState, Input, Observation};
@@ -21,7 +22,7 @@ use dagmar_types::project_environment::{
 use serde_json::json;
 
 use crate::recorded_run::recorded_inputs::if_available;
-use crate::recorded_run::{RecordedRun, RecordedTask, environments, without_dots};
+use crate::recorded_run::{RecordedRun, RecordedTask, environments};
 
 /// The environments by their paths in the project. One without a description is copied from the
 /// working tree as it is today, and nothing is installed in it.

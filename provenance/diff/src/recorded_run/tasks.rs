@@ -5,13 +5,14 @@
 
 use std::path::{Path, PathBuf};
 
+use dagmar_inputs::working_directory;
 use dagmar_run_log::{NodeRecord, NodeStatus};
 use dagmar_storage::trace::{Input, Observation, Trace};
 use dagmar_storage::tree::{Entry, Tree};
 use dagmar_types::artifact::PathPattern;
 use dagmar_types::error::Error;
 
-use super::{RecordedRun, working_directory};
+use super::RecordedRun;
 
 pub struct RecordedTask {
     pub node: NodeRecord,

@@ -10,6 +10,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use dagmar_api::steps::TaskIndex;
+use dagmar_inputs::working_directory;
 use dagmar_run_log::{NodeRecord, NodeStatus};
 use dagmar_storage::trace::{FileState, Prior, Trace, TracedPath};
 use dagmar_storage::tree::{Entry, EntryKind};
@@ -18,7 +19,7 @@ use dagmar_types::error::Error;
 use dagmar_types::graph::Task;
 use dagmar_types::time::WallTime;
 
-use super::{RecordedRun, working_directory};
+use super::RecordedRun;
 use crate::recorded_run::recorded_inputs::if_available;
 
 /// The period of a result that was reused from another run, and so has no attempt. These results

@@ -13,8 +13,8 @@ use std::collections::HashMap;
 use std::io::Read;
 use std::path::Path;
 
-use dagmar_cache::FileView;
 use dagmar_environment::host::run_as;
+use dagmar_inputs::FileView;
 use dagmar_storage::hash_memo::FileStamp;
 use dagmar_storage::log_segments::{self, LogStream};
 use dagmar_storage::regular_file;

@@ -14,12 +14,10 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Instant;
 
-use dagmar_cache::{
-    CachedResult, Change, Comparison, Conflict, FileView, OwnFiles, Restoration, ReuseSite,
-    Selector, passes_test, without_ignored,
-};
+use dagmar_cache::{CachedResult, Conflict, OwnFiles, Restoration, ReuseSite, Selector};
 use dagmar_daemon::clock;
 use dagmar_environment::task::start_failure::spawn_failure_outcome;
+use dagmar_inputs::{Change, Comparison, FileView, passes_test, without_ignored};
 use dagmar_storage::BlobSource;
 use dagmar_storage::references::{BlobUse, References};
 use dagmar_storage::trace::{

@@ -11,7 +11,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::{Duration, Instant};
 
-use dagmar_cache::{Comparison, Selector};
+use dagmar_cache::Selector;
+use dagmar_inputs::Comparison;
 use dagmar_storage::trace::{SharedInputs, TracedPath};
 use dagmar_storage::tree::Tree;
 use dagmar_supervisor::sync::lock;

@@ -2,8 +2,9 @@
 
 use std::fmt;
 
-use dagmar_cache::{Change, Conflict};
+use dagmar_cache::Conflict;
 use dagmar_environment::host::error_text::error_text;
+use dagmar_inputs::Change;
 use dagmar_storage::trace::{Doubt, KeyPart, TracedPath};
 use dagmar_types::error::Error;
 

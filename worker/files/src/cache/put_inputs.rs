@@ -7,9 +7,9 @@
 
 use std::path::{Path, PathBuf};
 
-use dagmar_cache::{Change, FileView};
 use dagmar_environment::host::run_as;
 use dagmar_environment::task::location::task_directory;
+use dagmar_inputs::{Change, FileView};
 use dagmar_storage::trace::{FileState, Input, Observation, TracedPath, Write};
 use dagmar_storage::tree::Found;
 use dagmar_tracer::Observed;

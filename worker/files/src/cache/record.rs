@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
-use dagmar_cache::{CacheEntry, CachedResult, FileView, Selector, traced_code};
+use dagmar_cache::{CacheEntry, CachedResult, Selector};
 use dagmar_environment::host::confinement::ACCOUNT_FILES;
 use dagmar_environment::host::error_text::error_text;
 use dagmar_environment::host::run_as;
@@ -17,6 +17,7 @@ use dagmar_environment::local::attached;
 use dagmar_environment::task::homes::HOMES_DIR;
 use dagmar_environment::task::location::task_directory;
 use dagmar_environment::task::outputs::report_path;
+use dagmar_inputs::{FileView, traced_code};
 use dagmar_storage::BlobSource;
 use dagmar_storage::references::BlobUse;
 use dagmar_storage::trace::{

@@ -2,8 +2,9 @@
 
 use std::fs;
 
-use dagmar_cache::{FileView, Selector};
+use dagmar_cache::Selector;
 use dagmar_fixtures::trials;
+use dagmar_inputs::FileView;
 use dagmar_storage::log_segments::{self, LogStream, LogText};
 use dagmar_storage::trace::{
     FileState, Input, KeyPart, Observation, SharedInputs, StepKey, Trace, TracedPath, TracedResult,

@@ -6,9 +6,9 @@
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
-use dagmar_cache::{FileView, LiveFiles, stored_source};
 use dagmar_environment::host::run_as;
 use dagmar_environment::task::variables::PINNED_MODULES;
+use dagmar_inputs::{FileView, LiveFiles, stored_source};
 use dagmar_storage::trace::{EntryName, EntryType, FileState, TracedPath, Write, list_directory};
 use dagmar_storage::tree::{Entry, EntryKind, Tree};
 use dagmar_types::collections::SortedMap;
