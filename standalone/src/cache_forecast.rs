@@ -18,10 +18,11 @@ use dagmar_runs::{RunBackend as _, SecretLookups};
 use dagmar_state_machine::State;
 use dagmar_state_machine::command::Command;
 use dagmar_state_types::effect::Effect;
-use dagmar_storage::trace::{KeyPart, StepKey};
+use dagmar_storage::trace::StepKey;
 use dagmar_types::error::Error;
 use dagmar_types::graph::{Graph, Task};
 use dagmar_types::ids::{Fence, LogIndex, NodeNo, RunNo, SectionNo, WorkerNo};
+use dagmar_types::inputs::{InputChange, StepInput};
 use dagmar_types::lease::{StartTrial, TrialName};
 use dagmar_types::namespace::Namespace;
 use dagmar_types::output::OutputValue;
@@ -134,14 +135,14 @@ fn decide(backend: &StandaloneBackend, state: &State, run: RunNo, node: u32) -> 
 }
 
 /// Compares the cache key of an earlier attempt with the key that the task would have now. Returns
-/// the parts that differ and are [circumstances](KeyPart::is_circumstance), such as a secret.
+/// the parts that differ and are [circumstances](StepInput::is_circumstance), such as a secret.
 pub(crate) fn changed_circumstances(
     backend: &StandaloneBackend,
     submission: &Submission,
     task: &Task,
     key: &StepKey,
     secrets: SecretLookups,
-) -> Vec<KeyPart> {
+) -> Vec<InputChange> {
     let start = placeholder_start(submission, task);
     let cache = CacheForecaster::new(backend.project.root(), &backend.project.catalog());
     if secrets == SecretLookups::Allowed {
@@ -150,18 +151,18 @@ pub(crate) fn changed_circumstances(
 
     // If the current key cannot be computed, any circumstance may have changed. Reporting one of
     // them is enough to keep the result from being reused.
-    let mut changed: Vec<KeyPart> = match cache.changed_circumstances(&start, key) {
+    let mut changed: Vec<InputChange> = match cache.changed_circumstances(&start, key) {
         Ok(changed) => changed,
         Err(_) => key
             .parts
             .keys()
             .filter(|part| part.is_circumstance())
             .take(1)
-            .cloned()
+            .map(|part| InputChange::modified(part.clone()))
             .collect(),
     };
     if secrets == SecretLookups::Forbidden {
-        changed.retain(|part| !matches!(part, KeyPart::Secret(_)));
+        changed.retain(|change| !matches!(change.input, StepInput::Secret(_)));
     }
     changed
 }

@@ -16,12 +16,13 @@ use dagmar_run_log::Submission;
 use dagmar_run_log::retry::RetrySelection;
 use dagmar_runs::dry_run::CacheForecast;
 use dagmar_runs::{SecretLookups, WorkingTree};
-use dagmar_storage::trace::{FileHashes, KeyPart, Salt, StepKey};
+use dagmar_storage::trace::{FileHashes, Salt, StepKey};
 use dagmar_submission::local_images;
 use dagmar_types::collections::SortedSet;
 use dagmar_types::error::Error;
 use dagmar_types::graph::{Graph, LocalCapacity, Task};
 use dagmar_types::ids::RunId;
+use dagmar_types::inputs::InputChange;
 use dagmar_types::value::Value;
 
 use crate::kept_files::{KeptFiles, UnknownFile};
@@ -79,7 +80,7 @@ impl WorkingTree for StandaloneBackend {
         task: &Task,
         key: &StepKey,
         secrets: SecretLookups,
-    ) -> Vec<KeyPart> {
+    ) -> Vec<InputChange> {
         cache_forecast::changed_circumstances(self, submission, task, key, secrets)
     }
 

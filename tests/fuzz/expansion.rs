@@ -8,11 +8,12 @@ use std::time::Duration;
 
 use dagmar_storage::metered::{self, MeteredRecord};
 use dagmar_storage::replay::{RecordedResults, RecordedStep};
-use dagmar_storage::trace::{Input, KeyPart, Observation, SharedInputs, Trace, TracedPath};
+use dagmar_storage::trace::{Input, Observation, SharedInputs, Trace, TracedPath};
 use dagmar_storage::{BlobSource, LoadBudget};
 use dagmar_tracer::report::{Access, Found, Report};
 use dagmar_types::error::{Code, Error};
 use dagmar_types::ids::Digest;
+use dagmar_types::inputs::StepInput;
 
 use crate::memory;
 
@@ -79,7 +80,7 @@ fn traces_pay_for_their_memory() {
         trace
             .key
             .parts
-            .insert(KeyPart::Value(name), Digest::default());
+            .insert(StepInput::Parameter(name), Digest::default());
     }
     assert_is_charged(trace);
 

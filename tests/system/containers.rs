@@ -225,7 +225,7 @@ fn check_retagged_image(engine: &Engine) {
     sh("tar -C root -c . | docker import --change 'ENV V=2' - app");
     assert_eq!(
         dagmar("run --dry-run --use-cached old").out,
-        "a  runs: image app changed\n"
+        "a  runs: container image changed\n"
     );
 
     dagmar("run --run-id new");

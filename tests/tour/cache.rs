@@ -41,7 +41,7 @@ fn a_step_runs_again_only_after_a_change() {
     );
 
     project.write("raw.txt", "c\n");
-    assert_eq!(plan(), "clean  runs: raw.txt changed\nshow   runs\n");
+    assert_eq!(plan(), "clean  runs: file raw.txt changed\nshow   runs\n");
     assert!(executes(&[]) && executes(&["-p", "n=2"]));
 
     let why = project.dagmar(&["why", "--cache", "r4/clean"]).out;
@@ -88,7 +88,7 @@ fn a_plan_follows_cache_hits_down_the_graph() {
     project.write("pipeline.yaml", &steps.replace("cat clean", "sort clean"));
     assert_eq!(
         plan(),
-        "clean  keeps its result\nshow   runs: the step's `command` changed\n"
+        "clean  keeps its result\nshow   runs: command changed\n"
     );
 }
 

@@ -117,7 +117,7 @@ fn credentials_come_from_the_working_tree() {
     assert_report(
         &dagmar(&project, "reproduce r", SAME),
         SAME,
-        &["other inputs than the original: .env"],
+        &["file .env changed"],
     );
 
     project.remove(".env");

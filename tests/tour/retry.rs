@@ -53,8 +53,8 @@ fn a_retry_runs_failed_and_changed_steps_and_says_why() {
         let plan = dagmar(target, "retry r --dry-run", 0).out;
         let reasons = [
             "changed: a.sh",
-            "a runs: a.sh changed",
-            "b runs: b.sh changed",
+            "a runs: file a.sh changed",
+            "b runs: file b.sh changed",
         ];
         assert_contains(&plan, &[&reasons[..], &["other keeps its result"]].concat());
         assert_eq!(

@@ -4,8 +4,9 @@
 //! A trace records the files and network addresses that an attempt used. Its key holds the other
 //! inputs, such as variables. A doubt is a reason not to trust the trace for caching.
 
-use dagmar_storage::trace::{FileState, KeyPart, Observation, Trace, TracedPath};
+use dagmar_storage::trace::{FileState, Observation, Trace, TracedPath};
 use dagmar_types::formatting::format_count;
+use dagmar_types::inputs::StepInput;
 use serde_json::{Value as Json, json};
 
 use super::text::escaped;
@@ -104,7 +105,7 @@ pub fn lines(trace: &Trace, is_verbose: bool) -> Vec<String> {
 
     let mut variable_count = 0;
     for part in trace.key.parts.keys() {
-        if !is_verbose && matches!(part, KeyPart::Variable(_)) {
+        if !is_verbose && matches!(part, StepInput::Variable(_)) {
             variable_count += 1;
         } else {
             lines.push(line("key", &part.to_string()));
@@ -238,11 +239,11 @@ mod tests {
         trace
             .key
             .parts
-            .insert(KeyPart::Value("n".to_owned()), secret);
+            .insert(StepInput::Parameter("n".to_owned()), secret);
         trace
             .key
             .parts
-            .insert(KeyPart::Variable("TOKEN".to_owned()), secret);
+            .insert(StepInput::Variable("TOKEN".to_owned()), secret);
         trace
     }
 

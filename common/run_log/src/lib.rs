@@ -78,6 +78,13 @@ pub struct RunRecord {
 }
 
 impl RunRecord {
+    pub fn initial_value(&self, name: &str) -> Option<&Value> {
+        let mut parameters = self.initial_parameters.iter();
+        parameters
+            .find(|(key, _)| **key == *name)
+            .map(|(_, value)| value)
+    }
+
     /// The parameters that this run of a deployed pipeline has on top of those of its version: its
     /// arguments, its object and its partition. `graph` names the partition.
     pub fn own_parameters(&self, graph: &Graph) -> Vec<(Arc<str>, Value)> {

@@ -26,6 +26,7 @@ pub mod host_environment;
 pub mod ids;
 pub mod ignored_paths;
 pub mod inherited_variables;
+pub mod inputs;
 pub mod json_list;
 pub mod json_scan;
 pub mod large_value;

@@ -17,7 +17,6 @@ use std::rc::Rc;
 use dagmar_diff::recorded_run::recorded_inputs::if_available;
 use dagmar_diff::recorded_run::{RecordedRun, Snapshots, period_of};
 use dagmar_inputs::without_dots;
-use dagmar_interpreter::retry::{FileChange, PlanReason};
 use dagmar_run_log::NodeRecord;
 use dagmar_storage::local_packages::{CopiedPackages, sources_in_tree, sources_on_disk};
 use dagmar_storage::package_files::{
@@ -26,10 +25,11 @@ use dagmar_storage::package_files::{
 use dagmar_storage::tree::{ContentReader, Tree};
 use dagmar_storage::{BlobSource, regular_file};
 use dagmar_types::collections::SortedSet;
-use dagmar_types::data::{FileContent, FileLocation, display_path};
+use dagmar_types::data::{FileContent, FileLocation};
 use dagmar_types::error::Error;
 use dagmar_types::graph::Task;
 use dagmar_types::ids::Digest;
+use dagmar_types::inputs::{ChangeKind, InputChange};
 use dagmar_types::script_metadata;
 use dagmar_types::time::WallTime;
 
@@ -89,7 +89,7 @@ impl<'a> PackageCheck<'a> {
     }
 
     /// The changes to the files that declare the packages of a task, and to its local packages.
-    pub fn compare(&mut self, step: &NodeRecord, task: &Task) -> Result<Vec<PlanReason>, Error> {
+    pub fn compare(&mut self, step: &NodeRecord, task: &Task) -> Result<Vec<InputChange>, Error> {
         let Some(python) = &task.environment.python else {
             return Ok(Vec::new());
         };
@@ -102,19 +102,18 @@ impl<'a> PackageCheck<'a> {
         })?;
         let edits = step.project_edits(&run.record.context);
 
-        let mut reasons = Vec::new();
+        let mut changes = Vec::new();
         for file in &files.lists {
             if let Some(change) = self.change_of(file, step)? {
-                let path = display_path(file);
-                reasons.push(PlanReason::FileChanged { path, change });
+                changes.push(InputChange::of_file(file, change));
             } else if edits.iter().any(|edit| edit.covers(file)) {
-                reasons.push(edited_during_run(file));
+                changes.push(InputChange::of_file(file, ChangeKind::DuringRun));
             }
         }
-        if reasons.is_empty() {
-            reasons.extend(self.compare_sources(&files, step)?);
+        if changes.is_empty() {
+            changes.extend(self.compare_sources(&files, step)?);
         }
-        Ok(reasons)
+        Ok(changes)
     }
 
     /// Returns only the first change to the local packages, which can have thousands of files.
@@ -122,23 +121,21 @@ impl<'a> PackageCheck<'a> {
         &mut self,
         files: &EnvironmentFiles,
         step: &NodeRecord,
-    ) -> Result<Option<PlanReason>, Error> {
+    ) -> Result<Option<InputChange>, Error> {
         if let Some(file) = &files.changed_source {
             // The file is known to differ. `change_of` finds no change if it is a script with the
             // same header, but in a package its code counts too.
-            let change = self.change_of(file, step)?.unwrap_or(FileChange::Modified);
-            let path = display_path(file);
-            return Ok(Some(PlanReason::FileChanged { path, change }));
+            let change = self.change_of(file, step)?.unwrap_or(ChangeKind::Modified);
+            return Ok(Some(InputChange::of_file(file, change)));
         }
         if let Some(file) = &files.newest_unrecorded_source
             && let Some(change) = self.change_of(file, step)?
         {
-            let path = display_path(file);
-            return Ok(Some(PlanReason::FileChanged { path, change }));
+            return Ok(Some(InputChange::of_file(file, change)));
         }
         for edit in step.project_edits(&self.run.record.context) {
             if let Some(file) = files.sources.iter().find(|file| edit.covers(file)) {
-                return Ok(Some(edited_during_run(file)));
+                return Ok(Some(InputChange::of_file(file, ChangeKind::DuringRun)));
             }
         }
         Ok(None)
@@ -280,15 +277,15 @@ impl<'a> PackageCheck<'a> {
         Ok(())
     }
 
-    fn change_of(&mut self, file: &Path, step: &NodeRecord) -> Result<Option<FileChange>, Error> {
+    fn change_of(&mut self, file: &Path, step: &NodeRecord) -> Result<Option<ChangeKind>, Error> {
         let earlier = self.earlier_snapshots.get(self.run.snapshot_of(step))?;
         let versions = match (earlier.as_deref(), self.new_snapshot) {
             (Some(old), Some(new)) => [old.resolve_file(file), new.resolve_file(file)],
             _ => [None, None],
         };
         let is_modified = match versions {
-            [None, Some(_)] => return Ok(Some(FileChange::Added)),
-            [Some(_), None] => return Ok(Some(FileChange::Removed)),
+            [None, Some(_)] => return Ok(Some(ChangeKind::Added)),
+            [Some(_), None] => return Ok(Some(ChangeKind::Removed)),
             [Some(old), Some(new)] if old.hash == new.hash => false,
             // Only the header of a script declares packages; edits to its code do not count here.
             [Some(old), Some(new)] if package_files::is_script(file) => {
@@ -297,7 +294,7 @@ impl<'a> PackageCheck<'a> {
             [Some(_), Some(_)] => true,
             [None, None] => self.was_touched_since(file, *period_of(step).start()),
         };
-        Ok(is_modified.then_some(FileChange::Modified))
+        Ok(is_modified.then_some(ChangeKind::Modified))
     }
 
     /// No snapshot has a file that is ignored or outside the project, so only its time is known.
@@ -351,8 +348,4 @@ impl<'a> PackageCheck<'a> {
 
 fn hash_in(snapshot: &Tree, file: &Path) -> Option<Digest> {
     Some(snapshot.resolve_file(file)?.hash)
-}
-
-fn edited_during_run(file: &Path) -> PlanReason {
-    PlanReason::NotCacheable(format!("{} changed during the run", display_path(file)))
 }

@@ -11,6 +11,7 @@ use dagmar_results::BuildId;
 use dagmar_run_log::Submission;
 use dagmar_types::error::Error;
 use dagmar_types::ids::RunId;
+use dagmar_types::inputs::StepInput;
 
 use crate::backend::not_ended_error;
 use crate::retry::changes::{self, InvalidationScope};
@@ -81,10 +82,13 @@ pub(crate) fn plan<'a>(
     )?;
     let earlier = &archive.manifest.record.context;
     if let Some(reference) = references::first_moved(earlier, &submission.context) {
-        changes.rerun_all(PlanReason::ReferenceMoved(reference));
+        changes.rerun_all(PlanReason::changed(StepInput::Reference(reference)));
     }
     if let Some(cause) = registry.cause_of(&BuildId::new(source, generation)) {
-        changes.rerun_all(PlanReason::Invalidated(cause.run.to_string()));
+        changes.rerun_all(PlanReason::Unusable(format!(
+            "{} was invalidated",
+            cause.run
+        )));
     }
     if let Some(reason) = versions::rollback_reason(backend, earlier)? {
         changes.rerun_all(reason);

@@ -12,11 +12,12 @@ use dagmar_diff::recorded_run::images::ImagesByName;
 use dagmar_interpreter::retry::RetryPlan;
 use dagmar_run_log::Submission;
 use dagmar_run_log::retry::RetrySelection;
-use dagmar_storage::trace::{FileHashes, KeyPart, Salt, StepKey};
+use dagmar_storage::trace::{FileHashes, Salt, StepKey};
 use dagmar_types::collections::SortedSet;
 use dagmar_types::error::Error;
 use dagmar_types::graph::{Graph, Task};
 use dagmar_types::ids::RunId;
+use dagmar_types::inputs::InputChange;
 
 use crate::dry_run::CacheForecast;
 
@@ -42,7 +43,7 @@ pub trait WorkingTree: LocalWorker {
     /// has been traced yet.
     fn salt(&self) -> Option<Salt>;
 
-    /// The [circumstances](KeyPart::is_circumstance) in a key that would now differ for the task.
+    /// The [circumstances](StepInput::is_circumstance) in a key that would now differ for the task.
     /// Secrets that must not be looked up are left out.
     fn changed_circumstances(
         &self,
@@ -50,7 +51,7 @@ pub trait WorkingTree: LocalWorker {
         task: &Task,
         key: &StepKey,
         secrets: SecretLookups,
-    ) -> Vec<KeyPart>;
+    ) -> Vec<InputChange>;
 
     /// The local images that the tasks' container names refer to.
     fn images(&self, graph: &Graph) -> ImagesByName;

@@ -14,6 +14,7 @@ use dagmar_types::code_fingerprint::EntryPoints;
 use dagmar_types::envelope::{EnvelopeKind, seal};
 use dagmar_types::error::{Code, Error};
 use dagmar_types::ids::{Digest, RunId};
+use dagmar_types::inputs::StepInput;
 use dagmar_types::lease::ExitReason;
 use dagmar_types::metadata::StepMetadata;
 use dagmar_types::output::{OutputSource, OutputValue};
@@ -40,13 +41,13 @@ fn digest(byte: u8) -> Digest {
 
 fn key() -> StepKey {
     let parts = [
-        KeyPart::Definition("command".into()),
-        KeyPart::Image,
-        KeyPart::Value("rate".into()),
-        KeyPart::ValueNames,
-        KeyPart::Artifacts("*.csv".into()),
-        KeyPart::Variable("LANG".into()),
-        KeyPart::Secret("API_KEY".into()),
+        StepInput::Definition("command".into()),
+        StepInput::Image,
+        StepInput::Parameter("rate".into()),
+        StepInput::ParameterNames,
+        StepInput::Artifact("*.csv".into()),
+        StepInput::Variable("LANG".into()),
+        StepInput::Secret("API_KEY".into()),
     ];
     let salt = Salt([1; 32]);
     let hashes = (0_u8..).map(|byte| salt.hash(&[byte]));
@@ -205,9 +206,9 @@ fn a_trace_is_stable() {
         });
     }
     for part in [
-        KeyPart::Directory,
-        KeyPart::HostCpus,
-        KeyPart::Setting("reuse".into()),
+        StepInput::Directory,
+        StepInput::HostCpus,
+        StepInput::Setting("reuse".into()),
     ] {
         trace.key.parts.insert(part, digest(10));
     }

@@ -14,12 +14,13 @@ use std::path::{Path, PathBuf};
 
 use bincode::{Decode, Encode};
 use dagmar_storage::files::{self, AtomicFile, Durability};
-use dagmar_storage::trace::{KeyPart, Salt};
+use dagmar_storage::trace::Salt;
 use dagmar_types::collections::SortedMap;
 use dagmar_types::encoding;
 use dagmar_types::envelope::{self, EnvelopeKind};
 use dagmar_types::error::{Code, Error};
 use dagmar_types::ids::{Digest, RunId};
+use dagmar_types::inputs::StepInput;
 use dagmar_types::step_path::format_step_reference;
 use dagmar_types::time::WallTime;
 
@@ -54,7 +55,7 @@ pub struct CachedResult {
 /// The parts of a key that are known only once a step has run, such as the parameters that a
 /// function has asked for. Sorted.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
-pub struct Selector(pub Vec<KeyPart>);
+pub struct Selector(pub Vec<StepInput>);
 
 /// The entries in a directory.
 #[derive(Clone, Debug)]

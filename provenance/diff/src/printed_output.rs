@@ -14,10 +14,10 @@ use dagmar_api::RunAccess;
 use dagmar_api::steps::for_each_step;
 use dagmar_run_log::watch::{LogFragment, LogQuery};
 use dagmar_run_log::{AttemptRecord, NodeRecord, NodeStatus, RunRecord};
-use dagmar_storage::trace::KeyPart;
 use dagmar_types::error::{Code, Error};
 use dagmar_types::formatting::format_bytes;
 use dagmar_types::ids::{Digest, RunId, Sha256, check_run_id};
+use dagmar_types::inputs::StepInput;
 use dagmar_types::log_text::LogStream;
 
 use crate::compare::varying_outputs;
@@ -146,9 +146,9 @@ impl<'a> PrintedOutputs<'a> {
     /// Whether asterisks in the logs of a step may stand for different values in the two runs.
     fn may_secrets_differ(&self, path: &str) -> Result<bool, Error> {
         let tasks = self.runs.iter().filter_map(|run| run.graph.task_at(path));
-        let secrets: Vec<KeyPart> = tasks
+        let secrets: Vec<StepInput> = tasks
             .flat_map(|task| task.secrets.all())
-            .map(|(_, name)| KeyPart::Secret(name.clone()))
+            .map(|(_, name)| StepInput::Secret(name.clone()))
             .collect();
         if secrets.is_empty() {
             return Ok(false);

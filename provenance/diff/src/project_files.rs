@@ -12,8 +12,9 @@ use dagmar_storage::BlobSource;
 use dagmar_storage::tree::{Entry, Tree};
 use dagmar_types::data::display_path;
 use dagmar_types::error::Error;
+use dagmar_types::inputs::StepInput;
 
-use super::causes::{changed_entries, subject};
+use super::causes::changed_entries;
 use super::reads::describe_state;
 use super::{text, to_message};
 use crate::compare::Difference;
@@ -60,10 +61,11 @@ fn compare(
             .iter()
             .flatten()
             .any(|text| text::has_credential(path, text));
-    let kind = if is_credential {
-        CauseKind::CredentialFile
+    let file = StepInput::File(path.to_owned());
+    let (kind, subject) = if is_credential {
+        (CauseKind::CredentialFile, format!("credential {file}"))
     } else {
-        CauseKind::ProjectFile
+        (CauseKind::ProjectFile, file.to_string())
     };
 
     // Show not even the hash of a credential file, which would help to guess its content.
@@ -76,7 +78,7 @@ fn compare(
     Ok(v1::Cause {
         kind: kind.into(),
         difference: Some(to_message(Difference {
-            name: subject(kind, &name),
+            name: subject,
             values,
         })),
         text_diff: match &texts {

@@ -47,7 +47,7 @@ impl Reads {
                 (PathOwner::PackageIndex, _)
                 | (PathOwner::Package { .. }, Observation::Listing(_)) => {}
                 (PathOwner::Package { name, inner }, observed) => {
-                    reads.add_package_file(name, inner, &state_of(&observed));
+                    reads.add_package_file(name, inner, &observed.state());
                 }
                 (_, Observation::Listing(listing)) => {
                     reads.listings.insert(path, listing.without_file_types());
@@ -84,12 +84,12 @@ impl Reads {
     }
 
     /// What the step found at a path, if it has looked there or found a parent to be missing.
-    fn state(&self, path: &TracedPath) -> Option<FileState> {
+    fn observation(&self, path: &TracedPath) -> Option<&Observation> {
         if let Some(observed) = self.states.get(path) {
-            return Some(state_of(observed));
+            return Some(observed);
         }
         if let Some(listing) = self.listings.get(path) {
-            return (!listing.may_be_absent).then_some(FileState::Directory);
+            return (!listing.may_be_absent).then_some(&Observation::State(FileState::Directory));
         }
 
         let is_absent = |parent| {
@@ -100,21 +100,7 @@ impl Reads {
             .ancestors()
             .skip(1)
             .any(is_absent)
-            .then_some(FileState::Absent)
-    }
-}
-
-fn state_of(observed: &Observation) -> FileState {
-    match observed {
-        Observation::State(state) => state.clone(),
-        Observation::AbsentOrEmpty | Observation::AbsentOrOwn(_) => FileState::Absent,
-        Observation::Listing(_) => FileState::Directory,
-        // Only the hash of a module is known, and `is_same_state` compares nothing else.
-        Observation::Module(hash) => FileState::File {
-            hash: *hash,
-            size: 0,
-            is_executable: false,
-        },
+            .then_some(&Observation::State(FileState::Absent))
     }
 }
 
@@ -127,11 +113,9 @@ pub(super) fn changed_files(sides: [&Reads; 2]) -> Vec<FileChange> {
             continue;
         };
         for (side, listing, other) in [(0, left, right), (1, right, left)] {
-            // A listing says nothing about the names that it ignores.
-            let names = listing.names.iter().filter(|name| other.counts(name));
-            for name in names.filter(|name| other.names.binary_search(name).is_err()) {
+            for name in listing.missing_from(other) {
                 let path = path.join(name);
-                let found = sides[side].state(&path);
+                let found = sides[side].observation(&path).map(Observation::state);
                 let absent = || [Some(FileState::Absent), Some(FileState::Absent)];
                 changes.entry(path).or_insert_with(absent)[side] =
                     found.or(name.is_directory().then_some(FileState::Directory));
@@ -141,12 +125,10 @@ pub(super) fn changed_files(sides: [&Reads; 2]) -> Vec<FileChange> {
 
     // Paths whose state both sides know.
     for path in sides.iter().flat_map(|side| side.states.keys()) {
-        let [Some(left), Some(right)] = sides.map(|side| side.state(path)) else {
-            continue;
-        };
-        let observed = sides.map(|side| side.states.get(path));
-        if !is_same_state(observed, &left, &right) {
-            changes.insert(path.clone(), [Some(left), Some(right)]);
+        if let [Some(left), Some(right)] = sides.map(|side| side.observation(path))
+            && !left.agrees_with(right)
+        {
+            changes.insert(path.clone(), [Some(left.state()), Some(right.state())]);
         }
     }
 
@@ -154,23 +136,6 @@ pub(super) fn changed_files(sides: [&Reads; 2]) -> Vec<FileChange> {
         .into_iter()
         .map(|(path, states)| FileChange { path, states })
         .collect()
-}
-
-/// Compares two states only as far as the observations behind them can tell them apart.
-fn is_same_state(observed: [Option<&Observation>; 2], left: &FileState, right: &FileState) -> bool {
-    if observed
-        .iter()
-        .any(|observation| matches!(observation, Some(Observation::Module(_))))
-    {
-        left.hash() == right.hash()
-    } else if observed.contains(&Some(&Observation::AbsentOrEmpty)) {
-        let is_empty = |state: &FileState| {
-            *state == FileState::Absent || state.hash() == Some(Digest::of(b""))
-        };
-        is_empty(left) && is_empty(right)
-    } else {
-        left == right
-    }
 }
 
 /// The packages of which a file differs, or which one step imported and the other did not find.

@@ -1,154 +1,97 @@
-//! Compares the software with which a step ran: the image, the system, the GPU, Python and its
-//! packages.
-//!
-//! Arrays of two hold the values of the left and the right run.
+//! The software with which an attempt ran: the image, the system, the GPU, Python and its packages.
 
 use dagmar_run_log::NodeRecord;
 use dagmar_storage::BlobSource;
-use dagmar_types::collections::SortedMap;
 use dagmar_types::error::Error;
 use dagmar_types::host_environment::HostEnvironment;
+use dagmar_types::inputs::{InputChange, InputList, StepInput};
 
-use crate::Texts;
-use crate::compare::Difference;
-use crate::reads::Reads;
 use crate::recorded_run::environments;
 use crate::recorded_run::recorded_inputs::if_available;
-
-/// The name of a difference between the images of a step.
-pub(crate) const IMAGE: &str = "container image";
-
-/// The software of a step in the two runs. None unless both have recorded it.
-pub(crate) type Environments = Option<[HostEnvironment; 2]>;
 
 /// How the software of a step differs, as far as both runs have recorded it. Packages come last.
 pub fn software_changes(
     blobs: &dyn BlobSource,
     steps: [&NodeRecord; 2],
-) -> Result<Vec<Difference>, Error> {
-    let environments = load_environments(blobs, steps)?;
-    let mut changes = Vec::from_iter(image_change(steps));
-    changes.extend(system_changes(&environments));
-    changes.extend(gpu_changes(steps));
-    changes.extend(python_change(&environments));
-    for (name, values) in package_versions(&environments, None) {
-        changes.push(Difference { name, values });
+) -> Result<Vec<InputChange>, Error> {
+    let load = |step| if_available(environments::of_step(blobs, step)).map(Option::flatten);
+    let hosts = [load(steps[0])?, load(steps[1])?];
+    let [old, new] = [0, 1].map(|side| software_of(steps[side], hosts[side].as_ref()));
+    let mut changes = old.changes(&new);
+
+    // A step can also use the environments inside the project, such as `.venv`.
+    if let [Some(left), Some(right)] = &hosts {
+        for (path, old) in &left.project_environments {
+            if let Some(new) = right.project_environments.get(path) {
+                let versions = [old, new].map(|environment| {
+                    let packages = environment.packages.iter();
+                    packages.map(|(name, package)| (name, &package.version))
+                });
+                add_package_changes(&mut changes, versions);
+            }
+        }
     }
     Ok(changes)
 }
 
-pub(crate) fn load_environments(
-    blobs: &dyn BlobSource,
-    steps: [&NodeRecord; 2],
-) -> Result<Environments, Error> {
-    let load = |step| if_available(environments::of_step(blobs, step)).map(Option::flatten);
-    Ok(load(steps[0])?.zip(load(steps[1])?).map(<[_; 2]>::from))
-}
-
-fn image_change(steps: [&NodeRecord; 2]) -> Option<Difference> {
-    // A step that has recorded nothing may still have run in a container.
-    let is_recorded =
-        |step: &NodeRecord| step.metadata.image().is_some() || step.metadata.environment.is_some();
-    if !steps.into_iter().all(is_recorded) {
-        return None;
-    }
-    change(IMAGE, steps.map(|step| step.metadata.image()))
-}
-
-/// Empty unless both steps have recorded a GPU. Whether a step requests one is in its definition.
-pub(crate) fn gpu_changes(steps: [&NodeRecord; 2]) -> Vec<Difference> {
-    let [Some(left), Some(right)] = steps.map(|step| step.metadata.gpu.as_ref()) else {
-        return Vec::new();
-    };
-    let models = [left, right].map(|gpu| Some(gpu.model.clone()));
-    let drivers = [left, right].map(|gpu| Some(gpu.driver.clone()));
-    change("GPU", models)
-        .into_iter()
-        .chain(change("GPU driver", drivers))
-        .collect()
-}
-
-pub(crate) fn python_change(environments: &Environments) -> Option<Difference> {
-    let both = environments.as_ref()?.each_ref();
-    change(
-        "Python",
-        both.map(|host| Some(host.python.as_ref()?.version.clone())),
-    )
-}
-
-pub(crate) fn system_changes(environments: &Environments) -> Vec<Difference> {
-    let Some(both) = environments else {
-        return Vec::new();
-    };
-    let names = both.each_ref().map(|host| Some(host.os.clone()));
-    let architectures = both.each_ref().map(|host| Some(host.architecture.clone()));
-    change("operating system", names)
-        .into_iter()
-        .chain(change("architecture", architectures))
-        .collect()
-}
-
-/// None if the versions are equal. A side without a version did not have the software.
-fn change(name: &str, values: Texts) -> Option<Difference> {
-    let has_changed = values[0] != values[1];
-    has_changed.then(|| Difference {
-        name: name.to_owned(),
-        values,
-    })
-}
-
-/// The packages whose versions differ. The traces also know the packages of interpreters that a
-/// script has started itself.
-pub(crate) fn package_versions(
-    environments: &Environments,
-    reads: Option<[&Reads; 2]>,
-) -> SortedMap<String, Texts> {
-    let listed = reads
-        .map(|reads| reads.map(|side| &side.versions))
-        .filter(|both| both.iter().all(|versions| !versions.is_empty()));
-    let recorded = environments.as_ref().and_then(|[left, right]| {
-        Some([
-            &left.python.as_ref()?.packages,
-            &right.python.as_ref()?.packages,
-        ])
-    });
-
-    let mut changed = environments
-        .as_ref()
-        .map(project_package_versions)
-        .unwrap_or_default();
-    for both in listed.into_iter().chain(recorded) {
-        for name in both.iter().flat_map(|versions| versions.keys()) {
-            let values = both.map(|versions| versions.get(name).cloned());
-            if values[0] != values[1] {
-                changed.insert(name.clone(), values);
-            }
+/// Compares the versions of packages by name, apart from those that `changes` has already.
+pub(crate) fn add_package_changes<'a>(
+    changes: &mut Vec<InputChange>,
+    versions: [impl Iterator<Item = (&'a String, &'a String)>; 2],
+) {
+    let [old, new] = versions.map(packages);
+    for change in old.changes(&new) {
+        if changes.iter().all(|known| known.input != change.input) {
+            changes.push(change);
         }
     }
-    changed
 }
 
-/// The packages whose versions differ in the environments inside the project, such as `.venv`.
-fn project_package_versions([left, right]: &[HostEnvironment; 2]) -> SortedMap<String, Texts> {
-    let mut changed = SortedMap::new();
-    for (path, left) in &left.project_environments {
-        let Some(right) = right.project_environments.get(path) else {
-            continue;
-        };
-        for name in left.packages.keys().chain(right.packages.keys()) {
-            let values = [left, right].map(|side| Some(side.packages.get(name)?.version.clone()));
-            if values[0] != values[1] {
-                changed.insert(name.clone(), values);
-            }
-        }
+fn packages<'a>(versions: impl Iterator<Item = (&'a String, &'a String)>) -> InputList {
+    let mut inputs = InputList::default();
+    for (name, version) in versions {
+        inputs.observe(StepInput::Package(name.clone()), version);
     }
-    changed
+    inputs
+}
+
+fn software_of(step: &NodeRecord, host: Option<&HostEnvironment>) -> InputList {
+    use StepInput::{Architecture, Gpu, GpuDriver, Image, OperatingSystem, Package, Python};
+
+    let mut inputs = InputList::default();
+    if let Some(python) = host.and_then(|host| host.python.as_ref()) {
+        inputs = packages(python.packages.iter());
+        inputs.observe(Python, &python.version);
+    } else {
+        inputs.mark_unknown(|input| matches!(input, Package(_)));
+    }
+    if let Some(host) = host {
+        inputs.observe(OperatingSystem, &host.os);
+        inputs.observe(Architecture, &host.architecture);
+    } else {
+        inputs.mark_unknown(|input| matches!(input, OperatingSystem | Architecture | Python));
+    }
+    if let Some(image) = step.metadata.image() {
+        inputs.observe(Image, image);
+    } else if step.metadata.environment.is_none() {
+        // A step that has recorded nothing may still have run in a container.
+        inputs.mark_unknown(|input| *input == Image);
+    }
+    if let Some(gpu) = &step.metadata.gpu {
+        inputs.observe(Gpu, &gpu.model);
+        inputs.observe(GpuDriver, &gpu.driver);
+    } else {
+        // Whether a step requests a GPU is in its definition.
+        inputs.mark_unknown(|input| matches!(input, Gpu | GpuDriver));
+    }
+    inputs
 }
 
 #[cfg(test)]
 mod tests {
     use dagmar_fixtures::node;
     use dagmar_run_log::NodeStatus;
+    use dagmar_storage::NoBlobs;
     use dagmar_types::code_identity;
     use dagmar_types::ids::Digest;
 
@@ -163,8 +106,9 @@ mod tests {
         let identities = &mut in_container.metadata.code_identities;
         identities.insert(code_identity::IMAGE.to_owned(), "sha256:1".to_owned());
 
-        let change = image_change([&in_container, &on_host]).unwrap();
-        assert_eq!(change.values, [Some("sha256:1".to_owned()), None]);
-        assert_eq!(image_change([&in_container, &unrecorded]), None);
+        let changes = software_changes(&NoBlobs, [&in_container, &on_host]).unwrap();
+        assert_eq!(changes[0].values, [Some("sha256:1".to_owned()), None]);
+        let changes = software_changes(&NoBlobs, [&in_container, &unrecorded]).unwrap();
+        assert_eq!(changes, []);
     }
 }

@@ -9,10 +9,11 @@ use std::ffi::OsStr;
 use dagmar_storage::BlobSource;
 use dagmar_storage::trace::{Input, Observation, TracedCode, TracedPath};
 use dagmar_storage::tree::{ContentReader, Tree};
-use dagmar_types::code_fingerprint::EntryPoints;
+use dagmar_types::code_fingerprint::{EntryPoints, Fingerprint};
+use dagmar_types::inputs::{ChangeKind, InputChange, StepInput};
 
+use crate::FileView;
 use crate::fingerprint::{Fingerprints, ImportedModule, SOURCE_BYTES_MAX, fingerprints};
-use crate::{Change, FileView};
 
 /// A step with more Python files probably treats them as data, so they are compared byte for byte.
 const MODULES_MAX: usize = 2_000;
@@ -72,23 +73,29 @@ pub(crate) fn relevant_changes<'f>(
     code: &TracedCode,
     path: &TracedPath,
     current: impl FnOnce() -> &'f Fingerprints,
-) -> Option<Vec<Change>> {
+) -> Option<Vec<InputChange>> {
     let old = code.fingerprint(path)?;
     let new = current()[code.index_of(path)?].as_ref()?;
+    Some(module_changes(path, [old, new]))
+}
+
+/// The changes between two fingerprints of one module.
+pub fn module_changes(path: &TracedPath, [old, new]: [&Fingerprint; 2]) -> Vec<InputChange> {
     let pairs = old.definitions.iter().zip(&new.definitions);
     let mut changes = Vec::new();
     for ((old_name, old_hash), (new_name, new_hash)) in pairs {
         if old_name == new_name && old_hash != new_hash {
-            changes.push(Change::Redefined(path.clone(), old_name.clone()));
+            let source = StepInput::source(path.as_path(), Some(old_name));
+            changes.push(InputChange::modified(source));
         }
     }
     // The loop misses definitions that were added, removed or moved. An empty list would mean
     // "unchanged", so report the whole module then.
     let has_unexplained_change = changes.is_empty() && old != new;
     if old.rest != new.rest || has_unexplained_change {
-        changes.push(Change::Modified(path.clone()));
+        changes.push(path.change(ChangeKind::Modified));
     }
-    Some(changes)
+    changes
 }
 
 /// A Python file of the project that a step has imported or read.

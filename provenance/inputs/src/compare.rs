@@ -5,13 +5,14 @@
 //! answers: unchanged, changed, and unknown. Only the first allows reuse.
 
 use std::cell::OnceCell;
-use std::fmt;
 
 use dagmar_storage::trace::{
     EntryName, FileState, Input, Listing, Observation, Salt, Trace, TracedCode, TracedPath,
 };
 use dagmar_types::collections::SortedSet;
 use dagmar_types::ids::Digest;
+use dagmar_types::inputs::ChangeKind::{Added, Modified, Removed};
+use dagmar_types::inputs::InputChange;
 
 use crate::code::{current_fingerprints, relevant_changes};
 
@@ -38,20 +39,10 @@ pub trait FileView {
     }
 }
 
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Change {
-    Modified(TracedPath),
-    /// The path exists now, but was missing when the step looked for it or listed its directory.
-    Added(TracedPath),
-    Removed(TracedPath),
-    /// The task or pipeline with this name differs in a module.
-    Redefined(TracedPath, String),
-}
-
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Comparison {
     /// At most `CHANGES_MAX` changes.
-    pub changes: Vec<Change>,
+    pub changes: Vec<InputChange>,
     /// The first path about which the view cannot tell.
     pub unknown: Option<TracedPath>,
 }
@@ -84,7 +75,7 @@ impl Comparison {
                 continue;
             };
             let is_edited_module = matches!(input.observed, Observation::Module(_))
-                && matches!(changes[..], [Change::Modified(_)]);
+                && changes.iter().any(|change| change.kind == Modified);
             if is_edited_module && let Some(relevant) = relevant_changes(code, &input.path, current)
             {
                 changes = relevant;
@@ -107,7 +98,7 @@ impl Comparison {
         self.unknown = self.unknown.take().or(other.unknown);
     }
 
-    fn add(&mut self, changes: Vec<Change>) {
+    fn add(&mut self, changes: Vec<InputChange>) {
         for change in changes {
             if self.changes.len() < CHANGES_MAX && !self.changes.contains(&change) {
                 self.changes.push(change);
@@ -124,7 +115,11 @@ pub fn passes_test(trace: &Trace, input: &Input, view: &dyn FileView) -> bool {
 }
 
 /// None if the view cannot tell.
-fn input_changes(input: &Input, view: &dyn FileView, salt: Option<&Salt>) -> Option<Vec<Change>> {
+fn input_changes(
+    input: &Input,
+    view: &dyn FileView,
+    salt: Option<&Salt>,
+) -> Option<Vec<InputChange>> {
     let Input { path, observed } = input;
     if let Observation::Listing(listing) = observed {
         return listing_changes(listing, path, view);
@@ -146,25 +141,24 @@ fn input_changes(input: &Input, view: &dyn FileView, salt: Option<&Salt>) -> Opt
         return Some(Vec::new());
     }
 
-    let path = path.clone();
-    let change = match observed {
-        Observation::State(FileState::Absent) | Observation::AbsentOrEmpty => Change::Added(path),
-        _ if is_absent => Change::Removed(path),
-        _ => Change::Modified(path),
+    let kind = match observed {
+        Observation::State(FileState::Absent) | Observation::AbsentOrEmpty => Added,
+        _ if is_absent => Removed,
+        _ => Modified,
     };
-    Some(vec![change])
+    Some(vec![path.change(kind)])
 }
 
 fn listing_changes(
     listing: &Listing,
     path: &TracedPath,
     view: &dyn FileView,
-) -> Option<Vec<Change>> {
+) -> Option<Vec<InputChange>> {
     let current = match view.state(path)? {
         FileState::Directory => view.list(path)?,
         FileState::Absent if listing.may_be_absent => Vec::new(),
-        FileState::Absent => return Some(vec![Change::Removed(path.clone())]),
-        _ => return Some(vec![Change::Modified(path.clone())]),
+        FileState::Absent => return Some(vec![path.change(Removed)]),
+        _ => return Some(vec![path.change(Modified)]),
     };
 
     let added = only_in(&current, &listing.names).filter(|name| {
@@ -177,16 +171,19 @@ fn listing_changes(
     let removed = only_in(&listing.names, &current)
         .filter(|name| listing.counts(name) || listing.entry_point_groups(name).is_some());
 
-    let mut changes: Vec<Change> = added
+    let mut changes: Vec<InputChange> = added
         .take(CHANGES_MAX)
-        .map(|name| Change::Added(path.join(name)))
+        .map(|name| path.join(name).change(Added))
         .collect();
     for name in removed.take(CHANGES_MAX) {
         let entry = path.join(name);
-        match changes.iter().position(|added| *added.path() == entry) {
+        match changes
+            .iter()
+            .position(|added| *added == entry.change(Added))
+        {
             // The name is still there, with another type.
-            Some(index) => changes[index] = Change::Modified(entry),
-            None => changes.push(Change::Removed(entry)),
+            Some(index) => changes[index].kind = Modified,
+            None => changes.push(entry.change(Removed)),
         }
     }
     Some(changes)
@@ -220,26 +217,4 @@ fn may_have_entry_points(
     groups
         .iter()
         .any(|group| text.contains(&format!("[{group}]")))
-}
-
-impl Change {
-    pub fn path(&self) -> &TracedPath {
-        match self {
-            Change::Modified(path)
-            | Change::Added(path)
-            | Change::Removed(path)
-            | Change::Redefined(path, _) => path,
-        }
-    }
-}
-
-impl fmt::Display for Change {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Change::Modified(path) => write!(f, "{path} changed"),
-            Change::Added(path) => write!(f, "{path} was added"),
-            Change::Removed(path) => write!(f, "{path} was removed"),
-            Change::Redefined(path, name) => write!(f, "source of {name} in {path} changed"),
-        }
-    }
 }

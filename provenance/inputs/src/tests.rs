@@ -8,6 +8,7 @@ use dagmar_storage::tree::{BlobSink, Entry, Tree};
 use dagmar_types::code_fingerprint::EntryPoints;
 use dagmar_types::data::{FileContent, FileLocation};
 use dagmar_types::ids::Digest;
+use dagmar_types::inputs::ChangeKind;
 use tempfile::TempDir;
 
 use super::*;
@@ -59,7 +60,7 @@ fn changes(path: &str, observed: Observation, files: &[(&str, &str)]) -> Vec<Str
     let comparison = Comparison::of([&input], &view, Some(&Salt([1; 32])));
     assert_eq!(comparison.unknown, None);
     assert_eq!(comparison.is_unchanged(), comparison.changes.is_empty());
-    comparison.changes.iter().map(Change::to_string).collect()
+    comparison.changes.iter().map(ToString::to_string).collect()
 }
 
 #[test]
@@ -88,7 +89,7 @@ fn a_file_that_the_step_creates_may_be_absent_or_have_one_content() {
 
 #[test]
 fn a_comparison_keeps_the_first_distinct_changes() {
-    let added = |number: u32| Change::Added(TracedPath::new(number.to_string()));
+    let added = |number: u32| TracedPath::new(number.to_string()).change(ChangeKind::Added);
     let mut comparison = Comparison::default();
     for count in [5, 30] {
         comparison.merge(Comparison {
@@ -138,7 +139,7 @@ fn an_imported_module_counts_by_its_fingerprint_unless_it_was_also_read() {
         let code = traced_code(entry, &inputs, &view, |_| false);
         fs::write(project.path().join("flow.py"), flow.replace(from, to)).unwrap();
         let changes = Comparison::with_code(&inputs, &code, &view, None).changes;
-        Vec::from_iter(changes.iter().map(Change::to_string)).join(", ")
+        Vec::from_iter(changes.iter().map(ToString::to_string)).join(", ")
     };
 
     let edits = [["3", "4"], ["2", "4"], ["1", "4"], ["3", "("]];
@@ -147,15 +148,15 @@ fn an_imported_module_counts_by_its_fingerprint_unless_it_was_also_read() {
         [
             "",
             "source of own in flow.py changed",
-            "flow.py changed",
-            "flow.py changed"
+            "file flow.py changed",
+            "file flow.py changed"
         ]
     );
 
     let both = flow.replace(['1', '2'], "4");
     assert_eq!(
         compare(std::slice::from_ref(&imported), [flow, &both]),
-        "source of own in flow.py changed, flow.py changed"
+        "source of own in flow.py changed, file flow.py changed"
     );
 
     let notes = ("notes.txt", Observation::State(file("other()")));
@@ -165,7 +166,7 @@ fn an_imported_module_counts_by_its_fingerprint_unless_it_was_also_read() {
     let read = ("flow.py", Observation::State(file(&flow.replace('3', "4"))));
     assert_eq!(
         compare(&[read, imported.clone()], ["3", "4"]),
-        "flow.py changed"
+        "file flow.py changed"
     );
 
     let plugin = ("plugin.py", Observation::State(file("other()")));
@@ -197,7 +198,7 @@ fn a_listing_names_new_and_missing_entries_but_not_the_own_ones() {
     let files = [("d/b", ""), ("d/out", ""), ("d/__pycache__/x", "")];
     assert_eq!(
         changes("d", Observation::Listing(listing), &files),
-        ["d/b was added", "d/a was removed"]
+        ["file d/b was added", "file d/a was removed"]
     );
 }
 
@@ -209,7 +210,7 @@ fn an_entry_of_another_type_is_one_change() {
     };
     assert_eq!(
         changes("d", Observation::Listing(listing), &[("d/a", "")]),
-        ["d/a changed"]
+        ["file d/a changed"]
     );
 }
 

@@ -159,7 +159,7 @@ fn a_result_is_not_reused_if_its_input_was_edited_before_send() {
         ])
         .out;
     for verdict in [
-        "a  runs: a.txt changed",
+        "a  runs: file a.txt changed",
         "b  keeps its result",
         "c  keeps its result",
     ] {

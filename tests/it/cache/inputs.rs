@@ -34,7 +34,7 @@ fn an_edited_input_is_a_miss_and_stays() {
             .expect("it is ours");
         assert_eq!(
             project.dagmar(&["run", "--dry-run"]).out,
-            "s  runs: data/raw.csv changed\n"
+            "s  runs: file data/raw.csv changed\n"
         );
         assert!(executes(&[]), "{catalog}");
         assert_eq!(

@@ -59,7 +59,7 @@ fn a_copy_of_the_project_does_not_reuse_a_path_of_the_original() {
     assert_success(copy.dagmar(&["run", "--run-id", "copy"]));
     assert_ne!(copy.read("manifest"), original.project.read("manifest"));
     let why = copy.dagmar(&["why", "--cache", "copy/s"]).out;
-    assert!(why.contains("the project's directory changed"), "{why}");
+    assert!(why.contains("project directory changed"), "{why}");
 }
 
 #[test]

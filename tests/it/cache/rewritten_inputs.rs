@@ -66,7 +66,7 @@ fn a_new_entry_counts_in_a_directory_that_the_step_made_and_listed() {
     let pipeline = "steps:
   s: {trace: true, command: 'mkdir -p data; ls data'}
   last: {needs: [s], command: 'false'}";
-    let edits = [("", KEPT), ("touch data/a", "runs: data/a was added")];
+    let edits = [("", KEPT), ("touch data/a", "runs: file data/a was added")];
     check_retry(pipeline, "", &edits);
 }
 

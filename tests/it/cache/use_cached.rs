@@ -97,7 +97,7 @@ fn only_changed_steps_run_again() {
     project.write("raw.txt", "c\n");
     let output = plan(&project, &["-p", "cities=[\"Oslo\"]"]);
     assert!(
-        output.starts_with("load: runs: parameter cities changed, raw.txt changed; "),
+        output.starts_with("load: runs: parameter cities changed, file raw.txt changed; "),
         "{output}"
     );
     assert!(
@@ -167,7 +167,7 @@ fn every_input_of_a_step_invalidates_its_result() {
 
     assert_eq!(rerun_steps(), [""; 0]);
     project.write("lib.sh", "echo 2");
-    assert_eq!(rerun_steps(), ["script: runs: lib.sh changed"]);
+    assert_eq!(rerun_steps(), ["script: runs: file lib.sh changed"]);
 
     project.write("lib.sh", "echo 1");
     project.write("a.csv", "2");
@@ -182,7 +182,7 @@ fn every_input_of_a_step_invalidates_its_result() {
     ];
     assert_eq!(
         rerun_steps(),
-        readers.map(|step| format!("{step}: runs: a.csv changed"))
+        readers.map(|step| format!("{step}: runs: file a.csv changed"))
     );
 }
 
@@ -252,7 +252,7 @@ steps:
     let retried = project.dagmar(&["retry", "r"]);
     assert_eq!(retried.code, Some(0), "{}", retried.err);
     assert!(
-        retried.err.contains("a  runs: s.txt changed"),
+        retried.err.contains("a  runs: file s.txt changed"),
         "{}",
         retried.err
     );

@@ -65,7 +65,7 @@ fn a_retry_keeps_steps_only_while_the_inputs_are_the_same() {
     build(&deployer, "load");
     deployer.cluster.project.write("fixed", "");
     let plan = deployer.dagmar(&format!("{retry} --dry-run")).out;
-    assert!(plan.contains("inputs of the partition changed"), "{plan}");
+    assert!(plan.contains("upstream data changed"), "{plan}");
     assert_success(deployer.dagmar(&retry));
     assert_eq!(deployer.take_log(), ["read", "write"]);
     assert_eq!(state(&deployer, "report"), "succeeded");

@@ -162,10 +162,7 @@ steps:
 
     assert_success(dagmar(&project, "run extract.yaml"));
     assert_prints("run fit.yaml", "1 cached, 1 ran");
-    assert_prints(
-        "run fit.yaml --use-cached first --dry-run",
-        "has another result",
-    );
+    assert_prints("run fit.yaml --use-cached first --dry-run", "result of ");
 }
 
 #[test]

@@ -220,7 +220,7 @@ steps:
             raw,
             Write("raw/b", "3"),
             "parameter_file",
-            "parameter file data/b",
+            "parameter data/b",
         ),
         (
             mapped,

@@ -46,11 +46,7 @@ fn the_changes_of_a_failed_attempt_are_undone_and_the_users_fix_is_not() {
     project.write("a.sh", "cat model; readlink link");
     dagmar(&project, "retry r", 0);
     let report = dagmar(&project, "reproduce r --run-id s", DIFFERENT);
-    assert_report(
-        &report,
-        DIFFERENT,
-        &["other inputs than the original: model"],
-    );
+    assert_report(&report, DIFFERENT, &["file model changed"]);
     assert!(!report.out.contains("may have written"), "{report:?}");
     assert_eq!(dagmar(&project, "logs s/a", 0).out, "old\na.sh\n");
 }

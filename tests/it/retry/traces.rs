@@ -101,7 +101,7 @@ steps:
         project.write("b.csv", "new");
         let expected = [
             "changed: b.csv",
-            "each[*].read keeps 2 results, runs for 1 item: b.csv changed",
+            "each[*].read keeps 2 results, runs for 1 item: file b.csv changed",
             "show runs: depends on a step that runs again",
         ];
         assert_eq!(plan(dagmar, ""), expected);
@@ -140,12 +140,12 @@ steps:
         let kept = ["look", "clean", "count"].map(|step| format!("{step} keeps its result"));
         assert_eq!(plan(dagmar, "")[..3], kept);
         project.write("data/raw", "c\n");
-        assert!(plan(dagmar, "").contains(&"clean runs: data/raw changed".to_owned()));
+        assert!(plan(dagmar, "").contains(&"clean runs: file data/raw changed".to_owned()));
         project.write("data/more", "");
         let look = plan(dagmar, "")
             .into_iter()
             .find(|line| line.starts_with("look "));
-        assert!(look.is_some_and(|line| line.contains("data/more was added")));
+        assert!(look.is_some_and(|line| line.contains("file data/more was added")));
     });
 }
 
@@ -198,12 +198,12 @@ steps:
         dagmar("run", 0);
         project.write("load.sh", "echo 2");
         let lines = plan(dagmar, "");
-        let expected = ["load runs: load.sh changed", "note keeps its result"];
+        let expected = ["load runs: file load.sh changed", "note keeps its result"];
         assert_eq!(lines[lines.len() - 2..], expected);
 
         let selected = dagmar("retry r --dry-run --step note", 0).out;
         let note =
-            "kept although edited: load (load.sh changed). To rerun, retry with `--step load`";
+            "kept although edited: load (file load.sh changed). To rerun, retry with `--step load`";
         assert!(selected.contains(note), "{selected}");
     });
 }
@@ -226,7 +226,7 @@ steps:
     assert!(plan(&run, "").contains(&"train keeps its result".to_owned()));
 
     project.write("conf.yaml", "333");
-    assert!(plan(&run, "").contains(&"train runs: conf.yaml changed".to_owned()));
+    assert!(plan(&run, "").contains(&"train runs: file conf.yaml changed".to_owned()));
 }
 
 #[test]
@@ -253,12 +253,12 @@ def save(): open(OUT, 'w').write('saved')
         dagmar("run", 0);
         project.write("c.json", "22");
         let has_line = |line: &str| plan(dagmar, "").contains(&line.to_owned());
-        assert!(has_line("fit runs: c.json changed"));
+        assert!(has_line("fit runs: file c.json changed"));
         assert!(has_line("save keeps its result"));
         assert!(has_line("train keeps its result"));
 
         project.write("pkg/train.py", "print(22)");
-        assert!(has_line("train runs: pkg/train.py changed"));
+        assert!(has_line("train runs: file pkg/train.py changed"));
     });
 }
 
@@ -359,7 +359,7 @@ steps:
         let expected = [
             "changed: steps.py",
             "load keeps its result",
-            "fit runs: source of steps.fit changed",
+            "fit runs: source of fit in steps.py changed",
         ];
         assert_eq!(plan(dagmar, ""), expected);
     });
@@ -433,7 +433,7 @@ fn a_coordinator_does_not_look_at_files_outside_the_project() {
         other.write("data.txt", "new");
         let plan = expect(target.dagmar(&["retry", "r", "--dry-run"]), 0).out;
         if target.service.shares_working_tree() {
-            assert!(plan.contains("data.txt changed"), "{plan}");
+            assert!(plan.contains("file data.txt changed"), "{plan}");
         } else {
             assert!(plan.contains("a  keeps its result"), "{plan}");
             assert_eq!(plan.matches("cannot be checked here").count(), 1, "{plan}");

@@ -105,7 +105,7 @@ fn an_edit_is_reported_and_recorded_even_if_it_is_undone() {
         &["reproduce", "r"],
         "read helper.py, which changed during",
     );
-    let reason = "file of helper.version changed during the run";
+    let reason = "file helper.py changed during the run";
     assert_prints(&project, &["run", "--use-cached", "r", "--dry-run"], reason);
     assert_prints(&project, &["retry", "r"], reason);
 

@@ -17,9 +17,7 @@ use dagmar_environment::task::parameters;
 use dagmar_environment::task::start_failure::spawn_failure_outcome;
 use dagmar_inputs::{Comparison, FileView, LiveFiles, without_ignored};
 use dagmar_storage::replay::{RecordedResults, RecordedStep, fingerprint};
-use dagmar_storage::trace::{
-    FileHashes, FileState, Input, KeyPart, Observation, Trace, TracedPath, Write,
-};
+use dagmar_storage::trace::{FileHashes, FileState, Input, Observation, Trace, TracedPath, Write};
 use dagmar_storage::tree::{self, Existing, Tree, Unpacker};
 use dagmar_supervisor::sync::lock;
 use dagmar_types::artifact::Artifact;
@@ -30,6 +28,7 @@ use dagmar_types::error::Error;
 use dagmar_types::formatting::artifact_name;
 use dagmar_types::graph::{Function, Replay, ReplayMode, Task, TaskCommand};
 use dagmar_types::ids::Digest;
+use dagmar_types::inputs::{ChangeKind, InputChange, StepInput};
 use dagmar_types::lease::{Outcome, StartTrial, TrialStatus};
 use dagmar_types::output::OutputKind;
 use dagmar_types::project_environment::ORIGINALS_DIR;
@@ -185,8 +184,8 @@ impl Workspaces {
         }
 
         let values = ValueComparison::new(start, &recording.results, step, trace);
-        changes.extend(values.changed());
-        changes.extend(values.removed());
+        changes.extend(values.changed().iter().map(ToString::to_string));
+        changes.extend(values.removed().iter().map(ToString::to_string));
 
         match (project, trace) {
             (Ok(project), Some(trace)) => {
@@ -401,7 +400,7 @@ struct ValueComparison<'a> {
     results: &'a RecordedResults,
     step: &'a RecordedStep,
     /// The recorded cache key, if it tells which parameters the step uses. Otherwise all count.
-    selective_key: Option<&'a SortedMap<KeyPart, Digest>>,
+    selective_key: Option<&'a SortedMap<StepInput, Digest>>,
     /// Whether the step asked for artifacts while it ran, beyond those of `catalog.get`.
     fetches_artifacts: bool,
 }
@@ -419,10 +418,12 @@ impl<'a> ValueComparison<'a> {
 
         // The key of a cached function names the parameters that it takes or asks for.
         let selective_key = key.filter(|key| {
-            is_function && task.cache.is_some() && !key.contains_key(&KeyPart::ValueNames)
+            is_function && task.cache.is_some() && !key.contains_key(&StepInput::ParameterNames)
         });
-        let fetches_artifacts =
-            key.is_some_and(|key| key.keys().any(|part| matches!(part, KeyPart::Artifacts(_))));
+        let fetches_artifacts = key.is_some_and(|key| {
+            key.keys()
+                .any(|part| matches!(part, StepInput::Artifact(_)))
+        });
         ValueComparison {
             start,
             results,
@@ -432,8 +433,8 @@ impl<'a> ValueComparison<'a> {
         }
     }
 
-    /// Describes the values that the step did not have in the original.
-    fn changed(&self) -> Vec<String> {
+    /// The values that the step did not have in the original.
+    fn changed(&self) -> Vec<InputChange> {
         let mut given = parameters::Parameters::new();
         parameters::for_each_given(self.start, &mut |key, value| {
             given.insert(key.clone(), value.clone());
@@ -443,17 +444,18 @@ impl<'a> ValueComparison<'a> {
         for (key, value) in &given {
             if let Some(artifact) = Artifact::from_output(key, value) {
                 if !self.is_same_artifact(key, value) {
-                    changes.push(format!("artifact {} changed", artifact_name(&artifact)));
+                    let name = artifact_name(&artifact).to_string();
+                    changes.push(InputChange::modified(StepInput::Artifact(name)));
                 }
             } else if OutputKind::Parameter.matches(key) && !self.is_same_parameter(key, value) {
-                changes.push(format!("parameter {key} changed"));
+                changes.push(InputChange::modified(StepInput::Parameter(key.to_string())));
             }
         }
         changes
     }
 
-    /// Describes the values that the step had only in the original.
-    fn removed(&self) -> Vec<String> {
+    /// The values that the step had only in the original.
+    fn removed(&self) -> Vec<InputChange> {
         let mut keys: SortedSet<&Arc<str>> = self.step.inputs.keys().collect();
         if self.start.task.arguments.is_some() {
             // Placeholders are recorded for a step with `with`, but are not in its scope.
@@ -470,9 +472,10 @@ impl<'a> ValueComparison<'a> {
                 let name = name
                     .split_once("//")
                     .map_or(name, |(directory, _)| directory);
-                changes.push(format!("artifact {name} changed"));
+                changes.push(InputChange::modified(StepInput::Artifact(name.to_owned())));
             } else if self.is_used(key) {
-                changes.push(format!("parameter {key} was removed"));
+                let parameter = StepInput::Parameter(key.to_string());
+                changes.push(InputChange::new(parameter, ChangeKind::Removed));
             }
         }
         changes
@@ -535,7 +538,7 @@ impl<'a> ValueComparison<'a> {
 
     fn is_used(&self, name: &str) -> bool {
         self.selective_key
-            .is_none_or(|key| key.contains_key(&KeyPart::Value(name.to_owned())))
+            .is_none_or(|key| key.contains_key(&StepInput::Parameter(name.to_owned())))
     }
 }
 

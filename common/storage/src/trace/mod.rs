@@ -26,7 +26,7 @@ use dagmar_types::metadata::StepMetadata;
 use dagmar_types::output::OutputValue;
 pub use file_hashes::{FileHashes, HashRecorder, list_directory};
 pub use file_use::{Content, FileRole, FileUse, UseKind, UseTiming};
-pub use key::{KeyPart, Salt, StepKey};
+pub use key::{Salt, StepKey};
 pub use packages::PackageQuery;
 use packages::is_package_metadata;
 pub use path::{EntryName, EntryType, TracedPath};
@@ -327,6 +327,12 @@ impl Listing {
         is_selected && self.ignored.binary_search(name).is_err()
     }
 
+    /// The entries that `other` lacks, although it would have counted them.
+    pub fn missing_from<'a>(&'a self, other: &'a Listing) -> impl Iterator<Item = &'a EntryName> {
+        let counted = self.names.iter().filter(|name| other.counts(name));
+        counted.filter(|name| other.names.binary_search(name).is_err())
+    }
+
     /// Whether an entry belongs in `names`. The metadata directory of a package is recorded even
     /// where it does not count, because its name has the package's version.
     pub fn records(&self, name: &EntryName) -> bool {
@@ -339,6 +345,40 @@ impl Listing {
         let groups = &self.packages.as_ref()?.groups;
         let is_searched = is_package_metadata(name) && self.ignored.binary_search(name).is_err();
         (is_searched && !groups.is_empty()).then_some(groups)
+    }
+}
+
+impl Observation {
+    pub fn hash(&self) -> Option<Digest> {
+        self.state().hash()
+    }
+
+    /// What the step found. Of a module, only the hash is known.
+    pub fn state(&self) -> FileState {
+        match self {
+            Observation::State(state) => state.clone(),
+            Observation::AbsentOrEmpty | Observation::AbsentOrOwn(_) => FileState::Absent,
+            Observation::Listing(_) => FileState::Directory,
+            Observation::Module(hash) => FileState::File {
+                hash: *hash,
+                size: 0,
+                is_executable: false,
+            },
+        }
+    }
+
+    /// Whether two steps have found the same at a path, as far as both have looked. The entries of
+    /// directories are left to [`Listing::missing_from`].
+    pub fn agrees_with(&self, other: &Observation) -> bool {
+        match (self, other) {
+            (Observation::Module(hash), found) | (found, Observation::Module(hash)) => {
+                found.hash() == Some(*hash)
+            }
+            (Observation::AbsentOrEmpty, found) | (found, Observation::AbsentOrEmpty) => {
+                found.state() == FileState::Absent || found.hash() == Some(Digest::of(b""))
+            }
+            _ => self.state() == other.state(),
+        }
     }
 }
 

@@ -12,6 +12,7 @@ use bincode::de::Decoder;
 use bincode::error::DecodeError;
 use bincode::{Decode, Encode};
 use dagmar_types::data::display_path;
+use dagmar_types::inputs::{ChangeKind, InputChange};
 
 use super::FileState;
 
@@ -54,6 +55,10 @@ impl EntryType {
 }
 
 impl TracedPath {
+    pub fn change(&self, kind: ChangeKind) -> InputChange {
+        InputChange::of_file(self.as_path(), kind)
+    }
+
     /// `path` must be in normal form: no `.`, no `..` and no redundant slashes.
     pub fn new(path: impl AsRef<Path>) -> Self {
         TracedPath(path.as_ref().as_os_str().as_bytes().to_vec())

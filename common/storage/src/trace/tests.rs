@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use dagmar_types::data::{FileContent, FileLocation};
 use dagmar_types::encoding;
+use dagmar_types::inputs::StepInput;
 
 use super::*;
 use crate::load_budget::Load;
@@ -139,8 +140,8 @@ fn a_loaded_record_holds_its_memory_until_it_is_dropped() {
 
 #[test]
 fn secrets_are_compared_only_under_the_same_salt() {
-    let value = KeyPart::Value("n".into());
-    let secret = KeyPart::Secret("TOKEN".into());
+    let value = StepInput::Parameter("n".into());
+    let secret = StepInput::Secret("TOKEN".into());
     let key = |content: u8, salt: u8| StepKey {
         parts: [&value, &secret]
             .map(|part| (part.clone(), Digest([content; 32])))
@@ -148,17 +149,15 @@ fn secrets_are_compared_only_under_the_same_salt() {
         salt: Digest([salt; 32]),
     };
     let old = key(1, 1);
-    assert_eq!(
-        Vec::from_iter(old.differences(&key(2, 1))),
-        [&value, &secret]
-    );
-    assert_eq!(Vec::from_iter(old.differences(&key(2, 2))), [&value]);
+    let changed = |new| Vec::from_iter(old.changes(&new).into_iter().map(|change| change.input));
+    assert_eq!(changed(key(2, 1)), [value.clone(), secret.clone()]);
+    assert_eq!(changed(key(2, 2)), [StepInput::Parameter("n".into())]);
 }
 
 #[test]
 fn the_machine_is_a_circumstance_but_the_image_is_not() {
-    assert!(KeyPart::HostCpus.is_circumstance());
-    assert!(!KeyPart::Image.is_circumstance());
+    assert!(StepInput::HostCpus.is_circumstance());
+    assert!(!StepInput::Image.is_circumstance());
 }
 
 #[test]
@@ -176,7 +175,7 @@ fn a_path_that_leaves_the_project_cannot_be_decoded() {
 
 #[test]
 fn the_encoding_of_a_key_is_stable() {
-    let parts = [(KeyPart::Value("n".into()), Digest([7; 32]))].into();
+    let parts = [(StepInput::Parameter("n".into()), Digest([7; 32]))].into();
     let fields = [
         &5_u64.to_le_bytes()[..],
         b"value",

@@ -376,7 +376,7 @@ impl Comparison<'_> {
                 step_reasons.extend(changed_position(previous, current));
                 let owner = self.label_owners.get(&previous.step);
                 if step_reasons.is_empty() && owner.is_some_and(|owner| *owner != current.step) {
-                    step_reasons.push(PlanReason::DefinitionChanged("place among equal calls"));
+                    step_reasons.push(PlanReason::redefined("place among equal calls"));
                 }
             }
             if let Some(value) = reordered.get(name) {
@@ -592,7 +592,7 @@ impl Comparison<'_> {
             _ if earlier_kind == kind => Vec::new(),
             _ => {
                 self.register_new(path, kind);
-                vec![PlanReason::DefinitionChanged("step type")]
+                vec![PlanReason::redefined("step type")]
             }
         }
     }
@@ -640,10 +640,9 @@ impl Comparison<'_> {
             .parameters
             .iter()
             .filter(|name| Some(*name) != list && is_used(name))
-            .cloned()
-            .map(PlanReason::ParameterChanged);
+            .map(PlanReason::other_parameter);
         difference
-            .map(PlanReason::DefinitionChanged)
+            .map(PlanReason::redefined)
             .into_iter()
             .chain(parameters)
             .collect()
@@ -686,8 +685,7 @@ impl Comparison<'_> {
             .parameters
             .iter()
             .filter(affects_task)
-            .cloned()
-            .map(PlanReason::ParameterChanged)
+            .map(PlanReason::other_parameter)
             .collect()
     }
 
@@ -797,10 +795,10 @@ impl Comparison<'_> {
         if composite.is_dynamic() && has_other_body_count {
             vec![PlanReason::GeneratedSection]
         } else if !has_same_settings {
-            vec![PlanReason::DefinitionChanged("control flow settings")]
+            vec![PlanReason::redefined("control flow settings")]
         } else if differs && composite.is_loop() {
             // Each iteration starts with the values of the one before.
-            vec![PlanReason::DefinitionChanged("loop body")]
+            vec![PlanReason::redefined("loop body")]
         } else {
             if differs {
                 self.changes.partly_changed.insert(path.to_owned());
@@ -856,10 +854,7 @@ fn changed_definition(earlier: &Task, task: &Task) -> Vec<PlanReason> {
     task.changed_fields(earlier)
         .iter()
         .filter(|field| field.effect.redefines_step())
-        .map(|field| match field.variable() {
-            Some(name) => PlanReason::VariableChanged(name.to_owned()),
-            None => PlanReason::FieldChanged(field.name()),
-        })
+        .map(|field| PlanReason::redefined(&field.name()))
         .collect()
 }
 
@@ -918,10 +913,10 @@ struct StepInfo<'a> {
 fn changed_position<'a>(previous: &StepInfo<'a>, current: &StepInfo<'a>) -> Vec<PlanReason> {
     let mut reasons = Vec::new();
     if previous.needs != current.needs {
-        reasons.push(PlanReason::DefinitionChanged("dependencies"));
+        reasons.push(PlanReason::redefined("dependencies"));
     }
     if previous.condition != current.condition {
-        reasons.push(PlanReason::DefinitionChanged("condition"));
+        reasons.push(PlanReason::redefined("condition"));
     }
     reasons
 }

@@ -36,7 +36,7 @@ use dagmar_types::value::Value;
 use dagmar_types::{data, large_value};
 pub use marks::{AdoptedSteps, AdoptionError};
 use outcomes::{NonIdempotentSteps, StepOutcomes, has_started};
-pub use reason::{FileChange, PlanReason};
+pub use reason::PlanReason;
 use rerun_set::RerunSet;
 use summary::PlanSummary;
 pub use summary::{TaskAction, TaskPlan};

@@ -14,7 +14,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use dagmar_api::RunAccess;
-use dagmar_diff::compare::{Difference, OutputComparison, Outputs, display_name};
+use dagmar_diff::compare::{OutputComparison, Outputs, display_name};
 use dagmar_diff::metrics::LoggedMetrics;
 use dagmar_diff::printed_output::{Printed, PrintedOutputs, STDOUT};
 use dagmar_diff::recorded_run::project_environments::is_set_by_activation;
@@ -23,7 +23,6 @@ use dagmar_diff::software_changes;
 use dagmar_proto::v1::{self, ReproducedOutputResult};
 use dagmar_run_log::{NodeStatus, RunStatus};
 use dagmar_storage::BlobSource;
-use dagmar_storage::trace::KeyPart;
 use dagmar_types::cache_status::ReplayStatus;
 use dagmar_types::collections::{SortedMap, SortedSet};
 use dagmar_types::context::Reproduction;
@@ -33,6 +32,7 @@ use dagmar_types::graph::{ReplayMode, Task};
 use dagmar_types::ids::{RunId, check_run_id};
 use dagmar_types::ignored_paths::IgnoredPaths;
 use dagmar_types::inherited_variables::GIT_CEILING;
+use dagmar_types::inputs::{ChangeKind, InputChange, StepInput};
 use dagmar_types::output::OutputKind;
 use dagmar_types::step_path::{format_step_path, wildcard_path};
 use inputs::InputAudit;
@@ -539,11 +539,7 @@ impl<'a> Comparison<'a> {
         step: &RecordedTask,
     ) -> Result<(), Error> {
         let changes = software_changes(self.blobs, [&original.node, &step.node])?;
-        let texts = changes.into_iter().map(|Difference { name, values }| {
-            let [old, new] = values.map(|version| version.unwrap_or_else(|| "none".to_owned()));
-            format!("{name} {old} → {new}")
-        });
-        self.add_list_caveat(&step.node.path, texts, |changes| {
+        self.add_list_caveat(&step.node.path, changes, |changes| {
             OtherInput.with(format!("ran in another environment: {changes}"))
         });
         Ok(())
@@ -556,9 +552,9 @@ impl<'a> Comparison<'a> {
             return;
         };
         // Names can be compared between machines, although values cannot.
-        let is_missing = |part: &KeyPart| !after.key.parts.contains_key(part);
+        let is_missing = |part: &StepInput| !after.key.parts.contains_key(part);
         let missing = before.key.parts.keys().filter_map(|part| match part {
-            KeyPart::Variable(name) if is_missing(part) => Some(name),
+            StepInput::Variable(name) if is_missing(part) => Some(name),
             _ => None,
         });
         let names = list_up_to(NAMES_MAX, missing);
@@ -574,16 +570,14 @@ impl<'a> Comparison<'a> {
         let context = &self.new.record.context;
         let is_set_by_dagmar =
             |name: &str| name == GIT_CEILING || is_set_by_activation(context, name);
-        let parts = before
-            .key
-            .differences(&after.key)
-            .filter(|part| part.is_salted() || **part == KeyPart::HostCpus)
-            .filter(|part| !is_missing(part))
-            .filter(|part| !matches!(part, KeyPart::Variable(name) if is_set_by_dagmar(name)))
-            .filter(|part| has_all_variables || before.key.parts.contains_key(part));
-        self.add_list_caveat(path, parts, |names| {
-            OtherInput.with(format!("had other values of {names}"))
+        let mut changes = before.key.changes(&after.key);
+        changes.retain(|InputChange { input, kind, .. }| match (input, kind) {
+            (StepInput::Variable(name), _) if is_set_by_dagmar(name) => false,
+            (_, ChangeKind::Removed) => false,
+            (_, ChangeKind::Added) if !has_all_variables => false,
+            _ => input.is_salted() || *input == StepInput::HostCpus,
         });
+        self.add_list_caveat(path, changes, |changes| OtherInput.with(changes));
     }
 
     /// Collects the variables and secrets that `compare_variables` has no answer for.
@@ -591,7 +585,7 @@ impl<'a> Comparison<'a> {
         let mut names = Vec::new();
         if let Some(trace) = &step.trace {
             for part in trace.key.parts.keys() {
-                if let KeyPart::Variable(name) | KeyPart::Secret(name) = part {
+                if let StepInput::Variable(name) | StepInput::Secret(name) = part {
                     names.push(name.clone());
                 }
             }

@@ -20,14 +20,15 @@ use dagmar_diff::recorded_run::images::{self, ImagesByName};
 use dagmar_diff::recorded_run::{
     RecordedRun, Snapshots, WriteIndex, WriteOrigin, period_of, state_of,
 };
-use dagmar_inputs::{Change, FileView, LiveFiles, without_dots};
+use dagmar_inputs::inferred::{is_python, python_function};
+use dagmar_inputs::{FileView, LiveFiles, without_dots};
 use dagmar_interpreter::retry::{
-    ExternalChanges, FileChange, GraphChanges, ListEdit, OutputNames, PlanReason, UsedValues,
+    ExternalChanges, GraphChanges, ListEdit, OutputNames, PlanReason, UsedValues,
 };
 use dagmar_run_log::json::StepIndex;
 use dagmar_run_log::{NodeRecord, NodeStatus, RunRecord, Submission};
 use dagmar_storage::package_files;
-use dagmar_storage::trace::{Doubt, FileState, KeyPart, Trace, TracedPath};
+use dagmar_storage::trace::{Doubt, FileState, Trace, TracedPath};
 use dagmar_storage::tree::Tree;
 use dagmar_types::collections::{SortedMap, SortedSet};
 use dagmar_types::context::ProjectEdit;
@@ -36,14 +37,15 @@ use dagmar_types::error::Error;
 use dagmar_types::graph::{Function, Graph, MapItems, Task};
 use dagmar_types::ids::Digest;
 use dagmar_types::ignored_paths::IgnoredPaths;
+use dagmar_types::inputs::{ChangeKind, InputChange, StepInput};
 use dagmar_types::limits::IGNORED_PATHS_MAX;
 use dagmar_types::map_items::ItemsRequest;
 use dagmar_types::step_path::wildcard_path;
 use dagmar_types::value::Value;
 
 use super::plan;
-use super::step_source::{SourceCheck, is_python, python_function};
 use super::trace_check::{CurrentFiles, TraceCheck, TracedAttempt};
+use super::untraced_check::UntracedCheck;
 use crate::evaluator::jobs::HashItems;
 use crate::package_check::PackageCheck;
 use crate::retention::missing_blobs;
@@ -160,12 +162,12 @@ pub(crate) fn find(
         traces: TraceCheck::new(backend, &files, written, tree.and_then(|tree| tree.salt())),
         snapshot: snapshot.as_deref(),
         snapshots,
-        sources: SourceCheck::new(
+        untraced: UntracedCheck::new(
             backend,
             run,
             written,
             tree.map(|tree| tree.root()),
-            snapshot.clone(),
+            context.snapshot(),
         ),
         edited_code: SortedSet::new(),
         changed_circumstances: HashMap::new(),
@@ -220,7 +222,7 @@ fn add_rebuilt_children(
     {
         for child in &children {
             if *child.pipeline == **pipeline {
-                let reason = PlanReason::BuildInputsChanged;
+                let reason = PlanReason::changed(StepInput::UpstreamData);
                 changed_inputs.insert(child.step.as_str().into(), vec![reason]);
             }
         }
@@ -235,7 +237,10 @@ fn add_rebuilt_children(
         if let Some(pipeline) = &pipelines[&child.pipeline]
             && let Some(other) = pipeline.build_replacing_child(&ChildBuild::from_message(child))
         {
-            let reason = PlanReason::ChildRebuilt(other.run.to_string());
+            let reason = PlanReason::Unusable(format!(
+                "{} has rebuilt the partition of its child",
+                other.run
+            ));
             changed_inputs.insert(child.step.as_str().into(), vec![reason]);
         }
     }
@@ -256,10 +261,10 @@ struct StepReview<'a> {
     /// The code snapshot of the submission.
     snapshot: Option<&'a Tree>,
     snapshots: Snapshots<'a>,
-    sources: SourceCheck<'a>,
+    untraced: UntracedCheck<'a>,
 
     /// By the task and the hash of its recorded circumstances, which the items of a map share.
-    changed_circumstances: HashMap<(&'a Task, Digest), Vec<KeyPart>>,
+    changed_circumstances: HashMap<(&'a Task, Digest), Vec<InputChange>>,
 
     /// The source files that were edited during the run, and that an untraced step may have used.
     edited_code: SortedSet<&'a str>,
@@ -311,7 +316,9 @@ impl<'a> StepReview<'a> {
         for step in tree.unsynced_steps(self.run)? {
             if tasks.get(&step).is_some() {
                 let reasons = self.changed_inputs.entry(step).or_default();
-                reasons.push(PlanReason::NotSynced);
+                reasons.push(PlanReason::Unusable(
+                    "files not synced before a reboot".to_owned(),
+                ));
             }
         }
         Ok(())
@@ -329,7 +336,7 @@ impl<'a> StepReview<'a> {
                 && tasks.get(&step.path).is_some()
             {
                 let reasons = self.changed_inputs.entry(step.path.clone()).or_default();
-                reasons.push(PlanReason::Race(file.clone()));
+                reasons.push(InputChange::of_file(Path::new(file), ChangeKind::Race).into());
             }
             Ok(())
         })
@@ -421,7 +428,7 @@ impl<'a> StepReview<'a> {
             // A user marked this step as succeeded, so it has no inputs to check. The mark applies
             // only to its own run: a new run must execute the step.
             if self.scope == InvalidationScope::NewRun {
-                let reason = PlanReason::NotCacheable("was only adopted".to_owned());
+                let reason = PlanReason::Unusable("was only adopted".to_owned());
                 self.changed_inputs.insert(step.path.clone(), vec![reason]);
             }
             return Ok(());
@@ -438,17 +445,17 @@ impl<'a> StepReview<'a> {
                 self.findings.unknown_modules.insert(task);
             }
             self.earlier_snapshots.extend(root);
-            let edits = self.code_edits(step);
-            self.edited_code.extend(ProjectEdit::names(edits));
+            let edits = step.project_edits(&self.run.record.context).into_iter();
+            self.edited_code
+                .extend(ProjectEdit::names(edits.filter(|edit| edit.is_code)));
         }
         if self.scope == InvalidationScope::Definitions {
             return Ok(());
         }
 
-        let edits = self.code_edits(step);
         let edited = match &trace {
             Some(trace) => self.check_trace(step, task, trace, root),
-            None => self.sources.compare(step, task, &edits),
+            None => self.untraced.compare(step, task).map(reasons_of),
         };
         if self.scope.ignores_inputs() {
             // A damaged record must not prevent the retry that repairs it.
@@ -490,10 +497,10 @@ impl<'a> StepReview<'a> {
             trace.is_none_or(|trace| trace.doubts.contains(&Doubt::RestoredCheckpoint));
         for part in trace.iter().flat_map(|trace| trace.key.parts.keys()) {
             match part {
-                KeyPart::Value(name) => {
+                StepInput::Parameter(name) => {
                     used.names.insert(name.clone());
                 }
-                KeyPart::ValueNames => used.sees_all = true,
+                StepInput::ParameterNames => used.sees_all = true,
                 _ => {}
             }
         }
@@ -502,7 +509,7 @@ impl<'a> StepReview<'a> {
     fn changed_image(&self, step: &NodeRecord, task: &Task) -> Option<PlanReason> {
         let name = task.environment.container.as_ref()?;
         let is_same = self.images.get(name)?.contains(&step.metadata.image()?);
-        (!is_same).then(|| PlanReason::ImageChanged(name.clone()))
+        (!is_same).then(|| PlanReason::changed(StepInput::Image))
     }
 
     fn changed_packages(
@@ -519,13 +526,7 @@ impl<'a> StepReview<'a> {
                 .unchecked
                 .insert(wildcard_path(&step.path), TracedPath::new(file.as_path()));
         }
-        self.packages.compare(step, task)
-    }
-
-    fn code_edits(&self, step: &NodeRecord) -> Vec<&'a ProjectEdit> {
-        let mut edits = step.project_edits(&self.run.record.context);
-        edits.retain(|edit| edit.is_code);
-        edits
+        self.packages.compare(step, task).map(reasons_of)
     }
 
     fn check_trace(
@@ -543,11 +544,11 @@ impl<'a> StepReview<'a> {
             snapshot: snapshot.as_deref(),
         };
         let comparison = self.traces.compare(trace, attempt)?;
-        let mut reasons: Vec<_> = comparison.changes.iter().map(file_changed).collect();
+        let mut reasons = reasons_of(comparison.changes);
         // The trace cannot tell whether the files that it has left out have changed.
         for pattern in &trace.ignored.declared {
             if !task.ignored_paths().contains(pattern) {
-                reasons.push(PlanReason::NotCacheable(format!(
+                reasons.push(PlanReason::Unusable(format!(
                     "{pattern} is no longer ignored"
                 )));
             }
@@ -555,9 +556,9 @@ impl<'a> StepReview<'a> {
         let is_new_run = self.scope == InvalidationScope::NewRun;
         let counts = |doubt: &&Doubt| invalidates(doubt, self.scope);
         let doubts = trace.doubts.iter().filter(counts).take(DOUBTS_MAX);
-        reasons.extend(doubts.map(|doubt| PlanReason::NotCacheable(doubt.to_string())));
+        reasons.extend(doubts.map(|doubt| PlanReason::Unusable(doubt.to_string())));
         if is_new_run {
-            reasons.extend(self.traces.lost_updates(trace).iter().map(file_changed));
+            reasons.extend(reasons_of(self.traces.lost_updates(trace)));
             reasons.extend(self.check_circumstances(task, trace));
             self.note_unchecked_secrets(step, trace);
 
@@ -566,7 +567,9 @@ impl<'a> StepReview<'a> {
             let is_unknown = comparison.unknown.is_some() || self.working_tree.is_none();
             let needs_lookup = task.cache.is_some() && (is_unknown || may_have_expired(step, task));
             if needs_lookup && reasons.is_empty() {
-                reasons.push(PlanReason::LeftToCache);
+                reasons.push(PlanReason::Unusable(
+                    "unless there is a cache hit".to_owned(),
+                ));
             }
         }
 
@@ -584,7 +587,7 @@ impl<'a> StepReview<'a> {
             .key
             .parts
             .keys()
-            .any(|part| matches!(part, KeyPart::Secret(_)));
+            .any(|part| matches!(part, StepInput::Secret(_)));
         if has_secrets && self.working_tree.is_some() && self.secrets == SecretLookups::Forbidden {
             self.findings
                 .unchecked_secrets
@@ -596,15 +599,14 @@ impl<'a> StepReview<'a> {
     fn check_circumstances(&mut self, task: &'a Task, trace: &Trace) -> Vec<PlanReason> {
         let changed = self
             .changed_circumstances
-            .entry((task, trace.key.digest(KeyPart::is_circumstance)))
+            .entry((task, trace.key.digest(StepInput::is_circumstance)))
             .or_insert_with(|| match self.working_tree {
                 Some(tree) => {
                     tree.changed_circumstances(self.submission, task, &trace.key, self.secrets)
                 }
                 None => Vec::new(),
             });
-        let reason = |part| PlanReason::NotCacheable(format!("{part} changed"));
-        changed.iter().map(reason).collect()
+        reasons_of(changed.clone())
     }
 }
 
@@ -631,17 +633,8 @@ fn parameters_of(record: &RunRecord, submission: &Submission) -> [SortedMap<Arc<
         .map(|values| values.iter().cloned().collect())
 }
 
-fn file_changed(change: &Change) -> PlanReason {
-    let path = change.path().to_string();
-    let change = match change {
-        Change::Modified(_) => FileChange::Modified,
-        Change::Added(_) => FileChange::Added,
-        Change::Removed(_) => FileChange::Removed,
-        Change::Redefined(_, name) => {
-            return PlanReason::SourceChanged(format!("{name} in {path}"));
-        }
-    };
-    PlanReason::FileChanged { path, change }
+fn reasons_of(changes: Vec<InputChange>) -> Vec<PlanReason> {
+    changes.into_iter().map(PlanReason::from).collect()
 }
 
 /// Whether a result may be older than the `ttl` of its task. Any cache hit may, because only the
@@ -674,7 +667,8 @@ fn changed_outputs(
             && !matches!(write.origin, WriteOrigin::Update)
             && files.state(path).is_some_and(differs)
         {
-            let reason = || PlanReason::OutputChanged(path.to_string());
+            let reason =
+                || PlanReason::Unusable(format!("output {path} changed, and is not stored"));
             steps.entry(write.step.clone()).or_insert_with(reason);
         }
     }

@@ -6,10 +6,9 @@
 
 pub(crate) mod changes;
 mod checkpoints;
-mod pickled_names;
 pub mod plan;
-pub(crate) mod step_source;
 mod trace_check;
+mod untraced_check;
 pub(crate) mod versions;
 
 use changes::InvalidationScope;
@@ -29,6 +28,7 @@ use dagmar_types::context::{RunContext, RunDeployment};
 use dagmar_types::error::{Code, Error};
 use dagmar_types::graph::Graph;
 use dagmar_types::ids::{RequestId, RunId};
+use dagmar_types::inputs::StepInput;
 use dagmar_types::step_path::format_step_path;
 use plan::{Listing, ReusePlan};
 
@@ -192,15 +192,18 @@ impl<'a> NextGeneration<'a> {
 
         // Some changes lie outside the pipeline, and invalidate all of its steps.
         if update_inputs_digest(backend, &mut submission.context, &graph)? {
-            changes.rerun_all(PlanReason::BuildInputsChanged);
+            changes.rerun_all(PlanReason::changed(StepInput::UpstreamData));
         }
         if let Some(reference) = references::first_moved(&record.context, &submission.context) {
-            changes.rerun_all(PlanReason::ReferenceMoved(reference));
+            changes.rerun_all(PlanReason::changed(StepInput::Reference(reference)));
         }
         let previous = BuildId::new(&record.run_id, record.generation);
         let invalidated = backend.registry()?.cause_of(&previous).cloned();
         if let Some(cause) = &invalidated {
-            changes.rerun_all(PlanReason::Invalidated(cause.run.to_string()));
+            changes.rerun_all(PlanReason::Unusable(format!(
+                "{} was invalidated",
+                cause.run
+            )));
         }
         let rollback = versions::rollback_reason(backend, &record.context)?;
         if let Some(reason) = &rollback {
@@ -212,7 +215,7 @@ impl<'a> NextGeneration<'a> {
         let is_repair = record.status == RunStatus::Succeeded
             && marks::why_stale(backend, kept_sources.clone())?.is_some();
         if is_repair {
-            changes.rerun_all(PlanReason::StaleResultUsed);
+            changes.rerun_all(PlanReason::Unusable("used a stale result".to_owned()));
         }
 
         let marks = plan::adopted_steps(&graph, mark, &submission)?;

@@ -384,7 +384,10 @@ pub(crate) fn steps_with_lost_results(
         .map(|result| {
             (
                 result.step.clone(),
-                PlanReason::ResultMissing(result_name(result)),
+                PlanReason::Unusable(format!(
+                    "result {} is missing from the catalog",
+                    result_name(result)
+                )),
             )
         });
     Ok(lost.collect())

@@ -10,9 +10,7 @@ use std::collections::hash_map::Entry::{Occupied, Vacant};
 use std::path::Path;
 
 use dagmar_diff::recorded_run::{WriteIndex, state_of};
-use dagmar_inputs::{
-    Change, Comparison, FileView, LiveFiles, passes_test, stored_source, without_ignored,
-};
+use dagmar_inputs::{Comparison, FileView, LiveFiles, passes_test, stored_source, without_ignored};
 use dagmar_storage::BlobSource;
 use dagmar_storage::trace::{
     EntryName, EntryType, FileState, Input, Listing, Observation, Precondition, Salt, Trace,
@@ -21,6 +19,7 @@ use dagmar_storage::trace::{
 use dagmar_storage::tree::Tree;
 use dagmar_types::error::Error;
 use dagmar_types::ids::Digest;
+use dagmar_types::inputs::{ChangeKind, InputChange};
 use dagmar_types::time::WallTime;
 
 /// The files that the steps of the next run would see.
@@ -162,7 +161,7 @@ impl<'a> TraceCheck<'a> {
 
     /// The files that a step has updated, and that are no longer as its run left them. An update is
     /// never repeated from a record, so only running the step brings it back.
-    pub fn lost_updates(&self, trace: &Trace) -> Vec<Change> {
+    pub fn lost_updates(&self, trace: &Trace) -> Vec<InputChange> {
         let mut lost = Vec::new();
         for path in trace.updated_paths() {
             let is_valid = if self.files.snapshot_for(path).is_some() {
@@ -174,7 +173,7 @@ impl<'a> TraceCheck<'a> {
                 self.is_as_left(path)
             };
             if !is_valid {
-                lost.push(Change::Modified(path.clone()));
+                lost.push(path.change(ChangeKind::Modified));
             }
         }
         lost
@@ -267,7 +266,7 @@ impl InputCheck<'_> {
     }
 
     /// The changes that concern the paths which the step itself has written or removed.
-    fn changed_own_paths(&self, trace: &Trace) -> Vec<Change> {
+    fn changed_own_paths(&self, trace: &Trace) -> Vec<InputChange> {
         let mut changes = Vec::new();
         for path in trace.updated_paths() {
             // An updated file is never restored, so only running the step brings it back.
@@ -275,7 +274,7 @@ impl InputCheck<'_> {
                 && self.files.state(path) == Some(FileState::Absent)
                 && !self.was_written_later(path);
             if is_lost {
-                changes.push(Change::Removed(path.clone()));
+                changes.push(path.change(ChangeKind::Removed));
             }
         }
 
@@ -288,7 +287,7 @@ impl InputCheck<'_> {
                 let now = state_in(new, path.as_path());
                 let is_own = now != FileState::Absent && trace.written_state(path) == Some(&now);
                 if now != state_in(old, path.as_path()) && !is_own {
-                    changes.push(Change::Modified(path.clone()));
+                    changes.push(path.change(ChangeKind::Modified));
                 }
             }
         }
@@ -436,10 +435,10 @@ mod tests {
                 ("local.cfg", "6")
             ])),
             [
-                "data/new was added",
-                "data/sub was removed",
-                "data/a changed",
-                "local.cfg was added"
+                "file data/new was added",
+                "file data/sub was removed",
+                "file data/a changed",
+                "file local.cfg was added"
             ]
         );
     }

@@ -61,7 +61,7 @@ pub(crate) fn rollback_reason(
     };
     let pipeline = backend.deployed_pipeline(&deployment.pipeline)?;
     let version = pipeline.and_then(|pipeline| pipeline.first_rolled_back(deployment.versions()));
-    Ok(version.map(PlanReason::RolledBack))
+    Ok(version.map(|version| PlanReason::Unusable(format!("version {version} was rolled back"))))
 }
 
 /// Records in `next` the versions of `earlier`, unless it `starts_afresh`.

@@ -10,7 +10,7 @@ use dagmar_api::{RunLog, RunService, no_such_step};
 use dagmar_catalog::lineage;
 use dagmar_catalog::namespace::may_hold_data;
 use dagmar_diff::recorded_run::environments;
-use dagmar_diff::recorded_run::recorded_inputs::{if_available, initial_value};
+use dagmar_diff::recorded_run::recorded_inputs::if_available;
 use dagmar_proto::convert::step_kind_to_wire;
 use dagmar_proto::v1;
 use dagmar_run_log::display::{missing_cache_status, shorten};
@@ -341,7 +341,7 @@ impl TaskStep<'_> {
                 .last()
                 .and_then(|attempt| attempt.parameter(name));
             given
-                .or(initial_value(record, name))
+                .or(record.initial_value(name))
                 .is_some_and(|value| may_hold_data(name, value))
         };
 

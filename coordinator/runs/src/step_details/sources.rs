@@ -11,6 +11,7 @@ use dagmar_diff::recorded_run::recorded_inputs::{
     self, CredentialPaths, if_available, tree_or_empty,
 };
 use dagmar_inputs::fingerprint::definition_line;
+use dagmar_inputs::inferred::{named_paths, search_path};
 use dagmar_inputs::working_directory;
 use dagmar_proto::v1;
 use dagmar_run_log::RunRecord;
@@ -24,7 +25,6 @@ use dagmar_types::graph::{Function, Task, TaskCommand};
 use dagmar_types::ids::Digest;
 
 use super::TaskStep;
-use crate::retry::step_source::{named_paths, search_path};
 
 const SOURCES_MAX: usize = 5;
 const SOURCE_BYTES_MAX: u64 = 256 << 10;

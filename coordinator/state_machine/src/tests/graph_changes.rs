@@ -13,6 +13,7 @@ use dagmar_state_types::reply::Reply;
 use dagmar_types::collections::SortedMap;
 use dagmar_types::graph::{Function, Graph, ProcessReuse, TaskCommand};
 use dagmar_types::ids::{Digest, RunId, RunNo};
+use dagmar_types::inputs::StepInput;
 use dagmar_types::lease::Reuse;
 
 use super::builder::{Step, StepKind, graph, map, stub, task, try_graph, with_residents};
@@ -31,7 +32,10 @@ fn plan(harness: &Harness, graph: &Graph, changed: &Graph) -> RetryPlan {
 
 /// `edited` are the paths of the steps whose inputs have changed.
 fn compare(harness: &Harness, [graph, changed]: [&Graph; 2], edited: &[&str]) -> GraphChanges {
-    let reasons = vec![PlanReason::SourceChanged("f".to_owned())];
+    let reasons = vec![PlanReason::changed(StepInput::source(
+        "a.py".as_ref(),
+        Some("f"),
+    ))];
     let changed_inputs = edited
         .iter()
         .map(|path| ((*path).into(), reasons.clone()))
@@ -210,7 +214,10 @@ fn a_changed_input_of_one_item_reruns_that_item_and_what_follows() {
     );
     let ask = plan.tasks().find(|task| task.path == "each.*.ask").unwrap();
     assert_eq!((ask.reused, ask.rerun), (2, 1));
-    assert_eq!(PlanReason::join(&ask.reasons), "source of f changed");
+    assert_eq!(
+        PlanReason::join(&ask.reasons),
+        "source of f in a.py changed"
+    );
 
     let mut next = start_run(&plan, &graph);
     next.run_to_end(&[], &[]);
@@ -303,7 +310,7 @@ fn a_non_idempotent_step_is_outdated_by_its_own_changes_and_by_those_before_it()
     );
     assert_eq!(
         outdated("mail", &[]).as_deref(),
-        Some("mail: source of f changed")
+        Some("mail: source of f in a.py changed")
     );
     assert_eq!(outdated("pay", &["pay"]), None);
 

@@ -13,14 +13,14 @@ use dagmar_api::RunLog;
 use dagmar_api::artifacts::describe_layer;
 use dagmar_diff::recorded_run::path_owner::PathOwner;
 use dagmar_diff::recorded_run::recorded_inputs::{
-    CredentialPaths, GivenValue, given_values, if_available, initial_value,
+    CredentialPaths, GivenValue, given_values, if_available,
 };
 use dagmar_diff::recorded_run::{RecordedRun, STEPS_IN_MEMORY_MAX, Steps, environments};
 use dagmar_proto::v1::{self, LineageItemKind as Kind};
 use dagmar_run_log::NodeRecord;
 use dagmar_run_log::display::{describe_references, shorten};
 use dagmar_storage::BlobSource;
-use dagmar_storage::trace::{FileState, Input, KeyPart, Observation, SharedInputs, Trace};
+use dagmar_storage::trace::{FileState, Input, Observation, SharedInputs, Trace};
 use dagmar_storage::tree::{Layer, LayerContent, Tree};
 use dagmar_types::artifact::PathPattern;
 use dagmar_types::artifact_listing::artifacts_in;
@@ -30,6 +30,7 @@ use dagmar_types::error::Error;
 use dagmar_types::formatting::format_count;
 use dagmar_types::graph::{Graph, ItemSource, is_inside};
 use dagmar_types::ids::Digest;
+use dagmar_types::inputs::StepInput;
 use dagmar_types::output::OutputKind;
 use dagmar_types::parameter::constant_hash;
 use dagmar_types::step_path::format_step_reference;
@@ -173,7 +174,7 @@ fn collections_around<'a>(
             let mut value = given.get(name).map(|parameter| &parameter.value);
             let is_returned = provider_of(steps, index, name, None).is_some();
             if value.is_none() && !is_returned {
-                value = initial_value(&run.record, name);
+                value = run.record.initial_value(name);
             }
             let item_frame = matches!(items.source, ItemSource::Parameter(_)).then_some(frame);
             collections.push(Collection {
@@ -259,7 +260,7 @@ fn used_values<'a>(
     let complete_trace = trace.filter(|trace| trace.is_complete());
     let is_used = |name: &str| {
         complete_trace.is_none_or(|trace| {
-            let part = KeyPart::Value(name.to_owned());
+            let part = StepInput::Parameter(name.to_owned());
             trace.key.parts.contains_key(&part)
         })
     };

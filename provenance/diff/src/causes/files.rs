@@ -13,8 +13,9 @@ use dagmar_storage::tree::Entry;
 use dagmar_types::collections::SortedSet;
 use dagmar_types::error::Error;
 use dagmar_types::ids::Digest;
+use dagmar_types::inputs::{InputChange, StepInput};
 
-use super::list::{Blame, subject};
+use super::list::Blame;
 use super::trace_pair::TracePair;
 use super::{Search, TEXT_DIFFS_MAX, Texts};
 use crate::compare::Difference;
@@ -41,6 +42,7 @@ impl Search<'_> {
             (self.results.written.contains(&change.path), is_directory)
         });
         self.examine_writers(step.index, &changes)?;
+        self.changed_code = step.changed_code(&changes);
 
         let updated = SortedSet::from_iter(step.traces.into_iter().flat_map(Trace::updated_paths));
         let snapshots = self.snapshots_of(step.steps.map(Some));
@@ -112,6 +114,11 @@ impl Search<'_> {
         Ok(())
     }
 
+    pub(super) fn changed_code_in(&self, path: &TracedPath) -> impl Iterator<Item = &InputChange> {
+        let changes = self.changed_code.iter();
+        changes.filter(|change| change.input.path() == Some(path.as_path()))
+    }
+
     /// The root of the tree with the files that the step at `index` of `pairs` wrote on one side.
     fn tree_written_by(&self, index: usize, side: usize) -> Result<Option<Digest>, Error> {
         let (_, steps) = self.pairs[index];
@@ -158,6 +165,11 @@ impl Search<'_> {
         FileChange { path, states }: &FileChange,
         read: &dyn Fn(usize, Digest) -> Result<Option<String>, Error>,
     ) -> Result<(), Error> {
+        let input = match kind {
+            CauseKind::ParameterFile => StepInput::Parameter(name.to_owned()),
+            _ => StepInput::File(path.as_path().to_owned()),
+        };
+        let subject = input.to_string();
         let mut is_credential = self.credentials.contains(path.as_path())
             || self.files_with_keys.contains(path)
             || states
@@ -165,7 +177,7 @@ impl Search<'_> {
                 .any(|state| matches!(state, Some(FileState::Credential(_))));
         let wants_diff = blame.relevance != Relevance::Unrelated || self.causes.is_all_unrelated;
         let mut texts: Texts = [None, None];
-        if wants_diff && !is_credential && self.wants_text_diff(&subject(kind, name)) {
+        if wants_diff && !is_credential && self.wants_text_diff(&subject) {
             for (side, state) in states.iter().enumerate() {
                 texts[side] = match state {
                     Some(FileState::Absent) => Some(String::new()),
@@ -182,21 +194,35 @@ impl Search<'_> {
 
         if is_credential {
             self.files_with_keys.insert(path.clone());
-            self.causes.changed(blame, CauseKind::CredentialFile, name);
+            let subject = format!("credential file {name}");
+            self.causes
+                .note(blame, CauseKind::CredentialFile, name, subject);
             return Ok(());
         }
         let values = states.each_ref().map(|state| match state {
             Some(state) => describe_state(state),
             None => Some("present".to_owned()),
         });
-        let difference = Difference {
-            name: subject(kind, name),
-            values,
-        };
-        if let Some(cause) = self.causes.add(blame, kind, name, difference)
-            && let [Some(left), Some(right)] = &texts
+
+        // In a module, name the functions that differ. The first one gets the diff.
+        let position = self.causes.all.len();
+        let mut functions = Vec::from_iter(self.changed_code_in(path).cloned());
+        functions.retain(|change| change.input.to_string() != subject);
+        if kind == CauseKind::ProjectFile && !functions.is_empty() {
+            for change in &functions {
+                self.causes.add_change(blame, change);
+            }
+        } else {
+            let difference = Difference {
+                name: subject.clone(),
+                values,
+            };
+            self.causes.add(blame, kind, name, difference);
+        }
+        if let (Some(cause), [Some(left), Some(right)]) =
+            (self.causes.all.get_mut(position), &texts)
         {
-            self.text_diffs.insert(subject(kind, name));
+            self.text_diffs.insert(subject);
             cause.text_diff = text::unified_diff(left, right);
         }
         Ok(())

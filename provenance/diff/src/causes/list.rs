@@ -7,9 +7,11 @@
 use std::collections::{HashMap, HashSet};
 
 use dagmar_proto::v1::{self, CauseKind, Relevance};
+use dagmar_types::data::display_path;
+use dagmar_types::inputs::{Evidence, InputChange, StepInput};
 use dagmar_types::step_path::format_step_path;
 
-use super::{Causes, Texts};
+use super::Causes;
 use crate::compare::Difference;
 use crate::{ITEMS_MAX, to_message};
 
@@ -86,32 +88,21 @@ impl CauseList {
         self.all.last_mut()
     }
 
-    /// Adds a cause if the two values differ.
-    pub(super) fn compare(&mut self, blame: Blame<'_>, kind: CauseKind, name: &str, values: Texts) {
-        if values[0] != values[1] {
-            self.add(
-                blame,
-                kind,
-                name,
-                Difference {
-                    name: subject(kind, name),
-                    values,
-                },
-            );
+    pub(super) fn add_change(&mut self, mut blame: Blame<'_>, change: &InputChange) {
+        if change.evidence == Evidence::Inferred {
+            blame.relevance = blame.relevance.max(Relevance::Candidate);
         }
+        let difference = Difference {
+            name: change.input.to_string(),
+            values: change.values.clone(),
+        };
+        let (kind, name) = kind_and_name(&change.input);
+        self.add(blame, kind, &name, difference);
     }
 
-    /// Adds something that differs, and whose values are unknown or secret.
-    pub(super) fn changed(&mut self, blame: Blame<'_>, kind: CauseKind, name: &str) {
-        self.add(
-            blame,
-            kind,
-            name,
-            Difference {
-                name: subject(kind, name),
-                values: [None, None],
-            },
-        );
+    /// Adds an input that differs, and whose values are unknown or secret.
+    pub(super) fn changed(&mut self, blame: Blame<'_>, input: StepInput) {
+        self.add_change(blame, &InputChange::modified(input));
     }
 
     /// Adds a cause that is described by a sentence instead of two values.
@@ -191,8 +182,13 @@ impl OverallCauses {
     /// Lists the causes in the order of their steps, and then the differences that no step has used.
     pub(super) fn finish(self) -> Causes {
         let mut listed = self.related.causes;
+        // A module is not unrelated if the source of one of its functions is a cause.
+        let is_file = |cause: &v1::Cause| cause.kind() == CauseKind::ProjectFile;
+        let files = listed.iter().filter(|cause| is_file(cause));
+        let files: HashSet<String> = files.map(|cause| cause.name.clone()).collect();
         for cause in self.unrelated.causes {
-            if !self.related.subjects.contains(subject_of(&cause)) {
+            let is_related_file = is_file(&cause) && files.contains(&cause.name);
+            if !is_related_file && !self.related.subjects.contains(subject_of(&cause)) {
                 listed.push(cause);
             }
         }
@@ -209,25 +205,24 @@ fn subject_of(cause: &v1::Cause) -> &str {
         .map_or("", |difference| &difference.subject)
 }
 
-pub(crate) fn subject(kind: CauseKind, name: &str) -> String {
-    let noun = match kind {
-        CauseKind::Parameter | CauseKind::ParameterFile
-            if dagmar_types::parameter::is_hidden(name) =>
-        {
-            return "constant".to_owned();
+/// How the API classifies an input.
+fn kind_and_name(input: &StepInput) -> (CauseKind, String) {
+    use StepInput::{Objects, Reference, UpstreamData, UpstreamRuns};
+    match input {
+        StepInput::Parameter(name) => (CauseKind::Parameter, name.clone()),
+        StepInput::Artifact(name) => (CauseKind::Artifact, name.clone()),
+        StepInput::Variable(name) => (CauseKind::Variable, name.clone()),
+        StepInput::Secret(name) => (CauseKind::Secret, name.clone()),
+        StepInput::Package(name) => (CauseKind::Package, name.clone()),
+        StepInput::Source(location) => (CauseKind::ProjectFile, display_path(&location.file)),
+        StepInput::File(path) => (CauseKind::ProjectFile, display_path(path)),
+        StepInput::Image => (CauseKind::Image, input.to_string()),
+        StepInput::Python => (CauseKind::Python, input.to_string()),
+        UpstreamData | UpstreamRuns | Objects | Reference(_) => {
+            (CauseKind::Upstream, String::new())
         }
-        CauseKind::Parameter => "parameter",
-        CauseKind::ParameterFile => "parameter file",
-        CauseKind::ProjectFile | CauseKind::ExternalFile => "file",
-        CauseKind::CredentialFile => "credential file",
-        CauseKind::Artifact => "artifact",
-        CauseKind::Program => "program",
-        CauseKind::Package => "package",
-        CauseKind::Variable => "variable",
-        CauseKind::Secret => "secret",
-        _ => return name.to_owned(),
-    };
-    format!("{noun} {name}")
+        _ => (CauseKind::System, input.to_string()),
+    }
 }
 
 #[cfg(test)]
@@ -237,7 +232,10 @@ mod tests {
     fn list(step: &str, causes: &[(&str, Relevance)]) -> CauseList {
         let mut list = CauseList::default();
         for &(name, relevance) in causes {
-            list.changed(Blame { step, relevance }, CauseKind::Variable, name);
+            list.changed(
+                Blame { step, relevance },
+                StepInput::Variable(name.to_owned()),
+            );
         }
         list
     }

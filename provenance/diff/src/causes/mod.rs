@@ -22,6 +22,7 @@ mod unobserved;
 mod untraced;
 mod upstream;
 
+use dagmar_inputs::inferred::InferredInputs;
 use std::collections::{HashMap, HashSet};
 use std::rc::Rc;
 
@@ -33,19 +34,18 @@ use dagmar_storage::trace::TracedPath;
 use dagmar_types::error::Error;
 use dagmar_types::graph::FieldEffect;
 use dagmar_types::ids::Digest;
+use dagmar_types::inputs::InputChange;
 use dagmar_types::step_path::wildcard_path;
 
-pub(super) use self::list::subject;
 use self::list::{Blame, CauseList, OverallCauses};
 use self::snapshots::SnapshotChange;
 pub(super) use self::snapshots::changed_entries;
 use self::trace_pair::TracePair;
 use crate::Texts;
-use crate::compare::{Difference, StepPair};
-use crate::recorded_run::RecordedRun;
+use crate::compare::StepPair;
 use crate::recorded_run::recorded_inputs::CredentialPaths;
+use crate::recorded_run::{RecordedRun, Snapshots};
 use crate::results::{DifferingStep, Results, has_distinct_traces};
-use crate::software::load_environments;
 
 /// How many steps have their inputs compared to explain one step.
 const EXAMINED_STEPS_MAX: usize = 100;
@@ -86,6 +86,8 @@ pub(super) fn explain(
         results,
         definitions: &definitions,
         upstream: upstream::differences(sides.map(|side| &side.record.context)),
+        inferred: InferredInputs::new(blobs),
+        snapshots: sides[0].snapshots(),
         credentials: CredentialPaths::of(graphs),
         files_with_keys: HashSet::new(),
         snapshot_changes: HashMap::new(),
@@ -93,6 +95,7 @@ pub(super) fn explain(
         text_diffs: HashSet::new(),
         examinations: 0,
         causes: CauseList::default(),
+        changed_code: Vec::new(),
         earlier_steps: Vec::new(),
         examined: HashSet::new(),
         compared_snapshots: HashSet::new(),
@@ -136,7 +139,9 @@ struct Search<'a> {
     /// The differences between the results of the runs, which the search has to explain.
     results: &'a Results,
     definitions: &'a [DefinitionChange],
-    upstream: Vec<Difference>,
+    upstream: Vec<InputChange>,
+    inferred: InferredInputs<'a>,
+    snapshots: Snapshots<'a>,
     credentials: CredentialPaths,
     /// The files that turned out to hold credentials. They stay hidden for all later steps.
     files_with_keys: HashSet<TracedPath>,
@@ -149,6 +154,8 @@ struct Search<'a> {
 
     // The remaining fields belong to the step that is being explained.
     causes: CauseList,
+    /// What differs in the code of the step that is being examined, or in the files that it names.
+    changed_code: Vec<InputChange>,
     /// The differing steps whose results can have reached it, the nearest first.
     earlier_steps: Vec<&'a DifferingStep>,
     /// Indices into `pairs`.
@@ -159,6 +166,7 @@ struct Search<'a> {
 impl<'a> Search<'a> {
     /// Ends the explanation of one step.
     fn take_causes(&mut self) -> CauseList {
+        self.changed_code.clear();
         self.earlier_steps.clear();
         self.examined.clear();
         self.compared_snapshots.clear();
@@ -239,11 +247,7 @@ impl<'a> Search<'a> {
                     step: pair.0,
                     relevance: Relevance::Unrelated,
                 };
-                let environments = load_environments(self.blobs, steps)?;
-                self.compare_all_packages(blame, &environments);
-                self.compare_platforms(blame, blame, &environments);
-                self.compare_images(blame, steps);
-                self.compare_gpus(blame, steps);
+                self.compare_software(blame, steps)?;
             }
         }
         // There is nothing to explain, so a missing trace matters only if it can hide a result.
@@ -253,6 +257,7 @@ impl<'a> Search<'a> {
 
     /// Adds the remaining differences.
     fn compare_whole_runs(&mut self) -> Result<(), Error> {
+        self.changed_code.clear();
         let blame = Blame {
             step: "",
             relevance: Relevance::Unrelated,

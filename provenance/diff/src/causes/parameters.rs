@@ -7,20 +7,20 @@
 use dagmar_proto::v1::CauseKind;
 use dagmar_run_log::NodeRecord;
 use dagmar_run_log::definition_changes::DefinitionChange;
-use dagmar_storage::trace::KeyPart;
 use dagmar_storage::tree::{Entry, Tree};
 use dagmar_types::artifact_listing::artifacts_in;
 use dagmar_types::collections::{SortedMap, SortedSet};
 use dagmar_types::data::{self, DataRef, display_path};
 use dagmar_types::error::Error;
+use dagmar_types::inputs::{InputList, StepInput};
 use dagmar_types::value::Value;
 
+use super::Search;
 use super::fields::differing_fields;
-use super::list::{Blame, subject};
+use super::list::Blame;
 use super::snapshots::changed_entries;
 use super::trace_pair::TracePair;
-use super::{Search, Texts};
-use crate::recorded_run::recorded_inputs::{given_values, if_available, initial_value};
+use crate::recorded_run::recorded_inputs::{given_values, if_available};
 
 impl Search<'_> {
     pub(super) fn compare_initial_parameters(&mut self, blame: Blame<'_>) -> Result<(), Error> {
@@ -43,7 +43,7 @@ impl Search<'_> {
         self.compare_parameter(
             blame,
             name,
-            self.sides.map(|side| initial_value(&side.record, name)),
+            self.sides.map(|side| side.record.initial_value(name)),
         )
     }
 
@@ -52,9 +52,9 @@ impl Search<'_> {
         &mut self,
         blame: Blame<'_>,
         step: &TracePair<'_>,
-        differing_parts: &SortedSet<&KeyPart>,
+        differing_parts: &SortedSet<&StepInput>,
     ) -> Result<(), Error> {
-        let differs = |name: &str| differing_parts.contains(&KeyPart::Value(name.to_owned()));
+        let differs = |name: &str| differing_parts.contains(&StepInput::Parameter(name.to_owned()));
         let findings_before = self.causes.relevant_findings;
         let task = self.sides[1].graph.task_at(blame.step);
         let differs_or_feeds_differing_argument = |name: &str| {
@@ -81,7 +81,7 @@ impl Search<'_> {
         // The records show no difference, but an attempt with many values does not record them all.
         // Name the parameters without their values.
         for part in differing_parts {
-            let KeyPart::Value(name) = part else {
+            let StepInput::Parameter(name) = part else {
                 continue;
             };
             let is_in_both_keys = step
@@ -93,7 +93,7 @@ impl Search<'_> {
                 .and_then(|task| task.argument(name))
                 .is_some_and(|argument| argument.source().is_none());
             if is_in_both_keys && !is_literal {
-                self.causes.changed(blame, CauseKind::Parameter, name);
+                self.causes.changed(blame, (*part).clone());
             }
         }
         Ok(())
@@ -133,7 +133,7 @@ impl Search<'_> {
         }
 
         for (source, values) in common.into_iter().chain(one_sided) {
-            let initial = self.sides.map(|side| initial_value(&side.record, source));
+            let initial = self.sides.map(|side| side.record.initial_value(source));
             let has_producer = self.producer_of(CauseKind::Parameter, source).is_some();
             if values != initial && values[0] != values[1] && !has_producer {
                 // An earlier step has returned the value, yet earlier steps have the same results.
@@ -187,10 +187,9 @@ impl Search<'_> {
                 self.add_stored_file(blame, CauseKind::ParameterFile, &name, path, entries)?;
             }
         } else {
+            let subject = StepInput::Parameter(name.to_owned()).to_string();
             for mut field in differing_fields(values) {
-                field
-                    .name
-                    .insert_str(0, &subject(CauseKind::Parameter, name));
+                field.name.insert_str(0, &subject);
                 self.causes.add(blame, CauseKind::Parameter, name, field);
             }
         }
@@ -212,17 +211,16 @@ impl Search<'_> {
         let [Some(left), Some(right)] = steps.map(|step| step.attempts.last()) else {
             return;
         };
-        let mut hashes = SortedMap::<String, Texts>::new();
-        for (side, attempt) in [left, right].into_iter().enumerate() {
+        let [old, new] = [left, right].map(|attempt| {
+            let mut inputs = InputList::default();
             for artifact in artifacts_in(&attempt.parameters) {
-                let hash = Some(format!("{:.12}", artifact.hash()));
-                hashes.entry(artifact.path().to_owned()).or_default()[side] = hash;
+                let hash = format!("{:.12}", artifact.hash());
+                inputs.observe(StepInput::Artifact(artifact.path().to_owned()), hash);
             }
-        }
-
-        for (path, values) in hashes {
-            self.causes
-                .compare(blame, CauseKind::Artifact, &path, values);
+            inputs
+        });
+        for change in old.changes(&new) {
+            self.causes.add_change(blame, &change);
         }
     }
 }

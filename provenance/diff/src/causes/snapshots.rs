@@ -21,6 +21,7 @@ use dagmar_types::ignored_paths::IgnoredPaths;
 
 use super::Search;
 use super::list::Blame;
+use crate::compare::Difference;
 use crate::reads::{FileChange, Reads};
 use crate::recorded_run::recorded_inputs::{self, if_available};
 use crate::recorded_run::state_of;
@@ -67,7 +68,8 @@ impl Search<'_> {
         // Likely causes first: files that the step has read, and edits before additions and
         // removals.
         changes.sort_by_key(|change| {
-            let is_read = reads.is_some_and(|reads| reads.contains(&change.path));
+            let is_read = reads.is_some_and(|reads| reads.contains(&change.path))
+                || self.changed_code_in(&change.path).next().is_some();
             (!is_read, change.entries.contains(&None))
         });
 
@@ -204,12 +206,19 @@ impl Search<'_> {
     }
 
     pub(super) fn compare_commits(&mut self, blame: Blame<'_>, steps: [Option<&NodeRecord>; 2]) {
-        let commits = [0, 1].map(|side| {
+        let values = [0, 1].map(|side| {
             let commit = recorded_inputs::commit(&self.sides[side].record, steps[side])?;
             Some(format!("{:.12}", commit.identifier))
         });
-        self.causes
-            .compare(blame, CauseKind::Commit, "commit", commits);
+        if values[0] != values[1] {
+            let name = "commit".to_owned();
+            self.causes.add(
+                blame,
+                CauseKind::Commit,
+                "commit",
+                Difference { name, values },
+            );
+        }
     }
 }
 

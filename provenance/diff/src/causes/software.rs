@@ -7,7 +7,9 @@
 
 use dagmar_proto::v1::{CauseKind, Relevance};
 use dagmar_run_log::NodeRecord;
+use dagmar_types::collections::SortedSet;
 use dagmar_types::error::Error;
+use dagmar_types::inputs::{InputChange, StepInput};
 
 use super::Search;
 use super::files::file_kind;
@@ -16,132 +18,95 @@ use super::trace_pair::TracePair;
 use crate::compare::Difference;
 use crate::reads::{self, FileChange};
 use crate::recorded_run::path_owner::PathOwner;
-use crate::software::{
-    Environments, IMAGE, gpu_changes, package_versions, python_change, system_changes,
-};
-
-pub(super) struct PlatformChanges {
-    has_new_python: bool,
-    has_new_system: bool,
-}
+use crate::software::software_changes;
 
 impl Search<'_> {
-    /// Adds every package whose version differs, whether or not the step has used it.
-    pub(super) fn compare_all_packages(&mut self, blame: Blame<'_>, environments: &Environments) {
-        for (name, values) in package_versions(environments, None) {
-            self.causes
-                .compare(blame, CauseKind::Package, &name, values);
+    /// Adds all software that differs, whether or not the step has used it.
+    pub(super) fn compare_software(
+        &mut self,
+        blame: Blame<'_>,
+        steps: [&NodeRecord; 2],
+    ) -> Result<(), Error> {
+        for change in software_changes(self.blobs, steps)? {
+            self.causes.add_change(blame, &change);
         }
+        Ok(())
     }
 
     /// Adds one cause for each changed package, however many of its files differ.
-    pub(super) fn compare_traced_packages(
+    pub(super) fn add_traced_packages(
         &mut self,
         blame: Blame<'_>,
         step: &TracePair<'_>,
-        environments: &Environments,
+        software: &[InputChange],
     ) {
-        let versions = package_versions(environments, Some(step.reads));
+        let upgrades = Vec::from_iter(software.iter().filter_map(|change| match &change.input {
+            StepInput::Package(name) => Some((name.as_str(), change)),
+            _ => None,
+        }));
+        let names = SortedSet::from_iter(upgrades.iter().map(|(name, _)| *name));
         let mut unattributed = reads::changed_packages(step.reads);
-        unattributed.retain(|name| !versions.contains_key(*name));
+        unattributed.retain(|name| !names.contains(name));
         let is_used = |name: &str| step.reads.iter().any(|reads| reads.uses_package(name));
 
         // A module need not be named like its package (`sklearn` is in `scikit-learn`). If such a
         // module has changed, suspect the changed packages that appear unused. If there is only
         // one, it is taken to be the cause.
-        let unused_relevance = match versions.keys().filter(|name| !is_used(name)).count() {
-            _ if unattributed.is_empty() => Relevance::Unrelated,
-            1 => Relevance::Input,
-            _ => Relevance::Candidate,
-        };
-
-        for (name, values) in versions {
-            let blame = if is_used(&name) {
-                blame
-            } else {
-                blame.with_relevance(unused_relevance)
-            };
-            self.causes
-                .compare(blame, CauseKind::Package, &name, values);
+        let unused =
+            blame.with_relevance(match names.iter().filter(|name| !is_used(name)).count() {
+                _ if unattributed.is_empty() => Relevance::Unrelated,
+                1 => Relevance::Input,
+                _ => Relevance::Candidate,
+            });
+        for (name, change) in upgrades {
+            let blame = if is_used(name) { blame } else { unused };
+            self.causes.add_change(blame, change);
         }
-
         for name in unattributed {
-            self.causes.changed(blame, CauseKind::Package, name);
+            self.causes
+                .changed(blame, StepInput::Package(name.to_owned()));
         }
     }
 
-    /// Adds the differences in installed software. A new version of Python or of the operating
-    /// system is reported once, instead of each of its files.
-    pub(super) fn compare_traced_software(
+    /// Adds the other software that differs. A new version of Python or of the operating system is
+    /// reported once, instead of each of its `files`.
+    pub(super) fn add_traced_platform(
         &mut self,
         blame: Blame<'_>,
         step: &TracePair<'_>,
-        environments: &Environments,
-        mut changes: Vec<FileChange>,
+        software: &[InputChange],
+        mut files: Vec<FileChange>,
     ) -> Result<(), Error> {
         let uses_python = step.reads.iter().any(|reads| reads.uses_python);
-        let python = if uses_python {
-            blame
-        } else {
-            blame.with_relevance(Relevance::Unrelated)
-        };
-
-        let PlatformChanges {
-            has_new_python,
-            has_new_system,
-        } = self.compare_platforms(python, blame, environments);
-        changes.retain(|change| match PathOwner::of(change.path.as_path()) {
-            PathOwner::Python => !has_new_python && !has_new_system,
-            _ => !has_new_system,
-        });
-        changes.sort_by_key(|change| file_kind(change) != CauseKind::Program);
-        self.add_traced_files(blame, step, changes)
-    }
-
-    /// Adds the differences in Python, the operating system and the architecture.
-    pub(super) fn compare_platforms(
-        &mut self,
-        python: Blame<'_>,
-        system: Blame<'_>,
-        environments: &Environments,
-    ) -> PlatformChanges {
-        let new_python = python_change(environments);
-        let new_system = system_changes(environments);
-        let changes = PlatformChanges {
-            has_new_python: new_python.is_some(),
-            has_new_system: !new_system.is_empty(),
-        };
-        if let Some(Difference { name, values }) = new_python {
-            self.causes
-                .compare(python, CauseKind::Python, &name, values);
+        for change in software {
+            let mut blame = blame;
+            match change.input {
+                StepInput::Package(_) => continue,
+                StepInput::OperatingSystem | StepInput::Architecture => files.clear(),
+                StepInput::Python => {
+                    files.retain(|file| PathOwner::of(file.path.as_path()) != PathOwner::Python);
+                    if !uses_python {
+                        blame.relevance = Relevance::Unrelated;
+                    }
+                }
+                _ => {}
+            }
+            self.causes.add_change(blame, change);
         }
-        for Difference { name, values } in new_system {
-            self.causes
-                .compare(system, CauseKind::System, &name, values);
-        }
-        changes
-    }
-
-    pub(super) fn compare_images(&mut self, blame: Blame<'_>, steps: [&NodeRecord; 2]) {
-        self.causes.compare(
-            blame,
-            CauseKind::Image,
-            IMAGE,
-            steps.map(|step| step.metadata.image()),
-        );
-    }
-
-    pub(super) fn compare_gpus(&mut self, blame: Blame<'_>, steps: [&NodeRecord; 2]) {
-        for Difference { name, values } in gpu_changes(steps) {
-            self.causes.compare(blame, CauseKind::System, &name, values);
-        }
+        files.sort_by_key(|change| file_kind(change) != CauseKind::Program);
+        self.add_traced_files(blame, step, files)
     }
 
     pub(super) fn compare_workers(&mut self, blame: Blame<'_>, steps: [&NodeRecord; 2]) {
-        let workers = steps.map(|step| Some(step.attempts.last()?.worker.to_string()));
-        if workers.iter().all(Option::is_some) && !self.causes.is_all_unrelated {
-            self.causes
-                .compare(blame, CauseKind::Worker, "worker", workers);
+        let values = steps.map(|step| Some(step.attempts.last()?.worker.to_string()));
+        if !values.contains(&None) && values[0] != values[1] && !self.causes.is_all_unrelated {
+            let name = "worker".to_owned();
+            self.causes.add(
+                blame,
+                CauseKind::Worker,
+                "worker",
+                Difference { name, values },
+            );
         }
     }
 }

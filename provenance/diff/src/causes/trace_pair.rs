@@ -3,8 +3,10 @@
 //! A trace lists the files that the step has read, and its cache key has hashes of its other
 //! inputs. Arrays of two hold the values of the left and the right run.
 
+use dagmar_inputs::module_changes;
 use dagmar_run_log::NodeRecord;
-use dagmar_storage::trace::{KeyPart, Trace};
+use dagmar_storage::trace::Trace;
+use dagmar_types::inputs::{InputChange, StepInput};
 
 use crate::reads::{self, FileChange, Reads};
 
@@ -39,8 +41,20 @@ impl TracePair<'_> {
         changes
     }
 
+    /// What differs in those of these files that both steps have imported as modules.
+    pub(super) fn changed_code(&self, files: &[FileChange]) -> Vec<InputChange> {
+        let mut changes = Vec::new();
+        for FileChange { path, .. } in files {
+            if let [Some(left), Some(right)] = self.traces.map(|trace| trace.code.fingerprint(path))
+            {
+                changes.extend(module_changes(path, [left, right]));
+            }
+        }
+        changes
+    }
+
     /// Whether both keys have a part, with different values. The key of an old trace lacks some.
-    pub(super) fn has_changed(&self, part: &KeyPart) -> bool {
+    pub(super) fn has_changed(&self, part: &StepInput) -> bool {
         let values = self.traces.map(|trace| trace.key.parts.get(part));
         matches!(values, [Some(left), Some(right)] if left != right)
     }

@@ -7,11 +7,12 @@
 
 use dagmar_proto::v1::{CauseKind, Relevance};
 use dagmar_run_log::NodeRecord;
-use dagmar_storage::trace::{KeyPart, Trace};
+use dagmar_storage::trace::Trace;
 use dagmar_types::collections::SortedSet;
 use dagmar_types::error::Error;
 use dagmar_types::graph::FieldEffect;
 use dagmar_types::inherited_variables::GIT_CEILING;
+use dagmar_types::inputs::StepInput;
 use dagmar_types::step_path::format_step_path;
 
 use super::Search;
@@ -22,7 +23,7 @@ use crate::recorded_run::path_owner::PathOwner;
 use crate::recorded_run::project_environments::is_set_by_activation;
 use crate::recorded_run::recorded_inputs::if_available;
 use crate::results::is_in_rebuilt_environment;
-use crate::software::{load_environments, package_versions};
+use crate::software::{add_package_changes, software_changes};
 
 /// A complete trace, whose inputs have been moved to `reads`.
 pub(super) struct LoadedTrace {
@@ -69,12 +70,13 @@ impl Search<'_> {
         };
         let findings_before = self.causes.relevant_findings;
         let keys = step.traces.map(|trace| &trace.key);
-        let differing_parts: SortedSet<&KeyPart> = keys[0].differences(keys[1]).collect();
+        let key_changes = keys[0].changes(keys[1]);
+        let differing_parts = SortedSet::from_iter(key_changes.iter().map(|change| &change.input));
         // A step that is given all parameters may ignore most of them, so its parameters are listed
         // after its files instead of before.
         let sees_all = keys
             .iter()
-            .all(|key| key.parts.contains_key(&KeyPart::ValueNames));
+            .all(|key| key.parts.contains_key(&StepInput::ParameterNames));
 
         self.add_definition_changes(blame, |change| !change.is_policy() && !change.is_order());
         let has_new_definition = self.causes.relevant_findings > findings_before;
@@ -82,20 +84,22 @@ impl Search<'_> {
             self.compare_keyed_parameters(blame, step, &differing_parts)?;
         }
 
-        let environments = load_environments(self.blobs, step.steps)?;
+        let mut software = software_changes(self.blobs, step.steps)?;
+        // The traces also know the packages of interpreters that a script has started itself.
+        if step.reads.iter().all(|reads| !reads.versions.is_empty()) {
+            add_package_changes(&mut software, step.reads.map(|reads| reads.versions.iter()));
+        }
         let mut changes = step.changed_files();
         changes.retain(|change| !is_in_rebuilt_environment(self.sides, &change.path));
-        let (user_files, software): (Vec<_>, Vec<_>) = changes.into_iter().partition(|change| {
+        let (user_files, other_files): (Vec<_>, Vec<_>) = changes.into_iter().partition(|change| {
             matches!(
                 PathOwner::of(change.path.as_path()),
                 PathOwner::Project | PathOwner::External
             )
         });
         self.add_traced_files(blame, step, user_files)?;
-        self.compare_traced_packages(blame, step, &environments);
-        self.compare_images(blame, step.steps);
-        self.compare_gpus(blame, step.steps);
-        self.compare_traced_software(blame, step, &environments, software)?;
+        self.add_traced_packages(blame, step, &software);
+        self.add_traced_platform(blame, step, &software, other_files)?;
         if sees_all {
             self.compare_keyed_parameters(blame, step, &differing_parts)?;
         }
@@ -103,7 +107,9 @@ impl Search<'_> {
         let known = KnownCauses {
             is_explained: self.causes.relevant_findings > findings_before,
             has_new_definition,
-            has_new_packages: !package_versions(&environments, Some(step.reads)).is_empty(),
+            has_new_packages: software
+                .iter()
+                .any(|change| matches!(change.input, StepInput::Package(_))),
         };
         self.add_other_key_parts(blame, step, &differing_parts, known);
 
@@ -131,33 +137,33 @@ impl Search<'_> {
         &mut self,
         blame: Blame<'_>,
         step: &TracePair<'_>,
-        differing_parts: &SortedSet<&KeyPart>,
+        differing_parts: &SortedSet<&StepInput>,
         known: KnownCauses,
     ) {
         let candidate = blame.with_relevance(Relevance::Candidate);
         for part in differing_parts {
             match part {
                 // The packages say how the virtual environment differs.
-                KeyPart::Definition(name) if known.has_new_packages && name == "python" => {}
-                KeyPart::Secret(name) => self.causes.changed(blame, CauseKind::Secret, name),
-                KeyPart::Variable(name) if self.names_fresh_directory(name) => {}
-                KeyPart::Variable(name) => {
+                StepInput::Definition(name) if known.has_new_packages && name == "python" => {}
+                StepInput::Variable(name) if self.names_fresh_directory(name) => {}
+                StepInput::Variable(_) => {
                     let blame = if known.is_explained { candidate } else { blame };
-                    self.causes.changed(blame, CauseKind::Variable, name);
+                    self.causes.changed(blame, (*part).clone());
                 }
-                KeyPart::Artifacts(name) => self.causes.changed(blame, CauseKind::Artifact, name),
-                KeyPart::Definition(name)
+                StepInput::Secret(_) | StepInput::Artifact(_) => {
+                    self.causes.changed(blame, (*part).clone())
+                }
+                StepInput::Definition(name)
                     if !known.has_new_definition && step.has_changed(part) =>
                 {
                     let subject = format!("{name} of {}", format_step_path(blame.step));
                     self.causes
                         .note(candidate, CauseKind::Definition, name, subject);
                 }
-                KeyPart::HostCpus if step.has_changed(part) => {
-                    self.causes
-                        .changed(candidate, CauseKind::System, "number of CPUs");
+                StepInput::HostCpus if step.has_changed(part) => {
+                    self.causes.changed(candidate, StepInput::HostCpus);
                 }
-                KeyPart::Setting(_) => {
+                StepInput::Setting(_) => {
                     self.add_definition_changes(candidate, |change| {
                         change.effect == FieldEffect::Execution
                     });

@@ -7,8 +7,9 @@
 use dagmar_proto::v1::{CauseKind, Relevance};
 use dagmar_run_log::NodeRecord;
 use dagmar_run_log::definition_changes::DefinitionChange;
-use dagmar_storage::trace::{Doubt, KeyPart};
+use dagmar_storage::trace::Doubt;
 use dagmar_types::collections::SortedSet;
+use dagmar_types::inputs::StepInput;
 use dagmar_types::step_path::format_step_path;
 
 use super::Search;
@@ -75,7 +76,7 @@ impl Search<'_> {
     /// Explains a step for which nothing else was found.
     pub(super) fn note_lack_of_causes(&mut self, mut blame: Blame<'_>, step: &TracePair<'_>) {
         // The directory of a reproduction always differs, and rarely matters.
-        let has_moved = step.has_changed(&KeyPart::Directory);
+        let has_moved = step.has_changed(&StepInput::Directory);
         if has_moved {
             blame.relevance = Relevance::Candidate;
         }
@@ -84,8 +85,7 @@ impl Search<'_> {
         self.causes
             .note(blame, CauseKind::NotDeterministic, "", sentence.to_owned());
         if has_moved {
-            self.causes
-                .changed(blame, CauseKind::System, "project directory");
+            self.causes.changed(blame, StepInput::Directory);
         }
     }
 

@@ -5,12 +5,14 @@
 //! only as possible causes. A step is identified by its index in the `pairs` of the [`Search`],
 //! which hold its path and its records in the two runs.
 
+use dagmar_inputs::inferred::UntracedAttempt;
 use std::collections::HashSet;
 
 use dagmar_proto::v1::Relevance;
 use dagmar_run_log::NodeRecord;
 use dagmar_types::error::Error;
 use dagmar_types::graph::is_inside;
+use dagmar_types::inputs::InputChange;
 use dagmar_types::step_path::{format_step_path, wildcard_path};
 
 use super::Search;
@@ -18,7 +20,6 @@ use super::list::Blame;
 use crate::ITEMS_MAX;
 use crate::reads::Reads;
 use crate::results::is_traced;
-use crate::software::load_environments;
 
 /// How many earlier steps are considered as the writers of undeclared files.
 const PREDECESSORS_MAX: usize = 1_000;
@@ -76,20 +77,33 @@ impl Search<'_> {
         self.note_checkpoints(blame, steps);
         self.compare_collections(blame, &|_| true)?;
         self.compare_artifacts(blame, steps);
-        self.compare_images(blame, steps);
-        self.compare_gpus(blame, steps);
-        let environments = load_environments(self.blobs, steps)?;
-        self.compare_all_packages(blame, &environments);
+        self.compare_software(blame, steps)?;
 
         // Causes are shown in the order in which they are first added. Policies and edits of files
         // other than code rarely matter, so they are left for a second call below.
         self.note_edits(blame, steps.map(Some), |edit| edit.is_code);
+        self.changed_code = self.inferred_changes(steps)?;
         self.compare_snapshots(blame, steps.map(Some), reads)?;
-        self.compare_platforms(blame, blame, &environments);
         self.add_definition_changes(blame, |_| true);
         self.note_edits(blame, steps.map(Some), |edit| !edit.is_code);
         self.compare_workers(blame, steps);
         Ok(())
+    }
+
+    fn inferred_changes(&mut self, steps: [&NodeRecord; 2]) -> Result<Vec<InputChange>, Error> {
+        let mut attempts = Vec::new();
+        for (run, step) in self.sides.into_iter().zip(steps) {
+            let root = run.snapshot_of(step);
+            if let Some(snapshot) = root.zip(self.snapshots.get(root)?)
+                && let Some(task) = run.graph.task_at(&step.path)
+            {
+                attempts.push(UntracedAttempt::recorded(&run.record, step, task, snapshot));
+            }
+        }
+        Ok(match &attempts[..] {
+            [left, right] => self.inferred.changes([left, right]),
+            _ => Vec::new(),
+        })
     }
 
     /// Any earlier step without a trace may have written a file that this one has read.

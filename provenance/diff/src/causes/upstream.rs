@@ -3,17 +3,16 @@
 //! Steps usually read that data from a database or a bucket, which no trace shows. So a difference
 //! is only a candidate, but for every step.
 
-use dagmar_proto::v1::CauseKind;
 use dagmar_types::collections::SortedSet;
 use dagmar_types::context::{RunContext, RunDeployment};
+use dagmar_types::inputs::{InputChange, StepInput};
 
 use super::Search;
 use super::list::Blame;
 use super::unobserved::first_names;
-use crate::compare::Difference;
 
 /// The differences, which are the same for all steps.
-pub(super) fn differences(contexts: [&RunContext; 2]) -> Vec<Difference> {
+pub(super) fn differences(contexts: [&RunContext; 2]) -> Vec<InputChange> {
     let mut found = Vec::new();
     let [Some(left), Some(right)] = contexts.map(|context| context.deployment.as_ref()) else {
         return found;
@@ -23,22 +22,18 @@ pub(super) fn differences(contexts: [&RunContext; 2]) -> Vec<Difference> {
     let runs = contexts.map(|context| upstream_runs(context, has_other_data));
     let values = [0, 1].map(|side| first_names(runs[side].difference(&runs[1 - side])));
     if values != [None, None] {
-        let name = "upstream run".to_owned();
-        found.push(Difference { name, values });
+        found.push(InputChange {
+            values,
+            ..InputChange::modified(StepInput::UpstreamRuns)
+        });
     }
 
     // Other changes show only in the hash, such as a rebuild that got the ID of a removed run.
-    let name = if objects(left) != objects(right) {
-        "input object"
+    if objects(left) != objects(right) {
+        found.push(InputChange::modified(StepInput::Objects));
     } else if found.is_empty() && has_other_data {
-        "upstream data"
-    } else {
-        return found;
-    };
-    found.push(Difference {
-        name: name.to_owned(),
-        values: [None, None],
-    });
+        found.push(InputChange::modified(StepInput::UpstreamData));
+    }
     found
 }
 
@@ -70,9 +65,8 @@ fn objects(deployment: &RunDeployment) -> SortedSet<&String> {
 
 impl Search<'_> {
     pub(super) fn add_upstream_changes(&mut self, blame: Blame<'_>) {
-        for difference in &self.upstream {
-            self.causes
-                .add(blame, CauseKind::Upstream, "", difference.clone());
+        for change in &self.upstream {
+            self.causes.add_change(blame, change);
         }
     }
 }

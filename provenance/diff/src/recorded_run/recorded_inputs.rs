@@ -123,11 +123,3 @@ pub fn given_values(
     }
     given
 }
-
-pub fn initial_value<'r>(record: &'r RunRecord, name: &str) -> Option<&'r Value> {
-    record
-        .initial_parameters
-        .iter()
-        .find(|(key, _)| **key == *name)
-        .map(|(_, value)| value)
-}

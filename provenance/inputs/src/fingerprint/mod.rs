@@ -32,7 +32,7 @@ use dagmar_types::code_fingerprint::{EntryPoints, Fingerprint};
 use dagmar_types::ids::Digest;
 use outline::Outline;
 pub use project::PythonProject;
-pub use reachable::{CodeLocation, ReachableCode};
+pub use reachable::ReachableCode;
 use ruff_python_ast::Stmt;
 
 /// A larger module has no fingerprint.

@@ -12,6 +12,7 @@ use std::path::{Path, PathBuf};
 
 use dagmar_types::collections::{SortedMap, SortedSet};
 use dagmar_types::ids::Digest;
+use dagmar_types::inputs::{CodeLocation, Evidence, InputList, InputVersion, StepInput};
 
 use crate::fingerprint::outline::{Form, Part, Role};
 use crate::fingerprint::project::{Global, Meaning, PythonProject, Resolver, Statement};
@@ -28,13 +29,6 @@ pub struct ReachableCode {
     hashes: SortedMap<CodeLocation, Vec<Digest>>,
     /// The strings that may name files, by the module that has them.
     file_names: SortedMap<PathBuf, Vec<String>>,
-}
-
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct CodeLocation {
-    pub file: PathBuf,
-    /// A global name. None stands for the other statements of the file, and their order.
-    pub name: Option<String>,
 }
 
 impl ReachableCode {
@@ -82,20 +76,15 @@ impl ReachableCode {
         paths
     }
 
-    /// What was edited. Code that only one side reaches is named only if nothing else explains that.
-    pub fn changes_since<'c>(&'c self, old: &'c ReachableCode) -> Vec<&'c CodeLocation> {
-        let all = SortedSet::from_iter(self.hashes.keys().chain(old.hashes.keys()));
-        let mut changed = Vec::from_iter(all);
-        changed.retain(|location| self.hashes.get(*location) != old.hashes.get(*location));
-
-        let rank = |location: &CodeLocation| {
-            let is_in_both =
-                self.hashes.contains_key(location) && old.hashes.contains_key(location);
-            (location.name.is_none(), !is_in_both)
-        };
-        let best = changed.iter().map(|location| rank(location)).min();
-        changed.retain(|location| Some(rank(location)) == best);
-        changed
+    /// One input for each name that it reaches, and one for the other statements of each file.
+    pub fn inputs(&self) -> InputList {
+        let mut inputs = InputList::default();
+        for (location, hashes) in &self.hashes {
+            let source = StepInput::Source(Box::new(location.clone()));
+            let version = InputVersion::Hash(Digest::of_encoded(hashes));
+            inputs.add(source, Evidence::Inferred, version);
+        }
+        inputs
     }
 
     fn add(&mut self, file: &Path, name: Option<&String>, hash: Digest) {

@@ -4,8 +4,10 @@
 use std::path::{Path, PathBuf};
 
 use dagmar_types::ids::Digest;
+use dagmar_types::inputs::{InputChange, StepInput};
 
 use crate::fingerprint::{PythonProject, ReachableCode};
+use crate::inferred::keep_most_specific;
 
 /// `sources` starts with `flow.py`. A line `--- PATH` starts another file.
 fn reachable(sources: &str, pickled: &[String]) -> ReachableCode {
@@ -28,16 +30,13 @@ fn reachable(sources: &str, pickled: &[String]) -> ReachableCode {
 fn changes(old: &str, new: &str, pickled: &[String]) -> Vec<String> {
     assert_ne!(old, new);
     let [old, new] = [old, new].map(|sources| reachable(sources, pickled));
-    let changed = new.changes_since(&old).into_iter();
-    changed
-        .map(|at| {
-            format!(
-                "{}:{}",
-                at.file.display(),
-                at.name.as_deref().unwrap_or_default()
-            )
-        })
-        .collect()
+    let mut changes = old.inputs().changes(&new.inputs());
+    keep_most_specific(&mut changes);
+    let describe = |change: InputChange| match change.input {
+        StepInput::Source(at) => format!("{}:{}", at.file.display(), at.name.unwrap_or_default()),
+        other => panic!("{other} is no code"),
+    };
+    changes.into_iter().map(describe).collect()
 }
 
 #[track_caller]

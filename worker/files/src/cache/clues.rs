@@ -19,7 +19,7 @@ use dagmar_storage::hash_memo::FileStamp;
 use dagmar_storage::log_segments::{self, LogStream};
 use dagmar_storage::regular_file;
 use dagmar_storage::trace::{
-    ChangedFile, ChangedVariable, Clues, Doubt, FileOrigin, FileState, Input, KeyPart, Listing,
+    ChangedFile, ChangedVariable, Clues, Doubt, FileOrigin, FileState, Input, Listing,
     ListingFilter, Observation, Trace, TracedPath, VaryingEntry,
 };
 use dagmar_tracer::{FileUpdate, IgnoreRules, SideFiles};
@@ -31,6 +31,7 @@ use dagmar_types::graph::FieldEffect;
 use dagmar_types::ids::{Digest, Sha256};
 use dagmar_types::ignored_paths::{IgnoredPaths, database_of_journal};
 use dagmar_types::inherited_variables::is_kept_locally;
+use dagmar_types::inputs::StepInput;
 use dagmar_types::lease::Outcome;
 use dagmar_types::metadata::StepMetadata;
 use dagmar_types::output::{OutputKind, OutputValue};
@@ -152,10 +153,10 @@ impl Execution<'_> {
     /// Returns the environment variables whose values differ from the last execution.
     fn changed_variables(&self, last: &Trace, has_same_result: bool) -> Vec<ChangedVariable> {
         let mut variables = Vec::new();
-        let names = last
-            .key
-            .differences(&self.trace.key)
-            .filter_map(variable_of);
+        let changes = last.key.changes(&self.trace.key);
+        let names = changes
+            .iter()
+            .filter_map(|change| variable_of(&change.input));
         let code = OnceCell::new();
         for name in names.take(Clues::ITEMS_MAX) {
             let is_in_code = || contains_word(code.get_or_init(|| self.code()), name);
@@ -291,8 +292,11 @@ impl Execution<'_> {
 
     /// Whether nothing differs from the last execution, apart from variables and possible side files.
     fn has_same_inputs(&self, last: &Trace) -> bool {
-        let mut parts = last.key.differences(&self.trace.key);
-        if parts.any(|part| variable_of(part).is_none()) {
+        let changes = last.key.changes(&self.trace.key);
+        if changes
+            .iter()
+            .any(|change| variable_of(&change.input).is_none())
+        {
             return false;
         }
         self.trace.inputs.iter().all(|input| {
@@ -487,10 +491,10 @@ fn file_version_entry(path: &TracedPath, version: FileStamp) -> Digest {
 }
 
 /// The name of an inherited or passed variable. Those under `env` are part of the pipeline.
-fn variable_of(part: &KeyPart) -> Option<&str> {
+fn variable_of(part: &StepInput) -> Option<&str> {
     match part {
-        KeyPart::Variable(name) if !name.starts_with("DAGMAR_") => Some(name),
-        KeyPart::Definition(field) => field.strip_prefix("pass_env."),
+        StepInput::Variable(name) if !name.starts_with("DAGMAR_") => Some(name),
+        StepInput::Definition(field) => field.strip_prefix("pass_env."),
         _ => None,
     }
 }

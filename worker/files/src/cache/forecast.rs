@@ -10,8 +10,9 @@ use dagmar_cache::ResultCache;
 use dagmar_environment::task::pass_env::PassEnvRules;
 use dagmar_environment::task::thread_counts;
 use dagmar_storage::code_snapshot;
-use dagmar_storage::trace::{KeyPart, StepKey};
+use dagmar_storage::trace::StepKey;
 use dagmar_types::error::Error;
+use dagmar_types::inputs::{InputChange, StepInput};
 use dagmar_types::lease::{Reuse, StartTrial};
 use dagmar_types::output::OutputValue;
 
@@ -85,13 +86,13 @@ impl CacheForecaster {
         secrets.fetch_missing(&start.task, &workspaces.root, environment);
     }
 
-    /// The [circumstances](KeyPart::is_circumstance) in which a trial differs from a recorded key.
+    /// The [circumstances](StepInput::is_circumstance) in which a trial differs from a recorded key.
     /// A secret that [`Self::fetch_secrets`] has not fetched counts as absent.
     pub fn changed_circumstances(
         &self,
         start: &StartTrial,
         recorded: &StepKey,
-    ) -> Result<Vec<KeyPart>, Error> {
+    ) -> Result<Vec<InputChange>, Error> {
         let workspaces = &self.workspaces;
         let root = &self.workspaces.root;
         if !self.has_salt()? {
@@ -100,12 +101,10 @@ impl CacheForecaster {
 
         let current = Trial::new(workspaces, start, root)?.fixed_key()?;
         // The engine sets this variable from the outcomes of earlier steps.
-        let failures = KeyPart::Variable("DAGMAR_FAILURES".to_owned());
-        let changed = recorded.differences(&current.key);
-        Ok(changed
-            .filter(|part| part.is_circumstance() && **part != failures)
-            .cloned()
-            .collect())
+        let failures = StepInput::Variable("DAGMAR_FAILURES".to_owned());
+        let mut changes = recorded.changes(&current.key);
+        changes.retain(|change| change.input.is_circumstance() && change.input != failures);
+        Ok(changes)
     }
 
     /// A cache without a salt has never recorded a key. Check this before `Trial::new`, which would

@@ -22,7 +22,7 @@ use dagmar_environment::python::virtual_environment::{self, VirtualEnvironment};
 use dagmar_environment::task::environment::{ParameterFile, gets_variables};
 use dagmar_environment::task::make_flags::without_jobserver_address;
 use dagmar_environment::task::{parameters, secrets, thread_counts, variables};
-use dagmar_storage::trace::{KeyPart, Salt, StepKey};
+use dagmar_storage::trace::{Salt, StepKey};
 use dagmar_storage::{BlobSource, tree};
 use dagmar_supervisor::sync::lock;
 use dagmar_tracer::Observed;
@@ -31,6 +31,7 @@ use dagmar_types::collections::{SortedMap, SortedSet};
 use dagmar_types::error::{Code, Error};
 use dagmar_types::graph::{FieldEffect, Function, Task, TaskCommand, ValueConversion};
 use dagmar_types::ids::{Digest, Sha256};
+use dagmar_types::inputs::StepInput;
 use dagmar_types::lease::{Occurrence, StartTrial};
 use dagmar_types::output::{OutputKind, OutputValue};
 use dagmar_types::parameter_kind::ParameterKind;
@@ -158,12 +159,12 @@ impl<'a> Trial<'a> {
         let mut parts = definition(task);
         parts.extend(execution_parts(task));
         if let Some(inputs) = start.build_inputs {
-            parts.insert(KeyPart::BuildInputs, inputs);
+            parts.insert(StepInput::UpstreamData, inputs);
         }
 
         // A copy has another path in every attempt, so no result can rely on that path.
         if self.is_in_place() {
-            parts.insert(KeyPart::Directory, self.directory_identity(project));
+            parts.insert(StepInput::Directory, self.directory_identity(project));
         }
 
         // The requirements are in the key because no trace has them: the worker reads them, not the
@@ -183,7 +184,7 @@ impl<'a> Trial<'a> {
         if let Some(preceding) = &start.preceding_steps {
             let hash = digest_of(&json!([&*preceding.state, &*preceding.failures]));
             parts.insert(
-                KeyPart::Variable("DAGMAR_FAILURES".to_owned()),
+                StepInput::Variable("DAGMAR_FAILURES".to_owned()),
                 salt.hash(&hash.0),
             );
         }
@@ -239,7 +240,7 @@ impl<'a> Trial<'a> {
         &self,
         project: &Path,
         environment: &[(OsString, OsString)],
-    ) -> Vec<(KeyPart, Digest)> {
+    ) -> Vec<(StepInput, Digest)> {
         let task = &self.start.task;
         let secret_cache = self.workspaces.secret_caches.for_trial(self.start);
         let roots = [project, &self.workspaces.root];
@@ -255,13 +256,13 @@ impl<'a> Trial<'a> {
             .map(|name| {
                 let value = found.iter().find(|(variable, _)| variable == name);
                 let hash = value.map_or(missing, |(_, value)| self.salt.hash(value));
-                (KeyPart::Secret(name.clone()), hash)
+                (StepInput::Secret(name.clone()), hash)
             })
             .collect()
     }
 
     /// The variables that the step inherits from its worker.
-    fn variable_parts(&self) -> Vec<(KeyPart, Digest)> {
+    fn variable_parts(&self) -> Vec<(StepInput, Digest)> {
         let task = &self.start.task;
         let declared = variables::declared_by(task);
         let mut parts = Vec::new();
@@ -272,7 +273,7 @@ impl<'a> Trial<'a> {
             let is_replaced =
                 declared.contains(name) || !self.workspaces.is_inherited(task, name.as_ref());
             if reaches_step && !is_replaced && !is_ignored(task, name) {
-                parts.push((KeyPart::Variable(name.clone()), *hash));
+                parts.push((StepInput::Variable(name.clone()), *hash));
             }
         }
         parts
@@ -300,7 +301,7 @@ impl<'a> Trial<'a> {
         let requests = lock(&attempt.requests);
         let mut parts = self.used_parameters(&requests, observed);
         if self.start.task.environment.container.is_some() {
-            parts.push(KeyPart::Image);
+            parts.push(StepInput::Image);
         }
 
         let observed_patterns = observed
@@ -308,7 +309,7 @@ impl<'a> Trial<'a> {
             .iter()
             .filter(|pattern| parse_pattern(pattern).is_ok());
         for pattern in requests.artifacts.iter().chain(observed_patterns) {
-            parts.push(KeyPart::Artifacts(pattern.clone()));
+            parts.push(StepInput::Artifact(pattern.clone()));
         }
         parts.sort();
         parts.dedup();
@@ -317,7 +318,7 @@ impl<'a> Trial<'a> {
 
     /// A `Value` for each parameter that an attempt has used. If it may have used any of them,
     /// `ValueNames` stands for them all.
-    fn used_parameters(&self, requests: &DataRequests, observed: &Observed) -> Vec<KeyPart> {
+    fn used_parameters(&self, requests: &DataRequests, observed: &Observed) -> Vec<StepInput> {
         let StartTrial {
             task, scope, name, ..
         } = self.start;
@@ -357,12 +358,12 @@ impl<'a> Trial<'a> {
             names.extend(lists.keys().map(|name| &**name));
         }
 
-        let mut parts: Vec<KeyPart> = names
+        let mut parts: Vec<StepInput> = names
             .iter()
-            .map(|name| KeyPart::Value((*name).into()))
+            .map(|name| StepInput::Parameter((*name).into()))
             .collect();
         if sees_all {
-            parts.push(KeyPart::ValueNames);
+            parts.push(StepInput::ParameterNames);
         }
         parts
     }
@@ -374,25 +375,25 @@ impl<'a> Trial<'a> {
         let mut parts = SortedMap::new();
         for part in &selector.0 {
             let hash = match part {
-                KeyPart::Value(name) => scope
+                StepInput::Parameter(name) => scope
                     .get(name)
                     .map_or(Ok(ABSENT), |value| self.hash_value(name, value))?,
                 // This part hashes the list of names, and adds a part for the value of each.
-                KeyPart::ValueNames => {
+                StepInput::ParameterNames => {
                     let given = self.given_values();
                     for (name, value) in &given {
                         parts.insert(
-                            KeyPart::Value(name.to_string()),
+                            StepInput::Parameter(name.to_string()),
                             self.hash_value(name, value)?,
                         );
                     }
                     digest_of(&given.keys().map(|name| &**name).collect())
                 }
-                KeyPart::Artifacts(pattern) => {
+                StepInput::Artifact(pattern) => {
                     let pattern = parse_pattern(pattern)?;
                     tree::select(self.workspaces, &scope.artifacts(), &pattern)?.hash()
                 }
-                KeyPart::Image => digest_of(&json!(self.image(used_image))),
+                StepInput::Image => digest_of(&json!(self.image(used_image))),
                 _ => {
                     return Err(Error::new(
                         Code::Damaged,
@@ -479,7 +480,7 @@ impl<'a> Trial<'a> {
         let mut key = fixed.key.clone();
         key.parts.extend(selected.parts);
         if let Some(occurrence) = self.start.occurrence {
-            key.parts.insert(KeyPart::Occurrence, occurrence.minimal);
+            key.parts.insert(StepInput::Occurrence, occurrence.minimal);
         }
         let types = self.output_types(outputs);
         key.parts
@@ -495,7 +496,7 @@ impl<'a> Trial<'a> {
     pub fn output_types<'o>(
         &'o self,
         outputs: &'o [OutputValue],
-    ) -> impl Iterator<Item = (KeyPart, Option<Digest>)> + 'o {
+    ) -> impl Iterator<Item = (StepInput, Option<Digest>)> + 'o {
         outputs.iter().filter_map(|output| {
             let name = OutputKind::Parameter.name_in(&output.key)?;
             let task = &self.start.task;
@@ -506,14 +507,14 @@ impl<'a> Trial<'a> {
             }
             let kind = self.start.kinds.kind(name);
             let hash = (kind != ParameterKind::Any).then(|| Digest::of(kind.as_str().as_bytes()));
-            Some((KeyPart::Definition(format!("returns.{name}.type")), hash))
+            Some((StepInput::Definition(format!("returns.{name}.type")), hash))
         })
     }
 }
 
 /// The key parts for the fields that say what a task computes. Fields that only name its inputs are
 /// left out, because the contents of those inputs are compared instead.
-fn definition(task: &Task) -> SortedMap<KeyPart, Digest> {
+fn definition(task: &Task) -> SortedMap<StepInput, Digest> {
     let mut keyed = Cow::Borrowed(task);
     if returns_by_position(task) {
         for returned in &mut keyed.to_mut().returns {
@@ -526,7 +527,7 @@ fn definition(task: &Task) -> SortedMap<KeyPart, Digest> {
         let is_ignored_variable = field.variable().is_some_and(|name| is_ignored(task, name));
         if field.effect == FieldEffect::Computation && !is_ignored_variable {
             let hash = Digest::of(field.value.raw_json().as_bytes());
-            parts.insert(KeyPart::Definition(field.name()), hash);
+            parts.insert(StepInput::Definition(field.name()), hash);
         }
     }
 
@@ -550,18 +551,18 @@ fn definition(task: &Task) -> SortedMap<KeyPart, Digest> {
 ///
 /// They determine its thread counts: Dagmar's defaults follow from `cpus`, and a library that
 /// ignores them counts the CPUs of the host. Counts that a user sets are ordinary variables.
-fn execution_parts(task: &Task) -> SortedMap<KeyPart, Digest> {
+fn execution_parts(task: &Task) -> SortedMap<StepInput, Digest> {
     let mut parts = SortedMap::new();
     for field in task.fields() {
         if field.effect == FieldEffect::Execution {
             let hash = Digest::of(field.value.raw_json().as_bytes());
-            parts.insert(KeyPart::Setting(field.name()), hash);
+            parts.insert(StepInput::Setting(field.name()), hash);
         }
     }
 
     if let Some(stream) = attached::ended_input() {
         let hash = Digest::of(stream.as_bytes());
-        parts.insert(KeyPart::Setting("stdin".to_owned()), hash);
+        parts.insert(StepInput::Setting("stdin".to_owned()), hash);
     }
 
     // Only the exact name has this effect, so that a broad pattern does not have it by accident.
@@ -571,10 +572,10 @@ fn execution_parts(task: &Task) -> SortedMap<KeyPart, Digest> {
         .flat_map(|policy| &policy.ignored_variables)
         .any(|pattern| pattern == thread_counts::DEFAULTS);
     if ignores_threads {
-        parts.remove(&KeyPart::Setting("resources.cpus".to_owned()));
+        parts.remove(&StepInput::Setting("resources.cpus".to_owned()));
     } else {
         let cpus = thread_counts::describe_host_cpus();
-        parts.insert(KeyPart::HostCpus, Digest::of(cpus.as_bytes()));
+        parts.insert(StepInput::HostCpus, Digest::of(cpus.as_bytes()));
     }
     parts
 }
@@ -589,8 +590,8 @@ pub(super) fn returns_by_position(task: &Task) -> bool {
     )
 }
 
-fn definition_part(name: &str) -> KeyPart {
-    KeyPart::Definition(name.to_owned())
+fn definition_part(name: &str) -> StepInput {
+    StepInput::Definition(name.to_owned())
 }
 
 /// `json` must contain only lists, texts, booleans and nulls, which are always written the same

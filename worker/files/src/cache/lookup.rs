@@ -17,12 +17,10 @@ use std::time::Instant;
 use dagmar_cache::{CachedResult, Conflict, OwnFiles, Restoration, ReuseSite, Selector};
 use dagmar_daemon::clock;
 use dagmar_environment::task::start_failure::spawn_failure_outcome;
-use dagmar_inputs::{Change, Comparison, FileView, passes_test, without_ignored};
+use dagmar_inputs::{Comparison, FileView, passes_test, without_ignored};
 use dagmar_storage::BlobSource;
 use dagmar_storage::references::{BlobUse, References};
-use dagmar_storage::trace::{
-    FileState, Input, KeyPart, SharedInputs, StepKey, Trace, TracedPath, Write,
-};
+use dagmar_storage::trace::{FileState, Input, SharedInputs, StepKey, Trace, TracedPath, Write};
 use dagmar_storage::tree::{ContentReader, StoredContents, Tree};
 use dagmar_supervisor::sync::lock;
 use dagmar_types::cache_status::CacheStatus;
@@ -32,6 +30,7 @@ use dagmar_types::error::{Code, Error};
 use dagmar_types::graph::Task;
 use dagmar_types::ids::Digest;
 use dagmar_types::ignored_paths::IgnoredPaths;
+use dagmar_types::inputs::{InputChange, StepInput};
 use dagmar_types::large_value;
 use dagmar_types::lease::{AddedWork, Outcome, Reuse, StartTrial, TrialStatus};
 use dagmar_types::output::{OutputKind, OutputValue};
@@ -240,11 +239,8 @@ impl Trial<'_> {
         };
 
         let key = self.key_like(fixed, &trace)?;
-        if trace
-            .key
-            .differences(&key)
-            .any(|part| !part.is_circumstance())
-        {
+        let changes = trace.key.changes(&key);
+        if changes.iter().any(|change| !change.input.is_circumstance()) {
             return Ok(None);
         }
         self.check_allowed(&key)?;
@@ -275,7 +271,10 @@ impl Trial<'_> {
         let selected = trace.key.parts.keys().filter(|part| {
             matches!(
                 part,
-                KeyPart::Value(_) | KeyPart::ValueNames | KeyPart::Artifacts(_) | KeyPart::Image
+                StepInput::Parameter(_)
+                    | StepInput::ParameterNames
+                    | StepInput::Artifact(_)
+                    | StepInput::Image
             )
         });
         let selector = Selector(selected.cloned().collect());
@@ -441,12 +440,16 @@ impl Trial<'_> {
         };
 
         let key = self.key_like(fixed, &trace)?;
-        // Skip `ValueNames`, because an added or removed parameter is reported by its own name.
-        let parts = trace
-            .key
-            .differences(&key)
-            .filter(|part| !matches!(part, KeyPart::ValueNames | KeyPart::Occurrence));
-        let mut reasons: Reasons = parts.cloned().map(MissReason::Key).collect();
+        let mut reasons = Reasons::new();
+        let mut is_other_call = false;
+        for change in trace.key.changes(&key) {
+            match change.input {
+                // An added or removed parameter is reported by its own name.
+                StepInput::ParameterNames => {}
+                StepInput::Occurrence => is_other_call = true,
+                _ => reasons.push(MissReason::Changed(change)),
+            }
+        }
         if let Err(changes) = self.check_inputs_unchanged(&trace, view) {
             reasons.extend(changes);
             reasons.extend(self.changed_updates(&trace, view));
@@ -464,8 +467,6 @@ impl Trial<'_> {
 
         // Another item has another occurrence too, so that is a reason only if there is no other.
         if reasons.is_empty() {
-            let mut parts = trace.key.differences(&key);
-            let is_other_call = parts.any(|part| *part == KeyPart::Occurrence);
             reasons.push(match not_cacheable(&self.start.task, &trace) {
                 None if is_other_call => MissReason::OtherCall,
                 cause => MissReason::NotCached(cause.map(Box::new)),
@@ -534,7 +535,7 @@ impl Trial<'_> {
         if let Some((part, _)) =
             types.find(|(part, hash)| trace.key.parts.get(part) != hash.as_ref())
         {
-            return Err(vec![MissReason::Key(part)]);
+            return Err(vec![MissReason::Changed(InputChange::modified(part))]);
         }
 
         // Most results have no updates, and need not read the entry of the latest execution.
@@ -648,7 +649,7 @@ impl Trial<'_> {
             return Ok(());
         }
 
-        let changes = comparison.changes.into_iter().map(MissReason::Input);
+        let changes = comparison.changes.into_iter().map(MissReason::Changed);
         let unknown = comparison.unknown.map(Conflict::Unknown);
         Err(changes.chain(unknown.map(MissReason::Conflict)).collect())
     }
@@ -696,7 +697,7 @@ impl Trial<'_> {
         for (part, hash) in &selected.parts {
             let is_checked = lock(&self.step.allowed_values).contains(hash);
             if !is_checked
-                && let KeyPart::Value(name) = part
+                && let StepInput::Parameter(name) = part
                 && let Some(value) = self.start.scope.get(name)
             {
                 workspaces.prefetch(&large_value::references_in(value))?;
@@ -963,8 +964,11 @@ fn files_only_in<'t>(trace: &'t Trace, other: &'t Trace) -> impl Iterator<Item =
 
 fn is_about_ignored_file(reason: &MissReason, ignored: &IgnoredPaths) -> bool {
     match reason {
-        MissReason::Input(Change::Modified(path) | Change::Added(path) | Change::Removed(path))
-        | MissReason::Conflict(Conflict::Updated(path)) => ignored.matches(path.as_path()),
+        MissReason::Changed(InputChange {
+            input: StepInput::File(path),
+            ..
+        }) => ignored.matches(path),
+        MissReason::Conflict(Conflict::Updated(path)) => ignored.matches(path.as_path()),
         _ => false,
     }
 }

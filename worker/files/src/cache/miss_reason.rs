@@ -4,14 +4,13 @@ use std::fmt;
 
 use dagmar_cache::Conflict;
 use dagmar_environment::host::error_text::error_text;
-use dagmar_inputs::Change;
-use dagmar_storage::trace::{Doubt, KeyPart, TracedPath};
+use dagmar_storage::trace::{Doubt, TracedPath};
 use dagmar_types::error::Error;
+use dagmar_types::inputs::InputChange;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum MissReason {
-    Key(KeyPart),
-    Input(Change),
+    Changed(InputChange),
     /// The result does not fit the paths that its step has changed.
     Conflict(Conflict),
     /// An older result, from the step with this reference, has the same inputs but does not fit.
@@ -43,8 +42,7 @@ impl MissReason {
 impl fmt::Display for MissReason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Key(part) => write!(f, "{part} changed"),
-            Self::Input(change) => change.fmt(f),
+            Self::Changed(change) => change.fmt(f),
             Self::Conflict(conflict) => conflict.fmt(f),
             Self::OlderResult(step, conflict) => {
                 write!(f, "{step} had the same inputs, but {conflict}")

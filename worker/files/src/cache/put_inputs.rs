@@ -9,11 +9,12 @@ use std::path::{Path, PathBuf};
 
 use dagmar_environment::host::run_as;
 use dagmar_environment::task::location::task_directory;
-use dagmar_inputs::{Change, FileView};
+use dagmar_inputs::FileView;
 use dagmar_storage::trace::{FileState, Input, Observation, TracedPath, Write};
 use dagmar_storage::tree::Found;
 use dagmar_tracer::Observed;
 use dagmar_types::artifact::PathPattern;
+use dagmar_types::inputs::{ChangeKind, InputChange};
 
 use super::canonical;
 use super::key::Trial;
@@ -49,11 +50,11 @@ impl Trial<'_> {
         view: &StepView<'_>,
         inputs: &[&[Input]],
         writes: &[Write],
-    ) -> impl Iterator<Item = Change> + use<> {
+    ) -> impl Iterator<Item = InputChange> + use<> {
         let patterns = self.start.task.catalog.put.iter().map(String::as_str);
         self.unknown_matches(patterns, view, inputs, writes)
             .into_iter()
-            .map(Change::Added)
+            .map(|path| path.change(ChangeKind::Added))
     }
 
     /// The directory of the step, as traces name it.

@@ -7,8 +7,7 @@ use dagmar_fixtures::trials;
 use dagmar_inputs::FileView;
 use dagmar_storage::log_segments::{self, LogStream, LogText};
 use dagmar_storage::trace::{
-    FileState, Input, KeyPart, Observation, SharedInputs, StepKey, Trace, TracedPath, TracedResult,
-    Write,
+    FileState, Input, Observation, SharedInputs, StepKey, Trace, TracedPath, TracedResult, Write,
 };
 use dagmar_tracer::Observed;
 use dagmar_types::code_identity::PINNED_IMAGE_VARIABLE;
@@ -16,6 +15,7 @@ use dagmar_types::graph::{
     CachePolicy, Function, PythonFunction, Return, Task, TaskCommand, ValueConversion,
 };
 use dagmar_types::ids::Fence;
+use dagmar_types::inputs::StepInput;
 use dagmar_types::lease::{MapNames, StartTrial};
 use dagmar_types::namespace::Namespace;
 use dagmar_types::output::{OutputSource, OutputValue};
@@ -71,7 +71,10 @@ fn key(workspaces: &Workspaces, start: &StartTrial, observed: &Observed) -> Step
 }
 
 fn differences(a: &StepKey, b: &StepKey) -> Vec<String> {
-    a.differences(b).map(ToString::to_string).collect()
+    a.changes(b)
+        .iter()
+        .map(|change| change.input.to_string())
+        .collect()
 }
 
 #[test]
@@ -108,7 +111,7 @@ fn a_key_has_the_definition_and_not_the_policy() {
         },
         &nothing,
     );
-    assert_eq!(differences(&plain, &edited), ["the step's `env.MODE`"]);
+    assert_eq!(differences(&plain, &edited), ["env.MODE"]);
 }
 
 #[test]
@@ -124,7 +127,7 @@ fn cpus_count_unless_the_thread_count_is_ignored_by_name() {
             key(&workspaces, &start, &Observed::default())
         });
         assert_eq!(one != four, counts);
-        assert_eq!(one.parts.contains_key(&KeyPart::HostCpus), counts);
+        assert_eq!(one.parts.contains_key(&StepInput::HostCpus), counts);
     }
 }
 
@@ -136,7 +139,7 @@ fn only_a_step_in_place_is_bound_to_its_directory() {
         differences(&key_in(&dirs[0]), &key_in(&dirs[1]))
     };
     let mut start = cached(|_| ());
-    assert_eq!(changes(&start), ["the project's directory"]);
+    assert_eq!(changes(&start), ["project directory"]);
     start.code_snapshot = Some(Digest::default());
     assert_eq!(changes(&start), [""; 0]);
 }
@@ -270,7 +273,7 @@ fn a_function_is_keyed_on_the_values_that_it_asks_for() {
         private_reads,
         ..Default::default()
     });
-    assert_eq!(all, ["parameter y", "the set of parameters", "parameter z"]);
+    assert_eq!(all, ["parameter y", "set of parameters", "parameter z"]);
 }
 
 #[test]
@@ -439,7 +442,9 @@ fn a_tag_is_keyed_on_the_image_that_ran_or_else_on_the_pinned_one() {
             task.environment.env = vec![(PINNED_IMAGE_VARIABLE.to_owned(), pinned.to_owned())];
         });
         let trial = Trial::new(&workspaces, &start, dir.path()).unwrap();
-        trial.select(&Selector(vec![KeyPart::Image]), used).unwrap()
+        trial
+            .select(&Selector(vec![StepInput::Image]), used)
+            .unwrap()
     };
 
     assert_ne!(image_key("sha256:1", None), image_key("sha256:2", None));

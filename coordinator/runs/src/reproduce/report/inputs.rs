@@ -28,6 +28,7 @@ use dagmar_types::context::{ProjectEdit, RunContext};
 use dagmar_types::error::{Error, shell_quote};
 use dagmar_types::ids::Digest;
 use dagmar_types::ignored_paths::IgnoredPaths;
+use dagmar_types::inputs::ChangeKind;
 use dagmar_types::step_path::wildcard_path;
 
 use super::generated_names::are_names_ignored;
@@ -494,7 +495,7 @@ impl<'a> InputAudit<'a> {
         source: &Path,
         baseline: &Baseline<'_>,
     ) -> Option<Finding> {
-        let hash = content_hash(&input.observed)?;
+        let hash = input.observed.hash()?;
         let comparison = baseline.compare(input);
         let path = input.path.as_path();
         let mut writes = self
@@ -514,7 +515,7 @@ impl<'a> InputAudit<'a> {
     }
 
     fn is_snapshot_leftover(&self, Input { path, observed }: &Input) -> bool {
-        content_hash(observed).is_some_and(|hash| {
+        observed.hash().is_some_and(|hash| {
             self.snapshot_leftovers
                 .contains(&(path.as_path().to_owned(), hash))
         })
@@ -558,7 +559,7 @@ impl<'a> InputAudit<'a> {
             return self.examine_absent_project_file(path, baseline);
         }
 
-        let hash = content_hash(observed)?;
+        let hash = observed.hash()?;
         match baseline.snapshot_hash(path) {
             Some(recorded) if recorded == hash => None,
             // No step wrote this file, so another version is an edit that came with a retry.
@@ -595,7 +596,7 @@ impl<'a> InputAudit<'a> {
         observed: &Observation,
         baseline: &Baseline<'_>,
     ) -> Option<Finding> {
-        let hash = content_hash(observed)?;
+        let hash = observed.hash()?;
         if self.written_by_either_run.contains(relative) {
             return Some(Finding::UsedWorkingTree);
         }
@@ -603,7 +604,7 @@ impl<'a> InputAudit<'a> {
         let has_hash = |path: &Path| {
             baseline
                 .observations(&TracedPath::new(path))
-                .any(|observation| content_hash(observation) == Some(hash))
+                .any(|observation| observation.hash() == Some(hash))
         };
 
         let is_harmless = snapshot_hash == Some(hash)
@@ -621,7 +622,7 @@ impl<'a> InputAudit<'a> {
 
     fn examine_outside(&self, input: &Input, baseline: &Baseline<'_>) -> Option<Finding> {
         let path = input.path.as_path();
-        let hash = content_hash(&input.observed)?;
+        let hash = input.observed.hash()?;
         // The original's writes in its project have relative paths. That project may be anywhere,
         // so they match any path that ends with them.
         let mut writes = self
@@ -738,27 +739,15 @@ impl Baseline<'_> {
 fn is_same_observation(recorded: &Observation, observed: &Observation) -> Option<bool> {
     match (recorded, observed) {
         (Observation::Listing(old), Observation::Listing(new)) => {
-            let old = old.without_file_types();
-            let new = new.without_file_types();
+            let [old, new] = [old, new].map(Listing::without_file_types);
+            let mut different = old.missing_from(&new).chain(new.missing_from(&old));
             // Ignore hidden names, because a snapshot lacks `.git` and the like.
-            let names = |listing: &Listing| {
-                listing
-                    .names
-                    .iter()
-                    .filter(|name| !name.as_bytes().starts_with(b"."))
-                    .filter(|name| old.counts(name) && new.counts(name))
-                    .cloned()
-                    .collect::<Vec<_>>()
-            };
-            Some(names(&old) == names(&new))
+            Some(different.all(|name| {
+                name.as_bytes().starts_with(b".") || !old.counts(name) || !new.counts(name)
+            }))
         }
         (Observation::Listing(_), _) | (_, Observation::Listing(_)) => None,
-        // The hashes are those of what the step then wrote, which is compared as a result.
-        (Observation::AbsentOrOwn(_), Observation::AbsentOrOwn(_)) => Some(true),
-        _ => Some(match (content_hash(recorded), content_hash(observed)) {
-            (None, None) => recorded == observed,
-            (old, new) => old == new,
-        }),
+        _ => Some(recorded.agrees_with(observed)),
     }
 }
 
@@ -783,9 +772,9 @@ impl Finding {
                 "read {paths}, which changed during the original run"
             )),
             Finding::Local => OtherInput.with(format!("used your {paths}")),
-            Finding::Changed => {
-                OtherInput.with(format!("found other inputs than the original: {paths}"))
-            }
+            Finding::Changed => OtherInput.with(list(
+                files.iter().map(|file| file.change(ChangeKind::Modified)),
+            )),
         }
     }
 }
@@ -820,12 +809,4 @@ fn is_in_virtual_environment(path: &Path) -> bool {
     path.ancestors()
         .skip(1)
         .any(|parent| parent.join(VIRTUAL_ENVIRONMENT_MARKER).exists())
-}
-
-fn content_hash(observed: &Observation) -> Option<Digest> {
-    match observed {
-        Observation::State(state) => state.hash(),
-        Observation::Module(hash) => Some(*hash),
-        Observation::AbsentOrEmpty | Observation::AbsentOrOwn(_) | Observation::Listing(_) => None,
-    }
 }

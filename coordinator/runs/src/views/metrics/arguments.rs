@@ -7,7 +7,6 @@
 use std::cell::Cell;
 use std::collections::HashMap;
 
-use dagmar_diff::recorded_run::recorded_inputs::initial_value;
 use dagmar_run_log::{AttemptRecord, FrameRecord, RunRecord};
 use dagmar_types::collections::SortedMap;
 use dagmar_types::formatting::format_bytes;
@@ -70,7 +69,7 @@ impl<'a> Arguments<'a> {
                 StepArgument::Value { value, .. } => Some(value.clone()),
                 StepArgument::Parameter { from, .. } => items
                     .get(from)
-                    .or_else(|| initial_value(self.record, from))
+                    .or_else(|| self.record.initial_value(from))
                     .cloned(),
             })
         };

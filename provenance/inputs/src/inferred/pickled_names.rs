@@ -8,7 +8,6 @@ use std::collections::HashMap;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use dagmar_diff::recorded_run::recorded_inputs::initial_value;
 use dagmar_run_log::{NodeRecord, RunRecord};
 use dagmar_storage::BlobSource;
 use dagmar_types::collections::SortedSet;
@@ -19,7 +18,7 @@ use dagmar_types::value::Value;
 
 /// A larger pickle is data, and is not read.
 const PICKLE_BYTES_MAX: u64 = 1 << 20;
-/// How much one retry reads.
+/// How much one comparison of runs reads.
 const TOTAL_BYTES_MAX: u64 = 64 << 20;
 const NAMES_MAX: usize = 1_000;
 /// The opcode `SHORT_BINUNICODE`, which is followed by a length and a string.
@@ -54,7 +53,7 @@ impl<'a> PickledNames<'a> {
                 StepArgument::Value { value, .. } => Some(value),
                 StepArgument::Parameter { name, from } => {
                     let recorded = step.attempts.last().and_then(|last| last.parameter(name));
-                    recorded.or_else(|| initial_value(run, from))
+                    recorded.or_else(|| run.initial_value(from))
                 }
             };
             if let Some(value) = value {
