@@ -38,8 +38,18 @@ impl Model {
             .get(partition.pipeline)?
             .adopted
             .get(&partition);
+        // The invalidation of a repetition says nothing about the build before it, once a third
+        // has taken its place.
+        let latest = builds.clone().next_back();
+        let is_dismissed = |number: BuildNo| {
+            let build = &self.builds[number];
+            build.is_child
+                && build.extract != number
+                && build.outcome == Outcome::Invalidated
+                && Some(number) != latest
+        };
         builds
-            .rfind(|build| self.builds[*build].value.is_some())
+            .rfind(|build| self.builds[*build].value.is_some() && !is_dismissed(*build))
             .or(adoption.copied())
             .filter(|build| !self.builds[*build].is_overwritten)
     }
