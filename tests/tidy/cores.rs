@@ -31,7 +31,7 @@ const APPLY: &[&str] = &[
 ];
 
 /// Words, the directories whose code may not contain them, and the reason.
-const BANNED: [(&[&str], &[&str], &str); 3] = [
+const BANNED: [(&[&str], &[&str], &str); 4] = [
     (
         &["async", "await"],
         &CORES,
@@ -41,6 +41,11 @@ const BANNED: [(&[&str], &[&str], &str); 3] = [
         &["f32", "f64"],
         REPLICATED,
         "floats may differ between replicas; use integers",
+    ),
+    (
+        &["reconciler", "Reconciler"],
+        APPLY,
+        "the reconciler uses calendars, which may differ between replicas",
     ),
     (
         &["limits"],
