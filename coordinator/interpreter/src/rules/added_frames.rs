@@ -5,14 +5,12 @@
 //! recorded by the same rules as the item of an ordinary map.
 
 use dagmar_types::ids::{CompositeNo, SectionNo};
-use dagmar_types::scope::ValueView;
 
 use crate::rules::RunTurn;
 use crate::rules::composites::InitialFrames;
 use crate::state::added_frames::{AddedFrame, FrameInput, FrameProgress};
 use crate::state::composite::Phase;
 use crate::state::footprint;
-use crate::state::node::NONE;
 use crate::state::run::AgendaItem;
 
 impl RunTurn<'_> {
@@ -26,9 +24,7 @@ impl RunTurn<'_> {
             definition.body(0)
         };
         let group = self.add_group(row, composite, body, InitialFrames::range(0, 0));
-        let group_row = self.run.groups.get_mut(group);
-        group_row.added = Some(Box::default());
-        group_row.is_opening = false;
+        self.run.groups.get_mut(group).become_open_ended();
         group
     }
 
@@ -75,15 +71,8 @@ impl RunTurn<'_> {
 
         let steps = self.run.graph.step_counts[frame.body.0 as usize];
         let group_row = self.run.groups.get_mut(group);
+        let new_numbers = group_row.queue_frame(number, frame, steps);
         // The index of ended frames also has an entry for each number that is skipped.
-        let new_numbers = (number + 1).saturating_sub(group_row.count);
-        group_row.count += new_numbers;
-        group_row.next = group_row.count;
-        let added = group_row.added_mut();
-        added.frames.insert(number, frame);
-        added.queued.insert(number, ());
-        added.queued_steps += steps;
-
         self.charge(footprint::ITEM * u64::from(new_numbers));
         self.update_counts(group, |counts| counts.waiting += steps);
         self.advance_group(group);
@@ -101,20 +90,11 @@ impl RunTurn<'_> {
 
         let has_failed = self.run.has_failed(group, number);
         let group_row = self.run.groups.get_mut(group);
-        group_row.ended -= 1;
+        group_row.forget_end(number, has_failed);
         if has_failed {
-            group_row.failed -= 1;
             group_row.failing_items.remove(&number);
         } else {
             group_row.cancelled = group_row.cancelled.saturating_sub(1);
-        }
-
-        if group_row.range_starting_at(number).is_some() {
-            // The range is emptied rather than removed, because the index refers to later ones.
-            let index = std::mem::replace(group_row.range_by_item.get_mut(number), NONE);
-            let range = group_row.ranges.get_mut(index);
-            range.count = 0;
-            range.result = ValueView::default();
         }
     }
 
@@ -156,9 +136,7 @@ impl RunTurn<'_> {
     }
 
     fn count_unopened_as_cancelled(&mut self, group: u32, frames: u32, steps: u64) {
-        let group_row = self.run.groups.get_mut(group);
-        group_row.ended += frames;
-        group_row.cancelled += frames;
+        self.run.groups.get_mut(group).cancel_unopened(frames);
         self.update_counts(group, |counts| counts.waiting -= steps);
         self.advance_group(group);
     }
@@ -187,7 +165,7 @@ impl RunTurn<'_> {
             || !group_row.retried.is_empty()
             || group_row.first_queued().is_some()
         {
-            group_row.is_opening = true;
+            group_row.start_opening();
             self.run.agenda.push(AgendaItem::OpenFrames { group });
         } else if group_row.all_ended() {
             self.run.agenda.push(AgendaItem::GroupEnded { group });

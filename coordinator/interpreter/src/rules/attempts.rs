@@ -8,7 +8,6 @@ use dagmar_types::lease::ExitReason;
 use dagmar_types::time::Span;
 
 use crate::rules::RunTurn;
-use crate::state::node::NodeFlags;
 use crate::state::run::MemoryIncrease;
 use crate::state::timer::TimerEvent;
 
@@ -82,9 +81,7 @@ impl RunTurn<'_> {
     pub(super) fn count_failure(&mut self, row: u32) -> u32 {
         let node = self.run.nodes.get_mut(row);
         node.failed_attempts = node.failed_attempts.saturating_add(1);
-        // The worker has survived this attempt, so the step is no longer suspected of crashing it.
-        node.crashes = 0;
-        node.flags.clear(NodeFlags::ISOLATED);
+        node.forget_crashes();
         if let Some(avoidance) = self.run.avoidances.get_mut(&row) {
             avoidance.staging_failures = 0;
             avoidance.last_staging_failure = None;
@@ -103,10 +100,7 @@ impl RunTurn<'_> {
             wait.next_poll = Some(self.entry.wall.plus(delay));
         }
 
-        let node = self.run.nodes.get_mut(row);
-        let old_status = node.status;
-        node.status = NodeStatus::Waiting;
-        node.start_backoff(timer);
+        let old_status = self.run.nodes.get_mut(row).start_backoff(timer);
         self.report_status(row, old_status, NodeStatus::Waiting);
     }
 

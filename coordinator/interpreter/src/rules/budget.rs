@@ -163,7 +163,7 @@ impl RunTurn<'_> {
 
         self.run.throttled_maps.remove(&group);
         self.run.last_resumed_map = group;
-        self.run.groups.get_mut(group).is_opening = true;
+        self.run.groups.get_mut(group).start_opening();
         self.run.agenda.push(AgendaItem::OpenFrames { group });
     }
 

@@ -23,7 +23,7 @@ use crate::rules::RunTurn;
 use crate::rules::node_end::{output_source_of, rank_of};
 use crate::state::composite::{GroupRow, ItemRange, MergeState, Phase};
 use crate::state::frame::FrameFlags;
-use crate::state::node::{EndReason, NONE, NodeSummary};
+use crate::state::node::{EndReason, NodeSummary};
 use crate::state::run::{AgendaItem, RunRow};
 use crate::state::{footprint, scope};
 
@@ -86,7 +86,6 @@ impl RunTurn<'_> {
         let frame = self.run.frames.get(node.frame);
         let parent = frame.group;
         let indices = frame.indices.clone();
-        let old_status = node.status;
         let is_halted = frame.is_halted() && !self.is_exempt_from_stop(row);
         let view = node.view.clone();
         let mut group_row = GroupRow {
@@ -131,9 +130,7 @@ impl RunTurn<'_> {
         group_row.counts.waiting = steps;
         let group = self.run.groups.push(group_row);
         self.update_counts(parent, |counts| counts.waiting += steps);
-        let node = self.run.nodes.get_mut(row);
-        node.set_group(group);
-        node.status = NodeStatus::Leased;
+        let old_status = self.run.nodes.get_mut(row).start_composite(group);
         self.report_status(row, old_status, NodeStatus::Leased);
         group
     }
@@ -155,7 +152,7 @@ impl RunTurn<'_> {
         }
 
         let group_row = self.run.groups.get_mut(group);
-        group_row.is_opening = false;
+        group_row.stop_opening();
         if group_row.all_ended() && group_row.phase == Phase::Running {
             self.run.agenda.push(AgendaItem::GroupEnded { group });
         }
@@ -169,14 +166,7 @@ impl RunTurn<'_> {
             self.inherit_artifacts(group, item);
         }
         let group_row = self.run.groups.get_mut(group);
-        if item == group_row.next {
-            group_row.next += 1;
-        } else {
-            group_row.retried.retain(|other| *other != item);
-        }
-
-        group_row.open += 1;
-        group_row.cursor = next.cursor;
+        group_row.on_frame_opened(item, next.cursor);
         let is_cancelled = group_row.is_frame_cancelled(item);
         let is_cleanup = group_row.is_cleaning_up() && !is_cancelled;
         let is_halted = is_cancelled || (group_row.is_halted && !is_cleanup);
@@ -319,14 +309,11 @@ impl RunTurn<'_> {
         // A frame that stopped itself after a failure has failed; it was not cancelled.
         let is_failed = flags.has(FrameFlags::FAILED);
         let stopped_itself = is_failed && flags.has(FrameFlags::HALTED) && self.run.stop.is_none();
+        let is_cancelled = flags.has(FrameFlags::CANCELLED) && !stopped_itself;
         let group_row = self.run.groups.get_mut(group);
-        group_row.open -= 1;
-        group_row.ended += 1;
+        group_row.on_frame_ended(item, is_failed, is_cancelled);
         if group_row.is_dropped(item) {
             self.uncount_ended_frame(group, item);
-        } else {
-            group_row.failed += u32::from(is_failed);
-            group_row.cancelled += u32::from(flags.has(FrameFlags::CANCELLED) && !stopped_itself);
         }
         self.feed_result(group, item);
         self.release_frame(group, item);
@@ -347,10 +334,7 @@ impl RunTurn<'_> {
             .open_frames
             .remove(&(frame_row.group, frame_row.item));
         let section = frame_row.section;
-        frame_row.flags.set(FrameFlags::FREE);
-        frame_row.result = ValueView::default();
-        frame_row.indices = Arc::default();
-        frame_row.item_values = Vec::new();
+        frame_row.free();
         let first = frame_row.first_row;
         let length = self.run.graph.graph.section(section).len();
         if frame_row.flags.has(FrameFlags::DISTINCT) {
@@ -418,7 +402,7 @@ impl RunTurn<'_> {
             return;
         }
 
-        let index = group.ranges.push(ItemRange {
+        group.add_range(ItemRange {
             first: item,
             count: 1,
             block,
@@ -426,7 +410,6 @@ impl RunTurn<'_> {
             ended_at,
             result,
         });
-        group.index_range(item, index);
         // Even if the block is shared, the run log has it once for each range.
         self.charge(footprint::RANGE + costs.record + plan_bytes + result_bytes);
     }
@@ -491,15 +474,10 @@ impl RunTurn<'_> {
         self.cancel_queued_frames(group);
         let steps = self.run.unopened_steps(self.run.groups.get(group));
         let group_row = self.run.groups.get_mut(group);
-        let dropped = group_row.count - group_row.next;
-        if dropped == 0 || group_row.is_truncated() {
+        if !group_row.truncate() {
             return;
         }
 
-        group_row.cancelled += dropped;
-        group_row.ended += dropped;
-        // This marks the remaining frames as dropped. `next` stays, so it is the first of them.
-        group_row.cursor = NONE;
         let is_halted = group_row.is_halted;
         self.update_counts(group, |counts| {
             counts.waiting -= steps;
@@ -542,12 +520,7 @@ impl RunTurn<'_> {
         };
 
         if publishes_values && has_values {
-            let row = self.run.groups.get_mut(group);
-            row.phase = Phase::Merging;
-            if is_loop || row.is_reducing {
-                // The last frame has the combined result: the last iteration, or the reducer.
-                row.merge.next = row.count - 1;
-            }
+            self.run.groups.get_mut(group).start_merging(is_loop);
             self.run.agenda.push(AgendaItem::Merge { group });
             return;
         }
@@ -556,8 +529,7 @@ impl RunTurn<'_> {
 
     pub(super) fn end_group(&mut self, group: u32, status: NodeStatus, reason: EndReason) {
         let group_row = self.run.groups.get_mut(group);
-        group_row.phase = Phase::Ended;
-        group_row.merge = MergeState::default();
+        group_row.end();
         let node = group_row.node;
         self.run.throttled_maps.remove(&group);
         // A composite that has started early can still end because of the step before it.

@@ -282,10 +282,7 @@ impl RunTurn<'_> {
         *self.ready_sequence += 1;
         let queue = self.run.queue_index(row, task);
         self.run.enqueue(queue, row);
-        let node = self.run.nodes.get_mut(row);
-        let old_status = node.status;
-        node.status = NodeStatus::Ready;
-        node.set_ready_sequence(*self.ready_sequence);
+        let old_status = self.run.nodes.get_mut(row).make_ready(*self.ready_sequence);
         self.report_status(row, old_status, NodeStatus::Ready);
         self.touch();
     }

@@ -9,12 +9,12 @@ use std::sync::Arc;
 use dagmar_run_log::{AttemptStatus, NodeStatus};
 use dagmar_types::ids::Fence;
 use dagmar_types::lease::LogRange;
-use dagmar_types::time::{Span, WallTime};
+use dagmar_types::time::Span;
 
 use crate::rules::RunTurn;
 use crate::state::footprint;
 use crate::state::lease::LeaseRow;
-use crate::state::node::{EndReason, NONE, NodeFlags};
+use crate::state::node::{EndReason, NodeFlags};
 use crate::state::trial::{TrialDetails, TrialRow};
 
 /// Multiplies the crash limit of a step with checkpoints, since each attempt makes progress.
@@ -170,35 +170,21 @@ impl RunTurn<'_> {
         lease: &LeaseRow,
         status: AttemptStatus,
     ) {
-        let view = self.charged_attempt_view(row);
-        let node = self.run.nodes.get(row);
+        // The location of the output is unknown, but it can be found by its fence.
+        let details = TrialDetails {
+            log: Some(LogRange {
+                fence,
+                ..LogRange::default()
+            }),
+            ..TrialDetails::default()
+        };
         let lost = TrialRow {
-            previous: NONE,
-            worker: lease.worker,
-            number: node.failed_attempts + 1,
-            status,
-            reason: None,
-            started_at: WallTime::default(),
-            duration: Span::default(),
-            granted_at: lease.granted_at,
-            recorded_at: self.entry.index.0,
-            view,
-            // The location of the output is unknown, but it can be found by its fence.
-            details: Some(Arc::new(TrialDetails {
-                outputs: Vec::new(),
-                metadata: Default::default(),
-                log: Some(LogRange {
-                    fence,
-                    ..LogRange::default()
-                }),
-                last_lines: Arc::default(),
-                ranks: Box::default(),
-            })),
-            usage: None,
+            details: Some(Arc::new(details)),
+            ..self.new_trial(lease, status)
         };
 
         if self.has_max_lost_attempts(row, lost.number) {
-            let newest = self.run.trials.get_mut(node.last_trial);
+            let newest = self.run.trials.get_mut(self.run.nodes.get(row).last_trial);
             let total =
                 self.run.footprint + footprint::of_trial(&lost) - footprint::of_trial(newest);
             *newest = TrialRow {
@@ -229,15 +215,9 @@ impl RunTurn<'_> {
 
     /// The worker that held the expired lease is back and still runs the trial.
     pub fn on_lease_reacquired(&mut self, row: u32) {
-        let old_status = self.run.nodes.get(row).status;
         self.stop_waiting(row);
         let node = self.run.nodes.get_mut(row);
-        node.status = NodeStatus::Leased;
-        // The worker is alive after all, so the loss was not a crash.
-        node.crashes = node.crashes.saturating_sub(1);
-        if u32::from(node.crashes) < self.ruleset.isolate_after {
-            node.flags.clear(NodeFlags::ISOLATED);
-        }
+        let old_status = node.reacquire(self.ruleset.isolate_after);
         self.run.leases += 1;
         self.touch();
         self.report_status(row, old_status, NodeStatus::Leased);

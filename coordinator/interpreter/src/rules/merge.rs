@@ -20,7 +20,7 @@ use dagmar_types::value::Value;
 
 use crate::rules::RunTurn;
 use crate::rules::node_end::{output_source_of, rank_of};
-use crate::state::composite::{GroupRow, MergedValue, Phase};
+use crate::state::composite::{GroupRow, MergedValue};
 use crate::state::footprint;
 use crate::state::node::EndReason;
 use crate::state::run::AgendaItem;
@@ -144,10 +144,7 @@ impl RunTurn<'_> {
             };
             group_row.merge.names.insert(name.clone(), merged);
         });
-        group_row.inputs = inputs;
-        group_row.is_reducing = true;
-        group_row.phase = Phase::Running;
-        group_row.is_opening = true;
+        group_row.start_reducing(inputs);
         self.add_frame(group);
         self.run.agenda.push(AgendaItem::OpenFrames { group });
     }

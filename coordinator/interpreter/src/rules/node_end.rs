@@ -15,6 +15,7 @@ use dagmar_types::ids::{Fence, NodeNo, WorkerNo};
 use dagmar_types::lease::{Outcome, TrialStatus};
 use dagmar_types::output::{OutputKind, OutputSource, OutputValue};
 use dagmar_types::scope::{Rank, ValueView};
+use dagmar_types::time::{Span, WallTime};
 
 use crate::rules::RunTurn;
 use crate::state::footprint;
@@ -40,13 +41,7 @@ impl RunTurn<'_> {
         cause: Option<NodeNo>,
     ) {
         let node = self.run.nodes.get_mut(row);
-        let old_status = node.status;
-        node.status = status;
-        node.end_reason = reason;
-        node.set_skip_cause(cause);
-        node.set_ended_at(self.entry.index);
-        node.flags.clear(NodeFlags::BACKOFF);
-        node.flags.clear(NodeFlags::CANCELLING);
+        let old_status = node.end(status, reason, cause, self.entry.index);
 
         // Frames that end alike share one record, which cannot hold trials, a composite's group of
         // nested frames, or the text of a reason.
@@ -122,8 +117,14 @@ impl RunTurn<'_> {
             self.stop_waiting(row);
         }
 
-        let attempt = self.run.nodes.get(row).failed_attempts + 1;
-        let input_view = self.charged_attempt_view(row);
+        let (status, reason) = match outcome.status {
+            TrialStatus::Succeeded => (AttemptStatus::Succeeded, None),
+            TrialStatus::Failed(reason) => (AttemptStatus::Failed, Some(reason)),
+            TrialStatus::Cancelled => (AttemptStatus::Cancelled, None),
+        };
+        // This records the inputs, so it must precede the outputs.
+        let trial = self.new_trial(lease, status);
+        let attempt = trial.number;
         let memory_increase = match memory_increase {
             Some(increase) if self.may_retry(row) => Some(increase),
             _ => None,
@@ -147,7 +148,15 @@ impl RunTurn<'_> {
             }
         }
 
-        let trial = self.trial_row(lease, worker, attempt, input_view, outcome);
+        let trial = TrialRow {
+            worker,
+            reason,
+            started_at: outcome.started_at,
+            duration: outcome.duration,
+            usage: outcome.usage.map(Box::new),
+            details: self.trial_details(outcome),
+            ..trial
+        };
         self.add_trial(row, trial);
 
         match trial_status {
@@ -172,34 +181,23 @@ impl RunTurn<'_> {
         }
     }
 
-    /// Converts an outcome to its form in the run log, which shows each trial as an attempt.
-    fn trial_row(
-        &self,
-        lease: &LeaseRow,
-        worker: WorkerNo,
-        attempt: u8,
-        input_view: ValueView,
-        outcome: Outcome,
-    ) -> TrialRow {
-        let (status, reason) = match outcome.status {
-            TrialStatus::Succeeded => (AttemptStatus::Succeeded, None),
-            TrialStatus::Failed(reason) => (AttemptStatus::Failed, Some(reason)),
-            TrialStatus::Cancelled => (AttemptStatus::Cancelled, None),
-        };
+    /// The record of the trial of a lease that has just ended, without what its outcome adds.
+    #[inline]
+    pub(super) fn new_trial(&mut self, lease: &LeaseRow, status: AttemptStatus) -> TrialRow {
         TrialRow {
             // Set by `add_trial`.
             previous: NONE,
-            worker,
-            number: attempt,
+            worker: lease.worker,
+            number: self.run.nodes.get(lease.node).failed_attempts + 1,
             status,
-            reason,
-            started_at: outcome.started_at,
-            duration: outcome.duration,
+            reason: None,
+            started_at: WallTime::default(),
+            duration: Span::default(),
             granted_at: lease.granted_at,
             recorded_at: self.entry.index.0,
-            view: input_view,
-            usage: outcome.usage.map(Box::new),
-            details: self.trial_details(outcome),
+            view: self.charged_attempt_view(lease.node),
+            usage: None,
+            details: None,
         }
     }
 

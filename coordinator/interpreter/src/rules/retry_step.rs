@@ -6,7 +6,6 @@
 use dagmar_run_log::{NodeCounts, NodeStatus};
 use dagmar_types::collections::SortedSet;
 use dagmar_types::graph::{Composite, NodeKind};
-use dagmar_types::scope::ValueView;
 use dagmar_types::step_path::format_step_path;
 use thiserror::Error;
 
@@ -353,8 +352,7 @@ impl RunTurn<'_> {
 
         let is_counted = self.run.blocks_finalizers(row);
         let frame_row = self.run.frames.get_mut(frame);
-        frame_row.remaining_nodes += 1;
-        frame_row.remaining_steps += u32::from(is_counted);
+        frame_row.on_node_reset(is_counted);
         let group = frame_row.group;
         if let Some(own_group) = own_group {
             let nested_counts = self.run.groups.get(own_group).counts;
@@ -370,16 +368,10 @@ impl RunTurn<'_> {
         let steps =
             self.run.graph.step_counts[self.run.body(self.run.groups.get(group), item).0 as usize];
         let group_row = self.run.groups.get_mut(group);
-        let index = std::mem::replace(group_row.range_by_item.get_mut(item), NONE);
-        let range = group_row.ranges.get_mut(index);
-        // Empty the range rather than remove it, because `range_by_item` refers to later rows.
-        range.count = 0;
-        range.result = ValueView::default();
-        group_row.ended -= 1;
-        group_row.failed -= u32::from(has_failed);
+        group_row.forget_end(item, has_failed);
         group_row.failing_items.remove(&item);
         group_row.retried.push(item);
-        if !std::mem::replace(&mut group_row.is_opening, true) {
+        if group_row.start_opening() {
             self.run.agenda.push(AgendaItem::OpenFrames { group });
         }
 

@@ -54,20 +54,17 @@ impl RunTurn<'_> {
 
         let group_row = self.run.groups.get_mut(group);
         let first = group_row.next;
-        let index = group_row.ranges.push(ItemRange {
+        let range = ItemRange {
             first,
             count,
             block,
             is_distinct: false,
             ended_at: self.entry.index.0,
             result: ValueView::default(),
-        });
-        group_row.index_range(first, index);
-        group_row.next += count;
-        group_row.ended += count;
+        };
         // The text of each item labels its record in the run log.
         let label_bytes = u64::from(cursor - group_row.cursor);
-        group_row.cursor = cursor;
+        group_row.reuse_range(range, cursor);
 
         let record = self.run.graph.frame_costs(body).record;
         self.charge(footprint::RANGE + record + label_bytes);

@@ -13,7 +13,7 @@ use dagmar_types::time::Span;
 use super::RunTurn;
 use super::lease_expiry::AfterExpiry;
 use crate::state::lease::LeaseRow;
-use crate::state::node::{EndReason, NONE};
+use crate::state::node::EndReason;
 use crate::state::trial::{TrialDetails, TrialRow};
 
 /// The errno of a step that could not be staged; its last lines have the reason.
@@ -61,27 +61,15 @@ impl RunTurn<'_> {
 
     /// Records a failed attempt, so that users see why the step never started.
     fn add_staging_failure(&mut self, lease: &LeaseRow, last_lines: &str) {
-        let node = self.run.nodes.get(lease.node);
         let details = TrialDetails {
-            outputs: Vec::new(),
-            metadata: Default::default(),
-            log: None,
             last_lines: last_lines.into(),
-            ranks: Box::default(),
+            ..TrialDetails::default()
         };
         let trial = TrialRow {
-            previous: NONE,
-            worker: lease.worker,
-            number: node.failed_attempts + 1,
-            status: AttemptStatus::Failed,
             reason: Some(ExitReason::NotStarted(EIO)),
             started_at: self.entry.wall,
-            duration: Span::default(),
-            granted_at: lease.granted_at,
-            recorded_at: self.entry.index.0,
-            view: self.charged_attempt_view(lease.node),
             details: Some(Arc::new(details)),
-            usage: None,
+            ..self.new_trial(lease, AttemptStatus::Failed)
         };
         self.add_trial(lease.node, trial);
         self.count_failure(lease.node);

@@ -18,7 +18,7 @@ use dagmar_types::value::Value;
 
 use crate::rules::RunTurn;
 use crate::state::footprint;
-use crate::state::node::{EndReason, NodeFlags};
+use crate::state::node::EndReason;
 use crate::state::run::{ActiveWait, RunRow};
 use crate::state::timer::TimerEvent;
 
@@ -229,9 +229,7 @@ impl RunTurn<'_> {
         }
 
         // Losses of workers during days of polling must not add up to a crash loop.
-        let node = self.run.nodes.get_mut(row);
-        node.crashes = 0;
-        node.flags.clear(NodeFlags::ISOLATED);
+        self.run.nodes.get_mut(row).forget_crashes();
         self.run.avoidances.remove(&row);
         let every = self.run.poll_at(row).map_or(Span(0), |poll| poll.every);
         self.back_off(row, every);

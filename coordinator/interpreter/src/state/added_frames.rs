@@ -72,6 +72,18 @@ impl GroupRow {
         }
     }
 
+    /// Queues a frame with that many steps. Returns by how much the numbers in use have grown.
+    pub(crate) fn queue_frame(&mut self, number: u32, frame: AddedFrame, steps: u64) -> u32 {
+        let new_numbers = (number + 1).saturating_sub(self.count);
+        self.count += new_numbers;
+        self.next = self.count;
+        let added = self.added_mut();
+        added.frames.insert(number, frame);
+        added.queued.insert(number, ());
+        added.queued_steps += steps;
+        new_numbers
+    }
+
     /// The added frame that opens next.
     pub fn first_queued(&self) -> Option<u32> {
         let (number, ()) = self.added.as_ref()?.queued.first()?;

@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use dagmar_state_types::cow_map::CowMap;
 use dagmar_types::collections::{SortedMap, SortedSet};
+use dagmar_types::encoding::encode_into;
 use dagmar_types::ids::{Digest, Fence};
 use dagmar_types::lease::{CallKey, CallOutcome};
 use dagmar_types::scope::ValueView;
@@ -180,6 +181,42 @@ impl Calls {
         match self.rows.get_mut(&frame) {
             Some(row) => row,
             None => unreachable!("frame {frame} is not a call"),
+        }
+    }
+
+    /// Abandons a call, and moves it to a key that no later call can have.
+    pub(crate) fn retire(&mut self, frame: u32) {
+        let row = self.row_mut(frame);
+        let mut bytes = Vec::new();
+        encode_into(&(row.key, frame), &mut bytes);
+        let retired_key = CallKey(Digest::of(&bytes));
+        let key = std::mem::replace(&mut row.key, retired_key);
+        row.is_abandoned = true;
+        if let Some(end) = &mut row.end {
+            end.is_withheld = true;
+        }
+
+        self.frame_by_key.remove(&key);
+        self.frame_by_key.insert(retired_key, frame);
+    }
+
+    pub(crate) fn start_afresh(&mut self) {
+        self.fresh_starts = self.fresh_starts.saturating_add(1);
+        self.is_unwinding = false;
+        self.original_order = CowMap::default();
+    }
+
+    /// Keeps a call that must not take effect twice. If it is known to have failed, the function
+    /// gets another try.
+    pub(crate) fn keep_for_fresh_start(&mut self, frame: u32) {
+        let row = self.row_mut(frame);
+        let Some(end) = &mut row.end else { return };
+        end.is_withheld = true;
+        if matches!(end.outcome, CallOutcome::Failed(_)) && !row.is_repeated {
+            let delivery = end.delivery;
+            row.end = None;
+            row.is_wanted = false;
+            self.deliveries.remove(&delivery);
         }
     }
 

@@ -236,13 +236,6 @@ impl GroupRow {
         }
     }
 
-    /// Records that row `row` of `ranges` starts with `item`.
-    pub fn index_range(&mut self, item: u32, row: u32) {
-        let missing = (item as usize + 1).saturating_sub(self.range_by_item.len());
-        self.range_by_item.extend(missing as u32, &NONE);
-        *self.range_by_item.get_mut(item) = row;
-    }
-
     /// The row of `ranges` that starts with `item`.
     pub fn range_starting_at(&self, item: u32) -> Option<&ItemRange> {
         if item as usize >= self.range_by_item.len() {
@@ -252,5 +245,111 @@ impl GroupRow {
             NONE => None,
             row => Some(self.ranges.get(row)),
         }
+    }
+}
+
+/// The transitions of a group, in the order of its life.
+impl GroupRow {
+    /// Lets it gain frames until it is closed. It has none to open yet.
+    pub(crate) fn become_open_ended(&mut self) {
+        self.added = Some(Box::default());
+        self.stop_opening();
+    }
+
+    /// Returns false if an `OpenFrames` item is on the agenda already. Otherwise the caller adds one.
+    pub(crate) fn start_opening(&mut self) -> bool {
+        !std::mem::replace(&mut self.is_opening, true)
+    }
+
+    pub(crate) fn stop_opening(&mut self) {
+        self.is_opening = false;
+    }
+
+    /// `cursor` is the position in the list of a map after this frame.
+    #[inline]
+    pub(crate) fn on_frame_opened(&mut self, item: u32, cursor: u32) {
+        if item == self.next {
+            self.next += 1;
+        } else {
+            self.retried.retain(|other| *other != item);
+        }
+        self.open += 1;
+        self.cursor = cursor;
+    }
+
+    /// The result of a frame that its stream has dropped does not count.
+    #[inline]
+    pub(crate) fn on_frame_ended(&mut self, item: u32, is_failed: bool, is_cancelled: bool) {
+        self.open -= 1;
+        self.ended += 1;
+        if !self.is_dropped(item) {
+            self.failed += u32::from(is_failed);
+            self.cancelled += u32::from(is_cancelled);
+        }
+    }
+
+    /// Records frames that have ended identically.
+    pub(crate) fn add_range(&mut self, range: ItemRange) {
+        let first = range.first;
+        let missing = (first as usize + 1).saturating_sub(self.range_by_item.len());
+        self.range_by_item.extend(missing as u32, &NONE);
+        *self.range_by_item.get_mut(first) = self.ranges.push(range);
+    }
+
+    /// Ends the next frames without opening them, because they keep their earlier results.
+    pub(crate) fn reuse_range(&mut self, range: ItemRange, cursor: u32) {
+        self.next += range.count;
+        self.ended += range.count;
+        self.cursor = cursor;
+        self.add_range(range);
+    }
+
+    /// Undoes the end of a frame that runs again.
+    pub(crate) fn forget_end(&mut self, item: u32, has_failed: bool) {
+        self.ended -= 1;
+        self.failed -= u32::from(has_failed);
+        if self.range_starting_at(item).is_some() {
+            // The range is emptied rather than removed, because the index refers to later ones.
+            let index = std::mem::replace(self.range_by_item.get_mut(item), NONE);
+            let range = self.ranges.get_mut(index);
+            range.count = 0;
+            range.result = ValueView::default();
+        }
+    }
+
+    pub(crate) fn cancel_unopened(&mut self, frames: u32) {
+        self.ended += frames;
+        self.cancelled += frames;
+    }
+
+    /// Drops the frames from `next` on. Returns false if there are none.
+    pub(crate) fn truncate(&mut self) -> bool {
+        if self.next == self.count || self.is_truncated() {
+            return false;
+        }
+        self.cancel_unopened(self.count - self.next);
+        self.cursor = NONE;
+        true
+    }
+
+    pub(crate) fn start_merging(&mut self, is_loop: bool) {
+        self.phase = Phase::Merging;
+        if is_loop || self.is_reducing {
+            // The last frame has the combined result: the last iteration, or the reducer.
+            self.merge.next = self.count - 1;
+        }
+    }
+
+    /// Runs again after the merge, for the frame of the reducer that the caller adds and opens.
+    pub(crate) fn start_reducing(&mut self, inputs: ValueView) {
+        self.inputs = inputs;
+        self.is_reducing = true;
+        self.phase = Phase::Running;
+        self.is_opening = true;
+    }
+
+    pub(crate) fn end(&mut self) {
+        self.phase = Phase::Ended;
+        self.merge = MergeState::default();
     }
 }

@@ -98,6 +98,21 @@ impl FrameRow {
     pub fn is_free(&self) -> bool {
         self.flags.has(FrameFlags::FREE)
     }
+
+    /// Undoes the end of a node that is retried.
+    pub(crate) fn on_node_reset(&mut self, blocks_finalizers: bool) {
+        self.remaining_nodes += 1;
+        self.remaining_steps += u32::from(blocks_finalizers);
+    }
+
+    /// Drops the values of a frame that has ended, so that its rows can be reused.
+    #[inline]
+    pub(crate) fn free(&mut self) {
+        self.flags.set(FrameFlags::FREE);
+        self.result = ValueView::default();
+        self.indices = Arc::default();
+        self.item_values = Vec::new();
+    }
 }
 
 impl Freeze for FrameRow {}

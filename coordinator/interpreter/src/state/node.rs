@@ -8,6 +8,8 @@
 //! condition. The node then requests a decision, and waits until the answer arrives as a command
 //! in the Raft log.
 
+use std::mem::replace;
+
 use dagmar_run_log::NodeStatus;
 use dagmar_state_types::cow_table::Freeze;
 use dagmar_types::graph::StepState;
@@ -251,16 +253,6 @@ impl NodeRow {
         self.flags.has(NodeFlags::BACKOFF).then_some(self.link)
     }
 
-    pub fn start_backoff(&mut self, timer: u32) {
-        self.flags.set(NodeFlags::BACKOFF);
-        self.link = timer;
-    }
-
-    pub fn end_backoff(&mut self) {
-        self.flags.clear(NodeFlags::BACKOFF);
-        self.link = NONE;
-    }
-
     /// The node's group, if it is a composite that has started. It keeps the group when it ends.
     #[inline]
     pub fn group(&self) -> Option<u32> {
@@ -271,10 +263,6 @@ impl NodeRow {
             return None;
         }
         from_link(self.link)
-    }
-
-    pub fn set_group(&mut self, group: u32) {
-        self.link = group;
     }
 
     /// The node in the same section because of which this one was skipped. For a node that has not
@@ -297,10 +285,6 @@ impl NodeRow {
         self.at
     }
 
-    pub fn set_ready_sequence(&mut self, sequence: u64) {
-        self.at = sequence;
-    }
-
     /// For a node that waits for a decision: the number of its request. Rows are reused, so the
     /// answer carries this number to show which request it belongs to.
     #[inline]
@@ -314,10 +298,6 @@ impl NodeRow {
 
     pub fn clear_decision_ticket(&mut self) {
         self.at = 0;
-    }
-
-    pub fn set_ended_at(&mut self, entry: LogIndex) {
-        self.at = entry.0;
     }
 
     pub fn last_trial(&self) -> Option<u32> {
@@ -351,6 +331,62 @@ impl NodeRow {
             NodeStatus::Cancelled => StepState::Cancelled,
             NodeStatus::Waiting | NodeStatus::Ready | NodeStatus::Leased => StepState::Running,
         }
+    }
+}
+
+/// The transitions of a node. Those that change its status return the previous one.
+impl NodeRow {
+    #[inline]
+    pub(crate) fn make_ready(&mut self, sequence: u64) -> NodeStatus {
+        self.at = sequence;
+        replace(&mut self.status, NodeStatus::Ready)
+    }
+
+    pub(crate) fn start_composite(&mut self, group: u32) -> NodeStatus {
+        self.link = group;
+        replace(&mut self.status, NodeStatus::Leased)
+    }
+
+    pub(crate) fn start_backoff(&mut self, timer: u32) -> NodeStatus {
+        self.flags.set(NodeFlags::BACKOFF);
+        self.link = timer;
+        replace(&mut self.status, NodeStatus::Waiting)
+    }
+
+    pub(crate) fn end_backoff(&mut self) {
+        self.flags.clear(NodeFlags::BACKOFF);
+        self.link = NONE;
+    }
+
+    /// The worker of its expired lease is alive after all, so the loss was not a crash.
+    pub(crate) fn reacquire(&mut self, isolate_after: u32) -> NodeStatus {
+        self.crashes = self.crashes.saturating_sub(1);
+        if u32::from(self.crashes) < isolate_after {
+            self.flags.clear(NodeFlags::ISOLATED);
+        }
+        replace(&mut self.status, NodeStatus::Leased)
+    }
+
+    /// A worker has survived a trial, so the step is no longer suspected of crashing its workers.
+    pub(crate) fn forget_crashes(&mut self) {
+        self.crashes = 0;
+        self.flags.clear(NodeFlags::ISOLATED);
+    }
+
+    #[inline]
+    pub(crate) fn end(
+        &mut self,
+        status: NodeStatus,
+        reason: EndReason,
+        cause: Option<NodeNo>,
+        entry: LogIndex,
+    ) -> NodeStatus {
+        self.end_reason = reason;
+        self.set_skip_cause(cause);
+        self.at = entry.0;
+        self.flags.clear(NodeFlags::BACKOFF);
+        self.flags.clear(NodeFlags::CANCELLING);
+        replace(&mut self.status, status)
     }
 }
 

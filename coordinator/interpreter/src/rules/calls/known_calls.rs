@@ -11,9 +11,8 @@
 //! `group` identifies the calls of one function, and `frame` is the number of one call among them.
 
 use dagmar_types::data;
-use dagmar_types::encoding::encode_into;
 use dagmar_types::ids::Digest;
-use dagmar_types::lease::{Call, CallFailure, CallKey, CallOutcome, OCCURRENCES_ARGUMENT};
+use dagmar_types::lease::{Call, CallFailure, CallOutcome, OCCURRENCES_ARGUMENT};
 
 use super::CallError;
 use crate::rules::RunTurn;
@@ -67,19 +66,7 @@ impl RunTurn<'_> {
     /// Drops a call, and frees its key. Its successor gets another frame, and so neither its
     /// finished steps nor its checkpoints.
     pub(super) fn retire_call(&mut self, group: u32, frame: u32) {
-        let calls = self.run.calls_mut(group);
-        let row = calls.row_mut(frame);
-        let mut bytes = Vec::new();
-        encode_into(&(row.key, frame), &mut bytes);
-        let retired_key = CallKey(Digest::of(&bytes));
-        let key = std::mem::replace(&mut row.key, retired_key);
-        row.is_abandoned = true;
-        if let Some(end) = &mut row.end {
-            end.is_withheld = true;
-        }
-
-        calls.frame_by_key.remove(&key);
-        calls.frame_by_key.insert(retired_key, frame);
+        self.run.calls_mut(group).retire(frame);
         self.cancel_call(group, frame);
     }
 

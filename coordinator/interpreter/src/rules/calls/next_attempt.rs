@@ -5,7 +5,6 @@
 //! made while it unwound may have undone earlier ones, so it fails for good rather than replay them.
 
 use dagmar_run_log::display::HELP_SEPARATOR;
-use dagmar_state_types::cow_map::CowMap;
 use dagmar_types::collections::SortedMap;
 use dagmar_types::error::shell_quote;
 use dagmar_types::lease::{CallKey, CallOutcome};
@@ -50,37 +49,20 @@ impl RunTurn<'_> {
         }
 
         let calls = self.run.calls_mut(group);
-        calls.fresh_starts = calls.fresh_starts.saturating_add(1);
-        calls.is_unwinding = false;
-        calls.original_order = CowMap::default();
+        calls.start_afresh();
         let frames: Vec<u32> = calls.rows.keys().copied().collect();
         self.units += frames.len() as u32;
 
         let protected = self.run.non_idempotent_calls(group);
         for frame in frames {
             if protected.binary_search(&frame).is_ok() {
-                self.keep_for_fresh_start(group, frame);
+                self.run.calls_mut(group).keep_for_fresh_start(frame);
                 continue;
             }
             self.retire_call(group, frame);
             if self.run.frame_of_item(group, frame).is_some() {
                 self.run.calls_mut(group).stopping.insert(frame);
             }
-        }
-    }
-
-    /// Keeps a call that must not take effect twice. If it is known to have failed, the function
-    /// gets another try.
-    fn keep_for_fresh_start(&mut self, group: u32, frame: u32) {
-        let calls = self.run.calls_mut(group);
-        let row = calls.row_mut(frame);
-        let Some(end) = &mut row.end else { return };
-        end.is_withheld = true;
-        if matches!(end.outcome, CallOutcome::Failed(_)) && !row.is_repeated {
-            let delivery = end.delivery;
-            row.end = None;
-            row.is_wanted = false;
-            calls.deliveries.remove(&delivery);
         }
     }
 

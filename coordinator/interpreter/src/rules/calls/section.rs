@@ -20,7 +20,7 @@ use crate::rules::join::JoinResult;
 use crate::rules::node_end::{output_source_of, rank_of};
 use crate::state::added_frames::{FrameInput, FrameProgress};
 use crate::state::calls::{CallInputs, CallRow, Calls};
-use crate::state::composite::{GroupRow, Phase};
+use crate::state::composite::GroupRow;
 use crate::state::node::{EndReason, NodeFlags};
 use crate::state::run::RunRow;
 use crate::state::{footprint, scope};
@@ -247,7 +247,7 @@ impl RunTurn<'_> {
     /// steps see no difference to a function that has not waited.
     pub fn end_calls(&mut self, group: u32) {
         let group_row = self.run.groups.get_mut(group);
-        group_row.phase = Phase::Ended;
+        group_row.end();
         let row = group_row.node;
         self.run.throttled_maps.remove(&group);
         self.uncount_abandoned_calls(group);
