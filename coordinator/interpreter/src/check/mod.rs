@@ -2,5 +2,6 @@
 
 mod added_work;
 mod budgets;
+mod leases;
 mod run;
 mod streams;

@@ -11,8 +11,31 @@ use crate::state::composite::Phase;
 use crate::state::frame::FrameRow;
 use crate::state::node::{NONE, NodeFlags};
 use crate::state::run::RunRow;
+use crate::state::timer::{TimerEvent, Timers};
 
 impl RunRow {
+    pub fn check_waits(&self, timers: &Timers) -> Result<(), String> {
+        for (node, wait) in &self.waits {
+            let event = Some(TimerEvent::Wait {
+                run: self.number,
+                node: *node,
+            });
+            let owns_timer = wait
+                .timer
+                .is_none_or(|timer| timers.rows.get(timer).event == event);
+            holds!(
+                owns_timer,
+                "run {}: row {node} waits for another's timer",
+                self.number
+            );
+            holds!(
+                !self.nodes.get(*node).status.has_ended(),
+                "row {node} waits after its end"
+            );
+        }
+        Ok(())
+    }
+
     pub fn check(&self) -> Result<(), String> {
         let mut nested_counts = vec![NodeCounts::default(); self.groups.len()];
         let mut open_frames = vec![0_u32; self.groups.len()];

@@ -15,9 +15,12 @@ mod progress;
 mod records;
 mod resident_work;
 mod running;
+mod step_location;
+mod step_progress;
 mod waits;
 
 pub use decision::{DecisionKind, DecisionRequest};
 pub use records::{ClusterTables, FrameLocation, NodeRecords};
 pub use running::RunningTrials;
+pub use step_location::StepLocation;
 pub use waits::ChildRequest;

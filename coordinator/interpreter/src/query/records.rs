@@ -85,7 +85,7 @@ pub enum FrameLocation {
 }
 
 impl FrameLocation {
-    fn of_range(range: &ItemRange) -> Self {
+    pub(super) fn of_range(range: &ItemRange) -> Self {
         FrameLocation::Ended {
             block: range.block,
             ended: (!range.is_distinct).then_some(range.ended_at),

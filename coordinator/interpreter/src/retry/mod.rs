@@ -8,6 +8,7 @@ mod added_frames;
 mod advice;
 mod changes;
 mod discard;
+mod import;
 mod marks;
 mod outcomes;
 mod owner_edges;

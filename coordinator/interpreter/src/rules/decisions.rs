@@ -10,8 +10,13 @@ use bincode::{Decode, Encode};
 use dagmar_run_log::{ApprovalDecision, NodeStatus};
 use dagmar_state_types::effect::Effect;
 use dagmar_state_types::payload::Payload;
+use dagmar_types::collections::SortedMap;
+use dagmar_types::collections::map::Entry;
 use dagmar_types::graph::{Condition, EdgeKind, NodeKind};
+use dagmar_types::ids::Digest;
+use dagmar_types::scope::Scope;
 use dagmar_types::time::WallTime;
+use dagmar_types::value::Value;
 
 use crate::rules::RunTurn;
 use crate::state::footprint;
@@ -65,6 +70,34 @@ impl RunRow {
 }
 
 impl RunTurn<'_> {
+    /// Adds or replaces parameters of a run that has not started, with what the leader has resolved.
+    pub fn add_parameters(&mut self, added: impl IntoIterator<Item = (Arc<str>, Value)>) {
+        let mut values = SortedMap::new();
+        let submitted = &self.run.initial_scope.overlay;
+        submitted.for_each(&mut |name, _, value| {
+            values.insert(name.clone(), value.clone());
+        });
+        for (name, value) in added {
+            self.charge(footprint::of_value(&name, &value));
+            values.insert(name, value);
+        }
+
+        let mut scope = Scope::default();
+        for (name, value) in values {
+            scope.overlay = scope.overlay.with(&name, 0, value);
+        }
+        self.run.initial_scope = Arc::new(scope);
+    }
+
+    /// Stores the items that the leader has computed for the request with this digest.
+    pub fn add_list(&mut self, request: Digest, text: String) {
+        if let Entry::Vacant(list) = self.run.lists.entry(request) {
+            let bytes = footprint::ENTRY + text.len() as u64;
+            list.insert(Value::from_raw_json(text));
+            self.charge(bytes);
+        }
+    }
+
     /// Requests the evaluation of the node's condition, or starts the node if it has none.
     pub(super) fn start_if_condition_holds(&mut self, row: u32) {
         let Some(condition) = self.run.condition(row) else {

@@ -139,10 +139,7 @@ impl RunTurn<'_> {
 
     /// Tells the scheduler that the run's queues or leases have changed in this entry.
     pub fn touch(&mut self) {
-        if !self.run.is_touched {
-            self.run.is_touched = true;
-            self.touched.push(self.run_index);
-        }
+        self.run.touch(self.run_index, self.touched);
     }
 
     /// Reports a node's change of status to watchers, and adjusts the counts. Terminals are not

@@ -297,7 +297,8 @@ impl RunRow {
 }
 
 impl RunTurn<'_> {
-    pub fn restart(&mut self, target: RestartTarget) {
+    pub fn restart(&mut self, target: RestartTarget, by: Option<String>) {
+        self.run.retried_by.extend(by);
         match target {
             RestartTarget::Step(row) => self.restart_step(row),
             RestartTarget::Item { group, item } => self.restart_item(group, item),

@@ -13,6 +13,7 @@ use dagmar_types::lease::{CallKey, CallOutcome};
 use dagmar_types::scope::ValueView;
 use dagmar_types::value::Value;
 
+use super::added_frames::FrameProgress;
 use super::composite::GroupRow;
 use super::run::RunRow;
 
@@ -310,6 +311,24 @@ impl RunRow {
     /// The latest trial of the step at `owner`.
     pub fn caller(&self, owner: u32) -> Fence {
         Fence(self.nodes.get(owner).fence)
+    }
+
+    /// Accepts the first `count` requests of the latest trial of the step at `owner`.
+    pub fn accept_requests(&mut self, owner: u32, count: u64) {
+        let fence = self.caller(owner);
+        self.accepted_requests
+            .insert(owner, AcceptedRequests { fence, count });
+    }
+
+    /// Whether a call that was made again can be restarted now. Later in the same entry, it may have
+    /// been cancelled or restarted. If its new definition is not compiled yet, it is requested again.
+    pub fn can_rerun_call(&self, group: u32, frame: u32) -> bool {
+        let call = self.calls(group).row(frame);
+        self.compiled_definition(group, call.next_definition())
+            .is_some()
+            && call.is_wanted
+            && call.end.is_none()
+            && self.frame_progress(group, frame) == FrameProgress::Ended
     }
 
     /// The number of requests that were accepted from the latest trial of the step at `owner`.

@@ -7,7 +7,7 @@ use dagmar_types::ids::Digest;
 
 /// The position of a scheduling class, a set of tasks with equal requirements, in the scheduler's
 /// list of classes.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ClassNo(pub u32);
 
 impl fmt::Display for ClassNo {

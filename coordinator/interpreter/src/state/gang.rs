@@ -13,7 +13,7 @@ use dagmar_types::ids::{Digest, Fence, WorkerNo};
 use dagmar_types::lease::{Barrier, ExitReason, LogRange, Outcome, TrialStatus};
 use dagmar_types::time::Span;
 
-#[derive(Clone, Debug, Encode, Decode)]
+#[derive(Clone, Debug, Default, Encode, Decode)]
 pub struct Gang {
     pub ranks: Vec<Rank>,
     /// Where rank 0 listens, once its worker has said so.
@@ -24,7 +24,7 @@ pub struct Gang {
     pub is_stopping: bool,
 }
 
-#[derive(Clone, Debug, Encode, Decode)]
+#[derive(Clone, Debug, Default, Encode, Decode)]
 pub struct Rank {
     pub fence: Fence,
     pub worker: WorkerNo,

@@ -24,7 +24,7 @@ const PAGE_BLOCKS: u64 = 64;
 pub const RECORDED_OUTCOMES_MAX: u64 = 1 << 16;
 
 /// A lease. One that its worker has lost is kept, as expired, until the trial is granted again.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub struct LeaseRow {
     /// The index of its run in the run table.
     pub run_index: u32,
@@ -139,33 +139,98 @@ impl Leases {
         self.get(fence).filter(|lease| lease.is_live)
     }
 
+    /// Changes a lease, and returns it.
     #[inline]
-    pub fn get_mut(&mut self, fence: Fence) -> Option<&mut LeaseRow> {
+    fn change(&mut self, fence: Fence, change: impl FnOnce(&mut LeaseRow)) -> Option<&LeaseRow> {
         self.changed.push(fence);
-        self.neighbour_mut(fence)
+        let lease = self.row_mut(fence)?;
+        change(lease);
+        Some(lease)
     }
 
-    /// For changing only `previous` or `next`, which does not count as a change of the lease.
+    /// Unlike `change`, this does not list the lease as changed. That suits the links of neighbours.
     #[inline]
-    pub fn neighbour_mut(&mut self, fence: Fence) -> Option<&mut LeaseRow> {
+    fn row_mut(&mut self, fence: Fence) -> Option<&mut LeaseRow> {
         let (page, block, row) = address_of(fence);
         let page = self.pages.get_mut(&page)?;
         let block = page.blocks.make_mut(PAGE_BLOCKS as usize)[block].as_mut()?;
         block.rows[row].as_mut()
     }
 
-    /// Lets a lease expire, or makes an expired one live again.
+    /// Appends a lease to the list of its worker, which ends with `previous`.
     #[inline]
-    pub fn set_live(&mut self, fence: Fence, is_live: bool) {
-        let Some(lease) = self.get_mut(fence) else {
-            return;
+    pub fn link(&mut self, fence: Fence, previous: u64, is_charged: bool, awaits_process: bool) {
+        self.change(fence, |lease| {
+            lease.previous = previous;
+            lease.next = NO_FENCE;
+            lease.is_charged = is_charged;
+            lease.awaits_process = awaits_process;
+        });
+        if let Some(neighbour) = self.row_mut(Fence(previous)) {
+            neighbour.next = fence.0;
+        }
+    }
+
+    /// Closes the gap that a lease leaves in the list of its worker.
+    #[inline]
+    pub fn unlink(&mut self, lease: &LeaseRow) {
+        if let Some(neighbour) = self.row_mut(Fence(lease.previous)) {
+            neighbour.next = lease.next;
+        }
+        if let Some(neighbour) = self.row_mut(Fence(lease.next)) {
+            neighbour.previous = lease.previous;
+        }
+    }
+
+    /// Gives a prefetched lease its CPUs.
+    #[inline]
+    pub fn charge(&mut self, fence: Fence) {
+        self.change(fence, |lease| lease.is_charged = true);
+    }
+
+    /// Gives a lease its turn in the process that has prefetched it.
+    pub fn enter_process(&mut self, fence: Fence) {
+        self.change(fence, |lease| lease.awaits_process = false);
+    }
+
+    /// Records that its process has begun to wait for other steps, or computes again.
+    pub fn on_waiting_changed(&mut self, fence: Fence, is_waiting: bool, is_overcommitted: bool) {
+        self.change(fence, |lease| {
+            lease.is_waiting = is_waiting;
+            lease.is_overcommitted = is_overcommitted;
+        });
+    }
+
+    pub fn admit_overcommitted(&mut self, fence: Fence) {
+        self.change(fence, |lease| lease.is_overcommitted = false);
+    }
+
+    pub fn let_producer_continue(&mut self, fence: Fence) -> Option<&LeaseRow> {
+        self.change(fence, |lease| lease.has_blocked_consumers = true)
+    }
+
+    pub fn recall(&mut self, fence: Fence) {
+        self.change(fence, |lease| lease.is_recalled = true);
+    }
+
+    pub fn evict(&mut self, fence: Fence) -> Option<&LeaseRow> {
+        self.change(fence, |lease| lease.is_evicted = true)
+    }
+
+    pub fn expire(&mut self, fence: Fence) {
+        if let Some(&LeaseRow { worker, .. }) = self.change(fence, |lease| lease.is_live = false) {
+            self.expired.insert((worker, fence), ());
+        }
+    }
+
+    /// Makes an expired lease live again.
+    pub fn reacquire(&mut self, fence: Fence) {
+        let revive = |lease: &mut LeaseRow| {
+            lease.is_live = true;
+            lease.is_recalled = false;
         };
-        lease.is_live = is_live;
-        let key = (lease.worker, fence);
-        if is_live {
-            self.expired.remove(&key);
-        } else {
-            self.expired.insert(key, ());
+        if let Some(&LeaseRow { worker, .. }) = self.change(fence, revive) {
+            self.expired.remove(&(worker, fence));
         }
     }
 
@@ -181,6 +246,28 @@ impl Leases {
         let expired = self.iter().filter(|(_, lease)| !lease.is_live);
         let keys = expired.map(|(fence, lease)| ((lease.worker, fence), ()));
         self.expired == keys.collect()
+    }
+
+    /// Lists consecutive changes of one lease only once.
+    pub fn dedup_changes(&mut self) {
+        self.changed.dedup();
+    }
+
+    /// Hands over the changes at the end of an entry.
+    pub fn report_changes(&mut self, changed: &mut Vec<Fence>) {
+        changed.append(&mut self.changed);
+    }
+
+    /// Takes the fence for a new lease.
+    #[inline]
+    pub fn next_fence(&mut self) -> Fence {
+        self.skip_fences(1);
+        Fence(self.last_fence)
+    }
+
+    #[inline]
+    pub fn skip_fences(&mut self, count: u64) {
+        self.last_fence += count;
     }
 
     /// Adds a lease whose fence is not in the table.

@@ -45,6 +45,11 @@ impl LostProcesses {
         self.deadlines.set(StepKey::new(run, row), deadline);
     }
 
+    /// Any exclusive step may have an unknown process until `deadline`.
+    pub fn on_restored(&mut self, deadline: LogTime) {
+        self.unknown_until = Some(deadline);
+    }
+
     /// The time until which an earlier process of this step may run.
     pub fn deadline(&self, run: &RunRow, row: u32) -> Option<LogTime> {
         // Every step that becomes ready asks, so the usual case must not format a path.

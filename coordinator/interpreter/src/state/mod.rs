@@ -16,6 +16,7 @@ pub mod graph;
 pub mod imported;
 pub mod item_identities;
 pub mod lease;
+mod lifecycle;
 pub mod lost_process;
 pub mod node;
 pub mod ready_queues;

@@ -4,7 +4,7 @@
 //! There may be thousands, of which a step changes one or two. So changes are noted here, and the
 //! scheduler reviews only those queues.
 
-use std::ops::{Deref, DerefMut};
+use std::ops::Deref;
 
 use dagmar_types::collections::SortedSet;
 
@@ -45,7 +45,7 @@ pub enum Backpressure {
 /// All queues of a run. The two sets hold positions in `all`, and are not stored in snapshots.
 #[derive(Clone, Debug, Default)]
 pub struct ReadyQueues {
-    all: Vec<ReadyQueue>,
+    pub(super) all: Vec<ReadyQueue>,
     /// The queues that had startable trials at the last review. They all have the same key.
     filled: SortedSet<usize>,
     /// The queues that the scheduler has yet to review. There are none between entries.
@@ -105,6 +105,37 @@ impl ReadyQueues {
         self.all.push(ReadyQueue::new(class));
     }
 
+    /// Gives the queue of `class` one for its isolated trials. Returns false if it has one already.
+    pub fn add_isolated(&mut self, class: ClassNo, isolated: ClassNo) -> bool {
+        let index = self.all.len() as u32;
+        let queue = self.all.iter_mut().find(|queue| queue.class == class);
+        let Some(queue) = queue.filter(|queue| queue.isolated.is_none()) else {
+            return false;
+        };
+        queue.isolated = Some(index);
+        self.add(isolated);
+        true
+    }
+
+    /// Holds a queue while at least `limit` of its leases wait for other steps.
+    pub fn count_waiting_leases(&mut self, index: usize, change: i32, limit: Option<u64>) {
+        let queue = &mut self.all[index];
+        queue.waiting_leases = queue.waiting_leases.strict_add_signed(change);
+        queue.is_held = limit.is_some_and(|limit| u64::from(queue.waiting_leases) >= limit);
+        self.note_change(index);
+    }
+
+    pub fn apply_backpressure(&mut self, index: usize, backpressure: Backpressure) {
+        self.all[index].backpressure = backpressure;
+        self.note_change(index);
+    }
+
+    /// Records the key under which its class lists a queue from now on, and returns the old one.
+    #[inline]
+    pub fn relist(&mut self, index: usize, key: Option<u32>) -> Option<u32> {
+        std::mem::replace(&mut self.all[index].key, key)
+    }
+
     /// The key under which the classes list the run; None if no class lists it.
     #[inline]
     pub fn listed_key(&self) -> Option<u32> {
@@ -145,11 +176,5 @@ impl Deref for ReadyQueues {
     #[inline]
     fn deref(&self) -> &[ReadyQueue] {
         &self.all
-    }
-}
-
-impl DerefMut for ReadyQueues {
-    fn deref_mut(&mut self) -> &mut [ReadyQueue] {
-        &mut self.all
     }
 }

@@ -7,14 +7,16 @@ use std::fmt;
 use std::sync::Arc;
 
 use dagmar_run_log::alert::run_deadline;
-use dagmar_run_log::{ApprovalDecision, NodeCounts, NodeRecord, RunStatus};
+use dagmar_run_log::{ApprovalDecision, NodeCounts, NodeRecord, NodeStatus, RunStatus};
 use dagmar_state_types::cow_map::CowMap;
 use dagmar_state_types::cow_table::{Column, Freeze};
 use dagmar_types::collections::{SortedMap, SortedSet};
 use dagmar_types::context::{InvalidContext, ParentRun, RunContext};
 use dagmar_types::formatting::format_bytes;
 use dagmar_types::graph::{NodeKind, Section};
-use dagmar_types::ids::{Digest, LogIndex, NodeNo, RunId, RunNo, SectionNo, TaskNo, WorkerNo};
+use dagmar_types::ids::{
+    Digest, Fence, LogIndex, NodeNo, RunId, RunNo, SectionNo, TaskNo, WorkerNo,
+};
 use dagmar_types::namespace::Namespace;
 use dagmar_types::scope::{Rank, Scope};
 use dagmar_types::time::{LogTime, WallTime};
@@ -27,10 +29,14 @@ use super::frame::FrameRow;
 use super::gang::Gang;
 use super::graph::SharedGraph;
 use super::imported::ImportedSteps;
+use super::lease::Leases;
 use super::node::{NodeFlags, NodeRow, NodeSummary, to_link};
 use super::ready_queues::ReadyQueues;
 use super::stream::StreamInbox;
 use super::trial::TrialRow;
+
+/// The number of workers tracked per function with `reuse`. Changing it needs a new rule level.
+const RESIDENT_WORKERS_MAX: usize = 16;
 
 #[derive(Clone, Debug, Default)]
 pub struct StoredContext {
@@ -421,11 +427,11 @@ impl RunRow {
         node.set_next_in_queue(None);
         node.set_previous_in_queue(last);
         match last {
-            None => self.queues[queue].head = row,
+            None => self.queues.all[queue].head = row,
             Some(last) => self.nodes.get_mut(last).set_next_in_queue(Some(row)),
         }
-        self.queues[queue].tail = row;
-        self.queues[queue].len += 1;
+        self.queues.all[queue].tail = row;
+        self.queues.all[queue].len += 1;
         self.queues.note_change(queue);
     }
 
@@ -438,16 +444,74 @@ impl RunRow {
         node.set_previous_in_queue(None);
         node.set_next_in_queue(None);
         match previous {
-            None => self.queues[queue].head = to_link(next),
+            None => self.queues.all[queue].head = to_link(next),
             Some(previous) => self.nodes.get_mut(previous).set_next_in_queue(next),
         }
 
         match next {
-            None => self.queues[queue].tail = to_link(previous),
+            None => self.queues.all[queue].tail = to_link(previous),
             Some(next) => self.nodes.get_mut(next).set_previous_in_queue(previous),
         }
-        self.queues[queue].len -= 1;
+        self.queues.all[queue].len -= 1;
         self.queues.note_change(queue);
+    }
+
+    /// Takes a ready node out of its queue, and returns the fence for its new lease.
+    #[inline]
+    pub fn lease(&mut self, queue: usize, row: u32, leases: &mut Leases) -> Fence {
+        self.dequeue(queue, row);
+        self.leases += 1;
+        let fence = leases.next_fence();
+        let node = self.nodes.get_mut(row);
+        if node.was_ever_leased() {
+            // From now on, an outcome under the older fence is refused.
+            leases.remove(Fence(node.fence));
+        }
+        node.fence = fence.0;
+        node.status = NodeStatus::Leased;
+        fence
+    }
+
+    pub fn on_checkpointed(&mut self, row: u32) {
+        self.nodes.get_mut(row).has_checkpoint = true;
+    }
+
+    /// The number of the attempt that a node makes now or next, counted over all generations.
+    #[inline]
+    pub fn current_attempt(&self, row: u32) -> u32 {
+        self.earlier_attempts(row) + u32::from(self.nodes.get(row).failed_attempts) + 1
+    }
+
+    /// Finds or adds the queue of `class`, in which a node is retried with larger `amounts`.
+    pub fn prepare_increase(
+        &mut self,
+        row: u32,
+        class: ClassNo,
+        amounts: Vec<(String, u64)>,
+    ) -> MemoryIncrease {
+        let existing = self.queues.iter().position(|queue| queue.class == class);
+        let queue = existing.unwrap_or_else(|| {
+            self.queues.add(class);
+            self.queues.len() - 1
+        });
+        let previous = self.memory_increases.get(&row);
+        MemoryIncrease {
+            queue: queue as u32,
+            amounts,
+            extra_attempts: previous.map_or(0, |previous| previous.extra_attempts) + 1,
+        }
+    }
+
+    /// Records that a worker has run the task at `row`, if that has `reuse`.
+    pub fn record_resident(&mut self, row: u32, worker: WorkerNo) {
+        let task = self.task_of(row).map(|task| self.graph.graph.task(task));
+        let Some(function) = task.and_then(|task| task.resident_function()) else {
+            return;
+        };
+        let workers = self.resident_workers.entry(function.into()).or_default();
+        workers.retain(|other| *other != worker);
+        workers.truncate(RESIDENT_WORKERS_MAX - 1);
+        workers.insert(0, worker);
     }
 
     /// Drops this many rows of each column; false once all are empty.
@@ -467,6 +531,11 @@ impl RunRow {
         let is_backfill = deployment.is_some_and(|deployment| deployment.backfill.is_some());
         // The top bit sorts a backfill after every other run, whatever their lease counts.
         self.leases | (u32::from(is_backfill) << 31)
+    }
+
+    /// Requests are numbered, so a late answer cannot decide a newer one.
+    pub fn awaits_decision(&self, row: u32, ticket: u64) -> bool {
+        self.deciding.contains(&row) && self.nodes.get(row).decision_ticket() == ticket
     }
 
     /// Whether the run has left the queue, and needs the values of its references from the leader.

@@ -184,6 +184,10 @@ impl Staging {
         units
     }
 
+    pub fn discard(&mut self, digest: Digest) {
+        self.payloads.remove(&digest);
+    }
+
     /// Removes a complete payload from the staging. None if it is missing or does not match its
     /// digest.
     pub fn take(&mut self, digest: Digest) -> Option<Vec<u8>> {

@@ -61,6 +61,16 @@ pub enum TimerEvent {
     },
 }
 
+impl TimerEvent {
+    pub fn run(self) -> RunNo {
+        let (TimerEvent::Backoff { run, .. }
+        | TimerEvent::Wait { run, .. }
+        | TimerEvent::RunTimeLimit { run }
+        | TimerEvent::FinalizerTimeLimit { run, .. }) = self;
+        run
+    }
+}
+
 impl TimerRow {
     fn key(&self, index: u32) -> TimerKey {
         TimerKey {
@@ -110,6 +120,14 @@ impl Timers {
             event: None,
         };
         self.first_free = index;
+    }
+
+    pub fn retain(&mut self, keep: impl Fn(TimerEvent) -> bool) {
+        for index in 0..self.rows.len() as u32 {
+            if self.rows.get(index).event.is_some_and(|event| !keep(event)) {
+                self.remove(index);
+            }
+        }
     }
 
     /// Takes the earliest timer that is due at `now`.

@@ -54,6 +54,14 @@ impl TrialRow {
     pub fn previous(&self) -> Option<u32> {
         from_link(self.previous)
     }
+
+    /// The log of each of its processes, with the worker that has it.
+    pub fn logs(&self) -> impl Iterator<Item = (WorkerNo, Option<LogRange>)> {
+        self.details.iter().flat_map(|details| {
+            let ranks = details.ranks.iter().map(|rank| (rank.worker, rank.log));
+            std::iter::once((self.worker, details.log)).chain(ranks)
+        })
+    }
 }
 
 impl Freeze for TrialRow {}

@@ -12,7 +12,6 @@
 //! [`RunCommand::Start`]: crate::control::RunCommand::Start
 
 use dagmar_interpreter::state::run::{RunQuotaStatus, parent_of};
-use dagmar_interpreter::state::timer::TimerEvent;
 
 use crate::event::SchedulerEvent;
 use crate::state::SchedulerState;
@@ -29,7 +28,7 @@ impl SchedulerState {
             self.events.push_back(SchedulerEvent::Admitted(run.number));
             return;
         }
-        run.awaits_admission = true;
+        run.await_admission();
         self.runs
             .set_quota_status(run_index, RunQuotaStatus::Queued);
         self.admit_up_to_quotas();
@@ -64,16 +63,9 @@ impl SchedulerState {
         self.events.push_back(SchedulerEvent::Admitted(run));
     }
 
-    /// Lets a run work on its agenda. Its time limit counts from here.
     pub(crate) fn start(&mut self, run_index: u32) {
         let run = self.runs.get_mut(run_index);
-        run.awaits_admission = false;
-        if let Some(limit) = run.graph.graph.time_limit
-            && run.is_live()
-        {
-            let event = TimerEvent::RunTimeLimit { run: run.number };
-            run.time_limit_timer = self.timers.set(self.time + limit, event);
-        }
+        run.start(self.time, &mut self.timers);
         self.enqueue_run(run_index);
     }
 
@@ -81,6 +73,6 @@ impl SchedulerState {
     pub(crate) fn hold(&mut self, run_index: u32) {
         self.runs
             .set_quota_status(run_index, RunQuotaStatus::Uncounted);
-        self.runs.get_mut(run_index).awaits_admission = true;
+        self.runs.get_mut(run_index).await_admission();
     }
 }

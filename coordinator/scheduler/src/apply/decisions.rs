@@ -14,11 +14,9 @@ use dagmar_state_types::effect::{ApplyOutput, EntryContext};
 use dagmar_state_types::exceeded::LimitExceeded;
 use dagmar_state_types::payload::{Payload, StagedPart};
 use dagmar_state_types::reply::{Refusal, Reply};
-use dagmar_types::collections::map::Entry;
 use dagmar_types::graph::SectionRole;
 use dagmar_types::ids::{Digest, RunNo};
 use dagmar_types::namespace::Namespace;
-use dagmar_types::value::Value;
 use thiserror::Error;
 
 use crate::state::SchedulerState;
@@ -57,12 +55,11 @@ impl SchedulerState {
         units: &mut u32,
         out: &mut ApplyOutput,
     ) -> Reply {
-        let pending_index = self.runs.index_of(run).filter(|run_index| {
-            let run = self.runs.get(*run_index);
-            // Requests are numbered, so a late answer cannot decide a newer one.
-            run.deciding.contains(&row) && run.nodes.get(row).decision_ticket() == ticket
-        });
-        let Some(run_index) = pending_index else {
+        let pending = self
+            .runs
+            .index_of(run)
+            .filter(|index| self.runs.get(*index).awaits_decision(row, ticket));
+        let Some(run_index) = pending else {
             self.discard_staged_content(run, &decision);
             return match decision {
                 // A user must be able to tell this from a reply that a change of leader has lost.
@@ -124,7 +121,7 @@ impl SchedulerState {
             && let Some(run_index) = self.runs.index_of(run)
         {
             let namespace = &self.runs.get(run_index).namespace;
-            self.staging[namespace].payloads.remove(&digest);
+            self.staging[namespace].discard(digest);
         }
     }
 
@@ -213,10 +210,6 @@ fn add_items(turn: &mut RunTurn<'_>, row: u32, text: Vec<u8>) -> Result<(), Cont
         .items_request(row)
         .ok_or(ContentError::UnexpectedItems)?;
     let text = String::from_utf8(text).map_err(|_| ContentError::InvalidList)?;
-    if let Entry::Vacant(list) = turn.run.lists.entry(request.digest()) {
-        let bytes = footprint::ENTRY + text.len() as u64;
-        list.insert(Value::from_raw_json(text));
-        turn.charge(bytes);
-    }
+    turn.add_list(request.digest(), text);
     Ok(())
 }

@@ -4,19 +4,14 @@
 //! generation of a retried run does. Unlike that, it keeps its generation and its time limit. The
 //! work is not divided among entries, because the state of a local run serves no other run.
 
-use std::sync::Arc;
-
-use dagmar_interpreter::retry::{KeptResults, UnsyncedResults};
+use dagmar_interpreter::retry::UnsyncedResults;
 use dagmar_interpreter::rules::lease_expiry::{LeaseExpiry, LeaseLoss};
-use dagmar_interpreter::state::footprint;
-use dagmar_interpreter::state::run::RunRow;
 use dagmar_interpreter::state::timer::TimerEvent;
 use dagmar_state_types::effect::{ApplyOutput, Effect, EntryContext};
 use dagmar_state_types::reply::{Refusal, Reply};
 use dagmar_types::ids::{Fence, LogIndex, RunId};
 use dagmar_types::namespace::Namespace;
 
-use super::submit::{new_run, submission_footprint};
 use crate::run_table::RunLocation;
 use crate::state::SchedulerState;
 
@@ -39,7 +34,8 @@ impl SchedulerState {
 
         self.remove_leases_of_run(entry, run_index, out);
         let kept = unsynced.kept_results(self, self.runs.get(run_index));
-        self.remove_timers_of_steps();
+        self.timers
+            .retain(|event| matches!(event, TimerEvent::RunTimeLimit { .. }));
         self.remove_from_classes(run_index);
         // Earlier commands of this entry may have left effects for rows that are about to vanish.
         out.effects.retain(|effect| {
@@ -52,7 +48,7 @@ impl SchedulerState {
         let (row, usage) = self.runs.get_with_usage(run_index);
         let had_ended = !row.is_live();
         usage[&Namespace::DEFAULT].remove(row);
-        *row = restarted(row, kept, entry);
+        *row = row.restarted(kept.steps, kept.failed_waits, entry);
         usage[&Namespace::DEFAULT].add(row);
         self.add_to_classes(run_index);
 
@@ -78,51 +74,4 @@ impl SchedulerState {
             self.leases.remove(fence);
         }
     }
-
-    fn remove_timers_of_steps(&mut self) {
-        for index in 0..self.timers.rows.len() as u32 {
-            match self.timers.rows.get(index).event {
-                None | Some(TimerEvent::RunTimeLimit { .. }) => {}
-                Some(_) => self.timers.remove(index),
-            }
-        }
-    }
-}
-
-/// The same run before its first step, with the results that it keeps.
-fn restarted(old: &RunRow, kept: KeptResults, entry: EntryContext) -> RunRow {
-    let mut run = RunRow {
-        tag: old.tag.clone(),
-        initial_scope: old.initial_scope.clone(),
-        context: old.context.clone(),
-        stop: old.stop.clone(),
-        submitted: old.submitted,
-        generation: old.generation,
-        first_index: old.first_index,
-        time_limit_timer: old.time_limit_timer,
-        is_force_cancelled: old.is_force_cancelled,
-        paused_by: old.paused_by.clone(),
-        retried_by: old.retried_by.clone(),
-        quota_status: old.quota_status,
-        is_queued: old.is_queued,
-        is_touched: old.is_touched,
-        ..new_run(old.number, old.id.clone(), old.graph.clone(), &[])
-    };
-    let class_of_queue = |queue: &u32| old.queues[*queue as usize].class;
-    run.add_queues(&Vec::from_iter(old.queue_of.iter().map(class_of_queue)));
-
-    // Without these entries, an approval that was refused would be requested again.
-    for path in kept.failed_waits {
-        run.wait_ends.insert(path, entry.wall);
-    }
-
-    let mut parameters = Vec::new();
-    run.initial_scope.overlay.for_each(&mut |name, _, value| {
-        parameters.push((name.clone(), value.clone()));
-    });
-    run.footprint = run.graph.footprint
-        + submission_footprint(&run.tag, &run.context, &parameters, Some(&kept.steps))
-        + footprint::ENTRY * run.wait_ends.len() as u64;
-    run.imported = Some(Arc::new(kept.steps));
-    run
 }

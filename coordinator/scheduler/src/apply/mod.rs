@@ -28,7 +28,6 @@ mod workers;
 
 use dagmar_interpreter::rules::RunTurn;
 use dagmar_interpreter::state::budget::OtherUsage;
-use dagmar_interpreter::state::node::NONE;
 use dagmar_interpreter::state::run::{RunQuotaStatus, StopReason};
 use dagmar_interpreter::state::timer::TimerEvent;
 use dagmar_state_types::effect::{ApplyOutput, Effect, EntryContext};
@@ -81,7 +80,7 @@ impl SchedulerState {
         // Update what only readers use.
         self.recount_queues();
         self.runs.update_lists();
-        out.changed_leases.append(&mut self.leases.changed);
+        self.leases.report_changes(&mut out.changed_leases);
         self.reindex_changed_workers();
     }
 
@@ -140,9 +139,7 @@ impl SchedulerState {
 
     /// Queues the run for turns on the agenda if it has work left.
     pub(crate) fn enqueue_run(&mut self, run_index: u32) {
-        let run = self.runs.get_mut(run_index);
-        if !run.is_queued && !run.awaits_admission && !run.agenda.is_empty() {
-            run.is_queued = true;
+        if self.runs.get_mut(run_index).join_run_queue() {
             self.run_queue.push_back(run_index);
         }
     }
@@ -155,38 +152,26 @@ impl SchedulerState {
                 return;
             };
             *units += 1;
+            let Some(run_index) = self.runs.index_of(event.run()) else {
+                continue;
+            };
             match event {
-                TimerEvent::Backoff { run, node } => {
-                    let Some(run_index) = self.runs.index_of(run) else {
-                        continue;
-                    };
+                TimerEvent::Backoff { node, .. } => {
                     // The node goes on to wait for a worker. Unlike the timers below, this cannot
                     // end it, so the agenda gets no work and `enqueue_run` is not needed.
                     self.turn(run_index, entry, out).on_backoff_expired(node);
                 }
-                TimerEvent::Wait { run, node } => {
-                    let Some(run_index) = self.runs.index_of(run) else {
-                        continue;
-                    };
+                TimerEvent::Wait { node, .. } => {
                     self.turn(run_index, entry, out).on_wait_timer(node);
                     self.enqueue_run(run_index);
                 }
-                TimerEvent::FinalizerTimeLimit { run, node } => {
-                    let Some(run_index) = self.runs.index_of(run) else {
-                        continue;
-                    };
+                TimerEvent::FinalizerTimeLimit { node, .. } => {
                     self.turn(run_index, entry, out).on_finalizer_timeout(node);
                     self.enqueue_run(run_index);
                 }
-                TimerEvent::RunTimeLimit { run } => {
-                    let Some(run_index) = self.runs.index_of(run) else {
-                        continue;
-                    };
-                    let row = self.runs.get_mut(run_index);
-                    row.time_limit_timer = NONE;
-                    if row.is_live() && row.stop.is_none() {
-                        self.stop(run_index, StopReason::TimeLimit);
-                    }
+                TimerEvent::RunTimeLimit { .. } => {
+                    self.runs.get_mut(run_index).on_time_limit_fired();
+                    self.stop_unless_stopping(run_index, StopReason::TimeLimit);
                 }
             }
         }
@@ -220,7 +205,7 @@ impl SchedulerState {
             // run back into this queue.
             let run = self.runs.get_mut(run_index);
             if run.awaits_references() {
-                run.is_queued = false;
+                run.leave_run_queue();
                 out.effects
                     .push(Effect::ResolveReferences { run: run.number });
                 self.run_queue.pop_front();
@@ -238,9 +223,8 @@ impl SchedulerState {
             turn.run_agenda(turn_budget);
             // Even a turn that did nothing costs a unit, so that this loop ends.
             remaining = remaining.saturating_sub(turn.units.max(1));
-            let is_done = turn.run.agenda.is_empty();
-            turn.run.is_queued = !is_done;
-            if is_done {
+            if turn.run.agenda.is_empty() {
+                turn.run.leave_run_queue();
                 self.run_queue.pop_front();
             } else {
                 self.run_queue.rotate_left(1);

@@ -14,7 +14,6 @@ use dagmar_types::ids::{Fence, WorkerId, WorkerNo};
 use dagmar_types::lease::{ExitReason, Outcome, TrialStatus, truncate_reason};
 
 use crate::event::SchedulerEvent;
-use crate::placement::resident_affinity::record_resident;
 use crate::state::SchedulerState;
 
 /// The memory request after an out-of-memory failure of a trial that had requested none.
@@ -45,7 +44,7 @@ impl SchedulerState {
             return Reply::Dropped;
         };
         let run = self.runs.get_mut(lease.run_index);
-        run.nodes.get_mut(lease.node).has_checkpoint = true;
+        run.on_checkpointed(lease.node);
         Reply::Done
     }
 
@@ -195,7 +194,9 @@ impl SchedulerState {
             reason: truncate_reason(&display::race(race)).into(),
         });
         self.record_outputs(worker, &outcome.outputs);
-        record_resident(self.runs.get_mut(lease.run_index), lease.node, worker);
+        self.runs
+            .get_mut(lease.run_index)
+            .record_resident(lease.node, worker);
         self.turn(lease.run_index, entry, out).record_outcome(
             lease,
             worker,
@@ -249,23 +250,9 @@ impl SchedulerState {
         let amounts = placement.amounts.clone();
         let class = self.placer.intern_larger(lease.class, placement, entry.now);
         let run = self.runs.get_mut(lease.run_index);
-        let extra_attempts = run
-            .memory_increases
-            .get(&lease.node)
-            .map_or(0, |previous| previous.extra_attempts)
-            + 1;
-        let queues = &mut run.queues;
-        let existing = queues.iter().position(|queue| queue.class == class);
-        let queue = existing.unwrap_or_else(|| {
-            queues.add(class);
-            queues.len() - 1
-        });
+        let increase = run.prepare_increase(lease.node, class, amounts);
         self.add_to_classes(lease.run_index);
-        MemoryIncrease {
-            queue: queue as u32,
-            amounts,
-            extra_attempts,
-        }
+        increase
     }
 }
 

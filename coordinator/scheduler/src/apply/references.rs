@@ -3,19 +3,14 @@
 //! Those results are in the history, which `apply` cannot read. So when such a run leaves the queue,
 //! its first turn only asks the leader for them, and its steps start once the leader has answered.
 
-use std::sync::Arc;
-
-use dagmar_interpreter::state::footprint;
 use dagmar_interpreter::state::run::StopReason;
 use dagmar_state_types::effect::{ApplyOutput, Effect, EntryContext};
 use dagmar_state_types::payload::Payload;
 use dagmar_state_types::reply::Refusal;
-use dagmar_types::collections::SortedMap;
 use dagmar_types::context::RunContext;
 use dagmar_types::encoding;
 use dagmar_types::ids::RunNo;
 use dagmar_types::lease::truncate_reason;
-use dagmar_types::scope::Scope;
 
 use crate::command::ResolvedReferences;
 use crate::state::SchedulerState;
@@ -100,23 +95,8 @@ impl SchedulerState {
         };
         self.set_context(run_index, context);
 
-        let mut turn = self.turn(run_index, entry, out);
-        let mut values = SortedMap::new();
-        let submitted = &turn.run.initial_scope.overlay;
-        submitted.for_each(&mut |name, _, value| {
-            values.insert(name.clone(), value.clone());
-        });
-        for (name, value) in resolved.values {
-            turn.charge(footprint::of_value(&name, &value));
-            values.insert(name, value);
-        }
-
-        let mut scope = Scope::default();
-        for (name, value) in values {
-            scope.overlay = scope.overlay.with(&name, 0, value);
-        }
-        turn.run.initial_scope = Arc::new(scope);
-
+        self.turn(run_index, entry, out)
+            .add_parameters(resolved.values);
         self.enqueue_run(run_index);
         has_moved
     }

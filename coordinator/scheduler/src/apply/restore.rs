@@ -5,7 +5,6 @@
 //! change the state outside of an entry, which is safe only before it is replicated.
 
 use dagmar_interpreter::state::run::RunQuotaStatus;
-use dagmar_interpreter::state::timer::TimerEvent;
 use dagmar_run_log::RunStatus;
 use dagmar_types::graph::{Graph, NodeKind};
 use dagmar_types::ids::{RunId, RunNo};
@@ -29,7 +28,7 @@ impl SchedulerState {
     /// one can have granted. Only for a state that is not replicated yet.
     pub fn skip_fences_until(&mut self, now: WallTime) {
         let seconds = (now.0 / 1_000_000).unsigned_abs();
-        self.leases.last_fence += seconds * FENCES_PER_SECOND;
+        self.leases.skip_fences(seconds * FENCES_PER_SECOND);
     }
 
     /// Makes every earlier index of the history stale, since the old cluster may have archived runs
@@ -47,7 +46,7 @@ impl SchedulerState {
     /// Records how a run has ended in the old cluster. Call [`Self::abandon`] next.
     pub fn set_final_status(&mut self, run: RunNo, status: RunStatus) {
         if let Some(run_index) = self.runs.index_of(run) {
-            self.runs.get_mut(run_index).status = status;
+            self.runs.get_mut(run_index).adopt_final_status(status);
         }
     }
 
@@ -69,18 +68,7 @@ impl SchedulerState {
         for fence in expired.map(|(fence, _)| fence).collect::<Vec<_>>() {
             self.leases.remove(fence);
         }
-        for index in 0..self.timers.rows.len() as u32 {
-            let Some(event) = self.timers.rows.get(index).event else {
-                continue;
-            };
-            let (TimerEvent::Backoff { run, .. }
-            | TimerEvent::Wait { run, .. }
-            | TimerEvent::RunTimeLimit { run }
-            | TimerEvent::FinalizerTimeLimit { run, .. }) = event;
-            if run == number {
-                self.timers.remove(index);
-            }
-        }
+        self.timers.retain(|event| event.run() != number);
 
         self.runs
             .set_quota_status(run_index, RunQuotaStatus::Uncounted);

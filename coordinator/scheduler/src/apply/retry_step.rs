@@ -7,7 +7,6 @@ use std::sync::Arc;
 
 use dagmar_interpreter::retry::{AdoptionError, RetryError, RetryPlan, RetryPlanner};
 use dagmar_interpreter::rules::retry_step::{RestartError, RestartTarget};
-use dagmar_interpreter::state::imported::ImportedSteps;
 use dagmar_run_log::archive_format::ArchiveDecodeError;
 use dagmar_run_log::retry::RetrySelection;
 use dagmar_state_types::effect::{ApplyOutput, EntryContext};
@@ -89,40 +88,11 @@ impl SchedulerState {
             }
         };
 
-        self.runs.get_mut(run_index).retried_by.extend(by.clone());
-        self.import_plan(entry, run_index, plan, units, out);
-        self.turn(run_index, entry, out).restart(target);
+        let mut turn = self.turn(run_index, entry, out);
+        *units += turn.import_plan(plan);
+        turn.restart(target, by.clone());
         self.enqueue_run(run_index);
         Reply::Done
-    }
-
-    /// The records of the plan become imported steps of the run, from which the
-    /// restarted nodes take their earlier results and attempts.
-    pub(super) fn import_plan(
-        &mut self,
-        entry: EntryContext,
-        run_index: u32,
-        plan: RetryPlan,
-        units: &mut u32,
-        out: &mut ApplyOutput,
-    ) {
-        // An approval that failed is requested again only if its end is not listed here.
-        let wait_ends = &mut self.runs.get_mut(run_index).wait_ends;
-        wait_ends.retain(|path, _| !plan.discards(path));
-
-        let records = plan.into_records();
-        *units += records.len() as u32;
-        let added = ImportedSteps {
-            records: records
-                .into_iter()
-                .map(|(path, record)| (path, record.into()))
-                .collect(),
-        };
-
-        let mut turn = self.turn(run_index, entry, out);
-        turn.charge(added.footprint());
-        let imported = Arc::make_mut(turn.run.imported.get_or_insert_default());
-        imported.records.extend(added.records);
     }
 
     /// Finds the part of the run to restart, and the records to reuse in it.

@@ -1,8 +1,6 @@
 //! Commands that control a run: cancel, pause, resume and archive.
 
-use std::sync::Arc;
-
-use dagmar_interpreter::state::run::{AgendaItem, RunQuotaStatus, StopReason, StoredContext};
+use dagmar_interpreter::state::run::{RunQuotaStatus, StopReason};
 use dagmar_state_types::effect::ApplyOutput;
 use dagmar_state_types::reply::{Refusal, Reply};
 use dagmar_types::context::RunContext;
@@ -20,15 +18,13 @@ impl SchedulerState {
             Ok(run_index) => run_index,
             Err(refusal) => return Reply::Refused(refusal),
         };
-        let row = self.runs.get(run_index);
-        let is_stopping = row.stop.is_some();
-        if !is_stopping {
+        let row = self.runs.get_mut(run_index);
+        if row.stop.is_none() {
             let reason = truncate_reason(reason).into();
             self.stop(run_index, StopReason::Cancelled { reason });
-        } else if row.has_work_after_cancel() && !row.is_force_cancelled {
-            // Finalizers and cleanups survive the first cancel and end with the second.
-            self.runs.get_mut(run_index).is_force_cancelled = true;
-            self.sweep(run_index);
+        } else if row.force_cancel() {
+            self.touch(run_index);
+            self.enqueue_run(run_index);
         }
         Reply::Done
     }
@@ -48,7 +44,7 @@ impl SchedulerState {
         if by.is_some() {
             self.recall_from_processes_of(run_index, out);
         }
-        self.runs.get_mut(run_index).paused_by = by.map(Arc::from);
+        self.runs.get_mut(run_index).on_pause_request(by);
         self.request_children(run_index, out);
         self.touch(run_index);
         Reply::Done
@@ -75,14 +71,13 @@ impl SchedulerState {
 
     pub(super) fn stop(&mut self, run_index: u32, stop: StopReason) {
         let run = self.runs.get_mut(run_index);
-        run.stop = Some(stop);
-        // Admit a queued run, because it can end only by working on its agenda.
-        run.awaits_admission = false;
+        run.request_stop(stop);
         if run.quota_status == RunQuotaStatus::Queued {
             self.runs
                 .set_quota_status(run_index, RunQuotaStatus::Uncounted);
         }
-        self.sweep(run_index);
+        self.touch(run_index);
+        self.enqueue_run(run_index);
     }
 
     pub(super) fn stop_unless_stopping(&mut self, run_index: u32, stop: StopReason) {
@@ -100,72 +95,35 @@ impl SchedulerState {
         }
     }
 
-    /// Makes a retry that has not started yet run all of its steps again. If that would repeat a
-    /// step with `idempotent: false`, this cancels the run instead.
     pub(crate) fn discard_kept_steps(&mut self, run_index: u32) {
-        let run = self.runs.get(run_index);
-        let Some(imported) = &run.imported else {
-            return;
-        };
-        if let Some(path) = imported.first_non_idempotent_result(&run.graph.graph) {
+        let (run, usage) = self.runs.get_with_usage(run_index);
+        if let Err(path) = run.discard_kept_steps(usage) {
             let reason = format!(
                 "its partition or its inputs changed while it was queued, and {} must not run \
                  twice; retry it again",
                 format_step_path(&path)
             );
-            self.cancel_unless_stopping(run.number, &reason);
-            return;
+            let reason = reason.into();
+            self.stop_unless_stopping(run_index, StopReason::Cancelled { reason });
         }
-
-        let attempts = imported.without_results();
-        let growth = attempts.footprint().saturating_sub(imported.footprint());
-        self.runs.get_mut(run_index).imported = Some(Arc::new(attempts));
-        self.charge_run(run_index, growth);
     }
 
-    /// Replaces the context of a run, and charges the run for what that adds.
     pub(crate) fn set_context(&mut self, run_index: u32, fields: RunContext) {
-        let stored = &mut self.runs.get_mut(run_index).context;
-        let before = stored.footprint();
-        *stored = StoredContext {
-            encoded: Arc::from(&*fields.to_bytes()),
-            fields: Arc::new(fields),
-        };
-        let growth = stored.footprint().saturating_sub(before);
-        self.charge_run(run_index, growth);
-    }
-
-    fn charge_run(&mut self, run_index: u32, bytes: u64) {
         let (run, usage) = self.runs.get_with_usage(run_index);
-        usage[&run.namespace].remove(run);
-        run.footprint += bytes;
-        usage[&run.namespace].add(run);
+        run.replace_context(fields, usage);
     }
 
     /// Lets the steps of a run add no more work, because its submitter has lost the right to.
     pub fn on_submitter_lost(&mut self, run: RunNo) {
         if let Some(run_index) = self.runs.index_of(run) {
-            self.runs.get_mut(run_index).has_lost_submitter = true;
+            self.runs.get_mut(run_index).on_submitter_lost();
         }
-    }
-
-    /// Queues a sweep, which ends waiting nodes and cancels running ones.
-    fn sweep(&mut self, run_index: u32) {
-        self.runs
-            .get_mut(run_index)
-            .agenda
-            .push(AgendaItem::Sweep { row: 0 });
-        self.touch(run_index);
-        self.enqueue_run(run_index);
     }
 
     /// Makes the scheduler re-examine the run's queues.
     pub(crate) fn touch(&mut self, run_index: u32) {
         let run = self.runs.get_mut(run_index);
-        if !run.is_touched {
-            run.is_touched = true;
-            self.touched.push(run_index);
-        }
+        run.touch(run_index, &mut self.touched);
     }
 
     pub fn on_archived(&mut self, namespace: &Namespace, runs: &[RunNo]) -> Reply {

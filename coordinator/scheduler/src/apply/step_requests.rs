@@ -7,9 +7,8 @@ use dagmar_interpreter::retry::{CallReuse, RetryPlan, RetryPlanner};
 use dagmar_interpreter::rules::calls::CallError;
 use dagmar_interpreter::rules::retry_step::RestartTarget;
 use dagmar_interpreter::rules::streams::StreamError;
-use dagmar_interpreter::state::added_frames::FrameProgress;
 use dagmar_interpreter::state::budget::Threshold;
-use dagmar_interpreter::state::calls::{AcceptedRequests, Cleanup};
+use dagmar_interpreter::state::calls::Cleanup;
 use dagmar_interpreter::state::footprint;
 use dagmar_interpreter::state::run::{RunRow, parent_of};
 use dagmar_run_log::retry::RetrySelection;
@@ -89,9 +88,7 @@ impl SchedulerState {
         let accepted = self.runs.get(run_index).accepted_request_count(row);
         if let Some(duplicates) = accepted.checked_sub(first) {
             let count = accepted.max(first + requests.len() as u64);
-            let run = self.runs.get_mut(run_index);
-            run.accepted_requests
-                .insert(row, AcceptedRequests { fence, count });
+            self.runs.get_mut(run_index).accept_requests(row, count);
 
             let requester = Requester {
                 fence,
@@ -200,25 +197,14 @@ impl SchedulerState {
                 frame,
             } = rerun;
             let run = self.runs.get(run_index);
-            let call = run.calls(group).row(frame);
-            // This is requested again when the new definition has been compiled.
-            if run
-                .compiled_definition(group, call.next_definition())
-                .is_none()
-            {
-                continue;
-            }
-            // Later in the same entry, the call may have been cancelled or restarted.
-            if !call.is_wanted
-                || call.end.is_some()
-                || run.frame_progress(group, frame) != FrameProgress::Ended
-            {
+            if !run.can_rerun_call(group, frame) {
                 continue;
             }
 
             if let Some(plan) = self.plan_rerun(rerun) {
-                self.import_plan(entry, run_index, plan, units, out);
-                self.turn(run_index, entry, out).queue_call(group, frame);
+                let mut turn = self.turn(run_index, entry, out);
+                *units += turn.import_plan(plan);
+                turn.queue_call(group, frame);
             } else {
                 let outcome = CallOutcome::Failed(run.call_failure(group, frame));
                 self.turn(run_index, entry, out)

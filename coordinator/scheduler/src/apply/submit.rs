@@ -9,21 +9,16 @@
 use std::sync::Arc;
 
 use dagmar_interpreter::state::budget::Threshold;
-use dagmar_interpreter::state::footprint;
 use dagmar_interpreter::state::graph::{DecodedGraph, SharedGraph};
 use dagmar_interpreter::state::imported::{ImportedSteps, decode_steps};
-use dagmar_interpreter::state::node::NONE;
-use dagmar_interpreter::state::ready_queues::ReadyQueues;
-use dagmar_interpreter::state::run::{RunQuotaStatus, RunRow, StoredContext};
+use dagmar_interpreter::state::run::{RunRow, StoredContext};
 use dagmar_interpreter::state::staging::{ChunkError, GraphError, StagedChunk};
-use dagmar_run_log::{NodeCounts, RunStatus};
 use dagmar_state_types::effect::{ApplyOutput, Effect, EntryContext, RunEvent};
 use dagmar_state_types::payload::{Payload, StagedPart, decode_parameters};
 use dagmar_state_types::reply::{Refusal, Reply};
 use dagmar_types::context::RunContext;
-use dagmar_types::ids::{Digest, LogIndex, RunId, RunNo};
+use dagmar_types::ids::{Digest, RunId, RunNo};
 use dagmar_types::namespace::Namespace;
-use dagmar_types::scope::{Scope, ValueView};
 use dagmar_types::value::Value;
 
 use super::children::ParentStep;
@@ -176,27 +171,26 @@ impl SchedulerState {
         };
         let graph = self.shared_graph(namespace, submit.graph, threshold)?;
 
-        let run_bytes = graph.footprint
-            + submission_footprint(&submit.tag, &context, &parameters, steps.as_ref());
+        let number = RunNo(self.last_run.0 + 1);
+        let tag = submit.tag.into();
+        let mut run = RunRow::new(
+            number,
+            namespace.clone(),
+            id.clone(),
+            tag,
+            graph,
+            context,
+            entry,
+        )
+        .with_inputs(&parameters, generation, steps);
         // Frames are charged as they open and end. A run without room for them would only fail later.
-        let frame_bytes = graph.footprint_of_frames();
-        self.check_room(namespace, run_bytes + frame_bytes, threshold)?;
-        let classes = self.intern_classes(namespace, &graph.graph, 0, entry.now)?;
+        let bytes = run.footprint + run.graph.footprint_of_frames();
+        self.check_room(namespace, bytes, threshold)?;
+        let classes = self.intern_classes(namespace, &run.graph.graph, 0, entry.now)?;
 
         // Nothing can refuse the run from here on.
-        self.last_run = RunNo(self.last_run.0 + 1);
-        let number = self.last_run;
-        let mut run = new_run(number, id.clone(), graph, &parameters);
+        self.last_run = number;
         run.add_queues(&classes);
-        run.footprint = run_bytes;
-        run.tag = submit.tag.into();
-        run.context = context;
-        run.namespace = namespace.clone();
-        run.submitted = entry.wall;
-        run.first_index = entry.index;
-        run.generation = generation;
-        run.imported = steps.map(Arc::new);
-
         self.add_run(entry, run, out);
         if let Some(parent) = parent {
             self.turn(parent.run_index, entry, out)
@@ -209,7 +203,7 @@ impl SchedulerState {
     /// they expire.
     pub fn drop_staged(&mut self, namespace: &Namespace, payloads: &[Digest]) {
         for digest in payloads {
-            self.staging[namespace].payloads.remove(digest);
+            self.staging[namespace].discard(*digest);
         }
     }
 
@@ -232,7 +226,7 @@ impl SchedulerState {
         out.effects.push(Effect::Event(started));
 
         self.turn(run_index, entry, out).open_root_frame();
-        self.runs.get_mut(run_index).awaits_admission = true;
+        self.runs.get_mut(run_index).await_admission();
     }
 
     fn take_parameters(
@@ -402,102 +396,5 @@ impl SchedulerState {
             }
         }
         (edges_left / edges_per_unit) as u32
-    }
-}
-
-/// The footprint of a new run without its graph.
-pub(super) fn submission_footprint(
-    tag: &str,
-    context: &StoredContext,
-    parameters: &[(Arc<str>, Value)],
-    steps: Option<&ImportedSteps>,
-) -> u64 {
-    let parameters: u64 = parameters
-        .iter()
-        .map(|(name, value)| footprint::of_value(name, value))
-        .sum();
-    let steps = steps.map_or(0, ImportedSteps::footprint);
-    footprint::RUN + tag.len() as u64 + context.footprint() + parameters + steps
-}
-
-/// A run that has done nothing yet. The caller fills in the rest of the submission, such as the
-/// namespace and the context.
-pub(super) fn new_run(
-    number: RunNo,
-    id: RunId,
-    graph: Arc<SharedGraph>,
-    parameters: &[(Arc<str>, Value)],
-) -> RunRow {
-    let initial = parameters
-        .iter()
-        .fold(ValueView::default(), |view, (name, value)| {
-            view.with(name, 0, value.clone())
-        });
-    let counts = NodeCounts {
-        waiting: graph.step_counts[0],
-        ..NodeCounts::default()
-    };
-    RunRow {
-        number,
-        id,
-        tag: "".into(),
-        graph,
-        queues: ReadyQueues::default(),
-        queue_of: Arc::default(),
-        initial_scope: Arc::new(Scope {
-            overlay: initial,
-            base: None,
-        }),
-        context: StoredContext::default(),
-        namespace: Namespace::DEFAULT,
-        status: RunStatus::Running,
-        stop: None,
-        submitted: Default::default(),
-        ended: None,
-        generation: 0,
-        imported: None,
-        first_index: LogIndex::default(),
-        last_index: LogIndex::default(),
-        counts,
-        leases: 0,
-        time_limit_timer: NONE,
-        nodes: Default::default(),
-        frames: Default::default(),
-        trials: Default::default(),
-        groups: Default::default(),
-        deciding: Default::default(),
-        awaiting_content: Default::default(),
-        streams: Default::default(),
-        awaiting_approval: Default::default(),
-        waits: Default::default(),
-        approvals: Default::default(),
-        wait_ends: Default::default(),
-        child_results: Default::default(),
-        lists: Default::default(),
-        decision_errors: Default::default(),
-        finalizer_timers: Default::default(),
-        is_force_cancelled: false,
-        paused_by: None,
-        retried_by: Default::default(),
-        memory_increases: Default::default(),
-        avoidances: Default::default(),
-        gangs: Default::default(),
-        resident_workers: Default::default(),
-        ended_nodes: Default::default(),
-        open_frames: Default::default(),
-        free_frames: Default::default(),
-        agenda: Vec::new(),
-        awaits_admission: false,
-        quota_status: RunQuotaStatus::Uncounted,
-        is_queued: false,
-        is_touched: false,
-        footprint: 0,
-        open_steps: 0,
-        accepted_requests: Default::default(),
-        refused_steps: Default::default(),
-        has_lost_submitter: false,
-        throttled_maps: Default::default(),
-        last_resumed_map: 0,
-        is_abandoned: false,
     }
 }

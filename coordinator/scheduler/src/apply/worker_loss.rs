@@ -15,7 +15,6 @@ use dagmar_types::lease::ReturnedLease;
 use dagmar_types::time::Span;
 
 use crate::state::SchedulerState;
-use crate::state::worker::Readiness;
 
 /// A live lease of a worker, as it was when `snapshot_leases` listed it.
 pub(super) struct LeaseSnapshot {
@@ -65,7 +64,7 @@ impl SchedulerState {
         *units += count;
         self.suspend(worker, entry);
         if loses_all {
-            self.workers.get_mut(worker).readiness = Readiness::Lost;
+            self.workers.get_mut(worker).lose();
         }
 
         let started: SortedSet<_> = started.iter().collect();
@@ -180,7 +179,7 @@ impl SchedulerState {
             return self.on_rank_expired(entry, fence, &lease, expiry, out);
         }
         self.release_lease(fence, &lease);
-        self.leases.set_live(fence, false);
+        self.leases.expire(fence);
         self.accept_expiry(entry, fence, &lease, expiry, out);
     }
 
@@ -232,14 +231,7 @@ impl SchedulerState {
         }
 
         let isolated = self.placer.intern_isolated(lease.class, entry.now);
-        let index = run.queues.len() as u32;
-        let queue = run
-            .queues
-            .iter_mut()
-            .find(|queue| queue.class == lease.class);
-        if let Some(queue) = queue.filter(|queue| queue.isolated.is_none()) {
-            queue.isolated = Some(index);
-            run.queues.add(isolated);
+        if run.queues.add_isolated(lease.class, isolated) {
             self.add_to_classes(lease.run_index);
         }
     }
@@ -297,13 +289,9 @@ impl SchedulerState {
             return false;
         }
 
-        self.leases.set_live(fence, true);
-        let Some(lease) = self.leases.get_mut(fence) else {
-            return false;
-        };
-        lease.is_recalled = false;
         let run_index = lease.run_index;
         let node = lease.node;
+        self.leases.reacquire(fence);
         self.occupy(fence, has_cpus);
         self.turn(run_index, entry, out).on_lease_reacquired(node);
         true

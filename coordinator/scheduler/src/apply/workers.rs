@@ -4,25 +4,17 @@
 //! a `WorkerHello`, which opens a session. Only a ready worker is granted leases; a suspended one
 //! keeps those that it has until it reconnects or is declared lost.
 
-use std::sync::Arc;
-
 use dagmar_interpreter::rules::lease_expiry::{LeaseExpiry, LeaseLoss};
-use dagmar_interpreter::state::lease::NO_FENCE;
 use dagmar_state_types::effect::{ApplyOutput, Effect, EntryContext};
 use dagmar_state_types::reply::Reply;
 use dagmar_state_types::ruleset::Ruleset;
-use dagmar_types::collections::{SortedMap, SortedSet};
-use dagmar_types::graph::LIFETIME;
+use dagmar_types::collections::SortedMap;
 use dagmar_types::ids::{ClusterId, Fence, Incarnation, Session, WorkerId, WorkerNo};
 use dagmar_types::lease::{HeldFence, LeaseState};
-use dagmar_types::namespace::NamespaceSet;
-use dagmar_types::time::Span;
-use dagmar_types::usage::Enforcement;
 
 use super::worker_loss::LeaseSnapshot;
 use crate::command::WorkerHello;
 use crate::state::SchedulerState;
-use crate::state::gpu_shares::GpuShares;
 use crate::state::worker::{LeaderEpoch, Readiness, WorkerRow};
 
 /// What a new incarnation of a worker knows of the trials of the previous one.
@@ -51,14 +43,7 @@ impl SchedulerState {
         let previous = self.leader_epoch;
         for number in self.workers.all_numbers() {
             // The new epoch changes every worker, and `get_mut` tells the indexes so.
-            let worker = self.workers.get_mut(number);
-            // This worker never became ready under the previous leader. Store when its suspension
-            // began, or each change of leader would postpone the loss of its leases.
-            if worker.readiness == Readiness::Ready && worker.leader_epoch != previous.number {
-                worker.readiness = Readiness::Suspended {
-                    since: previous.since,
-                };
-            }
+            self.workers.get_mut(number).on_epoch_ended(previous);
         }
 
         self.leader_epoch = LeaderEpoch {
@@ -88,7 +73,7 @@ impl SchedulerState {
     pub fn on_hello(
         &mut self,
         entry: EntryContext,
-        hello: WorkerHello,
+        mut hello: WorkerHello,
         out: &mut ApplyOutput,
     ) -> Reply {
         if hello.enforces_pools {
@@ -108,30 +93,8 @@ impl SchedulerState {
 
         let is_newer = hello.incarnation.number > row.incarnation.number;
         let has_intact_records = hello.incarnation.has_records_of(row.incarnation);
-        row.incarnation = hello.incarnation;
-        row.name = hello.name.into();
-        row.labels = hello.labels.into();
-        row.binary_version = hello.binary_version.into();
-        row.enforcement = hello.enforcement;
-        row.namespaces = hello.namespaces;
-        row.protocol_version = hello.protocol_version;
-        row.certificate = hello.certificate;
-
-        // In a hello, `LIFETIME` is the time that the worker had left when it started. The state
-        // stores the log time of its termination instead. A worker repeats the same amount whenever
-        // it reconnects, so only the first hello of an incarnation sets that time.
-        let known_termination = if is_newer { None } else { row.terminates_at() };
-        let mut resources = hello.resources;
-        for (_, amount) in resources.iter_mut().filter(|(name, _)| name == LIFETIME) {
-            let time_left = Span(*amount);
-            let terminates_at = known_termination.unwrap_or(entry.now + time_left);
-            *amount = terminates_at.0;
-        }
-
-        row.resources = resources.into();
-        row.lost_after = self.ruleset.lost_after_for(hello.lost_after);
-        row.unhealthy_reason = hello.unhealthy_reason.map(Arc::from);
-        let previous = std::mem::replace(&mut row.cpu_millis, hello.cpu_millis);
+        let previous = row.cpu_millis;
+        row.on_hello(&mut hello, entry.now, &self.ruleset);
         self.workers.capacity += u64::from(hello.cpu_millis);
         self.workers.capacity -= u64::from(previous);
         // No grants until the leader has reconciled the worker's trials and proposes `WorkerReady`.
@@ -199,35 +162,9 @@ impl SchedulerState {
             id: hello.worker,
             incarnation: hello.incarnation,
             name: hello.name.as_str().into(),
-            cpu_millis: 0,
-            labels: [].into(),
             lost_after: self.ruleset.lost_after,
-            session: Session::default(),
             readiness: Readiness::Suspended { since: entry.now },
-            leader_epoch: 0,
-            used_cpu_millis: 0,
-            overcommitted_millis: SortedMap::new(),
-            leases_by_namespace: SortedMap::new(),
-            leases: 0,
-            charged: 0,
-            recalled: 0,
-            first_lease: NO_FENCE,
-            last_lease: NO_FENCE,
-            first_prefetched: NO_FENCE,
-            reserved_for: SortedMap::new(),
-            is_draining: false,
-            unhealthy_reason: None,
-            binary_version: Arc::default(),
-            enforcement: Enforcement::None,
-            namespaces: NamespaceSet::All,
-            protocol_version: 0,
-            certificate: None,
-            resources: Arc::default(),
-            used_resources: SortedMap::new(),
-            gpu_shares: GpuShares::default(),
-            processes: SortedMap::new(),
-            waiting: SortedSet::new(),
-            isolated: SortedSet::new(),
+            ..WorkerRow::default()
         })
     }
 
@@ -261,9 +198,7 @@ impl SchedulerState {
 
     fn make_worker_ready(&mut self, worker: WorkerNo, session: Session) {
         let row = self.workers.get_mut(worker);
-        row.session = session;
-        row.readiness = Readiness::Ready;
-        row.leader_epoch = self.leader_epoch.number;
+        row.make_ready(session, self.leader_epoch);
         row.charge_prefetched(&mut self.leases, &self.placer.classes);
         self.placer.candidates.insert(worker);
     }
@@ -288,11 +223,9 @@ impl SchedulerState {
 
     /// The worker keeps its leases and gets no new ones.
     pub(super) fn suspend(&mut self, worker: WorkerNo, entry: EntryContext) {
-        let leader_epoch = self.leader_epoch;
-        let row = self.workers.get_mut(worker);
-        // Keep the original time, so that suspending again does not postpone the loss of leases.
-        let since = row.suspended_since(leader_epoch).unwrap_or(entry.now);
-        row.readiness = Readiness::Suspended { since };
+        self.workers
+            .get_mut(worker)
+            .suspend(entry.now, self.leader_epoch);
         self.unreserve_worker(worker);
     }
 
@@ -316,13 +249,14 @@ impl SchedulerState {
     }
 
     pub(crate) fn recall_lease(&mut self, fence: Fence, out: &mut ApplyOutput) {
-        let Some(lease) = self.leases.get_mut(fence) else {
+        let Some(lease) = self.leases.get(fence) else {
             return;
         };
         let worker = lease.worker;
-        if !std::mem::replace(&mut lease.is_recalled, true) {
+        if !lease.is_recalled {
             self.workers.get_mut(worker).recalled += 1;
         }
+        self.leases.recall(fence);
         out.effects.push(Effect::Recall { worker, fence });
     }
 
@@ -385,7 +319,8 @@ impl SchedulerState {
         }
         // The old cluster may have started exclusive processes and granted fences after the backup.
         // Wait for those processes to stop, and continue above those fences.
-        self.lost_processes.unknown_until = Some(entry.now + self.ruleset.lost_after_min);
+        self.lost_processes
+            .on_restored(entry.now + self.ruleset.lost_after_min);
         self.leases.advance_epoch();
         Reply::Done
     }

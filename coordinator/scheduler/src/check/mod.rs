@@ -5,13 +5,11 @@
 //! them from the rows, the slow and obvious way, and compare. They hold only between log entries.
 
 mod census;
-mod gangs;
 mod placement;
 mod quotas;
 
-use dagmar_interpreter::state::lease::{LeaseRow, NO_FENCE, RECORDED_OUTCOMES_MAX};
+use dagmar_interpreter::state::lease::{LeaseRow, NO_FENCE};
 use dagmar_interpreter::state::node::NodeFlags;
-use dagmar_interpreter::state::run::RunRow;
 use dagmar_interpreter::state::timer::TimerEvent;
 use dagmar_run_log::NodeStatus;
 use dagmar_state_types::holds;
@@ -178,8 +176,8 @@ impl SchedulerState {
                 "run {} has leases before its admission",
                 run.number
             );
-            self.check_waits(run)?;
-            self.check_gangs(run)?;
+            run.check_waits(&self.timers)?;
+            run.check_gangs(&self.leases, self.is_local())?;
 
             if run.is_queued {
                 queued.insert(run_index);
@@ -194,35 +192,11 @@ impl SchedulerState {
         self.check_timers_have_runs()
     }
 
-    fn check_waits(&self, run: &RunRow) -> Result<(), String> {
-        for (node, wait) in &run.waits {
-            let event = Some(TimerEvent::Wait {
-                run: run.number,
-                node: *node,
-            });
-            let owns_timer = wait
-                .timer
-                .is_none_or(|timer| self.timers.rows.get(timer).event == event);
-            holds!(
-                owns_timer,
-                "run {}: row {node} waits for another's timer",
-                run.number
-            );
-            holds!(
-                !run.nodes.get(*node).status.has_ended(),
-                "row {node} waits after its end"
-            );
-        }
-        Ok(())
-    }
-
     fn check_timers_have_runs(&self) -> Result<(), String> {
         for row in self.timers.rows.iter() {
-            let Some(due) = row.event else { continue };
-            let (TimerEvent::Backoff { run, .. }
-            | TimerEvent::Wait { run, .. }
-            | TimerEvent::RunTimeLimit { run }
-            | TimerEvent::FinalizerTimeLimit { run, .. }) = due;
+            let Some(run) = row.event.map(TimerEvent::run) else {
+                continue;
+            };
             holds!(
                 self.runs.index_of(run).is_some(),
                 "a timer of run {run}, which does not exist"
@@ -234,10 +208,6 @@ impl SchedulerState {
     fn check_leases(&self) -> Result<(), String> {
         let mut live_by_run: SortedMap<u32, u32> = SortedMap::new();
         for (fence, lease) in self.leases.iter() {
-            holds!(
-                fence.0 <= self.leases.last_fence,
-                "fence {fence} was never granted"
-            );
             let Some(run) = self.runs.rows.get(lease.run_index) else {
                 return Err(format!("fence {fence} belongs to no run"));
             };
@@ -273,7 +243,7 @@ impl SchedulerState {
             *live_by_run.entry(lease.run_index).or_default() += u32::from(lease.is_live);
         }
 
-        self.check_recorded_outcomes()?;
+        self.leases.check_fences()?;
 
         for (run_index, run) in self.runs.unarchived() {
             let leases = live_by_run.get(&run_index).copied().unwrap_or(0) + run.gangs.len() as u32;
@@ -287,33 +257,6 @@ impl SchedulerState {
                 leased_tasks == leases,
                 "run {}: {leased_tasks} nodes, {leases} leases",
                 run.number
-            );
-        }
-        Ok(())
-    }
-
-    /// Checks the ring buffer of recent outcomes, which detects duplicates.
-    fn check_recorded_outcomes(&self) -> Result<(), String> {
-        holds!(
-            self.leases.recorded.len() as u64 <= RECORDED_OUTCOMES_MAX,
-            "too many outcomes"
-        );
-        for (row, recorded) in (0..).zip(self.leases.recorded.iter()) {
-            if recorded.fence == NO_FENCE {
-                continue;
-            }
-            let fence = Fence(recorded.fence);
-            holds!(
-                fence.0 <= self.leases.last_fence,
-                "fence {fence} was never granted"
-            );
-            holds!(
-                fence.0 % RECORDED_OUTCOMES_MAX == row,
-                "fence {fence} is in row {row}"
-            );
-            holds!(
-                self.leases.get(fence).is_none(),
-                "fence {fence} is recorded and still open"
             );
         }
         Ok(())

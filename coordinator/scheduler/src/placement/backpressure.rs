@@ -40,8 +40,7 @@ impl SchedulerState {
             if backpressure != run.queues[index].backpressure {
                 let queues = &mut self.runs.get_mut(run_index).queues;
                 has_released |= queues[index].backpressure == Backpressure::Holding;
-                queues[index].backpressure = backpressure;
-                queues.note_change(index);
+                queues.apply_backpressure(index, backpressure);
             }
         }
         has_released

@@ -89,7 +89,7 @@ impl SchedulerState {
     pub(super) fn requeue_run(&mut self, run_index: u32) {
         self.review_backpressure(run_index);
         let run = self.runs.get_mut(run_index);
-        run.is_touched = false;
+        run.on_reviewed();
         let number = run.number;
         let leases = listing_key(run);
         let may_run = run.is_live() && run.may_start();
@@ -104,21 +104,21 @@ impl SchedulerState {
         }
         while let Some(index) = run.queues.next_to_review() {
             self.census.queues.note_change(run_index, index);
-            let queue = &mut run.queues[index];
-            let key = (may_run && queue.has_startable()).then_some(leases);
-            if key.is_none() && queue.key.is_none() {
+            let key = (may_run && run.queues[index].has_startable()).then_some(leases);
+            let old_key = run.queues.relist(index, key);
+            if key.is_none() && old_key.is_none() {
                 continue;
             }
 
+            let queue = &run.queues[index];
             let class = &mut self.placer.classes[queue.class];
-            match queue.key {
+            match old_key {
                 Some(leases) => {
                     class.waiting.remove(&listing(leases));
                 }
                 None => class.note_new_run(self.time),
             }
             class.waiting.extend(key.map(listing));
-            queue.key = key;
             class.set_ready(run_index, queue.listed_len());
             self.placer.changed_classes.insert(queue.class);
         }
@@ -151,10 +151,12 @@ impl SchedulerState {
     pub(crate) fn remove_from_classes(&mut self, run_index: u32) {
         let run = self.runs.get_mut(run_index);
         let mut left = Vec::new();
-        for (index, queue) in run.queues.iter_mut().enumerate() {
+        for index in 0..run.queues.len() {
+            let old_key = run.queues.relist(index, None);
+            let queue = &run.queues[index];
             self.census.queues.note_change(run_index, index);
             let class = &mut self.placer.classes[queue.class];
-            if let Some(leases) = queue.key.take() {
+            if let Some(leases) = old_key {
                 class.waiting.remove(&WaitingRun {
                     leases,
                     run: run.number,

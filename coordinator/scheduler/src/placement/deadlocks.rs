@@ -200,8 +200,7 @@ impl SchedulerState {
 
     /// Stops the process but not its step, which becomes ready again and spends no attempt.
     fn evict(&mut self, fence: Fence, out: &mut ApplyOutput) {
-        if let Some(lease) = self.leases.get_mut(fence) {
-            lease.is_evicted = true;
+        if let Some(lease) = self.leases.evict(fence) {
             let worker = lease.worker;
             out.effects.push(Effect::Cancel { worker, fence });
         }
@@ -246,10 +245,9 @@ impl SchedulerState {
         entry: EntryContext,
         out: &mut ApplyOutput,
     ) {
-        let Some(lease) = self.leases.get_mut(fence) else {
+        let Some(lease) = self.leases.let_producer_continue(fence) else {
             return;
         };
-        lease.has_blocked_consumers = true;
         let LeaseRow {
             run_index, node, ..
         } = *lease;

@@ -7,7 +7,7 @@
 //! ranks.
 
 use dagmar_interpreter::state::class::ClassNo;
-use dagmar_interpreter::state::gang::{Gang, Rank};
+use dagmar_interpreter::state::gang::Gang;
 use dagmar_interpreter::state::lease::LeaseRow;
 use dagmar_state_types::effect::{ApplyOutput, Effect, EntryContext};
 use dagmar_types::ids::{Fence, WorkerNo};
@@ -114,31 +114,15 @@ impl SchedulerState {
         entry: EntryContext,
         out: &mut ApplyOutput,
     ) -> u32 {
-        let mut ranks: Vec<Rank> = Vec::new();
-        for &worker in workers {
-            self.use_reservation(class, worker);
-            match ranks.first() {
-                None => self.grant(trial, class, worker, GrantKind::Free, entry, out),
-                Some(first) => self.grant_further_rank(first.fence, worker, out),
-            }
-            ranks.push(Rank {
-                fence: Fence(self.leases.last_fence),
-                worker,
-                barrier: None,
-                checkpoint: None,
-                end: None,
-            });
+        self.use_reservation(class, workers[0]);
+        let first = self.grant(trial, class, workers[0], GrantKind::Free, entry, out);
+        for worker in &workers[1..] {
+            self.use_reservation(class, *worker);
+            self.grant_further_rank(first, *worker, out);
         }
-        let gang = Gang {
-            ranks,
-            address: None,
-            has_started: false,
-            is_stopping: false,
-        };
         self.runs
             .get_mut(trial.run_index)
-            .gangs
-            .insert(trial.row, gang);
+            .start_gang(trial.row, workers);
 
         self.placer.classes[class].turns_lost = 0;
         self.restart_gang_wait(class);
@@ -153,8 +137,7 @@ impl SchedulerState {
         let Some(lease) = self.leases.get(first).cloned() else {
             return;
         };
-        self.leases.last_fence += 1;
-        let fence = Fence(self.leases.last_fence);
+        let fence = self.leases.next_fence();
         self.leases.insert(fence, LeaseRow { worker, ..lease });
         self.note_grant(lease.class, worker);
         let is_charged = true;

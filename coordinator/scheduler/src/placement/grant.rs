@@ -5,7 +5,7 @@
 //! `is_unfinished` asks for another entry in which to continue.
 
 use dagmar_interpreter::state::class::ClassNo;
-use dagmar_interpreter::state::lease::{LeaseRow, NO_FENCE};
+use dagmar_interpreter::state::lease::LeaseRow;
 use dagmar_run_log::NodeStatus;
 use dagmar_state_types::effect::{ApplyOutput, Effect, EntryContext};
 use dagmar_types::collections::SortedSet;
@@ -496,21 +496,12 @@ impl SchedulerState {
         kind: GrantKind,
         entry: EntryContext,
         out: &mut ApplyOutput,
-    ) {
-        let run = self.runs.get_mut(run_index);
-        run.dequeue(self.placer.classes[class].queue_in(run_index), row);
-        run.leases += 1;
-
-        self.leases.last_fence += 1;
-        let fence = Fence(self.leases.last_fence);
-        let node = run.nodes.get_mut(row);
-        let old_fence = Fence(std::mem::replace(&mut node.fence, fence.0));
-        node.status = NodeStatus::Leased;
-        let was_leased_before = old_fence.0 != NO_FENCE;
-        if was_leased_before {
-            // From now on, an outcome under the older fence is refused.
-            self.leases.remove(old_fence);
-        }
+    ) -> Fence {
+        let queue = self.placer.classes[class].queue_in(run_index);
+        let fence = self
+            .runs
+            .get_mut(run_index)
+            .lease(queue, row, &mut self.leases);
 
         let (process, setup) = match kind {
             GrantKind::InProcess(open) => (Some(open.id), Some(open.setup)),
@@ -531,19 +522,10 @@ impl SchedulerState {
             class,
             worker,
             is_live: true,
-            is_charged,
-            is_recalled: false,
-            is_waiting: false,
-            is_overcommitted: false,
-            has_blocked_consumers: false,
-            is_evicted: false,
             process,
-            awaits_process: false,
             setup,
             granted_at: entry.index.0,
-            // `occupy` sets the neighbours below.
-            previous: NO_FENCE,
-            next: NO_FENCE,
+            ..LeaseRow::default()
         };
         self.leases.insert(fence, lease);
 
@@ -553,5 +535,6 @@ impl SchedulerState {
         out.effects.push(Effect::Start { worker, fence });
         let mut turn = self.turn(run_index, entry, out);
         turn.report_status(row, NodeStatus::Ready, NodeStatus::Leased);
+        fence
     }
 }

@@ -1,18 +1,13 @@
 //! Affinity for resident processes: a step with `reuse` returns to a worker that has run its
 //! function, because that worker has already loaded what the function needs.
 //!
-//! This only chooses among workers with capacity; no step waits for a process. Changing the
-//! constant below needs a new rule level.
+//! This only chooses among workers with capacity; no step waits for a process.
 
 use dagmar_interpreter::state::class::ClassNo;
-use dagmar_interpreter::state::run::RunRow;
 use dagmar_types::ids::WorkerNo;
 
 use super::class::ReadyTrial;
 use crate::state::SchedulerState;
-
-/// The number of workers tracked per function.
-const WORKERS_MAX: usize = 16;
 
 impl SchedulerState {
     /// Among the workers with capacity that the trial does not avoid, chooses the one that has run
@@ -26,16 +21,4 @@ impl SchedulerState {
                 && self.avoided_until(run, trial.row, class, *worker).is_none()
         })
     }
-}
-
-/// Records that a worker has run the task at `row`. The most recent worker is listed first.
-pub(crate) fn record_resident(run: &mut RunRow, row: u32, worker: WorkerNo) {
-    let task = run.task_of(row).map(|task| run.graph.graph.task(task));
-    let Some(function) = task.and_then(|task| task.resident_function()) else {
-        return;
-    };
-    let workers = run.resident_workers.entry(function.into()).or_default();
-    workers.retain(|other| *other != worker);
-    workers.truncate(WORKERS_MAX - 1);
-    workers.insert(0, worker);
 }

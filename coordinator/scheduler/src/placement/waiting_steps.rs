@@ -72,23 +72,18 @@ impl SchedulerState {
         if before.is_waiting == is_waiting || before.process.is_some() {
             return;
         }
-        let lease = LeaseRow {
-            is_waiting,
-            is_overcommitted: !is_waiting && before.is_live && !self.could_get_cpus(&before),
-            ..before
-        };
-        if let Some(row) = self.leases.get_mut(fence) {
-            *row = lease.clone();
-        }
+        let is_overcommitted = !is_waiting && before.is_live && !self.could_get_cpus(&before);
+        self.leases
+            .on_waiting_changed(fence, is_waiting, is_overcommitted);
         // An expired lease occupies nothing. It needs the flag only if it is reacquired.
-        if !lease.is_live {
+        if !before.is_live {
             return;
         }
 
-        let worker = self.workers.get_mut(lease.worker);
+        let worker = self.workers.get_mut(before.worker);
         worker.on_waiting_changed(&mut self.leases, fence, &before, &self.placer.classes);
 
-        let class = &self.placer.classes[lease.class];
+        let class = &self.placer.classes[before.class];
         let namespace = class.namespace.clone();
         let cpus = Allocation {
             cpu_millis: class.cpu_millis().into(),
@@ -97,11 +92,11 @@ impl SchedulerState {
         let account = self.placer.account_mut(&namespace);
         if is_waiting {
             account.used = account.used.minus(cpus);
-            self.placer.candidates.insert(lease.worker);
-            self.count_waiting(fence, &lease, WaitChange::Began);
+            self.placer.candidates.insert(before.worker);
+            self.count_waiting(fence, &before, WaitChange::Began);
         } else {
             account.used = account.used.plus(cpus);
-            self.count_waiting(fence, &lease, WaitChange::Ended);
+            self.count_waiting(fence, &before, WaitChange::Ended);
         }
     }
 
@@ -125,10 +120,10 @@ impl SchedulerState {
 
         for (worker, namespace) in entitled {
             for fence in Vec::from_iter(self.leases_of(worker)) {
-                if let Some(lease) = self.leases.get_mut(fence)
+                if let Some(lease) = self.leases.get(fence)
                     && self.placer.classes[lease.class].namespace == namespace
                 {
-                    lease.is_overcommitted = false;
+                    self.leases.admit_overcommitted(fence);
                 }
             }
             let row = self.workers.get_mut(worker);
@@ -164,19 +159,15 @@ impl SchedulerState {
 
         let run = self.runs.get_mut(lease.run_index);
         let account = self.placer.account_mut(&run.namespace);
-        let queue = &mut run.queues[index];
         if change == WaitChange::Began {
-            queue.waiting_leases += 1;
+            run.queues.count_waiting_leases(index, 1, limit);
             account.kept_by_waiting = account.kept_by_waiting.plus(kept);
             self.placer.waiting_leases.insert(fence);
         } else {
-            queue.waiting_leases -= 1;
+            run.queues.count_waiting_leases(index, -1, limit);
             account.kept_by_waiting = account.kept_by_waiting.minus(kept);
             self.placer.waiting_leases.remove(&fence);
         }
-
-        queue.is_held = limit.is_some_and(|limit| u64::from(queue.waiting_leases) >= limit);
-        run.queues.note_change(index);
         self.touch(lease.run_index);
     }
 

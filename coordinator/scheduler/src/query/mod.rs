@@ -17,7 +17,6 @@ mod requests;
 mod run_lists;
 mod run_view;
 mod start;
-mod step_progress;
 mod totals;
 mod unstarted;
 mod wait_reasons;

@@ -117,13 +117,8 @@ impl OutputOwnerSearch {
         };
         let end = run.trials.len().min(start + limit);
         for row in start..end {
-            let trial = run.trials.get(row as u32);
-            let Some(details) = &trial.details else {
-                continue;
-            };
-            self.examine_log(state, run, trial.worker, details.log);
-            for rank in &details.ranks {
-                self.examine_log(state, run, rank.worker, rank.log);
+            for (worker, log) in run.trials.get(row as u32).logs() {
+                self.examine_log(state, run, worker, log);
             }
         }
 

@@ -1,8 +1,8 @@
 //! The requests of runs that the leader and the workers have yet to answer.
 
 use dagmar_interpreter::query::DecisionRequest;
-use dagmar_types::ids::{RunId, RunNo};
-use dagmar_types::lease::ResidentFunction;
+use dagmar_types::ids::{Fence, RunId, RunNo, WorkerNo};
+use dagmar_types::lease::{ResidentFunction, StepProgress};
 
 use crate::state::SchedulerState;
 
@@ -15,11 +15,8 @@ impl SchedulerState {
 
     /// Whether the decision with this request number is still needed.
     pub fn awaits_decision(&self, run: RunNo, node: u32, ticket: u64) -> bool {
-        let Some(run_index) = self.runs.index_of(run) else {
-            return false;
-        };
-        let row = self.runs.get(run_index);
-        row.deciding.contains(&node) && row.nodes.get(node).decision_ticket() == ticket
+        let run_index = self.runs.index_of(run);
+        run_index.is_some_and(|run_index| self.runs.get(run_index).awaits_decision(node, ticket))
     }
 
     /// The decision request of the node at this row; None if it is no longer pending.
@@ -27,6 +24,19 @@ impl SchedulerState {
         self.runs
             .get(self.runs.index_of(run)?)
             .decision_request(node)
+    }
+
+    /// The progress of the trial with the lease `fence`; None unless `worker` holds that lease.
+    pub fn step_progress(
+        &self,
+        worker: WorkerNo,
+        fence: Fence,
+        from_delivery: u64,
+        max_bytes: usize,
+    ) -> Option<StepProgress> {
+        let lease = self.own_lease(worker, fence)?;
+        let run = self.runs.get(lease.run_index);
+        Some(run.progress_of_requests(fence, lease, from_delivery, max_bytes))
     }
 
     /// Whether a step that has not ended may call the function, however long it still has to wait.

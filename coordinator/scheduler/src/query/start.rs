@@ -164,7 +164,7 @@ fn trial_name(run: &RunRow, lease: &LeaseRow, path: Arc<str>, maps: Arc<[MapName
             .collect(),
         path,
         node: frame.node(row),
-        attempt: run.earlier_attempts(row) + u32::from(node.failed_attempts) + 1,
+        attempt: run.current_attempt(row),
         indices: if frame.is_root() {
             Arc::default()
         } else {

@@ -5,7 +5,7 @@
 
 use std::sync::Arc;
 
-use dagmar_interpreter::query::RunningTrials;
+use dagmar_interpreter::query::{RunningTrials, StepLocation};
 use dagmar_interpreter::state::class::ClassNo;
 use dagmar_interpreter::state::gang::GangPhase;
 use dagmar_interpreter::state::node::{NodeFlags, NodeSummary};
@@ -311,7 +311,7 @@ pub fn find_wait_reasons(
 
     let mut step = None;
     if let Some(path) = path {
-        step = find_step(run, path);
+        step = run.find_step(path);
         if step.is_none() {
             reasons.push(WaitReason::NoSuchStep);
             return reasons;
@@ -330,9 +330,7 @@ pub fn find_wait_reasons(
         }
         None => add_run_reasons(state, running, run, &mut reasons),
         Some(StepLocation::Row(row)) => add_node_reasons(state, running, run, row, &mut reasons),
-        Some(StepLocation::Ended(node)) => {
-            reasons.push(ended_reason(run, run.ended_nodes.get(node)))
-        }
+        Some(StepLocation::Ended(node)) => reasons.push(ended_reason(run, &node)),
         Some(StepLocation::Unopened { group: group_no }) => {
             let group = run.groups.get(group_no);
             let noun = run.frame_noun(group);
@@ -461,7 +459,7 @@ fn add_node_reasons(
     reasons: &mut Vec<WaitReason>,
 ) {
     let node = run.nodes.get(row);
-    let attempt = run.earlier_attempts(row) + u32::from(node.failed_attempts) + 1;
+    let attempt = run.current_attempt(row);
     match node.status {
         NodeStatus::Waiting => {
             if let Some(description) = run.describe_wait(row) {
@@ -741,10 +739,9 @@ fn withheld_reason(
     if let Some(pool) = &state.placer.classes[class].pool
         && !state.placer.has_slot(class)
     {
-        let attempt = run.earlier_attempts(row) + u32::from(run.nodes.get(row).failed_attempts) + 1;
         return Some(WaitReason::Pool {
             pool: pool.clone(),
-            attempt,
+            attempt: run.current_attempt(row),
             occupancy: Some(state.runs_in(&run.namespace).pool_occupancy(pool)),
         });
     }
@@ -968,90 +965,4 @@ fn first_step(run: &RunRow, queue: u32) -> String {
         }
     }
     String::new()
-}
-
-pub(crate) enum StepLocation {
-    /// The row of a node in an open frame.
-    Row(u32),
-    /// The index in `ended_nodes` of a node whose frame has ended.
-    Ended(u32),
-    /// A node of a frame that is not open yet.
-    Unopened { group: u32 },
-}
-
-/// The rows in which the rest of the path is looked up: an open frame's, or the block of an ended
-/// one.
-#[derive(Clone, Copy)]
-enum FrameRows {
-    Open(u32),
-    Ended(u32),
-}
-
-/// Follows a dot path from the root frame. Names of steps alternate with keys of frames, as in
-/// `each.3.fit`, and each turn of the loop consumes one name and the key after it.
-pub(crate) fn find_step(run: &RunRow, path: &str) -> Option<StepLocation> {
-    let mut segments = path.split('.');
-    let mut rows = FrameRows::Open(run.frames.get(0).first_row);
-    let mut section = SectionNo(0);
-    loop {
-        let node_no = run.graph.graph.section(section).find(segments.next()?)?;
-        let group = match rows {
-            FrameRows::Open(first) => run.nodes.get(first + node_no.0).group(),
-            FrameRows::Ended(block) => run.ended_nodes.get(block + node_no.0).group(),
-        };
-
-        let Some(key) = segments.next() else {
-            return Some(match rows {
-                FrameRows::Open(first) => StepLocation::Row(first + node_no.0),
-                FrameRows::Ended(block) => StepLocation::Ended(block + node_no.0),
-            });
-        };
-
-        let NodeKind::Composite(composite) = run.graph.graph.section(section).kind(node_no) else {
-            return None;
-        };
-        let composite = run.graph.graph.composite(composite);
-        // A composite that has not started has no group, and so no frames.
-        let group = group?;
-
-        let group_row = run.groups.get(group);
-        // A frame runs only one of the sections that were generated for its composite.
-        let mut frames = composite.frames_with_key(key).into_iter();
-        let (item, body) = frames.find(|(item, body)| match group_row.added_frame(*item) {
-            Some(added) => *body == added.body,
-            None => !composite.is_dynamic() || *body == group_row.body,
-        })?;
-        let is_reducer = composite.reducer() == Some(body);
-        if is_reducer && !group_row.is_reducing {
-            return Some(StepLocation::Unopened { group });
-        }
-
-        // A reducer runs in an additional frame after the last item.
-        let item = if is_reducer {
-            group_row.count - 1
-        } else {
-            item
-        };
-        if item >= group_row.count {
-            return None;
-        }
-        section = body;
-        rows = match item_rows(run, group, item) {
-            Some(rows) => rows,
-            None => return Some(StepLocation::Unopened { group }),
-        };
-    }
-}
-
-fn item_rows(run: &RunRow, group: u32, item: u32) -> Option<FrameRows> {
-    if let Some(frame) = run.frame_of_item(group, item) {
-        return Some(FrameRows::Open(frame.first_row));
-    }
-
-    let group = run.groups.get(group);
-    let range = group
-        .ranges
-        .iter()
-        .find(|range| (range.first..range.first + range.count).contains(&item));
-    range.map(|range| FrameRows::Ended(range.block))
 }

@@ -23,7 +23,7 @@ pub(crate) type RunQuotas = SortedMap<Namespace, QuotaRuns>;
 impl RunTable {
     pub fn set_quota_status(&mut self, run_index: u32, status: RunQuotaStatus) {
         let run = self.get_mut(run_index);
-        run.quota_status = status;
+        run.set_quota_status(status);
         let namespace = run.namespace.clone();
         let number = run.number;
         update_index(&mut self.quotas, &namespace, number, status);

@@ -8,12 +8,16 @@
 //! nothing itself: its process does, from the first lease in it until the last one ends. The same
 //! holds for a resident process that prefetches its next lease.
 
+use std::mem::take;
 use std::sync::Arc;
 
 use dagmar_interpreter::state::class::ClassNo;
 use dagmar_interpreter::state::lease::{LeaseRow, Leases, NO_FENCE};
+use dagmar_state_types::ruleset::Ruleset;
 use dagmar_types::collections::{SortedMap, SortedSet};
-use dagmar_types::graph::{GPU_SHARE, GPUS, PLACEMENT_WILDCARD, TERMINATION_TIME, amount_of};
+use dagmar_types::graph::{
+    GPU_SHARE, GPUS, LIFETIME, PLACEMENT_WILDCARD, TERMINATION_TIME, amount_of,
+};
 use dagmar_types::ids::{Fence, Incarnation, Session, WorkerId};
 use dagmar_types::member::MemberName;
 use dagmar_types::namespace::{Namespace, NamespaceSet};
@@ -21,10 +25,11 @@ use dagmar_types::time::{LogTime, Span};
 use dagmar_types::usage::Enforcement;
 
 use super::gpu_shares::GpuShares;
+use crate::command::WorkerHello;
 use crate::placement::SchedulingClass;
 use crate::placement::class::Reservation;
 
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub struct WorkerRow {
     pub id: WorkerId,
     pub(crate) incarnation: Incarnation,
@@ -91,13 +96,14 @@ pub struct SharedProcess {
     pub(crate) prefetched: Option<Fence>,
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Readiness {
     Ready,
     Suspended {
         since: LogTime,
     },
     /// The leases of this worker were taken away.
+    #[default]
     Lost,
 }
 
@@ -110,6 +116,59 @@ pub struct LeaderEpoch {
 }
 
 impl WorkerRow {
+    /// Takes the worker's description out of its hello.
+    pub(crate) fn on_hello(&mut self, hello: &mut WorkerHello, now: LogTime, ruleset: &Ruleset) {
+        let is_newer = hello.incarnation.number > self.incarnation.number;
+        self.cpu_millis = hello.cpu_millis;
+        self.incarnation = hello.incarnation;
+        self.name = take(&mut hello.name).into();
+        self.labels = take(&mut hello.labels).into();
+        self.binary_version = take(&mut hello.binary_version).into();
+        self.enforcement = hello.enforcement;
+        self.namespaces = take(&mut hello.namespaces);
+        self.protocol_version = hello.protocol_version;
+        self.certificate = take(&mut hello.certificate);
+
+        // In a hello, `LIFETIME` is the time that the worker had left when it started. The state
+        // stores the log time of its termination instead. A worker repeats the same amount whenever
+        // it reconnects, so only the first hello of an incarnation sets that time.
+        let known_termination = if is_newer { None } else { self.terminates_at() };
+        let mut resources = take(&mut hello.resources);
+        for (_, amount) in resources.iter_mut().filter(|(name, _)| name == LIFETIME) {
+            let time_left = Span(*amount);
+            let terminates_at = known_termination.unwrap_or(now + time_left);
+            *amount = terminates_at.0;
+        }
+
+        self.resources = resources.into();
+        self.lost_after = ruleset.lost_after_for(hello.lost_after);
+        self.unhealthy_reason = take(&mut hello.unhealthy_reason).map(Arc::from);
+    }
+
+    pub(crate) fn make_ready(&mut self, session: Session, leader_epoch: LeaderEpoch) {
+        self.session = session;
+        self.readiness = Readiness::Ready;
+        self.leader_epoch = leader_epoch.number;
+    }
+
+    pub(crate) fn suspend(&mut self, now: LogTime, leader_epoch: LeaderEpoch) {
+        // Keep the original time, so that suspending again does not postpone the loss of leases.
+        let since = self.suspended_since(leader_epoch).unwrap_or(now);
+        self.readiness = Readiness::Suspended { since };
+    }
+
+    /// If the worker never became ready under the leader that has gone, stores when its suspension
+    /// began. Each change of leader would otherwise postpone the loss of its leases.
+    pub(crate) fn on_epoch_ended(&mut self, ended: LeaderEpoch) {
+        if let Some(since) = self.suspended_since(ended) {
+            self.readiness = Readiness::Suspended { since };
+        }
+    }
+
+    pub(crate) fn lose(&mut self) {
+        self.readiness = Readiness::Lost;
+    }
+
     /// The milli-CPUs that are free for a namespace that has overcommitted none.
     pub fn free_cpu_millis(&self) -> u64 {
         let overcommitted: u64 = self.overcommitted_millis.values().sum();
@@ -199,20 +258,15 @@ impl WorkerRow {
         class: &SchedulingClass,
         is_charged: bool,
     ) {
-        let previous = self.last_lease;
-        if let Some(row) = leases.get_mut(fence) {
-            row.previous = previous;
-            row.next = NO_FENCE;
-            row.is_charged = is_charged;
-            row.awaits_process = class.is_resident
-                && row
-                    .process
-                    .is_some_and(|id| self.processes.contains_key(&id));
-        }
-
-        match leases.neighbour_mut(Fence(previous)) {
-            Some(row) if previous != NO_FENCE => row.next = fence.0,
-            _ => self.first_lease = fence.0,
+        let has_open_process = |lease: &LeaseRow| {
+            lease
+                .process
+                .is_some_and(|id| self.processes.contains_key(&id))
+        };
+        let awaits_process = class.is_resident && leases.get(fence).is_some_and(has_open_process);
+        leases.link(fence, self.last_lease, is_charged, awaits_process);
+        if self.last_lease == NO_FENCE {
+            self.first_lease = fence.0;
         }
         self.last_lease = fence.0;
         self.leases += 1;
@@ -308,10 +362,8 @@ impl WorkerRow {
         };
         process.leases -= 1;
         // Either the prefetched lease is the one that leaves, or it is its turn now.
-        if let Some(prefetched) = process.prefetched.take()
-            && let Some(lease) = leases.get_mut(prefetched)
-        {
-            lease.awaits_process = false;
+        if let Some(prefetched) = process.prefetched.take() {
+            leases.enter_process(prefetched);
         }
         if process.leases == 0 {
             self.processes.remove(&id);
@@ -383,15 +435,13 @@ impl WorkerRow {
         let Some(lease) = leases.get(fence).cloned() else {
             return;
         };
+        leases.unlink(&lease);
         let LeaseRow { previous, next, .. } = lease;
-        match leases.neighbour_mut(Fence(previous)) {
-            Some(row) if previous != NO_FENCE => row.next = next,
-            _ => self.first_lease = next,
+        if previous == NO_FENCE {
+            self.first_lease = next;
         }
-
-        match leases.neighbour_mut(Fence(next)) {
-            Some(row) if next != NO_FENCE => row.previous = previous,
-            _ => self.last_lease = previous,
+        if next == NO_FENCE {
+            self.last_lease = previous;
         }
         self.leases -= 1;
         self.recalled -= u32::from(lease.is_recalled);
@@ -420,7 +470,8 @@ impl WorkerRow {
     /// Gives free CPUs to the oldest prefetched leases.
     pub fn charge_prefetched(&mut self, leases: &mut Leases, classes: &[SchedulingClass]) {
         while self.first_prefetched != NO_FENCE {
-            let Some(row) = leases.get_mut(Fence(self.first_prefetched)) else {
+            let fence = Fence(self.first_prefetched);
+            let Some(row) = leases.get(fence) else {
                 return;
             };
             let class = &classes[row.class.0 as usize];
@@ -428,9 +479,9 @@ impl WorkerRow {
             if row.needs_cpus() && class.free_capacity(self) == 0 {
                 return;
             }
-            row.is_charged = true;
-            self.charge(Fence(self.first_prefetched), row, class);
+            self.charge(fence, row, class);
             self.first_prefetched = row.next;
+            leases.charge(fence);
         }
     }
 

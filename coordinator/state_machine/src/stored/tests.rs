@@ -979,7 +979,9 @@ fn a_snapshot_that_lacks_the_class_of_a_lease_is_refused() {
 fn a_snapshot_that_lacks_the_worker_of_a_process_is_refused() {
     let mut state = busy_harness().state;
     let (fence, _) = state.leases.iter().find(|(_, row)| row.is_live).unwrap();
-    state.scheduler.leases.get_mut(fence).unwrap().process = Some(fence);
+    let mut lease = state.scheduler.leases.remove(fence).unwrap();
+    lease.process = Some(fence);
+    state.scheduler.leases.load(fence, lease);
     state.scheduler.workers = State::new().scheduler.workers;
 
     let refused = RestoreError::Malformed("a process whose worker is missing");

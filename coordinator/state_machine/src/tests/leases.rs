@@ -187,7 +187,10 @@ fn an_outcome_repeated_after_the_deduplication_window_is_refused() {
 
     // As if this many leases had been granted in between.
     for state in [&mut harness.state, &mut harness.replica] {
-        state.scheduler.leases.last_fence += RECORDED_OUTCOMES_MAX - 2;
+        state
+            .scheduler
+            .leases
+            .skip_fences(RECORDED_OUTCOMES_MAX - 2);
     }
     harness.submit(&graph(&[task("c")]), &[]);
     harness.succeed("b", &[]);

@@ -38,7 +38,7 @@ impl SchedulerState {
             census.recount_run(run_index, self.runs.rows.get(run_index).as_deref());
         }
         census.recount_changed_queues(|run_index| self.runs.rows.get(run_index).as_deref());
-        self.leases.changed.dedup();
+        self.leases.dedup_changes();
         for &fence in &self.leases.changed {
             census.recount_lease(fence, self.leases.get(fence));
         }

@@ -5,54 +5,53 @@
 //! seen. All of this is read from the state, so a new leader can continue where the last one
 //! stopped.
 
-use dagmar_interpreter::state::calls::Calls;
-use dagmar_interpreter::state::footprint;
-use dagmar_types::ids::{Fence, WorkerNo};
+use dagmar_types::ids::Fence;
 use dagmar_types::lease::{CallDelivery, CallOutcome, StepProgress};
 
-use crate::state::SchedulerState;
+use crate::state::calls::Calls;
+use crate::state::footprint;
+use crate::state::lease::LeaseRow;
+use crate::state::run::RunRow;
 
 /// An upper bound for the size of a delivery in a message, without its outcome.
 const DELIVERY_BYTES: u64 = 64;
 
-impl SchedulerState {
-    /// The progress of the trial with the lease `fence`; None unless `worker` holds that lease.
-    /// The deliveries start at `from_delivery`, and end with the one that reaches `max_bytes`.
-    pub fn step_progress(
+impl RunRow {
+    /// The progress of the trial of a lease. The deliveries start at `from_delivery`, and end with
+    /// the one that reaches `max_bytes`.
+    pub fn progress_of_requests(
         &self,
-        worker: WorkerNo,
         fence: Fence,
+        lease: &LeaseRow,
         from_delivery: u64,
         max_bytes: usize,
-    ) -> Option<StepProgress> {
-        let lease = self.own_lease(worker, fence)?;
-        let run = self.runs.get(lease.run_index);
+    ) -> StepProgress {
         let row = lease.node;
-        let yield_limit = if lease.has_blocked_consumers || !run.produces_items(row) {
+        let yield_limit = if lease.has_blocked_consumers || !self.produces_items(row) {
             None
         } else {
-            run.yield_limit(row)
+            self.yield_limit(row)
         };
 
         let mut progress = StepProgress {
             fence,
-            accepted: run.accepted_request_count(row),
+            accepted: self.accepted_request_count(row),
             // The protocol has no separate value for "unlimited".
             yield_limit: yield_limit.unwrap_or(u64::MAX),
-            may_clean_up: run.is_cleaning_up(row),
+            may_clean_up: self.is_cleaning_up(row),
             deliveries: Vec::new(),
             next_delivery: from_delivery,
             delivery_end: 0,
         };
-        if let Some(group) = run.calls_group(row) {
+        if let Some(group) = self.calls_group(row) {
             add_deliveries(
                 &mut progress,
-                run.calls(group),
-                run.caller(row),
+                self.calls(group),
+                self.caller(row),
                 max_bytes as u64,
             );
         }
-        Some(progress)
+        progress
     }
 }
 
