@@ -262,16 +262,8 @@ fn reference_sources(template: &Submission) -> Vec<ReferenceSource> {
 
 /// The pipeline as it would be after the deployment, for a dry run.
 fn draft(candidate: &Candidate) -> DeployedPipeline {
-    let activation = candidate.activation.clone();
-    let mut version = candidate.version.clone();
     let mut draft = candidate.old.as_deref().cloned().unwrap_or_default();
-    draft.current = draft.next_version();
-    version.number = draft.current;
-    version.created = clock::wall();
-    draft.versions.insert(draft.current, version.into());
-    draft.description = activation.description;
-    draft.settings = activation.settings;
-    draft.next_time = activation.next_time;
+    draft.preview(&candidate.version, &candidate.activation, clock::wall());
     draft
 }
 

@@ -89,7 +89,7 @@ impl AutomationTurn<'_> {
             }
             let transition = self.deployments[namespace].change(&name, |pipeline, _| {
                 match update.membership {
-                    Membership::Withdrawn => pipeline.withdraw(&cause, entry.wall),
+                    Membership::Withdrawn => pipeline.withdraw(&cause),
                     membership => pipeline.reinstate(membership, entry.wall),
                 }
                 Transition {
@@ -189,9 +189,9 @@ impl AutomationTurn<'_> {
         }
 
         deployments.change(name, |pipeline, _| {
-            switch_version(pipeline, &activation, entry.wall);
-            forget_old_versions(pipeline, kept);
-            install_settings(pipeline, activation, entry.wall);
+            pipeline.switch_version(&activation, entry.wall);
+            pipeline.forget_old_versions(kept);
+            pipeline.install_settings(activation, entry.wall);
             pipeline.measure_definition();
         });
     }
@@ -207,14 +207,17 @@ impl DeployedPipeline {
             self.rollout.membership = Membership::Independent;
             self.trust_current_version();
         }
-        self.set_paused(by, now);
+        match by {
+            Some(by) => self.pause(&by),
+            None => self.resume(now),
+        }
     }
 
-    fn withdraw(&mut self, cause: &str, now: WallTime) {
+    fn withdraw(&mut self, cause: &str) {
         self.rollout.membership = Membership::Withdrawn;
         if self.paused_by.is_none() {
             self.rollout.is_paused_by_withdrawal = true;
-            self.set_paused(Some(cause.to_owned()), now);
+            self.pause(cause);
         }
     }
 
@@ -224,81 +227,94 @@ impl DeployedPipeline {
         self.trust_current_version();
         if self.rollout.is_paused_by_withdrawal {
             self.rollout.is_paused_by_withdrawal = false;
-            self.set_paused(None, now);
+            self.resume(now);
         }
     }
 
-    fn set_paused(&mut self, by: Option<String>, now: WallTime) {
-        if by.is_none() && self.paused_by.is_some() {
+    pub(super) fn pause(&mut self, by: &str) {
+        self.paused_by = Some(by.to_owned());
+    }
+
+    fn resume(&mut self, now: WallTime) {
+        if self.paused_by.take().is_some() {
             self.resumed_at = now;
         }
-        self.paused_by = by;
     }
-}
 
-fn switch_version(pipeline: &mut DeployedPipeline, activation: &Activation, now: WallTime) {
-    pipeline.current = match &activation.version {
-        NewVersion::RolledBack { number } => *number,
-        NewVersion::Deployed(version) => {
-            let number = pipeline.next_version();
-            let version = PipelineVersion {
-                number,
-                created: now,
-                ..version.clone()
-            };
-            pipeline.versions.insert(number, Arc::new(version));
-            number
-        }
-    };
-    if let Some(old) = activation.replaces {
-        pipeline.rollout.record_switch(old, pipeline.current);
+    /// Makes a copy of the pipeline look as it would after a deploy, for a dry run.
+    pub fn preview(&mut self, version: &PipelineVersion, activation: &Activation, now: WallTime) {
+        self.current = self.add_version(version, now);
+        self.description.clone_from(&activation.description);
+        self.settings.clone_from(&activation.settings);
+        self.next_time = activation.next_time;
     }
-}
 
-/// Keeps `kept` versions. The current one and the target of a rollback stay, however old they are.
-fn forget_old_versions(pipeline: &mut DeployedPipeline, kept: usize) {
-    let previous = pipeline.rollout.previous();
-    let excess = pipeline.versions.len().saturating_sub(kept);
-    let oldest: Vec<u32> = pipeline
-        .versions
-        .keys()
-        .copied()
-        .filter(|number| *number != pipeline.current && Some(*number) != previous)
-        .take(excess)
-        .collect();
-    for number in oldest {
-        pipeline.versions.remove(&number);
-        pipeline.rollout.earlier.retain(|other| *other != number);
-    }
-}
-
-/// Adapts the triggers and the partitions of a pipeline to the settings of its new version.
-fn install_settings(pipeline: &mut DeployedPipeline, activation: Activation, now: WallTime) {
-    let settings = activation.settings;
-    // With an unchanged schedule, keep the position, so that a deploy skips no time that is due.
-    if !has_same_times(&pipeline.settings, &settings) || !pipeline.has_periods_of(&settings) {
-        pipeline.next_time = activation.next_time;
-        pipeline.handled_until = now;
-    }
-    let previous = pipeline.settings.clone();
-    pipeline.adopt_settings(settings, activation.objects, now);
-
-    if let Some(partitioning) = &pipeline.settings.partition {
-        // Due times of partitions are derived, so there is no position in the schedule to keep.
-        pipeline.next_time = None;
-        let upcoming = activation.first_expected.unwrap_or(partitioning.first);
-        let deploy = Moment {
-            stamp: pipeline.changed,
-            time: now,
+    /// Returns the number of the new version.
+    fn add_version(&mut self, version: &PipelineVersion, now: WallTime) -> u32 {
+        let number = self.next_version();
+        let version = PipelineVersion {
+            number,
+            created: now,
+            ..version.clone()
         };
-        pipeline
-            .expectations
-            .adopt(&previous, &pipeline.settings, upcoming, deploy);
-        pipeline.observations.restrict_to(partitioning);
+        self.versions.insert(number, Arc::new(version));
+        number
     }
 
-    pipeline.description = activation.description;
-    pipeline.children = activation.children;
+    fn switch_version(&mut self, activation: &Activation, now: WallTime) {
+        self.current = match &activation.version {
+            NewVersion::RolledBack { number } => *number,
+            NewVersion::Deployed(version) => self.add_version(version, now),
+        };
+        if let Some(old) = activation.replaces {
+            self.rollout.record_switch(old, self.current);
+        }
+    }
+
+    /// Keeps `kept` versions. The current one and the target of a rollback stay, however old they are.
+    fn forget_old_versions(&mut self, kept: usize) {
+        let previous = self.rollout.previous();
+        let excess = self.versions.len().saturating_sub(kept);
+        let oldest: Vec<u32> = self
+            .versions
+            .keys()
+            .copied()
+            .filter(|number| *number != self.current && Some(*number) != previous)
+            .take(excess)
+            .collect();
+        for number in oldest {
+            self.versions.remove(&number);
+            self.rollout.earlier.retain(|other| *other != number);
+        }
+    }
+
+    /// Adapts the triggers and the partitions of a pipeline to the settings of its new version.
+    fn install_settings(&mut self, activation: Activation, now: WallTime) {
+        let settings = activation.settings;
+        // With an unchanged schedule, keep the position, so that a deploy skips no time that is due.
+        if !has_same_times(&self.settings, &settings) || !self.has_periods_of(&settings) {
+            self.next_time = activation.next_time;
+            self.handled_until = now;
+        }
+        let previous = self.settings.clone();
+        self.adopt_settings(settings, activation.objects, now);
+
+        if let Some(partitioning) = &self.settings.partition {
+            // Due times of partitions are derived, so there is no position in the schedule to keep.
+            self.next_time = None;
+            let upcoming = activation.first_expected.unwrap_or(partitioning.first);
+            let deploy = Moment {
+                stamp: self.changed,
+                time: now,
+            };
+            self.expectations
+                .adopt(&previous, &self.settings, upcoming, deploy);
+            self.observations.restrict_to(partitioning);
+        }
+
+        self.description = activation.description;
+        self.children = activation.children;
+    }
 }
 
 /// Whether two versions have the same scheduled times.

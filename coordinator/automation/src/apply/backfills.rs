@@ -146,10 +146,7 @@ impl AutomationTurn<'_> {
         self.deployments[&namespace]
             .rows
             .backfills
-            .change(id, |backfill| {
-                backfill.state = BackfillState::Paused;
-                backfill.pause_reason = Some(reason.clone());
-            });
+            .change(id, |backfill| backfill.pause_for_failures(reason.clone()));
         let name = run.context().pipeline().to_owned();
         let subject = AlertSubject::BackfillPaused { id, reason };
         self.raise_for_pipeline(entry, &namespace, &name, AlertEvent::Failure, subject);
@@ -160,9 +157,7 @@ impl AutomationTurn<'_> {
     pub(super) fn detach_from_backfill(&mut self, number: RunNo) {
         let run = self.runs.get(number);
         self.deployments[run.namespace()].change(run.context().pipeline(), |pipeline, _| {
-            if let Some(admitted) = pipeline.active.get_mut(&run.number()) {
-                admitted.backfill = None;
-            }
+            pipeline.detach_from_backfill(number);
         });
     }
 }

@@ -12,9 +12,7 @@ use dagmar_types::collections::SortedMap;
 use dagmar_types::namespace::Namespace;
 
 use super::AutomationTurn;
-use crate::deployment::{
-    DeployedPipeline, DueEvent, ObjectBatch, PipelineChange, RecordLoss, ScheduleTick,
-};
+use crate::deployment::{DeployedPipeline, ObjectBatch, PipelineChange, RecordLoss, ScheduleTick};
 
 impl AutomationTurn<'_> {
     pub(super) fn on_pipeline_change(
@@ -166,11 +164,7 @@ impl AutomationTurn<'_> {
 
         self.alert_tick(entry, namespace, name, &tick);
         self.deployments[namespace].change(name, |pipeline, last_ticket| {
-            for time in tick.times {
-                pipeline.on_event(DueEvent::Time(time), last_ticket);
-            }
-            pipeline.next_time = tick.next_time;
-            pipeline.handled_until = tick.until;
+            pipeline.on_tick(tick, last_ticket);
         });
         Reply::Done
     }

@@ -98,7 +98,7 @@ impl AutomationTurn<'_> {
             return None;
         }
         self.deployments[lost.namespace()].change(&name, |pipeline, _| {
-            pipeline.paused_by = Some(PIPELINE_PAUSED_BY.to_owned());
+            pipeline.pause(PIPELINE_PAUSED_BY);
         });
         Some(name)
     }

@@ -10,7 +10,6 @@
 use std::sync::Arc;
 
 use dagmar_results::{BuildId, BuildSummary, RegistryChange, ResultRegistry};
-use dagmar_run_log::RunStatus;
 use dagmar_scheduler::command::ResolvedReferences;
 use dagmar_scheduler::query::RunView;
 use dagmar_state_types::reply::{Refusal, Reply};
@@ -89,12 +88,8 @@ impl AutomationTurn<'_> {
             };
             let is_invalidated = registry.invalidation(&run, generation).is_some();
             self.deployments[namespace].change(&build.pipeline, |pipeline, _| {
-                if is_invalidated
-                    && let Some(last) = &mut pipeline.last_run
-                    && last.id == run
-                    && last.status == RunStatus::Succeeded
-                {
-                    last.status = RunStatus::Failed;
+                if is_invalidated {
+                    pipeline.on_run_invalidated(&run);
                 }
                 let stamp = pipeline.changed;
                 pipeline.amend_build(build.partitions.as_ref(), &run, generation, |record| {

@@ -279,6 +279,11 @@ impl Backfill {
         self.state == BackfillState::Running && self.failures_in_a_row >= failures_max
     }
 
+    pub(crate) fn pause_for_failures(&mut self, reason: String) {
+        self.state = BackfillState::Paused;
+        self.pause_reason = Some(reason);
+    }
+
     fn progress_mut(&mut self, pipeline: &str) -> Option<&mut PipelineProgress> {
         self.pipelines
             .iter_mut()

@@ -17,6 +17,7 @@ use dagmar_types::partition::{PartitionId, PartitionRange};
 use dagmar_types::reference::ReferenceSource;
 use dagmar_types::time::{Span, WallTime};
 
+use super::ScheduleTick;
 use super::adoptions::Adoptions;
 use super::build::{Build, Input, InputPlan, Stamp};
 use super::due_runs::{DueEvent, DueRun};
@@ -448,6 +449,30 @@ impl DeployedPipeline {
     fn active_partitions(&self) -> SortedSet<PartitionId> {
         let active = self.active.values();
         active.flat_map(AdmittedRun::partition_ids).collect()
+    }
+
+    /// Makes the runs of the tick due, and moves on in the schedule.
+    pub(crate) fn on_tick(&mut self, tick: ScheduleTick, last_ticket: &mut u64) {
+        for time in tick.times {
+            self.on_event(DueEvent::Time(time), last_ticket);
+        }
+        self.next_time = tick.next_time;
+        self.handled_until = tick.until;
+    }
+
+    pub(crate) fn on_run_invalidated(&mut self, run: &RunId) {
+        if let Some(last) = &mut self.last_run
+            && last.id == *run
+            && last.status == RunStatus::Succeeded
+        {
+            last.status = RunStatus::Failed;
+        }
+    }
+
+    pub(crate) fn detach_from_backfill(&mut self, run: RunNo) {
+        if let Some(admitted) = self.active.get_mut(&run) {
+            admitted.backfill = None;
+        }
     }
 
     /// Removes a run that has ended. None if the run is not of this pipeline.
