@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use dagmar_files::RunSteps;
 use dagmar_raft_io::handle::DriverHandle;
-use dagmar_run_log::RunStatus;
+use dagmar_run_log::{NodeRecord, NodeStatus, RunLogEntry, RunStatus};
 use dagmar_types::collections::{SortedMap, SortedSet};
 use dagmar_types::ids::{Digest, Fence};
 use dagmar_types::race::Race;
@@ -32,10 +32,22 @@ impl RunSteps for CoordinatorSteps {
         let is_resumed = self.is_resumed;
         let traces = self.coordinator.read(move |state| {
             let mut traces = SortedMap::new();
+            let mut add = |step: NodeRecord| {
+                if let Some(trace) = step.metadata.trace
+                    && step.status == NodeStatus::Succeeded
+                {
+                    traces.insert(step.path, trace);
+                }
+            };
             for run in state.runs() {
-                traces.extend(run.imported_traces());
-                if is_resumed {
-                    traces.extend(run.traces());
+                run.for_each_imported_step(&mut add);
+                if !is_resumed {
+                    continue;
+                }
+                for entry in run.node_records() {
+                    if let RunLogEntry::Node(step) = entry {
+                        add(step);
+                    }
                 }
             }
             Vec::from_iter(traces)

@@ -4,6 +4,7 @@
 //! output. These heuristics look for a line such as `KeyError: 'region'` instead.
 
 use dagmar_types::lease::ExitReason;
+use dagmar_types::metadata::StepMetadata;
 
 use super::AttemptRecord;
 
@@ -22,6 +23,13 @@ impl AttemptRecord {
     pub fn error_line(&self) -> &str {
         error_line_of(&self.last_lines, self.reason)
     }
+}
+
+/// What an attempt has found that fails its whole run, whatever the status of the attempt.
+#[inline]
+pub fn run_error_of(metadata: &StepMetadata) -> Option<String> {
+    let race = metadata.races.iter().find(|race| race.is_error)?;
+    Some(crate::display::race(race))
 }
 
 /// [`AttemptRecord::error_line`] of an attempt that has no record yet.

@@ -39,7 +39,7 @@ use std::sync::Arc;
 pub use added_frame::{AddedFrame, CallRecord, FrameContent, ItemRecord};
 pub use approval::{ApprovalDecision, ApprovalPrompt, ShowRequest, ShownFile};
 use bincode::{Decode, Encode};
-pub use error_line::error_line_of;
+pub use error_line::{error_line_of, run_error_of};
 pub use node::{AttemptRecord, AttemptStatus, NodeCounts, NodeRecord, NodeStatus};
 pub use pipeline_description::step_settings;
 pub use ranks::{AttemptProcess, RankRecord};

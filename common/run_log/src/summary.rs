@@ -1,7 +1,7 @@
 //! The summary of a run, as listings and alerts show it.
 
 use bincode::{Decode, Encode};
-use dagmar_types::context::TriggerKind;
+use dagmar_types::context::{Partition, RunContext, RunDeployment, TriggerKind};
 use dagmar_types::ids::{Digest, RunId};
 use dagmar_types::time::WallTime;
 
@@ -38,34 +38,53 @@ impl RunSummary {
         dagmar_types::context::names_pipeline(pipeline, &self.pipeline)
     }
 
-    pub fn of(record: &RunRecord, pipeline: &str) -> Self {
-        let deployment = record.context.deployment.as_ref();
-        let partition = record.context.partition.as_ref();
+    /// The summary of a run that has just been submitted, without its tag and its pipeline.
+    #[inline]
+    pub fn submitted(
+        run_id: RunId,
+        generation: u32,
+        graph: Digest,
+        submitted_at: WallTime,
+        context: &RunContext,
+    ) -> Self {
+        let deployment = context.deployment.as_ref();
+        let partition = context.partition.as_ref();
         RunSummary {
-            run_id: record.run_id.clone(),
-            tag: record.tag.clone(),
-            pipeline: pipeline.to_owned(),
-            generation: record.generation,
-            graph: record.graph,
-            status: record.status,
-            hold: record.hold,
-            reason: record.reason.clone(),
-            submitted_at: record.submitted_at,
-            first_submitted_at: match record.generation {
+            run_id,
+            tag: String::new(),
+            pipeline: String::new(),
+            generation,
+            graph,
+            status: RunStatus::Running,
+            hold: None,
+            reason: String::new(),
+            submitted_at,
+            first_submitted_at: match generation {
                 // The run was not retried. If its context has a time, that was inherited from
                 // another run, of which this one is a rerun.
                 0 => None,
-                _ => record.context.first_submit_time,
+                _ => context.first_submit_time,
             },
+            ended_at: None,
+            counts: NodeCounts::default(),
+            partition: partition.map(Partition::name).unwrap_or_default(),
+            version: deployment.map_or(0, |deployment| deployment.version),
+            trigger: deployment.map(RunDeployment::trigger).unwrap_or_default(),
+        }
+    }
+
+    pub fn of(record: &RunRecord, pipeline: &str) -> Self {
+        let id = record.run_id.clone();
+        let at = record.submitted_at;
+        RunSummary {
+            tag: record.tag.clone(),
+            pipeline: pipeline.to_owned(),
+            status: record.status,
+            hold: record.hold,
+            reason: record.reason.clone(),
             ended_at: record.ended_at,
             counts: record.counts,
-            partition: partition
-                .map(dagmar_types::context::Partition::name)
-                .unwrap_or_default(),
-            version: deployment.map_or(0, |deployment| deployment.version),
-            trigger: deployment
-                .map(|deployment| deployment.trigger())
-                .unwrap_or_default(),
+            ..Self::submitted(id, record.generation, record.graph, at, &record.context)
         }
     }
 }

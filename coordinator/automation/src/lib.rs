@@ -20,5 +20,6 @@ pub mod reconciler;
 mod state;
 
 pub use apply::AutomationTurn;
+pub use apply::builds::KEPT_STEPS_OUTDATED;
 pub use apply::restore::LostRun;
 pub use state::{Automation, AutomationView};

@@ -9,8 +9,10 @@ use dagmar_scheduler::query::{RUNS_LISTED_MAX, RunView, WaitReason};
 use dagmar_state_types::per_namespace::{PerNamespace, TrackedPerNamespace};
 use dagmar_state_types::stored::{Pack, Reader, RestoreError, Writer};
 use dagmar_state_types::{encoded, fields};
-use dagmar_types::graph::CachePolicy;
-use dagmar_types::ids::RunId;
+use dagmar_types::context::RunContext;
+use dagmar_types::encoding;
+use dagmar_types::graph::{CachePolicy, Task};
+use dagmar_types::ids::{Digest, RunId};
 use dagmar_types::lease::{Reuse, StartTrial};
 use dagmar_types::namespace::Namespace;
 
@@ -84,9 +86,15 @@ impl Automation {
         })
     }
 
+    /// Adds to the scheduler's message for a trial what depends on other runs.
+    pub fn complete_start(&self, run: RunView<'_>, start: &mut StartTrial) {
+        start.build_inputs = untraced_inputs(run.context(), &start.task);
+        self.limit_reuse(run, start);
+    }
+
     /// People rebuild a partition because its data was wrong. The fix is usually on a server, where
     /// no trace shows it, so a rebuild takes no stored result that may have come over the network.
-    pub fn limit_reuse(&self, run: RunView<'_>, start: &mut StartTrial) {
+    fn limit_reuse(&self, run: RunView<'_>, start: &mut StartTrial) {
         if self.run_of_previous_build(run).is_none() {
             return;
         }
@@ -132,6 +140,38 @@ impl Automation {
             results: self.results.clone(),
         }
     }
+}
+
+/// Identifies the data of other runs that a step may read without its trace showing it.
+///
+/// A reference can keep its value, such as the name of a table, while the data behind that value
+/// changes. So if a step is cached although it uses the network, the targets of references count.
+/// Without a partition, the upstream builds too count only for such a step: each of them starts a
+/// run, so no other step could ever be restored.
+///
+/// After a rollback, that data may also be what an earlier step of the bad version has written.
+fn untraced_inputs(context: &RunContext, task: &Task) -> Option<Digest> {
+    let caches_network_use = task.cache.as_ref().is_some_and(CachePolicy::allows_network);
+    let counts_references = caches_network_use && !context.references.is_empty();
+    let deployment = context.deployment.as_ref();
+    let rollbacks = deployment.and_then(|deployment| deployment.rollback_digest);
+    let inputs = if caches_network_use || context.partition.is_some() {
+        context.inputs_digest()
+    } else {
+        None
+    };
+    if !counts_references && rollbacks.is_none() {
+        return inputs;
+    }
+
+    let mut bytes = Vec::new();
+    encoding::encode_into(&(inputs, rollbacks), &mut bytes);
+    if counts_references {
+        for target in context.reference_targets() {
+            encoding::encode_into(&(&target.uid, target.generation), &mut bytes);
+        }
+    }
+    Some(Digest::of(&bytes))
 }
 
 impl<'a> AutomationView<'a> {

@@ -202,13 +202,13 @@ impl ChildStarter for Pipelines {
         let ChildRequest {
             pipeline,
             parameters,
-            partition,
-            period,
+            parent_context,
+            parent_graph,
             parent,
-            submitter,
             initiators,
         } = request;
         check_child_parameters(&parameters)?;
+        let period = parent_graph.settings.period();
         check_child_period(&self.find(&pipeline)?.settings, period, &parameters)?;
         let given = || {
             parameters
@@ -234,10 +234,11 @@ impl ChildStarter for Pipelines {
             values: Some(&values),
             ..ParameterSources::default()
         };
-        let partition = partition.as_ref();
+        // The child inherits this if its pipeline has partitions and `parameters` selects none.
+        let partition = parent_context.partition.as_ref();
         let mut submission = self.instantiate(deployment, new_request_id()?, sources, partition)?;
         check_child_ranges(partition, submission.context.partition.as_ref())?;
-        submission.context.submitter = submitter;
+        submission.context.submitter = parent_context.owner().cloned();
         submission.context.other_initiators = initiators;
         Ok(self.runs.submit(submission.into())?.run)
     }

@@ -30,8 +30,8 @@ pub enum RunCommand<'a> {
     /// Replaces the context, which becomes part of the run's record.
     SetContext(Box<RunContext>),
     /// Makes a retry that has not started run all of its steps again. If that would repeat a step
-    /// with `idempotent: false`, the run is cancelled instead.
-    DiscardKeptSteps,
+    /// with `idempotent: false`, the run is cancelled instead, and its reason starts with `cause`.
+    DiscardKeptSteps { cause: &'a str },
 }
 
 /// Read access to the scheduler, and the only ways in which others may change it.
@@ -61,7 +61,7 @@ impl RunControl<'_> {
             RunCommand::Hold => state.hold(run_index),
             RunCommand::Cancel { reason } => state.cancel_unless_stopping(run, reason),
             RunCommand::SetContext(context) => state.set_context(run_index, *context),
-            RunCommand::DiscardKeptSteps => state.discard_kept_steps(run_index),
+            RunCommand::DiscardKeptSteps { cause } => state.discard_kept_steps(run_index, cause),
         }
     }
 

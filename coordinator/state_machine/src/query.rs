@@ -46,7 +46,7 @@ impl State {
     pub fn start_message(&self, worker: WorkerNo, fence: Fence) -> Option<StartTrial> {
         let mut start = self.scheduler.start_message(worker, fence)?;
         self.automation
-            .limit_reuse(self.run(start.name.run)?, &mut start);
+            .complete_start(self.run(start.name.run)?, &mut start);
         Some(start)
     }
 }

@@ -21,6 +21,8 @@ use crate::deployment::{Build, DeployedPipeline, Deployments, Input, InputPlan};
 
 /// Why the state machine cancels a run that the leader has started from facts that no longer hold.
 const SUPERSEDED: &str = "its pipeline or its inputs changed while it was queued";
+/// Why a retry has to discard the results that it has kept.
+pub const KEPT_STEPS_OUTDATED: &str = "its partition or its inputs changed while it was queued";
 
 /// Why a run does not count as a build.
 #[derive(Debug, thiserror::Error)]
@@ -120,7 +122,9 @@ impl AutomationTurn<'_> {
                     && run.context().partition.is_some()
                     && start.inputs_digest != deployment.inputs_digest
                 {
-                    self.runs.send(number, RunCommand::DiscardKeptSteps);
+                    let cause = KEPT_STEPS_OUTDATED;
+                    self.runs
+                        .send(number, RunCommand::DiscardKeptSteps { cause });
                     self.forget_kept_steps(number);
                 }
                 if !self.runs.get(number).is_stopping() {

@@ -15,7 +15,7 @@ mod adoptions;
 mod alerts;
 mod backfills;
 mod budget;
-mod builds;
+pub(crate) mod builds;
 mod child_builds;
 mod deliveries;
 mod observations;

@@ -6,9 +6,8 @@
 use std::sync::Arc;
 
 use dagmar_run_log::{RunStatus, child_run, display};
-use dagmar_types::context::{ParentRun, Partition, Submitter};
-use dagmar_types::graph::{BindError, Wait};
-use dagmar_types::partition::Period;
+use dagmar_types::context::{ParentRun, RunContext};
+use dagmar_types::graph::{BindError, Graph, Wait};
 use dagmar_types::template::TemplateValues;
 use dagmar_types::value::Value;
 
@@ -24,15 +23,11 @@ pub struct ChildRequest {
     pub pipeline: String,
     /// The values of `with`.
     pub parameters: Vec<(Arc<str>, Value)>,
-    /// The parent's partition. The child inherits it if its pipeline has partitions and
-    /// `parameters` does not select one.
-    pub partition: Option<Partition>,
-    /// The length of the parent's partition.
-    pub period: Option<Period>,
+    /// The context and the graph of the parent, from which the child inherits.
+    pub parent_context: Arc<RunContext>,
+    pub parent_graph: Arc<Graph>,
     /// Goes into the child's `RunDeployment`. At most one submission with it is accepted.
     pub parent: ParentRun,
-    /// The user who started the parent.
-    pub submitter: Option<Submitter>,
     /// Everybody who has submitted, started or retried the parent.
     pub initiators: Vec<String>,
 }
@@ -76,12 +71,11 @@ impl RunRow {
         match self.wait_at(row)? {
             wait @ Wait::Time(_) => Some(DecisionKind::Time(self.bind_text(row, wait).ok()?)),
             wait @ Wait::Run { pipeline, .. } if self.needs_child(row) && !is_paused => {
-                let context = &self.context.fields;
                 Some(DecisionKind::Child(Box::new(ChildRequest {
                     pipeline: pipeline.clone(),
                     parameters: self.bind_arguments(row, wait).ok()?,
-                    partition: context.partition.clone(),
-                    period: self.graph.graph.settings.period(),
+                    parent_context: self.context.fields.clone(),
+                    parent_graph: self.graph.graph.clone(),
                     parent: ParentRun {
                         run_id: self.id.to_string(),
                         step: self.path(row),
@@ -91,7 +85,6 @@ impl RunRow {
                         ticket: self.nodes.get(row).decision_ticket(),
                         occurrence: self.occurrence(row).map(|call| call.minimal),
                     },
-                    submitter: context.owner().cloned(),
                     initiators: self.initiators().into_iter().collect(),
                 })))
             }

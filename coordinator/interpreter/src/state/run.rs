@@ -207,8 +207,8 @@ pub enum StopReason {
     StateLimit {
         limit: u64,
     },
-    /// A fault that no step can handle: a parameter refers to a result that cannot be used, or two
-    /// steps have raced on a file.
+    /// A fault that no step can handle: a parameter refers to a result that cannot be used, or an
+    /// outcome has reported an error of the whole run.
     Error {
         reason: Arc<str>,
     },

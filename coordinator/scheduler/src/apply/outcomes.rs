@@ -6,7 +6,7 @@
 use dagmar_interpreter::rules::lease_expiry::LeaseExpiry;
 use dagmar_interpreter::state::lease::LeaseRow;
 use dagmar_interpreter::state::run::{MemoryIncrease, StopReason};
-use dagmar_run_log::{display, error_line_of};
+use dagmar_run_log::{display, error_line_of, run_error_of};
 use dagmar_state_types::effect::{ApplyOutput, Effect, EntryContext};
 use dagmar_state_types::reply::Reply;
 use dagmar_types::graph::{MEMORY, Placement, amount_of};
@@ -189,9 +189,8 @@ impl SchedulerState {
                 started_at: entry.wall.minus(outcome.duration),
             });
         }
-        let race = outcome.metadata.races.iter().find(|race| race.is_error);
-        let stop = race.map(|race| StopReason::Error {
-            reason: truncate_reason(&display::race(race)).into(),
+        let stop = run_error_of(&outcome.metadata).map(|error| StopReason::Error {
+            reason: truncate_reason(&error).into(),
         });
         self.record_outputs(worker, &outcome.outputs);
         self.runs

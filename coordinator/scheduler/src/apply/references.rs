@@ -67,7 +67,8 @@ impl SchedulerState {
     }
 
     /// Records the resolved targets in the run's context, and adds their values to its parameters.
-    /// Returns whether they differ from those with which the run was submitted.
+    /// Returns whether they differ from those with which the run was submitted. A retry then
+    /// discards the steps that it has kept, for this `cause`.
     pub fn store_references(
         &mut self,
         entry: EntryContext,
@@ -75,13 +76,14 @@ impl SchedulerState {
             run_index,
             resolved,
         }: SuppliedReferences,
+        cause: &str,
         out: &mut ApplyOutput,
     ) -> bool {
         let references = resolved.context.references;
         // A retry has chosen the steps that it keeps for the targets that it saw before it was queued.
         let has_moved = self.runs.get(run_index).context.fields.references != references;
         if has_moved {
-            self.discard_kept_steps(run_index);
+            self.discard_kept_steps(run_index, cause);
         }
         let run = self.runs.get(run_index);
         if run.stop.is_some() {

@@ -95,15 +95,11 @@ impl SchedulerState {
         }
     }
 
-    pub(crate) fn discard_kept_steps(&mut self, run_index: u32) {
+    pub(crate) fn discard_kept_steps(&mut self, run_index: u32, cause: &str) {
         let (run, usage) = self.runs.get_with_usage(run_index);
         if let Err(path) = run.discard_kept_steps(usage) {
-            let reason = format!(
-                "its partition or its inputs changed while it was queued, and {} must not run \
-                 twice; retry it again",
-                format_step_path(&path)
-            );
-            let reason = reason.into();
+            let step = format_step_path(&path);
+            let reason = format!("{cause}, and {step} must not run twice; retry it again").into();
             self.stop_unless_stopping(run_index, StopReason::Cancelled { reason });
         }
     }

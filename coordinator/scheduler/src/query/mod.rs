@@ -11,7 +11,6 @@ mod namespace_status;
 mod output_owners;
 mod pool_views;
 mod queue_clock;
-mod races;
 mod ranks;
 mod requests;
 mod run_lists;

@@ -11,7 +11,7 @@ use dagmar_run_log::{
     NodeCounts, NodeRecord, NodeStatus, RunRecord, RunState, RunStatus, RunSummary, display,
 };
 use dagmar_types::collections::SortedSet;
-use dagmar_types::context::{ParentRun, Partition, RunContext, RunDeployment};
+use dagmar_types::context::{ParentRun, RunContext};
 use dagmar_types::graph::Graph;
 use dagmar_types::ids::{Fence, LogIndex, NodeNo, RunId, RunNo, SectionNo, WorkerId, WorkerNo};
 use dagmar_types::namespace::Namespace;
@@ -55,6 +55,21 @@ impl SchedulerState {
     pub fn graph(&self, run: RunNo) -> Option<&Arc<Graph>> {
         let run = self.runs.get(self.runs.index_of(run)?);
         Some(&run.graph.graph)
+    }
+
+    /// Those of the steps at some dot paths that neither precede nor follow a leased trial. All of
+    /// them if the lease has ended.
+    pub fn steps_unordered_with(
+        &self,
+        fence: Fence,
+        mut steps: SortedSet<Arc<str>>,
+    ) -> SortedSet<Arc<str>> {
+        let Some(lease) = self.leases.get(fence) else {
+            return steps;
+        };
+        let run = self.runs.get(lease.run_index);
+        steps.retain(|step| run.is_unordered_with(lease.node, step));
+        steps
     }
 
     /// Every step of the run: the root's in order of declaration, each composite followed by its
@@ -217,6 +232,13 @@ impl<'a> RunView<'a> {
         NodeRecords::new(self.state, self.run, self.running)
     }
 
+    /// Visits the steps of earlier generations, even those that a retry has not reached yet.
+    pub fn for_each_imported_step(&self, visit: impl FnMut(NodeRecord)) {
+        if let Some(imported) = &self.run.imported {
+            imported.for_each_step(visit);
+        }
+    }
+
     /// The top-level steps in order of declaration.
     pub fn root_steps(&self) -> impl Iterator<Item = StepProgress> + use<'a> {
         self.run.root_steps(self.running)
@@ -302,29 +324,22 @@ impl<'a> RunView<'a> {
     /// parameters, which can be large.
     pub fn summary(&self) -> RunSummary {
         let run = self.run;
-        let context = self.context();
-        let deployment = context.deployment.as_ref();
-        let partition = context.partition.as_ref();
+        let id = run.id.clone();
         RunSummary {
-            run_id: run.id.clone(),
             tag: run.tag.to_string(),
             pipeline: run.pipeline().to_owned(),
-            generation: run.generation,
-            graph: run.graph.digest,
             status: run.status,
             hold: run.hold(),
             reason: self.reason(),
-            submitted_at: run.submitted,
-            first_submitted_at: match run.generation {
-                // The run was not retried, so a time in its context comes from another run.
-                0 => None,
-                _ => context.first_submit_time,
-            },
             ended_at: run.ended,
             counts: self.counts(),
-            partition: partition.map(Partition::name).unwrap_or_default(),
-            version: deployment.map_or(0, |deployment| deployment.version),
-            trigger: deployment.map(RunDeployment::trigger).unwrap_or_default(),
+            ..RunSummary::submitted(
+                id,
+                run.generation,
+                run.graph.digest,
+                run.submitted,
+                self.context(),
+            )
         }
     }
 

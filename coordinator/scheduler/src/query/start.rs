@@ -8,17 +8,15 @@ use dagmar_interpreter::rules::merge::list_names;
 use dagmar_interpreter::state::lease::LeaseRow;
 use dagmar_interpreter::state::run::RunRow;
 use dagmar_interpreter::state::scope;
-use dagmar_types::context::RunContext;
-use dagmar_types::encoding;
-use dagmar_types::graph::{BoundTask, CachePolicy, Return, Task, is_inside};
-use dagmar_types::ids::{Digest, Fence, LogIndex, TaskNo, WorkerNo};
+use dagmar_types::graph::{BoundTask, Return, Task, is_inside};
+use dagmar_types::ids::{Fence, LogIndex, TaskNo, WorkerNo};
 use dagmar_types::lease::{MapNames, Reuse, StartTrial, StepSurroundings, TrialName};
 
 use crate::state::SchedulerState;
 
 impl SchedulerState {
-    /// Everything that `worker` needs to run the lease `fence`; None if it no longer holds that
-    /// lease. Large values are shared with the state.
+    /// The message for `worker` about the lease `fence`; None if it no longer holds that lease.
+    /// Large values are shared with the state.
     pub fn start_message(&self, worker: WorkerNo, fence: Fence) -> Option<StartTrial> {
         let lease = self
             .leases
@@ -69,7 +67,6 @@ impl SchedulerState {
             allowed_reuse(run, row, &path, is_handler)
         };
         let outdated_checkpoint = context.outdated_checkpoints.get(&*path).copied();
-        let build_inputs = untraced_inputs(context, &task);
         let gpu_shares = &self.workers.get(lease.worker).gpu_shares;
 
         let mut start = StartTrial {
@@ -88,7 +85,7 @@ impl SchedulerState {
             may_have_checkpoint: node.has_checkpoint || run.earlier_attempts(row) > 0,
             outdated_checkpoint,
             added_work: run.added_work(row),
-            build_inputs,
+            build_inputs: None,
             shared_gpu: gpu_shares.device_of(lease.process.unwrap_or(fence)),
             process: lease.process,
             start_spacing: self.placer.start_spacing(lease.class),
@@ -101,38 +98,6 @@ impl SchedulerState {
         }
         Some(start)
     }
-}
-
-/// Identifies the data of other runs that a step may read without its trace showing it.
-///
-/// A reference can keep its value, such as the name of a table, while the data behind that value
-/// changes. So if a step is cached although it uses the network, the targets of references count.
-/// Without a partition, the upstream builds too count only for such a step: each of them starts a
-/// run, so no other step could ever be restored.
-///
-/// After a rollback, that data may also be what an earlier step of the bad version has written.
-fn untraced_inputs(context: &RunContext, task: &Task) -> Option<Digest> {
-    let caches_network_use = task.cache.as_ref().is_some_and(CachePolicy::allows_network);
-    let counts_references = caches_network_use && !context.references.is_empty();
-    let deployment = context.deployment.as_ref();
-    let rollbacks = deployment.and_then(|deployment| deployment.rollback_digest);
-    let inputs = if caches_network_use || context.partition.is_some() {
-        context.inputs_digest()
-    } else {
-        None
-    };
-    if !counts_references && rollbacks.is_none() {
-        return inputs;
-    }
-
-    let mut bytes = Vec::new();
-    encoding::encode_into(&(inputs, rollbacks), &mut bytes);
-    if counts_references {
-        for target in context.reference_targets() {
-            encoding::encode_into(&(&target.uid, target.generation), &mut bytes);
-        }
-    }
-    Some(Digest::of(&bytes))
 }
 
 fn surroundings(run: &RunRow, frame: u32) -> StepSurroundings {

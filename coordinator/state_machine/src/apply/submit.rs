@@ -1,6 +1,7 @@
 //! The commands that both the scheduler and automation may refuse: submitting a run, and supplying
 //! the results to which it refers.
 
+use dagmar_automation::KEPT_STEPS_OUTDATED;
 use dagmar_scheduler::Submission;
 use dagmar_state_types::effect::{ApplyOutput, EntryContext};
 use dagmar_state_types::payload::Payload;
@@ -81,7 +82,9 @@ impl State {
             return Reply::RetryLater;
         }
         let sources = supplied.resolved.context.inherited_sources.clone();
-        let has_moved = self.scheduler.store_references(entry, supplied, out);
+        let has_moved = self
+            .scheduler
+            .store_references(entry, supplied, KEPT_STEPS_OUTDATED, out);
         self.automation_turn()
             .on_references_stored(run, has_moved, &sources);
         Reply::Done
