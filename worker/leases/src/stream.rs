@@ -14,7 +14,7 @@ use crate::io::AgentOutput;
 
 #[derive(Debug)]
 pub(crate) struct Stream {
-    pub number: StreamNo,
+    pub(crate) number: StreamNo,
     /// None until the hello is answered; until then only the hello is sent.
     session: Option<Session>,
     received: u64,

@@ -57,14 +57,14 @@ pub struct Rules<'a> {
 
 /// A dependency in the current settings.
 pub(super) struct Upstream<'a> {
-    pub name: Arc<str>,
-    pub mapping: Mapping,
+    pub(crate) name: Arc<str>,
+    pub(crate) mapping: Mapping,
     /// Whether a build takes its results, and does not only wait for it.
-    pub is_referenced: bool,
+    pub(crate) is_referenced: bool,
     /// None if it is not deployed.
-    pub pipeline: Option<&'a DeployedPipeline>,
+    pub(crate) pipeline: Option<&'a DeployedPipeline>,
     /// None unless it has partitions.
-    pub calendar: Option<Calendar<'a>>,
+    pub(crate) calendar: Option<Calendar<'a>>,
 }
 
 /// What a new build of a partition would find upstream.

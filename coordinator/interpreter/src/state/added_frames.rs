@@ -27,7 +27,7 @@ pub struct AddedFrames {
 
 #[derive(Clone, Debug)]
 pub struct AddedFrame {
-    pub body: SectionNo,
+    pub(crate) body: SectionNo,
     pub(crate) input: FrameInput,
     /// Whether this frame alone was asked to stop. It may still have succeeded.
     pub(crate) is_cancelled: bool,

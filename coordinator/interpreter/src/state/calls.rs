@@ -20,8 +20,8 @@ use super::run::RunRow;
 /// How far `apply` has come in the numbered requests of a step's latest attempt.
 #[derive(Clone, Copy, Debug)]
 pub struct AcceptedRequests {
-    pub fence: Fence,
-    pub count: u64,
+    pub(crate) fence: Fence,
+    pub(crate) count: u64,
 }
 
 /// All calls that one function has made, in any of its attempts.
@@ -36,11 +36,11 @@ pub struct Calls {
     pub(crate) frame_by_key: CowMap<CallKey, u32>,
     pub(crate) next_frame: u32,
     /// The frames by the numbers of their deliveries. A call that runs again leaves a gap.
-    pub deliveries: CowMap<u64, u32>,
-    pub next_delivery: u64,
+    pub(crate) deliveries: CowMap<u64, u32>,
+    pub(crate) next_delivery: u64,
     /// In a reproduction, the frames in the order of their ends in the original run. They take the
     /// first numbers of deliveries.
-    pub original_order: CowMap<u64, u32>,
+    pub(crate) original_order: CowMap<u64, u32>,
     /// The digest of each definition's document, by the name that the function has given it. The
     /// graph is shared with other steps, so it must not go by a name that a process chooses.
     pub(crate) definitions: CowMap<Digest, Digest>,
@@ -118,7 +118,7 @@ pub struct UncompiledDefinition {
 
 #[derive(Clone, Debug)]
 pub struct CallRow {
-    pub key: CallKey,
+    pub(crate) key: CallKey,
     pub(crate) inputs: CallInputs,
     /// Replaces `inputs` when the call starts again. Until then it may still end with the old ones.
     pub(crate) next_inputs: Option<Box<CallInputs>>,
@@ -134,13 +134,13 @@ pub struct CallRow {
     /// The latest attempt that has made the call. None for those before a retry of the run.
     pub(crate) caller: Option<Fence>,
     /// False once the call is cancelled, until the function makes it again.
-    pub is_wanted: bool,
+    pub(crate) is_wanted: bool,
     /// Whether the call was retired, or the function has succeeded without making it.
     pub(crate) is_abandoned: bool,
     /// Set while the call gets back the result that it had before the run was retried. Its end will
     /// be delivered under this number, which keeps the original order.
     pub(crate) reserved_delivery: Option<u64>,
-    pub end: Option<CallEnd>,
+    pub(crate) end: Option<CallEnd>,
 }
 
 /// The parts of a call that can change while its key stays the same. For example, a retry may ask
@@ -159,7 +159,7 @@ pub struct CallEnd {
     pub(crate) delivery: u64,
     pub(crate) outcome: CallOutcome,
     /// Whether no attempt is told this end before it makes the call itself.
-    pub is_withheld: bool,
+    pub(crate) is_withheld: bool,
 }
 
 impl CallEnd {

@@ -114,11 +114,11 @@ pub enum Phase {
 /// A range of items that ended identically.
 #[derive(Clone, Debug)]
 pub struct ItemRange {
-    pub first: u32,
+    pub(crate) first: u32,
     /// 0 if they are being retried.
-    pub count: u32,
+    pub(crate) count: u32,
     /// The row in the run's `ended_nodes` at which the summaries of their nodes start.
-    pub block: u32,
+    pub(crate) block: u32,
     /// The block belongs to this range alone, and holds the end of each node.
     pub(crate) is_distinct: bool,
     /// The index of the log entry in which they ended.

@@ -17,9 +17,9 @@ use dagmar_types::time::Span;
 pub struct Gang {
     pub ranks: Vec<Rank>,
     /// Where rank 0 listens, once its worker has said so.
-    pub address: Option<SocketAddr>,
+    pub(crate) address: Option<SocketAddr>,
     /// Whether the start barrier is open. Before that, no process can have run.
-    pub has_started: bool,
+    pub(crate) has_started: bool,
     /// Whether the ranks were told to stop, because the attempt cannot succeed or is cancelled.
     pub is_stopping: bool,
 }
@@ -31,7 +31,7 @@ pub struct Rank {
     /// The latest barrier that it has reached.
     pub barrier: Option<Barrier>,
     /// The checkpoint with which it has reached the start barrier.
-    pub checkpoint: Option<Digest>,
+    pub(crate) checkpoint: Option<Digest>,
     pub end: Option<RankEnd>,
 }
 
@@ -50,20 +50,20 @@ pub enum RankEnd {
 /// How the lease of a rank has ended without an outcome. `LeaseExpiry` explains the fields.
 #[derive(Clone, Debug, Default, Encode, Decode)]
 pub struct Interruption {
-    pub is_worker_lost: bool,
-    pub is_crash: bool,
-    pub backs_off: bool,
-    pub may_run_for: Option<Span>,
-    pub staging_failure: Option<Arc<str>>,
+    pub(crate) is_worker_lost: bool,
+    pub(crate) is_crash: bool,
+    pub(crate) backs_off: bool,
+    pub(crate) may_run_for: Option<Span>,
+    pub(crate) staging_failure: Option<Arc<str>>,
 }
 
 /// The result of one rank, as it is kept for the run log after the attempt has ended.
 #[derive(Clone, Copy, Debug, PartialEq, Encode, Decode)]
 pub struct RankSummary {
-    pub worker: WorkerNo,
+    pub(crate) worker: WorkerNo,
     pub(crate) status: AttemptStatus,
     pub(crate) reason: Option<ExitReason>,
-    pub log: Option<LogRange>,
+    pub(crate) log: Option<LogRange>,
 }
 
 impl Gang {

@@ -19,7 +19,7 @@ use super::footprint;
 /// streamed items have a record besides those of their steps, under an [`added_frame_key`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ImportedSteps {
-    pub records: SortedMap<Arc<str>, Box<[u8]>>,
+    pub(crate) records: SortedMap<Arc<str>, Box<[u8]>>,
 }
 
 impl ImportedSteps {

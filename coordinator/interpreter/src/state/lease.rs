@@ -83,7 +83,7 @@ pub struct Leases {
     expired: CowMap<(WorkerNo, Fence), ()>,
     pub last_fence: u64,
     /// The latest recorded outcomes; a fence has row `fence % RECORDED_OUTCOMES_MAX`.
-    pub recorded: Column<RecordedOutcome, 512>,
+    pub(crate) recorded: Column<RecordedOutcome, 512>,
     /// Each lease with the index of its run. Derived from the rows.
     by_run: SortedSet<(u32, Fence)>,
     /// The leases that the current entry has added, written or removed. The leader updates its
@@ -95,7 +95,7 @@ pub struct Leases {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct RecordedOutcome {
     /// [`NO_FENCE`] in a row that was never written.
-    pub fence: u64,
+    pub(crate) fence: u64,
     pub(crate) digest: u64,
 }
 

@@ -23,7 +23,7 @@ pub struct ReadyQueue {
     /// not list it. While an entry is applied, the run's current key may differ.
     pub key: Option<u32>,
     /// The queue for this class's isolated trials, once one was needed.
-    pub isolated: Option<u32>,
+    pub(crate) isolated: Option<u32>,
     /// The live leases of this run and class whose processes wait for other steps.
     pub waiting_leases: u32,
     /// Whether those are so many that no trial of this queue may start.

@@ -70,37 +70,37 @@ pub struct RunRow {
     pub deciding: SortedSet<u32>,
     /// The subset of `deciding` whose condition holds, and whose section must be compiled or whose
     /// list must be loaded.
-    pub awaiting_content: SortedSet<u32>,
+    pub(crate) awaiting_content: SortedSet<u32>,
     /// The subset of `deciding` that are approvals whose condition holds.
     pub awaiting_approval: SortedSet<u32>,
     /// The decisions on approvals, by the path of their step.
-    pub approvals: SortedMap<Arc<str>, ApprovalDecision>,
+    pub(crate) approvals: SortedMap<Arc<str>, ApprovalDecision>,
     /// When waits ended, by the path of their step.
-    pub wait_ends: SortedMap<Arc<str>, WallTime>,
+    pub(crate) wait_ends: SortedMap<Arc<str>, WallTime>,
     /// The results of child runs, by the path of the step that returns them.
-    pub child_results: SortedMap<Arc<str>, Value>,
+    pub(crate) child_results: SortedMap<Arc<str>, Value>,
     /// The items that the leader has computed for maps, by the digest of their request.
-    pub lists: SortedMap<Digest, Value>,
+    pub(crate) lists: SortedMap<Digest, Value>,
     /// What the maps with `stream` have received, by the rows of their nodes.
-    pub streams: CowMap<u32, StreamInbox>,
+    pub(crate) streams: CowMap<u32, StreamInbox>,
     /// The waits that have started, and the tasks that are being polled.
     pub waits: SortedMap<u32, ActiveWait>,
     /// Errors from evaluating a condition or compiling a section, and how waits ended, by step path.
-    pub decision_errors: SortedMap<Arc<str>, Arc<str>>,
+    pub(crate) decision_errors: SortedMap<Arc<str>, Arc<str>>,
     /// Time limits of finalizers after a stop, and of cleanups: the timer of each node.
-    pub finalizer_timers: SortedMap<u32, u32>,
+    pub(crate) finalizer_timers: SortedMap<u32, u32>,
     /// The requests that steps have made to add work, by the row of each step that has not ended.
-    pub accepted_requests: SortedMap<u32, AcceptedRequests>,
+    pub(crate) accepted_requests: SortedMap<u32, AcceptedRequests>,
     /// The steps whose trials are being stopped because a request was refused. They then fail.
-    pub refused_steps: SortedSet<u32>,
+    pub(crate) refused_steps: SortedSet<u32>,
     /// Whether the submitter was demoted or removed. The name may be somebody else's by now.
     pub has_lost_submitter: bool,
     /// Set by a second cancel, which also ends finalizers and cleanups.
-    pub is_force_cancelled: bool,
+    pub(crate) is_force_cancelled: bool,
     /// The user who has paused the run.
     pub paused_by: Option<Arc<str>>,
     /// The users who have retried steps of this generation.
-    pub retried_by: SortedSet<String>,
+    pub(crate) retried_by: SortedSet<String>,
     /// Nodes that request more memory than their task declares.
     pub memory_increases: SortedMap<u32, MemoryIncrease>,
     /// Nodes whose next trial prefers other workers.
@@ -116,17 +116,17 @@ pub struct RunRow {
     /// Live leases.
     pub leases: u32,
     /// The timer of the run's time limit, or [`NONE`](super::node::NONE).
-    pub time_limit_timer: u32,
+    pub(crate) time_limit_timer: u32,
     pub nodes: Column<NodeRow, 512>,
     pub frames: Column<FrameRow, 128>,
     pub trials: Column<TrialRow, 512>,
     pub groups: Column<GroupRow, 8>,
     /// The summaries of the nodes of ended frames, to which the ranges of `groups` refer.
-    pub ended_nodes: Column<NodeSummary, 512>,
+    pub(crate) ended_nodes: Column<NodeSummary, 512>,
     /// The open frames other than the root, by their group and item. Derived from `frames`.
     pub open_frames: CowMap<(u32, u32), u32>,
     /// Frames whose rows can be reused, by section.
-    pub free_frames: SortedMap<u32, Vec<u32>>,
+    pub(crate) free_frames: SortedMap<u32, Vec<u32>>,
     /// Work left to do; the next item is the last.
     pub agenda: Vec<AgendaItem>,
     /// Whether the agenda waits, because the run is held or its namespace has no room for it.
@@ -143,17 +143,17 @@ pub struct RunRow {
     /// The maps whose next item waits until there are fewer open steps.
     pub throttled_maps: SortedSet<u32>,
     /// The group that last left `throttled_maps`, so that the maps can take turns.
-    pub last_resumed_map: u32,
+    pub(crate) last_resumed_map: u32,
     /// The run kept growing after a stop, far beyond the state limit. It now ends without its
     /// finalizers, further outputs and imported results.
-    pub is_abandoned: bool,
+    pub(crate) is_abandoned: bool,
 }
 
 /// A step that waits for a user, a time, a child run or a successful poll.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ActiveWait {
     /// Fires when the wait is over or times out.
-    pub timer: Option<u32>,
+    pub(crate) timer: Option<u32>,
     /// When that is due. Only for display, unless the step waits for a wall time.
     pub(crate) ends_at: Option<WallTime>,
     /// For display.
@@ -167,11 +167,11 @@ pub struct ActiveWait {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MemoryIncrease {
     /// The queue of such trials.
-    pub queue: u32,
+    pub(crate) queue: u32,
     /// Replaces the amounts of the task's placement.
     pub amounts: Vec<(String, u64)>,
     /// Out-of-memory attempts that do not count towards `max_attempts`.
-    pub extra_attempts: u32,
+    pub(crate) extra_attempts: u32,
 }
 
 /// The workers on which a step has failed; its next trial prefers others.

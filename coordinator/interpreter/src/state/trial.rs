@@ -22,7 +22,7 @@ use super::node::from_link;
 pub struct TrialRow {
     /// The row of the previous trial of the same node, or `NONE`.
     pub(crate) previous: u32,
-    pub worker: WorkerNo,
+    pub(crate) worker: WorkerNo,
     /// The number of the attempt, from 1. A lost trial spends none, so the next has the same number.
     pub(crate) number: u8,
     pub(crate) status: AttemptStatus,
@@ -35,7 +35,7 @@ pub struct TrialRow {
     /// Values written by its ancestors when it was granted; see `RunRow::attempt_view`.
     pub(crate) view: ValueView,
     /// Details that few trials have.
-    pub details: Option<Arc<TrialDetails>>,
+    pub(crate) details: Option<Arc<TrialDetails>>,
     /// Kept apart from `details`: it differs for every trial, so no two could share their details.
     pub(crate) usage: Option<Box<ResourceUsage>>,
 }
@@ -44,10 +44,10 @@ pub struct TrialRow {
 pub struct TrialDetails {
     pub(crate) outputs: Vec<OutputValue>,
     pub(crate) metadata: StepMetadata,
-    pub log: Option<LogRange>,
+    pub(crate) log: Option<LogRange>,
     pub(crate) last_lines: Arc<str>,
     /// The processes of a step with `nodes`. The log of rank 0 is in `log`.
-    pub ranks: Box<[RankSummary]>,
+    pub(crate) ranks: Box<[RankSummary]>,
 }
 
 impl TrialRow {

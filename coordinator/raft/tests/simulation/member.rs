@@ -21,13 +21,13 @@ type State = SortedMap<LogIndex, (Term, Vec<u8>)>;
 /// The visible results of one turn.
 #[derive(Default)]
 pub struct TurnOutput {
-    pub sent: Vec<OutgoingMessage>,
-    pub role_states: Vec<RoleState>,
-    pub applied: Vec<(LogIndex, Term, Vec<u8>)>,
-    pub acknowledged: Vec<(LogIndex, Vec<u8>)>,
-    pub dropped: Vec<Vec<u8>>,
-    pub reads: u64,
-    pub installs: u64,
+    pub(crate) sent: Vec<OutgoingMessage>,
+    pub(crate) role_states: Vec<RoleState>,
+    pub(crate) applied: Vec<(LogIndex, Term, Vec<u8>)>,
+    pub(crate) acknowledged: Vec<(LogIndex, Vec<u8>)>,
+    pub(crate) dropped: Vec<Vec<u8>>,
+    pub(crate) reads: u64,
+    pub(crate) installs: u64,
 }
 
 #[derive(Clone)]
@@ -49,7 +49,7 @@ struct Process {
 }
 
 pub struct Member {
-    pub id: ReplicaId,
+    pub(crate) id: ReplicaId,
     disks: DiskMode,
     disk: Disk,
     /// Writes that a lying disk claimed and does not hold.

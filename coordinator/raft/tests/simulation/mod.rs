@@ -16,13 +16,13 @@ pub enum DiskMode {
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Totals {
-    pub acknowledged: u64,
-    pub dropped: u64,
-    pub reads: u64,
-    pub crashes: u64,
-    pub partitions: u64,
-    pub elections: u64,
-    pub installs: u64,
+    pub(crate) acknowledged: u64,
+    pub(crate) dropped: u64,
+    pub(crate) reads: u64,
+    pub(crate) crashes: u64,
+    pub(crate) partitions: u64,
+    pub(crate) elections: u64,
+    pub(crate) installs: u64,
 }
 
 impl Totals {
@@ -123,7 +123,7 @@ pub struct Simulation {
     checker: Checker,
     proposals: u64,
     has_faults: bool,
-    pub totals: Totals,
+    pub(crate) totals: Totals,
 }
 
 impl Simulation {

@@ -33,8 +33,8 @@ const WORKERS_TRIED_MAX: usize = 8;
 /// The resources for one trial of a class on a worker.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Claim {
-    pub class: ClassNo,
-    pub worker: WorkerNo,
+    pub(crate) class: ClassNo,
+    pub(crate) worker: WorkerNo,
 }
 
 /// Whether claims beyond the fair share hold, and when that changes.

@@ -18,12 +18,12 @@ use dagmar_types::time::{LogTime, Span, WallTime};
 use dagmar_types::value::Value;
 
 pub struct Bench {
-    pub state: State,
+    pub(crate) state: State,
     index: u64,
-    pub wall: WallTime,
-    pub total_time: Duration,
-    pub longest_entry: Duration,
-    pub applied: ApplyOutput,
+    pub(crate) wall: WallTime,
+    pub(crate) total_time: Duration,
+    pub(crate) longest_entry: Duration,
+    pub(crate) applied: ApplyOutput,
 }
 
 pub const WORKER: WorkerId = WorkerId(1);

@@ -13,13 +13,13 @@ use dagmar_types::value::Value;
 
 #[derive(Clone, Debug)]
 pub struct Step {
-    pub name: String,
-    pub kind: StepKind,
-    pub next: Option<String>,
-    pub on_failure: Option<String>,
-    pub needs: Option<Vec<String>>,
+    pub(crate) name: String,
+    pub(crate) kind: StepKind,
+    pub(crate) next: Option<String>,
+    pub(crate) on_failure: Option<String>,
+    pub(crate) needs: Option<Vec<String>>,
     /// `off`, or an expression that the test harness knows.
-    pub when: Option<String>,
+    pub(crate) when: Option<String>,
 }
 
 #[derive(Clone, Debug)]

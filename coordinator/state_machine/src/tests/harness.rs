@@ -38,28 +38,28 @@ use crate::{State, stored};
 pub const WORKER: WorkerId = WorkerId(7);
 
 pub struct Harness {
-    pub state: State,
+    pub(crate) state: State,
     /// Periodically restored from the state's own snapshot, and compared with the state after every
     /// entry.
-    pub replica: State,
+    pub(crate) replica: State,
     entries: u64,
-    pub time: u64,
+    pub(crate) time: u64,
     /// How far the wall clock is ahead of log time, in microseconds.
-    pub wall_offset: i64,
-    pub applied: ApplyOutput,
+    pub(crate) wall_offset: i64,
+    pub(crate) applied: ApplyOutput,
     /// Trials that the worker was asked to run and has not reported.
-    pub running: SortedMap<Fence, StartTrial>,
+    pub(crate) running: SortedMap<Fence, StartTrial>,
     /// The newest status of each node, by path.
-    pub statuses: SortedMap<(RunNo, String), NodeStatus>,
-    pub ended: SortedMap<RunNo, RunStatus>,
+    pub(crate) statuses: SortedMap<(RunNo, String), NodeStatus>,
+    pub(crate) ended: SortedMap<RunNo, RunStatus>,
     /// The values that each started task saw, by path.
-    pub inputs: SortedMap<String, SortedMap<String, String>>,
-    pub cancels: Vec<Fence>,
+    pub(crate) inputs: SortedMap<String, SortedMap<String, String>>,
+    pub(crate) cancels: Vec<Fence>,
     /// Pending requests for a decision of the leader.
-    pub decision_requests: Vec<(RunNo, u32)>,
+    pub(crate) decision_requests: Vec<(RunNo, u32)>,
     /// The sections that the leader compiles, by their source value.
-    pub sections: SortedMap<String, Graph>,
-    pub acks: Vec<(Fence, bool)>,
+    pub(crate) sections: SortedMap<String, Graph>,
+    pub(crate) acks: Vec<(Fence, bool)>,
     recorder: Option<Recorder>,
     requests: u128,
     incarnation: u64,

@@ -19,14 +19,14 @@ type RankedValues = SortedMap<String, (u32, String, bool)>;
 pub type TaskOutcome<'a> = &'a dyn Fn(&str) -> (bool, Values);
 
 pub struct Model<'a> {
-    pub graph: &'a Graph,
-    pub task_outcome: TaskOutcome<'a>,
+    pub(crate) graph: &'a Graph,
+    pub(crate) task_outcome: TaskOutcome<'a>,
     /// Status and outputs of every step in every frame.
-    pub results: SortedMap<String, (NodeStatus, Values)>,
+    pub(crate) results: SortedMap<String, (NodeStatus, Values)>,
     /// The values that every task sees when it starts.
-    pub inputs: SortedMap<String, SortedMap<String, String>>,
+    pub(crate) inputs: SortedMap<String, SortedMap<String, String>>,
     /// The steps in the state `upstream_failed`, each with the name of the step that has failed.
-    pub upstream_failures: SortedMap<String, String>,
+    pub(crate) upstream_failures: SortedMap<String, String>,
 }
 
 impl Model<'_> {

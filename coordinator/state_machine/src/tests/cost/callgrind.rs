@@ -19,10 +19,10 @@ const NAME_MARKER: &str = "measuring: ";
 const SEARCHES: [&str; 2] = ["*SortedMap<K,V>::search", "*::binary_search_by"];
 
 pub struct Profile {
-    pub operation: String,
-    pub total: u64,
+    pub(crate) operation: String,
+    pub(crate) total: u64,
     /// For each function, how often its instruction at each address was executed.
-    pub functions: SortedMap<String, SortedMap<u64, u64>>,
+    pub(crate) functions: SortedMap<String, SortedMap<u64, u64>>,
 }
 
 /// Runs the body of the current test under Callgrind, and returns a profile of each operation that

@@ -22,14 +22,14 @@ use crate::members::MemberTable;
 const START: WallTime = WallTime(1_700_000_000_000_000);
 
 pub struct Cluster {
-    pub state: State,
-    pub leader: Leader,
-    pub applied: ApplyOutput,
-    pub measured: Coverage,
+    pub(crate) state: State,
+    pub(crate) leader: Leader,
+    pub(crate) applied: ApplyOutput,
+    pub(crate) measured: Coverage,
     /// The workers that send heartbeats.
-    pub connections: SortedMap<WorkerId, Connection>,
+    pub(crate) connections: SortedMap<WorkerId, Connection>,
     /// What the leader has asked for and not yet got.
-    pub proposals: Vec<Command>,
+    pub(crate) proposals: Vec<Command>,
     rounds: Vec<u64>,
     /// The copy that a coordinator keeps to authenticate calls. It makes each change copy the table.
     published_members: Arc<MemberTable>,
@@ -42,13 +42,13 @@ pub struct Cluster {
 /// The kinds of commands and events that have occurred within measured operations.
 #[derive(Default)]
 pub struct Coverage {
-    pub commands: SortedSet<u32>,
-    pub events: SortedSet<&'static str>,
+    pub(crate) commands: SortedSet<u32>,
+    pub(crate) events: SortedSet<&'static str>,
 }
 
 pub struct Connection {
-    pub stream: StreamNo,
-    pub hello: Hello,
+    pub(crate) stream: StreamNo,
+    pub(crate) hello: Hello,
     sent: u64,
     started_checksum: u64,
 }

@@ -65,14 +65,14 @@ impl Dimension {
 
 /// A worker that belongs to one case, and the run whose first step it has been granted.
 pub struct BusyWorker {
-    pub id: WorkerId,
-    pub fence: Fence,
-    pub run: SubmittedRun,
+    pub(crate) id: WorkerId,
+    pub(crate) fence: Fence,
+    pub(crate) run: SubmittedRun,
 }
 
 pub struct SubmittedRun {
-    pub id: RunId,
-    pub number: RunNo,
+    pub(crate) id: RunId,
+    pub(crate) number: RunNo,
 }
 
 impl Cluster {
