@@ -32,7 +32,7 @@ pub struct StagedPayload {
     pub(crate) phase: StagingPhase,
     /// The graph as far as it is decoded and checked. Derived from chunks and phase: a restored
     /// state rebuilds it, so snapshots need not hold it.
-    assembler: Option<Box<GraphAssembler>>,
+    pub(crate) assembler: Option<Box<GraphAssembler>>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -18,12 +18,12 @@ pub struct Timers {
     /// The number of timers that were ever set.
     pub(crate) sequence: u64,
     /// Derived from the rows: the timers in the order in which they fire.
-    order: SortedSet<TimerKey>,
+    pub(crate) order: SortedSet<TimerKey>,
 }
 
 /// Sorts by deadline, then by when the timer was set.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-struct TimerKey {
+pub(crate) struct TimerKey {
     deadline: LogTime,
     sequence: u64,
     index: u32,

@@ -1,8 +1,7 @@
 //! Stored forms of the frames and calls that running steps have added. As in `rows`, the order of
 //! the fields and the numbers of the variants are the file format.
 
-use dagmar_state_types::fields;
-use dagmar_state_types::stored::{Pack, Reader, RestoreError, Writer};
+use dagmar_state_types::{fields, numbered};
 
 use crate::state::added_frames::{AddedFrame, AddedFrames, FrameInput};
 use crate::state::calls::{
@@ -79,34 +78,6 @@ fields!(CallEnd {
     is_withheld
 });
 
-impl Pack for Cleanup {
-    fn pack(&self, writer: &mut Writer<'_>) {
-        (*self == Cleanup::Running).pack(writer);
-    }
+numbered!(Cleanup { Stopped = 0, Running = 1 });
 
-    fn unpack(reader: &mut Reader<'_>) -> Result<Self, RestoreError> {
-        let is_running = bool::unpack(reader)?;
-        Ok(if is_running {
-            Cleanup::Running
-        } else {
-            Cleanup::Stopped
-        })
-    }
-}
-
-impl Pack for FrameInput {
-    fn pack(&self, writer: &mut Writer<'_>) {
-        match self {
-            FrameInput::Item(item) => writer.variant(0, item),
-            FrameInput::Arguments(arguments) => writer.variant(1, arguments),
-        }
-    }
-
-    fn unpack(reader: &mut Reader<'_>) -> Result<Self, RestoreError> {
-        match reader.varint()? {
-            0 => Pack::unpack(reader).map(FrameInput::Item),
-            1 => Pack::unpack(reader).map(FrameInput::Arguments),
-            _ => Err(RestoreError::Malformed("an unknown input of a frame")),
-        }
-    }
-}
+numbered!(FrameInput { Item(item) = 0, Arguments(arguments) = 1 });

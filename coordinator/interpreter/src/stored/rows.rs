@@ -3,12 +3,10 @@
 use std::sync::Arc;
 
 use dagmar_state_types::stored::{Pack, PackShared, Reader, RestoreError, Writer};
-use dagmar_state_types::{encoded, fields, numbered};
+use dagmar_state_types::{encoded, fields, numbered, wrapped};
 
 use crate::state::class::{ClassNo, SetupId};
-use crate::state::composite::{
-    GroupRow, ItemCursors, ItemRange, ItemsScope, MergeState, MergedValue, Phase,
-};
+use crate::state::composite::{GroupRow, ItemRange, MergeState, MergedValue, Phase};
 use crate::state::frame::{FrameFlags, FrameRow};
 use crate::state::gang::{Gang, RankSummary};
 use crate::state::imported::ImportedSteps;
@@ -130,7 +128,6 @@ fields!(GroupRow {
     counts,
     indices,
     view,
-    scope,
     ranges,
     range_by_item,
     merge,
@@ -141,30 +138,12 @@ fields!(GroupRow {
     is_reducing,
     retried,
     failing_items,
-    item_cursors,
     added,
     calls,
     stream;
-    derived: item_identities
+    derived: item_cursors, scope, item_identities
 });
 
-/// The cursors are not stored, because they are rebuilt from the map's list of items.
-impl Pack for ItemCursors {
-    fn pack(&self, _: &mut Writer<'_>) {}
-
-    fn unpack(_: &mut Reader<'_>) -> Result<Self, RestoreError> {
-        Ok(ItemCursors::default())
-    }
-}
-
-/// Not stored: it is rebuilt from the other rows.
-impl Pack for ItemsScope {
-    fn pack(&self, _: &mut Writer<'_>) {}
-
-    fn unpack(_: &mut Reader<'_>) -> Result<Self, RestoreError> {
-        Ok(ItemsScope::default())
-    }
-}
 fields!(ItemRange {
     first,
     count,
@@ -325,72 +304,16 @@ fields!(StepKey {
 
 fields!(Staging { payloads });
 
-impl Pack for StagedPayload {
-    fn pack(&self, writer: &mut Writer<'_>) {
-        self.part.pack(writer);
-        self.total.pack(writer);
-        self.touched_at.pack(writer);
-        self.received.pack(writer);
-        self.chunks.pack(writer);
-        self.phase.pack(writer);
-    }
+fields!(StagedPayload { part, total, touched_at, received, chunks, phase; derived: assembler });
 
-    fn unpack(reader: &mut Reader<'_>) -> Result<Self, RestoreError> {
-        let part = Pack::unpack(reader)?;
-        let total = Pack::unpack(reader)?;
-        let touched_at = Pack::unpack(reader)?;
-        let mut payload = StagedPayload::new(part, total, touched_at);
-        payload.received = Pack::unpack(reader)?;
-        payload.chunks = Pack::unpack(reader)?;
-        payload.phase = Pack::unpack(reader)?;
-        Ok(payload)
-    }
-}
+numbered!(StagingPhase {
+    Receiving = 0,
+    Validating { done } = 1,
+    Complete = 2,
+    Invalid { reason } = 3,
+});
 
-impl Pack for StagingPhase {
-    fn pack(&self, writer: &mut Writer<'_>) {
-        match self {
-            StagingPhase::Receiving => writer.varint(0),
-            StagingPhase::Validating { done } => (1_u8, *done).pack(writer),
-            StagingPhase::Complete => writer.varint(2),
-            StagingPhase::Invalid { reason } => (3_u8, reason.clone()).pack(writer),
-        }
-    }
-
-    fn unpack(reader: &mut Reader<'_>) -> Result<Self, RestoreError> {
-        match reader.varint()? {
-            0 => Ok(StagingPhase::Receiving),
-            1 => Ok(StagingPhase::Validating {
-                done: Pack::unpack(reader)?,
-            }),
-            2 => Ok(StagingPhase::Complete),
-            3 => Ok(StagingPhase::Invalid {
-                reason: Pack::unpack(reader)?,
-            }),
-            _ => Err(RestoreError::Malformed("an unknown staging phase")),
-        }
-    }
-}
-
-impl Pack for NodeFlags {
-    fn pack(&self, writer: &mut Writer<'_>) {
-        self.0.pack(writer);
-    }
-
-    fn unpack(reader: &mut Reader<'_>) -> Result<Self, RestoreError> {
-        u8::unpack(reader).map(NodeFlags)
-    }
-}
-
-impl Pack for FrameFlags {
-    fn pack(&self, writer: &mut Writer<'_>) {
-        self.0.pack(writer);
-    }
-
-    fn unpack(reader: &mut Reader<'_>) -> Result<Self, RestoreError> {
-        u8::unpack(reader).map(FrameFlags)
-    }
-}
+wrapped!(ClassNo, FrameFlags, NodeFlags);
 
 impl PackShared for TrialDetails {
     fn pack_shared(&self, writer: &mut Writer<'_>) {
@@ -431,38 +354,12 @@ impl PackShared for ImportedSteps {
     }
 }
 
-impl Pack for StopReason {
-    fn pack(&self, writer: &mut Writer<'_>) {
-        match self {
-            StopReason::TimeLimit => writer.varint(0),
-            StopReason::StateLimit { limit } => (2_u8, *limit).pack(writer),
-            StopReason::Error { reason } => {
-                writer.varint(3);
-                reason.pack(writer);
-            }
-            StopReason::Cancelled { reason } => {
-                writer.varint(1);
-                reason.pack(writer);
-            }
-        }
-    }
-
-    fn unpack(reader: &mut Reader<'_>) -> Result<Self, RestoreError> {
-        match reader.varint()? {
-            0 => Ok(StopReason::TimeLimit),
-            1 => Ok(StopReason::Cancelled {
-                reason: Pack::unpack(reader)?,
-            }),
-            2 => Ok(StopReason::StateLimit {
-                limit: Pack::unpack(reader)?,
-            }),
-            3 => Ok(StopReason::Error {
-                reason: Pack::unpack(reader)?,
-            }),
-            _ => Err(RestoreError::Malformed("an unknown stop reason")),
-        }
-    }
-}
+numbered!(StopReason {
+    TimeLimit = 0,
+    Cancelled { reason } = 1,
+    StateLimit { limit } = 2,
+    Error { reason } = 3,
+});
 
 impl Pack for Leases {
     fn pack(&self, writer: &mut Writer<'_>) {
@@ -494,103 +391,25 @@ fields!(TimerRow {
     event
 });
 
-/// Every item is stored as its kind and two numbers. An item with one field is padded with 0.
-impl Pack for AgendaItem {
-    fn pack(&self, writer: &mut Writer<'_>) {
-        let (kind, first, second) = match *self {
-            AgendaItem::StartFrame { frame, from } => (0_u8, frame, from),
-            AgendaItem::EndEdges { node, edge } => (1, node, edge),
-            AgendaItem::FrameEnded { frame } => (2, frame, 0),
-            AgendaItem::OpenFrames { group } => (3, group, 0),
-            AgendaItem::GroupEnded { group } => (4, group, 0),
-            AgendaItem::Merge { group } => (5, group, 0),
-            AgendaItem::Sweep { row } => (6, row, 0),
-            AgendaItem::HaltFrames { group, frame } => (7, group, frame),
-            AgendaItem::HaltNodes { frame, from } => (8, frame, from),
-            AgendaItem::StartFinalizers { frame, from } => (9, frame, from),
-            AgendaItem::AdvanceStream { node } => (10, node, 0),
-        };
-        (kind, (first, second)).pack(writer);
-    }
+numbered!(AgendaItem {
+    StartFrame { frame, from } = 0,
+    EndEdges { node, edge } = 1,
+    FrameEnded { frame } = 2 then 0,
+    OpenFrames { group } = 3 then 0,
+    GroupEnded { group } = 4 then 0,
+    Merge { group } = 5 then 0,
+    Sweep { row } = 6 then 0,
+    HaltFrames { group, frame } = 7,
+    HaltNodes { frame, from } = 8,
+    StartFinalizers { frame, from } = 9,
+    AdvanceStream { node } = 10 then 0,
+});
 
-    fn unpack(reader: &mut Reader<'_>) -> Result<Self, RestoreError> {
-        let (kind, (first, second)) = <(u8, (u32, u32))>::unpack(reader)?;
-        Ok(match kind {
-            0 => AgendaItem::StartFrame {
-                frame: first,
-                from: second,
-            },
-            1 => AgendaItem::EndEdges {
-                node: first,
-                edge: second,
-            },
-            2 => AgendaItem::FrameEnded { frame: first },
-            3 => AgendaItem::OpenFrames { group: first },
-            4 => AgendaItem::GroupEnded { group: first },
-            5 => AgendaItem::Merge { group: first },
-            6 => AgendaItem::Sweep { row: first },
-            7 => AgendaItem::HaltFrames {
-                group: first,
-                frame: second,
-            },
-            8 => AgendaItem::HaltNodes {
-                frame: first,
-                from: second,
-            },
-            9 => AgendaItem::StartFinalizers {
-                frame: first,
-                from: second,
-            },
-            10 => AgendaItem::AdvanceStream { node: first },
-            _ => return Err(RestoreError::Malformed("an unknown agenda item")),
-        })
-    }
-}
+numbered!(TimerEvent {
+    Backoff { run, node } = 0,
+    RunTimeLimit { run } = 1 then 0,
+    FinalizerTimeLimit { run, node } = 2,
+    Wait { run, node } = 5,
+});
 
-impl Pack for TimerEvent {
-    fn pack(&self, writer: &mut Writer<'_>) {
-        let (kind, run, node) = match *self {
-            TimerEvent::Backoff { run, node } => (0_u8, run, node),
-            TimerEvent::RunTimeLimit { run } => (1, run, 0),
-            TimerEvent::FinalizerTimeLimit { run, node } => (2, run, node),
-            TimerEvent::Wait { run, node } => (5, run, node),
-        };
-        (kind, (run, node)).pack(writer);
-    }
-
-    fn unpack(reader: &mut Reader<'_>) -> Result<Self, RestoreError> {
-        match <(u8, (_, u32))>::unpack(reader)? {
-            (0, (run, node)) => Ok(TimerEvent::Backoff { run, node }),
-            (5, (run, node)) => Ok(TimerEvent::Wait { run, node }),
-            (1, (run, _)) => Ok(TimerEvent::RunTimeLimit { run }),
-            (2, (run, node)) => Ok(TimerEvent::FinalizerTimeLimit { run, node }),
-            _ => Err(RestoreError::Malformed("an unknown timer")),
-        }
-    }
-}
-
-impl Pack for Timers {
-    fn pack(&self, writer: &mut Writer<'_>) {
-        self.rows.pack(writer);
-        self.first_free.pack(writer);
-        self.sequence.pack(writer);
-    }
-
-    fn unpack(reader: &mut Reader<'_>) -> Result<Self, RestoreError> {
-        let mut timers = Timers::new();
-        timers.rows = Pack::unpack(reader)?;
-        timers.first_free = Pack::unpack(reader)?;
-        timers.sequence = Pack::unpack(reader)?;
-        Ok(timers)
-    }
-}
-
-impl Pack for ClassNo {
-    fn pack(&self, writer: &mut Writer<'_>) {
-        self.0.pack(writer);
-    }
-
-    fn unpack(reader: &mut Reader<'_>) -> Result<Self, RestoreError> {
-        Pack::unpack(reader).map(ClassNo)
-    }
-}
+fields!(Timers { rows, first_free, sequence; derived: order });

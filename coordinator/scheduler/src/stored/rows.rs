@@ -164,70 +164,26 @@ impl Pack for Workers {
     }
 }
 
-impl Pack for Readiness {
-    fn pack(&self, writer: &mut Writer<'_>) {
-        match self {
-            Readiness::Ready => writer.varint(0),
-            Readiness::Lost => writer.varint(1),
-            Readiness::Suspended { since } => {
-                writer.varint(2);
-                since.pack(writer);
-            }
-        }
-    }
+numbered!(Readiness { Ready = 0, Lost = 1, Suspended { since } = 2 });
 
-    fn unpack(reader: &mut Reader<'_>) -> Result<Self, RestoreError> {
-        match reader.varint()? {
-            0 => Ok(Readiness::Ready),
-            1 => Ok(Readiness::Lost),
-            2 => Ok(Readiness::Suspended {
-                since: Pack::unpack(reader)?,
-            }),
-            _ => Err(RestoreError::Malformed("an unknown worker state")),
-        }
-    }
-}
-
-impl Pack for SchedulingClass {
-    fn pack(&self, writer: &mut Writer<'_>) {
-        self.namespace.pack(writer);
-        self.resources.pack(writer);
-        self.guarantees.pack(writer);
-        self.mean_duration.pack(writer);
-        self.blocked_since.pack(writer);
-        self.status.pack(writer);
-        self.turn_ends_at.pack(writer);
-        self.turns_lost.pack(writer);
-        self.concurrency.pack(writer);
-        self.is_resident.pack(writer);
-        self.waiting_depth.pack(writer);
-        self.stream_stage.pack(writer);
-        self.is_isolated.pack(writer);
-        self.pool.pack(writer);
-        self.placement.pack(writer);
-    }
-
-    fn unpack(reader: &mut Reader<'_>) -> Result<Self, RestoreError> {
-        let namespace = Pack::unpack(reader)?;
-        let resources = Pack::unpack(reader)?;
-        let guarantees = Pack::unpack(reader)?;
-        let mean_duration = Pack::unpack(reader)?;
-        let blocked_since = Pack::unpack(reader)?;
-        let mut class = SchedulingClass::new(namespace, resources, guarantees, blocked_since);
-        class.mean_duration = mean_duration;
-        class.status = Pack::unpack(reader)?;
-        class.turn_ends_at = Pack::unpack(reader)?;
-        class.turns_lost = Pack::unpack(reader)?;
-        class.concurrency = Pack::unpack(reader)?;
-        class.is_resident = Pack::unpack(reader)?;
-        class.waiting_depth = Pack::unpack(reader)?;
-        class.stream_stage = Pack::unpack(reader)?;
-        class.is_isolated = Pack::unpack(reader)?;
-        class.pool = Pack::unpack(reader)?;
-        class.placement = Pack::unpack(reader)?;
-        Ok(class)
-    }
-}
+fields!(SchedulingClass {
+    namespace,
+    resources,
+    guarantees,
+    mean_duration,
+    blocked_since,
+    status,
+    turn_ends_at,
+    turns_lost,
+    concurrency,
+    is_resident,
+    waiting_depth,
+    stream_stage,
+    is_isolated,
+    pool,
+    placement;
+    derived: waiting, ready, queues, reserved
+});
 
 impl Pack for RecentArchives {
     fn pack(&self, writer: &mut Writer<'_>) {

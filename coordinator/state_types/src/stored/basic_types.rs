@@ -49,18 +49,35 @@ macro_rules! fields {
     };
 }
 
-/// Stores an enum without data as the number beside each variant.
+/// Stores an enum as the number beside each variant, followed by the variant's fields in the order
+/// in which they are listed. `then 0` adds a number that carries no data.
 #[macro_export]
 macro_rules! numbered {
-    ($name:ident { $($variant:ident = $number:literal),* $(,)? }) => {
+    ($name:ident { $(
+        $variant:ident $(($inner:ident))? $({ $($field:ident),* })? = $number:literal $(then $padding:literal)?
+    ),* $(,)? }) => {
         impl $crate::stored::Pack for $name {
             fn pack(&self, writer: &mut $crate::stored::Writer<'_>) {
-                writer.varint(match self { $( $name::$variant => $number, )* });
+                writer.varint(match self { $( $name::$variant { .. } => $number, )* });
+                match self { $(
+                    $name::$variant $(($inner))? $({ $($field),* })? => {
+                        $( $inner.pack(writer); )?
+                        $( $( $field.pack(writer); )* )?
+                        $( writer.varint($padding); )?
+                    }
+                )* }
             }
 
             fn unpack(reader: &mut $crate::stored::Reader<'_>) -> Result<Self, $crate::stored::RestoreError> {
                 match reader.varint()? {
-                    $( $number => Ok($name::$variant), )*
+                    $( $number => {
+                        $( let $inner = $crate::stored::Pack::unpack(reader)?; )?
+                        $( $( let $field = $crate::stored::Pack::unpack(reader)?; )* )?
+                        $( if reader.varint()? != $padding {
+                            return Err($crate::stored::RestoreError::Malformed("wrong padding"));
+                        } )?
+                        Ok($name::$variant $(($inner))? $({ $($field),* })?)
+                    } )*
                     _ => Err($crate::stored::RestoreError::Malformed(concat!("an unknown ", stringify!($name)))),
                 }
             }
@@ -105,15 +122,16 @@ macro_rules! unsigned {
 }
 
 /// Stores newtypes as the value that they wrap.
+#[macro_export]
 macro_rules! wrapped {
     ($($name:ident),*) => { $(
-        impl Pack for $name {
-            fn pack(&self, writer: &mut Writer<'_>) {
+        impl $crate::stored::Pack for $name {
+            fn pack(&self, writer: &mut $crate::stored::Writer<'_>) {
                 self.0.pack(writer);
             }
 
-            fn unpack(reader: &mut Reader<'_>) -> Result<Self, RestoreError> {
-                Ok($name(Pack::unpack(reader)?))
+            fn unpack(reader: &mut $crate::stored::Reader<'_>) -> Result<Self, $crate::stored::RestoreError> {
+                Ok($name($crate::stored::Pack::unpack(reader)?))
             }
         }
     )* };

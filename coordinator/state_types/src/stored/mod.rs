@@ -1,9 +1,7 @@
 //! The encoding of snapshots. Each part of the state machine implements [`Pack`] for its own rows.
 //!
 //! The order of the fields and the numbers of the variants are the file format, so do not sort or
-//! renumber them. An enum with data is stored as the number of its variant, followed by the data. A
-//! tuple adds no bytes of its own, so `(2_u8, limit).pack(..)` is short for `varint(2)` and
-//! `limit.pack(..)`.
+//! renumber them.
 
 mod basic_types;
 mod envelopes;

@@ -116,12 +116,6 @@ impl<'a> Writer<'a> {
         self.flush_if_full();
     }
 
-    /// Writes the number of a variant, and its data.
-    pub fn variant(&mut self, number: u64, data: &impl Pack) {
-        self.varint(number);
-        data.pack(self);
-    }
-
     pub fn signed_varint(&mut self, number: i64) {
         // Zigzag encoding, which keeps small negative numbers short.
         self.varint(((number << 1) ^ (number >> 63)) as u64);

@@ -159,116 +159,36 @@ impl Pack for ExitReason {
     }
 }
 
-impl Pack for Reply {
-    fn pack(&self, writer: &mut Writer<'_>) {
-        match self {
-            Reply::Done => writer.varint(0),
-            Reply::Dropped => writer.varint(1),
-            Reply::RetryLater => writer.varint(4),
-            Reply::Created(number) => (5_u8, *number).pack(writer),
-            Reply::Submitted { run, number } => {
-                writer.varint(2);
-                run.pack(writer);
-                number.pack(writer);
-            }
-            Reply::Refused(refusal) => {
-                writer.varint(3);
-                refusal.pack(writer);
-            }
-        }
-    }
+numbered!(Reply {
+    Done = 0,
+    Dropped = 1,
+    Submitted { run, number } = 2,
+    Refused(refusal) = 3,
+    RetryLater = 4,
+    Created(number) = 5,
+});
 
-    fn unpack(reader: &mut Reader<'_>) -> Result<Self, RestoreError> {
-        Ok(match reader.varint()? {
-            0 => Reply::Done,
-            1 => Reply::Dropped,
-            4 => Reply::RetryLater,
-            5 => Reply::Created(Pack::unpack(reader)?),
-            2 => Reply::Submitted {
-                run: Pack::unpack(reader)?,
-                number: Pack::unpack(reader)?,
-            },
-            3 => Reply::Refused(Pack::unpack(reader)?),
-            _ => return Err(RestoreError::Malformed("an unknown reply")),
-        })
-    }
-}
-
-impl Pack for Refusal {
-    fn pack(&self, writer: &mut Writer<'_>) {
-        match self {
-            Refusal::RunIdTaken { run } => (0_u8, run.clone()).pack(writer),
-            Refusal::NoSuchRun { run } => (1_u8, run.clone()).pack(writer),
-            Refusal::RunEnded { run, status } => (2_u8, (run.clone(), *status)).pack(writer),
-            Refusal::InvalidGraph { reason } => (3_u8, reason.clone()).pack(writer),
-            Refusal::InvalidParameters { reason } => (4_u8, reason.clone()).pack(writer),
-            Refusal::NotAwaitingApproval => writer.varint(14),
-            Refusal::NoSuchPool { name } => (13_u8, name.clone()).pack(writer),
-            Refusal::NotStaged => writer.varint(5),
-            Refusal::Namespace { namespace, reason } => {
-                (20_u8, (namespace.clone(), *reason)).pack(writer)
-            }
-            Refusal::Member(refusal) => (21_u8, refusal.clone()).pack(writer),
-            Refusal::Limit(exceeded) => (30_u8, exceeded.clone()).pack(writer),
-            Refusal::RequestReused => writer.varint(7),
-            Refusal::InvalidSteps { reason } => (8_u8, reason.clone()).pack(writer),
-            Refusal::UnsupportedByReplicas => writer.varint(9),
-            Refusal::StaleHistory => writer.varint(12),
-            Refusal::Results(refusal) => (48_u8, refusal.clone()).pack(writer),
-            Refusal::Maintenance => writer.varint(31),
-            Refusal::Pipeline(refusal) => (11_u8, refusal.clone()).pack(writer),
-            Refusal::StepNotRetryable { path, reason } => {
-                (10_u8, (path.clone(), reason.clone())).pack(writer)
-            }
-        }
-    }
-
-    fn unpack(reader: &mut Reader<'_>) -> Result<Self, RestoreError> {
-        Ok(match reader.varint()? {
-            0 => Refusal::RunIdTaken {
-                run: Pack::unpack(reader)?,
-            },
-            1 => Refusal::NoSuchRun {
-                run: Pack::unpack(reader)?,
-            },
-            2 => {
-                let (run, status) = Pack::unpack(reader)?;
-                Refusal::RunEnded { run, status }
-            }
-            3 => Refusal::InvalidGraph {
-                reason: Pack::unpack(reader)?,
-            },
-            4 => Refusal::InvalidParameters {
-                reason: Pack::unpack(reader)?,
-            },
-            14 => Refusal::NotAwaitingApproval,
-            13 => Refusal::NoSuchPool {
-                name: Pack::unpack(reader)?,
-            },
-            5 => Refusal::NotStaged,
-            20 => {
-                let (namespace, reason) = Pack::unpack(reader)?;
-                Refusal::Namespace { namespace, reason }
-            }
-            21 => Refusal::Member(Pack::unpack(reader)?),
-            30 => Refusal::Limit(Pack::unpack(reader)?),
-            7 => Refusal::RequestReused,
-            8 => Refusal::InvalidSteps {
-                reason: Pack::unpack(reader)?,
-            },
-            9 => Refusal::UnsupportedByReplicas,
-            12 => Refusal::StaleHistory,
-            48 => Refusal::Results(Pack::unpack(reader)?),
-            31 => Refusal::Maintenance,
-            11 => Refusal::Pipeline(Pack::unpack(reader)?),
-            10 => {
-                let (path, reason) = Pack::unpack(reader)?;
-                Refusal::StepNotRetryable { path, reason }
-            }
-            _ => return Err(RestoreError::Malformed("an unknown refusal")),
-        })
-    }
-}
+numbered!(Refusal {
+    RunIdTaken { run } = 0,
+    NoSuchRun { run } = 1,
+    RunEnded { run, status } = 2,
+    InvalidGraph { reason } = 3,
+    InvalidParameters { reason } = 4,
+    NotStaged = 5,
+    RequestReused = 7,
+    InvalidSteps { reason } = 8,
+    UnsupportedByReplicas = 9,
+    StepNotRetryable { path, reason } = 10,
+    Pipeline(refusal) = 11,
+    StaleHistory = 12,
+    NoSuchPool { name } = 13,
+    NotAwaitingApproval = 14,
+    Namespace { namespace, reason } = 20,
+    Member(refusal) = 21,
+    Limit(exceeded) = 30,
+    Maintenance = 31,
+    Results(refusal) = 48,
+});
 
 encoded!(CallKey);
 fields!(CallFailure {
@@ -288,25 +208,10 @@ impl Pack for () {
     }
 }
 
-impl Pack for CallOutcome {
-    fn pack(&self, writer: &mut Writer<'_>) {
-        match self {
-            CallOutcome::Succeeded(values) => writer.variant(0, values),
-            CallOutcome::Failed(failure) => writer.variant(1, failure),
-            CallOutcome::Unknown(failure) => writer.variant(2, failure),
-            CallOutcome::Cancelled => writer.varint(3),
-            CallOutcome::Expected => writer.varint(4),
-        }
-    }
-
-    fn unpack(reader: &mut Reader<'_>) -> Result<Self, RestoreError> {
-        match reader.varint()? {
-            0 => Pack::unpack(reader).map(CallOutcome::Succeeded),
-            1 => Pack::unpack(reader).map(CallOutcome::Failed),
-            2 => Pack::unpack(reader).map(CallOutcome::Unknown),
-            3 => Ok(CallOutcome::Cancelled),
-            4 => Ok(CallOutcome::Expected),
-            _ => Err(RestoreError::Malformed("an unknown outcome of a call")),
-        }
-    }
-}
+numbered!(CallOutcome {
+    Succeeded(values) = 0,
+    Failed(failure) = 1,
+    Unknown(failure) = 2,
+    Cancelled = 3,
+    Expected = 4,
+});
