@@ -7,7 +7,7 @@ use clap::{Args, CommandFactory, Subcommand as _};
 use dagmar_compiler::reference::Explanation;
 use dagmar_types::error::{Code, Error, sanitize};
 
-use self::guides::{Guides, Match, Relevance};
+use self::guides::Guides;
 use super::Command;
 use crate::commands::Arguments;
 use crate::exit::{self, Exit};
@@ -58,12 +58,10 @@ pub(super) const GROUPS: &[(&str, &[&str])] = &[
     ("Other", &["help", "doctor", "completion", "version"]),
 ];
 
-const SEARCH_RESULTS_MAX: usize = 10;
-
 #[derive(Clone, Debug, Args)]
 pub struct HelpArguments {
-    /// A command, a guide, an error code such as E0102, a pipeline key such as `timeout`, or words
-    /// to search for. `guides` lists the guides, and `exit-codes` lists the exit codes
+    /// A command, a guide, an error code such as E0102, or a pipeline key such as `timeout`.
+    /// `guides` lists the guides, and `exit-codes` lists the exit codes
     topic: Vec<String>,
 }
 
@@ -100,51 +98,27 @@ pub fn execute(session: &BaseSession, arguments: &HelpArguments) -> CommandResul
     Ok(Exit::Success)
 }
 
-/// Shows the command, guide, key or error code with this name, or else searches the guides. A
-/// guide that shares its name with a command is requested as `NAME.md`.
+/// Shows the command, guide, key or error code with this name. A guide that shares its name with a
+/// command is requested as `NAME.md`.
 fn topic_help(topic: &str) -> Result<String, Error> {
-    let guides = Guides::load()?;
     let command = command_help(topic);
     if command.is_none()
-        && let Some(guide) = guides.get(topic.trim_end_matches(".md"))
+        && let Some(guide) = Guides::load()?.text_of(topic.trim_end_matches(".md"))
     {
-        return Ok(guide.text.clone());
+        return Ok(guide);
     }
 
-    let matches = guides.search(topic.trim_end_matches(".md"));
-    let best = matches.first();
-
-    let mut exact_matches = Vec::from_iter(command);
+    let mut meanings = Vec::from_iter(command);
     for explanation in &dagmar_compiler::explain(topic) {
-        exact_matches.push(explanation_help(topic, explanation));
+        meanings.push(explanation_help(topic, explanation));
     }
-    // The help of a command, key or error code replaces the search results. It only gets a pointer
-    // to the best guide, unless it has one already.
-    if !exact_matches.is_empty() {
-        if let Some(best) = best
-            && best.relevance >= Relevance::Heading
-            && !exact_matches
-                .concat()
-                .contains(&help_command(&best.guide.name))
-        {
-            exact_matches.push(format!("See also: {}", search_result(best)));
-        }
-        return Ok(exact_matches.join("\n"));
+    if meanings.is_empty() {
+        let message = format!("no help found for {}", sanitize(topic));
+        return Err(
+            Error::new(Code::NotFound, message).with_help("dagmar help guides    lists all guides")
+        );
     }
-
-    match best {
-        Some(best) if best.relevance == Relevance::Title => Ok(best.guide.text.clone()),
-        Some(_) => Ok(matches
-            .iter()
-            .take(SEARCH_RESULTS_MAX)
-            .map(search_result)
-            .collect()),
-        None => Err(Error::new(
-            Code::NotFound,
-            format!("no help found for {}", sanitize(topic)),
-        )
-        .with_help("dagmar help guides    lists all guides")),
-    }
+    Ok(meanings.join("\n"))
 }
 
 /// The help of a command such as `run` or `worker drain`.
@@ -165,10 +139,6 @@ fn help_command(guide: &str) -> String {
         ""
     };
     format!("dagmar help {guide}{extension}")
-}
-
-fn search_result(found: &Match<'_>) -> String {
-    format!("{:36}{}\n", help_command(&found.guide.name), found.heading)
 }
 
 fn explanation_help(topic: &str, explanation: &Explanation) -> String {

@@ -200,8 +200,9 @@ impl PeerNetwork {
             .into_inner();
         if response.rule_level < LEVEL_MIN {
             let message = format!("{peer} runs a version that is too old to share a cluster with");
-            return Err(Error::new(Code::Older, message)
-                .with_help("upgrade all coordinators, as `dagmar help upgrade` describes"));
+            return Err(Error::new(Code::Older, message).with_help(
+                "upgrade all coordinators, as `dagmar help high-availability` describes",
+            ));
         }
         decode_handshake(response)
             .ok_or_else(|| Error::new(Code::Newer, format!("invalid response from {peer}")))

@@ -58,7 +58,7 @@ pub struct CoordinatorArguments {
     /// Private key (PEM) of --tls-cert
     #[arg(long, value_name = "FILE", requires = "tls_cert", global = true)]
     tls_key: Option<PathBuf>,
-    /// TOML file with the identity providers for single sign-on; see `dagmar help sso`
+    /// TOML file with the identity providers for single sign-on; see `dagmar help access`
     #[arg(long, value_name = "FILE", env = "DAGMAR_SSO", global = true)]
     sso: Option<PathBuf>,
     /// URL of the web UI, for the links in alerts [default: this coordinator's address]

@@ -126,7 +126,7 @@ pub fn parse(path: &Path, text: &str) -> Result<Vec<ProviderConfig>, Error> {
 }
 
 fn invalid(path: &Path, reason: impl Display) -> Error {
-    Error::new(Code::Usage, format!("{}: {reason}", path.display())).with_help("dagmar help sso")
+    Error::new(Code::Usage, format!("{}: {reason}", path.display())).with_help("dagmar help access")
 }
 
 impl ProviderTable {

@@ -265,5 +265,5 @@ fn refused(reason: &str) -> Error {
         Code::Forbidden,
         format!("the ID token was refused: {reason}"),
     )
-    .with_help("dagmar help sso")
+    .with_help("dagmar help access")
 }

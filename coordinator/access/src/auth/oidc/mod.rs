@@ -40,7 +40,7 @@ impl IdentityProviders {
         flows.ok_or_else(|| {
             Error::new(Code::Usage, "this cluster has no single sign-on for users")
                 .with_help("ask an admin for a token")
-                .with_help("dagmar help sso    explains how to set it up")
+                .with_help("dagmar help access    explains how to set it up")
         })
     }
 
