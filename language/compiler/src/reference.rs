@@ -3,8 +3,6 @@
 use dagmar_types::error::Code;
 
 use crate::diagnostic::DiagnosticCode;
-use crate::spec::foreign_keys;
-pub use crate::spec::foreign_keys::{FOREIGN_KEYS, ForeignKey};
 use crate::spec::key_tables::STEP_TABLES;
 pub use crate::spec::key_tables::{
     CONFIGURATION_TABLES, Key, Keys, Presence, TASK, ValueType, pipeline_tables,
@@ -22,26 +20,14 @@ pub struct Explanation {
     pub guide: Option<&'static str>,
 }
 
-/// Explains an error code such as `E0102`, a key such as `retry`, a step type such as `map`, or a
-/// key of another tool such as `depends_on`. Empty if the topic is none of these.
+/// Explains an error code such as `E0102`, a key such as `retry`, or a step type such as `map`.
+/// Empty if the topic is none of these.
 pub fn explain(topic: &str) -> Vec<Explanation> {
     if let Ok(number) = topic.strip_prefix(['e', 'E']).unwrap_or(topic).parse() {
         return Vec::from_iter(explain_code(number));
     }
     let mut found = Vec::from_iter(explain_step_type(topic));
     found.extend(explain_key(topic));
-    if !pipeline_tables().any(|table| table.has(topic)) {
-        found.extend(foreign_keys::lookup(topic).map(|entry| {
-            Explanation {
-                context: "key of other tools".to_owned(),
-                text: format!("In Dagmar: {}.", entry.located_advice()),
-                details: Vec::new(),
-                guide: entry
-                    .replacement()
-                    .and_then(|name| guide_of(entry.tables.first()?, name)),
-            }
-        }));
-    }
     found
 }
 
@@ -111,14 +97,10 @@ fn explain_key(name: &str) -> Vec<Explanation> {
             context: table.title.to_owned(),
             text: key.description.to_owned(),
             details,
-            guide: guide_of(table, name),
+            guide: key.guide.or(table.guide),
         });
     }
     found
-}
-
-fn guide_of(table: &Keys, name: &str) -> Option<&'static str> {
-    table.get(name)?.guide.or(table.guide)
 }
 
 fn key_names(table: &Keys) -> String {
@@ -175,16 +157,5 @@ mod tests {
             (&*backoff.details, backoff.guide),
             (&details[..], Some("guides/retries"))
         );
-    }
-
-    #[test]
-    fn keys_of_other_tools_are_explained() {
-        let found = explain("depends_on");
-        assert_eq!(
-            found[0].text,
-            "In Dagmar: in a step, write `needs: [extract]`."
-        );
-        assert_eq!(found[0].guide, Some("guides/control-flow"));
-        assert_eq!(explain("dependsOn"), found);
     }
 }

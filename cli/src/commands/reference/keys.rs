@@ -3,9 +3,7 @@
 //! The compiler has a table of [`Keys`] for each kind of YAML mapping, such as a task or a map
 //! step. Each table becomes a section with one row for each key.
 
-use dagmar_compiler::reference::{
-    CONFIGURATION_TABLES, FOREIGN_KEYS, Key, Keys, Presence, pipeline_tables,
-};
+use dagmar_compiler::reference::{CONFIGURATION_TABLES, Key, Keys, Presence, pipeline_tables};
 
 use super::markdown::{Page, anchor, code_list, escape, join, link};
 use super::variables::VARIABLES;
@@ -43,16 +41,6 @@ pub fn pipeline() -> Page {
     for table in pipeline_tables() {
         section(&mut page, table);
     }
-
-    page.heading(2, "Keys of other tools");
-    page.paragraph(
-        "What to write instead of the keys of Airflow, Argo, Dagu, DVC, GitHub Actions, GitLab CI \
-         and Prefect. `dagmar lint` gives the same advice.",
-    );
-    let rows = FOREIGN_KEYS
-        .iter()
-        .map(|key| [code_list(key.words()), escape(&key.located_advice())]);
-    page.table(["Key", "In Dagmar"], rows);
     page
 }
 

@@ -48,9 +48,7 @@ impl<'t> Fields<'t> {
             .filter(|(key, _)| is_rejected(key.value, &self.keys));
         let mut suggestions =
             rejected.filter_map(|(key, _)| Suggestion::find(key.value, &self.keys));
-        suggestions.any(|suggestion| {
-            suggestion.replacement() == Some(name) || suggestion.changes_type(&self.keys)
-        })
+        suggestions.any(|suggestion| suggestion.stands_for(name, &self.keys))
     }
 
     /// All keys with their values, in order.

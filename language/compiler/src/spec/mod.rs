@@ -14,7 +14,6 @@ mod confusables;
 mod defaults;
 pub(crate) mod duration;
 pub(crate) mod field_reader;
-pub(crate) mod foreign_keys;
 mod foreign_templates;
 pub(crate) mod key_tables;
 pub(crate) mod magnus_requests;

@@ -1,9 +1,8 @@
 //! The diagnostic for a key that its mapping does not have.
 //!
-//! The help guesses what was meant: a typo (`comand`), the word of another tool (`depends_on`), or
-//! a valid key in the wrong place (`iterate_on` in a task).
+//! The help guesses what was meant: a typo (`comand`), or a valid key in the wrong place
+//! (`iterate_on` in a task).
 
-use super::foreign_keys::{self, ForeignKey};
 use super::key_tables::{
     CONFIGURATION, Keys, PIPELINE, Presence, SECTION, STEP, STEP_TABLES, TASK,
 };
@@ -18,20 +17,12 @@ const EDGE_KEYS: [&str; 4] = ["needs", "next", "on_failure", "start_at"];
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Suggestion {
     Misspelling(&'static str),
-    /// The word of another tool for a key of this mapping.
-    Foreign(&'static ForeignKey),
-    /// The word of another tool for a key of another mapping.
-    ForeignElsewhere(&'static ForeignKey),
     /// A key of another mapping.
     Misplaced(&'static Keys),
 }
 
 impl Suggestion {
     pub fn find(name: &str, keys: &Keys) -> Option<Suggestion> {
-        let applies = |entry: &&ForeignKey| entry.tables.iter().any(|table| keys.includes(table));
-        if let Some(entry) = foreign_keys::lookup(name).find(applies) {
-            return Some(Suggestion::Foreign(entry));
-        }
         let similar = nearest(name, keys.names());
 
         // `branches` in a map is more likely a misspelt `branch` than a misplaced key.
@@ -47,54 +38,31 @@ impl Suggestion {
 
     /// Looks in the mappings that are easily confused: steps, branches and the top level.
     fn find_elsewhere(name: &str, keys: &Keys) -> Option<Suggestion> {
-        let is_easily_confused = |keys: &Keys| {
-            [&PIPELINE, &SECTION, &STEP]
-                .iter()
-                .any(|table| keys.includes(table))
-        };
-
-        if !is_easily_confused(keys) {
+        let easily_confused = [&PIPELINE, &SECTION, &STEP];
+        if !easily_confused.iter().any(|table| keys.includes(table)) {
             return None;
         }
         let mut tables = [&STEP]
             .into_iter()
             .chain(STEP_TABLES)
             .chain([&PIPELINE, &CONFIGURATION]);
-        if let Some(table) = tables.find(|table| table.has(name)) {
-            return Some(Suggestion::Misplaced(table));
-        }
-
-        let mut entries = foreign_keys::lookup(name);
-        let entry =
-            entries.find(|entry| entry.tables.iter().all(|table| is_easily_confused(table)));
-        entry.map(Suggestion::ForeignElsewhere)
+        tables
+            .find(|table| table.has(name))
+            .map(Suggestion::Misplaced)
     }
 
-    /// The key of the same mapping that is suggested instead.
-    pub fn replacement(self) -> Option<&'static str> {
+    /// Whether the unknown key explains why the mapping lacks the key `name`.
+    pub fn stands_for(self, name: &str, keys: &Keys) -> bool {
         match self {
-            Suggestion::Misspelling(name) => Some(name),
-            Suggestion::Foreign(entry) => entry.replacement(),
-            Suggestion::ForeignElsewhere(_) | Suggestion::Misplaced(_) => None,
+            Suggestion::Misspelling(known) => known == name,
+            // The mapping was read as a task, the default type, and is probably another step.
+            Suggestion::Misplaced(table) => keys.id == TASK.id && table.includes(&STEP),
         }
-    }
-
-    /// True if the mapping was read as a task, the default type, and is probably another step.
-    pub fn changes_type(self, keys: &Keys) -> bool {
-        let is_step = |table: &&Keys| table.includes(&STEP);
-        keys.id == TASK.id
-            && match self {
-                Suggestion::Misspelling(_) | Suggestion::Foreign(_) => false,
-                Suggestion::ForeignElsewhere(entry) => entry.tables.iter().all(is_step),
-                Suggestion::Misplaced(table) => is_step(&table),
-            }
     }
 
     fn help(self, name: &str) -> String {
         match self {
             Suggestion::Misspelling(known) => format!("did you mean `{known}`?"),
-            Suggestion::Foreign(entry) => entry.advice.to_owned(),
-            Suggestion::ForeignElsewhere(entry) => entry.located_advice(),
             Suggestion::Misplaced(table) => format!("`{name}` belongs {}", table.location()),
         }
     }
@@ -126,9 +94,9 @@ pub(super) fn reject(key: Spanned<&str>, keys: &Keys, owner: &str, report: &mut 
         Some(suggestion) => {
             // A misspelt `needs` leaves an edge out. Suppress the warnings that would follow from
             // that.
-            report.lacks_edges |= suggestion
-                .replacement()
-                .is_some_and(|replacement| EDGE_KEYS.contains(&replacement));
+            if let Suggestion::Misspelling(known) = suggestion {
+                report.lacks_edges |= EDGE_KEYS.contains(&known);
+            }
             suggestion.help(name)
         }
         None => {
