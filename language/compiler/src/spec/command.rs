@@ -229,7 +229,7 @@ fn read_command(field: Field<'_>, shell: &Shell, report: &mut Report<'_>) -> Opt
                 report.error(DiagnosticCode::Command, scalar.span, message);
                 return None;
             }
-            foreign_templates::check(scalar, foreign_templates::Usage::Script, report);
+            foreign_templates::check(scalar, report);
             Some(TaskCommand::Script {
                 text: scalar.text.to_owned(),
                 shell: shell.clone(),
@@ -274,7 +274,7 @@ fn read_argv(field: Field<'_>, list: List<'_>, report: &mut Report<'_>) -> Optio
 fn read_argument<'t>(word: Yaml<'t>, report: &mut Report<'_>) -> Option<&'t str> {
     match word.view() {
         View::Scalar(scalar) if !scalar.is_null() => {
-            foreign_templates::check(scalar, foreign_templates::Usage::Argument, report);
+            foreign_templates::check(scalar, report);
             Some(scalar.text)
         }
         View::Invalid => None,

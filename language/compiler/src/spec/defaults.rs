@@ -162,7 +162,7 @@ fn read_env(field: Field<'_>, env: &mut Vec<(String, String)>, report: &mut Repo
                 continue;
             }
             View::Scalar(scalar) => {
-                foreign_templates::check(scalar, foreign_templates::Usage::Value, report);
+                foreign_templates::check(scalar, report);
                 scalar.text.to_owned()
             }
             _ => {

@@ -12,108 +12,20 @@ const TEMPLATE_BYTES_MAX: usize = 256;
 /// The maximum number of warnings for one command.
 const WARNINGS_MAX: usize = 8;
 
-/// Names of the logical time, each with its equivalent in a pipeline with daily partitions.
-///
-/// In this table and those below, spaces separate the names of a row, and the first match counts. A
-/// name that ends with a dot is a namespace.
-const TIMES: &[(&str, &str)] = &[
-    ("ds", "$day"),
-    ("ds_nodash", "$(date -d $day +%Y%m%d)"),
-    ("prev_ds yesterday_ds", "$(date -d \"$day -1 day\" +%F)"),
-    (
-        "prev_ds_nodash yesterday_ds_nodash",
-        "$(date -d \"$day -1 day\" +%Y%m%d)",
-    ),
-    (
-        "next_ds tomorrow_ds macros.",
-        "$(date -d \"$day +1 day\" +%F)",
-    ),
-    ("next_ds_nodash", "$(date -d \"$day +1 day\" +%Y%m%d)"),
-    ("ts_nodash", "$(date -d $day_start +%Y%m%dT%H%M%S)"),
-    (
-        "ts logical_date execution_date data_interval_start",
-        "$day_start",
-    ),
-    ("data_interval_end", "$day_end"),
-    (
-        "workflow.scheduledTime workflow.creationTimestamp",
-        "$DAGMAR_SCHEDULED_TIME",
-    ),
-];
-
-/// Other names with their advice, in which `NAME` stands for the member of the namespace: `city` in
-/// `params.city`.
-const VALUES: &[(&str, &str)] = &[
-    (
-        "params. dag_run.conf. inputs.parameters. workflow.parameters. var.value. var.json.",
-        PARAMETER,
-    ),
-    (
-        "run_id dag_run. workflow.name workflow.uid",
-        "write `$DAGMAR_RUN` for the id of the run",
-    ),
-    (
-        "ti.try_number task_instance.try_number",
-        "write `$DAGMAR_ATTEMPT`",
-    ),
-    (
-        "task.task_id ti.task_id task_instance.task_id",
-        "write `$DAGMAR_STEP`",
-    ),
-    ("ti.xcom_pull task_instance.xcom_pull steps. tasks.", OUTPUT),
-    (
-        "conn.",
-        "list the credential under `secrets`, and read it as an environment variable",
-    ),
-    ("item", ITEM),
-    (
-        "ti. task_instance. dag. workflow. inputs.artifacts.",
-        ENVIRONMENT,
-    ),
-];
-
+/// The names of Airflow and Argo, separated by spaces. One that ends with a dot is a namespace.
+const NAMES: &str = "ds ds_nodash prev_ds prev_ds_nodash yesterday_ds yesterday_ds_nodash next_ds \
+    next_ds_nodash tomorrow_ds ts ts_nodash logical_date execution_date data_interval_start \
+    data_interval_end run_id item task.task_id macros. params. var.value. var.json. conn. dag. \
+    dag_run. ti. task_instance. workflow. inputs.parameters. inputs.artifacts. steps. tasks.";
 /// The same for `${{ … }}` of GitHub Actions.
-const ACTIONS_VALUES: &[(&str, &str)] = &[
-    ("inputs. vars. github.event.inputs.", PARAMETER),
-    (
-        "secrets.",
-        "add `secrets: [NAME]` to the step and write `$NAME`",
-    ),
-    ("env.", "write `$NAME`"),
-    ("matrix.", ITEM),
-    ("needs. steps.", OUTPUT),
-    ("github.run_id", "write `$DAGMAR_RUN` for the id of the run"),
-    ("github. runner. job.", ENVIRONMENT),
-];
-
-const PARAMETER: &str = "declare `NAME` under `parameters` and write `$NAME`";
-const OUTPUT: &str =
-    "the outputs of upstream steps are variables: with `returns: [rows]` there, write `$rows` here";
-const ITEM: &str = "in a map with `iterate_as: item`, write `$item`";
-const ENVIRONMENT: &str = "`dagmar help step-environment` lists the variables that a step can read";
-
-/// Where a text is used. The advice is written for a script.
-#[derive(Clone, Copy)]
-pub(super) enum Usage {
-    Script,
-    /// One argument of a command that has no shell.
-    Argument,
-    /// A variable in `env`, or the default of a parameter.
-    Value,
-}
+const ACTIONS_NAMES: &str = "inputs. vars. secrets. env. matrix. needs. github. runner. job.";
 
 /// Warns about the templates in a text.
-pub(super) fn check(scalar: Scalar<'_>, usage: Usage, report: &mut Report<'_>) {
+pub(super) fn check(scalar: Scalar<'_>, report: &mut Report<'_>) {
     if !scalar.text.contains("{{") {
         return;
     }
-    for (template, mut help) in scalar.text.lines().flat_map(templates).take(WARNINGS_MAX) {
-        help += match usage {
-            Usage::Script => "",
-            Usage::Argument => "; `command` must be a string for a shell to expand variables",
-            Usage::Value => "; only `command` is expanded by a shell, so do this there",
-        };
-
+    for template in scalar.text.lines().flat_map(templates).take(WARNINGS_MAX) {
         let span = span_in_source(report.source.text, scalar.span, template).unwrap_or(scalar.span);
         let message = format!(
             "`{}` is not expanded: it is a template of another tool",
@@ -121,7 +33,7 @@ pub(super) fn check(scalar: Scalar<'_>, usage: Usage, report: &mut Report<'_>) {
         );
         report
             .warning(DiagnosticCode::ForeignTemplate, span, message)
-            .help(help);
+            .help("use an environment variable; `dagmar help step-environment` lists them");
     }
 }
 
@@ -133,16 +45,15 @@ fn span_in_source(source: &str, scalar: SourceSpan, template: &str) -> Option<So
     Some(SourceSpan::new(start..start + template.len()))
 }
 
-/// The templates in a line, each with its advice.
-fn templates(line: &str) -> impl Iterator<Item = (&str, String)> {
+fn templates(line: &str) -> impl Iterator<Item = &str> {
     let search_end = python_format_start(line).unwrap_or(line.len());
     line[..search_end]
         .match_indices("{{")
         .filter_map(move |(open, _)| template_at(line, open))
 }
 
-/// The template whose `{{` is at the offset `open`, with its advice; None if it is not a known one.
-fn template_at(line: &str, open: usize) -> Option<(&str, String)> {
+/// The template whose `{{` is at the offset `open`; None if it is not a known one.
+fn template_at(line: &str, open: usize) -> Option<&str> {
     let mut pairs = line.as_bytes()[open..].windows(2).take(TEMPLATE_BYTES_MAX);
     let close = open + pairs.position(|pair| pair == b"}}")?;
     // Jinja also has the form `{{- ds }}`.
@@ -152,13 +63,10 @@ fn template_at(line: &str, open: usize) -> Option<(&str, String)> {
         return None;
     }
 
-    if before.ends_with('$')
-        && let Some(advice) = value_advice(ACTIONS_VALUES, expression)
-    {
-        return Some((&line[open - 1..close + 2], advice));
-    }
-    let advice = time_advice(expression).or_else(|| value_advice(VALUES, expression))?;
-    Some((&line[open..close + 2], advice))
+    let starts_with_one_of =
+        |names: &str| names.split(' ').any(|name| starts_with(expression, name));
+    let is_action = before.ends_with('$') && starts_with_one_of(ACTIONS_NAMES);
+    (is_action || starts_with_one_of(NAMES)).then(|| &line[open..close + 2])
 }
 
 /// The offset from which `{{` may be an escaped brace in a Python format string.
@@ -185,46 +93,17 @@ fn is_sed_pattern(before: &str) -> bool {
     command.is_some_and(|rest| rest.ends_with([' ', '"', '\'', ';']))
 }
 
-fn time_advice(expression: &str) -> Option<String> {
-    let (_, ours) = TIMES
-        .iter()
-        .find(|(names, _)| strip_name(names, expression).is_some())?;
-    Some(format!(
-        "write `{ours}`; `partition: {{day: …}}` gives each run its date"
-    ))
-}
-
-fn value_advice(table: &[(&str, &str)], expression: &str) -> Option<String> {
-    table.iter().find_map(|(names, advice)| {
-        let rest = strip_name(names, expression)?;
-        let member = rest
-            .split(|c: char| !c.is_ascii_alphanumeric() && c != '_')
-            .next()?;
-        // `get` is the method of a dictionary, not a member.
-        let is_member = !member.is_empty() && member != "get";
-        Some(advice.replace("NAME", if is_member { member } else { "NAME" }))
-    })
-}
-
-/// If the expression starts with one of the names, returns the rest of it.
-fn strip_name<'e>(names: &str, expression: &'e str) -> Option<&'e str> {
-    names
-        .split(' ')
-        .find_map(|name| match name.strip_suffix('.') {
-            Some(namespace) => {
-                let rest = expression.strip_prefix(namespace)?;
-                [".", "['", "[\""]
-                    .iter()
-                    .find_map(|access| rest.strip_prefix(access))
-            }
-            None => {
-                let rest = expression.strip_prefix(name)?;
-                // Accept only what continues a template expression, so that awk's `{{ts=1}}` or
-                // `{{ts++}}` is not reported.
-                let continues = [".", "(", "|", " |", " + ", " - "]
-                    .iter()
-                    .any(|operator| rest.starts_with(operator));
-                (rest.is_empty() || continues).then_some(rest)
-            }
-        })
+fn starts_with(expression: &str, name: &str) -> bool {
+    let Some(rest) = expression.strip_prefix(name.trim_end_matches('.')) else {
+        return false;
+    };
+    if name.ends_with('.') {
+        return [".", "['", "[\""]
+            .iter()
+            .any(|access| rest.starts_with(access));
+    }
+    // Accept only what continues a template expression, so that awk's `{{ts=1}}` or `{{ts++}}` is
+    // not reported.
+    let operators = [".", "(", "|", " |", " + ", " - "];
+    rest.is_empty() || operators.iter().any(|operator| rest.starts_with(operator))
 }

@@ -193,7 +193,7 @@ fn is_misspelled(map: Map<'_>) -> bool {
 
 fn check_templates(default: Yaml<'_>, report: &mut Report<'_>) {
     if let View::Scalar(scalar) = default.view() {
-        foreign_templates::check(scalar, foreign_templates::Usage::Value, report);
+        foreign_templates::check(scalar, report);
     }
 }
 
