@@ -1,7 +1,6 @@
 //! Usage errors, reported with a code like any other error.
 //!
-//! `main` calls [`report`] if clap rejects the command line. It adds tips for the habits of other
-//! tools, such as `dagmar status`, and honours `-o json`.
+//! `main` calls [`report`] if clap rejects the command line. It honours `-o json`.
 
 use std::ffi::OsString;
 use std::io::Write as _;
@@ -13,32 +12,6 @@ use dagmar_types::error::{Code, Error};
 use crate::options::ColorChoice;
 use crate::render::Screen;
 use crate::terminal;
-
-/// Commands and flags of other tools, each with what to use instead.
-const EQUIVALENTS: &[(&[&str], &str)] = &[
-    (
-        &["status", "describe"],
-        "use `dagmar show RUN`, or `dagmar ls` to list runs",
-    ),
-    (&["trigger", "submit", "repro"], "use `dagmar run FILE`"),
-    (
-        &["clear", "rerun"],
-        "use `dagmar retry RUN`, with `--step NAME` to select steps",
-    ),
-    (&["kill", "terminate"], "use `dagmar cancel RUN`"),
-    (
-        &["schedule"],
-        "call `dagmar run FILE` from cron, or use `dagmar dev` and `dagmar deploy FILE`",
-    ),
-    (
-        &["--conf", "--param"],
-        "pass parameters with `-p NAME=VALUE` or `--params FILE`",
-    ),
-    (
-        &["--task"],
-        "use `--step NAME` with `run` and `retry`, and `RUN/STEP` with other commands",
-    ),
-];
 
 /// Reports a parse error; help and version texts go to stdout.
 pub fn report(mut error: clap::Error) -> ExitCode {
@@ -53,13 +26,7 @@ pub fn report(mut error: clap::Error) -> ExitCode {
 }
 
 fn render_error(error: &clap::Error, arguments: impl Iterator<Item = OsString>) -> String {
-    let rendered = match equivalent(error) {
-        Some((word, tip)) => {
-            format!("error: unexpected argument '{word}' found\n\n  tip: {tip}\n").into()
-        }
-        None => error.render(),
-    };
-
+    let rendered = error.render();
     if requests_json(arguments) {
         return format!("{:#}\n", error_from_clap(&rendered.to_string()).to_json());
     }
@@ -91,19 +58,6 @@ fn suggest_parameter(error: &mut clap::Error, mut arguments: impl Iterator<Item 
             ContextValue::StyledStrs(vec![tip.into()]),
         );
     }
-}
-
-/// The rejected word and its tip from [`EQUIVALENTS`]. The tip replaces clap's own suggestion, which
-/// goes by spelling and would offer `pause` for `status`.
-fn equivalent(error: &clap::Error) -> Option<(String, &'static str)> {
-    let word = error
-        .get(ContextKind::InvalidSubcommand)
-        .or(error.get(ContextKind::InvalidArg))?
-        .to_string();
-    let (_, tip) = EQUIVALENTS
-        .iter()
-        .find(|(words, _)| words.contains(&word.as_str()))?;
-    Some((word, tip))
 }
 
 /// Whether JSON output was asked for, even though the command line does not parse.
@@ -154,12 +108,6 @@ mod tests {
             rendered_error("ls --bogus").starts_with("error[E0002]: unexpected argument '--bogus'")
         );
         assert!(rendered_error("shwo").contains("E0002"));
-    }
-
-    #[test]
-    fn commands_and_flags_of_other_tools_get_an_equivalent() {
-        assert!(rendered_error("status r").contains("tip: use `dagmar show RUN`"));
-        assert!(rendered_error("run --conf {}").contains("-p NAME=VALUE"));
     }
 
     #[test]

@@ -17,8 +17,7 @@ use crate::options::OutputFormat;
 use crate::render::cache_report::CacheReport;
 use crate::render::changed_files::ChangedProjectFiles;
 use crate::render::failure_report::Failures;
-use crate::render::gpu_advice::GpuAdvice;
-use crate::render::idle_cpus::{self, IdleCpus};
+use crate::render::gpu_advice::{self, GpuAdvice};
 use crate::render::restored_steps::RestoredSteps;
 use crate::render::unstored_files::UnstoredFiles;
 use crate::render::{self, progress};
@@ -161,14 +160,10 @@ fn print_advice(
     let mut traced = TracedSteps::default();
     let mut gpus = GpuAdvice::default();
     let mut python = None;
-    let mut idle = None;
     if may_have_notable_steps(completion) {
         let run_log = session.service.run_log(run)?;
         if !session.service.shares_working_tree() {
             python = PythonComparison::of(&run_log);
-        }
-        if idle_cpus::is_long(summary) {
-            idle = IdleCpus::of(&*session.service, &run_log.record);
         }
         for entry in run_log.entries {
             let entry = entry?;
@@ -179,9 +174,6 @@ fn print_advice(
             traced.push(&entry);
             restored.push(&entry);
             gpus.push(&entry);
-            if let Some(idle) = &mut idle {
-                idle.push(&entry);
-            }
             if let Some(python) = &mut python {
                 python.push(entry);
             }
@@ -205,9 +197,6 @@ fn print_advice(
     };
     let mut lines = cache.lines(run, &advice);
     lines.extend(restored.lines(run));
-    if let Some(idle) = idle {
-        lines.extend(idle.into_lines());
-    }
     lines.extend(gpus.lines());
     lines.extend(unstored.lines());
     lines.extend(failure_lines);
@@ -235,7 +224,7 @@ fn may_have_notable_steps(completion: &CompletedRun) -> bool {
         || may_have_unstored_files
         || completion.may_use_cache
         || completion.may_have_notes
-        || idle_cpus::is_long(&completion.summary)
+        || gpu_advice::is_long(&completion.summary)
 }
 
 /// The value that the run has returned. An unreadable run log gives None rather than an error, so

@@ -1,14 +1,15 @@
 //! Says at the end of a run if a step has hardly used its GPU, or has missed one.
 
-use dagmar_run_log::RunLogEntry;
+use dagmar_run_log::{RunLogEntry, RunSummary};
 use dagmar_types::collections::SortedMap;
 use dagmar_types::formatting::{format_gpus, format_span_short};
 use dagmar_types::step_path::wildcard_path;
 use dagmar_types::time::Span;
 
-use super::idle_cpus::DURATION_MIN;
 use super::text::step_name;
 
+/// A shorter step is not worth a suggestion.
+const DURATION_MIN: Span = Span::from_secs(30);
 /// A step that keeps its GPUs less busy than this has hardly used them.
 const BUSY_PERCENT_MIN: u128 = 10;
 
@@ -29,6 +30,12 @@ struct HeldGpus {
     measured: Span,
     /// The sum of each measured duration times its utilization.
     weighted_percent: u128,
+}
+
+/// Whether a run took long enough for a suggestion.
+pub fn is_long(summary: &RunSummary) -> bool {
+    let ended_at = summary.ended_at.unwrap_or(summary.submitted_at);
+    ended_at.since(summary.submitted_at) >= DURATION_MIN
 }
 
 impl GpuAdvice {

@@ -20,7 +20,6 @@ pub mod failure_report;
 mod fields;
 pub mod gpu_advice;
 pub mod html_report;
-pub mod idle_cpus;
 pub mod lineage;
 pub mod live_writer;
 mod map_items;
