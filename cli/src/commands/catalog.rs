@@ -12,7 +12,7 @@ use std::path::{Path, PathBuf};
 
 use clap::{Args, Subcommand};
 use dagmar_api::artifacts;
-use dagmar_catalog::{download, lineage};
+use dagmar_catalog::{content, download};
 use dagmar_proto::convert::duration;
 use dagmar_proto::v1;
 use dagmar_storage::BlobStore;
@@ -354,7 +354,7 @@ fn lineage_request(
     let traced_path = display_path(path.strip_prefix(&root).unwrap_or(&path));
     let may_be_hash = text.bytes().all(|byte| byte.is_ascii_hexdigit());
     if path.is_file() || path.is_dir() {
-        request.sha256_prefix = lineage::hash_local(&path)?.to_string();
+        request.sha256_prefix = content::hash_local(&path)?.to_string();
         request.path = traced_path;
     } else if let Some(selector) = parse_selector(session, argument)? {
         request.run_id.clone_from(&selector.run_id);

@@ -19,6 +19,7 @@ pub mod engine;
 pub mod evaluator;
 pub mod gc;
 mod lifecycle;
+pub mod lineage;
 mod listing;
 pub mod live_list;
 pub mod overview;

@@ -20,7 +20,8 @@ use dagmar_types::time::WallTime;
 
 use crate::blob_deletion::{self, Garbage};
 use crate::gc::{oldest_live_submission, unreferenced, without_unlogged_trees};
-use crate::results::{marks, protection, removed_builds};
+use crate::lineage::removed_builds;
+use crate::results::{marks, protection};
 use crate::stored_size::SizeMeter;
 use crate::{RunBackend, RunFootprint, deliveries};
 

@@ -22,7 +22,7 @@ use dagmar_types::error::{Code, Error};
 use dagmar_types::formatting::format_count;
 use dagmar_types::ids::Digest;
 
-use super::lineage::CONTROL_DIRS;
+use super::content::CONTROL_DIRS;
 
 /// The limits of one batch of files, whose blobs are downloaded together and then discarded.
 const BATCH_BLOBS_MAX: usize = 64;
@@ -123,7 +123,7 @@ pub fn store_blob(
     };
     // A small file is stored inside a pack. To learn which one, search the runs for a tree that
     // lists the file.
-    let content = super::lineage::find_stored(service, blob)?;
+    let content = super::content::find_stored(service, blob)?;
     store_file(service, &content.ok_or(not_found)?, store)
 }
 

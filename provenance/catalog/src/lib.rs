@@ -1,13 +1,13 @@
-//! The data of runs, as users get it: listings, contents, downloads and lineage.
+//! The data of runs, as users get it: listings, contents and downloads.
 //!
 //! These are the operations behind `dagmar catalog`. A request selects a run, optionally a step,
 //! and a path in the virtual directory that the `namespace` module builds from their outputs.
 
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
+pub mod content;
 pub mod delivered;
 pub mod download;
-pub mod lineage;
 mod listing;
 pub mod namespace;
 pub mod shown_files;

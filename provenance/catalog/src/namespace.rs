@@ -353,7 +353,7 @@ fn has_references(value: &Value) -> bool {
 }
 
 /// A name or a key as one component of a path. Constants share a directory.
-pub(super) fn directory_name(name: &str) -> PathBuf {
+pub fn directory_name(name: &str) -> PathBuf {
     if let Some(hash) = constant_hash(name) {
         return Path::new("constants").join(hash);
     }
@@ -364,7 +364,7 @@ pub(super) fn directory_name(name: &str) -> PathBuf {
 }
 
 /// The data of a parameter or of an element of a list, given its place.
-pub(super) fn layer_at(place: &Path, data: &DataRef) -> Layer {
+pub fn layer_at(place: &Path, data: &DataRef) -> Layer {
     let path = match data {
         DataRef::File { name, .. } => place.join(name),
         DataRef::Dir { .. } | DataRef::Object { .. } => place.to_owned(),
@@ -376,7 +376,7 @@ pub(super) fn layer_at(place: &Path, data: &DataRef) -> Layer {
 }
 
 /// Finds the references in values, also behind large values.
-pub(super) struct DataFinder<'a> {
+pub struct DataFinder<'a> {
     source: &'a dyn BlobSource,
     /// Large values that hold no references.
     without_references: HashSet<Digest>,

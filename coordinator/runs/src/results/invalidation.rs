@@ -19,10 +19,10 @@ use dagmar_types::error::{Code, Error};
 use dagmar_types::ids::{RunId, check_run_id};
 use dagmar_types::time::WallTime;
 
-use super::build_graph::{BuildGraph, Node};
 use super::marks;
-use super::provenance::Provenance;
 use crate::RunBackend;
+use crate::lineage::build_graph::{BuildGraph, Node};
+use crate::lineage::provenance::Provenance;
 
 const BUILDS_PER_CHANGE: usize = 200;
 /// A search is repeated for the runs that have started meanwhile, at most this often.

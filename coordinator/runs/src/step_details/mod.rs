@@ -7,7 +7,6 @@ mod sources;
 
 use dagmar_api::steps::find_step;
 use dagmar_api::{RunLog, RunService, no_such_step};
-use dagmar_catalog::lineage;
 use dagmar_catalog::namespace::may_hold_data;
 use dagmar_diff::recorded_run::environments;
 use dagmar_diff::recorded_run::recorded_inputs::if_available;
@@ -23,6 +22,8 @@ use dagmar_types::error::{Error, shell_quote};
 use dagmar_types::graph::{Function, Graph, NodeKind, PathComponent, StepKind, Task, TaskCommand};
 use dagmar_types::ids::{RunId, check_run_id};
 use dagmar_types::step_path::parse_step_path;
+
+use crate::lineage;
 
 const COMMAND_CHARS_MAX: usize = 64 << 10;
 const SETTINGS_MAX: usize = 200;

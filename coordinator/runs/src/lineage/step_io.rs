@@ -36,7 +36,7 @@ use dagmar_types::parameter::constant_hash;
 use dagmar_types::step_path::format_step_reference;
 use dagmar_types::value::Value;
 
-use crate::namespace::{DataFinder, directory_name, layer_at, may_hold_data};
+use dagmar_catalog::namespace::{DataFinder, directory_name, layer_at, may_hold_data};
 
 /// The work of one search, in units of about one comparison of a hash.
 const WORK_MAX: usize = 100_000_000;

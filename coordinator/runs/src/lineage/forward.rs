@@ -26,7 +26,7 @@ use super::step_io::{
     Data, Parameter, hash_of, is_empty, returned_items, step_reference, value_item,
 };
 use super::{STEPS_MAX, Search, add_producer};
-use crate::namespace::directory_name;
+use dagmar_catalog::namespace::directory_name;
 
 const DERIVED_MAX: usize = 1_000_000;
 

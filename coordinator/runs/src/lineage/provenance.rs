@@ -16,7 +16,7 @@ use dagmar_types::ids::RunId;
 use dagmar_types::time::WallTime;
 
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
-pub(super) struct Provenance {
+pub(crate) struct Provenance {
     pub(crate) build: BuildSummary,
     /// Distinguishes the run from others that have had the same id.
     pub(crate) uid: String,
@@ -29,7 +29,7 @@ pub(super) struct Provenance {
 
 /// One use of another run.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
-pub(super) struct Source {
+pub(crate) struct Source {
     pub(crate) kind: SourceKind,
     pub(crate) run: RunId,
     /// None if the record does not say. It is then the latest generation as of `used_at`.
@@ -39,7 +39,7 @@ pub(super) struct Source {
 
 /// How a source was used. Do not reorder the variants: they are stored by their position.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
-pub(super) enum SourceKind {
+pub(crate) enum SourceKind {
     Reference {
         parameter: String,
         uid: String,

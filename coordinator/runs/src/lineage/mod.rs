@@ -4,24 +4,23 @@
 //! it, with the set of contents that it is following.
 
 mod backward;
+pub(crate) mod build_graph;
 mod forward;
+pub(crate) mod provenance;
 mod references;
+pub mod removed_builds;
+pub(crate) mod run_links;
 mod step_io;
 
-use std::fs::File;
-use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 
-use dagmar_api::artifacts::stored_content;
 use dagmar_api::{RunLog, RunService};
 use dagmar_diff::recorded_run::{RecordedRun, recorded_inputs};
 use dagmar_proto::v1;
 use dagmar_run_log::NodeRecord;
 use dagmar_run_log::run_filter::ListRunsQuery;
+use dagmar_storage::BlobSource;
 use dagmar_storage::trace::Trace;
-use dagmar_storage::tree::{Entry, EntryKind, Found, Tree, Walk};
-use dagmar_storage::{BlobSource, hash};
-use dagmar_types::data::{FileContent, FileLocation};
 use dagmar_types::error::{Code, Error, sanitize};
 use dagmar_types::ids::{Digest, RunId};
 use dagmar_types::step_path::format_step_path;
@@ -38,68 +37,7 @@ const ITEMS_PER_LIST_MAX: usize = 100;
 const ITEMS_MAX: usize = 10_000;
 const PRODUCERS_MAX: usize = 10;
 
-/// The directories of Dagmar and git, which a stored directory does not include.
-pub(super) const CONTROL_DIRS: [&str; 2] = [".dagmar", ".git"];
-
-/// Where the catalog has the file with this hash.
-pub(super) fn find_stored(
-    service: &dyn RunService,
-    hash: Digest,
-) -> Result<Option<FileContent>, Error> {
-    let mut request = v1::GetLineageRequest {
-        sha256_prefix: hash.to_string(),
-        ..Default::default()
-    };
-    loop {
-        let lineage = service.lineage(request.clone())?;
-        let content = lineage
-            .artifact
-            .and_then(|artifact| stored_content(&artifact).ok());
-        if content.is_some() || lineage.next_page_token.is_empty() {
-            return Ok(content);
-        }
-        request.page_token = lineage.next_page_token;
-    }
-}
-
-/// The hash that a local file or directory would have in the catalog.
-pub fn hash_local(path: &Path) -> Result<Digest, Error> {
-    if !path.is_dir() {
-        return Ok(content_of(path)?.hash);
-    }
-    let mut walk = Walk::new(path);
-    let mut entries = Vec::new();
-    walk.excluded = &CONTROL_DIRS;
-    walk.may_follow = Box::new(|_| true);
-    for found in walk {
-        let (name, found) = found?;
-        let kind = match found {
-            Found::File => EntryKind::File(content_of(&path.join(&name))?),
-            Found::Link(target) => EntryKind::Link(target.into()),
-            Found::EmptyDir => EntryKind::EmptyDir,
-            Found::Unsupported(reason) => return Err(reason.error(&name)),
-        };
-        entries.push(Entry {
-            path: name.into(),
-            kind,
-        });
-    }
-    Ok(Tree::new(entries)?.hash())
-}
-
-fn content_of(path: &Path) -> Result<FileContent, Error> {
-    let to_error = |error| Error::storage("read", path, &error);
-    let file = File::open(path).map_err(to_error)?;
-    let metadata = file.metadata().map_err(to_error)?;
-    Ok(FileContent {
-        hash: hash(file).map_err(to_error)?,
-        size: metadata.len(),
-        is_executable: metadata.mode() & 0o100 != 0,
-        location: FileLocation::Unstored,
-    })
-}
-
-pub fn search(
+pub(crate) fn search(
     service: &dyn RunService,
     source: &dyn BlobSource,
     request: &v1::GetLineageRequest,
@@ -134,7 +72,7 @@ pub fn search(
 
 /// Returns up to `limit` inputs of the step at a dot path, and the number of omitted inputs. Values
 /// come before files. Producers are looked for only within this run.
-pub fn inputs_of(
+pub(crate) fn inputs_of(
     source: &dyn BlobSource,
     run_log: RunLog,
     path: &str,

@@ -19,7 +19,7 @@ use super::removed_builds;
 use crate::RunBackend;
 
 #[derive(Default)]
-pub(super) struct BuildGraph {
+pub(crate) struct BuildGraph {
     pub(crate) builds: Vec<Node>,
     /// Positions in `builds`. A removed run and a later one can have the same id.
     by_run: HashMap<RunId, Vec<usize>>,
@@ -28,7 +28,7 @@ pub(super) struct BuildGraph {
     pub(crate) unreadable: SortedMap<String, Error>,
 }
 
-pub(super) struct Node {
+pub(crate) struct Node {
     pub provenance: Provenance,
     pub is_removed: bool,
 }
@@ -50,7 +50,7 @@ impl Node {
 }
 
 /// An edge of the graph: the build at position `user` in `builds` has used `source`.
-pub(super) struct Use<'a> {
+pub(crate) struct Use<'a> {
     pub(crate) user: usize,
     pub(crate) source: &'a Source,
 }
