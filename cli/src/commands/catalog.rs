@@ -307,10 +307,6 @@ fn print_lineage(
         session
             .notices()
             .warn("the lineage is incomplete: the search reached its limit".to_owned());
-    } else if !lineage.next_page_token.is_empty() {
-        session
-            .notices()
-            .warn("the lineage is incomplete: older runs were not searched".to_owned());
     }
 
     let name = display_path(file);

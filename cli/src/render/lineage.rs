@@ -228,6 +228,6 @@ pub fn to_json(lineage: &v1::GetLineageResponse) -> Json {
         "other_producers": lineage.other_producers,
         "other_versions": Json::from_iter(lineage.other_versions.iter().map(version_json)),
         "untraced_runs": lineage.untraced_runs,
-        "truncated": lineage.truncated || !lineage.next_page_token.is_empty(),
+        "truncated": lineage.truncated,
     })
 }

@@ -30,7 +30,7 @@ use dagmar_types::context::Submitter;
 use dagmar_types::error::Error;
 use dagmar_types::ids::{Digest, LogIndex, RequestId, RunId, check_run_id};
 
-use crate::lineage::{self, run_links};
+use crate::lineage;
 use crate::results::{aliases, invalidation, marks};
 use crate::{
     RunBackend, deliveries, dry_run, gc, lifecycle, listing, remove, reproduce, resolve_reference,
@@ -140,9 +140,7 @@ impl<B: RunBackend> RunService for Runs<B> {
     }
 
     fn lineage(&self, request: v1::GetLineageRequest) -> Result<v1::GetLineageResponse, Error> {
-        let mut lineage = lineage::search(self, &self.0, &request)?;
-        run_links::add_to(&mut lineage, &self.0, request.forward)?;
-        Ok(lineage)
+        lineage::search(self, &self.0, &request)
     }
 
     fn download_blobs(&self, blobs: &[Digest], into: &BlobStore) -> Result<(), Error> {

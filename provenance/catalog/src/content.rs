@@ -10,7 +10,7 @@ use dagmar_proto::v1;
 use dagmar_storage::hash;
 use dagmar_storage::tree::{Entry, EntryKind, Found, Tree, Walk};
 use dagmar_types::data::{FileContent, FileLocation};
-use dagmar_types::error::Error;
+use dagmar_types::error::{Code, Error};
 use dagmar_types::ids::Digest;
 
 /// The directories of Dagmar and git, which a stored directory does not include.
@@ -21,20 +21,21 @@ pub(super) fn find_stored(
     service: &dyn RunService,
     hash: Digest,
 ) -> Result<Option<FileContent>, Error> {
-    let mut request = v1::GetLineageRequest {
+    let request = v1::GetLineageRequest {
         sha256_prefix: hash.to_string(),
         ..Default::default()
     };
-    loop {
-        let lineage = service.lineage(request.clone())?;
-        let content = lineage
-            .artifact
-            .and_then(|artifact| stored_content(&artifact).ok());
-        if content.is_some() || lineage.next_page_token.is_empty() {
-            return Ok(content);
-        }
-        request.page_token = lineage.next_page_token;
+    let lineage = service.lineage(request)?;
+    let content = lineage
+        .artifact
+        .and_then(|artifact| stored_content(&artifact).ok());
+    if content.is_none() && lineage.truncated {
+        let message = format!("the search for {hash} reached its limit");
+        return Err(
+            Error::new(Code::Busy, message).with_help("try again, or select the file by its run")
+        );
     }
+    Ok(content)
 }
 
 /// The hash that a local file or directory would have in the catalog.

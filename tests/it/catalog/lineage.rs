@@ -1,6 +1,11 @@
 //! `dagmar catalog lineage`, backward and forward.
 
-use dagmar_types::ids::Digest;
+use std::fs;
+
+use dagmar_history::Archive;
+use dagmar_history::store::directory::ArchiveDirectory;
+use dagmar_run_log::RunRecord;
+use dagmar_types::ids::{Digest, RunId};
 use serde_json::{Value as Json, json};
 
 use crate::support::service::{Target, on_each_backend};
@@ -123,5 +128,77 @@ fn content_connects_runs_under_any_name() {
         );
         let forward = steps(&lineage(target, &["--forward", "raw.csv"]));
         assert_eq!(forward, ["one/clean", "one/count", "one/report", "two/use"]);
+    });
+}
+
+/// Adds copies of a run to the history of a directory, which is much faster than running them.
+fn copy_run(target: &Target<'_>, run: &str, count: usize) {
+    let history = ArchiveDirectory::at(target.project.path(".dagmar"));
+    let archive = Archive::newest(&history, &RunId::new(run))
+        .unwrap()
+        .unwrap();
+    let graph = archive.graph().unwrap();
+    for number in 0..count {
+        let record = RunRecord {
+            run_id: RunId::new(&format!("{run}-{number}")),
+            ..archive.manifest.record.clone()
+        };
+        let directory = history.runs_dir().join(record.run_id.as_str()).join("0");
+        fs::create_dir_all(directory.join("segments")).unwrap();
+        let mut put = |name: &str, bytes: &[u8]| {
+            fs::write(directory.join(name), bytes).unwrap();
+            Ok(())
+        };
+        dagmar_history::encode(record, &graph, archive.entries(), "other", &mut put).unwrap();
+    }
+}
+
+#[test]
+fn the_lineage_is_complete_in_a_long_history_that_changes() {
+    on_each_backend(PIPELINE, |target| {
+        let run_step = |run: &str, command: &str| {
+            let pipeline = format!("steps: {{use: {{trace: true, command: '{command}'}}}}");
+            target.project.write("pipeline.yaml", &pipeline);
+            assert_eq!(target.dagmar(&["run", "--run-id", run]).code, Some(0));
+        };
+        let complete = |arguments: &[&str]| {
+            let found = lineage(target, arguments);
+            assert_eq!(found["truncated"], false);
+            steps(&found)
+        };
+        let forward = || complete(&["--forward", "raw.csv"]);
+
+        run(target, "one", "b\na\n");
+        run_step("other", "wc notes.txt > other.txt");
+        if !target.is_cluster() {
+            copy_run(target, "other", 1_000);
+        }
+        assert_eq!(forward(), ["one/clean", "one/count", "one/report"]);
+
+        target.project.write("input.csv", "a\nb\n");
+        run_step("two", "tr ab xy < input.csv > out.txt");
+        assert_eq!(complete(&[&hash("x\ny\n")]), ["two/use", "one/clean"]);
+        assert_eq!(
+            forward(),
+            ["one/clean", "one/count", "one/report", "two/use"]
+        );
+
+        assert_eq!(target.dagmar(&["rm", "two"]).code, Some(0));
+        assert_eq!(forward(), ["one/clean", "one/count", "one/report"]);
+        if !target.is_cluster() {
+            target.project.remove(".dagmar/index");
+            assert_eq!(forward(), ["one/clean", "one/count", "one/report"]);
+        }
+    });
+}
+
+#[test]
+fn runs_without_a_trace_may_have_read_a_file_of_the_project() {
+    on_each_backend("steps: {use: {command: cat raw.csv}}", |target| {
+        for (id, raw) in [("one", "a"), ("other", "b"), ("two", "a")] {
+            run(target, id, raw);
+        }
+        let found = lineage(target, &["--forward", "raw.csv"]);
+        assert_eq!(found["untraced_runs"], json!(["one", "two"]));
     });
 }

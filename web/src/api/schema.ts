@@ -1246,8 +1246,6 @@ export interface components {
         GetLineageRequest: {
             /** @description The SHA-256 of a file or directory, or a prefix of at least 6 hexadecimal digits. It may be empty if `forward` and `path` are set. */
             sha256Prefix?: string;
-            /** @description `next_page_token` of the previous response, to search older runs. */
-            pageToken?: string;
             /** @description Finds the steps that used the content, instead of those that it came from. */
             forward?: boolean;
             /** @description With `forward`: the path of the file, relative in the project and absolute outside, to find the runs that read other versions of it. */
@@ -1255,12 +1253,10 @@ export interface components {
             /** @description Without `forward`: the run whose copy of the content is traced. By default it is the newest run that produced it. */
             runId?: string;
         };
-        /** @description The lineage of a file or directory in up to 1,000 runs. */
+        /** @description The lineage of a file or directory. */
         GetLineageResponse: {
             /** @description At most 1,000, starting at the content. Backward, a step is listed before those that produced its inputs. Forward, it is listed after them. */
             steps?: components["schemas"]["LineageStep"][];
-            /** @description Set if there are older runs, which were not searched. */
-            nextPageToken?: string;
             /** @description The search reached a limit, so steps may be missing. */
             truncated?: boolean;
             /** @description The file or directory, where it was first found. Absent if no run has it. */
@@ -1269,7 +1265,7 @@ export interface components {
             otherProducers?: string[];
             /** @description Forward: for each run and each other version of `path`, the first step that read it. */
             otherVersions?: components["schemas"]["FileVersion"][];
-            /** @description Forward: the runs that had the file in their project, and steps that are not traced. */
+            /** @description Forward: the runs that had the file in their project, and steps that are not traced. The newest 1,000. */
             untracedRuns?: string[];
             /** @description Backward: what the runs of `steps` were built from, directly or not. Forward: what was built from them. This includes runs that have been removed. At most 1,000, nearest first. */
             runLinks?: components["schemas"]["RunLink"][];

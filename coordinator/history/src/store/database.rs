@@ -15,7 +15,7 @@ use rusqlite::config::DbConfig;
 use rusqlite::{Connection, ErrorCode, OpenFlags, TransactionBehavior};
 
 /// Stored as `user_version`. An index of any other version is rebuilt.
-const SCHEMA_VERSION: i64 = 5;
+const SCHEMA_VERSION: i64 = 6;
 /// The `user_version` of a new or emptied file.
 const NO_SCHEMA: i64 = 0;
 const BUSY_TIMEOUT: Duration = Duration::from_secs(30);
@@ -264,6 +264,17 @@ impl Drop for Database {
 /// A random number that changes when any process empties the database.
 pub(super) fn instance(connection: &Connection) -> DatabaseResult<i32> {
     Ok(connection.pragma_query_value(None, "application_id", |row| row.get(0))?)
+}
+
+/// Fails if the database has been emptied since [`instance`] returned this number.
+pub(super) fn check_instance(connection: &Connection, expected: i32) -> DatabaseResult<()> {
+    if instance(connection)? == expected {
+        return Ok(());
+    }
+    let message = "the index of finished runs was rebuilt during the scan";
+    Err(Error::new(Code::Busy, message)
+        .with_help("try again")
+        .into())
 }
 
 fn schema_version(connection: &Connection) -> rusqlite::Result<i64> {

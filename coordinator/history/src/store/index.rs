@@ -11,24 +11,24 @@ use std::sync::Arc;
 
 use bincode::{Decode, Encode};
 use dagmar_automation::deployment::RecordedSources;
-use dagmar_results::BuildId;
 use dagmar_run_log::archive_format::{ArchiveDecodeError, ArchiveManifest};
 use dagmar_run_log::run_filter::ListRunsQuery;
 use dagmar_run_log::{RunStatus, RunSummary};
 pub use dagmar_scheduler::query::SortKey;
 use dagmar_types::encoding;
 use dagmar_types::envelope::{self, EnvelopeKind};
-use dagmar_types::error::{Code, Error};
+use dagmar_types::error::Error;
 use dagmar_types::ids::RunId;
 use dagmar_types::time::WallTime;
 use rusqlite::types::Type;
 use rusqlite::{Connection, OptionalExtension, Params, Row, named_params, params};
 
 use super::database::{self, Database, DatabaseResult, Sharing};
+use super::lineage_index;
 use super::parameters::{ParameterFilter, ParameterHashes};
 
 /// Columns exist only to find rows. `data` has the whole run, with a checksum.
-pub(super) const SCHEMA: &str = "
+const SCHEMA: &str = "
     CREATE TABLE runs (
         number INTEGER PRIMARY KEY AUTOINCREMENT,
         id TEXT NOT NULL,
@@ -65,7 +65,7 @@ pub(super) const SCHEMA: &str = "
 const ROW_VERSION: u16 = 2;
 /// The rows that one scan examines. A filter without an index can therefore yield a short page.
 const SCANNED_ROWS_MAX: usize = 10_000;
-const ENDED_STATUSES: [RunStatus; 3] = [
+pub(super) const ENDED_STATUSES: [RunStatus; 3] = [
     RunStatus::Succeeded,
     RunStatus::Failed,
     RunStatus::Cancelled,
@@ -115,7 +115,7 @@ pub struct RunIndex {
 impl RunIndex {
     /// Opens or creates an index that several processes use.
     pub fn open(path: &Path) -> Result<RunIndex, Error> {
-        let database = Database::open(path, Sharing::Processes, SCHEMA.to_owned())?;
+        let database = Database::open(path, Sharing::Processes, schema())?;
         Ok(RunIndex {
             database: Arc::new(database),
         })
@@ -123,7 +123,7 @@ impl RunIndex {
 
     pub fn in_memory() -> Result<RunIndex, Error> {
         Ok(RunIndex {
-            database: Arc::new(Database::in_memory(SCHEMA.to_owned())?),
+            database: Arc::new(Database::in_memory(schema())?),
         })
     }
 
@@ -234,12 +234,7 @@ impl RunIndex {
         let pages = std::iter::from_fn(move || {
             let after = next.take()?;
             let page = index.database.read(|connection| {
-                if database::instance(connection)? != instance.clone()? {
-                    let message = "the index of finished runs was rebuilt during the scan";
-                    return Err(Error::new(Code::Busy, message)
-                        .with_help("try again")
-                        .into());
-                }
+                database::check_instance(connection, instance.clone()?)?;
                 query::<_, Vec<_>>(connection, sql, [after], |row| {
                     Ok((row.get(0)?, run_id(row, 1)?))
                 })
@@ -379,17 +374,6 @@ impl RunIndex {
             .read(|connection| query(connection, &sql, values, summary))
     }
 
-    /// The last generations of the runs that ended at or after a time: up to `limit`, latest first.
-    pub fn ended_since(&self, time: WallTime, limit: u32) -> Result<Vec<BuildId>, Error> {
-        let sql = "SELECT id, generation FROM runs INDEXED BY by_end
-            WHERE status IN (?, ?, ?) AND ended >= ? ORDER BY ended DESC LIMIT ?";
-        let [first, second, third] = ENDED_STATUSES.map(|status| status as u8);
-        let values = params![first, second, third, time.0, limit];
-        let build = |row: &Row<'_>| Ok(BuildId::new(&run_id(row, 0)?, row.get(1)?));
-        self.database
-            .read(|connection| query(connection, sql, values, build))
-    }
-
     /// Up to `limit` of the runs that ended before a time.
     pub fn ended_before(&self, time: WallTime, limit: u32) -> Result<Vec<RunId>, Error> {
         let sql = "SELECT id FROM runs INDEXED BY by_end
@@ -399,6 +383,10 @@ impl RunIndex {
         self.database
             .read(|connection| query(connection, sql, values, |row| run_id(row, 0)))
     }
+}
+
+pub(super) fn schema() -> String {
+    [SCHEMA, lineage_index::SCHEMA].concat()
 }
 
 pub(super) fn put(connection: &Connection, run: &IndexedRun) -> DatabaseResult<()> {

@@ -6,6 +6,7 @@
 mod database;
 pub mod directory;
 pub mod index;
+pub mod lineage_index;
 pub mod parameters;
 mod reconciled;
 pub mod segment;

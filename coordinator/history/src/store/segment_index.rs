@@ -103,7 +103,7 @@ pub struct SegmentIndex {
 
 impl SegmentIndex {
     pub fn open(path: &Path) -> Result<SegmentIndex, Error> {
-        let database = Database::open(path, Sharing::Threads, [index::SCHEMA, SCHEMA].concat())?;
+        let database = Database::open(path, Sharing::Threads, index::schema() + SCHEMA)?;
         Ok(SegmentIndex {
             runs: RunIndex {
                 database: Arc::new(database),

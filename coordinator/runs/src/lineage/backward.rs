@@ -10,6 +10,8 @@ use std::path::PathBuf;
 
 use dagmar_api::artifacts::describe_layer;
 use dagmar_diff::recorded_run::RecordedRun;
+use dagmar_history::store::index::SortKey;
+use dagmar_history::store::lineage_index::{Link, Relation};
 use dagmar_proto::v1::{self, LineageItemKind as Kind};
 use dagmar_run_log::NodeRecord;
 use dagmar_storage::trace::Trace;
@@ -19,12 +21,13 @@ use dagmar_types::error::Error;
 use dagmar_types::ids::{Digest, RunId};
 use dagmar_types::output::OutputKind;
 
+use super::file_links::content_key;
 use super::references::ReferencedResult;
 use super::step_io::{
     Data, Inputs, Origin, Parameter, hash_of, is_empty, step_reference, tasks_behind, value_item,
     with_their_calls,
 };
-use super::{STEPS_MAX, Search, add_producer};
+use super::{END_OF_TIME, STEPS_MAX, Search, add_producer};
 
 const WANTED_MAX: usize = 500_000;
 
@@ -82,8 +85,21 @@ impl Producer<'_> {
     }
 }
 
+/// Why a run may have to be visited.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Reason {
+    /// It is not indexed, or a result of it is wanted.
+    Always,
+    HasSearchedContent,
+    HasWantedFile(Digest),
+}
+
 struct Backward<'s, 'a> {
     search: &'s mut Search<'a>,
+    /// The runs that have yet to be visited.
+    pending: SortedSet<(SortKey, Reason)>,
+    /// The keys in the index of what has become wanted in the current run.
+    new_keys: SortedSet<(Digest, Reason)>,
     /// By the hash of their content.
     wanted_files: HashMap<Digest, Vec<WantedFile>>,
     /// How many files were ever wanted, including those whose producer was found since.
@@ -97,40 +113,86 @@ struct Backward<'s, 'a> {
     followed_run: Option<RunId>,
 }
 
-/// `runs` has the newest first. The search starts at `start_run`, or at the newest run if `runs` has
-/// none of that name.
+/// The search starts at the run `start`, or else at the newest.
 pub(super) fn search(
     search: &mut Search<'_>,
-    runs: &[RunId],
-    start_run: &str,
+    unindexed: Vec<SortKey>,
+    start: Option<SortKey>,
 ) -> Result<(), Error> {
-    let start = runs
-        .iter()
-        .position(|run| run.as_str() == start_run)
-        .unwrap_or(0);
-    let (newer, start_and_older) = runs.split_at(start);
+    let mut runs = SortedSet::from_iter(unindexed.into_iter().map(|run| (run, Reason::Always)));
+    let mut producers = search.find_searched(Relation::Wrote, END_OF_TIME)?;
+    if let Some(start) = &start {
+        // The first answer may have had only newer runs.
+        producers.extend(search.find_searched(Relation::Wrote, start.submitted_at)?);
+    }
+    runs.extend(
+        producers
+            .into_iter()
+            .map(|run| (run, Reason::HasSearchedContent)),
+    );
+    let (newer, start_and_older): (Vec<_>, Vec<_>) = runs
+        .into_iter()
+        .partition(|(run, _)| start.as_ref().is_some_and(|start| run > start));
+
     let mut backward = Backward {
         search,
+        pending: SortedSet::from_iter(start_and_older),
+        new_keys: SortedSet::new(),
         wanted_files: HashMap::new(),
         wanted_count: 0,
         wanted_values: HashMap::new(),
         wanted_results: HashMap::new(),
         followed_run: None,
     };
-    for run in start_and_older {
-        backward.visit_run(run)?;
-    }
+    backward.visit_pending(None)?;
 
     // Newer runs cannot have provided the inputs of older ones. They are visited only to find other
     // producers of the searched content.
     backward.wanted_files.clear();
-    for run in newer {
-        backward.visit_run(run)?;
-    }
-    Ok(())
+    backward.pending = SortedSet::from_iter(newer);
+    backward.visit_pending(start.as_ref())
 }
 
 impl Backward<'_, '_> {
+    /// Visits the pending runs from the newest to the oldest, down to but without `floor`.
+    fn visit_pending(&mut self, floor: Option<&SortKey>) -> Result<(), Error> {
+        let mut visited = None;
+        while let Some((run, reason)) = self.pending.pop_last()
+            && floor.is_none_or(|floor| run > *floor)
+        {
+            if visited.as_ref() == Some(&run) || !self.still_applies(reason) {
+                continue;
+            }
+            self.visit_run(&run.run_id)?;
+            for (key, reason) in std::mem::take(&mut self.new_keys) {
+                if self.still_applies(reason) {
+                    let runs =
+                        self.search
+                            .find_runs(Relation::Wrote, &(key..=key), run.submitted_at)?;
+                    let older = runs.into_iter().filter(|other| *other < run);
+                    self.pending.extend(older.map(|other| (other, reason)));
+                }
+            }
+            visited = Some(run);
+        }
+        Ok(())
+    }
+
+    fn still_applies(&self, reason: Reason) -> bool {
+        let response = &self.search.response;
+        match reason {
+            Reason::Always => true,
+            Reason::HasSearchedContent => {
+                let is_stored = response
+                    .artifact
+                    .as_ref()
+                    .is_some_and(|found| !found.hash_only);
+                response.other_producers.len() < STEPS_MAX || !is_stored
+            }
+            Reason::HasWantedFile(hash) => self.wanted_files.contains_key(&hash),
+        }
+    }
+
     fn visit_run(&mut self, run: &RunId) -> Result<(), Error> {
         if self.search.stop_if_over_limit() {
             return Ok(());
@@ -359,6 +421,8 @@ impl Backward<'_, '_> {
                 self.search.response.truncated = true;
                 return;
             }
+            let Link(_, key) = Link::to_name(Relation::Wrote, &result.target.uid);
+            self.new_keys.insert((key, Reason::Always));
             let wanted = self
                 .wanted_results
                 .entry(result.target.uid.clone())
@@ -421,6 +485,8 @@ impl Backward<'_, '_> {
             return;
         }
 
+        self.new_keys
+            .insert((content_key(&data.layer), Reason::HasWantedFile(data.hash())));
         let is_parameter = data.kind == Kind::Data;
         // The place of data in a value changes when a map collects it, so only its content counts.
         let is_returned = is_parameter && data.provider.is_some();

@@ -1,31 +1,54 @@
-//! The graph of dependencies between live, archived and removed runs. `invalidation` finds in it what
-//! an invalidation makes stale, and `run_links` to show lineage.
+//! The graph of dependencies between live, archived and removed runs. An invalidation finds in it
+//! what is stale, and `run_links` what to show.
 //!
 //! Each node is one generation of a run. Its edges lead to its sources, whose results it has used.
-//! Records only name their sources, and there is no reverse index. So the graph is loaded for each
-//! search, from the runs that are recent enough to matter.
+//! Live and removed runs are loaded up front. An archived run is loaded when a search reaches it,
+//! and the index leads from a run to its users.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::{HashMap, HashSet, VecDeque};
+use std::sync::Arc;
 
 use dagmar_history::store::RunHistory;
+use dagmar_history::store::lineage_index::{LineageIndex, Link, Links, Part, Relation};
 use dagmar_results::Invalidation;
-use dagmar_types::collections::SortedMap;
+use dagmar_types::collections::{SortedMap, SortedSet};
 use dagmar_types::error::{Code, Error};
 use dagmar_types::ids::RunId;
 use dagmar_types::time::WallTime;
 
 use super::provenance::{Provenance, Source, SourceKind};
-use super::removed_builds;
+use super::{is_unreadable, removed_builds};
 use crate::RunBackend;
 
-#[derive(Default)]
+/// How much one step of a search may read.
+#[derive(Clone, Copy)]
+pub(crate) struct Limits {
+    pub archived_runs: u32,
+    pub removed_builds: usize,
+}
+
+impl Limits {
+    pub const NONE: Limits = Limits {
+        archived_runs: u32::MAX,
+        removed_builds: usize::MAX,
+    };
+}
+
 pub(crate) struct BuildGraph {
+    history: Arc<dyn RunHistory>,
+    /// Set by [`Self::load_since`].
+    index: Option<LineageIndex>,
+    limits: Limits,
     pub(crate) builds: Vec<Node>,
     /// Positions in `builds`. A removed run and a later one can have the same id.
     by_run: HashMap<RunId, Vec<usize>>,
+    by_link: HashMap<Link, SortedSet<usize>>,
+    loaded_runs: HashSet<RunId>,
     loaded_files: HashSet<String>,
     /// The errors of the runs and files that could not be read, by their names.
     pub(crate) unreadable: SortedMap<String, Error>,
+    /// Whether runs were left out because of the limits.
+    pub(super) is_truncated: bool,
 }
 
 pub(crate) struct Node {
@@ -50,20 +73,29 @@ impl Node {
 }
 
 /// An edge of the graph: the build at position `user` in `builds` has used `source`.
-pub(crate) struct Use<'a> {
+pub(crate) struct Use {
     pub(crate) user: usize,
-    pub(crate) source: &'a Source,
+    pub(crate) source: Source,
 }
 
 impl BuildGraph {
-    /// Adds the live runs, and the runs that have ended since a time. A later call reads only what
-    /// may have changed. Returns false if it has left out old runs because of `limit`.
-    pub fn load_since(
-        &mut self,
-        backend: &impl RunBackend,
-        since: WallTime,
-        limit: u32,
-    ) -> Result<bool, Error> {
+    pub fn new(backend: &impl RunBackend, limits: Limits) -> Result<Self, Error> {
+        Ok(BuildGraph {
+            history: backend.history()?,
+            index: None,
+            limits,
+            builds: Vec::new(),
+            by_run: HashMap::new(),
+            by_link: HashMap::new(),
+            loaded_runs: HashSet::new(),
+            loaded_files: HashSet::new(),
+            unreadable: SortedMap::new(),
+            is_truncated: false,
+        })
+    }
+
+    /// Prepares a search for users among the live runs, and the runs that have ended since a time.
+    pub fn load_since(&mut self, backend: &impl RunBackend, since: WallTime) -> Result<(), Error> {
         // Read live, then archived, then removed runs. A run passes through these states in the
         // same order, so one that changes its state meanwhile is found twice instead of missed.
         for live in backend.live_outlines()? {
@@ -71,9 +103,13 @@ impl BuildGraph {
             let read = backend.with_run(run, |access| Provenance::read(access.run_log(run)?));
             self.add_all(run.as_str(), read.map(|build| vec![build]), Node::existing)?;
         }
+        self.history = backend.history()?;
+        self.update_index(since)?;
+        self.load_removed(backend, since)
+    }
 
-        let history = backend.history()?;
-        let indexed = history.indexed()?;
+    fn update_index(&mut self, since: WallTime) -> Result<(), Error> {
+        let indexed = self.history.indexed()?;
         for archive in indexed.unreadable {
             let name = archive
                 .run
@@ -81,76 +117,58 @@ impl BuildGraph {
             self.unreadable
                 .insert(name, Error::new(Code::Damaged, archive.message));
         }
-        let ended = indexed.index.ended_since(since, limit)?;
-        for build in &ended {
-            let is_known = self.of_run(&build.run).any(|(_, node)| {
-                let known = &node.provenance;
-                !node.is_removed && known.build.id == *build && known.ended_at.is_some()
-            });
-            if !is_known {
-                self.load_archived(&*history, &build.run)?;
-            }
-        }
 
-        let has_all_removed = self.load_removed(backend, since, limit)?;
-        self.complete_sources();
-        Ok(has_all_removed && ended.len() < limit as usize)
+        let index = LineageIndex::new(indexed.index, since)?;
+        let missing = index.missing(Part::Runs, self.limits.archived_runs)?;
+        self.is_truncated |= missing.len() == self.limits.archived_runs as usize;
+        let left_out = index.add(Part::Runs, missing, &mut |run| {
+            // `load_archived` deals with an error, when it meets it again.
+            let Ok(builds) = removed_builds::read_builds(&*self.history, run) else {
+                return Ok(None);
+            };
+            let mut links = Links::default();
+            for link in builds.iter().flat_map(Provenance::links) {
+                links.add(link);
+            }
+            Ok(Some(links))
+        })?;
+        self.index = Some(index);
+
+        // The runs that were loaded earlier may have new generations.
+        self.loaded_runs.clear();
+        for run in left_out {
+            self.load_archived(&run.run_id)?;
+        }
+        Ok(())
     }
 
-    /// Completes the sources of the builds that have too many inputs to list them. Every run of an
-    /// input that was submitted before such a build ended counts, which errs towards stale.
-    fn complete_sources(&mut self) {
-        for position in 0..self.builds.len() {
-            let user = &mut self.builds[position].provenance;
-            let used_at = user.submitted_at;
-            let ended_at = user.ended_at;
-            for input in std::mem::take(&mut user.unlisted_inputs) {
-                let mut sources = Vec::new();
-                for Node { provenance, .. } in &self.builds {
-                    let build = &provenance.build;
-                    let partitions = input.partitions.as_ref().zip(build.partitions.as_ref());
-                    if build.pipeline == *input.pipeline
-                        && partitions
-                            .is_some_and(|(read, built)| built.ids().any(|id| read.contains(&id)))
-                        && ended_at.is_none_or(|end| provenance.submitted_at <= end)
-                    {
-                        sources.push(Source {
-                            kind: SourceKind::Upstream,
-                            run: build.id.run.clone(),
-                            generation: Some(build.id.generation),
-                            used_at,
-                        });
-                    }
-                }
-                self.builds[position].provenance.sources.extend(sources);
-            }
+    pub fn load_archived(&mut self, run: &RunId) -> Result<(), Error> {
+        if !self.loaded_runs.insert(run.clone()) {
+            return Ok(());
         }
-    }
-
-    pub fn load_archived(&mut self, history: &dyn RunHistory, run: &RunId) -> Result<(), Error> {
-        let builds = removed_builds::read_builds(history, run);
+        let builds = removed_builds::read_builds(&*self.history, run);
         self.add_all(run.as_str(), builds, Node::existing)
     }
 
-    /// Adds removed runs, newest first. Returns false if it has stopped after `limit` of them.
+    /// Adds removed runs, newest first.
     pub fn load_removed(
         &mut self,
         backend: &impl RunBackend,
         since: WallTime,
-        limit: u32,
-    ) -> Result<bool, Error> {
+    ) -> Result<(), Error> {
         let files = backend.lineage_files();
         let count_before = self.builds.len();
         for name in removed_builds::names_since(files, since)? {
-            if self.builds.len() - count_before >= limit as usize {
-                return Ok(false);
+            if self.builds.len() - count_before >= self.limits.removed_builds {
+                self.is_truncated = true;
+                break;
             }
             if self.loaded_files.insert(name.clone()) {
                 let builds = removed_builds::read(files, &name);
                 self.add_all("some removed runs", builds, Node::removed)?;
             }
         }
-        Ok(true)
+        Ok(())
     }
 
     /// Adds the builds that were read. If they are unreadable, records the error under `name`.
@@ -168,13 +186,7 @@ impl BuildGraph {
             }
             // The run has just been removed, so its lineage is in a file by now.
             Err(error) if error.code == Code::NotFound => {}
-            // One damaged run must not stop the search. After other errors, a repetition may succeed.
-            Err(error)
-                if matches!(
-                    error.code,
-                    Code::Damaged | Code::Newer | Code::Older | Code::Internal
-                ) =>
-            {
+            Err(error) if is_unreadable(&error) => {
                 self.unreadable.insert(name.to_owned(), error);
             }
             Err(error) => return Err(error),
@@ -189,14 +201,21 @@ impl BuildGraph {
             let known = &self.builds[**position].provenance;
             known.uid == new.uid && known.build.id == new.build.id
         });
-        match same {
+        let position = match same {
             // A removal that has failed leaves both the archive and the entry in a file.
-            Some(_) if node.is_removed => {}
-            Some(position) => self.builds[*position] = node,
+            Some(_) if node.is_removed => return,
+            Some(&position) => {
+                self.builds[position] = node;
+                position
+            }
             None => {
                 positions.push(self.builds.len());
                 self.builds.push(node);
+                self.builds.len() - 1
             }
+        };
+        for link in self.builds[position].provenance.links() {
+            self.by_link.entry(link).or_default().insert(position);
         }
     }
 
@@ -228,61 +247,97 @@ impl BuildGraph {
             .map(|(position, _)| position)
     }
 
-    pub fn uses(&self) -> impl Iterator<Item = Use<'_>> {
-        self.builds.iter().enumerate().flat_map(|(user, node)| {
-            node.provenance
-                .sources
-                .iter()
-                .map(move |source| Use { user, source })
-        })
-    }
-
-    /// The uses of each build, by its position. Steps that were merely taken over are left out.
-    pub fn uses_by_source(&self) -> HashMap<usize, Vec<Use<'_>>> {
-        let mut uses = HashMap::<usize, Vec<Use<'_>>>::new();
-        for used in self.uses() {
-            if used.source.kind != SourceKind::Reuse
-                && let Some(position) = self.resolve(used.source)
-            {
-                uses.entry(position).or_default().push(used);
-            }
+    /// The positions of the builds that have a link.
+    fn users(&mut self, link: Link) -> Result<SortedSet<usize>, Error> {
+        let index = self.index.as_ref().expect("`load_since` comes first");
+        let runs = index.runs_with(link, self.limits.archived_runs)?;
+        self.is_truncated |= runs.len() == self.limits.archived_runs as usize;
+        for run in runs.iter().rev() {
+            self.load_archived(&run.run_id)?;
         }
-        uses
+        Ok(self.by_link.get(&link).cloned().unwrap_or_default())
     }
 
-    /// Everything that was built from an invalidated run, directly or not, oldest first.
-    pub fn built_from(&self, invalidation: &Invalidation) -> Vec<&Node> {
-        let uses_by_source = self.uses_by_source();
-        let mut pending = Vec::from_iter(
-            self.uses()
-                .filter(|used| self.is_invalidated_source(used.source, invalidation)),
-        );
-        // For each stale build, the time at which it first got something bad.
-        let mut stale_since = HashMap::<usize, WallTime>::new();
-        while let Some(Use { user, source }) = pending.pop() {
-            let since = source.used_at;
-            let is_known = stale_since.get(&user).is_some_and(|known| *known <= since);
-            if is_known || self.is_invalidated_build(user, invalidation) {
-                continue;
-            }
-            stale_since.insert(user, since);
-            for &Use { user, source } in uses_by_source.get(&user).into_iter().flatten() {
-                // A parent that has become stale through one child cannot have passed that on to
-                // the children that it had started before.
-                if source.kind != SourceKind::Parent || source.used_at >= since {
-                    pending.push(Use { user, source });
+    /// The uses of any run with this id that its users have listed.
+    pub fn uses_of_run(&mut self, run: &RunId, relation: Relation) -> Result<Vec<Use>, Error> {
+        // `resolve` needs all generations of the source.
+        self.load_archived(run)?;
+        let mut uses = Vec::new();
+        for user in self.users(Link::to_name(relation, run.as_str()))? {
+            for source in &self.builds[user].provenance.sources {
+                if source.run == *run && source.relation() == relation {
+                    let source = source.clone();
+                    uses.push(Use { user, source });
                 }
             }
         }
+        Ok(uses)
+    }
 
-        let mut stale = Vec::from_iter(stale_since.keys().map(|position| &self.builds[*position]));
-        stale.sort_by_key(|node| {
-            (
-                node.provenance.submitted_at,
-                node.provenance.build.id.clone(),
-            )
+    /// The uses of a build. Steps that were merely taken over are left out.
+    pub fn uses_of(&mut self, position: usize) -> Result<Vec<Use>, Error> {
+        let build = self.builds[position].provenance.build.clone();
+        let mut uses = self.uses_of_run(&build.id.run, Relation::UsedRun)?;
+        uses.retain(|used| self.resolve(&used.source) == Some(position));
+        if build.partitions.is_some() {
+            for user in self.users(Link::to_name(Relation::UsedPipeline, &build.pipeline))? {
+                let used = &self.builds[position].provenance;
+                let source = self.builds[user].provenance.unlisted_use_of(used);
+                uses.extend(source.map(|source| Use { user, source }));
+            }
+        }
+        Ok(uses)
+    }
+
+    /// Continues from some uses to the uses of their users, and so on. Returns up to `limit` of
+    /// them all, nearest first.
+    pub fn follow(&mut self, first: Vec<Use>, limit: usize) -> Result<Vec<Use>, Error> {
+        let mut pending = VecDeque::from(first);
+        let mut followed = Vec::new();
+        // For each user, the time at which it first got something from `first`.
+        let mut reached_at = HashMap::<usize, WallTime>::new();
+        while followed.len() < limit
+            && let Some(used) = pending.pop_front()
+        {
+            let since = used.source.used_at;
+            if reached_at
+                .get(&used.user)
+                .is_none_or(|known| since < *known)
+            {
+                reached_at.insert(used.user, since);
+                // A parent that was reached through one child cannot have passed anything of it on
+                // to the children that it had started before.
+                let is_affected = |next: &Use| {
+                    next.source.kind != SourceKind::Parent || next.source.used_at >= since
+                };
+                pending.extend(self.uses_of(used.user)?.into_iter().filter(is_affected));
+            }
+            followed.push(used);
+        }
+        Ok(followed)
+    }
+
+    /// The positions of everything that was built from an invalidated run, directly or not, oldest
+    /// first.
+    pub fn built_from(&mut self, invalidation: &Invalidation) -> Result<Vec<usize>, Error> {
+        let run = &invalidation.build.id.run;
+        let mut first = self.uses_of_run(run, Relation::ReusedRun)?;
+        // A removed run may have no build in the graph.
+        first.extend(self.uses_of_run(run, Relation::UsedRun)?);
+        for position in self.by_run.get(run).cloned().unwrap_or_default() {
+            first.extend(self.uses_of(position)?);
+        }
+        first.retain(|used| self.is_invalidated_source(&used.source, invalidation));
+
+        let uses = self.follow(first, usize::MAX)?;
+        let users = SortedSet::from_iter(uses.iter().map(|used| used.user));
+        let mut stale = Vec::from_iter(users);
+        stale.retain(|position| !self.is_invalidated_build(*position, invalidation));
+        stale.sort_by_key(|position| {
+            let provenance = &self.builds[*position].provenance;
+            (provenance.submitted_at, &provenance.build.id)
         });
-        stale
+        Ok(stale)
     }
 
     /// Whether a source is one of the invalidated generations.

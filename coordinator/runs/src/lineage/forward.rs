@@ -12,21 +12,25 @@ use std::sync::Arc;
 use dagmar_api::artifacts::describe_layer;
 use dagmar_diff::recorded_run::recorded_inputs::if_available;
 use dagmar_diff::recorded_run::{RecordedRun, Steps};
+use dagmar_history::store::index::SortKey;
+use dagmar_history::store::lineage_index::{Link, Relation};
 use dagmar_proto::v1::{self, LineageItemKind as Kind};
 use dagmar_run_log::NodeRecord;
 use dagmar_storage::trace::Trace;
 use dagmar_storage::tree::{self, Layer, LayerContent};
+use dagmar_types::collections::SortedSet;
 use dagmar_types::error::Error;
-use dagmar_types::ids::{Digest, RunId};
+use dagmar_types::ids::Digest;
 use dagmar_types::step_path::format_step_path;
 use dagmar_types::value::Value;
 
+use super::file_links::{content_key, path_key};
 use super::references::ReferencedResult;
 use super::step_io::{
-    Data, Parameter, hash_of, is_empty, returned_items, step_reference, value_item,
+    Data, Parameter, WORK_PER_BLOB, has_recorded_inputs, hash_of, is_empty, project_path,
+    returned_items, step_reference, value_item,
 };
-use super::{STEPS_MAX, Search, add_producer};
-use dagmar_catalog::namespace::directory_name;
+use super::{END_OF_TIME, STEPS_MAX, Search, add_producer};
 
 const DERIVED_MAX: usize = 1_000_000;
 
@@ -76,10 +80,27 @@ struct Forward<'s, 'a> {
     cached_matches: HashMap<Digest, Rc<[Layer]>>,
     /// The hashes of the other versions of `path` that the current run has read.
     other_versions: HashSet<Digest>,
+    /// The keys in the index of what has become derived in the current run.
+    new_keys: SortedSet<Digest>,
+    /// The runs in which a step without a complete trace may have read the file unobserved.
+    untraced_runs: SortedSet<SortKey>,
 }
 
-/// `runs` has the newest first. `path` may be empty.
-pub(super) fn search(search: &mut Search<'_>, runs: &[RunId], path: &Path) -> Result<(), Error> {
+/// `path` may be empty.
+pub(super) fn search(
+    search: &mut Search<'_>,
+    unindexed: Vec<SortKey>,
+    path: &Path,
+) -> Result<(), Error> {
+    let mut pending = SortedSet::from_iter(unindexed);
+    pending.extend(search.find_searched(Relation::Read, END_OF_TIME)?);
+    if !path.as_os_str().is_empty() {
+        // A run may have read another version, alone or as a part of a directory.
+        for key in path.ancestors().map(path_key) {
+            pending.extend(search.find_runs(Relation::Read, &(key..=key), END_OF_TIME)?);
+        }
+    }
+
     let mut forward = Forward {
         search,
         path,
@@ -88,19 +109,30 @@ pub(super) fn search(search: &mut Search<'_>, runs: &[RunId], path: &Path) -> Re
         derived_results: HashMap::new(),
         cached_matches: HashMap::new(),
         other_versions: HashSet::new(),
+        new_keys: SortedSet::new(),
+        untraced_runs: SortedSet::new(),
     };
-    for run in runs.iter().rev() {
-        forward.visit_run(run)?;
+    let mut followed_keys = HashSet::new();
+    while let Some(run) = pending.pop_first() {
+        forward.visit_run(&run)?;
+        for key in std::mem::take(&mut forward.new_keys) {
+            if followed_keys.insert(key) {
+                let users = forward
+                    .search
+                    .find_runs(Relation::Read, &(key..=key), END_OF_TIME)?;
+                pending.extend(users.into_iter().filter(|user| *user > run));
+            }
+        }
     }
-    Ok(())
+    forward.list_untraced_runs()
 }
 
 impl Forward<'_, '_> {
-    fn visit_run(&mut self, run: &RunId) -> Result<(), Error> {
+    fn visit_run(&mut self, key: &SortKey) -> Result<(), Error> {
         if self.search.stop_if_over_limit() {
             return Ok(());
         }
-        let Some(run) = self.search.load(run)? else {
+        let Some(run) = self.search.load(&key.run_id)? else {
             return Ok(());
         };
 
@@ -126,17 +158,37 @@ impl Forward<'_, '_> {
                 result: run.graph.result.clone(),
                 values: std::mem::take(&mut self.derived_values),
             };
-            self.derived_results.insert(run.record.uid(), results);
+            let uid = run.record.uid();
+            self.new_keys.insert(Link::to_name(Relation::Read, &uid).1);
+            self.derived_results.insert(uid, results);
         }
 
-        // A step without a complete trace may have read any project file unobserved, so report the
-        // run as a possible user.
-        if has_untraced_step && self.is_in_snapshot(&run)? {
-            self.search
-                .response
-                .untraced_runs
-                .push(run.record.run_id.to_string());
+        if has_untraced_step
+            && self.search.unindexed_ids.contains(&key.run_id)
+            && let Some(snapshot) = run.last_snapshot()
+            && self.is_in_snapshot(snapshot)?
+        {
+            self.untraced_runs.insert(key.clone());
         }
+        Ok(())
+    }
+
+    /// Adds the untraced runs that the index knows, without reading them, and lists the newest.
+    fn list_untraced_runs(&mut self) -> Result<(), Error> {
+        for root in self.search.index.project_snapshots()? {
+            if self.search.stop_if_over_limit() {
+                break;
+            }
+            if self.is_in_snapshot(root)? {
+                let runs =
+                    self.search
+                        .find_runs(Relation::HadProject, &(root..=root), END_OF_TIME)?;
+                self.untraced_runs.extend(runs);
+            }
+        }
+        let omitted = self.untraced_runs.len().saturating_sub(STEPS_MAX);
+        let listed = self.untraced_runs.iter().skip(omitted);
+        self.search.response.untraced_runs = listed.map(|run| run.run_id.to_string()).collect();
         Ok(())
     }
 
@@ -402,6 +454,7 @@ impl Forward<'_, '_> {
             return;
         }
 
+        self.new_keys.insert(content_key(&data.layer));
         let hash = data.hash();
         let is_copy = input_hashes.contains(&hash);
         // A step that only copies derived content must not replace its real producer.
@@ -427,16 +480,14 @@ impl Forward<'_, '_> {
         !self.path.as_os_str().is_empty() && project_path(run, data) == self.path
     }
 
-    /// Whether the project of a run had the searched content at its path.
-    fn is_in_snapshot(&self, run: &RecordedRun<'_>) -> Result<bool, Error> {
+    /// Whether the snapshot of a project has the searched content at its path.
+    fn is_in_snapshot(&mut self, root: Digest) -> Result<bool, Error> {
         let is_in_project = self.path.is_relative() && !self.path.as_os_str().is_empty();
         if !is_in_project {
             return Ok(false);
         }
-        let Some(root) = run.last_snapshot() else {
-            return Ok(false);
-        };
 
+        self.search.reader.charge(WORK_PER_BLOB);
         let mut is_found = false;
         if_available(tree::for_each_entry(
             self.search.reader.source,
@@ -451,33 +502,4 @@ impl Forward<'_, '_> {
         ))?;
         Ok(is_found)
     }
-}
-
-/// Whether an attempt or a trace tells what the step has read. A composite has no trace of its own:
-/// it only repeats the outputs of its steps.
-fn has_recorded_inputs(step: &NodeRecord) -> bool {
-    let has_own_trace = step.frame_count == 0 && step.metadata.trace.is_some();
-    step.deciding_attempt().is_some() || has_own_trace
-}
-
-/// The path of an input in the project. For a `file` or `dir` parameter, this is the path from
-/// which the submitter read it.
-fn project_path(run: &RecordedRun<'_>, data: &Data) -> PathBuf {
-    if data.kind != Kind::Data {
-        return data.layer.path.clone();
-    }
-
-    let mut origins = run.record.context.data_paths.iter();
-    let found = origins.find_map(|(name, origin)| {
-        let inner = data.layer.path.strip_prefix(directory_name(name)).ok()?;
-        let origin = Path::new(origin);
-        // A `file` parameter is at `PARAMETER/NAME`, and its origin already ends with `NAME`. For a
-        // `dir` parameter, `inner` is a path inside the origin.
-        Some(if origin.ends_with(inner) {
-            origin.to_owned()
-        } else {
-            origin.join(inner)
-        })
-    });
-    found.unwrap_or_else(|| data.layer.path.clone())
 }

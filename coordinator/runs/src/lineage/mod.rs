@@ -1,35 +1,45 @@
 //! Lineage: from a file back to its raw inputs and code, or forward to every result that used it.
 //!
-//! There is no index. A search is one pass over the steps of all runs, in causal order or against
-//! it, with the set of contents that it is following.
+//! The [index](dagmar_history::store::lineage_index) says which runs have used or made something,
+//! so a search reads only those. `backward` and `forward` go through their steps, in causal order or
+//! against it, with the set of contents that they are following. `build_graph` follows the links
+//! between whole runs, which is all that an invalidation needs.
 
 mod backward;
 pub(crate) mod build_graph;
+mod file_links;
 mod forward;
 pub(crate) mod provenance;
 mod references;
 pub mod removed_builds;
-pub(crate) mod run_links;
+mod run_links;
 mod step_io;
 
+use std::collections::HashSet;
+use std::ops::RangeInclusive;
 use std::path::Path;
 
 use dagmar_api::{RunLog, RunService};
 use dagmar_diff::recorded_run::{RecordedRun, recorded_inputs};
+use dagmar_history::store::index::SortKey;
+use dagmar_history::store::lineage_index::{LineageIndex, Relation};
 use dagmar_proto::v1;
 use dagmar_run_log::NodeRecord;
-use dagmar_run_log::run_filter::ListRunsQuery;
 use dagmar_storage::BlobSource;
 use dagmar_storage::trace::Trace;
 use dagmar_types::error::{Code, Error, sanitize};
 use dagmar_types::ids::{Digest, RunId};
 use dagmar_types::step_path::format_step_path;
-use step_io::{Origin, Reader, artifact_producers, step_reference};
+use dagmar_types::time::WallTime;
+use step_io::{Origin, Reader, WORK_PER_ENTRY, WORK_PER_RUN, artifact_producers, step_reference};
+
+use crate::RunBackend;
 
 /// A shorter prefix would match unrelated files.
 const PREFIX_DIGITS_MIN: usize = 6;
-const RUNS_MAX: usize = 1_000;
-const RUNS_PER_PAGE: usize = 200;
+/// The runs in one answer of the index. A search runs out of work before it has read as many.
+const RUNS_MAX: u32 = 10_000;
+const END_OF_TIME: WallTime = WallTime(i64::MAX);
 const STEPS_MAX: usize = 1_000;
 /// The limits of the inputs and outputs in a response: in one list of a step, and in total. The
 /// search still follows those that are left out.
@@ -39,35 +49,53 @@ const PRODUCERS_MAX: usize = 10;
 
 pub(crate) fn search(
     service: &dyn RunService,
-    source: &dyn BlobSource,
+    backend: &impl RunBackend,
     request: &v1::GetLineageRequest,
 ) -> Result<v1::GetLineageResponse, Error> {
     let has_only_path =
         request.forward && request.sha256_prefix.is_empty() && !request.path.is_empty();
-    let prefix = if has_only_path {
+    let searched = if has_only_path {
         None
     } else {
         Some(parse_prefix(&request.sha256_prefix)?)
     };
-    let (runs, next_page_token) = list_runs(service, &request.page_token)?;
-    let response = v1::GetLineageResponse {
-        next_page_token,
-        ..Default::default()
-    };
-    let reader = Reader::new(source);
+
+    // Live runs come first, so that one that ends meanwhile is not missed.
+    let mut unindexed = Vec::from_iter(backend.live_outlines()?.iter().map(SortKey::of));
+    let history = backend.history()?;
+    let runs = history.indexed()?.index;
+    let index = LineageIndex::new(runs.clone(), WallTime(i64::MIN))?;
+    let (left_out, is_behind) = file_links::update(&index, &*history, backend)?;
+    unindexed.extend(left_out);
+    // A run that is being retried is both live and archived.
+    let mut unindexed_ids = HashSet::new();
+    unindexed.retain(|run| unindexed_ids.insert(run.run_id.clone()));
+
     let mut search = Search {
         service,
-        reader,
-        prefix,
-        response,
+        reader: Reader::new(backend),
+        index,
+        unindexed_ids,
+        searched,
+        response: v1::GetLineageResponse::default(),
         listed_items: 0,
     };
     if request.forward {
-        forward::search(&mut search, &runs, Path::new(&request.path))?;
+        forward::search(&mut search, unindexed, Path::new(&request.path))?;
     } else {
-        backward::search(&mut search, &runs, &request.run_id)?;
+        let start_run = RunId::new(&request.run_id);
+        let archived = runs.get(&start_run)?.as_ref().map(SortKey::of);
+        let start = unindexed
+            .iter()
+            .find(|run| run.run_id == start_run)
+            .cloned();
+        backward::search(&mut search, unindexed, start.or(archived))?;
     }
-    Ok(search.response)
+
+    let mut lineage = search.response;
+    lineage.truncated |= is_behind;
+    run_links::add_to(&mut lineage, backend, request.forward)?;
+    Ok(lineage)
 }
 
 /// Returns up to `limit` inputs of the step at a dot path, and the number of omitted inputs. Values
@@ -109,41 +137,52 @@ pub(crate) fn inputs_of(
     Ok((items.collect(), omitted))
 }
 
-/// Returns the runs to search, newest first, and the page token for the older runs.
-fn list_runs(service: &dyn RunService, token: &str) -> Result<(Vec<RunId>, String), Error> {
-    let mut runs = Vec::new();
-    let mut page_token = token.to_owned();
-    loop {
-        let query = ListRunsQuery {
-            limit: RUNS_PER_PAGE,
-            page_token,
-            ..Default::default()
-        };
-        let page = service.list(&query)?;
-        runs.extend(page.runs.into_iter().map(|run| run.run_id));
-        page_token = page.next_page_token;
-        if page_token.is_empty() || runs.len() >= RUNS_MAX {
-            return Ok((runs, page_token));
-        }
-    }
-}
-
 /// The state that the forward and the backward search have in common.
 struct Search<'a> {
     service: &'a dyn RunService,
     reader: Reader<'a>,
-    /// The start of the searched hash, with one hexadecimal digit (0 to 15) in each element. None if
-    /// only a path is searched.
-    prefix: Option<Vec<u8>>,
+    index: LineageIndex,
+    /// The runs of which the index says nothing, such as live ones. Every search visits them.
+    unindexed_ids: HashSet<RunId>,
+    /// The hashes that have the searched prefix. None if only a path is searched.
+    searched: Option<RangeInclusive<Digest>>,
     response: v1::GetLineageResponse,
     listed_items: usize,
 }
 
 impl<'a> Search<'a> {
     fn is_searched(&self, hash: Digest) -> bool {
-        self.prefix
+        self.searched
             .as_ref()
-            .is_some_and(|prefix| has_prefix(hash, prefix))
+            .is_some_and(|hashes| hashes.contains(&hash))
+    }
+
+    /// The indexed runs that were submitted no later than `until`, and have a link to one of the keys.
+    fn find_runs(
+        &mut self,
+        relation: Relation,
+        keys: &RangeInclusive<Digest>,
+        until: WallTime,
+    ) -> Result<Vec<SortKey>, Error> {
+        if self.stop_if_over_limit() {
+            return Ok(Vec::new());
+        }
+        let mut runs = self.index.find(relation, keys, until, RUNS_MAX)?;
+        self.reader.charge((runs.len() + 1) * WORK_PER_ENTRY);
+        runs.retain(|run| !self.unindexed_ids.contains(&run.run_id));
+        Ok(runs)
+    }
+
+    /// Like [`Self::find_runs`], for the searched content.
+    fn find_searched(
+        &mut self,
+        relation: Relation,
+        until: WallTime,
+    ) -> Result<Vec<SortKey>, Error> {
+        match self.searched.clone() {
+            Some(hashes) => self.find_runs(relation, &hashes, until),
+            None => Ok(Vec::new()),
+        }
     }
 
     /// If the search has reached a limit, marks the response as truncated and returns true. Call
@@ -156,11 +195,16 @@ impl<'a> Search<'a> {
 
     /// None for a run that was removed after it had been listed, or that cannot be searched.
     fn load(&mut self, run: &RunId) -> Result<Option<RecordedRun<'a>>, Error> {
-        let run_log = match self.service.run_log(run) {
+        self.reader.charge(WORK_PER_RUN);
+        let loaded = self
+            .service
+            .run_log(run)
+            .and_then(|run_log| self.reader.load(run_log));
+        let run = match loaded {
             Err(error) if error.code == Code::NotFound => return Ok(None),
-            run_log => run_log?,
+            Err(error) if is_unreadable(&error) => None,
+            loaded => loaded?,
         };
-        let run = self.reader.load(run_log)?;
         self.response.truncated |= run.is_none();
         Ok(run)
     }
@@ -208,6 +252,15 @@ impl<'a> Search<'a> {
     }
 }
 
+/// Whether the error is about one run, which must not stop a search. After other errors, a
+/// repetition may succeed.
+fn is_unreadable(error: &Error) -> bool {
+    matches!(
+        error.code,
+        Code::Damaged | Code::Newer | Code::Older | Code::Internal
+    )
+}
+
 fn add_producer(item: &mut v1::LineageItem, producer: &str) {
     if item.producers.len() < PRODUCERS_MAX && !item.producers.iter().any(|known| known == producer)
     {
@@ -215,26 +268,18 @@ fn add_producer(item: &mut v1::LineageItem, producer: &str) {
     }
 }
 
-fn has_prefix(hash: Digest, prefix: &[u8]) -> bool {
-    let digits = hash.0.into_iter().flat_map(|byte| [byte >> 4, byte & 0xf]);
-    digits.take(prefix.len()).eq(prefix.iter().copied())
-}
-
-fn parse_prefix(text: &str) -> Result<Vec<u8>, Error> {
-    let digits: Option<Vec<u8>> = text
-        .chars()
-        .map(|digit| Some(digit.to_digit(16)? as u8))
-        .collect();
-    digits
-        .filter(|digits| digits.len() >= PREFIX_DIGITS_MIN)
-        .ok_or_else(|| {
-            let detail =
-                format!("a hash prefix needs at least {PREFIX_DIGITS_MIN} hexadecimal digits");
-            Error::new(
-                Code::NotFound,
-                format!("{} is neither a file nor a hash", sanitize(text)),
-            )
-            .with_detail(detail)
-            .with_help("dagmar catalog lineage RUN:PATH")
-        })
+fn parse_prefix(text: &str) -> Result<RangeInclusive<Digest>, Error> {
+    let digits = text.to_ascii_lowercase();
+    let first = Digest::from_hex(&format!("{digits:0<64}"));
+    let last = Digest::from_hex(&format!("{digits:f<64}"));
+    if let (Some(first), Some(last)) = (first, last)
+        && text.len() >= PREFIX_DIGITS_MIN
+    {
+        return Ok(first..=last);
+    }
+    let message = format!("{} is neither a file nor a hash", sanitize(text));
+    let detail = format!("a hash prefix needs at least {PREFIX_DIGITS_MIN} hexadecimal digits");
+    Err(Error::new(Code::NotFound, message)
+        .with_detail(detail)
+        .with_help("dagmar catalog lineage RUN:PATH"))
 }

@@ -8,6 +8,7 @@ use bincode::{Decode, Encode};
 use dagmar_api::RunLog;
 use dagmar_api::steps::for_each_step;
 use dagmar_automation::deployment::{Input, SOURCES_MAX};
+use dagmar_history::store::lineage_index::{Link, Relation};
 use dagmar_results::{BuildId, BuildSummary, Invalidation, ResultRegistry};
 use dagmar_run_log::{NodeRecord, NodeStatus, RunRecord, child_run};
 use dagmar_types::collections::SortedSet;
@@ -55,6 +56,13 @@ pub(crate) enum SourceKind {
 }
 
 impl Source {
+    pub fn relation(&self) -> Relation {
+        match self.kind {
+            SourceKind::Reuse => Relation::ReusedRun,
+            _ => Relation::UsedRun,
+        }
+    }
+
     /// Whether this has taken over a step of a run before that run was invalidated.
     ///
     /// To take over a step of a run that is only stale does no harm. The step had the same inputs,
@@ -87,6 +95,38 @@ impl Provenance {
             ended_at: record.ended_at,
             sources,
             unlisted_inputs: unlisted_inputs(record),
+        })
+    }
+
+    /// The links by which the build is found from its sources.
+    pub fn links(&self) -> impl Iterator<Item = Link> {
+        let runs = self
+            .sources
+            .iter()
+            .map(|source| Link::to_name(source.relation(), source.run.as_str()));
+        let pipelines = self
+            .unlisted_inputs
+            .iter()
+            .map(|input| Link::to_name(Relation::UsedPipeline, &input.pipeline));
+        runs.chain(pipelines)
+    }
+
+    /// The use of `other`, if it is among the inputs that are too many to list. Every run of such an
+    /// input that was submitted before this build ended counts, which errs towards stale.
+    pub fn unlisted_use_of(&self, other: &Provenance) -> Option<Source> {
+        let build = &other.build;
+        let built = build.partitions.as_ref()?;
+        let includes_it = |input: &Input| {
+            let read = input.partitions.as_ref();
+            build.pipeline == *input.pipeline
+                && read.is_some_and(|read| built.ids().any(|id| read.contains(&id)))
+        };
+        let has_existed = self.ended_at.is_none_or(|end| other.submitted_at <= end);
+        (has_existed && self.unlisted_inputs.iter().any(includes_it)).then(|| Source {
+            kind: SourceKind::Upstream,
+            run: build.id.run.clone(),
+            generation: Some(build.id.generation),
+            used_at: self.submitted_at,
         })
     }
 

@@ -1,9 +1,8 @@
 //! Adds the links between whole runs to the lineage of a file: references, upstream partitions, and
 //! parents and children.
 //!
-//! `catalog::lineage` follows files by their content. It cannot see these links, because the data
-//! may have passed through a database, or through a run that has been removed. This module finds
-//! them by walking the [`BuildGraph`], in which each run points to the runs that it has used.
+//! The search through steps follows files by their content. It cannot see these links, because the
+//! data may have passed through a database, or through a run that has been removed.
 
 use std::collections::{HashSet, VecDeque};
 
@@ -14,145 +13,124 @@ use dagmar_types::ids::RunId;
 use dagmar_types::parameter::is_hidden;
 use dagmar_types::time::WallTime;
 
-use super::build_graph::{BuildGraph, Use};
-use super::provenance::{Source, SourceKind};
+use super::build_graph::{BuildGraph, Limits, Use};
+use super::provenance::SourceKind;
 use crate::RunBackend;
 
 const LINKS_MAX: usize = 1_000;
-/// The limits of the archived runs, and of the removed runs, that one request reads.
-const SEARCHED_RUNS_MAX: u32 = 5_000;
-const REMOVED_RUNS_MAX: u32 = 200_000;
+const LIMITS: Limits = Limits {
+    archived_runs: 5_000,
+    removed_builds: 200_000,
+};
 
 /// Follows the runs of the steps in `lineage` to their sources, or forward to their users.
-pub(crate) fn add_to(
+pub(super) fn add_to(
     lineage: &mut v1::GetLineageResponse,
     backend: &impl RunBackend,
     is_forward: bool,
 ) -> Result<(), Error> {
     let runs = SortedSet::from_iter(lineage.steps.iter().map(|step| RunId::new(&step.run_id)));
-    let history = backend.history()?;
-    let mut graph = BuildGraph::default();
-    let mut walk = Walk::default();
+    let mut graph = BuildGraph::new(backend, LIMITS)?;
+    let mut start = Vec::new();
     for run in &runs {
-        graph.load_archived(&*history, run)?;
+        graph.load_archived(run)?;
         // The steps are those of the latest generation.
         let latest = graph
             .of_run(run)
             .max_by_key(|(_, node)| node.provenance.build.id.generation);
-        if let Some((position, _)) = latest {
-            walk.reach(position);
-        }
+        start.extend(latest.map(|(position, _)| position));
     }
 
-    if is_forward {
-        walk.forward(backend, &mut graph)?;
+    let uses = if is_forward {
+        forward(backend, &mut graph, start)?
     } else {
-        walk.backward(backend, &mut graph)?;
+        backward(backend, &mut graph, start)?
+    };
+    lineage.truncated |=
+        uses.len() > LINKS_MAX || graph.is_truncated || !graph.unreadable.is_empty();
+    for used in uses.iter().take(LINKS_MAX) {
+        let link = describe(&graph, used);
+        // Several generations of a run can have the same source.
+        if !lineage.run_links.contains(&link) {
+            lineage.run_links.push(link);
+        }
     }
-    lineage.truncated |= walk.is_truncated || !graph.unreadable.is_empty();
-    lineage.run_links = walk.links;
     Ok(())
 }
 
-/// A breadth-first search. Builds are identified by their positions in the graph.
-#[derive(Default)]
-struct Walk {
-    reached: HashSet<usize>,
-    queue: VecDeque<usize>,
-    links: Vec<v1::RunLink>,
-    is_truncated: bool,
+fn forward(
+    backend: &impl RunBackend,
+    graph: &mut BuildGraph,
+    start: Vec<usize>,
+) -> Result<Vec<Use>, Error> {
+    let submissions = graph.builds.iter().map(|node| node.provenance.submitted_at);
+    let Some(since) = submissions.min() else {
+        return Ok(Vec::new());
+    };
+    graph.load_since(backend, since)?;
+    let mut first = Vec::new();
+    for position in start {
+        first.extend(graph.uses_of(position)?);
+    }
+    graph.follow(first, LINKS_MAX + 1)
 }
 
-impl Walk {
-    fn reach(&mut self, position: usize) {
-        if self.reached.insert(position) {
-            self.queue.push_back(position);
+/// Needs no index, because a build names its sources.
+fn backward(
+    backend: &impl RunBackend,
+    graph: &mut BuildGraph,
+    start: Vec<usize>,
+) -> Result<Vec<Use>, Error> {
+    let mut reached = HashSet::<usize>::from_iter(start.iter().copied());
+    let mut pending = VecDeque::from(start);
+    let mut uses = Vec::new();
+    let mut has_loaded_removed = false;
+    while uses.len() <= LINKS_MAX
+        && let Some(user) = pending.pop_front()
+    {
+        let mut sources = graph.builds[user].provenance.sources.clone();
+        sources.retain(|source| source.kind != SourceKind::Reuse);
+        for source in sources.into_iter().take(LINKS_MAX + 1 - uses.len()) {
+            graph.load_archived(&source.run)?;
+            if graph.resolve(&source).is_none() && !has_loaded_removed {
+                has_loaded_removed = true;
+                graph.load_removed(backend, WallTime(0))?;
+            }
+            if let Some(position) = graph.resolve(&source)
+                && reached.insert(position)
+            {
+                pending.push_back(position);
+            }
+            uses.push(Use { user, source });
         }
     }
+    Ok(uses)
+}
 
-    fn backward(&mut self, backend: &impl RunBackend, graph: &mut BuildGraph) -> Result<(), Error> {
-        let history = backend.history()?;
-        let mut has_loaded_removed = false;
-        while let Some(user) = self.queue.pop_front() {
-            let mut sources = graph.builds[user].provenance.sources.clone();
-            sources.retain(|source| source.kind != SourceKind::Reuse);
-            for source in &sources {
-                if graph.resolve(source).is_none() {
-                    graph.load_archived(&*history, &source.run)?;
-                }
-                if graph.resolve(source).is_none() && !has_loaded_removed {
-                    has_loaded_removed = true;
-                    self.is_truncated |=
-                        !graph.load_removed(backend, WallTime(0), REMOVED_RUNS_MAX)?;
-                }
-                if !self.add_link(graph, user, source) {
-                    return Ok(());
-                }
-                if let Some(position) = graph.resolve(source) {
-                    self.reach(position);
-                }
-            }
+fn describe(graph: &BuildGraph, Use { user, source }: &Use) -> v1::RunLink {
+    let user = &graph.builds[*user];
+    let used = graph
+        .resolve(source)
+        .map(|position| &graph.builds[position]);
+    let description = match (&source.kind, used.map(|node| &node.provenance.build)) {
+        (SourceKind::Reference { parameter, .. }, _) if is_hidden(parameter) => {
+            "reference".to_owned()
         }
-        Ok(())
-    }
-
-    fn forward(&mut self, backend: &impl RunBackend, graph: &mut BuildGraph) -> Result<(), Error> {
-        let Some(since) = graph
-            .builds
-            .iter()
-            .map(|node| node.provenance.submitted_at)
-            .min()
-        else {
-            return Ok(());
-        };
-        self.is_truncated |= !graph.load_since(backend, since, SEARCHED_RUNS_MAX)?;
-        let uses = graph.uses_by_source();
-        while let Some(position) = self.queue.pop_front() {
-            for &Use { user, source } in uses.get(&position).into_iter().flatten() {
-                if !self.add_link(graph, user, source) {
-                    return Ok(());
-                }
-                self.reach(user);
-            }
+        (SourceKind::Reference { parameter, .. }, _) => format!("parameter {parameter}"),
+        (SourceKind::Upstream, Some(build)) if build.partitions.is_some() => {
+            format!("partition {} {}", build.pipeline, build.partition_name)
         }
-        Ok(())
-    }
-
-    /// Returns false if the response is full.
-    fn add_link(&mut self, graph: &BuildGraph, user: usize, source: &Source) -> bool {
-        if self.links.len() == LINKS_MAX {
-            self.is_truncated = true;
-            return false;
-        }
-        let user = &graph.builds[user];
-        let used = graph
-            .resolve(source)
-            .map(|position| &graph.builds[position]);
-        let description = match (&source.kind, used.map(|node| &node.provenance.build)) {
-            (SourceKind::Reference { parameter, .. }, _) if is_hidden(parameter) => {
-                "reference".to_owned()
-            }
-            (SourceKind::Reference { parameter, .. }, _) => format!("parameter {parameter}"),
-            (SourceKind::Upstream, Some(build)) if build.partitions.is_some() => {
-                format!("partition {} {}", build.pipeline, build.partition_name)
-            }
-            (SourceKind::Upstream, _) => "upstream run".to_owned(),
-            (SourceKind::Parent, _) => "parent".to_owned(),
-            (SourceKind::Child, _) => "child".to_owned(),
-            (SourceKind::Reuse, _) => "cache".to_owned(),
-        };
-        let link = v1::RunLink {
-            run_id: user.provenance.build.id.run.to_string(),
-            source_run_id: source.run.to_string(),
-            description,
-            run_removed: user.is_removed,
-            // A parent without an archive may still be live. Any other source has ended.
-            source_removed: used.map_or(source.kind != SourceKind::Parent, |node| node.is_removed),
-        };
-        // Several generations of a run can have the same source.
-        if !self.links.contains(&link) {
-            self.links.push(link);
-        }
-        true
+        (SourceKind::Upstream, _) => "upstream run".to_owned(),
+        (SourceKind::Parent, _) => "parent".to_owned(),
+        (SourceKind::Child, _) => "child".to_owned(),
+        (SourceKind::Reuse, _) => "cache".to_owned(),
+    };
+    v1::RunLink {
+        run_id: user.provenance.build.id.run.to_string(),
+        source_run_id: source.run.to_string(),
+        description,
+        run_removed: user.is_removed,
+        // A parent without an archive may still be live. Any other source has ended.
+        source_removed: used.map_or(source.kind != SourceKind::Parent, |node| node.is_removed),
     }
 }

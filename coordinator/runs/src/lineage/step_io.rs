@@ -40,8 +40,10 @@ use dagmar_catalog::namespace::{DataFinder, directory_name, layer_at, may_hold_d
 
 /// The work of one search, in units of about one comparison of a hash.
 const WORK_MAX: usize = 100_000_000;
-const WORK_PER_BLOB: usize = 200;
-const WORK_PER_ENTRY: usize = 10;
+/// So a search reads at most 5,000 runs.
+pub(super) const WORK_PER_RUN: usize = 20_000;
+pub(super) const WORK_PER_BLOB: usize = 200;
+pub(super) const WORK_PER_ENTRY: usize = 10;
 /// The files of trees and shared inputs that stay in memory.
 const CACHED_FILES_MAX: usize = 1_000_000;
 /// How many writers of a parameter are searched for the one that a step got its value from.
@@ -116,6 +118,9 @@ pub(super) struct Reader<'a> {
     pub(crate) source: &'a dyn BlobSource,
     finder: DataFinder<'a>,
     work: usize,
+    work_before_run: usize,
+    /// Whether a blob of the current run was unavailable.
+    lacks_blobs: bool,
     /// Cached lists of files, by the root of a tree or by the blob of shared inputs.
     listings: HashMap<Digest, Rc<[Layer]>>,
     /// The size of `listings`. Each list counts as one more file, which also bounds empty lists.
@@ -130,6 +135,35 @@ pub(super) struct Reader<'a> {
 /// `RUN/STEP`
 pub(super) fn step_reference(run: &RecordedRun<'_>, step: &NodeRecord) -> String {
     format_step_reference(&run.record.run_id, &step.path)
+}
+
+/// Whether an attempt or a trace tells what the step has read. A composite has no trace of its own:
+/// it only repeats the outputs of its steps.
+pub(super) fn has_recorded_inputs(step: &NodeRecord) -> bool {
+    let has_own_trace = step.frame_count == 0 && step.metadata.trace.is_some();
+    step.deciding_attempt().is_some() || has_own_trace
+}
+
+/// The path of an input in the project. For a `file` or `dir` parameter, this is the path from
+/// which the submitter read it.
+pub(super) fn project_path(run: &RecordedRun<'_>, data: &Data) -> PathBuf {
+    if data.kind != Kind::Data {
+        return data.layer.path.clone();
+    }
+
+    let mut origins = run.record.context.data_paths.iter();
+    let found = origins.find_map(|(name, origin)| {
+        let inner = data.layer.path.strip_prefix(directory_name(name)).ok()?;
+        let origin = Path::new(origin);
+        // A `file` parameter is at `PARAMETER/NAME`, and its origin already ends with `NAME`. For a
+        // `dir` parameter, `inner` is a path inside the origin.
+        Some(if origin.ends_with(inner) {
+            origin.to_owned()
+        } else {
+            origin.join(inner)
+        })
+    });
+    found.unwrap_or_else(|| data.layer.path.clone())
 }
 
 /// The last step before `index` that has returned `name` with this value, or with any value if
@@ -455,6 +489,8 @@ impl<'a> Reader<'a> {
             source,
             finder,
             work: 0,
+            work_before_run: 0,
+            lacks_blobs: false,
             listings: HashMap::new(),
             cached_files: 0,
             parameter_data: HashMap::new(),
@@ -470,8 +506,19 @@ impl<'a> Reader<'a> {
         self.work > WORK_MAX
     }
 
+    /// Whether the current run alone has taken the whole budget.
+    pub fn is_exhausted_by_run(&self) -> bool {
+        self.work - self.work_before_run > WORK_MAX
+    }
+
+    pub fn lacks_blobs(&self) -> bool {
+        self.lacks_blobs
+    }
+
     /// Makes a run the current one. None if it is too large.
     pub fn load(&mut self, run_log: RunLog) -> Result<Option<RecordedRun<'a>>, Error> {
+        self.work_before_run = self.work;
+        self.lacks_blobs = false;
         self.parameter_data.clear();
         self.labels.clear();
         let labels = &mut self.labels;
@@ -486,7 +533,7 @@ impl<'a> Reader<'a> {
             return Ok(None);
         }
 
-        self.charge(WORK_PER_BLOB + run.steps()?.len() * WORK_PER_ENTRY);
+        self.charge(run.steps()?.len() * WORK_PER_ENTRY);
         Ok(Some(run))
     }
 
@@ -499,6 +546,7 @@ impl<'a> Reader<'a> {
             return Ok(None);
         }
         let trace = run.trace(step)?;
+        self.lacks_blobs |= trace.is_none();
         let entries = trace
             .as_ref()
             .map_or(0, |trace| trace.inputs.len() + trace.writes.len());
@@ -537,8 +585,12 @@ impl<'a> Reader<'a> {
         if let Some(files) = self.listings.get(&key) {
             return Ok(files.clone());
         }
-        let files = if_available(load(self.source))?.unwrap_or_default();
-        self.charge(WORK_PER_BLOB + files.len() * WORK_PER_ENTRY);
+        self.charge(WORK_PER_BLOB);
+        let Some(files) = if_available(load(self.source))? else {
+            self.lacks_blobs = true;
+            return Ok(Rc::default());
+        };
+        self.charge(files.len() * WORK_PER_ENTRY);
         self.cached_files += files.len() + 1;
         if self.cached_files > CACHED_FILES_MAX {
             self.listings.clear();
@@ -723,7 +775,8 @@ impl<'a> Reader<'a> {
     fn find_data(&mut self, name: &str, value: &Value) -> Result<Vec<Layer>, Error> {
         let mut layers = Vec::new();
         let mut add = |place: PathBuf, data| layers.push(layer_at(&place, &data));
-        if_available(self.finder.visit(directory_name(name), value, &mut add))?;
+        let visited = if_available(self.finder.visit(directory_name(name), value, &mut add))?;
+        self.lacks_blobs |= visited.is_none();
         self.charge(layers.len() * WORK_PER_ENTRY);
         Ok(layers)
     }

@@ -2,7 +2,7 @@
 //! stale.
 //!
 //! The invalidation is recorded first, together with a note that its search is pending. The search
-//! then reads the history, marks what it finds, and removes the note. If it is interrupted,
+//! then follows the lineage, marks what it finds, and removes the note. If it is interrupted,
 //! [`finish_searches`] repeats it. A run that uses a marked run later needs no search. On a cluster,
 //! the state machine marks it, and in a directory [`changes_for_ended_run`] does.
 
@@ -12,6 +12,7 @@ use dagmar_api::RunLog;
 use dagmar_api::steps::for_each_step;
 use dagmar_daemon::clock;
 use dagmar_history::Archive;
+use dagmar_history::store::lineage_index::Relation;
 use dagmar_proto::v1;
 use dagmar_results::{BuildId, BuildSummary, Invalidation, RegistryChange, ResultRegistry};
 use dagmar_types::context::RunContext;
@@ -21,7 +22,7 @@ use dagmar_types::time::WallTime;
 
 use super::marks;
 use crate::RunBackend;
-use crate::lineage::build_graph::{BuildGraph, Node};
+use crate::lineage::build_graph::{BuildGraph, Limits, Node};
 use crate::lineage::provenance::Provenance;
 
 const BUILDS_PER_CHANGE: usize = 200;
@@ -29,8 +30,6 @@ const BUILDS_PER_CHANGE: usize = 200;
 const ROUNDS_MAX: usize = 20;
 const LISTED_RUNS_MAX: usize = 10_000;
 const DESCRIBED_RUNS_MAX: usize = 100;
-/// A search must be complete, however many runs have ended since.
-const ALL_RUNS: u32 = u32::MAX;
 
 pub(crate) fn invalidate(
     backend: &impl RunBackend,
@@ -44,8 +43,7 @@ pub(crate) fn invalidate(
             .with_help(format!("dagmar catalog invalidate {run} -m REASON")));
     }
 
-    let mut graph = BuildGraph::default();
-    let target = find_run(backend, &run, &mut graph)?;
+    let target = find_run(backend, &run)?;
     if !request.dry_run {
         // This comes before the time is taken, so that no later cache hit can have a bad result.
         drop_own_cache_entries(backend, &target.build.id)?;
@@ -60,8 +58,9 @@ pub(crate) fn invalidate(
         at: clock::wall(),
     });
 
-    if request.dry_run {
-        load_later_runs(backend, &invalidation, &mut graph)?;
+    let mut graph = BuildGraph::new(backend, Limits::NONE)?;
+    let stale = if request.dry_run {
+        find_stale(backend, &invalidation, &mut graph)?
     } else {
         backend.change_registry(RegistryChange::Invalidate(invalidation.clone()))?;
         search(backend, &invalidation, &mut graph).map_err(|error| {
@@ -70,9 +69,9 @@ pub(crate) fn invalidate(
                     "{run} is invalidated, but some stale runs may not be marked yet"
                 ))
                 .with_help("repeat the command")
-        })?;
-    }
-    report(backend, &invalidation, &graph)
+        })?
+    };
+    report(backend, &invalidation, &graph, &stale)
 }
 
 struct FoundRun {
@@ -81,11 +80,7 @@ struct FoundRun {
     first_submitted_at: WallTime,
 }
 
-fn find_run(
-    backend: &impl RunBackend,
-    run: &RunId,
-    graph: &mut BuildGraph,
-) -> Result<FoundRun, Error> {
+fn find_run(backend: &impl RunBackend, run: &RunId) -> Result<FoundRun, Error> {
     match backend.archive_if_ended(run) {
         Ok(Some(archive)) => {
             let record = &archive.manifest.record;
@@ -100,28 +95,29 @@ fn find_run(
             )),
         ),
         // What a run has produced can be in use long after the run has expired.
-        Err(error) if error.code == Code::NotFound => {
-            let first_submitted_at = WallTime(0);
-            graph.load_since(backend, first_submitted_at, ALL_RUNS)?;
-            let build = find_removed_run(graph, run).ok_or(error)?;
-            Ok(FoundRun {
-                build,
-                first_submitted_at,
-            })
-        }
+        Err(error) if error.code == Code::NotFound => Ok(FoundRun {
+            build: find_removed_run(backend, run)?.ok_or(error)?,
+            first_submitted_at: WallTime(0),
+        }),
         Err(error) => Err(error),
     }
 }
 
 /// The last generation of a removed run, from its own lineage or else from that of its users.
-fn find_removed_run(graph: &BuildGraph, run: &RunId) -> Option<BuildSummary> {
+fn find_removed_run(backend: &impl RunBackend, run: &RunId) -> Result<Option<BuildSummary>, Error> {
+    let mut graph = BuildGraph::new(backend, Limits::NONE)?;
+    graph.load_since(backend, WallTime(0))?;
     let builds = graph.of_run(run).map(|(_, node)| &node.provenance.build);
     if let Some(build) = builds.max_by_key(|build| build.id.generation) {
-        return Some(build.clone());
+        return Ok(Some(build.clone()));
     }
-    let uses = graph.uses().filter(|used| used.source.run == *run);
-    let generation = uses.map(|used| used.source.generation.unwrap_or(0)).max()?;
-    Some(BuildSummary::new(run, generation, &RunContext::default()))
+    let mut uses = graph.uses_of_run(run, Relation::UsedRun)?;
+    uses.extend(graph.uses_of_run(run, Relation::ReusedRun)?);
+    let generation = uses
+        .iter()
+        .map(|used| used.source.generation.unwrap_or(0))
+        .max();
+    Ok(generation.map(|generation| BuildSummary::new(run, generation, &RunContext::default())))
 }
 
 /// Drops the results that a run has added to the cache, and also those that it has taken from there.
@@ -141,28 +137,30 @@ fn drop_own_cache_entries(backend: &impl RunBackend, build: &BuildId) -> Result<
     })
 }
 
-fn load_later_runs(
+/// Returns positions in the graph.
+fn find_stale(
     backend: &impl RunBackend,
     invalidation: &Invalidation,
     graph: &mut BuildGraph,
-) -> Result<(), Error> {
+) -> Result<Vec<usize>, Error> {
     let since = clock::minus_max_skew(invalidation.first_submitted_at);
-    graph.load_since(backend, since, ALL_RUNS)?;
-    Ok(())
+    graph.load_since(backend, since)?;
+    graph.built_from(invalidation)
 }
 
-/// Marks everything that was built from an invalidated run.
+/// Like [`find_stale`], and marks what it finds.
 fn search(
     backend: &impl RunBackend,
     invalidation: &Invalidation,
     graph: &mut BuildGraph,
-) -> Result<(), Error> {
+) -> Result<Vec<usize>, Error> {
     let cause = &invalidation.build.id;
     let mut marked = HashSet::new();
-    for _ in 0..ROUNDS_MAX {
-        load_later_runs(backend, invalidation, graph)?;
+    for round in 0..ROUNDS_MAX {
+        let stale = find_stale(backend, invalidation, graph)?;
         let mut found = Vec::new();
-        for node in graph.built_from(invalidation) {
+        for position in &stale {
+            let node = &graph.builds[*position];
             let build = &node.provenance.build;
             if needs_mark(backend, node)? && marked.insert(build.id.clone()) {
                 found.push(build.clone());
@@ -170,14 +168,16 @@ fn search(
         }
 
         // A run may have started from a stale build just before that was marked. So the search
-        // is complete only when a round finds nothing new.
+        // is complete only when a round finds nothing new. One round is never enough, because it
+        // misses a run that leaves the index meanwhile, by a removal or a retry.
         let registry = backend.registry()?;
         found.retain(|build| registry.cause_of(&build.id).is_none());
-        if found.is_empty() {
+        if found.is_empty() && round > 0 {
             // A step may have read the bad data from a database, which its cache key does not cover.
             let runs = HashSet::<&RunId>::from_iter(marked.iter().map(|build| &build.run));
             backend.drop_cached_results(&|result| runs.contains(&result.run))?;
-            return backend.change_registry(RegistryChange::FinishSearch(cause.clone()));
+            backend.change_registry(RegistryChange::FinishSearch(cause.clone()))?;
+            return Ok(stale);
         }
         for builds in found.chunks(BUILDS_PER_CHANGE) {
             backend.change_registry(RegistryChange::MarkStale {
@@ -203,8 +203,8 @@ fn needs_mark(backend: &impl RunBackend, node: &Node) -> Result<bool, Error> {
 
 /// Repeats the searches that a crash, a change of leader or a restore has left unfinished.
 pub fn finish_searches(backend: &impl RunBackend) -> Result<(), Error> {
-    let mut graph = BuildGraph::default();
     for invalidation in backend.registry()?.pending_searches() {
+        let mut graph = BuildGraph::new(backend, Limits::NONE)?;
         search(backend, invalidation, &mut graph)?;
     }
     Ok(())
@@ -243,8 +243,9 @@ fn report(
     backend: &impl RunBackend,
     invalidation: &Invalidation,
     graph: &BuildGraph,
+    stale: &[usize],
 ) -> Result<v1::InvalidateRunResponse, Error> {
-    let stale = graph.built_from(invalidation);
+    let stale = Vec::from_iter(stale.iter().map(|position| &graph.builds[*position]));
     let existing = stale.iter().filter(|node| !node.is_removed);
     let stale_ids = HashSet::<&BuildId>::from_iter(existing.map(|node| &node.provenance.build.id));
     let is_affected =

@@ -2,12 +2,11 @@ import { Fingerprint, HardDrive, Waypoints } from "lucide-preact";
 import { Fragment } from "preact";
 import { useCall } from "@/api/queries";
 import type { GetLineageResponse } from "@/api/schema";
-import { Button } from "@/components/Button";
 import { EmptyState, Loaded, Notice } from "@/components/Feedback";
 import { Segmented } from "@/components/Form";
 import { Card, Meta, Page } from "@/components/Page";
 import { plural, shortHash } from "@/lib/format";
-import { navigate, urls, useRoute, withQuery } from "@/lib/router";
+import { navigate, urls, useRoute } from "@/lib/router";
 import { Diagram } from "./Diagram";
 import { describeSize } from "./items";
 import { OtherProducers, OtherVersions, RunLinks } from "./Related";
@@ -20,11 +19,10 @@ const DIRECTIONS = [
 const MAX_NAMED_RUNS = 5;
 
 export function Lineage({ sha256 }: { sha256: string }) {
-  const { run, path, direction, page } = useRoute().query;
+  const { run, path, direction } = useRoute().query;
   const forward = direction === "forward";
   const lineage = useCall("RunService/GetLineage", {
     sha256Prefix: sha256,
-    pageToken: page,
     ...(forward ? { forward, path } : { runId: run }),
   });
   const artifact = lineage.data?.artifact;
@@ -65,10 +63,10 @@ export function Lineage({ sha256 }: { sha256: string }) {
       <Loaded query={lineage}>
         {({ steps, otherProducers, otherVersions, runLinks, ...limits }) => (
           <>
-            <Limits {...limits} page={page} />
+            <Limits {...limits} />
             {steps ? (
               <>
-                <Diagram key={`${direction} ${run} ${page}`} steps={steps} subject={sha256} />
+                <Diagram key={`${direction} ${run}`} steps={steps} subject={sha256} />
                 <StepTable steps={steps} />
               </>
             ) : (
@@ -98,10 +96,8 @@ function NoSteps({ forward }: { forward: boolean }) {
 }
 
 /** Why the lineage may be incomplete. */
-function Limits(props: GetLineageResponse & { page?: string }) {
-  const { truncated, untracedRuns = [], nextPageToken, page } = props;
+function Limits({ truncated, untracedRuns = [] }: GetLineageResponse) {
   const unnamedCount = untracedRuns.length - MAX_NAMED_RUNS;
-  const pageUrl = (token?: string) => withQuery({ page: token, offset: undefined });
   return (
     <>
       {truncated && (
@@ -118,23 +114,6 @@ function Limits(props: GetLineageResponse & { page?: string }) {
           ))}
           {unnamedCount > 0 && ` and ${plural(unnamedCount, "other run")}`}.
         </Notice>
-      )}
-      {(nextPageToken || page) && (
-        <div class="row">
-          <span class="muted small">
-            {page ? "This search covers only older runs." : "Older runs were not searched."}
-          </span>
-          {page && (
-            <Button small href={pageUrl()}>
-              Search the newest runs
-            </Button>
-          )}
-          {nextPageToken && (
-            <Button small href={pageUrl(nextPageToken)}>
-              Search older runs
-            </Button>
-          )}
-        </div>
       )}
     </>
   );
