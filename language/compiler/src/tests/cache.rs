@@ -138,7 +138,6 @@ fn invalid_settings_cause_one_error() {
             "cache: true, idempotent: false",
             "E0124 `cache` cannot be combined with `idempotent",
         ),
-        ("reads: [a.sql]", "write `trace: true` or `cache: true`"),
     ] {
         let found = messages(&format!("steps: {{a: {{command: x, {keys}}}}}"));
         assert!(

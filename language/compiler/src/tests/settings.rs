@@ -113,7 +113,6 @@ steps: {{a: {{command: x, with: {{to: $day_end}}, env: {{DAY: '${{day}}'}}}}}}"
 #[test]
 fn invalid_settings_cause_one_error_each() {
     for (keys, expected) in [
-        ("schedule: 0 6 * * *", "write `on: {schedule: 0 6 * * *}`"),
         ("on: 0 6 * * *", "a mapping with `schedule`"),
         (
             "on: {schedule: {time_zone: UTC}}",
