@@ -4,11 +4,11 @@ use prost::encoding::{DecodeContext, WireType, decode_key, decode_varint, skip_f
 
 /// One occurrence of a field.
 pub(crate) struct Field<'a> {
-    pub number: u32,
+    pub(crate) number: u32,
     /// What follows the length of a string, a message or a packed list. Empty for other fields.
-    pub content: &'a [u8],
+    pub(crate) content: &'a [u8],
     /// The whole field, including its key.
-    pub encoded: &'a [u8],
+    pub(crate) encoded: &'a [u8],
 }
 
 /// Takes the first field from `rest`. None if it is malformed, or if there is none.

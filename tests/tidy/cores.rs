@@ -1,5 +1,6 @@
 //! The sans-I/O cores stay deterministic.
 
+use std::fs;
 use std::path::Path;
 
 use super::assert_none;
@@ -85,8 +86,9 @@ fn cores_use_no_banned_words() {
 /// Clippy reads the nearest `clippy.toml` and has no includes, so each core has a link.
 #[test]
 fn cores_share_one_list_of_clippy_bans() {
-    let [first, others @ ..] = CORES.map(|core| format!("{core}/clippy.toml"));
-    let bans = repository::text(&first);
+    let first = ".ci/sans-io-clippy.toml";
+    let others = CORES.map(|core| format!("{core}/clippy.toml"));
+    let bans = repository::text(first);
     for ban in [
         "HashMap",
         "Instant",
@@ -97,7 +99,9 @@ fn cores_share_one_list_of_clippy_bans() {
     ] {
         assert!(bans.contains(ban), "{first} must ban {ban}");
     }
-    let different = others.iter().filter(|path| repository::text(path) != bans);
+    let different = others
+        .iter()
+        .filter(|path| fs::read_to_string(repository::path(path)).ok().as_deref() != Some(bans));
     assert_none(different.map(|path| format!("{path} differs from {first}")));
 }
 

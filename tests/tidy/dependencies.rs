@@ -21,7 +21,7 @@ const LAYERS: &[(&str, &str)] = &[
         "common/types",
     ),
     ("proto", "common/types common/run_log"),
-    ("common/api", "common/* proto"),
+    ("common/api common/daemon", "common/* proto"),
     ("common/*", "common/*"),
     ("language/*", "common/* language/*"),
     (

@@ -300,7 +300,7 @@ fn check_cluster(settings: ClusterSettings) {
     assert_ne!(run(&cluster, "r4", "b\na\n"), first);
 
     let why = cluster.dagmar(&["why", "--cache", "r4/clean"]).out;
-    assert!(why.contains("variable TZ changed"), "{why}");
+    assert!(why.contains("variable TZ was added"), "{why}");
 }
 
 #[test]

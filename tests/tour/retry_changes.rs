@@ -194,6 +194,6 @@ fn a_file_of_the_project_counts_for_the_step_that_puts_its_copy() {
     assert!(
         run_expecting(&project, "retry r", 1)
             .err
-            .contains("a  runs: t changed")
+            .contains("a  runs: file t changed")
     );
 }

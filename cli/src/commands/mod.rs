@@ -224,8 +224,8 @@ pub enum Command {
 /// The arguments, and whether they include `-o json`, with which errors are printed as JSON too.
 /// That is read from clap's raw matches, so this type implements clap's traits by hand.
 pub struct CommandLine {
-    pub arguments: Arguments,
-    pub reports_json_errors: bool,
+    pub(crate) arguments: Arguments,
+    pub(crate) reports_json_errors: bool,
 }
 
 impl Parser for CommandLine {}

@@ -48,9 +48,9 @@ pub struct MetricRow {
 /// What distinguishes the rows besides their steps, and what they show.
 #[derive(Clone, Copy, Debug)]
 pub struct Layout {
-    pub has_runs: bool,
-    pub has_attempts: bool,
-    pub is_usage: bool,
+    pub(crate) has_runs: bool,
+    pub(crate) has_attempts: bool,
+    pub(crate) is_usage: bool,
 }
 
 impl MetricRow {

@@ -638,14 +638,14 @@ pub fn result(record: &RunRecord, graph: &[u8]) -> Option<String> {
 /// The inputs of a run besides its pipeline.
 #[derive(Clone, Copy, Default)]
 pub struct Origin<'a> {
-    pub submitter: Option<&'a Submitter>,
+    pub(crate) submitter: Option<&'a Submitter>,
     /// The events that started it.
-    pub trigger: &'a [String],
+    pub(crate) trigger: &'a [String],
     /// Which results of other runs its parameters have.
-    pub references: &'a [String],
-    pub parameters: &'a [(Arc<str>, Value)],
+    pub(crate) references: &'a [String],
+    pub(crate) parameters: &'a [(Arc<str>, Value)],
     /// The commits of its snapshots, oldest first.
-    pub code: &'a [CodeIdentity],
+    pub(crate) code: &'a [CodeIdentity],
 }
 
 impl Origin<'_> {

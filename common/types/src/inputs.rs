@@ -254,16 +254,21 @@ impl fmt::Display for StepInput {
 impl fmt::Display for InputChange {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let input = &self.input;
-        match (self.kind, &self.values) {
-            (ChangeKind::Modified, [Some(old), Some(new)]) => write!(f, "{input} {old} → {new}"),
+        if self.values != [None, None] {
+            let [old, new] = self
+                .values
+                .each_ref()
+                .map(|value| value.as_deref().unwrap_or("none"));
+            return write!(f, "{input} {old} → {new}");
+        }
+        match (self.kind, input.path()) {
             (ChangeKind::Modified, _) => write!(f, "{input} changed"),
             (ChangeKind::Added, _) => write!(f, "{input} was added"),
             (ChangeKind::Removed, _) => write!(f, "{input} was removed"),
-            (ChangeKind::DuringRun, _) => write!(f, "{input} changed during the run"),
-            (ChangeKind::Race, _) => match input.path() {
-                Some(path) => write!(f, "race on {}", display_path(path)),
-                None => write!(f, "race on {input}"),
-            },
+            (ChangeKind::Race, Some(path)) => write!(f, "race on {}", display_path(path)),
+            (ChangeKind::Race | ChangeKind::DuringRun, _) => {
+                write!(f, "{input} changed during the run")
+            }
         }
     }
 }
@@ -291,9 +296,9 @@ mod tests {
         assert_eq!(
             changes(&old, &new),
             [
-                "package a was removed",
+                "package a 1 → none",
                 "package c 1 → 2",
-                "package d was added"
+                "package d none → 1"
             ]
         );
 

@@ -67,19 +67,23 @@ fn changes(path: &str, observed: Observation, files: &[(&str, &str)]) -> Vec<Str
 fn files_count_by_content() {
     let read = || Observation::State(file("1"));
     assert!(changes("a", read(), &[("a", "1")]).is_empty());
-    assert_eq!(changes("a", read(), &[("a", "2")]), ["a changed"]);
-    assert_eq!(changes("a", read(), &[]), ["a was removed"]);
+    assert_eq!(changes("a", read(), &[("a", "2")]), ["file a changed"]);
+    assert_eq!(changes("a", read(), &[]), ["file a was removed"]);
     assert_eq!(
         changes("a", Observation::State(FileState::Absent), &[("a", "")]),
-        ["a was added"]
+        ["file a was added"]
     );
 }
 
 #[test]
 fn a_file_that_the_step_creates_may_be_absent_or_have_one_content() {
     for (observed, allowed, change) in [
-        (Observation::AbsentOrEmpty, "", "a was added"),
-        (Observation::AbsentOrOwn(Digest::of(b"1")), "1", "a changed"),
+        (Observation::AbsentOrEmpty, "", "file a was added"),
+        (
+            Observation::AbsentOrOwn(Digest::of(b"1")),
+            "1",
+            "file a changed",
+        ),
     ] {
         assert!(changes("a", observed.clone(), &[]).is_empty());
         assert!(changes("a", observed.clone(), &[("a", allowed)]).is_empty());
@@ -182,7 +186,7 @@ fn credentials_count_by_their_salted_hash() {
     assert!(changes("a", Observation::State(salted.clone()), &[("a", "1")]).is_empty());
     assert_eq!(
         changes("a", Observation::State(salted.clone()), &[("a", "2")]),
-        ["a changed"]
+        ["file a changed"]
     );
     assert_eq!(salted.matches(&file("1"), None), None);
 }
@@ -223,7 +227,7 @@ fn a_listed_directory_may_be_missing_only_if_the_step_creates_it() {
         })
     };
     assert!(changes("d", listed(true), &[]).is_empty());
-    assert_eq!(changes("d", listed(false), &[]), ["d was removed"]);
+    assert_eq!(changes("d", listed(false), &[]), ["file d was removed"]);
 }
 
 #[test]

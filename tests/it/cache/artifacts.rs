@@ -37,7 +37,7 @@ steps:
     assert_eq!(plan(), "m  keeps its result\ns  keeps its result\n");
 
     project.edit("touch new");
-    assert_eq!(plan(), "m  keeps its result\ns  runs: new was added\n");
+    assert_eq!(plan(), "m  keeps its result\ns  runs: file new was added\n");
 }
 
 #[test]

@@ -63,7 +63,7 @@ fn why_explains_misses_also_after_a_retry() {
     );
     assert_eq!(
         why("r2/s"),
-        "r2/s  cache miss: cannot reuse the result of r1/s\n  in changed\n"
+        "r2/s  cache miss: cannot reuse the result of r1/s\n  file in changed\n"
     );
 
     assert_contains(&project.run().stderr, " cached=true");

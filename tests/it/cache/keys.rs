@@ -28,7 +28,7 @@ fn cpus_count_for_a_new_run_but_not_for_a_retry() {
         ("echo --jobs 3 > $OUT/flags", "", "1"),
         ("sed -i 's/cpus: 1/cpus: 2/' pipeline.yaml", "s", "2"),
     ]);
-    assert_plans(&project, "run --use-cached r1", "`resources.cpus` changed");
+    assert_plans(&project, "run --use-cached r1", "resources.cpus changed");
     assert_plans(&project, "retry r1", "s  keeps its result");
 }
 
@@ -164,7 +164,7 @@ steps:
     assert_eq!(project.project.read("log"), "start\na\nb\n");
 
     project.edit("echo start > log");
-    assert_plans(&project, "run --use-cached r1", "a  runs: log changed");
+    assert_plans(&project, "run --use-cached r1", "a  runs: file log changed");
 }
 
 #[test]

@@ -3,7 +3,7 @@
 use crate::support::cache::EditedProject;
 
 const KEPT: &str = "keeps its result";
-const CHANGED: &str = "runs: data changed";
+const CHANGED: &str = "runs: file data changed";
 
 /// Runs a pipeline that fails, and checks what a retry would do with the step `s` after each edit.
 #[track_caller]
@@ -57,7 +57,7 @@ fn a_step_runs_again_if_the_file_that_it_updated_is_gone() {
     let pipeline = "steps:
   s: {trace: true, command: 'echo line >> data'}
   last: {needs: [s], command: 'false'}";
-    let edits = [("", KEPT), ("rm data", "runs: data was removed")];
+    let edits = [("", KEPT), ("rm data", "runs: file data was removed")];
     check_retry(pipeline, "echo first > data", &edits);
 }
 
@@ -75,7 +75,10 @@ fn an_edited_credential_file_is_a_change() {
     let pipeline = "steps:
   s: {trace: true, command: 'cat api.key'}
   last: {needs: [s], command: 'false'}";
-    let edits = [("", KEPT), ("echo 2 > api.key", "runs: api.key changed")];
+    let edits = [
+        ("", KEPT),
+        ("echo 2 > api.key", "runs: file api.key changed"),
+    ];
     check_retry(pipeline, "echo 1 > api.key", &edits);
 }
 

@@ -433,7 +433,7 @@ fn a_coordinator_does_not_look_at_files_outside_the_project() {
         other.write("data.txt", "new");
         let plan = expect(target.dagmar(&["retry", "r", "--dry-run"]), 0).out;
         if target.service.shares_working_tree() {
-            assert!(plan.contains("file data.txt changed"), "{plan}");
+            assert!(plan.contains("/data.txt changed"), "{plan}");
         } else {
             assert!(plan.contains("a  keeps its result"), "{plan}");
             assert_eq!(plan.matches("cannot be checked here").count(), 1, "{plan}");
@@ -456,7 +456,7 @@ fn a_retargeted_link_is_a_change() {
     assert!(
         dagmar(&project, "retry r", 0)
             .err
-            .contains("runs: latest changed")
+            .contains("runs: file latest changed")
     );
 }
 

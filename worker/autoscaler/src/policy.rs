@@ -49,11 +49,11 @@ pub struct Demand {
 /// A snapshot of the cluster and the external scheduler.
 #[derive(Clone, Debug, Default)]
 pub struct Observation {
-    pub demand: Vec<Demand>,
+    pub(crate) demand: Vec<Demand>,
     /// The group's pending and running jobs.
-    pub jobs: ActiveJobs,
+    pub(crate) jobs: ActiveJobs,
     /// All workers that have joined, by name.
-    pub workers: SortedMap<String, JoinedWorker>,
+    pub(crate) workers: SortedMap<String, JoinedWorker>,
 }
 
 /// A worker as the coordinator knows it, which may differ from what its job asked for.

@@ -57,10 +57,10 @@ pub struct ChannelPosition {
 }
 
 pub struct Connection {
-    pub stream: UnixStream,
-    pub position: ChannelPosition,
-    pub agent: AgentLink,
-    pub sign: Box<Sign>,
+    pub(crate) stream: UnixStream,
+    pub(crate) position: ChannelPosition,
+    pub(crate) agent: AgentLink,
+    pub(crate) sign: Box<Sign>,
 }
 
 /// The channel of one attempt, across all its connections to this daemon.

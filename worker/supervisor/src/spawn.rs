@@ -34,29 +34,29 @@ const POLL_INTERVAL: Duration = Duration::from_millis(1);
 
 /// One process to start.
 pub struct Job {
-    pub task_index: u32,
-    pub cpu_millis: u32,
+    pub(crate) task_index: u32,
+    pub(crate) cpu_millis: u32,
     /// How long a spawn thread waits for its exit.
-    pub exit_wait_us: u64,
+    pub(crate) exit_wait_us: u64,
     /// Set for an exclusive task.
-    pub guarded: Option<GuardJob>,
+    pub(crate) guarded: Option<GuardJob>,
     /// The epoll token that reports its exit.
-    pub token: u64,
-    pub environment: Arc<Environment>,
+    pub(crate) token: u64,
+    pub(crate) environment: Arc<Environment>,
     /// The task's own changes to `environment`.
-    pub additions: PackedStrings,
+    pub(crate) additions: PackedStrings,
     /// The working directory, as a list of one.
-    pub directory: PackedStrings,
-    pub argv: PackedStrings,
+    pub(crate) directory: PackedStrings,
+    pub(crate) argv: PackedStrings,
     /// The server from which the task is forked.
-    pub server: Option<Arc<ForkServer>>,
-    pub limits: Limits,
-    pub resident: Option<ResidentJob>,
+    pub(crate) server: Option<Arc<ForkServer>>,
+    pub(crate) limits: Limits,
+    pub(crate) resident: Option<ResidentJob>,
     /// Whether it waits until the idle processes of released process sets are gone.
-    pub awaits_released: bool,
-    pub cgroup: Option<CgroupJob>,
+    pub(crate) awaits_released: bool,
+    pub(crate) cgroup: Option<CgroupJob>,
     /// The lock that the task holds.
-    pub lock: Option<Arc<OwnedFd>>,
+    pub(crate) lock: Option<Arc<OwnedFd>>,
 }
 
 impl Job {

@@ -41,31 +41,31 @@ use crate::task_processes::Container;
 use crate::time_limit::TimeLimit;
 
 pub struct Task {
-    pub fence: u64,
+    pub(crate) fence: u64,
     output_max: u64,
-    pub cpu_millis: u32,
+    pub(crate) cpu_millis: u32,
     /// Set while the task waits for other tasks.
-    pub wait: Option<Wait>,
+    pub(crate) wait: Option<Wait>,
     /// The CPUs that it has given up for that time. They are not in `cpu_millis`.
-    pub released_millis: u32,
-    pub time_limit_us: Option<u64>,
-    pub grace_us: u64,
-    pub exclusive: bool,
-    pub limits: Limits,
-    pub container: Option<Container>,
+    pub(crate) released_millis: u32,
+    pub(crate) time_limit_us: Option<u64>,
+    pub(crate) grace_us: u64,
+    pub(crate) exclusive: bool,
+    pub(crate) limits: Limits,
+    pub(crate) container: Option<Container>,
     /// The set of its resident process.
-    pub process_set: Option<u64>,
+    pub(crate) process_set: Option<u64>,
     /// Whether its end was reported, and only its resident process is left.
-    pub is_idle: bool,
+    pub(crate) is_idle: bool,
     /// A request that arrived while a spawn thread was starting the task.
-    pub stop_request: Option<StopRequest>,
-    pub process: Option<Process>,
+    pub(crate) stop_request: Option<StopRequest>,
+    pub(crate) process: Option<Process>,
     /// Set instead of `process` while the task runs in a shared process.
-    pub item: Option<Box<Item>>,
+    pub(crate) item: Option<Box<Item>>,
     /// The secrets in its output, until the process starts.
-    pub masks: Option<Masks>,
+    pub(crate) masks: Option<Masks>,
     /// When the task's timer expires.
-    pub timer: Option<u64>,
+    pub(crate) timer: Option<u64>,
 }
 
 #[derive(Clone, Copy, Debug)]

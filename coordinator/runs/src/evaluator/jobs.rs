@@ -285,11 +285,11 @@ pub struct EvaluateConditions(pub Vec<Condition>);
 
 #[derive(Encode, Decode)]
 pub struct Condition {
-    pub when: String,
+    pub(crate) when: String,
     /// See [`UsedParameters::select`].
-    pub parameters: Vec<(Arc<str>, Value)>,
-    pub states: Vec<(String, StepState)>,
-    pub has_failure: bool,
+    pub(crate) parameters: Vec<(Arc<str>, Value)>,
+    pub(crate) states: Vec<(String, StepState)>,
+    pub(crate) has_failure: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]

@@ -27,18 +27,18 @@ const CONFIG: Configuration = config::standard();
 #[derive(Clone, Copy, Encode, Decode)]
 pub struct Limits {
     /// The address space for the job, in addition to what the child had before its first job.
-    pub memory_bytes: u64,
-    pub cpu_seconds: u64,
-    pub result_bytes: usize,
+    pub(crate) memory_bytes: u64,
+    pub(crate) cpu_seconds: u64,
+    pub(crate) result_bytes: usize,
     /// Whether the kernel kills the child when the thread that started it ends. This must be false
     /// for a child that other threads will reuse.
-    pub dies_with_parent_thread: bool,
+    pub(crate) dies_with_parent_thread: bool,
 }
 
 #[derive(Encode, Decode)]
 pub struct Header {
-    pub kind: JobKind,
-    pub limits: Limits,
+    pub(crate) kind: JobKind,
+    pub(crate) limits: Limits,
 }
 
 /// From the child to the daemon.

@@ -23,8 +23,8 @@ use crate::RunBackend;
 /// How much one step of a search may read.
 #[derive(Clone, Copy)]
 pub(crate) struct Limits {
-    pub archived_runs: u32,
-    pub removed_builds: usize,
+    pub(crate) archived_runs: u32,
+    pub(crate) removed_builds: usize,
 }
 
 impl Limits {
@@ -52,8 +52,8 @@ pub(crate) struct BuildGraph {
 }
 
 pub(crate) struct Node {
-    pub provenance: Provenance,
-    pub is_removed: bool,
+    pub(crate) provenance: Provenance,
+    pub(crate) is_removed: bool,
 }
 
 impl Node {

@@ -64,17 +64,17 @@ pub(super) struct Data {
 
 /// A parameter that a step was given.
 pub(super) struct Parameter {
-    pub name: Arc<str>,
+    pub(crate) name: Arc<str>,
     /// None if the step got only an item of it, and its value is not recorded.
-    pub value: Option<Value>,
+    pub(crate) value: Option<Value>,
     /// The index of the step that has returned it; None for a parameter of the run.
-    pub provider: Option<usize>,
+    pub(crate) provider: Option<usize>,
 }
 
 #[derive(Default)]
 pub(super) struct Inputs {
-    pub data: Vec<Data>,
-    pub parameters: Vec<Parameter>,
+    pub(crate) data: Vec<Data>,
+    pub(crate) parameters: Vec<Parameter>,
 }
 
 /// What a listed input stands for.

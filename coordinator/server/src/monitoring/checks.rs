@@ -42,22 +42,22 @@ pub(super) const LISTED_WORKERS_MAX: usize = 10;
 /// The inputs of one round of checks.
 #[derive(Clone, Debug, Default)]
 pub struct Observation {
-    pub now: WallTime,
-    pub is_leader: bool,
+    pub(crate) now: WallTime,
+    pub(crate) is_leader: bool,
     /// `None` if a linearizable read of the state did not complete, which fails the leader check.
-    pub cluster: Option<ClusterFacts>,
-    pub connections_error: Option<Error>,
-    pub disk_error: Option<Error>,
+    pub(crate) cluster: Option<ClusterFacts>,
+    pub(crate) connections_error: Option<Error>,
+    pub(crate) disk_error: Option<Error>,
     /// The result of the last probe of the shared store. `None` if there is no such store.
-    pub store_probe: Option<Result<(), Error>>,
-    pub history_error: Option<Error>,
+    pub(crate) store_probe: Option<Result<(), Error>>,
+    pub(crate) history_error: Option<Error>,
     /// Why the last attempt to store step logs has failed.
-    pub output_error: Option<Error>,
-    pub deployed_code_error: Option<Error>,
+    pub(crate) output_error: Option<Error>,
+    pub(crate) deployed_code_error: Option<Error>,
     /// None unless this coordinator writes backups.
-    pub backup_age: Option<Span>,
+    pub(crate) backup_age: Option<Span>,
     /// None for a coordinator without peers.
-    pub peers: Option<PeerFacts>,
+    pub(crate) peers: Option<PeerFacts>,
 }
 
 /// What this coordinator knows about the Raft group, copied from its [`Roster`].

@@ -170,38 +170,38 @@ impl Drop for DiagnosticBuilder<'_, '_> {
 /// Collects the diagnostics of one text.
 #[derive(Debug)]
 pub(crate) struct Report<'a> {
-    pub source: &'a Source<'a>,
+    pub(crate) source: &'a Source<'a>,
     /// The resources of the worker that will run the pipeline, if there is only one.
-    pub capacity: Option<LocalCapacity>,
+    pub(crate) capacity: Option<LocalCapacity>,
     /// The stack of files being compiled; None if nested files are not allowed.
-    pub files: Option<FileStack>,
+    pub(crate) files: Option<FileStack>,
     /// The text is a dynamic section.
-    pub is_dynamic: bool,
+    pub(crate) is_dynamic: bool,
     /// An unknown key was probably meant to connect steps, so warnings about their order would be
     /// wrong.
-    pub lacks_edges: bool,
+    pub(crate) lacks_edges: bool,
     /// The configuration of the run.
-    pub configuration: Arc<Configuration>,
+    pub(crate) configuration: Arc<Configuration>,
     /// What the file inherits from the pipeline that includes it, or from `--trace`.
-    pub cache_defaults: CacheDefaults,
+    pub(crate) cache_defaults: CacheDefaults,
     /// What a generated section inherits.
-    pub value_defaults: ValueDefaults,
+    pub(crate) value_defaults: ValueDefaults,
     /// The `pass_env` that a generated section inherits, with its values.
-    pub inherited_variables: Option<PassedVariables>,
+    pub(crate) inherited_variables: Option<PassedVariables>,
     /// Where `pass_env` first lists each name.
-    pub passed_names: SortedMap<String, SourceSpan>,
+    pub(crate) passed_names: SortedMap<String, SourceSpan>,
     /// The file with the packages of the tasks that select no Python.
-    pub packages_file: Option<String>,
+    pub(crate) packages_file: Option<String>,
     /// How many more steps the pipeline may have, including those of nested files.
-    pub step_budget: usize,
+    pub(crate) step_budget: usize,
     /// The lines of the program that generated the text.
-    pub origins: Origins,
+    pub(crate) origins: Origins,
     /// Diagnostics that are already resolved, such as those of nested files.
-    pub nested: Diagnostics,
+    pub(crate) nested: Diagnostics,
     /// The nested files that were read, with the digest of each.
-    pub nested_files: SortedMap<String, Digest>,
+    pub(crate) nested_files: SortedMap<String, Digest>,
     /// The secrets and files that Python modules request, cached because steps share modules.
-    pub implicit_requests: SortedMap<ScanInputs, ImplicitRequests>,
+    pub(crate) implicit_requests: SortedMap<ScanInputs, ImplicitRequests>,
     /// Each diagnostic with its offset in the text, by which `finish` sorts them.
     diagnostics: Vec<(u32, Diagnostic)>,
     /// The number of diagnostics beyond [`DIAGNOSTICS_MAX`], indexed by [`Severity`].

@@ -16,8 +16,8 @@ pub(crate) struct Origins(Vec<(SourceSpan, Origin)>);
 /// A line of a program.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Origin {
-    pub file: String,
-    pub line: usize,
+    pub(crate) file: String,
+    pub(crate) line: usize,
 }
 
 impl Origins {

@@ -59,10 +59,10 @@ const TEXT_DIFFS_MAX: usize = 20;
 
 pub(super) struct Explanation {
     /// The causes of each of the differing steps.
-    pub steps: Vec<Causes>,
+    pub(crate) steps: Vec<Causes>,
     /// All inputs that differ, each once.
-    pub overall: Causes,
-    pub untraced_steps: Vec<String>,
+    pub(crate) overall: Causes,
+    pub(crate) untraced_steps: Vec<String>,
 }
 
 pub(super) struct Causes {

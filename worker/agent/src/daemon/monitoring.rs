@@ -26,12 +26,12 @@ const STEPS: &str = "dagmar_worker_steps";
 
 /// What the daemon's loop has found. Each fault is given by its reason.
 pub struct Observation {
-    pub is_connected: bool,
-    pub disk_fault: Option<String>,
-    pub command_fault: Option<String>,
-    pub host_fault: Option<String>,
-    pub upload_fault: Option<String>,
-    pub leases: Vec<HeldFence>,
+    pub(crate) is_connected: bool,
+    pub(crate) disk_fault: Option<String>,
+    pub(crate) command_fault: Option<String>,
+    pub(crate) host_fault: Option<String>,
+    pub(crate) upload_fault: Option<String>,
+    pub(crate) leases: Vec<HeldFence>,
 }
 
 pub struct Monitor {

@@ -36,10 +36,10 @@ pub struct JournalEntry {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct Allocation {
     /// The first log segment that can hold its output.
-    pub segment: u32,
-    pub gpus: Vec<String>,
+    pub(crate) segment: u32,
+    pub(crate) gpus: Vec<String>,
     /// The process set in whose directory it runs.
-    pub process_set: Option<u64>,
+    pub(crate) process_set: Option<u64>,
 }
 
 /// The trials that were requested together.

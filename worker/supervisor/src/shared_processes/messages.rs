@@ -29,8 +29,8 @@ const STDERR: u8 = 3;
 
 #[derive(Debug, PartialEq, Eq)]
 pub struct Message {
-    pub fence: u64,
-    pub body: Body,
+    pub(crate) fence: u64,
+    pub(crate) body: Body,
 }
 
 #[derive(Debug, PartialEq, Eq)]

@@ -52,13 +52,13 @@ pub struct GpuRegistry {
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct Entry {
     /// `RUN/STEP`.
-    pub step: String,
+    pub(crate) step: String,
     /// See [`dagmar_environment::host::resources::gpu_identity`].
-    pub devices: Vec<String>,
+    pub(crate) devices: Vec<String>,
     /// The thousandths that the step holds of each device, or [`Entry::WAITING`].
-    pub millis: u64,
+    pub(crate) millis: u64,
     /// When the step has asked for them, as a `WallTime`.
-    pub since: i64,
+    pub(crate) since: i64,
 }
 
 impl Entry {

@@ -39,19 +39,19 @@ pub type SyncRequest = Box<dyn FnOnce(Result<(), Error>) + Send>;
 #[derive(Clone)]
 pub struct ExecutorConfig {
     /// Whose tasks it runs.
-    pub namespace: Namespace,
+    pub(crate) namespace: Namespace,
     /// The worker's own directory, for records, logs, and the files of tasks.
-    pub root: PathBuf,
+    pub(crate) root: PathBuf,
     /// The working directory of tasks.
     pub directory: PathBuf,
     /// Variables that tasks inherit from their worker.
     pub environment: Vec<(OsString, OsString)>,
-    pub containers: ContainerAccess,
+    pub(crate) containers: ContainerAccess,
     pub pass_env: PassEnvRules,
     /// Further variables of the worker, visible only to steps that declare them as secrets.
-    pub secrets: Vec<(OsString, OsString)>,
+    pub(crate) secrets: Vec<(OsString, OsString)>,
     /// The program started as supervisor; it must call [`dagmar_supervisor::main`] first.
-    pub supervisor_binary: PathBuf,
+    pub(crate) supervisor_binary: PathBuf,
     /// The time between TERM and KILL.
     pub grace: Span,
     /// Whether tasks keep running when this process ends. Tasks of a local run end with it;
@@ -61,22 +61,22 @@ pub struct ExecutorConfig {
     /// holds one.
     pub mutexes: Option<PathBuf>,
     /// Where the other ranks of a step with `nodes` reach this host.
-    pub host_address: HostAddress,
+    pub(crate) host_address: HostAddress,
     pub gpus: GpuOffer,
-    pub gpu_claims: GpuClaims,
+    pub(crate) gpu_claims: GpuClaims,
     /// None: tasks are measured, but not limited.
-    pub limits: Option<StepLimits>,
+    pub(crate) limits: Option<StepLimits>,
     /// Where the Python SDK is installed for all runs of a user. None: in `root`.
     pub shared_python: Option<PathBuf>,
     /// Gives trials their scratch directories and their data. None: they have neither.
-    pub attempts: Option<Attempts>,
+    pub(crate) attempts: Option<Attempts>,
     /// None: tasks inherit `HOME` and `TMPDIR`.
-    pub homes: Option<Arc<RunHomes>>,
+    pub(crate) homes: Option<Arc<RunHomes>>,
     /// Reads the texts of large values.
-    pub read_large_value: large_value::LargeValueReader,
+    pub(crate) read_large_value: large_value::LargeValueReader,
     /// Secrets fetched from commands and services.
-    pub secret_caches: Arc<SecretCaches>,
-    pub residents: Arc<Mutex<Residents>>,
+    pub(crate) secret_caches: Arc<SecretCaches>,
+    pub(crate) residents: Arc<Mutex<Residents>>,
     /// The same for all tenants of a worker.
     pub inspector: Arc<Inspector>,
     /// The terminal that tasks read and write instead of pipes, for debuggers. A directory: the

@@ -30,8 +30,8 @@ pub struct Relays {
 
 pub struct Delivery {
     /// Whether both the user and the log have all of the output.
-    pub is_complete: bool,
-    pub error: Option<io::Error>,
+    pub(crate) is_complete: bool,
+    pub(crate) error: Option<io::Error>,
 }
 
 impl Relays {
