@@ -176,6 +176,8 @@ fn built_among(
     };
     let rows = pipeline.partitions.of_input(partitions);
     let mut built = Vec::from_iter(rows.map(|(id, _)| id));
+    // Nothing has read a partition that failed before its key was removed.
+    built.retain(|id| pipeline.has_data(id) || pipeline.can_build(id));
     for key in pipeline.keys_of(&partitions.keys) {
         let adoptions = &pipeline.adoptions;
         built.extend(adoptions.partitions_of_key(&key, partitions.numbers()));

@@ -61,12 +61,19 @@ enum Observer {
     Log,
 }
 
+/// Both have an answer for each build.
+struct Staleness {
+    of_partitions: Vec<Answer>,
+    of_results: Vec<Answer>,
+}
+
 impl Model {
     /// Whether each build of the history is stale.
     pub(super) fn staleness(&self) -> Vec<Answer> {
         let builds = self.builds.iter();
         let own = builds.map(|build| self.is_outdated(build).or(self.has_bad_code(build)));
         self.spread_to_readers(own.collect(), Observer::Leader)
+            .of_partitions
     }
 
     /// The same, as far as the log shows it.
@@ -74,13 +81,15 @@ impl Model {
         let builds = self.builds.iter();
         let own = builds.map(|build| self.is_known_outdated(build).or(self.has_bad_code(build)));
         self.spread_to_readers(own.collect(), Observer::Log)
+            .of_partitions
     }
 
-    /// What would remain of that if somebody adopted every version that is rolled back.
+    /// What would remain of that for exact results if somebody adopted every version that is rolled back.
     pub(super) fn staleness_after_adopting_versions(&self) -> Vec<Answer> {
         let builds = self.builds.iter();
         let own = builds.map(|build| self.is_known_outdated(build));
         self.spread_to_readers(own.collect(), Observer::Log)
+            .of_results
     }
 
     /// Only the leader can judge added inputs. The log has its alert, which may lag behind.
@@ -106,7 +115,7 @@ impl Model {
 
     /// Added inputs concern a partition, but not the readers of its exact result, which therefore
     /// go by `as_result`.
-    fn spread_to_readers(&self, mut as_result: Vec<Answer>, observer: Observer) -> Vec<Answer> {
+    fn spread_to_readers(&self, mut as_result: Vec<Answer>, observer: Observer) -> Staleness {
         let added = Vec::from_iter((0..self.builds.len()).map(|build| self.added_inputs(build)));
         let mut stale = as_result.clone();
         loop {
@@ -125,7 +134,10 @@ impl Model {
                 stale[number] = as_result[number].or(is_outdated.and(Answer::Either.or(is_seen)));
             }
             if stale == before.0 && as_result == before.1 {
-                return stale;
+                return Staleness {
+                    of_partitions: stale,
+                    of_results: as_result,
+                };
             }
         }
     }
