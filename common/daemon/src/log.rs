@@ -249,7 +249,7 @@ mod tests {
         );
 
         let expected = serde_json::json!({
-            "time": null, "level": "warn", "target": "crate::log::tests",
+            "time": null, "level": "warn", "target": "dagmar_daemon::log::tests",
             "message": "two\nlines of \"text\"", "run": "etl-7", "tries": 3,
         });
         assert_eq!(line, expected);

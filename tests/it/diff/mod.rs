@@ -7,6 +7,7 @@ mod logged_metrics;
 mod metrics;
 mod printed_output;
 mod verdicts;
+mod wording;
 mod written_files;
 
 use crate::support::project::{CommandOutput, TestProject};

@@ -13,7 +13,7 @@ use dagmar_storage::tree::Entry;
 use dagmar_types::collections::SortedSet;
 use dagmar_types::error::Error;
 use dagmar_types::ids::Digest;
-use dagmar_types::inputs::{InputChange, StepInput};
+use dagmar_types::inputs::{Evidence, InputChange, StepInput};
 
 use super::list::Blame;
 use super::trace_pair::TracePair;
@@ -206,13 +206,22 @@ impl Search<'_> {
 
         // In a module, name the functions that differ. The first one gets the diff.
         let position = self.causes.all.len();
-        let mut functions = Vec::from_iter(self.changed_code_in(path).cloned());
-        functions.retain(|change| change.input.to_string() != subject);
-        if kind == CauseKind::ProjectFile && !functions.is_empty() {
-            for change in &functions {
+        let mut is_explained = false;
+        if kind == CauseKind::ProjectFile {
+            let changes = Vec::from_iter(self.changed_code_in(path).cloned());
+            let (functions, rest): (Vec<_>, Vec<_>) = changes.iter().partition(|change| {
+                matches!(&change.input, StepInput::Source(location) if location.name.is_some())
+            });
+            // Without a trace, other edits of the file can matter too.
+            is_explained = rest.is_empty()
+                && functions
+                    .iter()
+                    .any(|change| change.evidence == Evidence::Observed);
+            for change in functions {
                 self.causes.add_change(blame, change);
             }
-        } else {
+        }
+        if !is_explained {
             let difference = Difference {
                 name: subject.clone(),
                 values,

@@ -228,6 +228,12 @@ pub(crate) fn keep_most_specific(changes: &mut Vec<InputChange>) {
     };
     let best = changes.iter().map(rank).min();
     changes.retain(|change| Some(rank(change)) == best);
+    // Code that only one side reaches may exist on both.
+    for change in changes {
+        if is_code(change) && change.kind != ChangeKind::DuringRun {
+            change.kind = ChangeKind::Modified;
+        }
+    }
 }
 
 fn is_code(change: &InputChange) -> bool {

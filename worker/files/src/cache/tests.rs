@@ -273,7 +273,7 @@ fn a_function_is_keyed_on_the_values_that_it_asks_for() {
         private_reads,
         ..Default::default()
     });
-    assert_eq!(all, ["parameter y", "set of parameters", "parameter z"]);
+    assert_eq!(all, ["parameter y", "parameter z", "set of parameters"]);
 }
 
 #[test]
