@@ -234,12 +234,4 @@ impl Reconciler {
             pipeline.is_some_and(|pipeline| pipeline.has_partition(id) && pipeline.has_data(id))
         })
     }
-
-    /// The pipelines that depend on `name` now, or have builds that were made from it.
-    pub fn dependants(&self, name: &str) -> SortedSet<&Arc<str>> {
-        self.facts
-            .dependants(name)
-            .chain(self.staleness.readers(name))
-            .collect()
-    }
 }

@@ -85,11 +85,6 @@ impl Staleness {
         self.outdated.get(name).into_iter().flatten()
     }
 
-    /// The pipelines with builds that have read partitions of `name`.
-    pub fn readers(&self, name: &str) -> impl Iterator<Item = &Arc<str>> + use<'_> {
-        self.reads.get(name).into_iter().flat_map(SortedMap::keys)
-    }
-
     pub fn reason(&self, facts: &Facts, sources: Vec<BuildSource>) -> Option<StaleReason> {
         stale_reason(sources, &facts.pipelines, &mut |name, partitions| {
             self.first_among(name, partitions)

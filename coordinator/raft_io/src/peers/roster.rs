@@ -108,8 +108,6 @@ struct RosterState {
     /// Whether this process was ever a member.
     was_member: bool,
     leader: Option<ReplicaId>,
-    /// Since when this member leads.
-    leader_since: Option<Instant>,
     /// The last response or error from each coordinator address.
     handshakes: SortedMap<Address, Result<PeerHandshake, HandshakeError>>,
     addresses: SortedMap<ReplicaId, Address>,
@@ -237,10 +235,6 @@ impl Roster {
             RaftRole::Follower { leader } => leader,
             RaftRole::Candidate => None,
         };
-        state.leader_since = match role {
-            RaftRole::Leader => state.leader_since.or_else(|| Some(Instant::now())),
-            _ => None,
-        };
         let has_leader = state.leader.is_some();
         self.has_leader
             .send_if_modified(|previous| std::mem::replace(previous, has_leader) != has_leader);
@@ -353,10 +347,6 @@ impl Roster {
         // wrong 23:00, that is 10:01.
         clocks.sort_unstable();
         *clocks.iter().rev().nth(clocks.len() / 2)?
-    }
-
-    pub fn leader_since(&self) -> Option<Instant> {
-        self.lock().leader_since
     }
 
     /// Records the response from one address.

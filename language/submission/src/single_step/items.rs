@@ -3,16 +3,14 @@
 //! The graph for `run --step 'each[3].fit'` has no map, so the coordinator cannot provide item 3.
 //! It is computed here, and passed as a parameter.
 
-use std::fs::File;
 use std::sync::Arc;
 
-use dagmar_api::RunService;
-use dagmar_storage::{BlobSource, BlobStore, StoredItems};
+use dagmar_api::{RunService, ServiceBlobs};
+use dagmar_storage::{BlobStore, StoredItems};
 use dagmar_types::collections::SortedMap;
 use dagmar_types::error::{Code, Error};
 use dagmar_types::formatting::format_count;
 use dagmar_types::graph::MapItems;
-use dagmar_types::ids::Digest;
 use dagmar_types::json_list;
 use dagmar_types::map_items::ItemsRequest;
 use dagmar_types::value::Value;
@@ -30,8 +28,11 @@ pub(super) fn item_values(
     let Some(request) = ItemsRequest::new(items, |name| outer.get(name).cloned()) else {
         return Ok(Values::new());
     };
+    let dir = tempfile::tempdir()
+        .map_err(|error| Error::storage("write to", &std::env::temp_dir(), &error))?;
+    let cache = &BlobStore::open(dir.path())?;
     let list = request
-        .compute(&StoredItems(&ServiceBlobs(service)))
+        .compute(&StoredItems(&ServiceBlobs { service, cache }))
         .map_err(|error| {
             let name = items.item_names().next().unwrap_or_default();
             Error::wrap(Code::NotFound, "cannot list the items of the map", error)
@@ -52,18 +53,4 @@ pub(super) fn item_values(
         .bindings(item)
         .map(|(name, json)| (name.into(), Value::from_raw_json(json)))
         .collect())
-}
-
-/// Downloads each blob that is opened, and keeps none.
-struct ServiceBlobs<'a>(&'a dyn RunService);
-
-impl BlobSource for ServiceBlobs<'_> {
-    fn open_blob(&self, blob: Digest) -> Result<File, Error> {
-        let dir = tempfile::tempdir()
-            .map_err(|error| Error::storage("write to", &std::env::temp_dir(), &error))?;
-        let store = BlobStore::open(dir.path())?;
-        self.0.download_blobs(&[blob], &store)?;
-        // The open file stays readable after its directory is deleted.
-        store.read(blob)
-    }
 }
