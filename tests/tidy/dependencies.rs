@@ -182,7 +182,7 @@ fn crates_are_named_for_their_directories_and_lie_side_by_side() {
             }
         }
     }
-    assert_none(problems.into_iter());
+    assert_none(problems);
 }
 
 #[test]

@@ -2,7 +2,7 @@
 
 use crate::support::project::TestProject;
 
-const STEPS: &str = "RATE = 1\ndef fit(): return 10 * RATE\n";
+const STEPS: &str = "import dagmar\nRATE = 1\n@dagmar.task\ndef fit(): return 10 * RATE\n";
 const FUNCTION: &str = "source of fit in steps.py";
 
 fn project(options: &str) -> TestProject {
@@ -35,7 +35,8 @@ fn an_edited_function_has_one_name_with_and_without_a_trace() {
 fn an_edited_function_hides_no_other_edit_of_its_module() {
     for options in ["", ", cache: true"] {
         let project = project(options);
-        project.write("steps.py", "RATE = 2\ndef fit(): return RATE * 10\n");
+        let edited = STEPS.replace("= 1", "= 2").replace("10", "20");
+        project.write("steps.py", &edited);
         project.dagmar(&["run", "--run-id", "two"]);
         let diff = project.dagmar(&["diff", "one", "two"]).out;
         let causes = diff.split("other differences").next().unwrap();

@@ -6,8 +6,8 @@ use dagmar_types::error::Error;
 use dagmar_types::partition::{PartitionNo, PartitionRange};
 
 use super::partition_status::PartitionState;
-use super::reconciler::Reconciler;
 use super::rules::Rules;
+use super::state::Reconciler;
 use crate::deployment::{Adoption, AdoptionAction, AdoptionChange, Input, InputPartitions, Stamp};
 
 /// A change, and what it would do.

@@ -18,9 +18,9 @@ use dagmar_types::partition::{PartitionId, PartitionNo};
 
 use super::backfill_work::{describe_blocked_input, describe_need, has_next_run};
 use super::partition_status::{MissingResult, Obstacle, PartitionState};
-use super::reconciler::Reconciler;
 use super::rules::{Rules, Upstream, usable_build};
 use super::selection::partitions_in;
+use super::state::Reconciler;
 use crate::deployment::{
     BackfillFilter, BackfillPlan, BackfillRequest, BackfillScope, BackfillTarget, InputKeys,
     InputPartitions, PipelineTargets, repeatable_revision,

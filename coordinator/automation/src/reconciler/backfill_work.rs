@@ -11,8 +11,8 @@ use dagmar_types::context::TriggerKind;
 use dagmar_types::partition::{PartitionId, PartitionRange};
 
 use super::partition_status::{Obstacle, PartitionState, StaleReason, UpstreamState};
-use super::reconciler::Reconciler;
 use super::rules::Rules;
+use super::state::Reconciler;
 use crate::deployment::{
     Backfill, BackfillChange, BackfillFilter, BackfillStart, BackfillTarget, Build, ClosedTarget,
     DeployedPipeline, Input, InputPartitions, Launch, PipelineProgress, StepRetry, TargetOutcome,

@@ -10,8 +10,8 @@ use dagmar_types::namespace::Namespace;
 use dagmar_types::partition::{Calendar, PartitionId, PartitionNo};
 
 use super::partition_status::{RefreshDelay, UpstreamState};
-use super::reconciler::Reconciler;
 use super::rules::{Rules, Upstream, usable_build};
+use super::state::Reconciler;
 use super::summary::Summary;
 use crate::command::AutomationCommand;
 use crate::deployment::{Finding, ON_TIME, Observation, PipelineChange};

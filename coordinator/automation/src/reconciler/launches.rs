@@ -8,8 +8,8 @@ use dagmar_types::context::TriggerKind;
 use dagmar_types::error::Error;
 use dagmar_types::partition::{PartitionId, PartitionRange};
 
-use super::reconciler::Reconciler;
 use super::rules::Rules;
+use super::state::Reconciler;
 use super::summary::Summary;
 use crate::deployment::{
     BackfillStart, Input, InputPlan, LAUNCHES_MAX, Launch, LaunchTarget, PartitionStart, inputs_of,

@@ -14,13 +14,13 @@ mod input_budget;
 mod launches;
 mod partition_status;
 mod reasons;
-mod reconciler;
 mod references;
 mod repairs;
 mod required_sources;
 mod rules;
 mod selection;
 mod staleness;
+mod state;
 mod summary;
 
 pub use adoption_plan::AdoptionPreview;
@@ -30,7 +30,7 @@ pub use partition_status::{
     MissingReason, MissingResult, Obstacle, PartitionState, PartitionStatus, RefreshDelay,
     StaleReason, UpstreamState,
 };
-pub use reconciler::Reconciler;
 pub use rules::Rules;
 pub use selection::{SelectedKeys, partitions_in};
+pub use state::Reconciler;
 pub use summary::{PartitionCounts, PartitionSpan};

@@ -6,7 +6,7 @@
 use dagmar_types::collections::SortedSet;
 use dagmar_types::partition::PartitionId;
 
-use super::reconciler::Reconciler;
+use super::state::Reconciler;
 use crate::deployment::{Backfill, PipelineProgress};
 
 impl Reconciler {

@@ -7,8 +7,8 @@ use dagmar_types::error::{Code, Error, sanitize};
 use dagmar_types::limits::BACKFILL_PARTITIONS_MAX;
 use dagmar_types::partition::{PartitionId, PartitionKey, PartitionNo};
 
-use super::reconciler::Reconciler;
 use super::rules::Rules;
+use super::state::Reconciler;
 use crate::deployment::DeployedPipeline;
 
 /// How many keys an error message lists.
