@@ -24,6 +24,10 @@ impl TestBinary {
             .skip(1)
             .filter(|dir| !dir.as_os_str().is_empty());
         let package = dirs.find(|dir| tree.join(dir).join("Cargo.toml").exists());
+        // The suites lie beside their package, and not in it.
+        let package = package.or(file
+            .starts_with("tests")
+            .then_some(Path::new("tests/suites")));
         let package = package.ok_or_else(|| format!("no package has the test {test}"))?;
         let relative = file.strip_prefix(package).unwrap_or(file);
         let relative = relative.strip_prefix("tests").unwrap_or(relative);
