@@ -1,4 +1,4 @@
-"""Which tasks of a `@pipeline` run again. `provenance/inputs/src/fingerprint` tests the static rule."""
+"""Which tasks of a `@pipeline` run again. `provenance/inputs` tests the static rule."""
 
 from __future__ import annotations
 

@@ -1,8 +1,8 @@
 """Appends metrics to `$DAGMAR_METRICS`, which the worker follows.
 
 Each call is one unbuffered write to a file in append mode. Threads and child processes therefore
-need no lock, and a process that is killed loses nothing. `common/types/src/step_metrics.rs` describes the
-records.
+need no lock, and a process that is killed loses nothing. The records are described in
+`common/types/src/step_metrics.rs`.
 """
 
 from __future__ import annotations
