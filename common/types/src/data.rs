@@ -19,11 +19,8 @@ use serde_json::{Value as Json, json};
 use crate::ids::Digest;
 use crate::json_scan::{self, Replacer};
 use crate::limits::TREE_PATH_BYTES_MAX;
+use crate::tagged::Tag;
 use crate::value::Value;
-
-/// The start of every reference. Inside a string its quotes would be escaped, so it cannot occur
-/// there.
-pub const REFERENCE_PREFIX: &str = "{\"dagmar_data\": \"";
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum DataRef {
@@ -147,7 +144,7 @@ impl DataRef {
     pub fn to_value(&self) -> Value {
         let sha256 = self.hash().to_string();
         let size = self.size();
-        // `dagmar_data` must be the first key: references are found by `REFERENCE_PREFIX`.
+        // The tag must be the first key.
         let json = match self {
             DataRef::File { name, content } => {
                 let name = name_to_json(name);
@@ -182,7 +179,7 @@ impl DataRef {
 
     /// The reference, if the whole value is one.
     pub fn from_value(value: &Value) -> Option<DataRef> {
-        if !value.raw_json().starts_with(REFERENCE_PREFIX) {
+        if value.tag() != Some(Tag::Data) {
             return None;
         }
         DataRef::from_json(&json_scan::parse_reference(value.raw_json())?)
@@ -307,7 +304,7 @@ pub fn display_path(path: &Path) -> String {
 
 /// All references in a value, such as the list of a map's results.
 pub fn references_in(value: &Value) -> impl Iterator<Item = DataRef> {
-    find_references(value.raw_json()).map(|(_, reference)| reference)
+    find_references(value).map(|(_, reference)| reference)
 }
 
 /// Replaces each reference for which `replacement` returns a value.
@@ -316,7 +313,7 @@ pub fn replace_references(
     mut replacement: impl FnMut(&DataRef) -> Option<Value>,
 ) -> Value {
     let mut replacer = Replacer::new(value);
-    for (range, reference) in find_references(value.raw_json()) {
+    for (range, reference) in find_references(value) {
         if let Some(replacement) = replacement(&reference) {
             replacer.replace(range, &replacement);
         }
@@ -337,9 +334,13 @@ pub fn identity(value: &Value) -> Value {
     })
 }
 
-fn find_references(json: &str) -> impl Iterator<Item = (Range<usize>, DataRef)> {
-    let candidates = json_scan::references(json, REFERENCE_PREFIX);
-    candidates.filter_map(|(range, object)| Some((range, DataRef::from_json(&object)?)))
+fn find_references(value: &Value) -> impl Iterator<Item = (Range<usize>, DataRef)> {
+    value.tagged(&[Tag::Data]).filter_map(|(range, object)| {
+        Some((
+            range,
+            DataRef::from_json(&json_scan::parse_reference(object)?)?,
+        ))
+    })
 }
 
 #[cfg(test)]

@@ -1,8 +1,5 @@
 //! Finds small parts of a JSON text of any size. A tree of the whole text could take 50 times as
 //! much memory.
-//!
-//! The parts of interest are mostly references to stored data: small objects with a known first
-//! key, such as `{"dagmar_data": …}`. Only those are parsed.
 
 use std::ops::Range;
 
@@ -68,24 +65,6 @@ pub fn parse_reference(object: &str) -> Option<Json> {
         return None;
     }
     serde_json::from_str(object).ok()
-}
-
-/// The objects that start with `prefix` and are short enough for a reference, with their ranges.
-/// Nothing is searched inside an object with that prefix, which keeps the search linear.
-pub fn references<'a>(
-    json: &'a str,
-    prefix: &'a str,
-) -> impl Iterator<Item = (Range<usize>, Json)> + 'a {
-    let mut end = 0;
-    std::iter::from_fn(move || {
-        loop {
-            let start = end + json[end..].find(prefix)?;
-            end = start + collection_length(&json[start..])?;
-            if let Some(object) = parse_reference(&json[start..end]) {
-                return Some((start..end, object));
-            }
-        }
-    })
 }
 
 /// The strings that are not inside any object, with their ranges. In `["a", ["b"], {"c": "d"}]`,
@@ -167,10 +146,7 @@ mod tests {
     #[test]
     fn an_object_that_is_too_long_for_a_reference_is_not_parsed() {
         let padding = "0, ".repeat(REFERENCE_BYTES_MAX);
-        let json = format!(r#"[{{"k": 1}}, {{"k": [{padding}0]}}, {{"k": "}}"}}, {{"k": "#);
-        let found: Vec<&str> = references(&json, "{\"k\"")
-            .map(|(range, _)| &json[range])
-            .collect();
-        assert_eq!(found, [r#"{"k": 1}"#, r#"{"k": "}"}"#]);
+        assert_eq!(parse_reference(&format!(r#"{{"k": [{padding}0]}}"#)), None);
+        assert!(parse_reference(r#"{"k": [0]}"#).is_some());
     }
 }

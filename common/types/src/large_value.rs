@@ -6,9 +6,9 @@
 //! A reference looks like `{"dagmar_value": "HASH", "bytes": 123456}`.
 
 use std::cell::Cell;
+use std::ops::Range;
 use std::sync::Arc;
 
-use crate::data;
 use crate::error::{Code, Error};
 use crate::ids::Digest;
 use crate::limits::{
@@ -16,17 +16,15 @@ use crate::limits::{
 };
 use crate::output::OutputKind;
 use crate::scope::Scope;
+use crate::tagged::Tag;
 use crate::value::Value;
-
-/// The prefix of a reference. Inside a string its quotes would be escaped, so it cannot occur
-/// there.
-pub const REFERENCE_PREFIX: &str = "{\"dagmar_value\": \"";
-const HASH_LENGTH: usize = 64;
+use crate::{data, json_scan};
 
 /// The reference to a value's text in the catalog.
 pub fn reference(digest: Digest, bytes: usize) -> Value {
     Value::from_raw_json(format!(
-        "{REFERENCE_PREFIX}{digest}\", \"bytes\": {bytes}}}"
+        r#"{{"{}": "{digest}", "bytes": {bytes}}}"#,
+        Tag::LargeValue.key()
     ))
 }
 
@@ -39,15 +37,10 @@ pub fn is_long(value: &Value) -> bool {
 /// The blob to which a leader may copy a long value of its state, so that it can send workers a
 /// reference instead of the text. None if the value has to be sent as it is.
 pub fn copy_digest(value: &Value) -> Option<Digest> {
-    // References of all kinds start like this. Inside a stored text they would not be resolved, or
-    // would be compared by the location of their data instead of its content.
-    const ANY_REFERENCE: &str = "{\"dagmar_";
-
-    let text = value.raw_json();
-    if !is_long(value) || text.contains(ANY_REFERENCE) {
-        return None;
-    }
-    Some(Digest::of(text.as_bytes()))
+    // Inside a stored text, references would not be resolved, or would be compared by the location
+    // of their data instead of its content.
+    let may_be_copied = is_long(value) && value.is_plain();
+    may_be_copied.then(|| Digest::of(value.raw_json().as_bytes()))
 }
 
 /// A form for comparisons, which is the same for a value and for the reference to its copy. One
@@ -71,21 +64,17 @@ pub fn identity_hash(text: &str) -> Digest {
 
 /// The digest if the whole value is a reference.
 pub fn as_reference(value: &Value) -> Option<Digest> {
-    let found = find_reference(value.raw_json())?;
-    (found.start == 0 && found.end == value.raw_json().len()).then_some(found.digest)
+    let found = find_references(value).next()?;
+    (found.range.len() == value.raw_json().len()).then_some(found.digest)
 }
 
 /// The digests of all references in a value, such as the list of a map's results.
 pub fn references_in(value: &Value) -> Vec<Digest> {
-    let digests = parts(value).filter_map(|part| match part {
-        Part::Stored(digest) => Some(digest),
-        Part::Inline(_) => None,
-    });
-    digests.collect()
+    find_references(value).map(|found| found.digest).collect()
 }
 
 pub fn has_references(value: &Value) -> bool {
-    find_reference(value.raw_json()).is_some()
+    find_references(value).next().is_some()
 }
 
 /// A part of the text of a value.
@@ -99,38 +88,23 @@ pub enum Part<'a> {
 /// Splits a value at its references: `[1, REFERENCE]` gives `[1, `, a stored text, and `]`. Joining
 /// the texts of the parts resolves the value.
 pub fn parts(value: &Value) -> impl Iterator<Item = Part<'_>> {
-    let mut rest = value.raw_json();
-    // A match yields two parts: the text before the reference now, and its digest on the next call.
-    let mut stored = None;
-    std::iter::from_fn(move || {
-        if let Some(digest) = stored.take() {
-            return Some(Part::Stored(digest));
-        }
-        if rest.is_empty() {
-            return None;
-        }
-        let Some(FoundReference { start, end, digest }) = find_reference(rest) else {
-            return Some(Part::Inline(std::mem::take(&mut rest)));
-        };
-
-        let inline = &rest[..start];
-        rest = &rest[end..];
-        stored = Some(digest);
-        Some(Part::Inline(inline))
-    })
+    let json = value.raw_json();
+    let mut parts = Vec::new();
+    let mut end = 0;
+    for FoundReference { range, digest, .. } in find_references(value) {
+        parts.extend([Part::Inline(&json[end..range.start]), Part::Stored(digest)]);
+        end = range.end;
+    }
+    if end < json.len() {
+        parts.push(Part::Inline(&json[end..]));
+    }
+    parts.into_iter()
 }
 
 /// The length that the references in a value claim for their texts together.
 pub fn claimed_bytes(value: &Value) -> usize {
-    let mut json = value.raw_json();
-    let mut total: usize = 0;
-    while let Some(found) = find_reference(json) {
-        let number = json[found.start..found.end - 1].rsplit(' ').next();
-        let bytes = number.and_then(|number| number.parse().ok());
-        total = total.saturating_add(bytes.unwrap_or(usize::MAX));
-        json = &json[found.end..];
-    }
-    total
+    let claims = find_references(value).map(|found| found.bytes);
+    claims.fold(0, usize::saturating_add)
 }
 
 /// The texts that a task needs from the catalog before it starts.
@@ -199,28 +173,28 @@ impl ValueBudget {
     }
 }
 
-/// A reference, and its byte range in a JSON text.
+/// A reference, and its place in the text of a value.
 struct FoundReference {
-    start: usize,
-    end: usize,
+    range: Range<usize>,
     digest: Digest,
+    /// The length of the text, which can be forged.
+    bytes: usize,
 }
 
-fn find_reference(json: &str) -> Option<FoundReference> {
-    let mut from = 0;
-    loop {
-        let start = from + json[from..].find(REFERENCE_PREFIX)?;
-        let hash_start = start + REFERENCE_PREFIX.len();
-        if let Some(digest) = json
-            .get(hash_start..hash_start + HASH_LENGTH)
-            .and_then(Digest::from_hex)
-        {
-            let end = hash_start + json[hash_start..].find('}')? + 1;
-            return Some(FoundReference { start, end, digest });
-        }
-        // A user's object that only resembles a reference.
-        from = hash_start;
-    }
+/// Leaves out the objects of users that only resemble a reference.
+fn find_references(value: &Value) -> impl Iterator<Item = FoundReference> {
+    value
+        .tagged(&[Tag::LargeValue])
+        .filter_map(|(range, object)| {
+            let json = json_scan::parse_reference(object)?;
+            Some(FoundReference {
+                range,
+                digest: Digest::from_hex(json[Tag::LargeValue.key()].as_str()?)?,
+                bytes: json["bytes"]
+                    .as_u64()
+                    .map_or(usize::MAX, |bytes| bytes as usize),
+            })
+        })
 }
 
 /// Reads a text from the catalog.

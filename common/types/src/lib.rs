@@ -60,6 +60,7 @@ pub mod scratch_files;
 pub mod script_metadata;
 pub mod step_metrics;
 pub mod step_path;
+pub mod tagged;
 pub mod template;
 #[cfg(test)]
 mod test_random;

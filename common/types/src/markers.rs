@@ -13,12 +13,10 @@ use serde_json::Value as Json;
 use crate::data::DataRef;
 use crate::json_scan::{self, Replacer};
 use crate::parameter_kind::ParameterKind;
+use crate::tagged::Tag;
 use crate::value::Value;
 
-/// How markers start. These cannot match inside a JSON string, where quotes are escaped.
-const PREFIXES: [&str; 2] = ["{\"dagmar_path\": \"", "{\"dagmar_pickle\": \""];
-/// What both prefixes start with.
-const COMMON_PREFIX: &str = "{\"dagmar_p";
+const TAGS: &[Tag] = &[Tag::Path, Tag::Pickle];
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Marker {
@@ -34,10 +32,7 @@ pub enum Marker {
 impl Marker {
     /// The marker, if the whole value is one.
     pub fn from_value(value: &Value) -> Option<Marker> {
-        let is_candidate = PREFIXES
-            .iter()
-            .any(|prefix| value.raw_json().starts_with(prefix));
-        if !is_candidate {
+        if !TAGS.contains(&value.tag()?) {
             return None;
         }
         Marker::from_json(&json_scan::parse_reference(value.raw_json())?)
@@ -45,7 +40,7 @@ impl Marker {
 
     fn from_json(json: &Json) -> Option<Marker> {
         let text = |key: &str| json.get(key)?.as_str().map(str::to_owned);
-        if let Some(file) = text("dagmar_pickle") {
+        if let Some(file) = text(Tag::Pickle.key()) {
             return Some(Marker::Pickle {
                 file,
                 type_name: text("type")?,
@@ -59,16 +54,14 @@ impl Marker {
         };
 
         Some(Marker::Path {
-            location: text("dagmar_path")?,
+            location: text(Tag::Path.key())?,
             kind,
         })
     }
 }
 
 pub fn has_markers(value: &Value) -> bool {
-    PREFIXES
-        .iter()
-        .any(|prefix| value.raw_json().contains(prefix))
+    value.has_tag(TAGS)
 }
 
 /// The markers in a value, in the order in which [`replace_markers`] visits them.
@@ -96,8 +89,8 @@ struct FoundMarker {
 }
 
 fn find_markers(value: &Value) -> impl Iterator<Item = FoundMarker> {
-    let candidates = json_scan::references(value.raw_json(), COMMON_PREFIX);
-    candidates.filter_map(|(range, json)| {
+    value.tagged(TAGS).filter_map(|(range, object)| {
+        let json = json_scan::parse_reference(object)?;
         let marker = Marker::from_json(&json)?;
         Some(FoundMarker {
             range,

@@ -3,32 +3,28 @@
 //! Such a value is `{"dagmar_object": VIEW, "pickle": …}`, where the view is the closest JSON.
 //! These functions take linear time and parse nothing, so the state machine can call them.
 
-use std::ops::Range;
-
 use crate::data::DataRef;
 use crate::json_list;
 use crate::json_scan::Replacer;
 use crate::markers::Marker;
+use crate::tagged::Tag;
 use crate::value::Value;
 
 /// The key of a Python object, which holds its view.
-pub const OBJECT_KEY: &str = "dagmar_object";
+pub const OBJECT_KEY: &str = Tag::Object.key();
 /// The key of a value that Python computes from parameters.
-pub const EXPRESSION_KEY: &str = "dagmar_expression";
-
-/// How an object starts. It cannot match inside a JSON string, where quotes are escaped.
-const PREFIX: &str = "{\"dagmar_object\": ";
+pub const EXPRESSION_KEY: &str = Tag::Expression.key();
 
 /// Whether the whole value is a Python object, with or without a view.
 pub fn is_object(value: &Value) -> bool {
-    value.raw_json().starts_with(PREFIX)
+    value.tag() == Some(Tag::Object)
         || matches!(DataRef::from_value(value), Some(DataRef::Object { .. }))
         || matches!(Marker::from_value(value), Some(Marker::Pickle { .. }))
 }
 
 /// Whether [`with_views`] changes a value.
 pub fn has_views(value: &Value) -> bool {
-    value.raw_json().contains(PREFIX)
+    value.has_tag(&[Tag::Object])
 }
 
 /// A value with its view in place of each object.
@@ -38,37 +34,15 @@ pub fn with_views(value: &Value) -> Value {
 
 /// Replaces each object that has a view. `replacement` gets the JSON of the view and of the object.
 pub fn replace_objects(value: &Value, mut replacement: impl FnMut(&str, &str) -> Value) -> Value {
-    let json = value.raw_json();
+    let view_start = r#"{"": "#.len() + OBJECT_KEY.len();
     let mut replacer = Replacer::new(value);
-    let mut from = 0;
-    while let Some(FoundObject { object, view }) = find_object(json, from) {
-        from = object.end;
-        let new_value = replacement(&json[view], &json[object.clone()]);
-        replacer.replace(object, &new_value);
+    for (range, object) in value.tagged(&[Tag::Object]) {
+        // The fields of an object are separated like the items of a list.
+        if let Some(view) = json_list::next(object, view_start as u32) {
+            replacer.replace(range, &replacement(&object[view.range()], object));
+        }
     }
     replacer.finish()
-}
-
-/// The byte ranges of an object, and of the view inside it.
-struct FoundObject {
-    object: Range<usize>,
-    view: Range<usize>,
-}
-
-fn find_object(json: &str, from: usize) -> Option<FoundObject> {
-    let start = from + json[from..].find(PREFIX)?;
-    let view = json_list::next(json, (start + PREFIX.len()) as u32)?;
-
-    // Skip the fields after the view, which are separated like the items of a list.
-    let mut field = view;
-    while json.as_bytes()[field.end as usize] == b',' {
-        field = json_list::next(json, field.next_cursor)?;
-    }
-    let closing_brace = field.end as usize;
-    Some(FoundObject {
-        object: start..closing_brace + 1,
-        view: view.range(),
-    })
 }
 
 #[cfg(test)]

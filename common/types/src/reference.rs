@@ -16,14 +16,14 @@ use crate::ids::is_pipeline_name;
 use crate::limits::{MAPPING_PERIODS_MAX, REFERENCE_BYTES_MAX};
 use crate::partition::{Dependency, Mapping, Period};
 use crate::step_path::{format_step_path, format_step_reference, parse_step_path};
+use crate::tagged::Tag;
 use crate::value::Value;
 
 /// The first key of a reference in its form as a value.
-pub const KEY: &str = "dagmar_ref";
+pub const KEY: &str = Tag::Reference.key();
 /// How a reference starts on a command line, as in `-p model=ref:churn@prod`.
 pub const ARGUMENT_PREFIX: &str = "ref:";
 pub const ALIAS_NAME_BYTES_MAX: usize = 128;
-const VALUE_PREFIX: &str = "{\"dagmar_ref\": ";
 pub const LATEST_SUFFIX: &str = "@latest";
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -87,7 +87,7 @@ pub fn is_reference(value: &Value) -> bool {
 
 /// Like [`is_reference`], for a text that may be JSON.
 pub fn is_reference_json(text: &str) -> bool {
-    text.starts_with(VALUE_PREFIX)
+    Tag::of(text) == Some(Tag::Reference)
 }
 
 /// The value for a reference such as `churn@prod`, which is not checked here.

@@ -12,9 +12,8 @@ use serde_json::{Value as Json, json};
 use crate::data::DataRef;
 use crate::formatting::format_data;
 use crate::python_objects::{EXPRESSION_KEY, OBJECT_KEY};
+use crate::tagged::{RESERVED_PREFIX, Tag};
 use crate::value::Value;
-
-const RESERVED_PREFIX: &str = "dagmar_";
 
 /// The expression for the final value of a parameter.
 pub fn parameter(name: &str) -> Value {
@@ -23,8 +22,7 @@ pub fn parameter(name: &str) -> Value {
 
 /// Whether a whole value is a pickled Python object.
 pub fn is_pickle(value: &Value) -> bool {
-    let first_key = value.raw_json().strip_prefix("{\"");
-    first_key.is_some_and(|rest| rest.starts_with(OBJECT_KEY))
+    value.tag() == Some(Tag::Object)
         || matches!(DataRef::from_value(value), Some(DataRef::Object { .. }))
 }
 

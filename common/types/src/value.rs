@@ -1,14 +1,22 @@
 //! Values of parameters: JSON text in the format of Python's `json.dumps`.
 //!
 //! All values have this one canonical spacing and escaping: `{"a":[1,2]}` is kept as `{"a": [1,
-//! 2]}`. So they can be compared and hashed as text, and other modules can find references to
-//! stored data by searching for a fixed prefix.
+//! 2]}`. So they can be compared and hashed as text. A value also knows where it has
+//! [tagged](crate::tagged) objects, such as references to stored data.
 
+use std::cmp::Ordering;
 use std::fmt::{self, Write as _};
+use std::hash::{Hash, Hasher};
+use std::ops::Range;
 use std::sync::Arc;
 
+use bincode::de::Decoder;
+use bincode::enc::Encoder;
+use bincode::error::{DecodeError, EncodeError};
 use bincode::{Decode, Encode};
 use serde::de::{Deserialize, Deserializer, IgnoredAny, MapAccess, SeqAccess, Visitor};
+
+use crate::tagged::{self, Tag, TaggedObject};
 
 /// Whitespace as JSON allows it around values.
 const JSON_WHITESPACE: [char; 4] = [' ', '\t', '\n', '\r'];
@@ -17,20 +25,26 @@ const JSON_WHITESPACE: [char; 4] = [' ', '\t', '\n', '\r'];
 /// digits, so that `1.10` is still `1.10` when a shell sees it.
 ///
 /// The state machine passes values on without parsing them.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Decode)]
-pub struct Value(Arc<str>);
+#[derive(Clone)]
+pub struct Value(Content);
+
+#[derive(Clone)]
+enum Content {
+    Plain(Arc<str>),
+    Tagged(Arc<(Arc<str>, Box<[TaggedObject]>)>),
+}
 
 impl Value {
     /// Parses JSON text.
     pub fn parse(json: &str) -> Result<Self, serde_json::Error> {
         serde_json::from_str::<ValidJson>(json)?;
-        Ok(Value(canonicalize(json).into()))
+        Ok(Value::from_raw_json(canonicalize(json)))
     }
 
     /// Parses a value of a run log. It can be too deep for [`Value::parse`], since maps nest values.
     pub fn parse_recorded(json: &str) -> Result<Self, serde_json::Error> {
         serde_json::from_str::<IgnoredAny>(json)?;
-        Ok(Value(canonicalize(json).into()))
+        Ok(Value::from_raw_json(canonicalize(json)))
     }
 
     /// Whether [`Value::parse`] accepts a text.
@@ -39,7 +53,7 @@ impl Value {
     }
 
     pub fn from_json(json: &serde_json::Value) -> Self {
-        Value(canonicalize(&json.to_string()).into())
+        Value::from_raw_json(canonicalize(&json.to_string()))
     }
 
     /// Infers the type of a text that has no declared one, such as `-p name=text` or a line in
@@ -63,43 +77,130 @@ impl Value {
     pub fn text(text: &str) -> Self {
         let mut json = String::with_capacity(text.len() + 2);
         write_json_string(text, &mut json);
-        Value(json.into())
+        Value(Content::Plain(json.into()))
     }
 
     /// Wraps text that is already canonical, such as the result of [`Value::raw_json`].
     pub fn from_raw_json(text: impl Into<Arc<str>>) -> Self {
-        Value(text.into())
+        let text = text.into();
+        let tagged = tagged::find(&text);
+        if tagged.is_empty() {
+            Value(Content::Plain(text))
+        } else {
+            Value(Content::Tagged(Arc::new((text, tagged.into()))))
+        }
     }
 
     /// The value as JSON text.
     pub fn raw_json(&self) -> &str {
-        &self.0
+        match &self.0 {
+            Content::Plain(text) => text,
+            Content::Tagged(tagged) => &tagged.0,
+        }
+    }
+
+    /// The tag, if the whole value is a tagged object.
+    pub fn tag(&self) -> Option<Tag> {
+        Tag::of(self.raw_json())
+    }
+
+    /// Whether it has no tagged objects.
+    pub fn is_plain(&self) -> bool {
+        matches!(self.0, Content::Plain(_))
+    }
+
+    pub fn has_tag(&self, tags: &[Tag]) -> bool {
+        self.tagged(tags).next().is_some()
+    }
+
+    /// The places and texts of the objects with these tags, without those inside another of them.
+    pub fn tagged<'a>(&'a self, tags: &'a [Tag]) -> impl Iterator<Item = (Range<usize>, &'a str)> {
+        let all = match &self.0 {
+            Content::Plain(_) => &[][..],
+            Content::Tagged(tagged) => &tagged.1,
+        };
+        let mut end = 0;
+        all.iter().filter_map(move |object| {
+            let range = object.range();
+            if !tags.contains(&object.tag) || range.start < end {
+                return None;
+            }
+            end = range.end;
+            Some((range.clone(), &self.raw_json()[range]))
+        })
     }
 
     /// Pointer equality, for when comparing long texts would be too slow.
     pub fn ptr_eq(&self, other: &Value) -> bool {
-        Arc::ptr_eq(&self.0, &other.0)
+        std::ptr::eq(self.raw_json(), other.raw_json())
     }
 
     /// Parses the value into a tree. The tree can take 50 times as much memory as the text, so a
     /// daemon must check the length of the text first.
     pub fn to_json(&self) -> serde_json::Value {
-        serde_json::from_str(&self.0).unwrap_or(serde_json::Value::Null)
+        serde_json::from_str(self.raw_json()).unwrap_or(serde_json::Value::Null)
     }
 
     /// The value for users and shells: a string without quotes, anything else as JSON text.
     pub fn unquoted(&self) -> String {
-        self.as_text().unwrap_or_else(|| self.0.to_string())
+        self.as_text().unwrap_or_else(|| self.raw_json().to_owned())
     }
 
     /// The content of a JSON string; None for any other value.
     pub fn as_text(&self) -> Option<String> {
-        if !self.0.starts_with('"') {
+        if !self.raw_json().starts_with('"') {
             return None;
         }
-        serde_json::from_str(&self.0).ok()
+        serde_json::from_str(self.raw_json()).ok()
     }
 }
+
+// The tagged objects follow from the text, so only that is compared, shown and stored.
+impl PartialEq for Value {
+    fn eq(&self, other: &Value) -> bool {
+        self.ptr_eq(other) || self.raw_json() == other.raw_json()
+    }
+}
+
+impl Eq for Value {}
+
+impl Ord for Value {
+    fn cmp(&self, other: &Value) -> Ordering {
+        self.raw_json().cmp(other.raw_json())
+    }
+}
+
+impl PartialOrd for Value {
+    fn partial_cmp(&self, other: &Value) -> Option<Ordering> {
+        Some(self.cmp(other))
+    }
+}
+
+impl Hash for Value {
+    fn hash<H: Hasher>(&self, hasher: &mut H) {
+        self.raw_json().hash(hasher);
+    }
+}
+
+impl fmt::Debug for Value {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("Value").field(&self.raw_json()).finish()
+    }
+}
+
+impl Encode for Value {
+    fn encode<E: Encoder>(&self, encoder: &mut E) -> Result<(), EncodeError> {
+        self.raw_json().encode(encoder)
+    }
+}
+
+impl<Context> Decode<Context> for Value {
+    fn decode<D: Decoder<Context = Context>>(decoder: &mut D) -> Result<Self, DecodeError> {
+        Arc::<str>::decode(decoder).map(Value::from_raw_json)
+    }
+}
+
+bincode::impl_borrow_decode!(Value);
 
 /// Accepts what [`serde_json::Value`] accepts, without building a tree. Serde's `IgnoredAny` would
 /// check neither the depth nor the escapes.
@@ -314,6 +415,11 @@ mod tests {
             let json = Value::parse(value.raw_json()).expect("valid JSON");
             assert_eq!(json, value, "{text:?} is canonical");
         }
+    }
+
+    #[test]
+    fn a_value_is_no_larger_than_its_text() {
+        assert_eq!(size_of::<Value>(), size_of::<Arc<str>>());
     }
 
     #[test]

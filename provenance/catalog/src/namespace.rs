@@ -30,6 +30,7 @@ use dagmar_types::output::OutputKind;
 use dagmar_types::parameter::constant_hash;
 use dagmar_types::scope::Scope;
 use dagmar_types::scratch_files::{self, ScratchFiles};
+use dagmar_types::tagged::Tag;
 use dagmar_types::value::Value;
 
 /// The limit for one query on the text of large values plus the paths of the references found.
@@ -349,7 +350,7 @@ pub fn may_hold_data(key: &str, value: &Value) -> bool {
 }
 
 fn has_references(value: &Value) -> bool {
-    data::references_in(value).next().is_some() || !large_value::references_in(value).is_empty()
+    data::references_in(value).next().is_some() || large_value::has_references(value)
 }
 
 /// A name or a key as one component of a path. Constants share a directory.
@@ -480,9 +481,10 @@ fn for_each_reference(
             continue;
         }
         let rest = &json[range.start..];
-        let prefixes = [data::REFERENCE_PREFIX, large_value::REFERENCE_PREFIX];
         match (token, positions.last_mut()) {
-            (Token::ObjectStart, _) if prefixes.iter().any(|prefix| rest.starts_with(prefix)) => {
+            (Token::ObjectStart, _)
+                if matches!(Tag::of(rest), Some(Tag::Data | Tag::LargeValue)) =>
+            {
                 let Some(length) = json_scan::collection_length(rest) else {
                     break;
                 };

@@ -729,9 +729,6 @@ pub(super) fn may_need_inputs(start: &StartTrial) -> bool {
 /// because other steps fetch them over the socket.
 fn may_hold_data(start: &StartTrial, value: &Value) -> bool {
     let has_plugin = start.task.environment.executor.is_some();
-    if !value.raw_json().starts_with(['{', '[']) {
-        return false;
-    }
     data::references_in(value)
         .any(|reference| has_plugin || !matches!(reference, DataRef::Object { .. }))
         || (gets_paths(&start.task) && has_views(value))

@@ -13,13 +13,13 @@ use dagmar_types::error::{Code, Error};
 use dagmar_types::limits::REFERENCED_VALUES_BYTES_MAX;
 use dagmar_types::python_objects::{self, EXPRESSION_KEY, OBJECT_KEY};
 use dagmar_types::run_result;
+use dagmar_types::tagged::RESERVED_PREFIX;
 use dagmar_types::value::Value;
 use serde_json::{Map, Number, Value as Json, json};
 
 /// The JSON form of a value that only Python can compute.
 const UNKNOWN_VIEW: &str = "<dagmar: computed in Python>";
 /// The keys of all of Dagmar's own encodings start with this.
-const RESERVED_PREFIX: &str = "dagmar_";
 /// A value must stay well within the depth that JSON parsers accept, also inside a run log.
 const DEPTH_MAX: usize = 80;
 

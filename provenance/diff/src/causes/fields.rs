@@ -3,6 +3,7 @@
 use dagmar_run_log::display::describe_value;
 use dagmar_types::collections::SortedSet;
 use dagmar_types::python_objects::OBJECT_KEY;
+use dagmar_types::tagged::RESERVED_PREFIX;
 use dagmar_types::value::Value;
 use serde_json::{Map, Value as Json};
 
@@ -10,8 +11,6 @@ use crate::compare::Difference;
 
 /// Longer values are compared as a whole, because parsing takes many times their size in memory.
 const PARSED_BYTES_MAX: usize = 256 << 10;
-/// Starts the keys of references to stored data and of Dagmar's other encodings.
-const RESERVED_PREFIX: &str = "dagmar_";
 
 /// The innermost parts in which unequal values differ, named by their paths. That of the whole value is empty.
 pub(super) fn differing_fields(values: [Option<&Value>; 2]) -> Vec<Difference> {

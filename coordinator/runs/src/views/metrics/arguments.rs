@@ -16,13 +16,12 @@ use dagmar_types::map_items::with_names;
 use dagmar_types::parameter::is_hidden;
 use dagmar_types::python_objects::{EXPRESSION_KEY, OBJECT_KEY};
 use dagmar_types::step_path::wildcard_path;
+use dagmar_types::tagged::Tag;
 use dagmar_types::value::Value;
 use serde_json::Value as Json;
 
 /// How much JSON may be parsed to display one value.
 const PARSED_BYTES_MAX: usize = 1 << 20;
-/// The key of a value that is stored as a blob.
-const LARGE_VALUE_KEY: &str = "dagmar_value";
 
 /// Finds the stored value of an entry of `with`.
 type Lookup<'a> = &'a dyn Fn(&str) -> Option<Value>;
@@ -146,8 +145,7 @@ fn display(value: &Value, lookup: Lookup<'_>) -> String {
         (parsed_bytes.get() <= PARSED_BYTES_MAX).then_some(value)
     };
 
-    // Only values with a `dagmar_` marker need rewriting, so the others are not parsed.
-    let json = if text.len() <= PARSED_BYTES_MAX && text.contains("\"dagmar_") {
+    let json = if text.len() <= PARSED_BYTES_MAX && !value.is_plain() {
         replace_markers(with_names(value).to_json(), &lookup).to_string()
     } else {
         text.to_owned()
@@ -181,7 +179,7 @@ fn replace_markers(json: Json, lookup: Lookup<'_>) -> Json {
     if let Some(object) = fields.remove(OBJECT_KEY) {
         return object;
     }
-    if fields.contains_key(LARGE_VALUE_KEY)
+    if fields.contains_key(Tag::LargeValue.key())
         && let Some(bytes) = fields.get("bytes").and_then(Json::as_u64)
     {
         return size_placeholder(bytes);
