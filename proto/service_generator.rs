@@ -19,8 +19,12 @@ fn client_module(service: &Service) -> String {
     let name = &service.name;
     let module = snake_case(name);
     let mut methods = String::new();
+    let mut requests = String::new();
     for method in &service.methods {
         methods += &client_method(service, method);
+        if !method.client_streaming {
+            requests += &rpc_impl(service, method);
+        }
     }
 
     format!(
@@ -52,6 +56,8 @@ fn client_module(service: &Service) -> String {
 
                 {methods}
             }}
+
+            {requests}
         }}\n"
     )
 }
@@ -59,12 +65,8 @@ fn client_module(service: &Service) -> String {
 /// The method itself is generic over its argument, and so is compiled by its callers. It leaves the
 /// work to an inner function.
 fn client_method(service: &Service, method: &Method) -> String {
-    let Method {
-        name,
-        input_type: input,
-        output_type: output,
-        ..
-    } = method;
+    let name = &method.name;
+    let input = &method.input_type;
     let comments = comments(method);
     let path = path(service, method);
 
@@ -83,11 +85,11 @@ fn client_method(service: &Service, method: &Method) -> String {
             "encode_one",
         )
     };
-    let (response, call, decode) = if method.server_streaming {
-        let response = format!("transport::Streaming<{output}>");
-        (response, "call_streaming", "decode_stream")
+    let response = client_response(method);
+    let (call, decode) = if method.server_streaming {
+        ("call_streaming", "decode_stream")
     } else {
-        (output.clone(), "call", "decode_one")
+        ("call", "decode_one")
     };
 
     format!(
@@ -103,6 +105,31 @@ fn client_method(service: &Service, method: &Method) -> String {
             inner(&self.0, request.{into_request})
         }}\n"
     )
+}
+
+fn rpc_impl(service: &Service, method: &Method) -> String {
+    let service = &service.name;
+    let name = &method.name;
+    let input = &method.input_type;
+    let response = client_response(method);
+    format!(
+        "impl transport::Rpc for {input} {{
+            type Response = {response};
+
+            fn send(self, client: transport::RpcClient) -> transport::ResponseFuture<{response}> {{
+                {service}Client(client).{name}(self)
+            }}
+        }}\n"
+    )
+}
+
+fn client_response(method: &Method) -> String {
+    let message = &method.output_type;
+    if method.server_streaming {
+        format!("transport::Streaming<{message}>")
+    } else {
+        message.clone()
+    }
 }
 
 /// Such as `pool_service_server`, with the trait `PoolService`.

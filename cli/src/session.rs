@@ -14,9 +14,7 @@ use std::sync::{Arc, OnceLock};
 
 use dagmar_api::client::connection::{AddressList, DEFAULT_PORT};
 use dagmar_api::client::{Client, contexts};
-use dagmar_api::{
-    NoticeLevel, Notices, PipelineService, PoolService, RunService, StepFilter, WorkerRegistry,
-};
+use dagmar_api::{NoticeLevel, Notices, PoolService, RunService, StepFilter, WorkerRegistry};
 use dagmar_compiler::{CompiledPipeline, Diagnostics, PipelineSource};
 use dagmar_environment::task::python::{PythonSdk, shared_library_dir};
 use dagmar_proto::v1;
@@ -68,7 +66,7 @@ pub struct Session {
     /// The file from `dagmar export` that the service reads, if any.
     pub(crate) bundle: Option<Arc<OpenBundle>>,
     /// None without a cluster.
-    pipelines: Option<Arc<dyn PipelineService>>,
+    pipelines: Option<Arc<Client>>,
 }
 
 impl Deref for Session {
@@ -334,7 +332,7 @@ impl BaseSession {
 
 impl Session {
     /// The deployed pipelines of the cluster. `action` names what needs them, for the error.
-    pub fn pipelines(&self, action: &str) -> Result<&dyn PipelineService, Error> {
+    pub fn pipelines(&self, action: &str) -> Result<&Client, Error> {
         self.pipelines.as_deref().ok_or_else(|| {
             Error::new(Code::Usage, format!("{action} needs a coordinator"))
                 .with_help("add --on ADDRESS, or set DAGMAR_ADDR")

@@ -6,7 +6,8 @@
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
-use dagmar_api::{PipelineService, check_results_exist};
+use dagmar_api::check_results_exist;
+use dagmar_api::client::Client;
 use dagmar_proto::v1::{self, BackfillFilter, BackfillState};
 use dagmar_types::error::{Code, Error};
 use dagmar_types::formatting::format_count;
@@ -102,8 +103,10 @@ pub struct BackfillId {
 pub fn execute(session: &Session, arguments: &BackfillArguments) -> CommandResult {
     let service = session.pipelines("dagmar backfill")?;
     let output = arguments.output;
-    let update = |id, state| -> CommandResult {
-        print(&service.update_backfill(id, state)?, output)?;
+    let update = |id, state: BackfillState| -> CommandResult {
+        let state = state.into();
+        let response = service.call_idempotent(v1::UpdateBackfillRequest { id, state })?;
+        print(&response.backfill.unwrap_or_default(), output)?;
         Ok(Exit::Success)
     };
     match &arguments.action {
@@ -133,11 +136,7 @@ pub fn execute(session: &Session, arguments: &BackfillArguments) -> CommandResul
     }
 }
 
-fn create(
-    session: &Session,
-    service: &dyn PipelineService,
-    arguments: &BackfillArguments,
-) -> CommandResult {
+fn create(session: &Session, service: &Client, arguments: &BackfillArguments) -> CommandResult {
     let filter = if arguments.missing {
         BackfillFilter::Missing
     } else if arguments.failed {
@@ -204,7 +203,7 @@ fn create(
 /// outdate further partitions.
 pub fn warn_if_still_stale(
     session: &Session,
-    service: &dyn PipelineService,
+    service: &Client,
     request: v1::CreateBackfillRequest,
 ) -> Result<(), Error> {
     let remaining = service.create_backfill(v1::CreateBackfillRequest {
@@ -270,7 +269,7 @@ fn print(backfill: &v1::Backfill, output: OutputFormat) -> std::io::Result<()> {
     }
 }
 
-fn find(service: &dyn PipelineService, id: u64) -> Result<v1::Backfill, Error> {
+fn find(service: &Client, id: u64) -> Result<v1::Backfill, Error> {
     let found = service
         .list_backfills(None)?
         .into_iter()
@@ -285,7 +284,7 @@ fn find(service: &dyn PipelineService, id: u64) -> Result<v1::Backfill, Error> {
 /// paused itself.
 pub(super) fn wait(
     session: &Session,
-    service: &dyn PipelineService,
+    service: &Client,
     mut backfill: v1::Backfill,
 ) -> Result<v1::Backfill, Error> {
     let mut shown = String::new();

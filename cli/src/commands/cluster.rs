@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 
 use clap::{Args, Subcommand};
 use dagmar_api::client::Client;
-use dagmar_proto::v1::Coordinator;
+use dagmar_proto::v1::{self, Coordinator};
 use dagmar_types::error::{Code, Error, sanitize};
 use dagmar_types::formatting::format_count;
 use maintenance::MaintenanceArguments;
@@ -100,7 +100,8 @@ pub fn execute(
         ClusterAction::Members { output } => print_members(session, &members, *output)?,
         ClusterAction::Transfer { to } => {
             let member = find_member(&members, to)?;
-            client.transfer_leadership(member.replica_id)?;
+            let replica_id = member.replica_id;
+            client.call(v1::TransferLeadershipRequest { replica_id })?;
             print_line(format!("{} is now the leader", member.address))?;
         }
         ClusterAction::Add { new } => print_line(add(&client, &members, new)?)?,
@@ -158,9 +159,11 @@ fn remove(client: &Client, members: &[Coordinator], query: &str) -> Result<Strin
     if member.is_leader
         && let Some(next) = successor
     {
-        client.transfer_leadership(next.replica_id)?;
+        let replica_id = next.replica_id;
+        client.call(v1::TransferLeadershipRequest { replica_id })?;
     }
-    client.remove_coordinator(member.replica_id)?;
+    let replica_id = member.replica_id;
+    client.call(v1::RemoveCoordinatorRequest { replica_id })?;
 
     // A coordinator that never answered has no address.
     let name = if member.address.is_empty() {
@@ -208,7 +211,8 @@ fn replace(
     let remaining = members_without(members, old);
     // Resolve `--by` before the removal, which cannot be undone.
     let named = by.map(|by| find_new_member(&remaining, by)).transpose()?;
-    client.remove_coordinator(old.replica_id)?;
+    let replica_id = old.replica_id;
+    client.call(v1::RemoveCoordinatorRequest { replica_id })?;
     let removed = format!("removed {}", old.address);
     let learner = remaining
         .iter()
@@ -296,7 +300,7 @@ fn not_a_voter_error(progress: String) -> Error {
 }
 
 fn status_lines(client: &Client, members: &[Coordinator]) -> Result<Vec<String>, Error> {
-    let status = client.status()?;
+    let status = client.call(v1::GetStatusRequest {})?;
     let leader = members.iter().find(|member| member.is_leader);
     let mut lines = vec![format!(
         "cluster {} (dagmar {})",

@@ -274,8 +274,8 @@ fn cluster_checks(cluster: &Client) -> Vec<Check> {
         let outcome = deliveries(&owed, "dagmar deliver --on ADDRESS");
         checks.push(Check::new("deliveries", outcome));
     }
-    match cluster.health() {
-        Ok(results) => checks.extend(coordinator_checks(&results)),
+    match cluster.call(v1::GetHealthRequest { local_only: false }) {
+        Ok(health) => checks.extend(coordinator_checks(&health.checks)),
         Err(error) if is_status_ok => checks.push(Check::new("health", Err(error))),
         // This would usually repeat the error of the `cluster` check.
         Err(_) => {}
@@ -284,7 +284,7 @@ fn cluster_checks(cluster: &Client) -> Vec<Check> {
 }
 
 fn cluster_status(cluster: &Client) -> Outcome {
-    let status = cluster.status()?;
+    let status = cluster.call(v1::GetStatusRequest {})?;
     let own_version = env!("CARGO_PKG_VERSION");
     if status.version != own_version {
         let message = format!(

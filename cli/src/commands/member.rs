@@ -95,7 +95,7 @@ pub fn execute(
     let (_, client) = connect_or_local(on, token_file)?;
     match action {
         MemberAction::Ls { output } => {
-            let members = client.identities()?;
+            let members = client.call(v1::ListIdentitiesRequest {})?.members;
             if *output == OutputFormat::Json {
                 print_json(&members.iter().map(render::json).collect())?;
             } else if members.is_empty() {
@@ -113,7 +113,7 @@ pub fn execute(
             print_line(set_role(&client, member, None, scope)?)?
         }
         MemberAction::Rm { member } => {
-            client.remove_member(v1::RemoveMemberRequest {
+            client.call(v1::RemoveMemberRequest {
                 member: member.clone(),
             })?;
             print_line(format!("removed {member}"))?;
@@ -129,7 +129,7 @@ fn set_role(
     role: Option<Role>,
     scope: &RoleScope,
 ) -> Result<String, Error> {
-    let changed = client.set_role(v1::SetRoleRequest {
+    let changed = client.call(v1::SetRoleRequest {
         member: member.to_owned(),
         role: role.map(role_to_wire).unwrap_or_default(),
         namespaces: scope.names(),

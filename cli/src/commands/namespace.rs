@@ -92,7 +92,10 @@ pub fn execute(
     let (_, client) = connect_or_local(on, token_file)?;
     match action {
         NamespaceAction::Create(settings @ SettingsArguments { name, .. }) => {
-            client.create_namespace(name, settings.changes())?;
+            client.call(v1::CreateNamespaceRequest {
+                name: name.to_string(),
+                settings: Some(settings.changes()),
+            })?;
             print_line(format!("created namespace {name}"))?;
             session.hint(&format!(
                 "add a member: dagmar token create submitter --name NAME --namespace {name}"
@@ -117,11 +120,16 @@ pub fn execute(
                     ))
                     .into());
             }
-            client.update_namespace(name, settings.changes())?;
+            client.call(v1::UpdateNamespaceRequest {
+                name: name.to_string(),
+                settings: Some(settings.changes()),
+            })?;
             print_line(format!("updated namespace {name}"))?;
         }
         NamespaceAction::Rm { name } => {
-            client.remove_namespace(name)?;
+            client.call(v1::RemoveNamespaceRequest {
+                name: name.to_string(),
+            })?;
             print_line(format!("removed namespace {name}"))?;
         }
     }

@@ -4,7 +4,9 @@
 //! become current, and can be rolled back, together.
 
 use clap::{ArgGroup, Args, Subcommand};
-use dagmar_api::PipelineService;
+use dagmar_api::client::Client;
+use dagmar_api::new_request_id;
+use dagmar_proto::convert::request_id_bytes;
 use dagmar_proto::v1;
 use dagmar_types::error::Error;
 use serde_json::{Value as Json, json};
@@ -166,15 +168,17 @@ pub fn execute(session: &Session, arguments: &PipelineArguments) -> CommandResul
             key,
         } => show(session, service, name, partitions.as_deref(), key)?,
         PipelineAction::Diff { name, left, right } => diff(service, name, *left, *right)?,
-        PipelineAction::Pause { name } => pause(session, service, name)?,
-        PipelineAction::Resume { name } => resume(service, name)?,
+        PipelineAction::Pause { name } => set_paused(session, service, name, true)?,
+        PipelineAction::Resume { name } => set_paused(session, service, name, false)?,
         PipelineAction::Rollback(rollback) => match &rollback.name {
             Some(name) => roll_back(session, service, name, rollback)?,
             None => roll_back_release(session, service, rollback)?,
         },
         PipelineAction::Adopt(arguments) => adopt(session, service, arguments)?,
         PipelineAction::Releases => {
-            let all = service.list_releases()?;
+            let all = service
+                .call_idempotent(v1::ListReleasesRequest {})?
+                .releases;
             Report {
                 json: all.iter().map(releases::json).collect(),
                 lines: releases::table(&all, &session.out),
@@ -192,12 +196,12 @@ pub fn execute(session: &Session, arguments: &PipelineArguments) -> CommandResul
 
 fn show(
     session: &Session,
-    service: &dyn PipelineService,
+    service: &Client,
     name: &str,
     partitions: Option<&str>,
     keys: &[String],
 ) -> Result<Report, Error> {
-    let found = service.pipeline(v1::GetPipelineRequest {
+    let found = service.call_idempotent(v1::GetPipelineRequest {
         name: name.to_owned(),
         partitions: partitions.unwrap_or_default().to_owned(),
         dimension_keys: keys.to_vec(),
@@ -211,13 +215,8 @@ fn show(
     })
 }
 
-fn diff(
-    service: &dyn PipelineService,
-    name: &str,
-    left: u32,
-    right: Option<u32>,
-) -> Result<Report, Error> {
-    let diff = service.diff_versions(v1::DiffPipelineVersionsRequest {
+fn diff(service: &Client, name: &str, left: u32, right: Option<u32>) -> Result<Report, Error> {
+    let diff = service.call_slow(v1::DiffPipelineVersionsRequest {
         name: name.to_owned(),
         left_version: left,
         // 0 selects the current version.
@@ -243,28 +242,34 @@ fn diff(
     })
 }
 
-fn pause(session: &Session, service: &dyn PipelineService, name: &str) -> Result<Report, Error> {
-    let pipeline = service.pause_pipeline(name, true)?;
+fn set_paused(
+    session: &Session,
+    service: &Client,
+    name: &str,
+    paused: bool,
+) -> Result<Report, Error> {
+    let request = v1::PausePipelineRequest {
+        name: name.to_owned(),
+        paused,
+    };
+    let pipeline = service
+        .call_idempotent(request)?
+        .pipeline
+        .unwrap_or_default();
     let name = escaped(name);
-    let line = format!("paused {name}; to continue: dagmar pipeline resume {name}");
-    Ok(Report {
-        json: render::summary_json(&pipeline),
-        lines: vec![session.suggesting(&line)],
-    })
-}
-
-fn resume(service: &dyn PipelineService, name: &str) -> Result<Report, Error> {
-    let pipeline = service.pause_pipeline(name, false)?;
-    let headline = format!("resumed {}", escaped(name));
-    Ok(Report {
-        json: render::summary_json(&pipeline),
-        lines: render::report(headline, &[], &pipeline),
-    })
+    let lines = if paused {
+        let line = format!("paused {name}; to continue: dagmar pipeline resume {name}");
+        vec![session.suggesting(&line)]
+    } else {
+        render::report(format!("resumed {name}"), &[], &pipeline)
+    };
+    let json = render::summary_json(&pipeline);
+    Ok(Report { json, lines })
 }
 
 fn roll_back(
     session: &Session,
-    service: &dyn PipelineService,
+    service: &Client,
     name: &str,
     arguments: &RollbackArguments,
 ) -> Result<Report, Error> {
@@ -272,13 +277,12 @@ fn roll_back(
         pipeline,
         changes,
         rolled_back,
-    } = service.roll_back(v1::RollBackPipelineRequest {
+    } = service.call_slow(v1::RollBackPipelineRequest {
         name: name.to_owned(),
         // 0 selects the version that was active before.
         version: arguments.to.unwrap_or_default(),
         reset: arguments.reset,
-        // The client generates the id.
-        request_id: Vec::new(),
+        request_id: request_id_bytes(new_request_id()?),
     })?;
 
     warn_of_stale_aliases(session);
@@ -321,14 +325,13 @@ fn warn_of_stale_aliases(session: &Session) {
 
 fn roll_back_release(
     session: &Session,
-    service: &dyn PipelineService,
+    service: &Client,
     arguments: &RollbackArguments,
 ) -> Result<Report, Error> {
-    let response = service.roll_back_release(v1::RollBackReleaseRequest {
+    let response = service.call_slow(v1::RollBackReleaseRequest {
         number: arguments.release.flatten(),
         reset: arguments.reset,
-        // The client generates the id.
-        request_id: Vec::new(),
+        request_id: request_id_bytes(new_request_id()?),
     })?;
     for warning in &response.warnings {
         session.notices().warn(warning);
@@ -342,11 +345,7 @@ fn roll_back_release(
     })
 }
 
-fn adopt(
-    session: &Session,
-    service: &dyn PipelineService,
-    arguments: &AdoptArguments,
-) -> Result<Report, Error> {
+fn adopt(session: &Session, service: &Client, arguments: &AdoptArguments) -> Result<Report, Error> {
     let request = v1::AdoptRequest {
         pipeline: arguments.name.clone().unwrap_or_default(),
         partitions: arguments.partitions.clone().unwrap_or_default(),
@@ -358,7 +357,7 @@ fn adopt(
         undo: arguments.undo,
         dry_run: arguments.dry_run,
     };
-    let response = service.adopt(request.clone())?;
+    let response = service.call_slow(request.clone())?;
     for warning in &response.warnings {
         session.notices().warn(warning);
     }
@@ -370,8 +369,10 @@ fn adopt(
     })
 }
 
-fn remove(session: &Session, service: &dyn PipelineService, name: &str) -> Result<Report, Error> {
-    let warnings = service.remove_pipeline(name)?.warnings;
+fn remove(session: &Session, service: &Client, name: &str) -> Result<Report, Error> {
+    // Not repeated: a second call would report that the pipeline does not exist.
+    let request = v1::RemovePipelineRequest { name: name.into() };
+    let warnings = service.call(request)?.warnings;
     for warning in &warnings {
         session.notices().warn(warning);
     }

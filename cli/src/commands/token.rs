@@ -117,7 +117,7 @@ pub fn execute(
             return create(session, &client, &endpoints.first(), arguments);
         }
         TokenAction::Ls { output } => {
-            let members = client.identities()?;
+            let members = client.call(v1::ListIdentitiesRequest {})?.members;
             if *output == OutputFormat::Json {
                 print_json(&render::tokens_json(&members))?;
             } else if members.iter().all(|member| member.tokens.is_empty()) {
@@ -139,7 +139,7 @@ pub fn execute(
                 Target::Name(name.clone())
             };
 
-            client.revoke(v1::RevokeRequest {
+            client.call(v1::RevokeRequest {
                 target: Some(target),
             })?;
             print_line(format!("revoked {name}"))?;
@@ -157,7 +157,7 @@ fn create(
     address: &Address,
     arguments: &CreateArguments,
 ) -> CommandResult {
-    let created = client.create_token(arguments.request())?;
+    let created = client.call(arguments.request())?;
     if arguments.output == OutputFormat::Json {
         print_json(&render::created_json(&created))?;
     } else if arguments.quiet {

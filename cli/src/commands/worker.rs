@@ -96,13 +96,17 @@ pub fn execute(
         WorkerAction::Drain { worker, undo } => {
             let client = connect()?;
             let found = find_worker(&client, worker)?;
-            client.drain_worker(&found.worker_id, *undo)?;
+            client.call(v1::DrainWorkerRequest {
+                worker_id: found.worker_id.clone(),
+                undrain: *undo,
+            })?;
             print_line(drain_message(&found, *undo))?;
         }
         WorkerAction::Remove { worker } => {
             let client = connect()?;
             let found = find_worker(&client, worker)?;
-            client.remove_worker(&found.worker_id)?;
+            let worker_id = found.worker_id;
+            client.call(v1::RemoveWorkerRequest { worker_id })?;
             print_line(format!(
                 "removed {}; its steps will be rescheduled",
                 found.name

@@ -6,12 +6,13 @@
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
 pub mod artifacts;
+mod backfill;
 pub mod client;
 pub mod explanations;
 mod local_worker;
 mod metrics;
 mod notices;
-mod pipelines;
+
 mod pools;
 mod retry;
 mod run_log;
@@ -26,6 +27,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use artifacts::{ArtifactChunks, ArtifactPages};
+pub use backfill::check_results_exist;
 use crossbeam_channel::Receiver;
 use dagmar_proto::v1;
 use dagmar_run_log::eta::Eta;
@@ -46,7 +48,6 @@ use dagmar_types::value::Value;
 pub use local_worker::LocalWorker;
 pub use metrics::{MetricPages, collect_metrics};
 pub use notices::{DataProgress, NoticeLevel, Notices};
-pub use pipelines::{PipelineService, check_results_exist};
 pub use pools::PoolService;
 pub use retry::{
     DueTicket, ReproduceRequest, ReproducedCode, RetryRequest, RetrySource, SuppliedInput,

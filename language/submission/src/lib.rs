@@ -10,7 +10,7 @@
 //!    `RunService::submit` takes.
 //!
 //! [`SubmissionBuilder::retry_request`] does the same for `RunService::retry`, and
-//! [`SubmissionBuilder::build_deployment`] for `PipelineService::deploy`.
+//! [`SubmissionBuilder::build_deployment`] for `Client::deploy`.
 //! [`SubmissionBuilder::build_export`] builds the submission for another engine.
 
 #![cfg_attr(test, allow(clippy::unwrap_used))]

@@ -21,6 +21,14 @@ use tonic::{Response, Status};
 /// A call. It starts when it is first polled, and is cancelled when it is dropped.
 pub type ResponseFuture<T> = Pin<Box<dyn Future<Output = Result<Response<T>, Status>> + Send>>;
 
+/// The request of a method that takes one message. Its type says which method that is.
+pub trait Rpc: Clone {
+    /// A message, or a [`Streaming`] of them.
+    type Response;
+
+    fn send(self, client: RpcClient) -> ResponseFuture<Self::Response>;
+}
+
 /// The messages that a client sends.
 pub type RequestStream<M> = Pin<Box<dyn Stream<Item = M> + Send>>;
 

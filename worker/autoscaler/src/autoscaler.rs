@@ -209,7 +209,8 @@ impl Autoscaler {
                     WorkerStatus::Ready | WorkerStatus::Unhealthy
                 );
             if is_orphaned {
-                self.client.remove_worker(&worker.worker_id)?;
+                let worker_id = worker.worker_id.clone();
+                self.client.call(v1::RemoveWorkerRequest { worker_id })?;
             }
         }
         Ok(())

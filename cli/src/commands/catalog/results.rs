@@ -153,7 +153,7 @@ fn repair_commands(
                 name: deployment.pipeline.clone(),
                 ..Default::default()
             };
-            service.pipeline(request).is_ok()
+            service.call_idempotent(request).is_ok()
         });
     // The recorded version may be the cause, and be fixed or rolled back before the retry.
     let retry = if is_deployed {

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use clap::{Args, ValueEnum};
 use dagmar_api::client::Client;
-use dagmar_proto::v1::GetMaintenanceResponse;
+use dagmar_proto::v1::{GetMaintenanceRequest, GetMaintenanceResponse, SetMaintenanceRequest};
 use dagmar_types::error::{Code, Error, sanitize};
 use dagmar_types::formatting::format_count;
 use dagmar_types::time::Span;
@@ -50,11 +50,14 @@ pub fn execute(
 ) -> CommandResult {
     match arguments.mode {
         Some(Mode::Off) if arguments.wait => return Err(cannot_wait_error().into()),
-        Some(mode) => client.set_maintenance(mode == Mode::On)?,
+        Some(mode) => {
+            let enabled = mode == Mode::On;
+            client.call(SetMaintenanceRequest { enabled })?;
+        }
         None => {}
     }
 
-    let mut status = client.maintenance()?;
+    let mut status = client.call(GetMaintenanceRequest {})?;
     if arguments.wait {
         if status.enabled && status.open_run_count > 0 {
             session.hint("waiting for the open runs; `dagmar cluster maintenance` lists them");
@@ -80,7 +83,7 @@ fn wait_for_open_runs(
     let started_at = Instant::now();
     loop {
         let is_late = timeout.is_some_and(|timeout| started_at.elapsed() >= timeout.as_std());
-        match client.maintenance() {
+        match client.call(GetMaintenanceRequest {}) {
             // Success would promise that the cluster stays idle.
             Ok(status) if !status.enabled => return Err(cannot_wait_error()),
             Ok(status) if status.open_run_count == 0 || is_late => return Ok(status),

@@ -5,7 +5,7 @@
 
 use std::path::{Path, PathBuf};
 
-use dagmar_api::PipelineService;
+use dagmar_api::client::Client;
 use dagmar_compiler::{CompiledPipeline, Diagnostics, PipelineSource};
 use dagmar_proto::convert::submit_request;
 use dagmar_proto::v1;
@@ -86,10 +86,7 @@ pub fn execute(session: &Session, arguments: &DeployArguments, directory: &Path)
 }
 
 /// The files of this project from which pipelines are deployed now.
-fn deployed_files(
-    session: &Session,
-    service: &dyn PipelineService,
-) -> Result<SortedSet<String>, Error> {
+fn deployed_files(session: &Session, service: &Client) -> Result<SortedSet<String>, Error> {
     let project = git::project_name(session.project.root());
     Ok(service
         .list_pipelines()?

@@ -3,7 +3,8 @@
 //! The rebuild is a backfill. It is created as soon as the retry has started, and waits for it in
 //! the coordinator, so it continues if this command is interrupted.
 
-use dagmar_api::{PipelineService, StartedRun, check_results_exist};
+use dagmar_api::client::Client;
+use dagmar_api::{StartedRun, check_results_exist};
 use dagmar_proto::v1;
 use dagmar_run_log::{RunRecord, RunStatus};
 use dagmar_types::error::{Code, Error};
@@ -21,7 +22,7 @@ const NO_DEPENDANTS: &str = "no partition depends on this run";
 /// A backfill that has been planned by a dry run, but not yet created.
 pub struct DownstreamRebuild<'a> {
     session: &'a Session,
-    service: &'a dyn PipelineService,
+    service: &'a Client,
     record: &'a RunRecord,
     request: v1::CreateBackfillRequest,
     preview: v1::CreateBackfillResponse,

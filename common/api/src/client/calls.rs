@@ -4,11 +4,10 @@
 //! file has the connection, the time limits and the errors; the submodules have the methods. The
 //! process that executes a local run serves other terminals over a Unix socket.
 
-mod access;
 mod audit;
 mod blobs;
 mod cluster;
-mod namespaces;
+
 mod pins;
 mod pipelines;
 mod pools;
@@ -26,8 +25,7 @@ use std::time::{Duration, Instant};
 
 use dagmar_daemon::tasks;
 use dagmar_proto::convert::{MalformedMessage, from_status, is_transport_error};
-use dagmar_proto::transport::{ResponseFuture, Streaming};
-use dagmar_proto::v1::run_service_client::RunServiceClient;
+use dagmar_proto::transport::{Rpc, RpcClient, Streaming};
 use dagmar_types::error::{Code, Error};
 use dagmar_types::formatting::format_count;
 use dagmar_types::ids::RunId;
@@ -52,19 +50,13 @@ const CONNECT_RETRY_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Time limit of a query. Owners respond from memory, so one that takes longer is hung.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(15);
-/// Time limit of a submission: a graph of a million steps takes a while to verify.
-const SUBMIT_TIMEOUT: Duration = Duration::from_secs(300);
-
-/// Time limit of a query that reads whole run logs.
-const ANALYSIS_TIMEOUT: Duration = Duration::from_secs(300);
+/// Time limit of a call that reads whole run logs, or verifies a graph of up to a million steps.
+const SLOW_TIMEOUT: Duration = Duration::from_secs(300);
 /// Time limit of a removal, for which the coordinator may have to read all of its archives.
 const REMOVAL_TIMEOUT: Duration = Duration::from_secs(3_600);
 
 /// How many times a request is retried while the coordinator is unreachable: about five seconds.
 const RETRIES_MAX: usize = 6;
-
-/// A method of a generated client, such as `RunServiceClient::list_runs`.
-type Method<Service, Request, Response> = fn(&mut Service, Request) -> ResponseFuture<Response>;
 
 /// A connection to the owner of a live run, or to a coordinator.
 #[derive(Clone)]
@@ -225,36 +217,6 @@ impl Client {
         }
     }
 
-    fn run_service(&self) -> RunServiceClient {
-        RunServiceClient::new(self.connection()).max_decoding_message_size(RESPONSE_BYTES_MAX)
-    }
-
-    /// Makes one call to `RunService`, with the time limit of a query.
-    fn call<R, M>(&self, request: R, method: Method<RunServiceClient, R, M>) -> Result<M, Error> {
-        self.call_with_timeout(self.target.timeout, request, method)
-    }
-
-    /// Makes an idempotent call, and repeats it while the coordinator is unreachable.
-    fn call_idempotent<R: Clone, M>(
-        &self,
-        timeout: Duration,
-        request: R,
-        method: Method<RunServiceClient, R, M>,
-    ) -> Result<M, Error> {
-        self.call_with_retries(RETRIES_MAX, || {
-            self.call_with_timeout(timeout, request.clone(), method)
-        })
-    }
-
-    /// Makes a read-only call that may have to read whole run logs, with retries.
-    fn call_slow_query<R: Clone, M>(
-        &self,
-        request: R,
-        method: Method<RunServiceClient, R, M>,
-    ) -> Result<M, Error> {
-        self.call_idempotent(ANALYSIS_TIMEOUT, request, method)
-    }
-
     /// Reads a response stream, with the time limit of a query for each message.
     fn messages<M>(
         &self,
@@ -274,21 +236,31 @@ impl Client {
             .map_err(|status| self.target.to_error(&status))
     }
 
-    fn call_with_timeout<R, M>(
-        &self,
-        timeout: Duration,
-        request: R,
-        method: Method<RunServiceClient, R, M>,
-    ) -> Result<M, Error> {
-        self.wait_with_timeout(timeout, method(&mut self.run_service(), request))
+    fn rpc_client(&self) -> RpcClient {
+        RpcClient::new(self.connection()).max_decoding_message_size(RESPONSE_BYTES_MAX)
     }
 
-    /// Waits for the response of a call to any service, with the time limit of a query.
-    fn wait_for<M>(&self, call: ResponseFuture<M>) -> Result<M, Error> {
-        self.wait_with_timeout(self.target.timeout, call)
+    /// Makes one call to any service, with the time limit of a query.
+    pub fn call<R: Rpc>(&self, request: R) -> Result<R::Response, Error> {
+        self.call_once(self.target.timeout, request)
     }
 
-    fn wait_with_timeout<M>(&self, timeout: Duration, call: ResponseFuture<M>) -> Result<M, Error> {
+    /// Makes an idempotent call, and repeats it while the coordinator is unreachable.
+    pub fn call_idempotent<R: Rpc>(&self, request: R) -> Result<R::Response, Error> {
+        self.call_repeatedly(self.target.timeout, request)
+    }
+
+    /// Like [`Self::call_idempotent`], for a call that may take minutes.
+    pub fn call_slow<R: Rpc>(&self, request: R) -> Result<R::Response, Error> {
+        self.call_repeatedly(SLOW_TIMEOUT, request)
+    }
+
+    fn call_repeatedly<R: Rpc>(&self, timeout: Duration, request: R) -> Result<R::Response, Error> {
+        self.call_with_retries(RETRIES_MAX, || self.call_once(timeout, request.clone()))
+    }
+
+    fn call_once<R: Rpc>(&self, timeout: Duration, request: R) -> Result<R::Response, Error> {
+        let call = request.send(self.rpc_client());
         Ok(self.target.wait(&self.runtime, timeout, call)?.into_inner())
     }
 }

@@ -1,13 +1,9 @@
 //! Reads a cluster's audit log, the record of who has made which request.
 
 use dagmar_proto::v1;
-use dagmar_proto::v1::audit_service_client::AuditServiceClient;
 use dagmar_types::error::Error;
 
 use crate::client::Client;
-
-/// Enough for a full page of records with the longest details.
-const RESPONSE_BYTES_MAX: usize = 16 << 20;
 
 impl Client {
     /// Lists audit records, newest first. A coordinator limits the size of its pages, so this joins
@@ -18,9 +14,7 @@ impl Client {
     ) -> Result<v1::ListAuditRecordsResponse, Error> {
         let mut all = v1::ListAuditRecordsResponse::default();
         loop {
-            let mut service = AuditServiceClient::new(self.connection())
-                .max_decoding_message_size(RESPONSE_BYTES_MAX);
-            let page = self.wait_for(service.list_audit_records(request.clone()))?;
+            let page = self.call(request.clone())?;
             request.page_size = request.page_size.saturating_sub(page.records.len() as u32);
             request.page_token = page.next_page_token;
             all.records.extend(page.records);

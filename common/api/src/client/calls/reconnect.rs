@@ -11,9 +11,8 @@ use std::time::Duration;
 use crossbeam_channel::{Receiver, Sender, bounded};
 use dagmar_daemon::tasks;
 use dagmar_proto::convert::{from_status, is_transport_error};
-use dagmar_proto::transport::{ResponseFuture, Streaming};
+use dagmar_proto::transport::{Rpc, Streaming};
 use dagmar_proto::v1;
-use dagmar_proto::v1::run_service_client::RunServiceClient;
 use dagmar_run_log::NodeStatus;
 use dagmar_run_log::watch::{LogFragment, LogQuery, RunChange, WatchDetail};
 use dagmar_types::collections::SortedMap;
@@ -64,13 +63,15 @@ impl Iterator for ReconnectBackoff {
 
 /// Consumes a stream, and tracks its position so that a new stream can resume there.
 pub trait ResumableStream: Send + 'static {
+    type Request: Rpc<Response = Streaming<Self::Message>>;
     type Message: Send + 'static;
     type Item: Send + 'static;
     /// Whether to notify the user of outages. A command may follow both the changes and the output
     /// of a run, and should report each outage once.
     const REPORTS_OUTAGES: bool;
 
-    fn open(&mut self, service: RunServiceClient) -> ResponseFuture<Streaming<Self::Message>>;
+    /// The request that opens the stream at its current position.
+    fn request(&mut self) -> Self::Request;
 
     /// `None` if the message is a duplicate or invalid.
     fn on_message(&mut self, message: Self::Message) -> Option<Self::Item>;
@@ -111,7 +112,7 @@ impl Client {
         &self,
         mut follower: F,
     ) -> Result<Receiver<F::Item>, Error> {
-        let stream = match self.wait_for(follower.open(self.run_service())) {
+        let stream = match self.call(follower.request()) {
             // A coordinator may die right after it has accepted the run.
             Err(error) if error.code == Code::Unreachable => self.reopen(&mut follower, error)?,
             opened => opened?,
@@ -158,9 +159,7 @@ impl Client {
             "a coordinator is unreachable; the run continues on the others"
         });
         // Only `RECONNECT_TIMEOUT` limits these retries.
-        let stream = self.call_with_retries(usize::MAX, || {
-            self.wait_for(follower.open(self.run_service()))
-        })?;
+        let stream = self.call_with_retries(usize::MAX, || self.call(follower.request()))?;
         if is_single_node {
             self.report_outage::<F>("reconnected to the coordinator");
         }
@@ -273,19 +272,19 @@ impl ChangeStream {
 }
 
 impl ResumableStream for ChangeStream {
+    type Request = v1::WatchRunRequest;
     type Message = v1::WatchRunResponse;
     type Item = RunChange;
     const REPORTS_OUTAGES: bool = true;
 
-    fn open(&mut self, mut service: RunServiceClient) -> ResponseFuture<Streaming<Self::Message>> {
-        let request = v1::WatchRunRequest {
+    fn request(&mut self) -> Self::Request {
+        v1::WatchRunRequest {
             run_id: self.run.as_str().to_owned(),
             all_changes: self.detail == WatchDetail::AllChanges,
             // Despite its name, `after_index` is inclusive: one log entry can cause several changes,
             // and only some may have arrived. `on_message` drops those that have.
             after_index: self.last_index.map(|last| last.0),
-        };
-        service.watch_run(request)
+        }
     }
 
     fn on_message(&mut self, message: v1::WatchRunResponse) -> Option<RunChange> {
@@ -380,13 +379,14 @@ impl OutputStream {
 }
 
 impl ResumableStream for OutputStream {
+    type Request = v1::ReadLogsRequest;
     type Message = v1::ReadLogsResponse;
     type Item = Result<LogFragment, Error>;
     const REPORTS_OUTAGES: bool = false;
 
-    fn open(&mut self, mut service: RunServiceClient) -> ResponseFuture<Streaming<Self::Message>> {
+    fn request(&mut self) -> Self::Request {
         self.to_skip = self.delivered.clone();
-        let request = v1::ReadLogsRequest {
+        v1::ReadLogsRequest {
             run_id: self.run.as_str().to_owned(),
             path: format_step_path(self.query.path.as_deref().unwrap_or_default()),
             attempt: self.query.attempt.unwrap_or(0),
@@ -394,8 +394,7 @@ impl ResumableStream for OutputStream {
             stop_at_step_end: self.query.stop_at_step_end,
             offset: self.query.offset,
             include_metrics: self.query.include_metrics,
-        };
-        service.read_logs(request)
+        }
     }
 
     fn on_message(&mut self, message: v1::ReadLogsResponse) -> Option<Result<LogFragment, Error>> {

@@ -6,34 +6,22 @@
 use bytes::Bytes;
 use dagmar_proto::convert::{MalformedMessage, timeline_from_wire, timeline_request};
 use dagmar_proto::v1;
-use dagmar_proto::v1::diagram_service_client::DiagramServiceClient;
 use dagmar_proto::v1::get_run_response::Part;
-use dagmar_proto::v1::run_service_client::RunServiceClient;
-use dagmar_proto::v1::step_service_client::StepServiceClient;
 use dagmar_run_log::timeline::{Timeline, TimelineQuery};
 use dagmar_run_log::{RunLogEntry, RunRecord};
 use dagmar_types::error::Error;
 use dagmar_types::ids::RunId;
 
-use super::{RESPONSE_BYTES_MAX, malformed_error};
+use super::malformed_error;
 use crate::RunLog;
 use crate::client::Client;
 
 impl Client {
-    pub(super) fn diagram_service(&self) -> DiagramServiceClient {
-        DiagramServiceClient::new(self.connection()).max_decoding_message_size(RESPONSE_BYTES_MAX)
-    }
-
-    pub(super) fn step_service(&self) -> StepServiceClient {
-        StepServiceClient::new(self.connection()).max_decoding_message_size(RESPONSE_BYTES_MAX)
-    }
-
     pub(super) fn read_run_log(&self, run: &RunId) -> Result<RunLog, Error> {
         let request = v1::GetRunRequest {
             run_id: run.as_str().to_owned(),
         };
-        let stream =
-            self.call_idempotent(self.target.timeout, request, RunServiceClient::get_run)?;
+        let stream = self.call_idempotent(request)?;
         let mut parts = self.messages(stream).map(|message| {
             message?
                 .part
@@ -89,9 +77,7 @@ impl Client {
                 limit,
                 ..query.clone()
             };
-            let request = timeline_request(run, &page_query);
-            let mut service = self.diagram_service();
-            let response = self.wait_for(service.get_timeline(request))?;
+            let response = self.call(timeline_request(run, &page_query))?;
             let page = timeline_from_wire(response).map_err(malformed_error)?;
             let is_past_end = page.rows.is_empty();
             timeline.total = page.total;

@@ -1,9 +1,7 @@
 //! Calls about runs: `RunService` and `RunAccess` over gRPC.
 //!
-//! Each method converts its arguments, picks a time limit, and converts the response. `call` and
-//! `wait_for` send once; `call_idempotent` and `call_slow_query` repeat while the coordinator is
-//! unreachable. Arguments that name a user are not sent, because the server records the
-//! authenticated caller.
+//! Each method converts its arguments, picks a time limit, and converts the response. Arguments that
+//! name a user are not sent, because the server records the authenticated caller.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -11,7 +9,6 @@ use std::sync::Arc;
 use crossbeam_channel::Receiver;
 use dagmar_proto::convert::{MalformedMessage, request_id_bytes, submit_request};
 use dagmar_proto::v1;
-use dagmar_proto::v1::run_service_client::RunServiceClient;
 use dagmar_run_log::Submission;
 use dagmar_run_log::eta::Eta;
 use dagmar_run_log::retry::RetrySelection;
@@ -27,9 +24,7 @@ use dagmar_types::ids::{Digest, RequestId, RunId};
 use dagmar_types::step_path::{format_step_path, to_dot_path};
 
 use super::reconnect::{ChangeStream, OutputStream};
-use super::{
-    ANALYSIS_TIMEOUT, Client, REMOVAL_TIMEOUT, RETRIES_MAX, SUBMIT_TIMEOUT, Server, malformed_error,
-};
+use super::{Client, REMOVAL_TIMEOUT, SLOW_TIMEOUT, Server, malformed_error};
 use crate::artifacts::{ArtifactChunks, ArtifactPages};
 use crate::{
     ApprovalRequest, Cancellation, JsonChunks, LocalWorker, MetricPages, ReproduceRequest,
@@ -67,8 +62,7 @@ impl Client {
             skip_finalizers: finalizers == Finalizers::Skip,
         };
         // Safe to retry: the coordinator recognizes the request id.
-        self.call_idempotent(self.target.timeout, request, RunServiceClient::cancel_run)
-            .map(drop)
+        self.call_idempotent(request).map(drop)
     }
 
     fn send_retry(
@@ -76,25 +70,13 @@ impl Client {
         request: RetryRequest,
         mode: RetryMode,
     ) -> Result<v1::RetryRunResponse, Error> {
-        let RetryRequest {
-            request,
-            run,
-            selection,
-            mark,
-            source,
-            keep_successful,
-            ..
-        } = request;
+        let source = request.source;
+        let steps = request.selection.named().into_iter().flatten();
         let request = v1::RetryRunRequest {
-            request_id: request_id_bytes(request),
-            run_id: run.to_string(),
-            steps: selection
-                .named()
-                .into_iter()
-                .flatten()
-                .map(|step| format_step_path(step))
-                .collect(),
-            all_failed: selection == RetrySelection::AllFailed,
+            request_id: request_id_bytes(request.request),
+            run_id: request.run.to_string(),
+            steps: steps.map(|step| format_step_path(step)).collect(),
+            all_failed: request.selection == RetrySelection::AllFailed,
             latest: matches!(source, RetrySource::Latest(_)),
             original: matches!(source, RetrySource::Original),
             current: match source {
@@ -103,9 +85,9 @@ impl Client {
                 }
                 RetrySource::Recorded | RetrySource::Original | RetrySource::Latest(_) => None,
             },
-            keep_successful,
+            keep_successful: request.keep_successful,
             dry_run: mode == RetryMode::PlanOnly,
-            adopt: mark.map(|mark| v1::AdoptSteps {
+            adopt: request.mark.map(|mark| v1::AdoptSteps {
                 steps: mark
                     .steps
                     .iter()
@@ -123,7 +105,7 @@ impl Client {
             self.take_pins()
         };
         // The long time limit is for planning, which reads the whole run log.
-        self.call_with_timeout(SUBMIT_TIMEOUT, request, RunServiceClient::retry_run)
+        self.call_once(SLOW_TIMEOUT, request)
     }
 }
 
@@ -139,15 +121,11 @@ impl RunService for Client {
         let message = self.upload_if_large(message)?;
         let _pins = self.take_pins();
         // The coordinator recognizes the request id, so a retry creates no second run.
-        let v1::SubmitRunResponse {
-            run_id,
-            warnings,
-            plan,
-        } = self.call_idempotent(SUBMIT_TIMEOUT, message, RunServiceClient::submit_run)?;
+        let response = self.call_slow(message)?;
         Ok(StartedRun {
-            run: RunId::new(&run_id),
-            plan,
-            warnings,
+            run: RunId::new(&response.run_id),
+            plan: response.plan,
+            warnings: response.warnings,
             foreground: None,
         })
     }
@@ -162,7 +140,7 @@ impl RunService for Client {
             request_id: request_id_bytes(request),
             run_id: run.to_string(),
         };
-        self.call(request, RunServiceClient::resume_run)?;
+        self.call(request)?;
         Ok(StartedRun::detached(run.clone()))
     }
 
@@ -209,8 +187,7 @@ impl RunService for Client {
             }
         }
 
-        let v1::ReproduceRunResponse { run_id, warnings } =
-            self.call_idempotent(SUBMIT_TIMEOUT, message, RunServiceClient::reproduce_run)?;
+        let v1::ReproduceRunResponse { run_id, warnings } = self.call_slow(message)?;
         Ok(StartedRun {
             warnings,
             ..StartedRun::detached(RunId::new(&run_id))
@@ -221,7 +198,7 @@ impl RunService for Client {
         let request = v1::GetReproductionReportRequest {
             run_id: run.to_string(),
         };
-        self.call_slow_query(request, RunServiceClient::get_reproduction_report)
+        self.call_slow(request)
     }
 
     fn plan_run(
@@ -237,8 +214,7 @@ impl RunService for Client {
         let request = v1::PlanRunRequest {
             submission: Some(self.upload_if_large(submission)?),
         };
-        let response =
-            self.call_with_timeout(SUBMIT_TIMEOUT, request, RunServiceClient::plan_run)?;
+        let response = self.call_once(SLOW_TIMEOUT, request)?;
         Ok(response.plan.unwrap_or_default())
     }
 
@@ -250,12 +226,8 @@ impl RunService for Client {
     }
 
     fn caller(&self) -> Result<Submitter, Error> {
-        let request = v1::GetCallerRequest {};
-        let caller = self.call(request, RunServiceClient::get_caller)?;
-        Ok(Submitter {
-            name: caller.name,
-            role: caller.role,
-        })
+        let v1::GetCallerResponse { name, role } = self.call(v1::GetCallerRequest {})?;
+        Ok(Submitter { name, role })
     }
 
     fn resolve(&self, reference: &str) -> Result<RunId, Error> {
@@ -263,7 +235,7 @@ impl RunService for Client {
             let request = v1::ResolveRunRequest {
                 reference: reference.to_owned(),
             };
-            self.call(request, RunServiceClient::resolve_run)
+            self.call(request)
         })?;
         dagmar_types::ids::check_run_id(&response.run_id)
     }
@@ -272,21 +244,20 @@ impl RunService for Client {
         let request = v1::EstimateEndTimeRequest {
             run_id: run.to_string(),
         };
-        self.call(request, RunServiceClient::estimate_end_time)
-            .map(Into::into)
+        self.call(request).map(Into::into)
     }
 
     fn run_log_json(&self, request: v1::GetRunLogRequest) -> Result<JsonChunks, Error> {
-        let stream = self.call_slow_query(request, RunServiceClient::get_run_log)?;
+        let stream = self.call_slow(request)?;
         Ok(Box::new(self.messages(stream).map(|chunk| Ok(chunk?.json))))
     }
 
     fn diff(&self, request: v1::DiffRunsRequest) -> Result<v1::DiffRunsResponse, Error> {
-        self.call_slow_query(request, RunServiceClient::diff_runs)
+        self.call_slow(request)
     }
 
     fn list_artifacts(&self, request: v1::ListArtifactsRequest) -> Result<ArtifactPages, Error> {
-        let stream = self.call_slow_query(request, RunServiceClient::list_artifacts)?;
+        let stream = self.call_slow(request)?;
         Ok(Box::new(self.messages(stream)))
     }
 
@@ -294,7 +265,7 @@ impl RunService for Client {
         let request = v1::GetArtifactRequest {
             selector: Some(selector),
         };
-        let response = self.call_slow_query(request, RunServiceClient::get_artifact)?;
+        let response = self.call_slow(request)?;
         response
             .artifact
             .ok_or_else(|| malformed_error(MalformedMessage("artifact")))
@@ -304,7 +275,7 @@ impl RunService for Client {
         if let Some(chunks) = self.read_from_store(&request)? {
             return Ok(chunks);
         }
-        let stream = self.call_slow_query(request, RunServiceClient::read_artifact)?;
+        let stream = self.call_slow(request)?;
         Ok(Box::new(self.messages(stream)))
     }
 
@@ -313,14 +284,11 @@ impl RunService for Client {
     }
 
     fn step(&self, request: v1::GetStepRequest) -> Result<v1::GetStepResponse, Error> {
-        self.call_with_retries(RETRIES_MAX, || {
-            let call = self.step_service().get_step(request.clone());
-            self.wait_with_timeout(ANALYSIS_TIMEOUT, call)
-        })
+        self.call_slow(request)
     }
 
     fn lineage(&self, request: v1::GetLineageRequest) -> Result<v1::GetLineageResponse, Error> {
-        self.call_slow_query(request, RunServiceClient::get_lineage)
+        self.call_slow(request)
     }
 
     fn download_blobs(
@@ -332,14 +300,14 @@ impl RunService for Client {
     }
 
     fn remove(&self, request: v1::RemoveRunsRequest) -> Result<v1::RemoveRunsResponse, Error> {
-        self.call_with_timeout(REMOVAL_TIMEOUT, request, RunServiceClient::remove_runs)
+        self.call_once(REMOVAL_TIMEOUT, request)
     }
 
     fn collect_garbage(
         &self,
         request: v1::CollectGarbageRequest,
     ) -> Result<v1::CollectGarbageResponse, Error> {
-        self.call_with_timeout(REMOVAL_TIMEOUT, request, RunServiceClient::collect_garbage)
+        self.call_once(REMOVAL_TIMEOUT, request)
     }
 
     fn set_alias(
@@ -347,12 +315,11 @@ impl RunService for Client {
         request: v1::SetAliasRequest,
         _user: &str,
     ) -> Result<v1::SetAliasResponse, Error> {
-        self.call(request, RunServiceClient::set_alias)
+        self.call(request)
     }
 
     fn aliases(&self, request: v1::ListAliasesRequest) -> Result<Vec<v1::Alias>, Error> {
-        let response = self.call(request, RunServiceClient::list_aliases)?;
-        Ok(response.aliases)
+        Ok(self.call(request)?.aliases)
     }
 
     fn invalidate(
@@ -361,29 +328,29 @@ impl RunService for Client {
         _user: &str,
     ) -> Result<v1::InvalidateRunResponse, Error> {
         // Like a removal, this may have to read much of the history.
-        self.call_idempotent(REMOVAL_TIMEOUT, request, RunServiceClient::invalidate_run)
+        self.call_repeatedly(REMOVAL_TIMEOUT, request)
     }
 
     fn sizes(&self, request: v1::GetRunSizesRequest) -> Result<v1::GetRunSizesResponse, Error> {
-        self.call_idempotent(REMOVAL_TIMEOUT, request, RunServiceClient::get_run_sizes)
+        self.call_repeatedly(REMOVAL_TIMEOUT, request)
     }
 
     fn result_status(&self, run: &RunId) -> Result<v1::GetResultStatusResponse, Error> {
         let request = v1::GetResultStatusRequest {
             run_id: run.to_string(),
         };
-        self.call(request, RunServiceClient::get_result_status)
+        self.call(request)
     }
 
     fn deliveries(
         &self,
         request: v1::ListDeliveriesRequest,
     ) -> Result<v1::ListDeliveriesResponse, Error> {
-        self.call(request, RunServiceClient::list_deliveries)
+        self.call(request)
     }
 
     fn deliver(&self, request: v1::DeliverRunsRequest) -> Result<(), Error> {
-        self.call(request, RunServiceClient::deliver_runs)?;
+        self.call(request)?;
         Ok(())
     }
 
@@ -397,9 +364,7 @@ impl RunService for Client {
 
     fn list(&self, query: &ListRunsQuery) -> Result<RunPage, Error> {
         let request = v1::ListRunsRequest::from(query);
-        let page = self.call_with_retries(LOOKUP_RETRIES_MAX, || {
-            self.call(request.clone(), RunServiceClient::list_runs)
-        })?;
+        let page = self.call_with_retries(LOOKUP_RETRIES_MAX, || self.call(request.clone()))?;
         page.try_into().map_err(malformed_error)
     }
 }
@@ -419,7 +384,7 @@ impl RunAccess for Client {
             run_id: run.as_str().to_owned(),
             max_steps,
         };
-        let response = self.call(request, RunServiceClient::get_progress)?;
+        let response = self.call(request)?;
         response.try_into().map_err(malformed_error)
     }
 
@@ -438,29 +403,29 @@ impl RunAccess for Client {
     }
 
     fn diagram(&self, request: &v1::GetDiagramRequest) -> Result<v1::GetDiagramResponse, Error> {
-        self.wait_for(self.diagram_service().get_diagram(request.clone()))
+        self.call(request.clone())
     }
 
     fn running_steps(
         &self,
         request: &v1::ListRunningStepsRequest,
     ) -> Result<v1::ListRunningStepsResponse, Error> {
-        self.wait_for(self.step_service().list_running_steps(request.clone()))
+        self.call(request.clone())
     }
 
     fn failures(
         &self,
         request: &v1::ListFailuresRequest,
     ) -> Result<v1::ListFailuresResponse, Error> {
-        self.wait_for(self.step_service().list_failures(request.clone()))
+        self.call(request.clone())
     }
 
     fn items(&self, request: &v1::ListItemsRequest) -> Result<v1::ListItemsResponse, Error> {
-        self.wait_for(self.step_service().list_items(request.clone()))
+        self.call(request.clone())
     }
 
     fn metrics(&self, request: &v1::GetMetricsRequest) -> Result<MetricPages, Error> {
-        let stream = self.call_slow_query(request.clone(), RunServiceClient::get_metrics)?;
+        let stream = self.call_slow(request.clone())?;
         Ok(Box::new(self.messages(stream)))
     }
 
@@ -483,8 +448,7 @@ impl RunAccess for Client {
             run_id: run.as_str().to_owned(),
             resume: by.is_none(),
         };
-        self.call_idempotent(self.target.timeout, request, RunServiceClient::pause_run)
-            .map(drop)
+        self.call_idempotent(request).map(drop)
     }
 
     fn approve(&self, run: &RunId, approval: &ApprovalRequest) -> Result<Arc<str>, Error> {
@@ -494,7 +458,7 @@ impl RunAccess for Client {
             reject: !approval.is_approved,
             comment: approval.comment.clone(),
         };
-        let approved = self.call(request, RunServiceClient::approve_step);
+        let approved = self.call(request);
         approved.map(|approval| to_dot_path(&approval.path).into())
     }
 
@@ -518,7 +482,7 @@ impl RunAccess for Client {
             run_id: run.as_str().to_owned(),
             path,
         };
-        let response = self.call(request, RunServiceClient::explain_run)?;
+        let response = self.call(request)?;
         response
             .explanations
             .into_iter()
