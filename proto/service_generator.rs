@@ -178,13 +178,19 @@ fn handler_declaration(method: &Method) -> String {
     let comments = comments(method);
     let request = handler_request(method);
     let response = handler_response(method);
+    // Reading a stream fails with a status, and the response to it may have headers.
+    let result = if method.client_streaming {
+        format!("Result<tonic::Response<{response}>, tonic::Status>")
+    } else {
+        format!("Result<{response}, dagmar_types::error::Error>")
+    };
 
     format!(
         "{comments}
         fn {name}(
             &self,
             request: {request},
-        ) -> impl Future<Output = std::result::Result<{response}, tonic::Status>> + Send;\n"
+        ) -> impl Future<Output = std::result::{result}> + Send;\n"
     )
 }
 
@@ -201,6 +207,11 @@ fn dispatch_arm(service: &Service, method: &Method) -> String {
         let decode = "server::decode_one(request)";
         (receive, "tonic::Request<bytes::Bytes>", decode)
     };
+    let respond = if method.client_streaming {
+        ""
+    } else {
+        ".map(tonic::Response::new).map_err(|error| crate::convert::to_status(&error))"
+    };
     let encode = if method.server_streaming {
         "server::encode_stream"
     } else {
@@ -212,11 +223,11 @@ fn dispatch_arm(service: &Service, method: &Method) -> String {
             fn decode(request: {encoded}) -> std::result::Result<{request}, tonic::Status> {{
                 {decode}
             }}
-            fn encode(response: {response}) -> tonic::Response<server::EncodedResponses> {{
+            fn encode(response: tonic::Response<{response}>) -> tonic::Response<server::EncodedResponses> {{
                 {encode}(response)
             }}
             let request = decode({receive})?;
-            Ok(encode(service.{name}(request).await?))
+            Ok(encode(service.{name}(request).await{respond}?))
         }}),\n"
     )
 }
@@ -233,9 +244,9 @@ fn handler_request(method: &Method) -> String {
 fn handler_response(method: &Method) -> String {
     let message = &method.output_type;
     if method.server_streaming {
-        format!("tonic::Response<transport::ResponseStream<{message}>>")
+        format!("transport::ResponseStream<{message}>")
     } else {
-        format!("tonic::Response<{message}>")
+        message.clone()
     }
 }
 

@@ -31,7 +31,7 @@ use dagmar_history::cluster::blobs::ClusterBlobs;
 use dagmar_integrations::destinations::Destinations;
 use dagmar_proto::{convert, v1};
 use dagmar_raft_io::handle::NamespaceHandle;
-use dagmar_raft_io::refusals::{check_reply, malformed_error};
+use dagmar_raft_io::refusals::check_reply;
 use dagmar_state_machine::command::Command;
 use dagmar_state_machine::query::NamespaceView;
 use dagmar_state_types::reply::Reply;
@@ -164,6 +164,6 @@ fn optional_request_id(bytes: &[u8]) -> Result<RequestId, Error> {
     if bytes.is_empty() {
         new_request_id()
     } else {
-        convert::request_id(bytes).map_err(malformed_error)
+        Ok(convert::request_id(bytes)?)
     }
 }

@@ -3,7 +3,6 @@
 //! The state machine answers with a typed [`Refusal`]. This file adds the error code, the message
 //! and the advice. The code matters to clients, which repeat idempotent calls on `Unreachable`.
 
-use dagmar_proto::convert::MalformedMessage;
 use dagmar_run_log::display;
 use dagmar_state_machine::members::{ROWS_PER_NAMESPACE_MAX, TOKENS_PER_MEMBER_MAX};
 use dagmar_state_types::exceeded::{LimitExceeded, NamespaceLimit};
@@ -331,15 +330,5 @@ pub fn pipeline_error(refusal: PipelineRefusal) -> Error {
                 .with_help("dagmar pipeline show NAME    lists the versions")
         }
         PipelineRefusal::NotDue => Error::new(Code::Busy, "the run is not due now"),
-    }
-}
-
-pub fn malformed_error(malformed: MalformedMessage) -> Error {
-    let error = Error::new(Code::Usage, malformed.to_string());
-    match malformed.0 {
-        "request_id" => error
-            .with_detail("the request id is an idempotency key of 16 random bytes")
-            .with_help("head -c 16 /dev/urandom | base64    generates a `requestId` for JSON"),
-        _ => error,
     }
 }

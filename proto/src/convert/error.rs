@@ -5,6 +5,7 @@ use dagmar_types::error::{Code, Error};
 use prost::Message;
 use tonic::Status;
 
+use super::MalformedMessage;
 use crate::v1;
 
 const ERROR_URL: &str = "type.googleapis.com/dagmar.v1.Error";
@@ -33,6 +34,19 @@ impl From<&Error> for v1::Error {
             location: error.location.clone(),
             details: error.details.clone(),
             help: error.help.clone(),
+        }
+    }
+}
+
+/// For a request. A client has its own error for a malformed response.
+impl From<MalformedMessage> for Error {
+    fn from(malformed: MalformedMessage) -> Error {
+        let error = Error::new(Code::Usage, malformed.to_string());
+        match malformed.0 {
+            "request_id" => error
+                .with_detail("the request id is an idempotency key of 16 random bytes")
+                .with_help("head -c 16 /dev/urandom | base64    generates a `requestId` for JSON"),
+            _ => error,
         }
     }
 }

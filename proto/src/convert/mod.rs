@@ -24,7 +24,7 @@ pub use error::{from_status, is_transport_error, to_status};
 pub use payload::PayloadError;
 pub use run::{submission, submit_request};
 pub use scalars::{
-    attempt_status_to_wire, duration, edge_kind_to_wire, enforcement_from_wire,
+    attempt_status_to_wire, digest, duration, edge_kind_to_wire, enforcement_from_wire,
     enforcement_to_wire, named_value, node_status_to_wire, request_id, request_id_bytes,
     role_from_wire, role_to_wire, run_status_to_wire, span, step_kind_to_wire, system_time,
     timestamp, wall_time,

@@ -85,7 +85,7 @@ pub(super) fn required<T>(field: Option<T>, name: &'static str) -> Result<T, Mal
     field.ok_or(MalformedMessage(name))
 }
 
-pub(super) fn digest(bytes: &[u8]) -> Result<Digest, MalformedMessage> {
+pub fn digest(bytes: &[u8]) -> Result<Digest, MalformedMessage> {
     bytes
         .try_into()
         .map(Digest)

@@ -35,17 +35,17 @@ impl WorkerService for Stub {
         Err(Status::permission_denied("no logs"))
     }
 
-    /// Responds with the next number, and with the headers of the request.
+    /// Responds with the next number, and with a header of the request.
     async fn get_next_removal(
         &self,
         request: Request<v1::GetNextRemovalRequest>,
-    ) -> Result<Response<v1::Removal>, Status> {
-        let (metadata, extensions, request) = request.into_parts();
-        let removal = v1::Removal {
-            sequence: request.after_sequence + 1,
+    ) -> Result<v1::Removal, dagmar_types::error::Error> {
+        let color = request.metadata().get("color");
+        Ok(v1::Removal {
+            sequence: request.get_ref().after_sequence + 1,
+            namespace: color.map_or("", |color| color.to_str().unwrap()).to_owned(),
             ..v1::Removal::default()
-        };
-        Ok(Response::from_parts(metadata, removal, extensions))
+        })
     }
 }
 
@@ -65,7 +65,7 @@ async fn failure(path: &'static str, messages: Vec<Bytes>) -> Status {
 }
 
 #[tokio::test]
-async fn messages_and_headers_travel_both_ways() {
+async fn a_handler_gets_the_message_and_the_headers() {
     let mut request = Request::new(v1::GetNextRemovalRequest {
         after_sequence: 6,
         ..Default::default()
@@ -76,7 +76,7 @@ async fn messages_and_headers_travel_both_ways() {
 
     let mut client = WorkerServiceClient::new(routes());
     let response = client.get_next_removal(request).await.unwrap();
-    assert_eq!(response.metadata().get("color").unwrap(), "red");
+    assert_eq!(response.get_ref().namespace, "red");
     assert_eq!(response.into_inner().sequence, 7);
 }
 

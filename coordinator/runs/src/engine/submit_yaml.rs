@@ -7,7 +7,6 @@
 use dagmar_daemon::budgets::allowance;
 use dagmar_proto::convert::{named_value, submission, submitted_context};
 use dagmar_proto::v1;
-use dagmar_raft_io::refusals::malformed_error;
 use dagmar_run_log::Submission;
 use dagmar_storage::NoBlobs;
 use dagmar_types::collections::SortedSet;
@@ -113,7 +112,7 @@ pub fn compile_template(
     evaluator: &Evaluator,
 ) -> Result<Submission, Error> {
     let request = compile_with(request, author, Purpose::Template, evaluator)?;
-    let mut template = submission(request).map_err(malformed_error)?;
+    let mut template = submission(request)?;
     let context = &mut template.context;
     context.partition = None;
     context.scheduled_time = None;

@@ -63,12 +63,7 @@ pub(super) fn external_address(
     // The daemon listens on all interfaces, so guess the one that other machines use.
     let host = default_route_source()
         .map(|address| address.ip().to_string())
-        .unwrap_or_else(|_| {
-            rustix::system::uname()
-                .nodename()
-                .to_string_lossy()
-                .into_owned()
-        });
+        .unwrap_or_else(|_| dagmar_daemon::host_name());
     Some(format!("{host}:{}", address.port()))
 }
 

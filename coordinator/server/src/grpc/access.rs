@@ -11,12 +11,11 @@ use dagmar_access::auth::caller::Caller;
 use dagmar_access::auth::members::{JoinedMember, Members, new_token};
 use dagmar_access::auth::random_id;
 use dagmar_daemon::clock;
-use dagmar_proto::convert::{role_from_wire, role_to_wire, span, timestamp, to_status, worker_id};
+use dagmar_proto::convert::{role_from_wire, role_to_wire, span, timestamp, worker_id};
 use dagmar_proto::transport::RpcServer;
 use dagmar_proto::v1;
 use dagmar_proto::v1::access_service_server::AccessService;
 use dagmar_proto::v1::revoke_request::Target;
-use dagmar_raft_io::refusals::malformed_error;
 use dagmar_state_machine::members::{
     Administrator, Invitation, MemberChange, MemberKind, MemberRow, MemberTable, TokenKind,
     TokenRow,
@@ -30,7 +29,7 @@ use dagmar_types::time::{Span, WallTime};
 use dagmar_types::token_lifetimes::{
     API_TOKEN_DAYS_DEFAULT, API_TOKEN_DAYS_MAX, JOIN_TOKEN_HOURS_DEFAULT, JOIN_TOKEN_HOURS_MAX,
 };
-use tonic::{Request, Response, Status};
+use tonic::Request;
 
 use crate::grpc::handlers::blocking;
 
@@ -56,20 +55,15 @@ impl AccessGrpc {
         &self,
         request: Request<R>,
         handle: impl FnOnce(&Members, Caller, R) -> Result<T, Error> + Send + 'static,
-    ) -> Result<Response<T>, Status> {
+    ) -> Result<T, Error> {
         let caller = Caller::of(request.extensions());
         let request = request.into_inner();
-        blocking(&self.members, |members| handle(members, caller, request))
-            .await
-            .map(Response::new)
+        blocking(&self.members, |members| handle(members, caller, request)).await
     }
 }
 
 impl AccessService for AccessGrpc {
-    async fn join(
-        &self,
-        request: Request<v1::JoinRequest>,
-    ) -> Result<Response<v1::JoinResponse>, Status> {
+    async fn join(&self, request: Request<v1::JoinRequest>) -> Result<v1::JoinResponse, Error> {
         self.serve(request, |members, _, request| {
             let JoinedMember { name, certificate } =
                 members.join(&request.token, &request.signing_request)?;
@@ -85,7 +79,7 @@ impl AccessService for AccessGrpc {
     async fn renew_certificate(
         &self,
         request: Request<v1::RenewCertificateRequest>,
-    ) -> Result<Response<v1::RenewCertificateResponse>, Status> {
+    ) -> Result<v1::RenewCertificateResponse, Error> {
         self.serve(request, |members, caller, request| {
             let certificate = members.renew(&caller, &request.signing_request)?;
             let ca_certificate = members.authority.pem().to_owned();
@@ -100,7 +94,7 @@ impl AccessService for AccessGrpc {
     async fn create_token(
         &self,
         request: Request<v1::CreateTokenRequest>,
-    ) -> Result<Response<v1::CreateTokenResponse>, Status> {
+    ) -> Result<v1::CreateTokenResponse, Error> {
         let address = self.address.clone().unwrap_or_default();
         self.serve(request, |members, caller, request| {
             let issued = members.invite(invitation(caller.administrator(), request)?)?;
@@ -118,11 +112,8 @@ impl AccessService for AccessGrpc {
     async fn list_identities(
         &self,
         request: Request<v1::ListIdentitiesRequest>,
-    ) -> Result<Response<v1::ListIdentitiesResponse>, Status> {
-        self.members
-            .catch_up()
-            .await
-            .map_err(|error| to_status(&error))?;
+    ) -> Result<v1::ListIdentitiesResponse, Error> {
+        self.members.catch_up().await?;
         self.serve(request, |members, caller, _| {
             let summaries = list(
                 &members.view().members,
@@ -137,12 +128,12 @@ impl AccessService for AccessGrpc {
     async fn set_role(
         &self,
         request: Request<v1::SetRoleRequest>,
-    ) -> Result<Response<v1::SetRoleResponse>, Status> {
+    ) -> Result<v1::SetRoleResponse, Error> {
         self.serve(request, |members, caller, request| {
             let role = match request.role {
                 // An unspecified role takes the member's role away.
                 0 => None,
-                role => Some(role_from_wire(role).map_err(malformed_error)?),
+                role => Some(role_from_wire(role)?),
             };
             if role.is_some_and(Role::is_for_machines) {
                 let message = "the role must be viewer, submitter, operator or admin";
@@ -173,7 +164,7 @@ impl AccessService for AccessGrpc {
     async fn revoke(
         &self,
         request: Request<v1::RevokeRequest>,
-    ) -> Result<Response<v1::RevokeResponse>, Status> {
+    ) -> Result<v1::RevokeResponse, Error> {
         self.serve(request, |members, caller, request| {
             revoke(members, caller.administrator(), request.target)?;
             Ok(v1::RevokeResponse {})
@@ -184,7 +175,7 @@ impl AccessService for AccessGrpc {
     async fn remove_member(
         &self,
         request: Request<v1::RemoveMemberRequest>,
-    ) -> Result<Response<v1::RemoveMemberResponse>, Status> {
+    ) -> Result<v1::RemoveMemberResponse, Error> {
         self.serve(
             request,
             |members, caller, v1::RemoveMemberRequest { member }| {
@@ -200,7 +191,7 @@ impl AccessService for AccessGrpc {
 }
 
 fn invitation(by: Administrator, request: v1::CreateTokenRequest) -> Result<Invitation, Error> {
-    let role = role_from_wire(request.role).map_err(malformed_error)?;
+    let role = role_from_wire(request.role)?;
     let new_id = MemberId(random_id()?);
     check_request_suits_role(&request, role)?;
     let name = if role == Role::Worker && request.name.is_empty() {
@@ -291,7 +282,7 @@ fn revoke(members: &Members, by: Administrator, target: Option<Target>) -> Resul
         }
         Some(Target::Name(target)) => members.change(MemberChange::Revoke { by, target }),
         Some(Target::WorkerId(id)) => {
-            let worker = worker_id(&id).map_err(malformed_error)?;
+            let worker = worker_id(&id)?;
             members.change(MemberChange::RevokeWorker { by, worker })
         }
         Some(Target::ExternalName(target)) => {

@@ -5,19 +5,20 @@ use std::sync::Arc;
 
 use dagmar_access::audit::segments::{self, AuditPage, AuditQuery, AuditSegments};
 use dagmar_access::auth::caller::Caller;
-use dagmar_proto::convert::{MalformedMessage, timestamp, to_status, wall_time};
+use dagmar_proto::convert::{MalformedMessage, timestamp, wall_time};
 use dagmar_proto::transport::RpcServer;
 use dagmar_proto::v1;
 use dagmar_proto::v1::audit_service_server::AuditService;
 use dagmar_raft_io::handle::DriverHandle;
 use dagmar_state_machine::audit::{AuditKey, AuditOutcome, AuditRecord};
 use dagmar_state_machine::command::Command;
+use dagmar_types::error::Error;
 use dagmar_types::namespace::Namespace;
 use dagmar_types::role::Role;
 use dagmar_types::time::WallTime;
-use tonic::{Request, Response, Status};
+use tonic::Request;
 
-use crate::grpc::handlers::{blocking, malformed_status};
+use crate::grpc::handlers::blocking;
 
 const PAGE_SIZE_MAX: usize = 1_000;
 
@@ -39,10 +40,10 @@ impl AuditService for AuditGrpc {
     async fn list_audit_records(
         &self,
         request: Request<v1::ListAuditRecordsRequest>,
-    ) -> Result<Response<v1::ListAuditRecordsResponse>, Status> {
+    ) -> Result<v1::ListAuditRecordsResponse, Error> {
         let caller = Caller::of(request.extensions());
         let request = request.into_inner();
-        let range = key_range(&request).map_err(malformed_status)?;
+        let range = key_range(&request)?;
         let page_size = match request.page_size as usize {
             0 => PAGE_SIZE_MAX,
             size => size.min(PAGE_SIZE_MAX),
@@ -59,8 +60,7 @@ impl AuditService for AuditGrpc {
         let backlog = blocking(&self.driver, |driver| {
             Ok(driver.read(|state| Vec::from_iter(state.audit().records().cloned()))?)
         });
-        let page = self.segments.search(&backlog.await?, &query).await;
-        let AuditPage { records, warnings } = page.map_err(|error| to_status(&error))?;
+        let AuditPage { records, warnings } = self.segments.search(&backlog.await?, &query).await?;
         let has_more = records.len() > page_size;
         let records: Vec<_> = records
             .into_values()
@@ -72,24 +72,24 @@ impl AuditService for AuditGrpc {
             Some(last) if has_more => last.id.clone(),
             _ => String::new(),
         };
-        Ok(Response::new(v1::ListAuditRecordsResponse {
+        Ok(v1::ListAuditRecordsResponse {
             records,
             next_page_token,
             warnings,
-        }))
+        })
     }
 
     async fn append_audit_records(
         &self,
         request: Request<v1::AppendAuditRecordsRequest>,
-    ) -> Result<Response<v1::AppendAuditRecordsResponse>, Status> {
+    ) -> Result<v1::AppendAuditRecordsResponse, Error> {
         let records = segments::decode(&request.get_ref().segment)
-            .map_err(|_| malformed_status(MalformedMessage("segment")))?;
+            .map_err(|_| MalformedMessage("segment"))?;
         blocking(&self.driver, |driver| {
             driver.propose_durably(&Command::Audit(records))
         })
         .await?;
-        Ok(Response::new(v1::AppendAuditRecordsResponse {}))
+        Ok(v1::AppendAuditRecordsResponse {})
     }
 }
 

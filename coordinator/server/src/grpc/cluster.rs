@@ -12,7 +12,7 @@ use std::time::Duration;
 use dagmar_access::auth::caller::Caller;
 use dagmar_api::client::connection::Address;
 use dagmar_daemon::{clock, tasks};
-use dagmar_proto::convert::{timestamp, to_status};
+use dagmar_proto::convert::timestamp;
 use dagmar_proto::transport::{ResponseStream, RpcServer};
 use dagmar_proto::v1;
 use dagmar_proto::v1::cluster_service_server::ClusterService;
@@ -30,7 +30,7 @@ use dagmar_types::ids::ReplicaId;
 use dagmar_types::time::WallTime;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
-use tonic::{Request, Response, Status};
+use tonic::Request;
 
 use crate::grpc::handlers::blocking;
 use crate::grpc::streams::{FILE_CHUNK_BYTES, stream_blocking};
@@ -100,19 +100,19 @@ impl ClusterGrpc {
         checks
     }
 
-    fn member(&self, id: u64) -> Result<MemberStatus, Status> {
+    fn member(&self, id: u64) -> Result<MemberStatus, Error> {
         let members = self.peers.iter().flat_map(|peers| peers.roster.members());
         members
             .into_iter()
             .find(|member| member.replica.0 == id)
             .ok_or_else(|| {
-                let error = Error::new(Code::NotFound, "coordinator not found");
-                to_status(&error.with_help("dagmar cluster members"))
+                Error::new(Code::NotFound, "coordinator not found")
+                    .with_help("dagmar cluster members")
             })
     }
 
     /// Refuses a removal that would leave the reachable coordinators without a majority.
-    fn check_quorum(&self, removed: ReplicaId) -> Result<(), Status> {
+    fn check_quorum(&self, removed: ReplicaId) -> Result<(), Error> {
         let Some(PeerAccess { roster, .. }) = &self.peers else {
             return Ok(());
         };
@@ -133,11 +133,9 @@ impl ClusterGrpc {
             "removing this coordinator would leave only {reachable} of {} reachable",
             remaining.len()
         );
-        Err(to_status(
-            &Error::new(Code::Busy, message)
-                .with_detail("without a majority, the cluster would be unavailable")
-                .with_help("start the other coordinators first: dagmar cluster members"),
-        ))
+        Err(Error::new(Code::Busy, message)
+            .with_detail("without a majority, the cluster would be unavailable")
+            .with_help("start the other coordinators first: dagmar cluster members"))
     }
 }
 
@@ -145,28 +143,27 @@ impl ClusterService for ClusterGrpc {
     async fn get_status(
         &self,
         request: Request<v1::GetStatusRequest>,
-    ) -> Result<Response<v1::GetStatusResponse>, Status> {
+    ) -> Result<v1::GetStatusResponse, Error> {
         let handle = self.handle.clone();
         let caller = Caller::of(request.extensions());
         let count = move |state: &State| visible_counts(state, &caller);
         let read = tasks::spawn_blocking(move || handle.read(count)).await;
         let Ok(Ok(counts)) = read else {
-            let error = Error::new(Code::Interrupted, "the coordinator has stopped");
-            return Err(to_status(&error));
+            return Err(Error::new(Code::Interrupted, "the coordinator has stopped"));
         };
 
-        Ok(Response::new(v1::GetStatusResponse {
+        Ok(v1::GetStatusResponse {
             version: env!("CARGO_PKG_VERSION").to_owned(),
             cluster_id: self.cluster.clone(),
             start_time: Some(timestamp(self.started_at)),
             ..counts
-        }))
+        })
     }
 
     async fn get_health(
         &self,
         request: Request<v1::GetHealthRequest>,
-    ) -> Result<Response<v1::GetHealthResponse>, Status> {
+    ) -> Result<v1::GetHealthResponse, Error> {
         let coordinator = self
             .peers
             .as_ref()
@@ -193,49 +190,47 @@ impl ClusterService for ClusterGrpc {
             checks.extend(self.health_of_peers().await);
         }
         checks.sort_by(|a, b| a.coordinator.cmp(&b.coordinator));
-        Ok(Response::new(v1::GetHealthResponse { checks }))
+        Ok(v1::GetHealthResponse { checks })
     }
 
     async fn list_members(
         &self,
         _: Request<v1::ListMembersRequest>,
-    ) -> Result<Response<v1::ListMembersResponse>, Status> {
+    ) -> Result<v1::ListMembersResponse, Error> {
         let members = self.peers.iter().flat_map(|peers| peers.roster.members());
-        Ok(Response::new(v1::ListMembersResponse {
+        Ok(v1::ListMembersResponse {
             members: members.map(coordinator_summary).collect(),
-        }))
+        })
     }
 
     async fn set_maintenance(
         &self,
         request: Request<v1::SetMaintenanceRequest>,
-    ) -> Result<Response<v1::SetMaintenanceResponse>, Status> {
+    ) -> Result<v1::SetMaintenanceResponse, Error> {
         let command = Command::Maintenance {
             enabled: request.into_inner().enabled,
         };
         let handle = Arc::new(self.handle.clone());
         blocking(&handle, move |handle| handle.propose_durably(&command)).await?;
-        Ok(Response::new(v1::SetMaintenanceResponse {}))
+        Ok(v1::SetMaintenanceResponse {})
     }
 
     async fn get_maintenance(
         &self,
         _: Request<v1::GetMaintenanceRequest>,
-    ) -> Result<Response<v1::GetMaintenanceResponse>, Status> {
+    ) -> Result<v1::GetMaintenanceResponse, Error> {
         let handle = Arc::new(self.handle.clone());
         let status = blocking(&handle, |handle| Ok(handle.read(maintenance_status)?)).await?;
-        Ok(Response::new(status))
+        Ok(status)
     }
 
     async fn transfer_leadership(
         &self,
         request: Request<v1::TransferLeadershipRequest>,
-    ) -> Result<Response<v1::TransferLeadershipResponse>, Status> {
+    ) -> Result<v1::TransferLeadershipResponse, Error> {
         let member = self.member(request.into_inner().replica_id)?;
         let refused = |message: &str| {
-            Err(to_status(
-                &Error::new(Code::Busy, message).with_help("dagmar cluster members"),
-            ))
+            Err(Error::new(Code::Busy, message).with_help("dagmar cluster members"))
         };
 
         if !member.is_voter || !member.is_reachable {
@@ -254,42 +249,37 @@ impl ClusterService for ClusterGrpc {
             }
             tokio::time::sleep(POLL_INTERVAL).await;
         }
-        Ok(Response::new(v1::TransferLeadershipResponse {}))
+        Ok(v1::TransferLeadershipResponse {})
     }
 
     async fn get_backup(
         &self,
         request: Request<v1::GetBackupRequest>,
-    ) -> Result<Response<ResponseStream<v1::GetBackupResponse>>, Status> {
+    ) -> Result<ResponseStream<v1::GetBackupResponse>, Error> {
         let number = self.backup_count.fetch_add(1, Ordering::Relaxed);
         let handle = self.handle.clone();
         let staging = self.data_dir.join(format!("backup-{number}"));
         let (_, extensions, _) = request.into_parts();
-        Ok(Response::new(stream_blocking(
+        Ok(stream_blocking(
             extensions,
             backup_chunks(handle, self.backup_files.clone(), staging),
-        )))
+        ))
     }
 
     async fn remove_coordinator(
         &self,
         request: Request<v1::RemoveCoordinatorRequest>,
-    ) -> Result<Response<v1::RemoveCoordinatorResponse>, Status> {
+    ) -> Result<v1::RemoveCoordinatorResponse, Error> {
         let member = self.member(request.into_inner().replica_id)?;
         self.check_quorum(member.replica)?;
         match Peers::change_membership(&self.handle, MembershipChange::Remove(member.replica)).await
         {
-            Some(Ok(())) => Ok(Response::new(v1::RemoveCoordinatorResponse {})),
+            Some(Ok(())) => Ok(v1::RemoveCoordinatorResponse {}),
             Some(Err(refused)) => {
                 let error = Error::new(Code::Busy, refused.to_string());
-                Err(to_status(
-                    &error.with_help("dagmar cluster transfer ADDRESS"),
-                ))
+                Err(error.with_help("dagmar cluster transfer ADDRESS"))
             }
-            None => Err(to_status(&Error::new(
-                Code::Interrupted,
-                "the coordinator has stopped",
-            ))),
+            None => Err(Error::new(Code::Interrupted, "the coordinator has stopped")),
         }
     }
 }

@@ -8,11 +8,8 @@ use axum::http::header;
 use dagmar_daemon::budgets::abandonment::WaitingCaller;
 use dagmar_daemon::budgets::allowance::Allowance;
 use dagmar_daemon::tasks;
-use dagmar_proto::convert::{MalformedMessage, to_status};
 use dagmar_raft_io::audit_scope::AuditScope;
-use dagmar_raft_io::refusals::malformed_error;
 use dagmar_types::error::{Code, Error};
-use tonic::Status;
 
 type BlockingWork = Box<dyn FnOnce() -> Result<Box<dyn Any + Send>, Error> + Send>;
 
@@ -21,7 +18,7 @@ type BlockingWork = Box<dyn FnOnce() -> Result<Box<dyn Any + Send>, Error> + Sen
 pub async fn blocking<S: ?Sized + Send + Sync + 'static, T: Send + 'static>(
     state: &Arc<S>,
     work: impl FnOnce(&S) -> Result<T, Error> + Send + 'static,
-) -> Result<T, Status> {
+) -> Result<T, Error> {
     let state = state.clone();
     let work = move || -> Result<Box<dyn Any + Send>, Error> { Ok(Box::new(work(&state)?)) };
     let output = blocking_erased(Box::new(work)).await?;
@@ -29,19 +26,10 @@ pub async fn blocking<S: ?Sized + Send + Sync + 'static, T: Send + 'static>(
 }
 
 /// The part of [`blocking`] that is compiled once for all handlers.
-async fn blocking_erased(work: BlockingWork) -> Result<Box<dyn Any + Send>, Status> {
+async fn blocking_erased(work: BlockingWork) -> Result<Box<dyn Any + Send>, Error> {
     let work = Allowance::inherit(AuditScope::inherit(WaitingCaller::inherit(work)));
-    match tasks::spawn_blocking(work).await {
-        Ok(result) => result.map_err(|error| to_status(&error)),
-        Err(_) => Err(to_status(&Error::new(
-            Code::Internal,
-            "the request handler panicked",
-        ))),
-    }
-}
-
-pub fn malformed_status(malformed: MalformedMessage) -> Status {
-    to_status(&malformed_error(malformed))
+    let result = tasks::spawn_blocking(work).await;
+    result.map_err(|_| Error::new(Code::Internal, "the request handler panicked"))?
 }
 
 pub fn is_grpc(request: &Request) -> bool {

@@ -19,7 +19,6 @@ use dagmar_proto::transport::{ResponseStream, Streaming};
 use dagmar_proto::v1;
 use dagmar_raft::member::{FIRST_REMOTE_STREAM, StreamEvent};
 use dagmar_raft_io::handle::DriverHandle;
-use dagmar_raft_io::refusals::malformed_error;
 use dagmar_raft_io::worker_transport::WorkerTransport;
 use dagmar_state_machine::audit::AuditRecord;
 use dagmar_state_machine::command::Command;
@@ -213,7 +212,7 @@ impl LeaseGrpc {
             if let Some(v1::lease_request::Message::Hello(hello)) = &request.message {
                 check_hello(caller, hello)?;
             }
-            let mut message = from_worker(request).map_err(malformed_error)?;
+            let mut message = from_worker(request)?;
             if let FromWorker::Hello(hello) = &mut message.message {
                 check_description(hello)?;
                 bind_to_caller(hello, caller)?;

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use dagmar_access::auth::caller::Caller;
 use dagmar_access::auth::members::Members;
 use dagmar_access::auth::oidc::{IdentityProviders, LoginOutcome, SsoIdentity};
-use dagmar_proto::convert::{MalformedMessage, timestamp, to_status};
+use dagmar_proto::convert::{MalformedMessage, timestamp};
 use dagmar_proto::transport::RpcServer;
 use dagmar_proto::v1;
 use dagmar_proto::v1::login_request::Proof;
@@ -19,9 +19,9 @@ use dagmar_raft_io::audit_scope::AuditScope;
 use dagmar_state_machine::members::SsoSubject;
 use dagmar_types::error::{Code, Error};
 use tokio::sync::Semaphore;
-use tonic::{Request, Response, Status};
+use tonic::Request;
 
-use crate::grpc::handlers::{blocking, malformed_status};
+use crate::grpc::handlers::blocking;
 
 /// Calls that wait for a provider. Their callers are anonymous, and so have no quota.
 const PROVIDER_CALLS_MAX: usize = 64;
@@ -47,14 +47,14 @@ impl LoginGrpc {
     async fn with_providers<T, F>(
         &self,
         work: impl FnOnce(Arc<IdentityProviders>) -> F,
-    ) -> Result<T, Status>
+    ) -> Result<T, Error>
     where
         T: Send + 'static,
         F: Future<Output = Result<T, Error>> + Send + 'static,
     {
         let permit = self.permits.clone().try_acquire_owned().map_err(|_| {
-            let error = Error::new(Code::Busy, "too many sign-ins are in progress");
-            to_status(&error.with_help("try again in a moment"))
+            Error::new(Code::Busy, "too many sign-ins are in progress")
+                .with_help("try again in a moment")
         })?;
         let work = work(self.providers.clone());
         let task = tokio::spawn(async move {
@@ -62,9 +62,7 @@ impl LoginGrpc {
             work.await
         });
         let panicked = |_| Err(Error::new(Code::Internal, "the request handler panicked"));
-        task.await
-            .unwrap_or_else(panicked)
-            .map_err(|error| to_status(&error))
+        task.await.unwrap_or_else(panicked)
     }
 }
 
@@ -124,46 +122,42 @@ impl LoginService for LoginGrpc {
     async fn get_login_options(
         &self,
         _: Request<v1::GetLoginOptionsRequest>,
-    ) -> Result<Response<v1::GetLoginOptionsResponse>, Status> {
+    ) -> Result<v1::GetLoginOptionsResponse, Error> {
         let provider = self
             .providers
             .for_users()
             .map(|flows| flows.provider_name().to_owned());
-        Ok(Response::new(v1::GetLoginOptionsResponse {
+        Ok(v1::GetLoginOptionsResponse {
             provider: provider.unwrap_or_default(),
-        }))
+        })
     }
 
     async fn start_device_login(
         &self,
         _: Request<v1::StartDeviceLoginRequest>,
-    ) -> Result<Response<v1::StartDeviceLoginResponse>, Status> {
-        let started = self
-            .with_providers(|providers| async move { providers.for_users()?.start_device().await });
-        started.await.map(Response::new)
+    ) -> Result<v1::StartDeviceLoginResponse, Error> {
+        self.with_providers(|providers| async move { providers.for_users()?.start_device().await })
+            .await
     }
 
     async fn start_browser_login(
         &self,
         request: Request<v1::StartBrowserLoginRequest>,
-    ) -> Result<Response<v1::StartBrowserLoginResponse>, Status> {
+    ) -> Result<v1::StartBrowserLoginResponse, Error> {
         let login = request.into_inner();
         let url = self.with_providers(|providers| async move {
             providers.for_users()?.start_browser(&login).await
         });
-        Ok(Response::new(v1::StartBrowserLoginResponse {
+        Ok(v1::StartBrowserLoginResponse {
             authorization_url: url.await?.into(),
-        }))
+        })
     }
 
-    async fn login(
-        &self,
-        request: Request<v1::LoginRequest>,
-    ) -> Result<Response<v1::LoginResponse>, Status> {
+    async fn login(&self, request: Request<v1::LoginRequest>) -> Result<v1::LoginResponse, Error> {
         let proof = request
             .into_inner()
             .proof
-            .ok_or_else(|| malformed_status(MalformedMessage("proof")))?;
+            .ok_or(MalformedMessage("proof"))?;
         let outcome = match self
             .with_providers(|providers| verify(providers, proof))
             .await?
@@ -174,17 +168,17 @@ impl LoginService for LoginGrpc {
             ),
         };
 
-        Ok(Response::new(v1::LoginResponse {
+        Ok(v1::LoginResponse {
             outcome: Some(outcome),
-        }))
+        })
     }
 
     async fn logout(
         &self,
         request: Request<v1::LogoutRequest>,
-    ) -> Result<Response<v1::LogoutResponse>, Status> {
+    ) -> Result<v1::LogoutResponse, Error> {
         let caller = Caller::of(request.extensions());
         blocking(&self.members, move |members| members.sign_out(&caller)).await?;
-        Ok(Response::new(v1::LogoutResponse {}))
+        Ok(v1::LogoutResponse {})
     }
 }

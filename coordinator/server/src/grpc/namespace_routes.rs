@@ -7,6 +7,7 @@ use axum::extract::{Extension, Request, State};
 use axum::middleware::from_fn;
 use axum::response::{IntoResponse, Response};
 use axum::routing::any;
+use dagmar_proto::convert::to_status;
 use dagmar_proto::transport::add_servers;
 use dagmar_proto::v1;
 use dagmar_types::namespace::Namespace;
@@ -72,7 +73,7 @@ async fn route(
             let response = router.oneshot(request).instrument(span).await;
             response.into_response()
         }
-        Err(status) => status.into_http(),
+        Err(error) => to_status(&error).into_http(),
     }
 }
 

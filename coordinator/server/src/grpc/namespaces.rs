@@ -3,7 +3,6 @@
 use std::sync::Arc;
 
 use dagmar_access::auth::caller::Caller;
-use dagmar_proto::convert::to_status;
 use dagmar_proto::transport::RpcServer;
 use dagmar_proto::v1;
 use dagmar_proto::v1::namespace_service_server::NamespaceService;
@@ -18,7 +17,7 @@ use dagmar_types::error::{Code, Error};
 use dagmar_types::graph::WHOLE_GPU;
 use dagmar_types::namespace::{DESCRIPTION_BYTES_MAX, Namespace, NamespaceSettings, WEIGHT_MAX};
 use dagmar_types::role::Role;
-use tonic::{Request, Response, Status};
+use tonic::Request;
 
 use crate::grpc::handlers::blocking;
 use crate::namespaces::NamespaceRegistry;
@@ -36,7 +35,7 @@ impl NamespaceGrpc {
         })
     }
 
-    async fn change(&self, name: String, change: NamespaceChange) -> Result<(), Status> {
+    async fn change(&self, name: String, change: NamespaceChange) -> Result<(), Error> {
         let propose = move |live: &LiveRuns| {
             let namespace = Namespace::parse(&name)?;
             check_reply(live.propose_once(Command::Namespace { namespace, change })?)
@@ -49,17 +48,17 @@ impl NamespaceService for NamespaceGrpc {
     async fn create_namespace(
         &self,
         request: Request<v1::CreateNamespaceRequest>,
-    ) -> Result<Response<v1::CreateNamespaceResponse>, Status> {
+    ) -> Result<v1::CreateNamespaceResponse, Error> {
         let v1::CreateNamespaceRequest { name, settings } = request.into_inner();
         self.change(name, NamespaceChange::Create(parse_settings(settings)?))
             .await?;
-        Ok(Response::new(v1::CreateNamespaceResponse {}))
+        Ok(v1::CreateNamespaceResponse {})
     }
 
     async fn list_namespaces(
         &self,
         request: Request<v1::ListNamespacesRequest>,
-    ) -> Result<Response<v1::ListNamespacesResponse>, Status> {
+    ) -> Result<v1::ListNamespacesResponse, Error> {
         let caller = Caller::of(request.extensions());
         let read = |state: &State, _| state.namespace_statuses();
         let all = blocking(&self.live, move |live| live.read_with_time(read)).await?;
@@ -67,36 +66,36 @@ impl NamespaceService for NamespaceGrpc {
             let role = caller.role_in(&status.namespace)?;
             Some(summary(role, status))
         });
-        Ok(Response::new(v1::ListNamespacesResponse {
+        Ok(v1::ListNamespacesResponse {
             namespaces: visible.collect(),
-        }))
+        })
     }
 
     async fn update_namespace(
         &self,
         request: Request<v1::UpdateNamespaceRequest>,
-    ) -> Result<Response<v1::UpdateNamespaceResponse>, Status> {
+    ) -> Result<v1::UpdateNamespaceResponse, Error> {
         let v1::UpdateNamespaceRequest { name, settings } = request.into_inner();
-        AuditScope::set_namespace(&Namespace::parse(&name).map_err(|error| to_status(&error))?);
+        AuditScope::set_namespace(&Namespace::parse(&name)?);
         self.change(name, NamespaceChange::Update(parse_settings(settings)?))
             .await?;
-        Ok(Response::new(v1::UpdateNamespaceResponse {}))
+        Ok(v1::UpdateNamespaceResponse {})
     }
 
     async fn remove_namespace(
         &self,
         request: Request<v1::RemoveNamespaceRequest>,
-    ) -> Result<Response<v1::RemoveNamespaceResponse>, Status> {
+    ) -> Result<v1::RemoveNamespaceResponse, Error> {
         let name = request.into_inner().name;
         blocking(&self.registry, move |registry| {
             registry.remove(&Namespace::parse(&name)?)
         })
         .await?;
-        Ok(Response::new(v1::RemoveNamespaceResponse {}))
+        Ok(v1::RemoveNamespaceResponse {})
     }
 }
 
-fn parse_settings(changes: Option<v1::NamespaceChanges>) -> Result<Vec<NamespaceSetting>, Status> {
+fn parse_settings(changes: Option<v1::NamespaceChanges>) -> Result<Vec<NamespaceSetting>, Error> {
     let v1::NamespaceChanges {
         description,
         weight,
@@ -105,7 +104,7 @@ fn parse_settings(changes: Option<v1::NamespaceChanges>) -> Result<Vec<Namespace
         memory_bytes,
         runs,
     } = changes.unwrap_or_default();
-    let invalid = |message: String| Err(to_status(&Error::new(Code::Usage, message)));
+    let invalid = |message: String| Err(Error::new(Code::Usage, message));
     if weight.is_some_and(|weight| !(1..=WEIGHT_MAX).contains(&weight)) {
         return invalid(format!("the weight must be between 1 and {WEIGHT_MAX}"));
     }

@@ -8,7 +8,8 @@ use dagmar_proto::v1;
 use dagmar_proto::v1::overview_service_server::OverviewService;
 use dagmar_runs::RunBackend;
 use dagmar_runs::overview::{DeployedPipelines, Overview};
-use tonic::{Request, Response, Status};
+use dagmar_types::error::Error;
+use tonic::Request;
 
 use super::handlers::blocking;
 
@@ -24,17 +25,17 @@ impl<B: RunBackend> OverviewService for OverviewGrpc<B> {
     async fn list_pipeline_overviews(
         &self,
         request: Request<v1::ListPipelineOverviewsRequest>,
-    ) -> Result<Response<v1::ListPipelineOverviewsResponse>, Status> {
+    ) -> Result<v1::ListPipelineOverviewsResponse, Error> {
         let request = request.into_inner();
         let list = move |overview: &Overview<B>| isolated(|| overview.pipelines(&request));
-        blocking(&self.0, list).await.map(Response::new)
+        blocking(&self.0, list).await
     }
 
     async fn list_attention_items(
         &self,
         _request: Request<v1::ListAttentionItemsRequest>,
-    ) -> Result<Response<v1::ListAttentionItemsResponse>, Status> {
+    ) -> Result<v1::ListAttentionItemsResponse, Error> {
         let list = |overview: &Overview<B>| isolated(|| overview.attention());
-        blocking(&self.0, list).await.map(Response::new)
+        blocking(&self.0, list).await
     }
 }

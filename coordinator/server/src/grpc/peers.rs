@@ -82,7 +82,7 @@ impl PeerService for PeerGrpc {
     async fn handshake(
         &self,
         request: Request<v1::HandshakeRequest>,
-    ) -> Result<Response<v1::HandshakeResponse>, Status> {
+    ) -> Result<v1::HandshakeResponse, Error> {
         let caller = request.into_inner().caller.unwrap_or_default();
         if let Ok(address) = Address::parse(&caller.address) {
             self.roster
@@ -105,7 +105,7 @@ impl PeerService for PeerGrpc {
             replica_id: replica.0,
             address: text(address.as_ref()),
         };
-        Ok(Response::new(v1::HandshakeResponse {
+        Ok(v1::HandshakeResponse {
             instance_id: instance_id.to_be_bytes().to_vec(),
             replica_id: replica.0,
             cluster_id: cluster.map_or_else(Vec::new, |cluster| cluster.0.to_be_bytes().to_vec()),
@@ -116,31 +116,31 @@ impl PeerService for PeerGrpc {
             store_error: report.store_error.unwrap_or_default(),
             clock_micros: clock::wall().0,
             state_checksums: report.checksums.into_iter().map(to_checksum).collect(),
-        }))
+        })
     }
 
     async fn add_learner(
         &self,
         request: Request<v1::AddLearnerRequest>,
-    ) -> Result<Response<v1::AddLearnerResponse>, Status> {
+    ) -> Result<v1::AddLearnerResponse, Error> {
         let change = MembershipChange::AddLearner(ReplicaId(request.into_inner().replica_id));
         match Peers::change_membership(&self.driver, change).await {
             // A joining coordinator repeats its request if the response was lost.
             Some(Ok(()) | Err(MembershipChangeError::AlreadyMember(_))) => {
-                Ok(Response::new(v1::AddLearnerResponse {}))
+                Ok(v1::AddLearnerResponse {})
             }
-            Some(Err(refused)) => Err(to_status(&Error::new(Code::Busy, refused.to_string()))),
-            None => Err(to_status(&Error::new(
+            Some(Err(refused)) => Err(Error::new(Code::Busy, refused.to_string())),
+            None => Err(Error::new(
                 Code::Interrupted,
                 "the coordinator is shutting down",
-            ))),
+            )),
         }
     }
 
     async fn report_failure(
         &self,
         request: Request<v1::ReportFailureRequest>,
-    ) -> Result<Response<v1::ReportFailureResponse>, Status> {
+    ) -> Result<v1::ReportFailureResponse, Error> {
         let request = request.into_inner();
         let replica = ReplicaId(request.replica_id);
         let cause = FailureCause::from_proto(request.cause());
@@ -154,7 +154,7 @@ impl PeerService for PeerGrpc {
                 "a coordinator exits after a fatal error"
             );
         }
-        Ok(Response::new(v1::ReportFailureResponse {}))
+        Ok(v1::ReportFailureResponse {})
     }
 
     async fn send_raft_messages(

@@ -10,7 +10,7 @@ use dagmar_proto::v1;
 use dagmar_proto::v1::pipeline_service_server::PipelineService;
 use dagmar_types::context::Submitter;
 use dagmar_types::error::Error;
-use tonic::{Request, Response, Status};
+use tonic::Request;
 
 use crate::grpc::handlers::blocking;
 use crate::grpc::submission_blobs;
@@ -26,11 +26,11 @@ impl PipelineGrpc {
         &self,
         request: Request<T>,
         method: impl FnOnce(&Pipelines, T, Submitter) -> Result<R, Error> + Send + 'static,
-    ) -> Result<Response<R>, Status> {
+    ) -> Result<R, Error> {
         let caller = Caller::of(request.extensions()).submitter();
         let request = request.into_inner();
         let call = move |pipelines: &Pipelines| isolated(|| method(pipelines, request, caller));
-        blocking(&self.0, call).await.map(Response::new)
+        blocking(&self.0, call).await
     }
 }
 
@@ -38,7 +38,7 @@ impl PipelineService for PipelineGrpc {
     async fn deploy_pipeline(
         &self,
         request: Request<v1::DeployPipelineRequest>,
-    ) -> Result<Response<v1::DeployPipelineResponse>, Status> {
+    ) -> Result<v1::DeployPipelineResponse, Error> {
         self.call(request, |pipelines, mut request, author| {
             let submission = request.submission.take().unwrap_or_default();
             request.submission = Some(submission_blobs::resolve(&*pipelines.runs, submission)?);
@@ -50,7 +50,7 @@ impl PipelineService for PipelineGrpc {
     async fn list_pipelines(
         &self,
         request: Request<v1::ListPipelinesRequest>,
-    ) -> Result<Response<v1::ListPipelinesResponse>, Status> {
+    ) -> Result<v1::ListPipelinesResponse, Error> {
         self.call(request, |pipelines, request, _| pipelines.list(request))
             .await
     }
@@ -58,7 +58,7 @@ impl PipelineService for PipelineGrpc {
     async fn get_pipeline(
         &self,
         request: Request<v1::GetPipelineRequest>,
-    ) -> Result<Response<v1::GetPipelineResponse>, Status> {
+    ) -> Result<v1::GetPipelineResponse, Error> {
         self.call(request, |pipelines, request, _| pipelines.get(&request))
             .await
     }
@@ -66,7 +66,7 @@ impl PipelineService for PipelineGrpc {
     async fn diff_pipeline_versions(
         &self,
         request: Request<v1::DiffPipelineVersionsRequest>,
-    ) -> Result<Response<v1::DiffPipelineVersionsResponse>, Status> {
+    ) -> Result<v1::DiffPipelineVersionsResponse, Error> {
         self.call(request, |pipelines, request, _| {
             pipelines.diff_versions(&request)
         })
@@ -76,14 +76,14 @@ impl PipelineService for PipelineGrpc {
     async fn start_pipeline(
         &self,
         request: Request<v1::StartPipelineRequest>,
-    ) -> Result<Response<v1::StartPipelineResponse>, Status> {
+    ) -> Result<v1::StartPipelineResponse, Error> {
         self.call(request, Pipelines::start).await
     }
 
     async fn pause_pipeline(
         &self,
         request: Request<v1::PausePipelineRequest>,
-    ) -> Result<Response<v1::PausePipelineResponse>, Status> {
+    ) -> Result<v1::PausePipelineResponse, Error> {
         self.call(request, |pipelines, request, caller| {
             let paused_by = request.paused.then_some(caller);
             let pipeline = pipelines.pause(&request.name, paused_by)?;
@@ -97,7 +97,7 @@ impl PipelineService for PipelineGrpc {
     async fn roll_back_pipeline(
         &self,
         request: Request<v1::RollBackPipelineRequest>,
-    ) -> Result<Response<v1::RollBackPipelineResponse>, Status> {
+    ) -> Result<v1::RollBackPipelineResponse, Error> {
         self.call(request, |pipelines, request, _| {
             pipelines.roll_back(&request)
         })
@@ -107,7 +107,7 @@ impl PipelineService for PipelineGrpc {
     async fn deploy_release(
         &self,
         request: Request<v1::DeployReleaseRequest>,
-    ) -> Result<Response<v1::DeployReleaseResponse>, Status> {
+    ) -> Result<v1::DeployReleaseResponse, Error> {
         self.call(request, |pipelines, request, author| {
             let resolve = |submission| submission_blobs::resolve(&*pipelines.runs, submission);
             pipelines.deploy_release(request, author, &resolve)
@@ -118,7 +118,7 @@ impl PipelineService for PipelineGrpc {
     async fn roll_back_release(
         &self,
         request: Request<v1::RollBackReleaseRequest>,
-    ) -> Result<Response<v1::RollBackReleaseResponse>, Status> {
+    ) -> Result<v1::RollBackReleaseResponse, Error> {
         self.call(request, |pipelines, request, _| {
             pipelines.roll_back_release(&request)
         })
@@ -128,7 +128,7 @@ impl PipelineService for PipelineGrpc {
     async fn list_releases(
         &self,
         request: Request<v1::ListReleasesRequest>,
-    ) -> Result<Response<v1::ListReleasesResponse>, Status> {
+    ) -> Result<v1::ListReleasesResponse, Error> {
         self.call(request, |pipelines, _, _| pipelines.list_releases())
             .await
     }
@@ -136,17 +136,14 @@ impl PipelineService for PipelineGrpc {
     async fn remove_pipeline(
         &self,
         request: Request<v1::RemovePipelineRequest>,
-    ) -> Result<Response<v1::RemovePipelineResponse>, Status> {
+    ) -> Result<v1::RemovePipelineResponse, Error> {
         self.call(request, |pipelines, request, _| {
             pipelines.remove(&request.name)
         })
         .await
     }
 
-    async fn adopt(
-        &self,
-        request: Request<v1::AdoptRequest>,
-    ) -> Result<Response<v1::AdoptResponse>, Status> {
+    async fn adopt(&self, request: Request<v1::AdoptRequest>) -> Result<v1::AdoptResponse, Error> {
         self.call(request, |pipelines, request, caller| {
             pipelines.adopt(request, caller)
         })
@@ -156,7 +153,7 @@ impl PipelineService for PipelineGrpc {
     async fn create_backfill(
         &self,
         request: Request<v1::CreateBackfillRequest>,
-    ) -> Result<Response<v1::CreateBackfillResponse>, Status> {
+    ) -> Result<v1::CreateBackfillResponse, Error> {
         self.call(request, |pipelines, request, caller| {
             pipelines.create_backfill(&request, caller)
         })
@@ -166,7 +163,7 @@ impl PipelineService for PipelineGrpc {
     async fn list_backfills(
         &self,
         request: Request<v1::ListBackfillsRequest>,
-    ) -> Result<Response<v1::ListBackfillsResponse>, Status> {
+    ) -> Result<v1::ListBackfillsResponse, Error> {
         self.call(request, |pipelines, request, _| {
             Ok(v1::ListBackfillsResponse {
                 backfills: pipelines.list_backfills(&request.pipeline)?,
@@ -178,7 +175,7 @@ impl PipelineService for PipelineGrpc {
     async fn update_backfill(
         &self,
         request: Request<v1::UpdateBackfillRequest>,
-    ) -> Result<Response<v1::UpdateBackfillResponse>, Status> {
+    ) -> Result<v1::UpdateBackfillResponse, Error> {
         self.call(request, |pipelines, request, _| {
             let backfill = pipelines.update_backfill(request.id, request.state())?;
             Ok(v1::UpdateBackfillResponse {

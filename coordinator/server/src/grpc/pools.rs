@@ -2,13 +2,12 @@
 
 use std::sync::Arc;
 
-use dagmar_proto::convert::to_status;
 use dagmar_proto::transport::RpcServer;
 use dagmar_proto::v1;
 use dagmar_proto::v1::pool_service_server::PoolService;
 use dagmar_types::error::{Code, Error};
 use dagmar_types::pool::RateSetting;
-use tonic::{Request, Response, Status};
+use tonic::Request;
 
 use super::handlers::blocking;
 
@@ -26,32 +25,28 @@ impl PoolService for PoolGrpc {
     async fn set_pool(
         &self,
         request: Request<v1::SetPoolRequest>,
-    ) -> Result<Response<v1::SetPoolResponse>, Status> {
+    ) -> Result<v1::SetPoolResponse, Error> {
         let v1::SetPoolRequest { name, size, rate } = request.into_inner();
-        let size = size.ok_or_else(|| to_status(&Error::new(Code::Usage, "`size` is required")))?;
-        let rate = rate
-            .as_deref()
-            .map(str::parse::<RateSetting>)
-            .transpose()
-            .map_err(|error| to_status(&error))?;
+        let size = size.ok_or_else(|| Error::new(Code::Usage, "`size` is required"))?;
+        let rate = rate.as_deref().map(str::parse::<RateSetting>).transpose()?;
         blocking(&self.pools, move |pools| pools.set_pool(&name, size, rate)).await?;
-        Ok(Response::new(v1::SetPoolResponse {}))
+        Ok(v1::SetPoolResponse {})
     }
 
     async fn list_pools(
         &self,
         _request: Request<v1::ListPoolsRequest>,
-    ) -> Result<Response<v1::ListPoolsResponse>, Status> {
+    ) -> Result<v1::ListPoolsResponse, Error> {
         let pools = blocking(&self.pools, |pools| pools.pools()).await?;
-        Ok(Response::new(v1::ListPoolsResponse { pools }))
+        Ok(v1::ListPoolsResponse { pools })
     }
 
     async fn remove_pool(
         &self,
         request: Request<v1::RemovePoolRequest>,
-    ) -> Result<Response<v1::RemovePoolResponse>, Status> {
+    ) -> Result<v1::RemovePoolResponse, Error> {
         let name = request.into_inner().name;
         blocking(&self.pools, move |pools| pools.remove_pool(&name)).await?;
-        Ok(Response::new(v1::RemovePoolResponse {}))
+        Ok(v1::RemovePoolResponse {})
     }
 }

@@ -16,16 +16,15 @@ use dagmar_daemon::budgets::allowance::Allowance;
 use dagmar_daemon::panics::isolated;
 use dagmar_history::cluster::blobs::ClusterBlobs;
 use dagmar_history::logs::FRAGMENTS_MAX;
-use dagmar_proto::convert::{request_id, submission, to_status};
+use dagmar_proto::convert::{request_id, submission};
 use dagmar_proto::transport::{ResponseStream, RpcServer};
 use dagmar_proto::v1;
 use dagmar_proto::v1::diagram_service_server::DiagramService;
 use dagmar_proto::v1::run_service_server;
 use dagmar_proto::v1::step_service_server::StepService;
-use dagmar_raft_io::refusals::malformed_error;
 use dagmar_run_log::retry::{AdoptSteps, RetrySelection, TransferredSteps};
 use dagmar_run_log::run_filter::ListRunsQuery;
-use dagmar_run_log::watch::{LogQuery, WatchDetail};
+use dagmar_run_log::watch::{LogFragment, LogQuery, WatchDetail};
 use dagmar_run_log::{RunLogEntry, Submission};
 use dagmar_runs::engine::submit_yaml;
 use dagmar_runs::evaluator::Evaluator;
@@ -38,11 +37,11 @@ use dagmar_types::namespace::Namespace;
 use dagmar_types::step_path::{format_step_path, parse_step_path};
 use dagmar_types::value::Value;
 use tokio::sync::Semaphore;
-use tonic::{Request, Response, Status};
+use tonic::Request;
 use tracing::Span;
 use tracing::field::display;
 
-use super::handlers::{blocking, malformed_status};
+use super::handlers::blocking;
 use super::memory::allowance_of;
 use super::streams::{relay, stream_blocking};
 use crate::grpc::submission_blobs::{self, SubmissionBlob};
@@ -113,7 +112,7 @@ impl RunGrpc {
     pub(crate) async fn blocking<T: Send + 'static>(
         &self,
         query: impl FnOnce(&dyn RunService) -> Result<T, Error> + Send + 'static,
-    ) -> Result<T, Status> {
+    ) -> Result<T, Error> {
         blocking(&self.runs, move |runs| isolated(|| query(runs))).await
     }
 
@@ -121,20 +120,20 @@ impl RunGrpc {
     pub(super) async fn analyze<T: Send + 'static>(
         &self,
         query: impl FnOnce(&dyn RunService) -> Result<T, Error> + Send + 'static,
-    ) -> Result<Response<T>, Status> {
+    ) -> Result<T, Error> {
         let permit = self.analyses.clone().acquire_owned().await;
         let query = move |runs: &dyn RunService| {
             let _permit = permit;
             query(runs)
         };
-        self.blocking(query).await.map(Response::new)
+        self.blocking(query).await
     }
 
     /// Opens a stream of events. Dropping the returned sender ends the threads that produce them.
     async fn subscribe<T: Send + 'static>(
         &self,
         query: impl FnOnce(&dyn RunAccess) -> Result<Receiver<T>, Error> + Send + 'static,
-    ) -> Result<(Receiver<T>, Sender<()>), Status> {
+    ) -> Result<(Receiver<T>, Sender<()>), Error> {
         let (alive, closed) = bounded(0);
         let open_stream = move |runs: &dyn RunService| match runs.for_stream(closed) {
             Some(runs) => query(&*runs),
@@ -193,7 +192,7 @@ impl run_service_server::RunService for RunGrpc {
     async fn submit_run(
         &self,
         request: Request<v1::SubmitRunRequest>,
-    ) -> Result<Response<v1::SubmitRunResponse>, Status> {
+    ) -> Result<v1::SubmitRunResponse, Error> {
         let evaluator = evaluator_for(&request);
         let submitter = Caller::of(request.extensions()).submitter();
         let request = request.into_inner();
@@ -205,8 +204,7 @@ impl run_service_server::RunService for RunGrpc {
                 .transferred
                 .take()
                 .map(TransferredSteps::try_from)
-                .transpose()
-                .map_err(malformed_error)?;
+                .transpose()?;
             let reuse = valid_results.or(transferred.map(ResultReuse::Transferred));
             let submission = validate_submission(request, submitter, &evaluator)?;
             let StartedRun {
@@ -229,45 +227,45 @@ impl run_service_server::RunService for RunGrpc {
                 plan,
             })
         };
-        Ok(Response::new(self.blocking(submit).await?))
+        self.blocking(submit).await
     }
 
     async fn list_runs(
         &self,
         request: Request<v1::ListRunsRequest>,
-    ) -> Result<Response<v1::ListRunsResponse>, Status> {
-        let query = ListRunsQuery::try_from(request.into_inner()).map_err(malformed_status)?;
+    ) -> Result<v1::ListRunsResponse, Error> {
+        let query = ListRunsQuery::try_from(request.into_inner())?;
         let page = self.blocking(move |runs| runs.list(&query)).await?;
-        Ok(Response::new((&page).into()))
+        Ok((&page).into())
     }
 
     async fn resolve_run(
         &self,
         request: Request<v1::ResolveRunRequest>,
-    ) -> Result<Response<v1::ResolveRunResponse>, Status> {
+    ) -> Result<v1::ResolveRunResponse, Error> {
         let reference = request.into_inner().reference;
         let run = self.blocking(move |runs| runs.resolve(&reference)).await?;
-        Ok(Response::new(v1::ResolveRunResponse {
+        Ok(v1::ResolveRunResponse {
             run_id: run.to_string(),
-        }))
+        })
     }
 
     async fn resume_run(
         &self,
         request: Request<v1::ResumeRunRequest>,
-    ) -> Result<Response<v1::ResumeRunResponse>, Status> {
+    ) -> Result<v1::ResumeRunResponse, Error> {
         let request = request.into_inner();
-        let id = request_id(&request.request_id).map_err(malformed_status)?;
+        let id = request_id(&request.request_id)?;
         let run = run_of_call(&request.run_id)?;
         self.blocking(move |runs| runs.resume(&run, id, StartMode::Detached).map(drop))
             .await?;
-        Ok(Response::new(v1::ResumeRunResponse {}))
+        Ok(v1::ResumeRunResponse {})
     }
 
     async fn get_run(
         &self,
         request: Request<v1::GetRunRequest>,
-    ) -> Result<Response<ResponseStream<v1::GetRunResponse>>, Status> {
+    ) -> Result<ResponseStream<v1::GetRunResponse>, Error> {
         let (_, extensions, request) = request.into_parts();
         let run = run_of_call(&request.run_id)?;
         let messages = self
@@ -277,26 +275,26 @@ impl run_service_server::RunService for RunGrpc {
                 Ok(run_log_messages(run_log, result))
             })
             .await?;
-        Ok(Response::new(stream_blocking(extensions, messages)))
+        Ok(stream_blocking(extensions, messages))
     }
 
     async fn get_progress(
         &self,
         request: Request<v1::GetProgressRequest>,
-    ) -> Result<Response<v1::GetProgressResponse>, Status> {
+    ) -> Result<v1::GetProgressResponse, Error> {
         let request = request.into_inner();
         let max_steps = (request.max_steps as usize).min(PROGRESS_STEPS_MAX);
         let run = run_of_call(&request.run_id)?;
         let progress = self
             .blocking(move |runs| runs.progress(&run, max_steps))
             .await?;
-        Ok(Response::new((&progress).into()))
+        Ok((&progress).into())
     }
 
     async fn watch_run(
         &self,
         request: Request<v1::WatchRunRequest>,
-    ) -> Result<Response<ResponseStream<v1::WatchRunResponse>>, Status> {
+    ) -> Result<ResponseStream<v1::WatchRunResponse>, Error> {
         let request = request.into_inner();
         let detail = if request.all_changes {
             WatchDetail::AllChanges
@@ -315,18 +313,15 @@ impl run_service_server::RunService for RunGrpc {
             None => runs.watch(&run, detail),
         });
         let (changes, alive) = changes.await?;
-        Ok(Response::new(relay(
-            changes,
-            alive,
-            QUEUED_CHANGES_MAX,
-            |change| Ok((&change).into()),
-        )?))
+        relay(changes, alive, QUEUED_CHANGES_MAX, |change| {
+            Ok((&change).into())
+        })
     }
 
     async fn read_logs(
         &self,
         request: Request<v1::ReadLogsRequest>,
-    ) -> Result<Response<ResponseStream<v1::ReadLogsResponse>>, Status> {
+    ) -> Result<ResponseStream<v1::ReadLogsResponse>, Error> {
         let allowance = allowance_of(request.extensions());
         let request = request.into_inner();
         let query = LogQuery {
@@ -344,34 +339,26 @@ impl run_service_server::RunService for RunGrpc {
         };
         let run = run_of_call(&request.run_id)?;
         let (fragments, alive) = self.subscribe(move |runs| runs.logs(&run, query)).await?;
-        let to_message = move |fragment: Result<_, Error>| {
-            let fragment = fragment.map_err(|error| to_status(&error))?;
-            let mut message = v1::ReadLogsResponse::from(fragment);
+        let to_message = move |fragment: Result<LogFragment, Error>| {
+            let mut message = v1::ReadLogsResponse::from(fragment?);
             // With a slow client, both `fragments` and the queue of `relay` fill up. Reserve memory
             // for that many fragments of this size.
             let queued_bytes = message.data.len() * (FRAGMENTS_MAX + QUEUED_FRAGMENTS_MAX);
-            allowance
-                .try_hold(queued_bytes)
-                .map_err(|error| to_status(&error))?;
+            allowance.try_hold(queued_bytes)?;
             message.next_offset = offsets.advance(&message);
             Ok(message)
         };
 
-        Ok(Response::new(relay(
-            fragments,
-            alive,
-            QUEUED_FRAGMENTS_MAX,
-            to_message,
-        )?))
+        relay(fragments, alive, QUEUED_FRAGMENTS_MAX, to_message)
     }
 
     async fn cancel_run(
         &self,
         request: Request<v1::CancelRunRequest>,
-    ) -> Result<Response<v1::CancelRunResponse>, Status> {
+    ) -> Result<v1::CancelRunResponse, Error> {
         let user = Caller::of(request.extensions()).submitter().name;
         let request = request.into_inner();
-        let id = request_id(&request.request_id).map_err(malformed_status)?;
+        let id = request_id(&request.request_id)?;
         let run = run_of_call(&request.run_id)?;
 
         // Reasons are limited because a list of runs includes the reason of every run.
@@ -379,7 +366,7 @@ impl run_service_server::RunService for RunGrpc {
             let message = format!(
                 "the reason is longer than the limit of {RUN_CONTEXT_NAME_BYTES_MAX} bytes"
             );
-            return Err(to_status(&Error::new(Code::Usage, message)));
+            return Err(Error::new(Code::Usage, message));
         }
 
         let reason = Cancellation::by(&user, &request.reason);
@@ -391,51 +378,48 @@ impl run_service_server::RunService for RunGrpc {
             }
         };
         self.blocking(cancel).await?;
-        Ok(Response::new(v1::CancelRunResponse {}))
+        Ok(v1::CancelRunResponse {})
     }
 
     async fn remove_runs(
         &self,
         request: Request<v1::RemoveRunsRequest>,
-    ) -> Result<Response<v1::RemoveRunsResponse>, Status> {
+    ) -> Result<v1::RemoveRunsResponse, Error> {
         self.blocking(|runs| runs.remove(request.into_inner()))
             .await
-            .map(Response::new)
     }
 
     async fn collect_garbage(
         &self,
         request: Request<v1::CollectGarbageRequest>,
-    ) -> Result<Response<v1::CollectGarbageResponse>, Status> {
+    ) -> Result<v1::CollectGarbageResponse, Error> {
         self.blocking(|runs| runs.collect_garbage(request.into_inner()))
             .await
-            .map(Response::new)
     }
 
     async fn set_alias(
         &self,
         request: Request<v1::SetAliasRequest>,
-    ) -> Result<Response<v1::SetAliasResponse>, Status> {
+    ) -> Result<v1::SetAliasResponse, Error> {
         let user = Caller::of(request.extensions()).submitter().name;
         self.blocking(move |runs| runs.set_alias(request.into_inner(), &user))
             .await
-            .map(Response::new)
     }
 
     async fn list_aliases(
         &self,
         request: Request<v1::ListAliasesRequest>,
-    ) -> Result<Response<v1::ListAliasesResponse>, Status> {
+    ) -> Result<v1::ListAliasesResponse, Error> {
         let aliases = self
             .blocking(|runs| runs.aliases(request.into_inner()))
             .await?;
-        Ok(Response::new(v1::ListAliasesResponse { aliases }))
+        Ok(v1::ListAliasesResponse { aliases })
     }
 
     async fn invalidate_run(
         &self,
         request: Request<v1::InvalidateRunRequest>,
-    ) -> Result<Response<v1::InvalidateRunResponse>, Status> {
+    ) -> Result<v1::InvalidateRunResponse, Error> {
         let user = Caller::of(request.extensions()).submitter().name;
         self.analyze(move |runs| runs.invalidate(request.into_inner(), &user))
             .await
@@ -444,101 +428,98 @@ impl run_service_server::RunService for RunGrpc {
     async fn get_run_sizes(
         &self,
         request: Request<v1::GetRunSizesRequest>,
-    ) -> Result<Response<v1::GetRunSizesResponse>, Status> {
+    ) -> Result<v1::GetRunSizesResponse, Error> {
         self.analyze(|runs| runs.sizes(request.into_inner())).await
     }
 
     async fn get_result_status(
         &self,
         request: Request<v1::GetResultStatusRequest>,
-    ) -> Result<Response<v1::GetResultStatusResponse>, Status> {
+    ) -> Result<v1::GetResultStatusResponse, Error> {
         let run = run_of_call(&request.into_inner().run_id)?;
-        self.blocking(move |runs| runs.result_status(&run))
-            .await
-            .map(Response::new)
+        self.blocking(move |runs| runs.result_status(&run)).await
     }
 
     async fn list_deliveries(
         &self,
         request: Request<v1::ListDeliveriesRequest>,
-    ) -> Result<Response<v1::ListDeliveriesResponse>, Status> {
+    ) -> Result<v1::ListDeliveriesResponse, Error> {
         self.blocking(|runs| runs.deliveries(request.into_inner()))
             .await
-            .map(Response::new)
     }
 
     async fn deliver_runs(
         &self,
         request: Request<v1::DeliverRunsRequest>,
-    ) -> Result<Response<v1::DeliverRunsResponse>, Status> {
+    ) -> Result<v1::DeliverRunsResponse, Error> {
         self.blocking(|runs| runs.deliver(request.into_inner()))
             .await?;
-        Ok(Response::new(v1::DeliverRunsResponse {}))
+        Ok(v1::DeliverRunsResponse {})
     }
 
     async fn get_run_log(
         &self,
         request: Request<v1::GetRunLogRequest>,
-    ) -> Result<Response<ResponseStream<v1::GetRunLogResponse>>, Status> {
+    ) -> Result<ResponseStream<v1::GetRunLogResponse>, Error> {
         let (_, extensions, request) = request.into_parts();
         let chunks = self.blocking(|runs| runs.run_log_json(request)).await?;
         let messages = chunks.map(|json| Ok(v1::GetRunLogResponse { json: json? }));
-        Ok(Response::new(stream_blocking(extensions, messages)))
+        Ok(stream_blocking(extensions, messages))
     }
 
     async fn diff_runs(
         &self,
         request: Request<v1::DiffRunsRequest>,
-    ) -> Result<Response<v1::DiffRunsResponse>, Status> {
+    ) -> Result<v1::DiffRunsResponse, Error> {
         self.analyze(|runs| runs.diff(request.into_inner())).await
     }
 
     async fn get_metrics(
         &self,
         request: Request<v1::GetMetricsRequest>,
-    ) -> Result<Response<ResponseStream<v1::GetMetricsResponse>>, Status> {
+    ) -> Result<ResponseStream<v1::GetMetricsResponse>, Error> {
         let (_, extensions, request) = request.into_parts();
         let pages = self.analyze(move |runs| runs.metrics(&request)).await?;
-        Ok(pages.map(|pages| stream_blocking(extensions, pages)))
+        Ok(stream_blocking(extensions, pages))
     }
 
     async fn list_artifacts(
         &self,
         request: Request<v1::ListArtifactsRequest>,
-    ) -> Result<Response<ResponseStream<v1::ListArtifactsResponse>>, Status> {
+    ) -> Result<ResponseStream<v1::ListArtifactsResponse>, Error> {
         let (_, extensions, request) = request.into_parts();
         let pages = self.analyze(|runs| runs.list_artifacts(request)).await?;
-        Ok(pages.map(|pages| stream_blocking(extensions, pages)))
+        Ok(stream_blocking(extensions, pages))
     }
 
     async fn get_artifact(
         &self,
         request: Request<v1::GetArtifactRequest>,
-    ) -> Result<Response<v1::GetArtifactResponse>, Status> {
+    ) -> Result<v1::GetArtifactResponse, Error> {
         let selector = request.into_inner().selector.unwrap_or_default();
         let artifact = self.blocking(|runs| runs.artifact(selector)).await?;
-        Ok(Response::new(v1::GetArtifactResponse {
+        Ok(v1::GetArtifactResponse {
             artifact: Some(artifact),
-        }))
+        })
     }
 
     async fn read_artifact(
         &self,
         request: Request<v1::ReadArtifactRequest>,
-    ) -> Result<Response<ResponseStream<v1::ReadArtifactResponse>>, Status> {
+    ) -> Result<ResponseStream<v1::ReadArtifactResponse>, Error> {
         let (_, extensions, request) = request.into_parts();
         let chunks = self.blocking(|runs| runs.read_artifact(request)).await?;
         let chunks = chunks.inspect(|chunk| {
             let bytes = chunk.as_ref().map_or(0, |chunk| chunk.data.len());
             crate::rpc_metrics::count_streamed("download", bytes);
         });
-        Ok(Response::new(stream_blocking(extensions, chunks)))
+        Ok(stream_blocking(extensions, chunks))
     }
 
     async fn get_lineage(
         &self,
         request: Request<v1::GetLineageRequest>,
-    ) -> Result<Response<v1::GetLineageResponse>, Status> {
+    ) -> Result<v1::GetLineageResponse, Error> {
         self.analyze(|runs| runs.lineage(request.into_inner()))
             .await
     }
@@ -546,29 +527,29 @@ impl run_service_server::RunService for RunGrpc {
     async fn pause_run(
         &self,
         request: Request<v1::PauseRunRequest>,
-    ) -> Result<Response<v1::PauseRunResponse>, Status> {
+    ) -> Result<v1::PauseRunResponse, Error> {
         let user = Caller::of(request.extensions()).submitter().name;
         let request = request.into_inner();
-        let id = request_id(&request.request_id).map_err(malformed_status)?;
+        let id = request_id(&request.request_id)?;
         let run = run_of_call(&request.run_id)?;
         let paused_by = (!request.resume).then_some(user);
         self.blocking(move |runs| runs.pause(&run, id, paused_by.as_deref()))
             .await?;
-        Ok(Response::new(v1::PauseRunResponse {}))
+        Ok(v1::PauseRunResponse {})
     }
 
     async fn get_caller(
         &self,
         request: Request<v1::GetCallerRequest>,
-    ) -> Result<Response<v1::GetCallerResponse>, Status> {
+    ) -> Result<v1::GetCallerResponse, Error> {
         let Submitter { name, role } = Caller::of(request.extensions()).submitter();
-        Ok(Response::new(v1::GetCallerResponse { role, name }))
+        Ok(v1::GetCallerResponse { role, name })
     }
 
     async fn approve_step(
         &self,
         request: Request<v1::ApproveStepRequest>,
-    ) -> Result<Response<v1::ApproveStepResponse>, Status> {
+    ) -> Result<v1::ApproveStepResponse, Error> {
         let caller = Caller::of(request.extensions());
         let role = request
             .extensions()
@@ -583,9 +564,7 @@ impl run_service_server::RunService for RunGrpc {
         let user = caller.submitter().name;
         if user.len() + comment.len() > APPROVAL_BYTES_MAX {
             let error = Error::new(Code::Usage, "the comment is too long");
-            return Err(to_status(
-                &error.with_detail(format!("the limit is {APPROVAL_BYTES_MAX} bytes")),
-            ));
+            return Err(error.with_detail(format!("the limit is {APPROVAL_BYTES_MAX} bytes")));
         }
 
         let run = run_of_call(&run_id)?;
@@ -600,19 +579,19 @@ impl run_service_server::RunService for RunGrpc {
         let path = self
             .blocking(move |runs| runs.approve(&run, &approval))
             .await?;
-        Ok(Response::new(v1::ApproveStepResponse {
+        Ok(v1::ApproveStepResponse {
             path: format_step_path(&path),
-        }))
+        })
     }
 
     async fn retry_run(
         &self,
         request: Request<v1::RetryRunRequest>,
-    ) -> Result<Response<v1::RetryRunResponse>, Status> {
+    ) -> Result<v1::RetryRunResponse, Error> {
         let evaluator = evaluator_for(&request);
         let submitter = Caller::of(request.extensions()).submitter();
         let request = request.into_inner();
-        let id = request_id(&request.request_id).map_err(malformed_status)?;
+        let id = request_id(&request.request_id)?;
         let run = run_of_call(&request.run_id)?;
         let blob = self.blob_of(request.current.as_ref());
         let retry = move |runs: &dyn RunService| {
@@ -622,13 +601,13 @@ impl run_service_server::RunService for RunGrpc {
             }
             Ok(response)
         };
-        self.blocking(retry).await.map(Response::new)
+        self.blocking(retry).await
     }
 
     async fn plan_run(
         &self,
         request: Request<v1::PlanRunRequest>,
-    ) -> Result<Response<v1::PlanRunResponse>, Status> {
+    ) -> Result<v1::PlanRunResponse, Error> {
         let evaluator = evaluator_for(&request);
         let submitter = Caller::of(request.extensions()).submitter();
         let request = request.into_inner().submission.unwrap_or_default();
@@ -652,12 +631,12 @@ impl run_service_server::RunService for RunGrpc {
     async fn reproduce_run(
         &self,
         request: Request<v1::ReproduceRunRequest>,
-    ) -> Result<Response<v1::ReproduceRunResponse>, Status> {
+    ) -> Result<v1::ReproduceRunResponse, Error> {
         let evaluator = evaluator_for(&request);
         let submitter = Caller::of(request.extensions()).submitter();
         let request = request.into_inner();
-        let id = request_id(&request.request_id).map_err(malformed_status)?;
-        let original = parse_run_id(&request.original_run_id)?;
+        let id = request_id(&request.request_id)?;
+        let original = check_run_id(&request.original_run_id)?;
         let run = run_of_call(&request.run_id)?;
         let blob = self.blob_of(request.changes.as_ref());
         let reproduce = move |runs: &dyn RunService| {
@@ -706,13 +685,13 @@ impl run_service_server::RunService for RunGrpc {
                 warnings,
             })
         };
-        self.blocking(reproduce).await.map(Response::new)
+        self.blocking(reproduce).await
     }
 
     async fn get_reproduction_report(
         &self,
         request: Request<v1::GetReproductionReportRequest>,
-    ) -> Result<Response<v1::GetReproductionReportResponse>, Status> {
+    ) -> Result<v1::GetReproductionReportResponse, Error> {
         let run = run_of_call(&request.get_ref().run_id)?;
         self.analyze(move |runs| runs.reproduction_report(&run))
             .await
@@ -721,7 +700,7 @@ impl run_service_server::RunService for RunGrpc {
     async fn explain_run(
         &self,
         request: Request<v1::ExplainRunRequest>,
-    ) -> Result<Response<v1::ExplainRunResponse>, Status> {
+    ) -> Result<v1::ExplainRunResponse, Error> {
         let caller = Caller::of(request.extensions());
         let request = request.into_inner();
         let run = run_of_call(&request.run_id)?;
@@ -737,19 +716,17 @@ impl run_service_server::RunService for RunGrpc {
         }
 
         let to_wire = |reason| dagmar_api::explanations::to_wire(&run, reason);
-        Ok(Response::new(v1::ExplainRunResponse {
+        Ok(v1::ExplainRunResponse {
             explanations: reasons.into_iter().map(to_wire).collect(),
-        }))
+        })
     }
 
     async fn estimate_end_time(
         &self,
         request: Request<v1::EstimateEndTimeRequest>,
-    ) -> Result<Response<v1::EstimateEndTimeResponse>, Status> {
+    ) -> Result<v1::EstimateEndTimeResponse, Error> {
         let run = run_of_call(&request.into_inner().run_id)?;
-        Ok(Response::new(
-            self.blocking(move |runs| runs.eta(&run)).await?.into(),
-        ))
+        Ok(self.blocking(move |runs| runs.eta(&run)).await?.into())
     }
 }
 
@@ -825,15 +802,15 @@ fn validate_submission(
     evaluator: &Evaluator,
 ) -> Result<Submission, Error> {
     let request = submit_yaml::compile_request(request, submitter, evaluator)?;
-    let mut submission = submission(request).map_err(malformed_error)?;
+    let mut submission = submission(request)?;
     submit_yaml::bind_logical_time(&mut submission, dagmar_daemon::clock::wall())?;
     Ok(submission)
 }
 
 /// The earlier run whose valid results the submission asks to reuse, if any.
-fn cache_source(request: &v1::SubmitRunRequest) -> Result<Option<RunId>, Status> {
+fn cache_source(request: &v1::SubmitRunRequest) -> Result<Option<RunId>, Error> {
     let run = &request.use_cached_run_id;
-    (!run.is_empty()).then(|| parse_run_id(run)).transpose()
+    (!run.is_empty()).then(|| check_run_id(run)).transpose()
 }
 
 /// The record, the graph and the entries of a run, in this order.
@@ -883,8 +860,8 @@ fn next_entries(
 }
 
 /// Parses the step that a call is about, if there is one, and adds it to the call's span.
-fn step_of_call(path: &str) -> Result<Option<String>, Status> {
-    let dot_path = parse_step_path(path).map_err(|error| to_status(&error))?;
+fn step_of_call(path: &str) -> Result<Option<String>, Error> {
+    let dot_path = parse_step_path(path)?;
     if dot_path.is_empty() {
         return Ok(None);
     }
@@ -892,14 +869,10 @@ fn step_of_call(path: &str) -> Result<Option<String>, Status> {
     Ok(Some(dot_path))
 }
 
-/// Parses the run that a call is about, and adds it to the call's span.
-pub(super) fn run_of_call(text: &str) -> Result<RunId, Status> {
-    let run = parse_run_id(text)?;
+/// Parses the run that a call is about, and adds it to the call's span. Run ids name directories,
+/// so a request with anything else is refused.
+pub(super) fn run_of_call(text: &str) -> Result<RunId, Error> {
+    let run = check_run_id(text)?;
     Span::current().record("run", display(&run));
     Ok(run)
-}
-
-/// Run ids name directories, so a request with anything else is refused.
-fn parse_run_id(text: &str) -> Result<RunId, Status> {
-    check_run_id(text).map_err(|error| to_status(&error))
 }

@@ -2,7 +2,8 @@
 
 use dagmar_proto::v1;
 use dagmar_proto::v1::step_service_server::StepService;
-use tonic::{Request, Response, Status};
+use dagmar_types::error::Error;
+use tonic::Request;
 
 use super::runs::RunGrpc;
 
@@ -10,7 +11,7 @@ impl StepService for RunGrpc {
     async fn get_step(
         &self,
         request: Request<v1::GetStepRequest>,
-    ) -> Result<Response<v1::GetStepResponse>, Status> {
+    ) -> Result<v1::GetStepResponse, Error> {
         let request = request.into_inner();
         self.analyze(move |runs| runs.step(request)).await
     }
@@ -18,30 +19,25 @@ impl StepService for RunGrpc {
     async fn list_failures(
         &self,
         request: Request<v1::ListFailuresRequest>,
-    ) -> Result<Response<v1::ListFailuresResponse>, Status> {
+    ) -> Result<v1::ListFailuresResponse, Error> {
         let request = request.into_inner();
-        self.blocking(move |runs| runs.failures(&request))
-            .await
-            .map(Response::new)
+        self.blocking(move |runs| runs.failures(&request)).await
     }
 
     async fn list_running_steps(
         &self,
         request: Request<v1::ListRunningStepsRequest>,
-    ) -> Result<Response<v1::ListRunningStepsResponse>, Status> {
+    ) -> Result<v1::ListRunningStepsResponse, Error> {
         let request = request.into_inner();
         self.blocking(move |runs| runs.running_steps(&request))
             .await
-            .map(Response::new)
     }
 
     async fn list_items(
         &self,
         request: Request<v1::ListItemsRequest>,
-    ) -> Result<Response<v1::ListItemsResponse>, Status> {
+    ) -> Result<v1::ListItemsResponse, Error> {
         let request = request.into_inner();
-        self.blocking(move |runs| runs.items(&request))
-            .await
-            .map(Response::new)
+        self.blocking(move |runs| runs.items(&request)).await
     }
 }

@@ -12,7 +12,7 @@ use dagmar_proto::transport::ResponseStream;
 use dagmar_types::error::{Code, Error};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
-use tonic::{Extensions, Status};
+use tonic::Extensions;
 
 /// The size of a chunk of a file. An unread stream keeps a few of them in memory.
 pub const FILE_CHUNK_BYTES: u64 = 256 << 10;
@@ -64,15 +64,15 @@ pub(crate) fn relay<T: Send + 'static, M: Send + 'static>(
     source: Receiver<T>,
     alive: Sender<()>,
     queued_max: usize,
-    mut to_message: impl FnMut(T) -> Result<M, Status> + Send + 'static,
-) -> Result<ResponseStream<M>, Status> {
+    mut to_message: impl FnMut(T) -> Result<M, Error> + Send + 'static,
+) -> Result<ResponseStream<M>, Error> {
     let (sender, receiver) = mpsc::channel(queued_max);
     let work = move || {
         let _alive = alive;
         loop {
             match source.recv_timeout(DISCONNECT_POLL_INTERVAL) {
                 Ok(event) => {
-                    let message = to_message(event);
+                    let message = to_message(event).map_err(|error| to_status(&error));
                     let is_last = message.is_err();
                     if sender.blocking_send(message).is_err() || is_last {
                         return;
@@ -83,6 +83,6 @@ pub(crate) fn relay<T: Send + 'static, M: Send + 'static>(
             }
         }
     };
-    spawn_thread("relay", work).map_err(|error| to_status(&error))?;
+    spawn_thread("relay", work)?;
     Ok(Box::pin(ReceiverStream::new(receiver)))
 }

@@ -8,10 +8,9 @@ use bytes::Bytes;
 use dagmar_api::RunService;
 use dagmar_daemon::budgets::allowance::Allowance;
 use dagmar_history::cluster::blobs::ClusterBlobs;
-use dagmar_proto::convert::MalformedMessage;
+use dagmar_proto::convert::{MalformedMessage, digest};
 use dagmar_proto::footprint::{COPIES, RequestType};
 use dagmar_proto::v1;
-use dagmar_raft_io::refusals::malformed_error;
 use dagmar_types::error::{Code, Error};
 use dagmar_types::ids::{Digest, RunId};
 use prost::Message as _;
@@ -49,10 +48,7 @@ pub fn resolve(
     if request.blob.is_empty() {
         return Ok(request);
     }
-    let digest = request.blob[..]
-        .try_into()
-        .map(Digest)
-        .map_err(|_| malformed_error(MalformedMessage("blob")))?;
+    let digest = digest(&request.blob).map_err(|_| MalformedMessage("blob"))?;
     let has_content = !request.graph.is_empty()
         || !request.pipeline.is_empty()
         || !request.parameters.is_empty()

@@ -28,7 +28,7 @@ use tonic::{Request, Response, Status};
 use super::lease_responses::FindBlobs;
 use super::leases::{LeaseGrpc, LeaseResponses};
 use super::reconnect_delays::ReconnectDelays;
-use crate::grpc::handlers::{blocking, malformed_status};
+use crate::grpc::handlers::blocking;
 use crate::grpc::memory::allowance_of;
 use crate::namespaces::NamespaceRegistry;
 
@@ -112,7 +112,7 @@ impl WorkerService for WorkerGrpc {
     async fn get_next_removal(
         &self,
         request: Request<v1::GetNextRemovalRequest>,
-    ) -> Result<Response<v1::Removal>, Status> {
+    ) -> Result<v1::Removal, Error> {
         let caller = Caller::of(request.extensions());
         let v1::GetNextRemovalRequest {
             worker_id,
@@ -140,20 +140,20 @@ impl WorkerService for WorkerGrpc {
                 earliest_output_time: Some(timestamp(tombstone.since)),
             },
         };
-        Ok(Response::new(removal))
+        Ok(removal)
     }
 }
 
 /// Parses the worker id in a message, and checks that it is the caller's.
-fn authorized_worker_id(caller: &Caller, worker: &[u8]) -> Result<WorkerId, Status> {
-    let worker = worker_id(worker).map_err(malformed_status)?;
+fn authorized_worker_id(caller: &Caller, worker: &[u8]) -> Result<WorkerId, Error> {
+    let worker = worker_id(worker)?;
     if caller.is_worker(worker) {
         Ok(worker)
     } else {
-        Err(to_status(&Error::new(
+        Err(Error::new(
             Code::Forbidden,
             "this certificate belongs to another worker",
-        )))
+        ))
     }
 }
 
@@ -168,7 +168,8 @@ async fn receive_logs(
     let Some(first) = requests.message().await? else {
         return Ok(());
     };
-    let worker = authorized_worker_id(caller, &first.worker_id)?;
+    let worker =
+        authorized_worker_id(caller, &first.worker_id).map_err(|error| to_status(&error))?;
     let mut tombstone_changes = logs.tombstones.subscribe();
     // Declared first, so that it is dropped after the connection has ended.
     let _fault_guard = logs.fault_guard(worker);

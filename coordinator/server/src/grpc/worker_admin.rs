@@ -19,9 +19,9 @@ use dagmar_types::error::{Code, Error};
 use dagmar_types::graph::Placement;
 use dagmar_types::ids::WorkerId;
 use dagmar_types::namespace::Namespace;
-use tonic::{Request, Response, Status};
+use tonic::Request;
 
-use crate::grpc::handlers::{blocking, malformed_status};
+use crate::grpc::handlers::blocking;
 
 pub struct WorkerAdminGrpc {
     live: Arc<LiveRuns>,
@@ -39,8 +39,8 @@ impl WorkerAdminGrpc {
         &self,
         id: &[u8],
         command: impl FnOnce(WorkerId) -> Command + Send + 'static,
-    ) -> Result<(), Status> {
-        let worker = worker_id(id).map_err(malformed_status)?;
+    ) -> Result<(), Error> {
+        let worker = worker_id(id)?;
         let propose = move |live: &LiveRuns| {
             let exists = move |state: &State, _| {
                 let number = state.worker_no(worker);
@@ -61,7 +61,7 @@ impl WorkerAdminService for WorkerAdminGrpc {
     async fn list_workers(
         &self,
         request: Request<v1::ListWorkersRequest>,
-    ) -> Result<Response<v1::ListWorkersResponse>, Status> {
+    ) -> Result<v1::ListWorkersResponse, Error> {
         let caller = Caller::of(request.extensions());
         let request = request.into_inner();
         let list = move |live: &LiveRuns| {
@@ -73,40 +73,40 @@ impl WorkerAdminService for WorkerAdminGrpc {
             };
             live.list_workers(audience, request)
         };
-        Ok(Response::new(blocking(&self.live, list).await?))
+        blocking(&self.live, list).await
     }
 
     async fn get_queue(
         &self,
         request: Request<v1::GetQueueRequest>,
-    ) -> Result<Response<v1::GetQueueResponse>, Status> {
+    ) -> Result<v1::GetQueueResponse, Error> {
         let caller = Caller::of(request.extensions());
         let request = request.into_inner();
         let read = move |live: &LiveRuns| read_queue(&live.handle, caller, request);
-        Ok(Response::new(blocking(&self.live, read).await?))
+        blocking(&self.live, read).await
     }
 
     async fn drain_worker(
         &self,
         request: Request<v1::DrainWorkerRequest>,
-    ) -> Result<Response<v1::DrainWorkerResponse>, Status> {
+    ) -> Result<v1::DrainWorkerResponse, Error> {
         let v1::DrainWorkerRequest { worker_id, undrain } = request.into_inner();
         self.propose_for_worker(&worker_id, move |worker| Command::Drain {
             worker,
             enabled: !undrain,
         })
         .await?;
-        Ok(Response::new(v1::DrainWorkerResponse {}))
+        Ok(v1::DrainWorkerResponse {})
     }
 
     async fn remove_worker(
         &self,
         request: Request<v1::RemoveWorkerRequest>,
-    ) -> Result<Response<v1::RemoveWorkerResponse>, Status> {
+    ) -> Result<v1::RemoveWorkerResponse, Error> {
         let id = request.into_inner().worker_id;
         self.propose_for_worker(&id, |worker| Command::RemoveWorker { worker })
             .await?;
-        Ok(Response::new(v1::RemoveWorkerResponse {}))
+        Ok(v1::RemoveWorkerResponse {})
     }
 }
 

@@ -12,15 +12,16 @@ use dagmar_access::auth::rules;
 use dagmar_access::auth::signed_url::{ArtifactGrant, UrlSigner};
 use dagmar_api::artifacts::stored_content;
 use dagmar_daemon::clock;
-use dagmar_proto::convert::{timestamp, to_status};
+use dagmar_proto::convert::{from_status, timestamp};
 use dagmar_proto::rules::MethodRule;
 use dagmar_proto::v1;
 use dagmar_proto::v1::run_service_client::RunServiceClient;
 use dagmar_proto::v1::web_service_client::WebServiceClient;
 use dagmar_proto::v1::web_service_server::WebService;
+use dagmar_types::error::Error;
 use dagmar_types::namespace::{NAMESPACE_HEADER, Namespace};
 use dagmar_types::role::Role;
-use tonic::{Request, Response, Status};
+use tonic::Request;
 
 use super::download::{file_name, on_behalf_of};
 use super::{LOGIN_SERVICE, METHOD_PREFIX, UI_METHODS};
@@ -105,7 +106,7 @@ impl WebService for WebGrpc {
     async fn get_session(
         &self,
         request: Request<v1::GetSessionRequest>,
-    ) -> Result<Response<v1::GetSessionResponse>, Status> {
+    ) -> Result<v1::GetSessionResponse, Error> {
         let extensions = request.extensions();
         let access = if let UiSource::Proxy(_) = self.source {
             // Only the cluster knows the user's roles. Ask it with GetSession, which unlike
@@ -113,7 +114,8 @@ impl WebService for WebGrpc {
             let mut coordinator = WebServiceClient::new(self.methods.clone());
             coordinator
                 .get_session(on_behalf_of(extensions, v1::GetSessionRequest {}))
-                .await?
+                .await
+                .map_err(|status| from_status(&status))?
                 .into_inner()
         } else {
             // Without the header, the extension is only a default, and `access` picks a better one.
@@ -133,19 +135,19 @@ impl WebService for WebGrpc {
             }
         };
 
-        Ok(Response::new(v1::GetSessionResponse {
+        Ok(v1::GetSessionResponse {
             source: source.into(),
             location: location.clone(),
             is_coordinator: matches!(self.source, UiSource::Coordinator(_)),
             version: env!("CARGO_PKG_VERSION").to_owned(),
             ..access
-        }))
+        })
     }
 
     async fn create_artifact_url(
         &self,
         request: Request<v1::CreateArtifactUrlRequest>,
-    ) -> Result<Response<v1::CreateArtifactUrlResponse>, Status> {
+    ) -> Result<v1::CreateArtifactUrlResponse, Error> {
         let (_, extensions, v1::CreateArtifactUrlRequest { selector, inline }) =
             request.into_parts();
         let mut runs = RunServiceClient::new(self.methods.clone());
@@ -157,11 +159,12 @@ impl WebService for WebGrpc {
         );
         let artifact = runs
             .get_artifact(lookup)
-            .await?
+            .await
+            .map_err(|status| from_status(&status))?
             .into_inner()
             .artifact
             .unwrap_or_default();
-        let content = stored_content(&artifact).map_err(|error| to_status(&error))?;
+        let content = stored_content(&artifact)?;
         // A URL of the local user gets only a viewer's rights, not those of the local token.
         let creator = match Caller::of(&extensions) {
             Caller::Member(member) => member.credential.to_string(),
@@ -181,10 +184,10 @@ impl WebService for WebGrpc {
             created_at,
             namespace,
         };
-        Ok(Response::new(v1::CreateArtifactUrlResponse {
+        Ok(v1::CreateArtifactUrlResponse {
             url: self.signer.sign(&grant, file_name(&artifact)),
             expire_time: Some(timestamp(grant.expires_at())),
-        }))
+        })
     }
 }
 

@@ -7,15 +7,13 @@
 use std::sync::Arc;
 
 use dagmar_access::auth::caller::Caller;
-use dagmar_proto::convert::to_status;
-use dagmar_proto::v1;
+use dagmar_proto::{convert, v1};
 use dagmar_state_machine::command::Command;
 use dagmar_storage::checkpoint::{CheckpointOwner, CheckpointVersion, run_hash};
 use dagmar_types::error::{Code, Error};
 use dagmar_types::ids::{Fence, RunId};
-use tonic::Status;
 
-use super::{BlobGrpc, parse_digest};
+use super::BlobGrpc;
 use crate::grpc::handlers::blocking;
 
 impl BlobGrpc {
@@ -23,25 +21,19 @@ impl BlobGrpc {
         &self,
         caller: Caller,
         request: v1::PutCheckpointRequest,
-    ) -> Result<(), Status> {
+    ) -> Result<(), Error> {
         let fence = Fence(request.fence);
-        let step = self
-            .leased_step(caller, fence)
-            .await
-            .map_err(|error| to_status(&error))?;
+        let step = self.leased_step(caller, fence).await?;
         let owner = CheckpointOwner::new(&step.run, &step.path);
         if owner != parse_owner(&request.run_id, &request.key)? {
-            let error = Error::new(
-                Code::Usage,
-                format!("lease {fence} belongs to another step"),
-            );
-            return Err(to_status(&error));
+            let message = format!("lease {fence} belongs to another step");
+            return Err(Error::new(Code::Usage, message));
         }
         // An empty digest clears the step's checkpoint.
         let root = if request.digest.is_empty() {
             None
         } else {
-            Some(parse_digest(&request.digest)?)
+            Some(convert::digest(&request.digest)?)
         };
 
         // The next attempt looks for a marker only if the replicated state says that the step has a
@@ -69,7 +61,7 @@ impl BlobGrpc {
     pub(super) async fn find_checkpoint(
         &self,
         request: v1::GetCheckpointRequest,
-    ) -> Result<v1::GetCheckpointResponse, Status> {
+    ) -> Result<v1::GetCheckpointResponse, Error> {
         let owner = parse_owner(&request.run_id, &request.key)?;
         let blobs = Arc::new(self.blobs.clone());
         let root = blocking(&blobs, move |blobs| owner.current(blobs)).await?;
@@ -78,9 +70,9 @@ impl BlobGrpc {
     }
 }
 
-fn parse_owner(run: &str, key: &[u8]) -> Result<CheckpointOwner, Status> {
+fn parse_owner(run: &str, key: &[u8]) -> Result<CheckpointOwner, Error> {
     Ok(CheckpointOwner {
         run: run_hash(&RunId::new(run)),
-        step: parse_digest(key)?,
+        step: convert::digest(key)?,
     })
 }

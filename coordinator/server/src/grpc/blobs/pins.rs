@@ -5,13 +5,11 @@
 //! belong to an upload, which it keeps alive with an open `HoldPins` stream.
 
 use dagmar_access::auth::caller::Caller;
-use dagmar_proto::convert::to_status;
 use dagmar_proto::transport::ResponseStream;
 use dagmar_proto::v1;
 use dagmar_types::error::{Code, Error};
 use dagmar_types::ids::{Digest, Fence};
 use futures_util::stream;
-use tonic::Status;
 
 use super::BlobGrpc;
 
@@ -22,21 +20,8 @@ impl BlobGrpc {
         caller: Caller,
         owner: Option<v1::PinOwner>,
         blobs: &[Digest],
-    ) -> Result<(), Status> {
-        let Some(owner) = owner else {
-            return Ok(());
-        };
-        let pinned = self.pin_for(caller, owner, blobs).await;
-        pinned.map_err(|error| to_status(&error))
-    }
-
-    async fn pin_for(
-        &self,
-        caller: Caller,
-        owner: v1::PinOwner,
-        blobs: &[Digest],
     ) -> Result<(), Error> {
-        let Some(pins) = self.blobs.pins() else {
+        let (Some(owner), Some(pins)) = (owner, self.blobs.pins()) else {
             return Ok(());
         };
         // A worker sends its fence (lease number), which is never 0. So 0 means a client's upload.
@@ -57,9 +42,9 @@ impl BlobGrpc {
     pub(super) fn hold_upload(
         &self,
         id: u64,
-    ) -> Result<ResponseStream<v1::HoldPinsResponse>, Status> {
+    ) -> Result<ResponseStream<v1::HoldPinsResponse>, Error> {
         let held = self.blobs.pins().map(|pins| pins.hold_upload(id));
-        let guard = held.transpose().map_err(|error| to_status(&error))?;
+        let guard = held.transpose()?;
         Ok(Box::pin(stream::once(async move {
             let _guard = guard;
             std::future::pending().await

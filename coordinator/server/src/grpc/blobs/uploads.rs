@@ -11,7 +11,6 @@ use dagmar_history::cluster::blobs::ClusterBlobs;
 use dagmar_proto::convert::{blob_chunk_from_wire, from_status};
 use dagmar_proto::transport::Streaming;
 use dagmar_proto::v1;
-use dagmar_raft_io::refusals::malformed_error;
 use dagmar_storage::transfer::{
     self, BlobTransport as _, CHUNK_BYTES, CHUNKS_MAX, ChunkList, LIST_BYTES_MAX, WHOLE_BYTES_MAX,
 };
@@ -162,7 +161,7 @@ impl UploadStream {
         else {
             return Ok(None);
         };
-        let (blob, data, is_last) = blob_chunk_from_wire(chunk).map_err(malformed_error)?;
+        let (blob, data, is_last) = blob_chunk_from_wire(chunk)?;
         count_streamed("upload", data.len());
         Ok(Some(Part {
             blob,
