@@ -22,8 +22,11 @@ const APPENDS: usize = 200;
 /// Bytes of each append: about the size of the log entry that one step of a chain commits.
 pub const APPEND_BYTES: usize = 512;
 
-/// Times a bare loop of posix_spawn and wait, shared among `threads` threads.
-pub fn spawn_loop(argv: &[&str], tasks: u32, threads: usize) -> anyhow::Result<Timed> {
+/// Times a bare loop of posix_spawn and wait, shared among `threads` threads. None for no tasks.
+pub fn spawn_loop(tasks: u32, threads: usize) -> anyhow::Result<Option<Timed>> {
+    if tasks == 0 {
+        return Ok(None);
+    }
     let tasks = tasks.min(SPAWNS_MAX);
     let remaining = AtomicU32::new(tasks);
     let failed = AtomicU32::new(0);
@@ -33,7 +36,7 @@ pub fn spawn_loop(argv: &[&str], tasks: u32, threads: usize) -> anyhow::Result<T
         for _ in 0..threads {
             scope.spawn(|| {
                 while take_one(&remaining) {
-                    let status = Command::new(argv[0]).args(&argv[1..]).status();
+                    let status = Command::new("/bin/true").status();
                     if !status.is_ok_and(|status| status.success()) {
                         failed.fetch_add(1, Ordering::Relaxed);
                     }
@@ -42,12 +45,12 @@ pub fn spawn_loop(argv: &[&str], tasks: u32, threads: usize) -> anyhow::Result<T
         }
     });
     match failed.into_inner() {
-        0 => Ok(Timed {
+        0 => Ok(Some(Timed {
             count: tasks,
             wall: started_at.elapsed(),
             cpu: cpu.elapsed(),
-        }),
-        failed => bail!("{failed} of {tasks} bare runs of {} failed", argv[0]),
+        })),
+        failed => bail!("{failed} of {tasks} bare runs of /bin/true failed"),
     }
 }
 
@@ -59,8 +62,11 @@ fn take_one(remaining: &AtomicU32) -> bool {
         .is_ok()
 }
 
-/// Times `seq TASKS | xargs -P THREADS -n1 /bin/true`; None without xargs.
+/// Times `seq TASKS | xargs -P THREADS -n1 /bin/true`; None for no tasks, or without xargs.
 pub fn xargs(tasks: u32, threads: usize) -> anyhow::Result<Option<Timed>> {
+    if tasks == 0 {
+        return Ok(None);
+    }
     let tasks = tasks.min(SPAWNS_MAX);
     let cpu = CpuTime::now();
     let started_at = Instant::now();

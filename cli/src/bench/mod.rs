@@ -11,28 +11,23 @@ mod resource_usage;
 mod shapes;
 
 use std::path::Path;
-use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, bail};
 use clap::{Args, ValueEnum};
-use dagmar_api::{RunAccess, RunLog};
-use dagmar_daemon::clock;
+use dagmar_api::{RunAccess, new_request_id};
 use dagmar_raft_io::handle::{DriverHandle, WatchFilter, WatchItem};
-use dagmar_run_log::{RunLogEntry, RunRecord, RunStatus, Submission};
+use dagmar_run_log::{RunLogEntry, RunStatus, Submission};
 use dagmar_standalone::Project;
 use dagmar_standalone::embedded::{EmbeddedCluster, EmbeddedConfig, OpenMode};
 use dagmar_state_types::effect::RunEvent;
+use dagmar_submission::run_names;
 use dagmar_types::error::{Code, Error};
 use dagmar_types::graph::encode;
-use dagmar_types::ids::{RequestId, RunId, RunNo};
-use dagmar_types::time::WallTime;
+use dagmar_types::ids::{RunId, RunNo};
 
-use self::report::{
-    BaselineReport, BenchReport, ConcurrentHops, LocalReport, Rate, Timed, quantile_ms,
-};
+use self::report::{BaselineReport, BenchReport, LocalReport, Rate, quantile_ms};
 use self::resource_usage::{CpuTime, resident};
-use self::shapes::Workload;
 use crate::options::OutputFormat;
 use crate::session::{Session, print_line};
 
@@ -52,9 +47,6 @@ pub struct BenchArguments {
     /// What each task runs
     #[arg(long, value_enum, default_value_t = BenchFunction::Noop)]
     function: BenchFunction,
-    /// Measure chain latency while a second run with this many stub steps executes
-    #[arg(long, value_name = "STUBS", value_parser = clap::value_parser!(u32).range(1..=4_000_000))]
-    concurrent: Option<u32>,
     /// Output format
     #[arg(short, long, value_enum, default_value_t = OutputFormat::Table)]
     output: OutputFormat,
@@ -66,10 +58,6 @@ pub enum Shape {
     Wide,
     /// One task at a time
     Chain,
-    /// Layers of 1,000, each task with 3 parents
-    Layers,
-    /// Items of one map
-    Map,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
@@ -78,10 +66,6 @@ pub enum BenchFunction {
     Noop,
     /// A process: /bin/true
     True,
-    /// A process started by a shell: sh -c /bin/true
-    ShTrue,
-    /// No task: the coordinator completes the step
-    Stub,
 }
 
 /// The name of a value on the command line.
@@ -108,10 +92,6 @@ fn measure_and_print(
     arguments: &BenchArguments,
     measure: impl FnOnce() -> anyhow::Result<BenchReport>,
 ) -> Result<(), Error> {
-    if arguments.concurrent.is_some() && arguments.shape != Shape::Chain {
-        let error = Error::new(Code::Usage, "--concurrent requires --shape chain");
-        return Err(error.with_help("dagmar bench --shape chain --concurrent STUBS"));
-    }
     let printed = measure().and_then(|report| {
         let text = match arguments.output {
             OutputFormat::Json => format!("{}\n", serde_json::to_string_pretty(&report)?),
@@ -159,7 +139,6 @@ fn measure_with_baselines(
     arguments: &BenchArguments,
     directory: &Path,
 ) -> anyhow::Result<BenchReport> {
-    let work = shapes::workload(arguments.shape, arguments.function, arguments.tasks);
     let threads = std::thread::available_parallelism().map_or(1, usize::from);
     let mut appends = baseline::appends(directory)?;
     let mut commits = dagmar_raft_io::store::time_commits(
@@ -167,17 +146,22 @@ fn measure_with_baselines(
         COMMITS,
         baseline::APPEND_BYTES,
     )?;
-    let nodes = work.nodes;
-    let is_chain = arguments.shape == Shape::Chain;
 
     // Half of each baseline runs before the benchmark and half after it, to cancel out drift.
-    let before = BaselineTimings::measure_half(arguments, threads)?;
-    let measured = measure_embedded(directory, work, is_chain, arguments.concurrent)?;
-    let baselines = before.add(BaselineTimings::measure_half(arguments, threads)?);
+    let starts_processes = arguments.function == BenchFunction::True;
+    let half = if starts_processes {
+        arguments.tasks.div_ceil(2)
+    } else {
+        0
+    };
+    let bare_before = baseline::spawn_loop(half, threads)?;
+    let xargs_before = baseline::xargs(half, threads)?;
+    let measured = measure_embedded(directory, arguments)?;
+    let spawn_loop = Rate::of(bare_before, baseline::spawn_loop(half, threads)?);
+    let xargs = Rate::of(xargs_before, baseline::xargs(half, threads)?);
     let mut hops = measured.hops;
-    let rate = nodes as f64 / measured.wall.as_secs_f64();
-    let spawn_loop = baselines.spawn_loop.map(Rate::from_timed);
-    let xargs = baselines.xargs.map(Rate::from_timed);
+    let tasks = f64::from(arguments.tasks);
+    let rate = tasks / measured.wall.as_secs_f64();
     let compared = BaselineReport {
         append_p50_ms: quantile_ms(&mut appends, 0.5).context("no append was timed")?,
         spawn_loop,
@@ -193,58 +177,18 @@ fn measure_with_baselines(
         wall_s: measured.wall.as_secs_f64(),
         trials_per_s: rate,
         submitted_s: measured.time_until_ready.as_secs_f64(),
-        concurrent: measured.concurrent_hops,
         hop_p50_ms: quantile_ms(&mut hops, 0.5),
         hop_p99_ms: quantile_ms(&mut hops, 0.99),
         cluster: None,
         local: Some(LocalReport {
-            cpu_us_per_trial: measured.cpu.as_secs_f64() * 1e6 / nodes as f64,
-            bytes_per_node: measured.memory_growth_until_ready as f64 / nodes as f64,
+            cpu_us_per_trial: measured.cpu.as_secs_f64() * 1e6 / tasks,
+            bytes_per_node: measured.memory_growth_until_ready as f64 / tasks,
             commit_p50_ms: quantile_ms(&mut commits, 0.5).context("no commit was timed")?,
             commit_p99_ms: quantile_ms(&mut commits, 0.99).context("no commit was timed")?,
             memory_growth_mib: measured.peak_memory_growth as f64 / f64::from(1 << 20),
             compared,
         }),
     })
-}
-
-/// The time to start the tasks' processes without Dagmar. A baseline is None if it does not
-/// apply to the function of the tasks.
-struct BaselineTimings {
-    spawn_loop: Option<Timed>,
-    xargs: Option<Timed>,
-}
-
-impl BaselineTimings {
-    /// Starts half as many processes as the benchmark has tasks.
-    fn measure_half(arguments: &BenchArguments, threads: usize) -> anyhow::Result<BaselineTimings> {
-        let argv: &[&str] = match arguments.function {
-            BenchFunction::True => &["/bin/true"],
-            BenchFunction::ShTrue => &["/bin/sh", "-e", "-c", "/bin/true"],
-            BenchFunction::Noop | BenchFunction::Stub => {
-                return Ok(BaselineTimings {
-                    spawn_loop: None,
-                    xargs: None,
-                });
-            }
-        };
-
-        let half = arguments.tasks.div_ceil(2);
-        let spawn_loop = Some(baseline::spawn_loop(argv, half, threads)?);
-        let xargs = match arguments.function {
-            BenchFunction::True => baseline::xargs(half, threads)?,
-            _ => None,
-        };
-        Ok(BaselineTimings { spawn_loop, xargs })
-    }
-
-    fn add(self, other: BaselineTimings) -> BaselineTimings {
-        let both = |first: Option<Timed>, other: Option<Timed>| Some(first? + other?);
-        BaselineTimings {
-            spawn_loop: both(self.spawn_loop, other.spawn_loop),
-            xargs: both(self.xargs, other.xargs),
-        }
-    }
 }
 
 struct Measured {
@@ -255,24 +199,16 @@ struct Measured {
     /// Growth of resident memory in that time, in bytes.
     memory_growth_until_ready: u64,
     peak_memory_growth: u64,
-    concurrent_hops: Option<ConcurrentHops>,
     /// Time between consecutive steps, if the shape is a chain.
     hops: Vec<Duration>,
 }
 
-fn measure_embedded(
-    directory: &Path,
-    work: Workload,
-    is_chain: bool,
-    concurrent_stubs: Option<u32>,
-) -> anyhow::Result<Measured> {
-    let nodes = work.nodes;
+fn measure_embedded(directory: &Path, arguments: &BenchArguments) -> anyhow::Result<Measured> {
     let mut embedded = open_embedded(directory)?;
     let handle = embedded.handle().clone();
     // Subscribe before submitting, so that the end of a short run is not missed.
     let watched = handle.watch(WatchFilter::Lifecycle)?;
-    let submission = submission(RequestId(1), "bench", work);
-    let second_submission = concurrent_stubs.map(submission_of_stubs);
+    let submission = submission(arguments)?;
 
     resource_usage::trim_memory_and_reset_peak();
     // The encoded graph is already in memory, but should count as part of the run's cost.
@@ -285,33 +221,15 @@ fn measure_embedded(
     let time_until_ready = started_at.elapsed();
     let memory_ready = resident();
 
-    let runs = embedded.runs();
-    let submitter = second_submission
-        .map(|second| std::thread::spawn(move || (clock::wall(), runs.submit(second))));
     let status = wait_for_end(&handle, &watched, number)?;
     let wall = started_at.elapsed();
     if status != RunStatus::Succeeded {
         bail!("the benchmark run ended with status {status:?}");
     }
 
-    check_succeeded(&handle, number, nodes)?;
     // Take the peak before reading the run log, which needs memory of its own.
     let memory_peak = resource_usage::resident_peak();
-    let runs = embedded.runs();
-    let hops = if is_chain {
-        hops_of(runs.run_log(&run)?)?
-    } else {
-        Vec::new()
-    };
-
-    let concurrent_hops = match submitter.map(JoinHandle::join) {
-        None => None,
-        Some(Err(_)) => bail!("the second submission failed"),
-        Some(Ok((submitted_at, second_run))) => {
-            let other = runs.run_log(&second_run?)?.record;
-            Some(concurrent_hops(&hops, submitted_at, &other)?)
-        }
-    };
+    let hops = check_and_read_hops(&embedded.runs(), &run, arguments)?;
 
     // Stop before reading the CPU time: child processes count only once they have been reaped.
     embedded.stop();
@@ -325,8 +243,7 @@ fn measure_embedded(
         time_until_ready,
         memory_growth_until_ready: memory_ready.saturating_sub(memory_before),
         peak_memory_growth: memory_peak.saturating_sub(memory_before),
-        concurrent_hops,
-        hops: hops.iter().map(|hop| hop.duration).collect(),
+        hops,
     })
 }
 
@@ -352,25 +269,16 @@ fn run_number(handle: &DriverHandle, run: RunId) -> anyhow::Result<RunNo> {
     number.context("benchmark run not found")
 }
 
-fn submission(request: RequestId, run: &str, work: Workload) -> Submission {
-    Submission {
-        request,
-        run: RunId::new(run),
-        is_id_generated: false,
-        tag: String::new(),
-        graph: encode(&work.graph).into(),
-        parameters: work.parameters,
+fn submission(arguments: &BenchArguments) -> Result<Submission, Error> {
+    Ok(Submission {
+        request: new_request_id()?,
+        run: RunId::new(&format!("bench-{}", run_names::generate())),
+        is_id_generated: true,
+        tag: "bench".to_owned(),
+        graph: encode(&shapes::graph(arguments)).into(),
+        parameters: Vec::new(),
         context: Default::default(),
-    }
-}
-
-/// The second run of `--concurrent`.
-fn submission_of_stubs(stubs: u32) -> Submission {
-    submission(
-        RequestId(2),
-        "concurrent",
-        shapes::workload(Shape::Layers, BenchFunction::Stub, stubs),
-    )
+    })
 }
 
 /// Waits until any node of the run is ready or has ended.
@@ -382,16 +290,6 @@ fn wait_until_ready(handle: &DriverHandle, number: RunNo) -> anyhow::Result<()> 
             return Ok(());
         }
     }
-}
-
-/// Fails unless at least `nodes` nodes succeeded.
-fn check_succeeded(handle: &DriverHandle, number: RunNo, nodes: u64) -> anyhow::Result<()> {
-    let counts = handle.read(move |state| state.run(number).map(|run| run.counts()))?;
-    let counts = counts.context("the benchmark run is no longer live")?;
-    if counts.succeeded < nodes {
-        bail!("{} of {nodes} steps succeeded", counts.succeeded);
-    }
-    Ok(())
 }
 
 fn wait_for_end(
@@ -420,62 +318,30 @@ fn wait_for_end(
     }
 }
 
-/// The time from the start of one trial in a chain to the start of the next.
-struct Hop {
-    ended_at: WallTime,
-    duration: Duration,
-}
+/// Fails unless all tasks have succeeded. For a chain, returns the time from the start of each trial
+/// to the start of the next.
+fn check_and_read_hops(
+    runs: &dyn RunAccess,
+    run: &RunId,
+    arguments: &BenchArguments,
+) -> anyhow::Result<Vec<Duration>> {
+    let succeeded = runs.summary(run)?.counts.succeeded;
+    if succeeded < u64::from(arguments.tasks) {
+        bail!("{succeeded} of {} steps succeeded", arguments.tasks);
+    }
+    if arguments.shape != Shape::Chain {
+        return Ok(Vec::new());
+    }
 
-/// The run must be a chain, whose run log lists the steps in the order in which they ran.
-fn hops_of(run_log: RunLog) -> anyhow::Result<Vec<Hop>> {
+    // The run log of a chain lists the steps in the order in which they ran.
     let mut started_at = Vec::new();
-    for entry in run_log.entries {
+    for entry in runs.run_log(run)?.entries {
         if let RunLogEntry::Node(node) = entry? {
             started_at.extend(node.attempts.first().map(|attempt| attempt.started_at));
         }
     }
-    let hops = started_at.windows(2).map(|pair| Hop {
-        ended_at: pair[1],
-        duration: Duration::from_micros(pair[1].0.abs_diff(pair[0].0)),
-    });
+    let hops = started_at
+        .windows(2)
+        .map(|pair| Duration::from_micros(pair[1].0.abs_diff(pair[0].0)));
     Ok(hops.collect())
-}
-
-/// Summarises the hops between the submission of another run and its end.
-fn concurrent_hops(
-    hops: &[Hop],
-    submitted_at: WallTime,
-    other: &RunRecord,
-) -> anyhow::Result<ConcurrentHops> {
-    let unmeasurable = |reason, help| Error::new(Code::Usage, reason).with_help(help);
-    let ended = other.ended_at.ok_or_else(|| {
-        unmeasurable(
-            "the chain finished before the second run",
-            "increase --tasks",
-        )
-    })?;
-    let mut times: Vec<Duration> = hops
-        .iter()
-        .filter(|hop| (submitted_at..=ended).contains(&hop.ended_at))
-        .map(|hop| hop.duration)
-        .collect();
-    let mut hop_ms = |quantile| {
-        quantile_ms(&mut times, quantile).ok_or_else(|| {
-            unmeasurable(
-                "the second run finished before the first hop of the chain",
-                "increase --concurrent",
-            )
-        })
-    };
-
-    let p50 = hop_ms(0.5)?;
-    let p99 = hop_ms(0.99)?;
-    let max = hop_ms(1.0)?;
-    Ok(ConcurrentHops {
-        took_s: ended.0.abs_diff(submitted_at.0) as f64 / 1e6,
-        hops: times.len(),
-        hop_p50_ms: p50,
-        hop_p99_ms: p99,
-        hop_most_ms: max,
-    })
 }

@@ -17,12 +17,14 @@ pub struct Rate {
 }
 
 impl Rate {
-    pub fn from_timed(timed: Timed) -> Rate {
-        let count = f64::from(timed.count);
-        Rate {
-            per_s: count / timed.wall.as_secs_f64().max(1e-9),
-            cpu_us_each: timed.cpu.as_secs_f64() * 1e6 / count,
-        }
+    /// The rate over both halves of a baseline; None if it was not measured.
+    pub fn of(first: Option<Timed>, second: Option<Timed>) -> Option<Rate> {
+        let (first, second) = first.zip(second)?;
+        let count = f64::from(first.count + second.count);
+        Some(Rate {
+            per_s: count / (first.wall + second.wall).as_secs_f64().max(1e-9),
+            cpu_us_each: (first.cpu + second.cpu).as_secs_f64() * 1e6 / count,
+        })
     }
 }
 
@@ -32,18 +34,6 @@ pub struct Timed {
     pub(crate) count: u32,
     pub(crate) wall: Duration,
     pub(crate) cpu: Duration,
-}
-
-impl std::ops::Add for Timed {
-    type Output = Timed;
-
-    fn add(self, other: Timed) -> Timed {
-        Timed {
-            count: self.count + other.count,
-            wall: self.wall + other.wall,
-            cpu: self.cpu + other.cpu,
-        }
-    }
 }
 
 /// The result of one benchmark. The keys are public: new ones may be added, none renamed.
@@ -60,8 +50,6 @@ pub struct BenchReport {
     /// Time between the starts of consecutive steps in a chain; absent for other shapes.
     pub(crate) hop_p50_ms: Option<f64>,
     pub(crate) hop_p99_ms: Option<f64>,
-    /// Hops while a second run was submitted and executed.
-    pub(crate) concurrent: Option<ConcurrentHops>,
     /// The cluster that was measured; None for the embedded engine.
     pub(crate) cluster: Option<ClusterReport>,
     #[serde(flatten)]
@@ -87,16 +75,6 @@ pub struct LocalReport {
     /// Peak resident memory minus that before the submission.
     pub(crate) memory_growth_mib: f64,
     pub(crate) compared: BaselineReport,
-}
-
-/// Hops of a chain while a large run is submitted and executed.
-#[derive(Clone, Debug, Serialize)]
-pub struct ConcurrentHops {
-    pub(crate) took_s: f64,
-    pub(crate) hops: usize,
-    pub(crate) hop_p50_ms: f64,
-    pub(crate) hop_p99_ms: f64,
-    pub(crate) hop_most_ms: f64,
 }
 
 /// Baselines measured alongside the benchmark.
@@ -150,9 +128,6 @@ impl BenchReport {
         if let (Some(p50), Some(p99)) = (self.hop_p50_ms, self.hop_p99_ms) {
             rows.push(("hop", format!("{p50:.2} ms p50, {p99:.2} ms p99")));
         }
-        if let Some(concurrent) = &self.concurrent {
-            rows.extend(concurrent.rows());
-        }
         if let Some(local) = &self.local {
             rows.extend(local.rows());
         }
@@ -162,17 +137,6 @@ impl BenchReport {
 
 /// The name of a measurement and its value, in the text report.
 type Row = (&'static str, String);
-
-impl ConcurrentHops {
-    fn rows(&self) -> [Row; 2] {
-        let second_run = format!("submitted and finished in {:.3} s", self.took_s);
-        let hop = format!(
-            "{:.2} ms p50, {:.2} p99, {:.2} max of {}",
-            self.hop_p50_ms, self.hop_p99_ms, self.hop_most_ms, self.hops
-        );
-        [("second run", second_run), ("hop under load", hop)]
-    }
-}
 
 impl LocalReport {
     fn rows(&self) -> Vec<Row> {
