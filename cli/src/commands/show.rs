@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use clap::Args;
 use dagmar_api::steps::find_step;
-use dagmar_api::{RunLog, RunLogEntries, collect_metrics, list_deliveries};
+use dagmar_api::{RunLog, RunLogEntries, list_deliveries};
 use dagmar_daemon::clock;
 use dagmar_diff::recorded_run::step_trace;
 use dagmar_proto::v1;
@@ -29,7 +29,6 @@ use crate::failure::CommandResult;
 use crate::follow::retry_hint;
 use crate::options::OutputFormat;
 use crate::render::failure_report::Failures;
-use crate::render::metrics::Metrics;
 use crate::render::runs::{self, Origin, StepTable};
 use crate::render::text::escaped;
 use crate::render::{self, Screen, environment, running_steps};
@@ -217,7 +216,6 @@ fn files_to_review(session: &Session, target: &RunTarget) -> Result<Vec<String>,
 struct Findings<'a> {
     steps: StepTable,
     failures: Failures,
-    metrics: Metrics,
     selected: SelectedStep<'a>,
     /// For each distinct environment, the first step that ran in it.
     environments: SortedMap<Digest, String>,
@@ -237,7 +235,6 @@ impl<'a> Findings<'a> {
                 Some(_) => Failures::including_caught(),
                 None => Failures::default(),
             },
-            metrics: Metrics::default(),
             selected: SelectedStep::default(),
             environments: SortedMap::new(),
         };
@@ -252,7 +249,6 @@ impl<'a> Findings<'a> {
                 }
                 findings.note_environment(&entry);
                 findings.failures.push(&entry);
-                findings.metrics.push(&entry);
                 findings.steps.push(&entry);
                 Ok::<(), Error>(())
             })?;
@@ -327,7 +323,6 @@ fn tables(session: &Session, target: &RunTarget) -> Result<Vec<String>, Error> {
     let Findings {
         steps,
         failures,
-        metrics,
         selected,
         environments,
     } = Findings::read(entries, target, state, context, screen)?;
@@ -380,7 +375,6 @@ fn tables(session: &Session, target: &RunTarget) -> Result<Vec<String>, Error> {
         )?);
     }
 
-    lines.extend(metric_lines(session, target, metrics));
     // Only a generation that has ended can have outstanding deliveries.
     if target.path.is_none() && (summary.ended_at.is_some() || summary.generation > 0) {
         lines.extend(delivery_lines(session, target));
@@ -495,20 +489,6 @@ fn step_lines(steps: StepTable, graph: &[u8], target: &RunTarget, screen: &Scree
     }
     lines.extend(steps.lines(index.as_ref(), screen));
     lines
-}
-
-fn metric_lines(session: &Session, target: &RunTarget, mut metrics: Metrics) -> Vec<String> {
-    if metrics.needs_logs() {
-        let request = v1::GetMetricsRequest {
-            run_id: target.run.to_string(),
-            path: format_step_path(target.path.as_deref().unwrap_or_default()),
-            ..Default::default()
-        };
-        // Ignore errors: the run can be shown without these metrics.
-        let response = session.service.metrics(&request).and_then(collect_metrics);
-        metrics.add_from_logs(&response.unwrap_or_default().attempts);
-    }
-    metrics.lines()
 }
 
 fn delivery_lines(session: &Session, target: &RunTarget) -> Vec<String> {

@@ -16,9 +16,9 @@ use dagmar_types::ids::RunId;
 use dagmar_types::step_metrics;
 use dagmar_types::step_path::{to_dot_path, wildcard_path};
 use dagmar_types::usage::is_memory_curve;
+use dagmar_types::value::Value;
 
 use super::Screen;
-use super::metrics::format_value;
 use super::text::{escaped, padded, truncate, width};
 
 /// Longer values are truncated; `-o json` has them whole.
@@ -26,6 +26,8 @@ const VALUE_WIDTH_MAX: usize = 24;
 /// A wider argument has a column only if it varies.
 const CONSTANT_WIDTH_MAX: usize = 16;
 
+/// The significant digits of a fraction.
+const DIGITS: usize = 6;
 const SPARKLINE_WIDTH: usize = 10;
 const SPARKLINE_LEVELS: [char; 8] = ['▁', '▂', '▃', '▄', '▅', '▆', '▇', '█'];
 
@@ -223,6 +225,21 @@ fn join_columns(columns: Vec<Vec<String>>, height: usize) -> Vec<String> {
         .iter()
         .map(|line| line.trim_end().to_owned())
         .collect()
+}
+
+/// A value for a terminal: text without quotes, and a long fraction rounded.
+fn format_value(json: &str) -> String {
+    let is_long_fraction = json.contains('.') && json.len() > "0.".len() + DIGITS;
+    // Scientific notation rounds to significant digits, and parsing it again drops trailing zeros.
+    let rounded = match json.parse::<f64>() {
+        Ok(number) if is_long_fraction => format!("{number:.*e}", DIGITS - 1).parse::<f64>().ok(),
+        _ => None,
+    };
+    match rounded {
+        Some(rounded) if (1e-4..1e9).contains(&rounded.abs()) => rounded.to_string(),
+        Some(rounded) => format!("{rounded:e}"),
+        None => escaped(&Value::from_raw_json(json).unquoted()),
+    }
 }
 
 /// The parameters that differ, and the arguments that vary or are small.
@@ -485,5 +502,20 @@ mod tests {
         );
         let steps: Vec<&str> = merged.iter().map(|row| row.step.as_str()).collect();
         assert_eq!(steps, ["a, c", "m[0].b", "m[1].b", "d"]);
+    }
+
+    #[test]
+    fn only_long_fractions_are_rounded() {
+        let values = [
+            "0.90",
+            "0.30000000000000004",
+            "1.23456789e-7",
+            "123456789012",
+            "\"a.b\\n\"",
+        ];
+        assert_eq!(
+            values.map(format_value),
+            ["0.90", "0.3", "1.23457e-7", "123456789012", "a.b\\n"]
+        );
     }
 }

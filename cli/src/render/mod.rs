@@ -25,7 +25,6 @@ pub mod live_writer;
 mod map_items;
 pub mod members;
 pub mod metric_rows;
-pub mod metrics;
 pub mod namespaces;
 pub mod partitions;
 pub mod pass_env;

@@ -39,7 +39,6 @@ def test_metrics_go_to_the_run_log_and_not_to_later_steps(project: Project) -> N
     assert (len(metrics["loss"]), metrics["loss"]["999"]) == (1000, 0.001)
     assert log["steps"]["shell"]["user_defined_metrics"]["rows"] == 42
     assert log["parameters"] == {"score": 0.5}
-    assert "fit    kind=tree  loss=0.001 (of 1000)  score=0.5" in project.dagmar("show", "r").stdout
 
 
 def test_only_declared_secrets_and_upstream_files_are_available(project: Project) -> None:

@@ -17,7 +17,7 @@ fn a_run_continues_without_its_tracker() {
     assert_eq!(output.code, Some(0), "{}", output.err);
     let expected = "cannot send metrics to MLflow: http://127.0.0.1:1: Connection refused";
     assert!(output.err.contains(expected), "{}", output.err);
-    assert!(project.dagmar(&["show", "r"]).out.contains("loss"));
+    assert!(project.dagmar(&["metrics", "r"]).out.contains("loss"));
 }
 
 #[test]

@@ -117,12 +117,6 @@ fn each_item_and_attempt_has_its_own_metrics() {
             target.dagmar(&["logs", "r/each[1].fit:2"]).out,
             "half a line\n"
         );
-
-        let shown = target.dagmar(&["show", "r"]).out;
-        assert!(
-            shown.contains("val/Loss=42 (of 3)") && !shown.contains("log\t"),
-            "{shown}"
-        );
     });
 }
 
@@ -140,7 +134,6 @@ fn metrics_are_visible_while_a_step_runs_and_after_it_is_cancelled() {
         };
 
         wait_for("running");
-        assert!(target.dagmar(&["show", "r"]).out.contains("a  loss=0.5"));
         target.dagmar(&["cancel", "r"]);
         target.wait(&run);
         wait_for("cancelled");
