@@ -198,20 +198,6 @@ fn command_lines(command: &str) -> Vec<String> {
     lines
 }
 
-fn files_to_review(session: &Session, target: &RunTarget) -> Result<Vec<String>, Error> {
-    let mut lines = Vec::new();
-    let step = target.path.as_deref();
-    for explanation in session.service.explain(&target.run, step)? {
-        let files = render::catalog::shown_files(&target.run, &explanation);
-        if !files.is_empty() {
-            let step = escaped(&format_step_path(&explanation.path));
-            lines.extend([String::new(), format!("files to review for {step}")]);
-            lines.extend(files.iter().map(|line| format!("  {}", escaped(line))));
-        }
-    }
-    Ok(lines)
-}
-
 /// What one pass over the entries of a run log finds.
 struct Findings<'a> {
     steps: StepTable,
@@ -357,9 +343,6 @@ fn tables(session: &Session, target: &RunTarget) -> Result<Vec<String>, Error> {
             running.total_size,
             screen,
         ));
-    }
-    if matches!(state, RunState::AwaitingApproval | RunState::Paused) {
-        lines.extend(files_to_review(session, target)?);
     }
     if let Some(found) = &details.environment
         && !found.system.is_empty()

@@ -39,13 +39,11 @@ fn check(project: &TestProject, flags: &[&str], dagmar: &dyn Fn(&[&str]) -> Comm
         let why = dagmar(&["why", "r"]).out;
         (why.matches("dagmar approve").count() == 2 && !why.contains(".later")).then_some(())
     });
-    for command in ["why", "show"] {
-        let output = dagmar(&[command, "r"]).out;
-        assert!(
-            output.contains("dagmar catalog get 'r/each[1].review' out/plot.txt"),
-            "{output}"
-        );
-    }
+    let output = dagmar(&["why", "r"]).out;
+    assert!(
+        output.contains("dagmar catalog get 'r/each[1].review' out/plot.txt"),
+        "{output}"
+    );
 
     for (step, city) in [("r/each[0].review", "Oslo"), ("r/each[1].review", "Rome")] {
         assert_eq!(dagmar(&["catalog", "cat", step, "out/plot.txt"]).out, city);
