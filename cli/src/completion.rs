@@ -4,7 +4,6 @@
 //! such as `--on` are picked from its raw words instead of being parsed by clap.
 
 use std::ffi::{OsStr, OsString};
-use std::path::Path;
 
 use clap_complete::engine::{PathCompleter, ValueCompleter as _};
 use clap_complete::{ArgValueCompleter, CompletionCandidate};
@@ -89,12 +88,12 @@ fn session() -> Result<Session, Error> {
     let on = flag_value("--on")
         .or_else(|| std::env::var("DAGMAR_ADDR").ok())
         .filter(|on| !on.is_empty());
-    let token_file = flag_value("--token-file");
     let namespace = flag_value("--namespace")
         .map(|name| name.parse())
         .transpose()?;
-    let session = BaseSession::new(ColorChoice::Never, namespace)?;
-    session.select(on.as_deref(), token_file.as_deref().map(Path::new))
+    let mut session = BaseSession::new(ColorChoice::Never, namespace)?;
+    session.token_file = flag_value("--token-file").map(Into::into);
+    session.select(on.as_deref())
 }
 
 /// All run ids, or all step names at the level that the text has reached.

@@ -38,10 +38,7 @@ pub fn export(
     format: OutputFormat,
 ) -> CommandResult {
     let engine = selected_engine(compiled, requested_engine)?;
-    session
-        .place_check(source, compiled)
-        .for_export(engine)
-        .map_err(Failure::Rejected)?;
+    session.place_check(source, compiled).for_export(engine)?;
     // The check has refused a configuration without one.
     let store = compiled.configuration.shared_store().unwrap_or_default();
 
@@ -51,7 +48,7 @@ pub fn export(
     set_defaults(&mut graph, compiled, is_scheduled)?;
     run_streams_as_lists(&mut graph);
     if let Some(warning) = skipped_period_warning(&graph.settings, dagmar_daemon::clock::wall()) {
-        session.notices().warn(warning);
+        session.warn(warning);
     }
 
     let export_store = ExportStore::open(store, &session.state()?.catalog())?;

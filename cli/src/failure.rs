@@ -37,6 +37,12 @@ impl From<Error> for Failure {
     }
 }
 
+impl From<Diagnostics> for Failure {
+    fn from(diagnostics: Diagnostics) -> Self {
+        Failure::Rejected(diagnostics)
+    }
+}
+
 impl From<RetryRequestError> for Failure {
     fn from(error: RetryRequestError) -> Self {
         match error {

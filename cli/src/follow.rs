@@ -171,9 +171,7 @@ pub fn on_stderr(session: &Session, started: StartedRun) -> Result<RunStatus, Fa
         None,
     )?;
     if let Some(foreground) = foreground {
-        for warning in foreground.finish()?.warnings.iter() {
-            session.notices().warn(warning);
-        }
+        session.warn_all(&foreground.finish()?.warnings);
     }
 
     let summary = session.service.summary(&run)?;
@@ -398,7 +396,7 @@ impl<'a, 'session> Follower<'a, 'session> {
         {
             self.make_room();
             let text = format!("{}: {message}", format_step_path(path));
-            self.display.session.notices().warn(escaped(&text));
+            self.display.session.warn(escaped(&text));
         }
 
         let has_ended = matches!(change, RunChange::Ended { .. });

@@ -73,9 +73,12 @@ fn execute(command_line: CommandLine) -> ExitCode {
     let color = arguments.color;
     let response = Response::new(arguments.response_file.clone(), arguments.response_outline);
     let result = BaseSession::new(color, arguments.namespace.clone())
-        .map(|session| session.with_caller(response.clone(), arguments.globals_dir.clone()))
         .map_err(Failure::from)
-        .and_then(|session| {
+        .and_then(|mut session| {
+            session.response = response.clone();
+            session.globals_dir = arguments.globals_dir.clone();
+            session.on = arguments.address();
+            session.token_file = arguments.token_file.clone();
             commands::execute(&session, arguments)
                 .map_err(|error| error.suggesting(session.namespace_flag()))
         });

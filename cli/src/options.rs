@@ -46,7 +46,7 @@ pub struct ParameterArguments {
     pub(crate) params: Option<PathBuf>,
     /// Configuration file for the executor, catalog, run log store and other services
     #[arg(short, long, value_name = "FILE")]
-    pub config: Option<PathBuf>,
+    pub(crate) config: Option<PathBuf>,
 }
 
 /// Filters for runs. A run must match all of them.

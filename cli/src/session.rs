@@ -49,6 +49,10 @@ pub struct BaseSession {
     pub(crate) response: Response,
     /// The value of `--globals-dir`.
     pub(crate) globals_dir: Option<PathBuf>,
+    /// The cluster that `--on` or the environment names.
+    pub(crate) on: Option<String>,
+    /// The value of `--token-file`.
+    pub(crate) token_file: Option<PathBuf>,
     /// Opened on first use, since many commands do not need it.
     local_backend: Arc<OnceLock<StandaloneBackend>>,
     stderr: Arc<Stderr>,
@@ -170,21 +174,14 @@ impl BaseSession {
             err: Screen::stderr(color),
             response: Response::default(),
             globals_dir: None,
+            on: None,
+            token_file: None,
             local_backend: Arc::default(),
             stderr: Arc::new(Stderr {
                 namespace,
                 ..Stderr::default()
             }),
         })
-    }
-
-    /// The same session with the options of a program that calls the CLI.
-    pub fn with_caller(self, response: Response, globals_dir: Option<PathBuf>) -> Self {
-        BaseSession {
-            response,
-            globals_dir,
-            ..self
-        }
     }
 
     /// The same session, with the working directory as its project even if a directory above it is
@@ -215,27 +212,32 @@ impl BaseSession {
     }
 
     /// The one place that chooses between a cluster and, without an address, the directory.
-    pub fn select(
-        &self,
-        address: Option<&str>,
-        token_file: Option<&Path>,
-    ) -> Result<Session, Error> {
+    pub fn select(&self, address: Option<&str>) -> Result<Session, Error> {
         if let Some(address) = address {
-            return Ok(self.on_cluster(self.connect(address, token_file)?));
+            return Ok(self.on_cluster(self.connect(address)?));
         }
         self.state()?.act_as_sudo_caller();
         self.local()
     }
 
     /// Connects to a cluster, named by a context or by addresses.
-    pub fn connect(&self, address: &str, token_file: Option<&Path>) -> Result<Arc<Client>, Error> {
-        let (addresses, credentials) = contexts::find(address, token_file)?;
+    pub fn connect(&self, address: &str) -> Result<Arc<Client>, Error> {
+        let (addresses, credentials) = contexts::find(address, self.token_file.as_deref())?;
         let namespace = match self.namespace_flag() {
             Some(namespace) => namespace.clone(),
             None => contexts::selected_namespace(address)?,
         };
         let client = Client::connect(&addresses, &credentials)?.in_namespace(namespace);
         Ok(Arc::new(client.with_notices(self.notices())))
+    }
+
+    /// Connects to the selected cluster, or by default to the coordinator on this machine.
+    pub fn connect_or_local(&self) -> Result<(AddressList, Client), Error> {
+        let default_address = format!("127.0.0.1:{DEFAULT_PORT}");
+        let address = self.on.as_deref().unwrap_or(&default_address);
+        let (endpoints, credentials) = contexts::find(address, self.token_file.as_deref())?;
+        let client = Client::connect(&endpoints, &credentials)?;
+        Ok((endpoints, client))
     }
 
     pub fn namespace_flag(&self) -> Option<&Namespace> {
@@ -312,6 +314,17 @@ impl BaseSession {
     /// Prints a line of progress or advice on stderr.
     pub fn hint(&self, text: &str) {
         self.stderr.print(text);
+    }
+
+    /// Prints a warning on stderr, even for a quiet command.
+    pub fn warn(&self, warning: impl Display) {
+        self.notices().warn(warning);
+    }
+
+    pub fn warn_all(&self, warnings: impl IntoIterator<Item = impl Display>) {
+        for warning in warnings {
+            self.warn(warning);
+        }
     }
 
     /// Notices that are printed on stderr.
@@ -458,15 +471,4 @@ pub fn print_lines(lines: impl IntoIterator<Item = impl Display>) -> std::io::Re
 
 pub fn print_json(json: &serde_json::Value) -> std::io::Result<()> {
     print_line(format_args!("{json:#}"))
-}
-
-/// Connects to the coordinator at `on`, or by default to the one on this machine.
-pub fn connect_or_local(
-    on: Option<&str>,
-    token_file: Option<&Path>,
-) -> Result<(AddressList, Client), Error> {
-    let default_address = format!("127.0.0.1:{DEFAULT_PORT}");
-    let (endpoints, credentials) = contexts::find(on.unwrap_or(&default_address), token_file)?;
-    let client = Client::connect(&endpoints, &credentials)?;
-    Ok((endpoints, client))
 }

@@ -92,9 +92,7 @@ pub fn execute(
     }
 
     for warning in &found.warnings {
-        session
-            .notices()
-            .warn(format!("records are missing: {}", escaped(warning)));
+        session.warn(format!("records are missing: {}", escaped(warning)));
     }
 
     if !found.next_page_token.is_empty() {

@@ -164,9 +164,7 @@ fn create(session: &Session, service: &Client, arguments: &BackfillArguments) ->
         request_id: Vec::new(),
     };
     let mut response = service.create_backfill(request.clone())?;
-    for warning in &response.warnings {
-        session.notices().warn(warning);
-    }
+    session.warn_all(&response.warnings);
     if arguments.output == OutputFormat::Table {
         print_plan(session, &response, arguments.max)?;
     }
@@ -215,7 +213,7 @@ pub fn warn_if_still_stale(
     let count = remaining.partitions.len() as u64 + u64::from(remaining.left_out_count);
     if count > 0 {
         let count = format_count(count, "partition");
-        session.notices().warn(format!(
+        session.warn(format!(
             "still stale: {count}; `dagmar backfill --stale --dry-run` says why. If their data is \
              right, `dagmar pipeline adopt --replace` accepts it"
         ));

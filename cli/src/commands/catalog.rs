@@ -245,9 +245,7 @@ fn print_download_report(
     {
         let count = format_count(*skipped, "file");
         let details = details.join("; ");
-        session
-            .notices()
-            .warn(format!("skipped {count}; {message}: {details}"));
+        session.warn(format!("skipped {count}; {message}: {details}"));
     }
 
     if output == OutputFormat::Json {
@@ -304,9 +302,7 @@ fn print_lineage(
         .service
         .lineage(lineage_request(session, file, forward)?)?;
     if lineage.truncated {
-        session
-            .notices()
-            .warn("the lineage is incomplete: the search reached its limit".to_owned());
+        session.warn("the lineage is incomplete: the search reached its limit".to_owned());
     }
 
     let name = display_path(file);
@@ -434,9 +430,7 @@ fn collect_garbage(
         warnings,
         ..
     } = session.service.collect_garbage(request)?;
-    for warning in &warnings {
-        session.notices().warn(warning);
-    }
+    session.warn_all(&warnings);
 
     let verb = if dry_run { "would remove" } else { "removed" };
     match output {

@@ -26,7 +26,7 @@ use crate::failure::{CommandResult, Failure};
 use crate::options::OutputFormat;
 use crate::render::coordinators::{self, id_text, role};
 use crate::run_reference::find_by_name_or_id;
-use crate::session::{BaseSession, connect_or_local, print_json, print_line, print_lines};
+use crate::session::{BaseSession, print_json, print_line, print_lines};
 
 /// How long a command waits for a new coordinator to become a voter.
 const VOTER_TIMEOUT: Duration = Duration::from_secs(60);
@@ -84,14 +84,8 @@ pub enum ClusterAction {
     },
 }
 
-/// Uses the coordinator at `on`, or by default the one on this machine.
-pub fn execute(
-    session: &BaseSession,
-    on: Option<&str>,
-    token_file: Option<&Path>,
-    action: &ClusterAction,
-) -> CommandResult {
-    let (_, client) = connect_or_local(on, token_file)?;
+pub fn execute(session: &BaseSession, action: &ClusterAction) -> CommandResult {
+    let (_, client) = session.connect_or_local()?;
     // A single coordinator without replication lists no members, not even itself.
     let members = client.members()?;
 

@@ -11,7 +11,7 @@ use dagmar_types::formatting::format_count;
 
 use crate::exit::Exit;
 use crate::export_pipeline::export;
-use crate::failure::{CommandResult, Failure};
+use crate::failure::CommandResult;
 use crate::options::{OutputFormat, ParameterArguments};
 use crate::render::text::escaped;
 use crate::session::{BaseSession, print_json, print_line};
@@ -30,7 +30,7 @@ pub struct CompileArguments {
     output: Option<PathBuf>,
     /// Configuration file for the executor, catalog, run log store and other services
     #[arg(short, long, value_name = "FILE")]
-    pub config: Option<PathBuf>,
+    config: Option<PathBuf>,
     /// Print the JSON Schema of pipeline files, for editors
     #[arg(long, conflicts_with_all = ["file", "to", "output", "config"])]
     schema: bool,
@@ -69,14 +69,14 @@ pub fn execute(session: &BaseSession, arguments: &CompileArguments) -> CommandRe
         source.read_variable = None;
         source.project = Default::default();
     }
-    let compiled = source.compile().map_err(Failure::Rejected)?;
+    let compiled = source.compile()?;
     session.print_warnings(&compiled.warnings);
 
     let output = arguments.output.as_deref();
     let engine = match arguments.to {
         CompileTarget::Graph => {
             let check = session.place_check(&source, &compiled);
-            check.for_place(Place::Any).map_err(Failure::Rejected)?;
+            check.for_place(Place::Any)?;
             return write_graph_file(session, &compiled, output);
         }
         CompileTarget::Argo => "Argo",

@@ -53,13 +53,9 @@ pub enum ContextAction {
     },
 }
 
-pub fn execute(
-    session: &BaseSession,
-    token_file: Option<&Path>,
-    action: &ContextAction,
-) -> CommandResult {
+pub fn execute(session: &BaseSession, action: &ContextAction) -> CommandResult {
     match action {
-        ContextAction::Add { name, address } => add(session, name, address, token_file),
+        ContextAction::Add { name, address } => add(session, name, address),
         ContextAction::Set { name } => {
             let namespace = contexts::set_namespace(name, session.namespace_flag())?;
             print_line(format!("context {name} uses namespace {namespace}"))?;
@@ -73,16 +69,12 @@ pub fn execute(
     }
 }
 
-fn add(
-    session: &BaseSession,
-    name: &str,
-    address: &str,
-    token_file: Option<&Path>,
-) -> CommandResult {
+fn add(session: &BaseSession, name: &str, address: &str) -> CommandResult {
     let endpoints = AddressList::parse_target(address)?;
+    let given = GivenToken::find(session.token_file.as_deref())?;
     let Submitter { name: member, role } = match endpoints.first().scheme {
-        Scheme::Direct => join(name, &endpoints, token_file)?,
-        Scheme::Https => save_api_token(name, &endpoints, token_file)?,
+        Scheme::Direct => join(name, &endpoints, given)?,
+        Scheme::Https => save_api_token(name, &endpoints, given)?,
     };
     print_line(format!("joined {endpoints} as {member} ({role})"))?;
     let namespace = contexts::set_namespace(name, session.namespace_flag())?;
@@ -97,9 +89,8 @@ fn add(
 fn save_api_token(
     name: &str,
     url: &AddressList,
-    token_file: Option<&Path>,
+    given: Option<GivenToken>,
 ) -> Result<Submitter, Error> {
-    let given = GivenToken::find(token_file)?;
     let token = given
         .ok_or_else(|| connection::no_api_token_error(&url.first()))?
         .api_token()?;
@@ -112,7 +103,7 @@ fn save_api_token(
 fn join(
     name: &str,
     endpoints: &AddressList,
-    token_file: Option<&Path>,
+    given: Option<GivenToken>,
 ) -> Result<Submitter, Error> {
     let no_token = || {
         Error::new(
@@ -122,7 +113,7 @@ fn join(
         .with_help("dagmar token create submitter --name NAME    on the coordinator's machine")
     };
 
-    let given = GivenToken::find(token_file)?.ok_or_else(no_token)?;
+    let given = given.ok_or_else(no_token)?;
     let token = given.join_token()?.ok_or_else(no_token)?;
     if token.role() == Some(Role::Worker) {
         return Err(

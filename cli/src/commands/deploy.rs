@@ -14,7 +14,7 @@ use dagmar_submission::deployment;
 use dagmar_types::error::{Code, Error};
 
 use crate::exit::Exit;
-use crate::failure::{CommandResult, Failure};
+use crate::failure::CommandResult;
 use crate::options::{OutputFormat, ParameterArguments};
 use crate::render::pipelines as render;
 use crate::session::{Session, print_json, print_lines};
@@ -72,9 +72,7 @@ pub fn execute(session: &Session, arguments: &DeployArguments) -> CommandResult 
     let mut source = deployment::template(source::build(session, file, &arguments.parameters));
     let builder = session.submission_builder();
     builder.load(&mut source)?;
-    let pipeline = builder
-        .compile_deployment(&source)
-        .map_err(Failure::Rejected)?;
+    let pipeline = builder.compile_deployment(&source)?;
     session.print_warnings(&pipeline.warnings);
     let name = arguments.name.clone();
     let response = pipelines.deploy(v1::DeployPipelineRequest {
@@ -85,9 +83,7 @@ pub fn execute(session: &Session, arguments: &DeployArguments) -> CommandResult 
         reset: arguments.reset,
         dry_run: arguments.dry_run,
     })?;
-    for warning in response.warnings.iter() {
-        session.notices().warn(warning);
-    }
+    session.warn_all(&response.warnings);
 
     match arguments.output {
         OutputFormat::Json => print_json(&render::deployment_json(&response))?,

@@ -65,11 +65,12 @@ pub struct DoctorArguments {
 }
 
 /// Also checks a cluster if the command line or the environment names one.
-pub fn execute(
-    session: &BaseSession,
-    cluster: Option<&Client>,
-    arguments: &DoctorArguments,
-) -> CommandResult {
+pub fn execute(session: &BaseSession, arguments: &DoctorArguments) -> CommandResult {
+    let cluster = session
+        .on
+        .as_ref()
+        .map(|_| session.connect_or_local())
+        .transpose()?;
     let version = format!("dagmar {}", env!("CARGO_PKG_VERSION"));
     let mut checks = vec![
         Check::new("version", Ok(version)),
@@ -96,7 +97,7 @@ pub fn execute(
     if let Some(file) = &arguments.file {
         checks.push(Check::new("pipeline", pipeline(session, file)));
     }
-    if let Some(cluster) = cluster {
+    if let Some((_, cluster)) = &cluster {
         checks.extend(cluster_checks(cluster));
     }
 

@@ -56,9 +56,7 @@ pub fn execute(session: &Session, arguments: &ExportArguments) -> CommandResult 
     }
     if let Some(problem) = session.service.result_status(&run)?.problem {
         let state = crate::render::results::problem_text(&problem);
-        session
-            .notices()
-            .warn(format!("tell the recipient that {run} is {state}"));
+        session.warn(format!("tell the recipient that {run} is {state}"));
     }
     print_line(target.display())?;
     Ok(Exit::Success)

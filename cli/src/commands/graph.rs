@@ -125,7 +125,7 @@ fn write_pipeline(
     let file = target.map(Path::new);
     let mut source = source::collect(session, "graph", file, &arguments.parameters)?;
     source.is_graph_only = true;
-    let compiled = source.compile().map_err(Failure::Rejected)?;
+    let compiled = source.compile()?;
     let graph = decode(&compiled.graph)
         .map_err(|error| Error::wrap(Code::Internal, "the graph is corrupt", error))?;
 

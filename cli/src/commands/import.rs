@@ -20,16 +20,11 @@ pub struct ImportArguments {
     source: Option<String>,
     /// Configuration file that specifies the store to import from
     #[arg(short, long, value_name = "FILE", conflicts_with = "source")]
-    pub config: Option<PathBuf>,
+    config: Option<PathBuf>,
 }
 
-/// `cluster` is the address that `--on` or the environment gives.
-pub fn execute(
-    session: &Session,
-    arguments: &ImportArguments,
-    cluster: Option<&str>,
-) -> CommandResult {
-    let runs = match (arguments.source.as_deref(), cluster) {
+pub fn execute(session: &Session, arguments: &ImportArguments) -> CommandResult {
+    let runs = match (arguments.source.as_deref(), &session.on) {
         (None, _) => {
             download::from_store(&configured_store(session, arguments)?, session.directory()?)?
         }

@@ -49,18 +49,7 @@ pub enum LintPlace {
     Any,
 }
 
-/// The cluster that `--on` or the environment selects.
-#[derive(Clone, Copy)]
-pub struct SelectedCluster<'a> {
-    pub(crate) address: &'a str,
-    pub(crate) token_file: Option<&'a Path>,
-}
-
-pub fn execute(
-    session: &BaseSession,
-    arguments: &LintArguments,
-    cluster: Option<SelectedCluster<'_>>,
-) -> CommandResult {
+pub fn execute(session: &BaseSession, arguments: &LintArguments) -> CommandResult {
     let file = arguments.file.as_deref();
     let source = source::collect(session, "lint", file, &arguments.parameters);
     let source = source.map(|source| PipelineSource {
@@ -69,8 +58,8 @@ pub fn execute(
     });
     // The two formats differ in which errors of `collect` end the command.
     match arguments.output {
-        OutputFormat::Table => lint_as_text(session, arguments, cluster, source),
-        OutputFormat::Json => lint_as_json(session, arguments, cluster, source),
+        OutputFormat::Table => lint_as_text(session, arguments, source),
+        OutputFormat::Json => lint_as_json(session, arguments, source),
     }
 }
 
@@ -78,12 +67,11 @@ pub fn execute(
 fn check(
     session: &BaseSession,
     place: Option<LintPlace>,
-    cluster: Option<SelectedCluster<'_>>,
     source: &PipelineSource,
 ) -> Result<CompiledPipeline, Failure> {
-    let pipeline = source.compile().map_err(Failure::Rejected)?;
+    let pipeline = source.compile()?;
     let check = session.place_check(source, &pipeline);
-    let (verdict, is_uploaded) = match (place, cluster) {
+    let (verdict, is_uploaded) = match (place, &session.on) {
         (Some(LintPlace::Any), _) => (check.for_place(Place::Any), false),
         (Some(LintPlace::Cluster), _) | (None, Some(_)) => (check.for_place(Place::Cluster), true),
         (None, None) => (
@@ -95,28 +83,22 @@ fn check(
 
     if is_uploaded {
         let snapshot = CodeSnapshot::list(&session.project, &pipeline.graph, &pipeline.context)?;
-        for warning in snapshot.warnings() {
-            session.notices().warn(warning);
-        }
+        session.warn_all(snapshot.warnings());
     }
-    if let (None, Some(cluster)) = (place, cluster) {
-        check_services(session, cluster, &pipeline)?;
+    if place.is_none() && session.on.is_some() {
+        check_services(session, &pipeline)?;
     }
     Ok(pipeline)
 }
 
 /// Asks the cluster whether it allows the services of a run, if the run selects any.
-fn check_services(
-    session: &BaseSession,
-    cluster: SelectedCluster<'_>,
-    pipeline: &CompiledPipeline,
-) -> Result<(), Failure> {
+fn check_services(session: &BaseSession, pipeline: &CompiledPipeline) -> Result<(), Failure> {
     let settings = decode_settings(&pipeline.graph).unwrap_or_default();
     if *pipeline.configuration == Configuration::default() && settings.notify.is_empty() {
         return Ok(());
     }
 
-    let session = session.select(Some(cluster.address), cluster.token_file)?;
+    let session = session.select(session.on.as_deref())?;
     let submission = session
         .submission_builder()
         .without_code(pipeline.clone())?;
@@ -135,7 +117,6 @@ fn check_services(
 fn lint_as_text(
     session: &BaseSession,
     arguments: &LintArguments,
-    cluster: Option<SelectedCluster<'_>>,
     source: Result<PipelineSource, Error>,
 ) -> CommandResult {
     if let Some(config) = &arguments.parameters.config {
@@ -151,7 +132,7 @@ fn lint_as_text(
     }
 
     let source = source?;
-    let compiled = check(session, arguments.place, cluster, &source)?;
+    let compiled = check(session, arguments.place, &source)?;
     let warnings = terminal::colored(session.out.has_color, |color| {
         compiled.warnings.render(color)
     });
@@ -168,7 +149,6 @@ fn lint_as_text(
 fn lint_as_json(
     session: &BaseSession,
     arguments: &LintArguments,
-    cluster: Option<SelectedCluster<'_>>,
     source: Result<PipelineSource, Error>,
 ) -> CommandResult {
     let source = match source {
@@ -184,7 +164,7 @@ fn lint_as_json(
         Err(error) => return Err(error.into()),
     };
 
-    let (diagnostics, steps, exit) = match check(session, arguments.place, cluster, &source) {
+    let (diagnostics, steps, exit) = match check(session, arguments.place, &source) {
         Ok(compiled) => (compiled.warnings, Some(compiled.step_count), Exit::Success),
         Err(Failure::Rejected(diagnostics)) => (diagnostics, None, Exit::Usage),
         Err(failure) => return Err(failure),

@@ -33,11 +33,7 @@ pub struct LoginArguments {
     id_token_file: Option<PathBuf>,
 }
 
-pub fn execute(
-    session: &BaseSession,
-    arguments: &LoginArguments,
-    on: Option<&str>,
-) -> CommandResult {
+pub fn execute(session: &BaseSession, arguments: &LoginArguments) -> CommandResult {
     let LoginArguments {
         cluster,
         context,
@@ -45,7 +41,7 @@ pub fn execute(
         id_token_file,
     } = arguments;
     let target = LoginTarget::resolve(
-        cluster.as_deref().or(on),
+        cluster.as_deref().or(session.on.as_deref()),
         context.as_deref(),
         ca_file.as_deref(),
     )?;

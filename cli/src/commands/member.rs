@@ -3,8 +3,6 @@
 //! A member is an identity that may call the cluster: a person, an API client or a fleet of
 //! workers. The coordinators are managed with `dagmar cluster` instead.
 
-use std::path::Path;
-
 use clap::{Args, Subcommand};
 use dagmar_api::client::Client;
 use dagmar_proto::convert::role_to_wire;
@@ -17,7 +15,7 @@ use crate::exit::Exit;
 use crate::failure::CommandResult;
 use crate::options::OutputFormat;
 use crate::render::members as render;
-use crate::session::{BaseSession, connect_or_local, print_json, print_line, print_lines};
+use crate::session::{BaseSession, print_json, print_line, print_lines};
 
 #[derive(Clone, Debug, Args)]
 pub struct MemberArguments {
@@ -86,13 +84,8 @@ pub fn parse_role(text: &str) -> Result<Role, UnknownRole> {
     role.ok_or(UnknownRole)
 }
 
-pub fn execute(
-    session: &BaseSession,
-    on: Option<&str>,
-    token_file: Option<&Path>,
-    action: &MemberAction,
-) -> CommandResult {
-    let (_, client) = connect_or_local(on, token_file)?;
+pub fn execute(session: &BaseSession, action: &MemberAction) -> CommandResult {
+    let (_, client) = session.connect_or_local()?;
     match action {
         MemberAction::Ls { output } => {
             let members = client.call(v1::ListIdentitiesRequest {})?.members;

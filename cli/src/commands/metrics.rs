@@ -91,7 +91,7 @@ pub fn execute(session: &Session, arguments: &MetricsArguments) -> CommandResult
     let mut rows = load_rows_for_output(session, &targets, arguments)?;
     for row in rows.iter().filter(|row| !row.error.is_empty()) {
         let step = format!("{}/{}:{}", row.run, row.step, row.attempt);
-        session.notices().warn(format!(
+        session.warn(format!(
             "the metrics of {step} are incomplete: {}",
             row.error
         ));

@@ -57,6 +57,7 @@ use std::path::{Path, PathBuf};
 
 use clap::{ArgMatches, CommandFactory, FromArgMatches, Parser, Subcommand};
 pub use completion::complete_if_requested;
+use dagmar_api::client::contexts;
 use dagmar_server::daemon::CoordinatorArguments;
 use dagmar_standalone::bundle::is_bundle;
 use dagmar_types::error::{Code, Error};
@@ -66,7 +67,7 @@ use crate::bench::{self, BenchArguments};
 use crate::exit::Exit;
 use crate::failure::CommandResult;
 use crate::options::{ColorChoice, OutputFormat};
-use crate::session::{BaseSession, connect_or_local};
+use crate::session::BaseSession;
 
 /// Dagmar runs pipelines on a laptop or a cluster, and records exactly what it ran
 #[derive(Clone, Debug, Parser)]
@@ -90,7 +91,7 @@ pub struct Arguments {
     local: bool,
     /// File containing the token for the cluster. Not needed on the coordinator's machine
     #[arg(long, global = true, value_name = "FILE")]
-    token_file: Option<PathBuf>,
+    pub(crate) token_file: Option<PathBuf>,
     /// Write the JSON result of a run to this file, and leave stdout to the logs of its steps
     #[arg(long, global = true, value_name = "FILE", hide = true)]
     pub(crate) response_file: Option<PathBuf>,
@@ -286,33 +287,25 @@ pub fn execute(session: &BaseSession, mut arguments: Arguments) -> CommandResult
         let error = Error::new(Code::Usage, "--local cannot be used with --on");
         return Err(error.with_help("remove one of the two flags").into());
     }
-    let address = address(&arguments);
-    let on = address.as_deref();
+    let on = session.on.as_deref();
     let has_target = arguments.local || on.is_some();
-    let token_file = arguments.token_file.as_deref();
     let Some(command) = &mut arguments.command else {
         return help::print_intro();
     };
 
-    check_namespace(session, command, on)?;
+    check_namespace(session, command)?;
     let bundle = redirect_to_bundle(command);
     let ignores_cluster = matches!(command.scope(), CommandScope::Directory);
     // Lazy, so that commands such as `compile` neither connect nor open the state directory.
     let with_runs = || match &bundle {
         Some(file) => session.on_bundle(file),
-        None if ignores_cluster => session.select(None, token_file),
-        None => session.select(on, token_file),
+        None if ignores_cluster => session.select(None),
+        None => session.select(on),
     };
 
     match &*command {
         Command::Init(arguments) => init::execute(&with_runs()?, arguments),
-        Command::Lint(arguments) => {
-            let cluster = on.map(|address| lint::SelectedCluster {
-                address,
-                token_file,
-            });
-            lint::execute(session, arguments, cluster)
-        }
+        Command::Lint(arguments) => lint::execute(session, arguments),
         Command::Graph(arguments) => graph::execute(&with_runs()?, arguments),
         Command::Compile(arguments) => compile::execute(session, arguments),
         Command::Wait(arguments) => wait::execute(&with_runs()?, arguments),
@@ -333,7 +326,7 @@ pub fn execute(session: &BaseSession, mut arguments: Arguments) -> CommandResult
         Command::Reproduce(arguments) => reproduce::execute(&with_runs()?, arguments),
         Command::Shell(arguments) => shell::execute(&with_runs()?, arguments),
         Command::Export(arguments) => export::execute(&with_runs()?, arguments),
-        Command::Send(arguments) => send::execute(session, arguments, token_file),
+        Command::Send(arguments) => send::execute(session, arguments),
         Command::Deliver(arguments) => deliver::execute(&with_runs()?, arguments),
         Command::Rm(arguments) => rm::execute(&with_runs()?, arguments),
         Command::Deploy(arguments) => deploy::execute(&with_runs()?, arguments),
@@ -343,42 +336,25 @@ pub fn execute(session: &BaseSession, mut arguments: Arguments) -> CommandResult
         Command::ExecuteStep(arguments) => {
             // Do not search parent directories for a project: on a shared volume, all containers
             // would then use the same state directory.
-            let session = session.detached().select(None, token_file)?;
+            let session = session.detached().select(None)?;
             execute_step::execute(&session, arguments)
         }
         Command::Run(arguments) => run::execute(&with_runs()?, arguments, has_target),
-        Command::Import(arguments) => import::execute(&with_runs()?, arguments, on),
-        Command::Namespace(arguments) => {
-            namespace::execute(session, on, token_file, &arguments.action)
-        }
+        Command::Import(arguments) => import::execute(&with_runs()?, arguments),
+        Command::Namespace(arguments) => namespace::execute(session, &arguments.action),
         Command::Pool(arguments) => pool::execute(&with_runs()?, &arguments.action),
         Command::Coordinator(arguments) => success(dagmar_server::daemon::run(arguments)),
         Command::Worker(arguments) => match &arguments.action {
-            Some(action) => worker::execute(
-                session,
-                on,
-                token_file,
-                &arguments.daemon.namespaces,
-                action,
-            ),
+            Some(action) => worker::execute(session, &arguments.daemon.namespaces, action),
             None => success(dagmar_agent::daemon::run(arguments.daemon.clone())),
         },
-        Command::Cluster(arguments) => cluster::execute(session, on, token_file, &arguments.action),
-        Command::Token(arguments) => token::execute(session, on, token_file, &arguments.action),
-        Command::Member(arguments) => member::execute(session, on, token_file, &arguments.action),
-        Command::Context(arguments) => context::execute(session, token_file, &arguments.action),
-        Command::Login(arguments) => login::execute(session, arguments, on),
+        Command::Cluster(arguments) => cluster::execute(session, &arguments.action),
+        Command::Token(arguments) => token::execute(session, &arguments.action),
+        Command::Member(arguments) => member::execute(session, &arguments.action),
+        Command::Context(arguments) => context::execute(session, &arguments.action),
+        Command::Login(arguments) => login::execute(session, arguments),
         Command::Help(arguments) => help::execute(session, arguments),
-        Command::Doctor(arguments) => {
-            let cluster = on
-                .map(|on| connect_or_local(Some(on), token_file))
-                .transpose()?;
-            doctor::execute(
-                session,
-                cluster.as_ref().map(|(_, client)| client),
-                arguments,
-            )
-        }
+        Command::Doctor(arguments) => doctor::execute(session, arguments),
         Command::Completion(arguments) => completion::execute(arguments),
         Command::Version => help::version(),
         Command::Man(arguments) => completion::man(session, arguments),
@@ -393,13 +369,9 @@ pub fn execute(session: &BaseSession, mut arguments: Arguments) -> CommandResult
 }
 
 /// Refuses `--namespace` for work in the current directory, where it would silently have no effect.
-fn check_namespace(
-    session: &BaseSession,
-    command: &Command,
-    on: Option<&str>,
-) -> Result<(), Error> {
+fn check_namespace(session: &BaseSession, command: &Command) -> Result<(), Error> {
     let is_local = match command.scope() {
-        CommandScope::Directory | CommandScope::Either => on.is_none(),
+        CommandScope::Directory | CommandScope::Either => session.on.is_none(),
         CommandScope::Cluster => false,
         // `compile` prepares later runs, which a user might expect to use the namespace.
         CommandScope::None => matches!(command, Command::Compile(_)),
@@ -481,15 +453,14 @@ fn redirect_to_bundle(command: &mut Command) -> Option<String> {
     Some(file)
 }
 
-/// The cluster that the command line or the environment names.
-fn address(arguments: &Arguments) -> Option<String> {
-    if arguments.local {
-        return None;
+impl Arguments {
+    /// The cluster that the command line or the environment names.
+    pub fn address(&self) -> Option<String> {
+        if self.local {
+            return None;
+        }
+        self.on.clone().or_else(contexts::from_environment)
     }
-    arguments
-        .on
-        .clone()
-        .or_else(dagmar_api::client::contexts::from_environment)
 }
 
 #[cfg(test)]

@@ -3,8 +3,6 @@
 //! A namespace's weight sets its share of busy workers, and its quotas limit what it may use at
 //! once.
 
-use std::path::Path;
-
 use clap::{Args, Subcommand};
 use dagmar_daemon::config::parse_size;
 use dagmar_proto::v1;
@@ -15,7 +13,7 @@ use crate::exit::Exit;
 use crate::failure::CommandResult;
 use crate::options::OutputFormat;
 use crate::render::namespaces as render;
-use crate::session::{BaseSession, connect_or_local, print_json, print_line, print_lines};
+use crate::session::{BaseSession, print_json, print_line, print_lines};
 
 #[derive(Clone, Debug, Args)]
 pub struct NamespaceArguments {
@@ -82,14 +80,8 @@ impl SettingsArguments {
     }
 }
 
-/// Uses the coordinator at `on`, or by default the one on this machine.
-pub fn execute(
-    session: &BaseSession,
-    on: Option<&str>,
-    token_file: Option<&Path>,
-    action: &NamespaceAction,
-) -> CommandResult {
-    let (_, client) = connect_or_local(on, token_file)?;
+pub fn execute(session: &BaseSession, action: &NamespaceAction) -> CommandResult {
+    let (_, client) = session.connect_or_local()?;
     match action {
         NamespaceAction::Create(settings @ SettingsArguments { name, .. }) => {
             client.call(v1::CreateNamespaceRequest {

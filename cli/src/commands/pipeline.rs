@@ -316,7 +316,7 @@ fn warn_of_stale_aliases(session: &Session) {
         .map(|alias| alias.name.as_str())
         .collect();
     if !names.is_empty() {
-        session.notices().warn(format!(
+        session.warn(format!(
             "stale aliases: {}; move each with `dagmar catalog alias NAME RUN` before you rebuild its readers",
             names.join(", ")
         ));
@@ -333,9 +333,7 @@ fn roll_back_release(
         reset: arguments.reset,
         request_id: request_id_bytes(new_request_id()?),
     })?;
-    for warning in &response.warnings {
-        session.notices().warn(warning);
-    }
+    session.warn_all(&response.warnings);
     warn_of_stale_aliases(session);
 
     let lines = releases::rollback(&response);
@@ -358,9 +356,7 @@ fn adopt(session: &Session, service: &Client, arguments: &AdoptArguments) -> Res
         dry_run: arguments.dry_run,
     };
     let response = service.call_slow(request.clone())?;
-    for warning in &response.warnings {
-        session.notices().warn(warning);
-    }
+    session.warn_all(&response.warnings);
 
     let lines = adoptions::report(&request, &response);
     Ok(Report {
@@ -373,9 +369,7 @@ fn remove(session: &Session, service: &Client, name: &str) -> Result<Report, Err
     // Not repeated: a second call would report that the pipeline does not exist.
     let request = v1::RemovePipelineRequest { name: name.into() };
     let warnings = service.call(request)?.warnings;
-    for warning in &warnings {
-        session.notices().warn(warning);
-    }
+    session.warn_all(&warnings);
     Ok(Report {
         json: json!({ "name": name, "warnings": warnings }),
         lines: vec![format!("removed pipeline {}", escaped(name))],

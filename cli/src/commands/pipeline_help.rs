@@ -13,7 +13,7 @@ use dagmar_types::graph;
 
 use super::{Arguments, Command};
 use crate::exit::Exit;
-use crate::failure::{CommandResult, Failure};
+use crate::failure::CommandResult;
 use crate::options::ParameterArguments;
 use crate::render::pipeline_help;
 use crate::session::{BaseSession, print_lines};
@@ -63,7 +63,7 @@ fn print(session: &BaseSession, file: &Path, parameters: ParameterArguments) -> 
     source.is_graph_only = true;
 
     let signature = session.python.load(&mut source)?;
-    let compiled = source.compile().map_err(Failure::Rejected)?;
+    let compiled = source.compile()?;
     let graph =
         graph::decode(&compiled.graph).map_err(|error| Error::from_cause(Code::Internal, error))?;
 

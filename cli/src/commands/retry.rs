@@ -189,7 +189,7 @@ fn retry_options(
 fn warn_if_not_counted(session: &Session, run: &RunId) -> Result<(), Error> {
     let context = session.service.run_log(run)?.record.context;
     if let Some(reason) = context.reason_not_counted() {
-        session.notices().warn(format!(
+        session.warn(format!(
             "{run} does not count, and triggers nothing: {reason}"
         ));
     }

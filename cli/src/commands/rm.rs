@@ -50,9 +50,7 @@ pub fn execute(session: &Session, arguments: &RemoveArguments) -> CommandResult 
         policy: arguments.runs.is_empty().then(|| policy(arguments)),
         dry_run: arguments.dry_run,
     })?;
-    for warning in removed.warnings.iter() {
-        session.notices().warn(warning);
-    }
+    session.warn_all(&removed.warnings);
 
     let retained = removed.retained_blob_count;
     if retained > 0 {

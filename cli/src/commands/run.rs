@@ -142,7 +142,7 @@ pub fn execute(session: &Session, arguments: &RunArguments, has_target: bool) ->
         .submission_builder()
         .with_options(run_options(arguments)?)?;
     let (source, recorded_step) = load_source(session, &builder, arguments)?;
-    let mut pipeline = builder.compile(&source).map_err(Failure::Rejected)?;
+    let mut pipeline = builder.compile(&source)?;
     // If the configuration selects another engine, such as Argo, write its workflow instead.
     if builder.needs_export(&pipeline) && !arguments.dry_run {
         check_export_flags(session, arguments)?;
@@ -166,9 +166,7 @@ pub fn execute(session: &Session, arguments: &RunArguments, has_target: bool) ->
         }
         pipeline = builder.select_step(&source, pipeline, step, recorded_step)?;
     }
-    builder
-        .check_place(&source, &pipeline)
-        .map_err(Failure::Rejected)?;
+    builder.check_place(&source, &pipeline)?;
     force_steps(&builder, &mut pipeline, arguments)?;
 
     // A command or a function on the command line becomes an inline pipeline of one step. The

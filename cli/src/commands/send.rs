@@ -3,8 +3,6 @@
 //! The run must have stopped. Its successful steps keep their results, and the cluster executes the
 //! rest. [`Transfer`] does the work; this module reports it and then follows the run.
 
-use std::path::Path;
-
 use clap::Args;
 use dagmar_standalone::send::Transfer;
 
@@ -32,13 +30,9 @@ pub struct SendArguments {
     verbosity: VerbosityArguments,
 }
 
-pub fn execute(
-    session: &BaseSession,
-    arguments: &SendArguments,
-    token_file: Option<&Path>,
-) -> CommandResult {
+pub fn execute(session: &BaseSession, arguments: &SendArguments) -> CommandResult {
     let cluster_name = &*arguments.context;
-    let cluster = session.connect(cluster_name, token_file)?;
+    let cluster = session.connect(cluster_name)?;
     session.set_quiet(arguments.verbosity.quiet);
     let local = session.local()?;
     let run = local.resolve_run("send", &arguments.run)?;

@@ -3,8 +3,6 @@
 //! A join token is short-lived, and is exchanged for a client certificate by a user or a worker. An
 //! API token (`--for`) is itself the credential, and is sent with each request.
 
-use std::path::Path;
-
 use clap::{Args, Subcommand};
 use dagmar_api::client::Client;
 use dagmar_api::client::connection::{Address, Scheme};
@@ -25,7 +23,7 @@ use crate::exit::Exit;
 use crate::failure::CommandResult;
 use crate::options::OutputFormat;
 use crate::render::members as render;
-use crate::session::{BaseSession, connect_or_local, print_json, print_line, print_lines};
+use crate::session::{BaseSession, print_json, print_line, print_lines};
 
 const SECONDS_PER_HOUR: u64 = 3_600;
 const SECONDS_PER_DAY: u64 = 24 * SECONDS_PER_HOUR;
@@ -104,14 +102,8 @@ pub struct CreateArguments {
     output: OutputFormat,
 }
 
-/// Calls the coordinator at `on`, or by default the one on this machine.
-pub fn execute(
-    session: &BaseSession,
-    on: Option<&str>,
-    token_file: Option<&Path>,
-    action: &TokenAction,
-) -> CommandResult {
-    let (endpoints, client) = connect_or_local(on, token_file)?;
+pub fn execute(session: &BaseSession, action: &TokenAction) -> CommandResult {
+    let (endpoints, client) = session.connect_or_local()?;
     match action {
         TokenAction::Create(arguments) => {
             return create(session, &client, &endpoints.first(), arguments);

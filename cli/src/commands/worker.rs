@@ -2,8 +2,6 @@
 
 mod scale;
 
-use std::path::Path;
-
 use clap::{Args, Subcommand};
 use dagmar_agent::daemon::WorkerArguments;
 use dagmar_api::WorkerRegistry;
@@ -16,7 +14,7 @@ use crate::failure::CommandResult;
 use crate::options::OutputFormat;
 use crate::render::workers::{self, id_text};
 use crate::run_reference::find_by_name_or_id;
-use crate::session::{BaseSession, connect_or_local, print_json, print_line, print_lines};
+use crate::session::{BaseSession, print_json, print_line, print_lines};
 
 #[derive(Clone, Debug, Args)]
 #[command(args_conflicts_with_subcommands = true, subcommand_negates_reqs = true)]
@@ -59,19 +57,16 @@ pub enum WorkerAction {
     Scale(Box<scale::ScaleArguments>),
 }
 
-/// Uses the coordinator at `on`, or by default the one on this machine.
 pub fn execute(
     session: &BaseSession,
-    on: Option<&str>,
-    token_file: Option<&Path>,
     namespaces: &[Namespace],
     action: &WorkerAction,
 ) -> CommandResult {
-    let connect = || connect_or_local(on, token_file).map(|(_, client)| client);
+    let connect = || session.connect_or_local().map(|(_, client)| client);
 
     match action {
         WorkerAction::Scale(arguments) => {
-            return scale::execute(session, on, token_file, namespaces, arguments);
+            return scale::execute(session, namespaces, arguments);
         }
         WorkerAction::Ls {
             prefix,

@@ -38,9 +38,7 @@ pub fn warn(session: &Session, run: &RunId) {
     {
         return;
     }
-    for warning in warnings {
-        session.notices().warn(warning);
-    }
+    session.warn_all(warnings);
 }
 
 /// `name` is that of a global, or `$NAME` for an environment variable.

@@ -62,9 +62,7 @@ pub(super) fn report_end(
     if exit == Exit::Success && completion.has_output && has_default_options {
         session.hint(&format!("  logs   dagmar logs {run}"));
     }
-    for warning in &completion.warnings {
-        session.notices().warn(warning);
-    }
+    session.warn_all(&completion.warnings);
     warn_if_stale(session, run);
     changed_globals::warn(session, run);
 
@@ -104,7 +102,7 @@ fn warn_about_changed_files(session: &Session, completion: &CompletedRun) {
 
 fn warn_with(session: &Session, lines: &[String]) {
     if !lines.is_empty() {
-        session.notices().warn(lines.join("\n"));
+        session.warn(lines.join("\n"));
     }
 }
 
@@ -113,7 +111,7 @@ fn warn_if_stale(session: &Session, run: &RunId) {
     let response = session.service.result_status(run).unwrap_or_default();
     if let Some(problem) = response.problem.filter(|problem| problem.stale) {
         let state = render::results::problem_text(&problem);
-        session.notices().warn(format!("{run} is {state}"));
+        session.warn(format!("{run} is {state}"));
     }
 }
 

@@ -74,7 +74,7 @@ pub fn alias(
         .set_alias(request, &user::submitter().name)?;
     let alias = response.alias.unwrap_or_default();
     if let Some(problem) = &alias.problem {
-        session.notices().warn(format!(
+        session.warn(format!(
             "{} is {}",
             alias.run_id,
             render::problem_text(problem)
@@ -115,9 +115,7 @@ pub fn invalidate(
     let response = session
         .service
         .invalidate(request, &user::submitter().name)?;
-    for warning in &response.warnings {
-        session.notices().warn(warning);
-    }
+    session.warn_all(&response.warnings);
 
     if format == OutputFormat::Json {
         return Ok(print_json(&render::invalidation_json(&run, &response))?);

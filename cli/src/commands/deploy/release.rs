@@ -72,9 +72,7 @@ pub fn execute(session: &Session, arguments: &DeployArguments, directory: &Path)
         request_id: Vec::new(),
     })?;
 
-    for warning in &response.warnings {
-        session.notices().warn(warning);
-    }
+    session.warn_all(&response.warnings);
     match arguments.output {
         OutputFormat::Json => print_json(&render::deployment_json(&response))?,
         OutputFormat::Table => {

@@ -61,14 +61,12 @@ impl<'a> DownstreamRebuild<'a> {
         }
         // Only warn, because the retry may count as a build even if the original run did not.
         if let Some(reason) = context.reason_not_counted() {
-            session.notices().warn(format!(
+            session.warn(format!(
                 "{} did not count ({reason}); unless its retry does, it repairs nothing",
                 record.run_id
             ));
         }
-        for warning in &preview.warnings {
-            session.notices().warn(warning);
-        }
+        session.warn_all(&preview.warnings);
         Ok(DownstreamRebuild {
             session,
             service,
@@ -116,9 +114,7 @@ impl<'a> DownstreamRebuild<'a> {
             };
             // The repair has succeeded, even if too much is stale for one plan.
             if let Err(error) = backfill::warn_if_still_stale(session, self.service, request) {
-                session
-                    .notices()
-                    .warn(format!("cannot tell what is still stale: {error}"));
+                session.warn(format!("cannot tell what is still stale: {error}"));
             }
         }
         Ok(exit)
@@ -152,7 +148,7 @@ impl<'a> DownstreamRebuild<'a> {
         let run = &self.record.run_id;
         let context = session.service.run_log(run)?.record.context;
         if let Some(reason) = context.reason_not_counted() {
-            session.notices().warn(format!(
+            session.warn(format!(
                 "nothing was rebuilt from {run}, which does not count: {reason}"
             ));
             session.hint(&self.new_run_help());

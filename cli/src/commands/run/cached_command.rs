@@ -129,7 +129,7 @@ pub fn execute(session: &Session, arguments: &RunArguments) -> CommandResult {
 
     // The user has not asked for this pipe, and would otherwise never learn why nothing is cached.
     if was_input_idle && attached::is_input_idle() && !explains && !verbosity.quiet {
-        session.notices().warn(OPEN_STDIN_WARNING);
+        session.warn(OPEN_STDIN_WARNING);
     }
     Ok(exit)
 }
@@ -145,10 +145,8 @@ fn compile(
     let inline = single_command::cached_command(&arguments.command, directory, keys);
     let file = PipelineFile::inline(inline.name, inline.text);
     let source = source::build(session, file, &arguments.parameters);
-    let mut pipeline = builder.compile(&source).map_err(Failure::Rejected)?;
-    builder
-        .check_place(&source, &pipeline)
-        .map_err(Failure::Rejected)?;
+    let mut pipeline = builder.compile(&source)?;
+    builder.check_place(&source, &pipeline)?;
     super::force_steps(builder, &mut pipeline, arguments)?;
 
     let mut graph =
@@ -208,9 +206,7 @@ fn run(
         _ => return follow::report(session, completion, options),
     };
 
-    for warning in &completion.warnings {
-        session.notices().warn(warning);
-    }
+    session.warn_all(&completion.warnings);
     if explains && let Some(cache) = &only_step(session, run)?.metadata.cache {
         let advice = dagmar_cache::advice::find(&*session.service, run);
         let mut lines = render::cached_command::lines(run, cache);

@@ -137,7 +137,7 @@ fn given_parameters(arguments: &RunArguments) -> Result<ParameterTexts, Failure>
         arguments: overrides.parameters,
         ..PipelineSource::default()
     };
-    let texts = source.given_texts().map_err(Failure::Rejected)?;
+    let texts = source.given_texts()?;
     Ok(texts.into_iter().collect())
 }
 

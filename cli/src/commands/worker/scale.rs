@@ -3,8 +3,6 @@
 //! This module only translates the flags for the `Autoscaler`, which polls the cluster's queue and
 //! submits jobs that run `dagmar worker`.
 
-use std::path::Path;
-
 use clap::Args;
 use dagmar_api::client::connection::{Address, Scheme};
 use dagmar_api::client::contexts;
@@ -18,7 +16,7 @@ use dagmar_types::time::Span;
 
 use crate::exit::Exit;
 use crate::failure::CommandResult;
-use crate::session::{BaseSession, connect_or_local, print_line};
+use crate::session::{BaseSession, print_line};
 
 #[derive(Clone, Debug, Args)]
 pub struct ScaleArguments {
@@ -100,13 +98,11 @@ fn group_name(text: &str) -> Result<String, InvalidGroupName> {
 /// Starts workers until it receives a signal. Running workers exit on their own.
 pub fn execute(
     session: &BaseSession,
-    on: Option<&str>,
-    token_file: Option<&Path>,
     namespaces: &[Namespace],
     arguments: &ScaleArguments,
 ) -> CommandResult {
     let namespace = match namespaces {
-        [] => contexts::selected_namespace(on.unwrap_or_default())?,
+        [] => contexts::selected_namespace(session.on.as_deref().unwrap_or_default())?,
         [only] => only.clone(),
         _ => {
             return Err(
@@ -117,7 +113,7 @@ pub fn execute(
         }
     };
 
-    let (endpoints, client) = connect_or_local(on, token_file)?;
+    let (endpoints, client) = session.connect_or_local()?;
     let mut autoscaler = Autoscaler::new(
         client,
         arguments.with.clone(),
