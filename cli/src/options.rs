@@ -112,18 +112,12 @@ impl StateChoice {
     }
 }
 
-#[derive(Debug, PartialEq, Eq, thiserror::Error)]
-pub enum InvalidValue {
-    #[error("expected a duration or date such as 12h, 7d, 2026-12-24 or 2026-12-24T08:00:00Z")]
-    Time,
-    #[error("expected a duration such as 90s, 10m or 2h")]
-    Duration,
-    #[error("expected a size such as 500MB, 20GB or 1.5TB")]
-    Size,
-}
+const INVALID_TIME: &str =
+    "expected a duration or date such as 12h, 7d, 2026-12-24 or 2026-12-24T08:00:00Z";
+const INVALID_DURATION: &str = "expected a duration such as 90s, 10m or 2h";
 
 /// Parses a point in time, or a duration such as `12h`, which means that long ago.
-pub fn parse_since(text: &str) -> Result<WallTime, InvalidValue> {
+pub fn parse_since(text: &str) -> Result<WallTime, &'static str> {
     let now = jiff::Zoned::now();
     let since = if let Ok(span) = text.parse::<jiff::Span>()
         && let Ok(earlier) = now.checked_sub(span)
@@ -136,30 +130,30 @@ pub fn parse_since(text: &str) -> Result<WallTime, InvalidValue> {
     } else if text.contains('[') {
         // The text names an unknown time zone, as in `2026-12-24T08:00[No/Where]`. The next branch
         // would ignore the zone.
-        return Err(InvalidValue::Time);
+        return Err(INVALID_TIME);
     } else {
         // Local time is tried last, because jiff's civil types accept an offset and discard it. A
         // date without a time means midnight.
-        let local: jiff::civil::DateTime = text.parse().map_err(|_| InvalidValue::Time)?;
+        let local: jiff::civil::DateTime = text.parse().map_err(|_| INVALID_TIME)?;
         let zoned = local.to_zoned(now.time_zone().clone());
-        zoned.map_err(|_| InvalidValue::Time)?.timestamp()
+        zoned.map_err(|_| INVALID_TIME)?.timestamp()
     };
     Ok(WallTime(since.as_microsecond()))
 }
 
-pub fn parse_duration(text: &str) -> Result<Span, InvalidValue> {
+pub fn parse_duration(text: &str) -> Result<Span, &'static str> {
     // Accept whatever a pipeline file does. jiff adds forms such as `1h30m`, but refuses days.
     if let Some(span) = Span::parse(text) {
         return Ok(span);
     }
 
-    let signed: jiff::SignedDuration = text.parse().map_err(|_| InvalidValue::Duration)?;
-    let duration = std::time::Duration::try_from(signed).map_err(|_| InvalidValue::Duration)?;
+    let signed: jiff::SignedDuration = text.parse().map_err(|_| INVALID_DURATION)?;
+    let duration = std::time::Duration::try_from(signed).map_err(|_| INVALID_DURATION)?;
     Ok(Span::from(duration))
 }
 
-pub fn parse_size(text: &str) -> Result<u64, InvalidValue> {
-    parse_bytes(text).ok_or(InvalidValue::Size)
+pub fn parse_size(text: &str) -> Result<u64, &'static str> {
+    parse_bytes(text).ok_or("expected a size such as 500MB, 20GB or 1.5TB")
 }
 
 #[cfg(test)]

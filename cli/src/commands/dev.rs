@@ -157,18 +157,12 @@ fn name_of(signal: Signal) -> &'static str {
         .map_or("a signal", |(name, _)| name)
 }
 
-#[derive(Debug, thiserror::Error)]
-#[error("expected one of {}", signal_names())]
-pub struct UnknownSignal;
-
-fn signal_names() -> String {
-    SIGNALS.map(|(name, _)| name).join(", ")
-}
-
 /// Parses `KILL`, `SIGKILL` or `kill`.
-pub fn parse_signal(text: &str) -> Result<Signal, UnknownSignal> {
+pub fn parse_signal(text: &str) -> Result<Signal, &'static str> {
     let upper = text.to_ascii_uppercase();
     let name = upper.strip_prefix("SIG").unwrap_or(&upper);
     let found = SIGNALS.iter().find(|(known, _)| *known == name);
-    found.map(|(_, signal)| *signal).ok_or(UnknownSignal)
+    found
+        .map(|(_, signal)| *signal)
+        .ok_or("expected one of KILL, TERM, STOP, CONT, INT, HUP")
 }

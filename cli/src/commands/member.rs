@@ -74,14 +74,10 @@ impl RoleScope {
     }
 }
 
-#[derive(Debug, thiserror::Error)]
-#[error("expected worker, viewer, submitter, operator or admin")]
-pub struct UnknownRole;
-
-pub fn parse_role(text: &str) -> Result<Role, UnknownRole> {
+pub fn parse_role(text: &str) -> Result<Role, &'static str> {
     // `Peer` is the role of coordinators, and cannot be granted.
     let role = Role::parse(text).filter(|role| *role != Role::Peer);
-    role.ok_or(UnknownRole)
+    role.ok_or("expected worker, viewer, submitter, operator or admin")
 }
 
 pub fn execute(session: &BaseSession, action: &MemberAction) -> CommandResult {

@@ -128,31 +128,21 @@ pub fn execute(session: &BaseSession, action: &NamespaceAction) -> CommandResult
     Ok(Exit::Success)
 }
 
-#[derive(Debug, thiserror::Error)]
-enum InvalidQuota {
-    #[error("expected a number such as 8 or 0.5, or `unlimited`")]
-    Cpus,
-    #[error("expected a whole number, or `unlimited`")]
-    Count,
-    #[error("expected a size such as 64GB, or `unlimited`")]
-    Memory,
-}
-
-fn parse_cpus(text: &str) -> Result<v1::QuotaLimit, InvalidQuota> {
+fn parse_cpus(text: &str) -> Result<v1::QuotaLimit, &'static str> {
     let cpu_millis = text
         .parse::<f64>()
         .ok()
         .filter(|cpus| cpus.is_finite() && *cpus >= 0.0)
         .map(|cpus| (cpus * 1_000.0).round() as u64);
-    quota_limit(text, cpu_millis).ok_or(InvalidQuota::Cpus)
+    quota_limit(text, cpu_millis).ok_or("expected a number such as 8 or 0.5, or `unlimited`")
 }
 
-fn parse_count(text: &str) -> Result<v1::QuotaLimit, InvalidQuota> {
-    quota_limit(text, text.parse().ok()).ok_or(InvalidQuota::Count)
+fn parse_count(text: &str) -> Result<v1::QuotaLimit, &'static str> {
+    quota_limit(text, text.parse().ok()).ok_or("expected a whole number, or `unlimited`")
 }
 
-fn parse_memory(text: &str) -> Result<v1::QuotaLimit, InvalidQuota> {
-    quota_limit(text, parse_size(text).ok()).ok_or(InvalidQuota::Memory)
+fn parse_memory(text: &str) -> Result<v1::QuotaLimit, &'static str> {
+    quota_limit(text, parse_size(text).ok()).ok_or("expected a size such as 64GB, or `unlimited`")
 }
 
 /// `limit` is the number that `text` was parsed to, if any. The only valid text without a number is

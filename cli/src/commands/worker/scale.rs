@@ -82,15 +82,11 @@ pub struct ScaleArguments {
     scheduler_arguments: Vec<String>,
 }
 
-#[derive(Debug, thiserror::Error)]
-#[error("expected 1 to 30 lowercase letters or digits")]
-struct InvalidGroupName;
-
 /// Job names must also be valid Kubernetes names.
-fn group_name(text: &str) -> Result<String, InvalidGroupName> {
+fn group_name(text: &str) -> Result<String, &'static str> {
     let is_allowed = |character: char| character.is_ascii_lowercase() || character.is_ascii_digit();
     if !(1..=30).contains(&text.len()) || !text.chars().all(is_allowed) {
-        return Err(InvalidGroupName);
+        return Err("expected 1 to 30 lowercase letters or digits");
     }
     Ok(text.to_owned())
 }

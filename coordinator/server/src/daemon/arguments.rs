@@ -227,32 +227,14 @@ impl CoordinatorArguments {
     }
 }
 
-#[derive(Debug, thiserror::Error)]
-enum ArgumentError {
-    #[error("{}", advice(.0))]
-    WatchedPrefix(Error),
-    #[error("expected a duration such as 30d, 12h or 90s")]
-    Duration,
-    #[error("expected a duration from 300ms to 10s")]
-    ElectionTimeout,
-    #[error("expected a duration of at least 1s, such as 60s or 5m")]
-    StallTimeout,
-    #[error("expected an address such as 127.0.0.1:7420, localhost:7420 or 0.0.0.0:7420")]
-    ListenAddress,
+/// The error leaves out the message, since clap names the invalid value itself.
+fn parse_watched_prefix(text: &str) -> Result<Granted<WatchedPrefix>, String> {
+    Granted::parse(text, WatchedPrefix::parse)
+        .map_err(|error| [error.details, error.help].concat().join("; "))
 }
 
-/// Leaves out the message, since clap names the invalid value itself.
-fn advice(error: &Error) -> String {
-    let lines = [error.details.as_slice(), error.help.as_slice()].concat();
-    lines.join("; ")
-}
-
-fn parse_watched_prefix(text: &str) -> Result<Granted<WatchedPrefix>, ArgumentError> {
-    Granted::parse(text, WatchedPrefix::parse).map_err(ArgumentError::WatchedPrefix)
-}
-
-fn parse_duration(text: &str) -> Result<Span, ArgumentError> {
-    Span::parse_with_unit(text).ok_or(ArgumentError::Duration)
+fn parse_duration(text: &str) -> Result<Span, &'static str> {
+    Span::parse_with_unit(text).ok_or("expected a duration such as 30d, 12h or 90s")
 }
 
 fn parse_state_limit(text: &str) -> Result<u64, &'static str> {
@@ -266,9 +248,9 @@ fn parse_run_id(text: &str) -> Result<Granted<RunId>, Error> {
     Granted::parse(text, check_run_id)
 }
 
-fn parse_election_timeout(text: &str) -> Result<Span, ArgumentError> {
+fn parse_election_timeout(text: &str) -> Result<Span, &'static str> {
     let span = Span::parse_with_unit(text).filter(|span| ELECTION_TIMEOUT_RANGE.contains(span));
-    span.ok_or(ArgumentError::ElectionTimeout)
+    span.ok_or("expected a duration from 300ms to 10s")
 }
 
 fn parse_request_memory(text: &str) -> Result<u64, &'static str> {
@@ -280,13 +262,13 @@ fn parse_request_memory(text: &str) -> Result<u64, &'static str> {
     }
 }
 
-fn parse_stall_timeout(text: &str) -> Result<Span, ArgumentError> {
+fn parse_stall_timeout(text: &str) -> Result<Span, &'static str> {
     let span = Span::parse_with_unit(text).filter(|span| *span >= Span::from_secs(1));
-    span.ok_or(ArgumentError::StallTimeout)
+    span.ok_or("expected a duration of at least 1s, such as 60s or 5m")
 }
 
 /// Parses a listen address. The port defaults to the standard one, the host to all interfaces.
-fn parse_listen_address(text: &str) -> Result<SocketAddr, ArgumentError> {
+fn parse_listen_address(text: &str) -> Result<SocketAddr, &'static str> {
     // A number alone would be read as the four bytes of an address.
     let text = match text.strip_prefix(':').unwrap_or(text) {
         port if port.parse::<u16>().is_ok() => format!("0.0.0.0:{port}"),
@@ -297,5 +279,5 @@ fn parse_listen_address(text: &str) -> Result<SocketAddr, ArgumentError> {
         .or_else(|_| (&*text, DEFAULT_PORT).to_socket_addrs())
         .ok()
         .and_then(|mut resolved| resolved.next());
-    resolved.ok_or(ArgumentError::ListenAddress)
+    resolved.ok_or("expected an address such as 127.0.0.1:7420, localhost:7420 or 0.0.0.0:7420")
 }
