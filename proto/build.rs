@@ -41,6 +41,21 @@ const FILES: &[&str] = &[
     "dagmar/v1/login.proto",
 ];
 
+/// The CLI prints these as JSON, field for field.
+const PRINTED_MESSAGES: &[&str] = &[
+    "AdoptResponse",
+    "BackfillFailures",
+    "Difference",
+    "FileVersion",
+    "GetMaintenanceResponse",
+    "OpenRun",
+    "PartitionCounts",
+    "ReleasedPipeline",
+    "ReproductionCaveat",
+    "RunLink",
+    "UncomparedLog",
+];
+
 fn main() -> Result<(), Box<dyn Error>> {
     for file in FILES {
         println!("cargo::rerun-if-changed={file}");
@@ -70,6 +85,12 @@ fn main() -> Result<(), Box<dyn Error>> {
     // Most steps have none, and should not pay for its size.
     for message in ["NodeRecord", "Outcome", "TimelineRow"] {
         config.boxed(format!(".dagmar.v1.{message}.metadata"));
+    }
+    for message in PRINTED_MESSAGES {
+        config.message_attribute(
+            format!(".dagmar.v1.{message}"),
+            "#[derive(serde::Serialize)]",
+        );
     }
     use_shared_types(&mut config, &descriptors);
     config.compile_fds(descriptors)?;

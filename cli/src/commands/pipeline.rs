@@ -360,7 +360,7 @@ fn adopt(session: &Session, service: &Client, arguments: &AdoptArguments) -> Res
 
     let lines = adoptions::report(&request, &response);
     Ok(Report {
-        json: adoptions::report_json(&response),
+        json: json!(response),
         lines: lines.iter().map(|line| session.suggesting(line)).collect(),
     })
 }

@@ -64,16 +64,6 @@ pub fn report(request: &v1::AdoptRequest, response: &v1::AdoptResponse) -> Vec<S
     lines
 }
 
-pub fn report_json(response: &v1::AdoptResponse) -> Json {
-    json!({
-        "partitions": response.partitions,
-        "changed_count": response.changed_count,
-        "built_count": response.built_count,
-        "stale_count": response.stale_count,
-        "warnings": response.warnings,
-    })
-}
-
 pub fn json(adoption: &v1::Adoption) -> Json {
     json!({
         "partitions": adoption.partitions,

@@ -225,11 +225,6 @@ fn missing_json(missing: &v1::MissingResults) -> Json {
 }
 
 pub fn json(backfill: &v1::Backfill) -> Json {
-    let failures: Vec<Json> = backfill
-        .failures
-        .iter()
-        .map(|failures| json!({ "pipeline": failures.pipeline, "partitions": failures.partitions }))
-        .collect();
     json!({
         "id": backfill.id,
         "pipeline": non_empty(&backfill.pipeline),
@@ -248,7 +243,7 @@ pub fn json(backfill: &v1::Backfill) -> Json {
         "running": backfill.running,
         "succeeded": backfill.succeeded,
         "failed": backfill.failed,
-        "failures": failures,
+        "failures": backfill.failures,
         "blocked": backfill.blocked,
         "blocked_reason": non_empty(&backfill.blocked_reason),
         "pause_reason": non_empty(&backfill.pause_reason),

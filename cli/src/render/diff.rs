@@ -193,18 +193,13 @@ fn cause_line(cause: &Cause) -> String {
 
 pub fn to_json(diff: &DiffRunsResponse) -> Json {
     let steps = diff.steps.iter().map(|step| {
-        let differences = Json::from_iter(step.differences.iter().map(difference_json));
         json!({
             "path": step.path,
-            "differences": differences,
+            "differences": step.differences,
             "causes": Json::from_iter(step.causes.iter().map(cause_json)),
             "omitted_causes": step.omitted_cause_count,
         })
     });
-    let logs = diff
-        .uncompared_logs
-        .iter()
-        .map(|log| json!({ "step": log.step, "reason": log.reason }));
     json!({
         "causes": Json::from_iter(diff.causes.iter().map(cause_json)),
         "steps": Json::from_iter(steps),
@@ -212,20 +207,16 @@ pub fn to_json(diff: &DiffRunsResponse) -> Json {
         "omitted_causes": diff.omitted_cause_count,
         "untraced_steps": diff.untraced_steps,
         "uncompared_steps": diff.uncompared_step_count,
-        "uncompared_logs": Json::from_iter(logs),
+        "uncompared_logs": diff.uncompared_logs,
         "steps_with_other_stderr": diff.steps_with_other_stderr,
         "ignored_paths": diff.ignored_paths,
     })
 }
 
-fn difference_json(difference: &Difference) -> Json {
-    json!({ "subject": difference.subject, "left": difference.left, "right": difference.right })
-}
-
 fn cause_json(cause: &Cause) -> Json {
     let kind = cause.kind().as_str_name();
     let relevance = cause.relevance().as_str_name();
-    let mut json = difference_json(&cause.difference.clone().unwrap_or_default());
+    let mut json = json!(cause.difference.clone().unwrap_or_default());
     json["kind"] = json!(kind.trim_start_matches("CAUSE_KIND_").to_lowercase());
     json["relevance"] = json!(relevance.trim_start_matches("RELEVANCE_").to_lowercase());
     json["name"] = json!(cause.name);
@@ -243,9 +234,12 @@ pub fn line(difference: &Difference) -> String {
 
 /// `"eu" → "us"`
 pub fn values(values: [&Option<String>; 2]) -> String {
-    let text = |value: &Option<String>| match value {
+    values.map(|value| value_text(value.as_deref())).join(" → ")
+}
+
+pub fn value_text(value: Option<&str>) -> String {
+    match value {
         None => "none".to_owned(),
         Some(value) => truncate(&escaped(value.trim_end()), VALUE_WIDTH_MAX),
-    };
-    values.map(text).join(" → ")
+    }
 }

@@ -206,27 +206,13 @@ fn step_json(step: &v1::LineageStep) -> Json {
     })
 }
 
-fn version_json(version: &v1::FileVersion) -> Json {
-    json!({ "run_id": version.run_id, "step": version.step, "sha256": version.sha256 })
-}
-
-fn link_json(link: &v1::RunLink) -> Json {
-    json!({
-        "run_id": link.run_id,
-        "source_run_id": link.source_run_id,
-        "description": link.description,
-        "run_removed": link.run_removed,
-        "source_removed": link.source_removed,
-    })
-}
-
 pub fn to_json(lineage: &v1::GetLineageResponse) -> Json {
     json!({
         "artifact": lineage.artifact.as_ref().map(artifact_json),
         "steps": Json::from_iter(lineage.steps.iter().map(step_json)),
-        "run_links": Json::from_iter(lineage.run_links.iter().map(link_json)),
+        "run_links": lineage.run_links,
         "other_producers": lineage.other_producers,
-        "other_versions": Json::from_iter(lineage.other_versions.iter().map(version_json)),
+        "other_versions": lineage.other_versions,
         "untraced_runs": lineage.untraced_runs,
         "truncated": lineage.truncated,
     })

@@ -87,19 +87,6 @@ pub fn health(counts: &v1::PartitionCounts) -> String {
     parts.join(", ")
 }
 
-pub fn counts_json(counts: &v1::PartitionCounts) -> Json {
-    json!({
-        "done": counts.done,
-        "waiting": counts.waiting,
-        "running": counts.running,
-        "failed": counts.failed,
-        "missing": counts.missing,
-        "stale": counts.stale,
-        "late": counts.late,
-        "history": counts.history,
-    })
-}
-
 pub fn json(partitions: &[v1::PartitionStatus]) -> Json {
     partitions.iter().map(partition_json).collect()
 }

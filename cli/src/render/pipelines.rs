@@ -372,7 +372,7 @@ pub fn summary_json(pipeline: &v1::PipelineSummary) -> Json {
         "objects": non_empty(&pipeline.objects),
         "partition": partition,
         "dimension": dimension,
-        "partition_counts": pipeline.partition_counts.as_ref().map(partitions::counts_json),
+        "partition_counts": pipeline.partition_counts,
         "result_state": result_state,
         "refresh_seconds": pipeline.refresh.map(|window| window.seconds),
         "max_runs": pipeline.max_runs,

@@ -140,7 +140,7 @@ pub fn deployment_json(response: &v1::DeployReleaseResponse) -> Json {
     json!({
         "release": response.number,
         "is_changed": response.number.is_some(),
-        "pipelines": response.pipelines.iter().map(pipeline_json).collect::<Json>(),
+        "pipelines": response.pipelines,
         "warnings": response.warnings,
     })
 }
@@ -149,18 +149,7 @@ pub fn rollback_json(response: &v1::RollBackReleaseResponse) -> Json {
     json!({
         "release": response.number,
         "rolled_back": rolled_back::json(&response.rolled_back),
-        "pipelines": response.pipelines.iter().map(pipeline_json).collect::<Json>(),
+        "pipelines": response.pipelines,
         "warnings": response.warnings,
-    })
-}
-
-fn pipeline_json(pipeline: &v1::ReleasedPipeline) -> Json {
-    json!({
-        "name": pipeline.name,
-        "version": pipeline.version,
-        "previous_version": pipeline.previous_version,
-        "is_withdrawn": pipeline.is_withdrawn,
-        "changes": pipeline.changes,
-        "kept_parameters": pipeline.kept_parameters,
     })
 }

@@ -12,15 +12,14 @@ use dagmar_types::formatting::format_count;
 use dagmar_types::ids::RunId;
 use serde_json::{Value as Json, json};
 
-use super::text::{escaped, truncate};
+use super::diff;
+use super::text::escaped;
 
 /// How many rows of each kind a run gets in Markdown, since a comment has a size limit.
 const MARKDOWN_ROWS_MAX: usize = 20;
 
 /// How many of the identical outputs one line names.
 const NAMED_OUTPUTS_MAX: usize = 5;
-
-const VALUE_WIDTH_MAX: usize = 60;
 
 /// The report about a run that could not start again.
 pub fn refused(original: &RunId, error: &Error) -> Report {
@@ -194,34 +193,12 @@ fn output_json(output: &ReproducedOutput) -> Json {
         _ => "same",
     };
 
-    let ReproducedOutput {
-        step,
-        name,
-        original,
-        reproduced,
-        ..
-    } = output;
     json!({
-        "step": step,
-        "name": name,
+        "step": output.step,
+        "name": output.name,
         "result": result,
-        "original": original,
-        "reproduced": reproduced,
-    })
-}
-
-fn caveat_json(caveat: &ReproductionCaveat) -> Json {
-    let ReproductionCaveat {
-        step,
-        kind,
-        message,
-        prevents_verification,
-    } = caveat;
-    json!({
-        "step": step,
-        "kind": kind,
-        "message": message,
-        "prevents_verification": prevents_verification,
+        "original": output.original,
+        "reproduced": output.reproduced,
     })
 }
 
@@ -234,7 +211,7 @@ pub fn json(report: &Report) -> Json {
         "same_count": report.same_count,
         "different_count": report.different_count,
         "varying_count": report.varying_count,
-        "caveats": Json::from_iter(report.caveats.iter().map(caveat_json)),
+        "caveats": report.caveats,
         "executed_count": report.executed_count,
         "replayed_count": report.replayed_count,
         "changed_files": report.changed_files,
@@ -331,10 +308,7 @@ fn differences(report: &Report) -> impl Iterator<Item = &ReproducedOutput> {
 }
 
 fn values(output: &ReproducedOutput) -> [String; 2] {
-    [&output.original, &output.reproduced].map(|value| match value {
-        None => "none".to_owned(),
-        Some(value) => truncate(&escaped(value.trim_end()), VALUE_WIDTH_MAX),
-    })
+    [&output.original, &output.reproduced].map(|value| diff::value_text(value.as_deref()))
 }
 
 fn step_counts(report: &Report) -> String {

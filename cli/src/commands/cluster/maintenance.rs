@@ -10,7 +10,7 @@ use dagmar_proto::v1::{GetMaintenanceRequest, GetMaintenanceResponse, SetMainten
 use dagmar_types::error::{Code, Error, sanitize};
 use dagmar_types::formatting::format_count;
 use dagmar_types::time::Span;
-use serde_json::{Value as Json, json};
+use serde_json::json;
 
 use crate::exit::Exit;
 use crate::failure::CommandResult;
@@ -66,7 +66,7 @@ pub fn execute(
     }
 
     match arguments.output {
-        OutputFormat::Json => print_json(&to_json(&status))?,
+        OutputFormat::Json => print_json(&json!(status))?,
         OutputFormat::Table => print_lines(describe(&status))?,
     }
     if arguments.wait && status.open_run_count > 0 {
@@ -120,17 +120,4 @@ fn describe(status: &GetMaintenanceResponse) -> Vec<String> {
         lines.push(format!("  and {unlisted} more"));
     }
     lines
-}
-
-fn to_json(status: &GetMaintenanceResponse) -> Json {
-    let open_runs: Vec<Json> = status
-        .open_runs
-        .iter()
-        .map(|run| json!({"namespace": run.namespace, "run_id": run.run_id, "state": run.state}))
-        .collect();
-    json!({
-        "enabled": status.enabled,
-        "open_run_count": status.open_run_count,
-        "open_runs": open_runs,
-    })
 }
