@@ -24,7 +24,6 @@ pub fn graph(arguments: &BenchArguments) -> Graph {
     };
     let task = Task {
         function,
-        max_attempts: 1,
         ..Task::default()
     };
     let graph = Graph {

@@ -23,13 +23,13 @@ const SEGMENT_RECORDS: usize = 2_000;
 /// How often segments are closed and expired, unless the retention is shorter.
 const SWEEP_INTERVAL: Span = Span::from_secs(3_600);
 
-pub struct AuditArchiver {
-    pub driver: DriverHandle,
-    pub segments: AuditSegments,
-    pub retention: Option<Span>,
+struct AuditArchiver {
+    driver: DriverHandle,
+    segments: AuditSegments,
+    retention: Option<Span>,
     /// None for a coordinator without peers, which is always the leader.
-    pub roster: Option<Arc<Roster>>,
-    pub runtime: Handle,
+    roster: Option<Arc<Roster>>,
+    runtime: Handle,
 }
 
 /// A small segment that the next one will include and replace, so that the store has few objects.
@@ -38,11 +38,24 @@ struct OpenSegment {
     records: Vec<AuditRecord>,
 }
 
-impl AuditArchiver {
-    pub fn start(self) -> Result<(), Error> {
-        spawn_thread("audit", move || self.serve()).map(drop)
-    }
+pub fn start(
+    driver: DriverHandle,
+    segments: AuditSegments,
+    retention: Option<Span>,
+    roster: Option<Arc<Roster>>,
+    runtime: Handle,
+) -> Result<(), Error> {
+    let archiver = AuditArchiver {
+        driver,
+        segments,
+        retention,
+        roster,
+        runtime,
+    };
+    spawn_thread("audit", move || archiver.serve())
+}
 
+impl AuditArchiver {
     fn serve(&self) {
         let sweep_interval = self
             .retention

@@ -7,6 +7,8 @@
 use std::sync::Arc;
 
 use dagmar_daemon::{clock, tasks, user};
+use dagmar_proto::convert::timestamp;
+use dagmar_proto::v1;
 use dagmar_raft_io::access_view::AccessView;
 use dagmar_raft_io::audit_scope::AuditScope;
 use dagmar_raft_io::handle::{
@@ -18,13 +20,14 @@ use dagmar_state_machine::members::{Invitation, MemberChange, MemberKind, NewTok
 use dagmar_types::error::{Code, Error};
 use dagmar_types::member::{Grants, MemberId, MemberName, TokenId};
 use dagmar_types::role::Role;
-use dagmar_types::time::{Span, WallTime};
+use dagmar_types::time::Span;
 use tokio::sync::{Notify, oneshot, watch};
 use tokio::time::{Instant, timeout};
 
 use super::authority::{CertificateAuthority, check_client_name, key_id};
 use super::caller::{Caller, Identity};
 use super::credential::Credential;
+use super::oidc::SsoIdentity;
 use super::random_id;
 
 /// This coordinator's access to the table of members. The methods that change the table are
@@ -37,20 +40,6 @@ pub struct Members {
     /// the first catch-up has finished.
     current_at: watch::Sender<Option<Instant>>,
     catch_up_wanted: Notify,
-}
-
-pub struct IssuedToken {
-    pub id: TokenId,
-    /// The secret.
-    pub text: String,
-    pub expires_at: WallTime,
-    pub member: String,
-}
-
-pub struct JoinedMember {
-    pub name: String,
-    /// In PEM.
-    pub certificate: String,
 }
 
 impl Members {
@@ -130,8 +119,9 @@ impl Members {
             .propose_durably(&Command::Member(Box::new(change)))
     }
 
-    /// Creates a join token or an API token, and the member that it is for if that is new.
-    pub fn invite(&self, invitation: Invitation) -> Result<IssuedToken, Error> {
+    /// Creates a join token or an API token, and the member that it is for if that is new. The
+    /// response has no `address`.
+    pub fn invite(&self, invitation: Invitation) -> Result<v1::CreateTokenResponse, Error> {
         check_new_name(&invitation.name)?;
         let Invitation {
             role,
@@ -147,39 +137,65 @@ impl Members {
             Some(_) => self.authority.issue_join_token(role, token),
             None => self.authority.tokens.issue_api_token(role, token),
         };
-        self.issued_token(token, text)
+        Ok(v1::CreateTokenResponse {
+            token: text,
+            address: String::new(),
+            expire_time: Some(timestamp(token.expires_at)),
+            token_id: token.id.to_string(),
+            name: self.holder_name(token.id)?,
+        })
     }
 
     /// Starts a session for an account that its provider has authenticated. The first session
     /// creates a member with this name, unless another member has it.
-    pub fn sign_in(
-        &self,
-        subject: SsoSubject,
-        name: &str,
-        grants: Grants,
-        lifetime: Span,
-    ) -> Result<IssuedToken, Error> {
-        check_new_name(name)?;
+    pub fn sign_in(&self, identity: SsoIdentity) -> Result<v1::LoginSession, Error> {
+        let name = identity.name;
+        let subject = SsoSubject {
+            issuer: identity.issuer,
+            subject: identity.subject,
+        };
+        AuditScope::identify(&name);
+
+        // The jobs of a repository are one member, and a job of one branch must not demote another's.
+        if identity.is_person {
+            self.demote(subject.clone(), identity.grants.clone().unwrap_or_default())?;
+        }
+        let grants = identity.grants?;
+        check_new_name(&name)?;
         let role = grants
             .highest_role()
             .filter(|role| !role.is_for_machines())
             .ok_or_else(|| Error::new(Code::Forbidden, format!("{name} has no role")))?;
         let new_id = MemberId(random_id()?);
-        let token = new_token(lifetime)?;
+        let token = new_token(identity.session_lifetime)?;
         AuditScope::add_detail("issuer", &subject.issuer);
         AuditScope::add_detail("token_id", token.id);
         self.change(MemberChange::SignIn {
             new_id,
-            name: name.to_owned(),
+            name,
             subject,
-            grants,
+            grants: grants.clone(),
             token,
         })?;
-        self.issued_token(token, self.authority.tokens.issue_api_token(role, token))
+
+        let roles = grants
+            .namespaces
+            .iter()
+            .map(|(namespace, role)| v1::SessionRole {
+                namespace: namespace.to_string(),
+                role: role.to_string(),
+            });
+        Ok(v1::LoginSession {
+            token: self.authority.tokens.issue_api_token(role, token),
+            expire_time: Some(timestamp(token.expires_at)),
+            name: self.holder_name(token.id)?,
+            cluster_role: grants.cluster.map_or("", Role::as_str).to_owned(),
+            namespace_roles: roles.collect(),
+        })
     }
 
     /// Takes from a person's sessions the roles that the provider no longer gives that person.
-    pub fn demote(&self, subject: SsoSubject, grants: Grants) -> Result<(), Error> {
+    fn demote(&self, subject: SsoSubject, grants: Grants) -> Result<(), Error> {
         let demotion = MemberChange::Demote {
             subject: subject.clone(),
             grants: grants.clone(),
@@ -211,21 +227,15 @@ impl Members {
         }
     }
 
-    /// Describes a token that has just been committed, and is therefore in our copy.
-    fn issued_token(&self, token: NewToken, text: String) -> Result<IssuedToken, Error> {
-        let NewToken { id, expires_at } = token;
+    /// The member of a token that has just been committed, and is therefore in our copy.
+    fn holder_name(&self, token: TokenId) -> Result<String, Error> {
         let view = self.view();
-        let (_, member) = view.members.valid_token(id).map_err(member_error)?;
-        Ok(IssuedToken {
-            id,
-            text,
-            expires_at,
-            member: member.name.clone(),
-        })
+        let (_, member) = view.members.valid_token(token).map_err(member_error)?;
+        Ok(member.name.clone())
     }
 
     /// Exchanges a join token for a certificate.
-    pub fn join(&self, token: &str, signing_request: &[u8]) -> Result<JoinedMember, Error> {
+    pub fn join(&self, token: &str, signing_request: &[u8]) -> Result<v1::JoinResponse, Error> {
         let token = self
             .authority
             .tokens
@@ -258,7 +268,8 @@ impl Members {
             name,
             id: Some(member.id),
         };
-        Ok(JoinedMember {
+        Ok(v1::JoinResponse {
+            ca_certificate: self.authority.pem().to_owned(),
             certificate: self
                 .authority
                 .sign(signing_request, &holder, clock::wall())?,

@@ -104,13 +104,9 @@ impl OwnCertificate {
             return Ok(key.clone());
         }
 
-        let identity = self.authority.server_identity(now)?;
-        let claims = identity
-            .chain
-            .first()
-            .and_then(|leaf| CertificateClaims::from_der(leaf));
-        let key = self.certified_key(identity.chain, identity.key)?;
-        *current = claims.map(|claims| (claims, key.clone()));
+        let own = self.authority.peer_certificate(now)?;
+        let key = self.certified_key(own.chain, own.key)?;
+        *current = Some((own.claims, key.clone()));
         Ok(key)
     }
 

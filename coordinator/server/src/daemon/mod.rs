@@ -22,7 +22,6 @@ use std::time::Duration;
 use addresses::{external_address, listen, listen_error, ui_url};
 pub use arguments::{CoordinatorAction, CoordinatorArguments, RestoreArguments};
 use cluster_member::ClusterMember;
-use dagmar_access::audit::archiver::AuditArchiver;
 use dagmar_access::audit::{self, AuditSegments, Outbox};
 use dagmar_access::auth::authority::CertificateAuthority;
 use dagmar_access::auth::local_token::PublishedToken;
@@ -501,14 +500,9 @@ fn start_audit_archiver(
         None => local,
     };
 
-    let archiver = AuditArchiver {
-        driver: driver.clone(),
-        segments: segments.clone(),
-        retention: arguments.keep_audit,
-        roster,
-        runtime: runtime.handle().clone(),
-    };
-    archiver.start()?;
+    let runtime = runtime.handle().clone();
+    let retention = arguments.keep_audit;
+    audit::archiver::start(driver.clone(), segments.clone(), retention, roster, runtime)?;
     Ok(segments)
 }
 

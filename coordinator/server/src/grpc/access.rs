@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use dagmar_access::auth::authority::{check_client_name, is_coordinator_name};
 use dagmar_access::auth::caller::Caller;
-use dagmar_access::auth::members::{JoinedMember, Members, new_token};
+use dagmar_access::auth::members::{Members, new_token};
 use dagmar_access::auth::random_id;
 use dagmar_daemon::clock;
 use dagmar_proto::convert::{role_from_wire, role_to_wire, span, timestamp, worker_id};
@@ -65,13 +65,7 @@ impl AccessGrpc {
 impl AccessService for AccessGrpc {
     async fn join(&self, request: Request<v1::JoinRequest>) -> Result<v1::JoinResponse, Error> {
         self.serve(request, |members, _, request| {
-            let JoinedMember { name, certificate } =
-                members.join(&request.token, &request.signing_request)?;
-            Ok(v1::JoinResponse {
-                certificate,
-                ca_certificate: members.authority.pem().to_owned(),
-                name,
-            })
+            members.join(&request.token, &request.signing_request)
         })
         .await
     }
@@ -98,13 +92,7 @@ impl AccessService for AccessGrpc {
         let address = self.address.clone().unwrap_or_default();
         self.serve(request, |members, caller, request| {
             let issued = members.invite(invitation(caller.administrator(), request)?)?;
-            Ok(v1::CreateTokenResponse {
-                token: issued.text,
-                address,
-                expire_time: Some(timestamp(issued.expires_at)),
-                token_id: issued.id.to_string(),
-                name: issued.member,
-            })
+            Ok(v1::CreateTokenResponse { address, ..issued })
         })
         .await
     }

@@ -8,15 +8,13 @@ use std::sync::Arc;
 
 use dagmar_access::auth::caller::Caller;
 use dagmar_access::auth::members::Members;
-use dagmar_access::auth::oidc::{IdentityProviders, LoginOutcome, SsoIdentity};
-use dagmar_proto::convert::{MalformedMessage, timestamp};
+use dagmar_access::auth::oidc::{IdentityProviders, LoginOutcome};
+use dagmar_proto::convert::MalformedMessage;
 use dagmar_proto::transport::RpcServer;
 use dagmar_proto::v1;
 use dagmar_proto::v1::login_request::Proof;
 use dagmar_proto::v1::login_response::Outcome;
 use dagmar_proto::v1::login_service_server::LoginService;
-use dagmar_raft_io::audit_scope::AuditScope;
-use dagmar_state_machine::members::SsoSubject;
 use dagmar_types::error::{Code, Error};
 use tokio::sync::Semaphore;
 use tonic::Request;
@@ -81,43 +79,6 @@ async fn verify(providers: Arc<IdentityProviders>, proof: Proof) -> Result<Login
     }
 }
 
-fn start_session(members: &Members, identity: SsoIdentity) -> Result<v1::LoginSession, Error> {
-    let SsoIdentity {
-        name,
-        issuer,
-        subject,
-        is_person,
-        grants,
-        session_lifetime,
-    } = identity;
-    let subject = SsoSubject { issuer, subject };
-    AuditScope::identify(&name);
-    // The jobs of a repository are one member, and a job of one branch must not demote another's.
-    if is_person {
-        members.demote(subject.clone(), grants.clone().unwrap_or_default())?;
-    }
-
-    let grants = grants?;
-    let token = members.sign_in(subject, &name, grants.clone(), session_lifetime)?;
-    let roles = grants
-        .namespaces
-        .iter()
-        .map(|(namespace, role)| v1::SessionRole {
-            namespace: namespace.to_string(),
-            role: role.to_string(),
-        });
-    Ok(v1::LoginSession {
-        token: token.text,
-        expire_time: Some(timestamp(token.expires_at)),
-        name: token.member,
-        cluster_role: grants
-            .cluster
-            .map(|role| role.to_string())
-            .unwrap_or_default(),
-        namespace_roles: roles.collect(),
-    })
-}
-
 impl LoginService for LoginGrpc {
     async fn get_login_options(
         &self,
@@ -164,7 +125,7 @@ impl LoginService for LoginGrpc {
         {
             LoginOutcome::Pending(pending) => Outcome::Pending(pending),
             LoginOutcome::Verified(identity) => Outcome::Session(
-                blocking(&self.members, |members| start_session(members, identity)).await?,
+                blocking(&self.members, |members| members.sign_in(identity)).await?,
             ),
         };
 

@@ -55,12 +55,6 @@ pub struct CertificateAuthority {
     pub tokens: TokenIssuer,
 }
 
-/// A coordinator's TLS certificate chain and key.
-pub struct ServerIdentity {
-    pub(crate) chain: Vec<CertificateDer<'static>>,
-    pub(crate) key: PrivateKeyDer<'static>,
-}
-
 impl CertificateAuthority {
     /// Opens the CA in a data directory, creating it if necessary.
     pub fn open(data_dir: &Path) -> Result<CertificateAuthority, Error> {
@@ -151,8 +145,8 @@ impl CertificateAuthority {
         Ok(certificate.pem())
     }
 
-    /// A new certificate for this coordinator.
-    pub fn server_identity(&self, now: WallTime) -> Result<ServerIdentity, Error> {
+    /// A new certificate for this coordinator, as a server and for its calls to the others.
+    pub fn peer_certificate(&self, now: WallTime) -> Result<MemberCertificate, Error> {
         let key = KeyPair::generate().map_err(signing_error)?;
         let name = names::COORDINATOR.to_owned();
         let member = MemberName {
@@ -169,18 +163,9 @@ impl CertificateAuthority {
         let chain = vec![signed.der().clone(), self.certificate.clone()];
         let key = PrivateKeyDer::try_from(key.serialize_der())
             .map_err(|reason| Error::new(Code::Internal, reason))?;
-        Ok(ServerIdentity { chain, key })
-    }
-
-    /// A new certificate for this coordinator's calls to the others.
-    pub fn peer_certificate(&self, now: WallTime) -> Result<MemberCertificate, Error> {
-        let ServerIdentity { chain, key } = self.server_identity(now)?;
-        let claims = chain
-            .first()
-            .and_then(|leaf| CertificateClaims::from_der(leaf))
-            .ok_or_else(|| {
-                Error::new(Code::Internal, "cannot read this coordinator's certificate")
-            })?;
+        let claims = CertificateClaims::from_der(signed.der()).ok_or_else(|| {
+            Error::new(Code::Internal, "cannot read this coordinator's certificate")
+        })?;
         Ok(MemberCertificate {
             addresses: None,
             chain,

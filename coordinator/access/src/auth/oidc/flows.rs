@@ -72,7 +72,7 @@ impl UserFlows<'_> {
             ("code_challenge", &challenge),
             ("code_challenge_method", "S256"),
         ];
-        let device: DeviceAuthorization = self.post(url, &fields).await?.into_result()?;
+        let device: DeviceAuthorization = self.post(url, &fields).await??;
         let seconds = |count: u32| Some(duration(Span::from_secs(count.into())));
         let url = device
             .verification_uri_complete
@@ -101,16 +101,13 @@ impl UserFlows<'_> {
             ("code_verifier", verifier),
         ];
         match self.redeem(&grant).await? {
-            ProviderReply::Rejected(rejection) if rejection.error == "authorization_pending" => {
+            Err(rejection) if rejection.error == "authorization_pending" => {
                 Ok(LoginOutcome::Pending(v1::PendingLogin { slow_down: false }))
             }
-            ProviderReply::Rejected(rejection) if rejection.error == "slow_down" => {
+            Err(rejection) if rejection.error == "slow_down" => {
                 Ok(LoginOutcome::Pending(v1::PendingLogin { slow_down: true }))
             }
-            reply => self
-                .verify(&reply.into_result()?, None)
-                .await
-                .map(LoginOutcome::Verified),
+            reply => self.verify(&reply?, None).await.map(LoginOutcome::Verified),
         }
     }
 
@@ -142,7 +139,7 @@ impl UserFlows<'_> {
             ("code_verifier", &code.code_verifier),
             ("redirect_uri", &code.redirect_uri),
         ];
-        let tokens = self.redeem(&grant).await?.into_result()?;
+        let tokens = self.redeem(&grant).await??;
         self.verify(&tokens, Some(&code.nonce)).await
     }
 

@@ -21,15 +21,15 @@ const EMAIL: &str = "email";
 /// Somebody whom a provider has vouched for.
 #[derive(Debug)]
 pub struct SsoIdentity {
-    pub name: String,
-    pub issuer: String,
+    pub(crate) name: String,
+    pub(crate) issuer: String,
     /// What identifies the owner of the name at the issuer.
-    pub subject: String,
+    pub(crate) subject: String,
     /// False for a CI job.
-    pub is_person: bool,
+    pub(crate) is_person: bool,
     /// The error says that no binding grants a role.
-    pub grants: Result<Grants, Error>,
-    pub session_lifetime: Span,
+    pub(crate) grants: Result<Grants, Error>,
+    pub(crate) session_lifetime: Span,
 }
 
 /// A well-formed token. Its content only selects the provider and the key to verify it with.

@@ -69,19 +69,7 @@ pub struct Rejection {
 }
 
 /// A well-formed response of a provider.
-pub enum ProviderReply<T> {
-    Accepted(T),
-    Rejected(Rejection),
-}
-
-impl<T> ProviderReply<T> {
-    pub fn into_result(self) -> Result<T, Rejection> {
-        match self {
-            ProviderReply::Accepted(value) => Ok(value),
-            ProviderReply::Rejected(rejection) => Err(rejection),
-        }
-    }
-}
+pub type ProviderReply<T> = Result<T, Rejection>;
 
 impl Provider {
     /// Does not contact the provider, so a coordinator also starts while it is down.
@@ -193,9 +181,7 @@ impl Provider {
 
     async fn get<T: DeserializeOwned>(&self, url: &SecureUrl) -> Result<T, Error> {
         let response = self.send(self.http.get(url.to_url())).await?;
-        response
-            .into_result()
-            .map_err(|rejection| self.unavailable(rejection.error))
+        response.map_err(|rejection| self.unavailable(rejection.error))
     }
 
     /// Fails only if the provider gave no usable response.
@@ -216,12 +202,12 @@ impl Provider {
             .map_err(|error| self.unavailable(root_cause(&*error)))?
             .to_bytes();
         if status.is_success() {
-            let parsed = serde_json::from_slice(&body).map(ProviderReply::Accepted);
+            let parsed = serde_json::from_slice(&body).map(Ok);
             return parsed.map_err(|error| self.unavailable(format_args!("{url}: {error}")));
         }
 
         match serde_json::from_slice(&body) {
-            Ok(rejection) if status.is_client_error() => Ok(ProviderReply::Rejected(rejection)),
+            Ok(rejection) if status.is_client_error() => Ok(Err(rejection)),
             _ => Err(self.unavailable(format_args!("{url}: HTTP status {status}"))),
         }
     }
