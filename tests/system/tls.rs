@@ -4,7 +4,7 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use dagmar_access::auth::authority::CertificateAuthority;
-use dagmar_api::client::connection::{MemberCertificate, SignedPem};
+use dagmar_api::client::connection::MemberCertificate;
 use dagmar_daemon::clock;
 use dagmar_state_machine::members::NewToken;
 use dagmar_types::member::TokenId;
@@ -154,14 +154,7 @@ fn reissue_certificate(cluster: &Cluster, signed_at: impl Fn(WallTime) -> WallTi
     let signed = signed.expect("the authority signs");
     let addresses = current.addresses.clone().expect("the file has it");
     current
-        .replace(
-            &path,
-            &addresses,
-            SignedPem {
-                certificate: &signed,
-                authority: authority.pem(),
-            },
-        )
+        .replace(&path, &addresses, &(signed + authority.pem()))
         .expect("the file is writable");
     path
 }

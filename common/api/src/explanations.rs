@@ -16,41 +16,27 @@ use crate::artifacts;
 /// Leaves out `operator_details`, because they may concern other namespaces. If the caller is
 /// allowed to see them, the server has already moved them into `details`.
 pub fn to_wire(run: &RunId, explanation: Explanation) -> v1::Explanation {
-    let Explanation {
-        path,
-        message,
-        details,
-        operator_details: _,
-        awaiting_approval,
-        approval,
-    } = explanation;
-    let approval = approval.map(|prompt| prompt_to_wire(run, &path, *prompt));
+    let path = &explanation.path;
     v1::Explanation {
-        path: format_step_path(&path),
-        message,
-        details,
-        awaiting_approval,
-        approval,
+        path: format_step_path(path),
+        message: explanation.message,
+        details: explanation.details,
+        awaiting_approval: explanation.awaiting_approval,
+        approval: explanation
+            .approval
+            .map(|prompt| prompt_to_wire(run, path, *prompt)),
     }
 }
 
 pub fn from_wire(explanation: v1::Explanation) -> Result<Explanation, Error> {
-    let v1::Explanation {
-        path,
-        message,
-        details,
-        awaiting_approval,
-        approval,
-    } = explanation;
-    let approval = approval.map(prompt_from_wire).transpose()?.map(Box::new);
-    let path = to_dot_path(&path).into();
+    let approval = explanation.approval.map(prompt_from_wire).transpose()?;
     Ok(Explanation {
-        path,
-        message,
-        details,
+        path: to_dot_path(&explanation.path).into(),
+        message: explanation.message,
+        details: explanation.details,
         operator_details: Vec::new(),
-        awaiting_approval,
-        approval,
+        awaiting_approval: explanation.awaiting_approval,
+        approval: approval.map(Box::new),
     })
 }
 
@@ -83,20 +69,16 @@ fn prompt_to_wire(run: &RunId, dot_path: &str, prompt: ApprovalPrompt) -> v1::Ap
 }
 
 fn prompt_from_wire(prompt: v1::ApprovalPrompt) -> Result<ApprovalPrompt, Error> {
-    let v1::ApprovalPrompt {
-        message,
-        artifacts: shown,
-        missing,
-        truncated,
-        role,
-        second_person,
-    } = prompt;
     let approvers = Approvers {
-        role: Approvers::parse_role(&role),
-        second_person,
+        role: Approvers::parse_role(&prompt.role),
+        second_person: prompt.second_person,
     };
     let mut files = Vec::new();
-    for artifact in shown.into_iter().filter_map(|shown| shown.artifact) {
+    for artifact in prompt
+        .artifacts
+        .into_iter()
+        .filter_map(|shown| shown.artifact)
+    {
         files.push(ShownFile {
             path: artifacts::path_from_wire(&artifact.path, &artifact.raw_path).to_owned(),
             content: artifacts::content_of(&artifact)?,
@@ -105,13 +87,13 @@ fn prompt_from_wire(prompt: v1::ApprovalPrompt) -> Result<ApprovalPrompt, Error>
     }
 
     Ok(ApprovalPrompt {
-        message,
+        message: prompt.message,
         approvers,
         // This would be the step's unresolved `show`, but the server has already resolved it into
         // the three fields below.
         request: None,
         files,
-        missing,
-        is_truncated: truncated,
+        missing: prompt.missing,
+        is_truncated: prompt.truncated,
     })
 }

@@ -29,7 +29,7 @@ pub use scalars::{
     role_from_wire, role_to_wire, run_status_to_wire, span, step_kind_to_wire, system_time,
     timestamp, wall_time,
 };
-pub use start_trials::{LongValue, Replacement, StartDecoder, StartEncoder, UndecodableTrial};
+pub use start_trials::{LongValue, StartDecoder, StartEncoder, UndecodableTrial};
 use thiserror::Error;
 pub use timeline::{timeline_from_wire, timeline_query, timeline_request, timeline_response};
 pub use worker::{

@@ -16,7 +16,7 @@ mod numbering;
 mod tests;
 
 pub use decoder::{StartDecoder, UndecodableTrial};
-pub use encoder::{LongValue, Replacement, StartEncoder};
+pub use encoder::{LongValue, StartEncoder};
 
 /// A matrix has several names of items and of lists, which are sent joined with this separator. It
 /// cannot occur in the name of a parameter.

@@ -6,7 +6,7 @@ use std::path::PathBuf;
 
 use dagmar_access::auth::authority::CertificateAuthority;
 use dagmar_api::client::connection::{
-    self, AddressList, Connection, Credentials, JoinToken, MemberCertificate, MemberKey, SignedPem,
+    self, AddressList, Connection, Credentials, JoinToken, MemberCertificate, MemberKey,
 };
 use dagmar_daemon::clock;
 use dagmar_proto::rules::METHODS;
@@ -90,15 +90,8 @@ fn connect_callers(cluster: &Cluster, grpc: &GrpcClient) -> Vec<(char, Connectio
     let signed = authority
         .sign(&last.signing_request().unwrap(), &peer, clock::wall())
         .unwrap();
-    last.replace(
-        &path,
-        &addresses,
-        SignedPem {
-            certificate: &signed,
-            authority: authority.pem(),
-        },
-    )
-    .unwrap();
+    last.replace(&path, &addresses, &(signed + authority.pem()))
+        .unwrap();
     callers.push(('P', connect(&path)));
     callers
 }

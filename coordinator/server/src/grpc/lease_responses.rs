@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use dagmar_daemon::tasks;
 use dagmar_history::cluster::blobs::ClusterBlobs;
-use dagmar_proto::convert::{LongValue, Replacement, StartEncoder, lease_response};
+use dagmar_proto::convert::{LongValue, StartEncoder, lease_response};
 use dagmar_proto::v1;
 use dagmar_types::ids::{Fence, RunNo};
 use dagmar_types::lease::{Sequenced, StartTrial, ToWorker};
@@ -190,12 +190,7 @@ impl Responder {
         let mut replacements = Vec::new();
         for long in self.encoder.long_values(trials) {
             if let Some(reference) = self.reference_to(&long).await {
-                replacements.push(Replacement {
-                    run: long.trial.name.run,
-                    name: long.name,
-                    value: long.value,
-                    reference,
-                });
+                replacements.push(long.replaced_by(reference));
             }
         }
         self.encoder.replace(replacements);

@@ -34,16 +34,27 @@ pub(super) const PART_BYTES: usize = 8 << 10;
 pub struct LongValue<'a> {
     /// One of the trials that see it.
     pub trial: &'a StartTrial,
-    pub name: Arc<str>,
+    pub(super) name: Arc<str>,
     pub value: Value,
 }
 
 /// A reference to send in place of a [`LongValue`].
 pub struct Replacement {
-    pub run: RunNo,
-    pub name: Arc<str>,
-    pub value: Value,
-    pub reference: Value,
+    run: RunNo,
+    name: Arc<str>,
+    value: Value,
+    reference: Value,
+}
+
+impl LongValue<'_> {
+    pub fn replaced_by(self, reference: Value) -> Replacement {
+        Replacement {
+            run: self.trial.name.run,
+            name: self.name,
+            value: self.value,
+            reference,
+        }
+    }
 }
 
 /// The sending end of one stream. It keeps the assigned numbers, and the rest of the current batch.

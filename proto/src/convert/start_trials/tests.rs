@@ -156,12 +156,10 @@ fn a_reference_replaces_a_list_but_not_the_item_of_an_outer_map() {
         ["list"]
     );
     let reference = large_value::comparable(&value);
-    stream.encoder.replace(vec![Replacement {
-        run: batch[0].name.run,
-        name: "list".into(),
-        value,
-        reference: reference.clone(),
-    }]);
+    let replacements = found
+        .into_iter()
+        .map(|long| long.replaced_by(reference.clone()));
+    stream.encoder.replace(replacements.collect());
 
     assert_eq!(stream.send(&batch)[1].scope.get("list"), Some(&reference));
     assert!(stream.encoder.long_values(&batch).is_empty());

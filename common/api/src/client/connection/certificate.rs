@@ -44,13 +44,6 @@ pub struct CertificateClaims {
     pub not_after: WallTime,
 }
 
-/// A coordinator's answer to a signing request: the member's certificate, and that of the CA.
-#[derive(Clone, Copy)]
-pub struct SignedPem<'a> {
-    pub certificate: &'a str,
-    pub authority: &'a str,
-}
-
 impl MemberCertificate {
     pub fn read(path: &Path) -> Result<MemberCertificate, Error> {
         let text = std::fs::read_to_string(path).map_err(|e| Error::storage("read", path, &e))?;
@@ -82,19 +75,15 @@ impl MemberCertificate {
         })
     }
 
-    /// Writes a signed certificate and its key to a private file.
+    /// Writes a private file. `chain` is the member's certificate and that of the CA, in PEM.
     pub(super) fn write(
         path: &Path,
         addresses: &AddressList,
-        signed: SignedPem<'_>,
+        chain: &str,
         key: &str,
     ) -> Result<(), Error> {
-        let SignedPem {
-            certificate,
-            authority,
-        } = signed;
         let text = format!(
-            "{ADDRESS_PREFIX}{}\n{certificate}{authority}{key}",
+            "{ADDRESS_PREFIX}{}\n{chain}{key}",
             addresses.to_comma_separated()
         );
         if MemberCertificate::parse(&text).is_none() {
@@ -120,13 +109,8 @@ impl MemberCertificate {
     }
 
     /// Replaces the file with a renewed certificate for the same key.
-    pub fn replace(
-        &self,
-        path: &Path,
-        addresses: &AddressList,
-        signed: SignedPem<'_>,
-    ) -> Result<(), Error> {
-        MemberCertificate::write(path, addresses, signed, &self.key_pair()?.serialize_pem())
+    pub fn replace(&self, path: &Path, addresses: &AddressList, chain: &str) -> Result<(), Error> {
+        MemberCertificate::write(path, addresses, chain, &self.key_pair()?.serialize_pem())
     }
 
     /// Adds new coordinator addresses to the file at `path`, so that the next connection does not

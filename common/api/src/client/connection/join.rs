@@ -14,7 +14,7 @@ use dagmar_types::ids::Digest;
 use dagmar_types::role::Role;
 use rcgen::KeyPair;
 
-use super::certificate::{MemberCertificate, SignedPem, signing_request};
+use super::certificate::{MemberCertificate, signing_request};
 use super::{AddressList, Connection, connect_anonymously, tls};
 
 const PREFIX: &str = "dagmar1.";
@@ -99,11 +99,8 @@ pub async fn join(
         .await
         .map_err(|status| from_status(&status))?
         .into_inner();
-    let chain = SignedPem {
-        certificate: &signed.certificate,
-        authority: &signed.ca_certificate,
-    };
-    MemberCertificate::write(path, addresses, chain, &key.0.serialize_pem())
+    let chain = signed.certificate + &signed.ca_certificate;
+    MemberCertificate::write(path, addresses, &chain, &key.0.serialize_pem())
 }
 
 /// Renews the certificate at `path` if it is due, keeping its key.
@@ -124,11 +121,8 @@ pub async fn renew_if_due(
         .await
         .map_err(|status| from_status(&status))?
         .into_inner();
-    let chain = SignedPem {
-        certificate: &signed.certificate,
-        authority: &signed.ca_certificate,
-    };
-    current.replace(path, addresses, chain)
+    let chain = signed.certificate + &signed.ca_certificate;
+    current.replace(path, addresses, &chain)
 }
 
 #[cfg(test)]

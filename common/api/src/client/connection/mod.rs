@@ -32,7 +32,7 @@ pub use address::{Address, DEFAULT_PORT, Scheme};
 pub use address_list::AddressList;
 pub use api_token::{API_TOKEN_PREFIX, ApiToken, no_api_token_error};
 pub(crate) use certificate::ADDRESS_PREFIX;
-pub use certificate::{CERTIFICATE_FILE, CertificateClaims, MemberCertificate, SignedPem};
+pub use certificate::{CERTIFICATE_FILE, CertificateClaims, MemberCertificate};
 pub use challenge::{CHALLENGE_HEADER, PROOF_HEADER};
 pub use channel::{Connection, authorized};
 use dagmar_daemon::clock;
