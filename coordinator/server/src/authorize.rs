@@ -183,22 +183,18 @@ async fn serve_anonymous(request: Request, next: Next) -> Response {
 }
 
 impl Authorizer {
-    pub fn new(members: Arc<Members>, token: LocalToken, stall_timeout: Span) -> Authorizer {
-        let memory = RequestMemory::default();
+    pub fn new(
+        members: Arc<Members>,
+        token: LocalToken,
+        stall_timeout: Span,
+        memory_bytes: u64,
+    ) -> Authorizer {
         Authorizer {
             token,
             members,
             quotas: Quotas::default(),
-            memory,
+            memory: RequestMemory::new(memory_bytes),
             stall_timeout,
-        }
-    }
-
-    /// Sets `--request-memory`.
-    pub fn with_request_memory(self, bytes: u64) -> Authorizer {
-        Authorizer {
-            memory: RequestMemory::new(bytes),
-            ..self
         }
     }
 

@@ -68,7 +68,12 @@ impl Follower {
             Box::new(|| false),
             &runtime,
         );
-        let authorizer = Authorizer::new(members, LocalToken::new("secret").unwrap(), DAY);
+        let authorizer = Authorizer::new(
+            members,
+            LocalToken::new("secret").unwrap(),
+            DAY,
+            crate::grpc::memory::REQUEST_MEMORY_DEFAULT,
+        );
         Follower {
             authorizer,
             committed,

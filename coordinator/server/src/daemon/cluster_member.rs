@@ -17,8 +17,8 @@ use dagmar_raft_io::backup::Backups;
 use dagmar_raft_io::handle::{DriverHandle, DriverInput};
 use dagmar_raft_io::open::{OpenError, OpenLog, SINGLE_REPLICA, random_u128};
 use dagmar_raft_io::peers::{
-    FailureCause, JoiningMember, LeaderLocation, PeerInput, PeerNetwork, Roster, is_leader,
-    maintain_membership, read_storage_id, replica_id_of, storage_id,
+    FailureCause, JoiningMember, LeaderLocation, PeerAccess, PeerInput, PeerNetwork, Roster,
+    is_leader, maintain_membership, read_storage_id, replica_id_of, storage_id,
 };
 use dagmar_raft_io::store::LocalLogStore;
 use dagmar_runs::engine::background::spawn_error;
@@ -31,7 +31,7 @@ use tokio::time::Instant;
 use tonic::service::Routes;
 
 use super::{CoordinatorAction, CoordinatorArguments, log_error, open_log, recovery};
-use crate::grpc::forward::Forwarder;
+use crate::grpc::forward::forward_to_leader;
 use crate::grpc::peers::PeerGrpc;
 
 /// How long a stopping leader waits for its successor.
@@ -42,8 +42,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// The parts of a daemon that deal with its peers.
 pub struct ClusterMember {
-    pub(crate) roster: Arc<Roster>,
-    pub(crate) network: Arc<PeerNetwork>,
+    pub(crate) peers: PeerAccess,
     log_dir: PathBuf,
 }
 
@@ -136,20 +135,14 @@ impl ClusterMember {
             runtime.handle(),
             maintain_membership(roster.clone(), driver.clone(), log_dir.clone()),
         );
-        Ok((
-            ClusterMember {
-                roster,
-                network,
-                log_dir,
-            },
-            initial_log,
-        ))
+        let peers = PeerAccess { roster, network };
+        Ok((ClusterMember { peers, log_dir }, initial_log))
     }
 
     pub fn peer_config(&self) -> PeerConfig {
         PeerConfig {
-            roster: self.roster.clone(),
-            network: self.network.clone(),
+            roster: self.peers.roster.clone(),
+            network: self.peers.network.clone(),
             log_dir: self.log_dir.clone(),
         }
     }
@@ -161,21 +154,18 @@ impl ClusterMember {
         driver: &DriverHandle,
         advertised: Option<&Address>,
     ) -> Router {
-        let roster = self.roster.clone();
+        let roster = self.peers.roster.clone();
         let log_dir = self.log_dir.clone();
         let server = PeerGrpc::server(roster, driver.clone(), log_dir, advertised.cloned());
         let routes = add_servers(routes, vec![server]).into_axum_router();
-        Forwarder {
-            roster: self.roster.clone(),
-            network: self.network.clone(),
-        }
-        .wrap(routes)
+        forward_to_leader(self.peers.clone(), routes)
     }
 
     /// Transfers leadership to another member, so that the cluster need not wait for a timeout.
     pub async fn transfer_leadership(&self, driver: &DriverHandle) {
         let started_at = Instant::now();
         let successor = self
+            .peers
             .roster
             .members()
             .into_iter()
@@ -183,7 +173,7 @@ impl ClusterMember {
         let Some(next) = successor else {
             return;
         };
-        if self.roster.leader() != LeaderLocation::Local {
+        if self.peers.roster.leader() != LeaderLocation::Local {
             return;
         }
 
@@ -194,7 +184,7 @@ impl ClusterMember {
 
         // A stopped driver has no leadership to transfer.
         let _ = driver.send(DriverInput::Peer(PeerInput::Transfer(next.replica)));
-        while self.roster.leader() == LeaderLocation::Local
+        while self.peers.roster.leader() == LeaderLocation::Local
             && started_at.elapsed() < LEADERSHIP_TRANSFER_TIMEOUT
         {
             tokio::time::sleep(POLL_INTERVAL).await;

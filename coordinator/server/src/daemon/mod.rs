@@ -43,7 +43,7 @@ use dagmar_raft_io::backup_files::BackupFiles;
 use dagmar_raft_io::handle::DriverHandle;
 use dagmar_raft_io::leader_queues::TaskQueue;
 use dagmar_raft_io::open::{OpenError, OpenLog};
-use dagmar_raft_io::peers::{PeerAccess, Roster, is_leader};
+use dagmar_raft_io::peers::{Roster, is_leader};
 use dagmar_raft_io::quarantine::Quarantine;
 use dagmar_raft_io::store::{LOG_FILE_NAME, LocalLogStore};
 use dagmar_runs::engine::background::run_sinks::{AlertMode, RunSinks};
@@ -72,8 +72,8 @@ use crate::grpc::namespaces::NamespaceGrpc;
 use crate::grpc::worker::WorkerGrpc;
 use crate::grpc::worker_admin::WorkerAdminGrpc;
 use crate::grpc::{namespace_routes, server};
-use crate::monitoring::{Monitor, Subjects};
-use crate::namespaces::{ClusterResources, NamespaceRegistry, Sweeper};
+use crate::monitoring::Monitor;
+use crate::namespaces::{ClusterResources, NamespaceRegistry, sweeper};
 use crate::{rpc_metrics, web};
 
 /// The file with the listen address: the only way to learn a port that the kernel chose.
@@ -185,22 +185,10 @@ fn run_daemon(
 
     // Start the services and their background threads.
     let live = coordinator.live_runs(daemon.output.clone());
-    let resources = daemon.cluster_resources(live.clone(), run_sinks);
+    let resources = daemon.cluster_resources(live, run_sinks);
     let namespaces = NamespaceRegistry::start(resources, tasks)?;
-    let _sweeper = Sweeper::start(namespaces.clone(), arguments.keep_runs, daemon.roster())
-        .map_err(|error| spawn_error(&error))?;
-    let member_registry = daemon.start_member_registry();
-    let monitor = daemon.start_monitor(namespaces.clone())?;
-
-    let services = Services {
-        namespaces,
-        live,
-        leases,
-        identity_providers,
-        member_registry,
-        monitor,
-    };
-    let routes = daemon.routes(services, &local_token)?;
+    sweeper::start(namespaces.clone(), arguments.keep_runs)?;
+    let routes = daemon.start_services(namespaces, leases, identity_providers, &local_token)?;
     let tls = tls::acceptor(data_dir, authority.clone(), public_certificate)?;
 
     let cluster_member = daemon.cluster_member.as_ref();
@@ -253,16 +241,6 @@ struct Daemon<'a> {
     audit_segments: AuditSegments,
 }
 
-/// The parts that answer calls.
-struct Services {
-    namespaces: Arc<NamespaceRegistry>,
-    live: LiveRuns,
-    leases: Arc<LeaseGrpc>,
-    identity_providers: IdentityProviders,
-    member_registry: Arc<Members>,
-    monitor: Arc<Monitor>,
-}
-
 impl<'a> Daemon<'a> {
     fn open(
         arguments: &'a CoordinatorArguments,
@@ -292,7 +270,9 @@ impl<'a> Daemon<'a> {
         disk.start_upkeep(data_dir.join("log").join(LOG_FILE_NAME))?;
         let output = Arc::new(WorkerLogs::open(data_dir)?);
 
-        let roster = cluster_member.as_ref().map(|member| member.roster.clone());
+        let roster = cluster_member
+            .as_ref()
+            .map(|member| member.peers.roster.clone());
         let durable = store.as_ref().filter(|named| !named.store.is_private());
         let backups = lease
             .map(|lease| {
@@ -329,7 +309,7 @@ impl<'a> Daemon<'a> {
     fn roster(&self) -> Option<Arc<Roster>> {
         self.cluster_member
             .as_ref()
-            .map(|member| member.roster.clone())
+            .map(|member| member.peers.roster.clone())
     }
 
     fn run_sinks(&self) -> RunSinks {
@@ -379,45 +359,31 @@ impl<'a> Daemon<'a> {
         }
     }
 
-    fn start_member_registry(&self) -> Arc<Members> {
-        Members::start(
-            self.authority.clone(),
-            self.driver.clone(),
-            is_leader(self.roster()),
-            self.runtime.handle(),
-        )
-    }
-
-    fn start_monitor(&self, namespaces: Arc<NamespaceRegistry>) -> Result<Arc<Monitor>, Error> {
-        let subjects = Subjects {
-            connections: self.connections.clone(),
-            driver: self.driver.clone(),
-            data_dir: self.data_dir.to_owned(),
-            roster: self.roster(),
-            backups: self.backups.clone(),
-            namespaces,
-        };
-        Monitor::start(subjects, self.recorder.clone(), self.runtime.handle())
-    }
-
-    /// Everything that the port serves, behind the authorizer.
-    fn routes(&self, services: Services, local_token: &PublishedToken) -> Result<Routes, Error> {
-        let Services {
-            namespaces,
-            live,
-            leases,
-            identity_providers,
-            member_registry,
-            monitor,
-        } = services;
+    /// Returns everything that the port serves, behind the authorizer.
+    fn start_services(
+        &self,
+        namespaces: Arc<NamespaceRegistry>,
+        leases: Arc<LeaseGrpc>,
+        identity_providers: IdentityProviders,
+        local_token: &PublishedToken,
+    ) -> Result<Routes, Error> {
         let Daemon {
             arguments, driver, ..
         } = *self;
+        let live = namespaces.live().clone();
+        let member_registry = Members::start(
+            self.authority.clone(),
+            driver.clone(),
+            is_leader(self.roster()),
+            self.runtime.handle(),
+        );
+        let monitor = Monitor::start(
+            namespaces.clone(),
+            self.connections.clone(),
+            self.recorder.clone(),
+        )?;
         let cluster_member = self.cluster_member.as_ref();
-        let peers = cluster_member.map(|member| PeerAccess {
-            roster: member.roster.clone(),
-            network: member.network.clone(),
-        });
+        let peers = cluster_member.map(|member| member.peers.clone());
         let audit = Outbox::start(driver.clone(), peers.clone(), self.runtime.handle());
 
         let cluster = self.authority.cluster();
@@ -454,8 +420,8 @@ impl<'a> Daemon<'a> {
             member_registry,
             local_token.token(),
             arguments.stall_timeout,
-        )
-        .with_request_memory(request_memory);
+            request_memory,
+        );
         let routes = web::add_routes(routes, ui_source, self.authority.tokens.url_signer.clone());
         Ok(authorizer.wrap(routes.merge(monitor.routes()), audit))
     }

@@ -19,7 +19,7 @@ use dagmar_daemon::budgets::abandonment::wait_until_abandoned;
 use dagmar_proto::convert::to_status;
 use dagmar_proto::rules::MethodRule;
 use dagmar_raft_io::handle::LEADER_TIMEOUT;
-use dagmar_raft_io::peers::{LeaderLocation, PeerNetwork, Roster};
+use dagmar_raft_io::peers::{LeaderLocation, PeerAccess, Roster};
 use dagmar_types::error::{Code, Error};
 use dagmar_types::namespace::{NAMESPACE_HEADER, Namespace};
 use tokio::time::Instant;
@@ -43,70 +43,61 @@ const LEADER_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// After this long without a leader, the call is routed through another coordinator.
 const DETOUR_DELAY: Duration = Duration::from_secs(2);
 
-#[derive(Clone)]
-pub struct Forwarder {
-    pub(crate) roster: Arc<Roster>,
-    pub(crate) network: Arc<PeerNetwork>,
+/// Installs the forwarding middleware.
+pub fn forward_to_leader(peers: PeerAccess, routes: Router) -> Router {
+    routes.layer(from_fn_with_state(peers, forward))
 }
 
-impl Forwarder {
-    /// Installs the forwarding middleware.
-    pub fn wrap(self, routes: Router) -> Router {
-        routes.layer(from_fn_with_state(self, forward))
-    }
+fn needs_leader(peers: &PeerAccess, request: &Request) -> bool {
+    let path = request.uri().path();
+    let is_leader_only = MethodRule::find(path).is_some_and(|rule| rule.leader_only);
+    // On a request, this header is a worker's wish to send its output to the leader.
+    let asks_for_leader = path == STORE_LOGS && request.headers().contains_key(FORWARDED_HEADER);
+    let lacks_store = path.starts_with(BLOB_SERVICE) && peers.roster.store_error().is_some();
+    is_leader_only || asks_for_leader || lacks_store
+}
 
-    fn needs_leader(&self, request: &Request) -> bool {
-        let path = request.uri().path();
-        let is_leader_only = MethodRule::find(path).is_some_and(|rule| rule.leader_only);
-        // On a request, this header is a worker's wish to send its output to the leader.
-        let asks_for_leader =
-            path == STORE_LOGS && request.headers().contains_key(FORWARDED_HEADER);
-        let lacks_store = path.starts_with(BLOB_SERVICE) && self.roster.store_error().is_some();
-        is_leader_only || asks_for_leader || lacks_store
-    }
-
-    /// Waits, up to a timeout, for a reachable leader or for a peer that may know one. `hops` is
-    /// how often the call has been forwarded already.
-    async fn wait_for_route(&self, hops: usize) -> Result<Route, Error> {
-        let started_at = Instant::now();
-        let mut last_error = no_leader_error();
-        while started_at.elapsed() < LEADER_TIMEOUT {
-            match self.roster.leader() {
-                LeaderLocation::Local => return Ok(Route::Local),
-                // Coordinators that disagree about the leader must not pass a call in circles.
-                LeaderLocation::Remote(_) if hops >= HOPS_MAX => return Err(no_leader_error()),
-                LeaderLocation::Remote(address) => {
-                    match self.network.forwarding_channel(&address).await {
-                        Ok(channel) => return Ok(Route::Remote(channel)),
-                        // Keep waiting: if the leader is down, another will be elected shortly.
-                        Err(error) => last_error = leader_unreachable_error(&error.message),
-                    }
+/// Waits, up to a timeout, for a reachable leader or for a peer that may know one. `hops` is
+/// how often the call has been forwarded already.
+async fn wait_for_route(peers: &PeerAccess, hops: usize) -> Result<Route, Error> {
+    let started_at = Instant::now();
+    let mut last_error = no_leader_error();
+    while started_at.elapsed() < LEADER_TIMEOUT {
+        match peers.roster.leader() {
+            LeaderLocation::Local => return Ok(Route::Local),
+            // Coordinators that disagree about the leader must not pass a call in circles.
+            LeaderLocation::Remote(_) if hops >= HOPS_MAX => return Err(no_leader_error()),
+            LeaderLocation::Remote(address) => {
+                match peers.network.forwarding_channel(&address).await {
+                    Ok(channel) => return Ok(Route::Remote(channel)),
+                    // Keep waiting: if the leader is down, another will be elected shortly.
+                    Err(error) => last_error = leader_unreachable_error(&error.message),
                 }
-                LeaderLocation::Unknown if hops == 0 && started_at.elapsed() > DETOUR_DELAY => {
-                    if let Some(channel) = self.reachable_peer().await {
-                        return Ok(Route::Remote(channel));
-                    }
+            }
+            LeaderLocation::Unknown if hops == 0 && started_at.elapsed() > DETOUR_DELAY => {
+                if let Some(channel) = reachable_peer(peers).await {
+                    return Ok(Route::Remote(channel));
                 }
-                LeaderLocation::Unknown => {}
             }
-            // Slow down over time, because thousands of workers may wait here during an outage.
-            tokio::time::sleep(LEADER_POLL_INTERVAL.max(started_at.elapsed() / 10)).await;
+            LeaderLocation::Unknown => {}
         }
-        Err(last_error)
+        // Slow down over time, because thousands of workers may wait here during an outage.
+        tokio::time::sleep(LEADER_POLL_INTERVAL.max(started_at.elapsed() / 10)).await;
     }
+    Err(last_error)
+}
 
-    /// A reachable coordinator that may know the leader.
-    async fn reachable_peer(&self) -> Option<Channel> {
-        let members = self.roster.members().into_iter();
-        let others = members
-            .filter(|member| member.replica != self.roster.local_id() && member.is_reachable);
-        for address in others.filter_map(|member| member.address) {
-            if let Ok(channel) = self.network.forwarding_channel(&address).await {
-                return Some(channel);
-            }
+/// A reachable coordinator that may know the leader.
+async fn reachable_peer(peers: &PeerAccess) -> Option<Channel> {
+    let members = peers.roster.members().into_iter();
+    let others =
+        members.filter(|member| member.replica != peers.roster.local_id() && member.is_reachable);
+    for address in others.filter_map(|member| member.address) {
+        if let Ok(channel) = peers.network.forwarding_channel(&address).await {
+            return Some(channel);
         }
-        None
     }
+    None
 }
 
 /// The coordinator that serves a call.
@@ -152,13 +143,13 @@ fn no_leader_error() -> Error {
         .with_help("dagmar cluster members")
 }
 
-async fn forward(State(forwarder): State<Forwarder>, request: Request, next: Next) -> Response {
-    if !forwarder.needs_leader(&request) {
+async fn forward(State(peers): State<PeerAccess>, request: Request, next: Next) -> Response {
+    if !needs_leader(&peers, &request) {
         return next.run(request).await;
     }
     let hops = hops(request.headers());
-    let result = match forwarder.wait_for_route(hops).await {
-        Ok(Route::Local) => serve_as_leader(&forwarder.roster, request, next).await,
+    let result = match wait_for_route(&peers, hops).await {
+        Ok(Route::Local) => serve_as_leader(&peers.roster, request, next).await,
         // Dropping the forwarded call tells the leader that its caller has gone away.
         Ok(Route::Remote(next_hop)) => tokio::select! {
             response = send(next_hop, request, hops) => response,

@@ -10,6 +10,7 @@ use std::sync::Arc;
 use crossbeam_channel::bounded;
 use dagmar_automation::deployment::LatestResults;
 use dagmar_automation::reconciler::PartitionCounts;
+use dagmar_daemon::budgets::connection_limits::{ConnectionKind, ConnectionLimiter};
 use dagmar_daemon::budgets::free_space::DiskSpace;
 use dagmar_daemon::clock;
 use dagmar_daemon::monitoring::{DaemonKind, Gauges, seconds, timestamp};
@@ -137,8 +138,8 @@ impl PipelineResults {
 
 impl Monitor {
     pub(super) fn collect(&self, out: &mut Gauges) {
-        let subjects = &self.subjects;
-        if let Some(space) = DiskSpace::of(&subjects.data_dir) {
+        let resources = self.resources();
+        if let Some(space) = DiskSpace::of(&resources.data_dir) {
             out.disk(DaemonKind::Coordinator, space.total, space.free);
         }
         let leader = self.leader();
@@ -154,8 +155,8 @@ impl Monitor {
             "1 if it knows a leader",
             f64::from(has_leader),
         );
-        super::connections::write_gauges(out, &subjects.connections);
-        write_quorum(out, subjects.roster.as_deref());
+        write_connections(out, &self.connections);
+        write_quorum(out, resources.roster.as_deref());
         self.collect_storage(out);
 
         let Some(summary) = self.summarize() else {
@@ -188,11 +189,11 @@ impl Monitor {
     }
 
     fn collect_storage(&self, out: &mut Gauges) {
-        let subjects = &self.subjects;
+        let resources = self.resources();
         out.set(
             "dagmar_backup_age_seconds",
             "How far back the changes go that no backup holds",
-            subjects
+            resources
                 .backups
                 .as_ref()
                 .and_then(|backups| backups.age())
@@ -201,12 +202,12 @@ impl Monitor {
         out.set(
             "dagmar_unstored_logs_bytes",
             "Step logs in this coordinator's memory that wait for the store",
-            subjects.namespaces.output_tail().bytes() as f64,
+            self.namespaces.output_tail().bytes() as f64,
         );
     }
 
     fn collect_pipelines(&self, out: &mut Gauges, summary: &StateSummary) {
-        let services = self.subjects.namespaces.opened();
+        let services = self.namespaces.opened();
         let pipelines = self.pipeline_results(&summary.namespaces);
         write_pipelines(out, &pipelines, |namespace, name| {
             services
@@ -227,7 +228,7 @@ impl Monitor {
     }
 
     fn pipeline_results(&self, namespaces: &[NamespaceStatus]) -> Vec<PipelineResults> {
-        let driver = self.subjects.driver.monotonic();
+        let driver = self.namespaces.driver().monotonic();
         let mut all = Vec::new();
         for status in namespaces {
             let namespace = status.namespace.clone();
@@ -249,7 +250,7 @@ impl Monitor {
         if !self.report().has_passed(checks::LEADER) {
             return None;
         }
-        let driver = &self.subjects.driver;
+        let driver = self.namespaces.driver();
         let (sender, summary) = bounded(1);
         let quarantine = driver.quarantine().clone();
         let inspect = move |state: &State, queue: &QueueClock| {
@@ -258,6 +259,18 @@ impl Monitor {
         };
         driver.send(DriverInput::Inspect(Box::new(inspect))).ok()?;
         summary.recv_timeout(READ_TIMEOUT).ok()
+    }
+}
+
+fn write_connections(out: &mut Gauges, limiter: &ConnectionLimiter) {
+    out.declare("dagmar_connections", "Open connections");
+    for kind in ConnectionKind::ALL {
+        out.sample(&[("kind", kind.as_str())], limiter.count(kind) as f64);
+    }
+
+    out.declare("dagmar_connections_limit", "Limit of open connections");
+    for kind in ConnectionKind::ALL {
+        out.sample(&[("kind", kind.as_str())], limiter.limit(kind) as f64);
     }
 }
 

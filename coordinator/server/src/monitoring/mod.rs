@@ -4,12 +4,10 @@
 //! probe never waits for the driver or the store. Gauges are computed at each scrape.
 
 mod checks;
-mod connections;
 mod deployed_code;
 mod gauges;
 mod workers;
 
-use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -20,20 +18,18 @@ use dagmar_daemon::budgets::free_space;
 use dagmar_daemon::monitoring::{DaemonKind, Health, HealthReport, Recorder};
 use dagmar_daemon::{clock, spawn_thread, tasks};
 use dagmar_history::cluster::history::ClusterHistory;
-use dagmar_raft_io::backup::Backups;
-use dagmar_raft_io::handle::{Consistency, DriverHandle, DriverInput, StateRead};
-use dagmar_raft_io::peers::{LeaderLocation, Roster};
+use dagmar_raft_io::handle::{Consistency, DriverInput, StateRead};
+use dagmar_raft_io::peers::LeaderLocation;
 use dagmar_raft_io::quarantine::Quarantine;
 use dagmar_scheduler::query::{ArchiveBacklog, ConditionChange, WorkerCondition};
 use dagmar_state_machine::State;
 use dagmar_storage::SharedStore;
 use dagmar_types::error::Error;
-use tokio::runtime::Handle;
 
 use self::checks::Observation;
 use self::deployed_code::DeployedCode;
 use self::workers::{WorkerChanges, WorkerStatus};
-use crate::namespaces::NamespaceRegistry;
+use crate::namespaces::{ClusterResources, NamespaceRegistry};
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// While the coordinator has no leader, so that it is ready as soon as it has one.
@@ -42,20 +38,9 @@ const STORE_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// A driver that takes longer to serve a read is not ready.
 const READ_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The parts of a daemon that are monitored.
-pub struct Subjects {
-    pub(crate) connections: ConnectionLimiter,
-    pub(crate) driver: DriverHandle,
-    pub(crate) data_dir: PathBuf,
-    /// None for a coordinator without peers.
-    pub(crate) roster: Option<Arc<Roster>>,
-    /// None without a shared store.
-    pub(crate) backups: Option<Arc<Backups>>,
-    pub(crate) namespaces: Arc<NamespaceRegistry>,
-}
-
 pub struct Monitor {
-    subjects: Subjects,
+    namespaces: Arc<NamespaceRegistry>,
+    connections: ConnectionLimiter,
     health: Arc<Health>,
     deployed_code_error: Mutex<Option<Error>>,
     recorder: Recorder,
@@ -86,20 +71,25 @@ impl ClusterFacts {
 impl Monitor {
     /// Checks the daemon's health for as long as the process lives.
     pub fn start(
-        subjects: Subjects,
+        namespaces: Arc<NamespaceRegistry>,
+        connections: ConnectionLimiter,
         recorder: Recorder,
-        runtime: &Handle,
     ) -> Result<Arc<Monitor>, Error> {
         SharedStore::register_metrics();
         let health = Arc::new(Health::new(DaemonKind::Coordinator, clock::boot()));
         let monitor = Arc::new(Monitor {
-            subjects,
+            namespaces,
+            connections,
             health,
             recorder,
             deployed_code_error: Mutex::default(),
         });
-        if let Some(backups) = &monitor.subjects.backups {
-            tasks::spawn_on(runtime, monitor.clone().check_store(backups.store.clone()));
+        let resources = monitor.resources();
+        if let Some(backups) = &resources.backups {
+            tasks::spawn_on(
+                &resources.runtime,
+                monitor.clone().check_store(backups.store.clone()),
+            );
         }
 
         let checker = monitor.clone();
@@ -119,6 +109,10 @@ impl Monitor {
 
     pub fn report(&self) -> HealthReport {
         self.health.report(clock::boot())
+    }
+
+    fn resources(&self) -> &ClusterResources {
+        &self.namespaces.resources
     }
 
     fn run_checks(&self) {
@@ -165,7 +159,7 @@ impl Monitor {
             return None;
         }
 
-        let driver = &self.subjects.driver;
+        let driver = self.namespaces.driver();
         let response = pending.get_or_insert_with(|| {
             let (sender, response) = bounded(1);
             let quarantine = driver.quarantine().clone();
@@ -184,20 +178,20 @@ impl Monitor {
     }
 
     fn observe(&self, cluster: Option<ClusterFacts>) -> Observation {
-        let Subjects {
+        let ClusterResources {
             data_dir,
             roster,
             backups,
             ..
-        } = &self.subjects;
+        } = self.resources();
         Observation {
             now: clock::wall(),
             is_leader: self.leader() == LeaderLocation::Local,
             cluster,
-            connections_error: self.subjects.connections.health_error(),
+            connections_error: self.connections.health_error(),
             disk_error: free_space::check(data_dir).err(),
             store_probe: backups.as_ref().map(|_| self.store_probe().clone()),
-            output_error: self.subjects.namespaces.output_tail().store_error(),
+            output_error: self.namespaces.output_tail().store_error(),
             history_error: self.history_error(ClusterHistory::health_error),
             deployed_code_error: self.deployed_code_error().clone(),
             backup_age: backups.as_ref().and_then(|backups| backups.age()),
@@ -207,8 +201,7 @@ impl Monitor {
 
     /// The first error among the histories of all namespaces.
     fn history_error(&self, check: fn(&ClusterHistory) -> Option<Error>) -> Option<Error> {
-        self.subjects
-            .namespaces
+        self.namespaces
             .opened()
             .into_iter()
             .find_map(|(namespace, services)| {
@@ -226,7 +219,7 @@ impl Monitor {
         let mut code = DeployedCode::default();
         loop {
             if self.leader() == LeaderLocation::Local {
-                if code.update(&self.subjects.namespaces).is_err() {
+                if code.update(&self.namespaces).is_err() {
                     return;
                 }
                 *self.deployed_code_error() = code.error();
@@ -242,7 +235,7 @@ impl Monitor {
     }
 
     fn leader(&self) -> LeaderLocation {
-        self.subjects
+        self.resources()
             .roster
             .as_ref()
             .map_or(LeaderLocation::Local, |roster| roster.leader())
@@ -257,7 +250,7 @@ impl Monitor {
                 Ok(()) => Ok(()),
                 Err(_) => store.check().await,
             };
-            if let Some(roster) = &self.subjects.roster {
+            if let Some(roster) = &self.resources().roster {
                 // A coordinator that is rebuilding its index should not lead either.
                 let obstacle = probe
                     .clone()
@@ -271,6 +264,6 @@ impl Monitor {
     }
 
     fn store_probe(&self) -> MutexGuard<'_, Result<(), Error>> {
-        self.subjects.namespaces.live().store_probe()
+        self.namespaces.live().store_probe()
     }
 }

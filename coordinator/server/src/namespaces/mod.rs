@@ -6,7 +6,7 @@
 mod dispatcher;
 mod output_writer;
 mod services;
-mod sweeper;
+pub(crate) mod sweeper;
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
@@ -24,7 +24,6 @@ use dagmar_types::collections::SortedMap;
 use dagmar_types::error::Error;
 use dagmar_types::namespace::Namespace;
 pub use services::{ClusterResources, NamespaceServices};
-pub use sweeper::Sweeper;
 
 type OpenNamespaces = SortedMap<Namespace, Arc<NamespaceServices>>;
 
@@ -33,7 +32,7 @@ type OpenNamespaces = SortedMap<Namespace, Arc<NamespaceServices>>;
 /// Its methods block, except for [`opened`](Self::opened) and [`find`](Self::find); call them
 /// outside the async runtime.
 pub struct NamespaceRegistry {
-    resources: ClusterResources,
+    pub(crate) resources: ClusterResources,
     open: Mutex<OpenNamespaces>,
     /// Held while a namespace opens, so that it opens only once. Holding `open` for that long would
     /// delay the calls to all other namespaces.
@@ -155,7 +154,7 @@ impl NamespaceRegistry {
         self.lock().get(namespace).cloned()
     }
 
-    fn driver(&self) -> &DriverHandle {
+    pub(crate) fn driver(&self) -> &DriverHandle {
         &self.resources.live.handle
     }
 

@@ -1,13 +1,11 @@
 //! The retention thread: applies removals, and periodically removes expired runs, the output of
 //! lost runs and unreferenced blobs. It also finishes invalidations that were interrupted.
 
-use std::io;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, bounded};
-use dagmar_daemon::clock;
 use dagmar_daemon::panics::isolated;
+use dagmar_daemon::{clock, spawn_thread};
 use dagmar_history::cluster::history::ClusterHistory;
 use dagmar_history::cluster::history::output::OUTPUT_GRACE_PERIOD;
 use dagmar_raft_io::peers::Roster;
@@ -27,27 +25,11 @@ const REGISTRY_ERROR_INTERVAL: Duration = Duration::from_secs(60);
 /// Garbage collection reads every archive, so it is part of only some sweeps.
 const SWEEPS_PER_COLLECTION: u32 = 24;
 
-/// Dropping this stops the thread.
-pub struct Sweeper {
-    _stop: Sender<()>,
-}
-
-impl Sweeper {
-    /// Removes runs that ended more than `retention` ago, now and then every hour. Unreferenced
-    /// blobs and the runs that other coordinators have removed are deleted even without
-    /// `retention`.
-    pub fn start(
-        registry: Arc<NamespaceRegistry>,
-        retention: Option<Span>,
-        roster: Option<Arc<Roster>>,
-    ) -> io::Result<Sweeper> {
-        let (stop, stopped) = bounded(0);
-        let work = move || serve(&registry, retention, roster.as_deref(), &stopped);
-        std::thread::Builder::new()
-            .name("sweeper".to_owned())
-            .spawn(work)?;
-        Ok(Sweeper { _stop: stop })
-    }
+/// Removes runs that ended more than `retention` ago, now and then every hour. Unreferenced blobs
+/// and the runs that other coordinators have removed are deleted even without `retention`. The
+/// thread ends with the process.
+pub fn start(registry: Arc<NamespaceRegistry>, retention: Option<Span>) -> Result<(), Error> {
+    spawn_thread("sweeper", move || serve(&registry, retention))
 }
 
 #[derive(Default)]
@@ -74,12 +56,8 @@ impl SweepSchedule {
     }
 }
 
-fn serve(
-    registry: &NamespaceRegistry,
-    retention: Option<Span>,
-    roster: Option<&Roster>,
-    stopped: &Receiver<()>,
-) {
+fn serve(registry: &NamespaceRegistry, retention: Option<Span>) {
+    let roster = registry.resources.roster.as_deref();
     let mut schedules = SortedMap::<Namespace, SweepSchedule>::new();
     loop {
         if let Err(error) = isolated(|| registry.delete_removed()) {
@@ -111,9 +89,7 @@ fn serve(
             }
         }
 
-        if stopped.recv_timeout(REMOVAL_POLL_INTERVAL) != Err(RecvTimeoutError::Timeout) {
-            return;
-        }
+        std::thread::sleep(REMOVAL_POLL_INTERVAL);
     }
 }
 
