@@ -255,11 +255,8 @@ impl HttpBody for ResponseBody {
 
         state.waiting_since = Some(Instant::now());
         let length = state.pending.len().min(CHUNK_BYTES);
-        let chunk = Chunk {
-            data: state.pending.split_to(length),
-            _call: this.call.clone(),
-        };
-        Poll::Ready(Some(Ok(Frame::data(Bytes::from_owner(chunk)))))
+        let chunk = keep_with(state.pending.split_to(length), this.call.clone());
+        Poll::Ready(Some(Ok(Frame::data(chunk))))
     }
 
     fn is_end_stream(&self) -> bool {
@@ -287,6 +284,25 @@ impl Drop for ResponseBody {
     }
 }
 
+/// Keeps `guard` alive for as long as the data, which can outlive its body in a send buffer.
+pub(super) fn keep_with(data: Bytes, guard: impl Send + 'static) -> Bytes {
+    struct Guarded<G> {
+        data: Bytes,
+        _guard: G,
+    }
+
+    impl<G> AsRef<[u8]> for Guarded<G> {
+        fn as_ref(&self) -> &[u8] {
+            &self.data
+        }
+    }
+
+    Bytes::from_owner(Guarded {
+        data,
+        _guard: guard,
+    })
+}
+
 /// The end of a response that was cut off: a status for gRPC, and else a broken transfer.
 pub(super) fn last_frame(status: &Status, is_grpc: bool) -> Result<Frame<Bytes>, axum::Error> {
     let mut trailers = HeaderMap::new();
@@ -294,18 +310,6 @@ pub(super) fn last_frame(status: &Status, is_grpc: bool) -> Result<Frame<Bytes>,
         return Ok(Frame::trailers(trailers));
     }
     Err(axum::Error::new(status.clone()))
-}
-
-/// Data that keeps its call alive while it is in the server's send buffers.
-struct Chunk {
-    data: Bytes,
-    _call: Arc<Call>,
-}
-
-impl AsRef<[u8]> for Chunk {
-    fn as_ref(&self) -> &[u8] {
-        &self.data
-    }
 }
 
 #[cfg(test)]

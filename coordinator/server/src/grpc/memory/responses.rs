@@ -17,7 +17,7 @@ use http_body::{Frame, SizeHint};
 
 use super::allowance_of;
 use crate::grpc::handlers::is_grpc;
-use crate::grpc::watchdog::last_frame;
+use crate::grpc::watchdog::{keep_with, last_frame};
 
 /// Each HTTP frame counts twice, because a message of a similar size is in memory beside it: either
 /// the message from which it was encoded, or the next message of the stream.
@@ -66,12 +66,7 @@ impl HttpBody for CountedBody {
             return Poll::Ready(Some(last_frame(&to_status(&error), self.is_grpc)));
         }
 
-        let count = |data| {
-            Bytes::from_owner(CountedData {
-                data,
-                _allowance: self.allowance.clone(),
-            })
-        };
+        let count = |data| keep_with(data, self.allowance.clone());
         Poll::Ready(Some(Ok(frame.map_data(count))))
     }
 
@@ -81,17 +76,5 @@ impl HttpBody for CountedBody {
 
     fn size_hint(&self) -> SizeHint {
         self.body.size_hint()
-    }
-}
-
-/// Ties the allowance to the bytes of an HTTP frame, which can outlive the body in a send buffer.
-struct CountedData {
-    data: Bytes,
-    _allowance: Allowance,
-}
-
-impl AsRef<[u8]> for CountedData {
-    fn as_ref(&self) -> &[u8] {
-        &self.data
     }
 }
