@@ -202,3 +202,136 @@ fn runs_without_a_trace_may_have_read_a_file_of_the_project() {
         assert_eq!(found["untraced_runs"], json!(["one", "two"]));
     });
 }
+
+/// Writes a pipeline, and runs a command that must end with this exit code.
+fn dagmar_with(target: &Target<'_>, pipeline: &str, arguments: &[&str], code: i32) {
+    target.project.write("pipeline.yaml", pipeline);
+    let output = target.dagmar(arguments);
+    assert_eq!(output.code, Some(code), "{output:?}");
+}
+
+/// Its last step fails in every generation.
+const PREP: &str = "
+steps:
+  clean: {trace: true, command: 'sort raw.csv > clean.out'}
+  check: {needs: [clean], trace: true, command: exit 1}
+";
+
+#[test]
+fn a_step_that_a_retry_keeps_stays_before_its_users() {
+    on_each_backend(PREP, |target| {
+        let user = "steps: {fit: {trace: true, command: 'tr ab xy < clean.out > model.out'}}";
+        let check = || {
+            let forward = lineage(target, &["--forward", "raw.csv"]);
+            assert_eq!(steps(&forward), ["prep/clean", "use/fit"]);
+            let backward = lineage(target, &[&hash("x\ny\n")]);
+            assert_eq!(steps(&backward), ["use/fit", "prep/clean"]);
+        };
+
+        target.project.write("raw.csv", "b\na\n");
+        dagmar_with(target, PREP, &["run", "--run-id", "prep"], 1);
+        // On a cluster, the step has written only to its copy of the project.
+        if target.is_cluster() {
+            target.project.write("clean.out", "a\nb\n");
+        }
+        dagmar_with(target, user, &["run", "--run-id", "use"], 0);
+        check();
+
+        dagmar_with(target, PREP, &["retry", "prep", "--step", "check"], 1);
+        check();
+    });
+}
+
+#[test]
+fn a_step_follows_a_later_run_only_once_a_retry_has_repeated_it() {
+    let user = "
+steps:
+  early: {trace: true, command: 'wc -l < input.csv > count.out'}
+  late: {needs: [early], trace: true, command: exit 1}
+";
+    let fixed = user.replace("exit 1", "'tr ab xy < input.csv > model.out'");
+    let producer = "steps: {clean: {trace: true, command: 'sort raw.csv > clean.out'}}";
+    on_each_backend(user, |target| {
+        target.project.write("raw.csv", "b\na\n");
+        target.project.write("input.csv", "a\nb\n");
+        dagmar_with(target, user, &["run", "--run-id", "use"], 1);
+        dagmar_with(target, producer, &["run", "--run-id", "prep"], 0);
+        let forward = || steps(&lineage(target, &["--forward", "raw.csv"]));
+        assert_eq!(forward(), ["prep/clean"]);
+
+        dagmar_with(target, &fixed, &["retry", "use", "pipeline.yaml"], 0);
+        assert_eq!(forward(), ["prep/clean", "use/late"]);
+        let backward = |content| steps(&lineage(target, &[&hash(content)]));
+        assert_eq!(backward("x\ny\n"), ["use/late", "prep/clean"]);
+        assert_eq!(backward("2\n"), ["use/early"]);
+    });
+}
+
+#[test]
+fn references_are_followed_after_a_retry_of_another_step() {
+    let first = r#"
+steps:
+  work:
+    trace: true
+    command: echo "text=$(cat raw.csv)" >> "$DAGMAR_OUTPUT"
+    returns: [text]
+  other: {command: 'true'}
+result: $text
+"#;
+    let reader = r#"
+parameters: {input: none}
+steps:
+  work:
+    command: echo "text=$input+" >> "$DAGMAR_OUTPUT"; echo "$DAGMAR_RUN" > out.txt
+    returns: [text]
+    catalog: {put: [out.txt]}
+result: $text
+"#;
+    on_each_backend(first, |target| {
+        target.project.write("raw.csv", "raw\n");
+        dagmar_with(target, first, &["run", "--run-id", "a"], 0);
+        for (source, run) in [("a/work", "b"), ("b/work", "c")] {
+            dagmar_with(
+                target,
+                reader,
+                &["catalog", "alias", "model@prod", source],
+                0,
+            );
+            let arguments = ["run", "--run-id", run, "-p", "input=ref:model@prod"];
+            dagmar_with(target, reader, &arguments, 0);
+        }
+        dagmar_with(target, first, &["retry", "a", "--step", "other"], 0);
+
+        let forward = lineage(target, &["--forward", "raw.csv"]);
+        assert_eq!(steps(&forward), ["a/work", "b/work", "c/work"]);
+        let links = forward["run_links"].as_array().expect("a list of links");
+        let sources = Vec::from_iter(links.iter().map(|link| &link["source_run_id"]));
+        assert_eq!(sources, ["a", "b"]);
+        let backward = lineage(target, &["c:out.txt"]);
+        assert_eq!(steps(&backward), ["c/work", "b/work", "a/work"]);
+    });
+}
+
+#[test]
+fn a_run_that_reuses_a_step_depends_on_its_inputs() {
+    let pipeline = "
+steps:
+  clean: {trace: true, command: 'sort raw.csv > clean.csv', catalog: {put: [clean.csv]}}
+  count:
+    needs: [clean]
+    command: wc -l < clean.csv > count.txt
+    catalog: {get: [clean.csv], put: [count.txt]}
+";
+    on_each_backend(pipeline, |target| {
+        run(target, "one", "b\na\n");
+        let reuse = ["run", "--run-id", "two", "--use-cached", "one"];
+        dagmar_with(target, pipeline, &reuse, 0);
+
+        let found = lineage(target, &["--forward", "raw.csv"]);
+        assert_eq!(
+            steps(&found),
+            ["one/clean", "one/count", "two/clean", "two/count"]
+        );
+        assert_eq!(found["steps"][3]["cached_from"], "one/count");
+    });
+}

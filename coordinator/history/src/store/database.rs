@@ -15,7 +15,7 @@ use rusqlite::config::DbConfig;
 use rusqlite::{Connection, ErrorCode, OpenFlags, TransactionBehavior};
 
 /// Stored as `user_version`. An index of any other version is rebuilt.
-const SCHEMA_VERSION: i64 = 6;
+const SCHEMA_VERSION: i64 = 7;
 /// The `user_version` of a new or emptied file.
 const NO_SCHEMA: i64 = 0;
 const BUSY_TIMEOUT: Duration = Duration::from_secs(30);

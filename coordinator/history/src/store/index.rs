@@ -39,6 +39,7 @@ const SCHEMA: &str = "
         partition_key TEXT NOT NULL,
         status INTEGER NOT NULL,
         submitted INTEGER NOT NULL,
+        first_submitted INTEGER NOT NULL,
         ended INTEGER NOT NULL,
         data BLOB NOT NULL
     );
@@ -424,12 +425,13 @@ pub(super) fn insert(connection: &Connection, run: &RunSummary, data: &[u8]) -> 
         ..
     } = run;
     let id = run_id.as_str();
+    let first_submitted = run.first_submitted_at.unwrap_or(*submitted_at);
     let ended = run.ended_at.unwrap_or(*submitted_at);
     let stem = stem(pipeline);
     let status = run.status as u8;
     execute(
         connection,
-        "INSERT OR IGNORE INTO runs VALUES (NULL, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?)",
+        "INSERT OR IGNORE INTO runs VALUES (NULL, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?)",
         params![
             id,
             generation,
@@ -439,6 +441,7 @@ pub(super) fn insert(connection: &Connection, run: &RunSummary, data: &[u8]) -> 
             partition,
             status,
             submitted_at.0,
+            first_submitted.0,
             ended.0,
             data
         ],

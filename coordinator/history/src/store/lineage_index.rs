@@ -60,7 +60,8 @@ pub enum Relation {
     ReusedRun = 1,
     /// It was built from more partitions of this pipeline than its record lists.
     UsedPipeline = 2,
-    /// It has read this content, this path, or the values of the run with this uid.
+    /// It has read this content, this path, or the values of the run with this uid. Or it has taken
+    /// steps from the run with this id, through `--use-cached`.
     Read = 3,
     /// It has made or was given this content, or it has this uid.
     Wrote = 4,
@@ -193,28 +194,35 @@ impl LineageIndex {
         })
     }
 
-    /// The newest `limit` runs that were submitted no later than `until`, and have a link to one of
-    /// the keys.
+    /// The newest `limit` runs that have a link to one of the keys, and may have run a step during
+    /// `period`. A run that was retried after it is placed at its first submission.
     pub fn find(
         &self,
         relation: Relation,
         keys: &RangeInclusive<Digest>,
-        until: WallTime,
+        period: RangeInclusive<WallTime>,
         limit: u32,
     ) -> Result<Vec<SortKey>, Error> {
-        let sql = "SELECT submitted, id FROM runs NOT INDEXED WHERE number IN (
+        let sql = "SELECT iif(submitted <= ?5, submitted, first_submitted) AS time, id
+            FROM runs NOT INDEXED WHERE number IN (
                 SELECT run FROM links WHERE key BETWEEN ?2 AND ?3 AND relation = ?1
                 UNION SELECT run FROM members CROSS JOIN links ON links.key = listing
-                WHERE members.key BETWEEN ?2 AND ?3 AND relation = ?1
-            ) AND ended >= ?4 AND submitted <= ?5 ORDER BY submitted DESC, id DESC LIMIT ?6";
+                    WHERE members.key BETWEEN ?2 AND ?3 AND relation = ?1
+            ) AND ended >= ?4 AND first_submitted <= ?5 ORDER BY time DESC, id DESC LIMIT ?6";
         let (first, last) = (keys.start().0, keys.end().0);
-        let values = params![relation as u8, first, last, self.since.0, until.0, limit];
+        let since = self.since.max(*period.start());
+        let values = params![relation as u8, first, last, since.0, period.end().0, limit];
         self.read(|connection| query(connection, sql, values, sort_key))
     }
 
     /// The newest `limit` runs that have this link.
     pub fn runs_with(&self, Link(relation, key): Link, limit: u32) -> Result<Vec<SortKey>, Error> {
-        self.find(relation, &(key..=key), WallTime(i64::MAX), limit)
+        self.find(
+            relation,
+            &(key..=key),
+            self.since..=WallTime(i64::MAX),
+            limit,
+        )
     }
 
     /// The keys of all links of [`Relation::HadProject`].

@@ -4,8 +4,11 @@
 //! producers it has yet to find. If `train` wrote the searched `model.pkl` and read `clean.csv`,
 //! then `clean.csv` joins the set. The step that wrote `clean.csv` is listed next, and its inputs
 //! are added in turn.
+//!
+//! Runs are visited from the newest submission to the oldest. Where their steps have run in another
+//! order, a run is visited again once something is wanted that it may have written.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::path::PathBuf;
 
 use dagmar_api::artifacts::describe_layer;
@@ -16,10 +19,11 @@ use dagmar_proto::v1::{self, LineageItemKind as Kind};
 use dagmar_run_log::NodeRecord;
 use dagmar_storage::trace::Trace;
 use dagmar_storage::tree::LayerContent;
-use dagmar_types::collections::SortedSet;
+use dagmar_types::collections::{SortedMap, SortedSet};
 use dagmar_types::error::Error;
 use dagmar_types::ids::{Digest, RunId};
 use dagmar_types::output::OutputKind;
+use dagmar_types::time::WallTime;
 
 use super::file_links::content_key;
 use super::references::ReferencedResult;
@@ -27,7 +31,8 @@ use super::step_io::{
     Data, Inputs, Origin, Parameter, hash_of, is_empty, step_reference, tasks_behind, value_item,
     with_their_calls,
 };
-use super::{END_OF_TIME, STEPS_MAX, Search, add_producer};
+use super::step_order::StepTime;
+use super::{ALL_TIME, END_OF_TIME, START_OF_TIME, STEPS_MAX, Search, add_producer};
 
 const WANTED_MAX: usize = 500_000;
 
@@ -40,8 +45,7 @@ struct InputIndex {
 
 struct WantedFile {
     input: InputIndex,
-    /// The run in which the file was read.
-    run: RunId,
+    reader: StepTime,
     /// None if the file may have had any name at its producer.
     path: Option<PathBuf>,
     /// A parameter of the run, which none of its steps can have produced.
@@ -59,24 +63,28 @@ struct WantedResult {
 }
 
 /// A step whose outputs are compared with the wanted files.
-struct Producer<'r> {
-    run: &'r RunId,
+struct Producer {
+    time: StepTime,
     /// `RUN/STEP`
     reference: String,
     input_hashes: SortedSet<Digest>,
 }
 
-impl Producer<'_> {
+impl Producer {
     /// Whether an output with the hash of a wanted file is where that file came from.
     ///
     /// Within a run, the names must match too. Between runs a file may have been renamed, so the
     /// hash is enough, unless the file is empty or this step has only copied it.
     fn provides(&self, output: &Data, wanted: &WantedFile) -> bool {
+        if !self.time.precedes(&wanted.reader) {
+            return false;
+        }
+
         let names_match = wanted
             .path
             .as_deref()
             .is_none_or(|path| output.is_named_like(path));
-        if wanted.run == *self.run {
+        if wanted.reader.run == self.time.run {
             return names_match && !wanted.is_initial;
         }
         let hash = output.hash();
@@ -98,8 +106,12 @@ struct Backward<'s, 'a> {
     search: &'s mut Search<'a>,
     /// The runs that have yet to be visited.
     pending: SortedSet<(SortKey, Reason)>,
-    /// The keys in the index of what has become wanted in the current run.
-    new_keys: SortedSet<(Digest, Reason)>,
+    visited: HashSet<RunId>,
+    /// The steps in the response, as `RUN/STEP`.
+    listed: HashSet<String>,
+    /// The keys in the index of what has become wanted in the current run, each with the latest time
+    /// at which it was read.
+    new_keys: SortedMap<(Digest, Reason), WallTime>,
     /// By the hash of their content.
     wanted_files: HashMap<Digest, Vec<WantedFile>>,
     /// How many files were ever wanted, including those whose producer was found since.
@@ -119,11 +131,13 @@ pub(super) fn search(
     unindexed: Vec<SortKey>,
     start: Option<SortKey>,
 ) -> Result<(), Error> {
-    let mut runs = SortedSet::from_iter(unindexed.into_iter().map(|run| (run, Reason::Always)));
-    let mut producers = search.find_searched(Relation::Wrote, END_OF_TIME)?;
+    let unindexed = Vec::from_iter(unindexed.into_iter().map(|run| (run, Reason::Always)));
+    let mut runs = unindexed.clone();
+    let mut producers = search.find_searched(Relation::Wrote, ALL_TIME)?;
     if let Some(start) = &start {
         // The first answer may have had only newer runs.
-        producers.extend(search.find_searched(Relation::Wrote, start.submitted_at)?);
+        producers
+            .extend(search.find_searched(Relation::Wrote, START_OF_TIME..=start.submitted_at)?);
     }
     runs.extend(
         producers
@@ -136,52 +150,62 @@ pub(super) fn search(
 
     let mut backward = Backward {
         search,
-        pending: SortedSet::from_iter(start_and_older),
-        new_keys: SortedSet::new(),
+        pending: SortedSet::new(),
+        visited: HashSet::new(),
+        listed: HashSet::new(),
+        new_keys: SortedMap::new(),
         wanted_files: HashMap::new(),
         wanted_count: 0,
         wanted_values: HashMap::new(),
         wanted_results: HashMap::new(),
         followed_run: None,
     };
-    backward.visit_pending(None)?;
+    backward.visit_all(start_and_older)?;
+    // Newer runs may be other producers of the searched content.
+    backward.visit_all(newer)?;
 
-    // Newer runs cannot have provided the inputs of older ones. They are visited only to find other
-    // producers of the searched content.
-    backward.wanted_files.clear();
-    backward.pending = SortedSet::from_iter(newer);
-    backward.visit_pending(start.as_ref())
+    // Any unindexed run may have written what a later visit has found to be wanted.
+    let mut wanted_count = 0;
+    while wanted_count < backward.wanted_count {
+        wanted_count = backward.wanted_count;
+        backward.visit_all(unindexed.clone())?;
+    }
+    Ok(())
 }
 
 impl Backward<'_, '_> {
-    /// Visits the pending runs from the newest to the oldest, down to but without `floor`.
-    fn visit_pending(&mut self, floor: Option<&SortKey>) -> Result<(), Error> {
-        let mut visited = None;
-        while let Some((run, reason)) = self.pending.pop_last()
-            && floor.is_none_or(|floor| run > *floor)
-        {
-            if visited.as_ref() == Some(&run) || !self.still_applies(reason) {
+    /// Visits runs from the newest to the oldest, and the indexed producers of their inputs.
+    fn visit_all(&mut self, runs: Vec<(SortKey, Reason)>) -> Result<(), Error> {
+        self.pending.extend(runs);
+        let mut last = None;
+        while let Some((run, reason)) = self.pending.pop_last() {
+            if last.as_ref() == Some(&run) || !self.still_applies(&run.run_id, reason) {
                 continue;
             }
+
             self.visit_run(&run.run_id)?;
-            for (key, reason) in std::mem::take(&mut self.new_keys) {
-                if self.still_applies(reason) {
-                    let runs =
-                        self.search
-                            .find_runs(Relation::Wrote, &(key..=key), run.submitted_at)?;
-                    let older = runs.into_iter().filter(|other| *other < run);
-                    self.pending.extend(older.map(|other| (other, reason)));
+            self.visited.insert(run.run_id.clone());
+            for ((key, reason), until) in std::mem::take(&mut self.new_keys) {
+                if self.still_applies(&run.run_id, reason) {
+                    let runs = self.search.find_runs(
+                        Relation::Wrote,
+                        &(key..=key),
+                        START_OF_TIME..=until,
+                    )?;
+                    let others = runs.into_iter().filter(|other| other.run_id != run.run_id);
+                    self.pending.extend(others.map(|other| (other, reason)));
                 }
             }
-            visited = Some(run);
+            last = Some(run);
         }
         Ok(())
     }
 
-    fn still_applies(&self, reason: Reason) -> bool {
+    fn still_applies(&self, run: &RunId, reason: Reason) -> bool {
         let response = &self.search.response;
         match reason {
             Reason::Always => true,
+            Reason::HasSearchedContent if self.visited.contains(run) => false,
             Reason::HasSearchedContent => {
                 let is_stored = response
                     .artifact
@@ -213,6 +237,9 @@ impl Backward<'_, '_> {
                 return Ok(());
             }
             self.visit_step(&run, index)?;
+        }
+        if self.visited.contains(&run.record.run_id) {
+            return Ok(());
         }
         self.visit_parameters(&run)
     }
@@ -252,18 +279,19 @@ impl Backward<'_, '_> {
         self.note_location(&found);
         let inputs = self.search.reader.inputs(run, index, trace.as_ref())?;
         let producer = Producer {
-            run: &run.record.run_id,
+            time: StepTime::of(run, index)?,
             reference: step_reference(run, step),
             input_hashes: inputs.data.iter().map(Data::hash).collect(),
         };
 
+        let is_first_visit = !self.visited.contains(&run.record.run_id);
         let mut output_items = Vec::new();
         for output in found {
-            let is_searched = self.search.is_searched(output.hash());
+            let is_searched = is_first_visit && self.search.is_searched(output.hash());
             if is_searched {
                 self.note_producer_of_searched(&producer);
             }
-            let is_followed = is_searched && self.followed_run.as_ref() == Some(producer.run);
+            let is_followed = is_searched && self.followed_run.as_ref() == Some(&producer.time.run);
             let was_wanted = self.resolve_wanted_files(&producer, &output);
             if is_followed || was_wanted {
                 output_items.push(output.to_item(run.credentials()));
@@ -271,7 +299,7 @@ impl Backward<'_, '_> {
         }
         output_items.extend(self.resolve_wanted_values(&producer, step, values));
 
-        if !output_items.is_empty() {
+        if !output_items.is_empty() && self.listed.insert(producer.reference) {
             let input_items = self.want_inputs(run, index, inputs, trace.as_ref())?;
             self.search
                 .add_step(run, Some(step), trace.as_ref(), input_items, output_items);
@@ -279,11 +307,11 @@ impl Backward<'_, '_> {
         Ok(())
     }
 
-    fn note_producer_of_searched(&mut self, producer: &Producer<'_>) {
+    fn note_producer_of_searched(&mut self, producer: &Producer) {
         let followed_run = self
             .followed_run
-            .get_or_insert_with(|| producer.run.clone());
-        if *followed_run == *producer.run {
+            .get_or_insert_with(|| producer.time.run.clone());
+        if *followed_run == producer.time.run {
             return;
         }
         let others = &mut self.search.response.other_producers;
@@ -294,7 +322,7 @@ impl Backward<'_, '_> {
 
     /// Links the wanted files that came from `output` to their producer, after which they are no
     /// longer wanted. Returns whether there were any.
-    fn resolve_wanted_files(&mut self, producer: &Producer<'_>, output: &Data) -> bool {
+    fn resolve_wanted_files(&mut self, producer: &Producer, output: &Data) -> bool {
         let candidates = self.wanted_files.remove(&output.hash()).unwrap_or_default();
         self.search.reader.charge(candidates.len());
         let (provided, still_wanted): (Vec<_>, Vec<_>) = candidates
@@ -312,7 +340,7 @@ impl Backward<'_, '_> {
     /// Links wanted values to the step that has returned them, and describes them as its outputs.
     fn resolve_wanted_values(
         &mut self,
-        producer: &Producer<'_>,
+        producer: &Producer,
         step: &NodeRecord,
         values: Vec<WantedValue>,
     ) -> Vec<v1::LineageItem> {
@@ -391,6 +419,7 @@ impl Backward<'_, '_> {
         inputs: Inputs,
         trace: Option<&Trace>,
     ) -> Result<Vec<v1::LineageItem>, Error> {
+        let reader = StepTime::of(run, index)?;
         let position_in_response = self.search.response.steps.len();
         let mut items = Vec::new();
         for (item, origin) in self.search.reader.describe(run, index, inputs, trace)? {
@@ -400,13 +429,15 @@ impl Backward<'_, '_> {
             };
             items.push(item);
             match origin {
-                Origin::Data(data) => self.want_file(run, input, &data),
+                Origin::Data(data) => self.want_file(&reader, input, &data),
                 Origin::Parameter(Parameter {
                     name,
                     provider: Some(provider),
                     ..
-                }) => self.want_value(run, provider, input, &name)?,
-                Origin::Parameter(parameter) => self.want_results(run, input, &parameter.name),
+                }) => self.want_value(run, run.record.generation, provider, input, &name)?,
+                Origin::Parameter(parameter) => {
+                    self.want_results(run, &reader, input, &parameter.name)
+                }
                 Origin::Outside => {}
             }
         }
@@ -414,7 +445,13 @@ impl Backward<'_, '_> {
     }
 
     /// If a parameter of a run is a reference, makes the results of its targets wanted.
-    fn want_results(&mut self, run: &RecordedRun<'_>, input: InputIndex, parameter: &str) {
+    fn want_results(
+        &mut self,
+        run: &RecordedRun<'_>,
+        reader: &StepTime,
+        input: InputIndex,
+        parameter: &str,
+    ) {
         for result in ReferencedResult::of_parameter(&run.record, parameter) {
             self.wanted_count += 1;
             if self.wanted_count > WANTED_MAX {
@@ -422,7 +459,7 @@ impl Backward<'_, '_> {
                 return;
             }
             let Link(_, key) = Link::to_name(Relation::Wrote, &result.target.uid);
-            self.new_keys.insert((key, Reason::Always));
+            self.add_key(key, Reason::Always, reader);
             let wanted = self
                 .wanted_results
                 .entry(result.target.uid.clone())
@@ -433,12 +470,10 @@ impl Backward<'_, '_> {
 
     /// Finds the tasks of a run that have returned what later runs have referred to.
     fn want_referenced_values(&mut self, run: &RecordedRun<'_>) -> Result<(), Error> {
-        let mut wanted = self
+        let wanted = self
             .wanted_results
             .remove(&run.record.uid())
             .unwrap_or_default();
-        // The search sees only the latest generation, whose values may differ from an earlier one's.
-        wanted.retain(|wanted| wanted.result.target.generation == run.record.generation);
         let steps = run.steps()?;
         for WantedResult { input, result } in wanted {
             self.search.reader.charge(steps.len());
@@ -452,22 +487,27 @@ impl Backward<'_, '_> {
                     .filter_map(|(key, _)| OutputKind::Parameter.name_in(key))
                     .filter(|name| result.includes(&step.path, name, run.graph.result.as_ref()));
                 for name in names {
-                    self.want_value(run, index, input, name)?;
+                    self.want_value(run, result.target.generation, index, input, name)?;
                 }
             }
         }
         Ok(())
     }
 
-    /// `provider` is the index of the step that has returned the value. It may be a composite.
+    /// `provider` is the index of the step that has returned the value in `generation`. It may be a
+    /// composite.
     fn want_value(
         &mut self,
         run: &RecordedRun<'_>,
+        generation: u32,
         provider: usize,
         input: InputIndex,
         name: &str,
     ) -> Result<(), Error> {
-        let tasks = tasks_behind(run.steps()?, provider, name);
+        let steps = run.steps()?;
+        let mut tasks = tasks_behind(steps, provider, name);
+        // The search sees only the last result of a task, and an earlier one may have differed.
+        tasks.retain(|task| self.search.generation_of(run, &steps[*task]) <= generation);
         for task in with_their_calls(run, tasks, STEPS_MAX)? {
             let name = name.to_owned();
             self.wanted_values
@@ -478,15 +518,18 @@ impl Backward<'_, '_> {
         Ok(())
     }
 
-    fn want_file(&mut self, run: &RecordedRun<'_>, input: InputIndex, data: &Data) {
+    fn want_file(&mut self, reader: &StepTime, input: InputIndex, data: &Data) {
         self.wanted_count += 1;
         if self.wanted_count > WANTED_MAX {
             self.search.response.truncated = true;
             return;
         }
 
-        self.new_keys
-            .insert((content_key(&data.layer), Reason::HasWantedFile(data.hash())));
+        self.add_key(
+            content_key(&data.layer),
+            Reason::HasWantedFile(data.hash()),
+            reader,
+        );
         let is_parameter = data.kind == Kind::Data;
         // The place of data in a value changes when a map collects it, so only its content counts.
         let is_returned = is_parameter && data.provider.is_some();
@@ -495,9 +538,17 @@ impl Backward<'_, '_> {
             .or_default()
             .push(WantedFile {
                 input,
-                run: run.record.run_id.clone(),
+                reader: reader.clone(),
                 path: (!is_returned).then(|| data.layer.path.clone()),
                 is_initial: is_parameter && !is_returned,
             });
+    }
+
+    fn add_key(&mut self, key: Digest, reason: Reason, reader: &StepTime) {
+        let until = self
+            .new_keys
+            .entry((key, reason))
+            .or_insert(reader.read_until);
+        *until = reader.read_until.max(*until);
     }
 }

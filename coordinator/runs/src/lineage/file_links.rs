@@ -20,7 +20,7 @@ use dagmar_types::ids::{Digest, RunId};
 
 use super::RUNS_MAX;
 use super::step_io::{
-    Data, Reader, WORK_PER_RUN, has_recorded_inputs, hash_of, is_empty, project_path,
+    Data, Reader, WORK_PER_RUN, has_recorded_inputs, hash_of, is_empty, is_taken_over, project_path,
 };
 
 /// A run with more is not indexed, so that it cannot fill the disk.
@@ -132,6 +132,12 @@ impl Indexer<'_> {
             for data in self.reader.outputs(&step.outputs, trace.as_ref())? {
                 self.add_data(Relation::Wrote, &data)?;
             }
+        }
+        if is_taken_over(step)
+            && let Some(source) = step.metadata.cached_from_run()
+        {
+            self.links
+                .add(Link::to_name(Relation::Read, source.as_str()));
         }
         if !has_recorded_inputs(step) {
             return Ok(());

@@ -14,19 +14,23 @@ mod references;
 pub mod removed_builds;
 mod run_links;
 mod step_io;
+mod step_order;
 
 use std::collections::HashSet;
 use std::ops::RangeInclusive;
 use std::path::Path;
+use std::sync::Arc;
 
 use dagmar_api::{RunLog, RunService};
 use dagmar_diff::recorded_run::{RecordedRun, recorded_inputs};
 use dagmar_history::store::index::SortKey;
 use dagmar_history::store::lineage_index::{LineageIndex, Relation};
+use dagmar_history::{Archive, RunHistory};
 use dagmar_proto::v1;
-use dagmar_run_log::NodeRecord;
+use dagmar_run_log::{NodeRecord, RunRecord};
 use dagmar_storage::BlobSource;
 use dagmar_storage::trace::Trace;
+use dagmar_types::collections::SortedMap;
 use dagmar_types::error::{Code, Error, sanitize};
 use dagmar_types::ids::{Digest, RunId};
 use dagmar_types::step_path::format_step_path;
@@ -39,7 +43,9 @@ use crate::RunBackend;
 const PREFIX_DIGITS_MIN: usize = 6;
 /// The runs in one answer of the index. A search runs out of work before it has read as many.
 const RUNS_MAX: u32 = 10_000;
+const START_OF_TIME: WallTime = WallTime(i64::MIN);
 const END_OF_TIME: WallTime = WallTime(i64::MAX);
+const ALL_TIME: RangeInclusive<WallTime> = START_OF_TIME..=END_OF_TIME;
 const STEPS_MAX: usize = 1_000;
 /// The limits of the inputs and outputs in a response: in one list of a step, and in total. The
 /// search still follows those that are left out.
@@ -64,7 +70,7 @@ pub(crate) fn search(
     let mut unindexed = Vec::from_iter(backend.live_outlines()?.iter().map(SortKey::of));
     let history = backend.history()?;
     let runs = history.indexed()?.index;
-    let index = LineageIndex::new(runs.clone(), WallTime(i64::MIN))?;
+    let index = LineageIndex::new(runs.clone(), START_OF_TIME)?;
     let (left_out, is_behind) = file_links::update(&index, &*history, backend)?;
     unindexed.extend(left_out);
     // A run that is being retried is both live and archived.
@@ -74,9 +80,12 @@ pub(crate) fn search(
     let mut search = Search {
         service,
         reader: Reader::new(backend),
+        history,
         index,
         unindexed_ids,
         searched,
+        retried_at: Vec::new(),
+        first_generations: SortedMap::new(),
         response: v1::GetLineageResponse::default(),
         listed_items: 0,
     };
@@ -94,7 +103,12 @@ pub(crate) fn search(
 
     let mut lineage = search.response;
     lineage.truncated |= is_behind;
-    run_links::add_to(&mut lineage, backend, request.forward)?;
+    run_links::add_to(
+        &mut lineage,
+        backend,
+        &search.first_generations,
+        request.forward,
+    )?;
     Ok(lineage)
 }
 
@@ -141,11 +155,16 @@ pub(crate) fn inputs_of(
 struct Search<'a> {
     service: &'a dyn RunService,
     reader: Reader<'a>,
+    history: Arc<dyn RunHistory>,
     index: LineageIndex,
     /// The runs of which the index says nothing, such as live ones. Every search visits them.
     unindexed_ids: HashSet<RunId>,
     /// The hashes that have the searched prefix. None if only a path is searched.
     searched: Option<RangeInclusive<Digest>>,
+    /// When each later generation of the current run was submitted.
+    retried_at: Vec<(u32, WallTime)>,
+    /// For each run in the response, the first generation that had the result of a listed step.
+    first_generations: SortedMap<RunId, u32>,
     response: v1::GetLineageResponse,
     listed_items: usize,
 }
@@ -157,17 +176,17 @@ impl<'a> Search<'a> {
             .is_some_and(|hashes| hashes.contains(&hash))
     }
 
-    /// The indexed runs that were submitted no later than `until`, and have a link to one of the keys.
+    /// The indexed runs that have a link to one of the keys, and may have run a step during `period`.
     fn find_runs(
         &mut self,
         relation: Relation,
         keys: &RangeInclusive<Digest>,
-        until: WallTime,
+        period: RangeInclusive<WallTime>,
     ) -> Result<Vec<SortKey>, Error> {
         if self.stop_if_over_limit() {
             return Ok(Vec::new());
         }
-        let mut runs = self.index.find(relation, keys, until, RUNS_MAX)?;
+        let mut runs = self.index.find(relation, keys, period, RUNS_MAX)?;
         self.reader.charge((runs.len() + 1) * WORK_PER_ENTRY);
         runs.retain(|run| !self.unindexed_ids.contains(&run.run_id));
         Ok(runs)
@@ -177,10 +196,10 @@ impl<'a> Search<'a> {
     fn find_searched(
         &mut self,
         relation: Relation,
-        until: WallTime,
+        period: RangeInclusive<WallTime>,
     ) -> Result<Vec<SortKey>, Error> {
         match self.searched.clone() {
-            Some(hashes) => self.find_runs(relation, &hashes, until),
+            Some(hashes) => self.find_runs(relation, &hashes, period),
             None => Ok(Vec::new()),
         }
     }
@@ -196,10 +215,10 @@ impl<'a> Search<'a> {
     /// None for a run that was removed after it had been listed, or that cannot be searched.
     fn load(&mut self, run: &RunId) -> Result<Option<RecordedRun<'a>>, Error> {
         self.reader.charge(WORK_PER_RUN);
-        let loaded = self
-            .service
-            .run_log(run)
-            .and_then(|run_log| self.reader.load(run_log));
+        let loaded = self.service.run_log(run).and_then(|run_log| {
+            self.retried_at = retry_times(&*self.history, &run_log.record)?;
+            self.reader.load(run_log)
+        });
         let run = match loaded {
             Err(error) if error.code == Code::NotFound => return Ok(None),
             Err(error) if is_unreadable(&error) => None,
@@ -207,6 +226,16 @@ impl<'a> Search<'a> {
         };
         self.response.truncated |= run.is_none();
         Ok(run)
+    }
+
+    /// The generation of the current run in which a step got its result. Later ones have kept it.
+    fn generation_of(&self, run: &RecordedRun<'_>, step: &NodeRecord) -> u32 {
+        let started_at = step_order::last_start(&run.record, step);
+        let retry = self
+            .retried_at
+            .iter()
+            .rfind(|(_, time)| *time <= started_at);
+        retry.map_or(0, |(generation, _)| *generation)
     }
 
     /// Cuts a list to the room that is left in the response. Returns the number of dropped items.
@@ -228,6 +257,13 @@ impl<'a> Search<'a> {
         mut inputs: Vec<v1::LineageItem>,
         mut outputs: Vec<v1::LineageItem>,
     ) {
+        let generation = step.map_or(run.record.generation, |step| self.generation_of(run, step));
+        let first = self
+            .first_generations
+            .entry(run.record.run_id.clone())
+            .or_insert(generation);
+        *first = generation.min(*first);
+
         let mut omitted_item_count = self.truncate_items(&mut outputs);
         omitted_item_count += self.truncate_items(&mut inputs);
         let commit = recorded_inputs::commit(&run.record, step);
@@ -250,6 +286,27 @@ impl<'a> Search<'a> {
             uncommitted_changes: commit.is_some_and(|commit| !commit.dependable),
         });
     }
+}
+
+/// The generations after the first, up to that of `latest`, each with the time of its submission.
+fn retry_times(
+    history: &dyn RunHistory,
+    latest: &RunRecord,
+) -> Result<Vec<(u32, WallTime)>, Error> {
+    let mut times = Vec::new();
+    if latest.generation == 0 {
+        return Ok(times);
+    }
+
+    for archive in Archive::all_generations(history, &latest.run_id)? {
+        let record = &archive.manifest.record;
+        if (1..latest.generation).contains(&record.generation) {
+            times.push((record.generation, record.submitted_at));
+        }
+    }
+    times.push((latest.generation, latest.submitted_at));
+    times.sort_unstable();
+    Ok(times)
 }
 
 /// Whether the error is about one run, which must not stop a search. After other errors, a

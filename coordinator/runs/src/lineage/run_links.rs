@@ -7,7 +7,7 @@
 use std::collections::{HashSet, VecDeque};
 
 use dagmar_proto::v1;
-use dagmar_types::collections::SortedSet;
+use dagmar_types::collections::{SortedMap, SortedSet};
 use dagmar_types::error::Error;
 use dagmar_types::ids::RunId;
 use dagmar_types::parameter::is_hidden;
@@ -23,22 +23,23 @@ const LIMITS: Limits = Limits {
     removed_builds: 200_000,
 };
 
-/// Follows the runs of the steps in `lineage` to their sources, or forward to their users.
+/// Follows the runs of the steps in `lineage` to their sources, or forward to their users. Each
+/// counts from its entry in `first_generations` on, since a retry keeps the results of steps.
 pub(super) fn add_to(
     lineage: &mut v1::GetLineageResponse,
     backend: &impl RunBackend,
+    first_generations: &SortedMap<RunId, u32>,
     is_forward: bool,
 ) -> Result<(), Error> {
-    let runs = SortedSet::from_iter(lineage.steps.iter().map(|step| RunId::new(&step.run_id)));
     let mut graph = BuildGraph::new(backend, LIMITS)?;
     let mut start = Vec::new();
-    for run in &runs {
+    for (run, first) in first_generations {
         graph.load_archived(run)?;
-        // The steps are those of the latest generation.
-        let latest = graph
-            .of_run(run)
-            .max_by_key(|(_, node)| node.provenance.build.id.generation);
-        start.extend(latest.map(|(position, _)| position));
+        for (position, node) in graph.of_run(run) {
+            if node.provenance.build.id.generation >= *first {
+                start.push(position);
+            }
+        }
     }
 
     let uses = if is_forward {

@@ -144,6 +144,11 @@ pub(super) fn has_recorded_inputs(step: &NodeRecord) -> bool {
     step.deciding_attempt().is_some() || has_own_trace
 }
 
+/// Whether the step has its result from `--use-cached`. Its attempts are then in the other run.
+pub(super) fn is_taken_over(step: &NodeRecord) -> bool {
+    step.frame_count == 0 && step.attempts.is_empty() && step.metadata.is_cache_hit()
+}
+
 /// The path of an input in the project. For a `file` or `dir` parameter, this is the path from
 /// which the submitter read it.
 pub(super) fn project_path(run: &RecordedRun<'_>, data: &Data) -> PathBuf {
