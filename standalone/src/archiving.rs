@@ -5,8 +5,8 @@
 //! finish the job.
 
 use std::fs;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 
 use dagmar_api::{CompletedRun, RunLog, RunLogEntries};
 use dagmar_history::{Archive, ArchiveExtras, LedgerStore};
@@ -14,6 +14,7 @@ use dagmar_run_log::delivery::{DeliveryChange, OwedRun};
 use dagmar_run_log::{RunLogEntry, RunSummary};
 use dagmar_storage::files;
 use dagmar_types::error::Error;
+use parking_lot::Mutex;
 
 use crate::live_directory::{self, LiveRun, RunPresence};
 use crate::power_loss::ended_runs;
@@ -66,7 +67,7 @@ pub fn archive(
     history.add_to_index(&manifest)?;
     ended_runs::start_last_sync(project, &manifest.record);
 
-    let races = races.lock().unwrap_or_else(PoisonError::into_inner);
+    let races = races.lock();
     let mut warnings = races.warnings(manifest.record.status);
     let lost_output = lost_output.or_else(|| lost_logs_reason(lost_logs.load(Ordering::Relaxed)));
     if let Some(reason) = lost_output {
@@ -100,10 +101,7 @@ fn collect_races(entries: RunLogEntries, races: Arc<Mutex<RaceSummary>>) -> RunL
     Box::new(entries.inspect(move |entry| {
         if let Ok(RunLogEntry::Node(step)) = entry {
             for race in &step.metadata.races {
-                races
-                    .lock()
-                    .unwrap_or_else(PoisonError::into_inner)
-                    .add(race);
+                races.lock().add(race);
             }
         }
     }))

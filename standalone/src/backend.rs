@@ -10,7 +10,7 @@ mod retention;
 use std::collections::HashMap;
 use std::fs::File;
 use std::path::Path;
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use dagmar_api::{Notices, RunAccess, RunLog, RunService, StartMode, StartedRun, WorkerRegistry};
@@ -27,6 +27,7 @@ use dagmar_storage::upload::{self, OnProgress, WriteBlobs};
 use dagmar_types::error::{Code, Error, shell_quote};
 use dagmar_types::ids::{Digest, RunId};
 use dagmar_types::time::WallTime;
+use parking_lot::{Mutex, MutexGuard};
 
 use crate::foreground::{self, FirstCommand};
 use crate::interrupted::{self, StoredLogs};
@@ -46,7 +47,7 @@ pub struct StandaloneBackend {
     pub(crate) project: Project,
     pub(crate) notices: Notices,
     /// The runs that this process owns.
-    owned: Arc<Mutex<HashMap<RunId, Arc<dyn RunAccess>>>>,
+    pub(crate) owned: Arc<Mutex<HashMap<RunId, Arc<dyn RunAccess>>>>,
     catalog: Arc<OnceLock<BlobStore>>,
     /// Held from this process's first upload until its run has started.
     submission_lock: Arc<Mutex<Option<File>>>,
@@ -80,10 +81,6 @@ impl StandaloneBackend {
 
     pub fn service(&self) -> Arc<dyn RunService> {
         Arc::new(Runs(self.clone()))
-    }
-
-    pub(crate) fn owned(&self) -> MutexGuard<'_, HashMap<RunId, Arc<dyn RunAccess>>> {
-        self.owned.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Returns the state of a run. If the run has just ended, waits until it is archived.
@@ -238,7 +235,7 @@ impl RunBackend for StandaloneBackend {
         call: impl Fn(&dyn RunAccess) -> Result<T, Error>,
     ) -> Result<T, Error> {
         // A separate statement, so that the mutex is released before the call.
-        let owned = self.owned().get(run).cloned();
+        let owned = self.owned.lock().get(run).cloned();
         if let Some(access) = owned {
             return call(&*access);
         }
@@ -260,7 +257,7 @@ impl RunBackend for StandaloneBackend {
     }
 
     fn archive_if_ended(&self, run: &RunId) -> Result<Option<Archive>, Error> {
-        if self.owned().contains_key(run) {
+        if self.owned.lock().contains_key(run) {
             return Ok(None);
         }
         archiving::clean_up(&self.project)?;
@@ -364,7 +361,7 @@ impl RunBackend for StandaloneBackend {
     }
 
     fn recover(&self, run: &RunId, recovery: RecoveryAction) -> Result<Option<StartedRun>, Error> {
-        if self.owned().contains_key(run) {
+        if self.owned.lock().contains_key(run) {
             return Ok(None);
         }
         archiving::clean_up(&self.project)?;

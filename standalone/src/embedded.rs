@@ -6,7 +6,7 @@
 use std::ffi::OsString;
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use crossbeam_channel::{Receiver, Sender, unbounded};
@@ -47,6 +47,7 @@ use dagmar_types::namespace::{Namespace, NamespaceSet};
 use dagmar_types::pool::{PoolId, PoolOccupancy};
 use dagmar_types::time::BootTime;
 use dagmar_types::usage::Enforcement;
+use parking_lot::Mutex;
 
 use super::corruption;
 use super::live_directory::{self, LOG};
@@ -610,7 +611,7 @@ impl WorkerTransport for InProcessWorker {
                         None => "steps can start again".to_owned(),
                     };
                     self.notify(notice);
-                    *self.fault.lock().unwrap_or_else(PoisonError::into_inner) = fault;
+                    *self.fault.lock() = fault;
                 }
                 DriverOutput::StagingFailed(reason) => {
                     self.notify(format!("cannot start a step: {reason}"));
@@ -644,7 +645,7 @@ struct WorkerLogs {
 
 impl LogReader for WorkerLogs {
     fn host_faults(&self) -> Vec<(Option<WorkerId>, String)> {
-        let fault = self.fault.lock().unwrap_or_else(PoisonError::into_inner);
+        let fault = self.fault.lock();
         fault.iter().map(|reason| (None, reason.clone())).collect()
     }
 

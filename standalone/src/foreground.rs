@@ -368,7 +368,10 @@ struct Registration {
 
 impl Registration {
     fn open(backend: &StandaloneBackend, live: &LiveRun, runs: LiveRuns) -> Self {
-        backend.owned().insert(live.run().clone(), Arc::new(runs));
+        backend
+            .owned
+            .lock()
+            .insert(live.run().clone(), Arc::new(runs));
         // The run itself does not need the socket.
         let socket = OwnerSocket::open(live, backend.service())
             .inspect_err(|error| backend.notices.warn(error))
@@ -386,7 +389,7 @@ impl Drop for Registration {
         // Close the socket first. The backend forwards requests for runs that it does not own to
         // their sockets, so a late request would otherwise be forwarded to this same socket.
         self.socket = None;
-        self.backend.owned().remove(&self.run);
+        self.backend.owned.lock().remove(&self.run);
     }
 }
 

@@ -9,7 +9,7 @@
 //! and replaces that part of the context in run logs and in the archive.
 
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -28,6 +28,7 @@ use dagmar_types::error::Error;
 use dagmar_types::graph;
 use dagmar_types::ids::{Digest, RunId};
 use dagmar_types::time::WallTime;
+use parking_lot::Mutex;
 
 use crate::code_files::CodeFiles;
 use crate::foreground::FirstCommand;
@@ -133,7 +134,7 @@ fn poll(shared: &Mutex<Option<Checker>>, stopped: &Receiver<()>, notices: &Sende
     let started = Instant::now();
     let mut pause = CHECK_INTERVAL_MIN;
     while stopped.recv_timeout(pause) == Err(RecvTimeoutError::Timeout) {
-        let mut checker = shared.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut checker = shared.lock();
         let Some(checker) = checker.as_mut() else {
             return;
         };
@@ -236,10 +237,7 @@ impl CodeWatch {
     }
 
     fn take_checker(&self) -> Option<Checker> {
-        self.checker
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .take()
+        self.checker.lock().take()
     }
 }
 

@@ -6,7 +6,7 @@
 
 use std::fs::File;
 use std::path::PathBuf;
-use std::sync::{Mutex, OnceLock, PoisonError};
+use std::sync::OnceLock;
 use std::time::{Duration, Instant};
 use std::{mem, panic, thread};
 
@@ -18,6 +18,7 @@ use dagmar_storage::{BlobSource, BlobStore};
 use dagmar_types::collections::SortedSet;
 use dagmar_types::error::Error;
 use dagmar_types::ids::{Digest, RunId};
+use parking_lot::Mutex;
 
 use crate::archiving::undelivered_warning;
 use crate::interrupted::StoredLogs;
@@ -79,7 +80,7 @@ impl<'a> LocalSinks<'a> {
     }
 
     pub fn take_remarks(&self) -> Vec<String> {
-        mem::take(&mut self.remarks.lock().unwrap_or_else(PoisonError::into_inner))
+        mem::take(&mut self.remarks.lock())
     }
 
     /// Delivers a run that has just been archived, and returns a warning for each failure. A
@@ -224,7 +225,7 @@ impl<'a> LocalSinks<'a> {
         let run = for_sinks(archive, &self.blobs, &logs)?;
         destination.sink.deliver(&run)?;
 
-        let mut remarks = self.remarks.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut remarks = self.remarks.lock();
         remarks.extend(run.remarks.take());
         Ok(())
     }

@@ -1,10 +1,11 @@
 //! Remembers, for each deployed pipeline, why the launcher has last failed to start a run of it.
 //! The API and the metrics show these errors. They are only in the leader's memory.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use dagmar_types::collections::SortedMap;
 use dagmar_types::error::Error;
+use parking_lot::{Mutex, MutexGuard};
 
 #[derive(Debug, Default)]
 pub struct LaunchErrors(Mutex<SortedMap<Arc<str>, Error>>);
@@ -15,6 +16,7 @@ impl LaunchErrors {
     pub fn record(&self, pipeline: &Arc<str>, error: &Error) -> Option<String> {
         let message = format!("cannot start a run of {pipeline}: {error}");
         let previous = self
+            .0
             .lock()
             .insert(pipeline.clone(), Error::new(error.code, &message));
         previous
@@ -23,19 +25,18 @@ impl LaunchErrors {
     }
 
     pub fn message(&self, pipeline: &str) -> Option<String> {
-        self.lock().get(pipeline).map(|error| error.message.clone())
+        self.0
+            .lock()
+            .get(pipeline)
+            .map(|error| error.message.clone())
     }
 
     pub fn remove(&self, pipeline: &str) {
-        self.lock().remove(pipeline);
+        self.0.lock().remove(pipeline);
     }
 
     pub fn clear(&self) {
-        self.lock().clear();
-    }
-
-    fn lock(&self) -> MutexGuard<'_, SortedMap<Arc<str>, Error>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock().clear();
     }
 }
 

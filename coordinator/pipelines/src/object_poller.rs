@@ -5,7 +5,7 @@
 //! Each bucket has its own queue and threads, so a slow one delays only the pipelines that watch it.
 
 use std::collections::{HashMap, VecDeque};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use dagmar_automation::deployment::{
@@ -22,6 +22,7 @@ use dagmar_types::collections::SortedSet;
 use dagmar_types::error::{Code, Error};
 use dagmar_types::graph::{ObjectTrigger, PipelineSettings};
 use dagmar_types::time::WallTime;
+use parking_lot::{Mutex, MutexGuard};
 
 /// How often the poller looks for pipelines that are due, and so the shortest interval of polls.
 const TICK: Duration = Duration::from_secs(1);
@@ -115,7 +116,7 @@ impl ObjectPoller {
 
     /// Why the last poll for a pipeline has failed. Only the leader knows.
     pub fn error_of(&self, pipeline: &str) -> Option<String> {
-        self.0.lock().pipelines.get(pipeline)?.error.clone()
+        self.0.polls.lock().pipelines.get(pipeline)?.error.clone()
     }
 }
 
@@ -131,10 +132,6 @@ fn serve(poller: &Weak<Poller>) {
 }
 
 impl Poller {
-    fn lock(&self) -> MutexGuard<'_, Polls> {
-        self.polls.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     fn is_leader(&self) -> bool {
         self.roster
             .as_ref()
@@ -150,7 +147,7 @@ impl Poller {
             Vec::new()
         };
 
-        let mut polls = self.lock();
+        let mut polls = self.polls.lock();
         polls.queue_due(triggers, Instant::now());
         polls
             .buckets
@@ -173,7 +170,7 @@ impl Poller {
     /// Takes the next poll of a bucket. If there is none, the calling thread is no longer counted,
     /// and must end. Both happen under one lock, so `tick` never relies on a thread that is ending.
     fn next_poll(&self, bucket: &str) -> Option<QueuedPoll> {
-        let mut polls = self.lock();
+        let mut polls = self.polls.lock();
         let queue = polls.buckets.get_mut(bucket)?;
         let next = queue.waiting.pop_front();
         if next.is_none() {
@@ -185,7 +182,7 @@ impl Poller {
     fn drain(&self, bucket: &str) {
         while let Some(queued) = self.next_poll(bucket) {
             let error = isolated(|| self.poll(&queued)).err().map(one_line);
-            self.lock().finish(&queued, error);
+            self.polls.lock().finish(&queued, error);
         }
     }
 
@@ -214,6 +211,7 @@ impl Poller {
         let remembers_files =
             pipeline.settings.partition.is_some() && !matches!(prefix, WatchedPrefix::Bucket(_));
         let earlier = self
+            .polls
             .lock()
             .status_of(queued)
             .and_then(|status| status.files.clone());
@@ -243,7 +241,7 @@ impl Poller {
         let reported = self.report(name, &pattern, objects, now, &mut postponed);
         // Even after an error, the files that the state has taken must not arrive a second time.
         files.retain(|id| !postponed.contains(id));
-        if let Some(status) = self.lock().status_of(queued) {
+        if let Some(status) = self.polls.lock().status_of(queued) {
             status.files = remembers_files.then(|| Arc::new(files));
         }
         reported

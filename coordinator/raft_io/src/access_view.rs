@@ -3,7 +3,7 @@
 //! Every API call is authorized against them. The Raft thread, which owns the state, publishes this
 //! copy so that authorization never has to wait for that thread.
 
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::Arc;
 
 use dagmar_state_machine::State;
 use dagmar_state_machine::members::MemberTable;
@@ -11,6 +11,7 @@ use dagmar_state_types::reply::MemberRefusal;
 use dagmar_types::collections::SortedSet;
 use dagmar_types::member::MemberName;
 use dagmar_types::namespace::Namespace;
+use parking_lot::RwLock;
 
 #[derive(Debug, Default)]
 pub struct AccessView {
@@ -26,10 +27,7 @@ pub struct PublishedAccess(Arc<RwLock<Arc<AccessView>>>);
 
 impl PublishedAccess {
     pub fn get(&self) -> Arc<AccessView> {
-        self.0
-            .read()
-            .unwrap_or_else(PoisonError::into_inner)
-            .clone()
+        self.0.read().clone()
     }
 
     /// The driver calls this after each entry, before it sends the entry's replies.
@@ -47,7 +45,7 @@ impl PublishedAccess {
     }
 
     pub fn set(&self, view: AccessView) {
-        *self.0.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(view);
+        *self.0.write() = Arc::new(view);
     }
 }
 

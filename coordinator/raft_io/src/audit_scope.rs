@@ -3,12 +3,13 @@
 //!
 //! The scope is task-local instead of a parameter, so that no handler can forget to pass it on.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use dagmar_state_machine::audit::AuditRecord;
 use dagmar_state_machine::command::Command;
 use dagmar_state_machine::members::Authorization;
 use dagmar_types::namespace::Namespace;
+use parking_lot::{Mutex, MutexGuard};
 
 tokio::task_local! {
     static CURRENT: Option<AuditScope>;
@@ -55,14 +56,14 @@ impl AuditScope {
     /// Names a caller whom the handler itself has authenticated.
     pub fn identify(caller: &str) {
         if let Some(scope) = AuditScope::current() {
-            caller.clone_into(&mut scope.lock().record.caller);
+            caller.clone_into(&mut scope.0.lock().record.caller);
         }
     }
 
     /// Shows a call of a cluster-wide service to the admins of the one namespace that it concerns.
     pub fn set_namespace(namespace: &Namespace) {
         if let Some(scope) = AuditScope::current() {
-            scope.lock().record.namespace = Some(namespace.clone());
+            scope.0.lock().record.namespace = Some(namespace.clone());
         }
     }
 
@@ -70,6 +71,7 @@ impl AuditScope {
     pub fn add_detail(name: &str, value: impl ToString) {
         if let Some(scope) = AuditScope::current() {
             scope
+                .0
                 .lock()
                 .record
                 .details
@@ -78,16 +80,16 @@ impl AuditScope {
     }
 
     pub fn record(&self) -> AuditRecord {
-        self.lock().record.clone()
+        self.0.lock().record.clone()
     }
 
     pub fn is_committed(&self) -> bool {
-        self.lock().is_committed
+        self.0.lock().is_committed
     }
 
     /// Wraps commands so that `apply` refuses them if the caller has lost its access meanwhile.
     pub(crate) fn authorize(&self, commands: Vec<Command>) -> Vec<Command> {
-        let call = self.lock();
+        let call = self.0.lock();
         let Some(caller) = &call.authorization else {
             return commands;
         };
@@ -100,15 +102,11 @@ impl AuditScope {
     /// The command that commits the audit record, to be proposed right after the call's next
     /// change. None once the log has the record.
     pub(crate) fn record_command(&self) -> Option<Command> {
-        let call = self.lock();
+        let call = self.0.lock();
         (!call.is_committed).then(|| Command::AuditChange(Box::new(call.record.clone())))
     }
 
     pub(crate) fn mark_committed(&self) {
-        self.lock().is_committed = true;
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Call> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock().is_committed = true;
     }
 }

@@ -7,8 +7,8 @@
 //! epoch. A backup refers to the definitions of deployed pipelines only by hash.
 
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 use std::{fs, io};
 
@@ -27,6 +27,7 @@ use dagmar_types::error::{Code, Error};
 use dagmar_types::ids::{ClusterId, Digest, LogIndex};
 use dagmar_types::namespace::Namespace;
 use dagmar_types::time::{BootTime, Span, WallTime};
+use parking_lot::{Mutex, MutexGuard};
 use tokio::runtime::Handle;
 
 use crate::driver::snapshot_writer;
@@ -180,7 +181,7 @@ impl Backups {
     /// The templates of a namespace's pipelines in the backup that a restore would use. It can be
     /// behind the state, so garbage collection must spare them too.
     pub fn templates(&self, namespace: &Namespace) -> Result<SortedSet<Digest>, Error> {
-        let mut known = self.lock();
+        let mut known = self.last_known.lock();
         if let Some(name) = self.list()?.pop()
             && name != known.name
             && let Some(mut newest) = load_newest(&self.store, &self.runtime)?
@@ -192,7 +193,7 @@ impl Backups {
     }
 
     fn upload_if_newer(&self) -> Result<(), Error> {
-        let mut known = self.lock();
+        let mut known = self.last_known.lock();
         let names = self.list()?;
         let frozen = self.driver.monotonic().freeze()?;
         // A coordinator that has just joined has an empty state. After a takeover, that would
@@ -211,7 +212,7 @@ impl Backups {
     /// Uploads a backup, and removes all but the newest `retained` backups. Returns the last log
     /// entry that the new backup covers.
     fn upload_and_prune(&self, retained: usize) -> Result<LogIndex, Error> {
-        let mut known = self.lock();
+        let mut known = self.last_known.lock();
         // The state is read after the listing, so none of the listed backups can be newer.
         let older = self.list()?;
         let frozen = self.driver.freeze()?;
@@ -260,12 +261,6 @@ impl Backups {
     fn list(&self) -> Result<Vec<String>, Error> {
         self.runtime
             .block_on(self.store.list_after(BACKUPS_DIR, ""))
-    }
-
-    fn lock(&self) -> MutexGuard<'_, KnownBackup> {
-        self.last_known
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
     }
 }
 

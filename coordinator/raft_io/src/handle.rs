@@ -13,7 +13,7 @@
 
 use std::any::Any;
 use std::ops::{ControlFlow, Deref};
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use crossbeam_channel::{Receiver, Sender, bounded, unbounded};
@@ -32,6 +32,7 @@ use dagmar_types::collections::SortedMap;
 use dagmar_types::error::{Code, Error};
 use dagmar_types::ids::{RunId, RunNo};
 use dagmar_types::namespace::Namespace;
+use parking_lot::Mutex;
 
 use crate::access_view::PublishedAccess;
 use crate::audit_scope::AuditScope;
@@ -200,7 +201,7 @@ pub struct HoldGuard {
 
 impl Drop for HoldGuard {
     fn drop(&mut self) {
-        let mut holds = self.holds.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut holds = self.holds.lock();
         if let Some(count) = holds.get_mut(&self.run) {
             *count -= 1;
             if *count == 0 {
@@ -538,7 +539,7 @@ impl DriverHandle {
     /// Keeps a run in the state until the hold is dropped, so that its last changes can be read
     /// although it has ended and is archived.
     pub fn hold(&self, run: RunNo) -> HoldGuard {
-        let mut holds = self.holds.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut holds = self.holds.lock();
         *holds.entry(run).or_default() += 1;
         HoldGuard {
             run,
@@ -547,10 +548,7 @@ impl DriverHandle {
     }
 
     pub fn is_held(&self, run: RunNo) -> bool {
-        self.holds
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .contains_key(&run)
+        self.holds.lock().contains_key(&run)
     }
 
     /// Compacts the log, dropping all entries that the state no longer needs.

@@ -8,7 +8,6 @@ use std::collections::HashSet;
 use std::fs::File;
 use std::io;
 use std::ops::Range;
-use std::sync::PoisonError;
 use std::time::{Duration, SystemTime};
 
 use dagmar_cache::ResultCache;
@@ -47,20 +46,14 @@ impl StandaloneBackend {
     /// Keeps deletions waiting, since no run refers to the blobs of an upload yet.
     pub(super) fn begin_submission(&self) -> Result<(), Error> {
         let lock = lock_catalog(self.catalog()?, File::lock_shared)?;
-        *self
-            .submission_lock
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner) = Some(lock);
+        *self.submission_lock.lock() = Some(lock);
         Ok(())
     }
 
     /// Takes the lock that [`Self::begin_submission`] has acquired. Dropping it lets deletions go
     /// on.
     pub(crate) fn take_submission_lock(&self) -> Option<File> {
-        self.submission_lock
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .take()
+        self.submission_lock.lock().take()
     }
 
     /// Removes files that may stem from deleted blobs: the unpacked inputs that are kept for reuse,

@@ -9,7 +9,7 @@ use std::fs::File;
 use std::os::unix::process::CommandExt;
 use std::path::PathBuf;
 use std::process::{Command, Stdio};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use crossbeam_channel::{Receiver, RecvTimeoutError, Sender};
@@ -19,6 +19,7 @@ use dagmar_raft_io::handle::DriverHandle;
 use dagmar_storage::files;
 use dagmar_types::error::{Code, Error};
 use dagmar_types::ids::LogIndex;
+use parking_lot::Mutex;
 
 use super::sync_record::{self, SYNCED_FILE};
 use crate::embedded::EmbeddedCluster;
@@ -84,7 +85,7 @@ impl BackgroundSync {
 /// Does not wait for a sync in progress, but keeps it from writing to the live directory.
 impl Drop for BackgroundSync {
     fn drop(&mut self) {
-        *self.target.lock().unwrap_or_else(PoisonError::into_inner) = None;
+        *self.target.lock() = None;
     }
 }
 
@@ -154,7 +155,7 @@ impl Syncer {
             return Err(error);
         }
 
-        let target = self.target.lock().unwrap_or_else(PoisonError::into_inner);
+        let target = self.target.lock();
         let Some(path) = target.as_ref() else {
             return Err(Error::new(Code::RunEnded, "the run has stopped"));
         };

@@ -10,7 +10,6 @@ pub mod tail;
 pub mod tombstones;
 
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use dagmar_daemon::clock;
 use dagmar_storage::files;
@@ -20,6 +19,7 @@ use dagmar_types::ids::WorkerId;
 use dagmar_types::lease::LogRange;
 use dagmar_types::log_text::LogText;
 use dagmar_types::time::{BootTime, Span};
+use parking_lot::{Mutex, MutexGuard};
 
 use self::inspections::InspectionRouter;
 use self::latest_metrics::LatestMetricsCache;
@@ -64,9 +64,9 @@ impl WorkerLogs {
     /// Records why a worker cannot work. An empty string clears the fault.
     pub fn set_fault(&self, worker: WorkerId, reason: String) {
         if reason.is_empty() {
-            self.faults().remove(&worker);
+            self.faults.lock().remove(&worker);
         } else {
-            self.faults().insert(worker, reason);
+            self.faults.lock().insert(worker, reason);
         }
     }
 
@@ -93,10 +93,6 @@ impl WorkerLogs {
         }
         self.tombstones.next_after(applied.max(recorded))
     }
-
-    fn faults(&self) -> MutexGuard<'_, SortedMap<WorkerId, String>> {
-        self.faults.lock().unwrap_or_else(PoisonError::into_inner)
-    }
 }
 
 /// Forgets the fault of a worker when its last stream ends, so that the faults of workers that have
@@ -109,7 +105,7 @@ pub struct FaultGuard<'a> {
 impl Drop for FaultGuard<'_> {
     fn drop(&mut self) {
         // Lock first, so that a new stream cannot report between the check and the removal.
-        let mut faults = self.logs.faults();
+        let mut faults = self.logs.faults.lock();
         if !self.logs.tail.is_connected(self.worker.short()) {
             faults.remove(&self.worker);
         }
@@ -120,7 +116,8 @@ impl Drop for FaultGuard<'_> {
 /// run, so it is read with `ClusterHistory::output_of`.
 impl LogReader for WorkerLogs {
     fn host_faults(&self) -> Vec<(Option<WorkerId>, String)> {
-        self.faults()
+        self.faults
+            .lock()
             .iter()
             .map(|(worker, reason)| (Some(*worker), reason.clone()))
             .collect()

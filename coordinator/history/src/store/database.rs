@@ -7,10 +7,10 @@ use std::fs::File;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use dagmar_types::error::{Code, Error};
+use parking_lot::{Mutex, MutexGuard};
 use rusqlite::config::DbConfig;
 use rusqlite::{Connection, ErrorCode, OpenFlags, TransactionBehavior};
 
@@ -185,13 +185,13 @@ impl Database {
         if self.sharing == Sharing::Processes {
             return self.note_corruption(in_snapshot(&mut self.writer()));
         }
-        let idle = self.readers().pop();
+        let idle = self.readers.lock().pop();
         let mut reader = match idle {
             Some(reader) => reader,
             None => connect(&self.path).map_err(|error| storage_error(&self.path, &error))?,
         };
         let result = self.note_corruption(in_snapshot(&mut reader));
-        let mut readers = self.readers();
+        let mut readers = self.readers.lock();
         if readers.len() < IDLE_READERS_MAX {
             readers.push(reader);
         }
@@ -246,11 +246,7 @@ impl Database {
 
     fn writer(&self) -> MutexGuard<'_, Connection> {
         // A panic rolls its transaction back, so the connection in a poisoned lock is still usable.
-        self.writer.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn readers(&self) -> MutexGuard<'_, Vec<Connection>> {
-        self.readers.lock().unwrap_or_else(PoisonError::into_inner)
+        self.writer.lock()
     }
 }
 

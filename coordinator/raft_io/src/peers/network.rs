@@ -3,8 +3,8 @@
 //! Periodic handshakes exchange the status that fills the [`Roster`]. There are several HTTP/2
 //! connections to each peer (see `Lane`), so that forwarded client calls do not delay handshakes.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use dagmar_api::client::connection::{self, Address, MemberCertificate};
@@ -18,6 +18,7 @@ use dagmar_types::error::{Code, Error};
 use dagmar_types::ids::{ClusterId, LogIndex, ReplicaId};
 use dagmar_types::rule_level::LEVEL_MIN;
 use dagmar_types::time::WallTime;
+use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tokio::task::JoinSet;
 use tonic::transport::Channel;
@@ -88,7 +89,7 @@ impl PeerNetwork {
     }
 
     fn shared_channel(&self, address: &Address, lane: Lane) -> Result<Channel, Error> {
-        let mut channels = self.channels.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut channels = self.channels.lock();
         let key = (address.clone(), lane);
         if let Some(channel) = channels.get(&key) {
             return Ok(channel.clone());

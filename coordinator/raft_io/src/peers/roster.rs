@@ -4,7 +4,6 @@
 //! peer's address, clock, health and state checksums. Other threads read it without asking the
 //! driver, so it can be slightly stale.
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use dagmar_api::client::connection::Address;
@@ -15,6 +14,7 @@ use dagmar_types::error::{Code, Error};
 use dagmar_types::ids::{ClusterId, LogIndex, ReplicaId};
 use dagmar_types::rule_level::LEVEL_MIN;
 use dagmar_types::time::WallTime;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::watch;
 use tokio::time::timeout;
 
@@ -217,17 +217,17 @@ impl Roster {
     }
 
     pub fn cluster(&self) -> Option<ClusterId> {
-        self.lock().cluster
+        self.state.lock().cluster
     }
 
     /// Records the cluster that this member now belongs to.
     pub fn set_cluster(&self, cluster: ClusterId) {
-        self.lock().cluster = Some(cluster);
+        self.state.lock().cluster = Some(cluster);
     }
 
     /// Records the membership and this member's role.
     pub fn set_role(&self, role: RaftRole, membership: &Membership) {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         state.membership = membership.clone();
         state.was_member |= membership.contains(self.local_id);
         state.leader = match role {
@@ -255,7 +255,7 @@ impl Roster {
     /// The highest rule levels supported by this binary and by all members. A member that has
     /// reported none is assumed to run the previous version.
     pub fn levels(&self) -> RuleLevels {
-        let state = self.lock();
+        let state = self.state.lock();
         let members = state.member_ids();
         let others = members.filter(|member| **member != self.local_id);
         let levels = others.map(|member| state.levels.get(member).copied().unwrap_or(LEVEL_MIN));
@@ -267,12 +267,12 @@ impl Roster {
 
     /// Records this member's recent state checksums.
     pub fn set_checksums(&self, checksums: Vec<StateHash>) {
-        self.lock().checksums = checksums;
+        self.state.lock().checksums = checksums;
     }
 
     /// Compares the voters' checksums at the same indexes.
     pub fn compare_states(&self) -> StateComparison {
-        let state = self.lock();
+        let state = self.state.lock();
         let voters = &state.membership.voters;
         let other_voters: Vec<&PeerHandshake> = state
             .responses()
@@ -300,29 +300,29 @@ impl Roster {
     }
 
     pub fn store_error(&self) -> Option<String> {
-        self.lock().store_error.clone()
+        self.state.lock().store_error.clone()
     }
 
     pub fn set_store_error(&self, reason: Option<String>) {
-        self.lock().store_error = reason;
+        self.state.lock().store_error = reason;
     }
 
     pub fn set_unrestored_backup(&self, error: Option<Error>) {
-        self.lock().unrestored_backup = error;
+        self.state.lock().unrestored_backup = error;
     }
 
     pub fn unrestored_backup(&self) -> Option<Error> {
-        self.lock().unrestored_backup.clone()
+        self.state.lock().unrestored_backup.clone()
     }
 
     pub fn name_of(&self, replica: ReplicaId) -> String {
-        member_name(replica, self.lock().addresses.get(&replica))
+        member_name(replica, self.state.lock().addresses.get(&replica))
     }
 
     /// Records a member's fatal error, and returns whether the cause is new. A member reports the
     /// same failure again after each restart.
     pub fn record_failure(&self, replica: ReplicaId, cause: FailureCause) -> bool {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         if replica == self.local_id || !state.membership.contains(replica) {
             return false;
         }
@@ -332,7 +332,8 @@ impl Roster {
 
     /// The fatal errors of the members that are not back, or have only just come back.
     pub fn recent_failures(&self) -> SortedMap<ReplicaId, FailureCause> {
-        self.lock()
+        self.state
+            .lock()
             .failures
             .iter()
             .map(|(replica, (cause, _))| (*replica, *cause))
@@ -355,7 +356,7 @@ impl Roster {
         peer: &Address,
         response: Result<PeerHandshake, HandshakeError>,
     ) {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         if let Ok(handshake) = &response {
             state.addresses.insert(handshake.replica, peer.clone());
             state
@@ -377,7 +378,7 @@ impl Roster {
 
     /// Records the address of a member that has not responded there yet.
     pub fn set_address(&self, replica: ReplicaId, address: Address) {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         state.add_address(replica, &address);
         // The member's own claim overrides any known address.
         state.addresses.insert(replica, address);
@@ -385,7 +386,7 @@ impl Roster {
 
     /// The addresses of all members, as far as they are known.
     pub fn addresses(&self) -> SortedMap<ReplicaId, Address> {
-        let state = self.lock();
+        let state = self.state.lock();
         let members = state
             .addresses
             .iter()
@@ -397,7 +398,7 @@ impl Roster {
 
     /// Adds the addresses saved by an earlier process. Newer information takes precedence.
     pub fn restore_addresses(&self, addresses: impl IntoIterator<Item = (ReplicaId, Address)>) {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         for (replica, address) in addresses {
             state.add_address(replica, &address);
         }
@@ -405,7 +406,7 @@ impl Roster {
 
     /// The address at which this process has found itself.
     pub fn local_address(&self) -> Option<Address> {
-        let state = self.lock();
+        let state = self.state.lock();
         let is_local = |response: &Result<PeerHandshake, HandshakeError>| {
             response
                 .as_ref()
@@ -420,15 +421,15 @@ impl Roster {
 
     /// The last response from each address.
     pub fn handshakes(&self) -> Vec<(Address, Result<PeerHandshake, HandshakeError>)> {
-        self.lock().handshakes.clone().into_iter().collect()
+        self.state.lock().handshakes.clone().into_iter().collect()
     }
 
     pub fn address(&self, replica: ReplicaId) -> Option<Address> {
-        self.lock().addresses.get(&replica).cloned()
+        self.state.lock().addresses.get(&replica).cloned()
     }
 
     pub fn leader(&self) -> LeaderLocation {
-        let state = self.lock();
+        let state = self.state.lock();
         match state.leader {
             Some(leader) if leader == self.local_id => LeaderLocation::Local,
             Some(leader) => state
@@ -444,7 +445,7 @@ impl Roster {
     /// This member's response to a handshake. The gRPC handler adds the clock, the state of the
     /// disk and the advertised address, which the roster does not know.
     pub fn local_handshake(&self) -> PeerHandshake {
-        let state = self.lock();
+        let state = self.state.lock();
         let ids = state.member_ids();
         let members = ids
             .map(|id| (*id, state.addresses.get(id).cloned()))
@@ -466,7 +467,7 @@ impl Roster {
 
     /// Whether this member was removed, according to its own log or to all peers that respond.
     pub fn is_removed(&self) -> bool {
-        let state = self.lock();
+        let state = self.state.lock();
         if !state.membership.contains(self.local_id) {
             return state.was_member;
         }
@@ -480,7 +481,7 @@ impl Roster {
     }
 
     pub fn members(&self) -> Vec<MemberStatus> {
-        let state = self.lock();
+        let state = self.state.lock();
         let ids = state.member_ids();
         let statuses = ids.map(|id| {
             let address = state.addresses.get(id).cloned();
@@ -500,10 +501,6 @@ impl Roster {
             }
         });
         statuses.collect()
-    }
-
-    fn lock(&self) -> MutexGuard<'_, RosterState> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

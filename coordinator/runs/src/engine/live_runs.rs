@@ -17,7 +17,7 @@ pub(crate) mod testing;
 pub mod wait_messages;
 pub mod worker_list;
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use crossbeam_channel::{Receiver, bounded, never};
 use dagmar_api::{RunLog, RunLogEntries};
@@ -46,6 +46,7 @@ use dagmar_types::limits::{STAGE_CHUNK_BYTES, SUBMIT_INLINE_BYTES_MAX};
 use dagmar_types::namespace::Namespace;
 use dagmar_types::time::LogTime;
 pub use interrupted::InterruptedRuns;
+use parking_lot::{Mutex, MutexGuard};
 
 /// Run log entries buffered for a reader.
 const ENTRIES_MAX: usize = 256;
@@ -60,7 +61,8 @@ pub struct LiveRuns {
     pub logs: Arc<dyn LogReader>,
     /// Disconnects when the client of a stream has gone; see [`dagmar_api::RunAccess::for_stream`].
     pub closed: Receiver<()>,
-    store_probe: Arc<Mutex<Result<(), Error>>>,
+    /// The result of the monitor's last probe of the shared store, which all namespaces share.
+    pub store_probe: Arc<Mutex<Result<(), Error>>>,
     /// The reason why the driver ended, once it has.
     failure: Arc<dyn Fn() -> Option<String> + Send + Sync>,
 }
@@ -86,13 +88,6 @@ impl LiveRuns {
             namespace: namespace.clone(),
             ..self.clone()
         }
-    }
-
-    /// The result of the monitor's last probe of the shared store, which all namespaces share.
-    pub fn store_probe(&self) -> MutexGuard<'_, Result<(), Error>> {
-        self.store_probe
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
     }
 
     pub fn scoped(&self) -> NamespaceHandle {

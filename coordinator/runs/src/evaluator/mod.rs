@@ -12,7 +12,6 @@ mod process;
 mod protocol;
 
 use std::cell::RefCell;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
 pub use child::{ARGUMENT, dispatch};
 use dagmar_daemon::panics::isolated;
@@ -22,6 +21,7 @@ use dagmar_types::error::{Code, Error};
 use dagmar_types::limits::EVALUATION_MEMORY_BYTES_MAX;
 use dagmar_types::namespace::Namespace;
 use jobs::{Context, Job};
+use parking_lot::{Mutex, MutexGuard};
 pub use process::use_program;
 use process::{Failure, Limit, Process};
 use protocol::Limits;
@@ -135,7 +135,7 @@ impl Evaluator {
         };
         let result = process.run(job, QUICK_LIMITS, blobs);
         if process.is_ready() {
-            idle_processes().push(process);
+            IDLE_PROCESSES.lock().push(process);
         }
         result
     }
@@ -180,15 +180,9 @@ impl Evaluator {
 }
 
 fn take_idle_process() -> Option<Process> {
-    let mut idle = idle_processes();
+    let mut idle = IDLE_PROCESSES.lock();
     idle.retain_mut(Process::is_ready);
     idle.pop()
-}
-
-fn idle_processes() -> MutexGuard<'static, Vec<Process>> {
-    IDLE_PROCESSES
-        .lock()
-        .unwrap_or_else(PoisonError::into_inner)
 }
 
 fn limit_error<J: Job>(limit: Limit) -> Error {

@@ -6,7 +6,6 @@
 
 use std::cmp::Reverse;
 use std::collections::{HashMap, HashSet};
-use std::sync::PoisonError;
 
 use dagmar_daemon::clock;
 use dagmar_proto::convert::timestamp;
@@ -89,7 +88,7 @@ impl<B: RunBackend> Overview<B> {
 
         let possibly_late = live.possibly_late(now, ITEMS_PER_KIND)?;
         response.omitted_count += possibly_late.omitted_count;
-        let mut facts = self.facts.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut facts = self.facts.lock();
         self.add_failures(&mut response, failed, &mut facts);
         let late = self.late_runs(&possibly_late.runs, &mut facts, now)?;
         add_items(&mut response, late, |(run, deadline)| {

@@ -4,7 +4,7 @@
 mod attention;
 
 use std::cmp::Reverse;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use dagmar_history::store::index::{RunIndex, SortKey};
 use dagmar_proto::v1;
@@ -14,6 +14,7 @@ use dagmar_types::collections::{SortedMap, SortedSet};
 use dagmar_types::error::Error;
 use dagmar_types::ids::RunId;
 use dagmar_types::time::WallTime;
+use parking_lot::Mutex;
 
 use self::attention::RunFacts;
 use crate::RunBackend;

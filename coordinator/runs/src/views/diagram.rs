@@ -4,7 +4,7 @@
 //! single box, so it is cached. The states are read from the run log for each request.
 
 use std::collections::{HashSet, VecDeque};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use dagmar_api::steps::RunScan;
 use dagmar_compiler::diagram::{Diagram, Line, Shape, ShapeKind, ShapeState, StepStates};
@@ -16,6 +16,7 @@ use dagmar_types::error::Error;
 use dagmar_types::graph;
 use dagmar_types::ids::Digest;
 use dagmar_types::step_path::{format_step_path, to_dot_path};
+use parking_lot::Mutex;
 
 use crate::evaluator::Evaluator;
 use crate::evaluator::jobs::LayOutDiagram;
@@ -54,12 +55,11 @@ pub fn lay_out(
 }
 
 fn cached_layout(run: &RunScan<'_>, folded: HashSet<String>) -> Result<Arc<Diagram>, Error> {
-    let lock = || LAYOUTS.lock().unwrap_or_else(PoisonError::into_inner);
     let graph = run.record.graph;
     let folded_digest = Digest::of(format!("{:?}", SortedSet::from_iter(&folded)).as_bytes());
     let is_wanted =
         |cached: &&CachedLayout| cached.graph == graph && cached.folded == folded_digest;
-    if let Some(cached) = lock().iter().find(is_wanted) {
+    if let Some(cached) = LAYOUTS.lock().iter().find(is_wanted) {
         return cached.diagram.clone();
     }
 
@@ -74,7 +74,7 @@ fn cached_layout(run: &RunScan<'_>, folded: HashSet<String>) -> Result<Arc<Diagr
         result => result.map(Arc::new),
     };
 
-    let mut layouts = lock();
+    let mut layouts = LAYOUTS.lock();
     layouts.push_front(CachedLayout {
         graph,
         folded: folded_digest,

@@ -263,7 +263,7 @@ impl Monitor {
         }
     }
 
-    fn store_probe(&self) -> MutexGuard<'_, Result<(), Error>> {
-        self.namespaces.live().store_probe()
+    fn store_probe(&self) -> parking_lot::MutexGuard<'_, Result<(), Error>> {
+        self.namespaces.live().store_probe.lock()
     }
 }

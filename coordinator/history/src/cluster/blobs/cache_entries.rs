@@ -7,7 +7,7 @@
 //! written in its term. An outdated entry can only cause a miss, since workers verify each result.
 
 use std::collections::{HashMap, HashSet};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use dagmar_cache::{CacheEntry, CachedResult, ResultCache};
 use dagmar_daemon::tasks;
@@ -17,6 +17,7 @@ use dagmar_types::collections::SortedMap;
 use dagmar_types::error::Error;
 use dagmar_types::ids::{Digest, Term};
 use futures_util::{StreamExt, TryStreamExt, stream};
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Semaphore;
 use tokio::task::block_in_place;
 
@@ -47,12 +48,8 @@ struct EntryLocks {
 }
 
 impl RememberedEntries {
-    fn locks(&self) -> MutexGuard<'_, EntryLocks> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     fn entry_lock(&self, term: Option<Term>, key: Digest) -> Arc<EntryLock> {
-        let mut locks = self.locks();
+        let mut locks = self.0.lock();
         // Another leader may have changed any entry in between.
         if locks.term != term {
             locks.term = term;
@@ -78,7 +75,7 @@ impl ClusterBlobs {
             return self.result_cache().prune(has_trace);
         };
         let pruned = self.runtime.block_on(prune_entries(store));
-        self.entries.locks().by_key.clear();
+        self.entries.0.lock().by_key.clear();
         pruned
     }
 

@@ -5,12 +5,12 @@
 //! tries them again until each is deleted, or has turned out to belong to another run. Call all of
 //! this outside the async runtime.
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use dagmar_storage::SharedStore;
 use dagmar_types::error::Error;
 use dagmar_types::ids::{Digest, Term};
+use parking_lot::{Mutex, MutexGuard};
 
 use super::ClusterBlobs;
 
@@ -31,20 +31,16 @@ struct Schedule {
 }
 
 impl DeferredDeletions {
-    fn schedule(&self) -> MutexGuard<'_, Schedule> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     fn retry_after(&self, delay: Duration) {
         let at = Instant::now() + delay;
-        let mut schedule = self.schedule();
+        let mut schedule = self.0.lock();
         let planned = schedule.next_attempt.unwrap_or(at);
         schedule.next_attempt = Some(planned.min(at));
     }
 
     /// Returns false if no attempt is due.
     fn begin_attempt(&self, term: Term) -> bool {
-        let mut schedule = self.schedule();
+        let mut schedule = self.0.lock();
         let is_new_term = schedule.term.replace(term) != Some(term);
         let due = schedule.next_attempt.take_if(|at| *at <= Instant::now());
         is_new_term || due.is_some()

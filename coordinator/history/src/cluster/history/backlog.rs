@@ -4,13 +4,13 @@
 //! report back how far each has come. Unfinished runs are queued again, with a backoff. If the
 //! queue grows too long, new submissions wait.
 
-use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use dagmar_types::collections::{SortedMap, SortedSet};
 use dagmar_types::error::{Code, Error};
 use dagmar_types::ids::RunNo;
 use dagmar_types::limits::ARCHIVE_BACKLOG_MAX;
+use parking_lot::{Condvar, Mutex, MutexGuard};
 
 /// Lets the last output of a run arrive, and its watchers leave.
 const BATCH_DELAY: Duration = Duration::from_millis(100);
@@ -66,14 +66,14 @@ struct QueuedRun {
 impl Backlog {
     pub(super) fn add(&self, run: RunNo) {
         // Threads that wait for an earlier time need not wake.
-        if self.queue().add(run, Instant::now()) {
+        if self.queue.lock().add(run, Instant::now()) {
             self.has_work.notify_one();
         }
     }
 
     /// Starts the pending batch now, for a caller that needs an archive.
     pub fn flush(&self) {
-        if self.queue().flush(Instant::now()) {
+        if self.queue.lock().flush(Instant::now()) {
             self.has_work.notify_one();
         }
     }
@@ -81,11 +81,11 @@ impl Backlog {
     /// Waits while the backlog is full, and fails if it stays so.
     pub fn wait_for_capacity(&self) -> Result<(), Error> {
         let is_full = |queue: &mut Queue| queue.runs.len() >= ARCHIVE_BACKLOG_MAX;
-        let waited =
-            self.has_capacity
-                .wait_timeout_while(self.queue(), SUBMISSION_WAIT_MAX, is_full);
-        let (queue, timeout) = waited.unwrap_or_else(PoisonError::into_inner);
-        if !timeout.timed_out() {
+        let mut queue = self.queue.lock();
+        let waited = self
+            .has_capacity
+            .wait_while_for(&mut queue, is_full, SUBMISSION_WAIT_MAX);
+        if !waited.timed_out() {
             return Ok(());
         }
 
@@ -100,7 +100,7 @@ impl Backlog {
 
     /// Waits for a batch. None if the backlog is closed.
     pub(super) fn take(&self) -> Option<Batch> {
-        let mut queue = self.queue();
+        let mut queue = self.queue.lock();
         while !queue.is_closed {
             let now = Instant::now();
             let batch = queue.take(now);
@@ -110,37 +110,25 @@ impl Backlog {
                 return Some(batch);
             }
 
-            queue = match queue.due.first() {
-                Some((due, _)) => {
-                    let wait = due.saturating_duration_since(now);
-                    let (queue, _) = self
-                        .has_work
-                        .wait_timeout(queue, wait)
-                        .unwrap_or_else(PoisonError::into_inner);
-                    queue
+            match queue.due.first() {
+                Some(&(due, _)) => {
+                    self.has_work.wait_until(&mut queue, due);
                 }
-                None => self
-                    .has_work
-                    .wait(queue)
-                    .unwrap_or_else(PoisonError::into_inner),
-            };
+                None => self.has_work.wait(&mut queue),
+            }
         }
         None
     }
 
     /// Takes a batch back. The runs that are not done are queued for another attempt.
     pub(super) fn finish(&self, batch: Batch) {
-        self.queue().finish(batch, Instant::now());
+        self.queue.lock().finish(batch, Instant::now());
         self.has_capacity.notify_all();
     }
 
     pub(super) fn close(&self) {
-        self.queue().is_closed = true;
+        self.queue.lock().is_closed = true;
         self.has_work.notify_all();
-    }
-
-    fn queue(&self) -> MutexGuard<'_, Queue> {
-        self.queue.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -286,7 +274,7 @@ mod tests {
             let submission = scope.spawn(|| {
                 backlog
                     .wait_for_capacity()
-                    .map(|()| backlog.queue().runs.len())
+                    .map(|()| backlog.queue.lock().runs.len())
             });
             let mut batch = backlog.take().unwrap();
             for progress in batch.values_mut() {

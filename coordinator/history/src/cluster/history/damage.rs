@@ -4,11 +4,11 @@
 //! Reading everything regularly would cost too much, so a segment is verified only after a reader
 //! has failed on it. That is repeated until it is intact again, or has been replaced.
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use dagmar_types::collections::{SortedMap, SortedSet};
 use dagmar_types::error::Code;
+use parking_lot::{Mutex, MutexGuard};
 
 use super::store::SegmentStore;
 use crate::store::segment_index::StoredSegment;
@@ -30,16 +30,17 @@ impl DamagedSegments {
             message: None,
             next_verification: Instant::now(),
         };
-        self.findings().entry(segment.clone()).or_insert(finding);
+        self.0.lock().entry(segment.clone()).or_insert(finding);
     }
 
     /// The segments that are known or suspected to be damaged.
     pub fn segments(&self) -> SortedSet<StoredSegment> {
-        self.findings().keys().cloned().collect()
+        self.0.lock().keys().cloned().collect()
     }
 
     pub fn messages(&self) -> Vec<String> {
-        self.findings()
+        self.0
+            .lock()
             .values()
             .filter_map(|finding| finding.message.clone())
             .collect()
@@ -47,16 +48,17 @@ impl DamagedSegments {
 
     /// Forgets the segments that no longer exist, and verifies those that are due.
     pub fn verify(&self, store: &SegmentStore, existing: &SortedSet<StoredSegment>) {
-        self.findings()
+        self.0
+            .lock()
             .retain(|segment, _| existing.contains(segment));
         for segment in self.segments() {
             let is_due = |finding: &Finding| finding.next_verification <= Instant::now();
-            if !self.findings().get(&segment).is_some_and(is_due) {
+            if !self.0.lock().get(&segment).is_some_and(is_due) {
                 continue;
             }
             match store.verify(&segment) {
                 Ok(()) => {
-                    self.findings().remove(&segment);
+                    self.0.lock().remove(&segment);
                 }
                 Err(error) if error.code == Code::Damaged => {
                     let message = format!("{}: {}", store.describe(&segment), error.message);
@@ -65,7 +67,7 @@ impl DamagedSegments {
                         message: Some(message.clone()),
                         next_verification,
                     };
-                    let previous = self.findings().insert(segment, finding);
+                    let previous = self.0.lock().insert(segment, finding);
                     if previous.is_none_or(|previous| previous.message.is_none()) {
                         tracing::error!("a finished run cannot be read: {message}");
                     }
@@ -74,9 +76,5 @@ impl DamagedSegments {
                 Err(_) => {}
             }
         }
-    }
-
-    fn findings(&self) -> MutexGuard<'_, SortedMap<StoredSegment, Finding>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

@@ -21,7 +21,7 @@ mod sync;
 
 use std::ops::Range;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use dagmar_daemon::budgets::allowance;
@@ -37,6 +37,7 @@ use dagmar_types::collections::SortedSet;
 use dagmar_types::error::{Code, Error};
 use dagmar_types::ids::{HistoryPosition, RunId, RunNo};
 use dagmar_types::time::WallTime;
+use parking_lot::{Mutex, MutexGuard};
 
 use self::backlog::Backlog;
 use self::cache::BlockCache;
@@ -389,17 +390,11 @@ impl ClusterHistory {
     }
 
     fn lock_commits(&self) -> MutexGuard<'_, ()> {
-        self.0
-            .commit_lock
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
+        self.0.commit_lock.lock()
     }
 
     fn lock_segments(&self) -> MutexGuard<'_, Vec<StoredSegment>> {
-        self.0
-            .segments_lock
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
+        self.0.segments_lock.lock()
     }
 }
 

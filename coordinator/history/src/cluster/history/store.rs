@@ -8,7 +8,6 @@
 
 use std::ops::Range;
 use std::path::Path;
-use std::sync::{Mutex, PoisonError};
 
 use dagmar_api::new_request_id;
 use dagmar_storage::{SharedStore, files};
@@ -16,6 +15,7 @@ use dagmar_types::collections::SortedSet;
 use dagmar_types::error::{Code, Error};
 use dagmar_types::ids::HistoryPosition;
 use dagmar_types::namespace::Namespace;
+use parking_lot::Mutex;
 use tokio::runtime::Handle;
 
 use crate::Archive;
@@ -130,8 +130,7 @@ impl SegmentStore {
     ) -> impl Fn(Range<u64>) -> Result<Vec<u8>, Error> {
         let window = Mutex::new(ReadWindow::default());
         move |range: Range<u64>| {
-            let ReadWindow { covered, bytes } =
-                &mut *window.lock().unwrap_or_else(PoisonError::into_inner);
+            let ReadWindow { covered, bytes } = &mut *window.lock();
             if range.start < covered.start || range.end > covered.end {
                 let ahead = segment.bytes.min(range.start + READ_AHEAD_BYTES);
                 let wanted = range.start..range.end.max(ahead);

@@ -5,7 +5,7 @@
 //! Stores charge for each listing, so a round runs only after the replicated state has announced a
 //! change, for requests that read the history, and otherwise once an hour.
 
-use std::sync::{Condvar, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::Weak;
 use std::time::{Duration, Instant};
 
 use crossbeam_channel::{Receiver, RecvTimeoutError, Sender};
@@ -13,6 +13,7 @@ use dagmar_daemon::panics::isolated;
 use dagmar_types::error::{Code, Error};
 use dagmar_types::formatting::format_count;
 use dagmar_types::ids::HistoryPosition;
+use parking_lot::{Condvar, Mutex, MutexGuard};
 
 use super::store::{CONCURRENCY, SegmentStore};
 use super::{ClusterHistory, Shared};
@@ -57,7 +58,7 @@ impl Rounds {
 
     /// Waits for a round that starts after this call.
     pub fn wait(&self, timeout: Duration) -> Result<(), Error> {
-        let status = self.status();
+        let mut status = self.status.lock();
         // A round in progress may have listed the store before the change that the caller needs.
         let round = status.rounds_started + 1;
         // If the channel is full, a wake-up is pending already.
@@ -65,10 +66,8 @@ impl Rounds {
         let is_pending = |status: &mut Status| {
             status.rounds_finished < round && status.rebuild_percent.is_none()
         };
-        let waited = self
-            .finished
-            .wait_timeout_while(status, timeout, is_pending);
-        let (status, _) = waited.unwrap_or_else(PoisonError::into_inner);
+        self.finished
+            .wait_while_for(&mut status, is_pending, timeout);
         if let Some(percent) = status.rebuild_percent {
             return Err(rebuilding_error(percent));
         }
@@ -87,28 +86,28 @@ impl Rounds {
     /// of exported runs, or those that an operator has restored.
     pub fn is_outdated(&self) -> bool {
         let is_idle = {
-            let status = self.status();
+            let status = self.status.lock();
             status.rounds_started == status.rounds_finished
         };
         is_idle && self.is_older_than(POLL_INTERVAL)
     }
 
     fn is_older_than(&self, age: Duration) -> bool {
-        let started_at = self.status().last_started_at;
+        let started_at = self.status.lock().last_started_at;
         started_at.is_none_or(|at| at.elapsed() >= age)
     }
 
     pub fn is_failing(&self) -> bool {
-        self.status().error.is_some()
+        self.status.lock().error.is_some()
     }
 
     pub fn rebuild_error(&self) -> Option<Error> {
-        self.status().rebuild_percent.map(rebuilding_error)
+        self.status.lock().rebuild_percent.map(rebuilding_error)
     }
 
     /// `damaged` describes the corrupt segments that the index has.
     pub fn health_error(&self, mut damaged: Vec<String>) -> Option<Error> {
-        let status = self.status();
+        let status = self.status.lock();
         if let Some(percent) = status.rebuild_percent {
             return Some(rebuilding_error(percent));
         }
@@ -136,13 +135,13 @@ impl Rounds {
     }
 
     pub fn unreadable(&self) -> Vec<UnreadableArchive> {
-        self.status().unreadable.clone()
+        self.status.lock().unreadable.clone()
     }
 
     fn report_progress(&self, done: u64, total: u64) {
         // Reading the segments is about half of the work. Some are read twice.
         let percent = (done * 50 / total).min(99);
-        let previous = self.status().rebuild_percent.replace(percent);
+        let previous = self.status.lock().rebuild_percent.replace(percent);
         if previous.is_none() {
             tracing::info!(bytes = total, "rebuilding the index of finished runs");
             self.finished.notify_all();
@@ -152,10 +151,10 @@ impl Rounds {
     /// Runs a round, and publishes its result to the waiting callers. Returns whether it succeeded.
     fn run(&self, round: impl FnOnce() -> Result<Vec<UnreadableArchive>, Error>) -> bool {
         let started_at = Instant::now();
-        self.status().rounds_started += 1;
-        self.status().last_started_at = Some(started_at);
+        self.status.lock().rounds_started += 1;
+        self.status.lock().last_started_at = Some(started_at);
         let result = round();
-        let mut status = self.status();
+        let mut status = self.status.lock();
         match &result {
             Ok(unreadable) => {
                 for segment in unreadable {
@@ -180,10 +179,6 @@ impl Rounds {
         status.error = result.err();
         self.finished.notify_all();
         status.error.is_none()
-    }
-
-    fn status(&self) -> MutexGuard<'_, Status> {
-        self.status.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

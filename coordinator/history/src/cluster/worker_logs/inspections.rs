@@ -2,13 +2,14 @@
 //!
 //! Workers report nothing by themselves, so this costs the leader only while somebody is looking.
 
-use std::sync::{Mutex, MutexGuard, PoisonError, mpsc};
+use std::sync::mpsc;
 use std::time::{Duration, Instant};
 
 use dagmar_proto::v1;
 use dagmar_types::collections::SortedMap;
 use dagmar_types::ids::ShortWorkerId;
 use dagmar_types::limits::STACKS_TIMEOUT;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::mpsc::{Receiver, Sender, channel};
 
 use crate::logs::{InspectionQueries, Inspections};
@@ -39,7 +40,7 @@ pub struct QueryQueue<'a> {
 impl InspectionRouter {
     pub fn connect(&self, worker: ShortWorkerId) -> QueryQueue<'_> {
         let (sender, queries) = channel(QUEUED_MAX);
-        self.streams().entry(worker).or_default().push(sender);
+        self.0.lock().entry(worker).or_default().push(sender);
         QueryQueue {
             router: self,
             worker,
@@ -56,7 +57,7 @@ impl InspectionRouter {
 
         let (answers, arrived) = mpsc::channel();
         for (worker, query) in queries {
-            if let Some(stream) = self.streams().get(&worker).and_then(|open| open.last()) {
+            if let Some(stream) = self.0.lock().get(&worker).and_then(|open| open.last()) {
                 let _ = stream.try_send(PendingQuery {
                     query,
                     worker,
@@ -69,10 +70,6 @@ impl InspectionRouter {
         drop(answers);
         let next = || arrived.recv_timeout(deadline.saturating_duration_since(Instant::now()));
         std::iter::from_fn(|| next().ok()).collect()
-    }
-
-    fn streams(&self) -> MutexGuard<'_, SortedMap<ShortWorkerId, Vec<Sender<PendingQuery>>>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -91,7 +88,7 @@ impl QueryQueue<'_> {
 impl Drop for QueryQueue<'_> {
     fn drop(&mut self) {
         self.queries.close();
-        let mut streams = self.router.streams();
+        let mut streams = self.router.0.lock();
         let mut open = streams.remove(&self.worker).unwrap_or_default();
         open.retain(|stream| !stream.is_closed());
         if !open.is_empty() {

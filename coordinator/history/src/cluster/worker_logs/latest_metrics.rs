@@ -4,11 +4,10 @@
 //! An attempt logs its metrics as lines. The cache keeps the lines with the last value of each metric,
 //! and the position from which to continue reading.
 
-use std::sync::{Mutex, PoisonError};
-
 use dagmar_storage::log_segments::LogOwner;
 use dagmar_types::collections::{SortedMap, SortedSet};
 use dagmar_types::step_metrics::MetricRecord;
+use parking_lot::Mutex;
 
 use super::tail::ChunkPosition;
 
@@ -67,12 +66,12 @@ struct CacheState {
 
 impl LatestMetricsCache {
     pub fn get(&self, attempt: &LogOwner) -> LatestMetrics {
-        let state = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let state = self.0.lock();
         state.attempts.get(attempt).cloned().unwrap_or_default()
     }
 
     pub fn insert(&self, attempt: LogOwner, latest: LatestMetrics) {
-        let mut state = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut state = self.0.lock();
         // Starting afresh removes the attempts that have ended, and costs the others one full read.
         if state.bytes > CACHE_BYTES_MAX {
             *state = CacheState::default();

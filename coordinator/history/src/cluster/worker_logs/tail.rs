@@ -9,7 +9,7 @@
 //! lost when a coordinator restarts.
 
 use std::ops::Range;
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use dagmar_proto::v1;
@@ -20,6 +20,7 @@ use dagmar_types::ids::{Fence, ShortWorkerId};
 use dagmar_types::lease::LogRange;
 use dagmar_types::limits::{LOG_UPLOAD_BYTES_MAX, LOG_UPLOAD_SEGMENTS_MAX};
 use dagmar_types::namespace::Namespace;
+use parking_lot::{Condvar, Mutex, MutexGuard};
 
 /// The memory limit for all workers together. Once half of it is used, output is accepted only from
 /// workers that hold less than [`QUIET_WORKER_BYTES`] here, so that a flood on one worker does not
@@ -143,12 +144,12 @@ pub struct WorkerConnection<'a> {
 
 impl OutputTail {
     pub fn connect(&self, worker: ShortWorkerId) -> WorkerConnection<'_> {
-        self.lock().change(worker, |tail| tail.streams += 1);
+        self.state.lock().change(worker, |tail| tail.streams += 1);
         WorkerConnection { tail: self, worker }
     }
 
     pub fn is_connected(&self, worker: ShortWorkerId) -> bool {
-        let state = self.lock();
+        let state = self.state.lock();
         state
             .workers
             .get(&worker)
@@ -163,7 +164,7 @@ impl OutputTail {
         range: Range<ChunkPosition>,
         bytes_max: usize,
     ) -> Vec<OutputChunk> {
-        let state = self.lock();
+        let state = self.state.lock();
         let mut chunks = Vec::new();
         let Some(tail) = state.workers.get(&location.worker) else {
             return chunks;
@@ -181,7 +182,7 @@ impl OutputTail {
     }
 
     pub fn all_chunks(&self) -> Vec<OutputChunk> {
-        let state = self.lock();
+        let state = self.state.lock();
         let with_chunks =
             SortedSet::from_iter(state.by_oldest_arrival.iter().map(|(_, worker)| worker));
         let held = with_chunks
@@ -198,19 +199,18 @@ impl OutputTail {
         timeout: Duration,
     ) -> bool {
         let is_missing = |state: &mut TailState| !state.has_end_of(namespace, location);
-        let waited = self
-            .received
-            .wait_timeout_while(self.lock(), timeout, is_missing);
-        let (state, _) = waited.unwrap_or_else(PoisonError::into_inner);
+        let mut state = self.state.lock();
+        self.received
+            .wait_while_for(&mut state, is_missing, timeout);
         state.has_end_of(namespace, location)
     }
 
     pub fn has_end_of(&self, namespace: &Namespace, location: &LogRange) -> bool {
-        self.lock().has_end_of(namespace, location)
+        self.state.lock().has_end_of(namespace, location)
     }
 
     pub fn upload_status(&self, location: &LogRange) -> UploadStatus {
-        let state = self.lock();
+        let state = self.state.lock();
         let Some(tail) = state.workers.get(&location.worker) else {
             return UploadStatus::Unknown;
         };
@@ -232,7 +232,7 @@ impl OutputTail {
 
     /// Whether a worker has output for which there is no room, because storing fails.
     pub fn is_blocked(&self, worker: ShortWorkerId) -> bool {
-        let state = self.lock();
+        let state = self.state.lock();
         let has_more = |tail: &WorkerTail| tail.streams > 0 && !tail.unsent_segments.is_empty();
         state.store_error.is_some()
             && !state.has_room_for(worker)
@@ -242,17 +242,17 @@ impl OutputTail {
     /// A number that changes whenever output may have moved to the store. While it stays the same,
     /// a reader finds all new output here.
     pub fn store_version(&self) -> u64 {
-        self.lock().store_version
+        self.state.lock().store_version
     }
 
     pub fn bytes(&self) -> usize {
-        self.lock().bytes
+        self.state.lock().bytes
     }
 
     /// Whether the leader should write the tail to the store now. An early write is counted against
     /// the worker that causes it.
     pub fn is_due(&self, now: Instant) -> bool {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         let oldest = state.by_oldest_arrival.first();
         let is_old = oldest.is_some_and(|(arrived_at, _)| now >= *arrived_at + STORE_AT_AGE);
         state.bytes >= STORE_AT_BYTES || is_old || state.take_early_write(now)
@@ -260,7 +260,7 @@ impl OutputTail {
 
     /// Held while chunks are written to the store, so that [`discard`](Self::discard) can wait.
     pub fn lock_for_storing(&self) -> MutexGuard<'_, ()> {
-        self.storing.lock().unwrap_or_else(PoisonError::into_inner)
+        self.storing.lock()
     }
 
     /// Drops chunks that are in the store, or that belong to no run. Workers then delete them too.
@@ -270,7 +270,7 @@ impl OutputTail {
             let starts = by_worker.entry(chunk.worker).or_default();
             starts.insert(chunk.start);
         }
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         for (worker, starts) in by_worker {
             state.store_version += 1;
             state.change(worker, |tail| {
@@ -289,7 +289,7 @@ impl OutputTail {
 
     /// Forgets the workers that have gone. One that returns sends again what is not stored.
     pub fn forget_disconnected(&self, now: Instant, is_leader: bool) {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         for worker in state.leaving.clone() {
             let tail = &state.workers[&worker];
             let has_needed_output = tail
@@ -304,15 +304,11 @@ impl OutputTail {
 
     /// Why the last attempt to store the tail has failed.
     pub fn store_error(&self) -> Option<Error> {
-        self.lock().store_error.clone()
+        self.state.lock().store_error.clone()
     }
 
     pub fn set_store_error(&self, error: Option<Error>) {
-        self.lock().store_error = error;
-    }
-
-    fn lock(&self) -> MutexGuard<'_, TailState> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock().store_error = error;
     }
 }
 

@@ -6,7 +6,6 @@
 
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use dagmar_daemon::clock;
@@ -16,6 +15,7 @@ use dagmar_types::error::{Code, Error};
 use dagmar_types::ids::{Digest, Fence};
 use dagmar_types::namespace::Namespace;
 use dagmar_types::time::{BootTime, WallTime};
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::watch;
 
 /// How long a tombstone is kept. Workers that are offline for longer miss the deletion.
@@ -59,7 +59,7 @@ impl Tombstones {
     /// of its creation in microseconds, so numbers increase even if the data directory is replaced.
     pub fn add(&self, tombstone: &Tombstone) -> Result<(), Error> {
         let now = u64::try_from(clock::wall().0).unwrap_or(0);
-        let mut numbers = self.numbers();
+        let mut numbers = self.numbers.lock();
         let cutoff = now.saturating_sub(RETENTION.as_micros() as u64);
         while let Some((&expired, _)) = numbers.first_key_value()
             && expired < cutoff
@@ -84,7 +84,7 @@ impl Tombstones {
 
     /// The number of the last tombstone that certainly existed before this time.
     pub fn last_before(&self, time: BootTime) -> Option<u64> {
-        let numbers = self.numbers();
+        let numbers = self.numbers.lock();
         let (number, _) = numbers.iter().rfind(|(_, known_at)| **known_at < time)?;
         Some(*number)
     }
@@ -92,7 +92,8 @@ impl Tombstones {
     /// The first tombstone after `number`, with its own number.
     pub fn next_after(&self, number: u64) -> Result<Option<(u64, Tombstone)>, Error> {
         let next = self
-            .numbers()
+            .numbers
+            .lock()
             .range(number.saturating_add(1)..)
             .next()
             .map(|(next, _)| *next);
@@ -108,10 +109,6 @@ impl Tombstones {
                 .at(path.display().to_string())
         })?;
         Ok(Some((next, tombstone)))
-    }
-
-    fn numbers(&self) -> MutexGuard<'_, SortedMap<u64, BootTime>> {
-        self.numbers.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn path(&self, number: u64) -> PathBuf {

@@ -72,7 +72,7 @@ impl LiveRuns {
     }
 
     fn store_outage(&self) -> Option<Explanation> {
-        let error = self.store_probe().clone().err()?;
+        let error = self.store_probe.lock().clone().err()?;
         Some(Explanation {
             operator_details: [vec![error.message], error.details].concat(),
             ..Explanation::new("", "the store is unavailable; steps that need it wait")

@@ -3,7 +3,7 @@
 //! When the process of a local run dies, it leaves its Raft log behind. Commands such as
 //! `dagmar show` read it through this type, which refuses every change.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use crossbeam_channel::Receiver;
 use dagmar_api::steps::scan;
@@ -28,6 +28,7 @@ use dagmar_state_types::effect::ApplyOutput;
 use dagmar_types::error::{Code, Error};
 use dagmar_types::ids::{Fence, LogIndex, RequestId, RunId, check_run_id};
 use dagmar_types::namespace::Namespace;
+use parking_lot::Mutex;
 
 use super::wait_messages::{self, Liveness};
 use crate::engine::live_runs::{progress_of, run_log_of};
@@ -82,10 +83,7 @@ impl InterruptedRuns {
 
     /// The leases of non-idempotent and exclusive attempts.
     pub fn guarded_leases(&self) -> Vec<Fence> {
-        self.state
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .guarded_leases()
+        self.state.lock().guarded_leases()
     }
 
     /// The results that are in doubt if files were last synced at the entry `synced`.
@@ -95,7 +93,7 @@ impl InterruptedRuns {
         synced: LogIndex,
     ) -> Result<Option<UnsyncedResults>, Error> {
         let number = self.read_run(run, |view| view.number())?;
-        let state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
+        let state = self.state.lock();
         Ok(state
             .run(number)
             .and_then(|run| run.unsynced_results(synced)))
@@ -106,7 +104,7 @@ impl InterruptedRuns {
     }
 
     fn read_run<T>(&self, run: &RunId, read: impl FnOnce(&RunView<'_>) -> T) -> Result<T, Error> {
-        let state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
+        let state = self.state.lock();
         let view = state
             .within_default()
             .find_run(run)
@@ -118,11 +116,7 @@ impl InterruptedRuns {
 impl RunAccess for InterruptedRuns {
     fn run_log(&self, run: &RunId) -> Result<RunLog, Error> {
         let runs = std::slice::from_ref(run);
-        let copy = self
-            .state
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .clone_runs(&Namespace::DEFAULT, runs);
+        let copy = self.state.lock().clone_runs(&Namespace::DEFAULT, runs);
         let mut run_log = run_log_of(copy, self.running_trials.clone(), run, None)?;
         run_log.record.hold = Some(RunHold::Interrupted);
         Ok(run_log)
@@ -201,7 +195,7 @@ impl RunAccess for InterruptedRuns {
 
     fn explain(&self, run: &RunId, path: Option<&str>) -> Result<Vec<Explanation>, Error> {
         let number = self.read_run(run, |view| view.number())?;
-        let state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
+        let state = self.state.lock();
         let reasons = query::wait_reasons(&state, &self.running_trials, number, path);
         Ok(wait_messages::render_reasons(
             path,

@@ -13,7 +13,7 @@ mod submissions;
 mod sweep;
 mod table;
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use dagmar_daemon::tasks;
@@ -23,6 +23,7 @@ use dagmar_state_machine::State;
 use dagmar_storage::SharedStore;
 use dagmar_types::error::{Code, Error};
 use dagmar_types::ids::{Digest, Fence, Term};
+use parking_lot::{Mutex, MutexGuard};
 use tokio::task::block_in_place;
 
 use self::table::{Owner, PinTable};
@@ -187,7 +188,7 @@ impl Pins {
         let Some(store) = &self.store else {
             return Ok(());
         };
-        if *lock(&self.announcements_term) >= Some(term) {
+        if *self.announcements_term.lock() >= Some(term) {
             return Ok(());
         }
 
@@ -198,7 +199,7 @@ impl Pins {
         });
         store.with_health_checks(read).await?;
 
-        let mut announcements_term = lock(&self.announcements_term);
+        let mut announcements_term = self.announcements_term.lock();
         // Another caller was faster, so this one may have read announcements of the current term.
         if *announcements_term >= Some(term) {
             return Ok(());
@@ -223,7 +224,7 @@ impl Pins {
     }
 
     fn is_release_due(&self) -> bool {
-        let mut last_release = lock(&self.last_release);
+        let mut last_release = self.last_release.lock();
         let is_due = last_release.elapsed() >= RELEASE_INTERVAL;
         if is_due {
             *last_release = Instant::now();
@@ -281,7 +282,7 @@ impl Pins {
     }
 
     fn table(&self) -> MutexGuard<'_, PinTable> {
-        lock(&self.table)
+        self.table.lock()
     }
 }
 
@@ -296,8 +297,4 @@ async fn withdraw(store: &SharedStore, announcement: Digest) {
     if let Err(error) = store.remove_file(&path).await {
         tracing::warn!("cannot remove {path} from the store: {error}");
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -9,7 +9,7 @@
 
 use std::collections::{HashMap, HashSet, VecDeque};
 use std::ops::Range;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use dagmar_storage::log_segments::{LogOwner, LogStream, LogText, chunk};
@@ -17,6 +17,7 @@ use dagmar_types::error::{Code, Error};
 use dagmar_types::ids::{Fence, RunId, ShortWorkerId, WorkerId};
 use dagmar_types::lease::LogRange;
 use dagmar_types::namespace::Namespace;
+use parking_lot::{Mutex, MutexGuard};
 
 use super::block;
 use super::stored::{StoredBlock, StoredOutput, positions};
@@ -541,5 +542,5 @@ fn blocked_error() -> Error {
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+    mutex.lock()
 }

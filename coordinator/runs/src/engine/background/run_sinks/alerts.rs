@@ -3,8 +3,8 @@
 //! Undelivered alerts wait in the replicated state. An alert is sent first and removed afterwards,
 //! so a change of leader can repeat it but does not lose it.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use dagmar_automation::alerts::{Alerts, PendingAlert, Recipient};
@@ -23,6 +23,7 @@ use dagmar_types::ids::Term;
 use dagmar_types::namespace::Namespace;
 use dagmar_types::step_path::format_step_path;
 use dagmar_types::time::Span;
+use parking_lot::{Mutex, MutexGuard};
 
 use super::RunSinks;
 use super::queues::{Delivery, QueueKey};
@@ -68,7 +69,7 @@ impl LocalAlerts {
             let pending = driver
                 .read(|state| state.alerts().pending_after(0))
                 .unwrap_or_default();
-            let failures = self.failures().clone();
+            let failures = self.failures.lock().clone();
             let is_settled = pending
                 .iter()
                 .all(|alert| failures.contains_key(&alert.number));
@@ -83,10 +84,6 @@ impl LocalAlerts {
             }
             std::thread::sleep(FLUSH_POLL_INTERVAL);
         }
-    }
-
-    fn failures(&self) -> MutexGuard<'_, SortedMap<u64, String>> {
-        self.failures.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -180,7 +177,10 @@ impl AlertDispatcher {
 
         // A local run warns about the names in its rules when it starts.
         if let (AlertMode::Local(local), None) = (&self.sinks.alerts, pending.event) {
-            local.failures().insert(pending.number, refusal.to_string());
+            local
+                .failures
+                .lock()
+                .insert(pending.number, refusal.to_string());
         }
         None
     }
@@ -261,8 +261,11 @@ fn send(sink: &dyn RunSink, pending: &PendingAlert, mode: &AlertMode) -> Result<
     ));
     if let AlertMode::Local(local) = mode {
         match &sent {
-            Ok(()) => local.failures().remove(&pending.number),
-            Err(error) => local.failures().insert(pending.number, error.to_string()),
+            Ok(()) => local.failures.lock().remove(&pending.number),
+            Err(error) => local
+                .failures
+                .lock()
+                .insert(pending.number, error.to_string()),
         };
     }
 

@@ -5,13 +5,14 @@
 //! itself.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use crossbeam_channel::{Receiver, Sender, unbounded};
 use dagmar_daemon::panics;
 use dagmar_types::collections::SortedMap;
 use dagmar_types::error::Error;
+use parking_lot::{Mutex, MutexGuard};
 use tracing::Span;
 
 /// The backoff schedule.
@@ -60,7 +61,7 @@ pub struct Delivery {
 
 impl DeliveryQueues {
     pub fn push(&self, key: QueueKey, delivery: Delivery) {
-        let mut by_name = self.lock();
+        let mut by_name = self.0.lock();
         let is_at_limit = by_name.len() >= QUEUES_MAX && !by_name.contains_key(&key.dedicated);
         let name = match key.shared {
             Some(shared) if is_at_limit => shared,
@@ -117,7 +118,7 @@ impl DeliveryQueues {
 
     /// Removing the queue disconnects its thread.
     fn finish(&self, name: &str) {
-        let mut by_name = self.lock();
+        let mut by_name = self.0.lock();
         let Some(queue) = by_name.get_mut(name) else {
             return;
         };
@@ -125,10 +126,6 @@ impl DeliveryQueues {
         if queue.pending == 0 {
             by_name.remove(name);
         }
-    }
-
-    fn lock(&self) -> MutexGuard<'_, HashMap<String, Queue>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
