@@ -13,7 +13,7 @@
 
 use std::any::Any;
 use std::ops::{ControlFlow, Deref};
-use std::sync::{Arc, Weak};
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use crossbeam_channel::{Receiver, Sender, bounded, unbounded};
@@ -165,13 +165,18 @@ impl Deref for Subscription {
 pub const WATCHER_BACKLOG_MAX: usize = 16 << 10;
 
 /// The driver has stopped; the request may or may not have taken effect.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("the coordinator in this process has stopped")]
-pub struct DriverStopped;
+pub struct DriverStopped {
+    /// None if it was asked to stop.
+    failure: Option<String>,
+}
 
 impl From<DriverStopped> for Error {
     fn from(stopped: DriverStopped) -> Error {
-        Error::new(Code::Interrupted, stopped.to_string())
+        let mut error = Error::new(Code::Interrupted, stopped.to_string());
+        error.details.extend(stopped.failure);
+        error
     }
 }
 
@@ -188,6 +193,8 @@ pub struct DriverHandle {
     holds: Holds,
     quarantine: Quarantine,
     consistency: Consistency,
+    /// Why the driver has ended by itself.
+    failure: Arc<OnceLock<String>>,
 }
 
 /// The number of live [`HoldGuard`]s for each run.
@@ -226,6 +233,7 @@ impl DriverHandle {
             holds: Holds::default(),
             quarantine,
             consistency: Consistency::Linearizable,
+            failure: Arc::default(),
         };
         (handle, receiver)
     }
@@ -258,7 +266,9 @@ impl DriverHandle {
 
     /// Proposes a command and waits until it is durable and applied.
     pub fn propose(&self, command: Command) -> Result<Reply, DriverStopped> {
-        self.propose_all(vec![command])?.pop().ok_or(DriverStopped)
+        self.propose_all(vec![command])?
+            .pop()
+            .ok_or_else(|| self.stopped())
     }
 
     /// Like [`propose`](Self::propose), but repeats a command that a change of leader dropped. The
@@ -330,7 +340,7 @@ impl DriverHandle {
         self.send(DriverInput::Propose(proposals))?;
         replies
             .into_iter()
-            .map(|reply| reply.recv().map_err(|_| DriverStopped))
+            .map(|reply| reply.recv().map_err(|_| self.stopped()))
             .collect()
     }
 
@@ -352,7 +362,7 @@ impl DriverHandle {
         let (sender, reply) = tokio::sync::oneshot::channel();
         let read: StateRead = Box::new(move |state, _| drop(sender.send(read(state))));
         self.send(DriverInput::Read(read, self.consistency))?;
-        reply.await.map_err(|_| DriverStopped)
+        reply.await.map_err(|_| self.stopped())
     }
 
     /// This coordinator's current period as the leader, or None if it does not lead. This is only
@@ -362,7 +372,7 @@ impl DriverHandle {
         self.send(DriverInput::Tenure(Box::new(move |tenure| {
             let _ = sender.send(tenure);
         })))?;
-        reply.await.map_err(|_| DriverStopped)
+        reply.await.map_err(|_| self.stopped())
     }
 
     /// Like [`read_async`](Self::read_async), but fails unless a majority confirms during the call
@@ -444,7 +454,7 @@ impl DriverHandle {
         let boxed =
             self.read_erased(Box::new(move |state, leader| Box::new(read(state, leader))))?;
         // The downcast cannot fail, since the closure has boxed a `T`.
-        let value = boxed.downcast::<T>().map_err(|_| DriverStopped)?;
+        let value = boxed.downcast::<T>().map_err(|_| self.stopped())?;
         Ok(*value)
     }
 
@@ -466,7 +476,7 @@ impl DriverHandle {
             Box::new(read_and_reply),
             self.consistency,
         ))?;
-        match reply.recv().map_err(|_| DriverStopped)? {
+        match reply.recv().map_err(|_| self.stopped())? {
             Ok(boxed) => Ok(boxed),
             Err(panicked) => panicked.resume(),
         }
@@ -510,7 +520,7 @@ impl DriverHandle {
             on_copied: Box::new(move |copy, leader| drop(sender.send(finish(copy, leader)))),
         };
         self.send(DriverInput::CopyRuns(request, self.consistency))?;
-        reply.recv().map_err(|_| DriverStopped)
+        reply.recv().map_err(|_| self.stopped())
     }
 
     /// Returns an immutable copy of the whole state, which another thread can then serialize.
@@ -520,7 +530,7 @@ impl DriverHandle {
         let (sender, frozen) = bounded(1);
         let callback = move |frozen: FrozenState| drop(sender.send(frozen));
         self.send(DriverInput::Freeze(Box::new(callback)))?;
-        frozen.recv().map_err(|_| DriverStopped)
+        frozen.recv().map_err(|_| self.stopped())
     }
 
     /// Subscribes to events from now on.
@@ -566,7 +576,22 @@ impl DriverHandle {
     }
 
     pub fn send(&self, input: DriverInput) -> Result<(), DriverStopped> {
-        self.inputs.send(input).map_err(|_| DriverStopped)
+        self.inputs.send(input).map_err(|_| self.stopped())
+    }
+
+    /// Records why the driver ends. Call it before the driver is dropped, which wakes its clients.
+    pub fn record_failure(&self, reason: String) {
+        self.failure.get_or_init(|| reason);
+    }
+
+    pub fn failure(&self) -> Option<String> {
+        self.failure.get().cloned()
+    }
+
+    fn stopped(&self) -> DriverStopped {
+        DriverStopped {
+            failure: self.failure(),
+        }
     }
 }
 

@@ -125,7 +125,7 @@ impl<T: WorkerTransport> Driver<T> {
     }
 
     /// Runs until the driver is stopped or something breaks.
-    pub fn run(mut self) -> Result<(), DriverError> {
+    pub fn run(&mut self) -> Result<(), DriverError> {
         self.parts.access.update(self.parts.member.state());
         let result = self.serve();
         // Clients that still wait learn that this driver will not reply.

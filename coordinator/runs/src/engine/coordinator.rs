@@ -29,10 +29,6 @@ use dagmar_types::time::Span;
 use crate::engine::background::run_sinks::{AlertDispatcher, RunSinks};
 use crate::engine::live_runs::LiveRuns;
 
-/// The longest wait for a driver that has closed its channel to report the reason.
-const EXIT_REASON_TIMEOUT: Duration = Duration::from_secs(1);
-const POLL_INTERVAL: Duration = Duration::from_millis(5);
-
 /// The source of a coordinator's log.
 pub enum InitialLog {
     Open(Box<OpenLog>),
@@ -85,13 +81,9 @@ impl PeerConfig {
     }
 }
 
-/// Set when the driver has ended, to the failure if there was one.
-type DriverExit = OnceLock<Option<String>>;
-
 /// A running coordinator. Dropping it stops it; acknowledged data stays on disk.
 pub struct Coordinator {
     handle: DriverHandle,
-    exit: Arc<DriverExit>,
     thread: Option<JoinHandle<()>>,
     /// Ends the wait for a cluster, during which the driver does not listen to `handle`.
     stop_joining: Option<Arc<AtomicBool>>,
@@ -111,21 +103,24 @@ impl Coordinator {
             InitialLog::Joining(joining) => Some(joining.is_stopping.clone()),
         };
 
-        let exit: Arc<DriverExit> = Arc::default();
-        let own_exit = exit.clone();
         let own_handle = handle.clone();
         let work = move || {
-            let failure = drive(config, own_handle, inputs, transport).err();
-            // This thread alone sets the reason, so it cannot be set already.
-            let _ = own_exit.set(failure.map(|error| error.to_string()));
+            // Clients notice the end when the driver is dropped, and must find the reason by then.
+            let mut driver = build_driver(config, own_handle.clone(), inputs.clone(), transport);
+            let failure = match &mut driver {
+                Ok(Some(driver)) => driver.run().err().map(|error| error.to_string()),
+                Ok(None) => None,
+                Err(error) => Some(error.to_string()),
+            };
+            if let Some(reason) = failure {
+                own_handle.record_failure(reason);
+            }
         };
-
         let thread = std::thread::Builder::new()
             .name("driver".to_owned())
             .spawn(work)?;
         Ok(Coordinator {
             handle,
-            exit,
             thread: Some(thread),
             stop_joining,
         })
@@ -137,26 +132,17 @@ impl Coordinator {
 
     /// The runs of the default namespace. `logs` reads their output.
     pub fn live_runs(&self, logs: Arc<dyn LogReader>) -> LiveRuns {
-        let exit = self.exit.clone();
-        // A client notices the closed channel a moment before the driver reports the reason.
-        let failure = move || {
-            let started_at = Instant::now();
-            while exit.get().is_none() && started_at.elapsed() < EXIT_REASON_TIMEOUT {
-                std::thread::sleep(POLL_INTERVAL);
-            }
-            exit.get().cloned().flatten()
-        };
-        LiveRuns::new(self.handle.clone(), logs, failure)
+        LiveRuns::new(self.handle.clone(), logs)
     }
 
     /// Whether the driver has ended, by itself or because it was asked to.
     pub fn has_ended(&self) -> bool {
-        self.exit.get().is_some()
+        self.thread.as_ref().is_none_or(JoinHandle::is_finished)
     }
 
     /// The reason why the driver ended by itself, if it did.
     pub fn failure(&self) -> Option<String> {
-        self.exit.get().cloned().flatten()
+        self.handle.failure()
     }
 
     /// Stops the driver and disk threads, and waits for both.
@@ -168,8 +154,8 @@ impl Coordinator {
         if let Some(thread) = self.thread.take()
             && thread.join().is_err()
         {
-            self.exit
-                .get_or_init(|| Some("the Raft driver panicked".to_owned()));
+            self.handle
+                .record_failure("the Raft driver panicked".to_owned());
         }
     }
 }
@@ -187,15 +173,15 @@ fn snapshot_policy(log_bytes_max: Option<u64>) -> SnapshotPolicy {
     }
 }
 
-/// The body of the driver's thread: opens the log, builds the driver, and runs it until it stops.
-fn drive<L: WorkerTransport>(
+/// Opens the log, and builds the driver. None if the process is stopped first.
+fn build_driver<L: WorkerTransport>(
     config: CoordinatorConfig,
     handle: DriverHandle,
     inputs: Receiver<DriverInput>,
     transport: L,
-) -> Result<(), DriverError> {
+) -> Result<Option<Driver<L>>, DriverError> {
     let Some(opened) = config.initial_log.open()? else {
-        return Ok(());
+        return Ok(None);
     };
 
     let OpenLog {
@@ -252,5 +238,5 @@ fn drive<L: WorkerTransport>(
         transport,
         peers,
     };
-    Driver::new(parts, inputs).run()
+    Ok(Some(Driver::new(parts, inputs)))
 }

@@ -63,23 +63,16 @@ pub struct LiveRuns {
     pub closed: Receiver<()>,
     /// The result of the monitor's last probe of the shared store, which all namespaces share.
     pub store_probe: Arc<Mutex<Result<(), Error>>>,
-    /// The reason why the driver ended, once it has.
-    failure: Arc<dyn Fn() -> Option<String> + Send + Sync>,
 }
 
 impl LiveRuns {
-    pub fn new(
-        handle: DriverHandle,
-        logs: Arc<dyn LogReader>,
-        failure: impl Fn() -> Option<String> + Send + Sync + 'static,
-    ) -> Self {
+    pub fn new(handle: DriverHandle, logs: Arc<dyn LogReader>) -> Self {
         LiveRuns {
             handle,
             namespace: Namespace::DEFAULT,
             logs,
             closed: never(),
             store_probe: Arc::new(Mutex::new(Ok(()))),
-            failure: Arc::new(failure),
         }
     }
 
@@ -102,33 +95,11 @@ impl LiveRuns {
         }
     }
 
-    pub(crate) fn stopped_error(&self, stopped: DriverStopped) -> Error {
-        let error = Error::from(stopped);
-        match (self.failure)() {
-            Some(reason) => error.with_detail(reason),
-            None => error,
-        }
-    }
-
     pub fn read<T: Send + 'static>(
         &self,
         read: impl FnOnce(&State) -> T + Send + 'static,
     ) -> Result<T, Error> {
-        self.handle
-            .read(read)
-            .map_err(|stopped| self.stopped_error(stopped))
-    }
-
-    pub(crate) fn copy_of_run(&self, run: &RunId) -> Result<(State, RunningTrials), Error> {
-        self.handle
-            .copy_of_run(&self.namespace, run)
-            .map_err(|stopped| self.stopped_error(stopped))
-    }
-
-    pub(crate) fn subscribe(&self, run: RunNo) -> Result<Subscription, Error> {
-        self.handle
-            .watch(WatchFilter::Run(run))
-            .map_err(|stopped| self.stopped_error(stopped))
+        Ok(self.handle.read(read)?)
     }
 
     pub(crate) fn read_run<T: Send + 'static>(
@@ -144,9 +115,11 @@ impl LiveRuns {
                 .find_run(&id)
                 .map(|view| read(&leader.complete(view)))
         });
-        result
-            .map_err(|stopped| self.stopped_error(stopped))?
-            .ok_or_else(|| no_such_run(run))
+        result?.ok_or_else(|| no_such_run(run))
+    }
+
+    pub(crate) fn copy_of_run(&self, run: &RunId) -> Result<(State, RunningTrials), DriverStopped> {
+        self.handle.copy_of_run(&self.namespace, run)
     }
 
     /// Like [`read`](Self::read), but also passes the current log time.
@@ -154,30 +127,15 @@ impl LiveRuns {
         &self,
         read: impl FnOnce(&State, LogTime) -> T + Send + 'static,
     ) -> Result<T, Error> {
-        self.handle
-            .read_with_leader(|state, leader| read(state, state.log_time().max(leader.now)))
-            .map_err(|stopped| self.stopped_error(stopped))
-    }
-
-    pub fn propose(&self, command: &Command) -> Result<(), Error> {
-        check_reply(self.propose_with_retries(command)?)
-    }
-
-    /// Proposes a command without retries, as a command without a request id requires. If a change
-    /// of leader loses the reply, a retry could apply it twice, or be refused because of the first.
-    pub fn propose_once(&self, command: Command) -> Result<Reply, Error> {
-        self.handle
-            .propose(command)
-            .map_err(|stopped| self.stopped_error(stopped))
+        Ok(self
+            .handle
+            .read_with_leader(|state, leader| read(state, state.log_time().max(leader.now)))?)
     }
 
     /// Proposes commands that share an entry of the log.
     pub fn propose_batch(&self, commands: &[Command]) -> Result<(), Error> {
         for _ in 0..PROPOSAL_ATTEMPTS_MAX {
-            let replies = self
-                .handle
-                .propose_all(commands.to_vec())
-                .map_err(|stopped| self.stopped_error(stopped))?;
+            let replies = self.handle.propose_all(commands.to_vec())?;
             if !replies.contains(&Reply::Dropped) {
                 for reply in replies {
                     check_reply(reply)?;
@@ -188,12 +146,6 @@ impl LiveRuns {
         Err(leader_changed_error())
     }
 
-    pub(crate) fn propose_with_retries(&self, command: &Command) -> Result<Reply, Error> {
-        self.handle
-            .propose_with_retries(command)
-            .map_err(|stopped| self.stopped_error(stopped))
-    }
-
     /// Stages a part that is too large for the submission itself. None if a chunk was lost and
     /// everything must be staged again.
     pub(crate) fn stage_payload(
@@ -201,7 +153,7 @@ impl LiveRuns {
         part: StagedPart,
         bytes: &[u8],
     ) -> Result<Option<Payload>, Error> {
-        match stage(&self.scoped(), part, bytes).map_err(|stopped| self.stopped_error(stopped))? {
+        match stage(&self.scoped(), part, bytes)? {
             StageOutcome::Ready(payload) => Ok(Some(payload)),
             StageOutcome::ChunkLost => Ok(None),
             StageOutcome::Refused(refusal) => Err(refusal_error(refusal)),

@@ -38,7 +38,10 @@ impl NamespaceGrpc {
     async fn change(&self, name: String, change: NamespaceChange) -> Result<(), Error> {
         let propose = move |live: &LiveRuns| {
             let namespace = Namespace::parse(&name)?;
-            check_reply(live.propose_once(Command::Namespace { namespace, change })?)
+            check_reply(
+                live.handle
+                    .propose(Command::Namespace { namespace, change })?,
+            )
         };
         blocking(&self.live, propose).await
     }

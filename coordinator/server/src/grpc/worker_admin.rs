@@ -47,7 +47,7 @@ impl WorkerAdminGrpc {
                 number.is_some_and(|number| state.worker(number).is_some())
             };
             if live.read_with_time(exists)? {
-                live.propose(&command(worker))
+                live.handle.propose_durably(&command(worker))
             } else {
                 Err(Error::new(Code::NotFound, "worker not found")
                     .with_help("dagmar worker ls    lists all workers"))

@@ -34,7 +34,7 @@ pub fn watch(
 ) -> Result<Receiver<RunChange>, Error> {
     let number = live.read_run(run, |view| view.number())?;
     let live = &live.monotonic();
-    let events = live.subscribe(number)?;
+    let events = live.handle.watch(WatchFilter::Run(number))?;
     let (changes, receiver) = bounded(CHANGES_MAX);
     let watcher = Watcher::new(live.clone(), run.clone(), number, detail, changes);
     // Read the end before responding: a run that ended before the watcher took its hold may leave
@@ -54,7 +54,7 @@ pub fn watch_after(
     let number = live.read_run(run, |view| view.number())?;
     let live = &live.monotonic();
     // Subscribe before copying. A change in between is deduplicated by its index.
-    let events = live.subscribe(number)?;
+    let events = live.handle.watch(WatchFilter::Run(number))?;
     let (changes, receiver) = bounded(CHANGES_MAX);
     let mut watcher = Watcher::new(live.clone(), run.clone(), number, detail, changes);
     let (state, running_trials) = live.copy_of_run(run)?;
@@ -89,10 +89,7 @@ fn spawn_watch(work: impl FnOnce() + Send + 'static) -> Result<(), Error> {
 /// Watches the only run of a process from its beginning, or from where it resumes. Call it before
 /// the submission, so that no change is missed.
 pub fn follow(live: &LiveRuns, detail: WatchDetail) -> Result<Receiver<RunChange>, Error> {
-    let events = live
-        .handle
-        .watch(WatchFilter::All)
-        .map_err(|stopped| live.stopped_error(stopped))?;
+    let events = live.handle.watch(WatchFilter::All)?;
     let (changes, receiver) = bounded(CHANGES_MAX);
     let live = live.clone();
     let work = move || {

@@ -191,7 +191,7 @@ impl LiveRuns {
                 }
             };
 
-            match self.propose_with_retries(&command)? {
+            match self.handle.propose_with_retries(&command)? {
                 Reply::Submitted { run, .. } => return Ok(run),
                 Reply::Refused(Refusal::NotStaged) => {}
                 // The id was looked up in an index that is too far behind. Update it and try again.
@@ -412,7 +412,7 @@ impl RunAccess for LiveRuns {
         }
         let run = run.clone();
         let reason = reason.to_string();
-        self.propose(&Command::Cancel {
+        self.handle.propose_durably(&Command::Cancel {
             namespace: self.namespace.clone(),
             request,
             run,
@@ -441,7 +441,7 @@ impl RunAccess for LiveRuns {
     fn pause(&self, run: &RunId, request: RequestId, by: Option<&str>) -> Result<(), Error> {
         let run = run.clone();
         let by = by.map(str::to_owned);
-        self.propose(&Command::Pause {
+        self.handle.propose_durably(&Command::Pause {
             namespace: self.namespace.clone(),
             request,
             run,
@@ -473,17 +473,18 @@ impl RunAccess for LiveRuns {
                 "dagmar retry {run} --step {}    after the run has ended",
                 shell_quote(&format_step_path(&path))
             );
-            self.propose(&Command::RetryStep(RetryStep {
-                namespace: self.namespace.clone(),
-                request,
-                run: run.clone(),
-                path,
-                by: by.map(str::to_owned),
-            }))
-            .map_err(|error| match error.code {
-                Code::StillRunning => error.with_help(help),
-                _ => error,
-            })?;
+            self.handle
+                .propose_durably(&Command::RetryStep(RetryStep {
+                    namespace: self.namespace.clone(),
+                    request,
+                    run: run.clone(),
+                    path,
+                    by: by.map(str::to_owned),
+                }))
+                .map_err(|error| match error.code {
+                    Code::StillRunning => error.with_help(help),
+                    _ => error,
+                })?;
         }
         Ok(())
     }
@@ -513,7 +514,10 @@ impl RunAccess for LiveRuns {
             approval
                 .authorize(&decision, *role)
                 .map_err(|denial| denial_error(run, &approval.path, denial))?;
-            match self.propose_once(Command::decide_approval(&approval, decision))? {
+            match self
+                .handle
+                .propose(Command::decide_approval(&approval, decision))?
+            {
                 // Somebody else has decided first. Look up the pending approvals again.
                 Reply::Refused(Refusal::NotAwaitingApproval) => {}
                 reply => {
@@ -536,10 +540,7 @@ impl RunAccess for LiveRuns {
             Some((path, reasons, state.log_time().max(leader.now)))
         };
 
-        let reasons = self
-            .handle
-            .read_with_leader(read)
-            .map_err(|stopped| self.stopped_error(stopped))?;
+        let reasons = self.handle.read_with_leader(read)?;
         let (path, reasons, now) = reasons.ok_or_else(|| no_such_run(run))?;
         let with_quarantine = |mut reasons: Vec<Explanation>| {
             // An empty list tells the caller that the step does not exist, so it must stay empty.

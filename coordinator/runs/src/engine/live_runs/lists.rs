@@ -51,8 +51,7 @@ impl LiveRuns {
                     Some(_) => ControlFlow::Continue(()),
                     None => ControlFlow::Break(()),
                 }
-            })
-            .map_err(|stopped| self.stopped_error(stopped))?;
+            })?;
         Ok(listed.runs.into_values().collect())
     }
 
@@ -111,9 +110,9 @@ impl LiveRuns {
         read: impl FnOnce(NamespaceView<'_>, LeaderView<'_>) -> T + Send + 'static,
     ) -> Result<T, Error> {
         let namespace = self.namespace.clone();
-        self.handle
-            .read_with_leader(move |state, leader| read(state.within(&namespace), leader))
-            .map_err(|stopped| self.stopped_error(stopped))
+        Ok(self
+            .handle
+            .read_with_leader(move |state, leader| read(state.within(&namespace), leader))?)
     }
 }
 
@@ -191,9 +190,7 @@ impl LiveList for LiveRuns {
                 runs,
             }
         };
-        self.handle
-            .read_with_leader(read)
-            .map_err(|stopped| self.stopped_error(stopped))
+        Ok(self.handle.read_with_leader(read)?)
     }
 }
 

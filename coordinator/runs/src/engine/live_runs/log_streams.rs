@@ -15,7 +15,7 @@ use dagmar_api::RunAccess;
 use dagmar_daemon::panics::isolated;
 use dagmar_daemon::spawn_thread;
 use dagmar_history::logs::{self, FRAGMENTS_MAX};
-use dagmar_raft_io::handle::{HoldGuard, ROWS_PER_READ, WatchItem};
+use dagmar_raft_io::handle::{HoldGuard, ROWS_PER_READ, WatchFilter, WatchItem};
 use dagmar_raft_io::refusals::no_such_run;
 use dagmar_run_log::watch::{LogFragment, LogQuery};
 use dagmar_run_log::{
@@ -48,7 +48,7 @@ pub fn logs(
 
     let hold = live.handle.hold(number);
     // Subscribe before the first read, so that a change in between is seen twice, not missed.
-    let events = live.subscribe(number)?;
+    let events = live.handle.watch(WatchFilter::Run(number))?;
     let (fragments, receiver) = bounded(FRAGMENTS_MAX);
     let mut follower = LogFollower {
         live: live.clone(),

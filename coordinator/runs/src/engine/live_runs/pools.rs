@@ -13,7 +13,7 @@ use super::LiveRuns;
 impl PoolService for LiveRuns {
     fn set_pool(&self, name: &str, size: u32, rate: Option<RateSetting>) -> Result<(), Error> {
         pool::check_name(name)?;
-        check_reply(self.propose_once(Command::SetPool {
+        check_reply(self.handle.propose(Command::SetPool {
             namespace: self.namespace.clone(),
             name: name.to_owned(),
             size: Some(size),
@@ -32,7 +32,7 @@ impl PoolService for LiveRuns {
 
     fn remove_pool(&self, name: &str) -> Result<(), Error> {
         pool::check_name(name).map_err(|_| pool::not_found(name))?;
-        check_reply(self.propose_once(Command::SetPool {
+        check_reply(self.handle.propose(Command::SetPool {
             namespace: self.namespace.clone(),
             name: name.to_owned(),
             size: None,

@@ -46,7 +46,7 @@ fn serve() -> LiveRuns {
             }
         }
     });
-    LiveRuns::new(handle, Arc::new(NoLogs), || None)
+    LiveRuns::new(handle, Arc::new(NoLogs))
 }
 
 #[test]
@@ -85,9 +85,11 @@ fn a_failure_is_reported_once_after_the_first_attempt_has_waited() {
         (NodeStatus::Ready, 2, false),
     ] {
         let change = NodeChange {
-            section: SectionNo(0),
-            node: NodeNo(0),
-            indices: Vec::new().into(),
+            key: NodeKey {
+                section: SectionNo(0),
+                node: NodeNo(0),
+                indices: Vec::new().into(),
+            },
             status,
             attempt,
             earlier_attempts: 0,

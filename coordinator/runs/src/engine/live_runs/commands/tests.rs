@@ -51,7 +51,7 @@ fn serve(
     mut intercept: impl FnMut(&mut State, &Command) -> Option<Reply> + Send + 'static,
 ) -> (LiveRuns, JoinHandle<State>) {
     let (handle, inputs) = DriverHandle::new();
-    let live = LiveRuns::new(handle, Arc::new(NoLogs), || None);
+    let live = LiveRuns::new(handle, Arc::new(NoLogs));
     let thread = std::thread::spawn(move || {
         let mut state = State::new();
         while let Ok(DriverInput::Propose(proposals)) = inputs.recv() {

@@ -35,7 +35,7 @@ fn with_many_runs(reads: Arc<AtomicUsize>) -> LiveRuns {
         }
     });
 
-    let live = LiveRuns::new(handle, Arc::new(NoLogs), || None);
+    let live = LiveRuns::new(handle, Arc::new(NoLogs));
     for number in 0..RUN_COUNT {
         let graph = Graph {
             name: ["a", "a.yaml", "b"][number % 3].into(),

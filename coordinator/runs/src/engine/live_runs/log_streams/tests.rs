@@ -88,7 +88,7 @@ fn serve(reads: Arc<AtomicU64>) -> LiveRuns {
             }
         }
     });
-    LiveRuns::new(handle, Arc::new(ChattyLogs), || None)
+    LiveRuns::new(handle, Arc::new(ChattyLogs))
 }
 
 fn one_task() -> Graph {
