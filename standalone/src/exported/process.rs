@@ -7,8 +7,10 @@
 use std::sync::Arc;
 
 use crossbeam_channel::{Receiver, unbounded};
+use dagmar_history::ImportedSteps;
 use dagmar_run_log::Submission;
 use dagmar_run_log::watch::{RunChange, WatchDetail};
+use dagmar_runs::RunLaunch;
 use dagmar_types::error::{Code, Error};
 use dagmar_types::lease::TrialName;
 
@@ -79,15 +81,19 @@ impl ExportedProcess {
             variables: user::missing_variables(&live.dir().join(SPARE_HOME))?,
         };
         let engine = EmbeddedCluster::for_live_run(&live, OpenMode::New, Some(share))?;
+        let launch = RunLaunch {
+            submission: submission.clone(),
+            import: Some(ImportedSteps {
+                generation: 0,
+                steps: records.to_import(),
+            }),
+        };
         // Subscribe before the import, so that no change is missed.
         let started = engine
             .runs()
             .follow(WatchDetail::AllChanges)
             .and_then(|changes| {
-                let generation = 0;
-                engine
-                    .runs()
-                    .import(submission, generation, &records.to_import())?;
+                engine.runs().launch(&launch, None)?;
                 Ok(changes)
             });
         match started {

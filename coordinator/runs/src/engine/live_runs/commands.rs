@@ -42,13 +42,6 @@ use crate::engine::live_runs::{
 /// How many pending approvals an error message lists.
 const LISTED_APPROVALS_MAX: usize = 5;
 
-/// The generation that an import starts, and the encoded steps that it takes over.
-#[derive(Clone, Copy)]
-struct ImportedSteps<'a> {
-    generation: u32,
-    steps: &'a [u8],
-}
-
 impl LiveRuns {
     /// Finds the pending approval that a request names, or the only one if it names no step.
     fn find_pending_approval(
@@ -134,29 +127,18 @@ impl LiveRuns {
         change_streams::follow(self, detail)
     }
 
-    /// Starts the next generation of a run. `steps` comes from a
-    /// [`RetryPlan`](dagmar_interpreter::retry::RetryPlan).
-    pub fn import(
-        &self,
-        submission: &Submission,
-        generation: u32,
-        steps: &[u8],
-    ) -> Result<RunId, Error> {
-        self.stage_and_propose(submission, Some(ImportedSteps { generation, steps }), None)
-    }
-
-    /// Writes a new run or generation to the log, and returns its name.
+    /// Writes a new run or generation to the log, and returns its name. The log of a local run has no
+    /// `history`: its directory reserves its name.
     ///
     /// Large parts are first staged in the log in chunks, and the command names them by hash.
     /// Another client's submission of the same graph may consume them at any moment, and then
     /// everything is staged again.
-    fn stage_and_propose(
+    pub fn launch(
         &self,
-        submission: &Submission,
-        import: Option<ImportedSteps<'_>>,
+        RunLaunch { submission, import }: &RunLaunch,
         history: Option<&ClusterHistory>,
     ) -> Result<RunId, Error> {
-        let generation = import.map_or(0, |import| import.generation);
+        let generation = import.as_ref().map_or(0, |import| import.generation);
         let context = self.encode_context(submission, generation)?;
         let encoded_parameters = encode_parameters(&submission.parameters);
         for _ in 0..PROPOSAL_ATTEMPTS_MAX {
@@ -179,8 +161,8 @@ impl LiveRuns {
             };
             let command = match import {
                 None => Command::Submit(submit),
-                Some(ImportedSteps { generation, steps }) => {
-                    let Some(steps) = self.stage_payload(StagedPart::Steps, steps)? else {
+                Some(import) => {
+                    let Some(steps) = self.stage_payload(StagedPart::Steps, &import.steps)? else {
                         continue;
                     };
                     Command::Import(Box::new(ImportRun {
@@ -223,21 +205,8 @@ impl LiveRuns {
     }
 
     pub fn submit(&self, submission: Submission) -> Result<RunId, Error> {
-        self.stage_and_propose(&submission, None, None)
-    }
-
-    /// Writes a submit or an import command to the log, and returns the name of the run. The
-    /// log of a local run has no `history`: its directory reserves its name.
-    pub fn launch(
-        &self,
-        launch: &RunLaunch,
-        history: Option<&ClusterHistory>,
-    ) -> Result<RunId, Error> {
-        let import = launch.import.as_ref().map(|import| ImportedSteps {
-            generation: import.generation,
-            steps: &import.steps,
-        });
-        self.stage_and_propose(&launch.submission, import, history)
+        let import = None;
+        self.launch(&RunLaunch { submission, import }, None)
     }
 
     /// Discards the results of a local run that came after the entry `synced`. The same entry of
