@@ -27,63 +27,56 @@ use crate::views::watch_replay::{attempt_end, missed_changes};
 /// counts events.
 const CHANGES_MAX: usize = 256;
 
+/// With `after`, first replays the changes after that log index.
 pub fn watch(
     live: &LiveRuns,
     run: &RunId,
     detail: WatchDetail,
-) -> Result<Receiver<RunChange>, Error> {
-    let number = live.read_run(run, |view| view.number())?;
-    let live = &live.monotonic();
-    let events = live.handle.watch(WatchFilter::Run(number))?;
-    let (changes, receiver) = bounded(CHANGES_MAX);
-    let watcher = Watcher::new(live.clone(), run.clone(), number, detail, changes);
-    // Read the end before responding: a run that ended before the watcher took its hold may leave
-    // the state at any moment.
-    let end = live.read_run(run, |view| end_of(&view.summary()))?;
-    spawn_watch(move || watcher.run_unless_ended(end, &events))?;
-    Ok(receiver)
-}
-
-/// Like [`watch`], but first replays the changes after a log index.
-pub fn watch_after(
-    live: &LiveRuns,
-    run: &RunId,
-    detail: WatchDetail,
-    after: LogIndex,
+    after: Option<LogIndex>,
 ) -> Result<Receiver<RunChange>, Error> {
     let number = live.read_run(run, |view| view.number())?;
     let live = &live.monotonic();
     // Subscribe before copying. A change in between is deduplicated by its index.
     let events = live.handle.watch(WatchFilter::Run(number))?;
+
     let (changes, receiver) = bounded(CHANGES_MAX);
     let mut watcher = Watcher::new(live.clone(), run.clone(), number, detail, changes);
-    let (state, running_trials) = live.copy_of_run(run)?;
-    watcher.replayed_until = state.last_applied();
-    let end = end_of(&copied_run(&state, run)?.summary());
-    let run_log = run_log_of(state, running_trials, run, None)?;
-    let replayed = missed_changes(
-        run_log.entries,
-        detail,
-        after,
-        &run_log.record,
-        &allowance::after_loading,
-    )?;
+
+    // Read the end before responding: a run that ended before the watcher took its hold may leave
+    // the state at any moment.
+    let mut replayed = Vec::new();
+    let end;
+    if let Some(after) = after {
+        let (state, running_trials) = live.copy_of_run(run)?;
+        watcher.replayed_until = state.last_applied();
+        end = end_of(&copied_run(&state, run)?.summary());
+        let log = run_log_of(state, running_trials, run, None)?;
+        replayed = missed_changes(
+            log.entries,
+            detail,
+            after,
+            &log.record,
+            &allowance::after_loading,
+        )?;
+    } else {
+        end = live.read_run(run, |view| end_of(&view.summary()))?;
+    }
+
     let work = move || {
         for change in replayed {
             if !watcher.send(RunChange::Step(change)) {
                 return;
             }
         }
-        watcher.run_unless_ended(end, &events);
+        match end {
+            Some(end) => drop(watcher.send(end)),
+            None => watcher.run(&events),
+        }
     };
-    spawn_watch(work)?;
+    // A panic must end only this stream. If it ended the process, the client would repeat its request
+    // and crash the next leader too.
+    spawn_thread("watch", move || isolate(work).unwrap_or_default())?;
     Ok(receiver)
-}
-
-/// Starts a thread whose panic ends only its stream. If the panic ended the process, the client
-/// would repeat its request and crash the next leader too.
-fn spawn_watch(work: impl FnOnce() + Send + 'static) -> Result<(), Error> {
-    spawn_thread("watch", move || isolate(work).unwrap_or_default())
 }
 
 /// Watches the only run of a process from its beginning, or from where it resumes. Call it before
@@ -141,7 +134,7 @@ struct Watcher {
 }
 
 /// A node, with its item index in each enclosing map.
-#[derive(PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
 struct NodeKey {
     section: SectionNo,
     node: NodeNo,
@@ -150,9 +143,7 @@ struct NodeKey {
 
 /// A changed node, to be looked up.
 struct NodeChange {
-    section: SectionNo,
-    node: NodeNo,
-    indices: Arc<[u32]>,
+    key: NodeKey,
     status: NodeStatus,
     attempt: u32,
     /// Attempts of earlier generations, which `attempt` does not count.
@@ -161,14 +152,6 @@ struct NodeChange {
 }
 
 impl NodeChange {
-    fn key(&self) -> NodeKey {
-        NodeKey {
-            section: self.section,
-            node: self.node,
-            indices: self.indices.clone(),
-        }
-    }
-
     /// Whether the node is queued for another attempt, which means that the previous one has failed.
     fn is_retry(&self) -> bool {
         self.attempt > 1 && matches!(self.status, NodeStatus::Ready | NodeStatus::Waiting)
@@ -193,14 +176,6 @@ impl Watcher {
             backing_off: SortedSet::new(),
             retry_attempts: SortedMap::new(),
             replayed_until: LogIndex(0),
-        }
-    }
-
-    /// Sends the end of a run that has ended, and otherwise watches it.
-    fn run_unless_ended(self, end: Option<RunChange>, events: &Receiver<WatchItem>) {
-        match end {
-            Some(end) => drop(self.send(end)),
-            None => self.run(events),
         }
     }
 
@@ -253,10 +228,13 @@ impl Watcher {
                     earlier_attempts,
                     at,
                 }) if run == self.number => {
-                    let change = NodeChange {
+                    let key = NodeKey {
                         section,
                         node,
                         indices,
+                    };
+                    let change = NodeChange {
+                        key,
                         status,
                         attempt,
                         earlier_attempts,
@@ -319,7 +297,7 @@ impl Watcher {
         if attempt <= 1 {
             return false;
         }
-        let key = change.key();
+        let key = change.key.clone();
         if status == NodeStatus::Leased {
             self.retry_attempts.insert(key, attempt);
             return false;
@@ -337,16 +315,16 @@ impl Watcher {
     /// cause was reported when it began.
     fn track_backoff(&mut self, change: &NodeChange) -> bool {
         let was_backing_off = if change.status == NodeStatus::Waiting {
-            !self.backing_off.insert(change.key())
+            !self.backing_off.insert(change.key.clone())
         } else {
-            self.backing_off.remove(&change.key())
+            self.backing_off.remove(&change.key)
         };
         was_backing_off && matches!(change.status, NodeStatus::Waiting | NodeStatus::Ready)
     }
 
     fn matches_detail(&self, change: &NodeChange) -> bool {
         let status = change.status;
-        let is_inside_map = !change.indices.is_empty();
+        let is_inside_map = !change.key.indices.is_empty();
         match self.detail {
             WatchDetail::AllChanges => true,
             // The steps inside maps can be very many, so their successes are omitted.
@@ -409,15 +387,13 @@ fn end_of(run: &RunSummary) -> Option<RunChange> {
 /// Looks up the step of an event, and builds the change that the client gets.
 fn step_change(view: &RunView<'_>, changed: &NodeChange) -> Option<StepChange> {
     let NodeChange {
-        section,
-        node,
-        indices,
+        key,
         status,
         attempt,
         earlier_attempts,
         at,
     } = changed;
-    let record = view.step(*section, *node, indices)?;
+    let record = view.step(key.section, key.node, &key.indices)?;
     let is_retry = changed.is_retry();
     // The event of a retry names the next attempt, but the one to report is the one that failed.
     let reported_attempt = earlier_attempts + if is_retry { attempt - 1 } else { *attempt };
@@ -451,7 +427,7 @@ fn step_change(view: &RunView<'_>, changed: &NodeChange) -> Option<StepChange> {
 
     let has_failed = is_retry || *status == NodeStatus::Failed;
     let item = if has_failed {
-        view.item(*section, indices)
+        view.item(key.section, &key.indices)
     } else {
         None
     };

@@ -311,7 +311,7 @@ impl RunAccess for LiveRuns {
     }
 
     fn watch(&self, run: &RunId, detail: WatchDetail) -> Result<Receiver<RunChange>, Error> {
-        change_streams::watch(self, run, detail)
+        change_streams::watch(self, run, detail, None)
     }
 
     fn watch_after(
@@ -320,7 +320,7 @@ impl RunAccess for LiveRuns {
         detail: WatchDetail,
         after: LogIndex,
     ) -> Result<Receiver<RunChange>, Error> {
-        change_streams::watch_after(self, run, detail, after)
+        change_streams::watch(self, run, detail, Some(after))
     }
 
     fn logs(
