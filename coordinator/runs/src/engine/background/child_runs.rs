@@ -20,9 +20,7 @@ use dagmar_types::ids::{RunId, RunNo};
 use dagmar_types::lease::truncate_reason;
 use dagmar_types::step_path::format_step_path;
 
-use super::retry_queue::RetryQueue;
-
-const RETRY_DELAY: Duration = Duration::from_secs(1);
+use super::retry_queue::{self, Progress};
 
 /// Submits runs of deployed pipelines.
 pub trait ChildStarter: Send + Sync {
@@ -31,7 +29,7 @@ pub trait ChildStarter: Send + Sync {
 }
 
 /// A step of `type: run` that waits for its child to start.
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, PartialEq)]
 struct Step {
     run: RunNo,
     node: u32,
@@ -61,7 +59,13 @@ impl ChildRuns {
     pub fn enqueue(&mut self, request: &DecisionRequest) -> io::Result<()> {
         let queue = match &self.queue {
             Some(queue) => queue,
-            None => self.queue.insert(self.launcher.clone().start_thread()?),
+            None => {
+                let launcher = self.launcher.clone();
+                // The only error is that the driver has stopped, which leaves nothing to do.
+                let work =
+                    move |step: &Step| launcher.try_start(*step).unwrap_or(Progress::Settled);
+                self.queue.insert(retry_queue::start("child runs", work)?)
+            }
         };
 
         // The thread ends only with the driver.
@@ -73,38 +77,9 @@ impl ChildRuns {
     }
 }
 
-#[derive(PartialEq, Eq)]
-enum StartOutcome {
-    /// The child has started, the step has failed, or the step no longer needs a child.
-    Settled,
-    TryAgain,
-}
-
 impl ChildLauncher {
-    fn start_thread(self) -> io::Result<Sender<Step>> {
-        let (sender, steps) = unbounded();
-        let work = move || {
-            // The only error is that the driver has stopped, which leaves nothing to do.
-            let _ = self.serve(&steps);
-        };
-        std::thread::Builder::new()
-            .name("child runs".to_owned())
-            .spawn(work)?;
-        Ok(sender)
-    }
-
-    fn serve(&self, steps: &Receiver<Step>) -> Result<(), DriverStopped> {
-        let mut queue = RetryQueue::new(steps, RETRY_DELAY);
-        while let Some(step) = queue.recv() {
-            if self.try_start(step)? == StartOutcome::TryAgain {
-                queue.retry_later(step);
-            }
-        }
-        Ok(())
-    }
-
     /// Starts the child or fails the step.
-    fn try_start(&self, Step { run, node }: Step) -> Result<StartOutcome, DriverStopped> {
+    fn try_start(&self, Step { run, node }: Step) -> Result<Progress, DriverStopped> {
         // The step may have been stopped, paused or served by another leader meanwhile.
         let request = self
             .driver
@@ -116,7 +91,7 @@ impl ChildLauncher {
             ..
         }) = request
         else {
-            return Ok(StartOutcome::Settled);
+            return Ok(Progress::Settled);
         };
 
         let _span = tracing::error_span!(
@@ -130,13 +105,13 @@ impl ChildLauncher {
         let reason = match &self.starter {
             None => "`type: run` needs a coordinator, such as that of `dagmar dev`".to_owned(),
             Some(starter) => match isolate(|| starter.start_child(*child)) {
-                Ok(Ok(_)) => return Ok(StartOutcome::Settled),
+                Ok(Ok(_)) => return Ok(Progress::Settled),
                 // Fail instead of retrying: the namespace may be full of runs that wait for this
                 // child, which would be a deadlock.
                 Ok(Err(error)) if error.code == Code::NamespaceFull => error.message,
                 Ok(Err(error)) if error.code.is_transient() => {
                     tracing::warn!(%pipeline, %error, "cannot start a child run, will retry");
-                    return Ok(StartOutcome::TryAgain);
+                    return Ok(Progress::TryAgain);
                 }
                 Ok(Err(error)) => error.message.to_string(),
                 Err(panicked) => panicked.to_string(),
@@ -152,8 +127,8 @@ impl ChildLauncher {
             decision,
         })?;
         Ok(match reply {
-            Reply::Dropped => StartOutcome::TryAgain,
-            _ => StartOutcome::Settled,
+            Reply::Dropped => Progress::TryAgain,
+            _ => Progress::Settled,
         })
     }
 }

@@ -24,7 +24,7 @@ use dagmar_types::ids::{Digest, RunNo};
 use dagmar_types::lease::truncate_reason;
 use dagmar_types::limits::MAP_FRAMES_OPEN_MIN;
 
-use super::run_span;
+use super::{failure_reason, run_span};
 use crate::engine::live_runs::{StageOutcome, stage};
 use crate::evaluator::Evaluator;
 use crate::evaluator::jobs::{
@@ -475,11 +475,7 @@ fn fail_unless_transient(error: Error) -> Result<NodeDecision, Error> {
     if error.code.is_transient() {
         return Err(error);
     }
-    let reason = match error.help.first() {
-        Some(help) => format!("{}; try: {help}", error.message),
-        None => error.message,
-    };
-    Ok(NodeDecision::Error(truncate_reason(&reason).into()))
+    Ok(NodeDecision::Error(failure_reason(&error).into()))
 }
 
 #[cfg(test)]

@@ -14,6 +14,7 @@ use std::io;
 use dagmar_raft_io::handle::NamespaceHandle;
 use dagmar_types::error::{Code, Error};
 use dagmar_types::ids::RunNo;
+use dagmar_types::lease::truncate_reason;
 use tracing::Span;
 
 /// The span of the leader's work for a live run. It costs a read of the state.
@@ -26,6 +27,15 @@ fn run_span(driver: &NamespaceHandle, run: RunNo) -> Span {
         namespace = %driver.namespace(),
         run = id.ok().flatten().map(tracing::field::display),
     )
+}
+
+/// The reason of a step or a run that fails with this error.
+fn failure_reason(error: &Error) -> String {
+    let text = match error.help.first() {
+        Some(help) => format!("{}; try: {help}", error.message),
+        None => error.message.clone(),
+    };
+    truncate_reason(&text).to_string()
 }
 
 pub fn spawn_error(error: &io::Error) -> Error {

@@ -1,54 +1,46 @@
-//! The work queue of a background thread that repeats failed items after a delay.
+//! A background thread that works off a queue, and repeats failed items after a delay.
 
 use std::collections::VecDeque;
+use std::io;
 use std::time::{Duration, Instant};
 
-use crossbeam_channel::{Receiver, RecvTimeoutError};
+use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, unbounded};
 
-/// Merges the items that arrive on a channel with those whose retry is due.
-pub(super) struct RetryQueue<'a, T> {
-    incoming: &'a Receiver<T>,
-    delay: Duration,
-    /// All retries have the same delay, so the front of the queue is due first.
-    retries: VecDeque<Retry<T>>,
+const RETRY_DELAY: Duration = Duration::from_secs(1);
+
+#[derive(PartialEq, Eq)]
+pub(super) enum Progress {
+    Settled,
+    TryAgain,
 }
 
-struct Retry<T> {
-    due: Instant,
-    item: T,
+/// Starts the thread. It ends once the returned queue is dropped and empty, even if retries remain.
+pub(super) fn start<T: PartialEq + Send + 'static>(
+    name: &str,
+    work: impl Fn(&T) -> Progress + Send + 'static,
+) -> io::Result<Sender<T>> {
+    let (queue, incoming) = unbounded();
+    let thread = std::thread::Builder::new().name(name.to_owned());
+    thread.spawn(move || serve(&incoming, &work))?;
+    Ok(queue)
 }
 
-impl<'a, T> RetryQueue<'a, T> {
-    pub fn new(incoming: &'a Receiver<T>, delay: Duration) -> Self {
-        RetryQueue {
-            incoming,
-            delay,
-            retries: VecDeque::new(),
-        }
-    }
-
-    /// Waits for the next item. New items come before retries. Returns None once the channel is
-    /// empty and closed, even if retries remain.
-    pub fn recv(&mut self) -> Option<T> {
-        let Some(first_retry) = self.retries.front() else {
-            return self.incoming.recv().ok();
+fn serve<T: PartialEq>(incoming: &Receiver<T>, work: &dyn Fn(&T) -> Progress) {
+    // All retries have the same delay, so the front of the queue is due first.
+    let mut retries = VecDeque::<(Instant, T)>::new();
+    loop {
+        // New items come before retries.
+        let next = match retries.front() {
+            None => incoming.recv().ok(),
+            Some((due, _)) => match incoming.recv_deadline(*due) {
+                Err(RecvTimeoutError::Timeout) => retries.pop_front().map(|(_, item)| item),
+                received => received.ok(),
+            },
         };
-        match self.incoming.recv_deadline(first_retry.due) {
-            Ok(item) => Some(item),
-            Err(RecvTimeoutError::Timeout) => self.retries.pop_front().map(|retry| retry.item),
-            Err(RecvTimeoutError::Disconnected) => None,
+        let Some(item) = next else { return };
+
+        if work(&item) == Progress::TryAgain && retries.iter().all(|(_, other)| *other != item) {
+            retries.push_back((Instant::now() + RETRY_DELAY, item));
         }
-    }
-
-    pub fn retry_later(&mut self, item: T) {
-        let due = Instant::now() + self.delay;
-        self.retries.push_back(Retry { due, item });
-    }
-
-    pub fn will_retry(&self, item: &T) -> bool
-    where
-        T: PartialEq,
-    {
-        self.retries.iter().any(|retry| retry.item == *item)
     }
 }

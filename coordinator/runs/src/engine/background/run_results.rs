@@ -26,12 +26,10 @@ use dagmar_types::error::{Code, Error};
 use dagmar_types::ids::{RequestId, RunId, RunNo};
 use dagmar_types::lease::truncate_reason;
 
-use super::retry_queue::RetryQueue;
-use super::run_span;
+use super::retry_queue::{self, Progress};
+use super::{failure_reason, run_span};
 use crate::engine::live_runs::{StageOutcome, stage};
 use crate::{RunBackend, references};
-
-const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// What a live run waits for.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -50,34 +48,23 @@ pub struct ResultSupplier<B> {
 impl<B: RunBackend> ResultSupplier<B> {
     /// Starts a thread, which ends when the returned queue is dropped.
     pub fn start(self) -> io::Result<Sender<ResultRequest>> {
-        let (queue, requests) = unbounded();
-        std::thread::Builder::new()
-            .name("run results".to_owned())
-            .spawn(move || self.serve(&requests))?;
-        Ok(queue)
+        retry_queue::start("run results", move |request| self.answer(*request))
     }
 
-    fn serve(&self, requests: &Receiver<ResultRequest>) {
-        let mut queue = RetryQueue::new(requests, RETRY_DELAY);
-        while let Some(request) = queue.recv() {
-            let (ResultRequest::References { run } | ResultRequest::ChildResult { run, .. }) =
-                request;
-            let _span = run_span(&self.driver, run).entered();
-            if let Err(error) = self.answer(request)
-                && !queue.will_retry(&request)
-            {
-                tracing::debug!(%error, "cannot pass on the result of a run, will retry");
-                queue.retry_later(request);
-            }
-        }
-    }
-
-    /// Supplies the values, or fails whatever waits for them. An error means "try again".
-    fn answer(&self, request: ResultRequest) -> Result<(), Error> {
-        match request {
+    /// Supplies the values, or fails whatever waits for them.
+    fn answer(&self, request: ResultRequest) -> Progress {
+        let (ResultRequest::References { run } | ResultRequest::ChildResult { run, .. }) = request;
+        let _span = run_span(&self.driver, run).entered();
+        let answered = match request {
             ResultRequest::References { run } => self.answer_references(run),
             ResultRequest::ChildResult { run, node } => self.answer_child_result(run, node),
-        }
+        };
+
+        let Err(error) = answered else {
+            return Progress::Settled;
+        };
+        tracing::debug!(%error, "cannot pass on the result of a run, will retry");
+        Progress::TryAgain
     }
 
     fn answer_references(&self, run: RunNo) -> Result<(), Error> {
@@ -88,7 +75,7 @@ impl<B: RunBackend> ResultSupplier<B> {
         match isolated(|| self.supply_references(run, &id)) {
             Err(error) if is_permanent(&error) => self.propose(Command::SupplyReferences {
                 run,
-                outcome: Err(reason_for(&error)),
+                outcome: Err(failure_reason(&error)),
             }),
             result => result,
         }
@@ -153,7 +140,10 @@ impl<B: RunBackend> ResultSupplier<B> {
         });
         match supplied {
             Err(error) if is_permanent(&error) => {
-                let reason = format!("cannot take the result of {child}: {}", reason_for(&error));
+                let reason = format!(
+                    "cannot take the result of {child}: {}",
+                    failure_reason(&error)
+                );
                 decide(NodeDecision::Error(reason.into()))
             }
             result => result,
@@ -194,12 +184,4 @@ fn make_permanent_for_child(mut error: Error, context: &RunContext) -> Error {
         error.code = Code::Usage;
     }
     error
-}
-
-fn reason_for(error: &Error) -> String {
-    let text = match error.help.first() {
-        Some(help) => format!("{}; try: {help}", error.message),
-        None => error.message.clone(),
-    };
-    truncate_reason(&text).to_string()
 }
