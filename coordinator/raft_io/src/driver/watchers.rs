@@ -15,12 +15,8 @@ use crate::handle::{WATCHER_BACKLOG_MAX, WatchFilter, WatchItem};
 
 #[derive(Default)]
 pub struct Watchers {
-    /// Watchers of one run, which cost nothing while other runs change.
-    by_run: SortedMap<RunNo, Vec<Watcher>>,
-    /// Watchers of the starts and ends of all runs.
-    lifecycle: Vec<Watcher>,
-    /// Watchers of all events.
-    all_events: Vec<Watcher>,
+    /// Watchers of one run cost nothing while other runs change.
+    by_filter: SortedMap<WatchFilter, Vec<Watcher>>,
     /// The filters of the watchers that may have to be reset.
     lagging: SortedSet<WatchFilter>,
     /// How many watchers may be added before we look for abandoned ones again.
@@ -44,13 +40,7 @@ impl Watchers {
         } else {
             self.additions_until_cleanup -= 1;
         }
-        let watchers = match filter {
-            WatchFilter::Run(run) => self.by_run.entry(run).or_default(),
-            WatchFilter::Lifecycle => &mut self.lifecycle,
-            WatchFilter::All => &mut self.all_events,
-        };
-
-        watchers.push(Watcher {
+        self.by_filter.entry(filter).or_default().push(Watcher {
             events,
             dropped: 0,
             alive,
@@ -58,15 +48,15 @@ impl Watchers {
         });
     }
 
-    /// Removes the watchers of single runs whose clients are gone. Sending an event would detect
-    /// them too, but an idle run has no events, so its watchers would pile up.
+    /// Removes the watchers whose clients are gone. Sending an event would detect them too,
+    /// but an idle run has no events, so its watchers would pile up.
     fn remove_abandoned(&mut self) {
-        for watchers in self.by_run.values_mut() {
+        for watchers in self.by_filter.values_mut() {
             watchers.retain(|watcher| watcher.alive.strong_count() > 0);
         }
-        self.by_run.retain(|_, watchers| !watchers.is_empty());
+        self.by_filter.retain(|_, watchers| !watchers.is_empty());
         // The next cleanup waits until the watchers have doubled, so its cost for each is constant.
-        self.additions_until_cleanup = self.by_run.values().map(Vec::len).sum();
+        self.additions_until_cleanup = self.by_filter.values().map(Vec::len).sum();
     }
 
     pub fn publish(&mut self, event: &RunEvent) {
@@ -76,49 +66,52 @@ impl Watchers {
             | RunEvent::Warning { run, .. } => (run, false),
             RunEvent::RunEnded { run, .. } => (run, true),
         };
-        if let Some(watchers) = self.by_run.get_mut(run) {
-            if broadcast(watchers, event) {
-                self.lagging.insert(WatchFilter::Run(*run));
-            }
-            if is_end {
-                // The stream ends with the run, unless the watcher is still owed a reset.
-                watchers.retain(|watcher| watcher.dropped > 0);
-            }
-            if watchers.is_empty() {
-                self.by_run.remove(run);
+        self.broadcast(WatchFilter::Run(*run), event);
+        if is_end || matches!(event, RunEvent::RunStarted { .. }) {
+            self.broadcast(WatchFilter::Lifecycle, event);
+        }
+        self.broadcast(WatchFilter::All, event);
+    }
+
+    /// Sends an event to the watchers with a filter, and drops those that are done.
+    fn broadcast(&mut self, filter: WatchFilter, event: &RunEvent) {
+        let Some(watchers) = self.by_filter.get_mut(&filter) else {
+            return;
+        };
+        for watcher in watchers.iter_mut() {
+            watcher.send(event);
+            if watcher.dropped > 0 {
+                self.lagging.insert(filter);
             }
         }
 
-        let is_lifecycle = is_end || matches!(event, RunEvent::RunStarted { .. });
-        if is_lifecycle && broadcast(&mut self.lifecycle, event) {
-            self.lagging.insert(WatchFilter::Lifecycle);
+        watchers.retain(|watcher| watcher.is_connected);
+        if matches!(
+            (filter, event),
+            (WatchFilter::Run(_), RunEvent::RunEnded { .. })
+        ) {
+            // The stream ends with the run, unless the watcher is still owed a reset.
+            watchers.retain(|watcher| watcher.dropped > 0);
         }
-        if broadcast(&mut self.all_events, event) {
-            self.lagging.insert(WatchFilter::All);
+        if watchers.is_empty() {
+            self.by_filter.remove(&filter);
         }
     }
 
     /// Resets all watchers: the state has changed by a snapshot, without events.
     pub fn reset_all(&mut self) {
-        let others = [&mut self.lifecycle, &mut self.all_events];
-        for watcher in self.by_run.values_mut().chain(others).flatten() {
+        for watcher in self.by_filter.values_mut().flatten() {
             watcher.dropped += 1;
         }
-        let of_runs = self.by_run.keys().copied().map(WatchFilter::Run);
-        self.lagging.extend(of_runs);
-        self.lagging
-            .extend([WatchFilter::Lifecycle, WatchFilter::All]);
+        self.lagging.extend(self.by_filter.keys().copied());
     }
 
     /// Resets lagging watchers that have capacity again. Returns whether any are still behind.
     pub fn send_resets(&mut self) -> bool {
         for filter in std::mem::take(&mut self.lagging) {
-            let watchers = match filter {
-                WatchFilter::Run(run) => self.by_run.get_mut(&run),
-                WatchFilter::Lifecycle => Some(&mut self.lifecycle),
-                WatchFilter::All => Some(&mut self.all_events),
+            let Some(watchers) = self.by_filter.get_mut(&filter) else {
+                continue;
             };
-            let Some(watchers) = watchers else { continue };
             for watcher in watchers.iter_mut() {
                 if watcher.dropped > 0 {
                     watcher.send_reset();
@@ -131,17 +124,6 @@ impl Watchers {
         }
         !self.lagging.is_empty()
     }
-}
-
-/// Sends an event to all watchers, drops disconnected ones, and returns whether any is behind.
-fn broadcast(watchers: &mut Vec<Watcher>, event: &RunEvent) -> bool {
-    let mut is_lagging = false;
-    for watcher in watchers.iter_mut() {
-        watcher.send(event);
-        is_lagging |= watcher.dropped > 0;
-    }
-    watchers.retain(|watcher| watcher.is_connected);
-    is_lagging
 }
 
 impl Watcher {
@@ -234,7 +216,7 @@ mod tests {
 
         drop(watched);
         watchers.publish(&started(6));
-        assert!(watchers.lifecycle.is_empty());
+        assert!(!watchers.by_filter.contains_key(&WatchFilter::Lifecycle));
     }
 
     #[test]
@@ -243,7 +225,7 @@ mod tests {
         for run in [1, 1, 2, 2] {
             watchers.add(WatchFilter::Run(RunNo(run)), bounded(1).0, Weak::new());
         }
-        assert_eq!(watchers.by_run.values().flatten().count(), 1);
+        assert_eq!(watchers.by_filter.values().flatten().count(), 1);
     }
 
     #[test]
@@ -275,6 +257,6 @@ mod tests {
         assert_eq!(events(&ends), [started(2), ended(1)]);
         assert_eq!(events(&all).len(), 6);
         assert!(one.recv().is_err(), "the stream of an ended run is closed");
-        assert!(watchers.by_run.is_empty());
+        assert!(watchers.by_filter.is_empty());
     }
 }
