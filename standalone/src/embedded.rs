@@ -3,7 +3,7 @@
 //! A local run uses the same coordinator and worker as a real cluster. This module wires them
 //! together, with `InProcessWorker` in place of the network.
 
-use std::ffi::OsString;
+use std::ffi::{OsStr, OsString};
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -142,16 +142,13 @@ impl ProcessShare {
 /// A running cluster. Dropping it stops all threads; acknowledged data stays on disk.
 pub struct EmbeddedCluster {
     coordinator: Coordinator,
-    segments: Arc<LogStore>,
-    inspector: Arc<Inspector>,
-    /// The directory of the mutexes that this run shares with others.
-    pub(crate) mutexes: PathBuf,
-    blockers: Blockers,
-    fault: HostFault,
-    notices: Receiver<String>,
-    notice_sender: Sender<String>,
+    worker: Arc<WorkerLogs>,
+    /// Messages about the engine itself, such as that steps cannot start.
+    pub(crate) notices: Receiver<String>,
+    pub(crate) notice_sender: Sender<String>,
     alerts: LocalAlerts,
-    sync_requests: Receiver<SyncRequest>,
+    /// Steps with `idempotent: false` wait until these requests are answered.
+    pub(crate) sync_requests: Receiver<SyncRequest>,
 }
 
 /// Why an engine is opened.
@@ -224,18 +221,31 @@ impl EmbeddedCluster {
             Some(_) => AlertMode::Disabled,
         };
         let fault = HostFault::default();
-        let transport = InProcessWorker::new(
+        let transport = InProcessWorker {
             driver,
-            settings.share.clone(),
-            notice_sender.clone(),
-            fault.clone(),
-        );
-        let worker = worker_hello(identity, held);
+            share: settings.share.clone(),
+            notices: notice_sender.clone(),
+            fault: fault.clone(),
+            opened: Vec::new(),
+            stream: StreamNo(FIRST_REMOTE_STREAM),
+            last_stream_number: FIRST_REMOTE_STREAM,
+        };
 
         // This coordinator does not archive the run. `archiving` does, with the output of its
         // steps.
         let tasks = TaskThreads::new(handle.within(&Namespace::DEFAULT), blobs, None);
-        let config = coordinator_config(log, worker, tasks, alert_mode);
+        let run_sinks = RunSinks::new(Destinations::unrestricted(), Default::default());
+        let config = CoordinatorConfig {
+            initial_log: InitialLog::Open(Box::new(log)),
+            peers: None,
+            local_worker: Some(worker_hello(identity, held)),
+            election_timeout: None,
+            lost_after: None,
+            state_limit: dagmar_types::limits::LOCAL_STATE_BYTES_MAX,
+            log_bytes_max: None,
+            tasks: Box::new(tasks),
+            run_sinks: run_sinks.with_alerts(alert_mode),
+        };
         let coordinator = Coordinator::start(config, handle, inputs, transport)
             .map_err(|error| cannot_start("start a thread", &error))?;
         if mode != OpenMode::Amend {
@@ -244,11 +254,13 @@ impl EmbeddedCluster {
         }
         Ok(EmbeddedCluster {
             coordinator,
-            segments,
-            inspector,
-            mutexes,
-            blockers,
-            fault,
+            worker: Arc::new(WorkerLogs {
+                segments,
+                inspector,
+                mutexes,
+                blockers,
+                fault,
+            }),
             notices,
             notice_sender,
             alerts,
@@ -267,20 +279,6 @@ impl EmbeddedCluster {
 
     pub fn failure(&self) -> Option<String> {
         self.coordinator.failure()
-    }
-
-    /// Messages about the engine itself, such as that steps cannot start.
-    pub fn notices(&self) -> Receiver<String> {
-        self.notices.clone()
-    }
-
-    /// Steps with `idempotent: false` wait until these requests are answered.
-    pub(crate) fn sync_requests(&self) -> Receiver<SyncRequest> {
-        self.sync_requests.clone()
-    }
-
-    pub(crate) fn notice_sender(&self) -> Sender<String> {
-        self.notice_sender.clone()
     }
 
     /// A warning for each notifier that the rules of the run name and that cannot be used here.
@@ -310,41 +308,16 @@ impl EmbeddedCluster {
 
     /// The reason if any step output was lost.
     pub fn lost_output(&self) -> Option<String> {
-        self.segments.flush_and_check()
+        self.worker.segments.flush_and_check()
     }
 
     pub fn runs(&self) -> LiveRuns {
-        let segments = self.segments.clone();
-        let mutexes = self.mutexes.clone();
-        let blockers = self.blockers.clone();
-        let fault = self.fault.clone();
-        self.coordinator.live_runs(Arc::new(WorkerLogs {
-            segments,
-            inspector: self.inspector.clone(),
-            mutexes,
-            blockers,
-            fault,
-        }))
+        self.coordinator.live_runs(self.worker.clone())
     }
-}
 
-fn coordinator_config(
-    log: OpenLog,
-    worker: WorkerHello,
-    tasks: TaskThreads,
-    alert_mode: AlertMode,
-) -> CoordinatorConfig {
-    CoordinatorConfig {
-        initial_log: InitialLog::Open(Box::new(log)),
-        peers: None,
-        local_worker: Some(worker),
-        election_timeout: None,
-        lost_after: None,
-        state_limit: dagmar_types::limits::LOCAL_STATE_BYTES_MAX,
-        log_bytes_max: None,
-        tasks: Box::new(tasks),
-        run_sinks: RunSinks::new(Destinations::unrestricted(), Default::default())
-            .with_alerts(alert_mode),
+    /// The directory of the mutexes that this run shares with others.
+    pub(crate) fn mutexes(&self) -> &Path {
+        &self.worker.mutexes
     }
 }
 
@@ -399,12 +372,18 @@ fn executor_config(settings: &EmbeddedConfig, mutexes: &Path) -> ExecutorConfig 
         Some(share) => {
             config.hide(&share.secrets.hidden);
             for (name, value) in &share.variables {
-                config.environment.retain(|(other, _)| other != name);
-                config.environment.push((name.clone(), value.clone()));
+                set_variable(&mut config, name, value.clone());
             }
         }
     }
     config
+}
+
+/// Gives all steps a variable, in place of the one that this process has.
+pub(crate) fn set_variable(config: &mut ExecutorConfig, name: impl AsRef<OsStr>, value: OsString) {
+    let name = name.as_ref();
+    config.environment.retain(|(other, _)| other != name);
+    config.environment.push((name.to_owned(), value));
 }
 
 fn start_worker(
@@ -509,23 +488,6 @@ struct InProcessWorker {
 }
 
 impl InProcessWorker {
-    fn new(
-        driver: WorkerDriver,
-        share: Option<ProcessShare>,
-        notices: Sender<String>,
-        fault: HostFault,
-    ) -> InProcessWorker {
-        InProcessWorker {
-            driver,
-            share,
-            notices,
-            fault,
-            opened: Vec::new(),
-            stream: StreamNo(FIRST_REMOTE_STREAM),
-            last_stream_number: FIRST_REMOTE_STREAM,
-        }
-    }
-
     fn notify(&self, notice: String) {
         // Sending fails if nobody follows the run.
         let _ = self.notices.send(notice);
@@ -560,11 +522,8 @@ fn worker_hello(identity: WorkerIdentity, held: Vec<HeldFence>) -> WorkerHello {
         protocol_version: identity.protocol_version,
         resources: identity.resources,
         held,
-        local_session: None,
-        lost_after: None,
-        unhealthy_reason: None,
         enforces_pools: true,
-        certificate: None,
+        ..WorkerHello::default()
     }
 }
 
@@ -638,7 +597,7 @@ impl WorkerTransport for InProcessWorker {
 struct WorkerLogs {
     segments: Arc<LogStore>,
     inspector: Arc<Inspector>,
-    pub(crate) mutexes: PathBuf,
+    mutexes: PathBuf,
     blockers: Blockers,
     fault: HostFault,
 }

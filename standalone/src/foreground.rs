@@ -181,12 +181,8 @@ pub fn start(
         .is_none_or(|code| code.context.code_snapshot.is_none());
     let run = live.run().clone();
     let mode = command.open_mode();
-    let opened = OpenRun::new(&live, command, recovery.as_ref(), detail, is_in_place);
-    let OpenRun {
-        engine,
-        sync,
-        changes,
-    } = match opened {
+    let opened = open_engine(&live, command, recovery.as_ref(), detail, is_in_place);
+    let (engine, sync, changes) = match opened {
         Ok(Some(opened)) => opened,
         Ok(None) => return Err(discard_unaccepted(live)),
         Err(error) if mode == OpenMode::New => return Err(abandon_launch(live, error)),
@@ -205,7 +201,7 @@ pub fn start(
     }
 
     let registration = Registration::open(backend, &live, runs);
-    let code_watch = code.and_then(|code| code.watch(backend, &live, engine.notice_sender()));
+    let code_watch = code.and_then(|code| code.watch(backend, &live, engine.notice_sender.clone()));
     let foreground = LocalRun {
         registration,
         engine,
@@ -221,60 +217,47 @@ pub fn start(
     })
 }
 
-/// The engine of a run that has got its first command.
-struct OpenRun {
-    engine: EmbeddedCluster,
-    sync: BackgroundSync,
-    changes: Receiver<RunChange>,
-}
-
-impl OpenRun {
-    /// None if the log does not have the run.
-    fn new(
-        live: &LiveRun,
-        command: FirstCommand,
-        recovery: Option<&Recovery>,
-        detail: WatchDetail,
-        is_in_place: bool,
-    ) -> Result<Option<OpenRun>, Error> {
-        let mode = match recovery {
-            Some(_) => OpenMode::Amend,
-            None => command.open_mode(),
-        };
-        let engine = EmbeddedCluster::for_live_run(live, mode, None)?;
-        let runs = engine.runs();
-        if let Some(recovery) = recovery {
-            recovery.discard_and_pause(&runs, live.run())?;
-        }
-        // Both calls declare that the results in the log can be trusted, so they must come after
-        // the unsynced results have been discarded.
-        power_loss::note_boot(live.dir())?;
-        let sync = BackgroundSync::start(live, &engine, is_in_place)?;
-
-        if let FirstCommand::Launch(launch) = &command {
-            let graph = &launch.submission.graph;
-            crate::pool_observer::report_before_launch(
-                engine.handle(),
-                &engine.mutexes,
-                live.run(),
-                graph,
-            );
-        }
-
-        // Subscribe first, so that no change is missed.
-        let changes = runs.follow(detail)?;
-        if !command.apply(&runs, live.run())? {
-            return Ok(None);
-        }
-        if recovery.is_some() {
-            Recovery::unpause(&runs, live.run())?;
-        }
-        Ok(Some(OpenRun {
-            engine,
-            sync,
-            changes,
-        }))
+/// Opens the engine, and gives it its first command. None if the log does not have the run.
+fn open_engine(
+    live: &LiveRun,
+    command: FirstCommand,
+    recovery: Option<&Recovery>,
+    detail: WatchDetail,
+    is_in_place: bool,
+) -> Result<Option<(EmbeddedCluster, BackgroundSync, Receiver<RunChange>)>, Error> {
+    let mode = match recovery {
+        Some(_) => OpenMode::Amend,
+        None => command.open_mode(),
+    };
+    let engine = EmbeddedCluster::for_live_run(live, mode, None)?;
+    let runs = engine.runs();
+    if let Some(recovery) = recovery {
+        recovery.discard_and_pause(&runs, live.run())?;
     }
+    // Both calls declare that the results in the log can be trusted, so they must come after
+    // the unsynced results have been discarded.
+    power_loss::note_boot(live.dir())?;
+    let sync = BackgroundSync::start(live, &engine, is_in_place)?;
+
+    if let FirstCommand::Launch(launch) = &command {
+        let graph = &launch.submission.graph;
+        crate::pool_observer::report_before_launch(
+            engine.handle(),
+            engine.mutexes(),
+            live.run(),
+            graph,
+        );
+    }
+
+    // Subscribe first, so that no change is missed.
+    let changes = runs.follow(detail)?;
+    if !command.apply(&runs, live.run())? {
+        return Ok(None);
+    }
+    if recovery.is_some() {
+        Recovery::unpause(&runs, live.run())?;
+    }
+    Ok(Some((engine, sync, changes)))
 }
 
 impl FirstCommand {
@@ -415,7 +398,7 @@ impl ForegroundRun for LocalRun {
     }
 
     fn notices(&self) -> Receiver<String> {
-        self.engine.notices()
+        self.engine.notices.clone()
     }
 
     fn kill(&self) {

@@ -24,6 +24,7 @@ use dagmar_types::data::{display_path, is_plain_path};
 use dagmar_types::error::{Code, Error};
 use dagmar_types::inherited_variables::GIT_CEILING;
 
+use crate::embedded::set_variable;
 use crate::live_directory::LiveRun;
 
 /// The name of the root in the live directory.
@@ -150,10 +151,7 @@ pub(crate) fn hide_outer_repository(config: &mut ExecutorConfig, live_dir: &Path
     let ceiling = live_dir
         .canonicalize()
         .unwrap_or_else(|_| live_dir.to_owned());
-    config.environment.retain(|(name, _)| name != GIT_CEILING);
-    config
-        .environment
-        .push((GIT_CEILING.into(), ceiling.into()));
+    set_variable(config, GIT_CEILING, ceiling.into());
     config.pass_env.withheld.retain(|name| name != GIT_CEILING);
 }
 

@@ -18,6 +18,7 @@ use dagmar_types::error::{Code, Error};
 use dagmar_types::graph::{self, Task};
 
 use crate::StandaloneBackend;
+use crate::embedded::set_variable;
 
 const VARIABLE: &str = "PYTHONPATH";
 
@@ -76,8 +77,7 @@ pub(crate) fn redirect(config: &mut ExecutorConfig, working_tree: &Path) {
     let inherited = env::var_os(VARIABLE).unwrap_or_default();
     let path = redirect(&inherited);
     if path != inherited {
-        config.environment.retain(|(name, _)| name != VARIABLE);
-        config.environment.push((VARIABLE.into(), path));
+        set_variable(config, VARIABLE, path);
     }
     config.pass_env.redirect_python_path = Some(Arc::new(redirect));
 }

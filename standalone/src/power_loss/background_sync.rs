@@ -70,13 +70,13 @@ impl BackgroundSync {
         let syncer = Syncer {
             target: target.clone(),
             engine: engine.handle().clone(),
-            notices: engine.notice_sender(),
+            notices: engine.notice_sender.clone(),
             project,
             live_dir: live.dir().to_owned(),
             open_project,
             write_error: None,
         };
-        let requests = engine.sync_requests();
+        let requests = engine.sync_requests.clone();
         spawn_thread("sync", move || syncer.serve(&requests, is_in_place))?;
         Ok(BackgroundSync { target })
     }

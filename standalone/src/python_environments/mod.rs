@@ -32,6 +32,7 @@ use dagmar_types::project_environment::{
 use self::archives::ProjectArchives;
 use self::installation::Installation;
 use self::plan::{PackageChanges, can_start_from};
+use crate::embedded::set_variable;
 use crate::fresh_directory::{prepare_path, steps_directory};
 use crate::live_directory::LiveRun;
 
@@ -81,12 +82,8 @@ fn canonical(path: &Path) -> Result<PathBuf, Error> {
 
 /// Activates the rebuilt environments for all steps, if they were active in the original run.
 pub(crate) fn activate(config: &mut ExecutorConfig, live_dir: &Path) {
-    let mut set = |name: &str, value: OsString| {
-        config.environment.retain(|(other, _)| other != name);
-        config.environment.push((name.into(), value));
-    };
     if let Ok(environment) = fs::read_link(live_dir.join(VIRTUAL_ENV_LINK)) {
-        set(VIRTUAL_ENV, environment.into());
+        set_variable(config, VIRTUAL_ENV, environment.into());
     }
     if let Ok(environment) = fs::read_link(live_dir.join(PATH_LINK)) {
         let mut path = environment.join("bin").into_os_string();
@@ -94,7 +91,7 @@ pub(crate) fn activate(config: &mut ExecutorConfig, live_dir: &Path) {
             path.push(":");
             path.push(inherited);
         }
-        set("PATH", path);
+        set_variable(config, "PATH", path);
     }
 }
 
