@@ -34,6 +34,7 @@ use tar::{Builder, EntryType, Header};
 use tempfile::TempDir;
 
 use crate::backend::not_found;
+use crate::directories::file_names;
 use crate::hash_only_files::{HashOnlyFile, HashOnlyFiles, Omission, Omissions, StoredInputs};
 use crate::live_directory::{self, RunPresence};
 use crate::stamp::Stamp;
@@ -782,16 +783,4 @@ fn check_same_run(run: &RunId, imported: &Path, existing: &Path) -> Result<(), E
         format!("a different run named {run} already exists"),
     )
     .with_help(help))
-}
-
-/// The sorted names in a directory.
-fn file_names(directory: &Path) -> Result<Vec<String>, Error> {
-    let to_error = |error| Error::storage("read", directory, &error);
-    let mut names = Vec::new();
-    for entry in fs::read_dir(directory).map_err(to_error)? {
-        let name = entry.map_err(to_error)?.file_name();
-        names.push(name.to_string_lossy().into_owned());
-    }
-    names.sort();
-    Ok(names)
 }

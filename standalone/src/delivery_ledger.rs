@@ -19,6 +19,7 @@ use dagmar_types::envelope::{self, EnvelopeError, EnvelopeKind};
 use dagmar_types::error::{Code, Error, shell_quote};
 use dagmar_types::limits::LISTED_DELIVERIES_MAX;
 
+use crate::directories::{create_in_state, lock};
 use crate::{Project, private_files};
 
 const VERSION: u16 = 1;
@@ -30,18 +31,12 @@ impl LedgerStore for Project {
     }
 
     fn change_ledger(&self, change: DeliveryChange) -> Result<(), Error> {
-        let directory = self.state_dir().join(DIRECTORY);
-        if !directory.exists() {
-            // No other change has an effect on an empty ledger.
-            if !matches!(change, DeliveryChange::Owe(_)) {
-                return Ok(());
-            }
-            private_files::make_directory(&directory)?;
-            files::sync(self.state_dir())?;
+        // No other change has an effect on an empty ledger.
+        if !self.state_dir().join(DIRECTORY).exists() && !matches!(change, DeliveryChange::Owe(_)) {
+            return Ok(());
         }
-        let lock_error = |error| Error::storage("lock", &directory, &error);
-        let lock = File::open(&directory).map_err(lock_error)?;
-        lock.lock().map_err(lock_error)?;
+
+        let _lock = lock(&create_in_state(self, DIRECTORY)?)?;
 
         let mut ledger = read(self)?;
         ledger.apply(change, clock::wall(), LISTED_DELIVERIES_MAX);

@@ -32,6 +32,7 @@ use dagmar_types::namespace::Granted;
 use rustix::process::{Pid, Signal, kill_process};
 use serde::{Deserialize, Serialize};
 
+use crate::directories::{canonical, lock};
 use crate::signals;
 
 const MANIFEST_FILE: &str = "cluster.json";
@@ -97,9 +98,7 @@ impl DevCluster {
         fs::create_dir_all(directory).map_err(|e| Error::storage("create", directory, &e))?;
         // Give a new directory a `.gitignore`, so that the cluster's data is not committed.
         ignore_if_empty(directory).map_err(|e| Error::storage("write to", directory, &e))?;
-        let directory = directory
-            .canonicalize()
-            .map_err(|error| Error::storage("find", directory, &error))?;
+        let directory = canonical(directory)?;
         Ok(DevCluster { directory })
     }
 
@@ -128,7 +127,7 @@ impl DevCluster {
         secrets: Vec<String>,
     ) -> Result<StartedCluster, Error> {
         check_secrets(&secrets)?;
-        let _lock = self.lock()?;
+        let _lock = lock(&self.directory)?;
         let previous = self.read_manifest()?.unwrap_or_default();
         if previous.processes().any(|process| self.is_running(process)) {
             let message = format!(
@@ -158,7 +157,7 @@ impl DevCluster {
 
     /// Stops all processes, and keeps their data.
     pub fn stop(&self) -> Result<(), Error> {
-        let _lock = self.lock()?;
+        let _lock = lock(&self.directory)?;
         self.stop_all(&self.manifest()?)
     }
 
@@ -212,14 +211,6 @@ impl DevCluster {
         }
         self.write_manifest(&manifest)?;
         Ok(restarted)
-    }
-
-    /// Locks the cluster against concurrent starts and stops until the file is dropped.
-    fn lock(&self) -> Result<File, Error> {
-        let to_error = |error| Error::storage("lock", &self.directory, &error);
-        let directory = File::open(&self.directory).map_err(to_error)?;
-        directory.lock().map_err(to_error)?;
-        Ok(directory)
     }
 
     /// Reads `cluster.json`; None if no cluster was started here.

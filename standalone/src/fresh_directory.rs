@@ -24,6 +24,7 @@ use dagmar_types::data::{display_path, is_plain_path};
 use dagmar_types::error::{Code, Error};
 use dagmar_types::inherited_variables::GIT_CEILING;
 
+use crate::directories::canonical;
 use crate::embedded::set_variable;
 use crate::live_directory::LiveRun;
 
@@ -57,10 +58,6 @@ pub(crate) fn create(
     contents: &FreshDirectory,
     base_dir: &str,
 ) -> Result<(), Error> {
-    let canonical = |path: &Path| {
-        path.canonicalize()
-            .map_err(|error| Error::storage("find", path, &error))
-    };
     let working_tree = canonical(live.project())?;
     let path_in_root = working_tree.strip_prefix("/").unwrap_or(&working_tree);
     files::replace_durably(
@@ -107,9 +104,7 @@ fn fill(
     let (stored, hash_only): (Vec<_>, Vec<_>) =
         entries.partition(|entry| entry.content().is_none_or(|content| content.is_available()));
     Unpacker::new(blobs, Existing::ReplaceAll).unpack(&Tree::new(stored)?, directory)?;
-    let directory = directory
-        .canonicalize()
-        .map_err(|error| Error::storage("find", directory, &error))?;
+    let directory = canonical(directory)?;
 
     // Files that were recorded only by hash come from the working tree. Hash the copy, since the
     // original could change at any moment.

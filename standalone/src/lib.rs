@@ -17,6 +17,7 @@ pub mod corruption;
 mod delivery_ledger;
 pub mod detached;
 pub mod dev_cluster;
+mod directories;
 pub mod download;
 pub mod embedded;
 pub mod exported;

@@ -95,10 +95,7 @@ impl LiveRun {
         project.prepare()?;
         let _claims = lock_claims(project)?;
         let dir = project.live_dir(run);
-        if project.history().contains(run)? {
-            return Ok(None);
-        }
-        if !create_live_dir(&dir)? {
+        if project.history().contains(run)? || !create_live_dir(&dir)? {
             return Ok(None);
         }
 

@@ -18,6 +18,7 @@ use dagmar_storage::files;
 use dagmar_types::error::{Error, shell_quote};
 use dagmar_types::ids::RunId;
 
+use crate::directories::{create_in_state, file_names, lock};
 use crate::{Project, private_files};
 
 const REGISTRY_DIR: &str = "registry";
@@ -41,7 +42,7 @@ pub(crate) fn change(
     project: &Project,
     changes: impl IntoIterator<Item = RegistryChange>,
 ) -> Result<(), Error> {
-    let directory = create_directory(project, REGISTRY_DIR)?;
+    let directory = create_in_state(project, REGISTRY_DIR)?;
     let _lock = lock(&directory)?;
     let mut registry = read(project)?;
     for change in changes {
@@ -72,39 +73,16 @@ pub(crate) fn lock_removals(project: &Project) -> Result<Option<File>, Error> {
     if !project.history().runs_dir().is_dir() {
         return Ok(None);
     }
-    lock(&create_directory(project, LINEAGE_DIR)?).map(Some)
-}
-
-fn create_directory(project: &Project, name: &str) -> Result<PathBuf, Error> {
-    let directory = project.state_dir().join(name);
-    if !directory.exists() {
-        private_files::make_directory(&directory)?;
-        files::sync(project.state_dir())?;
-    }
-    Ok(directory)
-}
-
-fn lock(directory: &Path) -> Result<File, Error> {
-    let to_error = |error| Error::storage("lock", directory, &error);
-    let file = File::open(directory).map_err(to_error)?;
-    file.lock().map_err(to_error)?;
-    Ok(file)
+    lock(&create_in_state(project, LINEAGE_DIR)?).map(Some)
 }
 
 impl LineageFiles for Project {
     fn lineage_file_names(&self) -> Result<Vec<String>, Error> {
         let directory = self.state_dir().join(LINEAGE_DIR);
-        let to_error = |error| Error::storage("read", &directory, &error);
-        let entries = match fs::read_dir(&directory) {
-            Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Vec::new()),
-            entries => entries.map_err(to_error)?,
-        };
-        let mut names = Vec::new();
-        for entry in entries {
-            let name = entry.map_err(to_error)?.file_name();
-            names.push(name.to_string_lossy().into_owned());
+        if !directory.try_exists().unwrap_or(true) {
+            return Ok(Vec::new());
         }
-        Ok(names)
+        file_names(&directory)
     }
 
     fn read_lineage_file(&self, name: &str) -> Result<Option<Vec<u8>>, Error> {
@@ -112,7 +90,7 @@ impl LineageFiles for Project {
     }
 
     fn write_lineage_file(&self, name: &str, bytes: Vec<u8>) -> Result<(), Error> {
-        files::replace_durably(&create_directory(self, LINEAGE_DIR)?.join(name), &bytes)
+        files::replace_durably(&create_in_state(self, LINEAGE_DIR)?.join(name), &bytes)
     }
 
     fn remove_lineage_file(&self, name: &str) -> Result<(), Error> {

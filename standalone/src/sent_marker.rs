@@ -56,8 +56,7 @@ pub fn record(project: &Project, run: &RunId, generation: u32, cluster: &str) ->
 }
 
 pub fn clear(project: &Project, run: &RunId) -> Result<(), Error> {
-    let path = marker_path(project, run);
-    fs::remove_file(&path).map_err(|error| Error::storage("remove", &path, &error))
+    files::remove_if_exists(&marker_path(project, run))
 }
 
 fn marker_path(project: &Project, run: &RunId) -> PathBuf {

@@ -12,6 +12,7 @@ use dagmar_submission::git;
 use dagmar_types::error::{Code, Error, shell_quote};
 
 use super::Project;
+use crate::directories::canonical;
 use crate::project::{CATALOG, DEV};
 
 /// Refuses a state directory that git tracks, or that contains symbolic links.
@@ -50,10 +51,7 @@ pub fn check(project: &Project) -> Result<(), Error> {
             )));
     }
 
-    let target = state
-        .canonicalize()
-        .map_err(|error| Error::storage("open", state, &error))?;
-    files::refuse_links(&target, is_searched)
+    files::refuse_links(&canonical(state)?, is_searched)
 }
 
 pub(crate) fn is_empty(directory: &Path) -> bool {

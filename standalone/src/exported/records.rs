@@ -15,6 +15,7 @@ use dagmar_run_log::archive_format::{
     ArchiveDecodeError, SegmentInfo, SegmentWriter, read_segment,
 };
 use dagmar_run_log::{NodeRecord, NodeStatus, RunLogEntry};
+use dagmar_storage::files;
 use dagmar_storage::log_segments::segment_path;
 use dagmar_types::collections::SortedMap;
 use dagmar_types::error::{Code, Error};
@@ -201,8 +202,7 @@ impl StepRecords {
     /// Copies the output of all steps to the log segments in `directory`, and updates the records
     /// to point there.
     pub fn download_logs(&mut self, store: &ExportStore, directory: &Path) -> Result<(), Error> {
-        let created = fs::create_dir_all(directory);
-        created.map_err(|error| Error::storage("create", directory, &error))?;
+        files::create_dir_all(directory)?;
         store.download(self.steps.values().filter_map(|step| step.log).collect())?;
         for (number, step) in (1..).zip(self.steps.values_mut()) {
             let Some(log) = step.log else { continue };

@@ -32,6 +32,7 @@ use dagmar_types::project_environment::{
 use self::archives::ProjectArchives;
 use self::installation::Installation;
 use self::plan::{PackageChanges, can_start_from};
+use crate::directories::canonical;
 use crate::embedded::set_variable;
 use crate::fresh_directory::{prepare_path, steps_directory};
 use crate::live_directory::LiveRun;
@@ -73,11 +74,6 @@ pub(crate) fn rebuild(
     missing.truncate(MISSING_MAX);
     contents.missing_packages = missing;
     Ok(())
-}
-
-fn canonical(path: &Path) -> Result<PathBuf, Error> {
-    path.canonicalize()
-        .map_err(|error| Error::storage("find", path, &error))
 }
 
 /// Activates the rebuilt environments for all steps, if they were active in the original run.
