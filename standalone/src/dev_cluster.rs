@@ -19,7 +19,7 @@ use dagmar_api::client::Client;
 use dagmar_api::client::connection::{
     AddressList, Credentials, LocalToken, TOKEN_FILE_VARIABLE, TOKEN_VARIABLE, is_serving,
 };
-use dagmar_api::{RunAccess as _, RunService as _, new_request_id};
+use dagmar_api::{RunAccess as _, RunService as _, WorkerRegistry, new_request_id};
 use dagmar_proto::v1;
 use dagmar_run_log::watch::{RunChange, WatchDetail};
 use dagmar_run_log::{RunStatus, Submission};
@@ -47,9 +47,9 @@ const ANY_PORT: &str = "127.0.0.1:0";
 /// Timeout for a process to start or stop.
 const PROCESS_TIMEOUT: Duration = Duration::from_secs(35);
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
-/// Timeout for the cluster's first task, and for an election.
+/// Timeout for the first worker, and for an election.
 const READY_TIMEOUT: Duration = Duration::from_secs(30);
-const LEADER_POLL_INTERVAL: Duration = Duration::from_millis(50);
+const READY_POLL_INTERVAL: Duration = Duration::from_millis(50);
 const REAP_INTERVAL: Duration = Duration::from_millis(200);
 
 /// The contents of `cluster.json`.
@@ -491,7 +491,7 @@ impl StartedCluster {
     ) -> Result<(), Error> {
         let addresses = allocate_addresses(previous, coordinators)?;
         self.spawn_all(&addresses, workers)?;
-        run_readiness_probe(&self.manifest)?;
+        wait_for_worker(&self.manifest.connect()?)?;
         self.cluster.record_leader(&mut self.manifest)
     }
 
@@ -635,68 +635,23 @@ fn wait_for_leader(client: &Client) -> Result<String, Error> {
                     .with_help("dagmar cluster status"),
             );
         }
-        std::thread::sleep(LEADER_POLL_INTERVAL);
+        std::thread::sleep(READY_POLL_INTERVAL);
     }
 }
 
-/// Submits a trivial run and waits for it to succeed, which shows that a worker has joined.
-fn run_readiness_probe(manifest: &DevManifest) -> Result<(), Error> {
-    let client = manifest.connect()?;
-    let run = client.submit(probe_submission()?.into())?.run;
-    let changes = client.watch(&run, WatchDetail::Steps)?;
+/// Polls until a worker has joined.
+fn wait_for_worker(client: &Client) -> Result<(), Error> {
     let start = Instant::now();
-    while let Some(left) = READY_TIMEOUT.checked_sub(start.elapsed()) {
-        match changes.recv_timeout(left) {
-            Ok(RunChange::Ended {
-                status: RunStatus::Succeeded,
-                ..
-            }) => {
-                // Remove the probe, or it would be listed among the user's pipelines.
-                return remove_run(&client, &run);
-            }
-            Ok(RunChange::Ended { .. }) | Err(_) => break,
-            Ok(_) => {}
+    let is_ready = |worker: &v1::WorkerSummary| worker.status() == v1::WorkerStatus::Ready;
+    while !client.workers()?.iter().any(is_ready) {
+        if start.elapsed() > READY_TIMEOUT {
+            let message = "the cluster started, but no worker is ready";
+            return Err(Error::new(Code::Unreachable, message)
+                .with_detail("see the process logs next to cluster.json"));
         }
+        std::thread::sleep(READY_POLL_INTERVAL);
     }
-
-    Err(Error::new(
-        Code::Unreachable,
-        "the cluster started, but no worker completed the readiness check",
-    )
-    .with_detail("see the process logs next to cluster.json"))
-}
-
-fn remove_run(client: &Client, run: &RunId) -> Result<(), Error> {
-    client.remove(v1::RemoveRunsRequest {
-        run_ids: vec![run.to_string()],
-        ..Default::default()
-    })?;
     Ok(())
-}
-
-/// A run with one no-op task, which a worker completes without starting a process.
-fn probe_submission() -> Result<Submission, Error> {
-    let mut section = SectionBuilder::default();
-    let is_entry_node = true;
-    section.node("probe", NodeKind::Task(TaskNo(0)), is_entry_node);
-    let graph = Graph {
-        name: "readiness".to_owned(),
-        tasks: vec![Task {
-            function: Function::Noop,
-            ..Task::default()
-        }],
-        sections: vec![section.finish()],
-        ..Graph::default()
-    };
-    Ok(Submission {
-        request: new_request_id()?,
-        run: RunId::new(&format!("ready-{}", run_names::generate())),
-        is_id_generated: false,
-        tag: String::new(),
-        graph: graph::encode(&graph.finish()).into(),
-        parameters: Vec::new(),
-        context: Default::default(),
-    })
 }
 
 #[cfg(test)]
