@@ -10,6 +10,7 @@ use std::sync::OnceLock;
 use std::time::{Duration, Instant};
 use std::{mem, panic, thread};
 
+use dagmar_history::threads::concurrently;
 use dagmar_history::{Archive, LedgerStore};
 use dagmar_integrations::destinations::{Destination, Destinations, SinkKind};
 use dagmar_run_log::delivery::{DeliveryChange, DeliveryKey, DestinationId, OwedDelivery};
@@ -256,27 +257,8 @@ fn for_each_destination(
         .map(|owed| owed.key.destination)
         .collect();
 
-    let serve = &serve;
-    let mut errors = Vec::new();
-    for group in Vec::from_iter(destinations).chunks(THREADS_MAX) {
-        thread::scope(|scope| {
-            let mut threads = Vec::new();
-            for &destination in group {
-                match thread::Builder::new().spawn_scoped(scope, move || serve(destination)) {
-                    Ok(thread) => threads.push(thread),
-                    // At the limit of threads, the destinations take turns.
-                    Err(_) => errors.extend(serve(destination).err()),
-                }
-            }
-            for thread in threads {
-                match thread.join() {
-                    Ok(result) => errors.extend(result.err()),
-                    Err(payload) => panic::resume_unwind(payload),
-                }
-            }
-        });
-    }
-    errors
+    let results = concurrently(&Vec::from_iter(destinations), THREADS_MAX, |id| serve(*id));
+    results.into_iter().filter_map(Result::err).collect()
 }
 
 /// The pending deliveries to a destination, oldest first.

@@ -16,6 +16,7 @@ pub mod store;
 pub mod sweep;
 #[cfg(test)]
 mod testing;
+pub mod threads;
 
 use dagmar_run_log::delivery::{DeliveryChange, DeliveryLedger};
 use dagmar_types::error::Error;

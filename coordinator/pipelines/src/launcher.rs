@@ -17,6 +17,7 @@ use dagmar_api::{DueTicket, RetryRequest, RetrySource, StartMode, new_request_id
 use dagmar_automation::deployment::{Launch, ON_TIME, StepRetry};
 use dagmar_automation::reconciler::Reconciler;
 use dagmar_daemon::panics::isolated;
+use dagmar_history::threads::concurrently;
 use dagmar_raft_io::handle::WatchFilter;
 use dagmar_raft_io::peers::{LeaderLocation, Roster};
 use dagmar_run_log::retry::RetrySelection;
@@ -209,7 +210,7 @@ impl LauncherThread {
         launches.retain(|launch| !self.is_backing_off(launch));
         let by_pipeline: Vec<&[Launch]> = group_by_pipeline(&launches).collect();
         let pipelines = &*self.pipelines;
-        let outcomes = in_parallel(&by_pipeline, |launches| {
+        let outcomes = concurrently(&by_pipeline, THREADS_MAX, |launches| {
             pipelines.launch_in_order(launches, now)
         });
         self.handle_outcomes(outcomes)
@@ -381,28 +382,4 @@ impl Pipelines {
 /// Relies on [`Pipelines::launches`] listing the launches of one pipeline next to each other.
 fn group_by_pipeline(launches: &[Launch]) -> impl Iterator<Item = &[Launch]> {
     launches.chunk_by(|a, b| a.name == b.name)
-}
-
-/// Applies `work` to each item, on up to `THREADS_MAX` threads. The results are in any order.
-fn in_parallel<T: Sync, R: Send>(items: &[T], work: impl Fn(&T) -> R + Sync) -> Vec<R> {
-    let next = std::sync::atomic::AtomicUsize::new(0);
-    let (sender, results) = unbounded();
-    let span = tracing::Span::current();
-    let serve = || {
-        let _span = span.enter();
-        while let Some(item) = items.get(next.fetch_add(1, std::sync::atomic::Ordering::Relaxed)) {
-            let _ = sender.send(work(item));
-        }
-    };
-
-    std::thread::scope(|scope| {
-        for _ in 1..items.len().min(THREADS_MAX) {
-            // If a thread cannot start, the calling thread does its share.
-            let _ = std::thread::Builder::new()
-                .name("launcher".to_owned())
-                .spawn_scoped(scope, serve);
-        }
-        serve();
-    });
-    results.try_iter().collect()
 }

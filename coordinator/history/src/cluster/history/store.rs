@@ -23,6 +23,7 @@ use crate::store::segment::{
     FinishedSegment, HistoryEntry, PackedArchive, read_contents, read_verified,
 };
 use crate::store::segment_index::StoredSegment;
+use crate::threads::concurrently;
 
 pub const HISTORY_DIR: &str = "history";
 /// Requests that are sent at the same time.
@@ -153,7 +154,7 @@ impl SegmentStore {
 
     /// The contents of a few segments, in their order.
     pub fn contents_of(&self, segments: &[StoredSegment]) -> Vec<Result<Vec<HistoryEntry>, Error>> {
-        concurrently(segments, |segment| self.contents(segment))
+        concurrently(segments, CONCURRENCY, |segment| self.contents(segment))
     }
 
     /// Opens an archive without an index or a cache.
@@ -172,7 +173,7 @@ impl SegmentStore {
             |segment: &StoredSegment| self.runtime.block_on(self.store.remove_file(&key(segment)));
         segments
             .chunks(CONCURRENCY)
-            .flat_map(|chunk| concurrently(chunk, delete))
+            .flat_map(|chunk| concurrently(chunk, CONCURRENCY, delete))
             .collect()
     }
 
@@ -191,24 +192,4 @@ pub fn position_of(segment: &StoredSegment) -> Option<HistoryPosition> {
 
 fn key(segment: &StoredSegment) -> String {
     format!("{HISTORY_DIR}/{}", segment.name)
-}
-
-/// Works on each item in a thread of its own, and returns the results in order.
-pub(super) fn concurrently<T: Sync, R: Send>(items: &[T], work: impl Fn(&T) -> R + Sync) -> Vec<R> {
-    std::thread::scope(|scope| {
-        let work = &work;
-        let spawn = |item| std::thread::Builder::new().spawn_scoped(scope, move || work(item));
-        let threads = Vec::from_iter(items.iter().map(spawn));
-        let results = threads
-            .into_iter()
-            .zip(items)
-            .map(|(thread, item)| match thread {
-                Ok(thread) => thread
-                    .join()
-                    .unwrap_or_else(|panic| std::panic::resume_unwind(panic)),
-                // This thread does the work of one that cannot start.
-                Err(_) => work(item),
-            });
-        results.collect()
-    })
 }

@@ -21,12 +21,13 @@ use parking_lot::{Mutex, MutexGuard};
 
 use super::block;
 use super::stored::{StoredBlock, StoredOutput, positions};
-use crate::cluster::history::store::{CONCURRENCY, concurrently};
+use crate::cluster::history::store::CONCURRENCY;
 use crate::cluster::history::{ClusterHistory, removed_error};
 use crate::cluster::worker_logs::tail::{ChunkPosition, OutputChunk, OutputTail, UploadStatus};
 use crate::logs::{InspectionQueries, Inspections, LiveOutput, LogReader};
 use crate::store::segment::BlockExtent;
 use crate::store::segment_index::{BodyKey, BodyKind};
+use crate::threads::concurrently;
 
 /// A page ends when it exceeds this size.
 const PAGE_BYTES: usize = 2 << 20;
@@ -378,7 +379,9 @@ impl RunOutputReader {
             .filter(|block| lock(&self.cache).get(&block.key).is_none());
         // Threads pay off only if there are requests to overlap.
         if uncached.count() > 1 {
-            concurrently(blocks, load).into_iter().collect()
+            concurrently(blocks, CONCURRENCY, load)
+                .into_iter()
+                .collect()
         } else {
             blocks.iter().map(load).collect()
         }
