@@ -34,8 +34,6 @@ const CHUNK_BYTES: u64 = 256 << 10;
 const VERIFIED_BYTES_MAX: u64 = 8 << 20;
 /// An unverified range is read in parts of this size. Each may be a request to an object store.
 const PART_BYTES: u64 = 2 << 20;
-/// The entries among which a misspelt path is searched.
-const SUGGESTION_CANDIDATES_MAX: usize = 20_000;
 
 /// A validated [`v1::ArtifactSelector`].
 struct Selection {
@@ -68,7 +66,7 @@ pub fn list(
             })));
         }
     }
-    Err(selection.not_found(runs, source))
+    Err(selection.not_found())
 }
 
 pub fn find(
@@ -97,7 +95,7 @@ pub fn find(
                 // Only the data around the requested path was loaded, but a link can point
                 // elsewhere.
                 if links_followed == 0 {
-                    namespace = selection.load_all(runs, source)?;
+                    namespace = selection.load_around(runs, source, Path::new(""))?;
                 }
             }
             EntryKind::File(_) if *entry.path == *path => {
@@ -118,7 +116,7 @@ pub fn find(
             _ => break,
         }
     }
-    Err(selection.not_found(runs, source))
+    Err(selection.not_found())
 }
 
 /// If the topmost layer there is a tree stored at exactly `path`, describes that tree. Of any other
@@ -219,10 +217,6 @@ impl Selection {
         })
     }
 
-    fn load_all(&self, runs: &dyn RunAccess, source: &dyn BlobSource) -> Result<Namespace, Error> {
-        self.load_around(runs, source, Path::new(""))
-    }
-
     /// Loads at least the data at, above and below `path`.
     fn load_around(
         &self,
@@ -239,70 +233,15 @@ impl Selection {
             .map(Namespace::with_scratch_files)
     }
 
-    fn not_found(&self, runs: &dyn RunAccess, source: &dyn BlobSource) -> Error {
+    fn not_found(&self) -> Error {
         let owner = match &self.step {
             Some(step) => escape_invisible(&format_step_reference(&self.run, step)),
             None => self.run.to_string(),
         };
         let message = format!("{owner} has no artifact `{}`", display_path(&self.path));
-        let mut error = Error::new(Code::NotFound, message);
-        if let Ok(namespace) = self.load_all(runs, source)
-            && let Ok(Some(similar)) = similar_path(source, &namespace, &self.path)
-        {
-            error = error.with_detail(format!("did you mean `{}`?", display_path(&similar)));
-        }
-        error.with_help(format!(
+        Error::new(Code::NotFound, message).with_help(format!(
             "dagmar catalog ls {}    lists its artifacts",
             shell_quote(&owner)
         ))
     }
-}
-
-/// A path with a similar spelling, or with the same name in another directory.
-fn similar_path(
-    source: &dyn BlobSource,
-    namespace: &Namespace,
-    path: &Path,
-) -> Result<Option<PathBuf>, Error> {
-    /// The edit distance takes quadratic time.
-    const COMPARED_BYTES_MAX: usize = 200;
-    let wanted = path.to_string_lossy();
-    if wanted.len() > COMPARED_BYTES_MAX {
-        return Ok(None);
-    }
-
-    // Allow one typo, and one more for every four bytes of the file name.
-    let distance_max = 1 + path.file_name().unwrap_or_default().len() / 4;
-    let mut best: Option<(usize, PathBuf)> = None;
-    let mut consider = |candidate: &Path| {
-        let text = candidate.to_string_lossy();
-        let distance = if candidate.file_name() == path.file_name() {
-            distance_max
-        } else if text.len().abs_diff(wanted.len()) <= distance_max && !text.is_empty() {
-            strsim::osa_distance(&text, &wanted)
-        } else {
-            return;
-        };
-        let is_best = best.as_ref().is_none_or(|(best, _)| distance < *best);
-        if distance <= distance_max && is_best && candidate != path {
-            best = Some((distance, candidate.to_owned()));
-        }
-    };
-
-    let layers = &namespace.layers;
-    let roots = layers.iter().take(SUGGESTION_CANDIDATES_MAX);
-    for candidate in roots.flat_map(|layer| layer.path.ancestors()) {
-        consider(candidate);
-    }
-
-    let mut overlay = Overlay::new(source, layers.iter().cloned(), Path::new(""))?;
-    for _ in 0..SUGGESTION_CANDIDATES_MAX {
-        let Some(entry) = overlay.next(source)? else {
-            break;
-        };
-        for candidate in entry.path.ancestors() {
-            consider(candidate);
-        }
-    }
-    Ok(best.map(|(_, path)| path))
 }

@@ -70,7 +70,7 @@ fn artifacts_are_listed_and_printed() {
 
         let misspelt = target.dagmar(&["catalog", "cat", "r", "out/a.tx"]);
         assert!(
-            misspelt.err.contains("did you mean `out/a.txt`?"),
+            misspelt.err.contains("has no artifact `out/a.tx`"),
             "{misspelt:?}"
         );
 
