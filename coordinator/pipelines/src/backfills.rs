@@ -155,13 +155,8 @@ impl Pipelines {
         };
 
         // The change comes first, so that a cancellation never waits for the reconciler.
-        match self.change_backfill(BackfillChange::SetState { id, state }) {
-            Ok(_) => self.backfill(id),
-            Err(error) if error.code == Code::RunEnded => {
-                Err(suggest_new_backfill(error, &self.backfill(id)?))
-            }
-            Err(error) => Err(error),
-        }
+        self.change_backfill(BackfillChange::SetState { id, state })?;
+        self.backfill(id)
     }
 
     /// Gives up a partition whose run can never start, so that its backfill continues.
@@ -192,24 +187,6 @@ impl Pipelines {
         })?;
         found.ok_or_else(|| pipeline_error(PipelineRefusal::NoSuchBackfill(id)))
     }
-}
-
-/// Adds the commands that do the rest of the work of a backfill that has ended.
-fn suggest_new_backfill(mut error: Error, backfill: &v1::Backfill) -> Error {
-    if !backfill.first.is_empty() {
-        let command = format!(
-            "dagmar backfill {} {}..{}",
-            backfill.pipeline, backfill.first, backfill.last
-        );
-        error = error
-            .with_help(format!(
-                "{command} --missing    runs the partitions that it has not reached"
-            ))
-            .with_help(format!(
-                "{command} --failed    runs those that failed or were cancelled"
-            ));
-    }
-    error.with_help("dagmar backfill --stale    rebuilds whatever is stale")
 }
 
 fn max_runs_or_default(requested: u32) -> Result<u32, Error> {
