@@ -61,8 +61,6 @@ impl Transfer<'_> {
             ));
         }
 
-        self.warn_about_unused_packages(&submission)?;
-
         self.submit(run, &archive, submission, &plan)
     }
 
@@ -130,27 +128,6 @@ impl Transfer<'_> {
             .with_help(format!(
                 "dagmar run FILE --on {cluster}    starts your own run"
             ))
-    }
-
-    /// Warns if some steps will lack the project's Python packages. A cluster uses them by default,
-    /// but this run keeps its graph, which was compiled for the Python of this machine.
-    fn warn_about_unused_packages(&self, submission: &Submission) -> Result<(), Error> {
-        let root = self.directory.project.root();
-        let Some(file) = python_packages::declaring_file(root, &submission.context.pipeline_file)
-        else {
-            return Ok(());
-        };
-        let tasks = submission.decode_graph()?.tasks;
-        let mut environments = tasks.iter().map(|task| &task.environment);
-        if environments
-            .any(|environment| environment.python.is_none() && environment.container.is_none())
-        {
-            self.directory.notices.warn(format!(
-                "a transferred run uses the packages of {file} only in steps that name it under \
-                 `python`"
-            ));
-        }
-        Ok(())
     }
 
     /// Plans the next generation, and uploads all files that it needs.
