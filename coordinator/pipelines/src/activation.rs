@@ -18,8 +18,8 @@ use crate::{Pipelines, template};
 const DESCRIPTION_CHARS_MAX: usize = 500;
 
 impl Pipelines {
-    /// The template of the current version. Callers go on without it if its files are missing,
-    /// because replacing the version is the way to repair that.
+    /// The template of the current version. A deploy or a rollback goes on without it if its files
+    /// are missing, because replacing the version is the way to repair that.
     pub(crate) fn load_current(
         &self,
         name: &str,

@@ -94,17 +94,13 @@ pub(crate) fn describe(pipeline: &DeployedPipeline) -> Result<Vec<v1::Adoption>,
     let Some(calendar) = pipeline.settings.calendar()? else {
         return Ok(described);
     };
-    for ListedAdoption {
-        periods,
-        keys,
-        adoption,
-    } in pipeline.adoptions.list()
-    {
-        let first = calendar.label(*periods.start());
-        let last = calendar.label(*periods.end());
+    for listed in pipeline.adoptions.list() {
+        let adoption = listed.adoption;
+        let first = calendar.label(*listed.periods.start());
+        let last = calendar.label(*listed.periods.end());
         described.push(v1::Adoption {
             partitions: format!("{first}..{last}"),
-            dimension_keys: keys.iter().map(ToString::to_string).collect(),
+            dimension_keys: listed.keys.iter().map(ToString::to_string).collect(),
             author: adoption.author.clone(),
             reason: adoption.reason.clone(),
             create_time: Some(timestamp(adoption.moment.time)),

@@ -104,8 +104,7 @@ impl Pipelines {
 
     /// The current graph of a pipeline. Fails if a run would lack the value of a parameter.
     fn startable_graph(&self, name: &str) -> Result<Graph, Error> {
-        let digest = self.find(name)?.current_version().template;
-        let template = template::load(&self.blobs, digest, name, RequestId::default())?;
+        let template = self.load_current(name, &*self.find(name)?)?;
         let graph = template.decode_graph()?;
         let partitioning = graph.settings.partition.as_ref();
         let is_set_per_run = |parameter: &str| {

@@ -26,6 +26,7 @@ use dagmar_types::time::WallTime;
 use prost::Message as _;
 
 use crate::partitions::{self, PartitionPage};
+use crate::status::counts_in_service;
 use crate::{Pipelines, adoptions, template, version_diff};
 
 const PAGE_SIZE_MAX: usize = 1_000;
@@ -74,8 +75,7 @@ impl Pipelines {
         // Only the parameters need the store. If it is unavailable, describe everything else.
         let mut parameters = Vec::new();
         let mut declared_parameters = Vec::new();
-        let digest = pipeline.current_version().template;
-        match template::load(&self.blobs, digest, name, RequestId::default()) {
+        match self.load_current(name, &pipeline) {
             Ok(template) => {
                 parameters = visible_values(&template);
                 declared_parameters = settable_parameters(&template, &pipeline.settings);
@@ -242,14 +242,7 @@ impl DeployedPipelines for Pipelines {
 
     fn partition_counts(&self) -> Result<SortedMap<String, v1::PartitionCounts>, Error> {
         self.with_status(|reconciler| {
-            let is_wanted = |name: &str| {
-                reconciler
-                    .pipeline(name)
-                    .is_some_and(|pipeline| !pipeline.rollout.is_withdrawn())
-            };
-            reconciler
-                .all_counts()
-                .filter(|(name, _)| is_wanted(name))
+            counts_in_service(reconciler)
                 .map(|(name, counts)| (name.to_string(), partitions::counts_to_wire(counts)))
                 .collect()
         })
@@ -391,28 +384,18 @@ fn run_to_wire(run: &PipelineRun) -> v1::PipelineRun {
 }
 
 fn version_to_wire(pipeline: &DeployedPipeline, version: &PipelineVersion) -> v1::PipelineVersion {
-    let PipelineVersion {
-        number,
-        created,
-        author: (name, role),
-        commit,
-        is_dirty,
-        project,
-        file,
-        ..
-    } = version.clone();
-    let create_time = Some(timestamp(created));
-    let author = Some(Submitter { name, role });
+    let number = version.number;
+    let (name, role) = version.author.clone();
     let adopted_by = pipeline.rolled_back.adopted_by(number);
     v1::PipelineVersion {
         number,
         is_rolled_back: pipeline.rolled_back.contains(number),
         adopted_by: adopted_by.unwrap_or_default().to_owned(),
-        create_time,
-        author,
-        commit,
-        is_dirty,
-        project,
-        file,
+        create_time: Some(timestamp(version.created)),
+        author: Some(Submitter { name, role }),
+        commit: version.commit.clone(),
+        is_dirty: version.is_dirty,
+        project: version.project.clone(),
+        file: version.file.clone(),
     }
 }

@@ -33,16 +33,9 @@ impl Pipelines {
         request: v1::StartPipelineRequest,
         submitter: Submitter,
     ) -> Result<v1::StartPipelineResponse, Error> {
-        let v1::StartPipelineRequest {
-            name,
-            parameters,
-            idempotency_key,
-            run_id,
-            tag,
-            ..
-        } = request;
-        let arguments = SortedMap::from_iter(parameters);
-        let key = Some(idempotency_key).filter(|key| !key.is_empty());
+        let name = request.name;
+        let arguments = SortedMap::from_iter(request.parameters);
+        let key = Some(request.idempotency_key).filter(|key| !key.is_empty());
 
         // Look for a duplicate first: the current version may no longer accept its parameters.
         if let Some(response) = self.find_duplicate(&name, key.as_deref(), &arguments)? {
@@ -66,11 +59,11 @@ impl Pipelines {
         let request_id = optional_request_id(&request.request_id)?;
         let mut submission = self.instantiate(deployment, request_id, sources, None)?;
         submission.context.submitter = Some(submitter);
-        if !tag.is_empty() {
-            submission.tag = tag;
+        if !request.tag.is_empty() {
+            submission.tag = request.tag;
         }
-        if !run_id.is_empty() {
-            submission.run = check_run_id(&run_id)?;
+        if !request.run_id.is_empty() {
+            submission.run = check_run_id(&request.run_id)?;
             submission.is_id_generated = false;
         }
 
@@ -199,17 +192,10 @@ impl Pipelines {
 
 impl ChildStarter for Pipelines {
     fn start_child(&self, request: ChildRequest) -> Result<RunId, Error> {
-        let ChildRequest {
-            pipeline,
-            parameters,
-            parent_context,
-            parent_graph,
-            parent,
-            initiators,
-        } = request;
+        let parameters = request.parameters;
         check_child_parameters(&parameters)?;
-        let period = parent_graph.settings.period();
-        check_child_period(&self.find(&pipeline)?.settings, period, &parameters)?;
+        let period = request.parent_graph.settings.period();
+        check_child_period(&self.find(&request.pipeline)?.settings, period, &parameters)?;
         let given = || {
             parameters
                 .iter()
@@ -220,14 +206,14 @@ impl ChildStarter for Pipelines {
             .map(|(name, value)| (name, value.to_json()))
             .collect();
         let deployment = RunDeployment {
-            pipeline,
+            pipeline: request.pipeline,
             trigger: TriggerKind::Parent.into(),
             // The run gets its values from `sources`. These copies are shortened, because a whole
             // value may exceed the size limit of the run's context.
             arguments: given()
                 .map(|(name, value)| (name, sanitize(&value.unquoted())))
                 .collect(),
-            parent: Some(parent),
+            parent: Some(request.parent),
             ..RunDeployment::default()
         };
         let sources = ParameterSources {
@@ -235,11 +221,11 @@ impl ChildStarter for Pipelines {
             ..ParameterSources::default()
         };
         // The child inherits this if its pipeline has partitions and `parameters` selects none.
-        let partition = parent_context.partition.as_ref();
+        let partition = request.parent_context.partition.as_ref();
         let mut submission = self.instantiate(deployment, new_request_id()?, sources, partition)?;
         check_child_ranges(partition, submission.context.partition.as_ref())?;
-        submission.context.submitter = parent_context.owner().cloned();
-        submission.context.other_initiators = initiators;
+        submission.context.submitter = request.parent_context.owner().cloned();
+        submission.context.other_initiators = request.initiators;
         Ok(self.runs.submit(submission.into())?.run)
     }
 }

@@ -104,15 +104,19 @@ impl Pipelines {
 }
 
 /// Leaves out the pipelines that a release has withdrawn, because nobody waits for their data.
-fn unfinished_counts(reconciler: &Reconciler) -> CountsByPipeline {
-    let is_withdrawn = |name: &str| {
+pub(crate) fn counts_in_service(
+    reconciler: &Reconciler,
+) -> impl Iterator<Item = (&Arc<str>, PartitionCounts)> {
+    reconciler.all_counts().filter(|(name, _)| {
         reconciler
             .pipeline(name)
-            .is_some_and(|pipeline| pipeline.rollout.is_withdrawn())
-    };
-    reconciler
-        .all_counts()
-        .filter(|(name, counts)| counts.unfinished() > 0 && !is_withdrawn(name))
+            .is_some_and(|pipeline| !pipeline.rollout.is_withdrawn())
+    })
+}
+
+fn unfinished_counts(reconciler: &Reconciler) -> CountsByPipeline {
+    counts_in_service(reconciler)
+        .filter(|(_, counts)| counts.unfinished() > 0)
         .map(|(name, counts)| (name.clone(), counts))
         .collect()
 }

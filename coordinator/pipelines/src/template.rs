@@ -60,23 +60,16 @@ pub fn graph_of(blobs: &dyn BlobSource, template: Digest) -> Result<Vec<u8>, Err
 
 /// Stores a submission durably as a template, and returns the digest of the template.
 pub(crate) fn store(blobs: &ClusterBlobs, submission: &Submission) -> Result<Digest, Error> {
-    let Submission {
-        graph,
-        tag,
-        parameters,
-        context,
-        ..
-    } = submission.clone();
     let template = Template {
-        graph: Digest::of(&graph),
-        tag,
-        parameters,
-        context,
+        graph: Digest::of(&submission.graph),
+        tag: submission.tag.clone(),
+        parameters: submission.parameters.clone(),
+        context: submission.context.clone(),
     };
     let bytes = template.encode();
     let digest = Digest::of(&bytes);
     blobs.store_own(&mut |sink| {
-        sink.put_bytes(template.graph, graph.to_vec())?;
+        sink.put_bytes(template.graph, submission.graph.to_vec())?;
         sink.put_bytes(digest, bytes.clone())
     })?;
     Ok(digest)
@@ -101,13 +94,8 @@ pub(crate) fn load(
     };
 
     let template = read(blobs, template).and_then(|bytes| Template::decode(&bytes));
-    let Template {
-        graph,
-        tag,
-        parameters,
-        context,
-    } = template.map_err(explain_loss)?;
-    let graph = read(blobs, graph).map_err(explain_loss)?;
+    let template = template.map_err(explain_loss)?;
+    let graph = read(blobs, template.graph).map_err(explain_loss)?;
     allowance::after_loading(footprint::of_message(&graph))?;
     Ok(Submission {
         request,
@@ -116,10 +104,10 @@ pub(crate) fn load(
             Digest::of(&request.0.to_be_bytes())
         )),
         is_id_generated: true,
-        tag,
+        tag: template.tag,
         graph: graph.into(),
-        parameters,
-        context,
+        parameters: template.parameters,
+        context: template.context,
     })
 }
 
