@@ -44,17 +44,14 @@ pub struct Launcher {
 }
 
 impl Launcher {
-    /// `roster` is None for a coordinator without peers.
-    pub fn start(
+    pub(crate) fn start(
         pipelines: Arc<Pipelines>,
         woken: Receiver<()>,
-        roster: Option<Arc<Roster>>,
         run_sinks: RunSinks,
     ) -> io::Result<Launcher> {
         let (stop, stopped) = bounded(0);
         let work = LauncherThread {
             pipelines,
-            roster,
             run_sinks,
             backoffs: SortedMap::new(),
             last_round_at: None,
@@ -69,7 +66,6 @@ impl Launcher {
 
 struct LauncherThread {
     pipelines: Arc<Pipelines>,
-    roster: Option<Arc<Roster>>,
     run_sinks: RunSinks,
     /// The pipelines whose last launch has failed.
     backoffs: SortedMap<Arc<str>, Backoff>,
@@ -127,8 +123,7 @@ impl LauncherThread {
 
     /// Returns whether the state has changed, so that more may be due.
     fn round(&mut self) -> Result<bool, Error> {
-        let roster = self.roster.as_ref();
-        if roster.is_some_and(|roster| roster.leader() != LeaderLocation::Local) {
+        if !self.pipelines.status.is_leader() {
             if self.last_round_at.take().is_some() {
                 self.pipelines.status.clear();
             }

@@ -12,7 +12,7 @@ mod deploy;
 mod describe;
 mod launch_errors;
 mod launcher;
-pub mod object_poller;
+mod object_poller;
 mod partitions;
 mod release;
 mod rollback;
@@ -32,9 +32,12 @@ use dagmar_integrations::destinations::Destinations;
 use dagmar_proto::{convert, v1};
 use dagmar_raft_io::handle::NamespaceHandle;
 use dagmar_raft_io::refusals::check_reply;
+use dagmar_runs::engine::background::run_sinks::RunSinks;
+use dagmar_runs::engine::background::spawn_error;
 use dagmar_state_machine::command::Command;
 use dagmar_state_machine::query::NamespaceView;
 use dagmar_state_types::reply::Reply;
+use dagmar_storage::bucket::AllowedPrefixes;
 use dagmar_types::context::Submitter;
 use dagmar_types::error::{Code, Error, sanitize};
 use dagmar_types::ids::RequestId;
@@ -46,20 +49,47 @@ pub use status::SharedReconciler;
 use crate::object_poller::ObjectPoller;
 
 pub struct Pipelines {
-    pub driver: NamespaceHandle,
+    driver: NamespaceHandle,
     pub runs: Arc<dyn RunService>,
-    pub blobs: ClusterBlobs,
-    pub destinations: Arc<Destinations>,
-    pub objects: ObjectPoller,
+    blobs: ClusterBlobs,
+    destinations: Arc<Destinations>,
+    objects: ObjectPoller,
     /// Makes the launcher look for due runs.
-    pub wake: Sender<()>,
+    wake: Sender<()>,
     /// While it is held, no run is removed.
-    pub removal_lock: Arc<Mutex<()>>,
-    pub launch_errors: LaunchErrors,
-    pub status: Arc<SharedReconciler>,
+    removal_lock: Arc<Mutex<()>>,
+    launch_errors: LaunchErrors,
+    status: Arc<SharedReconciler>,
 }
 
 impl Pipelines {
+    /// Starts the threads that poll for objects and launch due runs.
+    pub fn open(
+        driver: NamespaceHandle,
+        runs: Arc<dyn RunService>,
+        blobs: ClusterBlobs,
+        run_sinks: RunSinks,
+        allowed: AllowedPrefixes,
+        removal_lock: Arc<Mutex<()>>,
+        status: Arc<SharedReconciler>,
+    ) -> Result<(Arc<Pipelines>, Launcher), Error> {
+        let (wake, woken) = crossbeam_channel::bounded(1);
+        let pipelines = Arc::new(Pipelines {
+            objects: ObjectPoller::start(driver.clone(), status.clone(), allowed)?,
+            driver,
+            runs,
+            blobs,
+            destinations: run_sinks.destinations().clone(),
+            wake,
+            removal_lock,
+            launch_errors: LaunchErrors::default(),
+            status,
+        });
+        let launcher = Launcher::start(pipelines.clone(), woken, run_sinks)
+            .map_err(|error| spawn_error(&error))?;
+        Ok((pipelines, launcher))
+    }
+
     /// Pauses the pipeline in the name of `by`, or resumes it if `by` is None.
     pub fn pause(&self, name: &str, by: Option<Submitter>) -> Result<v1::PipelineSummary, Error> {
         self.find(name)?;

@@ -24,6 +24,8 @@ use dagmar_types::graph::{ObjectTrigger, PipelineSettings};
 use dagmar_types::time::WallTime;
 use parking_lot::{Mutex, MutexGuard};
 
+use crate::status::SharedReconciler;
+
 /// How often the poller looks for pipelines that are due, and so the shortest interval of polls.
 const TICK: Duration = Duration::from_secs(1);
 const THREADS_PER_BUCKET_MAX: usize = 8;
@@ -34,8 +36,7 @@ pub struct ObjectPoller(Arc<Poller>);
 
 struct Poller {
     driver: NamespaceHandle,
-    /// None for a single coordinator.
-    roster: Option<Arc<Roster>>,
+    status: Arc<SharedReconciler>,
     allowed: AllowedPrefixes,
     polls: Mutex<Polls>,
 }
@@ -74,12 +75,12 @@ struct QueuedPoll {
 impl ObjectPoller {
     pub fn start(
         driver: NamespaceHandle,
-        roster: Option<Arc<Roster>>,
+        status: Arc<SharedReconciler>,
         allowed: AllowedPrefixes,
     ) -> Result<Self, Error> {
         let poller = Arc::new(Poller {
             driver,
-            roster,
+            status,
             allowed,
             polls: Mutex::default(),
         });
@@ -132,15 +133,9 @@ fn serve(poller: &Weak<Poller>) {
 }
 
 impl Poller {
-    fn is_leader(&self) -> bool {
-        self.roster
-            .as_ref()
-            .is_none_or(|roster| roster.leader() == LeaderLocation::Local)
-    }
-
     fn tick(self: &Arc<Self>) -> Result<(), Error> {
         // A follower goes on with no triggers, which clears the status from its time as leader.
-        let triggers = if self.is_leader() {
+        let triggers = if self.status.is_leader() {
             self.driver
                 .read(|state| state.deployments().object_triggers())?
         } else {
@@ -189,7 +184,7 @@ impl Poller {
     /// Lists the prefix of a pipeline, and proposes as many new objects as it has room for.
     fn poll(&self, queued: &QueuedPoll) -> Result<(), Error> {
         let name = &queued.pipeline;
-        if !self.is_leader() {
+        if !self.status.is_leader() {
             return Ok(());
         }
         let key = name.clone();

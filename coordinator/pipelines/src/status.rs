@@ -12,7 +12,7 @@ use dagmar_automation::reconciler::{PartitionCounts, Reconciler};
 use dagmar_daemon::budgets::abandonment::lock_unless_abandoned;
 use dagmar_daemon::clock;
 use dagmar_raft_io::handle::NamespaceHandle;
-use dagmar_raft_io::peers::Roster;
+use dagmar_raft_io::peers::{LeaderLocation, Roster};
 use dagmar_types::collections::SortedMap;
 use dagmar_types::error::Error;
 use dagmar_types::time::WallTime;
@@ -44,6 +44,12 @@ impl SharedReconciler {
     pub(crate) fn now(&self) -> WallTime {
         let agreed = self.roster.as_ref().and_then(|roster| roster.quorum_time());
         trusted_time(clock::wall(), agreed)
+    }
+
+    pub(crate) fn is_leader(&self) -> bool {
+        self.roster
+            .as_ref()
+            .is_none_or(|roster| roster.leader() == LeaderLocation::Local)
     }
 
     /// See [`Pipelines::with_local_status`].

@@ -15,14 +15,13 @@ use dagmar_history::cluster::blobs::{ClusterBlobs, NamedStore};
 use dagmar_history::cluster::history::store::SegmentStore;
 use dagmar_history::cluster::history::{ClusterHistory, HistoryConfig};
 use dagmar_history::cluster::worker_logs::WorkerLogs;
-use dagmar_pipelines::object_poller::ObjectPoller;
 use dagmar_pipelines::{Launcher, Pipelines, SharedReconciler};
 use dagmar_raft_io::backup::Backups;
 use dagmar_raft_io::backup_files::BackupFiles;
 use dagmar_raft_io::handle::NamespaceHandle;
 use dagmar_raft_io::peers::{Roster, is_leader};
 use dagmar_runs::engine::background::leader_tasks::TaskThreads;
-use dagmar_runs::engine::background::run_results::ResultSupplier;
+use dagmar_runs::engine::background::run_results;
 use dagmar_runs::engine::background::run_sinks::RunSinks;
 use dagmar_runs::engine::background::spawn_error;
 use dagmar_runs::engine::live_runs::LiveRuns;
@@ -95,7 +94,6 @@ impl ClusterResources {
             .run_sinks
             .for_namespace(namespace)
             .with_blobs(Arc::new(blobs.clone()));
-        let destinations = run_sinks.destinations().clone();
         let status = Arc::new(SharedReconciler::new(self.roster.clone()));
         let backend = ClusterBackend::new(
             live.clone(),
@@ -104,41 +102,22 @@ impl ClusterResources {
             self.output.clone(),
             self.backups.clone(),
             self.backup_files.clone(),
-            destinations.clone(),
+            run_sinks.destinations().clone(),
         )
         .with_status(status.clone());
         let runs: Arc<dyn RunService> = Arc::new(dagmar_runs::Runs(backend.clone()));
 
-        let objects = ObjectPoller::start(
+        let (pipelines, _launcher) = Pipelines::open(
             driver.clone(),
-            self.roster.clone(),
-            self.allowed_prefixes(namespace),
-        )?;
-        let (wake, woken) = crossbeam_channel::bounded(1);
-        let pipelines = Arc::new(Pipelines {
-            driver: driver.clone(),
-            runs: runs.clone(),
-            blobs: blobs.clone(),
-            destinations,
-            objects,
-            wake,
-            removal_lock: backend.removal_lock(),
-            launch_errors: Default::default(),
-            status,
-        });
-        let _launcher = Launcher::start(
-            pipelines.clone(),
-            woken,
-            self.roster.clone(),
+            runs.clone(),
+            blobs.clone(),
             run_sinks.clone(),
-        )
-        .map_err(|error| spawn_error(&error))?;
-        let results = ResultSupplier {
-            backend: backend.clone(),
-            blobs: blobs.clone(),
-            driver: driver.clone(),
-        };
-        let results = results.start().map_err(|error| spawn_error(&error))?;
+            self.allowed_prefixes(namespace),
+            backend.removal_lock(),
+            status,
+        )?;
+        let results = run_results::start(backend.clone(), blobs.clone(), driver.clone())
+            .map_err(|error| spawn_error(&error))?;
         let tasks = TaskThreads::new(driver, Arc::new(blobs.clone()), Some(pipelines.clone()))
             .with_results(results)
             .with_archiver(history.clone(), run_sinks)

@@ -38,19 +38,27 @@ pub enum ResultRequest {
     ChildResult { run: RunNo, node: u32 },
 }
 
-/// Answers the requests of one namespace.
-pub struct ResultSupplier<B> {
-    pub backend: B,
-    pub blobs: ClusterBlobs,
-    pub driver: NamespaceHandle,
+/// Starts a thread that answers the requests of one namespace, until the returned queue is dropped.
+pub fn start(
+    backend: impl RunBackend,
+    blobs: ClusterBlobs,
+    driver: NamespaceHandle,
+) -> io::Result<Sender<ResultRequest>> {
+    let supplier = ResultSupplier {
+        backend,
+        blobs,
+        driver,
+    };
+    retry_queue::start("run results", move |request| supplier.answer(*request))
+}
+
+struct ResultSupplier<B> {
+    backend: B,
+    blobs: ClusterBlobs,
+    driver: NamespaceHandle,
 }
 
 impl<B: RunBackend> ResultSupplier<B> {
-    /// Starts a thread, which ends when the returned queue is dropped.
-    pub fn start(self) -> io::Result<Sender<ResultRequest>> {
-        retry_queue::start("run results", move |request| self.answer(*request))
-    }
-
     /// Supplies the values, or fails whatever waits for them.
     fn answer(&self, request: ResultRequest) -> Progress {
         let (ResultRequest::References { run } | ResultRequest::ChildResult { run, .. }) = request;
