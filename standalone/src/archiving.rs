@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use dagmar_api::{CompletedRun, RunLog, RunLogEntries};
-use dagmar_history::{Archive, ArchiveExtras, LedgerStore};
+use dagmar_history::{Archive, LedgerStore};
 use dagmar_run_log::delivery::{DeliveryChange, OwedRun};
 use dagmar_run_log::{RunLogEntry, RunSummary};
 use dagmar_storage::files;
@@ -35,7 +35,6 @@ pub fn archive(
     // gone.
     fs::metadata(live.dir()).map_err(|error| Error::storage("read", live.dir(), &error))?;
     recorded_code::apply(live.dir(), &mut run_log.record.context)?;
-    let pipeline = run_log.record.context.pipeline().to_owned();
     let ran_in_place = run_log.record.context.code_snapshot.is_none();
     let graph = run_log.decode_graph()?;
 
@@ -54,12 +53,8 @@ pub fn archive(
 
     let history = project.history();
     let logs_dir = live.logs();
-    let extras = ArchiveExtras {
-        pipeline: &pipeline,
-        logs: Some(&logs_dir),
-    };
     ended_runs::save_sync_status(project, live.dir(), &run_log.record)?;
-    let manifest = dagmar_history::write(&history, run_log, extras)?;
+    let manifest = dagmar_history::write(&history, run_log, &logs_dir)?;
     tracing::debug!(run = %live.run(), "archived the run");
     copy_own_stamp(project, live)?;
 
@@ -76,7 +71,7 @@ pub fn archive(
     let has_content =
         |name: &String| fs::metadata(logs_dir.join(name)).is_ok_and(|metadata| metadata.len() > 0);
     Ok(CompletedRun {
-        summary: RunSummary::of(&manifest.record, &pipeline),
+        summary: RunSummary::of(&manifest.record, &manifest.pipeline),
         has_output: manifest.logs.iter().any(has_content),
         ran_in_place,
         may_use_cache: graph.has_cached_tasks(),

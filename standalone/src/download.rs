@@ -17,7 +17,7 @@ use dagmar_history::cluster::history::store::SegmentStore;
 use dagmar_history::store::RunHistory;
 use dagmar_history::store::segment::{EntryKind, HistoryEntry};
 use dagmar_history::store::segment_index::StoredSegment;
-use dagmar_history::{Archive, ArchiveExtras, blobs};
+use dagmar_history::{Archive, blobs};
 use dagmar_run_log::watch::{LogFragment, LogQuery};
 use dagmar_run_log::{AttemptProcess, RunLogEntry, RunRecord, RunStatus, Submission};
 use dagmar_runs::WorkingTree as _;
@@ -157,12 +157,7 @@ fn write_archive(
     };
     run_log.entries = with_local_locations(run_log.entries, output);
 
-    let pipeline = run_log.record.context.pipeline().to_owned();
-    let extras = ArchiveExtras {
-        pipeline: &pipeline,
-        logs: Some(&staging),
-    };
-    let written = dagmar_history::write(&history, run_log, extras);
+    let written = dagmar_history::write(&history, run_log, &staging);
     let _ = fs::remove_dir_all(&staging);
     written?;
     Ok(lost.load(Ordering::Relaxed))

@@ -40,25 +40,17 @@ const GRAPH_VERSION: u16 = 2;
 /// The name of the manifest in the directory of a generation.
 pub const MANIFEST_FILE: &str = "manifest";
 
-/// Data in an archive besides the run log.
-#[derive(Debug)]
-pub struct ArchiveExtras<'a> {
-    /// Name of the pipeline, or its file.
-    pub pipeline: &'a str,
-    /// Directory of the log segments, which are hard-linked into the archive; None if the run's
-    /// output is kept elsewhere.
-    pub logs: Option<&'a Path>,
-}
-
 /// Writes one generation of a run. When this returns, the archive is complete and verified, or
 /// absent.
+///
+/// The log segments in the directory `logs` are hard-linked into the archive.
 ///
 /// An existing archive is kept: an earlier owner wrote it and died before removing the live
 /// directory.
 pub fn write(
     history: &ArchiveDirectory,
     run_log: RunLog,
-    extras: ArchiveExtras<'_>,
+    logs: &Path,
 ) -> Result<ArchiveManifest, Error> {
     let RunLog {
         record,
@@ -70,10 +62,9 @@ pub fn write(
         // The segments must come before the logs: if the run is being downloaded, its log files
         // arrive only while its entries are read.
         let segments = write_segments(entries, put)?;
-        let mut manifest = new_manifest(record, extras.pipeline, segments);
-        if let Some(logs) = extras.logs {
-            manifest.logs = link_logs(logs, &staging.join(LOGS_DIR))?;
-        }
+        let pipeline = record.context.pipeline().to_owned();
+        let mut manifest = new_manifest(record, &pipeline, segments);
+        manifest.logs = link_logs(logs, &staging.join(LOGS_DIR))?;
         put_graph_and_manifest(&graph, &manifest, put)?;
         Ok(manifest)
     })

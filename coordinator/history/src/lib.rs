@@ -21,9 +21,7 @@ pub mod threads;
 use dagmar_run_log::delivery::{DeliveryChange, DeliveryLedger};
 use dagmar_types::error::Error;
 
-pub use archive::{
-    Archive, ArchiveExtras, MANIFEST_FILE, copy_into, encode, is_archive_file, write,
-};
+pub use archive::{Archive, MANIFEST_FILE, copy_into, encode, is_archive_file, write};
 
 /// The results and earlier attempts that a run starts with.
 pub struct ImportedSteps {

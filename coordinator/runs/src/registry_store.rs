@@ -26,8 +26,8 @@ pub trait RegistryStore {
 
     fn drop_cached_results(&self, is_bad: &dyn Fn(&CachedResult) -> bool) -> Result<(), Error>;
 
-    /// The runs whose results live runs refer to.
-    fn live_references(&self) -> Result<Vec<LiveReference>, Error>;
+    /// The runs whose results live runs refer to, each with one of those live runs.
+    fn live_references(&self) -> Result<SortedMap<RunId, RunId>, Error>;
 
     /// All deployed pipelines by name. A directory has none.
     fn deployed_pipelines(&self) -> Result<SortedMap<Arc<str>, Arc<DeployedPipeline>>, Error> {
@@ -50,9 +50,4 @@ pub trait RegistryStore {
     }
 
     fn lineage_files(&self) -> &dyn LineageFiles;
-}
-
-pub struct LiveReference {
-    pub live_run: RunId,
-    pub target: RunId,
 }

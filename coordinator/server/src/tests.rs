@@ -12,7 +12,6 @@ use dagmar_daemon::clock;
 use dagmar_fixtures::log_uploads::{WORKER, upload};
 use dagmar_fixtures::submissions::{stubs, submission};
 use dagmar_history::cluster::blobs::ClusterBlobs;
-use dagmar_history::cluster::history::output::RunGeneration;
 use dagmar_history::cluster::history::store::SegmentStore;
 use dagmar_history::cluster::history::{ClusterHistory, HistoryConfig};
 use dagmar_history::cluster::worker_logs::WorkerLogs;
@@ -25,6 +24,7 @@ use dagmar_raft_io::backup_files::BackupFiles;
 use dagmar_raft_io::handle::{Consistency, DriverHandle, DriverInput, StateRead};
 use dagmar_raft_io::open::OpenLog;
 use dagmar_raft_io::worker_transport::WorkerTransport;
+use dagmar_results::BuildId;
 use dagmar_run_log::run_filter::ListRunsQuery;
 use dagmar_run_log::watch::{RunChange, WatchDetail};
 use dagmar_run_log::{RunStatus, Submission};
@@ -624,7 +624,7 @@ fn receive_output(cluster: &TestCoordinator, texts: &[&str]) -> Vec<OutputChunk>
 }
 
 fn store_output(cluster: &TestCoordinator, run: &str, chunks: &[OutputChunk]) {
-    let owner = RunGeneration {
+    let owner = BuildId {
         run: RunId::new(run),
         generation: 0,
     };

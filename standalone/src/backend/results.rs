@@ -9,7 +9,8 @@ use dagmar_cache::{CachedResult, ResultCache};
 use dagmar_history::store::LineageFiles;
 use dagmar_results::{RegistryChange, ResultRegistry};
 use dagmar_runs::RunBackend;
-use dagmar_runs::results::{LiveReference, RegistryStore};
+use dagmar_runs::results::RegistryStore;
+use dagmar_types::collections::SortedMap;
 use dagmar_types::error::{Code, Error, shell_quote};
 use dagmar_types::ids::RunId;
 
@@ -38,8 +39,8 @@ impl RegistryStore for StandaloneBackend {
         ResultCache::next_to(&self.project.catalog()).drop_results(is_bad)
     }
 
-    fn live_references(&self) -> Result<Vec<LiveReference>, Error> {
-        let mut references = Vec::new();
+    fn live_references(&self) -> Result<SortedMap<RunId, RunId>, Error> {
+        let mut references = SortedMap::new();
         for run in self.live_outlines()? {
             let live_run = &run.run_id;
             // A run that cannot be read must not block all removals. It loses nothing that it needs,
@@ -48,10 +49,7 @@ impl RegistryStore for StandaloneBackend {
                 continue;
             };
             for target in run_log.record.context.reference_targets() {
-                references.push(LiveReference {
-                    live_run: live_run.clone(),
-                    target: RunId::new(&target.run_id),
-                });
+                references.insert(RunId::new(&target.run_id), live_run.clone());
             }
         }
         Ok(references)

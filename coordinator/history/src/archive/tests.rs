@@ -14,11 +14,7 @@ fn history_with_logs(dir: &tempfile::TempDir) -> ArchiveDirectory {
 
 fn write_one(history: &ArchiveDirectory, entries: Vec<RunLogEntry>) -> ArchiveManifest {
     let logs = history.runs_dir().with_file_name("logs-of-the-worker");
-    let extras = ArchiveExtras {
-        pipeline: "hello.yaml",
-        logs: Some(&logs),
-    };
-    write(history, testing::run_log_of(entries), extras).unwrap()
+    write(history, testing::run_log_of(entries), &logs).unwrap()
 }
 
 fn open_newest(history: &ArchiveDirectory) -> Result<Archive, Error> {

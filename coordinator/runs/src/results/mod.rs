@@ -11,4 +11,4 @@ pub(crate) mod marks;
 pub mod protection;
 
 pub use self::marks::check_note;
-pub use crate::registry_store::{LiveReference, RegistryStore};
+pub use crate::registry_store::RegistryStore;

@@ -117,8 +117,8 @@ pub(crate) fn watermark_warnings(
 
 fn runs_in_use(backend: &impl RunBackend) -> Result<SortedMap<RunId, Protection>, Error> {
     let mut used = SortedMap::new();
-    for reference in backend.live_references()? {
-        used.insert(reference.target, Protection::LiveRun(reference.live_run));
+    for (target, live_run) in backend.live_references()? {
+        used.insert(target, Protection::LiveRun(live_run));
     }
     for (name, target) in backend.registry()?.aliases() {
         used.insert(target.build.run.clone(), Protection::Alias(name.to_owned()));

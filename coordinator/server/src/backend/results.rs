@@ -15,7 +15,7 @@ use dagmar_daemon::budgets::abandonment::lock_unless_abandoned;
 use dagmar_history::store::LineageFiles;
 use dagmar_results::{RegistryChange, ResultRegistry};
 use dagmar_run_log::RunStatus;
-use dagmar_runs::results::{LiveReference, RegistryStore, invalidation};
+use dagmar_runs::results::{RegistryStore, invalidation};
 use dagmar_state_machine::command::Command;
 use dagmar_types::collections::SortedMap;
 use dagmar_types::error::Error;
@@ -89,18 +89,15 @@ impl RegistryStore for ClusterBackend {
         self.blobs.drop_cached_results(is_bad)
     }
 
-    fn live_references(&self) -> Result<Vec<LiveReference>, Error> {
+    fn live_references(&self) -> Result<SortedMap<RunId, RunId>, Error> {
         Ok(self.live.scoped().read(|state| {
-            let mut references = Vec::new();
+            let mut references = SortedMap::new();
             for run in state
                 .runs()
                 .filter(|run| run.status() == RunStatus::Running)
             {
                 for target in run.context().reference_targets() {
-                    references.push(LiveReference {
-                        live_run: run.run_id().clone(),
-                        target: RunId::new(&target.run_id),
-                    });
+                    references.insert(RunId::new(&target.run_id), run.run_id().clone());
                 }
             }
             references

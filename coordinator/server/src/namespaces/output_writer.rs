@@ -10,9 +10,10 @@ use std::time::{Duration, Instant};
 
 use dagmar_daemon::budgets::free_space;
 use dagmar_daemon::panics::isolated;
-use dagmar_history::cluster::history::output::{AwaitedOutput, OutputByRun, RunGeneration};
+use dagmar_history::cluster::history::output::{AwaitedOutput, OutputByRun};
 use dagmar_history::cluster::worker_logs::tail::OutputChunk;
 use dagmar_raft_io::peers::is_leader;
+use dagmar_results::BuildId;
 use dagmar_scheduler::query::{OutputOwner, OutputOwnerSearch, WorkerAttempt};
 use dagmar_types::collections::{SortedMap, SortedSet};
 use dagmar_types::error::Error;
@@ -134,7 +135,7 @@ impl OutputWriter {
                 unowned.push(chunk);
                 continue;
             };
-            let run = RunGeneration {
+            let run = BuildId {
                 run: owner.run.clone(),
                 generation: owner.generation,
             };

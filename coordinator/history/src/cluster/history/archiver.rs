@@ -13,6 +13,7 @@ use std::io;
 use std::time::Instant;
 
 use dagmar_daemon::panics::isolated;
+use dagmar_results::BuildId;
 use dagmar_run_log::RunRecord;
 use dagmar_scheduler::query::RunView;
 use dagmar_state_machine::State;
@@ -223,10 +224,7 @@ fn add_run(
 ) -> Result<RunRecord, Error> {
     let (record, graph) = record_and_graph(view);
     let locations = output::locations(view.node_records().map(Ok))?;
-    let owner = output::RunGeneration {
-        run: record.run_id.clone(),
-        generation: record.generation,
-    };
+    let owner = BuildId::new(&record.run_id, record.generation);
     let has_all_output =
         output::add_to_archive(history, writer, &owner, locations, output_deadline)?;
     let lacks_output = !has_all_output;

@@ -20,6 +20,7 @@ use std::time::{Duration, Instant};
 use dagmar_daemon::budgets::free_space;
 use dagmar_daemon::clock;
 use dagmar_daemon::panics::isolated;
+use dagmar_results::BuildId;
 use dagmar_run_log::{AttemptRecord, RunLogEntry, unfold};
 use dagmar_types::collections::SortedMap;
 use dagmar_types::error::{Code, Error};
@@ -47,13 +48,7 @@ const SHARED_BLOCK_BYTES: usize = 256 << 10;
 
 type Locations = SortedMap<Fence, LogRange>;
 
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct RunGeneration {
-    pub run: RunId,
-    pub generation: u32,
-}
-
-pub type OutputByRun = SortedMap<RunGeneration, Vec<OutputChunk>>;
+pub type OutputByRun = SortedMap<BuildId, Vec<OutputChunk>>;
 
 /// Finds, in the entries of a run log, where each attempt's output is on its worker. Attempts that
 /// are known to have printed nothing are left out.
@@ -84,7 +79,7 @@ pub(super) fn locations(
 pub(super) fn add_to_archive(
     history: &ClusterHistory,
     writer: &mut HistorySegmentWriter,
-    owner: &RunGeneration,
+    owner: &BuildId,
     mut locations: Locations,
     deadline: Instant,
 ) -> Result<bool, Error> {
@@ -147,7 +142,7 @@ pub(super) fn add_to_archive(
 /// Leaves only the attempts whose output the history lacks.
 fn remove_stored(
     history: &ClusterHistory,
-    owner: &RunGeneration,
+    owner: &BuildId,
     locations: &mut Locations,
 ) -> Result<(), Error> {
     if !locations.is_empty() {
@@ -193,7 +188,7 @@ fn split_into_windows(mut chunks: Vec<OutputChunk>, stored: &StoredOutput) -> Ve
 /// Adds the blocks of a window. No attempt is split between them.
 fn add_window(
     writer: &mut HistorySegmentWriter,
-    owner: &RunGeneration,
+    owner: &BuildId,
     window: Window,
 ) -> Result<(), Error> {
     let Window {
@@ -218,7 +213,7 @@ fn add_window(
 
 fn add_block(
     writer: &mut HistorySegmentWriter,
-    owner: &RunGeneration,
+    owner: &BuildId,
     chunks: &[OutputChunk],
     previous_end: u64,
 ) -> Result<(), Error> {
@@ -239,14 +234,10 @@ impl ClusterHistory {
 
     /// Moves chunks from the tail to the store. It also records that the archives of `completed`
     /// lack no output any more.
-    pub fn store_output(
-        &self,
-        output: OutputByRun,
-        completed: &[RunGeneration],
-    ) -> Result<(), Error> {
+    pub fn store_output(&self, output: OutputByRun, completed: &[BuildId]) -> Result<(), Error> {
         self.index_committed()?;
         let mut writer = self.writer()?;
-        for RunGeneration { run, generation } in completed {
+        for BuildId { run, generation } in completed {
             writer.add(run, *generation, EntryKind::OutputComplete, &[])?;
         }
         let mut added = Vec::new();
@@ -291,7 +282,7 @@ impl ClusterHistory {
 /// saves reading the same archives again and again.
 #[derive(Default)]
 pub struct AwaitedOutput {
-    by_run: SortedMap<RunGeneration, Locations>,
+    by_run: SortedMap<BuildId, Locations>,
 }
 
 impl AwaitedOutput {
@@ -303,7 +294,7 @@ impl AwaitedOutput {
             .retain(|owner, _| lacking.contains(&(owner.run.clone(), owner.generation)));
 
         for (run, generation) in lacking {
-            let owner = RunGeneration { run, generation };
+            let owner = BuildId { run, generation };
             if self.by_run.contains_key(&owner) || history.driver().is_quarantined(&owner.run) {
                 continue;
             }
@@ -332,14 +323,14 @@ impl AwaitedOutput {
     }
 
     /// An attempt that a retry has kept is listed for each generation, the earliest first.
-    pub fn attempts(&self) -> impl Iterator<Item = (&RunGeneration, &LogRange)> {
+    pub fn attempts(&self) -> impl Iterator<Item = (&BuildId, &LogRange)> {
         self.by_run
             .iter()
             .flat_map(|(owner, locations)| locations.values().map(move |log| (owner, log)))
     }
 
     /// The archives that lack nothing any more, although the history still says so.
-    pub fn completed(&self) -> Vec<RunGeneration> {
+    pub fn completed(&self) -> Vec<BuildId> {
         let completed = self.by_run.iter().filter(|(_, awaited)| awaited.is_empty());
         completed.map(|(owner, _)| owner.clone()).collect()
     }
