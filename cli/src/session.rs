@@ -260,7 +260,8 @@ impl BaseSession {
     /// The same session for the run in a bundle.
     pub fn on_bundle(&self, file: &str) -> Result<Session, Error> {
         let bundle = Arc::new(bundle::open(file, self.notices())?);
-        let session = self.with_services(bundle.service.clone(), Arc::new(bundle.backend.clone()));
+        let session =
+            self.with_services(bundle.backend.service(), Arc::new(bundle.backend.clone()));
         Ok(Session {
             ui: bundle.clone(),
             bundle: Some(bundle),

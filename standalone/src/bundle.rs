@@ -513,11 +513,10 @@ pub fn import(backend: &StandaloneBackend, file: &Path) -> Result<Vec<RunId>, Er
 
 /// A bundle that is unpacked, without its files, into a temporary read-only directory.
 pub struct OpenBundle {
-    pub service: Arc<dyn RunService>,
     pub backend: StandaloneBackend,
     /// The path as the caller gave it.
     pub file: String,
-    // Not owned by the service, whose clones may outlive the caller on a server's threads.
+    // Not owned by the backend, whose clones may outlive the caller on a server's threads.
     _temp: TempDir,
 }
 
@@ -536,7 +535,6 @@ pub fn open(file: &str, notices: Notices) -> Result<OpenBundle, Error> {
     unpack_selected_blobs(Path::new(file), &environments, backend.catalog()?)?;
     backend.bundle = Some(file.into());
     Ok(OpenBundle {
-        service: backend.service(),
         backend,
         file: file.to_owned(),
         _temp: temp,

@@ -66,16 +66,15 @@ const SUPERVISOR_LOST: &str =
     "the supervisor process died and its steps were killed; idempotent steps will run again";
 
 /// Directories of a local run.
-#[derive(Clone)]
-pub struct EmbeddedConfig {
+struct EmbeddedConfig {
     /// The run's live directory.
-    pub directory: PathBuf,
+    directory: PathBuf,
     /// The directory in which steps run in place.
-    pub project: PathBuf,
+    project: PathBuf,
     /// The user's working tree, if `project` is a fresh directory that replaces it.
-    pub working_tree: Option<PathBuf>,
+    working_tree: Option<PathBuf>,
     /// None if this process executes the whole run.
-    pub share: Option<ProcessShare>,
+    share: Option<ProcessShare>,
 }
 
 impl EmbeddedConfig {
@@ -182,7 +181,18 @@ impl EmbeddedCluster {
         EmbeddedCluster::open(&settings, mode)
     }
 
-    pub fn open(settings: &EmbeddedConfig, mode: OpenMode) -> Result<EmbeddedCluster, Error> {
+    /// Opens the engine of new runs that belong to no project, for benchmarks.
+    pub fn in_directory(directory: PathBuf, project: PathBuf) -> Result<EmbeddedCluster, Error> {
+        let settings = EmbeddedConfig {
+            directory,
+            project,
+            working_tree: None,
+            share: None,
+        };
+        EmbeddedCluster::open(&settings, OpenMode::New)
+    }
+
+    fn open(settings: &EmbeddedConfig, mode: OpenMode) -> Result<EmbeddedCluster, Error> {
         let (handle, inputs) = DriverHandle::new();
         let log = open_log(&settings.directory, mode)?;
         let identity = identity(&log, live_directory::jobs(&settings.directory));

@@ -27,21 +27,31 @@ use dagmar_types::ids::{Digest, RunId};
 
 use crate::{Project, StandaloneBackend, checkpoints, sent_marker};
 
-/// A transfer of runs from a directory to a cluster.
-pub struct Transfer<'a> {
-    /// The project directory that holds the local runs.
-    pub directory: &'a StandaloneBackend,
-    pub cluster: &'a Client,
-    /// The context or the address by which the user knows the cluster.
-    pub cluster_name: &'a str,
+/// Continues a run of `directory` on a cluster, which the user knows by the context or the address
+/// `cluster_name`. If the run is paused, it is ended here first.
+pub fn send(
+    directory: &StandaloneBackend,
+    run: &RunId,
+    cluster: &Client,
+    cluster_name: &str,
+) -> Result<StartedRun, Error> {
+    let transfer = Transfer {
+        directory,
+        cluster,
+        cluster_name,
+    };
+    transfer.send(run)
+}
+
+struct Transfer<'a> {
+    directory: &'a StandaloneBackend,
+    cluster: &'a Client,
+    cluster_name: &'a str,
 }
 
 impl Transfer<'_> {
-    /// Continues `run` on the cluster. If it is paused, it is ended here first.
-    pub fn send(&self, run: &RunId) -> Result<StartedRun, Error> {
-        let StandaloneBackend {
-            project, notices, ..
-        } = self.directory;
+    fn send(&self, run: &RunId) -> Result<StartedRun, Error> {
+        let project = &self.directory.project;
         let service = self.directory.service();
         let record = service.run_log(run)?.record;
         let own_record = match Origin::of(&*service, project.dir(), &record)? {
@@ -56,7 +66,7 @@ impl Transfer<'_> {
 
         let (submission, plan) = self.plan_and_upload(&archive)?;
         if let Some(changed) = pipeline_files::changed_file(project.root(), own_record) {
-            notices.info(format!(
+            self.directory.notices.info(format!(
                 "{changed}; {run} continues with the submitted version"
             ));
         }
@@ -98,7 +108,7 @@ impl Transfer<'_> {
         });
         // An error may be just a lost response. Clear the marker only if the cluster confirms that
         // it does not have the new generation.
-        if started.is_err() && self.cluster_confirms_not_started(archive) {
+        if started.is_err() && self.check_no_conflict_on_cluster(archive).is_ok() {
             sent_marker::clear(project, run)?;
         }
 
@@ -115,11 +125,6 @@ impl Transfer<'_> {
         })
     }
 
-    /// Whether the cluster can be reached, and has nothing newer of this run than `archive`.
-    fn cluster_confirms_not_started(&self, archive: &Archive) -> bool {
-        self.check_no_conflict_on_cluster(archive).is_ok()
-    }
-
     /// The error for a run that somebody else may have written, such as an imported one.
     fn foreign_run_error(&self, run: &RunId, reason: impl Display) -> Error {
         let cluster = self.cluster_name;
@@ -132,9 +137,7 @@ impl Transfer<'_> {
 
     /// Plans the next generation, and uploads all files that it needs.
     fn plan_and_upload(&self, archive: &Archive) -> Result<(Submission, RetryPlan), Error> {
-        let StandaloneBackend {
-            project, notices, ..
-        } = self.directory;
+        let project = &self.directory.project;
         let record = &archive.manifest.record;
         self.check_no_conflict_on_cluster(archive)?;
         sent_marker::check_not_sent(project, &record.run_id)?;
@@ -149,6 +152,7 @@ impl Transfer<'_> {
             Submission::from_record(record.clone(), archive.graph()?, new_request_id()?);
         let Submission { graph, context, .. } = &mut submission;
         // Upload the project's files as they are now, to be the code of the new generation.
+        let notices = &self.directory.notices;
         code_snapshot::record(self.cluster, project.dir(), graph, context, notices)?;
 
         // The earlier attempts may have run other code. We carry over the record of which code and

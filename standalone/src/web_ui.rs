@@ -139,7 +139,7 @@ impl UiBackend for StandaloneBackend {
 impl UiBackend for OpenBundle {
     fn routes(&self, runtime: &Handle) -> Result<Router, Error> {
         self.unpack_blobs()?;
-        let mut servers = run_servers(self.service.clone());
+        let mut servers = run_servers(self.backend.service());
         servers.push(OverviewGrpc::server(self.backend.clone(), None));
         servers.extend(blob_server(&self.backend.project.catalog(), runtime)?);
         Ok(add_servers(Routes::default(), servers).into_axum_router())

@@ -19,7 +19,7 @@ use dagmar_api::{RunAccess, new_request_id};
 use dagmar_raft_io::handle::{DriverHandle, WatchFilter, WatchItem};
 use dagmar_run_log::{RunLogEntry, RunStatus, Submission};
 use dagmar_standalone::Project;
-use dagmar_standalone::embedded::{EmbeddedCluster, EmbeddedConfig, OpenMode};
+use dagmar_standalone::embedded::EmbeddedCluster;
 use dagmar_state_types::effect::RunEvent;
 use dagmar_submission::run_names;
 use dagmar_types::error::{Code, Error};
@@ -250,13 +250,7 @@ fn measure_embedded(directory: &Path, arguments: &BenchArguments) -> anyhow::Res
 fn open_embedded(directory: &Path) -> anyhow::Result<EmbeddedCluster> {
     let live = directory.join("live");
     std::fs::create_dir_all(&live).with_context(|| format!("{}", live.display()))?;
-    let config = EmbeddedConfig {
-        directory: live,
-        project: directory.to_owned(),
-        working_tree: None,
-        share: None,
-    };
-    Ok(EmbeddedCluster::open(&config, OpenMode::New)?)
+    Ok(EmbeddedCluster::in_directory(live, directory.to_owned())?)
 }
 
 fn run_number(handle: &DriverHandle, run: RunId) -> anyhow::Result<RunNo> {

@@ -4,7 +4,7 @@
 //! rest. [`Transfer`] does the work; this module reports it and then follows the run.
 
 use clap::Args;
-use dagmar_standalone::send::Transfer;
+use dagmar_standalone::send::send;
 
 use crate::failure::CommandResult;
 use crate::follow::{self, FollowOptions};
@@ -36,12 +36,7 @@ pub fn execute(session: &BaseSession, arguments: &SendArguments) -> CommandResul
     session.set_quiet(arguments.verbosity.quiet);
     let local = session.local()?;
     let run = local.resolve_run("send", &arguments.run)?;
-    let started = Transfer {
-        directory: local.directory()?,
-        cluster: &cluster,
-        cluster_name,
-    }
-    .send(&run)?;
+    let started = send(local.directory()?, &run, &cluster, cluster_name)?;
     let session = &local.on_cluster(cluster);
 
     let reused = reused_steps(started.plan.as_ref().map_or(0, |plan| plan.reused_count));
