@@ -13,7 +13,7 @@ use std::sync::Arc;
 
 use dagmar_api::steps::for_each_step;
 use dagmar_api::{Notices, RunService, interrupted_error};
-use dagmar_history::{Archive, blobs, is_archive_file};
+use dagmar_history::{Archive, MANIFEST_FILE, blobs, is_archive_file};
 use dagmar_run_log::archive_format::{ArchiveManifest, open_manifest};
 use dagmar_run_log::{RunLogEntry, RunRecord};
 use dagmar_runs::retry::plan::lost_results;
@@ -42,7 +42,6 @@ use crate::{Project, StandaloneBackend, archiving, download};
 
 const RUNS: &str = "runs";
 const BLOBS: &str = "blobs";
-const MANIFEST: &str = "manifest";
 const CHUNK_BYTES: usize = 1 << 20;
 const TAR_MAGIC: [u8; 5] = *b"ustar";
 const TAR_MAGIC_OFFSET: u64 = 257;
@@ -116,33 +115,34 @@ fn write(
     newest: &Archive,
     origin: &Origin<'_>,
 ) -> Result<(), Error> {
-    let Export { target, files, .. } = *export;
+    let target = export.target;
     let to_error = |error| Error::storage("write", target, &error);
     let file = AtomicFile::create(target).map_err(to_error)?;
-    let mut tar = Builder::new(BufWriter::new(file.as_file()));
-
-    let run = &newest.manifest.record.run_id;
+    let store = backend.catalog()?;
+    let mut bundle = BundleWriter {
+        tar: Builder::new(BufWriter::new(file.as_file())),
+        target,
+        store,
+    };
     let earlier = newest.earlier_generations()?;
     let generations: Vec<&Archive> = earlier.iter().chain([newest]).collect();
     for archive in &generations {
-        append_archive(&mut tar, &backend.project, run, archive, target)?;
+        bundle.append_archive(&backend.project, archive)?;
     }
 
-    if let Some(options) = files {
-        let store = backend.catalog()?;
+    if let Some(options) = export.files {
         let mut uses = BlobUses::collect(store, |references| {
             follow_generations(references, &generations)
         })?;
         let inputs = append_inputs(
-            &mut tar,
-            store,
-            export,
+            &mut bundle,
+            export.project,
             origin,
             &generations,
             &mut uses,
             options,
         )?;
-        let missing_count = append_blobs(&mut tar, store, uses, target)?;
+        let missing_count = bundle.append_blobs(uses)?;
 
         let notices = &backend.notices;
         if missing_count > 0 {
@@ -156,36 +156,110 @@ fn write(
             ));
         }
     } else {
-        append_environments(&mut tar, backend.catalog()?, newest, target)?;
+        for blob in environment_blobs(newest)? {
+            // An imported record could name any other blob, which must not be exported.
+            if store.read_environment(blob)?.is_some() {
+                bundle.append_stored(blob)?;
+            }
+        }
     }
 
-    tar.into_inner()
-        .map_err(to_error)?
-        .flush()
-        .map_err(to_error)?;
+    let mut out = bundle.tar.into_inner().map_err(to_error)?;
+    out.flush().map_err(to_error)?;
+    drop(out);
     file.commit(Durability::Content).map(drop).map_err(to_error)
 }
 
-fn append_archive(
-    tar: &mut Builder<impl Write>,
-    project: &Project,
-    run: &RunId,
-    archive: &Archive,
-    target: &Path,
-) -> Result<(), Error> {
-    let generation = Path::new(run.as_str()).join(archive.manifest.record.generation.to_string());
-    let directory = project.history().runs_dir().join(&generation);
-    for name in file_names(&directory)? {
-        let from = directory.join(&name);
-        let to = Path::new(RUNS).join(&generation).join(&name);
-        let appended = if from.is_dir() {
-            tar.append_dir_all(to, from)
-        } else {
-            tar.append_path_with_name(from, to)
-        };
-        appended.map_err(|error| Error::storage("write", target, &error))?;
+struct BundleWriter<'a> {
+    tar: Builder<BufWriter<&'a File>>,
+    target: &'a Path,
+    store: &'a BlobStore,
+}
+
+impl BundleWriter<'_> {
+    fn append_archive(&mut self, project: &Project, archive: &Archive) -> Result<(), Error> {
+        let record = &archive.manifest.record;
+        let generation = Path::new(record.run_id.as_str()).join(record.generation.to_string());
+        let directory = project.history().runs_dir().join(&generation);
+        for name in file_names(&directory)? {
+            let from = directory.join(&name);
+            let to = Path::new(RUNS).join(&generation).join(&name);
+            let appended = if from.is_dir() {
+                self.tar.append_dir_all(to, from)
+            } else {
+                self.tar.append_path_with_name(from, to)
+            };
+            appended.map_err(|error| self.error(&error))?;
+        }
+        Ok(())
     }
-    Ok(())
+
+    /// Appends the blobs in `uses`, and returns how many of them the store lacks.
+    ///
+    /// Small files are stored together in blobs called packs. A pack can also hold files of other
+    /// runs, which must not be exported; this run's files are then extracted from it one by one.
+    fn append_blobs(&mut self, uses: BlobUses) -> Result<u64, Error> {
+        let store = self.store;
+        let (whole_blobs, packed_files) = uses.without_other_files(|pack| store.contains(pack));
+        let mut written = HashSet::new();
+        let mut missing = HashSet::new();
+        for blob in whole_blobs {
+            if store.contains(blob) {
+                self.append_stored(blob)?;
+                written.insert(blob);
+            } else {
+                missing.insert(blob);
+            }
+        }
+
+        let mut reader = ContentReader::new(store);
+        for file in packed_files {
+            if written.contains(&file.hash) {
+                continue;
+            }
+            match reader.read(&file) {
+                Err(error) if error.code == Code::NotFound => {
+                    missing.insert(file.hash);
+                }
+                bytes => {
+                    self.append_blob(file.hash, file.size, &bytes?[..])?;
+                    written.insert(file.hash);
+                }
+            }
+        }
+
+        // Content that was missing in one place may have been found in another pack.
+        Ok(missing.difference(&written).count() as u64)
+    }
+
+    fn append_input(&mut self, file: &HashOnlyFile, mut opened: File) -> Result<(), Error> {
+        self.append_blob(file.hash, file.size, (&opened).take(file.size))?;
+        // Hash the file again, in case it changed between the first hash and the copy.
+        let hashed = opened.rewind().and_then(|()| hash(&opened));
+        if hashed.map_err(|error| self.error(&error))? != file.hash {
+            return Err(changed_while_stored(&file.path));
+        }
+        Ok(())
+    }
+
+    fn append_stored(&mut self, blob: Digest) -> Result<(), Error> {
+        let name = Path::new(BLOBS).join(blob.to_string());
+        let appended = self.tar.append_file(name, &mut self.store.read(blob)?);
+        appended.map_err(|error| self.error(&error))
+    }
+
+    fn append_blob(&mut self, blob: Digest, size: u64, content: impl Read) -> Result<(), Error> {
+        let mut header = Header::new_gnu();
+        header.set_size(size);
+        header.set_mode(0o600);
+        let name = Path::new(BLOBS).join(blob.to_string());
+        let appended = self.tar.append_data(&mut header, name, content);
+        appended.map_err(|error| self.error(&error))
+    }
+
+    fn error(&self, cause: &io::Error) -> Error {
+        Error::storage("write", self.target, cause)
+    }
 }
 
 /// The blobs that describe the environments of a run's steps. They are part of its run log.
@@ -203,25 +277,6 @@ fn environment_blobs(archive: &Archive) -> Result<SortedSet<Digest>, Error> {
         }
     }
     Ok(blobs)
-}
-
-fn append_environments(
-    tar: &mut Builder<impl Write>,
-    store: &BlobStore,
-    archive: &Archive,
-    target: &Path,
-) -> Result<(), Error> {
-    for blob in environment_blobs(archive)? {
-        // An imported record could name any other blob, which must not be exported.
-        if store.read_environment(blob)?.is_some() {
-            tar.append_file(
-                Path::new(BLOBS).join(blob.to_string()),
-                &mut store.read(blob)?,
-            )
-            .map_err(|error| Error::storage("write", target, &error))?;
-        }
-    }
-    Ok(())
 }
 
 fn follow_generations(
@@ -261,17 +316,14 @@ impl BundledInputs {
 /// Files that the run has recorded only by hash are appended here. Stored files are appended later,
 /// from `uses`, so those that are private or over the size limit are removed from `uses`.
 fn append_inputs(
-    tar: &mut Builder<impl Write>,
-    store: &BlobStore,
-    export: &Export<'_>,
+    bundle: &mut BundleWriter<'_>,
+    project: &ProjectDir,
     origin: &Origin<'_>,
     generations: &[&Archive],
     uses: &mut BlobUses,
     options: &BundledFiles,
 ) -> Result<BundledInputs, Error> {
-    let Export {
-        project, target, ..
-    } = *export;
+    let store = bundle.store;
 
     // Traces have canonical paths. A path that does not exist is still accepted, because its
     // content may have come with an import.
@@ -307,11 +359,9 @@ fn append_inputs(
 
     let is_secret = |path: &Path| exclusions.iter().any(|rules| rules.is_private(path));
     let mut remaining_bytes = options.input_bytes_max;
-    let StoredInputs {
-        mut included,
-        omitted,
-    } = inputs.select_stored(&only_inputs, &mut remaining_bytes, is_secret);
-    uses.remove_files(&omitted);
+    let selected = inputs.select_stored(&only_inputs, &mut remaining_bytes, is_secret);
+    uses.remove_files(&selected.omitted);
+    let mut included = selected.included;
 
     let omissions = inputs.collect(
         remaining_bytes,
@@ -319,7 +369,7 @@ fn append_inputs(
         is_secret,
         |file, opened| {
             included.insert(file.path.clone());
-            append_input(tar, file, opened, target)
+            bundle.append_input(file, opened)
         },
     )?;
     included.retain(|path| !listed.contains(path));
@@ -382,25 +432,6 @@ fn add_snapshots(
     Ok(listed)
 }
 
-fn append_input(
-    tar: &mut Builder<impl Write>,
-    file: &HashOnlyFile,
-    mut opened: File,
-    target: &Path,
-) -> Result<(), Error> {
-    let to_error = |error| Error::storage("write", target, &error);
-    let name = Path::new(BLOBS).join(file.hash.to_string());
-    tar.append_data(&mut header(file.size), name, (&opened).take(file.size))
-        .map_err(to_error)?;
-
-    // Hash the file again, in case it changed between the first hash and the copy.
-    opened.rewind().map_err(to_error)?;
-    if hash(&opened).map_err(to_error)? != file.hash {
-        return Err(changed_while_stored(&file.path));
-    }
-    Ok(())
-}
-
 /// The files in code snapshots that have an ordinary name, but contain a key or a token. They
 /// cannot be left out: an importer sees only the name, and would take them for lost files.
 fn files_with_keys(store: &BlobStore, generations: &[&Archive]) -> SortedSet<PathBuf> {
@@ -451,57 +482,6 @@ fn describe_omissions(record: &RunRecord, omissions: &Omissions) -> Option<Strin
             lines.join("\n  ")
         )
     })
-}
-
-/// Appends the blobs in `uses`, and returns how many of them the store lacks.
-///
-/// Small files are stored together in blobs called packs. A pack can also hold files of other runs,
-/// which must not be exported; this run's files are then extracted from it one by one.
-fn append_blobs(
-    tar: &mut Builder<impl Write>,
-    store: &BlobStore,
-    uses: BlobUses,
-    target: &Path,
-) -> Result<u64, Error> {
-    let to_error = |error| Error::storage("write", target, &error);
-    let name = |blob: Digest| Path::new(BLOBS).join(blob.to_string());
-    let (whole_blobs, packed_files) = uses.without_other_files(|pack| store.contains(pack));
-    let (present, absent): (Vec<Digest>, Vec<Digest>) = whole_blobs
-        .into_iter()
-        .partition(|blob| store.contains(*blob));
-    for &blob in &present {
-        tar.append_file(name(blob), &mut store.read(blob)?)
-            .map_err(to_error)?;
-    }
-
-    let mut written: HashSet<Digest> = present.into_iter().collect();
-    let mut missing: HashSet<Digest> = absent.into_iter().collect();
-    let mut reader = ContentReader::new(store);
-    for file in packed_files {
-        if written.contains(&file.hash) {
-            continue;
-        }
-        match reader.read(&file) {
-            Err(error) if error.code == Code::NotFound => {
-                missing.insert(file.hash);
-            }
-            bytes => {
-                let appended =
-                    tar.append_data(&mut header(file.size), name(file.hash), &bytes?[..]);
-                appended.map_err(to_error)?;
-                written.insert(file.hash);
-            }
-        }
-    }
-    // Content that was missing in one place may have been found in another pack.
-    Ok(missing.difference(&written).count() as u64)
-}
-
-fn header(size: u64) -> Header {
-    let mut header = Header::new_gnu();
-    header.set_size(size);
-    header.set_mode(0o600);
-    header
 }
 
 /// Adds the runs in a bundle to a directory. Importing a run again changes nothing.
@@ -765,7 +745,7 @@ fn verify_archive(directory: &Path, run: &RunId, generation: &str) -> Result<(),
 /// Refuses a different run with the same id.
 fn check_same_run(run: &RunId, imported: &Path, existing: &Path) -> Result<(), Error> {
     let manifest = |archive: &Path| -> Result<Option<ArchiveManifest>, Error> {
-        let bytes = files::read_if_exists(&archive.join(MANIFEST))?.unwrap_or_default();
+        let bytes = files::read_if_exists(&archive.join(MANIFEST_FILE))?.unwrap_or_default();
         Ok(open_manifest(&bytes).ok())
     };
     if manifest(imported)? == manifest(existing)? {
