@@ -16,7 +16,7 @@ use dagmar_types::inputs::StepInput;
 use crate::backend::not_ended_error;
 use crate::retry::changes::{self, InvalidationScope};
 use crate::retry::plan::{self, Listing, ReusePlan};
-use crate::retry::{keep_definitions, versions};
+use crate::retry::{keep_definitions, rerun_if_outdated, versions};
 use crate::{RunBackend, RunLaunch, SecretLookups, references};
 
 pub(crate) fn submit(
@@ -35,13 +35,11 @@ pub(crate) fn submit(
         generation: 0,
         steps: plan.steps.encode_steps(),
     };
-    let started = backend.start(
-        RunLaunch {
-            submission,
-            import: Some(import),
-        },
-        mode,
-    )?;
+    let launch = RunLaunch {
+        submission,
+        import: Some(import),
+    };
+    let started = backend.start(launch, mode)?;
     Ok(StartedRun {
         plan: Some(plan::describe(&plan, Listing::Notable)),
         ..started
@@ -80,17 +78,9 @@ pub(crate) fn plan<'a>(
         InvalidationScope::NewRun,
         secrets,
     )?;
-    let earlier = &archive.manifest.record.context;
-    if let Some(reference) = references::first_moved(earlier, &submission.context) {
-        changes.rerun_all(PlanReason::changed(StepInput::Reference(reference)));
-    }
-    if let Some(cause) = registry.cause_of(&BuildId::new(source, generation)) {
-        changes.rerun_all(PlanReason::Unusable(format!(
-            "{} was invalidated",
-            cause.run
-        )));
-    }
-    if let Some(reason) = versions::rollback_reason(backend, earlier)? {
+    let earlier = &archive.manifest.record;
+    rerun_if_outdated(&mut changes, &registry, earlier, submission);
+    if let Some(reason) = versions::rollback_reason(backend, &earlier.context)? {
         changes.rerun_all(reason);
     }
     let steps = plan::build(

@@ -184,7 +184,8 @@ pub(crate) fn find(
     review.add_raced_steps(&tasks)?;
     // `--use-cached` recomputes a result whose blobs or output files are gone.
     if scope == InvalidationScope::NewRun {
-        review.add_lost_results(backend)?;
+        let find_missing = |digests: &[Digest]| missing_blobs(backend, digests);
+        review.add_reasons(plan::steps_with_lost_results(run, backend, &find_missing)?);
         review.add_reasons(changed_outputs(written, &files, is_in_place));
         review
             .changed_inputs
@@ -340,13 +341,6 @@ impl<'a> StepReview<'a> {
             }
             Ok(())
         })
-    }
-
-    fn add_lost_results(&mut self, backend: &impl RunBackend) -> Result<(), Error> {
-        let find_missing = |digests: &[Digest]| missing_blobs(backend, digests);
-        let lost = plan::steps_with_lost_results(self.run, backend, &find_missing)?;
-        self.add_reasons(lost);
-        Ok(())
     }
 
     fn add_reasons(&mut self, reasons: SortedMap<Arc<str>, PlanReason>) {
@@ -751,10 +745,7 @@ pub(super) fn is_older_than_end(
 ) -> bool {
     let modified =
         project_dir.and_then(|dir| fs::symlink_metadata(dir.join(path)).ok()?.modified().ok());
-    let ended = record
-        .ended_at
-        .and_then(|at| u64::try_from(at.0).ok())
-        .map(|micros| SystemTime::UNIX_EPOCH + Duration::from_micros(micros));
+    let ended = record.ended_at.map(clock::system);
     modified
         .zip(ended)
         .is_some_and(|(modified, ended)| modified <= ended)

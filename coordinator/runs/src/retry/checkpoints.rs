@@ -27,24 +27,32 @@ impl OutdatedCheckpoints {
         archive: &Archive,
         plan: &RetryPlan,
     ) -> Result<Self, Error> {
-        let mut search = StepSearch::new(backend, &archive.manifest.record.run_id)?;
-        if !search.is_complete() {
-            search.read(archive.run_log()?.entries)?;
+        let record = &archive.manifest.record;
+        let names = backend.checkpoint_store()?.list_markers(MARKERS_DIR)?;
+        let hash = run_hash(&record.run_id);
+        let mut unnamed = SortedMap::new();
+        // The markers of a step come oldest first, so the newest one stays in the map.
+        for marker in CheckpointMarker::parse_all(&names) {
+            if marker.owner.run == hash {
+                unnamed.insert(marker.owner, marker);
+            }
         }
+
+        let mut found = take_named(&mut unnamed, archive)?;
         // The last generation may have ended before it reached an item that has an older
         // checkpoint.
-        if !search.is_complete() {
+        if !unnamed.is_empty() {
             for earlier in archive.earlier_generations()? {
-                search.read(earlier.run_log()?.entries)?;
+                found.extend(take_named(&mut unnamed, &earlier)?);
             }
         }
 
         // Include the checkpoints that the previous retry discarded but failed to delete.
-        let discarded = &archive.manifest.record.context.outdated_checkpoints;
-        search.found.retain(|path, marker| {
+        let discarded = &record.context.outdated_checkpoints;
+        found.retain(|path, marker| {
             plan.starts_from_scratch(path) || discarded.get(&**path) == Some(&marker.root)
         });
-        Ok(Self(search.found))
+        Ok(Self(found))
     }
 
     pub fn owners(&self) -> impl Iterator<Item = CheckpointOwner> {
@@ -75,45 +83,20 @@ impl OutdatedCheckpoints {
     }
 }
 
-/// Finds the steps of a run's checkpoints, whose markers have only a hash of the path.
-struct StepSearch<'a> {
-    run: &'a RunId,
-    remaining: SortedMap<CheckpointOwner, CheckpointMarker>,
-    found: SortedMap<Arc<str>, CheckpointMarker>,
-}
-
-impl<'a> StepSearch<'a> {
-    fn new(backend: &impl RunBackend, run: &'a RunId) -> Result<Self, Error> {
-        let names = backend.checkpoint_store()?.list_markers(MARKERS_DIR)?;
-        let hash = run_hash(run);
-        let mut remaining = SortedMap::new();
-        // The markers of a step come oldest first, so the newest one stays in the map.
-        for marker in CheckpointMarker::parse_all(&names) {
-            if marker.owner.run == hash {
-                remaining.insert(marker.owner, marker);
+/// Finds the steps of checkpoints in an archive, since markers have only a hash of the path.
+fn take_named(
+    unnamed: &mut SortedMap<CheckpointOwner, CheckpointMarker>,
+    archive: &Archive,
+) -> Result<SortedMap<Arc<str>, CheckpointMarker>, Error> {
+    let run = &archive.manifest.record.run_id;
+    let mut found = SortedMap::new();
+    if !unnamed.is_empty() {
+        for_each_step(archive.entries(), |step| {
+            if let Some(marker) = unnamed.remove(&CheckpointOwner::new(run, &step.path)) {
+                found.insert(step.path, marker);
             }
-        }
-        Ok(StepSearch {
-            run,
-            remaining,
-            found: SortedMap::new(),
-        })
-    }
-
-    fn is_complete(&self) -> bool {
-        self.remaining.is_empty()
-    }
-
-    fn read(&mut self, entries: RunLogEntries) -> Result<(), Error> {
-        for_each_step(entries, |step| {
-            self.visit(&step.path);
             Ok(())
-        })
+        })?;
     }
-
-    fn visit(&mut self, path: &str) {
-        if let Some(marker) = self.remaining.remove(&CheckpointOwner::new(self.run, path)) {
-            self.found.insert(path.into(), marker);
-        }
-    }
+    Ok(found)
 }

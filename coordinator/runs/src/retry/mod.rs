@@ -19,9 +19,9 @@ use dagmar_diff::recorded_run::RecordedRun;
 use dagmar_history::{Archive, ImportedSteps};
 use dagmar_integrations::mlflow;
 pub use dagmar_interpreter::retry::MAY_HAVE_RUN;
-use dagmar_interpreter::retry::{CallReuse, PlanReason, RetryPlanner};
+use dagmar_interpreter::retry::{CallReuse, GraphChanges, PlanReason, RetryPlanner};
 use dagmar_proto::v1;
-use dagmar_results::{BuildId, BuildSummary, RegistryChange};
+use dagmar_results::{BuildId, BuildSummary, RegistryChange, ResultRegistry};
 use dagmar_run_log::watch::WatchDetail;
 use dagmar_run_log::{AttemptStatus, RunLogEntry, RunRecord, RunState, RunStatus, Submission};
 use dagmar_types::context::{RunContext, RunDeployment};
@@ -150,27 +150,26 @@ impl<'a> NextGeneration<'a> {
         archive: &Archive,
         request: RetryRequest,
     ) -> Result<Self, Error> {
-        let RetryRequest {
-            request,
-            run,
-            selection,
-            mark,
-            source,
-            keep_successful,
-            submitter,
-        } = request;
+        let selection = request.selection;
+        let keep_successful = request.keep_successful;
         let record = &archive.manifest.record;
         reproduce::check_not_reproduction(record)?;
 
-        let scope = match source {
+        let scope = match request.source {
             RetrySource::Recorded | RetrySource::Original => InvalidationScope::Definitions,
             _ if keep_successful => InvalidationScope::DefinitionsDespiteInputs,
             _ if selection.named().is_some() => InvalidationScope::DefinitionsAndNamedInputs,
             _ => InvalidationScope::DefinitionsAndInputs,
         };
-        let mut submission = next_submission(backend, archive, source, run, request)?;
+        let mut submission = next_submission(
+            backend,
+            archive,
+            request.source,
+            request.run,
+            request.request,
+        )?;
         versions::check_may_run(backend, &submission)?;
-        submission.context.submitter = submitter;
+        submission.context.submitter = request.submitter;
         submission.context.rerun_steps = selection.named().into_iter().flatten().cloned().collect();
         check_same_partition(&submission.context, record)?;
         inherit(&mut submission.context, record);
@@ -194,17 +193,8 @@ impl<'a> NextGeneration<'a> {
         if update_inputs_digest(backend, &mut submission.context, &graph)? {
             changes.rerun_all(PlanReason::changed(StepInput::UpstreamData));
         }
-        if let Some(reference) = references::first_moved(&record.context, &submission.context) {
-            changes.rerun_all(PlanReason::changed(StepInput::Reference(reference)));
-        }
-        let previous = BuildId::new(&record.run_id, record.generation);
-        let invalidated = backend.registry()?.cause_of(&previous).cloned();
-        if let Some(cause) = &invalidated {
-            changes.rerun_all(PlanReason::Unusable(format!(
-                "{} was invalidated",
-                cause.run
-            )));
-        }
+        let is_invalidated =
+            rerun_if_outdated(&mut changes, &*backend.registry()?, record, &submission);
         let rollback = versions::rollback_reason(backend, &record.context)?;
         if let Some(reason) = &rollback {
             changes.rerun_all(reason.clone());
@@ -218,7 +208,7 @@ impl<'a> NextGeneration<'a> {
             changes.rerun_all(PlanReason::Unusable("used a stale result".to_owned()));
         }
 
-        let marks = plan::adopted_steps(&graph, mark, &submission)?;
+        let marks = plan::adopted_steps(&graph, request.mark, &submission)?;
         let mut planner = RetryPlanner::with_changes(&graph, selection, changes).marking(marks);
         if keep_successful {
             planner = planner.reusing_calls(CallReuse::Successful);
@@ -251,7 +241,7 @@ impl<'a> NextGeneration<'a> {
 
         let outdated_checkpoints = OutdatedCheckpoints::of_plan(backend, archive, &plan.steps)?;
         submission.context.outdated_checkpoints = outdated_checkpoints.roots().into();
-        if plan.steps.reused_count() > 0 && !is_repair && invalidated.is_none() {
+        if plan.steps.reused_count() > 0 && !is_repair && !is_invalidated {
             let messages = kept_sources.iter().map(BuildSource::to_message);
             submission.context.inherited_sources = messages.collect();
         }
@@ -267,7 +257,7 @@ impl<'a> NextGeneration<'a> {
             submission,
             plan,
             outdated_checkpoints,
-            follows_invalidation: invalidated.is_some(),
+            follows_invalidation: is_invalidated,
         })
     }
 
@@ -322,6 +312,24 @@ fn update_inputs_digest(
     let has_changed = deployment.inputs_digest != current;
     deployment.inputs_digest = current;
     Ok(has_changed)
+}
+
+/// Makes all steps run again if a reference has moved since `earlier`, or if its results were
+/// marked as bad. Returns whether they were.
+pub(crate) fn rerun_if_outdated(
+    changes: &mut GraphChanges,
+    registry: &ResultRegistry,
+    earlier: &RunRecord,
+    next: &Submission,
+) -> bool {
+    if let Some(reference) = references::first_moved(&earlier.context, &next.context) {
+        changes.rerun_all(PlanReason::changed(StepInput::Reference(reference)));
+    }
+    let cause = registry.cause_of(&BuildId::new(&earlier.run_id, earlier.generation));
+    if let Some(BuildId { run, .. }) = cause {
+        changes.rerun_all(PlanReason::Unusable(format!("{run} was invalidated")));
+    }
+    cause.is_some()
 }
 
 /// A submission of the pipeline and the code of `source`, under the id and the tag of the run.

@@ -227,34 +227,27 @@ fn edited_task((path, reasons): (&String, &&[PlanReason])) -> v1::PlannedStep {
 }
 
 fn planned_step(task: TaskPlan, findings: &Findings) -> v1::PlannedStep {
-    let TaskPlan {
-        path,
-        action,
-        reused,
-        rerun,
-        reasons,
-    } = task;
-    if action == TaskAction::Reuse && findings.unchecked_secrets.contains(&path) {
+    if task.action == TaskAction::Reuse && findings.unchecked_secrets.contains(&task.path) {
         return v1::PlannedStep {
-            path: format_step_path(&path),
+            path: format_step_path(&task.path),
             action: v1::StepAction::Unknown.into(),
             reasons: vec![UNKNOWN_SECRET.to_owned()],
             ..Default::default()
         };
     }
 
-    let action = match action {
+    let action = match task.action {
         TaskAction::Run => v1::StepAction::Run,
         TaskAction::Reuse => v1::StepAction::Reuse,
         TaskAction::Skip => v1::StepAction::Skip,
     };
 
     v1::PlannedStep {
-        path: format_step_path(&path),
+        path: format_step_path(&task.path),
         action: action.into(),
-        reused_count: reused,
-        rerun_count: rerun,
-        reasons: reasons.iter().map(PlanReason::to_string).collect(),
+        reused_count: task.reused,
+        rerun_count: task.rerun,
+        reasons: task.reasons.iter().map(PlanReason::to_string).collect(),
         ..Default::default()
     }
 }
@@ -418,14 +411,9 @@ pub fn lost_results(
 }
 
 pub(super) fn outdated_error(run: &RunId, step: &OutdatedStep) -> Error {
-    let OutdatedStep {
-        path,
-        reasons,
-        root_cause,
-        advice,
-    } = step;
-    let mut reasons = PlanReason::join(reasons);
-    if let Some((step, causes)) = root_cause {
+    let path = &step.path;
+    let mut reasons = PlanReason::join(&step.reasons);
+    if let Some((step, causes)) = &step.root_cause {
         reasons += &format!(
             " ({}: {})",
             format_step_path(step),
@@ -436,7 +424,7 @@ pub(super) fn outdated_error(run: &RunId, step: &OutdatedStep) -> Error {
     second_run_error(run, path)
         .with_detail("the step has `idempotent: false`, and has succeeded")
         .with_detail(format!("its result is out of date: {}", sanitize(&reasons)))
-        .with_help(advice_help(advice, "rerun it anyway", Some(path)))
+        .with_help(advice_help(&step.advice, "rerun it anyway", Some(path)))
         .with_help("add --keep-successful to keep its result, and those of edited steps")
 }
 
