@@ -54,17 +54,10 @@ impl StepForecast {
     }
 
     fn into_plan(self, default_obstacle: &str) -> v1::PlannedStep {
-        let StepForecast {
-            hits,
-            misses,
-            unknown,
-            reasons,
-            obstacle,
-        } = self;
-        let (action, rerun_count, reasons) = if misses > 0 {
-            (StepAction::Run, misses, reasons)
-        } else if unknown > 0 || hits == 0 {
-            let obstacle = obstacle.unwrap_or_else(|| default_obstacle.to_owned());
+        let (action, rerun_count, reasons) = if self.misses > 0 {
+            (StepAction::Run, self.misses, self.reasons)
+        } else if self.unknown > 0 || self.hits == 0 {
+            let obstacle = self.obstacle.unwrap_or_else(|| default_obstacle.to_owned());
             (StepAction::Unknown, 0, vec![obstacle])
         } else {
             (StepAction::Reuse, 0, Vec::new())
@@ -72,7 +65,7 @@ impl StepForecast {
 
         v1::PlannedStep {
             action: action.into(),
-            reused_count: hits,
+            reused_count: self.hits,
             rerun_count,
             reasons,
             ..Default::default()

@@ -147,11 +147,7 @@ pub(crate) fn without_unlogged_trees(
     removed: &SortedSet<RunId>,
 ) -> Result<HashSet<Digest>, Error> {
     if !garbage.is_empty() {
-        let mut mark = |used: BlobUse| {
-            for blob in used.candidates() {
-                garbage.remove(&blob);
-            }
-        };
+        let mut mark = |used: BlobUse| remove_all(&mut garbage, used.candidates());
         let mut references = References::new(backend, &mut mark);
         references.defer_reads();
         let removed: HashSet<Digest> = removed.iter().map(run_hash).collect();
@@ -205,8 +201,9 @@ pub fn unreferenced(
         }
     }
 
-    let unmarked = UnmarkedBlobs(RefCell::new(candidates));
-    let mut mark = |used: BlobUse| unmarked.mark(used.candidates());
+    // The blobs to which no reference has been found yet.
+    let unmarked = RefCell::new(candidates);
+    let mut mark = |used: BlobUse| remove_all(&mut unmarked.borrow_mut(), used.candidates());
     // Runs share most of their listings, and a single `References` reads each listing only once.
     let mut references = References::new(backend, &mut mark);
     // Snapshots and traces record some files only by hash, and `mark` is not called for those. An
@@ -218,7 +215,7 @@ pub fn unreferenced(
     let archived_runs = index.all_ids().map(|run| run.map(RootRun::Archived));
     let mut runs = live_runs.chain(archived_runs).peekable();
     while runs.peek().is_some() {
-        if unmarked.is_empty() {
+        if unmarked.borrow().is_empty() {
             return Ok(HashSet::new());
         }
         let group = runs.by_ref().take(CONCURRENT_ARCHIVES);
@@ -235,13 +232,13 @@ pub fn unreferenced(
             {
                 return Err(error);
             }
-            unmarked.mark(references.take_hash_only());
+            remove_all(&mut unmarked.borrow_mut(), references.take_hash_only());
         }
     }
 
     backend.follow_roots(removed, &mut references)?;
     references.finish()?;
-    unmarked.mark(references.take_hash_only());
+    remove_all(&mut unmarked.borrow_mut(), references.take_hash_only());
     Ok(unmarked.take())
 }
 
@@ -260,22 +257,9 @@ fn prefetch_archives(history: &dyn RunHistory, runs: &[RootRun]) {
     });
 }
 
-/// The blobs to which no reference has been found yet. The scan and its callback share the set.
-struct UnmarkedBlobs(RefCell<HashSet<Digest>>);
-
-impl UnmarkedBlobs {
-    fn mark(&self, referenced: impl IntoIterator<Item = Digest>) {
-        for blob in referenced {
-            self.0.borrow_mut().remove(&blob);
-        }
-    }
-
-    fn is_empty(&self) -> bool {
-        self.0.borrow().is_empty()
-    }
-
-    fn take(&self) -> HashSet<Digest> {
-        self.0.take()
+fn remove_all(blobs: &mut HashSet<Digest>, referenced: impl IntoIterator<Item = Digest>) {
+    for blob in referenced {
+        blobs.remove(&blob);
     }
 }
 

@@ -116,23 +116,6 @@ pub(crate) fn missing_blobs(
     Ok(missing)
 }
 
-/// The roots of the unlogged trees of all runs, which are listed only once.
-pub(crate) struct UnloggedRoots(HashMap<Digest, Vec<Digest>>);
-
-impl UnloggedRoots {
-    pub fn load(backend: &impl Retention) -> Result<UnloggedRoots, Error> {
-        let mut by_run = HashMap::<Digest, Vec<Digest>>::new();
-        for tree in backend.unlogged_trees()? {
-            by_run.entry(tree.run).or_default().push(tree.root);
-        }
-        Ok(UnloggedRoots(by_run))
-    }
-
-    pub fn of(&self, run: &RunId) -> Vec<Digest> {
-        self.0.get(&run_hash(run)).cloned().unwrap_or_default()
-    }
-}
-
 /// Everything that a set of runs has stored besides their archives, in all generations.
 #[derive(Debug, Default)]
 pub struct RunFootprint {

@@ -66,10 +66,7 @@ pub(crate) fn stream(
         let read_metrics = || runs.metrics(&metrics_request);
         let result = isolated(|| write(&mut out, run_log, filter, outline, &runs.0, &read_metrics));
         // The last chunk is withheld after an error, so that the document is never well-formed.
-        let last = match result {
-            Ok(()) => Ok(out.take_text()),
-            Err(error) => Err(error),
-        };
+        let last = result.map(|()| out.take_text());
         let _ = out.sender.send(last);
     })?;
     Ok(Box::new(receiver.into_iter()))

@@ -1,11 +1,12 @@
 //! How much ended runs take in storage: their archives, their output and their files.
 
-use std::collections::HashSet;
+use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 
 use dagmar_history::Archive;
 use dagmar_history::store::RunHistory;
 use dagmar_proto::v1;
+use dagmar_storage::checkpoint::run_hash;
 use dagmar_types::error::{Code, Error};
 use dagmar_types::ids::{Digest, RunId, check_run_id};
 use dagmar_types::limits::SIZED_RUNS_MAX;
@@ -39,21 +40,27 @@ pub(crate) fn measure(
 pub(crate) struct SizeMeter<'a, B> {
     backend: &'a B,
     history: Arc<dyn RunHistory>,
-    unlogged: UnloggedRoots,
+    /// The roots of the unlogged trees of all runs, by the hashes of their ids.
+    unlogged: HashMap<Digest, Vec<Digest>>,
 }
 
 impl<'a, B: RunBackend> SizeMeter<'a, B> {
     pub fn new(backend: &'a B) -> Result<Self, Error> {
+        let mut unlogged = HashMap::<Digest, Vec<Digest>>::new();
+        for tree in backend.unlogged_trees()? {
+            unlogged.entry(tree.run).or_default().push(tree.root);
+        }
         Ok(SizeMeter {
             backend,
             history: backend.history()?,
-            unlogged: UnloggedRoots::load(backend)?,
+            unlogged,
         })
     }
 
     /// Adds the archived generations and the checkpoints of a run.
     pub fn add_footprint(&self, run: &RunId, footprint: &mut RunFootprint) -> Result<(), Error> {
-        footprint.add_trees(self.unlogged.of(run), self.backend)?;
+        let roots = self.unlogged.get(&run_hash(run)).into_iter().flatten();
+        footprint.add_trees(roots.copied(), self.backend)?;
         for archive in Archive::all_generations(&*self.history, run)? {
             footprint.add(archive.run_log()?, archive.entries(), self.backend)?;
         }

@@ -325,18 +325,13 @@ fn first_failure(backend: &impl RunBackend, run: &RunSummary) -> Result<Failure,
         page_size: 1,
     };
     let mut found = backend.with_run(&run.run_id, |access| access.failures(&request))?;
-    let v1::StepFailure {
-        path,
-        error_line,
-        reason,
-        ..
-    } = found.failures.pop().unwrap_or_default();
+    let first = found.failures.pop().unwrap_or_default();
     Ok(Failure {
-        step: path,
-        message: if error_line.is_empty() {
-            reason
+        step: first.path,
+        message: if first.error_line.is_empty() {
+            first.reason
         } else {
-            error_line
+            first.error_line
         },
     })
 }
@@ -380,13 +375,10 @@ fn generation(run: &RunSummary) -> Generation {
 }
 
 fn item(kind: AttentionKind, run: &RunSummary, message: String) -> AttentionItem {
-    let kind = kind.into();
-    let pipeline = run.pipeline.clone();
-    let run = Some(run.into());
     AttentionItem {
-        kind,
-        pipeline,
-        run,
+        kind: kind.into(),
+        pipeline: run.pipeline.clone(),
+        run: Some(run.into()),
         message,
         ..AttentionItem::default()
     }

@@ -330,20 +330,14 @@ impl<B: RunBackend> ResultReader<'_, B> {
                 }
                 Ok(Value::from_raw_json(format!("[{}]", items.join(", "))))
             }
-            Selection::Keys(keys) => self.read_keys(keys, reference),
+            Selection::Keys(keys) => {
+                let mut fields = SortedMap::new();
+                for (key, selection) in keys {
+                    fields.insert(key, self.read(selection, reference)?);
+                }
+                Ok(values::object_of(&fields))
+            }
         }
-    }
-
-    fn read_keys(
-        &mut self,
-        keys: SortedMap<String, Selection>,
-        reference: &ResultReference,
-    ) -> Result<Value, Error> {
-        let mut fields = SortedMap::new();
-        for (key, selection) in keys {
-            fields.insert(key, self.read(selection, reference)?);
-        }
-        Ok(values::object_of(&fields))
     }
 
     fn read_target(

@@ -23,6 +23,7 @@ use dagmar_types::partition::{Calendar, Dependency, PartitionId, PartitionNo, Pa
 use dagmar_types::reference::{InvalidReference, ReferenceSource, ResultReference};
 
 use crate::RunBackend;
+use crate::backend::not_ended_error;
 use crate::paging::PendingPage;
 
 /// How many runs are listed at a time.
@@ -54,26 +55,23 @@ pub(super) struct Target {
 }
 
 impl Target {
-    fn of_record(record: &RunRecord) -> Self {
+    fn new(run: &RunId, generation: u32, uid: String) -> Self {
         Target {
-            run: record.run_id.clone(),
-            generation: record.generation,
-            uid: record.uid(),
+            run: run.clone(),
+            generation,
+            uid,
             step: None,
             output: None,
             sources: None,
         }
     }
 
+    fn of_record(record: &RunRecord) -> Self {
+        Target::new(&record.run_id, record.generation, record.uid())
+    }
+
     fn of_build(build: &Build) -> Self {
-        Target {
-            run: build.run.clone(),
-            generation: build.generation,
-            uid: build.uid.to_string(),
-            step: None,
-            output: None,
-            sources: None,
-        }
+        Target::new(&build.run, build.generation, build.uid.to_string())
     }
 
     /// Fails unless the run still exists, and its results can be used.
@@ -151,12 +149,9 @@ impl<B: RunBackend> TargetFinder<'_, B> {
             return Ok(Selection::Nothing(reason));
         };
         Ok(Selection::One(Target {
-            run: alias.build.run.clone(),
-            generation: alias.build.generation,
-            uid: alias.uid.clone(),
             step: alias.step.clone(),
             output: alias.output.clone(),
-            sources: None,
+            ..Target::new(&alias.build.run, alias.build.generation, alias.uid.clone())
         }))
     }
 
@@ -597,11 +592,7 @@ fn check_succeeded(record: &RunRecord) -> Result<(), Error> {
     let run = &record.run_id;
     match record.status {
         RunStatus::Succeeded => Ok(()),
-        RunStatus::Running => Err(Error::new(
-            Code::StillRunning,
-            format!("{run} has not ended yet"),
-        )
-        .with_help(format!("dagmar wait {run}"))),
+        RunStatus::Running => Err(not_ended_error(run)),
         RunStatus::Failed | RunStatus::Cancelled => {
             Err(Error::new(Code::Usage, format!("{run} has not succeeded"))
                 .with_help(format!("dagmar retry {run}")))

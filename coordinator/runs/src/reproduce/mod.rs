@@ -60,43 +60,41 @@ pub(crate) fn reproduce(
     request: ReproduceRequest,
     mode: StartMode,
 ) -> Result<StartedRun, Error> {
-    let ReproduceRequest {
-        request,
-        original,
-        run,
-        is_id_generated,
-        code,
-        inputs,
-        ignored,
-        overwrite,
-        submitter,
-    } = request;
-    check_run_id(run.as_str())?;
-    check_ignored(&ignored)?;
+    let original = request.original;
+    check_run_id(request.run.as_str())?;
+    check_ignored(&request.ignored)?;
     let archive = backend
         .archive_if_ended(&original)?
         .ok_or_else(|| not_ended_error(&original))?;
     check_not_reproduction(&archive.manifest.record)?;
     let recording = RecordedRun::open(backend, &archive)?;
-    let mut reproduction = settings(&original, &code, &recording)?;
-    reproduction.ignored = ignored;
+    let mut reproduction = settings(&original, &request.code, &recording)?;
+    reproduction.ignored = request.ignored;
     // With changes, only cached steps run, and none of them with deployed code.
     let deployment = if reproduction.with_changes {
         None
     } else {
-        deployment_of(backend, &recording.record, overwrite)?
+        deployment_of(backend, &recording.record, request.overwrite)?
     };
-    let mut local = LocalFiles::of(backend, &recording, &inputs)?;
+    let mut local = LocalFiles::of(backend, &recording, &request.inputs)?;
 
     // Files outside the project are shared with the original, so check them before storing
     // anything.
     let outside = OutsideFiles::of(backend, &recording, Some(&reproduction))?;
-    if !overwrite && let Some(outside) = &outside {
+    if !request.overwrite
+        && let Some(outside) = &outside
+    {
         outside.check_overwrites()?;
     }
 
-    let (mut submission, mut warnings) =
-        restore(backend, &archive, &recording, code, request, local.as_mut())?;
+    let (mut submission, mut warnings) = restore(
+        backend,
+        &archive,
+        &recording,
+        request.code,
+        request.request,
+        local.as_mut(),
+    )?;
     crate::references::prepare_reproduction(backend, &mut submission, &recording.record)?;
     if let Some(outside) = outside {
         warnings.extend(outside.install(backend, &mut submission.context)?);
@@ -125,12 +123,12 @@ pub(crate) fn reproduce(
 
     mark_as_reproduction(&mut submission.context, reproduction);
     submission.context.deployment = deployment;
-    submission.context.submitter = submitter;
+    submission.context.submitter = request.submitter;
     submission.context.validate()?;
 
-    submission.request = request;
-    submission.run = run;
-    submission.is_id_generated = is_id_generated;
+    submission.request = request.request;
+    submission.run = request.run;
+    submission.is_id_generated = request.is_id_generated;
     submission.graph = graph::encode(&graph).into();
     let launch = RunLaunch {
         submission,

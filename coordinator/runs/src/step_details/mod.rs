@@ -203,26 +203,16 @@ fn unreached_row(
 }
 
 fn record_of(row: TimelineRow) -> NodeRecord {
-    let TimelineRow {
-        path,
-        status,
-        reason,
-        attempts,
-        outputs,
-        metadata,
-        frame_count,
-        ..
-    } = row;
     NodeRecord {
-        path,
-        status,
-        reason,
-        attempts,
+        path: row.path,
+        status: row.status,
+        reason: row.reason,
+        attempts: row.attempts,
         end_index: None,
-        outputs,
-        metadata,
+        outputs: row.outputs,
+        metadata: row.metadata,
         exported: Vec::new(),
-        frame_count,
+        frame_count: row.frame_count,
         approval: None,
         wait_ended_at: None,
     }
@@ -354,16 +344,10 @@ impl TaskStep<'_> {
                 .is_some_and(|items| items.source_names().any(holds_data))
                 && let Some(row) = row_at(self.service, &record.run_id, frame)?
             {
-                let TimelineRow {
-                    path,
-                    label,
-                    status,
-                    ..
-                } = row;
                 entries.push(RunLogEntry::Frame(FrameRecord {
-                    path,
-                    label,
-                    status,
+                    path: row.path,
+                    label: row.label,
+                    status: row.status,
                     added: None,
                 }));
             }

@@ -10,6 +10,7 @@ use std::path::{Path, PathBuf};
 use dagmar_diff::recorded_run::recorded_inputs::{
     self, CredentialPaths, if_available, tree_or_empty,
 };
+use dagmar_diff::writes::observations;
 use dagmar_inputs::fingerprint::definition_line;
 use dagmar_inputs::inferred::{named_paths, search_path};
 use dagmar_inputs::working_directory;
@@ -149,18 +150,13 @@ fn module_path(
     })
 }
 
-/// The hash of the content that a step has read at a path. A trace's inputs are sorted by path.
+/// The hash of the content that a step has read at a path.
 fn read_hash(trace: &Trace, path: &Path) -> Option<Digest> {
-    let path = TracedPath::new(path);
-    let inputs = &trace.inputs[trace.inputs.partition_point(|input| input.path < path)..];
-    inputs
-        .iter()
-        .take_while(|input| input.path == path)
-        .find_map(|input| match &input.observed {
-            Observation::Module(hash) => Some(*hash),
-            Observation::State(state) => state.hash(),
-            _ => None,
-        })
+    observations(&trace.inputs, &TracedPath::new(path)).find_map(|observed| match observed {
+        Observation::Module(hash) => Some(*hash),
+        Observation::State(state) => state.hash(),
+        _ => None,
+    })
 }
 
 /// The start of a file. None if it is binary or not stored.

@@ -11,6 +11,7 @@ use dagmar_api::{ApprovalRequest, Cancellation, MetricPages, RunAccess, RunLog};
 use dagmar_history::Archive;
 use dagmar_history::logs::{LogReader, stream_stored};
 use dagmar_proto::v1;
+use dagmar_raft_io::refusals::refusal_error;
 use dagmar_run_log::retry::RetrySelection;
 use dagmar_run_log::watch::{
     Explanation, LogFragment, LogQuery, RunChange, RunProgress, StepProgress, WatchDetail,
@@ -19,6 +20,7 @@ use dagmar_run_log::watch::{
 use dagmar_run_log::{
     NodeCounts, NodeRecord, NodeStatus, RepeatedFrames, RunLogEntry, RunSummary, display, unfold,
 };
+use dagmar_state_types::reply::Refusal;
 use dagmar_types::error::{Code, Error};
 use dagmar_types::graph::is_inside;
 use dagmar_types::ids::{LogIndex, RequestId, RunId};
@@ -54,12 +56,10 @@ impl ArchivedRuns {
 
     fn refuse<T>(&self) -> Result<T, Error> {
         let record = &self.archive.manifest.record;
-        let run = &record.run_id;
-        let status = display::run_status_label(record.status);
-        Err(
-            Error::new(Code::RunEnded, format!("{run} has ended: {status}"))
-                .with_help(format!("dagmar show {run}")),
-        )
+        Err(refusal_error(Refusal::RunEnded {
+            run: record.run_id.clone(),
+            status: record.status,
+        }))
     }
 }
 

@@ -456,7 +456,7 @@ impl<'a> InputAudit<'a> {
             return self.examine_supplied(input, &source, baseline);
         }
 
-        if self.expects_recorded_project() {
+        if !self.with_changes {
             if self.is_snapshot_leftover(input) {
                 return Some(Finding::Contaminated);
             }
@@ -477,10 +477,6 @@ impl<'a> InputAudit<'a> {
         }
         let is_changed = baseline.compare(input) == InputMatch::Different;
         suspicion.or(is_changed.then_some(Finding::Changed))
-    }
-
-    fn expects_recorded_project(&self) -> bool {
-        !self.with_changes
     }
 
     /// Whether no step of either run is known to have written the file.
@@ -549,7 +545,7 @@ impl<'a> InputAudit<'a> {
         baseline: &Baseline<'_>,
     ) -> Option<Finding> {
         let has_reliable_trace = baseline.trace.is_some() && !baseline.was_repeated;
-        let should_match_snapshot = self.is_in_place && self.expects_recorded_project();
+        let should_match_snapshot = self.is_in_place && !self.with_changes;
         if has_reliable_trace || !should_match_snapshot {
             return None;
         }
@@ -647,11 +643,7 @@ impl<'a> InputAudit<'a> {
         let modified = fs::symlink_metadata(path)
             .and_then(|metadata| metadata.modified())
             .ok()?;
-        let first_submit_time = match record.context.first_submit_time {
-            Some(time) if record.generation > 0 => time,
-            _ => record.submitted_at,
-        };
-        if modified < clock::system(first_submit_time) {
+        if modified < clock::system(record.first_submitted_at()) {
             None
         } else if modified <= clock::system(record.ended_at?) {
             // The time is the only sign that an untraced step has written the file.

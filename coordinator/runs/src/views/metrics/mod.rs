@@ -64,10 +64,7 @@ pub fn stream(
             since,
         };
         let read = isolated(|| send_rows(run_log, &*logs, &request, path.as_deref(), &mut pages));
-        let last = match read {
-            Ok(()) => Ok(pages.page),
-            Err(error) => Err(error),
-        };
+        let last = read.map(|()| pages.page);
         // The reader may have gone away.
         let _ = pages.sender.send(last);
     })?;
@@ -392,20 +389,13 @@ impl SeriesCursor {
         while self.0.next_if(|row| row.step != step).is_some() {}
         while let Some(row) = self.0.next_if(|row| row.step == step) {
             for v1::Metric { name, points, .. } in &row.metrics {
-                for v1::MetricPoint {
-                    step,
-                    time,
-                    value_json: json,
-                    index,
-                } in points
-                {
-                    let time = time.as_ref().map(wall_time).unwrap_or_default();
+                for point in points {
                     visit(MetricValue {
                         name,
-                        json,
-                        step: *step,
-                        time,
-                        index: *index,
+                        json: &point.value_json,
+                        step: point.step,
+                        time: point.time.as_ref().map(wall_time).unwrap_or_default(),
+                        index: point.index,
                     });
                 }
             }

@@ -33,20 +33,11 @@ impl Series {
 
     /// Adds a point. Unless `max_points` is `ALL_POINTS`, no more than twice as many are held.
     pub fn push(&mut self, value: MetricValue<'_>, max_points: u32) {
-        let MetricValue {
-            json,
-            step,
-            time,
-            index,
-            ..
-        } = value;
-        let time = Some(timestamp(time));
-        let value_json = json.to_owned();
         self.points.push(v1::MetricPoint {
-            step,
-            time,
-            value_json,
-            index,
+            step: value.step,
+            time: Some(timestamp(value.time)),
+            value_json: value.json.to_owned(),
+            index: value.index,
         });
         if self.points.len() / 2 >= limit(max_points) {
             self.downsample(limit(max_points));
