@@ -371,23 +371,14 @@ impl OutputCopier {
             && end.is_none()
         {
             omitted += fragment.omitted_bytes;
-            let LogFragment {
-                stream,
-                at,
-                omitted_bytes,
-                bytes,
-                ..
-            } = fragment;
-            if !bytes.is_empty() {
-                self.segments.append(
-                    fence,
-                    LogText {
-                        stream,
-                        at,
-                        omitted_bytes,
-                        bytes: &bytes,
-                    },
-                );
+            if !fragment.bytes.is_empty() {
+                let text = LogText {
+                    stream: fragment.stream,
+                    at: fragment.at,
+                    omitted_bytes: fragment.omitted_bytes,
+                    bytes: &fragment.bytes[..],
+                };
+                self.segments.append(fence, text);
             }
             end = fragment.end;
         }

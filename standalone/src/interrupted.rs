@@ -102,8 +102,4 @@ impl LogReader for StoredLogs {
     ) -> Result<(), Error> {
         logs::read(&self.0, location, visit)
     }
-
-    fn live(&self, _: &LogRange, _: u64) -> Result<Option<LiveOutput>, Error> {
-        Ok(None)
-    }
 }

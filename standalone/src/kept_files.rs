@@ -85,7 +85,21 @@ impl KeptFiles {
         let mut kept = KeptFiles::default();
         let mut traced_writes = Vec::new();
         let mut traced_contents = Vec::new();
-        let mut policy = OverwritePolicy::new(project, recorded, all_writes, plan, unknown, &store);
+        let mut policy = OverwritePolicy {
+            project,
+            recorded,
+            plan,
+            unknown,
+            store: &store,
+            contents: StoredContents::new(&store),
+            outputs: all_writes
+                .all()
+                .filter_map(|write| write.state.hash())
+                .collect(),
+            unsearched: None,
+            writers: HashMap::new(),
+            unsaved: Vec::new(),
+        };
         for (path, write) in kept_writes {
             if !is_step_output(path, write) {
                 continue;
@@ -229,32 +243,7 @@ enum Writer {
     Discarded,
 }
 
-impl<'a> OverwritePolicy<'a> {
-    fn new(
-        project: &'a Project,
-        recorded: &'a RecordedRun<'a>,
-        written: &WriteIndex,
-        plan: &'a RetryPlan,
-        unknown: UnknownFile,
-        store: &'a BlobStore,
-    ) -> Self {
-        OverwritePolicy {
-            project,
-            recorded,
-            plan,
-            unknown,
-            store,
-            contents: StoredContents::new(store),
-            outputs: written
-                .all()
-                .filter_map(|write| write.state.hash())
-                .collect(),
-            unsearched: None,
-            writers: HashMap::new(),
-            unsaved: Vec::new(),
-        }
-    }
-
+impl OverwritePolicy<'_> {
     /// Whether to repeat `write` at a path that now has the state `current`. Adds the path to
     /// `unsaved` if it needs a copy first. Fails if the path can be neither restored nor left
     /// alone.

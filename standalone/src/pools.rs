@@ -47,19 +47,14 @@ impl PoolService for StandaloneBackend {
             .filter_map(|entry| entry.ok()?.file_name().into_string().ok())
             .collect();
         let pools = names.into_iter().map(|name| {
-            let PoolOccupancy {
-                size,
-                rate,
-                used,
-                holders,
-            } = pool_locks::occupancy(&locks, &PoolId::pool(&name));
+            let occupancy = pool_locks::occupancy(&locks, &PoolId::pool(&name));
             v1::Pool {
                 name,
-                size,
-                rate: rate.map(|rate| rate.to_string()),
-                used_count: used,
+                size: occupancy.size,
+                rate: occupancy.rate.map(|rate| rate.to_string()),
+                used_count: occupancy.used,
                 waiting_count: None,
-                holders,
+                holders: occupancy.holders,
             }
         });
         Ok(pools

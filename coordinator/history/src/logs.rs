@@ -41,7 +41,9 @@ pub trait LogReader: Send + Sync + 'static {
 
     /// Reads output of a running attempt after its first `from` bytes; None if the attempt is not
     /// running.
-    fn live(&self, location: &LogRange, from: u64) -> Result<Option<LiveOutput>, Error>;
+    fn live(&self, _location: &LogRange, _from: u64) -> Result<Option<LiveOutput>, Error> {
+        Ok(None)
+    }
 
     /// Like [`read`](Self::read), for the metrics that a running attempt has so far. Its location
     /// has only a fence.
@@ -95,10 +97,6 @@ pub struct NoLogs;
 impl LogReader for NoLogs {
     fn read(&self, _: &LogRange, _: &mut dyn FnMut(LogText<&[u8]>) -> bool) -> Result<(), Error> {
         Ok(())
-    }
-
-    fn live(&self, _: &LogRange, _: u64) -> Result<Option<LiveOutput>, Error> {
-        Ok(None)
     }
 }
 
@@ -254,21 +252,13 @@ pub fn send_attempt(
 }
 
 pub fn fragment(path: &Arc<str>, attempt: &AttemptRecord, text: LogText<Vec<u8>>) -> LogFragment {
-    let LogText {
-        stream,
-        at,
-        omitted_bytes,
-        bytes,
-    } = text;
-    let path = path.clone();
-    let attempt = attempt.number;
     LogFragment {
-        path,
-        attempt,
-        stream,
-        at,
-        omitted_bytes,
-        bytes,
+        path: path.clone(),
+        attempt: attempt.number,
+        stream: text.stream,
+        at: text.at,
+        omitted_bytes: text.omitted_bytes,
+        bytes: text.bytes,
         end: None,
     }
 }

@@ -54,13 +54,7 @@ impl ExportedProcess {
         purpose: ReplayPurpose,
         owns: impl Fn(&TrialName) -> bool + Send + Sync + 'static,
     ) -> Result<ExportedProcess, Error> {
-        let ExportedRun {
-            project,
-            store,
-            secrets,
-            ..
-        } = run;
-        let live = LiveRun::claim(project, &submission.run)?.ok_or_else(|| {
+        let live = LiveRun::claim(&run.project, &submission.run)?.ok_or_else(|| {
             let message = format!(
                 "another process is running {} in this directory",
                 submission.run
@@ -69,15 +63,15 @@ impl ExportedProcess {
         })?;
         live.record_jobs(Some(JOBS))?;
         if purpose == ReplayPurpose::Archive {
-            records.download_logs(store, &live.logs())?;
+            records.download_logs(&run.store, &live.logs())?;
         }
 
         let (sender, foreign_steps) = unbounded();
         let share = ProcessShare {
-            store: store.clone(),
+            store: run.store.clone(),
             owns: Arc::new(owns),
             foreign_steps: sender,
-            secrets: secrets.clone(),
+            secrets: run.secrets.clone(),
             variables: user::missing_variables(&live.dir().join(SPARE_HOME))?,
         };
         let engine = EmbeddedCluster::for_live_run(&live, OpenMode::New, Some(share))?;

@@ -83,24 +83,23 @@ impl ExportedRun {
         invocation: &Invocation<'_>,
         notices: &Notices,
     ) -> Result<Self, Error> {
-        let Invocation {
-            step,
-            masked_variables,
-            start_time,
-            ..
-        } = *invocation;
+        let masked_variables = invocation.masked_variables;
         let mut submission = start::submission_of(project, &store, invocation, notices)?;
         let mut graph = submission.decode_graph()?;
-        if let Some(path) = step.filter(|path| graph.resolve_path(path).is_none()) {
+        if let Some(path) = invocation
+            .step
+            .filter(|path| graph.resolve_path(path).is_none())
+        {
             return Err(no_such_step(path));
         }
 
-        let deadline = start_time
+        let deadline = invocation
+            .start_time
             .zip(graph.time_limit)
             .map(|(start, limit)| start.plus(limit));
 
         strip_waits(&mut graph);
-        if step.is_some() {
+        if invocation.step.is_some() {
             strip_limits(&mut graph);
         }
         let declared = graph.tasks.iter().flat_map(|task| task.secrets.variables());

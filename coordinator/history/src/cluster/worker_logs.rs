@@ -130,8 +130,4 @@ impl LogReader for WorkerLogs {
     fn read(&self, _: &LogRange, _: &mut dyn FnMut(LogText<&[u8]>) -> bool) -> Result<(), Error> {
         Ok(())
     }
-
-    fn live(&self, _: &LogRange, _: u64) -> Result<Option<LiveOutput>, Error> {
-        Ok(None)
-    }
 }

@@ -156,16 +156,11 @@ impl RunIndex {
     }
 
     pub fn get(&self, run: &RunId) -> Result<Option<RunSummary>, Error> {
-        self.database.read(|connection| get(connection, run))
+        Ok(self.indexed_run(run)?.map(|run| run.summary))
     }
 
     pub fn indexed_run(&self, run: &RunId) -> Result<Option<IndexedRun>, Error> {
-        self.database.read(|connection| {
-            let mut statement = connection.prepare_cached("SELECT data FROM runs WHERE id = ?")?;
-            Ok(statement
-                .query_row([run.as_str()], indexed_run)
-                .optional()?)
-        })
+        self.database.read(|connection| get(connection, run))
     }
 
     /// Finds up to `limit` matching runs that are older than `before`.
@@ -448,9 +443,11 @@ pub(super) fn insert(connection: &Connection, run: &RunSummary, data: &[u8]) -> 
     )
 }
 
-pub(super) fn get(connection: &Connection, run: &RunId) -> DatabaseResult<Option<RunSummary>> {
+pub(super) fn get(connection: &Connection, run: &RunId) -> DatabaseResult<Option<IndexedRun>> {
     let mut statement = connection.prepare_cached("SELECT data FROM runs WHERE id = ?")?;
-    Ok(statement.query_row([run.as_str()], summary).optional()?)
+    Ok(statement
+        .query_row([run.as_str()], indexed_run)
+        .optional()?)
 }
 
 /// The name without its directory and all its YAML extensions. All names that

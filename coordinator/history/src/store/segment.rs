@@ -166,14 +166,12 @@ impl HistorySegmentWriter {
     ) -> Result<(), Error> {
         let mut body = self.next_body();
         body.write(bytes)?;
-        let checksum = body.checksum;
-        let body = body.range;
         self.commit_entry(HistoryEntry {
             run: run.clone(),
             generation,
             kind,
-            body,
-            checksum,
+            body: body.range,
+            checksum: body.checksum,
         });
         Ok(())
     }
@@ -197,14 +195,12 @@ impl HistorySegmentWriter {
             run: Box::new(IndexedRun::of(&manifest)),
             lacks_output,
         };
-        let checksum = body.checksum;
-        let body = body.range;
         self.commit_entry(HistoryEntry {
             run,
             generation,
             kind,
-            body,
-            checksum,
+            body: body.range,
+            checksum: body.checksum,
         });
         Ok(manifest)
     }

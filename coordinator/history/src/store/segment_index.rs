@@ -315,7 +315,7 @@ impl SegmentIndex {
     pub fn lookup(&self, run: &RunId, is_generated: bool) -> Result<HistoryLookup, Error> {
         self.read(|connection| {
             let found = match index::get(connection, run)? {
-                Some(run) => Some((run.status, run.submitted_at)),
+                Some(run) => Some((run.summary.status, run.summary.submitted_at)),
                 // The id of a removed run stays taken, and nothing else is known of it.
                 None => RunEntries::of(connection, run)?
                     .is_removed(0)

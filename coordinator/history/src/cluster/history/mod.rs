@@ -28,6 +28,7 @@ use dagmar_daemon::budgets::allowance;
 use dagmar_daemon::budgets::disk_budget::DiskBudget;
 use dagmar_daemon::{clock, spawn_thread};
 use dagmar_raft_io::handle::NamespaceHandle;
+use dagmar_raft_io::refusals::leader_changed_error;
 use dagmar_run_log::{RunStatus, Submission};
 use dagmar_scheduler::command::HistoryLookup;
 use dagmar_state_machine::command::Command;
@@ -98,17 +99,10 @@ const STAGING_DIR: &str = "history-staging";
 impl ClusterHistory {
     /// Opens the index, and starts to follow the store.
     pub fn start(config: HistoryConfig<'_>) -> Result<ClusterHistory, Error> {
-        let HistoryConfig {
-            data_dir,
-            store,
-            disk,
-            logs,
-            driver,
-            is_leader,
-        } = config;
+        let data_dir = config.data_dir;
         let _ = std::fs::remove_dir_all(data_dir.join(STAGING_DIR));
         files::create_dir_all(&data_dir.join(STAGING_DIR))?;
-        if let Some(disk) = &disk {
+        if let Some(disk) = &config.disk {
             disk.measure(data_dir.join(STAGING_DIR));
             disk.measure(data_dir.join(INDEX_FILE));
             disk.measure(data_dir.join(format!("{INDEX_FILE}-wal")));
@@ -116,15 +110,15 @@ impl ClusterHistory {
         let (wake, woken) = crossbeam_channel::bounded(1);
         let shared = Arc::new(Shared {
             data_dir: data_dir.to_owned(),
-            store,
+            store: config.store,
             index: SegmentIndex::open(&data_dir.join(INDEX_FILE))?,
-            cache: BlockCache::new(data_dir.join(CACHE_DIR), disk)?,
+            cache: BlockCache::new(data_dir.join(CACHE_DIR), config.disk)?,
             backlog: Backlog::default(),
             rounds: Rounds::new(wake),
             damaged: DamagedSegments::default(),
-            logs,
-            driver,
-            is_leader,
+            logs: config.logs,
+            driver: config.driver,
+            is_leader: config.is_leader,
             commit_lock: Mutex::default(),
             segments_lock: Mutex::default(),
         });
@@ -296,10 +290,7 @@ impl ClusterHistory {
             .propose(Command::Archived { namespace, runs })?
         {
             Reply::Created(position) => self.index().advance_to(HistoryPosition(position)),
-            _ => Err(Error::new(
-                Code::Unreachable,
-                "another coordinator has become the leader",
-            )),
+            _ => Err(leader_changed_error()),
         }
     }
 

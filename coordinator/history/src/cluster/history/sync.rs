@@ -202,7 +202,7 @@ pub(super) fn serve(history: &Weak<Shared>, woken: &Receiver<()>) {
         if synced_view.is_none() || synced_view != view || needs_round(&history) {
             synced_view = None;
             if history.0.rounds.run(|| isolated(|| sync(&history))) {
-                match isolated(|| compact_if_leader(&history)) {
+                match isolated(|| Ok(history.is_leader() && history.compact()?)) {
                     Ok(true) => wait = Duration::ZERO,
                     Ok(false) => synced_view = view,
                     Err(error) => {
@@ -250,15 +250,6 @@ fn needs_round(history: &ClusterHistory) -> bool {
         || !rounds.unreadable().is_empty()
         || !history.0.damaged.segments().is_empty();
     awaits_erasure || awaits_deletion || awaits_repair || rounds.is_older_than(IDLE_INTERVAL)
-}
-
-/// Returns whether more compaction may be due.
-fn compact_if_leader(history: &ClusterHistory) -> Result<bool, Error> {
-    if history.is_leader() {
-        history.compact()
-    } else {
-        Ok(false)
-    }
 }
 
 /// One round. Returns the segments that cannot be read.
