@@ -56,7 +56,7 @@ pub trait UiBackend: Send + Sync {
 pub struct UiServer {
     pub address: SocketAddr,
     /// The bearer token that API calls need.
-    pub token: String,
+    token: String,
     runtime: Runtime,
 }
 
@@ -99,6 +99,11 @@ impl UiServer {
             token,
             runtime,
         })
+    }
+
+    /// The URL of a view, such as `/run/etl-1`, with the token.
+    pub fn link(&self, view: &str) -> String {
+        format!("http://{}/#token={}{view}", self.address, self.token)
     }
 
     /// Stops without waiting for open streams.

@@ -35,7 +35,7 @@ pub fn execute(session: &Session, arguments: &UiArguments) -> CommandResult {
     let view = target.map_or_else(String::new, |target| format!("/run/{}", target.run));
     let interrupts = signals::listen();
     let server = UiServer::start(&*session.ui, arguments.port)?;
-    let link = format!("http://{}/#token={}{view}", server.address, server.token);
+    let link = server.link(&view);
     print_line(&link)?;
     let redirect = if arguments.no_browser {
         None
