@@ -27,7 +27,7 @@ use dagmar_storage::upload::{self, OnProgress, WriteBlobs};
 use dagmar_types::error::{Code, Error, shell_quote};
 use dagmar_types::ids::{Digest, RunId};
 use dagmar_types::time::WallTime;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 
 use crate::foreground::{self, FirstCommand};
 use crate::interrupted::{self, StoredLogs};

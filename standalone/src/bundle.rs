@@ -9,7 +9,6 @@ use std::fs::{self, File};
 use std::io::{self, BufReader, BufWriter, Read, Seek as _, Write};
 use std::os::unix::fs::FileExt as _;
 use std::path::{Component, Path, PathBuf};
-use std::sync::Arc;
 
 use dagmar_api::steps::for_each_step;
 use dagmar_api::{Notices, RunService, interrupted_error};
@@ -35,7 +34,7 @@ use tempfile::TempDir;
 
 use crate::backend::not_found;
 use crate::directories::file_names;
-use crate::hash_only_files::{HashOnlyFile, HashOnlyFiles, Omission, Omissions, StoredInputs};
+use crate::hash_only_files::{HashOnlyFile, HashOnlyFiles, Omission, Omissions};
 use crate::live_directory::{self, RunPresence};
 use crate::stamp::Stamp;
 use crate::{Project, StandaloneBackend, archiving, download};
@@ -164,9 +163,7 @@ fn write(
         }
     }
 
-    let mut out = bundle.tar.into_inner().map_err(to_error)?;
-    out.flush().map_err(to_error)?;
-    drop(out);
+    bundle.finish().map_err(to_error)?;
     file.commit(Durability::Content).map(drop).map_err(to_error)
 }
 
@@ -177,6 +174,10 @@ struct BundleWriter<'a> {
 }
 
 impl BundleWriter<'_> {
+    fn finish(self) -> io::Result<()> {
+        self.tar.into_inner()?.flush()
+    }
+
     fn append_archive(&mut self, project: &Project, archive: &Archive) -> Result<(), Error> {
         let record = &archive.manifest.record;
         let generation = Path::new(record.run_id.as_str()).join(record.generation.to_string());

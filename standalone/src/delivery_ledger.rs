@@ -7,7 +7,6 @@
 //! lists the deliveries that are still owed, so that `run_sinks` can retry them later.
 
 use std::fmt::Display;
-use std::fs::File;
 use std::path::PathBuf;
 
 use dagmar_daemon::clock;
@@ -19,8 +18,8 @@ use dagmar_types::envelope::{self, EnvelopeError, EnvelopeKind};
 use dagmar_types::error::{Code, Error, shell_quote};
 use dagmar_types::limits::LISTED_DELIVERIES_MAX;
 
+use crate::Project;
 use crate::directories::{create_in_state, lock};
-use crate::{Project, private_files};
 
 const VERSION: u16 = 1;
 const DIRECTORY: &str = "deliveries";

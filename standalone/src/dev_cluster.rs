@@ -15,19 +15,14 @@ use crossbeam_channel::{Receiver, RecvTimeoutError};
 use dagmar_access::auth::authority::{self, CertificateAuthority};
 use dagmar_access::auth::local_token;
 use dagmar_agent::daemon::stop_tasks;
+use dagmar_api::WorkerRegistry;
 use dagmar_api::client::Client;
 use dagmar_api::client::connection::{
     AddressList, Credentials, LocalToken, TOKEN_FILE_VARIABLE, TOKEN_VARIABLE, is_serving,
 };
-use dagmar_api::{RunAccess as _, RunService as _, WorkerRegistry, new_request_id};
 use dagmar_proto::v1;
-use dagmar_run_log::watch::{RunChange, WatchDetail};
-use dagmar_run_log::{RunStatus, Submission};
 use dagmar_storage::{files, ignore_if_empty};
-use dagmar_submission::run_names;
 use dagmar_types::error::{Code, Error};
-use dagmar_types::graph::{self, Function, Graph, NodeKind, SectionBuilder, Task};
-use dagmar_types::ids::{RunId, TaskNo};
 use dagmar_types::namespace::Granted;
 use rustix::process::{Pid, Signal, kill_process};
 use serde::{Deserialize, Serialize};

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use dagmar_environment::host::trial_records::{self, Leftovers, OpenTrial};
-use dagmar_history::logs::{LiveOutput, LogReader};
+use dagmar_history::logs::LogReader;
 use dagmar_raft_io::open;
 use dagmar_runs::engine::live_runs::InterruptedRuns;
 use dagmar_types::error::Error;

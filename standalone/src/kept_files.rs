@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 
 use dagmar_api::Notices;
 use dagmar_cache::{Conflict, Restoration};
-use dagmar_diff::recorded_run::{FileWrite, RecordedRun, WriteIndex, WriteOrigin};
+use dagmar_diff::recorded_run::{FileWrite, RecordedRun, WriteOrigin};
 use dagmar_history::Archive;
 use dagmar_history::store::RunHistory;
 use dagmar_inputs::{FileView, LiveFiles};

@@ -11,7 +11,7 @@ use dagmar_storage::files;
 use dagmar_types::collections::SortedSet;
 use dagmar_types::error::Error;
 use dagmar_types::graph::Graph;
-use dagmar_types::pool::{self, PoolId, PoolOccupancy, RateSetting};
+use dagmar_types::pool::{self, PoolId, RateSetting};
 
 use crate::{Project, StandaloneBackend};
 

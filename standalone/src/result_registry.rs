@@ -6,9 +6,7 @@
 //! The registry is one file that is replaced atomically, so only writers need the lock on its
 //! directory.
 
-use std::fs::{self, File};
-use std::io::ErrorKind;
-use std::path::{Path, PathBuf};
+use std::fs::File;
 
 use dagmar_history::Archive;
 use dagmar_history::store::LineageFiles;
@@ -18,8 +16,8 @@ use dagmar_storage::files;
 use dagmar_types::error::{Error, shell_quote};
 use dagmar_types::ids::RunId;
 
+use crate::Project;
 use crate::directories::{create_in_state, file_names, lock};
-use crate::{Project, private_files};
 
 const REGISTRY_DIR: &str = "registry";
 const REGISTRY_FILE: &str = "current";

@@ -5,10 +5,10 @@
 //! made when the run ends, when a later run reaches the same destination, and by `dagmar deliver`.
 
 use std::fs::File;
+use std::mem;
 use std::path::PathBuf;
 use std::sync::OnceLock;
 use std::time::{Duration, Instant};
-use std::{mem, panic, thread};
 
 use dagmar_history::threads::concurrently;
 use dagmar_history::{Archive, LedgerStore};

@@ -19,7 +19,7 @@ use dagmar_runs::{RunBackend as _, code_snapshots};
 use dagmar_storage::checkpoint::run_hash;
 use dagmar_storage::references::BlobUses;
 use dagmar_storage::{BlobStore, upload};
-use dagmar_submission::{Origin, code_snapshot, pipeline_files, python_packages};
+use dagmar_submission::{Origin, code_snapshot, pipeline_files};
 use dagmar_types::collections::SortedMap;
 use dagmar_types::context::{Checkpoint, RunContext, RunTransfer};
 use dagmar_types::error::{Code, Error};

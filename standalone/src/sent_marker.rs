@@ -3,7 +3,6 @@
 //! The marker file contains `GENERATION CLUSTER` and is stored next to the run's archives. It is
 //! obsolete once that generation or a later one has been downloaded.
 
-use std::fs;
 use std::path::PathBuf;
 
 use dagmar_history::Archive;

@@ -1,9 +1,7 @@
 //! Adoption: accepting existing data as good without running anything. The data is that of a range of
 //! partitions, for example from another tool, or what a rolled-back version or release has built.
 
-use dagmar_automation::deployment::{
-    AdoptionAction, DeployedPipeline, ListedAdoption, PipelineChange,
-};
+use dagmar_automation::deployment::{AdoptionAction, DeployedPipeline, PipelineChange};
 use dagmar_proto::convert::timestamp;
 use dagmar_proto::v1;
 use dagmar_runs::results::check_note;

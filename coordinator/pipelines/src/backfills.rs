@@ -17,10 +17,9 @@ use dagmar_state_types::reply::PipelineRefusal;
 use dagmar_types::context::Submitter;
 use dagmar_types::error::{Code, Error};
 use dagmar_types::graph::Graph;
-use dagmar_types::ids::RequestId;
 use dagmar_types::step_path::{format_step_path, parse_step_path};
 
-use crate::{Pipelines, optional_request_id, partitions, start, template};
+use crate::{Pipelines, optional_request_id, partitions, start};
 
 const MAX_RUNS_DEFAULT: u32 = 3;
 const MAX_RUNS_MAX: u32 = 1_000;

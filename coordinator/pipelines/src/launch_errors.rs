@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use dagmar_types::collections::SortedMap;
 use dagmar_types::error::Error;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 
 #[derive(Debug, Default)]
 pub struct LaunchErrors(Mutex<SortedMap<Arc<str>, Error>>);

@@ -12,14 +12,13 @@ use std::io;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use crossbeam_channel::{Receiver, Sender, bounded, select, unbounded};
+use crossbeam_channel::{Receiver, Sender, bounded, select};
 use dagmar_api::{DueTicket, RetryRequest, RetrySource, StartMode, new_request_id};
 use dagmar_automation::deployment::{Launch, ON_TIME, StepRetry};
 use dagmar_automation::reconciler::Reconciler;
 use dagmar_daemon::panics::isolated;
 use dagmar_history::threads::concurrently;
 use dagmar_raft_io::handle::WatchFilter;
-use dagmar_raft_io::peers::{LeaderLocation, Roster};
 use dagmar_run_log::retry::RetrySelection;
 use dagmar_runs::engine::background::run_sinks::RunSinks;
 use dagmar_state_machine::command::Command;

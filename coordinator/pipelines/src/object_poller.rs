@@ -14,7 +14,6 @@ use dagmar_automation::deployment::{
 use dagmar_daemon::panics::isolated;
 use dagmar_daemon::{clock, spawn_thread};
 use dagmar_raft_io::handle::NamespaceHandle;
-use dagmar_raft_io::peers::{LeaderLocation, Roster};
 use dagmar_raft_io::refusals::check_reply;
 use dagmar_state_types::reply::Reply;
 use dagmar_storage::bucket::{AllowedPrefixes, ListedObject, WatchedPrefix};
@@ -22,7 +21,7 @@ use dagmar_types::collections::SortedSet;
 use dagmar_types::error::{Code, Error};
 use dagmar_types::graph::{ObjectTrigger, PipelineSettings};
 use dagmar_types::time::WallTime;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 
 use crate::status::SharedReconciler;
 

@@ -9,7 +9,7 @@ use dagmar_state_machine::audit::AuditRecord;
 use dagmar_state_machine::command::Command;
 use dagmar_state_machine::members::Authorization;
 use dagmar_types::namespace::Namespace;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 
 tokio::task_local! {
     static CURRENT: Option<AuditScope>;

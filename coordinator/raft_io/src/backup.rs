@@ -27,7 +27,7 @@ use dagmar_types::error::{Code, Error};
 use dagmar_types::ids::{ClusterId, Digest, LogIndex};
 use dagmar_types::namespace::Namespace;
 use dagmar_types::time::{BootTime, Span, WallTime};
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use tokio::runtime::Handle;
 
 use crate::driver::snapshot_writer;

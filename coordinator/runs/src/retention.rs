@@ -4,7 +4,7 @@
 //! `prepare_deletion`, `begin_removal`, `begin_sweep` and `finish_removal`, in that order.
 
 use std::any::Any;
-use std::collections::{HashMap, HashSet};
+use std::collections::HashSet;
 use std::time::SystemTime;
 
 use dagmar_api::steps::for_each_step;
@@ -13,7 +13,6 @@ use dagmar_history::blobs;
 use dagmar_history::sweep::{Sweep, UnloggedTree};
 use dagmar_run_log::AttemptRecord;
 use dagmar_storage::BlobSource;
-use dagmar_storage::checkpoint::run_hash;
 use dagmar_storage::references::{BlobUses, References};
 use dagmar_storage::transfer::ChunkList;
 use dagmar_types::collections::SortedSet;

@@ -11,7 +11,6 @@ use dagmar_types::error::{Code, Error};
 use dagmar_types::ids::{Digest, RunId, check_run_id};
 use dagmar_types::limits::SIZED_RUNS_MAX;
 
-use crate::retention::UnloggedRoots;
 use crate::{RunBackend, RunFootprint};
 
 pub(crate) fn measure(

@@ -6,18 +6,16 @@
 use dagmar_api::{StartMode, StartedRun};
 use dagmar_diff::recorded_run::RecordedRun;
 use dagmar_history::ImportedSteps;
-use dagmar_interpreter::retry::{PlanReason, RetryPlanner};
-use dagmar_results::BuildId;
+use dagmar_interpreter::retry::RetryPlanner;
 use dagmar_run_log::Submission;
 use dagmar_types::error::Error;
 use dagmar_types::ids::RunId;
-use dagmar_types::inputs::StepInput;
 
 use crate::backend::not_ended_error;
 use crate::retry::changes::{self, InvalidationScope};
 use crate::retry::plan::{self, Listing, ReusePlan};
 use crate::retry::{keep_definitions, rerun_if_outdated, versions};
-use crate::{RunBackend, RunLaunch, SecretLookups, references};
+use crate::{RunBackend, RunLaunch, SecretLookups};
 
 pub(crate) fn submit(
     backend: &impl RunBackend,

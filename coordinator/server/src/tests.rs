@@ -548,10 +548,14 @@ fn expired_runs_are_removed_unless_they_are_retried_and_later_free_their_ids() {
     cluster.wait_until_archived();
     let horizon = clock::wall();
     let steps = dagmar_interpreter::retry::encode_step_records(std::iter::empty());
-    cluster
-        .live
-        .import(&submission("retried", 1, waiting()), 1, &steps)
-        .unwrap();
+    let retry = dagmar_runs::RunLaunch {
+        submission: submission("retried", 1, waiting()),
+        import: Some(dagmar_history::ImportedSteps {
+            generation: 1,
+            steps,
+        }),
+    };
+    cluster.live.launch(&retry, None).unwrap();
     cluster.submit("young").unwrap();
     cluster.wait_until_archived();
 

@@ -23,9 +23,10 @@ struct Fixture {
 fn service(project: &Project, runs: Arc<FixedRuns>) -> Arc<dyn RunService> {
     let directory = crate::StandaloneBackend::new(project.clone(), Default::default());
     directory
-        .owned()
+        .owned
+        .lock()
         .insert(dagmar_fixtures::record().run_id, runs.clone());
-    directory.owned().insert(RunId::new("other"), runs);
+    directory.owned.lock().insert(RunId::new("other"), runs);
     directory.service()
 }
 

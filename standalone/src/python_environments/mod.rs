@@ -13,7 +13,6 @@ mod copy;
 mod installation;
 mod plan;
 
-use std::ffi::OsString;
 use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 use std::{env, fs, io};

@@ -19,13 +19,13 @@ use dagmar_types::ids::WorkerId;
 use dagmar_types::lease::LogRange;
 use dagmar_types::log_text::LogText;
 use dagmar_types::time::{BootTime, Span};
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 
 use self::inspections::InspectionRouter;
 use self::latest_metrics::LatestMetricsCache;
 use self::tail::OutputTail;
 use self::tombstones::{Tombstone, Tombstones};
-use crate::logs::{InspectionQueries, Inspections, LiveOutput, LogReader};
+use crate::logs::{InspectionQueries, Inspections, LogReader};
 
 const TOMBSTONES_DIR: &str = "notices";
 /// Has a file for each worker, with the number of the last removal that it has applied.

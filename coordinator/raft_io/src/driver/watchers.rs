@@ -9,7 +9,6 @@ use std::sync::Weak;
 use crossbeam_channel::Sender;
 use dagmar_state_types::effect::RunEvent;
 use dagmar_types::collections::{SortedMap, SortedSet};
-use dagmar_types::ids::RunNo;
 
 use crate::handle::{WATCHER_BACKLOG_MAX, WatchFilter, WatchItem};
 
@@ -158,7 +157,7 @@ mod tests {
 
     use crossbeam_channel::{bounded, unbounded};
     use dagmar_run_log::{NodeStatus, RunStatus};
-    use dagmar_types::ids::{LogIndex, NodeNo, SectionNo};
+    use dagmar_types::ids::{LogIndex, NodeNo, RunNo, SectionNo};
     use dagmar_types::time::WallTime;
 
     use super::*;

@@ -14,7 +14,7 @@ use dagmar_types::error::{Code, Error};
 use dagmar_types::ids::{ClusterId, LogIndex, ReplicaId};
 use dagmar_types::rule_level::LEVEL_MIN;
 use dagmar_types::time::WallTime;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::timeout;
 

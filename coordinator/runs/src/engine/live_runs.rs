@@ -28,8 +28,7 @@ use dagmar_history::cluster::run_records::record_and_graph;
 use dagmar_history::logs::LogReader;
 use dagmar_interpreter::query::RunningTrials;
 use dagmar_raft_io::handle::{
-    DriverHandle, DriverStopped, HoldGuard, NamespaceHandle, PROPOSAL_ATTEMPTS_MAX, Subscription,
-    WatchFilter,
+    DriverHandle, DriverStopped, HoldGuard, NamespaceHandle, PROPOSAL_ATTEMPTS_MAX,
 };
 use dagmar_raft_io::refusals::{check_reply, leader_changed_error, no_such_run, refusal_error};
 use dagmar_run_log::RunLogEntry;
@@ -41,12 +40,12 @@ use dagmar_state_types::payload::{Payload, StagedPart};
 use dagmar_state_types::reply::{Refusal, Reply};
 use dagmar_types::error::Error;
 use dagmar_types::footprint;
-use dagmar_types::ids::{Digest, RunId, RunNo};
+use dagmar_types::ids::{Digest, RunId};
 use dagmar_types::limits::{STAGE_CHUNK_BYTES, SUBMIT_INLINE_BYTES_MAX};
 use dagmar_types::namespace::Namespace;
 use dagmar_types::time::LogTime;
 pub use interrupted::InterruptedRuns;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 
 /// Run log entries buffered for a reader.
 const ENTRIES_MAX: usize = 256;

@@ -21,7 +21,7 @@ use dagmar_types::error::{Code, Error};
 use dagmar_types::limits::EVALUATION_MEMORY_BYTES_MAX;
 use dagmar_types::namespace::Namespace;
 use jobs::{Context, Job};
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 pub use process::use_program;
 use process::{Failure, Limit, Process};
 use protocol::Limits;

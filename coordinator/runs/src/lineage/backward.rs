@@ -32,7 +32,7 @@ use super::step_io::{
     with_their_calls,
 };
 use super::step_order::StepTime;
-use super::{ALL_TIME, END_OF_TIME, START_OF_TIME, STEPS_MAX, Search, add_producer};
+use super::{ALL_TIME, START_OF_TIME, STEPS_MAX, Search, add_producer};
 
 const WANTED_MAX: usize = 500_000;
 

@@ -23,9 +23,10 @@ use std::sync::Arc;
 
 use dagmar_api::{RunLog, RunService};
 use dagmar_diff::recorded_run::{RecordedRun, recorded_inputs};
+use dagmar_history::Archive;
+use dagmar_history::store::RunHistory;
 use dagmar_history::store::index::SortKey;
 use dagmar_history::store::lineage_index::{LineageIndex, Relation};
-use dagmar_history::{Archive, RunHistory};
 use dagmar_proto::v1;
 use dagmar_run_log::{NodeRecord, RunRecord};
 use dagmar_storage::BlobSource;

@@ -7,7 +7,7 @@
 use std::collections::{HashSet, VecDeque};
 
 use dagmar_proto::v1;
-use dagmar_types::collections::{SortedMap, SortedSet};
+use dagmar_types::collections::SortedMap;
 use dagmar_types::error::Error;
 use dagmar_types::ids::RunId;
 use dagmar_types::parameter::is_hidden;

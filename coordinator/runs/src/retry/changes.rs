@@ -10,7 +10,6 @@ use std::fs;
 use std::path::Path;
 use std::rc::Rc;
 use std::sync::Arc;
-use std::time::{Duration, SystemTime};
 
 use dagmar_api::steps::TaskIndex;
 use dagmar_automation::deployment::{ChildBuild, InputFlaw};

@@ -6,14 +6,13 @@
 
 use std::sync::Arc;
 
-use dagmar_api::RunLogEntries;
 use dagmar_api::steps::for_each_step;
 use dagmar_history::Archive;
 use dagmar_interpreter::retry::RetryPlan;
 use dagmar_storage::checkpoint::{CheckpointMarker, CheckpointOwner, MARKERS_DIR, run_hash};
 use dagmar_types::collections::{SortedMap, SortedSet};
 use dagmar_types::error::Error;
-use dagmar_types::ids::{Digest, RunId};
+use dagmar_types::ids::Digest;
 use dagmar_types::step_path::{format_step_path, wildcard_path};
 
 use crate::RunBackend;

@@ -18,7 +18,7 @@ use dagmar_run_log::watch::{
     select_steps,
 };
 use dagmar_run_log::{
-    NodeCounts, NodeRecord, NodeStatus, RepeatedFrames, RunLogEntry, RunSummary, display, unfold,
+    NodeCounts, NodeRecord, NodeStatus, RepeatedFrames, RunLogEntry, RunSummary, unfold,
 };
 use dagmar_state_types::reply::Refusal;
 use dagmar_types::error::{Code, Error};

@@ -17,7 +17,7 @@ use dagmar_types::collections::SortedMap;
 use dagmar_types::error::Error;
 use dagmar_types::ids::{Digest, Term};
 use futures_util::{StreamExt, TryStreamExt, stream};
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 use tokio::task::block_in_place;
 

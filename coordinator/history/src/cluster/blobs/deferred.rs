@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use dagmar_storage::SharedStore;
 use dagmar_types::error::Error;
 use dagmar_types::ids::{Digest, Term};
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 
 use super::ClusterBlobs;
 

@@ -10,7 +10,7 @@ use dagmar_types::collections::{SortedMap, SortedSet};
 use dagmar_types::error::{Code, Error};
 use dagmar_types::ids::RunNo;
 use dagmar_types::limits::ARCHIVE_BACKLOG_MAX;
-use parking_lot::{Condvar, Mutex, MutexGuard};
+use parking_lot::{Condvar, Mutex};
 
 /// Lets the last output of a run arrive, and its watchers leave.
 const BATCH_DELAY: Duration = Duration::from_millis(100);

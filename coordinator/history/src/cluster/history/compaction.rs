@@ -7,12 +7,12 @@
 
 use std::collections::HashSet;
 use std::mem::{Discriminant, discriminant};
-use std::sync::MutexGuard;
 
 use dagmar_types::collections::SortedSet;
 use dagmar_types::error::{Code, Error};
 use dagmar_types::ids::RunId;
 use dagmar_types::time::WallTime;
+use parking_lot::MutexGuard;
 
 use super::store::position_of;
 use super::{ClusterHistory, SEGMENT_BYTES};

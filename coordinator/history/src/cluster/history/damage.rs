@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use dagmar_types::collections::{SortedMap, SortedSet};
 use dagmar_types::error::Code;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 
 use super::store::SegmentStore;
 use crate::store::segment_index::StoredSegment;

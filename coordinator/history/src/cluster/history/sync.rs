@@ -13,7 +13,7 @@ use dagmar_daemon::panics::isolated;
 use dagmar_types::error::{Code, Error};
 use dagmar_types::formatting::format_count;
 use dagmar_types::ids::HistoryPosition;
-use parking_lot::{Condvar, Mutex, MutexGuard};
+use parking_lot::{Condvar, Mutex};
 
 use super::store::{CONCURRENCY, SegmentStore};
 use super::{ClusterHistory, Shared};

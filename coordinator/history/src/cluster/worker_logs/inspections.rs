@@ -9,7 +9,7 @@ use dagmar_proto::v1;
 use dagmar_types::collections::SortedMap;
 use dagmar_types::ids::ShortWorkerId;
 use dagmar_types::limits::STACKS_TIMEOUT;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use tokio::sync::mpsc::{Receiver, Sender, channel};
 
 use crate::logs::{InspectionQueries, Inspections};

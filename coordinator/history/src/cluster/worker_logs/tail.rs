@@ -318,7 +318,7 @@ impl WorkerConnection<'_> {
     pub fn receive(&self, request: &v1::StoreLogsRequest) -> Result<v1::StoreLogsResponse, Error> {
         let chunks = parse(self.worker, request)?;
 
-        let mut state = self.tail.lock();
+        let mut state = self.tail.state.lock();
         let has_room = state.has_room_for(self.worker);
         let mut has_moved = false;
         let segments = state.change(self.worker, |tail| {
@@ -347,7 +347,7 @@ impl WorkerConnection<'_> {
 
 impl Drop for WorkerConnection<'_> {
     fn drop(&mut self) {
-        let mut state = self.tail.lock();
+        let mut state = self.tail.state.lock();
         state.change(self.worker, |tail| tail.streams -= 1);
     }
 }

@@ -15,7 +15,7 @@ use dagmar_types::error::{Code, Error};
 use dagmar_types::ids::{Digest, Fence};
 use dagmar_types::namespace::Namespace;
 use dagmar_types::time::{BootTime, WallTime};
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use tokio::sync::watch;
 
 /// How long a tombstone is kept. Workers that are offline for longer miss the deletion.

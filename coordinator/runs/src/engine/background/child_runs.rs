@@ -5,9 +5,8 @@
 
 use std::io;
 use std::sync::Arc;
-use std::time::Duration;
 
-use crossbeam_channel::{Receiver, Sender, unbounded};
+use crossbeam_channel::Sender;
 use dagmar_daemon::panics::isolate;
 pub use dagmar_interpreter::query::ChildRequest;
 use dagmar_interpreter::query::{DecisionKind, DecisionRequest};

@@ -6,9 +6,8 @@
 //! and a new leader is asked again.
 
 use std::io;
-use std::time::Duration;
 
-use crossbeam_channel::{Receiver, Sender, unbounded};
+use crossbeam_channel::Sender;
 use dagmar_daemon::panics::isolated;
 use dagmar_history::cluster::blobs::ClusterBlobs;
 use dagmar_interpreter::query::{DecisionKind, DecisionRequest};
@@ -24,7 +23,6 @@ use dagmar_types::context::RunContext;
 use dagmar_types::encoding;
 use dagmar_types::error::{Code, Error};
 use dagmar_types::ids::{RequestId, RunId, RunNo};
-use dagmar_types::lease::truncate_reason;
 
 use super::retry_queue::{self, Progress};
 use super::{failure_reason, run_span};

@@ -348,7 +348,7 @@ impl Watcher {
         });
         let Ok(changes) = changes else { return false };
         for change in changes {
-            // Skip what `watch_after` has replayed. Index 0 means that the change has no known
+            // Skip what `watch` has replayed. Index 0 means that the change has no known
             // index.
             let is_new = change.index == LogIndex(0) || change.index > self.replayed_until;
             if is_new && !self.send(RunChange::Step(change)) {

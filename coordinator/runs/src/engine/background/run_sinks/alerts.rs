@@ -23,7 +23,7 @@ use dagmar_types::ids::Term;
 use dagmar_types::namespace::Namespace;
 use dagmar_types::step_path::format_step_path;
 use dagmar_types::time::Span;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 
 use super::RunSinks;
 use super::queues::{Delivery, QueueKey};

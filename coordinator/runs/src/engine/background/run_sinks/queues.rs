@@ -12,7 +12,7 @@ use crossbeam_channel::{Receiver, Sender, unbounded};
 use dagmar_daemon::panics;
 use dagmar_types::collections::SortedMap;
 use dagmar_types::error::Error;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use tracing::Span;
 
 /// The backoff schedule.
@@ -215,8 +215,8 @@ mod tests {
             );
         }
 
-        assert_eq!(queues.lock().len(), QUEUES_MAX + 1);
-        assert_eq!(queues.lock()["host"].pending, QUEUE_CAPACITY);
+        assert_eq!(queues.0.lock().len(), QUEUES_MAX + 1);
+        assert_eq!(queues.0.lock()["host"].pending, QUEUE_CAPACITY);
         for key in [("operator", None), ("other url", Some("other host"))] {
             let (done, result) = unbounded();
             push(&queues, key, move || done.send(()).unwrap());
