@@ -8,13 +8,13 @@ use std::sync::Arc;
 
 use dagmar_types::error::escape_invisible;
 use dagmar_types::graph::{
-    CacheDefaults, Graph, PassedVariables, ProjectDefaults, SecretSource, ValueDefaults,
+    CacheDefaults, Graph, PassedVariables, ProjectDefaults, SectionDefaults, ValueDefaults,
 };
 use dagmar_types::plugin::Plugin;
 use dagmar_types::value::Value;
 
 use crate::compile_source;
-use crate::configuration::Configuration;
+use crate::configuration::{Configuration, Executor};
 use crate::diagnostic::{Diagnostics, Report, Severity};
 use crate::source::Source;
 
@@ -31,31 +31,9 @@ pub enum SectionError {
     HasTimeLimit,
 }
 
-/// What a section inherits from the run's pipeline and configuration.
-#[derive(Default)]
-pub struct SectionDefaults {
-    pub secrets: SecretSource,
-    pub data_folder: Option<String>,
-    pub executor: Option<Plugin>,
-    pub cache_defaults: CacheDefaults,
-    pub value_defaults: ValueDefaults,
-    pub pass_env: Option<PassedVariables>,
-    pub project_defaults: ProjectDefaults,
-}
-
 /// Compiles a section from the value of a parameter: an object or a YAML string with the keys of a
 /// pipeline. Only the first error is shown.
 pub fn compile_section(value: &Value, defaults: SectionDefaults) -> Result<Graph, SectionError> {
-    let SectionDefaults {
-        secrets,
-        data_folder,
-        executor,
-        cache_defaults,
-        value_defaults,
-        pass_env,
-        project_defaults,
-    } = defaults;
-
     // Serialize the JSON again: its raw text may escape characters as surrogate pairs, which YAML
     // does not accept.
     let text = value
@@ -63,16 +41,17 @@ pub fn compile_section(value: &Value, defaults: SectionDefaults) -> Result<Graph
         .unwrap_or_else(|| value.to_json().to_string());
     let source = Source::new(SOURCE_NAME, &text);
     let mut report = Report::new(&source);
-    report.configuration = Arc::new(Configuration::for_dynamic_section(
-        secrets,
-        data_folder,
-        executor,
-    ));
+    report.configuration = Arc::new(Configuration {
+        executor: defaults.executor.map(Executor::Plugin),
+        secrets: Some(defaults.secrets),
+        data_folder: defaults.data_folder,
+        ..Configuration::default()
+    });
     report.is_dynamic = true;
-    report.cache_defaults = cache_defaults;
-    report.value_defaults = value_defaults;
-    report.inherited_variables = pass_env;
-    report.packages_file = project_defaults.packages_file;
+    report.cache_defaults = defaults.caching;
+    report.value_defaults = defaults.values;
+    report.inherited_variables = defaults.pass_env;
+    report.packages_file = defaults.project.packages_file;
     let compiled = compile_source(&source, report);
     let Some(mut graph) = compiled.graph else {
         return Err(SectionError::Invalid(compiled.diagnostics));
@@ -86,7 +65,7 @@ pub fn compile_section(value: &Value, defaults: SectionDefaults) -> Result<Graph
     if graph.time_limit.is_some() {
         return Err(SectionError::HasTimeLimit);
     }
-    graph.rebase_tasks(&project_defaults.base_dir);
+    graph.rebase_tasks(&defaults.project.base_dir);
     Ok(graph)
 }
 
@@ -117,6 +96,8 @@ mod tests {
     use dagmar_types::data::DataRef;
     use dagmar_types::graph::CompositeMode;
     use dagmar_types::ids::Digest;
+
+    use dagmar_types::graph::SecretSource;
 
     use super::*;
 
@@ -197,10 +178,10 @@ mod tests {
         let graph = graph.unwrap();
         assert_eq!(graph.tasks[0].secrets.source, source);
 
-        let CompositeMode::Dynamic { secrets, .. } = &graph.composites[0].mode else {
+        let CompositeMode::Dynamic { defaults, .. } = &graph.composites[0].mode else {
             panic!()
         };
-        assert_eq!(*secrets, source);
+        assert_eq!(defaults.secrets, source);
 
         let own = "secrets: {type: env}\nsteps: {a: {command: x, secrets: [K]}}";
         let expected = "line 1: a generated section cannot set its own secrets provider (remove \

@@ -45,7 +45,7 @@ use dagmar_types::ids::Digest;
 use dagmar_types::limits::PIPELINE_FILE_BYTES_MAX;
 use diagnostic::Report;
 pub use diagnostic::{DIAGNOSTICS_MAX, Diagnostic, DiagnosticCode, Diagnostics, Severity};
-pub use dynamic_section::{SectionDefaults, SectionError, compile_section};
+pub use dynamic_section::{SectionError, compile_section};
 pub use file::read_file;
 pub use locate::PipelineElement;
 pub use parameters::{

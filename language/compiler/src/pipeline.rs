@@ -520,8 +520,8 @@ fn trace_all_tasks(graph: &mut Graph) {
         task.trace = true;
     }
     for composite in &mut graph.composites {
-        if let CompositeMode::Dynamic { cache_defaults, .. } = &mut composite.mode {
-            cache_defaults.trace = true;
+        if let CompositeMode::Dynamic { defaults, .. } = &mut composite.mode {
+            defaults.caching.trace = true;
         }
     }
 }

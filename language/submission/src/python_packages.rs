@@ -47,10 +47,8 @@ pub fn declaring_file(root: &Path, pipeline_file: &str) -> Option<String> {
 /// Whether a task or a generated section takes its packages from a file.
 pub(crate) fn is_used(graph: &Graph, file: &str) -> bool {
     for composite in &graph.composites {
-        if let CompositeMode::Dynamic {
-            project_defaults, ..
-        } = &composite.mode
-            && project_defaults.packages_file.as_deref() == Some(file)
+        if let CompositeMode::Dynamic { defaults, .. } = &composite.mode
+            && defaults.project.packages_file.as_deref() == Some(file)
         {
             return true;
         }

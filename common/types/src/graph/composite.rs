@@ -5,6 +5,8 @@
 
 use std::borrow::Cow;
 
+use bincode::{Decode, Encode};
+
 use super::{
     CacheDefaults, FailureAllowance, MapItems, PassedVariables, ProjectDefaults, SecretSource,
     StepArgument, ValueDefaults,
@@ -44,21 +46,10 @@ pub enum CompositeMode {
         arguments: Vec<StepArgument>,
     },
     /// One frame: a section that an earlier step generated as the value of `parameter`.
-    ///
-    /// That section is compiled at run time. The fields from `data_folder` to `project_defaults`
-    /// are the settings that it inherits from its pipeline.
     Dynamic {
         parameter: String,
         arguments: Vec<StepArgument>,
-        /// The base directory of file names in the section.
-        data_folder: Option<String>,
-        /// Where the secrets of the section are looked up.
-        secrets: SecretSource,
-        executor: Option<Plugin>,
-        cache_defaults: CacheDefaults,
-        value_defaults: ValueDefaults,
-        pass_env: Option<PassedVariables>,
-        project_defaults: ProjectDefaults,
+        defaults: SectionDefaults,
         /// Whether the step that returns `parameter` may call tasks while it runs, instead of
         /// returning a section. Each call adds one frame, numbered in the order of the calls.
         has_calls: bool,
@@ -80,6 +71,20 @@ pub enum CompositeMode {
         break_on: Option<String>,
         index_as: Option<String>,
     },
+}
+
+/// What a generated section inherits from its pipeline and its configuration. The graph carries it,
+/// because the section is compiled at run time, without either.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
+pub struct SectionDefaults {
+    /// The base directory of file names in the section.
+    pub data_folder: Option<String>,
+    pub secrets: SecretSource,
+    pub executor: Option<Plugin>,
+    pub caching: CacheDefaults,
+    pub values: ValueDefaults,
+    pub pass_env: Option<PassedVariables>,
+    pub project: ProjectDefaults,
 }
 
 /// A named section of a composite.

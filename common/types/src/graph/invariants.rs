@@ -183,23 +183,19 @@ fn verify_mode(mode: &CompositeMode) -> Result<(), &'static str> {
         CompositeMode::Nested { arguments, .. } => verify_arguments(arguments),
         CompositeMode::Dynamic {
             arguments,
-            secrets: source,
-            cache_defaults,
-            pass_env,
-            project_defaults,
+            defaults,
             ..
         } => {
-            verify_base_dir(&project_defaults.base_dir)?;
-            if let Some(passed) = pass_env {
+            verify_base_dir(&defaults.project.base_dir)?;
+            if let Some(passed) = &defaults.pass_env {
                 passed.verify()?;
             }
-            if let Some(cache) = &cache_defaults.cache {
+            if let Some(cache) = &defaults.caching.cache {
                 cache.verify()?;
             }
-            verify_secrets(&Secrets {
-                source: source.clone(),
-                ..Secrets::default()
-            })?;
+            if !is_valid_secret_source(&defaults.secrets) {
+                return Err("invalid secrets provider");
+            }
             verify_arguments(arguments)
         }
         CompositeMode::Loop { max_iterations, .. } => {

@@ -194,7 +194,7 @@ fn append_later_rows<T: Clone>(table: &mut Vec<T>, longer: &[T]) {
 }
 
 impl Composite {
-    pub(super) fn for_each_section_mut(&mut self, mut change: impl FnMut(&mut SectionNo)) {
+    pub fn for_each_section_mut(&mut self, mut change: impl FnMut(&mut SectionNo)) {
         match &mut self.mode {
             CompositeMode::Map { body, reducer, .. } => {
                 change(body);

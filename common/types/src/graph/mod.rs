@@ -57,7 +57,9 @@ pub use codec::{
     decode, decode_kinds, decode_parameters, decode_result, decode_settings, decode_task, encode,
     encode_kinds, encode_task,
 };
-pub use composite::{Branch, Composite, CompositeMode, DynamicSection, REDUCER_FRAME, SectionRole};
+pub use composite::{
+    Branch, Composite, CompositeMode, DynamicSection, REDUCER_FRAME, SectionDefaults, SectionRole,
+};
 pub use condition::{Condition, FinalizerKind, StepState};
 pub use decode_error::DecodeError;
 pub use description::StepDescription;

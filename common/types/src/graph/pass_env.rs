@@ -167,8 +167,8 @@ impl Graph {
             lists.extend(&task.environment.pass_env);
         }
         for composite in &self.composites {
-            if let CompositeMode::Dynamic { pass_env, .. } = &composite.mode {
-                lists.extend(pass_env);
+            if let CompositeMode::Dynamic { defaults, .. } = &composite.mode {
+                lists.extend(&defaults.pass_env);
             }
         }
 
@@ -229,7 +229,7 @@ impl Graph {
             self.composites
                 .iter_mut()
                 .filter_map(|composite| match &mut composite.mode {
-                    CompositeMode::Dynamic { pass_env, .. } => Some(pass_env),
+                    CompositeMode::Dynamic { defaults, .. } => Some(&mut defaults.pass_env),
                     _ => None,
                 });
         of_tasks.chain(of_sections)

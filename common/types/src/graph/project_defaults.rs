@@ -43,11 +43,8 @@ impl Graph {
             base_dir.clone_into(&mut environment.base_dir);
         }
         for composite in &mut self.composites {
-            if let CompositeMode::Dynamic {
-                project_defaults, ..
-            } = &mut composite.mode
-            {
-                base_dir.clone_into(&mut project_defaults.base_dir);
+            if let CompositeMode::Dynamic { defaults, .. } = &mut composite.mode {
+                base_dir.clone_into(&mut defaults.project.base_dir);
             }
         }
     }
@@ -63,8 +60,8 @@ impl Graph {
             }
         }
         for composite in &mut self.composites {
-            if let CompositeMode::Dynamic { secrets, .. } = &mut composite.mode {
-                rebase_source(secrets, base_dir);
+            if let CompositeMode::Dynamic { defaults, .. } = &mut composite.mode {
+                rebase_source(&mut defaults.secrets, base_dir);
             }
         }
     }

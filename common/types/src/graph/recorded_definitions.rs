@@ -23,14 +23,12 @@ impl Composite {
     fn inherited_settings(&self) -> CompositeMode {
         let mut mode = self.mode.clone();
         if let CompositeMode::Dynamic {
-            sections,
-            value_defaults,
-            ..
+            sections, defaults, ..
         } = &mut mode
         {
             sections.clear();
             // This list changes with any new step, and a call gets only its own arguments.
-            value_defaults.python_values.clear();
+            defaults.values.python_values.clear();
         }
         mode
     }

@@ -8,7 +8,7 @@ use dagmar_run_log::NodeStatus;
 use dagmar_types::collections::SortedSet;
 use dagmar_types::graph::{
     CacheDefaults, CompositeMode, PassedVariables, ProjectDefaults, SecretSource, Section,
-    StepState, ValueDefaults,
+    SectionDefaults, StepState, ValueDefaults,
 };
 use dagmar_types::ids::{NodeNo, RunId, RunNo};
 use dagmar_types::map_items::ItemsRequest;
@@ -59,15 +59,7 @@ pub enum DecisionKind {
     /// The graph of a section that a step generated.
     Section {
         value: Value,
-        /// Where the secrets of the section are looked up.
-        secrets: SecretSource,
-        /// The directory to which the names of files in the section are relative.
-        data_folder: Option<String>,
-        executor: Option<Plugin>,
-        cache_defaults: Box<CacheDefaults>,
-        value_defaults: ValueDefaults,
-        pass_env: Option<PassedVariables>,
-        project_defaults: ProjectDefaults,
+        defaults: Box<SectionDefaults>,
     },
 }
 
@@ -102,28 +94,12 @@ fn content_decision(run: &RunRow, node: u32) -> Option<DecisionKind> {
         return Some(DecisionKind::Items(items));
     }
 
-    let CompositeMode::Dynamic {
-        secrets,
-        data_folder,
-        executor,
-        cache_defaults,
-        value_defaults,
-        pass_env,
-        project_defaults,
-        ..
-    } = &run.composite_at(node)?.mode
-    else {
+    let CompositeMode::Dynamic { defaults, .. } = &run.composite_at(node)?.mode else {
         return None;
     };
     Some(DecisionKind::Section {
         value: run.section_source(node)?,
-        secrets: secrets.clone(),
-        data_folder: data_folder.clone(),
-        executor: executor.clone(),
-        cache_defaults: Box::new(cache_defaults.clone()),
-        value_defaults: value_defaults.clone(),
-        pass_env: pass_env.clone(),
-        project_defaults: project_defaults.clone(),
+        defaults: Box::new(defaults.clone()),
     })
 }
 

@@ -884,14 +884,11 @@ fn normalized_mode(mode: &CompositeMode) -> CompositeMode {
         }
         CompositeMode::Nested { body, .. } | CompositeMode::Loop { body, .. } => *body = none,
         CompositeMode::Dynamic {
-            sections,
-            cache_defaults,
-            value_defaults,
-            ..
+            sections, defaults, ..
         } => {
             sections.clear();
-            *cache_defaults = Default::default();
-            value_defaults.python_values.clear();
+            defaults.caching = Default::default();
+            defaults.values.python_values.clear();
         }
         CompositeMode::Conditional { branches, .. } => branches.clear(),
     }

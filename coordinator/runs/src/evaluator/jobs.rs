@@ -10,15 +10,15 @@ use std::sync::Arc;
 use bincode::{Decode, Encode};
 use dagmar_compiler::diagram::Diagram;
 use dagmar_compiler::{
-    ConditionBindings, ConditionEvaluator, Diagnostics, ParameterSources, SectionDefaults,
-    Severity, UsedParameters, check_conditions, compile, compile_section, initial_values,
+    ConditionBindings, ConditionEvaluator, Diagnostics, ParameterSources, Severity, UsedParameters,
+    check_conditions, compile, compile_section, initial_values,
 };
 use dagmar_storage::{BlobSource, StoredItems};
 use dagmar_types::collections::SortedMap;
 use dagmar_types::error::{Code, Error, sanitize};
 use dagmar_types::graph::{
-    self, CacheDefaults, Graph, PassedVariables, ProjectDefaults, SecretSource, StepState,
-    ValueDefaults,
+    self, CacheDefaults, Graph, PassedVariables, ProjectDefaults, SecretSource, SectionDefaults,
+    StepState, ValueDefaults,
 };
 use dagmar_types::ids::Digest;
 use dagmar_types::large_value::{self, ReadText, ValueBudget};
@@ -197,13 +197,7 @@ fn rejection_error(diagnostics: &Diagnostics) -> Error {
 #[derive(Encode, Decode)]
 pub struct CompileSection {
     pub(crate) value: Value,
-    pub(crate) secrets: SecretSource,
-    pub(crate) data_folder: Option<String>,
-    pub(crate) executor: Option<Plugin>,
-    pub(crate) cache_defaults: CacheDefaults,
-    pub(crate) value_defaults: ValueDefaults,
-    pub(crate) pass_env: Option<PassedVariables>,
-    pub(crate) project_defaults: ProjectDefaults,
+    pub(crate) defaults: SectionDefaults,
 }
 
 impl Job for CompileSection {
@@ -218,19 +212,8 @@ impl Job for CompileSection {
     fn run(&self, _: &mut Context, blobs: &dyn BlobSource) -> Result<Vec<u8>, Error> {
         let read = |digest| StoredItems(blobs).large_value(digest);
         let value = ValueBudget::new(PIPELINE_FILE_BYTES_MAX).resolve(&self.value, &read)?;
-        let graph = compile_section(
-            &value,
-            SectionDefaults {
-                secrets: self.secrets.clone(),
-                data_folder: self.data_folder.clone(),
-                executor: self.executor.clone(),
-                cache_defaults: self.cache_defaults.clone(),
-                value_defaults: self.value_defaults.clone(),
-                pass_env: self.pass_env.clone(),
-                project_defaults: self.project_defaults.clone(),
-            },
-        )
-        .map_err(|error| invalid(&error.to_string()))?;
+        let graph = compile_section(&value, self.defaults.clone())
+            .map_err(|error| invalid(&error.to_string()))?;
         Ok(graph::encode(&graph))
     }
 }

@@ -106,11 +106,11 @@ fn a_generated_section_inherits_the_secret_source() {
     };
     let mut graph = graph(&[task("other"), dynamic("s", "made")]);
     graph.tasks[0].secrets.names = vec!["K".to_owned()];
-    let CompositeMode::Dynamic { secrets, .. } = &mut graph.composites[0].mode else {
+    let CompositeMode::Dynamic { defaults, .. } = &mut graph.composites[0].mode else {
         panic!()
     };
 
-    *secrets = source.clone();
+    defaults.secrets = source.clone();
     let mut harness = Harness::new(1);
     harness.expect_run(&graph);
     let submit = harness.submission("run-1", &graph, &[("made", "x")]);
@@ -123,10 +123,10 @@ fn a_generated_section_inherits_the_secret_source() {
         .decision_requests
         .iter()
         .find_map(|(run, node)| harness.state.decision_request(*run, *node));
-    let Some(DecisionKind::Section { secrets, .. }) = request.map(|request| request.kind) else {
+    let Some(DecisionKind::Section { defaults, .. }) = request.map(|request| request.kind) else {
         panic!()
     };
-    assert_eq!(secrets, source);
+    assert_eq!(defaults.secrets, source);
 }
 
 /// Without the limit such a run would never end.

@@ -6,7 +6,7 @@ use dagmar_types::parameter_kind::ParameterKind;
 
 use crate::diagnostic::{DiagnosticCode, Report, sanitize};
 use crate::source::Spanned;
-use crate::spec::{BodySpec, ModeSpec, ParameterSpec, SectionSpec, StepKind, describe_kind};
+use crate::spec::{BodySpec, ParameterSpec, SectionSpec, StepKind, describe_kind};
 
 /// Warns about maps over a parameter whose declared type is neither a list nor a directory.
 pub(super) fn check(
@@ -30,26 +30,19 @@ fn check_section<'s>(
     report: &mut Report<'_>,
 ) {
     for step in &section.steps {
-        let StepKind::Composite(composite) = &step.kind else {
+        let StepKind::Composite(spec) = &step.kind else {
             continue;
         };
         let outer_len = shadowed.len();
-        if let ModeSpec::Map {
-            items,
-            sources,
-            index_as,
-            ..
-        } = &composite.mode
-        {
-            for name in sources.iter() {
-                check_list(*name, parameters, shadowed, report);
-            }
-            shadowed.extend(items.item_names());
-            shadowed.extend(index_as.as_deref());
+        for name in &spec.sources {
+            check_list(*name, parameters, shadowed, report);
+        }
+        if spec.composite.is_map() {
+            shadowed.extend(spec.composite.frame_names());
         }
 
-        for branch in &composite.branches {
-            if let BodySpec::Section(section) = &branch.body {
+        for body in &spec.bodies {
+            if let BodySpec::Section(section) = body {
                 check_section(section, parameters, shadowed, report);
             }
         }

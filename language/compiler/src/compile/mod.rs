@@ -35,8 +35,7 @@ use symbols::SymbolTable;
 use crate::diagnostic::{DiagnosticCode, Report};
 use crate::source::SourceSpan;
 use crate::spec::{
-    BodySpec, CompositeSpec, ConditionSpec, ModeSpec, PipelineSpec, SectionSpec, StepKind,
-    StepSpec, pass_env,
+    BodySpec, CompositeSpec, ConditionSpec, PipelineSpec, SectionSpec, StepKind, StepSpec, pass_env,
 };
 
 /// Compiles a pipeline. The graph is meaningless if any error was reported.
@@ -257,31 +256,18 @@ impl Lowering {
     /// Composites are numbered in pre-order.
     fn add_composite(&mut self, spec: CompositeSpec<'_>, report: &mut Report<'_>) -> CompositeNo {
         output_conflicts::check_branches(&spec, report);
-        let number = CompositeNo(self.graph.composites.len() as u32);
-        // Reserve the index, because the branches may add composites of their own.
-        let placeholder = CompositeMode::Parallel {
-            branches: Vec::new(),
-            max_parallel: None,
-        };
-        self.graph.composites.push(Composite::new(placeholder));
-        let mut branches = Vec::with_capacity(spec.branches.len());
-        for branch in spec.branches {
-            let body = match branch.body {
+        let index = self.graph.composites.len();
+        self.graph.composites.push(spec.composite);
+
+        let mut sections = Vec::with_capacity(spec.bodies.len());
+        for body in spec.bodies {
+            sections.push(match body {
                 BodySpec::Section(section) => self.add_section(section, report),
                 BodySpec::File(graph) => self.graft(*graph),
-            };
-            branches.push(Branch {
-                name: branch.name.to_owned(),
-                body,
             });
         }
-
-        let mode = lower_mode(spec.mode, branches);
-        self.graph.composites[number.0 as usize] = Composite {
-            mode,
-            fail_fast: spec.fail_fast,
-        };
-        number
+        self.graph.composites[index].for_each_section_mut(|body| *body = sections[body.0 as usize]);
+        CompositeNo(index as u32)
     }
 }
 
@@ -339,83 +325,6 @@ fn lower_condition(
         finalizer,
         ends_section,
     })
-}
-
-fn lower_mode(spec: ModeSpec<'_>, branches: Vec<Branch>) -> CompositeMode {
-    // Only a dynamic composite has no branch, and it does not use `body`.
-    let body = branches.first().map_or(SectionNo(0), |branch| branch.body);
-    match spec {
-        ModeSpec::Map {
-            items,
-            allowance,
-            index_as,
-            max_parallel,
-            ..
-        } => {
-            // The branches of a map are its body and then, optionally, its reducer.
-            let reducer = branches.get(1).map(|branch| branch.body);
-            CompositeMode::Map {
-                body,
-                items,
-                index_as,
-                max_parallel,
-                reducer,
-                allowance,
-            }
-        }
-        ModeSpec::Parallel { max_parallel } => CompositeMode::Parallel {
-            branches,
-            max_parallel,
-        },
-        ModeSpec::Nested { arguments } => CompositeMode::Nested { body, arguments },
-        ModeSpec::Dynamic {
-            parameter,
-            has_calls,
-            arguments,
-            data_folder,
-            secrets,
-            executor,
-            cache_defaults,
-            packages_file,
-            conversion,
-        } => CompositeMode::Dynamic {
-            parameter,
-            has_calls,
-            arguments,
-            data_folder,
-            secrets,
-            executor,
-            cache_defaults,
-            project_defaults: ProjectDefaults {
-                base_dir: String::new(),
-                packages_file,
-            },
-            value_defaults: ValueDefaults {
-                conversion,
-                python_values: Vec::new(),
-            },
-            pass_env: None,
-            sections: Vec::new(),
-        },
-        ModeSpec::Conditional {
-            parameter,
-            has_default,
-        } => CompositeMode::Conditional {
-            parameter,
-            branches,
-            has_default,
-        },
-        ModeSpec::Loop {
-            max_iterations,
-            break_on,
-            index_as,
-        } => CompositeMode::Loop {
-            body,
-            max_iterations,
-            break_on,
-            index_as,
-        },
-    }
 }
 
 /// Converts an index in the list of steps to a node number.

@@ -4,13 +4,14 @@
 //! value. Without such a dependency, one of the values is probably lost by accident.
 
 use dagmar_types::collections::{SortedMap, SortedSet};
+use dagmar_types::graph::CompositeMode;
 use dagmar_types::ids::NodeNo;
 
 use super::links::Links;
 use super::node_at;
 use crate::diagnostic::{DiagnosticCode, Report, sanitize};
 use crate::source::Spanned;
-use crate::spec::{BodySpec, CompositeSpec, ModeSpec, StepKind, StepSpec};
+use crate::spec::{BodySpec, CompositeSpec, StepKind, StepSpec};
 
 /// Compares the steps that return the same name. `order` is a topological order. Steps of the same
 /// chain do not conflict: either one follows the other, or only one of them runs.
@@ -68,13 +69,13 @@ fn unconditional_writers<'s>(steps: &'s [StepSpec<'_>]) -> SortedMap<&'s str, So
 }
 
 /// Warns about two branches of a parallel step that return the same name.
-pub(super) fn check_branches(composite: &CompositeSpec<'_>, report: &mut Report<'_>) {
-    if !matches!(composite.mode, ModeSpec::Parallel { .. }) {
+pub(super) fn check_branches(spec: &CompositeSpec<'_>, report: &mut Report<'_>) {
+    if !matches!(spec.composite.mode, CompositeMode::Parallel { .. }) {
         return;
     }
     let mut writers: SortedMap<&str, Spanned<&str>> = SortedMap::new();
-    for branch in &composite.branches {
-        let BodySpec::Section(section) = &branch.body else {
+    for (branch, body) in spec.composite.branches().iter().zip(&spec.bodies) {
+        let BodySpec::Section(section) = body else {
             continue;
         };
         let mut names = SortedSet::new();
@@ -83,7 +84,7 @@ pub(super) fn check_branches(composite: &CompositeSpec<'_>, report: &mut Report<
         }
 
         let current = Spanned {
-            value: branch.name,
+            value: branch.name.as_str(),
             span: section.span,
         };
         for name in names {
@@ -135,8 +136,8 @@ fn collect_returned<'s>(kind: &'s StepKind<'_>, names: &mut SortedSet<&'s str>) 
         StepKind::Task(task) => names.extend(task.returns.iter().map(|value| value.name.as_str())),
         StepKind::Wait(wait) => names.extend(wait.output()),
         StepKind::Composite(composite) => {
-            for branch in &composite.branches {
-                match &branch.body {
+            for body in &composite.bodies {
+                match body {
                     BodySpec::Section(section) => {
                         for step in section.steps.iter() {
                             collect_returned(&step.kind, names);

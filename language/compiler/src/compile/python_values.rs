@@ -377,8 +377,8 @@ impl Findings {
     fn apply(self, graph: &mut Graph) {
         for (composite, names) in self.generated_sections {
             let mode = &mut graph.composites[composite.0 as usize].mode;
-            if let CompositeMode::Dynamic { value_defaults, .. } = mode {
-                value_defaults.python_values = names;
+            if let CompositeMode::Dynamic { defaults, .. } = mode {
+                defaults.values.python_values = names;
             }
         }
 

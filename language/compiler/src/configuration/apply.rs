@@ -6,8 +6,8 @@
 
 use dagmar_types::collections::{SortedMap, SortedSet};
 use dagmar_types::graph::{
-    Function, Graph, NodeKind, Notebook, PythonFunction, SecretSource, Shell, Task, TaskCommand,
-    TaskEnvironment,
+    CompositeMode, Function, Graph, NodeKind, Notebook, PythonFunction, SecretSource, Shell, Task,
+    TaskCommand, TaskEnvironment,
 };
 use dagmar_types::plugin::Plugin;
 
@@ -15,28 +15,12 @@ use super::{
     Configuration, DO_NOTHING, Executor, ExportTarget, LocalSettings, Patch, PatchCommand,
 };
 use crate::diagnostic::{DiagnosticCode, Report, sanitize};
+use crate::spec::StepKind;
 use crate::spec::field_reader::{Field, Fields};
-use crate::spec::{ModeSpec, StepKind};
 use crate::suggest::did_you_mean;
 use crate::yaml::View;
 
 impl Configuration {
-    /// The part of a configuration that applies to dynamic sections.
-    pub(crate) fn for_dynamic_section(
-        secrets: SecretSource,
-        data_folder: Option<String>,
-        executor: Option<Plugin>,
-    ) -> Self {
-        let secrets = Some(secrets);
-        let executor = executor.map(Executor::Plugin);
-        Configuration {
-            executor,
-            secrets,
-            data_folder,
-            ..Configuration::default()
-        }
-    }
-
     pub(crate) fn executor_plugin(&self) -> Option<&Plugin> {
         match &self.executor {
             Some(Executor::Plugin(plugin)) => Some(plugin),
@@ -88,9 +72,9 @@ impl Configuration {
                 self.apply_executor(name, task, overrides, report);
                 self.apply_catalog(task, report);
             }
-            StepKind::Composite(composite) => {
+            StepKind::Composite(spec) => {
                 if let Some(Executor::Local(local)) = &self.executor {
-                    local.limit_parallelism(&mut composite.mode, overrides, report);
+                    local.limit_parallelism(&mut spec.composite.mode, overrides, report);
                 }
             }
             _ => {}
@@ -152,14 +136,16 @@ impl LocalSettings {
     /// Applies `enable_parallel: false` to a composite that has no `max_parallel` of its own.
     fn limit_parallelism(
         &self,
-        mode: &mut ModeSpec<'_>,
+        mode: &mut CompositeMode,
         overrides: Option<Field<'_>>,
         report: &mut Report<'_>,
     ) {
         if self.is_parallel(overrides, report) {
             return;
         }
-        if let ModeSpec::Map { max_parallel, .. } | ModeSpec::Parallel { max_parallel } = mode {
+        if let CompositeMode::Map { max_parallel, .. }
+        | CompositeMode::Parallel { max_parallel, .. } = mode
+        {
             max_parallel.get_or_insert(1);
         }
     }

@@ -6,13 +6,13 @@
 use std::collections::HashMap;
 
 use dagmar_types::collections::SortedSet;
-use dagmar_types::graph::StepArgument;
+use dagmar_types::graph::{CompositeMode, StepArgument};
 use dagmar_types::template::{Template, is_reference_name};
 use dagmar_types::value::Value;
 
+use super::StepKind;
 use super::field_reader::{Field, Fields};
 use super::parameter::check_parameter_name;
-use super::{ModeSpec, StepKind};
 use crate::diagnostic::{DiagnosticCode, Report};
 use crate::source::{SourceSpan, Spanned};
 use crate::yaml::{View, Yaml, to_value};
@@ -121,8 +121,8 @@ pub(super) fn references(
     let names: SortedSet<&str> = match kind {
         StepKind::Task(task) => task.referenced_names().collect(),
         StepKind::Wait(wait) => wait.referenced_names().collect(),
-        StepKind::Composite(composite) => match &composite.mode {
-            ModeSpec::Nested { arguments } | ModeSpec::Dynamic { arguments, .. } => {
+        StepKind::Composite(spec) => match &spec.composite.mode {
+            CompositeMode::Nested { arguments, .. } | CompositeMode::Dynamic { arguments, .. } => {
                 arguments.iter().filter_map(StepArgument::source).collect()
             }
             _ => SortedSet::new(),

@@ -6,7 +6,10 @@
 
 use std::collections::HashMap;
 
-use dagmar_types::graph::{StepArgument, Task, check_step_name};
+use dagmar_types::graph::{
+    Branch, CompositeMode, SectionDefaults, StepArgument, Task, check_step_name,
+};
+use dagmar_types::ids::SectionNo;
 use dagmar_types::limits::LOOP_ITERATIONS_MAX;
 use dagmar_types::value::Value;
 
@@ -14,8 +17,8 @@ use super::defaults::{Defaults, min_time_limit};
 use super::field_reader::{Field, Fields};
 use super::parameter::check_parameter_name;
 use super::{
-    BodySpec, BranchSpec, CompositeSpec, ModeSpec, SectionSpec, StepKind, StepSpec, arguments,
-    command, key_tables, map_items, pipeline,
+    BodySpec, CompositeSpec, SectionSpec, StepKind, StepSpec, arguments, command, key_tables,
+    map_items, pipeline,
 };
 use crate::diagnostic::{DiagnosticCode, Report, sanitize};
 use crate::nested_pipelines;
@@ -31,7 +34,7 @@ pub(super) struct CompositeReader<'r, 't> {
 }
 
 pub(super) fn read<'t>(step: &CompositeReader<'_, 't>, report: &mut Report<'_>) -> StepKind<'t> {
-    let mode_and_branches = match step.kind {
+    let spec = match step.kind {
         "map" => step.read_map(report),
         "parallel" => step.read_parallel(report),
         "dag" => step.read_file(report),
@@ -41,23 +44,18 @@ pub(super) fn read<'t>(step: &CompositeReader<'_, 't>, report: &mut Report<'_>) 
     };
 
     let fail_fast = step.fields.boolean("fail_fast", report);
-    match mode_and_branches {
-        Some((mode, branches)) => {
-            let fail_fast = fail_fast == Some(true);
-            StepKind::Composite(Box::new(CompositeSpec {
-                mode,
-                branches,
-                fail_fast,
-            }))
-        }
-        None => StepKind::Invalid,
-    }
+    let Some(mut spec) = spec else {
+        return StepKind::Invalid;
+    };
+    spec.composite.fail_fast = fail_fast == Some(true);
+    StepKind::Composite(Box::new(spec))
 }
 
-type ModeAndBranches<'t> = (ModeSpec<'t>, Vec<BranchSpec<'t>>);
+/// See [`CompositeSpec::composite`].
+const FIRST_BODY: SectionNo = SectionNo(0);
 
 impl<'t> CompositeReader<'_, 't> {
-    fn read_map(&self, report: &mut Report<'_>) -> Option<ModeAndBranches<'t>> {
+    fn read_map(&self, report: &mut Report<'_>) -> Option<CompositeSpec<'t>> {
         let items = map_items::read(self, report);
         let branch = self.required("branch", report);
         let index_as = self
@@ -73,17 +71,19 @@ impl<'t> CompositeReader<'_, 't> {
             .and_then(|field| self.reducer(field, report));
         let body = branch.and_then(|branch| self.body(branch, report));
         let (items, sources) = items?;
-        let index_as = index_as.map(|index| index.value.to_owned());
-        let mode = ModeSpec::Map {
+        let mode = CompositeMode::Map {
+            body: FIRST_BODY,
             items,
-            sources,
-            allowance,
-            index_as,
+            index_as: index_as.map(|index| index.value.to_owned()),
             max_parallel,
+            reducer: reducer.is_some().then_some(SectionNo(1)),
+            allowance,
         };
-        // The `compile` module relies on this order: the body first, then the reducer.
-        let bodies = std::iter::once(body?).chain(reducer);
-        Some((mode, bodies.map(BranchSpec::unnamed).collect()))
+        let bodies = std::iter::once(body?).chain(reducer).collect();
+        Some(CompositeSpec {
+            sources,
+            ..CompositeSpec::new(mode, bodies)
+        })
     }
 
     /// The single-step section that reduces the lists of a map.
@@ -121,14 +121,18 @@ impl<'t> CompositeReader<'_, 't> {
         Some(BodySpec::Section(section))
     }
 
-    fn read_parallel(&self, report: &mut Report<'_>) -> Option<ModeAndBranches<'t>> {
+    fn read_parallel(&self, report: &mut Report<'_>) -> Option<CompositeSpec<'t>> {
         let max_parallel = self.max_parallel(report);
-        let branches = self.branches(report)?;
-        Some((ModeSpec::Parallel { max_parallel }, branches))
+        let (branches, bodies) = self.branches(report)?;
+        let mode = CompositeMode::Parallel {
+            branches,
+            max_parallel,
+        };
+        Some(CompositeSpec::new(mode, bodies))
     }
 
     /// A nested pipeline file.
-    fn read_file(&self, report: &mut Report<'_>) -> Option<ModeAndBranches<'t>> {
+    fn read_file(&self, report: &mut Report<'_>) -> Option<CompositeSpec<'t>> {
         let path = self.required("dag_definition", report)?.text(report)?;
         let arguments = self.arguments(report);
         let mut graph = nested_pipelines::compile(path, &self.defaults.caching, report)?;
@@ -138,15 +142,11 @@ impl<'t> CompositeReader<'_, 't> {
         for task in &mut graph.tasks {
             task.time_limit = min_time_limit(task.time_limit, limit);
         }
-        let body = BodySpec::File(Box::new(graph));
-        Some((
-            ModeSpec::Nested { arguments },
-            vec![BranchSpec::unnamed(body)],
-        ))
+        Some(nested(BodySpec::File(Box::new(graph)), arguments))
     }
 
     /// A section that is defined under `sections`, or generated by an earlier step.
-    fn read_section(&self, report: &mut Report<'_>) -> Option<ModeAndBranches<'t>> {
+    fn read_section(&self, report: &mut Report<'_>) -> Option<CompositeSpec<'t>> {
         match self.fields.get("from") {
             Some(from) => self.read_dynamic_section(from, report),
             None => self.read_named_section(report),
@@ -157,7 +157,7 @@ impl<'t> CompositeReader<'_, 't> {
         &self,
         from: Field<'t>,
         report: &mut Report<'_>,
-    ) -> Option<ModeAndBranches<'t>> {
+    ) -> Option<CompositeSpec<'t>> {
         let arguments = self.arguments(report);
         if let Some(name) = self.fields.get("use") {
             let message = "`use` and `from` cannot be combined";
@@ -169,27 +169,27 @@ impl<'t> CompositeReader<'_, 't> {
         }
 
         let parameter = read_parameter_name(from, report)?.value.to_owned();
-        // The section is compiled at run time, without this file or the configuration, so the
-        // graph must carry everything that it inherits.
-        let data_folder = report.configuration.data_folder.clone();
-        let secrets = self.defaults.secrets.clone();
-        let executor = report.configuration.executor_plugin().cloned();
-        let cache_defaults = self.defaults.caching.clone();
-        let mode = ModeSpec::Dynamic {
-            parameter,
-            has_calls: self.fields.boolean("calls", report).unwrap_or(false),
-            arguments,
-            data_folder,
-            secrets,
-            executor,
-            cache_defaults,
-            packages_file: report.packages_file.clone(),
-            conversion: self.defaults.conversion,
+        let mut defaults = SectionDefaults {
+            data_folder: report.configuration.data_folder.clone(),
+            secrets: self.defaults.secrets.clone(),
+            executor: report.configuration.executor_plugin().cloned(),
+            caching: self.defaults.caching.clone(),
+            ..SectionDefaults::default()
         };
-        Some((mode, Vec::new()))
+        defaults.values.conversion = self.defaults.conversion;
+        defaults.project.packages_file = report.packages_file.clone();
+
+        let mode = CompositeMode::Dynamic {
+            parameter,
+            arguments,
+            defaults,
+            has_calls: self.fields.boolean("calls", report).unwrap_or(false),
+            sections: Vec::new(),
+        };
+        Some(CompositeSpec::new(mode, Vec::new()))
     }
 
-    fn read_named_section(&self, report: &mut Report<'_>) -> Option<ModeAndBranches<'t>> {
+    fn read_named_section(&self, report: &mut Report<'_>) -> Option<CompositeSpec<'t>> {
         if let Some(calls) = self.fields.get("calls") {
             report
                 .error(
@@ -229,13 +229,10 @@ impl<'t> CompositeReader<'_, 't> {
             ..*self
         }
         .body(Field { key, value }, report)?;
-        Some((
-            ModeSpec::Nested { arguments },
-            vec![BranchSpec::unnamed(body)],
-        ))
+        Some(nested(body, arguments))
     }
 
-    fn read_conditional(&self, report: &mut Report<'_>) -> Option<ModeAndBranches<'t>> {
+    fn read_conditional(&self, report: &mut Report<'_>) -> Option<CompositeSpec<'t>> {
         let parameter = self
             .required("parameter", report)
             .and_then(|field| read_parameter_name(field, report));
@@ -245,26 +242,26 @@ impl<'t> CompositeReader<'_, 't> {
             .non_empty("default")
             .map(|field| self.body(field, report));
         let parameter = parameter?.value.to_owned();
-        let mut branches = branches?;
+        let (mut branches, mut bodies) = branches?;
         reject_ambiguous_branches(&branches, self.fields, report);
         let has_default = default.is_some();
         if let Some(body) = default {
-            branches.push(BranchSpec {
-                name: "default",
-                body: body?,
+            branches.push(Branch {
+                name: "default".to_owned(),
+                body: SectionNo(bodies.len() as u32),
             });
+            bodies.push(body?);
         }
 
-        Some((
-            ModeSpec::Conditional {
-                parameter,
-                has_default,
-            },
+        let mode = CompositeMode::Conditional {
+            parameter,
             branches,
-        ))
+            has_default,
+        };
+        Some(CompositeSpec::new(mode, bodies))
     }
 
-    fn read_loop(&self, report: &mut Report<'_>) -> Option<ModeAndBranches<'t>> {
+    fn read_loop(&self, report: &mut Report<'_>) -> Option<CompositeSpec<'t>> {
         let max = self
             .required("max_iterations", report)
             .and_then(|field| field.unsigned(1, LOOP_ITERATIONS_MAX.into(), report));
@@ -277,12 +274,13 @@ impl<'t> CompositeReader<'_, 't> {
         };
         let break_on = parameter("break_on");
         let index_as = parameter("index_as");
-        let mode = ModeSpec::Loop {
+        let mode = CompositeMode::Loop {
+            body: FIRST_BODY,
             max_iterations: max? as u32,
             break_on: break_on.map(|name| name.value.to_owned()),
             index_as: index_as.map(|name| name.value.to_owned()),
         };
-        Some((mode, vec![BranchSpec::unnamed(body?)]))
+        Some(CompositeSpec::new(mode, vec![body?]))
     }
 
     pub fn required(&self, key: &str, report: &mut Report<'_>) -> Option<Field<'t>> {
@@ -316,7 +314,7 @@ impl<'t> CompositeReader<'_, 't> {
         section.map(BodySpec::Section)
     }
 
-    fn branches(&self, report: &mut Report<'_>) -> Option<Vec<BranchSpec<'t>>> {
+    fn branches(&self, report: &mut Report<'_>) -> Option<(Vec<Branch>, Vec<BodySpec<'t>>)> {
         let field = self.required("branches", report)?;
         let map = field.map(report)?;
         if map.is_empty() {
@@ -325,7 +323,7 @@ impl<'t> CompositeReader<'_, 't> {
         }
 
         let mut branches = Vec::with_capacity(map.len());
-        let mut is_valid = true;
+        let mut bodies = Vec::with_capacity(map.len());
         for (name, value) in map.iter().filter(|(name, _)| !name.value.starts_with("x-")) {
             if check_step_name(name.value).is_err() {
                 let message = format!("invalid branch name `{}`", sanitize(name.value));
@@ -334,21 +332,27 @@ impl<'t> CompositeReader<'_, 't> {
                     .error(DiagnosticCode::StepName, name.span, message)
                     .help(help);
             }
-            match self.body(Field { key: name, value }, report) {
-                Some(body) => branches.push(BranchSpec {
-                    name: name.value,
-                    body,
-                }),
-                // Keep reading, to report the errors of the remaining branches.
-                None => is_valid = false,
-            }
+            branches.push(Branch {
+                name: name.value.to_owned(),
+                body: SectionNo(bodies.len() as u32),
+            });
+            // Keep reading after an invalid body, to report the errors of the remaining ones.
+            bodies.extend(self.body(Field { key: name, value }, report));
         }
-        is_valid.then_some(branches)
+        (bodies.len() == branches.len()).then_some((branches, bodies))
     }
 
     fn arguments(&self, report: &mut Report<'_>) -> Vec<StepArgument> {
         arguments::read(self.fields, report).unwrap_or_default()
     }
+}
+
+fn nested(body: BodySpec<'_>, arguments: Vec<StepArgument>) -> CompositeSpec<'_> {
+    let mode = CompositeMode::Nested {
+        body: FIRST_BODY,
+        arguments,
+    };
+    CompositeSpec::new(mode, vec![body])
 }
 
 pub(super) fn read_parameter_name<'t>(
@@ -360,11 +364,7 @@ pub(super) fn read_parameter_name<'t>(
 }
 
 /// Rejects two branches that match the same value, such as `True` and `true`.
-fn reject_ambiguous_branches(
-    branches: &[BranchSpec<'_>],
-    fields: &Fields<'_>,
-    report: &mut Report<'_>,
-) {
+fn reject_ambiguous_branches(branches: &[Branch], fields: &Fields<'_>, report: &mut Report<'_>) {
     // Only the mapping has the spans of the names. Its `x-` keys are not branches.
     let map = fields.get("branches").and_then(|field| field.map(report));
     let mut first_seen: HashMap<String, Spanned<&str>> = HashMap::new();

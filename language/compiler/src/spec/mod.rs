@@ -38,8 +38,8 @@ mod wait;
 
 pub(crate) use cache::command_expands;
 use dagmar_types::graph::{
-    CacheDefaults, FailureAllowance, Graph, MapItems, PassedVariables, PipelineSettings,
-    SecretSource, StepArgument, Task, ValueConversion, Wait,
+    CacheDefaults, Composite, CompositeMode, FailureAllowance, Graph, MapItems, PassedVariables,
+    PipelineSettings, SecretSource, StepArgument, Task, ValueConversion, Wait,
 };
 use dagmar_types::plugin::Plugin;
 use dagmar_types::time::Span;
@@ -120,17 +120,12 @@ pub(crate) enum StepKind<'t> {
 /// A step that contains sections.
 #[derive(Debug)]
 pub(crate) struct CompositeSpec<'t> {
-    pub(crate) mode: ModeSpec<'t>,
+    /// Its section numbers are indices into `bodies`, until `compile` has added those to the graph.
+    pub(crate) composite: Composite,
     /// In order of declaration.
-    pub(crate) branches: Vec<BranchSpec<'t>>,
-    pub(crate) fail_fast: bool,
-}
-
-#[derive(Debug)]
-pub(crate) struct BranchSpec<'t> {
-    /// Empty for a single unnamed branch.
-    pub(crate) name: &'t str,
-    pub(crate) body: BodySpec<'t>,
+    pub(crate) bodies: Vec<BodySpec<'t>>,
+    /// Where the parameters that a map reads are named.
+    pub(crate) sources: Vec<Spanned<&'t str>>,
 }
 
 #[derive(Debug)]
@@ -138,46 +133,6 @@ pub(crate) enum BodySpec<'t> {
     Section(SectionSpec<'t>),
     /// A nested pipeline file, already compiled.
     File(Box<Graph>),
-}
-
-/// The settings of each type of composite, except its branches.
-#[derive(Debug)]
-pub(crate) enum ModeSpec<'t> {
-    Map {
-        items: MapItems,
-        /// Where the parameters that the map reads are named.
-        sources: Vec<Spanned<&'t str>>,
-        allowance: Option<FailureAllowance>,
-        index_as: Option<String>,
-        max_parallel: Option<u32>,
-    },
-    Parallel {
-        max_parallel: Option<u32>,
-    },
-    Nested {
-        arguments: Vec<StepArgument>,
-    },
-    /// The only mode without a branch: a step generates the section.
-    Dynamic {
-        parameter: String,
-        has_calls: bool,
-        arguments: Vec<StepArgument>,
-        data_folder: Option<String>,
-        executor: Option<Plugin>,
-        secrets: SecretSource,
-        cache_defaults: CacheDefaults,
-        packages_file: Option<String>,
-        conversion: ValueConversion,
-    },
-    Conditional {
-        parameter: String,
-        has_default: bool,
-    },
-    Loop {
-        max_iterations: u32,
-        break_on: Option<String>,
-        index_as: Option<String>,
-    },
 }
 
 impl<'t> StepSpec<'t> {
@@ -213,9 +168,13 @@ impl<'t> StepSpec<'t> {
     }
 }
 
-impl<'t> BranchSpec<'t> {
-    fn unnamed(body: BodySpec<'t>) -> Self {
-        BranchSpec { name: "", body }
+impl<'t> CompositeSpec<'t> {
+    fn new(mode: CompositeMode, bodies: Vec<BodySpec<'t>>) -> Self {
+        CompositeSpec {
+            composite: Composite::new(mode),
+            bodies,
+            sources: Vec::new(),
+        }
     }
 }
 

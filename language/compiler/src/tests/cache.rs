@@ -7,7 +7,7 @@ use dagmar_types::time::Span;
 use dagmar_types::value::Value;
 
 use super::{graph, messages};
-use crate::{PipelineSource, SectionDefaults, compile_file, compile_section};
+use crate::{PipelineSource, compile_file, compile_section};
 
 /// Such as `a:cache b:trace c:-`.
 fn modes(graph: &Graph) -> String {
@@ -75,24 +75,18 @@ fn nested_files_and_generated_sections_inherit_the_settings() {
     assert_eq!(modes(&compiled.graph.unwrap()), "a:cache b:-");
 
     let outer = graph("cache: true\nsteps: {s: {type: section, from: plan}}");
-    let CompositeMode::Dynamic { cache_defaults, .. } = &outer.composites[0].mode else {
+    let CompositeMode::Dynamic { defaults, .. } = &outer.composites[0].mode else {
         panic!()
     };
     assert_eq!(
-        *cache_defaults,
+        defaults.caching,
         CacheDefaults {
             cache: Some(CachePolicy::default()),
             trace: false
         }
     );
 
-    let section = compile_section(
-        &Value::text(steps),
-        SectionDefaults {
-            cache_defaults: cache_defaults.clone(),
-            ..SectionDefaults::default()
-        },
-    );
+    let section = compile_section(&Value::text(steps), defaults.clone());
     assert_eq!(modes(&section.unwrap()), "a:cache b:-");
 }
 

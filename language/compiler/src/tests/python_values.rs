@@ -1,11 +1,13 @@
 //! Tests of which values come from Python code, and which of them maps iterate over.
 
-use dagmar_types::graph::{CompositeMode, Function, Graph, TaskCommand, ValueConversion};
+use dagmar_types::graph::{
+    CompositeMode, Function, Graph, SectionDefaults, TaskCommand, ValueConversion,
+};
 use dagmar_types::parameter_kind::ParameterKind;
 use dagmar_types::value::Value;
 
 use super::graph;
-use crate::{SectionDefaults, compile_section};
+use crate::compile_section;
 
 /// Compiles a pipeline in which `PY` stands for the keys of a function.
 fn compile(text: &str) -> Graph {
@@ -103,17 +105,14 @@ fn generated_sections_inherit_the_conversion_and_the_origins() {
     let generated = |top: &str| {
         let steps = "steps: {a: {PY, returns: [s]}, b: {needs: [a], type: section, from: s}}";
         let outer = compile(&format!("{top}\n{steps}\n"));
-        let CompositeMode::Dynamic { value_defaults, .. } = &outer.composites[0].mode else {
+        let CompositeMode::Dynamic { defaults, .. } = &outer.composites[0].mode else {
             panic!()
         };
         let text = Value::text("steps: {f: {command_type: python, command: a.b}}");
-        let (secrets, caching) = Default::default();
         compile_section(
             &text,
             SectionDefaults {
-                secrets,
-                cache_defaults: caching,
-                value_defaults: value_defaults.clone(),
+                values: defaults.values.clone(),
                 ..SectionDefaults::default()
             },
         )

@@ -12,7 +12,7 @@ use crate::graph::decode_error::{DecodeError, malformed};
 use crate::graph::{
     Branch, CacheDefaults, Composite, CompositeMode, Dimension, DimensionValues, DynamicSection,
     FailureAllowance, ItemFill, ItemSource, MapItems, PassedVariables, ProjectDefaults,
-    SectionRole, ValueConversion, ValueDefaults, wire,
+    SectionDefaults, SectionRole, ValueConversion, ValueDefaults, wire,
 };
 use crate::ids::{Digest, SectionNo};
 use crate::value::Value;
@@ -65,13 +65,7 @@ fn mode_to_wire(mode: &CompositeMode) -> wire::composite::Mode {
         CompositeMode::Dynamic {
             parameter,
             arguments,
-            data_folder,
-            secrets,
-            executor,
-            cache_defaults,
-            value_defaults,
-            pass_env,
-            project_defaults,
+            defaults,
             has_calls,
             sections,
         } => Mode::Dynamic(wire::Dynamic {
@@ -79,16 +73,16 @@ fn mode_to_wire(mode: &CompositeMode) -> wire::composite::Mode {
             parameter: parameter.clone(),
             arguments: arguments.iter().map(argument_to_wire).collect(),
             sections: sections.iter().map(dynamic_section_to_wire).collect(),
-            data_folder: data_folder.clone(),
-            executor: executor.as_ref().map(ToString::to_string),
-            secrets: secrets::source_to_wire(secrets),
-            cache: cache_defaults.cache.as_ref().map(cache_to_wire),
-            trace: cache_defaults.trace,
-            convert_values: value_defaults.conversion.to_key(),
-            python_values: value_defaults.python_values.clone(),
-            pass_env: pass_env.as_ref().map(PassedVariables::to_wire),
-            base_dir: project_defaults.base_dir.clone(),
-            packages_file: project_defaults.packages_file.clone(),
+            data_folder: defaults.data_folder.clone(),
+            executor: defaults.executor.as_ref().map(ToString::to_string),
+            secrets: secrets::source_to_wire(&defaults.secrets),
+            cache: defaults.caching.cache.as_ref().map(cache_to_wire),
+            trace: defaults.caching.trace,
+            convert_values: defaults.values.conversion.to_key(),
+            python_values: defaults.values.python_values.clone(),
+            pass_env: defaults.pass_env.as_ref().map(PassedVariables::to_wire),
+            base_dir: defaults.project.base_dir.clone(),
+            packages_file: defaults.project.packages_file.clone(),
         }),
         CompositeMode::Conditional {
             parameter,
@@ -175,34 +169,33 @@ fn map_from_wire(map: wire::Map) -> Result<CompositeMode, DecodeError> {
 }
 
 fn dynamic_from_wire(dynamic: wire::Dynamic) -> Result<CompositeMode, DecodeError> {
-    Ok(CompositeMode::Dynamic {
-        parameter: dynamic.parameter,
-        has_calls: dynamic.has_calls,
+    let secrets = dynamic.secrets.map(secrets::from_wire).transpose()?;
+    let defaults = SectionDefaults {
         data_folder: dynamic.data_folder,
-        cache_defaults: CacheDefaults {
+        secrets: secrets.unwrap_or_default().source,
+        executor: dynamic.executor.map(plugin_from_wire).transpose()?,
+        caching: CacheDefaults {
             cache: dynamic.cache.map(cache_from_wire),
             trace: dynamic.trace,
         },
-        value_defaults: ValueDefaults {
+        values: ValueDefaults {
             conversion: ValueConversion::from_key(dynamic.convert_values),
             python_values: dynamic.python_values,
         },
         pass_env: dynamic.pass_env.map(PassedVariables::from_wire),
-        project_defaults: ProjectDefaults {
+        project: ProjectDefaults {
             base_dir: dynamic.base_dir,
             packages_file: dynamic.packages_file,
         },
-        executor: dynamic.executor.map(plugin_from_wire).transpose()?,
-        secrets: {
-            let secrets = dynamic.secrets.map(secrets::from_wire).transpose()?;
-            secrets.unwrap_or_default().source
-        },
+    };
+
+    let sections = dynamic.sections.iter().map(dynamic_section_from_wire);
+    Ok(CompositeMode::Dynamic {
+        parameter: dynamic.parameter,
         arguments: arguments_from_wire(dynamic.arguments)?,
-        sections: dynamic
-            .sections
-            .iter()
-            .map(dynamic_section_from_wire)
-            .collect::<Result<_, _>>()?,
+        defaults,
+        has_calls: dynamic.has_calls,
+        sections: sections.collect::<Result<_, _>>()?,
     })
 }
 

@@ -389,25 +389,10 @@ fn evaluate_batch(
         DecisionKind::Items(request) => evaluator
             .run(&ListItems(request.clone()), blobs)
             .map(|list| vec![NodeDecision::Items(Payload::Inline(list.into_bytes()))]),
-        DecisionKind::Section {
-            value,
-            secrets,
-            data_folder,
-            executor,
-            cache_defaults,
-            value_defaults,
-            pass_env,
-            project_defaults,
-        } => {
+        DecisionKind::Section { value, defaults } => {
             let job = CompileSection {
                 value: value.clone(),
-                secrets: secrets.clone(),
-                data_folder: data_folder.clone(),
-                executor: executor.clone(),
-                cache_defaults: cache_defaults.as_ref().clone(),
-                value_defaults: value_defaults.clone(),
-                pass_env: pass_env.clone(),
-                project_defaults: project_defaults.clone(),
+                defaults: defaults.as_ref().clone(),
             };
             let graph = evaluator.run(&job, blobs);
             graph.map(|graph| vec![NodeDecision::Section(Payload::Inline(graph))])
@@ -527,13 +512,7 @@ mod tests {
         let items = ItemsRequest::new(&MapItems::of("large", "x"), |_| Some(large_value()));
         let section = DecisionKind::Section {
             value: large_value(),
-            secrets: SecretSource::default(),
-            data_folder: None,
-            executor: None,
-            cache_defaults: Box::default(),
-            value_defaults: Default::default(),
-            pass_env: None,
-            project_defaults: Default::default(),
+            defaults: Box::default(),
         };
         [
             condition("params.large == 1"),
