@@ -39,8 +39,7 @@ pub fn compile_section(value: &Value, defaults: SectionDefaults) -> Result<Graph
     let text = value
         .as_text()
         .unwrap_or_else(|| value.to_json().to_string());
-    let source = Source::new(SOURCE_NAME, &text);
-    let mut report = Report::new(&source);
+    let mut report = Report::new(SOURCE_NAME, &text);
     report.configuration = Arc::new(Configuration {
         executor: defaults.executor.map(Executor::Plugin),
         secrets: Some(defaults.secrets),
@@ -52,7 +51,7 @@ pub fn compile_section(value: &Value, defaults: SectionDefaults) -> Result<Graph
     report.value_defaults = defaults.values;
     report.inherited_variables = defaults.pass_env;
     report.packages_file = defaults.project.packages_file;
-    let compiled = compile_source(&source, report);
+    let compiled = compile_source(report);
     let Some(mut graph) = compiled.graph else {
         return Err(SectionError::Invalid(compiled.diagnostics));
     };

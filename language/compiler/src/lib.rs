@@ -75,8 +75,7 @@ pub struct Compilation {
 
 /// Compiles the text of a pipeline without reading other files. `source_name` is for messages.
 pub fn compile(source_name: &str, text: &str) -> Compilation {
-    let source = Source::new(source_name, text);
-    compile_source(&source, Report::new(&source))
+    compile_source(Report::new(source_name, text))
 }
 
 /// Compiles the text of the file at `path` together with its nested pipelines. Warns about steps
@@ -105,8 +104,7 @@ fn compile_file_with(
     cache_defaults: CacheDefaults,
     project: &SourceProject,
 ) -> Compilation {
-    let source = Source::new(path, text);
-    let mut report = Report::new(&source);
+    let mut report = Report::new(path, text);
     report.cache_defaults = cache_defaults;
     report.capacity = capacity;
     // Under a plugin or in an export, the project's packages are not installed: the plugin or the
@@ -119,12 +117,12 @@ fn compile_file_with(
         path,
         project.path_to_base(),
     ));
-    compile_source(&source, report)
+    compile_source(report)
 }
 
 /// Compiles an outermost text in the context that the caller has set in `report`.
-fn compile_source(source: &Source<'_>, mut report: Report<'_>) -> Compilation {
-    let compiled = compile_into(source, &mut report);
+fn compile_source(mut report: Report<'_>) -> Compilation {
+    let compiled = compile_into(&mut report);
     let is_valid = !report.has_errors();
     let (graph, declarations) = match compiled {
         None => (None, None),
@@ -162,8 +160,7 @@ pub fn lint(source_name: &str, text: &str) -> Diagnostics {
 pub fn is_pipeline(text: &str) -> bool {
     const KEYS: [&str; 2] = ["steps", "dag"];
 
-    let source = Source::new("", text);
-    let mut report = Report::new(&source);
+    let mut report = Report::new("", text);
     let tree = yaml::load(text, &mut report);
     if report.has_errors() {
         // A pipeline with a syntax error must be reported, but not the template of another tool.
@@ -187,12 +184,12 @@ struct CompiledFile {
 
 /// Runs the stages on one text, which may be a nested file. The graph is only valid if `report` has
 /// no errors afterwards.
-fn compile_into(source: &Source<'_>, report: &mut Report<'_>) -> Option<CompiledFile> {
-    if source.text.len() > PIPELINE_FILE_BYTES_MAX {
+fn compile_into(report: &mut Report<'_>) -> Option<CompiledFile> {
+    if report.source.text.len() > PIPELINE_FILE_BYTES_MAX {
         report.nested = file::too_large();
         return None;
     }
-    let Some(tree) = yaml::load(source.text, report) else {
+    let Some(tree) = yaml::load(report.source.text, report) else {
         if !report.has_errors() {
             spec::report_empty(report);
         }

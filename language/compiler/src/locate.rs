@@ -32,8 +32,7 @@ impl PipelineElement {
     /// The location of the name in a pipeline file. For a step of a nested file, that of the
     /// enclosing composite.
     pub fn location(&self, file: &str, text: &str) -> Option<SourceLocation> {
-        let source = Source::new(file, text);
-        let mut report = Report::new(&source);
+        let mut report = Report::new(file, text);
         let tree = yaml::load(text, &mut report)?;
         self.span(tree.root()).map(|span| report.location_of(span))
     }

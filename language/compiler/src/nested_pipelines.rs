@@ -92,21 +92,11 @@ pub(crate) fn compile(
 
     let file_name = path.display().to_string();
     stack.files.push(path);
-    let source = Source::new(&file_name, &text);
     report
         .nested_files
         .insert(file_name.clone(), Digest::of(text.as_bytes()));
-    compile_with_own_report(&source, stack, cache_defaults, report)
-}
 
-/// Compiles a nested file in the context of the including one, and adds its diagnostics to `report`.
-fn compile_with_own_report(
-    source: &Source<'_>,
-    stack: FileStack,
-    cache_defaults: &CacheDefaults,
-    report: &mut Report<'_>,
-) -> Option<Graph> {
-    let mut nested = Report::new(source);
+    let mut nested = Report::new(&file_name, &text);
     nested.capacity = report.capacity.clone();
     nested.files = Some(stack);
     nested.cache_defaults = cache_defaults.clone();
@@ -116,7 +106,7 @@ fn compile_with_own_report(
     // exponentially.
     nested.step_budget = report.step_budget;
 
-    let compiled = crate::compile_into(source, &mut nested);
+    let compiled = crate::compile_into(&mut nested);
 
     report.step_budget = nested.step_budget;
     report.nested_files.append(&mut nested.nested_files);

@@ -36,13 +36,13 @@ pub struct Spanned<T> {
 }
 
 /// A named text with a lazily built line index.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct Source<'a> {
     name: &'a str,
     pub(crate) text: &'a str,
     line_starts: OnceCell<Vec<u32>>,
-    /// The offset and column of the last lookup. A file can be a single line of 64 MiB, in which
-    /// counting every column from the start of the line would be too slow.
+    /// The offset and the column, from 0, of the last lookup. A file can be a single line of 64 MiB,
+    /// in which counting every column from the start of the line would be too slow.
     last_lookup: Cell<(usize, usize)>,
 }
 
@@ -51,8 +51,7 @@ impl<'a> Source<'a> {
         Source {
             name,
             text,
-            line_starts: OnceCell::new(),
-            last_lookup: Cell::new((0, 1)),
+            ..Source::default()
         }
     }
 
@@ -66,13 +65,13 @@ impl<'a> Source<'a> {
         let (from, from_column) = if (start..=offset).contains(&last_offset) {
             (last_offset, last_column)
         } else {
-            (start, 1)
+            (start, 0)
         };
 
         let between = self.text.get(from..offset).unwrap_or_default();
         let column = from_column + between.chars().count();
         self.last_lookup.set((offset, column));
-        (line, column)
+        (line, column + 1)
     }
 
     pub fn location_of(&self, span: SourceSpan) -> SourceLocation {

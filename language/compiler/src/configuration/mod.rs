@@ -161,8 +161,7 @@ pub fn read_configuration(
     let mut configuration = Configuration::default();
     let mut diagnostics = Diagnostics::default();
     for (name, text) in files {
-        let source = Source::new(name, text);
-        let mut report = Report::new(&source);
+        let mut report = Report::new(name, text);
         services::read(text, variables, &mut configuration, &mut report);
         diagnostics = diagnostics.merge(report.finish());
     }

@@ -63,8 +63,8 @@ struct Excerpt {
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Mark {
     range: std::ops::Range<usize>,
+    /// None for the primary mark.
     label: Option<String>,
-    is_primary: bool,
 }
 
 /// All diagnostics: errors first, then warnings, each in the order of the text.
@@ -99,8 +99,7 @@ impl Diagnostics {
 
     /// An error about a file as a whole.
     pub fn file_error(code: DiagnosticCode, message: String, help: Option<String>) -> Self {
-        let source = Source::new("", "");
-        let mut report = Report::new(&source);
+        let mut report = Report::new("", "");
         report.error(code, None, message).help_if(help);
         report.finish()
     }
@@ -134,7 +133,7 @@ struct PendingDiagnostic {
     code: DiagnosticCode,
     message: String,
     span: Option<SourceSpan>,
-    notes: Vec<(SourceSpan, String)>,
+    notes: Vec<LabeledSpan>,
     help: Option<String>,
 }
 
@@ -147,7 +146,7 @@ pub(crate) struct DiagnosticBuilder<'r, 'a> {
 impl DiagnosticBuilder<'_, '_> {
     /// Adds a labelled secondary span.
     pub fn note(&mut self, span: SourceSpan, label: impl Into<String>) -> &mut Self {
-        self.pending.notes.push((span, label.into()));
+        self.pending.notes.push((span, Some(label.into())));
         self
     }
 
@@ -168,9 +167,9 @@ impl Drop for DiagnosticBuilder<'_, '_> {
 }
 
 /// Collects the diagnostics of one text.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct Report<'a> {
-    pub(crate) source: &'a Source<'a>,
+    pub(crate) source: Source<'a>,
     /// The resources of the worker that will run the pipeline, if there is only one.
     pub(crate) capacity: Option<LocalCapacity>,
     /// The stack of files being compiled; None if nested files are not allowed.
@@ -212,27 +211,11 @@ pub(crate) struct Report<'a> {
 }
 
 impl<'a> Report<'a> {
-    pub fn new(source: &'a Source<'a>) -> Self {
+    pub fn new(name: &'a str, text: &'a str) -> Self {
         Report {
-            source,
-            capacity: None,
-            files: None,
-            is_dynamic: false,
-            lacks_edges: false,
-            configuration: Arc::default(),
-            cache_defaults: CacheDefaults::default(),
-            value_defaults: ValueDefaults::default(),
-            inherited_variables: None,
-            passed_names: SortedMap::new(),
-            packages_file: None,
+            source: Source::new(name, text),
             step_budget: PIPELINE_STEPS_MAX,
-            origins: Origins::default(),
-            nested: Diagnostics::default(),
-            nested_files: SortedMap::new(),
-            implicit_requests: SortedMap::new(),
-            diagnostics: Vec::new(),
-            omitted: [0; 2],
-            seen: HashSet::new(),
+            ..Report::default()
         }
     }
 
@@ -243,14 +226,11 @@ impl<'a> Report<'a> {
         span: impl Into<Option<SourceSpan>>,
         message: impl Into<String>,
     ) -> DiagnosticBuilder<'_, 'a> {
-        let severity = Severity::Error;
-        let span = span.into();
-        let message = message.into();
         let pending = PendingDiagnostic {
-            severity,
+            severity: Severity::Error,
             code,
-            message,
-            span,
+            message: message.into(),
+            span: span.into(),
             notes: Vec::new(),
             help: None,
         };
@@ -285,17 +265,8 @@ impl<'a> Report<'a> {
             return;
         }
 
-        let mut marks = Vec::new();
-        if let Some(span) = pending.span {
-            marks.push(LabeledSpan::primary(span));
-        }
-        for (span, label) in &pending.notes {
-            marks.push(LabeledSpan {
-                span: *span,
-                label: Some(label.clone()),
-                is_primary: false,
-            });
-        }
+        let mut marks = Vec::from_iter(pending.span.map(|span| (span, None)));
+        marks.extend_from_slice(&pending.notes);
         let (location, excerpts) = self.locate(pending.span, marks);
         let diagnostic = Diagnostic {
             severity: pending.severity,
@@ -321,9 +292,9 @@ impl<'a> Report<'a> {
         span: Option<SourceSpan>,
         marks: Vec<LabeledSpan>,
     ) -> (Option<SourceLocation>, Vec<Excerpt>) {
-        let Some(origin) = span.and_then(|span| self.origins.find(self.source, span)) else {
+        let Some(origin) = span.and_then(|span| self.origins.find(&self.source, span)) else {
             let location = span.map(|span| self.source.location_of(span));
-            return (location, excerpts(self.source, marks));
+            return (location, excerpts(&self.source, marks));
         };
 
         // Without a file stack, the text may be untrusted input to a coordinator, which must not
@@ -343,10 +314,7 @@ impl<'a> Report<'a> {
             line: origin.line,
             column: indent + 1,
         };
-        (
-            Some(location),
-            excerpts(&program, vec![LabeledSpan::primary(statement)]),
-        )
+        (Some(location), excerpts(&program, vec![(statement, None)]))
     }
 
     /// Charges steps to the budget; false if it is exhausted.
@@ -386,37 +354,24 @@ impl<'a> Report<'a> {
     }
 }
 
-struct LabeledSpan {
-    span: SourceSpan,
-    label: Option<String>,
-    is_primary: bool,
-}
-
-impl LabeledSpan {
-    fn primary(span: SourceSpan) -> Self {
-        LabeledSpan {
-            span,
-            label: None,
-            is_primary: true,
-        }
-    }
-}
+/// A span to mark, with its label. Only the primary span has none.
+type LabeledSpan = (SourceSpan, Option<String>);
 
 /// Copies the lines around the marks. Marks close to each other share an excerpt.
 fn excerpts(source: &Source<'_>, marks: Vec<LabeledSpan>) -> Vec<Excerpt> {
     let mut all: Vec<Excerpt> = Vec::new();
-    for mark in marks {
-        let line = source.line_of(mark.span.start);
+    for (span, label) in marks {
+        let line = source.line_of(span.start);
         if source.line_range(line).len() > EXCERPT_LINE_BYTES_MAX {
             continue;
         }
 
         if let Some(excerpt) = all.iter_mut().find(|excerpt| excerpt.is_near(line)) {
             excerpt.extend_to(source, line);
-            excerpt.add_mark(source, mark);
+            excerpt.add_mark(source, span, label);
         } else {
             let mut excerpt = Excerpt::of_line(source, line);
-            excerpt.add_mark(source, mark);
+            excerpt.add_mark(source, span, label);
             all.push(excerpt);
         }
     }
@@ -456,15 +411,14 @@ impl Excerpt {
 
     /// Marks a span that starts within the excerpt. Only its first line is marked, so that an error
     /// in a long mapping points at the start of the mapping.
-    fn add_mark(&mut self, source: &Source<'_>, mark: LabeledSpan) {
-        let line_end = source.line_range(source.line_of(mark.span.start)).end;
-        let start = (mark.span.start as usize).min(line_end);
-        let end = (mark.span.end as usize).clamp(start, line_end);
+    fn add_mark(&mut self, source: &Source<'_>, span: SourceSpan, label: Option<String>) {
+        let line_end = source.line_range(source.line_of(span.start)).end;
+        let start = (span.start as usize).min(line_end);
+        let end = (span.end as usize).clamp(start, line_end);
         let excerpt_start = source.line_range(self.first_line).start;
         self.marks.push(Mark {
             range: start - excerpt_start..end - excerpt_start,
-            label: mark.label,
-            is_primary: mark.is_primary,
+            label,
         });
     }
 }
@@ -484,8 +438,7 @@ mod tests {
 
     #[test]
     fn diagnostics_beyond_the_limit_are_counted() {
-        let source = Source::new("f", "a\n");
-        let mut report = Report::new(&source);
+        let mut report = Report::new("f", "a\n");
         for index in 0..DIAGNOSTICS_MAX + 5 {
             report.error(
                 DiagnosticCode::Syntax,

@@ -102,7 +102,7 @@ impl Diagnostic {
                     .line_start(excerpt.first_line)
                     .path(escape_invisible(&location.file));
                 for mark in &excerpt.marks {
-                    let kind = if mark.is_primary {
+                    let kind = if mark.label.is_none() {
                         AnnotationKind::Primary
                     } else {
                         AnnotationKind::Context

@@ -82,8 +82,7 @@ pub(crate) fn given_values(sources: &ParameterSources<'_>) -> SortedMap<String, 
 }
 
 fn from_file(file: &str, text: &str) -> Option<SortedMap<String, GivenValue>> {
-    let source = Source::new(file, text);
-    let mut report = Report::new(&source);
+    let mut report = Report::new(file, text);
     let tree = yaml::load(text, &mut report)?;
 
     // Prefer the JSON reading if the file is JSON: there `1e5` is a number, in YAML a string.

@@ -85,8 +85,7 @@ pub fn initial_values(
 ) -> InitialParameters {
     let declared = &DeclarationIndex::new(declarations, inputs);
     let (file_name, file_text) = inputs.file.unwrap_or_default();
-    let source = Source::new(file_name, file_text);
-    let mut report = Report::new(&source);
+    let mut report = Report::new(file_name, file_text);
 
     let mut values: SortedMap<Arc<str>, Value> = SortedMap::new();
     for parameter in &declarations.parameters {
@@ -96,7 +95,7 @@ pub fn initial_values(
     }
 
     if inputs.file.is_some() {
-        sources::from_file(&source, declared, &mut values, &mut report);
+        sources::from_file(file_text, declared, &mut values, &mut report);
     }
 
     sources::from_earlier_run(inputs.inherited, declared, &mut values, &mut report);

@@ -26,12 +26,12 @@ type Values = SortedMap<Arc<str>, Value>;
 
 /// Reads a mapping from names to values, in YAML or JSON.
 pub(super) fn from_file(
-    source: &Source<'_>,
+    text: &str,
     declared: &DeclarationIndex<'_>,
     values: &mut Values,
     report: &mut Report<'_>,
 ) {
-    let Some(tree) = yaml::load(source.text, report) else {
+    let Some(tree) = yaml::load(text, report) else {
         return;
     };
     let root = tree.root();
@@ -49,7 +49,7 @@ pub(super) fn from_file(
     };
 
     // Prefer the JSON reading if the file is JSON: there `1e5` is a number, in YAML a string.
-    let json: Map<String, Json> = serde_json::from_str(source.text).unwrap_or_default();
+    let json: Map<String, Json> = serde_json::from_str(text).unwrap_or_default();
     for (name, value) in map.iter() {
         if !parameter::is_name(name.value) {
             let message = format!("invalid parameter name `{}`", sanitize(name.value));

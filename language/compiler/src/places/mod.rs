@@ -298,12 +298,11 @@ impl Unsupported {
 impl PlaceFindings {
     /// The refusals as errors that point into `text`, the content of the pipeline's `file`.
     pub fn errors(&self, place: Place<'_>, file: &str, text: &str) -> Diagnostics {
-        let source = Source::new(file, text);
         // The findings of the parser were reported when the pipeline was compiled.
-        let mut parsing = Report::new(&source);
+        let mut parsing = Report::new(file, text);
         let tree = yaml::load(text, &mut parsing);
 
-        let mut report = Report::new(&source);
+        let mut report = Report::new(file, text);
         report.origins = parsing.origins;
         for refused in &self.refused {
             let span = tree

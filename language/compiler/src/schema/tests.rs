@@ -128,8 +128,7 @@ fn properties(
 }
 
 fn check(text: &str) -> Option<String> {
-    let source = Source::new("p.yaml", text);
-    let mut report = Report::new(&source);
+    let mut report = Report::new("p.yaml", text);
     let tree = yaml::load(text, &mut report).expect("valid YAML");
     let value = yaml::to_value(tree.root(), &mut report)
         .expect("a JSON value")

@@ -370,8 +370,7 @@ mod tests {
             import_as,
             ..Notebook::default()
         };
-        let source = Source::new("p.yaml", "");
-        let mut report = Report::new(&source);
+        let mut report = Report::new("p.yaml", "");
         report.files = Some(FileStack::of("p.yaml", PathBuf::new()));
         let function = Function::Process(TaskCommand::Notebook(notebook));
         let requests = read(&function, &defaults, &mut report);
@@ -397,8 +396,7 @@ mod tests {
             import_as: defaults.import_as.clone(),
             ..Notebook::default()
         }));
-        let source = Source::new("p.yaml", "");
-        let mut report = Report::new(&source);
+        let mut report = Report::new("p.yaml", "");
         report.files = Some(FileStack::of("p.yaml", PathBuf::new()));
 
         for name in ["A", "B"] {

@@ -164,10 +164,9 @@ fn exponential_section_expansion_is_bounded() {
         text += &format!("  s{level}: {{steps: {{a: {inner}, b: {inner}}}}}\n");
     }
     text += "steps: {all: {type: section, use: s39}}\n";
-    let source = Source::new("p.yaml", &text);
-    let mut report = Report::new(&source);
+    let mut report = Report::new("p.yaml", &text);
     report.step_budget = 1_000;
-    compile_into(&source, &mut report);
+    compile_into(&mut report);
     let found = report.finish().render(false);
     assert!(found.contains("E0107"), "{found}");
 }

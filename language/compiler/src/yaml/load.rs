@@ -501,8 +501,7 @@ mod tests {
     use crate::yaml::scalar::to_value;
 
     fn read(text: &str, max_nodes: u64) -> (Option<String>, Vec<String>) {
-        let source = Source::new("f", text);
-        let mut report = Report::new(&source);
+        let mut report = Report::new("f", text);
         let tree = load_with_limit(text, max_nodes, &mut report);
         let value = tree
             .as_ref()
