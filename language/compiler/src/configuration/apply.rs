@@ -170,11 +170,7 @@ pub(super) fn selected_override<'a, T>(
     overrides: &'a SortedMap<String, T>,
     report: &mut Report<'_>,
 ) -> Option<(&'a String, &'a T)> {
-    let (key, value) = match field?.value.view() {
-        View::Map(map) => map.get(executor)?,
-        _ => return None,
-    };
-    let choice = Field { key, value }.text(report)?;
+    let choice = field?.value.as_map()?.field(executor)?.text(report)?;
     let found = overrides.get_key_value(choice.value);
     if found.is_none() {
         let message = format!(

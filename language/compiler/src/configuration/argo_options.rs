@@ -108,7 +108,7 @@ pub(super) fn read(service: &Service<'_>, report: &mut Report<'_>) -> Option<Arg
         return None;
     };
 
-    let mut text = |name: &str| Some(get(name)?.text(report)?.value.to_owned());
+    let mut text = |name: &str| get(name)?.string(report);
     // runnable's `generateName` ends with a dash, which Kubernetes names must not.
     let name = text("name").map(|name| name.trim_end_matches('-').to_owned());
     let store = text("store");
@@ -137,7 +137,7 @@ pub(super) fn read(service: &Service<'_>, report: &mut Report<'_>) -> Option<Arg
         .into_iter()
         .map(|[name, path]| (name, path))
         .collect();
-    let image = image.text(report)?.value.to_owned();
+    let image = image.string(report)?;
     Some(ArgoSettings {
         image,
         dagmar_image,
@@ -160,12 +160,12 @@ fn read_overrides(
     report: &mut Report<'_>,
 ) -> SortedMap<String, Override> {
     let mut overrides = SortedMap::new();
-    let Some(map) = field.and_then(|field| field.map(report)) else {
-        return overrides;
-    };
-    for (key, value) in map.iter() {
-        if let Some(settings) = read_override(Field { key, value }, report) {
-            overrides.insert(key.value.to_owned(), settings);
+    for entry in field
+        .and_then(|field| field.entries(report))
+        .unwrap_or_default()
+    {
+        if let Some(settings) = read_override(entry, report) {
+            overrides.insert(entry.key.value.to_owned(), settings);
         }
     }
     overrides
@@ -209,11 +209,11 @@ fn read_rows<const N: usize>(
     keys: key_tables::Keys,
     report: &mut Report<'_>,
 ) -> Vec<[String; N]> {
-    let Some((field, list)) = field.and_then(|field| Some((field, field.list(report)?))) else {
-        return Vec::new();
-    };
-    list.iter()
-        .filter_map(|value| read_row(Field { value, ..field }, keys, report))
+    let entries = field
+        .map_or_else(Vec::new, |field| field.elements(report))
+        .into_iter();
+    entries
+        .filter_map(|entry| read_row(entry, keys, report))
         .collect()
 }
 
@@ -230,7 +230,7 @@ fn read_row<const N: usize>(
             report.error(DiagnosticCode::MissingKey, entry.span(), message);
             return None;
         };
-        texts.push(found.text(report)?.value.to_owned());
+        texts.push(found.string(report)?);
     }
     texts.try_into().ok()
 }

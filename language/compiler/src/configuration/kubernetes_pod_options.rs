@@ -55,15 +55,9 @@ pub(super) fn read(field: Field<'_>, report: &mut Report<'_>) -> Option<Json> {
         "labels" | "annotations" | "node_selector" => read_labels(field, report),
         "resources" => read_mapping(field, read_resources_entry, report),
         "tolerations" => {
-            let entries = field.list(report)?.iter().map(|value| Field {
-                key: field.key,
-                value,
-            });
-            Some(
-                entries
-                    .filter_map(|entry| read_mapping(entry, read_toleration_entry, report))
-                    .collect(),
-            )
+            let entries = field.elements(report).into_iter();
+            let read = |entry| read_mapping(entry, read_toleration_entry, report);
+            Some(entries.filter_map(read).collect())
         }
         _ => read_text(field, report),
     }

@@ -135,8 +135,8 @@ fn find_services<'t>(root: Yaml<'t>, report: &mut Report<'_>) -> Option<Map<'t>>
     };
 
     // `magnus-config.yaml` has its services under this key.
-    match map.get("defaults") {
-        Some((key, value)) => Field { key, value }.map(report),
+    match map.field("defaults") {
+        Some(defaults) => defaults.map(report),
         None => Some(map),
     }
 }
@@ -308,7 +308,7 @@ fn read_patch(field: Field<'_>, report: &mut Report<'_>) -> Option<Patch> {
 
     let command = match command.value.view() {
         View::List(_) => PatchCommand::Argv(command.texts(report)?),
-        _ => PatchCommand::Text(command.text(report)?.value.to_owned()),
+        _ => PatchCommand::Text(command.string(report)?),
     };
     let returns = fields
         .get("returns")
@@ -407,11 +407,8 @@ fn read_database(service: &Service<'_>, report: &mut Report<'_>) -> Option<Servi
             if schemes.iter().any(|scheme| url.value.starts_with(scheme)) {
                 return Some(ServiceAddress::Url(url.value.to_owned()));
             }
-            let message = format!("invalid database URL `{}`", sanitize(url.value));
             let help = "use `url: sqlite:runs.db` or `url: postgres://HOST/NAME`";
-            report
-                .error(DiagnosticCode::Service, url.span, message)
-                .help(help);
+            report.invalid(DiagnosticCode::Service, "database URL", url, help);
             None
         }
         (None, None) => {
@@ -429,8 +426,7 @@ fn read_database(service: &Service<'_>, report: &mut Report<'_>) -> Option<Servi
 /// Reads the base directory of catalog patterns.
 fn read_data_folder(service: &Service<'_>, report: &mut Report<'_>) -> Option<String> {
     let options = service.options?.map(report)?;
-    let (key, value) = options.get("compute_data_folder")?;
-    read_location(Field { key, value }, report)
+    read_location(options.field("compute_data_folder")?, report)
 }
 
 /// Reads an experiment tracker; None for one that does nothing.
@@ -549,10 +545,8 @@ fn check_http_url(url: Spanned<&str>, service: &str, report: &mut Report<'_>) ->
         return Some(url.value.to_owned());
     };
 
-    let message = format!("invalid {service} URL `{}`", sanitize(url.value));
-    report
-        .error(DiagnosticCode::Service, url.span, message)
-        .help(help);
+    let what = format!("{service} URL");
+    report.invalid(DiagnosticCode::Service, &what, url, &help);
     None
 }
 

@@ -39,19 +39,19 @@ pub(super) fn read(
             report.error(DiagnosticCode::MissingKey, service.kind.span, message);
             return None;
         };
-        Some(field.text(report)?.value.to_owned())
+        field.string(report)
     };
     let cluster = required_text("cluster");
     let task_definition = required_text("task_definition");
 
     let mut text_or = |name: &str, default: &str| match get(name) {
-        Some(field) => Some(field.text(report)?.value.to_owned()),
+        Some(field) => field.string(report),
         None => Some(default.to_owned()),
     };
     let container = text_or("container", "dagmar")?;
     let launch_type = text_or("launch_type", "FARGATE")?;
     let output_file = text_or("output_file", "state-machine.json")?;
-    let store = get("store").and_then(|field| Some(field.text(report)?.value.to_owned()));
+    let store = get("store").and_then(|field| field.string(report));
     let delivery_timeout = get("delivery_timeout").and_then(|field| field.duration(report));
     let mut network = JsonMap::new();
     if let Some(subnets) = get("subnets").and_then(|field| field.texts(report)) {

@@ -22,7 +22,7 @@ use source_map::Origins;
 
 use crate::configuration::Configuration;
 use crate::nested_pipelines::FileStack;
-use crate::source::{Source, SourceLocation, SourceSpan};
+use crate::source::{Source, SourceLocation, SourceSpan, Spanned};
 use crate::spec::magnus_requests::{ImplicitRequests, ScanInputs};
 
 /// The maximum number of diagnostics for one text; further ones are only counted.
@@ -249,6 +249,12 @@ impl<'a> Report<'a> {
         let mut builder = self.error(code, span, message);
         builder.pending.severity = Severity::Warning;
         builder
+    }
+
+    /// Reports a text that is not a valid `what`, such as an `image name`.
+    pub fn invalid(&mut self, code: DiagnosticCode, what: &str, text: Spanned<&str>, help: &str) {
+        let message = format!("invalid {what} `{}`", sanitize(text.value));
+        self.error(code, text.span, message).help(help);
     }
 
     fn emit(&mut self, pending: &PendingDiagnostic) {

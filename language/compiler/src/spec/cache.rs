@@ -131,14 +131,7 @@ fn read_policy(
 }
 
 fn read_ignored_paths(field: Field<'_>, patterns: &mut Vec<String>, report: &mut Report<'_>) {
-    let Some(list) = field.list(report) else {
-        return;
-    };
-    for value in list.iter() {
-        let item = Field { value, ..field };
-        let Some(pattern) = item.text(report) else {
-            continue;
-        };
+    for pattern in field.text_elements(report) {
         match IgnoredPaths::validate(pattern.value) {
             Ok(()) => patterns.push(pattern.value.to_owned()),
             Err(error) => {
@@ -163,22 +156,12 @@ fn read_ignored_paths(field: Field<'_>, patterns: &mut Vec<String>, report: &mut
 }
 
 fn read_ignored_variables(field: Field<'_>, patterns: &mut Vec<String>, report: &mut Report<'_>) {
-    let Some(list) = field.list(report) else {
-        return;
-    };
-    for value in list.iter() {
-        let item = Field { value, ..field };
-        let Some(pattern) = item.text(report) else {
-            continue;
-        };
+    for pattern in field.text_elements(report) {
         if CachePolicy::is_variable_pattern(pattern.value) {
             patterns.push(pattern.value.to_owned());
         } else {
-            let message = format!("invalid variable name `{}`", sanitize(pattern.value));
             let help = "for example, `BUILD_ID` or `CI_*`";
-            report
-                .error(DiagnosticCode::Variable, pattern.span, message)
-                .help(help);
+            report.invalid(DiagnosticCode::Variable, "variable name", pattern, help);
         }
     }
 

@@ -86,13 +86,7 @@ fn read_patterns(field: Field<'_>, base_dir: Option<&str>, report: &mut Report<'
         return Vec::new();
     }
 
-    let Some(list) = field.list(report) else {
-        return Vec::new();
-    };
-    let items = list.iter().map(|value| Field {
-        key: field.key,
-        value,
-    });
+    let items = field.elements(report).into_iter();
     let patterns: Vec<_> = items
         .filter_map(|item| read_pattern(item, base_dir, report))
         .collect();

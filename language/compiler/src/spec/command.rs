@@ -126,10 +126,8 @@ fn read_type(field: Field<'_>, report: &mut Report<'_>) -> Option<CommandType> {
 
 /// Whether the command looks like `package.module.function` rather than a program.
 fn is_function_path(field: Field<'_>) -> bool {
-    let View::Scalar(scalar) = field.value.view() else {
-        return false;
-    };
-    PythonFunction::is_path(scalar.text.trim())
+    let scalar = field.value.as_scalar();
+    scalar.is_some_and(|scalar| PythonFunction::is_path(scalar.text.trim()))
 }
 
 /// Reads the function that reduces the lists of a map.

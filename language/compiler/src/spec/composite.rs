@@ -284,16 +284,9 @@ impl<'t> CompositeReader<'_, 't> {
     }
 
     pub fn required(&self, key: &str, report: &mut Report<'_>) -> Option<Field<'t>> {
-        let field = self.fields.get(key);
-        if field.is_none() {
-            let kind = self.kind;
-            let name = sanitize(self.name.value);
-            let message = format!("{kind} step `{name}` is missing `{key}`");
-            if !self.fields.has_misspelling_of(key) {
-                report.error(DiagnosticCode::MissingKey, self.name.span, message);
-            }
-        }
-        field
+        let owner = format!("{} step `{}`", self.kind, sanitize(self.name.value));
+        let span = self.name.span;
+        self.fields.required(key, &owner, span, None, report)
     }
 
     fn max_parallel(&self, report: &mut Report<'_>) -> Option<u32> {
@@ -326,11 +319,8 @@ impl<'t> CompositeReader<'_, 't> {
         let mut bodies = Vec::with_capacity(map.len());
         for (name, value) in map.iter().filter(|(name, _)| !name.value.starts_with("x-")) {
             if check_step_name(name.value).is_err() {
-                let message = format!("invalid branch name `{}`", sanitize(name.value));
                 let help = "branch names cannot contain `.`, `%` or control characters";
-                report
-                    .error(DiagnosticCode::StepName, name.span, message)
-                    .help(help);
+                report.invalid(DiagnosticCode::StepName, "branch name", name, help);
             }
             branches.push(Branch {
                 name: name.value.to_owned(),

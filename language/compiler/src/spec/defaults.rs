@@ -114,10 +114,7 @@ impl Defaults<'_> {
             read_warm(field, &mut merged, report);
         }
 
-        if let Some(converts) = fields
-            .get("convert_values")
-            .and_then(|field| field.boolean(report))
-        {
+        if let Some(converts) = fields.boolean("convert_values", report) {
             merged.conversion = ValueConversion::from_key(Some(converts));
         }
 
@@ -207,11 +204,8 @@ fn is_turned_off(field: Field<'_>) -> bool {
 
 pub(super) fn read_mounts(field: Field<'_>, report: &mut Report<'_>) -> Vec<String> {
     let mut names = Vec::new();
-    let Some(list) = field.list(report) else {
-        return names;
-    };
-    for value in list.iter() {
-        names.extend(read_host_defined_name(Field { value, ..field }, report));
+    for element in field.elements(report) {
+        names.extend(read_host_defined_name(element, report));
     }
     names.sort();
     names.dedup();
@@ -252,11 +246,8 @@ fn read_image(field: Field<'_>, report: &mut Report<'_>) -> Option<String> {
 
     let image = field.text(report)?;
     if !is_image(image.value) {
-        let message = format!("invalid image name `{}`", sanitize(image.value));
         let help = "for example, `python:3.12-slim` or `registry.example.com/team/tool:4`";
-        report
-            .error(DiagnosticCode::Command, image.span, message)
-            .help(help);
+        report.invalid(DiagnosticCode::Command, "image name", image, help);
         return None;
     }
     Some(image.value.to_owned())
@@ -265,17 +256,12 @@ fn read_image(field: Field<'_>, report: &mut Report<'_>) -> Option<String> {
 /// Reads an environment to build, the path of an interpreter, or `false`. Each form clears what was
 /// inherited in another form.
 fn read_python(field: Field<'_>, defaults: &mut Defaults<'_>, report: &mut Report<'_>) {
+    defaults.python = None;
+    defaults.environment.python = None;
     if let View::Map(_) = field.value.view() {
-        defaults.python = None;
         defaults.environment.python = python_environment::read(field, report);
     } else if names_interpreter(field) {
-        if let Some(path) = read_path(field, report) {
-            defaults.python = Some(path);
-        }
-        defaults.environment.python = None;
-    } else {
-        defaults.python = None;
-        defaults.environment.python = None;
+        defaults.python = read_path(field, report);
     }
 }
 
@@ -328,22 +314,16 @@ fn read_warm_modules(field: Field<'_>, report: &mut Report<'_>) -> Option<Vec<St
 
 /// Reads one name or a list of names of Python modules.
 fn read_module_names(field: Field<'_>, report: &mut Report<'_>) -> Option<Vec<String>> {
-    let items: Vec<_> = match field.value.view() {
-        View::List(list) => list.iter().collect(),
-        _ => vec![field.value],
+    let items = match field.value.view() {
+        View::List(_) => field.elements(report),
+        _ => vec![field],
     };
     let mut names = Vec::new();
-    for value in items {
-        let name = Field {
-            key: field.key,
-            value,
-        }
-        .text(report)?;
+    for item in items {
+        let name = item.text(report)?;
         if !PythonFunction::is_identifier(name.value) {
-            let message = format!("invalid Python module name `{}`", sanitize(name.value));
-            report
-                .error(DiagnosticCode::Command, name.span, message)
-                .help("for example, `magnus`");
+            let help = "for example, `magnus`";
+            report.invalid(DiagnosticCode::Command, "Python module name", name, help);
             return None;
         }
         names.push(name.value.to_owned());

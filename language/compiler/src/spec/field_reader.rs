@@ -8,7 +8,7 @@ use super::key_tables::Keys;
 use super::unknown_keys::{self, Suggestion};
 use crate::diagnostic::{DiagnosticCode, Report, sanitize};
 use crate::source::{SourceSpan, Spanned};
-use crate::yaml::{List, Map, View, Yaml};
+use crate::yaml::{List, Map, Scalar, View, Yaml};
 
 /// A mapping after its keys were checked.
 #[derive(Clone, Copy, Debug)]
@@ -27,6 +27,16 @@ pub(crate) struct Field<'t> {
 /// Whether a key is an error. Keys that start with `x-` are the user's own.
 fn is_rejected(key: &str, keys: &Keys) -> bool {
     !key.starts_with("x-") && !keys.has(key)
+}
+
+impl<'t> Map<'t> {
+    pub fn fields(self) -> impl Iterator<Item = Field<'t>> {
+        self.iter().map(|(key, value)| Field { key, value })
+    }
+
+    pub fn field(self, name: &str) -> Option<Field<'t>> {
+        self.fields().find(|field| field.key.value == name)
+    }
 }
 
 impl<'t> Fields<'t> {
@@ -51,14 +61,33 @@ impl<'t> Fields<'t> {
         suggestions.any(|suggestion| suggestion.stands_for(name, &self.keys))
     }
 
+    /// Looks up a key that must be present. If it is not, reports that `owner` at `span` is missing it,
+    /// unless a misspelling of the key was already reported.
+    pub fn required(
+        &self,
+        key: &str,
+        owner: &str,
+        span: SourceSpan,
+        help: Option<&str>,
+        report: &mut Report<'_>,
+    ) -> Option<Field<'t>> {
+        let field = self.get(key);
+        if field.is_none() && !self.has_misspelling_of(key) {
+            let message = format!("{owner} is missing `{key}`");
+            report
+                .error(DiagnosticCode::MissingKey, span, message)
+                .help_if(help.map(str::to_owned));
+        }
+        field
+    }
+
     /// All keys with their values, in order.
     pub fn all(&self) -> impl Iterator<Item = Field<'t>> {
-        self.map.iter().map(|(key, value)| Field { key, value })
+        self.map.fields()
     }
 
     pub fn get(&self, name: &str) -> Option<Field<'t>> {
-        let (key, value) = self.map.get(name)?;
-        Some(Field { key, value })
+        self.map.field(name)
     }
 
     /// Like [`Fields::get`], but a key without a value counts as absent.
@@ -123,6 +152,10 @@ impl<'t> Field<'t> {
         }
     }
 
+    pub fn string(self, report: &mut Report<'_>) -> Option<String> {
+        Some(self.text(report)?.value.to_owned())
+    }
+
     /// True if the key has no value.
     pub fn is_empty(self) -> bool {
         matches!(self.value.view(), View::Scalar(scalar) if scalar.is_null())
@@ -135,14 +168,25 @@ impl<'t> Field<'t> {
         }
     }
 
+    /// The elements of a list, each under the key of the list; none if the value is not a list.
+    pub fn elements(self, report: &mut Report<'_>) -> Vec<Field<'t>> {
+        let values = self.list(report).into_iter().flat_map(List::iter);
+        values.map(|value| Field { value, ..self }).collect()
+    }
+
+    /// Reads a list of scalars as text, and leaves out the invalid ones.
+    pub fn text_elements(self, report: &mut Report<'_>) -> Vec<Spanned<&'t str>> {
+        let elements = self.elements(report).into_iter();
+        elements
+            .filter_map(|element| element.text(report))
+            .collect()
+    }
+
     /// Reads a list of scalars as text; stops at the first error.
     pub fn texts(self, report: &mut Report<'_>) -> Option<Vec<String>> {
-        let items = self.list(report)?.iter().map(|value| Field {
-            key: self.key,
-            value,
-        });
+        let items = self.list(report)?.iter();
         items
-            .map(|item| Some(item.text(report)?.value.to_owned()))
+            .map(|value| Field { value, ..self }.string(report))
             .collect()
     }
 
@@ -154,18 +198,12 @@ impl<'t> Field<'t> {
 
     /// Reads a mapping whose keys the user chooses.
     pub fn entries(self, report: &mut Report<'_>) -> Option<Vec<Field<'t>>> {
-        let entries = self.map(report)?.iter();
-        Some(entries.map(|(key, value)| Field { key, value }).collect())
+        Some(self.map(report)?.fields().collect())
     }
 
     pub fn boolean(self, report: &mut Report<'_>) -> Option<bool> {
-        match self.value.view() {
-            View::Scalar(scalar) => match scalar.boolean() {
-                Some(flag) => Some(flag),
-                None => self.reject("true or false", report),
-            },
-            _ => self.reject("true or false", report),
-        }
+        let flag = self.value.as_scalar().and_then(Scalar::boolean);
+        flag.or_else(|| self.reject("true or false", report))
     }
 
     /// Reads an integer in `min..=max`.
@@ -186,6 +224,25 @@ impl<'t> Field<'t> {
         );
         report.error(DiagnosticCode::Number, self.value.span(), message);
         None
+    }
+
+    /// Reads a scalar with `parse`. If that fails, reports what is `expected`.
+    pub fn number<T>(
+        self,
+        parse: impl FnOnce(Scalar<'t>) -> Option<T>,
+        expected: &str,
+        help: &str,
+        report: &mut Report<'_>,
+    ) -> Option<T> {
+        let number = self.value.as_scalar().and_then(parse);
+        if number.is_none() && !matches!(self.value.view(), View::Invalid) {
+            let found = describe_value(self.value);
+            let message = format!("`{}` must be {expected}, found {found}", self.key.value);
+            report
+                .error(DiagnosticCode::Number, self.span(), message)
+                .help(help);
+        }
+        number
     }
 
     /// Reports what is expected here, unless the value itself was reported before.

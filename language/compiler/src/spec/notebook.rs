@@ -29,11 +29,8 @@ pub(crate) fn read(
         .strip_suffix(SUFFIX)
         .filter(|stem| !stem.is_empty() && stem.len() < STEM_BYTES_LIMIT);
     let Some(stem) = stem else {
-        let message = format!("invalid notebook path `{}`", sanitize(path.value));
         let help = "the path must end with `.ipynb`";
-        report
-            .error(DiagnosticCode::Command, path.span, message)
-            .help(help);
+        report.invalid(DiagnosticCode::Command, "notebook path", path, help);
         return None;
     };
 

@@ -153,10 +153,12 @@ fn warn_if_reserved(name: Spanned<&str>, report: &mut Report<'_>) {
 pub(super) fn check_parameter_name(name: Spanned<&str>, report: &mut Report<'_>) -> bool {
     let is_name = parameter::is_name(name.value);
     if !is_name {
-        let message = format!("invalid parameter name `{}`", sanitize(name.value));
-        report
-            .error(DiagnosticCode::Declaration, name.span, message)
-            .help(parameter::NAME_RULE);
+        report.invalid(
+            DiagnosticCode::Declaration,
+            "parameter name",
+            name,
+            parameter::NAME_RULE,
+        );
     }
     is_name
 }
@@ -198,10 +200,8 @@ fn check_templates(default: Yaml<'_>, report: &mut Report<'_>) {
 }
 
 fn is_type_name(value: Yaml<'_>) -> bool {
-    match value.view() {
-        View::Scalar(scalar) => KINDS.iter().any(|(word, _)| *word == scalar.text),
-        _ => false,
-    }
+    let scalar = value.as_scalar();
+    scalar.is_some_and(|scalar| KINDS.iter().any(|(word, _)| *word == scalar.text))
 }
 
 fn read_declaration<'t>(

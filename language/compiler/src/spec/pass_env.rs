@@ -12,15 +12,9 @@ use crate::source::{SourceSpan, Spanned};
 
 /// Reads `pass_env` of a file or a step, and adds its names to the inherited ones in `passed`.
 pub(super) fn read(field: Field<'_>, passed: &mut PassedVariables, report: &mut Report<'_>) {
-    let Some(list) = field.list(report) else {
-        return;
-    };
     let mut names = Vec::new();
-    for value in list.iter() {
-        let item = Field { value, ..field };
-        if let Some(name) = item.text(report)
-            && check_name(name, report)
-        {
+    for name in field.text_elements(report) {
+        if check_name(name, report) {
             names.push(name.value.to_owned());
             report
                 .passed_names

@@ -47,7 +47,7 @@ pub(crate) fn read<'t>(root: Yaml<'t>, report: &mut Report<'_>) -> Option<Pipeli
         return None;
     }
 
-    let Some((key, value)) = top.get("dag") else {
+    let Some(dag) = top.field("dag") else {
         let fields = Fields::read(top, key_tables::PIPELINE, "a pipeline", report);
         let start = SourceSpan {
             start: top.span.start,
@@ -63,12 +63,9 @@ pub(crate) fn read<'t>(root: Yaml<'t>, report: &mut Report<'_>) -> Option<Pipeli
     };
 
     warn_beside_dag(top, report);
-    let map = Field { key, value }.map(report)?;
+    let map = dag.map(report)?;
     let fields = Fields::read(map, key_tables::PIPELINE, "`dag`", report);
-    let outside = top
-        .get("parameters")
-        .map(|(key, value)| Field { key, value });
-    let parameters = match (fields.get("parameters"), outside) {
+    let parameters = match (fields.get("parameters"), top.field("parameters")) {
         (Some(inside), Some(outside)) => {
             let message = "`parameters` is set both inside and outside `dag`";
             report
@@ -79,7 +76,13 @@ pub(crate) fn read<'t>(root: Yaml<'t>, report: &mut Report<'_>) -> Option<Pipeli
         }
         (inside, outside) => inside.or(outside),
     };
-    read_pipeline(key.span, &fields, parameters, FileLayout::Magnus, report)
+    read_pipeline(
+        dag.key.span,
+        &fields,
+        parameters,
+        FileLayout::Magnus,
+        report,
+    )
 }
 
 pub(crate) fn report_empty(report: &mut Report<'_>) {
@@ -208,15 +211,11 @@ pub(crate) fn read_section<'t>(
                 .help(help);
             return None;
         }
-        View::Map(_) => {
+        view if matches!(view, View::Map(_)) || field.is_empty() => {
             report.error(DiagnosticCode::Empty, field.key.span, "`steps` is empty");
             return None;
         }
-        View::Scalar(scalar) if scalar.is_null() => {
-            report.error(DiagnosticCode::Empty, field.key.span, "`steps` is empty");
-            return None;
-        }
-        View::Scalar(_) | View::Invalid => return field.reject("a mapping", report),
+        _ => return field.reject("a mapping", report),
     };
 
     // A named section is expanded at each use, so a small file can describe a huge graph.

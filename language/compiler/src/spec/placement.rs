@@ -4,9 +4,6 @@
 //! resource that workers offer. (`cpus` is read by the `retry_and_limits` module.) `requires` has
 //! the labels that the worker must have, such as `zone: a`. `priority` orders the steps that
 //! wait.
-//!
-//! Errors go to the `Report`, and reading continues. A value that is `View::Invalid` has had its
-//! error reported already, so we skip it silently.
 
 use dagmar_types::graph::{
     self, GPU_SHARE, GPUS, MEMORY, Placement, RESOURCE_NAME_RULE, WHOLE_GPU, amount_of,
@@ -16,7 +13,7 @@ use dagmar_types::limits::{PLACEMENT_ENTRIES_MAX, PRIORITY_MAX};
 
 use super::field_reader::{Field, Fields, describe_value};
 use crate::diagnostic::{DiagnosticCode, Report, sanitize};
-use crate::yaml::View;
+use crate::yaml::{Scalar, View};
 
 /// Resource names that users may try, with the correct ones. Names are looked up in lower case, so
 /// the entry `("cpus", "cpus")` corrects `CPUs`.
@@ -138,30 +135,16 @@ fn warn_if_unschedulable(field: Field<'_>, amount: u64, report: &mut Report<'_>)
 /// different resources: `2` becomes 2 of [`GPUS`], and `0.25` becomes 250 of [`GPU_SHARE`], which
 /// counts thousandths of a GPU.
 fn read_gpus(field: Field<'_>, placement: &mut Placement, report: &mut Report<'_>) {
-    let thousandths = match field.value.view() {
-        View::Invalid => return,
-        View::Scalar(scalar) => parse_thousandths(scalar.text),
-        View::List(_) | View::Map(_) => None,
+    let is_valid = |thousandths: &u64| *thousandths < WHOLE_GPU || is_whole_gpu_count(*thousandths);
+    let parse = |scalar: Scalar<'_>| parse_thousandths(scalar.text).filter(is_valid);
+    let expected = "a whole number, or a share from 0.001 to 0.999";
+    let help = "for example, `2`, or `0.333` for a third of one GPU";
+    let (name, amount) = match field.number(parse, expected, help, report) {
+        None | Some(0) => return,
+        Some(share @ ..WHOLE_GPU) => (GPU_SHARE, share),
+        Some(thousandths) => (GPUS, thousandths / WHOLE_GPU),
     };
-
-    match thousandths {
-        Some(0) => {}
-        Some(share @ 1..WHOLE_GPU) => placement.amounts.push((GPU_SHARE.to_owned(), share)),
-        Some(thousandths) if is_whole_gpu_count(thousandths) => {
-            placement
-                .amounts
-                .push((GPUS.to_owned(), thousandths / WHOLE_GPU));
-        }
-        _ => {
-            let found = describe_value(field.value);
-            let message = format!(
-                "`gpus` must be a whole number, or a share from 0.001 to 0.999, found {found}"
-            );
-            report
-                .error(DiagnosticCode::Number, field.span(), message)
-                .help("for example, `2`, or `0.333` for a third of one GPU");
-        }
-    }
+    placement.amounts.push((name.to_owned(), amount));
 }
 
 fn is_whole_gpu_count(thousandths: u64) -> bool {
@@ -169,43 +152,19 @@ fn is_whole_gpu_count(thousandths: u64) -> bool {
 }
 
 fn read_memory(field: Field<'_>, report: &mut Report<'_>) -> Option<u64> {
-    let bytes = match field.value.view() {
-        View::Invalid => return None,
-        View::Scalar(scalar) => parse_bytes(scalar.text),
-        View::List(_) | View::Map(_) => None,
-    };
-
-    if bytes.is_none() {
-        let found = describe_value(field.value);
-        let message = format!("`memory` must be a size such as `4GB`, found {found}");
-        let help = "use MB, GB or TB, or MiB, GiB or TiB for powers of 1024";
-        report
-            .error(DiagnosticCode::Number, field.span(), message)
-            .help(help);
-    }
-    bytes
+    let parse = |scalar: Scalar<'_>| parse_bytes(scalar.text);
+    let help = "use MB, GB or TB, or MiB, GiB or TiB for powers of 1024";
+    field.number(parse, "a size such as `4GB`", help, report)
 }
 
 fn read_priority(field: Field<'_>, report: &mut Report<'_>) -> Option<i32> {
-    let View::Scalar(scalar) = field.value.view() else {
+    if field.value.as_scalar().is_none() {
         return field.reject("an integer", report);
-    };
-    let number = scalar
-        .text
-        .parse()
-        .ok()
-        .filter(|number: &i32| (-PRIORITY_MAX..=PRIORITY_MAX).contains(number));
-    if number.is_none() {
-        let found = describe_value(field.value);
-        let message = format!(
-            "`priority` must be an integer from -{PRIORITY_MAX} to {PRIORITY_MAX}, found {found}"
-        );
-        let help = "higher priorities run first";
-        report
-            .error(DiagnosticCode::Number, field.span(), message)
-            .help(help);
     }
-    number
+    let is_valid = |number: &i32| (-PRIORITY_MAX..=PRIORITY_MAX).contains(number);
+    let parse = |scalar: Scalar<'_>| scalar.text.parse().ok().filter(is_valid);
+    let expected = format!("an integer from -{PRIORITY_MAX} to {PRIORITY_MAX}");
+    field.number(parse, &expected, "higher priorities run first", report)
 }
 
 fn read_labels(field: Field<'_>, placement: &mut Placement, report: &mut Report<'_>) {
@@ -215,10 +174,12 @@ fn read_labels(field: Field<'_>, placement: &mut Placement, report: &mut Report<
             continue;
         };
         if !is_resource_name(key.value) {
-            let message = format!("invalid label name `{}`", sanitize(key.value));
-            report
-                .error(DiagnosticCode::UnknownKey, key.span, message)
-                .help(RESOURCE_NAME_RULE);
+            report.invalid(
+                DiagnosticCode::UnknownKey,
+                "label name",
+                key,
+                RESOURCE_NAME_RULE,
+            );
             continue;
         }
         if !graph::is_label_value(text.value) {

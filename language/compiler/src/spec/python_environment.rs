@@ -20,11 +20,8 @@ pub(super) fn read(field: Field<'_>, report: &mut Report<'_>) -> Option<PythonEn
     let mut environment = PythonEnvironment::default();
     if let Some(version) = fields.text("version", report) {
         if !PythonEnvironment::is_version(version.value) {
-            let message = format!("invalid Python version `{}`", sanitize(version.value));
             let help = "quote the version, as in `version: \"3.12\"`";
-            report
-                .error(DiagnosticCode::Command, version.span, message)
-                .help(help);
+            report.invalid(DiagnosticCode::Command, "Python version", version, help);
             return None;
         }
         environment.version = version.value.to_owned();

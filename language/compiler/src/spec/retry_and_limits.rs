@@ -1,13 +1,16 @@
 //! The policy of a task: `retry`, `timeout`, `resources`, `exclusive`, `mutex`, `idempotent`.
 
 use dagmar_types::formatting::format_cpus;
-use dagmar_types::graph::{self, Backoff, ExecutionGuarantees, Task, parse_thousandths};
+use dagmar_types::graph::{
+    self, Backoff, ExecutionGuarantees, POOL_NAME_RULE, Task, parse_thousandths,
+};
 use dagmar_types::limits::{ATTEMPTS_MAX, BACKOFF_CAP_DEFAULT, TASK_CPUS_MAX};
+use dagmar_types::time::Span;
 
 use super::field_reader::{Field, Fields, describe_value};
 use super::{key_tables, placement};
 use crate::diagnostic::{DiagnosticCode, Report, sanitize};
-use crate::yaml::View;
+use crate::yaml::{Scalar, View};
 
 /// Returns a task that has the step's policy, and defaults for everything else.
 pub(crate) fn read(step: &Fields<'_>, report: &mut Report<'_>) -> Task {
@@ -68,10 +71,8 @@ pub(super) fn read_pool_name(
 ) -> Option<String> {
     let name = field.text(report)?;
     if !graph::is_pool_name(name.value) {
-        let message = format!("invalid {key} name `{}`", sanitize(name.value));
-        report
-            .error(DiagnosticCode::MutexName, name.span, message)
-            .help(graph::POOL_NAME_RULE);
+        let what = format!("{key} name");
+        report.invalid(DiagnosticCode::MutexName, &what, name, POOL_NAME_RULE);
         return None;
     }
     Some(name.value.to_owned())
@@ -107,13 +108,8 @@ fn read_retry<'t>(retry: Field<'t>, task: &mut Task, report: &mut Report<'_>) ->
 
 /// Reads the retryable exit codes.
 fn read_exit_codes(field: Field<'_>, report: &mut Report<'_>) -> Vec<u8> {
-    let Some(list) = field.list(report) else {
-        return Vec::new();
-    };
-
     let mut codes = Vec::new();
-    for value in list.iter() {
-        let item = Field { value, ..field };
+    for item in field.elements(report) {
         if let Some(code) = item.unsigned(1, u64::from(u8::MAX), report) {
             codes.push(code as u8);
         }
@@ -132,12 +128,12 @@ fn read_attempts(field: Field<'_>, report: &mut Report<'_>) -> Option<u32> {
 /// Reads `5s` or `{first: 5s, most: 1m}`. The delay doubles with each attempt, up to `most` or a
 /// default cap.
 fn read_backoff(field: Field<'_>, report: &mut Report<'_>) -> Option<Backoff> {
+    let with_default_cap = |initial: Span| Backoff {
+        initial,
+        max: BACKOFF_CAP_DEFAULT.max(initial),
+    };
     let View::Map(map) = field.value.view() else {
-        let initial = field.duration(report)?;
-        return Some(Backoff {
-            initial,
-            max: BACKOFF_CAP_DEFAULT.max(initial),
-        });
+        return field.duration(report).map(with_default_cap);
     };
 
     let fields = Fields::read(map, key_tables::BACKOFF, "`backoff`", report);
@@ -151,10 +147,7 @@ fn read_backoff(field: Field<'_>, report: &mut Report<'_>) -> Option<Backoff> {
 
     let initial = first.duration(report);
     let Some(most) = fields.get("most") else {
-        return initial.map(|initial| Backoff {
-            initial,
-            max: BACKOFF_CAP_DEFAULT.max(initial),
-        });
+        return initial.map(with_default_cap);
     };
 
     let max = most.duration(report)?;
@@ -180,23 +173,12 @@ fn read_resources(field: Field<'_>, task: &mut Task, report: &mut Report<'_>) {
 }
 
 fn read_cpu_millis(cpus: Field<'_>, report: &mut Report<'_>) -> Option<u32> {
-    let millis = match cpus.value.view() {
-        View::Invalid => return None,
-        View::Scalar(scalar) => parse_cpus(scalar.text),
-        View::List(_) | View::Map(_) => None,
-    };
-
-    let millis = millis.filter(|millis| (1..=TASK_CPUS_MAX * 1_000).contains(millis));
-    if millis.is_none() {
-        let max = TASK_CPUS_MAX;
-        let found = describe_value(cpus.value);
-        let message = format!("`cpus` must be a number from 0.001 to {max}, found {found}");
-        let help = "for example, `2`, or `0.5` for half a CPU";
-        report
-            .error(DiagnosticCode::Number, cpus.span(), message)
-            .help(help);
-    }
-    millis
+    let allowed = 1..=TASK_CPUS_MAX * 1_000;
+    let parse =
+        |scalar: Scalar<'_>| parse_cpus(scalar.text).filter(|millis| allowed.contains(millis));
+    let expected = format!("a number from 0.001 to {TASK_CPUS_MAX}");
+    let help = "for example, `2`, or `0.5` for half a CPU";
+    cpus.number(parse, &expected, help, report)
 }
 
 /// Warns if the pipeline runs locally and this machine has too few CPUs.

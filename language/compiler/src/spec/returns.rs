@@ -16,16 +16,9 @@ use crate::suggest::did_you_mean;
 use crate::yaml::View;
 
 pub(crate) fn read(field: Field<'_>, report: &mut Report<'_>) -> Vec<Return> {
-    let Some(list) = field.list(report) else {
-        return Vec::new();
-    };
     let mut returns = Vec::new();
     let mut first_seen = HashMap::new();
-    for item in list.iter() {
-        let item = Field {
-            key: field.key,
-            value: item,
-        };
+    for item in field.elements(report) {
         let Some((name, value)) = read_return(item, report) else {
             continue;
         };
@@ -81,16 +74,7 @@ fn read_return<'t>(item: Field<'t>, report: &mut Report<'_>) -> Option<(Spanned<
     let kind = fields
         .get("kind")
         .map_or(Some(ReturnKind::default()), |kind| read_kind(kind, report));
-    let Some(name) = fields.get("name") else {
-        if !fields.has_misspelling_of("name") {
-            report.error(
-                DiagnosticCode::MissingKey,
-                map.span,
-                "an entry of `returns` is missing `name`",
-            );
-        }
-        return None;
-    };
+    let name = fields.required("name", "an entry of `returns`", map.span, None, report)?;
 
     let declared_type = match fields.get("type") {
         Some(field) if kind == Some(ReturnKind::Object) => {

@@ -20,22 +20,11 @@ const KNOWN_TYPES: &str = "env, dotenv, files, command, aws-secrets-manager, exe
 
 /// Reads the names of a step's secrets.
 pub(crate) fn read_names(field: Field<'_>, report: &mut Report<'_>) -> Vec<String> {
-    let Some(list) = field.list(report) else {
-        return Vec::new();
-    };
     let mut names = Vec::new();
-    for value in list.iter() {
-        let item = Field { value, ..field };
-        let Some(name) = item.text(report) else {
-            continue;
-        };
-
+    for name in field.text_elements(report) {
         if !is_env_name(name.value) {
-            let message = format!("invalid secret name `{}`", sanitize(name.value));
             let help = "use a valid environment variable name, such as `API_TOKEN`";
-            report
-                .error(DiagnosticCode::Variable, name.span, message)
-                .help(help);
+            report.invalid(DiagnosticCode::Variable, "secret name", name, help);
             continue;
         }
         names.push(name.value.to_owned());
@@ -94,29 +83,14 @@ pub(crate) fn read_source(field: Field<'_>, report: &mut Report<'_>) -> Option<S
         Some(config) => Fields::read(config.map(report)?, key_tables::SECRETS, "`config`", report),
         None => outer,
     };
-    let Some(kind) = outer.get("type") else {
-        if !outer.has_misspelling_of("type") {
-            report
-                .error(
-                    DiagnosticCode::MissingKey,
-                    field.key.span,
-                    "`secrets` is missing `type`",
-                )
-                .help(KNOWN_TYPES);
-        }
-        return None;
-    };
-
-    let kind = kind.text(report)?;
-    read_builtin_source(kind, &outer, &inner, report)
+    let span = field.key.span;
+    let kind = outer.required("type", "`secrets`", span, Some(KNOWN_TYPES), report)?;
+    read_builtin_source(kind.text(report)?, &outer, &inner, report)
 }
 
 /// The `type` of a source, if it names a plugin.
 fn plugin_type(map: Map<'_>) -> Option<Spanned<&str>> {
-    let (_, value) = map.get("type")?;
-    let View::Scalar(scalar) = value.view() else {
-        return None;
-    };
+    let scalar = map.field("type")?.value.as_scalar()?;
     let kind = Spanned {
         value: scalar.text,
         span: scalar.span,
@@ -131,12 +105,7 @@ fn read_builtin_source<'t>(
     inner: &Fields<'t>,
     report: &mut Report<'_>,
 ) -> Option<SecretSource> {
-    let mut text = |key: &str| {
-        let field = inner.get(key).or(outer.get(key));
-        field
-            .and_then(|field| field.text(report))
-            .map(|text| text.value.to_owned())
-    };
+    let mut text = |key: &str| inner.get(key).or(outer.get(key))?.string(report);
 
     match kind.value {
         "env" | "env-secrets" | "env-secrets-manager" | "do-nothing" => {

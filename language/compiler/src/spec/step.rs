@@ -42,8 +42,8 @@ pub(crate) fn read<'t>(
     };
 
     // The type is looked up first, because it decides which keys are allowed.
-    let type_name = match map.get("type") {
-        Some((key, value)) => read_type(Field { key, value }, report),
+    let type_name = match map.field("type") {
+        Some(field) => read_type(field, report),
         None => Some("task"),
     };
     let (keys, owner) = keys_of(type_name);
@@ -225,15 +225,8 @@ fn read_needs<'t>(field: Field<'t>, report: &mut Report<'_>) -> NeedsSpec<'t> {
         return needs;
     }
 
-    let Some(list) = field.list(report) else {
-        return needs;
-    };
-    for item in list.iter() {
-        let name = Field {
-            key: field.key,
-            value: item,
-        };
-        match item.view() {
+    for name in field.elements(report) {
+        match name.value.view() {
             View::Scalar(scalar) if !scalar.is_null() => {
                 needs.names.push(Spanned {
                     value: scalar.text,
@@ -311,7 +304,9 @@ pub(super) fn read_task<'t>(
         secrets,
         cache: None,
         trace: false,
-        varies: read_patterns(fields, "varies", report),
+        varies: fields
+            .get("varies")
+            .map_or_else(Vec::new, |field| catalog::patterns(field, report)),
         replay: None,
         poll: policy.poll,
     };
@@ -336,7 +331,7 @@ fn read_task_settings<'t>(
     defaults: &Defaults<'t>,
     report: &mut Report<'_>,
 ) -> Defaults<'t> {
-    let reuse = fields.get("reuse").and_then(|field| field.boolean(report));
+    let reuse = fields.boolean("reuse", report);
     let mut settings = Defaults {
         reuse: ProcessReuse::from_key(reuse),
         ..defaults.with_overrides(fields, report)
@@ -357,10 +352,4 @@ fn add_implicit_files(catalog: &mut Catalog, function: &Function, requests: &Imp
     if let Function::Process(TaskCommand::Notebook(notebook)) = function {
         catalog.put.push(Template::escape(&notebook.output_path));
     }
-}
-
-fn read_patterns(fields: &Fields<'_>, key: &str, report: &mut Report<'_>) -> Vec<String> {
-    fields
-        .get(key)
-        .map_or_else(Vec::new, |field| catalog::patterns(field, report))
 }

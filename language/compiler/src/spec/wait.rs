@@ -139,29 +139,18 @@ pub(super) fn read_run<'t>(
 ) -> StepKind<'t> {
     let arguments = arguments::read(fields, report).unwrap_or_default();
     let help = "name a deployed pipeline; to include a pipeline file, use `type: dag`";
-    let Some(field) = fields.get("pipeline") else {
-        if !fields.has_misspelling_of("pipeline") {
-            let message = format!("step `{}` is missing `pipeline`", sanitize(name.value));
-            report
-                .error(DiagnosticCode::MissingKey, name.span, message)
-                .help(help);
-        }
-        return StepKind::Invalid;
-    };
-
-    let Some(pipeline) = field.text(report) else {
+    let owner = format!("step `{}`", sanitize(name.value));
+    let field = fields.required("pipeline", &owner, name.span, Some(help), report);
+    let Some(pipeline) = field.and_then(|field| field.text(report)) else {
         return StepKind::Invalid;
     };
     if !is_pipeline_name(pipeline.value) {
-        let message = format!("invalid pipeline name `{}`", sanitize(pipeline.value));
         let help = if pipeline.value.contains('/') {
             help
         } else {
             PIPELINE_NAME_RULE
         };
-        report
-            .error(DiagnosticCode::WrongType, pipeline.span, message)
-            .help(help);
+        report.invalid(DiagnosticCode::WrongType, "pipeline name", pipeline, help);
         return StepKind::Invalid;
     }
 

@@ -124,6 +124,13 @@ impl<'t> Yaml<'t> {
         }
     }
 
+    pub fn as_scalar(self) -> Option<Scalar<'t>> {
+        match self.view() {
+            View::Scalar(scalar) => Some(scalar),
+            _ => None,
+        }
+    }
+
     pub fn as_map(self) -> Option<Map<'t>> {
         if let View::Map(map) = self.view() {
             Some(map)

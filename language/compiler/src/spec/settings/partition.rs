@@ -31,16 +31,13 @@ pub(super) fn read_partitioning(field: Field<'_>, report: &mut Report<'_>) -> Op
     if matches!(field.value.view(), View::Invalid) {
         return None;
     }
-    let mut periods = Vec::new();
-    let mut lists = Vec::new();
-    if let Some(map) = field.value.as_map() {
-        for (key, value) in map.iter() {
-            match value.view() {
-                View::Map(_) => periods.push(Field { key, value }),
-                _ => lists.push(Field { key, value }),
-            }
-        }
-    }
+    let entries = field
+        .value
+        .as_map()
+        .into_iter()
+        .flat_map(|map| map.fields());
+    let (periods, lists): (Vec<_>, Vec<_>) =
+        entries.partition(|entry| entry.value.as_map().is_some());
 
     let [period] = periods[..] else {
         let message = "`partition` must map one parameter name to its `every` and `from`";
@@ -130,10 +127,7 @@ fn read_key(
 
     let text = item.text(report)?;
     let Some(key) = PartitionKey::new(text.value) else {
-        let message = format!("invalid key `{}`", sanitize(text.value));
-        report
-            .error(DiagnosticCode::Partition, text.span, message)
-            .help(PARTITION_KEY_RULE);
+        report.invalid(DiagnosticCode::Partition, "key", text, PARTITION_KEY_RULE);
         return None;
     };
     Some((key, start))

@@ -100,10 +100,7 @@ fn read_catch_up(
     report: &mut Report<'_>,
 ) -> Option<Span> {
     let schedule = on.get("schedule");
-    let in_schedule = schedule
-        .and_then(|schedule| schedule.value.as_map())
-        .and_then(|map| map.iter().find(|(key, _)| key.value == "catch_up"))
-        .map(|(key, value)| Field { key, value });
+    let in_schedule = schedule.and_then(|schedule| schedule.value.as_map()?.field("catch_up"));
     let Some(field) = on.get("catch_up") else {
         return in_schedule?.duration(report);
     };

@@ -19,28 +19,16 @@ pub(super) fn required<'t>(
     example: &str,
     report: &mut Report<'_>,
 ) -> Option<Field<'t>> {
-    let field = fields.get(key);
-    if field.is_none() && !fields.has_misspelling_of(key) {
-        let message = format!("`{}` is missing `{key}`", sanitize(owner.key.value));
-        report
-            .error(DiagnosticCode::MissingKey, owner.span(), message)
-            .help(example);
-    }
-    field
+    let name = format!("`{}`", sanitize(owner.key.value));
+    fields.required(key, &name, owner.span(), Some(example), report)
 }
 
 /// The items of a list, or the value itself.
 pub(super) fn one_or_more<'t>(field: Field<'t>, report: &mut Report<'_>) -> Vec<Field<'t>> {
-    let View::List(list) = field.value.view() else {
+    if !matches!(field.value.view(), View::List(_)) {
         return vec![field];
-    };
-    let items: Vec<_> = list
-        .iter()
-        .map(|value| Field {
-            key: field.key,
-            value,
-        })
-        .collect();
+    }
+    let items = field.elements(report);
     let key = field.key.value;
     if items.is_empty() {
         report.error(
@@ -86,10 +74,8 @@ pub(super) fn read_keyword<T: Copy>(
 pub(super) fn read_name(field: Field<'_>, what: &str, report: &mut Report<'_>) -> Option<String> {
     let name = field.text(report)?;
     if !is_pipeline_name(name.value) {
-        let message = format!("invalid {what} name `{}`", sanitize(name.value));
-        report
-            .error(DiagnosticCode::Trigger, name.span, message)
-            .help(PIPELINE_NAME_RULE);
+        let what = format!("{what} name");
+        report.invalid(DiagnosticCode::Trigger, &what, name, PIPELINE_NAME_RULE);
         return None;
     }
     Some(name.value.to_owned())
