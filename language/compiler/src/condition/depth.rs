@@ -38,7 +38,7 @@ pub(super) fn check(root: &IdedExpr) -> Result<(), ConditionError> {
     Err(ConditionError::TooDeep)
 }
 
-fn children(parent: &IdedExpr) -> Vec<&IdedExpr> {
+pub(super) fn children(parent: &IdedExpr) -> Vec<&IdedExpr> {
     match &parent.expr {
         Expr::Unspecified | Expr::Literal(_) | Expr::Ident(_) => Vec::new(),
         Expr::Select(select) => vec![&*select.operand],

@@ -123,15 +123,12 @@ pub(crate) fn parse(text: &str) -> Result<Parsed, ConditionError> {
     }
     depth::with_stack(|| {
         let parser = Parser::new().max_recursion_depth(depth::DEPTH_MAX);
-        let expression = parser
+        let mut expression = parser
             .parse(text)
             .map_err(|errors| explain_errors(text, &errors))?;
         // Check the depth before the recursive walks below.
         depth::check(&expression)?;
-        let mut collector = ReferenceCollector {
-            references: References::default(),
-            bound: Vec::new(),
-        };
+        let mut collector = ReferenceCollector::default();
         collector.walk(&expression)?;
         // Only a literal has a known type here. Other results are checked on evaluation.
         match &expression.expr {
@@ -140,9 +137,11 @@ pub(crate) fn parse(text: &str) -> Result<Parsed, ConditionError> {
             _ => {}
         }
 
+        let references = collector.references;
+        operators::replace(&mut expression);
         Ok(Parsed {
-            references: collector.references,
-            expression: operators::rewrite(&expression),
+            expression,
+            references,
         })
     })
 }
@@ -165,6 +164,7 @@ fn explain_errors(text: &str, errors: &ParseErrors) -> ConditionError {
     ConditionError::Syntax(syntax::explain_error(text, line, column))
 }
 
+#[derive(Default)]
 struct ReferenceCollector<'a> {
     references: References,
     /// The loop variables in scope.
@@ -187,21 +187,15 @@ struct Operands<'a> {
 
 impl<'a> ReferenceCollector<'a> {
     fn walk(&mut self, expression: &'a IdedExpr) -> Result<(), ConditionError> {
+        if let Some((base, name)) = root_member(expression) {
+            return self.visit_member(base, name);
+        }
         match &expression.expr {
-            Expr::Unspecified | Expr::Literal(_) => Ok(()),
             Expr::Ident(name) => self.visit_identifier(name),
-            Expr::Select(select) => match root_member(expression) {
-                Some((base, name)) => self.visit_member(base, name),
-                None => self.walk_select(select),
-            },
-            Expr::Call(call) => match root_member(expression) {
-                Some((base, name)) => self.visit_member(base, name),
-                None => self.walk_call(call),
-            },
-            Expr::List(list) => self.walk_all(&list.elements),
-            Expr::Map(map) => self.walk_entries(&map.entries),
-            Expr::Struct(fields) => self.walk_entries(&fields.entries),
+            Expr::Select(select) => self.walk_select(select),
+            Expr::Call(call) => self.walk_call(call),
             Expr::Comprehension(comprehension) => self.walk_comprehension(comprehension),
+            _ => self.walk_all(depth::children(expression)),
         }
     }
 
@@ -273,16 +267,6 @@ impl<'a> ReferenceCollector<'a> {
     ) -> Result<(), ConditionError> {
         for expression in expressions {
             self.walk(expression)?;
-        }
-        Ok(())
-    }
-
-    fn walk_entries(&mut self, entries: &'a [IdedEntryExpr]) -> Result<(), ConditionError> {
-        for entry in entries {
-            match &entry.expr {
-                EntryExpr::StructField(field) => self.walk(&field.value)?,
-                EntryExpr::MapEntry(pair) => self.walk_all([&pair.key, &pair.value])?,
-            }
         }
         Ok(())
     }

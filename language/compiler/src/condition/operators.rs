@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use cel::common::ast::operators::{ADD, DIVIDE, MULTIPLY, SUBSTRACT};
-use cel::common::ast::{CallExpr, EntryExpr, Expr, IdedExpr};
+use cel::common::ast::{CallExpr, EntryExpr, Expr, IdedExpr, MapExpr, StructExpr};
 use cel::common::types::{CelBytes, CelList, CelMap, CelOptional, CelString};
 use cel::common::value::{CowVal, Val};
 use cel::{Context, DeclarationError, ExecutionError, FunctionContext, Value};
@@ -46,38 +46,14 @@ const MATCHES: &str = "@matches";
 /// The size limit of one compiled regular expression.
 const REGEX_BYTES_MAX: usize = 10 << 20;
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Limit {
+    #[error("the expression exceeds the limit of {OPERATIONS_MAX} operations")]
     Operations,
+    #[error("the expression would copy more than {} MiB of values", COPIED_BYTES_MAX >> 20)]
     Copies,
+    #[error("a compiled regular expression exceeds the limit of {} MiB", REGEX_BYTES_MAX >> 20)]
     Regex,
-}
-
-impl fmt::Display for Limit {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Limit::Operations => {
-                write!(
-                    f,
-                    "the expression exceeds the limit of {OPERATIONS_MAX} operations"
-                )
-            }
-            Limit::Copies => {
-                let limit = COPIED_BYTES_MAX >> 20;
-                write!(
-                    f,
-                    "the expression would copy more than {limit} MiB of values"
-                )
-            }
-            Limit::Regex => {
-                let limit = REGEX_BYTES_MAX >> 20;
-                write!(
-                    f,
-                    "a compiled regular expression exceeds the limit of {limit} MiB"
-                )
-            }
-        }
-    }
 }
 
 /// What one evaluation has used. `||`, `&&` and macros absorb errors, so the result of an
@@ -115,7 +91,7 @@ impl Meter {
     }
 }
 
-/// Registers, for one evaluation, the functions that [`rewrite`] inserts.
+/// Registers, for one evaluation, the functions that [`replace`] inserts.
 pub(super) fn add_functions(context: &mut Context<'_, '_>) -> Result<Arc<Meter>, DeclarationError> {
     let meter = Arc::new(Meter::default());
     for (_, name, function) in OPERATORS {
@@ -206,13 +182,7 @@ fn length(value: &Value) -> usize {
 }
 
 /// Replaces the operators in an expression by the functions of this module.
-pub(super) fn rewrite(expression: &IdedExpr) -> IdedExpr {
-    let mut expression = expression.clone();
-    replace(&mut expression);
-    expression
-}
-
-fn replace(expression: &mut IdedExpr) {
+pub(super) fn replace(expression: &mut IdedExpr) {
     match &mut expression.expr {
         Expr::Unspecified | Expr::Literal(_) | Expr::Ident(_) => {}
         Expr::Select(select) => replace(&mut select.operand),
@@ -230,13 +200,8 @@ fn replace(expression: &mut IdedExpr) {
                 replace_copied(element);
             }
         }
-        Expr::Map(map) => {
-            for entry in &mut map.entries {
-                replace_in_entry(&mut entry.expr);
-            }
-        }
-        Expr::Struct(fields) => {
-            for entry in fields.entries.iter_mut() {
+        Expr::Map(MapExpr { entries }) | Expr::Struct(StructExpr { entries, .. }) => {
+            for entry in entries {
                 replace_in_entry(&mut entry.expr);
             }
         }

@@ -1,6 +1,15 @@
 //! Substitution of `$name` and `${name}`, as in Python's `string.Template`.
 
+use std::sync::LazyLock;
+
 use dagmar_types::collections::SortedMap;
+use regex::{Captures, Regex};
+
+/// `$$`, `$name` or `${name}`.
+static PLACEHOLDER: LazyLock<Regex> = LazyLock::new(|| {
+    let name = "([A-Za-z_][A-Za-z0-9_]*)";
+    Regex::new(&format!(r"\$(?:\$|{name}|\{{{name}\}})")).expect("the pattern is valid")
+});
 
 /// Replaces each placeholder that has a value in `variables`, and each `$$` by `$`. Everything else
 /// stays as it is written. None if the text contains no `$`.
@@ -8,70 +17,26 @@ pub(super) fn substitute(text: &str, variables: &SortedMap<String, String>) -> O
     if !text.contains('$') {
         return None;
     }
-    let mut filled = String::with_capacity(text.len());
-    for piece in pieces(text) {
-        filled.push_str(match piece {
-            Piece::Literal(literal) => literal,
-            Piece::Placeholder { name, written } => {
-                variables.get(name).map_or(written, String::as_str)
-            }
-        });
-    }
-    Some(filled)
+    let filled = PLACEHOLDER.replace_all(text, |found: &Captures<'_>| match name_in(found) {
+        Some(name) => variables
+            .get(name)
+            .map_or(&found[0], String::as_str)
+            .to_owned(),
+        None => "$".to_owned(),
+    });
+    Some(filled.into_owned())
 }
 
 /// The name in the first `$name` or `${name}` of a text.
 pub(super) fn first_placeholder(text: &str) -> Option<&str> {
-    pieces(text).into_iter().find_map(|piece| match piece {
-        Piece::Literal(_) => None,
-        Piece::Placeholder { name, .. } => Some(name),
-    })
+    PLACEHOLDER
+        .captures_iter(text)
+        .find_map(|found| name_in(&found))
 }
 
-enum Piece<'t> {
-    Literal(&'t str),
-    Placeholder {
-        name: &'t str,
-        /// The whole placeholder, with its `$` and any braces.
-        written: &'t str,
-    },
-}
-
-fn pieces(text: &str) -> Vec<Piece<'_>> {
-    let mut found = Vec::new();
-    let mut rest = text;
-    while let Some(dollar) = rest.find('$') {
-        found.push(Piece::Literal(&rest[..dollar]));
-        let after_dollar = &rest[dollar + 1..];
-        if let Some((name, after_placeholder)) = split_placeholder(after_dollar) {
-            let written = &rest[dollar..rest.len() - after_placeholder.len()];
-            found.push(Piece::Placeholder { name, written });
-            rest = after_placeholder;
-        } else {
-            // Both `$$` and a lone `$` stand for one dollar sign.
-            found.push(Piece::Literal("$"));
-            rest = after_dollar.strip_prefix('$').unwrap_or(after_dollar);
-        }
-    }
-    found.push(Piece::Literal(rest));
-    found
-}
-
-/// Splits a text that starts with `name` or `{name}` into the name and the remaining text.
-fn split_placeholder(after_dollar: &str) -> Option<(&str, &str)> {
-    let Some(after_brace) = after_dollar.strip_prefix('{') else {
-        return split_name(after_dollar);
-    };
-    let (name, rest) = split_name(after_brace)?;
-    Some((name, rest.strip_prefix('}')?))
-}
-
-fn split_name(text: &str) -> Option<(&str, &str)> {
-    if !text.starts_with(|c: char| c.is_ascii_alphabetic() || c == '_') {
-        return None;
-    }
-    let end = text.find(|c: char| !c.is_ascii_alphanumeric() && c != '_');
-    Some(text.split_at(end.unwrap_or(text.len())))
+/// None for `$$`.
+fn name_in<'t>(found: &Captures<'t>) -> Option<&'t str> {
+    Some(found.get(1).or(found.get(2))?.as_str())
 }
 
 #[cfg(test)]
