@@ -13,7 +13,7 @@ use dagmar_types::ids::{Digest, NodeNo, SectionNo, TaskNo};
 use dagmar_types::step_path::{format_step_path, wildcard_path};
 
 use super::pipeline_description::{
-    KIND_KEY, ORDER_KEY, StepAttributes, describe_section, describe_step, describe_task, steps_of,
+    KIND_KEY, ORDER_KEY, StepAttributes, describe_section, describe_step, describe_task,
     with_constants,
 };
 
@@ -237,14 +237,9 @@ fn steps_by_name<'g>(graph: &'g Graph, sections: &[SectionNo]) -> SortedMap<&'g 
     let mut steps: SortedMap<&str, Vec<Step>> = SortedMap::new();
     for number in sections {
         let section = graph.section(*number);
-        let mut incoming = vec![Vec::new(); section.len() as usize];
-        for from in section.nodes() {
-            for (kind, to) in section.edges(from).iter() {
-                incoming[to.0 as usize].push((kind, from));
-            }
-        }
+        let mut incoming = section.incoming_edges();
 
-        for node in steps_of(section) {
+        for node in section.steps() {
             steps.entry(section.name(node)).or_default().push(Step {
                 section: *number,
                 node,

@@ -50,18 +50,11 @@ pub fn describe_section(graph: &Graph, number: SectionNo) -> StepAttributes {
     attributes
 }
 
-pub fn steps_of(section: &Section) -> Vec<NodeNo> {
-    section
-        .nodes()
-        .filter(|node| !section.kind(*node).is_terminal())
-        .collect()
-}
-
 /// Lists the steps by rank. Reordering them can change results, because of two outputs with the same
 /// name, that of the later step wins.
 fn describe_order(section: &Section) -> String {
-    let mut nodes = steps_of(section);
-    nodes.sort_by_key(|node| section.rank(*node));
+    let mut nodes = section.nodes_by_rank();
+    nodes.retain(|node| !section.kind(*node).is_terminal());
     let names: Vec<&str> = nodes.into_iter().map(|node| section.name(node)).collect();
     names.join(", ")
 }

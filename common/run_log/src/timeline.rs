@@ -563,11 +563,11 @@ impl<'a> Level<'a> {
 
     /// Whether a frame of `composite_node` runs alone: an iteration, or that of a reducer.
     fn is_sequential(&self, key: &str) -> bool {
-        let kind = self.composite_node.map(|node| self.section.kind(node));
-        let Some(NodeKind::Composite(composite)) = kind else {
+        let node = self.composite_node;
+        let Some(composite) = node.and_then(|node| self.graph.composite_of(self.number, node))
+        else {
             return false;
         };
-        let composite = self.graph.composite(composite);
         // The frames of a map's items have their indices as keys.
         let is_reducer = composite.is_map() && key.parse::<u32>().is_err();
         composite.is_loop() || is_reducer
@@ -581,16 +581,6 @@ impl<'a> Level<'a> {
     /// The time from which each node could run. A node without attempts ends when it starts.
     fn ready_times(&self, start: WallTime) -> Vec<WallTime> {
         let mut ready = vec![start; self.end_times.len()];
-        let mut pending_edges: Vec<u32> = self
-            .section
-            .nodes()
-            .map(|node| self.section.incoming(node))
-            .collect();
-        let heads = self
-            .section
-            .nodes()
-            .filter(|node| pending_edges[node.0 as usize] == 0);
-        let mut next: Vec<NodeNo> = heads.collect();
 
         // A finalizer without `needs` waits for all regular steps, although it has no edges.
         let ends_section = |node: &NodeNo| self.graph.ends_section(self.number, *node);
@@ -603,15 +593,11 @@ impl<'a> Level<'a> {
         }
 
         // In topological order, a node is ready at the latest end among its predecessors.
-        while let Some(node) = next.pop() {
+        for node in self.section.nodes_by_rank() {
             let end = self.end_times[node.0 as usize].unwrap_or(ready[node.0 as usize]);
             for (_, target) in self.section.edges(node).iter() {
                 let index = target.0 as usize;
                 ready[index] = ready[index].max(end);
-                pending_edges[index] -= 1;
-                if pending_edges[index] == 0 {
-                    next.push(target);
-                }
             }
         }
         ready

@@ -5,7 +5,7 @@ use dagmar_compiler::CompiledPipeline;
 use dagmar_types::collections::SortedSet;
 use dagmar_types::context::ForcedSteps;
 use dagmar_types::error::{Code, Error, sanitize};
-use dagmar_types::graph::{self, CompositeMode, Graph, NodeKind};
+use dagmar_types::graph::{self, Composite, CompositeMode, Graph, NodeKind};
 
 use crate::SubmissionBuilder;
 
@@ -17,11 +17,8 @@ impl SubmissionBuilder<'_> {
     pub fn force(&self, pipeline: &mut CompiledPipeline, forced: ForcedSteps) -> Result<(), Error> {
         let graph = graph::decode(&pipeline.graph)
             .map_err(|error| Error::from_cause(Code::BadGraph, error))?;
-        let tasks = task_names(&graph);
-        let generates_steps = graph
-            .composites
-            .iter()
-            .any(|composite| matches!(composite.mode, CompositeMode::Dynamic { .. }));
+        let tasks = graph.task_names();
+        let generates_steps = graph.composites.iter().any(Composite::is_dynamic);
 
         for name in &forced.names {
             if tasks.contains(name.as_str()) {
@@ -40,16 +37,4 @@ impl SubmissionBuilder<'_> {
         pipeline.context.forced_steps = Some(forced);
         Ok(())
     }
-}
-
-fn task_names(graph: &Graph) -> SortedSet<&str> {
-    let mut names = SortedSet::new();
-    for section in &graph.sections {
-        for node in section.nodes() {
-            if matches!(section.kind(node), NodeKind::Task(_)) {
-                names.insert(section.name(node));
-            }
-        }
-    }
-    names
 }

@@ -121,10 +121,7 @@ fn written_files(
     constants: &SortedSet<&str>,
 ) -> SortedSet<String> {
     let section = graph.section(section);
-    let step_count = section
-        .nodes()
-        .filter(|node| !section.kind(*node).is_terminal())
-        .count();
+    let step_count = section.step_count();
     let mut files = SortedSet::new();
     for node in section.nodes() {
         match section.kind(node) {

@@ -200,19 +200,9 @@ fn write_section(
         "internal_branch_name": branch,
     }))?;
 
-    let needs = needs(section);
     json.object_field("steps")?;
-    for node in section.nodes() {
-        let condition = graph.condition(number, node);
-        write_step(
-            json,
-            graph,
-            section,
-            node,
-            branch,
-            condition,
-            &needs[node.0 as usize],
-        )?;
+    for (node, incoming) in section.nodes().zip(section.incoming_edges()) {
+        write_step(json, graph, number, node, branch, &incoming)?;
     }
     json.end_object()?;
     json.end_object()
@@ -225,28 +215,15 @@ fn start_node(section: &Section) -> Option<NodeNo> {
         .find(|node| section.is_head(*node) && section.incoming(*node) == 0)
 }
 
-/// For each node, the names of the nodes that it needs.
-fn needs(section: &Section) -> Vec<Vec<&str>> {
-    let mut needs = vec![Vec::new(); section.len() as usize];
-    for node in section.nodes() {
-        for (kind, target) in section.edges(node).iter() {
-            if kind == EdgeKind::Needs {
-                needs[target.0 as usize].push(section.name(node));
-            }
-        }
-    }
-    needs
-}
-
 fn write_step(
     json: &mut JsonWriter<'_>,
     graph: &Graph,
-    section: &Section,
+    number: SectionNo,
     node: NodeNo,
     branch: &str,
-    condition: Option<&Condition>,
-    needs: &[&str],
+    incoming: &[(EdgeKind, NodeNo)],
 ) -> io::Result<()> {
+    let section = graph.section(number);
     let name = section.name(node);
     let kind = section.kind(node);
     let internal_name = if branch.is_empty() {
@@ -264,10 +241,12 @@ fn write_step(
     let successor = |edge| Some(section.name(section.successor(node, edge)?));
     json.optional("next", successor(EdgeKind::Next))?;
     json.optional("on_failure", successor(EdgeKind::OnFailure))?;
+    let needs = incoming.iter().filter(|(kind, _)| *kind == EdgeKind::Needs);
+    let needs: Vec<&str> = needs.map(|(_, source)| section.name(*source)).collect();
     if !needs.is_empty() {
         json.field("needs", needs)?;
     }
-    if let Some(condition) = condition {
+    if let Some(condition) = graph.condition(number, node) {
         match &condition.when {
             Some(when) => json.field("when", when)?,
             None => json.field("enabled", false)?,
@@ -407,27 +386,19 @@ fn write_returns(json: &mut JsonWriter<'_>, returns: &[Return]) -> io::Result<()
 }
 
 fn write_environment(json: &mut JsonWriter<'_>, environment: &TaskEnvironment) -> io::Result<()> {
-    let TaskEnvironment {
-        env,
-        pass_env: _,
-        working_dir,
-        base_dir: _,
-        container,
-        mounts: _,
-        registry_credentials: _,
-        python,
-        executor,
-    } = environment;
-    let executor = executor.as_ref().map(Plugin::type_name);
+    let env = &environment.env;
+    let executor = environment.executor.as_ref().map(Plugin::type_name);
     if !env.is_empty() {
         json.field("env", Json::from_iter(env.iter().cloned()))?;
     }
 
-    json.optional("working_dir", working_dir.as_deref())?;
-    json.optional("container", container.as_deref())?;
+    json.optional("working_dir", environment.working_dir.as_deref())?;
+    json.optional("container", environment.container.as_deref())?;
     json.optional("executor", executor.as_deref())?;
 
-    let Some(python) = python else { return Ok(()) };
+    let Some(python) = &environment.python else {
+        return Ok(());
+    };
     json.object_field("python_environment")?;
     json.field("version", &python.version)?;
     json.field("packages", &python.packages)?;
@@ -461,15 +432,7 @@ fn write_composite(
         json.field("fail_fast", true)?;
     }
     json.optional("max_parallel", composite.max_parallel())?;
-    write_mode(json, graph, composite, internal_name)
-}
 
-fn write_mode(
-    json: &mut JsonWriter<'_>,
-    graph: &Graph,
-    composite: &Composite,
-    internal_name: &str,
-) -> io::Result<()> {
     let write_body = |json: &mut JsonWriter<'_>, body: SectionNo, key: &str| -> io::Result<()> {
         write_section(
             json,
@@ -590,10 +553,7 @@ fn write_arguments(json: &mut JsonWriter<'_>, arguments: &[StepArgument]) -> io:
 
 /// The function that reduces the lists of a map. It is the first node of the reducer's section.
 fn reducer_of(graph: &Graph, section: SectionNo) -> Option<&str> {
-    let NodeKind::Task(task) = graph.section(section).kind(NodeNo(0)) else {
-        return None;
-    };
-    match &graph.task(task).function {
+    match &graph.task_of(section, NodeNo(0))?.function {
         Function::Process(TaskCommand::Python(function)) => Some(&function.path),
         _ => None,
     }

@@ -58,14 +58,13 @@ impl<'a> StepIndex<'a> {
 
     /// The noun for a frame of the composite at a dot path; None if frame numbers are meaningless.
     pub fn frame_noun(&self, path: &str) -> Option<&'static str> {
-        let Some(NodeKind::Composite(composite)) = self.kind(path) else {
-            return None;
-        };
-        match &self.graph.composite(composite).mode {
+        let (section, node) = self.locate(path)?;
+        let composite = self.graph.composite_of(section, node)?;
+        match &composite.mode {
             CompositeMode::Map { .. } => Some("item"),
             CompositeMode::Parallel { .. } => Some("branch"),
             CompositeMode::Loop { .. } => Some("iteration"),
-            _ if self.graph.composite(composite).has_definitions() => Some("call"),
+            _ if composite.has_definitions() => Some("call"),
             _ => None,
         }
     }
@@ -82,12 +81,9 @@ impl<'a> StepIndex<'a> {
             return Some((section, node));
         };
 
-        let kind = self.graph.section(section).kind(node);
-        let NodeKind::Composite(composite) = kind else {
-            return None;
-        };
+        let composite = self.graph.composite_of(section, node)?;
         let (key, inner_path) = rest.split_once('.')?;
-        let frames = self.graph.composite(composite).frames_with_key(key);
+        let frames = composite.frames_with_key(key);
 
         // All sections that a dynamic step has generated share one key. Prefer the newest.
         frames

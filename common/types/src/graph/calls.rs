@@ -15,19 +15,16 @@ impl Graph {
     /// The node in which the calls of the step `owner` run, if it can make any.
     pub fn calls_section(&self, number: SectionNo, owner: NodeNo) -> Option<NodeNo> {
         let section = self.section(number);
-        let NodeKind::Task(task) = section.kind(owner) else {
-            return None;
-        };
-        let returns = &self.task(task).returns;
+        let returns = &self.task_of(number, owner)?.returns;
         for (edge, node) in section.edges(owner).iter() {
-            if let NodeKind::Composite(composite) = section.kind(node)
-                && let Some(parameter) = self.composite(composite).calls_parameter()
+            if let Some(composite) = self.composite_of(number, node)
+                && let Some(parameter) = composite.calls_parameter()
                 && returns.iter().any(|output| output.name == parameter)
             {
                 let depends_only_on_owner = matches!(edge, EdgeKind::Next | EdgeKind::Needs)
                     && section.incoming(node) == 1
                     && self.condition(number, node).is_none();
-                let has_arguments = !self.composite(composite).frame_names().is_empty();
+                let has_arguments = !composite.frame_names().is_empty();
                 if depends_only_on_owner && !has_arguments && !self.is_finalizer(number, owner) {
                     return Some(node);
                 }

@@ -83,7 +83,7 @@ impl Graph {
         index.ok().map(|index| &self.conditions[index])
     }
 
-    pub(super) fn is_finalizer(&self, section: SectionNo, node: NodeNo) -> bool {
+    pub fn is_finalizer(&self, section: SectionNo, node: NodeNo) -> bool {
         self.condition(section, node)
             .is_some_and(|condition| condition.finalizer.is_some())
     }

@@ -99,7 +99,8 @@ pub use task::{
 pub use task_fields::{FieldEffect, TaskField};
 pub use wait::{Approvers, InvalidTime, PollPolicy, Wait, decode_waits};
 
-use crate::ids::{CompositeNo, SectionNo, TaskNo, WaitNo};
+use crate::collections::SortedSet;
+use crate::ids::{CompositeNo, NodeNo, SectionNo, TaskNo, WaitNo};
 use crate::partition::PartitionKey;
 
 /// A checked, immutable pipeline. Section 0 is the root; every other section has one parent.
@@ -151,6 +152,38 @@ impl Graph {
 
     pub fn section(&self, section: SectionNo) -> &Section {
         &self.sections[section.0 as usize]
+    }
+
+    /// The nodes of all sections.
+    pub fn nodes(&self) -> impl Iterator<Item = (SectionNo, NodeNo)> {
+        let sections = (0..).map(SectionNo).zip(&self.sections);
+        sections.flat_map(|(number, section)| section.nodes().map(move |node| (number, node)))
+    }
+
+    /// The task of a node; None for other kinds of nodes.
+    pub fn task_of(&self, section: SectionNo, node: NodeNo) -> Option<&Task> {
+        match self.section(section).kind(node) {
+            NodeKind::Task(task) => Some(self.task(task)),
+            _ => None,
+        }
+    }
+
+    /// The composite of a node; None for other kinds of nodes.
+    pub fn composite_of(&self, section: SectionNo, node: NodeNo) -> Option<&Composite> {
+        match self.section(section).kind(node) {
+            NodeKind::Composite(composite) => Some(self.composite(composite)),
+            _ => None,
+        }
+    }
+
+    /// The names of the steps that are tasks, in all sections.
+    pub fn task_names(&self) -> SortedSet<&str> {
+        let tasks = self
+            .nodes()
+            .filter(|(section, node)| self.task_of(*section, *node).is_some());
+        tasks
+            .map(|(section, node)| self.section(section).name(node))
+            .collect()
     }
 
     pub fn task(&self, task: TaskNo) -> &Task {

@@ -19,15 +19,11 @@ impl Graph {
         self.step_descriptions
             .sort_by_key(StepDescription::sort_key);
         let mut parents = vec![None; self.sections.len()];
-        for (number, section) in (0..).map(SectionNo).zip(&self.sections) {
-            for node in section.nodes() {
-                let NodeKind::Composite(composite) = section.kind(node) else {
-                    continue;
-                };
-                for body in self.composite(composite).sections() {
-                    if let Some(parent) = parents.get_mut(body.0 as usize) {
-                        *parent = Some((number, node));
-                    }
+        for (section, node) in self.nodes() {
+            let bodies = self.composite_of(section, node).map(Composite::sections);
+            for body in bodies.unwrap_or_default() {
+                if let Some(parent) = parents.get_mut(body.0 as usize) {
+                    *parent = Some((section, node));
                 }
             }
         }
@@ -68,10 +64,9 @@ impl Graph {
         body: SectionNo,
         index: Option<&u32>,
     ) -> Cow<'_, str> {
-        let NodeKind::Composite(composite) = self.section(parent).kind(node) else {
+        let Some(composite) = self.composite_of(parent, node) else {
             unreachable!("only a composite runs a section")
         };
-        let composite = self.composite(composite);
         match index {
             Some(index) => composite.frame_key(*index, body),
             None => {
@@ -115,11 +110,8 @@ impl Graph {
                 return Some(components);
             };
 
-            let NodeKind::Composite(composite) = self.section(section).kind(node) else {
-                return None;
-            };
-            let (frame, body) =
-                self.find_frame(self.composite(composite), key, parts.peek().copied())?;
+            let composite = self.composite_of(section, node)?;
+            let (frame, body) = self.find_frame(composite, key, parts.peek().copied())?;
             components.push(PathComponent {
                 section,
                 node,
@@ -188,19 +180,10 @@ impl Graph {
 
     /// All tasks with their paths, in which `*` stands for every item.
     pub fn steps(&self) -> impl Iterator<Item = (String, &Task)> {
-        (0..)
-            .map(SectionNo)
-            .zip(&self.sections)
-            .flat_map(move |(number, section)| {
-                section
-                    .nodes()
-                    .filter_map(move |node| match section.kind(node) {
-                        NodeKind::Task(task) => {
-                            Some((self.path(number, node, &[]), self.task(task)))
-                        }
-                        _ => None,
-                    })
-            })
+        self.nodes().filter_map(|(section, node)| {
+            let task = self.task_of(section, node)?;
+            Some((self.path(section, node, &[]), task))
+        })
     }
 
     /// Whether the step at `later_path` can only start when the one at `earlier_path` has ended. A
@@ -257,10 +240,7 @@ impl Graph {
     /// The task of the step at a dot path.
     pub fn task_at(&self, path: &str) -> Option<&Task> {
         let last = self.resolve_path(path)?.pop()?;
-        match self.section(last.section).kind(last.node) {
-            NodeKind::Task(task) => Some(self.task(task)),
-            _ => None,
-        }
+        self.task_of(last.section, last.node)
     }
 
     /// The composites that contain the step at a dot path, outermost first.
@@ -274,10 +254,7 @@ impl Graph {
     }
 
     pub(super) fn composite_at(&self, component: &PathComponent) -> Option<&Composite> {
-        match self.section(component.section).kind(component.node) {
-            NodeKind::Composite(composite) => Some(self.composite(composite)),
-            _ => None,
-        }
+        self.composite_of(component.section, component.node)
     }
 
     /// A key that sorts a step after those that precede it, and a composite after its steps.

@@ -81,10 +81,7 @@ impl Graph {
         section: SectionNo,
         node: NodeNo,
     ) -> Option<&'r CompositeMode> {
-        let NodeKind::Composite(own) = self.section(section).kind(node) else {
-            return None;
-        };
-        let own = self.composite(own);
+        let own = self.composite_of(section, node)?;
         if !own.has_calls() || !own.sections().is_empty() {
             return None;
         }
@@ -92,10 +89,7 @@ impl Graph {
         // All items of a map share their sections, so the path through item 0 finds them.
         let path = self.path(section, node, &[]).replace(".*.", ".0.");
         let step = recorded.resolve_path(&path)?.pop()?;
-        let NodeKind::Composite(other) = recorded.section(step.section).kind(step.node) else {
-            return None;
-        };
-        let other = recorded.composite(other);
+        let other = recorded.composite_at(&step)?;
         let is_same = other.inherited_settings() == own.inherited_settings();
         (is_same && other.has_definitions()).then_some(&other.mode)
     }

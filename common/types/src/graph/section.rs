@@ -47,6 +47,18 @@ pub enum EdgeKind {
     State = 4,
 }
 
+impl EdgeKind {
+    /// The key of a pipeline file that creates such an edge.
+    pub fn keyword(self) -> &'static str {
+        match self {
+            EdgeKind::Next => "next",
+            EdgeKind::OnFailure => "on_failure",
+            EdgeKind::Needs => "needs",
+            EdgeKind::State => "when",
+        }
+    }
+}
+
 /// A subgraph with one entry and one result. Nodes are in order of declaration.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Section {
@@ -93,6 +105,29 @@ impl Section {
 
     pub fn nodes(&self) -> impl Iterator<Item = NodeNo> + use<> {
         (0..self.len()).map(NodeNo)
+    }
+
+    /// The nodes other than terminals.
+    pub fn steps(&self) -> impl Iterator<Item = NodeNo> {
+        self.nodes().filter(|node| !self.kind(*node).is_terminal())
+    }
+
+    /// All nodes by rank, and so each after its predecessors.
+    pub fn nodes_by_rank(&self) -> Vec<NodeNo> {
+        let mut nodes: Vec<NodeNo> = self.nodes().collect();
+        nodes.sort_by_key(|node| self.rank(*node));
+        nodes
+    }
+
+    /// For each node, the edges that lead to it, each with its source.
+    pub fn incoming_edges(&self) -> Vec<Vec<(EdgeKind, NodeNo)>> {
+        let mut incoming = vec![Vec::new(); self.kinds.len()];
+        for source in self.nodes() {
+            for (kind, target) in self.edges(source).iter() {
+                incoming[target.0 as usize].push((kind, source));
+            }
+        }
+        incoming
     }
 
     pub fn name(&self, node: NodeNo) -> &str {

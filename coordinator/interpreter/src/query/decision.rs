@@ -140,13 +140,7 @@ fn section_has_failed(run: &RunRow, node: u32) -> bool {
 /// Whether a cause of failure is among the steps that lead to this node.
 fn has_upstream_failure(run: &RunRow, node: u32, section: &Section) -> bool {
     let frame = run.frames.get(run.nodes.get(node).frame);
-    // A section stores only outgoing edges, so reverse them to search upstream.
-    let mut predecessors: Vec<Vec<NodeNo>> = vec![Vec::new(); section.len() as usize];
-    for from in section.nodes() {
-        for to in section.edges(from).targets.iter() {
-            predecessors[to.0 as usize].push(from);
-        }
-    }
+    let incoming = section.incoming_edges();
 
     let status = |node_no: NodeNo| run.nodes.get(frame.row(node_no)).status;
     let led_to_fail = failure_causes(section, status);
@@ -155,19 +149,16 @@ fn has_upstream_failure(run: &RunRow, node: u32, section: &Section) -> bool {
         let is_unhandled = !section.has_on_failure(node_no) || led_to_fail.contains(&node_no);
         // A step that ends its section, such as a finalizer, follows all other steps without having
         // edges from them. So any failure in the section is upstream of it.
-        let ends_section = || {
-            let condition = run.graph.graph.condition(frame.section, node_no);
-            condition.is_some_and(|condition| condition.ends_section)
-        };
+        let ends_section = run.graph.graph.ends_section(frame.section, node_no);
         status(node_no) == NodeStatus::Cancelled
             || (status(node_no) == NodeStatus::Failed && is_unhandled)
-            || (ends_section() && section_has_failed(run, frame.row(node_no)))
+            || (ends_section && section_has_failed(run, frame.row(node_no)))
     };
 
     let mut visited = SortedSet::new();
     let mut stack = vec![frame.node(node)];
     while let Some(node_no) = stack.pop() {
-        for from in &predecessors[node_no.0 as usize] {
+        for (_, from) in &incoming[node_no.0 as usize] {
             if is_cause(*from) {
                 return true;
             }

@@ -8,23 +8,20 @@ use dagmar_types::collections::SortedSet;
 use dagmar_types::graph::Graph;
 use dagmar_types::ids::{NodeNo, SectionNo};
 
+use super::LocatedStep;
 use crate::diagnostic::{DiagnosticCode, Report, sanitize};
 use crate::source::SourceSpan;
 
-/// A section with `calls`, and where the file names it.
-pub(super) struct CallsStep {
-    pub(crate) section: SectionNo,
-    pub(crate) node: NodeNo,
-    pub(crate) span: SourceSpan,
-}
-
-pub(super) fn check(graph: &Graph, steps: &[CallsStep], report: &mut Report<'_>) {
+pub(super) fn check(graph: &Graph, steps: &[LocatedStep], report: &mut Report<'_>) {
     // After an error, steps and edges can be missing.
     if steps.is_empty() || report.has_errors() {
         return;
     }
 
-    let valid = valid_calls_sections(graph);
+    let valid: SortedSet<_> = graph
+        .nodes()
+        .filter_map(|(section, owner)| Some((section, graph.calls_section(section, owner)?)))
+        .collect();
 
     for step in steps {
         if valid.contains(&(step.section, step.node)) {
@@ -38,17 +35,4 @@ pub(super) fn check(graph: &Graph, steps: &[CallsStep], report: &mut Report<'_>)
             .error(DiagnosticCode::Calls, step.span, message)
             .help("calls start while that task runs; move other `needs`, `when` and `with` to it");
     }
-}
-
-/// The nodes that are the calls section of some task.
-fn valid_calls_sections(graph: &Graph) -> SortedSet<(SectionNo, NodeNo)> {
-    let mut valid = SortedSet::new();
-    for (number, section) in (0..).map(SectionNo).zip(&graph.sections) {
-        for owner in section.nodes() {
-            if let Some(node) = graph.calls_section(number, owner) {
-                valid.insert((number, node));
-            }
-        }
-    }
-    valid
 }

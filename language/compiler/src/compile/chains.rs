@@ -8,7 +8,7 @@
 use dagmar_types::graph::EdgeKind;
 use dagmar_types::ids::NodeNo;
 
-use super::links::{self, Link, Links, edge_keyword, is_chain_link};
+use super::links::{self, Link, Links, is_chain_link};
 use super::symbols::SymbolTable;
 use super::{cycle, finalizers, node_at, output_conflicts};
 use crate::diagnostic::{DiagnosticCode, Report, sanitize};
@@ -152,7 +152,7 @@ fn report_reached_heads(
         }
 
         let name = sanitize(step.name.value);
-        let keyword = edge_keyword(link.kind);
+        let keyword = link.kind.keyword();
         let from = sanitize(steps[link.from.0 as usize].name.value);
         if let Some(needs) = &step.needs {
             let message =

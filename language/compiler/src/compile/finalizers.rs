@@ -5,7 +5,7 @@
 
 use dagmar_types::graph::EdgeKind;
 
-use super::links::{Link, Links, edge_keyword, is_chain_link};
+use super::links::{Link, Links, is_chain_link};
 use crate::diagnostic::{DiagnosticCode, Report, sanitize};
 use crate::spec::StepSpec;
 
@@ -21,7 +21,7 @@ pub(super) fn check(steps: &[StepSpec<'_>], links: &Links, report: &mut Report<'
 
         let from_name = sanitize(from.name.value);
         let to_name = sanitize(to.name.value);
-        let keyword = edge_keyword(link.kind);
+        let keyword = link.kind.keyword();
         let (message, help) = if is_chain_link(link) && to.is_finalizer() {
             (
                 format!("the finalizer `{to_name}` cannot be the `{keyword}` of `{from_name}`"),

@@ -82,9 +82,9 @@ fn resolve_successors<'t>(
     links: &mut Vec<Link>,
     report: &mut Report<'_>,
 ) {
-    for (kind, key, reference) in [
-        (EdgeKind::Next, "next", step.next),
-        (EdgeKind::OnFailure, "on_failure", step.on_failure),
+    for (kind, reference) in [
+        (EdgeKind::Next, step.next),
+        (EdgeKind::OnFailure, step.on_failure),
     ] {
         let Some(reference) = reference else { continue };
         match names.find_or_imply(reference.value) {
@@ -95,6 +95,7 @@ fn resolve_successors<'t>(
                 span: reference.span,
             }),
             None => {
+                let key = kind.keyword();
                 let referrer = format!("`{key}` of `{}` refers to", sanitize(step.name.value));
                 names.report_unknown(&referrer, reference, report);
             }
@@ -218,14 +219,4 @@ fn report_needed_terminal(step: &str, need: Spanned<&str>, report: &mut Report<'
 /// True for the links that make chains: `next` and `on_failure`.
 pub(super) fn is_chain_link(link: &Link) -> bool {
     matches!(link.kind, EdgeKind::Next | EdgeKind::OnFailure)
-}
-
-/// The key of a pipeline file that creates a link of this kind.
-pub(super) fn edge_keyword(kind: EdgeKind) -> &'static str {
-    match kind {
-        EdgeKind::Next => "next",
-        EdgeKind::OnFailure => "on_failure",
-        EdgeKind::Needs => "needs",
-        EdgeKind::State => "when",
-    }
 }

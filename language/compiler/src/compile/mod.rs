@@ -21,7 +21,6 @@ mod symbols;
 use std::collections::HashMap;
 use std::hash::BuildHasher;
 
-use calls::CallsStep;
 use dagmar_types::graph::{
     Branch, Composite, CompositeMode, Condition, FinalizerKind, Graph, NodeKind, Parameter,
     ProjectDefaults, Section, SectionBuilder, StepDescription, Task, ValueDefaults,
@@ -29,7 +28,6 @@ use dagmar_types::graph::{
 };
 use dagmar_types::ids::{CompositeNo, NodeNo, SectionNo, TaskNo, WaitNo};
 use references::StepReferences;
-use streams::StreamStep;
 use symbols::SymbolTable;
 
 use crate::diagnostic::{DiagnosticCode, Report};
@@ -53,10 +51,7 @@ pub(crate) fn compile(spec: PipelineSpec<'_>, report: &mut Report<'_>) -> Graph 
             settings: spec.settings,
             ..Graph::default()
         },
-        tasks: TaskInterner::default(),
-        references: Vec::new(),
-        calls: Vec::new(),
-        streams: Vec::new(),
+        ..Lowering::default()
     };
     map_inputs::check(&spec.root, &spec.parameters, report);
     let parameter_names = Vec::from_iter(spec.parameters.iter().map(|parameter| parameter.name));
@@ -115,12 +110,21 @@ fn check_path_sizes(graph: &Graph, root_spans: &[SourceSpan], report: &mut Repor
 }
 
 /// The graph under construction, and the steps to check when it is complete.
+#[derive(Default)]
 struct Lowering {
     graph: Graph,
     tasks: TaskInterner,
     references: Vec<StepReferences>,
-    calls: Vec<CallsStep>,
-    streams: Vec<StreamStep>,
+    calls: Vec<LocatedStep>,
+    streams: Vec<LocatedStep>,
+}
+
+/// A step, and where the file names it.
+#[derive(Clone, Copy)]
+struct LocatedStep {
+    section: SectionNo,
+    node: NodeNo,
+    span: SourceSpan,
 }
 
 impl Lowering {
@@ -150,21 +154,18 @@ impl Lowering {
             let node = section.node(step.name.value, kind, is_head);
 
             // Remember the steps that can only be checked once the graph is complete.
+            let located = LocatedStep {
+                section: number,
+                node,
+                span: step.name.span,
+            };
             if self.graph.streamed_list(kind).is_some() {
-                self.streams.push(StreamStep {
-                    section: number,
-                    node,
-                    span: step.name.span,
-                });
+                self.streams.push(located);
             }
             if let NodeKind::Composite(composite) = kind
                 && self.graph.composite(composite).has_calls()
             {
-                self.calls.push(CallsStep {
-                    section: number,
-                    node,
-                    span: step.name.span,
-                });
+                self.calls.push(located);
             }
             if !step.references.is_empty() {
                 self.references.push(StepReferences {

@@ -120,7 +120,7 @@ impl<'g> Flow<'g> {
         // A section's outputs include those of its nested sections. These have higher numbers, so go
         // backwards.
         for section in (0..self.graph.sections.len() as u32).rev().map(SectionNo) {
-            let nodes = in_order(self.graph.section(section)).into_iter();
+            let nodes = self.graph.section(section).nodes_by_rank().into_iter();
             let outputs = nodes
                 .flat_map(|node| self.written_by(Place { section, node }))
                 .collect();
@@ -186,7 +186,7 @@ impl<'g> Flow<'g> {
         // For each node, the values that its predecessors have passed on so far.
         let mut views = vec![ValueView::default(); section.len() as usize];
         let mut final_view = None;
-        for node in in_order(section) {
+        for node in section.nodes_by_rank() {
             let place = Place {
                 section: number,
                 node,
@@ -194,10 +194,7 @@ impl<'g> Flow<'g> {
             let mut view = std::mem::take(&mut views[node.0 as usize]);
             // A finalizer that waits for the whole section sees the outputs of all its steps, even
             // without edges from them.
-            if graph
-                .condition(number, node)
-                .is_some_and(|condition| condition.ends_section)
-            {
+            if graph.ends_section(number, node) {
                 let all = final_view.get_or_insert_with(|| {
                     let outputs = self.outputs[number.0 as usize].clone();
                     self.new_view(outputs)
@@ -478,10 +475,4 @@ fn identifiers<'a>(names: impl Iterator<Item = &'a Arc<str>>) -> Vec<String> {
         .filter(|name| PythonFunction::is_identifier(name))
         .map(ToString::to_string)
         .collect()
-}
-
-fn in_order(section: &Section) -> Vec<NodeNo> {
-    let mut nodes: Vec<NodeNo> = section.nodes().collect();
-    nodes.sort_by_key(|node| section.rank(*node));
-    nodes
 }

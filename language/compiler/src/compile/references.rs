@@ -135,17 +135,14 @@ fn returned_names(graph: &Graph) -> SortedSet<&str> {
 fn providers(graph: &Graph, mut section: SectionNo, mut node: NodeNo) -> Providers<'_> {
     let mut providers = Providers::default();
     loop {
-        let ends_section = graph
-            .condition(section, node)
-            .is_some_and(|condition| condition.ends_section);
+        let ends_section = graph.ends_section(section, node);
         providers.has_upstream |= ends_section || graph.section(section).incoming(node) > 0;
         let Some(parent) = graph.section(section).parent() else {
             return providers;
         };
 
         (section, node) = parent;
-        if let NodeKind::Composite(composite) = graph.section(section).kind(node) {
-            let composite = graph.composite(composite);
+        if let Some(composite) = graph.composite_of(section, node) {
             providers.frame_names.extend(composite.frame_names());
             // Even the first step of a loop sees the outputs of the previous iteration.
             providers.has_upstream |= composite.is_loop();

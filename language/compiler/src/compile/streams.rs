@@ -15,17 +15,11 @@ use dagmar_types::ids::{NodeNo, SectionNo};
 use dagmar_types::output::OutputKind;
 use thiserror::Error;
 
+use super::LocatedStep;
 use crate::condition::{self, References};
 use crate::diagnostic::{DiagnosticCode, Report, sanitize};
 use crate::source::SourceSpan;
 use crate::spec::command_expands;
-
-/// A map with `stream`, and where the file names it.
-pub(super) struct StreamStep {
-    pub(crate) section: SectionNo,
-    pub(crate) node: NodeNo,
-    pub(crate) span: SourceSpan,
-}
 
 /// Why a map cannot be a stream. Each message follows "`NAME` cannot be a stream:".
 #[derive(Debug, Error)]
@@ -78,7 +72,7 @@ impl Refusal {
     }
 }
 
-pub(super) fn check(graph: &mut Graph, steps: &[StreamStep], report: &mut Report<'_>) {
+pub(super) fn check(graph: &mut Graph, steps: &[LocatedStep], report: &mut Report<'_>) {
     // After an error, the graph may lack edges or have cycles.
     if report.has_errors() {
         return;
@@ -103,7 +97,7 @@ pub(super) fn check(graph: &mut Graph, steps: &[StreamStep], report: &mut Report
 /// `owners` maps each stream in the step's section to its owner.
 fn check_stream(
     graph: &mut Graph,
-    step: &StreamStep,
+    step: &LocatedStep,
     owners: &SortedMap<NodeNo, NodeNo>,
 ) -> Result<(), Refusal> {
     let kind = graph.section(step.section).kind(step.node);
@@ -157,7 +151,7 @@ fn composite_of(graph: &Graph, kind: NodeKind) -> Option<&Composite> {
 
 struct StreamChecker<'g> {
     graph: &'g Graph,
-    map: &'g StreamStep,
+    map: &'g LocatedStep,
     /// All steps inside the map, at any depth.
     body: Vec<NestedStep<'g>>,
 }

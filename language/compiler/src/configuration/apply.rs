@@ -38,14 +38,7 @@ impl Configuration {
         let Some(Executor::Mocked(patches)) = &self.executor else {
             return;
         };
-        let mut tasks = SortedSet::new();
-        for section in &graph.sections {
-            for node in section.nodes() {
-                if matches!(section.kind(node), NodeKind::Task(_)) {
-                    tasks.insert(section.name(node));
-                }
-            }
-        }
+        let tasks = graph.task_names();
         for name in patches.keys().filter(|name| !tasks.contains(name.as_str())) {
             let message = format!(
                 "the configuration patches unknown task `{}`",

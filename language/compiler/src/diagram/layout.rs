@@ -163,14 +163,14 @@ impl Layout<'_> {
         let section = self.graph.section(number);
         let mut steps = section.step_count();
         for node in section.nodes() {
-            let NodeKind::Composite(composite) = section.kind(node) else {
+            let Some(composite) = self.graph.composite_of(number, node) else {
                 continue;
             };
             let path = self.graph.path(number, node, &[]);
             if self.folded.contains(&path) {
                 continue;
             }
-            for (body, branch) in self.bodies(self.graph.composite(composite)) {
+            for (body, branch) in self.bodies(composite) {
                 if branch.is_none_or(|name| !self.folded.contains(&format!("{path}.{name}"))) {
                     steps += self.visible_steps(body);
                 }
@@ -206,9 +206,7 @@ impl Layout<'_> {
         let mut drawn_names: HashSet<&str> = HashSet::new();
         for body in generated.iter().rev() {
             let section = self.graph.section(*body);
-            let names: HashSet<&str> = drawn_nodes(section)
-                .map(|node| section.name(node))
-                .collect();
+            let names: HashSet<&str> = section.steps().map(|node| section.name(node)).collect();
             if names.is_disjoint(&drawn_names) {
                 drawn_names.extend(names);
                 drawn.push(*body);
@@ -222,7 +220,7 @@ impl Layout<'_> {
     fn section(&self, number: SectionNo) -> Diagram {
         let graph = self.graph;
         let section = graph.section(number);
-        let nodes: Vec<NodeNo> = drawn_nodes(section).collect();
+        let nodes: Vec<NodeNo> = section.steps().collect();
 
         let inner: Vec<Diagram> = nodes.iter().map(|node| self.step(number, *node)).collect();
         let vertices: Vec<Vertex> = inner
@@ -267,16 +265,15 @@ impl Layout<'_> {
         nodes: &[NodeNo],
         links: &[Edge<EdgeKind>],
     ) -> Vec<Edge<EdgeKind>> {
-        let condition_of = |index: usize| self.graph.condition(section, nodes[index]);
         let layers = assign_layers(nodes.len(), links);
         let rightmost_ordinary = (0..nodes.len())
-            .filter(|index| condition_of(*index).is_none_or(|when| when.finalizer.is_none()))
+            .filter(|index| !self.graph.is_finalizer(section, nodes[*index]))
             .max_by_key(|index| layers[*index]);
         let Some(from) = rightmost_ordinary else {
             return Vec::new();
         };
         (0..nodes.len())
-            .filter(|index| condition_of(*index).is_some_and(|when| when.ends_section))
+            .filter(|index| self.graph.ends_section(section, nodes[*index]))
             .map(|to| Edge {
                 from,
                 to,
@@ -314,7 +311,7 @@ impl Layout<'_> {
             step_kind: graph.step_kind(section, node),
             ..Shape::default()
         };
-        let NodeKind::Composite(composite) = graph.section(section).kind(node) else {
+        let Some(composite) = graph.composite_of(section, node) else {
             return self.leaf(step);
         };
 
@@ -323,9 +320,7 @@ impl Layout<'_> {
             kind: ShapeKind::Box,
             ..step
         };
-        self.group(group, || {
-            self.composite_parts(&path, graph.composite(composite))
-        })
+        self.group(group, || self.composite_parts(&path, composite))
     }
 
     /// The sections of the composite at `path`. Each named branch gets a box of its own.
@@ -392,13 +387,6 @@ impl Layout<'_> {
         layout.shapes[0].height = layout.height;
         layout
     }
-}
-
-/// The nodes of a section in ascending order, without the terminal nodes that every section has.
-pub fn drawn_nodes(section: &Section) -> impl Iterator<Item = NodeNo> {
-    section
-        .nodes()
-        .filter(|node| !section.kind(*node).is_terminal())
 }
 
 /// The edges to draw. Their ends are indices into `nodes`, which must be sorted.

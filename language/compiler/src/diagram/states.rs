@@ -119,12 +119,9 @@ impl StepStates {
         graph: &Graph,
         entries: impl IntoIterator<Item = Result<RunLogEntry, Error>>,
     ) -> Result<StepStates, Error> {
-        let sections = (0..).map(SectionNo).zip(&graph.sections);
-        let paths = sections.flat_map(|(number, section)| {
-            section
-                .nodes()
-                .map(move |node| graph.path(number, node, &[]))
-        });
+        let paths = graph
+            .nodes()
+            .map(|(section, node)| graph.path(section, node, &[]));
         let mut states = StepStates::of_paths(paths);
         for entry in entries {
             states.add(&entry?);

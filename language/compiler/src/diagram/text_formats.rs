@@ -12,7 +12,6 @@ use dagmar_types::step_path::format_step_path;
 use serde_json::{Value, json};
 
 use crate::diagram::StepStates;
-use crate::diagram::layout::drawn_nodes;
 
 struct Writer<'a> {
     graph: &'a Graph,
@@ -79,16 +78,14 @@ impl Writer<'_> {
     fn section(&mut self, number: SectionNo) {
         let graph = self.graph;
         let section = graph.section(number);
-        for node in drawn_nodes(section) {
-            match section.kind(node) {
-                NodeKind::Composite(composite) => {
-                    self.composite(number, node, graph.composite(composite));
-                }
-                _ => self.plain_step(number, node),
+        for node in section.steps() {
+            match graph.composite_of(number, node) {
+                Some(composite) => self.composite(number, node, composite),
+                None => self.plain_step(number, node),
             }
         }
 
-        for node in drawn_nodes(section) {
+        for node in section.steps() {
             for (kind, target) in section.edges(node).iter() {
                 if !section.kind(target).is_terminal() {
                     match self.language {
@@ -132,7 +129,7 @@ impl Writer<'_> {
             }
 
             self.section(body);
-            let first = drawn_nodes(graph.section(body)).next();
+            let first = graph.section(body).steps().next();
             if let Some(anchor) = first.and_then(|first| self.anchors.get(&(body, first))) {
                 let anchor = anchor.clone();
                 self.anchors.entry((number, node)).or_insert(anchor);
@@ -221,19 +218,13 @@ pub fn json(graph: &Graph, states: &StepStates) -> Value {
     let mut nodes = Vec::new();
     let mut edges = Vec::new();
     for (number, section) in (0..).map(SectionNo).zip(&graph.sections) {
-        for node in drawn_nodes(section) {
+        for node in section.steps() {
             let dot_path = graph.path(number, node, &[]);
             let path = format_step_path(&dot_path);
             for (kind, target) in section.edges(node).iter() {
                 if !section.kind(target).is_terminal() {
-                    let kind = match kind {
-                        EdgeKind::Next => "next",
-                        EdgeKind::OnFailure => "on_failure",
-                        EdgeKind::Needs => "needs",
-                        EdgeKind::State => "when",
-                    };
                     let target = format_step_path(&graph.path(number, target, &[]));
-                    edges.push(json!({ "from": path, "to": target, "kind": kind }));
+                    edges.push(json!({ "from": path, "to": target, "kind": kind.keyword() }));
                 }
             }
 

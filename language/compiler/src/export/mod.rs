@@ -60,12 +60,6 @@ fn is_step(graph: &Graph, section: SectionNo, node: NodeNo) -> bool {
         || wait_seconds(graph, section, node).is_some()
 }
 
-fn is_finalizer(graph: &Graph, section: SectionNo, node: NodeNo) -> bool {
-    graph
-        .condition(section, node)
-        .is_some_and(|condition| condition.finalizer.is_some())
-}
-
 /// The whole seconds for which the engine waits at a node; None for all other nodes.
 fn wait_seconds(graph: &Graph, section: SectionNo, node: NodeNo) -> Option<u64> {
     let NodeKind::Wait(wait) = graph.section(section).kind(node) else {

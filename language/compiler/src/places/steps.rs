@@ -26,13 +26,10 @@ struct Step<'a> {
 
 impl<'a> Step<'a> {
     fn all(graph: &'a Graph) -> impl Iterator<Item = Step<'a>> {
-        let sections = (0..).map(SectionNo).zip(&graph.sections);
-        sections.flat_map(move |(section, body)| {
-            body.nodes().map(move |node| Step {
-                graph,
-                section,
-                node,
-            })
+        graph.nodes().map(move |(section, node)| Step {
+            graph,
+            section,
+            node,
         })
     }
 
@@ -80,13 +77,8 @@ impl<'a> Step<'a> {
     }
 
     fn chooses_branch(self) -> bool {
-        let NodeKind::Composite(composite) = self.kind() else {
-            return false;
-        };
-        matches!(
-            self.graph.composite(composite).mode,
-            CompositeMode::Conditional { .. }
-        )
+        let composite = self.graph.composite_of(self.section, self.node);
+        composite.is_some_and(|found| matches!(found.mode, CompositeMode::Conditional { .. }))
     }
 
     fn handles_failure(self) -> bool {
@@ -355,10 +347,9 @@ impl Review<'_> {
         let graph = self.workload.graph;
         let mut first = None;
         for step in Step::all(graph).filter(|step| step.is_in_finalizer()) {
-            let NodeKind::Task(task) = step.kind() else {
+            let Some(task) = graph.task_of(step.section, step.node) else {
                 continue;
             };
-            let task = graph.task(task);
             let first = *first.get_or_insert(task);
             let has_same_pod = task.environment.container == first.environment.container
                 && task.mutex == first.mutex

@@ -103,7 +103,7 @@ impl Failures {
         section: SectionNo,
         step: NodeNo,
     ) -> Option<PrecedingSteps> {
-        let is_cleanup = is_cleanup_step(graph, section, step);
+        let is_cleanup = graph.is_finalizer(section, step);
         let reported = self.failures_of(&preceding_step_names(graph, section, step));
         if !is_cleanup && reported.is_empty() {
             return None;
@@ -149,12 +149,12 @@ impl Failures {
 /// otherwise the steps that name it in `on_failure`.
 fn preceding_step_names(graph: &Graph, section: SectionNo, step: NodeNo) -> Vec<&str> {
     let steps = graph.section(section);
-    let is_cleanup = is_cleanup_step(graph, section, step);
+    let is_cleanup = graph.is_finalizer(section, step);
 
     let mut names = Vec::new();
     for node in steps.nodes() {
         let precedes = if is_cleanup {
-            !is_cleanup_step(graph, section, node)
+            !graph.is_finalizer(section, node)
         } else {
             let edges = steps.edges(node);
             edges.iter().any(|edge| edge == (EdgeKind::OnFailure, step))
@@ -164,12 +164,6 @@ fn preceding_step_names(graph: &Graph, section: SectionNo, step: NodeNo) -> Vec<
         }
     }
     names
-}
-
-fn is_cleanup_step(graph: &Graph, section: SectionNo, node: NodeNo) -> bool {
-    graph
-        .condition(section, node)
-        .is_some_and(|condition| condition.finalizer.is_some())
 }
 
 fn is_below(path: &str, outer: &str) -> bool {

@@ -265,14 +265,10 @@ fn did_not_run(run: &RunId, path: &str) -> Error {
 /// For `with: {a: $b}` the run log has the value as `a`, but a new run must provide it as `b`. An
 /// entry of `with` that refers to no other value is dropped, because the task itself defines it.
 fn under_scope_names(graph: &Graph, path: &str, recorded: &[(Arc<str>, Value)]) -> Values {
-    let step = graph
-        .resolve_path(path)
-        .and_then(|components| components.last().copied());
-    let Some(NodeKind::Task(task)) = step.map(|step| graph.section(step.section).kind(step.node))
-    else {
+    let Some(task) = graph.task_at(path) else {
         return recorded.to_vec();
     };
-    let rename = |(name, value): &(Arc<str>, Value)| match graph.task(task).argument(name) {
+    let rename = |(name, value): &(Arc<str>, Value)| match task.argument(name) {
         Some(argument) => Some((argument.source()?.into(), value.clone())),
         None => Some((name.clone(), value.clone())),
     };

@@ -22,11 +22,8 @@ pub(super) struct TaskLocation<'g> {
 fn frame_body(graph: &Graph, path: &str) -> Option<SectionNo> {
     let (owner, key) = path.rsplit_once('.')?;
     let owner = graph.resolve_path(owner)?.pop()?;
-    let NodeKind::Composite(composite) = graph.section(owner.section).kind(owner.node) else {
-        return None;
-    };
-    graph
-        .composite(composite)
+    let composite = graph.composite_of(owner.section, owner.node)?;
+    composite
         .frames_with_key(key)
         .first()
         .map(|(_, body)| *body)

@@ -8,7 +8,7 @@ use dagmar_types::ids::{CompositeNo, NodeNo, SectionNo};
 use serde_json::{Value as Json, json};
 
 use super::{Writer, annotate, dns_label};
-use crate::export::{escape_name, frame_suffix, is_finalizer, is_step};
+use crate::export::{escape_name, frame_suffix, is_step};
 
 /// The result that a task requires of a predecessor, as far as Argo can observe it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -204,7 +204,7 @@ impl Writer<'_> {
     /// finalizers run in the exit handler.
     fn is_task(&self, section: SectionNo, node: NodeNo) -> bool {
         let is_top_level_finalizer =
-            section == SectionNo(0) && is_finalizer(self.graph, section, node);
+            section == SectionNo(0) && self.graph.is_finalizer(section, node);
         is_step(self.graph, section, node) && !is_top_level_finalizer
     }
 
@@ -219,11 +219,7 @@ impl Writer<'_> {
         self.collect_predecessors(number, node, None, &mut sources);
         if condition.is_some_and(|condition| condition.ends_section) {
             for other in section.nodes() {
-                let also_ends_section = self
-                    .graph
-                    .condition(number, other)
-                    .is_some_and(|condition| condition.ends_section);
-                if self.is_task(number, other) && !also_ends_section {
+                if self.is_task(number, other) && !self.graph.ends_section(number, other) {
                     sources.push((other, RequiredResult::Ended));
                 }
             }

@@ -8,7 +8,7 @@ use dagmar_types::ids::{NodeNo, SectionNo};
 use serde_json::{Value as Json, json};
 
 use super::{PathContext, Writer, chain, nest};
-use crate::export::{INPUTS_VARIABLE, delivery_option, escape_name, is_finalizer, is_step};
+use crate::export::{INPUTS_VARIABLE, delivery_option, escape_name, is_step};
 
 /// How often a lost container is restarted, as on Argo. After that its step fails.
 const RESTARTS_MAX: u32 = 4;
@@ -71,18 +71,11 @@ impl Writer<'_> {
         let section = self.graph.section(number);
         let mut levels = vec![0_usize; section.len() as usize];
 
-        // Each pass moves steps after their dependencies. One pass per node is enough for a DAG.
-        for _ in section.nodes() {
-            let previous = levels.clone();
-            for node in section.nodes() {
-                for target in section.edges(node).targets {
-                    let min_level =
-                        levels[node.0 as usize] + usize::from(is_step(self.graph, number, node));
-                    levels[target.0 as usize] = levels[target.0 as usize].max(min_level);
-                }
-            }
-            if levels == previous {
-                break;
+        for node in section.nodes_by_rank() {
+            let min_level =
+                levels[node.0 as usize] + usize::from(is_step(self.graph, number, node));
+            for target in section.edges(node).targets {
+                levels[target.0 as usize] = levels[target.0 as usize].max(min_level);
             }
         }
 
@@ -95,7 +88,7 @@ impl Writer<'_> {
 
             // Top-level finalizers get no round, because they run when the run is finalized.
             let level = levels[node.0 as usize];
-            if !is_finalizer(self.graph, number, node) {
+            if !self.graph.is_finalizer(number, node) {
                 rounds[level].push(node);
             } else if number != SectionNo(0) {
                 rounds[last + level].push(node);
