@@ -29,6 +29,12 @@ pub enum DecodeError {
     Invalid(#[from] VerifyError),
 }
 
+impl From<prost::DecodeError> for DecodeError {
+    fn from(error: prost::DecodeError) -> Self {
+        DecodeError::Malformed(error.to_string())
+    }
+}
+
 pub(super) fn malformed(message: &str) -> DecodeError {
     DecodeError::Malformed(message.to_owned())
 }

@@ -48,7 +48,7 @@ pub(super) struct StreamingDecoder {
 }
 
 /// A section that is being read.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 struct OpenSection {
     rows: Section,
     /// Bytes of the section after the current column.
@@ -154,7 +154,10 @@ impl StreamingDecoder {
             graph_field::TIME_LIMIT => self.graph.time_limit = Some(Span(number)),
             graph_field::SECTIONS => {
                 self.meter.add_section()?;
-                self.section = Some(OpenSection::new(number));
+                self.section = Some(OpenSection {
+                    remaining: number,
+                    ..OpenSection::default()
+                });
             }
             _ => {
                 let length = usize::try_from(number).unwrap_or(usize::MAX);
@@ -222,16 +225,6 @@ impl StreamingDecoder {
 }
 
 impl OpenSection {
-    fn new(remaining: u64) -> Self {
-        OpenSection {
-            rows: Section::default(),
-            remaining,
-            column: 0,
-            column_remaining: 0,
-            next_unresolved: 0,
-        }
-    }
-
     fn is_complete(&self) -> bool {
         self.remaining == 0 && self.column_remaining == 0
     }
@@ -453,7 +446,7 @@ fn read_varint(bytes: &[u8]) -> Result<Option<(u64, usize)>, DecodeError> {
 
 /// Decodes a message of a table, and rejects it if it would be encoded differently.
 fn decode_canonical<M: Message + Default>(body: &[u8]) -> Result<M, DecodeError> {
-    let message = M::decode(body).map_err(|error| DecodeError::Malformed(error.to_string()))?;
+    let message = M::decode(body)?;
     if message.encode_to_vec() == body {
         Ok(message)
     } else {

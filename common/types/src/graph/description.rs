@@ -21,25 +21,18 @@ impl StepDescription {
     }
 
     pub(super) fn to_wire(&self) -> wire::StepDescription {
-        let section = self.section.0;
-        let node = self.node.0;
         wire::StepDescription {
-            section,
-            node,
+            section: self.section.0,
+            node: self.node.0,
             text: self.text.clone(),
         }
     }
 
     pub(super) fn from_wire(message: wire::StepDescription) -> Self {
-        let wire::StepDescription {
-            section,
-            node,
-            text,
-        } = message;
         StepDescription {
-            section: SectionNo(section),
-            node: NodeNo(node),
-            text,
+            section: SectionNo(message.section),
+            node: NodeNo(message.node),
+            text: message.text,
         }
     }
 }

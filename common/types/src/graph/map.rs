@@ -9,7 +9,7 @@ use std::fmt;
 
 use bincode::{Decode, Encode};
 
-use super::StepArgument;
+use super::{FailureAllowance, StepArgument};
 use crate::artifact::PathPattern;
 use crate::value::Value;
 use crate::{json_list, parameter};
@@ -58,15 +58,6 @@ pub enum DimensionValues {
     /// The parameter that holds a list or a directory.
     Parameter(String),
     List(Value),
-}
-
-/// Lets a map succeed although some of its items have failed.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct FailureAllowance {
-    /// None: all items may fail.
-    pub max: Option<u32>,
-    /// The output of the map that lists the failed items.
-    pub failures_as: String,
 }
 
 impl MapItems {

@@ -64,7 +64,7 @@ pub use condition::{Condition, FinalizerKind, StepState};
 pub use decode_error::DecodeError;
 pub use description::StepDescription;
 pub use invariants::{NodeViolation, VerifyError};
-pub use map::{Dimension, DimensionValues, FailureAllowance, ItemFill, ItemSource, MapItems};
+pub use map::{Dimension, DimensionValues, ItemFill, ItemSource, MapItems};
 pub use merge::DynamicSectionError;
 pub use name_rules::{
     POOL_NAME_RULE, PYTHON_PATH_VARIABLE, StepNameError, check_step_name, is_env_name, is_image,
@@ -98,6 +98,7 @@ pub use task::{
 };
 pub use task_fields::{FieldEffect, TaskField};
 pub use wait::{Approvers, InvalidTime, PollPolicy, Wait, decode_waits};
+pub use wire::FailureAllowance;
 
 use crate::collections::SortedSet;
 use crate::ids::{CompositeNo, NodeNo, SectionNo, TaskNo, WaitNo};

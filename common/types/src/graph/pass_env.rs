@@ -251,7 +251,6 @@ pub fn has_pass_env(graph: &[u8]) -> Result<bool, DecodeError> {
         pass_env: Option<()>,
     }
 
-    let message =
-        <GraphTasks as Message>::decode(graph).map_err(|error| malformed(&error.to_string()))?;
+    let message = <GraphTasks as Message>::decode(graph)?;
     Ok(message.tasks.is_some_and(|tasks| tasks.pass_env.is_some()))
 }

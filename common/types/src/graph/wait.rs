@@ -341,7 +341,7 @@ pub fn decode_waits(graph: &[u8]) -> Result<Vec<Wait>, DecodeError> {
         #[prost(message, repeated, tag = "11")]
         waits: Vec<wire::WaitStep>,
     }
-    let message = GraphWaits::decode(graph).map_err(|error| malformed(&error.to_string()))?;
+    let message = GraphWaits::decode(graph)?;
     message.waits.into_iter().map(Wait::from_wire).collect()
 }
 

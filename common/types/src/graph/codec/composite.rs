@@ -46,7 +46,7 @@ fn mode_to_wire(mode: &CompositeMode) -> wire::composite::Mode {
                 glob: items.glob.clone(),
                 batch: items.batch,
                 matrix,
-                allowance: allowance.clone().map(allowance_to_wire),
+                allowance: allowance.clone(),
                 stream: items.stream,
                 fill: items.fill.as_ref().map(fill_to_wire),
             })
@@ -164,7 +164,7 @@ fn map_from_wire(map: wire::Map) -> Result<CompositeMode, DecodeError> {
         index_as: map.index_as,
         max_parallel: map.max_parallel,
         reducer: map.reducer.map(SectionNo),
-        allowance: map.allowance.map(allowance_from_wire),
+        allowance: map.allowance,
     })
 }
 
@@ -226,11 +226,9 @@ fn dimension_from_wire(message: wire::Dimension) -> Result<Dimension, DecodeErro
     use wire::dimension::Values;
     let values = match message.values {
         Some(Values::Parameter(name)) => DimensionValues::Parameter(name),
-        Some(Values::List(text)) => match Value::parse(&text) {
-            Ok(list) if list.raw_json() == text => DimensionValues::List(list),
-            Ok(_) => return Err(DecodeError::NotCanonical),
-            Err(_) => return Err(malformed("a list of a matrix is not valid JSON")),
-        },
+        Some(Values::List(text)) => {
+            DimensionValues::List(super::value_from_wire(&text, "a list of a matrix")?)
+        }
         None => return Err(malformed("a key of a matrix has no values")),
     };
 
@@ -238,16 +236,6 @@ fn dimension_from_wire(message: wire::Dimension) -> Result<Dimension, DecodeErro
         key: message.key,
         values,
     })
-}
-
-fn allowance_to_wire(allowance: FailureAllowance) -> wire::FailureAllowance {
-    let FailureAllowance { max, failures_as } = allowance;
-    wire::FailureAllowance { max, failures_as }
-}
-
-fn allowance_from_wire(message: wire::FailureAllowance) -> FailureAllowance {
-    let wire::FailureAllowance { max, failures_as } = message;
-    FailureAllowance { max, failures_as }
 }
 
 fn fill_to_wire(fill: &ItemFill) -> wire::ItemFill {

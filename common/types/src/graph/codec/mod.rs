@@ -117,7 +117,7 @@ pub fn encode_task(task: &Task) -> Vec<u8> {
 }
 
 pub fn decode_task(bytes: &[u8]) -> Result<Task, DecodeError> {
-    let message = wire::Task::decode(bytes).map_err(|error| malformed(&error.to_string()))?;
+    let message = wire::Task::decode(bytes)?;
     task_from_wire(message)
 }
 
@@ -135,8 +135,7 @@ pub fn encode_kinds(kinds: &ParameterKinds) -> Vec<u8> {
 }
 
 pub fn decode_kinds(bytes: &[u8]) -> Result<ParameterKinds, DecodeError> {
-    let message =
-        wire::DeclaredTypes::decode(bytes).map_err(|error| malformed(&error.to_string()))?;
+    let message = wire::DeclaredTypes::decode(bytes)?;
     let parameters = message.parameters.into_iter().map(parameter_from_wire);
     parameters
         .map(|parameter| parameter.map(|parameter| (parameter.name, parameter.kind)))
@@ -150,7 +149,7 @@ pub fn decode_parameters(graph: &[u8]) -> Result<Vec<Parameter>, DecodeError> {
         #[prost(message, repeated, tag = "4")]
         parameters: Vec<wire::Parameter>,
     }
-    let message = GraphParameters::decode(graph).map_err(|error| malformed(&error.to_string()))?;
+    let message = GraphParameters::decode(graph)?;
     message
         .parameters
         .into_iter()
@@ -165,7 +164,7 @@ pub fn decode_settings(graph: &[u8]) -> Result<PipelineSettings, DecodeError> {
         #[prost(message, optional, tag = "14")]
         settings: Option<wire::PipelineSettings>,
     }
-    let message = GraphSettings::decode(graph).map_err(|error| malformed(&error.to_string()))?;
+    let message = GraphSettings::decode(graph)?;
     match message.settings {
         Some(settings) => PipelineSettings::from_wire(settings),
         None => Ok(PipelineSettings::default()),
@@ -179,7 +178,7 @@ pub fn decode_result(graph: &[u8]) -> Result<Option<Value>, DecodeError> {
         #[prost(string, optional, tag = "13")]
         json: Option<String>,
     }
-    let message = GraphResult::decode(graph).map_err(|error| malformed(&error.to_string()))?;
+    let message = GraphResult::decode(graph)?;
     message.json.map(result_from_wire).transpose()
 }
 
@@ -187,10 +186,14 @@ pub(super) fn result_from_wire(json: String) -> Result<Value, DecodeError> {
     if json.len() > crate::limits::RESULT_BYTES_MAX {
         return Err(malformed("the result is too large"));
     }
-    let value = Value::parse(&json).map_err(|_| malformed("the result is not valid JSON"))?;
-    if value.raw_json() == json {
-        Ok(value)
-    } else {
-        Err(DecodeError::NotCanonical)
+    value_from_wire(&json, "the result")
+}
+
+/// Embedded JSON must be canonical too, or `[1,2]` and `[1, 2]` would make different graphs.
+fn value_from_wire(json: &str, what: &str) -> Result<Value, DecodeError> {
+    match Value::parse(json) {
+        Ok(value) if value.raw_json() == json => Ok(value),
+        Ok(_) => Err(DecodeError::NotCanonical),
+        Err(error) => Err(malformed(&format!("{what} is not valid JSON: {error}"))),
     }
 }

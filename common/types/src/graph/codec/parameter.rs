@@ -29,27 +29,17 @@ pub(super) fn parameter_to_wire(parameter: &Parameter) -> wire::Parameter {
 pub(in crate::graph) fn parameter_from_wire(
     message: wire::Parameter,
 ) -> Result<Parameter, DecodeError> {
-    let kind = type_from_wire(message.kind)?;
-    // Embedded JSON must be canonical too, or `[1,2]` and `[1, 2]` would make different graphs.
-    for text in message.default.iter().chain(&message.choices) {
-        let value = Value::parse(text).map_err(|error| {
-            DecodeError::Malformed(format!("a default or a choice is not valid JSON: {error}"))
-        })?;
-        if value.raw_json() != text {
-            return Err(DecodeError::NotCanonical);
-        }
-    }
-
+    let value = |json: &String| super::value_from_wire(json, "a default or a choice");
     Ok(Parameter {
         name: message.name,
-        kind,
-        default: message.default.map(Value::from_raw_json),
+        kind: type_from_wire(message.kind)?,
+        default: message.default.as_ref().map(value).transpose()?,
         description: message.description,
         choices: message
             .choices
-            .into_iter()
-            .map(Value::from_raw_json)
-            .collect(),
+            .iter()
+            .map(value)
+            .collect::<Result<_, _>>()?,
         is_implicit: message.is_implicit,
         is_bound: message.is_bound,
     })

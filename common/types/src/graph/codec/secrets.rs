@@ -12,15 +12,10 @@ pub(super) fn to_wire(secrets: &Secrets) -> Option<wire::Secrets> {
     if secrets.is_empty() {
         return None;
     }
-    let Secrets {
-        names,
-        on_demand,
-        masked,
-        source,
-        other_sources,
-    } = secrets.clone();
+    let secrets = secrets.clone();
     // Each other source reuses the message `Secrets`, with only `source` and `masked` set.
-    let others = other_sources
+    let others = secrets
+        .other_sources
         .into_iter()
         .map(|(source, masked)| wire::Secrets {
             masked,
@@ -28,10 +23,10 @@ pub(super) fn to_wire(secrets: &Secrets) -> Option<wire::Secrets> {
             ..Default::default()
         });
     Some(wire::Secrets {
-        names,
-        masked,
-        source: Some(source_kind_to_wire(&source)),
-        on_demand,
+        names: secrets.names,
+        masked: secrets.masked,
+        source: Some(source_kind_to_wire(&secrets.source)),
+        on_demand: secrets.on_demand,
         other_sources: others.collect(),
     })
 }
@@ -80,14 +75,10 @@ pub(super) fn from_wire(message: wire::Secrets) -> Result<Secrets, DecodeError> 
         Some(Source::Files(folder)) => SecretSource::Files { folder },
         Some(Source::Command(text)) => SecretSource::Command { text },
         Some(Source::Plugin(text)) => SecretSource::Plugin(plugin_from_wire(text)?),
-        Some(Source::Aws(wire::SecretsManager {
-            region,
-            prefix,
-            location,
-        })) => SecretSource::Aws {
-            region,
-            prefix,
-            location,
+        Some(Source::Aws(aws)) => SecretSource::Aws {
+            region: aws.region,
+            prefix: aws.prefix,
+            location: aws.location,
         },
         None => return Err(malformed("unknown secrets provider")),
     };
@@ -97,16 +88,10 @@ pub(super) fn from_wire(message: wire::Secrets) -> Result<Secrets, DecodeError> 
         let other = from_wire(entry)?;
         other_sources.push((other.source, other.masked));
     }
-    let wire::Secrets {
-        names,
-        masked,
-        on_demand,
-        ..
-    } = message;
     Ok(Secrets {
-        names,
-        on_demand,
-        masked,
+        names: message.names,
+        on_demand: message.on_demand,
+        masked: message.masked,
         source,
         other_sources,
     })

@@ -30,13 +30,10 @@ pub(super) fn argument_from_wire(message: wire::Argument) -> Result<StepArgument
     let name = message.name;
     match message.source {
         Some(Source::Parameter(from)) => Ok(StepArgument::Parameter { name, from }),
-        Some(Source::Value(text)) => match Value::parse(&text) {
-            Ok(value) if value.raw_json() == text => Ok(StepArgument::Value { name, value }),
-            Ok(_) => Err(DecodeError::NotCanonical),
-            Err(error) => Err(DecodeError::Malformed(format!(
-                "a value is not valid JSON: {error}"
-            ))),
-        },
+        Some(Source::Value(text)) => {
+            let value = super::value_from_wire(&text, "a value")?;
+            Ok(StepArgument::Value { name, value })
+        }
         None => Err(malformed("an entry of `with` has no value")),
     }
 }

@@ -234,40 +234,25 @@ fn script_from_wire(script: wire::Script) -> Result<TaskCommand, DecodeError> {
 }
 
 fn python_environment_to_wire(python: PythonEnvironment) -> wire::PythonEnvironment {
-    let PythonEnvironment {
-        version,
-        packages,
-        requirements,
-        lockfile,
-        pin,
-    } = python;
-    let pin = pin.map(|pin| wire::PythonPin {
-        packages: pin.requirements(),
-        version: pin.version,
-    });
     wire::PythonEnvironment {
-        version,
-        packages,
-        requirements,
-        lockfile,
-        pin,
+        version: python.version,
+        packages: python.packages,
+        requirements: python.requirements,
+        lockfile: python.lockfile,
+        pin: python.pin.map(|pin| wire::PythonPin {
+            packages: pin.requirements(),
+            version: pin.version,
+        }),
     }
 }
 
 fn python_environment_from_wire(message: wire::PythonEnvironment) -> PythonEnvironment {
-    let wire::PythonEnvironment {
-        version,
-        packages,
-        requirements,
-        lockfile,
-        pin,
-    } = message;
     PythonEnvironment {
-        version,
-        packages,
-        requirements,
-        lockfile,
-        pin: pin.map(pin_from_wire),
+        version: message.version,
+        packages: message.packages,
+        requirements: message.requirements,
+        lockfile: message.lockfile,
+        pin: message.pin.map(pin_from_wire),
     }
 }
 
@@ -325,36 +310,22 @@ fn return_from_wire(message: wire::Return) -> Result<Return, DecodeError> {
 }
 
 fn catalog_to_wire(catalog: &Catalog) -> wire::Catalog {
-    let Catalog {
-        get,
-        requested,
-        put,
-        is_optional,
-        is_hash_only,
-    } = catalog.clone();
     wire::Catalog {
-        get,
-        put,
-        optional: is_optional,
-        hash_only: is_hash_only,
-        requested,
+        get: catalog.get.clone(),
+        put: catalog.put.clone(),
+        optional: catalog.is_optional,
+        hash_only: catalog.is_hash_only,
+        requested: catalog.requested.clone(),
     }
 }
 
-fn catalog_from_wire(catalog: wire::Catalog) -> Result<Catalog, DecodeError> {
-    let wire::Catalog {
-        get,
-        put,
-        optional,
-        hash_only,
-        requested,
-    } = catalog;
+fn catalog_from_wire(message: wire::Catalog) -> Result<Catalog, DecodeError> {
     let catalog = Catalog {
-        get,
-        requested,
-        put,
-        is_optional: optional,
-        is_hash_only: hash_only,
+        get: message.get,
+        requested: message.requested,
+        put: message.put,
+        is_optional: message.optional,
+        is_hash_only: message.hash_only,
     };
     // `encode` omits an empty catalog, so accepting one would give a task two encodings.
     if catalog.is_empty() {
