@@ -39,9 +39,7 @@ impl LedgerStore for Project {
 
         let mut ledger = read(self)?;
         ledger.apply(change, clock::wall(), LISTED_DELIVERIES_MAX);
-        let mut body = Vec::new();
-        encoding::encode_into(&ledger, &mut body);
-        let sealed = envelope::seal(EnvelopeKind::DeliveryLedger, VERSION, &body);
+        let sealed = envelope::seal_encoded(EnvelopeKind::DeliveryLedger, VERSION, &ledger);
         files::replace_durably(&path(self), &sealed)
     }
 }

@@ -22,7 +22,7 @@ use dagmar_raft_io::handle::{DriverHandle, DriverStopped};
 use dagmar_scheduler::query::{StepNeed, WaitReport, WaitingStep};
 use dagmar_state_machine::command::Command;
 use dagmar_types::collections::SortedSet;
-use dagmar_types::encoding::{decode, encode_into};
+use dagmar_types::encoding::{decode, encode};
 use dagmar_types::error::sanitize;
 
 pub(crate) struct WaitObserver {
@@ -116,8 +116,7 @@ impl WaitObserver {
         if self.report.steps.is_empty() {
             self.files.withdraw()?;
         } else {
-            let mut content = Vec::new();
-            encode_into(&self.report, &mut content);
+            let content = encode(&self.report);
             self.files.publish(&content)?;
         }
 

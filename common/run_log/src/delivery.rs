@@ -201,14 +201,6 @@ pub enum DeliveryChange {
     },
 }
 
-impl DeliveryChange {
-    pub fn encoded_size(&self) -> usize {
-        let mut bytes = Vec::new();
-        dagmar_types::encoding::encode_into(self, &mut bytes);
-        bytes.len()
-    }
-}
-
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct DeliveryLedger {
     /// The rows are shared, so that a copy of the ledger is cheap.

@@ -408,9 +408,7 @@ impl Block {
     /// Appends the block with a single write, so that the blocks of two processes do not
     /// interleave.
     fn write(&self, mut file: &File) -> io::Result<()> {
-        let mut body = Vec::new();
-        encoding::encode_into(self, &mut body);
-        let sealed = envelope::seal(EnvelopeKind::HashMemo, VERSION, &body);
+        let sealed = envelope::seal_encoded(EnvelopeKind::HashMemo, VERSION, self);
         file.write_all(&[&(sealed.len() as u32).to_le_bytes(), &sealed[..]].concat())
     }
 }

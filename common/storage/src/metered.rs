@@ -45,9 +45,7 @@ pub enum RecordError {
 }
 
 pub fn seal<T: MeteredRecord>(record: &T) -> Vec<u8> {
-    let mut body = Vec::new();
-    encoding::encode_into(record, &mut body);
-    envelope::seal(T::KIND, T::VERSION, &body)
+    envelope::seal_encoded(T::KIND, T::VERSION, record)
 }
 
 pub(crate) fn load<T: MeteredRecord>(source: &dyn BlobSource, blob: Digest) -> Result<T, Error> {

@@ -33,6 +33,12 @@ pub fn encode_into(value: &impl Encode, out: &mut Vec<u8>) {
     }
 }
 
+pub fn encode(value: &impl Encode) -> Vec<u8> {
+    let mut bytes = Vec::new();
+    encode_into(value, &mut bytes);
+    bytes
+}
+
 /// Decodes the one value that fills `bytes` exactly.
 pub fn decode<'a, T: BorrowDecode<'a, ()>>(bytes: &'a [u8]) -> Result<T, EncodingError> {
     let (value, length) = decode_first(bytes)?;

@@ -9,8 +9,10 @@
 //!
 //! A reader accepts one version of its kind, and refuses all others.
 
+use bincode::Encode;
 use thiserror::Error;
 
+use crate::encoding;
 use crate::error::{self, Code};
 
 /// Bytes before the body.
@@ -170,6 +172,11 @@ pub fn seal(kind: EnvelopeKind, version: u16, body: &[u8]) -> Vec<u8> {
     let mut out = Vec::with_capacity(HEADER_BYTES + body.len());
     seal_into(kind, version, body, &mut out);
     out
+}
+
+/// An envelope with the [`encoding`] of `value` as its body.
+pub fn seal_encoded(kind: EnvelopeKind, version: u16, value: &impl Encode) -> Vec<u8> {
+    seal(kind, version, &encoding::encode(value))
 }
 
 /// Opens the one envelope that fills `bytes` exactly, and returns its body.

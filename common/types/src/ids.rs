@@ -238,9 +238,7 @@ pub struct Digest(pub [u8; 32]);
 impl Digest {
     /// The hash of a value's [encoding](crate::encoding).
     pub fn of_encoded(value: &impl Encode) -> Self {
-        let mut bytes = Vec::new();
-        crate::encoding::encode_into(value, &mut bytes);
-        Digest::of(&bytes)
+        Digest::of(&crate::encoding::encode(value))
     }
 
     pub fn of(bytes: &[u8]) -> Self {

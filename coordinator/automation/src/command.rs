@@ -66,7 +66,9 @@ impl AutomationCommand {
                 }
                 _ => None,
             },
-            Self::Release { change, .. } => Some((change.request, change.action.request_content())),
+            Self::Release { change, .. } => {
+                Some((change.request, Digest::of_encoded(&change.action)))
+            }
             Self::Backfill {
                 change: BackfillChange::Create { request, plan },
                 ..
@@ -77,11 +79,5 @@ impl AutomationCommand {
             }
             _ => None,
         }
-    }
-
-    pub fn encoded_size(&self) -> usize {
-        let mut bytes = Vec::new();
-        encoding::encode_into(self, &mut bytes);
-        bytes.len()
     }
 }

@@ -34,9 +34,7 @@ struct Template {
 
 impl Template {
     fn encode(&self) -> Vec<u8> {
-        let mut body = Vec::new();
-        encoding::encode_into(self, &mut body);
-        envelope::seal(EnvelopeKind::PipelineTemplate, VERSION, &body)
+        envelope::seal_encoded(EnvelopeKind::PipelineTemplate, VERSION, self)
     }
 
     fn decode(bytes: &[u8]) -> Result<Self, Error> {

@@ -128,9 +128,7 @@ impl BackupFiles {
 }
 
 fn encode(templates: &Templates) -> Vec<u8> {
-    let mut body = Vec::new();
-    encoding::encode_into(templates, &mut body);
-    envelope::seal(EnvelopeKind::BackupTemplates, VERSION, &body)
+    envelope::seal_encoded(EnvelopeKind::BackupTemplates, VERSION, templates)
 }
 
 fn decode(bytes: &[u8]) -> Result<Templates, StoredError> {

@@ -16,6 +16,7 @@ use dagmar_scheduler::namespaces::NamespaceChange;
 use dagmar_scheduler::query::{PendingApproval, WaitVerdict};
 use dagmar_state_types::payload::{Payload, StagedPart};
 use dagmar_state_types::ruleset::Ruleset;
+use dagmar_types::encoding::encode;
 use dagmar_types::ids::{
     ClusterId, Digest, Fence, Incarnation, LogIndex, RequestId, RunId, RunNo, Session, Term,
     WorkerId,
@@ -332,9 +333,9 @@ impl Command {
                 Command::Authorized { by, command } => {
                     by.grants.namespaces.len() * FIXED_BYTES + command.estimated_size()
                 }
-                Command::ObserveOtherRuns(verdict) => verdict.encoded_size(),
-                Command::Member(change) => change.encoded_size(),
-                Command::Automation(command) => command.encoded_size(),
+                Command::ObserveOtherRuns(verdict) => encode(verdict).len(),
+                Command::Member(change) => encode(change).len(),
+                Command::Automation(command) => encode(command).len(),
                 Command::SetPool { name, .. } | Command::ObservePool(ObservedPool { name, .. }) => {
                     name.len()
                 }

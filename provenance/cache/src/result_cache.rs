@@ -78,9 +78,7 @@ impl CacheEntry {
     }
 
     pub fn to_bytes(&self) -> Vec<u8> {
-        let mut body = Vec::new();
-        encoding::encode_into(self, &mut body);
-        envelope::seal(EnvelopeKind::CacheEntry, VERSION, &body)
+        envelope::seal_encoded(EnvelopeKind::CacheEntry, VERSION, self)
     }
 
     /// This entry, followed by as much of an older one as fits.

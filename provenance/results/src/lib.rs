@@ -302,9 +302,7 @@ impl ResultRegistry {
 
     /// The content of the file in a project, and of the copy in a cluster's store.
     pub fn to_bytes(&self) -> Vec<u8> {
-        let mut body = Vec::new();
-        encoding::encode_into(self, &mut body);
-        envelope::seal(EnvelopeKind::ResultRegistry, FORMAT_VERSION, &body)
+        envelope::seal_encoded(EnvelopeKind::ResultRegistry, FORMAT_VERSION, self)
     }
 
     /// `file` names the origin of the bytes in errors.
@@ -327,14 +325,6 @@ fn size_of_sources(sources: &[InheritedSource]) -> usize {
         encoding::encode_into(source, &mut bytes);
     }
     bytes.len()
-}
-
-impl RegistryChange {
-    pub fn encoded_size(&self) -> usize {
-        let mut bytes = Vec::new();
-        encoding::encode_into(self, &mut bytes);
-        bytes.len()
-    }
 }
 
 impl From<RegistryRefusal> for Error {

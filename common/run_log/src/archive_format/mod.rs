@@ -53,9 +53,7 @@ pub const MANIFEST_VERSION: u16 = 6;
 pub const SEGMENT_VERSION: u16 = 6;
 
 pub fn seal_manifest(manifest: &ArchiveManifest) -> Vec<u8> {
-    let mut body = Vec::new();
-    encoding::encode_into(manifest, &mut body);
-    envelope::seal(EnvelopeKind::Manifest, MANIFEST_VERSION, &body)
+    envelope::seal_encoded(EnvelopeKind::Manifest, MANIFEST_VERSION, manifest)
 }
 
 pub fn open_manifest(bytes: &[u8]) -> Result<ArchiveManifest, ArchiveDecodeError> {

@@ -279,7 +279,5 @@ fn inherited_name(epoch: u64) -> String {
 }
 
 fn encode(kind: EnvelopeKind, record: &impl Encode) -> Vec<u8> {
-    let mut body = Vec::new();
-    encoding::encode_into(record, &mut body);
-    envelope::seal(kind, VERSION, &body)
+    envelope::seal_encoded(kind, VERSION, record)
 }

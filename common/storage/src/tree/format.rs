@@ -80,9 +80,11 @@ pub(super) fn encode(
     store: &mut dyn FnMut(Vec<u8>) -> Result<Digest, Error>,
 ) -> Result<Digest, Error> {
     let mut store_node = |node: Node| {
-        let mut body = Vec::new();
-        encoding::encode_into(&node, &mut body);
-        store(envelope::seal(EnvelopeKind::TreeNode, VERSION, &body))
+        store(envelope::seal_encoded(
+            EnvelopeKind::TreeNode,
+            VERSION,
+            &node,
+        ))
     };
 
     if first_leaf_length(entries) == entries.len() {

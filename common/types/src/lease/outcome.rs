@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use bincode::{Decode, Encode};
 
-use crate::encoding::encode_into;
+use crate::encoding::encode;
 use crate::ids::{Fence, ShortWorkerId};
 use crate::metadata::StepMetadata;
 use crate::output::{OutputSource, OutputValue};
@@ -106,8 +106,7 @@ impl Outcome {
         }
 
         if !metadata.is_empty() {
-            let mut encoded = Vec::new();
-            encode_into(metadata, &mut encoded);
+            let encoded = encode(metadata);
             hasher.write_word(METADATA_TAG);
             hasher.write_bytes(&encoded);
         }

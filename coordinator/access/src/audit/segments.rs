@@ -23,9 +23,7 @@ const VERSION: u16 = 1;
 const READ_ATTEMPTS_MAX: u32 = 3;
 
 pub fn encode(records: &[AuditRecord]) -> Vec<u8> {
-    let mut body = Vec::new();
-    encoding::encode_into(&records, &mut body);
-    envelope::seal(EnvelopeKind::AuditSegment, VERSION, &body)
+    envelope::seal_encoded(EnvelopeKind::AuditSegment, VERSION, &records)
 }
 
 pub fn decode(bytes: &[u8]) -> Result<Vec<AuditRecord>, StoredError> {

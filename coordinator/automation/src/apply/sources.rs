@@ -104,8 +104,7 @@ impl AutomationTurn<'_> {
             return;
         }
 
-        let mut bytes = Vec::new();
-        encoding::encode_into(&all, &mut bytes);
+        let bytes = encoding::encode(&all);
         if bytes.len() > INHERITED_BYTES_MAX
             || run.context_bytes() + bytes.len() > CONTEXT_BYTES_MAX
         {

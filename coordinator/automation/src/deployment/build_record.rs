@@ -362,9 +362,7 @@ pub fn parameters_digest(settings: &PipelineSettings, parameters: &[(Arc<str>, V
         .filter(|(name, _)| is_compared_parameter(settings, name))
         .map(|(name, value)| (&**name, value.raw_json()))
         .collect();
-    let mut bytes = Vec::new();
-    encoding::encode_into(&compared, &mut bytes);
-    Digest::of(&bytes)
+    Digest::of_encoded(&compared)
 }
 
 /// The parameters that a version declares, but for which it was deployed without a value.

@@ -188,15 +188,6 @@ impl ReleaseChange {
     }
 }
 
-impl ReleaseAction {
-    /// Tells a repeated request from another one that reuses its id.
-    pub(crate) fn request_content(&self) -> Digest {
-        let mut bytes = Vec::new();
-        encoding::encode_into(self, &mut bytes);
-        Digest::of(&bytes)
-    }
-}
-
 impl PipelineUpdate {
     pub fn is_change(&self) -> bool {
         let membership = self.before.map(|before| before.membership);

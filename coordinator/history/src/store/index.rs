@@ -399,9 +399,7 @@ pub(super) fn put(connection: &Connection, run: &IndexedRun) -> DatabaseResult<(
 }
 
 pub(super) fn seal(run: &IndexedRun) -> Vec<u8> {
-    let mut body = Vec::new();
-    encoding::encode_into(run, &mut body);
-    envelope::seal(EnvelopeKind::IndexedRun, ROW_VERSION, &body)
+    envelope::seal_encoded(EnvelopeKind::IndexedRun, ROW_VERSION, run)
 }
 
 fn unseal(data: &[u8]) -> Result<IndexedRun, ArchiveDecodeError> {

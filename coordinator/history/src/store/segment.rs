@@ -127,9 +127,7 @@ impl Body<'_> {
     }
 
     fn write_table(&mut self, kind: EnvelopeKind, table: &impl Encode) -> Result<(), Error> {
-        let mut encoded = Vec::new();
-        encoding::encode_into(table, &mut encoded);
-        let mut sealed = envelope::seal(kind, VERSION, &encoded);
+        let mut sealed = envelope::seal_encoded(kind, VERSION, table);
         sealed.extend((sealed.len() as u64).to_le_bytes());
         self.write(&sealed)
     }

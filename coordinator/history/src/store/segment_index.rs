@@ -675,9 +675,7 @@ fn segment(row: &Row<'_>) -> rusqlite::Result<StoredSegment> {
 }
 
 fn encode_extent(extent: &BlockExtent) -> Vec<u8> {
-    let mut bytes = Vec::new();
-    encoding::encode_into(extent, &mut bytes);
-    bytes
+    encoding::encode(extent)
 }
 
 fn extent(row: &Row<'_>, column: usize) -> rusqlite::Result<BlockExtent> {

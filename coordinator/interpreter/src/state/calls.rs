@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use dagmar_state_types::cow_map::CowMap;
 use dagmar_types::collections::{SortedMap, SortedSet};
-use dagmar_types::encoding::encode_into;
+use dagmar_types::encoding::encode;
 use dagmar_types::ids::{Digest, Fence};
 use dagmar_types::lease::{CallKey, CallOutcome};
 use dagmar_types::scope::ValueView;
@@ -188,9 +188,7 @@ impl Calls {
     /// Abandons a call, and moves it to a key that no later call can have.
     pub(crate) fn retire(&mut self, frame: u32) {
         let row = self.row_mut(frame);
-        let mut bytes = Vec::new();
-        encode_into(&(row.key, frame), &mut bytes);
-        let retired_key = CallKey(Digest::of(&bytes));
+        let retired_key = CallKey(Digest::of_encoded(&(row.key, frame)));
         let key = std::mem::replace(&mut row.key, retired_key);
         row.is_abandoned = true;
         if let Some(end) = &mut row.end {

@@ -133,9 +133,7 @@ pub(crate) fn added_frame_key(frame: &FrameRecord) -> Arc<str> {
 /// Encodes the steps of an import as a list that is sorted by dot path. Each element is the path of a
 /// step and its record, encoded as in an archive.
 pub fn encode_steps(steps: &SortedMap<Arc<str>, Vec<u8>>) -> Vec<u8> {
-    let mut out = Vec::new();
-    encoding::encode_into(steps, &mut out);
-    out
+    encoding::encode(steps)
 }
 
 pub fn decode_steps(bytes: &[u8]) -> Result<ImportedSteps, StoredError> {

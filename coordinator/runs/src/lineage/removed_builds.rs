@@ -132,9 +132,7 @@ pub(super) fn read(files: &dyn LineageFiles, name: &str) -> Result<Vec<Provenanc
 }
 
 fn encode(builds: &[Provenance]) -> Vec<u8> {
-    let mut body = Vec::new();
-    encoding::encode_into(&builds, &mut body);
-    envelope::seal(EnvelopeKind::RemovedBuilds, FORMAT_VERSION, &body)
+    envelope::seal_encoded(EnvelopeKind::RemovedBuilds, FORMAT_VERSION, &builds)
 }
 
 fn decode(bytes: &[u8], name: &str) -> Result<Vec<Provenance>, Error> {

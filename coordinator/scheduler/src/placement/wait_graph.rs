@@ -11,7 +11,7 @@ use std::fmt;
 
 use bincode::{Decode, Encode};
 use dagmar_types::collections::{SortedMap, SortedSet};
-use dagmar_types::encoding::encode_into;
+use dagmar_types::encoding::encode;
 use dagmar_types::graph::WHOLE_GPU;
 use dagmar_types::ids::Fence;
 use dagmar_types::pool::PoolId;
@@ -287,14 +287,6 @@ fn reachable_from(start: StepIndex, stuck: &Blockers) -> Steps {
         }
     }
     reached
-}
-
-impl WaitVerdict {
-    pub fn encoded_size(&self) -> usize {
-        let mut bytes = Vec::new();
-        encode_into(self, &mut bytes);
-        bytes.len()
-    }
 }
 
 impl fmt::Display for StepNeed {

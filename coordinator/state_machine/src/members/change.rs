@@ -10,7 +10,7 @@ use bincode::{Decode, Encode};
 use dagmar_state_types::cow_map::CowMap;
 use dagmar_state_types::reply::MemberRefusal;
 use dagmar_types::collections::SortedSet;
-use dagmar_types::encoding::encode_into;
+use dagmar_types::encoding::encode;
 use dagmar_types::ids::WorkerId;
 use dagmar_types::member::{Grants, MemberId, TokenId, WorkerBounds};
 use dagmar_types::namespace::{Namespace, NamespaceSet};
@@ -107,12 +107,6 @@ pub struct NewToken {
 }
 
 impl MemberChange {
-    pub(crate) fn encoded_size(&self) -> usize {
-        let mut bytes = Vec::new();
-        encode_into(self, &mut bytes);
-        bytes.len()
-    }
-
     /// The namespaces in which this change grants a role, so that the caller can check that they
     /// exist. Namespaces in which the admin has no rights are omitted: [`MemberTable::apply`]
     /// refuses those whether they exist or not.

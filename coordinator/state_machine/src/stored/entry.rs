@@ -18,8 +18,7 @@ pub fn encode_batch(batch: &CommandBatch, out: &mut Vec<u8>) {
 
 /// Like [`encode_batch`], for a log of `level`, which must support all commands of the batch.
 pub fn encode_batch_at(level: u32, batch: &CommandBatch, out: &mut Vec<u8>) {
-    let mut body = Vec::new();
-    encoding::encode_into(batch, &mut body);
+    let body = encoding::encode(batch);
     envelope::seal_into(EnvelopeKind::Batch, level as u16, &body, out);
 }
 

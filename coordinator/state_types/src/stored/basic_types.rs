@@ -91,8 +91,7 @@ macro_rules! encoded {
     ($($name:ident),*) => { $(
         impl $crate::stored::Pack for $name {
             fn pack(&self, writer: &mut $crate::stored::Writer<'_>) {
-                let mut bytes = Vec::new();
-                dagmar_types::encoding::encode_into(self, &mut bytes);
+                let bytes = dagmar_types::encoding::encode(self);
                 writer.bytes(&bytes);
             }
 

@@ -152,8 +152,7 @@ impl TracedStep {
 
     fn load(&self, graph: &Graph, blobs: &dyn BlobSource) -> Option<Execution> {
         let trace = Trace::load(blobs, self.trace).ok()?;
-        let mut encoded = Vec::new();
-        dagmar_types::encoding::encode_into(&trace.clues, &mut encoded);
+        let encoded = dagmar_types::encoding::encode(&trace.clues);
         if encoded.len() > CLUE_BYTES_MAX {
             return None;
         }

@@ -161,8 +161,7 @@ fn encode_record(encoder: &mut StartEncoder, entries: &[JournalEntry], out: &mut
         starts: encoder.encode_bytes(&starts),
         allocations: Vec::from_iter(entries.iter().map(|entry| entry.allocation.clone())),
     };
-    let mut body = Vec::new();
-    encoding::encode_into(&record, &mut body);
+    let body = encoding::encode(&record);
     envelope::seal_into(EnvelopeKind::PersistedStart, VERSION, &body, out);
 }
 

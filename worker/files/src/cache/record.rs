@@ -446,8 +446,7 @@ impl Recorder<'_> {
         }
 
         let clues = self.trial.clues(trace, side_files, outcome);
-        let mut encoded = Vec::new();
-        encoding::encode_into(&clues, &mut encoded);
+        let encoded = encoding::encode(&clues);
         if !has_secret(&encoded) {
             trace.clues = clues;
         }

@@ -106,8 +106,7 @@ impl<B: RunBackend> ResultSupplier<B> {
             inherited_sources,
             ..RunContext::default()
         };
-        let mut bytes = Vec::new();
-        encoding::encode_into(&ResolvedReferences { values, context }, &mut bytes);
+        let bytes = encoding::encode(&ResolvedReferences { values, context });
         let outcome = Ok(self.stage(&bytes)?);
         self.propose(Command::SupplyReferences { run, outcome })
     }

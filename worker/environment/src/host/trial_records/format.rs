@@ -36,8 +36,7 @@ pub struct RecordedTrial {
 
 impl Record {
     pub fn seal_into(&self, out: &mut Vec<u8>) {
-        let mut body = Vec::new();
-        encoding::encode_into(self, &mut body);
+        let body = encoding::encode(self);
         envelope::seal_into(EnvelopeKind::WorkerRecord, VERSION, &body, out);
     }
 }
