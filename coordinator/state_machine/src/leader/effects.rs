@@ -8,6 +8,7 @@ use dagmar_types::ids::{Fence, StreamNo, WorkerId, WorkerNo};
 use dagmar_types::lease::{BarrierNotice, ToWorker};
 
 use super::Leader;
+use super::session::WorkerSession;
 use super::state_view::StateView;
 
 impl Leader {
@@ -57,9 +58,8 @@ impl Leader {
     pub(super) fn current_stream(&self, worker: WorkerId) -> Option<StreamNo> {
         let streams = self.workers.get(&worker)?.streams.iter().rev();
         let is_current = |stream: &StreamNo| {
-            self.sessions
-                .get(stream)
-                .is_some_and(|session| session.is_current())
+            let session = self.sessions.get(stream);
+            session.and_then(WorkerSession::current_worker).is_some()
         };
         streams.copied().find(is_current)
     }

@@ -19,12 +19,7 @@ use crate::command::Command;
 impl Leader {
     /// Accepts a hello. Older streams of the same incarnation are closed, since the worker no
     /// longer reads them.
-    pub(super) fn on_hello(
-        &mut self,
-        stream: StreamNo,
-        mut hello: Hello,
-        out: &mut Vec<LeaderOutput>,
-    ) {
+    pub(super) fn on_hello(&mut self, stream: StreamNo, mut hello: Hello) {
         hello.lost_after = hello.lost_after.or(self.lost_after);
         let known_worker = self.workers.entry(hello.worker).or_default();
         let older: Vec<StreamNo> = known_worker.streams.clone();
@@ -34,13 +29,13 @@ impl Leader {
                 .get(&other)
                 .and_then(|session| session.worker());
             if identity == Some((hello.worker, hello.incarnation)) {
-                self.close(other, CloseReason::Superseded, out);
+                self.close(other, CloseReason::Superseded);
             }
         }
 
         let streams = &mut self.workers.entry(hello.worker).or_default().streams;
         if streams.len() >= WORKER_STREAMS_MAX || hello.held.len() > WORKER_FENCES_MAX {
-            self.close(stream, CloseReason::LimitExceeded, out);
+            self.close(stream, CloseReason::LimitExceeded);
             return;
         }
 
@@ -74,11 +69,7 @@ impl Leader {
     ///
     /// If the state does not yet describe the worker as its hello does, this proposes
     /// `Command::Hello`. The hello then stays pending, and is handled again once that is applied.
-    pub(super) fn respond_to_hellos(
-        &mut self,
-        state: &impl StateView,
-        out: &mut Vec<LeaderOutput>,
-    ) {
+    pub(super) fn respond_to_hellos(&mut self, state: &impl StateView) {
         if !self.is_up {
             return;
         }
@@ -112,14 +103,14 @@ impl Leader {
             });
             match worker {
                 Some(worker) if is_stale || is_registered(&pending.hello, &worker, state) => {
-                    self.respond_to_hello(stream, worker, is_stale, state, out);
+                    self.respond_to_hello(stream, worker, is_stale, state);
                 }
                 // The hello was applied and the state still differs, so `apply` has refused it.
-                _ if pending.is_proposed => self.close(stream, CloseReason::HelloRejected, out),
+                _ if pending.is_proposed => self.close(stream, CloseReason::HelloRejected),
                 _ => {
                     pending.is_proposed = true;
                     let command = hello_command(&pending.hello);
-                    self.propose(command, out);
+                    self.propose(command);
                 }
             }
         }
@@ -133,7 +124,6 @@ impl Leader {
         worker: WorkerInfo,
         is_stale: bool,
         state: &impl StateView,
-        out: &mut Vec<LeaderOutput>,
     ) {
         let number = self.next_session();
         self.restart_timeout(stream, self.now.boot);
@@ -196,12 +186,12 @@ impl Leader {
 
         self.to_flush.insert(stream);
         for message in backlog {
-            self.handle_message(stream, message, state, out);
+            self.handle_message(stream, message, state);
         }
     }
 
     /// Proposes `WorkerReady` once every outcome that came with the hello is applied.
-    pub(super) fn propose_ready(&mut self, out: &mut Vec<LeaderOutput>) {
+    pub(super) fn propose_ready(&mut self) {
         for stream in std::mem::take(&mut self.maybe_ready) {
             let session = self.sessions.get_mut(&stream);
             let Some(established) = session.and_then(|session| session.established_mut()) else {
@@ -215,15 +205,12 @@ impl Leader {
                 let reacquire = std::mem::take(&mut established.reacquire)
                     .into_iter()
                     .collect();
-                self.propose(
-                    Command::WorkerReady {
-                        worker,
-                        incarnation,
-                        session,
-                        reacquire,
-                    },
-                    out,
-                );
+                self.propose(Command::WorkerReady {
+                    worker,
+                    incarnation,
+                    session,
+                    reacquire,
+                });
             }
         }
     }

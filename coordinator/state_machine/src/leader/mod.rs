@@ -123,7 +123,7 @@ pub struct LeaderTime {
     pub log: LogTime,
 }
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct Leader {
     term: Term,
     /// For workers without a setting of their own; None: the default of `limits`.
@@ -153,6 +153,8 @@ pub struct Leader {
     stream_checks: Deadlines<StreamNo, BootTime>,
     /// `LeaderUp` has suspended all workers, so each needs a check.
     must_check_all: bool,
+    /// The outputs of the current turn, in order.
+    outputs: Vec<LeaderOutput>,
 }
 
 impl Leader {
@@ -161,21 +163,7 @@ impl Leader {
         Leader {
             term,
             lost_after,
-            now: LeaderTime::default(),
-            is_up: false,
-            rounds: QuorumRounds::default(),
-            session_count: 0,
-            sessions: SortedMap::new(),
-            workers: SortedMap::new(),
-            running: RunningTracker::default(),
-            workers_with_reports: SortedSet::new(),
-            pending_hellos: SortedSet::new(),
-            maybe_ready: SortedSet::new(),
-            pending_heartbeats: VecDeque::new(),
-            to_flush: SortedSet::new(),
-            worker_checks: Deadlines::default(),
-            stream_checks: Deadlines::default(),
-            must_check_all: false,
+            ..Leader::default()
         }
     }
 
@@ -219,9 +207,10 @@ impl Leader {
     ) {
         self.now = now;
         for input in inputs.drain(..) {
-            self.handle(input, state, out);
+            self.handle(input, state);
         }
-        self.process_pending(state, out);
+        self.process_pending(state);
+        out.append(&mut self.outputs);
     }
 
     /// Records a proposed command about a worker, which may end its readiness.
@@ -256,7 +245,8 @@ impl Leader {
         if self.is_up {
             self.perform_effects(effects, state);
         }
-        self.process_pending(state, out);
+        self.process_pending(state);
+        out.append(&mut self.outputs);
     }
 
     /// What this leader knows besides the state, for a read at the log time `now`.
@@ -294,7 +284,7 @@ impl Leader {
         Session(self.term.0 << 32 | u64::from(self.session_count))
     }
 
-    fn handle(&mut self, input: LeaderInput, state: &impl StateView, out: &mut Vec<LeaderOutput>) {
+    fn handle(&mut self, input: LeaderInput, state: &impl StateView) {
         match input {
             LeaderInput::StreamOpened { stream } => {
                 self.sessions
@@ -302,15 +292,13 @@ impl Leader {
                 self.restart_timeout(stream, self.now.boot);
             }
             LeaderInput::StreamClosed { stream } => self.remove_stream(stream),
-            LeaderInput::Received { stream, message } => {
-                self.on_received(stream, message, state, out)
-            }
+            LeaderInput::Received { stream, message } => self.on_received(stream, message, state),
             LeaderInput::Confirmed { round, index } => self.rounds.on_confirmed(round, index),
             LeaderInput::NotProposed(command) => {
                 // The next hello repairs whatever the command would have changed.
                 if let Some(worker) = known_worker::affected_worker(&command) {
                     self.finish_proposal(&command);
-                    self.close_streams_of(worker, CloseReason::NotProposed, out);
+                    self.close_streams_of(worker, CloseReason::NotProposed);
                 }
             }
         }
@@ -321,13 +309,12 @@ impl Leader {
         stream: StreamNo,
         message: Sequenced<FromWorker>,
         state: &impl StateView,
-        out: &mut Vec<LeaderOutput>,
     ) {
         let Some(session) = self.sessions.get_mut(&stream) else {
             return;
         };
         if !session.check_sequence(&message) {
-            self.close(stream, CloseReason::OutOfOrder, out);
+            self.close(stream, CloseReason::OutOfOrder);
             return;
         }
 
@@ -337,7 +324,7 @@ impl Leader {
             if pending.backlog.len() > HELLO_BACKLOG_MAX
                 || pending.backlog_bytes > HELLO_BACKLOG_BYTES_MAX
             {
-                self.close(stream, CloseReason::LimitExceeded, out);
+                self.close(stream, CloseReason::LimitExceeded);
             }
             return;
         }
@@ -346,10 +333,10 @@ impl Leader {
             .worker()
             .and_then(|(worker, _)| self.workers.get(&worker));
         if known_worker.is_some_and(|known| known.proposed_bytes > WORKER_REPORTS_BYTES_MAX) {
-            self.close(stream, CloseReason::LimitExceeded, out);
+            self.close(stream, CloseReason::LimitExceeded);
             return;
         }
-        self.handle_message(stream, message, state, out);
+        self.handle_message(stream, message, state);
     }
 
     fn handle_message(
@@ -357,34 +344,28 @@ impl Leader {
         stream: StreamNo,
         message: Sequenced<FromWorker>,
         state: &impl StateView,
-        out: &mut Vec<LeaderOutput>,
     ) {
         match message.message {
-            FromWorker::Hello(hello) => self.on_hello(stream, *hello, out),
-            FromWorker::Started(started) => self.on_started(stream, &started, out),
-            FromWorker::Outcomes(outcomes) => self.on_outcomes(stream, outcomes, out),
+            FromWorker::Hello(hello) => self.on_hello(stream, *hello),
+            FromWorker::Started(started) => self.on_started(stream, &started),
+            FromWorker::Outcomes(outcomes) => self.on_outcomes(stream, outcomes),
             FromWorker::Returned(returned) => self.on_returned(stream, returned),
-            FromWorker::AtBarrier(notice) => self.on_barrier_reached(stream, notice, out),
+            FromWorker::AtBarrier(notice) => self.on_barrier_reached(stream, notice),
             FromWorker::Idle(function) => self.on_idle(stream, function, state),
-            FromWorker::Requests(requests) => self.on_step_requests(stream, requests, out),
-            FromWorker::QueryProgress(query) => self.on_progress_query(stream, query, state, out),
+            FromWorker::Requests(requests) => self.on_step_requests(stream, requests),
+            FromWorker::QueryProgress(query) => self.on_progress_query(stream, query, state),
             FromWorker::Heartbeat(heartbeat) => {
-                self.on_heartbeat(stream, message.sequence, &heartbeat, state, out);
+                self.on_heartbeat(stream, message.sequence, &heartbeat, state);
             }
         }
     }
 
-    fn on_started(
-        &mut self,
-        stream: StreamNo,
-        started: &[StartedTrial],
-        out: &mut Vec<LeaderOutput>,
-    ) {
+    fn on_started(&mut self, stream: StreamNo, started: &[StartedTrial]) {
         let Some(session) = self.sessions.get_mut(&stream) else {
             return;
         };
         if session.started_count() + started.len() > WORKER_FENCES_MAX {
-            self.close(stream, CloseReason::LimitExceeded, out);
+            self.close(stream, CloseReason::LimitExceeded);
             return;
         }
         for trial in started {
@@ -393,12 +374,7 @@ impl Leader {
         }
     }
 
-    fn on_outcomes(
-        &mut self,
-        stream: StreamNo,
-        outcomes: Vec<Outcome>,
-        out: &mut Vec<LeaderOutput>,
-    ) {
+    fn on_outcomes(&mut self, stream: StreamNo, outcomes: Vec<Outcome>) {
         let Some(session) = self.sessions.get_mut(&stream) else {
             return;
         };
@@ -410,7 +386,7 @@ impl Leader {
             .iter()
             .any(|outcome| outcome.bytes() > OUTCOME_BYTES_MAX)
         {
-            self.close(stream, CloseReason::LimitExceeded, out);
+            self.close(stream, CloseReason::LimitExceeded);
             return;
         }
 
@@ -456,19 +432,10 @@ impl Leader {
         }
     }
 
-    fn on_barrier_reached(
-        &mut self,
-        stream: StreamNo,
-        notice: BarrierNotice,
-        out: &mut Vec<LeaderOutput>,
-    ) {
-        let established = self
-            .sessions
-            .get(&stream)
-            .and_then(WorkerSession::established);
-        if let Some(established) = established.filter(|established| !established.is_stale) {
-            let worker = established.worker;
-            self.propose(Command::AtBarrier { worker, notice }, out);
+    fn on_barrier_reached(&mut self, stream: StreamNo, notice: BarrierNotice) {
+        let session = self.sessions.get(&stream);
+        if let Some(worker) = session.and_then(WorkerSession::current_worker) {
+            self.propose(Command::AtBarrier { worker, notice });
         }
     }
 
@@ -494,14 +461,13 @@ impl Leader {
         number: u64,
         heartbeat: &Heartbeat,
         state: &impl StateView,
-        out: &mut Vec<LeaderOutput>,
     ) {
         self.restart_timeout(stream, self.now.boot);
         let Some(session) = self.sessions.get(&stream) else {
             return;
         };
         if !session.is_in_sync(heartbeat) {
-            self.close(stream, CloseReason::ChecksumMismatch, out);
+            self.close(stream, CloseReason::ChecksumMismatch);
             return;
         }
 
@@ -525,38 +491,38 @@ impl Leader {
             });
         } else {
             // No pending command will make this worker ready, so it must send a new hello.
-            self.close(stream, CloseReason::NotReady, out);
+            self.close(stream, CloseReason::NotReady);
         }
     }
 
     /// Performs all pending work. This runs after every event, so each step visits only the
     /// streams and workers for which it has something to do.
-    fn process_pending(&mut self, state: &impl StateView, out: &mut Vec<LeaderOutput>) {
-        self.propose_reports(out);
-        self.respond_to_hellos(state, out);
+    fn process_pending(&mut self, state: &impl StateView) {
+        self.propose_reports();
+        self.respond_to_hellos(state);
         // Again, because answering a hello handles the messages that were queued behind it.
-        self.propose_reports(out);
-        self.propose_ready(out);
+        self.propose_reports();
+        self.propose_ready();
 
         // A quorum can confirm a leader only after an entry of its own term is committed.
         if self.is_up
             && let Some(round) = self.rounds.start_if_due(self.now.boot)
         {
-            out.push(LeaderOutput::Confirm { round });
+            self.outputs.push(LeaderOutput::Confirm { round });
         }
 
         self.acknowledge_heartbeats(state);
-        self.check_workers(state, out);
+        self.check_workers(state);
         for stream in std::mem::take(&mut self.to_flush) {
             if let Some(session) = self.sessions.get_mut(&stream) {
-                session.flush(stream, out);
+                session.flush(stream, &mut self.outputs);
             }
         }
     }
 
     /// Proposes all that the workers reported in this turn, in as few commands as fit. Only `apply`
     /// can tell whose lease a fence is: it may be granted by an entry that is still on its way.
-    fn propose_reports(&mut self, out: &mut Vec<LeaderOutput>) {
+    fn propose_reports(&mut self) {
         for worker in std::mem::take(&mut self.workers_with_reports) {
             let Some(known_worker) = self.workers.get_mut(&worker) else {
                 continue;
@@ -565,25 +531,22 @@ impl Leader {
             let returned = std::mem::take(&mut known_worker.returned);
             let incarnation = known_worker.returned_by;
             for outcomes in split_reports(outcomes, Outcome::bytes) {
-                self.propose(Command::Outcomes { worker, outcomes }, out);
+                self.propose(Command::Outcomes { worker, outcomes });
             }
 
             for returned in split_reports(returned, ReturnedLease::bytes) {
-                self.propose(
-                    Command::Returned {
-                        worker,
-                        incarnation,
-                        returned,
-                    },
-                    out,
-                );
+                self.propose(Command::Returned {
+                    worker,
+                    incarnation,
+                    returned,
+                });
             }
         }
     }
 
-    fn propose(&mut self, command: Command, out: &mut Vec<LeaderOutput>) {
+    fn propose(&mut self, command: Command) {
         self.track_proposal(&command);
-        out.push(LeaderOutput::Propose(command));
+        self.outputs.push(LeaderOutput::Propose(command));
     }
 
     /// Stops waiting for a command, because it is committed or the log has rejected it.

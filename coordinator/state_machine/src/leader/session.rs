@@ -14,7 +14,7 @@ use dagmar_types::time::{BootTime, WallTime};
 
 use super::LeaderOutput;
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct WorkerSession {
     pub(crate) phase: SessionPhase,
     pub(crate) last_contact: BootTime,
@@ -47,8 +47,9 @@ pub(crate) struct QueuedHello {
 }
 
 /// The phases of a stream: `Open → HelloReceived → Established`, never back.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) enum SessionPhase {
+    #[default]
     Open,
     HelloReceived(Box<PendingHello>),
     Established(Established),
@@ -91,15 +92,8 @@ impl Established {
 impl WorkerSession {
     pub fn open(now: BootTime) -> Self {
         WorkerSession {
-            phase: SessionPhase::Open,
             last_contact: now,
-            progress_queries: SortedMap::new(),
-            received: 0,
-            sent: 0,
-            running: query::RunningTrials::default(),
-            unacknowledged: query::RunningTrials::default(),
-            started_checksum: 0,
-            outbox: Vec::new(),
+            ..WorkerSession::default()
         }
     }
 
@@ -136,12 +130,6 @@ impl WorkerSession {
         };
         let round = pending.round;
         Some(QueuedHello { round, stream })
-    }
-
-    /// Whether work may be sent over this stream.
-    pub fn is_current(&self) -> bool {
-        self.established()
-            .is_some_and(|established| !established.is_stale)
     }
 
     /// The worker, if work may be sent over this stream.

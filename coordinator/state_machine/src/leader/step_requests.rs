@@ -15,12 +15,7 @@ use super::{CloseReason, Leader, LeaderOutput, StateView};
 use crate::command::Command;
 
 impl Leader {
-    pub(super) fn on_step_requests(
-        &mut self,
-        stream: StreamNo,
-        requests: StepRequests,
-        out: &mut Vec<LeaderOutput>,
-    ) {
+    pub(super) fn on_step_requests(&mut self, stream: StreamNo, requests: StepRequests) {
         let session = self.sessions.get(&stream);
         let Some(worker) = session.and_then(WorkerSession::current_worker) else {
             return;
@@ -29,12 +24,12 @@ impl Leader {
             return;
         }
         if requests.bytes() > STEP_REQUESTS_MESSAGE_BYTES_MAX {
-            self.close(stream, CloseReason::LimitExceeded, out);
+            self.close(stream, CloseReason::LimitExceeded);
             return;
         }
 
         // Outcomes are proposed at the end of the turn, so none can overtake these requests.
-        self.propose(Command::StepRequests { worker, requests }, out);
+        self.propose(Command::StepRequests { worker, requests });
     }
 
     pub(super) fn on_progress_query(
@@ -42,14 +37,13 @@ impl Leader {
         stream: StreamNo,
         query: ProgressQuery,
         state: &impl StateView,
-        out: &mut Vec<LeaderOutput>,
     ) {
         let Some(session) = self.sessions.get_mut(&stream) else {
             return;
         };
         session.progress_queries.insert(query.fence, query);
         if session.progress_queries.len() > WORKER_FENCES_MAX {
-            self.close(stream, CloseReason::LimitExceeded, out);
+            self.close(stream, CloseReason::LimitExceeded);
             return;
         }
         self.answer_progress_query(stream, query.fence, state);

@@ -74,7 +74,7 @@ impl Leader {
     }
 
     /// Performs the checks that are due.
-    pub(super) fn check_workers(&mut self, state: &impl StateView, out: &mut Vec<LeaderOutput>) {
+    pub(super) fn check_workers(&mut self, state: &impl StateView) {
         if !self.is_up {
             return;
         }
@@ -90,24 +90,24 @@ impl Leader {
                 .set(stream, self.now.boot + WORKER_HEARTBEAT_INTERVAL);
             match self.sessions.get(&stream).and_then(WorkerSession::worker) {
                 Some((worker, _)) => self.check_at_once(worker),
-                None => self.close_if_silent(stream, state, out),
+                None => self.close_if_silent(stream, state),
             }
         }
         while let Some(worker) = self.worker_checks.pop_due(self.now.boot) {
-            self.check_worker(worker, state, out);
+            self.check_worker(worker, state);
         }
     }
 
-    fn check_worker(&mut self, id: WorkerId, state: &impl StateView, out: &mut Vec<LeaderOutput>) {
+    fn check_worker(&mut self, id: WorkerId, state: &impl StateView) {
         match state.worker(id).filter(|worker| !worker.is_removed) {
             Some(worker) => match worker.ready_session {
-                Some(session) => self.suspend_if_overdue(&worker, session, out),
-                None => self.declare_lost_if_overdue(&worker, out),
+                Some(session) => self.suspend_if_overdue(&worker, session),
+                None => self.declare_lost_if_overdue(&worker),
             },
             None => self.forget_if_gone(id),
         }
         for stream in self.streams_of(id) {
-            self.close_if_silent(stream, state, out);
+            self.close_if_silent(stream, state);
         }
     }
 
@@ -123,12 +123,7 @@ impl Leader {
         }
     }
 
-    fn suspend_if_overdue(
-        &mut self,
-        worker: &WorkerInfo,
-        session: Session,
-        out: &mut Vec<LeaderOutput>,
-    ) {
+    fn suspend_if_overdue(&mut self, worker: &WorkerInfo, session: Session) {
         let known_worker = self.workers.get(&worker.id);
         // The state is about to change, so leave the decision to a later check.
         if known_worker.is_some_and(KnownWorker::has_pending_commands)
@@ -146,14 +141,11 @@ impl Leader {
                 }
             }
             _ => {
-                self.return_unsent(worker, out);
-                self.propose(
-                    Command::WorkerSuspended {
-                        worker: worker.id,
-                        session,
-                    },
-                    out,
-                );
+                self.return_unsent(worker);
+                self.propose(Command::WorkerSuspended {
+                    worker: worker.id,
+                    session,
+                });
             }
         }
     }
@@ -176,7 +168,7 @@ impl Leader {
     }
 
     /// Returns the leases granted after the stream broke, which the worker never received.
-    fn return_unsent(&mut self, worker: &WorkerInfo, out: &mut Vec<LeaderOutput>) {
+    fn return_unsent(&mut self, worker: &WorkerInfo) {
         let Some(known_worker) = self.workers.get_mut(&worker.id) else {
             return;
         };
@@ -187,18 +179,15 @@ impl Leader {
             .collect();
         if !returned.is_empty() {
             let incarnation = worker.incarnation;
-            self.propose(
-                Command::Returned {
-                    worker: worker.id,
-                    incarnation,
-                    returned,
-                },
-                out,
-            );
+            self.propose(Command::Returned {
+                worker: worker.id,
+                incarnation,
+                returned,
+            });
         }
     }
 
-    fn declare_lost_if_overdue(&mut self, worker: &WorkerInfo, out: &mut Vec<LeaderOutput>) {
+    fn declare_lost_if_overdue(&mut self, worker: &WorkerInfo) {
         // A worker without leases has nothing to lose, and gets none before it is ready again.
         let Some(at) = worker.lost_at else {
             return;
@@ -219,14 +208,11 @@ impl Leader {
 
         let started = known_worker.running.fences().collect();
         let unsent = known_worker.unsent.iter().copied().collect();
-        self.propose(
-            Command::WorkerLost {
-                worker: worker.id,
-                started,
-                unsent,
-            },
-            out,
-        );
+        self.propose(Command::WorkerLost {
+            worker: worker.id,
+            started,
+            unsent,
+        });
     }
 
     /// Whether a hello of this worker waits for its answer.
@@ -246,15 +232,10 @@ impl Leader {
     /// Closes the stream if its heartbeats have timed out. The stream of a ready worker stays open
     /// until that worker is suspended. A stream whose hello is not answered yet stays open too,
     /// because there the worker is waiting for the leader, and has a timeout of its own.
-    fn close_if_silent(
-        &mut self,
-        stream: StreamNo,
-        state: &impl StateView,
-        out: &mut Vec<LeaderOutput>,
-    ) {
+    fn close_if_silent(&mut self, stream: StreamNo, state: &impl StateView) {
         let session = self.sessions.get(&stream);
         if session.is_some_and(|session| self.is_silent(session, state)) {
-            self.close(stream, CloseReason::Silent, out);
+            self.close(stream, CloseReason::Silent);
         }
     }
 
@@ -271,14 +252,9 @@ impl Leader {
         }
     }
 
-    pub(super) fn close_streams_of(
-        &mut self,
-        worker: WorkerId,
-        reason: CloseReason,
-        out: &mut Vec<LeaderOutput>,
-    ) {
+    pub(super) fn close_streams_of(&mut self, worker: WorkerId, reason: CloseReason) {
         for stream in self.streams_of(worker) {
-            self.close(stream, reason, out);
+            self.close(stream, reason);
         }
     }
 
@@ -287,15 +263,11 @@ impl Leader {
         known_worker.map_or_else(Vec::new, |known_worker| known_worker.streams.clone())
     }
 
-    pub(super) fn close(
-        &mut self,
-        stream: StreamNo,
-        reason: CloseReason,
-        out: &mut Vec<LeaderOutput>,
-    ) {
+    pub(super) fn close(&mut self, stream: StreamNo, reason: CloseReason) {
         if self.sessions.contains_key(&stream) {
             self.remove_stream(stream);
-            out.push(LeaderOutput::CloseStream { stream, reason });
+            self.outputs
+                .push(LeaderOutput::CloseStream { stream, reason });
         }
     }
 
@@ -363,6 +335,7 @@ impl Leader {
                     .all(|stream| self.sessions.contains_key(stream))
             );
         }
+        assert!(self.outputs.is_empty());
         assert!(self.to_flush.is_empty() && self.workers_with_reports.is_empty());
     }
 }
